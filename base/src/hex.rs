@@ -4,29 +4,29 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serializer, de};
 
 /// Bytes as upper-case hexadecimal digits.
-pub fn hexadecimal(bytes: &[u8]) -> String {
+pub fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02X}")).collect()
 }
 
 /// Decodes digits of either case.
-pub fn from_hexadecimal(text: &str) -> Option<Vec<u8>> {
+pub fn from_hex(text: &str) -> Option<Vec<u8>> {
     let pairs = text.as_bytes().chunks(2);
-    pairs.map(|pair| Some(digit(*pair.first()?)? << 4 | digit(*pair.get(1)?)?)).collect()
+    pairs.map(|pair| Some(hex_digit(*pair.first()?)? << 4 | hex_digit(*pair.get(1)?)?)).collect()
 }
 
 /// The value of one digit.
-pub fn digit(byte: u8) -> Option<u8> {
+pub fn hex_digit(byte: u8) -> Option<u8> {
     char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok())
 }
 
 /// Writes lower case, like the tools that set rules: they read rules back and compare them as text.
 pub fn serialize<S: Serializer>(key: &Bytes, to: S) -> Result<S::Ok, S::Error> {
-    to.serialize_str(&hexadecimal(key).to_lowercase())
+    to.serialize_str(&to_hex(key).to_lowercase())
 }
 
 /// Reads either case.
 pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
     let text = String::deserialize(from)?;
     let wrong = || de::Error::custom(format!("{text:?} is not a key in hexadecimal"));
-    from_hexadecimal(&text).map(Bytes::from).ok_or_else(wrong)
+    from_hex(&text).map(Bytes::from).ok_or_else(wrong)
 }

@@ -30,7 +30,7 @@ impl Rng {
     }
 
     /// Any number.
-    pub fn draw(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.counter = self.counter.wrapping_add(1);
         splitmix64(self.key.map_or(self.counter, |key| key ^ self.counter.rotate_left(32)))
     }
@@ -38,13 +38,13 @@ impl Rng {
     /// A number in `0.0..1.0`.
     pub fn fraction(&mut self) -> f64 {
         // The upper 53 bits: as many as a float keeps.
-        (self.draw() >> 11) as f64 / (1_u64 << 53) as f64
+        (self.next_u64() >> 11) as f64 / (1_u64 << 53) as f64
     }
 
     /// A number below `limit`, which is not 0.
     pub fn below(&mut self, limit: u64) -> u64 {
         // Skewed by one part in 2^64 / limit, which no run notices.
-        self.draw() % limit
+        self.next_u64() % limit
     }
 
     /// A random index below `length`, which is not 0.
@@ -68,7 +68,7 @@ impl Rng {
     }
 
     /// One of `things`, if there is any.
-    pub fn pick<T: Clone>(&mut self, things: &[T]) -> Option<T> {
+    pub fn choose<T: Clone>(&mut self, things: &[T]) -> Option<T> {
         (!things.is_empty()).then(|| things[self.index(things.len())].clone())
     }
 

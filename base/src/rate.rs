@@ -6,23 +6,23 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// What [`RateLimit::take`] allows at once after an idle period, as time at the full rate.
+/// What [`RateLimiter::take`] allows at once after an idle period, as time at the full rate.
 pub const BURST: Duration = Duration::from_millis(100);
 
 /// A shared limit that serves callers in arrival order.
 #[derive(Debug)]
-pub struct RateLimit {
+pub struct RateLimiter {
     bytes_per_second: AtomicU64,
     /// When everything taken so far is paid for.
-    paid_at: Mutex<Duration>,
+    next_free_at: Mutex<Duration>,
 }
 
-impl RateLimit {
+impl RateLimiter {
     /// A rate of 0 means unlimited.
-    pub const fn new(bytes_per_second: u64) -> RateLimit {
-        RateLimit {
+    pub const fn new(bytes_per_second: u64) -> RateLimiter {
+        RateLimiter {
             bytes_per_second: AtomicU64::new(bytes_per_second),
-            paid_at: Mutex::new(Duration::ZERO),
+            next_free_at: Mutex::new(Duration::ZERO),
         }
     }
 
@@ -31,9 +31,9 @@ impl RateLimit {
     }
 
     /// Changes the rate. Earlier reservations are forgotten, or a rate that was far too low would outlast its repair.
-    pub fn set(&self, bytes_per_second: u64) {
+    pub fn set_rate(&self, bytes_per_second: u64) {
         if self.bytes_per_second.swap(bytes_per_second, Ordering::Relaxed) != bytes_per_second {
-            *self.paid_at.lock().expect("no holder panics") = Duration::ZERO;
+            *self.next_free_at.lock().expect("no holder panics") = Duration::ZERO;
         }
     }
 
@@ -57,14 +57,14 @@ impl RateLimit {
         self.reserve(now, time).saturating_add(time).saturating_sub(BURST)
     }
 
-    /// Like [`RateLimit::take`], but the caller waits only for earlier bytes. So its own work counts as paying.
+    /// Like [`RateLimiter::take`], but the caller waits only for earlier bytes. So its own work counts as paying.
     pub fn take_on_credit(&self, now: Duration, bytes: u64) -> Duration {
         self.reserve(now, self.time_for(bytes))
     }
 
     /// Appends `time` to the reservations, and returns the wait until it begins.
     fn reserve(&self, now: Duration, time: Duration) -> Duration {
-        let mut paid_at = self.paid_at.lock().expect("no holder panics");
+        let mut paid_at = self.next_free_at.lock().expect("no holder panics");
         let start = (*paid_at).max(now);
         *paid_at = start.saturating_add(time);
         start - now
@@ -78,8 +78,8 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn limit(bytes_per_second: u64) -> (ManualClock, RateLimit) {
-        (ManualClock::at(0), RateLimit::new(bytes_per_second))
+    fn limit(bytes_per_second: u64) -> (ManualClock, RateLimiter) {
+        (ManualClock::at(0), RateLimiter::new(bytes_per_second))
     }
 
     #[test]
@@ -121,11 +121,11 @@ mod tests {
 
     #[test]
     fn only_another_rate_forgets_the_reservations() {
-        let limit = RateLimit::new(1);
+        let limit = RateLimiter::new(1);
         limit.take(SECOND, 1_000);
-        limit.set(1);
+        limit.set_rate(1);
         assert_eq!(limit.take_on_credit(SECOND, 0), 1_000 * SECOND);
-        limit.set(1_000);
+        limit.set_rate(1_000);
         assert_eq!(limit.take(SECOND, 1_100), SECOND);
     }
 
@@ -137,7 +137,7 @@ mod tests {
 
     #[test]
     fn on_credit_a_caller_waits_only_for_earlier_bytes() {
-        let limit = RateLimit::new(1_000);
+        let limit = RateLimiter::new(1_000);
         assert_eq!(limit.take_on_credit(SECOND, 3_000), Duration::ZERO);
         assert_eq!(limit.take_on_credit(2 * SECOND, 1), 2 * SECOND);
     }

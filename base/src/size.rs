@@ -3,7 +3,7 @@
 const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
 
 /// Formats a size in the largest unit that leaves at least 1: `340 KiB`, or from MiB on with a decimal, `12.3 MiB`.
-pub fn size(bytes: u64) -> String {
+pub fn format_size(bytes: u64) -> String {
     let power = (bytes.max(1).ilog2() as usize / 10).min(UNITS.len() - 1);
     let (unit, name) = (1_u64 << (10 * power), UNITS[power]);
     match power {
@@ -18,7 +18,7 @@ mod tests {
 
     #[test]
     fn sizes_are_short() {
-        let sizes = [0, 1_000, 1_536, 3 << 19, 20 << 30, 1 << 52].map(size);
+        let sizes = [0, 1_000, 1_536, 3 << 19, 20 << 30, 1 << 52].map(format_size);
         assert_eq!(sizes, ["0 B", "1000 B", "2 KiB", "1.5 MiB", "20.0 GiB", "4096.0 TiB"]);
     }
 }

@@ -23,7 +23,7 @@ use skerry_base::time::splitmix64;
 use skerry_benches::page::pictures::over_time;
 use skerry_benches::value;
 use skerry_client::{Client, Options, Result};
-use skerry_tests::process::{self, Ground, Process};
+use skerry_tests::process::{self, Process, TestEnv};
 use tokio::task::JoinSet;
 use tokio::time::{interval, sleep};
 
@@ -159,7 +159,7 @@ impl Run {
     }
 
     /// Watches the stores for the time of one sample, and returns its [`FIGURES`].
-    async fn sample(&self, stores: &[Process], ground: &Ground) -> [f64; 6] {
+    async fn sample(&self, stores: &[Process], ground: &TestEnv) -> [f64; 6] {
         let ids = || stores.iter().map(Process::id);
         let used = || {
             (
@@ -198,20 +198,21 @@ fn size_of_files(path: &Path) -> u64 {
 }
 
 /// Returns the scheduler and the stores.
-fn start(arguments: &Arguments, ground: &Ground) -> (Process, Vec<Process>) {
+fn start(arguments: &Arguments, ground: &TestEnv) -> (Process, Vec<Process>) {
     let (memory, life, replicas) =
         (arguments.memory_mib, arguments.life_seconds * 1_000, arguments.stores.min(3));
     let blobs = if arguments.blob_files { "[rocksdb]\nenable-blob-files = true\n" } else { "" };
-    let config = ground.file("age.toml", &format!(
+    let config = ground.write_file("age.toml", &format!(
         "[storage]\nmemory-usage-limit = '{memory}MiB'\ndisk-reserve-size = '0B'\n[gc]\npoll-interval-ms = 1000\n\
          [scheduler]\ngc-life-time-ms = {life}\ngc-interval-ms = {life}\nreplicas-max = {replicas}\n{blobs}"
     ));
     let program = arguments.program.clone().unwrap_or_else(process::binary);
     let start =
-        |launch: process::Launch| launch.program(&program).with("--config", &config).start();
+        |launch: process::Launcher| launch.program(&program).flag("--config", &config).start();
     let scheduler = start(ground.scheduler());
-    let store =
-        |number| start(ground.member(scheduler.addresses().scheduler, &format!("store-{number}")));
+    let store = |number| {
+        start(ground.named_server(scheduler.addresses().scheduler, &format!("store-{number}")))
+    };
     let stores = (0..arguments.stores).map(store).collect();
     (scheduler, stores)
 }
@@ -245,7 +246,7 @@ fn report(samples: &[[f64; 6]], minutes: u64) {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
-    let (arguments, ground) = (Arguments::parse(), Ground::new());
+    let (arguments, ground) = (Arguments::parse(), TestEnv::new());
     let (scheduler, stores) = start(&arguments, &ground);
     let address = scheduler.addresses().scheduler;
     let connect = async || {

@@ -11,8 +11,8 @@ use std::time::Duration;
 use skerry_benches::{load_runtime, value};
 use skerry_client::Client;
 use skerry_client::grpc::{GrpcOptions, SchedulerClient};
-use skerry_tests::http::Http;
-use skerry_tests::process::{Addresses, Ground};
+use skerry_tests::http::HttpConnection;
+use skerry_tests::process::{Addresses, TestEnv};
 use skerry_tests::wait::Stopwatch;
 use skerry_tests::{client, number_from_environment, text_from_environment};
 use tokio::runtime::{Builder, Runtime};
@@ -22,7 +22,7 @@ use tokio::time::sleep;
 const TURN: Duration = Duration::from_secs(2);
 const WAYS: [(&str, Option<GrpcOptions>); 3] = [
     ("gRPC, one stream", Some(GrpcOptions::STREAM)),
-    ("gRPC, calls", Some(GrpcOptions::CALLS)),
+    ("gRPC, calls", Some(GrpcOptions::UNARY)),
     ("HTTP", None),
 ];
 
@@ -34,19 +34,25 @@ async fn load(
     puts: Arc<AtomicU64>,
 ) -> JoinSet<()> {
     let scheduler = SchedulerClient::connect(&[address.to_string()]).await.expect("it is ready");
-    let client = Client::over_grpc(scheduler.into(), grpc.unwrap_or(GrpcOptions::CALLS))
+    let client = Client::from_scheduler(scheduler.into(), grpc.unwrap_or(GrpcOptions::UNARY))
         .await
         .expect("it is ready");
     let caller = |_| {
         let (client, puts) = (client.clone(), puts.clone());
         async move {
-            let mut http = if grpc.is_none() { Some(Http::plain(address).await) } else { None };
+            let mut http = if grpc.is_none() {
+                Some(HttpConnection::open_plaintext(address).await)
+            } else {
+                None
+            };
             loop {
                 let number = puts.fetch_add(1, Relaxed);
                 let (key, value) =
                     (format!("key{:08}", number * 7_919 % 100_000), value(number, 100));
                 match &mut http {
-                    Some(http) => drop(http.must(204, &format!("PUT /kv/raw/{key}"), value).await),
+                    Some(http) => {
+                        drop(http.expect_status(204, &format!("PUT /kv/raw/{key}"), value).await)
+                    }
                     None => client.put(key, value).await.expect("a put"),
                 }
             }
@@ -116,7 +122,7 @@ async fn compare(Addresses { scheduler, status, .. }: Addresses, other: &Runtime
 }
 
 fn main() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let mut launch = ground.replicated_playground();
     if let Some(program) = text_from_environment("SKERRY_PROGRAM") {
         launch = launch.program(program.as_ref());

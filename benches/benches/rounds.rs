@@ -24,9 +24,9 @@ use skerry_raftstore::engine::log::memory::MemoryLog;
 use skerry_raftstore::engine::log::raft_engine::RaftEngineLog;
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::rocks::RocksEngine;
-use skerry_raftstore::message::reply::{Outcome, Replies};
+use skerry_raftstore::message::reply::{Outcome, ReplyTracker};
 use skerry_raftstore::store::bootstrap::bootstrap;
-use skerry_raftstore::store::{Store, StoreParts};
+use skerry_raftstore::store::{Store, StoreOptions};
 use skerry_server::metrics::cpu_seconds;
 use skerry_tests::local_cluster::even_regions;
 use slog::{Discard, Logger, o};
@@ -44,7 +44,7 @@ struct Cluster {
     regions: Vec<Region>,
     leaders: BTreeMap<u64, u64>,
     clock: ManualClock,
-    replies: Arc<Replies>,
+    replies: Arc<ReplyTracker>,
     next: u64,
 }
 
@@ -58,7 +58,7 @@ impl Cluster {
             regions: regions.clone(),
             leaders: BTreeMap::new(),
             clock: clock.clone(),
-            replies: Replies::new(),
+            replies: ReplyTracker::new(),
             next: 0,
         };
         while cluster.leaders.len() < regions.len() {
@@ -75,9 +75,9 @@ impl Cluster {
             let mut sent = Vec::new();
             let mut is_idle = true;
             for store in self.stores.values_mut() {
-                for actor in 0..store.actors() {
+                for actor in 0..store.actor_count() {
                     while store.has_work(actor) {
-                        store.turn(actor).expect("nothing fails");
+                        store.run_actor(actor).expect("nothing fails");
                         is_idle = false;
                     }
                 }
@@ -107,7 +107,7 @@ impl Cluster {
         });
         let leader =
             self.stores.get_mut(&self.leaders[&region.id]).expect("a store of the cluster");
-        leader.command(put_into(region, self.next, VALUE_BYTES, reply));
+        leader.send_command(put_into(region, self.next, VALUE_BYTES, reply));
     }
 
     /// Returns the mean CPU time per put, in microseconds.
@@ -145,7 +145,7 @@ fn open(
     for region in regions {
         bootstrap(engine.as_ref(), log.as_ref(), region).expect("bootstrap");
     }
-    let parts = StoreParts {
+    let parts = StoreOptions {
         store_id: StoreId::new(store_id),
         engine,
         log,

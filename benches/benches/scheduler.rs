@@ -82,10 +82,10 @@ impl Pure {
 
     fn decide<T>(&mut self, decide: impl FnOnce(&mut Cluster, Moment) -> Result<Decision<T>>) -> T {
         let now = self.moment();
-        let Decision { answer, changes } =
+        let Decision { response, changes } =
             decide(&mut self.cluster, now).expect("the request is sound");
         self.cluster.install(changes, now);
-        answer
+        response
     }
 
     fn add_store(&mut self, id: u64) {
@@ -107,7 +107,7 @@ impl Pure {
             let id = RegionId::new(report.region.as_ref().map_or(0, |region| region.id));
             // If the region is being moved, fetch the operator's next step for its leader.
             let is_taken = self.cluster.region_heartbeat(report, now).is_ok();
-            if is_taken && self.cluster.wants_step(id, now) {
+            if is_taken && self.cluster.needs_step(id, now) {
                 let told = self.decide(|cluster, now| cluster.next_step(id, leader, now));
                 self.told += u64::from(told.is_some());
             }

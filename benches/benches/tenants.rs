@@ -14,7 +14,7 @@ use skerry_proto::tikvpb::BatchCommandsRequest;
 use skerry_proto::tikvpb::batch_commands_request::{Request, request::Cmd};
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_tests::client::{self, ApiVersion, RawClient};
-use skerry_tests::process::{Addresses, Ground};
+use skerry_tests::process::{Addresses, TestEnv};
 use tokio::runtime::Builder;
 use tokio::task::JoinSet;
 use tokio::time::{interval, sleep};
@@ -133,11 +133,13 @@ fn main() {
     let own = Builder::new_current_thread().enable_all().build().expect("a runtime");
     println!("| beside | p99 alone | p99 | times | failures |\n| --- | --- | --- | --- | --- |");
     for noise in [UnboundedScans, ValuesOf4MiB, TenThousandStreams, NeverReads, TimestampsInBulk] {
-        let ground = Ground::new();
+        let ground = TestEnv::new();
         // These clients do not follow splits.
-        let config = ground
-            .file("whole.toml", "[raftstore]\nregion-size-max = '64GiB'\nsplit-size = '32GiB'");
-        let process = ground.playground().with("--config", config).start();
+        let config = ground.write_file(
+            "whole.toml",
+            "[raftstore]\nregion-size-max = '64GiB'\nsplit-size = '32GiB'",
+        );
+        let process = ground.playground().flag("--config", config).start();
         let addresses = process.addresses();
         let other = load_runtime();
         own.block_on(async {

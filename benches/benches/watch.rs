@@ -14,9 +14,9 @@ use skerry_base::time::splitmix64;
 use skerry_benches::{VALUE_BYTES, load_runtime, value};
 use skerry_client::{Client, Event, Watch, WatchOptions};
 use skerry_server::metrics::cpu_seconds;
-use skerry_tests::cluster::{Placement, cut};
-use skerry_tests::process::{Ground, Process, ctl};
-use skerry_tests::wait::{PATIENCE, Stopwatch, let_pass, poll};
+use skerry_tests::cluster::{Placement, split_evenly};
+use skerry_tests::process::{Process, TestEnv, ctl};
+use skerry_tests::wait::{Stopwatch, WAIT_TIMEOUT, poll, sleep_for};
 use skerry_tests::{client, text_from_environment};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::{JoinSet, spawn_blocking};
@@ -59,7 +59,7 @@ async fn write(client: &Client, keys: u64) {
 }
 
 async fn next(watch: &mut Watch) -> Event {
-    timeout(PATIENCE, watch.next()).await.expect("it goes on").expect("an event")
+    timeout(WAIT_TIMEOUT, watch.next()).await.expect("it goes on").expect("an event")
 }
 
 /// Lets time pass, and reads the watch meanwhile.
@@ -80,22 +80,22 @@ struct Servers {
 
 impl Servers {
     /// `variable` names the program.
-    async fn start(ground: &Ground, variable: &str, regions: u32) -> Servers {
+    async fn start(ground: &TestEnv, variable: &str, regions: u32) -> Servers {
         let data = tempfile::tempdir().expect("a directory");
-        let mut launch = ground.replicated_playground().with("--data-dir", data.path());
+        let mut launch = ground.replicated_playground().flag("--data-dir", data.path());
         if let Some(program) = text_from_environment(variable) {
             launch = launch.program(program.as_ref());
         }
         let (process, at) = (launch.start(), launch.addresses().scheduler);
-        ctl(at, "config set merge-schedule-limit 0").assert_clean();
+        ctl(at, "config set merge-schedule-limit 0").assert_success();
         // A new region is led where its parent was, so the leaders of the first few are spread.
         for count in [regions.min(10), regions] {
-            cut(at, count as usize);
+            split_evenly(at, count as usize);
             let is_whole = || {
-                let_pass(SECOND / 2);
-                Placement::of(at).is_whole(3).then_some(())
+                sleep_for(SECOND / 2);
+                Placement::fetch(at).is_fully_replicated(3).then_some(())
             };
-            poll(5 * PATIENCE, is_whole).expect("all regions have their replicas");
+            poll(5 * WAIT_TIMEOUT, is_whole).expect("all regions have their replicas");
             (0..count as usize)
                 .filter(|_| count <= 10)
                 .for_each(|region| move_leader(at, region, region));
@@ -157,19 +157,19 @@ impl Servers {
 /// Makes a replica lead a region, both by their order.
 fn move_leader(at: SocketAddr, region: usize, replica: usize) {
     let has_moved = || {
-        let region = Placement::of(at).regions.swap_remove(region);
+        let region = Placement::fetch(at).regions.swap_remove(region);
         let store = *region.peers.values().nth(replica % 3)?;
         if region.leader != Some(store) {
             ctl(at, &format!("operator add transfer-leader {} {store}", region.id));
-            let_pass(SECOND / 10);
+            sleep_for(SECOND / 10);
         }
         region.leader.filter(|leader| *leader == store)
     };
-    poll(PATIENCE, has_moved).expect("the leader moves");
+    poll(WAIT_TIMEOUT, has_moved).expect("the leader moves");
 }
 
 /// From the return of a commit to its event, with one writer that pauses for 0 to 50 ms.
-async fn latency(ground: &Ground) {
+async fn latency(ground: &TestEnv) {
     let servers = Servers::start(ground, "SKERRY_PROGRAM", 10).await;
     let (mut watch, mut puts, mut events) = (servers.watch().await, Vec::new(), Vec::new());
     let began = Stopwatch::start();
@@ -198,7 +198,7 @@ async fn latency(ground: &Ground) {
 }
 
 /// Samples how far the timestamp of the last event is behind a new one.
-async fn lag(ground: &Ground, runtime: &Runtime) {
+async fn lag(ground: &TestEnv, runtime: &Runtime) {
     let regions = number("regions", 1_000);
     let servers = Servers::start(ground, "SKERRY_PROGRAM", regions).await;
     let (mut watch, (_load, count)) =
@@ -233,7 +233,7 @@ async fn lag(ground: &Ground, runtime: &Runtime) {
 }
 
 /// Three clusters take turns, because a store that was watched goes on for a while as if it still were.
-async fn writes(ground: &Ground, runtime: &Runtime) {
+async fn writes(ground: &TestEnv, runtime: &Runtime) {
     let mut all = Vec::new();
     let before =
         text_from_environment("SKERRY_BEFORE").map(|_| ("SKERRY_BEFORE", "before watches", false));
@@ -276,15 +276,15 @@ async fn writes(ground: &Ground, runtime: &Runtime) {
     }
 }
 
-async fn idle(ground: &Ground) {
+async fn idle(ground: &TestEnv) {
     let regions = number("idle", 10_000);
     let servers = Servers::start(ground, "SKERRY_PROGRAM", regions).await;
-    let replicas = 3 * Placement::of(servers.at).regions.len();
+    let replicas = 3 * Placement::fetch(servers.at).regions.len();
     let all_sleep = || {
-        let_pass(SECOND);
+        sleep_for(SECOND);
         (servers.sleeping_replicas() == replicas).then_some(())
     };
-    poll(5 * PATIENCE, all_sleep).expect("all replicas sleep");
+    poll(5 * WAIT_TIMEOUT, all_sleep).expect("all replicas sleep");
     // A replica that was woken stays awake for a second, so the samples see it.
     let measure = async |is_watched: bool| {
         let mut watch = None;
@@ -314,22 +314,24 @@ async fn idle(ground: &Ground) {
 }
 
 /// The longest time between two commit events around each change. It includes the pause of the writes themselves.
-async fn pause(ground: &Ground, runtime: &Runtime) {
+async fn pause(ground: &TestEnv, runtime: &Runtime) {
     let servers = Servers::start(ground, "SKERRY_PROGRAM", 1).await;
     let (mut watch, _load) =
         (servers.watch().await, servers.load(runtime, number("rate", 1_000) / 3, 1).await);
     consume(Some(&mut watch), SECOND).await;
     for name in ["leader move", "split"] {
-        let (at, scans, mut pauses) = (servers.at, watch.scans(), Vec::new());
+        let (at, scans, mut pauses) = (servers.at, watch.scanned_pages(), Vec::new());
         for round in 1..=number("rounds", 7) as usize {
             let change = spawn_blocking(move || {
                 let key = format!("{:04x}", splitmix64(round as u64) >> 48);
                 match name {
-                    "split" => skerry_client::blocking::block_on(client::cut(at, &[&key]))
-                        .expect("it splits"),
+                    "split" => {
+                        skerry_client::blocking::block_on(client::split_at_keys(at, &[&key]))
+                            .expect("it splits")
+                    }
                     _ => move_leader(at, 0, round),
                 }
-                let_pass(SECOND);
+                sleep_for(SECOND);
             });
             let (mut last, mut longest) = (Stopwatch::start(), 0.0);
             while !change.is_finished() {
@@ -340,7 +342,7 @@ async fn pause(ground: &Ground, runtime: &Runtime) {
             pauses.push(longest);
         }
         let ([p50, most], scans) =
-            ([50, 100].map(|it| percentile(&mut pauses, it)), watch.scans() - scans);
+            ([50, 100].map(|it| percentile(&mut pauses, it)), watch.scanned_pages() - scans);
         println!(
             "| pause at a {name}, p50 | {p50:.0} ms (at most {most:.0}), {scans} scans | 100, no scan; 300 ms |"
         );
@@ -348,7 +350,7 @@ async fn pause(ground: &Ground, runtime: &Runtime) {
 }
 
 fn main() {
-    let (ground, runtime) = (&Ground::new(), &load_runtime());
+    let (ground, runtime) = (&TestEnv::new(), &load_runtime());
     let own = Builder::new_current_thread().enable_all().build().expect("a runtime");
     println!("| | measured | goal; floor |\n| --- | --- | --- |");
     for row in argument("rows").unwrap_or("latency,lag,writes,idle,pause".into()).split(',') {

@@ -20,8 +20,8 @@ use skerry_base::time::{Clock, SystemClock};
 use skerry_cli::bench::servers::commands::{PORTS, ServerCommand};
 use skerry_cli::bench::target::{ClientOptions, OtherClient, OtherSystem, System};
 use skerry_cli::bench::workload::BATCH_SIZE_MAX;
-use skerry_cli::cluster::Api;
 use skerry_cli::error::{Error, Result};
+use skerry_cli::load_client::RpcMode;
 use skerry_cli::supervisor::free_ports;
 use skerry_proto::etcdserverpb::request_op::Request::{RequestPut, RequestRange};
 use skerry_proto::etcdserverpb::response_op::Response::ResponseRange;
@@ -97,16 +97,16 @@ impl OtherSystem for Etcd {
                 "--logger=zap".to_string(),
                 "--log-level=error".to_string(),
             ];
-            let mut words = flags.map(OsString::from).to_vec();
-            words.extend(["--data-dir".into(), directory.join(name(number)).into_os_string()]);
+            let mut args = flags.map(OsString::from).to_vec();
+            args.extend(["--data-dir".into(), directory.join(name(number)).into_os_string()]);
 
             ServerCommand {
                 name: name(number),
                 program: "etcd".into(),
-                words,
+                args,
                 address,
                 ready_line: None,
-                statuses: Vec::new(),
+                status_addresses: Vec::new(),
             }
         };
         Ok((0..count).map(command).collect())
@@ -117,7 +117,7 @@ impl OtherSystem for Etcd {
     }
 
     fn connect(&self, members: &[String], options: ClientOptions) -> Result<Box<dyn OtherClient>> {
-        if options.api == Api::Batch {
+        if options.api == RpcMode::Batch {
             return Err(Error("etcd has no batch commands".to_string()));
         }
 
@@ -125,7 +125,7 @@ impl OtherSystem for Etcd {
         Ok(Box::new(Client {
             channels: addresses.map(|address| channel(address)).collect::<Result<_>>()?,
             next: AtomicUsize::new(0),
-            patience: options.patience,
+            patience: options.timeout,
             attempt_timeout: self.attempt_timeout,
             repeated: AtomicU64::new(0),
         }))
@@ -173,7 +173,7 @@ impl Client {
 
 #[tonic::async_trait]
 impl OtherClient for Client {
-    fn repeated(&self) -> u64 {
+    fn retries(&self) -> u64 {
         self.repeated.load(Ordering::Relaxed)
     }
 
@@ -229,7 +229,7 @@ fn channel(member: &str) -> Result<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{member}"))
         .map_err(|error| Error(format!("{member} is not a valid address: {error}")))?;
     // The same sockets as for Skerry, which gather their writes.
-    Ok(skerry_security::Dialer::default().lazy(&endpoint))
+    Ok(skerry_security::Dialer::default().connect_lazy(&endpoint))
 }
 
 async fn call<Q, A>(

@@ -23,7 +23,7 @@ use skerry_proto::types::RegionId;
 use skerry_raftstore::engine::keys::data_key;
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 use skerry_raftstore::message::reply::Reply;
-use skerry_raftstore::message::{Command, CommandKind, RequestContext, Written};
+use skerry_raftstore::message::{Command, CommandKind, RequestContext, WriteReceipt};
 use tokio::runtime::{Builder, Runtime};
 
 /// The default value size.
@@ -55,7 +55,7 @@ pub fn put_into(
     region: &Region,
     number: u64,
     value_bytes: usize,
-    reply: Reply<Written>,
+    reply: Reply<WriteReceipt>,
 ) -> Command {
     let mut user_key = region.start_key.to_vec();
     user_key.resize(2, 0);

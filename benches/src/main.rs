@@ -11,7 +11,7 @@ use skerry_benches::compare::{self, Options, Result, machine};
 use skerry_benches::{etcd, page, scenario};
 use skerry_cli::bench::{LoadArguments, run_load};
 use skerry_cli::error::Error;
-use skerry_cli::process::runtime;
+use skerry_cli::process::build_runtime;
 use skerry_cli::supervisor;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -98,11 +98,11 @@ fn run(command: Command) -> std::result::Result<(), Error> {
                 arguments.target = etcd::FOR_LOAD;
             }
             arguments.program.get_or_insert(skerry);
-            runtime(0)?.block_on(run_load(&arguments))
+            build_runtime(0)?.block_on(run_load(&arguments))
         }
         Command::Scenario(mut arguments) => {
             arguments.program.get_or_insert(skerry);
-            runtime(0)?.block_on(scenario::run(arguments))
+            build_runtime(0)?.block_on(scenario::run(arguments))
         }
         Command::Guarded(arguments) => supervisor::run(arguments),
     }

@@ -54,13 +54,13 @@ use skerry_raftstore::config::{RaftConfig, RaftEngineConfig, RocksConfig};
 use skerry_raftstore::engine::log::raft_engine::RaftEngineLog;
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::engine::{ColumnFamily, Engine as _, WriteBatch, keys};
-use skerry_raftstore::message::effects::{RegionReport, SplitAsk};
-use skerry_raftstore::message::outside::ReportSink;
+use skerry_raftstore::message::effects::{AskSplit, RegionReport};
+use skerry_raftstore::message::external::ReportSink;
 use skerry_raftstore::message::reply::{Outcome, Refusal, Reply};
 use skerry_raftstore::message::{Command, CommandKind, Consistency, RequestContext};
 use skerry_raftstore::store::bootstrap::bootstrap;
 use skerry_raftstore::store::threads::{RunningStore, StoreHandle};
-use skerry_raftstore::store::{Store, StoreParts};
+use skerry_raftstore::store::{Store, StoreOptions};
 use slog::{Discard, Logger, o};
 
 use crate::wire::{Kind, Wire, accept, read_frame, store_in, write_frame};
@@ -111,7 +111,7 @@ impl Node {
             bootstrap(&engine, &log, &first_region(*id))?;
         }
         let engine = Arc::new(engine);
-        let store = Store::open(StoreParts {
+        let store = Store::open(StoreOptions {
             store_id: StoreId::new(*id),
             engine: engine.clone(),
             log: Arc::new(log),
@@ -159,7 +159,7 @@ impl Node {
     }
 
     fn leads(&self) -> bool {
-        self.running.handle().led(REGION).is_some()
+        self.running.handle().local_leader(REGION).is_some()
     }
 }
 
@@ -197,7 +197,7 @@ struct NoScheduler;
 impl ReportSink for NoScheduler {
     fn report(&self, _reports: Vec<RegionReport>) {}
 
-    fn ask_splits(&self, _asks: Vec<SplitAsk>) {}
+    fn request_splits(&self, _asks: Vec<AskSplit>) {}
 }
 
 // ---- 2. The membership -----------------------------------------------------------------------------------------
@@ -207,7 +207,7 @@ impl ReportSink for NoScheduler {
 fn run_membership(wire: &Wire, stopped: &Receiver<()>) {
     while stopped.recv_timeout(PAUSE) == Err(RecvTimeoutError::Timeout) {
         let Some(store) = store_in(&wire.slot) else { return };
-        if store.led(REGION).is_none() {
+        if store.local_leader(REGION).is_none() {
             continue;
         }
         for &id in wire.addresses.keys() {
@@ -256,7 +256,7 @@ impl Wire {
         });
         let context =
             RequestContext { region_id: REGION, epoch: region.epoch(), ..Default::default() };
-        store.command(Command { context, kind: make(reply) });
+        store.send_command(Command { context, kind: make(reply) });
         outcomes.recv_timeout(time).ok()
     }
 }

@@ -21,7 +21,7 @@ pub const SHORT_KEY_BYTES: usize = 8;
 
 /// How TiKV's transactional clients read a boundary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Form {
+pub enum BoundaryForm {
     /// One encoded key, or the open end of the key space.
     Encoded,
     /// They fail to decode it.
@@ -31,13 +31,13 @@ pub enum Form {
     Misleading,
 }
 
-impl Form {
-    pub fn of(boundary: &[u8]) -> Form {
+impl BoundaryForm {
+    pub fn classify(boundary: &[u8]) -> BoundaryForm {
         match codec::decode_bytes(boundary) {
-            Ok((key, [])) if !key.is_empty() => Form::Encoded,
-            Ok(_) => Form::Misleading,
-            Err(_) if boundary.is_empty() => Form::Encoded,
-            Err(_) => Form::Raw,
+            Ok((key, [])) if !key.is_empty() => BoundaryForm::Encoded,
+            Ok(_) => BoundaryForm::Misleading,
+            Err(_) if boundary.is_empty() => BoundaryForm::Encoded,
+            Err(_) => BoundaryForm::Raw,
         }
     }
 }
@@ -61,12 +61,14 @@ pub fn check(
     region: KeyBounds<'_>,
     policy: RawBoundaries,
 ) -> Result<(), BoundaryError> {
-    match (Form::of(key), policy) {
-        (Form::Encoded, _) | (Form::Raw, RawBoundaries::Allow) => Ok(()),
+    match (BoundaryForm::classify(key), policy) {
+        (BoundaryForm::Encoded, _) | (BoundaryForm::Raw, RawBoundaries::Allow) => Ok(()),
         // Every request that would meet the new boundary already fails at the old one.
-        (Form::Raw, RawBoundaries::Keep) if is_beside_raw_boundary(key, region) => Ok(()),
-        (Form::Raw, _) => Err(BoundaryError::Raw(key.to_vec())),
-        (Form::Misleading, _) => Err(BoundaryError::Misleading),
+        (BoundaryForm::Raw, RawBoundaries::Keep) if is_adjacent_to_raw_boundary(key, region) => {
+            Ok(())
+        }
+        (BoundaryForm::Raw, _) => Err(BoundaryError::Raw(key.to_vec())),
+        (BoundaryForm::Misleading, _) => Err(BoundaryError::Misleading),
     }
 }
 
@@ -90,16 +92,20 @@ pub fn for_request(
 }
 
 /// Whether `key` and one end of `range` are both raw, with no encoded key between them.
-pub fn is_beside_raw_boundary(key: &[u8], range: KeyBounds<'_>) -> bool {
+pub fn is_adjacent_to_raw_boundary(key: &[u8], range: KeyBounds<'_>) -> bool {
     let is_beside = |end: &[u8]| {
-        Form::of(end) == Form::Raw && codec::first_key_from(end) == codec::first_key_from(key)
+        BoundaryForm::classify(end) == BoundaryForm::Raw
+            && codec::first_key_from(end) == codec::first_key_from(key)
     };
-    Form::of(key) == Form::Raw && (is_beside(range.start) || is_beside(range.end))
+    BoundaryForm::classify(key) == BoundaryForm::Raw
+        && (is_beside(range.start) || is_beside(range.end))
 }
 
 /// Whether split checks have narrowed `region` down to keys that they cannot divide under `policy`.
 pub fn is_indivisible(region: KeyBounds<'_>, policy: RawBoundaries) -> bool {
-    if region.end.is_empty() || [region.start, region.end].map(Form::of) != [Form::Encoded; 2] {
+    if region.end.is_empty()
+        || [region.start, region.end].map(BoundaryForm::classify) != [BoundaryForm::Encoded; 2]
+    {
         return false;
     }
 
@@ -133,10 +139,12 @@ impl KeyFormatter {
 
     /// Formats a boundary. One that is not an encoded key is marked, as in `session/5 (raw)`. An open end is empty.
     pub fn boundary(&self, boundary: &[u8]) -> String {
-        match Form::of(boundary) {
-            Form::Encoded if boundary.is_empty() => String::new(),
-            Form::Encoded => self.key(&codec::first_key_from(boundary)),
-            Form::Raw | Form::Misleading => format!("{} (raw)", (self.escape)(boundary)),
+        match BoundaryForm::classify(boundary) {
+            BoundaryForm::Encoded if boundary.is_empty() => String::new(),
+            BoundaryForm::Encoded => self.key(&codec::first_key_from(boundary)),
+            BoundaryForm::Raw | BoundaryForm::Misleading => {
+                format!("{} (raw)", (self.escape)(boundary))
+            }
         }
     }
 
@@ -169,7 +177,7 @@ mod tests {
         ) {
             for policy in [RawBoundaries::Unreported, RawBoundaries::Keep, RawBoundaries::Remove] {
                 match for_request(&key, KeyBounds::ALL, policy) {
-                    Ok(boundary) => prop_assert_eq!(Form::of(&boundary), Form::Encoded),
+                    Ok(boundary) => prop_assert_eq!(BoundaryForm::classify(&boundary), BoundaryForm::Encoded),
                     Err(_) => prop_assert!(key.len() > SHORT_KEY_BYTES),
                 }
             }

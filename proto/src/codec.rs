@@ -27,7 +27,7 @@ use crate::error::{Error, Result};
 use crate::types::KeyspaceId;
 
 /// With API version 1, the last region always starts at this key, encoded.
-pub const V1_LAST_CUT: [u8; 8] = [0xFF; 8];
+pub const V1_LAST_SPLIT_KEY: [u8; 8] = [0xFF; 8];
 
 /// Key bytes per group.
 const GROUP: usize = 8;

@@ -17,8 +17,8 @@ const NAME_BYTES_MAX: usize = 48;
 
 /// Transactional clients decode every region boundary. So a tenant's is an encoded key: eight bytes of 0xFF, `etc` and
 /// the id, with the markers and the padding of [`crate::codec`].
-const BEFORE_ID: &[u8; 12] = b"\xff\xff\xff\xff\xff\xff\xff\xff\xffetc";
-const AFTER_ID: &[u8; 2] = b"\x00\xfe";
+const KEY_PREFIX: &[u8; 12] = b"\xff\xff\xff\xff\xff\xff\xff\xff\xffetc";
+const KEY_SUFFIX: &[u8; 2] = b"\x00\xfe";
 
 /// Identifies one "etcd cluster". From 1, and below `u32::MAX`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -30,8 +30,8 @@ impl TenantId {
 
     /// Returns the first id whose region does not start before `key`, or [`TenantId::END`].
     pub fn first_from(key: &[u8]) -> TenantId {
-        let Some(rest) = key.strip_prefix(BEFORE_ID) else {
-            return if key < &BEFORE_ID[..] { TenantId(1) } else { TenantId::END };
+        let Some(rest) = key.strip_prefix(KEY_PREFIX) else {
+            return if key < &KEY_PREFIX[..] { TenantId(1) } else { TenantId::END };
         };
         let id = u32::from_be_bytes(std::array::from_fn(|at| rest.get(at).copied().unwrap_or(0)));
         TenantId(id.saturating_add((key > &TenantId(id).start_key()[..]).into()).max(1))
@@ -40,9 +40,9 @@ impl TenantId {
     /// The start of its region, and the prefix of its rows.
     pub fn start_key(self) -> [u8; 18] {
         let mut key = [0; 18];
-        key[..12].copy_from_slice(BEFORE_ID);
+        key[..12].copy_from_slice(KEY_PREFIX);
         key[12..16].copy_from_slice(&self.0.to_be_bytes());
-        key[16..].copy_from_slice(AFTER_ID);
+        key[16..].copy_from_slice(KEY_SUFFIX);
         key
     }
 
@@ -51,20 +51,20 @@ impl TenantId {
     }
 
     /// Returns the tenant whose range is exactly that of `region`. It need not exist.
-    pub fn of_region(region: &metapb::Region) -> Option<TenantId> {
-        let id = region.start_key.strip_prefix(BEFORE_ID)?.strip_suffix(AFTER_ID)?;
+    pub fn from_region(region: &metapb::Region) -> Option<TenantId> {
+        let id = region.start_key.strip_prefix(KEY_PREFIX)?.strip_suffix(KEY_SUFFIX)?;
         let tenant = TenantId(u32::from_be_bytes(id.try_into().ok()?));
         (region.end_key == tenant.end_key()[..]).then_some(tenant)
     }
 }
 
 /// The range of all tenants.
-pub const RESERVED: KeyBounds<'static> =
-    KeyBounds::new(BEFORE_ID, b"\xff\xff\xff\xff\xff\xff\xff\xff\xffetd");
+pub const RESERVED_RANGE: KeyBounds<'static> =
+    KeyBounds::new(KEY_PREFIX, b"\xff\xff\xff\xff\xff\xff\xff\xff\xffetd");
 
 /// Whether a boundary lies in the range of tenants, where regions are split only to create one.
 pub fn is_reserved(boundary: &[u8]) -> bool {
-    boundary.starts_with(BEFORE_ID)
+    boundary.starts_with(KEY_PREFIX)
 }
 
 /// A name is a label of a host name, because clients without TLS choose their tenant by it.

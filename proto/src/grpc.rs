@@ -111,7 +111,7 @@ pub struct Client<S: ?Sized> {
 
 impl<S: ?Sized> Clone for Client<S> {
     fn clone(&self) -> Self {
-        Client::of(self.caller.0.clone())
+        Client::from_grpc(self.caller.0.clone())
     }
 }
 
@@ -122,12 +122,12 @@ impl<S: Methods + ?Sized> fmt::Debug for Client<S> {
 }
 
 impl<S: ?Sized> Client<S> {
-    fn of(grpc: tonic::client::Grpc<Channel>) -> Self {
+    fn from_grpc(grpc: tonic::client::Grpc<Channel>) -> Self {
         Client { caller: Caller(grpc), service: PhantomData }
     }
 
     pub fn new(channel: Channel) -> Self {
-        Client::of(tonic::client::Grpc::new(channel))
+        Client::from_grpc(tonic::client::Grpc::new(channel))
     }
 
     /// Connects to `url`, without TLS.
@@ -137,15 +137,15 @@ impl<S: ?Sized> Client<S> {
 
     /// Replaces the limit of 4 MiB for a response.
     pub fn max_decoding_message_size(self, bytes: usize) -> Self {
-        Client::of(self.caller.0.max_decoding_message_size(bytes))
+        Client::from_grpc(self.caller.0.max_decoding_message_size(bytes))
     }
 
     pub fn send_compressed(self, encoding: CompressionEncoding) -> Self {
-        Client::of(self.caller.0.send_compressed(encoding))
+        Client::from_grpc(self.caller.0.send_compressed(encoding))
     }
 
     pub fn accept_compressed(self, encoding: CompressionEncoding) -> Self {
-        Client::of(self.caller.0.accept_compressed(encoding))
+        Client::from_grpc(self.caller.0.accept_compressed(encoding))
     }
 }
 
@@ -159,7 +159,7 @@ impl Caller {
         Ok(PathAndQuery::from_static(path))
     }
 
-    fn undecoded(
+    fn unary_undecoded(
         &mut self,
         path: &'static str,
         request: Request<Box<dyn Encode>>,
@@ -175,7 +175,7 @@ impl Caller {
         path: &'static str,
         request: Request<impl Message + 'static>,
     ) -> Reply<'_, A> {
-        let reply = self.undecoded(path, request.map(erase));
+        let reply = self.unary_undecoded(path, request.map(erase));
         Box::pin(async move {
             let (metadata, bytes, extensions) = reply.await?.into_parts();
             Ok(Response::from_parts(metadata, decode(bytes)?, extensions))
@@ -239,8 +239,8 @@ pub struct Server<S: ?Sized> {
 #[derive(Clone, Copy, Default)]
 struct Settings {
     request_bytes_max: Option<usize>,
-    accepts: Option<CompressionEncoding>,
-    sends: Option<CompressionEncoding>,
+    accept_encoding: Option<CompressionEncoding>,
+    send_encoding: Option<CompressionEncoding>,
 }
 
 impl<S: ?Sized> Clone for Server<S> {
@@ -261,13 +261,13 @@ impl<S: ?Sized> Server<S> {
     }
 
     pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-        self.settings.accepts = Some(encoding);
+        self.settings.accept_encoding = Some(encoding);
         self
     }
 
     /// Compresses responses for the clients that accept it.
     pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-        self.settings.sends = Some(encoding);
+        self.settings.send_encoding = Some(encoding);
         self
     }
 }
@@ -298,7 +298,7 @@ where
 /// A method of the trait `S`.
 type Method<S, Q, A> = for<'a> fn(&'a S, Request<Q>) -> Reply<'a, A>;
 
-type Handle<Q, A> = Box<dyn FnMut(Request<Q>) -> Reply<'static, A> + Send>;
+type BoundHandler<Q, A> = Box<dyn FnMut(Request<Q>) -> Reply<'static, A> + Send>;
 
 /// Binds `method` to its handler, between a conversion of its request and one of its response.
 fn bind<S: Methods + ?Sized, R: Send + 'static, Q: Send + 'static, A: 'static, B: 'static>(
@@ -306,7 +306,7 @@ fn bind<S: Methods + ?Sized, R: Send + 'static, Q: Send + 'static, A: 'static, B
     before: fn(R) -> Result<Q, Status>,
     method: Method<S, Q, A>,
     after: fn(A) -> B,
-) -> Handle<R, B> {
+) -> BoundHandler<R, B> {
     Box::new(move |request| {
         let handler = Arc::clone(&handler);
         Box::pin(async move {
@@ -334,18 +334,18 @@ impl Call {
     }
 
     fn grpc<T: Send + 'static>(&self, codec: Codec<T>) -> Grpc<Codec<T>> {
-        let Settings { request_bytes_max, accepts, sends } = self.settings;
+        let Settings { request_bytes_max, accept_encoding, send_encoding } = self.settings;
         let grpc =
             request_bytes_max.into_iter().fold(Grpc::new(codec), Grpc::max_decoding_message_size);
-        let grpc = accepts.into_iter().fold(grpc, Grpc::accept_compressed);
-        sends.into_iter().fold(grpc, Grpc::send_compressed)
+        let grpc = accept_encoding.into_iter().fold(grpc, Grpc::accept_compressed);
+        send_encoding.into_iter().fold(grpc, Grpc::send_compressed)
     }
 
     pub(crate) fn unimplemented(self) -> Responding {
         Box::pin(async { Ok(Status::unimplemented("").into_http()) })
     }
 
-    fn undecoded(self, handle: Handle<Bytes, Box<dyn Encode>>) -> Responding {
+    fn unary_undecoded(self, handle: BoundHandler<Bytes, Box<dyn Encode>>) -> Responding {
         let mut grpc = self.grpc(UNDECODED);
         Box::pin(async move { Ok(grpc.unary(service_fn(handle), self.request).await) })
     }
@@ -355,7 +355,7 @@ impl Call {
         handler: Arc<S>,
         method: Method<S, impl Message + Default + 'static, impl Message + 'static>,
     ) -> Responding {
-        self.undecoded(bind(handler, decode, method, erase))
+        self.unary_undecoded(bind(handler, decode, method, erase))
     }
 
     pub(crate) fn server_streaming<S: Methods + ?Sized>(

@@ -20,7 +20,7 @@
 //! | `watchpb` | watches of ranges |
 //! | `tikvpb`, `etcdpb` | the store's service; etcd's tenants |
 //! | `error`, `redaction` | decoding errors; keys of users in logs |
-//! | `split_limits`, `sum`, `tenant` | limits on splits; checksums of pairs; the names of tenants |
+//! | `split_limits`, `sum`, `quota_scope` | limits on splits; checksums of pairs; the names of tenants |
 //! | `types` | newtypes for ids, terms, indexes and timestamps |
 //! | `codec` | the order-preserving encoding of keys |
 //! | `region` | queries on a region's key range, epoch and peers |
@@ -41,12 +41,12 @@ pub mod error;
 pub mod etcd;
 #[cfg(feature = "services")]
 pub mod grpc;
+pub mod quota_scope;
 pub mod redaction;
 pub mod region;
 pub mod shape;
 pub mod split_limits;
 mod sum;
-pub mod tenant;
 pub mod types;
 
 /// The label in which a store names its API version.

@@ -35,18 +35,23 @@ pub struct Shape {
 
 impl Shape {
     /// Returns the shape of the method at `path`, such as `/tikvpb.Tikv/RawGet`.
-    pub fn of(path: &str) -> Option<Shape> {
+    pub fn for_method(path: &str) -> Option<Shape> {
         of_path(path)
     }
 
     /// Returns the memory that `request` takes besides its own bytes, or `None` if it is malformed. Stops counting
     /// above `bytes_max`.
     pub fn decoded_bytes(self, request: &[u8], bytes_max: usize) -> Option<usize> {
-        count(self.message, request, bytes_max, DEPTH_MAX)
+        estimate_decoded_bytes(self.message, request, bytes_max, DEPTH_MAX)
     }
 }
 
-fn count(message: usize, mut rest: &[u8], bytes_max: usize, depth: usize) -> Option<usize> {
+fn estimate_decoded_bytes(
+    message: usize,
+    mut rest: &[u8],
+    bytes_max: usize,
+    depth: usize,
+) -> Option<usize> {
     let mut bytes = 0;
     while !rest.is_empty() && bytes <= bytes_max {
         let (number, wire_type) = decode_key(&mut rest).ok()?;
@@ -60,7 +65,12 @@ fn count(message: usize, mut rest: &[u8], bytes_max: usize, depth: usize) -> Opt
         let content = rest.split_off(..length)?;
         let more = match MESSAGES[message].iter().find(|field| field.0 == number) {
             Some((_, Field::Message(nested, own))) => {
-                own + count(*nested, content, bytes_max - bytes, depth.checked_sub(1)?)?
+                own + estimate_decoded_bytes(
+                    *nested,
+                    content,
+                    bytes_max - bytes,
+                    depth.checked_sub(1)?,
+                )?
             }
             Some((_, Field::Keys)) => KEY_BYTES,
             // Each byte of a packed list can be a number.
@@ -82,7 +92,9 @@ mod tests {
     use crate::tikvpb::batch_commands_request::{Request, request::Cmd};
 
     fn counted(method: &str, request: &[u8]) -> Option<usize> {
-        Shape::of(&format!("/tikvpb.Tikv/{method}")).unwrap().decoded_bytes(request, 1 << 20)
+        Shape::for_method(&format!("/tikvpb.Tikv/{method}"))
+            .unwrap()
+            .decoded_bytes(request, 1 << 20)
     }
 
     #[test]
@@ -108,9 +120,9 @@ mod tests {
     fn groups_cut_fields_and_endless_nesting_are_malformed() {
         assert_eq!(counted("RawPut", b"\x13\x14"), None);
         assert_eq!(counted("RawPut", b"\x12\x05a"), None);
-        let get = Shape::of("/tikvpb.Tikv/KvGet").unwrap().message;
+        let get = Shape::for_method("/tikvpb.Tikv/KvGet").unwrap().message;
         assert_eq!(
-            [0, 1].map(|depth| count(get, b"\x0a\0", 100, depth)),
+            [0, 1].map(|depth| estimate_decoded_bytes(get, b"\x0a\0", 100, depth)),
             [None, Some(FIELD_BYTES)]
         );
     }

@@ -22,7 +22,7 @@ static ALARM: OnceLock<Alarm> = OnceLock::new();
 
 thread_local! {
     /// Whether this thread works for the store.
-    static IS_WATCHED: Cell<bool> = const { Cell::new(false) };
+    static RAISES_ALARM: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Sets the alarm of this process. It returns only if it has failed. Only the first call has effect.
@@ -37,13 +37,13 @@ pub fn raise_alarm(error: &Error) {
     }
 }
 
-pub(crate) fn watch_thread(is_watched: bool) {
-    IS_WATCHED.set(is_watched);
+pub(crate) fn set_thread_raises_alarm(is_watched: bool) {
+    RAISES_ALARM.set(is_watched);
 }
 
 /// Ends the process because an actor cannot go on.
-pub(crate) fn fail(error: &Error) -> ! {
-    if IS_WATCHED.get() {
+pub(crate) fn exit_on_error(error: &Error) -> ! {
+    if RAISES_ALARM.get() {
         raise_alarm(error);
     }
     fatal(&error.to_string())
@@ -51,19 +51,22 @@ pub(crate) fn fail(error: &Error) -> ! {
 
 #[cfg(test)]
 mod tests {
-    use skerry_base::time::last_words;
+    use skerry_base::time::stderr_of_fatal_test;
 
     use super::*;
 
     fn meet_corruption() {
         set_alarm(|_| fatal("the alarm is raised"));
-        fail(&Error::Corrupted { what: "a table".into(), reason: "a bit has flipped".into() });
+        exit_on_error(&Error::Corrupted {
+            what: "a table".into(),
+            reason: "a bit has flipped".into(),
+        });
     }
 
     #[test]
     #[ignore = "ends its process"]
     fn fails_on_a_watched_thread() {
-        watch_thread(true);
+        set_thread_raises_alarm(true);
         meet_corruption();
     }
 
@@ -75,7 +78,11 @@ mod tests {
 
     #[test]
     fn only_a_watched_thread_raises_the_alarm() {
-        assert!(last_words("corruption::tests::fails_on_a_watched_thread").contains("alarm"));
-        assert!(last_words("corruption::tests::fails_on_another_thread").contains("a table"));
+        assert!(
+            stderr_of_fatal_test("corruption::tests::fails_on_a_watched_thread").contains("alarm")
+        );
+        assert!(
+            stderr_of_fatal_test("corruption::tests::fails_on_another_thread").contains("a table")
+        );
     }
 }

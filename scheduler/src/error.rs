@@ -28,12 +28,12 @@ pub enum Error {
     Recover(String),
 
     /// Caller: it was configured for another cluster.
-    #[error("this is cluster {own}, the request is for cluster {asked}")]
+    #[error("this is cluster {own}, the request is for cluster {requested}")]
     WrongCluster {
         /// The id of this cluster.
         own: u64,
         /// The id in the request; 0 if it names none.
-        asked: u64,
+        requested: u64,
     },
 
     /// Caller: the request lacks a required field.
@@ -75,9 +75,9 @@ pub enum Error {
     /// Operator of a new store: the address belongs to a store with a recent heartbeat.
     #[error(
         "store {store} has address {address} already. It has sent no heartbeat for {silent_seconds} s, and can be \
-         replaced after {patience_seconds} s. If its disk is not lost, put its data directory back"
+         replaced after {timeout_seconds} s. If its disk is not lost, put its data directory back"
     )]
-    AddressOfSpeakingStore {
+    AddressHeldByLiveStore {
         /// The current owner of the address.
         store: u64,
         /// The address both want.
@@ -85,7 +85,7 @@ pub enum Error {
         /// How long it has been silent.
         silent_seconds: u64,
         /// The silence after which it counts as disconnected.
-        patience_seconds: u64,
+        timeout_seconds: u64,
     },
 
     /// Operator of a new store: the address belongs to a silent store. Some regions still need it.
@@ -94,7 +94,7 @@ pub enum Error {
          majority without it. Put its data directory back, or start the other stores; or accept the loss with `skerry \
          ctl store offline {store} --destroyed`"
     )]
-    AddressOfSilentStore {
+    AddressHeldBySilentStore {
         /// The current owner of the address.
         store: u64,
         /// The address both want.
@@ -119,7 +119,7 @@ pub enum Error {
     #[error(
         "it is an old copy: store {store} has reached generation {known}, and this directory has {found}"
     )]
-    OldCopy { store: u64, known: u64, found: u64 },
+    StaleCopy { store: u64, known: u64, found: u64 },
 
     /// Caller: check whether the change was made.
     #[error("the scheduler's leader changed during the request, so its outcome is unknown")]
@@ -176,14 +176,14 @@ impl Error {
             }
             Error::WrongCluster { .. } | Error::Malformed(_) => return None,
             Error::NotLeader | Error::OutcomeUnknown | Error::TimeUnknown => return None,
-            Error::OldCopy { .. } => ErrorType::DataCompacted,
+            Error::StaleCopy { .. } => ErrorType::DataCompacted,
             Error::NotBootstrapped => ErrorType::NotBootstrapped,
             Error::AlreadyBootstrapped => ErrorType::AlreadyBootstrapped,
             Error::StoreTombstone(_) => ErrorType::StoreTombstone,
             Error::IncompatibleVersion { .. } => ErrorType::IncompatibleVersion,
             Error::AddressInUse { .. } => ErrorType::Unknown,
-            Error::AddressOfSpeakingStore { .. } => ErrorType::DuplicatedEntry,
-            Error::AddressOfSilentStore { .. } => ErrorType::DuplicatedEntry,
+            Error::AddressHeldByLiveStore { .. } => ErrorType::DuplicatedEntry,
+            Error::AddressHeldBySilentStore { .. } => ErrorType::DuplicatedEntry,
             Error::UnknownStore(_) | Error::NoSuchStore(_) => ErrorType::Unknown,
             Error::InvalidValue(_) => ErrorType::InvalidValue,
             Error::StaleRegion(_) => ErrorType::Unknown,

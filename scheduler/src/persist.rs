@@ -74,9 +74,9 @@ use skerry_raftstore::engine::{
 };
 
 use crate::Result;
-use crate::gc::{Barrier, BarrierName, Points};
-use crate::schedule::balance::{Name, Spec};
-use crate::schedule::rules::{Book, Rules};
+use crate::gc::{Barrier, BarrierName, KeyspaceSafePoints};
+use crate::schedule::balance::{BalancerName, BalancerSpec};
+use crate::schedule::rules::{RuleConfig, Rules};
 use crate::state::member_list::MemberList;
 use crate::state::records::{Overrides, Record};
 use crate::state::stores::StoreTuning;
@@ -96,23 +96,23 @@ pub enum Change {
     /// A store is registered.
     Store(Store),
     /// A store that was a tombstone is not listed any more.
-    StoreGone(StoreId),
+    StoreRemoved(StoreId),
     /// There was a store of this id, which must not come back. Kept for as long as the cluster lives.
-    StoreForgotten(StoreId),
+    StoreIdRetired(StoreId),
     /// A store's weights and limits.
     Tuning(StoreId, StoreTuning),
     /// A store's weights and limits are removed.
-    TuningGone(StoreId),
+    TuningRemoved(StoreId),
     /// Runtime overrides of the configuration file.
     Settings(Map<String, Value>),
     /// These balancers are on.
-    Balancers(Vec<Spec>),
+    Balancers(Vec<BalancerSpec>),
     /// These are the placement rules.
-    Rules(Book),
+    Rules(RuleConfig),
     /// A region is added or updated.
     Region(Region),
     /// A region is gone: others have its range.
-    RegionGone(RegionId),
+    RegionRemoved(RegionId),
     /// Ids up to and including this one may be used.
     IdBound(u64),
     /// Timestamps below this many milliseconds may be used.
@@ -122,19 +122,19 @@ pub enum Change {
     /// Stores may have heard of this limit of timestamps.
     Watermark(u64),
     /// Versions that no read at or above this timestamp sees may be collected.
-    SafePoint(u64),
+    GcSafePoint(u64),
     /// Transactions that began at or below this timestamp are over.
     TxnSafePoint(u64),
     /// A keyspace has these safe points.
-    KeyspacePoints(u32, Points),
+    KeyspaceSafePoints(u32, KeyspaceSafePoints),
     /// A GC barrier is set.
     Barrier(BarrierName, Barrier),
     /// A GC barrier is removed.
-    BarrierGone(BarrierName),
+    BarrierRemoved(BarrierName),
     /// A range is about to be deleted with all its versions.
     RangeDeletion(RangeDeletion),
     /// The deletion of this timestamp is no longer listed.
-    RangeDeletionGone(u64),
+    RangeDeletionRemoved(u64),
     /// A keyspace exists.
     Keyspace(KeyspaceMeta),
     /// One of the scheduler's own records is written or removed.
@@ -142,13 +142,13 @@ pub enum Change {
     /// An etcd pair is written.
     EtcdKey(KeyValue),
     /// An etcd pair is deleted.
-    EtcdKeyGone(Bytes),
+    EtcdKeyRemoved(Bytes),
     /// The latest etcd revision.
     EtcdRevision(i64),
     /// A tenant of etcd's API is added or updated.
     EtcdTenant(Tenant),
     /// A deleted tenant has no data any more.
-    EtcdTenantGone(TenantId),
+    EtcdTenantRemoved(TenantId),
     /// Tenants have had the ids up to this one.
     EtcdTenantIdMax(u32),
     /// These are the members of the group.
@@ -158,7 +158,7 @@ pub enum Change {
     /// A store has been silent since this Unix millisecond, or is no longer.
     SilentSince(StoreId, Option<u64>),
     /// These temporary settings and pauses are in effect.
-    Temporary(Temporary),
+    TemporarySettings(TemporarySettings),
 }
 
 /// Where in an engine the rows are.
@@ -283,107 +283,112 @@ fn encode(change: &Change) -> (Vec<u8>, Option<Vec<u8>>) {
         Change::ClusterId(id) => (b"ci".to_vec(), number(id.get())),
         Change::Cluster(cluster) => (b"cm".to_vec(), Some(cluster.encode_to_vec())),
         Change::Format(format) => (b"cf".to_vec(), number(u64::from(*format))),
-        Change::Store(store) => (row(b's', store.id), Some(store.encode_to_vec())),
-        Change::StoreGone(id) => (row(b's', id.get()), None),
-        Change::StoreForgotten(id) => (row(b'f', id.get()), Some(Vec::new())),
-        Change::Tuning(id, tuning) => (row(b'w', id.get()), Some(json(tuning))),
-        Change::TuningGone(id) => (row(b'w', id.get()), None),
-        Change::Settings(settings) => (b"cs".to_vec(), Some(json(settings))),
-        Change::Balancers(specs) => (b"cb".to_vec(), Some(json(specs))),
-        Change::Rules(book) => (b"cr".to_vec(), Some(json(book))),
-        Change::Region(region) => (row(b'r', region.id), Some(region.encode_to_vec())),
-        Change::RegionGone(id) => (row(b'r', id.get()), None),
+        Change::Store(store) => (id_key(b's', store.id), Some(store.encode_to_vec())),
+        Change::StoreRemoved(id) => (id_key(b's', id.get()), None),
+        Change::StoreIdRetired(id) => (id_key(b'f', id.get()), Some(Vec::new())),
+        Change::Tuning(id, tuning) => (id_key(b'w', id.get()), Some(encode_json(tuning))),
+        Change::TuningRemoved(id) => (id_key(b'w', id.get()), None),
+        Change::Settings(settings) => (b"cs".to_vec(), Some(encode_json(settings))),
+        Change::Balancers(specs) => (b"cb".to_vec(), Some(encode_json(specs))),
+        Change::Rules(book) => (b"cr".to_vec(), Some(encode_json(book))),
+        Change::Region(region) => (id_key(b'r', region.id), Some(region.encode_to_vec())),
+        Change::RegionRemoved(id) => (id_key(b'r', id.get()), None),
         Change::IdBound(bound) => (b"i".to_vec(), number(*bound)),
         Change::TimestampLimit(limit_ms) => (b"t".to_vec(), number(*limit_ms)),
-        Change::TimestampLead(period) => (b"cl".to_vec(), Some(json(period))),
+        Change::TimestampLead(period) => (b"cl".to_vec(), Some(encode_json(period))),
         Change::Watermark(limit_ms) => (b"cw".to_vec(), number(*limit_ms)),
-        Change::SafePoint(safe_point) => (b"g".to_vec(), number(*safe_point)),
+        Change::GcSafePoint(safe_point) => (b"g".to_vec(), number(*safe_point)),
         Change::TxnSafePoint(safe_point) => (b"ct".to_vec(), number(*safe_point)),
-        Change::KeyspacePoints(id, points) => (row(b'p', u64::from(*id)), Some(json(points))),
-        Change::Barrier(name, barrier) => (barrier_row(name), Some(json(barrier))),
-        Change::BarrierGone(name) => (barrier_row(name), None),
-        Change::RangeDeletion(it) => (row(b'd', it.ts), Some(it.encode_to_vec())),
-        Change::RangeDeletionGone(ts) => (row(b'd', *ts), None),
+        Change::KeyspaceSafePoints(id, points) => {
+            (id_key(b'p', u64::from(*id)), Some(encode_json(points)))
+        }
+        Change::Barrier(name, barrier) => (barrier_key(name), Some(encode_json(barrier))),
+        Change::BarrierRemoved(name) => (barrier_key(name), None),
+        Change::RangeDeletion(it) => (id_key(b'd', it.ts), Some(it.encode_to_vec())),
+        Change::RangeDeletionRemoved(ts) => (id_key(b'd', *ts), None),
         Change::Record(record) => encode_record(record),
-        Change::EtcdKey(pair) => (etcd_row(&pair.key), Some(pair.encode_to_vec())),
-        Change::EtcdKeyGone(key) => (etcd_row(key), None),
+        Change::EtcdKey(pair) => (etcd_key(&pair.key), Some(pair.encode_to_vec())),
+        Change::EtcdKeyRemoved(key) => (etcd_key(key), None),
         Change::EtcdRevision(revision) => (b"ce".to_vec(), number(revision.cast_unsigned())),
-        Change::EtcdTenant(it) => (row(b'n', it.id.into()), Some(it.encode_to_vec())),
-        Change::EtcdTenantGone(id) => (row(b'n', id.0.into()), None),
+        Change::EtcdTenant(it) => (id_key(b'n', it.id.into()), Some(it.encode_to_vec())),
+        Change::EtcdTenantRemoved(id) => (id_key(b'n', id.0.into()), None),
         Change::EtcdTenantIdMax(id) => (b"cn".to_vec(), number(u64::from(*id))),
-        Change::MemberList(member_list) => (b"cg".to_vec(), Some(json(member_list))),
+        Change::MemberList(member_list) => (b"cg".to_vec(), Some(encode_json(member_list))),
         Change::LastLeader(id, store) => {
-            (row(b'u', id.get()), store.map(StoreId::get).and_then(number))
+            (id_key(b'u', id.get()), store.map(StoreId::get).and_then(number))
         }
-        Change::SilentSince(id, ms) => (row(b'v', id.get()), ms.and_then(number)),
-        Change::Temporary(temporary) => (b"y".to_vec(), Some(json(temporary))),
-        Change::Keyspace(keyspace) => {
-            (row(b'k', u64::from(keyspace.id.unwrap_or_default())), Some(keyspace.encode_to_vec()))
-        }
+        Change::SilentSince(id, ms) => (id_key(b'v', id.get()), ms.and_then(number)),
+        Change::TemporarySettings(temporary) => (b"y".to_vec(), Some(encode_json(temporary))),
+        Change::Keyspace(keyspace) => (
+            id_key(b'k', u64::from(keyspace.id.unwrap_or_default())),
+            Some(keyspace.encode_to_vec()),
+        ),
     }
 }
 
 fn decode(key: &[u8], value: &[u8]) -> Result<Change> {
     let change = match key {
         b"ci" => {
-            number(value).filter(|id| *id != 0).map(|id| Change::ClusterId(ClusterId::new(id)))
+            decode_u64(value).filter(|id| *id != 0).map(|id| Change::ClusterId(ClusterId::new(id)))
         }
         b"cb" => serde_json::from_slice(value).ok().map(Change::Balancers),
-        b"ce" => number(value).map(|it| Change::EtcdRevision(it.cast_signed())),
+        b"ce" => decode_u64(value).map(|it| Change::EtcdRevision(it.cast_signed())),
         // A newer format is not corruption, and needs another remedy.
-        b"cf" if number(value) > Some(format::NEWEST.into()) => {
+        b"cf" if decode_u64(value) > Some(format::NEWEST.into()) => {
             return Err(EngineError::NewerVersion { what: "the scheduler's data".into() }.into());
         }
-        b"cf" => number(value).and_then(|format| format.try_into().ok()).map(Change::Format),
+        b"cf" => decode_u64(value).and_then(|format| format.try_into().ok()).map(Change::Format),
         b"cl" => serde_json::from_slice(value).ok().map(Change::TimestampLead),
-        b"cm" => message(value).map(Change::Cluster),
-        b"cn" => number(value).and_then(|id| id.try_into().ok()).map(Change::EtcdTenantIdMax),
+        b"cm" => decode_message(value).map(Change::Cluster),
+        b"cn" => decode_u64(value).and_then(|id| id.try_into().ok()).map(Change::EtcdTenantIdMax),
         b"cr" => {
-            let book: Option<Book> = serde_json::from_slice(value).ok();
+            let book: Option<RuleConfig> = serde_json::from_slice(value).ok();
             // Validate here, because `Cluster::install` cannot refuse a row.
             book.filter(|book| Rules::new(book.clone()).is_ok()).map(Change::Rules)
         }
         b"cs" => serde_json::from_slice(value).ok().map(Change::Settings),
-        b"ct" => number(value).map(Change::TxnSafePoint),
-        b"cw" => number(value).map(Change::Watermark),
-        b"i" => number(value).map(Change::IdBound),
-        b"t" => number(value).map(Change::TimestampLimit),
-        b"g" => number(value).map(Change::SafePoint),
+        b"ct" => decode_u64(value).map(Change::TxnSafePoint),
+        b"cw" => decode_u64(value).map(Change::Watermark),
+        b"i" => decode_u64(value).map(Change::IdBound),
+        b"t" => decode_u64(value).map(Change::TimestampLimit),
+        b"g" => decode_u64(value).map(Change::GcSafePoint),
         [b's', id @ ..] => {
-            message(value).filter(|store: &Store| ids_match(id, store.id)).map(Change::Store)
+            decode_message(value).filter(|store: &Store| ids_match(id, store.id)).map(Change::Store)
         }
         [b'f', id @ ..] if value.is_empty() => {
-            number(id).map(StoreId::new).map(Change::StoreForgotten)
+            decode_u64(id).map(StoreId::new).map(Change::StoreIdRetired)
         }
-        [b'r', id @ ..] => {
-            message(value).filter(|region: &Region| ids_match(id, region.id)).map(Change::Region)
-        }
+        [b'r', id @ ..] => decode_message(value)
+            .filter(|region: &Region| ids_match(id, region.id))
+            .map(Change::Region),
         [b'w', id @ ..] => {
             let tuning = serde_json::from_slice(value).ok();
-            number(id).map(StoreId::new).zip(tuning).map(|(id, it)| Change::Tuning(id, it))
+            decode_u64(id).map(StoreId::new).zip(tuning).map(|(id, it)| Change::Tuning(id, it))
         }
         [b'e', key @ ..] => {
-            message(value).filter(|pair: &KeyValue| pair.key == key).and_then(decode_pair)
+            decode_message(value).filter(|pair: &KeyValue| pair.key == key).and_then(decode_pair)
         }
         b"cg" => serde_json::from_slice(value).ok().map(Change::MemberList),
-        b"y" => serde_json::from_slice(value).ok().map(Change::Temporary),
-        [b'u', id @ ..] => number(id)
-            .zip(number(value))
+        b"y" => serde_json::from_slice(value).ok().map(Change::TemporarySettings),
+        [b'u', id @ ..] => decode_u64(id)
+            .zip(decode_u64(value))
             .map(|(id, store)| Change::LastLeader(RegionId::new(id), Some(StoreId::new(store)))),
-        [b'v', id @ ..] => number(id)
-            .zip(number(value))
+        [b'v', id @ ..] => decode_u64(id)
+            .zip(decode_u64(value))
             .map(|(id, ms)| Change::SilentSince(StoreId::new(id), Some(ms))),
-        [b'd', ..] => message(value).map(Change::RangeDeletion),
-        [b'k', ..] => message(value).map(Change::Keyspace),
-        [b'n', ..] => message(value).map(Change::EtcdTenant),
+        [b'd', ..] => decode_message(value).map(Change::RangeDeletion),
+        [b'k', ..] => decode_message(value).map(Change::Keyspace),
+        [b'n', ..] => decode_message(value).map(Change::EtcdTenant),
         [b'p', id @ ..] => {
-            let id = number(id).and_then(|id| u32::try_from(id).ok());
+            let id = decode_u64(id).and_then(|id| u32::try_from(id).ok());
             id.zip(serde_json::from_slice(value).ok())
-                .map(|(id, it)| Change::KeyspacePoints(id, it))
+                .map(|(id, it)| Change::KeyspaceSafePoints(id, it))
         }
         [b'b', name @ ..] => {
             let barrier = serde_json::from_slice(value).ok();
-            barrier_name(name).zip(barrier).map(|(name, barrier)| Change::Barrier(name, barrier))
+            decode_barrier_name(name)
+                .zip(barrier)
+                .map(|(name, barrier)| Change::Barrier(name, barrier))
         }
         _ => None,
     };
@@ -397,12 +402,12 @@ fn encode_record(record: &Record) -> (Vec<u8>, Option<Vec<u8>>) {
     let (name, value) = record.encode();
     let pair = KeyValue {
         key: format!("{RECORD_PREFIX}{name}").into(),
-        value: json(&value).into(),
+        value: encode_json(&value).into(),
         // To version 0.1.0, a pair of version 0 does not exist.
         version: 1,
         ..KeyValue::default()
     };
-    (etcd_row(&pair.key), (!value.is_null()).then(|| pair.encode_to_vec()))
+    (etcd_key(&pair.key), (!value.is_null()).then(|| pair.encode_to_vec()))
 }
 
 /// Returns `None` for a record that cannot be parsed.
@@ -416,24 +421,24 @@ fn decode_pair(pair: KeyValue) -> Option<Change> {
 }
 
 /// Values that no other program reads are stored as human-readable JSON.
-fn json(value: &impl Serialize) -> Vec<u8> {
+fn encode_json(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).expect("strings, numbers and lists of them have a form in JSON")
 }
 
 /// The key of a per-id row.
-fn row(kind: u8, id: u64) -> Vec<u8> {
+fn id_key(kind: u8, id: u64) -> Vec<u8> {
     let mut key = vec![kind];
     key.extend_from_slice(&id.to_be_bytes());
     key
 }
 
 /// The key of a client's pair.
-fn etcd_row(key: &[u8]) -> Vec<u8> {
+fn etcd_key(key: &[u8]) -> Vec<u8> {
     [b"e", key].concat()
 }
 
 /// The key of a barrier.
-fn barrier_row(name: &BarrierName) -> Vec<u8> {
+fn barrier_key(name: &BarrierName) -> Vec<u8> {
     match name.scope {
         Some(id) => [&[b'b', 2][..], &id.to_be_bytes(), name.name.as_bytes()].concat(),
         None => [&[b'b', u8::from(name.is_global)], name.name.as_bytes()].concat(),
@@ -441,37 +446,37 @@ fn barrier_row(name: &BarrierName) -> Vec<u8> {
 }
 
 /// Decodes a barrier key without its first byte.
-fn barrier_name(key: &[u8]) -> Option<BarrierName> {
+fn decode_barrier_name(key: &[u8]) -> Option<BarrierName> {
     let text = |name| std::str::from_utf8(name).ok();
     match key {
-        [0, name @ ..] => text(name).map(BarrierName::of),
+        [0, name @ ..] => text(name).map(BarrierName::new),
         [1, name @ ..] => text(name).map(BarrierName::global),
         [2, rest @ ..] => {
             let (id, name) = rest.split_first_chunk()?;
-            Some(BarrierName::within(Some(u32::from_be_bytes(*id)), text(name)?))
+            Some(BarrierName::scoped(Some(u32::from_be_bytes(*id)), text(name)?))
         }
         _ => None,
     }
 }
 
-fn number(value: &[u8]) -> Option<u64> {
+fn decode_u64(value: &[u8]) -> Option<u64> {
     value.try_into().ok().map(u64::from_be_bytes)
 }
 
-fn message<M: Message + Default>(value: &[u8]) -> Option<M> {
+fn decode_message<M: Message + Default>(value: &[u8]) -> Option<M> {
     // One copy for the row: the keys inside a region then share it.
     M::decode(Bytes::copy_from_slice(value)).ok()
 }
 
 fn ids_match(key: &[u8], id: u64) -> bool {
-    number(key) == Some(id)
+    decode_u64(key) == Some(id)
 }
 
 /// Temporary settings and pauses, each with its end in Unix milliseconds.
 #[derive(Clone, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
-pub struct Temporary {
+pub struct TemporarySettings {
     pub(crate) settings: Vec<(String, serde_json::Value, u64)>,
-    pub(crate) pauses: Vec<(Name, u64)>,
+    pub(crate) pauses: Vec<(BalancerName, u64)>,
 }
 
 #[cfg(test)]
@@ -480,7 +485,7 @@ mod tests {
     use skerry_raftstore::engine::memory::MemoryEngine;
 
     use super::*;
-    use crate::schedule::balance::Name;
+    use crate::schedule::balance::BalancerName;
     use crate::state::keyspace::default_keyspace;
 
     fn everything() -> Vec<Change> {
@@ -493,24 +498,27 @@ mod tests {
         };
         let barrier = Barrier { ts: 7, expires_ms: None };
         vec![
-            Change::Barrier(BarrierName::of("backup"), Barrier { ts: 8, expires_ms: Some(9) }),
+            Change::Barrier(BarrierName::new("backup"), Barrier { ts: 8, expires_ms: Some(9) }),
             Change::Barrier(BarrierName::global(""), barrier),
-            Change::Barrier(BarrierName::within(Some(7), "backup"), barrier),
-            Change::Balancers(vec![Spec { name: Name::EvictLeader, stores: [4].into() }]),
+            Change::Barrier(BarrierName::scoped(Some(7), "backup"), barrier),
+            Change::Balancers(vec![BalancerSpec {
+                name: BalancerName::EvictLeader,
+                stores: [4].into(),
+            }]),
             Change::EtcdRevision(9),
             Change::ClusterId(ClusterId::new(u64::MAX >> 1)),
             Change::Cluster(Cluster { id: 7, max_peer_count: 3 }),
             Change::EtcdTenantIdMax(6),
-            Change::Rules(Book::default()),
+            Change::Rules(RuleConfig::default()),
             Change::Settings(Map::from_iter([("store-limit".to_string(), 7.into())])),
             Change::TxnSafePoint(45),
             Change::EtcdKey(KeyValue { key: "/note".into(), version: 2, ..KeyValue::default() }),
-            Change::StoreForgotten(StoreId::new(9)),
-            Change::SafePoint(44),
+            Change::StoreIdRetired(StoreId::new(9)),
+            Change::GcSafePoint(44),
             Change::IdBound(2_000),
             Change::Keyspace(default_keyspace(5_000)),
             Change::EtcdTenant(Tenant { id: 5, name: "a".into(), ..Tenant::default() }),
-            Change::KeyspacePoints(7, Points { txn: 50, gc: 49 }),
+            Change::KeyspaceSafePoints(7, KeyspaceSafePoints { txn: 50, gc: 49 }),
             Change::Region(region),
             Change::Store(Store { id: 2, address: "a:1".to_string(), ..Store::default() }),
             Change::TimestampLimit(1_700_000_000_000),
@@ -544,7 +552,7 @@ mod tests {
         let storage = Storage::new(Arc::new(MemoryEngine::new()));
         storage.write(&everything(), Durability::Synced).expect("write");
         storage
-            .write(&[Change::RegionGone(RegionId::new(3))], Durability::Buffered)
+            .write(&[Change::RegionRemoved(RegionId::new(3))], Durability::Buffered)
             .expect("write");
         let regions = |change: &Change| matches!(change, Change::Region(_));
         assert!(!storage.load().expect("load").iter().any(regions));

@@ -20,16 +20,16 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use crate::Security;
-use crate::admission::Client;
-use crate::config::Mode;
-use crate::connection::{Accepted, Connection, Io};
-use crate::counters::Reason;
-use crate::credentials::{Credentials, Standing};
-use crate::diagnosis::explained;
-use crate::limits::Places;
+use crate::admission::AdmissionClient;
+use crate::config::TlsMode;
+use crate::connection::{Connection, Io, ServerState};
+use crate::counters::RefusalReason;
+use crate::credentials::{Credentials, PeerTrust};
+use crate::diagnosis::explain_tls_error;
+use crate::limits::ConnectionLimiter;
 use crate::protocol::Protocol;
-use crate::roles::{Peer, PeerFacts, Roles};
-use crate::trust::Shown;
+use crate::roles::{Peer, PeerInfo, Roles};
+use crate::tls_context::PresentedChain;
 
 /// Handshakes that one port has under way.
 const HANDSHAKES_MAX: usize = 1_024;
@@ -38,9 +38,10 @@ const TLS_HANDSHAKE: u8 = 0x16;
 /// How long a refused peer has to read the reason. Closing with unread input would reset the connection instead.
 const LINGER: Duration = Duration::from_secs(1);
 /// The pause after a failure to accept, which means that the process is out of files or memory.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-pub const NEEDS_TLS: &str = "this port needs TLS with a client certificate (skerry ctl: --certs)";
+pub const TLS_REQUIRED: &str =
+    "this port needs TLS with a client certificate (skerry ctl: --certs)";
 
 impl Security {
     /// Returns the connections of `listener` that are let in. Dropping the stream closes the port.
@@ -48,7 +49,7 @@ impl Security {
         &self,
         listener: TcpListener,
     ) -> impl Stream<Item = io::Result<Connection>> + Send + use<> {
-        self.accept_within(listener, self.0.places.clone())
+        self.accept_with_limiter(listener, self.0.limiter.clone())
     }
 
     /// Like [`Security::accept`], with limits of its own: etcd's clients cannot lock the other ports' clients out.
@@ -56,18 +57,24 @@ impl Security {
         &self,
         listener: TcpListener,
     ) -> impl Stream<Item = io::Result<Connection>> + Send + use<> {
-        self.accept_within(listener, self.0.etcd_places.clone())
+        self.accept_with_limiter(listener, self.0.etcd_limiter.clone())
     }
 
-    fn accept_within(
+    fn accept_with_limiter(
         &self,
         listener: TcpListener,
-        places: Arc<Places>,
+        limiter: Arc<ConnectionLimiter>,
     ) -> impl Stream<Item = io::Result<Connection>> + Send + use<> {
-        self.0.credentials.iter().for_each(Credentials::watch);
-        let (tasks, waiting) = (JoinSet::new(), BTreeMap::new());
-        let acceptor =
-            Acceptor { security: self.clone(), places, listener, tasks, waiting, count: 0 };
+        self.0.credentials.iter().for_each(Credentials::ensure_reload_task);
+        let (tasks, handshakes) = (JoinSet::new(), BTreeMap::new());
+        let acceptor = Acceptor {
+            security: self.clone(),
+            limiter,
+            listener,
+            tasks,
+            handshakes,
+            handshake_count: 0,
+        };
         futures_util::stream::unfold(acceptor, |mut acceptor| async {
             Some((Ok(acceptor.next().await), acceptor))
         })
@@ -76,13 +83,13 @@ impl Security {
 
 struct Acceptor {
     security: Security,
-    places: Arc<Places>,
+    limiter: Arc<ConnectionLimiter>,
     listener: TcpListener,
     tasks: JoinSet<(IpAddr, Option<Connection>)>,
     /// The tasks of each address, the oldest first.
-    waiting: BTreeMap<IpAddr, VecDeque<AbortHandle>>,
-    /// The number of tasks in `waiting`.
-    count: usize,
+    handshakes: BTreeMap<IpAddr, VecDeque<AbortHandle>>,
+    /// The number of tasks in `handshakes`.
+    handshake_count: usize,
 }
 
 impl Acceptor {
@@ -93,30 +100,30 @@ impl Acceptor {
                 Some(ended) = self.tasks.join_next_with_id() => {
                     // An error means that the task was displaced.
                     let Ok((id, (address, connection))) = ended else { continue };
-                    self.forget(address, id);
+                    self.remove_handshake(address, id);
                     if let Some(connection) = connection {
                         return connection;
                     }
                 }
                 accepted = self.listener.accept() => match accepted {
-                    Ok((socket, address)) => self.begin(socket, address),
-                    Err(_) => sleep(ACCEPT_PAUSE).await,
+                    Ok((socket, address)) => self.start_handshake(socket, address),
+                    Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
                 },
             }
         }
     }
 
-    fn begin(&mut self, socket: TcpStream, address: SocketAddr) {
-        if self.count >= HANDSHAKES_MAX {
-            self.displace();
+    fn start_handshake(&mut self, socket: TcpStream, address: SocketAddr) {
+        if self.handshake_count >= HANDSHAKES_MAX {
+            self.evict_handshake();
         }
-        let (security, places) = (self.security.clone(), self.places.clone());
+        let (security, places) = (self.security.clone(), self.limiter.clone());
         let task = self.tasks.spawn(async move {
             let limit = Duration::from_millis(security.0.config.handshake_timeout_ms.into());
             let admitted = timeout(limit, admit(&security, &places, socket, address)).await;
             let silent = |_| {
-                security.0.counters.refuse(
-                    Reason::Timeout,
+                security.0.counters.record_refusal(
+                    RefusalReason::Timeout,
                     address,
                     &"the handshake took too long",
                 );
@@ -124,110 +131,129 @@ impl Acceptor {
             };
             (address.ip(), admitted.unwrap_or_else(silent))
         });
-        self.waiting.entry(address.ip()).or_default().push_back(task);
-        self.count += 1;
+        self.handshakes.entry(address.ip()).or_default().push_back(task);
+        self.handshake_count += 1;
     }
 
-    fn displace(&mut self) {
-        let most = self.waiting.iter().max_by_key(|(_, tasks)| tasks.len());
+    fn evict_handshake(&mut self) {
+        let most = self.handshakes.iter().max_by_key(|(_, tasks)| tasks.len());
         let Some((&address, tasks)) = most else { return };
         tasks[0].abort();
-        self.forget(address, tasks[0].id());
+        self.remove_handshake(address, tasks[0].id());
         let counters = &self.security.0.counters;
-        counters.refuse(Reason::TooMany, (address, 0).into(), &"too many handshakes at once");
+        counters.record_refusal(
+            RefusalReason::TooMany,
+            (address, 0).into(),
+            &"too many handshakes at once",
+        );
     }
 
-    fn forget(&mut self, address: IpAddr, id: tokio::task::Id) {
-        let Some(tasks) = self.waiting.get_mut(&address) else { return };
+    fn remove_handshake(&mut self, address: IpAddr, id: tokio::task::Id) {
+        let Some(tasks) = self.handshakes.get_mut(&address) else { return };
         if let Some(index) = tasks.iter().position(|task| task.id() == id) {
             tasks.remove(index);
-            self.count -= 1;
+            self.handshake_count -= 1;
         }
         if tasks.is_empty() {
-            self.waiting.remove(&address);
+            self.handshakes.remove(&address);
         }
     }
 }
 
 /// A peer that has passed the handshake, if any.
-struct Met {
+struct HandshakeResult {
     io: Box<dyn Io>,
     protocol: Protocol,
     name: Option<String>,
     roles: Roles,
-    standing: Option<Arc<Standing>>,
+    peer_trust: Option<Arc<PeerTrust>>,
 }
 
 async fn admit(
     security: &Security,
-    places: &Arc<Places>,
+    places: &Arc<ConnectionLimiter>,
     socket: TcpStream,
     address: SocketAddr,
 ) -> Option<Connection> {
-    let crate::Shared { config, credentials, counters, .. } = &*security.0;
+    let crate::SecurityInner { config, credentials, counters, .. } = &*security.0;
     socket.set_nodelay(true).ok()?;
     let mut first = [0; 2];
     // A peer that closes without a word only probes the port.
     socket.peek(&mut first).await.ok().filter(|count| *count > 0)?;
-    let protocol = Protocol::of_plain(first);
-    let Met { io, protocol, name, roles, standing } = match credentials {
+    let protocol = Protocol::from_first_bytes(first);
+    let HandshakeResult { io, protocol, name, roles, peer_trust } = match credentials {
         // Boxed, so that plain connections do not pay for the space of a handshake.
         Some(credentials) if first[0] == TLS_HANDSHAKE => {
-            Box::pin(shake_hands(credentials, socket, address)).await?
+            Box::pin(tls_handshake(credentials, socket, address)).await?
         }
-        Some(_) if config.mode == Mode::Require => {
-            counters.refuse(Reason::Plain, address, &"the peer does not use TLS");
-            dismiss(socket, &needs_tls(protocol)).await;
+        Some(_) if config.mode == TlsMode::Require => {
+            counters.record_refusal(RefusalReason::Plain, address, &"the peer does not use TLS");
+            close_with_message(socket, &tls_required_response(protocol)).await;
             return None;
         }
-        _ => Met { io: Box::new(socket), protocol, name: None, roles: Roles::ALL, standing: None },
+        _ => HandshakeResult {
+            io: Box::new(socket),
+            protocol,
+            name: None,
+            roles: Roles::ALL,
+            peer_trust: None,
+        },
     };
-    let place = places.take(address.ip(), name.as_deref(), name.is_some() && roles.node);
-    let place = place.map_err(|limit| counters.refuse(Reason::TooMany, address, &limit)).ok()?;
+    let place = places.try_acquire(address.ip(), name.as_deref(), name.is_some() && roles.is_node);
+    let place = place
+        .map_err(|limit| counters.record_refusal(RefusalReason::TooMany, address, &limit))
+        .ok()?;
     // All nodes have one name, and some pass the requests of clients on.
-    let client = Client::new(name.as_deref().filter(|_| !roles.node));
-    let (counters, via, callers) = (counters.clone(), None, Default::default());
-    let identities = standing.as_ref().map(|standing| standing.identities.clone());
-    let peer = Peer(Arc::new(PeerFacts {
+    let client = AdmissionClient::new(name.as_deref().filter(|_| !roles.is_node));
+    let (counters, impersonated_by, callers) = (counters.clone(), None, Default::default());
+    let identities = peer_trust.as_ref().map(|peer_trust| peer_trust.identities.clone());
+    let peer = Peer(Arc::new(PeerInfo {
         address,
         name,
         roles,
         client,
         counters,
-        via,
+        impersonated_by,
         callers,
         identities,
     }));
-    Some(Connection::new(io, protocol, standing, Some(Accepted::new(peer, place, config))))
+    Some(Connection::new(io, protocol, peer_trust, Some(ServerState::new(peer, place, config))))
 }
 
-async fn shake_hands(
+async fn tls_handshake(
     credentials: &Credentials,
     socket: TcpStream,
     address: SocketAddr,
-) -> Option<Met> {
+) -> Option<HandshakeResult> {
     let trust = credentials.current();
-    match TlsAcceptor::from(trust.accepting.clone()).accept(socket).into_fallible().await {
+    match TlsAcceptor::from(trust.server_config.clone()).accept(socket).into_fallible().await {
         Ok(stream) => {
             let chain = stream.get_ref().1.peer_certificates()?.to_vec();
             let (name, roles) = trust.roles(chain.first()?).ok()?;
-            let shown = Shown { chain, server: None, at: UnixTime::now() };
-            let standing = Some(credentials.enrol(shown, address, &trust));
-            let protocol = Protocol::of_tls(stream.get_ref().1.alpn_protocol());
-            Some(Met { io: Box::new(stream), protocol, name: Some(name), roles, standing })
+            let shown = PresentedChain { chain, server_name: None, verified_at: UnixTime::now() };
+            let peer_trust = Some(credentials.register_connection(shown, address, &trust));
+            let protocol = Protocol::from_alpn(stream.get_ref().1.alpn_protocol());
+            Some(HandshakeResult {
+                io: Box::new(stream),
+                protocol,
+                name: Some(name),
+                roles,
+                peer_trust,
+            })
         }
         Err((error, socket)) => {
             let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
-            let (reason, sentence) = cause.map_or((Reason::Protocol, error.to_string()), explained);
-            credentials.counters.refuse(reason, address, &sentence);
-            dismiss(socket, &[]).await;
+            let (reason, sentence) =
+                cause.map_or((RefusalReason::Protocol, error.to_string()), explain_tls_error);
+            credentials.counters.record_refusal(reason, address, &sentence);
+            close_with_message(socket, &[]).await;
             None
         }
     }
 }
 
 /// Sends `farewell`, and waits for the peer to close.
-async fn dismiss(mut socket: TcpStream, farewell: &[u8]) {
+async fn close_with_message(mut socket: TcpStream, farewell: &[u8]) {
     let closing = async {
         socket.write_all(farewell).await?;
         socket.shutdown().await?;
@@ -237,20 +263,20 @@ async fn dismiss(mut socket: TcpStream, farewell: &[u8]) {
     let _ = timeout(LINGER, closing).await;
 }
 
-/// Returns [`NEEDS_TLS`] in the peer's protocol.
-fn needs_tls(protocol: Protocol) -> Vec<u8> {
+/// Returns [`TLS_REQUIRED`] in the peer's protocol.
+fn tls_required_response(protocol: Protocol) -> Vec<u8> {
     match protocol {
         Protocol::Http1 => {
             let head = "HTTP/1.0 403 Forbidden\r\nContent-Type: application/json";
-            format!("{head}\r\n\r\n{{\"error\": \"{NEEDS_TLS}\"}}\n").into_bytes()
+            format!("{head}\r\n\r\n{{\"error\": \"{TLS_REQUIRED}\"}}\n").into_bytes()
         }
         Protocol::Http2 => {
             let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
-            let go_away = [0, 0, 8 + NEEDS_TLS.len() as u8, 7, 0, 0, 0, 0, 0];
+            let go_away = [0, 0, 8 + TLS_REQUIRED.len() as u8, 7, 0, 0, 0, 0, 0];
             // No stream was served, and the code is INADEQUATE_SECURITY.
             let why = [0, 0, 0, 0, 0, 0, 0, 12];
-            [&settings[..], &go_away, &why, NEEDS_TLS.as_bytes()].concat()
+            [&settings[..], &go_away, &why, TLS_REQUIRED.as_bytes()].concat()
         }
-        Protocol::Raft => format!("refused: {NEEDS_TLS}\n").into_bytes(),
+        Protocol::Raft => format!("refused: {TLS_REQUIRED}\n").into_bytes(),
     }
 }

@@ -9,34 +9,34 @@ use hyper::{Request, Response};
 use tonic::body::Body;
 use tower::{Layer, Service, ServiceExt as _};
 
-use crate::admission::{Admission, admit, take_body};
-use crate::guard;
+use crate::access_table::{self, Access};
+use crate::admission::{Admission, admit_body, take_body};
+use crate::auth_layer;
 use crate::roles::Peer;
-use crate::table::{self, Access};
 
 /// See the module docs.
 #[derive(Clone)]
-pub struct Admitting<S> {
+pub struct AdmissionLayer<S> {
     admission: Arc<Admission>,
     inner: S,
 }
 
 impl Admission {
     /// Returns the layer. It passes on what has no [`Peer`], because it comes from the same process.
-    pub fn layer(self: Arc<Self>) -> Admitting<()> {
-        Admitting { admission: self, inner: () }
+    pub fn layer(self: Arc<Self>) -> AdmissionLayer<()> {
+        AdmissionLayer { admission: self, inner: () }
     }
 }
 
-impl<S> Layer<S> for Admitting<()> {
-    type Service = Admitting<S>;
+impl<S> Layer<S> for AdmissionLayer<()> {
+    type Service = AdmissionLayer<S>;
 
-    fn layer(&self, inner: S) -> Admitting<S> {
-        Admitting { admission: self.admission.clone(), inner }
+    fn layer(&self, inner: S) -> AdmissionLayer<S> {
+        AdmissionLayer { admission: self.admission.clone(), inner }
     }
 }
 
-impl<S> Service<Request<Body>> for Admitting<S>
+impl<S> Service<Request<Body>> for AdmissionLayer<S>
 where
     S: Service<Request<Body>, Response = Response<Body>, Future: Send> + Clone + Send + 'static,
 {
@@ -51,29 +51,32 @@ where
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         // The HTTP API for keys has budgets of its own, so that it cannot use up those for timestamps.
         let path = request.uri().path();
-        let is_counted = !table::is_for_keys(path) && table::of_call(path) != Some(Access::Node);
+        let is_counted = !access_table::is_kv_api_path(path)
+            && access_table::required_for_rpc(path) != Some(Access::Node);
         let peer = request.extensions().get::<Peer>().filter(|_| is_counted);
         let (call, inner) = (
-            peer.map(|peer| self.admission.open(peer.client(), request.uri(), request.headers())),
+            peer.map(|peer| {
+                self.admission.admit(peer.admission_client(), request.uri(), request.headers())
+            }),
             self.inner.clone(),
         );
         Box::pin(async move {
             let call = match call {
                 None => return inner.oneshot(request).await,
                 Some(Ok(call)) => call,
-                Some(Err(status)) => return Ok(guard::refusal(status, &request)),
+                Some(Err(status)) => return Ok(auth_layer::refusal_response(status, &request)),
             };
             // Before any wait, so that the connection knows of an unread body.
             let requests = take_body(&call, &mut request);
             let serving = pin!(async {
-                let _message = match admit(requests, &mut request).await {
+                let _message = match admit_body(requests, &mut request).await {
                     Ok(message) => message,
                     Err(status) => return Ok(status.into_http()),
                 };
                 let (response, memory) = (inner.oneshot(request).await?, call.response_memory());
-                Ok(call.clone().respond(response, memory))
+                Ok(call.clone().track_response(response, memory))
             });
-            call.time().run(serving).await
+            call.time_slices().run(serving).await
         })
     }
 }

@@ -1,6 +1,6 @@
 //! A small certificate authority, for `skerry cert`, playgrounds and tests.
 //!
-//! A [`Folder`] has what servers and clients need. The authority's key lies in another folder beside it, so that
+//! A [`CertDirectory`] has what servers and clients need. The authority's key lies in another folder beside it, so that
 //! copying the first to a machine does not hand out the power to issue. Keys are ECDSA P-256, which all clients take.
 //!
 //! Each machine has a folder of the same layout below `nodes`, with a key of its own. Renewing overwrites files that
@@ -23,10 +23,10 @@ use rcgen::{
     RevokedCertParams, SerialNumber, date_time_ymd,
 };
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
-use skerry_base::hex::{from_hexadecimal, hexadecimal};
+use skerry_base::hex::{from_hex, to_hex};
 use x509_parser::extensions::GeneralName;
 
-use crate::certificates::{all_in, parsed};
+use crate::certificates::{parse_certificate, parse_pem};
 pub use crate::validity::DAY_S;
 use crate::{Error, Result, now_s};
 
@@ -36,34 +36,35 @@ const SKEW_S: u64 = 60 * 60;
 /// A node reaches its own ports under these names.
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 /// The folder that has a folder for each machine.
-const NODES: &str = "nodes";
+const NODES_DIR: &str = "nodes";
 /// In the authority's folder: a line for each certificate, oldest first, with its serial number and its file.
-const ISSUED: &str = "issued";
+const ISSUED_FILE: &str = "issued";
 
 /// The name of the certificate and the key in a TLS Secret of Kubernetes.
 const KUBERNETES_FILE: &str = "tls";
 
 /// The holder of a role: the name of its files, and the name in its certificate.
 #[derive(Clone, Copy, Debug)]
-pub struct Holder {
-    pub file: &'static str,
-    pub name: &'static str,
+pub struct BuiltinRole {
+    pub file_stem: &'static str,
+    pub common_name: &'static str,
 }
 
-pub const NODE: Holder = Holder { file: "node", name: "skerry-node" };
-pub const ADMIN: Holder = Holder { file: "admin", name: "skerry-admin" };
-pub const CLIENT: Holder = Holder { file: "client", name: "skerry-client" };
-pub const METRICS: Holder = Holder { file: "metrics", name: "skerry-metrics" };
+pub const NODE: BuiltinRole = BuiltinRole { file_stem: "node", common_name: "skerry-node" };
+pub const ADMIN: BuiltinRole = BuiltinRole { file_stem: "admin", common_name: "skerry-admin" };
+pub const CLIENT: BuiltinRole = BuiltinRole { file_stem: "client", common_name: "skerry-client" };
+pub const METRICS: BuiltinRole =
+    BuiltinRole { file_stem: "metrics", common_name: "skerry-metrics" };
 
 /// The layout of a folder of certificates.
 #[derive(Clone, Debug)]
-pub struct Folder(PathBuf);
+pub struct CertDirectory(PathBuf);
 
-impl Folder {
-    pub fn at(path: &Path) -> Folder {
+impl CertDirectory {
+    pub fn new(path: &Path) -> CertDirectory {
         // Absolute and without a final slash, so that the authority's folder can be named after it.
         let path = std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf());
-        Folder(path.components().collect())
+        CertDirectory(path.components().collect())
     }
 
     pub fn path(&self) -> &Path {
@@ -88,19 +89,20 @@ impl Folder {
 
     /// Returns the name of the files to use: that of the first of `holders` whose key is here, or else `tls` if there
     /// is a `tls.key`.
-    pub fn find_holder<'a>(&self, holders: &[&'a str]) -> Option<&'a str> {
+    pub fn find_file_stem<'a>(&self, holders: &[&'a str]) -> Option<&'a str> {
         let mut candidates = holders.iter().copied().chain([KUBERNETES_FILE]);
         candidates.find(|holder| self.key(holder).exists())
     }
 
     /// Returns the hosts that the node's certificate names, or none if there is no such file.
     pub fn hosts(&self) -> Result<Vec<String>> {
-        let path = self.cert(NODE.file);
+        let path = self.cert(NODE.file_stem);
         if !path.exists() {
             return Ok(Vec::new());
         }
-        let der = certificate(&path)?;
-        let own = parsed(&der).ok_or_else(|| Error(format!("{} is malformed", path.display())))?;
+        let der = read_certificate(&path)?;
+        let own = parse_certificate(&der)
+            .ok_or_else(|| Error(format!("{} is malformed", path.display())))?;
         let host = |name: &GeneralName<'_>| match *name {
             GeneralName::DNSName(name) => Some(name.to_string()),
             GeneralName::IPAddress(bytes) => {
@@ -114,28 +116,28 @@ impl Folder {
     }
 
     /// The folder to copy to the machine `host`.
-    pub fn machine(&self, host: &str) -> Folder {
-        Folder(self.0.join(NODES).join(host))
+    pub fn machine(&self, host: &str) -> CertDirectory {
+        CertDirectory(self.0.join(NODES_DIR).join(host))
     }
 
     /// Returns the hosts that have a folder.
     pub fn machines(&self) -> Vec<String> {
-        let entries = fs::read_dir(self.0.join(NODES)).into_iter().flatten().flatten();
+        let entries = fs::read_dir(self.0.join(NODES_DIR)).into_iter().flatten().flatten();
         let hosts = entries.filter_map(|entry| entry.file_name().into_string().ok());
         hosts.filter(|host| self.machine(host).ca().exists()).collect()
     }
 
     /// The folder with the authority's key.
-    pub fn authority(&self) -> Folder {
+    pub fn authority(&self) -> CertDirectory {
         let mut path = self.0.clone().into_os_string();
         path.push("-authority");
-        Folder(path.into())
+        CertDirectory(path.into())
     }
 }
 
 /// What a certificate says.
 #[derive(Clone, Debug)]
-pub struct Subject {
+pub struct CertSubject {
     pub name: String,
     /// The names and addresses of a server. Without any, the certificate is not for servers.
     pub hosts: Vec<String>,
@@ -144,16 +146,16 @@ pub struct Subject {
     pub valid_s: Range<u64>,
 }
 
-impl Subject {
-    pub fn client(name: &str, days: u64) -> Subject {
+impl CertSubject {
+    pub fn client(name: &str, days: u64) -> CertSubject {
         let valid_s = now_s() - SKEW_S..now_s() + days * DAY_S;
-        Subject { name: name.to_string(), hosts: Vec::new(), is_client: true, valid_s }
+        CertSubject { name: name.to_string(), hosts: Vec::new(), is_client: true, valid_s }
     }
 
-    fn node(hosts: &[String], days: u64) -> Subject {
+    fn node(hosts: &[String], days: u64) -> CertSubject {
         let others = LOOPBACK.map(String::from).into_iter().filter(|host| !hosts.contains(host));
         let hosts = hosts.iter().cloned().chain(others).collect();
-        Subject { hosts, ..Subject::client(NODE.name, days) }
+        CertSubject { hosts, ..CertSubject::client(NODE.common_name, days) }
     }
 
     fn params(&self) -> Result<CertificateParams> {
@@ -168,7 +170,7 @@ impl Subject {
 
 /// An authority, and the folder that it issues to.
 pub struct Authority {
-    folder: Folder,
+    directory: CertDirectory,
     issuer: Issuer<'static, KeyPair>,
 }
 
@@ -179,16 +181,16 @@ impl From<rcgen::Error> for Error {
 }
 
 impl Authority {
-    /// Opens the authority of `folder`.
-    pub fn open(folder: &Folder) -> Result<Authority> {
+    /// Opens the authority of `directory`.
+    pub fn open(folder: &CertDirectory) -> Result<Authority> {
         let home = folder.authority();
         let key = KeyPair::from_pem(&read(&home.key("ca"))?)?;
         let issuer = Issuer::from_ca_cert_pem(&read(&home.ca())?, key)?;
-        Ok(Authority { folder: folder.clone(), issuer })
+        Ok(Authority { directory: folder.clone(), issuer })
     }
 
-    /// Opens the authority of `folder`, or makes one if the folder trusts none yet.
-    pub fn open_or_create(folder: &Folder) -> Result<Authority> {
+    /// Opens the authority of `directory`, or makes one if the folder trusts none yet.
+    pub fn open_or_create(folder: &CertDirectory) -> Result<Authority> {
         let home = folder.authority();
         if !home.ca().exists() && !folder.ca().exists() {
             // The nodes have copies of the authority's certificate, but this may be the only copy of its key.
@@ -205,37 +207,42 @@ impl Authority {
             let tail = key.public_key_raw().iter().rev().take(4);
             let tail: String = tail.map(|byte| format!("{byte:02x}")).collect();
             let name = format!("Skerry authority {tail}");
-            let mut params = Subject::client(&name, AUTHORITY_DAYS).params()?;
+            let mut params = CertSubject::client(&name, AUTHORITY_DAYS).params()?;
             params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
             params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-            write(&home.key("ca"), &key.serialize_pem())?;
-            write(&home.ca(), &params.self_signed(&key)?.pem())?;
+            write_atomically(&home.key("ca"), &key.serialize_pem())?;
+            write_atomically(&home.ca(), &params.self_signed(&key)?.pem())?;
         }
         let authority = Authority::open(folder)?;
         if !folder.ca().exists() {
-            authority.publish_revoked(authority.revoked()?)?;
-            write(&folder.ca(), &read(&home.ca())?)?;
+            authority.write_crl(authority.revoked_serials()?)?;
+            write_atomically(&folder.ca(), &read(&home.ca())?)?;
         }
         Ok(authority)
     }
 
     /// Issues the certificates of all four roles, in place of any earlier ones. `hosts` are those of all nodes.
     pub fn issue_roles(&self, hosts: &[String], days: u64) -> Result<()> {
-        self.issue(NODE.file, &Subject::node(hosts, days))?;
-        let issue = |holder: Holder| self.issue(holder.file, &Subject::client(holder.name, days));
+        self.issue(NODE.file_stem, &CertSubject::node(hosts, days))?;
+        let issue = |holder: BuiltinRole| {
+            self.issue(holder.file_stem, &CertSubject::client(holder.common_name, days))
+        };
         [ADMIN, CLIENT, METRICS].into_iter().try_for_each(issue)
     }
 
     /// Fills the folder of `machine`, whose certificate names only `hosts` and the loopback.
     pub fn issue_machine(&self, machine: &str, hosts: &[String], days: u64) -> Result<()> {
-        self.issue(&format!("{NODES}/{machine}/{}", NODE.file), &Subject::node(hosts, days))?;
-        let folder = self.folder.machine(machine);
-        write(&folder.crl(), &read(&self.folder.authority().crl())?)?;
-        write(&folder.ca(), &read(&self.folder.ca())?)
+        self.issue(
+            &format!("{NODES_DIR}/{machine}/{}", NODE.file_stem),
+            &CertSubject::node(hosts, days),
+        )?;
+        let folder = self.directory.machine(machine);
+        write_atomically(&folder.crl(), &read(&self.directory.authority().crl())?)?;
+        write_atomically(&folder.ca(), &read(&self.directory.ca())?)
     }
 
-    /// Writes a new key and its certificate under the name `file`.
-    pub fn issue(&self, file: &str, subject: &Subject) -> Result<()> {
+    /// Writes a new key and its certificate under the name `file_stem`.
+    pub fn issue(&self, file: &str, subject: &CertSubject) -> Result<()> {
         let (key, mut params) = (new_key()?, subject.params()?);
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -243,67 +250,73 @@ impl Authority {
         let client = subject.is_client.then_some(ExtendedKeyUsagePurpose::ClientAuth);
         params.extended_key_usages = server.into_iter().chain(client).collect();
         let certificate = params.signed_by(&key, &self.issuer)?;
-        self.record(file, parsed(certificate.der()).expect("it was just made").raw_serial())?;
-        write(&self.folder.key(file), &key.serialize_pem())?;
-        write(&self.folder.cert(file), &certificate.pem())
+        self.record_serial(
+            file,
+            parse_certificate(certificate.der()).expect("it was just made").raw_serial(),
+        )?;
+        write_atomically(&self.directory.key(file), &key.serialize_pem())?;
+        write_atomically(&self.directory.cert(file), &certificate.pem())
     }
 
-    fn record(&self, file: &str, serial: &[u8]) -> Result<()> {
-        let path = self.folder.authority().0.join(ISSUED);
+    fn record_serial(&self, file: &str, serial: &[u8]) -> Result<()> {
+        let path = self.directory.authority().0.join(ISSUED_FILE);
         let append = || {
             let mut list = OpenOptions::new().append(true).create(true).mode(0o600).open(&path)?;
-            list.write_all(format!("{} {file}\n", hexadecimal(serial)).as_bytes())?;
+            list.write_all(format!("{} {file}\n", to_hex(serial)).as_bytes())?;
             list.sync_all()
         };
         append().map_err(|error| Error(format!("cannot write {}: {error}", path.display())))
     }
 
     /// Returns the serial numbers that were issued to the same file before `serial`.
-    fn replaced_by(&self, serial: &[u8]) -> Result<Vec<Vec<u8>>> {
-        let (path, serial) = (self.folder.authority().0.join(ISSUED), hexadecimal(serial));
+    fn earlier_serials(&self, serial: &[u8]) -> Result<Vec<Vec<u8>>> {
+        let (path, serial) = (self.directory.authority().0.join(ISSUED_FILE), to_hex(serial));
         let list = if path.exists() { read(&path)? } else { String::new() };
         let mut lines = list.lines().rev().filter_map(|line| line.split_once(' '));
         let Some((_, file)) = lines.find(|(it, _)| *it == serial) else { return Ok(Vec::new()) };
-        Ok(lines.filter(|(_, it)| *it == file).filter_map(|(it, _)| from_hexadecimal(it)).collect())
+        Ok(lines.filter(|(_, it)| *it == file).filter_map(|(it, _)| from_hex(it)).collect())
     }
 
-    /// Whether `file` has a certificate that is on the revocation list.
-    pub fn has_revoked(&self, file: &Path) -> Result<bool> {
-        let serial = certificate(file).ok().and_then(|it| Some(parsed(&it)?.raw_serial().to_vec()));
-        Ok(self.revoked()?.into_iter().any(|it| Some(it) == serial))
+    /// Whether `file_stem` has a certificate that is on the revocation list.
+    pub fn is_revoked(&self, file: &Path) -> Result<bool> {
+        let serial = read_certificate(file)
+            .ok()
+            .and_then(|it| Some(parse_certificate(&it)?.raw_serial().to_vec()));
+        Ok(self.revoked_serials()?.into_iter().any(|it| Some(it) == serial))
     }
 
-    /// Adds the certificate in `file` to the revocation list, with those that it has replaced.
+    /// Adds the certificate in `file_stem` to the revocation list, with those that it has replaced.
     pub fn revoke(&self, file: &Path) -> Result<()> {
-        let (revoked, own) = (certificate(file)?, certificate(&self.folder.authority().ca())?);
-        let both = parsed(&revoked).zip(parsed(&own));
+        let (revoked, own) =
+            (read_certificate(file)?, read_certificate(&self.directory.authority().ca())?);
+        let both = parse_certificate(&revoked).zip(parse_certificate(&own));
         let foreign = || Error(format!("{} is not from this authority", file.display()));
         let (revoked, _) =
             both.filter(|(it, own)| it.issuer() == own.subject()).ok_or_else(foreign)?;
-        let mut serials = self.revoked()?;
-        serials.extend(self.replaced_by(revoked.raw_serial())?);
+        let mut serials = self.revoked_serials()?;
+        serials.extend(self.earlier_serials(revoked.raw_serial())?);
         serials.push(revoked.raw_serial().to_vec());
         serials.sort();
         serials.dedup();
-        self.publish_revoked(serials)
+        self.write_crl(serials)
     }
 
     /// Returns the serial numbers in the authority's own copy of the list.
-    fn revoked(&self) -> Result<Vec<Vec<u8>>> {
-        let path = self.folder.authority().crl();
+    fn revoked_serials(&self) -> Result<Vec<Vec<u8>>> {
+        let path = self.directory.authority().crl();
         if !path.exists() {
             return Ok(Vec::new());
         }
         let name = path.display().to_string();
         let lists: Vec<CertificateRevocationListDer> =
-            all_in(read(&path)?.as_bytes(), &name, "revocation list")?;
+            parse_pem(read(&path)?.as_bytes(), &name, "revocation list")?;
         let (_, list) = x509_parser::parse_x509_crl(&lists[0])
             .map_err(|error| Error(format!("{name}: {error}")))?;
         Ok(list.iter_revoked_certificates().map(|it| it.raw_serial().to_vec()).collect())
     }
 
-    fn publish_revoked(&self, serials: Vec<Vec<u8>>) -> Result<()> {
-        let span = Subject::client("", AUTHORITY_DAYS).params()?;
+    fn write_crl(&self, serials: Vec<Vec<u8>>) -> Result<()> {
+        let span = CertSubject::client("", AUTHORITY_DAYS).params()?;
         let entry = |serial: &Vec<u8>| RevokedCertParams {
             serial_number: SerialNumber::from_slice(serial),
             revocation_time: span.not_before,
@@ -319,16 +332,16 @@ impl Authority {
             key_identifier_method: KeyIdMethod::Sha256,
         };
         let pem = list.signed_by(&self.issuer)?.pem()?;
-        write(&self.folder.authority().crl(), &pem)?;
-        for host in self.folder.machines() {
-            write(&self.folder.machine(&host).crl(), &pem)?;
+        write_atomically(&self.directory.authority().crl(), &pem)?;
+        for host in self.directory.machines() {
+            write_atomically(&self.directory.machine(&host).crl(), &pem)?;
         }
-        write(&self.folder.crl(), &pem)
+        write_atomically(&self.directory.crl(), &pem)
     }
 }
 
-fn certificate(path: &Path) -> Result<CertificateDer<'static>> {
-    Ok(all_in(read(path)?.as_bytes(), &path.display().to_string(), "certificate")?.remove(0))
+fn read_certificate(path: &Path) -> Result<CertificateDer<'static>> {
+    Ok(parse_pem(read(path)?.as_bytes(), &path.display().to_string(), "certificate")?.remove(0))
 }
 
 fn read(path: &Path) -> Result<String> {
@@ -342,7 +355,7 @@ fn new_key() -> Result<KeyPair> {
 }
 
 /// Replaces a file at once, so that a server never reads half of it. Only the owner may read it.
-fn write(path: &Path, text: &str) -> Result<()> {
+fn write_atomically(path: &Path, text: &str) -> Result<()> {
     let (folder, unfinished) =
         (path.parent().expect("a file has a folder"), path.with_extension("tmp"));
     let write = || {

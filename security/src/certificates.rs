@@ -1,4 +1,4 @@
-//! Parses PEM files and certificates, and finds the chain of a certificate, for `authority`, `trust` and `dial`.
+//! Parses PEM files and certificates, and finds the chain of a certificate, for `authority`, `tls_context` and `dial`.
 
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -12,20 +12,22 @@ use crate::{Error, Result};
 const ISSUERS_MAX: usize = 7;
 
 /// Returns all objects of one kind in a PEM file: at least one.
-pub(crate) fn all_in<T: PemObject>(pem: &[u8], path: &str, kind: &str) -> Result<Vec<T>> {
+pub(crate) fn parse_pem<T: PemObject>(pem: &[u8], path: &str, kind: &str) -> Result<Vec<T>> {
     // The parser's errors quote the file, which may hold a key.
     let all = T::pem_slice_iter(pem).collect::<Result<Vec<T>, _>>().ok();
     all.filter(|all| !all.is_empty())
         .ok_or_else(|| Error(format!("{path} has no {kind} in PEM format, or is cut short")))
 }
 
-pub(crate) fn parsed<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
+pub(crate) fn parse_certificate<'a>(
+    certificate: &'a CertificateDer<'_>,
+) -> Option<X509Certificate<'a>> {
     x509_parser::parse_x509_certificate(certificate).ok().map(|(_, parsed)| parsed)
 }
 
 /// Returns the default, which has expired, for a malformed certificate.
 pub(crate) fn validity_of(certificate: &CertificateDer<'_>) -> Validity {
-    let Some(certificate) = parsed(certificate) else { return Validity::default() };
+    let Some(certificate) = parse_certificate(certificate) else { return Validity::default() };
     let start_s = u64::try_from(certificate.validity().not_before.timestamp()).unwrap_or(0);
     let expiry_s = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0);
     // A lifetime of 0 would mean that it is unknown.
@@ -62,8 +64,8 @@ pub(crate) fn issuers_of(
 
 /// Goes by the names alone if the algorithm is not supported, so that an error can name that issuer.
 fn has_signed(issuer: &CertificateDer<'_>, certificate: &CertificateDer<'_>) -> bool {
-    let Some(issuer) = parsed(issuer) else { return false };
-    let Some(certificate) = parsed(certificate) else { return false };
+    let Some(issuer) = parse_certificate(issuer) else { return false };
+    let Some(certificate) = parse_certificate(certificate) else { return false };
     if certificate.issuer().as_raw() != issuer.subject().as_raw() {
         return false;
     }

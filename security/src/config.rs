@@ -5,13 +5,13 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use skerry_proto::types::KeyspaceId;
 
-use crate::authority::{ADMIN, CLIENT, Folder, METRICS, NODE};
+use crate::authority::{ADMIN, CLIENT, CertDirectory, METRICS, NODE};
 use crate::patterns::Pattern;
 
 /// How far a process with certificates has moved from plain connections to TLS. Neighbouring modes work together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Mode {
+pub enum TlsMode {
     /// Accepts both kinds, and dials plain.
     Accept,
     /// Accepts both kinds, and dials TLS.
@@ -54,17 +54,17 @@ skerry_base::section! {
         crl_path: String = String::new(),
         /// With certificates: `accept` takes plain connections and TLS, and dials plain; `prefer` takes both, and dials
         /// TLS; `require` takes only TLS. A plain connection may do everything. Flag: `--tls-mode`.
-        mode: Mode = Mode::default(),
+        mode: TlsMode = TlsMode::default(),
         /// Certificates of stores and schedulers, which may do everything. Here and below, a name is compared whole
         /// with the common name and with each alternative name (host, URI or mail address). It may also be a pattern,
         /// such as `*.db.example.com` or `spiffe://example.com/db/*`.
-        node_names: Vec<String> = vec![NODE.name.to_string()],
+        node_names: Vec<String> = vec![NODE.common_name.to_string()],
         /// Certificates that may change the cluster, and do all that the next two roles may.
-        admin_names: Vec<String> = vec![ADMIN.name.to_string()],
+        admin_names: Vec<String> = vec![ADMIN.common_name.to_string()],
         /// Certificates that may read and write all keys.
-        client_names: Vec<String> = vec![CLIENT.name.to_string()],
+        client_names: Vec<String> = vec![CLIENT.common_name.to_string()],
         /// Certificates that may read the HTTP pages.
-        metrics_names: Vec<String> = vec![METRICS.name.to_string()],
+        metrics_names: Vec<String> = vec![METRICS.common_name.to_string()],
         /// Clients of some keys only. Each entry has a `name`, and one or more of `keyspace` (an id), `start` and
         /// `end`. With `split = true` it may split regions there. A name may have several entries.
         limited_clients: Vec<LimitedClient> = Vec::new(),
@@ -93,8 +93,8 @@ skerry_base::section! {
 }
 
 impl SecurityConfig {
-    /// The keys that a running process reads again from its file. [`SecurityConfig::with_roles_of`] copies them.
-    pub const RELOADED: [&str; 7] = [
+    /// The keys that a running process reads again from its file. [`SecurityConfig::with_roles_from`] copies them.
+    pub const RELOADABLE_KEYS: [&str; 7] = [
         "node-names",
         "admin-names",
         "client-names",
@@ -105,7 +105,7 @@ impl SecurityConfig {
     ];
 
     /// Returns these settings with the lists of names of `other`.
-    pub fn with_roles_of(&self, other: SecurityConfig) -> SecurityConfig {
+    pub fn with_roles_from(&self, other: SecurityConfig) -> SecurityConfig {
         SecurityConfig {
             node_names: other.node_names,
             admin_names: other.admin_names,
@@ -119,13 +119,13 @@ impl SecurityConfig {
     }
 
     /// Returns the mode, or `None` if there are no certificates.
-    pub fn tls(&self) -> Option<Mode> {
+    pub fn tls_mode(&self) -> Option<TlsMode> {
         (!self.cert_path.is_empty()).then_some(self.mode)
     }
 
     /// Names the files of `holder` in a folder, or else its `tls.crt` and `tls.key`.
-    pub fn use_folder(&mut self, folder: &Folder, holder: &str) {
-        let holder = folder.find_holder(&[holder]).unwrap_or(holder);
+    pub fn use_cert_directory(&mut self, folder: &CertDirectory, holder: &str) {
+        let holder = folder.find_file_stem(&[holder]).unwrap_or(holder);
         let text = |path: &Path| path.display().to_string();
         self.ca_path = text(&folder.ca());
         self.cert_path = text(&folder.cert(holder));
@@ -136,13 +136,14 @@ impl SecurityConfig {
     }
 
     /// Names the files of the client with the most rights whose key is in a folder.
-    pub fn use_client_folder(&mut self, folder: &Folder) -> crate::Result<()> {
-        let holder =
-            folder.find_holder(&[ADMIN.file, CLIENT.file, METRICS.file]).ok_or_else(|| {
+    pub fn use_client_cert_directory(&mut self, folder: &CertDirectory) -> crate::Result<()> {
+        let holder = folder
+            .find_file_stem(&[ADMIN.file_stem, CLIENT.file_stem, METRICS.file_stem])
+            .ok_or_else(|| {
                 let path = folder.path().display();
                 crate::Error(format!("{path} has no admin.key, client.key, metrics.key or tls.key"))
             })?;
-        self.use_folder(folder, holder);
+        self.use_cert_directory(folder, holder);
         Ok(())
     }
 
@@ -157,7 +158,7 @@ impl SecurityConfig {
         // Each of these means that the operator expects TLS, which must not be off without a word.
         let is_meant = paths.iter().any(|(_, path)| !path.is_empty())
             || !self.crl_path.is_empty()
-            || self.mode != Mode::default()
+            || self.mode != TlsMode::default()
             || !self.limited_clients.is_empty()
             || !self.cert_allowed_cn.is_empty()
             || !self.cert_allowed_san.is_empty();
@@ -177,7 +178,9 @@ impl SecurityConfig {
         for (name, _) in numbers.iter().filter(|(_, number)| *number == 0) {
             problems.push(format!("security.{name} is 0; it must be at least 1"));
         }
-        problems.extend(self.limited_clients.iter().filter_map(|client| self.problem_of(client)));
+        problems.extend(
+            self.limited_clients.iter().filter_map(|client| self.limited_client_problem(client)),
+        );
         problems.extend(self.pattern_problems());
         problems
     }
@@ -229,7 +232,7 @@ impl SecurityConfig {
         problems
     }
 
-    fn problem_of(&self, client: &LimitedClient) -> Option<String> {
+    fn limited_client_problem(&self, client: &LimitedClient) -> Option<String> {
         let LimitedClient { name, keyspace, start, end, .. } = client;
         let unlimited = [&self.node_names, &self.admin_names, &self.client_names];
         let problem = if unlimited.iter().any(|names| names.contains(name)) {

@@ -14,16 +14,16 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, DuplexStream, ReadBuf}
 use tokio::time::{Sleep, sleep};
 use tonic::transport::server::Connected;
 
+use crate::access_table::Access;
 use crate::admission::Backlog;
 use crate::config::SecurityConfig;
-use crate::counters::Reason;
-use crate::credentials::Standing;
-use crate::gathering::Gathering;
-use crate::http2::{ClientAllowances, Filter, Streams};
-use crate::limits::Place;
+use crate::counters::RefusalReason;
+use crate::credentials::PeerTrust;
+use crate::http2::{ClientBuckets, FrameFilter, StreamExecutor};
+use crate::limits::ConnectionSlot;
 use crate::protocol::{PREFACE_BYTES, Protocol};
 use crate::roles::Peer;
-use crate::table::Access;
+use crate::write_coalescer::WriteCoalescer;
 
 pub(crate) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
@@ -35,45 +35,45 @@ pub struct Connection {
     /// Bytes that were read to recognise the protocol. The next read returns them again.
     peeked: Vec<u8>,
     protocol: Protocol,
-    standing: Option<Arc<Standing>>,
-    accepted: Option<Accepted>,
+    peer_trust: Option<Arc<PeerTrust>>,
+    accepted: Option<ServerState>,
 }
 
 /// The part that only the server's end has.
-pub(crate) struct Accepted {
+pub(crate) struct ServerState {
     peer: Peer,
     /// The bytes of the preface that are missing, and their deadline.
-    opening: Option<(usize, Pin<Box<Sleep>>)>,
+    pending_preface: Option<(usize, Pin<Box<Sleep>>)>,
     /// Runs while a write makes no progress.
-    stall: Option<Pin<Box<Sleep>>>,
+    stall_timer: Option<Pin<Box<Sleep>>>,
     /// Responses that were waiting at some moment, and their deadline.
     unsent: Option<(Weak<()>, Pin<Box<Sleep>>)>,
     /// Only for HTTP/2.
     backlog: Option<Backlog>,
     write_timeout: Duration,
-    _place: Place,
+    _slot: ConnectionSlot,
 }
 
-impl Accepted {
-    pub(crate) fn new(peer: Peer, place: Place, config: &SecurityConfig) -> Accepted {
+impl ServerState {
+    pub(crate) fn new(peer: Peer, place: ConnectionSlot, config: &SecurityConfig) -> ServerState {
         let deadline = sleep(Duration::from_millis(config.handshake_timeout_ms.into()));
-        Accepted {
+        ServerState {
             peer,
-            opening: Some((PREFACE_BYTES, Box::pin(deadline))),
-            stall: None,
+            pending_preface: Some((PREFACE_BYTES, Box::pin(deadline))),
+            stall_timer: None,
             unsent: None,
             backlog: None,
             write_timeout: Duration::from_millis(config.write_timeout_ms.into()),
-            _place: place,
+            _slot: place,
         }
     }
 
     /// Fails if other watches need the memory of responses that this peer does not read.
     fn check_slow_reader(&self, context: &Context<'_>) -> io::Result<()> {
-        if self.peer.client().is_slow_reader(context.waker()) {
+        if self.peer.admission_client().is_slow_reader(context.waker()) {
             let sentence =
                 "the peer does not read its watch or keep-alives, and others need the memory";
-            return Err(self.cut(Reason::SlowReader, sentence));
+            return Err(self.abort(RefusalReason::SlowReader, sentence));
         }
         Ok(())
     }
@@ -87,12 +87,13 @@ impl Accepted {
                     return Ok(());
                 }
                 if responses.strong_count() > 0 {
-                    return Err(
-                        self.cut(Reason::SlowReader, "the peer does not accept its responses")
-                    );
+                    return Err(self.abort(
+                        RefusalReason::SlowReader,
+                        "the peer does not accept its responses",
+                    ));
                 }
             }
-            let responses = self.peer.client().take_unsent();
+            let responses = self.peer.admission_client().take_unsent();
             self.unsent = responses.map(|it| (it, Box::pin(sleep(self.write_timeout))));
             if self.unsent.is_none() {
                 return Ok(());
@@ -103,11 +104,11 @@ impl Accepted {
     fn check_backlog(&mut self, received: &[u8], context: &mut Context<'_>) -> io::Result<()> {
         let Some(backlog) = &mut self.backlog else { return Ok(()) };
         let checked = backlog.receive(received).and_then(|()| backlog.check(context));
-        checked.map_err(|sentence| self.cut(Reason::Backlog, sentence))
+        checked.map_err(|sentence| self.abort(RefusalReason::Backlog, sentence))
     }
 
-    fn cut(&self, reason: Reason, sentence: &str) -> io::Error {
-        self.peer.0.counters.refuse(reason, self.peer.0.address, &sentence);
+    fn abort(&self, reason: RefusalReason, sentence: &str) -> io::Error {
+        self.peer.0.counters.record_refusal(reason, self.peer.0.address, &sentence);
         io::Error::new(ErrorKind::TimedOut, sentence)
     }
 }
@@ -116,13 +117,13 @@ impl Connection {
     pub(crate) fn new(
         io: Box<dyn Io>,
         protocol: Protocol,
-        standing: Option<Arc<Standing>>,
-        accepted: Option<Accepted>,
+        peer_trust: Option<Arc<PeerTrust>>,
+        accepted: Option<ServerState>,
     ) -> Connection {
         // The server's end gets its layers in `into_http2`.
         let is_http2_client = protocol == Protocol::Http2 && accepted.is_none();
-        let io = if is_http2_client { Box::new(Gathering::new(io)) } else { io };
-        Connection { io, peeked: Vec::new(), protocol, standing, accepted }
+        let io = if is_http2_client { Box::new(WriteCoalescer::new(io)) } else { io };
+        Connection { io, peeked: Vec::new(), protocol, peer_trust, accepted }
     }
 
     /// Returns the server's end of a connection within the process. It has no [`Peer`], and its client is trusted.
@@ -131,7 +132,7 @@ impl Connection {
             io: Box::new(pipe),
             peeked: Vec::new(),
             protocol: Protocol::Http2,
-            standing: None,
+            peer_trust: None,
             accepted: None,
         }
     }
@@ -152,20 +153,20 @@ impl Connection {
     /// Adds the layers that an accepted connection needs to be served as HTTP/2.
     pub(crate) fn into_http2(
         mut self,
-        streams: &Streams,
-        allowances: &ClientAllowances,
+        streams: &StreamExecutor,
+        allowances: &ClientBuckets,
     ) -> Connection {
         let Some(accepted) = &mut self.accepted else { return self };
-        accepted.backlog = Some(Backlog::new(accepted.peer.client().clone()));
+        accepted.backlog = Some(Backlog::new(accepted.peer.admission_client().clone()));
 
         // The filter returns the peeked bytes again, and they must not count twice.
         let peeked = std::mem::take(&mut self.peeked);
-        if let Some((missing, _)) = &mut accepted.opening {
+        if let Some((missing, _)) = &mut accepted.pending_preface {
             *missing += peeked.len();
         }
         let filter =
-            Filter::new(self.io, &peeked, accepted.peer.clone(), streams.clone(), allowances);
-        self.io = Box::new(Gathering::new(filter));
+            FrameFilter::new(self.io, &peeked, accepted.peer.clone(), streams.clone(), allowances);
+        self.io = Box::new(WriteCoalescer::new(filter));
         self
     }
 
@@ -178,8 +179,8 @@ impl Connection {
         self.connect_info().check(Some(Access::Node), "raft messages")
     }
 
-    fn check_standing(&self) -> io::Result<()> {
-        match self.standing.as_ref().is_some_and(|it| it.is_lost.load(Ordering::SeqCst)) {
+    fn check_peer_trust(&self) -> io::Result<()> {
+        match self.peer_trust.as_ref().is_some_and(|it| it.is_revoked.load(Ordering::SeqCst)) {
             true => Err(io::Error::other("the peer's certificate is no longer trusted")),
             false => Ok(()),
         }
@@ -190,7 +191,7 @@ impl Connection {
         context: &mut Context<'_>,
         write: impl FnOnce(Pin<&mut dyn Io>, &mut Context<'_>) -> Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
-        self.check_standing()?;
+        self.check_peer_trust()?;
         let written = write(Pin::new(&mut *self.io), context);
         let Some(accepted) = &mut self.accepted else { return written };
         if written.is_ready() {
@@ -199,16 +200,17 @@ impl Connection {
         // HTTP/2 does not read while it cannot write.
         accepted.check_backlog(&[], context)?;
         accepted.check_slow_reader(context)?;
-        let stall = accepted.stall.get_or_insert_with(|| Box::pin(sleep(accepted.write_timeout)));
+        let stall =
+            accepted.stall_timer.get_or_insert_with(|| Box::pin(sleep(accepted.write_timeout)));
         ready!(stall.as_mut().poll(context));
-        Poll::Ready(Err(accepted.cut(Reason::SlowReader, "the peer has stopped reading")))
+        Poll::Ready(Err(accepted.abort(RefusalReason::SlowReader, "the peer has stopped reading")))
     }
 
     /// Only written bytes are progress: flushing a plain socket succeeds even if the peer reads nothing.
-    fn note_progress(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+    fn record_progress(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         if let (Poll::Ready(Ok(bytes)), Some(accepted)) = (&written, &mut self.accepted) {
-            accepted.peer.client().record_written(*bytes);
-            accepted.stall = None;
+            accepted.peer.admission_client().record_written(*bytes);
+            accepted.stall_timer = None;
         }
         written
     }
@@ -233,10 +235,10 @@ impl AsyncRead for Connection {
             buffer.put_slice(self.peeked.drain(..count).as_slice());
             return Poll::Ready(Ok(()));
         }
-        if let Some(standing) = &self.standing {
-            standing.reader.register(context.waker());
+        if let Some(standing) = &self.peer_trust {
+            standing.read_waker.register(context.waker());
         }
-        self.check_standing()?;
+        self.check_peer_trust()?;
         if let Some(accepted) = &mut self.accepted {
             accepted.check_slow_reader(context)?;
             accepted.check_unsent(context)?;
@@ -244,20 +246,22 @@ impl AsyncRead for Connection {
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.io).poll_read(context, buffer);
         if let (Poll::Ready(Err(error)), Some(standing), None) =
-            (&read, &self.standing, &self.accepted)
+            (&read, &self.peer_trust, &self.accepted)
         {
             standing.log_refusal(error);
         }
         let Some(accepted) = &mut self.accepted else { return read };
         accepted.check_backlog(&buffer.filled()[before..], context)?;
-        let Some((missing, deadline)) = &mut accepted.opening else { return read };
+        let Some((missing, deadline)) = &mut accepted.pending_preface else { return read };
         if read.is_pending() {
             ready!(deadline.as_mut().poll(context));
-            return Poll::Ready(Err(accepted.cut(Reason::Timeout, "no request has begun")));
+            return Poll::Ready(
+                Err(accepted.abort(RefusalReason::Timeout, "no request has begun")),
+            );
         }
         *missing = missing.saturating_sub(buffer.filled().len() - before);
         if *missing == 0 {
-            accepted.opening = None;
+            accepted.pending_preface = None;
         }
         read
     }
@@ -270,7 +274,7 @@ impl AsyncWrite for Connection {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = self.write_with(context, |io, context| io.poll_write(context, bytes));
-        self.note_progress(written)
+        self.record_progress(written)
     }
 
     fn poll_write_vectored(
@@ -280,7 +284,7 @@ impl AsyncWrite for Connection {
     ) -> Poll<io::Result<usize>> {
         let written =
             self.write_with(context, |io, context| io.poll_write_vectored(context, parts));
-        self.note_progress(written)
+        self.record_progress(written)
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -12,15 +12,15 @@ use crate::validity::ChainValidity;
 use crate::{locked, now_s};
 
 /// Each reason is logged at most once in this time, so that strangers cannot fill the log.
-const QUIET_S: u64 = 10;
+const LOG_INTERVAL_S: u64 = 10;
 /// How long a failed attempt to dial is reported. Nodes try again, and send heartbeats, more often than this.
-const DIAL_FAILURE_REPORTED_S: u64 = 20;
+const DIAL_FAILURE_TTL_S: u64 = 20;
 /// The most servers for which such a failure is kept, so that heartbeats stay small.
 const DIAL_FAILURES_MAX: usize = 8;
 
 /// Why a connection or a request was refused, or a connection closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reason {
+pub(crate) enum RefusalReason {
     Plain,
     NoCertificate,
     Authority,
@@ -41,9 +41,9 @@ pub(crate) enum Reason {
     Path,
 }
 
-/// In the order of [`Reason`].
+/// In the order of [`RefusalReason`].
 #[rustfmt::skip]
-const LABELS: [&str; Reason::Path as usize + 1] = [
+const LABELS: [&str; RefusalReason::Path as usize + 1] = [
     "plain", "no-certificate", "authority", "expired", "not-yet-valid", "usage", "revoked", "name", "protocol",
     "timeout", "slow-reader", "backlog", "http2", "streams", "too-many", "role", "keys", "path",
 ];
@@ -56,10 +56,10 @@ pub(crate) struct Reading {
     pub(crate) value: u64,
 }
 
-pub(crate) struct Counters {
+pub(crate) struct SecurityCounters {
     refusals: [AtomicU64; LABELS.len()],
     logged_at_s: [AtomicU64; LABELS.len()],
-    refused_at_s: AtomicU64,
+    remote_refusal_logged_at_s: AtomicU64,
     /// By server: when a certificate last made a connection to it fail, and why.
     dial_failures: Mutex<BTreeMap<String, (u64, String)>>,
     pub(crate) reloads: AtomicU64,
@@ -67,14 +67,15 @@ pub(crate) struct Counters {
     pub(crate) logger: Logger,
 }
 
-impl Counters {
-    pub(crate) fn new(logger: Logger) -> Counters {
-        let (refusals, logged_at_s, refused_at_s, reloads, failed_reloads) = Default::default();
-        Counters {
+impl SecurityCounters {
+    pub(crate) fn new(logger: Logger) -> SecurityCounters {
+        let (refusals, logged_at_s, remote_refusal_logged_at_s, reloads, failed_reloads) =
+            Default::default();
+        SecurityCounters {
             dial_failures: Mutex::default(),
             refusals,
             logged_at_s,
-            refused_at_s,
+            remote_refusal_logged_at_s,
             reloads,
             failed_reloads,
             logger,
@@ -82,13 +83,18 @@ impl Counters {
     }
 
     /// Returns the new count.
-    pub(crate) fn count(&self, reason: Reason) -> u64 {
+    pub(crate) fn count(&self, reason: RefusalReason) -> u64 {
         1 + self.refusals[reason as usize].fetch_add(1, Relaxed)
     }
 
-    pub(crate) fn refuse(&self, reason: Reason, peer: SocketAddr, detail: &dyn Display) {
+    pub(crate) fn record_refusal(
+        &self,
+        reason: RefusalReason,
+        peer: SocketAddr,
+        detail: &dyn Display,
+    ) {
         let count = self.count(reason);
-        if is_due(&self.logged_at_s[reason as usize]) {
+        if should_log(&self.logged_at_s[reason as usize]) {
             warn!(self.logger, "a peer was refused"; "reason" => LABELS[reason as usize],
                 "peer" => %peer, "detail" => %detail, "so_far" => count);
         }
@@ -106,16 +112,16 @@ impl Counters {
     /// Returns the recent failures, by server.
     pub(crate) fn dial_failures(&self) -> BTreeMap<String, String> {
         let mut failures = locked(&self.dial_failures);
-        failures.retain(|_, (at_s, _)| now_s().abs_diff(*at_s) < DIAL_FAILURE_REPORTED_S);
+        failures.retain(|_, (at_s, _)| now_s().abs_diff(*at_s) < DIAL_FAILURE_TTL_S);
         failures.iter().map(|(server, (_, sentence))| (server.clone(), sentence.clone())).collect()
     }
 
-    pub(crate) fn refused_by(&self, peer: SocketAddr, reason: &str) {
+    pub(crate) fn record_remote_refusal(&self, peer: SocketAddr, reason: &str) {
         self.record_dial_failure(
             peer.to_string(),
             format!("the server refuses the certificate: {reason}"),
         );
-        if is_due(&self.refused_at_s) {
+        if should_log(&self.remote_refusal_logged_at_s) {
             error!(self.logger, "another node refuses this node's certificate"; "reason" => reason, "peer" => %peer);
         }
     }
@@ -151,12 +157,12 @@ impl Counters {
 }
 
 /// Returns true once in each period.
-fn is_due(logged_at_s: &AtomicU64) -> bool {
-    let period = now_s() / QUIET_S * QUIET_S;
+fn should_log(logged_at_s: &AtomicU64) -> bool {
+    let period = now_s() / LOG_INTERVAL_S * LOG_INTERVAL_S;
     logged_at_s.swap(period, Relaxed) != period
 }
 
-pub(crate) fn text(readings: &[Reading]) -> String {
+pub(crate) fn render(readings: &[Reading]) -> String {
     let mut text = String::new();
     for family in readings.chunk_by(|one, other| one.name == other.name) {
         let Reading { name, help, .. } = family[0];

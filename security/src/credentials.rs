@@ -1,4 +1,4 @@
-//! Keeps the [`Trust`] current, for `acceptor` and `dial`.
+//! Keeps the [`TlsContext`] current, for `acceptor` and `dial`.
 //!
 //! 1. A task reads all files at an interval and compares their contents: file times mislead when links are swapped.
 //! 2. If they differ and can be used together, new handshakes use them. Otherwise the old ones stay in use.
@@ -15,80 +15,87 @@ use futures_util::task::AtomicWaker;
 use slog::{error, info};
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use crate::certificates::parsed;
+use crate::certificates::parse_certificate;
 use crate::config::SecurityConfig;
-use crate::counters::{Counters, Reason};
-use crate::diagnosis::{explained, refusal_by_server};
+use crate::counters::{RefusalReason, SecurityCounters};
+use crate::diagnosis::{explain_tls_error, refusal_by_server};
 use crate::role_file::RoleFile;
-use crate::roles::{Identities, Names, Scopes};
-use crate::trust::{Files, Shown, Trust};
+use crate::roles::{CertNames, Identities, KeyScopes};
+use crate::tls_context::{PresentedChain, TlsContext, TlsFiles};
 use crate::{Result, locked, now_s};
 
 pub(crate) struct Credentials {
     /// `None` if the roles are fixed.
     pub(crate) role_file: Mutex<Option<RoleFile>>,
-    pub(crate) scopes: Scopes,
+    pub(crate) scopes: KeyScopes,
     /// The hosts that a node advertises. `None` for a client.
     pub(crate) node_hosts: Option<Vec<String>>,
-    current: Mutex<Arc<Trust>>,
+    current: Mutex<Arc<TlsContext>>,
     /// The last failure to reload, and how often in a row it was seen.
-    failure: Mutex<(String, u32)>,
-    standings: Mutex<Vec<Weak<Standing>>>,
-    watcher: Mutex<Option<JoinHandle<()>>>,
-    pub(crate) counters: Arc<Counters>,
+    reload_failure: Mutex<(String, u32)>,
+    connections: Mutex<Vec<Weak<PeerTrust>>>,
+    reload_task: Mutex<Option<JoinHandle<()>>>,
+    pub(crate) counters: Arc<SecurityCounters>,
 }
 
 /// Whether the peer of an open connection is still trusted.
-pub(crate) struct Standing {
-    shown: Shown,
+pub(crate) struct PeerTrust {
+    presented: PresentedChain,
     address: SocketAddr,
     pub(crate) identities: Arc<Mutex<Identities>>,
-    pub(crate) is_lost: AtomicBool,
+    pub(crate) is_revoked: AtomicBool,
     /// Wakes the connection's reader when the standing is lost.
-    pub(crate) reader: AtomicWaker,
-    counters: Arc<Counters>,
+    pub(crate) read_waker: AtomicWaker,
+    counters: Arc<SecurityCounters>,
 }
 
-impl Standing {
-    pub(crate) fn new(shown: Shown, address: SocketAddr, counters: Arc<Counters>) -> Arc<Standing> {
+impl PeerTrust {
+    pub(crate) fn new(
+        presented: PresentedChain,
+        address: SocketAddr,
+        counters: Arc<SecurityCounters>,
+    ) -> Arc<PeerTrust> {
         let mut identities = Identities::default();
-        if let Some(leaf) = shown.chain.first().and_then(parsed) {
-            identities.add(&Names::of(&leaf));
+        if let Some(leaf) = presented.chain.first().and_then(parse_certificate) {
+            identities.add(&CertNames::from_certificate(&leaf));
         }
-        Arc::new(Standing {
-            shown,
+        Arc::new(PeerTrust {
+            presented,
             address,
             identities: Arc::new(Mutex::new(identities)),
-            is_lost: false.into(),
-            reader: AtomicWaker::new(),
+            is_revoked: false.into(),
+            read_waker: AtomicWaker::new(),
             counters,
         })
     }
 
     /// Cuts the connection unless `new` accepts its peer with the same roles as `old`.
-    fn review(&self, old: &Trust, new: &Trust) {
+    fn revalidate(&self, old: &TlsContext, new: &TlsContext) {
         if !new.has_same_authorities(old)
-            && let Err(error) = new.check(&self.shown)
+            && let Err(error) = new.verify(&self.presented)
         {
-            let (reason, sentence) = explained(&error);
-            self.cut(reason, &sentence);
+            let (reason, sentence) = explain_tls_error(&error);
+            self.revoke(reason, &sentence);
         } else if new.config != old.config
             && locked(&self.identities).have_changed(&old.config, &new.config)
         {
-            self.cut(Reason::Role, "the roles of a certificate on this connection have changed");
+            self.revoke(
+                RefusalReason::Role,
+                "the roles of a certificate on this connection have changed",
+            );
         }
     }
 
-    fn cut(&self, reason: Reason, sentence: &str) {
-        self.counters.refuse(reason, self.address, &sentence);
-        self.is_lost.store(true, Ordering::SeqCst);
-        self.reader.wake();
+    fn revoke(&self, reason: RefusalReason, sentence: &str) {
+        self.counters.record_refusal(reason, self.address, &sentence);
+        self.is_revoked.store(true, Ordering::SeqCst);
+        self.read_waker.wake();
     }
 
     /// Logs a read error that says why a server refuses this node. With TLS 1.3 that follows the client's handshake.
     pub(crate) fn log_refusal(&self, error: &std::io::Error) {
         if let Some(reason) = refusal_by_server(error) {
-            self.counters.refused_by(self.address, reason);
+            self.counters.record_remote_refusal(self.address, reason);
         }
     }
 }
@@ -97,28 +104,28 @@ impl Credentials {
     pub(crate) fn open(
         config: &SecurityConfig,
         node_hosts: Option<Vec<String>>,
-        counters: Arc<Counters>,
+        counters: Arc<SecurityCounters>,
     ) -> Result<Arc<Credentials>> {
-        let trust = load(Files::read(config)?, config, node_hosts.as_deref())?;
+        let trust = load(TlsFiles::read(config)?, config, node_hosts.as_deref())?;
         Ok(Arc::new(Credentials {
             role_file: Mutex::default(),
-            scopes: Scopes::of(&config.limited_clients),
+            scopes: KeyScopes::new(&config.limited_clients),
             node_hosts,
             current: Mutex::new(trust),
-            failure: Mutex::default(),
-            standings: Mutex::default(),
-            watcher: Mutex::default(),
+            reload_failure: Mutex::default(),
+            connections: Mutex::default(),
+            reload_task: Mutex::default(),
             counters,
         }))
     }
 
-    pub(crate) fn current(&self) -> Arc<Trust> {
+    pub(crate) fn current(&self) -> Arc<TlsContext> {
         locked(&self.current).clone()
     }
 
     /// Starts the task that reloads, unless it runs. A client's may have ended with the runtime of its first call.
-    pub(crate) fn watch(self: &Arc<Self>) {
-        let mut watcher = locked(&self.watcher);
+    pub(crate) fn ensure_reload_task(self: &Arc<Self>) {
+        let mut watcher = locked(&self.reload_task);
         if watcher.as_ref().is_some_and(|task| !task.is_finished()) {
             return;
         }
@@ -136,9 +143,9 @@ impl Credentials {
 
     /// Blocks on the disk.
     pub(crate) fn reload(&self) {
-        let Counters { failed_reloads, logger, .. } = &*self.counters;
-        let reason = self.take_changes().err().map(|error| error.to_string()).unwrap_or_default();
-        let mut failure = locked(&self.failure);
+        let SecurityCounters { failed_reloads, logger, .. } = &*self.counters;
+        let reason = self.try_reload().err().map(|error| error.to_string()).unwrap_or_default();
+        let mut failure = locked(&self.reload_failure);
         let times = if failure.0 == reason { failure.1.saturating_add(1) } else { 1 };
         // A certificate and its key are not replaced at the same moment, so the first failure means nothing.
         if times == 2 && !reason.is_empty() {
@@ -150,13 +157,13 @@ impl Credentials {
 
     /// Returns why the changed files are not in use.
     pub(crate) fn reload_error(&self) -> Option<String> {
-        let (reason, times) = locked(&self.failure).clone();
+        let (reason, times) = locked(&self.reload_failure).clone();
         (times >= 2 && !reason.is_empty()).then_some(reason)
     }
 
-    fn take_changes(&self) -> Result<()> {
+    fn try_reload(&self) -> Result<()> {
         let old = self.current();
-        let files = Files::read(&old.config);
+        let files = TlsFiles::read(&old.config);
         let config = match &mut *locked(&self.role_file) {
             Some(role_file) => role_file.poll(&old.config),
             None => Ok(SecurityConfig::clone(&old.config)),
@@ -179,7 +186,7 @@ impl Credentials {
     }
 
     /// Uses these files and roles from now on, unless they are in use already or cannot be used.
-    fn install(&self, files: &Files, config: &SecurityConfig) -> Result<()> {
+    fn install(&self, files: &TlsFiles, config: &SecurityConfig) -> Result<()> {
         let old = self.current();
         if *files == old.files && *config == *old.config && !old.is_outdated(now_s()) {
             return Ok(());
@@ -189,9 +196,9 @@ impl Credentials {
         // The store must isolate a new limited client before its first request.
         self.scopes.replace(&config.limited_clients);
         *locked(&self.current) = new.clone();
-        let open: Vec<_> = locked(&self.standings).iter().filter_map(Weak::upgrade).collect();
+        let open: Vec<_> = locked(&self.connections).iter().filter_map(Weak::upgrade).collect();
         for standing in open {
-            standing.review(&old, &new);
+            standing.revalidate(&old, &new);
         }
 
         self.counters.reloads.fetch_add(1, Ordering::Relaxed);
@@ -201,9 +208,14 @@ impl Credentials {
     }
 
     /// Registers a connection whose handshake used `used`.
-    pub(crate) fn enrol(&self, shown: Shown, address: SocketAddr, used: &Trust) -> Arc<Standing> {
-        let standing = Standing::new(shown, address, self.counters.clone());
-        let mut standings = locked(&self.standings);
+    pub(crate) fn register_connection(
+        &self,
+        shown: PresentedChain,
+        address: SocketAddr,
+        used: &TlsContext,
+    ) -> Arc<PeerTrust> {
+        let standing = PeerTrust::new(shown, address, self.counters.clone());
+        let mut standings = locked(&self.connections);
         if standings.len() == standings.capacity() {
             standings.retain(|standing| standing.strong_count() > 0);
         }
@@ -212,18 +224,18 @@ impl Credentials {
         // A reload during the handshake has not seen this connection.
         let current = self.current();
         if !std::ptr::eq(&*current, used) {
-            standing.review(used, &current);
+            standing.revalidate(used, &current);
         }
         standing
     }
 }
 
 fn load(
-    files: Files,
+    files: TlsFiles,
     config: &SecurityConfig,
     node_hosts: Option<&[String]>,
-) -> Result<Arc<Trust>> {
-    let trust = Trust::new(files, config)?;
+) -> Result<Arc<TlsContext>> {
+    let trust = TlsContext::new(files, config)?;
     if let Some(hosts) = node_hosts {
         trust.check_as_node(&config.cert_path, hosts)?;
     }

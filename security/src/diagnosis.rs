@@ -1,4 +1,4 @@
-//! Explains why a certificate or a key cannot be used, for `trust`, `acceptor` and `dial`. rustls decides what is
+//! Explains why a certificate or a key cannot be used, for `tls_context`, `acceptor` and `dial`. rustls decides what is
 //! valid, but its errors name neither the certificate nor the remedy.
 
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -11,24 +11,24 @@ use x509_parser::oid_registry::{
 use x509_parser::public_key::PublicKey;
 use x509_parser::x509::X509Version;
 
-use crate::certificates::{all_in, parsed};
-use crate::counters::Reason;
+use crate::certificates::{parse_certificate, parse_pem};
+use crate::counters::RefusalReason;
 use crate::{Error, Result};
 
 const SUPPORTED_KEYS: &str =
     "use ECDSA with P-256 or P-384, Ed25519, or RSA with 2048 to 4096 bits";
 const RSA_BITS_MIN: usize = 2_048;
 
-/// The refusal of a peer's certificate, on its way through rustls to [`explained`].
+/// The refusal of a peer's certificate, on its way through rustls to [`explain_tls_error`].
 #[derive(Debug, thiserror::Error)]
-#[error("{sentence}")]
-pub(crate) struct Refusal {
-    pub(crate) reason: Reason,
-    pub(crate) sentence: String,
+#[error("{message}")]
+pub(crate) struct CertRefusal {
+    pub(crate) reason: RefusalReason,
+    pub(crate) message: String,
 }
 
-impl From<Refusal> for rustls::Error {
-    fn from(refusal: Refusal) -> rustls::Error {
+impl From<CertRefusal> for rustls::Error {
+    fn from(refusal: CertRefusal) -> rustls::Error {
         CertificateError::Other(OtherError(std::sync::Arc::new(refusal))).into()
     }
 }
@@ -41,7 +41,7 @@ pub(crate) fn parse_key(pem: &[u8], path: &str) -> Result<PrivateKeyDer<'static>
             "{path} is encrypted with a password; write an unencrypted key with `openssl pkey -in {path} -out FILE`"
         )));
     }
-    Ok(all_in::<PrivateKeyDer>(pem, path, "unencrypted key")?.remove(0))
+    Ok(parse_pem::<PrivateKeyDer>(pem, path, "unencrypted key")?.remove(0))
 }
 
 /// Explains why rustls has refused to use a key with a well-formed certificate.
@@ -50,19 +50,21 @@ pub(crate) fn key_problem(error: &rustls::Error) -> String {
         rustls::Error::InconsistentKeys(_) => {
             "it does not belong to the first certificate in that file".to_string()
         }
-        rustls::Error::InvalidCertificate(_) => explained(error).1,
+        rustls::Error::InvalidCertificate(_) => explain_tls_error(error).1,
         _ => format!("it is malformed or of an unsupported kind; {SUPPORTED_KEYS}"),
     }
 }
 
 /// Returns the reason why no peer would accept this as the certificate of a node or client, whoever has signed it.
 pub(crate) fn leaf_problem(leaf: &CertificateDer<'_>) -> Option<String> {
-    let Some(leaf) = parsed(leaf) else { return Some("the certificate is malformed".to_string()) };
+    let Some(leaf) = parse_certificate(leaf) else {
+        return Some("the certificate is malformed".to_string());
+    };
     if leaf.version() != X509Version::V3 {
         return Some(format!(
             "{} is of X.509 version {}, and version 3 is needed; issue it again with an extension, such as \
              extendedKeyUsage",
-            title(&leaf),
+            describe_certificate(&leaf),
             leaf.version().0.saturating_add(1)
         ));
     }
@@ -71,10 +73,10 @@ pub(crate) fn leaf_problem(leaf: &CertificateDer<'_>) -> Option<String> {
 
 /// Returns the reason why a certificate is not valid at `now_s`.
 pub(crate) fn date_problem(certificate: &CertificateDer<'_>, now_s: u64) -> Option<String> {
-    let certificate = parsed(certificate)?;
+    let certificate = parse_certificate(certificate)?;
     let period = certificate.validity();
     let now_s = i64::try_from(now_s).ok()?;
-    let title = title(&certificate);
+    let title = describe_certificate(&certificate);
     if now_s < period.not_before.timestamp() {
         Some(format!("{title} is not valid yet, only from {}; check the clocks", period.not_before))
     } else if now_s > period.not_after.timestamp() {
@@ -91,25 +93,25 @@ pub(crate) fn chain_problem(
     issuers: &[CertificateDer<'_>],
     now_s: u64,
 ) -> String {
-    let (reason, general) = explained(error);
+    let (reason, general) = explain_tls_error(error);
     let specific = match reason {
-        Reason::Expired | Reason::NotYetValid => {
+        RefusalReason::Expired | RefusalReason::NotYetValid => {
             let mut path = chain.iter().take(1).chain(issuers);
             path.find_map(|certificate| date_problem(certificate, now_s))
         }
-        Reason::Authority if chain.first().and_then(parsed).is_some_and(|leaf| leaf.is_ca()) => {
+        RefusalReason::Authority if chain.first().and_then(parse_certificate).is_some_and(|leaf| leaf.is_ca()) => {
             Some("it is the certificate of an authority; issue one without CA:true".to_string())
         }
-        Reason::Authority if issuers.is_empty() => chain.last().and_then(parsed).map(|last| {
+        RefusalReason::Authority if issuers.is_empty() => chain.last().and_then(parse_certificate).map(|last| {
             format!(
                 "no trusted authority has signed {}. Its issuer is {:?}: if that is an intermediate authority, append \
                  its certificate to this file; if it is a root, add it to the file of authorities",
-                title(&last),
+                describe_certificate(&last),
                 last.issuer().to_string()
             )
         }),
-        Reason::Authority => {
-            issuers.iter().filter_map(parsed).find_map(|issuer| unsupported_key(&issuer))
+        RefusalReason::Authority => {
+            issuers.iter().filter_map(parse_certificate).find_map(|issuer| unsupported_key(&issuer))
         }
         _ => None,
     };
@@ -138,53 +140,59 @@ fn unsupported_key(certificate: &X509Certificate<'_>) -> Option<String> {
     } else {
         format!("a key of the algorithm {algorithm}")
     };
-    Some(format!("{} has {kind}, which is not supported; {SUPPORTED_KEYS}", title(certificate)))
+    Some(format!(
+        "{} has {kind}, which is not supported; {SUPPORTED_KEYS}",
+        describe_certificate(certificate)
+    ))
 }
 
 /// Escapes the subject, because a peer may have chosen it.
-fn title(certificate: &X509Certificate<'_>) -> String {
+fn describe_certificate(certificate: &X509Certificate<'_>) -> String {
     format!("the certificate {:?}", certificate.subject().to_string())
 }
 
 /// Returns the reason to count a failed handshake under, and a sentence.
-pub(crate) fn explained(error: &rustls::Error) -> (Reason, String) {
+pub(crate) fn explain_tls_error(error: &rustls::Error) -> (RefusalReason, String) {
     use CertificateError::*;
     let (reason, sentence) = match error {
         rustls::Error::NoCertificatesPresented => {
-            (Reason::NoCertificate, "there is no certificate")
+            (RefusalReason::NoCertificate, "there is no certificate")
         }
         rustls::Error::InvalidCertificate(invalid) => match invalid {
-            Expired | ExpiredContext { .. } => (Reason::Expired, "the certificate has expired"),
-            NotValidYet | NotValidYetContext { .. } => {
-                (Reason::NotYetValid, "the certificate is not valid yet; check the clocks")
+            Expired | ExpiredContext { .. } => {
+                (RefusalReason::Expired, "the certificate has expired")
             }
-            Revoked => (Reason::Revoked, "the certificate is revoked"),
+            NotValidYet | NotValidYetContext { .. } => {
+                (RefusalReason::NotYetValid, "the certificate is not valid yet; check the clocks")
+            }
+            Revoked => (RefusalReason::Revoked, "the certificate is revoked"),
             InvalidPurpose | InvalidPurposeContext { .. } => (
-                Reason::Usage,
+                RefusalReason::Usage,
                 "the extended key usage of the certificate, or of an intermediate one, does not allow this",
             ),
             UnknownIssuer | BadSignature => (
-                Reason::Authority,
+                RefusalReason::Authority,
                 "no trusted authority has signed the certificate, or an intermediate certificate is missing",
             ),
             UnsupportedSignatureAlgorithmContext { .. }
             | UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => (
-                Reason::Authority,
+                RefusalReason::Authority,
                 "the chain has a signature that is not supported, such as one with SHA-1, with a P-521 key, or with \
                  ECDSA and SHA-512",
             ),
-            BadEncoding => (Reason::Authority, "the certificate is malformed"),
+            BadEncoding => (RefusalReason::Authority, "the certificate is malformed"),
             Other(OtherError(cause)) => {
-                return match cause.downcast_ref::<Refusal>() {
-                    Some(refusal) => (refusal.reason, refusal.sentence.clone()),
-                    None => {
-                        (Reason::Authority, format!("the chain breaks a rule of X.509: {cause}"))
-                    }
+                return match cause.downcast_ref::<CertRefusal>() {
+                    Some(refusal) => (refusal.reason, refusal.message.clone()),
+                    None => (
+                        RefusalReason::Authority,
+                        format!("the chain breaks a rule of X.509: {cause}"),
+                    ),
                 };
             }
-            other => return (Reason::Authority, other.to_string()),
+            other => return (RefusalReason::Authority, other.to_string()),
         },
-        other => return (Reason::Protocol, other.to_string()),
+        other => return (RefusalReason::Protocol, other.to_string()),
     };
     (reason, sentence.to_string())
 }

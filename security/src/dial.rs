@@ -1,6 +1,6 @@
 //! The dialling end of every connection, for nodes, the command line and the client library.
 //!
-//! With TLS, the server's certificate must name the host that was dialled. A node also demands the role `node` of it.
+//! With TLS, the server's certificate must name the host that was dialled. A node also demands the role `is_node` of it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,15 +20,15 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use tower::Service;
 
 use crate::Result;
-use crate::authority::Folder;
+use crate::authority::CertDirectory;
 use crate::certificates::validity_of;
 use crate::config::SecurityConfig;
 use crate::connection::Connection;
-use crate::counters::Counters;
-use crate::credentials::{Credentials, Standing};
-use crate::diagnosis::explained;
+use crate::counters::SecurityCounters;
+use crate::credentials::{Credentials, PeerTrust};
+use crate::diagnosis::explain_tls_error;
 use crate::protocol::{ALPN_IMPERSONATION, Protocol};
-use crate::trust::Shown;
+use crate::tls_context::PresentedChain;
 use crate::validity::ChainValidity;
 
 /// How long one of several addresses may take, so that a dead one leaves time for the others.
@@ -51,28 +51,33 @@ impl Dialer {
     ) -> Result<Dialer> {
         let [ca_path, cert_path, key_path] =
             [ca.as_ref(), cert.as_ref(), key.as_ref()].map(|path| path.display().to_string());
-        Dialer::of(&SecurityConfig { ca_path, cert_path, key_path, ..SecurityConfig::default() })
+        Dialer::from_config(&SecurityConfig {
+            ca_path,
+            cert_path,
+            key_path,
+            ..SecurityConfig::default()
+        })
     }
 
     /// Dials TLS without a client certificate, trusting the authorities in this PEM file. Skerry's own ports refuse
     /// such a client; an etcd, or a proxy, may accept it.
     pub fn with_authority(ca: impl AsRef<Path>) -> Result<Dialer> {
         let ca_path = ca.as_ref().display().to_string();
-        Dialer::of(&SecurityConfig { ca_path, ..SecurityConfig::default() })
+        Dialer::from_config(&SecurityConfig { ca_path, ..SecurityConfig::default() })
     }
 
     /// Dials TLS with the `ca.crt` of a folder, and the first of `admin`, `client`, `metrics` and `tls` whose `.key`
     /// is there, with its `.crt`.
     pub fn with_folder(path: impl AsRef<Path>) -> Result<Dialer> {
         let mut config = SecurityConfig::default();
-        config.use_client_folder(&Folder::at(path.as_ref()))?;
-        Dialer::of(&config)
+        config.use_client_cert_directory(&CertDirectory::new(path.as_ref()))?;
+        Dialer::from_config(&config)
     }
 
     /// Dials TLS with the files that `config` names.
     #[doc(hidden)]
-    pub fn of(config: &SecurityConfig) -> Result<Dialer> {
-        let counters = Arc::new(Counters::new(Logger::root(Discard, o!())));
+    pub fn from_config(config: &SecurityConfig) -> Result<Dialer> {
+        let counters = Arc::new(SecurityCounters::new(Logger::root(Discard, o!())));
         Ok(Dialer(Some(Credentials::open(config, None, counters)?), false))
     }
 
@@ -87,15 +92,15 @@ impl Dialer {
         self.0.as_ref().map_or(0, |it| it.counters.reloads.load(Ordering::Relaxed))
     }
 
-    /// Returns a channel that connects on first use. The scheme of `endpoint` is `http` in either case.
+    /// Returns a channel that connects on first use. The scheme of `endpoint` is `connect_http` in either case.
     #[doc(hidden)]
-    pub fn lazy(&self, endpoint: &Endpoint) -> Channel {
+    pub fn connect_lazy(&self, endpoint: &Endpoint) -> Channel {
         endpoint.connect_with_connector_lazy(self.connector())
     }
 
-    /// Like [`Dialer::lazy`], but connects now.
+    /// Like [`Dialer::connect_lazy`], but connects now.
     #[doc(hidden)]
-    pub async fn channel(&self, endpoint: &Endpoint) -> Result<Channel, tonic::transport::Error> {
+    pub async fn connect(&self, endpoint: &Endpoint) -> Result<Channel, tonic::transport::Error> {
         endpoint.connect_with_connector(self.connector()).await
     }
 
@@ -114,13 +119,13 @@ impl Dialer {
 
     /// Connects to `HOST:PORT` for HTTP/1.
     #[doc(hidden)]
-    pub async fn http(&self, address: &str) -> io::Result<Connection> {
+    pub async fn connect_http(&self, address: &str) -> io::Result<Connection> {
         self.open(address, Protocol::Http1).await
     }
 
     /// Connects to `HOST:PORT` for raft messages.
     #[doc(hidden)]
-    pub async fn raft(&self, address: &str) -> io::Result<Connection> {
+    pub async fn connect_raft(&self, address: &str) -> io::Result<Connection> {
         self.open(address, Protocol::Raft).await
     }
 
@@ -149,8 +154,8 @@ impl Dialer {
     #[doc(hidden)]
     pub async fn server_expiry_s(&self, address: &str) -> Option<u64> {
         let credentials = self.0.as_ref()?;
-        let config = credentials.current().dialing(Protocol::Http1);
-        let stream = shake_hands(config, address, &credentials.counters).await.ok()?.0;
+        let config = credentials.current().client_config(Protocol::Http1);
+        let stream = tls_handshake(config, address, &credentials.counters).await.ok()?.0;
         Some(validity_of(stream.get_ref().1.peer_certificates()?.first()?).expiry_s)
     }
 
@@ -158,23 +163,23 @@ impl Dialer {
         let Some(credentials) = &self.0 else {
             return Ok(Connection::new(Box::new(connect(address).await?), protocol, None, None));
         };
-        credentials.watch();
+        credentials.ensure_reload_task();
         let trust = credentials.current();
-        let mut config = trust.dialing(protocol);
+        let mut config = trust.client_config(protocol);
         if self.1 && protocol == Protocol::Http2 {
             Arc::make_mut(&mut config).alpn_protocols = vec![ALPN_IMPERSONATION.into()];
         }
-        let (stream, name) = shake_hands(config, address, &credentials.counters).await?;
+        let (stream, name) = tls_handshake(config, address, &credentials.counters).await?;
         let (socket, session) = stream.get_ref();
         let chain = session.peer_certificates().unwrap_or_default().to_vec();
-        let shown = Shown { chain, server: Some(name), at: UnixTime::now() };
+        let shown = PresentedChain { chain, server_name: Some(name), verified_at: UnixTime::now() };
 
-        let is_node = |leaf| trust.roles(leaf).is_ok_and(|(_, roles)| roles.node);
+        let is_node = |leaf| trust.roles(leaf).is_ok_and(|(_, roles)| roles.is_node);
         let standing = if credentials.node_hosts.is_none() {
             // A client keeps its connections when its files change, so it does not enrol them.
-            Standing::new(shown, socket.peer_addr()?, credentials.counters.clone())
+            PeerTrust::new(shown, socket.peer_addr()?, credentials.counters.clone())
         } else if shown.chain.first().is_some_and(is_node) {
-            credentials.enrol(shown, socket.peer_addr()?, &trust)
+            credentials.register_connection(shown, socket.peer_addr()?, &trust)
         } else {
             let sentence = "the server's certificate lacks the role node";
             credentials.counters.record_dial_failure(address.to_string(), sentence.to_string());
@@ -199,10 +204,10 @@ pub(crate) async fn connect(address: impl ToSocketAddrs) -> io::Result<TcpStream
     connected.and_then(|socket| socket.set_nodelay(true).map(|()| socket))
 }
 
-async fn shake_hands(
+async fn tls_handshake(
     config: Arc<rustls::ClientConfig>,
     address: &str,
-    counters: &Counters,
+    counters: &SecurityCounters,
 ) -> io::Result<(TlsStream<TcpStream>, ServerName<'static>)> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
     let name = ServerName::try_from(host.to_string()).map_err(io::Error::other)?;
@@ -211,7 +216,8 @@ async fn shake_hands(
         TlsConnector::from(config).connect(name.clone(), socket).await.map_err(|error| {
             io::Error::other(match error.get_ref().and_then(|cause| cause.downcast_ref()) {
                 Some(invalid @ rustls::Error::InvalidCertificate(_)) => {
-                    let sentence = format!("the server is not trusted: {}", explained(invalid).1);
+                    let sentence =
+                        format!("the server is not trusted: {}", explain_tls_error(invalid).1);
                     counters.record_dial_failure(address.to_string(), sentence.clone());
                     sentence
                 }

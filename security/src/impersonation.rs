@@ -1,7 +1,7 @@
 //! Lets a node make a call on behalf of its own caller, as Kubernetes' impersonation does.
 //!
 //! 1. The node dials with [`Security::impersonating_dialer`], and sends [`Peer::identity`] in [`CALLER_HEADER`].
-//! 2. The receiver replaces the call's [`Peer`] ([`Security::caller`]). It finds roles and ranges in its own settings.
+//! 2. The receiver replaces the call's [`Peer`] ([`Security::impersonated_caller`]). It finds roles and ranges in its own settings.
 //!    Shares, quotas and the audit log follow the peer.
 //!
 //! The header has the caller's address, and the names in its certificate: `10.0.0.7:0 cn=73686F70`. A caller without a
@@ -21,29 +21,29 @@ use std::sync::Arc;
 
 use hyper::HeaderMap;
 use hyper::header::HeaderValue;
-use skerry_base::hex::{from_hexadecimal, hexadecimal};
+use skerry_base::hex::{from_hex, to_hex};
 use tonic::Status;
 use tonic::metadata::AsciiMetadataValue;
 
-use crate::config::Mode;
+use crate::access_table::Access;
+use crate::config::TlsMode;
 use crate::dial::Dialer;
-use crate::roles::{Names, Peer, PeerFacts, Roles};
-use crate::table::Access;
+use crate::roles::{CertNames, Peer, PeerInfo, Roles};
 use crate::{Security, locked};
 
 /// Names the caller on whose behalf a node makes a call.
 pub const CALLER_HEADER: &str = "skerry-caller";
 /// The callers that one connection remembers, and the longest header among them.
-const CALLERS_MAX: usize = 64;
-const REMEMBERED_BYTES_MAX: usize = 256;
+const CACHED_CALLERS_MAX: usize = 64;
+const CACHED_IDENTITY_BYTES_MAX: usize = 256;
 
 impl Peer {
     /// Returns the value of [`CALLER_HEADER`] for this peer. Peers with equal values may share a stream.
     pub fn identity(&self) -> AsciiMetadataValue {
-        let PeerFacts { address, roles, .. } = &*self.0;
+        let PeerInfo { address, roles, .. } = &*self.0;
         // The connections of a client's certificate have one share.
-        let port = if roles.node { address.port() } else { 0 };
-        self.identity_at(SocketAddr::new(address.ip(), port))
+        let port = if roles.is_node { address.port() } else { 0 };
+        self.identity_with_address(SocketAddr::new(address.ip(), port))
     }
 
     pub fn ip(&self) -> IpAddr {
@@ -51,17 +51,17 @@ impl Peer {
     }
 
     /// Like [`Peer::identity`], with an address that more peers have in common.
-    pub fn identity_at(&self, address: SocketAddr) -> AsciiMetadataValue {
+    pub fn identity_with_address(&self, address: SocketAddr) -> AsciiMetadataValue {
         let (mut text, names) = (address.to_string(), &self.0.roles.names);
         for (kind, names) in [("cn", &names.common), ("san", &names.alternative)] {
-            text.extend(names.iter().map(|it| format!(" {kind}={}", hexadecimal(it.as_bytes()))));
+            text.extend(names.iter().map(|it| format!(" {kind}={}", to_hex(it.as_bytes()))));
         }
         text.try_into().expect("it is printable")
     }
 
     /// Whether a node makes the call on this peer's behalf.
     pub fn is_impersonated(&self) -> bool {
-        self.0.via.is_some()
+        self.0.impersonated_by.is_some()
     }
 }
 
@@ -72,7 +72,11 @@ impl Security {
     }
 
     /// Takes [`CALLER_HEADER`] out of a request from `sender`, and returns the peer that it names.
-    pub fn caller(&self, sender: &Peer, headers: &mut HeaderMap) -> Result<Option<Peer>, Status> {
+    pub fn impersonated_caller(
+        &self,
+        sender: &Peer,
+        headers: &mut HeaderMap,
+    ) -> Result<Option<Peer>, Status> {
         let Some(identity) = headers.remove(CALLER_HEADER) else { return Ok(None) };
         sender.check(Some(Access::Node), CALLER_HEADER)?;
         let mut known = locked(&sender.0.callers);
@@ -80,10 +84,10 @@ impl Security {
             return Ok(Some(caller.clone()));
         }
         let caller = self.new_caller(sender, &identity)?;
-        if known.len() == CALLERS_MAX {
+        if known.len() == CACHED_CALLERS_MAX {
             known.clear();
         }
-        if identity.len() <= REMEMBERED_BYTES_MAX {
+        if identity.len() <= CACHED_IDENTITY_BYTES_MAX {
             known.insert(identity.as_bytes().to_vec(), caller.clone());
         }
         Ok(Some(caller))
@@ -92,24 +96,26 @@ impl Security {
     fn new_caller(&self, sender: &Peer, identity: &HeaderValue) -> Result<Peer, Status> {
         let malformed = || Status::invalid_argument(format!("{CALLER_HEADER} is malformed"));
         let (address, names) = parse(identity).ok_or_else(malformed)?;
-        let name = names.all().next().map(|_| names.shown());
+        let name = names.all().next().map(|_| names.display_name());
         // Recorded before the roles are read, so that a concurrent reload cannot miss this caller.
         if let Some(identities) = &sender.0.identities {
             locked(identities).add(&names);
         }
         let roles = match &name {
-            Some(name) => Roles::of(&names, &self.current_config())
+            Some(name) => Roles::from_names(&names, &self.current_config())
                 .ok_or_else(|| format!("the certificate {name} has no role")),
-            None if self.tls() == Some(Mode::Require) => {
+            None if self.tls_mode() == Some(TlsMode::Require) => {
                 Err("this node needs TLS with a client certificate".to_string())
             }
             None => Ok(Roles::ALL),
         };
         let roles = roles.map_err(Status::permission_denied)?;
-        Ok(Peer(Arc::new(PeerFacts {
-            client: sender.client().for_caller(name.as_deref().filter(|_| !roles.node), address),
+        Ok(Peer(Arc::new(PeerInfo {
+            client: sender
+                .admission_client()
+                .for_caller(name.as_deref().filter(|_| !roles.is_node), address),
             counters: sender.0.counters.clone(),
-            via: Some(format!("{} at {}", sender.name(), sender.0.address)),
+            impersonated_by: Some(format!("{} at {}", sender.name(), sender.0.address)),
             callers: Default::default(),
             identities: None,
             address,
@@ -119,16 +125,16 @@ impl Security {
     }
 }
 
-fn parse(identity: &HeaderValue) -> Option<(SocketAddr, Names)> {
+fn parse(identity: &HeaderValue) -> Option<(SocketAddr, CertNames)> {
     let mut words = identity.to_str().ok()?.split(' ');
-    let (address, mut names) = (words.next()?.parse().ok()?, Names::default());
+    let (address, mut names) = (words.next()?.parse().ok()?, CertNames::default());
     for word in words {
         let (list, name) = match word.split_once('=')? {
             ("cn", name) => (&mut names.common, name),
             ("san", name) => (&mut names.alternative, name),
             _ => return None,
         };
-        list.push(String::from_utf8(from_hexadecimal(name)?).ok()?);
+        list.push(String::from_utf8(from_hex(name)?).ok()?);
     }
     Some((address, names))
 }

@@ -3,34 +3,34 @@
 //! A server process has one [`Security`]. A client needs only a [`Dialer`].
 //!
 //! 1. `credentials` reads the authorities, the own certificate and the revocation lists, and reads them again when they
-//!    change. `trust` turns them into the checks of both ends.
+//!    change. `tls_context` turns them into the checks of both ends.
 //! 2. [`Security::accept`] (`acceptor`) tells TLS from plain by the first byte, shakes hands beside the accepting loop,
 //!    and limits the number of connections. Each `connection` carries its [`Peer`], whose names decide its `roles`.
 //!    [`HttpServer`] serves the connections of every port, with one policy for `http2`.
-//! 3. [`Security::guard`] (`guard`) looks every request up in the [`table`], and logs the changes that admins make.
+//! 3. [`Security::auth_layer`] (`auth_layer`) looks every request up in the [`access_table`], and logs the changes that admins make.
 //! 4. [`admission`] bounds the memory of requests and responses, and shares it between tenants.
-//! 5. [`Dialer`] (`dial`) makes the other end. Both ends of HTTP/2 send many small writes as one (`gathering`).
+//! 5. [`Dialer`] (`dial`) makes the other end. Both ends of HTTP/2 send many small writes as one (`write_coalescer`).
 //!
 //! Layers, from the bottom:
 //!
 //! | module | purpose |
 //! | --- | --- |
-//! | `protocol`, `gathering` | the protocols of a port; many small writes as one |
+//! | `protocol`, `write_coalescer` | the protocols of a port; many small writes as one |
 //! | `patterns`, `validity` | patterns of names; when a certificate must be renewed |
-//! | `certificates`, `table`, `counters` | parse certificates; the role that each path needs; count refusals |
+//! | `certificates`, `access_table`, `counters` | parse certificates; the role that each path needs; count refusals |
 //! | `diagnosis` | explains why a certificate cannot be used |
 //! | `authority` | issues and revokes certificates |
 //! | `config` | the section `[security]` |
 //! | `admission`, `limits` | bound the memory of messages, and the number of connections |
 //! | `roles` | what a peer may do |
-//! | `trust` | the TLS settings of both ends |
+//! | `tls_context` | the TLS settings of both ends |
 //! | `role_file` | reads the roles from the configuration file again |
 //! | `credentials` | reloads them when their files change |
 //! | `http2` | limits abusive frames, and paces a connection |
 //! | `connection` | one connection, plain or with TLS |
 //! | `acceptor`, `dial` | the two ends that make connections |
 //! | `impersonation` | calls that a node makes on behalf of its caller |
-//! | `guard` | checks each request, and keeps the audit log |
+//! | `auth_layer` | checks each request, and keeps the audit log |
 //! | `admission_layer` | admission in front of a router |
 //! | `server` | the HTTP server of every port |
 //!
@@ -50,8 +50,10 @@
 //! connection because its certificate has expired since the handshake.
 
 mod acceptor;
+pub mod access_table;
 pub mod admission;
 mod admission_layer;
+mod auth_layer;
 pub mod authority;
 mod certificates;
 mod config;
@@ -60,8 +62,6 @@ mod counters;
 mod credentials;
 mod diagnosis;
 mod dial;
-mod gathering;
-mod guard;
 mod http2;
 mod impersonation;
 mod limits;
@@ -70,31 +70,31 @@ mod protocol;
 mod role_file;
 mod roles;
 mod server;
-pub mod table;
 #[cfg(test)]
 mod tests;
-mod trust;
+mod tls_context;
 pub mod validity;
+mod write_coalescer;
 
 use std::path::Path;
 use std::sync::Arc;
 
 use slog::{Discard, Logger, o};
 
-pub use self::acceptor::NEEDS_TLS;
-pub use self::admission_layer::Admitting;
-pub use self::config::{LimitedClient, Mode, SecurityConfig};
+pub use self::acceptor::TLS_REQUIRED;
+pub use self::admission_layer::AdmissionLayer;
+pub use self::auth_layer::AuthLayer;
+pub use self::config::{LimitedClient, SecurityConfig, TlsMode};
 pub use self::connection::Connection;
-use self::counters::{Counters, Reading};
+use self::counters::{Reading, SecurityCounters};
 use self::credentials::Credentials;
 pub use self::dial::Dialer;
-pub use self::guard::Guard;
 pub use self::impersonation::CALLER_HEADER;
-use self::limits::Places;
+use self::limits::ConnectionLimiter;
 pub use self::protocol::Protocol;
 pub use self::role_file::ParseSection;
 use self::role_file::RoleFile;
-pub use self::roles::{Peer, Scope, Scopes};
+pub use self::roles::{KeyScope, KeyScopes, Peer};
 pub use self::server::HttpServer;
 
 /// A file that cannot be used. The sentence names the file and says what to do.
@@ -106,16 +106,16 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// The security of all ports of a process. Clones share it. The default has no TLS.
 #[derive(Clone)]
-pub struct Security(Arc<Shared>);
+pub struct Security(Arc<SecurityInner>);
 
-struct Shared {
+struct SecurityInner {
     /// As at the start. For the roles, see [`Security::current_config`].
     config: SecurityConfig,
     /// `None` without TLS.
     credentials: Option<Arc<Credentials>>,
-    places: Arc<Places>,
-    etcd_places: Arc<Places>,
-    counters: Arc<Counters>,
+    limiter: Arc<ConnectionLimiter>,
+    etcd_limiter: Arc<ConnectionLimiter>,
+    counters: Arc<SecurityCounters>,
 }
 
 impl Default for Security {
@@ -128,14 +128,15 @@ impl Default for Security {
 impl Security {
     /// Reads the files of `config`, and checks that other nodes would accept this one at `hosts`.
     pub fn open(config: &SecurityConfig, hosts: &[String], logger: Logger) -> Result<Security> {
-        let counters = Arc::new(Counters::new(logger));
-        let credentials =
-            config.tls().map(|_| Credentials::open(config, Some(hosts.to_vec()), counters.clone()));
-        Ok(Security(Arc::new(Shared {
+        let counters = Arc::new(SecurityCounters::new(logger));
+        let credentials = config
+            .tls_mode()
+            .map(|_| Credentials::open(config, Some(hosts.to_vec()), counters.clone()));
+        Ok(Security(Arc::new(SecurityInner {
             config: config.clone(),
             credentials: credentials.transpose()?,
-            places: Places::new(config),
-            etcd_places: Places::for_etcd(config),
+            limiter: ConnectionLimiter::new(config),
+            etcd_limiter: ConnectionLimiter::for_etcd(config),
             counters,
         })))
     }
@@ -156,12 +157,12 @@ impl Security {
     }
 
     /// Returns the mode, or `None` without TLS.
-    pub fn tls(&self) -> Option<Mode> {
-        self.0.config.tls()
+    pub fn tls_mode(&self) -> Option<TlsMode> {
+        self.0.config.tls_mode()
     }
 
     /// Returns the keys of all limited clients.
-    pub fn scopes(&self) -> Scopes {
+    pub fn scopes(&self) -> KeyScopes {
         self.0
             .credentials
             .as_ref()
@@ -171,28 +172,31 @@ impl Security {
 
     /// Returns the schemes of this process's URLs. Clients that ignore schemes take the first.
     pub fn schemes(&self) -> &'static [&'static str] {
-        match self.tls() {
+        match self.tls_mode() {
             None => &["http"],
-            Some(Mode::Accept | Mode::Prefer) => &["http", "https"],
-            Some(Mode::Require) => &["https"],
+            Some(TlsMode::Accept | TlsMode::Prefer) => &["http", "https"],
+            Some(TlsMode::Require) => &["https"],
         }
     }
 
     /// Returns the dialer for connections to other nodes.
     pub fn dialer(&self) -> Dialer {
-        Dialer(self.0.credentials.clone().filter(|_| self.tls() != Some(Mode::Accept)), false)
+        Dialer(
+            self.0.credentials.clone().filter(|_| self.tls_mode() != Some(TlsMode::Accept)),
+            false,
+        )
     }
 
     fn readings(&self) -> Vec<Reading> {
         let trust = self.0.credentials.as_ref().map(|credentials| credentials.current());
         let validity = trust.and_then(|trust| trust.validity());
-        let (etcd, others) = (self.0.etcd_places.open(), self.0.places.open());
+        let (etcd, others) = (self.0.etcd_limiter.open_counts(), self.0.limiter.open_counts());
         self.0.counters.readings([0, 1].map(|kind| etcd[kind] + others[kind]), validity)
     }
 
     /// Returns the connections, refusals and certificates of the process, as text for `/metrics`.
     pub fn metrics(&self) -> String {
-        counters::text(&self.readings())
+        counters::render(&self.readings())
     }
 }
 

@@ -1,4 +1,4 @@
-//! Counts and limits open connections. `acceptor` takes a [`Place`] for each, and the `connection` holds it.
+//! Counts and limits open connections. `acceptor` takes a [`ConnectionSlot`] for each, and the `connection` holds it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,103 +11,103 @@ use crate::locked;
 const ETCD_SHARE: u64 = 7;
 
 /// The open connections of a process: those of its etcd ports, or those of all its other ports.
-pub(crate) struct Places {
+pub(crate) struct ConnectionLimiter {
     limits: Limits,
-    taken: Mutex<Taken>,
+    counts: Mutex<ConnectionCounts>,
 }
 
 #[derive(Clone, Copy)]
 enum Limits {
     Fixed {
-        in_all: u64,
+        total: u64,
         per_address: u64,
     },
     /// One machine may host hundreds of control planes with 63 connections each, so no fixed share would suit.
     Etcd {
-        in_all: u64,
+        total: u64,
     },
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Holder {
+enum SlotOwner {
     Address(IpAddr),
     Certificate(String),
 }
 
 #[derive(Default)]
-struct Taken {
+struct ConnectionCounts {
     /// Plain connections, and those with TLS.
     by_kind: [u64; 2],
-    by_holder: BTreeMap<Holder, u64>,
+    by_owner: BTreeMap<SlotOwner, u64>,
 }
 
 /// Counts one connection until it is dropped.
-pub(crate) struct Place {
-    places: Arc<Places>,
-    holder: Holder,
+pub(crate) struct ConnectionSlot {
+    limiter: Arc<ConnectionLimiter>,
+    owner: SlotOwner,
     is_tls: bool,
 }
 
-impl Places {
-    pub(crate) fn new(config: &SecurityConfig) -> Arc<Places> {
+impl ConnectionLimiter {
+    pub(crate) fn new(config: &SecurityConfig) -> Arc<ConnectionLimiter> {
         let limits = Limits::Fixed {
-            in_all: config.connections_max.into(),
+            total: config.connections_max.into(),
             per_address: config.connections_per_address_max.into(),
         };
-        Arc::new(Places { limits, taken: Mutex::default() })
+        Arc::new(ConnectionLimiter { limits, counts: Mutex::default() })
     }
 
-    pub(crate) fn for_etcd(config: &SecurityConfig) -> Arc<Places> {
-        let limits = Limits::Etcd { in_all: config.etcd_connections_max.into() };
-        Arc::new(Places { limits, taken: Mutex::default() })
+    pub(crate) fn for_etcd(config: &SecurityConfig) -> Arc<ConnectionLimiter> {
+        let limits = Limits::Etcd { total: config.etcd_connections_max.into() };
+        Arc::new(ConnectionLimiter { limits, counts: Mutex::default() })
     }
 
-    pub(crate) fn open(&self) -> [u64; 2] {
-        locked(&self.taken).by_kind
+    pub(crate) fn open_counts(&self) -> [u64; 2] {
+        locked(&self.counts).by_kind
     }
 
     /// Fails with the limit that is reached.
-    pub(crate) fn take(
+    pub(crate) fn try_acquire(
         self: &Arc<Self>,
         address: IpAddr,
         certificate: Option<&str>,
         is_exempt: bool,
-    ) -> Result<Place, &'static str> {
-        let holder = match (self.limits, certificate) {
-            (Limits::Etcd { .. }, Some(name)) => Holder::Certificate(name.to_string()),
-            _ => Holder::Address(address),
+    ) -> Result<ConnectionSlot, &'static str> {
+        let owner = match (self.limits, certificate) {
+            (Limits::Etcd { .. }, Some(name)) => SlotOwner::Certificate(name.to_string()),
+            _ => SlotOwner::Address(address),
         };
-        let mut taken = locked(&self.taken);
+        let mut taken = locked(&self.counts);
         let open: u64 = taken.by_kind.iter().sum();
-        let held = taken.by_holder.get(&holder).copied().unwrap_or(0);
+        let held = taken.by_owner.get(&owner).copied().unwrap_or(0);
         match self.limits {
             _ if is_exempt => {}
-            Limits::Fixed { in_all, .. } if open >= in_all => {
+            Limits::Fixed { total, .. } if open >= total => {
                 return Err("security.connections-max is reached");
             }
             Limits::Fixed { per_address, .. } if held >= per_address => {
                 return Err("security.connections-per-address-max is reached");
             }
-            Limits::Etcd { in_all } if held >= ETCD_SHARE * in_all.saturating_sub(open) => {
+            Limits::Etcd { total } if held >= ETCD_SHARE * total.saturating_sub(open) => {
                 return Err("this client has its share of security.etcd-connections-max");
             }
             _ => {}
         }
         let is_tls = certificate.is_some();
-        taken.by_holder.insert(holder.clone(), held + 1);
+        taken.by_owner.insert(owner.clone(), held + 1);
         taken.by_kind[usize::from(is_tls)] += 1;
-        Ok(Place { places: self.clone(), holder, is_tls })
+        Ok(ConnectionSlot { limiter: self.clone(), owner, is_tls })
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        let mut taken = locked(&self.places.taken);
+        let mut taken = locked(&self.limiter.counts);
         taken.by_kind[usize::from(self.is_tls)] -= 1;
-        let held = taken.by_holder.get_mut(&self.holder).expect("this place is counted");
+        let held = taken.by_owner.get_mut(&self.owner).expect("this place is counted");
         *held -= 1;
         if *held == 0 {
-            taken.by_holder.remove(&self.holder);
+            taken.by_owner.remove(&self.owner);
         }
     }
 }
@@ -119,9 +119,9 @@ mod tests {
     #[test]
     fn each_certificate_leaves_places_of_the_etcd_port_for_the_next() {
         let config = SecurityConfig { etcd_connections_max: 64, ..SecurityConfig::default() };
-        let places = Places::for_etcd(&config);
+        let places = ConnectionLimiter::for_etcd(&config);
         let fill = |name| {
-            let take = |host| places.take([10, 0, 0, host].into(), Some(name), false).ok();
+            let take = |host| places.try_acquire([10, 0, 0, host].into(), Some(name), false).ok();
             Vec::from_iter((0..100).map_while(take))
         };
         assert_eq!(["a", "b", "c", "d"].map(fill).map(|held| held.len()), [56, 7, 1, 0]);

@@ -21,7 +21,7 @@ pub enum Protocol {
 
 impl Protocol {
     /// Recognises a plain connection by its first bytes. The methods of HTTP are in upper case.
-    pub(crate) fn of_plain(first: [u8; 2]) -> Protocol {
+    pub(crate) fn from_first_bytes(first: [u8; 2]) -> Protocol {
         match &first {
             b"PR" => Protocol::Http2,
             [b's', _] => Protocol::Raft,
@@ -29,7 +29,7 @@ impl Protocol {
         }
     }
 
-    pub(crate) fn of_tls(alpn: Option<&[u8]>) -> Protocol {
+    pub(crate) fn from_alpn(alpn: Option<&[u8]>) -> Protocol {
         match alpn {
             Some(ALPN_HTTP2 | ALPN_IMPERSONATION) => Protocol::Http2,
             Some(ALPN_RAFT) => Protocol::Raft,

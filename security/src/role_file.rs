@@ -37,7 +37,7 @@ impl RoleFile {
         let parsed = self.parsed.get_or_insert_with(|| {
             let section =
                 (self.parse)(&name, &text).map_err(|problems| Error(problems.join("; ")))?;
-            let config = current.with_roles_of(section);
+            let config = current.with_roles_from(section);
             // A failed write, as on a full disk, leaves an empty file.
             if text.trim().is_empty() && config != *current {
                 return Err(Error(format!(

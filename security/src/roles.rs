@@ -1,4 +1,4 @@
-//! What the peer of a connection may do, by the names in its certificate. `trust` finds the roles; `guard` and the
+//! What the peer of a connection may do, by the names in its certificate. `tls_context` finds the roles; `auth_layer` and the
 //! stores' handlers ask for them.
 //!
 //! **Invariant.** A pattern never adds to the rights of a certificate that is listed by an exact name, or that has
@@ -18,26 +18,26 @@ use tonic::Status;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 
-use crate::admission::Client;
+use crate::access_table::{self, Access};
+use crate::admission::AdmissionClient;
 use crate::config::{LimitedClient, SecurityConfig};
-use crate::counters::{Counters, Reason};
+use crate::counters::{RefusalReason, SecurityCounters};
 use crate::locked;
 use crate::patterns::Pattern;
-use crate::table::{self, Access};
 
 /// The most callers that [`Identities`] records for one connection.
 const IDENTITIES_MAX: usize = 1_024;
 
 /// The names in a certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Names {
+pub(crate) struct CertNames {
     pub(crate) common: Vec<String>,
     /// Host names, URIs and mail addresses.
     pub(crate) alternative: Vec<String>,
 }
 
-impl Names {
-    pub(crate) fn of(certificate: &X509Certificate<'_>) -> Names {
+impl CertNames {
+    pub(crate) fn from_certificate(certificate: &X509Certificate<'_>) -> CertNames {
         let common = certificate.subject().iter_common_name().filter_map(|name| name.as_str().ok());
         let extension = certificate.subject_alternative_name().ok().flatten();
         let alternative = extension.iter().flat_map(|it| &it.value.general_names);
@@ -47,7 +47,7 @@ impl Names {
             }
             _ => None,
         });
-        Names { common: common.map(String::from).collect(), alternative: alternative.collect() }
+        CertNames { common: common.map(String::from).collect(), alternative: alternative.collect() }
     }
 
     pub(crate) fn all(&self) -> impl Iterator<Item = &String> {
@@ -56,7 +56,7 @@ impl Names {
 
     /// Whether an exact entry applies. An issuer of SPIFFE ids may copy any common name from the request, so a
     /// certificate with such an id cannot claim another there.
-    fn has_exactly(&self, entry: &str) -> bool {
+    fn matches_exactly(&self, entry: &str) -> bool {
         let is_uri = |name: &str| name.contains("://");
         if is_uri(entry) && self.alternative.iter().any(|name| is_uri(name)) {
             return self.alternative.iter().any(|name| name == entry);
@@ -65,7 +65,7 @@ impl Names {
     }
 
     /// The name for logs and errors. Escaped, because the peer chose it.
-    pub(crate) fn shown(&self) -> String {
+    pub(crate) fn display_name(&self) -> String {
         format!("{:?}", self.all().next().map_or("", String::as_str))
     }
 }
@@ -74,11 +74,11 @@ impl Names {
 /// impersonated. Open streams keep their rights, so the connection must be closed when one of these changes its roles.
 #[derive(Default)]
 pub(crate) struct Identities {
-    names: BTreeSet<Names>,
+    names: BTreeSet<CertNames>,
 }
 
 impl Identities {
-    pub(crate) fn add(&mut self, names: &Names) {
+    pub(crate) fn add(&mut self, names: &CertNames) {
         if !self.is_full() {
             self.names.insert(names.clone());
         }
@@ -87,7 +87,10 @@ impl Identities {
     /// Whether any of them may have other roles under `new` than under `old`.
     pub(crate) fn have_changed(&self, old: &SecurityConfig, new: &SecurityConfig) -> bool {
         self.is_full()
-            || self.names.iter().any(|names| Roles::of(names, old) != Roles::of(names, new))
+            || self
+                .names
+                .iter()
+                .any(|names| Roles::from_names(names, old) != Roles::from_names(names, new))
     }
 
     fn is_full(&self) -> bool {
@@ -98,37 +101,37 @@ impl Identities {
 /// The roles of a certificate. A node may do all that an admin may, and an admin all that the others may.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Roles {
-    pub(crate) node: bool,
-    admin: bool,
-    client: bool,
-    metrics: bool,
+    pub(crate) is_node: bool,
+    is_admin: bool,
+    is_client: bool,
+    can_read_metrics: bool,
     /// The keys of a limited client. `None` for all others.
-    scope: Option<Scope>,
+    scope: Option<KeyScope>,
     /// The keys at which a limited client may split regions.
-    splits: Scope,
+    split_scope: KeyScope,
     /// Its names in `limited-clients`.
     limited_names: Vec<String>,
     /// The name and id of an etcd tenant. Its certificates have no other role.
     etcd_tenant: Option<(String, u32)>,
-    pub(crate) names: Names,
+    pub(crate) names: CertNames,
 }
 
 impl Roles {
     /// A plain connection, where the mode allows one, has no name and so no limits.
     pub(crate) const ALL: Roles = Roles {
-        node: true,
-        admin: true,
-        client: true,
-        metrics: true,
+        is_node: true,
+        is_admin: true,
+        is_client: true,
+        can_read_metrics: true,
         scope: None,
-        splits: Scope(Vec::new()),
+        split_scope: KeyScope(Vec::new()),
         limited_names: Vec::new(),
         etcd_tenant: None,
-        names: Names { common: Vec::new(), alternative: Vec::new() },
+        names: CertNames { common: Vec::new(), alternative: Vec::new() },
     };
 
     /// Returns `None` for a certificate without any role.
-    pub(crate) fn of(names: &Names, config: &SecurityConfig) -> Option<Roles> {
+    pub(crate) fn from_names(names: &CertNames, config: &SecurityConfig) -> Option<Roles> {
         let SecurityConfig { cert_allowed_cn, cert_allowed_san, .. } = config;
         let is_allowed = cert_allowed_cn.is_empty() && cert_allowed_san.is_empty()
             || any_matches(cert_allowed_cn, &names.common)
@@ -141,15 +144,15 @@ impl Roles {
             return Some(Roles { etcd_tenant, names: names.clone(), ..Roles::default() });
         }
 
-        let exact = Roles::of_entries(names, config, |entry| names.has_exactly(entry));
-        exact.or_else(|| Roles::by_patterns(names, config))
+        let exact = Roles::from_entries(names, config, |entry| names.matches_exactly(entry));
+        exact.or_else(|| Roles::from_patterns(names, config))
     }
 
     /// Returns the roles of the weakest name that matches a pattern. An application's certificate often also names
     /// the machine that it runs on, which must not make it a node.
-    fn by_patterns(names: &Names, config: &SecurityConfig) -> Option<Roles> {
+    fn from_patterns(names: &CertNames, config: &SecurityConfig) -> Option<Roles> {
         let roles_of_name = |name: &String| {
-            Roles::of_entries(names, config, |entry| match Pattern::parse(entry) {
+            Roles::from_entries(names, config, |entry| match Pattern::parse(entry) {
                 // An issuer of SPIFFE ids vouches for the alternative name, and may copy any common name.
                 Some(Pattern::Uri { .. }) if !names.alternative.contains(name) => false,
                 Some(Pattern::Exact(_)) | None => false,
@@ -157,49 +160,56 @@ impl Roles {
             })
         };
         names.all().filter_map(roles_of_name).min_by_key(|roles| {
-            (roles.node, roles.admin, roles.client, roles.scope.is_some(), roles.metrics)
+            (
+                roles.is_node,
+                roles.is_admin,
+                roles.is_client,
+                roles.scope.is_some(),
+                roles.can_read_metrics,
+            )
         })
     }
 
     /// Returns the union of the roles of the entries for which `applies` is true.
-    fn of_entries(
-        names: &Names,
+    fn from_entries(
+        names: &CertNames,
         config: &SecurityConfig,
         applies: impl Fn(&str) -> bool,
     ) -> Option<Roles> {
         let is_in = |list: &[String]| list.iter().any(|entry| applies(entry));
-        let node = is_in(&config.node_names);
-        let admin = node || is_in(&config.admin_names);
-        let client = admin || is_in(&config.client_names);
-        let metrics = admin || is_in(&config.metrics_names);
+        let is_node = is_in(&config.node_names);
+        let is_admin = is_node || is_in(&config.admin_names);
+        let is_client = is_admin || is_in(&config.client_names);
+        let can_read_metrics = is_admin || is_in(&config.metrics_names);
         let limits = config.limited_clients.iter();
         let limits = limits.filter(|limit| applies(&limit.name));
-        let splits = Scope(limits.clone().filter(|limit| limit.split).flat_map(ranges).collect());
+        let split_scope =
+            KeyScope(limits.clone().filter(|limit| limit.split).flat_map(ranges).collect());
         let limited_names = limits.clone().map(|limit| limit.name.clone()).collect();
         let ranges: Vec<_> = limits.flat_map(ranges).collect();
-        let scope = (!client && !ranges.is_empty()).then_some(Scope(ranges));
-        let has_any = client || metrics || scope.is_some();
+        let scope = (!is_client && !ranges.is_empty()).then_some(KeyScope(ranges));
+        let has_any = is_client || can_read_metrics || scope.is_some();
         has_any.then(|| Roles {
-            node,
-            admin,
-            client,
-            metrics,
+            is_node,
+            is_admin,
+            is_client,
+            can_read_metrics,
             scope,
-            splits,
+            split_scope,
             limited_names,
             etcd_tenant: None,
             names: names.clone(),
         })
     }
 
-    pub(crate) fn allow(&self, access: Access) -> bool {
+    pub(crate) fn allows(&self, access: Access) -> bool {
         match access {
             Access::Any => self.etcd_tenant.is_none(),
-            Access::Client => self.client || self.scope.is_some(),
-            Access::UnlimitedClient => self.client,
-            Access::Metrics => self.metrics,
-            Access::Admin => self.admin,
-            Access::Node => self.node,
+            Access::Client => self.is_client || self.scope.is_some(),
+            Access::UnlimitedClient => self.is_client,
+            Access::Metrics => self.can_read_metrics,
+            Access::Admin => self.is_admin,
+            Access::Node => self.is_node,
         }
     }
 }
@@ -215,20 +225,20 @@ fn any_matches(entries: &[String], names: &[String]) -> bool {
 
 /// The keys that a limited client may use, as they are in requests: ranges, where an empty end means none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Scope(Vec<(Vec<u8>, Vec<u8>)>);
+pub struct KeyScope(Vec<(Vec<u8>, Vec<u8>)>);
 
-impl Scope {
+impl KeyScope {
     /// Returns the ranges, which may overlap.
     pub fn ranges(&self) -> Vec<KeyBounds<'_>> {
         self.0.iter().map(|(start, end)| KeyBounds::new(start, end)).collect()
     }
 
-    pub fn has_key(&self, key: &[u8]) -> bool {
+    pub fn contains_key(&self, key: &[u8]) -> bool {
         self.0.iter().any(|(start, end)| **start <= *key && (end.is_empty() || *key < **end))
     }
 
     /// Whether one of the ranges has all keys from `from` up to `to`. An empty `to` means no end.
-    pub fn has_range(&self, from: &[u8], to: &[u8]) -> bool {
+    pub fn contains_range(&self, from: &[u8], to: &[u8]) -> bool {
         let reaches = |end: &[u8]| end.is_empty() || !to.is_empty() && to <= end;
         self.0.iter().any(|(start, end)| **start <= *from && reaches(end))
     }
@@ -236,25 +246,25 @@ impl Scope {
 
 /// The scopes of all limited clients. Clones share them, and follow each reload of the roles.
 #[derive(Clone, Debug, Default)]
-pub struct Scopes(Arc<ScopeTable>);
+pub struct KeyScopes(Arc<ScopeTable>);
 
 #[derive(Debug, Default)]
 struct ScopeTable {
     /// A removed client keeps its position, with an empty scope, because lock waits refer to clients by position.
-    clients: Mutex<Vec<(String, Scope)>>,
+    clients: Mutex<Vec<(String, KeyScope)>>,
     /// The length of `clients`, which every transactional read asks for.
     count: AtomicUsize,
 }
 
-impl Scopes {
-    pub fn of(limits: &[LimitedClient]) -> Scopes {
-        let scopes = Scopes::default();
+impl KeyScopes {
+    pub fn new(limits: &[LimitedClient]) -> KeyScopes {
+        let scopes = KeyScopes::default();
         scopes.replace(limits);
         scopes
     }
 
     pub(crate) fn replace(&self, limits: &[LimitedClient]) {
-        let mut by_name: BTreeMap<String, Scope> = BTreeMap::new();
+        let mut by_name: BTreeMap<String, KeyScope> = BTreeMap::new();
         for limit in limits {
             by_name.entry(limit.name.clone()).or_default().0.extend(ranges(limit));
         }
@@ -268,7 +278,7 @@ impl Scopes {
     }
 
     /// Returns the name and the scope of each limited client that is configured now.
-    pub fn current(&self) -> Vec<(String, Scope)> {
+    pub fn current(&self) -> Vec<(String, KeyScope)> {
         locked(&self.0.clients).iter().filter(|(_, scope)| !scope.0.is_empty()).cloned().collect()
     }
 
@@ -278,9 +288,9 @@ impl Scopes {
     }
 
     /// Returns the numbers of the limited clients that may use `key`.
-    pub fn clients_of(&self, key: &[u8]) -> Vec<usize> {
+    pub fn clients_for_key(&self, key: &[u8]) -> Vec<usize> {
         let clients = locked(&self.0.clients);
-        (0..clients.len()).filter(|number| clients[*number].1.has_key(key)).collect()
+        (0..clients.len()).filter(|number| clients[*number].1.contains_key(key)).collect()
     }
 
     /// Returns the keys at which a scope begins or ends, in order.
@@ -309,17 +319,17 @@ fn ranges(limit: &LimitedClient) -> Vec<(Vec<u8>, Vec<u8>)> {
 /// The other end of an accepted connection. A request that passes the guard has it among its extensions.
 /// Cheap to clone.
 #[derive(Clone)]
-pub struct Peer(pub(crate) Arc<PeerFacts>);
+pub struct Peer(pub(crate) Arc<PeerInfo>);
 
-pub(crate) struct PeerFacts {
+pub(crate) struct PeerInfo {
     pub(crate) address: SocketAddr,
     /// `None` on a plain connection.
     pub(crate) name: Option<String>,
     pub(crate) roles: Roles,
-    pub(crate) client: Arc<Client>,
-    pub(crate) counters: Arc<Counters>,
+    pub(crate) client: Arc<AdmissionClient>,
+    pub(crate) counters: Arc<SecurityCounters>,
     /// The node that calls on this peer's behalf.
-    pub(crate) via: Option<String>,
+    pub(crate) impersonated_by: Option<String>,
     /// The callers on whose behalf this peer has lately called, by their identities.
     pub(crate) callers: Mutex<BTreeMap<Vec<u8>, Peer>>,
     /// Shared with the reloading of roles. `None` without TLS.
@@ -328,27 +338,27 @@ pub(crate) struct PeerFacts {
 
 impl Peer {
     /// Returns the peer that a certificate of this name would be, for handlers that are called without a connection.
-    pub fn named(name: &str, config: &SecurityConfig) -> Option<Peer> {
-        let names = Names { common: vec![name.to_string()], alternative: Vec::new() };
-        Some(Peer(Arc::new(PeerFacts {
+    pub fn from_name(name: &str, config: &SecurityConfig) -> Option<Peer> {
+        let names = CertNames { common: vec![name.to_string()], alternative: Vec::new() };
+        Some(Peer(Arc::new(PeerInfo {
             address: SocketAddr::from(([0, 0, 0, 0], 0)),
-            name: Some(names.shown()),
-            client: Client::new(Some(name)),
-            roles: Roles::of(&names, config)?,
-            counters: Arc::new(Counters::new(Logger::root(Discard, o!()))),
-            via: None,
+            name: Some(names.display_name()),
+            client: AdmissionClient::new(Some(name)),
+            roles: Roles::from_names(&names, config)?,
+            counters: Arc::new(SecurityCounters::new(Logger::root(Discard, o!()))),
+            impersonated_by: None,
             callers: Mutex::default(),
             identities: None,
         })))
     }
 
     /// Whether the peer has shown a certificate.
-    pub fn is_certified(&self) -> bool {
+    pub fn has_certificate(&self) -> bool {
         self.0.name.is_some()
     }
 
     /// Returns the keys of a limited client, or `None` for any other peer.
-    pub fn scope(&self) -> Option<&Scope> {
+    pub fn scope(&self) -> Option<&KeyScope> {
         self.0.roles.scope.as_ref()
     }
 
@@ -364,24 +374,24 @@ impl Peer {
 
     /// Whether a client may split a region at `key`.
     pub fn may_split_at(&self, key: &[u8]) -> bool {
-        self.scope().is_none() || self.0.roles.splits.has_key(key)
+        self.scope().is_none() || self.0.roles.split_scope.contains_key(key)
     }
 
     /// Returns what admission knows of this connection.
-    pub fn client(&self) -> &Arc<Client> {
+    pub fn admission_client(&self) -> &Arc<AdmissionClient> {
         &self.0.client
     }
 
     /// Checks a command inside a stream as if it were the call at `path`.
     pub fn check_command(&self, path: &str) -> Result<(), Status> {
-        match self.0.roles.node {
+        match self.0.roles.is_node {
             true => Ok(()),
-            false => self.check(table::of_call(path), path),
+            false => self.check(access_table::required_for_rpc(path), path),
         }
     }
 
-    pub fn may(&self, access: Access) -> bool {
-        self.0.roles.allow(access)
+    pub fn has_access(&self, access: Access) -> bool {
+        self.0.roles.allows(access)
     }
 
     /// Fails, and counts the refusal, unless the peer has a role with this access.
@@ -392,22 +402,22 @@ impl Peer {
     /// Counts a request for keys outside the scope, and returns its refusal.
     pub fn refuse_keys(&self) -> Status {
         let text = format!("the certificate {} is limited to other keys", self.name());
-        self.0.counters.refuse(Reason::Keys, self.0.address, &text);
+        self.0.counters.record_refusal(RefusalReason::Keys, self.0.address, &text);
         Status::permission_denied(text)
     }
 
     pub(crate) fn check(&self, access: Option<Access>, path: &str) -> Result<(), Status> {
         match access {
-            Some(access) if self.0.roles.allow(access) => Ok(()),
+            Some(access) if self.0.roles.allows(access) => Ok(()),
             Some(access) => {
                 let (name, role) = (self.name(), access.role());
                 let text = format!("the certificate {name} lacks the role {role}");
-                self.0.counters.refuse(Reason::Role, self.0.address, &text);
+                self.0.counters.record_refusal(RefusalReason::Role, self.0.address, &text);
                 Err(Status::permission_denied(text))
             }
             None => {
                 // Not a warning: clients try calls of newer servers, and do without them on this very code.
-                self.0.counters.count(Reason::Path);
+                self.0.counters.count(RefusalReason::Path);
                 Err(Status::unimplemented(format!("{path} does not exist here")))
             }
         }

@@ -32,11 +32,11 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::{Service, ServiceExt as _};
 
-use crate::admission::holding;
+use crate::admission::attach_guard;
+use crate::auth_layer;
 use crate::connection::Connection;
-use crate::counters::Reason;
-use crate::guard;
-use crate::http2::{ClientAllowances, Streams};
+use crate::counters::RefusalReason;
+use crate::http2::{ClientBuckets, StreamExecutor};
 use crate::roles::Peer;
 
 /// A client that reaches the limit that HTTP/2 announces queues its requests silently, and behind watches for ever. So
@@ -45,7 +45,7 @@ const SPARE_STREAMS: u32 = 128;
 /// The error responses whose bodies may wait for one client to accept them. No memory budget covers a refusal.
 const UNSENT_ERRORS_MAX: usize = 1_024;
 
-type Served = Result<Response<Body>, Infallible>;
+type HandlerResult = Result<Response<Body>, Infallible>;
 
 /// The settings in which ports differ. The default suits a port that only has status pages.
 #[derive(Clone, Copy, Debug)]
@@ -111,11 +111,11 @@ impl HttpServer {
         stop: impl Future<Output = ()>,
     ) where
         H: Fn(Request<Body>) -> F + Send + 'static,
-        F: Future<Output = Served> + Send + 'static,
+        F: Future<Output = HandlerResult> + Send + 'static,
     {
-        let port = Arc::new(Port {
+        let port = Arc::new(PortState {
             settings: self,
-            allowances: ClientAllowances::new(),
+            client_buckets: ClientBuckets::new(),
             stopping: watch::Sender::new(false),
         });
         let mut incoming = Box::pin(incoming.take_until(stop));
@@ -148,27 +148,27 @@ impl HttpServer {
             self.streams_max, self.streams_limit_name
         );
         if let Some(peer) = peer {
-            peer.0.counters.refuse(Reason::Streams, peer.0.address, &message);
+            peer.0.counters.record_refusal(RefusalReason::Streams, peer.0.address, &message);
         }
         let mut status = Status::resource_exhausted(message);
         status.metadata_mut().insert(RETRY_HEADER, 100.into());
-        guard::refusal(status, request)
+        auth_layer::refusal_response(status, request)
     }
 }
 
 /// What the connections of a port share.
-struct Port {
+struct PortState {
     settings: HttpServer,
-    allowances: ClientAllowances,
+    client_buckets: ClientBuckets,
     stopping: watch::Sender<bool>,
 }
 
-impl Port {
+impl PortState {
     /// Most connections idle for days. So each protocol's state is boxed, and takes no space in a task of the other.
     async fn serve<H, F>(self: Arc<Self>, mut connection: Connection, handler: H)
     where
         H: Fn(Request<Body>) -> F + Send + 'static,
-        F: Future<Output = Served> + Send + 'static,
+        F: Future<Output = HandlerResult> + Send + 'static,
     {
         let mut stopping = self.stopping.subscribe();
         let is_http2 = tokio::select! {
@@ -183,7 +183,7 @@ impl Port {
         serving.await;
     }
 
-    fn serve_http1<F: Future<Output = Served> + Send + 'static>(
+    fn serve_http1<F: Future<Output = HandlerResult> + Send + 'static>(
         &self,
         connection: Connection,
         handler: impl Fn(Request<Body>) -> F + Send + 'static,
@@ -195,24 +195,24 @@ impl Port {
             .header_read_timeout(self.settings.keepalive_interval)
             .max_buf_size(buffer_bytes)
             .serve_connection(TokioIo::new(connection), service);
-        self.until_closed(Box::pin(serving), http1::Connection::graceful_shutdown)
+        self.drive_connection(Box::pin(serving), http1::Connection::graceful_shutdown)
     }
 
-    fn serve_http2<F: Future<Output = Served> + Send + 'static>(
+    fn serve_http2<F: Future<Output = HandlerResult> + Send + 'static>(
         &self,
         connection: Connection,
         handler: impl Fn(Request<Body>) -> F + Send + 'static,
     ) -> BoxFuture<'static, ()> {
         let settings = self.settings;
-        let streams = Streams::default();
-        let connection = connection.into_http2(&streams, &self.allowances);
+        let streams = StreamExecutor::default();
+        let connection = connection.into_http2(&streams, &self.client_buckets);
 
         let peer = connection.peer().cloned();
         let counted = streams.clone();
         let unsent_errors = Arc::new(UnsentErrors::default());
         let service = service_fn(move |request: Request<Incoming>| {
             let request = request.map(Body::new);
-            let response = if counted.open() < settings.streams_max as usize {
+            let response = if counted.open_count() < settings.streams_max as usize {
                 Either::Left(handler(request))
             } else {
                 Either::Right(ready(Ok(settings.too_many_streams(&request, peer.as_ref()))))
@@ -233,7 +233,7 @@ impl Port {
             .auto_date_header(false)
             .serve_connection(TokioIo::new(connection), service);
         let mut serving =
-            self.until_closed(Box::pin(serving), http2::Connection::graceful_shutdown);
+            self.drive_connection(Box::pin(serving), http2::Connection::graceful_shutdown);
         Box::pin(poll_fn(move |context| {
             streams.begin_poll();
             serving.poll_unpin(context)
@@ -241,7 +241,7 @@ impl Port {
     }
 
     /// Drives a connection. Its errors are the client's, and only end the connection.
-    fn until_closed<C: Future + Send + 'static>(
+    fn drive_connection<C: Future + Send + 'static>(
         &self,
         mut serving: Pin<Box<C>>,
         shut_down: fn(Pin<&mut C>),
@@ -276,9 +276,9 @@ impl UnsentErrors {
 
         let unsent = Arc::new(self.0.clone());
         response.map(|body| {
-            Body::new(
-                body.map_frame(move |frame| frame.map_data(|bytes| holding(bytes, unsent.clone()))),
-            )
+            Body::new(body.map_frame(move |frame| {
+                frame.map_data(|bytes| attach_guard(bytes, unsent.clone()))
+            }))
         })
     }
 }

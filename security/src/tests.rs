@@ -15,12 +15,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::authority::{Authority, Folder, NODE, Subject};
-use crate::roles::{Names, Roles};
-use crate::table::Access;
+use crate::access_table::Access;
+use crate::authority::{Authority, CertDirectory, CertSubject, NODE};
+use crate::roles::{CertNames, Roles};
 
 struct Site {
-    folder: Folder,
+    folder: CertDirectory,
     authority: Authority,
     config: SecurityConfig,
     _directory: tempfile::TempDir,
@@ -29,12 +29,12 @@ struct Site {
 impl Site {
     fn new() -> Site {
         let directory = tempfile::tempdir().unwrap();
-        let folder = Folder::at(&directory.path().join("certs"));
+        let folder = CertDirectory::new(&directory.path().join("certs"));
         let authority = Authority::open_or_create(&folder).unwrap();
         authority.issue_roles(&[], 10).unwrap();
         // Tests reload by hand.
         let mut config = SecurityConfig { reload_interval_ms: u32::MAX, ..Default::default() };
-        config.use_folder(&folder, NODE.file);
+        config.use_cert_directory(&folder, NODE.file_stem);
         Site { folder, authority, config, _directory: directory }
     }
 
@@ -65,7 +65,7 @@ impl Port {
     /// Returns the client's end and the server's.
     async fn pair(&mut self, dialer: &Dialer) -> (Connection, Connection) {
         let dial = async {
-            let mut client = dialer.http(&self.address).await.unwrap();
+            let mut client = dialer.connect_http(&self.address).await.unwrap();
             client.write_all(b"G").await.unwrap();
             client
         };
@@ -86,7 +86,7 @@ impl Port {
     async fn assert_refuses(&mut self, dialer: &Dialer) {
         let address = self.address.clone();
         let response = self.refusing(async {
-            let mut client = dialer.http(&address).await?;
+            let mut client = dialer.connect_http(&address).await?;
             client.write_all(b"G").await?;
             client.read_u8().await
         });
@@ -105,7 +105,7 @@ fn reload(security: &Security) {
 #[test]
 fn the_keys_of_an_authority_and_of_its_holders_are_p256() {
     let site = Site::new();
-    for path in [site.folder.authority().key("ca"), site.folder.key(NODE.file)] {
+    for path in [site.folder.authority().key("ca"), site.folder.key(NODE.file_stem)] {
         let key = rcgen::KeyPair::from_pem(&std::fs::read_to_string(path).unwrap()).unwrap();
         assert_eq!(key.algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
     }
@@ -114,8 +114,9 @@ fn the_keys_of_an_authority_and_of_its_holders_are_p256() {
 #[test]
 fn names_are_compared_whole_and_the_lists_of_tikv_only_narrow() {
     let may = |config: &SecurityConfig, common: &str, alternative: &str, access| {
-        let names = Names { common: vec![common.into()], alternative: vec![alternative.into()] };
-        Roles::of(&names, config).is_some_and(|roles| roles.allow(access))
+        let names =
+            CertNames { common: vec![common.into()], alternative: vec![alternative.into()] };
+        Roles::from_names(&names, config).is_some_and(|roles| roles.allows(access))
     };
     let mut config = SecurityConfig::default();
     assert!(may(&config, "skerry-admin", "x", Access::Admin));
@@ -137,7 +138,7 @@ fn half_a_configuration_is_refused() {
     assert_eq!(SecurityConfig::default().problems(), [""; 0]);
     let halves = [
         SecurityConfig { ca_path: "ca".into(), ..Default::default() },
-        SecurityConfig { mode: Mode::Prefer, ..Default::default() },
+        SecurityConfig { mode: TlsMode::Prefer, ..Default::default() },
         SecurityConfig { cert_allowed_cn: vec!["a".into()], ..Default::default() },
     ];
     for half in halves {
@@ -148,18 +149,19 @@ fn half_a_configuration_is_refused() {
 #[test]
 fn a_node_does_not_start_with_a_certificate_that_other_nodes_would_refuse() {
     let site = Site::new();
-    let good = Subject { hosts: vec!["localhost".into()], ..Subject::client(NODE.name, 1) };
+    let good =
+        CertSubject { hosts: vec!["localhost".into()], ..CertSubject::client(NODE.common_name, 1) };
     let cases = [
-        (Subject { is_client: false, ..good.clone() }, "clientAuth"),
-        (Subject { valid_s: 1..2, ..good.clone() }, "has expired"),
-        (Subject { name: "tikv".into(), ..good.clone() }, "\"tikv\" to security.node-names"),
+        (CertSubject { is_client: false, ..good.clone() }, "clientAuth"),
+        (CertSubject { valid_s: 1..2, ..good.clone() }, "has expired"),
+        (CertSubject { name: "tikv".into(), ..good.clone() }, "\"tikv\" to security.node-names"),
     ];
     for (subject, words) in cases {
-        site.authority.issue(NODE.file, &subject).unwrap();
+        site.authority.issue(NODE.file_stem, &subject).unwrap();
         let refusal = site.open().err().unwrap().to_string();
         assert!(refusal.contains(words) && refusal.contains("node.crt"), "{refusal}");
     }
-    site.authority.issue(NODE.file, &good).unwrap();
+    site.authority.issue(NODE.file_stem, &good).unwrap();
     assert!(site.open().is_ok());
 }
 
@@ -215,18 +217,19 @@ async fn a_dialer_wants_the_host_that_it_dialled_and_a_node_wants_a_node() {
     let (mut site, other) = (Site::new(), Site::new());
     let node = site.open().unwrap();
     site.config.node_names = vec!["web".into()];
-    site.config.client_names.push(NODE.name.into());
-    let web = |host: &str| Subject { hosts: vec![host.into()], ..Subject::client("web", 1) };
+    site.config.client_names.push(NODE.common_name.into());
+    let web =
+        |host: &str| CertSubject { hosts: vec![host.into()], ..CertSubject::client("web", 1) };
     let cases = [
         ("127.0.0.1", node.dialer(), "lacks the role node"),
         ("elsewhere", site.dialer("client"), "not valid for name"),
         ("127.0.0.1", other.dialer("client"), "no trusted authority"),
     ];
     for (host, dialer, words) in cases {
-        site.authority.issue(NODE.file, &web(host)).unwrap();
+        site.authority.issue(NODE.file_stem, &web(host)).unwrap();
         let Port { incoming, address, .. } = site.port().await;
         let refusal = tokio::select! {
-            dialled = dialer.http(&address) => dialled.err().unwrap().to_string(),
+            dialled = dialer.connect_http(&address) => dialled.err().unwrap().to_string(),
             _ = incoming.count() => unreachable!(),
         };
         assert!(refusal.contains(words), "{refusal}");
@@ -237,7 +240,7 @@ async fn a_dialer_wants_the_host_that_it_dialled_and_a_node_wants_a_node() {
 async fn a_full_port_still_takes_nodes_and_a_closed_connection_makes_space() {
     for (in_all, per_address) in [(2, 100), (100, 2)] {
         let mut site = Site::new();
-        site.config.mode = Mode::Prefer;
+        site.config.mode = TlsMode::Prefer;
         site.config.connections_max = in_all;
         site.config.connections_per_address_max = per_address;
         let (mut port, plain) = (site.port().await, Dialer::default());
@@ -254,7 +257,7 @@ async fn a_full_port_still_takes_nodes_and_a_closed_connection_makes_space() {
 #[tokio::test]
 async fn a_peer_that_does_not_speak_or_does_not_read_is_cut_off() {
     let mut site = Site::new();
-    site.config.mode = Mode::Accept;
+    site.config.mode = TlsMode::Accept;
     (site.config.handshake_timeout_ms, site.config.write_timeout_ms) = (2_000, 50);
     let mut port = site.port().await;
     let mut mute = Vec::new();
@@ -279,17 +282,17 @@ async fn a_peer_is_cut_off_only_if_one_and_the_same_response_waits_for_long() {
     let (_client, mut server) = port.pair(&site.dialer("client")).await;
     let admission = admission::Admission::new(1 << 10, 1 << 20, "a setting");
     let call = admission
-        .open(server.connect_info().client(), &Default::default(), &Default::default())
+        .admit(server.connect_info().admission_client(), &Default::default(), &Default::default())
         .unwrap();
     tokio::time::pause();
     let mut read = async |seconds| {
         tokio::time::timeout(std::time::Duration::from_secs(seconds), server.read_u8()).await
     };
     for _ in 0..5 {
-        let _waiting = call.outgoing("response", ());
+        let _waiting = call.track_outgoing("response", ());
         assert!(read(50).await.is_err(), "the connection stays");
     }
-    let _waiting = call.outgoing("response", ());
+    let _waiting = call.track_outgoing("response", ());
     assert_eq!(read(121).await.unwrap().unwrap_err().kind(), io::ErrorKind::TimedOut);
 }
 

@@ -25,7 +25,7 @@ pub struct Validity {
 
 /// How urgently a certificate must be renewed. The most urgent sorts first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Renewal {
+pub enum RenewalStatus {
     /// The certificate has expired, or is about to.
     Critical,
     Overdue,
@@ -46,7 +46,7 @@ impl Validity {
     }
 
     /// Judges the time left. With an unknown lifetime, only an expired certificate is critical.
-    pub fn renewal(self, now_s: u64) -> Renewal {
+    pub fn renewal(self, now_s: u64) -> RenewalStatus {
         let critical_s = (self.lifetime_s / CRITICAL_DIVISOR).min(CRITICAL_S_MAX);
         let overdue_s = match self.lifetime_s {
             0 => OVERDUE_S_MAX,
@@ -55,16 +55,16 @@ impl Validity {
 
         let left_s = self.seconds_left(now_s);
         if left_s <= critical_s {
-            Renewal::Critical
+            RenewalStatus::Critical
         } else if left_s < overdue_s {
-            Renewal::Overdue
+            RenewalStatus::Overdue
         } else {
-            Renewal::NotDue
+            RenewalStatus::NotDue
         }
     }
 
     /// Returns a sort key that puts the most urgent certificate first.
-    pub fn urgency(self, now_s: u64) -> (Renewal, u64) {
+    pub fn urgency(self, now_s: u64) -> (RenewalStatus, u64) {
         (self.renewal(now_s), self.expiry_s)
     }
 }

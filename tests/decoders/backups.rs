@@ -5,12 +5,12 @@ use std::fs;
 use futures_util::TryStreamExt as _;
 use pollster::block_on;
 use prost::Message as _;
-use skerry_backup::import::Source as _;
-use skerry_backup::manifest::{FORMAT, File, Gap, Piece};
-use skerry_backup::plain::PlainFile;
-use skerry_backup::range::Keys;
+use skerry_backup::import::PairSource as _;
+use skerry_backup::json_lines::JsonLinesFile;
+use skerry_backup::manifest::{DataFile, Gap, MANIFEST_FORMAT, Piece};
+use skerry_backup::range::KeySelection;
 use skerry_backup::verify::verify;
-use skerry_backup::{Manifest, Meter, Moment, Repository};
+use skerry_backup::{Manifest, Moment, ProgressMeter, Repository};
 use skerry_proto::backuppb::{Record, Records, Space};
 
 pub(crate) const SAMPLE_PAIRS: &str = r#"{"kind":"txn","key_base64":"AA==","value":"70"}
@@ -31,10 +31,10 @@ fn write(folder: &str, name: &str, content: &[u8]) {
     written.expect("the directory is ours");
 }
 
-fn write_data(content: &[u8]) -> File {
+fn write_data(content: &[u8]) -> DataFile {
     let name = format!("1-{}", sha256(content));
     write("data", &name, content);
-    File { name, bytes: 1, stored_bytes: content.len() as u64 }
+    DataFile { name, bytes: 1, stored_bytes: content.len() as u64 }
 }
 
 pub(crate) fn sample_data() -> Vec<u8> {
@@ -50,7 +50,7 @@ pub(crate) fn sample_data() -> Vec<u8> {
 
 pub(crate) fn data(input: &[u8]) -> Option<()> {
     let file = write_data(input);
-    let records = block_on(repository().read(&file));
+    let records = block_on(repository().read_records(&file));
     fs::remove_dir_all("data").expect("it was made");
     records.ok().map(drop)
 }
@@ -67,7 +67,7 @@ pub(crate) fn sample_manifest() -> Vec<u8> {
         ..Default::default()
     };
     let mut manifest = Manifest {
-        format: FORMAT,
+        format: MANIFEST_FORMAT,
         number: 1,
         ts: 20,
         since: Some(10),
@@ -83,9 +83,9 @@ pub(crate) fn sample_manifest() -> Vec<u8> {
 pub(crate) fn manifest(input: &[u8]) -> Option<()> {
     write("backups", "000001", &[input, sha256(input).as_bytes(), b"\n"].concat());
     let repository = repository();
-    let manifest = block_on(repository.find(Some(1))).ok()?;
-    block_on(verify(&repository, Some(1), &Meter::silent())).ok()?;
-    for ts in [manifest.earliest(), manifest.ts] {
+    let manifest = block_on(repository.require_manifest(Some(1))).ok()?;
+    block_on(verify(&repository, Some(1), &ProgressMeter::silent())).ok()?;
+    for ts in [manifest.earliest_ts(), manifest.ts] {
         let moment = Moment::new(&repository, &manifest, ts).ok()?;
         for piece in &moment.pieces {
             block_on(moment.read(piece, async |_| Ok(()))).ok()?;
@@ -96,7 +96,7 @@ pub(crate) fn manifest(input: &[u8]) -> Option<()> {
 
 pub(crate) fn pairs(input: &[u8]) -> Option<()> {
     write(".", "pairs", input);
-    block_on(PlainFile("pairs".into()).pairs(&Keys::default()).try_collect::<Vec<_>>())
+    block_on(JsonLinesFile("pairs".into()).pairs(&KeySelection::default()).try_collect::<Vec<_>>())
         .ok()
         .map(drop)
 }

@@ -10,7 +10,9 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use skerry_proto::metapb::Region;
 use skerry_proto::raft_serverpb::{RaftMessage, RaftSnapshotData, SnapshotCfFile, SnapshotMeta};
 use skerry_proto::tikvpb::BatchRaftMessage;
-use skerry_raftstore::snapshot::{Incoming, Outgoing, SnapshotId, VERSION, of_message};
+use skerry_raftstore::snapshot::{
+    SnapshotId, SnapshotReader, SnapshotWriter, VERSION, from_message,
+};
 use skerry_server::transport::framing;
 use skerry_storage::mvcc::key::split_version;
 use skerry_storage::mvcc::{Key, Lock, LockKind, RecordRef};
@@ -48,7 +50,7 @@ pub(crate) fn raft_connection(input: &[u8]) -> Option<()> {
     let [first, _] = [(); 2].map(|()| framing::decode(&mut received, 64 << 20));
     let batch = first.ok()?.expect("the frame is complete");
     // This parses raft's message, whatever its type.
-    batch.msgs.iter().try_for_each(|message| of_message(message).map(drop))
+    batch.msgs.iter().try_for_each(|message| from_message(message).map(drop))
 }
 
 pub(crate) fn sample_snapshot() -> Vec<u8> {
@@ -61,14 +63,14 @@ pub(crate) fn snapshot(mut input: &[u8]) -> Option<()> {
     let folder = Path::new("snapshots");
     let _ = fs::remove_dir_all(folder);
     fs::create_dir(folder).expect("the directory is ours");
-    let mut incoming = Incoming::begin(folder, ID, &list).ok()?;
+    let mut incoming = SnapshotWriter::begin(folder, ID, &list).ok()?;
     input.chunks(7).try_for_each(|chunk| incoming.write(chunk)).ok()?;
     incoming.finish().ok()?;
     for file in Vec::from_iter(fs::read_dir(folder).expect("it was made").flatten()) {
         let as_built = file.file_name().to_string_lossy().replace("rev_", "gen_");
         fs::rename(file.path(), folder.join(as_built)).expect("the directory is ours");
     }
-    let mut outgoing = Outgoing::open(folder, ID).expect("the list was accepted");
+    let mut outgoing = SnapshotReader::open(folder, ID).expect("the list was accepted");
     let chunks = std::iter::from_fn(|| outgoing.next_chunk().expect("the table was accepted"));
     assert_eq!(Vec::from_iter(chunks).concat(), input);
     Some(())
@@ -80,7 +82,7 @@ pub(crate) fn sample_lock() -> Vec<u8> {
 
 /// Takes the input as each kind of key and value. One that is accepted must survive being written again.
 pub(crate) fn record(input: &[u8]) -> Option<()> {
-    let _ = split_version(input).map(|(key, _)| Key::from_engine(key).user_key());
+    let _ = split_version(input).map(|(key, _)| Key::from_encoded(key).user_key());
     if let Ok(value) = StoredValue::decode(Bytes::copy_from_slice(input)) {
         assert_eq!(value.encode(), input);
     }

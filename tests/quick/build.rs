@@ -16,7 +16,7 @@ const FILES: [&str; 11] = [
     "kv/storage/src/storage/latches.rs",
     "kv/storage/src/storage/permits.rs",
     "kv/storage/src/storage/read_pool.rs",
-    "kv/storage/src/storage/answer.rs",
+    "kv/storage/src/storage/future.rs",
     "kv/storage/src/txn/timestamps/concurrency.rs",
     "kv/storage/src/txn/timestamps/horizon.rs",
     "kv/storage/src/txn/lock_waits.rs",

@@ -14,8 +14,8 @@ use rustix::process::{Pid, Signal, geteuid, kill_process_group};
 use serde_json::{Value, json};
 use skerry_base::time::spawn;
 
-use crate::process::{Ground, install_lock, target_directory};
-use crate::wait::{PATIENCE, poll};
+use crate::process::{TestEnv, install_lock, target_directory};
+use crate::wait::{WAIT_TIMEOUT, poll};
 
 const AXE: &str = "axe-core@4.14.1";
 /// Messages that wait for the test; beyond that, Chromium waits.
@@ -49,7 +49,7 @@ pub struct Browser {
 
 impl Browser {
     /// Starts Chromium with its profile in `ground`. Fails if it is not installed.
-    pub fn start(ground: &Ground) -> Result<Browser, String> {
+    pub fn start(ground: &TestEnv) -> Result<Browser, String> {
         let is_installed = |name: &&str| Command::new(name).arg("--version").output().is_ok();
         let program =
             ["chromium", "chromium-browser", "google-chrome"].into_iter().find(is_installed);
@@ -96,7 +96,7 @@ impl Browser {
         let input = self.child.stdin.as_mut().expect("it is piped");
         input.write_all(format!("{call}\0").as_bytes()).expect("Chromium runs");
         loop {
-            let mut message = self.messages.recv_timeout(PATIENCE).expect("Chromium answers");
+            let mut message = self.messages.recv_timeout(WAIT_TIMEOUT).expect("Chromium answers");
             if message["id"] == self.calls {
                 assert!(message["error"].is_null(), "{method}: {}", message["error"]);
                 return message["result"].take();
@@ -114,12 +114,12 @@ impl Browser {
     pub fn open(&mut self, url: &str) {
         let opened = self.call("Page.navigate", json!({ "url": url }));
         assert!(opened["errorText"].is_null(), "{url}: {opened}");
-        self.until("document.readyState === 'complete'");
+        self.wait_until("document.readyState === 'complete'");
     }
 
     /// Evaluates JavaScript in the page, and returns the value; that of a promise, once it has one.
     #[track_caller]
-    pub fn run(&mut self, script: &str) -> Value {
+    pub fn evaluate(&mut self, script: &str) -> Value {
         let call = json!({ "expression": script, "returnByValue": true, "awaitPromise": true });
         let mut ran = self.call("Runtime.evaluate", call);
         assert!(ran["exceptionDetails"].is_null(), "{script:.200}: {}", ran["exceptionDetails"]);
@@ -128,10 +128,10 @@ impl Browser {
 
     /// Waits until an expression is truthy.
     #[track_caller]
-    pub fn until(&mut self, condition: &str) {
+    pub fn wait_until(&mut self, condition: &str) {
         let script = format!("Boolean({condition})");
-        if poll(PATIENCE, || (self.run(&script) == true).then_some(())).is_none() {
-            let text = self.run("document.body.innerText");
+        if poll(WAIT_TIMEOUT, || (self.evaluate(&script) == true).then_some(())).is_none() {
+            let text = self.evaluate("document.body.innerText");
             let (text, errors) = (text.as_str().unwrap_or_default(), &self.errors);
             let failed = self.failed_requests.join("\n");
             panic!(
@@ -169,12 +169,14 @@ impl Browser {
         self.call("Emulation.setDeviceMetricsOverride", size);
         let scheme = json!({ "name": "prefers-color-scheme", "value": scheme });
         self.call("Emulation.setEmulatedMedia", json!({ "features": [scheme] }));
-        self.run("new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done)))");
+        self.evaluate(
+            "new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done)))",
+        );
     }
 
     /// Saves the page from the top of element `from` to the bottom of element `to`, as `.png` or `.webp`.
-    pub fn photograph(&mut self, from: &str, to: &str, file: &Path) {
-        let width = self.run("scrollTo(0, 0), innerWidth");
+    pub fn screenshot(&mut self, from: &str, to: &str, file: &Path) {
+        let width = self.evaluate("scrollTo(0, 0), innerWidth");
         let ([_, top, ..], [_, y, _, height]) = (self.bounds(from, false), self.bounds(to, false));
         let top = (top - 12.0).max(0.0);
         let clip = json!({ "x": 0, "y": top, "width": width, "height": y + height + 12.0 - top, "scale": 1 });
@@ -183,18 +185,19 @@ impl Browser {
             json!({ "format": format, "quality": 82, "clip": clip, "captureBeyondViewport": true });
         let picture = self.call("Page.captureScreenshot", wanted)["data"].take();
         // The browser has a decoder for Base64, and the tests have none.
-        let bytes = self.run(&format!("Array.from(atob({picture}), (it) => it.charCodeAt(0))"));
+        let bytes =
+            self.evaluate(&format!("Array.from(atob({picture}), (it) => it.charCodeAt(0))"));
         let bytes: Vec<u8> = serde_json::from_value(bytes).expect("bytes");
         std::fs::create_dir_all(file.parent().expect("a file has a folder")).expect("a folder");
         std::fs::write(file, bytes).expect("the picture can be written");
     }
 
     /// Returns every violation of an accessibility rule that axe-core finds. Fails if it cannot be installed.
-    pub fn audit(&mut self) -> Result<Vec<String>, String> {
-        if self.run("typeof axe") == "undefined" {
-            self.run(&axe()?);
+    pub fn audit_accessibility(&mut self) -> Result<Vec<String>, String> {
+        if self.evaluate("typeof axe") == "undefined" {
+            self.evaluate(&axe_source()?);
         }
-        let found = self.run(
+        let found = self.evaluate(
             "axe.run({ preload: false, resultTypes: ['violations'] }).then(({ violations }) => violations.flatMap(
                 (rule) => rule.nodes.map((it) => `${rule.impact}, ${rule.id}: ${it.html}: ${it.failureSummary}`)))",
         );
@@ -204,7 +207,7 @@ impl Browser {
     /// Returns an element's left, top, width and height in the window.
     #[track_caller]
     fn bounds(&mut self, selector: &str, reveals: bool) -> [f64; 4] {
-        let bounds = self.run(&format!(
+        let bounds = self.evaluate(&format!(
             "{{ const it = document.querySelector({selector:?});
                 if ({reveals}) it.scrollIntoView({{ block: 'center' }});
                 const {{ x, y, width, height }} = it.getBoundingClientRect();
@@ -222,7 +225,7 @@ impl Drop for Browser {
 }
 
 /// Returns the source of axe-core, which npm installs below the target directory at first use.
-fn axe() -> Result<String, String> {
+fn axe_source() -> Result<String, String> {
     let _alone = install_lock(AXE);
     let home = target_directory().join(AXE);
     let source = home.join("node_modules/axe-core/axe.min.js");

@@ -32,7 +32,7 @@ use tonic::{Code, Status};
 
 pub use self::router::{Route, Router};
 use crate::process::ctl;
-use crate::wait::PATIENCE;
+use crate::wait::WAIT_TIMEOUT;
 
 /// The mode of a cluster, as fixed when it was bootstrapped.
 pub use skerry_proto::kvrpcpb::ApiVersion;
@@ -42,7 +42,7 @@ pub const DEFAULT_KEYSPACE: &[u8] = b"r\0\0\0";
 
 /// Why a request failed.
 #[derive(Debug)]
-pub enum Failure {
+pub enum RequestError {
     /// gRPC itself: no connection, a time-out, a refusal to look at the request. The outcome of a write
     /// is unknown.
     Status(Status),
@@ -52,10 +52,10 @@ pub enum Failure {
     Refused(String),
 }
 
-impl Failure {
+impl RequestError {
     /// Returns whether the request may have been executed.
     pub fn is_undetermined(&self) -> bool {
-        let Failure::Status(status) = self else { return false };
+        let RequestError::Status(status) = self else { return false };
 
         // A refused connection has sent nothing.
         let causes =
@@ -66,34 +66,34 @@ impl Failure {
     }
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for RequestError {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Failure::Status(status) => {
+            RequestError::Status(status) => {
                 write!(formatter, "{:?}: {}", status.code(), status.message())
             }
-            Failure::Region(error) => write!(formatter, "region error: {error:?}"),
-            Failure::Refused(reason) => write!(formatter, "refused: {reason}"),
+            RequestError::Region(error) => write!(formatter, "region error: {error:?}"),
+            RequestError::Refused(reason) => write!(formatter, "refused: {reason}"),
         }
     }
 }
 
-impl std::error::Error for Failure {}
+impl std::error::Error for RequestError {}
 
-impl From<Status> for Failure {
-    fn from(status: Status) -> Failure {
-        Failure::Status(status)
+impl From<Status> for RequestError {
+    fn from(status: Status) -> RequestError {
+        RequestError::Status(status)
     }
 }
 
-pub type Answer<T> = Result<T, Failure>;
+pub type RequestResult<T> = Result<T, RequestError>;
 
 /// Returns a channel that connects lazily and reconnects when needed.
 pub fn channel(address: impl fmt::Display) -> Channel {
     Endpoint::from_shared(format!("http://{address}"))
         .expect("an address of the system makes a valid URI")
-        .connect_timeout(PATIENCE)
-        .timeout(PATIENCE)
+        .connect_timeout(WAIT_TIMEOUT)
+        .timeout(WAIT_TIMEOUT)
         .connect_lazy()
 }
 
@@ -108,32 +108,36 @@ pub fn store(address: impl fmt::Display) -> TikvClient {
 }
 
 /// Fetches the cluster id, which every other request to the scheduler carries.
-pub async fn cluster_id(scheduler: &mut PdClient) -> Answer<u64> {
+pub async fn cluster_id(scheduler: &mut PdClient) -> RequestResult<u64> {
     let members = scheduler.get_members(GetMembersRequest::default()).await?.into_inner();
     Ok(members.header.unwrap_or_default().cluster_id)
 }
 
 /// The store that leads a key's region, and the context for requests to that region.
 #[derive(Clone, Debug)]
-pub struct Leader {
+pub struct RegionLeader {
     /// Its bare service.
     pub store: TikvClient,
     /// The region as the scheduler knows it.
     pub context: kvrpcpb::Context,
 }
 
-impl Leader {
+impl RegionLeader {
     /// Asks the scheduler at `address` for the leader of `key`, encoded as for transactions and API V2 raw requests.
-    pub async fn of(address: SocketAddr, key: &[u8], api_version: ApiVersion) -> Answer<Leader> {
+    pub async fn for_key(
+        address: SocketAddr,
+        key: &[u8],
+        api_version: ApiVersion,
+    ) -> RequestResult<RegionLeader> {
         let region_key = Bytes::from(skerry_proto::codec::encode_bytes(key));
-        Leader::of_region(address, region_key, api_version).await
+        RegionLeader::for_region_key(address, region_key, api_version).await
     }
 
-    async fn of_region(
+    async fn for_region_key(
         address: SocketAddr,
         region_key: Bytes,
         api_version: ApiVersion,
-    ) -> Answer<Leader> {
+    ) -> RequestResult<RegionLeader> {
         let mut scheduler = scheduler(address);
         let cluster_id = cluster_id(&mut scheduler).await?;
         let header = Some(RequestHeader { cluster_id, ..RequestHeader::default() });
@@ -144,8 +148,8 @@ impl Leader {
         let question = GetStoreRequest { header, store_id: leader.store_id };
         let found = scheduler.get_store(question).await?.into_inner();
         let home = found.store.ok_or_else(|| refused("the scheduler knows no such store"))?;
-        let context = context_of(&region, leader, api_version);
-        Ok(Leader { store: store(home.address), context })
+        let context = request_context(&region, leader, api_version);
+        Ok(RegionLeader { store: store(home.address), context })
     }
 
     pub fn store_id(&self) -> u64 {
@@ -154,7 +158,7 @@ impl Leader {
 }
 
 /// Splits regions at these keys, encoded as for transactions, and waits until it is done.
-pub async fn cut(address: SocketAddr, keys: &[&str]) -> Answer<()> {
+pub async fn split_at_keys(address: SocketAddr, keys: &[&str]) -> RequestResult<()> {
     let mut scheduler = scheduler(address);
     let cluster_id = cluster_id(&mut scheduler).await?;
     let header = Some(RequestHeader { cluster_id, ..RequestHeader::default() });
@@ -176,15 +180,16 @@ pub struct RawClient {
 
 impl RawClient {
     /// Finds the region and its store through the scheduler at `address`.
-    pub async fn connect(address: SocketAddr, api_version: ApiVersion) -> Answer<RawClient> {
+    pub async fn connect(address: SocketAddr, api_version: ApiVersion) -> RequestResult<RawClient> {
         let prefix = if api_version == ApiVersion::V2 { DEFAULT_KEYSPACE } else { b"" };
         // V2 regions are split at encoded keys; the first region of V1 holds any key in use.
-        let Leader { store, context } = Leader::of(address, prefix, api_version).await?;
+        let RegionLeader { store, context } =
+            RegionLeader::for_key(address, prefix, api_version).await?;
         Ok(RawClient { store, context, prefix, for_cas: false })
     }
 
     /// The same for API V1, once the first region is split and has a leader. A `skerry server` is ready before that.
-    pub async fn connect_when_led(address: SocketAddr) -> RawClient {
+    pub async fn connect_when_ready(address: SocketAddr) -> RawClient {
         let connect = async || {
             let client = RawClient::connect(address, ApiVersion::V1).await.ok()?;
             (client.context.region_epoch?.version > 1).then_some(client)
@@ -193,15 +198,19 @@ impl RawClient {
     }
 
     /// The same for the region of one key, in an API V1 cluster that has been split.
-    pub async fn leading(address: SocketAddr, key: &Bytes) -> Answer<RawClient> {
-        let Leader { store, context } =
-            Leader::of_region(address, key.clone(), ApiVersion::V1).await?;
+    pub async fn for_key(address: SocketAddr, key: &Bytes) -> RequestResult<RawClient> {
+        let RegionLeader { store, context } =
+            RegionLeader::for_region_key(address, key.clone(), ApiVersion::V1).await?;
         Ok(RawClient { store, context, prefix: b"", for_cas: false })
     }
 
     /// Returns a client for replica reads of API V1 at `peer`, whose store listens at `address`.
-    pub fn replica(address: SocketAddr, region: &metapb::Region, peer: metapb::Peer) -> RawClient {
-        let mut context = context_of(region, peer, ApiVersion::V1);
+    pub fn for_replica(
+        address: SocketAddr,
+        region: &metapb::Region,
+        peer: metapb::Peer,
+    ) -> RawClient {
+        let mut context = request_context(region, peer, ApiVersion::V1);
         context.replica_read = true;
         RawClient { store: store(address), context, prefix: b"", for_cas: false }
     }
@@ -224,7 +233,8 @@ impl RawClient {
         let found = look_up().await;
         let mut peers = found.region.expect("the region is known").peers.into_iter();
         let target = peers.find(|peer| Some(*peer) != found.leader).expect("a follower").store_id;
-        ctl(address, &format!("operator add transfer-leader {region_id} {target}")).assert_clean();
+        ctl(address, &format!("operator add transfer-leader {region_id} {target}"))
+            .assert_success();
         let leads = async || (look_up().await.leader?.store_id == target).then_some(());
         crate::wait::until_async("the follower leads", leads).await;
     }
@@ -245,16 +255,16 @@ impl RawClient {
     }
 
     /// The value of `key`.
-    pub async fn get(&self, key: impl AsRef<[u8]>) -> Answer<Option<Bytes>> {
+    pub async fn get(&self, key: impl AsRef<[u8]>) -> RequestResult<Option<Bytes>> {
         let (context, key) = (self.context(), self.key(key));
         let request = kvrpcpb::RawGetRequest { context, key, ..Default::default() };
         let answer = self.store().raw_get(request).await?.into_inner();
-        check(answer.region_error, answer.error)?;
+        check_errors(answer.region_error, answer.error)?;
         Ok((!answer.not_found).then_some(answer.value))
     }
 
     /// Sets `key`.
-    pub async fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Answer<()> {
+    pub async fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> RequestResult<()> {
         self.put_with_ttl(key, value, 0).await
     }
 
@@ -264,7 +274,7 @@ impl RawClient {
         key: impl AsRef<[u8]>,
         value: impl Into<Bytes>,
         ttl: u64,
-    ) -> Answer<()> {
+    ) -> RequestResult<()> {
         let (context, key, value) = (self.context(), self.key(key), value.into());
         let request = kvrpcpb::RawPutRequest {
             context,
@@ -275,15 +285,15 @@ impl RawClient {
             ..Default::default()
         };
         let answer = self.store().raw_put(request).await?.into_inner();
-        check(answer.region_error, answer.error)
+        check_errors(answer.region_error, answer.error)
     }
 
-    pub async fn delete(&self, key: impl AsRef<[u8]>) -> Answer<()> {
+    pub async fn delete(&self, key: impl AsRef<[u8]>) -> RequestResult<()> {
         let (context, key) = (self.context(), self.key(key));
         let request =
             kvrpcpb::RawDeleteRequest { context, key, for_cas: self.for_cas, ..Default::default() };
         let answer = self.store().raw_delete(request).await?.into_inner();
-        check(answer.region_error, answer.error)
+        check_errors(answer.region_error, answer.error)
     }
 
     /// Sets `key` if it has the `expected` value. Returns the value that it had.
@@ -292,7 +302,7 @@ impl RawClient {
         key: &[u8],
         expected: Option<Bytes>,
         value: Bytes,
-    ) -> Answer<Option<Bytes>> {
+    ) -> RequestResult<Option<Bytes>> {
         let request = kvrpcpb::RawCasRequest {
             context: self.context(),
             key: self.key(key),
@@ -302,29 +312,32 @@ impl RawClient {
             ..Default::default()
         };
         let answer = self.store().raw_compare_and_swap(request).await?.into_inner();
-        check(answer.region_error, answer.error)?;
+        check_errors(answer.region_error, answer.error)?;
         Ok((!answer.previous_not_exist).then_some(answer.previous_value))
     }
 
     /// Sets several keys at once.
-    pub async fn batch_put(&self, pairs: impl IntoIterator<Item = (Bytes, Bytes)>) -> Answer<()> {
+    pub async fn batch_put(
+        &self,
+        pairs: impl IntoIterator<Item = (Bytes, Bytes)>,
+    ) -> RequestResult<()> {
         let pair =
             |(key, value)| kvrpcpb::KvPair { key: self.key(key), value, ..Default::default() };
         let (context, pairs) = (self.context(), pairs.into_iter().map(pair).collect());
         let request = kvrpcpb::RawBatchPutRequest { context, pairs, ..Default::default() };
         let answer = self.store().raw_batch_put(request).await?.into_inner();
-        check(answer.region_error, answer.error)
+        check_errors(answer.region_error, answer.error)
     }
 
     /// The pairs of those keys that are there, in the order asked for.
     pub async fn batch_get(
         &self,
         keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
-    ) -> Answer<Vec<(Bytes, Bytes)>> {
+    ) -> RequestResult<Vec<(Bytes, Bytes)>> {
         let (context, keys) = (self.context(), keys.into_iter().map(|key| self.key(key)).collect());
         let request = kvrpcpb::RawBatchGetRequest { context, keys, ..Default::default() };
         let answer = self.store().raw_batch_get(request).await?.into_inner();
-        check(answer.region_error, String::new())?;
+        check_errors(answer.region_error, String::new())?;
         self.pairs(answer.pairs)
     }
 
@@ -334,7 +347,7 @@ impl RawClient {
         start: impl AsRef<[u8]>,
         end: impl AsRef<[u8]>,
         limit: u32,
-    ) -> Answer<Vec<(Bytes, Bytes)>> {
+    ) -> RequestResult<Vec<(Bytes, Bytes)>> {
         let end_key = if end.as_ref().is_empty() { Bytes::new() } else { self.key(end) };
         let (context, start_key) = (self.context(), self.key(start));
         let scan =
@@ -343,14 +356,17 @@ impl RawClient {
     }
 
     /// Sends a scan made by hand.
-    pub async fn scan_with(&self, scan: kvrpcpb::RawScanRequest) -> Answer<Vec<(Bytes, Bytes)>> {
+    pub async fn scan_with(
+        &self,
+        scan: kvrpcpb::RawScanRequest,
+    ) -> RequestResult<Vec<(Bytes, Bytes)>> {
         let answer = self.store().raw_scan(scan).await?.into_inner();
-        check(answer.region_error, String::new())?;
+        check_errors(answer.region_error, String::new())?;
         self.pairs(answer.kvs)
     }
 
     /// Pairs without the keyspace. Scans and batches report a refusal in the first pair.
-    fn pairs(&self, found: Vec<kvrpcpb::KvPair>) -> Answer<Vec<(Bytes, Bytes)>> {
+    fn pairs(&self, found: Vec<kvrpcpb::KvPair>) -> RequestResult<Vec<(Bytes, Bytes)>> {
         let plain = |pair: kvrpcpb::KvPair| match pair.error {
             Some(error) => Err(refused(&format!("{error:?}"))),
             None => Ok((pair.key.slice(self.prefix.len()..), pair.value)),
@@ -359,7 +375,7 @@ impl RawClient {
     }
 }
 
-fn context_of(
+fn request_context(
     region: &metapb::Region,
     leader: metapb::Peer,
     api_version: ApiVersion,
@@ -373,15 +389,15 @@ fn context_of(
     }
 }
 
-fn refused(reason: &str) -> Failure {
-    Failure::Refused(reason.to_string())
+fn refused(reason: &str) -> RequestError {
+    RequestError::Refused(reason.to_string())
 }
 
-fn check(region_error: Option<errorpb::Error>, error: String) -> Answer<()> {
+fn check_errors(region_error: Option<errorpb::Error>, error: String) -> RequestResult<()> {
     match region_error {
-        Some(error) => Err(Failure::Region(Box::new(error))),
+        Some(error) => Err(RequestError::Region(Box::new(error))),
         None if error.is_empty() => Ok(()),
-        None => Err(Failure::Refused(error)),
+        None => Err(RequestError::Refused(error)),
     }
 }
 
@@ -401,13 +417,13 @@ pub async fn call_with_body(address: SocketAddr, path: &str, body: &str) -> Code
         channel.call(request).await
     };
     let Ok(response) = answered.await else { return Code::Unavailable };
-    if let Some(code) = code_in(response.headers()) {
+    if let Some(code) = grpc_status_code(response.headers()) {
         return code;
     }
     let mut body = response.into_body();
     while let Some(frame) = poll_fn(|waker| Pin::new(&mut body).poll_frame(waker)).await {
         match frame.map(|frame| frame.into_trailers()) {
-            Ok(Ok(trailers)) => return code_in(&trailers).unwrap_or(Code::Unknown),
+            Ok(Ok(trailers)) => return grpc_status_code(&trailers).unwrap_or(Code::Unknown),
             Ok(Err(_data)) => {}
             Err(status) => return status.code(),
         }
@@ -415,7 +431,7 @@ pub async fn call_with_body(address: SocketAddr, path: &str, body: &str) -> Code
     Code::Unknown
 }
 
-fn code_in(headers: &HeaderMap) -> Option<Code> {
+fn grpc_status_code(headers: &HeaderMap) -> Option<Code> {
     headers.get("grpc-status").map(|code| Code::from_bytes(code.as_bytes()))
 }
 
@@ -452,7 +468,7 @@ pub fn http_with_body(address: SocketAddr, method: &str, path: &str, body: &str)
 
 fn connect(address: SocketAddr) -> TcpStream {
     let stream = TcpStream::connect(address).expect("a serving port accepts connections");
-    stream.set_read_timeout(Some(PATIENCE)).expect("the limit is not zero");
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("the limit is not zero");
     stream
 }
 

@@ -13,37 +13,37 @@ pub enum Corruption {
     /// The same in the last bytes that were written.
     BitAtTheEnd,
     /// The last bytes are missing.
-    EndCutOff,
+    Truncated,
     /// The file is missing.
     Removed,
 }
 
 /// How many bytes count as the end of a file.
-const END: usize = 24;
+const TAIL_BYTES: usize = 24;
 
 /// A file that was corrupted.
-pub struct Corrupted {
+pub struct CorruptedFile {
     path: PathBuf,
-    before: Vec<u8>,
+    original: Vec<u8>,
 }
 
-pub fn corrupt(path: &Path, corruption: Corruption) -> Corrupted {
-    let before = fs::read(path).expect("a file of the store");
+pub fn corrupt(path: &Path, corruption: Corruption) -> CorruptedFile {
+    let original = fs::read(path).expect("a file of the store");
     // Ignore trailing zeros: the store preallocates space.
-    let written = before.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-    assert!(written > 2 * END, "{} holds too little to be corrupted", path.display());
-    let mut after = before.clone();
+    let written = original.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+    assert!(written > 2 * TAIL_BYTES, "{} holds too little to be corrupted", path.display());
+    let mut after = original.clone();
     match corruption {
         Corruption::BitInTheMiddle => after[written / 2] ^= 0x10,
-        Corruption::BitAtTheEnd => after[written - END] ^= 0x10,
-        Corruption::EndCutOff => after.truncate(written - END),
+        Corruption::BitAtTheEnd => after[written - TAIL_BYTES] ^= 0x10,
+        Corruption::Truncated => after.truncate(written - TAIL_BYTES),
         Corruption::Removed => after.clear(),
     }
     match corruption {
         Corruption::Removed => fs::remove_file(path).expect("a file can be removed"),
         _ => replace(path, &after).expect("a file can be written"),
     }
-    Corrupted { path: path.to_path_buf(), before }
+    CorruptedFile { path: path.to_path_buf(), original }
 }
 
 /// Overwrites in place, so that a process with the file open never sees it shorter than its final length.
@@ -53,7 +53,7 @@ fn replace(path: &Path, after: &[u8]) -> std::io::Result<()> {
     file.set_len(after.len() as u64)
 }
 
-impl Corrupted {
+impl CorruptedFile {
     /// The file name, which error messages must mention.
     pub fn name(&self) -> String {
         self.path.file_name().expect("a file").to_string_lossy().into_owned()
@@ -61,12 +61,12 @@ impl Corrupted {
 
     /// Restores the original content.
     pub fn undo(self) {
-        fs::write(&self.path, self.before).expect("a file can be written");
+        fs::write(&self.path, self.original).expect("a file can be written");
     }
 }
 
 /// Returns a directory's files with this extension, sorted by name; for numbered files that is by age.
-pub fn files(directory: &Path, ending: &str) -> Vec<PathBuf> {
+pub fn files_with_extension(directory: &Path, ending: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).expect("a directory of the store");
     let paths = entries.map(|entry| entry.expect("an entry").path());
     let mut found: Vec<PathBuf> =
@@ -76,9 +76,9 @@ pub fn files(directory: &Path, ending: &str) -> Vec<PathBuf> {
 }
 
 /// The largest of them: it holds most of the data.
-pub fn largest(directory: &Path, ending: &str) -> PathBuf {
+pub fn largest_file(directory: &Path, ending: &str) -> PathBuf {
     let size = |path: &PathBuf| fs::metadata(path).map_or(0, |metadata| metadata.len());
-    let largest = files(directory, ending).into_iter().max_by_key(size);
+    let largest = files_with_extension(directory, ending).into_iter().max_by_key(size);
     largest.unwrap_or_else(|| panic!("no *.{ending} in {}", directory.display()))
 }
 
@@ -96,7 +96,7 @@ pub fn copy_directory(from: &Path, to: &Path) {
 }
 
 /// Swaps two files or directories.
-pub fn exchange(one: &Path, other: &Path) {
+pub fn swap_paths(one: &Path, other: &Path) {
     let aside = one.with_extension("aside");
     fs::rename(one, &aside).expect("a rename");
     fs::rename(other, one).expect("a rename");

@@ -1,6 +1,6 @@
 //! A small client of etcd's API for tests. It blocks, never retries and hides nothing.
 //!
-//! For a call that has no method here, make a generated client from [`Etcd::channel`], and wait with [`block_on`].
+//! For a call that has no method here, make a generated client from [`EtcdTestClient::channel`], and wait with [`block_on`].
 
 use std::fmt::Display;
 
@@ -17,36 +17,36 @@ use tokio_stream::StreamExt as _;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Result, Streaming};
 
-use crate::wait::PATIENCE;
+use crate::wait::WAIT_TIMEOUT;
 
 /// One connection to an etcd port. It connects at its first call, and again when needed.
 #[derive(Clone)]
-pub struct Etcd {
+pub struct EtcdTestClient {
     endpoint: Endpoint,
     dialer: Dialer,
     channel: Channel,
 }
 
-impl Etcd {
+impl EtcdTestClient {
     /// A client of the tenant `default`, without TLS.
-    pub fn at(address: impl Display) -> Etcd {
-        Etcd::with(address, Dialer::default())
+    pub fn new(address: impl Display) -> EtcdTestClient {
+        EtcdTestClient::with_dialer(address, Dialer::default())
     }
 
-    pub fn with(address: impl Display, dialer: Dialer) -> Etcd {
+    pub fn with_dialer(address: impl Display, dialer: Dialer) -> EtcdTestClient {
         let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("an address");
-        Etcd::over(endpoint.timeout(PATIENCE), dialer)
+        EtcdTestClient::from_endpoint(endpoint.timeout(WAIT_TIMEOUT), dialer)
     }
 
     /// Returns a new connection, whose requests name a tenant in their authority.
-    pub fn tenant(&self, name: &str) -> Etcd {
+    pub fn tenant(&self, name: &str) -> EtcdTestClient {
         let origin = format!("http://{name}.localhost").parse().expect("a name");
-        Etcd::over(self.endpoint.clone().origin(origin), self.dialer.clone())
+        EtcdTestClient::from_endpoint(self.endpoint.clone().origin(origin), self.dialer.clone())
     }
 
-    fn over(endpoint: Endpoint, dialer: Dialer) -> Etcd {
+    fn from_endpoint(endpoint: Endpoint, dialer: Dialer) -> EtcdTestClient {
         let _entered = runtime().enter();
-        Etcd { channel: dialer.lazy(&endpoint), endpoint, dialer }
+        EtcdTestClient { channel: dialer.connect_lazy(&endpoint), endpoint, dialer }
     }
 
     pub fn channel(&self) -> Channel {
@@ -76,7 +76,7 @@ impl Etcd {
         Ok(block_on(MaintenanceClient::new(self.channel()).status(StatusRequest {}))?.into_inner())
     }
 
-    pub fn raise(&self, alarm: AlarmType) -> Result<()> {
+    pub fn raise_alarm(&self, alarm: AlarmType) -> Result<()> {
         let action = alarm_request::AlarmAction::Activate.into();
         let request = AlarmRequest { action, member_id: 1, alarm: alarm.into() };
         block_on(MaintenanceClient::new(self.channel()).alarm(request)).map(drop)
@@ -90,20 +90,20 @@ impl Etcd {
             tonic::Request::new(tokio_stream::once(first).chain(tokio_stream::pending()));
         request.metadata_mut().insert("hasleader", "true".parse().expect("it is printable"));
         let mut responses = block_on(WatchClient::new(self.channel()).watch(request))?.into_inner();
-        assert!(next(&mut responses)?.created);
+        assert!(next_response(&mut responses)?.created);
         Ok(responses)
     }
 }
 
 /// Returns the request for all keys.
-pub fn everything() -> RangeRequest {
+pub fn all_keys_request() -> RangeRequest {
     RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() }
 }
 
 /// Waits for the next response of a stream.
 #[track_caller]
-pub fn next<T>(responses: &mut Streaming<T>) -> Result<T> {
-    let message = block_on(async { tokio::time::timeout(PATIENCE, responses.message()).await });
+pub fn next_response<T>(responses: &mut Streaming<T>) -> Result<T> {
+    let message = block_on(async { tokio::time::timeout(WAIT_TIMEOUT, responses.message()).await });
     Ok(message.expect("a response comes")?.expect("the stream goes on"))
 }
 

@@ -11,7 +11,7 @@ trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
-pub struct Http(BufReader<Box<dyn Io>>);
+pub struct HttpConnection(BufReader<Box<dyn Io>>);
 
 pub struct Response {
     pub status: u16,
@@ -20,17 +20,19 @@ pub struct Response {
 }
 
 /// Returns bytes for a path or a parameter.
-pub fn escaped(bytes: &[u8]) -> String {
+pub fn percent_encode(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("%{byte:02x}")).collect()
 }
 
-impl Http {
-    pub async fn open(dialer: &Dialer, address: SocketAddr) -> io::Result<Http> {
-        Ok(Http(BufReader::new(Box::new(dialer.http(&address.to_string()).await?))))
+impl HttpConnection {
+    pub async fn open(dialer: &Dialer, address: SocketAddr) -> io::Result<HttpConnection> {
+        Ok(HttpConnection(BufReader::new(Box::new(
+            dialer.connect_http(&address.to_string()).await?,
+        ))))
     }
 
-    pub async fn plain(address: SocketAddr) -> Http {
-        Http::open(&Dialer::default(), address).await.expect("it serves")
+    pub async fn open_plaintext(address: SocketAddr) -> HttpConnection {
+        HttpConnection::open(&Dialer::default(), address).await.expect("it serves")
     }
 
     /// `head` is a method and a target, and then a line for each header. `Host` and the length are added if missing.
@@ -101,10 +103,12 @@ impl Http {
                 }
             }
         };
-        tokio::time::timeout(crate::wait::PATIENCE, next).await.expect("an event comes, or the end")
+        tokio::time::timeout(crate::wait::WAIT_TIMEOUT, next)
+            .await
+            .expect("an event comes, or the end")
     }
 
-    pub async fn ask(&mut self, head: &str, body: &[u8]) -> io::Result<Response> {
+    pub async fn request(&mut self, head: &str, body: &[u8]) -> io::Result<Response> {
         self.send(head, body).await?;
         let mut response = self.receive_head().await?;
         if !head.starts_with("HEAD") {
@@ -115,16 +119,23 @@ impl Http {
     }
 
     /// Makes a request for keys, by default with the longest timeout.
-    pub async fn patiently(&mut self, head: &str, body: &[u8]) -> Response {
+    pub async fn request_with_long_timeout(&mut self, head: &str, body: &[u8]) -> Response {
         let (line, headers) = head.split_once('\n').unwrap_or((head, ""));
         let separator = if line.contains('?') { '&' } else { '?' };
         let patient = format!("{line}{separator}timeout=60\n{headers}");
-        self.ask(if line.contains("timeout=") { head } else { &patient }, body).await.expect(line)
+        self.request(if line.contains("timeout=") { head } else { &patient }, body)
+            .await
+            .expect(line)
     }
 
-    /// Like [`Http::patiently`], for a request that must get `status`.
-    pub async fn must(&mut self, status: u16, head: &str, body: impl AsRef<[u8]>) -> Response {
-        let response = self.patiently(head, body.as_ref()).await;
+    /// Like [`HttpConnection::request_with_long_timeout`], for a request that must get `status`.
+    pub async fn expect_status(
+        &mut self,
+        status: u16,
+        head: &str,
+        body: impl AsRef<[u8]>,
+    ) -> Response {
+        let response = self.request_with_long_timeout(head, body.as_ref()).await;
         assert_eq!(response.status, status, "{head:.200}: {:.200}", response.text());
         response
     }

@@ -28,7 +28,7 @@ const TIMEOUTS: [&str; 8] = [
 pub struct Java(Vec<PathBuf>);
 
 /// Fetches the libraries if necessary. Returns why Java cannot run, if it cannot.
-pub fn with_client() -> Result<Java, String> {
+pub fn install_client() -> Result<Java, String> {
     Command::new("javac").arg("-version").output().map_err(|_| "no JDK is installed")?;
     let _alone = install_lock("java-client");
     LIBRARIES.into_iter().map(fetch).collect::<Result<_, _>>().map(Java)

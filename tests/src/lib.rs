@@ -36,17 +36,16 @@
 //! [`skerry_sim`] is a cluster in virtual time, with the labs' driver and the checkers of histories.
 //!
 //! The modules here serve process tests. Start with [`cluster`], which runs a cluster of processes, and [`workload`],
-//! which writes to it and checks that nothing is lost. [`process`] starts a single process, [`client`] and [`commands`]
+//! which writes to it and checks that nothing is lost. [`process`] starts a single process, [`client`] and [`batch_commands`]
 //! talk to it without retries, [`power_loss`] cuts its power, [`corruption`] corrupts its files, [`terminal`] is a
 //! pseudo-terminal, [`python`] installs the Python client, and [`wait`] is the only clock. A process test costs a
 //! second and is sensitive to machine load, so write one only where nothing cheaper will do.
 
+pub mod batch_commands;
 pub mod browser;
 pub mod client;
 pub mod cluster;
-pub mod commands;
 pub mod corruption;
-pub mod director;
 pub mod etcd;
 pub mod go;
 pub mod http;
@@ -62,13 +61,14 @@ pub mod proxy;
 pub mod python;
 pub mod root;
 pub mod s3;
+pub mod scheduler_proxy;
+pub mod skewed_clock;
 pub mod slow_disk;
 pub mod small_disk;
 pub mod snippets;
 pub mod terminal;
 pub mod wait;
 pub mod workload;
-pub mod wrong_clock;
 
 use std::fs::File;
 use std::io::Write as _;
@@ -76,7 +76,7 @@ use std::io::Write as _;
 pub use skerry_sim::{number_from_environment, text_from_environment};
 
 /// Reports that something cannot be tested on this machine. `tests/run` counts the calling test as skipped.
-pub fn not_tested(what: &str, why: &str) {
+pub fn report_skipped(what: &str, why: &str) {
     let test = text_from_environment("NEXTEST_TEST_NAME")
         .or_else(|| std::thread::current().name().map(String::from))
         .unwrap_or_default();
@@ -100,7 +100,7 @@ pub fn is_full_size() -> bool {
 
 /// Prints a latency or a rate for `make bench WHAT=faults`. No test passes or fails on one, because a machine may be
 /// arbitrarily slow. `reference` is the goal, or a value from the same run to compare with.
-pub fn measured(what: &str, value: &dyn std::fmt::Debug, reference: &str) {
+pub fn report_measurement(what: &str, value: &dyn std::fmt::Debug, reference: &str) {
     // With one test thread, libtest leaves the line with the test's name open.
     println!("\nmeasured: {what}: {value:.2?} ({reference})");
 }

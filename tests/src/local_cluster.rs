@@ -24,13 +24,13 @@ use skerry_raftstore::engine::log::raft_engine::RaftEngineLog;
 use skerry_raftstore::engine::log::rocks::RocksLog;
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::engine::{ColumnFamily, Engine, keys};
-use skerry_raftstore::message::effects::{RegionReport, SplitAsk};
-use skerry_raftstore::message::outside::{ReportSink, Transport};
-use skerry_raftstore::message::reply::Replies;
+use skerry_raftstore::message::effects::{AskSplit, RegionReport};
+use skerry_raftstore::message::external::{ReportSink, Transport};
+use skerry_raftstore::message::reply::ReplyTracker;
 use skerry_raftstore::message::{Command, CommandKind, RequestContext};
 use skerry_raftstore::store::bootstrap::bootstrap;
 use skerry_raftstore::store::threads::{RunningStore, StoreHandle};
-use skerry_raftstore::store::{Store, StoreParts};
+use skerry_raftstore::store::{Store, StoreOptions};
 use slog::{Discard, Logger, o};
 
 /// Ids that splits take begin here.
@@ -38,7 +38,7 @@ const FIRST_NEW_ID: u64 = 1_000_000;
 
 /// How a cluster is built.
 #[derive(Clone, Debug)]
-pub struct Layout {
+pub struct LocalClusterOptions {
     /// Stores, each with a replica of every region.
     pub stores: u64,
     /// Regions, split evenly by the first two bytes of keys.
@@ -52,28 +52,28 @@ pub struct Layout {
 /// A running cluster.
 pub struct LocalCluster {
     running: Vec<RunningStore>,
-    world: Arc<World>,
+    world: Arc<LocalNetwork>,
     regions: Vec<metapb::Region>,
 }
 
 /// The network and the scheduler of all stores.
 #[derive(Default)]
-struct World {
+struct LocalNetwork {
     stores: RwLock<BTreeMap<u64, (StoreHandle, PathBuf)>>,
     next_id: AtomicU64,
-    replies: Arc<Replies>,
+    replies: Arc<ReplyTracker>,
     /// The newest report of each region's leader.
     reports: RwLock<BTreeMap<u64, RegionReport>>,
 }
 
 impl LocalCluster {
     /// Starts a cluster with data below `directory`.
-    pub fn start(directory: &Path, layout: &Layout) -> LocalCluster {
+    pub fn start(directory: &Path, layout: &LocalClusterOptions) -> LocalCluster {
         let regions = even_regions(layout.stores, layout.regions);
-        let world = Arc::new(World {
+        let world = Arc::new(LocalNetwork {
             stores: RwLock::default(),
             next_id: AtomicU64::new(FIRST_NEW_ID),
-            replies: Replies::new(),
+            replies: ReplyTracker::new(),
             reports: RwLock::default(),
         });
         let open = |store_id| {
@@ -116,7 +116,7 @@ impl LocalCluster {
     }
 
     /// Makes replies.
-    pub fn replies(&self) -> &Arc<Replies> {
+    pub fn replies(&self) -> &Arc<ReplyTracker> {
         &self.world.replies
     }
 
@@ -132,7 +132,7 @@ impl LocalCluster {
 pub fn single_store(engine: Arc<dyn Engine>, snapshots: &Path) -> (RunningStore, metapb::Region) {
     let (region, log) = (even_regions(1, 1).remove(0), Arc::new(MemoryLog::new()));
     bootstrap(&*engine, &*log, &region).expect("the engine writes");
-    let parts = StoreParts {
+    let parts = StoreOptions {
         store_id: StoreId::new(1),
         engine,
         log,
@@ -142,9 +142,9 @@ pub fn single_store(engine: Arc<dyn Engine>, snapshots: &Path) -> (RunningStore,
         seed: 1,
         logger: Logger::root(Discard, o!()),
     };
-    let world = Arc::new(World::default());
+    let world = Arc::new(LocalNetwork::default());
     let running = Store::open(parts).expect("the store opens").run(world.clone(), world);
-    crate::wait::until("the store leads", || running.handle().led(region.region_id()));
+    crate::wait::until("the store leads", || running.handle().local_leader(region.region_id()));
     (running, region)
 }
 
@@ -174,7 +174,12 @@ pub fn even_regions(stores: u64, regions: u64) -> Vec<metapb::Region> {
     (0..regions).map(region).collect()
 }
 
-fn open_store(store_id: u64, home: &Path, layout: &Layout, regions: &[metapb::Region]) -> Store {
+fn open_store(
+    store_id: u64,
+    home: &Path,
+    layout: &LocalClusterOptions,
+    regions: &[metapb::Region],
+) -> Store {
     let rocks = RocksConfig::default();
     let engine = RocksEngine::open(&home.join("data"), &rocks, None).expect("an engine");
     let log: Arc<dyn LogEngine> = match layout.raft_engine {
@@ -197,7 +202,7 @@ fn open_store(store_id: u64, home: &Path, layout: &Layout, regions: &[metapb::Re
         }
     }
     let engine: Arc<dyn Engine> = Arc::new(engine);
-    let parts = StoreParts {
+    let parts = StoreOptions {
         store_id: StoreId::new(store_id),
         engine,
         log,
@@ -210,7 +215,7 @@ fn open_store(store_id: u64, home: &Path, layout: &Layout, regions: &[metapb::Re
     Store::open(parts).expect("the store opens")
 }
 
-impl Transport for World {
+impl Transport for LocalNetwork {
     fn send(&self, messages: Vec<RaftMessage>) {
         let stores = self.stores.read().expect("no holder panics");
         let mut of_stores: BTreeMap<u64, Vec<RaftMessage>> = BTreeMap::new();
@@ -219,10 +224,11 @@ impl Transport for World {
                 (message.from_peer.unwrap_or_default(), message.to_peer.unwrap_or_default());
             let Some((_, target)) = stores.get(&to.store_id) else { continue };
             if let Some((sender, source)) = stores.get(&from.store_id) {
-                let carried = skerry_raftstore::snapshot::carry(source, target, &message);
+                let carried =
+                    skerry_raftstore::snapshot::copy_for_message(source, target, &message);
                 if let Some(arrived) = carried {
                     let region_id = RegionId::new(message.region_id);
-                    sender.snapshot_sent(region_id, PeerId::new(to.id), arrived);
+                    sender.report_snapshot_sent(region_id, PeerId::new(to.id), arrived);
                 }
             }
             of_stores.entry(to.store_id).or_default().push(message);
@@ -233,7 +239,7 @@ impl Transport for World {
     }
 }
 
-impl ReportSink for World {
+impl ReportSink for LocalNetwork {
     fn report(&self, reports: Vec<RegionReport>) {
         let mut known = self.reports.write().expect("no holder panics");
         for report in reports {
@@ -244,7 +250,7 @@ impl ReportSink for World {
         }
     }
 
-    fn ask_splits(&self, asks: Vec<SplitAsk>) {
+    fn request_splits(&self, asks: Vec<AskSplit>) {
         for ask in asks {
             let split = |key: Bytes| {
                 let count = 1 + ask.region.peers.len() as u64;
@@ -263,7 +269,8 @@ impl ReportSink for World {
             };
             let stores = self.stores.read().expect("no holder panics");
             if let Some((store, _)) = stores.get(&ask.peer.store_id) {
-                store.command(Command { context, kind: CommandKind::Admin { request, reply } });
+                store
+                    .send_command(Command { context, kind: CommandKind::Admin { request, reply } });
             }
         }
     }

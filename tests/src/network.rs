@@ -1,10 +1,10 @@
 //! Stores as if on machines of their own: each in a network namespace, all at one bridge.
 //!
 //! 1. [`Network::new`] creates the bridge, if the machine allows it. The test reaches the members through it.
-//! 2. [`Network::join`] creates a namespace with an address. A process started in it has no other network.
-//! 3. [`Network::cut`] blackholes the route from one member to another: all packets in this direction are silently
+//! 2. [`Network::add_store`] creates a namespace with an address. A process started in it has no other network.
+//! 3. [`Network::partition`] blackholes the route from one member to another: all packets in this direction are silently
 //!    dropped. Clients still reach every member.
-//! 4. [`Network::repair`] restores all routes. TCP retransmits lost packets in its own time.
+//! 4. [`Network::restore_quality`] restores all routes. TCP retransmits lost packets in its own time.
 //!
 //! Unlike the proxies of `proxy.rs`, this can lose acknowledgements and leave connections half open.
 //!
@@ -16,14 +16,14 @@ use std::sync::{Mutex, PoisonError};
 
 const BRIDGE: &str = "br0";
 /// The end of the veth pair inside the namespace.
-const INSIDE: &str = "eth0";
+const INNER_INTERFACE: &str = "eth0";
 /// The last number of the bridge's address; members count from one.
 const BRIDGE_HOST: u8 = 254;
 
 pub struct Network {
     members: Mutex<u8>,
     /// Directions that are cut.
-    cuts: Mutex<Vec<(usize, usize)>>,
+    blocked_links: Mutex<Vec<(usize, usize)>>,
 }
 
 impl Network {
@@ -33,27 +33,27 @@ impl Network {
         ip(&format!("link add name {BRIDGE} type bridge"))?;
         ip(&format!("addr add {}/24 dev {BRIDGE}", address(BRIDGE_HOST)))?;
         ip(&format!("link set dev {BRIDGE} up"))?;
-        Ok(Network { members: Mutex::default(), cuts: Mutex::default() })
+        Ok(Network { members: Mutex::default(), blocked_links: Mutex::default() })
     }
 
     /// Adds a member. Returns its namespace and its address.
-    pub fn join(&self) -> Result<(String, IpAddr), String> {
+    pub fn add_member(&self) -> Result<(String, IpAddr), String> {
         let mut members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
         *members += 1;
         let (namespace, address) = (namespace(*members), address(*members));
         let outside = format!("veth{members}");
         ip(&format!("netns add {namespace}"))?;
-        ip(&format!("link add {outside} type veth peer name {INSIDE} netns {namespace}"))?;
+        ip(&format!("link add {outside} type veth peer name {INNER_INTERFACE} netns {namespace}"))?;
         ip(&format!("link set {outside} master {BRIDGE} up"))?;
-        ip(&format!("-n {namespace} addr add {address}/24 dev {INSIDE}"))?;
-        ip(&format!("-n {namespace} link set {INSIDE} up"))?;
+        ip(&format!("-n {namespace} addr add {address}/24 dev {INNER_INTERFACE}"))?;
+        ip(&format!("-n {namespace} link set {INNER_INTERFACE} up"))?;
         ip(&format!("-n {namespace} link set lo up"))?;
         Ok((namespace, address))
     }
 
     /// Drops everything that one member sends to another. Members count from zero here, like a cluster's stores.
-    pub fn cut(&self, from: usize, to: usize) {
-        let mut cuts = self.cuts.lock().unwrap_or_else(PoisonError::into_inner);
+    pub fn block_link(&self, from: usize, to: usize) {
+        let mut cuts = self.blocked_links.lock().unwrap_or_else(PoisonError::into_inner);
         if !cuts.contains(&(from, to)) {
             route("add", from, to);
             cuts.push((from, to));
@@ -61,8 +61,9 @@ impl Network {
     }
 
     /// Restores all routes.
-    pub fn repair(&self) {
-        let cuts = std::mem::take(&mut *self.cuts.lock().unwrap_or_else(PoisonError::into_inner));
+    pub fn heal_partitions(&self) {
+        let cuts =
+            std::mem::take(&mut *self.blocked_links.lock().unwrap_or_else(PoisonError::into_inner));
         cuts.into_iter().for_each(|(from, to)| route("del", from, to));
     }
 }

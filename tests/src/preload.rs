@@ -6,7 +6,7 @@ use std::process::Command;
 use skerry_base::time::splitmix64;
 
 /// Compiles a library on first use and returns its path.
-pub fn compiled(name: &str, text: &str) -> Result<PathBuf, String> {
+pub fn compile(name: &str, text: &str) -> Result<PathBuf, String> {
     if !cfg!(target_os = "linux") {
         return Err(format!("the library {name} is for Linux"));
     }

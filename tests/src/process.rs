@@ -1,10 +1,10 @@
 //! The real binary, started, killed and started again.
 //!
-//! 1. [`Ground::new`] creates a temporary directory.
-//! 2. [`Ground::playground`], [`Ground::scheduler`] and [`Ground::server`] prepare a [`Launch`]: arguments, a data
+//! 1. [`TestEnv::new`] creates a temporary directory.
+//! 2. [`TestEnv::playground`], [`TestEnv::scheduler`] and [`TestEnv::server`] prepare a [`Launcher`]: arguments, a data
 //!    directory and three free ports. Starting a launch again is a restart, with the same ports and directory.
-//! 3. [`Launch::start`] runs the binary until it prints `Ready:` and returns a [`Process`]. [`Launch::run_to_end`] is
-//!    for commands that must exit: it waits and returns [`Ended`].
+//! 3. [`Launcher::start`] runs the binary until it prints `Ready:` and returns a [`Process`]. [`Launcher::run_to_end`] is
+//!    for commands that must exit: it waits and returns [`ProcessOutput`].
 //! 4. A process ends by [`Process::stop`] (SIGTERM), [`Process::kill`] (SIGKILL) or, when a test fails first, by being
 //!    dropped, which prints its stderr.
 //!
@@ -32,7 +32,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use skerry_base::time::spawn;
 use tempfile::TempDir;
 
-use crate::wait::{self, PATIENCE, Stopwatch};
+use crate::wait::{self, Stopwatch, WAIT_TIMEOUT};
 
 /// The most stores that a playground may have. This many consecutive ports are reserved for it.
 const STORES_MAX: u16 = 4;
@@ -41,23 +41,23 @@ const STDOUT_LINES: usize = 256;
 /// The ports of tests: below those that `skerry demo`, `skerry bench` and the kernel choose from.
 const PORTS: Range<u16> = 4_000..10_000;
 /// A test process reserves this many ports at once, by listening on the first of them.
-const BLOCK: u16 = 50;
+const PORT_BLOCK_SIZE: u16 = 50;
 /// A process that runs many tests gives its oldest block back beyond this many.
-const BLOCKS_MAX: usize = 20;
+const PORT_BLOCKS_MAX: usize = 20;
 
 /// Runs `skerry ctl` with these space-separated arguments against the scheduler at `address`.
 #[track_caller]
-pub fn ctl(address: SocketAddr, words: &str) -> Ended {
-    Launch::of("ctl").with("--scheduler-addr", address.to_string()).words(words).run_to_end()
+pub fn ctl(address: SocketAddr, words: &str) -> ProcessOutput {
+    Launcher::new("ctl").flag("--scheduler-addr", address.to_string()).args(words).run_to_end()
 }
 
 /// Returns the path of the binary under test, in the target directory.
 pub fn binary() -> PathBuf {
-    built("skerry")
+    binary_named("skerry")
 }
 
 /// Returns the path of another binary of the project.
-pub fn built(program: &str) -> PathBuf {
+pub fn binary_named(program: &str) -> PathBuf {
     let test = std::env::current_exe().expect("a running test knows its own path");
     let folder = test.parent().and_then(Path::parent).expect("tests lie in the folder deps/");
     let binary = folder.join(program);
@@ -86,14 +86,14 @@ pub fn free_ports(count: u16) -> u16 {
     loop {
         if unused.len() < count.into() {
             // A block that another test has just given back may still have its clients.
-            let firsts = PORTS.step_by(BLOCK.into());
-            let start = std::process::id() as usize + usize::from(unused.end / BLOCK);
+            let firsts = PORTS.step_by(PORT_BLOCK_SIZE.into());
+            let start = std::process::id() as usize + usize::from(unused.end / PORT_BLOCK_SIZE);
             let mut firsts = firsts.clone().cycle().skip(start % firsts.len()).take(firsts.len());
             let block = firsts.find_map(|first| Some((first, bind(first)?)));
             let (first, listener) = block.expect("a block of ports is free");
-            *unused = first + 1..first + BLOCK;
+            *unused = first + 1..first + PORT_BLOCK_SIZE;
             blocks.push_front(listener);
-            blocks.truncate(BLOCKS_MAX);
+            blocks.truncate(PORT_BLOCKS_MAX);
         }
         let first = unused.start;
         unused.start += count;
@@ -110,13 +110,13 @@ pub fn install_lock(name: &str) -> File {
 }
 
 /// A temporary directory for the processes of a test.
-pub struct Ground {
+pub struct TestEnv {
     directory: TempDir,
     /// What its schedulers and stores run, if not the binary under test.
     pub program: Option<PathBuf>,
 }
 
-impl Drop for Ground {
+impl Drop for TestEnv {
     /// Keeps the directory of a failed test if `SKERRY_KEEP_FAILED` is set.
     fn drop(&mut self) {
         if std::thread::panicking() && crate::text_from_environment("SKERRY_KEEP_FAILED").is_some()
@@ -127,12 +127,12 @@ impl Drop for Ground {
     }
 }
 
-impl Ground {
+impl TestEnv {
     #[allow(clippy::new_without_default)] // It touches the disk: nothing like a default.
-    pub fn new() -> Ground {
+    pub fn new() -> TestEnv {
         let directory = tempfile::Builder::new().prefix("skerry-test-").tempdir();
         let directory = directory.expect("a temporary directory can be made");
-        Ground { directory, program: None }
+        TestEnv { directory, program: None }
     }
 
     /// A path below the directory; nothing is made.
@@ -141,73 +141,73 @@ impl Ground {
     }
 
     /// Writes a file below the directory and returns its path.
-    pub fn file(&self, name: &str, text: &str) -> PathBuf {
+    pub fn write_file(&self, name: &str, text: &str) -> PathBuf {
         let path = self.path(name);
         std::fs::write(&path, text).expect("a file can be written below the temporary directory");
         path
     }
 
     /// A scheduler and one store in one process, with their data in `data`.
-    pub fn playground(&self) -> Launch {
+    pub fn playground(&self) -> Launcher {
         let ports = Addresses::free();
         self.launch("playground")
-            .with("--stores", "1")
-            .with("--scheduler-addr", ports.scheduler.to_string())
-            .with("--store-addr", ports.store.to_string())
-            .with("--status-addr", ports.status.to_string())
-            .with("--data-dir", self.path("data"))
-            .at(ports)
+            .flag("--stores", "1")
+            .flag("--scheduler-addr", ports.scheduler.to_string())
+            .flag("--store-addr", ports.store.to_string())
+            .flag("--status-addr", ports.status.to_string())
+            .flag("--data-dir", self.path("data"))
+            .with_addresses(ports)
     }
 
     /// A scheduler and three stores in one process, with three replicas of every region; `--stores` may say four.
     /// Leaders are not balanced, so that they stay where a test found them. Lock requests may wait for a minute, so
     /// that tests can observe them.
-    pub fn replicated_playground(&self) -> Launch {
+    pub fn replicated_playground(&self) -> Launcher {
         let port = |first| SocketAddr::from(([127, 0, 0, 1], first));
         let store = port(free_ports(STORES_MAX));
         let status = port(free_ports(STORES_MAX));
         let ports = Addresses { scheduler: port(free_port()), store, status };
-        let still = self.file(
+        let still = self.write_file(
             "still.toml",
             "[scheduler]\nleader-schedule-limit = 0\n[storage]\nlock-wait-ms = 60000\n",
         );
-        Launch::of("playground")
-            .with("--config", still)
-            .with("--scheduler-addr", ports.scheduler.to_string())
-            .with("--store-addr", ports.store.to_string())
-            .with("--status-addr", ports.status.to_string())
-            .with("--data-dir", self.path("data"))
-            .at(ports)
+        Launcher::new("playground")
+            .flag("--config", still)
+            .flag("--scheduler-addr", ports.scheduler.to_string())
+            .flag("--store-addr", ports.store.to_string())
+            .flag("--status-addr", ports.status.to_string())
+            .flag("--data-dir", self.path("data"))
+            .with_addresses(ports)
     }
 
-    /// [`Launch::of`] with its program.
-    pub fn launch(&self, verb: &str) -> Launch {
-        Launch { program: self.program.clone(), ..Launch::of(verb) }
+    /// [`Launcher::new`] with its program.
+    pub fn launch(&self, verb: &str) -> Launcher {
+        Launcher { program: self.program.clone(), ..Launcher::new(verb) }
     }
 
     /// A scheduler alone, with its data in `scheduler`.
-    pub fn scheduler(&self) -> Launch {
+    pub fn scheduler(&self) -> Launcher {
         let ports = Addresses::free();
         self.launch("scheduler")
-            .with("--addr", ports.scheduler.to_string())
-            .with("--data-dir", self.path("scheduler"))
-            .at(ports)
+            .flag("--addr", ports.scheduler.to_string())
+            .flag("--data-dir", self.path("scheduler"))
+            .with_addresses(ports)
     }
 
     /// One store of several, with its data in `name`, under the scheduler at `scheduler`.
-    pub fn member(&self, scheduler: SocketAddr, name: &str) -> Launch {
+    pub fn named_server(&self, scheduler: SocketAddr, name: &str) -> Launcher {
         let ports = Addresses { scheduler, ..Addresses::free() };
         self.launch("server")
-            .with("--addr", ports.store.to_string())
-            .with("--status-addr", ports.status.to_string())
-            .with("--scheduler-addr", scheduler.to_string())
-            .with("--data-dir", self.path(name))
-            .at(ports)
+            .flag("--addr", ports.store.to_string())
+            .flag("--status-addr", ports.status.to_string())
+            .flag("--scheduler-addr", scheduler.to_string())
+            .flag("--data-dir", self.path(name))
+            .with_addresses(ports)
     }
 
     /// A store with its data in `store`, under the scheduler at `scheduler`.
-    pub fn server(&self, scheduler: SocketAddr) -> Launch {
-        self.member(scheduler, "store")
+    pub fn server(&self, scheduler: SocketAddr) -> Launcher {
+        self.named_server(scheduler, "store")
     }
 }
 
@@ -232,7 +232,7 @@ impl Addresses {
 
 /// How to start the binary. Starting does not use it up: a second start is a restart.
 #[derive(Clone, Debug)]
-pub struct Launch {
+pub struct Launcher {
     /// The network namespace that it runs in, if not that of the test.
     namespace: Option<String>,
     /// What it runs, if not the binary under test.
@@ -242,37 +242,37 @@ pub struct Launch {
     addresses: Addresses,
 }
 
-impl Launch {
-    /// `skerry VERB` with no flags. It has no addresses until [`Launch::at`].
-    pub fn of(verb: &str) -> Launch {
+impl Launcher {
+    /// `skerry VERB` with no flags. It has no addresses until [`Launcher::with_addresses`].
+    pub fn new(verb: &str) -> Launcher {
         let arguments = vec![OsString::from(verb)];
         let none = SocketAddr::from(([127, 0, 0, 1], 0));
         let addresses = Addresses { scheduler: none, store: none, status: none };
-        Launch { namespace: None, program: None, arguments, environment: Vec::new(), addresses }
+        Launcher { namespace: None, program: None, arguments, environment: Vec::new(), addresses }
     }
 
     /// Appends one argument.
-    pub fn argument(mut self, word: impl Into<OsString>) -> Launch {
+    pub fn arg(mut self, word: impl Into<OsString>) -> Launcher {
         self.arguments.push(word.into());
         self
     }
 
     /// Appends space-separated arguments.
-    pub fn words(self, words: &str) -> Launch {
-        words.split(' ').fold(self, Launch::argument)
+    pub fn args(self, words: &str) -> Launcher {
+        words.split(' ').fold(self, Launcher::arg)
     }
 
     /// Sets a flag: its former value is replaced, so a test says only what differs.
-    pub fn with(mut self, flag: &str, value: impl Into<OsString>) -> Launch {
+    pub fn flag(mut self, flag: &str, value: impl Into<OsString>) -> Launcher {
         if let Some(place) = self.arguments.iter().position(|word| word == flag) {
             self.arguments[place + 1] = value.into();
             return self;
         }
-        self.argument(flag).argument(value)
+        self.arg(flag).arg(value)
     }
 
     /// Sets environment variables for the child process only. Preloaded libraries add up.
-    pub fn environment<N, V>(mut self, variables: impl IntoIterator<Item = (N, V)>) -> Launch
+    pub fn environment<N, V>(mut self, variables: impl IntoIterator<Item = (N, V)>) -> Launcher
     where
         N: Into<OsString>,
         V: Into<OsString>,
@@ -288,17 +288,17 @@ impl Launch {
     }
 
     /// Runs another release, or another program.
-    pub fn program(self, path: &Path) -> Launch {
-        Launch { program: Some(path.to_path_buf()), ..self }
+    pub fn program(self, path: &Path) -> Launcher {
+        Launcher { program: Some(path.to_path_buf()), ..self }
     }
 
     /// Runs it in a network namespace.
-    pub fn inside(self, namespace: String) -> Launch {
-        Launch { namespace: Some(namespace), ..self }
+    pub fn in_namespace(self, namespace: String) -> Launcher {
+        Launcher { namespace: Some(namespace), ..self }
     }
 
     /// Notes where the process will listen, for the test's clients.
-    pub fn at(mut self, addresses: Addresses) -> Launch {
+    pub fn with_addresses(mut self, addresses: Addresses) -> Launcher {
         self.addresses = addresses;
         self
     }
@@ -314,21 +314,21 @@ impl Launch {
         self.try_start().unwrap_or_else(|ended| panic!("the process ended instead: {ended:#?}"))
     }
 
-    /// Like [`Launch::start`], for a process that may die before it is ready.
+    /// Like [`Launcher::start`], for a process that may die before it is ready.
     #[track_caller]
-    pub fn try_start(&self) -> Result<Process, Ended> {
+    pub fn try_start(&self) -> Result<Process, ProcessOutput> {
         let watch = Stopwatch::start();
         let mut process = Process::spawn(self);
-        let Some(line) = process.try_next_line() else { return Err(process.end()) };
+        let Some(line) = process.try_next_line() else { return Err(process.wait_for_exit()) };
         process.ready_line = line;
-        process.start_time = watch.elapsed();
+        process.startup_time = watch.elapsed();
         assert!(process.ready_line.starts_with("Ready:"), "printed {:?}", process.ready_line);
         Ok(process)
     }
 
-    /// Runs the binary and waits until its stderr contains `words`, ready or not.
+    /// Runs the binary and waits until its stderr contains `args`, ready or not.
     #[track_caller]
-    pub fn start_until(&self, words: &str) -> Process {
+    pub fn start_until_logged(&self, words: &str) -> Process {
         let mut process = Process::spawn(self);
         wait::until("it says what is waited for", || {
             assert!(process.is_running(), "it ended and said: {}", process.stderr());
@@ -344,8 +344,8 @@ impl Launch {
 
     /// Runs the binary and waits until it exits by itself.
     #[track_caller]
-    pub fn run_to_end(&self) -> Ended {
-        Process::spawn(self).end()
+    pub fn run_to_end(&self) -> ProcessOutput {
+        Process::spawn(self).wait_for_exit()
     }
 }
 
@@ -357,13 +357,13 @@ pub struct Process {
     stderr: Arc<Mutex<String>>,
     readers: Vec<JoinHandle<()>>,
     ready_line: String,
-    start_time: Duration,
+    startup_time: Duration,
     /// Whether the child has been reaped.
-    ended: bool,
+    is_reaped: bool,
 }
 
 impl Process {
-    fn spawn(launch: &Launch) -> Process {
+    fn spawn(launch: &Launcher) -> Process {
         let program = launch.program.clone().unwrap_or_else(binary);
         let mut command = match &launch.namespace {
             None => Command::new(program),
@@ -401,8 +401,8 @@ impl Process {
             stderr,
             readers,
             ready_line: String::new(),
-            start_time: Duration::ZERO,
-            ended: false,
+            startup_time: Duration::ZERO,
+            is_reaped: false,
         }
     }
 
@@ -413,7 +413,7 @@ impl Process {
 
     /// Waits for the `Ready:` line of a process that was [spawned](Launch::spawn).
     #[track_caller]
-    pub fn until_ready(&mut self) {
+    pub fn wait_until_ready(&mut self) {
         if self.ready_line.is_empty() {
             self.ready_line = self.next_line();
             assert!(self.ready_line.starts_with("Ready:"), "printed {:?}", self.ready_line);
@@ -432,8 +432,8 @@ impl Process {
     }
 
     /// The time from starting the binary to its line `Ready:`.
-    pub fn start_time(&self) -> Duration {
-        self.start_time
+    pub fn startup_time(&self) -> Duration {
+        self.startup_time
     }
 
     /// The process id.
@@ -450,10 +450,10 @@ impl Process {
     /// The next line on stdout, or nothing when the process has ended; panics when it is silent instead.
     #[track_caller]
     pub fn try_next_line(&mut self) -> Option<String> {
-        match self.stdout.recv_timeout(PATIENCE) {
+        match self.stdout.recv_timeout(WAIT_TIMEOUT) {
             Ok(line) => Some(line),
             Err(RecvTimeoutError::Disconnected) => None,
-            Err(RecvTimeoutError::Timeout) => panic!("nothing was printed for {PATIENCE:?}"),
+            Err(RecvTimeoutError::Timeout) => panic!("nothing was printed for {WAIT_TIMEOUT:?}"),
         }
     }
 
@@ -474,7 +474,7 @@ impl Process {
     }
 
     /// Sends SIGTERM without waiting.
-    pub fn ask_to_stop(&self) {
+    pub fn request_stop(&self) {
         self.signal(Signal::TERM);
     }
 
@@ -486,19 +486,19 @@ impl Process {
 
     /// Sends SIGTERM and waits for the exit.
     #[track_caller]
-    pub fn stop(self) -> Ended {
-        self.ask_to_stop();
-        self.end()
+    pub fn stop(self) -> ProcessOutput {
+        self.request_stop();
+        self.wait_for_exit()
     }
 
     /// Waits until it ends by itself.
     #[track_caller]
-    pub fn end(mut self) -> Ended {
+    pub fn wait_for_exit(mut self) -> ProcessOutput {
         wait::until("the process ends", || (!self.is_running()).then_some(()));
         self.reap()
     }
 
-    fn reap(&mut self) -> Ended {
+    fn reap(&mut self) -> ProcessOutput {
         let status = self.child.wait().expect("a child can be waited for");
         // Both pipes are closed now, so the reader threads finish.
         let stdout: Vec<String> = self.stdout.iter().collect();
@@ -506,14 +506,14 @@ impl Process {
             // A reader that failed has ended the test process already.
             let _ = reader.join();
         }
-        self.ended = true;
-        Ended { status, stdout: stdout.join("\n"), stderr: self.stderr() }
+        self.is_reaped = true;
+        ProcessOutput { status, stdout: stdout.join("\n"), stderr: self.stderr() }
     }
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
-        if self.ended {
+        if self.is_reaped {
             return;
         }
         // It may have ended by itself in between; then there is nothing to kill.
@@ -549,7 +549,7 @@ fn read_text(mut pipe: impl Read, text: &Mutex<String>) {
 
 /// The exit status and output of a finished process.
 #[derive(Debug)]
-pub struct Ended {
+pub struct ProcessOutput {
     pub status: ExitStatus,
     /// Everything on stdout that was not read before.
     pub stdout: String,
@@ -557,30 +557,30 @@ pub struct Ended {
     pub stderr: String,
 }
 
-impl Ended {
+impl ProcessOutput {
     /// Whether it was ended by `SIGKILL`.
     pub fn was_killed(&self) -> bool {
         self.status.signal() == Some(Signal::KILL.as_raw())
     }
 
     /// Returns the error messages on stderr, as opposed to logs and panics.
-    pub fn complaints(&self) -> Vec<&str> {
+    pub fn error_messages(&self) -> Vec<&str> {
         self.stderr.lines().filter(|line| line.starts_with("skerry: ")).collect()
     }
 
-    /// Checks that it refused to start: exit code 1, one error line containing all `words`, no panic, no `Ready:`.
+    /// Checks that it refused to start: exit code 1, one error line containing all `args`, no panic, no `Ready:`.
     #[track_caller]
     pub fn assert_refused(&self, words: &[&str]) {
         self.assert_failed(words);
         assert!(!self.stdout.contains("Ready:"), "refused and ready: {self:#?}");
     }
 
-    /// Like [`Ended::assert_refused`], for a process that had been ready before.
+    /// Like [`ProcessOutput::assert_refused`], for a process that had been ready before.
     #[track_caller]
     pub fn assert_failed(&self, words: &[&str]) {
         assert_eq!(self.status.code(), Some(1), "{self:#?}");
         assert!(!self.stderr.contains("panicked"), "a panic is no message: {self:#?}");
-        let complaints = self.complaints();
+        let complaints = self.error_messages();
         assert_eq!(complaints.len(), 1, "one clear line was wanted: {self:#?}");
         for word in words {
             assert!(complaints[0].contains(word), "no {word:?} in {:?}", complaints[0]);
@@ -589,9 +589,9 @@ impl Ended {
 
     /// Checks for exit code 0, with no error message and no panic.
     #[track_caller]
-    pub fn assert_clean(&self) {
+    pub fn assert_success(&self) {
         assert!(self.status.success(), "{self:#?}");
-        assert!(self.complaints().is_empty(), "{self:#?}");
+        assert!(self.error_messages().is_empty(), "{self:#?}");
         assert!(!self.stderr.contains("panicked"), "{self:#?}");
     }
 }

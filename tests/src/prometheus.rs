@@ -7,30 +7,30 @@ use std::time::Duration;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::process::{Launch, free_port};
-use crate::wait::{self, PATIENCE, Stopwatch};
+use crate::process::{Launcher, free_port};
+use crate::wait::{self, Stopwatch, WAIT_TIMEOUT};
 
 /// Longer than any rule waits or remembers.
-const REAL_PATIENCE: Duration = Duration::from_secs(25 * 60);
-const POLL: Duration = Duration::from_millis(250);
+const REAL_TIMING_TIMEOUT: Duration = Duration::from_secs(25 * 60);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pace {
+pub enum AlertTiming {
     /// The files as they are printed.
     Real,
     /// The same thresholds, but seconds where the files say minutes.
-    Quick,
+    Accelerated,
 }
 
-impl Pace {
-    pub fn of_tier() -> Pace {
-        if crate::is_full_size() { Pace::Real } else { Pace::Quick }
+impl AlertTiming {
+    pub fn for_tier() -> AlertTiming {
+        if crate::is_full_size() { AlertTiming::Real } else { AlertTiming::Accelerated }
     }
 
     /// Adapts the configuration or the rules.
     pub fn adapt(self, file: &str) -> String {
         let adapted = |line: &str| match line.split_once(": ") {
-            _ if self == Pace::Real => line.to_string(),
+            _ if self == AlertTiming::Real => line.to_string(),
             Some((key, _)) if key.ends_with("_interval") || key.trim() == "for" => {
                 format!("{key}: 1s")
             }
@@ -44,27 +44,31 @@ impl Pace {
 pub struct Prometheus {
     process: Child,
     port: u16,
-    pace: Pace,
-    _home: TempDir,
+    timing: AlertTiming,
+    _directory: TempDir,
 }
 
 impl Prometheus {
     /// Returns once it has found and scraped the schedulers and their stores. Prints the reason and returns `None` if
     /// there is no Prometheus here.
-    pub fn start(schedulers: &[SocketAddr], stores: usize, pace: Pace) -> Option<Prometheus> {
+    pub fn start(
+        schedulers: &[SocketAddr],
+        stores: usize,
+        timing: AlertTiming,
+    ) -> Option<Prometheus> {
         if Command::new("prometheus").arg("--version").output().is_err() {
-            crate::not_tested("dashboard and alerts", "prometheus is not installed");
+            crate::report_skipped("dashboard and alerts", "prometheus is not installed");
             return None;
         }
-        // Not a `Ground`: only a few exist at a time, and the caller holds one.
+        // Not a `TestEnv`: only a few exist at a time, and the caller holds one.
         let (home, port) = (tempfile::tempdir().expect("a folder can be made"), free_port());
         let file = |name, text| std::fs::write(home.path().join(name), text).expect("it is ours");
         let list = Vec::from_iter(schedulers.iter().map(SocketAddr::to_string)).join(",");
         file(
             "prometheus.yml",
-            pace.adapt(&printed(&format!("prometheus --scheduler-addr {list}"))),
+            timing.adapt(&monitoring_output(&format!("prometheus --scheduler-addr {list}"))),
         );
-        file("skerry-alerts.yml", pace.adapt(&printed("alerts")));
+        file("skerry-alerts.yml", timing.adapt(&monitoring_output("alerts")));
         let process = Command::new("prometheus")
             .current_dir(&home)
             .args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"])
@@ -72,8 +76,9 @@ impl Prometheus {
             .stdout(Stdio::null())
             .spawn()
             .expect("Prometheus starts");
-        let prometheus = Prometheus { process, port, pace, _home: home };
-        prometheus.until(&format!("count(up == 1) == {}", schedulers.len() + stores), true);
+        let prometheus = Prometheus { process, port, timing, _directory: home };
+        prometheus
+            .wait_for_query(&format!("count(up == 1) == {}", schedulers.len() + stores), true);
         Some(prometheus)
     }
 
@@ -91,10 +96,11 @@ impl Prometheus {
 
     /// Waits until `query` finds something, or nothing, and returns what it finds.
     #[track_caller]
-    pub fn until(&self, query: &str, finds: bool) -> Vec<Value> {
-        let patience = if self.pace == Pace::Real { REAL_PATIENCE } else { 2 * PATIENCE };
+    pub fn wait_for_query(&self, query: &str, finds: bool) -> Vec<Value> {
+        let patience =
+            if self.timing == AlertTiming::Real { REAL_TIMING_TIMEOUT } else { 2 * WAIT_TIMEOUT };
         let found = wait::poll(patience, || {
-            wait::let_pass(POLL);
+            wait::sleep_for(POLL_INTERVAL);
             Some(self.query(query)).filter(|series| series.is_empty() != finds)
         });
         found.unwrap_or_else(|| panic!("{query} still finds {:?}", self.query(query)))
@@ -102,17 +108,17 @@ impl Prometheus {
 
     /// Checks that `alert` is neither pending nor firing before `cause`, and fires after it.
     #[track_caller]
-    pub fn fires_after(&self, alert: &str, cause: impl FnOnce()) {
-        self.until_silent(alert);
+    pub fn assert_fires_after(&self, alert: &str, cause: impl FnOnce()) {
+        self.wait_until_inactive(alert);
         let watch = Stopwatch::start();
         cause();
-        self.until(&format!(r#"ALERTS{{alertname="{alert}",alertstate="firing"}}"#), true);
+        self.wait_for_query(&format!(r#"ALERTS{{alertname="{alert}",alertstate="firing"}}"#), true);
         println!("drill: {alert} fires after {:.0?}", watch.elapsed());
     }
 
     #[track_caller]
-    pub fn until_silent(&self, alert: &str) {
-        self.until(&format!(r#"ALERTS{{alertname="{alert}"}}"#), false);
+    pub fn wait_until_inactive(&self, alert: &str) {
+        self.wait_for_query(&format!(r#"ALERTS{{alertname="{alert}"}}"#), false);
     }
 }
 
@@ -123,8 +129,8 @@ impl Drop for Prometheus {
 }
 
 /// Returns the output of `skerry monitoring WORDS`.
-pub fn printed(words: &str) -> String {
-    let ended = words.split(' ').fold(Launch::of("monitoring"), Launch::argument).run_to_end();
-    ended.assert_clean();
+pub fn monitoring_output(words: &str) -> String {
+    let ended = words.split(' ').fold(Launcher::new("monitoring"), Launcher::arg).run_to_end();
+    ended.assert_success();
     ended.stdout
 }

@@ -21,17 +21,17 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 
 /// The size of the copy buffer.
-const PIECE: usize = 64 << 10;
+const BUFFER_BYTES: usize = 64 << 10;
 
 /// One end of a connection: a store's index, or `None` for any other process.
-pub type End = Option<usize>;
+pub type LinkEnd = Option<usize>;
 
 /// The proxies of a cluster. Dropping it closes all connections.
 pub struct ProxySet {
     /// A thread of its own: a test blocks its threads while processes start.
     runtime: Option<Runtime>,
     /// Directions in which nothing gets through.
-    cuts: watch::Sender<BTreeSet<(End, End)>>,
+    blocked_links: watch::Sender<BTreeSet<(LinkEnd, LinkEnd)>>,
     /// The data directories of the stores, by which their processes are known.
     directories: watch::Sender<Vec<PathBuf>>,
 }
@@ -42,7 +42,7 @@ impl ProxySet {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build();
         ProxySet {
             runtime: Some(runtime.expect("a thread can be started")),
-            cuts: watch::Sender::default(),
+            blocked_links: watch::Sender::default(),
             directories: watch::Sender::default(),
         }
     }
@@ -62,17 +62,18 @@ impl ProxySet {
         // Bind before the address is published.
         let listener = std::net::TcpListener::bind(address).expect("a free port");
         listener.set_nonblocking(true).expect("a socket can be switched");
-        let (cuts, directories) = (self.cuts.subscribe(), self.directories.subscribe());
+        let (cuts, directories) = (self.blocked_links.subscribe(), self.directories.subscribe());
         runtime.spawn(async move {
             let listener = TcpListener::from_std(listener).expect("a listening socket");
             while let Ok((incoming, from)) = listener.accept().await {
                 let (cuts, directories) = (cuts.clone(), directories.clone());
                 tokio::spawn(async move {
                     let known = directories.borrow().clone();
-                    let found = tokio::task::spawn_blocking(move || owner(from, address, &known));
+                    let found =
+                        tokio::task::spawn_blocking(move || socket_owner(from, address, &known));
                     let end = found.await.unwrap_or(None);
                     // Both sides see its failure as a closed connection.
-                    let _ = carry(incoming, store, (end, Some(number)), &cuts).await;
+                    let _ = relay(incoming, store, (end, Some(number)), &cuts).await;
                 });
             }
         });
@@ -80,13 +81,13 @@ impl ProxySet {
     }
 
     /// Lets nothing through in this direction.
-    pub fn cut(&self, from: End, to: End) {
-        self.cuts.send_modify(|cuts| cuts.extend([(from, to)]));
+    pub fn block_link(&self, from: LinkEnd, to: LinkEnd) {
+        self.blocked_links.send_modify(|cuts| cuts.extend([(from, to)]));
     }
 
     /// Heals all cuts.
-    pub fn repair(&self) {
-        self.cuts.send_modify(BTreeSet::clear);
+    pub fn heal_partitions(&self) {
+        self.blocked_links.send_modify(BTreeSet::clear);
     }
 }
 
@@ -97,55 +98,55 @@ impl Drop for ProxySet {
     }
 }
 
-type Cuts = watch::Receiver<BTreeSet<(End, End)>>;
+type BlockedLinks = watch::Receiver<BTreeSet<(LinkEnd, LinkEnd)>>;
 
 /// Carries bytes both ways until one side closes.
-async fn carry(
+async fn relay(
     incoming: TcpStream,
     store: SocketAddr,
-    (from, to): (End, End),
-    cuts: &Cuts,
+    (from, to): (LinkEnd, LinkEnd),
+    cuts: &BlockedLinks,
 ) -> io::Result<()> {
     let mut watched = cuts.clone();
     // A cut also blocks new connections.
-    until_repaired(&mut watched, (from, to)).await;
+    wait_until_unblocked(&mut watched, (from, to)).await;
     let outgoing = TcpStream::connect(store).await?;
     incoming.set_nodelay(true)?;
     outgoing.set_nodelay(true)?;
     let (from_incoming, to_incoming) = incoming.into_split();
     let (from_store, to_store) = outgoing.into_split();
     tokio::select! {
-        ended = one_way(from_incoming, to_store, (from, to), cuts.clone()) => ended,
-        ended = one_way(from_store, to_incoming, (to, from), cuts.clone()) => ended,
+        ended = copy_one_way(from_incoming, to_store, (from, to), cuts.clone()) => ended,
+        ended = copy_one_way(from_store, to_incoming, (to, from), cuts.clone()) => ended,
     }
 }
 
-async fn one_way(
+async fn copy_one_way(
     mut source: impl AsyncRead + Unpin,
     mut target: impl AsyncWrite + Unpin,
-    direction: (End, End),
-    mut cuts: Cuts,
+    direction: (LinkEnd, LinkEnd),
+    mut cuts: BlockedLinks,
 ) -> io::Result<()> {
-    let mut piece = vec![0; PIECE];
+    let mut piece = vec![0; BUFFER_BYTES];
     loop {
         let count = source.read(&mut piece).await?;
         if count == 0 {
             return Ok(());
         }
-        until_repaired(&mut cuts, direction).await;
+        wait_until_unblocked(&mut cuts, direction).await;
         target.write_all(&piece[..count]).await?;
     }
 }
 
-async fn until_repaired(cuts: &mut Cuts, direction: (End, End)) {
+async fn wait_until_unblocked(cuts: &mut BlockedLinks, direction: (LinkEnd, LinkEnd)) {
     // An error means that the proxies are shutting down.
     let _ = cuts.wait_for(|cuts| !cuts.contains(&direction)).await;
 }
 
 /// Which store has the socket at `from` that is connected to `to`.
-fn owner(from: SocketAddr, to: SocketAddr, directories: &[PathBuf]) -> End {
+fn socket_owner(from: SocketAddr, to: SocketAddr, directories: &[PathBuf]) -> LinkEnd {
     let table = fs::read_to_string("/proc/net/tcp").ok()?;
-    let inode = inode_of(&table, from, to)?;
+    let inode = socket_inode(&table, from, to)?;
     let link = PathBuf::from(format!("socket:[{inode}]"));
     for process in fs::read_dir("/proc").ok()?.flatten() {
         let Ok(arguments) = fs::read(process.path().join("cmdline")) else { continue };
@@ -165,7 +166,7 @@ fn is_path(path: &Path, word: &[u8]) -> bool {
 }
 
 /// Finds the socket's inode in `/proc/net/tcp`.
-fn inode_of(table: &str, from: SocketAddr, to: SocketAddr) -> Option<&str> {
+fn socket_inode(table: &str, from: SocketAddr, to: SocketAddr) -> Option<&str> {
     // Addresses are in hexadecimal; all are on this machine, so ports say enough.
     let ends_with = |field: &str, port: u16| field.ends_with(&format!(":{port:04X}"));
     table.lines().skip(1).find_map(|line| {
@@ -189,11 +190,11 @@ mod tests {
         let stream = TcpStream::connect(to).expect("a connection");
         let from = stream.local_addr().expect("an address");
         let table = fs::read_to_string("/proc/net/tcp").expect("Linux");
-        let inode = inode_of(&table, from, to).expect("the connection is listed");
+        let inode = socket_inode(&table, from, to).expect("the connection is listed");
         let mine = fs::read_dir("/proc/self/fd").expect("open files").flatten();
         let links: Vec<PathBuf> = mine.filter_map(|it| fs::read_link(it.path()).ok()).collect();
         assert!(links.contains(&PathBuf::from(format!("socket:[{inode}]"))));
         // No process was started with this directory.
-        assert_eq!(owner(from, to, &[PathBuf::from("/no/such/directory")]), None);
+        assert_eq!(socket_owner(from, to, &[PathBuf::from("/no/such/directory")]), None);
     }
 }

@@ -10,11 +10,11 @@ use crate::process::{install_lock, target_directory};
 const PACKAGE: &str = "tikv-client==0.0.4";
 const VERSION: &str = "3.11";
 /// The client in pure Python, and all that it depends on.
-const PURE: [&str; 4] =
+const PURE_PYTHON_PACKAGES: [&str; 4] =
     ["tikv-python==0.1.1", "grpcio==1.86.1", "protobuf==7.37.1", "typing_extensions==4.16.0"];
 
 /// An interpreter of [`VERSION`], by any of its names.
-fn python() -> Option<PathBuf> {
+fn find_interpreter() -> Option<PathBuf> {
     let version = "import sys; print('%d.%d' % sys.version_info[:2])";
     ["python3.11", "python3", "/usr/bin/python3", "python"].into_iter().find_map(|name| {
         let output = Command::new(name).args(["-c", version]).output().ok()?;
@@ -24,17 +24,17 @@ fn python() -> Option<PathBuf> {
 }
 
 /// Returns the interpreter of a virtual environment with the packages, creating the environment if necessary.
-pub fn with_client() -> Result<PathBuf, String> {
-    environment("python-client", &format!("{PACKAGE}\n{}", PURE.join("\n")))
+pub fn install_client() -> Result<PathBuf, String> {
+    ensure_virtualenv("python-client", &format!("{PACKAGE}\n{}", PURE_PYTHON_PACKAGES.join("\n")))
 }
 
-/// Like [`with_client`], for schemathesis.
-pub fn with_schemathesis() -> Result<PathBuf, String> {
-    environment("schemathesis", include_str!("../python/schemathesis.txt"))
+/// Like [`install_client`], for schemathesis.
+pub fn install_schemathesis() -> Result<PathBuf, String> {
+    ensure_virtualenv("schemathesis", include_str!("../python/schemathesis.txt"))
 }
 
 /// `packages` has one on each line.
-fn environment(name: &str, packages: &str) -> Result<PathBuf, String> {
+fn ensure_virtualenv(name: &str, packages: &str) -> Result<PathBuf, String> {
     let _alone = install_lock(name);
     let home = target_directory().join(name);
     let interpreter = home.join("bin").join("python");
@@ -43,8 +43,8 @@ fn environment(name: &str, packages: &str) -> Result<PathBuf, String> {
     if std::fs::read_to_string(&complete).is_ok_and(|installed| installed == packages) {
         return Ok(interpreter);
     }
-    let system =
-        python().ok_or_else(|| format!("{name} needs Python {VERSION}, which is not installed"))?;
+    let system = find_interpreter()
+        .ok_or_else(|| format!("{name} needs Python {VERSION}, which is not installed"))?;
     let run = |command: &mut Command| {
         let output = command.output().map_err(|error| error.to_string())?;
         let said = || String::from_utf8_lossy(&output.stderr).into_owned();

@@ -6,7 +6,7 @@
 use std::process::Command;
 
 /// Set in the namespaces.
-const INSIDE: &str = "SKERRY_IN_NAMESPACES";
+const IN_NAMESPACES_VARIABLE: &str = "SKERRY_IN_NAMESPACES";
 
 /// Returns a command that runs its arguments in new namespaces for mounts and the network, and in those of `flags`.
 pub fn unshare(flags: &[&str]) -> Command {
@@ -15,22 +15,22 @@ pub fn unshare(flags: &[&str]) -> Command {
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", "KILL", "unshare", "--mount", "--net"]).args(flags);
     command.args((!rustix::process::geteuid().is_root()).then_some("--map-root-user"));
-    command.args(["sh", "-c", prepare, "sh"]).env(INSIDE, "1");
+    command.args(["sh", "-c", prepare, "sh"]).env(IN_NAMESPACES_VARIABLE, "1");
     command
 }
 
 pub fn is_in_namespaces() -> bool {
-    crate::text_from_environment(INSIDE).is_some()
+    crate::text_from_environment(IN_NAMESPACES_VARIABLE).is_some()
 }
 
 /// Returns true if the calling test is in its namespaces, and goes on. Otherwise the test has run there, or has been
 /// reported as skipped, and must return.
-pub fn goes_on_as_root() -> bool {
+pub fn enter_root_namespaces() -> bool {
     if is_in_namespaces() {
         return true;
     }
     if !unshare(&[]).arg("true").output().is_ok_and(|output| output.status.success()) {
-        crate::not_tested("mounts and networks", "they need root, or user namespaces and `ip`");
+        crate::report_skipped("mounts and networks", "they need root, or user namespaces and `ip`");
         return false;
     }
     let program = std::env::current_exe().expect("a running test knows its own path");

@@ -11,20 +11,20 @@ use std::time::Duration;
 
 use skerry_base::time::spawn;
 
-use crate::wait::{Stopwatch, let_pass};
+use crate::wait::{Stopwatch, sleep_for};
 
 pub const BUCKET: &str = "bucket";
 
 /// Every n-th request is refused, is carried out without a response, or is slow.
-const REFUSED: u64 = 7;
-const LOST: u64 = 11;
-const SLOW: u64 = 5;
+const REFUSE_EVERY: u64 = 7;
+const DROP_RESPONSE_EVERY: u64 = 11;
+const DELAY_EVERY: u64 = 5;
 const DELAY: Duration = Duration::from_millis(150);
 /// How long a new object is missing from lists.
 const LIST_LAG: Duration = Duration::from_secs(20);
 
 /// Dropping it closes its port.
-pub struct S3 {
+pub struct FakeS3 {
     address: SocketAddr,
     shared: Arc<Shared>,
 }
@@ -52,8 +52,8 @@ struct Request {
     body: Vec<u8>,
 }
 
-impl S3 {
-    pub fn start() -> S3 {
+impl FakeS3 {
+    pub fn start() -> FakeS3 {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
         let (address, shared) =
             (listener.local_addr().expect("it is bound"), Arc::<Shared>::default());
@@ -66,7 +66,7 @@ impl S3 {
                 spawn("s3-request", move || drop(shared.serve(connection)));
             }
         });
-        S3 { address, shared }
+        FakeS3 { address, shared }
     }
 
     /// Returns the variables with which a client finds this server.
@@ -88,11 +88,11 @@ impl S3 {
     /// Returns how many requests it has refused or left without a response.
     pub fn failures(&self) -> u64 {
         let requests = self.shared.state().requests;
-        requests / REFUSED + requests / LOST
+        requests / REFUSE_EVERY + requests / DROP_RESPONSE_EVERY
     }
 }
 
-impl Drop for S3 {
+impl Drop for FakeS3 {
     fn drop(&mut self) {
         self.shared.is_stopping.store(true, Ordering::SeqCst);
         let _wakes_the_listener = TcpStream::connect(self.address);
@@ -108,14 +108,14 @@ impl Shared {
             state.requests += 1;
             state.requests
         };
-        if number.is_multiple_of(SLOW) {
-            let_pass(DELAY);
+        if number.is_multiple_of(DELAY_EVERY) {
+            sleep_for(DELAY);
         }
-        let (status, body) = match number.is_multiple_of(REFUSED) {
+        let (status, body) = match number.is_multiple_of(REFUSE_EVERY) {
             true => (503, b"<Error><Code>SlowDown</Code></Error>".to_vec()),
-            false => self.state().answer(request),
+            false => self.state().respond(request),
         };
-        if number.is_multiple_of(LOST) {
+        if number.is_multiple_of(DROP_RESPONSE_EVERY) {
             return Ok(());
         }
         let headers =
@@ -134,7 +134,7 @@ impl Shared {
 }
 
 impl State {
-    fn answer(
+    fn respond(
         &mut self,
         Request { method, path, query, headers, body }: Request,
     ) -> (u16, Vec<u8>) {

@@ -5,10 +5,10 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use skerry_raftstore::engine::disk::Disk;
+use skerry_raftstore::engine::disk::DiskStats;
 
 /// Written at a time by [`SmallDisk::fill`].
-const PIECE: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// A mounted file system, unmounted when dropped.
 pub struct SmallDisk {
@@ -29,7 +29,7 @@ impl SmallDisk {
     }
 
     /// Like [`SmallDisk::mount`], with ext4 in a sparse file beside `path`. It cannot be resized.
-    pub fn in_file(path: PathBuf, size: &str) -> Option<SmallDisk> {
+    pub fn mount_ext4(path: PathBuf, size: &str) -> Option<SmallDisk> {
         // With direct I/O, the page cache does not hold the file as well.
         let script = r#"mkdir "$0" && truncate -s "$1" "$0.ext4" && mkfs.ext4 -q -m 0 "$0.ext4" &&
             mount -o loop,discard,noatime "$0.ext4" "$0" && losetup --direct-io=on "$(findmnt -no SOURCE "$0")""#;
@@ -55,7 +55,7 @@ impl SmallDisk {
     /// Like [`SmallDisk::fill`], but leaves `percent` of the disk free.
     pub fn fill_leaving(&self, percent: u64) -> PathBuf {
         let path = self.path.join("filler");
-        let Disk { capacity, free } = Disk::of(&self.path).expect("it is mounted");
+        let DiskStats { capacity, free } = DiskStats::for_path(&self.path).expect("it is mounted");
         let bytes = free - capacity * percent / 100;
         std::fs::write(&path, vec![7; bytes as usize]).expect("it fits");
         path
@@ -65,7 +65,7 @@ impl SmallDisk {
     pub fn fill(&self) -> PathBuf {
         let path = self.path.join("filler");
         let mut file = File::create(&path).expect("a file");
-        for size in [PIECE, 1] {
+        for size in [CHUNK_BYTES, 1] {
             while file.write_all(&vec![7; size]).is_ok() {}
         }
         path

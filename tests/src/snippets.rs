@@ -6,37 +6,37 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::process::Ground;
+use crate::process::TestEnv;
 
 /// Where documents say that the scheduler is.
-pub const USUAL_SCHEDULER: &str = "127.0.0.1:2379";
+pub const DOCUMENTED_SCHEDULER_ADDRESS: &str = "127.0.0.1:2379";
 
 /// Returns the text of a file of the repository.
-pub fn read(file: &str) -> String {
+pub fn read_repository_file(file: &str) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(file);
     std::fs::read_to_string(path).unwrap_or_else(|error| panic!("{file}: {error}"))
 }
 
 /// Returns the tag and the text of each fenced block of a page, such as `docs/use/go.md`.
-fn fenced(page: &str) -> Vec<(String, String)> {
-    let text = read(page);
+fn fenced_blocks(page: &str) -> Vec<(String, String)> {
+    let text = read_repository_file(page);
     let blocks = text.split("\n```").skip(1).step_by(2).filter_map(|it| it.split_once('\n'));
     blocks.map(|(tag, text)| (tag.to_string(), format!("{text}\n"))).collect()
 }
 
 /// Returns the text of a page's blocks with this tag.
 pub fn blocks(page: &str, tag: &str) -> Vec<String> {
-    fenced(page).into_iter().filter(|block| block.0 == tag).map(|block| block.1).collect()
+    fenced_blocks(page).into_iter().filter(|block| block.0 == tag).map(|block| block.1).collect()
 }
 
 /// Runs the page's programs in their order, and compares what they print. Each is written to a file called
 /// `file_name`; `command` returns the command that runs this file.
 pub fn run(page: &str, tag: &str, file_name: &str, command: impl Fn(&Path) -> Command) {
-    let blocks = fenced(page);
+    let blocks = fenced_blocks(page);
     for has_tls in [false, true] {
-        let ground = Ground::new();
+        let ground = TestEnv::new();
         let launch = ground.replicated_playground();
-        let cluster = if has_tls { launch.argument("--tls") } else { launch }.start();
+        let cluster = if has_tls { launch.arg("--tls") } else { launch }.start();
         let scheduler = cluster.addresses().scheduler.to_string();
         let mut has_run = false;
         for (index, (found, code)) in blocks.iter().enumerate() {
@@ -46,21 +46,23 @@ pub fn run(page: &str, tag: &str, file_name: &str, command: impl Fn(&Path) -> Co
             let Some((_, expected)) = blocks.get(index + 1).filter(|next| next.0 == "text") else {
                 panic!("{page}: no `text` block says what this prints:\n{code}");
             };
-            let file = ground.file(file_name, &code.replace(USUAL_SCHEDULER, &scheduler));
+            let file = ground
+                .write_file(file_name, &code.replace(DOCUMENTED_SCHEDULER_ADDRESS, &scheduler));
             // A playground keeps `certs` in its data directory.
-            let printed =
-                output(command(&file).env("no_proxy", "*").current_dir(ground.path("data")));
+            let printed = checked_output(
+                command(&file).env("no_proxy", "*").current_dir(ground.path("data")),
+            );
             assert_eq!(&printed, expected, "{page}:\n{code}");
             has_run = true;
         }
         assert!(has_run, "{page} needs a program with TLS and one without");
-        cluster.stop().assert_clean();
+        cluster.stop().assert_success();
     }
 }
 
 /// Runs a command that must succeed, and returns its standard output.
 #[track_caller]
-pub fn output(command: &mut Command) -> String {
+pub fn checked_output(command: &mut Command) -> String {
     let ran = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
     let [out, err] = [ran.stdout, ran.stderr].map(|it| String::from_utf8_lossy(&it).into_owned());
     assert!(ran.status.success(), "{command:?}: {}\n{out}\n{err}", ran.status);

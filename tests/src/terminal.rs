@@ -19,18 +19,18 @@ use crate::process::binary;
 use crate::wait;
 
 /// The sequence that enters the alternate screen.
-pub const ENTERS: &str = "\x1b[?1049h";
+pub const ENTER_ALTERNATE_SCREEN: &str = "\x1b[?1049h";
 /// The sequence that leaves it.
-pub const LEAVES: &str = "\x1b[?1049l";
+pub const LEAVE_ALTERNATE_SCREEN: &str = "\x1b[?1049l";
 
 /// Dropping it kills the process.
 pub struct Terminal {
     child: Child,
     keyboard: File,
     /// The process's end of the terminal, kept open to inspect its settings.
-    line: OwnedFd,
+    child_tty: OwnedFd,
     settings_before: Termios,
-    shown: Arc<Mutex<String>>,
+    output: Arc<Mutex<String>>,
     reader: Option<JoinHandle<()>>,
 }
 
@@ -58,8 +58,8 @@ impl Terminal {
             .expect("the binary can be executed");
         let keyboard = File::from(master);
         let mut screen = keyboard.try_clone().expect("a file can be had twice");
-        let shown = Arc::new(Mutex::new(String::new()));
-        let seen = Arc::clone(&shown);
+        let output = Arc::new(Mutex::new(String::new()));
+        let seen = Arc::clone(&output);
         let reader = spawn("terminal", move || {
             let mut chunk = [0; 4096];
             // It fails when all other ends are closed.
@@ -68,22 +68,22 @@ impl Terminal {
                 seen.lock().expect("no holder panics").push_str(&text);
             }
         });
-        let line = OwnedFd::from(slave);
-        Terminal { child, keyboard, line, settings_before, shown, reader: Some(reader) }
+        let child_tty = OwnedFd::from(slave);
+        Terminal { child, keyboard, child_tty, settings_before, output, reader: Some(reader) }
     }
 
     /// The output so far.
-    pub fn shown(&self) -> String {
-        self.shown.lock().expect("no holder panics").clone()
+    pub fn output(&self) -> String {
+        self.output.lock().expect("no holder panics").clone()
     }
 
     /// Waits until the output contains `words`.
     #[track_caller]
-    pub fn until(&mut self, words: &str) {
+    pub fn wait_for_output(&mut self, words: &str) {
         wait::until(words, || {
             let ended = self.child.try_wait().expect("a child can be asked");
-            assert!(ended.is_none(), "it ended: {ended:?}: {}", self.shown());
-            self.shown().contains(words).then_some(())
+            assert!(ended.is_none(), "it ended: {ended:?}: {}", self.output());
+            self.output().contains(words).then_some(())
         });
     }
 
@@ -100,28 +100,28 @@ impl Terminal {
 
     /// Waits for the exit, checks that the terminal modes were restored, and returns the status and all output.
     #[track_caller]
-    pub fn end(mut self) -> (ExitStatus, String) {
+    pub fn wait_for_exit(mut self) -> (ExitStatus, String) {
         let ended = || self.child.try_wait().expect("a child can be asked");
         let mut ended = ended;
         let status = wait::until("the process ends", &mut ended);
-        let settings = tcgetattr(&self.line).expect("it is still open");
+        let settings = tcgetattr(&self.child_tty).expect("it is still open");
         let modes = |settings: &Termios| {
             (settings.local_modes, settings.input_modes, settings.output_modes)
         };
         assert_eq!(modes(&settings), modes(&self.settings_before), "the terminal was changed");
-        let all = self.settle();
+        let all = self.drain_output();
         (status, all)
     }
 
     /// Waits until no more output arrives, and returns it.
-    fn settle(&mut self) -> String {
+    fn drain_output(&mut self) -> String {
         // Read the last output before the terminal is closed.
         wait::until("all was read", || {
-            let before = self.shown().len();
-            wait::let_pass(std::time::Duration::from_millis(50));
-            (self.shown().len() == before).then_some(())
+            let before = self.output().len();
+            wait::sleep_for(std::time::Duration::from_millis(50));
+            (self.output().len() == before).then_some(())
         });
-        self.shown()
+        self.output()
     }
 }
 

@@ -9,10 +9,10 @@ use std::time::Duration;
 use skerry_base::time::{Clock, SystemClock};
 
 /// The timeout for anything that a process should do promptly, allowing for a machine busy with other tests.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The polling interval: short compared with the waits, long compared with a probe.
-const PAUSE: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Polls `probe` until it returns `Some`, for at most `limit`.
 #[allow(clippy::disallowed_methods)] // Allowed only here: another process has to be polled.
@@ -25,14 +25,14 @@ pub fn poll<T>(limit: Duration, mut probe: impl FnMut() -> Option<T>) -> Option<
         if watch.elapsed() > limit {
             return None;
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-/// Polls `probe` until it returns `Some`. Panics, mentioning `what`, after [`PATIENCE`].
+/// Polls `probe` until it returns `Some`. Panics, mentioning `what`, after [`WAIT_TIMEOUT`].
 #[track_caller]
 pub fn until<T>(what: &str, probe: impl FnMut() -> Option<T>) -> T {
-    until_within(PATIENCE, what, probe)
+    until_within(WAIT_TIMEOUT, what, probe)
 }
 
 /// Like [`until`], for steps that move much data.
@@ -41,37 +41,38 @@ pub fn until_within<T>(limit: Duration, what: &str, probe: impl FnMut() -> Optio
     poll(limit, probe).unwrap_or_else(|| panic!("waited {limit:?} in vain until {what}"))
 }
 
-/// Repeats `attempt` until it succeeds. Panics with its last error after [`PATIENCE`].
+/// Repeats `attempt` until it succeeds. Panics with its last error after [`WAIT_TIMEOUT`].
 #[track_caller]
 pub fn until_ok<T, E: std::fmt::Display>(
     what: &str,
     mut attempt: impl FnMut() -> Result<T, E>,
 ) -> T {
     let mut last_error = String::new();
-    let result = poll(PATIENCE, || attempt().map_err(|error| last_error = error.to_string()).ok());
-    result.unwrap_or_else(|| panic!("waited {PATIENCE:?} in vain until {what}: {last_error}"))
+    let result =
+        poll(WAIT_TIMEOUT, || attempt().map_err(|error| last_error = error.to_string()).ok());
+    result.unwrap_or_else(|| panic!("waited {WAIT_TIMEOUT:?} in vain until {what}: {last_error}"))
 }
 
 /// Like [`until`], for async probes.
 pub async fn until_async<T>(what: &str, mut probe: impl AsyncFnMut() -> Option<T>) -> T {
     let watch = Stopwatch::start();
-    while watch.elapsed() < PATIENCE {
+    while watch.elapsed() < WAIT_TIMEOUT {
         if let Some(answer) = probe().await {
             return answer;
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    panic!("waited {PATIENCE:?} in vain until {what}")
+    panic!("waited {WAIT_TIMEOUT:?} in vain until {what}")
 }
 
 /// Sleeps. For behaviour that only real time can show, such as a pair expiring.
 #[allow(clippy::disallowed_methods)] // Allowed only here: the clock of another process cannot be advanced.
-pub fn let_pass(time: Duration) {
+pub fn sleep_for(time: Duration) {
     std::thread::sleep(time);
 }
 
 /// The same without holding a thread, for tests that let processes work meanwhile.
-pub async fn let_pass_async(time: Duration) {
+pub async fn sleep_for_async(time: Duration) {
     tokio::time::sleep(time).await;
 }
 

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use skerry_base::time::splitmix64;
 use skerry_tests::cluster::{Cluster, Instance};
-use skerry_tests::wait::{Stopwatch, let_pass, let_pass_async, until};
+use skerry_tests::wait::{Stopwatch, sleep_for, sleep_for_async, until};
 use skerry_tests::workload::{HistoryLoad, Ledger, WatchedBank};
-use skerry_tests::{is_full_size, measured, number_from_environment};
+use skerry_tests::{is_full_size, number_from_environment, report_measurement};
 
 const CLIENTS: usize = 8;
 
@@ -79,11 +79,11 @@ fn happen(cluster: &Cluster, load: &HistoryLoad, mishap: Mishap, draw: u64) -> u
         }
     }
     let moment = load.now();
-    let_pass(while_it_lasts);
+    sleep_for(while_it_lasts);
     if mishap == Mishap::LeaderFrozen {
         cluster.store(leader).thaw();
     }
-    cluster.repair();
+    cluster.heal_partitions();
     cluster.stores().for_each(Instance::start);
     cluster.scheduler(0).start();
     moment
@@ -101,10 +101,10 @@ fn cut_connections(cluster: &Cluster, leader: usize, mishap: Mishap, draw: u64) 
             _ => (true, true),
         };
         if out {
-            cluster.cut(leader, other);
+            cluster.block_link(leader, other);
         }
         if back {
-            cluster.cut(other, leader);
+            cluster.block_link(other, leader);
         }
     }
 }
@@ -114,7 +114,7 @@ async fn killed_stores_lose_nothing_and_every_history_has_an_order() {
     let seconds =
         number_from_environment("CHAOS_SECONDS").unwrap_or(if is_full_size() { 600 } else { 30 });
     let seed = number_from_environment("CHAOS_SEED").unwrap_or(2026);
-    let cluster = Cluster::builder().separate(1, 3).proxies().start();
+    let cluster = Cluster::builder().separate_processes(1, 3).proxies().start();
     let bank = WatchedBank::start(cluster.address(), seed).await;
     let load = HistoryLoad::start(cluster.address(), CLIENTS, seed);
     let watch = Stopwatch::start();
@@ -130,16 +130,16 @@ async fn killed_stores_lose_nothing_and_every_history_has_an_order() {
             (load.acknowledged() > before + 50).then_some(())
         });
         cluster.assert_alive();
-        let_pass_async(Duration::from_millis((draw >> 32) % 2_000)).await;
+        sleep_for_async(Duration::from_millis((draw >> 32) % 2_000)).await;
     }
     let report = load.finish(cluster.address());
     println!("chaos: the mirror of the bank was right through {}", bank.stop().await);
-    cluster.until_replicated(3);
+    cluster.wait_until_replicated(3);
     cluster.stop();
     let mut pauses: Vec<Duration> = happened
         .iter()
         .filter(|(mishap, _)| *mishap == Mishap::LeaderKilled)
-        .filter_map(|(_, moment)| report.pause_after(*moment))
+        .filter_map(|(_, moment)| report.recovery_time_after(*moment))
         .collect();
     pauses.sort();
     let checked = report.checked;
@@ -157,9 +157,9 @@ async fn killed_stores_lose_nothing_and_every_history_has_an_order() {
             pauses.len(),
             pauses[pauses.len() / 2]
         );
-        measured("longest pause of writes after a leader is killed", longest, &reference);
+        report_measurement("longest pause of writes after a leader is killed", longest, &reference);
     }
-    measured(
+    report_measurement(
         "operations per second under faults",
         &(checked.done as u64 / seconds),
         "goal: above 20",
@@ -170,15 +170,15 @@ async fn killed_stores_lose_nothing_and_every_history_has_an_order() {
 /// Checks that partitions really affect the stores' traffic: an isolated leader is replaced.
 #[test]
 fn a_leader_that_is_cut_off_is_succeeded() {
-    let cluster = Cluster::builder().separate(1, 3).proxies().start();
+    let cluster = Cluster::builder().separate_processes(1, 3).proxies().start();
     let ledger = Ledger::default();
     ledger.write(cluster.address(), 0..20, 100);
     let former = cluster.leader();
     cut_connections(&cluster, former, Mishap::LeaderCutOff, 0);
     until("another store leads", || (cluster.leader() != former).then_some(()));
     ledger.write(cluster.address(), 10..30, 100);
-    ledger.assert_kept(cluster.address());
-    cluster.repair();
-    until("it has what it missed", || ledger.read_through(&cluster, former));
+    ledger.assert_no_lost_writes(cluster.address());
+    cluster.heal_partitions();
+    until("it has what it missed", || ledger.verify_at_store(&cluster, former));
     cluster.stop();
 }

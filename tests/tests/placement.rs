@@ -19,11 +19,13 @@ use skerry_proto::types::Ts;
 use skerry_raftstore::config::RocksConfig;
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::engine::{ColumnFamily, Engine, KeyRange, keys};
-use skerry_tests::cluster::{Cluster, Placement, cut, get};
+use skerry_tests::cluster::{Cluster, Placement, get_pd_json, split_evenly};
 use skerry_tests::process::ctl;
-use skerry_tests::wait::{Stopwatch, let_pass, let_pass_async, until, until_within};
-use skerry_tests::workload::{Keys, Workload, WorkloadBuilder, retrying_client, value_of};
-use skerry_tests::{client, is_full_size, measured};
+use skerry_tests::wait::{Stopwatch, sleep_for, sleep_for_async, until, until_within};
+use skerry_tests::workload::{
+    KeyPattern, Workload, WorkloadBuilder, numbered_value, retrying_client,
+};
+use skerry_tests::{client, is_full_size, report_measurement};
 
 /// Stores of every cluster here; regions have a replica on three of them.
 const STORES: usize = 4;
@@ -39,7 +41,7 @@ const CHANGES_PER_MOVE: u64 = 6;
 
 /// Writers that do not saturate the machine.
 fn steady_writers(cluster: &Cluster) -> WorkloadBuilder {
-    Workload::builder(cluster.address()).writers(8).keys(Keys::PerWriter(200)).value_size(256)
+    Workload::builder(cluster.address()).writers(8).keys(KeyPattern::PerWriter(200)).value_size(256)
 }
 
 /// The scale of the tests.
@@ -95,33 +97,34 @@ impl Size {
 
 /// Starts four stores with `regions` evenly spread regions.
 fn spread_cluster(size: Size, regions: usize) -> Cluster {
-    let cluster = Cluster::builder().separate(1, STORES).config(&size.configuration()).start();
-    cut(cluster.address(), regions);
+    let cluster =
+        Cluster::builder().separate_processes(1, STORES).config(&size.configuration()).start();
+    split_evenly(cluster.address(), regions);
     let stores = all_up(&cluster);
     until_quiet(&cluster, |placement| {
-        let (most, fewest) = placement.extremes(&stores);
-        placement.is_whole(REPLICAS) && most - fewest <= regions / 10 + 3
+        let (most, fewest) = placement.max_and_min_replicas(&stores);
+        placement.is_fully_replicated(REPLICAS) && most - fewest <= regions / 10 + 3
     });
     cluster
 }
 
 /// Returns the stores that are up.
 fn all_up(cluster: &Cluster) -> Vec<u64> {
-    let listed = get(cluster.address(), "/stores");
+    let listed = get_pd_json(cluster.address(), "/stores");
     let stores = listed["stores"].as_array().into_iter().flatten();
     let up = stores.filter(|store| store["store"]["state_name"] == "Up");
     up.filter_map(|store| store["store"]["id"].as_u64()).collect()
 }
 
 fn state_of(cluster: &Cluster, store: u64) -> String {
-    let found = get(cluster.address(), &format!("/store/{store}"));
+    let found = get_pd_json(cluster.address(), &format!("/store/{store}"));
     found["store"]["state_name"].as_str().unwrap_or_default().to_string()
 }
 
 /// Waits one interval and returns the placement.
 fn next_look(cluster: &Cluster) -> Placement {
-    let_pass(LOOK_INTERVAL);
-    Placement::of(cluster.address())
+    sleep_for(LOOK_INTERVAL);
+    Placement::fetch(cluster.address())
 }
 
 /// Waits until `holds` and the scheduler has had nothing to do for a while.
@@ -132,7 +135,7 @@ fn until_quiet(cluster: &Cluster, holds: impl Fn(&Placement) -> bool) -> Placeme
             let placement = next_look(cluster);
             holds(&placement).then_some(placement)
         });
-        if get(cluster.address(), "/operators") != Value::Array(Vec::new()) {
+        if get_pd_json(cluster.address(), "/operators") != Value::Array(Vec::new()) {
             since = Stopwatch::start();
         }
         if since.elapsed() >= QUIET {
@@ -153,8 +156,8 @@ fn until_healed(cluster: &Cluster, dead: u64) -> Duration {
     let watch = Stopwatch::start();
     until_within(MOVE_TIMEOUT, "every region has its replicas on stores that live", || {
         let placement = next_look(cluster);
-        let is_gone = !placement.held().contains_key(&dead);
-        (is_gone && placement.is_whole(REPLICAS)).then_some(())
+        let is_gone = !placement.replica_counts().contains_key(&dead);
+        (is_gone && placement.is_fully_replicated(REPLICAS)).then_some(())
     });
     watch.elapsed()
 }
@@ -187,7 +190,7 @@ fn replicas_of_a_dead_store_are_made_anew() {
     let writers = steady_writers(&cluster).start();
     let victim = 1;
     let id = cluster.store_id(victim);
-    let held = Placement::of(cluster.address()).held()[&id];
+    let held = Placement::fetch(cluster.address()).replica_counts()[&id];
 
     cluster.store(victim).kill();
     let healed = until_healed(&cluster, id);
@@ -196,7 +199,11 @@ fn replicas_of_a_dead_store_are_made_anew() {
          (a store counts as down after {} ms)",
         size.regions, size.down_ms
     ));
-    measured("time to replace the replicas of a dead store", &healed, "goal: at most 60 s");
+    report_measurement(
+        "time to replace the replicas of a dead store",
+        &healed,
+        "goal: at most 60 s",
+    );
 
     // It comes back with replicas that are not wanted any more.
     let stale = Stopwatch::start();
@@ -208,7 +215,7 @@ fn replicas_of_a_dead_store_are_made_anew() {
         stale.elapsed()
     ));
     assert_eq!(cluster.try_store_id(victim), Some(id), "it is the same store");
-    until_quiet(&cluster, |placement| placement.is_whole(REPLICAS));
+    until_quiet(&cluster, |placement| placement.is_fully_replicated(REPLICAS));
 
     // The same, and this time its disk is gone.
     let wiped = Stopwatch::start();
@@ -219,7 +226,7 @@ fn replicas_of_a_dead_store_are_made_anew() {
     let new = cluster.store_id(victim);
     assert_ne!(new, id, "a store without its disk is another store");
     assert_eq!(state_of(&cluster, id), "Tombstone");
-    until_quiet(&cluster, |placement| placement.is_whole(REPLICAS));
+    until_quiet(&cluster, |placement| placement.is_fully_replicated(REPLICAS));
     cluster.assert_alive();
     writers.finish();
     cluster.stop();
@@ -236,7 +243,7 @@ fn fill(cluster: &Cluster, parts: usize, bytes: usize) {
         for part in (client..parts).step_by(CLIENTS) {
             for pair in 0..bytes.div_ceil(PAIR) {
                 let key = Bytes::from(format!("{:08x}{pair:04x}", ((part << 32) / parts) + 1));
-                let value = value_of((part << 16 | pair) as u64, PAIR);
+                let value = numbered_value((part << 16 | pair) as u64, PAIR);
                 writer.put(&key, value).expect("a calm cluster takes it");
             }
         }
@@ -250,14 +257,14 @@ fn fill(cluster: &Cluster, parts: usize, bytes: usize) {
 
 /// The fewest moves after which no store has more than its share.
 fn moves_needed(placement: &Placement, stores: &[u64]) -> usize {
-    let held = placement.held();
+    let held = placement.replica_counts();
     let share = held.values().sum::<usize>().div_ceil(stores.len());
     held.values().map(|count| count.saturating_sub(share)).sum()
 }
 
 /// Counts finished operators by purpose and outcome.
 fn what_was_done(cluster: &Cluster) -> BTreeMap<String, usize> {
-    let ended = get(cluster.address(), "/operators/records?object=true");
+    let ended = get_pd_json(cluster.address(), "/operators/records?object=true");
     let mut counts = BTreeMap::new();
     for operator in ended.as_array().into_iter().flatten() {
         let text = |name: &str| operator[name].as_str().unwrap_or_default().to_string();
@@ -269,41 +276,42 @@ fn what_was_done(cluster: &Cluster) -> BTreeMap<String, usize> {
 #[test]
 fn an_empty_store_is_filled_with_few_moves_and_then_nothing_moves() {
     let size = Size::wanted();
-    let cluster = Cluster::builder().separate(1, STORES).config(&size.configuration()).start();
+    let cluster =
+        Cluster::builder().separate_processes(1, STORES).config(&size.configuration()).start();
     let scheduler = cluster.address();
     // Three stores have everything; the fourth has nothing until the balancers may begin.
-    ctl(scheduler, "scheduler pause all 3600").assert_clean();
-    cut(scheduler, size.regions_to_spread);
+    ctl(scheduler, "scheduler pause all 3600").assert_success();
+    split_evenly(scheduler, size.regions_to_spread);
     fill(&cluster, size.regions_to_spread, size.region_bytes);
     let stores = all_up(&cluster);
     assert_eq!(stores.len(), STORES);
-    until_quiet(&cluster, |placement| placement.is_whole(REPLICAS));
+    until_quiet(&cluster, |placement| placement.is_fully_replicated(REPLICAS));
     // Moves go at a fixed rate. Beside writers that fill the cores, their share would depend on the machine's speed.
     let writers = steady_writers(&cluster).pause_ms(20).start();
-    let_pass(size.measured / 3);
+    sleep_for(size.measured / 3);
     let rate_before = writers.rate_over(size.measured);
-    let before = Placement::of(scheduler);
+    let before = Placement::fetch(scheduler);
     let least = moves_needed(&before, &stores);
 
     let (watch, written) = (Stopwatch::start(), writers.acknowledged());
-    ctl(scheduler, "scheduler pause all 0").assert_clean();
+    ctl(scheduler, "scheduler pause all 0").assert_success();
     until_within(MOVE_TIMEOUT, "stores are even within a tenth", || {
-        let (most, fewest) = next_look(&cluster).extremes(&stores);
+        let (most, fewest) = next_look(&cluster).max_and_min_replicas(&stores);
         ((most - fewest) * 10 <= (most + fewest) / 2).then_some(())
     });
     let even_after = watch.elapsed();
     let rate = (writers.acknowledged() - written) as f64 / even_after.as_secs_f64();
-    let settled = until_quiet(&cluster, |placement| placement.is_whole(REPLICAS));
-    let moves = (settled.changes() - before.changes()) / CHANGES_PER_MOVE;
+    let settled = until_quiet(&cluster, |placement| placement.is_fully_replicated(REPLICAS));
+    let moves = (settled.conf_changes() - before.conf_changes()) / CHANGES_PER_MOVE;
     tell(&format!(
         "{} regions of {} KiB on three stores, a fourth empty: even within a tenth after {even_after:?}, {moves} moves \
          (the fewest possible: {least}); held at the end: {:?}",
         before.regions.len(),
         size.region_bytes >> 10,
-        settled.held().values().collect::<Vec<_>>()
+        settled.replica_counts().values().collect::<Vec<_>>()
     ));
-    measured("time to fill an empty store", &even_after, "goal: at most 60 s");
-    measured(
+    report_measurement("time to fill an empty store", &even_after, "goal: at most 60 s");
+    report_measurement(
         "writes per second while a store is filled",
         &rate,
         &format!("goal: 70 % of the {rate_before:.0} before"),
@@ -315,11 +323,11 @@ fn an_empty_store_is_filled_with_few_moves_and_then_nothing_moves() {
     );
 
     let busy = steady_writers(&cluster).pause_ms(0).start();
-    let_pass(size.rest);
-    let rested = Placement::of(scheduler);
+    sleep_for(size.rest);
+    let rested = Placement::fetch(scheduler);
     assert_eq!(
-        rested.changes(),
-        settled.changes(),
+        rested.conf_changes(),
+        settled.conf_changes(),
         "something moved without need: {:#?}",
         what_was_done(&cluster)
     );
@@ -336,7 +344,7 @@ fn found_on_disk(cluster: &Cluster, number: usize) -> (Vec<u64>, bool) {
     let path = cluster.store(number).directory().join("data");
     let engine = RocksEngine::open(&path, &RocksConfig::small(), None).expect("it was stopped");
     let view = engine.view();
-    let (start, end) = keys::region_states();
+    let (start, end) = keys::region_state_range();
     let mut cursor = view.cursor(ColumnFamily::Raft, &KeyRange { start, end }).expect("readable");
     let (mut alive, mut stands) = (Vec::new(), cursor.seek_to_first().expect("readable"));
     while stands {
@@ -359,10 +367,10 @@ fn a_store_that_is_to_leave_gets_empty() {
     let writers = steady_writers(&cluster).start();
     let leaving = 2;
     let id = cluster.store_id(leaving);
-    let held = Placement::of(scheduler).held()[&id];
+    let held = Placement::fetch(scheduler).replica_counts()[&id];
     let watch = Stopwatch::start();
     let shown = cluster.ctl(&format!("store offline {id}"));
-    shown.assert_clean();
+    shown.assert_success();
     let took = watch.elapsed();
     let lines: Vec<&str> = shown.stdout.lines().collect();
     let progress = lines.iter().filter(|line| line.contains(" regions left")).count();
@@ -374,7 +382,7 @@ fn a_store_that_is_to_leave_gets_empty() {
     assert!(lines.last().is_some_and(|line| line.contains("is empty")), "{shown:?}");
     assert_eq!(state_of(&cluster, id), "Tombstone");
     assert_eq!(replicas_by_itself(&cluster, leaving), BTreeSet::new());
-    until_quiet(&cluster, |placement| placement.is_whole(REPLICAS));
+    until_quiet(&cluster, |placement| placement.is_fully_replicated(REPLICAS));
     writers.finish();
     cluster.store(leaving).stop();
     assert_eq!(found_on_disk(&cluster, leaving), (Vec::new(), false));
@@ -399,7 +407,7 @@ async fn take_timestamps(address: SocketAddr, is_over: Arc<AtomicBool>) -> (u64,
         };
         let answer = tokio::time::timeout(Duration::from_secs(1), asked).await;
         let Ok(Some(answer)) = answer else {
-            let_pass_async(Duration::from_millis(5)).await;
+            sleep_for_async(Duration::from_millis(5)).await;
             continue;
         };
         let told = answer.timestamp.expect("an answer has a timestamp");
@@ -433,32 +441,32 @@ async fn a_scheduler_that_is_killed_while_it_moves_things_harms_nothing() {
         "scheduler add shuffle-region",
         "scheduler add shuffle-leader",
     ] {
-        ctl(scheduler, words).assert_clean();
+        ctl(scheduler, words).assert_success();
     }
     let writers = steady_writers(&cluster).start();
     let is_over = Arc::new(AtomicBool::new(false));
     let taking = tokio::spawn(take_timestamps(scheduler, is_over.clone()));
-    let before = Placement::of(scheduler);
+    let before = Placement::fetch(scheduler);
     let (mut draw, mut orphans, mut written_alone) = (2026, 0, 0);
     for _ in 0..size.scheduler_kills {
         orphans += until("something is being moved", || {
-            let running = get(scheduler, "/operators").as_array().map_or(0, Vec::len);
+            let running = get_pd_json(scheduler, "/operators").as_array().map_or(0, Vec::len);
             (running > 0).then_some(running)
         });
         draw = splitmix64(draw);
-        let_pass_async(Duration::from_millis(draw % 300)).await;
+        sleep_for_async(Duration::from_millis(draw % 300)).await;
         cluster.scheduler(0).kill();
         let written = writers.acknowledged();
-        let_pass_async(Duration::from_millis(100 + (draw >> 16) % 400)).await;
+        sleep_for_async(Duration::from_millis(100 + (draw >> 16) % 400)).await;
         written_alone += writers.acknowledged() - written;
         cluster.scheduler(0).start();
-        assert_no_voter_missing(&Placement::of(scheduler));
+        assert_no_voter_missing(&Placement::fetch(scheduler));
         cluster.assert_alive();
     }
     for words in ["scheduler remove shuffle-region", "scheduler remove shuffle-leader"] {
-        ctl(scheduler, words).assert_clean();
+        ctl(scheduler, words).assert_success();
     }
-    let after = until_quiet(&cluster, |placement| placement.is_whole(REPLICAS));
+    let after = until_quiet(&cluster, |placement| placement.is_fully_replicated(REPLICAS));
     is_over.store(true, Ordering::Relaxed);
     let (count, highest) = taking.await.expect("no timestamp went back");
     let kills = size.scheduler_kills;
@@ -466,7 +474,7 @@ async fn a_scheduler_that_is_killed_while_it_moves_things_harms_nothing() {
         "killed the scheduler {kills} times while it moved replicas of {} regions ({orphans} operators under way at \
          the kills, {} changes of replicas in all): no region lost a replica",
         size.regions,
-        after.changes() - before.changes()
+        after.conf_changes() - before.conf_changes()
     ));
     tell(&format!("{count} timestamps, each above the one before; the highest {}", highest.get()));
     tell(&format!("{written_alone} writes were acknowledged while the scheduler was away"));

@@ -16,7 +16,7 @@ use std::time::Duration;
 use serde_json::json;
 use skerry_base::time::splitmix64;
 use skerry_tests::cluster::Cluster;
-use skerry_tests::wait::{Stopwatch, let_pass_async};
+use skerry_tests::wait::{Stopwatch, sleep_for_async};
 use skerry_tests::{client, number_from_environment};
 
 #[path = "soak/scenarios.rs"]
@@ -68,7 +68,7 @@ async fn storm(cluster: &Cluster, time: Duration, draw: &mut u64, mishaps: &mut 
     let (mut moves, mut dead) = (0, None);
     while watch.elapsed() < time {
         *draw = splitmix64(*draw);
-        let_pass_async(SHUFFLE).await;
+        sleep_for_async(SHUFFLE).await;
         moves += 1;
         mishaps.leaders_moved += u64::from(shuffle(cluster, *draw).await.is_some());
         if moves % SHUFFLES_A_KILL == 0 {
@@ -109,7 +109,7 @@ async fn clients_find_what_they_may_rely_on_in_a_storm() {
     let seconds = number_from_environment("SOAK_SECONDS").unwrap_or(SECONDS);
     let mut draw = number_from_environment("SOAK_SEED").unwrap_or(2026);
     for round in 1..=rounds {
-        let cluster = Cluster::builder().separate(1, 3).config(CONFIGURATION).start();
+        let cluster = Cluster::builder().separate_processes(1, 3).config(CONFIGURATION).start();
         let scheduler = cluster.address();
         let scenarios = scenarios::Scenarios::begin(scheduler).await;
         let mut mishaps = Mishaps::default();
@@ -117,7 +117,7 @@ async fn clients_find_what_they_may_rely_on_in_a_storm() {
         scenarios.get_on().await;
         let told = scenarios.end().await;
         let regions = count(scheduler);
-        cluster.until_replicated(3);
+        cluster.wait_until_replicated(3);
         cluster.stop();
         println!(
             "soak: round {round}: {} leaders moved, {} stores killed, {regions} regions; {told}",

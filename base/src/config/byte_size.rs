@@ -31,7 +31,7 @@ impl ByteSize {
     }
 
     /// The number of bytes as a length in memory.
-    pub fn length(self) -> usize {
+    pub fn as_usize(self) -> usize {
         usize::try_from(self.0).unwrap_or(usize::MAX)
     }
 }

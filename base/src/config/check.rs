@@ -5,14 +5,14 @@ use std::ops::RangeInclusive;
 
 /// Collects a section's problems, each as one sentence that begins with the key.
 #[derive(Debug)]
-pub struct Check {
+pub struct SectionValidator {
     section: &'static str,
     pub problems: Vec<String>,
 }
 
-impl Check {
-    pub fn of(section: &'static str) -> Check {
-        Check { section, problems: Vec::new() }
+impl SectionValidator {
+    pub fn new(section: &'static str) -> SectionValidator {
+        SectionValidator { section, problems: Vec::new() }
     }
 
     /// Records a problem if `value` is outside `allowed`.
@@ -23,7 +23,7 @@ impl Check {
         allowed: RangeInclusive<T>,
     ) {
         if !allowed.contains(&value) {
-            self.outside(name, &value, allowed.start(), allowed.end());
+            self.report_out_of_range(name, &value, allowed.start(), allowed.end());
         }
     }
 
@@ -38,7 +38,7 @@ impl Check {
     ) {
         if !allowed.is_empty() && !allowed.contains(&value) {
             let least = format!("{} ({reason})", allowed.start());
-            self.outside(name, &value, &least, allowed.end());
+            self.report_out_of_range(name, &value, &least, allowed.end());
         }
     }
 
@@ -52,11 +52,17 @@ impl Check {
     ) {
         if !allowed.is_empty() && !allowed.contains(&value) {
             let most = format!("{} ({reason})", allowed.end());
-            self.outside(name, &value, allowed.start(), &most);
+            self.report_out_of_range(name, &value, allowed.start(), &most);
         }
     }
 
-    fn outside(&mut self, name: &str, value: &dyn Display, low: &dyn Display, high: &dyn Display) {
+    fn report_out_of_range(
+        &mut self,
+        name: &str,
+        value: &dyn Display,
+        low: &dyn Display,
+        high: &dyn Display,
+    ) {
         let section = self.section;
         let problem = format!("{section}.{name} is {value}; it must be from {low} to {high}");
         self.problems.push(problem);

@@ -6,5 +6,5 @@ mod section;
 pub mod spelling;
 
 pub use byte_size::ByteSize;
-pub use check::Check;
+pub use check::SectionValidator;
 pub use section::{Section, Setting};

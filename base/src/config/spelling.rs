@@ -6,11 +6,11 @@ pub use strsim::levenshtein as edits;
 pub fn nearest<'a>(word: &str, words: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let distances = words.into_iter().map(|known| (edits(word, known), known));
     let (distance, known) = distances.min_by_key(|(distance, _)| *distance)?;
-    (distance <= edits_max(word)).then_some(known)
+    (distance <= edit_distance_max(word)).then_some(known)
 }
 
 /// The largest distance that still counts as a typo.
-pub fn edits_max(word: &str) -> usize {
+pub fn edit_distance_max(word: &str) -> usize {
     1 + word.len() / 3
 }
 

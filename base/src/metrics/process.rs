@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use rustix::process::{Resource, getrlimit};
 
-use super::Reading;
+use super::MetricSample;
 use crate::time::{Clock, SystemClock};
 
 /// Maps thread name prefixes to kinds. The process's first thread is `main`; unlisted threads are `other`.
@@ -27,45 +27,51 @@ const THREAD_KINDS: [(&str, &str); 10] = [
 ];
 
 /// The build, and this process's memory, open files and CPU time, under the names that other exporters use.
-pub fn readings() -> Vec<Reading> {
-    let uptime = SystemClock.monotonic().saturating_sub(started()).as_secs_f64();
+pub fn process_samples() -> Vec<MetricSample> {
+    let uptime = SystemClock.monotonic().saturating_sub(process_started_at()).as_secs_f64();
     let mut readings = vec![
-        Reading::new("skerry_build_info", "Always 1; the labels name the build.", 1)
-            .with("version", env!("CARGO_PKG_VERSION"))
-            .with("commit", option_env!("SKERRY_GIT_HASH").unwrap_or("unknown")),
-        Reading::new("process_start_time_seconds", "Start, since 1970.", start_time_seconds()),
-        Reading::seconds("process_uptime_seconds", "How long the process has run.", uptime),
-        Reading::seconds("process_cpu_seconds_total", "Processor time.", cpu_seconds(None)),
+        MetricSample::new("skerry_build_info", "Always 1; the labels name the build.", 1)
+            .with_label("version", env!("CARGO_PKG_VERSION"))
+            .with_label("commit", option_env!("SKERRY_GIT_HASH").unwrap_or("unknown")),
+        MetricSample::new("process_start_time_seconds", "Start, since 1970.", start_time_seconds()),
+        MetricSample::seconds("process_uptime_seconds", "How long the process has run.", uptime),
+        MetricSample::seconds("process_cpu_seconds_total", "Processor time.", cpu_seconds(None)),
     ];
     let entries = |path| std::fs::read_dir(path).ok().map(|entries| entries.count() as u64);
     let optional = [
         ("process_resident_memory_bytes", "Memory that is in RAM.", resident_bytes()),
-        ("process_virtual_memory_bytes", "Address space in use.", memory("self", "VmSize:")),
+        (
+            "process_virtual_memory_bytes",
+            "Address space in use.",
+            read_memory_field("self", "VmSize:"),
+        ),
         ("process_threads", "Running and waiting threads.", entries("/proc/self/task")),
         ("process_open_fds", "Open files and connections.", entries("/proc/self/fd")),
         ("process_max_fds", "The limit of open files.", getrlimit(Resource::Nofile).current),
     ];
     for (name, help, value) in optional {
-        readings.extend(value.map(|value| Reading::new(name, help, value)));
+        readings.extend(value.map(|value| MetricSample::new(name, help, value)));
     }
     let (name, help) = ("skerry_thread_cpu_seconds_total", "Processor time of threads, by role.");
-    let threads = thread_seconds().into_iter();
-    readings
-        .extend(threads.map(|(kind, time)| Reading::seconds(name, help, time).with("kind", kind)));
+    let threads = thread_cpu_seconds().into_iter();
+    readings.extend(
+        threads
+            .map(|(kind, time)| MetricSample::seconds(name, help, time).with_label("kind", kind)),
+    );
     readings
 }
 
 /// Resident memory of this process, if available.
 pub fn resident_bytes() -> Option<u64> {
-    memory("self", "VmRSS:")
+    read_memory_field("self", "VmRSS:")
 }
 
 /// Resident memory of another process, if available.
 pub fn resident_bytes_of(process: u32) -> Option<u64> {
-    memory(&process.to_string(), "VmRSS:")
+    read_memory_field(&process.to_string(), "VmRSS:")
 }
 
-fn memory(process: &str, field: &str) -> Option<u64> {
+fn read_memory_field(process: &str, field: &str) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix(field))?;
     let kibibytes: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
@@ -73,21 +79,21 @@ fn memory(process: &str, field: &str) -> Option<u64> {
 }
 
 /// Kernel clock ticks per second, the unit of process CPU times.
-const KERNEL_TICKS: f64 = 100.0;
+const KERNEL_TICKS_PER_SECOND: f64 = 100.0;
 
 /// CPU time used by `process`, or by this process if `None`. Returns 0 if unavailable.
 pub fn cpu_seconds(process: Option<u32>) -> f64 {
     let process = process.map_or("self".to_string(), |process| process.to_string());
-    seconds_in(&PathBuf::from(format!("/proc/{process}/stat")))
+    read_cpu_seconds(&PathBuf::from(format!("/proc/{process}/stat")))
 }
 
-fn seconds_in(stat: &Path) -> f64 {
+fn read_cpu_seconds(stat: &Path) -> f64 {
     let stat = std::fs::read_to_string(stat).unwrap_or_default();
     // Skip the process name, which may contain any character.
     let fields = stat.rsplit_once(") ").map_or("", |(_, fields)| fields);
     // User and kernel time are fields 14 and 15 (1-based); the first two fields are already stripped.
     let ticks = fields.split(' ').skip(11).take(2);
-    ticks.map(|ticks| ticks.parse().unwrap_or(0.0)).sum::<f64>() / KERNEL_TICKS
+    ticks.map(|ticks| ticks.parse().unwrap_or(0.0)).sum::<f64>() / KERNEL_TICKS_PER_SECOND
 }
 
 /// Bytes that a process has written to disk, if available.
@@ -98,7 +104,7 @@ pub fn written_bytes(process: u32) -> Option<u64> {
 }
 
 /// The time of the first call, which `main` makes immediately. Uptime is measured from it.
-pub fn started() -> Duration {
+pub fn process_started_at() -> Duration {
     static STARTED: OnceLock<Duration> = OnceLock::new();
     *STARTED.get_or_init(|| SystemClock.monotonic())
 }
@@ -107,18 +113,18 @@ pub fn started() -> Duration {
 pub fn start_time_seconds() -> u64 {
     static START: OnceLock<u64> = OnceLock::new();
     *START.get_or_init(|| {
-        let uptime = SystemClock.monotonic().saturating_sub(started());
+        let uptime = SystemClock.monotonic().saturating_sub(process_started_at());
         (SystemClock.wall_ms() / 1_000).saturating_sub(uptime.as_secs())
     })
 }
 
 /// CPU time of this process's threads, by kind. Excludes threads that have exited.
-pub fn thread_seconds() -> BTreeMap<&'static str, f64> {
+pub fn thread_cpu_seconds() -> BTreeMap<&'static str, f64> {
     let mut seconds = BTreeMap::new();
     let Ok(tasks) = std::fs::read_dir("/proc/self/task") else { return seconds };
     for task in tasks.flatten().map(|task| task.path()) {
         let kind = thread_kind(&task);
-        *seconds.entry(kind).or_default() += seconds_in(&task.join("stat"));
+        *seconds.entry(kind).or_default() += read_cpu_seconds(&task.join("stat"));
     }
     seconds
 }
@@ -143,13 +149,13 @@ mod tests {
         let (done, told) = std::sync::mpsc::sync_channel(1);
         let (end, ends) = std::sync::mpsc::sync_channel::<()>(1);
         let thread = spawn("apply-7", move || {
-            let own = || seconds_in(Path::new("/proc/thread-self/stat"));
+            let own = || read_cpu_seconds(Path::new("/proc/thread-self/stat"));
             while own() < 0.05 {}
             done.send(()).expect("the test listens");
             let _ = ends.recv();
         });
         told.recv().expect("the thread works");
-        let seconds = thread_seconds();
+        let seconds = thread_cpu_seconds();
         assert!(seconds["apply"] >= 0.05, "{seconds:?}");
         assert!(seconds.contains_key("main"), "{seconds:?}");
         drop(end);

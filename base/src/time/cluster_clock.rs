@@ -24,28 +24,29 @@ const UNKNOWN: i64 = i64::MIN;
 pub struct ClusterClock {
     machine: Arc<dyn Clock>,
     /// The offset of the cluster's time.
-    cluster: AtomicI64,
+    cluster_offset: AtomicI64,
     /// The offset of the machine's clock at the start, or when it last agreed with the cluster.
-    steady: AtomicI64,
+    steady_offset: AtomicI64,
 }
 
 impl ClusterClock {
     /// Begins at the machine's time.
     pub fn new(machine: Arc<dyn Clock>) -> ClusterClock {
-        let clock = ClusterClock::unknown(machine);
+        let clock = ClusterClock::new_unset(machine);
         clock.set(clock.steady_ms());
         clock
     }
 
     /// Shows 0 until it is set.
-    pub fn unknown(machine: Arc<dyn Clock>) -> ClusterClock {
-        let clock = ClusterClock { machine, cluster: UNKNOWN.into(), steady: 0.into() };
-        clock.steady.store(clock.offset_of(clock.machine_ms()), Relaxed);
+    pub fn new_unset(machine: Arc<dyn Clock>) -> ClusterClock {
+        let clock =
+            ClusterClock { machine, cluster_offset: UNKNOWN.into(), steady_offset: 0.into() };
+        clock.steady_offset.store(clock.offset_of(clock.machine_ms()), Relaxed);
         clock
     }
 
     pub fn set(&self, now_ms: u64) {
-        self.cluster.store(self.offset_of(now_ms), Relaxed);
+        self.cluster_offset.store(self.offset_of(now_ms), Relaxed);
     }
 
     /// The machine's wall clock as it is.
@@ -56,7 +57,7 @@ impl ClusterClock {
     /// The machine's wall clock without the steps that have led away from the cluster's time.
     pub fn steady_ms(&self) -> u64 {
         self.wall_ms();
-        self.at_offset(self.steady.load(Relaxed))
+        self.at_offset(self.steady_offset.load(Relaxed))
     }
 
     /// Returns the offset of a clock that shows `wall_ms` now.
@@ -76,15 +77,18 @@ impl Clock for ClusterClock {
     }
 
     fn wall_ms(&self) -> u64 {
-        let (cluster, machine_ms) = (self.cluster.load(Relaxed), self.machine_ms());
+        let (cluster, machine_ms) = (self.cluster_offset.load(Relaxed), self.machine_ms());
         let machine = self.offset_of(machine_ms);
         if machine.abs_diff(cluster) > CLOCK_TOLERANCE_MS {
             return self.at_offset(cluster);
         }
         // Follow small corrections, or they would add up to a step.
-        if [cluster, self.steady.load(Relaxed)].iter().any(|it| it.abs_diff(machine) > JITTER_MS) {
-            let _ = self.cluster.compare_exchange(cluster, machine, Relaxed, Relaxed);
-            self.steady.store(machine, Relaxed);
+        if [cluster, self.steady_offset.load(Relaxed)]
+            .iter()
+            .any(|it| it.abs_diff(machine) > JITTER_MS)
+        {
+            let _ = self.cluster_offset.compare_exchange(cluster, machine, Relaxed, Relaxed);
+            self.steady_offset.store(machine, Relaxed);
         }
         machine_ms
     }
@@ -111,7 +115,7 @@ mod tests {
     #[test]
     fn a_clock_that_was_wrong_from_the_start_counts_again_once_it_is_right() {
         let machine = ManualClock::at(900_000);
-        let clock = ClusterClock::unknown(Arc::new(machine.clone()));
+        let clock = ClusterClock::new_unset(Arc::new(machine.clone()));
         assert_eq!(clock.wall_ms(), 0);
         clock.set(100_000);
         assert_eq!((clock.wall_ms(), clock.steady_ms()), (100_000, 900_000));

@@ -126,7 +126,7 @@ where
 }
 
 /// Runs `aside` on a new thread and `here` on this one, and returns both results. A panic is fatal, as in [`spawn`].
-pub fn side_by_side<A: Send, H>(
+pub fn run_in_parallel<A: Send, H>(
     name: &str,
     aside: impl FnOnce() -> A + Send,
     here: impl FnOnce() -> H,
@@ -180,7 +180,7 @@ pub fn now_seconds(clock: &dyn Clock) -> u64 {
 }
 
 /// Runs a test in a child process, asserts that it exits with code 1, and returns its stderr.
-pub fn last_words(test: &str) -> String {
+pub fn stderr_of_fatal_test(test: &str) -> String {
     let program = std::env::current_exe().expect("a running test knows its own path");
     let alone = ["--ignored", "--exact", "--nocapture", test];
     let ended = std::process::Command::new(program).args(alone).output().expect("it runs again");
@@ -215,7 +215,7 @@ mod tests {
     fn two_things_are_done_side_by_side() {
         let (to_here, from_aside) = crossbeam_channel::bounded(0);
         let (to_aside, from_here) = crossbeam_channel::bounded(0);
-        let answers = side_by_side(
+        let answers = run_in_parallel(
             "aside",
             || to_here.send(1).map(|()| from_here.recv()),
             || from_aside.recv().map(|heard| to_aside.send(heard + 1)),
@@ -262,7 +262,7 @@ mod tests {
     /// The fatal error may be a hung disk.
     #[test]
     fn a_fatal_end_waits_for_no_exit_handler() {
-        let said = last_words("time::tests::ends_its_process");
+        let said = stderr_of_fatal_test("time::tests::ends_its_process");
         assert!(said.contains("skerry: fatal: the disk is gone"), "{said}");
         assert!(!said.contains("an exit handler runs"), "{said}");
     }
@@ -270,7 +270,7 @@ mod tests {
     /// A client that waits for a dead actor would wait for ever.
     #[test]
     fn a_thread_that_panics_takes_the_process_with_it() {
-        let said = last_words("time::tests::loses_a_thread");
+        let said = stderr_of_fatal_test("time::tests::loses_a_thread");
         assert!(said.contains("an invariant is broken"), "{said}");
         assert!(said.contains("skerry: fatal: thread doomed panicked"), "{said}");
     }

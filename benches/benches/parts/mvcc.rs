@@ -11,7 +11,7 @@ use skerry_raftstore::engine::keys::data_range;
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange};
 use skerry_storage::mvcc::{
-    Changes, Key, Mvcc, ReadRules, Reader, RecordKind, Scanner, WriteRecord,
+    Changes, Key, Mvcc, MvccReader, ReadRules, RecordKind, Scanner, WriteRecord,
 };
 use tempfile::TempDir;
 
@@ -49,7 +49,7 @@ impl History {
                     let commit = Ts::from(10 * version);
                     let short_value = Some(Bytes::from(value(number ^ version, VALUE_BYTES)));
                     let write = WriteRecord::new(RecordKind::Put, commit.previous(), short_value);
-                    changes.put_record(&Key::of(&key(number)), commit, &write);
+                    changes.put_record(&Key::from_user_key(&key(number)), commit, &write);
                 }
             }
             history.engine.write(changes.into_batch(), Durability::Buffered).expect("it writes");
@@ -69,14 +69,14 @@ fn gets(criterion: &mut Criterion, history: &History) {
     let mut number = 0;
     let mut next = || {
         number += 7;
-        Key::of(&key(number % KEYS))
+        Key::from_user_key(&key(number % KEYS))
     };
     group.bench_function("newest", |bencher| {
         bencher.iter_batched(
             &mut next,
             |key| {
                 let view = history.engine.view();
-                let found = Mvcc::new(Reader::new(view.as_ref())).get_by(&key, &rules);
+                let found = Mvcc::new(MvccReader::new(view.as_ref())).get_with_rules(&key, &rules);
                 assert!(found.expect("it is not locked").is_some());
             },
             BatchSize::SmallInput,
@@ -86,7 +86,7 @@ fn gets(criterion: &mut Criterion, history: &History) {
         bencher.iter_batched(
             &mut next,
             |key| {
-                let record = key.at(Ts::from(10 * history.versions));
+                let record = key.with_ts(Ts::from(10 * history.versions));
                 let found = history.engine.view().get(ColumnFamily::Write, &record);
                 assert!(found.expect("it reads").is_some());
             },
@@ -108,7 +108,7 @@ fn scans(criterion: &mut Criterion, history: &History) {
             let rules = ReadRules::at(history.now());
             let mut scan = Scanner::new(view.as_ref(), &range, rules, false, false);
             for _ in 0..SCANNED {
-                black_box(scan.find_next(100).expect("it reads").expect("more keys follow"));
+                black_box(scan.next_item(100).expect("it reads").expect("more keys follow"));
             }
         });
     });

@@ -14,7 +14,7 @@ use skerry_raftstore::engine::keys::data_key;
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, WriteBatch};
 use skerry_raftstore::message::RequestContext;
-use skerry_raftstore::shared::local_reader::{LocalReader, ReadDelegate, Registry};
+use skerry_raftstore::shared::local_reader::{LocalReader, ReadDelegate, ReadDelegates};
 use skerry_scheduler::state::region_tree::{RegionRecord, RegionTree};
 use skerry_tests::local_cluster::even_regions;
 
@@ -35,7 +35,7 @@ fn key_in(region: &Region) -> Vec<u8> {
 }
 
 fn reads(criterion: &mut Criterion, regions: &[Region]) {
-    let (engine, registry) = (Arc::new(MemoryEngine::new()), Arc::new(Registry::default()));
+    let (engine, registry) = (Arc::new(MemoryEngine::new()), Arc::new(ReadDelegates::default()));
     for region in regions {
         let mut batch = WriteBatch::new();
         batch.put(ColumnFamily::Raw, data_key(&key_in(region)), value(region.id, VALUE_BYTES));
@@ -93,7 +93,7 @@ fn reads(criterion: &mut Criterion, regions: &[Region]) {
 fn lookups(criterion: &mut Criterion, regions: &[Region]) {
     let mut tree = RegionTree::default();
     for region in regions {
-        tree.accept(RegionRecord::silent(region.clone())).expect("they do not overlap");
+        tree.accept(RegionRecord::without_leader(region.clone())).expect("they do not overlap");
     }
     let keys: Vec<Vec<u8>> = regions.iter().map(key_in).collect();
     let mut number = 0;

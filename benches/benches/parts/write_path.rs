@@ -19,9 +19,9 @@ use skerry_proto::types::StoreId;
 use skerry_raftstore::config::{RaftConfig, RocksConfig};
 use skerry_raftstore::engine::log::memory::MemoryLog;
 use skerry_raftstore::engine::rocks::RocksEngine;
-use skerry_raftstore::message::reply::{Outcome, Replies};
+use skerry_raftstore::message::reply::{Outcome, ReplyTracker};
 use skerry_raftstore::store::bootstrap::bootstrap;
-use skerry_raftstore::store::{Store, StoreParts};
+use skerry_raftstore::store::{Store, StoreOptions};
 use skerry_tests::local_cluster::even_regions;
 use slog::{Discard, Logger, o};
 use tempfile::TempDir;
@@ -29,7 +29,7 @@ use tempfile::TempDir;
 /// Puts per round, and the region count of the many-region case.
 const PUTS: u64 = 256;
 
-/// The actors of a store with one worker of each kind, as [`Store::turn`] numbers them.
+/// The actors of a store with one worker of each kind, as [`Store::run_actor`] numbers them.
 const WORKER: usize = 0;
 const LOG_WRITER: usize = 1;
 const APPLIER: usize = 2;
@@ -46,7 +46,7 @@ struct ManualStore {
     store: Store,
     clock: ManualClock,
     regions: Vec<Region>,
-    replies: Arc<Replies>,
+    replies: Arc<ReplyTracker>,
     next: u64,
     _directory: TempDir,
 }
@@ -78,7 +78,7 @@ impl ManualStore {
             bootstrap(engine.as_ref(), log.as_ref(), region).expect("bootstrap");
         }
         let clock = ManualClock::default();
-        let parts = StoreParts {
+        let parts = StoreOptions {
             store_id: StoreId::new(1),
             engine,
             log,
@@ -92,7 +92,7 @@ impl ManualStore {
             store: Store::open(parts).expect("it opens"),
             clock,
             regions,
-            replies: Replies::new(),
+            replies: ReplyTracker::new(),
             next: 0,
             _directory: directory,
         };
@@ -123,7 +123,7 @@ impl ManualStore {
         let reply = self.replies.reply(|outcome| {
             assert!(matches!(outcome, Outcome::Done(_)), "a put was not done");
         });
-        self.store.command(put_into(region, self.next, VALUE_BYTES, reply));
+        self.store.send_command(put_into(region, self.next, VALUE_BYTES, reply));
     }
 
     /// Runs an actor until it is idle. Returns how long that took.
@@ -131,15 +131,15 @@ impl ManualStore {
         let clock = SystemClock;
         let began = clock.monotonic();
         while self.store.has_work(actor) {
-            self.store.turn(actor).expect("nothing fails");
+            self.store.run_actor(actor).expect("nothing fails");
         }
         clock.monotonic() - began
     }
 
     /// Runs all actors until they are idle.
     fn settle(&mut self) {
-        while (0..self.store.actors()).any(|actor| self.store.has_work(actor)) {
-            for actor in 0..self.store.actors() {
+        while (0..self.store.actor_count()).any(|actor| self.store.has_work(actor)) {
+            for actor in 0..self.store.actor_count() {
                 self.turn(actor);
             }
         }

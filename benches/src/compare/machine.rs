@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use skerry_base::time::{Clock, SystemClock, cores};
-use skerry_tests::wait::let_pass;
+use skerry_tests::wait::sleep_for;
 
 use super::Result;
 
@@ -109,7 +109,7 @@ pub fn wait_until_quiet(scratch: &Path, samples_max: u32) -> Result<()> {
     let mut busy = 1.0;
     for _ in 0..samples_max {
         let before = processors(&std::fs::read_to_string("/proc/stat").unwrap_or_default());
-        let_pass(WATCHED);
+        sleep_for(WATCHED);
         let after = processors(&std::fs::read_to_string("/proc/stat").unwrap_or_default());
         busy = match (before, after) {
             (Some(before), Some(after)) => share(before, after),

@@ -23,7 +23,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use skerry_base::time::{Clock, SystemClock};
-use skerry_tests::wait::let_pass;
+use skerry_tests::wait::sleep_for;
 
 use self::plan::Job;
 use self::references::References;
@@ -307,7 +307,7 @@ fn end_of(child: &mut Child, options: &Options) -> std::io::Result<ExitStatus> {
             Some(asked) if clock.monotonic() - asked > STOP_TIME_MAX => child.kill()?,
             _ => {}
         }
-        let_pass(PAUSE);
+        sleep_for(PAUSE);
     }
 }
 

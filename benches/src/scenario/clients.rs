@@ -58,7 +58,7 @@ async fn write(target: Arc<Target>, is_over: Arc<AtomicBool>, number: usize) -> 
     let clock = SystemClock;
     let (mut rng, mut seen) = (Rng::new(number as u64), Vec::new());
     while !is_over.load(Ordering::Relaxed) {
-        let key = rng.draw() % KEYS;
+        let key = rng.next_u64() % KEYS;
         let value = Bytes::from(value_bytes(&mut rng, VALUE_BYTES));
         let began = clock.monotonic();
         let is_done = target.put(&key_bytes(key, 0), value).await.is_ok();

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use skerry_base::time::{Clock, SystemClock};
 use skerry_cli::bench::keys::key_at;
 use skerry_cli::bench::target::System;
-use skerry_cli::cluster::Cluster;
 use skerry_cli::error::{Error, Result};
+use skerry_cli::load_client::LoadClient;
 use skerry_cli::security::dialer;
 use skerry_server::scheduler_client::SchedulerClient;
 
@@ -42,7 +42,7 @@ pub(super) async fn play(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
         }
         eprintln!("{leader} killed: all regions took writes after {:.2} s", took(times.len() - 1));
         scene.servers.restart(&leader)?;
-        scene.servers.ready().await?;
+        scene.servers.wait_until_ready().await?;
     }
     report.add_trials("until every region takes writes", all_back, "s");
     report.add_trials("until half of the regions take writes", half_back, "s");
@@ -57,7 +57,7 @@ async fn leading(scene: &Scene<'_>) -> Result<String> {
         let place = other.leader(&addresses).await?;
         return Ok(scene.servers.stores().swap_remove(place));
     }
-    let address = leading_store(&addresses, scene.target.own()?).await?.1;
+    let address = leading_store(&addresses, scene.target.as_skerry()?).await?.1;
     let here = |name: &String| scene.servers.address(name).is_ok_and(|it| it == address);
     let found = scene.servers.stores().into_iter().find(here);
     found.ok_or_else(|| Error(format!("the store at {address} was not started here")))
@@ -66,7 +66,7 @@ async fn leading(scene: &Scene<'_>) -> Result<String> {
 /// Returns the id and address of the store that leads the most regions with benchmark keys.
 pub(super) async fn leading_store(
     schedulers: &[String],
-    cluster: &Cluster,
+    cluster: &LoadClient,
 ) -> Result<(u64, String)> {
     let (first, last) = (cluster.boundary(&key_at(0.0)), cluster.boundary(&key_at(1.0)));
     let is_written = |region: &skerry_proto::metapb::Region| {
@@ -74,7 +74,7 @@ pub(super) async fn leading_store(
     };
     let scheduler = SchedulerClient::connect_with(schedulers, dialer()).await?;
     let mut led: BTreeMap<u64, u64> = BTreeMap::new();
-    for region in scheduler.regions(b"", REGIONS_MAX).await? {
+    for region in scheduler.scan_regions(b"", REGIONS_MAX).await? {
         if !region.region.as_ref().is_some_and(is_written) {
             continue;
         }
@@ -104,7 +104,7 @@ pub(super) async fn restart(scene: &mut Scene<'_>, report: &mut Report) -> Resul
         let began = clock.monotonic();
         scene.servers.restart(&store)?;
         let puts = tokio::spawn(async move { put_everywhere(&target, places).await });
-        scene.servers.ready().await?;
+        scene.servers.wait_until_ready().await?;
         ready.push((clock.monotonic() - began).as_secs_f64());
         let joined = puts.await.map_err(|error| Error(format!("a client failed: {error}")));
         let longest = joined??.into_iter().max().unwrap_or_default();
@@ -113,6 +113,6 @@ pub(super) async fn restart(scene: &mut Scene<'_>, report: &mut Report) -> Resul
     report.add_trials(&format!("until {places} regions took a write"), written, "s");
     report.add_trials("until it says that it is ready", ready, "s");
     let taken = scene.servers.resource_usage_of(&scene.servers.stores()[0])?;
-    report.add("memory", taken.resident as f64 / f64::from(1 << 20), "MiB");
+    report.add("memory", taken.resident_bytes as f64 / f64::from(1 << 20), "MiB");
     Ok(())
 }

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use serde_json::Value;
 use skerry_base::time::{Clock, SystemClock};
+use skerry_cli::bench::dataset::load;
 use skerry_cli::bench::keys::{Rng, value_bytes};
-use skerry_cli::bench::pairs::load;
 use skerry_cli::bench::servers::check_replicated;
 use skerry_cli::error::{Error, Result};
-use skerry_cli::http::page;
+use skerry_cli::http::get_body;
 
 use super::clients::Background;
 use super::scene::{Report, Scene};
@@ -60,7 +60,7 @@ async fn fill(scene: &mut Scene<'_>) -> Result<Option<Duration>> {
     scene.servers.add_store()?;
     let (schedulers, mut flowing) = (scene.servers.addresses(), None);
     while let Err(missing) = check_replicated(&schedulers, 3).await {
-        scene.servers.expect_running()?;
+        scene.servers.check_running()?;
         let now = clock.monotonic();
         if now - began > TIME_MAX {
             return Err(Error(format!("after {} s {missing}", TIME_MAX.as_secs())));
@@ -76,7 +76,7 @@ async fn fill(scene: &mut Scene<'_>) -> Result<Option<Duration>> {
 
 /// Whether the store with this status address is sending a snapshot.
 async fn is_sending(address: &str) -> bool {
-    let status = page(address, "/status").await.unwrap_or_default();
+    let status = get_body(address, "/status").await.unwrap_or_default();
     let status: Value = serde_json::from_str(&status).unwrap_or_default();
     let active = status["snapshots"]["active"].as_array();
     active.is_some_and(|active| active.iter().any(|snapshot| snapshot["state"] == "sending"))

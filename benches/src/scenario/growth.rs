@@ -7,8 +7,8 @@ use std::sync::atomic::AtomicBool;
 
 use futures_util::TryStreamExt as _;
 use skerry_base::time::{Clock, SystemClock};
-use skerry_cli::bench::pairs::load;
-use skerry_cli::bench::run::Run;
+use skerry_cli::bench::dataset::load;
+use skerry_cli::bench::run::WorkloadRun;
 use skerry_cli::bench::workload::{RunParams, Workload};
 use skerry_cli::error::{Error, Result};
 use skerry_client::{Client, Scan};
@@ -42,9 +42,9 @@ pub(super) async fn data(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
         report.add(format!("{mib} MiB: loading"), added as f64 / 1_048_576.0 / seconds, "MiB/s");
         loaded = params.keys;
         for workload in [Workload::Get, Workload::Scan, Workload::Put] {
-            let run = Run::new(workload, &params, &scene.target, None, &never);
+            let run = WorkloadRun::new(workload, &params, &scene.target, None, &never);
             let found = run.measure(Some(&mut scene.servers)).await.json();
-            scene.servers.expect_running()?;
+            scene.servers.check_running()?;
             for (field, what, unit) in [
                 ("per_second", "rate", "/s"),
                 ("p99_ms", "p99", "ms"),
@@ -55,7 +55,7 @@ pub(super) async fn data(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
                 report.add(format!("{mib} MiB: {}, {what}", workload.name()), value, unit);
             }
         }
-        let resident = scene.servers.resource_usage().resident >> 20;
+        let resident = scene.servers.resource_usage().resident_bytes >> 20;
         report.add(format!("{mib} MiB: memory, all servers"), resident as f64, "MiB");
     }
     Ok(())
@@ -63,7 +63,7 @@ pub(super) async fn data(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
 
 /// Lists transactional keys under one prefix, as a file system lists a directory. Then empties it like a queue.
 pub(super) async fn lists(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
-    let (client, trials) = (scene.target.own()?, scene.arguments.trials);
+    let (client, trials) = (scene.target.as_skerry()?, scene.arguments.trials);
     for length in steps(scene.arguments.length, 10) {
         let prefix = format!("list of {length}/");
         let keys: Vec<String> = (0..length).map(|number| format!("{prefix}{number:012}")).collect();
@@ -88,7 +88,7 @@ pub(super) async fn lists(scene: &mut Scene<'_>, report: &mut Report) -> Result<
 
 /// Overwrites one transactional key again and again, faster than garbage collection removes its versions.
 pub(super) async fn histories(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
-    let (client, trials) = (scene.target.own()?, scene.arguments.trials);
+    let (client, trials) = (scene.target.as_skerry()?, scene.arguments.trials);
     let keys = ["history/1", "history/2", "history/3"].map(String::from);
     write_all(client, &keys, Some(b"first")).await?;
     let (oldest, mut written) = (client.begin().await?, 0);

@@ -24,9 +24,9 @@
 use serde_json::{Value, json};
 use skerry_cli::bench::regions;
 use skerry_cli::bench::servers::commands::ServerSpec;
-use skerry_cli::bench::servers::{Servers, read, start};
+use skerry_cli::bench::servers::{Servers, read_file, start};
 use skerry_cli::error::{Error, Result};
-use skerry_cli::process::{StopSignals, say};
+use skerry_cli::process::{StopSignals, print_stdout};
 use skerry_cli::text::table;
 
 pub use self::scene::Arguments;
@@ -48,7 +48,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         let reason = "cut: --regions says into how many, 2 or more";
         return Err(Error(reason.to_string()));
     }
-    let mut signals = StopSignals::catch()?;
+    let mut signals = StopSignals::install()?;
     let stores = arguments.stores.unwrap_or(arguments.name.stores());
     let spec = ServerSpec {
         has_tls: arguments.tls,
@@ -57,7 +57,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         stores,
         is_separate: true,
         settings: match &arguments.config {
-            Some(path) => read(path)?,
+            Some(path) => read_file(path)?,
             None => arguments.name.settings().to_string(),
         },
         scratch: arguments.scratch.clone().unwrap_or_else(std::env::temp_dir),
@@ -85,7 +85,7 @@ async fn play(
     if arguments.regions > 1 && arguments.name != Name::Cut {
         let replicas = usize::from(stores.min(3));
         let (addresses, regions) = (servers.addresses(), arguments.regions);
-        regions::cut(&addresses, target.own()?, regions, replicas).await?;
+        regions::pre_split(&addresses, target.as_skerry()?, regions, replicas).await?;
         target = connect(arguments, &servers).await?;
     }
     let mut scene = Scene { arguments, servers, target };
@@ -115,7 +115,7 @@ fn print_results(arguments: &Arguments, stores: u16, report: &Report, is_complet
             "target": arguments.system().name(), "regions": arguments.regions, "stores": stores,
             "figures": figures.collect::<Vec<Value>>(), "rates": report.rates,
         });
-        return say(&format!("{all}\n"));
+        return print_stdout(&format!("{all}\n"));
     }
     let heading = ["scenario", "regions", "what", "figure"].map(String::from).to_vec();
     let rows = report.figures.iter().map(|figure| {
@@ -123,7 +123,7 @@ fn print_results(arguments: &Arguments, stores: u16, report: &Report, is_complet
         let regions = arguments.regions.to_string();
         vec![name.clone(), regions, figure.what.clone(), value]
     });
-    say(&table(&std::iter::once(heading).chain(rows).collect::<Vec<_>>()));
+    print_stdout(&table(&std::iter::once(heading).chain(rows).collect::<Vec<_>>()));
 }
 
 /// Rounds to about three digits, or to an integer if the value is large.

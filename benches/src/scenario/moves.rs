@@ -7,10 +7,10 @@ use skerry_base::time::{Clock, SystemClock};
 use skerry_cli::bench::keys::key_at;
 use skerry_cli::bench::regions;
 use skerry_cli::error::{Error, Result};
-use skerry_cli::http::{Http, http_client};
+use skerry_cli::http::{HttpClient, http_client};
 use skerry_scheduler::api::paths;
 use skerry_scheduler::api::requests::NewBalancer;
-use skerry_scheduler::api::shapes::RegionsShape;
+use skerry_scheduler::api::responses::RegionList;
 
 use super::clients::Background;
 use super::dead_store::leading_store;
@@ -32,7 +32,7 @@ pub(super) async fn evict(scene: &mut Scene<'_>, report: &mut Report) -> Result<
     let http = http_client(schedulers.clone());
     let (mut gone, mut worst, mut usual, mut failed) = (vec![], vec![], vec![], 0);
     for _ in 0..scene.arguments.trials {
-        let (store, _) = leading_store(&schedulers, scene.target.own()?).await?;
+        let (store, _) = leading_store(&schedulers, scene.target.as_skerry()?).await?;
         let background = Background::start(&scene.target, scene.arguments.clients);
         tokio::time::sleep(watched).await;
         let began = clock.monotonic();
@@ -53,7 +53,8 @@ pub(super) async fn evict(scene: &mut Scene<'_>, report: &mut Report) -> Result<
         if report.rates.is_empty() {
             report.rates = history.rates(began);
         }
-        http.delete(&paths::with(paths::BALANCER, format!("{}-{store}", body.name))).await?;
+        http.delete(&paths::with_parameter(paths::BALANCER, format!("{}-{store}", body.name)))
+            .await?;
     }
     report.add_trials("longest operation", worst, "ms");
     report.add_trials("longest operation before", usual, "ms");
@@ -62,8 +63,8 @@ pub(super) async fn evict(scene: &mut Scene<'_>, report: &mut Report) -> Result<
     Ok(())
 }
 
-async fn leads(http: &Http, store: u64) -> Result<bool> {
-    let all: RegionsShape = http.get(paths::REGIONS).await?;
+async fn leads(http: &HttpClient, store: u64) -> Result<bool> {
+    let all: RegionList = http.get(paths::REGIONS).await?;
     Ok(all.regions.iter().any(|region| region.leader_store() == Some(store)))
 }
 
@@ -71,7 +72,7 @@ async fn leads(http: &Http, store: u64) -> Result<bool> {
 pub(super) async fn split(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
     let (clock, watched) = (SystemClock, scene.watched());
     let http = http_client(scene.servers.addresses());
-    let cluster = scene.target.own()?;
+    let cluster = scene.target.as_skerry()?;
     let background = Background::start(&scene.target, scene.arguments.clients);
     tokio::time::sleep(watched).await;
     let mut cuts = Vec::new();
@@ -112,7 +113,7 @@ pub(super) async fn cut(scene: &mut Scene<'_>, report: &mut Report) -> Result<()
     let background = Background::start(&scene.target, scene.arguments.clients);
     tokio::time::sleep(watched).await;
     let began = clock.monotonic();
-    regions::cut(&schedulers, scene.target.own()?, count, replicas).await?;
+    regions::pre_split(&schedulers, scene.target.as_skerry()?, count, replicas).await?;
     let ended = clock.monotonic();
     tokio::time::sleep(watched).await;
     let history = background.stop().await;

@@ -25,7 +25,7 @@ pub(super) async fn idle(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
     for periods in 1..=SETTLE_MAX {
         let before = scene.servers.resource_usage();
         tokio::time::sleep(SETTLE).await;
-        let written = scene.servers.resource_usage().since(&before).written;
+        let written = scene.servers.resource_usage().since(&before).written_bytes;
         if written <= SETTLED_BYTES {
             break;
         }
@@ -37,10 +37,10 @@ pub(super) async fn idle(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
     let before = scene.servers.resource_usage();
     tokio::time::sleep(watched).await;
     let taken = scene.servers.resource_usage().since(&before);
-    let cpu = 100.0 * taken.cpu / watched.as_secs_f64();
+    let cpu = 100.0 * taken.cpu_seconds / watched.as_secs_f64();
     report.add("processor, all servers", cpu, "% of a core");
-    report.add("memory, all servers", taken.resident as f64 / f64::from(1 << 20), "MiB");
-    report.add("written to disks", taken.written as f64 / watched.as_secs_f64(), "B/s");
+    report.add("memory, all servers", taken.resident_bytes as f64 / f64::from(1 << 20), "MiB");
+    report.add("written to disks", taken.written_bytes as f64 / watched.as_secs_f64(), "B/s");
     Ok(())
 }
 
@@ -60,7 +60,7 @@ pub(super) async fn timestamps(scene: &mut Scene<'_>, report: &mut Report) -> Re
         let (is_over, given) = (is_over.clone(), given.clone());
         clients.spawn(async move {
             while !is_over.load(Ordering::Relaxed) {
-                line.own()?.timestamp().await?;
+                line.as_skerry()?.timestamp().await?;
                 given.fetch_add(1, Ordering::Relaxed);
             }
             Result::Ok(())
@@ -74,6 +74,10 @@ pub(super) async fn timestamps(scene: &mut Scene<'_>, report: &mut Report) -> Re
         ended.map_err(|error| Error(format!("a client failed: {error}")))??;
     }
     report.add("timestamps", count as f64 / took.as_secs_f64(), "/s");
-    report.add("processor of the servers", taken.cpu * 1e6 / count.max(1) as f64, "us each");
+    report.add(
+        "processor of the servers",
+        taken.cpu_seconds * 1e6 / count.max(1) as f64,
+        "us each",
+    );
     Ok(())
 }

@@ -8,8 +8,8 @@ use clap::{Args, ValueEnum};
 use skerry_cli::bench::servers::Servers;
 use skerry_cli::bench::target::{ClientOptions, System, Target};
 use skerry_cli::bench::workload::RunParams;
-use skerry_cli::cluster::Api;
 use skerry_cli::error::Result;
+use skerry_cli::load_client::RpcMode;
 
 use crate::etcd;
 
@@ -174,10 +174,10 @@ impl Scene<'_> {
             key_size: KEY_BYTES,
             value_size,
             distribution: None,
-            reads: 0,
+            read_percent: 0,
             scan_length: 0,
             warm_up: Duration::ZERO,
-            time: self.watched(),
+            duration: self.watched(),
             operations: None,
             rate: None,
             seed: 1,
@@ -192,8 +192,12 @@ impl Scene<'_> {
 }
 
 pub(super) async fn connect(arguments: &Arguments, servers: &Servers) -> Result<Arc<Target>> {
-    let options =
-        ClientOptions { api: Api::Unary, connections: 4, patience: PATIENCE, replica_read: false };
+    let options = ClientOptions {
+        api: RpcMode::Unary,
+        connections: 4,
+        timeout: PATIENCE,
+        replica_read: false,
+    };
     let target = Target::connect(arguments.system(), &servers.addresses(), options).await?;
     Ok(Arc::new(target))
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use skerry_tests::process::{Ground, built};
+use skerry_tests::process::{TestEnv, binary_named};
 use skerry_tests::wait;
 
 /// How long even a busy machine takes for a round of one job.
@@ -30,7 +30,7 @@ struct Ended {
 
 impl Run {
     /// The jobs whose name contains `only`, with one short round, on a machine that may be busy.
-    fn start(ground: &Ground, only: &str) -> Run {
+    fn start(ground: &TestEnv, only: &str) -> Run {
         std::fs::create_dir(ground.path("scratch")).expect("a directory");
         Run::call(ground, |command| {
             command.args(["--force", "--rounds", "1", "--seconds", "1", "--only", only]);
@@ -39,7 +39,7 @@ impl Run {
         })
     }
 
-    fn call(ground: &Ground, with: impl Fn(&mut Command)) -> Run {
+    fn call(ground: &TestEnv, with: impl Fn(&mut Command)) -> Run {
         let home = ground.path("");
         let file = |name: &str| File::create(home.join(name)).expect("a file");
         let mut command = Command::new(super::DRIVER);
@@ -99,7 +99,7 @@ fn measured(results: &Value) -> Vec<(&str, &str)> {
 }
 
 /// Command lines of processes that use this test's scratch directory.
-fn left_running(ground: &Ground) -> Vec<String> {
+fn left_running(ground: &TestEnv) -> Vec<String> {
     let scratch = ground.path("scratch");
     let place = scratch.to_str().expect("text").as_bytes();
     let processes = std::fs::read_dir("/proc").expect("there are processes").flatten();
@@ -110,12 +110,12 @@ fn left_running(ground: &Ground) -> Vec<String> {
 
 #[test]
 fn a_complete_run_measures_both_builds_and_saves_the_results() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     // It notes that it was started, and then is this build.
-    let (skerry, note) = (built("skerry"), ground.path("started"));
+    let (skerry, note) = (binary_named("skerry"), ground.path("started"));
     let script =
         format!("#!/bin/sh\necho $1 >>'{}'\nexec '{}' \"$@\"\n", note.display(), skerry.display());
-    let before = ground.file("before", &script);
+    let before = ground.write_file("before", &script);
     std::fs::set_permissions(&before, Permissions::from_mode(0o755)).expect("it is ours");
     let run = Run::call(&ground, |command| {
         command.args([
@@ -143,7 +143,7 @@ fn a_complete_run_measures_both_builds_and_saves_the_results() {
 
 #[test]
 fn an_interrupt_in_the_middle_keeps_what_was_found_and_ends_what_was_started() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let run = Run::start(&ground, "in batches, 256 in flight");
     // The first job is done, the second has begun.
     let run = run.until("gets in batches, 256 in flight on skerry");
@@ -170,9 +170,9 @@ fn a_place_where_a_sync_costs_nothing_is_refused() {
     let memory = Path::new("/dev/shm");
     let mounts = std::fs::read_to_string("/proc/mounts").unwrap_or_default();
     if !mounts.lines().any(|line| line.contains(" /dev/shm tmpfs ")) {
-        return skerry_tests::not_tested("a disk in memory", "/dev/shm is no tmpfs");
+        return skerry_tests::report_skipped("a disk in memory", "/dev/shm is no tmpfs");
     }
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let ended = Run::call(&ground, |command| {
         command.args(["--only", "one client"]).arg("--scratch").arg(memory);
         command.arg("--results").arg(ground.path("compare-test.json"));

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value;
-use skerry_tests::not_tested;
-use skerry_tests::process::{Ground, Launch};
+use skerry_tests::process::{Launcher, TestEnv};
+use skerry_tests::report_skipped;
 
 mod compare;
 
@@ -13,14 +13,14 @@ const DRIVER: &str = env!("CARGO_BIN_EXE_skerry-benches");
 
 /// Runs a subcommand to its end and returns its JSON output.
 fn run(subcommand: &str, arguments: &str) -> Value {
-    let ground = Ground::new();
-    let ended = Launch::of(subcommand)
+    let ground = TestEnv::new();
+    let ended = Launcher::new(subcommand)
         .program(Path::new(DRIVER))
-        .words(arguments)
-        .with("--scratch", ground.path(""))
-        .argument("--json")
+        .args(arguments)
+        .flag("--scratch", ground.path(""))
+        .arg("--json")
         .run_to_end();
-    ended.assert_clean();
+    ended.assert_success();
 
     let output: Value = serde_json::from_str(&ended.stdout).expect("JSON");
     assert_eq!(output["complete"], true, "{output}");
@@ -68,7 +68,7 @@ fn split_fill_and_growth_scenarios_report_their_figures() {
 #[test]
 fn etcd_runs_the_same_workloads() {
     if Command::new("etcd").arg("--version").output().is_err() {
-        return not_tested("the load on etcd", "etcd is not installed");
+        return report_skipped("the load on etcd", "etcd is not installed");
     }
 
     // A batch of 200 is more than etcd allows in a transaction by default.

@@ -13,10 +13,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use skerry_backup::Repository;
-use skerry_backup::cluster::{Admin, Call, Cluster, KeyspaceChange};
-use skerry_backup::encryption::Key;
-use skerry_backup::jobs::Workers;
-use skerry_backup::manifest::{About, KeyspaceSettings};
+use skerry_backup::cluster::{Admin, CallFuture, Cluster, KeyspaceChange};
+use skerry_backup::encryption::EncryptionKey;
+use skerry_backup::jobs::StoreWorkers;
+use skerry_backup::manifest::{ClusterMetadata, KeyspaceSettings};
 use skerry_base::time::{Clock, ClusterClock, SystemClock, entropy};
 use skerry_client::grpc::{GrpcOptions, SchedulerClient};
 use skerry_client::{Client, Options};
@@ -27,10 +27,12 @@ use skerry_proto::pdpb::StoreStats;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{KeyspaceId, StoreId};
 use skerry_raftstore::engine::format;
-use skerry_scheduler::api::etcd::EtcdTenantShape;
+use skerry_scheduler::api::etcd::EtcdTenantInfo;
 use skerry_scheduler::api::paths;
-use skerry_scheduler::api::requests::{KeyspaceConfig, NewKeyspace, NewName, NewState, ResetTs};
-use skerry_scheduler::api::shapes::{KeyspaceShape, KeyspacesShape, StatusShape};
+use skerry_scheduler::api::requests::{
+    KeyspaceConfigRequest, KeyspaceStateRequest, NewKeyspace, RenameKeyspaceRequest, ResetTsRequest,
+};
+use skerry_scheduler::api::responses::{KeyspaceInfo, KeyspaceList, SchedulerStatus};
 use skerry_scheduler::cluster::backups::BackupChange;
 use skerry_scheduler::cluster::etcd_tenants::{EtcdSettings, NewEtcdTenant};
 use skerry_scheduler::cluster::ownership::{OwnerCheck, OwnerVerdict};
@@ -41,43 +43,43 @@ use tokio::time::{sleep, timeout};
 
 use crate::error::{Error, Result};
 use crate::etcd::EtcdAdmin;
-use crate::http::{Http, decoded};
+use crate::http::{HttpClient, decode_json};
 
 /// Long enough for a store to restart. A backup would rather wait than begin again.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// A restore keeps the disks busy, and sending its large writes again would not help them.
 pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a call to the scheduler is repeated, which outlasts an election, and the pause in between.
-const RETRY_TIME: Duration = Duration::from_secs(20);
-const RETRY_PAUSE: Duration = Duration::from_millis(250);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// How long to wait for splits and moves, and how often to look. Later ones have data to copy, but do no harm.
 const SCATTER_TIMEOUT: Duration = Duration::from_secs(20);
-const SCATTER_PAUSE: Duration = Duration::from_millis(100);
+const SCATTER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A region that was just split may not be ready to move. One that has no other store to go to never is.
-const SCATTER_TRIES: usize = 5;
+const SCATTER_ATTEMPTS_MAX: usize = 5;
 
-pub struct Connected {
+pub struct AdminClient {
     pub client: Client,
     pub scheduler: Arc<SchedulerClient>,
-    http: Http,
+    http: HttpClient,
     etcd: EtcdAdmin,
     id: u64,
     /// The data format in use; 0 if the scheduler is too old to say.
     format: Cell<u32>,
     clock: Arc<ClusterClock>,
     /// Set in the process of the leading scheduler, whose records and time are then read without a request.
-    local: Option<Weak<LeaderState>>,
+    local_leader: Option<Weak<LeaderState>>,
 }
 
-impl Connected {
-    pub async fn to(schedulers: &[String], dialer: Dialer) -> Result<Connected> {
-        let http = Http::new(schedulers.to_vec(), dialer.clone());
+impl AdminClient {
+    pub async fn connect(schedulers: &[String], dialer: Dialer) -> Result<AdminClient> {
+        let http = HttpClient::new(schedulers.to_vec(), dialer.clone());
         let scheduler = Arc::new(SchedulerClient::connect_with(schedulers, dialer).await?);
         let options =
             Options { timeout: TIMEOUT, attempt_timeout: ATTEMPT_TIMEOUT, ..Options::default() };
-        let client = Client::over_grpc(Arc::clone(&scheduler), GrpcOptions::CALLS).await?;
+        let client = Client::from_scheduler(Arc::clone(&scheduler), GrpcOptions::UNARY).await?;
 
-        let connected = Connected {
+        let connected = AdminClient {
             client: client.with_options(options),
             etcd: EtcdAdmin::new(Arc::clone(&scheduler), http.clone()),
             id: scheduler.cluster_id().await?,
@@ -85,38 +87,38 @@ impl Connected {
             http,
             format: Cell::new(0),
             clock: Arc::new(ClusterClock::new(Arc::new(SystemClock))),
-            local: None,
+            local_leader: None,
         };
         connected.refresh_status().await?;
         Ok(connected)
     }
 
     /// Connects the leading scheduler at `address` to its own cluster. Its node may not reach every store directly.
-    pub(crate) async fn on_leader(
+    pub(crate) async fn connect_on_leader(
         address: String,
         dialer: Dialer,
         leader: Weak<LeaderState>,
-    ) -> Result<Connected> {
-        let connected = Connected::to(&[address], dialer).await?;
-        Ok(Connected {
+    ) -> Result<AdminClient> {
+        let connected = AdminClient::connect(&[address], dialer).await?;
+        Ok(AdminClient {
             client: connected.client.with_forwarding(),
-            local: Some(leader),
+            local_leader: Some(leader),
             ..connected
         })
     }
 
     /// Returns a client of the keyspace with this name.
     pub async fn in_keyspace(&self, name: &str) -> Result<Client> {
-        let found: KeyspaceShape =
-            self.http.of_keyspaces(&paths::with(paths::KEYSPACE, name)).await?;
+        let found: KeyspaceInfo =
+            self.http.get_v2(&paths::with_parameter(paths::KEYSPACE, name)).await?;
         let id = keyspace_id(found.id)
             .ok_or_else(|| Error::Refused(format!("there is no keyspace {name}")))?;
         Ok(self.client.in_keyspace(Some(id)))
     }
 
     /// A log and a standby run for months, in which the clock drifts and the cluster is upgraded.
-    async fn refresh_status(&self) -> Result<StatusShape> {
-        let status: StatusShape = self.http.get(paths::STATUS).await?;
+    async fn refresh_status(&self) -> Result<SchedulerStatus> {
+        let status: SchedulerStatus = self.http.get(paths::STATUS).await?;
         self.format.set(status.format);
         // A PD does not tell the time.
         if let Some(now_ms) = status.now_ms {
@@ -128,7 +130,7 @@ impl Connected {
     /// Makes a change that is safe to repeat.
     async fn post<T: DeserializeOwned>(&self, path: &str, body: impl Serialize) -> Result<T> {
         let body = json!(body);
-        decoded(with_retries(&|| Box::pin(self.http.post(path, &body))).await?)
+        decode_json(with_retries(&|| Box::pin(self.http.post(path, &body))).await?)
     }
 
     async fn prepare_regions(&self, mut boundaries: Vec<Bytes>) -> Result<()> {
@@ -136,7 +138,7 @@ impl Connected {
         boundaries.sort();
         boundaries.dedup();
         while !scheduler.split_regions(boundaries.clone()).await? {
-            sleep(SCATTER_PAUSE).await;
+            sleep(SCATTER_POLL_INTERVAL).await;
         }
         if scheduler.stores().await?.len() == 1 {
             return Ok(());
@@ -147,30 +149,30 @@ impl Connected {
             regions.push(self.client.look_up_region(boundary).await?.id);
         }
         let mut unmoved = regions.clone();
-        for _ in 0..SCATTER_TRIES {
+        for _ in 0..SCATTER_ATTEMPTS_MAX {
             unmoved = scheduler.scatter_regions("restore".to_string(), unmoved).await?;
             if unmoved.is_empty() {
                 break;
             }
-            sleep(SCATTER_PAUSE).await;
+            sleep(SCATTER_POLL_INTERVAL).await;
         }
 
         for region in regions {
             while scheduler.has_operator(region).await.unwrap_or(false) {
-                sleep(SCATTER_PAUSE).await;
+                sleep(SCATTER_POLL_INTERVAL).await;
             }
         }
         Ok(())
     }
 
-    async fn list_keyspaces(&self) -> Result<About> {
-        let mut about = About::default();
+    async fn list_keyspaces(&self) -> Result<ClusterMetadata> {
+        let mut about = ClusterMetadata::default();
         if self.client.keyspace().is_none() {
             return Ok(about);
         }
 
-        let listed: KeyspacesShape = self.http.of_keyspaces(paths::KEYSPACES).await?;
-        for KeyspaceShape { id, name, state, config, .. } in listed.keyspaces {
+        let listed: KeyspaceList = self.http.get_v2(paths::KEYSPACES).await?;
+        for KeyspaceInfo { id, name, state, config, .. } in listed.keyspaces {
             let Some(id) = keyspace_id(id) else { continue };
             about.keyspaces.insert(name.clone(), id.get());
             about.keyspace_settings.insert(name, KeyspaceSettings { state, config });
@@ -179,7 +181,7 @@ impl Connected {
     }
 }
 
-impl Cluster for Connected {
+impl Cluster for AdminClient {
     fn client(&self) -> &Client {
         &self.client
     }
@@ -192,30 +194,30 @@ impl Cluster for Connected {
         entropy()
     }
 
-    fn check_owner(&self, check: OwnerCheck) -> Call<'_, OwnerVerdict> {
-        call(self.post(paths::BACKUP_OWNER, check))
+    fn check_owner(&self, check: OwnerCheck) -> CallFuture<'_, OwnerVerdict> {
+        box_call(self.post(paths::BACKUP_OWNER, check))
     }
 
-    fn set_barrier(&self, name: String, ts: u64, time: Duration) -> Call<'_, bool> {
+    fn set_barrier(&self, name: String, ts: u64, time: Duration) -> CallFuture<'_, bool> {
         let seconds = i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
-        call(async move { Ok(self.scheduler.set_barrier(&name, ts, seconds).await? <= ts) })
+        box_call(async move { Ok(self.scheduler.set_barrier(&name, ts, seconds).await? <= ts) })
     }
 
     fn range_deletions<'a>(
         &'a self,
         range: KeyBounds<'a>,
         ts: u64,
-    ) -> Call<'a, Vec<RangeDeletion>> {
-        call(async move { Ok(self.scheduler.range_deletions(range, ts).await?) })
+    ) -> CallFuture<'a, Vec<RangeDeletion>> {
+        box_call(async move { Ok(self.scheduler.range_deletions(range, ts).await?) })
     }
 
-    fn about(&self) -> Call<'_, About> {
-        call(async {
+    fn metadata(&self) -> CallFuture<'_, ClusterMetadata> {
+        box_call(async {
             let config: Value = self.http.get(paths::CONFIG).await?;
             let rules: Value = self.http.get(paths::RULES).await?;
             let status = self.refresh_status().await?;
             let now = self.client.timestamp().await?;
-            Ok(About {
+            Ok(ClusterMetadata {
                 clock_lead_ms: now.physical_ms().saturating_sub(self.clock.wall_ms()),
                 lacks_deletion_records: status.format < format::HISTORY,
                 timestamp_lead: status.timestamp_lead,
@@ -226,8 +228,8 @@ impl Cluster for Connected {
         })
     }
 
-    fn etcd_tenants(&self) -> Call<'_, Vec<EtcdTenantShape>> {
-        call(async {
+    fn etcd_tenants(&self) -> CallFuture<'_, Vec<EtcdTenantInfo>> {
+        box_call(async {
             // A cluster of an old format has none. But a rebuilt scheduler also has an old format, until it finds one.
             if self.format.get() < format::ETCD {
                 let last = self.scheduler.region(&TenantId::END.start_key()).await?.region;
@@ -239,8 +241,8 @@ impl Cluster for Connected {
         })
     }
 
-    fn etcd_changes(&self, request: ChangesRequest) -> Call<'_, ChangesResponse> {
-        call(self.etcd.changes(request))
+    fn etcd_changes(&self, request: ChangesRequest) -> CallFuture<'_, ChangesResponse> {
+        box_call(self.etcd.changes(request))
     }
 
     fn export_etcd(
@@ -251,14 +253,14 @@ impl Cluster for Connected {
     }
 }
 
-impl Admin for Connected {
+impl Admin for AdminClient {
     fn clock(&self) -> Arc<dyn Clock> {
         self.clock.clone()
     }
 
     fn knows_time(&self) -> bool {
-        let Some(local) = &self.local else { return true };
-        local.upgrade().is_some_and(|leader| leader.knows_time())
+        let Some(local) = &self.local_leader else { return true };
+        local.upgrade().is_some_and(|leader| leader.is_time_settled())
     }
 
     fn format(&self) -> u32 {
@@ -267,7 +269,7 @@ impl Admin for Connected {
 
     fn as_standby_writer(&self, writer: u64) -> Box<dyn Admin> {
         let http = self.http.as_standby_writer(writer);
-        Box::new(Connected {
+        Box::new(AdminClient {
             client: self.client.as_standby_writer(writer),
             scheduler: Arc::clone(&self.scheduler),
             etcd: EtcdAdmin::new(Arc::clone(&self.scheduler), http.clone()),
@@ -275,14 +277,16 @@ impl Admin for Connected {
             id: self.id,
             format: self.format.clone(),
             clock: Arc::clone(&self.clock),
-            local: self.local.clone(),
+            local_leader: self.local_leader.clone(),
         })
     }
 
-    fn backup_state(&self) -> Call<'_, BackupState> {
-        call(async {
-            let Some(local) = &self.local else {
-                return decoded(with_retries(&|| Box::pin(self.http.get(paths::BACKUP))).await?);
+    fn backup_state(&self) -> CallFuture<'_, BackupState> {
+        box_call(async {
+            let Some(local) = &self.local_leader else {
+                return decode_json(
+                    with_retries(&|| Box::pin(self.http.get(paths::BACKUP))).await?,
+                );
             };
             let leader = local
                 .upgrade()
@@ -292,12 +296,12 @@ impl Admin for Connected {
         })
     }
 
-    fn change_backups(&self, change: BackupChange) -> Call<'_, bool> {
-        call(self.post(paths::BACKUP, change))
+    fn change_backups(&self, change: BackupChange) -> CallFuture<'_, bool> {
+        box_call(self.post(paths::BACKUP, change))
     }
 
-    fn stores(&self) -> Call<'_, Vec<StoreStats>> {
-        call(async {
+    fn stores(&self) -> CallFuture<'_, Vec<StoreStats>> {
+        box_call(async {
             let stats_of = async |store_id| {
                 let stats = self.scheduler.store_and_stats(StoreId::new(store_id)).await?.stats;
                 Ok(StoreStats { store_id, ..stats.unwrap_or_default() })
@@ -307,13 +311,14 @@ impl Admin for Connected {
         })
     }
 
-    fn workers<'a>(&'a self, repository: &'a Repository) -> Call<'a, Workers> {
-        call(async {
+    fn workers<'a>(&'a self, repository: &'a Repository) -> CallFuture<'a, StoreWorkers> {
+        box_call(async {
             let mut stores = self.scheduler.stores().await?;
-            stores
-                .retain(|store| may_get_secrets(&store.address, self.scheduler.dialer().is_tls()));
+            stores.retain(|store| {
+                can_receive_secrets(&store.address, self.scheduler.dialer().is_tls())
+            });
             let ids: Vec<StoreId> = stores.iter().map(|store| StoreId::new(store.id)).collect();
-            Ok(Workers::new(repository, &self.client, self.id, &ids))
+            Ok(StoreWorkers::new(repository, &self.client, self.id, &ids))
         })
     }
 
@@ -325,23 +330,23 @@ impl Admin for Connected {
         })
     }
 
-    fn raise_timestamps(&self, ts: u64) -> Call<'_, ()> {
-        let body = ResetTs { tso: ts.to_string(), force_use_larger: true };
-        call(async { self.post::<Value>(paths::RESET_TS, body).await.map(drop) })
+    fn raise_timestamps(&self, ts: u64) -> CallFuture<'_, ()> {
+        let body = ResetTsRequest { tso: ts.to_string(), force_use_larger: true };
+        box_call(async { self.post::<Value>(paths::RESET_TS, body).await.map(drop) })
     }
 
-    fn record_deletion_of_all_keys(&self) -> Call<'_, ()> {
-        call(async {
+    fn record_deletion_of_all_keys(&self) -> CallFuture<'_, ()> {
+        box_call(async {
             self.scheduler.record_range_deletion(KeyBounds::ALL).await?;
             Ok(())
         })
     }
 
-    fn keyspaces(&self) -> Call<'_, About> {
-        call(self.list_keyspaces())
+    fn keyspaces(&self) -> CallFuture<'_, ClusterMetadata> {
+        box_call(self.list_keyspaces())
     }
 
-    fn change_keyspace<'a>(&'a self, name: &'a str, change: KeyspaceChange) -> Call<'a, ()> {
+    fn change_keyspace<'a>(&'a self, name: &'a str, change: KeyspaceChange) -> CallFuture<'a, ()> {
         let (method, path, body) = match change {
             KeyspaceChange::Create(config) => (
                 "POST",
@@ -350,52 +355,60 @@ impl Admin for Connected {
             ),
             KeyspaceChange::Configure(config) => (
                 "PATCH",
-                format!("{}?{}", paths::with(paths::KEYSPACE_CONFIG, name), paths::FROM_BACKUP),
-                json!(KeyspaceConfig { config }),
+                format!(
+                    "{}?{}",
+                    paths::with_parameter(paths::KEYSPACE_CONFIG, name),
+                    paths::FROM_BACKUP
+                ),
+                json!(KeyspaceConfigRequest { config }),
             ),
             KeyspaceChange::SetState(state) => (
                 "PUT",
-                paths::with(paths::KEYSPACE_STATE, name),
-                json!(NewState { state: state.into() }),
+                paths::with_parameter(paths::KEYSPACE_STATE, name),
+                json!(KeyspaceStateRequest { state: state.into() }),
             ),
-            KeyspaceChange::Rename(new_name) => {
-                ("PUT", paths::with(paths::KEYSPACE_NAME, name), json!(NewName { name: new_name }))
-            }
+            KeyspaceChange::Rename(new_name) => (
+                "PUT",
+                paths::with_parameter(paths::KEYSPACE_NAME, name),
+                json!(RenameKeyspaceRequest { name: new_name }),
+            ),
         };
-        call(async move { self.http.change_keyspace(method, &path, &body).await })
+        box_call(async move { self.http.change_keyspace(method, &path, &body).await })
     }
 
-    fn create_tenant(&self, new: NewEtcdTenant) -> Call<'_, EtcdTenantShape> {
-        call(self.etcd.create(new))
+    fn create_tenant(&self, new: NewEtcdTenant) -> CallFuture<'_, EtcdTenantInfo> {
+        box_call(self.etcd.create(new))
     }
 
-    fn configure_tenant<'a>(&'a self, name: &'a str, settings: EtcdSettings) -> Call<'a, ()> {
-        call(async move {
-            self.post::<Value>(&paths::with(paths::ETCD_TENANT, name), settings).await.map(drop)
+    fn configure_tenant<'a>(&'a self, name: &'a str, settings: EtcdSettings) -> CallFuture<'a, ()> {
+        box_call(async move {
+            self.post::<Value>(&paths::with_parameter(paths::ETCD_TENANT, name), settings)
+                .await
+                .map(drop)
         })
     }
 
-    fn delete_tenant<'a>(&'a self, name: &'a str) -> Call<'a, ()> {
-        call(async { self.etcd.delete(name).await.map(drop) })
+    fn delete_tenant<'a>(&'a self, name: &'a str) -> CallFuture<'a, ()> {
+        box_call(async { self.etcd.delete(name).await.map(drop) })
     }
 
-    fn is_tenant_loading(&self, tenant_id: u32) -> Call<'_, bool> {
-        call(self.etcd.is_loading(tenant_id))
+    fn is_tenant_loading(&self, tenant_id: u32) -> CallFuture<'_, bool> {
+        box_call(self.etcd.is_loading(tenant_id))
     }
 
-    fn count_tenant_keys(&self, tenant_id: u32) -> Call<'_, u64> {
-        call(self.etcd.count_keys(tenant_id))
+    fn count_tenant_keys(&self, tenant_id: u32) -> CallFuture<'_, u64> {
+        box_call(self.etcd.count_keys(tenant_id))
     }
 
-    fn load_tenant(&self, tenant_id: u32, load: Load) -> Call<'_, ()> {
-        call(self.etcd.load(tenant_id, load))
+    fn load_tenant(&self, tenant_id: u32, load: Load) -> CallFuture<'_, ()> {
+        box_call(self.etcd.load(tenant_id, load))
     }
 }
 
 /// Opens a folder or a bucket. Its files are compressed and hashed on the runtime's blocking threads.
 pub fn open_location(url: &str, key_file: Option<&Path>) -> skerry_backup::Result<Repository> {
-    let key = key_file.map(Key::read).transpose()?;
-    Ok(Repository::open(url)?.with_key(key).with_threads(on_blocking_thread))
+    let key = key_file.map(EncryptionKey::read).transpose()?;
+    Ok(Repository::open(url)?.with_key(key).with_spawn_blocking(on_blocking_thread))
 }
 
 /// Like [`open_location`], but creates a missing folder.
@@ -403,36 +416,36 @@ pub fn open_or_create_location(
     url: &str,
     key_file: Option<&Path>,
 ) -> skerry_backup::Result<Repository> {
-    let key = key_file.map(Key::read).transpose()?;
-    Ok(Repository::open_or_create(url)?.with_key(key).with_threads(on_blocking_thread))
+    let key = key_file.map(EncryptionKey::read).transpose()?;
+    Ok(Repository::open_or_create(url)?.with_key(key).with_spawn_blocking(on_blocking_thread))
 }
 
 fn on_blocking_thread(work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
     Box::pin(async { drop(tokio::task::spawn_blocking(work).await) })
 }
 
-fn call<'a, T>(work: impl Future<Output = Result<T>> + 'a) -> Call<'a, T> {
+fn box_call<'a, T>(work: impl Future<Output = Result<T>> + 'a) -> CallFuture<'a, T> {
     Box::pin(async { Ok(work.await?) })
 }
 
 async fn with_retries<'a>(
     attempt: &dyn Fn() -> LocalBoxFuture<'a, Result<Value>>,
 ) -> Result<Value> {
-    let deadline = SystemClock.monotonic() + RETRY_TIME;
+    let deadline = SystemClock.monotonic() + RETRY_TIMEOUT;
     loop {
         let result = timeout(ATTEMPT_TIMEOUT, attempt()).await;
         match result
             .unwrap_or_else(|_| Err(Error::Unavailable("the scheduler is not responding".into())))
         {
             Err(error) if error.is_temporary() && SystemClock.monotonic() < deadline => {
-                sleep(RETRY_PAUSE).await
+                sleep(RETRY_DELAY).await
             }
             result => return result,
         }
     }
 }
 
-fn may_get_secrets(address: &str, is_tls: bool) -> bool {
+fn can_receive_secrets(address: &str, is_tls: bool) -> bool {
     is_tls || address.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback())
 }
 
@@ -446,7 +459,11 @@ mod tests {
 
     #[test]
     fn secrets_leave_the_machine_only_with_tls() {
-        assert!(may_get_secrets("127.0.0.1:1", false) && may_get_secrets("10.0.0.1:1", true));
-        assert!(!may_get_secrets("10.0.0.1:1", false) && !may_get_secrets("store:1", false));
+        assert!(
+            can_receive_secrets("127.0.0.1:1", false) && can_receive_secrets("10.0.0.1:1", true)
+        );
+        assert!(
+            !can_receive_secrets("10.0.0.1:1", false) && !can_receive_secrets("store:1", false)
+        );
     }
 }

@@ -1,6 +1,6 @@
 //! The errors of admin calls, grouped by what the caller should do next.
 
-use skerry_client::grpc::scheduler_client::Failure;
+use skerry_client::grpc::scheduler_client::SchedulerError;
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -26,7 +26,7 @@ pub enum Error {
     Json(#[from] serde_json::Error),
 
     #[error(transparent)]
-    Scheduler(#[from] Failure),
+    Scheduler(#[from] SchedulerError),
 
     #[error(transparent)]
     Client(#[from] skerry_client::Error),
@@ -42,7 +42,7 @@ impl Error {
 impl From<Error> for skerry_backup::Error {
     fn from(error: Error) -> skerry_backup::Error {
         let of_cluster = match error {
-            Error::Denied(reason) | Error::Scheduler(Failure::Denied(reason)) => {
+            Error::Denied(reason) | Error::Scheduler(SchedulerError::PermissionDenied(reason)) => {
                 return skerry_backup::Error::Denied(reason);
             }
             Error::Scheduler(failure) => failure.into(),

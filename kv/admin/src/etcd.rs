@@ -10,8 +10,8 @@ use futures_util::future::join_all;
 use futures_util::stream::{self, LocalBoxStream, StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
 use skerry_backup::etcd::first_revision;
-use skerry_base::size::size;
-use skerry_client::grpc::{SchedulerClient, describe, endpoint};
+use skerry_base::size::format_size;
+use skerry_client::grpc::{SchedulerClient, describe_status, endpoint};
 use skerry_etcd::{Request, Response, TenantId};
 use skerry_proto::etcdpb::backup_client::BackupClient;
 use skerry_proto::etcdpb::etcd_client::EtcdClient;
@@ -22,7 +22,7 @@ use skerry_proto::etcdpb::{
 use skerry_proto::etcdserverpb::RangeRequest;
 use skerry_proto::metapb::Store;
 use skerry_proto::types::StoreId;
-use skerry_scheduler::api::etcd::EtcdTenantShape;
+use skerry_scheduler::api::etcd::EtcdTenantInfo;
 use skerry_scheduler::api::paths;
 use skerry_scheduler::cluster::etcd_tenants::NewEtcdTenant;
 use tokio::time::{sleep, timeout};
@@ -30,12 +30,12 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::error::{Error, Result};
-use crate::http::{Http, decoded};
+use crate::http::{HttpClient, decode_json};
 
 /// Longer than a store retries a command itself.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const ATTEMPTS_MAX: u32 = 20;
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// After this time a store has heard of a new tenant by itself.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
 /// What a store with the default settings takes at once.
@@ -43,7 +43,7 @@ const LOAD_BYTES: usize = 1 << 20;
 
 pub struct EtcdAdmin {
     pub scheduler: Arc<SchedulerClient>,
-    pub http: Http,
+    pub http: HttpClient,
     /// By address.
     channels: RefCell<BTreeMap<String, Channel>>,
     /// Shrinks if the stores take less.
@@ -53,7 +53,7 @@ pub struct EtcdAdmin {
 }
 
 impl EtcdAdmin {
-    pub fn new(scheduler: Arc<SchedulerClient>, http: Http) -> EtcdAdmin {
+    pub fn new(scheduler: Arc<SchedulerClient>, http: HttpClient) -> EtcdAdmin {
         EtcdAdmin {
             scheduler,
             http,
@@ -63,24 +63,24 @@ impl EtcdAdmin {
         }
     }
 
-    pub async fn list(&self) -> Result<Vec<EtcdTenantShape>> {
+    pub async fn list(&self) -> Result<Vec<EtcdTenantInfo>> {
         self.http.get(paths::ETCD_TENANTS).await
     }
 
-    pub async fn get(&self, name: &str) -> Result<EtcdTenantShape> {
-        self.http.get(&paths::with(paths::ETCD_TENANT, name)).await
+    pub async fn get(&self, name: &str) -> Result<EtcdTenantInfo> {
+        self.http.get(&paths::with_parameter(paths::ETCD_TENANT, name)).await
     }
 
-    pub async fn delete(&self, name: &str) -> Result<EtcdTenantShape> {
-        decoded(self.http.delete(&paths::with(paths::ETCD_TENANT, name)).await?)
+    pub async fn delete(&self, name: &str) -> Result<EtcdTenantInfo> {
+        decode_json(self.http.delete(&paths::with_parameter(paths::ETCD_TENANT, name)).await?)
     }
 
     /// Returns when the tenant serves, or takes loads.
-    pub async fn create(&self, new: NewEtcdTenant) -> Result<EtcdTenantShape> {
-        let tenant: EtcdTenantShape = decoded(self.http.post(paths::ETCD_TENANTS, &new).await?)?;
+    pub async fn create(&self, new: NewEtcdTenant) -> Result<EtcdTenantInfo> {
+        let tenant: EtcdTenantInfo = decode_json(self.http.post(paths::ETCD_TENANTS, &new).await?)?;
         // A store may still have an earlier tenant of this name. A command for the new id makes it ask.
         let announce = async |store: &Store| {
-            let request = ExecuteRequest { tenant_id: tenant.id, command: Some(any_read()) };
+            let request = ExecuteRequest { tenant_id: tenant.id, command: Some(probe_command()) };
             let mut client = EtcdClient::new(self.channel(&store.address).ok()?);
             timeout(ANNOUNCE_TIMEOUT, client.execute(request)).await.ok()
         };
@@ -96,20 +96,20 @@ impl EtcdAdmin {
 
     /// Asks the tenant itself, because the scheduler hears late of the end of a load.
     pub async fn is_loading(&self, tenant_id: u32) -> Result<bool> {
-        match self.execute(tenant_id, any_read()).await {
+        match self.execute(tenant_id, probe_command()).await {
             Ok(_) => Ok(false),
-            Err(status) if is(&status, skerry_etcd::Error::TENANT_LOADING) => Ok(true),
-            Err(status) => Err(error_of(&status)),
+            Err(status) if is_etcd_error(&status, skerry_etcd::Error::TENANT_LOADING) => Ok(true),
+            Err(status) => Err(status_to_error(&status)),
         }
     }
 
     /// Creates a tenant from data of this `revision`, which `fill` passes to [`EtcdAdmin::load`].
-    pub async fn create_filled<E: From<Error>>(
+    pub async fn create_and_load<E: From<Error>>(
         &self,
         new: NewEtcdTenant,
         revision: i64,
         fill: impl AsyncFnOnce(u32) -> Result<(), E>,
-    ) -> Result<EtcdTenantShape, E> {
+    ) -> Result<EtcdTenantInfo, E> {
         let tenant = self.create(NewEtcdTenant { needs_load: true, ..new }).await?;
         if let Err(error) = fill(tenant.id).await {
             // The name may be another tenant's by now. If this one stays, it serves no client.
@@ -118,13 +118,13 @@ impl EtcdAdmin {
             }
             return Err(error);
         }
-        let revision = self.open(tenant.id, revision).await?;
+        let revision = self.finish_load(tenant.id, revision).await?;
         let state = "serving".to_string();
-        Ok(EtcdTenantShape { state, revision: Some(revision), stored_bytes: None, ..tenant })
+        Ok(EtcdTenantInfo { state, revision: Some(revision), stored_bytes: None, ..tenant })
     }
 
     /// Ends the load of data of this `revision`. Returns the tenant's first revision.
-    async fn open(&self, tenant_id: u32, revision: i64) -> Result<i64> {
+    async fn finish_load(&self, tenant_id: u32, revision: i64) -> Result<i64> {
         let revision = first_revision(revision, self.scheduler.timestamp().await?.physical_ms());
         self.load(tenant_id, Load { revision, ..Load::default() }).await.map(|()| revision)
     }
@@ -141,13 +141,15 @@ impl EtcdAdmin {
                 let command = Command { request: Some(Request::Load(load.clone())) };
                 match self.execute(tenant_id, command).await {
                     Ok(_) => continue,
-                    Err(status) if is(&status, skerry_etcd::Error::REQUEST_TOO_LARGE) => {
+                    Err(status)
+                        if is_etcd_error(&status, skerry_etcd::Error::REQUEST_TOO_LARGE) =>
+                    {
                         if half == 0 {
-                            return Err(too_large(&load));
+                            return Err(too_large_error(&load));
                         }
                         self.load_bytes.set(load.encoded_len() / 2);
                     }
-                    Err(status) => return Err(error_of(&status)),
+                    Err(status) => return Err(status_to_error(&status)),
                 }
             }
             if !load.changes.is_empty() {
@@ -175,7 +177,7 @@ impl EtcdAdmin {
             ..RangeRequest::default()
         };
         let reply = self.execute(tenant_id, Command { request: Some(Request::Range(all)) }).await;
-        match reply.map_err(|status| error_of(&status))?.response {
+        match reply.map_err(|status| status_to_error(&status))?.response {
             Some(Response::Range(range)) => Ok(range.count.unsigned_abs()),
             _ => Err(Error::Refused("the store has not counted the keys".to_string())),
         }
@@ -183,8 +185,11 @@ impl EtcdAdmin {
 
     /// Makes one attempt.
     pub(crate) async fn changes(&self, request: ChangesRequest) -> Result<ChangesResponse> {
-        let (store, mut client) = self.reader(request.tenant_id).await?;
-        Ok(self.read_at(store, request.tenant_id, client.changes(request)).await?.into_inner())
+        let (store, mut client) = self.backup_client(request.tenant_id).await?;
+        Ok(self
+            .read_from_store(store, request.tenant_id, client.changes(request))
+            .await?
+            .into_inner())
     }
 
     /// Makes one attempt.
@@ -194,11 +199,11 @@ impl EtcdAdmin {
     ) -> LocalBoxStream<'_, Result<ExportResponse>> {
         let tenant_id = request.tenant_id;
         let open = async move {
-            let (store, mut client) = self.reader(tenant_id).await?;
+            let (store, mut client) = self.backup_client(tenant_id).await?;
             let responses =
-                self.read_at(store, tenant_id, client.export(request)).await?.into_inner();
+                self.read_from_store(store, tenant_id, client.export(request)).await?.into_inner();
             Ok::<_, Error>(stream::try_unfold(responses, move |mut responses| async move {
-                let response = self.read_at(store, tenant_id, responses.message()).await?;
+                let response = self.read_from_store(store, tenant_id, responses.message()).await?;
                 Ok(response.map(|response| (response, responses)))
             }))
         };
@@ -207,7 +212,7 @@ impl EtcdAdmin {
 
     /// Returns the voter from which a backup reads a tenant. Any of them serves it, so one that has not failed is
     /// preferred even to the leader, which may lie across a broken link.
-    async fn reader(&self, tenant_id: u32) -> Result<(StoreId, BackupClient)> {
+    async fn backup_client(&self, tenant_id: u32) -> Result<(StoreId, BackupClient)> {
         let found = self.scheduler.region(&TenantId(tenant_id).start_key()).await?;
         let leader = found.leader.map(|leader| leader.store());
         let peers = found.region.map(|region| region.peers).unwrap_or_default();
@@ -223,18 +228,19 @@ impl EtcdAdmin {
         Ok((store, BackupClient::new(channel).max_decoding_message_size(usize::MAX)))
     }
 
-    async fn read_at<T>(
+    async fn read_from_store<T>(
         &self,
         store: StoreId,
         tenant_id: u32,
         call: impl Future<Output = tonic::Result<T>>,
     ) -> Result<T> {
-        let result = in_time(call).await;
+        let result = with_timeout(call).await;
         let mut failed_stores = self.failed_stores.borrow_mut();
         failed_stores.retain(|failed| *failed != store);
         result.map_err(|status| {
             failed_stores.push(store);
-            let reason = format!("{} cannot be read: {}", TenantId(tenant_id), describe(&status));
+            let reason =
+                format!("{} cannot be read: {}", TenantId(tenant_id), describe_status(&status));
             if is_temporary(&status) { Error::Unavailable(reason) } else { Error::Refused(reason) }
         })
     }
@@ -244,7 +250,7 @@ impl EtcdAdmin {
         let request = ExecuteRequest { tenant_id, command: Some(command) };
         let call = async || {
             let leader = self
-                .leader(tenant_id)
+                .leader_channel(tenant_id)
                 .await
                 .map_err(|error| Status::unavailable(error.to_string()))?;
             EtcdClient::new(leader).execute(request.clone()).await
@@ -252,7 +258,7 @@ impl EtcdAdmin {
         Ok(with_retries(call).await?.into_inner())
     }
 
-    async fn leader(&self, tenant_id: u32) -> Result<Channel> {
+    async fn leader_channel(&self, tenant_id: u32) -> Result<Channel> {
         let found = self.scheduler.region(&TenantId(tenant_id).start_key()).await?;
         let leader = found.leader.filter(|leader| leader.store_id != 0);
         let leader =
@@ -262,7 +268,7 @@ impl EtcdAdmin {
 
     fn channel(&self, address: &str) -> Result<Channel> {
         let (endpoint, mut channels) = (endpoint(address)?, self.channels.borrow_mut());
-        let connect = || self.scheduler.dialer().lazy(&endpoint);
+        let connect = || self.scheduler.dialer().connect_lazy(&endpoint);
         Ok(channels.entry(address.to_string()).or_insert_with(connect).clone())
     }
 }
@@ -270,33 +276,33 @@ impl EtcdAdmin {
 /// Repeats a call to an etcd while it fails for a reason that may pass.
 pub async fn with_retries<T>(call: impl AsyncFn() -> tonic::Result<T>) -> tonic::Result<T> {
     for attempt in 1..ATTEMPTS_MAX {
-        match in_time(call()).await {
-            Err(status) if is_temporary(&status) => sleep(PAUSE * attempt).await,
+        match with_timeout(call()).await {
+            Err(status) if is_temporary(&status) => sleep(RETRY_DELAY * attempt).await,
             result => return result,
         }
     }
-    in_time(call()).await
+    with_timeout(call()).await
 }
 
-pub async fn in_time<T>(call: impl Future<Output = tonic::Result<T>>) -> tonic::Result<T> {
+pub async fn with_timeout<T>(call: impl Future<Output = tonic::Result<T>>) -> tonic::Result<T> {
     timeout(RESPONSE_TIMEOUT, call)
         .await
         .map_err(|_| Status::unavailable("there is no response"))?
 }
 
 /// Explains why the stores refuse a load that has only one key.
-fn too_large(load: &Load) -> Error {
+fn too_large_error(load: &Load) -> Error {
     let pair = load.kvs.first().or(load.changes.first());
     let key = pair.map(|pair| pair.key.escape_ascii().to_string()).unwrap_or_default();
     Error::Refused(format!(
         "the key \"{key}\" with its value takes {}, which is too large for the stores; raise \
          server.etcd-request-size-max above that, and storage.entry-size-max to six times as much",
-        size(load.encoded_len() as u64)
+        format_size(load.encoded_len() as u64)
     ))
 }
 
-fn error_of(status: &Status) -> Error {
-    let reason = describe(status);
+fn status_to_error(status: &Status) -> Error {
+    let reason = describe_status(status);
     if is_temporary(status) { Error::Unavailable(reason) } else { Error::Refused(reason) }
 }
 
@@ -306,15 +312,15 @@ fn is_temporary(status: &Status) -> bool {
         status.code(),
         Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal
     );
-    is_lost && !is(status, skerry_etcd::Error::TENANT_LOADING)
-        || is(status, skerry_etcd::Error::TOO_MANY_REQUESTS)
+    is_lost && !is_etcd_error(status, skerry_etcd::Error::TENANT_LOADING)
+        || is_etcd_error(status, skerry_etcd::Error::TOO_MANY_REQUESTS)
 }
 
-pub fn is(status: &Status, error: skerry_etcd::Error) -> bool {
+pub fn is_etcd_error(status: &Status, error: skerry_etcd::Error) -> bool {
     status.message() == error.message
 }
 
-fn any_read() -> Command {
+fn probe_command() -> Command {
     let range = RangeRequest { key: "\0".into(), count_only: true, ..RangeRequest::default() };
     Command { request: Some(Request::Range(range)) }
 }

@@ -11,9 +11,9 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use serde::de::{self, DeserializeOwned};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
-use skerry_scheduler::api::paths::{self, PREFIX, PREFIX_OF_KEYSPACES};
-use skerry_scheduler::api::requests::Split;
-use skerry_scheduler::api::shapes::{ErrorShape, SplitOutcome, StoreShape, StoresShape};
+use skerry_scheduler::api::paths::{self, KEYSPACES_PREFIX, PREFIX};
+use skerry_scheduler::api::requests::SplitRegionsBody;
+use skerry_scheduler::api::responses::{ErrorResponse, SplitOutcome, StoreInfo, StoreList};
 use skerry_security::{Connection, Dialer};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -21,7 +21,7 @@ use crate::error::{Error, Result};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// A query that has no answer after this time is also sent to the next scheduler.
-const NEXT_AFTER: Duration = Duration::from_secs(1);
+const HEDGE_DELAY: Duration = Duration::from_secs(1);
 
 /// A response together with its JSON, so that `--json` also prints the fields that this release does not know.
 #[derive(Default, Serialize)]
@@ -35,12 +35,12 @@ pub struct WithJson<T> {
 impl<'de, T: DeserializeOwned> Deserialize<'de> for WithJson<T> {
     fn deserialize<D: Deserializer<'de>>(from: D) -> std::result::Result<Self, D::Error> {
         let json = Value::deserialize(from)?;
-        Ok(WithJson { shape: decoded(json.clone()).map_err(de::Error::custom)?, json })
+        Ok(WithJson { shape: decode_json(json.clone()).map_err(de::Error::custom)?, json })
     }
 }
 
 /// Reads a response as its type. A field that is null counts as missing: PD writes an empty list so.
-pub fn decoded<T: DeserializeOwned>(mut json: Value) -> Result<T> {
+pub fn decode_json<T: DeserializeOwned>(mut json: Value) -> Result<T> {
     T::deserialize(&json).or_else(|_| {
         remove_nulls(&mut json);
         Ok(T::deserialize(&json)?)
@@ -60,7 +60,7 @@ fn remove_nulls(json: &mut Value) {
 
 /// The JSON interface of the schedulers at these addresses.
 #[derive(Clone)]
-pub struct Http {
+pub struct HttpClient {
     addresses: Vec<String>,
     dialer: Dialer,
     /// The index of the address that answered the last query.
@@ -69,32 +69,32 @@ pub struct Http {
     standby_writer: u64,
 }
 
-impl Http {
+impl HttpClient {
     /// A change goes to the first address that accepts a connection, a query to the first that answers it.
-    pub fn new(addresses: Vec<String>, dialer: Dialer) -> Http {
-        Http { addresses, dialer, preferred: Arc::default(), standby_writer: 0 }
+    pub fn new(addresses: Vec<String>, dialer: Dialer) -> HttpClient {
+        HttpClient { addresses, dialer, preferred: Arc::default(), standby_writer: 0 }
     }
 
-    pub(crate) fn as_standby_writer(&self, standby_writer: u64) -> Http {
-        Http { standby_writer, ..self.clone() }
+    pub(crate) fn as_standby_writer(&self, standby_writer: u64) -> HttpClient {
+        HttpClient { standby_writer, ..self.clone() }
     }
 
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
-        decoded(self.query(&format!("{PREFIX}{path}")).await?)
+        decode_json(self.query(&format!("{PREFIX}{path}")).await?)
     }
 
-    /// Most changes return a sentence. Other responses are for `decoded`.
+    /// Most changes return a sentence. Other responses are for `decode_json`.
     pub async fn post(&self, path: &str, body: &impl Serialize) -> Result<Value> {
-        self.change("POST", &format!("{PREFIX}{path}"), Some(&json!(body))).await
+        self.send_write("POST", &format!("{PREFIX}{path}"), Some(&json!(body))).await
     }
 
     pub async fn delete(&self, path: &str) -> Result<Value> {
-        self.change("DELETE", &format!("{PREFIX}{path}"), None).await
+        self.send_write("DELETE", &format!("{PREFIX}{path}"), None).await
     }
 
-    /// Like [`Http::get`], for the paths of keyspaces, which are in version 2 of the API.
-    pub async fn of_keyspaces<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
-        decoded(self.query(&format!("{PREFIX_OF_KEYSPACES}{path}")).await?)
+    /// Like [`HttpClient::get`], for the paths of keyspaces, which are in version 2 of the API.
+    pub async fn get_v2<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+        decode_json(self.query(&format!("{KEYSPACES_PREFIX}{path}")).await?)
     }
 
     pub async fn change_keyspace(
@@ -103,52 +103,55 @@ impl Http {
         path: &str,
         body: &impl Serialize,
     ) -> Result<()> {
-        self.change(method, &format!("{PREFIX_OF_KEYSPACES}{path}"), Some(&json!(body)))
+        self.send_write(method, &format!("{KEYSPACES_PREFIX}{path}"), Some(&json!(body)))
             .await
             .map(drop)
     }
 
     /// Returns a part of the data behind the scheduler's page.
-    pub async fn of_page<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
-        decoded(self.query(path).await?)
+    pub async fn get_unprefixed<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+        decode_json(self.query(path).await?)
     }
 
     /// Returns the stores, including tombstones.
-    pub async fn all_stores(&self) -> Result<Vec<StoreShape>> {
+    pub async fn all_stores(&self) -> Result<Vec<StoreInfo>> {
         let path = format!("{}?state=0&state=1&state=2", paths::STORES);
-        Ok(self.get::<StoresShape>(&path).await?.stores)
+        Ok(self.get::<StoreList>(&path).await?.stores)
     }
 
     /// Splits regions at hexadecimal keys, and waits as long as the scheduler allows.
     pub async fn split_regions(&self, split_keys: Vec<String>) -> Result<WithJson<SplitOutcome>> {
-        decoded(self.post(paths::REGIONS_SPLIT, &Split { split_keys, retry_limit: 100 }).await?)
+        decode_json(
+            self.post(paths::REGIONS_SPLIT, &SplitRegionsBody { split_keys, retry_limit: 100 })
+                .await?,
+        )
     }
 
-    async fn change(&self, method: &str, path: &str, body: Option<&Value>) -> Result<Value> {
+    async fn send_write(&self, method: &str, path: &str, body: Option<&Value>) -> Result<Value> {
         let separator = if path.contains('?') { '&' } else { '?' };
         let path = match self.standby_writer {
             0 => path.to_string(),
             writer => format!("{path}{separator}{}={writer}", paths::STANDBY_WRITER),
         };
-        parsed(&Http::exchange(self.connect().await?, method, &path, body).await?)
+        parse_response(&HttpClient::round_trip(self.connect().await?, method, &path, body).await?)
     }
 
     async fn query(&self, path: &str) -> Result<Value> {
-        parsed(&self.response(path).await?)
+        parse_response(&self.get_raw(path).await?)
     }
 
     /// Returns the whole response to a GET, with its head.
     ///
     /// Asks one scheduler after the other, without waiting long for one that is frozen or cut off from the leader.
-    pub async fn response(&self, path: &str) -> Result<Vec<u8>> {
+    pub async fn get_raw(&self, path: &str) -> Result<Vec<u8>> {
         let ask = async |(index, address): (usize, &str)| {
             let answer = async {
-                let connection = self.dialer.http(address).await;
+                let connection = self.dialer.connect_http(address).await;
                 let connection =
                     connection.map_err(|error| Error::Unavailable(error.to_string()))?;
-                let answer = Http::exchange(connection, "GET", path, None).await?;
+                let answer = HttpClient::round_trip(connection, "GET", path, None).await?;
                 match answer.split(|byte| *byte == b' ').nth(1) {
-                    Some(b"503") => parsed(&answer).map(|_| answer),
+                    Some(b"503") => parse_response(&answer).map(|_| answer),
                     _ => Ok(answer),
                 }
             };
@@ -158,25 +161,25 @@ impl Http {
                 .map_err(|error| format!("{address}: {error}"))
         };
         let (mut rest, mut asked, mut failures) =
-            (self.in_turn().into_iter(), FuturesUnordered::new(), Vec::new());
+            (self.ordered_addresses().into_iter(), FuturesUnordered::new(), Vec::new());
         loop {
             if let Some(next) = rest.next() {
                 asked.push(ask(next));
             }
-            match tokio::time::timeout(NEXT_AFTER, asked.next()).await {
+            match tokio::time::timeout(HEDGE_DELAY, asked.next()).await {
                 Ok(Some(Ok((index, answer)))) => {
                     self.preferred.store(index, Ordering::Relaxed);
                     return Ok(answer);
                 }
                 Ok(Some(Err(failure))) => failures.push(failure),
-                Ok(None) => return Err(unreached(&failures)),
+                Ok(None) => return Err(unreachable_error(&failures)),
                 Err(_slow) => {}
             }
         }
     }
 
     /// Returns the addresses with their indexes, the preferred one first.
-    fn in_turn(&self) -> Vec<(usize, &str)> {
+    fn ordered_addresses(&self) -> Vec<(usize, &str)> {
         let mut all = Vec::from_iter(
             self.addresses.iter().map(|it| it.trim_start_matches("http://")).enumerate(),
         );
@@ -184,7 +187,7 @@ impl Http {
         all
     }
 
-    async fn exchange(
+    async fn round_trip(
         mut connection: Connection,
         method: &str,
         path: &str,
@@ -215,22 +218,22 @@ impl Http {
 
     async fn connect(&self) -> Result<Connection> {
         let mut failures = Vec::new();
-        for (_, address) in self.in_turn() {
-            match self.dialer.http(address).await {
+        for (_, address) in self.ordered_addresses() {
+            match self.dialer.connect_http(address).await {
                 Ok(connection) => return Ok(connection),
                 Err(error) => failures.push(format!("{address}: {error}")),
             }
         }
-        Err(unreached(&failures))
+        Err(unreachable_error(&failures))
     }
 }
 
-fn unreached(failures: &[String]) -> Error {
+fn unreachable_error(failures: &[String]) -> Error {
     Error::Unavailable(format!("no scheduler can be reached: {}", failures.join("; ")))
 }
 
 /// Returns the JSON body of a successful response, or the scheduler's error message.
-fn parsed(answer: &[u8]) -> Result<Value> {
+fn parse_response(answer: &[u8]) -> Result<Value> {
     let text = String::from_utf8_lossy(answer);
     let (head, body) = text.split_once("\r\n\r\n").ok_or(Error::NoScheduler)?;
     let status: u16 =
@@ -242,7 +245,7 @@ fn parsed(answer: &[u8]) -> Result<Value> {
     if status == 404 && json.is_err() {
         return Err(Error::NoScheduler);
     }
-    let sentence = json.ok().and_then(|json| Some(decoded::<ErrorShape>(json).ok()?.error));
+    let sentence = json.ok().and_then(|json| Some(decode_json::<ErrorResponse>(json).ok()?.error));
     let reason = sentence.unwrap_or_else(|| format!("the scheduler answers {status}: {body}"));
     Err(match status {
         401 | 403 => Error::Denied(reason),
@@ -258,17 +261,17 @@ mod tests {
     #[test]
     fn fields_may_be_missing_null_or_unknown() {
         let store = json!({ "store": { "id": 4, "labels": null, "new": 1 } });
-        let found: StoresShape<WithJson<StoreShape>> =
-            decoded(json!({ "stores": [store] })).unwrap();
+        let found: StoreList<WithJson<StoreInfo>> =
+            decode_json(json!({ "stores": [store] })).unwrap();
         assert_eq!((found.count, found.stores[0].shape.store.id), (0, 4));
         assert_eq!(json!(found.stores), json!([store]));
     }
 
     #[test]
     fn answers_are_json_or_a_reason() {
-        let good = parsed(b"HTTP/1.0 200 OK\r\nContent-Length: 2\r\n\r\n[]").expect("good");
+        let good = parse_response(b"HTTP/1.0 200 OK\r\nContent-Length: 2\r\n\r\n[]").expect("good");
         assert_eq!(good, Value::Array(vec![]));
-        let why = |answer: &[u8]| parsed(answer).expect_err("refused").to_string();
+        let why = |answer: &[u8]| parse_response(answer).expect_err("refused").to_string();
         assert_eq!(why(b"HTTP/1.0 400 Bad\r\n\r\n{\"error\": \"not so\"}"), "not so");
         assert!(why(b"HTTP/1.0 502 Bad\r\n\r\nsorry").contains("502"));
         assert!(why(b"what?").contains("no scheduler"));

@@ -20,5 +20,5 @@ pub mod http;
 pub mod service;
 pub mod worker;
 
-pub use cluster::{Connected, open_location, open_or_create_location};
+pub use cluster::{AdminClient, open_location, open_or_create_location};
 pub use error::{Error, Result};

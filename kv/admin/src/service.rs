@@ -17,12 +17,12 @@ use tokio::runtime::Builder;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
-use crate::cluster::{Connected, open_or_create_location};
+use crate::cluster::{AdminClient, open_or_create_location};
 
 /// How often a scheduler looks whether it leads and has a schedule.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause before a service that has failed is started again.
-const RESTART_PAUSE: Duration = Duration::from_secs(5);
+const RESTART_DELAY: Duration = Duration::from_secs(5);
 
 /// How a scheduler reaches its own port.
 #[derive(Clone)]
@@ -67,7 +67,7 @@ impl BackupService {
             {
                 Ok(runtime) => runtime.block_on(async {
                     tokio::select! {
-                        () = self.serve_until_failure(leader) => sleep(RESTART_PAUSE).await,
+                        () = self.serve_until_failure(leader) => sleep(RESTART_DELAY).await,
                         _ = &mut stopped => {}
                     }
                 }),
@@ -78,7 +78,9 @@ impl BackupService {
 
     async fn serve_until_failure(&self, leader: Weak<LeaderState>) {
         let cluster =
-            match Connected::on_leader(self.address.clone(), self.dialer.clone(), leader).await {
+            match AdminClient::connect_on_leader(self.address.clone(), self.dialer.clone(), leader)
+                .await
+            {
                 Ok(cluster) => cluster,
                 Err(error) => return warn!(self.logger, "backups cannot start"; "error" => %error),
             };

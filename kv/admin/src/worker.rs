@@ -6,9 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skerry_backup::jobs::{JOB_TIMEOUT, STORE_JOBS_MAX};
-use skerry_backup::serve::serve;
+use skerry_backup::serve::serve_job;
 use skerry_backup::{Error, Repository, Result, access};
-use skerry_client::grpc::{Grpc, GrpcOptions, SchedulerClient};
+use skerry_client::grpc::{GrpcOptions, GrpcTransport, SchedulerClient};
 use skerry_client::{Client, Options};
 use skerry_proto::backuppb::{JobRequest, JobResponse};
 use tokio::runtime::Handle;
@@ -17,26 +17,26 @@ use tokio::sync::{Semaphore, oneshot};
 use crate::cluster::ATTEMPT_TIMEOUT;
 
 /// A repository, with its secrets, stays in memory for this long after a job, so that the next has its connections.
-const KEPT_FOR: Duration = Duration::from_secs(5);
+const REPOSITORY_CACHE_TTL: Duration = Duration::from_secs(5);
 
 struct Worker {
     client: Client,
-    turns: Arc<Semaphore>,
+    job_permits: Arc<Semaphore>,
     /// The last job's access and repository.
-    last: Mutex<Weak<(Bytes, Repository)>>,
+    cached_repository: Mutex<Weak<(Bytes, Repository)>>,
 }
 
 /// Runs one job.
 pub type RunJob = Box<dyn Fn(JobRequest) -> BoxFuture<'static, JobResponse> + Send + Sync>;
 
 pub fn start(scheduler: Arc<SchedulerClient>) -> RunJob {
-    let client = Client::new(Arc::new(Grpc::new(scheduler, GrpcOptions::CALLS)), None);
+    let client = Client::new(Arc::new(GrpcTransport::new(scheduler, GrpcOptions::UNARY)), None);
     let client =
         client.with_options(Options { attempt_timeout: ATTEMPT_TIMEOUT, ..Options::default() });
     let worker = Arc::new(Worker {
         client,
-        turns: Semaphore::new(STORE_JOBS_MAX).into(),
-        last: Mutex::default(),
+        job_permits: Semaphore::new(STORE_JOBS_MAX).into(),
+        cached_repository: Mutex::default(),
     });
     Box::new(move |request| {
         let job = tokio::time::timeout(JOB_TIMEOUT, Arc::clone(&worker).run(request));
@@ -55,7 +55,7 @@ pub fn start(scheduler: Arc<SchedulerClient>) -> RunJob {
 impl Worker {
     async fn run(self: Arc<Self>, request: JobRequest) -> Result<Bytes> {
         let arrived = self.client.transport().now();
-        let turn = Arc::clone(&self.turns).acquire_owned().await;
+        let turn = Arc::clone(&self.job_permits).acquire_owned().await;
         let (mut sender, receiver) = oneshot::channel();
         tokio::task::spawn_blocking(move || {
             let _turn = turn;
@@ -63,9 +63,9 @@ impl Worker {
                 let opened = self.open(request.access)?;
                 let writer = request.context.map_or(0, |it| it.standby_writer);
                 let client = self.client.as_standby_writer(writer);
-                let output = serve(&request.job, arrived, &client, &opened.1).await;
+                let output = serve_job(&request.job, arrived, &client, &opened.1).await;
                 tokio::spawn(async move {
-                    tokio::time::sleep(KEPT_FOR).await;
+                    tokio::time::sleep(REPOSITORY_CACHE_TTL).await;
                     drop(opened);
                 });
                 output
@@ -83,7 +83,7 @@ impl Worker {
     }
 
     fn open(&self, access: Bytes) -> Result<Arc<(Bytes, Repository)>> {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.cached_repository.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(opened) = last.upgrade().filter(|opened| opened.0 == access) {
             return Ok(opened);
         }

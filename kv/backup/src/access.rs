@@ -10,25 +10,25 @@ use object_store::azure::AzureConfigKey;
 use object_store::gcp::GoogleConfigKey;
 use serde::{Deserialize, Serialize};
 
-use crate::encryption::Key;
+use crate::encryption::EncryptionKey;
 use crate::error::{Error, Result};
-use crate::repository::{Repository, variables};
+use crate::repository::{Repository, object_store_variables};
 
 /// The rules for one kind of object store.
 struct Scheme {
     prefix: &'static str,
     /// The variable that holds the credentials, and the others that may be sent.
-    secret: &'static str,
-    others: &'static [&'static str],
+    secret_variable: &'static str,
+    allowed_variables: &'static [&'static str],
     /// Whether its client reads the variable of this lower-case name.
-    reads: fn(&str) -> bool,
+    is_known_variable: fn(&str) -> bool,
 }
 
 const SCHEMES: [Scheme; 3] = [
     Scheme {
         prefix: "s3://",
-        secret: "AWS_SECRET_ACCESS_KEY",
-        others: &[
+        secret_variable: "AWS_SECRET_ACCESS_KEY",
+        allowed_variables: &[
             "AWS_ACCESS_KEY_ID",
             "AWS_SESSION_TOKEN",
             "AWS_REGION",
@@ -40,68 +40,69 @@ const SCHEMES: [Scheme; 3] = [
             "AWS_SERVER_SIDE_ENCRYPTION",
             "AWS_SSE_KMS_KEY_ID",
         ],
-        reads: |name| name.parse::<AmazonS3ConfigKey>().is_ok(),
+        is_known_variable: |name| name.parse::<AmazonS3ConfigKey>().is_ok(),
     },
     Scheme {
         prefix: "gs://",
-        secret: "GOOGLE_SERVICE_ACCOUNT_KEY",
-        others: &[],
-        reads: |name| name.parse::<GoogleConfigKey>().is_ok(),
+        secret_variable: "GOOGLE_SERVICE_ACCOUNT_KEY",
+        allowed_variables: &[],
+        is_known_variable: |name| name.parse::<GoogleConfigKey>().is_ok(),
     },
     Scheme {
         prefix: "az://",
-        secret: "AZURE_STORAGE_ACCOUNT_KEY",
-        others: &["AZURE_STORAGE_ACCOUNT_NAME"],
-        reads: |name| name.parse::<AzureConfigKey>().is_ok(),
+        secret_variable: "AZURE_STORAGE_ACCOUNT_KEY",
+        allowed_variables: &["AZURE_STORAGE_ACCOUNT_NAME"],
+        is_known_variable: |name| name.parse::<AzureConfigKey>().is_ok(),
     },
 ];
 
 /// It has no `Debug`, so that it cannot be logged.
 #[derive(Serialize, Deserialize)]
-struct Access {
+struct RepositoryAccess {
     location: String,
     variables: Vec<(String, String)>,
     key: Option<Vec<u8>>,
 }
 
-impl Access {
+impl RepositoryAccess {
     /// Drops the variables that have no effect, and checks the invariant.
-    fn checked(mut self) -> Result<Access, String> {
+    fn validate(mut self) -> Result<RepositoryAccess, String> {
         let scheme = SCHEMES
             .iter()
             .find(|it| self.location.starts_with(it.prefix))
             .ok_or("stores take only s3://, gs:// and az://")?;
-        self.variables.retain(|(name, _)| (scheme.reads)(&name.to_ascii_lowercase()));
+        self.variables.retain(|(name, _)| (scheme.is_known_variable)(&name.to_ascii_lowercase()));
         let mut names = self.variables.iter().map(|(name, _)| name.as_str());
-        if let Some(name) =
-            names.clone().find(|name| *name != scheme.secret && !scheme.others.contains(name))
-        {
+        if let Some(name) = names.clone().find(|name| {
+            *name != scheme.secret_variable && !scheme.allowed_variables.contains(name)
+        }) {
             return Err(format!("stores do not take {name}"));
         }
-        match names.any(|name| name == scheme.secret) {
+        match names.any(|name| name == scheme.secret_variable) {
             true => Ok(self),
-            false => Err(format!("stores need {}", scheme.secret)),
+            false => Err(format!("stores need {}", scheme.secret_variable)),
         }
     }
 }
 
 /// Returns the access that this process has to `repository`, or why stores cannot have it.
 pub(crate) fn encode(repository: &Repository) -> Result<Bytes, String> {
-    let access = Access {
+    let access = RepositoryAccess {
         location: repository.location().to_string(),
-        variables: variables().collect(),
-        key: repository.key.as_ref().map(|key| key.text.clone()),
+        variables: object_store_variables().collect(),
+        key: repository.key.as_ref().map(|key| key.identity_file.clone()),
     };
-    Ok(serde_json::to_vec(&access.checked()?).expect("it has no maps").into())
+    Ok(serde_json::to_vec(&access.validate()?).expect("it has no maps").into())
 }
 
 /// Opens the repository that a job names.
 pub fn open(access: &[u8]) -> Result<Repository> {
     // A parser's error may quote a secret.
     let malformed = || Error::Refused("the access to the backups is malformed".to_string());
-    let access: Access = serde_json::from_slice(access).map_err(|_| malformed())?;
-    let Access { location, variables, key } = access.checked().map_err(Error::Refused)?;
-    let key = key.map(Key::parse).transpose().map_err(|_| malformed())?;
+    let access: RepositoryAccess = serde_json::from_slice(access).map_err(|_| malformed())?;
+    let RepositoryAccess { location, variables, key } =
+        access.validate().map_err(Error::Refused)?;
+    let key = key.map(EncryptionKey::parse).transpose().map_err(|_| malformed())?;
     Ok(Repository::open_with(&location, variables)?.with_key(key))
 }
 
@@ -113,7 +114,7 @@ mod tests {
     fn a_store_lends_neither_its_files_nor_its_role() {
         let refusal = |location: &str, names: &[&str]| {
             let variables = names.iter().map(|name| (name.to_string(), "x".to_string())).collect();
-            let access = Access { location: location.to_string(), variables, key: None };
+            let access = RepositoryAccess { location: location.to_string(), variables, key: None };
             open(&serde_json::to_vec(&access).unwrap()).err().expect("it is refused").to_string()
         };
         let secret = "AWS_SECRET_ACCESS_KEY";

@@ -16,20 +16,20 @@ use skerry_proto::etcdpb::{ChangesRequest, ChangesResponse, ExportRequest, Expor
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::pdpb::StoreStats;
 use skerry_proto::region::KeyBounds;
-use skerry_scheduler::api::etcd::EtcdTenantShape;
+use skerry_scheduler::api::etcd::EtcdTenantInfo;
 use skerry_scheduler::cluster::backups::BackupChange;
 use skerry_scheduler::cluster::etcd_tenants::{EtcdSettings, NewEtcdTenant};
 use skerry_scheduler::cluster::ownership::{OwnerCheck, OwnerVerdict};
 use skerry_scheduler::state::backup::BackupState;
 
 use crate::error::Result;
-use crate::jobs::Workers;
-use crate::manifest::About;
+use crate::jobs::StoreWorkers;
+use crate::manifest::ClusterMetadata;
 use crate::repository::Repository;
 use crate::target::WallClock;
 
 /// A call that may fail.
-pub type Call<'a, T> = LocalBoxFuture<'a, Result<T>>;
+pub type CallFuture<'a, T> = LocalBoxFuture<'a, Result<T>>;
 
 /// What a backup needs from the cluster that it reads.
 pub trait Cluster {
@@ -40,23 +40,26 @@ pub trait Cluster {
     /// Returns a number that no other process, and no copy of this one, returns.
     fn random(&self) -> u64;
 
-    fn check_owner(&self, check: OwnerCheck) -> Call<'_, OwnerVerdict>;
+    fn check_owner(&self, check: OwnerCheck) -> CallFuture<'_, OwnerVerdict>;
 
     /// Keeps all versions from `ts` on for `time`, or removes the barrier if that is zero. Returns `false` if some of
     /// them may have been collected already.
-    fn set_barrier(&self, name: String, ts: u64, time: Duration) -> Call<'_, bool>;
+    fn set_barrier(&self, name: String, ts: u64, time: Duration) -> CallFuture<'_, bool>;
 
     /// Returns the parts of `range` that may have been deleted with all their versions after `ts`.
-    fn range_deletions<'a>(&'a self, range: KeyBounds<'a>, ts: u64)
-    -> Call<'a, Vec<RangeDeletion>>;
+    fn range_deletions<'a>(
+        &'a self,
+        range: KeyBounds<'a>,
+        ts: u64,
+    ) -> CallFuture<'a, Vec<RangeDeletion>>;
 
-    fn about(&self) -> Call<'_, About>;
+    fn metadata(&self) -> CallFuture<'_, ClusterMetadata>;
 
     /// Returns the scheduler's records of etcd's tenants. Wakes none.
-    fn etcd_tenants(&self) -> Call<'_, Vec<EtcdTenantShape>>;
+    fn etcd_tenants(&self) -> CallFuture<'_, Vec<EtcdTenantInfo>>;
 
     /// Makes one attempt at `etcdpb.Backup/Changes`.
-    fn etcd_changes(&self, request: ChangesRequest) -> Call<'_, ChangesResponse>;
+    fn etcd_changes(&self, request: ChangesRequest) -> CallFuture<'_, ChangesResponse>;
 
     /// Makes one attempt at `etcdpb.Backup/Export`.
     fn export_etcd(&self, request: ExportRequest) -> LocalBoxStream<'_, Result<ExportResponse>>;
@@ -76,45 +79,45 @@ pub trait Admin: Cluster {
     /// Returns a connection whose requests are those of a standby's writer; with 0, of an ordinary client.
     fn as_standby_writer(&self, writer: u64) -> Box<dyn Admin>;
 
-    fn backup_state(&self) -> Call<'_, BackupState>;
+    fn backup_state(&self) -> CallFuture<'_, BackupState>;
 
     /// Returns `false` if the change was ignored, because its condition does not hold.
-    fn change_backups(&self, change: BackupChange) -> Call<'_, bool>;
+    fn change_backups(&self, change: BackupChange) -> CallFuture<'_, bool>;
 
     /// Returns the last report of each store. Of a store that has not reported, only the id is set.
-    fn stores(&self) -> Call<'_, Vec<StoreStats>>;
+    fn stores(&self) -> CallFuture<'_, Vec<StoreStats>>;
 
     /// Returns the stores that write and read the files of `repository`.
-    fn workers<'a>(&'a self, repository: &'a Repository) -> Call<'a, Workers>;
+    fn workers<'a>(&'a self, repository: &'a Repository) -> CallFuture<'a, StoreWorkers>;
 
     /// Starts a region at each boundary, and spreads these regions over the stores. A failure costs only time.
     fn split_and_scatter(&self, boundaries: Vec<Bytes>) -> LocalBoxFuture<'_, ()>;
 
     /// Makes all further timestamps higher than `ts`.
-    fn raise_timestamps(&self, ts: u64) -> Call<'_, ()>;
+    fn raise_timestamps(&self, ts: u64) -> CallFuture<'_, ()>;
 
     /// Records that all keys may have changed without a trace, so that earlier watches reload.
-    fn record_deletion_of_all_keys(&self) -> Call<'_, ()>;
+    fn record_deletion_of_all_keys(&self) -> CallFuture<'_, ()>;
 
-    /// Like [`Cluster::about`], but describes only the keyspaces, and needs no role.
-    fn keyspaces(&self) -> Call<'_, About>;
+    /// Like [`Cluster::metadata`], but describes only the keyspaces, and needs no role.
+    fn keyspaces(&self) -> CallFuture<'_, ClusterMetadata>;
 
-    fn change_keyspace<'a>(&'a self, name: &'a str, change: KeyspaceChange) -> Call<'a, ()>;
+    fn change_keyspace<'a>(&'a self, name: &'a str, change: KeyspaceChange) -> CallFuture<'a, ()>;
 
     /// Returns when the tenant serves, or takes loads.
-    fn create_tenant(&self, new: NewEtcdTenant) -> Call<'_, EtcdTenantShape>;
+    fn create_tenant(&self, new: NewEtcdTenant) -> CallFuture<'_, EtcdTenantInfo>;
 
-    fn configure_tenant<'a>(&'a self, name: &'a str, settings: EtcdSettings) -> Call<'a, ()>;
+    fn configure_tenant<'a>(&'a self, name: &'a str, settings: EtcdSettings) -> CallFuture<'a, ()>;
 
-    fn delete_tenant<'a>(&'a self, name: &'a str) -> Call<'a, ()>;
+    fn delete_tenant<'a>(&'a self, name: &'a str) -> CallFuture<'a, ()>;
 
     /// Asks the tenant itself, because the scheduler hears late of the end of a load.
-    fn is_tenant_loading(&self, tenant_id: u32) -> Call<'_, bool>;
+    fn is_tenant_loading(&self, tenant_id: u32) -> CallFuture<'_, bool>;
 
-    fn count_tenant_keys(&self, tenant_id: u32) -> Call<'_, u64>;
+    fn count_tenant_keys(&self, tenant_id: u32) -> CallFuture<'_, u64>;
 
     /// Writes leases and keys, in as many commands as it takes.
-    fn load_tenant(&self, tenant_id: u32, load: Load) -> Call<'_, ()>;
+    fn load_tenant(&self, tenant_id: u32, load: Load) -> CallFuture<'_, ()>;
 }
 
 #[derive(Clone, Debug)]
@@ -138,7 +141,7 @@ pub(crate) async fn sleep(cluster: &dyn Cluster, time: Duration) {
 }
 
 /// Runs `work`, or abandons it and returns `None` when `stop` resolves first.
-pub(crate) async fn until<T>(stop: impl Future, work: impl Future<Output = T>) -> Option<T> {
+pub(crate) async fn run_until<T>(stop: impl Future, work: impl Future<Output = T>) -> Option<T> {
     match select(pin!(work), pin!(stop)).await {
         Either::Left((result, _)) => Some(result),
         Either::Right(_) => None,

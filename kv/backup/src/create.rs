@@ -31,22 +31,22 @@ use crate::cut::{Cut, DeletionDelay};
 use crate::draft::Draft;
 use crate::encryption::sha256;
 use crate::error::{Error, Result};
-use crate::etcd::{EtcdExporter, tenant_of};
-use crate::export::{Exporter, Task};
-use crate::jobs::{Workers, in_turns};
-use crate::manifest::{File, Manifest, is_raw, spaces};
-use crate::meter::Meter;
+use crate::etcd::{EtcdExporter, to_manifest_tenant};
+use crate::export::{ExportTask, Exporter};
+use crate::jobs::{StoreWorkers, interleave_by};
+use crate::manifest::{DataFile, Manifest, is_raw, spaces};
+use crate::meter::ProgressMeter;
 use crate::moment::Moment;
-use crate::owner::Owner;
-use crate::range::describe;
+use crate::owner::Ownership;
+use crate::range::describe_range;
 use crate::repository::Repository;
 
 /// How often a backup takes a new cut before it gives up.
 const ATTEMPTS_MAX: usize = 5;
 /// The same if the cause is a range deletion, which costs no timeout.
-const DELETIONS_MAX: usize = 30;
+const DELETION_ATTEMPTS_MAX: usize = 30;
 /// How long the barrier of a running backup lasts, and how often it and the cut are renewed.
-const BARRIER_LIFE: Duration = Duration::from_secs(600);
+const BARRIER_TTL: Duration = Duration::from_secs(600);
 const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 /// A schedule without progress for this long gives up its versions, or their garbage would fill the stores.
 const SCHEDULED_HISTORY_MAX: Duration = Duration::from_secs(24 * 3_600);
@@ -54,10 +54,10 @@ const SCHEDULED_HISTORY_MAX: Duration = Duration::from_secs(24 * 3_600);
 const SAVE_INTERVAL: Duration = Duration::from_secs(2);
 /// The same among etcd tenants, where each save is a whole one; and how many of them are read at once.
 const ETCD_SAVE_INTERVAL: Duration = Duration::from_secs(20);
-const ETCD_PARALLEL: usize = 4;
+const ETCD_CONCURRENCY: usize = 4;
 
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Options {
+pub struct BackupOptions {
     /// Read everything anew, and share no file with earlier backups.
     pub is_full: bool,
     /// How long the cluster keeps old versions afterwards, so that the next backup can be incremental.
@@ -65,11 +65,11 @@ pub struct Options {
     /// Whether the cluster makes it by itself, and will try again and again.
     pub is_scheduled: bool,
     /// Within this many backups, each old file is read once and compared with its checksum.
-    pub verified_within: u64,
+    pub verify_cycle_backups: u64,
 }
 
 #[derive(Debug)]
-pub struct Created {
+pub struct BackupReport {
     pub manifest: Manifest,
     /// Whether an interrupted backup was continued.
     pub is_resumed: bool,
@@ -85,20 +85,20 @@ pub struct Created {
 pub fn create<'a>(
     cluster: &'a dyn Cluster,
     repository: &'a Repository,
-    workers: &'a Workers,
-    options: Options,
-    meter: &'a Meter<'_>,
-) -> LocalBoxFuture<'a, Result<Created>> {
+    workers: &'a StoreWorkers,
+    options: BackupOptions,
+    meter: &'a ProgressMeter<'_>,
+) -> LocalBoxFuture<'a, Result<BackupReport>> {
     Box::pin(async move {
-        let mut owner = Owner::claim(cluster, repository).await?;
-        let number = repository.numbers().await?.last().map_or(1, |last| last + 1);
-        let previous = repository.newest_whole(number - 1).await?;
-        let unfinished = resumable(repository, &owner, number, options).await?;
+        let mut owner = Ownership::claim(cluster, repository).await?;
+        let number = repository.backup_numbers().await?.last().map_or(1, |last| last + 1);
+        let previous = repository.newest_intact_manifest(number - 1).await?;
+        let unfinished = find_resumable(repository, &owner, number, options).await?;
         let is_resumed = unfinished.is_some();
         let mut draft = match (unfinished, &previous) {
-            (Some(unfinished), _) => Draft::resumed(unfinished),
+            (Some(unfinished), _) => Draft::from_unfinished(unfinished),
             (None, Some(previous)) if !options.is_full && previous.number + 1 == number => {
-                Draft::after(previous.clone())
+                Draft::from_previous(previous.clone())
             }
             _ => Draft::empty(number, cluster.id(), options.is_full),
         };
@@ -107,28 +107,30 @@ pub fn create<'a>(
         let kind = if options.is_scheduled { "scheduled-backup" } else { "backup" };
         let barrier = format!("{kind}-{}", &sha256(repository.location().as_bytes())[..8]);
         // If this backup fails, its barrier must still last until the next.
-        let barrier_life = BARRIER_LIFE.max(options.next_within);
-        let mut run = Run {
+        let barrier_ttl = BARRIER_TTL.max(options.next_within);
+        let mut run = BackupRun {
             cluster,
             repository,
             workers,
             meter,
             owner: &owner,
-            barrier: barrier.clone(),
-            barrier_life,
-            kept_from: 0,
-            began: (cluster.client().timestamp().await?, cluster.client().transport().now()),
-            deleted: RefCell::default(),
+            barrier_name: barrier.clone(),
+            barrier_ttl,
+            barrier_ts: 0,
+            started_at: (cluster.client().timestamp().await?, cluster.client().transport().now()),
+            range_deletions: RefCell::default(),
         };
-        draft.drop_corrupted(repository, previous.as_ref(), options.verified_within, meter).await?;
+        draft
+            .drop_corrupted(repository, previous.as_ref(), options.verify_cycle_backups, meter)
+            .await?;
         run.hold_versions(&mut draft, options.is_scheduled).await?;
         let cut = run.read_all(&mut draft).await?;
-        draft.progress_ts = run.now();
+        draft.progress_ts = run.estimate_current_ts();
 
         // Asked last, so that it lists every keyspace that has data in the backup.
-        let mut manifest = draft.finish(cut.ts, cluster.about().await?);
+        let mut manifest = draft.finish(cut.ts, cluster.metadata().await?);
         manifest.last_with_all_tenants = last_with_all_tenants(&manifest, previous.as_ref());
-        for moment in [manifest.earliest(), manifest.ts] {
+        for moment in [manifest.earliest_ts(), manifest.ts] {
             Moment::new(repository, &manifest, moment)?;
         }
         manifest.stamp = Some(owner.stamp_manifest().await?);
@@ -137,26 +139,26 @@ pub fn create<'a>(
         // The backup is complete even if this fails. The old barrier then expires by itself.
         let _ = cluster.set_barrier(barrier, cut.ts, options.next_within).await;
         let previous_ts = previous.map(|previous| previous.ts);
-        let new = manifest.files().filter(|file| File::written_at(&file.name) > previous_ts);
+        let new = manifest.files().filter(|file| DataFile::written_at(&file.name) > previous_ts);
         let new_bytes = new.map(|file| file.stored_bytes).sum();
-        Ok(Created {
+        Ok(BackupReport {
             manifest,
             is_resumed,
-            read_bytes: meter.spent(),
+            read_bytes: meter.consumed_bytes(),
             new_bytes,
-            raw_pause: cut.pause,
+            raw_pause: cut.write_pause,
         })
     })
 }
 
 /// Returns the progress of an interrupted attempt at backup `number`, unless another history has made it.
-async fn resumable(
+async fn find_resumable(
     repository: &Repository,
-    owner: &Owner<'_>,
+    owner: &Ownership<'_>,
     number: u64,
-    options: Options,
+    options: BackupOptions,
 ) -> Result<Option<Manifest>> {
-    let Some(unfinished) = repository.unfinished().await? else { return Ok(None) };
+    let Some(unfinished) = repository.load_unfinished().await? else { return Ok(None) };
     let is_same_backup = unfinished.number == number && unfinished.is_full == options.is_full;
     let is_usable = is_same_backup && owner.has_written(unfinished.origin()).await?;
     Ok(is_usable.then_some(unfinished))
@@ -172,58 +174,58 @@ fn last_with_all_tenants(manifest: &Manifest, previous: Option<&Manifest>) -> Op
 }
 
 /// Steps 2 to 4.
-struct Run<'a> {
+struct BackupRun<'a> {
     cluster: &'a dyn Cluster,
     repository: &'a Repository,
-    meter: &'a Meter<'a>,
-    workers: &'a Workers,
-    owner: &'a Owner<'a>,
+    meter: &'a ProgressMeter<'a>,
+    workers: &'a StoreWorkers,
+    owner: &'a Ownership<'a>,
     /// The barrier's name, how long it lasts without renewal, and its timestamp.
-    barrier: String,
-    barrier_life: Duration,
-    kept_from: u64,
+    barrier_name: String,
+    barrier_ttl: Duration,
+    barrier_ts: u64,
     /// A timestamp that identifies this run, and the monotonic clock at that time.
-    began: (Ts, Duration),
+    started_at: (Ts, Duration),
     /// The deletions that came between a cut and the reading of their range.
-    deleted: RefCell<Vec<RangeDeletion>>,
+    range_deletions: RefCell<Vec<RangeDeletion>>,
 }
 
-impl Run<'_> {
+impl BackupRun<'_> {
     async fn hold_versions(&mut self, draft: &mut Draft, is_scheduled: bool) -> Result<()> {
         let now = self.cluster.client().timestamp().await?;
         if let Some(since) = draft.needs_versions_since() {
             let is_too_old = is_scheduled
-                && draft.stalled_for(now) > SCHEDULED_HISTORY_MAX.max(self.barrier_life);
-            self.kept_from = since;
+                && draft.stalled_for(now) > SCHEDULED_HISTORY_MAX.max(self.barrier_ttl);
+            self.barrier_ts = since;
             if !is_too_old && self.set_barrier().await? {
                 return Ok(());
             }
-            draft.forget_versions();
+            draft.drop_transactional_pieces();
         }
         // If collection overtakes even this timestamp, the stores refuse to be read.
-        self.kept_from = now.get();
+        self.barrier_ts = now.get();
         self.set_barrier().await.map(drop)
     }
 
     async fn save(&self, draft: &mut Draft) -> Result<()> {
         let stamp = self.owner.stamp_draft().await?;
-        draft.save(self.repository, self.began.0.get(), stamp).await
+        draft.save(self.repository, self.started_at.0.get(), stamp).await
     }
 
     /// Estimates the present timestamp.
-    fn now(&self) -> u64 {
-        let passed = self.cluster.client().transport().now() - self.began.1;
-        let now_ms = self.began.0.physical_ms() + passed.as_millis() as u64;
+    fn estimate_current_ts(&self) -> u64 {
+        let passed = self.cluster.client().transport().now() - self.started_at.1;
+        let now_ms = self.started_at.0.physical_ms() + passed.as_millis() as u64;
         Ts::compose(now_ms.min(Ts::PHYSICAL_MS_MAX), 0).get()
     }
 
     async fn set_barrier(&self) -> Result<bool> {
-        self.cluster.set_barrier(self.barrier.clone(), self.kept_from, self.barrier_life).await
+        self.cluster.set_barrier(self.barrier_name.clone(), self.barrier_ts, self.barrier_ttl).await
     }
 
     /// Returns the cut that all pieces have reached.
     async fn read_all(&self, draft: &mut Draft) -> Result<Cut> {
-        let mut delay = DeletionDelay::new(self.began.0.get());
+        let mut delay = DeletionDelay::new(self.started_at.0.get());
         let result = self.read_with_retries(draft, &mut delay).await;
         delay.end(self.cluster.client()).await;
         result
@@ -247,14 +249,17 @@ impl Run<'_> {
             // If the repository itself has failed, its first error is the one to report.
             let _ = self.save(draft).await;
             attempts += 1;
-            let attempts_max =
-                if let Error::Deleted(_) = error { DELETIONS_MAX } else { ATTEMPTS_MAX };
+            let attempts_max = if let Error::RangeDeleted(_) = error {
+                DELETION_ATTEMPTS_MAX
+            } else {
+                ATTEMPTS_MAX
+            };
             if !error.is_temporary() || attempts >= attempts_max {
                 return Err(error);
             }
 
             // The first attempt has read most pieces, so deletions wait only while the changes since then are read.
-            if attempts > 1 && matches!(error, Error::Deleted(_)) {
+            if attempts > 1 && matches!(error, Error::RangeDeleted(_)) {
                 delay.begin(self.cluster.client(), &cut).await;
             }
         }
@@ -265,12 +270,12 @@ impl Run<'_> {
             cut.regions.iter().map(|(it, _)| it.start_key.clone()).collect();
         // A range that was deleted once may be deleted often, and is only safe to read just after the cut.
 
-        let was_deleted = |task: &Task| {
-            self.deleted.borrow().iter().any(|it| it.bounds().overlaps(&task.bounds()))
+        let was_deleted = |task: &ExportTask| {
+            self.range_deletions.borrow().iter().any(|it| it.bounds().overlaps(&task.bounds()))
         };
         let (first, rest) =
             draft.tasks(Space::Transactional, &boundaries).into_iter().partition(was_deleted);
-        if !self.deleted.borrow().is_empty() {
+        if !self.range_deletions.borrow().is_empty() {
             self.run_tasks("reading deleted ranges", first, cut, draft).await?;
         }
         let raw =
@@ -286,14 +291,15 @@ impl Run<'_> {
     }
 
     async fn read_etcd_tenants(&self, ts: u64, draft: &mut Draft) -> Result<()> {
-        let Run { cluster, repository, meter, .. } = *self;
+        let BackupRun { cluster, repository, meter, .. } = *self;
         let (exporter, clock) =
             (EtcdExporter { cluster, repository, meter, ts }, cluster.client().transport());
-        let tenants =
-            draft.etcd_tasks(cluster.etcd_tenants().await?.into_iter().map(tenant_of).collect());
-        meter.begin("reading etcd tenants", tenants.len());
+        let tenants = draft.etcd_tasks(
+            cluster.etcd_tenants().await?.into_iter().map(to_manifest_tenant).collect(),
+        );
+        meter.begin_stage("reading etcd tenants", tenants.len());
         let runs = stream::iter(&tenants).map(async |tenant| (tenant, exporter.run(tenant).await));
-        let (mut results, mut saved_at) = (runs.buffer_unordered(ETCD_PARALLEL), clock.now());
+        let (mut results, mut saved_at) = (runs.buffer_unordered(ETCD_CONCURRENCY), clock.now());
         while let Some((tenant, exported)) = results.next().await {
             match exported {
                 // One tenant must not keep all other data from being backed up.
@@ -312,32 +318,33 @@ impl Run<'_> {
     async fn run_tasks(
         &self,
         stage: &'static str,
-        tasks: Vec<Task>,
+        tasks: Vec<ExportTask>,
         cut: &Cut,
         draft: &mut Draft,
     ) -> Result<()> {
         let (client, repository, meter) = (self.cluster.client(), self.repository, self.meter);
         let exporter =
             Exporter { cluster: self.cluster, repository, meter, cut, workers: self.workers };
-        let known = self.deleted.borrow().len();
-        meter.begin(stage, tasks.len());
-        let tasks = in_turns(tasks, |task| cut.store_at(task.bounds().start));
-        let run = async |task: Task| {
+        let known = self.range_deletions.borrow().len();
+        meter.begin_stage(stage, tasks.len());
+        let tasks = interleave_by(tasks, |task| cut.store_at(task.bounds().start));
+        let run = async |task: ExportTask| {
             // Updating the same pieces in every attempt brings a backup no nearer to its end.
-            let is_progress = !matches!(&task, Task::Update(piece) if piece.until > self.kept_from);
+            let is_progress =
+                !matches!(&task, ExportTask::Update(piece) if piece.until > self.barrier_ts);
             (is_progress, exporter.run(task).await)
         };
-        let mut results = stream::iter(tasks).map(run).buffer_unordered(self.workers.parallel());
+        let mut results = stream::iter(tasks).map(run).buffer_unordered(self.workers.concurrency());
         let mut saved_at = client.transport().now();
         while let Some((is_progress, exported)) = results.next().await {
             match exported? {
                 Ok(exported) => {
                     draft.record(exported);
                     if is_progress {
-                        draft.progress_ts = self.now();
+                        draft.progress_ts = self.estimate_current_ts();
                     }
                 }
-                Err(deletion) => self.deleted.borrow_mut().push(deletion),
+                Err(deletion) => self.range_deletions.borrow_mut().push(deletion),
             }
             meter.step();
             if client.transport().now() >= saved_at + SAVE_INTERVAL {
@@ -345,11 +352,13 @@ impl Run<'_> {
                 saved_at = client.transport().now();
             }
         }
-        let Some(deletion) = self.deleted.borrow().get(known).cloned() else { return Ok(()) };
-        Err(Error::Deleted(describe(
+        let Some(deletion) = self.range_deletions.borrow().get(known).cloned() else {
+            return Ok(());
+        };
+        Err(Error::RangeDeleted(describe_range(
             Space::Transactional,
             deletion.bounds(),
-            &self.cluster.about().await?,
+            &self.cluster.metadata().await?,
         )))
     }
 

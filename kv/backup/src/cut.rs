@@ -13,30 +13,30 @@ use skerry_proto::metapb::Region;
 use skerry_proto::region::{KeyBounds, compare_ends};
 use skerry_proto::types::StoreId;
 
-use crate::manifest::first_flaw;
+use crate::manifest::first_gap_or_overlap;
 use crate::range::skip_tenants;
 
 /// Longer than a store waits for its regions. A store that hangs delays the cut by this much, but holds no write.
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause after a failed attempt, in which an election or a split can end. It doubles, because an attempt may have
 /// held writes.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(10);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
 /// How often in a row the stores may confirm no further region before an attempt is given up.
 const STALLS_MAX: usize = 4;
 /// The time for range deletions that stores have admitted before a delay.
-const DELETIONS_IN_FLIGHT: Duration = Duration::from_millis(500);
+const DELETION_DRAIN_TIME: Duration = Duration::from_millis(500);
 
 pub(crate) struct Cut {
     pub(crate) id: u64,
     /// The timestamp of the backup.
     pub(crate) ts: u64,
     /// An upper bound on how long raw writes were held.
-    pub(crate) pause: Duration,
+    pub(crate) write_pause: Duration,
     /// All regions but those of etcd's tenants, in key order, each with the store that has its view.
     pub(crate) regions: Regions,
     /// The stores that take part.
-    holders: BTreeSet<StoreId>,
+    stores: BTreeSet<StoreId>,
 }
 
 /// Makes range deletions wait at the stores, across the cuts of one backup. Only its progress depends on that: a
@@ -55,17 +55,17 @@ impl DeletionDelay {
 
     /// Extends the delay to the stores of `cut`, and gives the deletions in flight time to end.
     pub(crate) async fn begin(&mut self, client: &Client, cut: &Cut) {
-        self.stores.extend(&cut.holders);
+        self.stores.extend(&cut.stores);
         self.renew(client).await;
-        client.transport().sleep(DELETIONS_IN_FLIGHT).await;
+        client.transport().sleep(DELETION_DRAIN_TIME).await;
     }
 
     pub(crate) async fn renew(&self, client: &Client) {
-        client.broadcast_step(&self.stores, self.id, Step::DelayDeletions).await;
+        client.broadcast_cut_step(&self.stores, self.id, Step::DelayDeletions).await;
     }
 
     pub(crate) async fn end(&self, client: &Client) {
-        client.broadcast_step(&self.stores, self.id, Step::Release).await;
+        client.broadcast_cut_step(&self.stores, self.id, Step::Release).await;
     }
 }
 
@@ -77,9 +77,9 @@ impl Cut {
         let options = Options { attempt_timeout: STEP_TIMEOUT, ..client.options() };
         let (client, clock) = (&client.with_options(options), client.transport());
         let (end, mut stores) = (clock.now() + options.timeout, BTreeSet::new());
-        let mut pause = PAUSE_MIN;
+        let mut pause = RETRY_DELAY_MIN;
         loop {
-            match Cut::attempt(client, &mut stores).await {
+            match Cut::try_take(client, &mut stores).await {
                 Err(Error::Busy(reason)) if clock.now() >= end => {
                     return Err(Error::Busy(format!(
                         "no moment of all regions was found: {reason}"
@@ -88,25 +88,31 @@ impl Cut {
                 Err(Error::Busy(_)) => clock.sleep(pause).await,
                 result => return result,
             }
-            pause = PAUSE_MAX.min(2 * pause);
+            pause = RETRY_DELAY_MAX.min(2 * pause);
         }
     }
 
-    async fn attempt(client: &Client, stores: &mut BTreeSet<StoreId>) -> Result<Cut> {
+    async fn try_take(client: &Client, stores: &mut BTreeSet<StoreId>) -> Result<Cut> {
         let id = client.timestamp().await?.get();
         let taken = async {
             let holders = prepare(client, id, stores).await?;
             let began = client.transport().now();
-            on_all(client, &holders, id, Step::Hold).await.result?;
+            broadcast_step(client, &holders, id, Step::Hold).await.result?;
             let ts = client.timestamp().await?.get();
-            let pinned = on_all(client, &holders, id, Step::Pin).await;
-            let pause = pinned.held_for.unwrap_or(client.transport().now() - began);
-            Ok(Cut { id, ts, pause, regions: confirm_all(client, id, pinned).await?, holders })
+            let pinned = broadcast_step(client, &holders, id, Step::Pin).await;
+            let write_pause = pinned.held_for.unwrap_or(client.transport().now() - began);
+            Ok(Cut {
+                id,
+                ts,
+                write_pause,
+                regions: confirm_all(client, id, pinned).await?,
+                stores: holders,
+            })
         };
         let taken = taken.await;
         if taken.is_err() {
             // Some stores may still hold writes.
-            let _ = on_all(client, stores, id, Step::Release).await;
+            let _ = broadcast_step(client, stores, id, Step::Release).await;
         }
         taken
     }
@@ -124,7 +130,7 @@ impl Cut {
 
     /// Sends [`Step::Keep`] or [`Step::Release`]. A store that misses it drops its views later by itself.
     pub(crate) async fn send_step(&self, client: &Client, step: Step) {
-        let _ = on_all(client, &self.holders, self.id, step).await;
+        let _ = broadcast_step(client, &self.stores, self.id, step).await;
     }
 }
 
@@ -136,9 +142,9 @@ async fn prepare(
 ) -> Result<BTreeSet<StoreId>> {
     loop {
         // A store that does not respond may well lead nothing.
-        let Responses { regions, stores: responding, .. } =
-            on_all(client, stores, id, Step::Prepare).await;
-        let missing = match flaw_in(&regions) {
+        let StepResponses { regions, stores: responding, .. } =
+            broadcast_step(client, stores, id, Step::Prepare).await;
+        let missing = match find_uncovered_key(&regions) {
             Some(flaw) => Some(client.look_up_region(flaw).await?),
             None => None,
         };
@@ -152,9 +158,9 @@ async fn prepare(
 }
 
 /// Repeats the last step until the views cover all keys.
-async fn confirm_all(client: &Client, id: u64, mut pinned: Responses) -> Result<Regions> {
+async fn confirm_all(client: &Client, id: u64, mut pinned: StepResponses) -> Result<Regions> {
     let (mut stalls, mut most) = (0, pinned.regions.len());
-    while let Some(flaw) = flaw_in(&pinned.regions) {
+    while let Some(flaw) = find_uncovered_key(&pinned.regions) {
         if stalls == STALLS_MAX || pinned.result.is_err() {
             let region = client.look_up_region(flaw).await?.id;
             let cause = pinned.result.err().map_or(String::new(), |error| format!(" ({error})"));
@@ -162,8 +168,8 @@ async fn confirm_all(client: &Client, id: u64, mut pinned: Responses) -> Result<
                 "region {region} has no leader, or has changed it{cause}"
             )));
         }
-        client.transport().sleep(PAUSE_MIN * stalls as u32).await;
-        pinned = on_all(client, &pinned.stores, id, Step::Pin).await;
+        client.transport().sleep(RETRY_DELAY_MIN * stalls as u32).await;
+        pinned = broadcast_step(client, &pinned.stores, id, Step::Pin).await;
         stalls = if pinned.regions.len() > most { 0 } else { stalls + 1 };
         most = most.max(pinned.regions.len());
     }
@@ -171,7 +177,7 @@ async fn confirm_all(client: &Client, id: u64, mut pinned: Responses) -> Result<
 }
 
 /// The responses of all stores to one step.
-struct Responses {
+struct StepResponses {
     /// In key order. None lies within another.
     regions: Regions,
     /// Those that have taken the step.
@@ -183,9 +189,15 @@ struct Responses {
 }
 
 /// Sends a step to all `stores` at once.
-async fn on_all(client: &Client, stores: &BTreeSet<StoreId>, id: u64, step: Step) -> Responses {
-    let responses = join_all(stores.iter().map(|store| client.step_cut(*store, id, step))).await;
-    let mut all = Responses {
+async fn broadcast_step(
+    client: &Client,
+    stores: &BTreeSet<StoreId>,
+    id: u64,
+    step: Step,
+) -> StepResponses {
+    let responses =
+        join_all(stores.iter().map(|store| client.send_cut_step(*store, id, step))).await;
+    let mut all = StepResponses {
         regions: Vec::new(),
         stores: BTreeSet::new(),
         held_for: Some(Duration::ZERO),
@@ -207,7 +219,7 @@ async fn on_all(client: &Client, stores: &BTreeSet<StoreId>, id: u64, step: Step
             }
         }
     }
-    all.regions.retain(|(region, _)| !without_tenants(region).is_empty());
+    all.regions.retain(|(region, _)| !bounds_without_tenants(region).is_empty());
 
     // After a move, a split or a merge, several stores may have views of the same keys. Any of them will do.
     all.regions.sort_by(|(one, _), (other, _)| {
@@ -217,10 +229,10 @@ async fn on_all(client: &Client, stores: &BTreeSet<StoreId>, id: u64, step: Step
     all
 }
 
-fn flaw_in(regions: &Regions) -> Option<&[u8]> {
-    first_flaw(regions.iter().map(|(region, _)| without_tenants(region)))
+fn find_uncovered_key(regions: &Regions) -> Option<&[u8]> {
+    first_gap_or_overlap(regions.iter().map(|(region, _)| bounds_without_tenants(region)))
 }
 
-fn without_tenants(region: &Region) -> KeyBounds<'_> {
+fn bounds_without_tenants(region: &Region) -> KeyBounds<'_> {
     KeyBounds::new(skip_tenants(&region.start_key), skip_tenants(&region.end_key))
 }

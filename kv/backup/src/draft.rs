@@ -12,17 +12,17 @@ use bytes::Bytes;
 use skerry_proto::backuppb::Space;
 use skerry_proto::region::is_before_end;
 use skerry_proto::types::Ts;
-use skerry_scheduler::state::history::Stamp;
+use skerry_scheduler::state::history::HistoryStamp;
 
 use crate::error::Result;
-use crate::export::{Exported, Past, Task};
+use crate::export::{ExportOutput, ExportTask, PieceHistory};
 use crate::manifest::{
-    About, EtcdTenant, FORMAT, FORMAT_WITHOUT_ETCD, Gap, Manifest, Piece, is_raw,
+    ClusterMetadata, EtcdTenant, FORMAT_WITHOUT_ETCD, Gap, MANIFEST_FORMAT, Manifest, Piece, is_raw,
 };
-use crate::meter::Meter;
+use crate::meter::ProgressMeter;
 use crate::planted::planted;
 use crate::repository::Repository;
-use crate::verify::verify_in_turn;
+use crate::verify::verify_incrementally;
 
 /// A draft is saved whole after one increment for this many pieces, so that a save costs the same at any size.
 const PIECES_PER_INCREMENT: usize = 256;
@@ -45,24 +45,24 @@ pub(crate) struct Draft {
     /// The pieces and gaps that were recorded since the last save.
     unsaved: Manifest,
     /// The saves of this run, and the number of the last whole one.
-    saves: u64,
-    whole_save: Option<u64>,
+    save_count: u64,
+    last_full_save: Option<u64>,
 }
 
 impl Draft {
     /// Returns the draft of backup `number`, with nothing to build on.
     pub(crate) fn empty(number: u64, cluster_id: u64, is_full: bool) -> Draft {
-        Draft::resumed(Manifest { number, cluster_id, is_full, ..Manifest::default() })
+        Draft::from_unfinished(Manifest { number, cluster_id, is_full, ..Manifest::default() })
     }
 
     /// Returns the draft of the backup after `previous`.
-    pub(crate) fn after(previous: Manifest) -> Draft {
+    pub(crate) fn from_previous(previous: Manifest) -> Draft {
         let (number, since) = (
             previous.number + 1,
             Some(previous.ts).filter(|_| !previous.cluster.lacks_deletion_records),
         );
         let Manifest { cluster_id, pieces, etcd_tenants, verified_to, progress_ts, .. } = previous;
-        Draft::resumed(Manifest {
+        Draft::from_unfinished(Manifest {
             number,
             cluster_id,
             since,
@@ -74,7 +74,7 @@ impl Draft {
         })
     }
 
-    pub(crate) fn resumed(unfinished: Manifest) -> Draft {
+    pub(crate) fn from_unfinished(unfinished: Manifest) -> Draft {
         let Manifest { number, cluster_id, since, is_full, pieces, retired, .. } = unfinished;
         let Manifest { gaps, corrupted, verified_to, progress_ts, .. } = unfinished;
         let mut draft = Draft {
@@ -91,26 +91,26 @@ impl Draft {
             verified_to,
             progress_ts,
             unsaved: Manifest::default(),
-            saves: 0,
-            whole_save: None,
+            save_count: 0,
+            last_full_save: None,
         };
         draft.insert(pieces);
         draft
     }
 
-    /// Gives up the pieces that have a corrupted file, so that their ranges are read anew. See [`verify_in_turn`].
+    /// Gives up the pieces that have a corrupted file, so that their ranges are read anew. See [`verify_incrementally`].
     pub(crate) async fn drop_corrupted(
         &mut self,
         repository: &Repository,
         previous: Option<&Manifest>,
         parts: u64,
-        meter: &Meter<'_>,
+        meter: &ProgressMeter<'_>,
     ) -> Result<()> {
         planted!(LostFileOverlooked, return Ok(()));
         let files = self.pieces.values().chain(&self.retired).flat_map(Piece::files);
         let files = files.chain(self.etcd_tenants.values().flat_map(EtcdTenant::files)).collect();
         let corrupted =
-            verify_in_turn(repository, files, previous, parts, &mut self.verified_to, meter)
+            verify_incrementally(repository, files, previous, parts, &mut self.verified_to, meter)
                 .await?;
         self.pieces.retain(|_, piece| piece.files().all(|file| !corrupted.contains(&file.name)));
         self.etcd_tenants.retain(|_, it| it.files().all(|file| !corrupted.contains(&file.name)));
@@ -131,13 +131,13 @@ impl Draft {
     }
 
     /// Gives up the transactional pieces, because those versions were collected.
-    pub(crate) fn forget_versions(&mut self) {
+    pub(crate) fn drop_transactional_pieces(&mut self) {
         self.pieces.retain(|(space, _), _| is_raw(*space));
         self.since = None;
     }
 
     /// Returns the work for one space. New ranges are divided at `boundaries`, so that they can be read in parallel.
-    pub(crate) fn tasks(&self, space: Space, boundaries: &[Bytes]) -> Vec<Task> {
+    pub(crate) fn tasks(&self, space: Space, boundaries: &[Bytes]) -> Vec<ExportTask> {
         let (mut tasks, mut next) = (Vec::new(), Some(Bytes::new()));
         let read = |start: Bytes, end: Bytes| {
             let after_start = &boundaries[boundaries.partition_point(|it| *it <= start)..];
@@ -145,33 +145,33 @@ impl Draft {
             let edges: Vec<Bytes> =
                 [start].into_iter().chain(inside).chain([end.clone()]).collect();
             Vec::from_iter(
-                edges.windows(2).map(|it| Task::Read(space, it[0].clone(), it[1].clone())),
+                edges.windows(2).map(|it| ExportTask::Read(space, it[0].clone(), it[1].clone())),
             )
         };
         for piece in self.pieces.values().filter(|piece| piece.space == space) {
             if let Some(gap) = next.filter(|next| *next < piece.start) {
                 tasks.extend(read(gap, piece.start.clone()));
             }
-            tasks.push(Task::Update(piece.clone()));
+            tasks.push(ExportTask::Update(piece.clone()));
             next = Some(piece.end.clone()).filter(|end| !end.is_empty());
         }
         tasks.extend(next.into_iter().flat_map(|rest| read(rest, Bytes::new())));
         tasks
     }
 
-    pub(crate) fn record(&mut self, Exported { pieces, past, gaps }: Exported) {
+    pub(crate) fn record(&mut self, ExportOutput { pieces, history, gaps }: ExportOutput) {
         self.unsaved.pieces.extend_from_slice(&pieces);
         self.unsaved.gaps.extend_from_slice(&gaps);
         // The first new piece has the start of the old one, and so replaces it.
         self.insert(pieces);
         self.gaps.extend(gaps);
-        match past {
-            Past::Kept => {}
-            Past::Retired(pieces) => {
+        match history {
+            PieceHistory::Kept => {}
+            PieceHistory::Retired(pieces) => {
                 self.unsaved.retired.extend_from_slice(&pieces);
                 self.retired.extend(pieces);
             }
-            Past::Lost => self.since = None,
+            PieceHistory::Lost => self.since = None,
         }
     }
 
@@ -190,7 +190,7 @@ impl Draft {
         self.etcd_tenants.remove(&id);
         self.etcd_tenants.extend(tenant.map(|tenant| (id, tenant)));
         // Increments have no tenants.
-        self.whole_save = None;
+        self.last_full_save = None;
     }
 
     /// Keeps the tenant as an earlier backup has read it, if one has.
@@ -204,16 +204,16 @@ impl Draft {
         &mut self,
         repository: &Repository,
         ts: u64,
-        stamp: Stamp,
+        stamp: HistoryStamp,
     ) -> Result<()> {
-        self.saves += 1;
+        self.save_count += 1;
         let (saves, increments_max) =
-            (self.saves, self.pieces.len().div_ceil(PIECES_PER_INCREMENT) as u64);
+            (self.save_count, self.pieces.len().div_ceil(PIECES_PER_INCREMENT) as u64);
         let Manifest { pieces, retired, gaps, .. } = std::mem::take(&mut self.unsaved);
         // After a failure, the next save is a whole one.
-        let whole = self.whole_save.take().filter(|whole| saves - whole <= increments_max);
+        let whole = self.last_full_save.take().filter(|whole| saves - whole <= increments_max);
         let saved = match whole {
-            None => self.unfinished(),
+            None => self.to_manifest(),
             Some(_) => Manifest {
                 format: FORMAT_WITHOUT_ETCD,
                 since: self.since,
@@ -228,14 +228,18 @@ impl Draft {
         repository
             .save_unfinished(saves - whole, &Manifest { ts, saves, stamp: Some(stamp), ..saved })
             .await?;
-        self.whole_save = Some(whole);
+        self.last_full_save = Some(whole);
         Ok(())
     }
 
     /// Returns the draft as it is, to be [resumed](Draft::resumed).
-    pub(crate) fn unfinished(&self) -> Manifest {
+    pub(crate) fn to_manifest(&self) -> Manifest {
         Manifest {
-            format: if self.etcd_tenants.is_empty() { FORMAT_WITHOUT_ETCD } else { FORMAT },
+            format: if self.etcd_tenants.is_empty() {
+                FORMAT_WITHOUT_ETCD
+            } else {
+                MANIFEST_FORMAT
+            },
             number: self.number,
             cluster_id: self.cluster_id,
             since: self.since,
@@ -253,12 +257,12 @@ impl Draft {
     }
 
     /// Returns the manifest, once every piece has reached `ts`.
-    pub(crate) fn finish(&self, ts: u64, cluster: About) -> Manifest {
+    pub(crate) fn finish(&self, ts: u64, cluster: ClusterMetadata) -> Manifest {
         let since = self.since.filter(|_| !cluster.lacks_deletion_records);
-        let mut manifest = Manifest { ts, since, cluster, ..self.unfinished() };
+        let mut manifest = Manifest { ts, since, cluster, ..self.to_manifest() };
         assert!(manifest.pieces.iter().all(|piece| piece.until == ts), "a piece is behind");
         // Of earlier raw pieces, only those of the previous backup form a moment.
-        let earliest = manifest.earliest();
+        let earliest = manifest.earliest_ts();
         manifest
             .retired
             .retain(|it| since.is_some_and(|since| !is_raw(it.space) || it.from <= since));

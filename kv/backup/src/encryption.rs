@@ -10,15 +10,15 @@ use age::{Decryptor, Encryptor, IdentityFile};
 
 use crate::error::{Error, Result};
 
-pub struct Key {
+pub struct EncryptionKey {
     /// The content of its file.
-    pub(crate) text: Vec<u8>,
+    pub(crate) identity_file: Vec<u8>,
     fingerprint: String,
 }
 
-impl Key {
+impl EncryptionKey {
     /// Writes a new key to a file that only its owner may read. Never replaces one.
-    pub fn create(path: &Path) -> Result<Key> {
+    pub fn create(path: &Path) -> Result<EncryptionKey> {
         let write = || {
             let mut file =
                 std::fs::File::options().write(true).create_new(true).mode(0o600).open(path)?;
@@ -27,19 +27,21 @@ impl Key {
         };
         write()
             .map_err(|error| Error::Storage(format!("cannot write {}: {error}", path.display())))?;
-        Key::read(path)
+        EncryptionKey::read(path)
     }
 
-    pub fn read(path: &Path) -> Result<Key> {
-        std::fs::read(path).map_err(Into::into).and_then(Key::parse).map_err(|error| {
+    pub fn read(path: &Path) -> Result<EncryptionKey> {
+        std::fs::read(path).map_err(Into::into).and_then(EncryptionKey::parse).map_err(|error| {
             Error::Refused(format!("cannot read a key from {}: {error}", path.display()))
         })
     }
 
-    pub(crate) fn parse(text: Vec<u8>) -> Result<Key, Box<dyn std::error::Error>> {
+    pub(crate) fn parse(
+        identity_file: Vec<u8>,
+    ) -> Result<EncryptionKey, Box<dyn std::error::Error>> {
         let mut public = Vec::new();
-        IdentityFile::from_buffer(&text[..])?.write_recipients_file(&mut public)?;
-        Ok(Key { text, fingerprint: sha256(&public)[..16].to_string() })
+        IdentityFile::from_buffer(&identity_file[..])?.write_recipients_file(&mut public)?;
+        Ok(EncryptionKey { identity_file, fingerprint: sha256(&public)[..16].to_string() })
     }
 
     /// Names the key in manifests and messages. The public key itself would let a reader of backups forge one.
@@ -48,8 +50,9 @@ impl Key {
     }
 
     pub(crate) fn encrypt(&self, plain: &[u8]) -> io::Result<Vec<u8>> {
-        let recipients =
-            IdentityFile::from_buffer(&self.text[..])?.to_recipients().map_err(io::Error::other)?;
+        let recipients = IdentityFile::from_buffer(&self.identity_file[..])?
+            .to_recipients()
+            .map_err(io::Error::other)?;
         let encryptor = Encryptor::with_recipients(recipients.iter().map(|it| &**it as _));
         let mut writer = encryptor.map_err(io::Error::other)?.wrap_output(Vec::new())?;
         writer.write_all(plain)?;
@@ -58,7 +61,7 @@ impl Key {
 
     pub(crate) fn decrypt(&self, content: &[u8]) -> Result<Vec<u8>, age::DecryptError> {
         let (identities, mut plain) =
-            (IdentityFile::from_buffer(&self.text[..])?.into_identities()?, Vec::new());
+            (IdentityFile::from_buffer(&self.identity_file[..])?.into_identities()?, Vec::new());
         let mut reader =
             Decryptor::new_buffered(content)?.decrypt(identities.iter().map(|it| &**it as _))?;
         reader.read_to_end(&mut plain)?;

@@ -22,11 +22,11 @@ pub enum Error {
 
     /// These keys were deleted with all their versions before they could be read.
     #[error("a range deletion has removed {0} while they were being read; try again")]
-    Deleted(String),
+    RangeDeleted(String),
 
     /// This cluster may not write to the location.
     #[error("{location} {reason}")]
-    NotOwner { location: String, reason: NotOwner },
+    NotOwner { location: String, reason: OwnershipError },
 
     /// Two things that would be combined are of different clusters, or of different branches of one.
     #[error("{one} and {other} are of different histories")]
@@ -34,7 +34,7 @@ pub enum Error {
 
     /// The standby has another writer now, or was promoted.
     #[error("another command has taken over the standby")]
-    Deposed,
+    WriterReplaced,
 
     /// The command cannot be carried out as given.
     #[error("{0}")]
@@ -42,12 +42,12 @@ pub enum Error {
 
     /// Another error, with what the operator can do about it.
     #[error("{cause}. {advice}")]
-    Advised { cause: Box<Error>, advice: String },
+    WithAdvice { cause: Box<Error>, advice: String },
 }
 
 /// Each message continues the name of a location.
 #[derive(Debug, thiserror::Error)]
-pub enum NotOwner {
+pub enum OwnershipError {
     #[error("holds backups of cluster {found}, and this is cluster {own}; choose another location")]
     OtherCluster { found: u64, own: u64 },
 
@@ -81,14 +81,14 @@ impl Error {
         use skerry_client::Error::{Busy, Conflict, Unknown};
         matches!(
             self.cause(),
-            Error::Cluster(Busy(_) | Conflict(_) | Unknown(_)) | Error::Deleted(_)
+            Error::Cluster(Busy(_) | Conflict(_) | Unknown(_)) | Error::RangeDeleted(_)
         )
     }
 
     /// Returns the error without any advice.
     pub fn cause(&self) -> &Error {
         match self {
-            Error::Advised { cause, .. } => cause.cause(),
+            Error::WithAdvice { cause, .. } => cause.cause(),
             error => error,
         }
     }
@@ -98,6 +98,6 @@ impl Error {
     }
 
     pub(crate) fn with_advice(self, advice: impl Into<String>) -> Error {
-        Error::Advised { cause: Box::new(self), advice: advice.into() }
+        Error::WithAdvice { cause: Box::new(self), advice: advice.into() }
     }
 }

@@ -12,33 +12,33 @@ use prost::Message as _;
 use skerry_proto::backuppb::Record;
 use skerry_proto::etcd::DEFAULT_NAME;
 use skerry_proto::etcdpb::{ChangesRequest, ExportRequest, ExportResponse, Load};
-use skerry_scheduler::api::etcd::EtcdTenantShape;
+use skerry_scheduler::api::etcd::EtcdTenantInfo;
 use skerry_scheduler::cluster::etcd_tenants::EtcdSettings;
 
 use crate::cluster::{Admin, Cluster};
 use crate::error::{Error, Result};
-use crate::manifest::{EtcdPart, EtcdTenant, File};
-use crate::meter::Meter;
+use crate::manifest::{DataFile, EtcdPart, EtcdTenant};
+use crate::meter::ProgressMeter;
 use crate::repository::Repository;
 
 /// Together they outlast an election, and the scheduler's hearing of it.
 const ATTEMPTS_MAX: u32 = 10;
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The revision of a restored or imported tenant follows the cluster's clock, faster than a tenant can be written. It
 /// counts from 2026, and so for 30 years stays within the 14 digits that Lua prints.
 const REVISIONS_PER_MS: i64 = 100;
-const REVISIONS_SINCE_MS: u64 = 1_767_225_600_000;
+const REVISION_EPOCH_MS: u64 = 1_767_225_600_000;
 /// For a clock that is far behind.
 const REVISION_MIN: i64 = 1_000_000_000;
 
 /// A tenant, with its revision if its leader has reported one. That is 0 until the tenant is loaded.
-pub(crate) type Reported = (EtcdTenant, Option<i64>);
+pub(crate) type ReportedTenant = (EtcdTenant, Option<i64>);
 
 pub(crate) struct EtcdExporter<'a> {
     pub(crate) cluster: &'a dyn Cluster,
     pub(crate) repository: &'a Repository,
-    pub(crate) meter: &'a Meter<'a>,
+    pub(crate) meter: &'a ProgressMeter<'a>,
     pub(crate) ts: u64,
 }
 
@@ -48,20 +48,20 @@ impl EtcdExporter<'_> {
         let mut files =
             tenant.parts.iter().map(|it| (it.digest.clone(), it.file.clone())).collect();
         for attempt in 1..ATTEMPTS_MAX {
-            match self.attempt(tenant, &mut files).await {
+            match self.try_export(tenant, &mut files).await {
                 Err(error) if error.is_temporary() => {}
                 result => return result,
             }
-            self.cluster.client().transport().sleep(PAUSE * attempt).await;
+            self.cluster.client().transport().sleep(RETRY_DELAY * attempt).await;
         }
-        self.attempt(tenant, &mut files).await
+        self.try_export(tenant, &mut files).await
     }
 
     /// `files` are by digest. It adds those that it writes, for the next attempt.
-    async fn attempt(
+    async fn try_export(
         &self,
         old: &EtcdTenant,
-        files: &mut BTreeMap<Bytes, File>,
+        files: &mut BTreeMap<Bytes, DataFile>,
     ) -> Result<Option<EtcdTenant>> {
         let known = files.keys().chain([&old.digest]).cloned().collect();
         let mut responses = self.cluster.export_etcd(ExportRequest { tenant_id: old.id, known });
@@ -76,11 +76,14 @@ impl EtcdExporter<'_> {
             }
             if !files.contains_key(&digest) {
                 let record = Record { value: part, ..Record::default() };
-                files.insert(digest.clone(), self.repository.write(self.ts, vec![record]).await?);
+                files.insert(
+                    digest.clone(),
+                    self.repository.write_records(self.ts, vec![record]).await?,
+                );
             }
             let file = files[&digest].clone();
             // The store has read it, even if it has not sent it.
-            self.meter.spend(file.bytes).await;
+            self.meter.consume(file.bytes).await;
             new.keys += keys;
             new.parts.push(EtcdPart { digest, file });
         }
@@ -89,7 +92,7 @@ impl EtcdExporter<'_> {
 }
 
 pub async fn read_part(repository: &Repository, part: &EtcdPart) -> Result<Load> {
-    let record = repository.read(&part.file).await?.pop();
+    let record = repository.read_records(&part.file).await?.pop();
     record.and_then(|record| Load::decode(record.value).ok()).ok_or_else(|| Error::Corrupted {
         file: part.file.name.clone(),
         reason: "it is no part of an etcd tenant".to_string(),
@@ -97,16 +100,18 @@ pub async fn read_part(repository: &Repository, part: &EtcdPart) -> Result<Load>
 }
 
 /// Parses the list of parts in a segment of the log.
-pub fn parts_of(json: &[u8]) -> Result<Vec<EtcdPart>> {
+pub fn parse_parts(json: &[u8]) -> Result<Vec<EtcdPart>> {
     serde_json::from_slice(json)
         .map_err(|error| Error::Corrupted { file: "a segment".into(), reason: error.to_string() })
 }
 
-pub(crate) fn tenant_of(EtcdTenantShape { id, name, settings, .. }: EtcdTenantShape) -> EtcdTenant {
+pub(crate) fn to_manifest_tenant(
+    EtcdTenantInfo { id, name, settings, .. }: EtcdTenantInfo,
+) -> EtcdTenant {
     EtcdTenant { id, name, settings: serde_json::json!(settings), ..EtcdTenant::default() }
 }
 
-pub(crate) fn settings_of(json: &serde_json::Value) -> Result<EtcdSettings> {
+pub(crate) fn parse_settings(json: &serde_json::Value) -> Result<EtcdSettings> {
     let settings: Option<EtcdSettings> = serde_json::from_value(json.clone()).map_err(|error| {
         Error::Corrupted { file: "the record of an etcd tenant".into(), reason: error.to_string() }
     })?;
@@ -114,25 +119,25 @@ pub(crate) fn settings_of(json: &serde_json::Value) -> Result<EtcdSettings> {
 }
 
 /// Returns the tenants that are not being deleted.
-pub(crate) async fn living_tenants(cluster: &dyn Cluster) -> Result<Vec<EtcdTenantShape>> {
+pub(crate) async fn live_tenants(cluster: &dyn Cluster) -> Result<Vec<EtcdTenantInfo>> {
     let mut tenants = cluster.etcd_tenants().await?;
     tenants.retain(|tenant| tenant.state != "deleting");
     Ok(tenants)
 }
 
-pub(crate) async fn reported_revisions(cluster: &dyn Cluster) -> Result<Vec<Reported>> {
-    let reported = |shape: EtcdTenantShape| {
+pub(crate) async fn reported_revisions(cluster: &dyn Cluster) -> Result<Vec<ReportedTenant>> {
+    let reported = |shape: EtcdTenantInfo| {
         let revision =
             shape.revision.map(|revision| if shape.state == "loading" { 0 } else { revision });
-        (tenant_of(shape), revision)
+        (to_manifest_tenant(shape), revision)
     };
-    Ok(living_tenants(cluster).await?.into_iter().map(reported).collect())
+    Ok(live_tenants(cluster).await?.into_iter().map(reported).collect())
 }
 
 /// Whether this is the tenant that any request to the etcd port creates, even a health probe, and was never written.
 pub(crate) async fn is_unused_default(
     cluster: &dyn Admin,
-    tenant: &EtcdTenantShape,
+    tenant: &EtcdTenantInfo,
 ) -> Result<bool> {
     if tenant.name != DEFAULT_NAME || cluster.is_tenant_loading(tenant.id).await? {
         return Ok(false);
@@ -149,18 +154,22 @@ pub(crate) async fn load_parts(
     repository: &Repository,
     tenant_id: u32,
     parts: &[EtcdPart],
-    meter: &Meter<'_>,
+    meter: &ProgressMeter<'_>,
 ) -> Result<()> {
     for part in parts {
         cluster.load_tenant(tenant_id, read_part(repository, part).await?).await?;
-        meter.spend(part.file.bytes).await;
+        meter.consume(part.file.bytes).await;
         meter.step();
     }
     Ok(())
 }
 
 /// Ends the load of data of this `revision`.
-pub(crate) async fn open_tenant(cluster: &dyn Admin, tenant_id: u32, revision: i64) -> Result<()> {
+pub(crate) async fn finish_tenant_load(
+    cluster: &dyn Admin,
+    tenant_id: u32,
+    revision: i64,
+) -> Result<()> {
     let revision = first_revision(revision, cluster.client().timestamp().await?.physical_ms());
     cluster.load_tenant(tenant_id, Load { revision, ..Load::default() }).await
 }
@@ -169,7 +178,7 @@ pub(crate) async fn open_tenant(cluster: &dyn Admin, tenant_id: u32, revision: i
 /// current.
 pub fn first_revision(of_source: i64, now_ms: u64) -> i64 {
     let by_clock =
-        REVISION_MIN + now_ms.saturating_sub(REVISIONS_SINCE_MS) as i64 * REVISIONS_PER_MS;
+        REVISION_MIN + now_ms.saturating_sub(REVISION_EPOCH_MS) as i64 * REVISIONS_PER_MS;
     if of_source < by_clock { by_clock } else { of_source.saturating_add(by_clock) }
 }
 
@@ -180,7 +189,7 @@ mod tests {
     #[test]
     fn a_source_that_is_ahead_of_the_clock_is_overtaken_too() {
         let [early, late] =
-            [0, REVISIONS_SINCE_MS + 1].map(|now_ms| first_revision(1 << 50, now_ms));
+            [0, REVISION_EPOCH_MS + 1].map(|now_ms| first_revision(1 << 50, now_ms));
         assert_eq!([early - (1 << 50), late - early], [REVISION_MIN, REVISIONS_PER_MS]);
     }
 }

@@ -12,20 +12,20 @@ use std::time::Duration;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use skerry_proto::types::Ts;
 
-use crate::cluster::Call;
+use crate::cluster::CallFuture;
 use crate::error::{Error, Result};
-use crate::manifest::File;
-use crate::meter::Meter;
-use crate::moment::backup_for;
+use crate::manifest::DataFile;
+use crate::meter::ProgressMeter;
+use crate::moment::first_backup_since;
 use crate::repository::Repository;
 use crate::text::ts_before;
 use crate::verify::verify;
 
 /// Files that are deleted at once.
-const PARALLEL: usize = 16;
+const DELETE_CONCURRENCY: usize = 16;
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Expired {
+pub struct ExpireReport {
     pub backups: usize,
     pub files: usize,
     /// The number of the oldest backup that stays.
@@ -33,36 +33,48 @@ pub struct Expired {
 }
 
 /// Deletes the backups before timestamp `keep_from`. The newest `count` stay in any case, and at least one.
-pub async fn expire(repository: &Repository, keep_from: u64, count: u64) -> Result<Expired> {
-    let numbers = repository.numbers().await?;
+pub async fn expire(repository: &Repository, keep_from: u64, count: u64) -> Result<ExpireReport> {
+    let numbers = repository.backup_numbers().await?;
     let by_count = numbers.last().map_or(0, |last| last.saturating_sub(count.max(1) - 1));
-    let Some(newest) = repository.newest_whole(u64::MAX).await? else {
-        return Ok(Expired { oldest: numbers.first().copied().unwrap_or(0), ..Expired::default() });
+    let Some(newest) = repository.newest_intact_manifest(u64::MAX).await? else {
+        return Ok(ExpireReport {
+            oldest: numbers.first().copied().unwrap_or(0),
+            ..ExpireReport::default()
+        });
     };
     // The log brings an unread tenant up to date only from the last backup that has read it.
     let by_tenants = newest.last_with_all_tenants.unwrap_or(u64::MAX);
-    let by_time = backup_for(repository, keep_from).await?.map_or(u64::MAX, |it| it.number);
-    let Some(oldest) = repository.newest_whole(by_count.min(by_time).min(by_tenants)).await? else {
-        return Ok(Expired { oldest: numbers.first().copied().unwrap_or(0), ..Expired::default() });
+    let by_time = first_backup_since(repository, keep_from).await?.map_or(u64::MAX, |it| it.number);
+    let Some(oldest) =
+        repository.newest_intact_manifest(by_count.min(by_time).min(by_tenants)).await?
+    else {
+        return Ok(ExpireReport {
+            oldest: numbers.first().copied().unwrap_or(0),
+            ..ExpireReport::default()
+        });
     };
 
     let mut spare = repository.data_files().await?;
-    repository.check_is_of_owner(&newest.origin()).await.map_err(nothing_deleted)?;
-    repository.check_present(newest.files().collect(), &spare).await.map_err(nothing_deleted)?;
+    repository.check_matches_owner(&newest.origin()).await.map_err(with_nothing_deleted_advice)?;
+    repository
+        .check_present(newest.files().collect(), &spare)
+        .await
+        .map_err(with_nothing_deleted_advice)?;
 
-    let mut expired = Expired { oldest: oldest.number, ..Expired::default() };
-    repository.note_oldest(oldest.number).await?;
+    let mut expired = ExpireReport { oldest: oldest.number, ..ExpireReport::default() };
+    repository.write_oldest_hint(oldest.number).await?;
     for number in numbers.into_iter().filter(|it| *it < oldest.number) {
         repository.delete_manifest(number).await?;
         expired.backups += 1;
     }
     let needed: BTreeSet<&str> = oldest.files().map(|file| file.name.as_str()).collect();
     spare.retain(|name, _| {
-        File::written_at(name).is_some_and(|ts| ts <= oldest.ts) && !needed.contains(name.as_str())
+        DataFile::written_at(name).is_some_and(|ts| ts <= oldest.ts)
+            && !needed.contains(name.as_str())
     });
     expired.files = spare.len() + repository.expire_log(oldest.ts).await?;
     let deletions = stream::iter(spare.keys()).map(|name| repository.delete_data_file(name));
-    deletions.buffer_unordered(PARALLEL).try_collect::<()>().await?;
+    deletions.buffer_unordered(DELETE_CONCURRENCY).try_collect::<()>().await?;
     Ok(expired)
 }
 
@@ -72,14 +84,14 @@ pub fn verify_and_expire<'a>(
     repository: &'a Repository,
     keep: Duration,
     now_ms: u64,
-    meter: &'a Meter<'_>,
-) -> Call<'a, Expired> {
+    meter: &'a ProgressMeter<'_>,
+) -> CallFuture<'a, ExpireReport> {
     Box::pin(async move {
-        let Some(newest) = repository.newest_whole(u64::MAX).await? else {
-            return Ok(Expired::default());
+        let Some(newest) = repository.newest_intact_manifest(u64::MAX).await? else {
+            return Ok(ExpireReport::default());
         };
         if let Some(error) = verify(repository, Some(newest.number), meter).await?.corrupted.pop() {
-            return Err(nothing_deleted(error));
+            return Err(with_nothing_deleted_advice(error));
         }
 
         // Either clock may be wrong, so take the one that deletes less.
@@ -88,6 +100,6 @@ pub fn verify_and_expire<'a>(
     })
 }
 
-fn nothing_deleted(error: Error) -> Error {
+fn with_nothing_deleted_advice(error: Error) -> Error {
     error.with_advice("Nothing was deleted, because an older backup may be the only good one; make a new backup first")
 }

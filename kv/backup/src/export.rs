@@ -8,43 +8,43 @@ use skerry_proto::region::{KeyBounds, is_before_end};
 use skerry_proto::backuppb::{ExportRequest, Space, Sum};
 
 use crate::cluster::Cluster;
+use crate::cursor::{ExportCursor, FILE_PAGES_MAX};
 use crate::cut::Cut;
 use crate::error::{Error, Result};
-use crate::jobs::{Job, Workers};
-use crate::manifest::{File, Gap, Piece, is_raw};
-use crate::meter::Meter;
-use crate::pages::{FILE_PAGES_MAX, Pages};
-use crate::range::id_of;
+use crate::jobs::{Job, StoreWorkers};
+use crate::manifest::{DataFile, Gap, Piece, is_raw};
+use crate::meter::ProgressMeter;
+use crate::range::keyspace_to_id;
 use crate::repository::Repository;
 
 /// A piece with more layers is read anew, so that manifests and restores do not grow with the number of backups.
 const LAYERS_MAX: usize = 64;
 
 /// A range that no backup has read yet, or a piece of an earlier one.
-pub(crate) enum Task {
+pub(crate) enum ExportTask {
     Read(Space, Bytes, Bytes),
     Update(Piece),
 }
 
-impl Task {
+impl ExportTask {
     pub(crate) fn bounds(&self) -> KeyBounds<'_> {
         match self {
-            Task::Read(_, start, end) => KeyBounds::new(start, end),
-            Task::Update(piece) => piece.bounds(),
+            ExportTask::Read(_, start, end) => KeyBounds::new(start, end),
+            ExportTask::Update(piece) => piece.bounds(),
         }
     }
 }
 
-/// The result of a [`Task`].
-pub(crate) struct Exported {
+/// The result of a [`ExportTask`].
+pub(crate) struct ExportOutput {
     /// They cover the task's range.
     pub(crate) pieces: Vec<Piece>,
-    pub(crate) past: Past,
+    pub(crate) history: PieceHistory,
     pub(crate) gaps: Vec<Gap>,
 }
 
 /// How the moments before the backup's timestamp can be restored in a task's range.
-pub(crate) enum Past {
+pub(crate) enum PieceHistory {
     /// From the new pieces, as far back as before.
     Kept,
     Retired(Vec<Piece>),
@@ -55,33 +55,43 @@ pub(crate) enum Past {
 pub(crate) struct Exporter<'a> {
     pub(crate) cluster: &'a dyn Cluster,
     pub(crate) repository: &'a Repository,
-    pub(crate) meter: &'a Meter<'a>,
+    pub(crate) meter: &'a ProgressMeter<'a>,
     pub(crate) cut: &'a Cut,
-    pub(crate) workers: &'a Workers,
+    pub(crate) workers: &'a StoreWorkers,
 }
 
 impl Exporter<'_> {
     /// Carries out a task, unless a range deletion after the backup's timestamp may have taken some of its keys.
-    pub(crate) async fn run(&self, task: Task) -> Result<Result<Exported, RangeDeletion>> {
+    pub(crate) async fn run(
+        &self,
+        task: ExportTask,
+    ) -> Result<Result<ExportOutput, RangeDeletion>> {
         let (space, after) = match &task {
-            Task::Read(space, ..) => (*space, self.cut.ts),
-            Task::Update(piece) => (piece.space, piece.until),
+            ExportTask::Read(space, ..) => (*space, self.cut.ts),
+            ExportTask::Update(piece) => (piece.space, piece.until),
         };
         let [start, end] = [task.bounds().start, task.bounds().end].map(Bytes::copy_from_slice);
-        let read = async |past| {
+        let read = async |history| {
             let pieces = self.read(space, start.clone(), end.clone(), self.cut.ts).await?;
-            Ok(Exported { pieces, past, gaps: Vec::new() })
+            Ok(ExportOutput { pieces, history, gaps: Vec::new() })
         };
         let exported = match task {
-            Task::Read(..) => read(Past::Kept).await,
-            Task::Update(piece) if is_raw(space) => match self.add_layer(piece.clone()).await? {
-                (raised, true) if !is_worn(&raised) => {
-                    Ok(Exported { pieces: vec![raised], past: Past::Kept, gaps: Vec::new() })
-                }
-                _ => read(Past::Retired(vec![Piece { until: self.cut.ts, ..piece }])).await,
+            ExportTask::Read(..) => read(PieceHistory::Kept).await,
+            ExportTask::Update(piece) if is_raw(space) => match self
+                .add_layer(piece.clone())
+                .await?
+            {
+                (raised, true) if !needs_rewrite(&raised) => Ok(ExportOutput {
+                    pieces: vec![raised],
+                    history: PieceHistory::Kept,
+                    gaps: Vec::new(),
+                }),
+                _ => read(PieceHistory::Retired(vec![Piece { until: self.cut.ts, ..piece }])).await,
             },
-            Task::Update(piece) => match self.update(piece).await {
-                Err(Error::Cluster(skerry_client::Error::TooOld(_))) => read(Past::Lost).await,
+            ExportTask::Update(piece) => match self.update(piece).await {
+                Err(Error::Cluster(skerry_client::Error::TooOld(_))) => {
+                    read(PieceHistory::Lost).await
+                }
                 updated => updated,
             },
         };
@@ -107,7 +117,7 @@ impl Exporter<'_> {
     }
 
     /// Brings a transactional piece up to date. If keys have vanished from its past, all of it gets a gap.
-    async fn update(&self, old: Piece) -> Result<Exported> {
+    async fn update(&self, old: Piece) -> Result<ExportOutput> {
         let (mut pieces, mut retired, mut gaps) = (Vec::new(), Vec::new(), Vec::new());
         let (raised, is_intact) = self.add_layer(old.clone()).await?;
         let mut raised = vec![raised];
@@ -122,7 +132,7 @@ impl Exporter<'_> {
             retired.push(Piece { until: from, ..old });
         }
         for piece in raised {
-            if is_worn(&piece) {
+            if needs_rewrite(&piece) {
                 pieces.extend(
                     self.read(piece.space, piece.start.clone(), piece.end.clone(), self.cut.ts)
                         .await?,
@@ -132,12 +142,12 @@ impl Exporter<'_> {
                 pieces.push(piece);
             }
         }
-        Ok(Exported { pieces, past: Past::Retired(retired), gaps })
+        Ok(ExportOutput { pieces, history: PieceHistory::Retired(retired), gaps })
     }
 
     /// Reads a range in full as of `ts`, into pieces of one file each.
     async fn read(&self, space: Space, start: Bytes, end: Bytes, ts: u64) -> Result<Vec<Piece>> {
-        let (mut pages, mut pieces) = (self.pages(space, start, end), Vec::new());
+        let (mut pages, mut pieces) = (self.new_cursor(space, start, end), Vec::new());
         pages.request.ts = ts;
         while !pages.is_done {
             let start = pages.request.start.clone();
@@ -153,8 +163,9 @@ impl Exporter<'_> {
 
     /// Adds the changes to a piece. Also returns whether its layers then hold the truth.
     async fn add_layer(&self, mut piece: Piece) -> Result<(Piece, bool)> {
-        let mut pages =
-            self.pages(piece.space, piece.start.clone(), piece.end.clone()).after(&piece);
+        let mut pages = self
+            .new_cursor(piece.space, piece.start.clone(), piece.end.clone())
+            .incremental_from(&piece);
         let mut layer = Vec::new();
         while !pages.is_done {
             layer.extend(self.next_file(&mut pages).await?);
@@ -170,12 +181,12 @@ impl Exporter<'_> {
         Ok((piece, is_intact))
     }
 
-    fn pages(&self, space: Space, start: Bytes, end: Bytes) -> Pages {
+    fn new_cursor(&self, space: Space, start: Bytes, end: Bytes) -> ExportCursor {
         let (space, ts, cut) = (space.into(), self.cut.ts, self.cut.id);
-        Pages::new(ExportRequest { space, start, end, ts, cut, ..ExportRequest::default() })
+        ExportCursor::new(ExportRequest { space, start, end, ts, cut, ..ExportRequest::default() })
     }
 
-    async fn next_file(&self, pages: &mut Pages) -> Result<Option<File>> {
+    async fn next_file(&self, pages: &mut ExportCursor) -> Result<Option<DataFile>> {
         let regions = self.cut.regions_from(&pages.request.start).iter().take(FILE_PAGES_MAX);
         let inside =
             regions.take_while(|(region, _)| is_before_end(&region.start_key, &pages.request.end));
@@ -184,13 +195,13 @@ impl Exporter<'_> {
         let (client, store) = (self.cluster.client(), self.cut.store_at(&pages.request.start));
         let job = || Job::WriteFile {
             pages: pages.encode_to_vec(),
-            keyspace: id_of(client.keyspace()),
+            keyspace: keyspace_to_id(client.keyspace()),
             ts: self.cut.ts,
             holders: holders.clone(),
         };
         if let Some((advanced, file)) =
-            self.workers.run::<(Vec<u8>, Option<File>)>(store, job, self.meter).await
-            && let Ok(advanced) = Pages::decode(&advanced[..])
+            self.workers.run::<(Vec<u8>, Option<DataFile>)>(store, job, self.meter).await
+            && let Ok(advanced) = ExportCursor::decode(&advanced[..])
             && self.workers.has_written(store, file.as_ref(), self.repository).await
         {
             *pages = advanced;
@@ -201,7 +212,7 @@ impl Exporter<'_> {
 }
 
 /// Whether reading the piece anew is cheaper than carrying its layers on.
-fn is_worn(piece: &Piece) -> bool {
+fn needs_rewrite(piece: &Piece) -> bool {
     let first: u64 = piece.layers[0].iter().map(|file| file.bytes).sum();
     let all: u64 = piece.files().map(|file| file.bytes).sum();
     all > 2 * first || piece.layers.len() > LAYERS_MAX

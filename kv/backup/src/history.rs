@@ -7,15 +7,15 @@ use bytes::Bytes;
 use object_store::path::Path;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use skerry_scheduler::state::history::Stamp;
+use skerry_scheduler::state::history::HistoryStamp;
 
 use crate::error::{Error, Result};
 use crate::manifest::Manifest;
 use crate::planted::planted;
 use crate::repository::Repository;
 
-pub(crate) const OWNER: &str = "owner";
-const PROMOTED: &str = "promoted";
+pub(crate) const OWNER_FILE: &str = "owner";
+const PROMOTED_FILE: &str = "promoted";
 
 /// The cluster that has written an object, and the point in its history.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,7 +24,7 @@ pub struct Origin {
     pub name: String,
     pub cluster_id: u64,
     /// Version 0.1.0 writes none.
-    pub stamp: Option<Stamp>,
+    pub stamp: Option<HistoryStamp>,
     /// A timestamp of when it was written.
     pub ts: u64,
 }
@@ -65,11 +65,11 @@ impl Manifest {
 impl Repository {
     /// Returns the cluster that has claimed the location. Version 0.1.0 claims none.
     pub(crate) async fn owner(&self) -> Result<Option<Origin>> {
-        self.read_marker(OWNER).await
+        self.read_marker(OWNER_FILE).await
     }
 
     /// Like [`Repository::owner`], but takes a corrupted file for a missing one. Every object has its origin too.
-    pub(crate) async fn whole_owner(&self) -> Result<Option<Origin>> {
+    pub(crate) async fn intact_owner(&self) -> Result<Option<Origin>> {
         match self.owner().await {
             Err(Error::Corrupted { .. }) => Ok(None),
             other => other,
@@ -77,20 +77,20 @@ impl Repository {
     }
 
     /// Fails if an object is not of the history that has claimed the location.
-    pub(crate) async fn check_is_of_owner(&self, origin: &Origin) -> Result<()> {
-        match self.whole_owner().await? {
+    pub(crate) async fn check_matches_owner(&self, origin: &Origin) -> Result<()> {
+        match self.intact_owner().await? {
             Some(owner) => origin.check_same_history(&owner),
             None => Ok(()),
         }
     }
 
     pub async fn promotion(&self) -> Result<Option<Promotion>> {
-        self.read_marker(PROMOTED).await
+        self.read_marker(PROMOTED_FILE).await
     }
 
     /// Returns `false` if another standby was promoted first.
     pub(crate) async fn record_promotion(&self, promotion: Promotion) -> Result<bool> {
-        self.create(&PROMOTED.into(), self.encode_marker(&promotion)?).await
+        self.create(&PROMOTED_FILE.into(), self.encode_marker(&promotion)?).await
     }
 
     pub(crate) fn encode_marker(&self, value: &impl Serialize) -> Result<Bytes> {
@@ -102,6 +102,7 @@ impl Repository {
         let path = Path::from(name);
         let Some(content) = self.get(&path).await? else { return Ok(None) };
         let json = self.clone().with_key(None).unseal(&path, &content)?;
-        serde_json::from_slice(&json).map_err(|error| self.corrupted(&path, &error.to_string()))
+        serde_json::from_slice(&json)
+            .map_err(|error| self.corruption_error(&path, &error.to_string()))
     }
 }

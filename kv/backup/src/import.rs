@@ -15,26 +15,26 @@ use skerry_proto::backuppb::Space;
 
 use crate::error::{Error, Result};
 use crate::manifest::is_raw;
-use crate::meter::Meter;
-use crate::range::Keys;
+use crate::meter::ProgressMeter;
+use crate::range::KeySelection;
 use crate::target::{
-    Checkpoint, Pair, REGION_BYTES, Scheduler, Target, WallClock, batch_bytes, split_near,
+    Checkpoint, Pair, REGION_BYTES, RestoreHooks, Target, WallClock, batch_bytes, split_near,
 };
 
 /// Batches in flight.
-const PARALLEL: usize = 4;
+const BATCH_CONCURRENCY: usize = 4;
 /// The protocol returns one TTL per request. This many are in flight.
-const TTLS_TOGETHER: usize = 64;
+const TTL_CONCURRENCY: usize = 64;
 /// A pair that expires within this time may be gone on one side only.
 const EXPIRY_MARGIN_SECONDS: u64 = 60;
 
 /// Pairs that can be read more than once.
-pub trait Source {
-    fn pairs<'a>(&'a self, keys: &'a Keys) -> LocalBoxStream<'a, Result<Pair>>;
+pub trait PairSource {
+    fn pairs<'a>(&'a self, keys: &'a KeySelection) -> LocalBoxStream<'a, Result<Pair>>;
 }
 
 /// One keyspace of a running cluster.
-pub struct Running {
+pub struct ClusterSource {
     pub client: Client,
     /// The transaction whose snapshot is read, if transactional pairs are wanted.
     pub snapshot: Option<Transaction>,
@@ -43,20 +43,20 @@ pub struct Running {
     pub now_seconds: WallClock,
 }
 
-impl Source for Running {
-    fn pairs<'a>(&'a self, keys: &'a Keys) -> LocalBoxStream<'a, Result<Pair>> {
+impl PairSource for ClusterSource {
+    fn pairs<'a>(&'a self, keys: &'a KeySelection) -> LocalBoxStream<'a, Result<Pair>> {
         let transactional = stream::iter(&self.snapshot).flat_map(|it| it.stream(&keys.scan()));
         let transactional = transactional.map(|found| {
             let (key, value) = found?;
             Ok(Pair { space: Space::Transactional, key, value: value.into(), expires_at: 0 })
         });
         let raw = stream::iter(self.with_raw.then(|| self.client.stream(&keys.scan()))).flatten();
-        let raw = raw.map(|found| self.raw_pair(found)).buffered(TTLS_TOGETHER);
+        let raw = raw.map(|found| self.raw_pair(found)).buffered(TTL_CONCURRENCY);
         transactional.chain(raw).boxed_local()
     }
 }
 
-impl Running {
+impl ClusterSource {
     async fn raw_pair(&self, found: skerry_client::Result<skerry_client::Pair>) -> Result<Pair> {
         let (key, value) = found?;
         let ttl = match self.with_ttls {
@@ -79,27 +79,27 @@ impl Running {
 
 /// Copies the source's pairs to the target, and compares them. Returns how many it wrote.
 pub fn import<'a>(
-    source: &'a dyn Source,
+    source: &'a dyn PairSource,
     target: &'a Target<'_>,
-    scheduler: &'a dyn Scheduler,
+    scheduler: &'a dyn RestoreHooks,
     from: Checkpoint,
-    meter: &'a Meter<'_>,
+    meter: &'a ProgressMeter<'_>,
 ) -> LocalBoxFuture<'a, Result<u64>> {
     Box::pin(async move {
         let (copied, compared) =
             (copy(source, target, scheduler, from, meter).await?, Cell::new(0));
-        meter.begin("comparing keys", 0);
+        meter.begin_stage("comparing keys", 0);
         let comparisons = chunks(source, target.keys, meter).map_ok(|pairs| {
-            compared.set(compared.get() + lasting(&pairs));
+            compared.set(compared.get() + count_without_ttl(&pairs));
             compare(target, pairs, meter)
         });
-        comparisons.try_buffer_unordered(PARALLEL).try_collect::<()>().await?;
+        comparisons.try_buffer_unordered(BATCH_CONCURRENCY).try_collect::<()>().await?;
         let (Checkpoint { done: copied, pairs }, compared) = (copied, compared.get());
         match copied == compared {
             true => Ok(pairs),
-            false => {
-                Err(differs(&format!("{copied} keys were copied, and the source has {compared}")))
-            }
+            false => Err(mismatch_error(&format!(
+                "{copied} keys were copied, and the source has {compared}"
+            ))),
         }
     })
 }
@@ -115,17 +115,17 @@ pub async fn check_count(
         found += target.count(are_raw).await?;
     }
     match found > pairs {
-        true => Err(differs(&format!("the copy has {found} keys, and the source {pairs}"))),
+        true => Err(mismatch_error(&format!("the copy has {found} keys, and the source {pairs}"))),
         false => Ok(()),
     }
 }
 
 async fn copy(
-    source: &dyn Source,
+    source: &dyn PairSource,
     target: &Target<'_>,
-    scheduler: &dyn Scheduler,
+    scheduler: &dyn RestoreHooks,
     from: Checkpoint,
-    meter: &Meter<'_>,
+    meter: &ProgressMeter<'_>,
 ) -> Result<Checkpoint> {
     let (read, unsplit_bytes) = (Cell::new(0), Cell::new(0));
     let prepare = async |mut pairs: Vec<Pair>| {
@@ -142,12 +142,13 @@ async fn copy(
         let (done, skipped) = (read.get(), (count - pairs.len()) as u64);
         Ok(async move { Ok((done, skipped + target.write(pairs, meter).await?)) })
     };
-    meter.begin("copying keys", 0);
-    let writes = chunks(source, target.keys, meter).and_then(&prepare).try_buffered(PARALLEL);
+    meter.begin_stage("copying keys", 0);
+    let writes =
+        chunks(source, target.keys, meter).and_then(&prepare).try_buffered(BATCH_CONCURRENCY);
     let note = async |before: Checkpoint, (done, pairs)| {
         let reached = Checkpoint { done, pairs: before.pairs + pairs };
         if done > from.done {
-            scheduler.save(reached);
+            scheduler.save_checkpoint(reached);
         }
         Ok(reached)
     };
@@ -155,7 +156,7 @@ async fn copy(
 }
 
 /// Only pairs that never expire can be counted on every pass.
-fn lasting(pairs: &[Pair]) -> u64 {
+fn count_without_ttl(pairs: &[Pair]) -> u64 {
     pairs.iter().filter(|pair| pair.expires_at == 0).count() as u64
 }
 
@@ -165,9 +166,9 @@ fn size_of_pairs(pairs: &[Pair]) -> u64 {
 
 /// Returns the source's pairs in chunks that each nearly fill a write.
 fn chunks<'a>(
-    source: &'a dyn Source,
-    keys: &'a Keys,
-    meter: &Meter<'_>,
+    source: &'a dyn PairSource,
+    keys: &'a KeySelection,
+    meter: &ProgressMeter<'_>,
 ) -> LocalBoxStream<'a, Result<Vec<Pair>>> {
     let bytes_min = batch_bytes(meter) / 8 * 7;
     let chunks = stream::try_unfold(source.pairs(keys).fuse(), move |mut pairs| async move {
@@ -183,28 +184,28 @@ fn chunks<'a>(
     chunks.boxed_local()
 }
 
-async fn compare(target: &Target<'_>, pairs: Vec<Pair>, meter: &Meter<'_>) -> Result<()> {
+async fn compare(target: &Target<'_>, pairs: Vec<Pair>, meter: &ProgressMeter<'_>) -> Result<()> {
     let keys = |are_raw: bool| -> Vec<Vec<u8>> {
         let of_kind = pairs.iter().filter(|pair| is_raw(pair.space) == are_raw);
-        of_kind.map(|pair| target.keys.renamed(&pair.key)).collect()
+        of_kind.map(|pair| target.keys.rewrite_key(&pair.key)).collect()
     };
     let raw = target.client.get_many(keys(true)).await?;
     let transactional = target.client.begin().await?.get_many(keys(false)).await?;
     let expired = 1..(target.now_seconds)() + EXPIRY_MARGIN_SECONDS;
     for Pair { space, key, value, expires_at } in &pairs {
         let found = if is_raw(*space) { &raw } else { &transactional };
-        if found.get(&target.keys.renamed(key)).is_none_or(|it| it != value)
+        if found.get(&target.keys.rewrite_key(key)).is_none_or(|it| it != value)
             && !expired.contains(expires_at)
         {
-            return Err(differs(&format!("key \"{}\" differs", key.escape_ascii())));
+            return Err(mismatch_error(&format!("key \"{}\" differs", key.escape_ascii())));
         }
     }
     meter.step();
-    meter.spend(size_of_pairs(&pairs)).await;
+    meter.consume(size_of_pairs(&pairs)).await;
     Ok(())
 }
 
-fn differs(how: &str) -> Error {
+fn mismatch_error(how: &str) -> Error {
     Error::Refused(format!(
         "the copy is not equal to its source: {how}. Stop all writes to both, delete the copy, and import again"
     ))

@@ -9,7 +9,7 @@
 //! **Invariants.**
 //!
 //! 1. A job may run twice. Only the tool writes manifests, so a file whose response was lost is merely spare.
-//! 2. A restore does not end while a job of it may still write ([`Workers::settle`]).
+//! 2. A restore does not end while a job of it may still write ([`StoreWorkers::wait_for_lost_jobs`]).
 //!
 //! Checked by `stores_move_the_files_of_an_object_store_and_keep_no_secret` and
 //! `settling_outlasts_a_job_whose_response_was_lost`.
@@ -29,10 +29,10 @@ use skerry_proto::kvrpcpb::Context;
 use skerry_proto::types::StoreId;
 
 use crate::access;
-use crate::manifest::{FORMAT, File, Manifest, Piece};
-use crate::meter::Meter;
-use crate::range::Keys;
-use crate::repository::{Repository, folder_of};
+use crate::manifest::{DataFile, MANIFEST_FORMAT, Manifest, Piece};
+use crate::meter::ProgressMeter;
+use crate::range::KeySelection;
+use crate::repository::{Repository, local_directory};
 
 /// The jobs that one store runs at once. Each holds a few files in memory.
 pub const STORE_JOBS_MAX: usize = 4;
@@ -40,14 +40,14 @@ pub const STORE_JOBS_MAX: usize = 4;
 pub const JOB_TIMEOUT: Duration = Duration::from_secs(30);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(35);
 /// For how long a store gets no job after it has failed one.
-const SPARED_FOR: Duration = Duration::from_secs(300);
+const FAILED_STORE_BACKOFF: Duration = Duration::from_secs(300);
 /// The most jobs in flight, and those that the tool runs at once if there are no stores for them.
-const PARALLEL_MAX: usize = 64;
-const PARALLEL_MIN: usize = 6;
+const CONCURRENCY_MAX: usize = 64;
+const CONCURRENCY_MIN: usize = 6;
 
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Job {
-    /// See [`crate::pages::Pages::next_file`].
+    /// See [`crate::cursor::Pages::next_file`].
     WriteFile {
         pages: Vec<u8>,
         keyspace: Option<u32>,
@@ -65,7 +65,7 @@ pub(crate) struct PieceJob {
     pub(crate) piece: Piece,
     pub(crate) ts: u64,
     pub(crate) keyspaces: Option<Vec<Option<u32>>>,
-    pub(crate) keys: Keys,
+    pub(crate) keys: KeySelection,
     pub(crate) targets: Vec<JobTarget>,
 }
 
@@ -79,30 +79,32 @@ pub(crate) struct JobTarget {
 
 /// The stores that take the jobs of one command. By default there are none.
 #[derive(Default)]
-pub struct Workers {
+pub struct StoreWorkers {
     cluster: Option<(Client, JobRequest)>,
     /// Each with the time until which it is spared.
     stores: RefCell<BTreeMap<StoreId, Duration>>,
     /// The stores of which a file was found in the repository.
-    proven: RefCell<BTreeSet<StoreId>>,
+    verified_stores: RefCell<BTreeSet<StoreId>>,
     /// Until then a job whose response was lost may be running.
-    unsettled_until: Cell<Duration>,
-    done: Cell<u64>,
-    trouble: RefCell<Option<String>>,
+    lost_jobs_deadline: Cell<Duration>,
+    completed_jobs: Cell<u64>,
+    fallback_reason: RefCell<Option<String>>,
 }
 
-impl Workers {
+impl StoreWorkers {
     /// `stores` are those to which secrets may be sent.
     pub fn new(
         repository: &Repository,
         client: &Client,
         cluster_id: u64,
         stores: &[StoreId],
-    ) -> Workers {
-        let without =
-            |trouble: Option<String>| Workers { trouble: trouble.into(), ..Workers::default() };
+    ) -> StoreWorkers {
+        let without = |trouble: Option<String>| StoreWorkers {
+            fallback_reason: trouble.into(),
+            ..StoreWorkers::default()
+        };
         let access = match access::encode(repository) {
-            _ if folder_of(repository.location()).is_some() => return without(None),
+            _ if local_directory(repository.location()).is_some() => return without(None),
             _ if stores.is_empty() => {
                 return without(Some("credentials go to other machines only with TLS".to_string()));
             }
@@ -115,25 +117,25 @@ impl Workers {
             job: Bytes::new(),
         };
         let stores = RefCell::new(stores.iter().map(|store| (*store, Duration::ZERO)).collect());
-        Workers { cluster: Some((client.clone(), request)), stores, ..Workers::default() }
+        StoreWorkers { cluster: Some((client.clone(), request)), stores, ..StoreWorkers::default() }
     }
 
     /// Returns the number of jobs that stores have done.
-    pub fn done(&self) -> u64 {
-        self.done.get()
+    pub fn completed_jobs(&self) -> u64 {
+        self.completed_jobs.get()
     }
 
     /// Returns why files of an object store went through this process, if any did.
-    pub fn trouble(&self) -> Option<String> {
-        self.trouble.borrow().clone()
+    pub fn fallback_reason(&self) -> Option<String> {
+        self.fallback_reason.borrow().clone()
     }
 
-    pub(crate) fn parallel(&self) -> usize {
-        (STORE_JOBS_MAX * self.stores.borrow().len()).clamp(PARALLEL_MIN, PARALLEL_MAX)
+    pub(crate) fn concurrency(&self) -> usize {
+        (STORE_JOBS_MAX * self.stores.borrow().len()).clamp(CONCURRENCY_MIN, CONCURRENCY_MAX)
     }
 
     /// Returns the stores in turn.
-    pub(crate) fn any(&self, turn: usize) -> Option<StoreId> {
+    pub(crate) fn round_robin_store(&self, turn: usize) -> Option<StoreId> {
         let stores = self.stores.borrow();
         stores.keys().nth(turn.checked_rem(stores.len())?).copied()
     }
@@ -148,14 +150,16 @@ impl Workers {
         &self,
         store: StoreId,
         job: impl FnOnce() -> Job,
-        meter: &Meter<'_>,
+        meter: &ProgressMeter<'_>,
     ) -> Option<T> {
         let (client, request) = self.cluster.as_ref()?;
         let now = client.transport().now();
         if *self.stores.borrow().get(&store)? > now {
             return None;
         }
-        let job = serde_json::to_vec(&(FORMAT, job())).expect("its maps have text as keys").into();
+        let job = serde_json::to_vec(&(MANIFEST_FORMAT, job()))
+            .expect("its maps have text as keys")
+            .into();
         let output = match client
             .run_backup_job(store, JobRequest { job, ..request.clone() }, RESPONSE_TIMEOUT)
             .await
@@ -166,14 +170,15 @@ impl Workers {
             Ok(response) => Err(response.error),
             Err(error) => {
                 if let skerry_client::Error::Unknown(_) = error {
-                    self.unsettled_until.update(|until| until.max(now + RESPONSE_TIMEOUT));
+                    self.lost_jobs_deadline.update(|until| until.max(now + RESPONSE_TIMEOUT));
                 }
                 Err(error.to_string())
             }
         };
-        let (output, bytes): (T, u64) = output.map_err(|reason| self.spare(store, &reason)).ok()?;
-        self.done.update(|done| done + 1);
-        meter.spend(bytes).await;
+        let (output, bytes): (T, u64) =
+            output.map_err(|reason| self.mark_failed(store, &reason)).ok()?;
+        self.completed_jobs.update(|done| done + 1);
+        meter.consume(bytes).await;
         Some(output)
     }
 
@@ -181,39 +186,41 @@ impl Workers {
     pub(crate) async fn has_written(
         &self,
         store: StoreId,
-        file: Option<&File>,
+        file: Option<&DataFile>,
         repository: &Repository,
     ) -> bool {
-        let Some(file) = file.filter(|_| !self.proven.borrow().contains(&store)) else {
+        let Some(file) = file.filter(|_| !self.verified_stores.borrow().contains(&store)) else {
             return true;
         };
-        let found = repository.checked(file).await;
+        let found = repository.read_verified(file).await;
         match &found {
-            Ok(_) => _ = self.proven.borrow_mut().insert(store),
-            Err(error) => self.spare(store, &error.to_string()),
+            Ok(_) => _ = self.verified_stores.borrow_mut().insert(store),
+            Err(error) => self.mark_failed(store, &error.to_string()),
         }
         found.is_ok()
     }
 
     /// Waits until the jobs whose responses were lost have ended.
-    pub async fn settle(&self) {
+    pub async fn wait_for_lost_jobs(&self) {
         if let Some((client, _)) = &self.cluster {
             client
                 .transport()
-                .sleep(self.unsettled_until.get().saturating_sub(client.transport().now()))
+                .sleep(self.lost_jobs_deadline.get().saturating_sub(client.transport().now()))
                 .await;
         }
     }
 
-    fn spare(&self, store: StoreId, reason: &str) {
+    fn mark_failed(&self, store: StoreId, reason: &str) {
         let now = self.cluster.as_ref().map(|(client, _)| client.transport().now());
-        self.stores.borrow_mut().insert(store, now.unwrap_or_default() + SPARED_FOR);
-        self.trouble.borrow_mut().get_or_insert_with(|| format!("store {}: {reason}", store.get()));
+        self.stores.borrow_mut().insert(store, now.unwrap_or_default() + FAILED_STORE_BACKOFF);
+        self.fallback_reason
+            .borrow_mut()
+            .get_or_insert_with(|| format!("store {}: {reason}", store.get()));
     }
 }
 
 /// Orders work so that its groups take turns.
-pub(crate) fn in_turns<T, G: Ord>(work: Vec<T>, group_of: impl Fn(&T) -> G) -> Vec<T> {
+pub(crate) fn interleave_by<T, G: Ord>(work: Vec<T>, group_of: impl Fn(&T) -> G) -> Vec<T> {
     let mut counts = BTreeMap::new();
     let with_turn =
         |it| (*counts.entry(group_of(&it)).and_modify(|count| *count += 1).or_insert(0_usize), it);
@@ -268,15 +275,15 @@ mod tests {
     fn settling_outlasts_a_job_whose_response_was_lost() {
         let (clock, store) = (ManualClock::at(0), StoreId::new(1));
         let client = Client::new(Arc::new(Lossy(clock.clone())), None);
-        let workers = Workers {
+        let workers = StoreWorkers {
             cluster: Some((client, JobRequest::default())),
             stores: RefCell::new([(store, Duration::ZERO)].into()),
-            ..Workers::default()
+            ..StoreWorkers::default()
         };
         let job = || Job::WriteFile { pages: vec![], keyspace: None, ts: 1, holders: vec![] };
-        assert_eq!(block_on(workers.run::<()>(store, job, &Meter::silent())), None);
+        assert_eq!(block_on(workers.run::<()>(store, job, &ProgressMeter::silent())), None);
         assert!(clock.monotonic() < JOB_TIMEOUT);
-        block_on(workers.settle());
+        block_on(workers.wait_for_lost_jobs());
         assert!(clock.monotonic() > JOB_TIMEOUT);
     }
 }

@@ -42,7 +42,7 @@
 //! | `error`, `planted`, `meter`, `text` | the errors; the bugs that a test plants; progress and its rate; messages |
 //! | `manifest`, `encryption` | the contents of a backup; its key |
 //! | `repository`, `range` | the folder or bucket; ranges of keys |
-//! | `history`, `cut`, `pages` | whose history a location holds; the raw pairs' moment; read one file of a piece |
+//! | `history`, `cut`, `cursor` | whose history a location holds; the raw pairs' moment; read one file of a piece |
 //! | `moment`, `target` | read the pairs of one moment; write pairs to a cluster |
 //! | `access` | what a store needs to open a repository |
 //! | `jobs` | has stores write and read the files in an object store |
@@ -53,7 +53,7 @@
 //! | `verify`, `inspect` | check backups; find the recovery point. Neither needs a cluster |
 //! | `draft`, `expire` | the manifest of a backup under way; delete old backups |
 //! | `create`, `restore`, `import` | make a backup; restore one; copy from another cluster |
-//! | `service`, `serve`, `plain` | run the schedule; run a job on a store; copy from and to lines of JSON |
+//! | `service`, `serve`, `json_lines` | run the schedule; run a job on a store; copy from and to lines of JSON |
 //! | `omissions` | lists the data that such a copy leaves out |
 //! | `standby` | follows the log in a second cluster, and promotes that |
 //!
@@ -78,6 +78,7 @@
 pub mod access;
 pub mod cluster;
 pub mod create;
+mod cursor;
 mod cut;
 mod draft;
 pub mod encryption;
@@ -89,14 +90,13 @@ pub mod history;
 pub mod import;
 pub mod inspect;
 pub mod jobs;
+pub mod json_lines;
 pub mod log;
 pub mod manifest;
 pub mod meter;
 pub mod moment;
 pub mod omissions;
 mod owner;
-mod pages;
-pub mod plain;
 pub mod planted;
 pub mod range;
 pub mod repository;
@@ -110,8 +110,8 @@ mod tests;
 pub mod text;
 pub mod verify;
 
-pub use error::{Error, NotOwner, Result};
+pub use error::{Error, OwnershipError, Result};
 pub use manifest::Manifest;
-pub use meter::Meter;
+pub use meter::ProgressMeter;
 pub use moment::Moment;
 pub use repository::Repository;

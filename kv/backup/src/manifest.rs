@@ -9,13 +9,13 @@ use skerry_proto::backuppb::{Space, Span, Sum};
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::KeyspaceId;
 use skerry_scheduler::state::backup::OnlineSettings;
-use skerry_scheduler::state::history::Stamp;
+use skerry_scheduler::state::history::HistoryStamp;
 
 use crate::error::Error;
-use crate::text::some_of;
+use crate::text::join_truncated;
 
 /// The number of this format. A manifest with a higher one is refused.
-pub const FORMAT: u32 = 4;
+pub const MANIFEST_FORMAT: u32 = 4;
 /// The format of a manifest without etcd tenants, which the release before can read.
 pub(crate) const FORMAT_WITHOUT_ETCD: u32 = 3;
 
@@ -27,14 +27,14 @@ pub struct Manifest {
     pub number: u64,
     pub cluster_id: u64,
     /// Its place in the history of that cluster. Version 0.1.0 writes none.
-    pub stamp: Option<Stamp>,
+    pub stamp: Option<HistoryStamp>,
     /// The timestamp of the backup.
     pub ts: u64,
     /// The timestamp of the backup before, if every moment since then can be restored.
     pub since: Option<u64>,
     /// Whether it was told to share no file with earlier backups.
     pub is_full: bool,
-    pub cluster: About,
+    pub cluster: ClusterMetadata,
     /// They cover all keys of each space, in order.
     pub pieces: Vec<Piece>,
     /// Pieces that were replaced after `since`. Only earlier moments than `ts` need them.
@@ -80,7 +80,7 @@ pub struct KeyspaceSettings {
 /// What a backup records about its cluster besides the data.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct About {
+pub struct ClusterMetadata {
     /// The ids of its keyspaces by name. A cluster of API V1 has none.
     pub keyspaces: BTreeMap<String, u32>,
     pub keyspace_settings: BTreeMap<String, KeyspaceSettings>,
@@ -112,14 +112,14 @@ pub struct Piece {
     pub pairs: u64,
     pub hash: u64,
     /// The oldest first. The files of one layer are in key order.
-    pub layers: Vec<Vec<File>>,
+    pub layers: Vec<Vec<DataFile>>,
     /// They cover its range, unless there are none. Only the next backup needs them.
     #[serde(default, skip_serializing_if = "Vec::is_empty", with = "spans_in_base64")]
     pub spans: Vec<Span>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct File {
+pub struct DataFile {
     /// The timestamp of the backup that wrote it, a dash, and its SHA-256.
     pub name: String,
     /// The size of its keys and values.
@@ -148,7 +148,7 @@ pub struct EtcdTenant {
 pub struct EtcdPart {
     #[serde(with = "in_base64")]
     pub digest: Bytes,
-    pub file: File,
+    pub file: DataFile,
 }
 
 impl KeyspaceSettings {
@@ -162,7 +162,7 @@ impl KeyspaceSettings {
 }
 
 impl EtcdTenant {
-    pub fn files(&self) -> impl Iterator<Item = &File> {
+    pub fn files(&self) -> impl Iterator<Item = &DataFile> {
         self.parts.iter().map(|part| &part.file)
     }
 }
@@ -173,11 +173,11 @@ impl Manifest {
     }
 
     /// Returns the earliest moment that this backup can restore.
-    pub fn earliest(&self) -> u64 {
+    pub fn earliest_ts(&self) -> u64 {
         self.since.unwrap_or(self.ts)
     }
 
-    pub fn files(&self) -> impl Iterator<Item = &File> {
+    pub fn files(&self) -> impl Iterator<Item = &DataFile> {
         let of_etcd = self.etcd_tenants.iter().flat_map(EtcdTenant::files);
         self.pieces.iter().chain(&self.retired).flat_map(Piece::files).chain(of_etcd)
     }
@@ -191,22 +191,22 @@ impl Manifest {
         Err(Error::Refused(format!(
             "backup {} has all other keys, but not the present state of these etcd tenants: {}",
             self.number,
-            some_of(tenants)
+            join_truncated(tenants)
         )))
     }
 
-    pub fn etcd_keys(&self) -> u64 {
+    pub fn etcd_key_count(&self) -> u64 {
         self.etcd_tenants.iter().map(|tenant| tenant.keys).sum()
     }
 
     /// Returns the number of transactional or raw pairs at the backup's timestamp.
-    pub fn pairs(&self, are_raw: bool) -> u64 {
+    pub fn pair_count(&self, are_raw: bool) -> u64 {
         let counted = self.pieces.iter().filter(|piece| is_raw(piece.space) == are_raw);
         counted.map(|piece| piece.pairs).sum()
     }
 }
 
-impl About {
+impl ClusterMetadata {
     /// Returns the keyspaces with their names, or the one without id and name of API V1.
     pub fn all_keyspaces(&self) -> Vec<(Option<KeyspaceId>, Option<&str>)> {
         let named =
@@ -230,7 +230,7 @@ impl Piece {
         KeyBounds::new(&self.start, &self.end)
     }
 
-    pub fn files(&self) -> impl Iterator<Item = &File> {
+    pub fn files(&self) -> impl Iterator<Item = &DataFile> {
         self.layers.iter().flatten()
     }
 
@@ -239,7 +239,7 @@ impl Piece {
     }
 }
 
-impl File {
+impl DataFile {
     pub(crate) fn checksum(&self) -> &str {
         self.name.split_once('-').unwrap_or_default().1
     }
@@ -263,7 +263,9 @@ pub fn spaces(has_keyspaces: bool) -> &'static [Space] {
 }
 
 /// Returns the first boundary at which sorted ranges leave a gap or overlap, or `None` if they cover all keys exactly.
-pub(crate) fn first_flaw<'a>(ranges: impl IntoIterator<Item = KeyBounds<'a>>) -> Option<&'a [u8]> {
+pub(crate) fn first_gap_or_overlap<'a>(
+    ranges: impl IntoIterator<Item = KeyBounds<'a>>,
+) -> Option<&'a [u8]> {
     // `None` once a range has had no end.
     let mut next: Option<&[u8]> = Some(&[]);
     for range in ranges {

@@ -2,64 +2,75 @@
 
 use std::cell::Cell;
 
-use skerry_base::rate::RateLimit;
+use skerry_base::rate::RateLimiter;
 use skerry_client::Transport;
 
 /// How far a command has come in its current stage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct StageProgress {
     /// Such as "reading raw keys".
     pub stage: &'static str,
-    /// The stage's steps that are done, and all of them. `all` is 0 if it is not known.
+    /// The stage's steps that are done, and all of them. `total` is 0 if it is not known.
     pub done: u64,
-    pub all: u64,
+    pub total: u64,
     /// The bytes of this stage.
     pub bytes: u64,
 }
 
-pub struct Meter<'a> {
-    report: &'a dyn Fn(Progress),
-    progress: Cell<Progress>,
+pub struct ProgressMeter<'a> {
+    report: &'a dyn Fn(StageProgress),
+    progress: Cell<StageProgress>,
     /// With the clock that it goes by.
-    limit: Option<(&'a dyn Transport, RateLimit)>,
-    spent: Cell<u64>,
+    limit: Option<(&'a dyn Transport, RateLimiter)>,
+    consumed_bytes: Cell<u64>,
 }
 
-impl<'a> Meter<'a> {
+impl<'a> ProgressMeter<'a> {
     /// Calls `report` at every change.
-    pub fn new(report: &'a dyn Fn(Progress)) -> Meter<'a> {
-        Meter { report, progress: Cell::default(), limit: None, spent: Cell::default() }
+    pub fn new(report: &'a dyn Fn(StageProgress)) -> ProgressMeter<'a> {
+        ProgressMeter {
+            report,
+            progress: Cell::default(),
+            limit: None,
+            consumed_bytes: Cell::default(),
+        }
     }
 
-    pub fn silent() -> Meter<'static> {
-        Meter::new(&|_| {})
+    pub fn silent() -> ProgressMeter<'static> {
+        ProgressMeter::new(&|_| {})
     }
 
     /// 0 bytes per second is no limit.
-    pub fn limited(self, clock: &'a dyn Transport, bytes_per_second: u64) -> Meter<'a> {
-        Meter {
-            limit: (bytes_per_second > 0).then(|| (clock, RateLimit::new(bytes_per_second))),
+    pub fn with_rate_limit(
+        self,
+        clock: &'a dyn Transport,
+        bytes_per_second: u64,
+    ) -> ProgressMeter<'a> {
+        ProgressMeter {
+            limit: (bytes_per_second > 0).then(|| (clock, RateLimiter::new(bytes_per_second))),
             ..self
         }
     }
 
     /// Returns a meter with the same rate limit that reports nothing.
-    pub(crate) fn without_reports(&self) -> Meter<'a> {
+    pub(crate) fn without_reports(&self) -> ProgressMeter<'a> {
         match &self.limit {
-            Some((clock, limit)) => Meter::silent().limited(*clock, limit.bytes_per_second()),
-            None => Meter::silent(),
+            Some((clock, limit)) => {
+                ProgressMeter::silent().with_rate_limit(*clock, limit.bytes_per_second())
+            }
+            None => ProgressMeter::silent(),
         }
     }
 
-    pub fn begin(&self, stage: &'static str, steps: usize) {
-        self.change(|progress| {
-            *progress = Progress { stage, all: steps as u64, done: 0, bytes: 0 }
+    pub fn begin_stage(&self, stage: &'static str, steps: usize) {
+        self.update(|progress| {
+            *progress = StageProgress { stage, total: steps as u64, done: 0, bytes: 0 }
         });
     }
 
     /// Returns the bytes of all stages that were a load on a cluster.
-    pub(crate) fn spent(&self) -> u64 {
-        self.spent.get()
+    pub(crate) fn consumed_bytes(&self) -> u64 {
+        self.consumed_bytes.get()
     }
 
     pub(crate) fn bytes_per_second(&self) -> usize {
@@ -68,18 +79,18 @@ impl<'a> Meter<'a> {
     }
 
     pub fn step(&self) {
-        self.change(|progress| progress.done += 1);
+        self.update(|progress| progress.done += 1);
     }
 
     /// Counts bytes that are no load on a cluster.
-    pub fn count(&self, bytes: u64) {
-        self.change(|progress| progress.bytes += bytes);
+    pub fn add_bytes(&self, bytes: u64) {
+        self.update(|progress| progress.bytes += bytes);
     }
 
     /// Counts bytes, and waits for as long as the limit demands.
-    pub async fn spend(&self, bytes: u64) {
-        self.count(bytes);
-        self.spent.update(|spent| spent + bytes);
+    pub async fn consume(&self, bytes: u64) {
+        self.add_bytes(bytes);
+        self.consumed_bytes.update(|spent| spent + bytes);
         let Some((clock, limit)) = &self.limit else { return };
         let wait = limit.take_on_credit(clock.now(), bytes);
         if !wait.is_zero() {
@@ -87,7 +98,7 @@ impl<'a> Meter<'a> {
         }
     }
 
-    fn change(&self, change: impl FnOnce(&mut Progress)) {
+    fn update(&self, change: impl FnOnce(&mut StageProgress)) {
         let mut progress = self.progress.get();
         change(&mut progress);
         self.progress.set(progress);

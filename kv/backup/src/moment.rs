@@ -10,7 +10,7 @@ use skerry_proto::backuppb::Record;
 use skerry_proto::codec::encode_bytes;
 
 use crate::error::{Error, Result};
-use crate::manifest::{Gap, Manifest, Piece, first_flaw, is_raw, spaces};
+use crate::manifest::{Gap, Manifest, Piece, first_gap_or_overlap, is_raw, spaces};
 use crate::repository::Repository;
 
 pub struct Moment<'a> {
@@ -24,7 +24,7 @@ pub struct Moment<'a> {
 impl<'a> Moment<'a> {
     /// Selects the pieces for `ts`.
     pub fn new(repository: &'a Repository, manifest: &'a Manifest, ts: u64) -> Result<Moment<'a>> {
-        if !(manifest.earliest()..=manifest.ts).contains(&ts) {
+        if !(manifest.earliest_ts()..=manifest.ts).contains(&ts) {
             let number = manifest.number;
             return Err(Error::Refused(format!("backup {number} does not hold timestamp {ts}")));
         }
@@ -35,9 +35,9 @@ impl<'a> Moment<'a> {
         pieces.sort_by_key(|piece| (piece.space, &piece.start));
         for space in spaces(manifest.has_keyspaces()) {
             let of_space = pieces.iter().filter(|piece| piece.space == *space);
-            if first_flaw(of_space.map(|piece| piece.bounds())).is_some() {
+            if first_gap_or_overlap(of_space.map(|piece| piece.bounds())).is_some() {
                 let reason = format!("its pieces do not cover all keys at timestamp {ts}");
-                return Err(repository.inconsistent(manifest, &reason));
+                return Err(repository.inconsistent_manifest_error(manifest, &reason));
             }
         }
         Ok(Moment { repository, manifest, ts, pieces })
@@ -60,7 +60,11 @@ impl<'a> Moment<'a> {
         for layer in lower {
             let mut last_key = None;
             for file in layer {
-                let visible = self.visible(piece, self.repository.read(file).await?, &mut last_key);
+                let visible = self.visible_records(
+                    piece,
+                    self.repository.read_records(file).await?,
+                    &mut last_key,
+                );
                 below.extend(visible.into_iter().map(|record| (record.key.clone(), record)));
             }
         }
@@ -74,7 +78,11 @@ impl<'a> Moment<'a> {
             take(records).await
         };
         for file in top {
-            let visible = self.visible(piece, self.repository.read(file).await?, &mut last_key);
+            let visible = self.visible_records(
+                piece,
+                self.repository.read_records(file).await?,
+                &mut last_key,
+            );
             if top.len() == 1 && !below.is_empty() {
                 // Passed on alone, a few changed pairs would keep the rest of their range from being ingested.
                 below.extend(visible.into_iter().map(|record| (record.key.clone(), record)));
@@ -87,13 +95,13 @@ impl<'a> Moment<'a> {
         // The stores counted the pairs, which checks all the layers against an independent source.
         if self.ts == self.manifest.ts && pairs != piece.pairs {
             let reason = format!("a piece of {} keys yields {pairs}", piece.pairs);
-            return Err(self.repository.inconsistent(self.manifest, &reason));
+            return Err(self.repository.inconsistent_manifest_error(self.manifest, &reason));
         }
         Ok(())
     }
 
     /// Keeps each key's newest version at this moment. `last_key` was decided by the layer's previous file.
-    fn visible(
+    fn visible_records(
         &self,
         piece: &Piece,
         mut records: Vec<Record>,
@@ -110,16 +118,16 @@ impl<'a> Moment<'a> {
 
 /// Returns the timestamp at which a piece is read for the moment `ts`.
 fn read_ts(manifest: &Manifest, piece: &Piece, ts: u64) -> u64 {
-    if is_raw(piece.space) && ts < manifest.ts { manifest.earliest() } else { ts }
+    if is_raw(piece.space) && ts < manifest.ts { manifest.earliest_ts() } else { ts }
 }
 
 /// Returns the oldest whole backup at or after `ts`. No later one can hold the moment.
-pub async fn backup_for(repository: &Repository, ts: u64) -> Result<Option<Manifest>> {
-    // A binary search, because manifests are many and large. `numbers` are those still in question.
-    let (mut numbers, mut found) = (repository.numbers().await?, None);
+pub async fn first_backup_since(repository: &Repository, ts: u64) -> Result<Option<Manifest>> {
+    // A binary search, because manifests are many and large. `backup_numbers` are those still in question.
+    let (mut numbers, mut found) = (repository.backup_numbers().await?, None);
     while !numbers.is_empty() {
         let middle = numbers.len() / 2;
-        match repository.whole_manifest(numbers[middle]).await? {
+        match repository.intact_manifest(numbers[middle]).await? {
             // A lost manifest says nothing about its neighbours.
             None => _ = numbers.remove(middle),
             Some(manifest) if manifest.ts < ts => drop(numbers.drain(..=middle)),

@@ -7,8 +7,8 @@ use skerry_proto::etcd::{TenantId, is_reserved};
 
 use crate::cluster::Admin;
 use crate::error::{Error, Result};
-use crate::etcd::{is_unused_default, living_tenants};
-use crate::range::Keys;
+use crate::etcd::{is_unused_default, live_tenants};
+use crate::range::KeySelection;
 
 /// Data that is not in the copy. It is displayed with the way to copy it.
 #[derive(Debug)]
@@ -42,7 +42,11 @@ impl fmt::Display for Omission {
 
 /// Returns what a copy of `keys` in the default keyspace leaves out. A copy of a range is not meant to have other
 /// keyspaces or tenants, so those are listed only for a copy of all keys.
-pub async fn find(cluster: &dyn Admin, keys: &Keys, with_raw: bool) -> Result<Vec<Omission>> {
+pub async fn find(
+    cluster: &dyn Admin,
+    keys: &KeySelection,
+    with_raw: bool,
+) -> Result<Vec<Omission>> {
     let client = cluster.client();
     let mut omissions = Vec::new();
 
@@ -74,7 +78,7 @@ async fn etcd_tenants(cluster: &dyn Admin) -> Result<Vec<Omission>> {
         return Ok(Vec::new());
     }
 
-    let tenants = match living_tenants(cluster).await {
+    let tenants = match live_tenants(cluster).await {
         Err(Error::Denied(_)) => return Ok(vec![Omission::UnknownEtcdTenants]),
         listed => listed?,
     };

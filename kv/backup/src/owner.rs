@@ -16,12 +16,12 @@
 use std::time::Duration;
 
 use futures_util::future::try_join4;
-use skerry_scheduler::cluster::ownership::{Grant, OwnerCheck, OwnerVerdict, StampedObject};
-use skerry_scheduler::state::history::Stamp;
+use skerry_scheduler::cluster::ownership::{OwnerCheck, OwnerGrant, OwnerVerdict, StampedObject};
+use skerry_scheduler::state::history::HistoryStamp;
 
 use crate::cluster::{Cluster, sleep};
-use crate::error::{Error, NotOwner, Result};
-use crate::history::{OWNER, Origin};
+use crate::error::{Error, OwnershipError, Result};
+use crate::history::{OWNER_FILE, Origin};
 use crate::planted::planted;
 use crate::repository::Repository;
 
@@ -30,26 +30,26 @@ const REPORT_POLLS_MAX: usize = 60;
 const REPORT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A cluster's right to write to a location.
-pub(crate) struct Owner<'a> {
+pub(crate) struct Ownership<'a> {
     cluster: &'a dyn Cluster,
     repository: &'a Repository,
     /// The file `owner`, and the number of the newest backup, when they were last checked.
     claim: Option<Origin>,
     last_backup: u64,
-    /// See [`Grant::uncertain_until_ms`].
+    /// See [`OwnerGrant::uncertain_until_ms`].
     pub(crate) uncertain_until_ms: u64,
 }
 
-impl<'a> Owner<'a> {
+impl<'a> Ownership<'a> {
     /// Fails unless the cluster owns the location, or could claim it. Writes nothing.
     pub(crate) async fn check(
         cluster: &'a dyn Cluster,
         repository: &'a Repository,
-    ) -> Result<Owner<'a>> {
+    ) -> Result<Ownership<'a>> {
         let mut owner =
-            Owner { cluster, repository, claim: None, last_backup: 0, uncertain_until_ms: 0 };
+            Ownership { cluster, repository, claim: None, last_backup: 0, uncertain_until_ms: 0 };
         let newest = owner.read_newest().await?;
-        owner.uncertain_until_ms = owner.ask(&newest, false).await?.uncertain_until_ms;
+        owner.uncertain_until_ms = owner.request_grant(&newest, false).await?.uncertain_until_ms;
         Ok(owner)
     }
 
@@ -57,69 +57,73 @@ impl<'a> Owner<'a> {
     pub(crate) async fn claim(
         cluster: &'a dyn Cluster,
         repository: &'a Repository,
-    ) -> Result<Owner<'a>> {
-        let mut owner = Owner::check(cluster, repository).await?;
+    ) -> Result<Ownership<'a>> {
+        let mut owner = Ownership::check(cluster, repository).await?;
         if owner.claim.is_none() {
             owner.create_claim().await?;
             // Another writer, of this cluster or not, may have been faster.
-            owner = Owner::check(cluster, repository).await?;
+            owner = Ownership::check(cluster, repository).await?;
         }
 
         // With the same content, so that a store which ignores the condition does no harm. Twice, because the file may
         // have been lost a moment ago.
-        let claim = owner.claim.as_ref().ok_or_else(|| owner.claim_is_gone())?;
+        let claim = owner.claim.as_ref().ok_or_else(|| owner.claim_lost_error())?;
         let content = repository.encode_marker(claim)?;
         for _ in 0..2 {
-            if !repository.put_if_absent(&OWNER.into(), content.clone()).await? {
+            if !repository.put_if_absent(&OWNER_FILE.into(), content.clone()).await? {
                 return Ok(owner);
             }
         }
-        Err(owner.refusal(NotOwner::NoConditionalWrites))
+        Err(owner.refusal(OwnershipError::NoConditionalWrites))
     }
 
     /// Step 2 for a manifest.
-    pub(crate) async fn stamp_manifest(&mut self) -> Result<Stamp> {
+    pub(crate) async fn stamp_manifest(&mut self) -> Result<HistoryStamp> {
         let claim = self.claim.clone();
         let newest = self.read_newest().await?;
-        let grant = self.ask(&newest, true).await?;
+        let grant = self.request_grant(&newest, true).await?;
 
         // A folder that was unmounted meanwhile lacks the files of this backup.
         if self.claim != claim {
-            return Err(self.claim_is_gone());
+            return Err(self.claim_lost_error());
         }
         Ok(grant.stamp)
     }
 
     /// Step 2 for the segment after `last`, which has this number.
     /// It lists the location only if another writer has changed it.
-    pub(crate) async fn stamp_segment(&mut self, last_number: u64, last: Origin) -> Result<Stamp> {
+    pub(crate) async fn stamp_segment(
+        &mut self,
+        last_number: u64,
+        last: Origin,
+    ) -> Result<HistoryStamp> {
         let repository = self.repository;
         let (claim, promotion, has_new_backup, has_new_segment) = try_join4(
-            repository.whole_owner(),
+            repository.intact_owner(),
             repository.promotion(),
             repository.has_manifest(self.last_backup + 1),
             repository.has_segment(last_number + 1),
         )
         .await?;
         if claim != self.claim {
-            return Err(self.claim_is_gone());
+            return Err(self.claim_lost_error());
         }
 
         let mut newest = vec![last.clone()];
         if promotion.is_some() || has_new_backup || has_new_segment || last.stamp.is_none() {
             newest.extend(self.read_newest().await?);
         }
-        Ok(self.ask(&newest, true).await?.stamp)
+        Ok(self.request_grant(&newest, true).await?.stamp)
     }
 
     /// Returns a stamp for the progress of a backup, which is no part of the history until it is finished.
-    pub(crate) async fn stamp_draft(&self) -> Result<Stamp> {
-        Ok(self.ask(&[], true).await?.stamp)
+    pub(crate) async fn stamp_draft(&self) -> Result<HistoryStamp> {
+        Ok(self.request_grant(&[], true).await?.stamp)
     }
 
     /// Whether the cluster's history contains an object.
     pub(crate) async fn has_written(&self, origin: Origin) -> Result<bool> {
-        match self.ask(&[origin], false).await {
+        match self.request_grant(&[origin], false).await {
             Err(Error::NotOwner { .. }) => Ok(false),
             other => other.map(|_| true),
         }
@@ -129,15 +133,15 @@ impl<'a> Owner<'a> {
         let repository = self.repository;
         let ts = self.cluster.client().timestamp().await?.get();
         let newest = self.read_newest().await?;
-        let stamp = Some(self.ask(&newest, true).await?.stamp);
+        let stamp = Some(self.request_grant(&newest, true).await?.stamp);
         let name = "the owner of the location".to_string();
         let claim = Origin { name, cluster_id: self.cluster.id(), stamp, ts };
 
         // The newest objects have just shown whose the location is.
         if let Err(Error::Corrupted { .. }) = repository.owner().await {
-            repository.delete(&OWNER.into()).await?;
+            repository.delete(&OWNER_FILE.into()).await?;
         }
-        repository.put_if_absent(&OWNER.into(), repository.encode_marker(&claim)?).await?;
+        repository.put_if_absent(&OWNER_FILE.into(), repository.encode_marker(&claim)?).await?;
         Ok(())
     }
 
@@ -147,18 +151,19 @@ impl<'a> Owner<'a> {
         if let Some(promotion) = repository.promotion().await? {
             self.check_cluster(promotion.old_cluster_id)?;
             return Err(
-                self.refusal(NotOwner::Replaced { by_cluster_id: promotion.new_cluster_id })
+                self.refusal(OwnershipError::Replaced { by_cluster_id: promotion.new_cluster_id })
             );
         }
 
-        self.claim = repository.whole_owner().await?;
-        self.last_backup = repository.numbers().await?.pop().unwrap_or(0);
-        let backup = repository.newest_whole(u64::MAX).await?.map(|manifest| manifest.origin());
-        let segment = repository.last_whole_head().await?.map(|head| head.origin());
+        self.claim = repository.intact_owner().await?;
+        self.last_backup = repository.backup_numbers().await?.pop().unwrap_or(0);
+        let backup =
+            repository.newest_intact_manifest(u64::MAX).await?.map(|manifest| manifest.origin());
+        let segment = repository.last_intact_header().await?.map(|head| head.origin());
         Ok([self.claim.clone(), backup, segment].into_iter().flatten().collect())
     }
 
-    async fn ask(&self, origins: &[Origin], wants_stamp: bool) -> Result<Grant> {
+    async fn request_grant(&self, origins: &[Origin], wants_stamp: bool) -> Result<OwnerGrant> {
         planted!(OwnerUnchecked, let origins = &origins[..0]);
         let mut found = Vec::new();
         for origin in origins {
@@ -171,8 +176,8 @@ impl<'a> Owner<'a> {
                 OwnerCheck { found: found.clone(), wants_stamp, nonce: self.cluster.random() };
             match self.cluster.check_owner(check).await? {
                 OwnerVerdict::Owner(grant) => return Ok(grant),
-                OwnerVerdict::Diverged => return Err(self.refusal(NotOwner::Diverged)),
-                OwnerVerdict::Moved => return Err(self.refusal(NotOwner::Moved)),
+                OwnerVerdict::Diverged => return Err(self.refusal(OwnershipError::Diverged)),
+                OwnerVerdict::Moved => return Err(self.refusal(OwnershipError::Moved)),
                 OwnerVerdict::TooEarly => sleep(self.cluster, REPORT_POLL_INTERVAL).await,
             }
         }
@@ -183,16 +188,19 @@ impl<'a> Owner<'a> {
     fn check_cluster(&self, found: u64) -> Result<()> {
         let own = self.cluster.id();
         if found != own {
-            return Err(self.refusal(NotOwner::OtherCluster { found, own }));
+            return Err(self.refusal(OwnershipError::OtherCluster { found, own }));
         }
         Ok(())
     }
 
-    fn refusal(&self, reason: NotOwner) -> Error {
+    fn refusal(&self, reason: OwnershipError) -> Error {
         Error::NotOwner { location: self.repository.location().to_string(), reason }
     }
 
-    fn claim_is_gone(&self) -> Error {
-        Error::Storage(format!("{}/{OWNER} is gone, or has changed", self.repository.location()))
+    fn claim_lost_error(&self) -> Error {
+        Error::Storage(format!(
+            "{}/{OWNER_FILE} is gone, or has changed",
+            self.repository.location()
+        ))
     }
 }

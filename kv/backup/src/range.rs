@@ -4,24 +4,24 @@ use std::sync::LazyLock;
 
 use serde::{Deserialize, Serialize};
 use skerry_client::Scan;
-use skerry_client::keys::KeyForm;
+use skerry_client::keys::KeyCodec;
 use skerry_proto::backuppb::Space;
 use skerry_proto::codec::{KeyMode, next_prefix};
 use skerry_proto::etcd::TenantId;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::KeyspaceId;
 
-use crate::manifest::{About, is_raw};
+use crate::manifest::{ClusterMetadata, is_raw};
 
 /// The mode and keyspace before a key of API V2.
-pub const PREFIX_BYTES: usize = 4;
+pub const KEYSPACE_PREFIX_BYTES: usize = 4;
 
 /// `None` with API V1.
 pub type Keyspace = Option<KeyspaceId>;
 
 /// Which keys are taken, and what they are called afterwards. The default is all, unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Keys {
+pub struct KeySelection {
     pub start: Vec<u8>,
     /// Empty for no end.
     pub end: Vec<u8>,
@@ -30,42 +30,47 @@ pub struct Keys {
     pub new_prefix: Vec<u8>,
 }
 
-impl Keys {
+impl KeySelection {
     pub fn contains(&self, key: &[u8]) -> bool {
         KeyBounds::new(&self.start, &self.end).contains(key)
     }
 
     /// Returns those of a keyspace that lie in a range of keys as requests carry them.
-    pub fn within(&self, space: Space, keyspace: Keyspace, range: KeyBounds<'_>) -> Option<Keys> {
-        let form = form(space, keyspace);
-        let (start, end) = (form.wire(&self.start), form.wire_end(&self.end));
+    pub fn intersect(
+        &self,
+        space: Space,
+        keyspace: Keyspace,
+        range: KeyBounds<'_>,
+    ) -> Option<KeySelection> {
+        let form = key_form(space, keyspace);
+        let (start, end) = (form.to_wire(&self.start), form.to_wire_end(&self.end));
         let inside = range.clamp(&KeyBounds::new(&start, &end)).filter(|it| !it.is_empty())?;
-        let end = if inside.end == end { self.end.clone() } else { form.user(inside.end) };
-        Some(Keys { start: form.user(inside.start), end, ..self.clone() })
+        let end = if inside.end == end { self.end.clone() } else { form.to_user(inside.end) };
+        Some(KeySelection { start: form.to_user(inside.start), end, ..self.clone() })
     }
 
     pub(crate) fn scan(&self) -> Scan {
         Scan::range(&self.start, &self.end)
     }
 
-    pub(crate) fn renamed(&self, key: &[u8]) -> Vec<u8> {
+    pub(crate) fn rewrite_key(&self, key: &[u8]) -> Vec<u8> {
         let rest = key.strip_prefix(&self.old_prefix[..]).expect("all keys in the range have it");
         [&self.new_prefix[..], rest].concat()
     }
 
     /// Returns the range in which the renamed keys lie.
-    pub(crate) fn renamed_range(&self) -> Scan {
+    pub(crate) fn rewritten_range(&self) -> Scan {
         let end = match !self.end.is_empty() && self.end.starts_with(&self.old_prefix) {
-            true => self.renamed(&self.end),
+            true => self.rewrite_key(&self.end),
             false => next_prefix(&self.new_prefix),
         };
-        Scan::range(self.renamed(&self.start), end)
+        Scan::range(self.rewrite_key(&self.start), end)
     }
 }
 
 /// Divides a key as requests carry it into its keyspace and the application's key.
-pub fn split_key(key: &[u8], has_keyspaces: bool) -> (Keyspace, &[u8]) {
-    match key.split_first_chunk::<PREFIX_BYTES>().filter(|_| has_keyspaces) {
+pub fn split_keyspace_prefix(key: &[u8], has_keyspaces: bool) -> (Keyspace, &[u8]) {
+    match key.split_first_chunk::<KEYSPACE_PREFIX_BYTES>().filter(|_| has_keyspaces) {
         Some(([_mode, high, middle, low], rest)) => {
             (u32::from_be_bytes([0, *high, *middle, *low]).try_into().ok(), rest)
         }
@@ -73,24 +78,25 @@ pub fn split_key(key: &[u8], has_keyspaces: bool) -> (Keyspace, &[u8]) {
     }
 }
 
-pub(crate) fn keyspace_of(id: Option<u32>) -> Keyspace {
+pub(crate) fn keyspace_from_id(id: Option<u32>) -> Keyspace {
     id?.try_into().ok()
 }
 
-pub(crate) fn id_of(keyspace: Keyspace) -> Option<u32> {
+pub(crate) fn keyspace_to_id(keyspace: Keyspace) -> Option<u32> {
     keyspace.map(|it| it.get())
 }
 
-pub(crate) fn form(space: Space, keyspace: Keyspace) -> KeyForm {
-    KeyForm::new(if is_raw(space) { KeyMode::Raw } else { KeyMode::Transactional }, keyspace)
+pub(crate) fn key_form(space: Space, keyspace: Keyspace) -> KeyCodec {
+    KeyCodec::new(if is_raw(space) { KeyMode::Raw } else { KeyMode::Transactional }, keyspace)
 }
 
 /// Returns the start and the end of `keys`.
-pub fn boundaries(space: Space, keyspace: Keyspace, keys: &Keys) -> [Vec<u8>; 2] {
-    let form = form(space, keyspace);
-    let boundary =
-        |wire: &[u8]| if wire.is_empty() { Vec::new() } else { form.boundary(wire).into_owned() };
-    [boundary(&form.wire(&keys.start)), boundary(&form.wire_end(&keys.end))]
+pub fn boundaries(space: Space, keyspace: Keyspace, keys: &KeySelection) -> [Vec<u8>; 2] {
+    let form = key_form(space, keyspace);
+    let boundary = |wire: &[u8]| {
+        if wire.is_empty() { Vec::new() } else { form.to_boundary(wire).into_owned() }
+    };
+    [boundary(&form.to_wire(&keys.start)), boundary(&form.to_wire_end(&keys.end))]
 }
 
 /// Moves a boundary among the regions of etcd's tenants to their end. They have no raw or transactional keys, so a
@@ -102,12 +108,13 @@ pub(crate) fn skip_tenants(boundary: &[u8]) -> &[u8] {
 }
 
 /// Returns a text such as `the raw keys from "a" before "m" in keyspace shop`.
-pub fn describe(space: Space, range: KeyBounds<'_>, cluster: &About) -> String {
+pub fn describe_range(space: Space, range: KeyBounds<'_>, cluster: &ClusterMetadata) -> String {
     let part = |(keyspace, name): (Keyspace, Option<&str>)| {
         let (form, [first, last]) =
-            (form(space, keyspace), boundaries(space, keyspace, &Keys::default()));
+            (key_form(space, keyspace), boundaries(space, keyspace, &KeySelection::default()));
         let inside = range.clamp(&KeyBounds::new(&first, &last))?;
-        let key = |boundary| form.user(&form.first_key_from(boundary)).escape_ascii().to_string();
+        let key =
+            |boundary| form.to_user(&form.first_key_from(boundary)).escape_ascii().to_string();
         let words = [
             Some(format!("the {} keys", if is_raw(space) { "raw" } else { "transactional" })),
             (inside.start != first).then(|| format!("from \"{}\"", key(inside.start))),

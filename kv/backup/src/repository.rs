@@ -23,18 +23,18 @@ use prost::Message as _;
 use skerry_proto::backuppb::{Record, Records};
 use url::Url;
 
-use crate::encryption::{Key, sha256};
+use crate::encryption::{EncryptionKey, sha256};
 use crate::error::{Error, Result};
-use crate::manifest::{FORMAT, File, Manifest};
+use crate::manifest::{DataFile, MANIFEST_FORMAT, Manifest};
 
-const MANIFESTS: &str = "backups";
-const DATA: &str = "data";
-const UNFINISHED: &str = "unfinished";
-const INCREMENTS: &str = "increments";
-const OLDEST: &str = "oldest";
+const MANIFEST_DIRECTORY: &str = "backups";
+const DATA_DIRECTORY: &str = "data";
+const UNFINISHED_FILE: &str = "unfinished";
+const INCREMENT_DIRECTORY: &str = "increments";
+const OLDEST_FILE: &str = "oldest";
 
 /// Begins the first line of an encrypted manifest.
-const KEY_LINE: &str = "encrypted with key ";
+const KEY_LINE_PREFIX: &str = "encrypted with key ";
 
 /// Variables of the environment that configure an object store begin with one of these.
 const VARIABLE_PREFIXES: [&str; 3] = ["AWS_", "AZURE_", "GOOGLE_"];
@@ -43,14 +43,14 @@ const VARIABLE_PREFIXES: [&str; 3] = ["AWS_", "AZURE_", "GOOGLE_"];
 const CHECKSUM_LINE_BYTES: usize = 65;
 
 /// No byte of LZ4 stands for more bytes than this.
-const EXPANSION_MAX: usize = 255;
+const COMPRESSION_RATIO_MAX: usize = 255;
 
 /// Files by name.
-pub type Listing = BTreeMap<String, Listed>;
+pub type Listing = BTreeMap<String, FileMeta>;
 
 /// What an object store says about a file without reading it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Listed {
+pub struct FileMeta {
     pub bytes: u64,
     /// By the object store's clock.
     pub(crate) modified_ms: i64,
@@ -58,40 +58,40 @@ pub struct Listed {
     pub(crate) fingerprint: u64,
 }
 
-impl Listed {
-    fn of(object: &ObjectMeta) -> Listed {
+impl FileMeta {
+    fn from_object(object: &ObjectMeta) -> FileMeta {
         let modified_ms = object.last_modified.timestamp_millis();
         let mut digest = crc64fast::Digest::new();
         digest.write(
             format!("{} {} {modified_ms} {:?}", object.location, object.size, object.e_tag)
                 .as_bytes(),
         );
-        Listed { bytes: object.size, modified_ms, fingerprint: digest.sum64() }
+        FileMeta { bytes: object.size, modified_ms, fingerprint: digest.sum64() }
     }
 }
 
 /// The newest manifest that was read, and the state of its file before that.
-pub(crate) type ManifestCache = Arc<Mutex<Option<(Listed, Manifest)>>>;
+pub(crate) type ManifestCache = Arc<Mutex<Option<(FileMeta, Manifest)>>>;
 
 /// Runs a function on another thread. The future is ready when it has returned.
-pub type Threads = fn(Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()>;
+pub type SpawnBlocking = fn(Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()>;
 
 #[derive(Clone)]
 pub struct Repository {
     pub(crate) store: Arc<dyn ObjectStore>,
     location: String,
     canonical_location: String,
-    pub(crate) key: Option<Arc<Key>>,
-    threads: Option<Threads>,
+    pub(crate) key: Option<Arc<EncryptionKey>>,
+    spawn_blocking: Option<SpawnBlocking>,
     /// The CRC of each data file that has matched its SHA-256. A restore reads files twice, and a CRC costs far less.
-    verified: Arc<Mutex<BTreeMap<String, u64>>>,
+    verified_crcs: Arc<Mutex<BTreeMap<String, u64>>>,
     manifest_cache: Option<ManifestCache>,
 }
 
 impl Repository {
     /// Opens a folder, or a URL such as `s3://bucket/path`. Credentials come from the environment.
     pub fn open(location: &str) -> Result<Repository> {
-        Repository::open_with(location, variables().collect())
+        Repository::open_with(location, object_store_variables().collect())
     }
 
     pub(crate) fn open_with(
@@ -101,7 +101,7 @@ impl Repository {
         let refused = |reason: &dyn std::fmt::Display| {
             Error::Refused(format!("{location} cannot hold backups: {reason}"))
         };
-        let store: Arc<dyn ObjectStore> = match folder_of(location) {
+        let store: Arc<dyn ObjectStore> = match local_directory(location) {
             Some(folder) if !std::path::Path::new(folder).is_dir() => {
                 return Err(Error::Storage(format!("there is no folder {folder}")));
             }
@@ -110,7 +110,7 @@ impl Repository {
                 Arc::new(store.with_fsync(true).with_automatic_cleanup(true))
             }
             None => {
-                let url = url_of(location)?;
+                let url = parse_url(location)?;
                 variables
                     .iter()
                     .cloned()
@@ -127,7 +127,7 @@ impl Repository {
                 Arc::new(PrefixStore::new(store, prefix))
             }
         };
-        let canonical_location = canonical(location.trim_end_matches('/'));
+        let canonical_location = canonicalize_location(location.trim_end_matches('/'));
         Ok(Repository { canonical_location, ..Repository::with_store(store, location) })
     }
 
@@ -138,15 +138,15 @@ impl Repository {
             location: location.trim_end_matches('/').to_string(),
             canonical_location: location.to_string(),
             key: None,
-            threads: None,
-            verified: Arc::default(),
+            spawn_blocking: None,
+            verified_crcs: Arc::default(),
             manifest_cache: None,
         }
     }
 
     /// Like [`Repository::open`], but creates a missing folder. Only its owner may read it.
     pub fn open_or_create(location: &str) -> Result<Repository> {
-        if let Some(folder) = folder_of(location) {
+        if let Some(folder) = local_directory(location) {
             let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
             created.map_err(|error| Error::Storage(format!("cannot create {folder}: {error}")))?;
         }
@@ -159,13 +159,13 @@ impl Repository {
     }
 
     /// Encrypts all that is written, and refuses backups that have another key or none.
-    pub fn with_key(self, key: Option<Key>) -> Repository {
+    pub fn with_key(self, key: Option<EncryptionKey>) -> Repository {
         Repository { key: key.map(Arc::new), ..self }
     }
 
     /// Hashes, compresses and encrypts data files on these threads.
-    pub fn with_threads(self, threads: Threads) -> Repository {
-        Repository { threads: Some(threads), ..self }
+    pub fn with_spawn_blocking(self, threads: SpawnBlocking) -> Repository {
+        Repository { spawn_blocking: Some(threads), ..self }
     }
 
     pub(crate) fn with_manifest_cache(self, cache: ManifestCache) -> Repository {
@@ -182,10 +182,10 @@ impl Repository {
     }
 
     /// Returns the numbers of the backups, in order. Some may have been deleted a moment ago.
-    pub async fn numbers(&self) -> Result<Vec<u64>> {
-        let names = self.list(MANIFESTS).await?;
+    pub async fn backup_numbers(&self) -> Result<Vec<u64>> {
+        let names = self.list(MANIFEST_DIRECTORY).await?;
         let mut known: Vec<u64> = names.keys().filter_map(|name| name.parse().ok()).collect();
-        if let Some(oldest) = self.noted_oldest().await?
+        if let Some(oldest) = self.read_oldest_hint().await?
             && !known.contains(&oldest)
             && self.get(&manifest_path(oldest)).await?.is_some()
         {
@@ -222,22 +222,22 @@ impl Repository {
         Ok(self.stat(&manifest_path(number)).await?.is_some())
     }
 
-    pub(crate) fn missing_manifest(&self, number: u64) -> Error {
-        self.corrupted(&manifest_path(number), "it is missing")
+    pub(crate) fn missing_manifest_error(&self, number: u64) -> Error {
+        self.corruption_error(&manifest_path(number), "it is missing")
     }
 
     async fn download_manifest(&self, number: u64) -> Result<Option<Manifest>> {
         let path = manifest_path(number);
         match self.read_manifest(&path).await? {
             Some(found) if found.number != number => {
-                Err(self.corrupted(&path, &format!("it belongs to backup {}", found.number)))
+                Err(self.corruption_error(&path, &format!("it belongs to backup {}", found.number)))
             }
             found => Ok(found),
         }
     }
 
     /// Like [`Repository::manifest`], but takes a corrupted manifest for a missing one.
-    pub(crate) async fn whole_manifest(&self, number: u64) -> Result<Option<Manifest>> {
+    pub(crate) async fn intact_manifest(&self, number: u64) -> Result<Option<Manifest>> {
         match self.manifest(number).await {
             Err(Error::Corrupted { .. }) => Ok(None),
             other => other,
@@ -245,9 +245,9 @@ impl Repository {
     }
 
     /// Returns the newest manifest that is not corrupted, of backup `number` or an earlier one.
-    pub async fn newest_whole(&self, number: u64) -> Result<Option<Manifest>> {
-        for number in self.numbers().await?.into_iter().rev().filter(|it| *it <= number) {
-            if let Some(manifest) = self.whole_manifest(number).await? {
+    pub async fn newest_intact_manifest(&self, number: u64) -> Result<Option<Manifest>> {
+        for number in self.backup_numbers().await?.into_iter().rev().filter(|it| *it <= number) {
+            if let Some(manifest) = self.intact_manifest(number).await? {
                 return Ok(Some(manifest));
             }
         }
@@ -255,38 +255,38 @@ impl Repository {
     }
 
     /// Returns the manifest of the newest backup, if there is any.
-    pub async fn newest(&self) -> Result<Option<Manifest>> {
-        match self.numbers().await?.last() {
+    pub async fn newest_manifest(&self) -> Result<Option<Manifest>> {
+        match self.backup_numbers().await?.last() {
             Some(number) => self.manifest(*number).await,
             None => Ok(None),
         }
     }
 
     /// Returns the manifest of backup `number`, or of the newest one.
-    pub async fn find(&self, number: Option<u64>) -> Result<Manifest> {
+    pub async fn require_manifest(&self, number: Option<u64>) -> Result<Manifest> {
         let (found, missing) = match number {
             Some(number) => (self.manifest(number).await?, format!("no backup {number}")),
-            None => (self.newest().await?, "no backup".to_string()),
+            None => (self.newest_manifest().await?, "no backup".to_string()),
         };
         found.ok_or_else(|| Error::Refused(format!("{} has {missing}", self.location)))
     }
 
     /// Completes a backup. Fails if another one has taken its number.
     pub(crate) async fn publish(&self, manifest: &Manifest) -> Result<()> {
-        let (path, content) = (manifest_path(manifest.number), self.sealed(manifest)?);
+        let (path, content) = (manifest_path(manifest.number), self.encode_manifest(manifest)?);
         let overtaken =
             || Error::Refused(format!("another backup to {} was faster", self.location));
         // The number may have been taken and have expired since, and with it this backup's files.
-        if self.numbers().await?.last() > Some(&manifest.number) {
+        if self.backup_numbers().await?.last() > Some(&manifest.number) {
             return Err(overtaken());
         }
         if !self.create(&path, content).await? {
             return Err(overtaken());
         }
         // A leftover does no harm: the next backup ignores it, because of its number.
-        let _ = self.delete(&UNFINISHED.into()).await;
-        for name in self.list(INCREMENTS).await.unwrap_or_default().keys() {
-            let _ = self.delete(&format!("{INCREMENTS}/{name}").into()).await;
+        let _ = self.delete(&UNFINISHED_FILE.into()).await;
+        for name in self.list(INCREMENT_DIRECTORY).await.unwrap_or_default().keys() {
+            let _ = self.delete(&format!("{INCREMENT_DIRECTORY}/{name}").into()).await;
         }
         Ok(())
     }
@@ -303,12 +303,12 @@ impl Repository {
         match self.store.put_opts(path, content.into(), PutMode::Create.into()).await {
             Ok(_) => Ok(true),
             Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
-            Err(error) => Err(self.failed("write", path, &error)),
+            Err(error) => Err(self.storage_error("write", path, &error)),
         }
     }
 
     /// Returns the progress of an interrupted backup. A corrupted record of it only costs that progress.
-    pub(crate) async fn unfinished(&self) -> Result<Option<Manifest>> {
+    pub(crate) async fn load_unfinished(&self) -> Result<Option<Manifest>> {
         let read = async |increment| match self.read_manifest(&unfinished_path(increment)).await {
             Err(Error::Corrupted { .. }) => Ok(None),
             other => other,
@@ -331,52 +331,52 @@ impl Repository {
 
     /// Increment 0 is the whole draft.
     pub(crate) async fn save_unfinished(&self, increment: u64, manifest: &Manifest) -> Result<()> {
-        self.put(&unfinished_path(increment), self.sealed(manifest)?).await
+        self.put(&unfinished_path(increment), self.encode_manifest(manifest)?).await
     }
 
     /// Writes a data file for the backup at `ts`.
-    pub(crate) async fn write(&self, ts: u64, records: Vec<Record>) -> Result<File> {
+    pub(crate) async fn write_records(&self, ts: u64, records: Vec<Record>) -> Result<DataFile> {
         let bytes = records.iter().map(size_of_record).sum();
         let encode = move |it: &Repository| {
-            let content = it.encrypted(lz4_flex::block::compress_prepend_size(
+            let content = it.encrypt(lz4_flex::block::compress_prepend_size(
                 &Records { records }.encode_to_vec(),
             ))?;
             Ok((format!("{ts}-{}", sha256(&content)), content))
         };
-        let (name, content) = self.compute(encode).await?;
+        let (name, content) = self.run_blocking(encode).await?;
         let stored_bytes = content.len() as u64;
         self.put(&data_path(&name), content.into()).await?;
-        Ok(File { name, bytes, stored_bytes })
+        Ok(DataFile { name, bytes, stored_bytes })
     }
 
     /// Returns the records of a data file.
-    pub async fn read(&self, file: &File) -> Result<Vec<Record>> {
-        let (path, content) = (data_path(&file.name), self.checked(file).await?);
+    pub async fn read_records(&self, file: &DataFile) -> Result<Vec<Record>> {
+        let (path, content) = (data_path(&file.name), self.read_verified(file).await?);
         let decode = move |it: &Repository| {
-            let plain = decompressed(&it.decrypted(&path, &content)?);
-            let plain = plain.map_err(|reason| it.corrupted(&path, &reason))?;
+            let plain = decompress(&it.decrypt(&path, &content)?);
+            let plain = plain.map_err(|reason| it.corruption_error(&path, &reason))?;
             let records = Records::decode(Bytes::from(plain));
-            Ok(records.map_err(|error| it.corrupted(&path, &error.to_string()))?.records)
+            Ok(records.map_err(|error| it.corruption_error(&path, &error.to_string()))?.records)
         };
-        self.compute(decode).await
+        self.run_blocking(decode).await
     }
 
     /// Returns the content of a data file, once it has been compared with the checksum in its name.
-    pub(crate) async fn checked(&self, file: &File) -> Result<Bytes> {
+    pub(crate) async fn read_verified(&self, file: &DataFile) -> Result<Bytes> {
         let path = data_path(&file.name);
         let content =
-            self.get(&path).await?.ok_or_else(|| self.corrupted(&path, "it is missing"))?;
+            self.get(&path).await?.ok_or_else(|| self.corruption_error(&path, "it is missing"))?;
         let name = file.name.clone();
-        let check = move |it: &Repository| match it.is_whole(name, &content) {
+        let check = move |it: &Repository| match it.matches_checksum(name, &content) {
             true => Ok(content),
-            false => Err(it.corrupted(&path, "its checksum is wrong")),
+            false => Err(it.corruption_error(&path, "its checksum is wrong")),
         };
-        self.compute(check).await
+        self.run_blocking(check).await
     }
 
-    fn is_whole(&self, name: String, content: &[u8]) -> bool {
+    fn matches_checksum(&self, name: String, content: &[u8]) -> bool {
         let (mut crc, verified) =
-            (crc64fast::Digest::new(), || self.verified.lock().expect("no holder panics"));
+            (crc64fast::Digest::new(), || self.verified_crcs.lock().expect("no holder panics"));
         crc.write(content);
         let is_known = verified().get(&name) == Some(&crc.sum64());
         let is_whole = is_known || name.ends_with(&sha256(content));
@@ -384,11 +384,11 @@ impl Repository {
         is_whole
     }
 
-    pub(crate) async fn compute<T: Send + 'static>(
+    pub(crate) async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Repository) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let Some(threads) = self.threads else { return work(self) };
+        let Some(threads) = self.spawn_blocking else { return work(self) };
         let (repository, result) = (self.clone(), Arc::new(Mutex::new(None)));
         let slot = Arc::clone(&result);
         threads(Box::new(move || {
@@ -402,25 +402,29 @@ impl Repository {
     }
 
     pub async fn data_files(&self) -> Result<Listing> {
-        self.list(DATA).await
+        self.list(DATA_DIRECTORY).await
     }
 
     /// Whether a data file is there in its full size. A listing of [`Repository::data_files`] saves the request.
-    pub async fn has(&self, file: &File, listing: &Listing) -> Result<bool> {
+    pub async fn has_data_file(&self, file: &DataFile, listing: &Listing) -> Result<bool> {
         if let Some(listed) = listing.get(&file.name) {
             return Ok(listed.bytes == file.stored_bytes);
         }
-        match self.checked(file).await {
+        match self.read_verified(file).await {
             Err(Error::Corrupted { .. }) => Ok(false),
             other => other.map(|_| true),
         }
     }
 
-    /// Like [`Repository::has`], but fails for the first file that is not there.
-    pub(crate) async fn check_present(&self, files: Vec<&File>, listing: &Listing) -> Result<()> {
+    /// Like [`Repository::has_data_file`], but fails for the first file that is not there.
+    pub(crate) async fn check_present(
+        &self,
+        files: Vec<&DataFile>,
+        listing: &Listing,
+    ) -> Result<()> {
         for file in files {
             if listing.get(&file.name).is_none_or(|listed| listed.bytes != file.stored_bytes) {
-                self.checked(file).await?;
+                self.read_verified(file).await?;
             }
         }
         Ok(())
@@ -431,10 +435,10 @@ impl Repository {
         &self,
         manifest: &'a Manifest,
         listing: &Listing,
-    ) -> Result<Vec<&'a File>> {
+    ) -> Result<Vec<&'a DataFile>> {
         let published = self.stat(&manifest_path(manifest.number)).await?;
         let published_ms = published.map_or(i64::MAX, |listed| listed.modified_ms);
-        let is_changed = |file: &&File| {
+        let is_changed = |file: &&DataFile| {
             listing.get(&file.name).is_some_and(|listed| listed.modified_ms >= published_ms)
         };
         Ok(manifest.files().filter(is_changed).collect())
@@ -445,14 +449,14 @@ impl Repository {
     }
 
     /// Returns the number below which backups have expired, if any have.
-    pub(crate) async fn noted_oldest(&self) -> Result<Option<u64>> {
-        let noted = self.get(&OLDEST.into()).await?;
+    pub(crate) async fn read_oldest_hint(&self) -> Result<Option<u64>> {
+        let noted = self.get(&OLDEST_FILE.into()).await?;
         Ok(noted.and_then(|text| str::from_utf8(&text).ok()?.parse().ok()))
     }
 
     /// Leaves a hint at where the numbers will begin.
-    pub(crate) async fn note_oldest(&self, number: u64) -> Result<()> {
-        self.put(&OLDEST.into(), number.to_string().into()).await
+    pub(crate) async fn write_oldest_hint(&self, number: u64) -> Result<()> {
+        self.put(&OLDEST_FILE.into(), number.to_string().into()).await
     }
 
     pub(crate) async fn delete_manifest(&self, number: u64) -> Result<()> {
@@ -460,8 +464,8 @@ impl Repository {
     }
 
     /// Returns the error for a manifest that contradicts itself or its files.
-    pub(crate) fn inconsistent(&self, manifest: &Manifest, reason: &str) -> Error {
-        self.corrupted(&manifest_path(manifest.number), reason)
+    pub(crate) fn inconsistent_manifest_error(&self, manifest: &Manifest, reason: &str) -> Error {
+        self.corruption_error(&manifest_path(manifest.number), reason)
     }
 
     async fn read_manifest(&self, path: &Path) -> Result<Option<Manifest>> {
@@ -472,9 +476,9 @@ impl Repository {
         struct Head {
             format: u32,
         }
-        let corrupted = |error: serde_json::Error| self.corrupted(path, &error.to_string());
+        let corrupted = |error: serde_json::Error| self.corruption_error(path, &error.to_string());
         let Head { format } = serde_json::from_slice(json).map_err(corrupted)?;
-        self.check_format(path, format, FORMAT)?;
+        self.check_format(path, format, MANIFEST_FORMAT)?;
         let mut manifest: Manifest = serde_json::from_slice(json).map_err(corrupted)?;
         if format == 1 {
             // It has no gaps, so only its own moment is certain.
@@ -493,15 +497,15 @@ impl Repository {
         Ok(())
     }
 
-    fn sealed(&self, manifest: &Manifest) -> Result<Bytes> {
+    fn encode_manifest(&self, manifest: &Manifest) -> Result<Bytes> {
         let json = serde_json::to_string(manifest).expect("its maps have text as keys") + "\n";
         self.seal(json.into())
     }
 
-    /// Returns `plain`, or the key's name and `plain` encrypted. A checksum follows.
+    /// Returns `json_lines`, or the key's name and `json_lines` encrypted. A checksum follows.
     pub(crate) fn seal(&self, plain: Vec<u8>) -> Result<Bytes> {
-        let head = self.key.as_ref().map(|key| format!("{KEY_LINE}{}\n", key.fingerprint()));
-        let body = [head.unwrap_or_default().into(), self.encrypted(plain)?].concat();
+        let head = self.key.as_ref().map(|key| format!("{KEY_LINE_PREFIX}{}\n", key.fingerprint()));
+        let body = [head.unwrap_or_default().into(), self.encrypt(plain)?].concat();
         Ok([&body, sha256(&body).as_bytes(), b"\n"].concat().into())
     }
 
@@ -509,15 +513,15 @@ impl Repository {
     pub(crate) fn unseal<'a>(&self, path: &Path, content: &'a [u8]) -> Result<Cow<'a, [u8]>> {
         let (body, checksum) = content.split_at(content.len().saturating_sub(CHECKSUM_LINE_BYTES));
         if checksum != format!("{}\n", sha256(body)).as_bytes() {
-            return Err(self.corrupted(path, "its checksum is wrong"));
+            return Err(self.corruption_error(path, "its checksum is wrong"));
         }
         let mut lines = body.splitn(2, |byte| *byte == b'\n');
         let needed =
-            lines.next().and_then(|line| str::from_utf8(line).ok()?.strip_prefix(KEY_LINE));
-        let reason = match (needed, self.key.as_deref().map(Key::fingerprint)) {
+            lines.next().and_then(|line| str::from_utf8(line).ok()?.strip_prefix(KEY_LINE_PREFIX));
+        let reason = match (needed, self.key.as_deref().map(EncryptionKey::fingerprint)) {
             (None, None) => return Ok(body.into()),
             (needed, given) if needed == given => {
-                return self.decrypted(path, lines.next().unwrap_or_default());
+                return self.decrypt(path, lines.next().unwrap_or_default());
             }
             (Some(needed), Some(given)) => {
                 format!("encrypted with key {needed}, and --key-file has key {given}")
@@ -532,80 +536,85 @@ impl Repository {
         Err(Error::Refused(format!("the backups in {} are {reason}", self.location)))
     }
 
-    fn encrypted(&self, plain: Vec<u8>) -> Result<Vec<u8>> {
+    fn encrypt(&self, plain: Vec<u8>) -> Result<Vec<u8>> {
         let Some(key) = &self.key else { return Ok(plain) };
         key.encrypt(&plain).map_err(|error| Error::Refused(format!("cannot encrypt: {error}")))
     }
 
-    fn decrypted<'a>(&self, path: &Path, content: &'a [u8]) -> Result<Cow<'a, [u8]>> {
+    fn decrypt<'a>(&self, path: &Path, content: &'a [u8]) -> Result<Cow<'a, [u8]>> {
         let Some(key) = &self.key else { return Ok(content.into()) };
         key.decrypt(content)
             .map(Cow::Owned)
-            .map_err(|error| self.corrupted(path, &error.to_string()))
+            .map_err(|error| self.corruption_error(path, &error.to_string()))
     }
 
     pub(crate) async fn list(&self, folder: &str) -> Result<Listing> {
         let folder = Path::from(folder);
         let listed: Result<Vec<_>, _> = self.store.list(Some(&folder)).try_collect().await;
-        let listed = listed.map_err(|error| self.failed("list", &folder, &error))?;
+        let listed = listed.map_err(|error| self.storage_error("list", &folder, &error))?;
         Ok(listed
             .iter()
             .filter_map(|object| {
-                Some((object.location.filename()?.to_string(), Listed::of(object)))
+                Some((object.location.filename()?.to_string(), FileMeta::from_object(object)))
             })
             .collect())
     }
 
     pub(crate) async fn get(&self, path: &Path) -> Result<Option<Bytes>> {
-        match async { content_of(self.store.get(path).await?).await }.await {
+        match async { read_body(self.store.get(path).await?).await }.await {
             Ok(content) => Ok(Some(content)),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(self.failed("read", path, &error)),
+            Err(error) => Err(self.storage_error("read", path, &error)),
         }
     }
 
     /// Returns `None` if there is no such file.
-    pub(crate) async fn stat(&self, path: &Path) -> Result<Option<Listed>> {
+    pub(crate) async fn stat(&self, path: &Path) -> Result<Option<FileMeta>> {
         match self.store.head(path).await {
-            Ok(found) => Ok(Some(Listed::of(&found))),
+            Ok(found) => Ok(Some(FileMeta::from_object(&found))),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(self.failed("read", path, &error)),
+            Err(error) => Err(self.storage_error("read", path, &error)),
         }
     }
 
     pub(crate) async fn put(&self, path: &Path, content: Bytes) -> Result<()> {
         let written = self.store.put(path, content.into()).await;
-        written.map(drop).map_err(|error| self.failed("write", path, &error))
+        written.map(drop).map_err(|error| self.storage_error("write", path, &error))
     }
 
     pub(crate) async fn delete(&self, path: &Path) -> Result<()> {
         match self.store.delete(path).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(self.failed("delete", path, &error)),
+            Err(error) => Err(self.storage_error("delete", path, &error)),
         }
     }
 
-    pub(crate) fn failed(&self, verb: &str, path: &Path, error: &object_store::Error) -> Error {
+    pub(crate) fn storage_error(
+        &self,
+        verb: &str,
+        path: &Path,
+        error: &object_store::Error,
+    ) -> Error {
         // A response's body may have several lines, and an error is one.
         let reason = error.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
         Error::Storage(format!("cannot {verb} {}/{path}: {reason}", self.location))
     }
 
-    pub(crate) fn corrupted(&self, path: &Path, reason: &str) -> Error {
+    pub(crate) fn corruption_error(&self, path: &Path, reason: &str) -> Error {
         Error::Corrupted { file: format!("{}/{path}", self.location), reason: reason.to_string() }
     }
 }
 
 /// The size in front of the block is checked first, because that much memory is taken at once.
-pub(crate) fn decompressed(content: &[u8]) -> Result<Vec<u8>, String> {
+pub(crate) fn decompress(content: &[u8]) -> Result<Vec<u8>, String> {
     let (size, block) = lz4_flex::block::uncompressed_size(content).map_err(|it| it.to_string())?;
-    if size > block.len().saturating_mul(EXPANSION_MAX) {
+    if size > block.len().saturating_mul(COMPRESSION_RATIO_MAX) {
         return Err(format!("it is too short for the {size} bytes that it claims"));
     }
     lz4_flex::block::decompress(block, size).map_err(|error| error.to_string())
 }
 
-async fn content_of(found: GetResult) -> object_store::Result<Bytes> {
+async fn read_body(found: GetResult) -> object_store::Result<Bytes> {
     let GetResultPayload::File(file, _) = &found.payload else { return found.bytes().await };
     // `bytes` would first fill its buffer with zeros. Unoptimised, as that crate is here, it took 40% of a restore.
     let (mut file, mut content) = (file, Vec::new());
@@ -616,18 +625,18 @@ async fn content_of(found: GetResult) -> object_store::Result<Bytes> {
 }
 
 /// Returns the folder that a location names, or `None` for the URL of an object store.
-pub fn folder_of(location: &str) -> Option<&str> {
+pub fn local_directory(location: &str) -> Option<&str> {
     location.strip_prefix("file://").or(Some(location).filter(|it| !it.contains("://")))
 }
 
 /// Returns the absolute path of a folder or file without links, and any other location as it is.
-pub fn canonical(location: &str) -> String {
-    let path = folder_of(location).and_then(|path| std::fs::canonicalize(path).ok());
+pub fn canonicalize_location(location: &str) -> String {
+    let path = local_directory(location).and_then(|path| std::fs::canonicalize(path).ok());
     path.map_or(location.to_string(), |path| path.display().to_string())
 }
 
 /// Parses the URL of an object store. It may not hold secrets, because it is shown and stored.
-pub fn url_of(location: &str) -> Result<Url> {
+pub fn parse_url(location: &str) -> Result<Url> {
     let refused = |reason: &str| Err(Error::Refused(reason.to_string()));
     match Url::parse(location) {
         Err(error) => refused(&format!("{location} is not a URL: {error}")),
@@ -640,7 +649,7 @@ pub fn url_of(location: &str) -> Result<Url> {
 }
 
 /// Other variables must not count: the store would take `TOKEN` or `REGION` for its own.
-pub(crate) fn variables() -> impl Iterator<Item = (String, String)> {
+pub(crate) fn object_store_variables() -> impl Iterator<Item = (String, String)> {
     let all = std::env::vars_os()
         .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
     all.filter(|(name, _)| VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)))
@@ -663,16 +672,16 @@ pub(crate) fn size_of_record(record: &Record) -> u64 {
 }
 
 fn manifest_path(number: u64) -> Path {
-    format!("{MANIFESTS}/{number:06}").into()
+    format!("{MANIFEST_DIRECTORY}/{number:06}").into()
 }
 
 fn unfinished_path(increment: u64) -> Path {
     match increment {
-        0 => UNFINISHED.into(),
-        _ => format!("{INCREMENTS}/{increment}").into(),
+        0 => UNFINISHED_FILE.into(),
+        _ => format!("{INCREMENT_DIRECTORY}/{increment}").into(),
     }
 }
 
 fn data_path(name: &str) -> Path {
-    format!("{DATA}/{name}").into()
+    format!("{DATA_DIRECTORY}/{name}").into()
 }

@@ -7,16 +7,16 @@ use futures_util::future::LocalBoxFuture;
 use prost::Message as _;
 use skerry_client::Client;
 
+use crate::cursor::ExportCursor;
 use crate::error::{Error, Result};
 use crate::jobs::Job;
-use crate::manifest::FORMAT;
-use crate::meter::Meter;
-use crate::pages::Pages;
-use crate::range::keyspace_of;
+use crate::manifest::MANIFEST_FORMAT;
+use crate::meter::ProgressMeter;
+use crate::range::keyspace_from_id;
 use crate::repository::Repository;
 
 /// Runs a job that has `arrived` at a store, by the clock of `client`. Returns its output.
-pub fn serve<'a>(
+pub fn serve_job<'a>(
     job: &'a [u8],
     arrived: Duration,
     client: &'a Client,
@@ -24,14 +24,14 @@ pub fn serve<'a>(
 ) -> LocalBoxFuture<'a, Result<Bytes>> {
     Box::pin(async move {
         let unknown = || Error::Refused("the job is of another release".to_string());
-        let Ok((FORMAT, job)) = serde_json::from_slice(job) else { return Err(unknown()) };
-        let meter = Meter::silent();
+        let Ok((MANIFEST_FORMAT, job)) = serde_json::from_slice(job) else { return Err(unknown()) };
+        let meter = ProgressMeter::silent();
         let output = match job {
             Job::WriteFile { pages, keyspace, ts, holders } => {
-                let mut pages = Pages::decode(&pages[..]).map_err(|_| unknown())?;
+                let mut pages = ExportCursor::decode(&pages[..]).map_err(|_| unknown())?;
                 let file = pages
                     .next_file(
-                        &client.in_keyspace(keyspace_of(keyspace)),
+                        &client.in_keyspace(keyspace_from_id(keyspace)),
                         repository,
                         ts,
                         &holders,
@@ -42,6 +42,6 @@ pub fn serve<'a>(
             }
             Job::ReadPiece(job) => job.run(arrived, client, repository, &meter).await?,
         };
-        Ok(serde_json::json!((output, meter.spent())).to_string().into())
+        Ok(serde_json::json!((output, meter.consumed_bytes())).to_string().into())
     })
 }

@@ -19,18 +19,19 @@ use skerry_proto::types::Ts;
 use skerry_raftstore::engine::format;
 use skerry_scheduler::cluster::backups::BackupChange;
 use skerry_scheduler::state::backup::{
-    BackupState, Damage, LogStatus, RecoveryWindow, Replaced, Schedule, Status,
+    BackupDamage, BackupSchedule, BackupState, BackupStatus, LogStatus, RecoveryWindow,
+    ReplacedRecord,
 };
 use slog::{Logger, info, warn};
 
-use crate::cluster::{Admin, Call, sleep, until};
-use crate::create::{Options, create};
-use crate::error::{Error, NotOwner, Result};
+use crate::cluster::{Admin, CallFuture, run_until, sleep};
+use crate::create::{BackupOptions, create};
+use crate::error::{Error, OwnershipError, Result};
 use crate::expire::expire;
 use crate::inspect::inspect;
-use crate::log::{BARRIER, Head, Pace, record};
-use crate::meter::Meter;
-use crate::owner::Owner;
+use crate::log::{FlushPolicy, LOG_BARRIER, SegmentHeader, record};
+use crate::meter::ProgressMeter;
+use crate::owner::Ownership;
 use crate::repository::Repository;
 use crate::text::ts_before;
 
@@ -46,13 +47,13 @@ const FIRST_ATTEMPT_WAIT: Duration = Duration::from_secs(10);
 /// Old versions are kept for this many intervals, so that a late backup is still incremental.
 const INTERVALS_KEPT: u32 = 3;
 /// Each old file is verified once in this time.
-const VERIFIED_WITHIN_SECONDS: u64 = 7 * 86_400;
+const VERIFY_CYCLE_SECONDS: u64 = 7 * 86_400;
 
 /// Opens a location, with the key in a file.
-pub type Open<'a> = &'a dyn Fn(&str, Option<&Path>) -> Result<Repository>;
+pub type OpenRepository<'a> = &'a dyn Fn(&str, Option<&Path>) -> Result<Repository>;
 
 /// Replaces the cluster's schedule. Only a scheduler has the credentials that count, so its first attempt tests them.
-pub fn set_schedule(cluster: &dyn Admin, schedule: Schedule) -> Call<'_, ()> {
+pub fn set_schedule(cluster: &dyn Admin, schedule: BackupSchedule) -> CallFuture<'_, ()> {
     Box::pin(async move {
         let too_old = |what| {
             Error::Refused(format!(
@@ -67,7 +68,9 @@ pub fn set_schedule(cluster: &dyn Admin, schedule: Schedule) -> Call<'_, ()> {
         }
 
         let set_ms = cluster.clock().wall_ms();
-        cluster.change_backups(BackupChange::SetSchedule(Schedule { set_ms, ..schedule })).await?;
+        cluster
+            .change_backups(BackupChange::SetSchedule(BackupSchedule { set_ms, ..schedule }))
+            .await?;
 
         let first_attempt = async {
             loop {
@@ -79,7 +82,7 @@ pub fn set_schedule(cluster: &dyn Admin, schedule: Schedule) -> Call<'_, ()> {
                 }
             }
         };
-        match until(sleep(cluster, FIRST_ATTEMPT_WAIT), first_attempt).await.flatten() {
+        match run_until(sleep(cluster, FIRST_ATTEMPT_WAIT), first_attempt).await.flatten() {
             None => Ok(()),
             Some(error) => Err(Error::Refused(format!(
                 "the first backup failed: {error}. The schedule is saved, and the scheduler keeps trying with its own \
@@ -92,14 +95,14 @@ pub fn set_schedule(cluster: &dyn Admin, schedule: Schedule) -> Call<'_, ()> {
 /// Runs the cluster's schedule, and each later one, until the future is dropped.
 pub fn run<'a>(
     cluster: &'a dyn Admin,
-    open: Open<'a>,
+    open: OpenRepository<'a>,
     logger: &'a Logger,
 ) -> LocalBoxFuture<'a, Infallible> {
     Box::pin(async move {
         let mut previous = None;
         loop {
             let schedule = read_state(cluster).await.schedule;
-            let changed = wait_for_other_schedule(cluster, schedule.as_ref());
+            let changed = wait_for_schedule_change(cluster, schedule.as_ref());
             let Some(schedule) = &schedule else {
                 changed.await;
                 continue;
@@ -108,12 +111,12 @@ pub fn run<'a>(
             let service =
                 Service { cluster, open, logger, schedule, is_inspection_due: Cell::new(false) };
             let tasks = join4(
-                service.leave(previous.replace(schedule.clone())),
+                service.abandon_previous_log(previous.replace(schedule.clone())),
                 service.make_backups(),
                 service.record_log(),
                 service.inspect_location(),
             );
-            until(changed, Box::pin(tasks)).await;
+            run_until(changed, Box::pin(tasks)).await;
         }
     })
 }
@@ -121,8 +124,8 @@ pub fn run<'a>(
 /// Saves a failure of the whole service as that of a backup, so that `health` shows it.
 pub async fn report_failure(cluster: &dyn Admin, error: &str) {
     let state = read_state(cluster).await;
-    let Some(Schedule { url, set_ms, .. }) = state.schedule else { return };
-    let status = Status {
+    let Some(BackupSchedule { url, set_ms, .. }) = state.schedule else { return };
+    let status = BackupStatus {
         url,
         set_ms: Some(set_ms),
         ended_ms: cluster.clock().wall_ms(),
@@ -143,14 +146,14 @@ async fn read_state(cluster: &dyn Admin) -> BackupState {
 }
 
 /// Meanwhile releases the versions that a stopped log has held.
-async fn wait_for_other_schedule(cluster: &dyn Admin, schedule: Option<&Schedule>) {
+async fn wait_for_schedule_change(cluster: &dyn Admin, schedule: Option<&BackupSchedule>) {
     loop {
         let state = read_state(cluster).await;
         if state.schedule.as_ref() != schedule {
             return;
         }
         if state.has_stopped_log
-            && cluster.set_barrier(BARRIER.into(), 0, Duration::ZERO).await.is_ok()
+            && cluster.set_barrier(LOG_BARRIER.into(), 0, Duration::ZERO).await.is_ok()
         {
             // After a failure, the next round repeats both.
             let _ = cluster.change_backups(BackupChange::ForgetLog).await;
@@ -161,16 +164,16 @@ async fn wait_for_other_schedule(cluster: &dyn Admin, schedule: Option<&Schedule
 
 struct Service<'a> {
     cluster: &'a dyn Admin,
-    open: Open<'a>,
+    open: OpenRepository<'a>,
     logger: &'a Logger,
-    schedule: &'a Schedule,
+    schedule: &'a BackupSchedule,
     /// Set by the other tasks when they know that the last inspection is out of date.
     is_inspection_due: Cell<bool>,
 }
 
 impl Service<'_> {
     /// Tells the standbys of the previous schedule that their log has not ended by a disaster.
-    async fn leave(&self, previous: Option<Schedule>) {
+    async fn abandon_previous_log(&self, previous: Option<BackupSchedule>) {
         let Some(previous) = previous.filter(|previous| previous.has_log) else { return };
         if self.schedule.has_log && self.schedule.url == previous.url {
             return;
@@ -178,7 +181,7 @@ impl Service<'_> {
 
         let left = async {
             let repository = (self.open)(&previous.url, previous.key_file.as_deref())?;
-            Owner::check(self.cluster, &repository).await?;
+            Ownership::check(self.cluster, &repository).await?;
             repository.abandon_log().await
         };
         if let Err(error) = left.await {
@@ -197,7 +200,7 @@ impl Service<'_> {
             }
 
             let previous = state.status.clone().unwrap_or_default();
-            let mut status = Status {
+            let mut status = BackupStatus {
                 url: url.clone(),
                 set_ms: Some(self.schedule.set_ms),
                 began_ms,
@@ -220,7 +223,11 @@ impl Service<'_> {
         }
     }
 
-    async fn back_up(&self, damage: Option<&Damage>, status: &mut Status) -> Result<()> {
+    async fn back_up(
+        &self,
+        damage: Option<&BackupDamage>,
+        status: &mut BackupStatus,
+    ) -> Result<()> {
         let Service { cluster, schedule, .. } = *self;
         let repository = self.repository()?;
         self.check_unstamped_log(&repository).await?;
@@ -228,21 +235,21 @@ impl Service<'_> {
 
         // A backup that repairs another must not take over any corrupted file.
         let verifies_all = damage.is_some_and(|damage| damage.is_in_backup);
-        let options = Options {
+        let options = BackupOptions {
             is_full: false,
             next_within: schedule.interval().saturating_mul(INTERVALS_KEPT),
             is_scheduled: true,
-            verified_within: if verifies_all {
+            verify_cycle_backups: if verifies_all {
                 1
             } else {
-                VERIFIED_WITHIN_SECONDS / interval_seconds
+                VERIFY_CYCLE_SECONDS / interval_seconds
             },
         };
-        let meter =
-            Meter::silent().limited(cluster.client().transport(), schedule.bytes_per_second);
+        let meter = ProgressMeter::silent()
+            .with_rate_limit(cluster.client().transport(), schedule.bytes_per_second);
         let workers = cluster.workers(&repository).await?;
         let manifest = create(cluster, &repository, &workers, options, &meter).await?.manifest;
-        if let Some(reason) = workers.trouble() {
+        if let Some(reason) = workers.fallback_reason() {
             info!(self.logger, "the files of a backup went through the scheduler"; "because" => reason);
         }
 
@@ -279,19 +286,19 @@ impl Service<'_> {
             }
 
             // The inspection that the first refusal has caused may have missed the promotion.
-            if matches!(error, Error::NotOwner { reason: NotOwner::Replaced { .. }, .. })
+            if matches!(error, Error::NotOwner { reason: OwnershipError::Replaced { .. }, .. })
                 && read_state(self.cluster).await.replaced.is_none()
             {
                 self.is_inspection_due.set(true);
             }
             status.error = Some(message);
-            self.save_log(&status).await;
+            self.save_log_status(&status).await;
             sleep(self.cluster, LOG_RETRY_INTERVAL).await;
         }
     }
 
     async fn record_until_failure(&self, status: &mut LogStatus) -> Result<Infallible> {
-        let Schedule { url, set_ms, .. } = self.schedule;
+        let BackupSchedule { url, set_ms, .. } = self.schedule;
         let repository = self.repository()?;
         self.check_unstamped_log(&repository).await?;
 
@@ -303,16 +310,16 @@ impl Service<'_> {
             )));
         }
 
-        let report = async |head: &Head, trouble: Option<Error>| {
-            head.note_in(status);
+        let report = async |head: &SegmentHeader, trouble: Option<Error>| {
+            head.update_status(status);
             status.set_ms = Some(*set_ms);
             status.error = trouble.map(|error| error.to_string());
-            self.save_log(status).await;
+            self.save_log_status(status).await;
         };
-        record(self.cluster, &repository, Pace::default(), report).await
+        record(self.cluster, &repository, FlushPolicy::default(), report).await
     }
 
-    async fn save_log(&self, status: &LogStatus) {
+    async fn save_log_status(&self, status: &LogStatus) {
         // A status that is not saved shows as a lag.
         let _ = self.cluster.change_backups(BackupChange::SaveLog(status.clone())).await;
     }
@@ -342,7 +349,7 @@ impl Service<'_> {
                     sleep(self.cluster, POLL_INTERVAL / 4).await;
                 }
             };
-            until(sleep(self.cluster, pause), requested).await;
+            run_until(sleep(self.cluster, pause), requested).await;
         }
     }
 
@@ -358,18 +365,19 @@ impl Service<'_> {
         let repository = self.repository()?.with_manifest_cache(cache.newest.clone());
 
         let owned = async {
-            Owner::check(self.cluster, &repository).await?;
+            Ownership::check(self.cluster, &repository).await?;
             self.check_unstamped_log(&repository).await
         };
         if let Err(error) = owned.await {
-            return self.note_refusal(error, window).await;
+            return self.record_refusal(error, window).await;
         }
         window.refusal = None;
 
         let found = inspect(&repository, &window.verified).await?;
         let last_backup_ts = state.last_backup_ts();
-        let damage =
-            |reason: String, is_in_backup| Some(Damage { reason, is_in_backup, last_backup_ts });
+        let damage = |reason: String, is_in_backup| {
+            Some(BackupDamage { reason, is_in_backup, last_backup_ts })
+        };
         window.damage = match (&found.backup_damage, &found.log_damage) {
             (Some(error), _) => damage(error.to_string(), true),
             (None, Some(error)) => damage(error.to_string(), false),
@@ -386,7 +394,7 @@ impl Service<'_> {
     }
 
     /// Returns `error` unless it says that the location is not this cluster's.
-    async fn note_refusal(&self, error: Error, window: &mut RecoveryWindow) -> Result<()> {
+    async fn record_refusal(&self, error: Error, window: &mut RecoveryWindow) -> Result<()> {
         let Error::NotOwner { reason, .. } = &error else { return Err(error) };
         let url = self.schedule.url.clone();
         *window = RecoveryWindow {
@@ -395,9 +403,9 @@ impl Service<'_> {
             ..RecoveryWindow::default()
         };
 
-        if let NotOwner::Replaced { by_cluster_id } = *reason {
+        if let OwnershipError::Replaced { by_cluster_id } = *reason {
             self.cluster
-                .change_backups(BackupChange::MarkReplaced(Replaced { url, by_cluster_id }))
+                .change_backups(BackupChange::MarkReplaced(ReplacedRecord { url, by_cluster_id }))
                 .await?;
         }
         Ok(())
@@ -406,7 +414,7 @@ impl Service<'_> {
     /// Version 0.1.0 writes no stamps, but saves the number of each segment just after writing it. So a segment beyond
     /// that number is of another history, unless its scheduler was stopped in between.
     async fn check_unstamped_log(&self, repository: &Repository) -> Result<()> {
-        let Some(last) = repository.last_whole_head().await?.filter(|head| head.stamp.is_none())
+        let Some(last) = repository.last_intact_header().await?.filter(|head| head.stamp.is_none())
         else {
             return Ok(());
         };
@@ -414,7 +422,7 @@ impl Service<'_> {
         if saved > 0 && last.number > saved + 1 {
             return Err(Error::NotOwner {
                 location: repository.location().to_string(),
-                reason: NotOwner::Diverged,
+                reason: OwnershipError::Diverged,
             });
         }
         Ok(())
@@ -439,9 +447,9 @@ struct InspectionCache {
 
 impl InspectionCache {
     async fn oldest_backup_ms(&mut self, repository: &Repository) -> Result<Option<u64>> {
-        for number in repository.numbers().await? {
+        for number in repository.backup_numbers().await? {
             if self.oldest.is_none_or(|(known, _)| known != number) {
-                let Some(manifest) = repository.whole_manifest(number).await? else { continue };
+                let Some(manifest) = repository.intact_manifest(number).await? else { continue };
                 self.oldest = Some((number, Ts::from(manifest.ts).physical_ms()));
             }
             return Ok(self.oldest.map(|(_, time_ms)| time_ms));

@@ -18,8 +18,8 @@ use skerry_proto::codec::boundary_near;
 
 use crate::error::{Error, Result};
 use crate::manifest::is_raw;
-use crate::meter::Meter;
-use crate::range::{Keys, form};
+use crate::meter::ProgressMeter;
+use crate::range::{KeySelection, key_form};
 
 /// The most that one write adds to a log entry, within the default `storage.entry-size-max`. Within a region, a
 /// transaction of this size commits with a single request.
@@ -31,9 +31,9 @@ const PAIR_OVERHEAD_BYTES: usize = 128;
 /// A new region is split off after this many bytes: by default too many to be merged, and too few to be split.
 pub(crate) const REGION_BYTES: u64 = 64 << 20;
 /// Keys that one transaction counts or erases. A single one would not outlive garbage collection.
-const COUNTED_TOGETHER: usize = 10_000;
+const SCAN_PAGE_KEYS: usize = 10_000;
 /// How often a write is tried. The client retries within each try.
-const TRIES: usize = 5;
+const WRITE_ATTEMPTS_MAX: usize = 5;
 
 /// A pair with its key as the application writes it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,7 +53,7 @@ impl Pair {
 }
 
 /// Returns the most [`Pair::entry_bytes`] of one write. Under a limit, that is a second's worth.
-pub(crate) fn batch_bytes(meter: &Meter<'_>) -> usize {
+pub(crate) fn batch_bytes(meter: &ProgressMeter<'_>) -> usize {
     meter.bytes_per_second().clamp(SMALL_BATCH_BYTES, BATCH_BYTES)
 }
 
@@ -67,16 +67,19 @@ pub struct Checkpoint {
 }
 
 /// What a restore or an import asks of the scheduler. A failure costs only time, and so is not returned.
-pub trait Scheduler {
+pub trait RestoreHooks {
     /// Starts a region at each boundary, and spreads these regions over the stores.
     fn split_and_scatter(&self, boundaries: Vec<Bytes>) -> LocalBoxFuture<'_, ()>;
 
     /// Called after every step.
-    fn save(&self, checkpoint: Checkpoint);
+    fn save_checkpoint(&self, checkpoint: Checkpoint);
 }
 
 /// Splits regions off near these keys, and scatters them. A raw key itself is no boundary for transactional clients.
-pub(crate) async fn split_near(scheduler: &dyn Scheduler, keys: impl IntoIterator<Item = Bytes>) {
+pub(crate) async fn split_near(
+    scheduler: &dyn RestoreHooks,
+    keys: impl IntoIterator<Item = Bytes>,
+) {
     let boundaries = keys.into_iter().map(|key| boundary_near(&key).into());
     scheduler.split_and_scatter(boundaries.collect()).await;
 }
@@ -86,14 +89,14 @@ pub type WallClock = Rc<dyn Fn() -> u64>;
 
 pub struct Target<'a> {
     pub(crate) client: Client,
-    pub(crate) keys: &'a Keys,
+    pub(crate) keys: &'a KeySelection,
     pub(crate) now_seconds: WallClock,
     pub(crate) batch_bytes_max: Cell<usize>,
 }
 
 impl<'a> Target<'a> {
     /// Writes to the keyspace of `client`.
-    pub fn new(client: &Client, keys: &'a Keys, now_seconds: WallClock) -> Target<'a> {
+    pub fn new(client: &Client, keys: &'a KeySelection, now_seconds: WallClock) -> Target<'a> {
         // A lock also names its primary key, so the largest values fit only into a one-phase commit.
         let options =
             Options { repeat_raw_writes: true, commit: CommitMode::OnePhase, ..client.options() };
@@ -107,13 +110,13 @@ impl<'a> Target<'a> {
 
     /// Returns the region boundary at which a key is written.
     pub(crate) fn boundary(&self, space: Space, key: &[u8]) -> Bytes {
-        let form = form(space, self.client.keyspace());
-        form.boundary(&form.wire(&self.keys.renamed(key))).into_owned().into()
+        let form = key_form(space, self.client.keyspace());
+        form.to_boundary(&form.to_wire(&self.keys.rewrite_key(key))).into_owned().into()
     }
 
     /// Fails if the range to be written has raw or transactional pairs already.
     pub async fn check_empty(&self, are_raw: bool) -> Result<()> {
-        let scan = Scan { limit: Some(1), keys_only: true, ..self.keys.renamed_range() };
+        let scan = Scan { limit: Some(1), keys_only: true, ..self.keys.rewritten_range() };
         let first = match are_raw {
             true => self.client.stream(&scan).try_next().await?,
             false => self.client.begin().await?.stream(&scan).try_next().await?,
@@ -130,7 +133,7 @@ impl<'a> Target<'a> {
     /// Counts the raw or transactional pairs in the range to be written.
     pub(crate) async fn count(&self, are_raw: bool) -> Result<u64> {
         let (mut scan, mut count) = (
-            Scan { limit: Some(COUNTED_TOGETHER), keys_only: true, ..self.keys.renamed_range() },
+            Scan { limit: Some(SCAN_PAGE_KEYS), keys_only: true, ..self.keys.rewritten_range() },
             0,
         );
         loop {
@@ -144,18 +147,22 @@ impl<'a> Target<'a> {
     }
 
     /// Writes pairs whose keys are in the range, and leaves out those that have expired. Returns how many it wrote.
-    pub(crate) async fn write(&self, mut pairs: Vec<Pair>, meter: &Meter<'_>) -> Result<u64> {
+    pub(crate) async fn write(
+        &self,
+        mut pairs: Vec<Pair>,
+        meter: &ProgressMeter<'_>,
+    ) -> Result<u64> {
         let now = (self.now_seconds)();
         pairs.retain(|pair| pair.expires_at == 0 || pair.expires_at > now);
         self.write_all(pairs, Op::Put, meter).await
     }
 
     /// Puts and deletes distinct keys of the range. A pair that has expired deletes the value before it.
-    pub(crate) async fn change(
+    pub(crate) async fn apply_changes(
         &self,
         space: Space,
         records: Vec<Record>,
-        meter: &Meter<'_>,
+        meter: &ProgressMeter<'_>,
     ) -> Result<()> {
         let (now, mut puts, mut deletes) = ((self.now_seconds)(), Vec::new(), Vec::new());
         for Record { key, value, expires_at, is_delete, .. } in records {
@@ -168,15 +175,15 @@ impl<'a> Target<'a> {
     }
 
     /// Deletes a part of the range. Transactional keys keep their history, as with any client's delete.
-    pub async fn erase(&self, space: Space, part: &Keys) -> Result<()> {
+    pub async fn delete_range(&self, space: Space, part: &KeySelection) -> Result<()> {
         let mut scan =
-            Scan { limit: Some(COUNTED_TOGETHER), keys_only: true, ..part.renamed_range() };
+            Scan { limit: Some(SCAN_PAGE_KEYS), keys_only: true, ..part.rewritten_range() };
         if is_raw(space) {
-            self.client.delete_range_in(family(space), &scan).await?;
+            self.client.delete_range_in(column_family(space), &scan).await?;
             return Ok(());
         }
         // The scan returns keys that are renamed already.
-        let all = Keys::default();
+        let all = KeySelection::default();
         let plain = Target::new(&self.client, &all, self.now_seconds.clone());
         let pair = |(key, _)| Pair { space, key, value: Bytes::new(), expires_at: 0 };
         loop {
@@ -184,17 +191,22 @@ impl<'a> Target<'a> {
             let page: Vec<Pair> = txn.stream(&scan).map_ok(pair).try_collect().await?;
             let Some(last) = page.last() else { return Ok(()) };
             scan.start = [&last.key, &[0][..]].concat();
-            plain.write_all(page, Op::Delete, &Meter::silent()).await?;
+            plain.write_all(page, Op::Delete, &ProgressMeter::silent()).await?;
         }
     }
 
-    async fn write_all(&self, mut pairs: Vec<Pair>, op: Op, meter: &Meter<'_>) -> Result<u64> {
+    async fn write_all(
+        &self,
+        mut pairs: Vec<Pair>,
+        op: Op,
+        meter: &ProgressMeter<'_>,
+    ) -> Result<u64> {
         pairs.sort_by(|one, other| (one.space, &one.key).cmp(&(other.space, &other.key)));
         for mut rest in pairs.chunk_by(|one, other| one.space == other.space) {
             let mut pairs_max = usize::MAX;
             while !rest.is_empty() {
                 let bytes_max = self.batch_bytes_max.get().min(batch_bytes(meter));
-                let (batch, later) = rest.split_at(first_batch(rest, bytes_max).min(pairs_max));
+                let (batch, later) = rest.split_at(first_batch_len(rest, bytes_max).min(pairs_max));
                 match self.write_batch(batch[0].space, op, batch).await {
                     Err(Error::Cluster(skerry_client::Error::Invalid(_)))
                         if bytes_max > SMALL_BATCH_BYTES =>
@@ -211,7 +223,7 @@ impl<'a> Target<'a> {
                 }
                 pairs_max = pairs_max.saturating_mul(2);
                 meter
-                    .spend(batch.iter().map(|it| (it.key.len() + it.value.len()) as u64).sum())
+                    .consume(batch.iter().map(|it| (it.key.len() + it.value.len()) as u64).sum())
                     .await;
                 rest = later;
             }
@@ -228,26 +240,26 @@ impl<'a> Target<'a> {
                 false => self.commit(op, pairs).await,
             };
             match written {
-                Err(error) if error.is_temporary() && tries < TRIES => tries += 1,
+                Err(error) if error.is_temporary() && tries < WRITE_ATTEMPTS_MAX => tries += 1,
                 result => return result,
             }
         }
     }
 
     async fn commit(&self, op: Op, pairs: &[Pair]) -> Result<()> {
-        let mut txn = self.client.with_whole_batches().begin().await?;
+        let mut txn = self.client.with_unlimited_batches().begin().await?;
         for pair in pairs {
             match op {
-                Op::Put => txn.put(self.keys.renamed(&pair.key), &pair.value[..])?,
-                Op::Delete => txn.delete(self.keys.renamed(&pair.key))?,
+                Op::Put => txn.put(self.keys.rewrite_key(&pair.key), &pair.value[..])?,
+                Op::Delete => txn.delete(self.keys.rewrite_key(&pair.key))?,
             }
         }
         Ok(txn.commit().await?)
     }
 
     async fn delete(&self, space: Space, pairs: &[Pair]) -> Result<()> {
-        let keys = pairs.iter().map(|pair| self.keys.renamed(&pair.key));
-        Ok(self.client.delete_many_in(family(space), keys).await?)
+        let keys = pairs.iter().map(|pair| self.keys.rewrite_key(&pair.key));
+        Ok(self.client.delete_many_in(column_family(space), keys).await?)
     }
 
     async fn put(&self, space: Space, pairs: &[Pair]) -> Result<()> {
@@ -256,8 +268,12 @@ impl<'a> Target<'a> {
         let ttl = |at: u64| if at == 0 { 0 } else { at.saturating_sub(now).max(1) };
         let pairs = pairs
             .iter()
-            .map(|it| (self.keys.renamed(&it.key), it.value.to_vec(), ttl(it.expires_at)));
-        Ok(self.client.with_whole_batches().put_many_with_ttls(family(space), pairs).await?)
+            .map(|it| (self.keys.rewrite_key(&it.key), it.value.to_vec(), ttl(it.expires_at)));
+        Ok(self
+            .client
+            .with_unlimited_batches()
+            .put_many_with_ttls(column_family(space), pairs)
+            .await?)
     }
 }
 
@@ -267,7 +283,7 @@ enum Op {
     Delete,
 }
 
-fn family(space: Space) -> &'static str {
+fn column_family(space: Space) -> &'static str {
     match space {
         Space::RawLock => "lock",
         Space::RawWrite => "write",
@@ -276,7 +292,7 @@ fn family(space: Space) -> &'static str {
 }
 
 /// Returns the number of pairs in the first of equal batches. A small last one would not be ingested.
-fn first_batch(pairs: &[Pair], bytes_max: usize) -> usize {
+fn first_batch_len(pairs: &[Pair], bytes_max: usize) -> usize {
     let all: usize = pairs.iter().map(Pair::entry_bytes).sum();
     let (share, mut bytes) = (all.div_ceil(all.div_ceil(bytes_max)), 0);
     let fits = |pair: &&Pair| {

@@ -9,23 +9,23 @@ use skerry_proto::region::KeyBounds;
 use skerry_proto::types::Ts;
 
 use crate::draft::Draft;
-use crate::expire::{Expired, expire};
-use crate::export::{Exported, Past, Task};
-use crate::manifest::{About, File, Piece, first_flaw};
-use crate::moment::backup_for;
+use crate::expire::{ExpireReport, expire};
+use crate::export::{ExportOutput, ExportTask, PieceHistory};
+use crate::manifest::{ClusterMetadata, DataFile, Piece, first_gap_or_overlap};
+use crate::moment::first_backup_since;
 use crate::target::Pair;
-use crate::verify::{verify, verify_in_turn};
-use crate::{Manifest, Meter, Moment, Repository, plain};
+use crate::verify::{verify, verify_incrementally};
+use crate::{Manifest, Moment, ProgressMeter, Repository, json_lines};
 
 /// Writes a file of versions such as `a@15=2`. Without a value, it is a delete.
-fn file(repository: &Repository, ts: u64, versions: &'static str) -> File {
+fn file(repository: &Repository, ts: u64, versions: &'static str) -> DataFile {
     let record = |version: &'static str| {
         let (key, rest) = version.split_once('@').expect("it has a timestamp");
         let (commit_ts, value) = rest.split_once('=').expect("it has a value, or none");
         let (commit_ts, is_delete) = (commit_ts.parse().expect("a number"), value.is_empty());
         Record { key: key.into(), value: value.into(), commit_ts, is_delete, expires_at: 0 }
     };
-    block_on(repository.write(ts, versions.split(' ').map(record).collect()))
+    block_on(repository.write_records(ts, versions.split(' ').map(record).collect()))
         .expect("memory takes it")
 }
 
@@ -33,7 +33,7 @@ fn piece(
     space: Space,
     range: (&'static str, &'static str),
     ts: u64,
-    file: File,
+    file: DataFile,
     pairs: u64,
 ) -> Piece {
     let (start, end, layers) = (range.0.into(), range.1.into(), vec![vec![file]]);
@@ -41,7 +41,7 @@ fn piece(
 }
 
 /// Returns `piece` at `until`, with one more layer if there are files.
-fn raised(piece: &Piece, until: u64, files: Vec<File>, pairs: u64) -> Piece {
+fn raised(piece: &Piece, until: u64, files: Vec<DataFile>, pairs: u64) -> Piece {
     let layers = piece.layers.iter().cloned().chain(Some(files).filter(|it| !it.is_empty()));
     Piece { until, pairs, layers: layers.collect(), ..piece.clone() }
 }
@@ -50,12 +50,15 @@ fn publish(
     repository: &Repository,
     mut draft: Draft,
     ts: u64,
-    all: Vec<(Piece, Past)>,
+    all: Vec<(Piece, PieceHistory)>,
 ) -> Manifest {
-    all.into_iter().for_each(|(piece, past)| {
-        draft.record(Exported { pieces: vec![piece], past, gaps: Vec::new() })
+    all.into_iter().for_each(|(piece, history)| {
+        draft.record(ExportOutput { pieces: vec![piece], history, gaps: Vec::new() })
     });
-    let about = About { keyspaces: [("DEFAULT".to_string(), 0)].into(), ..About::default() };
+    let about = ClusterMetadata {
+        keyspaces: [("DEFAULT".to_string(), 0)].into(),
+        ..ClusterMetadata::default()
+    };
     let manifest = draft.finish(ts, about);
     block_on(repository.publish(&manifest)).expect("the number is free");
     manifest
@@ -68,34 +71,34 @@ fn example() -> Repository {
     let a = piece(txn, ("", "m"), 10, file(at, 10, "a@5=1 b@5=1"), 2);
     let m = piece(txn, ("m", ""), 10, file(at, 10, "m@7=1"), 1);
     let r = piece(raw, ("", ""), 10, file(at, 10, "r@0=1"), 1);
-    let kept = |pieces: [&Piece; 3]| pieces.map(|piece| (piece.clone(), Past::Kept)).into();
+    let kept = |pieces: [&Piece; 3]| pieces.map(|piece| (piece.clone(), PieceHistory::Kept)).into();
     let first = publish(at, Draft::empty(1, 7, false), 10, kept([&a, &m, &r]));
 
     // The versions of a key may be spread over the files of a layer.
     let a = raised(&a, 20, vec![file(at, 20, "a@18=3"), file(at, 20, "a@15=2 b@16=")], 1);
     let (m, r) = (raised(&m, 20, Vec::new(), 1), raised(&r, 20, Vec::new(), 1));
-    let second = publish(at, Draft::after(first), 20, kept([&a, &m, &r]));
+    let second = publish(at, Draft::from_previous(first), 20, kept([&a, &m, &r]));
 
     let old_a = raised(&a, 30, vec![file(at, 30, "a@27=4 b@24=5")], 2);
     let all = vec![
         (
             piece(txn, ("", "m"), 30, file(at, 30, "a@27=4 b@24=5 c@1=6"), 3),
-            Past::Retired(vec![old_a]),
+            PieceHistory::Retired(vec![old_a]),
         ),
-        (raised(&m, 30, vec![file(at, 30, "n@26=1")], 2), Past::Kept),
+        (raised(&m, 30, vec![file(at, 30, "n@26=1")], 2), PieceHistory::Kept),
         (
             piece(raw, ("", ""), 30, file(at, 30, "r@0=2"), 1),
-            Past::Retired(vec![raised(&r, 30, vec![], 1)]),
+            PieceHistory::Retired(vec![raised(&r, 30, vec![], 1)]),
         ),
     ];
-    publish(at, Draft::after(second), 30, all);
+    publish(at, Draft::from_previous(second), 30, all);
     at.clone()
 }
 
 /// Returns the pairs at `ts` as `a=1 b=2`, or the error.
 fn pairs_at(repository: &Repository, ts: u64) -> String {
     let read = async {
-        let Some(manifest) = backup_for(repository, ts).await? else {
+        let Some(manifest) = first_backup_since(repository, ts).await? else {
             return Ok("too late".into());
         };
         let (moment, mut pairs) = (Moment::new(repository, &manifest, ts)?, Vec::new());
@@ -145,15 +148,15 @@ fn any_flipped_byte_is_found_and_its_file_named() {
             flipped[place] ^= 1;
             block_on(store.put(&path, flipped.into())).unwrap();
             let corrupted =
-                block_on(verify(&repository, None, &Meter::silent())).unwrap().corrupted;
+                block_on(verify(&repository, None, &ProgressMeter::silent())).unwrap().corrupted;
             let expected = format!("memory/{name} is corrupted: its checksum is wrong");
             assert_eq!(Vec::from_iter(corrupted.iter().map(ToString::to_string)), [expected]);
         }
         block_on(store.put(&path, whole.into())).unwrap();
     }
-    let verified = block_on(verify(&repository, None, &Meter::silent())).unwrap();
+    let verified = block_on(verify(&repository, None, &ProgressMeter::silent())).unwrap();
     assert_eq!((verified.backups, verified.files, verified.corrupted.len()), (3, 9, 0));
-    assert!(block_on(verify(&Repository::in_memory(), None, &Meter::silent())).is_err());
+    assert!(block_on(verify(&Repository::in_memory(), None, &ProgressMeter::silent())).is_err());
 }
 
 #[test]
@@ -162,11 +165,11 @@ fn expiry_deletes_only_what_no_later_backup_needs() {
     let (_interrupted, under_way) =
         (file(&repository, 25, "x@1=1"), file(&repository, 35, "y@1=1"));
     let expired = |ts| block_on(expire(&repository, ts, 1)).unwrap();
-    assert_eq!(expired(15), Expired { backups: 1, files: 0, oldest: 2 });
+    assert_eq!(expired(15), ExpireReport { backups: 1, files: 0, oldest: 2 });
     assert_eq!(pairs_at(&repository, 15), "a=2 b=1 m=1 r=1");
-    assert_eq!(expired(99), Expired { backups: 1, files: 1, oldest: 3 }, "the newest stays");
+    assert_eq!(expired(99), ExpireReport { backups: 1, files: 1, oldest: 3 }, "the newest stays");
     assert_eq!(pairs_at(&repository, 25), "a=3 b=5 m=1 r=1");
-    assert!(block_on(repository.read(&under_way)).is_ok());
+    assert!(block_on(repository.read_records(&under_way)).is_ok());
 }
 
 #[test]
@@ -175,7 +178,7 @@ fn a_lost_manifest_takes_no_other_backup_with_it() {
     block_on(repository.delete_manifest(2)).unwrap();
     assert_eq!(
         block_on(expire(&repository, 5, 1)).unwrap(),
-        Expired { backups: 0, files: 0, oldest: 1 }
+        ExpireReport { backups: 0, files: 0, oldest: 1 }
     );
     assert_eq!(pairs_at(&repository, 10), "a=1 b=1 m=1 r=1");
 }
@@ -183,7 +186,7 @@ fn a_lost_manifest_takes_no_other_backup_with_it() {
 #[test]
 fn a_slow_backup_cannot_take_a_number_that_has_expired() {
     let repository = example();
-    let second = block_on(repository.find(Some(2))).unwrap();
+    let second = block_on(repository.require_manifest(Some(2))).unwrap();
     block_on(expire(&repository, 30, 1)).unwrap();
     let refused = block_on(repository.publish(&second)).unwrap_err();
     assert_eq!(refused.to_string(), "another backup to memory was faster");
@@ -192,7 +195,7 @@ fn a_slow_backup_cannot_take_a_number_that_has_expired() {
 #[test]
 fn only_one_of_two_concurrent_backups_is_completed() {
     let repository = example();
-    let third = block_on(repository.find(None)).unwrap();
+    let third = block_on(repository.require_manifest(None)).unwrap();
     block_on(repository.publish(&third)).expect("the same write may arrive twice");
     let refused = block_on(repository.publish(&Manifest { ts: 31, ..third })).unwrap_err();
     assert_eq!(refused.to_string(), "another backup to memory was faster");
@@ -201,11 +204,13 @@ fn only_one_of_two_concurrent_backups_is_completed() {
 #[test]
 fn a_draft_updates_its_pieces_and_reads_the_gaps_between_them() {
     let middle = Piece { start: "d".into(), end: "m".into(), ..Piece::default() };
-    let draft = Draft::resumed(Manifest { pieces: vec![middle], ..Manifest::default() });
+    let draft = Draft::from_unfinished(Manifest { pieces: vec![middle], ..Manifest::default() });
     let boundaries = ["", "b", "d", "f", "m", "t"].map(Bytes::from);
     let tasks = draft.tasks(Space::Transactional, &boundaries).into_iter().map(|task| match task {
-        Task::Read(_, start, end) => format!("{}..{}", start.escape_ascii(), end.escape_ascii()),
-        Task::Update(_) => "update".to_string(),
+        ExportTask::Read(_, start, end) => {
+            format!("{}..{}", start.escape_ascii(), end.escape_ascii())
+        }
+        ExportTask::Update(_) => "update".to_string(),
     });
     assert_eq!(Vec::from_iter(tasks), ["..b", "b..d", "update", "m..t", "t.."]);
 }
@@ -213,7 +218,7 @@ fn a_draft_updates_its_pieces_and_reads_the_gaps_between_them() {
 #[test]
 fn gaps_and_overlaps_are_flaws() {
     let flaw = |ranges: &[(&'static str, &'static str)]| {
-        first_flaw(
+        first_gap_or_overlap(
             ranges.iter().map(|(start, end)| KeyBounds::new(start.as_bytes(), end.as_bytes())),
         )
     };
@@ -227,7 +232,7 @@ fn gaps_and_overlaps_are_flaws() {
 
 #[test]
 fn plain_lines_are_as_their_header_shows_them() {
-    let shown = include_str!("plain.rs").lines().filter_map(|line| line.strip_prefix("//! {"));
+    let shown = include_str!("json_lines.rs").lines().filter_map(|line| line.strip_prefix("//! {"));
     let pairs = [
         Pair {
             space: Space::Transactional,
@@ -244,10 +249,10 @@ fn plain_lines_are_as_their_header_shows_them() {
     ];
     assert_eq!(shown.clone().count(), 2);
     for (line, pair) in shown.map(|rest| format!("{{{rest}")).zip(pairs) {
-        assert_eq!(plain::pair_of(&line).as_ref(), Ok(&pair));
-        assert_eq!(plain::line_of(pair), line);
+        assert_eq!(json_lines::decode_line(&line).as_ref(), Ok(&pair));
+        assert_eq!(json_lines::encode_line(pair), line);
     }
-    let refused = plain::pair_of(r#"{"kind":"raw","key":"k"}"#).unwrap_err();
+    let refused = json_lines::decode_line(r#"{"kind":"raw","key":"k"}"#).unwrap_err();
     assert_eq!(refused, "it must have either value or value_base64");
 }
 
@@ -269,13 +274,13 @@ fn a_missing_file_is_found_at_once_and_a_corrupt_one_in_its_turn() {
     block_on(at.delete_data_file(&files[3].name)).unwrap();
     let mut verified_to = String::new();
     let found = [(); 7].map(|()| {
-        block_on(verify_in_turn(
+        block_on(verify_incrementally(
             at,
             files.iter().collect(),
             None,
             4,
             &mut verified_to,
-            &Meter::silent(),
+            &ProgressMeter::silent(),
         ))
         .unwrap()
         .len()
@@ -296,13 +301,14 @@ fn expiry_keeps_a_number_of_backups_whatever_their_times() {
 fn a_data_file_cannot_claim_more_than_it_could_hold() {
     let repository = Repository::in_memory();
     let zeros = vec![Record { value: vec![0; 4 << 20].into(), ..Default::default() }];
-    let densest = block_on(repository.write(1, zeros.clone())).unwrap();
-    assert!(block_on(repository.read(&densest)).unwrap() == zeros);
+    let densest = block_on(repository.write_records(1, zeros.clone())).unwrap();
+    assert!(block_on(repository.read_records(&densest)).unwrap() == zeros);
 
     let content = vec![0xff, 0xff, 0xff, 0xff, 0];
     let name = format!("1-{}", crate::encryption::sha256(&content));
     block_on(repository.store.put(&format!("data/{name}").into(), content.into())).unwrap();
-    let refusal = block_on(repository.read(&File { name, ..densest })).unwrap_err().to_string();
+    let refusal =
+        block_on(repository.read_records(&DataFile { name, ..densest })).unwrap_err().to_string();
     assert!(refusal.contains("too short for the 4294967295 bytes"), "{refusal}");
 }
 
@@ -311,14 +317,14 @@ fn progress_is_saved_in_increments_and_stale_ones_are_ignored() {
     let (at, mut draft) = (&Repository::in_memory(), Draft::empty(1, 7, false));
     let save = |draft: &mut Draft, run, until| {
         let piece = Piece { until, ..Piece::default() };
-        draft.record(Exported {
+        draft.record(ExportOutput {
             pieces: vec![piece.clone()],
-            past: Past::Retired(vec![piece]),
+            history: PieceHistory::Retired(vec![piece]),
             gaps: Vec::new(),
         });
         block_on(draft.save(at, run, Default::default())).unwrap();
-        let saved = block_on(at.unfinished()).unwrap().unwrap();
-        assert_eq!(Draft::resumed(saved.clone()).unfinished(), draft.unfinished());
+        let saved = block_on(at.load_unfinished()).unwrap().unwrap();
+        assert_eq!(Draft::from_unfinished(saved.clone()).to_manifest(), draft.to_manifest());
         saved.saves
     };
     assert_eq!(
@@ -336,7 +342,7 @@ fn the_time_that_a_backup_takes_is_no_stall() {
     let pieces = vec![Piece { until: hour(1).get(), ..Piece::default() }];
     let slow =
         Manifest { ts: hour(1).get(), progress_ts: hour(30).get(), pieces, ..Manifest::default() };
-    assert_eq!(Draft::after(slow).stalled_for(hour(31)).as_secs(), 3_600);
+    assert_eq!(Draft::from_previous(slow).stalled_for(hour(31)).as_secs(), 3_600);
 }
 
 #[test]
@@ -349,7 +355,7 @@ fn the_list_of_corrupted_files_keeps_its_stored_name() {
 #[test]
 fn verify_names_a_lost_manifest_but_no_expired_one() {
     let findings = |repository: &Repository| -> Vec<String> {
-        let verified = block_on(verify(repository, None, &Meter::silent())).unwrap();
+        let verified = block_on(verify(repository, None, &ProgressMeter::silent())).unwrap();
         verified.corrupted.iter().map(ToString::to_string).collect()
     };
     for number in [1, 2] {
@@ -369,13 +375,13 @@ fn verify_names_a_lost_manifest_but_no_expired_one() {
 #[test]
 fn nothing_expires_while_the_newest_backup_is_damaged() {
     let repository = example();
-    let newest = block_on(repository.find(None)).unwrap();
-    let file = newest.files().find(|file| File::written_at(&file.name) == Some(30)).unwrap();
+    let newest = block_on(repository.require_manifest(None)).unwrap();
+    let file = newest.files().find(|file| DataFile::written_at(&file.name) == Some(30)).unwrap();
 
     let same_size = vec![0; file.stored_bytes as usize];
     block_on(repository.store.put(&format!("data/{}", file.name).into(), same_size.into()))
         .unwrap();
-    let meter = Meter::silent();
+    let meter = ProgressMeter::silent();
     let by_hand = block_on(crate::expire::verify_and_expire(
         &repository,
         std::time::Duration::ZERO,

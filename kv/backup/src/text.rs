@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use skerry_proto::types::Ts;
-use skerry_scheduler::api::calendar;
+use skerry_scheduler::api::format_rfc3339;
 
 /// How many items of a longer list are shown.
 const ITEMS_SHOWN: usize = 5;
 
 /// Returns the time of a timestamp, in UTC.
-pub fn time_of(ts: u64) -> String {
-    calendar(Ts::from(ts).physical_ms())
+pub fn format_ts(ts: u64) -> String {
+    format_rfc3339(Ts::from(ts).physical_ms())
 }
 
 /// Returns the first timestamp of the moment that lies `time` before `wall_ms`.
@@ -20,7 +20,7 @@ pub fn ts_before(wall_ms: u64, time: Duration) -> u64 {
 }
 
 /// Joins the first few texts, and counts the rest.
-pub fn some_of(texts: impl IntoIterator<Item = String>) -> String {
+pub fn join_truncated(texts: impl IntoIterator<Item = String>) -> String {
     let mut texts: Vec<String> = texts.into_iter().collect();
     texts.dedup();
     if texts.len() > ITEMS_SHOWN + 1 {

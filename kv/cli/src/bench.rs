@@ -7,7 +7,7 @@
 //!    from when an operation was due, not when it was sent: otherwise a stall would hide the operations queued behind
 //!    it.
 //! 4. Progress goes to stderr every second. The results are printed as a table or as JSON.
-//! 5. Keys written to an existing cluster are removed ([`pairs`]), unless they are kept for a later run.
+//! 5. Keys written to an existing cluster are removed ([`dataset`]), unless they are kept for a later run.
 //!
 //! The scenarios and the comparison with etcd in `benches/` are built from the public parts of this module.
 //!
@@ -25,51 +25,51 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use self::bank::{Bank, Verdict};
+use self::bank::{AuditReport, Bank};
+use self::dataset::load;
 use self::keys::{Distribution, key_at};
-use self::pairs::load;
-use self::record::Outcome;
-use self::run::Run;
+use self::run::WorkloadRun;
 use self::servers::commands::ServerSpec;
-use self::servers::{Servers, interrupted_early, read, start};
+use self::servers::{Servers, interrupted_error, read_file, start};
+use self::stats::Outcome;
 use self::target::{ClientOptions, System, Target};
 use self::workload::{BATCH_SIZE_MAX, REQUEST_BYTES_MAX, RunParams, Workload};
-use crate::cluster::Api;
 use crate::error::{Error, Result};
-use crate::flags::{SCHEDULER_VARIABLE, schedulers};
-use crate::process::{StopSignals, say};
+use crate::flags::{SCHEDULER_VARIABLE, parse_schedulers};
+use crate::load_client::RpcMode;
+use crate::process::{StopSignals, print_stdout};
 use crate::security;
 use crate::text::table;
 use crate::tls_flags::TlsFiles;
 
 mod bank;
+pub mod dataset;
 pub mod keys;
-pub mod pairs;
-pub mod record;
 pub mod regions;
 pub mod resource_usage;
 pub mod run;
 pub mod servers;
+pub mod stats;
 pub mod target;
 pub mod workload;
 
 /// Default number of stores.
-const STORES: u16 = 3;
+const DEFAULT_STORES: u16 = 3;
 /// Keys sampled to find out whether the key space spans several regions.
-const PLACES: u32 = 64;
+const SAMPLE_KEYS: u32 = 64;
 
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true, disable_help_subcommand = true)]
 pub(super) struct Arguments {
     #[command(subcommand)]
-    moved: Option<Moved>,
+    moved: Option<MovedCommand>,
     #[command(flatten)]
     load: LoadArguments,
 }
 
 // Subcommands of earlier releases. They accept any arguments, and only say where they went.
 #[derive(Debug, Subcommand)]
-enum Moved {
+enum MovedCommand {
     /// Moved to the benchmarks in the source repository
     #[command(hide = true, disable_help_flag = true)]
     Scenario {
@@ -119,7 +119,7 @@ pub struct LoadArguments {
     pub program: Option<PathBuf>,
     /// How requests are sent
     #[arg(long, value_enum, default_value = "unary")]
-    api: Api,
+    api: RpcMode,
     /// Clients, each with one operation at a time
     #[arg(long, default_value_t = 64, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=10_000))]
     clients: u16,
@@ -191,10 +191,10 @@ impl LoadArguments {
             key_size: self.key_size.into(),
             value_size: self.value_size as usize,
             distribution: self.distribution,
-            reads: self.reads.into(),
+            read_percent: self.reads.into(),
             scan_length: self.scan_length,
             warm_up: Duration::from_secs(self.warm_up.into()),
-            time: Duration::from_secs(self.seconds.into()),
+            duration: Duration::from_secs(self.seconds.into()),
             operations: self.operations,
             rate: self.rate,
             seed: self.seed,
@@ -203,25 +203,25 @@ impl LoadArguments {
     }
 
     fn stores(&self) -> u16 {
-        self.stores.unwrap_or(STORES)
+        self.stores.unwrap_or(DEFAULT_STORES)
     }
 
     /// Takes the scheduler addresses from the environment, unless the flags name a cluster or ask to start one.
-    fn in_environment(mut self) -> LoadArguments {
+    fn with_env_defaults(mut self) -> LoadArguments {
         let is_own = self.separate || self.stores.is_some() || self.tls;
         let has_place = self.scratch.is_some() || self.config.is_some() || self.program.is_some();
         if self.scheduler_addr.is_some() || is_own || has_place {
             return self;
         }
-        self.scheduler_addr = crate::flags::schedulers_in_environment();
+        self.scheduler_addr = crate::flags::schedulers_from_env();
         if let Some(addresses) = &self.scheduler_addr {
             eprintln!("measuring the cluster of {addresses}, named by {SCHEDULER_VARIABLE}");
         }
         self
     }
 
-    fn spec(&self) -> Result<ServerSpec> {
-        let settings = self.config.as_deref().map_or_else(|| Ok(String::new()), read)?;
+    fn server_spec(&self) -> Result<ServerSpec> {
+        let settings = self.config.as_deref().map_or_else(|| Ok(String::new()), read_file)?;
         Ok(ServerSpec {
             system: self.target,
             stores: self.stores(),
@@ -233,11 +233,11 @@ impl LoadArguments {
         })
     }
 
-    fn options(&self) -> ClientOptions {
+    fn client_options(&self) -> ClientOptions {
         ClientOptions {
             api: self.api,
             connections: self.connections.into(),
-            patience: Duration::from_secs(self.patience.into()),
+            timeout: Duration::from_secs(self.patience.into()),
             replica_read: self.replica_read,
         }
     }
@@ -249,7 +249,7 @@ impl LoadArguments {
             return Ok(());
         }
         let refused = |reason: String| Err(Error(format!("--batch-size {size}: {reason}")));
-        if let Some(workload) = self.workloads.iter().find(|it| !it.takes_batches()) {
+        if let Some(workload) = self.workloads.iter().find(|it| !it.supports_batches()) {
             let takers = "put, get, mixed, ycsb-a, ycsb-b, ycsb-c, ycsb-d and ycsb-f";
             return refused(format!("{} does not support batches; {takers} do", workload.name()));
         }
@@ -286,24 +286,24 @@ impl LoadArguments {
         }
         self.check_batches()?;
         if self.workloads.contains(&Workload::Bank) {
-            Bank::check(self.accounts)?;
+            Bank::check_account_count(self.accounts)?;
         }
         if self.scheduler_addr.is_none() {
-            fits(&self.spec()?, &self.params(), &self.workloads)?;
+            check_disk_space(&self.server_spec()?, &self.params(), &self.workloads)?;
         }
         Ok(())
     }
 }
 
 /// Rejects a data set that would fill the disk: each store holds all keys, some twice during compaction.
-fn fits(spec: &ServerSpec, params: &RunParams, workloads: &[Workload]) -> Result<()> {
+fn check_disk_space(spec: &ServerSpec, params: &RunParams, workloads: &[Workload]) -> Result<()> {
     let place = spec.scratch.display();
     let disk = rustix::fs::statvfs(&spec.scratch)
         .map_err(|error| Error(format!("cannot store data in {place}: {error}")))?;
     let free = disk.f_bavail.saturating_mul(disk.f_frsize);
     let needed =
         params.pair_bytes().saturating_mul(params.keys).saturating_mul(2 * u64::from(spec.stores));
-    let is_loaded = workloads.iter().any(|workload| workload.reads());
+    let is_loaded = workloads.iter().any(|workload| workload.needs_preload());
     match is_loaded && needed > free {
         false => Ok(()),
         true => Err(Error(format!(
@@ -323,17 +323,17 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
         return Err(Error(advice.to_string()));
     }
 
-    crate::process::runtime(0)?.block_on(run_load(&arguments.load.in_environment()))
+    crate::process::build_runtime(0)?.block_on(run_load(&arguments.load.with_env_defaults()))
 }
 
 /// Runs the workloads and prints their results.
 pub async fn run_load(arguments: &LoadArguments) -> Result<()> {
     arguments.check()?;
-    let mut signals = StopSignals::catch()?;
+    let mut signals = StopSignals::install()?;
     let mut servers = match &arguments.scheduler_addr {
         Some(_) => {
-            let certs = arguments.certs.clone().or_else(security::certs_in_environment);
-            security::dial_with(arguments.tls_files.dialer(certs.as_deref())?);
+            let certs = arguments.certs.clone().or_else(security::certs_from_env);
+            security::set_dialer(arguments.tls_files.dialer(certs.as_deref())?);
             None
         }
         None if arguments.certs.is_some() || !arguments.tls_files.is_empty() => {
@@ -341,12 +341,12 @@ pub async fn run_load(arguments: &LoadArguments) -> Result<()> {
                 "--certs is for a running cluster, as are --cacert, --cert and --key; --tls starts one with TLS".to_string(),
             ));
         }
-        None => Some(start(&arguments.spec()?, &mut signals).await?),
+        None => Some(start(&arguments.server_spec()?, &mut signals).await?),
     };
     let (outcomes, ended) = measure(arguments, servers.as_mut(), signals).await?;
     drop(servers);
     print_results(arguments, &outcomes, ended.is_ok());
-    outcomes.iter().filter_map(|outcome| outcome.bank.as_ref()).try_for_each(Verdict::check)?;
+    outcomes.iter().filter_map(|outcome| outcome.bank.as_ref()).try_for_each(AuditReport::check)?;
     ended?;
     match outcomes.iter().find(|outcome| outcome.window.count() == 0) {
         None => Ok(()),
@@ -364,12 +364,12 @@ fn print_results(arguments: &LoadArguments, outcomes: &[Outcome], is_complete: b
         true => {
             let target = arguments.target.name();
             let all = json!({ "complete": is_complete, "target": target, "results": results });
-            say(&format!("{all}\n"));
+            print_stdout(&format!("{all}\n"));
         }
         false => {
-            let speed = outcomes.iter().map(Outcome::speed).collect();
-            let cost = outcomes.iter().map(Outcome::cost).collect();
-            say(&format!("{}\n{}", named_columns(speed), named_columns(cost)));
+            let speed = outcomes.iter().map(Outcome::performance_columns).collect();
+            let cost = outcomes.iter().map(Outcome::resource_columns).collect();
+            print_stdout(&format!("{}\n{}", format_columns(speed), format_columns(cost)));
             eprintln!(
                 "repeated: retries; us/op: microseconds of processor time per operation; \
                  disk B/B: bytes written to disk per byte of keys and values"
@@ -385,7 +385,7 @@ fn print_results(arguments: &LoadArguments, outcomes: &[Outcome], is_complete: b
 }
 
 /// Formats rows of (column name, cell) as a table. All rows have the same columns.
-fn named_columns(rows: Vec<Vec<(&str, String)>>) -> String {
+fn format_columns(rows: Vec<Vec<(&str, String)>>) -> String {
     let names = rows.first().into_iter().map(|row| row.iter().map(|it| it.0.into()).collect());
     let names: Vec<Vec<String>> = names.collect();
     let cells = rows.into_iter().map(|row| row.into_iter().map(|it| it.1).collect());
@@ -400,11 +400,11 @@ async fn measure(
 ) -> Result<(Vec<Outcome>, Result<()>)> {
     let addresses = match (&servers, &arguments.scheduler_addr) {
         (Some(servers), _) => servers.addresses(),
-        (None, given) => schedulers(given.as_deref().unwrap_or_default())?,
+        (None, given) => parse_schedulers(given.as_deref().unwrap_or_default())?,
     };
     let target = tokio::select! {
-        target = prepared(arguments, &addresses) => target?,
-        () = signals.next() => return Err(interrupted_early()),
+        target = prepare_target(arguments, &addresses) => target?,
+        () = signals.next() => return Err(interrupted_error()),
     };
     let interrupted = Arc::new(AtomicBool::new(false));
     let flag = interrupted.clone();
@@ -413,7 +413,7 @@ async fn measure(
         flag.store(true, Ordering::Relaxed);
     });
     let params = arguments.params();
-    if !arguments.no_load && arguments.workloads.iter().any(|workload| workload.reads()) {
+    if !arguments.no_load && arguments.workloads.iter().any(|workload| workload.needs_preload()) {
         load(&params, 0, &target, &interrupted).await?;
     }
     let mut outcomes = Vec::new();
@@ -424,13 +424,13 @@ async fn measure(
         let bank = match workload {
             Workload::Bank => {
                 let (accounts, is_new) = (arguments.accounts, !arguments.no_load);
-                Some(Bank::open(target.own()?, accounts, is_new).await?)
+                Some(Bank::open(target.as_skerry()?, accounts, is_new).await?)
             }
             _ => None,
         };
-        let run = Run::new(workload, &params, &target, bank, &interrupted);
+        let run = WorkloadRun::new(workload, &params, &target, bank, &interrupted);
         outcomes.push(run.measure(servers.as_deref_mut()).await);
-        if let Some(Err(error)) = servers.as_deref_mut().map(Servers::expect_running) {
+        if let Some(Err(error)) = servers.as_deref_mut().map(Servers::check_running) {
             let reason = format!("{error}; the results are partial");
             return Ok((outcomes, Err(Error(reason))));
         }
@@ -440,30 +440,30 @@ async fn measure(
         true => Err(Error("interrupted; the results are partial".to_string())),
     };
     if arguments.scheduler_addr.is_some() && !arguments.keep && !arguments.no_load {
-        pairs::remove(target.own()?, &interrupted).await;
+        dataset::remove(target.as_skerry()?, &interrupted).await;
     }
     Ok((outcomes, ended))
 }
 
 /// Connects to the target, splits it if requested, and checks that it can run the workloads.
-async fn prepared(arguments: &LoadArguments, addresses: &[String]) -> Result<Arc<Target>> {
-    let connect = || Target::connect(arguments.target, addresses, arguments.options());
+async fn prepare_target(arguments: &LoadArguments, addresses: &[String]) -> Result<Arc<Target>> {
+    let connect = || Target::connect(arguments.target, addresses, arguments.client_options());
     let mut target = connect().await?;
     if let Some(regions) = arguments.regions {
         let replicas = usize::from(arguments.stores().min(3));
-        regions::cut(addresses, target.own()?, regions, replicas).await?;
+        regions::pre_split(addresses, target.as_skerry()?, regions, replicas).await?;
         target = connect().await?;
     }
     let is_transactional = arguments.workloads.iter().any(|it| it.is_transactional());
-    if is_transactional && target.own()?.keyspace().is_some() {
+    if is_transactional && target.as_skerry()?.keyspace().is_some() {
         let reason = "transactions are measured on clusters of API version 1";
         return Err(Error(reason.to_string()));
     }
     if arguments.workloads.iter().any(|it| it.spans_regions()) {
-        let cluster = target.own()?;
+        let cluster = target.as_skerry()?;
         let keys: Vec<_> =
-            (0..PLACES).map(|it| key_at(f64::from(it) / f64::from(PLACES))).collect();
-        if keys.iter().all(|key| cluster.are_together(key, &keys[0])) {
+            (0..SAMPLE_KEYS).map(|it| key_at(f64::from(it) / f64::from(SAMPLE_KEYS))).collect();
+        if keys.iter().all(|key| cluster.is_same_region(key, &keys[0])) {
             let reason = "all keys lie in one region: --regions 2 or more splits them first";
             return Err(Error(reason.to_string()));
         }

@@ -4,15 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use skerry_security::authority::{ADMIN, Authority, CLIENT, Folder, METRICS, NODE, Subject};
-use skerry_server::config::address::{host_of, is_loopback, of_scheduler, plain};
+use skerry_security::authority::{
+    ADMIN, Authority, CLIENT, CertDirectory, CertSubject, METRICS, NODE,
+};
+use skerry_server::config::address::{
+    host_of, is_loopback, normalize_address, normalize_scheduler_address,
+};
 
 use crate::error::{Error, Result};
-use crate::process::say;
-use crate::ready_file::quoted;
+use crate::process::print_stdout;
+use crate::ready_file::shell_quote;
 
 /// How long a certificate is valid by default.
-pub(crate) const DAYS: u64 = 365;
+pub(crate) const DEFAULT_VALIDITY_DAYS: u64 = 365;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -20,7 +24,7 @@ pub(super) struct Arguments {
     #[arg(long, global = true, default_value = "certs", value_name = "DIR")]
     dir: PathBuf,
     /// How long new certificates are valid
-    #[arg(long, global = true, default_value_t = DAYS, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=3_650))]
+    #[arg(long, global = true, default_value_t = DEFAULT_VALIDITY_DAYS, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=3_650))]
     days: u64,
     #[command(subcommand)]
     command: Command,
@@ -50,18 +54,18 @@ enum Command {
 }
 
 pub(super) fn run(Arguments { dir, days, command }: Arguments) -> Result<()> {
-    let (folder, shown) = (Folder::at(&dir), quoted(&dir.display().to_string()));
+    let (folder, shown) = (CertDirectory::new(&dir), shell_quote(&dir.display().to_string()));
     let text = match command {
         Command::Create { hosts, remove } => {
             let machines = issue_all(&folder, &hosts, &remove, days)?;
             for machine in machines {
-                say(&format!(
+                print_stdout(&format!(
                     "Copy to {machine} alone: {}\n",
                     folder.machine(&machine).path().display()
                 ));
             }
             let hosts = folder.hosts()?;
-            say(&format!(
+            print_stdout(&format!(
                 "For servers that must share a key, node.crt names {}.\n",
                 hosts.join(", ")
             ));
@@ -69,16 +73,17 @@ pub(super) fn run(Arguments { dir, days, command }: Arguments) -> Result<()> {
             let host = hosts.iter().find(|host| !is_loopback(host) && !host.starts_with('*'));
             let host = host.map_or("127.0.0.1", String::as_str).to_string();
             let host = if host.contains(':') { format!("[{host}]") } else { host };
-            created(&folder, &shown, &of_scheduler(&host), days)
+            created_message(&folder, &shown, &normalize_scheduler_address(&host), days)
         }
         Command::Issue { name } => {
             let is_file = |letter: char| letter.is_ascii_alphanumeric() || "-_.@".contains(letter);
             let is_taken =
-                ["ca", NODE.file, ADMIN.file, CLIENT.file, METRICS.file].contains(&&*name);
+                ["ca", NODE.file_stem, ADMIN.file_stem, CLIENT.file_stem, METRICS.file_stem]
+                    .contains(&&*name);
             if name.is_empty() || is_taken || !name.chars().all(is_file) {
                 return Err(Error(format!("{name:?} cannot name the files; choose another name")));
             }
-            Authority::open(&folder)?.issue(&name, &Subject::client(&name, days))?;
+            Authority::open(&folder)?.issue(&name, &CertSubject::client(&name, days))?;
             format!(
                 "Wrote {name}.crt and {name}.key to {shown}. It has no role until the servers' [security] names it: \
                  in client-names, admin-names, metrics-names or limited-clients.\n"
@@ -93,34 +98,34 @@ pub(super) fn run(Arguments { dir, days, command }: Arguments) -> Result<()> {
             )
         }
     };
-    say(&text);
+    print_stdout(&text);
     Ok(())
 }
 
 /// Issues the certificates of all roles. A host may have a port.
-pub(crate) fn create(path: &Path, hosts: &[&str], days: u64) -> Result<Folder> {
-    let folder = Folder::at(path);
-    let hosts = merged(&folder, hosts.iter().map(|host| bare_host(host)).collect(), &[])?;
+pub(crate) fn create(path: &Path, hosts: &[&str], days: u64) -> Result<CertDirectory> {
+    let folder = CertDirectory::new(path);
+    let hosts = merge_hosts(&folder, hosts.iter().map(|host| bare_host(host)).collect(), &[])?;
     Authority::open_or_create(&folder)?.issue_roles(&hosts, days)?;
     Ok(folder)
 }
 
 /// Issues the certificates of all roles and of all machines: `added`, or earlier and not revoked. Returns the machines.
 fn issue_all(
-    folder: &Folder,
+    folder: &CertDirectory,
     added: &[String],
     removed: &[String],
     days: u64,
 ) -> Result<Vec<String>> {
-    let names = |machine: &String| machine.split('+').map(checked_host).collect();
+    let names = |machine: &String| machine.split('+').map(validate_host).collect();
     let added: Vec<Vec<String>> = added.iter().map(names).collect::<Result<_>>()?;
     let (hosts, authority) =
-        (merged(folder, added.concat(), removed)?, Authority::open_or_create(folder)?);
+        (merge_hosts(folder, added.concat(), removed)?, Authority::open_or_create(folder)?);
     authority.issue_roles(&hosts, days)?;
     let mut earlier = Vec::new();
     for host in folder.machines() {
         // The script that copies renewed keys may still reach a stolen machine.
-        if !authority.has_revoked(&folder.machine(&host).cert(NODE.file))? {
+        if !authority.is_revoked(&folder.machine(&host).cert(NODE.file_stem))? {
             earlier.push(vec![host]);
         }
     }
@@ -132,7 +137,7 @@ fn issue_all(
     for (machine, names) in &machines {
         authority.issue_machine(
             machine,
-            &merged(&folder.machine(machine), names.clone(), removed)?,
+            &merge_hosts(&folder.machine(machine), names.clone(), removed)?,
             days,
         )?;
     }
@@ -141,13 +146,17 @@ fn issue_all(
 
 /// Returns the hosts for the next `node.crt` of `folder`. Earlier hosts stay unless they are `removed`: running nodes
 /// would be unreachable without them.
-fn merged(folder: &Folder, added: Vec<String>, removed: &[String]) -> Result<Vec<String>> {
+fn merge_hosts(
+    folder: &CertDirectory,
+    added: Vec<String>,
+    removed: &[String],
+) -> Result<Vec<String>> {
     let mut seen = BTreeSet::from_iter(removed.iter().map(|host| bare_host(host)));
     Ok(folder.hosts()?.into_iter().chain(added).filter(|host| seen.insert(host.clone())).collect())
 }
 
 /// A host also names a folder, so it must not be a path.
-fn checked_host(address: &str) -> Result<String> {
+fn validate_host(address: &str) -> Result<String> {
     let host = bare_host(address);
     if let Ok(ip) = host.parse::<std::net::IpAddr>() {
         return Ok(ip.to_string());
@@ -163,33 +172,38 @@ fn checked_host(address: &str) -> Result<String> {
 
 /// Returns the host as a certificate has it: without scheme, port and brackets.
 pub(crate) fn bare_host(address: &str) -> String {
-    let address = plain(address);
+    let address = normalize_address(address);
     let is_bare = address.parse::<std::net::IpAddr>().is_ok() || address.ends_with(']');
     let host = if is_bare { &address } else { host_of(&address) };
     host.trim_matches(['[', ']']).to_string()
 }
 
-fn created(folder: &Folder, shown: &str, scheduler: &str, days: u64) -> String {
+fn created_message(folder: &CertDirectory, shown: &str, scheduler: &str, days: u64) -> String {
     format!(
         "Wrote the certificates of node, admin, client and metrics to {shown}, valid for {days} days.\n\
          The authority's key is in {authority}: keep it off the servers.\n\
          A server takes its folder with --certs.\n\
          Clients:\n  skerry ctl --scheduler-addr {scheduler} --certs {shown} health\n{}",
-        client_lines(folder, scheduler),
+        client_examples(folder, scheduler),
         authority = folder.authority().path().display(),
     )
 }
 
 /// Returns one line for each kind of client.
-pub(crate) fn client_lines(folder: &Folder, scheduler: &str) -> String {
+pub(crate) fn client_examples(folder: &CertDirectory, scheduler: &str) -> String {
     let files = |holder| {
         [folder.ca(), folder.cert(holder), folder.key(holder)].map(|it| it.display().to_string())
     };
-    let [admin_ca, admin_cert, admin_key] = files(ADMIN.file).map(|path| quoted(&path));
+    let [admin_ca, admin_cert, admin_key] = files(ADMIN.file_stem).map(|path| shell_quote(&path));
     let as_admin = format!("--cacert {admin_ca} --cert {admin_cert} --key {admin_key}");
-    let [ca, cert, key] = files(CLIENT.file);
-    let query = format!("ca={}&cert={}&key={}", in_query(&ca), in_query(&cert), in_query(&key));
-    let juicefs = quoted(&format!("tikv://{scheduler}/jfs?{query}"));
+    let [ca, cert, key] = files(CLIENT.file_stem);
+    let query = format!(
+        "ca={}&cert={}&key={}",
+        escape_query_value(&ca),
+        escape_query_value(&cert),
+        escape_query_value(&key)
+    );
+    let juicefs = shell_quote(&format!("tikv://{scheduler}/jfs?{query}"));
     format!(
         "  curl {as_admin} https://{scheduler}/pd/api/v1/stores\n  \
          pd-ctl -u https://{scheduler} {as_admin} store\n  \
@@ -201,7 +215,7 @@ pub(crate) fn client_lines(folder: &Folder, scheduler: &str) -> String {
 }
 
 /// Escapes what has a meaning in the query of a URL, and leaves the rest of a path readable.
-fn in_query(path: &str) -> String {
+fn escape_query_value(path: &str) -> String {
     let escape = |text: String, it: char| text.replace(it, &format!("%{:02X}", u32::from(it)));
     "%+&#;".chars().fold(path.to_string(), escape)
 }
@@ -218,7 +232,7 @@ mod tests {
 
     #[test]
     fn a_path_in_the_url_for_juicefs_is_escaped() {
-        let lines = client_lines(&Folder::at("/c++/r&d/100%".as_ref()), "pd:2379");
+        let lines = client_examples(&CertDirectory::new("/c++/r&d/100%".as_ref()), "pd:2379");
         assert!(lines.contains("/jfs?ca=/c%2B%2B/r%26d/100%25/ca.crt&cert=/c%2B"), "{lines}");
     }
 }

@@ -4,17 +4,17 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use skerry_security::{Mode, Security};
+use skerry_security::{Security, TlsMode};
 use skerry_server::config::address::{is_loopback, port_of};
-use skerry_server::config::load::Loaded;
+use skerry_server::config::load::LoadedConfig;
 use skerry_server::config::{Config, load, reference};
-use skerry_server::node::data_dir::Process;
+use skerry_server::node::data_dir::ProcessKind;
 use slog::{Discard, Logger, o};
 
 use crate::cert::bare_host;
 use crate::error::{Error, Result};
-use crate::flags::{ServerFlags, locate_data};
-use crate::process::say;
+use crate::flags::{SecurityFlags, locate_data};
+use crate::process::print_stdout;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -23,7 +23,7 @@ pub(super) enum Command {
         /// The TOML file
         file: PathBuf,
         #[command(flatten)]
-        flags: ServerFlags,
+        flags: SecurityFlags,
     },
     /// Explain keys, and whether they can be changed while the cluster runs
     Explain {
@@ -42,9 +42,9 @@ pub(super) fn run(command: Command) -> Result<()> {
         Command::Check { file, flags } => {
             let name = file.display();
             let problems = check(&file, &flags)?;
-            problems.iter().for_each(|problem| say(&format!("{problem}\n")));
+            problems.iter().for_each(|problem| print_stdout(&format!("{problem}\n")));
             match problems.len() {
-                0 => say(&format!("{name}: ok\n")),
+                0 => print_stdout(&format!("{name}: ok\n")),
                 count => {
                     let what = if count == 1 { "problem" } else { "problems" };
                     let reason = format!("{name} cannot be used: {count} {what}");
@@ -53,16 +53,16 @@ pub(super) fn run(command: Command) -> Result<()> {
             }
         }
         Command::Explain { keys } => {
-            say(&reference::explained(&keys).map_err(Error)?);
+            print_stdout(&reference::explain_keys(&keys).map_err(Error)?);
         }
-        Command::Reference => say(&reference::markdown()),
-        Command::Default => say(&reference::default_toml()),
+        Command::Reference => print_stdout(&reference::markdown()),
+        Command::Default => print_stdout(&reference::default_toml()),
     }
     Ok(())
 }
 
 /// Returns the problems for which a server with this file and these flags would not start.
-fn check(file: &Path, flags: &ServerFlags) -> Result<Vec<String>> {
+fn check(file: &Path, flags: &SecurityFlags) -> Result<Vec<String>> {
     let with_lines = load::check(file)?;
     let Ok(mut loaded) = load::read(Some(file)) else { return Ok(with_lines) };
 
@@ -83,35 +83,37 @@ fn check(file: &Path, flags: &ServerFlags) -> Result<Vec<String>> {
 }
 
 /// Returns the advertised addresses that the file sets.
-fn configured_addresses(Loaded { config, given, .. }: &Loaded) -> Vec<&str> {
+fn configured_addresses(LoadedConfig { config, explicit_keys, .. }: &LoadedConfig) -> Vec<&str> {
     let mut addresses = Vec::new();
-    if given.contains("server.addr") || given.contains("server.advertise-addr") {
+    if explicit_keys.contains("server.addr") || explicit_keys.contains("server.advertise-addr") {
         addresses.push(config.server.advertised());
     }
-    if given.contains("scheduler.addr") || given.contains("scheduler.advertise-addr") {
-        addresses.push(config.scheduler.advertised());
+    if explicit_keys.contains("scheduler.addr")
+        || explicit_keys.contains("scheduler.advertise-addr")
+    {
+        addresses.push(config.scheduler.advertised_address());
     }
     addresses
 }
 
 /// Returns the entries of `scheduler.join` that a node could take for its own: those of this machine, or all of them
 /// if the file is checked elsewhere. Returns none if the file sets the scheduler's address.
-fn own_join_entries(Loaded { config, given, .. }: &Loaded) -> Vec<&String> {
-    if given.contains("scheduler.addr") {
+fn own_join_entries(LoadedConfig { config, explicit_keys, .. }: &LoadedConfig) -> Vec<&String> {
+    if explicit_keys.contains("scheduler.addr") {
         return Vec::new();
     }
     let join = &config.scheduler.join;
     let local: Vec<_> =
         join.iter().filter(|entry| TcpListener::bind((bare_host(entry), 0)).is_ok()).collect();
     // A machine that runs only a store is not in the list.
-    if local.is_empty() && !given.contains("server.scheduler-addr") {
+    if local.is_empty() && !explicit_keys.contains("server.scheduler-addr") {
         join.iter().collect()
     } else {
         local
     }
 }
 
-fn certificate_problem(loaded: &Loaded, logger: &Logger) -> Option<String> {
+fn certificate_problem(loaded: &LoadedConfig, logger: &Logger) -> Option<String> {
     let problem_with = |join_entry: Option<&str>| {
         let addresses = configured_addresses(loaded).into_iter().chain(join_entry);
         let hosts = Vec::from_iter(addresses.map(bare_host));
@@ -127,8 +129,8 @@ fn certificate_problem(loaded: &Loaded, logger: &Logger) -> Option<String> {
 }
 
 /// Checks only a directory that the file names, because a flag usually replaces the default.
-fn directory_problem(loaded: &Loaded, logger: &Logger) -> Option<String> {
-    if !loaded.given.contains("storage.data-dir") {
+fn directory_problem(loaded: &LoadedConfig, logger: &Logger) -> Option<String> {
+    if !loaded.explicit_keys.contains("storage.data-dir") {
         return None;
     }
     let Config { storage, scheduler, security, .. } = &loaded.config;
@@ -138,16 +140,16 @@ fn directory_problem(loaded: &Loaded, logger: &Logger) -> Option<String> {
     }
 
     let entries = own_join_entries(loaded);
-    let is_scheduler = locate_data(None, storage, Process::Scheduler, logger).has_cluster();
+    let is_scheduler = locate_data(None, storage, ProcessKind::Scheduler, logger).has_cluster();
     if let Some(own) = entries.first().filter(|_| !is_scheduler) {
-        let node = locate_data(None, storage, Process::Node { port: port_of(own) }, logger);
+        let node = locate_data(None, storage, ProcessKind::Node { port: port_of(own) }, logger);
         if let Err(error) = node.check_start(&scheduler.join, own) {
             return Some(error.to_string());
         }
     }
 
     let is_new = !std::fs::read_dir(root).is_ok_and(|mut children| children.next().is_some());
-    if !is_new || security.insecure || security.tls() == Some(Mode::Require) {
+    if !is_new || security.insecure || security.tls_mode() == Some(TlsMode::Require) {
         return None;
     }
     let mut listening = entries.into_iter().chain([&loaded.config.server.addr, &scheduler.addr]);

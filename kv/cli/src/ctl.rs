@@ -11,43 +11,42 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use skerry_base::hex::hexadecimal;
+use skerry_base::hex::to_hex;
 use skerry_proto::boundary::KeyFormatter;
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::pdpb;
 use skerry_server::scheduler_client::SchedulerClient;
 use skerry_storage::storage::ApiVersion;
 
-use self::answer::Answer;
+use self::output::CommandOutput;
 use self::pairs::REGIONS_MAX;
 use crate::error::{Error, Result};
-use crate::flags::{DEFAULT_SCHEDULER, SCHEDULER_VARIABLE, schedulers};
-use crate::http::{Http, http_client};
-use crate::process::say;
+use crate::flags::{DEFAULT_SCHEDULER, SCHEDULER_VARIABLE, parse_schedulers};
+use crate::http::{HttpClient, http_client};
+use crate::process::print_stdout;
 use crate::security::{self, CERTS_VARIABLE, dialer};
 use crate::text::{escape, table, unescape};
 use crate::tls_flags::TlsFiles;
 
-mod answer;
-mod answering;
 mod backup;
 mod balancer;
-mod behind;
 mod clock;
 mod confirm;
 mod diagnose;
 mod etcd;
 mod events;
-mod gauge;
 mod gc;
 mod health;
+mod import_export;
 mod keyspace;
+mod lag;
 mod locks;
 mod members;
-mod named;
 mod operator;
-mod page;
+mod output;
 mod pairs;
+mod probe;
+mod progress_display;
 mod quota;
 mod raw;
 mod ready;
@@ -57,11 +56,12 @@ mod rule;
 mod selection;
 mod settings;
 mod store;
+mod store_name;
 mod top;
-mod transfer;
 mod txn;
 mod upgrade;
 mod watch;
+mod web_ui;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -89,11 +89,11 @@ enum Command {
     /// Print the changes of a key, a range or a prefix as they happen
     Watch(watch::Arguments),
     /// List and remove named watches, for which old versions are kept
-    Watches(watch::Named),
+    Watches(watch::WatchesArguments),
     /// List and manage stores
-    Store(Stores),
+    Store(StoreArguments),
     /// Show regions
-    Region(Regions),
+    Region(RegionArguments),
     /// List, add and cancel operators, the changes in progress on regions
     #[command(subcommand)]
     Operator(operator::Command),
@@ -121,9 +121,9 @@ enum Command {
     #[command(subcommand)]
     Backup(backup::Command),
     /// Copy keys into this cluster, from a running TiKV or Skerry, or from a file
-    Import(Box<transfer::Import>),
+    Import(Box<import_export::ImportArguments>),
     /// Write this cluster's keys to a file that other programs can read; both kinds unless one is chosen
-    Export(Box<transfer::Export>),
+    Export(Box<import_export::ExportArguments>),
     /// Show and finish an upgrade to a newer release
     #[command(subcommand)]
     Upgrade(upgrade::Command),
@@ -136,7 +136,7 @@ enum Command {
     Diagnose(diagnose::Arguments),
     /// Show and disarm the alarms, which say that something was lost
     #[command(subcommand)]
-    Alarm(health::Alarm),
+    Alarm(health::AlarmCommand),
     /// Correct the cluster's time
     #[command(subcommand)]
     Clock(clock::Command),
@@ -145,7 +145,7 @@ enum Command {
     /// Watch the cluster: problems, stores, load and operators, as on the scheduler's page
     Top(top::Arguments),
     /// Serve the scheduler's page to a browser on this machine, which then needs no certificate
-    Page(page::Arguments),
+    Page(web_ui::Arguments),
     /// List what has happened: starts, failures, changes of the leading scheduler and of settings
     Events,
     /// Print a timestamp of the cluster
@@ -153,14 +153,14 @@ enum Command {
 }
 
 #[derive(Debug, Args)]
-struct Stores {
+struct StoreArguments {
     /// Default: list
     #[command(subcommand)]
     command: Option<store::Command>,
 }
 
 #[derive(Debug, Args)]
-struct Regions {
+struct RegionArguments {
     /// The region; default: all
     id: Option<u64>,
     #[command(subcommand)]
@@ -185,16 +185,16 @@ enum RegionCommand {
 }
 
 pub(super) fn run(arguments: Arguments, tls_files: &TlsFiles) -> Result<()> {
-    let addresses = schedulers(&arguments.scheduler_addr)?;
-    security::dial_with(tls_files.dialer(arguments.certs.as_deref())?);
-    let runtime = crate::process::runtime(1)?;
+    let addresses = parse_schedulers(&arguments.scheduler_addr)?;
+    security::set_dialer(tls_files.dialer(arguments.certs.as_deref())?);
+    let runtime = crate::process::build_runtime(1)?;
     let is_json = arguments.json;
     let mut verdict = Ok(());
     let answer = runtime.block_on(async {
         let http = http_client(addresses.clone());
         let scheduler = SchedulerClient::connect_with(&addresses, dialer());
         match arguments.command {
-            Command::Store(Stores { command }) => {
+            Command::Store(StoreArguments { command }) => {
                 store::run(command.unwrap_or(store::Command::List), &http, is_json).await
             }
             Command::Operator(command) => operator::run(command, &http, &addresses).await,
@@ -208,20 +208,24 @@ pub(super) fn run(arguments: Arguments, tls_files: &TlsFiles) -> Result<()> {
                 etcd::run(*command, &addresses, arguments.certs.as_deref(), is_json).await
             }
             Command::Backup(command) => backup::run(command, &addresses, is_json).await,
-            Command::Import(arguments) => transfer::import(*arguments, &addresses, is_json).await,
-            Command::Export(arguments) => transfer::export(*arguments, &addresses, is_json).await,
+            Command::Import(arguments) => {
+                import_export::import(*arguments, &addresses, is_json).await
+            }
+            Command::Export(arguments) => {
+                import_export::export(*arguments, &addresses, is_json).await
+            }
             Command::Upgrade(command) => upgrade::run(command, &http).await,
             Command::Recover(arguments) => recover::run(arguments, &http, &scheduler.await?).await,
             Command::Ready(arguments) => ready::run(arguments, &addresses).await,
             Command::Top(arguments) => top::run(arguments, &http, is_json).await,
             Command::Page(page) => {
                 let tls_flags = tls_files.to_command_line(arguments.certs.as_deref())?;
-                page::run(page, &addresses, &tls_flags, is_json).await
+                web_ui::run(page, &addresses, &tls_flags, is_json).await
             }
             Command::Events => events::run(&http).await,
             Command::Diagnose(arguments) => diagnose::run(arguments, &addresses, &http).await,
             Command::Clock(command) => clock::run(command, &http).await,
-            Command::Alarm(command) => health::alarm(command, &http).await,
+            Command::Alarm(command) => health::run_alarm(command, &http).await,
             Command::Health => {
                 let mut answer;
                 (answer, verdict) = health::health(&http).await?;
@@ -238,33 +242,41 @@ pub(super) fn run(arguments: Arguments, tls_files: &TlsFiles) -> Result<()> {
                 .await
             }
             Command::Watch(arguments) => watch::run(arguments, scheduler.await?, is_json).await,
-            Command::Watches(named) => watch::named(named, &http, &scheduler.await?).await,
-            Command::Region(arguments) => region(arguments, &scheduler.await?, &http).await,
+            Command::Watches(named) => watch::run_watches(named, &http, &scheduler.await?).await,
+            Command::Region(arguments) => run_region(arguments, &scheduler.await?, &http).await,
             Command::Tso => timestamp(&scheduler.await?).await,
         }
     })?;
-    say(&if arguments.json { format!("{}\n", answer.json) } else { answer.text });
+    print_stdout(&if arguments.json { format!("{}\n", answer.json) } else { answer.text });
     verdict
 }
 
-async fn region(arguments: Regions, scheduler: &SchedulerClient, http: &Http) -> Result<Answer> {
+async fn run_region(
+    arguments: RegionArguments,
+    scheduler: &SchedulerClient,
+    http: &HttpClient,
+) -> Result<CommandOutput> {
     let Some(RegionCommand::Key { key, raw, keyspace }) = arguments.command else {
-        return regions(scheduler, http, arguments.id).await;
+        return list_regions(scheduler, http, arguments.id).await;
     };
 
     let form = region_keys::form_in_keyspace(scheduler, keyspace.as_deref(), raw).await?;
     let found = scheduler.region(&region_keys::boundary(form, &key)).await?.region;
     let region = found.ok_or_else(|| Error("no region is known for this key".to_string()))?;
 
-    let mut answer = regions(scheduler, http, Some(region.id)).await?;
-    let encoded = hexadecimal(&encode_bytes(&form.wire(&unescape(&key))));
+    let mut answer = list_regions(scheduler, http, Some(region.id)).await?;
+    let encoded = to_hex(&encode_bytes(&form.to_wire(&unescape(&key))));
     answer.text += &format!("Encoded for PD's API and pd-ctl: {encoded}\n");
     answer.json[0]["encoded_key"] = encoded.into();
     Ok(answer)
 }
 
-async fn regions(scheduler: &SchedulerClient, http: &Http, wanted: Option<u64>) -> Result<Answer> {
-    let mut regions = scheduler.regions(b"", REGIONS_MAX).await?;
+async fn list_regions(
+    scheduler: &SchedulerClient,
+    http: &HttpClient,
+    wanted: Option<u64>,
+) -> Result<CommandOutput> {
+    let mut regions = scheduler.scan_regions(b"", REGIONS_MAX).await?;
     if let Some(id) = wanted {
         regions.retain(|found| found.region.as_ref().is_some_and(|region| region.id == id));
         if regions.is_empty() {
@@ -299,8 +311,8 @@ async fn regions(scheduler: &SchedulerClient, http: &Http, wanted: Option<u64>) 
             "id": region.id,
             "start_key": full.boundary(&region.start_key),
             "end_key": full.boundary(&region.end_key),
-            "start_key_hex": hexadecimal(&region.start_key),
-            "end_key_hex": hexadecimal(&region.end_key),
+            "start_key_hex": to_hex(&region.start_key),
+            "end_key_hex": to_hex(&region.end_key),
             "conf_ver": epoch.conf_ver,
             "version": epoch.version,
             "leader_store": leader,
@@ -308,31 +320,36 @@ async fn regions(scheduler: &SchedulerClient, http: &Http, wanted: Option<u64>) 
             "etcd_tenant": tenant,
         }));
     }
-    Ok(Answer { text: table(&rows) + &why_several(&regions), json: Value::from(list) })
+    Ok(CommandOutput {
+        text: table(&rows) + &initial_regions_note(&regions),
+        json: Value::from(list),
+    })
 }
 
 /// Explains why a new cluster has several regions. Returns an empty string once the boundaries have changed.
-fn why_several(regions: &[pdpb::Region]) -> String {
+fn initial_regions_note(regions: &[pdpb::Region]) -> String {
     let cuts = regions.iter().skip(1).filter_map(|found| found.region.as_ref());
     let cuts: Vec<_> = cuts.map(|region| region.start_key.clone()).collect();
-    let reason =
-        match [ApiVersion::V1, ApiVersion::V2].into_iter().find(|it| it.boundaries() == cuts) {
-            Some(ApiVersion::V1) => "the last region lies above all keys in use",
-            Some(ApiVersion::V2) => {
-                "raw keys and transactions have a region each, between three others"
-            }
-            None => return String::new(),
-        };
+    let reason = match [ApiVersion::V1, ApiVersion::V2]
+        .into_iter()
+        .find(|it| it.initial_split_keys() == cuts)
+    {
+        Some(ApiVersion::V1) => "the last region lies above all keys in use",
+        Some(ApiVersion::V2) => {
+            "raw keys and transactions have a region each, between three others"
+        }
+        None => return String::new(),
+    };
     format!(
         "A new cluster has {} regions: {reason}, so that scans of clients find an end.\n",
         cuts.len() + 1
     )
 }
 
-async fn timestamp(scheduler: &SchedulerClient) -> Result<Answer> {
+async fn timestamp(scheduler: &SchedulerClient) -> Result<CommandOutput> {
     let timestamp = scheduler.timestamp().await?;
     let (ts, physical, logical) = (timestamp.get(), timestamp.physical_ms(), timestamp.logical());
-    Ok(Answer {
+    Ok(CommandOutput {
         text: format!("{ts}\nphysical {physical} ms, logical {logical}\n"),
         json: json!({ "ts": ts, "physical_ms": physical, "logical": logical }),
     })

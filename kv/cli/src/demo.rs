@@ -5,31 +5,31 @@
 //! * *failover*: the store with the most leaders is killed while clients write, and no acknowledged write is lost;
 //! * *watch*: the leader of an etcd tenant is killed, and no watcher misses an event.
 //!
-//! Each starts its own cluster in a scratch directory ([`stage`]), shows it as the scheduler reports it
+//! Each starts its own cluster in a scratch directory ([`cluster`]), shows it as the scheduler reports it
 //! ([`cluster_view`], [`frame`]), prints a summary and cleans up. Output is full-screen on a terminal and plain text
-//! otherwise ([`screen`]). The [`director`] runs the steps in [`split`], [`balance`], [`failover`] and [`watch`].
+//! otherwise ([`screen`]). The [`runner`] runs the steps in [`split`], [`balance`], [`failover`] and [`watch`].
 
 use clap::{Args, ValueEnum};
 
-use self::director::{Director, Stop};
+use self::runner::{DemoRunner, StopReason};
 use self::screen::Screen;
 use crate::error::{Error, Result};
-use crate::process::say;
+use crate::process::print_stdout;
 
 mod balance;
+mod clients;
+mod cluster;
 mod cluster_view;
-mod crowd;
-mod director;
 mod failover;
 mod frame;
+mod runner;
 mod scheduler_failover;
 pub(crate) mod screen;
 mod split;
-mod stage;
 mod watch;
 
 /// Configuration of every demo: frequent heartbeats keep the display current.
-const COMMON: &str =
+const COMMON_CONFIG: &str =
     "[server]\nstore-heartbeat-interval-ms = 200\nregion-heartbeat-interval-ms = 500\n";
 
 #[derive(Debug, Args)]
@@ -92,34 +92,36 @@ impl Scenario {
 }
 
 pub(super) fn run(arguments: Arguments) -> Result<()> {
-    let runtime = crate::process::runtime(0)?;
-    let shown = runtime.block_on(show(&arguments));
+    let runtime = crate::process::build_runtime(0)?;
+    let shown = runtime.block_on(run_scenario(&arguments));
     // By now the terminal is restored and the cluster stopped.
     match shown {
-        Ok(words) => say(&words),
-        Err(Stop::Quit) => say("quit early; the cluster is stopped and its data removed\n"),
-        Err(Stop::Failed(error)) => return Err(error),
+        Ok(words) => print_stdout(&words),
+        Err(StopReason::Quit) => {
+            print_stdout("quit early; the cluster is stopped and its data removed\n")
+        }
+        Err(StopReason::Failed(error)) => return Err(error),
     }
     Ok(())
 }
 
 /// Runs the demo. Returns the text to print at the end.
-async fn show(arguments: &Arguments) -> std::result::Result<String, Stop> {
+async fn run_scenario(arguments: &Arguments) -> std::result::Result<String, StopReason> {
     let Arguments { demo, stores, seed, scheduler, tls, .. } = *arguments;
     if scheduler && !matches!(demo, Scenario::Failover) {
         return Err(Error("--scheduler applies only to the failover demo".to_string()).into());
     }
     let schedulers = if scheduler { scheduler_failover::SCHEDULERS } else { 1 };
-    let config = [COMMON, demo.config()].concat();
+    let config = [COMMON_CONFIG, demo.config()].concat();
     let screen = Screen::open(arguments.plain, arguments.json)?;
     let mut director =
-        Director::begin(demo.title(), seed, schedulers, stores, &config, tls, screen)?;
+        DemoRunner::start(demo.title(), seed, schedulers, stores, &config, tls, screen)?;
     let summary = match demo {
-        Scenario::Split => split::play(&mut director, stores).await?,
-        Scenario::Balance => balance::play(&mut director, stores).await?,
-        Scenario::Failover if scheduler => scheduler_failover::play(&mut director, stores).await?,
-        Scenario::Failover => failover::play(&mut director, stores).await?,
-        Scenario::Watch => watch::play(&mut director, stores).await?,
+        Scenario::Split => split::run(&mut director, stores).await?,
+        Scenario::Balance => balance::run(&mut director, stores).await?,
+        Scenario::Failover if scheduler => scheduler_failover::run(&mut director, stores).await?,
+        Scenario::Failover => failover::run(&mut director, stores).await?,
+        Scenario::Watch => watch::run(&mut director, stores).await?,
     };
     let words = match arguments.json {
         true => format!("{}\n", director.json()),
@@ -130,9 +132,9 @@ async fn show(arguments: &Arguments) -> std::result::Result<String, Stop> {
     }
     // In plain mode, print the summary now. In full-screen mode it must wait until the terminal is restored.
     let is_printed = director.print_summary(&words);
-    director.act("finished; the cluster runs until you quit");
-    match director.hold().await {
-        Stop::Failed(error) => Err(Stop::Failed(error)),
-        Stop::Quit => Ok(if is_printed { String::new() } else { words }),
+    director.set_caption("finished; the cluster runs until you quit");
+    match director.run_until_quit().await {
+        StopReason::Failed(error) => Err(StopReason::Failed(error)),
+        StopReason::Quit => Ok(if is_printed { String::new() } else { words }),
     }
 }

@@ -1,11 +1,11 @@
 //! The flags for the port of etcd's API, and how `playground`, `node` and `server` announce it.
 
 use clap::Args;
-use skerry_security::authority::{CLIENT, Folder};
+use skerry_security::authority::{CLIENT, CertDirectory};
 use skerry_server::config::{Config, ServerConfig};
 
-use crate::flags::set;
-use crate::ready_file::quoted;
+use crate::flags::apply_flag;
+use crate::ready_file::shell_quote;
 use crate::security::scheme;
 
 #[derive(Debug, Args)]
@@ -20,26 +20,28 @@ pub(crate) struct EtcdFlags {
 
 impl EtcdFlags {
     pub(crate) fn apply(&self, server: &mut ServerConfig) {
-        set(&mut server.etcd_addr, self.etcd_addr.clone());
-        set(&mut server.advertise_etcd_addr, self.advertise_etcd_addr.clone());
+        apply_flag(&mut server.etcd_addr, self.etcd_addr.clone());
+        apply_flag(&mut server.advertise_etcd_addr, self.advertise_etcd_addr.clone());
     }
 }
 
 /// Returns the port's part of the `Ready:` line.
-pub(crate) fn in_ready_line(config: &Config) -> String {
+pub(crate) fn ready_line_suffix(config: &Config) -> String {
     config.server.advertised_etcd().map(|address| format!(", etcd {address}")).unwrap_or_default()
 }
 
 /// Returns a line to paste. `certs` is the folder with a client's certificate, if this machine has it.
-pub(crate) fn etcdctl_line(config: &Config, certs: Option<&Folder>) -> String {
+pub(crate) fn etcdctl_example(config: &Config, certs: Option<&CertDirectory>) -> String {
     let Some(address) = config.server.advertised_etcd() else { return String::new() };
     let mut flags = format!("--endpoints {}://{address}", scheme(config));
-    if config.security.tls().is_some() {
+    if config.security.tls_mode().is_some() {
         let files = match certs {
-            Some(folder) => [folder.ca(), folder.cert(CLIENT.file), folder.key(CLIENT.file)],
+            Some(folder) => {
+                [folder.ca(), folder.cert(CLIENT.file_stem), folder.key(CLIENT.file_stem)]
+            }
             None => ["ca.crt", "client.crt", "client.key"].map(Into::into),
         };
-        let [ca, cert, key] = files.map(|path| quoted(&path.display().to_string()));
+        let [ca, cert, key] = files.map(|path| shell_quote(&path.display().to_string()));
         flags += &format!(" --cacert {ca} --cert {cert} --key {key}");
     }
     format!("  etcdctl {flags} put hello world\n")

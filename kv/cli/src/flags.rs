@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use clap::builder::BoolishValueParser;
 use clap::{Args, ValueEnum};
 use skerry_base::time::cores;
-use skerry_security::authority::{Folder, NODE};
-use skerry_security::{Mode, SecurityConfig};
-use skerry_server::config::address::{is_address, of_scheduler};
-use skerry_server::config::load::{self, Loaded};
+use skerry_security::authority::{CertDirectory, NODE};
+use skerry_security::{SecurityConfig, TlsMode};
+use skerry_server::config::address::{is_address, normalize_scheduler_address};
+use skerry_server::config::load::{self, LoadedConfig};
 use skerry_server::config::{Config, ServerConfig, StorageConfig};
 use skerry_server::logging::LogLevel;
-use skerry_server::node::data_dir::{DataDir, Layout, Process};
+use skerry_server::node::data_dir::{DataDir, DirLayout, ProcessKind};
 use skerry_server::node::limits;
 use slog::Logger;
 
@@ -24,24 +24,24 @@ pub(crate) const DEFAULT_SCHEDULER: &str = "127.0.0.1:2379";
 pub(crate) const SCHEDULER_VARIABLE: &str = "SKERRY_SCHEDULER_ADDR";
 /// Flags shared by all server commands.
 #[derive(Debug, Args)]
-pub(crate) struct Common {
+pub(crate) struct CommonFlags {
     /// Read settings from this TOML file; flags override it
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
     /// The lowest level that is logged
     #[arg(long, value_enum, value_name = "LEVEL")]
-    log_level: Option<LevelFlag>,
+    log_level: Option<LogLevelFlag>,
     #[command(flatten)]
-    pub(crate) security: ServerFlags,
+    pub(crate) security: SecurityFlags,
 }
 
-impl Common {
+impl CommonFlags {
     /// Loads the configuration, and records which keys were set explicitly.
-    pub(crate) fn load(&self) -> Result<Loaded> {
+    pub(crate) fn load(&self) -> Result<LoadedConfig> {
         let mut loaded = load::read(self.config.as_deref())?;
         if let Some(level) = self.log_level {
             loaded.config.log.level = level.into();
-            loaded.given.insert("log.level".to_string());
+            loaded.explicit_keys.insert("log.level".to_string());
         }
         self.security.apply(&mut loaded.config.security)?;
         Ok(loaded)
@@ -50,7 +50,7 @@ impl Common {
 
 /// The values of `--log-level`. Separate from [`LogLevel`], so that the library does not depend on clap.
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum LevelFlag {
+enum LogLevelFlag {
     /// Needs an operator's attention.
     Error,
     /// Unexpected, but the process carried on.
@@ -61,19 +61,19 @@ enum LevelFlag {
     Debug,
 }
 
-impl From<LevelFlag> for LogLevel {
-    fn from(flag: LevelFlag) -> LogLevel {
+impl From<LogLevelFlag> for LogLevel {
+    fn from(flag: LogLevelFlag) -> LogLevel {
         match flag {
-            LevelFlag::Error => LogLevel::Error,
-            LevelFlag::Warn => LogLevel::Warn,
-            LevelFlag::Info => LogLevel::Info,
-            LevelFlag::Debug => LogLevel::Debug,
+            LogLevelFlag::Error => LogLevel::Error,
+            LogLevelFlag::Warn => LogLevel::Warn,
+            LogLevelFlag::Info => LogLevel::Info,
+            LogLevelFlag::Debug => LogLevel::Debug,
         }
     }
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct ServerFlags {
+pub(crate) struct SecurityFlags {
     /// Use TLS with this folder: ca.crt, and node.crt and node.key, or tls.crt and tls.key
     #[arg(long, value_name = "DIR")]
     certs: Option<PathBuf>,
@@ -81,31 +81,31 @@ pub(crate) struct ServerFlags {
     tls_files: TlsFiles,
     /// With TLS: whether plain connections still work; default `require`
     #[arg(long, value_enum, value_name = "MODE")]
-    tls_mode: Option<ModeFlag>,
+    tls_mode: Option<TlsModeFlag>,
     /// Serve a new data directory beyond loopback without requiring TLS
     #[arg(long, env = "SKERRY_INSECURE", value_parser = BoolishValueParser::new())]
     insecure: bool,
 }
 
-impl ServerFlags {
-    pub(crate) fn folder(&self) -> Option<Folder> {
-        self.certs.as_deref().map(Folder::at)
+impl SecurityFlags {
+    pub(crate) fn cert_directory(&self) -> Option<CertDirectory> {
+        self.certs.as_deref().map(CertDirectory::new)
     }
 
     pub(crate) fn apply(&self, config: &mut SecurityConfig) -> Result<()> {
-        if let Some(folder) = self.folder() {
-            config.use_folder(&folder, NODE.file);
+        if let Some(folder) = self.cert_directory() {
+            config.use_cert_directory(&folder, NODE.file_stem);
         }
         if !self.tls_files.is_empty() || self.tls_mode.is_some() {
-            self.tls_files.complete(config)?;
+            self.tls_files.apply(config)?;
         }
 
         let mode = self.tls_mode.map(|flag| match flag {
-            ModeFlag::Accept => Mode::Accept,
-            ModeFlag::Prefer => Mode::Prefer,
-            ModeFlag::Require => Mode::Require,
+            TlsModeFlag::Accept => TlsMode::Accept,
+            TlsModeFlag::Prefer => TlsMode::Prefer,
+            TlsModeFlag::Require => TlsMode::Require,
         });
-        set(&mut config.mode, mode);
+        apply_flag(&mut config.mode, mode);
         config.insecure |= self.insecure;
         Ok(())
     }
@@ -113,7 +113,7 @@ impl ServerFlags {
 
 /// The values of `--tls-mode`.
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum ModeFlag {
+enum TlsModeFlag {
     /// Take plain connections and TLS; dial plain.
     Accept,
     /// Take both; dial TLS.
@@ -145,30 +145,30 @@ impl LabelFlag {
 }
 
 /// Sizes a server for this machine.
-pub(crate) fn fit(loaded: &mut Loaded) {
-    loaded.fit(limits::memory(), cores());
+pub(crate) fn size_for_machine(loaded: &mut LoadedConfig) {
+    loaded.size_for_machine(limits::memory_limit(), cores());
 }
 
 /// Returns the API version set by `flag` or in the file, or `None` if neither sets it.
-pub(crate) fn wanted_version(loaded: &mut Loaded, flag: Option<u32>) -> Option<u32> {
+pub(crate) fn requested_api_version(loaded: &mut LoadedConfig, flag: Option<u32>) -> Option<u32> {
     if flag.is_some() {
-        loaded.given.insert("storage.api-version".to_string());
+        loaded.explicit_keys.insert("storage.api-version".to_string());
     }
-    set(&mut loaded.config.storage.api_version, flag);
-    let asked = loaded.given.contains("storage.api-version");
+    apply_flag(&mut loaded.config.storage.api_version, flag);
+    let asked = loaded.explicit_keys.contains("storage.api-version");
     asked.then_some(loaded.config.storage.api_version)
 }
 
 /// Validates the configuration, reporting all problems at once.
-pub(crate) fn checked(config: Config) -> Result<Config> {
-    let config = config.with_plain_addresses();
+pub(crate) fn validate_config(config: Config) -> Result<Config> {
+    let config = config.with_normalized_addresses();
     let problems = config.problems();
     if problems.is_empty() { Ok(config) } else { Err(Error(problems.join("; "))) }
 }
 
 /// Parses a list of scheduler addresses. A host without a port gets the default port.
-pub(crate) fn schedulers(addresses: &str) -> Result<Vec<String>> {
-    let schedulers = Vec::from_iter(addresses.split(',').map(of_scheduler));
+pub(crate) fn parse_schedulers(addresses: &str) -> Result<Vec<String>> {
+    let schedulers = Vec::from_iter(addresses.split(',').map(normalize_scheduler_address));
     match schedulers.iter().find(|it| !is_address(it)) {
         None => Ok(schedulers),
         Some(wrong) => {
@@ -180,12 +180,12 @@ pub(crate) fn schedulers(addresses: &str) -> Result<Vec<String>> {
 
 /// Reads [`SCHEDULER_VARIABLE`], for a command whose other flags decide whether it applies.
 #[allow(clippy::disallowed_methods)] // The variable is a flag that need not be typed.
-pub(crate) fn schedulers_in_environment() -> Option<String> {
+pub(crate) fn schedulers_from_env() -> Option<String> {
     std::env::var(SCHEDULER_VARIABLE).ok().filter(|addresses| !addresses.is_empty())
 }
 
 /// Overrides a setting if the flag was given.
-pub(crate) fn set<T>(setting: &mut T, flag: Option<T>) {
+pub(crate) fn apply_flag<T>(setting: &mut T, flag: Option<T>) {
     if let Some(value) = flag {
         *setting = value;
     }
@@ -195,12 +195,12 @@ pub(crate) fn set<T>(setting: &mut T, flag: Option<T>) {
 pub(crate) fn locate_data(
     flag: Option<&Path>,
     storage: &StorageConfig,
-    process: Process,
+    process: ProcessKind,
     logger: &Logger,
 ) -> DataDir {
     match flag {
-        Some(root) => DataDir::locate(root, process, Layout::Direct, logger),
-        None => DataDir::locate(Path::new(&storage.data_dir), process, Layout::Shared, logger),
+        Some(root) => DataDir::locate(root, process, DirLayout::Direct, logger),
+        None => DataDir::locate(Path::new(&storage.data_dir), process, DirLayout::Shared, logger),
     }
 }
 
@@ -210,8 +210,8 @@ mod tests {
 
     #[test]
     fn a_scheduler_without_a_port_has_the_usual_one() {
-        let addresses = schedulers("localhost, http://a:1/").expect("both are addresses");
+        let addresses = parse_schedulers("localhost, http://a:1/").expect("both are addresses");
         assert_eq!(addresses, ["localhost:2379", "a:1"]);
-        assert!(schedulers("localhost:").is_err() && schedulers("").is_err());
+        assert!(parse_schedulers("localhost:").is_err() && parse_schedulers("").is_err());
     }
 }

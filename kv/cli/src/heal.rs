@@ -2,7 +2,7 @@
 //!
 //! 1. Corruption in the running store is noted in the file `DAMAGED`, and the program starts anew in the same process.
 //! 2. At startup, a note or an engine that does not open shows what is corrupted ([`skerry_server::node::corruption`]).
-//! 3. The scheduler has the replicas concerned removed from their regions ([`skerry_scheduler::cluster::corruption`]).
+//! 3. The scheduler has the replicas concerned removed from their regions ([`skerry_scheduler::load_client::corruption`]).
 //! 4. Only then are they deleted. If that is all of them, the store joins as a new one at the same address.
 //!
 //! If the regions cannot do without the replicas, the program exits with the corruption as its reason, and deletes
@@ -24,42 +24,42 @@ use skerry_base::time::{Clock as _, SystemClock};
 use skerry_proto::types::StoreId;
 use skerry_raftstore::Error as StoreError;
 use skerry_raftstore::corruption::{DIVERGED, raise_alarm, set_alarm};
-use skerry_raftstore::engine::directory::{DataDirectory, Purpose, owner_of};
+use skerry_raftstore::engine::directory::{DataDirectory, DirectoryPurpose, owner_of};
 use skerry_raftstore::engine::files::replace_file;
 use skerry_scheduler::api::paths;
 use skerry_scheduler::cluster::alarms::Alarm;
-use skerry_scheduler::cluster::corruption::{CorruptedReplica, Release, Request};
+use skerry_scheduler::cluster::corruption::{CorruptedReplica, ReleaseRequest, ReleaseResponse};
 use skerry_server::config::Config;
-use skerry_server::node::opened::Opened;
-use skerry_server::node::{Link, Node};
-use skerry_server::tasks::scrub::OUTVOTED;
+use skerry_server::node::engines::StoreEngines;
+use skerry_server::node::{Connectivity, Node};
+use skerry_server::tasks::scrub::OUTVOTED_PREFIX;
 use skerry_server::{Error, Result};
 use skerry_storage::storage::ApiVersion;
 use slog::{Logger, error, warn};
 use tokio::sync::watch;
 use tokio::task::block_in_place;
 
-use crate::http::{decoded, http_client};
+use crate::http::{decode_json, http_client};
 
 /// Holds the text of the error.
-const NOTE: &str = "DAMAGED";
+const CORRUPTION_MARKER_FILE: &str = "DAMAGED";
 
 /// How long the store waits for the next replica to be removed. Its intact replicas are out of service meanwhile.
-const PATIENCE: Duration = Duration::from_secs(30);
-const PAUSE: Duration = Duration::from_millis(250);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Opens and starts the store at `directory`, like [`Node::start`].
 pub(crate) async fn start_store(
     config: &Config,
     wanted: Option<ApiVersion>,
     directory: &Path,
-    link: Link,
+    link: Connectivity,
     halted: watch::Receiver<bool>,
     logger: &Logger,
 ) -> Result<Option<Node>> {
     let healer = Healer { config, directory, link: &link, logger };
     let opened = match config.storage.heal_corruption {
-        true => healer.open_healed().await?,
+        true => healer.open_and_heal().await?,
         false => healer.open()?,
     };
     let started = Node::start(config.clone(), wanted, opened, link, halted, logger.clone()).await;
@@ -67,7 +67,7 @@ pub(crate) async fn start_store(
         raise_alarm(error);
     }
     if let Ok(Some(node)) = &started {
-        node.run_backup_jobs(skerry_admin::worker::start);
+        node.enable_backup_jobs(skerry_admin::worker::start);
     }
     started
 }
@@ -75,17 +75,17 @@ pub(crate) async fn start_store(
 struct Healer<'a> {
     config: &'a Config,
     directory: &'a Path,
-    link: &'a Link,
+    link: &'a Connectivity,
     logger: &'a Logger,
 }
 
 impl Healer<'_> {
-    fn open(&self) -> Result<Opened> {
-        block_in_place(|| Opened::open(self.config, self.link, self.directory, self.logger))
+    fn open(&self) -> Result<StoreEngines> {
+        block_in_place(|| StoreEngines::open(self.config, self.link, self.directory, self.logger))
     }
 
-    async fn open_healed(&self) -> Result<Opened> {
-        let note = self.directory.join(NOTE);
+    async fn open_and_heal(&self) -> Result<StoreEngines> {
+        let note = self.directory.join(CORRUPTION_MARKER_FILE);
         let noted = fs::read(&note).ok().map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         set_alarm({
             let note = note.clone();
@@ -93,7 +93,7 @@ impl Healer<'_> {
         });
         let (opened, corruption) = match (self.open(), noted.filter(|text| !text.is_empty())) {
             (Err(Error::Store(met @ StoreError::Corrupted { .. })), noted)
-                if !self.lacks_volume(noted.is_some()) =>
+                if !self.is_volume_missing(noted.is_some()) =>
             {
                 (None, noted.unwrap_or_else(|| met.to_string()))
             }
@@ -104,7 +104,8 @@ impl Healer<'_> {
         let _ = replace_file(&note, corruption.as_bytes());
         let healed = self.heal(opened, &corruption).await;
         // After a refusal the next start serves the intact replicas, until a checksum shows the corruption again.
-        if healed.is_ok() || matches!(healed, Err(Error::Startup(_))) && !is_invisible(&corruption)
+        if healed.is_ok()
+            || matches!(healed, Err(Error::Startup(_))) && !is_silent_corruption(&corruption)
         {
             let _ = fs::remove_file(note);
         }
@@ -113,7 +114,7 @@ impl Healer<'_> {
 
     /// A part that is missing as a whole is more likely a volume that is not mounted than corruption. The exception is
     /// a healing that was killed in step 4, which deletes `data/CURRENT` and then `raft/`.
-    fn lacks_volume(&self, has_note: bool) -> bool {
+    fn is_volume_missing(&self, has_note: bool) -> bool {
         let has_files =
             |part| fs::read_dir(self.directory.join(part)).is_ok_and(|mut it| it.next().is_some());
         let is_half_wiped = has_note && !self.directory.join("data/CURRENT").exists();
@@ -121,7 +122,7 @@ impl Healer<'_> {
     }
 
     /// Steps 2 to 4. `corruption` is the text of the error.
-    async fn heal(&self, opened: Option<Opened>, corruption: &str) -> Result<Opened> {
+    async fn heal(&self, opened: Option<StoreEngines>, corruption: &str) -> Result<StoreEngines> {
         let Some((cluster_id, store_id)) = owner_of(self.directory) else {
             return Err(Error::Startup(corruption.to_string()));
         };
@@ -140,16 +141,22 @@ impl Healer<'_> {
         } else {
             "its data directory"
         };
-        let whole = Request { cluster_id, address, what: what.to_string(), replicas: None };
+        let whole = ReleaseRequest { cluster_id, address, what: what.to_string(), replicas: None };
         if let Some(opened) = opened
-            && let Some(local) = opened.locate(corruption)?
+            && let Some(local) = opened.locate_corruption(corruption)?
         {
-            let replicas =
-                local.regions.iter().map(|region| CorruptedReplica::of(region, store_id)).collect();
-            let request =
-                Request { what: local.what.clone(), replicas: Some(replicas), ..whole.clone() };
+            let replicas = local
+                .regions
+                .iter()
+                .map(|region| CorruptedReplica::new(region, store_id))
+                .collect();
+            let request = ReleaseRequest {
+                what: local.description.clone(),
+                replicas: Some(replicas),
+                ..whole.clone()
+            };
             self.wait_for_release(store_id, &request, corruption).await?;
-            match opened.give_up(store_id, &local) {
+            match opened.discard_corrupted_replicas(store_id, &local) {
                 Ok(()) => {
                     warn!(self.logger, "gave up corrupted replicas; the scheduler adds new ones";
                         "regions" => local.regions.len());
@@ -160,7 +167,10 @@ impl Healer<'_> {
             }
         }
         self.wait_for_release(store_id, &whole, corruption).await?;
-        DataDirectory::wipe(self.directory, Purpose::replicated_store(&self.config.raft_engine))?;
+        DataDirectory::wipe(
+            self.directory,
+            DirectoryPurpose::replicated_store(&self.config.raft_engine),
+        )?;
         warn!(self.logger, "gave up all replicas; this store joins as a new one"; "former id" => store_id.get());
         self.open()
     }
@@ -172,7 +182,7 @@ impl Healer<'_> {
             "To keep these writes, stop the region's other stores, delete {}, start store {store_id} and run `skerry \
              ctl recover --lost` with the others. To give them up, move its data directory aside and start \
              it empty: that directory may hold their only copy.",
-            self.directory.join(NOTE).display()
+            self.directory.join(CORRUPTION_MARKER_FILE).display()
         );
         let alarm = Alarm {
             name: format!("diverged-{store_id}"),
@@ -186,11 +196,11 @@ impl Healer<'_> {
         let http = http_client(self.config.server.schedulers());
         let raise = async {
             while http.post(paths::ALARMS, &alarm).await.is_err() {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         };
         // Without the alarm, the cluster is still unhealthy for lack of this store.
-        let _ = tokio::time::timeout(PATIENCE, raise).await;
+        let _ = tokio::time::timeout(RELEASE_TIMEOUT, raise).await;
         Error::Startup(format!("{corruption}. {advice}"))
     }
 
@@ -198,29 +208,29 @@ impl Healer<'_> {
     async fn wait_for_release(
         &self,
         store_id: StoreId,
-        request: &Request,
+        request: &ReleaseRequest,
         corruption: &str,
     ) -> Result<()> {
         let (http, path) = (
             http_client(self.config.server.schedulers()),
-            paths::with(paths::STORE_CORRUPTION, store_id.get()),
+            paths::with_parameter(paths::STORE_CORRUPTION, store_id.get()),
         );
         let (mut fewest, mut since) = (usize::MAX, SystemClock.monotonic());
         let reason = loop {
-            let answer = tokio::time::timeout(PATIENCE, http.post(&path, &request)).await;
-            let (left, reason) = match answer.map(|answer| answer.map(decoded)) {
-                Ok(Ok(Ok(Release::Done))) => return Ok(()),
-                Ok(Ok(Ok(Release::Refused(reason)))) => break reason,
-                Ok(Ok(Ok(Release::Waiting { left, reason }))) => (left, reason),
+            let answer = tokio::time::timeout(RELEASE_TIMEOUT, http.post(&path, &request)).await;
+            let (left, reason) = match answer.map(|answer| answer.map(decode_json)) {
+                Ok(Ok(Ok(ReleaseResponse::Done))) => return Ok(()),
+                Ok(Ok(Ok(ReleaseResponse::Refused(reason)))) => break reason,
+                Ok(Ok(Ok(ReleaseResponse::Waiting { left, reason }))) => (left, reason),
                 Ok(Err(error)) => (fewest, error.to_string()),
                 Ok(Ok(Err(_))) | Err(_) => (fewest, "the scheduler is not responding".to_string()),
             };
             if left < fewest {
                 (fewest, since) = (left, SystemClock.monotonic());
-            } else if SystemClock.monotonic().saturating_sub(since) > PATIENCE {
+            } else if SystemClock.monotonic().saturating_sub(since) > RELEASE_TIMEOUT {
                 break reason;
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         };
         let corruption = corruption.trim_end_matches('.');
         Err(Error::Startup(format!("{corruption}. Its replicas are not given up: {reason}")))
@@ -228,8 +238,8 @@ impl Healer<'_> {
 }
 
 /// Whether no checksum shows this corruption. Such a replica must not run again: it might vote, or answer wrongly.
-fn is_invisible(corruption: &str) -> bool {
-    corruption.starts_with(OUTVOTED)
+fn is_silent_corruption(corruption: &str) -> bool {
+    corruption.starts_with(OUTVOTED_PREFIX)
         || corruption.contains(DIVERGED)
         || corruption.contains("has lost acknowledged entries")
 }

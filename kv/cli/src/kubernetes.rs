@@ -14,7 +14,7 @@ use slog::{Logger, warn};
 
 use crate::error::{Error, Result};
 
-const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+const SERVICE_ACCOUNT_DIRECTORY: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -26,7 +26,7 @@ pub(crate) async fn label_zone(
     directory: &Path,
     logger: &Logger,
 ) -> Result<()> {
-    match zone_of(node).await {
+    match fetch_zone(node).await {
         Ok(Some(zone)) => config.labels.extend([("zone".to_string(), zone)]),
         Ok(None) => warn!(logger, "the Kubernetes node {node} has no label {ZONE_LABEL}"),
         Err(error) => {
@@ -42,13 +42,13 @@ pub(crate) async fn label_zone(
     Ok(())
 }
 
-async fn zone_of(node: &str) -> std::result::Result<Option<String>, Box<dyn StdError>> {
+async fn fetch_zone(node: &str) -> std::result::Result<Option<String>, Box<dyn StdError>> {
     let variable = |name| {
         let value = env::var_os(name).and_then(|value| value.into_string().ok());
         value.ok_or_else(|| format!("{name} is not set, so this is not a pod"))
     };
     let file = |name| {
-        let path = format!("{ACCOUNT}/{name}");
+        let path = format!("{SERVICE_ACCOUNT_DIRECTORY}/{name}");
         fs::read_to_string(&path).map_err(|error| format!("{path}: {error}"))
     };
     let (host, port) = (variable("KUBERNETES_SERVICE_HOST")?, variable("KUBERNETES_SERVICE_PORT")?);

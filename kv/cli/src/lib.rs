@@ -22,7 +22,7 @@
 //! | `security` | the TLS of this process |
 //! | `etcd_port` | the flags and the announcement of the port for etcd's API |
 //! | `http` | the client of the scheduler's JSON interface |
-//! | `cluster` | the client as benchmarks and demos use it |
+//! | `load_client` | the client as benchmarks and demos use it |
 //! | `supervisor` | the server processes of benchmarks and demos |
 //! | `heal` | runs a store, and replaces its corrupted data |
 //! | `kubernetes` | the zone of a Kubernetes node |
@@ -58,7 +58,6 @@ macro_rules! eprintln {
 
 pub mod bench;
 mod cert;
-pub mod cluster;
 mod config;
 mod ctl;
 mod demo;
@@ -69,6 +68,7 @@ mod heal;
 pub mod http;
 mod kubernetes;
 mod lifecycle;
+pub mod load_client;
 mod manual;
 mod monitoring;
 mod node;
@@ -91,7 +91,7 @@ static VERSION: LazyLock<String> = LazyLock::new(|| match option_env!("SKERRY_GI
 });
 
 /// Commands of `skerry ctl raw`.
-const PAIR_VERBS: [&str; 6] = ["get", "put", "set", "delete", "del", "scan"];
+const RAW_SUBCOMMANDS: [&str; 6] = ["get", "put", "set", "delete", "del", "scan"];
 
 /// A replicated, transactional key-value store that speaks TiKV's protocol.
 #[derive(Debug, Parser)]
@@ -135,14 +135,14 @@ enum Command {
 }
 
 /// Returns all commands with their flags and help, for tests that check the documentation.
-pub fn grammar() -> clap::Command {
+pub fn clap_command() -> clap::Command {
     <CommandLine as clap::CommandFactory>::command()
 }
 
 /// Runs the command that the process was started with.
 pub fn main() -> ExitCode {
-    metrics::started();
-    let line = CommandLine::try_parse().unwrap_or_else(|error| with_advice(error).exit());
+    metrics::process_started_at();
+    let line = CommandLine::try_parse().unwrap_or_else(|error| with_suggestion(error).exit());
     match run(line.command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -153,14 +153,14 @@ pub fn main() -> ExitCode {
 }
 
 /// Adds a suggestion to a usage error if the subcommand is one from etcd or Redis.
-fn with_advice(mut error: clap::Error) -> clap::Error {
+fn with_suggestion(mut error: clap::Error) -> clap::Error {
     let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand) else {
         return error;
     };
     let meant = match word.as_str() {
         "member" | "members" => "ctl scheduler members".to_string(),
         "expire" | "setex" => "ctl raw put --ttl".to_string(),
-        verb if PAIR_VERBS.contains(&verb) => format!("ctl raw {verb}"),
+        verb if RAW_SUBCOMMANDS.contains(&verb) => format!("ctl raw {verb}"),
         _ => return error,
     };
     error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(vec![meant]));
@@ -175,12 +175,14 @@ fn run(command: Command) -> Result<()> {
         Command::Scheduler(arguments) => scheduler::run(arguments),
         Command::Config(command) => config::run(command),
         Command::Cert(arguments) => cert::run(arguments),
-        Command::Ctl(line) => ctl::run(line.arguments, &line.files).map_err(security::add_refusal),
+        Command::Ctl(line) => {
+            ctl::run(line.arguments, &line.files).map_err(security::with_tls_refusal)
+        }
         Command::Monitoring(command) => monitoring::run(command),
-        Command::Bench(arguments) => bench::run(arguments).map_err(security::add_refusal),
+        Command::Bench(arguments) => bench::run(arguments).map_err(security::with_tls_refusal),
         Command::Demo(arguments) => demo::run(arguments),
-        Command::Completions(arguments) => manual::completions(arguments, grammar()),
-        Command::Man(arguments) => manual::manual(arguments, grammar()),
+        Command::Completions(arguments) => manual::completions(arguments, clap_command()),
+        Command::Man(arguments) => manual::manual(arguments, clap_command()),
         Command::Guarded(arguments) => supervisor::run(arguments),
     }
 }
@@ -220,7 +222,7 @@ mod tests {
     fn a_pair_is_put_where_people_look_for_it_or_they_are_sent_there() {
         for words in ["skerry put a b", "skerry ctl put a b", "skerry ctl get a"] {
             let wrong = CommandLine::try_parse_from(words.split(' ')).expect_err("no such command");
-            let message = with_advice(wrong).to_string();
+            let message = with_suggestion(wrong).to_string();
             assert!(message.contains("'ctl raw "), "{message}");
         }
         let negative = ["skerry", "ctl", "raw", "put", "balance", "-5"];

@@ -18,28 +18,28 @@ use std::time::Duration;
 use clap::Args;
 use skerry_base::time::{Clock as _, SystemClock};
 use skerry_proto::types::StoreId;
-use skerry_raftstore::engine::directory::{DataDirectory, Purpose};
+use skerry_raftstore::engine::directory::{DataDirectory, DirectoryPurpose};
 use skerry_scheduler::api::paths;
-use skerry_scheduler::api::requests::Restart;
-use skerry_scheduler::cluster::restarts::Wait;
+use skerry_scheduler::api::requests::RestartRequest;
+use skerry_scheduler::cluster::restarts::WaitReason;
 use skerry_server::config::Config;
-use skerry_server::node::{Link, Listeners, Node, PortFlags};
+use skerry_server::node::{Connectivity, Listeners, Node, PortFlags};
 use skerry_server::server::{listen, probes};
 use skerry_storage::storage::ApiVersion;
-use skerry_storage::storage::caught_up::lagging;
+use skerry_storage::storage::replica_lag::find_lagging_regions;
 use slog::{Logger, info, warn};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::error::{Error, Result};
-use crate::http::{decoded, http_client};
+use crate::http::{decode_json, http_client};
 use crate::process::StopSignals;
 use crate::{heal, kubernetes};
 
 /// The pause before the scheduler is asked again.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long one scheduler may take to answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Far longer than an election. Schedulers that do not answer for this long are being shut down too.
 const NO_SCHEDULER_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -63,14 +63,14 @@ pub(crate) struct LifecycleFlags {
 pub(crate) struct Lifecycle {
     flags: LifecycleFlags,
     /// The address of the scheduler in this process.
-    member: Option<String>,
+    scheduler_address: Option<String>,
     is_ready: watch::Sender<bool>,
     logger: Logger,
 }
 
 impl Lifecycle {
     /// Step 1.
-    pub(crate) async fn begin(
+    pub(crate) async fn start(
         mut flags: LifecycleFlags,
         member: Option<&str>,
         logger: &Logger,
@@ -81,7 +81,12 @@ impl Lifecycle {
             info!(logger, "probes are served"; "address" => &*address);
             tokio::spawn(probes::serve(listener, is_ready.subscribe(), logger.clone()));
         }
-        Ok(Lifecycle { flags, member: member.map(String::from), is_ready, logger: logger.clone() })
+        Ok(Lifecycle {
+            flags,
+            scheduler_address: member.map(String::from),
+            is_ready,
+            logger: logger.clone(),
+        })
     }
 
     /// Step 2. Returns `None` after a signal.
@@ -93,7 +98,7 @@ impl Lifecycle {
         (mut ports, port_flags): (Listeners, PortFlags),
         signals: &mut StopSignals,
     ) -> Result<Option<Node>> {
-        let Lifecycle { flags, member, logger, .. } = self;
+        let Lifecycle { flags, scheduler_address, logger, .. } = self;
         if let Some(node) = &flags.zone_from_node {
             kubernetes::label_zone(&mut config.server, node, directory, logger).await?;
         }
@@ -101,21 +106,21 @@ impl Lifecycle {
         let (halt, halted) = watch::channel(false);
         let starting = async {
             loop {
-                let link = Link::Ports(ports);
+                let link = Connectivity::Network(ports);
                 match heal::start_store(config, wanted, directory, link, halted.clone(), logger)
                     .await
                 {
                     Err(skerry_server::Error::AddressTaken(reason))
-                        if flags.rejoin || member.is_some() =>
+                        if flags.rejoin || scheduler_address.is_some() =>
                     {
                         warn!(logger, "waiting to replace the old store at this address"; "reason" => reason);
-                        sleep(2 * PAUSE).await;
+                        sleep(2 * RETRY_DELAY).await;
                     }
                     Err(skerry_server::Error::Drained(_)) if flags.rejoin => {
                         warn!(logger, "this store was drained, and joins as a new one");
                         DataDirectory::wipe(
                             directory,
-                            Purpose::replicated_store(&config.raft_engine),
+                            DirectoryPurpose::replicated_store(&config.raft_engine),
                         )?;
                     }
                     started => return started,
@@ -123,7 +128,7 @@ impl Lifecycle {
                 ports = Listeners::bind(config, port_flags, &security).await?;
             }
         };
-        Ok(signals.halting(&halt, starting).await?)
+        Ok(signals.halt_on_signal(&halt, starting).await?)
     }
 
     /// Steps 3 and 4. Returns when the store has stopped.
@@ -158,7 +163,7 @@ impl Lifecycle {
     }
 
     async fn wait_to_stop(&self, node: &Node, config: &Config) -> Result<()> {
-        let schedulers: Vec<String> = match &self.member {
+        let schedulers: Vec<String> = match &self.scheduler_address {
             // Not its own scheduler, which still answers when the cluster is uninstalled and all other names are gone.
             Some(own) => config.scheduler.join.iter().filter(|it| *it != own).cloned().collect(),
             None => config.server.schedulers(),
@@ -174,13 +179,13 @@ impl Lifecycle {
         let (storage, mut logged) = (node.storage(), String::new());
         let mut behind = BTreeSet::from_iter(storage.regions().iter().map(|region| region.id));
         loop {
-            behind = lagging(storage, StoreId::new(node.store_id()), &behind).await;
+            behind = find_lagging_regions(storage, StoreId::new(node.store_id()), &behind).await;
             let wait = match behind.len() {
-                0 => self.ask(paths::STORE_FINISH_START, node, schedulers).await,
+                0 => self.query_schedulers(paths::STORE_FINISH_START, node, schedulers).await,
                 count => Ok(Some(format!("replicas that have not caught up: {count}"))),
             };
             let Some(reason) = wait.unwrap_or_else(|error| Some(error.0)) else { break };
-            self.pause("not ready", reason, &mut logged).await;
+            self.log_and_sleep("not ready", reason, &mut logged).await;
         }
         info!(self.logger, "the store has caught up, and is ready");
         self.is_ready.send_replace(true);
@@ -189,31 +194,42 @@ impl Lifecycle {
     async fn take_restart_lock(&self, node: &Node, schedulers: &[String]) -> Result<()> {
         let (mut answered, mut logged) = (SystemClock.monotonic(), String::new());
         loop {
-            let reason = match self.ask(paths::STORE_PREPARE_STOP, node, schedulers).await {
-                Ok(None) => return Ok(()),
-                Ok(Some(reason)) => {
-                    answered = SystemClock.monotonic();
-                    reason
-                }
-                Err(error) if SystemClock.monotonic() > answered + NO_SCHEDULER_TIMEOUT => {
-                    return Err(error);
-                }
-                Err(error) => error.0,
-            };
-            self.pause("waiting to stop", reason, &mut logged).await;
+            let reason =
+                match self.query_schedulers(paths::STORE_PREPARE_STOP, node, schedulers).await {
+                    Ok(None) => return Ok(()),
+                    Ok(Some(reason)) => {
+                        answered = SystemClock.monotonic();
+                        reason
+                    }
+                    Err(error) if SystemClock.monotonic() > answered + NO_SCHEDULER_TIMEOUT => {
+                        return Err(error);
+                    }
+                    Err(error) => error.0,
+                };
+            self.log_and_sleep("waiting to stop", reason, &mut logged).await;
         }
     }
 
     /// Asks one scheduler after the other. The former address of a pod neither accepts nor refuses a connection.
-    async fn ask(&self, path: &str, node: &Node, schedulers: &[String]) -> Result<Wait> {
-        let (path, request) =
-            (paths::with(path, node.store_id()), Restart { member: self.member.clone() });
+    async fn query_schedulers(
+        &self,
+        path: &str,
+        node: &Node,
+        schedulers: &[String],
+    ) -> Result<WaitReason> {
+        let (path, request) = (
+            paths::with_parameter(path, node.store_id()),
+            RestartRequest { member: self.scheduler_address.clone() },
+        );
         let mut failure = Error("no scheduler responds".to_string());
         for address in schedulers {
-            match timeout(ANSWER_TIMEOUT, http_client(vec![address.clone()]).post(&path, &request))
-                .await
+            match timeout(
+                RESPONSE_TIMEOUT,
+                http_client(vec![address.clone()]).post(&path, &request),
+            )
+            .await
             {
-                Ok(Ok(answer)) => return Ok(decoded(answer)?),
+                Ok(Ok(answer)) => return Ok(decode_json(answer)?),
                 Ok(Err(error)) => failure = error.into(),
                 Err(_late) => {}
             }
@@ -222,11 +238,11 @@ impl Lifecycle {
     }
 
     /// Also logs the reason, if it is new.
-    async fn pause(&self, state: &str, reason: String, logged: &mut String) {
+    async fn log_and_sleep(&self, state: &str, reason: String, logged: &mut String) {
         if reason != *logged {
             info!(self.logger, "{state}"; "reason" => &reason);
             *logged = reason;
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 }

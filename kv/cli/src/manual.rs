@@ -7,7 +7,7 @@ use clap_complete::Shell;
 use clap_mangen::Man;
 
 use crate::error::{Error, Result};
-use crate::process::say;
+use crate::process::print_stdout;
 
 #[derive(Debug, Args)]
 pub(super) struct Completions {
@@ -26,7 +26,7 @@ pub(super) struct Manual {
 pub(super) fn completions(arguments: Completions, mut grammar: Command) -> Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(arguments.shell, &mut grammar, "skerry", &mut script);
-    say(&String::from_utf8_lossy(&script));
+    print_stdout(&String::from_utf8_lossy(&script));
     Ok(())
 }
 
@@ -41,7 +41,7 @@ pub(super) fn manual(arguments: Manual, grammar: Command) -> Result<()> {
             let mut page = Vec::new();
             let rendered = Man::new(grammar).render(&mut page);
             rendered.expect("writing to memory cannot fail");
-            say(&String::from_utf8_lossy(&page));
+            print_stdout(&String::from_utf8_lossy(&page));
             Ok(())
         }
     }

@@ -5,20 +5,20 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 use serde_json::json;
-use skerry_scheduler::api::paths::{PREFIX, TARGETS};
+use skerry_scheduler::api::paths::{PREFIX, PROMETHEUS_TARGETS};
 use skerry_security::SecurityConfig;
-use skerry_security::authority::{Folder, METRICS};
+use skerry_security::authority::{CertDirectory, METRICS};
 
 use crate::error::{Error, Result};
-use crate::flags::{DEFAULT_SCHEDULER, SCHEDULER_VARIABLE, schedulers};
-use crate::process::say;
+use crate::flags::{DEFAULT_SCHEDULER, SCHEDULER_VARIABLE, parse_schedulers};
+use crate::process::print_stdout;
 use crate::security::CERTS_VARIABLE;
 use crate::tls_flags::TlsFiles;
 
 mod dashboard;
 
-/// Ends inside the job, which [`prometheus`] completes.
-const PROMETHEUS: &str = include_str!("monitoring/prometheus.yml");
+/// Ends inside the job, which [`prometheus_config`] completes.
+const PROMETHEUS_TEMPLATE: &str = include_str!("monitoring/prometheus.yml");
 const ALERTS: &str = include_str!("monitoring/alerts.yml");
 /// Has one section for each alert, titled with its name.
 const RUNBOOK: &str = include_str!("../../../docs/operate/alerts.md");
@@ -52,23 +52,23 @@ pub(super) fn run(command: Command) -> Result<()> {
         Command::Prometheus { scheduler_addr, certs, tls_files } => {
             let mut security = SecurityConfig::default();
             if let Some(certs) = certs {
-                security.use_folder(&Folder::at(&certs), METRICS.file);
+                security.use_cert_directory(&CertDirectory::new(&certs), METRICS.file_stem);
             }
             if !tls_files.is_empty() {
-                tls_files.complete(&mut security)?;
+                tls_files.apply(&mut security)?;
             }
-            say(&prometheus(&schedulers(&scheduler_addr)?, &security)?)
+            print_stdout(&prometheus_config(&parse_schedulers(&scheduler_addr)?, &security)?)
         }
-        Command::Alerts => say(ALERTS),
-        Command::Dashboard => say(&format!("{:#}\n", dashboard::dashboard())),
-        Command::Explain { alert: None } => say(RUNBOOK),
-        Command::Explain { alert: Some(alert) } => say(&page_of(&alert)?),
+        Command::Alerts => print_stdout(ALERTS),
+        Command::Dashboard => print_stdout(&format!("{:#}\n", dashboard::dashboard())),
+        Command::Explain { alert: None } => print_stdout(RUNBOOK),
+        Command::Explain { alert: Some(alert) } => print_stdout(&runbook_section(&alert)?),
     }
     Ok(())
 }
 
-fn prometheus(schedulers: &[String], security: &SecurityConfig) -> Result<String> {
-    let has_tls = security.tls().is_some();
+fn prometheus_config(schedulers: &[String], security: &SecurityConfig) -> Result<String> {
+    let has_tls = security.tls_mode().is_some();
     let scheme = if has_tls { "https" } else { "http" };
     let mut job = vec![format!("scheme: {scheme}")];
     if has_tls {
@@ -83,23 +83,23 @@ fn prometheus(schedulers: &[String], security: &SecurityConfig) -> Result<String
     job.push("# Each scheduler lists all processes, so any one of them may be down.".into());
     job.push("http_sd_configs:".into());
     for scheduler in schedulers {
-        job.push(format!("  - url: {scheme}://{scheduler}{PREFIX}{TARGETS}"));
+        job.push(format!("  - url: {scheme}://{scheduler}{PREFIX}{PROMETHEUS_TARGETS}"));
         job.push("    refresh_interval: 15s".into());
         job.extend(has_tls.then(|| "    tls_config: *skerry_tls".into()));
     }
-    Ok(format!("{PROMETHEUS}    {}\n", job.join("\n    ")))
+    Ok(format!("{PROMETHEUS_TEMPLATE}    {}\n", job.join("\n    ")))
 }
 
 /// Returns the name and the text of each alert's page.
-fn pages() -> impl Iterator<Item = (&'static str, &'static str)> {
+fn runbook_sections() -> impl Iterator<Item = (&'static str, &'static str)> {
     RUNBOOK.split("\n## ").skip(1).filter_map(|section| section.split_once('\n'))
 }
 
-fn page_of(alert: &str) -> Result<String> {
-    match pages().find(|(name, _)| name.eq_ignore_ascii_case(alert)) {
+fn runbook_section(alert: &str) -> Result<String> {
+    match runbook_sections().find(|(name, _)| name.eq_ignore_ascii_case(alert)) {
         Some((name, text)) => Ok(format!("{name}\n{}\n", text.trim_end())),
         None => {
-            let names: Vec<&str> = pages().map(|(name, _)| name).collect();
+            let names: Vec<&str> = runbook_sections().map(|(name, _)| name).collect();
             Err(Error(format!("there is no alert {alert:?}; choose from {}", names.join(", "))))
         }
     }
@@ -113,11 +113,14 @@ mod tests {
     fn each_alert_has_a_page_and_says_how_to_find_it() {
         let rules = ALERTS.split("- alert: ").skip(1).filter_map(|rule| rule.split_once('\n'));
         let (names, rules): (Vec<&str>, Vec<&str>) = rules.unzip();
-        assert_eq!(names, pages().map(|(name, _)| name).collect::<Vec<_>>());
+        assert_eq!(names, runbook_sections().map(|(name, _)| name).collect::<Vec<_>>());
         for (name, rule) in names.into_iter().zip(rules) {
             assert!(rule.contains(&format!("skerry monitoring explain {name}\n")), "{rule}");
-            assert!(page_of(name).is_ok_and(|page| page.contains("**What to do.**")), "{name}");
+            assert!(
+                runbook_section(name).is_ok_and(|page| page.contains("**What to do.**")),
+                "{name}"
+            );
         }
-        assert!(page_of("Skerry").is_err_and(|error| error.0.contains("SkerryStoreDown")));
+        assert!(runbook_section("Skerry").is_err_and(|error| error.0.contains("SkerryStoreDown")));
     }
 }

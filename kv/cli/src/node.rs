@@ -10,30 +10,33 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use skerry_server::config::Config;
-use skerry_server::config::address::{from_here, host_of, port_of};
-use skerry_server::config::load::Loaded;
-use skerry_server::node::data_dir::{Process, SCHEDULER, STORE};
+use skerry_server::config::address::{host_of, local_dial_address, port_of};
+use skerry_server::config::load::LoadedConfig;
+use skerry_server::node::data_dir::{ProcessKind, SCHEDULER_DIR, STORE_DIR};
 use skerry_server::node::{Listeners, PortFlags, member, scheduler};
 use skerry_storage::storage::ApiVersion;
 use tokio::net::TcpListener;
 use tokio::task::block_in_place;
 
 use crate::error::{Error, Result};
-use crate::etcd_port::{EtcdFlags, etcdctl_line, in_ready_line};
-use crate::flags::{Common, LabelFlag, checked, locate_data, schedulers, set, wanted_version};
+use crate::etcd_port::{EtcdFlags, etcdctl_example, ready_line_suffix};
+use crate::flags::{
+    CommonFlags, LabelFlag, apply_flag, locate_data, parse_schedulers, requested_api_version,
+    validate_config,
+};
 use crate::lifecycle::{Lifecycle, LifecycleFlags};
-use crate::process::{StopSignals, say, serve};
+use crate::process::{StopSignals, print_stdout, serve};
 use crate::ready_file::{ReadyFile, ReadyInfo};
-use crate::scheduler::Beside;
+use crate::scheduler::SchedulerTasks;
 use crate::security::{self, check_ports, scheme};
-use crate::server::status_beside;
+use crate::server::default_status_address;
 
 const PORT_FLAGS: PortFlags = PortFlags { store: "--store-addr", status: "--status-addr" };
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
     #[command(flatten)]
-    common: Common,
+    common: CommonFlags,
     /// The scheduler addresses of all nodes, this one included; the default port is 2379. Or set `scheduler.join`
     #[arg(long, value_name = "HOST:PORT,...")]
     join: Option<String>,
@@ -71,50 +74,50 @@ pub(super) struct Arguments {
 
 pub(super) fn run(arguments: Arguments) -> Result<()> {
     let mut loaded = arguments.common.load()?;
-    crate::flags::fit(&mut loaded);
+    crate::flags::size_for_machine(&mut loaded);
     let wanted =
-        wanted_version(&mut loaded, arguments.api_version).and_then(ApiVersion::from_number);
-    let ready_file = ReadyFile::at(arguments.ready_file.clone())?;
+        requested_api_version(&mut loaded, arguments.api_version).and_then(ApiVersion::from_number);
+    let ready_file = ReadyFile::new(arguments.ready_file.clone())?;
     serve(&loaded.config.clone(), async |logger| {
-        let mut signals = StopSignals::catch()?;
+        let mut signals = StopSignals::install()?;
         let (mut config, listener) = bind(&arguments, loaded).await?;
-        let process = Process::Node { port: port_of(&config.scheduler.addr) };
+        let process = ProcessKind::Node { port: port_of(&config.scheduler.addr) };
         let data_dir =
             locate_data(arguments.data_dir.as_deref(), &config.storage, process, &logger);
         data_dir.check_not_taken()?;
-        data_dir.check_start(&config.scheduler.join, config.scheduler.advertised())?;
+        data_dir.check_start(&config.scheduler.join, config.scheduler.advertised_address())?;
         let data = data_dir.path();
 
         let security = security::open(
             &config,
             arguments.common.config.as_deref(),
-            &[config.scheduler.advertised(), config.server.advertised()],
+            &[config.scheduler.advertised_address(), config.server.advertised()],
             &logger,
         )?;
         // Bound for the check, which must precede the directory; each attempt to start the store binds them again.
         let ports = Listeners::bind(&mut config.clone(), PORT_FLAGS, &security).await?;
         check_ports(
             [&listener].into_iter().chain(ports.all()),
-            &data.join(SCHEDULER),
+            &data.join(SCHEDULER_DIR),
             &config,
             &logger,
         )?;
         drop(ports);
-        let member = Some(config.scheduler.advertised());
-        let lifecycle = Lifecycle::begin(arguments.lifecycle, member, &logger).await?;
+        let member = Some(config.scheduler.advertised_address());
+        let lifecycle = Lifecycle::start(arguments.lifecycle, member, &logger).await?;
         let opened = block_in_place(|| {
-            member::Opened::open(
+            member::OpenedScheduler::open(
                 &config.scheduler,
                 config.http_budget(),
-                &data.join(SCHEDULER),
+                &data.join(SCHEDULER_DIR),
                 &security,
                 logger.clone(),
             )
         })?;
-        let beside = Beside::start([(opened.guarding(&data_dir), listener)]);
+        let beside = SchedulerTasks::start([(opened.with_old_data_check(&data_dir), listener)]);
         let served = async {
             let ports = (Listeners::bind(&mut config, PORT_FLAGS, &security).await?, PORT_FLAGS);
-            let directory = data.join(STORE);
+            let directory = data.join(STORE_DIR);
             let start = lifecycle.start_store(&mut config, wanted, &directory, ports, &mut signals);
             let Some(node) = start.await? else { return Ok(()) };
             announce(&config, node.store_id(), data, &arguments.common, &ready_file)?;
@@ -131,17 +134,17 @@ fn announce(
     config: &Config,
     store_id: u64,
     data: &Path,
-    flags: &Common,
+    flags: &CommonFlags,
     ready_file: &ReadyFile,
 ) -> Result<()> {
-    let scheduler = config.scheduler.advertised().to_string();
+    let scheduler = config.scheduler.advertised_address().to_string();
     let store = config.server.advertised().to_string();
     let status = config.server.advertised_status();
     let line = format!(
         "Ready: scheduler {scheduler}, store {store_id} at {store}, status {}://{status}{}\n{}",
         scheme(config),
-        in_ready_line(config),
-        etcdctl_line(config, flags.security.folder().as_ref()),
+        ready_line_suffix(config),
+        etcdctl_example(config, flags.security.cert_directory().as_ref()),
     );
 
     ready_file.write(&ReadyInfo {
@@ -151,36 +154,36 @@ fn announce(
         etcd: Vec::from_iter(config.server.advertised_etcd()),
         data: data.to_path_buf(),
     })?;
-    say(&line);
+    print_stdout(&line);
     Ok(())
 }
 
 /// Binds the scheduler's port, and derives the other addresses from it.
 async fn bind(
     arguments: &Arguments,
-    Loaded { mut config, given, .. }: Loaded,
+    LoadedConfig { mut config, explicit_keys, .. }: LoadedConfig,
 ) -> Result<(Config, TcpListener)> {
     let Config { scheduler, server, security, .. } = &mut config;
-    set(&mut scheduler.join, arguments.join.as_deref().map(schedulers).transpose()?);
+    apply_flag(&mut scheduler.join, arguments.join.as_deref().map(parse_schedulers).transpose()?);
     if scheduler.join.is_empty() {
         let advice = "list the hosts of all nodes, this one included, in --join or in the file's scheduler.join";
         return Err(Error(format!("this node is not configured: {advice}")));
     }
     arguments.labels.apply(server)?;
-    set(&mut scheduler.name, arguments.name.clone());
-    set(&mut scheduler.addr, arguments.addr.clone());
-    set(&mut scheduler.advertise_addr, arguments.advertise_addr.clone());
-    let listener = match arguments.addr.is_some() || given.contains("scheduler.addr") {
+    apply_flag(&mut scheduler.name, arguments.name.clone());
+    apply_flag(&mut scheduler.addr, arguments.addr.clone());
+    apply_flag(&mut scheduler.advertise_addr, arguments.advertise_addr.clone());
+    let listener = match arguments.addr.is_some() || explicit_keys.contains("scheduler.addr") {
         true => scheduler::bind(scheduler, "--addr").await?,
         false => {
             let listener;
             (listener, scheduler.addr, scheduler.advertise_addr) =
-                find_self(&scheduler.join).await?;
+                bind_own_join_address(&scheduler.join).await?;
             listener
         }
     };
-    let (own, host) = (scheduler.advertised(), host_of(scheduler.advertised()));
-    if !given.contains("server.addr") {
+    let (own, host) = (scheduler.advertised_address(), host_of(scheduler.advertised_address()));
+    if !explicit_keys.contains("server.addr") {
         // Nodes on one host take consecutive ports.
         let below = scheduler
             .join
@@ -192,32 +195,33 @@ async fn bind(
             usize::from(port_of(&server.addr)) + below.count()
         );
     }
-    set(&mut server.addr, arguments.store_addr.clone());
-    if !given.contains("server.advertise-addr") && host_of(&server.addr) == host_of(&scheduler.addr)
+    apply_flag(&mut server.addr, arguments.store_addr.clone());
+    if !explicit_keys.contains("server.advertise-addr")
+        && host_of(&server.addr) == host_of(&scheduler.addr)
     {
         server.advertise_addr = format!("{host}:{}", port_of(&server.addr));
     }
-    if !given.contains("server.status-addr") {
-        set(&mut server.status_addr, status_beside(&server.addr));
+    if !explicit_keys.contains("server.status-addr") {
+        apply_flag(&mut server.status_addr, default_status_address(&server.addr));
     }
-    set(&mut server.status_addr, arguments.status_addr.clone());
+    apply_flag(&mut server.status_addr, arguments.status_addr.clone());
     arguments.etcd.apply(server);
-    server.scheduler_addr = match security.tls() {
-        None => from_here(&scheduler.addr),
+    server.scheduler_addr = match security.tls_mode() {
+        None => local_dial_address(&scheduler.addr),
         // A certificate of another authority than ours may not name the loopback.
         Some(_) => own.to_string(),
     };
-    Ok((checked(config)?, listener))
+    Ok((validate_config(config)?, listener))
 }
 
 /// Binds the first free address of this machine in `join`. Returns the listener, its address and the entry.
-async fn find_self(join: &[String]) -> Result<(TcpListener, String, String)> {
+async fn bind_own_join_address(join: &[String]) -> Result<(TcpListener, String, String)> {
     let (mut reasons, mut are_elsewhere) = (Vec::new(), true);
     for entry in join {
         match TcpListener::bind(entry).await {
             // Debian resolves a machine's own name to a loopback address, which the others cannot reach.
             Ok(listener)
-                if is_name(entry)
+                if is_host_name(entry)
                     && listener.local_addr().is_ok_and(|it| it.ip().is_loopback()) =>
             {
                 drop(listener);
@@ -249,6 +253,6 @@ async fn find_self(join: &[String]) -> Result<(TcpListener, String, String)> {
     }))
 }
 
-fn is_name(address: &str) -> bool {
+fn is_host_name(address: &str) -> bool {
     address.parse::<SocketAddr>().is_err() && host_of(address) != "localhost"
 }

@@ -16,13 +16,13 @@ use tokio::sync::watch;
 use crate::error::{Error, Result};
 
 /// Up to this many cores, each gets a request thread. Beyond, raft and the engines need half of them.
-const FEW_CORES: usize = 4;
+const SMALL_MACHINE_CORES: usize = 4;
 /// How long shutdown waits for leftover tasks, which no longer hold any resources.
 const RUNTIME_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Signals within this time count as one: `timeout` sends two, and Ctrl-C can be pressed twice by accident.
 const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(400);
 /// Prints to stdout. Ignores errors, such as a closed pipe.
-pub fn say(text: &str) {
+pub fn print_stdout(text: &str) {
     let mut output = std::io::stdout().lock();
     let _ = output.write_all(text.as_bytes()).and_then(|()| output.flush());
 }
@@ -32,11 +32,11 @@ pub(crate) fn serve<F>(config: &Config, serving: impl FnOnce(Logger) -> F) -> Re
 where
     F: Future<Output = Result<()>>,
 {
-    limits::use_small_pages();
+    limits::disable_huge_pages();
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     skerry_base::time::spawn("skerry-trim", trim_heap);
     let logging: Logging = logging::start(&config.log);
-    let runtime = runtime(config.server.worker_threads)?;
+    let runtime = build_runtime(config.server.worker_threads)?;
     let served = runtime.block_on(serving(logging.logger.clone()));
     // Any remaining tasks belong to dropped connections.
     runtime.shutdown_timeout(RUNTIME_STOP_TIMEOUT);
@@ -60,9 +60,9 @@ fn trim_heap() {
     }
 }
 
-pub fn runtime(threads: u32) -> Result<Runtime> {
+pub fn build_runtime(threads: u32) -> Result<Runtime> {
     let threads = match threads {
-        0 => cores().min(FEW_CORES).max(cores() / 2),
+        0 => cores().min(SMALL_MACHINE_CORES).max(cores() / 2),
         threads => threads as usize,
     };
     let built = Builder::new_multi_thread()
@@ -78,15 +78,15 @@ pub struct StopSignals {
     interrupt: Signal,
     terminate: Signal,
     /// A directory to remove even on a forced exit.
-    pub(crate) temporary: Option<PathBuf>,
+    pub(crate) temporary_directory: Option<PathBuf>,
 }
 
 impl StopSignals {
-    pub fn catch() -> Result<StopSignals> {
+    pub fn install() -> Result<StopSignals> {
         let failed = |error| Error(format!("signals cannot be caught: {error}"));
         let interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
         let terminate = signal(SignalKind::terminate()).map_err(failed)?;
-        Ok(StopSignals { interrupt, terminate, temporary: None })
+        Ok(StopSignals { interrupt, terminate, temporary_directory: None })
     }
 
     pub async fn next(&mut self) {
@@ -97,7 +97,7 @@ impl StopSignals {
     }
 
     /// Runs `starting`. On a signal, sets `halt` and waits for `starting` to return.
-    pub(crate) async fn halting<T>(
+    pub(crate) async fn halt_on_signal<T>(
         &mut self,
         halt: &watch::Sender<bool>,
         starting: impl Future<Output = T>,
@@ -116,7 +116,7 @@ impl StopSignals {
             stopped = stopping => stopped,
             () = self.second_signal() => {
                 eprintln!("skerry: second signal, exiting immediately");
-                if let Some(temporary) = &self.temporary {
+                if let Some(temporary) = &self.temporary_directory {
                     // Try twice, because other threads may still be creating files.
                     let _ = std::fs::remove_dir_all(temporary).or_else(|_| std::fs::remove_dir_all(temporary));
                 }

@@ -12,43 +12,48 @@ use skerry_base::time::{Clock, SystemClock};
 /// Columns of the bar.
 const BAR_WIDTH: u64 = 30;
 /// Used if the terminal's width is unknown.
-const USUAL_WIDTH: usize = 80;
+const DEFAULT_WIDTH: usize = 80;
 /// How long progress must be observed before the time left is estimated.
-const WATCHED_MIN: Duration = Duration::from_secs(1);
+const ESTIMATE_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Part {
+pub(super) struct ProgressCount {
     pub(super) done: u64,
-    pub(super) all: u64,
+    pub(super) total: u64,
 }
 
-pub(super) struct Progress {
+pub(super) struct ProgressBar {
     is_terminal: bool,
     is_silent: bool,
     /// The last line shown.
-    last: String,
+    last_line: String,
     /// The time and value of the first update.
-    first: Option<(Duration, Part)>,
+    first_update: Option<(Duration, ProgressCount)>,
 }
 
-impl Progress {
-    pub(super) fn new(is_silent: bool) -> Progress {
-        Progress {
+impl ProgressBar {
+    pub(super) fn new(is_silent: bool) -> ProgressBar {
+        ProgressBar {
             is_terminal: stdout().is_terminal(),
             is_silent,
-            last: String::new(),
-            first: None,
+            last_line: String::new(),
+            first_update: None,
         }
     }
 
     /// Updates the display; `sentence` describes the progress.
-    pub(super) fn show(&mut self, part: Part, sentence: &str) {
+    pub(super) fn show(&mut self, part: ProgressCount, sentence: &str) {
         let now = SystemClock.monotonic();
-        let (began, first) = *self.first.get_or_insert((now, part));
+        let (began, first) = *self.first_update.get_or_insert((now, part));
         match self.is_terminal {
             true => {
-                let width = terminal::size().map_or(USUAL_WIDTH, |(columns, _)| columns.into());
-                self.show_line(&drawn(part, time_left(first, part, now - began), sentence, width))
+                let width = terminal::size().map_or(DEFAULT_WIDTH, |(columns, _)| columns.into());
+                self.show_line(&render_line(
+                    part,
+                    time_left(first, part, now - began),
+                    sentence,
+                    width,
+                ))
             }
             false => self.show_line(sentence),
         }
@@ -56,7 +61,7 @@ impl Progress {
 
     /// Updates the display without a bar, for work of unknown size.
     pub(super) fn show_line(&mut self, line: &str) {
-        if self.is_silent || line == self.last {
+        if self.is_silent || line == self.last_line {
             return;
         }
         let mut output = stdout().lock();
@@ -66,28 +71,33 @@ impl Progress {
             false => writeln!(output, "{line}"),
         };
         let _ = output.flush();
-        self.last = line.to_string();
+        self.last_line = line.to_string();
     }
 
     /// Returns the newline, if any, that must end the progress line before other output.
-    pub(super) fn ending(&self) -> &'static str {
-        if self.is_terminal && !self.last.is_empty() { "\n" } else { "" }
+    pub(super) fn line_terminator(&self) -> &'static str {
+        if self.is_terminal && !self.last_line.is_empty() { "\n" } else { "" }
     }
 }
 
 /// Extrapolates from the rate since the first update. Returns `None` if there is no rate yet.
-fn time_left(first: Part, now: Part, watched: Duration) -> Option<Duration> {
+fn time_left(first: ProgressCount, now: ProgressCount, watched: Duration) -> Option<Duration> {
     let gained = now.done.checked_sub(first.done).filter(|gained| *gained > 0)?;
-    let left = now.all.checked_sub(now.done).filter(|left| *left > 0)?;
-    (watched >= WATCHED_MIN).then(|| watched.mul_f64(left as f64 / gained as f64))
+    let left = now.total.checked_sub(now.done).filter(|left| *left > 0)?;
+    (watched >= ESTIMATE_DELAY).then(|| watched.mul_f64(left as f64 / gained as f64))
 }
 
 /// Renders the line for a terminal of `width` columns.
-fn drawn(part: Part, left: Option<Duration>, sentence: &str, width: usize) -> String {
-    let Part { done, all } = part;
-    let done = done.min(all);
-    let filled = (done * BAR_WIDTH).checked_div(all).unwrap_or(BAR_WIDTH);
-    let percent = (done * 100).checked_div(all).unwrap_or(100);
+fn render_line(
+    part: ProgressCount,
+    left: Option<Duration>,
+    sentence: &str,
+    width: usize,
+) -> String {
+    let ProgressCount { done, total } = part;
+    let done = done.min(total);
+    let filled = (done * BAR_WIDTH).checked_div(total).unwrap_or(BAR_WIDTH);
+    let percent = (done * 100).checked_div(total).unwrap_or(100);
     let bar = "█".repeat(filled as usize) + &"░".repeat((BAR_WIDTH - filled) as usize);
     let left = left.map_or(String::new(), |left| format!(", about {} s", left.as_secs().max(1)));
     let line = format!("{bar} {percent:>3}%  {sentence}{left}");
@@ -99,25 +109,26 @@ fn drawn(part: Part, left: Option<Duration>, sentence: &str, width: usize) -> St
 mod tests {
     use super::*;
 
-    const fn part(done: u64, all: u64) -> Part {
-        Part { done, all }
+    const fn part(done: u64, total: u64) -> ProgressCount {
+        ProgressCount { done, total }
     }
 
     #[test]
     fn a_line_has_a_bar_a_share_a_sentence_and_the_time_that_is_left() {
-        let line = drawn(part(9, 12), Some(Duration::from_secs(4)), "3 of 12 regions left", 80);
+        let line =
+            render_line(part(9, 12), Some(Duration::from_secs(4)), "3 of 12 regions left", 80);
         let bar = "█".repeat(22) + &"░".repeat(8);
         assert_eq!(line, format!("{bar}  75%  3 of 12 regions left, about 4 s"));
-        let begun = drawn(part(0, 12), None, "12 of 12 regions left", 80);
+        let begun = render_line(part(0, 12), None, "12 of 12 regions left", 80);
         assert!(begun.ends_with("░   0%  12 of 12 regions left"), "{begun}");
-        assert!(drawn(part(0, 0), None, "nothing", 80).contains(" 100%  nothing"));
+        assert!(render_line(part(0, 0), None, "nothing", 80).contains(" 100%  nothing"));
     }
 
     #[test]
     fn a_line_fits_its_terminal() {
-        let line = drawn(part(9, 12), None, &"long ".repeat(40), 60);
+        let line = render_line(part(9, 12), None, &"long ".repeat(40), 60);
         assert_eq!(line.chars().count(), 59);
-        assert_eq!(drawn(part(9, 12), None, "x", 0), "");
+        assert_eq!(render_line(part(9, 12), None, "x", 0), "");
     }
 
     #[test]

@@ -34,10 +34,10 @@ pub(super) struct ReadyInfo {
 
 impl ReadyFile {
     /// Removes any file that an earlier process left at `path`.
-    pub(super) fn at(path: Option<PathBuf>) -> Result<ReadyFile> {
+    pub(super) fn new(path: Option<PathBuf>) -> Result<ReadyFile> {
         let file = ReadyFile(path);
         match &file.0 {
-            Some(path) => file.remove().map_err(|error| failed(path, &error)).map(|()| file),
+            Some(path) => file.remove().map_err(|error| write_error(path, &error)).map(|()| file),
             None => Ok(file),
         }
     }
@@ -49,7 +49,7 @@ impl ReadyFile {
         unfinished.push(".tmp");
         let written =
             fs::write(&unfinished, info.lines()).and_then(|()| fs::rename(&unfinished, path));
-        written.map_err(|error| failed(path, &error))
+        written.map_err(|error| write_error(path, &error))
     }
 
     fn remove(&self) -> io::Result<()> {
@@ -68,7 +68,7 @@ impl Drop for ReadyFile {
     }
 }
 
-fn failed(path: &Path, error: &io::Error) -> Error {
+fn write_error(path: &Path, error: &io::Error) -> Error {
     Error(format!("--ready-file {} cannot be written: {error}", path.display()))
 }
 
@@ -85,12 +85,12 @@ impl ReadyInfo {
             ("pid", std::process::id().to_string()),
         ];
         let info = values.iter().filter(|(_, value)| !value.is_empty());
-        info.map(|(name, value)| format!("{name}={}\n", quoted(value))).collect()
+        info.map(|(name, value)| format!("{name}={}\n", shell_quote(value))).collect()
     }
 }
 
 /// Quotes `word` for a shell, if needed.
-pub(super) fn quoted(word: &str) -> String {
+pub(super) fn shell_quote(word: &str) -> String {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/._-+:,[]".contains(&byte);
     match word.bytes().all(plain) {
         true => word.to_string(),
@@ -104,9 +104,9 @@ mod tests {
 
     #[test]
     fn a_path_with_spaces_or_quotes_is_still_one_word_of_a_shell() {
-        assert_eq!(quoted("/opt/skerry-0.1/skerry"), "/opt/skerry-0.1/skerry");
-        assert_eq!(quoted("/home/a b/skerry"), "'/home/a b/skerry'");
-        assert_eq!(quoted("it's"), r"'it'\''s'");
+        assert_eq!(shell_quote("/opt/skerry-0.1/skerry"), "/opt/skerry-0.1/skerry");
+        assert_eq!(shell_quote("/home/a b/skerry"), "'/home/a b/skerry'");
+        assert_eq!(shell_quote("it's"), r"'it'\''s'");
     }
 
     #[test]
@@ -114,7 +114,7 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("ready");
         fs::write(&path, "scheduler=of-a-killed-one\n").expect("write");
-        let file = ReadyFile::at(Some(path.clone())).expect("it can be removed");
+        let file = ReadyFile::new(Some(path.clone())).expect("it can be removed");
         assert!(!path.exists(), "a script would take it for the new one");
         let info = ReadyInfo {
             scheduler: "127.0.0.1:2379".to_string(),

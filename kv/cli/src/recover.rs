@@ -6,23 +6,24 @@ use std::time::Duration;
 
 use serde_json::Value;
 use skerry_proto::metapb::{Store, StoreLabel};
-use skerry_scheduler::recovery::rebuild::Witness;
+use skerry_scheduler::recovery::rebuild::StoreRecoveryInfo;
 use skerry_scheduler::state::keyspace::VERSION_LABEL;
 
-use super::http::page;
+use super::http::get_body;
 use super::text::unescape;
 use crate::error::{Error, Result};
 
 /// How long a store may take to answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reads the status page of each store. All must respond.
-pub(super) async fn ask(addresses: &[String]) -> Result<Vec<Witness>> {
+pub(super) async fn query_stores(addresses: &[String]) -> Result<Vec<StoreRecoveryInfo>> {
     let mut witnesses = Vec::new();
     for address in addresses {
-        let asked = tokio::time::timeout(ANSWER_TIMEOUT, page(address, "/status")).await;
+        let asked = tokio::time::timeout(RESPONSE_TIMEOUT, get_body(address, "/status")).await;
         let reason = match asked {
-            Ok(Ok(body)) => match serde_json::from_str(&body).ok().and_then(|it| witness(&it)) {
+            Ok(Ok(body)) => match serde_json::from_str(&body).ok().and_then(|it| parse_status(&it))
+            {
                 Some(witness) => {
                     witnesses.push(witness);
                     continue;
@@ -38,11 +39,12 @@ pub(super) async fn ask(addresses: &[String]) -> Result<Vec<Witness>> {
     Ok(witnesses)
 }
 
-fn witness(status: &Value) -> Option<Witness> {
+fn parse_status(status: &Value) -> Option<StoreRecoveryInfo> {
     let number = |name: &str| status[name].as_u64();
     let regions = status["regions"].as_array()?;
     let peers = regions.iter().flat_map(|region| region["peers"].as_array().into_iter().flatten());
-    let named: BTreeSet<u64> = peers.clone().filter_map(|peer| peer["store_id"].as_u64()).collect();
+    let referenced_stores: BTreeSet<u64> =
+        peers.clone().filter_map(|peer| peer["store_id"].as_u64()).collect();
     let ids = regions.iter().chain(peers).filter_map(|item| item["id"].as_u64());
     let keys = regions.iter().flat_map(|region| [&region["start_key"], &region["end_key"]]);
     let text = |name: &str| status[name].as_str().map(str::to_string);
@@ -54,11 +56,11 @@ fn witness(status: &Value) -> Option<Witness> {
         labels: vec![StoreLabel { key, value }],
         ..Store::default()
     };
-    Some(Witness {
+    Some(StoreRecoveryInfo {
         cluster_id: number("cluster_id")?,
         store,
-        id_max: ids.chain(named.iter().copied()).max().unwrap_or(0),
-        named,
+        id_max: ids.chain(referenced_stores.iter().copied()).max().unwrap_or(0),
+        referenced_stores,
         boundaries: keys.filter_map(Value::as_str).map(unescape).collect(),
         timestamp: number("newest_timestamp").unwrap_or(0),
         wall_ms: number("now_ms").unwrap_or(0),
@@ -86,10 +88,10 @@ mod tests {
                 { "id": 60, "start_key": r"r\x00\\", "end_key": "", "peers": [peer(61, 4)] },
             ],
         });
-        let witness = witness(&status).expect("it is whole");
-        assert_eq!((witness.id_max, witness.named), (88, [1, 4].into()));
+        let witness = parse_status(&status).expect("it is whole");
+        assert_eq!((witness.id_max, witness.referenced_stores), (88, [1, 4].into()));
         assert_eq!(witness.boundaries, [vec![], b"r\0\\".to_vec()].into());
         assert_eq!((witness.timestamp, witness.wall_ms, witness.safe_point), (0, 9, 5));
-        assert_eq!(super::witness(&json!({ "cluster_id": 7 })), None);
+        assert_eq!(super::parse_status(&json!({ "cluster_id": 7 })), None);
     }
 }

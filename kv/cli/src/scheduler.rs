@@ -6,16 +6,16 @@ use clap::Args;
 use futures_util::FutureExt;
 use skerry_admin::service::BackupService;
 use skerry_base::time::fatal;
-use skerry_server::node::data_dir::Process;
-use skerry_server::node::member::{self, Opened};
+use skerry_server::node::data_dir::ProcessKind;
+use skerry_server::node::member::{self, OpenedScheduler};
 use skerry_server::node::scheduler::bind;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, block_in_place};
 
 use crate::error::Result;
-use crate::flags::{Common, checked, locate_data, set};
-use crate::process::{StopSignals, say, serve};
+use crate::flags::{CommonFlags, apply_flag, locate_data, validate_config};
+use crate::process::{StopSignals, print_stdout, serve};
 use crate::ready_file::{ReadyFile, ReadyInfo};
 use crate::recover;
 use crate::security::{self, check_ports};
@@ -23,7 +23,7 @@ use crate::security::{self, check_ports};
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
     #[command(flatten)]
-    common: Common,
+    common: CommonFlags,
     /// Where to listen for both gRPC and HTTP; port 0 picks a free port
     #[arg(long, value_name = "HOST:PORT")]
     addr: Option<String>,
@@ -58,53 +58,58 @@ pub(super) struct Arguments {
 
 pub(super) fn run(arguments: Arguments) -> Result<()> {
     let mut loaded = arguments.common.load()?;
-    crate::flags::fit(&mut loaded);
+    crate::flags::size_for_machine(&mut loaded);
     let mut config = loaded.config;
-    set(&mut config.scheduler.addr, arguments.addr);
-    set(&mut config.scheduler.advertise_addr, arguments.advertise_addr);
-    set(
+    apply_flag(&mut config.scheduler.addr, arguments.addr);
+    apply_flag(&mut config.scheduler.advertise_addr, arguments.advertise_addr);
+    apply_flag(
         &mut config.scheduler.join,
-        arguments.join.as_deref().map(crate::flags::schedulers).transpose()?,
+        arguments.join.as_deref().map(crate::flags::parse_schedulers).transpose()?,
     );
-    set(&mut config.scheduler.name, arguments.name);
-    let mut config = checked(config)?;
-    let ready_file = ReadyFile::at(arguments.ready_file)?;
+    apply_flag(&mut config.scheduler.name, arguments.name);
+    let mut config = validate_config(config)?;
+    let ready_file = ReadyFile::new(arguments.ready_file)?;
     serve(&config.clone(), async |logger| {
         let data_dir = locate_data(
             arguments.data_dir.as_deref(),
             &config.storage,
-            Process::Scheduler,
+            ProcessKind::Scheduler,
             &logger,
         );
         let directory = data_dir.path().to_path_buf();
         if arguments.lost_majority {
-            return block_in_place(|| go_on_alone(&directory, arguments.yes));
+            return block_in_place(|| recover_lost_majority(&directory, arguments.yes));
         }
 
-        let mut signals = StopSignals::catch()?;
+        let mut signals = StopSignals::install()?;
         let listener = bind(&mut config.scheduler, "--addr").await?;
         let security = security::open(
             &config,
             arguments.common.config.as_deref(),
-            &[config.scheduler.advertised()],
+            &[config.scheduler.advertised_address()],
             &logger,
         )?;
         check_ports([&listener], &directory, &config, &logger)?;
         if arguments.recover.is_empty() {
-            data_dir.check_start(&config.scheduler.join, config.scheduler.advertised())?;
+            data_dir.check_start(&config.scheduler.join, config.scheduler.advertised_address())?;
         } else {
             let lost = arguments.lost.iter().copied().collect();
-            let witnesses = recover::ask(&arguments.recover).await?;
+            let witnesses = recover::query_stores(&arguments.recover).await?;
             member::recover::from_stores(&witnesses, &lost, &config.scheduler, &directory)?;
         }
-        let opened =
-            Opened::open(&config.scheduler, config.http_budget(), &directory, &security, logger)?
-                .guarding(&data_dir);
-        let reserve = opened.keep_reserve(&config.storage);
-        let scheduler = config.scheduler.advertised().to_string();
+        let opened = OpenedScheduler::open(
+            &config.scheduler,
+            config.http_budget(),
+            &directory,
+            &security,
+            logger,
+        )?
+        .with_old_data_check(&data_dir);
+        let reserve = opened.spawn_disk_monitor(&config.storage);
+        let scheduler = config.scheduler.advertised_address().to_string();
         let ready = format!("Ready: scheduler {scheduler}\n");
         ready_file.write(&ReadyInfo { scheduler, data: directory, ..ReadyInfo::default() })?;
-        say(&ready);
+        print_stdout(&ready);
         let served = serve_with_backups(opened, listener, signals.next().map(|()| true)).await;
         reserve.abort();
         Ok(served?)
@@ -113,7 +118,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
 
 /// Serves until `stop` resolves, and makes the cluster's scheduled backups while this scheduler leads.
 async fn serve_with_backups(
-    opened: Opened,
+    opened: OpenedScheduler,
     listener: TcpListener,
     stop: impl Future<Output = bool> + Send,
 ) -> skerry_server::Result<()> {
@@ -129,7 +134,7 @@ async fn serve_with_backups(
     }
 }
 
-fn go_on_alone(directory: &Path, is_confirmed: bool) -> Result<()> {
+fn recover_lost_majority(directory: &Path, is_confirmed: bool) -> Result<()> {
     let (plan, applied) = member::recover::from_survivor(directory, is_confirmed)?;
     let next = match is_confirmed {
         true => {
@@ -139,12 +144,12 @@ fn go_on_alone(directory: &Path, is_confirmed: bool) -> Result<()> {
             "Nothing was changed. Make sure that the other members are stopped for good, then repeat with --yes."
         }
     };
-    say(&format!(
+    print_stdout(&format!(
         "This member has applied the group's log up to index {applied}; of several survivors, use the highest.\n  \
          It becomes the only scheduler, without {}.\n  \
          Timestamps go on at {} ms since 1970, and ids above {}.\n  \
          Settings, barriers and keyspaces that it has not received are lost.\n{next}\n",
-        plan.dropped.join(" and "),
+        plan.dropped_members.join(" and "),
         plan.limit_ms,
         plan.id_bound,
     ));
@@ -152,15 +157,17 @@ fn go_on_alone(directory: &Path, is_confirmed: bool) -> Result<()> {
 }
 
 /// Schedulers that run beside stores, each on its own task.
-pub(super) struct Beside {
+pub(super) struct SchedulerTasks {
     /// Tells them to stop, and whether to hand over first.
     stop: watch::Sender<Option<bool>>,
     tasks: JoinSet<()>,
 }
 
-impl Beside {
+impl SchedulerTasks {
     /// A scheduler that fails ends the process.
-    pub(super) fn start(schedulers: impl IntoIterator<Item = (Opened, TcpListener)>) -> Beside {
+    pub(super) fn start(
+        schedulers: impl IntoIterator<Item = (OpenedScheduler, TcpListener)>,
+    ) -> SchedulerTasks {
         let (stop, mut tasks) = (watch::Sender::new(None), JoinSet::new());
         for (opened, listener) in schedulers {
             let mut stop = stop.subscribe();
@@ -172,7 +179,7 @@ impl Beside {
                     .map(|served| served.unwrap_or_else(|error| fatal(&error.to_string()))),
             );
         }
-        Beside { stop, tasks }
+        SchedulerTasks { stop, tasks }
     }
 
     pub(super) async fn stop(self, hands_over: bool) {

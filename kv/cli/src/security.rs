@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use skerry_raftstore::engine::directory::MANIFEST;
-use skerry_security::{Dialer, Mode, Security, SecurityConfig};
+use skerry_security::{Dialer, Security, SecurityConfig, TlsMode};
 use skerry_server::config::{Config, load};
-use skerry_server::node::limits::raise_open_files;
+use skerry_server::node::limits::raise_open_files_limit;
 use slog::{Logger, warn};
 use tokio::net::TcpListener;
 
@@ -21,7 +21,7 @@ pub(crate) const CERTS_VARIABLE: &str = "SKERRY_CERTS";
 const SCRATCH_CERTS: &str = "certs";
 
 /// The open files that connections leave, however low the limit is.
-const FILES_KEPT_MIN: u32 = 256;
+const RESERVED_FILES_MIN: u32 = 256;
 
 /// A command talks to one cluster at a time, and sets this before it does.
 static DIALER: Mutex<Option<Dialer>> = Mutex::new(None);
@@ -35,9 +35,9 @@ pub(crate) fn open(
     logger: &Logger,
 ) -> Result<Security> {
     // An engine that finds no free file stops all writes.
-    let files = u32::try_from(raise_open_files()).unwrap_or(u32::MAX);
+    let files = u32::try_from(raise_open_files_limit()).unwrap_or(u32::MAX);
     let connections_max = config.security.connections_max.min(files / 2);
-    let left = (files - connections_max).saturating_sub((files / 8).max(FILES_KEPT_MIN));
+    let left = (files - connections_max).saturating_sub((files / 8).max(RESERVED_FILES_MIN));
     let etcd_connections_max = config.security.etcd_connections_max.min(left);
     let config =
         SecurityConfig { connections_max, etcd_connections_max, ..config.security.clone() };
@@ -47,7 +47,7 @@ pub(crate) fn open(
     if let Some(path) = config_file.filter(|path| path.is_file()) {
         security.reload_roles_from(path, |name, text| Ok(load::parse(name, text)?.config.security));
     }
-    dial_with(security.dialer());
+    set_dialer(security.dialer());
     Ok(security)
 }
 
@@ -62,7 +62,7 @@ pub(crate) fn check_ports<'a>(
     let mut addresses = listeners.into_iter().filter_map(|listener| listener.local_addr().ok());
     let open = addresses.find(|address| !address.ip().to_canonical().is_loopback());
     let SecurityConfig { insecure, .. } = config.security;
-    let is_settled = insecure || config.security.tls() == Some(Mode::Require);
+    let is_settled = insecure || config.security.tls_mode() == Some(TlsMode::Require);
     let Some(address) = open.filter(|_| !is_settled) else { return Ok(()) };
     let danger = format!(
         "{address} is open to the network without TLS, so any machine there can read and destroy all data; require \
@@ -77,19 +77,19 @@ pub(crate) fn check_ports<'a>(
 
 /// Returns the scheme of the URLs to show to the user.
 pub(crate) fn scheme(config: &Config) -> &'static str {
-    if config.security.tls().is_some() { "https" } else { "http" }
+    if config.security.tls_mode().is_some() { "https" } else { "http" }
 }
 
 pub fn dialer() -> Dialer {
     DIALER.lock().unwrap_or_else(PoisonError::into_inner).clone().unwrap_or_default()
 }
 
-pub(crate) fn dial_with(dialer: Dialer) {
+pub(crate) fn set_dialer(dialer: Dialer) {
     *DIALER.lock().unwrap_or_else(PoisonError::into_inner) = Some(dialer);
 }
 
 /// Adds to the error of a client's command that a certificate was refused, unless the error says so already.
-pub(crate) fn add_refusal(error: Error) -> Error {
+pub(crate) fn with_tls_refusal(error: Error) -> Error {
     match dialer().recent_refusals().pop_first() {
         Some((server, reason)) if !error.0.contains(&reason) => {
             Error(format!("{server}: {reason} ({error})"))
@@ -99,19 +99,19 @@ pub(crate) fn add_refusal(error: Error) -> Error {
 }
 
 /// Reads [`CERTS_VARIABLE`], for a command whose other flags decide whether it applies.
-pub(crate) fn certs_in_environment() -> Option<PathBuf> {
+pub(crate) fn certs_from_env() -> Option<PathBuf> {
     std::env::var_os(CERTS_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from)
 }
 
 /// Makes certificates for the servers that this process starts in `scratch`, and dials with them.
-pub(crate) fn secure_scratch(scratch: &Path) -> Result<()> {
-    let folder = cert::create(&scratch.join(SCRATCH_CERTS), &[], cert::DAYS)?;
-    dial_with(Dialer::with_folder(folder.path())?);
+pub(crate) fn create_scratch_certs(scratch: &Path) -> Result<()> {
+    let folder = cert::create(&scratch.join(SCRATCH_CERTS), &[], cert::DEFAULT_VALIDITY_DAYS)?;
+    set_dialer(Dialer::with_folder(folder.path())?);
     Ok(())
 }
 
 /// Returns the flags with which a server uses those certificates, if there are any.
-pub(crate) fn scratch_flags(scratch: &Path) -> Vec<OsString> {
+pub(crate) fn scratch_cert_flags(scratch: &Path) -> Vec<OsString> {
     let certs = scratch.join(SCRATCH_CERTS);
     if certs.exists() { vec!["--certs".into(), certs.into()] } else { Vec::new() }
 }

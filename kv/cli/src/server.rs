@@ -3,28 +3,29 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use skerry_server::config::address::{host_of, is_address, plain, port_of};
-use skerry_server::node::data_dir::Process;
+use skerry_server::config::address::{host_of, is_address, normalize_address, port_of};
+use skerry_server::node::data_dir::ProcessKind;
 use skerry_server::node::{Listeners, PortFlags};
 use skerry_storage::storage::ApiVersion;
 
 use crate::error::Result;
-use crate::etcd_port::{EtcdFlags, in_ready_line};
+use crate::etcd_port::{EtcdFlags, ready_line_suffix};
 use crate::flags::{
-    Common, LabelFlag, SCHEDULER_VARIABLE, checked, locate_data, set, wanted_version,
+    CommonFlags, LabelFlag, SCHEDULER_VARIABLE, apply_flag, locate_data, requested_api_version,
+    validate_config,
 };
 use crate::lifecycle::{Lifecycle, LifecycleFlags};
-use crate::process::{StopSignals, say, serve};
+use crate::process::{StopSignals, print_stdout, serve};
 use crate::ready_file::{ReadyFile, ReadyInfo};
 use crate::security::{self, check_ports, scheme};
 
 /// The default offset from a store's port to its status port.
-const STATUS_PORT_ABOVE: u16 = 20;
+const STATUS_PORT_OFFSET: u16 = 20;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
     #[command(flatten)]
-    common: Common,
+    common: CommonFlags,
     /// Where to serve clients; port 0 picks a free port
     #[arg(long, value_name = "HOST:PORT")]
     addr: Option<String>,
@@ -56,25 +57,29 @@ pub(super) struct Arguments {
 
 pub(super) fn run(arguments: Arguments) -> Result<()> {
     let mut loaded = arguments.common.load()?;
-    crate::flags::fit(&mut loaded);
-    let wanted = wanted_version(&mut loaded, arguments.api_version);
+    crate::flags::size_for_machine(&mut loaded);
+    let wanted = requested_api_version(&mut loaded, arguments.api_version);
     let mut config = loaded.config;
-    set(&mut config.server.addr, arguments.addr);
-    if !loaded.given.contains("server.status-addr") {
-        set(&mut config.server.status_addr, status_beside(&config.server.addr));
+    apply_flag(&mut config.server.addr, arguments.addr);
+    if !loaded.explicit_keys.contains("server.status-addr") {
+        apply_flag(&mut config.server.status_addr, default_status_address(&config.server.addr));
     }
-    set(&mut config.server.advertise_addr, arguments.advertise_addr);
-    set(&mut config.server.status_addr, arguments.status_addr);
-    set(&mut config.server.scheduler_addr, arguments.scheduler_addr);
+    apply_flag(&mut config.server.advertise_addr, arguments.advertise_addr);
+    apply_flag(&mut config.server.status_addr, arguments.status_addr);
+    apply_flag(&mut config.server.scheduler_addr, arguments.scheduler_addr);
     arguments.etcd.apply(&mut config.server);
     arguments.labels.apply(&mut config.server)?;
-    let mut config = checked(config)?;
-    let ready_file = ReadyFile::at(arguments.ready_file)?;
+    let mut config = validate_config(config)?;
+    let ready_file = ReadyFile::new(arguments.ready_file)?;
     let wanted = wanted.and_then(ApiVersion::from_number);
     serve(&config.clone(), async |logger| {
-        let mut signals = StopSignals::catch()?;
-        let data_dir =
-            locate_data(arguments.data_dir.as_deref(), &config.storage, Process::Store, &logger);
+        let mut signals = StopSignals::install()?;
+        let data_dir = locate_data(
+            arguments.data_dir.as_deref(),
+            &config.storage,
+            ProcessKind::Store,
+            &logger,
+        );
         let directory = data_dir.path().to_path_buf();
         let flags = PortFlags { store: "--addr", status: "--status-addr" };
         let security = security::open(
@@ -85,7 +90,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
         )?;
         let ports = Listeners::bind(&mut config, flags, &security).await?;
         check_ports(ports.all(), &directory, &config, &logger)?;
-        let lifecycle = Lifecycle::begin(arguments.lifecycle, None, &logger).await?;
+        let lifecycle = Lifecycle::start(arguments.lifecycle, None, &logger).await?;
 
         let schedulers = config.server.schedulers();
         tokio::select! {
@@ -105,20 +110,22 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             etcd: Vec::from_iter(config.server.advertised_etcd()),
             data: directory,
         })?;
-        let (id, scheme, etcd) = (node.store_id(), scheme(&config), in_ready_line(&config));
-        say(&format!("Ready: store {id} at {address}, status {scheme}://{status}{etcd}\n"));
+        let (id, scheme, etcd) = (node.store_id(), scheme(&config), ready_line_suffix(&config));
+        print_stdout(&format!(
+            "Ready: store {id} at {address}, status {scheme}://{status}{etcd}\n"
+        ));
         lifecycle.serve(node, &config, &mut signals).await
     })
 }
 
 /// Derives the default status address from the store's. The pages are open only to networks that reach the data
 /// itself, and under the same TLS. Returns `None` if the port would be out of range.
-pub(super) fn status_beside(address: &str) -> Option<String> {
-    let address = Some(plain(address)).filter(|address| is_address(address))?;
+pub(super) fn default_status_address(address: &str) -> Option<String> {
+    let address = Some(normalize_address(address)).filter(|address| is_address(address))?;
     let port = match port_of(&address) {
         // The OS picks both ports.
         0 => 0,
-        port => port.checked_add(STATUS_PORT_ABOVE)?,
+        port => port.checked_add(STATUS_PORT_OFFSET)?,
     };
     Some(format!("{}:{port}", host_of(&address)))
 }
@@ -129,10 +136,10 @@ mod tests {
 
     #[test]
     fn the_status_port_follows_that_of_the_store() {
-        assert_eq!(status_beside("10.0.0.1:20161").as_deref(), Some("10.0.0.1:20181"));
-        assert_eq!(status_beside("[::]:0").as_deref(), Some("[::]:0"));
-        assert_eq!(status_beside("127.0.0.1:65530"), None);
+        assert_eq!(default_status_address("10.0.0.1:20161").as_deref(), Some("10.0.0.1:20181"));
+        assert_eq!(default_status_address("[::]:0").as_deref(), Some("[::]:0"));
+        assert_eq!(default_status_address("127.0.0.1:65530"), None);
         let default = skerry_server::config::ServerConfig::default();
-        assert_eq!(status_beside(&default.addr), Some(default.status_addr));
+        assert_eq!(default_status_address(&default.addr), Some(default.status_addr));
     }
 }

@@ -48,7 +48,7 @@ impl Supervisor {
             Error(format!("cannot create a scratch directory in {}: {error}", parent.display()))
         })?;
         if has_tls {
-            security::secure_scratch(directory.path())?;
+            security::create_scratch_certs(directory.path())?;
         }
         Ok(Supervisor { running: BTreeMap::new(), directory })
     }
@@ -86,7 +86,7 @@ impl Supervisor {
     }
 
     /// Fails, with its last line, if the process has exited unexpectedly.
-    pub(crate) fn check(&mut self, name: &str) -> Result<()> {
+    pub(crate) fn check_running(&mut self, name: &str) -> Result<()> {
         let waited = self.running.get_mut(name).map(|process| process.0.try_wait());
         let Some(Ok(Some(status))) = waited else { return Ok(()) };
         let stderr = self.output(name, "stderr");

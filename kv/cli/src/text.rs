@@ -7,26 +7,26 @@
 use serde_json::Value;
 
 /// Characters of a key that a table shows.
-const COLUMN: usize = 32;
+const KEY_CHARS_MAX: usize = 32;
 
 pub(super) fn escape(bytes: &[u8]) -> String {
-    let mut printed = Printed::default();
+    let mut printed = EscapedText::default();
     for chunk in bytes.utf8_chunks() {
         for character in chunk.valid().chars() {
             match character.is_control() {
-                true => character.to_string().bytes().for_each(|byte| printed.byte(byte)),
-                false => printed.piece(character.encode_utf8(&mut [0; 4])),
+                true => character.to_string().bytes().for_each(|byte| printed.push_byte(byte)),
+                false => printed.push_str(character.encode_utf8(&mut [0; 4])),
             }
         }
-        chunk.invalid().iter().for_each(|byte| printed.byte(*byte));
+        chunk.invalid().iter().for_each(|byte| printed.push_byte(*byte));
     }
     printed.text
 }
 
 /// Like [`escape`], but truncates to fit a table column.
-pub(super) fn escape_briefly(bytes: &[u8]) -> String {
+pub(super) fn escape_truncated(bytes: &[u8]) -> String {
     let text = escape(bytes);
-    let Some((end, _)) = text.char_indices().nth(COLUMN) else { return text };
+    let Some((end, _)) = text.char_indices().nth(KEY_CHARS_MAX) else { return text };
     let shown = &text[..end];
     // Do not truncate inside an escape sequence.
     let whole = shown.rfind("\\x").filter(|at| end - at < r"\xff".len());
@@ -35,28 +35,28 @@ pub(super) fn escape_briefly(bytes: &[u8]) -> String {
 }
 
 #[derive(Default)]
-struct Printed {
+struct EscapedText {
     text: String,
     /// Whether `text` ends with a literal backslash.
-    is_open: bool,
+    ends_with_backslash: bool,
 }
 
-impl Printed {
-    fn byte(&mut self, byte: u8) {
-        self.piece(&format!("\\x{byte:02x}"));
+impl EscapedText {
+    fn push_byte(&mut self, byte: u8) {
+        self.push_str(&format!("\\x{byte:02x}"));
     }
 
-    fn piece(&mut self, piece: &str) {
-        if self.is_open && piece.starts_with(['\\', 'x']) {
+    fn push_str(&mut self, piece: &str) {
+        if self.ends_with_backslash && piece.starts_with(['\\', 'x']) {
             self.text.push('\\');
         }
         self.text.push_str(piece);
-        self.is_open = piece == "\\";
+        self.ends_with_backslash = piece == "\\";
     }
 }
 
 /// Returns a JSON string: the bytes unchanged if they are UTF-8, otherwise escaped.
-pub(super) fn in_json(bytes: &[u8]) -> Value {
+pub(super) fn bytes_to_json(bytes: &[u8]) -> Value {
     std::str::from_utf8(bytes).map_or_else(|_| escape(bytes).into(), Value::from)
 }
 
@@ -67,7 +67,7 @@ pub(super) fn unescape(text: &str) -> Vec<u8> {
     while let Some((&first, behind)) = rest.split_first() {
         let (byte, left) = match rest {
             [b'\\', b'\\', left @ ..] => (b'\\', left),
-            [b'\\', b'x', high, low, left @ ..] => match (digit(*high), digit(*low)) {
+            [b'\\', b'x', high, low, left @ ..] => match (hex_digit(*high), hex_digit(*low)) {
                 (Some(high), Some(low)) => (16 * high + low, left),
                 _ => (first, behind),
             },
@@ -79,7 +79,7 @@ pub(super) fn unescape(text: &str) -> Vec<u8> {
     bytes
 }
 
-fn digit(byte: u8) -> Option<u8> {
+fn hex_digit(byte: u8) -> Option<u8> {
     char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok())
 }
 
@@ -128,11 +128,14 @@ mod tests {
 
     #[test]
     fn tables_show_the_beginning_of_long_keys() {
-        assert_eq!(escape_briefly("ü".repeat(COLUMN).as_bytes()), "ü".repeat(COLUMN));
-        assert_eq!(escape_briefly(&[0xff; 9]), format!("{}...", r"\xff".repeat(8)));
+        assert_eq!(
+            escape_truncated("ü".repeat(KEY_CHARS_MAX).as_bytes()),
+            "ü".repeat(KEY_CHARS_MAX)
+        );
+        assert_eq!(escape_truncated(&[0xff; 9]), format!("{}...", r"\xff".repeat(8)));
         for before in ["a", "ab", "abc"] {
             let key = [before.as_bytes(), &[0xff; 9]].concat();
-            assert_eq!(escape_briefly(&key), format!("{before}{}...", r"\xff".repeat(7)));
+            assert_eq!(escape_truncated(&key), format!("{before}{}...", r"\xff".repeat(7)));
         }
     }
 
@@ -143,8 +146,8 @@ mod tests {
             assert_eq!(escape(text.as_bytes()), text);
         }
         assert_eq!(escape(b"a\n\xff\\x41"), r"a\x0a\xff\\x41");
-        assert_eq!(in_json("Zürich\n".as_bytes()), "Zürich\n");
-        assert_eq!(in_json(b"\xff"), r"\xff");
+        assert_eq!(bytes_to_json("Zürich\n".as_bytes()), "Zürich\n");
+        assert_eq!(bytes_to_json(b"\xff"), r"\xff");
     }
 
     #[test]

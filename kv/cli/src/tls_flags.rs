@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
-use skerry_security::authority::{CLIENT, Folder};
+use skerry_security::authority::{CLIENT, CertDirectory};
 use skerry_security::{Dialer, SecurityConfig};
 
 use crate::error::{Error, Result};
-use crate::ready_file::quoted;
+use crate::ready_file::shell_quote;
 
 // The fields are not named after their flags, because many commands have an argument with the id `key`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
@@ -30,7 +30,7 @@ impl TlsFiles {
     }
 
     /// Overrides the paths for which a flag was given. Fails unless all three paths are then set.
-    pub(crate) fn complete(&self, config: &mut SecurityConfig) -> Result<()> {
+    pub(crate) fn apply(&self, config: &mut SecurityConfig) -> Result<()> {
         for (name, flag, setting) in [
             ("--cacert", &self.tls_ca, &mut config.ca_path),
             ("--cert", &self.tls_cert, &mut config.cert_path),
@@ -51,15 +51,17 @@ impl TlsFiles {
     /// Returns a client's dialer. The flags override the files of `folder`. With neither, the dialer has no TLS.
     pub(crate) fn dialer(&self, folder: Option<&Path>) -> Result<Dialer> {
         let mut config = SecurityConfig::default();
-        match folder.map(Folder::at) {
+        match folder.map(CertDirectory::new) {
             None if self.is_empty() => return Ok(Dialer::default()),
             None => {}
-            Some(folder) if self.tls_key.is_some() => config.use_folder(&folder, CLIENT.file),
-            Some(folder) => config.use_client_folder(&folder)?,
+            Some(folder) if self.tls_key.is_some() => {
+                config.use_cert_directory(&folder, CLIENT.file_stem)
+            }
+            Some(folder) => config.use_client_cert_directory(&folder)?,
         }
-        self.complete(&mut config)?;
+        self.apply(&mut config)?;
 
-        let dialer = Dialer::of(&config)?;
+        let dialer = Dialer::from_config(&config)?;
         dialer.check_certificate()?;
         Ok(dialer)
     }
@@ -74,8 +76,10 @@ impl TlsFiles {
             ("--key", self.tls_key.as_deref()),
         ] {
             if let Some(path) = path {
-                line +=
-                    &format!(" {flag} {}", quoted(&std::path::absolute(path)?.to_string_lossy()));
+                line += &format!(
+                    " {flag} {}",
+                    shell_quote(&std::path::absolute(path)?.to_string_lossy())
+                );
             }
         }
         Ok(line)

@@ -6,20 +6,20 @@ use std::net::SocketAddr;
 
 use serde_json::Value;
 use skerry_proto::types::Ts;
-use skerry_tests::process::{Addresses, Ground, Launch, binary, ctl};
+use skerry_tests::process::{Addresses, Launcher, TestEnv, binary, ctl};
 use skerry_tests::wait::until;
 
 /// Runs a `ctl` command that must succeed, and returns its output.
 #[track_caller]
 fn said(scheduler: SocketAddr, words: &str) -> String {
     let ended = ctl(scheduler, words);
-    ended.assert_clean();
+    ended.assert_success();
     ended.stdout
 }
 
 #[test]
 fn a_playground_is_healthy_and_keeps_raw_and_transactional_keys_apart() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let playground = ground.replicated_playground().start();
     let scheduler = playground.addresses().scheduler;
     said(scheduler, "raw put hello raw");
@@ -27,12 +27,12 @@ fn a_playground_is_healthy_and_keeps_raw_and_transactional_keys_apart() {
     assert_eq!(said(scheduler, "raw get hello"), "raw");
     assert_eq!(said(scheduler, "txn get hello"), "committed");
     said(scheduler, "health");
-    playground.stop().assert_clean();
+    playground.stop().assert_success();
 }
 
 #[test]
 fn acknowledged_writes_survive_a_kill() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let launch = ground.replicated_playground();
     let (playground, scheduler) = (launch.start(), launch.addresses().scheduler);
     said(scheduler, "raw put raw 1");
@@ -45,32 +45,32 @@ fn acknowledged_writes_survive_a_kill() {
 
 #[test]
 fn three_nodes_with_tls_serve_on_when_one_is_killed() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let certs = ground.path("certs");
-    Launch::of("cert").argument("create").with("--dir", &certs).run_to_end().assert_clean();
+    Launcher::new("cert").arg("create").flag("--dir", &certs).run_to_end().assert_success();
     let all = [(); 3].map(|()| Addresses::free());
-    let quick = ground.file("quick.toml", "[server]\nstore-heartbeat-interval-ms = 200\n");
+    let quick = ground.write_file("quick.toml", "[server]\nstore-heartbeat-interval-ms = 200\n");
     let start = |ports: Addresses| {
-        Launch::of("node")
-            .with("--join", all.map(|it| it.scheduler.to_string()).join(","))
-            .with("--addr", ports.scheduler.to_string())
-            .with("--store-addr", ports.store.to_string())
-            .with("--status-addr", ports.status.to_string())
-            .with("--data-dir", ground.path(&ports.store.port().to_string()))
-            .with("--config", &quick)
-            .with("--certs", &certs)
-            .start_until("")
+        Launcher::new("node")
+            .flag("--join", all.map(|it| it.scheduler.to_string()).join(","))
+            .flag("--addr", ports.scheduler.to_string())
+            .flag("--store-addr", ports.store.to_string())
+            .flag("--status-addr", ports.status.to_string())
+            .flag("--data-dir", ground.path(&ports.store.port().to_string()))
+            .flag("--config", &quick)
+            .flag("--certs", &certs)
+            .start_until_logged("")
     };
     let [first, _second, _third] = all.map(start);
     let secure = |node: usize, words: &str| {
         ctl(all[node].scheduler, &format!("--certs {} {words}", certs.display()))
     };
-    secure(0, "ready --replicas 3 --wait 50").assert_clean();
+    secure(0, "ready --replicas 3 --wait 50").assert_success();
     until("all three schedulers vote", || {
         let members = secure(0, "scheduler members").stdout;
         (members.matches("voter").count() == 2).then_some(())
     });
-    secure(0, "txn put before 1").assert_clean();
+    secure(0, "txn put before 1").assert_success();
     assert!(!ctl(all[0].scheduler, "raw get before").status.success(), "it needs a certificate");
     first.kill();
     until("the others take a write", || {
@@ -81,8 +81,8 @@ fn three_nodes_with_tls_serve_on_when_one_is_killed() {
 
 #[test]
 fn a_backup_is_restored_into_an_empty_cluster() {
-    let ground = Ground::new();
-    let start = |name| ground.playground().with("--data-dir", ground.path(name)).start();
+    let ground = TestEnv::new();
+    let start = |name| ground.playground().flag("--data-dir", ground.path(name)).start();
     let (old, new, place) = (start("old"), start("new"), ground.path("backups"));
     let (from, to) = (old.addresses().scheduler, new.addresses().scheduler);
     said(from, "raw put raw 1");
@@ -101,29 +101,29 @@ fn a_backup_is_restored_into_an_empty_cluster() {
 
 #[test]
 fn a_scheduler_and_a_store_in_their_own_processes_form_a_cluster() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let scheduler = ground.scheduler().start();
     let address = scheduler.addresses().scheduler;
     let store = ground.server(address).start();
     said(address, "raw put hello world");
     let (status, metrics) = skerry_tests::client::http(store.addresses().status, "GET", "/metrics");
     assert!(status == 200 && metrics.contains("RawPut"), "{metrics}");
-    store.stop().assert_clean();
-    scheduler.stop().assert_clean();
+    store.stop().assert_success();
+    scheduler.stop().assert_success();
 }
 
 #[test]
 fn a_data_directory_in_use_is_refused() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let _first = ground.playground().start();
     ground.playground().run_to_end().assert_refused(&["in use"]);
 }
 
 #[test]
 fn a_benchmark_starts_its_own_cluster() {
-    let launch = Launch::of("bench").argument("put").argument("get").argument("--json");
-    let ended = launch.with("--keys", "100").with("--operations", "200").run_to_end();
-    ended.assert_clean();
+    let launch = Launcher::new("bench").arg("put").arg("get").arg("--json");
+    let ended = launch.flag("--keys", "100").flag("--operations", "200").run_to_end();
+    ended.assert_success();
     let report: serde_json::Value = serde_json::from_str(&ended.stdout).expect("JSON");
     let done = |workload: usize| report["results"][workload]["operations"].as_u64();
     assert_eq!([done(0), done(1)], [Some(200); 2], "{report}");

@@ -7,46 +7,47 @@ use crate::client::Client;
 use crate::error::{Error, Result};
 
 /// The pause between attempts doubles from the first value to the second.
-const PAUSE_MIN: Duration = Duration::from_millis(2);
-const PAUSE_MAX: Duration = Duration::from_millis(100);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(2);
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(100);
 
 /// Exponential backoff for one step, until the client's timeout or deadline.
 pub(crate) struct Backoff<'a> {
     client: &'a Client,
-    began: Duration,
-    pause: Duration,
+    started_at: Duration,
+    delay: Duration,
 }
 
 impl<'a> Backoff<'a> {
     pub(crate) fn new(client: &'a Client) -> Backoff<'a> {
-        Backoff { client, began: client.transport().now(), pause: PAUSE_MIN }
+        Backoff { client, started_at: client.transport().now(), delay: RETRY_DELAY_MIN }
     }
 
     pub(crate) fn elapsed(&self) -> Duration {
-        self.client.transport().now().saturating_sub(self.began)
+        self.client.transport().now().saturating_sub(self.started_at)
     }
 
     pub(crate) fn time_left(&self) -> Duration {
-        let end = self.began.saturating_add(self.client.options.timeout).min(self.client.deadline);
+        let end =
+            self.started_at.saturating_add(self.client.options.timeout).min(self.client.deadline);
         end.saturating_sub(self.client.transport().now())
     }
 
-    pub(crate) fn attempt_time(&self) -> Duration {
+    pub(crate) fn attempt_timeout(&self) -> Duration {
         self.time_left().min(self.client.options.attempt_timeout)
     }
 
     /// Pauses before the next attempt, or returns `error` if there is no time for one.
-    pub(crate) async fn pause(&mut self, error: Error) -> Result<()> {
+    pub(crate) async fn delay(&mut self, error: Error) -> Result<()> {
         // An attempt with almost no time would turn a clear refusal into an unknown outcome.
-        if self.time_left() <= 2 * self.pause {
+        if self.time_left() <= 2 * self.delay {
             return Err(error);
         }
         self.client.shared.retries.fetch_add(1, Ordering::Relaxed);
         // Jitter keeps two clients from colliding again. The clock's low digits serve, and the simulator can replay
         // them.
         let jitter = self.client.transport().now().subsec_micros() % 64;
-        self.client.transport().sleep(self.pause * (64 + jitter) / 128).await;
-        self.pause = (2 * self.pause).min(PAUSE_MAX);
+        self.client.transport().sleep(self.delay * (64 + jitter) / 128).await;
+        self.delay = (2 * self.delay).min(RETRY_DELAY_MAX);
         Ok(())
     }
 }

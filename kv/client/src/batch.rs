@@ -6,47 +6,48 @@ use skerry_proto::kvrpcpb::KvPair;
 use skerry_proto::metapb::Region;
 
 use crate::backoff::Backoff;
-use crate::call::{Reply, Target};
+use crate::call::{RegionTarget, Reply};
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::keys::KeyForm;
-use crate::message::Call;
+use crate::keys::KeyCodec;
+use crate::message::StoreRequest;
 
 /// Limits of one request. A larger one would hold up the other requests of its region.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 const BATCH_KEYS_MAX: usize = 4_096;
 /// Requests of one operation that are in flight together.
-const PARALLEL_MAX: usize = 64;
+const CONCURRENT_REQUESTS_MAX: usize = 64;
 
 impl Client {
     /// Sends one request for as many of the sorted `items` as fit, starting with the first. Returns which these were.
-    pub(crate) async fn call_first<'a, T: Keyed, R: Call>(
+    pub(crate) async fn call_first_batch<'a, T: BatchItem, R: StoreRequest>(
         &self,
-        form: KeyForm,
+        form: KeyCodec,
         items: &'a [T],
         build: &(impl Fn(&[T]) -> R + Sync),
     ) -> Result<(&'a [T], Reply<R::Response>)> {
-        let (boundary, mut batch) = (form.boundary(items[0].key()), items);
+        let (boundary, mut batch) = (form.to_boundary(items[0].key()), items);
         let build = |region: &Region| {
             batch = first_batch(self, form, region, items);
             build(batch)
         };
-        let reply = self.call(Target::At(&boundary), build).await?;
+        let reply = self.call(RegionTarget::At(&boundary), build).await?;
         Ok((batch, reply))
     }
 
     /// Sends requests for all the sorted `items`, to their regions in parallel. Returns each batch with its reply.
-    pub(crate) async fn call_all<'a, T: Keyed, R: Call>(
+    pub(crate) async fn call_batches<'a, T: BatchItem, R: StoreRequest>(
         &self,
-        form: KeyForm,
+        form: KeyCodec,
         items: &'a [T],
         build: impl Fn(&[T]) -> R + Sync,
     ) -> Result<Vec<(&'a [T], Reply<R::Response>)>> {
-        let (mut waiting, mut replies) = (self.batches(form, items).await?, Vec::new());
+        let (mut waiting, mut replies) = (self.split_into_batches(form, items).await?, Vec::new());
         while !waiting.is_empty() {
-            let wave: Vec<&[T]> = waiting.drain(..waiting.len().min(PARALLEL_MAX)).collect();
+            let wave: Vec<&[T]> =
+                waiting.drain(..waiting.len().min(CONCURRENT_REQUESTS_MAX)).collect();
             let calls: Vec<_> =
-                wave.iter().map(|batch| self.call_first(form, batch, &build)).collect();
+                wave.iter().map(|batch| self.call_first_batch(form, batch, &build)).collect();
             let mut failure = None;
             // Wait for all of them even if one fails: the outcome of an abandoned request would be unknown.
             let results = join_all(calls).await;
@@ -62,7 +63,7 @@ impl Client {
                 }
             }
             if let Some(error) = failure {
-                let after_loss = replies.iter().any(|(_, reply)| reply.after_loss);
+                let after_loss = replies.iter().any(|(_, reply)| reply.has_lost_attempt);
                 return Err(if after_loss { error.into_unknown() } else { error });
             }
         }
@@ -70,14 +71,15 @@ impl Client {
     }
 
     /// Cuts sorted items into batches that each fit one request, according to the cache.
-    pub(crate) async fn batches<'a, T: Keyed>(
+    pub(crate) async fn split_into_batches<'a, T: BatchItem>(
         &self,
-        form: KeyForm,
+        form: KeyCodec,
         mut items: &'a [T],
     ) -> Result<Vec<&'a [T]>> {
         let mut batches = Vec::new();
         while let Some(first) = items.first() {
-            let route = self.route_at(&form.boundary(first.key()), &mut Backoff::new(self)).await?;
+            let route =
+                self.route_at(&form.to_boundary(first.key()), &mut Backoff::new(self)).await?;
             let batch = first_batch(self, form, &route.region, items);
             batches.push(batch);
             items = &items[batch.len()..];
@@ -87,7 +89,7 @@ impl Client {
 }
 
 /// An item of a request for many keys.
-pub(crate) trait Keyed: Sync {
+pub(crate) trait BatchItem: Sync {
     /// Returns the wire key.
     fn key(&self) -> &Bytes;
 
@@ -96,13 +98,13 @@ pub(crate) trait Keyed: Sync {
     }
 }
 
-impl Keyed for Bytes {
+impl BatchItem for Bytes {
     fn key(&self) -> &Bytes {
         self
     }
 }
 
-impl Keyed for KvPair {
+impl BatchItem for KvPair {
     fn key(&self) -> &Bytes {
         &self.key
     }
@@ -113,14 +115,14 @@ impl Keyed for KvPair {
 }
 
 /// Returns the leading items that lie in `region` and fit one request; at least one.
-fn first_batch<'a, T: Keyed>(
+fn first_batch<'a, T: BatchItem>(
     client: &Client,
-    form: KeyForm,
+    form: KeyCodec,
     region: &Region,
     items: &'a [T],
 ) -> &'a [T] {
-    let inside = items.partition_point(|item| region.contains_key(&form.boundary(item.key())));
-    if client.has_whole_batches {
+    let inside = items.partition_point(|item| region.contains_key(&form.to_boundary(item.key())));
+    if client.has_unlimited_batches {
         return &items[..inside.max(1)];
     }
     let mut bytes = 0;
@@ -132,8 +134,11 @@ fn first_batch<'a, T: Keyed>(
 }
 
 /// Converts user keys to sorted, distinct wire keys.
-pub(crate) fn sorted_keys(form: KeyForm, keys: impl IntoIterator<Item: AsRef<[u8]>>) -> Vec<Bytes> {
-    let mut keys: Vec<Bytes> = keys.into_iter().map(|key| form.wire(key.as_ref())).collect();
+pub(crate) fn sorted_keys(
+    form: KeyCodec,
+    keys: impl IntoIterator<Item: AsRef<[u8]>>,
+) -> Vec<Bytes> {
+    let mut keys: Vec<Bytes> = keys.into_iter().map(|key| form.to_wire(key.as_ref())).collect();
     keys.sort_unstable();
     keys.dedup();
     keys

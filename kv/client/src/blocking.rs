@@ -137,7 +137,7 @@ impl Client {
         loop {
             let mut txn = self.begin()?;
             let result = work(&mut txn);
-            if block_on(txn.0.conclude(&self.0, result.is_ok(), &mut backoff))? {
+            if block_on(txn.0.finish_attempt(&self.0, result.is_ok(), &mut backoff))? {
                 return result;
             }
         }

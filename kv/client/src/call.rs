@@ -6,7 +6,7 @@
 //!    because the region may have split.
 //!
 //! **Invariant.** Once a write was sent and its response lost, the caller learns of it: by [`Error::Unknown`], or by
-//! [`Reply::after_loss`]. Checked by `a_lost_raw_write_is_repeated_only_on_request_and_a_swap_never`.
+//! [`Reply::has_lost_attempt`]. Checked by `a_lost_raw_write_is_repeated_only_on_request_and_a_swap_never`.
 
 use std::pin::pin;
 use std::sync::atomic::Ordering;
@@ -25,8 +25,8 @@ use crate::backoff::Backoff;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::forwarding::Proxies;
-use crate::keys::KeyForm;
-use crate::message::{Call, Effect, Request, Response};
+use crate::keys::KeyCodec;
+use crate::message::{Request, Response, RetrySafety, StoreRequest};
 use crate::regions::Route;
 
 /// How long to wait for the scheduler when the cache has another replica to try.
@@ -34,7 +34,7 @@ const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Selects a region by a boundary.
 #[derive(Clone, Copy)]
-pub(crate) enum Target<'a> {
+pub(crate) enum RegionTarget<'a> {
     /// The region that contains it.
     At(&'a [u8]),
     /// The region that contains the keys just below it.
@@ -46,11 +46,11 @@ pub(crate) struct Reply<T> {
     /// The region that served the request.
     pub(crate) region: Arc<Region>,
     /// The response to an earlier attempt was lost. That attempt may have been executed, or may still be.
-    pub(crate) after_loss: bool,
+    pub(crate) has_lost_attempt: bool,
 }
 
 /// Why an attempt failed.
-enum Failure {
+enum AttemptError {
     /// It was not executed, and another attempt may succeed.
     Refused(String),
     /// It may have been executed.
@@ -59,12 +59,12 @@ enum Failure {
     Fatal(Error),
 }
 
-impl From<Error> for Failure {
-    fn from(error: Error) -> Failure {
+impl From<Error> for AttemptError {
+    fn from(error: Error) -> AttemptError {
         match error {
-            Error::Busy(reason) => Failure::Refused(reason),
-            Error::Unknown(reason) => Failure::Lost(reason),
-            fatal => Failure::Fatal(fatal),
+            Error::Busy(reason) => AttemptError::Refused(reason),
+            Error::Unknown(reason) => AttemptError::Lost(reason),
+            fatal => AttemptError::Fatal(fatal),
         }
     }
 }
@@ -74,10 +74,12 @@ impl Client {
     pub async fn timestamp(&self) -> Result<Ts> {
         let mut backoff = Backoff::new(self);
         loop {
-            let result = self.within(backoff.attempt_time(), self.transport().timestamp()).await;
-            match result.map_err(Error::without_effect) {
+            let result = self
+                .run_with_timeout(backoff.attempt_timeout(), self.transport().timestamp())
+                .await;
+            match result.map_err(Error::unknown_to_busy) {
                 Err(Error::Busy(reason)) => {
-                    backoff.pause(Error::Busy(format!("no timestamp: {reason}"))).await?
+                    backoff.delay(Error::Busy(format!("no timestamp: {reason}"))).await?
                 }
                 result => return result,
             }
@@ -85,68 +87,70 @@ impl Client {
     }
 
     /// Sends the request that `build` makes for the target's region.
-    pub(crate) async fn call<R: Call>(
+    pub(crate) async fn call<R: StoreRequest>(
         &self,
-        target: Target<'_>,
+        target: RegionTarget<'_>,
         mut build: impl FnMut(&Region) -> R + Send,
     ) -> Result<Reply<R::Response>> {
         let mut build = |region: &Region| build(region).into();
-        let Reply { response, region, after_loss } =
-            self.retry(target, R::EFFECT, &mut build).await?;
-        Ok(Reply { response: response.try_into()?, region, after_loss })
+        let Reply { response, region, has_lost_attempt } =
+            self.call_with_retries(target, R::EFFECT, &mut build).await?;
+        Ok(Reply { response: response.try_into()?, region, has_lost_attempt })
     }
 
     /// Sends a request about one wire key.
-    pub(crate) async fn call_at<R: Call + Clone + Sync>(
+    pub(crate) async fn call_for_key<R: StoreRequest + Clone + Sync>(
         &self,
-        form: KeyForm,
+        form: KeyCodec,
         key: &[u8],
         request: &R,
     ) -> Result<R::Response> {
-        Ok(self.call(Target::At(&form.boundary(key)), |_| request.clone()).await?.response)
+        Ok(self.call(RegionTarget::At(&form.to_boundary(key)), |_| request.clone()).await?.response)
     }
 
     // Boxed, so that it is compiled once, and not in every crate that awaits it.
-    fn retry<'a>(
+    fn call_with_retries<'a>(
         &'a self,
-        target: Target<'a>,
-        effect: Effect,
+        target: RegionTarget<'a>,
+        effect: RetrySafety,
         build: &'a mut (dyn FnMut(&Region) -> Request + Send),
     ) -> BoxFuture<'a, Result<Reply<Response>>> {
         Box::pin(async move {
             let may_repeat = match effect {
-                Effect::Harmless | Effect::Idempotent => true,
-                Effect::Overwrites => self.options.repeat_raw_writes,
-                Effect::Swaps => false,
+                RetrySafety::Harmless | RetrySafety::Idempotent => true,
+                RetrySafety::Overwrites => self.options.repeat_raw_writes,
+                RetrySafety::Swaps => false,
             };
-            let (mut backoff, mut after_loss) = (Backoff::new(self), false);
+            let (mut backoff, mut has_lost_attempt) = (Backoff::new(self), false);
             let attempts = async {
                 loop {
                     let route = self.route(target, &mut backoff).await?;
                     // A request that cannot be sent twice gets all the time there is.
                     let time =
-                        if may_repeat { backoff.attempt_time() } else { backoff.time_left() };
+                        if may_repeat { backoff.attempt_timeout() } else { backoff.time_left() };
                     let reason = match self.attempt(&route, build(&route.region), time).await {
                         Ok(response) => {
-                            return Ok(Reply { response, region: route.region, after_loss });
+                            return Ok(Reply { response, region: route.region, has_lost_attempt });
                         }
-                        Err(Failure::Fatal(error)) => return Err(error),
-                        Err(Failure::Refused(reason)) => reason,
-                        Err(Failure::Lost(reason)) if !may_repeat => {
+                        Err(AttemptError::Fatal(error)) => return Err(error),
+                        Err(AttemptError::Refused(reason)) => reason,
+                        Err(AttemptError::Lost(reason)) if !may_repeat => {
                             return Err(Error::Unknown(reason));
                         }
-                        Err(Failure::Lost(reason)) => {
-                            after_loss |= effect != Effect::Harmless;
+                        Err(AttemptError::Lost(reason)) => {
+                            has_lost_attempt |= effect != RetrySafety::Harmless;
                             reason
                         }
                     };
                     let region = route.region.id;
                     backoff
-                        .pause(Error::Busy(format!("region {region} is unavailable: {reason}")))
+                        .delay(Error::Busy(format!("region {region} is unavailable: {reason}")))
                         .await?;
                 }
             };
-            attempts.await.map_err(|error| if after_loss { error.into_unknown() } else { error })
+            attempts
+                .await
+                .map_err(|error| if has_lost_attempt { error.into_unknown() } else { error })
         })
     }
 
@@ -156,7 +160,7 @@ impl Client {
         route: &Route,
         mut request: Request,
         time: Duration,
-    ) -> Result<Response, Failure> {
+    ) -> Result<Response, AttemptError> {
         if request.returns_values() {
             request.context().response_bytes_max = self.response_bytes_max;
         }
@@ -174,15 +178,15 @@ impl Client {
             Ok(mut response) => match response.region_error().take() {
                 None => return Ok(response),
                 Some(error)
-                    if error.server_is_busy.is_some() || self.follow_hint(route, &error) =>
+                    if error.server_is_busy.is_some() || self.apply_redirect(route, &error) =>
                 {
-                    return Err(Failure::Refused(error.message));
+                    return Err(AttemptError::Refused(error.message));
                 }
                 Some(error) => region_failure(error),
             },
-            Err(error) => Failure::from(error),
+            Err(error) => AttemptError::from(error),
         };
-        if !matches!(failure, Failure::Fatal(_)) && !time.is_zero() {
+        if !matches!(failure, AttemptError::Fatal(_)) && !time.is_zero() {
             // Boxed, so that the futures of all operations need no space for this rare step.
             Box::pin(self.reroute(route, peer.id)).await;
         }
@@ -197,11 +201,14 @@ impl Client {
         time: Duration,
     ) -> Result<Response> {
         let may_be_late = self.forwards_overwrites
-            || matches!(request.effect(), Effect::Harmless | Effect::Idempotent);
+            || matches!(request.effect(), RetrySafety::Harmless | RetrySafety::Idempotent);
         match self.proxies.as_deref().filter(|_| may_be_late && !time.is_zero()) {
             // Boxed, so that the futures of other clients need no space for it.
             Some(proxies) => Box::pin(self.send_or_forward(proxies, store, request, time)).await,
-            None => self.within(time, async { self.transport().send(store, request).await }).await,
+            None => {
+                self.run_with_timeout(time, async { self.transport().send(store, request).await })
+                    .await
+            }
         }
     }
 
@@ -213,27 +220,28 @@ impl Client {
         time: Duration,
     ) -> Result<Response> {
         let (transport, proxies) = (self.transport(), || proxies.lock().expect("no holder panics"));
-        let proxy = proxies().of(store, transport.now());
+        let proxy = proxies().proxy_for(store, transport.now());
         let sent = match proxy {
             Some(proxy) => transport.forward(proxy, store, request),
             None => transport.send(store, request),
         };
-        let result = self.within(time, sent).await;
+        let result = self.run_with_timeout(time, sent).await;
         if let Err(Error::Busy(_) | Error::Unknown(_)) = result {
-            let wants_list = proxies().wants_list(transport.now());
-            if wants_list && let Ok(stores) = self.within(REFRESH_TIMEOUT, transport.stores()).await
+            let wants_list = proxies().begin_refresh_if_due(transport.now());
+            if wants_list
+                && let Ok(stores) = self.run_with_timeout(REFRESH_TIMEOUT, transport.stores()).await
             {
                 proxies().stores = stores;
             }
-            proxies().advance(store, proxy, transport.now());
+            proxies().on_failure(store, proxy, transport.now());
         }
         result
     }
 
     /// Corrects the cache from a store's redirect. Returns whether the redirect said where to go.
-    fn follow_hint(&self, failed: &Route, error: &errorpb::Error) -> bool {
+    fn apply_redirect(&self, failed: &Route, error: &errorpb::Error) -> bool {
         if let Some(peer) = error.not_leader.as_ref().and_then(|hint| hint.leader) {
-            self.regions().insert(Route { peer, ..failed.clone() });
+            self.region_cache().insert(Route { peer, ..failed.clone() });
             return true;
         }
         let current = error.epoch_not_match.iter().flat_map(|hint| &hint.current_regions);
@@ -241,10 +249,10 @@ impl Client {
         for region in current.filter(|region| region.epoch().version > version) {
             // After a split, the parts are usually led from the same store.
             let leader = region.peer_on_store(failed.peer.store()).copied();
-            self.regions().insert(Route::new(region.clone(), leader));
+            self.region_cache().insert(Route::new(region.clone(), leader));
         }
         // After a merge and a split, the region with this id may have none of its former keys.
-        let cached = self.regions().find(&failed.region.start_key);
+        let cached = self.region_cache().find(&failed.region.start_key);
         error.epoch_not_match.is_some()
             && cached.is_none_or(|route| route.region.epoch().version > version)
     }
@@ -255,22 +263,23 @@ impl Client {
         let avoiding =
             |route: Route| if route.peer.id == failed_peer { route.rotated(1) } else { route };
         // First the fallback: the cache ignores the scheduler's region if that is older than ours.
-        self.regions().insert(avoiding(failed.clone()));
+        self.region_cache().insert(avoiding(failed.clone()));
         let time = Backoff::new(self).time_left().min(REFRESH_TIMEOUT);
-        let found = self.within(time, self.transport().region(&failed.region.start_key)).await;
+        let found =
+            self.run_with_timeout(time, self.transport().region(&failed.region.start_key)).await;
         if let Ok((region, leader)) = found {
             let route = Route::new(region, leader.or(Some(failed.peer)));
-            self.regions().insert(avoiding(route));
+            self.region_cache().insert(avoiding(route));
         }
     }
 
-    async fn route(&self, target: Target<'_>, backoff: &mut Backoff<'_>) -> Result<Route> {
+    async fn route(&self, target: RegionTarget<'_>, backoff: &mut Backoff<'_>) -> Result<Route> {
         let end = match target {
-            Target::At(boundary) => return self.route_at(boundary, backoff).await,
-            Target::Below(end) => end,
+            RegionTarget::At(boundary) => return self.route_at(boundary, backoff).await,
+            RegionTarget::Below(end) => end,
         };
         // Regions are looked up by a key inside them, so walk up from the nearest known one.
-        let mut boundary = self.regions().last_start_before(end);
+        let mut boundary = self.region_cache().last_start_before(end);
         loop {
             let route = self.route_at(&boundary, backoff).await?;
             if compare_ends(&route.region.end_key, end).is_ge() {
@@ -286,25 +295,26 @@ impl Client {
         backoff: &mut Backoff<'_>,
     ) -> Result<Route> {
         loop {
-            if let Some(route) = self.regions().find(boundary) {
+            if let Some(route) = self.region_cache().find(boundary) {
                 return Ok(route);
             }
-            let found =
-                self.within(backoff.attempt_time(), self.transport().region(boundary)).await;
-            match found.map_err(Error::without_effect) {
+            let found = self
+                .run_with_timeout(backoff.attempt_timeout(), self.transport().region(boundary))
+                .await;
+            match found.map_err(Error::unknown_to_busy) {
                 Ok((region, leader)) => {
                     let route = Route::new(region, leader);
-                    self.regions().insert(route.clone());
+                    self.region_cache().insert(route.clone());
                     return Ok(route);
                 }
-                Err(busy @ Error::Busy(_)) => backoff.pause(busy).await?,
+                Err(busy @ Error::Busy(_)) => backoff.delay(busy).await?,
                 Err(error) => return Err(error),
             }
         }
     }
 
     /// Gives up on `work` after `time`. With no time at all, does not start it.
-    pub(crate) async fn within<T>(
+    pub(crate) async fn run_with_timeout<T>(
         &self,
         time: Duration,
         work: impl Future<Output = Result<T>>,
@@ -321,11 +331,13 @@ impl Client {
     }
 }
 
-fn region_failure(error: errorpb::Error) -> Failure {
+fn region_failure(error: errorpb::Error) -> AttemptError {
     match error.message {
-        reason if error.raft_entry_too_large.is_some() => Failure::Fatal(Error::Invalid(reason)),
-        reason if error.disk_full.is_some() => Failure::Fatal(Error::Busy(reason)),
-        reason if error.undetermined_result.is_some() => Failure::Lost(reason),
-        reason => Failure::Refused(reason),
+        reason if error.raft_entry_too_large.is_some() => {
+            AttemptError::Fatal(Error::Invalid(reason))
+        }
+        reason if error.disk_full.is_some() => AttemptError::Fatal(Error::Busy(reason)),
+        reason if error.undetermined_result.is_some() => AttemptError::Lost(reason),
+        reason => AttemptError::Refused(reason),
     }
 }

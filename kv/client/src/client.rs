@@ -8,7 +8,7 @@ use skerry_proto::codec::KeyMode;
 use skerry_proto::types::KeyspaceId;
 
 use crate::forwarding::Proxies;
-use crate::keys::KeyForm;
+use crate::keys::KeyCodec;
 use crate::regions::RegionCache;
 use crate::transport::{BoxFuture, Transport};
 
@@ -19,7 +19,7 @@ pub struct Client {
     pub(crate) options: Options,
     /// On the transport's clock.
     pub(crate) deadline: Duration,
-    pub(crate) has_whole_batches: bool,
+    pub(crate) has_unlimited_batches: bool,
     /// 0 for the limit of the stores.
     pub(crate) response_bytes_max: u32,
     pub(crate) standby_writer: u64,
@@ -103,7 +103,7 @@ impl Client {
             shared,
             options: Options::default(),
             deadline: Duration::MAX,
-            has_whole_batches: false,
+            has_unlimited_batches: false,
             response_bytes_max: 0,
             standby_writer: 0,
             forwards_overwrites: false,
@@ -157,19 +157,19 @@ impl Client {
 
     /// Returns the form of raw keys.
     #[doc(hidden)]
-    pub fn raw_keys(&self) -> KeyForm {
-        KeyForm::new(KeyMode::Raw, self.keyspace())
+    pub fn raw_codec(&self) -> KeyCodec {
+        KeyCodec::new(KeyMode::Raw, self.keyspace())
     }
 
     /// Returns the form of transactional keys.
     #[doc(hidden)]
-    pub fn txn_keys(&self) -> KeyForm {
-        KeyForm::new(KeyMode::Transactional, self.keyspace())
+    pub fn txn_codec(&self) -> KeyCodec {
+        KeyCodec::new(KeyMode::Transactional, self.keyspace())
     }
 
     /// Returns the region cache, to inspect it or to fill it in advance.
     #[doc(hidden)]
-    pub fn regions(&self) -> &RegionCache {
+    pub fn region_cache(&self) -> &RegionCache {
         &self.shared.regions
     }
 
@@ -179,7 +179,7 @@ impl Client {
     }
 
     /// Waits for a rollback, so that a retry does not meet its own locks. Under a deadline it runs in the background.
-    pub(crate) async fn clean_up(&self, task: BoxFuture<'static, ()>) {
+    pub(crate) async fn run_cleanup(&self, task: BoxFuture<'static, ()>) {
         if self.deadline == Duration::MAX { task.await } else { self.transport().spawn(task) }
     }
 

@@ -27,10 +27,10 @@ use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::Ts;
 
 use crate::backoff::Backoff;
-use crate::batch::Keyed;
+use crate::batch::BatchItem;
 use crate::client::{Client, CommitMode};
 use crate::error::{Error, Result};
-use crate::locks::{TxnStatus, is_pessimistic, locked, locks_in};
+use crate::locks::{TxnStatus, extract_locks, is_pessimistic, locked_message};
 use crate::message::REQUEST_SOURCE;
 
 /// How long locks outlive the last heartbeat of their client.
@@ -42,18 +42,18 @@ const ASYNC_KEY_BYTES_MAX: usize = 16 << 10;
 
 /// What a transaction has done to one key.
 #[derive(Clone, Default)]
-pub(crate) struct Entry {
+pub(crate) struct BufferEntry {
     /// The value that the transaction sees.
     pub(crate) value: Option<Bytes>,
     pub(crate) is_written: bool,
     pub(crate) is_locked: bool,
     /// The timestamp as of which the lock was granted.
-    pub(crate) locked_at: Ts,
+    pub(crate) for_update_ts: Ts,
 }
 
-type Change = (Bytes, Entry);
+type BufferedChange = (Bytes, BufferEntry);
 
-impl Keyed for Change {
+impl BatchItem for BufferedChange {
     fn key(&self) -> &Bytes {
         &self.0
     }
@@ -73,24 +73,25 @@ pub(crate) struct LockOwner {
     /// The timestamp of the latest pessimistic lock; 0 without one.
     pub(crate) for_update_ts: Ts,
     /// The transport's clock just before `start_ts`.
-    began: Duration,
+    started_at: Duration,
 }
 
 impl LockOwner {
     pub(crate) async fn begin(client: &Client) -> Result<LockOwner> {
-        let (began, start_ts) = (client.transport().now(), client.timestamp().await?);
+        let (started_at, start_ts) = (client.transport().now(), client.timestamp().await?);
         Ok(LockOwner {
             client: client.clone(),
             start_ts,
             primary: Bytes::new(),
             for_update_ts: Ts::ZERO,
-            began,
+            started_at,
         })
     }
 
     /// Stores count a lock's time to live from `start_ts`, so it includes the age of the transaction.
     fn ttl_ms(&self) -> u64 {
-        (self.client.transport().now().saturating_sub(self.began) + LOCK_TTL).as_millis() as u64
+        (self.client.transport().now().saturating_sub(self.started_at) + LOCK_TTL).as_millis()
+            as u64
     }
 
     /// Returns a client for removing locks. It has no deadline, and tries for as long as they would live anyway.
@@ -111,8 +112,12 @@ impl LockOwner {
                 ..Default::default()
             };
             // The lock may not be there yet. If it is gone, the commit finds out.
-            let _ = Box::pin(self.client.call_at(self.client.txn_keys(), &self.primary, &request))
-                .await;
+            let _ = Box::pin(self.client.call_for_key(
+                self.client.txn_codec(),
+                &self.primary,
+                &request,
+            ))
+            .await;
         }
     }
 
@@ -138,26 +143,29 @@ impl LockOwner {
 pub(crate) struct Committer {
     owner: LockOwner,
     /// Sorted by key; not empty.
-    changes: Vec<Change>,
+    changes: Vec<BufferedChange>,
     is_one_phase: bool,
     is_async: bool,
     /// The response to a request that could have committed the transaction was lost.
     may_have_committed: bool,
     /// Keys at which every prewrite was refused.
-    refused: BTreeSet<Bytes>,
+    refused_keys: BTreeSet<Bytes>,
 }
 
 /// What is left to do once the transaction is committed.
-enum Committed {
+enum CommitProgress {
     /// Nothing: one phase.
-    Completely,
+    Complete,
     /// Step 3, for these changes.
-    Except(Vec<Change>, Ts),
+    Remaining(Vec<BufferedChange>, Ts),
 }
 
 impl Committer {
     /// Returns `None` if there is nothing to commit.
-    pub(crate) fn new(mut owner: LockOwner, buffer: BTreeMap<Bytes, Entry>) -> Option<Committer> {
+    pub(crate) fn new(
+        mut owner: LockOwner,
+        buffer: BTreeMap<Bytes, BufferEntry>,
+    ) -> Option<Committer> {
         let first = buffer.keys().next()?;
         if owner.for_update_ts == Ts::ZERO {
             owner.primary = first.clone();
@@ -172,7 +180,7 @@ impl Committer {
             is_one_phase: false,
             is_async,
             may_have_committed: false,
-            refused: BTreeSet::new(),
+            refused_keys: BTreeSet::new(),
         })
     }
 
@@ -180,51 +188,57 @@ impl Committer {
         // A large transaction takes longer than its locks would live without heartbeats.
         let heartbeat = self.owner.clone().keep_alive();
         let decided = {
-            let Either::Left((decided, _)) = select(pin!(self.decide()), pin!(heartbeat)).await;
+            let Either::Left((decided, _)) =
+                select(pin!(self.run_to_commit_point()), pin!(heartbeat)).await;
             decided
         };
         match decided {
-            Ok(Committed::Completely) => {}
-            Ok(Committed::Except(rest, commit_ts)) if self.is_async => {
+            Ok(CommitProgress::Complete) => {}
+            Ok(CommitProgress::Remaining(rest, commit_ts)) if self.is_async => {
                 let client = self.owner.client.with_deadline(Duration::MAX);
                 self.owner.client = client.clone();
-                client.transport().spawn(self.commit_rest(rest, commit_ts).boxed());
+                client.transport().spawn(self.commit_remaining(rest, commit_ts).boxed());
             }
-            Ok(Committed::Except(rest, commit_ts)) => self.commit_rest(rest, commit_ts).await,
+            Ok(CommitProgress::Remaining(rest, commit_ts)) => {
+                self.commit_remaining(rest, commit_ts).await
+            }
             Err(error) if self.may_have_committed => return Err(error.into_unknown()),
             Err(error) => {
-                self.owner.client.clone().clean_up(self.roll_back().boxed()).await;
-                return Err(error.without_effect());
+                self.owner.client.clone().run_cleanup(self.roll_back().boxed()).await;
+                return Err(error.unknown_to_busy());
             }
         }
         Ok(())
     }
 
     /// Runs the steps up to the point at which the transaction is committed.
-    async fn decide(&mut self) -> Result<Committed> {
+    async fn run_to_commit_point(&mut self) -> Result<CommitProgress> {
         let client = &self.owner.client;
         self.is_one_phase = client.options.commit != CommitMode::TwoPhase
-            && client.batches(client.txn_keys(), &self.changes).await?.len() == 1;
+            && client.split_into_batches(client.txn_codec(), &self.changes).await?.len() == 1;
         // With a shortcut the stores choose the commit timestamp. It must be above the snapshots that exist by now.
-        let floor = match self.prewrite_decides() && !client.options.causal_consistency {
+        let floor = match self.commits_on_prewrite() && !client.options.causal_consistency {
             true => client.timestamp().await?,
             false => self.owner.start_ts.max(self.owner.for_update_ts),
         };
         let responses = self.prewrite(floor.next()).await?;
         if responses.iter().any(|response| response.one_pc_commit_ts != 0) {
-            return Ok(Committed::Completely);
+            return Ok(CommitProgress::Complete);
         }
         // A store declines async commit by naming no timestamp.
         self.is_async &= responses.iter().all(|response| response.min_commit_ts != 0);
         if self.is_async {
             let commit_ts =
                 responses.iter().map(|response| response.min_commit_ts).fold(0, u64::max);
-            return Ok(Committed::Except(std::mem::take(&mut self.changes), commit_ts.into()));
+            return Ok(CommitProgress::Remaining(
+                std::mem::take(&mut self.changes),
+                commit_ts.into(),
+            ));
         }
         self.commit_primary().await
     }
 
-    fn prewrite_decides(&self) -> bool {
+    fn commits_on_prewrite(&self) -> bool {
         self.is_one_phase || self.is_async
     }
 
@@ -235,14 +249,14 @@ impl Committer {
             (self.changes.clone(), Vec::new(), Backoff::new(&client));
         let mut any_lost = false;
         loop {
-            let build = |batch: &[Change]| self.prewrite_request(batch, min_commit_ts);
-            let replies = client.call_all(client.txn_keys(), &pending, build).await;
+            let build = |batch: &[BufferedChange]| self.prewrite_request(batch, min_commit_ts);
+            let replies = client.call_batches(client.txn_codec(), &pending, build).await;
             any_lost |= match &replies {
-                Ok(replies) => replies.iter().any(|(_, reply)| reply.after_loss),
+                Ok(replies) => replies.iter().any(|(_, reply)| reply.has_lost_attempt),
                 Err(error) => matches!(error, Error::Unknown(_)),
             };
-            self.may_have_committed = any_lost && self.prewrite_decides();
-            self.refused.clear();
+            self.may_have_committed = any_lost && self.commits_on_prewrite();
+            self.refused_keys.clear();
             let (mut blocked, mut errors) = (Vec::new(), Vec::new());
             for (batch, reply) in replies? {
                 if reply.response.errors.is_empty() {
@@ -256,11 +270,11 @@ impl Committer {
                 return Ok(done);
             }
             if !any_lost {
-                self.refused.extend(keys(&blocked));
+                self.refused_keys.extend(keys(&blocked));
             }
             // A write conflict is permanent: a lost attempt has failed on it too, or will.
             self.may_have_committed &= errors.iter().all(|error| error.conflict.is_none());
-            let mut locks = locks_in(errors)?;
+            let mut locks = extract_locks(errors)?;
             // Stores hide the time to live from a pessimistic prewrite. Taken as 0, it would kill a live transaction.
             locks
                 .iter_mut()
@@ -278,19 +292,19 @@ impl Committer {
         if let Some(younger) =
             locks.iter().find(|lock| lock.lock_version > self.owner.start_ts.get())
         {
-            return Err(Error::Conflict(locked(younger)));
+            return Err(Error::Conflict(locked_message(younger)));
         }
         if !locks.iter().any(is_pessimistic) {
-            return client.wait_for(locks, Ts::ZERO, backoff).await.map(drop);
+            return client.resolve_or_back_off(locks, Ts::ZERO, backoff).await.map(drop);
         }
-        let resolutions = Box::pin(client.resolve(locks, Ts::ZERO)).await?;
+        let resolutions = Box::pin(client.resolve_locks(locks, Ts::ZERO)).await?;
         match resolutions.iter().find(|it| !matches!(it.status, TxnStatus::Ended(_))) {
             Some(alive) => Err(Error::Conflict(alive.describe())),
-            None => backoff.pause(Error::Conflict(locked(&locks[0]))).await,
+            None => backoff.delay(Error::Conflict(locked_message(&locks[0]))).await,
         }
     }
 
-    fn prewrite_request(&self, batch: &[Change], min_commit_ts: Ts) -> PrewriteRequest {
+    fn prewrite_request(&self, batch: &[BufferedChange], min_commit_ts: Ts) -> PrewriteRequest {
         let LockOwner { start_ts, for_update_ts, primary, .. } = &self.owner;
         let mut request = PrewriteRequest {
             mutations: batch.iter().map(mutation).collect(),
@@ -311,7 +325,7 @@ impl Committer {
         }
         if *for_update_ts != Ts::ZERO {
             // The constraint check looks for conflicts since `start_ts`, as in an optimistic transaction.
-            let action = |(_, entry): &Change| match entry.is_locked {
+            let action = |(_, entry): &BufferedChange| match entry.is_locked {
                 true => PessimisticAction::DoPessimisticCheck as i32,
                 false => PessimisticAction::DoConstraintCheck as i32,
             };
@@ -320,7 +334,7 @@ impl Committer {
             for (index, (_, entry)) in (0..).zip(batch).filter(|(_, it)| it.1.is_locked) {
                 request.for_update_ts_constraints.push(ForUpdateTsConstraint {
                     index,
-                    expected_for_update_ts: entry.locked_at.get(),
+                    expected_for_update_ts: entry.for_update_ts.get(),
                 });
             }
         }
@@ -328,25 +342,25 @@ impl Committer {
     }
 
     /// Step 2. The keys that follow the primary key in its region are committed with it.
-    async fn commit_primary(&mut self) -> Result<Committed> {
+    async fn commit_primary(&mut self) -> Result<CommitProgress> {
         let client = self.owner.client.clone();
         let primary = self.changes.partition_point(|(key, _)| *key < self.owner.primary);
         let backoff = Backoff::new(&client);
         loop {
             let commit_ts = client.timestamp().await?;
-            let build = |batch: &[Change]| self.commit_request(batch, commit_ts);
+            let build = |batch: &[BufferedChange]| self.commit_request(batch, commit_ts);
             let result =
-                client.call_first(client.txn_keys(), &self.changes[primary..], &build).await;
+                client.call_first_batch(client.txn_codec(), &self.changes[primary..], &build).await;
             self.may_have_committed |= matches!(result, Err(Error::Unknown(_)));
             let (batch, reply) = result?;
             match reply.response.error {
                 None => {
                     let rest =
                         [&self.changes[..primary], &self.changes[primary + batch.len()..]].concat();
-                    return Ok(Committed::Except(rest, commit_ts));
+                    return Ok(CommitProgress::Remaining(rest, commit_ts));
                 }
                 Some(error) if error.commit_ts_expired.is_none() => {
-                    self.may_have_committed |= reply.after_loss;
+                    self.may_have_committed |= reply.has_lost_attempt;
                     return Err(error.into());
                 }
                 // A reader has pushed the commit above this timestamp, so a lost attempt cannot succeed either.
@@ -357,13 +371,13 @@ impl Committer {
     }
 
     /// Step 3.
-    async fn commit_rest(self, rest: Vec<Change>, commit_ts: Ts) {
+    async fn commit_remaining(self, rest: Vec<BufferedChange>, commit_ts: Ts) {
         let client = &self.owner.client;
-        let build = |batch: &[Change]| self.commit_request(batch, commit_ts);
-        let _ = client.call_all(client.txn_keys(), &rest, build).await;
+        let build = |batch: &[BufferedChange]| self.commit_request(batch, commit_ts);
+        let _ = client.call_batches(client.txn_codec(), &rest, build).await;
     }
 
-    fn commit_request(&self, batch: &[Change], commit_ts: Ts) -> CommitRequest {
+    fn commit_request(&self, batch: &[BufferedChange], commit_ts: Ts) -> CommitRequest {
         let (start_version, commit_version) = (self.owner.start_ts.get(), commit_ts.get());
         CommitRequest { keys: keys(batch), start_version, commit_version, ..Default::default() }
     }
@@ -371,24 +385,24 @@ impl Committer {
     /// Removes the locks. Those that it cannot reach expire.
     async fn roll_back(mut self) {
         // A rollback leaves a record that older transactions conflict with, so keys without a lock are left alone.
-        self.changes.retain(|(key, entry)| entry.is_locked || !self.refused.contains(key));
+        self.changes.retain(|(key, entry)| entry.is_locked || !self.refused_keys.contains(key));
         let (client, start_version) = (self.owner.cleanup_client(), self.owner.start_ts.get());
         // A store checks the rollbacks of other clients at the primary key, which may be out of reach.
         let context = Context { request_source: REQUEST_SOURCE.into(), ..Default::default() };
-        let build = |batch: &[Change]| BatchRollbackRequest {
+        let build = |batch: &[BufferedChange]| BatchRollbackRequest {
             context: Some(context.clone()),
             keys: keys(batch),
             start_version,
         };
-        let _ = client.call_all(client.txn_keys(), &self.changes, build).await;
+        let _ = client.call_batches(client.txn_codec(), &self.changes, build).await;
     }
 }
 
-fn keys(changes: &[Change]) -> Vec<Bytes> {
+fn keys(changes: &[BufferedChange]) -> Vec<Bytes> {
     changes.iter().map(|(key, _)| key.clone()).collect()
 }
 
-fn mutation((key, entry): &Change) -> Mutation {
+fn mutation((key, entry): &BufferedChange) -> Mutation {
     let (op, value) = match &entry.value {
         _ if !entry.is_written => (Op::Lock, Bytes::new()),
         Some(value) => (Op::Put, value.clone()),

@@ -4,26 +4,26 @@ use bytes::Bytes;
 use skerry_proto::codec::KeyMode;
 use skerry_proto::kvrpcpb::{DeleteRangeRequest, RawDeleteRangeRequest, ScanLockRequest};
 
-use crate::call::Target;
+use crate::call::RegionTarget;
 use crate::client::Client;
 use crate::error::Result;
-use crate::keys::KeyForm;
-use crate::raw::check;
-use crate::scan::{Cursor, Scan};
+use crate::keys::KeyCodec;
+use crate::raw::check_raw_error;
+use crate::scan::{Scan, ScanCursor};
 
 impl Client {
     /// Deletes all versions of the transactional keys between two wire keys, one region after the other.
     #[doc(hidden)]
     pub async fn delete_transactional_range(&self, start: Bytes, end: Bytes) -> Result<()> {
         // Wire keys already have the prefix of their keyspace.
-        let form = KeyForm::new(KeyMode::Transactional, None);
-        let mut cursor = Cursor::new(form, &Scan::range(start, end));
+        let form = KeyCodec::new(KeyMode::Transactional, None);
+        let mut cursor = ScanCursor::new(form, &Scan::range(start, end));
         while !cursor.is_done {
             let (start_key, end_key) = cursor.request_keys();
             let request = DeleteRangeRequest { start_key, end_key, ..Default::default() };
             let client = self.client_reaching(cursor.target()).await?;
             let reply = client.call(cursor.target(), |_| request.clone()).await?;
-            check(reply.response.error)?;
+            check_raw_error(reply.response.error)?;
             cursor.advance(&reply.region, &[]);
         }
         Ok(())
@@ -32,19 +32,19 @@ impl Client {
     /// Deletes the raw pairs between two wire keys, in all column families.
     #[doc(hidden)]
     pub async fn delete_raw_wire_range(&self, start: Bytes, end: Bytes) -> Result<()> {
-        let mut form = KeyForm::new(KeyMode::Raw, None);
+        let mut form = KeyCodec::new(KeyMode::Raw, None);
         let mut families = &["default", "lock", "write"][..];
         if self.keyspace().is_some() {
             // With API V2, raw keys begin with `r`, have one family, and are routed like transactional keys.
             if end <= "r" || start >= "s" {
                 return Ok(());
             }
-            form = KeyForm::new(KeyMode::Transactional, None);
+            form = KeyCodec::new(KeyMode::Transactional, None);
             families = &["default"];
         }
 
         for family in families {
-            let mut cursor = Cursor::new(form, &Scan::range(start.clone(), end.clone()));
+            let mut cursor = ScanCursor::new(form, &Scan::range(start.clone(), end.clone()));
             while !cursor.is_done {
                 let (start_key, end_key) = cursor.request_keys();
                 let request = RawDeleteRangeRequest {
@@ -55,7 +55,7 @@ impl Client {
                 };
                 let client = self.client_reaching(cursor.target()).await?;
                 let reply = client.call(cursor.target(), |_| request.clone()).await?;
-                check(reply.response.error)?;
+                check_raw_error(reply.response.error)?;
                 cursor.advance(&reply.region, &[]);
             }
         }
@@ -64,7 +64,7 @@ impl Client {
 
     /// Returns a client for a deletion at `target`. A lost deletion is not sent again, so a read first finds a way to
     /// the leader, through another store if the direct link is broken.
-    async fn client_reaching(&self, target: Target<'_>) -> Result<Client> {
+    async fn client_reaching(&self, target: RegionTarget<'_>) -> Result<Client> {
         self.call(target, |_| ScanLockRequest { limit: 1, ..Default::default() }).await?;
 
         let mut client = self.clone();

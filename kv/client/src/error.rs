@@ -59,7 +59,7 @@ impl Error {
     }
 
     /// For a request that cannot change what readers see, such as a lookup: its fate does not matter.
-    pub(crate) fn without_effect(self) -> Error {
+    pub(crate) fn unknown_to_busy(self) -> Error {
         match self {
             Error::Unknown(reason) => Error::Busy(reason),
             other => other,

@@ -17,41 +17,41 @@ use std::time::Duration;
 use skerry_proto::types::StoreId;
 
 /// For how long a proxy stays in use.
-const KEPT_FOR: Duration = Duration::from_secs(60);
+const PROXY_TTL: Duration = Duration::from_secs(60);
 /// While requests fail, the scheduler is asked for its stores this often.
-const LIST_INTERVAL: Duration = Duration::from_secs(5);
+const STORE_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(crate) struct Proxies {
     /// The scheduler's last list.
     pub(crate) stores: BTreeSet<StoreId>,
-    next_list: Duration,
+    next_refresh_at: Duration,
     /// The proxy of each store that has one, and until when.
     in_use: BTreeMap<StoreId, (StoreId, Duration)>,
 }
 
 impl Proxies {
-    pub(crate) fn of(&self, store: StoreId, now: Duration) -> Option<StoreId> {
+    pub(crate) fn proxy_for(&self, store: StoreId, now: Duration) -> Option<StoreId> {
         self.in_use.get(&store).filter(|(_, until)| now < *until).map(|(proxy, _)| *proxy)
     }
 
     /// Returns whether the caller is to update [`Proxies::stores`].
-    pub(crate) fn wants_list(&mut self, now: Duration) -> bool {
-        let is_due = now >= self.next_list;
+    pub(crate) fn begin_refresh_if_due(&mut self, now: Duration) -> bool {
+        let is_due = now >= self.next_refresh_at;
         if is_due {
-            self.next_list = now + LIST_INTERVAL;
+            self.next_refresh_at = now + STORE_REFRESH_INTERVAL;
         }
         is_due
     }
 
     /// Moves on from the way that has failed: the proxy `failed`, or with `None` the direct link.
-    pub(crate) fn advance(&mut self, store: StoreId, failed: Option<StoreId>, now: Duration) {
+    pub(crate) fn on_failure(&mut self, store: StoreId, failed: Option<StoreId>, now: Duration) {
         // Requests that fail together count once.
-        if self.of(store, now) != failed {
+        if self.proxy_for(store, now) != failed {
             return;
         }
         match self.stores.iter().find(|&&proxy| proxy != store && Some(proxy) > failed) {
-            Some(&proxy) => self.in_use.insert(store, (proxy, now + KEPT_FOR)),
+            Some(&proxy) => self.in_use.insert(store, (proxy, now + PROXY_TTL)),
             None => self.in_use.remove(&store),
         };
     }
@@ -65,7 +65,7 @@ mod tests {
     fn requests_that_fail_late_do_not_bring_back_a_proxy_that_has_failed() {
         let ([store, first, second], now) = ([1, 2, 3].map(StoreId::new), Duration::ZERO);
         let mut proxies = Proxies { stores: [first, second].into(), ..Proxies::default() };
-        [None, Some(first), None].into_iter().for_each(|it| proxies.advance(store, it, now));
-        assert_eq!(proxies.of(store, now), Some(second));
+        [None, Some(first), None].into_iter().for_each(|it| proxies.on_failure(store, it, now));
+        assert_eq!(proxies.proxy_for(store, now), Some(second));
     }
 }

@@ -16,16 +16,16 @@ use skerry_proto::types::KeyspaceId;
 
 /// Converts raw or transactional keys between their forms.
 #[derive(Clone, Copy, Debug)]
-pub struct KeyForm {
+pub struct KeyCodec {
     prefix: Option<[u8; 4]>,
     is_encoded: bool,
 }
 
-impl KeyForm {
+impl KeyCodec {
     /// Returns the form of keys in a keyspace, or with `None` in a cluster of API V1.
-    pub fn new(mode: KeyMode, keyspace: Option<KeyspaceId>) -> KeyForm {
+    pub fn new(mode: KeyMode, keyspace: Option<KeyspaceId>) -> KeyCodec {
         let prefix = keyspace.map(|keyspace| keyspace_prefix(mode, keyspace));
-        KeyForm { prefix, is_encoded: prefix.is_some() || mode == KeyMode::Transactional }
+        KeyCodec { prefix, is_encoded: prefix.is_some() || mode == KeyMode::Transactional }
     }
 
     fn prefix(&self) -> &[u8] {
@@ -33,27 +33,27 @@ impl KeyForm {
     }
 
     /// Converts a user key to a wire key.
-    pub fn wire(&self, user: &[u8]) -> Bytes {
+    pub fn to_wire(&self, user: &[u8]) -> Bytes {
         [self.prefix(), user].concat().into()
     }
 
     /// Converts the end of a range. A range without an end stops at the end of the keyspace.
-    pub fn wire_end(&self, user: &[u8]) -> Bytes {
+    pub fn to_wire_end(&self, user: &[u8]) -> Bytes {
         match self.prefix {
             Some(prefix) if user.is_empty() => {
                 (u32::from_be_bytes(prefix) + 1).to_be_bytes().to_vec().into()
             }
-            _ => self.wire(user),
+            _ => self.to_wire(user),
         }
     }
 
     /// Converts a wire key to the key of the application.
-    pub fn user(&self, wire: &[u8]) -> Vec<u8> {
+    pub fn to_user(&self, wire: &[u8]) -> Vec<u8> {
         wire.strip_prefix(self.prefix()).unwrap_or(wire).to_vec()
     }
 
     /// Converts a wire key to a boundary.
-    pub fn boundary<'a>(&self, wire: &'a [u8]) -> Cow<'a, [u8]> {
+    pub fn to_boundary<'a>(&self, wire: &'a [u8]) -> Cow<'a, [u8]> {
         if self.is_encoded { encode_bytes(wire).into() } else { wire.into() }
     }
 
@@ -77,8 +77,8 @@ mod tests {
 
     #[test]
     fn a_keyspace_ends_at_the_whole_prefix_of_the_next() {
-        let form = KeyForm::new(KeyMode::Raw, KeyspaceId::try_from(255).ok());
-        assert_eq!(form.wire_end(b""), b"r\0\x01\0"[..]);
+        let form = KeyCodec::new(KeyMode::Raw, KeyspaceId::try_from(255).ok());
+        assert_eq!(form.to_wire_end(b""), b"r\0\x01\0"[..]);
     }
 
     proptest! {
@@ -90,7 +90,7 @@ mod tests {
         ) {
             let encoded = encode_bytes(&key);
             let boundary = [&encoded[..kept.min(encoded.len())], &tail[..]].concat();
-            let first = KeyForm::new(KeyMode::Transactional, None).first_key_from(&boundary);
+            let first = KeyCodec::new(KeyMode::Transactional, None).first_key_from(&boundary);
             for length in 0..=key.len() {
                 let key = &key[..length];
                 prop_assert_eq!(key >= &first[..], encode_bytes(key) >= boundary);

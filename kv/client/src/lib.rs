@@ -42,7 +42,7 @@
 // | `commit` | Percolator's two phases, one-phase commit and async commit |
 // | `raw`, `transaction` | the operations that applications call |
 // | `delete_range` | deletes a range of transactional keys, for stores |
-// | `bulk` | the calls of backups and restores |
+// | `backup` | the calls of backups and restores |
 // | `watch` | the changes of a range, in order |
 // | `grpc` | the transport for a cluster on the network |
 // | `blocking` | the client for code that is not async |
@@ -50,9 +50,9 @@
 #![warn(missing_docs)]
 
 mod backoff;
+mod backup;
 mod batch;
 pub mod blocking;
-mod bulk;
 mod call;
 mod client;
 mod commit;

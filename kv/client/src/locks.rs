@@ -24,7 +24,7 @@ use crate::error::{Error, Result};
 use crate::transport::BoxFuture;
 
 /// Most locks are about to be committed. Waiting this long is cheaper than a status check, which is a raft write.
-const GRACE: Duration = Duration::from_millis(20);
+const RESOLVE_GRACE_PERIOD: Duration = Duration::from_millis(20);
 
 /// Secondary keys per check. The response repeats the primary key for each, and must not grow too large to be sent.
 const SECONDARIES_MAX: usize = 256;
@@ -52,8 +52,10 @@ impl Resolution<'_> {
     /// Describes the lock for an error message.
     pub(crate) fn describe(&self) -> String {
         match &self.refusal {
-            Some(reason) => format!("{}, and cannot be resolved: {reason}", locked(self.lock)),
-            None => locked(self.lock),
+            Some(reason) => {
+                format!("{}, and cannot be resolved: {reason}", locked_message(self.lock))
+            }
+            None => locked_message(self.lock),
         }
     }
 }
@@ -114,7 +116,9 @@ pub async fn txn_status(
                 // Record the outcome at the primary key, and read it back: the owner may be rolling back right now.
                 decided = async_commit_ts(client, primary).await?;
                 match decided {
-                    Some(commit_ts) => drop(client.commit_primary(commit(lock, commit_ts)).await?),
+                    Some(commit_ts) => {
+                        drop(client.commit_primary(primary_commit_request(lock, commit_ts)).await?)
+                    }
                     None => request.force_sync_commit = true,
                 }
             }
@@ -144,7 +148,7 @@ async fn async_commit_ts(client: &dyn TxnStatusClient, primary: LockInfo) -> Res
         let (count, response) =
             client.check_secondary_locks(primary.lock_version.into(), batch).await?;
         assert!(count > 0, "at least the first key is checked");
-        check(response.error)?;
+        check_key_error(response.error)?;
         if response.locks.len() < count {
             // That key is committed, or the check has just made sure that it never will be.
             return Ok((response.commit_ts != 0).then(|| response.commit_ts.into()));
@@ -159,7 +163,7 @@ async fn async_commit_ts(client: &dyn TxnStatusClient, primary: LockInfo) -> Res
 }
 
 /// Returns the request that commits the primary key of `lock`.
-fn commit(lock: &LockInfo, commit_ts: Ts) -> CommitRequest {
+fn primary_commit_request(lock: &LockInfo, commit_ts: Ts) -> CommitRequest {
     CommitRequest {
         keys: vec![lock.primary_lock.clone()],
         start_version: lock.lock_version,
@@ -170,17 +174,17 @@ fn commit(lock: &LockInfo, commit_ts: Ts) -> CommitRequest {
 
 impl Client {
     /// Resolves the locks of transactions that have ended. Returns one lock of each transaction.
-    pub(crate) fn resolve<'a>(
+    pub(crate) fn resolve_locks<'a>(
         &'a self,
         locks: &'a [LockInfo],
         read_ts: Ts,
     ) -> BoxFuture<'a, Result<Vec<Resolution<'a>>>> {
-        self.resolve_expiring(locks, read_ts, self.transport().dead_before())
+        self.resolve_locks_with_expiry(locks, read_ts, self.transport().txns_expired_before())
     }
 
-    /// Like [`Client::resolve`], and treats the transactions that began before `dead_before` as expired.
+    /// Like [`Client::resolve_locks`], and treats the transactions that began before `txns_expired_before` as expired.
     // Boxed, so that it is compiled once, and not in every crate that awaits it.
-    pub(crate) fn resolve_expiring<'a>(
+    pub(crate) fn resolve_locks_with_expiry<'a>(
         &'a self,
         locks: &'a [LockInfo],
         read_ts: Ts,
@@ -202,12 +206,15 @@ impl Client {
                 let mut refusal = None;
                 match status {
                     TxnStatus::Ended(_) if is_pessimistic(lock) => {
-                        self.unlock(&keys, lock.lock_version, lock.lock_for_update_ts).await?
+                        self.pessimistic_rollback(&keys, lock.lock_version, lock.lock_for_update_ts)
+                            .await?
                     }
                     TxnStatus::Ended(commit_ts) => {
                         // The status is out of date if the lock was resolved meanwhile and its records were collected.
                         // The store then refuses, which is no fault of the caller: it only has to look again.
-                        refusal = self.finish(&keys, lock.lock_version, commit_ts.get()).await?;
+                        refusal = self
+                            .send_resolve_lock(&keys, lock.lock_version, commit_ts.get())
+                            .await?;
                         if refusal.is_some() {
                             status = TxnStatus::Alive;
                         }
@@ -222,28 +229,28 @@ impl Client {
 
     /// Resolves `locks` or pauses, so that the blocked request can be tried again. Returns the start timestamps of the
     /// transactions that a reader may ignore.
-    pub(crate) async fn wait_for(
+    pub(crate) async fn resolve_or_back_off(
         &self,
         locks: &[LockInfo],
         read_ts: Ts,
         backoff: &mut Backoff<'_>,
     ) -> Result<Vec<u64>> {
-        let resolutions = match backoff.elapsed() < GRACE {
+        let resolutions = match backoff.elapsed() < RESOLVE_GRACE_PERIOD {
             true => Vec::new(),
             // Boxed, so that the futures of all reads need no space for this rare step.
-            false => Box::pin(self.resolve(locks, read_ts)).await?,
+            false => Box::pin(self.resolve_locks(locks, read_ts)).await?,
         };
         let alive = resolutions.iter().find(|it| it.status == TxnStatus::Alive);
         if alive.is_some() || resolutions.is_empty() || backoff.time_left().is_zero() {
-            let reason = alive.map_or_else(|| locked(&locks[0]), Resolution::describe);
-            backoff.pause(Error::Busy(reason)).await?;
+            let reason = alive.map_or_else(|| locked_message(&locks[0]), Resolution::describe);
+            backoff.delay(Error::Busy(reason)).await?;
         }
         let pushed = resolutions.iter().filter(|it| it.status == TxnStatus::Pushed);
         Ok(pushed.map(|it| it.lock.lock_version).collect())
     }
 
     /// Releases the pessimistic locks that a transaction took at or before `for_update_ts`.
-    pub(crate) async fn unlock(
+    pub(crate) async fn pessimistic_rollback(
         &self,
         keys: &[Bytes],
         start_version: u64,
@@ -255,12 +262,12 @@ impl Client {
             for_update_ts,
             ..Default::default()
         };
-        let replies = self.call_all(self.txn_keys(), keys, build).await?;
-        check(replies.into_iter().flat_map(|(_, reply)| reply.response.errors).next())
+        let replies = self.call_batches(self.txn_codec(), keys, build).await?;
+        check_key_error(replies.into_iter().flat_map(|(_, reply)| reply.response.errors).next())
     }
 
     /// Commits a transaction's locks, or rolls them back if `commit_version` is 0. Returns a store's refusal.
-    async fn finish(
+    async fn send_resolve_lock(
         &self,
         keys: &[Bytes],
         start_version: u64,
@@ -272,7 +279,7 @@ impl Client {
             commit_version,
             ..Default::default()
         };
-        let replies = self.call_all(self.txn_keys(), keys, build).await?;
+        let replies = self.call_batches(self.txn_codec(), keys, build).await?;
         Ok(replies.into_iter().find_map(|(_, reply)| reply.response.error).map(Error::from))
     }
 }
@@ -282,7 +289,9 @@ impl TxnStatusClient for Client {
         &self,
         request: CheckTxnStatusRequest,
     ) -> BoxFuture<'_, Result<CheckTxnStatusResponse>> {
-        Box::pin(async move { self.call_at(self.txn_keys(), &request.primary_key, &request).await })
+        Box::pin(async move {
+            self.call_for_key(self.txn_codec(), &request.primary_key, &request).await
+        })
     }
 
     fn check_secondary_locks(
@@ -296,28 +305,30 @@ impl TxnStatusClient for Client {
             start_version: start_ts.get(),
         };
         Box::pin(async move {
-            let (checked, reply) = self.call_first(self.txn_keys(), &keys, &build).await?;
+            let (checked, reply) = self.call_first_batch(self.txn_codec(), &keys, &build).await?;
             Ok((checked.len(), reply.response))
         })
     }
 
     fn commit_primary(&self, request: CommitRequest) -> BoxFuture<'_, Result<CommitResponse>> {
-        Box::pin(async move { self.call_at(self.txn_keys(), &request.keys[0], &request).await })
+        Box::pin(
+            async move { self.call_for_key(self.txn_codec(), &request.keys[0], &request).await },
+        )
     }
 }
 
 /// Returns the locks that `errors` name, or the first error of another kind.
-pub(crate) fn locks_in(errors: impl IntoIterator<Item = KeyError>) -> Result<Vec<LockInfo>> {
+pub(crate) fn extract_locks(errors: impl IntoIterator<Item = KeyError>) -> Result<Vec<LockInfo>> {
     errors.into_iter().map(|mut error| error.locked.take().ok_or_else(|| error.into())).collect()
 }
 
 /// Describes a lock for an error message.
-pub(crate) fn locked(lock: &LockInfo) -> String {
+pub(crate) fn locked_message(lock: &LockInfo) -> String {
     let (key, start_ts) = (Redacted(&lock.key), lock.lock_version);
     format!("key \"{key}\" is locked by the transaction that began at {start_ts}")
 }
 
-pub(crate) fn check(error: Option<KeyError>) -> Result<()> {
+pub(crate) fn check_key_error(error: Option<KeyError>) -> Result<()> {
     error.map_or(Ok(()), |error| Err(error.into()))
 }
 

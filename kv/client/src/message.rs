@@ -28,7 +28,7 @@ const STREAMED_BYTES_MAX: usize = 1 << 20;
 
 /// What happens if a request is executed twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Effect {
+pub(crate) enum RetrySafety {
     /// Nothing that the caller could notice.
     Harmless,
     /// The store recognizes the second copy by its transaction.
@@ -40,9 +40,9 @@ pub(crate) enum Effect {
 }
 
 /// A request with the type of its response.
-pub(crate) trait Call: Into<Request> + Send {
+pub(crate) trait StoreRequest: Into<Request> + Send {
     type Response: TryFrom<Response, Error = Error> + Send;
-    const EFFECT: Effect;
+    const EFFECT: RetrySafety;
 }
 
 pub(crate) fn with_headers<T>(message: T, headers: &MetadataMap) -> tonic::Request<T> {
@@ -80,9 +80,9 @@ macro_rules! messages {
                 }
             }
 
-            pub(crate) fn effect(&self) -> Effect {
+            pub(crate) fn effect(&self) -> RetrySafety {
                 match self {
-                    $(Request::$name(_) => Effect::$effect,)*
+                    $(Request::$name(_) => RetrySafety::$effect,)*
                 }
             }
 
@@ -145,9 +145,9 @@ macro_rules! messages {
         }
 
         $(
-            impl Call for $request {
+            impl StoreRequest for $request {
                 type Response = $response;
-                const EFFECT: Effect = Effect::$effect;
+                const EFFECT: RetrySafety = RetrySafety::$effect;
             }
 
             impl From<$request> for Request {

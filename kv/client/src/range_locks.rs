@@ -22,10 +22,10 @@ use skerry_proto::region::is_before_end;
 use skerry_proto::types::Ts;
 use skerry_proto::watchpb::{Cursor, LocksRequest, LocksResponse, Subject};
 
-use crate::call::Target;
+use crate::call::RegionTarget;
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::locks::{TxnStatus, check, locked, txn_status};
+use crate::locks::{TxnStatus, check_key_error, locked_message, txn_status};
 use crate::planted::planted;
 
 /// A continuous backup lags by up to twice this time, which stays below the minute at which that is a fault.
@@ -50,8 +50,8 @@ pub(crate) enum OnBlocking {
 /// The state of the three steps.
 struct RangeResolver<'a> {
     client: &'a Client,
-    wanted_ts: Ts,
-    /// Lowered for each lock that may still commit at or below `wanted_ts`.
+    target_ts: Ts,
+    /// Lowered for each lock that may still commit at or below `target_ts`.
     resolved_ts: Ts,
     /// One lock of each transaction, by start timestamp and primary key. Any client can use another's start timestamp.
     blocking: BTreeMap<(u64, Bytes), LockInfo>,
@@ -66,7 +66,7 @@ impl<'a> RangeResolver<'a> {
     fn new(client: &'a Client, ts: Ts) -> RangeResolver<'a> {
         RangeResolver {
             client,
-            wanted_ts: ts,
+            target_ts: ts,
             resolved_ts: ts,
             blocking: BTreeMap::new(),
             blocking_bytes: 0,
@@ -84,11 +84,11 @@ impl<'a> RangeResolver<'a> {
         let mut request = range.clone();
         let mut is_blocked = false;
         loop {
-            let page = self.client.locks_page(&request).await?;
+            let page = self.client.fetch_locks_page(&request).await?;
             let mut has_ended = false;
             let mut resolutions = Vec::new();
             if !page.locks.is_empty() {
-                resolutions = self.client.resolve(&page.locks, self.wanted_ts).await?;
+                resolutions = self.client.resolve_locks(&page.locks, self.target_ts).await?;
             }
             for resolution in resolutions {
                 let lock = resolution.lock;
@@ -153,13 +153,13 @@ impl<'a> RangeResolver<'a> {
             let now = client.timestamp().await?;
             for (transaction, lock) in std::mem::take(&mut self.blocking) {
                 // It may have ended, or its primary lock may have arrived and can be pushed.
-                if txn_status(client, &lock, self.wanted_ts, now).await? != TxnStatus::Alive {
+                if txn_status(client, &lock, self.target_ts, now).await? != TxnStatus::Alive {
                     continue;
                 }
                 if client.transport().now() < deadline {
                     self.blocking.insert(transaction, lock);
                 } else if txn_status(client, &lock, Ts::ZERO, Ts::MAX).await? == TxnStatus::Alive {
-                    return Err(Error::Busy(locked(&lock)));
+                    return Err(Error::Busy(locked_message(&lock)));
                 }
             }
         }
@@ -186,7 +186,7 @@ impl<'a> RangeResolver<'a> {
 impl Client {
     /// Resolves the locks in the first region of a watch's range. Returns a range with a position, and a timestamp:
     /// the log up to that position has all commits of the range up to that timestamp.
-    pub(crate) async fn resolve_region(
+    pub(crate) async fn resolve_region_locks(
         &self,
         request: LocksRequest,
         on_blocking: OnBlocking,
@@ -197,21 +197,23 @@ impl Client {
 
         if resolver.needs_new_position {
             let request = LocksRequest { end: cursor.end, ts: 0, ..request };
-            cursor = self.locks_page(&request).await?.cursor.unwrap_or_default();
+            cursor = self.fetch_locks_page(&request).await?.cursor.unwrap_or_default();
         }
         Ok((cursor, resolver.resolved_ts))
     }
 
     /// Resolves the locks of all regions for a backup at `ts`. Returns the timestamp up to which every commit has all
     /// its records, so that a read may ignore locks.
-    pub(crate) async fn resolve_cluster(&self, ts: Ts) -> Result<Ts> {
+    pub(crate) async fn resolve_cluster_locks(&self, ts: Ts) -> Result<Ts> {
         let subject = Some(Subject { space: Space::Transactional.into(), ..Default::default() });
         let mut rest = LocksRequest { subject, ts: ts.get(), is_paged: true, ..Default::default() };
         let mut resolver = RangeResolver::new(self, ts);
         loop {
             // This read raises the leader's `max_ts`. For a watch, the store's resolved timestamp has done that.
             let read = ScanLockRequest { max_version: ts.get(), limit: 1, ..Default::default() };
-            check(self.call(Target::At(&rest.start), |_| read.clone()).await?.response.error)?;
+            check_key_error(
+                self.call(RegionTarget::At(&rest.start), |_| read.clone()).await?.response.error,
+            )?;
 
             rest.start = resolver.scan_region(&rest, OnBlocking::WaitAndAbort).await?.end;
             if rest.start.is_empty() {
@@ -222,9 +224,10 @@ impl Client {
         Ok(resolver.resolved_ts)
     }
 
-    async fn locks_page(&self, request: &LocksRequest) -> Result<LocksResponse> {
-        let mut page = self.call(Target::At(&request.start), |_| request.clone()).await?.response;
-        check(page.error.take())?;
+    async fn fetch_locks_page(&self, request: &LocksRequest) -> Result<LocksResponse> {
+        let mut page =
+            self.call(RegionTarget::At(&request.start), |_| request.clone()).await?.response;
+        check_key_error(page.error.take())?;
         Ok(page)
     }
 
@@ -235,8 +238,8 @@ impl Client {
         start: Bytes,
         end: Bytes,
     ) -> Result<(Vec<LockInfo>, Option<Bytes>)> {
-        let form = self.txn_keys();
-        let boundary = form.boundary(&start).into_owned();
+        let form = self.txn_codec();
+        let boundary = form.to_boundary(&start).into_owned();
         let mut request = ScanLockRequest {
             max_version: Ts::MAX.get(),
             start_key: start,
@@ -245,8 +248,10 @@ impl Client {
             ..Default::default()
         };
         let reply = loop {
-            let reply = self.call(Target::At(&boundary), |_| request.clone()).await;
-            match reply.and_then(|mut reply| check(reply.response.error.take()).map(|()| reply)) {
+            let reply = self.call(RegionTarget::At(&boundary), |_| request.clone()).await;
+            match reply
+                .and_then(|mut reply| check_key_error(reply.response.error.take()).map(|()| reply))
+            {
                 // A store refuses a response that would be too large.
                 Err(Error::Invalid(_)) if request.limit > 1 => {
                     request.limit = request.limit.div_ceil(8)
@@ -264,8 +269,8 @@ impl Client {
             locks.retain(|lock| lock.key != last);
             let request =
                 ScanLockRequest { start_key: last, end_key: next.clone(), limit: 0, ..request };
-            let holders = self.call_at(form, &request.start_key, &request).await?;
-            check(holders.error)?;
+            let holders = self.call_for_key(form, &request.start_key, &request).await?;
+            check_key_error(holders.error)?;
             locks.extend(holders.locks);
         }
         let has_more = !next.is_empty() && is_before_end(&next, &end);
@@ -277,7 +282,7 @@ impl Client {
     #[doc(hidden)]
     pub async fn abort_locks(&self, locks: &[LockInfo]) -> Result<Option<Ts>> {
         let mut committed = None;
-        for resolution in self.resolve_expiring(locks, Ts::ZERO, Ts::MAX).await? {
+        for resolution in self.resolve_locks_with_expiry(locks, Ts::ZERO, Ts::MAX).await? {
             match resolution.status {
                 TxnStatus::Ended(Ts::ZERO) => {}
                 TxnStatus::Ended(commit_ts) => committed = Some(commit_ts),

@@ -9,7 +9,7 @@ use skerry_proto::kvrpcpb::*;
 use crate::batch::sorted_keys;
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::scan::{self, Cursor, Pages, Pair, Scan};
+use crate::scan::{self, PageSource, Pair, Scan, ScanCursor};
 
 /// The result of [`Client::compare_and_swap`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,10 +23,10 @@ pub enum Swapped {
 impl Client {
     /// Returns the value of a raw key.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
-        let key = self.raw_keys().wire(key.as_ref());
+        let key = self.raw_codec().to_wire(key.as_ref());
         let request = RawGetRequest { context: self.read_context(), key, ..Default::default() };
-        let response = self.call_at(self.raw_keys(), &request.key, &request).await?;
-        check(response.error)?;
+        let response = self.call_for_key(self.raw_codec(), &request.key, &request).await?;
+        check_raw_error(response.error)?;
         Ok((!response.not_found).then(|| response.value.into()))
     }
 
@@ -35,13 +35,13 @@ impl Client {
         &self,
         keys: impl IntoIterator<Item: AsRef<[u8]>>,
     ) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
-        let keys = sorted_keys(self.raw_keys(), keys);
+        let keys = sorted_keys(self.raw_codec(), keys);
         let build = |keys: &[Bytes]| RawBatchGetRequest {
             context: self.read_context(),
             keys: keys.to_vec(),
             ..Default::default()
         };
-        let replies = self.call_all(self.raw_keys(), &keys, build).await?;
+        let replies = self.call_batches(self.raw_codec(), &keys, build).await?;
         let pairs = replies.into_iter().flat_map(|(_, reply)| reply.response.pairs);
         pairs.map(|pair| self.raw_pair(pair)).collect()
     }
@@ -59,13 +59,13 @@ impl Client {
         ttl_seconds: u64,
     ) -> Result<()> {
         let request = RawPutRequest {
-            key: self.raw_keys().wire(key.as_ref()),
+            key: self.raw_codec().to_wire(key.as_ref()),
             value: value.into().into(),
             ttl: ttl_seconds,
             for_cas: self.options.atomic_raw_writes,
             ..Default::default()
         };
-        check(self.call_at(self.raw_keys(), &request.key, &request).await?.error)
+        check_raw_error(self.call_for_key(self.raw_codec(), &request.key, &request).await?.error)
     }
 
     /// Sets many raw keys. Not atomic: after an error, some of them may be set.
@@ -73,10 +73,10 @@ impl Client {
         &self,
         pairs: impl IntoIterator<Item = (impl AsRef<[u8]>, impl Into<Vec<u8>>)>,
     ) -> Result<()> {
-        let (form, for_cas) = (self.raw_keys(), self.options.atomic_raw_writes);
+        let (form, for_cas) = (self.raw_codec(), self.options.atomic_raw_writes);
         let sorted: BTreeMap<Bytes, Bytes> = pairs
             .into_iter()
-            .map(|(key, value)| (form.wire(key.as_ref()), value.into().into()))
+            .map(|(key, value)| (form.to_wire(key.as_ref()), value.into().into()))
             .collect();
         let pairs: Vec<KvPair> = sorted
             .into_iter()
@@ -87,16 +87,16 @@ impl Client {
             for_cas,
             ..Default::default()
         };
-        let replies = self.call_all(form, &pairs, build).await?;
-        replies.into_iter().try_for_each(|(_, reply)| check(reply.response.error))
+        let replies = self.call_batches(form, &pairs, build).await?;
+        replies.into_iter().try_for_each(|(_, reply)| check_raw_error(reply.response.error))
     }
 
     /// Returns the seconds until a raw key expires: 0 if it never does, `None` if it does not exist.
     pub async fn ttl(&self, key: impl AsRef<[u8]>) -> Result<Option<u64>> {
-        let key = self.raw_keys().wire(key.as_ref());
+        let key = self.raw_codec().to_wire(key.as_ref());
         let request = RawGetKeyTtlRequest { key, ..Default::default() };
-        let response = self.call_at(self.raw_keys(), &request.key, &request).await?;
-        check(response.error)?;
+        let response = self.call_for_key(self.raw_codec(), &request.key, &request).await?;
+        check_raw_error(response.error)?;
         Ok((!response.not_found).then_some(response.ttl))
     }
 
@@ -112,15 +112,15 @@ impl Client {
         family: &str,
         keys: impl IntoIterator<Item: AsRef<[u8]>>,
     ) -> Result<()> {
-        let (keys, for_cas) = (sorted_keys(self.raw_keys(), keys), self.options.atomic_raw_writes);
+        let (keys, for_cas) = (sorted_keys(self.raw_codec(), keys), self.options.atomic_raw_writes);
         let build = |keys: &[Bytes]| RawBatchDeleteRequest {
             cf: family.to_string(),
             keys: keys.to_vec(),
             for_cas,
             ..Default::default()
         };
-        let replies = self.call_all(self.raw_keys(), &keys, build).await?;
-        replies.into_iter().try_for_each(|(_, reply)| check(reply.response.error))
+        let replies = self.call_batches(self.raw_codec(), &keys, build).await?;
+        replies.into_iter().try_for_each(|(_, reply)| check_raw_error(reply.response.error))
     }
 
     /// Deletes the raw keys from `start` up to but not including `end`, one region after the other. An empty `end` is
@@ -136,7 +136,7 @@ impl Client {
     /// Like [`Client::delete_range`], in a column family.
     #[doc(hidden)]
     pub async fn delete_range_in(&self, family: &str, range: &Scan) -> Result<usize> {
-        let (mut cursor, mut regions) = (Cursor::new(self.raw_keys(), range), 0);
+        let (mut cursor, mut regions) = (ScanCursor::new(self.raw_codec(), range), 0);
         while !cursor.is_done {
             let (start_key, end_key) = cursor.request_keys();
             let request = RawDeleteRangeRequest {
@@ -146,7 +146,7 @@ impl Client {
                 ..Default::default()
             };
             let reply = self.call(cursor.target(), |_| request.clone()).await?;
-            check(reply.response.error)?;
+            check_raw_error(reply.response.error)?;
             cursor.advance(&reply.region, &[]);
             regions += 1;
         }
@@ -191,7 +191,7 @@ impl Client {
         new: Option<&[u8]>,
     ) -> RawCasRequest {
         RawCasRequest {
-            key: self.raw_keys().wire(key),
+            key: self.raw_codec().to_wire(key),
             previous_not_exist: expected.is_none(),
             previous_value: Bytes::copy_from_slice(expected.unwrap_or_default()),
             delete: new.is_none(),
@@ -201,8 +201,8 @@ impl Client {
     }
 
     async fn swap(&self, request: RawCasRequest) -> Result<Swapped> {
-        let response = self.call_at(self.raw_keys(), &request.key, &request).await?;
-        check(response.error)?;
+        let response = self.call_for_key(self.raw_codec(), &request.key, &request).await?;
+        check_raw_error(response.error)?;
         let found = (!response.previous_not_exist).then(|| response.previous_value.into());
         Ok(if response.succeed { Swapped::Yes } else { Swapped::No(found) })
     }
@@ -229,7 +229,7 @@ impl Client {
 
     /// Streams raw pairs. This is no snapshot: it may or may not include concurrent writes.
     pub fn stream(&self, scan: &Scan) -> BoxStream<'_, Result<Pair>> {
-        scan::stream(self, self.raw_keys(), scan)
+        scan::stream(self, self.raw_codec(), scan)
     }
 
     async fn replace_existing(&self, key: &[u8], new: Option<&[u8]>) -> Result<bool> {
@@ -250,14 +250,14 @@ impl Client {
     fn raw_pair(&self, pair: KvPair) -> Result<Pair> {
         match pair.error {
             Some(error) => Err((*error).into()),
-            None => Ok((self.raw_keys().user(&pair.key), pair.value.into())),
+            None => Ok((self.raw_codec().to_user(&pair.key), pair.value.into())),
         }
     }
 }
 
-impl Pages for Client {
-    async fn page(&self, cursor: &mut Cursor) -> Result<Vec<Pair>> {
-        self.page_in("", cursor).await
+impl PageSource for Client {
+    async fn next_page(&self, cursor: &mut ScanCursor) -> Result<Vec<Pair>> {
+        self.next_raw_page("", cursor).await
     }
 }
 
@@ -265,21 +265,21 @@ impl Client {
     /// Whether a column family has any raw key from `start` up to but not including `end`.
     pub async fn has_keys_in(&self, family: &str, start: &[u8], end: &[u8]) -> Result<bool> {
         let first_key = Scan { limit: Some(1), keys_only: true, ..Scan::range(start, end) };
-        let mut cursor = Cursor::new(self.raw_keys(), &first_key);
+        let mut cursor = ScanCursor::new(self.raw_codec(), &first_key);
         while !cursor.is_done {
-            if !self.page_in(family, &mut cursor).await?.is_empty() {
+            if !self.next_raw_page(family, &mut cursor).await?.is_empty() {
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
-    async fn page_in(&self, family: &str, cursor: &mut Cursor) -> Result<Vec<Pair>> {
+    async fn next_raw_page(&self, family: &str, cursor: &mut ScanCursor) -> Result<Vec<Pair>> {
         let (start_key, end_key) = cursor.request_keys();
         let request = RawScanRequest {
             start_key,
             end_key,
-            limit: cursor.page as u32,
+            limit: cursor.page_size as u32,
             reverse: cursor.reverse,
             key_only: cursor.keys_only,
             cf: family.to_string(),
@@ -296,6 +296,6 @@ impl Client {
 }
 
 /// Raw responses carry their error as text, which is empty on success.
-pub(crate) fn check(error: String) -> Result<()> {
+pub(crate) fn check_raw_error(error: String) -> Result<()> {
     if error.is_empty() { Ok(()) } else { Err(Error::Invalid(error)) }
 }

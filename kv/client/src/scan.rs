@@ -9,12 +9,12 @@ use skerry_proto::kvrpcpb::KvPair;
 use skerry_proto::metapb::Region;
 use skerry_proto::region::{compare_ends, is_before_end};
 
-use crate::call::Target;
+use crate::call::RegionTarget;
 use crate::error::{Error, Result};
-use crate::keys::KeyForm;
+use crate::keys::KeyCodec;
 
 /// Pairs that one request asks for.
-const PAGE_MAX: usize = 1_024;
+const PAGE_PAIRS_MAX: usize = 1_024;
 
 /// A key and its value.
 pub type Pair = (Vec<u8>, Vec<u8>);
@@ -48,35 +48,39 @@ impl Scan {
 
 /// The part of a scan that is still to be read.
 #[derive(Clone)]
-pub(crate) struct Cursor {
-    form: KeyForm,
+pub(crate) struct ScanCursor {
+    codec: KeyCodec,
     /// Wire keys.
     start: Bytes,
     end: Bytes,
     /// Where the next page is, as a boundary.
     position: Vec<u8>,
-    pub(crate) page: usize,
+    pub(crate) page_size: usize,
     pub(crate) reverse: bool,
     pub(crate) keys_only: bool,
     pub(crate) is_done: bool,
 }
 
-impl Cursor {
-    pub(crate) fn new(form: KeyForm, scan: &Scan) -> Cursor {
-        let (start, end) = (form.wire(&scan.start), form.wire_end(&scan.end));
+impl ScanCursor {
+    pub(crate) fn new(codec: KeyCodec, scan: &Scan) -> ScanCursor {
+        let (start, end) = (codec.to_wire(&scan.start), codec.to_wire_end(&scan.end));
         let position = match scan.reverse {
             true if end.is_empty() => Vec::new(),
-            true => form.boundary(&end).into_owned(),
-            false => form.boundary(&start).into_owned(),
+            true => codec.to_boundary(&end).into_owned(),
+            false => codec.to_boundary(&start).into_owned(),
         };
-        let page = scan.limit.unwrap_or(PAGE_MAX).min(PAGE_MAX);
+        let page_size = scan.limit.unwrap_or(PAGE_PAIRS_MAX).min(PAGE_PAIRS_MAX);
         let (reverse, keys_only, is_done) =
             (scan.reverse, scan.keys_only, !is_before_end(&start, &end));
-        Cursor { form, start, end, position, page, reverse, keys_only, is_done }
+        ScanCursor { codec, start, end, position, page_size, reverse, keys_only, is_done }
     }
 
-    pub(crate) fn target(&self) -> Target<'_> {
-        if self.reverse { Target::Below(&self.position) } else { Target::At(&self.position) }
+    pub(crate) fn target(&self) -> RegionTarget<'_> {
+        if self.reverse {
+            RegionTarget::Below(&self.position)
+        } else {
+            RegionTarget::At(&self.position)
+        }
     }
 
     /// Returns `start_key` and `end_key` for the next request. The protocol swaps them in a reverse scan.
@@ -92,22 +96,22 @@ impl Cursor {
         page: &[KvPair],
     ) -> (Bound<Bytes>, Bound<Bytes>) {
         // After a full page the region may have more. After a short one, go on in its neighbour.
-        let last = page.last().filter(|_| page.len() >= self.page).map(|pair| &pair.key);
+        let last = page.last().filter(|_| page.len() >= self.page_size).map(|pair| &pair.key);
         let (mut low, mut high) = (self.start.clone(), self.end.clone());
         if self.reverse {
-            self.position =
-                last.map_or(region.start_key.to_vec(), |key| self.form.boundary(key).into_owned());
-            low = self.form.first_key_from(&self.position).max(low);
+            self.position = last
+                .map_or(region.start_key.to_vec(), |key| self.codec.to_boundary(key).into_owned());
+            low = self.codec.first_key_from(&self.position).max(low);
             self.is_done = low == self.start;
             self.end = low.clone();
         } else {
             let next = match last {
                 Some(key) => [key, &[0][..]].concat().into(),
-                None => self.form.first_key_from(&region.end_key),
+                None => self.codec.first_key_from(&region.end_key),
             };
             high = std::cmp::min_by(next, high, |one, other| compare_ends(one, other));
             self.is_done = high == self.end;
-            self.position = self.form.boundary(&high).into_owned();
+            self.position = self.codec.to_boundary(&high).into_owned();
             self.start = high.clone();
         }
         (Included(low), if high.is_empty() { Unbounded } else { Excluded(high) })
@@ -115,22 +119,24 @@ impl Cursor {
 }
 
 /// Reads pages, of raw pairs or of a transaction's snapshot.
-pub(crate) trait Pages: Sync {
+pub(crate) trait PageSource: Sync {
     /// Reads the next page and advances the cursor.
-    fn page(&self, cursor: &mut Cursor) -> impl Future<Output = Result<Vec<Pair>>> + Send;
+    fn next_page(&self, cursor: &mut ScanCursor) -> impl Future<Output = Result<Vec<Pair>>> + Send;
 }
 
 /// Returns the pairs of a scan, fetching each page when it is needed.
 pub(crate) fn stream<'a>(
-    source: &'a impl Pages,
-    form: KeyForm,
+    source: &'a impl PageSource,
+    form: KeyCodec,
     scan: &Scan,
 ) -> BoxStream<'a, Result<Pair>> {
-    let pages = stream::try_unfold(Cursor::new(form, scan), move |mut cursor| async move {
+    let pages = stream::try_unfold(ScanCursor::new(form, scan), move |mut cursor| async move {
         while !cursor.is_done {
-            match source.page(&mut cursor).await {
+            match source.next_page(&mut cursor).await {
                 // A store refuses a response that would be too large. Any other refusal comes again with one pair.
-                Err(Error::Invalid(_)) if cursor.page > 1 => cursor.page = cursor.page.div_ceil(8),
+                Err(Error::Invalid(_)) if cursor.page_size > 1 => {
+                    cursor.page_size = cursor.page_size.div_ceil(8)
+                }
                 page => return Ok(Some((stream::iter(page?).map(Ok), cursor))),
             }
         }

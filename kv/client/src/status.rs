@@ -1,13 +1,13 @@
 //! Turns the status of a failed gRPC call into an error or a text. Used by `message` and `grpc`.
 
-use skerry_security::NEEDS_TLS;
+use skerry_security::TLS_REQUIRED;
 use tonic::{Code, Status};
 
 use crate::error::Error;
 
 /// Converts the status of a failed call. In doubt, the request may have been executed.
 pub(crate) fn status_error(status: &Status) -> Error {
-    let reason = describe(status);
+    let reason = describe_status(status);
     match status.code() {
         _ if causes(status).any(|cause| cause.is::<tonic::ConnectError>()) => Error::Busy(reason),
         Code::InvalidArgument | Code::OutOfRange | Code::Unimplemented | Code::PermissionDenied => {
@@ -24,10 +24,10 @@ pub(crate) fn status_error(status: &Status) -> Error {
 }
 
 /// Describes a status with its causes: *transport error* alone says nothing.
-pub fn describe(status: &Status) -> String {
+pub fn describe_status(status: &Status) -> String {
     // A port that needs TLS says so in a GOAWAY frame, which four layers wrap in words of their own.
-    if causes(status).any(|cause| cause.to_string().contains(NEEDS_TLS)) {
-        return NEEDS_TLS.to_string();
+    if causes(status).any(|cause| cause.to_string().contains(TLS_REQUIRED)) {
+        return TLS_REQUIRED.to_string();
     }
     let reasons = causes(status).map(ToString::to_string);
     reasons.fold(status.message().to_string(), |text, reason| match text.contains(&reason) {

@@ -127,8 +127,8 @@ fn scripted(responses: impl IntoIterator<Item = Result<Response>>) -> (Client, A
     let script = Arc::new(Script::default());
     script.state().responses.extend(responses);
     let client = Client::new(script.clone(), None);
-    client.regions().insert(Route::new(region(1, "", "m"), None));
-    client.regions().insert(Route::new(region(1, "m", ""), None));
+    client.region_cache().insert(Route::new(region(1, "", "m"), None));
+    client.region_cache().insert(Route::new(region(1, "m", ""), None));
     (client, script)
 }
 
@@ -379,7 +379,7 @@ fn a_refused_resolution_is_no_error_of_the_blocked_transaction() {
         let responses =
             [Response::Status(Box::default()), Response::Resolve(refusal.clone().into())];
         *script.state() = State { now, responses: responses.map(Ok).into(), ..State::default() };
-        let result = block_on(client.wait_for(&locks, Ts::ZERO, &mut backoff));
+        let result = block_on(client.resolve_or_back_off(&locks, Ts::ZERO, &mut backoff));
         assert_eq!(script.steps(), ["kv_check_txn_status", "kv_resolve_lock"]);
         result
     };
@@ -429,7 +429,7 @@ fn resolve_region(
 ) -> (u64, u64, Vec<u64>) {
     let (client, script) = scripted(responses);
     let request = LocksRequest { ts: 100, is_paged: true, ..Default::default() };
-    let (cursor, ts) = block_on(client.resolve_region(request, on_blocking)).unwrap();
+    let (cursor, ts) = block_on(client.resolve_region_locks(request, on_blocking)).unwrap();
 
     let state = script.state();
     let aborted = Vec::from_iter(state.sent.iter().filter_map(|(_, request)| match request {

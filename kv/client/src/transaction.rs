@@ -15,19 +15,19 @@ use skerry_proto::types::Ts;
 use crate::backoff::Backoff;
 use crate::batch::sorted_keys;
 use crate::client::Client;
-use crate::commit::{Committer, Entry, LockOwner};
+use crate::commit::{BufferEntry, Committer, LockOwner};
 use crate::error::{Error, Result};
-use crate::locks::locks_in;
+use crate::locks::extract_locks;
 use crate::message::REQUEST_SOURCE;
-use crate::scan::{self, Cursor, Pages, Pair, Scan};
+use crate::scan::{self, PageSource, Pair, Scan, ScanCursor};
 
 /// A transaction with snapshot isolation. Dropping it rolls it back.
 pub struct Transaction {
     owner: LockOwner,
     /// The keys that it has written, locked or watched, by wire key.
-    buffer: BTreeMap<Bytes, Entry>,
+    buffer: BTreeMap<Bytes, BufferEntry>,
     /// Transactions that can commit only above this snapshot, so that reads ignore their locks.
-    pushed: Mutex<Vec<u64>>,
+    pushed_txns: Mutex<Vec<u64>>,
     /// Stops the task that keeps its locks alive. Set by the first lock.
     heartbeat: Option<AbortHandle>,
     /// Why a lock request failed. That lock may or may not be held, so the transaction can only roll back.
@@ -41,7 +41,7 @@ impl Client {
         Ok(Transaction {
             owner,
             buffer: BTreeMap::new(),
-            pushed: Mutex::default(),
+            pushed_txns: Mutex::default(),
             heartbeat: None,
             failure: None,
         })
@@ -57,7 +57,7 @@ impl Client {
         loop {
             let mut txn = self.begin().await?;
             let result = work(&mut txn).await;
-            if txn.conclude(self, result.is_ok(), &mut backoff).await? {
+            if txn.finish_attempt(self, result.is_ok(), &mut backoff).await? {
                 return result;
             }
         }
@@ -80,13 +80,13 @@ impl Transaction {
         &self,
         keys: impl IntoIterator<Item: AsRef<[u8]>>,
     ) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
-        self.read(sorted_keys(self.owner.client.txn_keys(), keys)).await
+        self.read(sorted_keys(self.owner.client.txn_codec(), keys)).await
     }
 
     /// Locks a key until the transaction ends, waiting for its present holder. Returns its *latest* value, which later
     /// reads of this transaction also see. A key that the transaction has already written stays optimistic.
     pub async fn get_for_update(&mut self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
-        let key = self.owner.client.txn_keys().wire(key.as_ref());
+        let key = self.owner.client.txn_codec().to_wire(key.as_ref());
         self.check_usable()?;
         if !self.buffer.contains_key(&key) {
             // Set in advance, in case the caller drops this future.
@@ -103,8 +103,9 @@ impl Transaction {
     #[doc(hidden)]
     pub async fn get_and_watch(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         let value = self.get(key).await?;
-        let read = || Entry { value: value.clone().map(Bytes::from), ..Entry::default() };
-        self.buffer.entry(self.owner.client.txn_keys().wire(key)).or_insert_with(read);
+        let read =
+            || BufferEntry { value: value.clone().map(Bytes::from), ..BufferEntry::default() };
+        self.buffer.entry(self.owner.client.txn_codec().to_wire(key)).or_insert_with(read);
         Ok(value)
     }
 
@@ -120,7 +121,7 @@ impl Transaction {
 
     /// Streams the pairs of the snapshot, with the transaction's own writes.
     pub fn stream(&self, scan: &Scan) -> BoxStream<'_, Result<Pair>> {
-        scan::stream(self, self.owner.client.txn_keys(), scan)
+        scan::stream(self, self.owner.client.txn_codec(), scan)
     }
 
     /// Sets the value of a key.
@@ -159,12 +160,12 @@ impl Transaction {
 
     /// Discards all writes and releases all locks. A lock that cannot be reached expires after a few seconds.
     pub async fn rollback(mut self) {
-        let (client, release) = (self.owner.client.clone(), self.release());
-        client.clean_up(release.boxed()).await;
+        let (client, release) = (self.owner.client.clone(), self.release_locks());
+        client.run_cleanup(release.boxed()).await;
     }
 
     /// Ends one run of [`Client::transaction`]. Returns `false` if the work should run again.
-    pub(crate) async fn conclude<'a>(
+    pub(crate) async fn finish_attempt<'a>(
         self,
         client: &'a Client,
         has_succeeded: bool,
@@ -179,7 +180,7 @@ impl Transaction {
             // The timeout counts from the first failure, however long the work takes.
             Err(error) if error.is_retryable() => backoff
                 .get_or_insert_with(|| Backoff::new(client))
-                .pause(error)
+                .delay(error)
                 .await
                 .map(|()| false),
             result => result.map(|()| true),
@@ -191,7 +192,7 @@ impl Transaction {
     }
 
     fn read_context(&self) -> Option<Context> {
-        let resolved_locks = self.pushed.lock().expect("no holder panics").clone();
+        let resolved_locks = self.pushed_txns.lock().expect("no holder panics").clone();
         Some(Context {
             resolved_locks,
             request_source: REQUEST_SOURCE.into(),
@@ -200,22 +201,26 @@ impl Transaction {
     }
 
     /// Deals with the locks that blocked a read, so that it can be tried again.
-    async fn pass(&self, locks: &[LockInfo], backoff: &mut Backoff<'_>) -> Result<()> {
-        let pushed = self.owner.client.wait_for(locks, self.start_ts(), backoff).await?;
-        self.pushed.lock().expect("no holder panics").extend(pushed);
+    async fn resolve_read_locks(
+        &self,
+        locks: &[LockInfo],
+        backoff: &mut Backoff<'_>,
+    ) -> Result<()> {
+        let pushed = self.owner.client.resolve_or_back_off(locks, self.start_ts(), backoff).await?;
+        self.pushed_txns.lock().expect("no holder panics").extend(pushed);
         Ok(())
     }
 
     fn write(&mut self, key: &[u8], value: Option<Bytes>) -> Result<()> {
         self.check_usable()?;
-        let entry = self.buffer.entry(self.owner.client.txn_keys().wire(key)).or_default();
+        let entry = self.buffer.entry(self.owner.client.txn_codec().to_wire(key)).or_default();
         (entry.value, entry.is_written) = (value, true);
         Ok(())
     }
 
     async fn read(&self, keys: Vec<Bytes>) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
         self.check_usable()?;
-        let (client, form) = (&self.owner.client, self.owner.client.txn_keys());
+        let (client, form) = (&self.owner.client, self.owner.client.txn_codec());
         let (own, mut keys): (Vec<_>, Vec<_>) =
             keys.into_iter().partition(|key| self.buffer.contains_key(key));
         let mut found = BTreeMap::new();
@@ -229,7 +234,7 @@ impl Transaction {
                 ..Default::default()
             };
             let (mut blocked, mut locks) = (Vec::new(), Vec::new());
-            for (batch, reply) in client.call_all(form, &keys, build).await? {
+            for (batch, reply) in client.call_batches(form, &keys, build).await? {
                 let BatchGetResponse { mut pairs, error, .. } = reply.response;
                 let met = take_locks(error, &mut pairs)?;
                 match met.is_empty() {
@@ -241,19 +246,19 @@ impl Transaction {
             if locks.is_empty() {
                 return Ok(found);
             }
-            self.pass(&locks, &mut backoff).await?;
+            self.resolve_read_locks(&locks, &mut backoff).await?;
             keys = blocked;
             keys.sort();
         }
     }
 
     fn user_pair(&self, pair: KvPair) -> Pair {
-        (self.owner.client.txn_keys().user(&pair.key), pair.value.into())
+        (self.owner.client.txn_codec().to_user(&pair.key), pair.value.into())
     }
 
     /// Applies the buffered entry of `key` to pairs from the snapshot.
     fn overlay(&self, pairs: &mut BTreeMap<Vec<u8>, Vec<u8>>, key: &Bytes) {
-        let user = self.owner.client.txn_keys().user(key);
+        let user = self.owner.client.txn_codec().to_user(key);
         match &self.buffer[key].value {
             Some(value) => pairs.insert(user, value.to_vec()),
             None => pairs.remove(&user),
@@ -270,22 +275,24 @@ impl Transaction {
             self.heartbeat = Some(handle);
         }
         // Buffered first, so that a rollback also releases a lock whose response was lost.
-        let entry =
-            self.buffer.entry(key.clone()).or_insert(Entry { is_locked: true, ..Entry::default() });
+        let entry = self
+            .buffer
+            .entry(key.clone())
+            .or_insert(BufferEntry { is_locked: true, ..BufferEntry::default() });
         let mut backoff = Backoff::new(&client);
         loop {
             // The store must stop waiting, and name the holder, before this attempt times out.
-            let request = self.owner.lock_request(key, backoff.attempt_time() / 2);
-            let mut response = client.call_at(client.txn_keys(), key, &request).await?;
+            let request = self.owner.lock_request(key, backoff.attempt_timeout() / 2);
+            let mut response = client.call_for_key(client.txn_codec(), key, &request).await?;
             match response.errors.pop() {
                 None => {
                     let no_result =
                         || Error::Invalid("the store does not support fair locks".to_string());
                     let result = response.results.pop().ok_or_else(no_result)?;
                     entry.value = result.existence.then_some(result.value);
-                    entry.locked_at =
+                    entry.for_update_ts =
                         self.owner.for_update_ts.max(result.locked_with_conflict_ts.into());
-                    self.owner.for_update_ts = entry.locked_at;
+                    self.owner.for_update_ts = entry.for_update_ts;
                     return Ok(());
                 }
                 Some(error) if error.conflict.is_some() => {
@@ -295,31 +302,34 @@ impl Transaction {
                     }
                     self.owner.for_update_ts = client.timestamp().await?;
                 }
-                Some(error) => {
-                    drop(client.wait_for(&locks_in([error])?, Ts::ZERO, &mut backoff).await?)
-                }
+                Some(error) => drop(
+                    client
+                        .resolve_or_back_off(&extract_locks([error])?, Ts::ZERO, &mut backoff)
+                        .await?,
+                ),
             }
         }
     }
 
     /// Empties the buffer. Returns a future that releases its locks.
-    fn release(&mut self) -> impl Future<Output = ()> + use<> {
+    fn release_locks(&mut self) -> impl Future<Output = ()> + use<> {
         let client = self.owner.cleanup_client();
         let locked =
             std::mem::take(&mut self.buffer).into_iter().filter(|(_, entry)| entry.is_locked);
         let keys: Vec<Bytes> = locked.map(|(key, _)| key).collect();
         // A lock whose response was lost may have any timestamp.
         let (start_ts, for_update_ts) = (self.owner.start_ts.get(), Ts::MAX.get());
-        async move { drop(client.unlock(&keys, start_ts, for_update_ts).await) }
+        async move { drop(client.pessimistic_rollback(&keys, start_ts, for_update_ts).await) }
     }
 }
 
-impl Pages for Transaction {
-    async fn page(&self, cursor: &mut Cursor) -> Result<Vec<Pair>> {
+impl PageSource for Transaction {
+    async fn next_page(&self, cursor: &mut ScanCursor) -> Result<Vec<Pair>> {
         self.check_usable()?;
         let (client, version) = (&self.owner.client, self.start_ts().get());
         let (start_key, end_key) = cursor.request_keys();
-        let (limit, reverse, key_only) = (cursor.page as u32, cursor.reverse, cursor.keys_only);
+        let (limit, reverse, key_only) =
+            (cursor.page_size as u32, cursor.reverse, cursor.keys_only);
         let mut request = ScanRequest {
             start_key,
             end_key,
@@ -338,7 +348,7 @@ impl Pages for Transaction {
             if locks.is_empty() {
                 break (reply.region, pairs);
             }
-            self.pass(&locks, &mut backoff).await?;
+            self.resolve_read_locks(&locks, &mut backoff).await?;
         };
         let covered = cursor.advance(&region, &pairs);
         let mut pairs = pairs.into_iter().map(|pair| self.user_pair(pair)).collect();
@@ -355,7 +365,7 @@ impl Drop for Transaction {
         let Some(heartbeat) = self.heartbeat.take() else { return };
         heartbeat.abort();
         if !self.buffer.is_empty() {
-            let release = self.release();
+            let release = self.release_locks();
             self.owner.client.transport().spawn(release.boxed());
         }
     }
@@ -364,7 +374,7 @@ impl Drop for Transaction {
 /// Returns the locks that blocked a read. The response names them either for the whole request or pair by pair.
 fn take_locks(error: Option<KeyError>, pairs: &mut [KvPair]) -> Result<Vec<LockInfo>> {
     match error {
-        Some(error) => locks_in([error]),
-        None => locks_in(pairs.iter_mut().filter_map(|pair| Some(*pair.error.take()?))),
+        Some(error) => extract_locks([error]),
+        None => extract_locks(pairs.iter_mut().filter_map(|pair| Some(*pair.error.take()?))),
     }
 }

@@ -69,7 +69,7 @@ pub trait Transport: Send + Sync {
 
     /// Returns the timestamp before which all transactions are known to be dead, whatever their locks say. An embedded
     /// store knows this: its earlier transactions died with their process.
-    fn dead_before(&self) -> Ts {
+    fn txns_expired_before(&self) -> Ts {
         Ts::ZERO
     }
 }

@@ -23,12 +23,12 @@ use skerry_raftstore::message::RegionView;
 use crate::compaction;
 use crate::error::{Error, Result, require};
 use crate::host::{Host, lock};
-use crate::large::{Outcome, ResponseMemory};
-use crate::lease::Deadlines;
-use crate::reader::Reader;
-use crate::rows::{Kind, OVERHEAD_BYTES, State, Step};
+use crate::large_response::{Outcome, ResponseMemory};
+use crate::lease::LeaseDeadlines;
+use crate::reader::TenantReader;
+use crate::rows::{OVERHEAD_BYTES, RowKind, TenantState, WriteStep};
 use crate::txn::Evaluation;
-use crate::writer::Writer;
+use crate::writer::BatchWriter;
 
 const ALARMS_MAX: usize = 16;
 /// The log rows that a batch compacts: a millisecond's worth, and more than its requests are likely to add.
@@ -37,7 +37,7 @@ const REMOVALS_PER_REQUEST: usize = 4;
 /// A batch takes no further request once it has read this many rows, so that the first ones get their responses.
 const READ_ROWS_MAX: usize = 50_000;
 
-pub(crate) struct Input {
+pub(crate) struct BatchInput {
     pub(crate) host: Arc<Host>,
     pub(crate) tenant: TenantId,
     pub(crate) view: RegionView,
@@ -46,42 +46,42 @@ pub(crate) struct Input {
     pub(crate) has_space: bool,
     pub(crate) clock_ms: u64,
     /// Whether the tenant's clock must be written even if nothing else is.
-    pub(crate) saves_clock: bool,
-    /// The new value of [`State::removing`], if it is higher.
+    pub(crate) must_save_clock: bool,
+    /// The new value of [`TenantState::removing`], if it is higher.
     pub(crate) removing: i64,
     pub(crate) resume_key: Bytes,
-    pub(crate) deadlines: Arc<Mutex<Deadlines>>,
+    pub(crate) deadlines: Arc<Mutex<LeaseDeadlines>>,
     /// How many leases it may grant.
-    pub(crate) lease_room: usize,
-    pub(crate) expired: Vec<i64>,
+    pub(crate) lease_capacity: usize,
+    pub(crate) expired_leases: Vec<i64>,
     pub(crate) requests: Vec<(Arc<Request>, ResponseMemory)>,
 }
 
 #[derive(Default)]
-pub(crate) struct Output {
+pub(crate) struct BatchOutput {
     /// Empty if nothing has changed.
     pub(crate) batch: WriteBatch,
-    pub(crate) state: State,
+    pub(crate) state: TenantState,
     pub(crate) resume_key: Bytes,
     /// How many of the expired leases it revokes.
-    pub(crate) expired: usize,
+    pub(crate) expired_count: usize,
     /// How many grants of leases it has tried.
-    grants: usize,
+    grant_count: usize,
     /// For the first requests, with the revisions for their headers. If steps are pending, the last must wait for them.
     pub(crate) responses: Vec<(Result<Outcome>, i64)>,
     /// In order: the leases that it grants or renews, with their TTLs, and those that it revokes.
-    pub(crate) leases: Vec<(i64, Option<u64>)>,
+    pub(crate) lease_updates: Vec<(i64, Option<u64>)>,
 }
 
-impl Input {
-    pub(crate) fn compute(&self) -> Result<Output> {
-        let reader = Reader::new(self.view.view.clone(), self.tenant)?;
-        let (before, mut output) = (reader.state.clone(), Output::default());
+impl BatchInput {
+    pub(crate) fn compute(&self) -> Result<BatchOutput> {
+        let reader = TenantReader::new(self.view.view.clone(), self.tenant)?;
+        let (before, mut output) = (reader.state.clone(), BatchOutput::default());
         let mut writer =
-            Writer { reader, config: self.host.config, resume_key: self.resume_key.clone() };
+            BatchWriter { reader, config: self.host.config, resume_key: self.resume_key.clone() };
         writer.reader.state.clock_ms = self.clock_ms;
         if before.is_deleted || self.record.is_deleted {
-            writer.reader.state = State { is_deleted: true, ..State::default() };
+            writer.reader.state = TenantState { is_deleted: true, ..TenantState::default() };
             output.responses.resize_with(self.requests.len(), || (Err(Error::TENANT_DELETED), 0));
         } else {
             match before.has_pending {
@@ -92,24 +92,27 @@ impl Input {
                 compaction::apply_retention(&mut writer.reader.state, &self.record);
             }
             if self.is_record_new {
-                writer.reader.rows.put(Kind::Record, &[], &*self.record);
+                writer.reader.rows.put(RowKind::Record, &[], &*self.record);
             }
         }
-        let Writer { reader: Reader { state, rows, .. }, resume_key, .. } = writer;
+        let BatchWriter { reader: TenantReader { state, rows, .. }, resume_key, .. } = writer;
         if rows.written_bytes == 0
-            && !self.saves_clock
-            && before == (State { clock_ms: before.clock_ms, ..state.clone() })
+            && !self.must_save_clock
+            && before == (TenantState { clock_ms: before.clock_ms, ..state.clone() })
         {
-            return Ok(Output { state: before, ..output });
+            return Ok(BatchOutput { state: before, ..output });
         }
-        Ok(Output { batch: rows.into_batch(&state), state, resume_key, ..output })
+        Ok(BatchOutput { batch: rows.into_batch(&state), state, resume_key, ..output })
     }
 
-    fn fill(&self, writer: &mut Writer, output: &mut Output) -> Result<()> {
+    fn fill(&self, writer: &mut BatchWriter, output: &mut BatchOutput) -> Result<()> {
         let state = &mut writer.reader.state;
         state.removing = state.removing.max(self.removing);
         if state.removed < state.removing {
-            compaction::remove(writer, REMOVALS_MIN + REMOVALS_PER_REQUEST * self.requests.len())?;
+            compaction::remove_compacted_rows(
+                writer,
+                REMOVALS_MIN + REMOVALS_PER_REQUEST * self.requests.len(),
+            )?;
         }
         let state = &mut writer.reader.state;
         if state.refused_bytes > 0 && state.bytes + state.refused_bytes <= self.record.quota_bytes {
@@ -117,12 +120,12 @@ impl Input {
             state.refused_bytes = 0;
         }
         // Before all requests: one of them may grant the same id again.
-        for lease in &self.expired {
+        for lease in &self.expired_leases {
             if writer.is_full() {
                 return Ok(());
             }
-            writer.write([Step::Revoke(*lease)].into())?;
-            output.expired += 1;
+            writer.write([WriteStep::Revoke(*lease)].into())?;
+            output.expired_count += 1;
         }
         for (request, memory) in &self.requests {
             if writer.is_full() || writer.reader.rows.read_count.get() > READ_ROWS_MAX {
@@ -147,17 +150,17 @@ impl Input {
 
     fn evaluate(
         &self,
-        reader: &mut Reader,
+        reader: &mut TenantReader,
         request: &Request,
         memory: &ResponseMemory,
-        output: &mut Output,
-    ) -> Result<(Outcome, Vec<Step>)> {
+        output: &mut BatchOutput,
+    ) -> Result<(Outcome, Vec<WriteStep>)> {
         if !matches!(request, Request::Load(_)) {
             reader.check_open(Some(&self.record))?;
         }
         if let Request::Alarm(request) = request {
-            let response = Response::Alarm(alarm(&mut reader.state, request)?);
-            return Ok((Outcome::Built(response), Vec::new()));
+            let response = Response::Alarm(handle_alarm(&mut reader.state, request)?);
+            return Ok((Outcome::Buffered(response), Vec::new()));
         }
         require(!reader.state.has_alarm(AlarmType::Corrupt), Error::CORRUPT)?;
         let mut evaluation = Evaluation::new(&self.host, reader, memory);
@@ -171,23 +174,23 @@ impl Input {
                 require(request.revision > reader.state.compacted, Error::COMPACTED)?;
                 require(request.revision <= reader.state.revision, Error::FUTURE_REVISION)?;
                 reader.state.compact(request.revision);
-                return Ok((Outcome::Built(Response::Compact(Default::default())), Vec::new()));
+                return Ok((Outcome::Buffered(Response::Compact(Default::default())), Vec::new()));
             }
             Request::LeaseGrant(request) => {
                 let granted = self.grant(&mut evaluation, request)?;
-                output.grants += 1;
-                require(output.grants <= self.lease_room, Error::TOO_MANY_LEASES)?;
+                output.grant_count += 1;
+                require(output.grant_count <= self.lease_capacity, Error::TOO_MANY_LEASES)?;
                 Response::LeaseGrant(granted)
             }
             Request::LeaseRevoke(request) => {
                 reader.lease(request.id)?.ok_or(Error::LEASE_NOT_FOUND)?;
-                evaluation.steps.push(Step::Revoke(request.id));
+                evaluation.steps.push(WriteStep::Revoke(request.id));
                 Response::LeaseRevoke(Default::default())
             }
             Request::LeaseKeepAlive(request) => {
                 let (id, ttl) =
                     (request.id, reader.lease(request.id)?.map_or(0, |row| row.ttl_s as i64));
-                evaluation.steps.extend((ttl > 0).then_some(Step::Grant(Lease {
+                evaluation.steps.extend((ttl > 0).then_some(WriteStep::Grant(Lease {
                     id,
                     ttl_s: ttl,
                     remaining_s: ttl,
@@ -208,16 +211,16 @@ impl Input {
         if quota_bytes > 0 {
             self.check_space(&mut reader.state, quota_bytes)?;
         }
-        output.leases.extend(steps.iter().filter_map(|step| match step {
-            Step::Grant(lease) => Some((lease.id, Some(lease.ttl_s as u64))),
-            Step::Revoke(id) => Some((*id, None)),
+        output.lease_updates.extend(steps.iter().filter_map(|step| match step {
+            WriteStep::Grant(lease) => Some((lease.id, Some(lease.ttl_s as u64))),
+            WriteStep::Revoke(id) => Some((*id, None)),
             _ => None,
         }));
         Ok((outcome, steps))
     }
 
     /// As in etcd, the first write over the quota raises an alarm, which stops smaller ones too.
-    fn check_space(&self, state: &mut State, bytes: u64) -> Result<()> {
+    fn check_space(&self, state: &mut TenantState, bytes: u64) -> Result<()> {
         if !state.has_alarm(AlarmType::Nospace) && state.bytes + bytes > self.record.quota_bytes {
             state.alarms.push(AlarmMember {
                 member_id: self.host.store_id.get(),
@@ -244,7 +247,7 @@ impl Input {
             .ttl
             .max((self.host.config.election_timeout * 3 / 2).as_millis().div_ceil(1000) as i64);
         evaluation.quota_bytes += OVERHEAD_BYTES;
-        evaluation.steps.push(Step::Grant(Lease { id, ttl_s: ttl, remaining_s: ttl }));
+        evaluation.steps.push(WriteStep::Grant(Lease { id, ttl_s: ttl, remaining_s: ttl }));
         Ok(LeaseGrantResponse { header: None, id, ttl })
     }
 
@@ -304,26 +307,26 @@ impl Input {
         }
         // Whatever the quota: a tenant that was over it must be restored too.
         require(self.has_space, Error::NO_SPACE)?;
-        evaluation.steps.extend(clear.then_some(Step::Clear(())));
+        evaluation.steps.extend(clear.then_some(WriteStep::Clear(())));
         if changes.is_empty() {
-            evaluation.steps.extend(leases.iter().copied().map(Step::Grant));
+            evaluation.steps.extend(leases.iter().copied().map(WriteStep::Grant));
         }
-        evaluation.steps.extend(kvs.iter().cloned().map(Step::Load));
+        evaluation.steps.extend(kvs.iter().cloned().map(WriteStep::Load));
         // A load may come twice, and must not undo a later one.
         for kv in changes.iter().filter(|kv| kv.mod_revision >= reader.state.revision) {
             // Each time, because an earlier change may have removed the lease with its last key.
             if kv.lease != 0 {
                 let lease = new_leases.get(&kv.lease).ok_or(Error::LEASE_NOT_FOUND)?;
-                evaluation.steps.push(Step::Grant(*lease));
+                evaluation.steps.push(WriteStep::Grant(*lease));
             }
-            evaluation.steps.push(Step::Replace(kv.clone()));
+            evaluation.steps.push(WriteStep::Replace(kv.clone()));
         }
-        evaluation.steps.extend((*revision > 0).then_some(Step::Open(*revision)));
+        evaluation.steps.extend((*revision > 0).then_some(WriteStep::Open(*revision)));
         Ok(())
     }
 }
 
-fn alarm(state: &mut State, request: &AlarmRequest) -> Result<AlarmResponse> {
+fn handle_alarm(state: &mut TenantState, request: &AlarmRequest) -> Result<AlarmResponse> {
     let named = AlarmMember { member_id: request.member_id, alarm: request.alarm };
     let is_any = request.alarm() == AlarmType::None;
     let alarms = match request.action() {

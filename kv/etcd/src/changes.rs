@@ -7,13 +7,13 @@ use skerry_proto::etcdpb::{ChangesRequest, ChangesResponse, Lease, Load};
 use skerry_proto::etcdserverpb::KeyValue;
 
 use crate::error::Result;
-use crate::reader::Reader;
-use crate::rows::{Position, stop_if};
+use crate::reader::TenantReader;
+use crate::rows::{LogPosition, stop_if};
 
 /// Stands for the TTL of a lease that was revoked before its keys were read.
 const REVOKED_TTL_S: i64 = 60;
 
-impl Reader {
+impl TenantReader {
     /// Returns as many whole revisions as fit into `bytes_max`.
     pub fn changes_after(
         &self,
@@ -31,7 +31,7 @@ impl Reader {
             return export;
         }
         let (mut changes, mut bytes, mut revision) = (Vec::new(), 0, self.state.revision);
-        self.changes(Position::first_of(request.revision + 1), |change| {
+        self.scan_changes(LogPosition::revision_start(request.revision + 1), |change| {
             bytes += size_of::<KeyValue>() + change.kv.key.len() + change.kv.value.len();
             match bytes > bytes_max {
                 true => revision = change.position.revision - 1,
@@ -58,7 +58,7 @@ impl Reader {
     fn fingerprint(&self, revision: i64, hash: fn(&[u8]) -> u64) -> Result<u64> {
         let mut fingerprint = 0;
         if revision >= self.state.removing {
-            self.log(Position::first_of(revision), revision, |row| {
+            self.scan_log(LogPosition::revision_start(revision), revision, |row| {
                 fingerprint = hash(&row.encode_to_vec());
                 stop_if(true)
             })?;

@@ -12,9 +12,9 @@ use skerry_proto::etcdpb::Tenant;
 
 use crate::error::Result;
 use crate::planted::planted;
-use crate::reader::Reader;
-use crate::rows::{Kind, LogRow, Position, Sample, State, Version, stop_if};
-use crate::writer::Writer;
+use crate::reader::TenantReader;
+use crate::rows::{KeyVersion, LogPosition, LogRow, RevisionSample, RowKind, TenantState, stop_if};
+use crate::writer::BatchWriter;
 
 /// Automatic compaction runs this often in one retention, and so keeps a tenth more than it must.
 const STEPS_PER_RETENTION: u64 = 10;
@@ -22,7 +22,7 @@ const STEPS_PER_RETENTION: u64 = 10;
 const REMOVAL_BYTES: usize = 170;
 
 /// Step 1, by retention. Call it after the last change of each batch.
-pub(crate) fn apply_retention(state: &mut State, record: &Tenant) {
+pub(crate) fn apply_retention(state: &mut TenantState, record: &Tenant) {
     let mut target = 0;
     if record.retention_revisions > 0 {
         let step = (record.retention_revisions / STEPS_PER_RETENTION).max(1);
@@ -43,12 +43,12 @@ pub(crate) fn apply_retention(state: &mut State, record: &Tenant) {
 }
 
 /// A sample lies up to `step_ms` ahead, and follows the revision until then. So a quiet tenant takes none.
-fn take_sample(state: &mut State, step_ms: u64) {
-    let new = Sample { clock_ms: state.clock_ms + step_ms, revision: state.revision };
+fn take_sample(state: &mut TenantState, step_ms: u64) {
+    let new = RevisionSample { clock_ms: state.clock_ms + step_ms, revision: state.revision };
     match state.samples.last_mut() {
         Some(last) if last.clock_ms > state.clock_ms => {
             // The retention may have been lowered.
-            *last = Sample { clock_ms: last.clock_ms.min(new.clock_ms), ..new };
+            *last = RevisionSample { clock_ms: last.clock_ms.min(new.clock_ms), ..new };
         }
         Some(last) if last.revision == state.revision => {}
         _ if state.revision > state.compacted.max(1) => state.samples.push(new),
@@ -57,17 +57,18 @@ fn take_sample(state: &mut State, step_ms: u64) {
 }
 
 /// The time of the next automatic compaction, on the tenant's clock.
-pub(crate) fn retention_due_ms(state: &State, record: &Tenant) -> Option<u64> {
+pub(crate) fn retention_due_ms(state: &TenantState, record: &Tenant) -> Option<u64> {
     Some(state.samples.first()?.clock_ms.saturating_add(record.retention_ms))
 }
 
 /// Step 3, for about `rows_max` rows, in at most half of the batch.
-pub(crate) fn remove(writer: &mut Writer, rows_max: usize) -> Result<()> {
-    let mut room_bytes = writer.room_bytes().div_ceil(2);
+pub(crate) fn remove_compacted_rows(writer: &mut BatchWriter, rows_max: usize) -> Result<()> {
+    let mut room_bytes = writer.free_bytes().div_ceil(2);
     let reader = &mut writer.reader;
-    let from = reader.state.next_to_remove.unwrap_or(Position::first_of(reader.state.removed));
+    let from =
+        reader.state.next_to_remove.unwrap_or(LogPosition::revision_start(reader.state.removed));
     let (mut walked, mut next) = (Vec::new(), None);
-    reader.log(from, reader.state.removing, |row| {
+    reader.scan_log(from, reader.state.removing, |row| {
         if room_bytes == 0 || (reader.rows.read_count.get() > rows_max && !walked.is_empty()) {
             next = Some(row.version.position);
         } else {
@@ -76,7 +77,7 @@ pub(crate) fn remove(writer: &mut Writer, rows_max: usize) -> Result<()> {
         }
         stop_if(next.is_some())
     })?;
-    walked.iter().try_for_each(|row| remove_for(reader, row))?;
+    walked.iter().try_for_each(|row| remove_superseded(reader, row))?;
     reader.state.next_to_remove = next;
     if next.is_none() {
         reader.state.removed = reader.state.removing;
@@ -84,24 +85,27 @@ pub(crate) fn remove(writer: &mut Writer, rows_max: usize) -> Result<()> {
     Ok(())
 }
 
-fn remove_for(Reader { state, rows, last_head, .. }: &mut Reader, row: &LogRow) -> Result<()> {
+fn remove_superseded(
+    TenantReader { state, rows, last_head, .. }: &mut TenantReader,
+    row: &LogRow,
+) -> Result<()> {
     // The rows of `removing` itself stay for watches. So the next walk visits them again, and must repeat nothing.
     let (due, position) = (state.removed + 1..=state.removing, row.version.position);
     if let Some(previous) = row.version.previous
         && row.previous_bytes > 0
         && due.contains(&position.revision.max(previous.revision + 1))
     {
-        rows.delete(Kind::Log, &previous.key());
+        rows.delete(RowKind::Log, &previous.key());
         state.bytes = state.bytes.saturating_sub(row.previous_bytes);
     }
     let is_past = position.revision < state.removing;
     planted!(DeleteAtCompactionRemoved, let is_past = true);
     if is_past && !row.version.is_put() {
-        rows.delete(Kind::Log, &position.key());
-        let is_newest = rows.get::<Version>(Kind::Head, &row.key)? == Some(row.version);
+        rows.delete(RowKind::Log, &position.key());
+        let is_newest = rows.get::<KeyVersion>(RowKind::Head, &row.key)? == Some(row.version);
         planted!(NewerHeadRemoved, let is_newest = true);
         if is_newest {
-            rows.delete(Kind::Head, &row.key);
+            rows.delete(RowKind::Head, &row.key);
             last_head.take();
         }
     }

@@ -4,13 +4,13 @@ use skerry_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUn
 use skerry_proto::etcdserverpb::{Compare, KeyValue};
 
 use crate::error::Result;
-use crate::reader::{Entry, Reader, key_range};
+use crate::reader::{Entry, TenantReader, key_range};
 use crate::rows::{CONTINUE, stop_if};
 use crate::scan::{OwnWrites, Scan};
 
 /// The position in a list of compares, each of which may cover millions of keys.
 #[derive(Default)]
-pub(crate) struct Comparison {
+pub(crate) struct CompareEvaluator {
     /// The number of compares that have held.
     passed: usize,
     /// The scan of the next compare, and whether it has found a key.
@@ -18,11 +18,11 @@ pub(crate) struct Comparison {
     has_keys: bool,
 }
 
-impl Comparison {
+impl CompareEvaluator {
     /// Returns whether all `compares` hold, or `None` if the reader's slice is used up before that is known.
     pub(crate) fn advance(
         &mut self,
-        reader: &Reader,
+        reader: &TenantReader,
         compares: &[Compare],
     ) -> Result<Option<bool>> {
         while let Some(compare) = compares.get(self.passed) {
@@ -35,7 +35,7 @@ impl Comparison {
             scan.advance(reader, &OwnWrites::default(), |_, candidate| {
                 let Some(entry) = candidate.entry()? else { return CONTINUE };
                 self.has_keys = true;
-                has_failed = !holds(reader, compare, &entry)?;
+                has_failed = !evaluate_compare(reader, compare, &entry)?;
                 stop_if(has_failed)
             })?;
             if !has_failed && !scan.is_done() {
@@ -45,18 +45,18 @@ impl Comparison {
             // Without any key, it sees zeros, but no value.
             if !self.has_keys {
                 has_failed = compare.target() == CompareTarget::Value
-                    || !holds(reader, compare, &Entry::default())?;
+                    || !evaluate_compare(reader, compare, &Entry::default())?;
             }
             if has_failed {
                 return Ok(Some(false));
             }
-            *self = Comparison { passed: self.passed + 1, ..Comparison::default() };
+            *self = CompareEvaluator { passed: self.passed + 1, ..CompareEvaluator::default() };
         }
         Ok(Some(true))
     }
 }
 
-fn holds(reader: &Reader, compare: &Compare, entry: &Entry) -> Result<bool> {
+fn evaluate_compare(reader: &TenantReader, compare: &Compare, entry: &Entry) -> Result<bool> {
     // An operand of another kind than the target counts as zero.
     let mut given = KeyValue::default();
     let version = &entry.version;

@@ -29,13 +29,13 @@ use skerry_proto::v3electionpb::{
 };
 use skerry_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 
-use crate::host::Allowance;
+use crate::host::MemoryAllowance;
 use crate::watch::{StreamMemory, Watches};
 use crate::{Error, Etcd, Request, Response, Result, TenantId};
 
 /// gRPC's code for all of etcd's errors here.
 const UNKNOWN: i32 = 2;
-const EXPIRED: Error = Error::new(UNKNOWN, "mutex: session is expired");
+const SESSION_EXPIRED: Error = Error::new(UNKNOWN, "mutex: session is expired");
 const NOT_LEADER: Error = Error::new(UNKNOWN, "election: not leader");
 const NO_LEADER: Error = Error::new(UNKNOWN, "election: no leader");
 const NO_LEADER_KEY: Error = Error::new(UNKNOWN, "\"leader\" field must be provided");
@@ -56,29 +56,31 @@ macro_rules! execute {
 
 /// Serves one call.
 #[derive(Clone)]
-pub struct Concurrency {
+pub struct ConcurrencyService {
     pub etcd: Arc<Etcd>,
     pub watches: Arc<Watches>,
     pub tenant: TenantId,
     /// Returns a new allowance for each of its requests.
-    pub allowances: Arc<dyn Fn() -> Allowance + Send + Sync>,
+    pub new_allowance: Arc<dyn Fn() -> MemoryAllowance + Send + Sync>,
     /// For its watch stream. It has one at a time.
     pub memory: Arc<dyn StreamMemory>,
 }
 
-type Caller = oneshot::Sender<Result<CampaignResponse>>;
+type CampaignSender = oneshot::Sender<Result<CampaignResponse>>;
 /// Ends with [`Error::COMPACTED`] if it has fallen that far behind.
 type Events = BoxStream<'static, Result<Event>>;
 
-impl Concurrency {
+impl ConcurrencyService {
     pub async fn lock(self, LockRequest { name, lease }: LockRequest) -> Result<LockResponse> {
         let won = self.campaign(CampaignRequest { name, lease, value: Bytes::new() }).await;
-        let won = won.map_err(|error| if error == NOT_LEADER { EXPIRED } else { error })?;
+        let won = won.map_err(|error| if error == NOT_LEADER { SESSION_EXPIRED } else { error })?;
         Ok(LockResponse { header: won.header, key: won.leader.unwrap_or_default().key })
     }
 
     pub async fn unlock(self, request: UnlockRequest) -> Result<UnlockResponse> {
-        Ok(UnlockResponse { header: execute!(self, DeleteRange(delete(request.key))).header })
+        Ok(UnlockResponse {
+            header: execute!(self, DeleteRange(delete_request(request.key))).header,
+        })
     }
 
     /// Fails as soon as the candidate's key is gone. Dropping the future removes the key.
@@ -87,14 +89,14 @@ impl Concurrency {
         // In a task, so that the removal cannot overtake a put that is in flight.
         self.etcd.host.runtime.clone().spawn(Box::pin(async move {
             let mut to_remove = None;
-            let outcome = self.compete(request, &mut caller, &mut to_remove).await;
+            let outcome = self.run_campaign(request, &mut caller, &mut to_remove).await;
             let has_won = outcome.is_ok();
             let is_owner = caller.send(outcome).is_ok() && has_won;
             if let Some((key, revision)) = to_remove.filter(|_| !is_owner) {
                 let unchanged = (CompareTarget::Mod, TargetUnion::ModRevision(revision));
-                let removal = Op::RequestDeleteRange(delete(key.clone()));
+                let removal = Op::RequestDeleteRange(delete_request(key.clone()));
                 // If this fails, the key ends with its lease.
-                let _removed = self.only_if(&key, unchanged, removal).await;
+                let _removed = self.execute_if(&key, unchanged, removal).await;
             }
         }));
         match outcome.await.unwrap_or(Err(Error::TIMEOUT)) {
@@ -104,10 +106,10 @@ impl Concurrency {
     }
 
     /// Sets `to_remove` to the key and its revision, unless an earlier call may have won with that key.
-    async fn compete(
+    async fn run_campaign(
         &self,
         CampaignRequest { name, mut lease, value }: CampaignRequest,
-        caller: &mut Caller,
+        caller: &mut CampaignSender,
         to_remove: &mut Option<(Bytes, i64)>,
     ) -> Result<CampaignResponse> {
         if lease == 0 {
@@ -118,7 +120,7 @@ impl Concurrency {
         // A repeated call keeps its place. It writes too, so that the call it replaces can no longer remove the key.
         let put =
             PutRequest { key: key.clone(), value, lease, prev_kv: true, ..Default::default() };
-        let put = self.enter(put, caller).await?;
+        let put = self.put_candidate_key(put, caller).await?;
         let written = revision_of(put.header);
         let rev = put.prev_kv.map_or(written, |kv| kv.create_revision);
         *to_remove = (rev == written).then(|| (key.clone(), written));
@@ -126,9 +128,10 @@ impl Concurrency {
             let older = RangeRequest {
                 max_create_revision: rev - 1,
                 keys_only: true,
-                ..first_candidate(&name, SortOrder::Descend)
+                ..first_candidate_request(&name, SortOrder::Descend)
             };
-            let mut read = self.only_if(&key, created_at(rev), Op::RequestRange(older)).await?;
+            let mut read =
+                self.execute_if(&key, create_revision_equals(rev), Op::RequestRange(older)).await?;
             let Some(ResponseRange(mut older)) = read.responses.pop().and_then(|op| op.response)
             else {
                 return Err(NOT_LEADER);
@@ -139,7 +142,7 @@ impl Concurrency {
             };
             *to_remove = Some((key.clone(), written));
             let keys = [older.key, key.clone()].map(|key| (key, Bytes::new()));
-            let mut events = self.events(keys.into(), revision_of(read.header));
+            let mut events = self.watch_events(keys.into(), revision_of(read.header));
             match select(events.try_next(), caller.cancellation()).await {
                 Either::Left((Err(error), _)) if error != Error::COMPACTED => return Err(error),
                 Either::Left(_) => {}
@@ -150,7 +153,11 @@ impl Concurrency {
 
     /// Repeats a put whose outcome is unknown, because its key would block all later candidates. Removing the key
     /// instead is not safe: another call with the same lease may have won with it.
-    async fn enter(&self, put: PutRequest, caller: &Caller) -> Result<PutResponse> {
+    async fn put_candidate_key(
+        &self,
+        put: PutRequest,
+        caller: &CampaignSender,
+    ) -> Result<PutResponse> {
         for _ in 0..PUT_ATTEMPTS_MAX {
             match async { Ok(execute!(self, Put(put.clone()))) }.await {
                 Err(error) if error == Error::TIMEOUT && !caller.is_canceled() => {}
@@ -164,14 +171,16 @@ impl Concurrency {
         let LeaderKey { key, rev, lease, .. } = request.leader.ok_or(NO_LEADER_KEY)?;
         let (value, ignore_lease) = (request.value, lease == 0);
         let put = PutRequest { key: key.clone(), value, lease, ignore_lease, ..Default::default() };
-        let done = self.only_if(&key, created_at(rev), Op::RequestPut(put)).await?;
+        let done = self.execute_if(&key, create_revision_equals(rev), Op::RequestPut(put)).await?;
         done.succeeded.then_some(ProclaimResponse { header: done.header }).ok_or(NOT_LEADER)
     }
 
     pub async fn resign(self, request: ResignRequest) -> Result<ResignResponse> {
         let LeaderKey { key, rev, .. } = request.leader.ok_or(NO_LEADER_KEY)?;
-        let removal = Op::RequestDeleteRange(delete(key.clone()));
-        Ok(ResignResponse { header: self.only_if(&key, created_at(rev), removal).await?.header })
+        let removal = Op::RequestDeleteRange(delete_request(key.clone()));
+        Ok(ResignResponse {
+            header: self.execute_if(&key, create_revision_equals(rev), removal).await?.header,
+        })
     }
 
     pub async fn leader(self, request: LeaderRequest) -> Result<LeaderResponse> {
@@ -182,23 +191,23 @@ impl Concurrency {
     pub fn observe(self, request: LeaderRequest) -> BoxStream<'static, Result<LeaderResponse>> {
         // Starts like an observer that has fallen behind.
         let events = stream::iter([Err(Error::COMPACTED)]).boxed();
-        let observer = Observer { call: self, name: request.name, events, last: None };
+        let observer = LeaderObserver { service: self, name: request.name, events, last: None };
         Box::pin(stream::try_unfold(observer, |mut observer| async {
             Ok(Some((observer.next().await?, observer)))
         }))
     }
 
     async fn leader_at(&self, name: &Bytes, revision: i64) -> Result<LeaderResponse> {
-        let oldest = RangeRequest { revision, ..first_candidate(name, SortOrder::Ascend) };
+        let oldest = RangeRequest { revision, ..first_candidate_request(name, SortOrder::Ascend) };
         let mut range = execute!(self, Range(oldest));
         Ok(LeaderResponse { header: range.header, kv: range.kvs.pop() })
     }
 
     async fn execute(&self, request: Request) -> Result<Response> {
-        self.etcd.execute(self.tenant, request, (self.allowances)()).await
+        self.etcd.execute(self.tenant, request, (self.new_allowance)()).await
     }
 
-    async fn only_if(
+    async fn execute_if(
         &self,
         key: &Bytes,
         (target, equals): (CompareTarget, TargetUnion),
@@ -210,7 +219,7 @@ impl Concurrency {
         Ok(execute!(self, Txn(TxnRequest { compare, success, failure: Vec::new() })))
     }
 
-    fn events(&self, ranges: Vec<(Bytes, Bytes)>, after: i64) -> Events {
+    fn watch_events(&self, ranges: Vec<(Bytes, Bytes)>, after: i64) -> Events {
         let requests = stream::iter(ranges).map(move |(key, range_end)| {
             let (start_revision, fragment) = (after + 1, true);
             let create = WatchCreateRequest {
@@ -236,8 +245,8 @@ impl Concurrency {
     }
 }
 
-struct Observer {
-    call: Concurrency,
+struct LeaderObserver {
+    service: ConcurrencyService,
     name: Bytes,
     /// Of all candidates.
     events: Events,
@@ -245,14 +254,16 @@ struct Observer {
     last: Option<(Bytes, i64)>,
 }
 
-impl Observer {
+impl LeaderObserver {
     async fn next(&mut self) -> Result<LeaderResponse> {
         loop {
             let leader = match self.after_next_event().await {
                 Err(error) if error == Error::COMPACTED => {
-                    let leader = self.call.leader_at(&self.name, 0).await?;
-                    self.events =
-                        self.call.events(vec![candidates(&self.name)], revision_of(leader.header));
+                    let leader = self.service.leader_at(&self.name, 0).await?;
+                    self.events = self.service.watch_events(
+                        vec![candidate_range(&self.name)],
+                        revision_of(leader.header),
+                    );
                     leader
                 }
                 leader => leader?,
@@ -270,27 +281,27 @@ impl Observer {
             let event = self.events.try_next().await?.ok_or(Error::COMPACTED)?;
             let (is_put, kv) = (event.r#type() == EventType::Put, event.kv.unwrap_or_default());
             if self.last.as_ref().map_or(is_put, |(key, _)| *key == kv.key) {
-                return self.call.leader_at(&self.name, kv.mod_revision).await;
+                return self.service.leader_at(&self.name, kv.mod_revision).await;
             }
         }
     }
 }
 
-fn candidates(name: &[u8]) -> (Bytes, Bytes) {
+fn candidate_range(name: &[u8]) -> (Bytes, Bytes) {
     ([name, b"/"].concat().into(), [name, b"0"].concat().into())
 }
 
-fn first_candidate(name: &[u8], order: SortOrder) -> RangeRequest {
-    let (key, range_end) = candidates(name);
+fn first_candidate_request(name: &[u8], order: SortOrder) -> RangeRequest {
+    let (key, range_end) = candidate_range(name);
     let (sort_order, sort_target) = (order.into(), SortTarget::Create.into());
     RangeRequest { key, range_end, limit: 1, sort_order, sort_target, ..RangeRequest::default() }
 }
 
-fn created_at(revision: i64) -> (CompareTarget, TargetUnion) {
+fn create_revision_equals(revision: i64) -> (CompareTarget, TargetUnion) {
     (CompareTarget::Create, TargetUnion::CreateRevision(revision))
 }
 
-fn delete(key: Bytes) -> DeleteRangeRequest {
+fn delete_request(key: Bytes) -> DeleteRangeRequest {
     DeleteRangeRequest { key, ..DeleteRangeRequest::default() }
 }
 
@@ -305,17 +316,23 @@ mod tests {
 
     use super::*;
     use crate::tests::fixture::{Fixture, TENANT, put, unlimited};
-    use crate::watch::Unlimited;
+    use crate::watch::UnlimitedMemory;
 
     /// Has the leases 10 to 13.
-    fn start() -> (Fixture, Concurrency) {
+    fn start() -> (Fixture, ConcurrencyService) {
         let (fixture, watches) = Fixture::watched();
         fixture
             .execute_all((10..14).map(|id| Request::LeaseGrant(LeaseGrantRequest { id, ttl: 50 })));
-        let (etcd, allowances) = (fixture.etcd.clone(), Arc::new(unlimited));
+        let (etcd, new_allowance) = (fixture.etcd.clone(), Arc::new(unlimited));
         (
             fixture,
-            Concurrency { etcd, watches, tenant: TENANT, allowances, memory: Arc::new(Unlimited) },
+            ConcurrencyService {
+                etcd,
+                watches,
+                tenant: TENANT,
+                new_allowance,
+                memory: Arc::new(UnlimitedMemory),
+            },
         )
     }
 
@@ -338,7 +355,7 @@ mod tests {
         fixture.execute(Request::LeaseRevoke(LeaseRevokeRequest { id: 12 })).unwrap();
         assert_eq!(
             (fixture.at_once(expires), fixture.at_once(&mut repeated)),
-            (Some(Err(EXPIRED)), None)
+            (Some(Err(SESSION_EXPIRED)), None)
         );
         unlock(held);
         let held = fixture.at_once(repeated).unwrap().unwrap().key;

@@ -65,7 +65,7 @@ impl Error {
 impl Error {
     /// The replica cannot serve now: it does not lead, is busy, or is not here. [`crate::Etcd::execute`] tries again.
     pub const REFUSED: Error = Error::new(UNAVAILABLE, "etcdserver: leader changed");
-    /// The caller's [`crate::host::Allowance`] does not cover the response.
+    /// The caller's [`crate::host::MemoryAllowance`] does not cover the response.
     pub const RESPONSE_TOO_LARGE: Error = Error::new(
         RESOURCE_EXHAUSTED,
         "skerry: the response is too large: set a limit, or use RangeStream",

@@ -45,9 +45,9 @@ pub struct Config {
     /// How long a request is retried, or waited for.
     pub request_timeout: Duration,
     /// A lease with at least this TTL keeps its deadline when the leader changes. Others start anew.
-    pub long_lease: Duration,
+    pub long_lease_ttl_min: Duration,
     /// The most time that such a lease gains then. With `None` it starts anew too.
-    pub lease_checkpoint: Option<Duration>,
+    pub lease_checkpoint_interval: Option<Duration>,
     /// How long compacted rows stay, so that watches which keep up are not canceled.
     pub removal_delay: Duration,
     /// Of one tenant.
@@ -73,7 +73,7 @@ pub(crate) const CLOCK_INTERVAL_MAX: Duration = Duration::from_secs(300);
 pub const READ_TIME_MAX: Duration = Duration::from_secs(3_600);
 
 /// A batch that is nearly full takes one more key, which is in up to four rows.
-pub fn request_bytes_within(entry_bytes_max: usize) -> usize {
+pub fn request_bytes_max_for_entry(entry_bytes_max: usize) -> usize {
     entry_bytes_max / 16 * 3
 }
 
@@ -81,13 +81,13 @@ impl Config {
     /// Returns etcd's limits, unless raft's entries are too small for them.
     pub fn new(entry_bytes_max: usize, election_timeout: Duration) -> Config {
         Config {
-            request_bytes_max: request_bytes_within(entry_bytes_max).min(1536 << 10),
-            load_bytes_max: request_bytes_within(entry_bytes_max),
+            request_bytes_max: request_bytes_max_for_entry(entry_bytes_max).min(1536 << 10),
+            load_bytes_max: request_bytes_max_for_entry(entry_bytes_max),
             batch_bytes: (entry_bytes_max / 8).min(1 << 20),
             election_timeout,
             request_timeout: Duration::from_secs(5) + 2 * election_timeout,
-            long_lease: Duration::from_secs(60),
-            lease_checkpoint: Some(CLOCK_INTERVAL_MAX),
+            long_lease_ttl_min: Duration::from_secs(60),
+            lease_checkpoint_interval: Some(CLOCK_INTERVAL_MAX),
             removal_delay: election_timeout,
             leases_max: 250_000,
             leases_bytes: 8 * entry_bytes_max,
@@ -100,22 +100,22 @@ impl Config {
     }
 
     /// The most memory of a Range that is built although it could be streamed, and of a forwarded response.
-    pub(crate) fn built_range_bytes(&self) -> usize {
+    pub(crate) fn buffered_range_bytes_max(&self) -> usize {
         2 * self.batch_bytes
     }
 
     /// The same for a transaction or a write. It is lower, because their built pairs stay while the rest is streamed.
-    pub(crate) fn built_txn_bytes(&self) -> usize {
+    pub(crate) fn buffered_txn_bytes_max(&self) -> usize {
         self.batch_bytes / 4
     }
 
     /// The size of a piece of a streamed response, unless one pair is larger. A client that does not read holds one.
-    pub(crate) fn piece_bytes(&self) -> usize {
+    pub(crate) fn chunk_bytes(&self) -> usize {
         self.batch_bytes / 3
     }
 
     pub(crate) fn is_long_lease(&self, ttl_s: u64) -> bool {
-        Duration::from_secs(ttl_s) >= self.long_lease
+        Duration::from_secs(ttl_s) >= self.long_lease_ttl_min
     }
 }
 
@@ -168,13 +168,13 @@ pub trait Cluster: Send + Sync {
     /// The scheduler's record, if this store has heard of it.
     fn tenant(&self, tenant: TenantId) -> Option<Arc<Tenant>>;
 
-    /// Makes one attempt to have [`crate::Etcd::execute_here`] run on the store that leads the tenant. Fails with
+    /// Makes one attempt to have [`crate::Etcd::execute_locally`] run on the store that leads the tenant. Fails with
     /// [`Error::REFUSED`] if the request was certainly not sent, and with [`Error::TIMEOUT`] if the response is lost.
     fn forward(
         &self,
         tenant: TenantId,
         request: Request,
-        allowance: Allowance,
+        allowance: MemoryAllowance,
     ) -> BoxFuture<'_, Result<Response>>;
 }
 
@@ -207,20 +207,20 @@ pub trait Runtime: Send + Sync {
 
 /// Returns whether a response may take this many bytes of memory in all. It is called while the response grows, on any
 /// thread, and must not block. After `false` the request fails with [`Error::RESPONSE_TOO_LARGE`].
-pub type Allowance = Arc<dyn Fn(usize) -> bool + Send + Sync>;
+pub type MemoryAllowance = Arc<dyn Fn(usize) -> bool + Send + Sync>;
 
 impl Host {
-    /// [`Host::read_in`] for [`Lane::Urgent`].
+    /// [`Host::read_in_lane`] for [`Lane::Urgent`].
     pub fn read<T: Send + 'static>(
         &self,
         tenant: TenantId,
         read: impl Fn() -> Result<T> + Send + 'static,
     ) -> impl Future<Output = Result<T>> {
-        self.read_in(tenant, Lane::Urgent, read)
+        self.read_in_lane(tenant, Lane::Urgent, read)
     }
 
     /// Runs `read` on this thread if it needs only a few cached rows. Otherwise runs it again where it may block.
-    pub async fn read_in<T: Send + 'static>(
+    pub async fn read_in_lane<T: Send + 'static>(
         &self,
         tenant: TenantId,
         lane: Lane,
@@ -266,7 +266,11 @@ impl Host {
     }
 
     /// Returns `None` if `deadline` comes first. A future that is ready at once costs no timer.
-    pub async fn until<T>(&self, deadline: Duration, future: impl Future<Output = T>) -> Option<T> {
+    pub async fn timeout_at<T>(
+        &self,
+        deadline: Duration,
+        future: impl Future<Output = T>,
+    ) -> Option<T> {
         let (mut future, mut timer) = (pin!(future), None);
         poll_fn(|context| {
             if let Poll::Ready(value) = future.as_mut().poll(context) {
@@ -284,7 +288,7 @@ impl Host {
     }
 
     /// Whether this store's replica believes that it leads.
-    pub fn leads(&self, tenant: TenantId) -> bool {
+    pub fn is_leader(&self, tenant: TenantId) -> bool {
         self.replicas.status(tenant).is_some_and(|status| status.leader == Some(self.store_id))
     }
 

@@ -20,43 +20,43 @@ use crate::host::Config;
 use crate::planted::planted;
 use crate::rows::LeaseRow;
 
-/// The memory of a lease in [`Deadlines`].
+/// The memory of a lease in [`LeaseDeadlines`].
 const LEASE_BYTES: usize = 130;
 /// A tenant may always have this many, whatever other leaders have moved here.
 const LEASES_MIN: usize = 100;
 
 /// One tenant's part in the count of a store's leases.
-pub(crate) struct Share {
-    in_all: Arc<AtomicUsize>,
-    own: usize,
+pub(crate) struct LeaseQuota {
+    store_count: Arc<AtomicUsize>,
+    tenant_count: usize,
 }
 
-impl Share {
-    pub(crate) fn of(in_all: Arc<AtomicUsize>) -> Share {
-        Share { in_all, own: 0 }
+impl LeaseQuota {
+    pub(crate) fn new(store_count: Arc<AtomicUsize>) -> LeaseQuota {
+        LeaseQuota { store_count, tenant_count: 0 }
     }
 
-    pub(crate) fn set(&mut self, own: usize) {
-        self.in_all.fetch_add(own.wrapping_sub(self.own), Relaxed);
-        self.own = own;
+    pub(crate) fn set_count(&mut self, own: usize) {
+        self.store_count.fetch_add(own.wrapping_sub(self.tenant_count), Relaxed);
+        self.tenant_count = own;
     }
 
     /// Returns how many more it may grant: up to half of what the others leave, so something is left for the next.
-    pub(crate) fn room(&self, config: &Config) -> usize {
-        let left = (config.leases_bytes / LEASE_BYTES + self.own)
-            .saturating_sub(self.in_all.load(Relaxed));
-        config.leases_max.min((left / 2).max(LEASES_MIN)).saturating_sub(self.own)
+    pub(crate) fn remaining(&self, config: &Config) -> usize {
+        let left = (config.leases_bytes / LEASE_BYTES + self.tenant_count)
+            .saturating_sub(self.store_count.load(Relaxed));
+        config.leases_max.min((left / 2).max(LEASES_MIN)).saturating_sub(self.tenant_count)
     }
 }
 
-impl Drop for Share {
+impl Drop for LeaseQuota {
     fn drop(&mut self) {
-        self.set(0);
+        self.set_count(0);
     }
 }
 
 #[derive(Default)]
-pub(crate) struct Deadlines {
+pub(crate) struct LeaseDeadlines {
     /// The term in which they were loaded, and are valid.
     term: Option<Term>,
     /// Each lease's TTL in seconds, and its deadline.
@@ -64,7 +64,7 @@ pub(crate) struct Deadlines {
     by_time: BTreeSet<(Duration, i64)>,
 }
 
-impl Deadlines {
+impl LeaseDeadlines {
     /// Every lease gets at least an election timeout, in which its holder finds the new leader.
     pub(crate) fn load(
         rows: &[LeaseRow],
@@ -72,10 +72,10 @@ impl Deadlines {
         clock_ms: u64,
         now: Duration,
         config: &Config,
-    ) -> Deadlines {
-        let mut deadlines = Deadlines { term: Some(term), ..Deadlines::default() };
+    ) -> LeaseDeadlines {
+        let mut deadlines = LeaseDeadlines { term: Some(term), ..LeaseDeadlines::default() };
         for row in rows {
-            let left = match config.lease_checkpoint.and(row.deadline_ms) {
+            let left = match config.lease_checkpoint_interval.and(row.deadline_ms) {
                 Some(deadline_ms) if deadline_ms <= clock_ms => Duration::ZERO,
                 Some(deadline_ms) => {
                     Duration::from_millis(deadline_ms - clock_ms).max(config.election_timeout)
@@ -95,7 +95,7 @@ impl Deadlines {
         Some(self.by_id.get(&id)?.1)
     }
 
-    pub(crate) fn first(&self) -> Option<Duration> {
+    pub(crate) fn earliest(&self) -> Option<Duration> {
         Some(self.by_time.first()?.0)
     }
 
@@ -157,11 +157,11 @@ mod tests {
 
         let in_all = Arc::<AtomicUsize>::default();
         let fill = |()| {
-            let mut share = Share::of(in_all.clone());
-            share.set(share.room(&fixture.etcd.host.config));
+            let mut share = LeaseQuota::new(in_all.clone());
+            share.set_count(share.remaining(&fixture.etcd.host.config));
             share
         };
-        assert_eq!([(); 5].map(fill).map(|it| it.own), [300, 150, 100, 100, 100]);
+        assert_eq!([(); 5].map(fill).map(|it| it.tenant_count), [300, 150, 100, 100, 100]);
         assert_eq!(in_all.load(Relaxed), 0);
     }
 }

@@ -13,13 +13,13 @@
 //! | `error`, `planted` | etcd's errors; bugs that a test plants |
 //! | `host` | the replicas, the other stores, time and tasks |
 //! | `rows` | the layout of a tenant's data |
-//! | `values`, `read_index` | a cache of values; reads that share a view |
+//! | `value_cache`, `read_index` | a cache of values; reads that share a view |
 //! | `reader` | keys at a revision, and events |
 //! | `changes` | the log, for a continuous backup |
 //! | `validate`, `lease` | checks that need no data; the deadlines of leases |
 //! | `scan` | a scan of keys that can pause |
 //! | `compare`, `listing` | the compares of a transaction; the pairs that an operation returns |
-//! | `large` | encodes a large response in pieces |
+//! | `large_response` | encodes a large response in pieces |
 //! | `txn`, `writer` | from a request to its response and steps; from steps to rows |
 //! | `reads`, `compaction` | requests that change nothing; removes old versions |
 //! | `batch` | computes one raft entry |
@@ -38,7 +38,7 @@ mod compare;
 pub mod concurrency;
 mod error;
 pub mod host;
-pub mod large;
+pub mod large_response;
 mod lease;
 mod listing;
 pub mod planted;
@@ -53,7 +53,7 @@ mod store;
 mod tests;
 mod txn;
 mod validate;
-mod values;
+mod value_cache;
 pub mod watch;
 mod writer;
 

@@ -14,13 +14,13 @@ use skerry_raftstore::message::RegionView;
 use crate::error::{Error, Result};
 use crate::host::{Consistency, Host, lock};
 
-type Waiting = Vec<oneshot::Sender<Result<RegionView>>>;
+type Waiters = Vec<oneshot::Sender<Result<RegionView>>>;
 
 /// A tenant has an entry for as long as its task runs.
 #[derive(Clone, Default)]
-pub(crate) struct ReadIndexes(Arc<Mutex<BTreeMap<TenantId, Waiting>>>);
+pub(crate) struct ReadIndexBatcher(Arc<Mutex<BTreeMap<TenantId, Waiters>>>);
 
-impl ReadIndexes {
+impl ReadIndexBatcher {
     pub(crate) async fn view(&self, host: &Arc<Host>, tenant: TenantId) -> Result<RegionView> {
         let (sender, view) = oneshot::channel();
         {
@@ -39,13 +39,13 @@ impl ReadIndexes {
     }
 
     async fn run(self, host: Arc<Host>, tenant: TenantId) {
-        while let Some(waiting) = self.take(tenant) {
+        while let Some(waiting) = self.take_waiters(tenant) {
             let view = host.replicas.view(tenant, Consistency::Linearizable).await;
             waiting.into_iter().for_each(|it| drop(it.send(view.clone())));
         }
     }
 
-    fn take(&self, tenant: TenantId) -> Option<Waiting> {
+    fn take_waiters(&self, tenant: TenantId) -> Option<Waiters> {
         let mut all = lock(&self.0);
         let waiting = all.remove(&tenant).filter(|it| !it.is_empty())?;
         all.insert(tenant, Vec::new());

@@ -16,9 +16,10 @@ use skerry_raftstore::engine::{KeyRange, View};
 use crate::error::{Error, Result};
 use crate::planted::planted;
 use crate::rows::{
-    CONTINUE, Kind, LeaseRow, LogKey, LogRow, Position, Rows, State, Version, Visit, attachment_key,
+    CONTINUE, KeyVersion, LeaseRow, LogKey, LogPosition, LogRow, RowKind, TenantRows, TenantState,
+    VisitResult, attachment_key,
 };
-use crate::values::{Replica, ValueCache};
+use crate::value_cache::{ReplicaKey, ValueCache};
 
 /// Converts etcd's `key` and `range_end`.
 pub fn key_range(key: &Bytes, range_end: &Bytes) -> KeyRange {
@@ -35,21 +36,21 @@ pub fn key_after(key: &[u8]) -> Bytes {
 }
 
 /// A tenant at one moment. Its methods may wait for the disk: use it inside [`crate::Host::read`].
-pub struct Reader {
-    pub state: State,
-    pub(crate) rows: Rows,
+pub struct TenantReader {
+    pub state: TenantState,
+    pub(crate) rows: TenantRows,
     /// A compare and the put after it need the same head.
-    pub(crate) last_head: RefCell<Option<(Bytes, Option<Version>)>>,
+    pub(crate) last_head: RefCell<Option<(Bytes, Option<KeyVersion>)>>,
     /// Only for a reader whose rows are all committed.
-    pub(crate) cache: Option<(Arc<ValueCache>, Replica)>,
+    pub(crate) cache: Option<(Arc<ValueCache>, ReplicaKey)>,
 }
 
 /// One row of the log.
 pub struct Change {
-    pub position: Position,
+    pub position: LogPosition,
     /// For a delete, only `key` and `mod_revision` are set.
     pub kv: KeyValue,
-    version: Version,
+    version: KeyVersion,
 }
 
 impl Change {
@@ -61,21 +62,21 @@ impl Change {
 /// A put, whose value is read only when it is needed.
 #[derive(Clone, Default)]
 pub(crate) struct Entry {
-    pub(crate) version: Version,
+    pub(crate) version: KeyVersion,
     pub(crate) value: Option<Bytes>,
 }
 
-impl Reader {
+impl TenantReader {
     /// Reads the state row.
-    pub fn new(view: Arc<dyn View>, tenant: TenantId) -> Result<Reader> {
-        let rows = Rows::new(view, tenant);
-        let state = rows.get(Kind::State, &[])?.unwrap_or_default();
-        Ok(Reader { state, rows, last_head: RefCell::default(), cache: None })
+    pub fn new(view: Arc<dyn View>, tenant: TenantId) -> Result<TenantReader> {
+        let rows = TenantRows::new(view, tenant);
+        let state = rows.get(RowKind::State, &[])?.unwrap_or_default();
+        Ok(TenantReader { state, rows, last_head: RefCell::default(), cache: None })
     }
 
     /// Returns a reader of the same moment, which later writes of this one's batch do not change.
-    pub(crate) fn fork(&self) -> Reader {
-        Reader {
+    pub(crate) fn fork(&self) -> TenantReader {
+        TenantReader {
             state: self.state.clone(),
             rows: self.rows.fork(),
             last_head: RefCell::default(),
@@ -95,33 +96,37 @@ impl Reader {
     }
 
     /// Returns the scheduler's record as a leader last knew it.
-    pub fn record(&self) -> Result<Option<Tenant>> {
-        self.rows.get(Kind::Record, &[])
+    pub fn tenant_record(&self) -> Result<Option<Tenant>> {
+        self.rows.get(RowKind::Record, &[])
     }
 
     /// Visits the log from `from` to the end of `state.revision`. Fails with `COMPACTED` below `state.removing`.
-    pub fn changes(&self, from: Position, mut visit: impl FnMut(Change) -> Visit) -> Result<()> {
+    pub fn scan_changes(
+        &self,
+        from: LogPosition,
+        mut visit: impl FnMut(Change) -> VisitResult,
+    ) -> Result<()> {
         if from.revision < self.state.removing {
             return Err(Error::COMPACTED);
         }
-        self.log(from, self.state.revision, |LogRow { version, key, value, .. }| {
+        self.scan_log(from, self.state.revision, |LogRow { version, key, value, .. }| {
             visit(Change { position: version.position, kv: version.key_value(key, value), version })
         })
     }
 
     /// Returns a row of the log that is known to exist. That is cheaper than a scan of one row.
-    pub(crate) fn change_at(&self, position: Position) -> Result<Change> {
+    pub(crate) fn change_at(&self, position: LogPosition) -> Result<Change> {
         let LogRow { version, key, value, .. } = self.log_row(position)?;
         Ok(Change { position, kv: version.key_value(key, value), version })
     }
 
-    /// Visits the log like [`Reader::changes`], but copies no values.
-    pub(crate) fn changed_keys(
+    /// Visits the log like [`TenantReader::scan_changes`], but copies no values.
+    pub(crate) fn scan_changed_keys(
         &self,
-        from: Position,
-        mut visit: impl FnMut(LogKey) -> Visit,
+        from: LogPosition,
+        mut visit: impl FnMut(LogKey) -> VisitResult,
     ) -> Result<()> {
-        let end = Position::first_of(self.state.revision + 1);
+        let end = LogPosition::revision_start(self.state.revision + 1);
         let range = KeyRange::new(from.key().to_vec(), end.key().to_vec());
         self.rows.scan(&range, 0, |_, row| visit(row))
     }
@@ -138,13 +143,13 @@ impl Reader {
     }
 
     /// Visits the keys in `range` as they were at `revision`, in order.
-    pub fn keys(
+    pub fn scan_keys(
         &self,
         range: &KeyRange,
         revision: i64,
-        mut visit: impl FnMut(KeyValue) -> Visit,
+        mut visit: impl FnMut(KeyValue) -> VisitResult,
     ) -> Result<()> {
-        self.entries(range, self.resolve(revision)?, |key, entry| {
+        self.scan_entries(range, self.resolve_revision(revision)?, |key, entry| {
             visit(self.key_value(key, &entry)?)
         })
     }
@@ -162,7 +167,7 @@ impl Reader {
     }
 
     /// Returns the revision that a request means, if it can be read.
-    pub(crate) fn resolve(&self, revision: i64) -> Result<i64> {
+    pub(crate) fn resolve_revision(&self, revision: i64) -> Result<i64> {
         match revision {
             ..=0 => Ok(self.state.revision),
             _ if revision > self.state.revision => Err(Error::FUTURE_REVISION),
@@ -171,25 +176,25 @@ impl Reader {
         }
     }
 
-    /// Like [`Reader::keys`], without reading values.
-    pub(crate) fn entries(
+    /// Like [`TenantReader::scan_keys`], without reading values.
+    pub(crate) fn scan_entries(
         &self,
         range: &KeyRange,
         revision: i64,
-        mut visit: impl FnMut(&[u8], Entry) -> Visit,
+        mut visit: impl FnMut(&[u8], Entry) -> VisitResult,
     ) -> Result<()> {
         planted!(StateRowIgnored if revision == self.state.revision, let revision = revision + 1);
-        self.heads(range, revision, |key, head| {
+        self.scan_heads(range, revision, |key, head| {
             self.entry_at(head, revision)?.map_or(CONTINUE, |entry| visit(key, entry))
         })
     }
 
     /// Visits the heads in `range`. It may leave out those of keys that were deleted by `revision`.
-    pub(crate) fn heads(
+    pub(crate) fn scan_heads(
         &self,
         range: &KeyRange,
         revision: i64,
-        mut visit: impl FnMut(&[u8], Version) -> Visit,
+        mut visit: impl FnMut(&[u8], KeyVersion) -> VisitResult,
     ) -> Result<()> {
         if range.end.strip_suffix(&[0]) == Some(&range.start) {
             return self
@@ -201,7 +206,7 @@ impl Reader {
     }
 
     /// Follows a key's chain back to `revision`.
-    pub(crate) fn entry_at(&self, mut version: Version, revision: i64) -> Result<Option<Entry>> {
+    pub(crate) fn entry_at(&self, mut version: KeyVersion, revision: i64) -> Result<Option<Entry>> {
         let mut value = None;
         // This also stops before the delete that precedes the key's creation, which compaction may have removed.
         while version.existed_at(revision) != Some(false) {
@@ -215,8 +220,8 @@ impl Reader {
         Ok(None)
     }
 
-    /// Whether [`Reader::entry_at`] would find an entry. For most keys the head alone shows that.
-    pub(crate) fn exists_at(&self, mut version: Version, revision: i64) -> Result<bool> {
+    /// Whether [`TenantReader::entry_at`] would find an entry. For most keys the head alone shows that.
+    pub(crate) fn exists_at(&self, mut version: KeyVersion, revision: i64) -> Result<bool> {
         loop {
             if let Some(existed) = version.existed_at(revision) {
                 return Ok(existed);
@@ -227,16 +232,16 @@ impl Reader {
     }
 
     /// Takes the longest step back in a key's chain that does not pass its version at `revision`.
-    fn row_before(&self, version: &Version, revision: i64) -> Result<Option<LogRow>> {
+    fn row_before(&self, version: &KeyVersion, revision: i64) -> Result<Option<LogRow>> {
         let skip = version.skip.filter(|skip| skip.revision > revision);
         skip.or(version.previous).map(|position| self.log_row(position)).transpose()
     }
 
-    pub(crate) fn head(&self, key: &Bytes) -> Result<Option<Version>> {
+    pub(crate) fn head(&self, key: &Bytes) -> Result<Option<KeyVersion>> {
         let mut last = self.last_head.borrow_mut();
         match &*last {
             Some((last_key, head)) if last_key == key => self.rows.count_read(0).map(|()| *head),
-            _ => Ok(last.insert((key.clone(), self.rows.get(Kind::Head, key)?)).1),
+            _ => Ok(last.insert((key.clone(), self.rows.get(RowKind::Head, key)?)).1),
         }
     }
 
@@ -258,25 +263,27 @@ impl Reader {
         Ok(entry.version.key_value(Bytes::copy_from_slice(key), self.value(entry)?))
     }
 
-    fn log_row(&self, position: Position) -> Result<LogRow> {
-        let row = self.rows.get(Kind::Log, &position.key())?;
+    fn log_row(&self, position: LogPosition) -> Result<LogRow> {
+        let row = self.rows.get(RowKind::Log, &position.key())?;
         row.ok_or_else(|| self.rows.corrupted(format!("the log lacks {position:?}")))
     }
 
     /// Visits the log from `from` to the end of `revision`.
-    pub(crate) fn log(
+    pub(crate) fn scan_log(
         &self,
-        from: Position,
+        from: LogPosition,
         revision: i64,
-        mut visit: impl FnMut(LogRow) -> Visit,
+        mut visit: impl FnMut(LogRow) -> VisitResult,
     ) -> Result<()> {
-        let range =
-            KeyRange::new(from.key().to_vec(), Position::first_of(revision + 1).key().to_vec());
+        let range = KeyRange::new(
+            from.key().to_vec(),
+            LogPosition::revision_start(revision + 1).key().to_vec(),
+        );
         self.rows.scan(&range, 0, |_, row| visit(row))
     }
 
     pub(crate) fn lease(&self, id: i64) -> Result<Option<LeaseRow>> {
-        self.rows.get(Kind::Lease, &id.to_be_bytes())
+        self.rows.get(RowKind::Lease, &id.to_be_bytes())
     }
 
     pub(crate) fn lease_rows(&self) -> Result<Vec<LeaseRow>> {
@@ -289,11 +296,11 @@ impl Reader {
     }
 
     /// Visits the keys of a lease, from `start` on.
-    pub(crate) fn attached(
+    pub(crate) fn scan_lease_keys(
         &self,
         lease: i64,
         start: &[u8],
-        mut visit: impl FnMut(&[u8]) -> Visit,
+        mut visit: impl FnMut(&[u8]) -> VisitResult,
     ) -> Result<()> {
         let end = (lease as u64).checked_add(1).map(|next| next.to_be_bytes().to_vec());
         let range = KeyRange::new(attachment_key(lease, start), end.unwrap_or_default());

@@ -1,6 +1,6 @@
 //! The requests that change nothing. They skip the sequencer: one view gives both the data and the header's revision.
 //!
-//! A [`Read`] runs in slices (see `scan`), so it may visit any number of keys.
+//! A [`ReadTask`] runs in slices (see `scan`), so it may visit any number of keys.
 
 use std::sync::Arc;
 
@@ -16,22 +16,22 @@ use skerry_proto::types::Term;
 use skerry_raftstore::engine::KeyRange;
 use skerry_raftstore::message::RegionView;
 
-use crate::compare::Comparison;
+use crate::compare::CompareEvaluator;
 use crate::error::{Error, Result, require};
 use crate::host::{Consistency, Host};
-use crate::large::{Outcome, ResponseMemory};
-use crate::listing::{Counts, Listing, Progress};
-use crate::reader::Reader;
-use crate::rows::{CONTINUE, OVERHEAD_BYTES, State};
+use crate::large_response::{Outcome, ResponseMemory};
+use crate::listing::{CountCache, Listing, ListingProgress};
+use crate::reader::TenantReader;
+use crate::rows::{CONTINUE, OVERHEAD_BYTES, TenantState};
 use crate::scan::{OwnWrites, Scan};
 use crate::txn::Evaluation;
-use crate::values::ValueCache;
+use crate::value_cache::ValueCache;
 
 /// The release of etcd whose API this is. Kubernetes turns features on by it.
 pub const VERSION: &str = "3.7.0";
 
 /// Returns the view that `request` needs. [`Consistency::Leader`] stands for the sequencer.
-pub(crate) fn consistency(request: &Request) -> Consistency {
+pub(crate) fn required_consistency(request: &Request) -> Consistency {
     let of = |is_serializable| {
         if is_serializable { Consistency::Serializable } else { Consistency::Linearizable }
     };
@@ -77,30 +77,30 @@ fn has_write(txn: &TxnRequest) -> bool {
 }
 
 /// One request, between two of its slices.
-pub(crate) struct Read {
+pub(crate) struct ReadTask {
     host: Arc<Host>,
-    counts: Arc<Counts>,
-    reader: Reader,
+    counts: Arc<CountCache>,
+    reader: TenantReader,
     term: Term,
     request: Arc<Request>,
     memory: ResponseMemory,
     /// How far a Range, a Txn or a HashKV has come.
     listing: Option<Listing>,
-    comparison: Comparison,
+    comparison: CompareEvaluator,
     hashing: Option<(Scan, u32)>,
 }
 
-impl Read {
+impl ReadTask {
     pub(crate) fn new(
         host: &Arc<Host>,
-        counts: &Arc<Counts>,
+        counts: &Arc<CountCache>,
         values: &Arc<ValueCache>,
         tenant: TenantId,
         view: &RegionView,
         request: &Arc<Request>,
         memory: &ResponseMemory,
-    ) -> Result<Read> {
-        let mut reader = Reader::new(view.view.clone(), tenant)?;
+    ) -> Result<ReadTask> {
+        let mut reader = TenantReader::new(view.view.clone(), tenant)?;
         reader.check_open(host.cluster.tenant(tenant).as_deref())?;
         // A hash is to show what is on the disk.
         if !matches!(**request, Request::HashKv(_)) {
@@ -108,11 +108,11 @@ impl Read {
             reader.cache = Some((values.clone(), (tenant, peer_id, view.term.get())));
         }
         // A transaction that cannot defer its listings reads them all in one slice.
-        if matches!(**request, Request::Txn(_)) && memory.kept.is_none() {
+        if matches!(**request, Request::Txn(_)) && memory.streamed.is_none() {
             reader.rows.deadline = Some(host.read_deadline());
         }
 
-        Ok(Read {
+        Ok(ReadTask {
             host: host.clone(),
             counts: counts.clone(),
             reader,
@@ -120,7 +120,7 @@ impl Read {
             request: request.clone(),
             memory: memory.clone(),
             listing: None,
-            comparison: Comparison::default(),
+            comparison: CompareEvaluator::default(),
             hashing: None,
         })
     }
@@ -134,16 +134,16 @@ impl Read {
             Request::Range(range) => self.range(range)?,
             Request::Txn(txn) => self.txn(txn)?,
             Request::HashKv(request) => {
-                self.hash(request.revision)?.map(|hash| Outcome::Built(Response::HashKv(hash)))
+                self.hash(request.revision)?.map(|hash| Outcome::Buffered(Response::HashKv(hash)))
             }
             Request::Status(_) => {
                 let status = status(&self.host, tenant, &self.reader.state);
-                Some(Outcome::Built(Response::Status(status)))
+                Some(Outcome::Buffered(Response::Status(status)))
             }
             Request::Defragment(_) => {
                 let state = &self.reader.state;
                 require(state.removed >= state.compacted, Error::COMPACTING)?;
-                Some(Outcome::Built(Response::Defragment(Default::default())))
+                Some(Outcome::Buffered(Response::Defragment(Default::default())))
             }
             _ => unreachable!("it goes to the sequencer"),
         };
@@ -156,25 +156,30 @@ impl Read {
     }
 
     fn range(&mut self, request: &RangeRequest) -> Result<Option<Outcome>> {
-        let Read { host, reader, memory, .. } = self;
+        let ReadTask { host, reader, memory, .. } = self;
         let mut listing = match self.listing.take() {
             Some(listing) => listing,
             None => {
                 let mut listing = Listing::new(reader, request.clone(), &OwnWrites::default())?;
-                listing.share_count(&self.counts, reader.rows.tenant);
+                listing.use_count_cache(&self.counts, reader.rows.tenant);
                 listing
             }
         };
 
-        let bytes_max =
-            if memory.kept.is_some() { host.config.built_range_bytes() } else { usize::MAX };
-        match listing.build(reader, &|bytes| bytes <= bytes_max && (memory.built)(bytes))? {
-            Progress::Built(response, _) => Ok(Some(Outcome::Built(Response::Range(response)))),
-            Progress::Paused => {
+        let bytes_max = if memory.streamed.is_some() {
+            host.config.buffered_range_bytes_max()
+        } else {
+            usize::MAX
+        };
+        match listing.build(reader, &|bytes| bytes <= bytes_max && (memory.buffered)(bytes))? {
+            ListingProgress::Built(response, _) => {
+                Ok(Some(Outcome::Buffered(Response::Range(response))))
+            }
+            ListingProgress::Paused => {
                 self.listing = Some(listing);
                 Ok(None)
             }
-            Progress::TooLarge => {
+            ListingProgress::TooLarge => {
                 let mut evaluation = Evaluation::new(host, reader, memory);
                 evaluation.defer(listing)?;
                 evaluation.outcome(Response::Range(Default::default())).map(Some)
@@ -195,7 +200,7 @@ impl Read {
     /// Covers the keys at one revision. So it is the same on all replicas, but is not etcd's number.
     fn hash(&mut self, revision: i64) -> Result<Option<HashKvResponse>> {
         let reader = &self.reader;
-        let hash_revision = reader.resolve(revision)?;
+        let hash_revision = reader.resolve_revision(revision)?;
         let (scan, hash) = self.hashing.get_or_insert_with(|| {
             let scan = Scan::new(KeyRange::default(), hash_revision);
             (scan, crc32c::crc32c(&hash_revision.to_be_bytes()))
@@ -210,7 +215,7 @@ impl Read {
         })?;
 
         // For the revision of a compaction, etcd repeats the response that it would have given just before.
-        let State { compacted, compacted_before, .. } = reader.state;
+        let TenantState { compacted, compacted_before, .. } = reader.state;
         let compact_revision = if revision == compacted { compacted_before } else { compacted };
         let response =
             HashKvResponse { header: None, hash: *hash, compact_revision, hash_revision };
@@ -218,7 +223,7 @@ impl Read {
     }
 }
 
-fn status(host: &Host, tenant: TenantId, state: &State) -> StatusResponse {
+fn status(host: &Host, tenant: TenantId, state: &TenantState) -> StatusResponse {
     let raft = host.replicas.status(tenant).unwrap_or_default();
     let alarms = state.alarms.iter().map(|it| {
         format!("memberID:{} alarm:{}", it.member_id, AlarmType::as_str_name(&it.alarm()))

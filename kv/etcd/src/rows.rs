@@ -4,9 +4,9 @@
 //! | --- | --- | --- |
 //! | attachment | `a`, lease, key | nothing |
 //! | lease | `e`, lease | [`LeaseRow`] |
-//! | head | `h`, key | the key's newest [`Version`] |
+//! | head | `h`, key | the key's newest [`KeyVersion`] |
 //! | log | `l`, revision, ordinal | [`LogRow`]: one put or delete, and the only copy of its value |
-//! | pending | `p` | [`Steps`]: the rest of a revision that takes several batches |
+//! | pending | `p` | [`PendingSteps`]: the rest of a revision that takes several batches |
 //! | record | `r` | a copy of the scheduler's record |
 //! | state | `s` | [`State`] |
 //!
@@ -27,7 +27,7 @@ use skerry_proto::etcdpb::Lease;
 use skerry_proto::etcdserverpb::{
     AlarmMember, AlarmType, DeleteRangeRequest, KeyValue, PutRequest,
 };
-use skerry_raftstore::engine::empty_ranges::{SkippingCursor, Subject};
+use skerry_raftstore::engine::empty_ranges::{ScanTarget, SkippingCursor};
 use skerry_raftstore::engine::keys::DataSpace;
 use skerry_raftstore::engine::{ColumnFamily, Cursor as _, KeyRange, View, WriteBatch, cache_only};
 
@@ -35,20 +35,20 @@ use crate::error::{Error, Result};
 use crate::host::Runtime;
 
 const FAMILY: ColumnFamily = ColumnFamily::Raw;
-/// The data space, the region's start and the [`Kind`].
+/// The data space, the region's start and the [`RowKind`].
 const PREFIX_BYTES: usize = 20;
 /// What a version counts against the quota besides its key and value, and what a lease counts.
 pub(crate) const OVERHEAD_BYTES: u64 = 100;
 /// The most that a row's framing adds to a raft entry.
 const FRAMING_BYTES: usize = 24;
 /// The rows that a request may read on a network thread, and between two looks at its deadline.
-const CHECK_ROWS: usize = 512;
+const CHECK_INTERVAL_ROWS: usize = 512;
 /// A value of this size costs as much as a further row.
 const BYTES_PER_ROW: usize = 4 << 10;
 
 #[derive(Clone, Copy, Debug)]
 #[repr(u8)]
-pub(crate) enum Kind {
+pub(crate) enum RowKind {
     Attachment = b'a',
     Lease = b'e',
     Head = b'h',
@@ -60,21 +60,21 @@ pub(crate) enum Kind {
 
 /// A place in the log: a revision, and the number of a change within it, from 0.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Message)]
-pub struct Position {
+pub struct LogPosition {
     #[prost(int64, tag = 1)]
     pub revision: i64,
     #[prost(uint64, tag = 2)]
     pub ordinal: u64,
 }
 
-impl Position {
-    pub fn first_of(revision: i64) -> Position {
-        Position { revision, ordinal: 0 }
+impl LogPosition {
+    pub fn revision_start(revision: i64) -> LogPosition {
+        LogPosition { revision, ordinal: 0 }
     }
 
     /// Returns the least position after this one. The log may have no row there.
-    pub(crate) fn successor(self) -> Position {
-        Position { ordinal: self.ordinal + 1, ..self }
+    pub(crate) fn successor(self) -> LogPosition {
+        LogPosition { ordinal: self.ordinal + 1, ..self }
     }
 
     pub(crate) fn key(self) -> [u8; 16] {
@@ -83,7 +83,7 @@ impl Position {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub struct State {
+pub struct TenantState {
     /// The newest whole revision.
     #[prost(int64, tag = 1, default = 1)]
     pub revision: i64,
@@ -98,7 +98,7 @@ pub struct State {
     pub removed: i64,
     /// Where the removal goes on.
     #[prost(message, optional, tag = 5)]
-    pub(crate) next_to_remove: Option<Position>,
+    pub(crate) next_to_remove: Option<LogPosition>,
     /// What counts against the quota: the puts in the log, and the leases.
     #[prost(uint64, tag = 6)]
     pub bytes: u64,
@@ -114,7 +114,7 @@ pub struct State {
     pub(crate) clock_ms: u64,
     /// For automatic compaction, the oldest first.
     #[prost(message, repeated, tag = 10)]
-    pub(crate) samples: Vec<Sample>,
+    pub(crate) samples: Vec<RevisionSample>,
     #[prost(message, repeated, tag = 11)]
     pub alarms: Vec<AlarmMember>,
     /// The size of the write that has raised the alarm NOSPACE, which ends once it would fit.
@@ -131,7 +131,7 @@ pub struct State {
     pub(crate) compacted_before: i64,
 }
 
-impl State {
+impl TenantState {
     pub(crate) fn compact(&mut self, revision: i64) {
         if revision > self.compacted {
             (self.compacted_before, self.compacted) = (self.compacted, revision);
@@ -158,7 +158,7 @@ impl State {
 
 /// The tenant had reached `revision` by this time on its clock.
 #[derive(Clone, Copy, PartialEq, Message)]
-pub(crate) struct Sample {
+pub(crate) struct RevisionSample {
     #[prost(uint64, tag = 1)]
     pub(crate) clock_ms: u64,
     #[prost(int64, tag = 2)]
@@ -167,9 +167,9 @@ pub(crate) struct Sample {
 
 /// One put or delete of a key, without the key and the value.
 #[derive(Clone, Copy, PartialEq, Message)]
-pub(crate) struct Version {
+pub(crate) struct KeyVersion {
     #[prost(message, required, tag = 1)]
-    pub(crate) position: Position,
+    pub(crate) position: LogPosition,
     #[prost(int64, tag = 2)]
     pub(crate) create_revision: i64,
     /// etcd's `version`: 1 for the put that creates the key, 0 for a delete.
@@ -180,10 +180,10 @@ pub(crate) struct Version {
     #[prost(uint64, tag = 5)]
     pub(crate) value_bytes: u64,
     #[prost(message, optional, tag = 6)]
-    pub(crate) previous: Option<Position>,
+    pub(crate) previous: Option<LogPosition>,
     /// An earlier version, up to [`SKIP_MAX`] back, so that old revisions of a hot key are found quickly.
     #[prost(message, optional, tag = 7)]
-    pub(crate) skip: Option<Position>,
+    pub(crate) skip: Option<LogPosition>,
     /// The versions in between.
     #[prost(uint32, tag = 8)]
     skipped: u32,
@@ -191,41 +191,45 @@ pub(crate) struct Version {
 
 const SKIP_MAX: u32 = 255;
 
-impl Version {
+impl KeyVersion {
     /// Returns the delete that follows `head`.
-    pub(crate) fn delete(head: Option<Version>, position: Position) -> Version {
+    pub(crate) fn delete(head: Option<KeyVersion>, position: LogPosition) -> KeyVersion {
         let previous = head.map(|head| head.position);
         let (skip, skipped) = match head {
-            Some(Version { skip: Some(skip), skipped, .. }) if skipped < SKIP_MAX => {
+            Some(KeyVersion { skip: Some(skip), skipped, .. }) if skipped < SKIP_MAX => {
                 (Some(skip), skipped + 1)
             }
             _ => (previous, 0),
         };
-        Version { position, previous, skip, skipped, ..Version::default() }
+        KeyVersion { position, previous, skip, skipped, ..KeyVersion::default() }
     }
 
     /// Returns the put that follows `head`.
-    pub(crate) fn put(head: Option<Version>, position: Position, put: &PutRequest) -> Version {
-        let created = Version { create_revision: position.revision, ..Version::default() };
-        let old = head.filter(Version::is_put).unwrap_or(created);
-        Version {
+    pub(crate) fn put(
+        head: Option<KeyVersion>,
+        position: LogPosition,
+        put: &PutRequest,
+    ) -> KeyVersion {
+        let created = KeyVersion { create_revision: position.revision, ..KeyVersion::default() };
+        let old = head.filter(KeyVersion::is_put).unwrap_or(created);
+        KeyVersion {
             create_revision: old.create_revision,
             number: old.number + 1,
             lease: if put.ignore_lease { old.lease } else { put.lease },
             value_bytes: if put.ignore_value { old.value_bytes } else { put.value.len() as u64 },
-            ..Version::delete(head, position)
+            ..KeyVersion::delete(head, position)
         }
     }
 
     /// Returns the only version of a key that comes from elsewhere.
-    pub(crate) fn loaded(kv: &KeyValue, ordinal: u64) -> Version {
-        Version {
-            position: Position { revision: kv.mod_revision, ordinal },
+    pub(crate) fn from_loaded(kv: &KeyValue, ordinal: u64) -> KeyVersion {
+        KeyVersion {
+            position: LogPosition { revision: kv.mod_revision, ordinal },
             create_revision: kv.create_revision,
             number: kv.version,
             lease: kv.lease,
             value_bytes: kv.value.len() as u64,
-            ..Version::default()
+            ..KeyVersion::default()
         }
     }
 
@@ -256,7 +260,7 @@ impl Version {
     }
 
     pub(crate) fn key_value(&self, key: Bytes, value: Bytes) -> KeyValue {
-        let Version { position, create_revision, number: version, lease, .. } = *self;
+        let KeyVersion { position, create_revision, number: version, lease, .. } = *self;
         KeyValue { key, create_revision, mod_revision: position.revision, version, value, lease }
     }
 }
@@ -264,12 +268,12 @@ impl Version {
 #[derive(Message)]
 pub(crate) struct LogRow {
     #[prost(message, required, tag = 1)]
-    pub(crate) version: Version,
+    pub(crate) version: KeyVersion,
     #[prost(bytes = "bytes", tag = 2)]
     pub(crate) key: Bytes,
     #[prost(bytes = "bytes", tag = 3)]
     pub(crate) value: Bytes,
-    /// The [`Version::quota_bytes`] of the previous version, so that compaction removes it without reading it.
+    /// The [`KeyVersion::quota_bytes`] of the previous version, so that compaction removes it without reading it.
     #[prost(uint64, tag = 4)]
     pub(crate) previous_bytes: u64,
 }
@@ -278,7 +282,7 @@ pub(crate) struct LogRow {
 #[derive(Message)]
 pub(crate) struct LogKey {
     #[prost(message, required, tag = 1)]
-    pub(crate) version: Version,
+    pub(crate) version: KeyVersion,
     #[prost(bytes = "bytes", tag = 2)]
     pub(crate) key: Bytes,
 }
@@ -296,7 +300,7 @@ pub(crate) struct LeaseRow {
 
 /// A change that has passed all checks, and so cannot fail.
 #[derive(Clone, Oneof)]
-pub(crate) enum Step {
+pub(crate) enum WriteStep {
     #[prost(message, tag = 1)]
     Put(PutRequest),
     #[prost(message, tag = 2)]
@@ -320,62 +324,62 @@ pub(crate) enum Step {
 }
 
 #[derive(Message)]
-pub(crate) struct Steps {
+pub(crate) struct PendingSteps {
     #[prost(message, repeated, tag = 1)]
     pub(crate) steps: Vec<StoredStep>,
 }
 
 #[derive(Message)]
 pub(crate) struct StoredStep {
-    #[prost(oneof = "Step", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
-    pub(crate) step: Option<Step>,
+    #[prost(oneof = "WriteStep", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    pub(crate) step: Option<WriteStep>,
 }
 
 /// The value of a row that scans visit.
 pub(crate) trait Row: Message + Default {
-    const KIND: Kind;
+    const KIND: RowKind;
 
     /// The revision from which on no read needs the row.
-    fn dead_from(&self) -> Option<i64> {
+    fn obsolete_from(&self) -> Option<i64> {
         None
     }
 }
 
-impl Row for Version {
-    const KIND: Kind = Kind::Head;
+impl Row for KeyVersion {
+    const KIND: RowKind = RowKind::Head;
 
-    fn dead_from(&self) -> Option<i64> {
+    fn obsolete_from(&self) -> Option<i64> {
         (!self.is_put()).then_some(self.position.revision)
     }
 }
 
 impl Row for LogRow {
-    const KIND: Kind = Kind::Log;
+    const KIND: RowKind = RowKind::Log;
 }
 
 impl Row for LogKey {
-    const KIND: Kind = Kind::Log;
+    const KIND: RowKind = RowKind::Log;
 }
 
 impl Row for LeaseRow {
-    const KIND: Kind = Kind::Lease;
+    const KIND: RowKind = RowKind::Lease;
 }
 
 impl Row for () {
-    const KIND: Kind = Kind::Attachment;
+    const KIND: RowKind = RowKind::Attachment;
 }
 
 /// What the visitor of a scan returns.
-pub(crate) type Visit = Result<ControlFlow<()>>;
-pub(crate) const CONTINUE: Visit = Ok(ControlFlow::Continue(()));
-pub(crate) const STOP: Visit = Ok(ControlFlow::Break(()));
+pub(crate) type VisitResult = Result<ControlFlow<()>>;
+pub(crate) const CONTINUE: VisitResult = Ok(ControlFlow::Continue(()));
+pub(crate) const STOP: VisitResult = Ok(ControlFlow::Break(()));
 
-pub(crate) fn stop_if(is_done: bool) -> Visit {
+pub(crate) fn stop_if(is_done: bool) -> VisitResult {
     if is_done { STOP } else { CONTINUE }
 }
 
 /// A tenant's rows in a view, and on top of them those of the batch that is being built.
-pub(crate) struct Rows {
+pub(crate) struct TenantRows {
     view: Arc<dyn View>,
     pub(crate) tenant: TenantId,
     /// `None` for a deleted row.
@@ -390,10 +394,10 @@ pub(crate) struct Rows {
     pub(crate) deadline: Option<(Arc<dyn Runtime>, Duration)>,
 }
 
-impl Rows {
-    pub(crate) fn new(view: Arc<dyn View>, tenant: TenantId) -> Rows {
+impl TenantRows {
+    pub(crate) fn new(view: Arc<dyn View>, tenant: TenantId) -> TenantRows {
         let (written, read_count) = Default::default();
-        Rows {
+        TenantRows {
             view,
             tenant,
             written,
@@ -406,8 +410,11 @@ impl Rows {
     }
 
     /// Returns the same rows, which later writes to these do not change.
-    pub(crate) fn fork(&self) -> Rows {
-        Rows { written: self.written.clone(), ..Rows::new(self.view.clone(), self.tenant) }
+    pub(crate) fn fork(&self) -> TenantRows {
+        TenantRows {
+            written: self.written.clone(),
+            ..TenantRows::new(self.view.clone(), self.tenant)
+        }
     }
 
     /// Lets scans read this many further rows before they pause.
@@ -415,11 +422,11 @@ impl Rows {
         self.slice_end.set(self.read_count.get().saturating_add(rows));
     }
 
-    pub(crate) fn is_slice_used_up(&self) -> bool {
+    pub(crate) fn is_slice_exhausted(&self) -> bool {
         self.read_count.get() >= self.slice_end.get()
     }
 
-    pub(crate) fn get<T: Message + Default>(&self, kind: Kind, key: &[u8]) -> Result<Option<T>> {
+    pub(crate) fn get<T: Message + Default>(&self, kind: RowKind, key: &[u8]) -> Result<Option<T>> {
         let key = self.data_key(kind as u8, key);
         let value = match self.written.get(&key) {
             Some(value) => value.clone(),
@@ -434,7 +441,7 @@ impl Rows {
         &self,
         range: &KeyRange,
         revision: i64,
-        mut visit: impl FnMut(&[u8], T) -> Visit,
+        mut visit: impl FnMut(&[u8], T) -> VisitResult,
     ) -> Result<()> {
         self.count_read(0)?;
         if range.is_empty() {
@@ -444,9 +451,9 @@ impl Rows {
         let end = self.data_key(T::KIND as u8 + u8::from(range.end.is_empty()), &range.end);
         let mut written = self.written.range::<Bytes, _>(&start..&end).peekable();
         // Locks and queues leave many deleted keys behind, which this cursor learns to skip.
-        let (subject, range) = (Subject::Keys(FAMILY), KeyRange { start, end });
+        let (subject, range) = (ScanTarget::Keys(FAMILY), KeyRange { start, end });
         let mut stored = SkippingCursor::new(&*self.view, subject, &range, revision as u64, false);
-        let mut is_valid = stored.begin()?;
+        let mut is_valid = stored.seek_to_start()?;
         loop {
             let mut is_replaced = false;
             while let Some((key, value)) =
@@ -465,9 +472,9 @@ impl Rows {
             }
             self.count_read(stored.value().len())?;
             let row: T = self.decode(stored.value())?;
-            match row.dead_from() {
-                Some(revision) => stored.dead(revision as u64),
-                None => stored.live(),
+            match row.obsolete_from() {
+                Some(revision) => stored.mark_dead(revision as u64),
+                None => stored.mark_live(),
             }
             if !is_replaced && visit(&stored.key()[PREFIX_BYTES..], row)?.is_break() {
                 return Ok(());
@@ -476,11 +483,11 @@ impl Rows {
         }
     }
 
-    pub(crate) fn put(&mut self, kind: Kind, key: &[u8], value: &impl Message) {
+    pub(crate) fn put(&mut self, kind: RowKind, key: &[u8], value: &impl Message) {
         self.write(kind, key, Some(value.encode_to_vec().into()));
     }
 
-    pub(crate) fn delete(&mut self, kind: Kind, key: &[u8]) {
+    pub(crate) fn delete(&mut self, kind: RowKind, key: &[u8]) {
         self.write(kind, key, None);
     }
 
@@ -490,13 +497,13 @@ impl Rows {
         self.written_bytes += FRAMING_BYTES + 2 * PREFIX_BYTES;
     }
 
-    pub(crate) fn into_batch(self, state: &State) -> WriteBatch {
+    pub(crate) fn into_batch(self, state: &TenantState) -> WriteBatch {
         let mut batch = WriteBatch::new();
-        let state_key = self.data_key(Kind::State as u8, &[]);
+        let state_key = self.data_key(RowKind::State as u8, &[]);
         if state.is_deleted {
             batch.delete_range(FAMILY, KeyRange::new(self.data_key(0, &[]), state_key.clone()));
         } else if self.is_cleared {
-            let end = self.data_key(Kind::Pending as u8, &[]);
+            let end = self.data_key(RowKind::Pending as u8, &[]);
             batch.delete_range(FAMILY, KeyRange::new(self.data_key(0, &[]), end));
         }
         for (key, value) in self.written {
@@ -519,10 +526,11 @@ impl Rows {
         #[cfg(test)]
         crate::tests::fixture::ROWS_READ.with(|count| count.update(|count| count + 1));
         let before = self.read_count.replace(self.read_count.get() + 1 + bytes / BYTES_PER_ROW);
-        if self.read_count.get() >= CHECK_ROWS && cache_only::is_on() {
-            return Err(cache_only::miss().into());
+        if self.read_count.get() >= CHECK_INTERVAL_ROWS && cache_only::is_enabled() {
+            return Err(cache_only::record_miss().into());
         }
-        let is_check_due = before / CHECK_ROWS != self.read_count.get() / CHECK_ROWS;
+        let is_check_due =
+            before / CHECK_INTERVAL_ROWS != self.read_count.get() / CHECK_INTERVAL_ROWS;
         match &self.deadline {
             Some((runtime, deadline)) if is_check_due && runtime.now() > *deadline => {
                 Err(Error::TOO_MANY_KEYS)
@@ -531,7 +539,7 @@ impl Rows {
         }
     }
 
-    fn write(&mut self, kind: Kind, key: &[u8], value: Option<Bytes>) {
+    fn write(&mut self, kind: RowKind, key: &[u8], value: Option<Bytes>) {
         let key = self.data_key(kind as u8, key);
         self.written_bytes += FRAMING_BYTES + key.len() + value.as_ref().map_or(0, Bytes::len);
         self.written.insert(key, value);

@@ -10,8 +10,8 @@ use skerry_raftstore::engine::KeyRange;
 
 use crate::error::Result;
 use crate::planted::planted;
-use crate::reader::{Entry, Reader};
-use crate::rows::{CONTINUE, STOP, Version, Visit};
+use crate::reader::{Entry, TenantReader};
+use crate::rows::{CONTINUE, KeyVersion, STOP, VisitResult};
 use crate::validate::RangeSet;
 
 /// The memory of one write in [`OwnWrites`]. Its key and value belong to the request.
@@ -53,13 +53,13 @@ impl OwnWrites {
 /// A key that a scan has found. It need not exist at the scan's revision.
 pub(crate) enum Candidate<'a> {
     Stored {
-        reader: &'a Reader,
-        head: Version,
+        reader: &'a TenantReader,
+        head: KeyVersion,
         revision: i64,
     },
-    Own(&'a Entry),
+    OwnPut(&'a Entry),
     /// The transaction has deleted the stored key.
-    Hidden,
+    OwnDelete,
 }
 
 impl Candidate<'_> {
@@ -67,16 +67,16 @@ impl Candidate<'_> {
     pub(crate) fn exists(&self) -> Result<bool> {
         match *self {
             Candidate::Stored { reader, head, revision } => reader.exists_at(head, revision),
-            Candidate::Own(_) => Ok(true),
-            Candidate::Hidden => Ok(false),
+            Candidate::OwnPut(_) => Ok(true),
+            Candidate::OwnDelete => Ok(false),
         }
     }
 
     pub(crate) fn entry(&self) -> Result<Option<Entry>> {
         match *self {
             Candidate::Stored { reader, head, revision } => reader.entry_at(head, revision),
-            Candidate::Own(entry) => Ok(Some(entry.clone())),
-            Candidate::Hidden => Ok(None),
+            Candidate::OwnPut(entry) => Ok(Some(entry.clone())),
+            Candidate::OwnDelete => Ok(None),
         }
     }
 }
@@ -84,41 +84,42 @@ impl Candidate<'_> {
 /// The position of a scan. All its slices must read the same view.
 pub(crate) struct Scan {
     /// The keys that were not visited yet. `None` at the end.
-    rest: Option<KeyRange>,
+    remaining: Option<KeyRange>,
     revision: i64,
 }
 
 impl Scan {
     pub(crate) fn new(range: KeyRange, revision: i64) -> Scan {
-        Scan { rest: Some(range), revision }
+        Scan { remaining: Some(range), revision }
     }
 
     pub(crate) fn is_done(&self) -> bool {
-        self.rest.is_none()
+        self.remaining.is_none()
     }
 
     /// Skips the remaining keys.
     pub(crate) fn finish(&mut self) {
-        self.rest = None;
+        self.remaining = None;
     }
 
     /// Visits keys in order until the reader's slice is used up, but at least one. If `visit` stops the scan, the next
     /// call visits that key again.
     pub(crate) fn advance(
         &mut self,
-        reader: &Reader,
+        reader: &TenantReader,
         own: &OwnWrites,
-        mut visit: impl FnMut(&[u8], Candidate) -> Visit,
+        mut visit: impl FnMut(&[u8], Candidate) -> VisitResult,
     ) -> Result<()> {
-        let Some(range) = self.rest.take() else { return Ok(()) };
+        let Some(range) = self.remaining.take() else { return Ok(()) };
         let revision = self.revision;
         planted!(StateRowIgnored if revision == reader.state.revision, let revision = revision + 1);
 
         let mut has_visited = false;
         let mut visit_or_pause = |key: &[u8], candidate: Candidate| {
-            if (has_visited && reader.rows.is_slice_used_up()) || visit(key, candidate)?.is_break()
+            if (has_visited && reader.rows.is_slice_exhausted())
+                || visit(key, candidate)?.is_break()
             {
-                self.rest = Some(KeyRange::new(key.to_vec(), range.end.clone()));
+                self.remaining = Some(KeyRange::new(key.to_vec(), range.end.clone()));
                 return STOP;
             }
             has_visited = true;
@@ -128,18 +129,18 @@ impl Scan {
         // The transaction's puts are merged into the stored keys, so that each key is visited once.
         let mut puts = own.puts_in(&range).peekable();
         let mut is_paused = false;
-        reader.heads(&range, revision, |key, head| {
+        reader.scan_heads(&range, revision, |key, head| {
             while let Some((put_key, entry)) = puts.next_if(|(put_key, _)| &put_key[..] < key) {
                 reader.rows.count_read(0)?;
-                is_paused = visit_or_pause(put_key, Candidate::Own(entry))?.is_break();
+                is_paused = visit_or_pause(put_key, Candidate::OwnPut(entry))?.is_break();
                 if is_paused {
                     return STOP;
                 }
             }
 
             let candidate = match puts.next_if(|(put_key, _)| &put_key[..] == key) {
-                Some((_, entry)) => Candidate::Own(entry),
-                None if own.deleted.contains(key) => Candidate::Hidden,
+                Some((_, entry)) => Candidate::OwnPut(entry),
+                None if own.deleted.contains(key) => Candidate::OwnDelete,
                 None => Candidate::Stored { reader, head, revision },
             };
             let flow = visit_or_pause(key, candidate)?;
@@ -149,7 +150,7 @@ impl Scan {
 
         while !is_paused && let Some((key, entry)) = puts.next() {
             reader.rows.count_read(0)?;
-            is_paused = visit_or_pause(key, Candidate::Own(entry))?.is_break();
+            is_paused = visit_or_pause(key, Candidate::OwnPut(entry))?.is_break();
         }
         Ok(())
     }

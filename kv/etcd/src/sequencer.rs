@@ -30,15 +30,15 @@ use skerry_proto::types::Term;
 use skerry_raftstore::engine::WriteBatch;
 use skerry_raftstore::message::RegionView;
 
-use crate::batch::{Input, Output};
+use crate::batch::{BatchInput, BatchOutput};
 use crate::compaction::retention_due_ms;
 use crate::error::{Error, Result, require};
 use crate::host::{CLOCK_INTERVAL_MAX, Consistency, Host, Lane, lock};
-use crate::large::{Outcome, ResponseMemory};
-use crate::lease::{Deadlines, Share};
+use crate::large_response::{Outcome, ResponseMemory};
+use crate::lease::{LeaseDeadlines, LeaseQuota};
 use crate::planted::planted;
-use crate::reader::Reader;
-use crate::rows::State;
+use crate::reader::TenantReader;
+use crate::rows::TenantState;
 
 mod planted;
 
@@ -51,8 +51,8 @@ const BATCH_EXPIRED_MAX: usize = 256;
 const INLINE_REQUESTS_MAX: usize = 64;
 /// How often a refused batch is offered again, and the pause before that.
 const WRITE_RETRIES: usize = 20;
-const WRITE_PAUSE: Duration = Duration::from_millis(5);
-const FAILURE_PAUSE: Duration = Duration::from_millis(100);
+const WRITE_RETRY_DELAY: Duration = Duration::from_millis(5);
+const FAILURE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 type Reply = oneshot::Sender<Result<Outcome>>;
 
@@ -64,12 +64,12 @@ struct Job {
 
 /// The running sequencers of a store, and the number of their leases.
 #[derive(Clone, Default)]
-pub(crate) struct Sequencers(Arc<Mutex<BTreeMap<TenantId, Handle>>>, Arc<AtomicUsize>);
+pub(crate) struct Sequencers(Arc<Mutex<BTreeMap<TenantId, SequencerHandle>>>, Arc<AtomicUsize>);
 
-struct Handle {
+struct SequencerHandle {
     /// `None` only wakes it.
     queue: mpsc::Sender<Option<Job>>,
-    deadlines: Arc<Mutex<Deadlines>>,
+    deadlines: Arc<Mutex<LeaseDeadlines>>,
 }
 
 impl Sequencers {
@@ -90,26 +90,27 @@ impl Sequencers {
         let _ = self.send(host, tenant, None);
     }
 
-    pub(crate) fn deadlines(&self, tenant: TenantId) -> Option<Arc<Mutex<Deadlines>>> {
+    pub(crate) fn deadlines(&self, tenant: TenantId) -> Option<Arc<Mutex<LeaseDeadlines>>> {
         Some(lock(&self.0).get(&tenant)?.deadlines.clone())
     }
 
     fn send(&self, host: &Arc<Host>, tenant: TenantId, job: Option<Job>) -> Result<()> {
         let mut running = lock(&self.0);
-        require(running.contains_key(&tenant) || host.leads(tenant), Error::REFUSED)?;
+        require(running.contains_key(&tenant) || host.is_leader(tenant), Error::REFUSED)?;
         let handle = running.entry(tenant).or_insert_with(|| {
             let ((sender, queue), deadlines) = (mpsc::channel(QUEUE_MAX), Arc::default());
-            let handle = Handle { queue: sender, deadlines: Arc::clone(&deadlines) };
-            let (host, (jobs, leadership, unknown_in)) = (host.clone(), Default::default());
+            let handle = SequencerHandle { queue: sender, deadlines: Arc::clone(&deadlines) };
+            let (host, (jobs, leadership, unknown_outcome_term)) =
+                (host.clone(), Default::default());
             let sequencer = Sequencer {
                 host: host.clone(),
                 tenant,
                 queue,
                 deadlines,
-                share: Share::of(self.1.clone()),
+                lease_quota: LeaseQuota::new(self.1.clone()),
                 jobs,
                 leadership,
-                unknown_in,
+                unknown_outcome_term,
             };
             host.runtime.spawn(sequencer.run(self.clone()).boxed());
             handle
@@ -124,30 +125,30 @@ struct Sequencer {
     host: Arc<Host>,
     tenant: TenantId,
     queue: mpsc::Receiver<Option<Job>>,
-    deadlines: Arc<Mutex<Deadlines>>,
-    share: Share,
+    deadlines: Arc<Mutex<LeaseDeadlines>>,
+    lease_quota: LeaseQuota,
     /// Taken from the queue, and in no batch yet.
     jobs: VecDeque<Job>,
-    leadership: Option<Leadership>,
+    leadership: Option<LeaderState>,
     /// A batch of this term may yet commit.
-    unknown_in: Option<Term>,
+    unknown_outcome_term: Option<Term>,
 }
 
 /// What a sequencer carries from one batch to the next. It is dropped when a batch fails or the term changes.
 #[derive(Default)]
-struct Leadership {
+struct LeaderState {
     term: Term,
     /// As they are in the rows.
-    state: State,
+    state: TenantState,
     record: Option<Arc<Tenant>>,
     /// When it loaded the deadlines, on the store's clock and on the tenant's. Until then the latter stands still.
-    started: Option<(Duration, u64)>,
-    expired: Vec<i64>,
+    clock_origin: Option<(Duration, u64)>,
+    expired_leases: Vec<i64>,
     /// When the rows of a compaction may go, and its revision.
-    removal: Option<(Duration, i64)>,
+    scheduled_removal: Option<(Duration, i64)>,
     resume_key: Bytes,
     /// The request whose steps are pending.
-    unfinished: Option<(Reply, Result<Outcome>)>,
+    pending_response: Option<(Reply, Result<Outcome>)>,
 }
 
 impl Sequencer {
@@ -156,7 +157,7 @@ impl Sequencer {
         loop {
             if self.jobs.is_empty() {
                 let next = match due {
-                    Some(due) => self.host.until(due, self.queue.next()).await.flatten(),
+                    Some(due) => self.host.timeout_at(due, self.queue.next()).await.flatten(),
                     None => self.queue.next().await,
                 };
                 self.jobs.extend(next.flatten());
@@ -171,7 +172,8 @@ impl Sequencer {
             };
             // Under the lock, so that no job arrives later, and no election is missed.
             let mut running = lock(&running.0);
-            let has_ended = !self.host.leads(self.tenant) && running.remove(&self.tenant).is_some();
+            let has_ended =
+                !self.host.is_leader(self.tenant) && running.remove(&self.tenant).is_some();
             drop(running);
             self.take_jobs(QUEUE_MAX + 1 + BATCH_REQUESTS_MAX);
             let error = if error == Error::TIMEOUT { Error::REFUSED } else { error };
@@ -179,7 +181,7 @@ impl Sequencer {
             if has_ended {
                 return;
             }
-            due = Some(self.host.runtime.now() + FAILURE_PAUSE);
+            due = Some(self.host.runtime.now() + FAILURE_RETRY_DELAY);
         }
     }
 
@@ -195,14 +197,14 @@ impl Sequencer {
     /// Returns when the next batch is due if no request comes.
     async fn run_batch(&mut self) -> Result<Option<Duration>> {
         let (host, tenant) = (self.host.clone(), self.tenant);
-        require(host.leads(tenant), Error::REFUSED)?;
+        require(host.is_leader(tenant), Error::REFUSED)?;
         let view = host.replicas.view(tenant, Consistency::Leader).await?;
-        planted!(SecondBatchInFlight, self.unknown_in = None);
-        require(self.unknown_in != Some(view.term), Error::REFUSED)?;
+        planted!(SecondBatchInFlight, self.unknown_outcome_term = None);
+        require(self.unknown_outcome_term != Some(view.term), Error::REFUSED)?;
         planted!(DeadlinesSurviveTerm, self.keep_leadership(view.term));
         let mut leadership = match self.leadership.take() {
             Some(leadership) if leadership.term == view.term => leadership,
-            _ => self.begin(&view).await?,
+            _ => self.load_leader_state(&view).await?,
         };
         let Some(record) = host.cluster.tenant(tenant).or(leadership.record.clone()) else {
             // The region lies between two tenants, or its record is yet to come.
@@ -211,86 +213,97 @@ impl Sequencer {
             return require(self.jobs.is_empty(), error).map(|()| None);
         };
         if leadership.can_start(&record) {
-            self.start(&mut leadership, &view).await?;
+            self.start_leases(&mut leadership, &view).await?;
         }
         planted!(ViewOlderThanRequests, self.take_jobs(BATCH_REQUESTS_MAX));
 
         let (region, input) =
-            (view.region.clone(), self.input(&mut leadership, view, record.clone()));
+            (view.region.clone(), self.batch_input(&mut leadership, view, record.clone()));
         let mut output = match self.jobs.len() <= INLINE_REQUESTS_MAX {
             true => host.read(tenant, move || input.compute()).await?,
             false => host.read_blocking(tenant, Lane::Urgent, move || input.compute()).await?,
         };
         planted!(FailedCompareAnsweredEarly, self.answer_failed_compares(&output));
         // From here on, no keep-alive may succeed for a lease that the batch revokes.
-        for (id, _) in output.leases.iter().filter(|(_, ttl_s)| ttl_s.is_none()) {
+        for (id, _) in output.lease_updates.iter().filter(|(_, ttl_s)| ttl_s.is_none()) {
             lock(&self.deadlines).remove(*id);
         }
         let written = self.write(&region, leadership.term, std::mem::take(&mut output.batch)).await;
         if written == Err(Error::TIMEOUT) {
-            self.unknown_in = Some(leadership.term);
+            self.unknown_outcome_term = Some(leadership.term);
             self.jobs.drain(..output.responses.len());
         }
         written?;
-        self.finish(&mut leadership, output);
+        self.finish_batch(&mut leadership, output);
         let due = self.next_due(&mut leadership, &record);
-        self.leadership = Some(Leadership { record: Some(record), ..leadership });
+        self.leadership = Some(LeaderState { record: Some(record), ..leadership });
         Ok(due)
     }
 
-    async fn begin(&mut self, view: &RegionView) -> Result<Leadership> {
+    async fn load_leader_state(&mut self, view: &RegionView) -> Result<LeaderState> {
         let (tenant, RegionView { view, term, .. }) = (self.tenant, view.clone());
         let read = move || {
-            let reader = Reader::new(view.clone(), tenant)?;
-            let record = reader.record()?.map(Arc::new);
-            Ok(Leadership { term, state: reader.state, record, ..Leadership::default() })
+            let reader = TenantReader::new(view.clone(), tenant)?;
+            let record = reader.tenant_record()?.map(Arc::new);
+            Ok(LeaderState { term, state: reader.state, record, ..LeaderState::default() })
         };
-        *lock(&self.deadlines) = Deadlines::default();
+        *lock(&self.deadlines) = LeaseDeadlines::default();
         self.host.read(tenant, read).await
     }
 
     /// Loads the deadlines, and starts the tenant's clock.
-    async fn start(&mut self, leadership: &mut Leadership, view: &RegionView) -> Result<()> {
+    async fn start_leases(
+        &mut self,
+        leadership: &mut LeaderState,
+        view: &RegionView,
+    ) -> Result<()> {
         let (host, tenant, view) = (self.host.clone(), self.tenant, view.view.clone());
         let (term, clock_ms) = (leadership.term, leadership.state.clock_ms);
         let load = move || {
             let (rows, now) =
-                (Reader::new(view.clone(), tenant)?.lease_rows()?, host.runtime.now());
-            Ok((Deadlines::load(&rows, term, clock_ms, now, &host.config), now))
+                (TenantReader::new(view.clone(), tenant)?.lease_rows()?, host.runtime.now());
+            Ok((LeaseDeadlines::load(&rows, term, clock_ms, now, &host.config), now))
         };
         let (deadlines, now) = self.host.read(tenant, load).await?;
-        self.share.set(deadlines.len());
-        (*lock(&self.deadlines), leadership.started) = (deadlines, Some((now, clock_ms)));
+        self.lease_quota.set_count(deadlines.len());
+        (*lock(&self.deadlines), leadership.clock_origin) = (deadlines, Some((now, clock_ms)));
         Ok(())
     }
 
-    fn input(&self, leadership: &mut Leadership, view: RegionView, record: Arc<Tenant>) -> Input {
+    fn batch_input(
+        &self,
+        leadership: &mut LeaderState,
+        view: RegionView,
+        record: Arc<Tenant>,
+    ) -> BatchInput {
         let now = self.host.runtime.now();
         // No lease can be revoked during a long revision, so all may still be kept alive.
-        if leadership.started.is_some() && !leadership.state.has_pending {
+        if leadership.clock_origin.is_some() && !leadership.state.has_pending {
             let expired = std::iter::from_fn(|| lock(&self.deadlines).take_expired(now));
-            leadership.expired.extend(expired.take(BATCH_EXPIRED_MAX - leadership.expired.len()));
+            leadership
+                .expired_leases
+                .extend(expired.take(BATCH_EXPIRED_MAX - leadership.expired_leases.len()));
         }
-        Input {
+        BatchInput {
             host: self.host.clone(),
             tenant: self.tenant,
             has_space: self.host.replicas.has_space(&view.region),
             view,
             is_record_new: leadership.record.as_ref() != Some(&record),
             record,
-            clock_ms: match leadership.started {
+            clock_ms: match leadership.clock_origin {
                 Some((since, clock_ms)) => clock_ms + (now - since).as_millis() as u64,
                 None => leadership.state.clock_ms,
             },
-            saves_clock: self.clock_due(leadership).is_some_and(|due| due <= now),
+            must_save_clock: self.next_clock_save(leadership).is_some_and(|due| due <= now),
             removing: leadership
-                .removal
+                .scheduled_removal
                 .filter(|(due, _)| *due <= now)
                 .map_or(0, |(_, revision)| revision),
             resume_key: leadership.resume_key.clone(),
             deadlines: self.deadlines.clone(),
-            lease_room: self.share.room(&self.host.config),
-            expired: leadership.expired.clone(),
+            lease_capacity: self.lease_quota.remaining(&self.host.config),
+            expired_leases: leadership.expired_leases.clone(),
             requests: self
                 .jobs
                 .iter()
@@ -315,18 +328,18 @@ impl Sequencer {
             let writing = self.host.replicas.write(region, term, batch.clone());
             planted!(SecondBatchInFlight, return planted::give_up(&self.host, writing).await);
             let written = writing.await;
-            if written != Err(Error::REFUSED) || !self.host.leads(self.tenant) {
+            if written != Err(Error::REFUSED) || !self.host.is_leader(self.tenant) {
                 return written;
             }
-            self.host.runtime.sleep(WRITE_PAUSE).await;
+            self.host.runtime.sleep(WRITE_RETRY_DELAY).await;
         }
         Err(Error::REFUSED)
     }
 
     /// Takes note of a committed batch, and responds.
-    fn finish(&mut self, leadership: &mut Leadership, output: Output) {
-        let Output { state, resume_key, expired, responses, leases, .. } = output;
-        for (id, ttl_s) in leases {
+    fn finish_batch(&mut self, leadership: &mut LeaderState, output: BatchOutput) {
+        let BatchOutput { state, resume_key, expired_count, responses, lease_updates, .. } = output;
+        for (id, ttl_s) in lease_updates {
             match ttl_s {
                 Some(ttl_s) => lock(&self.deadlines).renew(id, ttl_s, self.host.runtime.now()),
                 None => lock(&self.deadlines).remove(id),
@@ -343,68 +356,76 @@ impl Sequencer {
         if state.is_deleted {
             (*leadership, *lock(&self.deadlines)) = Default::default();
         } else if !state.has_pending
-            && let Some((reply, response)) = leadership.unfinished.take()
+            && let Some((reply, response)) = leadership.pending_response.take()
         {
             respond(reply, response, state.revision);
         } else if state.has_pending
             && let Some((job, (response, _))) = responses.next_back()
         {
-            leadership.unfinished = Some((job.reply, response));
+            leadership.pending_response = Some((job.reply, response));
         }
         responses.for_each(|(job, (response, revision))| respond(job.reply, response, revision));
-        self.share.set(lock(&self.deadlines).len());
-        leadership.expired.drain(..expired);
+        self.lease_quota.set_count(lock(&self.deadlines).len());
+        leadership.expired_leases.drain(..expired_count);
         (leadership.state, leadership.resume_key) = (state, resume_key);
     }
 
-    fn next_due(&self, leadership: &mut Leadership, record: &Tenant) -> Option<Duration> {
+    fn next_due(&self, leadership: &mut LeaderState, record: &Tenant) -> Option<Duration> {
         let (state, now) = (&leadership.state, self.host.runtime.now());
         let is_removing = state.removed < state.removing;
-        leadership.removal.take_if(|(_, revision)| *revision <= state.removing);
+        leadership.scheduled_removal.take_if(|(_, revision)| *revision <= state.removing);
         if !is_removing && state.removing < state.compacted {
             leadership
-                .removal
+                .scheduled_removal
                 .get_or_insert((now + self.host.config.removal_delay, state.compacted));
         }
         if state.has_pending
             || is_removing
-            || !leadership.expired.is_empty()
+            || !leadership.expired_leases.is_empty()
             || leadership.can_start(record)
         {
             return Some(now);
         }
-        let expiry = leadership.started.and(lock(&self.deadlines).first());
+        let expiry = leadership.clock_origin.and(lock(&self.deadlines).earliest());
         let retention =
-            retention_due_ms(state, record).and_then(|due_ms| leadership.time_of(due_ms));
-        [expiry, retention, leadership.removal.map(|(due, _)| due), self.clock_due(leadership)]
-            .into_iter()
-            .flatten()
-            .min()
+            retention_due_ms(state, record).and_then(|due_ms| leadership.to_store_time(due_ms));
+        [
+            expiry,
+            retention,
+            leadership.scheduled_removal.map(|(due, _)| due),
+            self.next_clock_save(leadership),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// When to save the tenant's clock, if anything depends on it. The intervals double, so that a leader's successor
     /// gets at least half of the time, and yet a quiet tenant is seldom written to.
-    fn clock_due(&self, leadership: &Leadership) -> Option<Duration> {
+    fn next_clock_save(&self, leadership: &LeaderState) -> Option<Duration> {
         let ((since, _), saved) =
-            (leadership.started?, leadership.time_of(leadership.state.clock_ms)?);
+            (leadership.clock_origin?, leadership.to_store_time(leadership.state.clock_ms)?);
         let is_needed = !leadership.state.samples.is_empty() || lock(&self.deadlines).len() > 0;
-        let interval_max = self.host.config.lease_checkpoint.unwrap_or(CLOCK_INTERVAL_MAX);
+        let interval_max = self.host.config.lease_checkpoint_interval.unwrap_or(CLOCK_INTERVAL_MAX);
         is_needed.then(|| {
             saved + (saved - since).max(self.host.config.election_timeout / 2).min(interval_max)
         })
     }
 }
 
-impl Leadership {
+impl LeaderState {
     /// Pending steps may be revoking a lease, and those of a load have no holders yet.
     fn can_start(&self, record: &Tenant) -> bool {
-        let State { has_pending, is_deleted, is_loaded, .. } = self.state;
-        self.started.is_none() && !has_pending && !is_deleted && (is_loaded || !record.needs_load)
+        let TenantState { has_pending, is_deleted, is_loaded, .. } = self.state;
+        self.clock_origin.is_none()
+            && !has_pending
+            && !is_deleted
+            && (is_loaded || !record.needs_load)
     }
 
     /// Converts from the tenant's clock to the store's.
-    fn time_of(&self, clock_ms: u64) -> Option<Duration> {
-        self.started.map(|(since, since_ms)| {
+    fn to_store_time(&self, clock_ms: u64) -> Option<Duration> {
+        self.clock_origin.map(|(since, since_ms)| {
             since + Duration::from_millis(clock_ms.saturating_sub(since_ms))
         })
     }

@@ -21,20 +21,20 @@ use skerry_proto::etcdserverpb::{
 use skerry_raftstore::message::RegionView;
 
 use crate::error::{Error, Result, require};
-use crate::host::{Allowance, Consistency, Host, Lane, READ_TIME_MAX, lock};
-use crate::large::{Outcome, ResponseMemory};
-use crate::listing::{Counts, has_filters, needs_sorting};
+use crate::host::{Consistency, Host, Lane, MemoryAllowance, READ_TIME_MAX, lock};
+use crate::large_response::{Outcome, ResponseMemory};
+use crate::listing::{CountCache, has_filters, needs_sorting};
 use crate::planted::planted;
-use crate::read_index::ReadIndexes;
-use crate::reader::{Reader, key_after};
-use crate::reads::{self, Read};
+use crate::read_index::ReadIndexBatcher;
+use crate::reader::{TenantReader, key_after};
+use crate::reads::{self, ReadTask};
 use crate::sequencer::Sequencers;
 use crate::validate::{self, validate};
-use crate::values::ValueCache;
+use crate::value_cache::ValueCache;
 
 /// The pauses between attempts.
-const PAUSE_MIN: Duration = Duration::from_millis(2);
-const PAUSE_MAX: Duration = Duration::from_millis(50);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(2);
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(50);
 /// The pairs in the first chunk of a RangeStream. Later ones follow the size of the pairs.
 const FIRST_CHUNK_PAIRS: i64 = 16;
 const CHUNK_PAIRS_MAX: i64 = 4_096;
@@ -43,23 +43,23 @@ const CHUNK_PAIRS_MAX: i64 = 4_096;
 pub struct Etcd {
     pub host: Arc<Host>,
     sequencers: Sequencers,
-    read_indexes: ReadIndexes,
-    counts: Arc<Counts>,
-    values: Arc<ValueCache>,
+    read_indexes: ReadIndexBatcher,
+    count_cache: Arc<CountCache>,
+    value_cache: Arc<ValueCache>,
 }
 
 /// The result of an attempt that has succeeded.
-enum Served {
+enum ServeProgress {
     Done(Outcome),
     /// A read has its view, and needs further slices. The timeout of requests does not apply to those.
-    Reading(Box<Read>),
+    Reading(Box<ReadTask>),
 }
 
 impl Etcd {
     pub fn new(host: Arc<Host>) -> Arc<Etcd> {
-        let (sequencers, read_indexes, counts) = Default::default();
-        let values = Arc::new(ValueCache::new(host.config.value_cache_bytes));
-        Arc::new(Etcd { host, sequencers, read_indexes, counts, values })
+        let (sequencers, read_indexes, count_cache) = Default::default();
+        let value_cache = Arc::new(ValueCache::new(host.config.value_cache_bytes));
+        Arc::new(Etcd { host, sequencers, read_indexes, count_cache, value_cache })
     }
 
     /// Validates a client's request, serves or forwards it, and retries refusals. Fills the whole header.
@@ -67,13 +67,13 @@ impl Etcd {
         &self,
         tenant: TenantId,
         request: Request,
-        allowance: Allowance,
+        allowance: MemoryAllowance,
     ) -> Result<Response> {
-        self.admit(&request)?;
+        self.check_request(&request)?;
         let request = Arc::new(request);
-        let memory = ResponseMemory { built: allowance.clone(), kept: None };
-        let served = self.retry(tenant, &request, &memory).await?;
-        let response = self.finish(tenant, served, None).await?.into_built();
+        let memory = ResponseMemory { buffered: allowance.clone(), streamed: None };
+        let served = self.serve_with_retries(tenant, &request, &memory).await?;
+        let response = self.finish_read(tenant, served, None).await?.into_buffered();
         if matches!(&*request, Request::Compact(compact) if compact.physical) {
             let removed =
                 Box::pin(self.execute(tenant, Request::Defragment(Default::default()), allowance))
@@ -85,55 +85,55 @@ impl Etcd {
     }
 
     /// Like [`Etcd::execute`] for any request but a compaction, but a large response is left to be read in pieces.
-    /// `kept` covers the memory that it takes until then. Fails with [`Error::NEEDS_RELAY`] if only another store has
+    /// `streamed` covers the memory that it takes until then. Fails with [`Error::NEEDS_RELAY`] if only another store has
     /// the view for it.
     pub async fn execute_streaming(
         &self,
         tenant: TenantId,
         request: Request,
-        allowance: Allowance,
-        kept: Allowance,
+        allowance: MemoryAllowance,
+        kept: MemoryAllowance,
     ) -> Result<Outcome> {
-        self.admit(&request)?;
-        let memory = ResponseMemory { built: allowance, kept: Some(kept) };
-        let served = self.retry(tenant, &Arc::new(request), &memory).await?;
-        self.finish(tenant, served, None).await
+        self.check_request(&request)?;
+        let memory = ResponseMemory { buffered: allowance, streamed: Some(kept) };
+        let served = self.serve_with_retries(tenant, &Arc::new(request), &memory).await?;
+        self.finish_read(tenant, served, None).await
     }
 
     /// Makes one attempt on this store, for a forwarded request.
-    pub async fn execute_here(
+    pub async fn execute_locally(
         &self,
         tenant: TenantId,
         request: Request,
-        allowance: Allowance,
+        allowance: MemoryAllowance,
     ) -> Result<Response> {
-        self.admit(&request)?;
+        self.check_request(&request)?;
         let deadline = self.host.runtime.now() + self.host.config.request_timeout;
         // The sender must learn before its timeout that a read is long, so that it can relay the call instead.
         let (_, read_deadline) = self.host.read_deadline();
 
-        let memory = ResponseMemory { built: allowance, kept: None };
+        let memory = ResponseMemory { buffered: allowance, streamed: None };
         let serving = self.serve(tenant, Arc::new(request), memory);
-        let served = self.host.until(deadline, serving).await.ok_or(Error::TIMEOUT)??;
-        Ok(self.finish(tenant, served, Some(read_deadline)).await?.into_built())
+        let served = self.host.timeout_at(deadline, serving).await.ok_or(Error::TIMEOUT)??;
+        Ok(self.finish_read(tenant, served, Some(read_deadline)).await?.into_buffered())
     }
 
     /// Runs the remaining slices of a read, until `deadline` or for [`READ_TIME_MAX`].
-    async fn finish(
+    async fn finish_read(
         &self,
         tenant: TenantId,
-        served: Served,
+        served: ServeProgress,
         deadline: Option<Duration>,
     ) -> Result<Outcome> {
         let read = match served {
-            Served::Done(outcome) => return Ok(outcome),
-            Served::Reading(read) => read,
+            ServeProgress::Done(outcome) => return Ok(outcome),
+            ServeProgress::Reading(read) => read,
         };
 
         let deadline = deadline.unwrap_or_else(|| self.host.runtime.now() + READ_TIME_MAX);
         let reading = self.host.read_in_slices(tenant, read, |read| read.advance());
         let (_, outcome) =
-            self.host.until(deadline, reading).await.ok_or(Error::TOO_MANY_KEYS)??;
+            self.host.timeout_at(deadline, reading).await.ok_or(Error::TOO_MANY_KEYS)??;
         Ok(outcome)
     }
 
@@ -145,7 +145,7 @@ impl Etcd {
     }
 
     /// Refuses an invalid request, and any write to a replaced cluster.
-    fn admit(&self, request: &Request) -> Result<()> {
+    fn check_request(&self, request: &Request) -> Result<()> {
         validate(request, &self.host.config)?;
         if self.host.cluster.is_replaced() && reads::is_write(request) {
             return Err(Error::REPLACED);
@@ -153,14 +153,14 @@ impl Etcd {
         Ok(())
     }
 
-    async fn retry(
+    async fn serve_with_retries(
         &self,
         tenant: TenantId,
         request: &Arc<Request>,
         memory: &ResponseMemory,
-    ) -> Result<Served> {
-        let (host, mut pause) = (&self.host, PAUSE_MIN);
-        let is_read = reads::consistency(request) != Consistency::Leader;
+    ) -> Result<ServeProgress> {
+        let (host, mut pause) = (&self.host, RETRY_DELAY_MIN);
+        let is_read = reads::required_consistency(request) != Consistency::Leader;
         let may_repeat = is_read
             || matches!(
                 **request,
@@ -180,9 +180,9 @@ impl Etcd {
                     }
                 }
                 let response = self.forward(tenant, request, memory).await?;
-                Ok(Served::Done(Outcome::Built(response)))
+                Ok(ServeProgress::Done(Outcome::Buffered(response)))
             });
-            match host.until(deadline, attempt).await.ok_or(Error::TIMEOUT)? {
+            match host.timeout_at(deadline, attempt).await.ok_or(Error::TIMEOUT)? {
                 Err(error)
                     if error == Error::REFUSED || (error == Error::TIMEOUT && may_repeat) => {}
                 // That takes as long as it takes.
@@ -192,7 +192,7 @@ impl Etcd {
                 result => return result,
             }
             host.runtime.sleep(pause).await;
-            pause = (2 * pause).min(PAUSE_MAX);
+            pause = (2 * pause).min(RETRY_DELAY_MAX);
         }
         Err(Error::TIMEOUT)
     }
@@ -203,12 +203,12 @@ impl Etcd {
         request: &Request,
         memory: &ResponseMemory,
     ) -> Result<Response> {
-        let mut response = if memory.kept.is_some() {
-            self.forward_if_small(tenant, request, &memory.built).await?
+        let mut response = if memory.streamed.is_some() {
+            self.forward_if_small(tenant, request, &memory.buffered).await?
         } else {
-            self.host.cluster.forward(tenant, request.clone(), memory.built.clone()).await?
+            self.host.cluster.forward(tenant, request.clone(), memory.buffered.clone()).await?
         };
-        self.acknowledge(tenant, request, response.header_mut().get_or_insert_default());
+        self.on_forwarded_response(tenant, request, response.header_mut().get_or_insert_default());
         Ok(response)
     }
 
@@ -217,23 +217,28 @@ impl Etcd {
         &self,
         tenant: TenantId,
         request: &Request,
-        allowance: &Allowance,
+        allowance: &MemoryAllowance,
     ) -> Result<Response> {
         let config = &self.host.config;
-        let bytes_max = config.built_range_bytes();
+        let bytes_max = config.buffered_range_bytes_max();
         let unbounded = allowance.clone();
         let bounded = Arc::new(move |bytes| bytes <= bytes_max && unbounded(bytes));
 
         self.host.cluster.forward(tenant, request.clone(), bounded).await.map_err(|error| {
             // If there is no memory even for a small response, the caller waits for some.
             let is_large =
-                error == Error::RESPONSE_TOO_LARGE && allowance(config.built_txn_bytes());
+                error == Error::RESPONSE_TOO_LARGE && allowance(config.buffered_txn_bytes_max());
             if is_large || error == Error::TOO_MANY_KEYS { Error::NEEDS_RELAY } else { error }
         })
     }
 
     /// Makes the header of another store's response this member's, and notes its revision for [`Host::recent_view`].
-    pub fn acknowledge(&self, tenant: TenantId, request: &Request, header: &mut ResponseHeader) {
+    pub fn on_forwarded_response(
+        &self,
+        tenant: TenantId,
+        request: &Request,
+        header: &mut ResponseHeader,
+    ) {
         header.member_id = self.host.store_id.get();
         let compacted = if let Request::Compact(compact) = request { compact.revision } else { -1 };
         let mut acknowledged = lock(&self.host.acknowledged);
@@ -246,18 +251,18 @@ impl Etcd {
         tenant: TenantId,
         request: Arc<Request>,
         memory: ResponseMemory,
-    ) -> Result<Served> {
+    ) -> Result<ServeProgress> {
         if let Request::LeaseKeepAlive(request) = &*request
             && let Some(response) = self.keep_alive(tenant, request.id).await?
         {
-            return Ok(Served::Done(Outcome::Built(Response::LeaseKeepAlive(response))));
+            return Ok(ServeProgress::Done(Outcome::Buffered(Response::LeaseKeepAlive(response))));
         }
-        let view = match reads::consistency(&request) {
+        let view = match reads::required_consistency(&request) {
             Consistency::Leader => {
                 let outcome = self.sequencers.submit(&self.host, tenant, request, memory).await?;
-                return Ok(Served::Done(outcome));
+                return Ok(ServeProgress::Done(outcome));
             }
-            Consistency::Linearizable if !self.host.leads(tenant) => {
+            Consistency::Linearizable if !self.host.is_leader(tenant) => {
                 self.read_indexes.view(&self.host, tenant).await?
             }
             Consistency::Linearizable => {
@@ -266,12 +271,15 @@ impl Etcd {
             // Boxed, so that the futures of other requests need no space for it.
             Consistency::Serializable => Box::pin(self.host.recent_view(tenant)).await?,
         };
-        let (host, counts, values) = (self.host.clone(), self.counts.clone(), self.values.clone());
+        let (host, counts, values) =
+            (self.host.clone(), self.count_cache.clone(), self.value_cache.clone());
         self.host
-            .read_in(tenant, Lane::Scans, move || {
+            .read_in_lane(tenant, Lane::Scans, move || {
                 let mut read =
-                    Read::new(&host, &counts, &values, tenant, &view, &request, &memory)?;
-                Ok(read.advance()?.map_or_else(|| Served::Reading(Box::new(read)), Served::Done))
+                    ReadTask::new(&host, &counts, &values, tenant, &view, &request, &memory)?;
+                Ok(read
+                    .advance()?
+                    .map_or_else(|| ServeProgress::Reading(Box::new(read)), ServeProgress::Done))
             })
             .await
     }
@@ -289,7 +297,7 @@ impl Etcd {
         let renewed = lock(&deadlines).keep_alive(id, view.term, host.runtime.now(), &host.config);
         let Some(ttl_s) = renewed else { return Ok(None) };
         let revision = host
-            .read(tenant, move || Ok(Reader::new(view.view.clone(), tenant)?.state.revision))
+            .read(tenant, move || Ok(TenantReader::new(view.view.clone(), tenant)?.state.revision))
             .await?;
         Ok(Some(LeaseKeepAliveResponse {
             header: Some(host.header(tenant, revision, view.term)),
@@ -310,55 +318,58 @@ impl Etcd {
         self: Arc<Self>,
         tenant: TenantId,
         request: RangeRequest,
-        allowance: impl FnMut() -> Allowance + Send + 'static,
+        allowance: impl FnMut() -> MemoryAllowance + Send + 'static,
     ) -> BoxStream<'static, Result<RangeResponse>> {
-        let left = if request.limit > 0 { request.limit } else { i64::MAX };
+        let remaining = if request.limit > 0 { request.limit } else { i64::MAX };
         let page = RangeRequest { limit: FIRST_CHUNK_PAIRS, ..request };
-        let chunks = Chunks { etcd: self, tenant, page, left, first: None };
-        let next =
-            async |(mut chunks, mut allowance): (Chunks, Box<dyn FnMut() -> Allowance + Send>)| {
-                match chunks.left {
-                    0 => Ok(None),
-                    _ => Ok(Some((chunks.next(allowance()).await?, (chunks, allowance)))),
-                }
-            };
+        let chunks = RangeStreamState { etcd: self, tenant, page, remaining, first: None };
+        let next = async |(mut chunks, mut allowance): (
+            RangeStreamState,
+            Box<dyn FnMut() -> MemoryAllowance + Send>,
+        )| {
+            match chunks.remaining {
+                0 => Ok(None),
+                _ => Ok(Some((chunks.next(allowance()).await?, (chunks, allowance)))),
+            }
+        };
         stream::try_unfold((chunks, Box::new(allowance) as _), next).boxed()
     }
 }
 
 /// A RangeStream between two chunks.
-struct Chunks {
+struct RangeStreamState {
     etcd: Arc<Etcd>,
     tenant: TenantId,
     page: RangeRequest,
     /// The pairs that the client still wants.
-    left: i64,
+    remaining: i64,
     /// The first page without its pairs. Its header and count go into the last chunk.
     first: Option<RangeResponse>,
 }
 
-impl Chunks {
-    async fn next(&mut self, allowance: Allowance) -> Result<RangeResponse> {
-        validate::range(&self.page)?;
+impl RangeStreamState {
+    async fn next(&mut self, allowance: MemoryAllowance) -> Result<RangeResponse> {
+        validate::check_range(&self.page)?;
         let is_sorted = needs_sorting(&self.page);
         require(!is_sorted || self.page.sort_order() == SortOrder::None, Error::STREAM_SORTED)?;
         require(!has_filters(&self.page), Error::STREAM_FILTERED)?;
         if Etcd::is_single_chunk(&self.page) {
-            (self.page.limit, self.left) = (if self.left == i64::MAX { 0 } else { self.left }, 0);
+            (self.page.limit, self.remaining) =
+                (if self.remaining == i64::MAX { 0 } else { self.remaining }, 0);
             let range = Request::Range(self.page.clone());
             return match self.etcd.execute(self.tenant, range, allowance).await? {
                 Response::Range(response) => Ok(response),
                 _ => Err(Error::CORRUPT),
             };
         }
-        self.page.limit = self.page.limit.min(self.left);
+        self.page.limit = self.page.limit.min(self.remaining);
         let mut response = self.read_page(allowance).await?;
         let (bytes, chunk_bytes) =
             (response.encoded_len() as i64, self.etcd.host.config.batch_bytes as i64);
         let (kvs, more) = (std::mem::take(&mut response.kvs), response.more);
         let first = self.first.get_or_insert(response);
-        self.left = if more { self.left - self.page.limit } else { 0 };
-        let Some(last) = kvs.last().filter(|_| self.left > 0) else {
+        self.remaining = if more { self.remaining - self.page.limit } else { 0 };
+        let Some(last) = kvs.last().filter(|_| self.remaining > 0) else {
             return Ok(RangeResponse { kvs, more, ..*first });
         };
         if self.page.revision <= 0 {
@@ -371,7 +382,7 @@ impl Chunks {
     }
 
     /// Lowers the page's limit if its pairs are much larger than those before.
-    async fn read_page(&mut self, allowance: Allowance) -> Result<RangeResponse> {
+    async fn read_page(&mut self, allowance: MemoryAllowance) -> Result<RangeResponse> {
         loop {
             let is_least = self.page.limit == 1;
             let (allowance, bytes_max) = (allowance.clone(), 3 * self.etcd.host.config.batch_bytes);
@@ -398,13 +409,14 @@ impl Host {
         let local = self.replicas.view(tenant, Consistency::Serializable).await?;
         let Some((revision, compacted)) = acknowledged else { return Ok(local) };
         let view = local.view.clone();
-        let state = self.read(tenant, move || Ok(Reader::new(view.clone(), tenant)?.state)).await?;
+        let state =
+            self.read(tenant, move || Ok(TenantReader::new(view.clone(), tenant)?.state)).await?;
         if state.revision >= revision && state.compacted >= compacted {
             return Ok(local);
         }
         let deadline = self.runtime.now() + self.config.election_timeout;
         let confirmed =
-            self.until(deadline, self.replicas.view(tenant, Consistency::Linearizable)).await;
+            self.timeout_at(deadline, self.replicas.view(tenant, Consistency::Linearizable)).await;
         Ok(confirmed.and_then(Result::ok).unwrap_or(local))
     }
 }

@@ -1,8 +1,8 @@
-//! Evaluates Range, Put, DeleteRange and Txn: computes the response, and the [`Step`]s that `writer` turns into rows.
+//! Evaluates Range, Put, DeleteRange and Txn: computes the response, and the [`WriteStep`]s that `writer` turns into rows.
 //!
 //! All compares, nested ones too, see the tenant as it was before the request. Its operations see its earlier writes.
 //! A deleted range is noted as a range, so memory grows only with the request and its response.
-//! A listing that is too large or too long is *deferred*: `large` reads it later, from the same view.
+//! A listing that is too large or too long is *deferred*: `large_response` reads it later, from the same view.
 //!
 //! **Invariant.** Evaluation changes nothing, so a request that fails halfway has no effect. Checked by
 //! `scripts_give_what_they_gave`.
@@ -19,31 +19,31 @@ use skerry_proto::etcdserverpb::{
     ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
 };
 
-use crate::compare::Comparison;
+use crate::compare::CompareEvaluator;
 use crate::error::{Error, Result, require};
 use crate::host::Host;
-use crate::large::{LargeResponse, Outcome, ResponseMemory};
-use crate::listing::{Listing, PAIR_BYTES, Progress};
-use crate::reader::{Entry, Reader, key_range};
-use crate::rows::{CONTINUE, Position, STOP, Step, Version};
+use crate::large_response::{LargeResponse, Outcome, ResponseMemory};
+use crate::listing::{Listing, ListingProgress, PAIR_BYTES};
+use crate::reader::{Entry, TenantReader, key_range};
+use crate::rows::{CONTINUE, KeyVersion, LogPosition, STOP, WriteStep};
 use crate::scan::OwnWrites;
 
 /// One request during its evaluation.
 pub(crate) struct Evaluation<'a> {
     host: &'a Arc<Host>,
-    pub(crate) reader: &'a Reader,
+    pub(crate) reader: &'a TenantReader,
     memory: &'a ResponseMemory,
     response_bytes: Cell<usize>,
-    own: OwnWrites,
+    own_writes: OwnWrites,
     /// The rows that listings may still read before they are deferred.
     rows_left: usize,
     /// The number of Ranges, Puts and DeleteRanges that are evaluated.
-    operations: usize,
+    operation_count: usize,
     /// The deferred listings with the numbers of their operations, and their memory.
     deferred: Vec<(usize, Listing)>,
     deferred_bytes: usize,
     has_deferred_lease_keys: bool,
-    pub(crate) steps: Vec<Step>,
+    pub(crate) steps: Vec<WriteStep>,
     /// What the steps add to the tenant's size.
     pub(crate) quota_bytes: u64,
 }
@@ -51,7 +51,7 @@ pub(crate) struct Evaluation<'a> {
 impl<'a> Evaluation<'a> {
     pub(crate) fn new(
         host: &'a Arc<Host>,
-        reader: &'a Reader,
+        reader: &'a TenantReader,
         memory: &'a ResponseMemory,
     ) -> Evaluation<'a> {
         Evaluation {
@@ -59,9 +59,9 @@ impl<'a> Evaluation<'a> {
             reader,
             memory,
             response_bytes: Cell::new(0),
-            own: OwnWrites::default(),
-            rows_left: if memory.kept.is_some() { host.config.slice_rows } else { usize::MAX },
-            operations: 0,
+            own_writes: OwnWrites::default(),
+            rows_left: if memory.streamed.is_some() { host.config.slice_rows } else { usize::MAX },
+            operation_count: 0,
             deferred: Vec::new(),
             deferred_bytes: 0,
             has_deferred_lease_keys: false,
@@ -73,7 +73,7 @@ impl<'a> Evaluation<'a> {
     pub(crate) fn txn(&mut self, request: &TxnRequest) -> Result<TxnResponse> {
         // Compares decide what is written, so they cannot be deferred.
         self.reader.rows.begin_slice(usize::MAX);
-        let succeeded = Comparison::default().advance(self.reader, &request.compare)?;
+        let succeeded = CompareEvaluator::default().advance(self.reader, &request.compare)?;
         self.branch(request, succeeded.expect("the slice has no end"))
     }
 
@@ -98,7 +98,7 @@ impl<'a> Evaluation<'a> {
                 }
                 Op::RequestTxn(txn) => OpResponse::ResponseTxn(self.txn(txn)?),
             };
-            self.operations += usize::from(!matches!(op, Op::RequestTxn(_)));
+            self.operation_count += usize::from(!matches!(op, Op::RequestTxn(_)));
             responses.push(ResponseOp { response: Some(response) });
         }
         Ok(TxnResponse { header: Some(ResponseHeader::default()), succeeded, responses })
@@ -108,8 +108,10 @@ impl<'a> Evaluation<'a> {
         let PutRequest { key, lease, ignore_value, ignore_lease, .. } = request;
         require(*lease == 0 || self.reader.lease(*lease)?.is_some(), Error::LEASE_NOT_FOUND)?;
         // Validation allows no earlier put of the key.
-        let head =
-            self.reader.head(key)?.filter(|head| head.is_put() && !self.own.deleted.contains(key));
+        let head = self
+            .reader
+            .head(key)?
+            .filter(|head| head.is_put() && !self.own_writes.deleted.contains(key));
         require(head.is_some() || !(*ignore_value || *ignore_lease), Error::KEY_NOT_FOUND)?;
 
         let mut prev_kv = None;
@@ -125,11 +127,14 @@ impl<'a> Evaluation<'a> {
             None => request.value.clone(),
         };
 
-        let version =
-            Version::put(head, Position::first_of(self.reader.state.revision + 1), request);
+        let version = KeyVersion::put(
+            head,
+            LogPosition::revision_start(self.reader.state.revision + 1),
+            request,
+        );
         self.quota_bytes += version.quota_bytes(key);
-        self.own.puts.insert(key.clone(), Entry { version, value: Some(value) });
-        self.steps.push(Step::Put(request.clone()));
+        self.own_writes.puts.insert(key.clone(), Entry { version, value: Some(value) });
+        self.steps.push(WriteStep::Put(request.clone()));
         Ok(PutResponse { header: self.header(), prev_kv })
     }
 
@@ -158,8 +163,8 @@ impl<'a> Evaluation<'a> {
             }
         };
         if has_keys {
-            self.own.delete(key_range(&request.key, &request.range_end));
-            self.steps.push(Step::Delete(request.clone()));
+            self.own_writes.delete(key_range(&request.key, &request.range_end));
+            self.steps.push(WriteStep::Delete(request.clone()));
         }
 
         let RangeResponse { count, kvs, .. } = listed.unwrap_or_default();
@@ -169,16 +174,16 @@ impl<'a> Evaluation<'a> {
     /// Returns the response to `request` without a header, or `None` if its listing is deferred.
     fn list(&mut self, request: RangeRequest) -> Result<Option<RangeResponse>> {
         let rows = &self.reader.rows;
-        let mut listing = Listing::new(self.reader, request, &self.own)?;
+        let mut listing = Listing::new(self.reader, request, &self.own_writes)?;
 
         // A small response is not deferred for lack of memory: it is cheaper to wait before anything is written.
         let lacks_memory = Cell::new(false);
         let fits = |listing_bytes| {
             let bytes = self.response_bytes.get() + listing_bytes;
-            if self.memory.kept.is_some() && bytes > self.host.config.built_txn_bytes() {
+            if self.memory.streamed.is_some() && bytes > self.host.config.buffered_txn_bytes_max() {
                 return false;
             }
-            lacks_memory.set(!(self.memory.built)(bytes));
+            lacks_memory.set(!(self.memory.buffered)(bytes));
             !lacks_memory.get()
         };
         let rows_before = rows.read_count.get();
@@ -188,22 +193,24 @@ impl<'a> Evaluation<'a> {
         require(!lacks_memory.get(), Error::RESPONSE_TOO_LARGE)?;
 
         match progress {
-            Progress::Built(response, bytes) => {
+            ListingProgress::Built(response, bytes) => {
                 self.response_bytes.set(self.response_bytes.get() + bytes);
                 Ok(Some(response))
             }
-            Progress::Paused | Progress::TooLarge => self.defer(listing).map(|()| None),
+            ListingProgress::Paused | ListingProgress::TooLarge => {
+                self.defer(listing).map(|()| None)
+            }
         }
     }
 
-    /// Returns the keys of a lease, or none if they are too many and are left to `large`.
+    /// Returns the keys of a lease, or none if they are too many and are left to `large_response`.
     pub(crate) fn lease_keys(&mut self, lease: i64) -> Result<Vec<Bytes>> {
         let mut keys = Vec::new();
         let mut is_large = false;
-        self.reader.attached(lease, &[], |key| {
+        self.reader.scan_lease_keys(lease, &[], |key| {
             let bytes = size_of::<Bytes>() + key.len();
-            is_large = self.memory.kept.is_some()
-                && self.response_bytes.get() + bytes > self.host.config.built_txn_bytes();
+            is_large = self.memory.streamed.is_some()
+                && self.response_bytes.get() + bytes > self.host.config.buffered_txn_bytes_max();
             if is_large {
                 return STOP;
             }
@@ -216,34 +223,35 @@ impl<'a> Evaluation<'a> {
         Ok(if is_large { Vec::new() } else { keys })
     }
 
-    /// Leaves the listing of the current operation to `large`.
+    /// Leaves the listing of the current operation to `large_response`.
     pub(crate) fn defer(&mut self, mut listing: Listing) -> Result<()> {
         self.deferred_bytes += listing.defer();
-        self.deferred.push((self.operations, listing));
-        self.reserve_kept()
+        self.deferred.push((self.operation_count, listing));
+        self.reserve_streamed()
     }
 
     /// Joins `response` and the deferred listings. Call it before the steps are written.
     pub(crate) fn outcome(&mut self, response: Response) -> Result<Outcome> {
         if self.deferred.is_empty() && !self.has_deferred_lease_keys {
-            return Ok(Outcome::Built(response));
+            return Ok(Outcome::Buffered(response));
         }
 
-        self.reserve_kept()?;
+        self.reserve_streamed()?;
         Ok(Outcome::Large(Box::new(LargeResponse {
             host: self.host.clone(),
             tenant: self.reader.rows.tenant,
             reader: self.reader.fork(),
-            outline: response,
+            skeleton: response,
             listings: std::mem::take(&mut self.deferred),
             has_written: !self.steps.is_empty(),
         })))
     }
 
     /// Reserves all that a [`LargeResponse`] would keep. That includes the rows of earlier requests in the batch.
-    fn reserve_kept(&self) -> Result<()> {
-        let kept = self.memory.kept.as_ref().ok_or(Error::RESPONSE_TOO_LARGE)?;
-        let outline_bytes = self.response_bytes.get() + self.operations * size_of::<ResponseOp>();
+    fn reserve_streamed(&self) -> Result<()> {
+        let kept = self.memory.streamed.as_ref().ok_or(Error::RESPONSE_TOO_LARGE)?;
+        let outline_bytes =
+            self.response_bytes.get() + self.operation_count * size_of::<ResponseOp>();
         let bytes = outline_bytes + self.deferred_bytes + self.reader.rows.written_bytes;
         require(kept(bytes), Error::TOO_MANY_REQUESTS)
     }
@@ -251,7 +259,7 @@ impl<'a> Evaluation<'a> {
     /// Fails unless the response may grow by `bytes`.
     pub(crate) fn reserve(&self, bytes: usize) -> Result<()> {
         self.response_bytes.set(self.response_bytes.get() + bytes);
-        require((self.memory.built)(self.response_bytes.get()), Error::RESPONSE_TOO_LARGE)
+        require((self.memory.buffered)(self.response_bytes.get()), Error::RESPONSE_TOO_LARGE)
     }
 
     /// Inside a transaction, a header has only the revision: the next one, from the first change on.

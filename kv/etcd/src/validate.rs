@@ -26,19 +26,19 @@ const LOAD_EXTRA_BYTES: usize = 128;
 pub(crate) fn validate(request: &Request, config: &Config) -> Result<()> {
     let mut bytes_max = config.request_bytes_max;
     match request {
-        Request::Range(request) => return range(request),
-        Request::Put(request) => put(request)?,
-        Request::DeleteRange(request) => key(&request.key)?,
+        Request::Range(request) => return check_range(request),
+        Request::Put(request) => check_put(request)?,
+        Request::DeleteRange(request) => check_key(&request.key)?,
         Request::Txn(request) => {
-            txn(request, OPS_MAX)?;
-            Writes::of(&request.success)?;
-            Writes::of(&request.failure)?;
+            check_txn(request, OPS_MAX)?;
+            WriteSet::from_branch(&request.success)?;
+            WriteSet::from_branch(&request.failure)?;
         }
         Request::LeaseGrant(request) => {
             require(request.ttl <= TTL_S_MAX, Error::LEASE_TTL_TOO_LARGE)?
         }
         Request::Load(request) => {
-            load(request)?;
+            check_load(request)?;
             bytes_max = config.load_bytes_max + LOAD_EXTRA_BYTES;
         }
         _ => {}
@@ -46,39 +46,39 @@ pub(crate) fn validate(request: &Request, config: &Config) -> Result<()> {
     require(request.encoded_len() <= bytes_max, Error::REQUEST_TOO_LARGE)
 }
 
-fn key(key: &[u8]) -> Result<()> {
+fn check_key(key: &[u8]) -> Result<()> {
     require(!key.is_empty(), Error::EMPTY_KEY)
 }
 
-pub(crate) fn range(request: &RangeRequest) -> Result<()> {
-    key(&request.key)?;
+pub(crate) fn check_range(request: &RangeRequest) -> Result<()> {
+    check_key(&request.key)?;
     let is_known =
         SortOrder::is_valid(request.sort_order) && SortTarget::is_valid(request.sort_target);
     require(is_known, Error::INVALID_SORT_OPTION)
 }
 
-fn put(request: &PutRequest) -> Result<()> {
-    key(&request.key)?;
+fn check_put(request: &PutRequest) -> Result<()> {
+    check_key(&request.key)?;
     require(!request.ignore_value || request.value.is_empty(), Error::VALUE_PROVIDED)?;
     require(!request.ignore_lease || request.lease == 0, Error::LEASE_PROVIDED)
 }
 
-fn txn(TxnRequest { compare, success, failure }: &TxnRequest, ops_max: usize) -> Result<()> {
+fn check_txn(TxnRequest { compare, success, failure }: &TxnRequest, ops_max: usize) -> Result<()> {
     let longest = compare.len().max(success.len()).max(failure.len());
     require(longest <= ops_max, Error::TOO_MANY_OPS)?;
-    compare.iter().try_for_each(|compare| key(&compare.key))?;
+    compare.iter().try_for_each(|compare| check_key(&compare.key))?;
     success.iter().chain(failure).try_for_each(|op| match &op.request {
-        Some(Op::RequestRange(request)) => range(request),
-        Some(Op::RequestPut(request)) => put(request),
-        Some(Op::RequestDeleteRange(request)) => key(&request.key),
-        Some(Op::RequestTxn(request)) => txn(request, ops_max - longest),
+        Some(Op::RequestRange(request)) => check_range(request),
+        Some(Op::RequestPut(request)) => check_put(request),
+        Some(Op::RequestDeleteRange(request)) => check_key(&request.key),
+        Some(Op::RequestTxn(request)) => check_txn(request, ops_max - longest),
         None => Err(Error::KEY_NOT_FOUND),
     })
 }
 
-fn load(load: &Load) -> Result<()> {
+fn check_load(load: &Load) -> Result<()> {
     let Load { leases, kvs, revision, changes, clear } = load;
-    kvs.iter().chain(changes).try_for_each(|kv| key(&kv.key))?;
+    kvs.iter().chain(changes).try_for_each(|kv| check_key(&kv.key))?;
     let mut numbers = (kvs.iter().chain(changes.iter().filter(|kv| kv.version != 0)))
         .flat_map(|kv| [kv.create_revision, kv.mod_revision, kv.version])
         .chain(changes.iter().map(|kv| kv.mod_revision));
@@ -93,24 +93,25 @@ fn load(load: &Load) -> Result<()> {
 
 /// What a branch of a transaction may write.
 #[derive(Default)]
-struct Writes<'a> {
+struct WriteSet<'a> {
     puts: BTreeSet<&'a Bytes>,
     deletes: RangeSet,
 }
 
-impl<'a> Writes<'a> {
+impl<'a> WriteSet<'a> {
     /// Fails if a key may be put twice, or put and deleted. Like etcd, it allows a delete without an end, and one in a
     /// later nested transaction.
-    fn of(branch: &'a [RequestOp]) -> Result<Writes<'a>> {
-        let (mut writes, mut nested, mut puts) = (Writes::default(), Vec::new(), Vec::new());
+    fn from_branch(branch: &'a [RequestOp]) -> Result<WriteSet<'a>> {
+        let (mut writes, mut nested, mut puts) = (WriteSet::default(), Vec::new(), Vec::new());
         for op in branch.iter().flat_map(|op| &op.request) {
             match op {
                 Op::RequestDeleteRange(delete) if delete.range_end[..] != [0] => {
                     writes.deletes.insert(key_range(&delete.key, &delete.range_end));
                 }
-                Op::RequestTxn(txn) => {
-                    nested.push([Writes::of(&txn.success)?, Writes::of(&txn.failure)?])
-                }
+                Op::RequestTxn(txn) => nested.push([
+                    WriteSet::from_branch(&txn.success)?,
+                    WriteSet::from_branch(&txn.failure)?,
+                ]),
                 Op::RequestPut(put) => puts.push(&put.key),
                 _ => {}
             }
@@ -136,18 +137,18 @@ pub(crate) struct RangeSet(BTreeMap<Bytes, KeyRange>);
 
 impl RangeSet {
     pub(crate) fn contains(&self, key: &[u8]) -> bool {
-        self.around(key).is_some()
+        self.range_containing(key).is_some()
     }
 
     pub(crate) fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Returns the ranges that have a key of `range`.
+    /// Returns the ranges that have a key of `check_range`.
     pub(crate) fn overlapping(&self, range: &KeyRange) -> RangeSet {
         let later = self.0.range(range.start.clone()..).map(|(_, later)| later);
         let inside = later.take_while(|later| range.contains(&later.start));
-        let all = self.around(&range.start).into_iter().chain(inside);
+        let all = self.range_containing(&range.start).into_iter().chain(inside);
         RangeSet(all.map(|found| (found.start.clone(), found.clone())).collect())
     }
 
@@ -155,7 +156,7 @@ impl RangeSet {
         if new.is_empty() {
             return;
         }
-        if let Some(old) = self.around(&new.start) {
+        if let Some(old) = self.range_containing(&new.start) {
             new.start = old.start.clone();
         }
         while let Some(old) = self.0.range(new.start.clone()..).next().map(|(_, old)| old.clone())
@@ -169,7 +170,7 @@ impl RangeSet {
         self.0.insert(new.start.clone(), new);
     }
 
-    fn around(&self, key: &[u8]) -> Option<&KeyRange> {
+    fn range_containing(&self, key: &[u8]) -> Option<&KeyRange> {
         let (_, range) = self.0.range::<[u8], _>((Unbounded, Included(key))).next_back()?;
         range.contains(key).then_some(range)
     }

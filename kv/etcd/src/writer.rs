@@ -1,4 +1,4 @@
-//! Turns the [`Step`]s of one request into rows.
+//! Turns the [`WriteStep`]s of one request into rows.
 //!
 //! A range delete or a revoke may change more keys than a raft entry holds, and yet must be one revision. So:
 //!
@@ -20,54 +20,56 @@ use skerry_raftstore::engine::KeyRange;
 use crate::error::Result;
 use crate::host::Config;
 use crate::planted::planted;
-use crate::reader::{Entry, Reader, key_range};
+use crate::reader::{Entry, TenantReader, key_range};
 use crate::rows::{
-    Kind, LeaseRow, LogRow, OVERHEAD_BYTES, Position, Step, Steps, StoredStep, Version,
-    attachment_key, stop_if,
+    KeyVersion, LeaseRow, LogPosition, LogRow, OVERHEAD_BYTES, PendingSteps, RowKind, StoredStep,
+    WriteStep, attachment_key, stop_if,
 };
 
 /// Builds one batch. Its reader sees what it has written.
-pub(crate) struct Writer {
-    pub(crate) reader: Reader,
+pub(crate) struct BatchWriter {
+    pub(crate) reader: TenantReader,
     pub(crate) config: Config,
     /// The first pending step has deleted all its keys below this one. That only saves work, so it is not stored.
     pub(crate) resume_key: Bytes,
 }
 
-impl Writer {
+impl BatchWriter {
     pub(crate) fn is_full(&self) -> bool {
-        self.reader.state.has_pending || self.room_bytes() == 0
+        self.reader.state.has_pending || self.free_bytes() == 0
     }
 
-    pub(crate) fn room_bytes(&self) -> usize {
+    pub(crate) fn free_bytes(&self) -> usize {
         self.config.batch_bytes.saturating_sub(self.reader.rows.written_bytes)
     }
 
     pub(crate) fn resume(&mut self) -> Result<()> {
-        let Reader { rows, state, .. } = &mut self.reader;
-        let pending: Option<Steps> = rows.get(Kind::Pending, &[])?;
+        let TenantReader { rows, state, .. } = &mut self.reader;
+        let pending: Option<PendingSteps> = rows.get(RowKind::Pending, &[])?;
         let pending = pending.ok_or_else(|| rows.corrupted("the pending row is missing".into()))?;
-        planted!(PendingStepsForgotten if self.resume_key.is_empty(), let pending = Steps::default());
+        planted!(PendingStepsForgotten if self.resume_key.is_empty(), let pending = PendingSteps::default());
         state.has_pending = false;
         self.write(pending.steps.into_iter().flat_map(|stored| stored.step).collect())?;
         if !self.reader.state.has_pending {
-            self.reader.rows.delete(Kind::Pending, &[]);
+            self.reader.rows.delete(RowKind::Pending, &[]);
         }
         Ok(())
     }
 
-    pub(crate) fn write(&mut self, mut steps: VecDeque<Step>) -> Result<()> {
+    pub(crate) fn write(&mut self, mut steps: VecDeque<WriteStep>) -> Result<()> {
         // The keys of a load have their own revisions.
-        let takes_revision =
-            matches!(steps.front(), Some(Step::Put(_) | Step::Delete(_) | Step::Revoke(_)));
+        let takes_revision = matches!(
+            steps.front(),
+            Some(WriteStep::Put(_) | WriteStep::Delete(_) | WriteStep::Revoke(_))
+        );
         while let Some(step) = steps.front() {
             if self.is_full() {
                 let steps = steps.into_iter().map(|step| StoredStep { step: Some(step) }).collect();
-                self.reader.rows.put(Kind::Pending, &[], &Steps { steps });
+                self.reader.rows.put(RowKind::Pending, &[], &PendingSteps { steps });
                 self.reader.state.has_pending = true;
                 return Ok(());
             }
-            if self.step(step)? {
+            if self.apply_step(step)? {
                 steps.pop_front();
                 self.resume_key.clear();
             }
@@ -80,21 +82,21 @@ impl Writer {
     }
 
     /// Does as much of `step` as fits, and returns whether that was all.
-    fn step(&mut self, step: &Step) -> Result<bool> {
+    fn apply_step(&mut self, step: &WriteStep) -> Result<bool> {
         match step {
-            Step::Put(put) => self.put(put)?,
-            Step::Delete(delete) => {
+            WriteStep::Put(put) => self.put(put)?,
+            WriteStep::Delete(delete) => {
                 return self.delete_range(key_range(&delete.key, &delete.range_end));
             }
-            Step::Grant(lease) => self.grant(lease)?,
-            Step::Revoke(lease) => return self.revoke(*lease),
-            Step::Load(kv) => self.load(kv)?,
-            Step::Replace(kv) => self.replace(kv)?,
-            Step::Clear(()) => {
+            WriteStep::Grant(lease) => self.grant(lease)?,
+            WriteStep::Revoke(lease) => return self.revoke(*lease),
+            WriteStep::Load(kv) => self.load(kv)?,
+            WriteStep::Replace(kv) => self.replace(kv)?,
+            WriteStep::Clear(()) => {
                 self.reader.rows.clear();
                 (self.reader.state.revision, self.reader.state.bytes) = (1, 0);
             }
-            Step::Open(revision) => {
+            WriteStep::Open(revision) => {
                 let state = &mut self.reader.state;
                 [state.revision, state.compacted, state.removing, state.removed] = [*revision; 4];
                 (state.ordinal, state.is_loaded) = (0, true);
@@ -109,7 +111,7 @@ impl Writer {
             Some(version) => self.reader.value(&Entry { version, value: None })?,
             None => put.value.clone(),
         };
-        self.append(put.key.clone(), head, Version::put(head, self.next_position(), put), value);
+        self.append(put.key.clone(), head, KeyVersion::put(head, self.next_position(), put), value);
         Ok(())
     }
 
@@ -118,7 +120,7 @@ impl Writer {
         if self.reader.head(&kv.key)?.is_none() {
             let state = &mut self.reader.state;
             state.revision = state.revision.max(kv.mod_revision);
-            let version = Version::loaded(kv, state.ordinal);
+            let version = KeyVersion::from_loaded(kv, state.ordinal);
             self.append(kv.key.clone(), None, version, kv.value.clone());
         }
         Ok(())
@@ -126,18 +128,18 @@ impl Writer {
 
     fn replace(&mut self, kv: &KeyValue) -> Result<()> {
         let head = self.reader.head(&kv.key)?;
-        let Reader { state, rows, last_head, .. } = &mut self.reader;
+        let TenantReader { state, rows, last_head, .. } = &mut self.reader;
         state.revision = state.revision.max(kv.mod_revision);
         if let Some(head) = head {
             last_head.take();
-            rows.delete(Kind::Head, &kv.key);
-            rows.delete(Kind::Log, &head.position.key());
+            rows.delete(RowKind::Head, &kv.key);
+            rows.delete(RowKind::Log, &head.position.key());
             state.bytes = state.bytes.saturating_sub(head.quota_bytes(&kv.key));
         }
         if let Some(lease) = head.map(|it| it.lease).filter(|it| ![0, kv.lease].contains(it)) {
-            rows.delete(Kind::Attachment, &attachment_key(lease, &kv.key));
+            rows.delete(RowKind::Attachment, &attachment_key(lease, &kv.key));
             let mut has_keys = false;
-            self.reader.attached(lease, &[], |_| {
+            self.reader.scan_lease_keys(lease, &[], |_| {
                 has_keys = true;
                 stop_if(true)
             })?;
@@ -151,8 +153,8 @@ impl Writer {
 
     fn delete_range(&mut self, mut range: KeyRange) -> Result<bool> {
         range.start = range.start.max(self.resume_key.clone());
-        let mut keys = KeysToDelete::new(self.room_bytes());
-        self.reader.entries(&range, self.next_position().revision, |key, entry| {
+        let mut keys = KeysToDelete::new(self.free_bytes());
+        self.reader.scan_entries(&range, self.next_position().revision, |key, entry| {
             stop_if(!keys.add(key, Some(entry.version)))
         })?;
         Ok(self.delete(keys))
@@ -170,7 +172,7 @@ impl Writer {
             .then_some(self.reader.state.clock_ms + 1000 * remaining_s);
         planted!(LeaseDeadlineNotSaved, let deadline_ms = None);
         self.reader.rows.put(
-            Kind::Lease,
+            RowKind::Lease,
             &lease.id.to_be_bytes(),
             &LeaseRow { id: lease.id, ttl_s, deadline_ms },
         );
@@ -178,14 +180,14 @@ impl Writer {
     }
 
     fn revoke(&mut self, lease: i64) -> Result<bool> {
-        let mut keys = KeysToDelete::new(self.room_bytes());
-        self.reader.attached(lease, &self.resume_key, |key| {
-            stop_if(!keys.add(key, self.reader.rows.get(Kind::Head, key)?))
+        let mut keys = KeysToDelete::new(self.free_bytes());
+        self.reader.scan_lease_keys(lease, &self.resume_key, |key| {
+            stop_if(!keys.add(key, self.reader.rows.get(RowKind::Head, key)?))
         })?;
         let is_done = self.delete(keys);
         // Last, so that every visible key has its lease.
         if is_done {
-            self.reader.rows.delete(Kind::Lease, &lease.to_be_bytes());
+            self.reader.rows.delete(RowKind::Lease, &lease.to_be_bytes());
             self.reader.state.bytes = self.reader.state.bytes.saturating_sub(OVERHEAD_BYTES);
         }
         Ok(is_done)
@@ -194,41 +196,41 @@ impl Writer {
     /// Returns whether no key is left.
     fn delete(&mut self, keys: KeysToDelete) -> bool {
         for (key, head) in keys.heads {
-            self.append(key, head, Version::delete(head, self.next_position()), Bytes::new());
+            self.append(key, head, KeyVersion::delete(head, self.next_position()), Bytes::new());
         }
         self.resume_key = keys.next.unwrap_or_default();
         self.resume_key.is_empty()
     }
 
     /// Adds `version` to the log, and makes it the key's head.
-    fn append(&mut self, key: Bytes, head: Option<Version>, version: Version, value: Bytes) {
-        let Reader { state, rows, last_head, .. } = &mut self.reader;
+    fn append(&mut self, key: Bytes, head: Option<KeyVersion>, version: KeyVersion, value: Bytes) {
+        let TenantReader { state, rows, last_head, .. } = &mut self.reader;
         let head = head.unwrap_or_default();
         let old_lease = head.lease;
         planted!(KeyStaysAttached if version.is_put(), let old_lease = 0);
         if old_lease != version.lease && old_lease != 0 {
-            rows.delete(Kind::Attachment, &attachment_key(old_lease, &key));
+            rows.delete(RowKind::Attachment, &attachment_key(old_lease, &key));
         }
         if old_lease != version.lease && version.lease != 0 {
-            rows.put(Kind::Attachment, &attachment_key(version.lease, &key), &());
+            rows.put(RowKind::Attachment, &attachment_key(version.lease, &key), &());
         }
         state.ordinal += 1;
         state.bytes += version.quota_bytes(&key);
         last_head.take();
-        rows.put(Kind::Head, &key, &version);
+        rows.put(RowKind::Head, &key, &version);
         let row = LogRow { version, previous_bytes: head.quota_bytes(&key), key, value };
-        rows.put(Kind::Log, &version.position.key(), &row);
+        rows.put(RowKind::Log, &version.position.key(), &row);
     }
 
-    fn next_position(&self) -> Position {
-        Position { revision: self.reader.state.revision + 1, ordinal: self.reader.state.ordinal }
+    fn next_position(&self) -> LogPosition {
+        LogPosition { revision: self.reader.state.revision + 1, ordinal: self.reader.state.ordinal }
     }
 }
 
 /// As many keys as there is room to delete.
 struct KeysToDelete {
-    heads: Vec<(Bytes, Option<Version>)>,
-    room_bytes: usize,
+    heads: Vec<(Bytes, Option<KeyVersion>)>,
+    free_bytes: usize,
     /// The first key without room.
     next: Option<Bytes>,
 }
@@ -237,18 +239,18 @@ impl KeysToDelete {
     /// A delete writes up to three rows. Each has the key, and on average less than this.
     const ROW_BYTES: usize = 96;
 
-    fn new(room_bytes: usize) -> KeysToDelete {
-        KeysToDelete { heads: Vec::new(), room_bytes, next: None }
+    fn new(free_bytes: usize) -> KeysToDelete {
+        KeysToDelete { heads: Vec::new(), free_bytes, next: None }
     }
 
     /// Returns whether there was room.
-    fn add(&mut self, key: &[u8], head: Option<Version>) -> bool {
+    fn add(&mut self, key: &[u8], head: Option<KeyVersion>) -> bool {
         let key = Bytes::copy_from_slice(key);
-        if self.room_bytes == 0 {
+        if self.free_bytes == 0 {
             self.next = Some(key);
             return false;
         }
-        self.room_bytes = self.room_bytes.saturating_sub(3 * (key.len() + Self::ROW_BYTES));
+        self.free_bytes = self.free_bytes.saturating_sub(3 * (key.len() + Self::ROW_BYTES));
         self.heads.push((key, head));
         true
     }

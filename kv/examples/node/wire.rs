@@ -20,9 +20,9 @@ use prost::Message as _;
 use skerry_base::time::spawn;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::PeerId;
-use skerry_raftstore::message::outside::Transport;
-use skerry_raftstore::message::reply::Replies;
-use skerry_raftstore::snapshot::{self, Activity, Incoming, Outgoing};
+use skerry_raftstore::message::external::Transport;
+use skerry_raftstore::message::reply::ReplyTracker;
+use skerry_raftstore::snapshot::{self, Activity, SnapshotReader, SnapshotWriter};
 use skerry_raftstore::store::threads::{StoreHandle, WeakStoreHandle};
 
 use super::{Answer, Attempt, Forwarded, REGION, Result};
@@ -91,7 +91,7 @@ pub(super) struct Wire {
     pub(super) addresses: BTreeMap<u64, String>,
     queues: BTreeMap<u64, Sender<RaftMessage>>,
     pub(super) slot: Slot,
-    pub(super) replies: Arc<Replies>,
+    pub(super) replies: Arc<ReplyTracker>,
     pub(super) stopping: AtomicBool,
     pub(super) snapshots_received: AtomicU64,
 }
@@ -112,7 +112,7 @@ impl Wire {
             addresses: addresses.clone(),
             queues,
             slot,
-            replies: Replies::new(),
+            replies: ReplyTracker::new(),
             stopping: AtomicBool::new(false),
             snapshots_received: AtomicU64::new(0),
         })
@@ -129,7 +129,7 @@ impl Wire {
         let Some(address) = self.addresses.get(&to.store_id).cloned() else { return };
         spawn("snapshot", move || {
             let arrived = send_snapshot(&store, &address, &message).is_ok();
-            store.snapshot_sent(REGION, PeerId::new(to.id), arrived);
+            store.report_snapshot_sent(REGION, PeerId::new(to.id), arrived);
         });
     }
 }
@@ -146,7 +146,7 @@ impl Transport for Wire {
             if queue.is_none_or(|queue| queue.try_send(message).is_err())
                 && let Some(store) = store_in(&self.slot)
             {
-                store.unreachable(REGION, PeerId::new(to.id));
+                store.report_unreachable(REGION, PeerId::new(to.id));
             }
         }
     }
@@ -170,17 +170,17 @@ fn run_sender(address: &str, messages: &Receiver<RaftMessage>, slot: &Slot) {
         if !matches!(written, Some(Ok(()))) {
             stream = None;
             if let Some(store) = store_in(slot) {
-                store.unreachable(REGION, message.to_peer.unwrap_or_default().peer_id());
+                store.report_unreachable(REGION, message.to_peer.unwrap_or_default().peer_id());
             }
         }
     }
 }
 
 fn send_snapshot(store: &StoreHandle, address: &str, message: &RaftMessage) -> Result<()> {
-    let (id, _) = snapshot::of_message(message).ok_or("it lists no files")?;
+    let (id, _) = snapshot::from_message(message).ok_or("it lists no files")?;
     let manager = store.snapshots();
-    let _sending = manager.begin(id, Activity::Sending).map_err(|busy| busy.to_string())?;
-    let mut outgoing = Outgoing::open(manager.directory(), id)?;
+    let _sending = manager.register(id, Activity::Sending).map_err(|busy| busy.to_string())?;
+    let mut outgoing = SnapshotReader::open(manager.directory(), id)?;
     let mut stream = connect(address)?;
     stream.set_read_timeout(Some(FRAME_TIMEOUT))?;
     write_frame(&mut stream, Kind::Snapshot, &message.encode_to_vec())?;
@@ -197,10 +197,10 @@ fn send_snapshot(store: &StoreHandle, address: &str, message: &RaftMessage) -> R
 fn receive_snapshot(stream: &mut TcpStream, wire: &Wire, message: RaftMessage) -> Result<()> {
     let store = store_in(&wire.slot).ok_or("the node stops")?;
     stream.set_read_timeout(Some(FRAME_TIMEOUT))?;
-    let (id, data) = snapshot::of_message(&message).ok_or("it lists no files")?;
+    let (id, data) = snapshot::from_message(&message).ok_or("it lists no files")?;
     let manager = store.snapshots();
-    let _receiving = manager.begin(id, Activity::Receiving).map_err(|busy| busy.to_string())?;
-    let mut incoming = Incoming::begin(manager.directory(), id, &data)?;
+    let _receiving = manager.register(id, Activity::Receiving).map_err(|busy| busy.to_string())?;
+    let mut incoming = SnapshotWriter::begin(manager.directory(), id, &data)?;
     loop {
         match read_frame(stream)? {
             (Kind::Chunk, bytes) => incoming.write(&bytes)?,

@@ -18,10 +18,10 @@ use skerry_proto::types::StoreId;
 use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::engine::log::memory::MemoryLog;
 use skerry_raftstore::engine::memory::MemoryEngine;
-use skerry_raftstore::message::effects::{RegionReport, SplitAsk};
-use skerry_raftstore::message::outside::{self, Transport};
+use skerry_raftstore::message::effects::{AskSplit, RegionReport};
+use skerry_raftstore::message::external::{self, Transport};
 use skerry_raftstore::store::threads::RunningStore;
-use skerry_raftstore::store::{Store, StoreParts};
+use skerry_raftstore::store::{Store, StoreOptions};
 use slog::{Discard, Logger, o};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -34,19 +34,19 @@ use tonic::{Request, Response, Status, Streaming};
 use super::scheduler_client::SchedulerClient;
 
 /// The cluster id of all fixtures.
-pub(crate) const CLUSTER: u64 = 7;
+pub(crate) const CLUSTER_ID: u64 = 7;
 
 /// How long something that happens in milliseconds may take on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(10);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A logger that discards everything.
-pub(crate) fn silence() -> Logger {
+pub(crate) fn discard_logger() -> Logger {
     Logger::root(Discard, o!())
 }
 
 /// Polls until the condition holds, with a timeout in real time.
-pub(crate) async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let end = SystemClock.monotonic() + PATIENCE;
+pub(crate) async fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
+    let end = SystemClock.monotonic() + WAIT_TIMEOUT;
     while !is_so() {
         assert!(SystemClock.monotonic() < end, "in vain: {what}");
         tokio::task::yield_now().await;
@@ -54,28 +54,28 @@ pub(crate) async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
 }
 
 /// Binds a free local port. Returns the listener and its address.
-pub(crate) async fn port() -> (TcpListener, String) {
+pub(crate) async fn bind_free_port() -> (TcpListener, String) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("it is bound").to_string();
     (listener, address)
 }
 
 /// Pauses tokio's clock. Only the test advances it, even while tasks wait on sockets.
-pub(crate) struct StoppedTime {
-    _busy: crossbeam_channel::Sender<Infallible>,
+pub(crate) struct PausedTime {
+    _auto_advance_guard: crossbeam_channel::Sender<Infallible>,
 }
 
-impl StoppedTime {
-    pub(crate) fn now() -> StoppedTime {
+impl PausedTime {
+    pub(crate) fn new() -> PausedTime {
         let (busy, ended) = crossbeam_channel::bounded::<Infallible>(0);
         tokio::time::pause();
         // Tokio does not auto-advance its clock while a blocking task runs.
         tokio::task::spawn_blocking(move || ended.recv());
-        StoppedTime { _busy: busy }
+        PausedTime { _auto_advance_guard: busy }
     }
 
     /// Advances time in small steps, letting due tasks run after each.
-    pub(crate) async fn pass(&self, time: Duration) {
+    pub(crate) async fn advance(&self, time: Duration) {
         let step = (time / 40).max(Duration::from_millis(50));
         let mut left = time;
         while !left.is_zero() {
@@ -89,20 +89,20 @@ impl StoppedTime {
 }
 
 /// A no-op stand-in for the rest of the cluster.
-pub(crate) struct Alone;
+pub(crate) struct NoopCluster;
 
-impl Transport for Alone {
+impl Transport for NoopCluster {
     fn send(&self, _: Vec<RaftMessage>) {}
 }
 
-impl outside::ReportSink for Alone {
+impl external::ReportSink for NoopCluster {
     fn report(&self, _: Vec<RegionReport>) {}
-    fn ask_splits(&self, _: Vec<SplitAsk>) {}
+    fn request_splits(&self, _: Vec<AskSplit>) {}
 }
 
 /// The parts of an in-memory store with a stopped clock and snapshots in `home`.
-pub(crate) fn store_parts(home: &Path) -> StoreParts {
-    StoreParts {
+pub(crate) fn store_parts(home: &Path) -> StoreOptions {
+    StoreOptions {
         store_id: StoreId::new(1),
         engine: Arc::new(MemoryEngine::new()),
         log: Arc::new(MemoryLog::new()),
@@ -110,7 +110,7 @@ pub(crate) fn store_parts(home: &Path) -> StoreParts {
         clock: Arc::new(ManualClock::default()),
         config: RaftConfig::default(),
         seed: 1,
-        logger: silence(),
+        logger: discard_logger(),
     }
 }
 
@@ -118,49 +118,49 @@ pub(crate) fn store_parts(home: &Path) -> StoreParts {
 pub(crate) fn empty_store(home: &Path, snapshot_rate: u64) -> RunningStore {
     let snapshot_bytes_per_second = ByteSize(snapshot_rate);
     let config = RaftConfig { snapshot_bytes_per_second, ..RaftConfig::default() };
-    let store = Store::open(StoreParts { config, ..store_parts(home) });
-    store.expect("an empty store opens").run(Arc::new(Alone), Arc::new(Alone))
+    let store = Store::open(StoreOptions { config, ..store_parts(home) });
+    store.expect("an empty store opens").run(Arc::new(NoopCluster), Arc::new(NoopCluster))
 }
 
 /// The fake scheduler's state and call log.
 #[derive(Default)]
-pub(crate) struct Knowledge {
+pub(crate) struct FakeSchedulerState {
     pub(crate) stores: BTreeMap<u64, metapb::Store>,
     /// With their leaders.
     pub(crate) regions: Vec<(Region, Peer)>,
     /// The last allocated id.
     pub(crate) last_id: u64,
-    pub(crate) has_begun: bool,
+    pub(crate) is_bootstrapped: bool,
     /// The leader that it names, if that is another one.
     pub(crate) leader: Option<Member>,
     /// Calls fail as unavailable.
-    pub(crate) is_away: bool,
+    pub(crate) is_unavailable: bool,
     /// Bootstrap succeeds, but its response is lost.
-    pub(crate) loses_answer: bool,
+    pub(crate) drops_bootstrap_response: bool,
     /// The response to GC reports, and its delay.
-    pub(crate) order: ReportResponse,
-    pub(crate) order_takes: Duration,
+    pub(crate) gc_response: ReportResponse,
+    pub(crate) gc_response_delay: Duration,
     /// The calls received, in order.
-    pub(crate) asked: Vec<&'static str>,
+    pub(crate) calls: Vec<&'static str>,
     /// The region heartbeats received.
-    pub(crate) beats: Vec<RegionHeartbeatRequest>,
+    pub(crate) heartbeats: Vec<RegionHeartbeatRequest>,
 }
 
 /// A scheduler that the test controls. Clones share state.
 #[derive(Clone, Default)]
-pub(crate) struct StandIn(Arc<Mutex<Knowledge>>);
+pub(crate) struct FakeScheduler(Arc<Mutex<FakeSchedulerState>>);
 
 type Reply<T> = Result<Response<T>, Status>;
 
-impl StandIn {
+impl FakeScheduler {
     /// The state, for the test to inspect and change.
-    pub(crate) fn knows(&self) -> MutexGuard<'_, Knowledge> {
+    pub(crate) fn state(&self) -> MutexGuard<'_, FakeSchedulerState> {
         self.0.lock().expect("no holder panics")
     }
 
     /// Serves on a new port and returns the address.
     pub(crate) async fn serve(&self) -> String {
-        let (listener, address) = port().await;
+        let (listener, address) = bind_free_port().await;
         let service = Server::builder()
             .add_service(PdServer::new(self.clone()))
             .add_service(GcServer::new(self.clone()));
@@ -170,23 +170,23 @@ impl StandIn {
 
     /// A client that knows the cluster.
     pub(crate) async fn client(&self) -> Arc<SchedulerClient> {
-        client_of(&[self.serve().await])
+        new_scheduler_client(&[self.serve().await])
     }
 
     /// How often `call` was received.
-    pub(crate) fn count(&self, call: &str) -> usize {
-        self.knows().asked.iter().filter(|asked| **asked == call).count()
+    pub(crate) fn call_count(&self, call: &str) -> usize {
+        self.state().calls.iter().filter(|asked| **asked == call).count()
     }
 
     fn record_call(
         &self,
         call: &'static str,
-    ) -> Result<(MutexGuard<'_, Knowledge>, Header), Status> {
-        let mut knows = self.knows();
-        knows.asked.push(call);
-        match knows.is_away {
+    ) -> Result<(MutexGuard<'_, FakeSchedulerState>, Header), Status> {
+        let mut knows = self.state();
+        knows.calls.push(call);
+        match knows.is_unavailable {
             true => Err(Status::unavailable("it cannot now")),
-            false => Ok((knows, Some(ResponseHeader { cluster_id: CLUSTER, error: None }))),
+            false => Ok((knows, Some(ResponseHeader { cluster_id: CLUSTER_ID, error: None }))),
         }
     }
 }
@@ -194,19 +194,19 @@ impl StandIn {
 type Header = Option<ResponseHeader>;
 
 /// A client of the schedulers at these addresses.
-pub(crate) fn client_of(addresses: &[String]) -> Arc<SchedulerClient> {
+pub(crate) fn new_scheduler_client(addresses: &[String]) -> Arc<SchedulerClient> {
     let client = SchedulerClient::new(addresses).expect("these are addresses");
-    client.expect_cluster(CLUSTER);
+    client.expect_cluster(CLUSTER_ID);
     Arc::new(client)
 }
 
 /// A client whose scheduler is unreachable.
 pub(crate) fn unreachable_scheduler() -> Arc<SchedulerClient> {
-    client_of(&["127.0.0.1:1".to_string()])
+    new_scheduler_client(&["127.0.0.1:1".to_string()])
 }
 
 #[tonic::async_trait]
-impl Pd for StandIn {
+impl Pd for FakeScheduler {
     async fn get_members(&self, _: Request<GetMembersRequest>) -> Reply<GetMembersResponse> {
         let (knows, header) = self.record_call("get_members")?;
         let leader = knows.leader.clone();
@@ -225,23 +225,23 @@ impl Pd for StandIn {
         _: Request<IsBootstrappedRequest>,
     ) -> Reply<IsBootstrappedResponse> {
         let (knows, header) = self.record_call("is_bootstrapped")?;
-        Ok(Response::new(IsBootstrappedResponse { header, bootstrapped: knows.has_begun }))
+        Ok(Response::new(IsBootstrappedResponse { header, bootstrapped: knows.is_bootstrapped }))
     }
 
     async fn bootstrap(&self, request: Request<BootstrapRequest>) -> Reply<BootstrapResponse> {
         let (mut knows, mut header) = self.record_call("bootstrap")?;
         let BootstrapRequest { region, store, .. } = request.into_inner();
-        if std::mem::replace(&mut knows.has_begun, true) {
+        if std::mem::replace(&mut knows.is_bootstrapped, true) {
             let kind = ErrorType::AlreadyBootstrapped.into();
             let error = Some(Error { r#type: kind, ..Default::default() });
-            header = Some(ResponseHeader { cluster_id: CLUSTER, error });
+            header = Some(ResponseHeader { cluster_id: CLUSTER_ID, error });
         } else {
             let region = region.expect("a cluster begins with a region");
             let leader = region.peers[0];
             knows.regions.push((region, leader));
             knows.stores.extend(store.map(|store| (store.id, store)));
         }
-        match std::mem::take(&mut knows.loses_answer) {
+        match std::mem::take(&mut knows.drops_bootstrap_response) {
             true => Err(Status::unavailable("the answer is lost")),
             false => Ok(Response::new(BootstrapResponse { header })),
         }
@@ -283,7 +283,7 @@ impl Pd for StandIn {
         let (answers, outgoing) = mpsc::channel(1);
         tokio::spawn(async move {
             while let Ok(Some(beat)) = beats.message().await {
-                stand_in.knows().beats.push(beat);
+                stand_in.state().heartbeats.push(beat);
             }
             drop(answers);
         });
@@ -342,14 +342,14 @@ impl Pd for StandIn {
 }
 
 #[tonic::async_trait]
-impl Gc for StandIn {
+impl Gc for FakeScheduler {
     async fn report(&self, _: Request<ReportRequest>) -> Reply<ReportResponse> {
         let (order, time) = {
             let (knows, header) = self.record_call("report")?;
-            (ReportResponse { header, ..knows.order.clone() }, knows.order_takes)
+            (ReportResponse { header, ..knows.gc_response.clone() }, knows.gc_response_delay)
         };
         let end = SystemClock.monotonic() + time;
-        until("it has thought", || SystemClock.monotonic() >= end).await;
+        wait_until("it has thought", || SystemClock.monotonic() >= end).await;
         Ok(Response::new(order))
     }
 }

@@ -17,16 +17,16 @@ use skerry_proto::redaction::Redaction;
 use slog::{Drain, KV, Key, Level, Logger, Never, OwnedKVList, Record};
 
 /// How many lines may wait for the writer thread; above that they are dropped and counted.
-const LINES_WAITING_MAX: usize = 4_096;
+const QUEUED_LINES_MAX: usize = 4_096;
 /// How many lines of each level stay in memory, so that debug lines cannot displace warnings.
 const RECENT_LINES_MAX: usize = 500;
 /// The length to which their texts are cut.
 const RECENT_TEXT_CHARS_MAX: usize = 512;
 
 /// Those lines as JSON, by level.
-static RECENT: Mutex<BTreeMap<Level, VecDeque<String>>> = Mutex::new(BTreeMap::new());
-/// The level that replaces the configured one, as [`Level::as_usize`]; 0 for none.
-static OVERRIDE: AtomicUsize = AtomicUsize::new(0);
+static RECENT_LINES: Mutex<BTreeMap<Level, VecDeque<String>>> = Mutex::new(BTreeMap::new());
+/// The level that replaces the configured one, as [`FindingLevel::as_usize`]; 0 for none.
+static LEVEL_OVERRIDE: AtomicUsize = AtomicUsize::new(0);
 
 /// The lowest severity that is logged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,7 +44,7 @@ pub enum LogLevel {
 }
 
 impl LogLevel {
-    fn level(self) -> Level {
+    fn to_slog(self) -> Level {
         match self {
             LogLevel::Error => Level::Error,
             LogLevel::Warn => Level::Warning,
@@ -110,25 +110,26 @@ pub fn start(config: &LogConfig) -> Logging {
         LogFormat::Text => {
             let decorator = slog_term::TermDecorator::new().stderr().build();
             let format = slog_term::FullFormat::new(decorator).use_utc_timestamp().build();
-            asynchronous(format.ignore_res(), config.level)
+            start_async(format.ignore_res(), config.level)
         }
-        LogFormat::Json => asynchronous(JsonLines::new(std::io::stderr()), config.level),
+        LogFormat::Json => start_async(JsonDrain::new(std::io::stderr()), config.level),
     }
 }
 
 /// Wraps `drain` in the queue and the level filter.
-fn asynchronous<D>(drain: D, level: LogLevel) -> Logging
+fn start_async<D>(drain: D, level: LogLevel) -> Logging
 where
     D: Drain<Ok = (), Err = Never> + Send + 'static,
 {
-    let (queue, writer) = slog_async::Async::new(slog::Duplicate(Recent, drain).ignore_res())
-        .chan_size(LINES_WAITING_MAX)
-        .overflow_strategy(slog_async::OverflowStrategy::DropAndReport)
-        .thread_name("logging".to_string())
-        .build_with_guard();
+    let (queue, writer) =
+        slog_async::Async::new(slog::Duplicate(RecentLinesDrain, drain).ignore_res())
+            .chan_size(QUEUED_LINES_MAX)
+            .overflow_strategy(slog_async::OverflowStrategy::DropAndReport)
+            .thread_name("logging".to_string())
+            .build_with_guard();
     let filtered = queue.filter(move |record| {
-        let overridden = Level::from_usize(OVERRIDE.load(Ordering::Relaxed));
-        record.level().is_at_least(overridden.unwrap_or(level.level()))
+        let overridden = Level::from_usize(LEVEL_OVERRIDE.load(Ordering::Relaxed));
+        record.level().is_at_least(overridden.unwrap_or(level.to_slog()))
     });
     Logging { logger: Logger::root(filtered.ignore_res(), slog::o!()), _writer: writer }
 }
@@ -138,23 +139,23 @@ where
 pub(crate) fn override_level(store_id: Option<u64>, level: Option<LogLevel>) {
     static LEVELS: Mutex<BTreeMap<Option<u64>, Option<usize>>> = Mutex::new(BTreeMap::new());
     let mut levels = LEVELS.lock().expect("no holder panics");
-    levels.insert(store_id, level.map(|it| it.level().as_usize()));
+    levels.insert(store_id, level.map(|it| it.to_slog().as_usize()));
     let first = levels.iter().filter_map(|(store, level)| Some((store.is_some(), (*level)?))).max();
-    OVERRIDE.store(first.map_or(0, |(_, level)| level), Ordering::Relaxed);
+    LEVEL_OVERRIDE.store(first.map_or(0, |(_, level)| level), Ordering::Relaxed);
 }
 
 /// Returns the lines that are still in memory, oldest first.
-pub(crate) fn recent() -> Vec<Value> {
-    let lines = RECENT.lock().expect("no holder panics").clone().into_values().flatten();
+pub(crate) fn recent_lines() -> Vec<Value> {
+    let lines = RECENT_LINES.lock().expect("no holder panics").clone().into_values().flatten();
     let mut lines: Vec<Value> = lines.filter_map(|line| line.parse().ok()).collect();
     lines.sort_by_key(|line| line["time_ms"].as_u64());
     lines
 }
 
-/// Fills [`RECENT`].
-struct Recent;
+/// Fills [`RECENT_LINES`].
+struct RecentLinesDrain;
 
-impl Drain for Recent {
+impl Drain for RecentLinesDrain {
     type Ok = ();
     type Err = Never;
 
@@ -168,7 +169,7 @@ impl Drain for Recent {
                 text.truncate(end);
             }
         }
-        let mut recent = RECENT.lock().expect("no holder panics");
+        let mut recent = RECENT_LINES.lock().expect("no holder panics");
         let lines = recent.entry(record.level()).or_default();
         if lines.len() == RECENT_LINES_MAX {
             lines.pop_front();
@@ -196,17 +197,17 @@ impl std::fmt::Display for Escaped<'_> {
 }
 
 /// Writes each record as one JSON object on a line. Numbers and booleans keep their JSON type.
-struct JsonLines<W: Write> {
+struct JsonDrain<W: Write> {
     output: Mutex<W>,
 }
 
-impl<W: Write> JsonLines<W> {
-    fn new(output: W) -> JsonLines<W> {
-        JsonLines { output: Mutex::new(output) }
+impl<W: Write> JsonDrain<W> {
+    fn new(output: W) -> JsonDrain<W> {
+        JsonDrain { output: Mutex::new(output) }
     }
 }
 
-impl<W: Write> Drain for JsonLines<W> {
+impl<W: Write> Drain for JsonDrain<W> {
     type Ok = ();
     type Err = Never;
 
@@ -289,7 +290,7 @@ mod tests {
 
     #[test]
     fn a_json_line_carries_level_message_and_typed_pairs() {
-        let drain = std::sync::Arc::new(JsonLines::new(Vec::new()));
+        let drain = std::sync::Arc::new(JsonDrain::new(Vec::new()));
         let logger = Logger::root(std::sync::Arc::clone(&drain).fuse(), slog::o!("store" => 7u64));
         slog::warn!(logger, "two\nlines"; "key" => %Escaped(b"a\0"), "store" => 8u64);
         drop(logger);

@@ -7,7 +7,7 @@ use skerry_client::blocking::block_on;
 use super::{Db, Error, Result, Transaction};
 
 /// The longest TTL. A barrier survives a crash of its process, and then only expiry removes it.
-const TIME_MAX: Duration = Duration::from_secs(7 * 86_400);
+const TTL_MAX: Duration = Duration::from_secs(7 * 86_400);
 
 /// Holds garbage collection back until it is dropped or expires. See [`Db::keep`].
 #[must_use = "dropping it lets old versions go"]
@@ -20,7 +20,7 @@ impl Db {
     /// Keeps `txn` usable for `time` from now, regardless of the lifetime of old versions: no version it can see is
     /// collected. Returns [`Error::TooOld`] if the safe point has already reached its start.
     pub fn keep(&self, txn: &Transaction, time: Duration) -> Result<Barrier<'_>> {
-        if time > TIME_MAX {
+        if time > TTL_MAX {
             return Err(Error::Invalid("a transaction is kept for a week at most".to_string()));
         }
         let barrier = Barrier { db: self, name: format!("library-{}", self.timestamp()?) };

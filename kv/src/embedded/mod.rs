@@ -35,7 +35,7 @@
 //! | file | purpose |
 //! | --- | --- |
 //! | [`settings`] | the YAML file |
-//! | `fleet` | the stores and their scheduler, on their own runtime |
+//! | `cluster` | the stores and their scheduler, on their own runtime |
 //! | `scheduler` | that scheduler, and its port without a socket |
 //! | `barrier` | keeps old versions for longer |
 
@@ -52,10 +52,10 @@ use skerry_server::Error as ServerError;
 use skerry_server::logging::{self, LogConfig, LogLevel, Logging};
 use slog::{Discard, Logger, o};
 
-use self::fleet::{Fleet, Plan};
+use self::cluster::{ClusterSpec, EmbeddedCluster};
 
 mod barrier;
-mod fleet;
+mod cluster;
 mod scheduler;
 pub mod settings;
 #[cfg(test)]
@@ -75,7 +75,7 @@ pub struct Db {
     client: Client,
     scheduler: Arc<SchedulerClient>,
     /// `None` if the servers run elsewhere or have stopped.
-    fleet: Option<Fleet>,
+    cluster: Option<EmbeddedCluster>,
     /// Dropped last, so that the shutdown is logged.
     _logging: Option<Logging>,
 }
@@ -100,13 +100,13 @@ impl Db {
         let logger = logging
             .as_ref()
             .map_or_else(|| Logger::root(Discard, o!()), |logging| logging.logger.clone());
-        Db::start(Plan::of(settings, logger)?, logging)
+        Db::start(ClusterSpec::from_settings(settings, logger)?, logging)
     }
 
-    fn start(plan: Plan, logging: Option<Logging>) -> Result<Db> {
-        let (fleet, client) = Fleet::open(plan)?;
+    fn start(plan: ClusterSpec, logging: Option<Logging>) -> Result<Db> {
+        let (fleet, client) = EmbeddedCluster::open(plan)?;
         let scheduler = Arc::clone(&fleet.scheduler);
-        Ok(Db { client: client.into(), scheduler, fleet: Some(fleet), _logging: logging })
+        Ok(Db { client: client.into(), scheduler, cluster: Some(fleet), _logging: logging })
     }
 
     /// Connects to a running cluster: `HOST:PORT` of its scheduler, or several separated by commas.
@@ -116,13 +116,13 @@ impl Db {
 
     /// Like [`Db::connect`], with TLS if `dialer` has certificates.
     pub fn connect_with(schedulers: &str, dialer: Dialer) -> Result<Db> {
-        let addresses = scheduler_client::addresses(schedulers);
+        let addresses = scheduler_client::parse_addresses(schedulers);
         let scheduler = Arc::new(block_on(SchedulerClient::connect_with(&addresses, dialer))?);
-        let client = block_on(skerry_client::Client::over_grpc(
+        let client = block_on(skerry_client::Client::from_scheduler(
             Arc::clone(&scheduler),
             GrpcOptions::STREAM,
         ))?;
-        Ok(Db { client: client.into(), scheduler, fleet: None, _logging: None })
+        Ok(Db { client: client.into(), scheduler, cluster: None, _logging: None })
     }
 
     /// Finishes the requests in progress and releases the directory. Its watches end with [`Error::Open`].
@@ -131,7 +131,7 @@ impl Db {
     }
 
     fn stop(&mut self) -> Result<()> {
-        self.fleet.take().map_or(Ok(()), Fleet::stop)
+        self.cluster.take().map_or(Ok(()), EmbeddedCluster::stop)
     }
 }
 

@@ -10,17 +10,17 @@ use hyper_util::rt::TokioIo;
 use skerry_base::time::{Clock, SystemClock};
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::Engine;
-use skerry_raftstore::engine::directory::{DataDirectory, Identity};
+use skerry_raftstore::engine::directory::{DataDirectory, DirectoryIdentity};
 use skerry_raftstore::engine::rocks::RocksEngine;
-use skerry_scheduler::api::calendar;
+use skerry_scheduler::api::format_rfc3339;
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::leader_state::LeaderState;
 use skerry_scheduler::members::identity;
 use skerry_scheduler::server::Scheduler;
 use skerry_security::Connection;
-use skerry_server::node::{VIEWS_TIMEOUT, member};
+use skerry_server::node::{ENGINE_CLOSE_TIMEOUT, member};
 use skerry_server::{Error, Result};
-use skerry_storage::txn::Timestamps;
+use skerry_storage::txn::TimestampSource;
 use slog::{Logger, warn};
 use tokio::io::{DuplexStream, duplex};
 use tokio::net::TcpListener;
@@ -35,20 +35,20 @@ const PIPE_BYTES: usize = 64 << 10;
 const SAVE_TIME_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The source of a scheduler's connections.
-pub(super) enum Port {
+pub(super) enum SchedulerListener {
     Tcp(TcpListener),
     InProcess(mpsc::Receiver<DuplexStream>),
 }
 
 /// Returns a port without a socket, and a channel to it.
-pub(super) fn in_process_port() -> (Port, Channel) {
+pub(super) fn in_process_listener() -> (SchedulerListener, Channel) {
     let (connect, accept) = mpsc::channel(1);
     let connector = tower::service_fn(move |_| {
         let (connect, (client, server)) = (connect.clone(), duplex(PIPE_BYTES));
         async move { connect.send(server).await.map(|()| TokioIo::new(client)) }
     });
     (
-        Port::InProcess(accept),
+        SchedulerListener::InProcess(accept),
         Endpoint::from_static("http://scheduler").connect_with_connector_lazy(connector),
     )
 }
@@ -56,32 +56,32 @@ pub(super) fn in_process_port() -> (Port, Channel) {
 /// Timestamps straight from the scheduler in this process, without a request.
 pub(super) struct LocalTimestamps(pub(super) Scheduler);
 
-impl Timestamps for LocalTimestamps {
-    fn newest(&self) -> BoxFuture<'_, Ts> {
+impl TimestampSource for LocalTimestamps {
+    fn fetch_ts(&self) -> BoxFuture<'_, Ts> {
         Box::pin(self.0.timestamp())
     }
 
-    fn passed(&self) -> Duration {
+    fn monotonic(&self) -> Duration {
         SystemClock.monotonic()
     }
 }
 
 /// A scheduler with its data, ready to serve.
-pub(super) struct Opened {
+pub(super) struct EmbeddedScheduler {
     pub(super) scheduler: Scheduler,
     engine: Arc<RocksEngine>,
     /// Released last: the lock must outlive the engine.
     _directory: DataDirectory,
 }
 
-impl Opened {
+impl EmbeddedScheduler {
     /// Opens or creates the data in `directory`.
     pub(super) fn open(
         config: &SchedulerConfig,
         directory: &Path,
         clock: Arc<dyn Clock>,
         logger: Logger,
-    ) -> Result<Opened> {
+    ) -> Result<EmbeddedScheduler> {
         let (directory, engine) = member::open_data(directory)?;
         if identity::read(&*engine)?.is_some() {
             let path = directory.path().display();
@@ -92,8 +92,9 @@ impl Opened {
         let shared = Arc::clone(&engine) as Arc<dyn Engine>;
         let scheduler = Scheduler::open(config.clone(), shared, clock, logger)?;
         let cluster_id = Some(scheduler.cluster_id().get());
-        directory.ensure_identity(Identity { cluster_id, ..Identity::default() })?;
-        Ok(Opened { scheduler, engine, _directory: directory })
+        directory
+            .ensure_identity(DirectoryIdentity { cluster_id, ..DirectoryIdentity::default() })?;
+        Ok(EmbeddedScheduler { scheduler, engine, _directory: directory })
     }
 
     /// Refuses a clock that is behind the saved time. Unlike a cluster, the database has no other clock to go by.
@@ -105,29 +106,29 @@ impl Opened {
             "the clock shows {}, but this database was already open at {}, so keys written with a TTL would expire \
              early. Set the clock. If it is right, or if you use no TTL, open the database with `trustClock: true` \
              (`Settings::trust_clock`)",
-            calendar(leader_state.now().wall_ms),
-            calendar(saved_ms)
+            format_rfc3339(leader_state.now().wall_ms),
+            format_rfc3339(saved_ms)
         )))
     }
 
     /// Serves until `stop` is ready, then closes the engine.
     pub(super) async fn serve(
         self,
-        port: Port,
+        port: SchedulerListener,
         stop: impl Future<Output = ()> + Send,
     ) -> Result<()> {
         match port {
-            Port::Tcp(listener) => self.scheduler.serve(listener, stop).await?,
-            Port::InProcess(pipes) => {
+            SchedulerListener::Tcp(listener) => self.scheduler.serve(listener, stop).await?,
+            SchedulerListener::InProcess(pipes) => {
                 let incoming = ReceiverStream::new(pipes).map(Connection::in_process).map(Ok);
                 self.scheduler.serve_connections(incoming, String::new(), stop).await;
             }
         }
-        Ok(self.engine.close(VIEWS_TIMEOUT)?)
+        Ok(self.engine.close(ENGINE_CLOSE_TIMEOUT)?)
     }
 }
 
-/// Keeps the saved time up to date for [`Opened::check_clock`], for as long as it is polled.
+/// Keeps the saved time up to date for [`EmbeddedScheduler::check_clock`], for as long as it is polled.
 pub(super) async fn keep_saving_time(
     leader_state: &Weak<LeaderState>,
     logger: &Logger,

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 use skerry_scheduler::config::SchedulerConfig;
-use skerry_server::config::address::plain;
+use skerry_server::config::address::normalize_address;
 
 use super::{Error, Result};
 
@@ -83,7 +83,7 @@ impl Default for Settings {
 /// The YAML schema.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct File {
+struct SettingsFile {
     mode: Mode,
     servers_num: Option<u16>,
     address: Option<String>,
@@ -111,12 +111,12 @@ impl Settings {
     }
 
     fn parse(text: &str) -> std::result::Result<Settings, String> {
-        let file: File = serde_saphyr::from_str(text)
+        let file: SettingsFile = serde_saphyr::from_str(text)
             .map_err(|error| one_line(&error.without_snippet().to_string()))?;
         let built_in = Settings::default();
         let settings = Settings {
             servers: file.servers_num.unwrap_or(built_in.servers),
-            address: file.address.map_or(built_in.address, |address| plain(&address)),
+            address: file.address.map_or(built_in.address, |address| normalize_address(&address)),
             port: file.port.unwrap_or(built_in.port),
             insecure: file.insecure.unwrap_or(built_in.insecure),
             path: file.persist_path.unwrap_or(built_in.path),
@@ -142,7 +142,7 @@ impl Settings {
         if self.path.as_os_str().is_empty() {
             return Err("persistPath is empty".to_string());
         }
-        let ports = self.ports();
+        let ports = self.port_count();
         if self.port.checked_add(ports - 1).is_none() {
             let (port, last) = (self.port, u16::MAX - ports + 1);
             return Err(format!(
@@ -159,7 +159,7 @@ impl Settings {
     }
 
     /// Derives the scheduler's configuration.
-    pub(super) fn scheduler(&self) -> SchedulerConfig {
+    pub(super) fn scheduler_config(&self) -> SchedulerConfig {
         let default = SchedulerConfig::default();
         let gc_life_time_ms = self.gc_life_time_ms;
         // A short lifetime needs an equally short interval to take effect.
@@ -169,7 +169,7 @@ impl Settings {
     }
 
     /// How many ports are used, from `port` on.
-    fn ports(&self) -> u16 {
+    fn port_count(&self) -> u16 {
         2 * self.servers + 1
     }
 }

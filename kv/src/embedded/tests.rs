@@ -269,8 +269,8 @@ fn prewrite_as(
     assert!(matches!(send(db, request.into()), Response::Prewrite(it) if it.errors.is_empty()));
 }
 
-fn fleet(db: &Db) -> &Fleet {
-    db.fleet.as_ref().expect("it runs here")
+fn fleet(db: &Db) -> &EmbeddedCluster {
+    db.cluster.as_ref().expect("it runs here")
 }
 
 /// Returns the context of a request for the region of `key`.
@@ -431,7 +431,10 @@ fn a_new_database_listens_beyond_loopback_only_if_it_is_declared_insecure() {
     let listener = runtime.block_on(tokio::net::TcpListener::bind("0.0.0.0:0")).unwrap();
     let check = |settings: &Settings| {
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        super::fleet::check_exposure(&super::Plan::of(settings, logger).unwrap(), &listener)
+        super::cluster::check_exposure(
+            &super::ClusterSpec::from_settings(settings, logger).unwrap(),
+            &listener,
+        )
     };
     check(&Settings { insecure: true, ..settings.clone() }).unwrap();
     open(&home).close().unwrap();

@@ -4,7 +4,7 @@
 //!   client libraries look the region up again and retry.
 //! * **The client waits and retries**: also a `region_error`.
 //! * **The application changes its request**: it can never succeed as it is. Sent as the `error` text of a raw reply.
-//! * **The outcome is unknown** ([`Error::Unknown`], [`Error::Late`]): the request may have taken effect, or may still
+//! * **The outcome is unknown** ([`Error::Unknown`], [`Error::DeadlineExceeded`]): the request may have taken effect, or may still
 //!   do so. Sent as a gRPC status. Clients would take a region error as proof that nothing happened, and retry a
 //!   compare-and-swap.
 //! * **The operator acts**: the message is a full sentence for a terminal.
@@ -36,14 +36,14 @@ pub enum Error {
     /// then pass the error on to the application.
     #[error(
         "out of disk space on {}{}: only what frees space is taken, such as deletes, until there is more",
-        named(.stores),
-        and_silent(.silent)
+        format_stores(.stores),
+        format_unresponsive(.unresponsive)
     )]
     DiskFull {
         /// The stores that lack space.
         stores: Vec<u64>,
         /// The stores that cannot make up for them, because they are not responding.
-        silent: Vec<u64>,
+        unresponsive: Vec<u64>,
     },
 
     /// Retry later: the store is shutting down and accepts no new requests.
@@ -80,14 +80,14 @@ pub enum Error {
     #[error(
         "a {kind} key of API V2 starts with '{mode}' and three bytes of keyspace id; this one starts with {start}"
     )]
-    KeyMode { kind: &'static str, mode: char, start: String },
+    InvalidKeyMode { kind: &'static str, mode: char, start: String },
 
     /// Change the request: a range of API V2 that leaves its keyspace.
     #[error(
         "a raw range of API V2 starts in a keyspace and ends in it or at its upper bound; this \
          one goes from {start} to {end}"
     )]
-    RangeMode {
+    InvalidRangeMode {
         /// The prefix of the lower bound.
         start: String,
         /// The prefix of the upper bound.
@@ -98,18 +98,18 @@ pub enum Error {
     #[error(
         "column family {family:?} is not served: there is \"default\" (or \"\"), and with API V1 \"lock\" and \"write\""
     )]
-    UnknownFamily { family: String },
+    UnknownColumnFamily { family: String },
 
     /// Change the request: the number of TTLs does not match the number of pairs.
     #[error("{ttls} TTLs for {pairs} keys: give none, one for all, or one for each")]
-    TtlCount { ttls: usize, pairs: usize },
+    TtlCountMismatch { ttls: usize, pairs: usize },
 
     /// Change the request: the response is so large that it would endanger the store. It is not truncated, because
     /// clients take a short response for the end of the region.
     #[error(
         "the answer would be over {bytes_max} bytes: ask for fewer keys at a time (storage.response-size-max)"
     )]
-    ReplyTooLarge { bytes_max: usize },
+    ResponseTooLarge { bytes_max: usize },
 
     /// Change the request: a checksum of an unknown kind.
     #[error("checksum algorithm {0} is not known: the only one is 0 (Crc64_Xor)")]
@@ -117,7 +117,7 @@ pub enum Error {
 
     /// Begin the backup's cut again.
     #[error("the store has no such cut: it has restarted, or a write or the backup took too long")]
-    NoCut,
+    CutNotFound,
 
     /// The request was accepted, but its outcome was not observed.
     #[error("the outcome is unknown: {0}")]
@@ -125,7 +125,7 @@ pub enum Error {
 
     /// The call's deadline passed during a read, or during a write that may still happen.
     #[error("{0}")]
-    Late(&'static str),
+    DeadlineExceeded(&'static str),
 
     /// A storage error that needs the operator, or is unrecoverable (see [`skerry_raftstore::Error`]).
     #[error(transparent)]
@@ -133,13 +133,15 @@ pub enum Error {
 
     /// Retry later: the request needs a call to the scheduler, which failed.
     #[error(transparent)]
-    Scheduler(#[from] skerry_client::grpc::scheduler_client::Failure),
+    Scheduler(#[from] skerry_client::grpc::scheduler_client::SchedulerError),
 }
 
 impl From<NoSpace> for Error {
     fn from(refusal: NoSpace) -> Error {
         match refusal {
-            NoSpace::InMajority { full, silent } => Error::DiskFull { stores: full, silent },
+            NoSpace::InMajority { full, silent: unresponsive } => {
+                Error::DiskFull { stores: full, unresponsive }
+            }
             NoSpace::OnLeader(region_id) => Refusal::NotLeader { region_id, leader: None }.into(),
         }
     }
@@ -155,7 +157,7 @@ pub enum WireError {
     /// As a gRPC status: the outcome is unknown.
     Unknown(String),
     /// As a gRPC status: the deadline has passed, and the outcome is unknown.
-    Late(String),
+    DeadlineExceeded(String),
     /// As a gRPC status: not done, and this store will not do it.
     Unavailable(String),
     /// As a gRPC status: not done, the store's data could not be read.
@@ -165,7 +167,7 @@ pub enum WireError {
 impl Error {
     /// Whether the request may have happened. `false` is a promise that it did not and will not.
     pub fn is_unknown(&self) -> bool {
-        matches!(self, Error::Unknown(_) | Error::Late(_))
+        matches!(self, Error::Unknown(_) | Error::DeadlineExceeded(_))
     }
 
     /// Converts the error to its wire form.
@@ -173,7 +175,7 @@ impl Error {
         let text = self.to_string();
         match self {
             Error::Unknown(_) => WireError::Unknown(text),
-            Error::Late(_) => WireError::Late(text),
+            Error::DeadlineExceeded(_) => WireError::DeadlineExceeded(text),
             Error::Stopping | Error::Scheduler(_) => WireError::Unavailable(text),
             Error::Store(_) => WireError::Corrupted(text),
             other => match other.region_error() {
@@ -205,7 +207,7 @@ impl Error {
 /// Sets the field of `wire` that stands for `refusal`.
 fn refusal_to_wire(refusal: &Refusal, mut wire: errorpb::Error) -> Option<errorpb::Error> {
     match refusal.clone() {
-        Refusal::StoreMismatch { asked, present } => {
+        Refusal::StoreMismatch { requested: asked, actual: present } => {
             let (request_store_id, actual_store_id) = (asked.get(), present.get());
             wire.store_not_match =
                 Some(errorpb::StoreNotMatch { request_store_id, actual_store_id });
@@ -216,7 +218,7 @@ fn refusal_to_wire(refusal: &Refusal, mut wire: errorpb::Error) -> Option<errorp
         Refusal::RegionNotFound(id) => {
             wire.region_not_found = Some(errorpb::RegionNotFound { region_id: id.get() });
         }
-        Refusal::PeerMismatch { asked, present } => {
+        Refusal::PeerMismatch { requested: asked, actual: present } => {
             let (request_peer_id, store_peer_id) = (asked.get(), present.get());
             wire.mismatch_peer_id =
                 Some(errorpb::MismatchPeerId { request_peer_id, store_peer_id });
@@ -247,15 +249,15 @@ fn refusal_to_wire(refusal: &Refusal, mut wire: errorpb::Error) -> Option<errorp
 }
 
 /// `store 4`, `stores 4, 7`.
-fn named(stores: &[u64]) -> String {
+fn format_stores(stores: &[u64]) -> String {
     let ids: Vec<String> = stores.iter().map(u64::to_string).collect();
     format!("store{} {}", if ids.len() == 1 { "" } else { "s" }, ids.join(", "))
 }
 
-fn and_silent(stores: &[u64]) -> String {
+fn format_unresponsive(stores: &[u64]) -> String {
     if stores.is_empty() {
         String::new()
     } else {
-        format!(", and no response from {}", named(stores))
+        format!(", and no response from {}", format_stores(stores))
     }
 }

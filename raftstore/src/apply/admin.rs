@@ -16,12 +16,14 @@ use skerry_proto::raft_serverpb::RaftTruncatedState;
 use super::Region;
 use super::applier::{Applier, EntryResult};
 use crate::engine::WriteBatch;
-use crate::message::Change;
+use crate::message::RegionChange;
 use crate::message::reply::Refusal;
 use crate::planted::planted;
 use crate::region;
-use crate::region::state::{normal, put_new_region, put_region_state, region_state, tombstone};
-use crate::shared::environment::Environment;
+use crate::region::state::{
+    normal_state, put_new_region, put_region_state, region_state, tombstone_state,
+};
+use crate::shared::store_context::StoreContext;
 
 pub(super) fn change_peers(
     applier: &mut Applier,
@@ -41,11 +43,11 @@ pub(super) fn change_peers(
             planted!(JointLeftEarly if region::is_joint(&region), let region = super::planted::leave_joint(&region));
             let region = applier.set_region(region);
             match region.peer_by_id(applier.peer.peer_id()) {
-                Some(_) => put_region_state(batch, &normal(&region, None)),
+                Some(_) => put_region_state(batch, &normal_state(&region, None)),
                 // If the store restarts before the replica is destroyed, it must find the removal.
-                None => put_region_state(batch, &tombstone(&region, applier.peer)),
+                None => put_region_state(batch, &tombstone_state(&region, applier.peer)),
             }
-            Ok(Some(Change::Peers { region, change }))
+            Ok(Some(RegionChange::Membership { region, change }))
         }
     }
 }
@@ -55,7 +57,7 @@ pub(super) fn split(
     applier: &mut Applier,
     header: &RaftRequestHeader,
     request: &BatchSplitRequest,
-    environment: &Environment,
+    environment: &StoreContext,
     batch: &mut WriteBatch,
 ) -> EntryResult {
     if header.region_epoch.unwrap_or_default() != applier.region.epoch() {
@@ -65,9 +67,9 @@ pub(super) fn split(
         return Err(Refusal::Admin(reason));
     }
     // Stop lease reads first: once the split is visible, no read may be served under the old range.
-    environment.registry.invalidate(applier.region.region_id());
+    environment.read_delegates.invalidate(applier.region.region_id());
     let parent = applier.region.region_id();
-    let (mut derived, mut children, mut gone) = (None, Vec::new(), Vec::new());
+    let (mut derived, mut children, mut skipped_children) = (None, Vec::new(), Vec::new());
     for part in region::split(&applier.region, request) {
         if part.region_id() == parent {
             derived = Some(part);
@@ -76,17 +78,17 @@ pub(super) fn split(
         let child = Arc::new(part);
         match try_reserve_child(&child, environment) {
             true => put_new_region(batch, &child, applier.state.newest_commit),
-            false => gone.push(child.region_id()),
+            false => skipped_children.push(child.region_id()),
         }
         children.push(child);
     }
     let region = applier.set_region(derived.expect("one part keeps the id"));
-    put_region_state(batch, &normal(&region, None));
-    Ok(Some(Change::Split { region, children, gone }))
+    put_region_state(batch, &normal_state(&region, None));
+    Ok(Some(RegionChange::Split { region, children, skipped_children }))
 }
 
 /// Returns whether the child has never existed on this store, and reserves it if so.
-fn try_reserve_child(child: &Region, environment: &Environment) -> bool {
+fn try_reserve_child(child: &Region, environment: &StoreContext) -> bool {
     let own = child.peer_on_store(environment.store_id).map(metapb::Peer::peer_id);
     let own = own.expect("children have the parent's stores");
     let mut meta = environment.meta.lock().expect("no holder panics");
@@ -97,7 +99,7 @@ fn try_reserve_child(child: &Region, environment: &Environment) -> bool {
     meta.reserve_child(region_id, own);
     drop(meta);
     let stored = region_state(&*environment.engine, region_id);
-    let stored = stored.unwrap_or_else(|error| crate::corruption::fail(&error));
+    let stored = stored.unwrap_or_else(|error| crate::corruption::exit_on_error(&error));
     // A tombstone with a smaller peer id is of a replica that a message created too early, and does not count.
     let is_gone = stored.is_some_and(|state| {
         let region = state.region.unwrap_or_default();
@@ -122,5 +124,5 @@ pub(super) fn compact_log(applier: &mut Applier, request: &CompactLogRequest) ->
         return Err(Refusal::Admin("these entries are not applied yet".to_string()));
     }
     applier.state.truncated_state = Some(RaftTruncatedState { index, term });
-    Ok(Some(Change::Compacted { first: index + 1 }))
+    Ok(Some(RegionChange::Compacted { first: index + 1 }))
 }

@@ -12,15 +12,15 @@ use super::decode::{corrupted, decode};
 use super::{Region, admin, merge};
 use crate::engine::{ColumnFamily, KeyRange, Operation, WriteBatch};
 use crate::message::reply::Refusal;
-use crate::message::{Applied, ApplyTask, Change, PeerSerial, Registration};
+use crate::message::{ApplyRegistration, ApplyResult, ApplyTask, PeerSerial, RegionChange};
 use crate::planted::planted;
 use crate::region::size::RegionSize;
-use crate::region::state::raft_change;
-use crate::shared::environment::Environment;
+use crate::region::state::to_conf_change;
+use crate::shared::store_context::StoreContext;
 use crate::{Error, Result};
 
 /// What an entry did: changed the region, wrote data or nothing (`None`), or was refused on every replica.
-pub(super) type EntryResult = std::result::Result<Option<Change>, Refusal>;
+pub(super) type EntryResult = std::result::Result<Option<RegionChange>, Refusal>;
 
 /// One region's state as of its applied index.
 pub(super) struct Applier {
@@ -34,8 +34,8 @@ pub(super) struct Applier {
 }
 
 impl Applier {
-    pub(super) fn new(registration: Registration) -> Applier {
-        let Registration { serial, peer, region, merge, state, term } = registration;
+    pub(super) fn new(registration: ApplyRegistration) -> Applier {
+        let ApplyRegistration { serial, peer, region, merge, state, term } = registration;
         Applier { serial, peer, region, merge, state, term }
     }
 
@@ -58,27 +58,27 @@ impl Applier {
     }
 
     /// Returns a result with the current state and no changes.
-    pub(super) fn report(&self) -> Applied {
-        let nothing = Applied::nothing(self.region.region_id(), self.serial);
-        Applied { state: self.state, term: self.term, ..nothing }
+    pub(super) fn empty_result(&self) -> ApplyResult {
+        let nothing = ApplyResult::empty(self.region.region_id(), self.serial);
+        ApplyResult { state: self.state, term: self.term, ..nothing }
     }
 
     /// Records the task's commit index.
-    pub(super) fn begin(&mut self, task: &ApplyTask) {
+    pub(super) fn update_commit_index(&mut self, task: &ApplyTask) {
         if task.commit_index > self.state.commit_index {
             (self.state.commit_index, self.state.commit_term) =
                 (task.commit_index, task.commit_term);
         }
     }
 
-    /// Adds one entry's changes to `batch`, and their size to `report`. An error is fatal, because no later entry may
+    /// Adds one entry's changes to `batch`, and their size to `empty_result`. An error is fatal, because no later entry may
     /// be applied.
     pub(super) fn apply_entry(
         &mut self,
         entry: &Entry,
-        environment: &Environment,
+        environment: &StoreContext,
         batch: &mut WriteBatch,
-        report: &mut Applied,
+        report: &mut ApplyResult,
     ) -> Result<EntryResult> {
         let expected = self.state.applied_index + 1;
         assert_eq!(entry.index, expected, "{} applies entries out of order", self.region);
@@ -100,7 +100,7 @@ impl Applier {
                 else {
                     return Err(self.corrupted("it changes peers without a request"));
                 };
-                if change != raft_change(&request) {
+                if change != to_conf_change(&request) {
                     return Err(self.corrupted("its change of peers contradicts its request"));
                 }
                 Ok(admin::change_peers(self, &header, &request, change, batch))
@@ -111,9 +111,9 @@ impl Applier {
     fn apply_command(
         &mut self,
         entry: &Entry,
-        environment: &Environment,
+        environment: &StoreContext,
         batch: &mut WriteBatch,
-        report: &mut Applied,
+        report: &mut ApplyResult,
     ) -> Result<EntryResult> {
         let command = decode(&self.region, entry.index, &entry.data)?;
         let header = command.header.as_ref().ok_or_else(|| self.corrupted("it has no header"))?;
@@ -124,7 +124,7 @@ impl Applier {
             }
             Some(admin_request::Command::CompactLog(request)) => admin::compact_log(self, &request),
             Some(admin_request::Command::Merge(step)) => {
-                merge::step(self, header, step, environment, batch)?
+                merge::apply_step(self, header, step, environment, batch)?
             }
             Some(_) => return Err(self.corrupted("its command belongs in no such entry")),
         })
@@ -140,7 +140,7 @@ impl Applier {
         header: &RaftRequestHeader,
         requests: Vec<Request>,
         batch: &mut WriteBatch,
-        report: &mut Applied,
+        report: &mut ApplyResult,
     ) -> EntryResult {
         let epoch = header.region_epoch.unwrap_or_default();
         planted!(IgnoreEpochAtApply, let epoch = self.region.epoch());
@@ -151,14 +151,14 @@ impl Applier {
         for request in requests {
             let before = batch.byte_size();
             let is_put = matches!(request.command, Some(request::Command::Put(_)));
-            let family = put_request(batch, request);
+            let family = add_request_to_batch(batch, request);
             if let Some(Operation::Put(ColumnFamily::Write, key, _)) = batch.operations().last() {
                 // The key of a record ends with its inverted timestamp.
                 let ts = key.last_chunk().map_or(0, |ts| !u64::from_be_bytes(*ts));
                 self.state.newest_commit = self.state.newest_commit.map(|newest| newest.max(ts));
             }
             report.has_deletes |= !is_put && family != ColumnFamily::Lock;
-            report.written += RegionSize::of_pair(family, (batch.byte_size() - before) as u64);
+            report.written += RegionSize::from_pair(family, (batch.byte_size() - before) as u64);
         }
         Ok(None)
     }
@@ -185,7 +185,7 @@ impl Applier {
 }
 
 /// Adds a request's write to the batch, and returns its column family.
-pub(super) fn put_request(batch: &mut WriteBatch, request: Request) -> ColumnFamily {
+pub(super) fn add_request_to_batch(batch: &mut WriteBatch, request: Request) -> ColumnFamily {
     match request.command.expect("a request has a command") {
         request::Command::Put(put) => {
             let family = family(put.column_family());

@@ -11,7 +11,7 @@ use skerry_proto::raft_cmdpb::{ColumnFamily, RaftCmdRequest, Request, admin_requ
 
 use super::Region;
 use crate::engine::KEYS_END;
-use crate::region::knows_changes;
+use crate::region::are_changes_supported;
 use crate::{Error, Result};
 
 /// Decodes entry `index`. Fails unless this version understands all of it.
@@ -56,7 +56,7 @@ fn has_known_family(request: &Request) -> bool {
 
 fn changes_are_known(command: &RaftCmdRequest) -> bool {
     match command.admin_request.as_ref().and_then(|request| request.command.as_ref()) {
-        Some(admin_request::Command::ChangePeerV2(request)) => knows_changes(request),
+        Some(admin_request::Command::ChangePeerV2(request)) => are_changes_supported(request),
         Some(admin_request::Command::Merge(step)) => Kind::try_from(step.kind).is_ok(),
         _ => true,
     }

@@ -27,7 +27,7 @@ use skerry_proto::types::RegionId;
 use slog::warn;
 
 use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, Operation, WriteBatch};
-use crate::shared::environment::{Counters, Environment};
+use crate::shared::store_context::{StoreContext, StoreCounters};
 use crate::{Error, Result};
 
 /// A table is named by this, its region, its entry's index and its family. It lies beside the snapshots.
@@ -43,15 +43,15 @@ type Pairs = Vec<(Bytes, Bytes)>;
 
 /// Step 2 for `batch`, which holds entry `index`. Returns the rest of it.
 pub(super) fn ingest(
-    environment: &Environment,
+    environment: &StoreContext,
     region_id: RegionId,
     index: u64,
     batch: WriteBatch,
 ) -> Result<WriteBatch> {
-    let Some(families) = by_family(&batch) else { return Ok(batch) };
+    let Some(families) = group_by_family(&batch) else { return Ok(batch) };
     let (engine, mut rest) = (&*environment.engine, WriteBatch::new());
     for (family, pairs) in FAMILIES.into_iter().zip(families) {
-        if is_worth_a_table(engine, family, &pairs, environment.config.ingest_size_min.length())? {
+        if should_ingest(engine, family, &pairs, environment.config.ingest_size_min.as_usize())? {
             let name = format!("{TABLE_PREFIX}{}-{index}-{family}", region_id.get());
             let path = environment.snapshots.directory().join(name);
             match write_table(engine, family, &pairs, &path) {
@@ -64,7 +64,7 @@ pub(super) fn ingest(
                         std::slice::from_ref(&path),
                         &[range_of(&pairs)],
                     )?;
-                    Counters::add(&environment.counters.tables_ingested, 1);
+                    StoreCounters::add(&environment.counters.tables_ingested, 1);
                     remove(&path)?;
                     continue;
                 }
@@ -92,7 +92,7 @@ pub(crate) fn remove_leftovers(directory: &Path) -> Result<()> {
 }
 
 /// Returns the puts to each of [`FAMILIES`], unless the batch has anything else.
-fn by_family(batch: &WriteBatch) -> Option<[Pairs; 3]> {
+fn group_by_family(batch: &WriteBatch) -> Option<[Pairs; 3]> {
     let mut families: [Pairs; 3] = Default::default();
     for operation in batch.operations() {
         let Operation::Put(family, key, value) = operation else { return None };
@@ -101,7 +101,7 @@ fn by_family(batch: &WriteBatch) -> Option<[Pairs; 3]> {
     Some(families)
 }
 
-fn is_worth_a_table(
+fn should_ingest(
     engine: &dyn Engine,
     family: ColumnFamily,
     pairs: &Pairs,
@@ -115,7 +115,7 @@ fn is_worth_a_table(
     // RocksDB would stop all writes to flush a memtable that the table overlaps.
     let range = range_of(pairs);
     Ok(engine.table_size(family, &range)? <= OVERLAP_BYTES_MAX
-        && engine.buffered_size(family, &range)? == 0)
+        && engine.memtable_size(family, &range)? == 0)
 }
 
 /// Returns the range of at least one pair, in ascending order.
@@ -153,7 +153,7 @@ mod tests {
         let is_worth = |keys: &str, value_bytes: usize| {
             let pairs =
                 keys.bytes().map(|key| (vec![key].into(), vec![0; value_bytes].into())).collect();
-            is_worth_a_table(&MemoryEngine::new(), ColumnFamily::Raw, &pairs, 3 * PAIR_BYTES_MAX)
+            should_ingest(&MemoryEngine::new(), ColumnFamily::Raw, &pairs, 3 * PAIR_BYTES_MAX)
                 .unwrap()
         };
         assert!(is_worth("abc", PAIR_BYTES_MAX));
@@ -170,7 +170,7 @@ mod tests {
         engine.write(batch, crate::engine::Durability::Buffered).unwrap();
         let is_worth = |last: &'static str| {
             let pairs = vec![("a".into(), Bytes::new()), (last.into(), Bytes::new())];
-            is_worth_a_table(&engine, ColumnFamily::Raw, &pairs, 0).unwrap()
+            should_ingest(&engine, ColumnFamily::Raw, &pairs, 0).unwrap()
         };
         assert!(is_worth("b") && !is_worth("z"));
     }
@@ -183,9 +183,9 @@ mod tests {
         ] {
             let mut batch = WriteBatch::new();
             batch.put(ColumnFamily::Write, "a", "1");
-            assert!(by_family(&batch).is_some());
+            assert!(group_by_family(&batch).is_some());
             batch.push(other);
-            assert!(by_family(&batch).is_none());
+            assert!(group_by_family(&batch).is_none());
         }
     }
 

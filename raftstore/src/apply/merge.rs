@@ -13,18 +13,20 @@ use skerry_proto::raft_serverpb::PeerState;
 
 use super::applier::{Applier, EntryResult};
 use crate::engine::WriteBatch;
-use crate::message::Change;
+use crate::message::RegionChange;
 use crate::message::reply::Refusal;
 use crate::planted::planted;
-use crate::region::state::{gone, newest_commit, normal, put_region_state, region_state};
-use crate::shared::environment::Environment;
+use crate::region::state::{
+    newest_commit, normal_state, put_region_state, region_gone_state, region_state,
+};
+use crate::shared::store_context::StoreContext;
 use crate::{Result, region};
 
-pub(super) fn step(
+pub(super) fn apply_step(
     applier: &mut Applier,
     header: &RaftRequestHeader,
     step: Step,
-    environment: &Environment,
+    environment: &StoreContext,
     batch: &mut WriteBatch,
 ) -> Result<EntryResult> {
     if header.region_epoch.unwrap_or_default() != applier.region.epoch() {
@@ -37,28 +39,28 @@ pub(super) fn step(
     }
     let after = match (kind, &step.other) {
         (Kind::Absorb, Some(source)) => {
-            check_frozen_here(source, applier, environment)?;
+            check_local_source_frozen(source, applier, environment)?;
             let of_source = newest_commit(&*environment.engine, source.region_id())?;
             planted!(NewestCommitLostInMerge, let of_source = Some(0));
             let newest = &mut applier.state.newest_commit;
             *newest = newest.zip(of_source).map(|(target, source)| target.max(source));
-            put_region_state(batch, &gone(source));
+            put_region_state(batch, &region_gone_state(source));
             region::merge(source, &applier.region)
         }
         _ => region::next_version(&applier.region),
     };
     let region = applier.set_region(after);
     applier.merge = matches!(kind, Kind::Freeze | Kind::Absorb).then(|| step.clone());
-    put_region_state(batch, &normal(&region, applier.merge.clone()));
-    Ok(Ok(Some(Change::Merge { region, step })))
+    put_region_state(batch, &normal_state(&region, applier.merge.clone()));
+    Ok(Ok(Some(RegionChange::Merge { region, step })))
 }
 
 /// Without the frozen source, this store would serve the merged region with a part of its data missing.
 /// A store that was started from an old copy of its directory may lack it.
-fn check_frozen_here(
+fn check_local_source_frozen(
     source: &metapb::Region,
     target: &Applier,
-    environment: &Environment,
+    environment: &StoreContext,
 ) -> Result<()> {
     let state = region_state(&*environment.engine, source.region_id())?.unwrap_or_default();
     let is_frozen = state.state() == PeerState::Normal

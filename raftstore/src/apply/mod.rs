@@ -31,63 +31,64 @@ use skerry_proto::mergepb::step::Kind;
 use skerry_proto::types::RegionId;
 use skerry_proto::watchpb::{Cursor, Position};
 
-use self::answers::PendingReplies;
 use self::applier::Applier;
+use self::pending_replies::PendingReplies;
 use crate::Result;
 use crate::engine::{ColumnFamily, Durability, Operation, WriteBatch, keys};
 use crate::message::credits::Credit;
 use crate::message::effects::Effects;
 use crate::message::{
-    AdminDone, Applied, ApplyMessage, ApplyTask, Change, PeerSerial, Registration, SnapshotOrder,
+    AdminResult, ApplyMessage, ApplyRegistration, ApplyResult, ApplyTask, PeerSerial, RegionChange,
+    SnapshotBuildTask,
 };
 use crate::planted::planted;
 use crate::region::state::INITIAL_INDEX;
 use crate::shared::changes::ChangeLog;
-use crate::shared::environment::Environment;
-use crate::shared::replica_table::{Update, space_of};
+use crate::shared::replica_table::{ApplyUpdate, space_of};
+use crate::shared::store_context::StoreContext;
 use crate::snapshot::SnapshotId;
 
 mod admin;
-mod answers;
 mod applier;
 mod decode;
+mod extract;
 pub mod ingest;
 mod merge;
+mod pending_replies;
 mod planted;
 mod range_deletions;
-mod tail;
 
-pub(crate) use self::tail::writes_of;
+pub(crate) use self::extract::extract_writes;
 
 /// The size at which a batch is written without waiting for the end of the round.
 const BATCH_BYTES_MAX: usize = 16 << 20;
 
 /// Applies the committed entries of a set of regions.
 pub struct ApplyWorker {
-    environment: Environment,
+    environment: StoreContext,
     appliers: BTreeMap<RegionId, Applier>,
     batch: WriteBatch,
     /// Whether the batch holds a change that the store will act on.
     must_sync: bool,
-    costly: range_deletions::Costly,
-    answers: PendingReplies,
+    costly_ranges: range_deletions::CostlyRanges,
+    pending_replies: PendingReplies,
     /// Results not yet reported, one per region.
-    applied: BTreeMap<RegionId, Applied>,
+    applied: BTreeMap<RegionId, ApplyResult>,
     /// The entries in the batch.
-    updates: Vec<Update>,
+    updates: Vec<ApplyUpdate>,
     /// For each task in the batch, its credit and when its entries were committed.
     tasks: Vec<(Credit, Duration)>,
 }
 
 impl ApplyWorker {
-    pub fn new(environment: &Environment) -> ApplyWorker {
+    pub fn new(environment: &StoreContext) -> ApplyWorker {
         ApplyWorker {
             environment: environment.clone(),
             appliers: BTreeMap::new(),
             batch: WriteBatch::new(),
             must_sync: false,
-            costly: Default::default(),
-            answers: PendingReplies::default(),
+            costly_ranges: Default::default(),
+            pending_replies: PendingReplies::default(),
             applied: BTreeMap::new(),
             updates: Vec::new(),
             tasks: Vec::new(),
@@ -95,16 +96,20 @@ impl ApplyWorker {
     }
 
     /// Handles one round of messages and writes the result.
-    pub fn round(&mut self, messages: Vec<ApplyMessage>, effects: &mut Effects) -> Result<()> {
+    pub fn handle_batch(
+        &mut self,
+        messages: Vec<ApplyMessage>,
+        effects: &mut Effects,
+    ) -> Result<()> {
         for message in messages {
             match message {
                 ApplyMessage::Register(registration) => self.register(*registration),
                 ApplyMessage::Apply(task) => self.apply(*task, effects)?,
                 ApplyMessage::Snapshot { region_id, serial } => {
                     self.flush(effects)?;
-                    self.order_snapshot(region_id, serial, effects);
+                    self.schedule_snapshot_build(region_id, serial, effects);
                 }
-                ApplyMessage::Prepare { data, task } => {
+                ApplyMessage::SyncDataThenLog { data, task } => {
                     self.flush(effects)?;
                     self.batch.append(data);
                     self.must_sync = true;
@@ -120,17 +125,17 @@ impl ApplyWorker {
         self.flush(effects)
     }
 
-    fn register(&mut self, registration: Registration) {
+    fn register(&mut self, registration: ApplyRegistration) {
         let region_id = registration.region.region_id();
-        let (Environment { seed, incarnation, registry, .. }, index) =
+        let (StoreContext { seed, incarnation, read_delegates, .. }, index) =
             (&self.environment, registration.state.applied_index);
         let parts = [*seed, *incarnation, registration.peer.id, index];
-        registry.changes.begin(
+        read_delegates.changes.register(
             region_id,
             parts.into_iter().fold(0, |id, part| splitmix64(id ^ part)),
             index,
         );
-        self.environment.replicas.begin(registration.region.clone(), &registration.state);
+        self.environment.replicas.register(registration.region.clone(), &registration.state);
         self.appliers.insert(region_id, Applier::new(registration));
     }
 
@@ -139,12 +144,13 @@ impl ApplyWorker {
         let serial = task.serial;
         let Some(applier) = self.appliers.get_mut(&region_id).filter(|it| it.serial() == serial)
         else {
-            self.answers.abandon(task.proposals);
+            self.pending_replies.abandon(task.proposals);
             return Ok(());
         };
-        applier.begin(&task);
-        self.answers.expect(region_id, task.proposals);
-        self.applied.entry(region_id).or_insert_with(|| applier.report()).state = applier.state().0;
+        applier.update_commit_index(&task);
+        self.pending_replies.register(region_id, task.proposals);
+        self.applied.entry(region_id).or_insert_with(|| applier.empty_result()).state =
+            applier.state().0;
         for entry in &task.entries {
             self.apply_entry(region_id, entry, task.committed_at, effects)?;
         }
@@ -166,7 +172,7 @@ impl ApplyWorker {
         committed_at: Duration,
         effects: &mut Effects,
     ) -> Result<()> {
-        let is_large = entry.data.len() >= self.environment.config.ingest_size_min.length();
+        let is_large = entry.data.len() >= self.environment.config.ingest_size_min.as_usize();
         if is_large {
             self.flush_before_ingest(effects)?;
         }
@@ -174,28 +180,28 @@ impl ApplyWorker {
         if applier.is_removed() {
             return Ok(());
         }
-        let report = self.applied.entry(region_id).or_insert_with(|| applier.report());
+        let report = self.applied.entry(region_id).or_insert_with(|| applier.empty_result());
         let mut alone = WriteBatch::new();
         let batch = if is_large { &mut alone } else { &mut self.batch };
-        let (changes, first) = (&self.environment.registry.changes, batch.operations().len());
+        let (changes, first) = (&self.environment.read_delegates.changes, batch.operations().len());
         let result = applier.apply_entry(entry, &self.environment, batch, report)?;
         changes.record(region_id, entry.index, &batch.operations()[first..]);
         let cached_bytes =
             self.environment.replicas.is_watched(committed_at).then(|| entry.data.len());
-        let mut update = update_of(applier, &batch.operations()[first..], cached_bytes);
+        let mut update = build_update(applier, &batch.operations()[first..], cached_bytes);
         if is_large {
             self.batch.append(ingest::ingest(&self.environment, region_id, entry.index, alone)?);
         }
         let outcome = result.map(|change| {
             let change = change?;
-            note_moved_keys(changes, &mut update, &change);
-            self.must_sync |= !matches!(change, Change::Compacted { .. });
-            let done = admin_done(&change, applier.region());
+            record_moved_keys(changes, &mut update, &change);
+            self.must_sync |= !matches!(change, RegionChange::Compacted { .. });
+            let done = admin_result(&change, applier.region());
             report.changes.push(change);
             Some(done)
         });
         self.updates.push(update);
-        let proposed_at = self.answers.decide(region_id, entry, outcome, committed_at);
+        let proposed_at = self.pending_replies.settle(region_id, entry, outcome, committed_at);
         report.proposed_at = report.proposed_at.max(proposed_at);
         (report.state, report.term) = applier.state();
         Ok(())
@@ -218,7 +224,11 @@ impl ApplyWorker {
                 false => Durability::Buffered,
             };
             let batch = std::mem::take(&mut self.batch);
-            let batch = range_deletions::narrow(&*self.environment.engine, batch, &mut self.costly);
+            let batch = range_deletions::to_point_deletes(
+                &*self.environment.engine,
+                batch,
+                &mut self.costly_ranges,
+            );
             self.environment.engine.write(batch, durability)?;
         }
         let now = self.environment.clock.monotonic();
@@ -230,29 +240,34 @@ impl ApplyWorker {
         let written = self.updates.len();
         planted!(PublishedAfterAnswer, let written = written.saturating_sub(1));
         self.environment.replicas.publish(self.updates.drain(..written));
-        self.answers.send();
+        self.pending_replies.send();
         effects.applied.extend(std::mem::take(&mut self.applied).into_values());
         Ok(())
     }
 
-    fn publish_tenant(&self, report: &Applied) {
+    fn publish_tenant(&self, report: &ApplyResult) {
         let region = self.appliers[&report.region_id].region();
-        let Some(tenant) = TenantId::of_region(region) else { return };
+        let Some(tenant) = TenantId::from_region(region) else { return };
         let index = report.state.applied_index;
         // A tenant's read floor follows every commit. The read after a write must not wait for the raft worker.
-        if let Some(delegate) = self.environment.registry.get(report.region_id) {
+        if let Some(delegate) = self.environment.read_delegates.get(report.region_id) {
             delegate.set_applied(index);
         }
         self.environment.tenants.applied(tenant, index, report.written.keys > 0);
     }
 
     /// Takes a view of a region at its applied index.
-    fn order_snapshot(&mut self, region_id: RegionId, serial: PeerSerial, effects: &mut Effects) {
+    fn schedule_snapshot_build(
+        &mut self,
+        region_id: RegionId,
+        serial: PeerSerial,
+        effects: &mut Effects,
+    ) {
         let Some(applier) = self.appliers.get(&region_id).filter(|it| it.serial() == serial) else {
             return;
         };
         let (state, term) = applier.state();
-        effects.builds.push(SnapshotOrder {
+        effects.snapshot_builds.push(SnapshotBuildTask {
             serial,
             id: SnapshotId { region_id: region_id.get(), term, index: state.applied_index },
             region: applier.region().clone(),
@@ -264,16 +279,16 @@ impl ApplyWorker {
     }
 
     fn remove(&mut self, region_id: RegionId, serial: PeerSerial, effects: &mut Effects) {
-        let mut report = Applied::nothing(region_id, serial);
+        let mut report = ApplyResult::empty(region_id, serial);
         if self.appliers.get(&region_id).is_some_and(|it| it.serial() == serial) {
             let applier = self.appliers.remove(&region_id).expect("looked at above");
-            self.environment.registry.changes.end(region_id);
-            self.environment.replicas.end(region_id);
-            self.answers.end(region_id);
-            report = applier.report();
+            self.environment.read_delegates.changes.unregister(region_id);
+            self.environment.replicas.unregister(region_id);
+            self.pending_replies.remove_region(region_id);
+            report = applier.empty_result();
         }
         // Confirm even without an applier: a replica that is installing its first snapshot has none.
-        effects.applied.push(Applied { removed: true, ..report });
+        effects.applied.push(ApplyResult { removed: true, ..report });
     }
 
     /// Returns each region's applied index, for invariant checks.
@@ -284,12 +299,16 @@ impl ApplyWorker {
     /// Replies *unknown* to all waiting proposals, because the store is stopping.
     pub fn stop(&mut self) {
         let regions: Vec<RegionId> = self.appliers.keys().copied().collect();
-        regions.into_iter().for_each(|region_id| self.answers.end(region_id));
+        regions.into_iter().for_each(|region_id| self.pending_replies.remove_region(region_id));
     }
 }
 
 /// Describes the entry that `applier` has just turned into `operations`.
-fn update_of(applier: &Applier, operations: &[Operation], cached_bytes: Option<usize>) -> Update {
+fn build_update(
+    applier: &Applier,
+    operations: &[Operation],
+    cached_bytes: Option<usize>,
+) -> ApplyUpdate {
     let (mut written, mut kept) = ([0; 4], Vec::new());
     for operation in operations {
         let Some(space) = space_of(operation) else { continue };
@@ -302,7 +321,7 @@ fn update_of(applier: &Applier, operations: &[Operation], cached_bytes: Option<u
         }
     }
     let (region, state) = (applier.region.clone(), applier.state);
-    Update {
+    ApplyUpdate {
         region,
         state,
         written,
@@ -313,35 +332,37 @@ fn update_of(applier: &Applier, operations: &[Operation], cached_bytes: Option<u
     }
 }
 
-fn note_moved_keys(changes: &ChangeLog, update: &mut Update, change: &Change) {
+fn record_moved_keys(changes: &ChangeLog, update: &mut ApplyUpdate, change: &RegionChange) {
     let region_id = update.region.region_id();
     match change {
-        Change::Split { children, gone, .. } => {
-            let started =
-                children.iter().map(|child| child.region_id()).filter(|id| !gone.contains(id));
+        RegionChange::Split { children, skipped_children, .. } => {
+            let started = children
+                .iter()
+                .map(|child| child.region_id())
+                .filter(|id| !skipped_children.contains(id));
             started.for_each(|child| changes.inherit(region_id, child));
             let start =
                 |it: &Region| Cursor::new(it.bounds(), Some(Position::new(it, INITIAL_INDEX)));
             update.children = children.iter().map(start).collect();
         }
-        Change::Merge { step, .. } => {
+        RegionChange::Merge { step, .. } => {
             if let Some(source) = step.other.as_ref().filter(|_| step.kind() == Kind::Absorb) {
                 changes.inherit(source.region_id(), region_id);
                 update.source = Some((source.id, source.epoch().version));
             }
         }
-        Change::Peers { .. } | Change::Compacted { .. } => {}
+        RegionChange::Membership { .. } | RegionChange::Compacted { .. } => {}
     }
 }
 
 /// Returns the reply to the command that made `change`, which left the replica with `region`.
-fn admin_done(change: &Change, region: &Region) -> AdminDone {
+fn admin_result(change: &RegionChange, region: &Region) -> AdminResult {
     let mut regions = vec![region.clone()];
-    if let Change::Split { children, .. } = change {
+    if let RegionChange::Split { children, .. } = change {
         regions.extend(children.iter().cloned());
         regions.sort_by(|one, other| one.start_key.cmp(&other.start_key));
     }
-    AdminDone { regions }
+    AdminResult { regions }
 }
 
 /// Replies *unknown* to the proposals in a message that will never be handled.
@@ -358,7 +379,7 @@ pub fn region_of(message: &ApplyMessage) -> RegionId {
     match message {
         ApplyMessage::Register(registration) => registration.region.region_id(),
         ApplyMessage::Apply(task) => task.region_id,
-        ApplyMessage::Prepare { task, .. } => task.region_id,
+        ApplyMessage::SyncDataThenLog { task, .. } => task.region_id,
         ApplyMessage::Snapshot { region_id, .. } | ApplyMessage::Remove { region_id, .. } => {
             *region_id
         }

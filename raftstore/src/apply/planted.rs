@@ -4,7 +4,7 @@ use raft::eraftpb::{Entry, EntryType};
 use skerry_proto::metapb::Region;
 use skerry_proto::raft_cmdpb::ChangePeerV2Request;
 
-use super::applier::{Applier, put_request};
+use super::applier::{Applier, add_request_to_batch};
 use super::decode::decode;
 use crate::engine::WriteBatch;
 
@@ -23,7 +23,7 @@ impl Applier {
         if entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty() {
             let command = decode(&self.region, entry.index, &entry.data);
             for request in command.map(|command| command.requests).unwrap_or_default() {
-                put_request(batch, request);
+                add_request_to_batch(batch, request);
             }
         }
     }

@@ -12,7 +12,7 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 
 use crate::Result;
-use crate::engine::empty_ranges::{SkippingCursor, Subject};
+use crate::engine::empty_ranges::{ScanTarget, SkippingCursor};
 use crate::engine::{ColumnFamily, Cursor, Engine, KeyRange, Operation, View, WriteBatch};
 
 /// The most that is read of a range.
@@ -20,21 +20,21 @@ const KEYS_MAX: usize = 256;
 const BYTES_MAX: usize = 256 << 10;
 const TOMBSTONES_MAX: u64 = 1_024;
 /// How many ranges with more tombstones are remembered, and for how many deletions: several flushes.
-const COSTLY_MAX: usize = 64;
+const COSTLY_RANGES_MAX: usize = 64;
 const COSTLY_DELETIONS: u32 = 1_024;
 
 /// Ranges that are not worth a search, each with the number of deletions until the next try.
 #[derive(Default)]
-pub(super) struct Costly(VecDeque<(ColumnFamily, KeyRange, u32)>);
+pub(super) struct CostlyRanges(VecDeque<(ColumnFamily, KeyRange, u32)>);
 
-impl Costly {
+impl CostlyRanges {
     fn add(&mut self, family: ColumnFamily, range: KeyRange) {
         self.0.push_front((family, range, COSTLY_DELETIONS));
-        self.0.truncate(COSTLY_MAX);
+        self.0.truncate(COSTLY_RANGES_MAX);
     }
 
     /// Whether `range` overlaps one of them. Counts the deletion.
-    fn hit(&mut self, family: ColumnFamily, range: &KeyRange) -> bool {
+    fn record_overlap(&mut self, family: ColumnFamily, range: &KeyRange) -> bool {
         let overlaps =
             |other: &KeyRange| other.contains(&range.start) || range.contains(&other.start);
         let found = self
@@ -46,7 +46,11 @@ impl Costly {
 }
 
 /// Returns a batch with the same effect and fewer range deletions.
-pub(super) fn narrow(engine: &dyn Engine, batch: WriteBatch, costly: &mut Costly) -> WriteBatch {
+pub(super) fn to_point_deletes(
+    engine: &dyn Engine,
+    batch: WriteBatch,
+    costly: &mut CostlyRanges,
+) -> WriteBatch {
     if !batch.operations().iter().any(|it| matches!(it, Operation::DeleteRange(..))) {
         return batch;
     }
@@ -55,7 +59,7 @@ pub(super) fn narrow(engine: &dyn Engine, batch: WriteBatch, costly: &mut Costly
     let mut unwritten = BTreeSet::new();
     for operation in batch.into_operations() {
         match operation {
-            Operation::DeleteRange(family, range) if costly.hit(family, &range) => {
+            Operation::DeleteRange(family, range) if costly.record_overlap(family, &range) => {
                 narrowed.delete_range(family, range)
             }
             Operation::DeleteRange(family, range) => {
@@ -91,14 +95,14 @@ fn delete_stored(
     range: &KeyRange,
     batch: &mut WriteBatch,
 ) -> Result<bool> {
-    let mut cursor = SkippingCursor::new(view, Subject::Keys(family), range, 0, false);
-    let (mut is_valid, mut keys, mut bytes) = (cursor.begin()?, Vec::new(), 0);
+    let mut cursor = SkippingCursor::new(view, ScanTarget::Keys(family), range, 0, false);
+    let (mut is_valid, mut keys, mut bytes) = (cursor.seek_to_start()?, Vec::new(), 0);
     while cursor.tombstones_skipped() <= TOMBSTONES_MAX {
         if !is_valid {
             keys.into_iter().for_each(|key| batch.delete(family, key));
             return Ok(true);
         }
-        cursor.live();
+        cursor.mark_live();
         keys.push(Bytes::copy_from_slice(cursor.key()));
         bytes += cursor.key().len() + cursor.value().len();
         if keys.len() > KEYS_MAX || bytes > BYTES_MAX {
@@ -133,7 +137,7 @@ mod tests {
                     1..=4 => batch.put(family, vec![key], vec![other]),
                     5 | 6 => batch.delete_range(family, KeyRange::new(vec![key], vec![other])),
                     _ => {
-                        narrowed.write(narrow(&narrowed, batch.clone(), &mut Costly::default()), Durability::Buffered)?;
+                        narrowed.write(to_point_deletes(&narrowed, batch.clone(), &mut CostlyRanges::default()), Durability::Buffered)?;
                         plain.write(std::mem::take(&mut batch), Durability::Buffered)?;
                         for key in 0..9 {
                             prop_assert!(narrowed.get(family, &[key])? == plain.get(family, &[key])?);
@@ -149,14 +153,14 @@ mod tests {
         let (home, family) = (tempfile::tempdir().unwrap(), FAMILIES[1]);
         let engine = RocksEngine::open(home.path(), &RocksConfig::small(), None).unwrap();
         let (mut deletes, mut deletion, mut costly) =
-            (WriteBatch::new(), WriteBatch::new(), Costly::default());
+            (WriteBatch::new(), WriteBatch::new(), CostlyRanges::default());
         (0..2 * TOMBSTONES_MAX).for_each(|key| deletes.delete(family, format!("k{key}")));
         engine.write(deletes, Durability::Buffered).unwrap();
         deletion.delete_range(family, KeyRange::new("a", "z"));
-        assert_eq!(narrow(&engine, deletion.clone(), &mut costly), deletion);
+        assert_eq!(to_point_deletes(&engine, deletion.clone(), &mut costly), deletion);
         let empty = MemoryEngine::new();
         let searched = (0..2 * COSTLY_DELETIONS)
-            .find(|_| narrow(&empty, deletion.clone(), &mut costly).is_empty());
+            .find(|_| to_point_deletes(&empty, deletion.clone(), &mut costly).is_empty());
         assert_eq!(searched, Some(COSTLY_DELETIONS));
     }
 
@@ -175,7 +179,10 @@ mod tests {
                 true => Operation::DeleteRange(family, KeyRange::new("k0", "z")),
                 false => Operation::Delete(family, "k0".into()),
             };
-            assert_eq!(narrow(&engine, deletion, &mut Costly::default()).operations()[0], expected);
+            assert_eq!(
+                to_point_deletes(&engine, deletion, &mut CostlyRanges::default()).operations()[0],
+                expected
+            );
         }
     }
 }

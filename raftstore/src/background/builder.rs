@@ -8,21 +8,21 @@ use prost::Message as _;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::raft_serverpb::RaftSnapshotData;
 
-use super::collection::discard;
+use super::snapshot_gc::discard_snapshot;
 use crate::engine::keys::DataSpace;
 use crate::engine::{ColumnFamily, KeyRange};
 use crate::message::effects::Effects;
-use crate::message::{BackgroundTask, SnapshotOrder, WorkerMessage};
+use crate::message::{BackgroundTask, SnapshotBuildTask, WorkerMessage};
 use crate::region::state::conf_state;
-use crate::shared::environment::Environment;
-use crate::snapshot::{self, Activity, Build, Side, SnapshotId};
+use crate::shared::store_context::StoreContext;
+use crate::snapshot::{self, Activity, Side, SnapshotBuild, SnapshotId};
 
 pub struct SnapshotBuilder {
-    environment: Environment,
+    environment: StoreContext,
 }
 
 impl SnapshotBuilder {
-    pub fn new(environment: &Environment) -> SnapshotBuilder {
+    pub fn new(environment: &StoreContext) -> SnapshotBuilder {
         SnapshotBuilder { environment: environment.clone() }
     }
 
@@ -30,14 +30,14 @@ impl SnapshotBuilder {
     /// `pause` sleeps the calling thread, if there is one.
     pub fn build(
         &self,
-        mut order: SnapshotOrder,
+        mut order: SnapshotBuildTask,
         pause: &mut dyn FnMut(Duration),
         effects: &mut Effects,
     ) {
         let Some(built) = self.try_build(&mut order, pause).transpose() else {
-            return effects.builds.push(order);
+            return effects.snapshot_builds.push(order);
         };
-        let SnapshotOrder { serial, id, region, merge, newest_commit, .. } = &order;
+        let SnapshotBuildTask { serial, id, region, merge, newest_commit, .. } = &order;
         effects.background.push(BackgroundTask::KeepSnapshot(*id));
         let built = built.map(|data| {
             let (merge, newest_commit) = (merge.clone(), *newest_commit);
@@ -55,16 +55,16 @@ impl SnapshotBuilder {
     /// Returns `None` if more steps are needed.
     fn try_build(
         &self,
-        order: &mut SnapshotOrder,
+        order: &mut SnapshotBuildTask,
         pause: &mut dyn FnMut(Duration),
     ) -> Result<Option<RaftSnapshotData>, String> {
-        let Environment { engine, snapshots, snapshot_rates, config, .. } = &self.environment;
+        let StoreContext { engine, snapshots, snapshot_rates, config, .. } = &self.environment;
         let (mut build, generating) = match order.progress.take() {
             Some(progress) => progress,
             None => {
-                let generating = snapshots.begin(order.id, Activity::Generating);
+                let generating = snapshots.register(order.id, Activity::Generating);
                 (
-                    Build::new(config.snapshot_table_size.bytes()),
+                    SnapshotBuild::new(config.snapshot_table_size.bytes()),
                     generating.map_err(|busy| busy.to_string())?,
                 )
             }
@@ -75,7 +75,7 @@ impl SnapshotBuilder {
                 pause(wait);
             }
         };
-        let SnapshotOrder { id, region, view, .. } = &*order;
+        let SnapshotBuildTask { id, region, view, .. } = &*order;
         let data = self.check_tenant(order, build.bytes()).and_then(|()| {
             build
                 .step(snapshots.directory(), *id, &**view, region, &**engine, &mut limit)
@@ -84,29 +84,29 @@ impl SnapshotBuilder {
         match data {
             Ok(Some(_)) => {}
             Ok(None) => {
-                generating.exempt();
+                generating.exempt_from_limit();
                 order.progress = Some((build, generating));
             }
             Err(_) => {
                 // The disk may be full, so remove the partial files.
                 drop(generating);
-                discard(&self.environment, *id, Side::Sender);
+                discard_snapshot(&self.environment, *id, Side::Sender);
             }
         }
         data
     }
 
     /// Checks before each step that a tenant's snapshot is still of use, and that it fits on the disk.
-    fn check_tenant(&self, order: &SnapshotOrder, written: u64) -> Result<(), String> {
-        let SnapshotOrder { id, region, .. } = order;
-        let Environment { engine, snapshots, tenants, store_id, .. } = &self.environment;
-        let Some(tenant) = TenantId::of_region(region) else { return Ok(()) };
+    fn check_tenant(&self, order: &SnapshotBuildTask, written: u64) -> Result<(), String> {
+        let SnapshotBuildTask { id, region, .. } = order;
+        let StoreContext { engine, snapshots, tenants, store_id, .. } = &self.environment;
+        let Some(tenant) = TenantId::from_region(region) else { return Ok(()) };
         if written == 0 {
             // Raft has given up the earlier ones, which would take space for minutes.
             let needed = |it: &SnapshotId, side| {
                 side == Side::Receiver || it.region_id != id.region_id || it == id
             };
-            snapshots.collect(&needed).map_err(|error| error.to_string())?;
+            snapshots.gc(&needed).map_err(|error| error.to_string())?;
         } else if tenants.get(tenant).and_then(|(replica, _)| replica.leader) != Some(*store_id) {
             return Err("this replica no longer leads".to_string());
         }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::metapb;
 
-use super::TICKS;
+use super::TICK_INTERVAL;
 use super::split_check::SplitCheck;
 use crate::Result;
 use crate::engine::keys::DataSpace;
@@ -17,29 +17,29 @@ use crate::engine::{ColumnFamily, KeyRange};
 use crate::message::WorkerMessage;
 use crate::message::effects::Effects;
 use crate::region::size::RegionSize;
-use crate::shared::environment::{Counters, Environment};
+use crate::shared::store_context::{StoreContext, StoreCounters};
 
 /// The least that a region counts for: even an empty one costs a dozen seeks.
 const COST_MIN: u64 = 16 << 10;
 
 #[derive(Default)]
-pub(super) struct Measurements {
+pub(super) struct MeasurementQueue {
     /// At most one per replica.
     waiting: VecDeque<Arc<metapb::Region>>,
     /// Bytes that were measured and not yet paid for by ticks.
-    spent: u64,
+    spent_bytes: u64,
 }
 
-impl Measurements {
+impl MeasurementQueue {
     pub(super) fn add(
         &mut self,
         region: Arc<metapb::Region>,
-        environment: &Environment,
+        environment: &StoreContext,
         effects: &mut Effects,
     ) -> Result<()> {
         // The files of a deleted tenant may stay for long, and would keep it from being merged.
-        let Environment { engine, tenants, .. } = environment;
-        if TenantId::of_region(&region).is_some_and(|it| !tenants.is_deleted(engine.view(), it)) {
+        let StoreContext { engine, tenants, .. } = environment;
+        if TenantId::from_region(&region).is_some_and(|it| !tenants.is_deleted(engine.view(), it)) {
             let (start, end) = DataSpace::Etcd.range(&region.start_key, &region.end_key);
             let bytes = engine.approximate_size(ColumnFamily::Raw, &KeyRange { start, end })?;
             let size = RegionSize { bytes, ..RegionSize::default() };
@@ -50,27 +50,27 @@ impl Measurements {
         self.run(environment, effects)
     }
 
-    pub(super) fn tick(&mut self, environment: &Environment, effects: &mut Effects) -> Result<()> {
-        self.spent = self.spent.saturating_sub(bytes_per_tick(environment));
+    pub(super) fn tick(&mut self, environment: &StoreContext, effects: &mut Effects) -> Result<()> {
+        self.spent_bytes = self.spent_bytes.saturating_sub(bytes_per_tick(environment));
         self.run(environment, effects)
     }
 
-    fn run(&mut self, environment: &Environment, effects: &mut Effects) -> Result<()> {
-        while self.spent <= bytes_per_tick(environment)
+    fn run(&mut self, environment: &StoreContext, effects: &mut Effects) -> Result<()> {
+        while self.spent_bytes <= bytes_per_tick(environment)
             && let Some(region) = self.waiting.pop_front()
         {
             let (engine, config) = (environment.engine.as_ref(), &environment.config);
             // The store's counters are about split checks.
-            let counters = &Counters::default();
+            let counters = &StoreCounters::default();
             let size = SplitCheck { engine, config, counters, region: &region }.size()?;
-            self.spent += size.bytes.max(COST_MIN);
+            self.spent_bytes += size.bytes.max(COST_MIN);
             effects.workers.push(WorkerMessage::Measured { region, size });
         }
         Ok(())
     }
 }
 
-fn bytes_per_tick(environment: &Environment) -> u64 {
+fn bytes_per_tick(environment: &StoreContext) -> u64 {
     let config = &environment.config;
-    config.measure_bytes_per_second.bytes().saturating_mul(TICKS * config.tick_ms) / 1_000
+    config.measure_bytes_per_second.bytes().saturating_mul(TICK_INTERVAL * config.tick_ms) / 1_000
 }

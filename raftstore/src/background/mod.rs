@@ -21,8 +21,8 @@ use skerry_proto::types::RegionId;
 use slog::{debug, info};
 
 pub use self::builder::SnapshotBuilder;
-use self::collection::{SnapshotSweeper, discard};
-use self::measurements::Measurements;
+use self::measurements::MeasurementQueue;
+use self::snapshot_gc::{SnapshotSweeper, discard_snapshot};
 use self::split_check::SplitCheck;
 pub use self::split_check::live_bytes;
 use crate::Result;
@@ -32,60 +32,64 @@ use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
 use crate::message::effects::Effects;
 use crate::message::{BackgroundTask, LogTask, WorkerMessage};
 use crate::planted::planted;
-use crate::region::size::Estimate;
-use crate::region::state::{normal, put_region_state, region_state};
-use crate::shared::environment::Environment;
+use crate::region::size::SizeEstimate;
+use crate::region::state::{normal_state, put_region_state, region_state};
+use crate::shared::store_context::StoreContext;
 use crate::snapshot::{self, Activity, Side, SnapshotId};
 
 mod builder;
-mod collection;
 mod measurements;
+mod snapshot_gc;
 mod split_check;
 
 /// Store ticks per background tick. Nothing here is urgent.
-pub const TICKS: u64 = 10;
+pub const TICK_INTERVAL: u64 = 10;
 
 /// A store's background worker.
-pub struct Background {
-    environment: Environment,
+pub struct BackgroundWorker {
+    environment: StoreContext,
     /// Snapshot installations and range clears, in request order. The first may be blocked.
-    ordered: VecDeque<BackgroundTask>,
+    ordered_tasks: VecDeque<BackgroundTask>,
     /// Further steps of installations, which wait for the next tick.
     postponed: Vec<BackgroundTask>,
-    collection: SnapshotSweeper,
-    measurements: Measurements,
+    snapshot_sweeper: SnapshotSweeper,
+    measurements: MeasurementQueue,
     /// Ticks since log files were last purged.
-    unpurged_ticks: u64,
+    ticks_since_purge: u64,
 }
 
-impl Background {
-    pub fn new(environment: &Environment) -> Background {
-        Background {
+impl BackgroundWorker {
+    pub fn new(environment: &StoreContext) -> BackgroundWorker {
+        BackgroundWorker {
             environment: environment.clone(),
-            ordered: VecDeque::new(),
+            ordered_tasks: VecDeque::new(),
             postponed: Vec::new(),
-            collection: SnapshotSweeper::default(),
-            measurements: Measurements::default(),
-            unpurged_ticks: 0,
+            snapshot_sweeper: SnapshotSweeper::default(),
+            measurements: MeasurementQueue::default(),
+            ticks_since_purge: 0,
         }
     }
 
     /// Runs one round of tasks.
-    pub fn round(&mut self, tasks: Vec<BackgroundTask>, effects: &mut Effects) -> Result<()> {
+    pub fn handle_batch(
+        &mut self,
+        tasks: Vec<BackgroundTask>,
+        effects: &mut Effects,
+    ) -> Result<()> {
         let mut cuts = Vec::new();
         for task in tasks {
             match task {
                 BackgroundTask::Tick => {
                     effects.background.append(&mut self.postponed);
-                    self.advance(effects)?;
-                    self.collection.pass(&self.environment, TICKS);
+                    self.run_ordered_tasks(effects)?;
+                    self.snapshot_sweeper.tick(&self.environment, TICK_INTERVAL);
                     self.purge_log(effects)?;
                     self.measurements.tick(&self.environment, effects)?;
                 }
                 BackgroundTask::Reconfigure(config) => self.environment.config = config,
-                BackgroundTask::KeepSnapshot(id) => self.collection.note_request(id),
+                BackgroundTask::KeepSnapshot(id) => self.snapshot_sweeper.record_request(id),
                 BackgroundTask::RemoveSnapshots { region_id, index } => {
-                    collection::remove_built(&self.environment, region_id, index);
+                    snapshot_gc::remove_built(&self.environment, region_id, index);
                 }
                 BackgroundTask::InstallSnapshot { step: 1.., .. } => {
                     let waiting = match self
@@ -94,13 +98,13 @@ impl Background {
                         .is_behind_with_compaction(ColumnFamily::Raw)?
                     {
                         true => Some(task),
-                        false => self.try_ordered(task, effects)?,
+                        false => self.try_run_ordered(task, effects)?,
                     };
                     self.postponed.extend(waiting);
                 }
                 BackgroundTask::InstallSnapshot { .. } | BackgroundTask::CleanRange { .. } => {
-                    self.ordered.push_back(task);
-                    self.advance(effects)?;
+                    self.ordered_tasks.push_back(task);
+                    self.run_ordered_tasks(effects)?;
                 }
                 BackgroundTask::CheckSplit { region, halve, size } => {
                     self.check_split(&region, halve, size, effects)?;
@@ -118,21 +122,23 @@ impl Background {
 
     /// Periodically frees log files, and asks the regions whose old entries pin files to compact their logs.
     fn purge_log(&mut self, effects: &mut Effects) -> Result<()> {
-        self.unpurged_ticks += TICKS;
-        if self.unpurged_ticks < self.environment.config.log_purge_ticks {
+        self.ticks_since_purge += TICK_INTERVAL;
+        if self.ticks_since_purge < self.environment.config.log_purge_ticks {
             return Ok(());
         }
-        self.unpurged_ticks = 0;
+        self.ticks_since_purge = 0;
         let regions = self.environment.log.purge()?.into_iter().map(RegionId::new);
-        effects.workers.extend(regions.map(|region_id| WorkerMessage::CutLog { region_id }));
+        effects
+            .workers
+            .extend(regions.map(|region_id| WorkerMessage::ForceCompactLog { region_id }));
         Ok(())
     }
 
     /// Runs queued installations and clears in order, until one has to wait.
-    fn advance(&mut self, effects: &mut Effects) -> Result<()> {
-        while let Some(task) = self.ordered.pop_front() {
-            if let Some(task) = self.try_ordered(task, effects)? {
-                self.ordered.push_front(task);
+    fn run_ordered_tasks(&mut self, effects: &mut Effects) -> Result<()> {
+        while let Some(task) = self.ordered_tasks.pop_front() {
+            if let Some(task) = self.try_run_ordered(task, effects)? {
+                self.ordered_tasks.push_front(task);
                 break;
             }
         }
@@ -140,14 +146,14 @@ impl Background {
     }
 
     /// Runs the task, or returns it if it cannot run yet.
-    fn try_ordered(
+    fn try_run_ordered(
         &self,
         task: BackgroundTask,
         effects: &mut Effects,
     ) -> Result<Option<BackgroundTask>> {
         match &task {
             BackgroundTask::InstallSnapshot { id, region, serial, step } => {
-                let applying = match self.environment.snapshots.begin(*id, Activity::Applying) {
+                let applying = match self.environment.snapshots.register(*id, Activity::Applying) {
                     Ok(registration) => registration,
                     Err(busy) => {
                         debug!(self.environment.logger, "an install has to wait";
@@ -155,7 +161,7 @@ impl Background {
                         return Ok(Some(task));
                     }
                 };
-                let Environment { snapshots, engine, .. } = &self.environment;
+                let StoreContext { snapshots, engine, .. } = &self.environment;
                 if !snapshot::install_step(snapshots.directory(), *id, region, &**engine, *step)? {
                     let (id, region, serial, step) = (*id, region.clone(), *serial, step + 1);
                     effects.background.push(BackgroundTask::InstallSnapshot {
@@ -168,7 +174,7 @@ impl Background {
                 }
                 mark_installed(&**engine, region)?;
                 drop(applying);
-                discard(&self.environment, *id, Side::Receiver);
+                discard_snapshot(&self.environment, *id, Side::Receiver);
                 effects.workers.push(WorkerMessage::SnapshotInstalled {
                     region_id: region.region_id(),
                     serial: *serial,
@@ -184,12 +190,12 @@ impl Background {
         &self,
         region: &Arc<metapb::Region>,
         halve: bool,
-        size: Estimate,
+        size: SizeEstimate,
         effects: &mut Effects,
     ) -> Result<()> {
-        let Environment { engine, config, counters, .. } = &self.environment;
+        let StoreContext { engine, config, counters, .. } = &self.environment;
         let check = SplitCheck { engine: engine.as_ref(), config, counters, region };
-        let (keys, size) = if halve { check.halve()? } else { check.run(size)? };
+        let (keys, size) = if halve { check.find_middle_key()? } else { check.run(size)? };
         effects.workers.push(WorkerMessage::SplitKeys {
             region_id: region.region_id(),
             epoch: region.epoch(),
@@ -224,7 +230,7 @@ impl Background {
 
 /// Loads an accepted snapshot and marks the region as normal. Idempotent.
 pub fn install_snapshot(
-    environment: &Environment,
+    environment: &StoreContext,
     id: SnapshotId,
     region: &metapb::Region,
 ) -> Result<()> {
@@ -237,13 +243,13 @@ pub fn install_snapshot(
 fn mark_installed(engine: &dyn Engine, region: &metapb::Region) -> Result<()> {
     let merge = region_state(engine, region.region_id())?.and_then(|accepted| accepted.merge);
     let mut batch = WriteBatch::new();
-    put_region_state(&mut batch, &normal(region, merge));
+    put_region_state(&mut batch, &normal_state(region, merge));
     batch.delete(ColumnFamily::Raft, keys::snapshot_raft_state(region.id));
     engine.write(batch, Durability::Synced)
 }
 
 /// Deletes the data in `range` (without data prefix) that no region here owns. Existing views are unaffected.
-pub fn clean_range(environment: &Environment, range: &KeyRange) -> Result<()> {
+pub fn clean_range(environment: &StoreContext, range: &KeyRange) -> Result<()> {
     let meta = environment.meta.lock().expect("no holder panics");
     let gaps = meta.gaps(range);
     drop(meta);

@@ -20,6 +20,6 @@ pub use raftstore::{RaftConfig, RawBoundaries};
 pub use rocks::{Compression, LEVELS, RocksConfig};
 
 /// Joins any problems into one error.
-fn refuse(problems: &[String]) -> Result<()> {
+fn problems_to_result(problems: &[String]) -> Result<()> {
     if problems.is_empty() { Ok(()) } else { Err(Error::Config(problems.join("; "))) }
 }

@@ -1,6 +1,6 @@
 //! `[raft-engine]`: the storage of log entries and raft states.
 
-use skerry_base::config::{ByteSize, Check};
+use skerry_base::config::{ByteSize, SectionValidator};
 
 use crate::Result;
 
@@ -25,12 +25,12 @@ skerry_base::section! {
 impl RaftEngineConfig {
     /// Rejects invalid values. The error names the key and its allowed values.
     pub fn validate(&self) -> Result<()> {
-        super::refuse(&self.problems())
+        super::problems_to_result(&self.problems())
     }
 
     /// Returns one sentence per invalid value.
     pub fn problems(&self) -> Vec<String> {
-        let mut check = Check::of(Self::SECTION);
+        let mut check = SectionValidator::new(Self::SECTION);
         let file = ByteSize::kib(64)..=ByteSize::gib(4);
         check.within("target-file-size", self.target_file_size, file);
         // Purging needs at least one file besides the one being written.

@@ -1,7 +1,7 @@
 //! `[raftstore]`: replication. Times are in ticks, so that the simulator can control them.
 
 use serde::{Deserialize, Serialize};
-use skerry_base::config::{ByteSize, Check};
+use skerry_base::config::{ByteSize, SectionValidator};
 use skerry_proto::nodepb;
 
 use crate::Result;
@@ -192,12 +192,12 @@ impl RaftConfig {
 
     /// Rejects invalid values. The error names the key and its allowed values.
     pub fn validate(&self) -> Result<()> {
-        super::refuse(&self.problems())
+        super::problems_to_result(&self.problems())
     }
 
     /// Returns one sentence per invalid value.
     pub fn problems(&self) -> Vec<String> {
-        let mut check = Check::of(Self::SECTION);
+        let mut check = SectionValidator::new(Self::SECTION);
         check.within("tick-ms", self.tick_ms, 10..=10_000);
         check.within("heartbeat-ticks", self.heartbeat_ticks, 1..=100);
         let election = self.heartbeat_ticks.saturating_mul(3)..=1_000;

@@ -1,7 +1,7 @@
 //! `[rocksdb]`: the data engine.
 
 use serde::{Deserialize, Serialize};
-use skerry_base::config::{ByteSize, Check};
+use skerry_base::config::{ByteSize, SectionValidator};
 
 use crate::Result;
 
@@ -99,12 +99,12 @@ impl RocksConfig {
 
     /// Rejects values that RocksDB would refuse, misread or crash on. The error names the key and its allowed values.
     pub fn validate(&self) -> Result<()> {
-        super::refuse(&self.problems())
+        super::problems_to_result(&self.problems())
     }
 
     /// Returns one sentence per invalid value.
     pub fn problems(&self) -> Vec<String> {
-        let mut check = Check::of(Self::SECTION);
+        let mut check = SectionValidator::new(Self::SECTION);
         let tebibyte = ByteSize::gib(1024);
         check.within("block-cache-size", self.block_cache_size, ByteSize::mib(1)..=tebibyte);
         let buffer = ByteSize::kib(256)..=ByteSize::gib(1);

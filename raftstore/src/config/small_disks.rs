@@ -1,7 +1,7 @@
 //! Scales engine settings down for small disks. By default, logs, write buffers and compactions can temporarily use a
 //! gigabyte on top of the data. That is too much for a disk of a few gigabytes, so there they get a fraction of it.
 //!
-//! **Invariant.** A disk of [`ORDINARY`] or more changes no default, and no setting is ever increased. Checked by
+//! **Invariant.** A disk of [`FULL_SIZE_DISK_BYTES_MIN`] or more changes no default, and no setting is ever increased. Checked by
 //! `an_ordinary_disk_changes_nothing_and_the_smallest_leaves_what_is_valid`.
 
 use skerry_base::config::ByteSize;
@@ -9,7 +9,7 @@ use skerry_base::config::ByteSize;
 use super::{RaftEngineConfig, RocksConfig};
 
 /// The smallest disk that has space for the defaults.
-const ORDINARY: u64 = 4 << 30;
+const FULL_SIZE_DISK_BYTES_MIN: u64 = 4 << 30;
 
 /// Caps `size` at the larger of `part` and `least`.
 fn at_most(size: ByteSize, part: u64, least: ByteSize) -> ByteSize {
@@ -18,14 +18,14 @@ fn at_most(size: ByteSize, part: u64, least: ByteSize) -> ByteSize {
 
 impl RocksConfig {
     /// Scales the settings down for a disk of `capacity` bytes.
-    pub fn fitting(mut self, capacity: u64) -> RocksConfig {
+    pub fn scaled_for_disk(mut self, capacity: u64) -> RocksConfig {
         let buffer = at_most(self.write_buffer_size, capacity / 128, ByteSize::kib(256));
         self.write_buffer_size = buffer;
         self.target_file_size = at_most(self.target_file_size, capacity / 128, ByteSize::mib(1));
         let file = self.target_file_size;
         self.level_base_size = at_most(self.level_base_size, capacity / 32, file);
         self.wal_total_size_max = at_most(self.wal_total_size_max, capacity / 16, buffer);
-        if capacity < ORDINARY {
+        if capacity < FULL_SIZE_DISK_BYTES_MIN {
             self.merge_size_max = Some(ByteSize(capacity / 32).max(file));
         }
         self
@@ -34,7 +34,7 @@ impl RocksConfig {
 
 impl RaftEngineConfig {
     /// Scales the settings down for a disk of `capacity` bytes.
-    pub fn fitting(mut self, capacity: u64) -> RaftEngineConfig {
+    pub fn scaled_for_disk(mut self, capacity: u64) -> RaftEngineConfig {
         self.target_file_size = at_most(self.target_file_size, capacity / 128, ByteSize::kib(64));
         let files = ByteSize(2 * self.target_file_size.bytes());
         self.purge_threshold = at_most(self.purge_threshold, capacity / 8, files);
@@ -49,11 +49,13 @@ mod tests {
     #[test]
     fn an_ordinary_disk_changes_nothing_and_the_smallest_leaves_what_is_valid() {
         let (rocks, raft_engine) = (RocksConfig::default(), RaftEngineConfig::default());
-        assert_eq!(rocks.clone().fitting(ORDINARY), rocks);
-        assert_eq!(raft_engine.clone().fitting(ORDINARY), raft_engine);
+        assert_eq!(rocks.clone().scaled_for_disk(FULL_SIZE_DISK_BYTES_MIN), rocks);
+        assert_eq!(raft_engine.clone().scaled_for_disk(FULL_SIZE_DISK_BYTES_MIN), raft_engine);
         for capacity in [0, 24 << 20, 700 << 20] {
-            let (rocks, log) =
-                (rocks.clone().fitting(capacity), raft_engine.clone().fitting(capacity));
+            let (rocks, log) = (
+                rocks.clone().scaled_for_disk(capacity),
+                raft_engine.clone().scaled_for_disk(capacity),
+            );
             assert_eq!((rocks.problems(), log.problems()), (Vec::new(), Vec::new()), "{capacity}");
         }
     }
@@ -61,8 +63,8 @@ mod tests {
     #[test]
     fn on_a_small_disk_logs_buffers_and_merges_leave_most_of_it_to_the_data() {
         let capacity = 700 << 20;
-        let rocks = RocksConfig::default().fitting(capacity);
-        let log = RaftEngineConfig::default().fitting(capacity);
+        let rocks = RocksConfig::default().scaled_for_disk(capacity);
+        let log = RaftEngineConfig::default().scaled_for_disk(capacity);
         let merge = rocks.merge_size_max.expect("a merge takes as much again");
         // At worst, every family flushes a buffer while every compaction and log starts a file.
         let at_once = 4 * rocks.write_buffer_size.bytes()

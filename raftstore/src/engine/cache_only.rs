@@ -25,12 +25,12 @@ pub fn run<T>(read: impl FnOnce() -> T) -> Option<T> {
 }
 
 /// For engines: whether this thread is inside [`run`].
-pub fn is_on() -> bool {
+pub fn is_enabled() -> bool {
     MODE.get() != Mode::Off
 }
 
 /// For engines: records that a read was incomplete, and returns its error.
-pub fn miss() -> Error {
+pub fn record_miss() -> Error {
     assert!(MODE.replace(Mode::Missed) != Mode::Off, "this thread may read the disk");
     Error::Engine { operation: "a read from the cache", reason: "it needs the disk".to_string() }
 }

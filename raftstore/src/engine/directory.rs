@@ -32,13 +32,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use serde::{Deserialize, Serialize};
 
-use super::disk::{Disk, Reserve};
+use super::disk::{DiskStats, ReserveFile};
 use super::files;
 use super::log::LogEngine;
 use crate::config::{RaftEngineConfig, RocksConfig};
 use crate::engine::format;
 use crate::{Error, Result};
-pub use inspect::{Contents, inspect, is_locked};
+pub use inspect::{DirectoryInfo, inspect, is_locked};
 pub use manifest::Manifest;
 pub use owner::owner_of;
 
@@ -55,7 +55,7 @@ pub const LOCK: &str = "LOCK";
 /// What kind of process a directory belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Kind {
+pub enum DirectoryKind {
     /// The placement driver.
     Scheduler,
     Store,
@@ -64,7 +64,7 @@ pub enum Kind {
 /// Whether others hold the same data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Mode {
+pub enum ReplicationMode {
     /// Writes go directly to the data engine: a single scheduler.
     Standalone,
     /// Writes go through a raft log first.
@@ -74,7 +74,7 @@ pub enum Mode {
 /// The engine that holds the raft log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum LogKind {
+pub enum LogEngineKind {
     /// There is no log.
     None,
     RaftEngine,
@@ -82,45 +82,52 @@ pub enum LogKind {
     Rocksdb,
 }
 
-impl LogKind {
+impl LogEngineKind {
     /// The engine that the configuration selects.
-    pub fn wanted(config: &RaftEngineConfig) -> LogKind {
-        if config.enable { LogKind::RaftEngine } else { LogKind::Rocksdb }
+    pub fn from_config(config: &RaftEngineConfig) -> LogEngineKind {
+        if config.enable { LogEngineKind::RaftEngine } else { LogEngineKind::Rocksdb }
     }
 
     /// The name of its directory below `raft/`.
     fn directory_name(self) -> &'static str {
         match self {
-            LogKind::None => unreachable!("a directory without a log has no log directory"),
-            LogKind::RaftEngine => "raft-engine",
-            LogKind::Rocksdb => "rocksdb",
+            LogEngineKind::None => unreachable!("a directory without a log has no log directory"),
+            LogEngineKind::RaftEngine => "raft-engine",
+            LogEngineKind::Rocksdb => "rocksdb",
         }
     }
 }
 
 /// How a process intends to use a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Purpose {
-    pub kind: Kind,
-    pub mode: Mode,
+pub struct DirectoryPurpose {
+    pub kind: DirectoryKind,
+    pub mode: ReplicationMode,
     /// The log engine for a new directory. [`DataDirectory::open_log`] migrates an existing log.
-    pub log: LogKind,
+    pub log: LogEngineKind,
 }
 
-impl Purpose {
+impl DirectoryPurpose {
     /// An unreplicated scheduler.
-    pub const SCHEDULER: Purpose =
-        Purpose { kind: Kind::Scheduler, mode: Mode::Standalone, log: LogKind::None };
+    pub const SCHEDULER: DirectoryPurpose = DirectoryPurpose {
+        kind: DirectoryKind::Scheduler,
+        mode: ReplicationMode::Standalone,
+        log: LogEngineKind::None,
+    };
 
     /// A store that replicates, with the log engine that `config` names.
-    pub fn replicated_store(config: &RaftEngineConfig) -> Purpose {
-        Purpose { kind: Kind::Store, mode: Mode::Replicated, log: LogKind::wanted(config) }
+    pub fn replicated_store(config: &RaftEngineConfig) -> DirectoryPurpose {
+        DirectoryPurpose {
+            kind: DirectoryKind::Store,
+            mode: ReplicationMode::Replicated,
+            log: LogEngineKind::from_config(config),
+        }
     }
 }
 
 /// The directory's owner. Each field is set once, when it becomes known, and never changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Identity {
+pub struct DirectoryIdentity {
     /// Known once the cluster is bootstrapped.
     pub cluster_id: Option<u64>,
     /// Known once the scheduler has assigned it.
@@ -140,15 +147,15 @@ pub struct DataDirectory {
 
 impl DataDirectory {
     /// Opens `path` for `purpose`, creating it if nothing is there.
-    pub fn open(path: &Path, purpose: Purpose) -> Result<DataDirectory> {
+    pub fn open(path: &Path, purpose: DirectoryPurpose) -> Result<DataDirectory> {
         create(path)?;
         let lock = lock(path)?;
-        make_space(path)?;
+        release_reserve_if_full(path)?;
         let file = path.join(MANIFEST);
         let manifest = match fs::read(&file) {
             Ok(bytes) => Manifest::decode(&bytes, &file)?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => begin(path, purpose)?,
-            Err(error) => return Err(failed(&file, error)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => init_manifest(path, purpose)?,
+            Err(error) => return Err(io_error(&file, error)),
         };
         check_purpose(path, &manifest, purpose)?;
         prepare_data(path, &manifest)?;
@@ -173,20 +180,20 @@ impl DataDirectory {
     /// Checks `identity` against the recorded one and records any new fields. On a mismatch, the error names the
     /// directory's real owner. Call this only after opening the data engine: from then on, the directory cannot be
     /// opened without the engine's files.
-    pub fn ensure_identity(&self, identity: Identity) -> Result<()> {
+    pub fn ensure_identity(&self, identity: DirectoryIdentity) -> Result<()> {
         let mut manifest = self.manifest();
         let known = manifest.identity;
-        let merged = Identity {
-            cluster_id: self.agree(known.cluster_id, identity.cluster_id, |known, wanted| {
+        let merged = DirectoryIdentity {
+            cluster_id: self.reconcile(known.cluster_id, identity.cluster_id, |known, wanted| {
                 format!(
                     "it belongs to cluster {known}, the scheduler says {wanted}; start the scheduler of \
                      that cluster, or choose another --data-dir"
                 )
             })?,
-            store_id: self.agree(known.store_id, identity.store_id, |known, wanted| {
+            store_id: self.reconcile(known.store_id, identity.store_id, |known, wanted| {
                 format!("it belongs to store {known}, not to store {wanted}; choose another --data-dir")
             })?,
-            api_version: self.agree(known.api_version, identity.api_version, |known, wanted| {
+            api_version: self.reconcile(known.api_version, identity.api_version, |known, wanted| {
                 format!(
                     "it was bootstrapped with API version {known} and that cannot change to {wanted}; \
                      start with --api-version {known}, or choose another --data-dir"
@@ -212,12 +219,12 @@ impl DataDirectory {
 
     /// Deletes all data of a store whose replicas were removed from their regions. It joins as a new store at its next
     /// start. Until the last step the directory is refused as corrupted, and still names its owner.
-    pub fn wipe(path: &Path, purpose: Purpose) -> Result<()> {
+    pub fn wipe(path: &Path, purpose: DirectoryPurpose) -> Result<()> {
         let _lock = lock(path)?;
         let removed = files::remove_file(&path.join("data/CURRENT"))
             .and_then(|()| files::remove_directory(&path.join("raft")))
             .and_then(|()| files::remove_directory(&path.join("snapshots")));
-        removed.map_err(|error| failed(path, error))?;
+        removed.map_err(|error| io_error(path, error))?;
         // The next `open` discards the rest of `data/`.
         write_first_manifest(path, purpose).map(drop)
     }
@@ -229,26 +236,26 @@ impl DataDirectory {
         raft_engine: &RaftEngineConfig,
         rocks: &RocksConfig,
     ) -> Result<Arc<dyn LogEngine>> {
-        let disk = Disk::of(&self.path).map_err(|error| failed(&self.path, error))?;
-        let raft_engine = &raft_engine.clone().fitting(disk.capacity);
-        let rocks = &rocks.clone().fitting(disk.capacity);
-        migrate::open(self, &migrate::Opener { raft_engine, rocks }, &mut |_| Ok(()))
+        let disk = DiskStats::for_path(&self.path).map_err(|error| io_error(&self.path, error))?;
+        let raft_engine = &raft_engine.clone().scaled_for_disk(disk.capacity);
+        let rocks = &rocks.clone().scaled_for_disk(disk.capacity);
+        migrate::open(self, &migrate::LogOpener { raft_engine, rocks }, &mut |_| Ok(()))
     }
 
     /// Adds an empty raft log to the directory of a single scheduler. Replacing the manifest is the commit point: after
     /// a crash before it, the next call starts over.
     pub fn add_log(&self, raft_engine: &RaftEngineConfig, rocks: &RocksConfig) -> Result<()> {
-        let (manifest, log) = (self.manifest(), LogKind::wanted(raft_engine));
-        assert_eq!(manifest.log, LogKind::None, "an existing log must not be replaced");
+        let (manifest, log) = (self.manifest(), LogEngineKind::from_config(raft_engine));
+        assert_eq!(manifest.log, LogEngineKind::None, "an existing log must not be replaced");
         let leftover = self.path.join("raft");
-        files::remove_directory(&leftover).map_err(|error| failed(&leftover, error))?;
-        migrate::Opener { raft_engine, rocks }.open(self, log)?;
+        files::remove_directory(&leftover).map_err(|error| io_error(&leftover, error))?;
+        migrate::LogOpener { raft_engine, rocks }.open(self, log)?;
         owner::write(&self.path, &manifest.identity)?;
-        self.replace_manifest(Manifest { mode: Mode::Replicated, log, ..manifest })
+        self.replace_manifest(Manifest { mode: ReplicationMode::Replicated, log, ..manifest })
     }
 
     /// Where the log of `kind` lives.
-    fn log_path(&self, kind: LogKind) -> PathBuf {
+    fn log_path(&self, kind: LogEngineKind) -> PathBuf {
         self.path.join("raft").join(kind.directory_name())
     }
 
@@ -259,7 +266,7 @@ impl DataDirectory {
     }
 
     /// Merges a recorded and a requested value, failing if they conflict.
-    fn agree<T: Copy + PartialEq>(
+    fn reconcile<T: Copy + PartialEq>(
         &self,
         known: Option<T>,
         wanted: Option<T>,
@@ -276,43 +283,43 @@ impl DataDirectory {
 
 /// Creates the directory and checks that it is writable.
 fn create(path: &Path) -> Result<()> {
-    files::create_directory(path).map_err(|error| failed(path, error))?;
+    files::create_directory(path).map_err(|error| io_error(path, error))?;
     let listed = fs::read_dir(path).and_then(|mut entries| entries.next().transpose());
-    listed.map_err(|error| failed(path, error))?;
-    let probe = files::unfinished(&path.join(MANIFEST));
+    listed.map_err(|error| io_error(path, error))?;
+    let probe = files::temporary_path(&path.join(MANIFEST));
     let probed = || File::create(&probe).and_then(|_| fs::remove_file(&probe));
     let probed = match probed() {
         // Safe without the lock: another process running here only loses its reserve, which it recreates.
-        Err(error) if is_full(&error) => Reserve::of(path).give_back().and_then(|()| probed()),
+        Err(error) if is_full(&error) => ReserveFile::new(path).release().and_then(|()| probed()),
         probed => probed,
     };
-    probed.map_err(|error| failed(path, error))
+    probed.map_err(|error| io_error(path, error))
 }
 
 /// Releases the reserve if it exceeds the free space, because engines write while opening.
-fn make_space(path: &Path) -> Result<()> {
-    let reserve = Reserve::of(path);
-    let made = Disk::of(path).and_then(|disk| match disk.free < reserve.held() {
-        true => reserve.give_back(),
+fn release_reserve_if_full(path: &Path) -> Result<()> {
+    let reserve = ReserveFile::new(path);
+    let made = DiskStats::for_path(path).and_then(|disk| match disk.free < reserve.size() {
+        true => reserve.release(),
         false => Ok(()),
     });
-    made.map_err(|error| failed(path, error))
+    made.map_err(|error| io_error(path, error))
 }
 
 /// Takes the lock. The operating system releases it however the process exits.
 fn lock(path: &Path) -> Result<File> {
     let name = path.join(LOCK);
     let opened = OpenOptions::new().create(true).truncate(false).write(true).open(&name);
-    let file = opened.map_err(|error| failed(&name, error))?;
+    let file = opened.map_err(|error| io_error(&name, error))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(Error::DirectoryLocked(path.to_path_buf())),
-        Err(TryLockError::Error(error)) => Err(failed(&name, error)),
+        Err(TryLockError::Error(error)) => Err(io_error(&name, error)),
     }
 }
 
 /// Writes a new directory's manifest. Refuses a directory that holds engines, since it has lost its manifest.
-fn begin(path: &Path, purpose: Purpose) -> Result<Manifest> {
+fn init_manifest(path: &Path, purpose: DirectoryPurpose) -> Result<Manifest> {
     if let Some(name) = ["data", "raft"].into_iter().find(|name| path.join(name).exists()) {
         let reason = format!(
             "it holds {name}/ but no {MANIFEST}; put that file back from a copy, or choose another --data-dir"
@@ -322,23 +329,23 @@ fn begin(path: &Path, purpose: Purpose) -> Result<Manifest> {
     write_first_manifest(path, purpose)
 }
 
-fn write_first_manifest(path: &Path, purpose: Purpose) -> Result<Manifest> {
-    let Purpose { kind, mode, log } = purpose;
+fn write_first_manifest(path: &Path, purpose: DirectoryPurpose) -> Result<Manifest> {
+    let DirectoryPurpose { kind, mode, log } = purpose;
     let manifest =
-        Manifest { format: format::FIRST, kind, mode, log, identity: Identity::default() };
+        Manifest { format: format::FIRST, kind, mode, log, identity: DirectoryIdentity::default() };
     write_manifest(path, &manifest)?;
     Ok(manifest)
 }
 
 fn write_manifest(directory: &Path, manifest: &Manifest) -> Result<()> {
     let file = directory.join(MANIFEST);
-    files::replace_file(&file, &manifest.encode()).map_err(|error| failed(&file, error))
+    files::replace_file(&file, &manifest.encode()).map_err(|error| io_error(&file, error))
 }
 
-fn check_purpose(path: &Path, manifest: &Manifest, purpose: Purpose) -> Result<()> {
+fn check_purpose(path: &Path, manifest: &Manifest, purpose: DirectoryPurpose) -> Result<()> {
     let name = |kind| match kind {
-        Kind::Scheduler => "a scheduler",
-        Kind::Store => "a store",
+        DirectoryKind::Scheduler => "a scheduler",
+        DirectoryKind::Store => "a store",
     };
     if manifest.kind != purpose.kind {
         let (is, wanted) = (name(manifest.kind), name(purpose.kind));
@@ -347,7 +354,7 @@ fn check_purpose(path: &Path, manifest: &Manifest, purpose: Purpose) -> Result<(
             format!("it belongs to {is}, not to {wanted}; choose another --data-dir"),
         ));
     }
-    if purpose.log != LogKind::None && manifest.log == LogKind::None {
+    if purpose.log != LogEngineKind::None && manifest.log == LogEngineKind::None {
         return Err(mismatch(path, "it has no raft log; choose another --data-dir".to_string()));
     }
     Ok(())
@@ -357,12 +364,12 @@ fn check_purpose(path: &Path, manifest: &Manifest, purpose: Purpose) -> Result<(
 /// file. Without an identity nothing was ever acknowledged, so leftovers of an interrupted first start are discarded.
 fn prepare_data(path: &Path, manifest: &Manifest) -> Result<()> {
     let data = path.join("data");
-    if data.join("CURRENT").try_exists().map_err(|error| failed(&data, error))? {
+    if data.join("CURRENT").try_exists().map_err(|error| io_error(&data, error))? {
         return Ok(());
     }
-    if manifest.identity == Identity::default() {
+    if manifest.identity == DirectoryIdentity::default() {
         let anew = files::remove_directory(&data).and_then(|()| files::create_directory(&data));
-        return anew.map_err(|error| failed(&data, error));
+        return anew.map_err(|error| io_error(&data, error));
     }
     let current = data.join("CURRENT");
     Err(Error::Corrupted {
@@ -380,7 +387,7 @@ fn is_full(error: &io::Error) -> bool {
 }
 
 /// Converts an I/O error, distinguishing a full disk from an unusable directory.
-fn failed(path: &Path, error: io::Error) -> Error {
+fn io_error(path: &Path, error: io::Error) -> Error {
     match is_full(&error) {
         true => Error::DiskFull { path: path.to_path_buf(), reason: error.to_string() },
         false => Error::directory(path, error),

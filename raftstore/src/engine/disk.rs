@@ -22,23 +22,23 @@ use super::files;
 /// Name of the reserve in a data directory.
 const RESERVE: &str = "reserve";
 /// 64-bit words per write when preallocation is unsupported: 1 MiB.
-const WORDS: u64 = 1 << 17;
+const WORDS_PER_WRITE: u64 = 1 << 17;
 
 /// A file system's size and free space, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Disk {
+pub struct DiskStats {
     pub capacity: u64,
     pub free: u64,
 }
 
-impl Disk {
+impl DiskStats {
     /// Measures the file system that holds `path`.
-    pub fn of(path: &Path) -> io::Result<Disk> {
+    pub fn for_path(path: &Path) -> io::Result<DiskStats> {
         let found = statvfs(path)?;
         let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
         // Like `df`, leave out reserved blocks. Counted as used, they make an empty disk look full.
         let reserved = found.f_bfree.saturating_sub(found.f_bavail);
-        Ok(Disk {
+        Ok(DiskStats {
             capacity: bytes(found.f_blocks.saturating_sub(reserved)),
             free: bytes(found.f_bavail),
         })
@@ -47,33 +47,33 @@ impl Disk {
 
 /// A placeholder file that sets disk space aside.
 #[derive(Clone, Debug)]
-pub struct Reserve {
+pub struct ReserveFile {
     path: PathBuf,
 }
 
-impl Reserve {
+impl ReserveFile {
     /// The reserve of a data directory, whether or not the file exists.
-    pub fn of(directory: &Path) -> Reserve {
-        Reserve { path: directory.join(RESERVE) }
+    pub fn new(directory: &Path) -> ReserveFile {
+        ReserveFile { path: directory.join(RESERVE) }
     }
 
     /// Its size in bytes, or 0 if it does not exist.
-    pub fn held(&self) -> u64 {
+    pub fn size(&self) -> u64 {
         fs::metadata(&self.path).map_or(0, |found| found.len())
     }
 
     /// Reserves `bytes`, replacing any existing reserve.
-    pub fn make(&self, bytes: u64) -> io::Result<()> {
-        let staged = files::unfinished(&self.path);
+    pub fn create(&self, bytes: u64) -> io::Result<()> {
+        let staged = files::temporary_path(&self.path);
         // Check first: an oversized allocation fills the disk before it fails, which affects all other writers.
-        if Disk::of(self.path.parent().unwrap_or(&self.path))?.free < bytes {
+        if DiskStats::for_path(self.path.parent().unwrap_or(&self.path))?.free < bytes {
             return Err(io::Error::new(
                 io::ErrorKind::StorageFull,
                 "not enough space for the reserve",
             ));
         }
         let made = File::create(&staged).and_then(|mut file| {
-            take_blocks(&mut file, bytes)?;
+            preallocate(&mut file, bytes)?;
             file.sync_all()?;
             fs::rename(&staged, &self.path)
         });
@@ -85,8 +85,8 @@ impl Reserve {
     }
 
     /// Removes the reserve, if it exists.
-    pub fn give_back(&self) -> io::Result<()> {
-        for path in [files::unfinished(&self.path), self.path.clone()] {
+    pub fn release(&self) -> io::Result<()> {
+        for path in [files::temporary_path(&self.path), self.path.clone()] {
             match fs::remove_file(path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
@@ -97,21 +97,21 @@ impl Reserve {
 }
 
 /// Makes an empty file `bytes` long, with blocks for all of them.
-fn take_blocks(file: &mut File, bytes: u64) -> io::Result<()> {
+fn preallocate(file: &mut File, bytes: u64) -> io::Result<()> {
     match fallocate(&*file, FallocateFlags::empty(), 0, bytes) {
         // The first two are one number on Linux, and two on macOS.
         Err(error) if [Errno::OPNOTSUPP, Errno::NOTSUP, Errno::NOSYS].contains(&error) => {
-            write_noise(file, bytes)
+            write_random_data(file, bytes)
         }
         taken => Ok(taken?),
     }
 }
 
 /// Fills a file with incompressible data.
-fn write_noise(file: &mut File, bytes: u64) -> io::Result<()> {
+fn write_random_data(file: &mut File, bytes: u64) -> io::Result<()> {
     let mut written = 0;
     while written < bytes {
-        let words = (written..written + WORDS).map(splitmix64);
+        let words = (written..written + WORDS_PER_WRITE).map(splitmix64);
         let piece: Vec<u8> = words.flat_map(u64::to_le_bytes).collect();
         let rest = usize::try_from(bytes - written).unwrap_or(usize::MAX);
         file.write_all(&piece[..rest.min(piece.len())])?;
@@ -134,15 +134,15 @@ mod tests {
     #[test]
     fn a_reserve_takes_real_blocks_and_gives_them_back() {
         let directory = tempfile::tempdir().expect("a directory");
-        let reserve = Reserve::of(directory.path());
-        assert_eq!(reserve.held(), 0);
-        reserve.give_back().expect("there is nothing to give back");
+        let reserve = ReserveFile::new(directory.path());
+        assert_eq!(reserve.size(), 0);
+        reserve.release().expect("there is nothing to give back");
         for bytes in [3 << 20, 1 << 20] {
-            reserve.make(bytes).expect("there is space");
-            assert_eq!(reserve.held(), bytes);
+            reserve.create(bytes).expect("there is space");
+            assert_eq!(reserve.size(), bytes);
             assert!(blocks(&directory.path().join(RESERVE)) >= bytes);
         }
-        reserve.give_back().expect("it is there");
+        reserve.release().expect("it is there");
         assert_eq!(fs::read_dir(directory.path()).expect("it reads").count(), 0);
     }
 
@@ -151,7 +151,8 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("noise");
         let bytes = (1 << 20) + 5;
-        write_noise(&mut File::create(&path).expect("a file"), bytes).expect("there is space");
+        write_random_data(&mut File::create(&path).expect("a file"), bytes)
+            .expect("there is space");
         let found = fs::read(&path).expect("it reads");
         assert_eq!(found.len() as u64, bytes);
         assert_ne!(found[..4096], found[4096..8192]);
@@ -160,9 +161,10 @@ mod tests {
     #[test]
     fn a_reserve_for_which_there_is_no_space_takes_none() {
         let directory = tempfile::tempdir().expect("a directory");
-        let too_much = Disk::of(directory.path()).expect("a disk").capacity * 2;
-        let refused =
-            Reserve::of(directory.path()).make(too_much).expect_err("more than the disk has");
+        let too_much = DiskStats::for_path(directory.path()).expect("a disk").capacity * 2;
+        let refused = ReserveFile::new(directory.path())
+            .create(too_much)
+            .expect_err("more than the disk has");
         // An OS error code would mean that the file system itself refused, after allocating its last block.
         assert_eq!((refused.kind(), refused.raw_os_error()), (io::ErrorKind::StorageFull, None));
         assert_eq!(fs::read_dir(directory.path()).expect("it reads").count(), 0);

@@ -34,7 +34,7 @@ fn parent(path: &Path) -> PathBuf {
 }
 
 /// The name under which [`replace_file`] writes before it renames.
-pub(crate) fn unfinished(path: &Path) -> PathBuf {
+pub(crate) fn temporary_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_os_string();
     name.push(".tmp");
     PathBuf::from(name)
@@ -43,7 +43,7 @@ pub(crate) fn unfinished(path: &Path) -> PathBuf {
 /// Atomically and durably replaces the contents of `path`. A crash leaves the old or the new contents, and possibly an
 /// unfinished file.
 pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let temporary = unfinished(path);
+    let temporary = temporary_path(path);
     let mut file = File::create(&temporary)?;
     file.write_all(bytes)?;
     file.sync_all()?;
@@ -54,7 +54,10 @@ pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
 
 /// Atomically and durably creates the directory `path`. `fill` populates a staging directory, and must sync the files
 /// it writes.
-pub(crate) fn make_directory(path: &Path, fill: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
+pub(crate) fn create_directory_atomically(
+    path: &Path,
+    fill: impl FnOnce(&Path) -> Result<()>,
+) -> Result<()> {
     let failed = |error| Error::directory(path, error);
     let staging = path.with_extension("new");
     remove_directory(&staging).map_err(failed)?;

@@ -57,7 +57,7 @@ impl DataSpace {
     }
 
     /// Returns the space of a data key, or `None` if it is not a data key.
-    pub fn of(data_key: &[u8]) -> Option<DataSpace> {
+    pub fn from_key(data_key: &[u8]) -> Option<DataSpace> {
         let first = *data_key.first()?;
         DataSpace::ALL.into_iter().find(|space| space.prefix() == first)
     }
@@ -113,7 +113,7 @@ pub fn data_key(key: &[u8]) -> Bytes {
 
 /// Strips the prefix from a data key. Returns `None` if it is not a data key.
 pub fn region_key(data_key: &[u8]) -> Option<&[u8]> {
-    DataSpace::of(data_key).map(|_| &data_key[1..])
+    DataSpace::from_key(data_key).map(|_| &data_key[1..])
 }
 
 /// [`DataSpace::range`] for the main space.
@@ -123,25 +123,25 @@ pub fn data_range(start: &[u8], end: &[u8]) -> (Bytes, Bytes) {
 
 /// The key of a region's `RegionLocalState`.
 pub fn region_state(region_id: u64) -> Bytes {
-    numbered(REGION_STATE, region_id)
+    encode_id_key(REGION_STATE, region_id)
 }
 
 /// The key of a region's `RaftApplyState`.
 pub fn apply_state(region_id: u64) -> Bytes {
-    numbered(APPLY_STATE, region_id)
+    encode_id_key(APPLY_STATE, region_id)
 }
 
 /// The key of an accepted snapshot's raft state, kept until the snapshot is installed.
 pub fn snapshot_raft_state(region_id: u64) -> Bytes {
-    numbered(SNAPSHOT_RAFT_STATE, region_id)
+    encode_id_key(SNAPSHOT_RAFT_STATE, region_id)
 }
 
 /// The key of another store's last known address.
 pub fn store_address(store_id: u64) -> Bytes {
-    numbered(STORE_ADDRESS, store_id)
+    encode_id_key(STORE_ADDRESS, store_id)
 }
 
-fn numbered(kind: u8, id: u64) -> Bytes {
+fn encode_id_key(kind: u8, id: u64) -> Bytes {
     let mut bytes = Vec::with_capacity(10);
     bytes.extend_from_slice(&[LOCAL_PREFIX, kind]);
     bytes.extend_from_slice(&id.to_be_bytes());
@@ -149,28 +149,28 @@ fn numbered(kind: u8, id: u64) -> Bytes {
 }
 
 /// Returns the region id in a region-state key, or `None` for any other key.
-pub fn region_of_state(key: &[u8]) -> Option<u64> {
-    number_of(REGION_STATE, key)
+pub fn decode_region_state_key(key: &[u8]) -> Option<u64> {
+    decode_id_key(REGION_STATE, key)
 }
 
 /// Returns the store id in an address key, or `None` for any other key.
-pub fn store_of_address(key: &[u8]) -> Option<u64> {
-    number_of(STORE_ADDRESS, key)
+pub fn decode_store_address_key(key: &[u8]) -> Option<u64> {
+    decode_id_key(STORE_ADDRESS, key)
 }
 
-fn number_of(kind: u8, key: &[u8]) -> Option<u64> {
+fn decode_id_key(kind: u8, key: &[u8]) -> Option<u64> {
     let id = key.strip_prefix(&[LOCAL_PREFIX, kind])?;
     Some(u64::from_be_bytes(id.try_into().ok()?))
 }
 
 /// The half-open range of all region-state keys.
-pub fn region_states() -> (Bytes, Bytes) {
+pub fn region_state_range() -> (Bytes, Bytes) {
     let (first, behind) = (&[LOCAL_PREFIX, REGION_STATE], &[LOCAL_PREFIX, REGION_STATE + 1]);
     (Bytes::from_static(first), Bytes::from_static(behind))
 }
 
 /// The half-open range of all address keys.
-pub fn store_addresses() -> (Bytes, Bytes) {
+pub fn store_address_range() -> (Bytes, Bytes) {
     let (first, behind) = (&[LOCAL_PREFIX, STORE_ADDRESS], &[LOCAL_PREFIX, STORE_ADDRESS + 1]);
     (Bytes::from_static(first), Bytes::from_static(behind))
 }
@@ -217,9 +217,9 @@ mod tests {
                     range(data_range(start.as_bytes(), end.as_bytes()))
                 }
                 Command::RegionState(id) => hexadecimal(&region_state(*id)),
-                Command::RegionStates => range(region_states()),
+                Command::RegionStates => range(region_state_range()),
                 Command::StoreAddress(id) => hexadecimal(&store_address(*id)),
-                Command::StoreAddresses => range(store_addresses()),
+                Command::StoreAddresses => range(store_address_range()),
             })
         }
     }
@@ -238,10 +238,10 @@ mod tests {
     fn keys_of_another_kind_are_not_mistaken() {
         assert_eq!(region_key(&region_state(1)), None);
         assert_eq!(region_key(b""), None);
-        assert_eq!(region_of_state(&data_key(b"12345678")), None);
-        assert_eq!(region_of_state(&region_state(1)[..9]), None);
-        assert_eq!(region_of_state(&store_address(1)), None);
-        assert_eq!(store_of_address(&store_address(1)), Some(1));
+        assert_eq!(decode_region_state_key(&data_key(b"12345678")), None);
+        assert_eq!(decode_region_state_key(&region_state(1)[..9]), None);
+        assert_eq!(decode_region_state_key(&store_address(1)), None);
+        assert_eq!(decode_store_address_key(&store_address(1)), Some(1));
     }
 
     proptest! {
@@ -266,9 +266,9 @@ mod tests {
 
         #[test]
         fn region_states_scan_in_the_order_of_ids(a: u64, b: u64) {
-            prop_assert_eq!(region_of_state(&region_state(a)), Some(a));
+            prop_assert_eq!(decode_region_state_key(&region_state(a)), Some(a));
             prop_assert_eq!(region_state(a).cmp(&region_state(b)), a.cmp(&b));
-            let (first, behind) = region_states();
+            let (first, behind) = region_state_range();
             prop_assert!(region_state(a) >= first && region_state(a) < behind);
             prop_assert!(behind < data_key(b""), "local keys come before data");
         }

@@ -124,7 +124,7 @@ impl KeyRange {
     }
 
     /// The exclusive end, or [`KEYS_END`] if unbounded.
-    pub fn end_or_last(&self) -> &[u8] {
+    pub fn end_or_max(&self) -> &[u8] {
         if self.end.is_empty() { KEYS_END } else { &self.end }
     }
 
@@ -268,7 +268,7 @@ pub trait Engine: Send + Sync {
 
     /// Roughly how many bytes `range` occupies, keys and values, within a factor of two for large ranges.
     fn approximate_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
-        Ok(self.table_size(family, range)? + self.buffered_size(family, range)?)
+        Ok(self.table_size(family, range)? + self.memtable_size(family, range)?)
     }
 
     /// The approximate size of `range` in table files: compressed, and including overwritten and deleted pairs. Reads
@@ -276,7 +276,7 @@ pub trait Engine: Send + Sync {
     fn table_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64>;
 
     /// The size of the pairs in `range` that are still in memtables. Scans them all.
-    fn buffered_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64>;
+    fn memtable_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64>;
 
     /// Writes a copy of the present state into the new directory `path`, durable and ready to be opened.
     fn checkpoint(&self, path: &Path) -> Result<()>;
@@ -292,7 +292,7 @@ pub trait View: Send + Sync {
 
     /// Like [`View::cursor`], for the versions of one key: all keys in `range` must equal its start except for their
     /// last eight bytes. Bloom filters can then rule the key out without a search.
-    fn cursor_of_versions(
+    fn version_cursor(
         &self,
         family: ColumnFamily,
         range: &KeyRange,
@@ -301,12 +301,16 @@ pub trait View: Send + Sync {
     }
 
     /// Returns the ranges that scans of this view may skip, if the engine keeps any.
-    fn empty_ranges(&self) -> Option<&empty_ranges::ViewRanges> {
+    fn empty_ranges(&self) -> Option<&empty_ranges::EmptyRangeView> {
         None
     }
 
     /// Like [`View::cursor`], for large one-off scans. It does not fill the block cache.
-    fn cursor_once(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Cursor + '_>> {
+    fn uncached_cursor(
+        &self,
+        family: ColumnFamily,
+        range: &KeyRange,
+    ) -> Result<Box<dyn Cursor + '_>> {
         self.cursor(family, range)
     }
 }

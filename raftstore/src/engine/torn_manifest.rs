@@ -2,7 +2,7 @@
 //!
 //! RocksDB rightly accepts a manifest that ends early, since nothing relies on an unsynced record. But it refuses one
 //! that has its new length without all of its new bytes, which ext4 can leave if power fails between a write and its
-//! sync. [`drop_torn_end`] removes such a tail before RocksDB opens the file:
+//! sync. [`truncate_torn_tail`] removes such a tail before RocksDB opens the file:
 //!
 //! 1. verify record checksums up to the first invalid record;
 //! 2. if a whole sector of that record is zeros, it was torn: disks write whole sectors, and unwritten parts of an
@@ -30,10 +30,10 @@ const SECTOR: usize = 512;
 
 /// Truncates a torn last write from the manifest in `directory`. A missing or unreadable manifest is left for RocksDB
 /// to report.
-pub(crate) fn drop_torn_end(directory: &Path) -> Result<()> {
-    let Some(path) = current(directory) else { return Ok(()) };
+pub(crate) fn truncate_torn_tail(directory: &Path) -> Result<()> {
+    let Some(path) = current_manifest(directory) else { return Ok(()) };
     let Ok(bytes) = fs::read(&path) else { return Ok(()) };
-    let Some(length) = torn_at(&bytes) else { return Ok(()) };
+    let Some(length) = find_torn_record(&bytes) else { return Ok(()) };
     let cut = || -> std::io::Result<()> {
         let file = File::options().write(true).open(&path)?;
         file.set_len(length as u64)?;
@@ -42,13 +42,13 @@ pub(crate) fn drop_torn_end(directory: &Path) -> Result<()> {
     cut().map_err(|error| Error::directory(&path, error))
 }
 
-fn current(directory: &Path) -> Option<PathBuf> {
+fn current_manifest(directory: &Path) -> Option<PathBuf> {
     let name = fs::read_to_string(directory.join("CURRENT")).ok()?;
     Some(directory.join(name.strip_suffix('\n')?))
 }
 
 /// Returns the offset of the first invalid record, if it was torn by power loss.
-fn torn_at(bytes: &[u8]) -> Option<usize> {
+fn find_torn_record(bytes: &[u8]) -> Option<usize> {
     let mut position = 0;
     while position < bytes.len() {
         let block_end = (position / BLOCK + 1) * BLOCK;
@@ -57,8 +57,8 @@ fn torn_at(bytes: &[u8]) -> Option<usize> {
             continue;
         }
         let end = record_end(bytes, position);
-        if !is_whole(&bytes[position..end.min(bytes.len())]) {
-            return has_blank_sector(bytes, position, end).then_some(position);
+        if !is_valid_record(&bytes[position..end.min(bytes.len())]) {
+            return has_zeroed_sector(bytes, position, end).then_some(position);
         }
         position = end;
     }
@@ -72,7 +72,7 @@ fn record_end(bytes: &[u8], position: usize) -> usize {
     position + HEADER + usize::from(payload)
 }
 
-fn is_whole(record: &[u8]) -> bool {
+fn is_valid_record(record: &[u8]) -> bool {
     let Some((header, _)) = record.split_first_chunk::<HEADER>() else { return false };
     let [a, b, c, d, low, high, kind] = *header;
     let complete = record.len() == HEADER + usize::from(u16::from_le_bytes([low, high]));
@@ -83,7 +83,7 @@ fn is_whole(record: &[u8]) -> bool {
 
 /// Whether a sector that overlaps `begin..end` is zeros up to its end, or the end of the file. Bytes before `begin` are
 /// ignored, because an earlier write may have synced them.
-fn has_blank_sector(bytes: &[u8], begin: usize, end: usize) -> bool {
+fn has_zeroed_sector(bytes: &[u8], begin: usize, end: usize) -> bool {
     let mut from = begin;
     while from < end.min(bytes.len()) {
         let to = ((from / SECTOR + 1) * SECTOR).min(bytes.len());
@@ -115,7 +115,7 @@ mod tests {
             database.flush().expect("flushes");
         }
         drop(database);
-        let path = current(home.path()).expect("a manifest");
+        let path = current_manifest(home.path()).expect("a manifest");
         (home, path)
     }
 
@@ -143,7 +143,11 @@ mod tests {
     fn a_record_with_sectors_that_were_never_written_is_dropped_and_the_database_opens() {
         let (home, path) = database();
         let mut whole = fs::read(&path).expect("reads");
-        assert_eq!(torn_at(&whole), None, "nothing is taken from a manifest that is whole");
+        assert_eq!(
+            find_torn_record(&whole),
+            None,
+            "nothing is taken from a manifest that is whole"
+        );
         // The last record that crosses a sector boundary. Short records may follow it.
         let next_sector = |begin: usize| (begin / SECTOR + 1) * SECTOR;
         let is_long = |record: &(usize, usize)| next_sector(record.0) < record.1;
@@ -154,9 +158,9 @@ mod tests {
         torn.resize(whole.len() + 5_000, 0);
         fs::write(&path, &torn).expect("writes");
         assert!(refused(&home), "RocksDB opens it by itself: this module can go");
-        drop_torn_end(home.path()).expect("cuts");
+        truncate_torn_tail(home.path()).expect("cuts");
         assert_eq!(fs::read(&path).expect("reads"), whole[..last]);
-        drop_torn_end(home.path()).expect("again");
+        truncate_torn_tail(home.path()).expect("again");
         assert_eq!(fs::metadata(&path).expect("there").len(), last as u64);
     }
 
@@ -165,7 +169,7 @@ mod tests {
         let (home, path) = database();
         let whole = fs::read(&path).expect("reads");
         fs::write(&path, [&whole[..], &[0; 700]].concat()).expect("writes");
-        drop_torn_end(home.path()).expect("cuts");
+        truncate_torn_tail(home.path()).expect("cuts");
         assert_eq!(fs::read(&path).expect("reads"), whole);
         assert!(!refused(&home));
     }
@@ -178,7 +182,7 @@ mod tests {
             let mut rotten = whole.clone();
             rotten[position] ^= 0x10;
             fs::write(&path, &rotten).expect("writes");
-            drop_torn_end(home.path()).expect("looks");
+            truncate_torn_tail(home.path()).expect("looks");
             assert_eq!(fs::read(&path).expect("reads"), rotten);
             assert!(refused(&home), "a flipped bit at {position}");
         }
@@ -187,9 +191,9 @@ mod tests {
     #[test]
     fn a_directory_without_a_manifest_is_left_alone() {
         let home = tempfile::tempdir().expect("a directory");
-        drop_torn_end(home.path()).expect("an empty one");
+        truncate_torn_tail(home.path()).expect("an empty one");
         fs::write(home.path().join("CURRENT"), "MANIFEST-000007\n").expect("writes");
-        drop_torn_end(home.path()).expect("one that lost it");
+        truncate_torn_tail(home.path()).expect("one that lost it");
     }
 
     fn record(payload: &[u8]) -> Vec<u8> {
@@ -204,7 +208,7 @@ mod tests {
         let ends_in_zero = record(&[&[7; SECTOR - HEADER][..], &[0]].concat());
         let mut bytes = [ends_in_zero, record(b"synced later")].concat();
         bytes[100] ^= 0x10;
-        assert_eq!(torn_at(&bytes), None);
+        assert_eq!(find_torn_record(&bytes), None);
     }
 
     #[test]
@@ -217,7 +221,7 @@ mod tests {
                 let mut torn = whole.clone();
                 torn[from..((sector + 1) * SECTOR).min(whole.len())].fill(0);
                 let begin = from - (from - synced.len()) % unsynced.len();
-                assert_eq!(torn_at(&torn), Some(begin), "{length}, {sector}");
+                assert_eq!(find_torn_record(&torn), Some(begin), "{length}, {sector}");
             }
         }
     }

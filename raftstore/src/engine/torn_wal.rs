@@ -5,7 +5,7 @@
 //! the rest of the block, and resumes at the next block if that happens to start with a new record. Batches are then
 //! lost *from the middle* of the log, and a replica would claim to have applied entries that it has not.
 //!
-//! So before RocksDB opens the logs, [`drop_holes`]:
+//! So before RocksDB opens the logs, [`truncate_at_first_hole`]:
 //!
 //! 1. scans each log, oldest first, up to the first record whose length and kind are zero;
 //! 2. if there is any non-zero byte from there on, removes all newer logs and syncs the directory;
@@ -31,11 +31,11 @@ const BLOCK: usize = 32 << 10;
 const HEADER: usize = 7;
 
 /// Removes everything from the first hole onwards from the logs in `directory`.
-pub(crate) fn drop_holes(directory: &Path) -> Result<()> {
-    let mut logs = logs(directory).into_iter();
+pub(crate) fn truncate_at_first_hole(directory: &Path) -> Result<()> {
+    let mut logs = list_logs(directory).into_iter();
     while let Some(path) = logs.next() {
         let bytes = fs::read(&path).map_err(|error| Error::directory(&path, error))?;
-        let Some(length) = hole_in(&bytes) else { continue };
+        let Some(length) = find_hole(&bytes) else { continue };
         for newer in logs {
             fs::remove_file(&newer).map_err(|error| Error::directory(&newer, error))?;
         }
@@ -51,7 +51,7 @@ pub(crate) fn drop_holes(directory: &Path) -> Result<()> {
 }
 
 /// Lists the write-ahead logs, oldest first. An unreadable directory is left for RocksDB to report.
-fn logs(directory: &Path) -> Vec<PathBuf> {
+fn list_logs(directory: &Path) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(directory) else { return Vec::new() };
     let paths = entries.flatten().map(|entry| entry.path());
     let number = |path: &PathBuf| -> Option<u64> {
@@ -65,7 +65,7 @@ fn logs(directory: &Path) -> Vec<PathBuf> {
 }
 
 /// Returns the offset of the first record with zero length and kind, unless the file is all zeros from there.
-fn hole_in(bytes: &[u8]) -> Option<usize> {
+fn find_hole(bytes: &[u8]) -> Option<usize> {
     let mut position = 0;
     while position < bytes.len() {
         let block_end = (position / BLOCK + 1) * BLOCK;
@@ -112,7 +112,7 @@ mod tests {
             let path = entry.expect("an entry").path();
             fs::copy(&path, copy.path().join(path.file_name().expect("a name"))).expect("copies");
         }
-        let log = logs(copy.path()).pop().expect("a log");
+        let log = list_logs(copy.path()).pop().expect("a log");
         let bytes = fs::read(&log).expect("reads");
         assert_eq!(&bytes[BLOCK + HEADER + 12..][..8], b"\x01\x040064\xe5\x03", "records fit");
         (copy, log)
@@ -153,7 +153,7 @@ mod tests {
             let (home, log) = killed();
             lose_a_page(&log, begin);
             fs::write(home.path().join("999999.log"), "younger").expect("writes");
-            drop_holes(home.path()).expect("cuts");
+            truncate_at_first_hole(home.path()).expect("cuts");
             assert_eq!(fs::metadata(&log).expect("a log").len(), 4096);
             assert!(!home.path().join("999999.log").exists());
             assert_eq!(found(home.path()), (0..8).collect::<Vec<_>>());
@@ -168,7 +168,7 @@ mod tests {
         longer.resize(whole.len() + 100_000, 0);
         for bytes in [whole, longer] {
             fs::write(&log, &bytes).expect("writes");
-            drop_holes(home.path()).expect("looks");
+            truncate_at_first_hole(home.path()).expect("looks");
             assert_eq!(fs::read(&log).expect("reads"), bytes);
         }
         assert_eq!(found(home.path()).len(), 100);
@@ -181,10 +181,10 @@ mod tests {
         // A directory cannot be removed as a file, so the repair stops there.
         let newer = home.path().join("999999.log");
         fs::create_dir(&newer).expect("creates");
-        drop_holes(home.path()).expect_err("interrupted");
+        truncate_at_first_hole(home.path()).expect_err("interrupted");
         fs::remove_dir(&newer).expect("removes");
         fs::write(&newer, "newer").expect("writes");
-        drop_holes(home.path()).expect("cuts");
+        truncate_at_first_hole(home.path()).expect("cuts");
         assert!(!newer.exists());
     }
 }

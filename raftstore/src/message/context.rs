@@ -26,7 +26,7 @@ pub struct RequestContext {
 
 impl RequestContext {
     /// Builds the context for a command to whichever replica of `region` a store has.
-    pub fn of(region: &metapb::Region) -> RequestContext {
+    pub fn for_region(region: &metapb::Region) -> RequestContext {
         RequestContext {
             region_id: region.region_id(),
             epoch: region.epoch(),
@@ -36,7 +36,7 @@ impl RequestContext {
 
     /// Builds the context for an in-process request to the replica of `region` on `store_id`, assumed to be the leader.
     /// The request is rejected if the region has changed since.
-    pub fn inside(
+    pub fn for_local_leader(
         region: &metapb::Region,
         store_id: StoreId,
         version: impl Into<i32>,
@@ -46,7 +46,7 @@ impl RequestContext {
             peer_id: peer.peer_id(),
             store_id,
             api_version: version.into(),
-            ..RequestContext::of(region)
+            ..RequestContext::for_region(region)
         }
     }
 }

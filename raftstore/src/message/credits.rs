@@ -2,7 +2,7 @@
 //! the log to lagging followers.
 //!
 //! Each task with entries carries a [`Credit`], which releases its bytes on drop and so cannot leak. While the log or
-//! apply limit is reached, the worker takes no entries from raft ([`Credits::suffice`]); its replicas wait for a result
+//! apply limit is reached, the worker takes no entries from raft ([`Credits::has_capacity`]); its replicas wait for a result
 //! or the next tick. So a slow disk ties up no more memory than the limits plus one Ready. Raft bounds its own backlog,
 //! since those entries are not reported as durable. While the third limit is reached, nothing more is read from the log
 //! for followers ([`Credits::may_catch_up`]), however many are lagging.
@@ -35,11 +35,11 @@ struct Account {
     bytes: AtomicUsize,
     bytes_max: AtomicUsize,
     /// How many credits have been released.
-    returns: AtomicU64,
+    released: AtomicU64,
 }
 
 impl Account {
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         self.bytes.load(Ordering::Relaxed) < self.bytes_max.load(Ordering::Relaxed)
     }
 }
@@ -48,7 +48,7 @@ impl Account {
 #[derive(Debug, Default)]
 pub struct Credit {
     bytes: usize,
-    taken_from: Option<Arc<Account>>,
+    account: Option<Arc<Account>>,
 }
 
 impl Credits {
@@ -59,19 +59,19 @@ impl Credits {
     }
 
     pub(crate) fn set_limits(&self, config: &RaftConfig) {
-        self.log.bytes_max.store(config.log_waiting_size_max.length(), Ordering::Relaxed);
-        self.apply.bytes_max.store(config.apply_waiting_size_max.length(), Ordering::Relaxed);
-        self.catch_up.bytes_max.store(config.catch_up_size_max.length(), Ordering::Relaxed);
+        self.log.bytes_max.store(config.log_waiting_size_max.as_usize(), Ordering::Relaxed);
+        self.apply.bytes_max.store(config.apply_waiting_size_max.as_usize(), Ordering::Relaxed);
+        self.catch_up.bytes_max.store(config.catch_up_size_max.as_usize(), Ordering::Relaxed);
     }
 
     /// Whether a Ready with entries may be taken from raft. That Ready may overshoot the limits.
-    pub fn suffice(&self) -> bool {
-        self.log.has_room() && self.apply.has_room()
+    pub fn has_capacity(&self) -> bool {
+        self.log.has_capacity() && self.apply.has_capacity()
     }
 
     /// Whether more may be read from the log for followers. That read may overshoot the limit.
     pub fn may_catch_up(&self) -> bool {
-        self.catch_up.has_room()
+        self.catch_up.has_capacity()
     }
 
     /// Charges for a log task.
@@ -90,10 +90,10 @@ impl Credits {
     }
 
     /// Returns, for the log writer and for the apply workers, whether they have work and how many tasks they completed.
-    pub(crate) fn pace(&self) -> [(bool, u64); 2] {
+    pub(crate) fn progress(&self) -> [(bool, u64); 2] {
         [&self.log, &self.apply].map(|account| {
             let has_work = account.bytes.load(Ordering::Relaxed) > 0;
-            (has_work, account.returns.load(Ordering::Relaxed))
+            (has_work, account.released.load(Ordering::Relaxed))
         })
     }
 }
@@ -107,14 +107,14 @@ impl Credit {
         let of_entry = |entry: &raft::eraftpb::Entry| ENTRY_BYTES + entry.data.len();
         let bytes = TASK_BYTES + entries.iter().map(of_entry).sum::<usize>();
         account.bytes.fetch_add(bytes, Ordering::Relaxed);
-        Credit { bytes, taken_from: Some(account.clone()) }
+        Credit { bytes, account: Some(account.clone()) }
     }
 }
 
 impl Drop for Credit {
     fn drop(&mut self) {
-        if let Some(account) = &self.taken_from {
-            account.returns.fetch_add(1, Ordering::Relaxed);
+        if let Some(account) = &self.account {
+            account.released.fetch_add(1, Ordering::Relaxed);
             account.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
         }
     }
@@ -138,13 +138,13 @@ mod tests {
         let entry = Entry { data: vec![0; 700].into(), ..Entry::default() };
         let (small, large) =
             (credits.for_log(&[Entry::default()]), credits.for_apply(std::slice::from_ref(&entry)));
-        assert!(!credits.suffice(), "an entry of 700 bytes and what it costs to handle it");
+        assert!(!credits.has_capacity(), "an entry of 700 bytes and what it costs to handle it");
         drop(large);
-        assert!(credits.suffice());
+        assert!(credits.has_capacity());
         let large = credits.for_log(&[entry]);
         drop(small);
-        assert!(!credits.suffice());
+        assert!(!credits.has_capacity());
         drop(large);
-        assert!(credits.suffice());
+        assert!(credits.has_capacity());
     }
 }

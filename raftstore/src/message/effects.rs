@@ -11,10 +11,10 @@ use skerry_proto::region::compare_ends;
 use skerry_proto::types::{PeerId, RegionId};
 
 use crate::message::{
-    Applied, ApplyMessage, BackgroundTask, LogTask, Persisted, SnapshotOrder, StoreMessage,
+    ApplyMessage, ApplyResult, BackgroundTask, LogTask, Persisted, SnapshotBuildTask, StoreMessage,
     WorkerMessage,
 };
-use crate::region::size::{Estimate, RegionSize};
+use crate::region::size::{RegionSize, SizeEstimate};
 
 /// The effects of one round, in the order they arose.
 #[derive(Debug, Default)]
@@ -32,15 +32,15 @@ pub struct Effects {
     /// From the log writer to raft workers.
     pub persisted: Vec<Persisted>,
     /// From apply workers to raft workers.
-    pub applied: Vec<Applied>,
+    pub applied: Vec<ApplyResult>,
     /// To the background.
     pub background: Vec<BackgroundTask>,
     /// To the snapshot builder.
-    pub builds: Vec<SnapshotOrder>,
+    pub snapshot_builds: Vec<SnapshotBuildTask>,
     /// To the scheduler.
     pub reports: Vec<RegionReport>,
     /// To the scheduler: requests for the ids that splits need.
-    pub split_asks: Vec<SplitAsk>,
+    pub split_requests: Vec<AskSplit>,
     /// To the scheduler: membership checks for replicas that hear from no peer.
     pub orphaned: Vec<OrphanedPeer>,
 }
@@ -56,7 +56,7 @@ pub struct OrphanedPeer {
 impl OrphanedPeer {
     /// Returns a tombstone message if the scheduler's `region` does not list the replica. The replica acts on it only
     /// if that region is newer than its own.
-    pub fn verdict(&self, region: &metapb::Region) -> Option<RaftMessage> {
+    pub fn tombstone_if_removed(&self, region: &metapb::Region) -> Option<RaftMessage> {
         let is_member = region.peer_by_id(self.peer.peer_id()).is_some();
         (region.region_id() == self.region_id && !is_member)
             .then(|| RaftMessage { region_epoch: region.region_epoch, ..self.tombstone() })
@@ -64,7 +64,7 @@ impl OrphanedPeer {
 
     /// Returns a tombstone message if newer regions have all keys of `own`, the region as the replica knows it. `known`
     /// are the scheduler's regions from its start key on.
-    pub fn verdict_by_range(
+    pub fn tombstone_if_superseded(
         &self,
         own: &metapb::Region,
         known: &[metapb::Region],
@@ -97,7 +97,7 @@ impl OrphanedPeer {
 
 /// A request to the scheduler for the ids to split a region at `keys`.
 #[derive(Clone, Debug, PartialEq)]
-pub struct SplitAsk {
+pub struct AskSplit {
     pub region: Arc<metapb::Region>,
     /// The region's leader.
     pub peer: metapb::Peer,
@@ -117,7 +117,7 @@ pub struct RegionReport {
     pub down: Vec<(PeerId, u64)>,
     /// The region's approximate size.
     /// `None` if the leader does not know it yet.
-    pub size: Option<Estimate>,
+    pub size: Option<SizeEstimate>,
     /// Data written since the last report.
     pub written: RegionSize,
     /// Data read at the leader since the last report.
@@ -138,7 +138,8 @@ mod tests {
         let region =
             metapb::Region { id: 1, region_epoch, peers: vec![peer(2)], ..Default::default() };
         let verdict = |region_id, id| {
-            OrphanedPeer { region_id: RegionId::new(region_id), peer: peer(id) }.verdict(&region)
+            OrphanedPeer { region_id: RegionId::new(region_id), peer: peer(id) }
+                .tombstone_if_removed(&region)
         };
         assert_eq!(verdict(1, 2), None, "it is a member");
         assert_eq!(verdict(9, 3), None, "of another region");
@@ -158,7 +159,7 @@ mod tests {
         };
         let orphan = OrphanedPeer { region_id: RegionId::new(1), peer: metapb::Peer::default() };
         let is_gone =
-            |known: &[_]| orphan.verdict_by_range(&region(1, "c", "m", 5), known).is_some();
+            |known: &[_]| orphan.tombstone_if_superseded(&region(1, "c", "m", 5), known).is_some();
         assert!(is_gone(&[region(2, "", "", 6)]));
         assert!(is_gone(&[region(2, "a", "f", 7), region(3, "f", "m", 7)]));
         assert!(!is_gone(&[region(2, "a", "f", 7)]), "its other part may not have reported yet");

@@ -30,13 +30,13 @@ use self::reply::{Refusal, Reply};
 use crate::config::RaftConfig;
 use crate::engine::log::LogOperation;
 use crate::engine::{KeyRange, View, WriteBatch};
-use crate::region::size::{Estimate, FlowTally, RegionSize};
+use crate::region::size::{FlowCounter, RegionSize, SizeEstimate};
 use crate::snapshot::{self, SnapshotId};
 
 pub(crate) mod context;
 pub(crate) mod credits;
 pub mod effects;
-pub mod outside;
+pub mod external;
 pub mod reply;
 
 /// Identifies one replica object within one run of a store.
@@ -53,24 +53,24 @@ pub enum WorkerMessage {
     /// Makes the worker's leaders report to the scheduler now.
     Report {
         /// Include sleeping leaders: the scheduler may be new and know no regions.
-        sleepers: bool,
+        include_hibernating: bool,
     },
     /// From a replica on another store.
     Raft(Box<RaftMessage>),
     /// A heartbeat from another store.
-    Alive {
+    StoreLiveness {
         store_id: StoreId,
         /// The state that the store reports about itself.
         liveness: ExtraMessage,
     },
     /// Wakes a replica whose range blocks another, so that it checks its membership.
-    Rouse { region_id: RegionId },
+    Wake { region_id: RegionId },
     /// From a client or the scheduler.
     Command(Box<Command>),
     /// Results from the log writer.
     Persisted(Vec<Persisted>),
     /// Results from an apply worker.
-    Applied(Vec<Applied>),
+    Applied(Vec<ApplyResult>),
     /// Creates a replica.
     Create(Box<NewPeer>),
     /// The result of a snapshot build.
@@ -86,10 +86,10 @@ pub enum WorkerMessage {
         region_id: RegionId,
         to_peer: PeerId,
         /// Whether it arrived whole.
-        arrived: bool,
+        delivered: bool,
     },
     /// Requests log compaction, because the region's old entries pin log files.
-    CutLog { region_id: RegionId },
+    ForceCompactLog { region_id: RegionId },
     /// A message could not be sent.
     Unreachable { region_id: RegionId, to_peer: PeerId },
     /// The result of a split check.
@@ -99,7 +99,7 @@ pub enum WorkerMessage {
         epoch: metapb::RegionEpoch,
         /// In order, without the data prefix. Empty if no split is needed.
         keys: Vec<bytes::Bytes>,
-        size: Estimate,
+        size: SizeEstimate,
     },
     /// The result of a measurement.
     Measured { region: Arc<metapb::Region>, size: RegionSize },
@@ -122,7 +122,7 @@ pub enum CommandKind {
     Write {
         batch: WriteBatch,
         /// Called once the batch is applied on this store.
-        reply: Reply<Written>,
+        reply: Reply<WriteReceipt>,
     },
     /// Takes a view of the region.
     Read { consistency: Consistency, reply: Reply<RegionView> },
@@ -130,7 +130,7 @@ pub enum CommandKind {
     Admin {
         request: admin_request::Command,
         /// Called once the command is applied on this store or, for a leader transfer, once it has started.
-        reply: Reply<AdminDone>,
+        reply: Reply<AdminResult>,
     },
 }
 
@@ -141,13 +141,13 @@ pub enum Consistency {
     /// Any replica, after it gets a read index from the leader.
     Replica,
     /// Like `Replica`, for a transaction that reads at this timestamp. The leader first ensures that the read cannot
-    /// miss a commit at or below it ([`outside::ReadGuard`]).
+    /// miss a commit at or below it ([`external::ReadGuard`]).
     ReplicaAt(u64),
 }
 
 /// The log position of an applied write, and when it passed each step, by the store's monotonic clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Written {
+pub struct WriteReceipt {
     pub index: u64,
     pub term: Term,
     pub proposed_at: Duration,
@@ -156,7 +156,7 @@ pub struct Written {
 
 /// The region or regions that result from an admin command.
 #[derive(Clone, Debug, PartialEq)]
-pub struct AdminDone {
+pub struct AdminResult {
     /// In order of their keys.
     pub regions: Vec<Arc<metapb::Region>>,
 }
@@ -171,7 +171,7 @@ pub struct RegionView {
     /// The term in which it was taken.
     pub term: Term,
     /// The reader adds its traffic here.
-    pub reads: Arc<FlowTally>,
+    pub reads: Arc<FlowCounter>,
 }
 
 impl std::fmt::Debug for RegionView {
@@ -186,7 +186,7 @@ pub struct NewPeer {
     /// The region; without peers if only its id is known.
     pub region: Arc<metapb::Region>,
     pub peer: metapb::Peer,
-    pub origin: Origin,
+    pub origin: PeerOrigin,
     /// The merge step that is stored with the region.
     pub merge: Option<mergepb::Step>,
     /// Messages that arrived before the replica existed.
@@ -195,7 +195,7 @@ pub struct NewPeer {
 
 /// Where a new replica comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Origin {
+pub enum PeerOrigin {
     /// Loaded at startup.
     Disk,
     /// Created by a message from a leader or candidate.
@@ -205,16 +205,16 @@ pub enum Origin {
         /// The parent's replica here led the region when it applied the split.
         campaign: bool,
         /// Its share of the parent's size.
-        size: Estimate,
+        size: SizeEstimate,
     },
 }
 
-impl Origin {
+impl PeerOrigin {
     /// The initial estimate of the region's size.
-    pub fn estimate(self) -> Estimate {
+    pub fn size_estimate(self) -> SizeEstimate {
         match self {
-            Origin::Split { size, .. } => size,
-            Origin::Disk | Origin::Message => Estimate::default(),
+            PeerOrigin::Split { size, .. } => size,
+            PeerOrigin::Disk | PeerOrigin::Message => SizeEstimate::default(),
         }
     }
 }
@@ -260,7 +260,7 @@ pub struct Persisted {
 #[derive(Debug)]
 pub enum ApplyMessage {
     /// Starts applying for a replica from this state. Replaces any earlier registration of the region.
-    Register(Box<Registration>),
+    Register(Box<ApplyRegistration>),
     Apply(Box<ApplyTask>),
     /// Takes a view for a snapshot, after all earlier tasks are applied.
     Snapshot {
@@ -269,7 +269,7 @@ pub enum ApplyMessage {
     },
     /// Syncs `data` to the data engine, then passes `task` to the log writer. If the log writer did both, a slow data
     /// engine would hold up the logs of all regions.
-    Prepare {
+    SyncDataThenLog {
         data: WriteBatch,
         task: LogTask,
     },
@@ -282,7 +282,7 @@ pub enum ApplyMessage {
 
 /// The state from which an apply worker starts for a replica.
 #[derive(Clone, Debug)]
-pub struct Registration {
+pub struct ApplyRegistration {
     pub serial: PeerSerial,
     pub peer: metapb::Peer,
     /// The region as of the applied index.
@@ -328,9 +328,9 @@ pub struct Proposal {
 #[derive(Debug)]
 pub enum Waiters {
     /// Several writes share an entry.
-    Write(Vec<Reply<Written>>),
+    Write(Vec<Reply<WriteReceipt>>),
     /// One admin command; `None` if the store proposed it itself.
-    Admin(Option<Reply<AdminDone>>),
+    Admin(Option<Reply<AdminResult>>),
 }
 
 impl Waiters {
@@ -357,7 +357,7 @@ impl Waiters {
 
 /// An apply worker's result for one replica.
 #[derive(Debug)]
-pub struct Applied {
+pub struct ApplyResult {
     pub region_id: RegionId,
     pub serial: PeerSerial,
     pub state: RaftApplyState,
@@ -366,7 +366,7 @@ pub struct Applied {
     /// When the newest applied proposal of this replica was made.
     pub proposed_at: Option<Duration>,
     /// Changes of the region, in order.
-    pub changes: Vec<Change>,
+    pub changes: Vec<RegionChange>,
     pub written: RegionSize,
     /// Whether anything but locks was deleted, so that the region may have shrunk.
     pub has_deletes: bool,
@@ -374,15 +374,15 @@ pub struct Applied {
     pub removed: bool,
 }
 
-impl Applied {
+impl ApplyResult {
     /// Whether the result does more than advance the applied index.
-    pub fn is_news(&self) -> bool {
+    pub fn is_significant(&self) -> bool {
         self.removed || !self.changes.is_empty()
     }
 
     /// An empty result, for a replica that has applied nothing.
-    pub fn nothing(region_id: RegionId, serial: PeerSerial) -> Applied {
-        Applied {
+    pub fn empty(region_id: RegionId, serial: PeerSerial) -> ApplyResult {
+        ApplyResult {
             region_id,
             serial,
             state: RaftApplyState::default(),
@@ -398,9 +398,9 @@ impl Applied {
 
 /// An applied region change that the replica must adopt.
 #[derive(Clone, Debug)]
-pub enum Change {
+pub enum RegionChange {
     /// A membership change.
-    Peers {
+    Membership {
         /// The region after the change.
         region: Arc<metapb::Region>,
         /// The change to pass to raft.
@@ -412,7 +412,7 @@ pub enum Change {
         /// The new regions.
         children: Vec<Arc<metapb::Region>>,
         /// Children that must not be started here, because this store has already had a replica of them.
-        gone: Vec<RegionId>,
+        skipped_children: Vec<RegionId>,
     },
     /// A step of a merge.
     Merge {
@@ -431,7 +431,7 @@ pub enum Change {
 #[derive(Debug)]
 pub enum StoreMessage {
     /// A message for a region that has no replica here.
-    Unknown(Box<RaftMessage>),
+    UnknownRegion(Box<RaftMessage>),
     /// Delivers or drops the messages that were parked for a region.
     Unpark(RegionId),
 }
@@ -464,7 +464,7 @@ pub enum BackgroundTask {
         /// Split in the middle, however small the region is.
         halve: bool,
         /// The current size estimate.
-        size: Estimate,
+        size: SizeEstimate,
     },
     /// Use these settings from now on.
     Reconfigure(Arc<RaftConfig>),
@@ -480,7 +480,7 @@ pub enum BackgroundTask {
 }
 
 /// A snapshot to be built.
-pub struct SnapshotOrder {
+pub struct SnapshotBuildTask {
     pub serial: PeerSerial,
     /// The applied index and term when the view was taken.
     pub id: SnapshotId,
@@ -490,10 +490,10 @@ pub struct SnapshotOrder {
     pub newest_commit: Option<u64>,
     pub view: Arc<dyn View>,
     /// Set once the build has begun.
-    pub progress: Option<(snapshot::Build, snapshot::Registration)>,
+    pub progress: Option<(snapshot::SnapshotBuild, snapshot::ActivityGuard)>,
 }
 
-impl std::fmt::Debug for SnapshotOrder {
+impl std::fmt::Debug for SnapshotBuildTask {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(formatter, "snapshot {:?} of {}", self.id, self.region)
     }

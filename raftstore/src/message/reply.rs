@@ -45,11 +45,11 @@ pub enum Refusal {
         region: Arc<metapb::Region>,
     },
     /// Look up the replica's new id.
-    #[error("the request is for peer {}, the peer on this store is {}", .asked.get(), .present.get())]
-    PeerMismatch { asked: PeerId, present: PeerId },
+    #[error("the request is for peer {}, the peer on this store is {}", .requested.get(), .actual.get())]
+    PeerMismatch { requested: PeerId, actual: PeerId },
     /// Look up the store's address.
-    #[error("the request is for store {}, this is store {}", .asked.get(), .present.get())]
-    StoreMismatch { asked: StoreId, present: StoreId },
+    #[error("the request is for store {}, this is store {}", .requested.get(), .actual.get())]
+    StoreMismatch { requested: StoreId, actual: StoreId },
     /// Retry: leadership has changed since the request was computed or proposed.
     #[error("the term of the request has passed")]
     StaleCommand,
@@ -71,22 +71,22 @@ pub enum Refusal {
 
 /// Makes replies and counts those that were dropped.
 #[derive(Debug, Default)]
-pub struct Replies {
+pub struct ReplyTracker {
     dropped: AtomicU64,
     disarmed: AtomicBool,
 }
 
-impl Replies {
-    pub fn new() -> Arc<Replies> {
-        Arc::new(Replies::default())
+impl ReplyTracker {
+    pub fn new() -> Arc<ReplyTracker> {
+        Arc::new(ReplyTracker::default())
     }
 
-    /// Creates a reply that calls `answer` with the outcome.
+    /// Creates a reply that calls `respond` with the outcome.
     pub fn reply<T>(
         self: &Arc<Self>,
         answer: impl FnOnce(Outcome<T>) + Send + 'static,
     ) -> Reply<T> {
-        Reply { answer: Some(Box::new(answer)), replies: self.clone() }
+        Reply { respond: Some(Box::new(answer)), tracker: self.clone() }
     }
 
     /// How many were dropped without an answer.
@@ -103,37 +103,37 @@ impl Replies {
 /// A one-shot callback for the outcome of a request.
 pub struct Reply<T> {
     /// `None` once called.
-    answer: Option<Box<dyn FnOnce(Outcome<T>) + Send>>,
-    replies: Arc<Replies>,
+    respond: Option<Box<dyn FnOnce(Outcome<T>) + Send>>,
+    tracker: Arc<ReplyTracker>,
 }
 
 impl<T> Reply<T> {
-    pub fn answer(mut self, outcome: Outcome<T>) {
-        let answer = self.answer.take().expect("an answer consumes the reply");
+    pub fn respond(mut self, outcome: Outcome<T>) {
+        let answer = self.respond.take().expect("an answer consumes the reply");
         answer(outcome);
     }
 
     /// It happened.
     pub fn done(self, value: T) {
-        self.answer(Outcome::Done(value));
+        self.respond(Outcome::Done(value));
     }
 
     /// It did not happen and never will.
     pub fn refuse(self, refusal: Refusal) {
-        self.answer(Outcome::Refused(refusal));
+        self.respond(Outcome::Refused(refusal));
     }
 
     /// It may or may not have happened.
     pub fn unknown(self, reason: &'static str) {
-        self.answer(Outcome::Unknown(reason));
+        self.respond(Outcome::Unknown(reason));
     }
 }
 
 impl<T> Drop for Reply<T> {
     fn drop(&mut self) {
-        let Some(answer) = self.answer.take() else { return };
-        if !self.replies.disarmed.load(Ordering::Relaxed) {
-            self.replies.dropped.fetch_add(1, Ordering::Relaxed);
+        let Some(answer) = self.respond.take() else { return };
+        if !self.tracker.disarmed.load(Ordering::Relaxed) {
+            self.tracker.dropped.fetch_add(1, Ordering::Relaxed);
             answer(Outcome::Unknown("the request was dropped without an answer"));
         }
     }
@@ -151,14 +151,14 @@ mod tests {
 
     use super::*;
 
-    fn pair(replies: &Arc<Replies>) -> (Reply<u32>, Receiver<Outcome<u32>>) {
+    fn pair(replies: &Arc<ReplyTracker>) -> (Reply<u32>, Receiver<Outcome<u32>>) {
         let (sender, receiver) = sync_channel(2);
         (replies.reply(move |outcome| sender.send(outcome).expect("the receiver lives")), receiver)
     }
 
     #[test]
     fn a_reply_calls_back_once() {
-        let replies = Replies::new();
+        let replies = ReplyTracker::new();
         let (reply, answers) = pair(&replies);
         reply.done(7);
         assert!(matches!(answers.recv(), Ok(Outcome::Done(7))));
@@ -168,7 +168,7 @@ mod tests {
 
     #[test]
     fn a_dropped_reply_says_unknown_and_is_counted() {
-        let replies = Replies::new();
+        let replies = ReplyTracker::new();
         let (reply, answers) = pair(&replies);
         drop(reply);
         assert!(matches!(answers.recv(), Ok(Outcome::Unknown(_))));
@@ -177,7 +177,7 @@ mod tests {
 
     #[test]
     fn after_a_simulated_crash_no_callback_runs() {
-        let replies = Replies::new();
+        let replies = ReplyTracker::new();
         let (reply, answers) = pair(&replies);
         replies.disarm();
         drop(reply);

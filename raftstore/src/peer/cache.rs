@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 
 use raft::eraftpb::Entry;
 
-use crate::shared::environment::Counters;
+use crate::shared::store_context::StoreCounters;
 
 /// The memory an entry uses in addition to its data.
 const OVERHEAD_BYTES: usize = 64;
@@ -20,11 +20,11 @@ const OVERHEAD_BYTES: usize = 64;
 pub(super) struct EntryCache {
     entries: VecDeque<Entry>,
     bytes: usize,
-    counters: Arc<Counters>,
+    counters: Arc<StoreCounters>,
 }
 
 impl EntryCache {
-    pub(super) fn new(counters: &Arc<Counters>) -> EntryCache {
+    pub(super) fn new(counters: &Arc<StoreCounters>) -> EntryCache {
         EntryCache { entries: VecDeque::new(), bytes: 0, counters: counters.clone() }
     }
 
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn what_all_caches_hold_is_counted_until_they_are_gone() {
-        let counters = Arc::<Counters>::default();
+        let counters = Arc::<StoreCounters>::default();
         let held = || counters.cached_bytes.load(Ordering::Relaxed) as usize;
         let (mut one, mut other) = (EntryCache::new(&counters), EntryCache::new(&counters));
         one.append(&entries(6..10, 1));

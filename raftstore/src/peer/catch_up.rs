@@ -38,10 +38,10 @@ impl Peer {
         });
         if raft.msgs.is_empty() {
             // Any remaining reads were for messages that raft never created.
-            self.raft_group.mut_store().catch_up.forget_read();
+            self.raft_group.mut_store().catch_up.release_unsent();
         }
         if self.awaits_catch_up_credit() && self.environment.credits.may_catch_up() {
-            for context in self.raft_group.mut_store().catch_up.take_wanted() {
+            for context in self.raft_group.mut_store().catch_up.take_deferred() {
                 self.raft_group.on_entries_fetched(context);
             }
         }
@@ -49,16 +49,16 @@ impl Peer {
 
     /// Whether reads for lagging followers are waiting for credit.
     pub fn awaits_catch_up_credit(&self) -> bool {
-        self.raft_group.store().catch_up.has_wanted()
+        self.raft_group.store().catch_up.has_deferred()
     }
 
     /// Tracks an outgoing append if its entries were read from disk.
-    pub(super) fn note_catch_up(&mut self, message: &Message) {
+    pub(super) fn track_catch_up_batch(&mut self, message: &Message) {
         let (Some(first), Some(last)) = (message.entries.first(), message.entries.last()) else {
             return;
         };
         let (to, last) = (message.to, last.index);
-        if let Some(credit) = self.raft_group.mut_store().catch_up.take_read(first.index..=last) {
+        if let Some(credit) = self.raft_group.mut_store().catch_up.take_credit(first.index..=last) {
             self.catch_up.push(CatchUpBatch { to, last, sent_at: self.ticks, _credit: credit });
         }
     }
@@ -67,7 +67,7 @@ impl Peer {
     pub(super) fn stop_catch_up(&mut self) {
         self.catch_up.clear();
         let storage = self.raft_group.mut_store();
-        storage.catch_up.forget_read();
-        drop(storage.catch_up.take_wanted());
+        storage.catch_up.release_unsent();
+        drop(storage.catch_up.take_deferred());
     }
 }

@@ -26,7 +26,7 @@ use crate::engine::{ColumnFamily, WriteBatch, keys};
 use crate::message::effects::{Effects, OrphanedPeer};
 use crate::message::{ApplyMessage, BackgroundTask, LogTask};
 use crate::planted::planted;
-use crate::region::state::{gone, put_new_region, put_region_state, tombstone};
+use crate::region::state::{put_new_region, put_region_state, region_gone_state, tombstone_state};
 
 /// How many times a replica asks its peers about its membership before it asks the scheduler.
 const PEER_CHECKS_MAX: u64 = 3;
@@ -38,14 +38,14 @@ const DESTROY_TASK: u64 = u64::MAX;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Lifecycle {
     Alive,
-    Ending { applier_stopped: bool },
+    Stopping { applier_stopped: bool },
     Destroying,
     Destroyed,
 }
 
 /// What a replica leaves behind, apart from its tombstone.
 #[derive(Debug, Default)]
-pub(super) struct Legacy {
+pub(super) struct DestroyPlan {
     /// Whether the whole region no longer exists, so that its other replicas must end too.
     pub(super) is_region_gone: bool,
     /// New regions that keep parts of its data ([`super::replace`]).
@@ -56,16 +56,16 @@ pub(super) struct Legacy {
 
 impl Peer {
     /// Step 1. Starts destroying the replica.
-    pub(super) fn end(&mut self, reason: &'static str, effects: &mut Effects) {
-        if self.life != Lifecycle::Alive {
+    pub(super) fn start_destroy(&mut self, reason: &'static str, effects: &mut Effects) {
+        if self.lifecycle != Lifecycle::Alive {
             return;
         }
         info!(self.environment.logger, "destroying replica"; "region" => self.region().id, "peer" => self.peer.id,
             "reason" => reason);
         self.drop_delegate();
-        self.environment.behind.forget(self.region_id());
-        self.end_writes();
-        self.end_reads();
+        self.environment.lag_tracker.remove(self.region_id());
+        self.refuse_pending_writes();
+        self.refuse_pending_reads();
         for proposal in std::mem::take(&mut self.proposals) {
             proposal.waiters.unknown("the replica was removed before the command was decided");
         }
@@ -74,30 +74,30 @@ impl Peer {
             let (region_id, serial) = (self.region_id(), self.serial);
             effects.apply.push(ApplyMessage::Remove { region_id, serial });
         }
-        self.life = Lifecycle::Ending { applier_stopped };
+        self.lifecycle = Lifecycle::Stopping { applier_stopped };
         self.continue_destroy(effects);
     }
 
     /// Refuses all pending requests, because another replica of the region takes this uninitialised one's place.
-    pub fn replaced(&mut self) {
+    pub fn on_replaced(&mut self) {
         assert!(!self.is_initialised(), "{} is replaced", self.region());
-        self.end_writes();
-        self.end_reads();
-        self.life = Lifecycle::Destroyed;
+        self.refuse_pending_writes();
+        self.refuse_pending_reads();
+        self.lifecycle = Lifecycle::Destroyed;
     }
 
     /// Replies to all pending requests, because the store is stopping.
     pub fn stop(&mut self) {
         self.set_published_role(None);
-        self.end_writes();
-        self.end_reads();
+        self.refuse_pending_writes();
+        self.refuse_pending_reads();
         for proposal in std::mem::take(&mut self.proposals) {
             proposal.waiters.unknown("the store stopped before the command was decided");
         }
     }
 
-    fn end_writes(&mut self) {
-        self.writes_lost_leadership();
+    fn refuse_pending_writes(&mut self) {
+        self.refuse_unproposed_writes();
     }
 
     /// Handles another replica's claim that this one was removed.
@@ -108,12 +108,12 @@ impl Peer {
         if epoch.conf_ver <= known {
             return;
         }
-        self.end("another replica says that it was removed", effects);
+        self.start_destroy("another replica says that it was removed", effects);
     }
 
     /// Called once the apply worker will no longer touch the region.
-    pub(super) fn applier_stopped(&mut self, effects: &mut Effects) {
-        if let Lifecycle::Ending { applier_stopped } = &mut self.life {
+    pub(super) fn on_applier_stopped(&mut self, effects: &mut Effects) {
+        if let Lifecycle::Stopping { applier_stopped } = &mut self.lifecycle {
             *applier_stopped = true;
         }
         self.continue_destroy(effects);
@@ -121,52 +121,55 @@ impl Peer {
 
     /// Runs step 2 if nothing is in flight any more.
     pub(super) fn continue_destroy(&mut self, effects: &mut Effects) {
-        let Lifecycle::Ending { applier_stopped: true } = self.life else { return };
+        let Lifecycle::Stopping { applier_stopped: true } = self.lifecycle else { return };
         if !self.unpersisted.is_empty() || self.installing.is_some() {
             return;
         }
-        self.life = Lifecycle::Destroying;
+        self.lifecycle = Lifecycle::Destroying;
         let region_id = self.region_id();
-        let state = match self.legacy.is_region_gone {
-            true => gone(self.region()),
-            false => tombstone(self.region(), self.peer),
+        let state = match self.destroy_plan.is_region_gone {
+            true => region_gone_state(self.region()),
+            false => tombstone_state(self.region(), self.peer),
         };
         let (raft, id) = (ColumnFamily::Raft, region_id.get());
-        let mut batch = std::mem::take(&mut self.legacy.writes);
-        self.legacy.successors.iter().for_each(|region| put_new_region(&mut batch, region, None));
+        let mut batch = std::mem::take(&mut self.destroy_plan.writes);
+        self.destroy_plan
+            .successors
+            .iter()
+            .for_each(|region| put_new_region(&mut batch, region, None));
         put_region_state(&mut batch, &state);
         planted!(TombstoneForgotten, batch = super::planted::delete_state(id));
         batch.delete(raft, keys::apply_state(id));
         batch.delete(raft, keys::snapshot_raft_state(id));
         let task =
             LogTask::new(region_id, self.serial, DESTROY_TASK, vec![LogOperation::Clean(id)]);
-        effects.apply.push(ApplyMessage::Prepare { data: batch, task });
+        effects.apply.push(ApplyMessage::SyncDataThenLog { data: batch, task });
     }
 
     /// Called when a split has created the region on disk while this replica was being destroyed. Repeats step 2 so
     /// that the tombstone is written last; step 3 then releases the split's range and deletes its data.
-    pub fn overtaken_by_split(&mut self, effects: &mut Effects) {
-        assert!(!self.is_initialised() && self.is_ending(), "{} is here", self.region());
-        if matches!(self.life, Lifecycle::Destroying | Lifecycle::Destroyed) {
-            self.life = Lifecycle::Ending { applier_stopped: true };
+    pub fn on_split_during_destroy(&mut self, effects: &mut Effects) {
+        assert!(!self.is_initialised() && self.is_destroying(), "{} is here", self.region());
+        if matches!(self.lifecycle, Lifecycle::Destroying | Lifecycle::Destroyed) {
+            self.lifecycle = Lifecycle::Stopping { applier_stopped: true };
         }
         self.continue_destroy(effects);
     }
 
     pub(super) fn is_destroy_task(&self, number: u64) -> bool {
-        number == DESTROY_TASK && self.life == Lifecycle::Destroying
+        number == DESTROY_TASK && self.lifecycle == Lifecycle::Destroying
     }
 
     /// Step 3.
     pub(super) fn finish_destroy(&mut self, effects: &mut Effects) {
-        self.life = Lifecycle::Destroyed;
+        self.lifecycle = Lifecycle::Destroyed;
         let mut meta = self.environment.meta.lock().expect("no holder panics");
         let held = meta.region(self.region_id()).cloned();
         meta.remove(self.region_id(), self.peer.peer_id());
         // Under the same lock, so that no clean-up takes their data for a leftover.
-        for region in std::mem::take(&mut self.legacy.successors) {
+        for region in std::mem::take(&mut self.destroy_plan.successors) {
             meta.set_region(region.clone(), region.peers[0].peer_id());
-            effects.workers.push(super::replace::start(region));
+            effects.workers.push(super::replace::create_peer_message(region));
         }
         drop(meta);
         if let Some(region) = held {
@@ -175,39 +178,39 @@ impl Peer {
     }
 
     pub fn is_destroyed(&self) -> bool {
-        self.life == Lifecycle::Destroyed
+        self.lifecycle == Lifecycle::Destroyed
     }
 
     /// Whether destruction has started.
-    pub fn is_ending(&self) -> bool {
-        self.life != Lifecycle::Alive
+    pub fn is_destroying(&self) -> bool {
+        self.lifecycle != Lifecycle::Alive
     }
 
     /// Whether a leader was heard from recently. `leader_id` is not enough: a learner keeps its last leader's forever.
     pub(super) fn has_recent_leader(&self) -> bool {
         let leader = PeerId::new(self.raft_group.raft.leader_id);
-        self.is_leader() || self.has_heard_lately(leader)
+        self.is_leader() || self.is_recently_active(leader)
     }
 
     /// Asks whether this replica is still a member, if it has had no leader for long.
-    pub(super) fn tick_stale(&mut self, effects: &mut Effects) {
-        self.orphaned_ticks = match self.has_recent_leader() {
+    pub(super) fn tick_stale_peer_check(&mut self, effects: &mut Effects) {
+        self.leaderless_ticks = match self.has_recent_leader() {
             true => 0,
-            false => self.orphaned_ticks + 1,
+            false => self.leaderless_ticks + 1,
         };
         let patience = self.environment.config.stale_peer_ticks;
-        if self.orphaned_ticks == 0 || !self.orphaned_ticks.is_multiple_of(patience) {
+        if self.leaderless_ticks == 0 || !self.leaderless_ticks.is_multiple_of(patience) {
             return;
         }
         let members = self.region().peers.iter().copied();
         let others: Vec<metapb::Peer> = members
-            .chain(self.addresses.values().copied())
+            .chain(self.peer_cache.values().copied())
             .filter(|peer| peer.store() != self.environment.store_id)
             .collect();
         for other in others {
             self.send_extra(other, ExtraMessageType::MsgCheckStalePeer, None, effects);
         }
-        if self.orphaned_ticks.is_multiple_of(PEER_CHECKS_MAX * patience) {
+        if self.leaderless_ticks.is_multiple_of(PEER_CHECKS_MAX * patience) {
             effects.orphaned.push(OrphanedPeer { region_id: self.region_id(), peer: self.peer });
         }
     }

@@ -45,7 +45,7 @@ const PAUSED: u64 = u64::MAX;
 const EXHAUSTED_BACKLOG_BYTES_MAX: u64 = 512 << 10;
 
 /// Step 5 needs a saving of one part in this many, because sizes are estimates.
-const SAVING_PART: u64 = 8;
+const SAVING_DIVISOR: u64 = 8;
 
 /// A follower that lacks no more bytes than this still counts as caught up.
 const CAUGHT_UP_BYTES_MAX: u64 = 64 << 10;
@@ -97,7 +97,7 @@ struct DroppedAppend {
 
 /// A replica's state for followers on full disks.
 #[derive(Debug, Default)]
-pub(super) struct FullDisks {
+pub(super) struct FullDiskState {
     /// Leader: no entry after this index adds data.
     last_put_index: u64,
     /// Leader: whether a follower is paused. Lets almost all rounds skip this module.
@@ -110,10 +110,10 @@ pub(super) struct FullDisks {
     measured_index: u64,
 }
 
-impl FullDisks {
+impl FullDiskState {
     /// The state of a new leader, whose empty first entry is at `first_index`. Any earlier entry may add data.
-    pub(super) fn of_leader(first_index: u64) -> FullDisks {
-        FullDisks { last_put_index: first_index - 1, ..FullDisks::default() }
+    pub(super) fn for_leader(first_index: u64) -> FullDiskState {
+        FullDiskState { last_put_index: first_index - 1, ..FullDiskState::default() }
     }
 }
 
@@ -139,12 +139,12 @@ impl Peer {
     // ---- Leadership ---------------------------------------------------------------------------------
 
     /// Ranks a replica's disk. One that is merely short of space is as good as any.
-    fn fullness(&self, peer: &metapb::Peer) -> DiskUsage {
-        self.environment.space.usage_of(peer.store()).max(DiskUsage::Short)
+    fn disk_usage_rank(&self, peer: &metapb::Peer) -> DiskUsage {
+        self.environment.disk_space.usage_of(peer.store()).max(DiskUsage::Short)
     }
 
     pub(super) fn has_fuller_disk(&self, peer: &metapb::Peer) -> bool {
-        self.fullness(peer) > self.fullness(&self.peer)
+        self.disk_usage_rank(peer) > self.disk_usage_rank(&self.peer)
     }
 
     /// Returns the voters to which this leader should transfer because they have more space.
@@ -152,24 +152,29 @@ impl Peer {
         if !self.is_leader() {
             return Vec::new();
         }
-        let own = self.fullness(&self.peer);
+        let own = self.disk_usage_rank(&self.peer);
         let is_better = |peer: &&metapb::Peer| {
-            !peer.is_learner() && self.fullness(peer) < own && self.has_heard_lately(peer.peer_id())
+            !peer.is_learner()
+                && self.disk_usage_rank(peer) < own
+                && self.is_recently_active(peer.peer_id())
         };
         self.region().peers.iter().filter(is_better).copied().collect()
     }
 
     /// Step 1.
-    pub fn leave_full_disk(&mut self) {
+    pub fn transfer_leader_off_full_disk(&mut self) {
         planted!(FullLeaderStays, return);
         if self.is_active() && self.raft_group.raft.lead_transferee.is_none() {
-            self.hand_over(&self.voters_with_more_space(), "the disk of this store is full");
+            self.try_transfer_leader(
+                &self.voters_with_more_space(),
+                "the disk of this store is full",
+            );
         }
     }
 
     /// Whether this is a follower that its leader may have paused. It cannot tell, so it leaves all reads to others.
     pub(super) fn may_be_paused(&self) -> bool {
-        self.environment.space.own() >= DiskUsage::Full && !self.is_leader()
+        self.environment.disk_space.local_usage() >= DiskUsage::Full && !self.is_leader()
     }
 
     // ---- Replication --------------------------------------------------------------------------------
@@ -186,7 +191,8 @@ impl Peer {
 
     /// Pauses and resumes followers (steps 2 to 6).
     pub(super) fn update_paused_followers(&mut self) {
-        let is_relevant = self.full_disks.has_paused || self.environment.space.is_any_other_full();
+        let is_relevant =
+            self.full_disks.has_paused || self.environment.disk_space.is_any_other_full();
         if !is_relevant || !self.is_leader() {
             return;
         }
@@ -217,7 +223,7 @@ impl Peer {
         let needs_snapshot =
             |progress: &Progress| !is_paused(progress) && progress.next_idx <= truncated;
         if self.full_disks.has_paused && !followers.any(needs_snapshot) {
-            storage.outgoing.withdraw();
+            storage.outgoing.cancel();
         }
     }
 
@@ -225,13 +231,13 @@ impl Peer {
     fn quorum_with_most_space(&self) -> Vec<u64> {
         let region = self.region();
         let is_candidate = |peer: &&metapb::Peer| {
-            peer.id != self.peer.id && !peer.is_learner() && self.has_heard_lately(peer.peer_id())
+            peer.id != self.peer.id && !peer.is_learner() && self.is_recently_active(peer.peer_id())
         };
         let mut candidates: Vec<_> = region.peers.iter().filter(is_candidate).collect();
         // Cached, because a report may change a key during the sort.
         candidates.sort_by_cached_key(|peer| {
             let progress = self.raft_group.raft.prs().get(peer.id);
-            (self.fullness(peer), Reverse(progress.map(|progress| progress.next_idx)))
+            (self.disk_usage_rank(peer), Reverse(progress.map(|progress| progress.next_idx)))
         });
 
         let mut quorum = vec![self.peer.id];
@@ -251,7 +257,7 @@ impl Peer {
         let needs_snapshot = progress.next_idx <= storage.log.truncated().index;
         let would_grow = needs_snapshot || progress.next_idx <= self.full_disks.last_put_index;
 
-        match self.fullness(follower) {
+        match self.disk_usage_rank(follower) {
             DiskUsage::Enough | DiskUsage::Short => true,
             _ if self.is_backing_off(follower.id) => false,
             DiskUsage::Full => {
@@ -281,8 +287,8 @@ impl Peer {
 
     /// Charges the entries that an append would add to a full disk. Returns `false` if it must be dropped.
     pub(super) fn charge_append(&self, message: &Message) -> bool {
-        let space = &self.environment.space;
-        if space.own() < DiskUsage::Full {
+        let space = &self.environment.disk_space;
+        if space.local_usage() < DiskUsage::Full {
             return true;
         }
 
@@ -309,7 +315,7 @@ impl Peer {
     /// Asks the leader to back off. Otherwise it would repeat the append after every heartbeat.
     pub(super) fn report_dropped_append(&mut self, leader_id: u64, effects: &mut Effects) {
         let Some(leader) = self.find_peer(PeerId::new(leader_id)) else { return };
-        self.send_beside_raft(leader, SpaceReport::AppendDropped.encode(), effects);
+        self.send_extra_message(leader, SpaceReport::AppendDropped.encode(), effects);
     }
 
     fn back_off(&mut self, peer_id: u64) {
@@ -333,7 +339,7 @@ impl Peer {
 
     /// Refuses a write that would wait for a follower that has no space to catch up.
     pub(super) fn check_followers_have_space(&self) -> Result<(), Refusal> {
-        let space = &self.environment.space;
+        let space = &self.environment.disk_space;
         if !space.is_any_other_full() {
             return Ok(());
         }
@@ -344,7 +350,7 @@ impl Peer {
     fn is_stalled(&self, follower: &metapb::Peer) -> bool {
         let raft = &self.raft_group.raft;
         let Some(progress) = raft.prs().get(follower.id) else { return false };
-        if self.fullness(follower) < DiskUsage::Full {
+        if self.disk_usage_rank(follower) < DiskUsage::Full {
             return false;
         }
 
@@ -379,7 +385,8 @@ impl Peer {
 
     /// Responds to that request, or has this replica measured for the next one.
     pub(super) fn send_catch_up_limit(&mut self, leader: metapb::Peer, effects: &mut Effects) {
-        if !self.is_initialised() || self.installing.is_some() || self.measuring.written.is_some() {
+        if !self.is_initialised() || self.installing.is_some() || self.measurement.written.is_some()
+        {
             return;
         }
         if self.full_disks.measured_index != self.applied.applied_index {
@@ -389,9 +396,9 @@ impl Peer {
 
         // A snapshot lies beside the old copy until it is installed.
         let own_bytes = self.size.region_size.bytes;
-        let free_bytes = self.environment.space.snapshot_bytes_max();
-        let bytes_max = (own_bytes - own_bytes / SAVING_PART).min(free_bytes);
-        self.send_beside_raft(leader, SpaceReport::CatchUpLimit(bytes_max).encode(), effects);
+        let free_bytes = self.environment.disk_space.snapshot_bytes_max();
+        let bytes_max = (own_bytes - own_bytes / SAVING_DIVISOR).min(free_bytes);
+        self.send_extra_message(leader, SpaceReport::CatchUpLimit(bytes_max).encode(), effects);
     }
 
     /// Handles the report of a follower whose copy of the region is at `version`.
@@ -402,7 +409,7 @@ impl Peer {
             SpaceReport::CatchUpLimit(bytes_max) => bytes_max,
             SpaceReport::AppendDropped => return self.back_off(peer_id),
         };
-        if !self.size.is_bound || self.size.region_size.bytes >= bytes_max {
+        if !self.size.is_upper_bound || self.size.region_size.bytes >= bytes_max {
             self.full_disks.shrinking.remove(&peer_id);
             return;
         }

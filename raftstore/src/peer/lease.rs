@@ -13,37 +13,37 @@ use std::time::Duration;
 
 use super::Peer;
 use crate::shared::local_reader::ReadDelegate;
-use crate::shared::replica_table::Role;
+use crate::shared::replica_table::ReplicaRole;
 
 #[derive(Debug, Default)]
 pub(super) struct LeaderLease {
-    until: Option<Duration>,
+    expires_at: Option<Duration>,
     /// The term in which `MsgTimeoutNow` was sent.
-    handed_over: Option<u64>,
+    revoked_term: Option<u64>,
 }
 
 impl LeaderLease {
-    pub(super) fn until(&self) -> Option<Duration> {
-        self.until
+    pub(super) fn expires_at(&self) -> Option<Duration> {
+        self.expires_at
     }
 
-    pub(super) fn end(&mut self) {
-        self.until = None;
+    pub(super) fn expire(&mut self) {
+        self.expires_at = None;
     }
 
     /// Gives up the lease for the rest of `term`.
-    fn hand_over(&mut self, term: u64) {
-        self.until = None;
-        self.handed_over = Some(term);
+    fn revoke(&mut self, term: u64) {
+        self.expires_at = None;
+        self.revoked_term = Some(term);
     }
 
-    pub(super) fn is_given_up(&self, term: u64) -> bool {
-        self.handed_over == Some(term)
+    pub(super) fn is_revoked(&self, term: u64) -> bool {
+        self.revoked_term == Some(term)
     }
 
     fn renew(&mut self, term: u64, until: Duration) {
-        if self.handed_over != Some(term) {
-            self.until = self.until.max(Some(until));
+        if self.revoked_term != Some(term) {
+            self.expires_at = self.expires_at.max(Some(until));
         }
     }
 }
@@ -53,8 +53,8 @@ impl Peer {
     /// the commit index, because a split can commit before it is durable here and handed to the apply worker. Splits
     /// from earlier terms are applied before a leader has any lease.
     pub(super) fn is_splitting(&self) -> bool {
-        self.split_proposed > self.applied.applied_index
-            && self.split_proposed <= self.raft_group.raft.raft_log.committed
+        self.proposed_split_index > self.applied.applied_index
+            && self.proposed_split_index <= self.raft_group.raft.raft_log.committed
     }
 
     /// Extends the lease after a majority has acknowledged a message sent at `sent_at`.
@@ -68,21 +68,21 @@ impl Peer {
             return;
         }
         self.lease.renew(self.raft_group.raft.term, sent_at + self.environment.config.lease());
-        if let (Some(delegate), Some(until)) = (&self.delegate, self.lease.until()) {
+        if let (Some(delegate), Some(until)) = (&self.delegate, self.lease.expires_at()) {
             delegate.set_lease(until);
         }
     }
 
     /// Gives up the lease because `MsgTimeoutNow` is being sent.
-    pub(super) fn hand_over_lease(&mut self) {
-        self.lease.hand_over(self.raft_group.raft.term);
+    pub(super) fn revoke_lease(&mut self) {
+        self.lease.revoke(self.raft_group.raft.term);
         if let Some(delegate) = &self.delegate {
             delegate.set_lease(Duration::ZERO);
         }
     }
 
     /// Renews the lease when one of this leader's proposals is applied, which proves that a majority acknowledged it.
-    pub(super) fn note_applied_proposal(&mut self, proposed_at: Option<Duration>) {
+    pub(super) fn on_proposal_applied(&mut self, proposed_at: Option<Duration>) {
         if let Some(proposed_at) = proposed_at {
             self.renew_lease(proposed_at);
         }
@@ -90,7 +90,7 @@ impl Peer {
 
     /// Whether a view that includes index `applied` may be served at once.
     pub(super) fn has_lease(&self, now: Duration, applied: u64) -> bool {
-        self.delegate.as_ref().is_some_and(|delegate| delegate.holds(now, applied))
+        self.delegate.as_ref().is_some_and(|delegate| delegate.can_serve(now, applied))
     }
 
     /// Publishes the leader's current region, term and applied index to reader threads.
@@ -102,12 +102,12 @@ impl Peer {
         let region = self.region().clone();
         let current = self.delegate.as_ref();
         if current.is_none_or(|delegate| delegate.term != term || delegate.region != region) {
-            let delegate = ReadDelegate::new(region, self.peer, term, self.read_tally.clone());
+            let delegate = ReadDelegate::new(region, self.peer, term, self.read_flow.clone());
             let delegate = Arc::new(delegate);
             delegate.raise_read_floor(self.reads.floor());
-            delegate.set_lease(self.lease.until().unwrap_or_default());
+            delegate.set_lease(self.lease.expires_at().unwrap_or_default());
             delegate.set_applied(self.applied.applied_index);
-            self.environment.registry.set(delegate.clone());
+            self.environment.read_delegates.set(delegate.clone());
             self.delegate = Some(delegate);
         }
         let delegate = self.delegate.as_ref().expect("made above");
@@ -117,7 +117,7 @@ impl Peer {
     /// Stops reads on callers' threads, so that they go through the worker again.
     pub(super) fn drop_delegate(&mut self) {
         if self.delegate.take().is_some() {
-            self.environment.registry.remove(self.region_id());
+            self.environment.read_delegates.remove(self.region_id());
             // At once: proposals may be answered as unknown next, which takes their locks out of memory.
             self.set_published_role(None);
         }
@@ -127,14 +127,14 @@ impl Peer {
     pub fn publish_role(&mut self) {
         let is_whole = self.is_active() && self.is_initialised() && self.installing.is_none();
         let term = self.raft_group.raft.term;
-        let leads = self.delegate.as_ref().is_some_and(|delegate| delegate.term == term);
-        let role = Role { epoch: self.region().epoch(), term, leads };
+        let is_leader = self.delegate.as_ref().is_some_and(|delegate| delegate.term == term);
+        let role = ReplicaRole { epoch: self.region().epoch(), term, is_leader };
         self.set_published_role(
             (is_whole && !self.is_frozen() && self.tenant().is_none()).then_some(role),
         );
     }
 
-    pub(super) fn set_published_role(&mut self, role: Option<Role>) {
+    pub(super) fn set_published_role(&mut self, role: Option<ReplicaRole>) {
         if std::mem::replace(&mut self.published_role, role) != role {
             self.environment.replicas.set_role(self.region_id(), role);
         }

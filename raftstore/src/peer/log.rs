@@ -73,7 +73,7 @@ use skerry_proto::types::RegionId;
 
 use super::cache::EntryCache;
 use crate::Result;
-use crate::corruption::fail;
+use crate::corruption::exit_on_error;
 use crate::engine::log::{LogEngine, LogOperation};
 use crate::region::state::{corrupted, local_state};
 
@@ -92,13 +92,13 @@ pub(super) struct ReplicaLog {
     /// Every entry of the log up to this index is on the disk. Never below `truncated.index`.
     durable: u64,
     /// The appends that are being written, oldest first.
-    appending: VecDeque<Appending>,
+    pending_appends: VecDeque<PendingAppend>,
     /// The newest entries, without gaps up to `last_index`.
     cache: EntryCache,
 }
 
 /// An append that is not durable yet.
-struct Appending {
+struct PendingAppend {
     task: u64,
     /// The index up to which the log is durable once this task is done. An overwrite lowers it.
     last: u64,
@@ -129,12 +129,12 @@ impl ReplicaLog {
         let kept = first.index - 1;
         self.durable = self.durable.min(kept);
         let mut overwrites = false;
-        for earlier in self.appending.iter_mut().filter(|earlier| earlier.last > kept) {
+        for earlier in self.pending_appends.iter_mut().filter(|earlier| earlier.last > kept) {
             earlier.last = kept;
             overwrites = true;
         }
 
-        self.appending.push_back(Appending { task, last: last.index, overwrites });
+        self.pending_appends.push_back(PendingAppend { task, last: last.index, overwrites });
         self.cache.append(&entries);
         (self.last_index, self.last_term) = (last.index, last.term);
         self.set_hard_state(state);
@@ -188,9 +188,9 @@ impl ReplicaLog {
 
     /// Records that all tasks up to `task` are written.
     pub(super) fn persisted(&mut self, task: u64) {
-        while let Some(done) = self.appending.front().filter(|oldest| oldest.task <= task) {
+        while let Some(done) = self.pending_appends.front().filter(|oldest| oldest.task <= task) {
             self.durable = self.durable.max(done.last);
-            self.appending.pop_front();
+            self.pending_appends.pop_front();
         }
         assert!(self.durable <= self.last_index, "an overwritten entry is durable (invariant 5)");
     }
@@ -202,7 +202,7 @@ impl ReplicaLog {
     /// 2. Task 7 completes. Raft finds 4@1 in its log, counts it as durable, and may go on to commit and apply it.
     /// 3. Task 8 completes, and the store crashes. The disk has 4@2 in place of that entry.
     pub(super) fn may_notify_raft(&self) -> bool {
-        !self.appending.iter().any(|append| append.overwrites)
+        !self.pending_appends.iter().any(|append| append.overwrites)
     }
 
     /// Drops the entries up to and including `last`, which are applied. Writes nothing: the apply worker has
@@ -228,7 +228,7 @@ impl ReplicaLog {
         state: Option<&HardState>,
     ) -> Vec<LogOperation> {
         assert!(last.index >= self.hard_state.commit, "a commit is undone (invariant 3)");
-        assert!(self.appending.is_empty(), "a write would outlive its entries (invariant 5)");
+        assert!(self.pending_appends.is_empty(), "a write would outlive its entries (invariant 5)");
         self.truncated = last;
         (self.last_index, self.last_term, self.durable) = (last.index, last.term, last.index);
         self.cache.clear();
@@ -257,7 +257,7 @@ impl ReplicaLog {
         let mut entries = Vec::new();
         if low < cached {
             let read = self.engine.entries(self.region_id.get(), low, high.min(cached), bytes_max);
-            entries = read.unwrap_or_else(|error| fail(&error));
+            entries = read.unwrap_or_else(|error| exit_on_error(&error));
             if (entries.len() as u64) < high.min(cached) - low {
                 // They have filled `bytes_max`.
                 return entries;
@@ -282,7 +282,7 @@ impl ReplicaLog {
         if index == self.last_index {
             return self.last_term;
         }
-        self.look_up_term(index).unwrap_or_else(|error| fail(&error))
+        self.look_up_term(index).unwrap_or_else(|error| exit_on_error(&error))
     }
 
     /// Reads a term from wherever it is. Recovery uses this too, and must not stop the store.

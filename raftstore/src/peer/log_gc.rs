@@ -30,10 +30,10 @@ use skerry_proto::types::PeerId;
 use super::Peer;
 use super::full_disk::is_receiving_snapshot;
 use crate::message::reply::{Refusal, Reply};
-use crate::message::{AdminDone, Waiters};
+use crate::message::{AdminResult, Waiters};
 use crate::planted::planted;
-use crate::shared::behind::{self, Lag, Lags};
-use crate::shared::environment::Environment;
+use crate::shared::lag::{self, Lag, Lags};
+use crate::shared::store_context::StoreContext;
 
 /// How much the limit on the number of entries grows at most. The log engine indexes each of them in memory.
 const COUNT_SCALE_MAX: u64 = 32;
@@ -44,9 +44,9 @@ const RETENTION: Duration = Duration::from_secs(30);
 
 /// Keeps entries for the followers of a tenant that have just received a snapshot, and for watches.
 #[derive(Debug, Default)]
-pub(super) struct LogHold {
+pub(super) struct LogRetention {
     /// The tick at which the latest snapshot was ordered.
-    pub(super) ordered_at: u64,
+    pub(super) snapshot_requested_at: u64,
     /// By peer id: the snapshot's index, and the tick until which the log is kept for it.
     followers: BTreeMap<u64, (u64, u64)>,
     /// Applied indexes, each with the time at which it was seen.
@@ -57,16 +57,17 @@ pub(super) struct LogHold {
 
 impl Peer {
     /// Called when a snapshot has arrived, before raft forgets its index.
-    pub(super) fn hold_log_for(&mut self, follower: PeerId) {
+    pub(super) fn retain_log_for(&mut self, follower: PeerId) {
         let progress = self.raft_group.raft.prs().get(follower.get());
         if let Some(progress) = progress.filter(|_| self.tenant().is_some()) {
-            let until = self.ticks + HOLD_FACTOR * (self.ticks - self.log_hold.ordered_at);
-            self.log_hold.followers.insert(follower.get(), (progress.pending_snapshot, until));
+            let until =
+                self.ticks + HOLD_FACTOR * (self.ticks - self.log_retention.snapshot_requested_at);
+            self.log_retention.followers.insert(follower.get(), (progress.pending_snapshot, until));
         }
     }
 
     /// The factor for the log's limits.
-    pub(super) fn log_scale(&self) -> u64 {
+    pub(super) fn log_limit_factor(&self) -> u64 {
         let usual = self.environment.config.region_size_max.bytes();
         self.tenant().map_or(1, |_| (self.size.region_size.bytes / usual).max(1))
     }
@@ -77,18 +78,18 @@ impl Peer {
             return;
         }
         let last = self.raft_group.raft.raft_log.last_index();
-        if std::mem::replace(&mut self.last_seen, last) == last {
-            self.empty_cache();
+        if std::mem::replace(&mut self.last_index_at_log_gc, last) == last {
+            self.evict_applied_entries();
         }
-        self.log_hold.followers.retain(|_, (_, until)| *until > self.ticks);
-        self.note_applied();
+        self.log_retention.followers.retain(|_, (_, until)| *until > self.ticks);
+        self.record_applied_index();
         if !self.is_leader() {
             return;
         }
         self.record_lag();
         let (truncated, applied) =
             (self.raft_group.store().log.truncated().index, self.applied.applied_index);
-        if self.replicated() >= truncated || self.is_too_long(truncated, applied) {
+        if self.replicated_index() >= truncated || self.exceeds_log_limits(truncated, applied) {
             self.raft_group.store().outgoing.discard();
         }
         if let Some(index) = self.due_compaction() {
@@ -96,9 +97,9 @@ impl Peer {
         }
     }
 
-    fn note_applied(&mut self) {
+    fn record_applied_index(&mut self) {
         let (index, now) = (self.applied.applied_index, self.environment.clock.monotonic());
-        let LogHold { recent, expired, .. } = &mut self.log_hold;
+        let LogRetention { recent, expired, .. } = &mut self.log_retention;
         if recent.back().map_or(*expired, |(index, _)| *index) < index {
             recent.push_back((index, now));
         }
@@ -110,17 +111,17 @@ impl Peer {
 
     /// Returns the highest index that may be truncated as far as watches are concerned.
     fn retention_limit(&self, is_forced: bool) -> u64 {
-        let Environment { replicas, clock, .. } = &self.environment;
+        let StoreContext { replicas, clock, .. } = &self.environment;
         if self.tenant().is_some() || !replicas.is_watched(clock.monotonic()) {
             return u64::MAX;
         }
         let (truncated, applied) =
             (self.raft_group.store().log.truncated().index, self.applied.applied_index);
         let mut limit = if is_forced { (truncated + applied).div_ceil(2) } else { truncated };
-        while self.is_too_long(limit, applied) {
+        while self.exceeds_log_limits(limit, applied) {
             limit = (limit + applied).div_ceil(2);
         }
-        limit.max(self.log_hold.expired)
+        limit.max(self.log_retention.expired)
     }
 
     /// Publishes each follower's lag, for operators.
@@ -132,38 +133,42 @@ impl Peer {
             let Some(matched) = progress.map(|progress| progress.matched) else { continue };
             let needs_snapshot = matched < storage.log.truncated().index;
             let bytes = match needs_snapshot {
-                true => self.size.region_size.bytes.max(behind::FAR),
+                true => self.size.region_size.bytes.max(lag::LAG_BYTES_MIN),
                 false => storage.bytes_after(matched),
             };
             let lag = Lag { store_id: peer.store(), bytes, needs_snapshot, bytes_per_second: 0 };
-            if bytes >= behind::FAR {
+            if bytes >= lag::LAG_BYTES_MIN {
                 lags.insert(peer.peer_id(), lag);
             }
         }
-        self.environment.behind.note(self.region_id(), lags, self.environment.clock.monotonic());
+        self.environment.lag_tracker.record(
+            self.region_id(),
+            lags,
+            self.environment.clock.monotonic(),
+        );
     }
 
     /// Returns the index to truncate up to, if compaction is due.
     pub(super) fn due_compaction(&self) -> Option<u64> {
         let truncated = self.raft_group.store().log.truncated().index;
         let limit = self.compaction_limit();
-        let replicated = self.replicated().min(limit);
-        if self.is_too_long(replicated.max(truncated), limit) {
+        let replicated = self.replicated_index().min(limit);
+        if self.exceeds_log_limits(replicated.max(truncated), limit) {
             return Some(limit.min(self.retention_limit(true)));
         }
         let index = replicated.min(self.retention_limit(false));
         let threshold = self.environment.config.log_gc_threshold;
-        let is_worth_it =
-            index.saturating_sub(truncated) >= threshold || self.is_too_long(truncated, replicated);
+        let is_worth_it = index.saturating_sub(truncated) >= threshold
+            || self.exceeds_log_limits(truncated, replicated);
         is_worth_it.then_some(index)
     }
 
     /// Whether the entries in `from + 1..=to` are too many or too large to keep for a follower.
-    fn is_too_long(&self, from: u64, to: u64) -> bool {
+    fn exceeds_log_limits(&self, from: u64, to: u64) -> bool {
         let (config, storage) = (&self.environment.config, self.raft_group.store());
         planted!(LogKept, return to.saturating_sub(from) > config.log_gc_count_max);
         let bytes = || storage.bytes_after(from).saturating_sub(storage.bytes_after(to));
-        let scale = self.log_scale();
+        let scale = self.log_limit_factor();
         to.saturating_sub(from) > config.log_gc_count_max * scale.min(COUNT_SCALE_MAX)
             || to > from && bytes() > config.log_gc_size_max.bytes().saturating_mul(scale)
     }
@@ -171,14 +176,15 @@ impl Peer {
     /// Compacts now, because this region's old entries pin whole log files. Truncates the entries that all replicas
     /// have, however few. If there are none, truncates as far as allowed: an absent follower must not pin files
     /// forever. A large tenant keeps its entries, and the log engine rewrites them.
-    pub fn cut_log(&mut self) {
+    pub fn force_compact_log(&mut self) {
         if !self.is_active() || !self.is_leader() {
             return;
         }
         let (truncated, limit) =
             (self.raft_group.store().log.truncated().index, self.compaction_limit());
-        let replicated = self.replicated().min(limit);
-        let index = if replicated > truncated || self.log_scale() > 1 { replicated } else { limit };
+        let replicated = self.replicated_index().min(limit);
+        let index =
+            if replicated > truncated || self.log_limit_factor() > 1 { replicated } else { limit };
         if index > truncated {
             self.propose_compaction(index.min(self.retention_limit(true)), None);
         }
@@ -186,24 +192,24 @@ impl Peer {
 
     /// Evicts cached entries that are no longer needed.
     pub(super) fn trim_cache(&mut self) {
-        let Environment { config, counters, .. } = &self.environment;
+        let StoreContext { config, counters, .. } = &self.environment;
         let held = counters.cached_bytes.load(Ordering::Relaxed);
         let keeps = self.is_leader() && held <= config.entry_caches_size_max.bytes();
         planted!(CacheKept, return);
-        let usual = config.entry_cache_size.length();
+        let usual = config.entry_cache_size.as_usize();
         let log = &mut self.raft_group.mut_store().log;
         // Only followers can still need the entries that the apply worker has. Later ones will be read again.
-        log.evict(self.handed, if keeps { usual } else { 0 });
+        log.evict(self.last_applying_index, if keeps { usual } else { 0 });
         log.evict(u64::MAX, usual);
     }
 
     /// Evicts all entries that the apply worker has. For idle regions.
-    pub(super) fn empty_cache(&mut self) {
-        self.raft_group.mut_store().log.evict(self.handed, 0);
+    pub(super) fn evict_applied_entries(&mut self) {
+        self.raft_group.mut_store().log.evict(self.last_applying_index, 0);
     }
 
     /// The highest index that all peers have.
-    fn replicated(&self) -> u64 {
+    fn replicated_index(&self) -> u64 {
         let progress = self.raft_group.raft.prs().iter().map(|(_, progress)| progress.matched);
         progress.min().unwrap_or(0)
     }
@@ -215,14 +221,14 @@ impl Peer {
         });
         let building = self.raft_group.store().outgoing.is_pending();
         let building = building.then(|| self.raft_group.store().log.truncated().index);
-        let installing = self.log_hold.followers.iter().filter_map(|(id, (index, _))| {
+        let installing = self.log_retention.followers.iter().filter_map(|(id, (index, _))| {
             Some(self.raft_group.raft.prs().get(*id)?.matched.max(*index))
         });
         in_flight.chain(building).chain(installing).fold(self.applied.applied_index, u64::min)
     }
 
     /// Proposes to truncate the log up to and including `index`.
-    pub(super) fn propose_compaction(&mut self, index: u64, reply: Option<Reply<AdminDone>>) {
+    pub(super) fn propose_compaction(&mut self, index: u64, reply: Option<Reply<AdminResult>>) {
         if self.is_frozen() {
             // Frozen followers take no snapshots, so they need the log.
             return Waiters::Admin(reply).refuse(Refusal::Busy("the region is being merged"));

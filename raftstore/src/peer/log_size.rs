@@ -16,7 +16,7 @@ const STEP_BYTES: u64 = 256 << 10;
 /// How many pre-existing entries are sampled.
 const SAMPLES: u64 = 4;
 /// Fewer pre-existing entries than this are not worth sampling, and count as zero.
-const FOUND_MIN: u64 = 50;
+const PREEXISTING_ENTRIES_MIN: u64 = 50;
 
 #[derive(Debug)]
 pub(super) struct LogSize {
@@ -25,26 +25,26 @@ pub(super) struct LogSize {
     /// Pairs of an index and the value of `appended` at that index, in order.
     checkpoints: VecDeque<(u64, u64)>,
     /// The index of the last pre-existing entry.
-    found: u64,
+    preexisting_last_index: u64,
     /// The mean size of a pre-existing entry, once sampled.
-    found_each: OnceCell<u64>,
+    preexisting_entry_bytes: OnceCell<u64>,
 }
 
 impl LogSize {
     /// Starts tracking a log that ends at index `last`.
-    pub(super) fn of_log_up_to(last: u64) -> LogSize {
+    pub(super) fn new(last: u64) -> LogSize {
         LogSize {
             appended: 0,
             checkpoints: VecDeque::new(),
-            found: last,
-            found_each: OnceCell::new(),
+            preexisting_last_index: last,
+            preexisting_entry_bytes: OnceCell::new(),
         }
     }
 
     /// Accounts for new entries, which may overwrite others.
     pub(super) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
-        self.found = self.found.min(first.index - 1);
+        self.preexisting_last_index = self.preexisting_last_index.min(first.index - 1);
         while self.checkpoints.back().is_some_and(|(index, _)| *index >= first.index) {
             self.checkpoints.pop_back();
         }
@@ -66,14 +66,16 @@ impl LogSize {
     }
 
     /// Estimates the size of the entries after `index`. `bytes_of` reads the size of one entry.
-    pub(super) fn after(&self, index: u64, bytes_of: impl Fn(u64) -> u64) -> u64 {
+    pub(super) fn bytes_after(&self, index: u64, bytes_of: impl Fn(u64) -> u64) -> u64 {
         let before = self.checkpoints.partition_point(|(noted, _)| *noted <= index).checked_sub(1);
         let appended = self.appended - before.map_or(0, |position| self.checkpoints[position].1);
-        let found = self.found.saturating_sub(index);
-        if found == 0 || self.found_each.get().is_none() && found < FOUND_MIN {
+        let found = self.preexisting_last_index.saturating_sub(index);
+        if found == 0
+            || self.preexisting_entry_bytes.get().is_none() && found < PREEXISTING_ENTRIES_MIN
+        {
             return appended;
         }
-        let each = *self.found_each.get_or_init(|| {
+        let each = *self.preexisting_entry_bytes.get_or_init(|| {
             let samples = found.min(SAMPLES);
             let sampled = (0..samples).map(|number| index + 1 + number * found / samples);
             sampled.map(bytes_of).sum::<u64>() / samples
@@ -100,29 +102,33 @@ mod tests {
 
     #[test]
     fn a_cut_takes_away_what_lies_in_front_of_it() {
-        let mut size = LogSize::of_log_up_to(5);
+        let mut size = LogSize::new(5);
         size.append(&entries(6..=105, 64 * KIB));
-        assert_eq!(size.after(5, no_lookup), 100 * 64 * KIB);
+        assert_eq!(size.bytes_after(5, no_lookup), 100 * 64 * KIB);
         assert_eq!(
-            size.after(55, no_lookup),
+            size.bytes_after(55, no_lookup),
             50 * 64 * KIB + 2 * 64 * KIB,
             "up to the note before"
         );
         size.truncate(55);
-        assert_eq!(size.after(55, no_lookup), 52 * 64 * KIB);
-        assert_eq!(size.after(105, no_lookup), 0);
+        assert_eq!(size.bytes_after(55, no_lookup), 52 * 64 * KIB);
+        assert_eq!(size.bytes_after(105, no_lookup), 0);
         assert!(size.checkpoints.len() <= 14, "notes in front of the log go: {size:?}");
     }
 
     #[test]
     fn what_was_there_before_is_told_by_samples_and_counts_until_it_is_cut_or_replaced() {
-        let mut size = LogSize::of_log_up_to(100);
+        let mut size = LogSize::new(100);
         size.append(&entries(101..=104, 256 * KIB));
-        assert_eq!(size.after(0, |index| index), 1_024 * KIB + 100 * 38, "(1 + 26 + 51 + 76) / 4");
-        assert_eq!(size.after(90, no_lookup), 1_024 * KIB + 10 * 38);
+        assert_eq!(
+            size.bytes_after(0, |index| index),
+            1_024 * KIB + 100 * 38,
+            "(1 + 26 + 51 + 76) / 4"
+        );
+        assert_eq!(size.bytes_after(90, no_lookup), 1_024 * KIB + 10 * 38);
         size.append(&entries(51..=51, 0));
         assert_eq!(
-            size.after(0, no_lookup),
+            size.bytes_after(0, no_lookup),
             1_024 * KIB + 50 * 38,
             "what is replaced counts still"
         );

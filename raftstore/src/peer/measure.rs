@@ -13,17 +13,17 @@ use skerry_proto::metapb;
 use super::Peer;
 use crate::message::BackgroundTask;
 use crate::message::effects::Effects;
-use crate::region::size::{Estimate, RegionSize};
+use crate::region::size::{RegionSize, SizeEstimate};
 
 /// The age at which a measurement is repeated.
 const AGE_MAX: Duration = Duration::from_secs(3_600);
 
 #[derive(Debug, Default)]
-pub(super) struct Measuring {
+pub(super) struct MeasurementState {
     /// Whether data was deleted since the last request.
     pub(super) has_deletes: bool,
     /// When the last request was made.
-    asked_at: Duration,
+    requested_at: Duration,
     /// While a request is waiting: what was written since.
     pub(super) written: Option<RegionSize>,
 }
@@ -32,26 +32,26 @@ impl Peer {
     /// Called on a new leader. It needs a tenant's size at once, because the limits of its log depend on it.
     pub(super) fn measure_if_unknown(&mut self, effects: &mut Effects) {
         // A follower adds up all overwrites, and no split check corrects it.
-        self.size.is_known &= !self.size.region_size.is_large(&self.environment.config);
+        self.size.is_known &= !self.size.region_size.needs_split(&self.environment.config);
         if !self.size.is_known || self.tenant().is_some() {
-            self.size.is_bound = false;
+            self.size.is_upper_bound = false;
             self.measure_if_due(effects);
         }
     }
 
-    pub(super) fn size_to_report(&self) -> Option<Estimate> {
-        (self.size.is_known || !self.is_measuring_on()).then_some(self.size)
+    pub(super) fn size_to_report(&self) -> Option<SizeEstimate> {
+        (self.size.is_known || !self.is_measuring_enabled()).then_some(self.size)
     }
 
-    fn is_measuring_on(&self) -> bool {
+    fn is_measuring_enabled(&self) -> bool {
         self.environment.config.measure_bytes_per_second.bytes() > 0 || self.tenant().is_some()
     }
 
     /// Called once per report interval, and after a merge.
     pub(super) fn measure_if_due(&mut self, effects: &mut Effects) {
         let now = self.environment.clock.monotonic();
-        let is_old = now.saturating_sub(self.measuring.asked_at) > AGE_MAX;
-        let is_due = !self.size.is_bound || self.measuring.has_deletes || is_old;
+        let is_old = now.saturating_sub(self.measurement.requested_at) > AGE_MAX;
+        let is_due = !self.size.is_upper_bound || self.measurement.has_deletes || is_old;
         if is_due && self.is_leader() {
             self.measure(effects);
         }
@@ -59,17 +59,22 @@ impl Peer {
 
     /// Requests a measurement, unless one is in progress.
     pub(super) fn measure(&mut self, effects: &mut Effects) {
-        if self.is_measuring_on() && self.measuring.written.is_none() {
-            let asked_at = self.environment.clock.monotonic();
+        if self.is_measuring_enabled() && self.measurement.written.is_none() {
+            let requested_at = self.environment.clock.monotonic();
             let written = Some(RegionSize::default());
-            self.measuring = Measuring { has_deletes: false, asked_at, written };
+            self.measurement = MeasurementState { has_deletes: false, requested_at, written };
             effects.background.push(BackgroundTask::Measure(self.region().clone()));
         }
     }
 
     /// Handles the result of a measurement of `region`.
-    pub fn measured(&mut self, region: &metapb::Region, size: RegionSize, effects: &mut Effects) {
-        let Some(written) = self.measuring.written.take() else { return };
+    pub fn on_measured(
+        &mut self,
+        region: &metapb::Region,
+        size: RegionSize,
+        effects: &mut Effects,
+    ) {
+        let Some(written) = self.measurement.written.take() else { return };
         if !self.is_active() {
             return;
         }
@@ -77,8 +82,8 @@ impl Peer {
             return self.measure_if_due(effects);
         }
         // It may have missed the last writes, but not all those of the hours for which it may have waited.
-        let written = std::cmp::min_by_key(written, self.unchecked, |it| it.bytes);
-        self.size = Estimate::measured(size + written);
+        let written = std::cmp::min_by_key(written, self.written_since_split_check, |it| it.bytes);
+        self.size = SizeEstimate::measured(size + written);
         self.report(effects);
 
         // A split beside a long raw prefix leaves nearly all data in one part, which only this measurement reveals.

@@ -21,10 +21,10 @@ use slog::info;
 use super::{Peer, assert_same_configuration, epoch_not_match};
 use crate::message::effects::Effects;
 use crate::message::reply::{Refusal, Reply};
-use crate::message::{AdminDone, Waiters};
+use crate::message::{AdminResult, Waiters};
 use crate::planted::planted;
-use crate::region::state::raft_change;
-use crate::region::{change_peers, knows_changes};
+use crate::region::state::to_conf_change;
+use crate::region::{are_changes_supported, change_peers};
 
 /// How many entries the target of a leader transfer may lag.
 const TRANSFER_LAG_MAX: u64 = 128;
@@ -34,20 +34,20 @@ impl Peer {
         &mut self,
         epoch: &metapb::RegionEpoch,
         request: ChangePeerV2Request,
-        reply: Reply<AdminDone>,
+        reply: Reply<AdminResult>,
     ) {
         if let Err(refusal) = self.check_membership(epoch, &request) {
             return reply.refuse(refusal);
         }
         self.propose_writes();
-        let change = raft_change(&request);
+        let change = to_conf_change(&request);
         let data = self.encode_admin(admin_request::Command::ChangePeerV2(request));
         match self.raft_group.propose_conf_change(data, change) {
             Ok(()) => {
-                self.note_proposal(Waiters::Admin(Some(reply)));
-                self.change_proposed = self.raft_group.raft.raft_log.last_index();
+                self.track_proposal(Waiters::Admin(Some(reply)));
+                self.proposed_change_index = self.raft_group.raft.raft_log.last_index();
             }
-            Err(_) => reply.refuse(self.refusal_of_raft()),
+            Err(_) => reply.refuse(self.dropped_proposal_refusal()),
         }
     }
 
@@ -59,8 +59,8 @@ impl Peer {
         if epoch.conf_ver != self.region().epoch().conf_ver {
             return Err(epoch_not_match(self.region()));
         }
-        self.check_change()?;
-        if !knows_changes(request) {
+        self.check_region_change_allowed()?;
+        if !are_changes_supported(request) {
             // No replica of this version could apply it.
             return Err(Refusal::Admin("unknown kind of membership change".to_string()));
         }
@@ -112,11 +112,11 @@ impl Peer {
             .iter()
             .filter(|peer| matches!(peer.role(), PeerRole::Voter | PeerRole::IncomingVoter));
         // Messages from before this replica became leader do not show that their sender follows it.
-        let lately = |tick: &u64| *tick > self.led_since && tick + patience >= self.ticks;
+        let lately = |tick: &u64| *tick > self.leader_since && tick + patience >= self.ticks;
         let is_alive = |peer: &&metapb::Peer| {
             peer.id == self.peer.id
                 || self.region().peer_by_id(peer.peer_id()).is_none()
-                || self.heard.get(&peer.peer_id()).is_some_and(lately)
+                || self.last_heard.get(&peer.peer_id()).is_some_and(lately)
         };
         let (count, alive) = (voters.clone().count(), voters.filter(is_alive).count());
         match alive > count / 2 {
@@ -127,7 +127,7 @@ impl Peer {
     }
 
     /// Adopts an applied membership change.
-    pub(super) fn peers_changed(
+    pub(super) fn on_membership_changed(
         &mut self,
         region: Arc<metapb::Region>,
         change: &ConfChangeV2,
@@ -135,19 +135,19 @@ impl Peer {
     ) {
         info!(self.environment.logger, "peers have changed: {}", region);
         let Some(own) = region.peer_by_id(self.peer.peer_id()).copied() else {
-            return self.was_removed(region, effects);
+            return self.on_removed(region, effects);
         };
         self.peer = own;
         let is_new = |peer: &metapb::Peer| self.region().peer_by_id(peer.peer_id()).is_none();
         let has_new = region.peers.iter().any(is_new);
-        self.heard.retain(|id, _| region.peer_by_id(*id).is_some());
+        self.last_heard.retain(|id, _| region.peer_by_id(*id).is_some());
         for peer in &region.peers {
-            self.heard.entry(peer.peer_id()).or_insert(self.ticks);
+            self.last_heard.entry(peer.peer_id()).or_insert(self.ticks);
         }
         self.raft_group.mut_store().set_region(region.clone());
         // A pending snapshot has already given raft a configuration newer than this change.
         if self.raft_group.snap().is_none() {
-            self.configure_raft(change);
+            self.apply_conf_change(change);
         }
         if has_new {
             // The first heartbeat creates the new replica, so send it now.
@@ -161,7 +161,7 @@ impl Peer {
         self.report(effects);
     }
 
-    fn configure_raft(&mut self, change: &ConfChangeV2) {
+    fn apply_conf_change(&mut self, change: &ConfChangeV2) {
         let applied = self.raft_group.apply_conf_change(change);
         applied.expect("apply has checked that the change is possible");
         planted!(JointLeftEarly if change.changes.len() > 1, super::planted::leave_joint(self));
@@ -173,32 +173,32 @@ impl Peer {
         if self.is_leader() && self.peer.is_learner() {
             let term = self.raft_group.raft.term;
             self.raft_group.raft.become_follower(term, raft::INVALID_ID);
-            self.pin_election_timeout();
+            self.seed_election_timeout();
         }
     }
 
-    fn was_removed(&mut self, region: Arc<metapb::Region>, effects: &mut Effects) {
+    fn on_removed(&mut self, region: Arc<metapb::Region>, effects: &mut Effects) {
         if self.is_leader() {
             self.raft_group.ping();
             let messages = std::mem::take(&mut self.raft_group.raft.msgs);
             self.send_all(messages, effects);
         }
         self.raft_group.mut_store().set_region(region);
-        self.end("it was removed from the region", effects);
+        self.start_destroy("it was removed from the region", effects);
     }
 
     /// Hands leadership over, to the named peer or to the best of several.
     pub(super) fn transfer_leader(
         &mut self,
         request: &TransferLeaderRequest,
-        reply: Reply<AdminDone>,
+        reply: Reply<AdminResult>,
     ) {
         let named = request.peer.as_slice();
         let candidates = if request.peers.is_empty() { named } else { &request.peers[..] };
         match self.best_transferee(candidates) {
             Some(transferee) => {
                 self.begin_transfer(transferee);
-                reply.done(AdminDone { regions: vec![self.region().clone()] });
+                reply.done(AdminResult { regions: vec![self.region().clone()] });
             }
             None => {
                 let reason = "none of the named peers can lead now: the target must be a caught-up voter with disk space";
@@ -215,25 +215,25 @@ impl Peer {
         };
         let others = candidates.iter().filter(|peer| peer.id != self.peer.id);
         others
-            .filter(|peer| self.may_lead(peer))
-            .max_by_key(|peer| (self.has_heard_lately(peer.peer_id()), matched(peer)))
+            .filter(|peer| self.is_eligible_transferee(peer))
+            .max_by_key(|peer| (self.is_recently_active(peer.peer_id()), matched(peer)))
             .copied()
     }
 
     pub(super) fn begin_transfer(&mut self, transferee: metapb::Peer) {
-        self.handed_over_at = self.ticks;
+        self.transfer_started_at = self.ticks;
         self.raft_group.transfer_leader(transferee.id);
-        self.pin_election_timeout();
+        self.seed_election_timeout();
     }
 
-    fn may_lead(&self, peer: &metapb::Peer) -> bool {
+    fn is_eligible_transferee(&self, peer: &metapb::Peer) -> bool {
         let raft = &self.raft_group.raft;
         let member = self.region().peer_by_id(peer.peer_id());
         let votes = member.is_some_and(|member| {
             matches!(member.role(), PeerRole::Voter | PeerRole::IncomingVoter)
         });
         let last = raft.raft_log.last_index();
-        let needs = self.change_proposed.max(last.saturating_sub(TRANSFER_LAG_MAX));
+        let needs = self.proposed_change_index.max(last.saturating_sub(TRANSFER_LAG_MAX));
         votes
             && !self.has_fuller_disk(peer)
             && !self.is_follower_paused(peer.id)

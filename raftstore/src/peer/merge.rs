@@ -37,10 +37,10 @@ use slog::info;
 use super::{Peer, epoch_not_match};
 use crate::message::effects::Effects;
 use crate::message::reply::{Refusal, Reply};
-use crate::message::{AdminDone, Waiters, WorkerMessage};
+use crate::message::{AdminResult, Waiters, WorkerMessage};
 use crate::planted::planted;
 use crate::region::check_merge;
-use crate::region::size::Estimate;
+use crate::region::size::SizeEstimate;
 use crate::region::state::region_state;
 
 /// How many entries a replica may lag when its region is frozen. Clients wait until it has caught up.
@@ -48,7 +48,7 @@ const LAG_MAX: u64 = 128;
 
 /// A replica's part in a merge.
 #[derive(Debug, Default)]
-pub(super) struct Merge {
+pub(super) struct MergeState {
     /// The region's latest change, if that was a freeze or an absorb.
     pub(super) step: Option<Step>,
     /// The tick at which that step was adopted.
@@ -56,14 +56,14 @@ pub(super) struct Merge {
     /// Whether this replica has done all that the step needs.
     is_done: bool,
     /// The highest version at which each other member has said that.
-    done_at: BTreeMap<PeerId, u64>,
+    done_versions: BTreeMap<PeerId, u64>,
     /// The tick and the kind of the latest request to the target.
-    asked: Option<(u64, Kind)>,
+    last_request: Option<(u64, Kind)>,
 }
 
 /// A frozen source's view of the target on its own store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Target {
+enum TargetState {
     /// It has not reached the named epoch yet.
     Behind,
     /// It is at that epoch.
@@ -78,7 +78,12 @@ impl Peer {
     // ---- The source ---------------------------------------------------------------------------------
 
     /// Step 1, as the scheduler requests it.
-    pub(super) fn begin_merge(&mut self, epoch: &RegionEpoch, step: Step, reply: Reply<AdminDone>) {
+    pub(super) fn begin_merge(
+        &mut self,
+        epoch: &RegionEpoch,
+        step: Step,
+        reply: Reply<AdminResult>,
+    ) {
         match self.check_freeze(epoch, &step) {
             Ok(()) => self.propose_merge_step(step, Some(reply)),
             Err(refusal) => reply.refuse(refusal),
@@ -91,7 +96,7 @@ impl Peer {
         if *epoch != self.region().epoch() {
             return Err(epoch_not_match(self.region()));
         }
-        self.check_change()?;
+        self.check_region_change_allowed()?;
         check_merge(self.region(), target).map_err(Refusal::Admin)?;
         self.check_no_live_tenant(self.region())?;
         self.check_no_live_tenant(target)?;
@@ -100,7 +105,7 @@ impl Peer {
         if here.is_none_or(|here| **here != *target) || meta.is_frozen(target.region_id()) {
             return Err(Refusal::Busy("the target of the merge is changing"));
         }
-        match self.region().peers.iter().all(|peer| self.keeps_up(peer)) {
+        match self.region().peers.iter().all(|peer| self.is_caught_up_for_merge(peer)) {
             true => Ok(()),
             false => {
                 Err(Refusal::Busy("a merge needs every replica, and one lags or is not responding"))
@@ -108,9 +113,9 @@ impl Peer {
         }
     }
 
-    fn keeps_up(&self, peer: &metapb::Peer) -> bool {
+    fn is_caught_up_for_merge(&self, peer: &metapb::Peer) -> bool {
         let raft = &self.raft_group.raft;
-        let is_alive = self.has_heard_lately(peer.peer_id());
+        let is_alive = self.is_recently_active(peer.peer_id());
         let truncated = self.raft_group.store().log.truncated().index;
         let needed = raft.raft_log.last_index().saturating_sub(LAG_MAX).max(truncated);
         peer.id == self.peer.id
@@ -126,62 +131,64 @@ impl Peer {
         }
         let target = self.merge_target().expect("it is frozen").clone();
         let patience = self.environment.config.election_ticks as u64;
-        let is_overdue = self.ticks - self.merge.since.max(self.led_since) > patience;
-        let seen = self.look_at_target(&target);
-        planted!(ThawUnasked if is_overdue && seen == Target::Ready, let seen = Target::MovedOn);
+        let is_overdue = self.ticks - self.merge.since.max(self.leader_since) > patience;
+        let seen = self.local_target_state(&target);
+        planted!(ThawUnasked if is_overdue && seen == TargetState::Ready, let seen = TargetState::MovedOn);
         match seen {
-            Target::HasAbsorbed => self.end_with_region("its region was merged", effects),
-            Target::Ready if self.is_leader() => {
+            TargetState::HasAbsorbed => self.destroy_with_region("its region was merged", effects),
+            TargetState::Ready if self.is_leader() => {
                 self.merge.is_done = true;
-                let all_are_done = self.region().peers.iter().all(|peer| self.is_done_by(peer));
-                planted!(AbsorbBeforeAll, let all_are_done = self.is_done_by_majority());
+                let all_are_done =
+                    self.region().peers.iter().all(|peer| self.is_merge_step_done_by(peer));
+                planted!(AbsorbBeforeAll, let all_are_done = self.is_merge_step_done_by_majority());
                 if all_are_done {
-                    self.ask_target(target, Kind::Absorb, effects);
+                    self.request_target_step(target, Kind::Absorb, effects);
                 } else if is_overdue {
-                    self.ask_target(target, Kind::Decline, effects);
+                    self.request_target_step(target, Kind::Decline, effects);
                 }
             }
-            Target::Ready => self.finish_merge_step(effects),
-            Target::MovedOn if self.is_leader() && self.check_up_to_date().is_ok() => {
+            TargetState::Ready => self.finish_merge_step(effects),
+            TargetState::MovedOn if self.is_leader() && self.check_no_pending_change().is_ok() => {
                 self.propose_merge_step(Step::new(Kind::Thaw, target), None);
             }
             // The target may never arrive here, while other stores can see what became of it.
-            Target::Behind if self.is_leader() && is_overdue => {
+            TargetState::Behind if self.is_leader() && is_overdue => {
                 self.merge.since = self.ticks;
                 let members = self.region().peers.clone();
-                self.hand_over(&members, "the target of its merge lags on this store");
+                self.try_transfer_leader(&members, "the target of its merge lags on this store");
             }
-            Target::MovedOn | Target::Behind => {}
+            TargetState::MovedOn | TargetState::Behind => {}
         }
     }
 
-    fn look_at_target(&self, target: &Region) -> Target {
+    fn local_target_state(&self, target: &Region) -> TargetState {
         let meta = self.environment.meta.lock().expect("no holder panics");
         if meta.region(self.region_id()).is_none() {
-            return Target::HasAbsorbed;
+            return TargetState::HasAbsorbed;
         }
         match meta.region(target.region_id()).map(|here| here.epoch()) {
-            Some(here) if here == target.epoch() => return Target::Ready,
-            Some(here) if here.is_stale(&target.epoch()) => return Target::Behind,
-            Some(_) => return Target::MovedOn,
+            Some(here) if here == target.epoch() => return TargetState::Ready,
+            Some(here) if here.is_stale(&target.epoch()) => return TargetState::Behind,
+            Some(_) => return TargetState::MovedOn,
             None => drop(meta),
         }
         // The target is not here: either not yet, or not any more.
         let state = region_state(&*self.environment.engine, target.region_id());
-        let state =
-            state.unwrap_or_else(|error| crate::corruption::fail(&error)).unwrap_or_default();
+        let state = state
+            .unwrap_or_else(|error| crate::corruption::exit_on_error(&error))
+            .unwrap_or_default();
         let peer_here =
             |region: &Region| region.peer_on_store(self.environment.store_id).map(|it| it.id);
         let has_left = state.region.as_ref().and_then(peer_here) >= peer_here(target);
         match state.is_region_gone || state.state() == PeerState::Tombstone && has_left {
-            true => Target::MovedOn,
-            false => Target::Behind,
+            true => TargetState::MovedOn,
+            false => TargetState::Behind,
         }
     }
 
     /// Repeats a request once per tick: it may be lost, or find the target without a leader.
-    fn ask_target(&mut self, target: Region, kind: Kind, effects: &mut Effects) {
-        if self.merge.asked.replace((self.ticks, kind)) != Some((self.ticks, kind)) {
+    fn request_target_step(&mut self, target: Region, kind: Kind, effects: &mut Effects) {
+        if self.merge.last_request.replace((self.ticks, kind)) != Some((self.ticks, kind)) {
             let step = Step::new(kind, Region::clone(self.region()));
             effects.workers.push(WorkerMessage::Merge { target: Box::new(target), step });
         }
@@ -189,25 +196,26 @@ impl Peer {
 
     /// Whether the target on this store may yet apply the absorb of this replica (invariant 1).
     pub(super) fn may_be_absorbed_here(&self) -> bool {
-        self.merge_target().is_some_and(|target| self.look_at_target(target) != Target::MovedOn)
+        self.merge_target()
+            .is_some_and(|target| self.local_target_state(target) != TargetState::MovedOn)
     }
 
     /// Handles the news that the region no longer exists. The sender repeats it whenever this replica speaks.
-    pub(super) fn region_is_gone(&mut self, from: metapb::Peer, effects: &mut Effects) {
+    pub(super) fn on_region_gone(&mut self, from: metapb::Peer, effects: &mut Effects) {
         let must_stay = self.may_be_absorbed_here();
         planted!(SourceDroppedEarly, let must_stay = false);
         match from.id {
             _ if must_stay => {}
             // The scheduler sees only that other regions have these keys. After a merge and a split the region may live
             // on elsewhere, so this must not become a tombstone that ends other replicas.
-            0 => self.end("other regions have all its keys", effects),
-            _ => self.end_with_region("its region no longer exists", effects),
+            0 => self.start_destroy("other regions have all its keys", effects),
+            _ => self.destroy_with_region("its region no longer exists", effects),
         }
     }
 
-    fn end_with_region(&mut self, reason: &'static str, effects: &mut Effects) {
-        self.legacy.is_region_gone = true;
-        self.end(reason, effects);
+    fn destroy_with_region(&mut self, reason: &'static str, effects: &mut Effects) {
+        self.destroy_plan.is_region_gone = true;
+        self.start_destroy(reason, effects);
     }
 
     fn merge_target(&self) -> Option<&Region> {
@@ -225,14 +233,14 @@ impl Peer {
     }
 
     /// Makes a client look up the key again, after a short pause. *Busy* would make it wait for seconds.
-    pub(super) fn refusal_of_frozen(&self) -> Refusal {
+    pub(super) fn frozen_refusal(&self) -> Refusal {
         Refusal::RegionNotFound(self.region_id())
     }
 
     // ---- The target ---------------------------------------------------------------------------------
 
     /// Handles a request from the frozen source on this store, which is meant for the target at `epoch`.
-    pub fn asked_to_merge(&mut self, epoch: RegionEpoch, step: Step, effects: &mut Effects) {
+    pub fn on_merge_request(&mut self, epoch: RegionEpoch, step: Step, effects: &mut Effects) {
         if self.is_leader() {
             return self.decide_merge(epoch, step);
         }
@@ -241,7 +249,7 @@ impl Peer {
         {
             let kind = ExtraMessageType::MsgMerge.into();
             let extra = ExtraMessage { r#type: kind, merge: Some(step), ..ExtraMessage::default() };
-            self.send_beside_raft(leader, extra, effects);
+            self.send_extra_message(leader, extra, effects);
         }
     }
 
@@ -255,7 +263,7 @@ impl Peer {
             && self.is_leader()
             && is_current
             && is_sound
-            && self.check_change().is_ok()
+            && self.check_region_change_allowed().is_ok()
         {
             self.propose_merge_step(step, None);
         }
@@ -265,35 +273,46 @@ impl Peer {
 
     /// Refuses region changes of a frozen source, and of a target whose source could still thaw (invariant 2).
     pub(super) fn check_not_merging(&self) -> Result<(), Refusal> {
-        match self.is_frozen() || self.merge.step.is_some() && !self.is_done_by_majority() {
+        match self.is_frozen()
+            || self.merge.step.is_some() && !self.is_merge_step_done_by_majority()
+        {
             true => Err(Refusal::Busy("the region is being merged")),
             false => Ok(()),
         }
     }
 
-    fn propose_merge_step(&mut self, step: Step, reply: Option<Reply<AdminDone>>) {
+    fn propose_merge_step(&mut self, step: Step, reply: Option<Reply<AdminResult>>) {
         self.propose_writes();
         let data = self.encode_admin(admin_request::Command::Merge(step));
         if self.propose(data, Waiters::Admin(reply)) {
-            self.change_proposed = self.raft_group.raft.raft_log.last_index();
+            self.proposed_change_index = self.raft_group.raft.raft_log.last_index();
         }
     }
 
     /// Adopts an applied step.
-    pub(super) fn merge_applied(&mut self, region: Arc<Region>, step: Step, effects: &mut Effects) {
+    pub(super) fn on_merge_applied(
+        &mut self,
+        region: Arc<Region>,
+        step: Step,
+        effects: &mut Effects,
+    ) {
         let (kind, other) = (step.kind(), step.other.clone().unwrap_or_default());
         info!(self.environment.logger, "a merge has taken a step"; "step" => ?kind, "region" => region.id,
             "other" => %other);
         self.raft_group.mut_store().set_region(region.clone());
-        self.environment.meta.lock().expect("no holder panics").grow(region, self.peer.peer_id());
+        self.environment
+            .meta
+            .lock()
+            .expect("no holder panics")
+            .set_merged_region(region, self.peer.peer_id());
         self.set_merge(matches!(kind, Kind::Freeze | Kind::Absorb).then_some(step));
         // The other region acts on what it sees of this one.
-        effects.workers.push(WorkerMessage::Rouse { region_id: other.region_id() });
+        effects.workers.push(WorkerMessage::Wake { region_id: other.region_id() });
         if !self.is_active() {
             return;
         }
         if kind == Kind::Absorb {
-            self.size = Estimate { is_bound: false, is_known: false, ..self.size };
+            self.size = SizeEstimate { is_upper_bound: false, is_known: false, ..self.size };
             self.measure_if_due(effects);
         }
         self.update_delegate();
@@ -306,9 +325,10 @@ impl Peer {
             return;
         }
         // A follower may have said that it is done before this replica has applied the step.
-        let done_at = std::mem::take(&mut self.merge.done_at);
+        let done_versions = std::mem::take(&mut self.merge.done_versions);
         let is_done = step.as_ref().is_some_and(|step| step.kind() == Kind::Absorb);
-        self.merge = Merge { step, since: self.ticks, is_done, done_at, asked: None };
+        self.merge =
+            MergeState { step, since: self.ticks, is_done, done_versions, last_request: None };
         let target = self.merge_target().map(Region::region_id);
         self.environment
             .meta
@@ -316,7 +336,7 @@ impl Peer {
             .expect("no holder panics")
             .set_frozen(self.region_id(), target);
         if !self.may_serve_reads() {
-            self.lease.end();
+            self.lease.expire();
             self.drop_delegate();
         }
     }
@@ -336,22 +356,22 @@ impl Peer {
         if is_done { self.region().epoch().version } else { 0 }
     }
 
-    pub(super) fn note_merge_version(&mut self, from: metapb::Peer, version: u64) {
+    pub(super) fn record_merge_version(&mut self, from: metapb::Peer, version: u64) {
         if version > 0 {
             let region = self.raft_group.store().region();
-            let known = self.merge.done_at.entry(from.peer_id()).or_default();
+            let known = self.merge.done_versions.entry(from.peer_id()).or_default();
             *known = version.max(*known);
-            self.merge.done_at.retain(|id, _| region.peer_by_id(*id).is_some());
+            self.merge.done_versions.retain(|id, _| region.peer_by_id(*id).is_some());
         }
     }
 
-    fn is_done_by(&self, peer: &metapb::Peer) -> bool {
-        let version = self.merge.done_at.get(&peer.peer_id()).copied();
+    fn is_merge_step_done_by(&self, peer: &metapb::Peer) -> bool {
+        let version = self.merge.done_versions.get(&peer.peer_id()).copied();
         peer.id == self.peer.id || version == Some(self.region().epoch().version)
     }
 
-    fn is_done_by_majority(&self) -> bool {
+    fn is_merge_step_done_by_majority(&self) -> bool {
         let voters = self.region().peers.iter().filter(|peer| !peer.is_learner());
-        2 * voters.clone().filter(|peer| self.is_done_by(peer)).count() > voters.count()
+        2 * voters.clone().filter(|peer| self.is_merge_step_done_by(peer)).count() > voters.count()
     }
 }

@@ -6,13 +6,13 @@
 //! 1. `propose` checks the command's term and epoch, and batches the writes of one round into one entry.
 //! 2. `ready` turns raft's output into effects: a leader's appends are sent at once, entries go to the log writer,
 //!    which acknowledges them once they are durable, and committed entries go to the apply worker.
-//! 3. [`Peer::persisted`] runs after the log writer is done. It notifies raft and sends any held messages.
+//! 3. [`Peer::on_persisted`] runs after the log writer is done. It notifies raft and sends any held messages.
 //! 4. [`Peer::applied`] runs after the apply worker has replied to the clients. It adopts any region changes.
 //!
 //! Lagging followers catch up in bounded batches (`catch_up`). An overloaded disk delays neither heartbeats nor votes
 //! (`urgent`). A follower on a full disk lags until it has space (`full_disk`).
 //!
-//! Reads that the lease does not cover take a round of heartbeats (`read`). Idle replicas hibernate (`sleep`).
+//! Reads that the lease does not cover take a round of heartbeats (`read`). Idle replicas hibernate (`hibernate`).
 //! Regions are divided (`split`), joined (`merge`) and moved (`membership`). Some hold an etcd (`tenant`).
 //!
 //! **Invariants.**
@@ -44,28 +44,30 @@ use self::destroy::Lifecycle;
 use self::lease::LeaderLease;
 use self::log::ReplicaLog;
 use self::peer_storage::PeerStorage;
-use self::propose::Writes;
+use self::propose::PendingWrites;
 use self::read::ReadIndexQueue;
 use crate::Result;
 use crate::message::effects::Effects;
 use crate::message::reply::Refusal;
 use crate::message::{
-    Applied, ApplyMessage, BackgroundTask, Change, Command, CommandKind, NewPeer, Origin,
-    PeerSerial, Proposal, Registration, RequestContext,
+    ApplyMessage, ApplyRegistration, ApplyResult, BackgroundTask, Command, CommandKind, NewPeer,
+    PeerOrigin, PeerSerial, Proposal, RegionChange, RequestContext,
 };
 use crate::planted::planted;
-use crate::region::size::{Estimate, FlowTally, RegionSize};
+use crate::region::size::{FlowCounter, RegionSize, SizeEstimate};
 use crate::region::state::conf_state;
-use crate::shared::environment::{Counters, Environment};
 use crate::shared::local_reader::ReadDelegate;
-use crate::shared::replica_table::Role;
+use crate::shared::replica_table::ReplicaRole;
+use crate::shared::store_context::{StoreContext, StoreCounters};
 use crate::shared::tenants::TenantReplica;
 
 mod cache;
 mod catch_up;
 mod destroy;
+mod election_slots;
 mod full_disk;
-mod hand_over;
+mod hibernate;
+mod leader_transfer;
 mod lease;
 mod log;
 mod log_gc;
@@ -80,12 +82,10 @@ mod read;
 mod ready;
 mod replace;
 mod report;
-mod sleep;
 mod snapshot;
 mod split;
 mod step;
 mod tenant;
-mod turns;
 mod urgent;
 
 pub use self::step::tombstone_for;
@@ -95,7 +95,7 @@ const UNCOMMITTED_BYTES_MAX: u64 = 256 << 20;
 
 /// One replica of one region.
 pub struct Peer {
-    environment: Environment,
+    environment: StoreContext,
     serial: PeerSerial,
     peer: metapb::Peer,
     raft_group: RawNode<PeerStorage>,
@@ -103,34 +103,34 @@ pub struct Peer {
     applied: RaftApplyState,
     applied_term: u64,
     /// The index of the last entry handed to the apply worker.
-    handed: u64,
+    last_applying_index: u64,
     /// The index of the last proposed split. While it is committed but not applied, the lease is not renewed.
-    split_proposed: u64,
+    proposed_split_index: u64,
     /// The index of the last proposed region change. No other change is allowed until it is applied.
-    change_proposed: u64,
-    writes: Writes,
+    proposed_change_index: u64,
+    pending_writes: PendingWrites,
     proposals: VecDeque<Proposal>,
     reads: ReadIndexQueue,
     lease: LeaderLease,
     delegate: Option<Arc<ReadDelegate>>,
     /// The number of log tasks created so far.
-    tasks: u64,
+    last_log_task: u64,
     /// Handed to the log writer and not yet durable, in order.
-    unpersisted: VecDeque<ready::Unpersisted>,
+    unpersisted: VecDeque<ready::UnpersistedReady>,
     /// The last index at the previous log GC check.
-    last_seen: u64,
-    log_hold: log_gc::LogHold,
+    last_index_at_log_gc: u64,
+    log_retention: log_gc::LogRetention,
     /// Batches of old entries in flight to lagging followers.
     catch_up: Vec<catch_up::CatchUpBatch>,
-    full_disks: full_disk::FullDisks,
+    full_disks: full_disk::FullDiskState,
     /// A leader transfer (`MsgTimeoutNow`) deferred until this replica is idle, and the tick when it arrived.
     deferred_transfer: Option<(u64, Message)>,
     /// An accepted snapshot that is not in the data engine yet.
-    installing: Option<snapshot::Installing>,
-    life: Lifecycle,
+    installing: Option<snapshot::InstallingSnapshot>,
+    lifecycle: Lifecycle,
     /// What the replica leaves behind when it is destroyed.
-    legacy: destroy::Legacy,
-    merge: merge::Merge,
+    destroy_plan: destroy::DestroyPlan,
+    merge: merge::MergeState,
     role: StateRole,
     term: u64,
     /// Remaining ticks in which vote requests are ignored, to honour a leader's lease from before a restart.
@@ -138,34 +138,34 @@ pub struct Peer {
     /// Ticks since the replica started.
     ticks: u64,
     /// Ticks without a leader.
-    orphaned_ticks: u64,
+    leaderless_ticks: u64,
     /// Addresses learned from messages, to reach senders that the region does not list.
-    addresses: BTreeMap<PeerId, metapb::Peer>,
+    peer_cache: BTreeMap<PeerId, metapb::Peer>,
     /// The highest `conf_ver` at which another replica has addressed this one as a member.
     member_conf_ver: u64,
     /// The tick when it became leader.
-    led_since: u64,
+    leader_since: u64,
     /// The tick of its last attempt to transfer leadership.
-    handed_over_at: u64,
+    transfer_started_at: u64,
     /// The tick when each replica was last heard from.
-    heard: BTreeMap<PeerId, u64>,
+    last_heard: BTreeMap<PeerId, u64>,
     /// Replicas that the last report listed as pending or down.
     reported_unhealthy: Vec<PeerId>,
     /// Data written since the last split check.
-    unchecked: RegionSize,
+    written_since_split_check: RegionSize,
     /// The region's size.
-    size: Estimate,
-    measuring: measure::Measuring,
+    size: SizeEstimate,
+    measurement: measure::MeasurementState,
     /// Data written since the last report.
-    unreported: RegionSize,
+    written_since_report: RegionSize,
     /// Data read since the last report. Shared with reader threads.
-    read_tally: Arc<FlowTally>,
-    /// When `unreported` and `read_tally` were last reset.
+    read_flow: Arc<FlowCounter>,
+    /// When `written_since_report` and `read_flow` were last reset.
     reported_at: Duration,
-    sleep: sleep::Sleep,
+    hibernation: hibernate::HibernateState,
     /// Its entry in [`crate::shared::tenants`].
     published: Option<(TenantId, TenantReplica)>,
-    published_role: Option<Role>,
+    published_role: Option<ReplicaRole>,
 }
 
 /// A replica's state, for invariant checks, status pages and tests.
@@ -187,14 +187,14 @@ pub struct PeerStatus {
     /// The index of the last truncated entry.
     pub truncated: u64,
     /// The index of the last entry, durable or not.
-    pub last: u64,
+    pub last_index: u64,
     /// Whether a snapshot is being installed.
     pub is_installing: bool,
     /// Whether it is being destroyed. Its region may then have the epoch of the removal but the earlier peers.
-    pub is_ending: bool,
+    pub is_destroying: bool,
     /// End of its lease on the store's clock.
     pub lease: Option<Duration>,
-    pub is_asleep: bool,
+    pub is_hibernating: bool,
     /// The merge step that is stored with the region.
     pub merge: Option<mergepb::Step>,
 }
@@ -203,7 +203,7 @@ impl Peer {
     /// Creates a replica. `applied` is its apply state in the data engine. `born` is the hard state of a replica just
     /// created by a split, which is still being written.
     pub fn new(
-        environment: &Environment,
+        environment: &StoreContext,
         serial: PeerSerial,
         new: &NewPeer,
         (applied, applied_term): (RaftApplyState, u64),
@@ -224,50 +224,50 @@ impl Peer {
             peer: new.peer,
             applied,
             applied_term,
-            handed: applied.applied_index,
-            split_proposed: 0,
-            change_proposed: 0,
-            writes: Writes::default(),
+            last_applying_index: applied.applied_index,
+            proposed_split_index: 0,
+            proposed_change_index: 0,
+            pending_writes: PendingWrites::default(),
             proposals: VecDeque::new(),
             reads: ReadIndexQueue::default(),
             lease: LeaderLease::default(),
             delegate: None,
-            tasks: 0,
+            last_log_task: 0,
             unpersisted: VecDeque::new(),
-            last_seen: 0,
-            log_hold: log_gc::LogHold::default(),
+            last_index_at_log_gc: 0,
+            log_retention: log_gc::LogRetention::default(),
             catch_up: Vec::new(),
-            full_disks: full_disk::FullDisks::default(),
+            full_disks: full_disk::FullDiskState::default(),
             deferred_transfer: None,
             installing: None,
-            life: Lifecycle::Alive,
-            legacy: destroy::Legacy::default(),
-            merge: merge::Merge::default(),
+            lifecycle: Lifecycle::Alive,
+            destroy_plan: destroy::DestroyPlan::default(),
+            merge: merge::MergeState::default(),
             role: StateRole::Follower,
             term: raft_group.raft.term,
             no_vote_ticks,
             ticks: 0,
-            orphaned_ticks: 0,
-            addresses: BTreeMap::new(),
+            leaderless_ticks: 0,
+            peer_cache: BTreeMap::new(),
             member_conf_ver: 0,
-            led_since: 0,
-            handed_over_at: 0,
-            heard: BTreeMap::new(),
+            leader_since: 0,
+            transfer_started_at: 0,
+            last_heard: BTreeMap::new(),
             reported_unhealthy: Vec::new(),
-            unchecked: RegionSize::default(),
-            size: new.origin.estimate(),
-            measuring: measure::Measuring::default(),
-            unreported: RegionSize::default(),
-            read_tally: Arc::default(),
+            written_since_split_check: RegionSize::default(),
+            size: new.origin.size_estimate(),
+            measurement: measure::MeasurementState::default(),
+            written_since_report: RegionSize::default(),
+            read_flow: Arc::default(),
             reported_at: environment.clock.monotonic(),
-            sleep: sleep::Sleep::default(),
+            hibernation: hibernate::HibernateState::default(),
             published: None,
             published_role: None,
             raft_group,
         };
-        peer.pin_election_timeout();
+        peer.seed_election_timeout();
         peer.set_merge(new.merge.clone());
-        peer.register(effects);
+        peer.register_applier(effects);
         debug!(environment.logger, "replica started"; "region" => %new.region, "peer" => %new.peer,
             "applied" => applied.applied_index, "origin" => ?new.origin);
         Ok(peer)
@@ -312,18 +312,18 @@ impl Peer {
             commit: raft.raft_log.committed,
             applied: self.applied.applied_index,
             truncated: self.raft_group.store().log.truncated().index,
-            last: raft.raft_log.last_index(),
+            last_index: raft.raft_log.last_index(),
             is_installing: self.installing.is_some(),
-            is_ending: self.is_ending(),
-            lease: self.lease.until(),
-            is_asleep: self.is_asleep(),
+            is_destroying: self.is_destroying(),
+            lease: self.lease.expires_at(),
+            is_hibernating: self.is_hibernating(),
             merge: self.merge.step.clone(),
         }
     }
 
     /// Advances raft and the replica's own timers by one tick.
     pub fn tick(&mut self, effects: &mut Effects) {
-        if self.life != Lifecycle::Alive {
+        if self.lifecycle != Lifecycle::Alive {
             return;
         }
         self.ticks += 1;
@@ -333,68 +333,70 @@ impl Peer {
         let may_campaign = self.unpersisted.is_empty() && self.installing.is_none();
         if self.is_leader() || may_campaign && !self.is_disk_hanging() {
             self.raft_group.tick();
-            self.pin_election_timeout();
+            self.seed_election_timeout();
         }
-        self.tick_hand_over();
+        self.tick_transfer_retry();
         self.tick_proposals();
         self.tick_reads();
         self.tick_log_gc();
         self.tick_paused_followers(effects);
-        self.tick_outgoing(effects);
-        self.tick_stale(effects);
+        self.tick_outgoing_snapshot(effects);
+        self.tick_stale_peer_check(effects);
         self.tick_report(effects);
-        self.tick_sleep(effects);
+        self.tick_hibernate(effects);
     }
 
     /// Handles a command from a client or the scheduler.
-    pub fn command(&mut self, command: Command, effects: &mut Effects) {
+    pub fn handle_command(&mut self, command: Command, effects: &mut Effects) {
         let Command { context, kind } = command;
         match kind {
             CommandKind::Write { batch, reply } => self.write(&context, batch, reply),
             CommandKind::Read { consistency, reply } => self.read(&context, consistency, reply),
-            CommandKind::Admin { request, reply } => self.admin(&context, request, reply, effects),
+            CommandKind::Admin { request, reply } => {
+                self.handle_admin(&context, request, reply, effects)
+            }
         }
     }
 
     /// Handles a result from the apply worker.
-    pub fn applied(&mut self, applied: Applied, effects: &mut Effects) {
+    pub fn applied(&mut self, applied: ApplyResult, effects: &mut Effects) {
         if applied.removed {
-            return self.applier_stopped(effects);
+            return self.on_applier_stopped(effects);
         }
-        let Applied { state, term, proposed_at, changes, written, has_deletes, .. } = applied;
+        let ApplyResult { state, term, proposed_at, changes, written, has_deletes, .. } = applied;
         self.applied = state;
         self.applied_term = term;
         for change in changes {
-            self.follow(change, effects);
+            self.on_region_change(change, effects);
         }
         // One of the changes may have removed this replica (invariant 3).
         if !self.is_active() {
             return;
         }
         self.raft_group.advance_apply_to(state.applied_index);
-        self.note_applied_proposal(proposed_at);
+        self.on_proposal_applied(proposed_at);
         self.update_delegate();
-        self.step_held_back();
+        self.retry_deferred_reads();
         self.serve_reads();
-        self.measuring.has_deletes |= has_deletes;
-        self.check_size(written, effects);
+        self.measurement.has_deletes |= has_deletes;
+        self.record_written(written, effects);
         self.step_deferred_transfer(effects);
     }
 
     /// Adopts an applied change. Even a dying replica handles splits and merges, because they are already on disk.
-    fn follow(&mut self, change: Change, effects: &mut Effects) {
+    fn on_region_change(&mut self, change: RegionChange, effects: &mut Effects) {
         match change {
-            Change::Peers { region, change } if self.is_active() => {
+            RegionChange::Membership { region, change } if self.is_active() => {
                 self.set_merge(None);
-                self.peers_changed(region, &change, effects);
+                self.on_membership_changed(region, &change, effects);
             }
-            Change::Peers { .. } => {}
-            Change::Split { region, children, gone } => {
+            RegionChange::Membership { .. } => {}
+            RegionChange::Split { region, children, skipped_children } => {
                 self.set_merge(None);
-                self.was_split(region, &children, &gone, effects);
+                self.on_split_applied(region, &children, &skipped_children, effects);
             }
-            Change::Merge { region, step } => self.merge_applied(region, step, effects),
-            Change::Compacted { first } => {
+            RegionChange::Merge { region, step } => self.on_merge_applied(region, step, effects),
+            RegionChange::Compacted { first } => {
                 let truncated = self.applied.truncated_state.unwrap_or_default();
                 self.raft_group.mut_store().truncate(truncated);
                 let (region_id, serial) = (self.region_id(), self.serial);
@@ -404,11 +406,11 @@ impl Peer {
     }
 
     /// Gives the apply worker this replica's starting state.
-    fn register(&self, effects: &mut Effects) {
+    fn register_applier(&self, effects: &mut Effects) {
         if !self.is_initialised() {
             return;
         }
-        effects.apply.push(ApplyMessage::Register(Box::new(Registration {
+        effects.apply.push(ApplyMessage::Register(Box::new(ApplyRegistration {
             serial: self.serial,
             peer: self.peer,
             region: self.region().clone(),
@@ -424,7 +426,7 @@ impl Peer {
 
     /// Whether the raft state machine may still be used (invariant 3).
     fn is_active(&self) -> bool {
-        self.life == Lifecycle::Alive
+        self.lifecycle == Lifecycle::Alive
     }
 
     /// The leader as the replica knows it.
@@ -435,7 +437,7 @@ impl Peer {
 
     fn find_peer(&self, id: PeerId) -> Option<metapb::Peer> {
         let member = self.region().peer_by_id(id).copied();
-        member.or_else(|| self.addresses.get(&id).copied())
+        member.or_else(|| self.peer_cache.get(&id).copied())
     }
 
     /// The epoch to put in a message to `to`. The receiver takes its `conf_ver` as proof of membership, so non-members
@@ -455,19 +457,19 @@ impl Peer {
 
     /// Replaces raft's random election timeout with a seeded one, so that runs are reproducible. Must follow every call
     /// in which raft may have drawn a new timeout.
-    fn pin_election_timeout(&mut self) {
+    fn seed_election_timeout(&mut self) {
         let raft = &self.raft_group.raft;
         let own = [self.peer.id, raft.term, raft.state as u64]
             .iter()
             .fold(splitmix64(self.environment.seed), |mixed, part| splitmix64(mixed ^ part));
         let shortest = self.environment.config.election_ticks;
         let timeout =
-            turns::election_timeout(self.region(), self.peer.id, raft.term, own, shortest);
+            election_slots::election_timeout(self.region(), self.peer.id, raft.term, own, shortest);
         self.raft_group.raft.set_randomized_election_timeout(timeout);
     }
 
     /// If the role or term has changed, drops all state that depended on the old one.
-    fn note_role(&mut self, effects: &mut Effects) {
+    fn handle_role_change(&mut self, effects: &mut Effects) {
         let raft = &self.raft_group.raft;
         let (role, term) = (raft.state, raft.term);
         if (role, term) == (self.role, self.term) {
@@ -476,58 +478,58 @@ impl Peer {
         let led = self.role == StateRole::Leader;
         (self.role, self.term) = (role, term);
         self.deferred_transfer = None;
-        self.lease.end();
+        self.lease.expire();
         self.drop_delegate();
-        self.writes_lost_leadership();
-        self.reads_lost_leadership();
+        self.refuse_unproposed_writes();
+        self.reset_reads_on_role_change();
         self.stop_catch_up();
         planted!(AnswersAtStepDown if role != StateRole::Leader, planted::refuse_proposals(self));
         if role == StateRole::Leader {
-            self.led_since = self.ticks;
-            Counters::add(&self.environment.counters.elections_won, 1);
+            self.leader_since = self.ticks;
+            StoreCounters::add(&self.environment.counters.elections_won, 1);
             info!(self.environment.logger, "became leader of {}", self.region_id(); "term" => term);
-            self.heard =
+            self.last_heard =
                 self.region().peers.iter().map(|peer| (peer.peer_id(), self.ticks)).collect();
-            self.change_proposed = self.raft_group.raft.raft_log.last_index();
-            self.full_disks = full_disk::FullDisks::of_leader(self.change_proposed);
+            self.proposed_change_index = self.raft_group.raft.raft_log.last_index();
+            self.full_disks = full_disk::FullDiskState::for_leader(self.proposed_change_index);
             self.check_split_if_large(effects);
             self.measure_if_unknown(effects);
-            self.forget_flow();
+            self.reset_flow();
             self.report(effects);
         } else if led {
-            self.environment.behind.forget(self.region_id());
+            self.environment.lag_tracker.remove(self.region_id());
             info!(self.environment.logger, "lost leadership of {}", self.region_id(); "term" => term);
         }
     }
 
     /// Starts a new replica: campaigns if it may, then steps the messages that arrived before it existed.
-    pub fn begin(
+    pub fn start(
         &mut self,
-        origin: Origin,
+        origin: PeerOrigin,
         messages: Vec<RaftMessage>,
         effects: &mut Effects,
     ) -> Result<()> {
-        if origin == Origin::Disk {
+        if origin == PeerOrigin::Disk {
             self.resume_installation(effects);
         }
         let is_alone = self.region().peers.len() == 1;
-        let campaign = matches!(origin, Origin::Split { campaign: true, .. }) || is_alone;
+        let campaign = matches!(origin, PeerOrigin::Split { campaign: true, .. }) || is_alone;
         if campaign && self.is_initialised() {
             let _ = self.raft_group.campaign();
-            self.pin_election_timeout();
+            self.seed_election_timeout();
         }
         messages.into_iter().try_for_each(|message| self.step(message, effects))
     }
 }
 
 /// The raft crate's logger, limited to warnings and errors. This crate logs leader and membership changes itself.
-fn raft_logger(environment: &Environment, new: &NewPeer) -> Logger {
+fn raft_logger(environment: &StoreContext, new: &NewPeer) -> Logger {
     let loud = LevelFilter::new(environment.logger.clone(), Level::Warning);
     let of_peer = slog::o!("region" => new.region.id, "peer" => new.peer.id);
     Logger::root(loud.ignore_res(), of_peer)
 }
 
-fn raft_config(environment: &Environment, id: u64, applied: u64) -> raft::Config {
+fn raft_config(environment: &StoreContext, id: u64, applied: u64) -> raft::Config {
     let config = &environment.config;
     raft::Config {
         id,
@@ -555,9 +557,9 @@ fn epoch_not_match(region: &Arc<metapb::Region>) -> Refusal {
 
 /// Checks a command's peer id and term. The caller checks the epoch.
 fn check_context(peer: &Peer, context: &RequestContext) -> std::result::Result<(), Refusal> {
-    let (asked, present) = (context.peer_id, peer.peer.peer_id());
-    if asked != PeerId::default() && asked != present {
-        return Err(Refusal::PeerMismatch { asked, present });
+    let (requested, actual) = (context.peer_id, peer.peer.peer_id());
+    if requested != PeerId::default() && requested != actual {
+        return Err(Refusal::PeerMismatch { requested, actual });
     }
     match context.term {
         Some(term) if term != Term::new(peer.raft_group.raft.term) => Err(Refusal::StaleCommand),
@@ -567,16 +569,16 @@ fn check_context(peer: &Peer, context: &RequestContext) -> std::result::Result<(
 
 /// Returns for how many ticks a new replica must not vote: a lease may rely on heartbeats that it acknowledged before
 /// the store restarted. A replica created by a message soon after startup may also have existed, without a trace.
-fn no_vote_ticks(environment: &Environment, origin: &Origin) -> usize {
+fn no_vote_ticks(environment: &StoreContext, origin: &PeerOrigin) -> usize {
     let config = &environment.config;
     let whole = config.election_ticks;
-    let since_start = environment.clock.monotonic().saturating_sub(environment.started);
+    let since_start = environment.clock.monotonic().saturating_sub(environment.started_at);
     let passed = since_start.as_millis() / u128::from(config.tick_ms);
     planted!(VoteAfterRestart, return 0);
     match origin {
-        Origin::Disk => whole,
-        Origin::Message => whole.saturating_sub(usize::try_from(passed).unwrap_or(usize::MAX)),
-        Origin::Split { .. } => 0,
+        PeerOrigin::Disk => whole,
+        PeerOrigin::Message => whole.saturating_sub(usize::try_from(passed).unwrap_or(usize::MAX)),
+        PeerOrigin::Split { .. } => 0,
     }
 }
 

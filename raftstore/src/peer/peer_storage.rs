@@ -37,7 +37,7 @@ pub(super) struct PeerStorage {
 
 impl PeerStorage {
     pub(super) fn new(region: Arc<metapb::Region>, log: ReplicaLog, credits: Arc<Credits>) -> Self {
-        let size = LogSize::of_log_up_to(log.last_index());
+        let size = LogSize::new(log.last_index());
         let (outgoing, catch_up) = (OutgoingSnapshot::default(), CatchUpReads::new(credits));
         PeerStorage { region, log, size, outgoing, catch_up }
     }
@@ -81,14 +81,14 @@ impl PeerStorage {
         state: Option<&HardState>,
     ) -> Vec<LogOperation> {
         self.region = region;
-        self.size = LogSize::of_log_up_to(last.index);
+        self.size = LogSize::new(last.index);
         self.log.restore(last, state)
     }
 
     /// Estimates the size of the entries after `index`.
     pub(super) fn bytes_after(&self, index: u64) -> u64 {
         let bytes_of = |index| self.log.entries(index, index + 1, 0)[0].data.len() as u64;
-        self.size.after(index.max(self.log.truncated().index), bytes_of)
+        self.size.bytes_after(index.max(self.log.truncated().index), bytes_of)
     }
 
     /// A snapshot is usable if the log continues right after it and the membership has not changed.

@@ -26,7 +26,7 @@ use super::{Peer, check_context, epoch_not_match};
 use crate::engine::{ColumnFamily, Operation, WriteBatch, keys};
 use crate::message::effects::Effects;
 use crate::message::reply::{Refusal, Reply};
-use crate::message::{AdminDone, Proposal, RequestContext, Waiters, Written};
+use crate::message::{AdminResult, Proposal, RequestContext, Waiters, WriteReceipt};
 use crate::planted::planted;
 
 /// The approximate overhead of an entry.
@@ -44,7 +44,7 @@ fn entry_bytes(batch: &WriteBatch) -> usize {
 const COMMIT_TS_BYTES: usize = 8;
 
 /// Returns the size of `batch` that counts against `entry-size-max`.
-fn limited_bytes(batch: &WriteBatch) -> usize {
+fn bytes_against_limit(batch: &WriteBatch) -> usize {
     let is_commit =
         matches!(batch.operations().last(), Some(Operation::Put(ColumnFamily::Write, ..)));
     let bytes = entry_bytes(batch) + HEADER_BYTES;
@@ -53,15 +53,15 @@ fn limited_bytes(batch: &WriteBatch) -> usize {
 
 /// Writes that will share an entry.
 #[derive(Debug, Default)]
-pub(super) struct Writes {
+pub(super) struct PendingWrites {
     requests: Vec<Request>,
-    replies: Vec<Reply<Written>>,
+    replies: Vec<Reply<WriteReceipt>>,
     bytes: usize,
     /// The epoch version that all of these writes were checked against.
     version: u64,
 }
 
-impl Writes {
+impl PendingWrites {
     pub(super) fn is_empty(&self) -> bool {
         self.replies.is_empty()
     }
@@ -73,20 +73,20 @@ impl Peer {
         &mut self,
         context: &RequestContext,
         batch: WriteBatch,
-        reply: Reply<Written>,
+        reply: Reply<WriteReceipt>,
     ) {
         if let Err(refusal) = self.check_write(context, &batch) {
             return reply.refuse(refusal);
         }
-        let limit = self.environment.config.entry_size_max.length() / 2;
+        let limit = self.environment.config.entry_size_max.as_usize() / 2;
         let bytes = entry_bytes(&batch);
-        if self.writes.bytes + bytes > limit {
+        if self.pending_writes.bytes + bytes > limit {
             self.propose_writes();
         }
-        self.writes.version = self.region().epoch().version;
-        self.writes.bytes += bytes;
-        self.writes.requests.extend(batch.into_operations().into_iter().map(request_of));
-        self.writes.replies.push(reply);
+        self.pending_writes.version = self.region().epoch().version;
+        self.pending_writes.bytes += bytes;
+        self.pending_writes.requests.extend(batch.into_operations().into_iter().map(to_request));
+        self.pending_writes.replies.push(reply);
     }
 
     fn check_write(
@@ -101,19 +101,20 @@ impl Peer {
         let is_frozen = self.is_frozen();
         planted!(FrozenTakesWrites, let is_frozen = false);
         if is_frozen {
-            return Err(self.refusal_of_frozen());
+            return Err(self.frozen_refusal());
         }
         let region = self.region();
         if context.epoch.version != region.epoch().version {
             return Err(epoch_not_match(region));
         }
-        let bytes = limited_bytes(batch);
-        let bytes_max = self.environment.config.entry_size_max.length();
+        let bytes = bytes_against_limit(batch);
+        let bytes_max = self.environment.config.entry_size_max.as_usize();
         if bytes > bytes_max {
             let region_id = self.region_id();
             return Err(Refusal::EntryTooLarge { region_id, bytes, bytes_max });
         }
-        let outside = batch.operations().iter().find_map(|operation| outside(region, operation));
+        let outside =
+            batch.operations().iter().find_map(|operation| key_outside_region(region, operation));
         match outside {
             None => self.check_followers_have_space(),
             Some(key) => Err(Refusal::KeyNotInRegion { key, region: region.clone() }),
@@ -122,10 +123,10 @@ impl Peer {
 
     /// Proposes the writes that were collected.
     pub(super) fn propose_writes(&mut self) {
-        if self.writes.is_empty() {
+        if self.pending_writes.is_empty() {
             return;
         }
-        let writes = std::mem::take(&mut self.writes);
+        let writes = std::mem::take(&mut self.pending_writes);
         let waiters = Waiters::Write(writes.replies);
         if writes.version != self.region().epoch().version {
             return waiters.refuse(epoch_not_match(self.region()));
@@ -143,8 +144,8 @@ impl Peer {
     }
 
     /// Refuses the writes that were collected but not proposed, which certainly had no effect.
-    pub(super) fn writes_lost_leadership(&mut self) {
-        let writes = std::mem::take(&mut self.writes);
+    pub(super) fn refuse_unproposed_writes(&mut self) {
+        let writes = std::mem::take(&mut self.pending_writes);
         let refusal = self.not_leader();
         Waiters::Write(writes.replies).refuse(refusal);
     }
@@ -153,18 +154,18 @@ impl Peer {
     pub(super) fn propose(&mut self, data: Vec<u8>, waiters: Waiters) -> bool {
         match self.raft_group.propose(Vec::new(), data) {
             Ok(()) => {
-                self.note_proposal(waiters);
+                self.track_proposal(waiters);
                 true
             }
             Err(_) => {
-                waiters.refuse(self.refusal_of_raft());
+                waiters.refuse(self.dropped_proposal_refusal());
                 false
             }
         }
     }
 
     /// Registers the waiters for the entry that raft has just appended.
-    pub(super) fn note_proposal(&mut self, waiters: Waiters) {
+    pub(super) fn track_proposal(&mut self, waiters: Waiters) {
         let raft = &self.raft_group.raft;
         let (index, term) = (raft.raft_log.last_index(), raft.term);
         let proposed_at = self.environment.clock.monotonic();
@@ -188,7 +189,7 @@ impl Peer {
     }
 
     /// The refusal for a proposal that raft dropped.
-    pub(super) fn refusal_of_raft(&self) -> Refusal {
+    pub(super) fn dropped_proposal_refusal(&self) -> Refusal {
         match self.is_leader() {
             true => Refusal::Busy("the leader is handing over or has too much to commit"),
             false => self.not_leader(),
@@ -205,11 +206,11 @@ impl Peer {
     }
 
     /// Handles an admin command, which changes the region itself.
-    pub(super) fn admin(
+    pub(super) fn handle_admin(
         &mut self,
         context: &RequestContext,
         request: admin_request::Command,
-        reply: Reply<AdminDone>,
+        reply: Reply<AdminResult>,
         effects: &mut Effects,
     ) {
         let checked = check_context(self, context).and_then(|()| match self.is_leader() {
@@ -243,17 +244,17 @@ impl Peer {
     }
 
     /// Allows a region change only if the applied region is known to be the latest, and no merge forbids it.
-    pub(super) fn check_change(&self) -> std::result::Result<(), Refusal> {
-        self.check_up_to_date()?;
+    pub(super) fn check_region_change_allowed(&self) -> std::result::Result<(), Refusal> {
+        self.check_no_pending_change()?;
         self.check_not_merging()
     }
 
     /// Checks that the log holds no region change that is not applied yet.
-    pub(super) fn check_up_to_date(&self) -> std::result::Result<(), Refusal> {
+    pub(super) fn check_no_pending_change(&self) -> std::result::Result<(), Refusal> {
         if self.applied_term != self.raft_group.raft.term {
             return Err(Refusal::Busy("the leader has not applied an entry of its term yet"));
         }
-        if self.change_proposed > self.applied.applied_index {
+        if self.proposed_change_index > self.applied.applied_index {
             return Err(Refusal::Busy("another change of the region is under way"));
         }
         Ok(())
@@ -261,7 +262,7 @@ impl Peer {
 }
 
 /// The key of an operation, if it lies outside of the region.
-fn outside(region: &Arc<metapb::Region>, operation: &Operation) -> Option<Bytes> {
+fn key_outside_region(region: &Arc<metapb::Region>, operation: &Operation) -> Option<Bytes> {
     let inside = |data_key: &Bytes| {
         let key = keys::region_key(data_key).expect("user data has a data prefix");
         region.contains_key(key)
@@ -271,7 +272,8 @@ fn outside(region: &Arc<metapb::Region>, operation: &Operation) -> Option<Bytes>
             (!inside(key)).then(|| key.slice(1..))
         }
         Operation::DeleteRange(_, range) => {
-            let space = keys::DataSpace::of(&range.start).expect("user data has a data prefix");
+            let space =
+                keys::DataSpace::from_key(&range.start).expect("user data has a data prefix");
             let (start, end) = space.range(&region.start_key, &region.end_key);
             (range.start < start || range.end > end || range.end.is_empty())
                 .then(|| range.start.slice(1..))
@@ -279,7 +281,7 @@ fn outside(region: &Arc<metapb::Region>, operation: &Operation) -> Option<Bytes>
     }
 }
 
-fn request_of(operation: Operation) -> Request {
+fn to_request(operation: Operation) -> Request {
     let command = match operation {
         Operation::Put(family, key, value) => {
             let column_family = wire_family(family);

@@ -1,6 +1,6 @@
 //! Reads that confirm leadership with a quorum (ReadIndex).
 //!
-//! 1. Reads wait in `joining` until the end of the worker's round. They wait longer while raft would drop them: on a
+//! 1. Reads wait in `queued` until the end of the worker's round. They wait longer while raft would drop them: on a
 //!    leader that has committed nothing in its term, and on a follower that knows no leader.
 //! 2. The waiting reads then form one read round, which is given to raft with a unique context.
 //! 3. Raft returns an index once a majority has acknowledged heartbeats sent after that.
@@ -19,7 +19,7 @@
 //! 2. Raft may silently drop a round, so every read has a timeout.
 //! 3. The leader raises its read floor before it responds to a follower's read. For as long as the follower may serve
 //!    that read, it also raises the floor before sending any message that lets followers apply more. The follower never
-//!    serves a read from a view taken more than [`SERVED_WITHIN`] after it asked.
+//!    serves a read from a view taken more than [`ROUND_AGE_MAX`] after it asked.
 //!
 //! Checked by `no_two_rounds_of_reads_have_the_same_context_not_even_in_two_lives_of_a_store`,
 //! `a_read_whose_question_was_lost_is_asked_again_and_one_without_an_answer_ends`,
@@ -42,16 +42,16 @@ use crate::planted::planted;
 const CONTEXT_BYTES: usize = 32;
 
 /// How long after its start a round may be served. Not configurable, because all replicas must agree on it.
-const SERVED_WITHIN: Duration = Duration::from_secs(5);
+const ROUND_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// The most follower rounds that a leader holds back. Any more are dropped, and the followers retry them.
-const HELD_BACK_MAX: usize = 1_024;
+const DEFERRED_MAX: usize = 1_024;
 
 /// How many entries a tenant's follower may lack and still let a read wait. Catching up can take minutes.
 const TENANT_LAG_MAX: u64 = 16;
 
 #[derive(Debug)]
-struct Read {
+struct PendingRead {
     context: RequestContext,
     consistency: Consistency,
     reply: Reply<RegionView>,
@@ -60,27 +60,27 @@ struct Read {
 
 /// Reads that share one ReadIndex request.
 #[derive(Debug)]
-struct Round {
+struct ReadIndexRound {
     context: Vec<u8>,
     sent_at: Duration,
     ticks: usize,
     index: Option<u64>,
-    reads: Vec<Read>,
+    reads: Vec<PendingRead>,
 }
 
 /// A replica's pending reads.
 #[derive(Debug, Default)]
 pub(super) struct ReadIndexQueue {
-    joining: Vec<Read>,
-    rounds: VecDeque<Round>,
+    queued: Vec<PendingRead>,
+    rounds: VecDeque<ReadIndexRound>,
     /// Rounds started so far. Makes each context unique.
-    count: u64,
+    rounds_started: u64,
     /// The highest index that a follower may be serving reads from; 0 until a follower read is granted in this term.
     floor: u64,
     /// When a follower read was last granted.
     granted_at: Duration,
     /// Follower rounds that wait for the read guard, or for the first commit of this term.
-    held_back: Vec<Message>,
+    deferred: Vec<Message>,
 }
 
 impl ReadIndexQueue {
@@ -90,13 +90,13 @@ impl ReadIndexQueue {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.joining.is_empty() && self.rounds.is_empty() && self.held_back.is_empty()
+        self.queued.is_empty() && self.rounds.is_empty() && self.deferred.is_empty()
     }
 
-    fn take_all(&mut self) -> Vec<Read> {
+    fn take_all(&mut self) -> Vec<PendingRead> {
         let rounds = self.rounds.drain(..).flat_map(|round| round.reads);
-        let mut reads: Vec<Read> = rounds.collect();
-        reads.append(&mut self.joining);
+        let mut reads: Vec<PendingRead> = rounds.collect();
+        reads.append(&mut self.queued);
         reads
     }
 }
@@ -118,11 +118,11 @@ impl Peer {
         let now = self.environment.clock.monotonic();
         if consistency == Consistency::Leader && self.has_lease(now, applied) {
             let (region, term) = (self.region().clone(), Term::new(self.raft_group.raft.term));
-            let reads = self.read_tally.clone();
+            let reads = self.read_flow.clone();
             return reply.done(RegionView { view, region, term, reads });
         }
-        let read = Read { context: *context, consistency, reply, ticks: 0 };
-        self.reads.joining.push(read);
+        let read = PendingRead { context: *context, consistency, reply, ticks: 0 };
+        self.reads.queued.push(read);
     }
 
     fn check_read(
@@ -142,7 +142,7 @@ impl Peer {
             return Err(Refusal::RegionNotFound(self.region_id()));
         }
         if !self.may_serve_reads() {
-            return Err(self.refusal_of_frozen());
+            return Err(self.frozen_refusal());
         }
         match context.epoch.version == self.region().epoch().version {
             true => Ok(()),
@@ -150,31 +150,32 @@ impl Peer {
         }
     }
 
-    /// Starts a round with all reads in `joining`.
+    /// Starts a round with all reads in `queued`.
     pub(super) fn begin_read_round(&mut self) {
-        if self.reads.joining.is_empty() || self.is_splitting() || !self.may_ask_to_read() {
+        if self.reads.queued.is_empty() || self.is_splitting() || !self.can_request_read_index() {
             return;
         }
-        self.reads.count += 1;
-        planted!(ReusedReadContext, self.reads.count -= 1);
-        let parts = [self.peer.id, self.environment.incarnation, self.serial.0, self.reads.count];
-        let joining = self.reads.joining.iter();
+        self.reads.rounds_started += 1;
+        planted!(ReusedReadContext, self.reads.rounds_started -= 1);
+        let parts =
+            [self.peer.id, self.environment.incarnation, self.serial.0, self.reads.rounds_started];
+        let joining = self.reads.queued.iter();
         let timestamp = joining.filter_map(|read| timestamp_of(read.consistency)).max();
         let parts = parts.into_iter().chain(timestamp);
         let context: Vec<u8> = parts.flat_map(u64::to_be_bytes).collect();
-        let round = Round {
+        let round = ReadIndexRound {
             context: context.clone(),
             sent_at: self.environment.clock.monotonic(),
             ticks: 0,
             index: None,
-            reads: std::mem::take(&mut self.reads.joining),
+            reads: std::mem::take(&mut self.reads.queued),
         };
         self.reads.rounds.push_back(round);
         self.raft_group.read_index(context);
     }
 
     /// Whether raft would process a ReadIndex request rather than drop it.
-    fn may_ask_to_read(&self) -> bool {
+    fn can_request_read_index(&self) -> bool {
         let raft = &self.raft_group.raft;
         match raft.state {
             StateRole::Leader => raft.commit_to_current_term(),
@@ -186,7 +187,7 @@ impl Peer {
     pub(super) fn step_read_index(&mut self, message: Message) {
         let timestamp = message.entries.first().and_then(|entry| context_timestamp(&entry.data));
         let is_prepared = match timestamp {
-            _ if self.is_leader() && !self.may_ask_to_read() => false,
+            _ if self.is_leader() && !self.can_request_read_index() => false,
             Some(timestamp) if self.is_leader() => {
                 let guard = self.environment.read_guard.get();
                 guard.is_some_and(|guard| guard.prepare(self.region(), timestamp))
@@ -197,20 +198,20 @@ impl Peer {
         if is_prepared {
             // If raft rejects the request, the follower retries.
             let _ = self.raft_group.step(message);
-        } else if self.reads.held_back.len() < HELD_BACK_MAX {
-            self.reads.held_back.push(message);
+        } else if self.reads.deferred.len() < DEFERRED_MAX {
+            self.reads.deferred.push(message);
         }
     }
 
     /// Retries the held-back requests. Called after an apply and on every tick.
-    pub(super) fn step_held_back(&mut self) {
-        for message in std::mem::take(&mut self.reads.held_back) {
+    pub(super) fn retry_deferred_reads(&mut self) {
+        for message in std::mem::take(&mut self.reads.deferred) {
             self.step_read_index(message);
         }
     }
 
     /// Records the read indexes that raft has confirmed. Each confirmation also renews the lease.
-    pub(super) fn rounds_answered(&mut self, states: Vec<ReadState>) {
+    pub(super) fn on_read_states(&mut self, states: Vec<ReadState>) {
         let can_forward = !self.is_leader() && self.tenant().is_some();
         for state in states {
             let rounds = &mut self.reads.rounds;
@@ -233,7 +234,7 @@ impl Peer {
     /// Serves the rounds whose read index is applied.
     pub(super) fn serve_reads(&mut self) {
         let applied = self.applied.applied_index;
-        let is_ready = |round: &Round| round.index.is_some_and(|index| index <= applied);
+        let is_ready = |round: &ReadIndexRound| round.index.is_some_and(|index| index <= applied);
         if self.installing.is_some() || !self.reads.rounds.iter().any(is_ready) {
             return;
         }
@@ -241,13 +242,13 @@ impl Peer {
         let (view, region) = (self.environment.engine.view(), self.region().clone());
         // Read the clock after taking the view: the leader's read floor no longer covers late rounds (invariant 3).
         let now = self.environment.clock.monotonic();
-        let is_late = |round: &Round| now.saturating_sub(round.sent_at) > SERVED_WITHIN;
-        let (late, rounds): (VecDeque<Round>, VecDeque<Round>) =
+        let is_late = |round: &ReadIndexRound| now.saturating_sub(round.sent_at) > ROUND_AGE_MAX;
+        let (late, rounds): (VecDeque<ReadIndexRound>, VecDeque<ReadIndexRound>) =
             rounds.into_iter().partition(is_late);
-        let (ready, waiting): (VecDeque<Round>, VecDeque<Round>) =
+        let (ready, waiting): (VecDeque<ReadIndexRound>, VecDeque<ReadIndexRound>) =
             rounds.into_iter().partition(is_ready);
         self.reads.rounds = waiting;
-        self.reads.joining.extend(late.into_iter().flat_map(|round| round.reads));
+        self.reads.queued.extend(late.into_iter().flat_map(|round| round.reads));
         let term = Term::new(self.raft_group.raft.term);
         for read in ready.into_iter().flat_map(|round| round.reads) {
             match self.check_read(&read.context, read.consistency) {
@@ -256,7 +257,7 @@ impl Peer {
                         view: view.clone(),
                         region: region.clone(),
                         term,
-                        reads: self.read_tally.clone(),
+                        reads: self.read_flow.clone(),
                     });
                 }
                 Err(refusal) => read.reply.refuse(refusal),
@@ -267,7 +268,7 @@ impl Peer {
     /// Keeps the read floor at the commit index while a follower may still serve a granted read. The follower serves
     /// whatever it has applied by then, including entries committed after the grant. A new leader needs no floor: it
     /// applies all of these before it has a lease.
-    pub(super) fn keep_read_floor(&mut self) {
+    pub(super) fn update_read_floor(&mut self) {
         if self.is_leader() && self.tenant().is_some() {
             // Followers show their entries to watches without asking.
             return self.raise_read_floor(self.raft_group.raft.raft_log.committed);
@@ -277,7 +278,7 @@ impl Peer {
         }
         let since = self.environment.clock.monotonic().saturating_sub(self.reads.granted_at);
         // Allow 20% for clock drift.
-        if since <= SERVED_WITHIN * 6 / 5 {
+        if since <= ROUND_AGE_MAX * 6 / 5 {
             self.raise_read_floor(self.raft_group.raft.raft_log.committed);
         }
     }
@@ -298,21 +299,21 @@ impl Peer {
 
     /// Retries unconfirmed rounds, and refuses reads that have waited too long.
     pub(super) fn tick_reads(&mut self) {
-        self.step_held_back();
+        self.retry_deferred_reads();
         let config = &self.environment.config;
         let (patience, wait_max) = (config.election_ticks, config.read_wait_ticks);
         self.reads.rounds.iter_mut().for_each(|round| round.ticks += 1);
         let rounds = std::mem::take(&mut self.reads.rounds);
         for round in rounds {
             match round.index.is_none() && round.ticks >= patience {
-                true => self.reads.joining.extend(round.reads),
+                true => self.reads.queued.extend(round.reads),
                 false => self.reads.rounds.push_back(round),
             }
         }
         let rounds = self.reads.rounds.iter_mut().flat_map(|round| round.reads.iter_mut());
-        rounds.chain(self.reads.joining.iter_mut()).for_each(|read| read.ticks += 1);
-        let is_late = |read: &mut Read| read.ticks > wait_max;
-        let mut late: Vec<Read> = self.reads.joining.extract_if(.., is_late).collect();
+        rounds.chain(self.reads.queued.iter_mut()).for_each(|read| read.ticks += 1);
+        let is_late = |read: &mut PendingRead| read.ticks > wait_max;
+        let mut late: Vec<PendingRead> = self.reads.queued.extract_if(.., is_late).collect();
         for round in &mut self.reads.rounds {
             late.extend(round.reads.extract_if(.., is_late));
         }
@@ -322,19 +323,19 @@ impl Peer {
     }
 
     /// After a change of role or term, refuses leader reads and retries replica reads.
-    pub(super) fn reads_lost_leadership(&mut self) {
+    pub(super) fn reset_reads_on_role_change(&mut self) {
         self.reads.floor = 0;
-        self.reads.held_back.clear();
+        self.reads.deferred.clear();
         for read in self.reads.take_all() {
             match read.consistency {
-                Consistency::Replica | Consistency::ReplicaAt(_) => self.reads.joining.push(read),
+                Consistency::Replica | Consistency::ReplicaAt(_) => self.reads.queued.push(read),
                 Consistency::Leader => read.reply.refuse(self.not_leader()),
             }
         }
     }
 
     /// Refuses all pending reads because the replica is stopping.
-    pub(super) fn end_reads(&mut self) {
+    pub(super) fn refuse_pending_reads(&mut self) {
         let refusal = Refusal::RegionNotFound(self.region_id());
         self.reads.take_all().into_iter().for_each(|read| read.reply.refuse(refusal.clone()));
     }

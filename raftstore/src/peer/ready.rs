@@ -37,21 +37,21 @@ use crate::planted::planted;
 
 /// A log task in flight, and the messages that wait for it.
 #[derive(Debug)]
-pub(super) struct Unpersisted {
+pub(super) struct UnpersistedReady {
     /// The task's number.
     task: u64,
     /// The number of the newest Ready that this task completes.
-    number: u64,
+    ready_number: u64,
     /// Whether the task writes a new term or vote.
     pub(super) has_vote: bool,
     /// Sent once the task is durable.
     pub(super) messages: Vec<Message>,
 }
 
-impl Unpersisted {
+impl UnpersistedReady {
     /// A task that writes only a term or vote, and completes no Ready.
-    pub(super) fn vote(task: u64) -> Unpersisted {
-        Unpersisted { task, number: 0, has_vote: true, messages: Vec::new() }
+    pub(super) fn vote(task: u64) -> UnpersistedReady {
+        UnpersistedReady { task, ready_number: 0, has_vote: true, messages: Vec::new() }
     }
 }
 
@@ -68,7 +68,7 @@ impl Peer {
         self.propose_writes();
         self.begin_read_round();
         // A tick may have changed the role. Drop the old role's lease and requests before sending anything.
-        self.note_role(effects);
+        self.handle_role_change(effects);
         self.choose_commit_broadcast();
         // Disk states, and the positions of followers, may have changed since the last round.
         self.update_paused_followers();
@@ -77,10 +77,10 @@ impl Peer {
         // Completing one Ready can produce another.
         while self.is_active() && self.raft_group.has_ready() && self.may_take_ready() {
             // The messages may raise a follower's commit index. Lease reads here must not lag behind follower reads.
-            self.keep_read_floor();
+            self.update_read_floor();
             let ready = self.raft_group.ready();
             self.handle_ready(ready, effects);
-            self.note_role(effects);
+            self.handle_role_change(effects);
         }
         // A Ready had to wait. Heartbeats and votes cannot, or a slow disk would cause elections.
         if self.is_active() && self.installing.is_none() && self.raft_group.has_ready() {
@@ -88,11 +88,11 @@ impl Peer {
         }
         if self.is_active() {
             // Raft may have asked the storage for a snapshot, and the scheduler may be waiting for a follower.
-            self.order_snapshot(effects);
+            self.request_snapshot_build(effects);
             self.report_recovery(effects);
             self.report_paused_followers(effects);
             // Hibernation comes last: any message sent after it would wake the receiver again.
-            self.try_sleep(effects);
+            self.try_hibernate(effects);
         }
     }
 
@@ -101,37 +101,38 @@ impl Peer {
     /// tenants, for which watches wait, are broadcast at once.
     fn choose_commit_broadcast(&mut self) {
         let can_wait =
-            self.change_proposed <= self.applied.applied_index && self.tenant().is_none();
+            self.proposed_change_index <= self.applied.applied_index && self.tenant().is_none();
         self.raft_group.skip_bcast_commit(can_wait);
     }
 
     /// A Ready with a snapshot replaces the log and region, so it waits until no write or apply is in flight. A Ready
     /// with entries needs credit, which bounds the backlog of the log writer and the apply workers.
     fn may_take_ready(&self) -> bool {
-        let is_idle = self.unpersisted.is_empty() && self.handed == self.applied.applied_index;
+        let is_idle =
+            self.unpersisted.is_empty() && self.last_applying_index == self.applied.applied_index;
         self.installing.is_none()
             && (self.raft_group.snap().is_none() || is_idle)
-            && (self.environment.credits.suffice() || self.is_next_ready_light())
+            && (self.environment.credits.has_capacity() || self.is_next_ready_without_entries())
     }
 
     /// Allocates the number of the next log task.
     pub(super) fn next_task(&mut self) -> u64 {
-        self.tasks += 1;
-        self.tasks
+        self.last_log_task += 1;
+        self.last_log_task
     }
 
     fn handle_ready(&mut self, mut ready: Ready, effects: &mut Effects) {
         // Only a leader has these messages. It may replicate entries in parallel with writing them itself.
         self.send_all(ready.take_messages(), effects);
-        self.rounds_answered(ready.take_read_states());
+        self.on_read_states(ready.take_read_states());
         // Committed entries are already durable, so they need not wait for this Ready's write. That write overwrites
         // everything after `kept`.
         let kept = ready.entries().first().map_or(u64::MAX, |first| first.index - 1);
-        self.hand_to_apply(ready.take_committed_entries(), kept, effects);
+        self.schedule_apply(ready.take_committed_entries(), kept, effects);
         let hard_state = ready.hs().cloned();
         planted!(VoteNotPersisted if ready.entries().is_empty() && ready.snapshot().is_empty(), let hard_state = None);
         planted!(CommitForgotten if !ready.must_sync(), let hard_state = None);
-        let (number, task) = (ready.number(), self.next_task());
+        let (ready_number, task) = (ready.number(), self.next_task());
         // Check this before `append` below replaces the storage's hard state.
         let has_vote =
             ready.hs().is_some_and(|state| self.raft_group.store().log.changes_term_or_vote(state));
@@ -159,22 +160,22 @@ impl Peer {
             // The log writer sends the acknowledgements. Other messages are held until it reports to `persisted`.
             let acknowledgements =
                 if must_sync { self.take_acknowledgements(&mut messages) } else { Vec::new() };
-            self.unpersisted.push_back(Unpersisted { task, number, has_vote, messages });
+            self.unpersisted.push_back(UnpersistedReady { task, ready_number, has_vote, messages });
             let task = LogTask::new(self.region_id(), self.serial, task, operations);
             let task = LogTask { must_sync, acknowledgements, credit, ..task };
             match data {
                 // A snapshot is recorded in the data engine first, so that a crash while clearing the log is
                 // repairable.
-                Some(data) => effects.apply.push(ApplyMessage::Prepare { data, task }),
+                Some(data) => effects.apply.push(ApplyMessage::SyncDataThenLog { data, task }),
                 None => effects.log.push(task),
             }
         } else if let Some(newest) = self.unpersisted.back_mut() {
             // Nothing to write, but the messages may acknowledge entries that an earlier task is still writing.
-            newest.number = number;
+            newest.ready_number = ready_number;
             newest.messages.extend(messages);
         } else {
             // Nothing to write and nothing in flight: the Ready is already durable.
-            self.raft_group.on_persist_ready(number);
+            self.raft_group.on_persist_ready(ready_number);
             self.send_all(messages, effects);
         }
         // Last, so that the responses also wait for a vote in the task queued above.
@@ -187,7 +188,9 @@ impl Peer {
         let taken =
             messages.extract_if(.., |it| it.get_msg_type() == MessageType::MsgAppendResponse);
         taken
-            .filter_map(|it| Some(self.envelope(self.find_peer(PeerId::new(it.to))?, &it)))
+            .filter_map(|it| {
+                Some(self.build_raft_message(self.find_peer(PeerId::new(it.to))?, &it))
+            })
             .collect()
     }
 
@@ -199,8 +202,8 @@ impl Peer {
         }
     }
 
-    /// Called when the log writer has completed task `number`.
-    pub fn persisted(&mut self, number: u64, effects: &mut Effects) {
+    /// Called when the log writer has completed task `ready_number`.
+    pub fn on_persisted(&mut self, number: u64, effects: &mut Effects) {
         // A dying replica's last task deletes its log, and belongs to no Ready.
         if self.is_destroy_task(number) {
             return self.finish_destroy(effects);
@@ -212,14 +215,14 @@ impl Peer {
                 self.raft_group.mut_store().log.persisted(done.task);
                 if self.raft_group.store().log.may_notify_raft() {
                     // This also covers earlier Readies that were withheld while an overwrite was in flight.
-                    self.raft_group.on_persist_ready(done.number);
+                    self.raft_group.on_persist_ready(done.ready_number);
                 }
                 // The held acknowledgements are now true, and the entries can be read back from disk.
                 self.send_all(done.messages, effects);
                 self.trim_cache();
             }
             // Even for a dying replica: its destruction waits for the installation that starts here.
-            self.snapshot_persisted(done.task, effects);
+            self.on_snapshot_persisted(done.task, effects);
         }
         // A leader transfer or the replica's destruction may have been waiting for these writes.
         self.step_deferred_transfer(effects);
@@ -236,7 +239,7 @@ impl Peer {
             return false;
         }
         let raft = &self.raft_group.raft;
-        let holds_messages = |task: &Unpersisted| task.has_vote || !task.messages.is_empty();
+        let holds_messages = |task: &UnpersistedReady| task.has_vote || !task.messages.is_empty();
         // Raft applies only entries that it knows to be durable here.
         raft.raft_log.committed > raft.raft_log.persisted
             || self.is_leader() && self.commit_needs_own_disk()
@@ -244,7 +247,7 @@ impl Peer {
             || !self.reads.is_empty()
             // The rest is rare: a new term, a change of the region or the leader, or a snapshot.
             || self.applied_term != raft.term
-            || self.change_proposed > self.applied.applied_index
+            || self.proposed_change_index > self.applied.applied_index
             || self.is_frozen()
             || self.deferred_transfer.is_some()
             || self.installing.is_some()
@@ -263,11 +266,11 @@ impl Peer {
     }
 
     /// Sends committed entries to the apply worker. `kept` is the last index that the current Ready does not overwrite.
-    fn hand_to_apply(&mut self, entries: Vec<Entry>, kept: u64, effects: &mut Effects) {
+    fn schedule_apply(&mut self, entries: Vec<Entry>, kept: u64, effects: &mut Effects) {
         let Some(last) = entries.last() else { return };
         let (last_index, last_term) = (last.index, last.term);
-        assert_eq!(entries[0].index, self.handed + 1, "entries for apply have a gap");
-        self.handed = last_index;
+        assert_eq!(entries[0].index, self.last_applying_index + 1, "entries for apply have a gap");
+        self.last_applying_index = last_index;
         let raft_log = &self.raft_group.raft.raft_log;
         // The apply worker stores this commit index, and a restart refuses a log that lacks that entry. Other replicas
         // may have committed entries that are not durable here yet, so cap it.
@@ -315,21 +318,21 @@ impl Peer {
             // Raft made it before the pause, for example in response to a rejected probe.
             MessageType::MsgAppend if self.is_follower_paused(message.to) => return,
             // Catch-up entries hold their credit until the follower acknowledges them.
-            MessageType::MsgAppend => self.note_catch_up(&message),
+            MessageType::MsgAppend => self.track_catch_up_batch(&message),
             // The target may win an election at any moment from now on, so the lease is no longer safe.
-            MessageType::MsgTimeoutNow => self.hand_over_lease(),
+            MessageType::MsgTimeoutNow => self.revoke_lease(),
             // A heartbeat wakes the followers that had agreed to sleep.
-            MessageType::MsgHeartbeat => self.cancel_sleep_request(),
+            MessageType::MsgHeartbeat => self.cancel_hibernate_request(),
             // The follower may now serve entries that this leader has not applied, so lease reads must wait for them.
             MessageType::MsgReadIndexResp if self.role == StateRole::Leader => {
                 self.grant_follower_read();
             }
             _ => {}
         }
-        effects.send.push(self.envelope(to_peer, &message));
+        effects.send.push(self.build_raft_message(to_peer, &message));
     }
 
-    fn envelope(&self, to_peer: metapb::Peer, message: &Message) -> RaftMessage {
+    fn build_raft_message(&self, to_peer: metapb::Peer, message: &Message) -> RaftMessage {
         let region = self.region();
         // These messages can create the replica on the receiving store, which needs the range to check for overlaps.
         let begins = match message.get_msg_type() {
@@ -365,10 +368,10 @@ impl Peer {
         effects: &mut Effects,
     ) {
         let extra = ExtraMessage { r#type: kind.into(), sleep_point, ..ExtraMessage::default() };
-        self.send_beside_raft(to, extra, effects);
+        self.send_extra_message(to, extra, effects);
     }
 
-    pub(super) fn send_beside_raft(
+    pub(super) fn send_extra_message(
         &self,
         to: metapb::Peer,
         extra: ExtraMessage,

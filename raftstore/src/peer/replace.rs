@@ -15,34 +15,36 @@ use slog::warn;
 
 use super::Peer;
 use crate::Result;
-use crate::apply::writes_of;
+use crate::apply::extract_writes;
 use crate::message::effects::Effects;
-use crate::message::{NewPeer, Origin, WorkerMessage};
+use crate::message::{NewPeer, PeerOrigin, WorkerMessage};
 use crate::region::next_version;
 
 impl Peer {
     /// Does nothing unless the replica is still as the order describes it.
     pub fn replace(&mut self, order: Replacement, effects: &mut Effects) -> Result<()> {
         let Replacement { replica, successors } = order;
-        if !self.is_as_listed(&replica.unwrap_or_default()) || !self.may_become(&successors) {
+        if !self.matches_inventory(&replica.unwrap_or_default())
+            || !self.are_valid_successors(&successors)
+        {
             return Ok(());
         }
         if !successors.is_empty() {
             let log = &self.raft_group.store().log;
             let (first, end) = (self.applied.applied_index + 1, log.last_index() + 1);
             let tail = if first < end { log.entries(first, end, usize::MAX) } else { Vec::new() };
-            self.legacy.writes = writes_of(self.region(), &tail)?;
+            self.destroy_plan.writes = extract_writes(self.region(), &tail)?;
         }
         for successor in &successors {
             warn!(self.environment.logger, "rebuilding a region that has lost its majority";
                 "region" => self.region().id, "as" => %successor);
         }
-        self.legacy.successors = successors.into_iter().map(Arc::new).collect();
-        self.end("its region has lost its majority", effects);
+        self.destroy_plan.successors = successors.into_iter().map(Arc::new).collect();
+        self.start_destroy("its region has lost its majority", effects);
         Ok(())
     }
 
-    fn is_as_listed(&self, listed: &Replica) -> bool {
+    fn matches_inventory(&self, listed: &Replica) -> bool {
         let log = &self.raft_group.raft.raft_log;
         self.is_active()
             && self.is_idle()
@@ -53,12 +55,12 @@ impl Peer {
     }
 
     /// Whether `successors` are newer regions of this store alone, in order and within the replica's range.
-    fn may_become(&self, successors: &[Region]) -> bool {
+    fn are_valid_successors(&self, successors: &[Region]) -> bool {
         let (own, store_id) = (next_version(self.region()), self.environment.store_id);
         let meta = self.environment.meta.lock().expect("no holder panics");
         let fits = |region: &Region| {
             self.is_initialised()
-                && crate::region::is_founded_on(region, store_id)
+                && crate::region::has_sole_voter_on(region, store_id)
                 && own.bounds().encloses(&region.bounds())
                 && region.epoch().version >= own.epoch().version
                 && meta.peer(region.region_id()).is_none()
@@ -70,9 +72,9 @@ impl Peer {
 }
 
 /// The message that starts a new region whose states are on disk.
-pub(super) fn start(region: Arc<Region>) -> WorkerMessage {
+pub(super) fn create_peer_message(region: Arc<Region>) -> WorkerMessage {
     let (peer, origin) =
-        (region.peers[0], Origin::Split { campaign: true, size: Default::default() });
+        (region.peers[0], PeerOrigin::Split { campaign: true, size: Default::default() });
     WorkerMessage::Create(Box::new(NewPeer {
         region,
         peer,

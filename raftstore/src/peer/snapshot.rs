@@ -34,12 +34,14 @@ use crate::engine::{ColumnFamily, WriteBatch, keys};
 use crate::message::effects::Effects;
 use crate::message::{ApplyMessage, BackgroundTask, StoreMessage, WorkerMessage};
 use crate::planted::planted;
-use crate::region::state::{conf_state, gone, local_state, normal, put_region_state};
+use crate::region::state::{
+    conf_state, local_state, normal_state, put_region_state, region_gone_state,
+};
 use crate::snapshot::{Side, SnapshotId};
 
 /// An accepted snapshot on its way into the data engine.
 #[derive(Debug)]
-pub(super) struct Installing {
+pub(super) struct InstallingSnapshot {
     /// The task that makes the acceptance durable.
     task: u64,
     id: SnapshotId,
@@ -63,16 +65,16 @@ fn is_consistent(message: &Message, region: &metapb::Region) -> bool {
 
 impl Peer {
     /// Requests a snapshot if raft wants one. The request queues after all entries handed to the apply worker.
-    pub(super) fn order_snapshot(&mut self, effects: &mut Effects) {
+    pub(super) fn request_snapshot_build(&mut self, effects: &mut Effects) {
         if self.raft_group.store().outgoing.start_build() {
-            self.log_hold.ordered_at = self.ticks;
+            self.log_retention.snapshot_requested_at = self.ticks;
             let (region_id, serial) = (self.region_id(), self.serial);
             effects.apply.push(ApplyMessage::Snapshot { region_id, serial });
         }
     }
 
     /// Handles the result of a snapshot build.
-    pub fn snapshot_built(
+    pub fn on_snapshot_built(
         &mut self,
         built: std::result::Result<Box<raft::eraftpb::Snapshot>, String>,
     ) {
@@ -82,10 +84,10 @@ impl Peer {
         }
         let is_there = built.is_ok();
         if let Ok(snapshot) = &built {
-            self.raft_group.mut_store().outgoing.stored = Some(snapshot.get_metadata().index);
+            self.raft_group.mut_store().outgoing.stored_index = Some(snapshot.get_metadata().index);
         }
         let storage = self.raft_group.store();
-        storage.outgoing.built(built.ok().filter(|snapshot| storage.can_send(snapshot)));
+        storage.outgoing.on_built(built.ok().filter(|snapshot| storage.can_send(snapshot)));
         if is_there && self.is_active() {
             // Raft takes the snapshot when the follower responds, so prompt it now. A failed build waits for the next
             // regular heartbeat, since an immediate retry would fail again.
@@ -94,11 +96,11 @@ impl Peer {
     }
 
     /// Handles the result of a snapshot transfer.
-    pub fn snapshot_sent(&mut self, to: PeerId, arrived: bool) {
+    pub fn on_snapshot_sent(&mut self, to: PeerId, arrived: bool) {
         // For a paused follower this is the late result of an earlier transfer, which must not end the pause.
         if self.is_active() && !self.is_follower_paused(to.get()) {
             if arrived {
-                self.hold_log_for(to);
+                self.retain_log_for(to);
             }
             let status = if arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
             self.raft_group.report_snapshot(to.get(), status);
@@ -106,34 +108,38 @@ impl Peer {
         if !arrived {
             let (region_id, snapshots) = (self.region_id().get(), &self.environment.snapshots);
             let storage = self.raft_group.store();
-            storage.outgoing.offer_again(self.log_scale() > 1, |snapshot| {
+            storage.outgoing.offer_again(self.log_limit_factor() > 1, |snapshot| {
                 let metadata = snapshot.get_metadata();
                 let (term, index) = (metadata.term, metadata.index);
                 storage.can_send(snapshot)
-                    && snapshots.has(SnapshotId { region_id, term, index }, Side::Sender)
+                    && snapshots.contains(SnapshotId { region_id, term, index }, Side::Sender)
             });
         }
     }
 
     /// Has the built snapshots removed once no follower waits for one. A store that gives many replicas away would
     /// otherwise keep a second copy of each.
-    pub(super) fn tick_outgoing(&mut self, effects: &mut Effects) {
+    pub(super) fn tick_outgoing_snapshot(&mut self, effects: &mut Effects) {
         let outgoing = &self.raft_group.store().outgoing;
-        let Some(index) = outgoing.stored else { return };
+        let Some(index) = outgoing.stored_index else { return };
         if !self.is_leader() {
             outgoing.discard();
         }
         let is_being_sent =
             self.raft_group.raft.prs().iter().any(|(_, progress)| is_receiving_snapshot(progress));
         if !outgoing.is_pending() && !is_being_sent {
-            self.raft_group.mut_store().outgoing.stored = None;
+            self.raft_group.mut_store().outgoing.stored_index = None;
             let region_id = self.region_id();
             effects.background.push(BackgroundTask::RemoveSnapshots { region_id, index });
         }
     }
 
     /// Step 1. Returns whether raft may see this snapshot, and reserves its range unless it is stale.
-    pub(super) fn may_accept(&mut self, message: &Message, effects: &mut Effects) -> bool {
+    pub(super) fn check_and_reserve_snapshot(
+        &mut self,
+        message: &Message,
+        effects: &mut Effects,
+    ) -> bool {
         let metadata = message.get_snapshot().get_metadata();
         let Some(region) = region_of(message) else { return false };
         let is_stale = metadata.index <= self.raft_group.raft.raft_log.committed
@@ -172,14 +178,14 @@ impl Peer {
                 "region" => region.id, "held by" => %other);
             effects.store.push(StoreMessage::Unpark(region.region_id()));
             // The overlapping replica may be stale. Wake it so that it checks its membership.
-            effects.workers.push(WorkerMessage::Rouse { region_id: other.region_id() });
+            effects.workers.push(WorkerMessage::Wake { region_id: other.region_id() });
             return false;
         }
         let id = SnapshotId { region_id: region.id, term: metadata.term, index: metadata.index };
         meta.accept_snapshot(Arc::new(region));
         drop(meta);
         // The reservation protects the files from now on. If they were already removed, raft resends them.
-        let is_here = self.environment.snapshots.has(id, Side::Receiver);
+        let is_here = self.environment.snapshots.contains(id, Side::Receiver);
         if !is_here {
             info!(self.environment.logger, "the files of a snapshot are gone"; "snapshot" => %id);
             let mut meta = self.environment.meta.lock().expect("no holder panics");
@@ -223,25 +229,26 @@ impl Peer {
         let raft_state = local_state(storage.log.hard_state(), index);
         let mut batch = WriteBatch::new();
         let applying = PeerState::Applying.into();
-        let local = RegionLocalState { state: applying, ..normal(&region, data.merge.clone()) };
+        let local =
+            RegionLocalState { state: applying, ..normal_state(&region, data.merge.clone()) };
         put_region_state(&mut batch, &local);
         // The snapshot overwrites a neighbour that was absorbed meanwhile, so that must never start again.
         let absorbed = self.environment.meta.lock().expect("no holder panics").absorbed_by(&region);
         planted!(SourceSurvivesSnapshot, let absorbed = None);
-        absorbed.iter().for_each(|source| put_region_state(&mut batch, &gone(source)));
+        absorbed.iter().for_each(|source| put_region_state(&mut batch, &region_gone_state(source)));
         let raft = ColumnFamily::Raft;
         batch.put(raft, keys::apply_state(region.id), state.encode_to_vec());
         batch.put(raft, keys::snapshot_raft_state(region.id), raft_state.encode_to_vec());
         let id = SnapshotId { region_id: region.id, term, index };
         self.drop_delegate();
-        self.leave_proposals_to_snapshot(index);
-        self.installing = Some(Installing { task, id, region, merge: data.merge, state });
+        self.abandon_proposals_up_to(index);
+        self.installing = Some(InstallingSnapshot { task, id, region, merge: data.merge, state });
         (operations, Some(batch))
     }
 
     /// Replies *unknown* to proposals up to `index`. The snapshot may or may not include them, and their entries will
     /// never be applied here.
-    fn leave_proposals_to_snapshot(&mut self, index: u64) {
+    fn abandon_proposals_up_to(&mut self, index: u64) {
         while self.proposals.front().is_some_and(|proposal| proposal.index <= index) {
             let proposal = self.proposals.pop_front().expect("looked at above");
             proposal.waiters.unknown("its entry was superseded by a snapshot");
@@ -249,7 +256,7 @@ impl Peer {
     }
 
     /// Starts step 4 once step 3 is durable.
-    pub(super) fn snapshot_persisted(&mut self, task: u64, effects: &mut Effects) {
+    pub(super) fn on_snapshot_persisted(&mut self, task: u64, effects: &mut Effects) {
         let Some(installing) = self.installing.as_ref().filter(|it| it.task == task) else {
             return;
         };
@@ -263,25 +270,31 @@ impl Peer {
 
     /// Repeats step 4 if recovery has left it to the replica.
     pub(super) fn resume_installation(&mut self, effects: &mut Effects) {
-        if !self.environment.meta.lock().expect("no holder panics").has_accepted(self.region_id()) {
+        if !self
+            .environment
+            .meta
+            .lock()
+            .expect("no holder panics")
+            .has_accepted_snapshot(self.region_id())
+        {
             return;
         }
         let (region, merge, state) = (self.region().clone(), self.merge.step.clone(), self.applied);
         let RaftTruncatedState { index, term } = state.truncated_state.unwrap_or_default();
         let id = SnapshotId { region_id: region.id, term, index };
-        self.installing = Some(Installing { task: 0, id, region, merge, state });
-        self.snapshot_persisted(0, effects);
+        self.installing = Some(InstallingSnapshot { task: 0, id, region, merge, state });
+        self.on_snapshot_persisted(0, effects);
     }
 
     /// Step 5. Resumes the replica from the snapshot's state.
-    pub fn snapshot_installed(&mut self, effects: &mut Effects) {
+    pub fn on_snapshot_installed(&mut self, effects: &mut Effects) {
         let installing = self.installing.take().expect("an installation was in progress");
-        let Installing { region, merge, state, .. } = installing;
+        let InstallingSnapshot { region, merge, state, .. } = installing;
         info!(self.environment.logger, "snapshot installed"; "region" => region.id, "index" => state.applied_index);
         let mut meta = self.environment.meta.lock().expect("no holder panics");
         let former = meta.region(region.region_id()).cloned();
         meta.release_snapshot(region.region_id());
-        let absorbed = meta.grow(region.clone(), self.peer.peer_id());
+        let absorbed = meta.set_merged_region(region.clone(), self.peer.peer_id());
         drop(meta);
         // The region may have shrunk. Clear the parts of its old range that no region here owns.
         for former in former.iter().chain(&absorbed) {
@@ -290,18 +303,18 @@ impl Peer {
         self.set_merge(merge);
         self.applied = state;
         self.applied_term = state.commit_term;
-        (self.size, self.measuring) = Default::default();
-        self.handed = state.applied_index;
+        (self.size, self.measurement) = Default::default();
+        self.last_applying_index = state.applied_index;
         self.peer = *region.peer_by_id(self.peer.peer_id()).expect("checked when it was accepted");
         effects.store.push(StoreMessage::Unpark(region.region_id()));
-        if self.is_ending() {
+        if self.is_destroying() {
             return self.continue_destroy(effects);
         }
         if self.tenant().is_some() {
             // Responses to minutes of heartbeats would each make the leader send entries.
             self.raft_group.raft.msgs.clear();
         }
-        self.register(effects);
+        self.register_applier(effects);
         self.raft_group.advance_apply_to(state.applied_index);
         super::assert_same_configuration(self);
     }

@@ -21,17 +21,17 @@ use slog::info;
 
 use super::{Peer, epoch_not_match};
 use crate::config::RaftConfig;
-use crate::message::effects::{Effects, SplitAsk};
+use crate::message::effects::{AskSplit, Effects};
 use crate::message::reply::{Refusal, Reply};
-use crate::message::{AdminDone, BackgroundTask, NewPeer, Origin, Waiters, WorkerMessage};
-use crate::region::size::{Estimate, RegionSize};
+use crate::message::{AdminResult, BackgroundTask, NewPeer, PeerOrigin, Waiters, WorkerMessage};
+use crate::region::size::{RegionSize, SizeEstimate};
 
 impl Peer {
     pub(super) fn propose_split(
         &mut self,
         epoch: &metapb::RegionEpoch,
         request: BatchSplitRequest,
-        reply: Reply<AdminDone>,
+        reply: Reply<AdminResult>,
         _: &mut Effects,
     ) {
         if let Err(refusal) = self.check_split(epoch, &request) {
@@ -40,8 +40,8 @@ impl Peer {
         self.propose_writes();
         let data = self.encode_admin(admin_request::Command::Splits(request));
         if self.propose(data, Waiters::Admin(Some(reply))) {
-            self.change_proposed = self.raft_group.raft.raft_log.last_index();
-            self.split_proposed = self.change_proposed;
+            self.proposed_change_index = self.raft_group.raft.raft_log.last_index();
+            self.proposed_split_index = self.proposed_change_index;
         }
     }
 
@@ -54,7 +54,7 @@ impl Peer {
         if *epoch != region.epoch() {
             return Err(epoch_not_match(region));
         }
-        self.check_change()?;
+        self.check_region_change_allowed()?;
         // Also where no tenant is yet: it could never get its region.
         let is_inside =
             |key: &[u8]| is_reserved(key) && key != TenantId::first_from(key).start_key();
@@ -72,7 +72,7 @@ impl Peer {
     }
 
     /// Adopts an applied split. Starts the children, except for those in `gone`, whose ranges are cleared.
-    pub(super) fn was_split(
+    pub(super) fn on_split_applied(
         &mut self,
         region: Arc<metapb::Region>,
         children: &[Arc<metapb::Region>],
@@ -95,13 +95,17 @@ impl Peer {
         let campaign = leads && self.applied_term == self.raft_group.raft.term;
         let region_size = self.size.region_size / parts.len() as u64;
         // Only a leader's share is soon corrected by a measurement.
-        let size = Estimate { region_size, is_bound: false, is_known: self.size.is_known && leads };
+        let size = SizeEstimate {
+            region_size,
+            is_upper_bound: false,
+            is_known: self.size.is_known && leads,
+        };
         for child in born {
             let peer = *child.peer_on_store(store).expect("looked at above");
             effects.workers.push(WorkerMessage::Create(Box::new(NewPeer {
                 region: child.clone(),
                 peer,
-                origin: Origin::Split { campaign, size },
+                origin: PeerOrigin::Split { campaign, size },
                 merge: None,
                 messages: Vec::new(),
             })));
@@ -109,7 +113,7 @@ impl Peer {
         for child in dead {
             effects.background.push(BackgroundTask::CleanRange { range: child.bounds().into() });
         }
-        (self.size, self.unchecked) = (size, RegionSize::default());
+        (self.size, self.written_since_split_check) = (size, RegionSize::default());
         if self.is_active() {
             self.check_split_if_large(effects);
             self.update_delegate();
@@ -118,13 +122,13 @@ impl Peer {
     }
 
     /// Accounts for written data, and requests a split check once enough has accumulated.
-    pub(super) fn check_size(&mut self, written: RegionSize, effects: &mut Effects) {
-        self.unchecked += written;
+    pub(super) fn record_written(&mut self, written: RegionSize, effects: &mut Effects) {
+        self.written_since_split_check += written;
         self.size.region_size += written;
-        self.unreported += written;
-        self.measuring.written = self.measuring.written.map(|earlier| earlier + written);
+        self.written_since_report += written;
+        self.measurement.written = self.measurement.written.map(|earlier| earlier + written);
         let due = self.environment.config.split_check_size.bytes();
-        if self.is_leader() && self.unchecked.bytes >= due {
+        if self.is_leader() && self.written_since_split_check.bytes >= due {
             self.request_split_check(effects);
         }
     }
@@ -132,7 +136,7 @@ impl Peer {
     /// Requests a split check if the region is estimated to be too large. One check yields only a few parts, and a
     /// previous leader may not have completed its split.
     pub(super) fn check_split_if_large(&mut self, effects: &mut Effects) {
-        if self.is_leader() && self.size.region_size.is_large(&self.environment.config) {
+        if self.is_leader() && self.size.region_size.needs_split(&self.environment.config) {
             self.request_split_check(effects);
         }
     }
@@ -144,10 +148,10 @@ impl Peer {
     }
 
     fn request_split_check(&mut self, effects: &mut Effects) {
-        self.unchecked = RegionSize::default();
+        self.written_since_split_check = RegionSize::default();
         if self.tenant().is_some() {
             // Has it measured with its next report.
-            self.size.is_bound = false;
+            self.size.is_upper_bound = false;
             return;
         }
         let (region, size) = (self.region().clone(), self.size);
@@ -155,23 +159,26 @@ impl Peer {
     }
 
     /// Handles the result of a split check. If there are split keys, asks the scheduler for new ids.
-    pub fn split_keys_found(
+    pub fn on_split_check_result(
         &mut self,
         epoch: metapb::RegionEpoch,
         keys: Vec<bytes::Bytes>,
-        size: Estimate,
+        size: SizeEstimate,
         effects: &mut Effects,
     ) {
         if !self.is_active() || epoch != self.region().epoch() {
             return;
         }
         // A measurement may have arrived meanwhile, and the check may have missed data written while it ran.
-        if size.is_bound || !self.size.is_bound {
-            self.size = Estimate { region_size: size.region_size + self.unchecked, ..size };
+        if size.is_upper_bound || !self.size.is_upper_bound {
+            self.size = SizeEstimate {
+                region_size: size.region_size + self.written_since_split_check,
+                ..size
+            };
         }
         if self.is_leader() && !keys.is_empty() {
             let (region, peer) = (self.region().clone(), self.peer);
-            effects.split_asks.push(SplitAsk { region, peer, keys });
+            effects.split_requests.push(AskSplit { region, peer, keys });
         }
     }
 }

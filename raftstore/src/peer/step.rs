@@ -27,11 +27,11 @@ use super::full_disk::SpaceReport;
 use crate::corruption::DIVERGED;
 use crate::message::effects::Effects;
 use crate::region::state::corrupted;
-use crate::shared::environment::Counters;
+use crate::shared::store_context::StoreCounters;
 use crate::{Error, Result};
 
 /// The most sender addresses to remember. A region has far fewer members.
-const ADDRESSES_MAX: usize = 32;
+const CACHED_PEERS_MAX: usize = 32;
 
 impl Peer {
     /// Handles a message from another replica, already known to be for this store. An error means that the log has lost
@@ -43,8 +43,8 @@ impl Peer {
             return Ok(());
         }
         // Any message shows that the sender is alive, even one that is dropped below.
-        self.note_sender(from);
-        self.note_merge_version(from, envelope.merge_version);
+        self.record_sender(from);
+        self.record_merge_version(from, envelope.merge_version);
         if let Some(extra) = &envelope.extra_msg {
             self.step_extra(from, extra, epoch_of(&envelope), effects);
             return Ok(());
@@ -76,13 +76,13 @@ impl Peer {
             return false;
         }
         if envelope.is_tombstone && envelope.is_region_gone {
-            self.region_is_gone(from, effects);
+            self.on_region_gone(from, effects);
             return false;
         }
         let epoch = epoch_of(envelope);
         if to.id > self.peer.id {
             // Peer ids only grow and a store has one replica per region, so this one must have been removed.
-            self.end("a newer replica replaces it", effects);
+            self.start_destroy("a newer replica replaces it", effects);
             return false;
         }
         if to.id < self.peer.id {
@@ -109,25 +109,25 @@ impl Peer {
     }
 
     /// Whether a replica has been heard from within an election timeout.
-    pub(super) fn has_heard_lately(&self, from: PeerId) -> bool {
+    pub(super) fn is_recently_active(&self, from: PeerId) -> bool {
         let timeout = self.environment.config.election_ticks as u64;
-        self.heard.get(&from).is_some_and(|tick| tick + timeout >= self.ticks)
+        self.last_heard.get(&from).is_some_and(|tick| tick + timeout >= self.ticks)
     }
 
     /// Records the sender's address and when it was last heard from. Any sender can claim to be a member, so only a few
     /// non-members are kept. To an uninitialised replica, every sender is a non-member.
-    fn note_sender(&mut self, from: metapb::Peer) {
-        self.addresses.insert(from.peer_id(), from);
-        self.heard.insert(from.peer_id(), self.ticks);
+    fn record_sender(&mut self, from: metapb::Peer) {
+        self.peer_cache.insert(from.peer_id(), from);
+        self.last_heard.insert(from.peer_id(), self.ticks);
         let region = self.raft_group.store().region();
-        if let Some(forgotten) = evict_non_member(&mut self.addresses, region) {
-            self.heard.remove(&forgotten);
+        if let Some(forgotten) = evict_non_member(&mut self.peer_cache, region) {
+            self.last_heard.remove(&forgotten);
         }
     }
 
     fn refuse_message(&self, reason: &'static str) {
         debug!(self.environment.logger, "a message is dropped"; "region" => self.region().id, "reason" => reason);
-        Counters::add(&self.environment.counters.messages_refused, 1);
+        StoreCounters::add(&self.environment.counters.messages_refused, 1);
     }
 
     /// Whether the sender was removed from the region and does not know it.
@@ -151,8 +151,8 @@ impl Peer {
     ) {
         let point = extra.sleep_point.unwrap_or_default();
         match extra.r#type() {
-            ExtraMessageType::MsgHibernateRequest => self.note_sleep_request(from, point),
-            ExtraMessageType::MsgHibernateResponse => self.note_sleep_response(from, &point),
+            ExtraMessageType::MsgHibernateRequest => self.on_hibernate_request(from, point),
+            ExtraMessageType::MsgHibernateResponse => self.on_hibernate_response(from, &point),
             ExtraMessageType::MsgMerge => {
                 self.decide_merge(epoch, extra.merge.clone().unwrap_or_default())
             }
@@ -179,9 +179,10 @@ impl Peer {
         Ok(match message.get_msg_type() {
             // Dropping entries while the disk is behind bounds memory. The leader resends them.
             MsgAppend => {
-                is_contiguous(message) && (message.entries.is_empty() || !self.has_no_capacity())
+                is_contiguous(message)
+                    && (message.entries.is_empty() || !self.is_append_backlog_full())
             }
-            MsgAppendResponse => self.has_sent(message),
+            MsgAppendResponse => self.is_acknowledgement_in_range(message),
             // The single entry carries the read's context.
             MsgReadIndex | MsgReadIndexResp => message.entries.len() == 1,
             MsgHeartbeat => self.check_heartbeat_commit(message)?,
@@ -199,7 +200,7 @@ impl Peer {
     }
 
     /// Rejects an acknowledgement past the end of the leader's log: raft would try to replicate from there.
-    fn has_sent(&self, message: &Message) -> bool {
+    fn is_acknowledgement_in_range(&self, message: &Message) -> bool {
         !self.is_leader() || message.index <= self.raft_group.raft.raft_log.last_index()
     }
 
@@ -256,7 +257,7 @@ impl Peer {
     fn step_raft(&mut self, message: Message, effects: &mut Effects) {
         let kind = message.get_msg_type();
         // Raft cannot undo a snapshot, so check its files and reserve its key range first.
-        if kind == MessageType::MsgSnapshot && !self.may_accept(&message, effects) {
+        if kind == MessageType::MsgSnapshot && !self.check_and_reserve_snapshot(&message, effects) {
             return;
         }
         if kind == MessageType::MsgTransferLeader {
@@ -283,19 +284,19 @@ impl Peer {
             debug!(self.environment.logger, "raft refuses a message"; "kind" => ?kind, "error" => %error);
         }
         // Raft may have drawn a random timeout. Replace it to keep runs reproducible.
-        self.pin_election_timeout();
+        self.seed_election_timeout();
         if kind == MessageType::MsgSnapshot {
             // If raft ignored the snapshot, the range reserved above must not stay blocked.
             self.release_refused_snapshot(effects);
         }
         // If the message deposed this leader, lease reads on other threads must stop at once.
-        self.note_role(effects);
+        self.handle_role_change(effects);
     }
 
     /// Whether no log write, apply task or snapshot installation is in flight.
     pub(super) fn is_idle(&self) -> bool {
         self.unpersisted.is_empty()
-            && self.handed == self.applied.applied_index
+            && self.last_applying_index == self.applied.applied_index
             && self.installing.is_none()
     }
 
@@ -314,7 +315,7 @@ impl Peer {
     }
 
     /// Reports to raft that a message to peer `to` could not be delivered.
-    pub fn unreachable(&mut self, to: u64) {
+    pub fn report_unreachable(&mut self, to: u64) {
         if self.is_active() {
             self.raft_group.report_unreachable(to);
         }
@@ -343,7 +344,7 @@ pub fn tombstone_for(
 }
 
 /// No real term or index is this large. Raft adds to them without checking for overflow.
-const NUMBER_MAX: u64 = u64::MAX >> 8;
+const TERM_OR_INDEX_MAX: u64 = u64::MAX >> 8;
 
 /// Checks that the numbers cannot overflow and that the term is set: raft treats a message without a term as local. The
 /// exception is a forwarded `MsgReadIndex`, which must have no term; raft asserts that when it forwards it again.
@@ -363,7 +364,7 @@ fn is_plausible(message: &Message) -> bool {
     // Skerry's followers never request snapshots.
     (message.term > 0) == needs_term
         && message.request_snapshot == 0
-        && numbers.iter().all(|number| *number <= NUMBER_MAX)
+        && numbers.iter().all(|number| *number <= TERM_OR_INDEX_MAX)
 }
 
 /// Checks that an append's indexes are consecutive and its terms never decrease, starting from its base entry. Only
@@ -383,7 +384,7 @@ fn evict_non_member(
     addresses: &mut BTreeMap<PeerId, metapb::Peer>,
     region: &metapb::Region,
 ) -> Option<PeerId> {
-    if addresses.len() <= ADDRESSES_MAX {
+    if addresses.len() <= CACHED_PEERS_MAX {
         return None;
     }
     let is_stranger = |id: &&PeerId| region.peer_by_id(**id).is_none();
@@ -405,7 +406,7 @@ mod tests {
             addresses.insert(PeerId::new(id), peer(id));
             evict_non_member(&mut addresses, &region);
         }
-        assert_eq!(addresses.len(), ADDRESSES_MAX);
+        assert_eq!(addresses.len(), CACHED_PEERS_MAX);
         assert!(region.peers.iter().all(|member| addresses.contains_key(&member.peer_id())));
         assert!(addresses.contains_key(&PeerId::new(1_499)), "the newest may be a new leader");
     }

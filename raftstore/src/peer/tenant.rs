@@ -14,12 +14,12 @@ use skerry_proto::types::Term;
 
 use super::Peer;
 use crate::message::reply::Refusal;
-use crate::shared::environment::Environment;
+use crate::shared::store_context::StoreContext;
 use crate::shared::tenants::TenantReplica;
 
 impl Peer {
     pub(super) fn tenant(&self) -> Option<TenantId> {
-        TenantId::of_region(self.region())
+        TenantId::from_region(self.region())
     }
 
     /// Called last in a round, and so before its effects can replace or remove the data.
@@ -59,8 +59,8 @@ impl Peer {
 
     /// A tenant stays deleted, so this holds until the merge is done.
     pub(super) fn check_no_live_tenant(&self, region: &Region) -> Result<(), Refusal> {
-        let Environment { tenants, engine, .. } = &self.environment;
-        match TenantId::of_region(region).filter(|it| !tenants.is_deleted(engine.view(), *it)) {
+        let StoreContext { tenants, engine, .. } = &self.environment;
+        match TenantId::from_region(region).filter(|it| !tenants.is_deleted(engine.view(), *it)) {
             Some(tenant) => Err(Refusal::Admin(format!("{tenant} needs a region of its own"))),
             None => Ok(()),
         }

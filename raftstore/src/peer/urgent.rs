@@ -20,7 +20,7 @@ use raft::StateRole;
 use raft::eraftpb::Message;
 
 use super::Peer;
-use super::ready::{Unpersisted, is_urgent_response};
+use super::ready::{UnpersistedReady, is_urgent_response};
 use crate::message::LogTask;
 use crate::message::effects::Effects;
 
@@ -29,23 +29,23 @@ const MESSAGES_WAITING_MAX: usize = 4;
 
 impl Peer {
     /// Whether the next Ready has nothing to apply, and nothing to write except a vote.
-    pub(super) fn is_next_ready_light(&self) -> bool {
+    pub(super) fn is_next_ready_without_entries(&self) -> bool {
         let log = &self.raft_group.raft.raft_log;
         log.unstable_entries().is_empty()
             && log.unstable_snapshot().is_none()
-            && !log.has_next_entries_since(self.handed)
+            && !log.has_next_entries_since(self.last_applying_index)
     }
 
     /// Whether incoming entries must be dropped (step 3).
-    pub(super) fn has_no_capacity(&self) -> bool {
-        let usual = self.environment.config.message_size_max.length();
+    pub(super) fn is_append_backlog_full(&self) -> bool {
+        let usual = self.environment.config.message_size_max.as_usize();
         let waiting = self.raft_group.raft.raft_log.unstable().entries_size;
-        !self.environment.credits.suffice() && waiting >= MESSAGES_WAITING_MAX * usual
+        !self.environment.credits.has_capacity() && waiting >= MESSAGES_WAITING_MAX * usual
     }
 
     /// Sends urgent messages without taking a Ready (step 2).
     pub(super) fn send_urgent(&mut self, effects: &mut Effects) {
-        self.keep_read_floor();
+        self.update_read_floor();
         let raft = &mut self.raft_group.raft;
         let urgent: Vec<Message> = match raft.state {
             StateRole::Leader => std::mem::take(&mut raft.msgs),
@@ -55,7 +55,7 @@ impl Peer {
             StateRole::PreCandidate | StateRole::Candidate => return,
         };
         let answered = std::mem::take(&mut raft.read_states);
-        self.rounds_answered(answered);
+        self.on_read_states(answered);
         self.write_vote(effects);
         self.send_after_vote(urgent, effects);
     }
@@ -65,7 +65,7 @@ impl Peer {
         let state = self.raft_group.raft.hard_state();
         let Some(operation) = self.raft_group.mut_store().log.vote(&state) else { return };
         let task = self.next_task();
-        self.unpersisted.push_back(Unpersisted::vote(task));
+        self.unpersisted.push_back(UnpersistedReady::vote(task));
         effects.log.push(LogTask::new(self.region_id(), self.serial, task, vec![operation]));
     }
 }

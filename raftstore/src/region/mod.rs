@@ -28,7 +28,7 @@ pub fn is_joint(region: &metapb::Region) -> bool {
 }
 
 /// Whether `region` has keys, and one replica: a voter on this store.
-pub fn is_founded_on(region: &metapb::Region, store_id: StoreId) -> bool {
+pub fn has_sole_voter_on(region: &metapb::Region, store_id: StoreId) -> bool {
     let is_own = |peer: &metapb::Peer| {
         peer.id > 0 && peer.store() == store_id && peer.role() == PeerRole::Voter
     };
@@ -130,7 +130,7 @@ pub fn next_version(region: &metapb::Region) -> metapb::Region {
 }
 
 /// Whether this version supports every change type in the request.
-pub fn knows_changes(request: &ChangePeerV2Request) -> bool {
+pub fn are_changes_supported(request: &ChangePeerV2Request) -> bool {
     let kind = |change: &ChangePeerRequest| ConfChangeType::try_from(change.change_type);
     request.changes.iter().all(|change| kind(change).is_ok())
 }
@@ -145,7 +145,7 @@ pub fn change_peers(
         [] => leave_joint(&mut after)?,
         _ if is_joint(region) => return Err("the region is in a joint configuration".to_string()),
         [change] => {
-            change_one(&mut after, change, false)?;
+            apply_peer_change(&mut after, change, false)?;
             1
         }
         changes => {
@@ -154,7 +154,7 @@ pub fn change_peers(
                 if changes[..position].iter().any(|earlier| id(earlier) == id(change)) {
                     return Err("two changes for one store".to_string());
                 }
-                change_one(&mut after, change, true)?;
+                apply_peer_change(&mut after, change, true)?;
             }
             if !is_joint(&after) {
                 // Raft would enter a joint configuration, but the region would not show it.
@@ -195,7 +195,7 @@ fn leave_joint(region: &mut metapb::Region) -> Result<u64, String> {
     }
 }
 
-fn change_one(
+fn apply_peer_change(
     region: &mut metapb::Region,
     change: &ChangePeerRequest,
     joint: bool,
@@ -209,10 +209,12 @@ fn change_one(
     let voter = if joint { PeerRole::IncomingVoter } else { PeerRole::Voter };
     let learner = if joint { PeerRole::DemotingVoter } else { PeerRole::Learner };
     match (change.change_type(), role) {
-        (ConfChangeType::AddNode, None) => add(region, peer, voter),
-        (ConfChangeType::AddNode, Some(PeerRole::Learner)) => set(region, found, voter),
-        (ConfChangeType::AddLearnerNode, None) => add(region, peer, PeerRole::Learner),
-        (ConfChangeType::AddLearnerNode, Some(PeerRole::Voter)) => set(region, found, learner),
+        (ConfChangeType::AddNode, None) => add_peer(region, peer, voter),
+        (ConfChangeType::AddNode, Some(PeerRole::Learner)) => set_peer_role(region, found, voter),
+        (ConfChangeType::AddLearnerNode, None) => add_peer(region, peer, PeerRole::Learner),
+        (ConfChangeType::AddLearnerNode, Some(PeerRole::Voter)) => {
+            set_peer_role(region, found, learner)
+        }
         (ConfChangeType::RemoveNode, Some(PeerRole::Voter)) if joint => {
             return Err(
                 "a voter must be demoted to learner before a joint change removes it".to_string()
@@ -227,12 +229,12 @@ fn change_one(
     Ok(())
 }
 
-fn add(region: &mut metapb::Region, mut peer: metapb::Peer, role: PeerRole) {
+fn add_peer(region: &mut metapb::Region, mut peer: metapb::Peer, role: PeerRole) {
     peer.set_role(role);
     region.peers.push(peer);
 }
 
-fn set(region: &mut metapb::Region, position: Option<usize>, role: PeerRole) {
+fn set_peer_role(region: &mut metapb::Region, position: Option<usize>, role: PeerRole) {
     let position = position.expect("it has a role");
     region.peers[position].set_role(role);
 }

@@ -8,17 +8,17 @@ use crate::engine::ColumnFamily;
 
 /// A region's estimated size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Estimate {
+pub struct SizeEstimate {
     pub region_size: RegionSize,
     /// Whether this is a measurement plus all later writes, and so an approximate upper bound.
-    pub is_bound: bool,
+    pub is_upper_bound: bool,
     /// Whether it says anything about the region. After a start or a snapshot it counts only the later writes.
     pub is_known: bool,
 }
 
-impl Estimate {
-    pub fn measured(region_size: RegionSize) -> Estimate {
-        Estimate { region_size, is_bound: true, is_known: true }
+impl SizeEstimate {
+    pub fn measured(region_size: RegionSize) -> SizeEstimate {
+        SizeEstimate { region_size, is_upper_bound: true, is_known: true }
     }
 }
 
@@ -29,24 +29,24 @@ pub struct RegionSize {
     pub bytes: u64,
     pub keys: u64,
     /// How many of the keys are commit records.
-    pub records: u64,
+    pub commit_records: u64,
 }
 
 impl RegionSize {
     /// The size of one put or delete. A delete counts too, because it is not known whether the key existed.
-    pub fn of_pair(family: ColumnFamily, bytes: u64) -> RegionSize {
-        RegionSize { bytes, keys: 1, records: u64::from(family == ColumnFamily::Write) }
+    pub fn from_pair(family: ColumnFamily, bytes: u64) -> RegionSize {
+        RegionSize { bytes, keys: 1, commit_records: u64::from(family == ColumnFamily::Write) }
     }
 
     /// Whether a region of this size should be split.
-    pub fn is_large(self, config: &RaftConfig) -> bool {
-        self.bytes > config.region_size_max.bytes() || self.records > config.region_keys_max
+    pub fn needs_split(self, config: &RaftConfig) -> bool {
+        self.bytes > config.region_size_max.bytes() || self.commit_records > config.region_keys_max
     }
 
     /// Scales the size to `bytes`, keeping the mean pair size.
     pub fn with_bytes(self, bytes: u64) -> RegionSize {
         let scaled = |count| scale(count, bytes, self.bytes);
-        RegionSize { bytes, keys: scaled(self.keys), records: scaled(self.records) }
+        RegionSize { bytes, keys: scaled(self.keys), commit_records: scaled(self.commit_records) }
     }
 }
 
@@ -59,13 +59,13 @@ pub fn scale(count: u64, part: u64, whole: u64) -> u64 {
 /// A traffic counter that any thread adds to and the reporter drains. It uses two relaxed additions, so bytes and keys
 /// may be slightly out of step; correctness does not depend on them.
 #[derive(Debug, Default)]
-pub struct FlowTally {
+pub struct FlowCounter {
     bytes: AtomicU64,
     keys: AtomicU64,
 }
 
-impl FlowTally {
-    pub fn count(&self, keys: u64, bytes: u64) {
+impl FlowCounter {
+    pub fn record(&self, keys: u64, bytes: u64) {
         self.keys.fetch_add(keys, Ordering::Relaxed);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
@@ -79,7 +79,7 @@ impl FlowTally {
     pub fn take(&self) -> RegionSize {
         let bytes = self.bytes.swap(0, Ordering::Relaxed);
         let keys = self.keys.swap(0, Ordering::Relaxed);
-        RegionSize { bytes, keys, records: 0 }
+        RegionSize { bytes, keys, commit_records: 0 }
     }
 }
 
@@ -87,7 +87,7 @@ impl AddAssign for RegionSize {
     fn add_assign(&mut self, other: RegionSize) {
         self.bytes += other.bytes;
         self.keys += other.keys;
-        self.records += other.records;
+        self.commit_records += other.commit_records;
     }
 }
 
@@ -104,7 +104,11 @@ impl Div<u64> for RegionSize {
     type Output = RegionSize;
 
     fn div(self, parts: u64) -> RegionSize {
-        let RegionSize { bytes, keys, records } = self;
-        RegionSize { bytes: bytes / parts, keys: keys / parts, records: records / parts }
+        let RegionSize { bytes, keys, commit_records } = self;
+        RegionSize {
+            bytes: bytes / parts,
+            keys: keys / parts,
+            commit_records: commit_records / parts,
+        }
     }
 }

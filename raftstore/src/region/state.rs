@@ -38,24 +38,27 @@ pub(crate) fn initial_apply_state() -> RaftApplyState {
 }
 
 /// The state of a replica that has its region's data.
-pub(crate) fn normal(region: &metapb::Region, merge: Option<mergepb::Step>) -> RegionLocalState {
+pub(crate) fn normal_state(
+    region: &metapb::Region,
+    merge: Option<mergepb::Step>,
+) -> RegionLocalState {
     RegionLocalState { region: Some(region.clone()), merge, ..RegionLocalState::default() }
 }
 
 /// The state of the destroyed replica `own`. It lists that replica even if the region no longer does, so that late
 /// messages for it can be recognised.
-pub(crate) fn tombstone(region: &metapb::Region, own: metapb::Peer) -> RegionLocalState {
+pub(crate) fn tombstone_state(region: &metapb::Region, own: metapb::Peer) -> RegionLocalState {
     let mut region = region.clone();
     if region.peer_by_id(own.peer_id()).is_none() {
         region.peers.push(own);
     }
-    RegionLocalState { state: PeerState::Tombstone.into(), ..normal(&region, None) }
+    RegionLocalState { state: PeerState::Tombstone.into(), ..normal_state(&region, None) }
 }
 
 /// The state of a replica whose whole region no longer exists.
-pub(crate) fn gone(region: &metapb::Region) -> RegionLocalState {
+pub(crate) fn region_gone_state(region: &metapb::Region) -> RegionLocalState {
     let state = PeerState::Tombstone.into();
-    RegionLocalState { state, is_region_gone: true, ..normal(region, None) }
+    RegionLocalState { state, is_region_gone: true, ..normal_state(region, None) }
 }
 
 pub(crate) fn put_region_state(batch: &mut WriteBatch, state: &RegionLocalState) {
@@ -69,7 +72,7 @@ pub(crate) fn put_new_region(
     region: &metapb::Region,
     newest_commit: Option<u64>,
 ) {
-    put_region_state(batch, &normal(region, None));
+    put_region_state(batch, &normal_state(region, None));
     batch.put(
         ColumnFamily::Raft,
         keys::apply_state(region.id),
@@ -154,7 +157,7 @@ pub(crate) fn corrupted(region_id: RegionId, reason: String) -> Error {
 }
 
 /// Converts a request to raft's configuration change.
-pub(crate) fn raft_change(request: &ChangePeerV2Request) -> ConfChangeV2 {
+pub(crate) fn to_conf_change(request: &ChangePeerV2Request) -> ConfChangeV2 {
     let mut change = ConfChangeV2::default();
     let single = |change: &raft_cmdpb::ChangePeerRequest| {
         let kind = match change.change_type() {

@@ -1,7 +1,7 @@
 //! The keys that were recently written in each replica, so that an incremental backup reads only around them.
 //!
 //! 1. An apply worker records each entry's raw keys and commit records, before it writes them.
-//! 2. A backup notes the applied index of every view that it reads, and the [`ChangeLog::id_of`] the replica.
+//! 2. A backup notes the applied index of every view that it reads, and the [`ChangeLog::log_id`] the replica.
 //! 3. The next backup asks for the [`ChangeLog::keys_since`] that index.
 //!
 //! **Invariant.** A list of keys is complete for every view that was taken before it. If keys were dropped for lack of
@@ -44,7 +44,7 @@ struct RegionLog {
     /// `None` for the child of a split, until its replica starts.
     id: Option<u64>,
     /// The keys of all entries after this index are here.
-    from: u64,
+    complete_after: u64,
     /// For each key, the oldest first: its entry's index, its family, its length and its bytes.
     keys: Vec<u8>,
     /// The sequence number of the last change of raw pairs in the region's range.
@@ -58,7 +58,7 @@ impl ChangeLog {
     }
 
     /// Returns a number that differs for another replica, and after a restart or a snapshot.
-    pub fn id_of(&self, region_id: RegionId) -> Option<u64> {
+    pub fn log_id(&self, region_id: RegionId) -> Option<u64> {
         self.lock().regions.get(&region_id)?.id
     }
 
@@ -71,7 +71,7 @@ impl ChangeLog {
         range: &KeyRange,
     ) -> Option<BTreeSet<Bytes>> {
         let state = self.lock();
-        let log = state.regions.get(&region_id).filter(|log| log.from <= index)?;
+        let log = state.regions.get(&region_id).filter(|log| log.complete_after <= index)?;
         let (mut rest, mut keys) = (&log.keys[..], BTreeSet::new());
         while !rest.is_empty() {
             let (written_at, of_family, key) = take_key(&mut rest);
@@ -93,7 +93,7 @@ impl ChangeLog {
     }
 
     /// Begins the log of a replica that has started, or has installed a snapshot.
-    pub(crate) fn begin(&self, region_id: RegionId, id: u64, applied_index: u64) {
+    pub(crate) fn register(&self, region_id: RegionId, id: u64, applied_index: u64) {
         let mut state = self.lock();
         state.sequence += 1;
         let of_split = state
@@ -102,11 +102,16 @@ impl ChangeLog {
         let raw_sequence = of_split.map_or(state.sequence, |log| log.raw_sequence);
         state.regions.insert(
             region_id,
-            RegionLog { id: Some(id), from: applied_index, keys: Vec::new(), raw_sequence },
+            RegionLog {
+                id: Some(id),
+                complete_after: applied_index,
+                keys: Vec::new(),
+                raw_sequence,
+            },
         );
     }
 
-    pub(crate) fn end(&self, region_id: RegionId) {
+    pub(crate) fn unregister(&self, region_id: RegionId) {
         self.lock().remove(region_id);
     }
 
@@ -150,7 +155,7 @@ impl ChangeLog {
             }
             match key.filter(|_| *keeps_keys) {
                 Some(key) => log.push(index, family, key),
-                None => (log.from, log.keys) = (index, Vec::new()),
+                None => (log.complete_after, log.keys) = (index, Vec::new()),
             }
         }
         *bytes += log.keys.len();
@@ -188,7 +193,7 @@ impl RegionLog {
     fn truncate(&mut self, bytes_max: usize) {
         let mut rest = &self.keys[..];
         while rest.len() > bytes_max {
-            self.from = take_key(&mut rest).0;
+            self.complete_after = take_key(&mut rest).0;
         }
         self.keys = rest.to_vec();
     }
@@ -219,7 +224,7 @@ mod tests {
     #[test]
     fn a_list_is_complete_or_missing() {
         let (log, region) = (ChangeLog::default(), RegionId::new(1));
-        log.begin(region, 1, 5);
+        log.register(region, 1, 5);
         put(&log, 1, 6, "a");
         log.enable();
         put(&log, 1, 7, "b");
@@ -234,7 +239,7 @@ mod tests {
             &[Operation::DeleteRange(ColumnFamily::Raw, KeyRange::new("x", "y"))],
         );
         assert_eq!([8, 9].map(|index| count_since(&log, 1, index)), [None, Some(0)]);
-        log.begin(region, 2, 20);
+        log.register(region, 2, 20);
         assert_eq!([19, 20].map(|index| count_since(&log, 1, index)), [None, Some(0)]);
     }
 
@@ -242,7 +247,7 @@ mod tests {
     fn busy_regions_lose_their_oldest_keys() {
         let log = ChangeLog::default();
         log.enable();
-        (0..100).for_each(|region| log.begin(RegionId::new(region), 1, 5));
+        (0..100).for_each(|region| log.register(RegionId::new(region), 1, 5));
         put(&log, 0, 6, "quiet");
         (6..11).for_each(|index| put(&log, 1, index, vec![index as u8; REGION_BYTES_MAX / 5]));
         assert_eq!([7, 8].map(|index| count_since(&log, 1, index)), [None, Some(2)]);
@@ -255,11 +260,11 @@ mod tests {
     fn raw_changes_follow_their_keys_through_splits_and_merges() {
         let (log, [parent, child, from_snapshot]) =
             (ChangeLog::default(), [1, 2, 3].map(RegionId::new));
-        log.begin(parent, 1, 9);
+        log.register(parent, 1, 9);
         let before = log.sequence();
         for (region, index) in [(child, INITIAL_INDEX), (from_snapshot, 9)] {
             log.inherit(parent, region);
-            log.begin(region, 1, index);
+            log.register(region, 1, index);
         }
         assert!(log.raw_sequence(child) <= before && log.raw_sequence(from_snapshot) > before);
         put(&log, 2, 6, "a");

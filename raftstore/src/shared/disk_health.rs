@@ -23,11 +23,11 @@ use crate::message::credits::Credits;
 use crate::planted::planted;
 
 /// Each sync has a weight of `1 / SHARE` in the moving average.
-const SHARE: u64 = 8;
+const SMOOTHING_DIVISOR: u64 = 8;
 /// Ticks without a sync after which the mean is halved, because it is out of date.
 const STALE_TICKS: u64 = 100;
 /// A mean below this is never slow, however fast other disks are.
-const SLOW_FROM: Duration = Duration::from_millis(100);
+const SLOW_SYNC_MIN: Duration = Duration::from_millis(100);
 /// A disk is slow if its syncs take this many times as long as another's.
 const SLOW_FACTOR: u32 = 4;
 
@@ -35,45 +35,46 @@ const SLOW_FACTOR: u32 = 4;
 #[derive(Debug)]
 pub struct DiskHealth {
     /// Ticks without progress, as seen by each raft worker.
-    silent_ticks: Vec<AtomicU64>,
+    stalled_ticks: Vec<AtomicU64>,
     /// The mean time of a sync, in microseconds.
     sync_us: AtomicU64,
     /// Ticks since the last sync.
-    unsynced_ticks: AtomicU64,
+    ticks_since_sync: AtomicU64,
 }
 
 impl DiskHealth {
     pub fn new(workers: usize) -> DiskHealth {
         DiskHealth {
-            silent_ticks: (0..workers).map(|_| AtomicU64::new(0)).collect(),
+            stalled_ticks: (0..workers).map(|_| AtomicU64::new(0)).collect(),
             sync_us: AtomicU64::new(0),
-            unsynced_ticks: AtomicU64::new(0),
+            ticks_since_sync: AtomicU64::new(0),
         }
     }
 
     /// Returns for how many ticks the disk has had work and completed none.
-    pub fn silent_ticks(&self) -> u64 {
-        let seen = self.silent_ticks.iter().map(|ticks| ticks.load(Ordering::Relaxed));
+    pub fn stalled_ticks(&self) -> u64 {
+        let seen = self.stalled_ticks.iter().map(|ticks| ticks.load(Ordering::Relaxed));
         seen.max().unwrap_or(0)
     }
 
     /// The moving average of the sync time.
-    pub fn sync_time(&self) -> Duration {
+    pub fn sync_latency(&self) -> Duration {
         Duration::from_micros(self.sync_us.load(Ordering::Relaxed))
     }
 
     /// Records the duration of a sync. Only the log writer calls this.
-    pub(crate) fn note_sync(&self, took: Duration) {
-        let took = u64::try_from(took.as_micros()).unwrap_or(u64::MAX / SHARE);
+    pub(crate) fn record_sync(&self, took: Duration) {
+        let took = u64::try_from(took.as_micros()).unwrap_or(u64::MAX / SMOOTHING_DIVISOR);
         let mean = self.sync_us.load(Ordering::Relaxed);
-        self.sync_us.store((mean * (SHARE - 1) + took) / SHARE, Ordering::Relaxed);
-        self.unsynced_ticks.store(0, Ordering::Relaxed);
+        self.sync_us
+            .store((mean * (SMOOTHING_DIVISOR - 1) + took) / SMOOTHING_DIVISOR, Ordering::Relaxed);
+        self.ticks_since_sync.store(0, Ordering::Relaxed);
     }
 
     /// Decays a stale mean. Only one raft worker calls this.
-    fn note_tick(&self) {
-        if self.unsynced_ticks.fetch_add(1, Ordering::Relaxed) + 1 == STALE_TICKS {
-            self.unsynced_ticks.store(0, Ordering::Relaxed);
+    fn tick(&self) {
+        if self.ticks_since_sync.fetch_add(1, Ordering::Relaxed) + 1 == STALE_TICKS {
+            self.ticks_since_sync.store(0, Ordering::Relaxed);
             let _ = self
                 .sync_us
                 .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |mean| Some(mean / 2));
@@ -83,31 +84,31 @@ impl DiskHealth {
 
 /// Whether a mean sync time of `own` is slow compared with `other`. A hung disk's time counts as infinite.
 pub(crate) fn is_slow(own: Duration, other: Duration) -> bool {
-    own >= SLOW_FROM && other < own / SLOW_FACTOR
+    own >= SLOW_SYNC_MIN && other < own / SLOW_FACTOR
 }
 
 /// Tracks whether one raft worker's log and apply tasks make progress.
 #[derive(Debug, Default)]
-pub(crate) struct ProgressWatch {
+pub(crate) struct ProgressMonitor {
     /// Tasks completed by the log writer and by the apply workers, as of the last tick.
-    returns: [u64; 2],
+    completed: [u64; 2],
     /// For each of the two, consecutive ticks with work but no progress.
-    ticks: [u64; 2],
+    stalled_ticks: [u64; 2],
 }
 
-impl ProgressWatch {
+impl ProgressMonitor {
     /// Checks for progress, and publishes the result in `disk`.
     pub(crate) fn tick(&mut self, worker: usize, credits: &Credits, disk: &DiskHealth) {
         planted!(HangOverlooked, return);
-        for (number, (has_work, returns)) in credits.pace().into_iter().enumerate() {
-            let has_moved = std::mem::replace(&mut self.returns[number], returns) != returns;
-            let ticks = &mut self.ticks[number];
+        for (number, (has_work, returns)) in credits.progress().into_iter().enumerate() {
+            let has_moved = std::mem::replace(&mut self.completed[number], returns) != returns;
+            let ticks = &mut self.stalled_ticks[number];
             *ticks = if has_work && !has_moved { *ticks + 1 } else { 0 };
         }
-        let longest = self.ticks.into_iter().max().unwrap_or(0);
-        disk.silent_ticks[worker].store(longest, Ordering::Relaxed);
+        let longest = self.stalled_ticks.into_iter().max().unwrap_or(0);
+        disk.stalled_ticks[worker].store(longest, Ordering::Relaxed);
         if worker == 0 {
-            disk.note_tick();
+            disk.tick();
         }
     }
 }
@@ -120,10 +121,10 @@ mod tests {
     #[test]
     fn only_ticks_count_in_which_there_was_work_and_none_of_it_was_finished() {
         let (credits, disk) = (Credits::new(&RaftConfig::default()), DiskHealth::new(2));
-        let mut watch = ProgressWatch::default();
+        let mut watch = ProgressMonitor::default();
         let mut ticks = |credits: &Credits| {
             watch.tick(1, credits, &disk);
-            disk.silent_ticks()
+            disk.stalled_ticks()
         };
         assert_eq!([ticks(&credits), ticks(&credits)], [0, 0], "there is nothing to do");
         let entry = [raft::eraftpb::Entry::default()];
@@ -142,17 +143,25 @@ mod tests {
     fn a_disk_is_slow_after_some_slow_syncs_and_only_beside_a_faster_one() {
         let (credits, disk) = (Credits::new(&RaftConfig::default()), DiskHealth::new(1));
         let [fast, slow] = [2, 500].map(Duration::from_millis);
-        (0..100).for_each(|_| disk.note_sync(fast));
-        disk.note_sync(slow);
-        assert!(!is_slow(disk.sync_time(), fast), "one is an accident: {:?}", disk.sync_time());
-        (0..3).for_each(|_| disk.note_sync(slow));
-        assert!(is_slow(disk.sync_time(), fast), "{:?}", disk.sync_time());
-        assert!(!is_slow(disk.sync_time(), slow), "the other disk is no faster");
+        (0..100).for_each(|_| disk.record_sync(fast));
+        disk.record_sync(slow);
+        assert!(
+            !is_slow(disk.sync_latency(), fast),
+            "one is an accident: {:?}",
+            disk.sync_latency()
+        );
+        (0..3).for_each(|_| disk.record_sync(slow));
+        assert!(is_slow(disk.sync_latency(), fast), "{:?}", disk.sync_latency());
+        assert!(!is_slow(disk.sync_latency(), slow), "the other disk is no faster");
         assert!(!is_slow(fast, Duration::ZERO), "it is fast enough, whatever others have");
         assert!(!is_slow(slow, slow / 2), "that is no reason to move");
-        let mut watch = ProgressWatch::default();
+        let mut watch = ProgressMonitor::default();
         // Half a minute at the default tick length.
         (0..300).for_each(|_| watch.tick(0, &credits, &disk));
-        assert!(!is_slow(disk.sync_time(), fast), "it is tried again: {:?}", disk.sync_time());
+        assert!(
+            !is_slow(disk.sync_latency(), fast),
+            "it is tried again: {:?}",
+            disk.sync_latency()
+        );
     }
 }

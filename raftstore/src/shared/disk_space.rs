@@ -6,7 +6,7 @@
 //! | full | rejected | allowed: they need little space and free a lot |
 //! | exhausted | rejected | rejected, except [range deletions](DiskSpace::admit_range_deletion) |
 //!
-//! 1. The store's disk monitor determines the local state ([`DiskSpace::set_own`]).
+//! 1. The store's disk monitor determines the local state ([`DiskSpace::set_local_usage`]).
 //! 2. Stores send their state with every batch of raft messages ([`DiskSpace::on_report`]), several times a second even
 //!    while all regions sleep.
 //! 3. The leader rejects a write before proposing it if it could not commit without a store that lacks space. Learners
@@ -37,13 +37,13 @@ use crate::region::has_quorum;
 /// A store counts as silent after this many election timeouts without a report.
 const SILENT_AFTER_TIMEOUTS: u64 = 2;
 /// The last report of a silent store is kept this much longer. The store may have left the cluster.
-const FORGET_AFTER: Duration = Duration::from_secs(60);
+const REPORT_RETENTION: Duration = Duration::from_secs(60);
 
 /// The largest write of a range deletion that exhausted disks accept. Leaders still send them a backlog of this size.
 pub const EXHAUSTED_DELETION_BYTES_MAX: usize = 256 << 10;
 
 /// An entry is written to the raft log, to the data engine's write-ahead log, and to a table.
-const COPIES_OF_ENTRY: u64 = 3;
+const WRITE_AMPLIFICATION: u64 = 3;
 /// An append stays charged for one to two such periods. A disk check sees its cost only once it has been applied.
 const CHARGE_PERIOD: Duration = Duration::from_secs(5);
 
@@ -114,50 +114,50 @@ struct Report {
 pub struct DiskSpace {
     store_id: StoreId,
     /// A [`DiskUsage`].
-    own: AtomicI32,
+    local_usage: AtomicI32,
     snapshot_bytes_max: AtomicU64,
     append_budget: Mutex<AppendBudget>,
     /// Whether any of `reports` is full or exhausted. Lets almost all writes skip the mutex.
     is_any_other_full: AtomicBool,
     reports: Mutex<BTreeMap<StoreId, Report>>,
     silent_after: Duration,
-    refused: AtomicU64,
+    refused_writes: AtomicU64,
     clock: Arc<dyn Clock>,
 }
 
 impl DiskSpace {
     /// Creates states that no replica sees. Those of a running store come from its handle.
     pub fn new(store_id: StoreId) -> Arc<DiskSpace> {
-        DiskSpace::of_store(store_id, &RaftConfig::default(), Arc::new(SystemClock))
+        DiskSpace::with_config(store_id, &RaftConfig::default(), Arc::new(SystemClock))
     }
 
     /// Assumes enough space until the disk is first checked.
-    pub(crate) fn of_store(
+    pub(crate) fn with_config(
         store_id: StoreId,
         config: &RaftConfig,
         clock: Arc<dyn Clock>,
     ) -> Arc<DiskSpace> {
         Arc::new(DiskSpace {
             store_id,
-            own: AtomicI32::new(DiskUsage::Enough.into()),
+            local_usage: AtomicI32::new(DiskUsage::Enough.into()),
             snapshot_bytes_max: AtomicU64::new(u64::MAX),
             append_budget: Mutex::default(),
             is_any_other_full: AtomicBool::new(false),
             reports: Mutex::default(),
             silent_after: Duration::from_millis(SILENT_AFTER_TIMEOUTS * config.election_ms()),
-            refused: AtomicU64::new(0),
+            refused_writes: AtomicU64::new(0),
             clock,
         })
     }
 
     /// The state of this store's disk.
-    pub fn own(&self) -> DiskUsage {
-        DiskUsage::try_from(self.own.load(Ordering::Relaxed)).unwrap_or_default()
+    pub fn local_usage(&self) -> DiskUsage {
+        DiskUsage::try_from(self.local_usage.load(Ordering::Relaxed)).unwrap_or_default()
     }
 
     /// Records the state of this store's disk.
-    pub fn set_own(&self, usage: DiskUsage) {
-        self.own.store(usage.into(), Ordering::Relaxed);
+    pub fn set_local_usage(&self, usage: DiskUsage) {
+        self.local_usage.store(usage.into(), Ordering::Relaxed);
     }
 
     /// How many more bytes of snapshots this store can receive and still have space for deletes.
@@ -178,7 +178,7 @@ impl DiskSpace {
     pub fn charge_append(&self, entry_bytes: u64, is_caught_up: bool) -> bool {
         let mut budget = self.append_budget.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(limits) = budget.limits else { return true };
-        let bytes = entry_bytes * COPIES_OF_ENTRY;
+        let bytes = entry_bytes * WRITE_AMPLIFICATION;
         let now = self.clock.monotonic();
 
         budget.general.try_add(bytes, limits.general, now)
@@ -192,7 +192,7 @@ impl DiskSpace {
         let is_new = reports.insert(store_id, Report { usage, received_at: now }).is_none();
 
         if is_new || usage >= DiskUsage::Full || self.is_any_other_full() {
-            let age_max = self.silent_after + FORGET_AFTER;
+            let age_max = self.silent_after + REPORT_RETENTION;
             reports.retain(|_, report| now.saturating_sub(report.received_at) < age_max);
             let is_any_full = reports.values().any(|report| report.usage >= DiskUsage::Full);
             self.is_any_other_full.store(is_any_full, Ordering::Relaxed);
@@ -207,14 +207,14 @@ impl DiskSpace {
     /// The last known state of a store's disk. An unknown store is assumed to have space.
     pub fn usage_of(&self, store_id: StoreId) -> DiskUsage {
         if store_id == self.store_id {
-            return self.own();
+            return self.local_usage();
         }
         self.lock().get(&store_id).map_or(DiskUsage::Enough, |report| report.usage)
     }
 
     /// How many writes were refused because no majority had space.
-    pub fn refused(&self) -> u64 {
-        self.refused.load(Ordering::Relaxed)
+    pub fn refused_writes(&self) -> u64 {
+        self.refused_writes.load(Ordering::Relaxed)
     }
 
     /// Rejects a write that could not commit without a disk that is `refused_from` or worse. `region` returns the
@@ -224,7 +224,7 @@ impl DiskSpace {
         refused_from: DiskUsage,
         region: impl FnOnce() -> Option<Arc<Region>>,
     ) -> Result<(), NoSpace> {
-        let own = self.own();
+        let own = self.local_usage();
         if own < refused_from && !self.is_any_other_full() {
             return Ok(());
         }
@@ -233,7 +233,7 @@ impl DiskSpace {
         if let Some(Shortage { full, silent }) =
             self.shortage(&region, |_, usage| usage >= refused_from)
         {
-            self.refused.fetch_add(1, Ordering::Relaxed);
+            self.refused_writes.fetch_add(1, Ordering::Relaxed);
             return Err(NoSpace::InMajority { full, silent });
         }
 
@@ -255,7 +255,7 @@ impl DiskSpace {
         let shortage = self.shortage(&region, |_, usage| usage == DiskUsage::Exhausted);
         if shortage.is_some() && bytes <= EXHAUSTED_DELETION_BYTES_MAX {
             // Followers charge the entry when they receive it.
-            if self.own() < DiskUsage::Exhausted || self.charge_append(bytes as u64, true) {
+            if self.local_usage() < DiskUsage::Exhausted || self.charge_append(bytes as u64, true) {
                 return Ok(());
             }
         }
@@ -272,7 +272,7 @@ impl DiskSpace {
         else {
             return Ok(());
         };
-        self.refused.fetch_add(1, Ordering::Relaxed);
+        self.refused_writes.fetch_add(1, Ordering::Relaxed);
         Err(Refusal::DiskFull { full, silent })
     }
 
@@ -303,7 +303,7 @@ impl DiskSpace {
     /// Returns the state of a store's disk, or `None` if the store is silent.
     fn recent_usage_of(&self, store_id: StoreId) -> Option<DiskUsage> {
         if store_id == self.store_id {
-            return Some(self.own());
+            return Some(self.local_usage());
         }
         let reports = self.lock();
         let report = reports.get(&store_id)?;
@@ -327,8 +327,8 @@ mod tests {
     /// Returns what store 1 knows of stores 1 to n with these disks.
     fn space_with(disks: &[DiskUsage], clock: &ManualClock) -> Arc<DiskSpace> {
         let clock = Arc::new(clock.clone());
-        let space = DiskSpace::of_store(StoreId::new(1), &RaftConfig::default(), clock);
-        space.set_own(disks[0]);
+        let space = DiskSpace::with_config(StoreId::new(1), &RaftConfig::default(), clock);
+        space.set_local_usage(disks[0]);
         for (store, usage) in (1..).zip(disks).skip(1) {
             space.on_report(StoreId::new(store), *usage);
         }
@@ -392,7 +392,7 @@ mod tests {
         let refusal = NoSpace::InMajority { full: vec![2], silent: vec![3] };
         assert_eq!(space.admit(Full, three), Err(refusal));
         assert_eq!(space.admit(Exhausted, three), Ok(()));
-        assert_eq!(space.refused(), 1);
+        assert_eq!(space.refused_writes(), 1);
 
         clock.advance_ms(62_000);
         space.on_report(StoreId::new(3), Enough);

@@ -30,7 +30,7 @@ use crate::engine::{ColumnFamily, Engine, View, keys};
 use crate::message::reply::Refusal;
 use crate::message::{RegionView, RequestContext};
 use crate::planted::planted;
-use crate::region::size::FlowTally;
+use crate::region::size::FlowCounter;
 use crate::shared::changes::ChangeLog;
 
 /// The leader state that a reader thread needs.
@@ -48,7 +48,7 @@ pub struct ReadDelegate {
     /// The highest index that a follower may be serving reads from. The leader must apply it before it serves any.
     read_floor: AtomicU64,
     /// Counts the region's read traffic.
-    reads: Arc<FlowTally>,
+    reads: Arc<FlowCounter>,
 }
 
 impl ReadDelegate {
@@ -57,7 +57,7 @@ impl ReadDelegate {
         region: Arc<metapb::Region>,
         peer: metapb::Peer,
         term: u64,
-        reads: Arc<FlowTally>,
+        reads: Arc<FlowCounter>,
     ) -> ReadDelegate {
         ReadDelegate {
             reads,
@@ -102,7 +102,7 @@ impl ReadDelegate {
     }
 
     /// Whether a view may be served, given that it was taken before `now` and includes index `applied`.
-    pub fn holds(&self, now: Duration, applied: u64) -> bool {
+    pub fn can_serve(&self, now: Duration, applied: u64) -> bool {
         let lease = Duration::from_nanos(self.lease.load(Ordering::SeqCst));
         let promised = self.read_floor.load(Ordering::SeqCst);
         planted!(StaleLease if !lease.is_zero(), let lease = lease + Duration::from_secs(10));
@@ -113,13 +113,13 @@ impl ReadDelegate {
 
 /// Delegates of all regions that are led from this store.
 #[derive(Debug, Default)]
-pub struct Registry {
+pub struct ReadDelegates {
     delegates: DashMap<RegionId, Arc<ReadDelegate>>,
     /// Of all replicas, and not only of leaders.
     pub(crate) changes: Arc<ChangeLog>,
 }
 
-impl Registry {
+impl ReadDelegates {
     pub fn get(&self, region_id: RegionId) -> Option<Arc<ReadDelegate>> {
         self.delegates.get(&region_id).map(|delegate| delegate.clone())
     }
@@ -159,14 +159,14 @@ pub struct UnconfirmedView {
 /// Serves reads on whatever thread calls it.
 #[derive(Clone)]
 pub struct LocalReader {
-    registry: Arc<Registry>,
+    registry: Arc<ReadDelegates>,
     engine: Arc<dyn Engine>,
     clock: Arc<dyn Clock>,
 }
 
 impl LocalReader {
     pub fn new(
-        registry: Arc<Registry>,
+        registry: Arc<ReadDelegates>,
         engine: Arc<dyn Engine>,
         clock: Arc<dyn Clock>,
     ) -> LocalReader {
@@ -206,7 +206,8 @@ impl LocalReader {
     /// Whether this store leads the region in `term`, and no other can have been elected.
     pub fn has_lease(&self, region_id: RegionId, term: Term) -> bool {
         let delegate = self.registry.get(region_id).filter(|delegate| delegate.term == term.get());
-        delegate.is_some_and(|delegate| delegate.holds(self.clock.monotonic(), delegate.applied()))
+        delegate
+            .is_some_and(|delegate| delegate.can_serve(self.clock.monotonic(), delegate.applied()))
     }
 
     /// Returns a view if this store leads the region with a valid lease. On `None`, ask the raft worker.
@@ -217,10 +218,10 @@ impl LocalReader {
         let delegate = self.registry.get(context.region_id)?;
         let applied = delegate.applied();
         let view: Arc<dyn View> = self.engine.view();
-        if !delegate.holds(self.clock.monotonic(), applied) {
+        if !delegate.can_serve(self.clock.monotonic(), applied) {
             return None;
         }
-        Some(check(&delegate, context).map(|()| RegionView {
+        Some(check_context(&delegate, context).map(|()| RegionView {
             view,
             region: delegate.region.clone(),
             term: Term::new(delegate.term),
@@ -237,25 +238,28 @@ impl LocalReader {
         data_key: &[u8],
     ) -> Option<std::result::Result<EngineResult<Option<Bytes>>, Refusal>> {
         let delegate = self.registry.get(context.region_id)?;
-        if let Err(refusal) =
-            check(&delegate, context).and_then(|()| holds_key(&delegate, data_key))
+        if let Err(refusal) = check_context(&delegate, context)
+            .and_then(|()| check_key_in_region(&delegate, data_key))
         {
             return delegate
-                .holds(self.clock.monotonic(), delegate.applied())
+                .can_serve(self.clock.monotonic(), delegate.applied())
                 .then_some(Err(refusal));
         }
         let applied = delegate.applied();
         let value = self.engine.get(family, data_key);
-        if !delegate.holds(self.clock.monotonic(), applied) {
+        if !delegate.can_serve(self.clock.monotonic(), applied) {
             return None;
         }
         let length = value.as_ref().ok().and_then(Option::as_ref).map_or(0, Bytes::len);
-        delegate.reads.count(1, (data_key.len() + length) as u64);
+        delegate.reads.record(1, (data_key.len() + length) as u64);
         Some(Ok(value))
     }
 }
 
-fn holds_key(delegate: &ReadDelegate, data_key: &[u8]) -> std::result::Result<(), Refusal> {
+fn check_key_in_region(
+    delegate: &ReadDelegate,
+    data_key: &[u8],
+) -> std::result::Result<(), Refusal> {
     let key = keys::region_key(data_key).expect("user data has a data prefix");
     match delegate.region.contains_key(key) {
         true => Ok(()),
@@ -266,10 +270,13 @@ fn holds_key(delegate: &ReadDelegate, data_key: &[u8]) -> std::result::Result<()
     }
 }
 
-fn check(delegate: &ReadDelegate, context: &RequestContext) -> std::result::Result<(), Refusal> {
-    let (asked, present) = (context.peer_id, delegate.peer.peer_id());
-    if asked != PeerId::default() && asked != present {
-        return Err(Refusal::PeerMismatch { asked, present });
+fn check_context(
+    delegate: &ReadDelegate,
+    context: &RequestContext,
+) -> std::result::Result<(), Refusal> {
+    let (requested, actual) = (context.peer_id, delegate.peer.peer_id());
+    if requested != PeerId::default() && requested != actual {
+        return Err(Refusal::PeerMismatch { requested, actual });
     }
     if context.epoch.version != delegate.region.epoch().version {
         return Err(Refusal::EpochNotMatch(vec![delegate.region.clone()]));

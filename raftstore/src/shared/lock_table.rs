@@ -19,15 +19,15 @@ pub const LOCK_BYTES: usize = 96;
 
 /// Returns the highest timestamp at which a stored lock cannot commit a change, or `None` if it changes nothing. This
 /// crate cannot decode locks.
-pub type Decode = fn(&[u8]) -> Option<Ts>;
+pub type LockDecoder = fn(&[u8]) -> Option<Ts>;
 
-/// Data keys, each with the result of [`Decode`].
+/// Data keys, each with the result of [`LockDecoder`].
 pub type Locks = Vec<(Bytes, Ts)>;
 
 pub(super) struct LockTable {
     /// Identifies the table, for the scan that belongs to it.
     pub(super) id: u64,
-    decode: Decode,
+    decode: LockDecoder,
     /// `None` for a lock that was removed before the scan has arrived.
     locks: BTreeMap<Bytes, Option<Ts>>,
     scanned_at: Option<u64>,
@@ -35,7 +35,7 @@ pub(super) struct LockTable {
 }
 
 impl LockTable {
-    pub(super) fn new(id: u64, decode: Decode) -> LockTable {
+    pub(super) fn new(id: u64, decode: LockDecoder) -> LockTable {
         LockTable { id, decode, locks: BTreeMap::new(), scanned_at: None, bytes: 0 }
     }
 
@@ -61,7 +61,7 @@ impl LockTable {
     }
 
     /// A view can be ahead of the published index, and then lacks locks whose commits lie beyond that index.
-    pub(super) fn at(&self, applied_index: u64) -> Option<Locks> {
+    pub(super) fn locks_at(&self, applied_index: u64) -> Option<Locks> {
         let locks = self.locks.iter().filter_map(|(key, ts)| Some((key.clone(), (*ts)?)));
         (self.scanned_at? <= applied_index).then(|| locks.collect())
     }
@@ -88,9 +88,12 @@ mod tests {
         let mut table = LockTable::new(0, |_| Some(9.into()));
         table.apply(&Operation::Delete(ColumnFamily::Lock, "a".into()));
         table.apply(&Operation::Put(ColumnFamily::Lock, "b".into(), Bytes::new()));
-        assert_eq!(table.at(7), None);
+        assert_eq!(table.locks_at(7), None);
         table.add_scan(7, vec![lock("a", 1), lock("b", 1), lock("c", 1)]);
-        assert_eq!((table.at(6), table.at(7)), (None, Some(vec![lock("b", 9), lock("c", 1)])));
+        assert_eq!(
+            (table.locks_at(6), table.locks_at(7)),
+            (None, Some(vec![lock("b", 9), lock("c", 1)]))
+        );
         assert_eq!(table.bytes, 2 * (LOCK_BYTES + 1));
         assert!(!table.apply(&Operation::DeleteRange(ColumnFamily::Lock, Default::default())));
     }

@@ -38,9 +38,9 @@ pub struct StoreMeta {
     /// Every replica here, initialised or not.
     peers: BTreeMap<RegionId, PeerId>,
     /// Ranges of accepted snapshots.
-    accepted: BTreeMap<RegionId, Arc<metapb::Region>>,
+    accepted_snapshots: BTreeMap<RegionId, Arc<metapb::Region>>,
     /// Children of applied splits whose replicas have not started yet.
-    reserved: BTreeMap<RegionId, PeerId>,
+    reserved_children: BTreeMap<RegionId, PeerId>,
     /// The target of each frozen region.
     frozen: BTreeMap<RegionId, RegionId>,
     parked: VecDeque<RaftMessage>,
@@ -64,7 +64,7 @@ impl StoreMeta {
 
     /// The peer id that a split has reserved for this region.
     pub fn reserved_child(&self, region_id: RegionId) -> Option<PeerId> {
-        self.reserved.get(&region_id).copied()
+        self.reserved_children.get(&region_id).copied()
     }
 
     /// Records a replica of which only the id is known.
@@ -75,19 +75,19 @@ impl StoreMeta {
     /// Adds or updates a region. Panics if it overlaps another.
     pub fn set_region(&mut self, region: Arc<metapb::Region>, peer: PeerId) {
         let region_id = region.region_id();
-        self.forget_range(region_id);
+        self.remove_range(region_id);
         if let Some(other) = self.overlapping(&region.bounds()) {
             panic!("{region} overlaps {other}");
         }
         self.ranges.insert(EndKey::from_wire(&region.end_key), region_id);
         self.peers.insert(region_id, peer);
-        self.reserved.remove(&region_id);
+        self.reserved_children.remove(&region_id);
         self.regions.insert(region_id, region);
     }
 
     /// Replaces a split region with its parts, atomically.
     pub fn split(&mut self, parts: &[(Arc<metapb::Region>, PeerId)], parent: RegionId) {
-        self.forget_range(parent);
+        self.remove_range(parent);
         for (region, peer) in parts {
             self.set_region(region.clone(), *peer);
         }
@@ -113,14 +113,14 @@ impl StoreMeta {
     }
 
     /// Updates a region that may have absorbed a neighbour. Returns that neighbour, which loses its range.
-    pub fn grow(
+    pub fn set_merged_region(
         &mut self,
         region: Arc<metapb::Region>,
         peer: PeerId,
     ) -> Option<Arc<metapb::Region>> {
         let source = self.absorbed_by(&region);
         if let Some(source) = &source {
-            self.forget_range(source.region_id());
+            self.remove_range(source.region_id());
             self.regions.remove(&source.region_id());
         }
         self.set_region(region, peer);
@@ -135,37 +135,37 @@ impl StoreMeta {
 
     /// Reserves a child of a split that is being applied.
     pub fn reserve_child(&mut self, region_id: RegionId, peer: PeerId) {
-        self.reserved.insert(region_id, peer);
+        self.reserved_children.insert(region_id, peer);
     }
 
     pub fn release_child(&mut self, region_id: RegionId) {
-        self.reserved.remove(&region_id);
+        self.reserved_children.remove(&region_id);
     }
 
     /// Forgets the region's replica, unless another has replaced `peer`.
     pub fn remove(&mut self, region_id: RegionId, peer: PeerId) {
         if self.peers.get(&region_id) == Some(&peer) {
-            self.forget_range(region_id);
+            self.remove_range(region_id);
             self.regions.remove(&region_id);
             self.peers.remove(&region_id);
-            self.accepted.remove(&region_id);
+            self.accepted_snapshots.remove(&region_id);
             self.frozen.remove(&region_id);
         }
     }
 
     /// Reserves the range of an accepted snapshot.
     pub fn accept_snapshot(&mut self, region: Arc<metapb::Region>) {
-        self.accepted.insert(region.region_id(), region);
+        self.accepted_snapshots.insert(region.region_id(), region);
     }
 
     /// Releases the range once the snapshot is installed or rejected.
     pub fn release_snapshot(&mut self, region_id: RegionId) {
-        self.accepted.remove(&region_id);
+        self.accepted_snapshots.remove(&region_id);
     }
 
     /// Whether a snapshot of the region is accepted and not installed.
-    pub fn has_accepted(&self, region_id: RegionId) -> bool {
-        self.accepted.contains_key(&region_id)
+    pub fn has_accepted_snapshot(&self, region_id: RegionId) -> bool {
+        self.accepted_snapshots.contains_key(&region_id)
     }
 
     /// Returns a region or accepted snapshot, other than `but`, that overlaps `bounds`.
@@ -187,7 +187,8 @@ impl StoreMeta {
         bounds: &KeyBounds<'_>,
         but: &[RegionId],
     ) -> Option<Arc<metapb::Region>> {
-        let accepted = self.accepted.values().filter(|region| region.bounds().overlaps(bounds));
+        let accepted =
+            self.accepted_snapshots.values().filter(|region| region.bounds().overlaps(bounds));
         let mut all = accepted.chain(self.in_range(bounds));
         all.find(|region| !but.contains(&region.region_id())).cloned()
     }
@@ -195,7 +196,8 @@ impl StoreMeta {
     /// Returns the parts of `range` that no region or accepted snapshot covers.
     pub fn gaps(&self, range: &KeyRange) -> Vec<KeyRange> {
         let bounds = KeyBounds::new(&range.start, &range.end);
-        let accepted = self.accepted.values().filter(|region| region.bounds().overlaps(&bounds));
+        let accepted =
+            self.accepted_snapshots.values().filter(|region| region.bounds().overlaps(&bounds));
         let mut taken: Vec<&Arc<metapb::Region>> = self.in_range(&bounds).chain(accepted).collect();
         taken.sort_by(|one, other| one.start_key.cmp(&other.start_key));
         let (mut gaps, mut from) = (Vec::new(), range.start.clone());
@@ -247,7 +249,7 @@ impl StoreMeta {
         self.in_range(bounds).next().cloned()
     }
 
-    fn forget_range(&mut self, region_id: RegionId) {
+    fn remove_range(&mut self, region_id: RegionId) {
         if let Some(region) = self.regions.get(&region_id) {
             let end = EndKey::from_wire(&region.end_key);
             if self.ranges.get(&end) == Some(&region_id) {

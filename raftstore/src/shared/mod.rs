@@ -2,7 +2,7 @@
 //!
 //! | module | purpose |
 //! | --- | --- |
-//! | `environment` | all of it in one struct, of which each actor has a copy |
+//! | `store_context` | all of it in one struct, of which each actor has a copy |
 //! | `meta` | the regions of the store and their ranges |
 //! | `local_reader` | reads under a lease, on the caller's thread |
 //! | `tenants` | the replicas of etcd's tenants, and their observer |
@@ -10,17 +10,17 @@
 //! | `changes` | recently written keys, for incremental backups |
 //! | `disk_health`, `worker_ticks` | whether the disk and the raft workers still make progress |
 //! | `disk_space` | which stores have full disks, and which writes are still admitted |
-//! | `behind`, `latencies` | replicas that lag, and the duration of writes |
+//! | `lag`, `latencies` | replicas that lag, and the duration of writes |
 
-pub(crate) mod behind;
 pub mod changes;
 pub(crate) mod disk_health;
 pub mod disk_space;
-pub mod environment;
+pub(crate) mod lag;
 pub mod latencies;
 pub mod local_reader;
 pub mod lock_table;
 pub(crate) mod meta;
 pub mod replica_table;
+pub mod store_context;
 pub mod tenants;
 pub(crate) mod worker_ticks;

@@ -1,10 +1,10 @@
 //! The state of every replica in memory, and which of them have changed. Resolved timestamps and watches are built on
 //! it, so that their cost follows the changes and they wake no replica.
 //!
-//! * A raft worker publishes a replica's [`Role`] at the end of its round.
+//! * A raft worker publishes a replica's [`ReplicaRole`] at the end of its round.
 //! * An apply worker publishes its entries after it has written them. They update a leader's [lock
 //!   table](super::lock_table), and are cached while the store is watched.
-//! * A split or a merge leaves a [`Transition`], which leads from one log to the next.
+//! * A split or a merge leaves a [`RegionTransition`], which leads from one log to the next.
 //!
 //! **Invariants.**
 //!
@@ -27,7 +27,7 @@ use skerry_proto::raft_serverpb::RaftApplyState;
 use skerry_proto::types::RegionId;
 use skerry_proto::watchpb::{Cursor, Position};
 
-use super::lock_table::{self, Decode, LockTable, Locks};
+use super::lock_table::{self, LockDecoder, LockTable, Locks};
 use crate::engine::keys::DataSpace;
 use crate::engine::{ColumnFamily, KeyRange, Operation};
 
@@ -45,30 +45,30 @@ const SUCCESSORS_MAX: usize = 8_192;
 /// The writes of an entry.
 pub type Operations = Arc<[Operation]>;
 /// For each [`Space`], an index after which no entry has written to it.
-pub type Written = [u64; 4];
+pub type LastWriteIndexes = [u64; 4];
 
 /// A raft worker's part of a replica. A frozen, installing or ending one has none, nor has an etcd tenant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Role {
+pub struct ReplicaRole {
     pub epoch: RegionEpoch,
     pub term: u64,
     /// Whether it considers itself leader, and has applied all entries of earlier terms.
-    pub leads: bool,
+    pub is_leader: bool,
 }
 
 /// An apply worker's part of a replica.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Applied {
+pub struct AppliedState {
     pub region: Arc<Region>,
     pub index: u64,
-    pub written: Written,
+    pub written: LastWriteIndexes,
     pub newest_commit: Option<u64>,
 }
 
 /// A leader at one moment.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Leader {
-    pub applied: Applied,
+pub struct PublishedLeader {
+    pub applied: AppliedState,
     pub term: u64,
     /// `None` until they are scanned, and if there are too many.
     pub locks: Option<Locks>,
@@ -76,18 +76,18 @@ pub struct Leader {
 
 /// The end of one version of a region.
 #[derive(Clone, Debug, Default)]
-pub struct Transition {
-    pub written: Written,
+pub struct RegionTransition {
+    pub written: LastWriteIndexes,
     /// Where the history of its keys goes on.
     pub successors: Arc<[Cursor]>,
 }
 
 /// An applied entry.
 #[derive(Default)]
-pub struct Update {
+pub struct ApplyUpdate {
     pub region: Arc<Region>,
     pub state: RaftApplyState,
-    pub written: Written,
+    pub written: LastWriteIndexes,
     /// All of them if the store is watched, and otherwise those on locks.
     pub operations: Vec<Operation>,
     /// The size of the entry, if the store is watched.
@@ -103,7 +103,7 @@ pub fn space_of(operation: &Operation) -> Option<Space> {
     let (Operation::Put(family, key, _)
     | Operation::Delete(family, key)
     | Operation::DeleteRange(family, KeyRange { start: key, .. })) = operation;
-    match (family, DataSpace::of(key)?) {
+    match (family, DataSpace::from_key(key)?) {
         (_, DataSpace::Etcd) => None,
         (_, DataSpace::RawLock) => Some(Space::RawLock),
         (_, DataSpace::RawWrite) => Some(Space::RawWrite),
@@ -122,8 +122,8 @@ pub struct ReplicaTable {
 
 #[derive(Default)]
 struct State {
-    roles: BTreeMap<RegionId, Role>,
-    applied: BTreeMap<RegionId, Applied>,
+    roles: BTreeMap<RegionId, ReplicaRole>,
+    applied: BTreeMap<RegionId, AppliedState>,
     locks: BTreeMap<RegionId, LockTable>,
     locks_bytes: usize,
     lock_tables_created: u64,
@@ -133,15 +133,15 @@ struct State {
     changed_leaders: BTreeSet<RegionId>,
     waker: Option<Waker>,
     /// By region and index.
-    cache: Recent<Operations>,
+    cache: FifoCache<Operations>,
     /// How many of its entries are newer than the last [`ReplicaTable::take_entries`].
-    untaken: usize,
+    unread_entries: usize,
     /// By region and version.
-    transitions: Recent<Transition>,
+    transitions: FifoCache<RegionTransition>,
 }
 
 impl ReplicaTable {
-    pub fn set_role(&self, region_id: RegionId, role: Option<Role>) {
+    pub fn set_role(&self, region_id: RegionId, role: Option<ReplicaRole>) {
         let mut state = self.lock();
         match role {
             Some(role) => state.roles.insert(region_id, role),
@@ -151,27 +151,27 @@ impl ReplicaTable {
     }
 
     /// Notes a replica that has started, or has installed a snapshot.
-    pub fn begin(&self, region: Arc<Region>, apply_state: &RaftApplyState) {
+    pub fn register(&self, region: Arc<Region>, apply_state: &RaftApplyState) {
         let RaftApplyState { applied_index: index, newest_commit, .. } = *apply_state;
         let (mut state, region_id) = (self.lock(), region.region_id());
         state
             .applied
-            .insert(region_id, Applied { region, index, written: [index; 4], newest_commit });
+            .insert(region_id, AppliedState { region, index, written: [index; 4], newest_commit });
         state.reset(region_id);
     }
 
-    pub fn end(&self, region_id: RegionId) {
+    pub fn unregister(&self, region_id: RegionId) {
         let mut state = self.lock();
         state.applied.remove(&region_id);
         state.reset(region_id);
     }
 
-    pub fn publish(&self, updates: impl IntoIterator<Item = Update>) {
+    pub fn publish(&self, updates: impl IntoIterator<Item = ApplyUpdate>) {
         let mut state = self.lock();
         updates.into_iter().for_each(|update| state.publish(update));
     }
 
-    pub fn note_watch(&self, now: Duration) {
+    pub fn mark_watched(&self, now: Duration) {
         self.watched_until.store(now.as_secs() + WATCHED_SECONDS, Ordering::Relaxed);
     }
 
@@ -180,13 +180,13 @@ impl ReplicaTable {
     }
 
     /// Returns a replica, with its role if that is for the applied epoch.
-    pub fn get(&self, region_id: RegionId) -> Option<(Applied, Option<Role>)> {
+    pub fn get(&self, region_id: RegionId) -> Option<(AppliedState, Option<ReplicaRole>)> {
         let state = self.lock();
         Some((state.applied.get(&region_id)?.clone(), state.role(region_id)))
     }
 
     /// Returns the end of a position's version, if that has ended and is still known.
-    pub fn transition(&self, position: &Position) -> Option<Transition> {
+    pub fn transition(&self, position: &Position) -> Option<RegionTransition> {
         self.lock().transitions.values.get(&(position.region_id, position.version)).cloned()
     }
 
@@ -199,13 +199,14 @@ impl ReplicaTable {
     }
 
     /// Returns the changed leaders as of one moment, and `None` for each replica that does not lead.
-    pub fn take_changed_leaders(&self) -> BTreeMap<RegionId, Option<Leader>> {
+    pub fn take_changed_leaders(&self) -> BTreeMap<RegionId, Option<PublishedLeader>> {
         let mut state = self.lock();
         let changed = std::mem::take(&mut state.changed_leaders);
         let leader = |id| {
-            let (term, applied) = (state.role(id).filter(|it| it.leads)?.term, &state.applied[&id]);
-            let locks = state.locks.get(&id).and_then(|locks| locks.at(applied.index));
-            Some(Leader { applied: applied.clone(), term, locks })
+            let (term, applied) =
+                (state.role(id).filter(|it| it.is_leader)?.term, &state.applied[&id]);
+            let locks = state.locks.get(&id).and_then(|locks| locks.locks_at(applied.index));
+            Some(PublishedLeader { applied: applied.clone(), term, locks })
         };
         changed.into_iter().map(|id| (id, leader(id))).collect()
     }
@@ -222,8 +223,8 @@ impl ReplicaTable {
 
     /// Returns the entries that leaders have applied since the last call, unless some are not cached.
     pub fn take_entries(&self) -> Option<Vec<Operations>> {
-        let State { cache, untaken, .. } = &mut *self.lock();
-        let first = cache.order.len().checked_sub(std::mem::take(untaken))?;
+        let State { cache, unread_entries, .. } = &mut *self.lock();
+        let first = cache.order.len().checked_sub(std::mem::take(unread_entries))?;
         cache.order.range(first..).map(|(key, _)| cache.values.get(key).cloned()).collect()
     }
 
@@ -231,11 +232,12 @@ impl ReplicaTable {
     pub fn track_locks<E>(
         &self,
         region_id: RegionId,
-        decode: Decode,
+        decode: LockDecoder,
         scan: impl FnOnce() -> Result<Option<(u64, Locks)>, E>,
     ) -> Result<(), E> {
         let mut state = self.lock();
-        if state.locks.contains_key(&region_id) || !state.role(region_id).is_some_and(|it| it.leads)
+        if state.locks.contains_key(&region_id)
+            || !state.role(region_id).is_some_and(|it| it.is_leader)
         {
             return Ok(());
         }
@@ -249,14 +251,15 @@ impl ReplicaTable {
         state.change_locks(region_id, |table| {
             table.id == id && found.map(|(index, locks)| table.add_scan(index, locks)).is_some()
         });
-        state.note_leader(region_id);
+        state.mark_leader_changed(region_id);
         scanned.map(drop)
     }
 
     /// Drops the lock tables that may have a lock which was deleted without raft.
-    pub fn forget_locks(&self) {
+    pub fn invalidate_locks(&self) {
         let mut state = self.lock();
-        let stale = state.locks.iter().filter(|(_, it)| it.bytes > 0 || it.at(u64::MAX).is_none());
+        let stale =
+            state.locks.iter().filter(|(_, it)| it.bytes > 0 || it.locks_at(u64::MAX).is_none());
         Vec::from_iter(stale.map(|(id, _)| *id)).into_iter().for_each(|id| state.reset(id));
     }
 
@@ -266,7 +269,7 @@ impl ReplicaTable {
 }
 
 impl State {
-    fn role(&self, region_id: RegionId) -> Option<Role> {
+    fn role(&self, region_id: RegionId) -> Option<ReplicaRole> {
         let epoch = self.applied.get(&region_id)?.region.epoch();
         self.roles.get(&region_id).copied().filter(|role| role.epoch == epoch)
     }
@@ -274,10 +277,10 @@ impl State {
     fn reset(&mut self, region_id: RegionId) {
         self.change_locks(region_id, |_| false);
         self.changed_roles.insert(region_id);
-        self.note_leader(region_id);
+        self.mark_leader_changed(region_id);
     }
 
-    fn note_leader(&mut self, region_id: RegionId) {
+    fn mark_leader_changed(&mut self, region_id: RegionId) {
         self.changed_leaders.insert(region_id);
         self.waker.take().into_iter().for_each(Waker::wake);
     }
@@ -293,27 +296,28 @@ impl State {
         }
     }
 
-    fn publish(&mut self, update: Update) {
-        let Update { region, state, written, operations, cached_bytes, mut children, source } =
+    fn publish(&mut self, update: ApplyUpdate) {
+        let ApplyUpdate { region, state, written, operations, cached_bytes, mut children, source } =
             update;
         let (id, index) = (region.region_id(), state.applied_index);
         let Some(applied) = self.applied.get_mut(&id) else { return };
         let (former, epoch) = (applied.region.epoch(), region.epoch());
         if former.version != epoch.version {
             children.push(Cursor::new(region.bounds(), Some(Position::new(&region, index))));
-            let ended = Transition { written: applied.written, successors: children.into() };
+            let ended = RegionTransition { written: applied.written, successors: children.into() };
             // A source is frozen, so its last version has no writes.
-            let source = source.map(|it| (it, Transition { written: [0; 4], ..ended.clone() }));
+            let source =
+                source.map(|it| (it, RegionTransition { written: [0; 4], ..ended.clone() }));
             for (key, it) in source.into_iter().chain([((region.id, former.version), ended)]) {
                 self.transitions.push(key, it.successors.len(), it, SUCCESSORS_MAX);
             }
         }
         let written = std::array::from_fn(|space| written[space].max(applied.written[space]));
-        *applied = Applied { region, index, written, newest_commit: state.newest_commit };
+        *applied = AppliedState { region, index, written, newest_commit: state.newest_commit };
         if former != epoch {
             self.reset(id);
         }
-        if !self.roles.get(&id).is_some_and(|role| role.leads) {
+        if !self.roles.get(&id).is_some_and(|role| role.is_leader) {
             return;
         }
         self.change_locks(id, |table| operations.iter().all(|operation| table.apply(operation)));
@@ -321,22 +325,22 @@ impl State {
             Some(bytes) => {
                 self.cache.push((id.get(), index), bytes, operations.into(), CACHE_BYTES_MAX)
             }
-            None => self.cache = Recent::default(),
+            None => self.cache = FifoCache::default(),
         }
-        self.untaken += 1;
-        self.note_leader(id);
+        self.unread_entries += 1;
+        self.mark_leader_changed(id);
     }
 }
 
 /// A map that drops its oldest values.
 #[derive(Default)]
-struct Recent<T> {
+struct FifoCache<T> {
     values: BTreeMap<(u64, u64), T>,
     order: VecDeque<((u64, u64), usize)>,
     size: usize,
 }
 
-impl<T> Recent<T> {
+impl<T> FifoCache<T> {
     fn push(&mut self, key: (u64, u64), size: usize, value: T, size_max: usize) {
         self.values.insert(key, value);
         self.order.push_back((key, size));
@@ -356,10 +360,10 @@ mod tests {
 
     fn lead(table: &ReplicaTable, id: u64) -> Arc<Region> {
         let region = Arc::new(Region { id, ..Region::default() });
-        table.begin(region.clone(), &RaftApplyState::default());
+        table.register(region.clone(), &RaftApplyState::default());
         table.set_role(
             region.region_id(),
-            Some(Role { epoch: region.epoch(), term: 6, leads: true }),
+            Some(ReplicaRole { epoch: region.epoch(), term: 6, is_leader: true }),
         );
         region
     }
@@ -370,11 +374,11 @@ mod tests {
         let region = lead(&table, 1);
         let apply = |applied_index, cached_bytes| {
             let state = RaftApplyState { applied_index, ..Default::default() };
-            table.publish([Update {
+            table.publish([ApplyUpdate {
                 region: region.clone(),
                 state,
                 cached_bytes,
-                ..Update::default()
+                ..ApplyUpdate::default()
             }]);
             [1, 2].map(|index| table.cached(1, index).is_some())
         };
@@ -396,7 +400,7 @@ mod tests {
             table.take_changed_leaders().into_values().filter_map(|it| it?.locks).count(),
             16
         );
-        table.forget_locks();
+        table.invalidate_locks();
         assert_eq!((table.take_changed_leaders().len(), table.lock().locks_bytes), (16, 0));
     }
 }

@@ -15,7 +15,7 @@ use skerry_proto::types::{StoreId, Term};
 
 use crate::engine::View;
 use crate::message::RegionView;
-use crate::shared::environment::Environment;
+use crate::shared::store_context::StoreContext;
 
 /// Is called on the store's own threads, under no lock, and must not block.
 pub trait Observer: Send + Sync {
@@ -80,7 +80,7 @@ impl Tenants {
         Some((replica.clone(), applied.load(Ordering::Relaxed)))
     }
 
-    pub(crate) fn view(&self, tenant: TenantId, environment: &Environment) -> Option<RegionView> {
+    pub(crate) fn view(&self, tenant: TenantId, environment: &StoreContext) -> Option<RegionView> {
         let (replica, _) = &*self.replicas.get(&tenant)?;
         (!replica.is_installing).then(|| RegionView {
             view: environment.engine.view(),

@@ -13,11 +13,11 @@ impl WorkerTicks {
         WorkerTicks((0..workers).map(|_| AtomicU64::new(nanoseconds(now))).collect())
     }
 
-    pub(crate) fn beat(&self, worker: usize, now: Duration) {
+    pub(crate) fn record_tick(&self, worker: usize, now: Duration) {
         self.0[worker].store(nanoseconds(now), Ordering::Relaxed);
     }
 
-    pub(crate) fn all_since(&self, moment: Duration) -> bool {
+    pub(crate) fn have_all_ticked_since(&self, moment: Duration) -> bool {
         self.0.iter().all(|pulse| pulse.load(Ordering::Relaxed) >= nanoseconds(moment))
     }
 }

@@ -5,11 +5,11 @@ use std::path::Path;
 use skerry_proto::metapb;
 use skerry_proto::raft_serverpb::RaftSnapshotData;
 
-use super::disk::{self, Step};
-use super::format::{self, ETCD_PART, Stored, Table};
+use super::disk::{self, FileOperation};
+use super::format::{self, ETCD_PART, StoredSnapshot, TableMeta};
 use super::{Side, SnapshotId};
 use crate::Result;
-use crate::engine::files::unfinished;
+use crate::engine::files::temporary_path;
 use crate::engine::{ColumnFamily, Cursor, Engine, KeyRange, View};
 
 /// Bytes between calls to the rate limiter. Small enough to keep each pause short.
@@ -26,23 +26,23 @@ pub fn build(
     engine: &dyn Engine,
     limit: &mut dyn FnMut(u64),
 ) -> Result<RaftSnapshotData> {
-    let built = Build::new(u64::MAX).step(directory, id, view, region, engine, limit)?;
+    let built = SnapshotBuild::new(u64::MAX).step(directory, id, view, region, engine, limit)?;
     Ok(built.expect("no table was cut"))
 }
 
 /// Like [`build`], in steps: the first writes a table of each part, and every later one a continuation.
 #[derive(Debug)]
-pub struct Build {
+pub struct SnapshotBuild {
     /// Where a table of etcd's rows is cut.
     table_bytes: u64,
-    tables: Vec<Table>,
+    tables: Vec<TableMeta>,
     /// The number of the next continuation, and the rows that are left.
-    rest: Option<(usize, KeyRange)>,
+    remaining: Option<(usize, KeyRange)>,
 }
 
-impl Build {
-    pub fn new(table_bytes: u64) -> Build {
-        Build { table_bytes, tables: Vec::new(), rest: None }
+impl SnapshotBuild {
+    pub fn new(table_bytes: u64) -> SnapshotBuild {
+        SnapshotBuild { table_bytes, tables: Vec::new(), remaining: None }
     }
 
     /// The size of the files so far.
@@ -61,15 +61,15 @@ impl Build {
         limit: &mut dyn FnMut(u64),
     ) -> Result<Option<RaftSnapshotData>> {
         assert_eq!(id.region_id, region.id, "snapshot {id} was asked for another region");
-        let parts = match self.rest.take() {
+        let parts = match self.remaining.take() {
             Some((number, range)) => vec![(ColumnFamily::Raw, number, range)],
-            None => match Stored::find_valid(directory, Side::Sender, id, region)? {
+            None => match StoredSnapshot::find_valid(directory, Side::Sender, id, region)? {
                 Some(stored) => return Ok(Some(stored.data)),
                 None => format::parts(region),
             },
         };
         for (family, number, range) in parts {
-            let mut cursor = view.cursor_once(family, &range)?;
+            let mut cursor = view.uncached_cursor(family, &range)?;
             if !cursor.seek_to_first()? {
                 continue;
             }
@@ -79,18 +79,18 @@ impl Build {
             let mut source =
                 TableSource { cursor, is_valid: true, engine, family, deleted, bytes_max };
             let (size, checksum) = source.write(&path, limit)?;
-            self.tables.push(Table { family, number, size, checksum });
+            self.tables.push(TableMeta { family, number, size, checksum });
             if source.is_valid {
-                self.rest = Some((
+                self.remaining = Some((
                     number + 1,
                     KeyRange::new(source.cursor.key().to_vec(), range.end.clone()),
                 ));
             }
         }
-        if self.rest.is_some() {
+        if self.remaining.is_some() {
             return Ok(None);
         }
-        let data = format::list(region, &self.tables);
+        let data = format::build_meta(region, &self.tables);
         format::complete(directory, Side::Sender, id, &data)?;
         Ok(Some(data))
     }
@@ -110,8 +110,8 @@ struct TableSource<'a> {
 impl TableSource<'_> {
     /// Writes and syncs the table at `path`. Reads it back and returns its size and checksum.
     fn write(&mut self, path: &Path, limit: &mut dyn FnMut(u64)) -> Result<(u64, u32)> {
-        let temporary = unfinished(path);
-        disk::step(Step::Write, path)?;
+        let temporary = temporary_path(path);
+        disk::step(FileOperation::Write, path)?;
         let mut table = self.engine.table_writer(self.family, &temporary)?;
         if let Some(range) = self.deleted {
             table.delete_range(range)?;
@@ -130,14 +130,14 @@ impl TableSource<'_> {
         if unreported > 0 {
             limit(unreported);
         }
-        disk::step(Step::Sync, path)?;
+        disk::step(FileOperation::Sync, path)?;
         let written = table.finish()?;
-        let (size, checksum) = disk::measure(&temporary)?;
+        let (size, checksum) = disk::size_and_checksum(&temporary)?;
         if size != written {
             let reason = format!("{written} bytes were written and {size} are there");
             return Err(format::corrupted(&temporary, reason));
         }
-        disk::rename_finished(path)?;
+        disk::rename_to_final(path)?;
         Ok((size, checksum))
     }
 }

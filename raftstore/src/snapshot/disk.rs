@@ -5,8 +5,8 @@ use std::fs::{self, File};
 use std::io::{ErrorKind, Read, Write};
 use std::path::Path;
 
-use crate::engine::disk::Disk;
-use crate::engine::files::{self, unfinished};
+use crate::engine::disk::DiskStats;
+use crate::engine::files::{self, temporary_path};
 use crate::{Error, Result};
 
 /// How much is read at once to check a file.
@@ -26,8 +26,8 @@ pub(crate) fn check_space(
         return Ok(());
     }
     let needed = bytes.saturating_add(bytes.saturating_sub(written));
-    match Disk::of(directory) {
-        Ok(Disk { free, .. }) if free < needed => Err(format!(
+    match DiskStats::for_path(directory) {
+        Ok(DiskStats { free, .. }) if free < needed => Err(format!(
             "it needs {} MiB of disk space, and {} MiB are free",
             needed >> 20,
             free >> 20
@@ -38,7 +38,7 @@ pub(crate) fn check_space(
 
 /// An operation on a file or directory. An unfinished file is identified by its final name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum FileOperation {
     Write,
     Sync,
     Rename,
@@ -48,60 +48,60 @@ pub(super) enum Step {
 
 /// The fault injection hook, called before each step. A no-op in production.
 #[cfg(not(test))]
-pub(super) fn step(_: Step, _: &Path) -> Result<()> {
+pub(super) fn step(_: FileOperation, _: &Path) -> Result<()> {
     Ok(())
 }
 
 #[cfg(test)]
 pub(super) use self::power::step;
 
-/// Renames a written and synced file from its [`unfinished`] name to `path`.
-pub(super) fn rename_finished(path: &Path) -> Result<()> {
-    step(Step::Rename, path)?;
-    fs::rename(unfinished(path), path).map_err(|error| failed(path, error))
+/// Renames a written and synced file from its [`temporary_path`] name to `path`.
+pub(super) fn rename_to_final(path: &Path) -> Result<()> {
+    step(FileOperation::Rename, path)?;
+    fs::rename(temporary_path(path), path).map_err(|error| io_error(path, error))
 }
 
 /// Makes all names in `directory` durable.
 pub(super) fn sync_directory(directory: &Path) -> Result<()> {
-    step(Step::SyncDirectory, directory)?;
-    files::sync_directory(directory).map_err(|error| failed(directory, error))
+    step(FileOperation::SyncDirectory, directory)?;
+    files::sync_directory(directory).map_err(|error| io_error(directory, error))
 }
 
 /// Creates the temporary file for `path`.
-pub(super) fn create_unfinished(path: &Path) -> Result<File> {
-    step(Step::Write, path)?;
-    File::create(unfinished(path)).map_err(|error| failed(path, error))
+pub(super) fn create_temporary(path: &Path) -> Result<File> {
+    step(FileOperation::Write, path)?;
+    File::create(temporary_path(path)).map_err(|error| io_error(path, error))
 }
 
 /// Appends to `file`, the temporary file for `path`.
 pub(super) fn append(path: &Path, file: &mut File, bytes: &[u8]) -> Result<()> {
-    step(Step::Write, path)?;
-    file.write_all(bytes).map_err(|error| failed(path, error))
+    step(FileOperation::Write, path)?;
+    file.write_all(bytes).map_err(|error| io_error(path, error))
 }
 
 /// Makes the content of `file` durable.
 pub(super) fn sync(path: &Path, file: &File) -> Result<()> {
-    step(Step::Sync, path)?;
-    file.sync_all().map_err(|error| failed(path, error))
+    step(FileOperation::Sync, path)?;
+    file.sync_all().map_err(|error| io_error(path, error))
 }
 
 /// Removes a file, if it is there.
 pub(super) fn remove(path: &Path) -> Result<()> {
-    step(Step::Remove, path)?;
+    step(FileOperation::Remove, path)?;
     match fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(failed(path, error)),
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(io_error(path, error)),
         _ => Ok(()),
     }
 }
 
 /// Size and CRC-32 of a whole file.
-pub(super) fn measure(path: &Path) -> Result<(u64, u32)> {
-    let mut file = File::open(path).map_err(|error| failed(path, error))?;
+pub(super) fn size_and_checksum(path: &Path) -> Result<(u64, u32)> {
+    let mut file = File::open(path).map_err(|error| io_error(path, error))?;
     let mut hasher = crc32fast::Hasher::new();
     let mut buffer = vec![0; READ_BYTES];
     let mut size = 0;
     loop {
-        let count = file.read(&mut buffer).map_err(|error| failed(path, error))?;
+        let count = file.read(&mut buffer).map_err(|error| io_error(path, error))?;
         if count == 0 {
             return Ok((size, hasher.finalize()));
         }
@@ -111,7 +111,7 @@ pub(super) fn measure(path: &Path) -> Result<(u64, u32)> {
 }
 
 /// Converts an I/O error. A missing file counts as corruption, since the caller expected it to exist.
-pub(super) fn failed(path: &Path, error: std::io::Error) -> Error {
+pub(super) fn io_error(path: &Path, error: std::io::Error) -> Error {
     if error.kind() == ErrorKind::NotFound {
         let what = path.display().to_string();
         return Error::Corrupted { what, reason: "it is missing".to_string() };
@@ -127,7 +127,7 @@ pub(super) mod power {
     use std::fs::{self, File};
     use std::path::{Path, PathBuf};
 
-    use super::{Step, unfinished};
+    use super::{FileOperation, temporary_path};
     use crate::{Error, Result};
 
     thread_local! {
@@ -152,7 +152,7 @@ pub(super) mod power {
     /// Truncates each unsynced file to half its length, and undoes unsynced renames.
     pub(crate) fn lose_unsynced() {
         for path in UNSYNCED.take() {
-            for name in [path.clone(), unfinished(&path)] {
+            for name in [path.clone(), temporary_path(&path)] {
                 let length = fs::metadata(&name).map_or(0, |metadata| metadata.len());
                 let file = File::options().write(true).open(&name);
                 file.map_or(Ok(()), |file| file.set_len(length / 2)).expect("it can be cut");
@@ -160,11 +160,11 @@ pub(super) mod power {
         }
         for path in UNNAMED.take() {
             // It may be gone by now.
-            let _ = fs::rename(&path, unfinished(&path));
+            let _ = fs::rename(&path, temporary_path(&path));
         }
     }
 
-    pub(crate) fn step(what: Step, path: &Path) -> Result<()> {
+    pub(crate) fn step(what: FileOperation, path: &Path) -> Result<()> {
         match STEPS_LEFT.get() {
             None => {}
             Some(0) => {
@@ -179,14 +179,14 @@ pub(super) mod power {
         Ok(())
     }
 
-    fn note(what: Step, path: &Path) {
+    fn note(what: FileOperation, path: &Path) {
         let (mut unsynced, mut unnamed) = (UNSYNCED.take(), UNNAMED.take());
         let _ = match what {
-            Step::Write => unsynced.insert(path.to_path_buf()),
-            Step::Sync => unsynced.remove(path),
-            Step::Rename => unnamed.insert(path.to_path_buf()),
-            Step::Remove => unnamed.remove(path),
-            Step::SyncDirectory => {
+            FileOperation::Write => unsynced.insert(path.to_path_buf()),
+            FileOperation::Sync => unsynced.remove(path),
+            FileOperation::Rename => unnamed.insert(path.to_path_buf()),
+            FileOperation::Remove => unnamed.remove(path),
+            FileOperation::SyncDirectory => {
                 unnamed.retain(|file| file.parent() != Some(path));
                 true
             }

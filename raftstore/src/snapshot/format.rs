@@ -25,7 +25,7 @@ use skerry_proto::metapb;
 use skerry_proto::raft_serverpb::{RaftSnapshotData, SnapshotCfFile, SnapshotMeta};
 
 use super::{Side, SnapshotId, disk};
-use crate::engine::files::unfinished;
+use crate::engine::files::temporary_path;
 use crate::engine::keys::DataSpace;
 use crate::engine::{ColumnFamily, KeyRange};
 use crate::{Error, Result};
@@ -45,7 +45,7 @@ pub(super) const ETCD_PART: usize = 4;
 
 /// One entry of the file list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Table {
+pub(super) struct TableMeta {
     /// The family it is loaded into.
     pub(super) family: ColumnFamily,
     /// Which part of the family it is, from 1.
@@ -56,13 +56,13 @@ pub(super) struct Table {
     pub(super) checksum: u32,
 }
 
-impl Table {
+impl TableMeta {
     pub(super) fn is_continuation(&self) -> bool {
         self.number > ETCD_PART
     }
 
     /// Checks a file's size and checksum against this entry.
-    pub(super) fn compare(&self, size: u64, checksum: u32) -> std::result::Result<(), String> {
+    pub(super) fn verify(&self, size: u64, checksum: u32) -> std::result::Result<(), String> {
         if size != self.size {
             return Err(format!("it has {size} bytes of {}", self.size));
         }
@@ -104,11 +104,11 @@ fn part_name(family: ColumnFamily, number: usize) -> String {
 }
 
 /// The inverse of [`part_name`]. Returns `None` for any other name.
-fn part_of(name: &str) -> Option<(ColumnFamily, usize)> {
+fn parse_part_name(name: &str) -> Option<(ColumnFamily, usize)> {
     let Some(digits) = name.strip_prefix("raw_") else {
         return ColumnFamily::DATA.into_iter().find(|it| it.name() == name).map(|it| (it, 1));
     };
-    let (number @ 2.., "") = number(digits)? else { return None };
+    let (number @ 2.., "") = parse_number(digits)? else { return None };
     Some((ColumnFamily::Raw, number.try_into().ok()?))
 }
 
@@ -128,22 +128,22 @@ pub(super) fn meta_path(directory: &Path, side: Side, id: SnapshotId) -> PathBuf
 }
 
 /// Returns the snapshot that a file belongs to, or `None` if this is not a snapshot file's name.
-pub(super) fn owner_of(name: &str) -> Option<(SnapshotId, Side)> {
+pub(super) fn parse_file_name(name: &str) -> Option<(SnapshotId, Side)> {
     let finished = TEMPORARY_SUFFIXES.iter().find_map(|ending| name.strip_suffix(ending));
     let (prefix, rest) = finished.unwrap_or(name).split_once('_')?;
     let side = [Side::Sender, Side::Receiver].into_iter().find(|side| side.prefix() == prefix)?;
-    let (region_id, rest) = number(rest)?;
-    let (term, rest) = number(rest.strip_prefix('_')?)?;
-    let (index, rest) = number(rest.strip_prefix('_')?)?;
+    let (region_id, rest) = parse_number(rest)?;
+    let (term, rest) = parse_number(rest.strip_prefix('_')?)?;
+    let (index, rest) = parse_number(rest.strip_prefix('_')?)?;
     let id = SnapshotId { region_id, term, index };
     if rest == ".meta" {
         return Some((id, side));
     }
-    part_of(rest.strip_prefix('_')?.strip_suffix(".sst")?).map(|_| (id, side))
+    parse_part_name(rest.strip_prefix('_')?.strip_suffix(".sst")?).map(|_| (id, side))
 }
 
 /// Parses a leading decimal number in canonical form. Returns it and the remaining text.
-fn number(text: &str) -> Option<(u64, &str)> {
+fn parse_number(text: &str) -> Option<(u64, &str)> {
     let digits = text.find(|character: char| !character.is_ascii_digit()).unwrap_or(text.len());
     let (number, rest) = text.split_at(digits);
     let value: u64 = number.parse().ok()?;
@@ -151,8 +151,8 @@ fn number(text: &str) -> Option<(u64, &str)> {
 }
 
 /// Builds the file list that raft sends.
-pub(super) fn list(region: &metapb::Region, tables: &[Table]) -> RaftSnapshotData {
-    let line = |table: &Table| SnapshotCfFile {
+pub(super) fn build_meta(region: &metapb::Region, tables: &[TableMeta]) -> RaftSnapshotData {
+    let line = |table: &TableMeta| SnapshotCfFile {
         cf: part_name(table.family, table.number),
         size: table.size,
         checksum: table.checksum,
@@ -170,10 +170,10 @@ pub(super) fn list(region: &metapb::Region, tables: &[Table]) -> RaftSnapshotDat
 }
 
 /// Validates a file list and returns its tables. Every list from disk or another store goes through here.
-pub(super) fn tables(
+pub(super) fn validate_meta(
     id: SnapshotId,
     data: &RaftSnapshotData,
-) -> std::result::Result<Vec<Table>, String> {
+) -> std::result::Result<Vec<TableMeta>, String> {
     if data.version != VERSION {
         return Err(format!(
             "it has format version {}, but this build supports {VERSION}",
@@ -185,22 +185,22 @@ pub(super) fn tables(
         return Err(format!("it is for region {region_id:?} instead of {}", id.region_id));
     }
     let lines = data.meta.as_ref().map(|meta| &meta.cf_files[..]).unwrap_or_default();
-    let mut tables: Vec<Table> = Vec::with_capacity(lines.len());
+    let mut tables: Vec<TableMeta> = Vec::with_capacity(lines.len());
     let mut total = 0_u64;
     for line in lines {
-        let (family, number) = part_of(&line.cf).ok_or_else(|| {
+        let (family, number) = parse_part_name(&line.cf).ok_or_else(|| {
             format!("it has a file for {:?}, which is not part of a region", line.cf)
         })?;
         if line.size == 0 {
             return Err(format!("its file of {} is empty", line.cf));
         }
         total = total.checked_add(line.size).ok_or("its total size overflows")?;
-        tables.push(Table { family, number, size: line.size, checksum: line.checksum });
+        tables.push(TableMeta { family, number, size: line.size, checksum: line.checksum });
     }
     if total != data.file_size {
         return Err(format!("its files have {total} bytes instead of {}", data.file_size));
     }
-    let place = |table: &Table| {
+    let place = |table: &TableMeta| {
         (ColumnFamily::DATA.iter().position(|family| *family == table.family), table.number)
     };
     if !tables.is_sorted_by(|one, next| place(one) < place(next)) {
@@ -210,14 +210,14 @@ pub(super) fn tables(
 }
 
 /// Encodes the `.meta` file.
-pub(super) fn encode_list(data: &RaftSnapshotData) -> Vec<u8> {
+pub(super) fn encode_meta(data: &RaftSnapshotData) -> Vec<u8> {
     let mut bytes = data.encode_to_vec();
     let checksum = crc32fast::hash(&bytes);
     bytes.extend_from_slice(&checksum.to_le_bytes());
     bytes
 }
 
-fn decode_list(bytes: &[u8]) -> std::result::Result<RaftSnapshotData, String> {
+fn decode_meta(bytes: &[u8]) -> std::result::Result<RaftSnapshotData, String> {
     let (data, checksum) = bytes.split_last_chunk::<CRC_BYTES>().ok_or("it ends early")?;
     if crc32fast::hash(data) != u32::from_le_bytes(*checksum) {
         return Err("its checksum is wrong".to_string());
@@ -227,32 +227,36 @@ fn decode_list(bytes: &[u8]) -> std::result::Result<RaftSnapshotData, String> {
 
 /// A snapshot whose file list exists. Its tables have not necessarily been verified.
 #[derive(Debug)]
-pub(super) struct Stored {
+pub(super) struct StoredSnapshot {
     directory: PathBuf,
     side: Side,
     id: SnapshotId,
     /// The file list as raft sends it.
     pub(super) data: RaftSnapshotData,
-    pub(super) tables: Vec<Table>,
+    pub(super) tables: Vec<TableMeta>,
 }
 
-impl Stored {
+impl StoredSnapshot {
     /// Reads a snapshot's file list, if it exists.
-    pub(super) fn find(directory: &Path, side: Side, id: SnapshotId) -> Result<Option<Stored>> {
+    pub(super) fn find(
+        directory: &Path,
+        side: Side,
+        id: SnapshotId,
+    ) -> Result<Option<StoredSnapshot>> {
         let path = meta_path(directory, side, id);
         let bytes = match fs::read(&path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            other => other.map_err(|error| disk::failed(&path, error))?,
+            other => other.map_err(|error| disk::io_error(&path, error))?,
         };
-        let read = decode_list(&bytes).and_then(|data| Ok((tables(id, &data)?, data)));
+        let read = decode_meta(&bytes).and_then(|data| Ok((validate_meta(id, &data)?, data)));
         let (tables, data) = read.map_err(|reason| corrupted(&path, reason))?;
-        Ok(Some(Stored { directory: directory.to_path_buf(), side, id, data, tables }))
+        Ok(Some(StoredSnapshot { directory: directory.to_path_buf(), side, id, data, tables }))
     }
 
-    /// Like [`Stored::find`], but a missing list is an error.
-    pub(super) fn open(directory: &Path, side: Side, id: SnapshotId) -> Result<Stored> {
+    /// Like [`StoredSnapshot::find`], but a missing list is an error.
+    pub(super) fn open(directory: &Path, side: Side, id: SnapshotId) -> Result<StoredSnapshot> {
         let missing = || corrupted(&meta_path(directory, side, id), "it is missing".to_string());
-        Stored::find(directory, side, id)?.ok_or_else(missing)
+        StoredSnapshot::find(directory, side, id)?.ok_or_else(missing)
     }
 
     /// Returns the snapshot if it is complete, matches `region` and passes verification. Otherwise removes its files so
@@ -262,10 +266,10 @@ impl Stored {
         side: Side,
         id: SnapshotId,
         region: &metapb::Region,
-    ) -> Result<Option<Stored>> {
-        let found = Stored::find(directory, side, id).and_then(|found| {
+    ) -> Result<Option<StoredSnapshot>> {
+        let found = StoredSnapshot::find(directory, side, id).and_then(|found| {
             let found = found.filter(|stored| stored.data.region.as_ref() == Some(region));
-            found.as_ref().map_or(Ok(()), Stored::verify)?;
+            found.as_ref().map_or(Ok(()), StoredSnapshot::verify)?;
             Ok(found)
         });
         match found {
@@ -286,17 +290,17 @@ impl Stored {
             .try_for_each(|it| self.verify_table(it))
     }
 
-    pub(super) fn verify_table(&self, table: &Table) -> Result<()> {
+    pub(super) fn verify_table(&self, table: &TableMeta) -> Result<()> {
         let path = self.path(table);
-        let (size, checksum) = disk::measure(&path)?;
-        table.compare(size, checksum).map_err(|reason| corrupted(&path, reason))
+        let (size, checksum) = disk::size_and_checksum(&path)?;
+        table.verify(size, checksum).map_err(|reason| corrupted(&path, reason))
     }
 
-    pub(super) fn path(&self, table: &Table) -> PathBuf {
+    pub(super) fn path(&self, table: &TableMeta) -> PathBuf {
         table_path(&self.directory, self.side, self.id, table.family, table.number)
     }
 
-    pub(super) fn list_path(&self) -> PathBuf {
+    pub(super) fn meta_path(&self) -> PathBuf {
         meta_path(&self.directory, self.side, self.id)
     }
 }
@@ -311,31 +315,31 @@ pub(super) fn complete(
     // Otherwise the list could survive a power loss that undoes a table's rename.
     disk::sync_directory(directory)?;
     let path = meta_path(directory, side, id);
-    let mut file = disk::create_unfinished(&path)?;
-    disk::append(&path, &mut file, &encode_list(data))?;
+    let mut file = disk::create_temporary(&path)?;
+    disk::append(&path, &mut file, &encode_meta(data))?;
     disk::sync(&path, &file)?;
-    disk::rename_finished(&path)?;
+    disk::rename_to_final(&path)?;
     disk::sync_directory(directory)
 }
 
 /// Removes all files of a snapshot, finished or not. The list goes first, so that a crash midway cannot leave a
 /// snapshot that looks complete.
 pub(super) fn remove(directory: &Path, side: Side, id: SnapshotId) -> Result<()> {
-    remove_some(directory, side, id, usize::MAX).map(drop)
+    remove_up_to(directory, side, id, usize::MAX).map(drop)
 }
 
 /// Like [`remove`], but stops after `tables_max` tables. Returns whether all are gone.
-pub(super) fn remove_some(
+pub(super) fn remove_up_to(
     directory: &Path,
     side: Side,
     id: SnapshotId,
     tables_max: usize,
 ) -> Result<bool> {
     let list = meta_path(directory, side, id);
-    for path in [list.clone(), unfinished(&list)] {
+    for path in [list.clone(), temporary_path(&list)] {
         disk::remove(&path)?;
     }
-    let mut tables = entries(directory)?.into_iter().filter(|(_, owner)| *owner == (id, side));
+    let mut tables = list_files(directory)?.into_iter().filter(|(_, owner)| *owner == (id, side));
     for (name, _) in tables.by_ref().take(tables_max) {
         disk::remove(&directory.join(name))?;
     }
@@ -343,12 +347,12 @@ pub(super) fn remove_some(
 }
 
 /// Lists the snapshot files in a directory by name, each with its snapshot. Ignores other files.
-pub(super) fn entries(directory: &Path) -> Result<Vec<(String, (SnapshotId, Side))>> {
-    let failed = |error| disk::failed(directory, error);
+pub(super) fn list_files(directory: &Path) -> Result<Vec<(String, (SnapshotId, Side))>> {
+    let failed = |error| disk::io_error(directory, error);
     let mut found = Vec::new();
     for entry in fs::read_dir(directory).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name().to_string_lossy().into_owned();
-        if let Some(owner) = owner_of(&name) {
+        if let Some(owner) = parse_file_name(&name) {
             found.push((name, owner));
         }
     }
@@ -371,11 +375,11 @@ mod tests {
 
     fn good() -> RaftSnapshotData {
         let region = metapb::Region { id: 7, ..metapb::Region::default() };
-        let mut tables: Vec<Table> = ColumnFamily::DATA
-            .map(|family| Table { family, number: 1, size: 10, checksum: 5 })
+        let mut tables: Vec<TableMeta> = ColumnFamily::DATA
+            .map(|family| TableMeta { family, number: 1, size: 10, checksum: 5 })
             .to_vec();
-        tables.push(Table { family: ColumnFamily::Raw, number: 2, size: 3, checksum: 4 });
-        list(&region, &tables)
+        tables.push(TableMeta { family: ColumnFamily::Raw, number: 2, size: 3, checksum: 4 });
+        build_meta(&region, &tables)
     }
 
     #[test]
@@ -399,9 +403,9 @@ mod tests {
             "gen_7_6_120.meta.tmp",
         ];
         for name in ours {
-            assert_eq!(owner_of(name), Some((ID, Side::Sender)), "{name}");
+            assert_eq!(parse_file_name(name), Some((ID, Side::Sender)), "{name}");
             let received = name.replacen("gen", "rev", 1);
-            assert_eq!(owner_of(&received), Some((ID, Side::Receiver)), "{received}");
+            assert_eq!(parse_file_name(&received), Some((ID, Side::Receiver)), "{received}");
         }
         let strangers = [
             "",
@@ -421,13 +425,13 @@ mod tests {
             "gen_7_6_99999999999999999999.meta",
         ];
         for name in strangers {
-            assert_eq!(owner_of(name), None, "{name}");
+            assert_eq!(parse_file_name(name), None, "{name}");
         }
     }
 
     #[test]
     fn a_list_that_is_not_acceptable_is_refused_with_its_reason() {
-        assert!(tables(ID, &good()).is_ok());
+        assert!(validate_meta(ID, &good()).is_ok());
         type Change = fn(&mut RaftSnapshotData);
         let changes: [(Change, &str); 10] = [
             (|data| data.version = 1, "format version 1"),
@@ -444,12 +448,12 @@ mod tests {
         for (change, reason) in changes {
             let mut data = good();
             change(&mut data);
-            let refusal = tables(ID, &data).expect_err(reason);
+            let refusal = validate_meta(ID, &data).expect_err(reason);
             assert!(refusal.contains(reason), "{refusal:?} should say {reason:?}");
         }
         let mut data = good();
         data.file_size -= lines(&mut data).remove(1).size;
-        assert_eq!(tables(ID, &data).expect("a part may hold nothing").len(), 4);
+        assert_eq!(validate_meta(ID, &data).expect("a part may hold nothing").len(), 4);
     }
 
     fn lines(data: &mut RaftSnapshotData) -> &mut Vec<SnapshotCfFile> {
@@ -458,13 +462,13 @@ mod tests {
 
     #[test]
     fn no_changed_bit_and_no_missing_end_of_a_list_goes_unnoticed() {
-        let bytes = encode_list(&good());
-        assert_eq!(decode_list(&bytes), Ok(good()));
+        let bytes = encode_meta(&good());
+        assert_eq!(decode_meta(&bytes), Ok(good()));
         for place in 0..bytes.len() {
             let mut bad = bytes.clone();
             bad[place] ^= 1 << (place % 8);
-            assert!(decode_list(&bad).is_err(), "byte {place} changed");
-            assert!(decode_list(&bytes[..place]).is_err(), "cut at {place}");
+            assert!(decode_meta(&bad).is_err(), "byte {place} changed");
+            assert!(decode_meta(&bytes[..place]).is_err(), "cut at {place}");
         }
     }
 
@@ -475,16 +479,16 @@ mod tests {
             for side in [Side::Sender, Side::Receiver] {
                 let path = table_path(Path::new("d"), side, id, ColumnFamily::Raw, number);
                 let name = path.file_name().and_then(|name| name.to_str()).expect("a name");
-                prop_assert_eq!(owner_of(name), Some((id, side)));
+                prop_assert_eq!(parse_file_name(name), Some((id, side)));
             }
         }
 
         #[test]
         fn any_list_is_accepted_or_refused_without_panic(bytes: Vec<u8>) {
             if let Ok(data) = RaftSnapshotData::decode(&bytes[..]) {
-                let _ = tables(ID, &data);
+                let _ = validate_meta(ID, &data);
             }
-            let _ = decode_list(&bytes);
+            let _ = decode_meta(&bytes);
         }
     }
 }

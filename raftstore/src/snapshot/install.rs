@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use skerry_proto::metapb;
 
-use super::format::{self, Stored, Table};
+use super::format::{self, StoredSnapshot, TableMeta};
 use super::{Side, SnapshotId};
 use crate::Result;
 use crate::engine::keys::DataSpace;
@@ -36,19 +36,19 @@ pub fn install_step(
     engine: &dyn Engine,
     step: usize,
 ) -> Result<bool> {
-    let stored = Stored::open(directory, Side::Receiver, id)?;
+    let stored = StoredSnapshot::open(directory, Side::Receiver, id)?;
     let continuations = Vec::from_iter(stored.tables.iter().filter(|it| it.is_continuation()));
     match step.checked_sub(1).map(|position| continuations.get(position)) {
         None => replace(&stored, region, engine)?,
         Some(Some(table)) => append(&stored, table, region, engine)?,
-        Some(None) => return Err(format::corrupted(&stored.list_path(), "it has changed".into())),
+        Some(None) => return Err(format::corrupted(&stored.meta_path(), "it has changed".into())),
     }
     Ok(step == continuations.len())
 }
 
 fn append(
-    stored: &Stored,
-    table: &Table,
+    stored: &StoredSnapshot,
+    table: &TableMeta,
     region: &metapb::Region,
     engine: &dyn Engine,
 ) -> Result<()> {
@@ -63,7 +63,7 @@ fn append(
     engine.ingest_within(table.family, &[stored.path(table)], &[range])
 }
 
-fn replace(stored: &Stored, region: &metapb::Region, engine: &dyn Engine) -> Result<()> {
+fn replace(stored: &StoredSnapshot, region: &metapb::Region, engine: &dyn Engine) -> Result<()> {
     let built_for = stored.data.region.as_ref().expect("a list without region is not acceptable");
     // The tables clear the range that they were built for.
     if built_for.id != region.id || built_for.bounds() != region.bounds() {
@@ -72,7 +72,7 @@ fn replace(stored: &Stored, region: &metapb::Region, engine: &dyn Engine) -> Res
             built_for.bounds(),
             region.bounds()
         );
-        return Err(format::corrupted(&stored.list_path(), reason));
+        return Err(format::corrupted(&stored.meta_path(), reason));
     }
     let verified = stored.verify();
     planted!(SnapshotUnchecked, let verified = Ok(()));
@@ -96,7 +96,7 @@ fn replace(stored: &Stored, region: &metapb::Region, engine: &dyn Engine) -> Res
 /// Clears the parts that have no table. Skips those that are already empty, as most are, because every range tombstone
 /// slows down readers.
 fn clear_without_table(
-    stored: &Stored,
+    stored: &StoredSnapshot,
     region: &metapb::Region,
     engine: &dyn Engine,
 ) -> Result<()> {

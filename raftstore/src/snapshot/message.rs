@@ -16,7 +16,7 @@ pub fn is_snapshot(message: &RaftMessage) -> bool {
 }
 
 /// Returns the id and file list of a message's snapshot, if it has one.
-pub fn of_message(message: &RaftMessage) -> Option<(SnapshotId, RaftSnapshotData)> {
+pub fn from_message(message: &RaftMessage) -> Option<(SnapshotId, RaftSnapshotData)> {
     let parsed = Message::parse_from_bytes(&message.message).ok()?;
     if parsed.get_msg_type() != MessageType::MsgSnapshot {
         return None;
@@ -29,8 +29,8 @@ pub fn of_message(message: &RaftMessage) -> Option<(SnapshotId, RaftSnapshotData
 
 /// Copies the files of a message's snapshot between directories. Returns whether that succeeded, or `None` if the
 /// message has no snapshot.
-pub fn carry(from: &Path, to: &Path, message: &RaftMessage) -> Option<bool> {
-    let (id, data) = of_message(message)?;
+pub fn copy_for_message(from: &Path, to: &Path, message: &RaftMessage) -> Option<bool> {
+    let (id, data) = from_message(message)?;
     Some(copy(from, to, id, &data).is_ok())
 }
 

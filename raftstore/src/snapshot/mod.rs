@@ -5,14 +5,14 @@
 //!
 //! 1. [`build`] writes a table for each non-empty part of the region from a view, then a list of the files with sizes
 //!    and checksums (`format`). An unfinished or corrupted snapshot is rebuilt; a complete one is reused.
-//! 2. [`Outgoing`] splits the files into chunks, and [`Incoming`] reassembles and verifies them on another store. Only
+//! 2. [`SnapshotReader`] splits the files into chunks, and [`SnapshotWriter`] reassembles and verifies them on another store. Only
 //!    then does raft get the message. [`copy`] does both within one process.
 //! 3. [`install`] verifies again, clears the parts that have no table, and loads one family at a time. Every table
 //!    starts with a deletion of its own range, so the engine clears and loads atomically.
 //! 4. [`SnapManager`] tracks these activities, limits their concurrency and removes unneeded files. [`RateLimits`]
 //!    throttles disk and network use.
 //!
-//! The snapshot of an etcd tenant has many tables. It is built ([`Build`]) and installed ([`install_step`]) one table
+//! The snapshot of an etcd tenant has many tables. It is built ([`SnapshotBuild`]) and installed ([`install_step`]) one table
 //! at a time, so that other work can run in between.
 //!
 //! ```text
@@ -39,14 +39,16 @@
 
 use std::fmt;
 
-pub use self::build::{Build, build};
+pub use self::build::{SnapshotBuild, build};
 pub(crate) use self::disk::check_space;
 pub use self::format::VERSION;
 pub use self::install::{install, install_step};
-pub use self::message::{carry, is_snapshot, of_message};
-pub use self::rate::{RateLimits, SLOWDOWN};
-pub use self::snap_manager::{Activity, Busy, Counts, Limits, Registration, SnapManager};
-pub use self::transfer::{CHUNK_BYTES_MAX, Incoming, Outgoing, copy};
+pub use self::message::{copy_for_message, from_message, is_snapshot};
+pub use self::rate::{RateLimits, SLOWDOWN_FACTOR};
+pub use self::snap_manager::{
+    Activity, ActivityCounts, ActivityGuard, ActivityLimits, Busy, SnapManager,
+};
+pub use self::transfer::{CHUNK_BYTES_MAX, SnapshotReader, SnapshotWriter, copy};
 
 mod build;
 mod disk;

@@ -6,26 +6,26 @@
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use skerry_base::rate::RateLimit;
+use skerry_base::rate::RateLimiter;
 use skerry_base::time::Clock;
 
 /// How many times slower background work is while it gives way.
-pub const SLOWDOWN: u32 = 4;
+pub const SLOWDOWN_FACTOR: u32 = 4;
 /// For how long after a chunk of a repair the others give way.
-const REPAIR_TIME: Duration = Duration::from_secs(1);
+const REPAIR_PRIORITY_WINDOW: Duration = Duration::from_secs(1);
 
 /// Separate limits for each activity. A store that catches up two others builds once and sends twice, so a shared limit
 /// would give each receiver only a third of the rate.
 pub struct RateLimits {
     clock: Arc<dyn Clock>,
     /// Reading the data engine and writing tables.
-    pub building: RateLimit,
+    pub building: RateLimiter,
     /// To all other stores.
-    pub sending: RateLimit,
+    pub sending: RateLimiter,
     /// From all other stores.
-    pub receiving: RateLimit,
+    pub receiving: RateLimiter,
     /// An additional limit for the transfers that give way.
-    slowed: RateLimit,
+    low_priority: RateLimiter,
     repairs_until: Mutex<Duration>,
     is_overloaded: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
 }
@@ -33,27 +33,27 @@ pub struct RateLimits {
 impl RateLimits {
     /// Gives each activity this rate; 0 means unlimited.
     pub fn new(clock: &Arc<dyn Clock>, bytes_per_second: u64) -> RateLimits {
-        let limit = || RateLimit::new(bytes_per_second);
+        let limit = || RateLimiter::new(bytes_per_second);
         RateLimits {
             clock: clock.clone(),
             building: limit(),
             sending: limit(),
             receiving: limit(),
-            slowed: RateLimit::new(bytes_per_second.div_ceil(SLOWDOWN.into())),
+            low_priority: RateLimiter::new(bytes_per_second.div_ceil(SLOWDOWN_FACTOR.into())),
             repairs_until: Mutex::default(),
             is_overloaded: OnceLock::new(),
         }
     }
 
-    pub(crate) fn set(&self, bytes_per_second: u64) {
+    pub(crate) fn set_rate(&self, bytes_per_second: u64) {
         for limit in [&self.building, &self.sending, &self.receiving] {
-            limit.set(bytes_per_second);
+            limit.set_rate(bytes_per_second);
         }
-        self.slowed.set(bytes_per_second.div_ceil(SLOWDOWN.into()));
+        self.low_priority.set_rate(bytes_per_second.div_ceil(SLOWDOWN_FACTOR.into()));
     }
 
     /// Installs the test for whether clients wait for the store.
-    pub fn watch_load(&self, is_overloaded: impl Fn() -> bool + Send + Sync + 'static) {
+    pub fn set_overload_check(&self, is_overloaded: impl Fn() -> bool + Send + Sync + 'static) {
         assert!(self.is_overloaded.set(Box::new(is_overloaded)).is_ok(), "a store has one server");
     }
 
@@ -63,19 +63,24 @@ impl RateLimits {
     }
 
     /// Reserves `bytes` of `limit`, which is one of these, and returns how long the caller must wait.
-    pub fn take(&self, limit: &RateLimit, bytes: u64) -> Duration {
+    pub fn take(&self, limit: &RateLimiter, bytes: u64) -> Duration {
         limit.take(self.clock.monotonic(), bytes)
     }
 
     /// Like [`RateLimits::take`], for a chunk of a transfer.
-    pub fn transfer(&self, limit: &RateLimit, bytes: u64, is_low_priority: bool) -> Duration {
+    pub fn take_for_transfer(
+        &self,
+        limit: &RateLimiter,
+        bytes: u64,
+        is_low_priority: bool,
+    ) -> Duration {
         let (wait, now) = (self.take(limit, bytes), self.clock.monotonic());
         let mut repairs_until = self.repairs_until.lock().expect("no holder panics");
         if !is_low_priority {
-            *repairs_until = now.saturating_add(wait).saturating_add(REPAIR_TIME);
+            *repairs_until = now.saturating_add(wait).saturating_add(REPAIR_PRIORITY_WINDOW);
         }
         let gives_way = is_low_priority && (now < *repairs_until || self.is_overloaded());
-        if gives_way { wait.max(self.take(&self.slowed, bytes)) } else { wait }
+        if gives_way { wait.max(self.take(&self.low_priority, bytes)) } else { wait }
     }
 }
 
@@ -106,12 +111,12 @@ mod tests {
         let clock = Arc::new(ManualClock::at(0));
         let limits = RateLimits::new(&(clock.clone() as Arc<dyn Clock>), 1_000);
         let seconds = |is_low_priority| {
-            let time = limits.transfer(&limits.sending, 1_000, is_low_priority) + BURST;
+            let time = limits.take_for_transfer(&limits.sending, 1_000, is_low_priority) + BURST;
             clock.advance_ms(1_000 * time.as_secs());
             time.as_secs()
         };
         assert_eq!([true, false, true, true].map(seconds), [1, 1, 4, 1]);
-        limits.watch_load(|| true);
+        limits.set_overload_check(|| true);
         assert_eq!([true, false].map(seconds), [4, 1]);
     }
 }

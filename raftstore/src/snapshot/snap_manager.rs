@@ -1,9 +1,9 @@
 //! Tracks snapshot activities, limits their concurrency, and removes unneeded files.
 //!
-//! 1. Before building, sending, receiving or installing a snapshot, the caller registers ([`SnapManager::begin`]) and
-//!    holds the [`Registration`] until done. If the limit is reached or the region is already in that activity, the
+//! 1. Before building, sending, receiving or installing a snapshot, the caller registers ([`SnapManager::register`]) and
+//!    holds the [`ActivityGuard`] until done. If the limit is reached or the region is already in that activity, the
 //!    caller gets [`Busy`] and retries later.
-//! 2. [`SnapManager::collect`] removes the files of every snapshot that is neither registered nor needed by the caller:
+//! 2. [`SnapManager::gc`] removes the files of every snapshot that is neither registered nor needed by the caller:
 //!    unfinished, unsent, already installed, or left by an earlier process.
 //!
 //! **Invariant.** Files of a registered snapshot are not collected, and a snapshot that is being collected cannot be
@@ -68,7 +68,7 @@ impl std::fmt::Display for Activity {
 
 /// How many snapshots of a store may be in each activity at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
+pub struct ActivityLimits {
     /// Each holds a view, which pins the space of everything deleted since.
     pub generating: usize,
     /// Each takes bandwidth from raft messages.
@@ -79,8 +79,8 @@ pub struct Limits {
     pub applying: usize,
 }
 
-impl Limits {
-    pub const fn of(&self, activity: Activity) -> usize {
+impl ActivityLimits {
+    pub const fn for_activity(&self, activity: Activity) -> usize {
         match activity {
             Activity::Generating => self.generating,
             Activity::Sending => self.sending,
@@ -92,7 +92,7 @@ impl Limits {
 
 /// How many snapshots are in each activity now.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct ActivityCounts {
     pub generating: usize,
     pub sending: usize,
     pub receiving: usize,
@@ -117,7 +117,7 @@ pub enum Busy {
 #[derive(Debug)]
 pub struct SnapManager {
     directory: PathBuf,
-    limits: Mutex<Limits>,
+    limits: Mutex<ActivityLimits>,
     /// No I/O or callback runs under this lock.
     registry: Mutex<Registry>,
 }
@@ -137,7 +137,7 @@ struct Registry {
 
 impl SnapManager {
     /// Opens `directory`, creating it if needed. Files left by an earlier process stay until collected.
-    pub fn open(directory: &Path, limits: Limits) -> Result<Arc<SnapManager>> {
+    pub fn open(directory: &Path, limits: ActivityLimits) -> Result<Arc<SnapManager>> {
         let created = files::create_directory(directory);
         created.map_err(|error| crate::Error::directory(directory, error))?;
         let (limits, registry) = (Mutex::new(limits), Mutex::default());
@@ -145,7 +145,7 @@ impl SnapManager {
     }
 
     /// Activities beyond a lowered limit run to their end.
-    pub(crate) fn set_limits(&self, limits: Limits) {
+    pub(crate) fn set_limits(&self, limits: ActivityLimits) {
         *self.limits.lock().expect("no holder panics") = limits;
     }
 
@@ -155,11 +155,11 @@ impl SnapManager {
 
     /// Registers an activity until the returned guard is dropped. A region runs each activity at most once at a time,
     /// except sending, which may have several receivers. A snapshot cannot be received while it is being installed.
-    pub fn begin(
+    pub fn register(
         self: &Arc<SnapManager>,
         id: SnapshotId,
         activity: Activity,
-    ) -> std::result::Result<Registration, Busy> {
+    ) -> std::result::Result<ActivityGuard, Busy> {
         let mut registry = self.registry();
         if registry.collecting.contains(&(id, activity.side())) {
             return Err(Busy::Collecting(id));
@@ -174,18 +174,18 @@ impl SnapManager {
         }
         let exempt = registry.exempt.iter().filter(|it| registry.active[*it].1 == activity).count();
         let count = registry.count(activity) - exempt;
-        if count >= self.limits.lock().expect("no holder panics").of(activity) {
+        if count >= self.limits.lock().expect("no holder panics").for_activity(activity) {
             return Err(Busy::Limit(count, activity));
         }
         registry.last_ticket += 1;
         let ticket = registry.last_ticket;
         registry.active.insert(ticket, (id, activity));
-        Ok(Registration { manager: self.clone(), ticket, id, activity })
+        Ok(ActivityGuard { manager: self.clone(), ticket, id, activity })
     }
 
-    pub fn counts(&self) -> Counts {
+    pub fn counts(&self) -> ActivityCounts {
         let registry = self.registry();
-        Counts {
+        ActivityCounts {
             generating: registry.count(Activity::Generating),
             sending: registry.count(Activity::Sending),
             receiving: registry.count(Activity::Receiving),
@@ -202,13 +202,13 @@ impl SnapManager {
 
     /// Returns all snapshots that have files on disk, finished or not.
     pub fn stored(&self) -> Result<BTreeSet<(SnapshotId, Side)>> {
-        let entries = format::entries(&self.directory)?;
+        let entries = format::list_files(&self.directory)?;
         Ok(entries.into_iter().map(|(_, owner)| owner).collect())
     }
 
     /// Whether a snapshot is complete and safe from collection. The caller must first ensure that the `needed` callback
-    /// of [`SnapManager::collect`] returns true for it.
-    pub fn has(&self, id: SnapshotId, side: Side) -> bool {
+    /// of [`SnapManager::gc`] returns true for it.
+    pub fn contains(&self, id: SnapshotId, side: Side) -> bool {
         // Order matters: a collection that already called `needed` removes the list before it unmarks.
         !self.registry().collecting.contains(&(id, side))
             && format::meta_path(&self.directory, side, id).exists()
@@ -217,13 +217,13 @@ impl SnapManager {
     /// The total size of all snapshot files, finished or not.
     pub fn total_bytes(&self) -> Result<u64> {
         let mut total = 0;
-        for (name, _) in format::entries(&self.directory)? {
+        for (name, _) in format::list_files(&self.directory)? {
             let path = self.directory.join(name);
             match std::fs::metadata(&path) {
                 Ok(metadata) => total += metadata.len(),
                 // Renamed or removed since it was listed.
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-                Err(error) => return Err(disk::failed(&path, error)),
+                Err(error) => return Err(disk::io_error(&path, error)),
             }
         }
         Ok(total)
@@ -231,18 +231,18 @@ impl SnapManager {
 
     /// Removes and returns the snapshots that are neither registered nor `needed`. Other files are left alone. `needed`
     /// may be called twice for a snapshot, and may take the caller's locks.
-    pub fn collect(
+    pub fn gc(
         &self,
         needed: &dyn Fn(&SnapshotId, Side) -> bool,
     ) -> Result<Vec<(SnapshotId, Side)>> {
         let mut candidates = self.stored()?;
         candidates.retain(|(id, side)| !needed(id, *side));
-        let marked = self.mark(candidates);
+        let marked = self.mark_for_gc(candidates);
         // Check again: a snapshot may have become needed before marking blocked new registrations.
         let useless = marked.snapshots.iter().filter(|(id, side)| !needed(id, *side));
         let mut removed = Vec::new();
         for (id, side) in useless {
-            if !format::remove_some(&self.directory, *side, *id, REMOVED_TABLES_MAX)? {
+            if !format::remove_up_to(&self.directory, *side, *id, REMOVED_TABLES_MAX)? {
                 self.registry().leftovers.insert((*id, *side));
             }
             removed.push((*id, *side));
@@ -253,19 +253,19 @@ impl SnapManager {
         Ok(removed)
     }
 
-    /// Removes more tables of the large snapshots that [`SnapManager::collect`] has begun to remove.
-    pub(crate) fn collect_leftovers(&self) -> Result<()> {
+    /// Removes more tables of the large snapshots that [`SnapManager::gc`] has begun to remove.
+    pub(crate) fn gc_leftovers(&self) -> Result<()> {
         let leftovers = std::mem::take(&mut self.registry().leftovers);
         // One that has a list was built or received again.
         let needed = |id: &SnapshotId, side| {
             !leftovers.contains(&(*id, side))
                 || format::meta_path(&self.directory, side, *id).exists()
         };
-        if leftovers.is_empty() { Ok(()) } else { self.collect(&needed).map(drop) }
+        if leftovers.is_empty() { Ok(()) } else { self.gc(&needed).map(drop) }
     }
 
     /// Marks the unregistered candidates, which blocks their registration.
-    fn mark(&self, mut candidates: BTreeSet<(SnapshotId, Side)>) -> Marked<'_> {
+    fn mark_for_gc(&self, mut candidates: BTreeSet<(SnapshotId, Side)>) -> GcGuard<'_> {
         let mut registry = self.registry();
         for (id, activity) in registry.active.values() {
             candidates.remove(&(*id, activity.side()));
@@ -273,7 +273,7 @@ impl SnapManager {
         // Skip those that another thread is collecting.
         candidates.retain(|candidate| !registry.collecting.contains(candidate));
         registry.collecting.extend(&candidates);
-        Marked { manager: self, snapshots: candidates }
+        GcGuard { manager: self, snapshots: candidates }
     }
 
     fn registry(&self) -> MutexGuard<'_, Registry> {
@@ -288,12 +288,12 @@ impl Registry {
 }
 
 /// Snapshots that cannot be registered while this is held.
-struct Marked<'a> {
+struct GcGuard<'a> {
     manager: &'a SnapManager,
     snapshots: BTreeSet<(SnapshotId, Side)>,
 }
 
-impl Drop for Marked<'_> {
+impl Drop for GcGuard<'_> {
     fn drop(&mut self) {
         let mut registry = self.manager.registry();
         registry.collecting.retain(|marked| !self.snapshots.contains(marked));
@@ -302,16 +302,16 @@ impl Drop for Marked<'_> {
 
 /// A guard for an activity in progress. Dropping it ends the activity.
 #[derive(Debug)]
-pub struct Registration {
+pub struct ActivityGuard {
     manager: Arc<SnapManager>,
     ticket: u64,
     id: SnapshotId,
     activity: Activity,
 }
 
-impl Registration {
+impl ActivityGuard {
     /// Stops counting against the limit, so that a long activity keeps no other from beginning.
-    pub(crate) fn exempt(&self) {
+    pub(crate) fn exempt_from_limit(&self) {
         self.manager.registry().exempt.insert(self.ticket);
     }
 
@@ -324,7 +324,7 @@ impl Registration {
     }
 }
 
-impl Drop for Registration {
+impl Drop for ActivityGuard {
     fn drop(&mut self) {
         let mut registry = self.manager.registry();
         registry.active.remove(&self.ticket);

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use skerry_proto::raft_serverpb::RaftSnapshotData;
 
-use super::format::{self, Stored, Table};
+use super::format::{self, StoredSnapshot, TableMeta};
 use super::{Side, SnapshotId, disk};
 use crate::planted::planted;
 use crate::{Error, Result};
@@ -20,15 +20,15 @@ const SYNC_BYTES: u64 = 1 << 20;
 
 /// Reads a complete snapshot of this store for sending.
 #[derive(Debug)]
-pub struct Outgoing {
-    stored: Stored,
+pub struct SnapshotReader {
+    stored: StoredSnapshot,
     /// The index of the table being read.
     position: usize,
-    reading: Option<Reading>,
+    reading: Option<TableReader>,
 }
 
 #[derive(Debug)]
-struct Reading {
+struct TableReader {
     path: PathBuf,
     file: File,
     progress: Progress,
@@ -48,16 +48,16 @@ impl Progress {
     }
 
     /// Checks that the transferred bytes are exactly `table`.
-    fn compare(self, table: &Table) -> std::result::Result<(), String> {
-        table.compare(self.bytes, self.hasher.finalize())
+    fn verify(self, table: &TableMeta) -> std::result::Result<(), String> {
+        table.verify(self.bytes, self.hasher.finalize())
     }
 }
 
-impl Outgoing {
+impl SnapshotReader {
     /// Finds the snapshot `id` that was built into `directory`.
-    pub fn open(directory: &Path, id: SnapshotId) -> Result<Outgoing> {
-        let stored = Stored::open(directory, Side::Sender, id)?;
-        Ok(Outgoing { stored, position: 0, reading: None })
+    pub fn open(directory: &Path, id: SnapshotId) -> Result<SnapshotReader> {
+        let stored = StoredSnapshot::open(directory, Side::Sender, id)?;
+        Ok(SnapshotReader { stored, position: 0, reading: None })
     }
 
     /// The list that the receiver must have been given.
@@ -69,9 +69,9 @@ impl Outgoing {
     /// fails by its last chunk. The caller must then abort the stream; the next [`super::build`] rebuilds the snapshot.
     pub fn next_chunk(&mut self) -> Result<Option<Bytes>> {
         let chunk = self.read_chunk();
-        if chunk.is_err() && self.stored.tables.iter().any(Table::is_continuation) {
+        if chunk.is_err() && self.stored.tables.iter().any(TableMeta::is_continuation) {
             // A build would reuse this snapshot without reading all of it.
-            disk::remove(&self.stored.list_path())?;
+            disk::remove(&self.stored.meta_path())?;
         }
         chunk
     }
@@ -80,12 +80,12 @@ impl Outgoing {
         let Some(table) = self.stored.tables.get(self.position) else { return Ok(None) };
         let mut reading = match self.reading.take() {
             Some(reading) => reading,
-            None => Reading::open(self.stored.path(table))?,
+            None => TableReader::open(self.stored.path(table))?,
         };
         let chunk = reading.next(table.size)?;
         if reading.progress.bytes == table.size {
-            let Reading { path, progress, .. } = reading;
-            progress.compare(table).map_err(|reason| format::corrupted(&path, reason))?;
+            let TableReader { path, progress, .. } = reading;
+            progress.verify(table).map_err(|reason| format::corrupted(&path, reason))?;
             self.position += 1;
         } else {
             self.reading = Some(reading);
@@ -94,10 +94,10 @@ impl Outgoing {
     }
 }
 
-impl Reading {
-    fn open(path: PathBuf) -> Result<Reading> {
-        let file = File::open(&path).map_err(|error| disk::failed(&path, error))?;
-        Ok(Reading { path, file, progress: Progress::default() })
+impl TableReader {
+    fn open(path: PathBuf) -> Result<TableReader> {
+        let file = File::open(&path).map_err(|error| disk::io_error(&path, error))?;
+        Ok(TableReader { path, file, progress: Progress::default() })
     }
 
     /// Reads the next chunk of a file of `size` bytes, some of which must remain.
@@ -109,20 +109,20 @@ impl Reading {
             ErrorKind::UnexpectedEof => {
                 format::corrupted(&self.path, format!("it has less than {size} bytes"))
             }
-            _ => disk::failed(&self.path, error),
+            _ => disk::io_error(&self.path, error),
         })?;
         self.progress.add(&chunk);
         Ok(chunk.into())
     }
 }
 
-/// Stores a snapshot arriving from another store. Removes its files if dropped before [`Incoming::finish`] succeeds.
+/// Stores a snapshot arriving from another store. Removes its files if dropped before [`SnapshotWriter::finish`] succeeds.
 #[derive(Debug)]
-pub struct Incoming {
+pub struct SnapshotWriter {
     directory: PathBuf,
     id: SnapshotId,
     data: RaftSnapshotData,
-    tables: Vec<Table>,
+    tables: Vec<TableMeta>,
     /// How many tables are fully received and synced, still under their temporary names.
     position: usize,
     writing: Option<(File, Progress)>,
@@ -130,16 +130,20 @@ pub struct Incoming {
     is_complete: bool,
 }
 
-impl Incoming {
+impl SnapshotWriter {
     /// Starts receiving snapshot `id` with the file list `data`, refusing an invalid list. A valid existing copy is
-    /// reused ([`Incoming::is_complete`]); leftovers of an earlier attempt are removed. Only one transfer per `id` may
+    /// reused ([`SnapshotWriter::is_complete`]); leftovers of an earlier attempt are removed. Only one transfer per `id` may
     /// run at a time, which [`super::SnapManager`] ensures.
-    pub fn begin(directory: &Path, id: SnapshotId, data: &RaftSnapshotData) -> Result<Incoming> {
-        let acceptable = format::tables(id, data);
+    pub fn begin(
+        directory: &Path,
+        id: SnapshotId,
+        data: &RaftSnapshotData,
+    ) -> Result<SnapshotWriter> {
+        let acceptable = format::validate_meta(id, data);
         let tables = acceptable.map_err(|reason| refused(format!("snapshot {id}"), reason))?;
         let region = data.region.as_ref().expect("a list without region is not acceptable");
-        let found = Stored::find_valid(directory, Side::Receiver, id, region)?;
-        Ok(Incoming {
+        let found = StoredSnapshot::find_valid(directory, Side::Receiver, id, region)?;
+        Ok(SnapshotWriter {
             directory: directory.to_path_buf(),
             id,
             data: data.clone(),
@@ -167,7 +171,7 @@ impl Incoming {
                 Some(writing) => writing,
                 None => {
                     self.check_space()?;
-                    (disk::create_unfinished(&path)?, Progress::default())
+                    (disk::create_temporary(&path)?, Progress::default())
                 }
             };
             let left = usize::try_from(table.size - progress.bytes).unwrap_or(usize::MAX);
@@ -183,7 +187,7 @@ impl Incoming {
                 self.writing = Some((file, progress));
                 continue;
             }
-            let compared = progress.compare(&table);
+            let compared = progress.verify(&table);
             planted!(SnapshotUnchecked, let compared = Ok(()));
             compared.map_err(|reason| refused(file_name(&path), reason))?;
             disk::sync(&path, &file)?;
@@ -203,7 +207,7 @@ impl Incoming {
             return Err(refused(file_name(&self.path(table)), reason));
         }
         for table in &self.tables {
-            disk::rename_finished(&self.path(table))?;
+            disk::rename_to_final(&self.path(table))?;
         }
         format::complete(&self.directory, Side::Receiver, self.id, &self.data)?;
         self.is_complete = true;
@@ -212,7 +216,7 @@ impl Incoming {
 
     /// Called for each table, because other snapshots may be arriving too.
     fn check_space(&self) -> Result<()> {
-        if !self.tables.iter().any(Table::is_continuation) {
+        if !self.tables.iter().any(TableMeta::is_continuation) {
             return Ok(());
         }
         let written = self.tables[..self.position].iter().map(|table| table.size).sum();
@@ -220,12 +224,12 @@ impl Incoming {
             .map_err(|reason| refused(format!("snapshot {}", self.id), reason))
     }
 
-    fn path(&self, table: &Table) -> PathBuf {
+    fn path(&self, table: &TableMeta) -> PathBuf {
         format::table_path(&self.directory, Side::Receiver, self.id, table.family, table.number)
     }
 }
 
-impl Drop for Incoming {
+impl Drop for SnapshotWriter {
     fn drop(&mut self) {
         if !self.is_complete {
             // If this fails, the next attempt or collection removes the files.
@@ -237,9 +241,9 @@ impl Drop for Incoming {
 /// Copies snapshot `id`, with the file list `data`, between the directories of two stores on one machine. Simulated and
 /// embedded clusters use this as their transport.
 pub fn copy(from: &Path, to: &Path, id: SnapshotId, data: &RaftSnapshotData) -> Result<()> {
-    let mut incoming = Incoming::begin(to, id, data)?;
+    let mut incoming = SnapshotWriter::begin(to, id, data)?;
     if !incoming.is_complete() {
-        let mut outgoing = Outgoing::open(from, id)?;
+        let mut outgoing = SnapshotReader::open(from, id)?;
         while let Some(chunk) = outgoing.next_chunk()? {
             incoming.write(&chunk)?;
         }

@@ -6,7 +6,7 @@
 //! 1. [`prepare`] writes an ordinary region plus a marker, then the region's log. After a crash between the two writes,
 //!    [`prepared`] finds the marker and writes the log.
 //! 2. The store asks the scheduler to bootstrap the cluster with this region.
-//! 3. If the scheduler chose it, [`confirm`] removes the marker. Otherwise [`withdraw`] removes the region.
+//! 3. If the scheduler chose it, [`confirm`] removes the marker. Otherwise [`clear_prepared`] removes the region.
 //!
 //! **Invariant.** A store is not opened while the marker exists, so a region that may be withdrawn has never served a
 //! request. Checked by `of_all_first_regions_the_one_stays_that_the_cluster_has_begun_with`.
@@ -21,7 +21,7 @@ use crate::region::state::{INITIAL_INDEX, initial_hard_state, local_state, put_n
 use crate::{Error, Result};
 
 const RAFT: ColumnFamily = ColumnFamily::Raft;
-const MARK: Bytes = Bytes::from_static(keys::PREPARED_FIRST_REGION);
+const PREPARED_MARKER: Bytes = Bytes::from_static(keys::PREPARED_FIRST_REGION);
 
 /// Writes `region` as initialised and empty, without the marker. Each of its stores must do the same.
 pub fn bootstrap(engine: &dyn Engine, log: &dyn LogEngine, region: &metapb::Region) -> Result<()> {
@@ -31,7 +31,7 @@ pub fn bootstrap(engine: &dyn Engine, log: &dyn LogEngine, region: &metapb::Regi
 /// Writes this store's candidate for the first region, with the marker.
 pub fn prepare(engine: &dyn Engine, log: &dyn LogEngine, region: &metapb::Region) -> Result<()> {
     let mut batch = WriteBatch::new();
-    batch.put(RAFT, MARK, region.encode_to_vec());
+    batch.put(RAFT, PREPARED_MARKER, region.encode_to_vec());
     write(engine, log, region, batch)
 }
 
@@ -45,10 +45,10 @@ pub(super) fn write(
     put_new_region(&mut batch, region, Some(0));
     // Write the data engine first, since a restart looks there. A log on its own would never be found or removed.
     engine.write(batch, Durability::Synced)?;
-    begin_log(log, region.id)
+    init_log(log, region.id)
 }
 
-fn begin_log(log: &dyn LogEngine, region_id: u64) -> Result<()> {
+fn init_log(log: &dyn LogEngine, region_id: u64) -> Result<()> {
     let state = initial_hard_state(&raft::eraftpb::HardState::default());
     // Clear anything left by an attempt that crashed.
     let logged = vec![
@@ -60,13 +60,13 @@ fn begin_log(log: &dyn LogEngine, region_id: u64) -> Result<()> {
 
 /// Returns the region that was prepared but not yet confirmed or withdrawn, writing its log if that is missing.
 pub fn prepared(engine: &dyn Engine, log: &dyn LogEngine) -> Result<Option<metapb::Region>> {
-    let Some(stored) = engine.get(RAFT, &MARK)? else { return Ok(None) };
+    let Some(stored) = engine.get(RAFT, &PREPARED_MARKER)? else { return Ok(None) };
     let region = metapb::Region::decode(stored).map_err(|error| Error::Corrupted {
         what: "the prepared first region".to_string(),
         reason: error.to_string(),
     })?;
     if log.state(region.id)?.is_none() {
-        begin_log(log, region.id)?;
+        init_log(log, region.id)?;
     }
     Ok(Some(region))
 }
@@ -74,18 +74,18 @@ pub fn prepared(engine: &dyn Engine, log: &dyn LogEngine) -> Result<Option<metap
 /// Removes the marker once the cluster has been bootstrapped with the prepared region.
 pub fn confirm(engine: &dyn Engine) -> Result<()> {
     let mut batch = WriteBatch::new();
-    batch.delete(RAFT, MARK);
+    batch.delete(RAFT, PREPARED_MARKER);
     engine.write(batch, Durability::Synced)
 }
 
 /// Removes the prepared region because the cluster was bootstrapped with another. The marker is removed last.
-pub fn withdraw(engine: &dyn Engine, log: &dyn LogEngine, region_id: u64) -> Result<()> {
+pub fn clear_prepared(engine: &dyn Engine, log: &dyn LogEngine, region_id: u64) -> Result<()> {
     let logged = vec![LogOperation::Clean(region_id)];
     log.write(logged, Durability::Synced)?;
     let mut batch = WriteBatch::new();
     batch.delete(RAFT, keys::region_state(region_id));
     batch.delete(RAFT, keys::apply_state(region_id));
-    batch.delete(RAFT, MARK);
+    batch.delete(RAFT, PREPARED_MARKER);
     engine.write(batch, Durability::Synced)
 }
 

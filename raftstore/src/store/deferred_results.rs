@@ -15,39 +15,39 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skerry_proto::types::RegionId;
 
-use crate::message::{Applied, Persisted};
+use crate::message::{ApplyResult, Persisted};
 use crate::planted::planted;
 
 pub(super) enum DeferredResult {
     Persisted(Persisted),
-    Applied(Applied),
+    Applied(ApplyResult),
 }
 
 /// The deferred results of one raft worker's replicas.
 #[derive(Default)]
 pub(super) struct DeferredResults {
-    kept: BTreeMap<RegionId, Vec<DeferredResult>>,
+    results: BTreeMap<RegionId, Vec<DeferredResult>>,
     /// The replicas that awaited results after their last visit.
     awaiting: BTreeSet<RegionId>,
 }
 
 impl DeferredResults {
     /// Keeps a deferred result. Returns whether its replica must be visited now.
-    pub(super) fn keep(&mut self, region_id: RegionId, result: DeferredResult) -> bool {
+    pub(super) fn defer(&mut self, region_id: RegionId, result: DeferredResult) -> bool {
         let is_due = self.awaiting.contains(&region_id)
-            || matches!(&result, DeferredResult::Applied(applied) if applied.is_news());
+            || matches!(&result, DeferredResult::Applied(applied) if applied.is_significant());
         planted!(DeferredResultLost if !is_due, return false);
-        self.kept.entry(region_id).or_default().push(result);
+        self.results.entry(region_id).or_default().push(result);
         is_due
     }
 
     pub(super) fn take(&mut self, region_id: RegionId) -> Vec<DeferredResult> {
-        self.kept.remove(&region_id).unwrap_or_default()
+        self.results.remove(&region_id).unwrap_or_default()
     }
 
     /// Returns the regions that have deferred results.
     pub(super) fn regions(&self) -> Vec<RegionId> {
-        self.kept.keys().copied().collect()
+        self.results.keys().copied().collect()
     }
 
     pub(super) fn set_awaiting(&mut self, region_id: RegionId, awaits: bool) {

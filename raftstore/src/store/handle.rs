@@ -10,17 +10,17 @@ use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::{PeerId, RegionId, Term};
 
 use super::inbox::Urgency;
-use super::router::{Router, bytes_waiting};
-use super::{Offer, offered, raft_worker};
+use super::router::{Router, queued_message_bytes};
+use super::{SnapshotPrecheck, raft_worker, snapshot_precheck};
 use crate::config::{RaftConfig, RawBoundaries};
-use crate::message::outside::ReadGuard;
+use crate::message::external::ReadGuard;
 use crate::message::reply::Refusal;
 use crate::message::{BackgroundTask, Command, CommandKind, RegionView, WorkerMessage};
-use crate::region::size::{Estimate, RegionSize};
-use crate::shared::behind::LagTracker;
+use crate::region::size::{RegionSize, SizeEstimate};
 use crate::shared::disk_space::DiskSpace;
-use crate::shared::environment::{Counters, Environment};
+use crate::shared::lag::LagTracker;
 use crate::shared::local_reader::LocalReader;
+use crate::shared::store_context::{StoreContext, StoreCounters};
 use crate::shared::tenants::Tenants;
 use crate::snapshot;
 use crate::store::stored::StoredReplicas;
@@ -51,7 +51,7 @@ impl StoreHandle {
 
     /// Submits a command from a client or the scheduler, or refuses it if the queue is full. Its bytes count against
     /// its permit, not the queue.
-    pub fn command(&self, command: Command) {
+    pub fn send_command(&self, command: Command) {
         let owner = self.router.environment.worker_of(command.context.region_id);
         // Only one log write runs at a time, so proposals that arrive during one can wait and share the next.
         let urgency = match command.kind {
@@ -71,12 +71,12 @@ impl StoreHandle {
         let Router { environment, workers, .. } = &*self.router;
         let mut parts: Vec<Vec<_>> = workers.iter().map(|_| Vec::new()).collect();
         for message in messages {
-            if let Some(alive) = raft_worker::alive(&message) {
+            if let Some(alive) = raft_worker::liveness_message_factory(&message) {
                 parts.iter_mut().for_each(|part| part.push((alive(), size_of::<WorkerMessage>())));
                 continue;
             }
             let owner = environment.worker_of(RegionId::new(message.region_id));
-            let bytes = bytes_waiting(&message);
+            let bytes = queued_message_bytes(&message);
             parts[owner].push((WorkerMessage::Raft(Box::new(message)), bytes));
         }
         for (worker, part) in workers.iter().zip(parts).filter(|(_, part)| !part.is_empty()) {
@@ -85,27 +85,27 @@ impl StoreHandle {
     }
 
     /// Reports that a message to a peer could not be sent.
-    pub fn unreachable(&self, region_id: RegionId, to_peer: PeerId) {
+    pub fn report_unreachable(&self, region_id: RegionId, to_peer: PeerId) {
         let owner = self.router.environment.worker_of(region_id);
         let message = WorkerMessage::Unreachable { region_id, to_peer };
         let _ = self.router.workers[owner].offer(message, 0, Urgency::Urgent);
     }
 
     /// Reports whether a snapshot reached its destination.
-    pub fn snapshot_sent(&self, region_id: RegionId, to_peer: PeerId, arrived: bool) {
+    pub fn report_snapshot_sent(&self, region_id: RegionId, to_peer: PeerId, delivered: bool) {
         let owner = self.router.environment.worker_of(region_id);
-        let message = WorkerMessage::SnapshotSent { region_id, to_peer, arrived };
+        let message = WorkerMessage::SnapshotSent { region_id, to_peer, delivered };
         self.router.workers[owner].push([message]);
     }
 
     /// Returns a reader that serves reads on the caller's thread.
     pub fn reader(&self) -> LocalReader {
-        let Environment { registry, engine, clock, .. } = &self.router.environment;
-        LocalReader::new(registry.clone(), engine.clone(), clock.clone())
+        let StoreContext { read_delegates, engine, clock, .. } = &self.router.environment;
+        LocalReader::new(read_delegates.clone(), engine.clone(), clock.clone())
     }
 
     /// The replicas' state as stored in the engines.
-    pub fn stored(&self) -> Arc<dyn StoredReplicas> {
+    pub fn stored_replicas(&self) -> Arc<dyn StoredReplicas> {
         Arc::new(self.router.environment.clone())
     }
 
@@ -119,22 +119,22 @@ impl StoreHandle {
     }
 
     /// Sets the guard with which leaders here prepare transactional follower reads. Only the first call has effect.
-    pub fn guard_reads(&self, guard: Arc<dyn ReadGuard>) {
+    pub fn set_read_guard(&self, guard: Arc<dyn ReadGuard>) {
         let _ = self.router.environment.read_guard.set(guard);
     }
 
     /// Starts a search for the region's middle key, to split it there. Ignores an etcd tenant.
-    pub fn halve(&self, region: Arc<metapb::Region>) {
-        if TenantId::of_region(&region).is_some() {
+    pub fn split_in_half(&self, region: Arc<metapb::Region>) {
+        if TenantId::from_region(&region).is_some() {
             return;
         }
-        let size = Estimate::default();
+        let size = SizeEstimate::default();
         self.router.background.push([BackgroundTask::CheckSplit { region, halve: true, size }]);
     }
 
-    /// Makes every leader on this store report to the scheduler now, including sleeping ones if `sleepers`.
-    pub fn report(&self, sleepers: bool) {
-        let report = || WorkerMessage::Report { sleepers };
+    /// Makes every leader on this store report to the scheduler now, including sleeping ones if `include_hibernating`.
+    pub fn report_regions(&self, include_hibernating: bool) {
+        let report = || WorkerMessage::Report { include_hibernating };
         self.router.workers.iter().for_each(|worker| worker.push([report()]));
     }
 
@@ -143,7 +143,7 @@ impl StoreHandle {
         let Router { environment, workers, background, .. } = &*self.router;
         let config = Arc::new(environment.config.with_online(new));
         environment.snapshots.set_limits(super::snapshot_limits(&config));
-        environment.snapshot_rates.set(config.snapshot_bytes_per_second.bytes());
+        environment.snapshot_rates.set_rate(config.snapshot_bytes_per_second.bytes());
         *self.router.raw_boundaries.lock().expect("no holder panics") = config.raw_boundaries;
         // First, so that it has the new sizes when replicas ask for split checks.
         background.push([BackgroundTask::Reconfigure(config.clone())]);
@@ -160,8 +160,8 @@ impl StoreHandle {
     }
 
     /// Decides whether to receive the files of a snapshot that another store offers.
-    pub fn judge_snapshot(&self, offered: &RaftMessage) -> crate::Result<Offer> {
-        offered::judge(&self.router.environment, offered)
+    pub fn precheck_snapshot(&self, offered: &RaftMessage) -> crate::Result<SnapshotPrecheck> {
+        snapshot_precheck::precheck(&self.router.environment, offered)
     }
 
     /// The rate limits for building, sending and receiving snapshots.
@@ -170,7 +170,7 @@ impl StoreHandle {
     }
 
     /// Sleeps on the caller's thread, for [`StoreHandle::snapshot_rates`]. Returns false if the store stops first.
-    pub fn pause(&self, time: Duration) -> bool {
+    pub fn sleep_unless_stopped(&self, time: Duration) -> bool {
         time.is_zero() || self.router.stopping.recv_timeout(time) == Err(RecvTimeoutError::Timeout)
     }
 
@@ -180,39 +180,39 @@ impl StoreHandle {
     }
 
     /// Remote replicas that lag far behind leaders on this store.
-    pub fn behind(&self) -> Arc<LagTracker> {
-        self.router.environment.behind.clone()
+    pub fn lag_tracker(&self) -> Arc<LagTracker> {
+        self.router.environment.lag_tracker.clone()
     }
 
     /// The disk states on which the replicas act. The caller keeps them up to date.
     pub fn disk_space(&self) -> &Arc<DiskSpace> {
-        &self.router.environment.space
+        &self.router.environment.disk_space
     }
 
     /// How long the disk has had pending work without completing any.
-    pub fn disk_silence(&self) -> Duration {
-        let Environment { disk, config, .. } = &self.router.environment;
-        Duration::from_millis(disk.silent_ticks() * config.tick_ms)
+    pub fn disk_stall_duration(&self) -> Duration {
+        let StoreContext { disk_health, config, .. } = &self.router.environment;
+        Duration::from_millis(disk_health.stalled_ticks() * config.tick_ms)
     }
 
     /// The average latency of recent log syncs.
-    pub fn sync_time(&self) -> Duration {
-        self.router.environment.disk.sync_time()
+    pub fn sync_latency(&self) -> Duration {
+        self.router.environment.disk_health.sync_latency()
     }
 
-    pub fn counters(&self) -> Arc<Counters> {
+    pub fn counters(&self) -> Arc<StoreCounters> {
         self.router.environment.counters.clone()
     }
 
     /// Returns the local replica and its term, if it leads the region.
-    pub fn led(&self, region_id: RegionId) -> Option<(metapb::Peer, Term)> {
-        let delegate = self.router.environment.registry.get(region_id)?;
+    pub fn local_leader(&self, region_id: RegionId) -> Option<(metapb::Peer, Term)> {
+        let delegate = self.router.environment.read_delegates.get(region_id)?;
         Some((delegate.peer, Term::new(delegate.term)))
     }
 
     /// The number of replicas here that lead their regions.
     pub fn leader_count(&self) -> usize {
-        self.router.environment.registry.count()
+        self.router.environment.read_delegates.count()
     }
 
     /// The regions with a replica on this store.

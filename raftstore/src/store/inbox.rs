@@ -10,7 +10,7 @@
 //!
 //! Not every message is worth a wake-up: see [`Urgency`].
 //!
-//! Several threads may run one actor, one after the other. The thread whose turn it is has the queue's [`Hold`], and
+//! Several threads may run one actor, one after the other. The thread whose turn it is has the queue's [`ActorGuard`], and
 //! meanwhile no other is woken.
 //!
 //! A queue is full at a message count or a byte count, whichever is reached first. Only offered messages count towards
@@ -53,30 +53,30 @@ pub(super) enum Urgency {
 }
 
 /// The right to run a queue's actor. Dropping it wakes another thread if there is work.
-pub(super) struct Hold<'a, T>(&'a Inbox<T>);
+pub(super) struct ActorGuard<'a, T>(&'a Inbox<T>);
 
-impl<T> Hold<'_, T> {
+impl<T> ActorGuard<'_, T> {
     /// Takes up to `count` messages without waiting.
     pub(super) fn take(&self, count: usize) -> Vec<T> {
         self.0.take_now(count)
     }
 }
 
-impl<T> Drop for Hold<'_, T> {
+impl<T> Drop for ActorGuard<'_, T> {
     fn drop(&mut self) {
         let mut state = self.0.lock();
-        state.owner = Owner::Idle;
+        state.owner = OwnerState::Idle;
         self.0.wake(state);
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Owner {
+enum OwnerState {
     /// It waits to be woken.
     Idle,
     /// It has been woken, or has not started yet.
     Awake,
-    /// A thread has the [`Hold`].
+    /// A thread has the [`ActorGuard`].
     Held,
 }
 
@@ -87,9 +87,9 @@ struct State<T> {
     /// The sum of those sizes.
     bytes: usize,
     is_closed: bool,
-    owner: Owner,
+    owner: OwnerState,
     /// Whether anything but deferred results was added since the queue was last empty.
-    has_news: bool,
+    has_waking_messages: bool,
     wants_deferred_results: bool,
     /// Messages that are certain to be pushed.
     expected: usize,
@@ -98,7 +98,7 @@ struct State<T> {
 impl<T> State<T> {
     /// Whether the owner has reason to take the messages.
     fn is_due(&self) -> bool {
-        !self.messages.is_empty() && (self.has_news || self.wants_deferred_results)
+        !self.messages.is_empty() && (self.has_waking_messages || self.wants_deferred_results)
     }
 
     fn try_push(&mut self, message: T, bytes: usize, capacity: Capacity) -> Result<(), T> {
@@ -109,12 +109,12 @@ impl<T> State<T> {
         }
         self.messages.push_back((message, bytes));
         self.bytes += bytes;
-        self.has_news = true;
+        self.has_waking_messages = true;
         Ok(())
     }
 
-    fn take_out(&mut self, count: usize) -> Vec<T> {
-        self.has_news &= count < self.messages.len();
+    fn take_batch(&mut self, count: usize) -> Vec<T> {
+        self.has_waking_messages &= count < self.messages.len();
         let State { messages, bytes: waiting, .. } = self;
         let taken = messages.drain(..count.min(messages.len())).map(|(message, bytes)| {
             *waiting -= bytes;
@@ -130,8 +130,8 @@ impl<T> Inbox<T> {
             messages: VecDeque::new(),
             bytes: 0,
             is_closed: false,
-            owner: Owner::Awake,
-            has_news: false,
+            owner: OwnerState::Awake,
+            has_waking_messages: false,
             wants_deferred_results: false,
             expected: 0,
         };
@@ -146,20 +146,20 @@ impl<T> Inbox<T> {
     pub(super) fn push(&self, messages: impl IntoIterator<Item = T>) {
         let mut state = self.lock();
         state.messages.extend(messages.into_iter().map(|message| (message, 0)));
-        state.has_news = true;
+        state.has_waking_messages = true;
         self.wake(state);
     }
 
     /// Like [`Inbox::push`], for a message that is not urgent.
-    pub(super) fn push_as(&self, message: T, urgency: Urgency) {
+    pub(super) fn push_with_urgency(&self, message: T, urgency: Urgency) {
         let mut state = self.lock();
         state.messages.push_back((message, 0));
-        state.has_news |= urgency != Urgency::DeferredResult;
+        state.has_waking_messages |= urgency != Urgency::DeferredResult;
         self.wake_for(state, urgency);
     }
 
     /// Sets whether deferred results wake the owner. Called during its turn.
-    pub(super) fn want_deferred_results(&self, wants: bool) {
+    pub(super) fn set_wants_deferred_results(&self, wants: bool) {
         self.lock().wants_deferred_results = wants;
     }
 
@@ -206,8 +206,8 @@ impl<T> Inbox<T> {
 
     /// Wakes the owner if it waits and has work.
     fn wake(&self, mut state: MutexGuard<'_, State<T>>) {
-        if state.owner == Owner::Idle && state.is_due() {
-            state.owner = Owner::Awake;
+        if state.owner == OwnerState::Idle && state.is_due() {
+            state.owner = OwnerState::Awake;
             drop(state);
             self.wakeup.notify_one();
         }
@@ -219,11 +219,11 @@ impl<T> Inbox<T> {
     }
 
     /// Takes the hold if the owner is idle.
-    pub(super) fn try_hold(&self) -> Option<Hold<'_, T>> {
+    pub(super) fn try_acquire(&self) -> Option<ActorGuard<'_, T>> {
         let mut state = self.lock();
-        (state.owner == Owner::Idle).then(|| {
-            state.owner = Owner::Held;
-            Hold(self)
+        (state.owner == OwnerState::Idle).then(|| {
+            state.owner = OwnerState::Held;
+            ActorGuard(self)
         })
     }
 
@@ -231,22 +231,22 @@ impl<T> Inbox<T> {
     /// only while it waits. Returns `None` once the queue is closed.
     pub(super) fn take<'a>(
         &'a self,
-        hold: &mut Option<Hold<'a, T>>,
+        hold: &mut Option<ActorGuard<'a, T>>,
         count: usize,
     ) -> Option<Vec<T>> {
         let mut state = self.lock();
         if let Some(own) = hold.take() {
             // Dropping it would wake another thread for work that this one is about to take.
             std::mem::forget(own);
-            state.owner = Owner::Awake;
+            state.owner = OwnerState::Awake;
         }
         while !state.is_closed {
-            if state.owner != Owner::Held {
+            if state.owner != OwnerState::Held {
                 if state.is_due() {
-                    (state.owner, *hold) = (Owner::Held, Some(Hold(self)));
-                    return Some(state.take_out(count));
+                    (state.owner, *hold) = (OwnerState::Held, Some(ActorGuard(self)));
+                    return Some(state.take_batch(count));
                 }
-                state.owner = Owner::Idle;
+                state.owner = OwnerState::Idle;
             }
             state = self.wakeup.wait(state).expect("no holder panics");
         }
@@ -255,12 +255,12 @@ impl<T> Inbox<T> {
 
     /// Takes up to `count` messages without blocking, for an owner without a thread.
     pub(super) fn take_now(&self, count: usize) -> Vec<T> {
-        self.lock().take_out(count)
+        self.lock().take_batch(count)
     }
 
     /// Inspects the queued messages.
     #[cfg(test)]
-    pub(super) fn look<R>(&self, look: impl FnOnce(&mut dyn Iterator<Item = &T>) -> R) -> R {
+    pub(super) fn inspect<R>(&self, look: impl FnOnce(&mut dyn Iterator<Item = &T>) -> R) -> R {
         let state = self.lock();
         look(&mut state.messages.iter().map(|(message, _)| message))
     }
@@ -282,21 +282,21 @@ impl<T> Inbox<T> {
 /// Models sleeping and waking for an owner without a thread. The same pushes wake it as would wake a thread.
 pub(super) trait Wakeable {
     /// Called after a round. If nothing is due, the owner sleeps until it is woken.
-    fn rest(&self);
+    fn park_if_idle(&self);
 
     /// Whether the owner is awake and has queued messages.
     fn has_work(&self) -> bool;
 }
 
 impl<T> Wakeable for Inbox<T> {
-    fn rest(&self) {
+    fn park_if_idle(&self) {
         let mut state = self.lock();
-        state.owner = if state.is_due() { Owner::Awake } else { Owner::Idle };
+        state.owner = if state.is_due() { OwnerState::Awake } else { OwnerState::Idle };
     }
 
     fn has_work(&self) -> bool {
         let state = self.lock();
-        state.owner != Owner::Idle && state.is_due()
+        state.owner != OwnerState::Idle && state.is_due()
     }
 }
 
@@ -359,12 +359,12 @@ mod tests {
                 taken.send(batch).expect("the receiver is alive");
             }
         });
-        while inbox.lock().owner != Owner::Idle {
+        while inbox.lock().owner != OwnerState::Idle {
             std::thread::yield_now();
         }
         inbox.offer(1, 0, Urgency::Deferrable).expect("there is capacity");
         inbox.offer(2, 0, Urgency::Deferrable).expect("there is capacity");
-        assert_eq!(inbox.lock().owner, Owner::Idle, "the owner was not woken");
+        assert_eq!(inbox.lock().owner, OwnerState::Idle, "the owner was not woken");
         inbox.push_expected(3, 2);
         assert_eq!(batches.recv(), Ok(vec![1, 2, 3]));
         inbox.offer(4, 0, Urgency::Deferrable).expect("there is capacity");
@@ -398,30 +398,30 @@ mod tests {
     #[test]
     fn a_result_wakes_the_owner_only_if_it_wants_deferred_results() {
         let inbox = Inbox::new(Capacity::INTERNAL);
-        inbox.rest();
+        inbox.park_if_idle();
         inbox.expect(1);
         inbox.push_expected(1, 1);
-        inbox.push_as(2, Urgency::DeferredResult);
+        inbox.push_with_urgency(2, Urgency::DeferredResult);
         assert!(!inbox.has_work());
         inbox.push([3]);
         assert!(inbox.has_work());
         assert_eq!(inbox.take_now(9), [1, 2, 3]);
-        inbox.want_deferred_results(true);
-        inbox.rest();
-        inbox.push_as(4, Urgency::DeferredResult);
+        inbox.set_wants_deferred_results(true);
+        inbox.park_if_idle();
+        inbox.push_with_urgency(4, Urgency::DeferredResult);
         assert!(inbox.has_work());
     }
 
     #[test]
     fn a_message_that_arrives_during_a_hold_wakes_the_owner_when_the_hold_ends() {
         let inbox = Inbox::new(Capacity::INTERNAL);
-        inbox.rest();
-        let hold = inbox.try_hold().expect("it is idle");
+        inbox.park_if_idle();
+        let hold = inbox.try_acquire().expect("it is idle");
         inbox.push([1]);
-        assert!(inbox.try_hold().is_none());
-        assert_eq!(inbox.lock().owner, Owner::Held);
+        assert!(inbox.try_acquire().is_none());
+        assert_eq!(inbox.lock().owner, OwnerState::Held);
         drop(hold);
-        assert_eq!(inbox.lock().owner, Owner::Awake);
-        assert!(inbox.try_hold().is_none(), "its own thread is on the way");
+        assert_eq!(inbox.lock().owner, OwnerState::Awake);
+        assert!(inbox.try_acquire().is_none(), "its own thread is on the way");
     }
 }

@@ -15,11 +15,11 @@ use crate::engine::Durability;
 use crate::message::effects::Effects;
 use crate::message::{LogTask, Persisted};
 use crate::planted::planted;
-use crate::shared::environment::{Counters, Environment};
+use crate::shared::store_context::{StoreContext, StoreCounters};
 
 /// Persists the tasks in one write.
-pub(super) fn round(
-    environment: &Environment,
+pub(super) fn handle_batch(
+    environment: &StoreContext,
     tasks: Vec<LogTask>,
     effects: &mut Effects,
 ) -> Result<()> {
@@ -38,17 +38,17 @@ pub(super) fn round(
     if !log.is_empty() {
         planted!(SkipFsync, let must_sync = false);
         let durability = if must_sync { Durability::Synced } else { Durability::Buffered };
-        let Environment { clock, disk, counters, .. } = environment;
+        let StoreContext { clock, disk_health, counters, .. } = environment;
         let began = clock.monotonic();
         let bytes = environment.log.write(log, durability)?;
         if must_sync {
             let took = clock.monotonic() - began;
-            disk.note_sync(took);
+            disk_health.record_sync(took);
             counters.latencies.log_sync.observe(took.as_secs_f64());
         }
-        Counters::add(&counters.log_bytes, bytes);
-        Counters::add(&counters.log_writes, 1);
-        Counters::add(&counters.log_syncs, u64::from(must_sync));
+        StoreCounters::add(&counters.log_bytes, bytes);
+        StoreCounters::add(&counters.log_writes, 1);
+        StoreCounters::add(&counters.log_syncs, u64::from(must_sync));
     }
     drop(credits);
     Ok(())

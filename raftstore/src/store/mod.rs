@@ -1,6 +1,6 @@
 //! The actors of one store, driven by threads ([`threads`]) or step by step, as in the simulator.
 //!
-//! Each actor has a queue (`router`). [`Store::turn`] runs one actor on a bounded batch and dispatches its effects to
+//! Each actor has a queue (`router`). [`Store::run_actor`] runs one actor on a bounded batch and dispatches its effects to
 //! other actors' queues, other stores and the scheduler. Nothing happens between turns, and turns are deterministic:
 //! two runs with the same turns are identical.
 //!
@@ -24,26 +24,26 @@ use slog::Logger;
 
 use self::handle::StoreHandle;
 use self::inbox::Wakeable;
-pub use self::offered::Offer;
 use self::outbox::Outbox;
 use self::raft_worker::RaftWorker;
 use self::router::Router;
+pub use self::snapshot_precheck::SnapshotPrecheck;
 use self::store_worker::StoreWorker;
 use crate::apply::ApplyWorker;
-use crate::background::{Background, SnapshotBuilder};
+use crate::background::{BackgroundWorker, SnapshotBuilder};
 use crate::config::RaftConfig;
 use crate::engine::Engine;
 use crate::engine::log::LogEngine;
 use crate::message::credits::Credits;
-use crate::message::effects::{Effects, OrphanedPeer, RegionReport, SplitAsk};
+use crate::message::effects::{AskSplit, Effects, OrphanedPeer, RegionReport};
 use crate::message::{Command, WorkerMessage};
 use crate::peer::PeerStatus;
 use crate::planted::planted;
 use crate::shared::disk_health::DiskHealth;
 use crate::shared::disk_space::DiskSpace;
-use crate::shared::environment::Environment;
-use crate::shared::local_reader::Registry;
+use crate::shared::local_reader::ReadDelegates;
 use crate::shared::meta::StoreMeta;
+use crate::shared::store_context::StoreContext;
 use crate::shared::worker_ticks::WorkerTicks;
 use crate::{Result, snapshot};
 
@@ -51,15 +51,15 @@ pub mod bootstrap;
 mod deferred_results;
 mod handle;
 mod inbox;
+mod liveness;
 mod log_writer;
-mod neighbours;
-mod offered;
 mod outbox;
 mod planted;
 mod raft_worker;
 pub(crate) mod recover;
 pub mod repair;
 mod router;
+mod snapshot_precheck;
 mod store_worker;
 pub mod stored;
 #[cfg(test)]
@@ -68,7 +68,7 @@ pub mod threads;
 mod watchdog;
 
 /// The arguments of [`Store::open`].
-pub struct StoreParts {
+pub struct StoreOptions {
     pub store_id: StoreId,
     /// Holds user data and region states.
     pub engine: Arc<dyn Engine>,
@@ -83,14 +83,14 @@ pub struct StoreParts {
     pub logger: Logger,
 }
 
-/// A store's actors. Drive them with [`Store::turn`], or give them threads with [`Store::run`].
+/// A store's actors. Drive them with [`Store::run_actor`], or give them threads with [`Store::run`].
 pub struct Store {
     handle: StoreHandle,
     outbox: Arc<Outbox>,
     workers: Vec<RaftWorker>,
     appliers: Vec<ApplyWorker>,
     store_worker: StoreWorker,
-    background: Background,
+    background: BackgroundWorker,
     /// Used only by the planted bug `TicksMadeUp`.
     ticked_at: std::time::Duration,
     /// Dropped to stop the tick thread, if threads are started.
@@ -99,7 +99,7 @@ pub struct Store {
 
 impl Store {
     /// Opens a store: recovers from any crash and starts the replicas found on disk.
-    pub fn open(parts: StoreParts) -> Result<Store> {
+    pub fn open(parts: StoreOptions) -> Result<Store> {
         parts.config.validate()?;
         // Only a store that has its machine to itself gets more workers, from its configuration.
         let config = parts.config.for_cores(skerry_base::time::cores().min(4));
@@ -107,25 +107,25 @@ impl Store {
         let snapshots = snapshot::SnapManager::open(&parts.snapshots, snapshot_limits(&config))?;
         let rate = config.snapshot_bytes_per_second.bytes();
         let snapshot_rates = snapshot::RateLimits::new(&parts.clock, rate);
-        let environment = Environment {
+        let environment = StoreContext {
             store_id: parts.store_id,
             incarnation,
             seed: parts.seed,
             credits: Arc::new(Credits::new(&config)),
             worker_ticks: Arc::new(WorkerTicks::new(config.workers, parts.clock.monotonic())),
-            disk: Arc::new(DiskHealth::new(config.workers)),
-            space: DiskSpace::of_store(parts.store_id, &config, parts.clock.clone()),
-            behind: Arc::default(),
+            disk_health: Arc::new(DiskHealth::new(config.workers)),
+            disk_space: DiskSpace::with_config(parts.store_id, &config, parts.clock.clone()),
+            lag_tracker: Arc::default(),
             config: Arc::new(config),
             engine: parts.engine,
             log: parts.log,
             meta: Arc::new(Mutex::new(StoreMeta::default())),
-            registry: Arc::new(Registry::default()),
+            read_delegates: Arc::new(ReadDelegates::default()),
             replicas: Arc::default(),
             tenants: Arc::default(),
             snapshots,
             snapshot_rates: Arc::new(snapshot_rates),
-            started: parts.clock.monotonic(),
+            started_at: parts.clock.monotonic(),
             clock: parts.clock,
             logger: parts.logger,
             counters: Arc::default(),
@@ -141,7 +141,7 @@ impl Store {
             workers: (0..count).map(|it| RaftWorker::new(&environment, it, count)).collect(),
             appliers: router.appliers.iter().map(|_| ApplyWorker::new(&environment)).collect(),
             store_worker: StoreWorker::new(&environment),
-            background: Background::new(&environment),
+            background: BackgroundWorker::new(&environment),
             ticked_at: environment.clock.monotonic(),
             handle: StoreHandle { router },
             outbox,
@@ -153,19 +153,19 @@ impl Store {
     }
 
     /// Lets corruption that the store's threads meet raise the alarm of this process ([`crate::corruption`]).
-    pub fn with_alarm(self) -> Store {
+    pub fn with_corruption_alarm(self) -> Store {
         self.handle.router.raises_alarm.store(true, std::sync::atomic::Ordering::Relaxed);
         self
     }
 
     /// The number of actors. They are indexed in the order of the table in the module documentation.
-    pub fn actors(&self) -> usize {
+    pub fn actor_count(&self) -> usize {
         self.workers.len() + self.appliers.len() + 4
     }
 
     /// Whether an actor is awake and has queued messages.
     pub fn has_work(&self, actor: usize) -> bool {
-        self.inbox_of(self.locate(actor)).has_work()
+        self.inbox_of(self.actor_at(actor)).has_work()
     }
 
     fn inbox_of(&self, actor: Actor) -> &dyn Wakeable {
@@ -176,42 +176,43 @@ impl Store {
             Actor::Applier(number) => &router.appliers[number],
             Actor::Store => &router.store,
             Actor::Background => &router.background,
-            Actor::Builder => &router.builds,
+            Actor::Builder => &router.snapshot_builds,
         }
     }
 
     /// Runs an actor on one batch. An error is fatal to the store.
-    pub fn turn(&mut self, actor: usize) -> Result<()> {
-        let actor = self.locate(actor);
+    pub fn run_actor(&mut self, actor: usize) -> Result<()> {
+        let actor = self.actor_at(actor);
         let router = &self.handle.router;
         let batch = router.environment.config.batch_messages_max;
         let mut effects = Effects::default();
         match actor {
             Actor::Worker(number) => {
                 let messages = router.workers[number].take_now(batch);
-                router.taken_by_worker(number, &messages);
-                self.workers[number].round(messages, &mut effects)?;
-                router.workers[number].want_deferred_results(self.workers[number].awaits_results());
+                router.clear_worker_tick(number, &messages);
+                self.workers[number].handle_batch(messages, &mut effects)?;
+                router.workers[number]
+                    .set_wants_deferred_results(self.workers[number].awaits_results());
             }
             Actor::LogWriter => {
                 let tasks = router.log.take_now(usize::MAX);
-                log_writer::round(&router.environment, tasks, &mut effects)?;
+                log_writer::handle_batch(&router.environment, tasks, &mut effects)?;
             }
             Actor::Applier(number) => {
                 let tasks = router.appliers[number].take_now(batch);
-                self.appliers[number].round(tasks, &mut effects)?;
+                self.appliers[number].handle_batch(tasks, &mut effects)?;
             }
             Actor::Store => {
-                self.store_worker.round(router.store.take_now(usize::MAX), &mut effects)?;
+                self.store_worker.handle_batch(router.store.take_now(usize::MAX), &mut effects)?;
             }
             Actor::Background => {
                 // Time stands still during a turn, so run slow tasks one at a time.
                 let tasks = router.background.take_now(1);
-                router.taken_by_background(&tasks);
-                self.background.round(tasks, &mut effects)?;
+                router.clear_background_tick(&tasks);
+                self.background.handle_batch(tasks, &mut effects)?;
             }
             Actor::Builder => {
-                for order in router.builds.take_now(1) {
+                for order in router.snapshot_builds.take_now(1) {
                     SnapshotBuilder::new(&router.environment).build(
                         order,
                         &mut |_| {},
@@ -221,11 +222,11 @@ impl Store {
             }
         }
         router.dispatch(effects);
-        self.inbox_of(actor).rest();
+        self.inbox_of(actor).park_if_idle();
         Ok(())
     }
 
-    fn locate(&self, actor: usize) -> Actor {
+    fn actor_at(&self, actor: usize) -> Actor {
         let (workers, appliers) = (self.workers.len(), self.appliers.len());
         match actor {
             _ if actor < workers => Actor::Worker(actor),
@@ -249,7 +250,7 @@ impl Store {
     }
 
     #[cfg(test)]
-    fn environment(&self) -> &Environment {
+    fn environment(&self) -> &StoreContext {
         &self.handle.router.environment
     }
 
@@ -259,8 +260,8 @@ impl Store {
     }
 
     /// Submits a command from a client or the scheduler.
-    pub fn command(&mut self, command: Command) {
-        self.handle.command(command);
+    pub fn send_command(&mut self, command: Command) {
+        self.handle.send_command(command);
     }
 
     /// Takes the commands that wait for a raft worker, so that a test can respond in its place.
@@ -279,27 +280,28 @@ impl Store {
 
     /// Messages for other stores.
     pub fn take_sent(&mut self) -> Vec<RaftMessage> {
-        std::mem::take(&mut self.outbox.open().sent)
+        std::mem::take(&mut self.outbox.lock().sent)
     }
 
     /// Reports for the scheduler.
     pub fn take_reports(&mut self) -> Vec<RegionReport> {
-        std::mem::take(&mut self.outbox.open().reports)
+        std::mem::take(&mut self.outbox.lock().reports)
     }
 
     /// Split requests for the scheduler.
-    pub fn take_split_asks(&mut self) -> Vec<SplitAsk> {
-        std::mem::take(&mut self.outbox.open().split_asks)
+    pub fn take_split_requests(&mut self) -> Vec<AskSplit> {
+        std::mem::take(&mut self.outbox.lock().split_requests)
     }
 
     /// Replicas that have lost contact with all their peers.
     pub fn take_orphaned(&mut self) -> Vec<OrphanedPeer> {
-        std::mem::take(&mut self.outbox.open().orphaned)
+        std::mem::take(&mut self.outbox.lock().orphaned)
     }
 
     /// Returns each replica's status in region order, for invariant checks, status pages and tests.
-    pub fn inspect(&self) -> Vec<PeerStatus> {
-        let mut all: Vec<PeerStatus> = self.workers.iter().flat_map(RaftWorker::inspect).collect();
+    pub fn peer_statuses(&self) -> Vec<PeerStatus> {
+        let mut all: Vec<PeerStatus> =
+            self.workers.iter().flat_map(RaftWorker::peer_statuses).collect();
         all.sort_by_key(|status| status.region.id);
         all
     }
@@ -322,8 +324,8 @@ enum Actor {
     Builder,
 }
 
-fn snapshot_limits(config: &RaftConfig) -> snapshot::Limits {
-    snapshot::Limits {
+fn snapshot_limits(config: &RaftConfig) -> snapshot::ActivityLimits {
+    snapshot::ActivityLimits {
         generating: config.snapshot_generating_max,
         sending: config.snapshot_sending_max,
         receiving: config.snapshot_receiving_max,

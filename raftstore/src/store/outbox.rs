@@ -4,8 +4,8 @@ use std::sync::{Mutex, MutexGuard};
 
 use skerry_proto::raft_serverpb::RaftMessage;
 
-use crate::message::effects::{OrphanedPeer, RegionReport, SplitAsk};
-use crate::message::outside::{ReportSink, Transport};
+use crate::message::effects::{AskSplit, OrphanedPeer, RegionReport};
+use crate::message::external::{ReportSink, Transport};
 
 #[derive(Default)]
 pub(super) struct Outbox(Mutex<Output>);
@@ -14,32 +14,32 @@ pub(super) struct Outbox(Mutex<Output>);
 pub(super) struct Output {
     pub(super) sent: Vec<RaftMessage>,
     pub(super) reports: Vec<RegionReport>,
-    pub(super) split_asks: Vec<SplitAsk>,
+    pub(super) split_requests: Vec<AskSplit>,
     pub(super) orphaned: Vec<OrphanedPeer>,
 }
 
 impl Outbox {
-    pub(super) fn open(&self) -> MutexGuard<'_, Output> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, Output> {
         self.0.lock().expect("no holder panics")
     }
 }
 
 impl Transport for Outbox {
     fn send(&self, messages: Vec<RaftMessage>) {
-        self.open().sent.extend(messages);
+        self.lock().sent.extend(messages);
     }
 }
 
 impl ReportSink for Outbox {
     fn report(&self, reports: Vec<RegionReport>) {
-        self.open().reports.extend(reports);
+        self.lock().reports.extend(reports);
     }
 
-    fn ask_splits(&self, asks: Vec<SplitAsk>) {
-        self.open().split_asks.extend(asks);
+    fn request_splits(&self, asks: Vec<AskSplit>) {
+        self.lock().split_requests.extend(asks);
     }
 
-    fn ask_members(&self, orphaned: Vec<OrphanedPeer>) {
-        self.open().orphaned.extend(orphaned);
+    fn validate_peers(&self, orphaned: Vec<OrphanedPeer>) {
+        self.lock().orphaned.extend(orphaned);
     }
 }

@@ -9,7 +9,7 @@
 //!    Replicas that got no credit stay dirty, and the next round starts with the first of them.
 //!
 //! Sleeping replicas are not ticked. One wakes when a message arrives for it, or when a store it depends on goes silent
-//! or restarts ([`super::neighbours`]). So that sleeping leaders still report, a sweep visits a few replicas per tick
+//! or restarts ([`super::liveness`]). So that sleeping leaders still report, a sweep visits a few replicas per tick
 //! and covers all of them once per report interval.
 //!
 //! **Invariant.** A replica is only accessed during a round of its worker. Regions therefore wait for each other only
@@ -30,7 +30,7 @@ use skerry_proto::types::{RegionId, StoreId};
 use slog::{info, warn};
 
 use super::deferred_results::{DeferredResult, DeferredResults};
-use super::neighbours::{Neighbours, liveness_of};
+use super::liveness::{LivenessTracker, parse_liveness_heartbeat};
 use crate::Result;
 use crate::config::RaftConfig;
 use crate::engine::log::LogOperation;
@@ -38,21 +38,21 @@ use crate::message::credits::Credits;
 use crate::message::effects::Effects;
 use crate::message::reply::Refusal;
 use crate::message::{
-    Command, CommandKind, LogTask, NewPeer, Origin, PeerSerial, StoreMessage, WorkerMessage,
+    Command, CommandKind, LogTask, NewPeer, PeerOrigin, PeerSerial, StoreMessage, WorkerMessage,
 };
 use crate::peer::{Peer, PeerStatus};
 use crate::planted::planted;
 use crate::region::state::{initial_apply_state, initial_hard_state, local_state, newest_commit};
-use crate::shared::disk_health::{ProgressWatch, is_slow};
-use crate::shared::environment::{Counters, Environment};
+use crate::shared::disk_health::{ProgressMonitor, is_slow};
+use crate::shared::store_context::{StoreContext, StoreCounters};
 
 pub(super) struct RaftWorker {
-    environment: Environment,
-    number: usize,
+    environment: StoreContext,
+    index: usize,
     peers: BTreeMap<RegionId, Peer>,
     /// The replicas that receive ticks.
     awake: BTreeSet<RegionId>,
-    neighbours: Neighbours,
+    liveness: LivenessTracker,
     /// Where the sweep resumes.
     sweep_cursor: RegionId,
     /// Visits that the sweep owes, in units of `1 / report_ticks` of a visit.
@@ -63,7 +63,7 @@ pub(super) struct RaftWorker {
     /// Where phase 2 starts. It rotates, so that regions with small ids cannot starve the others of credit.
     round_start: RegionId,
     /// Tracks the disk's progress on this worker's tasks. The flag is whether the disk hung at the last tick.
-    watch: (ProgressWatch, bool),
+    disk_monitor: (ProgressMonitor, bool),
     /// The state of the disk at the last tick.
     disk_usage: DiskUsage,
     /// Serials are unique across workers: each of n workers takes every n-th number.
@@ -73,28 +73,28 @@ pub(super) struct RaftWorker {
 
 impl RaftWorker {
     /// Creates worker `number` of `count`, with no replicas and its own credits.
-    pub(super) fn new(environment: &Environment, number: usize, count: usize) -> RaftWorker {
+    pub(super) fn new(environment: &StoreContext, index: usize, count: usize) -> RaftWorker {
         let credits = Arc::new(Credits::new(&environment.config));
         RaftWorker {
-            environment: Environment { credits, ..environment.clone() },
-            number,
+            environment: StoreContext { credits, ..environment.clone() },
+            index,
             peers: BTreeMap::new(),
             awake: BTreeSet::new(),
-            neighbours: Neighbours::new(environment, number),
+            liveness: LivenessTracker::new(environment, index),
             sweep_cursor: RegionId::default(),
             visits_due: 0,
             dirty: BTreeSet::new(),
             deferred_results: DeferredResults::default(),
             round_start: RegionId::default(),
-            watch: (ProgressWatch::default(), false),
+            disk_monitor: (ProgressMonitor::default(), false),
             disk_usage: DiskUsage::Enough,
-            next_serial: number as u64 + 1,
+            next_serial: index as u64 + 1,
             serial_step: count as u64,
         }
     }
 
     /// Handles a batch of messages and collects the resulting effects.
-    pub(super) fn round(
+    pub(super) fn handle_batch(
         &mut self,
         messages: Vec<WorkerMessage>,
         effects: &mut Effects,
@@ -110,14 +110,14 @@ impl RaftWorker {
         for region_id in from_start.into_iter().chain(wrapped) {
             let Some(peer) = self.peers.get_mut(&region_id) else { continue };
             // Sample before `ready` spends credit: a replica that uses up the last of it has had its turn.
-            let had_credit = self.environment.credits.suffice();
+            let had_credit = self.environment.credits.has_capacity();
             // Call it even without credit: heartbeats and votes must not wait behind entries.
             peer.ready(effects);
             peer.publish_role();
             peer.publish_tenant();
             self.deferred_results.set_awaiting(region_id, peer.awaits_results());
             let awaits_catch_up_credit = peer.awaits_catch_up_credit();
-            if awaits_catch_up_credit || !self.environment.credits.suffice() {
+            if awaits_catch_up_credit || !self.environment.credits.has_capacity() {
                 // It may have entries left to persist, apply or send to a lagging follower. Retry in the next round,
                 // even if no message arrives for it.
                 self.dirty.insert(region_id);
@@ -126,10 +126,10 @@ impl RaftWorker {
             }
             // It just fell asleep and exchanges no more raft heartbeats, so store liveness heartbeats must now detect
             // failures.
-            if peer.is_asleep() && self.awake.remove(&region_id) {
-                self.neighbours.track(peer.region());
-                self.neighbours.rely_on(peer.region(), |store| peer.depends_on(store));
-                self.environment.counters.replicas_asleep.fetch_add(1, Ordering::Relaxed);
+            if peer.is_hibernating() && self.awake.remove(&region_id) {
+                self.liveness.track(peer.region());
+                self.liveness.reset_timeouts(peer.region(), |store| peer.depends_on(store));
+                self.environment.counters.replicas_hibernating.fetch_add(1, Ordering::Relaxed);
             }
             // It has been destroyed. Messages parked for the region may now create its successor.
             if peer.is_destroyed() {
@@ -153,7 +153,7 @@ impl RaftWorker {
         match message {
             WorkerMessage::Tick => self.tick(effects),
             WorkerMessage::Raft(message) => self.receive(*message, effects)?,
-            WorkerMessage::Command(command) => self.command(*command, effects),
+            WorkerMessage::Command(command) => self.handle_command(*command, effects),
             WorkerMessage::Persisted(all) => {
                 all.into_iter().for_each(|it| {
                     self.defer(it.region_id, DeferredResult::Persisted(it), effects)
@@ -163,16 +163,18 @@ impl RaftWorker {
                 all.into_iter()
                     .for_each(|it| self.defer(it.region_id, DeferredResult::Applied(it), effects));
             }
-            WorkerMessage::Create(new) => self.create(*new, effects)?,
+            WorkerMessage::Create(new) => self.create_peer(*new, effects)?,
             WorkerMessage::Replace(order) => {
-                if let Some(peer) = self.peer(replaced_region(&order), effects) {
+                if let Some(peer) = self.visit_peer(replaced_region(&order), effects) {
                     peer.replace(*order, effects)?;
                 }
             }
             WorkerMessage::Reconfigure(config) => self.reconfigure(config, effects),
-            WorkerMessage::Report { sleepers } => {
-                let reporting =
-                    self.peers.values_mut().filter(|peer| sleepers || !peer.is_asleep());
+            WorkerMessage::Report { include_hibernating } => {
+                let reporting = self
+                    .peers
+                    .values_mut()
+                    .filter(|peer| include_hibernating || !peer.is_hibernating());
                 reporting.for_each(|peer| peer.report(effects));
             }
             other => self.handle_event(other, effects),
@@ -187,7 +189,7 @@ impl RaftWorker {
         self.visits_due = 0;
         if config.hibernate_after_ticks == 0 {
             for region_id in Vec::from_iter(self.peers.keys().copied()) {
-                self.rouse(region_id, effects);
+                self.wake(region_id, effects);
             }
         }
         self.environment.config = config;
@@ -196,52 +198,56 @@ impl RaftWorker {
     fn handle_event(&mut self, message: WorkerMessage, effects: &mut Effects) {
         match message {
             WorkerMessage::SnapshotBuilt { region_id, serial, built } => {
-                let peer = self.peer(region_id, effects).filter(|peer| peer.serial() == serial);
-                peer.into_iter().for_each(|peer| peer.snapshot_built(built.clone()));
+                let peer =
+                    self.visit_peer(region_id, effects).filter(|peer| peer.serial() == serial);
+                peer.into_iter().for_each(|peer| peer.on_snapshot_built(built.clone()));
             }
             WorkerMessage::SnapshotInstalled { region_id, serial } => {
-                let peer = self.peer(region_id, effects).filter(|peer| peer.serial() == serial);
+                let peer =
+                    self.visit_peer(region_id, effects).filter(|peer| peer.serial() == serial);
                 if let Some(peer) = peer {
-                    peer.snapshot_installed(effects);
+                    peer.on_snapshot_installed(effects);
                     let region = peer.region().clone();
-                    self.neighbours.track(&region);
+                    self.liveness.track(&region);
                 }
             }
-            WorkerMessage::SnapshotSent { region_id, to_peer, arrived } => {
-                self.peer(region_id, effects)
+            WorkerMessage::SnapshotSent { region_id, to_peer, delivered } => {
+                self.visit_peer(region_id, effects)
                     .into_iter()
-                    .for_each(|peer| peer.snapshot_sent(to_peer, arrived));
+                    .for_each(|peer| peer.on_snapshot_sent(to_peer, delivered));
             }
             WorkerMessage::Unreachable { region_id, to_peer } => {
-                self.peer(region_id, effects)
+                self.visit_peer(region_id, effects)
                     .into_iter()
-                    .for_each(|peer| peer.unreachable(to_peer.get()));
+                    .for_each(|peer| peer.report_unreachable(to_peer.get()));
             }
-            WorkerMessage::CutLog { region_id } => {
+            WorkerMessage::ForceCompactLog { region_id } => {
                 // Only a leader can truncate the log, so don't wake a follower.
                 if self.peers.get(&region_id).is_some_and(Peer::is_leader) {
-                    self.peer(region_id, effects).into_iter().for_each(Peer::cut_log);
+                    self.visit_peer(region_id, effects)
+                        .into_iter()
+                        .for_each(Peer::force_compact_log);
                 }
             }
-            WorkerMessage::Alive { store_id, liveness } => {
-                if self.neighbours.alive(store_id, &liveness) {
+            WorkerMessage::StoreLiveness { store_id, liveness } => {
+                if self.liveness.record_heartbeat(store_id, &liveness) {
                     self.wake_dependents(store_id, effects);
                 }
             }
-            WorkerMessage::Rouse { region_id } => self.rouse(region_id, effects),
+            WorkerMessage::Wake { region_id } => self.wake(region_id, effects),
             WorkerMessage::SplitKeys { region_id, epoch, keys, size } => {
-                if let Some(peer) = self.peer(region_id, effects) {
-                    peer.split_keys_found(epoch, keys, size, effects);
+                if let Some(peer) = self.visit_peer(region_id, effects) {
+                    peer.on_split_check_result(epoch, keys, size, effects);
                 }
             }
             WorkerMessage::Measured { region, size } => {
                 // A sleeping leader can report without waking.
                 let peer = self.peers.get_mut(&region.region_id());
-                peer.into_iter().for_each(|peer| peer.measured(&region, size, effects));
+                peer.into_iter().for_each(|peer| peer.on_measured(&region, size, effects));
             }
             WorkerMessage::Merge { target, step } => {
-                if let Some(peer) = self.peer(target.region_id(), effects) {
-                    peer.asked_to_merge(target.epoch(), step, effects);
+                if let Some(peer) = self.visit_peer(target.region_id(), effects) {
+                    peer.on_merge_request(target.epoch(), step, effects);
                 }
             }
             _ => unreachable!("handled by the caller"),
@@ -250,27 +256,27 @@ impl RaftWorker {
 
     /// Visits a region's replica and returns it: marks it dirty, wakes it if it is asleep, and delivers its deferred
     /// results.
-    fn peer(&mut self, region_id: RegionId, effects: &mut Effects) -> Option<&mut Peer> {
+    fn visit_peer(&mut self, region_id: RegionId, effects: &mut Effects) -> Option<&mut Peer> {
         let deferred_results = self.deferred_results.take(region_id);
         let peer = self.peers.get_mut(&region_id)?;
         self.dirty.insert(region_id);
-        if peer.is_asleep() {
-            peer.wake(|store| self.neighbours.silence(store));
+        if peer.is_hibernating() {
+            peer.wake(|store| self.liveness.ticks_since_message(store));
             if self.awake.insert(region_id) {
-                self.environment.counters.replicas_asleep.fetch_sub(1, Ordering::Relaxed);
+                self.environment.counters.replicas_hibernating.fetch_sub(1, Ordering::Relaxed);
             }
         }
         for result in deferred_results {
             match result {
                 DeferredResult::Persisted(it) if it.serial == peer.serial() => {
-                    peer.persisted(it.number, effects)
+                    peer.on_persisted(it.number, effects)
                 }
                 DeferredResult::Applied(it) if it.serial == peer.serial() => {
                     let has_changes = !it.changes.is_empty();
                     peer.applied(it, effects);
                     // A membership change may have added stores to exchange liveness heartbeats with.
                     if has_changes {
-                        self.neighbours.track(peer.region());
+                        self.liveness.track(peer.region());
                     }
                 }
                 // A late result for an earlier replica of the same region.
@@ -281,22 +287,22 @@ impl RaftWorker {
     }
 
     /// Visits a replica without a message.
-    fn rouse(&mut self, region_id: RegionId, effects: &mut Effects) {
-        let _ = self.peer(region_id, effects);
+    fn wake(&mut self, region_id: RegionId, effects: &mut Effects) {
+        let _ = self.visit_peer(region_id, effects);
     }
 
     fn tick(&mut self, effects: &mut Effects) {
         self.deferred_results
             .regions()
             .into_iter()
-            .for_each(|region_id| self.rouse(region_id, effects));
+            .for_each(|region_id| self.wake(region_id, effects));
         // Sleeping replicas run no election timer, so they must be woken when a store goes silent.
-        for store in self.neighbours.tick() {
+        for store in self.liveness.tick() {
             self.wake_dependents(store, effects);
         }
-        effects.send.extend(self.neighbours.liveness_heartbeats());
-        self.watch_disk(effects);
-        self.watch_disk_space(effects);
+        effects.send.extend(self.liveness.liveness_heartbeats());
+        self.check_disk_health(effects);
+        self.check_disk_space(effects);
         for region_id in &self.awake {
             let peer = self.peers.get_mut(region_id).expect("an awake replica is on this worker");
             peer.tick(effects);
@@ -307,54 +313,56 @@ impl RaftWorker {
 
     /// Transfers leaders to healthier stores when the disk starts to hang, and once per election timeout while it hangs
     /// or is slow. Sleeping leaders move only if it hangs, since their next write would block.
-    fn watch_disk(&mut self, effects: &mut Effects) {
-        let Environment { credits, disk, config, logger, .. } = &self.environment;
-        self.watch.0.tick(self.number, credits, disk);
-        let hangs = disk.silent_ticks() >= config.hang_ticks;
-        let hung = std::mem::replace(&mut self.watch.1, hangs);
+    fn check_disk_health(&mut self, effects: &mut Effects) {
+        let StoreContext { credits, disk_health, config, logger, .. } = &self.environment;
+        self.disk_monitor.0.tick(self.index, credits, disk_health);
+        let hangs = disk_health.stalled_ticks() >= config.hang_ticks;
+        let hung = std::mem::replace(&mut self.disk_monitor.1, hangs);
         if hangs && !hung {
-            warn!(logger, "the disk is making no progress"; "ticks" => disk.silent_ticks());
+            warn!(logger, "the disk is making no progress"; "ticks" => disk_health.stalled_ticks());
         } else if hung && !hangs {
             info!(logger, "the disk works again");
         }
-        let is_time = self.neighbours.ticks().is_multiple_of(config.election_ticks as u64);
-        let own = if hangs { Duration::MAX } else { disk.sync_time() };
+        let is_time = self.liveness.ticks().is_multiple_of(config.election_ticks as u64);
+        let own = if hangs { Duration::MAX } else { disk_health.sync_latency() };
         // Act at once on a new hang. Otherwise act periodically, and only if some other disk could count as faster.
         if !(hangs && !hung || is_time && is_slow(own, Duration::ZERO)) {
             return;
         }
         let leads = |(region_id, peer): (&RegionId, &Peer)| {
-            (peer.is_leader() && (hangs || !peer.is_asleep())).then_some(*region_id)
+            (peer.is_leader() && (hangs || !peer.is_hibernating())).then_some(*region_id)
         };
         let leaders: Vec<RegionId> = self.peers.iter().filter_map(leads).collect();
         for region_id in leaders {
-            self.rouse(region_id, effects);
-            let (peers, neighbours) = (&mut self.peers, &self.neighbours);
+            self.wake(region_id, effects);
+            let (peers, neighbours) = (&mut self.peers, &self.liveness);
             let peer = peers.get_mut(&region_id).expect("looked at above");
-            peer.leave_slow_disk(|store| is_slow(own, neighbours.sync_time(store)));
+            peer.transfer_leader_off_slow_disk(|store| {
+                is_slow(own, neighbours.sync_latency(store))
+            });
         }
     }
 
     /// Transfers leaders to stores with more space when the disk becomes full, and then once per election timeout.
-    fn watch_disk_space(&mut self, effects: &mut Effects) {
-        let usage = self.environment.space.own();
+    fn check_disk_space(&mut self, effects: &mut Effects) {
+        let usage = self.environment.disk_space.local_usage();
         let has_changed = std::mem::replace(&mut self.disk_usage, usage) != usage;
         let interval = self.environment.config.election_ticks as u64;
-        let is_due = usage >= DiskUsage::Full && self.neighbours.ticks().is_multiple_of(interval);
+        let is_due = usage >= DiskUsage::Full && self.liveness.ticks().is_multiple_of(interval);
         if !has_changed && !is_due {
             return;
         }
 
         let is_affected = |peer: &&Peer| {
             // A visit also updates whether this store serves an etcd tenant.
-            let must_publish = has_changed && TenantId::of_region(peer.region()).is_some();
+            let must_publish = has_changed && TenantId::from_region(peer.region()).is_some();
             must_publish || !peer.voters_with_more_space().is_empty()
         };
         let affected: Vec<RegionId> =
             self.peers.values().filter(is_affected).map(Peer::region_id).collect();
         for region_id in affected {
-            if let Some(peer) = self.peer(region_id, effects) {
-                peer.leave_full_disk();
+            if let Some(peer) = self.visit_peer(region_id, effects) {
+                peer.transfer_leader_off_full_disk();
             }
         }
     }
@@ -362,9 +370,9 @@ impl RaftWorker {
     /// Wakes the sleeping replicas that depend on a store that went silent or restarted.
     fn wake_dependents(&mut self, store: StoreId, effects: &mut Effects) {
         let sleepers =
-            self.peers.iter().filter(|(_, peer)| peer.is_asleep() && peer.depends_on(store));
+            self.peers.iter().filter(|(_, peer)| peer.is_hibernating() && peer.depends_on(store));
         let sleepers: Vec<RegionId> = sleepers.map(|(region_id, _)| *region_id).collect();
-        sleepers.into_iter().for_each(|region_id| self.rouse(region_id, effects));
+        sleepers.into_iter().for_each(|region_id| self.wake(region_id, effects));
     }
 
     /// Advances the sweep by one tick's share, so that it visits every replica once per report interval.
@@ -381,15 +389,15 @@ impl RaftWorker {
         if self.peers.range(self.sweep_cursor..).next().is_none() {
             // The pass is complete. Start over, and forget stores that no longer share a region with this worker.
             self.sweep_cursor = RegionId::default();
-            self.neighbours.track_only(self.peers.values().map(|peer| &**peer.region()));
+            self.liveness.track_only(self.peers.values().map(|peer| &**peer.region()));
         }
         let Some((region_id, peer)) = self.peers.range_mut(self.sweep_cursor..).next() else {
             return;
         };
         let region_id = *region_id;
         self.sweep_cursor = RegionId::new(region_id.get() + 1);
-        if peer.is_asleep() && peer.on_sweep(effects) {
-            self.rouse(region_id, effects);
+        if peer.is_hibernating() && peer.on_sweep(effects) {
+            self.wake(region_id, effects);
         }
     }
 
@@ -398,43 +406,43 @@ impl RaftWorker {
         let store = message.to_peer.map(|peer| peer.store());
         if store != Some(self.environment.store_id) {
             warn!(self.environment.logger, "a message for another store"; "to" => ?message.to_peer);
-            Counters::add(&self.environment.counters.messages_refused, 1);
+            StoreCounters::add(&self.environment.counters.messages_refused, 1);
             return Ok(());
         }
-        self.neighbours.note_message(message.from_peer.unwrap_or_default().store());
-        match self.peer(region_id, effects) {
+        self.liveness.record_message(message.from_peer.unwrap_or_default().store());
+        match self.visit_peer(region_id, effects) {
             Some(peer) => peer.step(message, effects)?,
-            None => effects.store.push(StoreMessage::Unknown(Box::new(message))),
+            None => effects.store.push(StoreMessage::UnknownRegion(Box::new(message))),
         }
         Ok(())
     }
 
-    fn command(&mut self, command: Command, effects: &mut Effects) {
+    fn handle_command(&mut self, command: Command, effects: &mut Effects) {
         let region_id = command.context.region_id;
         match self
-            .peer(region_id, effects)
-            .filter(|peer| peer.is_initialised() && !peer.is_ending())
+            .visit_peer(region_id, effects)
+            .filter(|peer| peer.is_initialised() && !peer.is_destroying())
         {
-            Some(peer) => peer.command(command, effects),
+            Some(peer) => peer.handle_command(command, effects),
             None => refuse(command.kind, Refusal::RegionNotFound(region_id)),
         }
     }
 
     fn defer(&mut self, region_id: RegionId, result: DeferredResult, effects: &mut Effects) {
-        if self.deferred_results.keep(region_id, result) || self.dirty.contains(&region_id) {
-            self.rouse(region_id, effects);
+        if self.deferred_results.defer(region_id, result) || self.dirty.contains(&region_id) {
+            self.wake(region_id, effects);
         }
     }
 
     /// Creates a replica unless the region already has one here. A split replaces an uninitialised replica.
-    fn create(&mut self, new: NewPeer, effects: &mut Effects) -> Result<()> {
+    fn create_peer(&mut self, new: NewPeer, effects: &mut Effects) -> Result<()> {
         let region_id = new.region.region_id();
         let mut former = HardState::default();
-        if let Some(present) = self.peer(region_id, effects) {
-            let is_split = matches!(new.origin, Origin::Split { .. });
-            if is_split && present.is_ending() {
+        if let Some(present) = self.visit_peer(region_id, effects) {
+            let is_split = matches!(new.origin, PeerOrigin::Split { .. });
+            if is_split && present.is_destroying() {
                 // The region has already removed this store, so the child would only be destroyed in turn.
-                present.overtaken_by_split(effects);
+                present.on_split_during_destroy(effects);
                 return Ok(());
             }
             if !is_split || present.is_initialised() {
@@ -445,19 +453,19 @@ impl RaftWorker {
             }
             // A message created an empty replica before the split was applied here. Keep its term and vote.
             former = present.hard_state();
-            present.replaced();
+            present.on_replaced();
         }
         let applied = self.stored_apply_state(&new)?;
         let serial = PeerSerial(self.next_serial);
         self.next_serial += self.serial_step;
         let born = match new.origin {
-            Origin::Split { .. } => Some(self.begin_log(&new, serial, &former, effects)?),
-            Origin::Disk | Origin::Message => None,
+            PeerOrigin::Split { .. } => Some(self.init_child_log(&new, serial, &former, effects)?),
+            PeerOrigin::Disk | PeerOrigin::Message => None,
         };
         let mut peer = Peer::new(&self.environment, serial, &new, applied, born, effects)?;
         let NewPeer { origin, messages, .. } = new;
-        peer.begin(origin, messages, effects)?;
-        self.neighbours.track(peer.region());
+        peer.start(origin, messages, effects)?;
+        self.liveness.track(peer.region());
         self.peers.insert(region_id, peer);
         self.awake.insert(region_id);
         self.dirty.insert(region_id);
@@ -467,7 +475,7 @@ impl RaftWorker {
 
     /// Queues and returns the initial hard state of a split's child. It preserves any vote that the child's predecessor
     /// on this store cast, whether already stored or still being persisted (`former`).
-    fn begin_log(
+    fn init_child_log(
         &self,
         new: &NewPeer,
         serial: PeerSerial,
@@ -492,7 +500,7 @@ impl RaftWorker {
         if new.region.peers.is_empty() {
             return Ok((RaftApplyState::default(), 0));
         }
-        if matches!(new.origin, Origin::Split { .. }) {
+        if matches!(new.origin, PeerOrigin::Split { .. }) {
             let newest_commit = newest_commit(&*self.environment.engine, new.region.region_id())?;
             let state = RaftApplyState { newest_commit, ..initial_apply_state() };
             return Ok((state, crate::region::state::INITIAL_TERM));
@@ -501,7 +509,7 @@ impl RaftWorker {
     }
 
     /// Returns each replica's status, for invariant checks, status pages and tests.
-    pub(super) fn inspect(&self) -> impl Iterator<Item = PeerStatus> {
+    pub(super) fn peer_statuses(&self) -> impl Iterator<Item = PeerStatus> {
         self.peers.values().map(Peer::status)
     }
 
@@ -512,9 +520,11 @@ impl RaftWorker {
 }
 
 /// If `message` is another store's liveness heartbeat, returns a function that makes each raft worker's copy of it.
-pub(super) fn alive(message: &RaftMessage) -> Option<impl Fn() -> WorkerMessage> {
-    let (store_id, liveness) = liveness_of(message)?;
-    Some(move || WorkerMessage::Alive { store_id, liveness: liveness.clone() })
+pub(super) fn liveness_message_factory(
+    message: &RaftMessage,
+) -> Option<impl Fn() -> WorkerMessage> {
+    let (store_id, liveness) = parse_liveness_heartbeat(message)?;
+    Some(move || WorkerMessage::StoreLiveness { store_id, liveness: liveness.clone() })
 }
 
 /// Refuses a command of any kind.
@@ -544,7 +554,7 @@ pub(super) fn region_of(message: &WorkerMessage) -> Option<RegionId> {
         WorkerMessage::Tick
         | WorkerMessage::Reconfigure(_)
         | WorkerMessage::Report { .. }
-        | WorkerMessage::Alive { .. }
+        | WorkerMessage::StoreLiveness { .. }
         | WorkerMessage::Persisted(_)
         | WorkerMessage::Applied(_) => None,
         WorkerMessage::Raft(message) => Some(RegionId::new(message.region_id)),
@@ -556,8 +566,8 @@ pub(super) fn region_of(message: &WorkerMessage) -> Option<RegionId> {
         WorkerMessage::SnapshotBuilt { region_id, .. }
         | WorkerMessage::SnapshotInstalled { region_id, .. }
         | WorkerMessage::SnapshotSent { region_id, .. }
-        | WorkerMessage::CutLog { region_id }
-        | WorkerMessage::Rouse { region_id }
+        | WorkerMessage::ForceCompactLog { region_id }
+        | WorkerMessage::Wake { region_id }
         | WorkerMessage::Unreachable { region_id, .. }
         | WorkerMessage::SplitKeys { region_id, .. } => Some(*region_id),
     }

@@ -21,10 +21,10 @@ use skerry_proto::{mergepb, metapb};
 use crate::background::{clean_range, install_snapshot};
 use crate::engine::log::LogOperation;
 use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch, keys};
-use crate::message::{NewPeer, Origin};
+use crate::message::{NewPeer, PeerOrigin};
 use crate::planted::planted;
 use crate::region::state::hard_state;
-use crate::shared::environment::Environment;
+use crate::shared::store_context::StoreContext;
 use crate::snapshot::{Side, SnapshotId};
 use crate::{Error, Result};
 
@@ -43,14 +43,14 @@ pub(crate) fn next_incarnation(engine: &dyn Engine) -> Result<u64> {
 }
 
 /// Completes work that a crash interrupted, and returns the replicas to start.
-pub(crate) fn recover(environment: &Environment) -> Result<Vec<NewPeer>> {
+pub(crate) fn recover(environment: &StoreContext) -> Result<Vec<NewPeer>> {
     let mut found = Vec::new();
     for state in region_states(environment.engine.as_ref())? {
         let region = state.region.clone().unwrap_or_default();
         match state.state() {
-            PeerState::Tombstone => forget(environment, &region)?,
+            PeerState::Tombstone => clean_up_tombstone(environment, &region)?,
             // A tenant may take minutes, for which the other regions must not wait.
-            PeerState::Applying if TenantId::of_region(&region).is_some() => {
+            PeerState::Applying if TenantId::from_region(&region).is_some() => {
                 let (applied, _) = stored_apply_state(environment, region.region_id())?;
                 restore_raft_state(environment, region.region_id(), applied.applied_index)?;
                 let new = new_peer(environment, region, state.merge)?;
@@ -62,7 +62,7 @@ pub(crate) fn recover(environment: &Environment) -> Result<Vec<NewPeer>> {
                 found.push(new);
             }
             PeerState::Applying => {
-                install_again(environment, &region)?;
+                reinstall_snapshot(environment, &region)?;
                 found.push(new_peer(environment, region, state.merge)?);
             }
             PeerState::Normal => found.push(new_peer(environment, region, state.merge)?),
@@ -77,16 +77,16 @@ pub(crate) fn recover(environment: &Environment) -> Result<Vec<NewPeer>> {
     }
     drop(meta);
     clean_range(environment, &KeyRange::default())?;
-    environment.snapshots.collect(&|id, side| {
+    environment.snapshots.gc(&|id, side| {
         let meta = environment.meta.lock().expect("no holder panics");
-        side == Side::Receiver && meta.has_accepted(RegionId::new(id.region_id))
+        side == Side::Receiver && meta.has_accepted_snapshot(RegionId::new(id.region_id))
     })?;
     crate::apply::ingest::remove_leftovers(environment.snapshots.directory())?;
     Ok(found)
 }
 
 pub(super) fn region_states(engine: &dyn Engine) -> Result<Vec<RegionLocalState>> {
-    let (start, end) = keys::region_states();
+    let (start, end) = keys::region_state_range();
     let view = engine.view();
     let mut cursor = view.cursor(RAFT, &KeyRange { start, end })?;
     let mut states = Vec::new();
@@ -103,7 +103,7 @@ pub(super) fn region_states(engine: &dyn Engine) -> Result<Vec<RegionLocalState>
 }
 
 fn new_peer(
-    environment: &Environment,
+    environment: &StoreContext,
     region: metapb::Region,
     merge: Option<mergepb::Step>,
 ) -> Result<NewPeer> {
@@ -116,14 +116,14 @@ fn new_peer(
     Ok(NewPeer {
         region: Arc::new(region),
         peer,
-        origin: Origin::Disk,
+        origin: PeerOrigin::Disk,
         merge,
         messages: Vec::new(),
     })
 }
 
 /// Deletes any apply state and log that a crash left behind after the tombstone was written.
-fn forget(environment: &Environment, region: &metapb::Region) -> Result<()> {
+fn clean_up_tombstone(environment: &StoreContext, region: &metapb::Region) -> Result<()> {
     let log = environment.log.as_ref();
     if environment.engine.get(RAFT, &keys::apply_state(region.id))?.is_some() {
         let mut batch = WriteBatch::new();
@@ -140,7 +140,7 @@ fn forget(environment: &Environment, region: &metapb::Region) -> Result<()> {
 }
 
 /// Installs a snapshot that was accepted but not fully installed before a crash.
-fn install_again(environment: &Environment, region: &metapb::Region) -> Result<()> {
+fn reinstall_snapshot(environment: &StoreContext, region: &metapb::Region) -> Result<()> {
     let region_id = region.region_id();
     let (applied, _) = stored_apply_state(environment, region_id)?;
     restore_raft_state(environment, region_id, applied.applied_index)?;
@@ -150,7 +150,7 @@ fn install_again(environment: &Environment, region: &metapb::Region) -> Result<(
 }
 
 /// Resets the log to the accepted snapshot's raft state, unless that was already done.
-fn restore_raft_state(environment: &Environment, region_id: RegionId, index: u64) -> Result<()> {
+fn restore_raft_state(environment: &StoreContext, region_id: RegionId, index: u64) -> Result<()> {
     let copy = environment.engine.get(RAFT, &keys::snapshot_raft_state(region_id.get()))?;
     let Some(copy) = copy else { return Ok(()) };
     let copy = RaftLocalState::decode(copy).map_err(|error| Error::Corrupted {
@@ -177,14 +177,14 @@ fn restore_raft_state(environment: &Environment, region_id: RegionId, index: u64
 }
 
 /// Whether the log holds nothing from before the snapshot.
-fn log_begins_at(environment: &Environment, region_id: RegionId, index: u64) -> Result<bool> {
+fn log_begins_at(environment: &StoreContext, region_id: RegionId, index: u64) -> Result<bool> {
     let bounds = environment.log.bounds(region_id.get())?;
     Ok(bounds.is_none_or(|bounds| bounds.first > index))
 }
 
 /// Returns a region's apply state and the term of its last applied entry.
 pub(crate) fn stored_apply_state(
-    environment: &Environment,
+    environment: &StoreContext,
     region_id: RegionId,
 ) -> Result<(RaftApplyState, u64)> {
     let stored = environment.engine.get(RAFT, &keys::apply_state(region_id.get()))?;

@@ -3,7 +3,7 @@
 //! * **A region has lost its majority.** A running store lists its replicas ([`StoreHandle::inventory`]) and carries
 //!   out the orders that `scheduler/src/recovery/majority.rs` derives from the lists of all stores
 //!   ([`StoreHandle::rebuild`]).
-//! * **A replica is corrupted.** Before its store starts, it is given up ([`give_up`]), once its region has removed it.
+//! * **A replica is corrupted.** Before its store starts, it is given up ([`tombstone_replicas`]), once its region has removed it.
 //!
 //! **Invariant.** A replica that loses its data here leaves a tombstone, so it never votes under its old id again.
 //! Checked by `the_background_check_finds_a_broken_table_and_only_its_replicas_are_replaced` and `merge_seeds_hold`.
@@ -24,10 +24,10 @@ use crate::Result;
 use crate::engine::keys::DataSpace;
 use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
 use crate::message::effects::Effects;
-use crate::message::{NewPeer, Origin, WorkerMessage};
-use crate::region::is_founded_on;
-use crate::region::state::{gone, put_region_state, region_state, tombstone};
-use crate::shared::environment::Environment;
+use crate::message::{NewPeer, PeerOrigin, WorkerMessage};
+use crate::region::has_sole_voter_on;
+use crate::region::state::{put_region_state, region_gone_state, region_state, tombstone_state};
+use crate::shared::store_context::StoreContext;
 
 impl StoreHandle {
     /// Lists all replicas and tombstones, as the engines have them. Blocks on the disk.
@@ -53,7 +53,7 @@ impl StoreHandle {
         let message = match order.kind {
             Some(order::Kind::Replace(order)) => Some(WorkerMessage::Replace(Box::new(order))),
             Some(order::Kind::Create(region)) => create_empty(environment, Arc::new(region))?,
-            Some(order::Kind::Bury(id)) => return bury(environment, RegionId::new(id)),
+            Some(order::Kind::Bury(id)) => return mark_region_gone(environment, RegionId::new(id)),
             None => None,
         };
         self.router.dispatch(Effects { workers: Vec::from_iter(message), ..Effects::default() });
@@ -62,7 +62,7 @@ impl StoreHandle {
 
     /// Reads entries of a region's log from `first` on, so that the engine checks them. Returns the index to go on with
     /// and the bytes read, or `None` at the end of the log.
-    pub fn read_log(
+    pub fn verify_log(
         &self,
         region_id: RegionId,
         first: u64,
@@ -82,7 +82,7 @@ impl StoreHandle {
     }
 }
 
-fn describe(environment: &Environment, stored: RegionLocalState) -> Result<Replica> {
+fn describe(environment: &StoreContext, stored: RegionLocalState) -> Result<Replica> {
     let state = match stored.state() {
         PeerState::Normal => State::Whole,
         PeerState::Applying => State::Installing,
@@ -112,17 +112,17 @@ fn describe(environment: &Environment, stored: RegionLocalState) -> Result<Repli
         applied_index: applied.applied_index,
         last_index,
         last_term: last.map_or(applied_term, |entry| entry.term),
-        leads: environment.registry.get(region_id).is_some(),
+        leads: environment.read_delegates.get(region_id).is_some(),
         ..replica
     })
 }
 
 /// Writes a region without data, and returns the message that starts it.
-fn create_empty(environment: &Environment, region: Arc<Region>) -> Result<Option<WorkerMessage>> {
+fn create_empty(environment: &StoreContext, region: Arc<Region>) -> Result<Option<WorkerMessage>> {
     let mut meta = environment.meta.lock().expect("no holder panics");
     let is_taken = meta.peer(region.region_id()).is_some()
         || meta.conflict(&region.bounds(), region.region_id()).is_some();
-    if is_taken || !is_founded_on(&region, environment.store_id) {
+    if is_taken || !has_sole_voter_on(&region, environment.store_id) {
         return Ok(None);
     }
     let peer = region.peers[0];
@@ -138,12 +138,12 @@ fn create_empty(environment: &Environment, region: Arc<Region>) -> Result<Option
         batch.delete_range(family, KeyRange { start, end });
     }
     super::bootstrap::write(&*environment.engine, &*environment.log, &region, batch)?;
-    let new = NewPeer { region, peer, origin: Origin::Disk, merge: None, messages: Vec::new() };
+    let new = NewPeer { region, peer, origin: PeerOrigin::Disk, merge: None, messages: Vec::new() };
     Ok(Some(WorkerMessage::Create(Box::new(new))))
 }
 
 /// Makes a tombstone end every replica of its region that it hears from, should a lost store come back.
-fn bury(environment: &Environment, region_id: RegionId) -> Result<()> {
+fn mark_region_gone(environment: &StoreContext, region_id: RegionId) -> Result<()> {
     let state = region_state(&*environment.engine, region_id)?;
     let Some(region) =
         state.filter(|it| it.state() == PeerState::Tombstone).and_then(|it| it.region)
@@ -151,13 +151,13 @@ fn bury(environment: &Environment, region_id: RegionId) -> Result<()> {
         return Ok(());
     };
     let mut batch = WriteBatch::new();
-    put_region_state(&mut batch, &gone(&region));
+    put_region_state(&mut batch, &region_gone_state(&region));
     environment.engine.write(batch, Durability::Synced)
 }
 
 /// Returns the regions of a stopped store that must be given up if those that `is_corrupted` accepts are. The target of
 /// a frozen region is among them, because it may yet need that region's data.
-pub fn concerned(
+pub fn affected_regions(
     engine: &dyn Engine,
     is_corrupted: impl Fn(&Region) -> bool,
 ) -> Result<Vec<Region>> {
@@ -171,11 +171,15 @@ pub fn concerned(
 }
 
 /// Turns the replicas of a stopped store into tombstones. Its next start deletes their logs and data.
-pub fn give_up(engine: &dyn Engine, store_id: StoreId, regions: &[Region]) -> Result<()> {
+pub fn tombstone_replicas(
+    engine: &dyn Engine,
+    store_id: StoreId,
+    regions: &[Region],
+) -> Result<()> {
     let mut batch = WriteBatch::new();
     for region in regions {
         let own = region.peer_on_store(store_id).copied().unwrap_or_default();
-        put_region_state(&mut batch, &tombstone(region, own));
+        put_region_state(&mut batch, &tombstone_state(region, own));
     }
     engine.write(batch, Durability::Synced)
 }

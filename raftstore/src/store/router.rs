@@ -16,23 +16,23 @@ use crossbeam_channel::Receiver;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::RegionId;
 
-use super::inbox::{Capacity, Hold, Inbox, Urgency};
+use super::inbox::{ActorGuard, Capacity, Inbox, Urgency};
 use super::raft_worker;
 use crate::config::RawBoundaries;
 use crate::message::effects::Effects;
-use crate::message::outside::{ReportSink, Transport};
+use crate::message::external::{ReportSink, Transport};
 use crate::message::{
-    Applied, ApplyMessage, BackgroundTask, LogTask, Persisted, SnapshotOrder, StoreMessage,
+    ApplyMessage, ApplyResult, BackgroundTask, LogTask, Persisted, SnapshotBuildTask, StoreMessage,
     WorkerMessage,
 };
-use crate::shared::environment::{Counters, Environment};
+use crate::shared::store_context::{StoreContext, StoreCounters};
 use crate::{apply, background};
 
 /// The queue length at which a raft worker or the store worker refuses external messages.
 pub(super) const MESSAGES_WAITING_MAX: usize = 40_960;
 
 pub(super) struct Router {
-    pub(super) environment: Environment,
+    pub(super) environment: StoreContext,
     /// The current setting. `environment` has the one with which the store was opened.
     pub(super) raw_boundaries: Mutex<RawBoundaries>,
     pub(super) workers: Vec<Inbox<WorkerMessage>>,
@@ -45,8 +45,8 @@ pub(super) struct Router {
     pub(super) store: Inbox<StoreMessage>,
     pub(super) background: Inbox<BackgroundTask>,
     pub(super) background_tick_waiting: AtomicBool,
-    pub(super) builds: Inbox<SnapshotOrder>,
-    /// See [`super::Store::with_alarm`].
+    pub(super) snapshot_builds: Inbox<SnapshotBuildTask>,
+    /// See [`super::Store::with_corruption_alarm`].
     pub(super) raises_alarm: AtomicBool,
     /// Nothing is ever sent here; it closes when the store stops.
     pub(super) stopping: Receiver<()>,
@@ -56,14 +56,14 @@ pub(super) struct Router {
 
 impl Router {
     pub(super) fn new<O: Transport + ReportSink + 'static>(
-        environment: &Environment,
+        environment: &StoreContext,
         stopping: Receiver<()>,
         outside: Arc<O>,
     ) -> Router {
         let config = &environment.config;
         let from_outside = Capacity {
             messages: MESSAGES_WAITING_MAX,
-            bytes: config.messages_waiting_size_max.length(),
+            bytes: config.messages_waiting_size_max.as_usize(),
         };
         Router {
             raw_boundaries: Mutex::new(config.raw_boundaries),
@@ -75,7 +75,7 @@ impl Router {
             store: Inbox::new(from_outside),
             background: Inbox::new(Capacity::INTERNAL),
             background_tick_waiting: AtomicBool::new(false),
-            builds: Inbox::new(Capacity::INTERNAL),
+            snapshot_builds: Inbox::new(Capacity::INTERNAL),
             raises_alarm: AtomicBool::new(false),
             stopping,
             transport: outside.clone(),
@@ -91,9 +91,9 @@ impl Router {
         }
         self.expect_persisted(&effects.log);
         push_all(&self.log, effects.log);
-        effects.store.into_iter().for_each(|message| self.to_store_worker(message));
+        effects.store.into_iter().for_each(|message| self.send_to_store_worker(message));
         push_all(&self.background, effects.background);
-        push_all(&self.builds, effects.builds);
+        push_all(&self.snapshot_builds, effects.snapshot_builds);
         let applier_of =
             |task: &ApplyMessage| self.environment.apply_worker_of(apply::region_of(task));
         for (applier, tasks) in
@@ -101,7 +101,7 @@ impl Router {
         {
             push_all(applier, tasks);
         }
-        self.to_owners(
+        self.send_to_owners(
             effects.persisted,
             |it: &Persisted| it.region_id,
             |owner, part| {
@@ -109,14 +109,14 @@ impl Router {
                 owner.push_expected(WorkerMessage::Persisted(part), count);
             },
         );
-        self.to_owners(
+        self.send_to_owners(
             effects.applied,
-            |it: &Applied| it.region_id,
+            |it: &ApplyResult| it.region_id,
             |owner, part| {
                 // Not urgent: clients already have their replies, and reads are delayed by at most one log write.
-                let is_news = part.iter().any(Applied::is_news);
+                let is_news = part.iter().any(ApplyResult::is_significant);
                 let urgency = if is_news { Urgency::Deferrable } else { Urgency::DeferredResult };
-                owner.push_as(WorkerMessage::Applied(part), urgency);
+                owner.push_with_urgency(WorkerMessage::Applied(part), urgency);
             },
         );
         for message in effects.workers {
@@ -126,11 +126,11 @@ impl Router {
         if !effects.reports.is_empty() {
             self.scheduler.report(effects.reports);
         }
-        if !effects.split_asks.is_empty() {
-            self.scheduler.ask_splits(effects.split_asks);
+        if !effects.split_requests.is_empty() {
+            self.scheduler.request_splits(effects.split_requests);
         }
         if !effects.orphaned.is_empty() {
-            self.scheduler.ask_members(effects.orphaned);
+            self.scheduler.validate_peers(effects.orphaned);
         }
     }
 
@@ -147,7 +147,7 @@ impl Router {
     }
 
     /// Sends results to the workers that own their regions, one message per worker.
-    fn to_owners<T>(
+    fn send_to_owners<T>(
         &self,
         results: Vec<T>,
         region_of: impl Fn(&T) -> RegionId,
@@ -164,13 +164,13 @@ impl Router {
     }
 
     /// Queues a message for the store worker. Messages from other stores are dropped if the queue is full.
-    fn to_store_worker(&self, message: StoreMessage) {
+    fn send_to_store_worker(&self, message: StoreMessage) {
         match message {
-            StoreMessage::Unknown(message) => {
-                let bytes = bytes_waiting(&message);
+            StoreMessage::UnknownRegion(message) => {
+                let bytes = queued_message_bytes(&message);
                 let refused = self
                     .store
-                    .offer(StoreMessage::Unknown(message), bytes, Urgency::Urgent)
+                    .offer(StoreMessage::UnknownRegion(message), bytes, Urgency::Urgent)
                     .is_err();
                 self.count_dropped(usize::from(refused));
             }
@@ -180,13 +180,13 @@ impl Router {
 
     /// Counts messages from other stores that were dropped because a queue was full.
     pub(super) fn count_dropped(&self, count: usize) {
-        Counters::add(&self.environment.counters.messages_dropped, count as u64);
+        StoreCounters::add(&self.environment.counters.messages_dropped, count as u64);
     }
 
     /// Queues a tick for each actor that is due one, unless its previous tick is still queued.
     pub(super) fn tick(&self) {
         let passed = 1 + self.ticks.fetch_add(1, Ordering::Relaxed);
-        if passed.is_multiple_of(background::TICKS)
+        if passed.is_multiple_of(background::TICK_INTERVAL)
             && !self.background_tick_waiting.swap(true, Ordering::Relaxed)
         {
             self.background.push([BackgroundTask::Tick]);
@@ -202,23 +202,23 @@ impl Router {
     pub(super) fn take_for_worker<'a>(
         &'a self,
         number: usize,
-        hold: &mut Option<Hold<'a, WorkerMessage>>,
+        hold: &mut Option<ActorGuard<'a, WorkerMessage>>,
     ) -> Option<Vec<WorkerMessage>> {
         let messages =
             self.workers[number].take(hold, self.environment.config.batch_messages_max)?;
-        self.taken_by_worker(number, &messages);
+        self.clear_worker_tick(number, &messages);
         Some(messages)
     }
 
     /// Allows the next tick to be queued if the worker's batch contains the pending one.
-    pub(super) fn taken_by_worker(&self, number: usize, messages: &[WorkerMessage]) {
+    pub(super) fn clear_worker_tick(&self, number: usize, messages: &[WorkerMessage]) {
         if messages.iter().any(|message| matches!(message, WorkerMessage::Tick)) {
             self.ticks_waiting[number].store(false, Ordering::Relaxed);
         }
     }
 
-    /// Like [`Router::taken_by_worker`], for the background actor.
-    pub(super) fn taken_by_background(&self, tasks: &[BackgroundTask]) {
+    /// Like [`Router::clear_worker_tick`], for the background actor.
+    pub(super) fn clear_background_tick(&self, tasks: &[BackgroundTask]) {
         if tasks.iter().any(|task| matches!(task, BackgroundTask::Tick)) {
             self.background_tick_waiting.store(false, Ordering::Relaxed);
         }
@@ -229,7 +229,7 @@ impl Router {
         self.workers.iter().flat_map(Inbox::drain).for_each(raft_worker::refuse_command);
         self.appliers.iter().flat_map(Inbox::drain).for_each(apply::abandon);
         // The engine cannot close while their views exist.
-        drop(self.builds.drain());
+        drop(self.snapshot_builds.drain());
     }
 
     /// Closes all queues, which makes the threads exit.
@@ -239,12 +239,12 @@ impl Router {
         self.log.close();
         self.store.close();
         self.background.close();
-        self.builds.close();
+        self.snapshot_builds.close();
     }
 }
 
 /// The approximate memory used by a queued message. The raft payload dominates.
-pub(super) fn bytes_waiting(message: &RaftMessage) -> usize {
+pub(super) fn queued_message_bytes(message: &RaftMessage) -> usize {
     message.message.len()
         + message.start_key.len()
         + message.end_key.len()

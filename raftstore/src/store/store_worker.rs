@@ -21,28 +21,30 @@ use slog::debug;
 
 use crate::Result;
 use crate::message::effects::Effects;
-use crate::message::{NewPeer, Origin, StoreMessage, WorkerMessage};
+use crate::message::{NewPeer, PeerOrigin, StoreMessage, WorkerMessage};
 use crate::peer::tombstone_for;
 use crate::region::state::region_state;
-use crate::shared::environment::Environment;
+use crate::shared::store_context::StoreContext;
 
 pub(super) struct StoreWorker {
-    environment: Environment,
+    environment: StoreContext,
 }
 
 impl StoreWorker {
-    pub(super) fn new(environment: &Environment) -> StoreWorker {
+    pub(super) fn new(environment: &StoreContext) -> StoreWorker {
         StoreWorker { environment: environment.clone() }
     }
 
-    pub(super) fn round(
+    pub(super) fn handle_batch(
         &mut self,
         messages: Vec<StoreMessage>,
         effects: &mut Effects,
     ) -> Result<()> {
         for message in messages {
             match message {
-                StoreMessage::Unknown(message) => self.unknown(*message, effects)?,
+                StoreMessage::UnknownRegion(message) => {
+                    self.handle_unknown_region(*message, effects)?
+                }
                 StoreMessage::Unpark(region_id) => self.unpark(region_id, effects),
             }
         }
@@ -58,7 +60,7 @@ impl StoreWorker {
         effects.workers.extend(messages);
     }
 
-    fn unknown(&mut self, message: RaftMessage, effects: &mut Effects) -> Result<()> {
+    fn handle_unknown_region(&mut self, message: RaftMessage, effects: &mut Effects) -> Result<()> {
         let (Some(from), Some(to)) = (message.from_peer, message.to_peer) else { return Ok(()) };
         let region_id = RegionId::new(message.region_id);
         if let Some(state) = region_state(&*self.environment.engine, region_id)? {
@@ -137,7 +139,7 @@ impl StoreWorker {
             debug!(self.environment.logger, "a message waits for its range";
                 "region" => region_id.get(), "held by" => %other);
             // Wake the overlapping replica: it may have been removed while asleep.
-            effects.workers.push(WorkerMessage::Rouse { region_id: other.region_id() });
+            effects.workers.push(WorkerMessage::Wake { region_id: other.region_id() });
             return meta.park(message);
         }
         meta.add_uninitialised(region_id, to.peer_id());
@@ -146,7 +148,7 @@ impl StoreWorker {
         effects.workers.push(WorkerMessage::Create(Box::new(NewPeer {
             region: Arc::new(region),
             peer: to,
-            origin: Origin::Message,
+            origin: PeerOrigin::Message,
             merge: None,
             messages: vec![message],
         })));

@@ -14,12 +14,12 @@ use skerry_proto::raft_serverpb::{PeerState, RaftApplyState, RegionLocalState};
 use skerry_proto::types::{RegionId, Term};
 use skerry_proto::watchpb::Position;
 
-use crate::apply::writes_of;
+use crate::apply::extract_writes;
 use crate::engine::{ColumnFamily, View, keys};
 use crate::message::RegionView;
 use crate::region::state::hard_state;
-use crate::shared::environment::Environment;
 use crate::shared::replica_table::{Operations, ReplicaTable};
+use crate::shared::store_context::StoreContext;
 use crate::{Error, Result};
 
 /// One replica at one moment.
@@ -38,7 +38,7 @@ pub trait StoredReplicas: Send + Sync {
     fn table(&self) -> &ReplicaTable;
 
     /// Keeps logs and caches entries for a while.
-    fn note_watch(&self);
+    fn mark_watched(&self);
 
     /// Returns the writes of the applied entry at a position's index, or `None` if the log no longer has it.
     fn operations(&self, position: &Position) -> Result<Option<Operations>>;
@@ -47,7 +47,7 @@ pub trait StoredReplicas: Send + Sync {
     fn replica(&self, region_id: RegionId) -> Result<Option<StoredReplica>>;
 }
 
-impl StoredReplicas for Environment {
+impl StoredReplicas for StoreContext {
     fn stored_regions(&self) -> Vec<Arc<metapb::Region>> {
         self.meta.lock().expect("no holder panics").regions().cloned().collect()
     }
@@ -56,8 +56,8 @@ impl StoredReplicas for Environment {
         &self.replicas
     }
 
-    fn note_watch(&self) {
-        self.replicas.note_watch(self.clock.monotonic());
+    fn mark_watched(&self) {
+        self.replicas.mark_watched(self.clock.monotonic());
     }
 
     fn operations(&self, position: &Position) -> Result<Option<Operations>> {
@@ -69,7 +69,9 @@ impl StoredReplicas for Environment {
         let entry = self.log.entry(id, index).or_else(|_| self.log.entry(id, index))?;
         let region_epoch = Some(metapb::RegionEpoch { version, conf_ver: 0 });
         let region = Arc::new(metapb::Region { id, region_epoch, ..Default::default() });
-        entry.map(|entry| Ok(writes_of(&region, &[entry])?.into_operations().into())).transpose()
+        entry
+            .map(|entry| Ok(extract_writes(&region, &[entry])?.into_operations().into()))
+            .transpose()
     }
 
     fn replica(&self, region_id: RegionId) -> Result<Option<StoredReplica>> {

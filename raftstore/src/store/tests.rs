@@ -19,12 +19,12 @@ use crate::engine::keys::data_key;
 use crate::engine::log::memory::MemoryLog;
 use crate::engine::memory::MemoryEngine;
 use crate::engine::{ColumnFamily, WriteBatch};
-use crate::message::reply::{Outcome, Refusal, Replies};
+use crate::message::reply::{Outcome, Refusal, ReplyTracker};
 use crate::message::{
-    AdminDone, ApplyMessage, BackgroundTask, CommandKind, Consistency, RegionView, RequestContext,
-    Written,
+    AdminResult, ApplyMessage, BackgroundTask, CommandKind, Consistency, RegionView,
+    RequestContext, WriteReceipt,
 };
-use crate::snapshot::{Activity, Registration, SnapshotId};
+use crate::snapshot::{Activity, ActivityGuard, SnapshotId};
 
 mod abandoned;
 mod born;
@@ -72,7 +72,7 @@ struct Machine {
 struct Cluster {
     machines: BTreeMap<u64, Machine>,
     clock: ManualClock,
-    replies: Arc<Replies>,
+    replies: Arc<ReplyTracker>,
     /// The most recently sent messages, delivered or not.
     overheard: VecDeque<RaftMessage>,
     /// A region whose messages do not arrive.
@@ -131,7 +131,7 @@ impl Cluster {
             (store_id, Machine { store, engine, log, directory, is_cut_off: false })
         };
         let machines = (1..=stores).map(machine).collect();
-        let (clock, replies) = (clock.clone(), Replies::new());
+        let (clock, replies) = (clock.clone(), ReplyTracker::new());
         Cluster {
             machines,
             clock,
@@ -168,13 +168,13 @@ impl Cluster {
             let mut sent = Vec::new();
             let mut idle = true;
             for (store, machine) in &mut self.machines {
-                for actor in 0..machine.store.actors() {
+                for actor in 0..machine.store.actor_count() {
                     let hangs = self.hanging == Some((*store, actor));
                     while !hangs
                         && machine.store.has_work(actor)
                         && may_turn(&mut self.turns_left, *store)
                     {
-                        machine.store.turn(actor).expect("nothing fails");
+                        machine.store.run_actor(actor).expect("nothing fails");
                         replaced::assert_promises_are_kept(machine);
                         idle = false;
                     }
@@ -205,19 +205,19 @@ impl Cluster {
             return;
         }
         if let Some(sender) = self.machines.get(&from) {
-            let usage = sender.store.handle().disk_space().own();
+            let usage = sender.store.handle().disk_space().local_usage();
             self.machines[&to].store.handle().disk_space().on_report(StoreId::new(from), usage);
         }
         let directory = |store: u64| self.machines[&store].directory.path();
-        let is_refused = self.refusals > 0 && crate::snapshot::of_message(&message).is_some();
+        let is_refused = self.refusals > 0 && crate::snapshot::from_message(&message).is_some();
         let carried = match is_refused {
             true => Some(false),
-            false => crate::snapshot::carry(directory(from), directory(to), &message),
+            false => crate::snapshot::copy_for_message(directory(from), directory(to), &message),
         };
         if let Some(arrived) = carried {
             let (region_id, to_peer) = (message.region_id, message.to_peer.expect("a receiver").id);
             let sender = self.machines.get_mut(&from).expect("it has sent");
-            sender.store.handle().snapshot_sent(
+            sender.store.handle().report_snapshot_sent(
                 RegionId::new(region_id),
                 PeerId::new(to_peer),
                 arrived,
@@ -235,7 +235,7 @@ impl Cluster {
         let Machine { store, engine, log, directory, is_cut_off } = machine;
         self.replies.disarm();
         drop(store);
-        self.replies = Replies::new();
+        self.replies = ReplyTracker::new();
         let engine = Arc::new(engine.crash(0));
         log.crash(0);
         let store = open(store_id, &engine, &log, &directory, &self.clock);
@@ -259,7 +259,7 @@ impl Cluster {
     /// The replica of a region that leads in the newest term, and its store.
     fn leader(&self, region_id: u64) -> (u64, PeerStatus) {
         let all = self.machines.iter().flat_map(|(store, machine)| {
-            machine.store.inspect().into_iter().map(move |status| (*store, status))
+            machine.store.peer_statuses().into_iter().map(move |status| (*store, status))
         });
         let of_region = all.filter(|(_, status)| status.region.id == region_id && status.is_leader);
         of_region.max_by_key(|(_, status)| status.term).expect("the region has a leader")
@@ -276,10 +276,10 @@ impl Cluster {
 
     fn send(&mut self, store: u64, context: RequestContext, kind: CommandKind) {
         let machine = self.machine(store);
-        machine.store.command(Command { context, kind });
+        machine.store.send_command(Command { context, kind });
     }
 
-    fn put(&mut self, region_id: u64, key: &str, value: &str) -> Outcome<Written> {
+    fn put(&mut self, region_id: u64, key: &str, value: &str) -> Outcome<WriteReceipt> {
         self.put_in(region_id, RAW, key.as_bytes(), value)
     }
 
@@ -289,7 +289,7 @@ impl Cluster {
         family: ColumnFamily,
         key: &[u8],
         value: &str,
-    ) -> Outcome<Written> {
+    ) -> Outcome<WriteReceipt> {
         let (context, store) = (self.context(region_id), self.leader(region_id).0);
         let mut batch = WriteBatch::new();
         batch.put(family, data_key(key), value.to_string());
@@ -311,7 +311,7 @@ impl Cluster {
         }
     }
 
-    fn admin(&mut self, region_id: u64, request: admin_request::Command) -> Outcome<AdminDone> {
+    fn admin(&mut self, region_id: u64, request: admin_request::Command) -> Outcome<AdminResult> {
         let (context, store) = (self.context(region_id), self.leader(region_id).0);
         let (reply, answers) = self.reply();
         self.send(store, context, CommandKind::Admin { request, reply });
@@ -384,18 +384,18 @@ impl Cluster {
     }
 
     /// Uses up the limit for `activity` with another region's snapshot.
-    fn occupy(&self, store: u64, activity: Activity) -> Registration {
+    fn occupy(&self, store: u64, activity: Activity) -> ActivityGuard {
         let id = SnapshotId { region_id: 99, term: 6, index: 6 };
         self.machines[&store]
             .store
             .handle()
             .snapshots()
-            .begin(id, activity)
+            .register(id, activity)
             .expect("there is space")
     }
 
     fn replicas(&self, store: u64) -> Vec<String> {
-        let all = self.machines[&store].store.inspect();
+        let all = self.machines[&store].store.peer_statuses();
         all.iter().map(|status| format!("{:#} {}", status.region, status.region.bounds())).collect()
     }
 
@@ -439,7 +439,7 @@ fn open_with(
     directory: &tempfile::TempDir,
     clock: &ManualClock,
 ) -> Store {
-    let parts = StoreParts {
+    let parts = StoreOptions {
         store_id: StoreId::new(store_id),
         engine: engine.clone(),
         log: log.clone(),
@@ -470,8 +470,8 @@ fn may_turn(turns_left: &mut Option<(u64, usize)>, store: u64) -> bool {
 
 /// Runs a store until it is idle or fails.
 fn turn_all(store: &mut Store) -> crate::Result<()> {
-    while let Some(actor) = (0..store.actors()).find(|actor| store.has_work(*actor)) {
-        store.turn(actor)?;
+    while let Some(actor) = (0..store.actor_count()).find(|actor| store.has_work(*actor)) {
+        store.run_actor(actor)?;
     }
     Ok(())
 }
@@ -507,7 +507,7 @@ fn a_follower_refuses_and_names_the_leader() {
     let mut cluster = Cluster::led(3, 3);
     let (leader, status) = cluster.leader(1);
     let follower = leader % 3 + 1;
-    let (reply, answers) = cluster.reply::<Written>();
+    let (reply, answers) = cluster.reply::<WriteReceipt>();
     let context = cluster.context(1);
     cluster.send(follower, context, CommandKind::Write { batch: WriteBatch::new(), reply });
     let Outcome::Refused(Refusal::NotLeader { leader, .. }) = cluster.wait(&answers) else {
@@ -630,7 +630,7 @@ fn an_idle_region_is_handed_to_a_follower_that_could_not_be_reached_for_a_while(
     let leader = cluster.leader(1).0;
     let heir = leader % 3 + 1;
     let store = &mut cluster.machine(leader).store;
-    store.handle().unreachable(RegionId::new(1), PeerId::new(10 + heir));
+    store.handle().report_unreachable(RegionId::new(1), PeerId::new(10 + heir));
     cluster.run(5);
     cluster.hand_over(1, heir);
 }

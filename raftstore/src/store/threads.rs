@@ -14,7 +14,7 @@
 //!
 //! 1. An actor's error terminates the process. Errors below raft cannot be repaired in place, and a restart recovers
 //!    everything that was acknowledged.
-//! 2. Only the thread that has the `Hold` of an actor's queue runs that actor and dispatches its effects.
+//! 2. Only the thread that has the `ActorGuard` of an actor's queue runs that actor and dispatches its effects.
 //! 3. At most one thread of a raft worker is in an inline turn.
 //!
 //! Checked by `an_actor_that_fails_ends_the_process`,
@@ -30,17 +30,17 @@ use crossbeam_channel::{RecvTimeoutError, Sender};
 use skerry_base::time::{fatal, spawn};
 
 pub use super::handle::{StoreHandle, WeakStoreHandle};
-use super::inbox::{Hold, Inbox};
+use super::inbox::{ActorGuard, Inbox};
 use super::raft_worker::RaftWorker;
 use super::router::Router;
 use super::store_worker::StoreWorker;
 use super::watchdog::Watchdog;
 use super::{Store, log_writer};
 use crate::apply::{self, ApplyWorker};
-use crate::background::{Background, SnapshotBuilder};
+use crate::background::{BackgroundWorker, SnapshotBuilder};
 use crate::corruption;
 use crate::message::effects::Effects;
-use crate::message::outside::{ReportSink, Transport};
+use crate::message::external::{ReportSink, Transport};
 use crate::message::{ApplyMessage, LogTask, WorkerMessage};
 
 /// Owns a store's threads, and is used to stop them.
@@ -61,8 +61,8 @@ struct Actors {
 
 /// The turn of an idle actor, taken by a raft worker's thread.
 enum InlineTurn<'a> {
-    Log(Hold<'a, LogTask>),
-    Apply(usize, Hold<'a, ApplyMessage>),
+    Log(ActorGuard<'a, LogTask>),
+    Apply(usize, ActorGuard<'a, ApplyMessage>),
 }
 
 impl Store {
@@ -85,7 +85,7 @@ impl Store {
             actors.spawn("store-worker", |actors| actors.router.run_store_worker(store_worker)),
             actors.spawn("background", |actors| actors.router.run_background(background)),
             actors.spawn("snapshot-build", |actors| actors.router.run_builder()),
-            actors.spawn("store-tick", |actors| actors.router.run_clock()),
+            actors.spawn("store-tick", |actors| actors.router.run_ticker()),
         ];
         for number in (0..actors.workers.len()).flat_map(|number| [number, number]) {
             threads.push(actors.spawn(&format!("raft-{number}"), move |it| it.run_worker(number)));
@@ -118,21 +118,22 @@ impl Actors {
     }
 
     fn write_log(&self, tasks: Vec<LogTask>) -> Effects {
-        self.router.perform(|effects| log_writer::round(&self.router.environment, tasks, effects))
+        self.router
+            .run_turn(|effects| log_writer::handle_batch(&self.router.environment, tasks, effects))
     }
 
     fn apply(&self, number: usize, tasks: Vec<ApplyMessage>) -> Effects {
-        self.router.perform(|effects| locked(&self.appliers[number]).round(tasks, effects))
+        self.router.run_turn(|effects| locked(&self.appliers[number]).handle_batch(tasks, effects))
     }
 
     fn run_worker(&self, number: usize) {
         let (router, inbox) = (&self.router, &self.router.workers[number]);
         let mut hold = None;
         while let Some(messages) = router.take_for_worker(number, &mut hold) {
-            let effects = router.perform(|effects| {
+            let effects = router.run_turn(|effects| {
                 let mut worker = locked(&self.workers[number]);
-                worker.round(messages, effects)?;
-                inbox.want_deferred_results(worker.awaits_results());
+                worker.handle_batch(messages, effects)?;
+                inbox.set_wants_deferred_results(worker.awaits_results());
                 Ok(())
             });
             // Take the other actor's hold before it gets its work, or its own thread would be woken.
@@ -149,11 +150,11 @@ impl Actors {
     /// Returns the turn of an idle actor for which `effects` has work. The log comes first: a commit waits for it.
     fn find_inline_turn(&self, effects: &Effects) -> Option<InlineTurn<'_>> {
         if !effects.log.is_empty() {
-            return self.router.log.try_hold().map(InlineTurn::Log);
+            return self.router.log.try_acquire().map(InlineTurn::Log);
         }
         let region_id = apply::region_of(effects.apply.first()?);
         let number = self.router.environment.apply_worker_of(region_id);
-        self.router.appliers[number].try_hold().map(|hold| InlineTurn::Apply(number, hold))
+        self.router.appliers[number].try_acquire().map(|hold| InlineTurn::Apply(number, hold))
     }
 
     /// Runs one round of another actor. Returns the hold of the raft worker's `inbox`, unless its other thread has it.
@@ -161,14 +162,14 @@ impl Actors {
         &self,
         inline_turn: InlineTurn<'_>,
         inbox: &'a Inbox<WorkerMessage>,
-    ) -> Option<Hold<'a, WorkerMessage>> {
+    ) -> Option<ActorGuard<'a, WorkerMessage>> {
         let batch = self.router.environment.config.batch_messages_max;
         let effects = match &inline_turn {
             InlineTurn::Log(hold) => self.write_log(hold.take(usize::MAX)),
             InlineTurn::Apply(number, hold) => self.apply(*number, hold.take(batch)),
         };
         // Before the results arrive, so that they do not wake the other thread.
-        let hold = inbox.try_hold();
+        let hold = inbox.try_acquire();
         self.router.dispatch(effects);
         hold
     }
@@ -184,18 +185,18 @@ impl Router {
     }
 
     /// Runs one turn of an actor and returns its effects.
-    fn perform(&self, turn: impl FnOnce(&mut Effects) -> crate::Result<()>) -> Effects {
+    fn run_turn(&self, turn: impl FnOnce(&mut Effects) -> crate::Result<()>) -> Effects {
         let mut effects = Effects::default();
-        corruption::watch_thread(self.raises_alarm.load(Ordering::Relaxed));
+        corruption::set_thread_raises_alarm(self.raises_alarm.load(Ordering::Relaxed));
         if let Err(error) = turn(&mut effects) {
-            corruption::fail(&error);
+            corruption::exit_on_error(&error);
         }
         effects
     }
 
     fn run_store_worker(&self, mut store_worker: StoreWorker) {
         self.serve(&self.store, usize::MAX, |messages| {
-            self.perform(|effects| store_worker.round(messages, effects))
+            self.run_turn(|effects| store_worker.handle_batch(messages, effects))
         });
     }
 
@@ -206,28 +207,28 @@ impl Router {
         let mut pause = |wait| {
             let _ = self.stopping.recv_timeout(wait);
         };
-        self.serve(&self.builds, 1, |orders| {
-            self.perform(|effects| {
+        self.serve(&self.snapshot_builds, 1, |orders| {
+            self.run_turn(|effects| {
                 orders.into_iter().for_each(|order| builder.build(order, &mut pause, effects));
                 Ok(())
             })
         });
     }
 
-    fn run_background(&self, mut background: Background) {
+    fn run_background(&self, mut background: BackgroundWorker) {
         self.serve(&self.background, usize::MAX, |tasks| {
-            self.taken_by_background(&tasks);
-            self.perform(|effects| background.round(tasks, effects))
+            self.clear_background_tick(&tasks);
+            self.run_turn(|effects| background.handle_batch(tasks, effects))
         });
     }
 
-    fn run_clock(&self) {
+    fn run_ticker(&self) {
         let config = &self.environment.config;
         let pause = Duration::from_millis(config.tick_ms);
         let mut watchdog = Watchdog::new(config.hang_ticks_max, config.workers);
         while self.stopping.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
             let waits = self.ticks_waiting.iter().map(|waits| waits.load(Ordering::Relaxed));
-            if let Some(reason) = watchdog.tick(waits, &self.environment.disk) {
+            if let Some(reason) = watchdog.tick(waits, &self.environment.disk_health) {
                 fatal(reason);
             }
             self.tick();

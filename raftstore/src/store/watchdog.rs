@@ -12,12 +12,12 @@ pub(super) struct Watchdog {
     /// 0 disables the watchdog.
     ticks_max: u64,
     /// For each raft worker, how many ticks its pending tick has been queued.
-    untaken: Vec<u64>,
+    stalled_ticks: Vec<u64>,
 }
 
 impl Watchdog {
     pub(super) fn new(ticks_max: u64, workers: usize) -> Watchdog {
-        Watchdog { ticks_max, untaken: vec![0; workers] }
+        Watchdog { ticks_max, stalled_ticks: vec![0; workers] }
     }
 
     /// Advances time. `waits` says for each worker whether its previous tick is still queued. Returns the reason to
@@ -27,14 +27,14 @@ impl Watchdog {
         waits: impl Iterator<Item = bool>,
         disk: &DiskHealth,
     ) -> Option<&'static str> {
-        for (untaken, waits) in self.untaken.iter_mut().zip(waits) {
+        for (untaken, waits) in self.stalled_ticks.iter_mut().zip(waits) {
             *untaken = if waits { *untaken + 1 } else { 0 };
         }
         let is_over = |ticks: u64| self.ticks_max > 0 && ticks >= self.ticks_max;
-        if is_over(disk.silent_ticks()) {
+        if is_over(disk.stalled_ticks()) {
             return Some("the disk has made no progress for too long (raftstore.hang-ticks-max)");
         }
-        let is_stuck = self.untaken.iter().any(|ticks| is_over(*ticks));
+        let is_stuck = self.stalled_ticks.iter().any(|ticks| is_over(*ticks));
         is_stuck.then_some("a raft worker is stuck, perhaps on the disk (raftstore.hang-ticks-max)")
     }
 }
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
     use crate::config::RaftConfig;
     use crate::message::credits::Credits;
-    use crate::shared::disk_health::ProgressWatch;
+    use crate::shared::disk_health::ProgressMonitor;
 
     #[test]
     fn a_worker_that_takes_no_tick_for_too_long_ends_the_process_and_a_slow_one_does_not() {
@@ -61,7 +61,7 @@ mod tests {
     fn a_disk_that_finishes_nothing_for_too_long_ends_the_process_though_workers_take_their_ticks()
     {
         let (credits, disk) = (Credits::new(&RaftConfig::default()), DiskHealth::new(1));
-        let (mut watchdog, mut watch) = (Watchdog::new(3, 1), ProgressWatch::default());
+        let (mut watchdog, mut watch) = (Watchdog::new(3, 1), ProgressMonitor::default());
         let _waits_for_the_log = credits.for_log(&[raft::eraftpb::Entry::default()]);
         let ends = [(); 3].map(|()| {
             watch.tick(0, &credits, &disk);

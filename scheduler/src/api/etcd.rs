@@ -12,8 +12,8 @@ use skerry_proto::etcd::TenantId;
 use skerry_proto::etcdpb::Tenant;
 use slog::info;
 
-use super::handler::{Answer, Api, Json};
-use super::input::{parsed, refused, standby_writer};
+use super::handler::{Api, ApiResult, Json};
+use super::input::{bad_request, parse_body, standby_writer};
 use super::paths;
 use super::routing::get;
 use crate::Error;
@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct EtcdTenantShape {
+pub struct EtcdTenantInfo {
     pub name: String,
     pub id: u32,
     /// `creating`, `loading`, `serving`, `full`, `alarmed`, `deleting` or `deleted`.
@@ -40,13 +40,13 @@ pub struct EtcdTenantShape {
     pub settings: EtcdSettings,
 }
 
-impl EtcdTenantShape {
+impl EtcdTenantInfo {
     /// Returns the id in the common name of the tenant's certificates.
     pub fn certificate_id(&self) -> u32 {
         self.settings.certificate_id.unwrap_or(self.id)
     }
 
-    fn new(cluster: &Cluster, tenant: &Tenant) -> EtcdTenantShape {
+    fn new(cluster: &Cluster, tenant: &Tenant) -> EtcdTenantInfo {
         let (id, usage) = (TenantId(tenant.id), cluster.etcd_tenants().usage(tenant));
         let region = cluster.etcd_region(id);
         let state = match () {
@@ -58,7 +58,7 @@ impl EtcdTenantShape {
             () if usage.is_some_and(|it| it.has_alarm) => "full",
             () => "serving",
         };
-        EtcdTenantShape {
+        EtcdTenantInfo {
             name: tenant.name.clone(),
             id: tenant.id,
             state: state.to_string(),
@@ -84,21 +84,21 @@ pub(super) fn router() -> Router<Api> {
 }
 
 /// Fails rather than leave a tenant out, because backups rely on the list.
-async fn list(State(api): State<Api>) -> Answer<Vec<EtcdTenantShape>> {
+async fn list(State(api): State<Api>) -> ApiResult<Vec<EtcdTenantInfo>> {
     if !api.wait_until(|| api.leader_state.cluster().knows_all_etcd_tenants()).await {
         return Err(Error::EtcdTenantsUnknown.into());
     }
     let cluster = api.leader_state.cluster();
-    Ok(Json(cluster.etcd_tenants().iter().map(|it| EtcdTenantShape::new(&cluster, it)).collect()))
+    Ok(Json(cluster.etcd_tenants().iter().map(|it| EtcdTenantInfo::new(&cluster, it)).collect()))
 }
 
-async fn show(State(api): State<Api>, Path(name): Path<String>) -> Answer<EtcdTenantShape> {
+async fn show(State(api): State<Api>, Path(name): Path<String>) -> ApiResult<EtcdTenantInfo> {
     let cluster = api.leader_state.cluster();
-    Ok(Json(EtcdTenantShape::new(&cluster, cluster.etcd_tenant(&name)?)))
+    Ok(Json(EtcdTenantInfo::new(&cluster, cluster.etcd_tenant(&name)?)))
 }
 
-async fn create(State(api): State<Api>, uri: Uri, body: Bytes) -> Answer<EtcdTenantShape> {
-    let (new, writer, state) = (parsed(&body)?, standby_writer(&uri)?, &api.leader_state);
+async fn create(State(api): State<Api>, uri: Uri, body: Bytes) -> ApiResult<EtcdTenantInfo> {
+    let (new, writer, state) = (parse_body(&body)?, standby_writer(&uri)?, &api.leader_state);
     api.wait_until(|| state.cluster().knows_all_etcd_tenants()).await;
     let created = state.decide(|cluster, _| {
         cluster.check_standby_writer(writer)?;
@@ -107,27 +107,27 @@ async fn create(State(api): State<Api>, uri: Uri, body: Bytes) -> Answer<EtcdTen
     let tenant = created.await?;
     info!(state.logger, "created an etcd tenant"; "name" => &tenant.name, "id" => tenant.id);
     api.wait_until(|| state.split_for_etcd_tenant(TenantId(tenant.id))).await;
-    Ok(Json(EtcdTenantShape::new(&state.cluster(), &tenant)))
+    Ok(Json(EtcdTenantInfo::new(&state.cluster(), &tenant)))
 }
 
 async fn change(
     State(api): State<Api>,
     Path(name): Path<String>,
     body: Bytes,
-) -> Answer<EtcdTenantShape> {
-    let (settings, state) = (parsed::<EtcdSettings>(&body)?, &api.leader_state);
+) -> ApiResult<EtcdTenantInfo> {
+    let (settings, state) = (parse_body::<EtcdSettings>(&body)?, &api.leader_state);
     if settings == EtcdSettings::default() {
-        return Err(refused("no setting is given".to_string()));
+        return Err(bad_request("no setting is given".to_string()));
     }
     let tenant = state.decide(|cluster, _| cluster.change_etcd_tenant(&name, settings)).await?;
-    Ok(Json(EtcdTenantShape::new(&state.cluster(), &tenant)))
+    Ok(Json(EtcdTenantInfo::new(&state.cluster(), &tenant)))
 }
 
 async fn delete(
     State(api): State<Api>,
     Path(name): Path<String>,
     uri: Uri,
-) -> Answer<EtcdTenantShape> {
+) -> ApiResult<EtcdTenantInfo> {
     let (writer, state) = (standby_writer(&uri)?, &api.leader_state);
     let deleted = state.decide(|cluster, _| {
         cluster.check_standby_writer(writer)?;
@@ -136,14 +136,14 @@ async fn delete(
     let tenant = deleted.await?;
     info!(state.logger, "deleted an etcd tenant"; "name" => &tenant.name, "id" => tenant.id);
     api.wait_until(|| state.cluster().etcd_tenants().get(TenantId(tenant.id)).is_none()).await;
-    Ok(Json(EtcdTenantShape::new(&state.cluster(), &tenant)))
+    Ok(Json(EtcdTenantInfo::new(&state.cluster(), &tenant)))
 }
 
 impl Api {
     async fn wait_until(&self, is_done: impl Fn() -> bool) -> bool {
         let began = self.leader_state.now();
         while !is_done() {
-            if self.leader_state.now().since(began) > WAIT_MAX || self.leader_state.is_over() {
+            if self.leader_state.now().since(began) > WAIT_MAX || self.leader_state.has_ended() {
                 return false;
             }
             tokio::time::sleep(POLL_INTERVAL).await;

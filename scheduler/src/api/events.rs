@@ -8,21 +8,21 @@ use axum::extract::State;
 use skerry_security::Dialer;
 
 use super::handler::{Api, Json};
-use super::nodes::Node;
-use super::settings::overridden;
+use super::nodes::NodeStatus;
+use super::settings::overridden_settings;
 use crate::cluster::Decision;
 use crate::cluster::overrides::Overrides;
-use crate::health::{Facts, Finding, Level};
-use crate::leader_state::{LeaderState, blocking};
+use crate::health::{Finding, FindingLevel, HealthInputs};
+use crate::leader_state::{LeaderState, run_blocking};
 use crate::state::events::{Event, EventLog, Observation, Observations, Severity};
 use crate::state::records::Record;
 use crate::state::stores::Liveness;
 
 /// The pause between two observations. Each visits all regions, so it is longer in a large cluster.
-const PAUSE: Duration = Duration::from_secs(2);
-const PAUSE_PER_REGION: Duration = Duration::from_micros(200);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL_PER_REGION: Duration = Duration::from_micros(200);
 /// Begins the subject of a finding.
-const PROBLEM: &str = "problem";
+const PROBLEM_PREFIX: &str = "problem";
 
 pub(super) async fn list(State(api): State<Api>) -> Json<Vec<Event>> {
     Json(api.event_log().into_events())
@@ -35,24 +35,27 @@ pub(crate) async fn record_events(leader_state: Arc<LeaderState>, address: &str,
         return std::future::pending().await;
     }
     let api = Api { leader_state, address: address.into(), dialer };
-    let (mut log, mut pause) = (api.event_log(), PAUSE);
-    let mut problems = Problems::inherited_from(&log);
+    let (mut log, mut pause) = (api.event_log(), POLL_INTERVAL);
+    let mut problems = ProblemTracker::inherited_from(&log);
     loop {
         tokio::time::sleep(pause).await;
         let shared = api.clone();
-        let judged = blocking(move || shared.facts().map(|it| (it.verdict().findings, it)));
+        let judged =
+            run_blocking(move || shared.health_inputs().map(|it| (it.evaluate().findings, it)));
         let Ok((findings, facts)) = judged.await else { continue };
-        pause = PAUSE + PAUSE_PER_REGION.mul_f64(facts.regions.len() as f64);
+        pause = POLL_INTERVAL + POLL_INTERVAL_PER_REGION.mul_f64(facts.regions.len() as f64);
         let now_ms = facts.now.wall_ms;
         let is_settled = {
             let cluster = api.leader_state.cluster();
-            facts.now.since(cluster.began()) > cluster.patience().disconnected
+            facts.now.since(cluster.started_at()) > cluster.store_timeouts().disconnected
         };
         let mut seen = problems.observe(findings, is_settled, now_ms);
-        seen.extend(api.nodes(&facts).into_iter().map(|it| (it.name.clone(), process(it, now_ms))));
-        seen.extend(api.decisions(&facts));
+        seen.extend(
+            api.nodes(&facts).into_iter().map(|it| (it.name.clone(), observe_process(it, now_ms))),
+        );
+        seen.extend(api.observe_cluster(&facts));
         if log.observe(seen, now_ms) {
-            let save = Decision::saving(Record::Events(log.clone()));
+            let save = Decision::from_record(Record::Events(log.clone()));
             // A failed write ends the leader state, and the next one sees the same differences.
             let _ = api.leader_state.decide(|_, _| Ok(save)).await;
         }
@@ -65,7 +68,7 @@ impl Api {
     }
 
     /// Observes the leader, the changed settings, and the stores that are being emptied.
-    fn decisions(&self, facts: &Facts) -> Observations {
+    fn observe_cluster(&self, facts: &HealthInputs) -> Observations {
         let (mut seen, now_ms) = (Observations::new(), facts.now.wall_ms);
         let leader = self.leader_state.leader(&self.address).name;
         let cluster = self.leader_state.cluster();
@@ -73,7 +76,7 @@ impl Api {
             let text = format!("Scheduler {leader} became the leader");
             seen.insert(
                 "leader".into(),
-                info(&leader, cluster.began().wall_ms, text, String::new()),
+                info_observation(&leader, cluster.started_at().wall_ms, text, String::new()),
             );
         }
         let Overrides { all: mut settings, stores } = cluster.overrides();
@@ -82,13 +85,13 @@ impl Api {
                 own.into_iter().map(|(key, value)| (format!("{key} of store {id}"), value)),
             );
         }
-        let placement = overridden(&cluster, &self.leader_state.config);
+        let placement = overridden_settings(&cluster, &self.leader_state.config);
         settings.extend(placement.into_iter().map(|it| (it.name, it.value.to_string())));
         for (name, value) in settings {
             let name = format!("Setting {name}");
             let (text, ending) =
                 (format!("{name} was changed to {value}"), format!("{name} was reset"));
-            seen.insert(name, info(value, now_ms, text, ending));
+            seen.insert(name, info_observation(value, now_ms, text, ending));
         }
         // One subject for all: the log is saved whole, and there may be thousands.
         if let Some(newest) = cluster.etcd_tenants().iter().last() {
@@ -97,56 +100,72 @@ impl Api {
             let ending = "The last etcd tenant was deleted".to_string();
             seen.insert(
                 "etcd".into(),
-                info(format!("{count} {}", newest.id), now_ms, text, ending),
+                info_observation(format!("{count} {}", newest.id), now_ms, text, ending),
             );
         }
         for store in facts.stores.iter().filter(|it| it.liveness == Liveness::Offline) {
-            let name = format!("Store {}", store.record.title());
+            let name = format!("Store {}", store.record.display_name());
             let (text, ending) =
                 (format!("{name} is being emptied"), format!("{name} is no longer being emptied"));
-            seen.insert(format!("Emptying {name}"), info("", now_ms, text, ending));
+            seen.insert(format!("Emptying {name}"), info_observation("", now_ms, text, ending));
         }
         seen
     }
 }
 
-fn info(state: impl ToString, at_ms: u64, text: String, ending: String) -> Option<Observation> {
+fn info_observation(
+    state: impl ToString,
+    at_ms: u64,
+    text: String,
+    end_message: String,
+) -> Option<Observation> {
     Some(Observation {
         state: state.to_string(),
         event: Event { at_ms, level: Severity::Info, text },
-        ending,
+        end_message,
     })
 }
 
-fn process(Node { name, host, report, .. }: Node, now_ms: u64) -> Option<Observation> {
+fn observe_process(
+    NodeStatus { name, host, report, .. }: NodeStatus,
+    now_ms: u64,
+) -> Option<Observation> {
     let (process, stats) = report.and_then(|it| Some((it.process, it.stats?)))?;
     let text = format!("{name} started on {host}, version {}", stats.version);
-    info(process, now_ms.saturating_sub(stats.uptime_ms), text, format!("{name} was removed"))
+    info_observation(
+        process,
+        now_ms.saturating_sub(stats.uptime_ms),
+        text,
+        format!("{name} was removed"),
+    )
 }
 
 /// Turns findings into observations.
-struct Problems {
+struct ProblemTracker {
     /// The subjects of the last findings. A problem must be found twice: every election and split leaves a brief one.
     last: BTreeSet<String>,
     /// An earlier leader's problems that this one has not found. It needs time to notice that a store is silent.
     inherited: BTreeSet<String>,
 }
 
-impl Problems {
-    fn inherited_from(log: &EventLog) -> Problems {
-        let inherited = log.subjects().filter(|it| it.starts_with(PROBLEM)).cloned().collect();
-        Problems { last: BTreeSet::new(), inherited }
+impl ProblemTracker {
+    fn inherited_from(log: &EventLog) -> ProblemTracker {
+        let inherited =
+            log.subjects().filter(|it| it.starts_with(PROBLEM_PREFIX)).cloned().collect();
+        ProblemTracker { last: BTreeSet::new(), inherited }
     }
 
     fn observe(&mut self, findings: Vec<Finding>, is_settled: bool, at_ms: u64) -> Observations {
         let mut seen = Observations::new();
         for Finding { check, subject, level, title, regions, .. } in findings {
-            let subject = format!("{PROBLEM} {check} {}", subject.as_ref().unwrap_or(&title));
-            let level = if level == Level::Fault { Severity::Fault } else { Severity::Warning };
+            let subject =
+                format!("{PROBLEM_PREFIX} {check} {}", subject.as_ref().unwrap_or(&title));
+            let level =
+                if level == FindingLevel::Fault { Severity::Fault } else { Severity::Warning };
             let observation = self.last.contains(&subject).then(|| Observation {
                 // The number of regions in a title changes with each repair.
                 state: format!("{level:?} {}", if regions.is_empty() { &title[..] } else { "" }),
-                ending: format!("Cleared: {title}"),
+                end_message: format!("Cleared: {title}"),
                 event: Event { at_ms, level, text: title },
             });
             seen.insert(subject, observation);
@@ -164,7 +183,7 @@ mod tests {
 
     /// A new leader finds one problem, or none, in each round. It is settled from the third. Returns all events.
     fn lead(log: &mut EventLog, titles: &[&str]) -> Vec<String> {
-        let mut problems = Problems::inherited_from(log);
+        let mut problems = ProblemTracker::inherited_from(log);
         for (round, title) in titles.iter().enumerate() {
             let finding = (!title.is_empty()).then(|| Finding {
                 subject: Some("one".into()),

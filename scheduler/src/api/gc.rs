@@ -7,13 +7,13 @@ use axum::extract::{Path, State};
 use serde_json::{Value, json};
 use skerry_proto::types::StoreId;
 
-use super::handler::{Answer, Api, Json, sorted};
-use super::input::parsed;
+use super::handler::{Api, ApiResult, Json, to_sorted_json};
+use super::input::parse_body;
 use super::paths;
 use super::requests::NewBarrier;
+use super::responses::{GcBarrierStatus, GcRoundInfo, GcStatusResponse, GcStoreInfo};
 use super::routing::{delete, get, post};
-use super::shapes::{GcBarrier, GcRound, GcShape, GcStore};
-use super::text::hexadecimal;
+use super::text::to_hex;
 use crate::Error;
 use crate::cluster::Decision;
 use crate::cluster::watches::named_watches;
@@ -25,22 +25,22 @@ use crate::state::moment::Moment;
 pub(super) fn router() -> Router<Api> {
     Router::new()
         .route("/gc/safepoint", get(safe_point))
-        .route("/gc/safepoint/{service}", delete(remove))
+        .route("/gc/safepoint/{service}", delete(delete_barrier))
         .route(paths::GC_STATUS, get(status))
         .route(paths::GC_RUN, post(run))
-        .route(paths::GC_BARRIER, post(put_up).delete(remove))
+        .route(paths::GC_BARRIER, post(set_barrier).delete(delete_barrier))
 }
 
 /// PD's format, in which barriers are service safe points.
-async fn safe_point(State(api): State<Api>) -> Answer<Value> {
+async fn safe_point(State(api): State<Api>) -> ApiResult<Value> {
     let now = api.leader_state.now();
-    let marks = api.leader_state.cluster().marks()?.clone();
+    let marks = api.leader_state.cluster().safe_points()?.clone();
     let service = |(name, barrier): (&BarrierName, &Barrier)| {
         let expired_at = barrier.expires_ms.map_or(i64::MAX.unsigned_abs(), |ms| ms / 1_000);
         let name = name.to_string();
         json!({ "service_id": name, "expired_at": expired_at, "safe_point": barrier.ts })
     };
-    let lowest = marks.lowest(now.wall_ms).map_or(marks.txn(), |(_, barrier)| barrier.ts);
+    let lowest = marks.lowest_barrier(now.wall_ms).map_or(marks.txn(), |(_, barrier)| barrier.ts);
     Ok(Json(json!({
         "service_gc_safe_points": marks.barriers(now.wall_ms).map(service).collect::<Vec<_>>(),
         "min_service_gc_safe_point": lowest,
@@ -48,79 +48,82 @@ async fn safe_point(State(api): State<Api>) -> Answer<Value> {
     })))
 }
 
-async fn status(State(api): State<Api>) -> Answer<Value> {
+async fn status(State(api): State<Api>) -> ApiResult<Value> {
     let now = api.leader_state.now();
     let gc = api.leader_state.cluster().gc_status(now)?;
     let barrier = |(name, barrier): (&BarrierName, &Barrier)| {
         let left = barrier.expires_ms.map(|_| barrier.seconds_left(now.wall_ms));
-        GcBarrier {
+        GcBarrierStatus {
             name: name.to_string(),
             global: name.is_global,
             ts: barrier.ts,
             seconds_left: left,
         }
     };
-    let last = gc.last.map(|last| GcRound {
+    let last = gc.last_round.map(|last| GcRoundInfo {
         safe_point: last.safe_point,
-        took_ms: last.took.as_millis() as u64,
+        took_ms: last.duration.as_millis() as u64,
         ended_seconds_ago: now.wall_ms.saturating_sub(last.wall_ms) / 1_000,
     });
-    let stores = gc.stores.iter().map(|(id, standing)| store(*id, standing, now));
-    Ok(Json(sorted(GcShape {
+    let stores = gc.stores.iter().map(|(id, standing)| store_progress(*id, standing, now));
+    Ok(Json(to_sorted_json(GcStatusResponse {
         phase: gc.phase.name().into(),
         round_safe_point: gc.target,
         round_age_ms: gc.age.as_millis() as u64,
-        txn_safe_point: gc.marks.txn(),
-        gc_safe_point: gc.marks.gc(),
+        txn_safe_point: gc.safe_points.txn(),
+        gc_safe_point: gc.safe_points.gc(),
         life_time_ms: gc.gc_schedule.life_time.as_millis() as u64,
         interval_ms: gc.gc_schedule.interval.as_millis() as u64,
-        held_back_by: gc.obstacle,
-        first_unresolved_key: gc.unresolved.map(|key| hexadecimal(&key)),
-        barriers: gc.marks.barriers(now.wall_ms).map(barrier).collect(),
-        watches: named_watches(&gc.marks, now).collect(),
+        held_back_by: gc.blocked_by,
+        first_unresolved_key: gc.first_unresolved_key.map(|key| to_hex(&key)),
+        barriers: gc.safe_points.barriers(now.wall_ms).map(barrier).collect(),
+        watches: named_watches(&gc.safe_points, now).collect(),
         last_round: last,
         stores: stores.collect(),
     })))
 }
 
-fn store(id: StoreId, standing: &StoreProgress, now: Moment) -> GcStore {
+fn store_progress(id: StoreId, standing: &StoreProgress, now: Moment) -> GcStoreInfo {
     let report = &standing.report;
-    GcStore {
+    GcStoreInfo {
         store_id: id.get(),
         keeps: report.enforced,
         collecting_to: report.collecting_to,
         regions: report.regions,
         regions_left: report.regions_left,
-        records_dropped: report.dropped,
-        obstacle: report.obstacle.clone(),
-        silent_ms: now.since(standing.at).as_millis() as u64,
+        records_dropped: report.records_dropped,
+        obstacle: report.blocked_by.clone(),
+        silent_ms: now.since(standing.reported_at).as_millis() as u64,
     }
 }
 
 /// Begins a round as soon as none is under way, without waiting for the interval to pass.
-async fn run(State(api): State<Api>) -> Answer<&'static str> {
-    api.leader_state.cluster().want_collection()?;
+async fn run(State(api): State<Api>) -> ApiResult<&'static str> {
+    api.leader_state.cluster().request_gc()?;
     Ok(Json("a round of garbage collection begins"))
 }
 
-async fn put_up(
+async fn set_barrier(
     State(api): State<Api>,
     Path(name): Path<String>,
     body: Bytes,
-) -> Answer<&'static str> {
-    let NewBarrier { ts, ttl_seconds } = parsed(&body)?;
-    let (name, ttl) = (BarrierName::of(&name), ttl_seconds.unwrap_or(i64::MAX));
+) -> ApiResult<&'static str> {
+    let NewBarrier { ts, ttl_seconds } = parse_body(&body)?;
+    let (name, ttl) = (BarrierName::new(&name), ttl_seconds.unwrap_or(i64::MAX));
     api.leader_state.decide(|cluster, now| cluster.set_barrier(name, ts, ttl, now)).await?;
     Ok(Json("the barrier stands"))
 }
 
 /// Deletes a barrier by its listed name, whatever its scope.
-async fn remove(State(api): State<Api>, Path(name): Path<String>) -> Answer<&'static str> {
+async fn delete_barrier(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+) -> ApiResult<&'static str> {
     let decided = api.leader_state.decide(|cluster, now| {
-        let mut barriers = cluster.marks()?.barriers(now.wall_ms);
+        let mut barriers = cluster.safe_points()?.barriers(now.wall_ms);
         let unknown = || Error::InvalidValue(format!("there is no barrier {name:?}"));
         let (found, _) = barriers.find(|(it, _)| it.to_string() == name).ok_or_else(unknown)?;
-        Ok(Decision { answer: (), changes: vec![Change::BarrierGone(found.clone())] })
+        Ok(Decision { response: (), changes: vec![Change::BarrierRemoved(found.clone())] })
     });
     decided.await?;
     Ok(Json("the barrier is gone"))

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use skerry_security::Dialer;
 use tokio::task::spawn_blocking;
 
-use super::shapes::ErrorShape;
+use super::responses::ErrorResponse;
 use crate::Error;
 use crate::leader_state::LeaderState;
 
@@ -24,7 +24,7 @@ pub(super) struct Api {
 }
 
 /// A handler's result.
-pub(super) type Answer<T> = Result<Json<T>, Refusal>;
+pub(super) type ApiResult<T> = Result<Json<T>, Refusal>;
 
 /// A JSON response, indented to be readable with `curl`.
 pub(super) struct Json<T>(pub(super) T);
@@ -43,7 +43,7 @@ pub(super) struct Refusal(pub(super) StatusCode, pub(super) String);
 
 impl IntoResponse for Refusal {
     fn into_response(self) -> Response {
-        (self.0, Json(ErrorShape { error: self.1 })).into_response()
+        (self.0, Json(ErrorResponse { error: self.1 })).into_response()
     }
 }
 
@@ -67,14 +67,14 @@ impl From<Error> for Refusal {
 /// Builds a large response on the blocking thread pool.
 pub(super) async fn build_blocking<T: Serialize + Send + 'static>(
     make: impl FnOnce() -> Result<T, Error> + Send + 'static,
-) -> Answer<T> {
+) -> ApiResult<T> {
     let made = spawn_blocking(make).await;
     let stopped = |_| Refusal(StatusCode::SERVICE_UNAVAILABLE, "stopping".to_string());
     Ok(Json(made.map_err(stopped)??))
 }
 
 /// Builds and serialises a response on the blocking thread pool, without indentation.
-pub(super) async fn compact<T: Serialize>(
+pub(super) async fn compact_response<T: Serialize>(
     build: impl FnOnce() -> crate::Result<T> + Send + 'static,
 ) -> Result<Response, Refusal> {
     let serialised = move || Ok(serde_json::to_string(&build()?).expect("it is plain data"));
@@ -84,6 +84,6 @@ pub(super) async fn compact<T: Serialize>(
 }
 
 /// Puts the fields of a response in alphabetical order, whatever their order in its type.
-pub(super) fn sorted(shape: impl Serialize) -> Value {
+pub(super) fn to_sorted_json(shape: impl Serialize) -> Value {
     json!(shape)
 }

@@ -11,15 +11,15 @@ use skerry_proto::region::KeyBounds;
 use skerry_security::validity::DAY_S;
 use slog::warn;
 
-use super::handler::{Answer, Api, Json, build_blocking, sorted};
-use super::input::{parsed, store_id};
+use super::handler::{Api, ApiResult, Json, build_blocking, to_sorted_json};
+use super::input::{parse_body, parse_store_id};
 use super::paths;
+use super::responses::{HealthResponse, LagInfo, RecoveryPointInfo};
 use super::routing::{get, post};
-use super::shapes::{LagShape, RecoveryPointShape, VerdictShape};
 use crate::Result;
 use crate::cluster::alarms::Alarm;
-use crate::cluster::corruption::{Release, Request};
-use crate::health::{Condition, Facts, Survey, Verdict};
+use crate::cluster::corruption::{ReleaseRequest, ReleaseResponse};
+use crate::health::{HealthInputs, HealthReport, RegionClassifier, RegionCondition};
 use crate::state::region_tree::RegionRecord;
 
 pub(super) fn router() -> Router<Api> {
@@ -31,20 +31,26 @@ pub(super) fn router() -> Router<Api> {
         .route(paths::ALARMS, get(alarms).post(raise_alarm).delete(disarm))
 }
 
-async fn declare_lost(State(api): State<Api>, Path(id): Path<String>) -> Answer<String> {
-    let id = store_id(&id)?;
+async fn declare_lost(State(api): State<Api>, Path(id): Path<String>) -> ApiResult<String> {
+    let id = parse_store_id(&id)?;
     api.leader_state.decide(move |cluster, now| cluster.declare_lost(id, now)).await?;
     Ok(Json("The store is refused from now on.".to_string()))
 }
 
 /// A store asks to be released from corrupted replicas.
-async fn release(State(api): State<Api>, Path(id): Path<String>, body: Bytes) -> Answer<Release> {
-    let (id, request) = (store_id(&id)?, parsed::<Request>(&body)?);
+async fn release(
+    State(api): State<Api>,
+    Path(id): Path<String>,
+    body: Bytes,
+) -> ApiResult<ReleaseResponse> {
+    let (id, request) = (parse_store_id(&id)?, parse_body::<ReleaseRequest>(&body)?);
     let what = request.what.clone();
-    let release =
-        api.leader_state.decide(move |cluster, now| cluster.release(id, &request, now)).await?;
+    let release = api
+        .leader_state
+        .decide(move |cluster, now| cluster.release_corrupted_replicas(id, &request, now))
+        .await?;
     api.leader_state.wake_streams();
-    if release == Release::Done {
+    if release == ReleaseResponse::Done {
         warn!(api.leader_state.logger, "a store has given up corrupted replicas"; "store" => id.get(), "corrupted" => what);
     }
     Ok(Json(release))
@@ -65,22 +71,22 @@ async fn alarms(State(api): State<Api>) -> Json<Vec<Alarm>> {
     Json(api.leader_state.cluster().alarms(now))
 }
 
-async fn raise_alarm(State(api): State<Api>, body: Bytes) -> Answer<()> {
-    let alarm = parsed::<Alarm>(&body)?;
+async fn raise_alarm(State(api): State<Api>, body: Bytes) -> ApiResult<()> {
+    let alarm = parse_body::<Alarm>(&body)?;
     api.leader_state.decide(|cluster, _| cluster.report_alarm(&alarm)).await?;
     warn!(api.leader_state.logger, "{}. {}", alarm.title, alarm.advice);
     Ok(Json(()))
 }
 
-async fn disarm(State(api): State<Api>) -> Answer<Vec<Alarm>> {
-    Ok(Json(api.leader_state.decide(|cluster, now| Ok(cluster.disarm(now))).await?))
+async fn disarm(State(api): State<Api>) -> ApiResult<Vec<Alarm>> {
+    Ok(Json(api.leader_state.decide(|cluster, now| Ok(cluster.disarm_alarms(now))).await?))
 }
 
-async fn verdict(State(api): State<Api>) -> Answer<Value> {
+async fn verdict(State(api): State<Api>) -> ApiResult<Value> {
     build_blocking(move || {
-        let facts = api.facts()?;
+        let facts = api.health_inputs()?;
         let silent = facts.stores.iter().filter(|it| facts.is_silent(it));
-        let Verdict { healthy, findings } = facts.verdict();
+        let HealthReport { healthy, findings } = facts.evaluate();
         let time_left_in = |unit_s: u64| {
             let certificates = facts.certificates().into_iter();
             let now_s = facts.now.wall_ms / 1_000;
@@ -90,15 +96,15 @@ async fn verdict(State(api): State<Api>) -> Answer<Value> {
                 })
                 .collect()
         };
-        Ok(sorted(VerdictShape {
+        Ok(to_sorted_json(HealthResponse {
             healthy,
             findings,
             silent_stores: silent.map(|it| it.record.store.id).collect(),
-            leaderless_regions: facts.ids(Condition::Leaderless).count(),
+            leaderless_regions: facts.region_ids(RegionCondition::Leaderless).count(),
             certificate_days_left: time_left_in(DAY_S),
             certificate_seconds_left: time_left_in(1),
-            recovery_point: RecoveryPointShape::of(&facts.backups, facts.now.wall_ms),
-            standby: LagShape::of_standby(&facts.backups, facts.now.wall_ms),
+            recovery_point: RecoveryPointInfo::from_state(&facts.backups, facts.now.wall_ms),
+            standby: LagInfo::for_standby(&facts.backups, facts.now.wall_ms),
         }))
     })
     .await
@@ -106,33 +112,33 @@ async fn verdict(State(api): State<Api>) -> Answer<Value> {
 
 impl Api {
     /// Returns every region with its condition, in the order of keys; none before bootstrap.
-    pub(super) fn surveyed_regions(&self) -> Result<Vec<(Arc<RegionRecord>, Condition)>> {
+    pub(super) fn region_conditions(&self) -> Result<Vec<(Arc<RegionRecord>, RegionCondition)>> {
         if !self.leader_state.cluster().is_bootstrapped() {
             return Ok(Vec::new());
         }
-        let survey = Survey::new(&self.leader_state.cluster(), self.leader_state.now())?;
-        Ok(survey.judge(self.leader_state.regions_in(KeyBounds::ALL, usize::MAX)?))
+        let survey = RegionClassifier::new(&self.leader_state.cluster(), self.leader_state.now())?;
+        Ok(survey.classify_all(self.leader_state.regions_in(KeyBounds::ALL, usize::MAX)?))
     }
 
     /// Visits all regions, and so belongs on a blocking thread.
-    pub(super) fn facts(&self) -> Result<Facts> {
-        let (leader_state, regions) = (&self.leader_state, self.surveyed_regions()?);
+    pub(super) fn health_inputs(&self) -> Result<HealthInputs> {
+        let (leader_state, regions) = (&self.leader_state, self.region_conditions()?);
         let (members, knows_time) =
-            (leader_state.members(&self.address), leader_state.knows_time());
-        let mut facts = Facts::of(&leader_state.cluster(), regions, leader_state.now());
-        facts.knows_time = knows_time;
-        facts.time_dispute = leader_state.time_dispute();
+            (leader_state.members(&self.address), leader_state.is_time_settled());
+        let mut facts = HealthInputs::new(&leader_state.cluster(), regions, leader_state.now());
+        facts.is_time_settled = knows_time;
+        facts.clock_conflict = leader_state.clock_conflict();
         let (clock, mut nodes) = (leader_state.majority_clock.as_ref(), Vec::new());
         for listed in members {
             let address = listed.address();
             let name = format!("{} at {address}", listed.member.name);
-            if let Some(clock) = clock.filter(|_| listed.votes) {
+            if let Some(clock) = clock.filter(|_| listed.is_voter) {
                 let stores = facts.stores.iter().map(|summary| &summary.record);
                 let beside =
                     stores.filter(|record| clock.is_same_machine(address, &record.store.address));
-                facts.stores_beside_schedulers.push(beside.map(|record| record.id()).collect());
+                facts.colocated_stores.push(beside.map(|record| record.id()).collect());
             }
-            match (listed.leads, listed.is_healthy) {
+            match (listed.is_leader, listed.is_healthy) {
                 (true, _) => nodes.push((name, clock.map(|it| it.own_report(&self.dialer)))),
                 (false, true) => nodes.push((name, clock.and_then(|it| it.report_of(address)))),
                 (false, false) => facts.silent_members.push(name),

@@ -11,8 +11,8 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use skerry_proto::types::StoreId;
 
-use super::handler::{Answer, Api, Json, Refusal};
-use super::input::{Parameters, store_id};
+use super::handler::{Api, ApiResult, Json, Refusal};
+use super::input::{QueryParameters, parse_store_id};
 use super::routing::get;
 use crate::state::region_tree::RegionRecord;
 
@@ -24,7 +24,7 @@ pub(super) fn router() -> Router<Api> {
 }
 
 /// The most regions listed per store.
-const SHOWN: usize = 20;
+const REGIONS_PER_STORE_MAX: usize = 20;
 
 /// A store's load from its hot regions.
 #[derive(Default, Serialize)]
@@ -32,11 +32,11 @@ struct HotStore {
     total_flow_bytes: f64,
     total_flow_keys: f64,
     regions_count: usize,
-    statistics: Vec<HotShape>,
+    statistics: Vec<HotRegionInfo>,
 }
 
 #[derive(Serialize)]
-struct HotShape {
+struct HotRegionInfo {
     store_id: u64,
     region_id: u64,
     is_leader: bool,
@@ -44,7 +44,7 @@ struct HotShape {
     flow_keys: f64,
 }
 
-async fn regions(State(api): State<Api>, Path(kind): Path<String>, uri: Uri) -> Answer<Value> {
+async fn regions(State(api): State<Api>, Path(kind): Path<String>, uri: Uri) -> ApiResult<Value> {
     let is_write = match &kind[..] {
         "read" => false,
         "write" => true,
@@ -53,11 +53,13 @@ async fn regions(State(api): State<Api>, Path(kind): Path<String>, uri: Uri) -> 
             return Err(Refusal(StatusCode::NOT_FOUND, sentence));
         }
     };
-    let wanted: Result<Vec<StoreId>, Refusal> =
-        Parameters::of(&uri).texts("store_id").map(|text| store_id(&text)).collect();
+    let wanted: Result<Vec<StoreId>, Refusal> = QueryParameters::from_uri(&uri)
+        .values("store_id")
+        .map(|text| parse_store_id(&text))
+        .collect();
     let wanted = wanted?;
     let (mut as_leader, mut as_peer) = (BTreeMap::<u64, HotStore>::new(), BTreeMap::new());
-    for (leader, hot) in busiest(&api, SHOWN)? {
+    for (leader, hot) in hottest_regions(&api, REGIONS_PER_STORE_MAX)? {
         if rates(&hot, is_write) == (0.0, 0.0) {
             continue;
         }
@@ -75,7 +77,7 @@ async fn regions(State(api): State<Api>, Path(kind): Path<String>, uri: Uri) -> 
 }
 
 /// Up to `limit` of the busiest regions that each store leads.
-fn busiest(api: &Api, limit: usize) -> crate::Result<Vec<(StoreId, Arc<RegionRecord>)>> {
+fn hottest_regions(api: &Api, limit: usize) -> crate::Result<Vec<(StoreId, Arc<RegionRecord>)>> {
     let cluster = api.leader_state.cluster();
     let leaders = cluster.stores()?.map(|store| store.id());
     let of_each =
@@ -104,7 +106,7 @@ fn add(
     of_store.total_flow_bytes += flow_bytes;
     of_store.total_flow_keys += flow_keys;
     of_store.regions_count += 1;
-    of_store.statistics.push(HotShape {
+    of_store.statistics.push(HotRegionInfo {
         store_id: store.get(),
         region_id: hot.id().get(),
         is_leader,
@@ -114,8 +116,8 @@ fn add(
 }
 
 /// Per-store rates, summed over hot regions only.
-async fn stores(State(api): State<Api>) -> Answer<Value> {
-    let (hot, mut answer) = (busiest(&api, usize::MAX)?, json!({}));
+async fn stores(State(api): State<Api>) -> ApiResult<Value> {
+    let (hot, mut answer) = (hottest_regions(&api, usize::MAX)?, json!({}));
     for (way, is_write) in [("read", false), ("write", true)] {
         let (mut bytes, mut keys) = (BTreeMap::<u64, f64>::new(), BTreeMap::<u64, f64>::new());
         for (leader, record) in &hot {

@@ -11,108 +11,108 @@ use serde_json::{Map, Value};
 use skerry_proto::types::{RegionId, StoreId};
 
 use super::handler::Refusal;
-use super::text::{from_hexadecimal, percent_decoded};
+use super::text::{from_hex, percent_decode};
 
 /// Parses a body that is a JSON object.
-pub(super) fn parsed<T: DeserializeOwned>(body: &Bytes) -> Result<T, Refusal> {
+pub(super) fn parse_body<T: DeserializeOwned>(body: &Bytes) -> Result<T, Refusal> {
     // PD's tools send no body where everything has a default.
     let text: &[u8] = if body.is_empty() { b"{}" } else { body };
     // Insist on an object: serde would accept a list as a struct's fields in order.
     let object: Result<Map<String, Value>, _> = serde_json::from_slice(text);
     object
         .and_then(|object| serde_json::from_value(object.into()))
-        .map_err(|error| refused(format!("invalid request body: {error}")))
+        .map_err(|error| bad_request(format!("invalid request body: {error}")))
 }
 
 /// Parses a body that is a JSON list.
-pub(super) fn parsed_list<T: DeserializeOwned>(body: &Bytes) -> Result<Vec<T>, Refusal> {
+pub(super) fn parse_list_body<T: DeserializeOwned>(body: &Bytes) -> Result<Vec<T>, Refusal> {
     serde_json::from_slice(body)
-        .map_err(|error| refused(format!("the body is not the expected list: {error}")))
+        .map_err(|error| bad_request(format!("the body is not the expected list: {error}")))
 }
 
 /// A 400 error.
-pub(super) fn refused(reason: impl Into<String>) -> Refusal {
+pub(super) fn bad_request(reason: impl Into<String>) -> Refusal {
     Refusal(StatusCode::BAD_REQUEST, reason.into())
 }
 
-pub(super) fn store_id(text: &str) -> Result<StoreId, Refusal> {
-    Ok(StoreId::new(number(text)?))
+pub(super) fn parse_store_id(text: &str) -> Result<StoreId, Refusal> {
+    Ok(StoreId::new(parse_id(text)?))
 }
 
-pub(super) fn region_id(text: &str) -> Result<RegionId, Refusal> {
-    Ok(RegionId::new(number(text)?))
+pub(super) fn parse_region_id(text: &str) -> Result<RegionId, Refusal> {
+    Ok(RegionId::new(parse_id(text)?))
 }
 
-fn number(text: &str) -> Result<u64, Refusal> {
-    text.parse().map_err(|_| refused(format!("{text:?} is not an id")))
+fn parse_id(text: &str) -> Result<u64, Refusal> {
+    text.parse().map_err(|_| bad_request(format!("{text:?} is not an id")))
 }
 
 /// Returns 0 unless the request is from the writer of a standby.
 pub(super) fn standby_writer(uri: &Uri) -> Result<u64, Refusal> {
-    Parameters::of(uri).number(super::paths::STANDBY_WRITER, 0)
+    QueryParameters::from_uri(uri).number(super::paths::STANDBY_WRITER, 0)
 }
 
 /// Decoded query parameters.
-pub(super) struct Parameters(Vec<(String, Vec<u8>)>);
+pub(super) struct QueryParameters(Vec<(String, Vec<u8>)>);
 
-impl Parameters {
-    pub(super) fn of(uri: &Uri) -> Parameters {
+impl QueryParameters {
+    pub(super) fn from_uri(uri: &Uri) -> QueryParameters {
         let pairs = uri.query().unwrap_or("").split('&').filter(|pair| !pair.is_empty());
-        let decoded = |text: &str| percent_decoded(&text.replace('+', " "));
+        let decoded = |text: &str| percent_decode(&text.replace('+', " "));
         let pair = |pair: &str| {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             (String::from_utf8_lossy(&decoded(name)).into_owned(), decoded(value))
         };
-        Parameters(pairs.map(pair).collect())
+        QueryParameters(pairs.map(pair).collect())
     }
 
     /// All values of one name, as text.
-    pub(super) fn texts(&self, name: &str) -> impl Iterator<Item = String> {
+    pub(super) fn values(&self, name: &str) -> impl Iterator<Item = String> {
         let named = self.0.iter().filter(move |(known, _)| known == name);
         named.map(|(_, value)| String::from_utf8_lossy(value).into_owned())
     }
 
     /// Whether a flag is present and not `false` or `0`.
-    pub(super) fn is_on(&self, name: &str) -> bool {
-        self.texts(name).any(|value| !["false", "0"].contains(&&value[..]))
+    pub(super) fn is_enabled(&self, name: &str) -> bool {
+        self.values(name).any(|value| !["false", "0"].contains(&&value[..]))
     }
 
     /// A parameter's raw bytes; empty if it is absent.
-    pub(super) fn key(&self, name: &str) -> &[u8] {
+    pub(super) fn bytes(&self, name: &str) -> &[u8] {
         let named = self.0.iter().find(|(known, _)| known == name);
         named.map_or(&[], |(_, value)| value)
     }
 
     /// The `limit` parameter. As in PD, 0 or less means no limit.
     pub(super) fn limit(&self, default: usize) -> Result<usize, Refusal> {
-        let Some(text) = self.texts("limit").next() else { return Ok(default) };
-        let wrong = || refused(format!("limit is {text:?}, not a number"));
+        let Some(text) = self.values("limit").next() else { return Ok(default) };
+        let wrong = || bad_request(format!("limit is {text:?}, not a number"));
         let limit: i64 = text.parse().map_err(|_| wrong())?;
         Ok(usize::try_from(limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX))
     }
 
     /// A time in whole seconds.
     pub(super) fn seconds(&self, name: &str) -> Result<Option<Duration>, Refusal> {
-        let Some(text) = self.texts(name).next() else { return Ok(None) };
-        let wrong = |_| refused(format!("{name} is {text:?}, not a number of seconds"));
+        let Some(text) = self.values(name).next() else { return Ok(None) };
+        let wrong = |_| bad_request(format!("{name} is {text:?}, not a number of seconds"));
         text.parse().map(|seconds| Some(Duration::from_secs(seconds))).map_err(wrong)
     }
 
     /// A positive integer.
     pub(super) fn number(&self, name: &str, default: u64) -> Result<u64, Refusal> {
-        let Some(text) = self.texts(name).next() else { return Ok(default) };
-        let wrong = || refused(format!("{name} is {text:?}, not a positive number"));
+        let Some(text) = self.values(name).next() else { return Ok(default) };
+        let wrong = || bad_request(format!("{name} is {text:?}, not a positive number"));
         text.parse().ok().filter(|number| *number > 0).ok_or_else(wrong)
     }
 }
 
 /// Decodes hexadecimal keys.
-pub(super) fn keys(texts: &[String]) -> Result<Vec<bytes::Bytes>, Refusal> {
-    texts.iter().map(|text| key(text)).collect()
+pub(super) fn parse_hex_keys(texts: &[String]) -> Result<Vec<bytes::Bytes>, Refusal> {
+    texts.iter().map(|text| parse_hex_key(text)).collect()
 }
 
 /// Decodes a hexadecimal key.
-pub(super) fn key(text: &str) -> Result<bytes::Bytes, Refusal> {
-    let wrong = || refused(format!("{text:?} is not a key in hexadecimal"));
-    from_hexadecimal(text).map(bytes::Bytes::from).ok_or_else(wrong)
+pub(super) fn parse_hex_key(text: &str) -> Result<bytes::Bytes, Refusal> {
+    let wrong = || bad_request(format!("{text:?} is not a key in hexadecimal"));
+    from_hex(text).map(bytes::Bytes::from).ok_or_else(wrong)
 }

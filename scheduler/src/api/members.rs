@@ -5,13 +5,13 @@ use axum::body::Bytes;
 use axum::extract::{Path, State};
 use serde_json::{Value, json};
 
-use super::handler::{Answer, Api, Json, sorted};
-use super::input::{parsed, refused};
+use super::handler::{Api, ApiResult, Json, to_sorted_json};
+use super::input::{bad_request, parse_body};
 use super::paths;
-use super::requests::Priority;
+use super::requests::PriorityRequest;
+use super::responses::{MemberHealth, MemberInfo};
 use super::routing::{delete, get, post};
-use super::shapes::{MemberHealth, MemberShape};
-use crate::leader_state::members::Listed;
+use crate::leader_state::members::MemberStatus;
 
 pub(super) fn router() -> Router<Api> {
     Router::new()
@@ -25,9 +25,9 @@ pub(super) fn router() -> Router<Api> {
 }
 
 pub(super) async fn health(State(api): State<Api>) -> Json<Value> {
-    let shape = |listed: Listed| {
-        let (role, Listed { member, is_healthy, .. }) = (listed.role(), listed);
-        sorted(MemberHealth {
+    let shape = |listed: MemberStatus| {
+        let (role, MemberStatus { member, is_healthy, .. }) = (listed.role(), listed);
+        to_sorted_json(MemberHealth {
             name: member.name,
             member_id: member.member_id,
             client_urls: member.client_urls,
@@ -42,27 +42,27 @@ pub(super) async fn health(State(api): State<Api>) -> Json<Value> {
 async fn members(State(api): State<Api>) -> Json<Value> {
     let (listed, leader) = (
         api.leader_state.members(&api.address),
-        MemberShape::new(&api.leader_state.leader(&api.address)),
+        MemberInfo::new(&api.leader_state.leader(&api.address)),
     );
     Json(json!({
-        "header": { "cluster_id": api.leader_state.id.get() },
-        "members": listed.iter().map(|listed| MemberShape::new(&listed.member)).collect::<Vec<_>>(),
+        "header": { "cluster_id": api.leader_state.cluster_id.get() },
+        "members": listed.iter().map(|listed| MemberInfo::new(&listed.member)).collect::<Vec<_>>(),
         "leader": leader,
         "etcd_leader": leader,
     }))
 }
 
-async fn leader(State(api): State<Api>) -> Json<MemberShape> {
-    Json(MemberShape::new(&api.leader_state.leader(&api.address)))
+async fn leader(State(api): State<Api>) -> Json<MemberInfo> {
+    Json(MemberInfo::new(&api.leader_state.leader(&api.address)))
 }
 
-async fn resign(State(api): State<Api>) -> Answer<&'static str> {
-    api.leader_state.hand_over(None).await?;
+async fn resign(State(api): State<Api>) -> ApiResult<&'static str> {
+    api.leader_state.transfer_leader(None).await?;
     Ok(Json("another member is taking over"))
 }
 
-async fn transfer(State(api): State<Api>, Path(name): Path<String>) -> Answer<String> {
-    api.leader_state.hand_over(Some(&name)).await?;
+async fn transfer(State(api): State<Api>, Path(name): Path<String>) -> ApiResult<String> {
+    api.leader_state.transfer_leader(Some(&name)).await?;
     Ok(Json(format!("{name} is taking over")))
 }
 
@@ -70,27 +70,27 @@ async fn set_priority(
     State(api): State<Api>,
     Path(name): Path<String>,
     body: Bytes,
-) -> Answer<String> {
-    let Priority { leader_priority } = parsed(&body)?;
+) -> ApiResult<String> {
+    let PriorityRequest { leader_priority } = parse_body(&body)?;
     let edited = api.leader_state.edit_member_list(|member_list, _| {
-        member_list.member(member_list.named(&name)?)?.priority = leader_priority;
+        member_list.member_mut(member_list.find_id(&name)?)?.priority = leader_priority;
         Ok(())
     });
     edited.await?;
     Ok(Json(format!("{name} has priority {leader_priority}")))
 }
 
-async fn remove_by_name(State(api): State<Api>, Path(name): Path<String>) -> Answer<String> {
+async fn remove_by_name(State(api): State<Api>, Path(name): Path<String>) -> ApiResult<String> {
     api.leader_state
         .edit_member_list(|member_list, report| {
-            member_list.remove(member_list.named(&name)?, report)
+            member_list.remove(member_list.find_id(&name)?, report)
         })
         .await?;
     Ok(Json(format!("{name} is removed")))
 }
 
-async fn remove_by_id(State(api): State<Api>, Path(id): Path<String>) -> Answer<String> {
-    let id = id.parse().map_err(|_| refused(format!("{id:?} is not a member id")))?;
+async fn remove_by_id(State(api): State<Api>, Path(id): Path<String>) -> ApiResult<String> {
+    let id = id.parse().map_err(|_| bad_request(format!("{id:?} is not a member id")))?;
     api.leader_state.edit_member_list(|member_list, report| member_list.remove(id, report)).await?;
     Ok(Json(format!("member {id} is removed")))
 }

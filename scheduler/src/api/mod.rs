@@ -6,12 +6,12 @@
 //!    (`input`).
 //! 2. Queries read the cluster. Changes are decisions, as with gRPC: the cluster validates them, and they are persisted
 //!    before the response.
-//! 3. Responses are `shapes` or strings. An error describes the problem in one sentence, and means that nothing
+//! 3. Responses are `responses` or strings. An error describes the problem in one sentence, and means that nothing
 //!    changed.
 //!
-//! * [`paths`], [`requests`] and [`shapes`] describe the interface for both ends: `skerry ctl` uses them too.
+//! * [`paths`], [`requests`] and [`responses`] describe the interface for both ends: `skerry ctl` uses them too.
 //! * `/metrics` is for Prometheus (`metrics`), and has no prefix. `targets` lists all ports that serve it.
-//! * `/` and `/page` are the page for browsers (`page`).
+//! * `/` and `/page` are the page for browsers (`web_ui`).
 //! * Paths and shapes are those that existing tools expect; hexadecimal keys are upper case.
 //! * HEAD on a path that has GET is 405: clients' readiness probes rely on it.
 //! * An unknown path gets 404 in JSON, or UNIMPLEMENTED for a gRPC request.
@@ -19,7 +19,6 @@
 //! To keep other requests fast, handlers format only short strings under the cluster's mutex, and build region lists
 //! off the threads that serve connections.
 
-mod absent;
 mod backups;
 pub mod etcd;
 mod events;
@@ -33,21 +32,22 @@ mod members;
 mod metrics;
 mod nodes;
 mod operators;
-pub mod page;
 pub mod paths;
 mod regions;
 pub mod requests;
+pub mod responses;
 mod restarts;
 mod routing;
 mod rules;
 mod schedulers;
 mod settings;
-pub mod shapes;
 mod status;
 mod stores;
 mod targets;
 mod text;
 mod timestamps;
+mod unsupported;
+pub mod web_ui;
 
 use std::sync::Arc;
 
@@ -61,18 +61,18 @@ use skerry_security::Dialer;
 
 pub(crate) use self::events::record_events;
 use self::handler::{Api, Refusal};
-pub(crate) use self::metrics::page_of_follower as metrics_of_follower;
-use self::paths::{PREFIX, PREFIX_OF_KEYSPACES};
+pub(crate) use self::metrics::follower_metrics as metrics_of_follower;
+use self::paths::{KEYSPACES_PREFIX, PREFIX};
 use self::routing::get;
-pub(crate) use self::settings::overridden;
-pub use self::text::calendar;
+pub(crate) use self::settings::overridden_settings;
+pub use self::text::format_rfc3339;
 use crate::leader_state::LeaderState;
 
 /// The router with its fallback, to which the gRPC services are added.
 pub(crate) fn router(leader_state: Arc<LeaderState>, address: &str, dialer: Dialer) -> Router {
     let paths = Router::new()
         .route("/ping", get(async || ()))
-        .route(paths::TARGETS, get(targets::list))
+        .route(paths::PROMETHEUS_TARGETS, get(targets::list))
         .route(paths::EVENTS, get(events::list))
         .merge(members::router())
         .merge(etcd::router())
@@ -90,17 +90,17 @@ pub(crate) fn router(leader_state: Arc<LeaderState>, address: &str, dialer: Dial
         .merge(health::router())
         .merge(restarts::router())
         .merge(status::router())
-        .merge(absent::router())
+        .merge(unsupported::router())
         .route_layer(from_fn(refuse_head));
     Router::new()
         .nest(PREFIX, paths)
-        .nest(PREFIX_OF_KEYSPACES, keyspaces::router())
-        .merge(absent::root_router())
-        .merge(page::router())
+        .nest(KEYSPACES_PREFIX, keyspaces::router())
+        .merge(unsupported::root_router())
+        .merge(web_ui::router())
         // Always ready: requests are served only after all rows are loaded.
         .route("/pd/api/v2/ready", get(async || ()))
         .route("/pd/health", get(members::health))
-        .route("/metrics", get(metrics::page))
+        .route("/metrics", get(metrics::leader_metrics))
         // etcd's health path, for probes that know no other.
         .route("/health", get(async || axum::Json(json!({ "health": "true" }))))
         .fallback(unknown_path)

@@ -3,10 +3,10 @@
 use skerry_proto::nodepb::NodeReport;
 
 use super::handler::Api;
-use crate::health::Facts;
+use crate::health::HealthInputs;
 use crate::state::host::host_name;
 
-pub(super) struct Node {
+pub(super) struct NodeStatus {
     /// `Store 4` or `Scheduler db1`.
     pub(super) name: String,
     pub(super) host: String,
@@ -17,14 +17,14 @@ pub(super) struct Node {
 
 impl Api {
     /// Lists the stores, and then the schedulers.
-    pub(super) fn nodes(&self, facts: &Facts) -> Vec<Node> {
+    pub(super) fn nodes(&self, facts: &HealthInputs) -> Vec<NodeStatus> {
         let node = |name, address: &str, is_responding| {
             let clock = self.leader_state.majority_clock.as_ref().filter(|_| is_responding);
             let report = clock.and_then(|clock| match *address == *self.address {
                 true => Some(clock.own_report(&self.dialer)),
                 false => clock.report_of(address),
             });
-            Node {
+            NodeStatus {
                 name,
                 host: host_name(address).unwrap_or("localhost").into(),
                 is_responding,

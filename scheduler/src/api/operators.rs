@@ -9,16 +9,16 @@ use serde_json::Value;
 use skerry_proto::pdpb::CheckPolicy;
 use skerry_proto::types::{RegionId, StoreId};
 
-use super::handler::{Answer, Api, Json, Refusal, sorted};
-use super::input::{Parameters, keys, parsed, refused, region_id};
+use super::handler::{Api, ApiResult, Json, Refusal, to_sorted_json};
+use super::input::{QueryParameters, bad_request, parse_body, parse_hex_keys, parse_region_id};
 use super::paths;
 use super::requests::OperatorRequest;
+use super::responses::{Explanation, FinishedOperatorInfo, OperatorInfo};
 use super::routing::get;
-use super::shapes::{EndedShape, Explanation, OperatorShape};
 use crate::Error;
 use crate::cluster::control::AdminRequest;
-use crate::leader_state::moves;
-use crate::schedule::operator::{Ended, Operator, Step};
+use crate::leader_state::region_admin;
+use crate::schedule::operator::{FinishedOperator, Operator, Step};
 use crate::schedule::rules::Role;
 use crate::state::moment::Moment;
 
@@ -30,48 +30,48 @@ pub(super) fn router() -> Router<Api> {
         .route(paths::OPERATOR_EXPLAIN, get(explain))
 }
 
-impl EndedShape {
-    pub(super) fn new(ended: &Ended) -> EndedShape {
-        let Ended { operator, ending, at } = ended;
-        let operator = OperatorShape::new(operator, *at);
-        EndedShape { operator, ending: ending.to_string(), ended_ms: at.wall_ms }
+impl FinishedOperatorInfo {
+    pub(super) fn new(ended: &FinishedOperator) -> FinishedOperatorInfo {
+        let FinishedOperator { operator, status, finished_at } = ended;
+        let operator = OperatorInfo::new(operator, *finished_at);
+        FinishedOperatorInfo { operator, ending: status.to_string(), ended_ms: finished_at.wall_ms }
     }
 }
 
-impl OperatorShape {
-    pub(super) fn new(operator: &Operator, now: Moment) -> OperatorShape {
-        OperatorShape {
+impl OperatorInfo {
+    pub(super) fn new(operator: &Operator, now: Moment) -> OperatorInfo {
+        OperatorInfo {
             region_id: operator.region.get(),
             desc: operator.name.into(),
-            why: why(operator.name).into(),
+            why: operator_reason(operator.name).into(),
             kind: operator.kind.name().into(),
             steps: operator.steps.iter().map(Step::to_string).collect(),
-            done: operator.done,
-            running_seconds: now.since(operator.created).as_secs(),
+            done: operator.steps_done,
+            running_seconds: now.since(operator.created_at).as_secs(),
         }
     }
 }
 
 /// Lists running operators as strings, or as objects with `?object=true`. `?kind=` filters by kind.
 async fn operators(State(api): State<Api>, uri: Uri) -> Result<Response, Refusal> {
-    let parameters = Parameters::of(&uri);
-    let kinds: Vec<String> = parameters.texts("kind").collect();
+    let parameters = QueryParameters::from_uri(&uri);
+    let kinds: Vec<String> = parameters.values("kind").collect();
     let is_wanted =
         |it: &&Operator| kinds.is_empty() || kinds.iter().any(|kind| kind == it.kind.name());
     let running: Vec<Operator> =
         api.leader_state.cluster().operators()?.filter(is_wanted).cloned().collect();
-    if !parameters.is_on("object") {
+    if !parameters.is_enabled("object") {
         return Ok(
             Json(running.iter().map(Operator::to_string).collect::<Vec<_>>()).into_response()
         );
     }
     let now = api.leader_state.now();
-    let shapes = running.iter().map(|it| OperatorShape::new(it, now));
+    let shapes = running.iter().map(|it| OperatorInfo::new(it, now));
     Ok(Json(shapes.collect::<Vec<_>>()).into_response())
 }
 
 /// The reason for operators of this name, worded to follow "because".
-fn why(name: &str) -> &'static str {
+fn operator_reason(name: &str) -> &'static str {
     match name {
         "make-up-replica" => "a replica is missing",
         "replace-down-replica" => "a store is down",
@@ -110,41 +110,42 @@ fn why(name: &str) -> &'static str {
 /// Lists recently finished operators, oldest first, as strings or, with `?object=true`, as objects. `?from=` gives the
 /// earliest end time in Unix seconds.
 async fn records(State(api): State<Api>, uri: Uri) -> Result<Response, Refusal> {
-    let parameters = Parameters::of(&uri);
-    let from = match parameters.texts("from").next().as_deref() {
+    let parameters = QueryParameters::from_uri(&uri);
+    let from = match parameters.values("from").next().as_deref() {
         None | Some("") => 0,
         Some(text) => {
-            let refusal = |_| refused(format!("from is {text:?}; expected seconds since 1970"));
+            let refusal = |_| bad_request(format!("from is {text:?}; expected seconds since 1970"));
             text.parse::<u64>().map_err(refusal)?
         }
     };
-    let is_wanted = |ended: &&Ended| ended.at.wall_ms / 1_000 >= from;
-    let mut ended: Vec<Ended> =
-        api.leader_state.cluster().ended_operators()?.take_while(is_wanted).cloned().collect();
+    let is_wanted = |ended: &&FinishedOperator| ended.finished_at.wall_ms / 1_000 >= from;
+    let mut ended: Vec<FinishedOperator> =
+        api.leader_state.cluster().finished_operators()?.take_while(is_wanted).cloned().collect();
     ended.reverse();
-    if parameters.is_on("object") {
-        let shapes: Vec<EndedShape> = ended.iter().map(EndedShape::new).collect();
+    if parameters.is_enabled("object") {
+        let shapes: Vec<FinishedOperatorInfo> =
+            ended.iter().map(FinishedOperatorInfo::new).collect();
         return Ok(Json(shapes).into_response());
     }
-    let sentence = |ended: &Ended| format!("{}: {}", ended.operator, ended.ending);
+    let sentence = |ended: &FinishedOperator| format!("{}: {}", ended.operator, ended.status);
     Ok(Json(ended.iter().map(sentence).collect::<Vec<_>>()).into_response())
 }
 
-async fn operator(State(api): State<Api>, Path(region): Path<String>) -> Answer<String> {
-    let region = region_id(&region)?;
+async fn operator(State(api): State<Api>, Path(region): Path<String>) -> ApiResult<String> {
+    let region = parse_region_id(&region)?;
     let cluster = api.leader_state.cluster();
     let running = cluster.operator(region)?.map(Operator::to_string);
     let ended = || {
-        let mut ended = cluster.ended_operators().ok()?;
+        let mut ended = cluster.finished_operators().ok()?;
         let last = ended.find(|ended| ended.operator.region == region)?;
-        Some(format!("{}: {}", last.operator, last.ending))
+        Some(format!("{}: {}", last.operator, last.status))
     };
     let known = running.or_else(ended).ok_or(Error::NoOperator(region.get()))?;
     Ok(Json(known))
 }
 
-async fn cancel(State(api): State<Api>, Path(region): Path<String>) -> Answer<String> {
-    let region = region_id(&region)?;
+async fn cancel(State(api): State<Api>, Path(region): Path<String>) -> ApiResult<String> {
+    let region = parse_region_id(&region)?;
     let mut cluster = api.leader_state.cluster();
     if cluster.operator(region)?.is_none() {
         return Err(Error::NoOperator(region.get()).into());
@@ -153,7 +154,7 @@ async fn cancel(State(api): State<Api>, Path(region): Path<String>) -> Answer<St
     Ok(Json("The pending operator is canceled.".to_string()))
 }
 
-async fn cancel_all(State(api): State<Api>) -> Answer<String> {
+async fn cancel_all(State(api): State<Api>) -> ApiResult<String> {
     let mut cluster = api.leader_state.cluster();
     let regions: Vec<RegionId> = cluster.operators()?.map(|operator| operator.region).collect();
     for region in &regions {
@@ -163,30 +164,30 @@ async fn cancel_all(State(api): State<Api>) -> Answer<String> {
 }
 
 /// Skerry extension: why a region is, or is not, being scheduled.
-async fn explain(State(api): State<Api>, Path(region): Path<String>) -> Answer<Value> {
-    let region = region_id(&region)?;
+async fn explain(State(api): State<Api>, Path(region): Path<String>) -> ApiResult<Value> {
+    let region = parse_region_id(&region)?;
     let lines = api.leader_state.cluster().explain(region, api.leader_state.now())?;
-    Ok(Json(sorted(Explanation { region_id: region.get(), lines })))
+    Ok(Json(to_sorted_json(Explanation { region_id: region.get(), lines })))
 }
 
 // ---- Manual operators -------------------------------------------------------------------------------
 
 impl OperatorRequest {
-    fn named(&self, field: &str, value: Option<u64>) -> Result<u64, Refusal> {
-        value.ok_or_else(|| refused(format!("{} needs {field}", self.name)))
+    fn required(&self, field: &str, value: Option<u64>) -> Result<u64, Refusal> {
+        value.ok_or_else(|| bad_request(format!("{} needs {field}", self.name)))
     }
 
-    fn store(&self, field: &str, value: Option<u64>) -> Result<StoreId, Refusal> {
-        Ok(StoreId::new(self.named(field, value)?))
+    fn required_store(&self, field: &str, value: Option<u64>) -> Result<StoreId, Refusal> {
+        Ok(StoreId::new(self.required(field, value)?))
     }
 
-    fn wish(&self) -> Result<AdminRequest, Refusal> {
-        let to = || self.store("to_store_id", self.to_store_id);
-        let store = || self.store("store_id", self.store_id);
+    fn to_admin_request(&self) -> Result<AdminRequest, Refusal> {
+        let to = || self.required_store("to_store_id", self.to_store_id);
+        let store = || self.required_store("store_id", self.store_id);
         Ok(match &self.name[..] {
             "transfer-leader" => AdminRequest::TransferLeader(to()?),
             "transfer-peer" => AdminRequest::TransferPeer {
-                from: self.store("from_store_id", self.from_store_id)?,
+                from: self.required_store("from_store_id", self.from_store_id)?,
                 to: to()?,
             },
             "transfer-region" => self.transfer_region()?,
@@ -195,10 +196,10 @@ impl OperatorRequest {
             "remove-peer" => AdminRequest::RemovePeer(store()?),
             "split-region" => self.split()?,
             "merge-region" => AdminRequest::Merge(RegionId::new(
-                self.named("target_region_id", self.target_region_id)?,
+                self.required("target_region_id", self.target_region_id)?,
             )),
             other => {
-                return Err(refused(format!(
+                return Err(bad_request(format!(
                     "no operator is called {other:?}; there are transfer-leader, transfer-peer, \
                      transfer-region, add-peer, add-learner, remove-peer, split-region, merge-region and \
                      scatter-region"
@@ -211,18 +212,18 @@ impl OperatorRequest {
         let voters: Vec<StoreId> = self.to_store_ids.iter().copied().map(StoreId::new).collect();
         let mut seen = std::collections::BTreeSet::new();
         if let Some(store) = voters.iter().find(|store| !seen.insert(**store)) {
-            return Err(refused(format!(
+            return Err(bad_request(format!(
                 "{store} is named twice; a store has one replica of a region"
             )));
         }
         if self.peer_roles.iter().filter(|role| **role == Role::Leader).count() > 1 {
-            return Err(refused("peer_roles has more than one leader"));
+            return Err(bad_request("peer_roles has more than one leader"));
         }
         if ![0, voters.len()].contains(&self.peer_roles.len()) {
-            return Err(refused("peer_roles must have one role for each of to_store_ids"));
+            return Err(bad_request("peer_roles must have one role for each of to_store_ids"));
         }
         if self.peer_roles.contains(&Role::Learner) {
-            return Err(refused("transfer-region places voters: add-learner adds a learner"));
+            return Err(bad_request("transfer-region places voters: add-learner adds a learner"));
         }
         let first = |role| self.peer_roles.iter().position(|it| *it == role).map(|at| voters[at]);
         let instead_of_followers = first(Role::Follower).and(first(Role::Voter));
@@ -240,35 +241,35 @@ impl OperatorRequest {
             "usekey" => CheckPolicy::Usekey,
             other => {
                 let reason = format!("policy is {other:?}; there are scan, approximate and usekey");
-                return Err(refused(reason));
+                return Err(bad_request(reason));
             }
         };
         if policy != CheckPolicy::Usekey && !self.keys.is_empty() {
-            return Err(refused("only the policy usekey takes keys"));
+            return Err(bad_request("only the policy usekey takes keys"));
         }
-        Ok(AdminRequest::Split { policy, keys: keys(&self.keys)? })
+        Ok(AdminRequest::Split { policy, keys: parse_hex_keys(&self.keys)? })
     }
 }
 
-async fn add(State(api): State<Api>, body: Bytes) -> Answer<String> {
-    let request: OperatorRequest = parsed(&body)?;
+async fn add(State(api): State<Api>, body: Bytes) -> ApiResult<String> {
+    let request: OperatorRequest = parse_body(&body)?;
     let created = Json("The operator is created.".to_string());
     if ["scatter-region", "scatter-regions"].contains(&&request.name[..]) {
         let mut regions: Vec<RegionId> =
             request.region_ids.iter().copied().map(RegionId::new).collect();
         if regions.is_empty() {
-            regions.push(RegionId::new(request.named("region_id", request.region_id)?));
+            regions.push(RegionId::new(request.required("region_id", request.region_id)?));
         }
-        let several = moves::scatter(&api.leader_state, "", &regions).await?;
+        let several = region_admin::scatter(&api.leader_state, "", &regions).await?;
         return match several.failed.into_values().next() {
-            Some(reason) => Err(refused(reason)),
+            Some(reason) => Err(bad_request(reason)),
             None => Ok(created),
         };
     }
-    let wish = request.wish()?;
+    let wish = request.to_admin_request()?;
     let region = RegionId::new(match wish {
-        AdminRequest::Merge(_) => request.named("source_region_id", request.source_region_id)?,
-        _ => request.named("region_id", request.region_id)?,
+        AdminRequest::Merge(_) => request.required("source_region_id", request.source_region_id)?,
+        _ => request.required("region_id", request.region_id)?,
     });
     api.leader_state.decide(move |cluster, now| cluster.add_operator(region, &wish, now)).await?;
     api.leader_state.wake_streams();

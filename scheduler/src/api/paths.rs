@@ -1,20 +1,20 @@
 //! The paths that both the router and `skerry ctl` name. They lie under [`PREFIX`], unless they say otherwise.
 
 pub const PREFIX: &str = "/pd/api/v1";
-pub const PREFIX_OF_KEYSPACES: &str = "/pd/api/v2";
+pub const KEYSPACES_PREFIX: &str = "/pd/api/v2";
 
 pub const STATUS: &str = "/status";
 pub const VERDICT: &str = "/verdict";
 pub const ALARMS: &str = "/alarms";
 pub const EVENTS: &str = "/events";
 pub const HEALTH: &str = "/health";
-pub const TARGETS: &str = "/prometheus/targets";
+pub const PROMETHEUS_TARGETS: &str = "/prometheus/targets";
 pub const MEMBER: &str = "/members/name/{name}";
 pub const LEADER: &str = "/leader";
 pub const LEADER_RESIGN: &str = "/leader/resign";
 pub const LEADER_TRANSFER: &str = "/leader/transfer/{name}";
 pub const STORES: &str = "/stores";
-pub const TOMBSTONES: &str = "/stores/remove-tombstone";
+pub const REMOVE_TOMBSTONES: &str = "/stores/remove-tombstone";
 pub const STORE: &str = "/store/{id}";
 pub const STORE_STATE: &str = "/store/{id}/state";
 pub const STORE_LABEL: &str = "/store/{id}/label";
@@ -34,7 +34,7 @@ pub const OPERATOR: &str = "/operators/{region}";
 pub const OPERATOR_EXPLAIN: &str = "/operators/{region}/explain";
 pub const BALANCERS: &str = "/schedulers";
 pub const BALANCER: &str = "/schedulers/{name}";
-pub const DIAGNOSES: &str = "/schedulers/diagnostic";
+pub const BALANCER_DIAGNOSTICS: &str = "/schedulers/diagnostic";
 pub const CONFIG: &str = "/config";
 pub const OVERRIDES: &str = "/config/stores";
 pub const RULES: &str = "/config/rules";
@@ -53,7 +53,7 @@ pub const RESET_TS: &str = "/admin/reset-ts";
 pub const UPGRADE: &str = "/upgrade";
 pub const UPGRADE_FINISH: &str = "/upgrade/finish";
 
-// Under `PREFIX_OF_KEYSPACES`.
+// Under `KEYSPACES_PREFIX`.
 pub const KEYSPACES: &str = "/keyspaces";
 pub const KEYSPACE: &str = "/keyspaces/{name}";
 pub const KEYSPACE_CONFIG: &str = "/keyspaces/{name}/config";
@@ -66,14 +66,14 @@ pub const KEYSPACE_STATE: &str = "/keyspaces/{name}/state";
 /// Each scheduler serves its own, and so does the status port of a store.
 pub const DIAGNOSTICS: &str = "/diagnostics";
 pub const FORMAT: &str = "/pd/format";
-pub const PAGE_OVERVIEW: &str = "/page/overview";
-pub const PAGE_ACTIVITY: &str = "/page/activity";
+pub const WEB_UI_OVERVIEW: &str = "/page/overview";
+pub const WEB_UI_ACTIVITY: &str = "/page/activity";
 
 /// The query parameter by which the writer of a standby names itself.
 pub const STANDBY_WRITER: &str = "standby-writer";
 
 /// Puts `value` in the place of the parameter of `path`.
-pub fn with(path: &str, value: impl std::fmt::Display) -> String {
+pub fn with_parameter(path: &str, value: impl std::fmt::Display) -> String {
     let (start, end) = path.find('{').zip(path.find('}')).expect("the path has a parameter");
     format!("{}{value}{}", &path[..start], &path[end + 1..])
 }

@@ -15,20 +15,23 @@ use skerry_proto::metapb::Peer;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{KeyspaceId, RegionId};
 
-use super::handler::{Answer, Api, Json, Refusal, build_blocking, sorted};
-use super::input::{Parameters, key, keys, parsed, refused, region_id, store_id};
+use super::handler::{Api, ApiResult, Json, Refusal, build_blocking, to_sorted_json};
+use super::input::{
+    QueryParameters, bad_request, parse_body, parse_hex_key, parse_hex_keys, parse_region_id,
+    parse_store_id,
+};
 use super::paths;
-use super::requests::Split;
+use super::requests::SplitRegionsBody;
+use super::responses::{RegionInfo, RegionList, SplitOutcome};
 use super::routing::{get, post};
-use super::shapes::{RegionShape, RegionsShape, SplitOutcome};
-use super::text::{hexadecimal, percent_decoded};
+use super::text::{percent_decode, to_hex};
 use crate::Error;
-use crate::cluster::summaries::Fault;
-use crate::leader_state::moves;
+use crate::cluster::summaries::RegionFault;
+use crate::leader_state::region_admin;
 use crate::state::region_tree::RegionRecord;
 
 /// The default `limit` of region lists.
-const TOP: usize = 16;
+const DEFAULT_LIMIT: usize = 16;
 
 /// The default widths of histogram buckets.
 const SIZE_BOUND_MIB: u64 = 10;
@@ -40,12 +43,12 @@ pub(super) fn router() -> Router<Api> {
         .route(paths::REGIONS, get(regions))
         .route("/regions/count", get(count))
         .route("/regions/key", get(by_range))
-        .route("/regions/store/{id}", get(on_store))
-        .route("/regions/keyspace/id/{id}", get(of_keyspace))
+        .route("/regions/store/{id}", get(by_store))
+        .route("/regions/keyspace/id/{id}", get(by_keyspace))
         .route("/regions/sibling/{id}", get(siblings))
         .route(paths::REGIONS_CHECK, get(check))
-        .route("/regions/check/hist-size", get(sizes))
-        .route("/regions/check/hist-keys", get(key_counts))
+        .route("/regions/check/hist-size", get(size_histogram))
+        .route("/regions/check/hist-keys", get(key_count_histogram))
         .route("/regions/range-holes", get(holes))
         .route(paths::REGIONS_SPLIT, post(split))
         .route("/regions/scatter", post(scatter))
@@ -54,70 +57,70 @@ pub(super) fn router() -> Router<Api> {
         .route("/region/key/{*key}", get(by_key))
 }
 
-fn shaped(records: Vec<Arc<RegionRecord>>) -> RegionsShape {
-    let regions: Vec<_> = records.iter().map(|record| RegionShape::new(record)).collect();
-    RegionsShape { count: regions.len(), regions }
+fn to_region_list(records: Vec<Arc<RegionRecord>>) -> RegionList {
+    let regions: Vec<_> = records.iter().map(|record| RegionInfo::new(record)).collect();
+    RegionList { count: regions.len(), regions }
 }
 
 // ---- Looking up -------------------------------------------------------------------------------------
 
-async fn regions(State(api): State<Api>) -> Answer<RegionsShape> {
+async fn regions(State(api): State<Api>) -> ApiResult<RegionList> {
     build_blocking(move || {
         let records = api.leader_state.regions_in(KeyBounds::ALL, usize::MAX)?;
-        Ok(shaped(records))
+        Ok(to_region_list(records))
     })
     .await
 }
 
-async fn count(State(api): State<Api>) -> Answer<Value> {
+async fn count(State(api): State<Api>) -> ApiResult<Value> {
     let count = api.leader_state.cluster().region_count()?;
     Ok(Json(json!({ "count": count })))
 }
 
-async fn by_range(State(api): State<Api>, uri: Uri) -> Answer<RegionsShape> {
-    let parameters = Parameters::of(&uri);
-    let limit = parameters.limit(TOP)?;
+async fn by_range(State(api): State<Api>, uri: Uri) -> ApiResult<RegionList> {
+    let parameters = QueryParameters::from_uri(&uri);
+    let limit = parameters.limit(DEFAULT_LIMIT)?;
     build_blocking(move || {
-        let range = KeyBounds::new(parameters.key("key"), parameters.key("end_key"));
+        let range = KeyBounds::new(parameters.bytes("key"), parameters.bytes("end_key"));
         let records = api.leader_state.regions_in(range, limit)?;
-        Ok(shaped(records))
+        Ok(to_region_list(records))
     })
     .await
 }
 
 /// Lists the regions on a store. `?type=` filters by the kind of their replica there.
-async fn on_store(
+async fn by_store(
     State(api): State<Api>,
     Path(id): Path<String>,
     uri: Uri,
-) -> Answer<RegionsShape> {
-    let id = store_id(&id)?;
-    let kind = Parameters::of(&uri).texts("type").next().unwrap_or_default();
+) -> ApiResult<RegionList> {
+    let id = parse_store_id(&id)?;
+    let kind = QueryParameters::from_uri(&uri).values("type").next().unwrap_or_default();
     let is_wanted: fn(&RegionRecord, &Peer) -> bool = match &kind[..] {
         "" | "all" => |_, _| true,
-        "leader" => |record, peer| record.is_led_from(peer.store()),
-        "follower" => |record, peer| !peer.is_learner() && !record.is_led_from(peer.store()),
+        "leader" => |record, peer| record.has_leader_on(peer.store()),
+        "follower" => |record, peer| !peer.is_learner() && !record.has_leader_on(peer.store()),
         "learner" => |_, peer| peer.is_learner(),
         "pending" => |record, peer| record.pending_since(peer).is_some(),
-        _ => return Err(refused("a type is all, leader, follower, learner or pending")),
+        _ => return Err(bad_request("a type is all, leader, follower, learner or pending")),
     };
     build_blocking(move || {
         let mut records = api.leader_state.regions_on(id)?;
         records.retain(|it| it.region.peer_on_store(id).is_some_and(|peer| is_wanted(it, peer)));
-        Ok(shaped(records))
+        Ok(to_region_list(records))
     })
     .await
 }
 
 /// Lists a keyspace's raw regions, then its transactional regions.
-async fn of_keyspace(
+async fn by_keyspace(
     State(api): State<Api>,
     Path(id): Path<String>,
     uri: Uri,
-) -> Answer<RegionsShape> {
+) -> ApiResult<RegionList> {
     let number = id.parse::<u32>().ok().and_then(|id| KeyspaceId::try_from(id).ok());
-    let id = number.ok_or_else(|| refused(format!("{id:?} is not a keyspace id")))?;
-    let limit = Parameters::of(&uri).limit(TOP)?;
+    let id = number.ok_or_else(|| bad_request(format!("{id:?} is not a keyspace id")))?;
+    let limit = QueryParameters::from_uri(&uri).limit(DEFAULT_LIMIT)?;
     build_blocking(move || {
         api.leader_state.cluster().keyspace_by_id(id.get())?;
         let mut records = Vec::new();
@@ -127,14 +130,14 @@ async fn of_keyspace(
         }
         records.dedup_by_key(|record| record.id());
         records.truncate(limit);
-        Ok(shaped(records))
+        Ok(to_region_list(records))
     })
     .await
 }
 
 /// The adjacent regions on both sides, where known.
-async fn siblings(State(api): State<Api>, Path(id): Path<String>) -> Answer<RegionsShape> {
-    let id = region_id(&id)?;
+async fn siblings(State(api): State<Api>, Path(id): Path<String>) -> ApiResult<RegionList> {
+    let id = parse_region_id(&id)?;
     let cluster = api.leader_state.cluster();
     let record = cluster.region_by_id(id)?.ok_or(Error::UnknownRegion(id.get()))?;
     let before = cluster.region_before_key(&record.region.start_key)?;
@@ -143,36 +146,36 @@ async fn siblings(State(api): State<Api>, Path(id): Path<String>) -> Answer<Regi
         end => cluster.region_by_key(end)?,
     };
     drop(cluster);
-    Ok(Json(shaped(before.into_iter().chain(behind).collect())))
+    Ok(Json(to_region_list(before.into_iter().chain(behind).collect())))
 }
 
-async fn check(State(api): State<Api>, Path(fault): Path<String>) -> Answer<RegionsShape> {
+async fn check(State(api): State<Api>, Path(fault): Path<String>) -> ApiResult<RegionList> {
     let unknown =
         || Refusal(StatusCode::NOT_FOUND, format!("regions are not checked for {fault:?}"));
-    let fault = Fault::parse(&fault).ok_or_else(unknown)?;
+    let fault = RegionFault::parse(&fault).ok_or_else(unknown)?;
     build_blocking(move || {
         let fault_check = api.leader_state.cluster().fault_check(api.leader_state.now())?;
         let mut records = api.leader_state.regions_in(KeyBounds::ALL, usize::MAX)?;
-        records.retain(|record| fault_check.is_broken(fault, record));
+        records.retain(|record| fault_check.has_fault(fault, record));
         records.sort_unstable_by_key(|record| record.id());
-        Ok(shaped(records))
+        Ok(to_region_list(records))
     })
     .await
 }
 
 /// A histogram of region sizes in MiB.
-async fn sizes(State(api): State<Api>, uri: Uri) -> Answer<Vec<Bar>> {
+async fn size_histogram(State(api): State<Api>, uri: Uri) -> ApiResult<Vec<HistogramBucket>> {
     histogram(api, uri, SIZE_BOUND_MIB, |record| record.size_mib).await
 }
 
 /// A histogram of key counts.
-async fn key_counts(State(api): State<Api>, uri: Uri) -> Answer<Vec<Bar>> {
+async fn key_count_histogram(State(api): State<Api>, uri: Uri) -> ApiResult<Vec<HistogramBucket>> {
     histogram(api, uri, KEYS_BOUND, |record| record.keys).await
 }
 
 /// A histogram bucket from `start` to `end`, inclusive.
 #[derive(Serialize)]
-struct Bar {
+struct HistogramBucket {
     start: u64,
     end: u64,
     count: u64,
@@ -184,15 +187,15 @@ async fn histogram(
     uri: Uri,
     usual: u64,
     measure: fn(&RegionRecord) -> u64,
-) -> Answer<Vec<Bar>> {
-    let width = Parameters::of(&uri).number("bound", usual)?;
+) -> ApiResult<Vec<HistogramBucket>> {
+    let width = QueryParameters::from_uri(&uri).number("bound", usual)?;
     build_blocking(move || {
         let records = api.leader_state.regions_in(KeyBounds::ALL, usize::MAX)?;
         let mut counts: BTreeMap<u64, u64> = BTreeMap::new();
         for record in &records {
             *counts.entry(measure(record) / width).or_default() += 1;
         }
-        let bar = |(place, count): (u64, u64)| Bar {
+        let bar = |(place, count): (u64, u64)| HistogramBucket {
             start: place * width,
             end: (place * width).saturating_add(width - 1),
             count,
@@ -203,25 +206,25 @@ async fn histogram(
 }
 
 /// The ranges that no known region covers.
-async fn holes(State(api): State<Api>) -> Answer<Vec<[String; 2]>> {
+async fn holes(State(api): State<Api>) -> ApiResult<Vec<[String; 2]>> {
     build_blocking(move || {
         let records = api.leader_state.regions_in(KeyBounds::ALL, usize::MAX)?;
         let (mut holes, mut covered) = (Vec::new(), Some(&b""[..]));
         for record in &records {
             let region = &record.region;
             if let Some(end) = covered.filter(|end| *end < &region.start_key[..]) {
-                holes.push([hexadecimal(end), hexadecimal(&region.start_key)]);
+                holes.push([to_hex(end), to_hex(&region.start_key)]);
             }
             covered = Some(&region.end_key[..]).filter(|end| !end.is_empty());
         }
-        holes.extend(covered.map(|end| [hexadecimal(end), String::new()]));
+        holes.extend(covered.map(|end| [to_hex(end), String::new()]));
         Ok(holes)
     })
     .await
 }
 
 /// The top regions by the measure named in the path.
-async fn top(State(api): State<Api>, Path(order): Path<String>, uri: Uri) -> Answer<RegionsShape> {
+async fn top(State(api): State<Api>, Path(order): Path<String>, uri: Uri) -> ApiResult<RegionList> {
     let measure: fn(&RegionRecord) -> u64 = match &order[..] {
         "writeflow" => |record| record.flow.bytes_written,
         "readflow" => |record| record.flow.bytes_read,
@@ -234,57 +237,62 @@ async fn top(State(api): State<Api>, Path(order): Path<String>, uri: Uri) -> Ans
             return Err(Refusal(StatusCode::NOT_FOUND, sentence));
         }
     };
-    let limit = Parameters::of(&uri).limit(TOP)?;
+    let limit = QueryParameters::from_uri(&uri).limit(DEFAULT_LIMIT)?;
     build_blocking(move || {
         let mut records = api.leader_state.regions_in(KeyBounds::ALL, usize::MAX)?;
         records.sort_by_key(|record| (Reverse(measure(record)), record.id()));
         records.truncate(limit);
-        Ok(shaped(records))
+        Ok(to_region_list(records))
     })
     .await
 }
 
-async fn by_id(State(api): State<Api>, Path(id): Path<String>) -> Answer<RegionShape> {
-    let id = region_id(&id)?;
+async fn by_id(State(api): State<Api>, Path(id): Path<String>) -> ApiResult<RegionInfo> {
+    let id = parse_region_id(&id)?;
     let found = api.leader_state.cluster().region_by_id(id)?;
     let record = found.ok_or(Error::UnknownRegion(id.get()))?;
-    Ok(Json(RegionShape::new(&record)))
+    Ok(Json(RegionInfo::new(&record)))
 }
 
 /// Decodes the key from the raw path: it may be any bytes, and the router's `Path` extractor requires UTF-8.
-async fn by_key(State(api): State<Api>, uri: Uri) -> Answer<RegionShape> {
+async fn by_key(State(api): State<Api>, uri: Uri) -> ApiResult<RegionInfo> {
     let escaped = uri.path().rsplit_once("/region/key/").map_or("", |(_, key)| key);
     // Clients use query escaping, where a plus is a space.
-    let key = percent_decoded(&escaped.replace('+', " "));
+    let key = percent_decode(&escaped.replace('+', " "));
     let found = api.leader_state.cluster().region_by_key(&key)?;
     let none = || {
-        let sentence = format!("no region is known that contains key {}", hexadecimal(&key));
+        let sentence = format!("no region is known that contains key {}", to_hex(&key));
         Refusal(StatusCode::NOT_FOUND, sentence)
     };
     let record = found.ok_or_else(none)?;
-    Ok(Json(RegionShape::new(&record)))
+    Ok(Json(RegionInfo::new(&record)))
 }
 
 // ---- Split and scatter ------------------------------------------------------------------------------
 
-async fn split(State(api): State<Api>, body: Bytes) -> Answer<Value> {
-    let request: Split = parsed(&body)?;
-    let keys = keys(&request.split_keys)?;
+async fn split(State(api): State<Api>, body: Bytes) -> ApiResult<Value> {
+    let request: SplitRegionsBody = parse_body(&body)?;
+    let keys = parse_hex_keys(&request.split_keys)?;
     if keys.is_empty() {
-        return Err(refused("no keys to split at"));
+        return Err(bad_request("no keys to split at"));
     }
-    let several =
-        moves::split(&api.leader_state, &keys, request.retry_limit, moves::Caller::Admin).await?;
-    let ids: Vec<u64> = several.well.iter().map(|id| id.get()).collect();
+    let several = region_admin::split(
+        &api.leader_state,
+        &keys,
+        request.retry_limit,
+        region_admin::Caller::Admin,
+    )
+    .await?;
+    let ids: Vec<u64> = several.succeeded.iter().map(|id| id.get()).collect();
     let percentage = several.percentage();
-    Ok(Json(sorted(SplitOutcome { processed_percentage: percentage, regions_id: ids })))
+    Ok(Json(to_sorted_json(SplitOutcome { processed_percentage: percentage, regions_id: ids })))
 }
 
 /// Selects regions by id, or else by range.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[derive(Default)]
-struct Scatter {
+struct ScatterRequest {
     regions_id: Vec<u64>,
     start_key: Option<String>,
     end_key: Option<String>,
@@ -294,20 +302,20 @@ struct Scatter {
     _retry_limit: u64,
 }
 
-async fn scatter(State(api): State<Api>, body: Bytes) -> Answer<Value> {
-    let request: Scatter = parsed(&body)?;
+async fn scatter(State(api): State<Api>, body: Bytes) -> ApiResult<Value> {
+    let request: ScatterRequest = parse_body(&body)?;
     let mut regions: Vec<RegionId> = request.regions_id.into_iter().map(RegionId::new).collect();
     if regions.is_empty() {
         let (Some(start), Some(end)) = (&request.start_key, &request.end_key) else {
-            return Err(refused(
+            return Err(bad_request(
                 "no regions to scatter: give regions_id, or start_key and end_key",
             ));
         };
-        let (start, end) = (key(start)?, key(end)?);
+        let (start, end) = (parse_hex_key(start)?, parse_hex_key(end)?);
         let records = api.leader_state.regions_in(KeyBounds::new(&start, &end), usize::MAX)?;
         regions = records.iter().map(|record| record.id()).collect();
     }
-    let several = moves::scatter(&api.leader_state, &request.group, &regions).await?;
+    let several = region_admin::scatter(&api.leader_state, &request.group, &regions).await?;
     let failed = several.failed.iter().map(|(id, reason)| (id.get().to_string(), reason.clone()));
     let failed: serde_json::Map<String, Value> =
         failed.map(|(id, reason)| (id, Value::from(reason))).collect();
@@ -332,7 +340,7 @@ struct RegionStatistics {
 impl RegionStatistics {
     fn add(&mut self, record: &RegionRecord) {
         self.count += 1;
-        self.empty_count += usize::from(record.is_next_to_empty());
+        self.empty_count += usize::from(record.is_nearly_empty());
         self.storage_size += record.size_mib;
         self.storage_keys += record.keys;
         for peer in &record.region.peers {
@@ -349,13 +357,13 @@ impl RegionStatistics {
 }
 
 /// Sums the regions that overlap `start_key..end_key`. With `?count`, only counts them.
-async fn statistics(State(api): State<Api>, uri: Uri) -> Answer<RegionStatistics> {
-    let parameters = Parameters::of(&uri);
+async fn statistics(State(api): State<Api>, uri: Uri) -> ApiResult<RegionStatistics> {
+    let parameters = QueryParameters::from_uri(&uri);
     build_blocking(move || {
-        let range = KeyBounds::new(parameters.key("start_key"), parameters.key("end_key"));
+        let range = KeyBounds::new(parameters.bytes("start_key"), parameters.bytes("end_key"));
         let records = api.leader_state.regions_in(range, usize::MAX)?;
         let mut statistics = RegionStatistics::default();
-        match parameters.is_on("count") {
+        match parameters.is_enabled("count") {
             true => statistics.count = records.len(),
             false => records.iter().for_each(|record| statistics.add(record)),
         }

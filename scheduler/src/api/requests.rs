@@ -8,13 +8,13 @@ use crate::schedule::rules::Role;
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub struct Priority {
+pub struct PriorityRequest {
     pub leader_priority: i32,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Weights {
+pub struct WeightsRequest {
     pub leader: Option<f64>,
     pub region: Option<f64>,
 }
@@ -22,7 +22,7 @@ pub struct Weights {
 /// A store limit for additions, removals or both.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Limit {
+pub struct StoreLimitRequest {
     pub rate: u32,
     #[serde(rename = "type")]
     pub way: Option<String>,
@@ -33,7 +33,7 @@ pub struct Limit {
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Split {
+pub struct SplitRegionsBody {
     pub split_keys: Vec<String>,
     #[serde(default)]
     pub retry_limit: u64,
@@ -78,7 +78,7 @@ pub struct NewBalancer {
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Pause {
+pub struct PauseRequest {
     /// In seconds; 0 resumes.
     pub delay: u64,
 }
@@ -93,7 +93,7 @@ pub struct NewBarrier {
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub struct ResetTs {
+pub struct ResetTsRequest {
     /// A timestamp as decimal text.
     pub tso: String,
     #[serde(default)]
@@ -102,7 +102,7 @@ pub struct ResetTs {
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Quota {
+pub struct QuotaRequest {
     pub tenant: String,
     /// Null removes the quota.
     pub quota_bytes: Option<u64>,
@@ -119,26 +119,26 @@ pub struct NewKeyspace {
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct KeyspaceConfig {
+pub struct KeyspaceConfigRequest {
     /// Null deletes an entry.
     pub config: BTreeMap<String, Option<String>>,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct NewName {
+pub struct RenameKeyspaceRequest {
     pub name: String,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct NewState {
+pub struct KeyspaceStateRequest {
     pub state: String,
 }
 
 /// A store's request before it stops, or after it has started.
 #[derive(Serialize, Deserialize)]
-pub struct Restart {
+pub struct RestartRequest {
     /// The address of the scheduler in the same process.
     pub member: Option<String>,
 }

@@ -5,13 +5,13 @@ use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 
-use super::handler::{Answer, Api, Json};
-use super::input::{parsed, store_id};
+use super::handler::{Api, ApiResult, Json};
+use super::input::{parse_body, parse_store_id};
 use super::paths;
-use super::requests::Restart;
+use super::requests::RestartRequest;
 use super::routing::post;
-use crate::cluster::restarts::Wait;
-use crate::leader_state::members::Listed;
+use crate::cluster::restarts::WaitReason;
+use crate::leader_state::members::MemberStatus;
 
 pub(super) fn router() -> Router<Api> {
     Router::new()
@@ -19,8 +19,12 @@ pub(super) fn router() -> Router<Api> {
         .route(paths::STORE_FINISH_START, post(finish_start))
 }
 
-async fn prepare_stop(State(api): State<Api>, Path(id): Path<String>, body: Bytes) -> Answer<Wait> {
-    let (id, (own, others)) = (store_id(&id)?, members(&api, &parsed(&body)?));
+async fn prepare_stop(
+    State(api): State<Api>,
+    Path(id): Path<String>,
+    body: Bytes,
+) -> ApiResult<WaitReason> {
+    let (id, (own, others)) = (parse_store_id(&id)?, partition_members(&api, &parse_body(&body)?));
     let is_member = !own.is_empty();
     if is_member && let Some(other) = others.iter().find(|it| !it.is_healthy) {
         return Ok(Json(Some(format!("the scheduler {} is not healthy", other.member.name))));
@@ -30,16 +34,25 @@ async fn prepare_stop(State(api): State<Api>, Path(id): Path<String>, body: Byte
     Ok(Json(decided.await?))
 }
 
-async fn finish_start(State(api): State<Api>, Path(id): Path<String>, body: Bytes) -> Answer<Wait> {
-    let (id, request) = (store_id(&id)?, parsed::<Restart>(&body)?);
-    if request.member.is_some() && !members(&api, &request).0.iter().any(|it| it.is_healthy) {
+async fn finish_start(
+    State(api): State<Api>,
+    Path(id): Path<String>,
+    body: Bytes,
+) -> ApiResult<WaitReason> {
+    let (id, request) = (parse_store_id(&id)?, parse_body::<RestartRequest>(&body)?);
+    if request.member.is_some()
+        && !partition_members(&api, &request).0.iter().any(|it| it.is_healthy)
+    {
         return Ok(Json(Some("this node's scheduler is behind, or not a member".to_string())));
     }
     Ok(Json(api.leader_state.decide(move |cluster, now| cluster.finish_start(id, now)).await?))
 }
 
 /// Returns the members at the caller's address, and all others.
-fn members(api: &Api, request: &Restart) -> (Vec<Listed>, Vec<Listed>) {
+fn partition_members(
+    api: &Api,
+    request: &RestartRequest,
+) -> (Vec<MemberStatus>, Vec<MemberStatus>) {
     api.leader_state.members(&api.address).into_iter().partition(|listed| {
         let address = listed.member.client_urls[0].split_once("://").unwrap_or_default().1;
         Some(address) == request.member.as_deref()

@@ -13,22 +13,24 @@ use serde_json::{Value, json};
 use skerry_proto::metapb::Peer;
 use skerry_proto::region::KeyBounds;
 
-use super::handler::{Answer, Api, Json, Refusal, build_blocking};
-use super::input::{Parameters, key, parsed, parsed_list, refused, region_id};
+use super::handler::{Api, ApiResult, Json, Refusal, build_blocking};
+use super::input::{
+    QueryParameters, bad_request, parse_body, parse_hex_key, parse_list_body, parse_region_id,
+};
 use super::paths;
+use super::responses::PeerInfo;
 use super::routing::{get, post};
-use super::shapes::PeerShape;
 use crate::Error;
-use crate::schedule::rules::{Book, Bundle, Edit, Rule};
+use crate::schedule::rules::{GroupBundle, Rule, RuleConfig, RuleEdit};
 use crate::state::region_tree::RegionRecord;
 
 pub(super) fn router() -> Router<Api> {
     Router::new()
         .route(paths::RULES, get(rules).post(put_rules))
         .route(paths::RULES_BATCH, post(batch))
-        .route("/config/rules/group/{group}", get(of_group))
-        .route("/config/rules/key/{key}", get(of_key))
-        .route("/config/rules/region/{region}", get(of_region))
+        .route("/config/rules/group/{group}", get(by_group))
+        .route("/config/rules/key/{key}", get(by_key))
+        .route("/config/rules/region/{region}", get(by_region))
         .route("/config/rules/region/{region}/detail", get(fit))
         .route("/config/rule", post(put_rule))
         .route("/config/rule/{group}/{id}", get(rule).delete(delete_rule))
@@ -40,58 +42,64 @@ pub(super) fn router() -> Router<Api> {
         .route("/regions/replicated", get(replicated))
 }
 
-type Done = Answer<&'static str>;
+type MessageResult = ApiResult<&'static str>;
 
-async fn edit(api: &Api, edits: Vec<Edit>) -> Done {
+async fn edit(api: &Api, edits: Vec<RuleEdit>) -> MessageResult {
     api.leader_state.decide(move |cluster, _| cluster.edit_rules(edits)).await?;
     Ok(Json("The placement rules are updated."))
 }
 
-fn book(api: &Api) -> crate::Result<Book> {
-    Ok(api.leader_state.cluster().rules()?.book().clone())
+fn rule_config(api: &Api) -> crate::Result<RuleConfig> {
+    Ok(api.leader_state.cluster().rules()?.config().clone())
 }
 
 // ---- Rules ------------------------------------------------------------------------------------------
 
-fn rules_where(api: &Api, is_wanted: impl Fn(&Rule) -> bool) -> Answer<Vec<Rule>> {
-    Ok(Json(book(api)?.rules().filter(|rule| is_wanted(rule)).cloned().collect()))
+fn rules_where(api: &Api, is_wanted: impl Fn(&Rule) -> bool) -> ApiResult<Vec<Rule>> {
+    Ok(Json(rule_config(api)?.rules().filter(|rule| is_wanted(rule)).cloned().collect()))
 }
 
-async fn rules(State(api): State<Api>) -> Answer<Vec<Rule>> {
+async fn rules(State(api): State<Api>) -> ApiResult<Vec<Rule>> {
     rules_where(&api, |_| true)
 }
 
-async fn of_group(State(api): State<Api>, Path(group): Path<String>) -> Answer<Vec<Rule>> {
+async fn by_group(State(api): State<Api>, Path(group): Path<String>) -> ApiResult<Vec<Rule>> {
     rules_where(&api, |rule| rule.group_id == group)
 }
 
 /// Overridden rules are listed, too.
-async fn of_key(State(api): State<Api>, Path(text): Path<String>) -> Answer<Vec<Rule>> {
-    let key = key(&text)?;
+async fn by_key(State(api): State<Api>, Path(text): Path<String>) -> ApiResult<Vec<Rule>> {
+    let key = parse_hex_key(&text)?;
     rules_where(&api, |rule| rule.bounds().contains(&key))
 }
 
-async fn rule(State(api): State<Api>, Path((group, id)): Path<(String, String)>) -> Answer<Rule> {
+async fn rule(
+    State(api): State<Api>,
+    Path((group, id)): Path<(String, String)>,
+) -> ApiResult<Rule> {
     let found = rules_where(&api, |rule| rule.group_id == group && rule.id == id)?.0.pop();
     let unknown = || Refusal(StatusCode::NOT_FOUND, format!("there is no rule {group}/{id}"));
     found.map(Json).ok_or_else(unknown)
 }
 
-async fn put_rule(State(api): State<Api>, body: Bytes) -> Done {
-    edit(&api, vec![Edit::Put(parsed(&body)?)]).await
+async fn put_rule(State(api): State<Api>, body: Bytes) -> MessageResult {
+    edit(&api, vec![RuleEdit::Put(parse_body(&body)?)]).await
 }
 
-async fn put_rules(State(api): State<Api>, body: Bytes) -> Done {
-    edit(&api, parsed_list(&body)?.into_iter().map(Edit::Put).collect()).await
+async fn put_rules(State(api): State<Api>, body: Bytes) -> MessageResult {
+    edit(&api, parse_list_body(&body)?.into_iter().map(RuleEdit::Put).collect()).await
 }
 
-async fn delete_rule(State(api): State<Api>, Path((group, id)): Path<(String, String)>) -> Done {
-    edit(&api, vec![Edit::Delete { group, id, is_prefix: false }]).await
+async fn delete_rule(
+    State(api): State<Api>,
+    Path((group, id)): Path<(String, String)>,
+) -> MessageResult {
+    edit(&api, vec![RuleEdit::Delete { group, id, is_prefix: false }]).await
 }
 
 #[derive(Deserialize)]
 #[serde(tag = "action", rename_all = "lowercase")]
-enum Action {
+enum BatchAction {
     Add(Rule),
     Del {
         group_id: String,
@@ -101,11 +109,11 @@ enum Action {
     },
 }
 
-async fn batch(State(api): State<Api>, body: Bytes) -> Done {
-    let edits = parsed_list(&body)?.into_iter().map(|action| match action {
-        Action::Add(rule) => Edit::Put(rule),
-        Action::Del { group_id, id, delete_by_id_prefix } => {
-            Edit::Delete { group: group_id, id, is_prefix: delete_by_id_prefix }
+async fn batch(State(api): State<Api>, body: Bytes) -> MessageResult {
+    let edits = parse_list_body(&body)?.into_iter().map(|action| match action {
+        BatchAction::Add(rule) => RuleEdit::Put(rule),
+        BatchAction::Del { group_id, id, delete_by_id_prefix } => {
+            RuleEdit::Delete { group: group_id, id, is_prefix: delete_by_id_prefix }
         }
     });
     edit(&api, edits.collect()).await
@@ -113,29 +121,29 @@ async fn batch(State(api): State<Api>, body: Bytes) -> Done {
 
 // ---- Regions under their rules ----------------------------------------------------------------------
 
-async fn of_region(State(api): State<Api>, Path(id): Path<String>) -> Answer<Vec<Rule>> {
-    let (id, cluster) = (region_id(&id)?, api.leader_state.cluster());
+async fn by_region(State(api): State<Api>, Path(id): Path<String>) -> ApiResult<Vec<Rule>> {
+    let (id, cluster) = (parse_region_id(&id)?, api.leader_state.cluster());
     let record = cluster.region_by_id(id)?.ok_or(Error::UnknownRegion(id.get()))?;
-    Ok(Json(cluster.rules()?.at(&record.region.start_key).cloned().collect()))
+    Ok(Json(cluster.rules()?.for_key(&record.region.start_key).cloned().collect()))
 }
 
-async fn fit(State(api): State<Api>, Path(id): Path<String>) -> Answer<Value> {
-    let (id, cluster) = (region_id(&id)?, api.leader_state.cluster());
+async fn fit(State(api): State<Api>, Path(id): Path<String>) -> ApiResult<Value> {
+    let (id, cluster) = (parse_region_id(&id)?, api.leader_state.cluster());
     let record = cluster.region_by_id(id)?.ok_or(Error::UnknownRegion(id.get()))?;
     let (mut fits, mut orphans) = (Vec::new(), record.region.peers.clone());
-    for (rule, stores) in cluster.fit(&record, api.leader_state.now()).served() {
+    for (rule, stores) in cluster.fit(&record, api.leader_state.now()).assignments() {
         let serves = |peer: &mut Peer| stores.iter().any(|store| store.id() == peer.store());
-        let peers: Vec<_> = orphans.extract_if(.., serves).map(|it| PeerShape::new(&it)).collect();
+        let peers: Vec<_> = orphans.extract_if(.., serves).map(|it| PeerInfo::new(&it)).collect();
         fits.push(json!({ "rule": rule, "peers": peers }));
     }
-    let orphans: Vec<_> = orphans.iter().map(PeerShape::new).collect();
+    let orphans: Vec<_> = orphans.iter().map(PeerInfo::new).collect();
     Ok(Json(json!({ "rule-fits": fits, "orphan-peers": orphans })))
 }
 
 /// Whether the regions of a range are fully replicated. Tools poll this after setting a rule.
-async fn replicated(State(api): State<Api>, uri: Uri) -> Done {
-    let parameters = Parameters::of(&uri);
-    let named = |name| key(&parameters.texts(name).next().unwrap_or_default());
+async fn replicated(State(api): State<Api>, uri: Uri) -> MessageResult {
+    let parameters = QueryParameters::from_uri(&uri);
+    let named = |name| parse_hex_key(&parameters.values(name).next().unwrap_or_default());
     let (start, end) = (named("startKey")?, named("endKey")?);
     build_blocking(move || {
         let range = KeyBounds::new(&start, &end);
@@ -167,68 +175,75 @@ fn covers(records: &[Arc<RegionRecord>], range: KeyBounds<'_>) -> bool {
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-struct Group {
+struct RuleGroup {
     id: String,
     index: i64,
     #[serde(rename = "override")]
     overrides: bool,
 }
 
-impl Group {
-    fn of(bundle: &Bundle) -> Group {
+impl RuleGroup {
+    fn from_bundle(bundle: &GroupBundle) -> RuleGroup {
         let id = bundle.group_id.clone();
-        Group { id, index: bundle.group_index, overrides: bundle.group_override }
+        RuleGroup { id, index: bundle.group_index, overrides: bundle.group_override }
     }
 }
 
-async fn groups(State(api): State<Api>) -> Answer<Vec<Group>> {
-    Ok(Json(book(&api)?.bundles().iter().map(Group::of).collect()))
+async fn groups(State(api): State<Api>) -> ApiResult<Vec<RuleGroup>> {
+    Ok(Json(rule_config(&api)?.bundles().iter().map(RuleGroup::from_bundle).collect()))
 }
 
-async fn group(State(api): State<Api>, Path(id): Path<String>) -> Answer<Group> {
+async fn group(State(api): State<Api>, Path(id): Path<String>) -> ApiResult<RuleGroup> {
     let unknown = || Refusal(StatusCode::NOT_FOUND, format!("there is no group of rules {id}"));
-    book(&api)?.bundle(&id).map(Group::of).map(Json).ok_or_else(unknown)
+    rule_config(&api)?.bundle(&id).map(RuleGroup::from_bundle).map(Json).ok_or_else(unknown)
 }
 
-async fn put_group(State(api): State<Api>, body: Bytes) -> Done {
-    let Group { id, index, overrides } = parsed(&body)?;
-    edit(&api, vec![Edit::Order { group: id, index, overrides }]).await
+async fn put_group(State(api): State<Api>, body: Bytes) -> MessageResult {
+    let RuleGroup { id, index, overrides } = parse_body(&body)?;
+    edit(&api, vec![RuleEdit::SetGroupOrder { group: id, index, overrides }]).await
 }
 
-async fn reset_group(State(api): State<Api>, Path(group): Path<String>) -> Done {
-    edit(&api, vec![Edit::Order { group, index: 0, overrides: false }]).await
+async fn reset_group(State(api): State<Api>, Path(group): Path<String>) -> MessageResult {
+    edit(&api, vec![RuleEdit::SetGroupOrder { group, index: 0, overrides: false }]).await
 }
 
 // ---- Bundles ----------------------------------------------------------------------------------------
 
-async fn bundles(State(api): State<Api>) -> Answer<Book> {
-    Ok(Json(book(&api)?))
+async fn bundles(State(api): State<Api>) -> ApiResult<RuleConfig> {
+    Ok(Json(rule_config(&api)?))
 }
 
-async fn bundle(State(api): State<Api>, Path(id): Path<String>) -> Answer<Bundle> {
-    Ok(Json(book(&api)?.bundle(&id).cloned().unwrap_or_else(|| Bundle::empty(&id))))
+async fn bundle(State(api): State<Api>, Path(id): Path<String>) -> ApiResult<GroupBundle> {
+    Ok(Json(rule_config(&api)?.bundle(&id).cloned().unwrap_or_else(|| GroupBundle::empty(&id))))
 }
 
 /// Replaces all groups; with `?partial` only those that are named.
-async fn put_bundles(State(api): State<Api>, uri: Uri, body: Bytes) -> Done {
-    let clear = (!Parameters::of(&uri).is_on("partial")).then_some(Edit::Clear);
-    let named = parsed_list(&body)?.into_iter().map(Edit::Replace);
+async fn put_bundles(State(api): State<Api>, uri: Uri, body: Bytes) -> MessageResult {
+    let clear = (!QueryParameters::from_uri(&uri).is_enabled("partial")).then_some(RuleEdit::Clear);
+    let named = parse_list_body(&body)?.into_iter().map(RuleEdit::ReplaceGroup);
     edit(&api, clear.into_iter().chain(named).collect()).await
 }
 
-async fn put_bundle(State(api): State<Api>, Path(group_id): Path<String>, body: Bytes) -> Done {
-    let bundle: Bundle = parsed(&body)?;
+async fn put_bundle(
+    State(api): State<Api>,
+    Path(group_id): Path<String>,
+    body: Bytes,
+) -> MessageResult {
+    let bundle: GroupBundle = parse_body(&body)?;
     if !bundle.group_id.is_empty() && bundle.group_id != group_id {
-        return Err(refused(format!("the body is for group {}, not {group_id}", bundle.group_id)));
+        return Err(bad_request(format!(
+            "the body is for group {}, not {group_id}",
+            bundle.group_id
+        )));
     }
-    edit(&api, vec![Edit::Replace(Bundle { group_id, ..bundle })]).await
+    edit(&api, vec![RuleEdit::ReplaceGroup(GroupBundle { group_id, ..bundle })]).await
 }
 
-async fn delete_bundle(State(api): State<Api>, Path(id): Path<String>, uri: Uri) -> Done {
-    if Parameters::of(&uri).is_on("regexp") {
-        return Err(refused(
+async fn delete_bundle(State(api): State<Api>, Path(id): Path<String>, uri: Uri) -> MessageResult {
+    if QueryParameters::from_uri(&uri).is_enabled("regexp") {
+        return Err(bad_request(
             "groups are not matched by regular expressions: delete each by its id",
         ));
     }
-    edit(&api, vec![Edit::Replace(Bundle::empty(&id))]).await
+    edit(&api, vec![RuleEdit::ReplaceGroup(GroupBundle::empty(&id))]).await
 }

@@ -13,19 +13,19 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use skerry_proto::types::StoreId;
 
-use super::absent::{self, absent};
-use super::handler::{Answer, Api, Json, Refusal};
-use super::input::{Parameters, parsed, refused, store_id};
+use super::handler::{Api, ApiResult, Json, Refusal};
+use super::input::{QueryParameters, bad_request, parse_body, parse_store_id};
 use super::paths;
-use super::requests::{NewBalancer, Pause};
+use super::requests::{NewBalancer, PauseRequest};
+use super::responses::BalancerDiagnosis;
 use super::routing::get;
-use super::shapes::Diagnosis;
-use crate::schedule::balance::{BalancerStatus, Name, Spec};
+use super::unsupported::{self, unsupported};
+use crate::schedule::balance::{BalancerName, BalancerSpec, BalancerStatus};
 
 pub(super) fn router() -> Router<Api> {
     Router::new()
         .route(paths::BALANCERS, get(schedulers).post(add))
-        .route(paths::DIAGNOSES, get(diagnoses))
+        .route(paths::BALANCER_DIAGNOSTICS, get(diagnoses))
         .route("/schedulers/diagnostic/{name}", get(diagnosis))
         .route(paths::BALANCER, super::routing::delete(remove).post(pause))
         .route("/scheduler-config", get(configurations))
@@ -37,34 +37,35 @@ pub(super) fn router() -> Router<Api> {
 /// The longest pause is a day. For longer, disable the balancer.
 const PAUSE_SECONDS_MAX: u64 = 86_400;
 
-fn named(text: &str) -> Result<Name, Refusal> {
-    Name::parse(text).map_err(|unknown| absent::balancer(text).unwrap_or(unknown.into()))
+fn parse_name(text: &str) -> Result<BalancerName, Refusal> {
+    BalancerName::parse(text)
+        .map_err(|unknown| unsupported::balancer_refusal(text).unwrap_or(unknown.into()))
 }
 
-fn full_name(name: Name) -> String {
-    format!("{}-scheduler", name.text())
+fn full_name(name: BalancerName) -> String {
+    format!("{}-scheduler", name.as_str())
 }
 
 /// Lists the enabled balancers, or with `?status=paused` the paused ones.
-async fn schedulers(State(api): State<Api>, uri: Uri) -> Answer<Vec<String>> {
-    let is_paused = match Parameters::of(&uri).texts("status").next().as_deref() {
+async fn schedulers(State(api): State<Api>, uri: Uri) -> ApiResult<Vec<String>> {
+    let is_paused = match QueryParameters::from_uri(&uri).values("status").next().as_deref() {
         None | Some("") => false,
         Some("paused") => true,
         // One that is turned off is not listed at all.
         Some("disabled") => return Ok(Json(Vec::new())),
         Some(other) => {
-            return Err(refused(format!("status is {other:?}; it must be paused or disabled")));
+            return Err(bad_request(format!("status is {other:?}; it must be paused or disabled")));
         }
     };
     let statuses = api.leader_state.cluster().balancers(api.leader_state.now())?;
-    let wanted = statuses.iter().filter(|it| !is_paused || it.pauses_for.is_some());
+    let wanted = statuses.iter().filter(|it| !is_paused || it.pause_remaining.is_some());
     Ok(Json(wanted.map(|standing| full_name(standing.spec.name)).collect()))
 }
 
-impl Diagnosis {
-    fn new(standing: BalancerStatus) -> Diagnosis {
-        let paused = standing.pauses_for.unwrap_or_default();
-        Diagnosis {
+impl BalancerDiagnosis {
+    fn new(standing: BalancerStatus) -> BalancerDiagnosis {
+        let paused = standing.pause_remaining.unwrap_or_default();
+        BalancerDiagnosis {
             name: full_name(standing.spec.name),
             status: if paused.is_zero() { "running" } else { "paused" }.into(),
             summary: standing.report.summary,
@@ -76,42 +77,45 @@ impl Diagnosis {
     }
 }
 
-async fn diagnoses(State(api): State<Api>) -> Answer<Vec<Diagnosis>> {
+async fn diagnoses(State(api): State<Api>) -> ApiResult<Vec<BalancerDiagnosis>> {
     let statuses = api.leader_state.cluster().balancers(api.leader_state.now())?;
-    Ok(Json(statuses.into_iter().map(Diagnosis::new).collect()))
+    Ok(Json(statuses.into_iter().map(BalancerDiagnosis::new).collect()))
 }
 
-async fn diagnosis(State(api): State<Api>, Path(name): Path<String>) -> Answer<Diagnosis> {
-    let name = named(&name)?;
+async fn diagnosis(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+) -> ApiResult<BalancerDiagnosis> {
+    let name = parse_name(&name)?;
     let statuses = api.leader_state.cluster().balancers(api.leader_state.now())?;
     let found = statuses.into_iter().find(|standing| standing.spec.name == name);
-    let found = found.ok_or_else(|| refused(format!("{} is not enabled", name.text())))?;
-    Ok(Json(Diagnosis::new(found)))
+    let found = found.ok_or_else(|| bad_request(format!("{} is not enabled", name.as_str())))?;
+    Ok(Json(BalancerDiagnosis::new(found)))
 }
 
-async fn add(State(api): State<Api>, body: Bytes) -> Answer<String> {
+async fn add(State(api): State<Api>, body: Bytes) -> ApiResult<String> {
     // Check the name first: requests for PD-only balancers have fields that would fail to parse.
-    parsed::<Value>(&body)?["name"].as_str().map(named).transpose()?;
-    let request: NewBalancer = parsed(&body)?;
-    let (name, store) = (named(&request.name)?, request.store_id.map(StoreId::new));
+    parse_body::<Value>(&body)?["name"].as_str().map(parse_name).transpose()?;
+    let request: NewBalancer = parse_body(&body)?;
+    let (name, store) = (parse_name(&request.name)?, request.store_id.map(StoreId::new));
     api.leader_state.decide(move |cluster, _| cluster.add_balancer(name, store)).await?;
     Ok(Json("The scheduler is created.".to_string()))
 }
 
 /// Disables a balancer, or removes one store from it if the name ends in an id: `evict-leader-scheduler-4`.
-async fn remove(State(api): State<Api>, Path(text): Path<String>) -> Answer<String> {
+async fn remove(State(api): State<Api>, Path(text): Path<String>) -> ApiResult<String> {
     let of_store =
         text.rsplit_once('-').and_then(|(name, store)| Some((name, store.parse().ok()?)));
     let (name, store) = match of_store {
-        Some((name, store)) => (named(name)?, Some(StoreId::new(store))),
-        None => (named(&text)?, None),
+        Some((name, store)) => (parse_name(name)?, Some(StoreId::new(store))),
+        None => (parse_name(&text)?, None),
     };
     api.leader_state.decide(move |cluster, _| cluster.remove_balancer(name, store)).await?;
     Ok(Json("The scheduler is removed.".to_string()))
 }
 
 /// A balancer's stores in PD's format, each with the full key range. Empty if the balancer takes no stores.
-fn stores_of(spec: &Spec) -> Value {
+fn store_ranges(spec: &BalancerSpec) -> Value {
     let all = json!([{ "start-key": "", "end-key": "" }]);
     let stores = spec.stores.iter().map(|store| (store.to_string(), all.clone()));
     match spec.name.has_stores() {
@@ -120,22 +124,22 @@ fn stores_of(spec: &Spec) -> Value {
     }
 }
 
-async fn configurations(State(api): State<Api>) -> Answer<Value> {
+async fn configurations(State(api): State<Api>) -> ApiResult<Value> {
     let statuses = api.leader_state.cluster().balancers(api.leader_state.now())?;
-    let each = statuses.iter().map(|it| (full_name(it.spec.name), stores_of(&it.spec)));
+    let each = statuses.iter().map(|it| (full_name(it.spec.name), store_ranges(&it.spec)));
     Ok(Json(each.collect::<Map<_, _>>().into()))
 }
 
-async fn configuration(State(api): State<Api>, Path(name): Path<String>) -> Answer<Value> {
-    let name = named(&name)?;
+async fn configuration(State(api): State<Api>, Path(name): Path<String>) -> ApiResult<Value> {
+    let name = parse_name(&name)?;
     let statuses = api.leader_state.cluster().balancers(api.leader_state.now())?;
     let found = statuses.iter().find(|standing| standing.spec.name == name);
-    let found = found.ok_or_else(|| refused(format!("{} is not enabled", name.text())))?;
-    Ok(Json(stores_of(&found.spec)))
+    let found = found.ok_or_else(|| bad_request(format!("{} is not enabled", name.as_str())))?;
+    Ok(Json(store_ranges(&found.spec)))
 }
 
 #[derive(Deserialize)]
-struct AlsoStore {
+struct AddStoreRequest {
     store_id: Option<u64>,
 }
 
@@ -143,11 +147,13 @@ async fn add_store(
     State(api): State<Api>,
     Path(name): Path<String>,
     body: Bytes,
-) -> Answer<String> {
-    let AlsoStore { store_id } = parsed(&body)?;
-    let (name, store) = (named(&name)?, store_id.map(StoreId::new));
+) -> ApiResult<String> {
+    let AddStoreRequest { store_id } = parse_body(&body)?;
+    let (name, store) = (parse_name(&name)?, store_id.map(StoreId::new));
     if store.is_none() {
-        return Err(absent("balancers have no settings of their own: their limits are in /config"));
+        return Err(unsupported(
+            "balancers have no settings of their own: their limits are in /config",
+        ));
     }
     api.leader_state.decide(move |cluster, _| cluster.add_balancer(name, store)).await?;
     Ok(Json("The scheduler has been applied to the store.".to_string()))
@@ -156,25 +162,27 @@ async fn add_store(
 async fn remove_store(
     State(api): State<Api>,
     Path((name, store)): Path<(String, String)>,
-) -> Answer<String> {
-    let (name, store) = (named(&name)?, Some(store_id(&store)?));
+) -> ApiResult<String> {
+    let (name, store) = (parse_name(&name)?, Some(parse_store_id(&store)?));
     api.leader_state.decide(move |cluster, _| cluster.remove_balancer(name, store)).await?;
     Ok(Json("The store is removed from the scheduler.".to_string()))
 }
 
 /// Pauses one balancer, or all of them if the name is `all`.
-async fn pause(State(api): State<Api>, Path(name): Path<String>, body: Bytes) -> Answer<String> {
-    let Pause { delay } = parsed(&body)?;
+async fn pause(State(api): State<Api>, Path(name): Path<String>, body: Bytes) -> ApiResult<String> {
+    let PauseRequest { delay } = parse_body(&body)?;
     if delay > PAUSE_SECONDS_MAX {
-        return Err(refused(format!("delay is {delay} s; it must be at most {PAUSE_SECONDS_MAX}")));
+        return Err(bad_request(format!(
+            "delay is {delay} s; it must be at most {PAUSE_SECONDS_MAX}"
+        )));
     }
-    let only = (name != "all").then(|| named(&name)).transpose()?;
+    let only = (name != "all").then(|| parse_name(&name)).transpose()?;
     let decided = api.leader_state.decide(|cluster, now| {
         let all = cluster.balancers(now)?.iter().map(|status| status.spec.name).collect();
         for name in only.map_or(all, |name| vec![name]) {
             cluster.pause_balancer(name, Duration::from_secs(delay), now)?;
         }
-        Ok(cluster.save_temporary(now))
+        Ok(cluster.save_temporary_settings(now))
     });
     decided.await?;
     Ok(Json("Pause or resume the scheduler successfully.".to_string()))

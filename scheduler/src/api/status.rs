@@ -5,11 +5,11 @@ use axum::extract::State;
 use serde_json::{Value, json};
 use skerry_raftstore::engine::format;
 
-use super::handler::{Answer, Api, Json, sorted};
+use super::handler::{Api, ApiResult, Json, to_sorted_json};
 use super::paths;
+use super::responses::{SchedulerStatus, StoreFormat, UpgradeStatus};
 use super::routing::{get, post};
-use super::shapes::{StatusShape, StoreFormat, UpgradeShape};
-use super::text::calendar;
+use super::text::format_rfc3339;
 use crate::cluster::upgrade::newest_format;
 use crate::leader_state::members::COMPATIBLE_VERSION;
 use crate::state::stores::StoreRecord;
@@ -24,7 +24,7 @@ pub(super) fn router() -> Router<Api> {
         .route(paths::UPGRADE_FINISH, post(finish))
 }
 
-async fn upgrade(State(api): State<Api>) -> Answer<Value> {
+async fn upgrade(State(api): State<Api>) -> ApiResult<Value> {
     let store = |record: &StoreRecord| {
         let marked = record.heartbeat.as_ref().map(|it| it.stats.format.max(format::FIRST));
         StoreFormat {
@@ -36,7 +36,7 @@ async fn upgrade(State(api): State<Api>) -> Answer<Value> {
     };
     let cluster = api.leader_state.cluster();
     let stores = cluster.stores()?.filter(|it| !it.is_tombstone()).map(store).collect();
-    Ok(Json(sorted(UpgradeShape {
+    Ok(Json(to_sorted_json(UpgradeStatus {
         format: cluster.format(),
         newest_format: format::NEWEST,
         stores,
@@ -44,7 +44,7 @@ async fn upgrade(State(api): State<Api>) -> Answer<Value> {
 }
 
 /// The caller must have checked that all schedulers of a group read the new format.
-async fn finish(State(api): State<Api>) -> Answer<u32> {
+async fn finish(State(api): State<Api>) -> ApiResult<u32> {
     Ok(Json(api.leader_state.decide(|cluster, _| cluster.finish_upgrade()).await?))
 }
 
@@ -57,8 +57,8 @@ async fn status(State(api): State<Api>) -> Json<Value> {
     let (now_ms, timestamp_lead) =
         (api.leader_state.wait_for_time().await, api.leader_state.cluster().timestamp_lead());
     let format = api.leader_state.cluster().format();
-    let began_ms = api.leader_state.cluster().began().wall_ms;
-    Json(sorted(StatusShape {
+    let began_ms = api.leader_state.cluster().started_at().wall_ms;
+    Json(to_sorted_json(SchedulerStatus {
         version: format!("v{COMPATIBLE_VERSION}"),
         skerry_version: env!("CARGO_PKG_VERSION").into(),
         build_ts: String::new(),
@@ -70,13 +70,13 @@ async fn status(State(api): State<Api>) -> Json<Value> {
     }))
 }
 
-async fn cluster(State(api): State<Api>) -> Answer<Value> {
-    let settings = api.leader_state.cluster().settings()?;
+async fn cluster(State(api): State<Api>) -> ApiResult<Value> {
+    let settings = api.leader_state.cluster().meta()?;
     Ok(Json(json!({ "id": settings.id, "max_peer_count": settings.max_peer_count })))
 }
 
 /// `is_initialized` is true once the first region is fully replicated, or there is more than one region.
-async fn cluster_status(State(api): State<Api>) -> Answer<Value> {
+async fn cluster_status(State(api): State<Api>) -> ApiResult<Value> {
     let cluster = api.leader_state.cluster();
     let wanted = cluster.rules()?.voters_at(b"");
     let first = cluster.region_by_key(b"")?;
@@ -86,7 +86,7 @@ async fn cluster_status(State(api): State<Api>) -> Answer<Value> {
     let born = cluster.keyspace_by_id(0)?.created_at;
     let born_ms = u64::try_from(born).unwrap_or(0).saturating_mul(1_000);
     Ok(Json(json!({
-        "raft_bootstrap_time": calendar(born_ms),
+        "raft_bootstrap_time": format_rfc3339(born_ms),
         "is_initialized": is_initialized,
         "replication_status": "",
     })))

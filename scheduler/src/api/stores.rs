@@ -10,14 +10,14 @@ use serde_json::{Value, json};
 use skerry_proto::metapb::{StoreLabel, StoreState};
 use skerry_proto::types::StoreId;
 
-use super::handler::{Answer, Api, Json, Refusal, build_blocking};
-use super::input::{Parameters, parsed, refused, store_id};
+use super::handler::{Api, ApiResult, Json, Refusal, build_blocking};
+use super::input::{QueryParameters, bad_request, parse_body, parse_store_id};
 use super::paths;
-use super::requests::{Limit, Weights};
+use super::requests::{StoreLimitRequest, WeightsRequest};
+use super::responses::{StoreInfo, StoreLimitInfo, StoreList};
 use super::routing::{delete, get, post};
-use super::shapes::{LimitShape, StoreShape, StoresShape};
 use crate::cluster::{Cluster, Decision};
-use crate::schedule::operator::limits::Way;
+use crate::schedule::operator::limits::StoreLimitKind;
 use crate::state::stores::{Liveness, is_reserved_label};
 
 pub(super) fn router() -> Router<Api> {
@@ -25,7 +25,7 @@ pub(super) fn router() -> Router<Api> {
         .route(paths::STORES, get(stores))
         .route("/stores/check", get(check))
         .route("/stores/limit", get(limits).post(set_limits))
-        .route(paths::TOMBSTONES, delete(remove_tombstones))
+        .route(paths::REMOVE_TOMBSTONES, delete(remove_tombstones))
         .route(paths::STORE, get(store).delete(remove))
         .route(paths::STORE_STATE, post(set_state))
         .route(paths::STORE_LABEL, post(set_labels).delete(delete_label))
@@ -38,21 +38,21 @@ pub(super) fn router() -> Router<Api> {
 // ---- Queries ----------------------------------------------------------------------------------------
 
 /// All stores in these states.
-async fn listed(api: Api, states: Vec<Liveness>) -> Answer<StoresShape> {
+async fn list_by_state(api: Api, states: Vec<Liveness>) -> ApiResult<StoreList> {
     build_blocking(move || {
-        let summaries = api.leader_state.cluster().summaries(api.leader_state.now())?;
+        let summaries = api.leader_state.cluster().store_summaries(api.leader_state.now())?;
         let wanted = summaries.iter().filter(|summary| states.contains(&summary.liveness));
-        let stores: Vec<_> = wanted.map(StoreShape::new).collect();
-        Ok(StoresShape { count: stores.len(), stores })
+        let stores: Vec<_> = wanted.map(StoreInfo::new).collect();
+        Ok(StoreList { count: stores.len(), stores })
     })
     .await
 }
 
 /// Filters by PD's numeric states: `?state=0&state=1`. Tombstones are only listed on request.
-async fn stores(State(api): State<Api>, uri: Uri) -> Answer<StoresShape> {
+async fn stores(State(api): State<Api>, uri: Uri) -> ApiResult<StoreList> {
     let up = [Liveness::Up, Liveness::Disconnected, Liveness::Down];
     let mut states = Vec::new();
-    for text in Parameters::of(&uri).texts("state") {
+    for text in QueryParameters::from_uri(&uri).values("state") {
         match &text[..] {
             "0" => states.extend(up),
             "1" => states.push(Liveness::Offline),
@@ -60,25 +60,25 @@ async fn stores(State(api): State<Api>, uri: Uri) -> Answer<StoresShape> {
             _ => {
                 let reason =
                     format!("state is {text:?}; there are 0 (up), 1 (offline), 2 (tombstone)");
-                return Err(refused(reason));
+                return Err(bad_request(reason));
             }
         }
     }
     if states.is_empty() {
         states = [&up[..], &[Liveness::Offline]].concat();
     }
-    listed(api, states).await
+    list_by_state(api, states).await
 }
 
 /// Filters by state name: `?state=Down`.
-async fn check(State(api): State<Api>, uri: Uri) -> Answer<StoresShape> {
-    let parameters = Parameters::of(&uri);
+async fn check(State(api): State<Api>, uri: Uri) -> ApiResult<StoreList> {
+    let parameters = QueryParameters::from_uri(&uri);
     let states: Result<_, Refusal> =
-        parameters.texts("state").map(|text| liveness(&text)).collect();
-    listed(api, states?).await
+        parameters.values("state").map(|text| parse_liveness(&text)).collect();
+    list_by_state(api, states?).await
 }
 
-fn liveness(text: &str) -> Result<Liveness, Refusal> {
+fn parse_liveness(text: &str) -> Result<Liveness, Refusal> {
     let all = [
         Liveness::Up,
         Liveness::Disconnected,
@@ -87,20 +87,20 @@ fn liveness(text: &str) -> Result<Liveness, Refusal> {
         Liveness::Tombstone,
     ];
     let named = all.into_iter().find(|state| state.to_string().eq_ignore_ascii_case(text));
-    named.ok_or_else(|| refused(format!("no state is called {text:?}; there are {all:?}")))
+    named.ok_or_else(|| bad_request(format!("no state is called {text:?}; there are {all:?}")))
 }
 
-async fn store(State(api): State<Api>, Path(id): Path<String>) -> Answer<StoreShape> {
-    let id = store_id(&id)?;
+async fn store(State(api): State<Api>, Path(id): Path<String>) -> ApiResult<StoreInfo> {
+    let id = parse_store_id(&id)?;
     build_blocking(move || {
-        let summary = api.leader_state.cluster().summary(id, api.leader_state.now())?;
-        Ok(StoreShape::new(&summary))
+        let summary = api.leader_state.cluster().store_summary(id, api.leader_state.now())?;
+        Ok(StoreInfo::new(&summary))
     })
     .await
 }
 
 /// The distinct labels of all stores.
-async fn labels(State(api): State<Api>) -> Answer<Vec<Value>> {
+async fn labels(State(api): State<Api>) -> ApiResult<Vec<Value>> {
     let cluster = api.leader_state.cluster();
     let all = cluster.stores()?.flat_map(|record| &record.store.labels);
     let distinct: BTreeSet<_> = all.map(|label| (&label.key, &label.value)).collect();
@@ -108,37 +108,38 @@ async fn labels(State(api): State<Api>) -> Answer<Vec<Value>> {
 }
 
 /// The stores with a label whose key contains `name` and whose value contains `value`, ignoring case.
-async fn by_label(State(api): State<Api>, uri: Uri) -> Answer<StoresShape> {
-    let parameters = Parameters::of(&uri);
+async fn by_label(State(api): State<Api>, uri: Uri) -> ApiResult<StoreList> {
+    let parameters = QueryParameters::from_uri(&uri);
     let [name, value] =
-        ["name", "value"].map(|it| parameters.texts(it).next().unwrap_or_default().to_lowercase());
+        ["name", "value"].map(|it| parameters.values(it).next().unwrap_or_default().to_lowercase());
     if [&name, &value].iter().any(|text| text.contains(['^', '*', '?', '|', '(', '[', '\\'])) {
-        return Err(refused("labels are matched by substring, not by regular expressions"));
+        return Err(bad_request("labels are matched by substring, not by regular expressions"));
     }
     let matches = |label: &StoreLabel| {
         label.key.to_lowercase().contains(&name) && label.value.to_lowercase().contains(&value)
     };
-    let summaries = api.leader_state.cluster().summaries(api.leader_state.now())?;
+    let summaries = api.leader_state.cluster().store_summaries(api.leader_state.now())?;
     let wanted = summaries.iter().filter(|summary| summary.record.store.labels.iter().any(matches));
-    let stores: Vec<_> = wanted.map(StoreShape::new).collect();
-    Ok(Json(StoresShape { count: stores.len(), stores }))
+    let stores: Vec<_> = wanted.map(StoreInfo::new).collect();
+    Ok(Json(StoreList { count: stores.len(), stores }))
 }
 
-async fn limits(State(api): State<Api>) -> Answer<BTreeMap<u64, LimitShape>> {
-    let summaries = api.leader_state.cluster().summaries(api.leader_state.now())?;
+async fn limits(State(api): State<Api>) -> ApiResult<BTreeMap<u64, StoreLimitInfo>> {
+    let summaries = api.leader_state.cluster().store_summaries(api.leader_state.now())?;
     let alive = summaries.iter().filter(|summary| summary.liveness != Liveness::Tombstone);
-    Ok(Json(alive.map(|summary| (summary.record.store.id, LimitShape::new(summary))).collect()))
+    Ok(Json(alive.map(|summary| (summary.record.store.id, StoreLimitInfo::new(summary))).collect()))
 }
 
 // ---- Lifecycle --------------------------------------------------------------------------------------
 
 /// Starts emptying a store. `?force=true` also declares its disk destroyed.
-async fn remove(State(api): State<Api>, Path(id): Path<String>, uri: Uri) -> Answer<String> {
-    let (id, is_destroyed) = (store_id(&id)?, Parameters::of(&uri).is_on("force"));
-    empty(&api, id, is_destroyed).await
+async fn remove(State(api): State<Api>, Path(id): Path<String>, uri: Uri) -> ApiResult<String> {
+    let (id, is_destroyed) =
+        (parse_store_id(&id)?, QueryParameters::from_uri(&uri).is_enabled("force"));
+    set_offline(&api, id, is_destroyed).await
 }
 
-async fn empty(api: &Api, id: StoreId, is_destroyed: bool) -> Answer<String> {
+async fn set_offline(api: &Api, id: StoreId, is_destroyed: bool) -> ApiResult<String> {
     let decided =
         api.leader_state.decide(|cluster, now| cluster.remove_store(id, is_destroyed, now));
     let warning = decided.await?;
@@ -151,23 +152,23 @@ async fn empty(api: &Api, id: StoreId, is_destroyed: bool) -> Answer<String> {
     ))
 }
 
-async fn set_state(State(api): State<Api>, Path(id): Path<String>, uri: Uri) -> Answer<String> {
-    let id = store_id(&id)?;
-    let wanted = Parameters::of(&uri).texts("state").next().unwrap_or_default();
+async fn set_state(State(api): State<Api>, Path(id): Path<String>, uri: Uri) -> ApiResult<String> {
+    let id = parse_store_id(&id)?;
+    let wanted = QueryParameters::from_uri(&uri).values("state").next().unwrap_or_default();
     match StoreState::from_str_name(&wanted) {
         Some(StoreState::Up) => {
-            api.leader_state.decide(|cluster, _| cluster.restore_store(id)).await?;
+            api.leader_state.decide(|cluster, _| cluster.cancel_store_removal(id)).await?;
             Ok(Json("The store's state is updated.".to_string()))
         }
-        Some(StoreState::Offline) => empty(&api, id, false).await,
-        Some(StoreState::Tombstone) => Err(refused(
+        Some(StoreState::Offline) => set_offline(&api, id, false).await,
+        Some(StoreState::Tombstone) => Err(bad_request(
             "a store becomes Tombstone by itself, when it is Offline and nothing is left on it",
         )),
-        None => Err(refused(format!("state is {wanted:?}; it must be Up or Offline"))),
+        None => Err(bad_request(format!("state is {wanted:?}; it must be Up or Offline"))),
     }
 }
 
-async fn remove_tombstones(State(api): State<Api>) -> Answer<String> {
+async fn remove_tombstones(State(api): State<Api>) -> ApiResult<String> {
     let count = api.leader_state.decide(|cluster, _| cluster.remove_tombstones()).await?;
     Ok(Json(format!("{count} tombstones are removed.")))
 }
@@ -181,9 +182,9 @@ async fn set_labels(
     Path(id): Path<String>,
     uri: Uri,
     body: Bytes,
-) -> Answer<String> {
-    let (id, wanted) = (store_id(&id)?, parsed::<BTreeMap<String, String>>(&body)?);
-    let is_only = Parameters::of(&uri).is_on("force");
+) -> ApiResult<String> {
+    let (id, wanted) = (parse_store_id(&id)?, parse_body::<BTreeMap<String, String>>(&body)?);
+    let is_only = QueryParameters::from_uri(&uri).is_enabled("force");
     let decided = api.leader_state.decide(move |cluster, _| {
         let label = |(key, value)| StoreLabel { key, value };
         let mut labels: Vec<StoreLabel> = wanted.clone().into_iter().map(label).collect();
@@ -201,9 +202,10 @@ async fn delete_label(
     State(api): State<Api>,
     Path(id): Path<String>,
     body: Bytes,
-) -> Answer<String> {
-    let key = serde_json::from_slice(&body).map_err(|_| refused("the body is not a label key"))?;
-    let (id, label) = (store_id(&id)?, StoreLabel { key, value: String::new() });
+) -> ApiResult<String> {
+    let key =
+        serde_json::from_slice(&body).map_err(|_| bad_request("the body is not a label key"))?;
+    let (id, label) = (parse_store_id(&id)?, StoreLabel { key, value: String::new() });
     api.leader_state.decide(move |cluster, _| cluster.set_labels(id, &[label])).await?;
     Ok(Json("The store's label is deleted.".to_string()))
 }
@@ -212,8 +214,8 @@ async fn set_weights(
     State(api): State<Api>,
     Path(id): Path<String>,
     body: Bytes,
-) -> Answer<String> {
-    let (id, wanted): (_, Weights) = (store_id(&id)?, parsed(&body)?);
+) -> ApiResult<String> {
+    let (id, wanted): (_, WeightsRequest) = (parse_store_id(&id)?, parse_body(&body)?);
     let decided = api.leader_state.decide(move |cluster, _| {
         let known = cluster.store(id)?.tuning;
         let leader = wanted.leader.unwrap_or(known.leader_weight);
@@ -224,21 +226,21 @@ async fn set_weights(
     Ok(Json("The store's weight is updated.".to_string()))
 }
 
-impl Limit {
-    fn ways(&self) -> Result<Vec<Way>, Refusal> {
+impl StoreLimitRequest {
+    fn limit_kinds(&self) -> Result<Vec<StoreLimitKind>, Refusal> {
         match self.way.as_deref() {
-            None | Some("") => Ok(vec![Way::Add, Way::Remove]),
-            Some("add-peer") => Ok(vec![Way::Add]),
-            Some("remove-peer") => Ok(vec![Way::Remove]),
+            None | Some("") => Ok(vec![StoreLimitKind::Add, StoreLimitKind::Remove]),
+            Some("add-peer") => Ok(vec![StoreLimitKind::Add]),
+            Some("remove-peer") => Ok(vec![StoreLimitKind::Remove]),
             Some(other) => {
-                Err(refused(format!("type is {other:?}; it must be add-peer or remove-peer")))
+                Err(bad_request(format!("type is {other:?}; it must be add-peer or remove-peer")))
             }
         }
     }
 
     fn decide(
         &self,
-        ways: &[Way],
+        ways: &[StoreLimitKind],
         stores: &[StoreId],
         cluster: &Cluster,
     ) -> crate::Result<Decision<()>> {
@@ -249,20 +251,24 @@ impl Limit {
                 changes.extend(cluster.set_limit(*store, ways, self.rate)?.changes);
             }
         }
-        Ok(Decision { answer: (), changes })
+        Ok(Decision { response: (), changes })
     }
 }
 
-async fn set_limit(State(api): State<Api>, Path(id): Path<String>, body: Bytes) -> Answer<String> {
-    let (id, limit): (_, Limit) = (store_id(&id)?, parsed(&body)?);
-    let ways = limit.ways()?;
+async fn set_limit(
+    State(api): State<Api>,
+    Path(id): Path<String>,
+    body: Bytes,
+) -> ApiResult<String> {
+    let (id, limit): (_, StoreLimitRequest) = (parse_store_id(&id)?, parse_body(&body)?);
+    let ways = limit.limit_kinds()?;
     api.leader_state.decide(move |cluster, _| limit.decide(&ways, &[id], cluster)).await?;
     Ok(Json("The store's limit is updated.".to_string()))
 }
 
-async fn set_limits(State(api): State<Api>, body: Bytes) -> Answer<String> {
-    let limit: Limit = parsed(&body)?;
-    let ways = limit.ways()?;
+async fn set_limits(State(api): State<Api>, body: Bytes) -> ApiResult<String> {
+    let limit: StoreLimitRequest = parse_body(&body)?;
+    let ways = limit.limit_kinds()?;
     let decided = api.leader_state.decide(move |cluster, _| {
         let alive = cluster.stores()?.filter(|record| !record.is_tombstone());
         let stores: Vec<StoreId> = alive.map(|record| record.id()).collect();

@@ -2,16 +2,16 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use skerry_base::hex::digit;
-pub(super) use skerry_base::hex::{from_hexadecimal, hexadecimal};
+use skerry_base::hex::hex_digit;
+pub(super) use skerry_base::hex::{from_hex, to_hex};
 
 /// Decodes escapes such as `%7A`. A percent sign without two hex digits after it is kept as is.
-pub(super) fn percent_decoded(text: &str) -> Vec<u8> {
+pub(super) fn percent_decode(text: &str) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let Some((first, behind)) = rest.split_first() {
         let escaped = match (first, behind) {
-            (b'%', [high, low, ..]) => digit(*high).zip(digit(*low)),
+            (b'%', [high, low, ..]) => hex_digit(*high).zip(hex_digit(*low)),
             _ => None,
         };
         match escaped {
@@ -29,7 +29,7 @@ pub(super) fn percent_decoded(text: &str) -> Vec<u8> {
 }
 
 /// A size as PD writes it, in the largest unit that leaves at least 1, with up to three decimals: `1.816TiB`.
-pub(super) fn size(bytes: u64) -> String {
+pub(super) fn format_size(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     let mut unit = 0;
     while unit + 1 < UNITS.len() && bytes >> (10 * (unit + 1)) > 0 {
@@ -43,7 +43,7 @@ pub(super) fn size(bytes: u64) -> String {
 }
 
 /// Formats a time as RFC 3339 in UTC: `2026-03-01T12:00:00.250Z`.
-pub fn calendar(wall_ms: u64) -> String {
+pub fn format_rfc3339(wall_ms: u64) -> String {
     // A store may report any time, and formatting fails after the year 9999.
     const LATEST_MS: u64 = 253_402_300_799_999;
     let time = UNIX_EPOCH + Duration::from_millis(wall_ms.min(LATEST_MS));
@@ -56,25 +56,25 @@ mod tests {
 
     #[test]
     fn keys_survive_a_path() {
-        assert_eq!(percent_decoded("abc"), b"abc");
-        assert_eq!(percent_decoded("r%00%00%00%FF/%2f"), b"r\0\0\0\xff//");
-        assert_eq!(percent_decoded("100%"), b"100%");
-        assert_eq!(percent_decoded("%zz%4"), b"%zz%4");
-        assert_eq!(hexadecimal(b"r\0\xfa"), "7200FA");
-        assert_eq!(from_hexadecimal("7a00fF"), Some(b"z\0\xff".to_vec()));
-        assert_eq!(["7", "7x", "7a0"].map(from_hexadecimal), [None, None, None]);
+        assert_eq!(percent_decode("abc"), b"abc");
+        assert_eq!(percent_decode("r%00%00%00%FF/%2f"), b"r\0\0\0\xff//");
+        assert_eq!(percent_decode("100%"), b"100%");
+        assert_eq!(percent_decode("%zz%4"), b"%zz%4");
+        assert_eq!(to_hex(b"r\0\xfa"), "7200FA");
+        assert_eq!(from_hex("7a00fF"), Some(b"z\0\xff".to_vec()));
+        assert_eq!(["7", "7x", "7a0"].map(from_hex), [None, None, None]);
     }
 
     #[test]
     fn sizes_are_for_people() {
-        let sizes = [0, 1_023, 1_536, 1 << 30, (1 << 40) + (1 << 39), u64::MAX].map(size);
+        let sizes = [0, 1_023, 1_536, 1 << 30, (1 << 40) + (1 << 39), u64::MAX].map(format_size);
         assert_eq!(sizes, ["0B", "1023B", "1.5KiB", "1GiB", "1.5TiB", "16EiB"]);
     }
 
     #[test]
     fn every_time_has_a_date() {
-        assert_eq!(calendar(0), "1970-01-01T00:00:00.000Z");
-        assert_eq!(calendar(1_735_689_599_250), "2024-12-31T23:59:59.250Z");
-        assert_eq!(calendar(u64::MAX), "9999-12-31T23:59:59.999Z");
+        assert_eq!(format_rfc3339(0), "1970-01-01T00:00:00.000Z");
+        assert_eq!(format_rfc3339(1_735_689_599_250), "2024-12-31T23:59:59.250Z");
+        assert_eq!(format_rfc3339(u64::MAX), "9999-12-31T23:59:59.999Z");
     }
 }

@@ -41,11 +41,11 @@ impl Cluster {
     }
 
     pub fn raise_alarm(&self, alarm: &Alarm) -> Decision<()> {
-        Decision::saving(Record::Alarm(alarm.name.clone(), Some(alarm.clone())))
+        Decision::from_record(Record::Alarm(alarm.name.clone(), Some(alarm.clone())))
     }
 
     /// Removes all alarms, and returns them. An interrupted restore can still be resumed.
-    pub fn disarm(&self, now: Moment) -> Decision<Vec<Alarm>> {
+    pub fn disarm_alarms(&self, now: Moment) -> Decision<Vec<Alarm>> {
         let removed = self.records.alarms.keys().map(|name| Record::Alarm(name.clone(), None));
         let disarmed = self.interrupted_restores(now).map(|(name, restore)| {
             Record::Restore(
@@ -54,7 +54,7 @@ impl Cluster {
             )
         });
         let changes = removed.chain(disarmed).map(Change::Record).collect();
-        Decision { answer: self.alarms(now), changes }
+        Decision { response: self.alarms(now), changes }
     }
 
     fn interrupted_restores(&self, now: Moment) -> impl Iterator<Item = (&String, &RestoreRecord)> {

@@ -10,8 +10,8 @@ use super::overrides::OverridesChange;
 use super::{Cluster, Decision, invalid, limits};
 use crate::persist::Change;
 use crate::state::backup::{
-    BackupState, LogStatus, OnlineSettings, RecoveryWindow, Replaced, RestoreRecord, Schedule,
-    Standby, Status,
+    BackupSchedule, BackupState, BackupStatus, LogStatus, OnlineSettings, RecoveryWindow,
+    ReplacedRecord, RestoreRecord, StandbyRecord,
 };
 use crate::state::history::Ownership;
 use crate::state::moment::Moment;
@@ -27,10 +27,10 @@ const RESTORES_MAX: usize = 1_000;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BackupChange {
-    SetSchedule(Schedule),
+    SetSchedule(BackupSchedule),
     StopSchedule,
     /// These three are ignored unless they are about the location of the present schedule.
-    SaveStatus(Status),
+    SaveStatus(BackupStatus),
     SaveLog(LogStatus),
     SaveWindow(RecoveryWindow),
     /// The barrier of a stopped log is removed.
@@ -38,10 +38,10 @@ pub enum BackupChange {
     /// A command becomes the writer, unless the record has changed from this writer and version.
     TakeOverStandby {
         previous: Option<(u64, u64)>,
-        standby: Standby,
+        standby: StandbyRecord,
     },
     /// These two are ignored unless they come from the writer.
-    SaveStandby(Standby),
+    SaveStandby(StandbyRecord),
     EndStandby {
         writer: u64,
     },
@@ -53,7 +53,7 @@ pub enum BackupChange {
         name: String,
     },
     /// Makes the cluster read-only.
-    MarkReplaced(Replaced),
+    MarkReplaced(ReplacedRecord),
     /// Undoes that, and ends the schedule for the location that says so.
     AllowWrites,
     /// An operator says that the cluster was moved to other hosts or paths, and not copied.
@@ -95,7 +95,7 @@ impl Cluster {
     pub fn online_settings(&self) -> OnlineSettings {
         OnlineSettings {
             quotas: self.quotas_by_name(),
-            scheduler: self.schedule.set().clone(),
+            scheduler: self.schedule_settings.overrides().clone(),
             stores: self.records.overrides.all.clone(),
         }
     }
@@ -103,7 +103,7 @@ impl Cluster {
     /// Returns `false` if the change was ignored, because its condition does not hold.
     pub fn change_backups(&self, change: BackupChange, now: Moment) -> Result<Decision<bool>> {
         if !self.is_applicable(&change) {
-            return Ok(Decision { answer: false, changes: Vec::new() });
+            return Ok(Decision { response: false, changes: Vec::new() });
         }
 
         if matches!(change, BackupChange::SaveRestore { .. } | BackupChange::TakeOverStandby { .. })
@@ -132,7 +132,7 @@ impl Cluster {
             BackupChange::RestoreQuotas(quotas) => vec![self.with_missing_quotas(quotas)?],
             BackupChange::RestoreSettings(settings) => return self.restore_settings(settings),
         };
-        Ok(Decision { answer: true, changes: records.into_iter().map(Change::Record).collect() })
+        Ok(Decision { response: true, changes: records.into_iter().map(Change::Record).collect() })
     }
 
     pub fn is_restoring(&self, now: Moment) -> bool {
@@ -174,14 +174,14 @@ impl Cluster {
 
     fn is_applicable(&self, change: &BackupChange) -> bool {
         let saved = self.records.standby.as_ref().map(|saved| (saved.writer, saved.version));
-        let is_from_writer = |new: &Standby| {
+        let is_from_writer = |new: &StandbyRecord| {
             saved.is_some_and(|(writer, version)| writer == new.writer && version <= new.version)
         };
         match change {
-            BackupChange::SaveStatus(Status { url, .. })
+            BackupChange::SaveStatus(BackupStatus { url, .. })
             | BackupChange::SaveLog(LogStatus { url, .. })
             | BackupChange::SaveWindow(RecoveryWindow { url, .. })
-            | BackupChange::MarkReplaced(Replaced { url, .. }) => self.is_scheduled(url),
+            | BackupChange::MarkReplaced(ReplacedRecord { url, .. }) => self.is_scheduled(url),
             BackupChange::ForgetLog => self.backup_state().has_stopped_log,
             BackupChange::TakeOverStandby { previous, standby } => {
                 saved == *previous || is_from_writer(standby)
@@ -196,7 +196,7 @@ impl Cluster {
         }
     }
 
-    fn set_backup_schedule(&self, schedule: Schedule) -> Result<Vec<Record>> {
+    fn set_backup_schedule(&self, schedule: BackupSchedule) -> Result<Vec<Record>> {
         self.check_standby_writer(0)?;
         if schedule.interval_seconds == 0 {
             return Err(invalid("the interval must be at least a second"));
@@ -240,7 +240,7 @@ impl Cluster {
         let ownership = Ownership { moved_after: None, ..self.records.ownership.clone() };
         // A schedule that is set again is tried at once.
         let schedule = self.records.backup_schedule.clone();
-        let schedule = schedule.map(|schedule| Schedule { set_ms: now.wall_ms, ..schedule });
+        let schedule = schedule.map(|schedule| BackupSchedule { set_ms: now.wall_ms, ..schedule });
         vec![
             Record::Ownership(ownership),
             Record::BackupSchedule(schedule),
@@ -254,6 +254,6 @@ impl Cluster {
         if !settings.scheduler.is_empty() {
             changes.extend(self.change_settings(&settings.scheduler)?.changes);
         }
-        Ok(Decision { answer: true, changes })
+        Ok(Decision { response: true, changes })
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use skerry_base::hex::hexadecimal;
+use skerry_base::hex::to_hex;
 use skerry_proto::redaction::Redacted;
 use skerry_proto::region::KeyBounds;
 
@@ -19,7 +19,7 @@ impl Cluster {
         limit: usize,
         whole: bool,
     ) -> Result<Vec<Arc<RegionRecord>>> {
-        self.settings()?;
+        self.meta()?;
         check_ranges(ranges)?;
         let mut found: Vec<Arc<RegionRecord>> = Vec::new();
         for range in ranges.iter().filter(|range| !range.is_empty()) {
@@ -55,7 +55,7 @@ fn check_ranges(ranges: &[KeyBounds<'_>]) -> Result<()> {
 /// Checks that `records` cover `range` without holes from its start, and up to its end unless the scan hit its limit.
 fn check_no_hole(range: KeyBounds<'_>, records: &[Arc<RegionRecord>], cut: bool) -> Result<()> {
     let not_covered =
-        |key: &[u8]| Err(Error::RangeNotCovered(Redacted(hexadecimal(key).as_bytes()).to_string()));
+        |key: &[u8]| Err(Error::RangeNotCovered(Redacted(to_hex(key).as_bytes()).to_string()));
     let mut covered = range.start;
     for record in records {
         if &record.region.start_key[..] > covered {

@@ -17,15 +17,18 @@ use skerry_proto::pdpb::CheckPolicy;
 use skerry_proto::split_limits;
 use skerry_proto::types::{RegionId, StoreId};
 
-use super::etcd_tenants::NOT_SPLIT;
+use super::etcd_tenants::TENANT_SPLIT_REFUSAL;
 use super::{Cluster, Decision, invalid, limits};
-use crate::config::effective::Schedule;
+use crate::config::effective::LayeredSettings;
 use crate::persist::Change;
-use crate::schedule::balance::{BalancerStatus, Name, Spec};
+use crate::schedule::balance::{BalancerName, BalancerSpec, BalancerStatus};
 use crate::schedule::checkers::merge;
-use crate::schedule::checkers::replica::heirs;
-use crate::schedule::filter::{leader_target, replica_place, replica_place_among};
-use crate::schedule::operator::{Ended, Ending, Goal, Kind, Operator, Plan, Priority, Step, Task};
+use crate::schedule::checkers::replica::transferee_candidates;
+use crate::schedule::filter::{check_leader_target, check_placement, check_placement_among};
+use crate::schedule::operator::{
+    EndStatus, FinishedOperator, Operator, OperatorKind, OperatorTask, Plan, Priority, Step,
+    TargetPlacement,
+};
 use crate::state::moment::Moment;
 use crate::state::records::{ManualLearner, Record};
 use crate::state::region_tree::RegionRecord;
@@ -97,7 +100,7 @@ impl Cluster {
         wish: &AdminRequest,
         now: Moment,
     ) -> Result<Decision<String>> {
-        self.settings()?;
+        self.meta()?;
         wish.check_size()?;
         let record = self.regions.get(region).ok_or(Error::UnknownRegion(region.get()))?.clone();
         // Steps can only be built for a region that has a leader and is not in a joint configuration.
@@ -111,63 +114,74 @@ impl Cluster {
         if let Some(running) = running.filter(|running| running.priority >= Priority::Admin) {
             return Err(invalid(format!("{region} has an operator already: {running}")));
         }
-        let task = self.task(&record, wish, now)?;
-        let (name, kind, priority) = (wish.name(), Kind::Admin, Priority::Admin);
+        let task = self.admin_task(&record, wish, now)?;
+        let (name, kind, priority) = (wish.name(), OperatorKind::Admin, Priority::Admin);
         let plan = Plan { region, name, kind, priority, task };
-        let changes = self.start(plan, &record, now)?;
+        let changes = self.start_operator(plan, &record, now)?;
         // `start` does nothing for a goal that is met or unreachable, and leaves any earlier operator running.
         let begun = self.operators.get(region).filter(|operator| operator.name == name);
         let no_way =
             || invalid(format!("there is nothing to do, or no way to do it: {}", record.region));
-        let answer = begun.ok_or_else(no_way)?.to_string();
+        let response = begun.ok_or_else(no_way)?.to_string();
         // Otherwise the checkers would remove the learner as surplus.
         if let AdminRequest::AddLearner(store) = wish {
-            self.kept_learners.entry(region).or_default().insert(*store);
+            self.manual_learners.entry(region).or_default().insert(*store);
         }
-        Ok(Decision { answer, changes })
+        Ok(Decision { response, changes })
     }
 
     /// Validates the request against the region's current state and turns it into a task.
-    fn task(&self, record: &RegionRecord, wish: &AdminRequest, now: Moment) -> Result<Task> {
-        let goal = Goal::unchanged(record);
+    fn admin_task(
+        &self,
+        record: &RegionRecord,
+        wish: &AdminRequest,
+        now: Moment,
+    ) -> Result<OperatorTask> {
+        let goal = TargetPlacement::from_region(record);
         let goal = match wish {
-            AdminRequest::TransferLeader(to) => return self.transfer(record, *to, now),
-            AdminRequest::Split { policy, keys } => return self.split(record, *policy, keys, now),
+            AdminRequest::TransferLeader(to) => return self.transfer_leader_task(record, *to, now),
+            AdminRequest::Split { policy, keys } => {
+                return self.split_task(record, *policy, keys, now);
+            }
             AdminRequest::Merge(target) => {
                 let target = self.regions.get(*target).ok_or(Error::UnknownRegion(target.get()))?;
-                let task = merge::task(&self.view(now), record, target);
+                let task = merge::build_task(&self.view(now), record, target);
                 return task
                     .map_err(|reason| invalid(format!("{} is not merged: {reason}", record.id())));
             }
             AdminRequest::TransferPeer { from, to } => {
-                self.has_replica(record, *from)?;
-                self.check_place(record, *to, Some(*from), now)?;
-                match self.view(now).is_plain(record) {
+                self.check_has_replica(record, *from)?;
+                self.check_target_store(record, *to, Some(*from), now)?;
+                match self.view(now).has_only_default_rule(record) {
                     true => goal.without(*from).with_voter(*to),
-                    false => goal.moved(*from, *to),
+                    false => goal.with_move(*from, *to),
                 }
             }
             AdminRequest::TransferRegion { voters: stores, leader } => {
-                self.check_places(record, stores, now)?;
+                self.check_target_stores(record, stores, now)?;
                 if stores.is_empty() {
                     return Err(invalid("a region needs a replica"));
                 }
-                Goal { voters: stores.clone(), leader: *leader, ..Goal::default() }
+                TargetPlacement {
+                    voters: stores.clone(),
+                    leader: *leader,
+                    ..TargetPlacement::default()
+                }
             }
             AdminRequest::AddPeer(store) => {
                 let peer = record.region.peer_on_store(*store);
                 // An existing learner is only promoted, so its store needs no space for a new replica.
                 if peer.is_none_or(|peer| !peer.is_learner()) {
-                    self.check_place(record, *store, None, now)?;
+                    self.check_target_store(record, *store, None, now)?;
                 }
                 goal.with_voter(*store)
             }
             AdminRequest::AddLearner(store) => {
-                self.check_place(record, *store, None, now)?;
-                Goal { learners: [&goal.learners[..], &[*store]].concat(), ..goal }
+                self.check_target_store(record, *store, None, now)?;
+                TargetPlacement { learners: [&goal.learners[..], &[*store]].concat(), ..goal }
             }
             AdminRequest::RemovePeer(store) => {
-                self.has_replica(record, *store)?;
+                self.check_has_replica(record, *store)?;
                 let goal = goal.without(*store);
                 if goal.voters.is_empty() {
                     return Err(invalid(format!("{} would have no voter left", record.region)));
@@ -175,17 +189,19 @@ impl Cluster {
                 goal
             }
         };
-        Ok(Task::Reach(goal.with_heirs(heirs(&self.view(now), record))))
+        Ok(OperatorTask::Placement(
+            goal.with_transferees(transferee_candidates(&self.view(now), record)),
+        ))
     }
 
-    fn has_replica(&self, record: &RegionRecord, store: StoreId) -> Result<()> {
+    fn check_has_replica(&self, record: &RegionRecord, store: StoreId) -> Result<()> {
         match record.region.peer_on_store(store) {
             Some(_) => Ok(()),
             None => Err(invalid(format!("{store} has no replica of {}", record.region))),
         }
     }
 
-    fn check_place(
+    fn check_target_store(
         &self,
         record: &RegionRecord,
         store: StoreId,
@@ -193,48 +209,58 @@ impl Cluster {
         now: Moment,
     ) -> Result<()> {
         let known = self.stores.get(store).ok_or(Error::NoSuchStore(store.get()))?;
-        let refused = replica_place(&self.view(now), record, known, leaves);
+        let refused = check_placement(&self.view(now), record, known, leaves);
         refused.map_err(|reason| invalid(format!("{store} {reason}: {}", record.region)))
     }
 
     /// Checks the new stores of a region that will have replicas on exactly `stores`.
-    fn check_places(&self, record: &RegionRecord, stores: &[StoreId], now: Moment) -> Result<()> {
+    fn check_target_stores(
+        &self,
+        record: &RegionRecord,
+        stores: &[StoreId],
+        now: Moment,
+    ) -> Result<()> {
         let view = self.view(now);
         let all = || stores.iter().filter_map(|id| self.stores.get(*id)).collect();
         for store in stores.iter().filter(|id| record.region.peer_on_store(**id).is_none()) {
-            let refused = replica_place_among(&view, record, self.store(*store)?, None, all);
+            let refused = check_placement_among(&view, record, self.store(*store)?, None, all);
             refused.map_err(|reason| invalid(format!("{store} {reason}: {}", record.region)))?;
         }
         Ok(())
     }
 
-    fn transfer(&self, record: &RegionRecord, to: StoreId, now: Moment) -> Result<Task> {
-        self.has_replica(record, to)?;
+    fn transfer_leader_task(
+        &self,
+        record: &RegionRecord,
+        to: StoreId,
+        now: Moment,
+    ) -> Result<OperatorTask> {
+        self.check_has_replica(record, to)?;
         let heir = record.region.peer_on_store(to).expect("checked a line above");
-        if record.is_led_from(to) {
+        if record.has_leader_on(to) {
             return Err(invalid(format!("{to} leads {} already", record.region)));
         }
-        let refused = leader_target(&self.view(now), record, heir);
+        let refused = check_leader_target(&self.view(now), record, heir);
         refused.map_err(|reason| invalid(format!("{to} {reason}: {}", record.region)))?;
-        Ok(Task::Do(Step::Transfer(*heir)))
+        Ok(OperatorTask::Step(Step::TransferLeader(*heir)))
     }
 
     /// Stops tracking manually added learners that were promoted or removed. Waits while the region has an operator.
-    pub(super) fn forget_learners(&mut self, record: &RegionRecord) {
+    pub(super) fn prune_manual_learners(&mut self, record: &RegionRecord) {
         if self.operators.get(record.id()).is_some() {
             return;
         }
-        let Some(kept) = self.kept_learners.get_mut(&record.id()) else { return };
+        let Some(kept) = self.manual_learners.get_mut(&record.id()) else { return };
         kept.retain(|store| record.region.peer_on_store(*store).is_some_and(Peer::is_learner));
         if kept.is_empty() {
-            self.kept_learners.remove(&record.id());
+            self.manual_learners.remove(&record.id());
         }
     }
 
     /// Returns the row of the manually added learners, if they have changed since it was saved.
     pub(super) fn manual_learners_change(&self) -> Option<Change> {
         let mut learners = BTreeSet::new();
-        for (region, stores) in &self.kept_learners {
+        for (region, stores) in &self.manual_learners {
             for store in stores {
                 learners.insert(ManualLearner { region_id: region.get(), store_id: store.get() });
             }
@@ -247,15 +273,15 @@ impl Cluster {
     /// Resumes tracking the learners that were added under an earlier leader.
     pub(super) fn load_manual_learners(&mut self) {
         for learner in &self.records.manual_learners {
-            let stores = self.kept_learners.entry(RegionId::new(learner.region_id)).or_default();
+            let stores = self.manual_learners.entry(RegionId::new(learner.region_id)).or_default();
             stores.insert(StoreId::new(learner.store_id));
         }
     }
 
     /// Cancels the region's operator and records `reason` in the history.
     pub fn cancel_operator(&mut self, region: RegionId, reason: &str, now: Moment) -> Result<()> {
-        self.settings()?;
-        match self.operators.end(region, Ending::Cancelled(reason.to_string()), now) {
+        self.meta()?;
+        match self.operators.finish(region, EndStatus::Cancelled(reason.to_string()), now) {
             true => Ok(()),
             false => Err(invalid(format!("{region} has no operator"))),
         }
@@ -263,36 +289,36 @@ impl Cluster {
 
     /// All operators that run, by region.
     pub fn operators(&self) -> Result<impl Iterator<Item = &Operator>> {
-        self.settings()?;
+        self.meta()?;
         Ok(self.operators.iter())
     }
 
     /// The operator that runs for a region.
     pub fn operator(&self, region: RegionId) -> Result<Option<&Operator>> {
-        self.settings()?;
+        self.meta()?;
         Ok(self.operators.get(region))
     }
 
     /// Operators that have ended, the newest first, as far as they are remembered.
-    pub fn ended_operators(&self) -> Result<impl Iterator<Item = &Ended>> {
-        self.settings()?;
+    pub fn finished_operators(&self) -> Result<impl Iterator<Item = &FinishedOperator>> {
+        self.meta()?;
         Ok(self.operators.history())
     }
 
     /// The number of operators of a kind that succeeded (`is_done`) or failed.
-    pub fn ended_count(&self, kind: Kind, is_done: bool) -> u64 {
-        self.operators.ended(kind, is_done)
+    pub fn finished_operator_count(&self, kind: OperatorKind, is_done: bool) -> u64 {
+        self.operators.finished_count(kind, is_done)
     }
 
     // ---- Balancers ----------------------------------------------------------------------------------
 
     /// Enables a balancer, or adds a store to an enabled one.
-    pub fn add_balancer(&self, name: Name, store: Option<StoreId>) -> Result<Decision<()>> {
-        self.settings()?;
+    pub fn add_balancer(&self, name: BalancerName, store: Option<StoreId>) -> Result<Decision<()>> {
+        self.meta()?;
         let mut specs = self.balancers.specs();
         if name.has_stores() != store.is_some() {
             let needs = if name.has_stores() { "needs a store" } else { "takes no store" };
-            return Err(invalid(format!("{} {needs}", name.text())));
+            return Err(invalid(format!("{} {needs}", name.as_str())));
         }
         let record = store.map(|store| self.store(store)).transpose()?;
         if let Some(gone) = record.filter(|record| record.is_tombstone()) {
@@ -300,80 +326,88 @@ impl Cluster {
         }
         match specs.iter_mut().find(|spec| spec.name == name) {
             Some(known) => known.stores.extend(store.map(StoreId::get)),
-            None => {
-                specs.push(Spec { name, stores: store.map(StoreId::get).into_iter().collect() })
-            }
+            None => specs
+                .push(BalancerSpec { name, stores: store.map(StoreId::get).into_iter().collect() }),
         }
-        Ok(self.turn(specs))
+        Ok(self.set_balancers(specs))
     }
 
     /// Disables a balancer, or removes one store from it. Removing the last store disables it.
-    pub fn remove_balancer(&self, name: Name, store: Option<StoreId>) -> Result<Decision<()>> {
-        self.settings()?;
+    pub fn remove_balancer(
+        &self,
+        name: BalancerName,
+        store: Option<StoreId>,
+    ) -> Result<Decision<()>> {
+        self.meta()?;
         let mut specs = self.balancers.specs();
         let known = specs.iter_mut().find(|spec| spec.name == name);
-        let known = known.ok_or_else(|| invalid(format!("{} is not enabled", name.text())))?;
+        let known = known.ok_or_else(|| invalid(format!("{} is not enabled", name.as_str())))?;
         match store {
             None => known.stores.clear(),
             Some(store) if known.stores.remove(&store.get()) => {}
             Some(store) => {
-                return Err(invalid(format!("{} is not enabled for {store}", name.text())));
+                return Err(invalid(format!("{} is not enabled for {store}", name.as_str())));
             }
         }
         specs.retain(|spec| spec.name != name || !spec.stores.is_empty());
-        Ok(self.turn(specs))
+        Ok(self.set_balancers(specs))
     }
 
-    fn turn(&self, specs: Vec<Spec>) -> Decision<()> {
+    fn set_balancers(&self, specs: Vec<BalancerSpec>) -> Decision<()> {
         let unchanged = specs == self.balancers.specs();
         let changes = if unchanged { vec![] } else { vec![Change::Balancers(specs)] };
-        Decision { answer: (), changes }
+        Decision { response: (), changes }
     }
 
     /// Pauses a balancer for `time`; zero resumes it. Not durable.
-    pub fn pause_balancer(&mut self, name: Name, time: Duration, now: Moment) -> Result<()> {
-        self.settings()?;
+    pub fn pause_balancer(
+        &mut self,
+        name: BalancerName,
+        time: Duration,
+        now: Moment,
+    ) -> Result<()> {
+        self.meta()?;
         let until = Moment { monotonic: now.monotonic.saturating_add(time), ..now };
         match self.balancers.pause(name, (!time.is_zero()).then_some(until)) {
             true => Ok(()),
-            false => Err(invalid(format!("{} is not enabled", name.text()))),
+            false => Err(invalid(format!("{} is not enabled", name.as_str()))),
         }
     }
 
     /// The status of all enabled balancers.
     pub fn balancers(&self, now: Moment) -> Result<Vec<BalancerStatus>> {
-        self.settings()?;
+        self.meta()?;
         Ok(self.balancers.statuses(now))
     }
 
     // ---- Settings -----------------------------------------------------------------------------------
 
     /// The placement settings with their overrides.
-    pub fn schedule(&self) -> &Schedule {
-        &self.schedule
+    pub fn schedule_settings(&self) -> &LayeredSettings {
+        &self.schedule_settings
     }
 
     /// Changes settings by name, all or nothing. Null resets a setting to the configuration file's value.
     pub fn change_settings(&self, change: &Map<String, Value>) -> Result<Decision<()>> {
-        self.settings()?;
+        self.meta()?;
         limits::SETTINGS_BYTES.check(limits::json_bytes(change))?;
-        let set = self.schedule.set_with(change)?;
+        let set = self.schedule_settings.overrides_with(change)?;
         self.check_settings_are_known(&set)?;
-        let unchanged = set == *self.schedule.set();
+        let unchanged = set == *self.schedule_settings.overrides();
         let changes = if unchanged { vec![] } else { vec![Change::Settings(set)] };
-        Ok(Decision { answer: (), changes })
+        Ok(Decision { response: (), changes })
     }
 
     /// Overrides settings for `time`; zero clears the overrides.
-    pub fn change_settings_for(
+    pub fn change_settings_temporarily(
         &mut self,
         change: &Map<String, Value>,
         time: Duration,
         now: Moment,
     ) -> Result<()> {
-        self.settings()?;
+        self.meta()?;
         limits::SETTINGS_BYTES.check(limits::json_bytes(change))?;
-        self.schedule.set_for(change, time, now)
+        self.schedule_settings.set_temporary(change, time, now)
     }
 
     /// Returns the stores' setting `raftstore.raw-boundaries`.
@@ -381,15 +415,15 @@ impl Cluster {
         self.view(now).raw_boundaries()
     }
 
-    fn split(
+    fn split_task(
         &self,
         record: &RegionRecord,
         policy: CheckPolicy,
         keys: &[Bytes],
         now: Moment,
-    ) -> Result<Task> {
+    ) -> Result<OperatorTask> {
         if record.is_etcd_tenant() || keys.iter().any(|key| is_reserved(key)) {
-            return Err(invalid(NOT_SPLIT));
+            return Err(invalid(TENANT_SPLIT_REFUSAL));
         }
         let view = self.view(now);
         if policy == CheckPolicy::Usekey && keys.is_empty() {
@@ -425,6 +459,6 @@ impl Cluster {
 
         keys.sort();
         keys.dedup();
-        Ok(Task::Do(Step::Split { policy, keys }))
+        Ok(OperatorTask::Step(Step::Split { policy, keys }))
     }
 }

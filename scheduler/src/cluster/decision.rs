@@ -7,13 +7,13 @@ use crate::state::records::Record;
 #[derive(Debug, PartialEq)]
 #[must_use]
 pub struct Decision<T> {
-    pub answer: T,
+    pub response: T,
     /// Must be written first, in one batch.
     pub changes: Vec<Change>,
 }
 
 impl Decision<()> {
-    pub(crate) fn saving(record: Record) -> Decision<()> {
-        Decision { answer: (), changes: vec![Change::Record(record)] }
+    pub(crate) fn from_record(record: Record) -> Decision<()> {
+        Decision { response: (), changes: vec![Change::Record(record)] }
     }
 }

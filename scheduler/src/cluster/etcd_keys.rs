@@ -26,7 +26,7 @@ pub(crate) struct EtcdKeys {
     revision: i64,
     pairs: BTreeMap<Bytes, KeyValue>,
     /// How many of them are stored elsewhere, and so take none of the clients' space.
-    shown: usize,
+    overlay_count: usize,
 }
 
 impl EtcdKeys {
@@ -63,8 +63,8 @@ impl EtcdKeys {
     }
 
     /// Overlays a pair that is stored elsewhere.
-    pub(crate) fn show(&mut self, key: Bytes, value: Bytes) {
-        self.shown += 1;
+    pub(crate) fn overlay(&mut self, key: Bytes, value: Bytes) {
+        self.overlay_count += 1;
         let (create_revision, mod_revision) = (1, self.revision());
         let pair = KeyValue {
             key,
@@ -91,16 +91,19 @@ impl EtcdKeys {
             let mut each = bounds.iter().zip(revisions);
             each.all(|((min, max), it)| it >= *min && (*max == 0 || it <= *max))
         };
-        let mut kvs: Vec<KeyValue> =
-            self.within(&request.key, &request.range_end).filter(is_asked).cloned().collect();
+        let mut kvs: Vec<KeyValue> = self
+            .pairs_in_range(&request.key, &request.range_end)
+            .filter(is_asked)
+            .cloned()
+            .collect();
         match request.sort_order() {
             // For any target but the key, the default order is ascending.
             SortOrder::None if request.sort_target() == SortTarget::Key => {}
             SortOrder::None | SortOrder::Ascend => {
-                kvs.sort_by(|one, other| order(request.sort_target(), one, other));
+                kvs.sort_by(|one, other| compare_by_target(request.sort_target(), one, other));
             }
             SortOrder::Descend => {
-                kvs.sort_by(|one, other| order(request.sort_target(), other, one));
+                kvs.sort_by(|one, other| compare_by_target(request.sort_target(), other, one));
             }
         }
         let count = kvs.len();
@@ -116,10 +119,10 @@ impl EtcdKeys {
 
     /// Evaluates the comparisons and runs the matching branch. Returns the response and the changes to persist.
     pub(crate) fn txn(&self, request: &TxnRequest) -> Result<(TxnResponse, Vec<Change>)> {
-        let succeeded = request.compare.iter().all(|it| self.holds(it));
+        let succeeded = request.compare.iter().all(|it| self.evaluate_compare(it));
         let operations = if succeeded { &request.success } else { &request.failure };
         // Later operations must see the earlier ones, but nothing may change before it is durable.
-        let mut draft = Draft { keys: self.clone(), changes: Vec::new() };
+        let mut draft = PendingTxn { keys: self.clone(), changes: Vec::new() };
         let next = self.revision() + 1;
         let responses: Result<Vec<ResponseOp>> = operations
             .iter()
@@ -132,7 +135,11 @@ impl EtcdKeys {
         Ok((TxnResponse { header: None, succeeded, responses }, changes))
     }
 
-    fn within<'a>(&'a self, key: &Bytes, end: &'a Bytes) -> impl Iterator<Item = &'a KeyValue> {
+    fn pairs_in_range<'a>(
+        &'a self,
+        key: &Bytes,
+        end: &'a Bytes,
+    ) -> impl Iterator<Item = &'a KeyValue> {
         let is_one = end.is_empty();
         let first = key.clone();
         let from = self.pairs.range(key.clone()..).map(|(_, pair)| pair);
@@ -143,24 +150,24 @@ impl EtcdKeys {
     }
 
     /// Whether a comparison holds for all pairs of its range.
-    fn holds(&self, compare: &Compare) -> bool {
-        let mut pairs = self.within(&compare.key, &compare.range_end).peekable();
+    fn evaluate_compare(&self, compare: &Compare) -> bool {
+        let mut pairs = self.pairs_in_range(&compare.key, &compare.range_end).peekable();
         if pairs.peek().is_none() {
             // A missing key has no value, and zero in all other fields.
             return compare.target() != CompareTarget::Value
-                && compares(compare, &KeyValue::default());
+                && matches_compare(compare, &KeyValue::default());
         }
-        pairs.all(|pair| compares(compare, pair))
+        pairs.all(|pair| matches_compare(compare, pair))
     }
 }
 
 /// A transaction's uncommitted state.
-struct Draft {
+struct PendingTxn {
     keys: EtcdKeys,
     changes: Vec<Change>,
 }
 
-impl Draft {
+impl PendingTxn {
     fn run(&mut self, operation: Option<&Request>, revision: i64) -> Result<Option<Response>> {
         Ok(Some(match operation {
             Some(Request::RequestRange(range)) => Response::ResponseRange(self.keys.range(range)?),
@@ -188,7 +195,8 @@ impl Draft {
         if put.ignore_value && before.is_none() {
             return refuse("key not found");
         }
-        let is_full = before.is_none() && self.keys.pairs.len() >= KEYS_MAX + self.keys.shown;
+        let is_full =
+            before.is_none() && self.keys.pairs.len() >= KEYS_MAX + self.keys.overlay_count;
         if is_full || put.key.len() + put.value.len() > PAIR_BYTES_MAX {
             return refuse("only small metadata fits here: 1,000 keys, with 64 KiB each");
         }
@@ -208,10 +216,10 @@ impl Draft {
 
     fn delete(&mut self, delete: &DeleteRangeRequest) -> DeleteRangeResponse {
         let gone: Vec<KeyValue> =
-            self.keys.within(&delete.key, &delete.range_end).cloned().collect();
+            self.keys.pairs_in_range(&delete.key, &delete.range_end).cloned().collect();
         for pair in &gone {
             self.keys.remove(&pair.key);
-            self.changes.push(Change::EtcdKeyGone(pair.key.clone()));
+            self.changes.push(Change::EtcdKeyRemoved(pair.key.clone()));
         }
         let deleted = i64::try_from(gone.len()).expect("there are few");
         let prev_kvs = if delete.prev_kv { gone } else { Vec::new() };
@@ -219,7 +227,7 @@ impl Draft {
     }
 }
 
-fn order(target: SortTarget, one: &KeyValue, other: &KeyValue) -> Ordering {
+fn compare_by_target(target: SortTarget, one: &KeyValue, other: &KeyValue) -> Ordering {
     match target {
         SortTarget::Key => one.key.cmp(&other.key),
         SortTarget::Version => one.version.cmp(&other.version),
@@ -229,14 +237,14 @@ fn order(target: SortTarget, one: &KeyValue, other: &KeyValue) -> Ordering {
     }
 }
 
-fn compares(compare: &Compare, pair: &KeyValue) -> bool {
+fn matches_compare(compare: &Compare, pair: &KeyValue) -> bool {
     let wanted = compare.target_union.as_ref();
     let number = |it: i64, wanted: Option<i64>| it.cmp(&wanted.unwrap_or_default());
     let found = match compare.target() {
-        CompareTarget::Version => number(pair.version, wanted.and_then(whole)),
-        CompareTarget::Create => number(pair.create_revision, wanted.and_then(whole)),
-        CompareTarget::Mod => number(pair.mod_revision, wanted.and_then(whole)),
-        CompareTarget::Lease => number(pair.lease, wanted.and_then(whole)),
+        CompareTarget::Version => number(pair.version, wanted.and_then(integer_target)),
+        CompareTarget::Create => number(pair.create_revision, wanted.and_then(integer_target)),
+        CompareTarget::Mod => number(pair.mod_revision, wanted.and_then(integer_target)),
+        CompareTarget::Lease => number(pair.lease, wanted.and_then(integer_target)),
         CompareTarget::Value => match wanted {
             Some(TargetUnion::Value(value)) => pair.value.cmp(value),
             _ => pair.value.cmp(&Bytes::new()),
@@ -250,7 +258,7 @@ fn compares(compare: &Compare, pair: &KeyValue) -> bool {
     }
 }
 
-fn whole(wanted: &TargetUnion) -> Option<i64> {
+fn integer_target(wanted: &TargetUnion) -> Option<i64> {
     match wanted {
         TargetUnion::Version(it)
         | TargetUnion::CreateRevision(it)
@@ -281,7 +289,7 @@ mod tests {
         for change in changes {
             match change {
                 Change::EtcdKey(pair) => keys.install(pair),
-                Change::EtcdKeyGone(key) => keys.remove(&key),
+                Change::EtcdKeyRemoved(key) => keys.remove(&key),
                 Change::EtcdRevision(revision) => keys.install_revision(revision),
                 other => panic!("{other:?} is nothing of etcd's"),
             }
@@ -383,7 +391,7 @@ mod tests {
         assert!(refused(&keys, of(vec![], 7)), "the lease would never expire");
         assert!(refused(&keys, PutRequest::default()), "a key is not empty");
         let mut crowded = keys.clone();
-        (0..KEYS_MAX).for_each(|number| crowded.show(number.to_string().into(), Bytes::new()));
+        (0..KEYS_MAX).for_each(|number| crowded.overlay(number.to_string().into(), Bytes::new()));
         assert!(!refused(&crowded, of(vec![], 0)), "safe points take no space");
         for number in 0..KEYS_MAX {
             let pair = KeyValue { key: number.to_string().into(), ..KeyValue::default() };

@@ -22,7 +22,7 @@ use skerry_raftstore::engine::format;
 
 use super::{Cluster, Decision, invalid};
 use crate::persist::Change;
-use crate::schedule::checkers::{self, Verdict};
+use crate::schedule::checkers::{self, CheckResult};
 use crate::state::etcd_tenants::EtcdTenants;
 use crate::state::moment::Moment;
 use crate::state::region_tree::RegionRecord;
@@ -31,7 +31,8 @@ use crate::{Error, Result};
 /// Every store keeps all records, and gets them in one response.
 pub const TENANTS_MAX: usize = 10_000;
 
-pub(super) const NOT_SPLIT: &str = "the range of etcd's tenants is split only to create one";
+pub(super) const TENANT_SPLIT_REFUSAL: &str =
+    "the range of etcd's tenants is split only to create one";
 
 /// etcd's default and minimum.
 const PROGRESS_MS_DEFAULT: u64 = 600_000;
@@ -88,7 +89,7 @@ impl EtcdSettings {
             () if !(PROGRESS_MS_MIN..=TIME_MS_MAX).contains(&progress_ms) => {
                 "the interval of progress notifications must be from 100 ms to ten years"
             }
-            () => return Ok(saved(tenant)),
+            () => return Ok(save_tenant(tenant)),
         }))
     }
 }
@@ -100,17 +101,17 @@ impl Cluster {
 
     pub fn etcd_tenant(&self, name: &str) -> Result<&Tenant> {
         check_name(name).map_err(invalid)?;
-        self.etcd_tenants.named(name).ok_or_else(|| Error::UnknownEtcdTenant(name.to_string()))
+        self.etcd_tenants.by_name(name).ok_or_else(|| Error::UnknownEtcdTenant(name.to_string()))
     }
 
     pub fn etcd_tenant_in(&self, region: &Region) -> Option<&Tenant> {
-        self.etcd_tenants.get(TenantId::of_region(region)?)
+        self.etcd_tenants.get(TenantId::from_region(region)?)
     }
 
     /// Returns the tenant's region, once it is split off.
     pub fn etcd_region(&self, id: TenantId) -> Option<&Arc<RegionRecord>> {
         let record = self.regions.by_key(&id.start_key())?;
-        (TenantId::of_region(&record.region) == Some(id)).then_some(record)
+        (TenantId::from_region(&record.region) == Some(id)).then_some(record)
     }
 
     pub fn create_etcd_tenant(
@@ -119,7 +120,7 @@ impl Cluster {
         random: u64,
     ) -> Result<Decision<Tenant>> {
         let NewEtcdTenant { name, preferred_id, needs_load, settings } = new;
-        self.settings()?;
+        self.meta()?;
         check_name(&name).map_err(invalid)?;
         if self.format < format::ETCD {
             return Err(invalid("etcd's API can be used after `skerry ctl upgrade finish`"));
@@ -129,7 +130,7 @@ impl Cluster {
         if !needs_load {
             self.check_standby_writer(0)?;
         }
-        if let Some(known) = self.etcd_tenants.named(&name) {
+        if let Some(known) = self.etcd_tenants.by_name(&name) {
             let state = if known.is_deleted { "is still being deleted" } else { "exists already" };
             return Err(invalid(format!("the etcd tenant {name} {state}")));
         }
@@ -161,7 +162,7 @@ impl Cluster {
     pub fn split_for_etcd_tenant(&mut self, id: TenantId, now: Moment) -> bool {
         let record = self.regions.by_key(&id.start_key()).filter(|it| it.leader.is_some());
         if let Some(record) = record.cloned()
-            && let Verdict::Do(plan) = checkers::etcd::check(&self.view(now), &record)
+            && let CheckResult::Schedule(plan) = checkers::etcd::check(&self.view(now), &record)
         {
             self.operators.start(plan, std::iter::empty(), &record, now);
         }
@@ -174,7 +175,7 @@ impl Cluster {
 
     pub fn delete_etcd_tenant(&self, name: &str) -> Result<Decision<Tenant>> {
         self.check_not_replaced()?;
-        Ok(saved(Tenant { is_deleted: true, ..self.etcd_tenant(name)?.clone() }))
+        Ok(save_tenant(Tenant { is_deleted: true, ..self.etcd_tenant(name)?.clone() }))
     }
 
     /// Takes a store's reports. Returns the ids of those that it must repeat.
@@ -188,7 +189,7 @@ impl Cluster {
             let (id, usage) = (TenantId(tenant_id), usage.unwrap_or_default());
             let record = record.filter(|it| it.id == tenant_id && !usage.is_deleted);
             // A deposed leader may still have the rows of a deleted tenant.
-            let leads = self.etcd_region(id).is_some_and(|it| it.is_led_from(store));
+            let leads = self.etcd_region(id).is_some_and(|it| it.has_leader_on(store));
             // Each record is judged by the installed ones, so two of one name must take turns.
             if !leads || record.as_ref().is_some_and(|it| !names.insert(it.name.clone())) {
                 repeated.push(tenant_id);
@@ -198,7 +199,7 @@ impl Cluster {
                 self.etcd_tenants.vacant.insert(id);
             }
             match (self.etcd_tenants.get(id), record) {
-                (Some(_), _) if usage.is_deleted => changes.push(Change::EtcdTenantGone(id)),
+                (Some(_), _) if usage.is_deleted => changes.push(Change::EtcdTenantRemoved(id)),
                 (Some(_), _) => drop(self.etcd_tenants.usage.insert(id, usage)),
                 (None, Some(record)) => changes.extend(self.recover_etcd_tenant(record)),
                 (None, None) => {}
@@ -208,11 +209,11 @@ impl Cluster {
         if !changes.is_empty() {
             changes.extend(self.raise_format(format::ETCD));
         }
-        Decision { answer: repeated, changes }
+        Decision { response: repeated, changes }
     }
 
     fn recover_etcd_tenant(&self, found: Tenant) -> Vec<Change> {
-        let Some(known) = self.etcd_tenants.named(&found.name).cloned() else {
+        let Some(known) = self.etcd_tenants.by_name(&found.name).cloned() else {
             return vec![Change::EtcdTenant(found)];
         };
         // The name was given again, so the older tenant was deleted. But no data is removed on a mere inference.
@@ -226,7 +227,7 @@ impl Cluster {
         let (tenants, mut key) = (&mut self.etcd_tenants, &TenantId(1).start_key()[..]);
         while !tenants.is_complete {
             let Some(record) = self.regions.by_key(key) else { return false };
-            let is_accounted_for = match TenantId::of_region(&record.region) {
+            let is_accounted_for = match TenantId::from_region(&record.region) {
                 Some(id) => tenants.get(id).is_some() || tenants.vacant.contains(&id),
                 // A region that is known only from the disk may have been split since.
                 None => record.leader.is_some(),
@@ -264,6 +265,6 @@ impl Cluster {
     }
 }
 
-fn saved(tenant: Tenant) -> Decision<Tenant> {
-    Decision { answer: tenant.clone(), changes: vec![Change::EtcdTenant(tenant)] }
+fn save_tenant(tenant: Tenant) -> Decision<Tenant> {
+    Decision { response: tenant.clone(), changes: vec![Change::EtcdTenant(tenant)] }
 }

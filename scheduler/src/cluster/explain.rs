@@ -10,49 +10,50 @@ use skerry_proto::types::{RegionId, StoreId};
 
 use super::Cluster;
 use crate::schedule::balance::BalancerStatus;
-use crate::schedule::checkers::Verdict;
+use crate::schedule::checkers::CheckResult;
 use crate::schedule::filter;
-use crate::schedule::operator::{Task, catch_up_timeout};
-use crate::schedule::rules::Fit;
+use crate::schedule::operator::{OperatorTask, catch_up_timeout};
+use crate::schedule::rules::RegionFit;
 use crate::state::moment::Moment;
 use crate::state::region_tree::RegionRecord;
 use crate::state::stores::StoreRecord;
 use crate::{Error, Result};
 
 /// The most finished operators listed for a region.
-const ENDED_MAX: usize = 5;
+const FINISHED_MAX: usize = 5;
 
 /// A learner is mentioned once it has waited this long for its data.
-const OVERDUE: Duration = Duration::from_secs(60);
+const LEARNER_OVERDUE_AFTER: Duration = Duration::from_secs(60);
 
 impl Cluster {
     /// Explains a region's state, one sentence per line.
     pub fn explain(&self, region: RegionId, now: Moment) -> Result<Vec<String>> {
-        self.settings()?;
+        self.meta()?;
         let record = self.regions.get(region).ok_or(Error::UnknownRegion(region.get()))?;
         let mut lines = vec![describe(record)];
-        lines.extend(self.view(now).fit(record).iter().flat_map(slots));
-        if self.schedule.current().halt_scheduling {
+        lines.extend(self.view(now).fit(record).iter().flat_map(describe_fit));
+        if self.schedule_settings.current().halt_scheduling {
             lines.push("scheduling is halted".to_string());
         }
         if !self.is_prepared {
-            let (reported, all) = (self.regions.reported(), self.regions.len());
+            let (reported, all) = (self.regions.reported_count(), self.regions.len());
             lines.push(format!(
                 "waiting until most have reported: {reported} of {all} regions have"
             ));
         }
-        let stuck = self.missing_majority(record, now);
-        let silences = if stuck.is_none() { self.silences(record, now) } else { Vec::new() };
+        let stuck = self.explain_lost_quorum(record, now);
+        let silences =
+            if stuck.is_none() { self.explain_unresponsive_peers(record, now) } else { Vec::new() };
         let bad_boundary = crate::schedule::checkers::boundary::explain(&self.view(now), record);
         let has_problem = stuck.is_some() || !silences.is_empty() || bad_boundary.is_some();
         lines.extend(stuck.iter().cloned().chain(silences));
         match self.operators.get(region) {
             Some(operator) => {
-                let seconds = now.since(operator.created).as_secs();
+                let seconds = now.since(operator.created_at).as_secs();
                 lines.push(format!("under way for {seconds} s: {operator}"));
             }
             None if stuck.is_some() => {}
-            None => lines.extend(self.wish_for(record, has_problem, now)),
+            None => lines.extend(self.explain_next_action(record, has_problem, now)),
         }
         lines.extend(overdue_learners(record, now));
         lines.extend(bad_boundary);
@@ -60,12 +61,13 @@ impl Cluster {
         for standing in self.balancers.statuses(now) {
             let name = format!("{region} ");
             let reasons = standing.report.reasons.iter().filter(|it| it.starts_with(&name));
-            lines.extend(reasons.map(|reason| format!("{}: {reason}", standing.spec.name.text())));
+            lines
+                .extend(reasons.map(|reason| format!("{}: {reason}", standing.spec.name.as_str())));
         }
         let ended = self.operators.history().filter(|ended| ended.operator.region == region);
-        for ended in ended.take(ENDED_MAX) {
-            let seconds = now.since(ended.at).as_secs();
-            let (operator, ending) = (&ended.operator, &ended.ending);
+        for ended in ended.take(FINISHED_MAX) {
+            let seconds = now.since(ended.finished_at).as_secs();
+            let (operator, ending) = (&ended.operator, &ended.status);
             lines.push(format!("{seconds} s ago: {operator}: {ending}"));
         }
         Ok(lines)
@@ -74,7 +76,7 @@ impl Cluster {
     /// Explains the balancers' latest decisions, one sentence per line.
     pub fn explain_balancers(&self, now: Moment) -> Result<Vec<String>> {
         let lines = |standing: BalancerStatus| {
-            let name = standing.spec.name.text();
+            let name = standing.spec.name.as_str();
             let summary = match &standing.report.summary[..] {
                 "" => "has not decided anything yet",
                 summary => summary,
@@ -87,10 +89,10 @@ impl Cluster {
     }
 
     /// Why a region can have no leader, if too many of its stores are silent.
-    fn missing_majority(&self, record: &RegionRecord, now: Moment) -> Option<String> {
+    fn explain_lost_quorum(&self, record: &RegionRecord, now: Moment) -> Option<String> {
         let voters: Vec<StoreId> = record.voters().map(|peer| peer.store()).collect();
         let is_silent = |id: &&StoreId| {
-            self.stores.get(**id).is_none_or(|store| store.is_silent(now, self.patience()))
+            self.stores.get(**id).is_none_or(|store| store.is_silent(now, self.store_timeouts()))
         };
         let silent: Vec<String> =
             voters.iter().filter(is_silent).map(ToString::to_string).collect();
@@ -106,7 +108,7 @@ impl Cluster {
     }
 
     /// Describes the unresponsive replicas, and when each will be replaced. Also names those that lag on full disks.
-    fn silences(&self, record: &RegionRecord, now: Moment) -> Vec<String> {
+    fn explain_unresponsive_peers(&self, record: &RegionRecord, now: Moment) -> Vec<String> {
         let view = self.view(now);
         let mut sentences = Vec::new();
         for peer in &record.region.peers {
@@ -114,49 +116,55 @@ impl Cluster {
             if store.has_full_disk() && record.pending_since(peer).is_some() {
                 sentences.push(format!("{peer} lags because its disk is full"));
             }
-            let Some((absence, ends)) = self.absence(record, peer, store, now) else { continue };
+            let Some((absence, ends)) = self.explain_unresponsive_peer(record, peer, store, now)
+            else {
+                continue;
+            };
             let Some(ends) = ends else {
                 sentences.push(format!("{absence}, but {peer} responds to its leader: it is kept"));
                 continue;
             };
             let takes = |other: &StoreRecord| {
-                filter::replica_place(&view, record, other, Some(store.id())).is_ok()
+                filter::check_placement(&view, record, other, Some(store.id())).is_ok()
             };
             let condition = match self.stores.iter().any(takes) {
                 true => "",
                 false => ", if there is another store for it then",
             };
-            sentences.push(format!("{absence}; replaced after {}{condition}", short(ends)));
+            sentences.push(format!(
+                "{absence}; replaced after {}{condition}",
+                format_short_duration(ends)
+            ));
         }
         sentences
     }
 
     /// Describes a replica that is unresponsive but not yet dead, with the timeout for replacing it (`None`: never).
-    fn absence(
+    fn explain_unresponsive_peer(
         &self,
         record: &RegionRecord,
         peer: &Peer,
         store: &StoreRecord,
         now: Moment,
     ) -> Option<(String, Option<Duration>)> {
-        let (patience, silence) = (self.patience(), store.silence(now));
+        let (patience, silence) = (self.store_timeouts(), store.heartbeat_age(now));
         if self.view(now).is_dead(record, peer) || store.is_tombstone() {
             return None;
         }
-        let is_missed = record.is_silent(peer);
+        let is_missed = record.is_peer_down(peer);
         if store.is_silent(now, patience) {
             let how = if store.has_stopped() { "stopped" } else { "not responding for" };
             let ago = if store.has_stopped() { " ago" } else { "" };
             let absence = format!("{} {how} {} s{ago}", store.id(), silence.as_secs());
             let is_kept = silence > patience.down && !is_missed;
-            let is_leader = record.is_led_from(store.id());
+            let is_leader = record.has_leader_on(store.id());
             return match is_kept {
                 true => (!is_leader).then_some((absence, None)),
                 false => Some((absence, Some(patience.down))),
             };
         }
         is_missed.then(|| {
-            let seconds = record.silence_of(peer).as_secs();
+            let seconds = record.down_time(peer).as_secs();
             let absence = format!(
                 "{peer} has not responded to its leader for {seconds} s, although its store sends heartbeats"
             );
@@ -166,7 +174,12 @@ impl Cluster {
 
     /// Describes the checkers' verdict. Returns `None` if they find nothing and a problem was already listed
     /// (`has_problem`).
-    fn wish_for(&self, record: &RegionRecord, has_problem: bool, now: Moment) -> Option<String> {
+    fn explain_next_action(
+        &self,
+        record: &RegionRecord,
+        has_problem: bool,
+        now: Moment,
+    ) -> Option<String> {
         let Some(leader) = record.leader else {
             return Some("nothing can be done before its leader reports".to_string());
         };
@@ -176,17 +189,17 @@ impl Cluster {
                 leader.store()
             ));
         }
-        Some(match self.verdict(record, now) {
-            Verdict::Well if has_problem => return None,
-            Verdict::Well if !self.is_prepared => "nothing to do until then".to_string(),
-            Verdict::Well => "nothing is wrong with it".to_string(),
-            Verdict::Stuck(blocked) => format!("stuck: {blocked}"),
-            Verdict::Do(plan) => match plan.task {
-                Task::Do(step) => format!("next: {}, {step}", plan.name),
-                Task::Merge(_, target) => {
+        Some(match self.run_checkers(record, now) {
+            CheckResult::Healthy if has_problem => return None,
+            CheckResult::Healthy if !self.is_prepared => "nothing to do until then".to_string(),
+            CheckResult::Healthy => "nothing is wrong with it".to_string(),
+            CheckResult::Blocked(blocked) => format!("stuck: {blocked}"),
+            CheckResult::Schedule(plan) => match plan.task {
+                OperatorTask::Step(step) => format!("next: {}, {step}", plan.name),
+                OperatorTask::Merge(_, target) => {
                     format!("next: {}, into {}", plan.name, target.region_id())
                 }
-                Task::Reach(goal) => {
+                OperatorTask::Placement(goal) => {
                     let voters: Vec<String> = goal.voters.iter().map(ToString::to_string).collect();
                     format!("next: {}, to voters on {}", plan.name, voters.join(", "))
                 }
@@ -196,8 +209,8 @@ impl Cluster {
 }
 
 /// Each placement rule with the stores that serve it.
-fn slots(fit: &Fit<'_>) -> Vec<String> {
-    let lines = fit.served().map(|(rule, stores)| {
+fn describe_fit(fit: &RegionFit<'_>) -> Vec<String> {
+    let lines = fit.assignments().map(|(rule, stores)| {
         let role = format!("{:?}", rule.role).to_lowercase();
         let names: String = stores.iter().map(|store| format!(", {}", store.id())).collect();
         format!("{rule} ({role}): {} of {}{names}", stores.len(), rule.count)
@@ -211,7 +224,7 @@ fn overdue_learners(record: &RegionRecord, now: Moment) -> Vec<String> {
     let wait = |peer: &Peer| {
         let since = record.pending_since(peer).filter(|_| peer.is_learner())?;
         let waited = now.since(since);
-        (waited > OVERDUE).then(|| {
+        (waited > LEARNER_OVERDUE_AFTER).then(|| {
             let (waited, patience) = (waited.as_secs(), patience.as_secs());
             format!("{peer} has waited for its data for {waited} s; given up after {patience} s")
         })
@@ -220,7 +233,7 @@ fn overdue_learners(record: &RegionRecord, now: Moment) -> Vec<String> {
 }
 
 /// Formats a duration in its largest whole unit.
-pub(crate) fn short(length: Duration) -> String {
+pub(crate) fn format_short_duration(length: Duration) -> String {
     match length.as_secs() {
         seconds if seconds > 0 && seconds % 3_600 == 0 => format!("{}h", seconds / 3_600),
         seconds if seconds > 0 && seconds % 60 == 0 => format!("{}m", seconds / 60),

@@ -7,7 +7,7 @@ use skerry_proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use super::{Cluster, Decision, invalid, limits};
 use crate::Result;
 use crate::persist::Change;
-use crate::state::keyspace::{DEFAULT_NAME, VERSION_LABEL, check_name, is_living};
+use crate::state::keyspace::{DEFAULT_NAME, VERSION_LABEL, check_name, is_live};
 use crate::state::moment::Moment;
 
 /// Where a new keyspace or its config comes from.
@@ -20,18 +20,18 @@ pub enum KeyspaceSource {
 
 impl Cluster {
     pub fn keyspace_by_name(&self, name: &str) -> Result<KeyspaceMeta> {
-        self.settings()?;
+        self.meta()?;
         self.keyspaces.by_name(name)
     }
 
     pub fn keyspace_by_id(&self, id: u32) -> Result<KeyspaceMeta> {
-        self.settings()?;
+        self.meta()?;
         self.keyspaces.by_id(id)
     }
 
     /// At most `limit` keyspaces from number `start` on; 0 is no limit.
     pub fn keyspaces(&self, start: u32, limit: u32) -> Result<Vec<KeyspaceMeta>> {
-        self.settings()?;
+        self.meta()?;
         Ok(self.keyspaces.list(start, limit))
     }
 
@@ -50,7 +50,7 @@ impl Cluster {
         config: &BTreeMap<String, String>,
         source: KeyspaceSource,
     ) -> Result<u32> {
-        self.settings()?;
+        self.meta()?;
         check_name(name)?;
         if !self.has_keyspaces() {
             return Err(invalid(
@@ -95,7 +95,7 @@ impl Cluster {
         now: Moment,
     ) -> Result<Decision<KeyspaceMeta>> {
         let id = Some(self.plan_keyspace(name, &config, source)?);
-        let seconds = seconds(now);
+        let seconds = unix_seconds(now);
         let keyspace = KeyspaceMeta {
             id,
             name: name.to_string(),
@@ -104,14 +104,14 @@ impl Cluster {
             state_changed_at: seconds,
             config,
         };
-        Ok(changed(keyspace))
+        Ok(save_keyspace(keyspace))
     }
 
     /// Keys, quotas, barriers and connected clients refer to the id, and so stay with the keyspace.
     pub fn rename_keyspace(&self, name: &str, new_name: &str) -> Result<Decision<KeyspaceMeta>> {
         let keyspace = self.keyspace_by_name(name)?;
         if name == new_name {
-            return Ok(Decision { answer: keyspace, changes: Vec::new() });
+            return Ok(Decision { response: keyspace, changes: Vec::new() });
         }
 
         check_name(new_name)?;
@@ -121,7 +121,7 @@ impl Cluster {
         if self.keyspaces.by_name(new_name).is_ok() {
             return Err(invalid(format!("there is a keyspace {new_name:?} already")));
         }
-        Ok(changed(KeyspaceMeta { name: new_name.to_string(), ..keyspace }))
+        Ok(save_keyspace(KeyspaceMeta { name: new_name.to_string(), ..keyspace }))
     }
 
     /// Sets or deletes entries of a keyspace's configuration. Only clients interpret them.
@@ -142,7 +142,7 @@ impl Cluster {
         if source == KeyspaceSource::User {
             self.check_config_size(bytes_before, limits::pairs_bytes(&keyspace.config))?;
         }
-        Ok(changed(keyspace))
+        Ok(save_keyspace(keyspace))
     }
 
     /// Changes a keyspace's state, which clients check at startup. Archiving is irreversible and drops the keyspace's
@@ -155,7 +155,7 @@ impl Cluster {
     ) -> Result<Decision<KeyspaceMeta>> {
         let before = self.keyspace_by_name(name)?;
         if before.state() == state {
-            return Ok(Decision { answer: before, changes: Vec::new() });
+            return Ok(Decision { response: before, changes: Vec::new() });
         }
         if matches!(state, KeyspaceState::Archived | KeyspaceState::Tombstone) {
             self.check_not_replaced()?;
@@ -171,19 +171,22 @@ impl Cluster {
             return Err(invalid(format!("keyspace {name:?} cannot go from {from} to {to}")));
         }
         let scope = Some(before.id.unwrap_or_default());
-        let mut decision =
-            changed(KeyspaceMeta { state: state.into(), state_changed_at: seconds(now), ..before });
-        let names = self.collection.marks.barriers(now.wall_ms).map(|(name, _)| name);
-        let void = names.filter(|name| name.scope == scope && !is_living(state));
-        decision.changes.extend(void.cloned().map(Change::BarrierGone));
+        let mut decision = save_keyspace(KeyspaceMeta {
+            state: state.into(),
+            state_changed_at: unix_seconds(now),
+            ..before
+        });
+        let names = self.gc.safe_points.barriers(now.wall_ms).map(|(name, _)| name);
+        let void = names.filter(|name| name.scope == scope && !is_live(state));
+        decision.changes.extend(void.cloned().map(Change::BarrierRemoved));
         Ok(decision)
     }
 }
 
-fn changed(keyspace: KeyspaceMeta) -> Decision<KeyspaceMeta> {
-    Decision { answer: keyspace.clone(), changes: vec![Change::Keyspace(keyspace)] }
+fn save_keyspace(keyspace: KeyspaceMeta) -> Decision<KeyspaceMeta> {
+    Decision { response: keyspace.clone(), changes: vec![Change::Keyspace(keyspace)] }
 }
 
-fn seconds(now: Moment) -> i64 {
+fn unix_seconds(now: Moment) -> i64 {
     i64::try_from(now.wall_ms / 1_000).expect("milliseconds / 1,000 fit")
 }

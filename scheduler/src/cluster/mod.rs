@@ -13,9 +13,9 @@
 //! 1. Each event is one method. Queries take `&self`.
 //! 2. *Heartbeats* ([`Cluster::store_heartbeat`], [`Cluster::region_heartbeat`], [`Cluster::report_split`]) update the
 //!    state immediately. [`Cluster::take_region_changes`] returns the changed regions, to be written shortly after.
-//! 3. *Decisions* ([`Cluster::bootstrap`], [`Cluster::put_store`], [`Cluster::put_settings`],
+//! 3. *Decisions* ([`Cluster::bootstrap`], [`Cluster::put_store`], [`Cluster::put_meta`],
 //!    [`Cluster::allocate_ids`], [`Cluster::ask_split`], [`Cluster::next_step`], [`Cluster::tick`], and those in
-//!    [`collection`], [`control`], [`scatter`] and [`store_life`]) do not change durable state themselves (they take
+//!    [`gc`], [`control`], [`scatter`] and [`store_lifecycle`]) do not change durable state themselves (they take
 //!    ids and start operators, but losing those is harmless). The caller persists `changes`, passes them to
 //!    [`Cluster::install`], and only then sends the answer. Each decision must be installed before the next is made.
 //! 4. After a restart the rows from disk are installed the same way ([`Cluster::restore`]).
@@ -51,15 +51,15 @@ use skerry_raftstore::engine::format;
 
 use self::etcd_keys::EtcdKeys;
 use self::validation::check_region;
-use crate::config::effective::Schedule;
+use crate::config::effective::LayeredSettings;
 use crate::config::{REPLICAS_LIMIT, SchedulerConfig};
-use crate::gc::{Collection, GcSchedule};
+use crate::gc::{GcCoordinator, GcSchedule};
 use crate::persist::Change;
 use crate::schedule::balance::Balancers;
-use crate::schedule::operator::Operators;
+use crate::schedule::operator::OperatorController;
 use crate::schedule::operator::limits::StoreLimits;
+use crate::schedule::repair_queue::RepairQueue;
 use crate::schedule::rules::Rules;
-use crate::schedule::waiting::RepairQueue;
 use crate::state::etcd_tenants::EtcdTenants;
 use crate::state::events::EventLog;
 use crate::state::ids::{ID_MAX, IdAllocator};
@@ -67,26 +67,25 @@ use crate::state::keyspace::{Keyspaces, default_keyspace};
 use crate::state::member_list::MemberList;
 use crate::state::moment::Moment;
 use crate::state::records::Records;
-use crate::state::region_tree::{RegionRecord, RegionTree, Tally};
+use crate::state::region_tree::{RegionRecord, RegionTree, StoreTotals};
 use crate::state::stores::{Liveness, StoreRecord, StoreTimeouts, Stores};
 use crate::{Error, Result};
 
 pub mod alarms;
 pub mod backups;
 mod batch_scan;
-pub(crate) mod collection;
 pub(crate) mod control;
 pub mod corruption;
 mod decision;
-pub(crate) mod etcd;
 mod etcd_access;
+pub(crate) mod etcd_compat;
 pub(crate) mod etcd_keys;
 pub mod etcd_tenants;
 pub(crate) mod explain;
 pub(crate) mod failover;
+pub(crate) mod gc;
 pub(crate) mod keyspaces;
 pub(crate) mod limits;
-pub(crate) mod old_copy;
 pub mod overrides;
 pub mod ownership;
 mod patrol;
@@ -96,8 +95,9 @@ pub mod restarts;
 mod rules;
 pub mod saved_time;
 pub(crate) mod scatter;
+pub(crate) mod stale_copy;
 pub(crate) mod steps;
-pub(crate) mod store_life;
+pub(crate) mod store_lifecycle;
 pub(crate) mod summaries;
 mod timelines;
 mod timestamp_lead;
@@ -115,7 +115,7 @@ pub const IDS_PER_REQUEST_MAX: u64 = 1 << 20;
 
 /// The result of a store heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HeartbeatReply {
+pub struct StoreHeartbeatReply {
     /// The lowest version among the stores.
     pub cluster_version: String,
     /// Whether the store is serving or being removed.
@@ -133,46 +133,46 @@ pub struct Cluster {
     /// The replica count to record at bootstrap.
     replicas_max: u32,
     /// When silent stores count as disconnected.
-    disconnected: Duration,
+    disconnect_timeout: Duration,
     /// `None` until bootstrap.
-    settings: Option<metapb::Cluster>,
+    meta: Option<metapb::Cluster>,
     /// The data format in use ([`upgrade`]).
     format: u32,
     /// Settings that can be changed at runtime.
-    schedule: Schedule,
+    schedule_settings: LayeredSettings,
     rules: Rules,
     ids: IdAllocator,
     stores: Stores,
     regions: RegionTree,
-    operators: Operators,
+    operators: OperatorController,
     /// Repairs that wait for their turn.
-    waiting: RepairQueue,
-    limits: StoreLimits,
+    repair_queue: RepairQueue,
+    store_limits: StoreLimits,
     balancers: Balancers,
     /// When this process started.
-    began: Moment,
+    started_at: Moment,
     /// The time of the last event, and the longest gap between events that does not count as a pause.
-    awake: Moment,
+    last_event_at: Moment,
     pause_threshold: Duration,
     /// Whether enough is known to compare stores.
     is_prepared: bool,
     patrol: patrol::Patrol,
     /// The region count of each offline store when it was first seen offline.
-    leaving: BTreeMap<StoreId, usize>,
+    drain_start_counts: BTreeMap<StoreId, usize>,
     /// Manually added learners, until they are promoted or removed. Not persisted.
-    kept_learners: BTreeMap<RegionId, BTreeSet<StoreId>>,
+    manual_learners: BTreeMap<RegionId, BTreeSet<StoreId>>,
     /// Recent scatter groups. Not persisted.
-    groups: scatter::Groups,
+    scatter_groups: scatter::ScatterGroups,
     /// Regions whose row on disk is out of date.
-    unsaved: BTreeSet<RegionId>,
+    dirty_regions: BTreeSet<RegionId>,
     /// The oracle's limit ([`crate::tso`]), in Unix milliseconds. All timestamps are below it.
-    timestamps_ms: u64,
+    timestamp_limit_ms: u64,
     /// The limit that stores are told, if it has a row, and the highest that an earlier leader state can have told
-    /// them. See [`old_copy`].
+    /// them. See [`stale_copy`].
     watermark_ms: Option<u64>,
     inherited_watermark_ms: u64,
     timestamp_lead: Option<[u64; 2]>,
-    collection: Collection,
+    gc: GcCoordinator,
     gc_schedule: GcSchedule,
     /// By timestamp.
     range_deletions: BTreeMap<u64, RangeDeletion>,
@@ -185,7 +185,7 @@ pub struct Cluster {
     /// Empty for a scheduler that has always been the only one.
     member_list: MemberList,
     /// Stores that have lately given up corrupted replicas. Not persisted.
-    corruptions: BTreeMap<StoreId, corruption::Corruption>,
+    corruptions: BTreeMap<StoreId, corruption::CorruptionReport>,
 }
 
 impl Cluster {
@@ -201,33 +201,33 @@ impl Cluster {
         let mut cluster = Cluster {
             id,
             replicas_max: config.replicas_max,
-            disconnected: config.patience().disconnected,
-            settings: None,
+            disconnect_timeout: config.store_timeouts().disconnected,
+            meta: None,
             format: format::FIRST,
-            schedule: Schedule::new(config.settings()),
+            schedule_settings: LayeredSettings::new(config.settings()),
             rules: Rules::default(),
             ids: IdAllocator::new(config.id_batch),
             stores: Stores::default(),
             regions: RegionTree::default(),
-            operators: Operators::default(),
-            waiting: RepairQueue::default(),
-            limits: StoreLimits::default(),
+            operators: OperatorController::default(),
+            repair_queue: RepairQueue::default(),
+            store_limits: StoreLimits::default(),
             balancers: Balancers::new(id.get()),
-            began: now,
-            awake: now,
-            pause_threshold: (config.patience().disconnected / 2)
+            started_at: now,
+            last_event_at: now,
+            pause_threshold: (config.store_timeouts().disconnected / 2)
                 .max(2 * Duration::from_millis(config.schedule_interval_ms)),
             is_prepared: false,
             patrol: patrol::Patrol::default(),
-            leaving: BTreeMap::new(),
-            kept_learners: BTreeMap::new(),
-            groups: scatter::Groups::default(),
-            unsaved: BTreeSet::new(),
-            timestamps_ms: 0,
+            drain_start_counts: BTreeMap::new(),
+            manual_learners: BTreeMap::new(),
+            scatter_groups: scatter::ScatterGroups::default(),
+            dirty_regions: BTreeSet::new(),
+            timestamp_limit_ms: 0,
             watermark_ms: None,
             inherited_watermark_ms: 0,
             timestamp_lead: None,
-            collection: Collection::new(now),
+            gc: GcCoordinator::new(now),
             gc_schedule: config.gc_schedule(),
             range_deletions: BTreeMap::new(),
             keyspaces: Keyspaces::default(),
@@ -245,7 +245,10 @@ impl Cluster {
         cluster.inherited_watermark_ms = cluster.watermark().timestamp_limit_ms;
         // In this format range deletions have no rows, so those before the restart are unknown.
         if cluster.format < format::HISTORY {
-            cluster.install(vec![range_deletions::unknown_before(cluster.timestamps_ms)], now);
+            cluster.install(
+                vec![range_deletions::assume_deleted_before(cluster.timestamp_limit_ms)],
+                now,
+            );
         }
         cluster
     }
@@ -256,66 +259,68 @@ impl Cluster {
             match change {
                 Change::ClusterId(id) => assert_eq!(id, self.id, "rows of another cluster"),
                 Change::Cluster(settings) => {
-                    self.settings = Some(settings);
-                    self.patrol.unsettle();
+                    self.meta = Some(settings);
+                    self.patrol.speed_up();
                 }
                 Change::Format(format) => {
                     self.format = format;
-                    self.patrol.unsettle();
+                    self.patrol.speed_up();
                 }
                 Change::Store(store) => {
                     if self.stores.install(store, now) {
-                        self.patrol.unsettle();
+                        self.patrol.speed_up();
                     }
                 }
-                Change::StoreGone(id) => self.stores.remove(id),
-                Change::StoreForgotten(id) => self.stores.forget(id),
+                Change::StoreRemoved(id) => self.stores.remove(id),
+                Change::StoreIdRetired(id) => self.stores.retire_id(id),
                 Change::Tuning(id, tuning) => {
-                    self.stores.tune(id, tuning);
-                    self.patrol.unsettle();
+                    self.stores.set_tuning(id, tuning);
+                    self.patrol.speed_up();
                 }
-                Change::TuningGone(_) => {}
-                Change::Settings(settings) => self.schedule.install(settings),
+                Change::TuningRemoved(_) => {}
+                Change::Settings(settings) => self.schedule_settings.install(settings),
                 Change::Balancers(specs) => self.balancers.install(specs),
                 Change::Rules(book) => {
                     self.rules = Rules::new(book).expect("checked when it was edited or read");
-                    self.patrol.unsettle();
+                    self.patrol.speed_up();
                 }
                 Change::Region(region) => {
                     // Fails only if a newer record exists, which should win.
-                    let _ = self.regions.accept(RegionRecord::loaded(region, now));
+                    let _ = self.regions.accept(RegionRecord::from_disk(region, now));
                 }
-                Change::RegionGone(id) => self.regions.remove(id),
-                Change::IdBound(bound) => self.ids.reserved(bound),
-                Change::TimestampLimit(limit_ms) => self.timestamps_ms = limit_ms,
+                Change::RegionRemoved(id) => self.regions.remove(id),
+                Change::IdBound(bound) => self.ids.on_bound_saved(bound),
+                Change::TimestampLimit(limit_ms) => self.timestamp_limit_ms = limit_ms,
                 Change::TimestampLead(period) => self.timestamp_lead = Some(period),
                 Change::Watermark(limit_ms) => self.watermark_ms = Some(limit_ms),
-                Change::SafePoint(gc) => self.collection.marks.install_gc(gc),
-                Change::TxnSafePoint(txn) => self.collection.marks.install_txn(txn),
-                Change::KeyspacePoints(id, points) => {
-                    self.collection.marks.install_points(id, points)
+                Change::GcSafePoint(gc) => self.gc.safe_points.install_gc(gc),
+                Change::TxnSafePoint(txn) => self.gc.safe_points.install_txn(txn),
+                Change::KeyspaceSafePoints(id, points) => {
+                    self.gc.safe_points.install_keyspace(id, points)
                 }
                 Change::Barrier(name, barrier) => {
-                    self.collection.marks.install_barrier(name, barrier);
+                    self.gc.safe_points.install_barrier(name, barrier);
                 }
-                Change::BarrierGone(name) => self.collection.marks.remove_barrier(&name),
+                Change::BarrierRemoved(name) => self.gc.safe_points.remove_barrier(&name),
                 Change::RangeDeletion(it) => drop(self.range_deletions.insert(it.ts, it)),
-                Change::RangeDeletionGone(ts) => drop(self.range_deletions.remove(&ts)),
+                Change::RangeDeletionRemoved(ts) => drop(self.range_deletions.remove(&ts)),
                 Change::Keyspace(keyspace) => self.keyspaces.install(keyspace),
                 Change::Record(record) => self.records.install(record),
                 Change::EtcdKey(pair) => self.etcd_keys.install(pair),
-                Change::EtcdKeyGone(key) => self.etcd_keys.remove(&key),
+                Change::EtcdKeyRemoved(key) => self.etcd_keys.remove(&key),
                 Change::EtcdRevision(revision) => self.etcd_keys.install_revision(revision),
                 Change::EtcdTenant(it) => self.etcd_tenants.install(TenantId(it.id), Some(it)),
-                Change::EtcdTenantGone(id) => self.etcd_tenants.install(id, None),
+                Change::EtcdTenantRemoved(id) => self.etcd_tenants.install(id, None),
                 Change::EtcdTenantIdMax(id) => self.etcd_tenants.id_max = id,
                 Change::MemberList(member_list) => self.member_list = member_list,
                 Change::LastLeader(id, store) => self.regions.set_last_leader(id, store),
                 Change::SilentSince(id, since_ms) => self.stores.set_silent_since(id, since_ms),
-                Change::Temporary(temporary) => self.install_temporary(temporary, now),
+                Change::TemporarySettings(temporary) => {
+                    self.install_temporary_settings(temporary, now)
+                }
             }
         }
-        self.align_default_rule();
+        self.sync_default_rule();
     }
 
     // ---- The cluster as a whole ---------------------------------------------------------------------
@@ -326,8 +331,8 @@ impl Cluster {
     }
 
     /// When this process started.
-    pub fn began(&self) -> Moment {
-        self.began
+    pub fn started_at(&self) -> Moment {
+        self.started_at
     }
 
     pub(crate) fn event_log(&self) -> &EventLog {
@@ -335,31 +340,34 @@ impl Cluster {
     }
 
     /// When silent stores count as disconnected and down.
-    pub fn patience(&self) -> StoreTimeouts {
-        let down = Duration::from_millis(self.schedule.current().max_store_down_time_ms);
-        StoreTimeouts { disconnected: self.disconnected, down: down.max(self.disconnected) }
+    pub fn store_timeouts(&self) -> StoreTimeouts {
+        let down = Duration::from_millis(self.schedule_settings.current().max_store_down_time_ms);
+        StoreTimeouts {
+            disconnected: self.disconnect_timeout,
+            down: down.max(self.disconnect_timeout),
+        }
     }
 
     /// Detects pauses of the scheduler itself. Ticks call this many times a second, so a long gap means that the
     /// process or its virtual machine was suspended. Such a gap does not count as silence of the stores.
-    pub fn wake(&mut self, now: Moment) {
-        let pause = now.since(self.awake);
+    pub fn detect_pause(&mut self, now: Moment) {
+        let pause = now.since(self.last_event_at);
         if pause > self.pause_threshold {
             self.stores.discount_pause(pause);
         }
         if !pause.is_zero() {
-            self.awake = now;
+            self.last_event_at = now;
         }
     }
 
     /// Whether there is a first region.
     pub fn is_bootstrapped(&self) -> bool {
-        self.settings.is_some()
+        self.meta.is_some()
     }
 
     /// The settings that stores and clients may ask for.
-    pub fn settings(&self) -> Result<metapb::Cluster> {
-        self.settings.ok_or(Error::NotBootstrapped)
+    pub fn meta(&self) -> Result<metapb::Cluster> {
+        self.meta.ok_or(Error::NotBootstrapped)
     }
 
     /// Registers the first store and region. If several stores try, the first wins.
@@ -375,7 +383,7 @@ impl Cluster {
         let store = store.ok_or_else(|| invalid("bootstrap without a store"))?;
         let region = region.ok_or_else(|| invalid("bootstrap without a region"))?;
         self.check_store_limits(&store)?;
-        let store = self.stores.admit(store)?;
+        let store = self.stores.validate_registration(store)?;
         check_region(&region)?;
         if region.bounds() != KeyBounds::ALL {
             return Err(invalid(format!(
@@ -401,12 +409,12 @@ impl Cluster {
             Change::Keyspace(default_keyspace(now.wall_ms)),
         ];
         changes.extend(first_format);
-        Ok(Decision { answer: (), changes })
+        Ok(Decision { response: (), changes })
     }
 
     /// Replaces the cluster-wide settings.
-    pub fn put_settings(&self, settings: Option<metapb::Cluster>) -> Result<Decision<()>> {
-        let known = self.settings()?;
+    pub fn put_meta(&self, settings: Option<metapb::Cluster>) -> Result<Decision<()>> {
+        let known = self.meta()?;
         let settings = settings.ok_or_else(|| invalid("no settings"))?;
         if settings.id != known.id {
             return Err(invalid(format!("settings of another cluster, {}", settings.id)));
@@ -417,7 +425,7 @@ impl Cluster {
             return Err(invalid(reason));
         }
         let changes = if settings == known { vec![] } else { vec![Change::Cluster(settings)] };
-        Ok(Decision { answer: (), changes })
+        Ok(Decision { response: (), changes })
     }
 
     // ---- Ids ----------------------------------------------------------------------------------------
@@ -430,9 +438,9 @@ impl Cluster {
         if self.ids.bound() > ID_MAX {
             return Err(invalid("all ids are in use"));
         }
-        let taken = self.ids.take(count.max(1));
+        let taken = self.ids.allocate(count.max(1));
         let changes = taken.bound.map(Change::IdBound).into_iter().collect();
-        Ok(Decision { answer: taken.last, changes })
+        Ok(Decision { response: taken.last, changes })
     }
 
     /// Allocates ids for the new regions and peers of a split of `region` at `count` keys.
@@ -441,7 +449,7 @@ impl Cluster {
         region: Option<Region>,
         count: u32,
     ) -> Result<Decision<Vec<SplitId>>> {
-        self.settings()?;
+        self.meta()?;
         let region = region.ok_or_else(|| invalid("no region to split"))?;
         check_region(&region)?;
         let known = self.regions.get(region.region_id()).ok_or(Error::UnknownRegion(region.id))?;
@@ -452,7 +460,8 @@ impl Cluster {
             return Err(invalid("a split needs at least one split key"));
         }
         let ids_each = 1 + region.peers.len() as u64;
-        let Decision { answer: last, changes } = self.allocate_ids(ids_each * u64::from(count))?;
+        let Decision { response: last, changes } =
+            self.allocate_ids(ids_each * u64::from(count))?;
         let mut next = last + 1 - ids_each * u64::from(count);
         let mut ids = Vec::with_capacity(count as usize);
         for _ in 0..count {
@@ -460,63 +469,71 @@ impl Cluster {
             ids.push(SplitId { new_region_id: next, new_peer_ids });
             next += ids_each;
         }
-        Ok(Decision { answer: ids, changes })
+        Ok(Decision { response: ids, changes })
     }
 
     // ---- Stores -------------------------------------------------------------------------------------
 
     /// Registers a store, when it starts or its metadata changes.
     pub fn put_store(&self, store: Option<metapb::Store>, now: Moment) -> Result<Decision<()>> {
-        self.settings()?;
+        self.meta()?;
         let store = store.ok_or_else(|| invalid("no store"))?;
-        self.stores.expect_not_forgotten(StoreId::new(store.id))?;
+        self.stores.check_not_retired(StoreId::new(store.id))?;
         self.check_store_limits(&store)?;
         self.check_format(&store)?;
         self.check_generation(&store)?;
-        // Before `admit`, which would refuse the address as taken.
-        if let Some(changes) = self.succession(&store, now)? {
-            return Ok(Decision { answer: (), changes });
+        // Before `validate_registration`, which would refuse the address as taken.
+        if let Some(changes) = self.take_over_address(&store, now)? {
+            return Ok(Decision { response: (), changes });
         }
-        let store = self.stores.admit(store)?;
-        if let Some(changes) = self.inheritance(&store) {
-            return Ok(Decision { answer: (), changes });
+        let store = self.stores.validate_registration(store)?;
+        if let Some(changes) = self.inherit_store_settings(&store) {
+            return Ok(Decision { response: (), changes });
         }
         let known = self.stores.get(StoreId::new(store.id));
         let unchanged = known.is_some_and(|record| record.store == store);
-        let mut changes = self.note_rolled_back_store(&store)?;
-        changes.extend(self.note_first_sites(&store));
+        let mut changes = self.record_rolled_back_store(&store)?;
+        changes.extend(self.record_initial_locations(&store));
         if !unchanged {
             changes.push(Change::Store(store));
         }
-        Ok(Decision { answer: (), changes })
+        Ok(Decision { response: (), changes })
     }
 
     /// Looks up a store, including tombstones.
     pub fn store(&self, id: StoreId) -> Result<&StoreRecord> {
-        self.settings()?;
+        self.meta()?;
         self.stores.get(id).ok_or(Error::NoSuchStore(id.get()))
     }
 
     /// All stores, by id.
     pub fn stores(&self) -> Result<impl Iterator<Item = &StoreRecord>> {
-        self.settings()?;
+        self.meta()?;
         Ok(self.stores.iter())
     }
 
-    pub fn store_heartbeat(&mut self, stats: StoreStats, now: Moment) -> Result<HeartbeatReply> {
-        self.settings()?;
-        self.wake(now);
-        let (id, patience) = (StoreId::new(stats.store_id), self.patience());
+    pub fn store_heartbeat(
+        &mut self,
+        stats: StoreStats,
+        now: Moment,
+    ) -> Result<StoreHeartbeatReply> {
+        self.meta()?;
+        self.detect_pause(now);
+        let (id, patience) = (StoreId::new(stats.store_id), self.store_timeouts());
         let before = self.stores.registered(id)?.liveness(now, patience);
-        let record = self.stores.heartbeat(stats, self.regions.on(id).leaders.iter(), now)?;
+        let record = self.stores.record_heartbeat(
+            stats,
+            self.regions.store_totals(id).leaders.iter(),
+            now,
+        )?;
         let is_up = record.liveness(now, patience) == Liveness::Up;
         let (state, has_come_up) = (record.store.node_state(), is_up && before != Liveness::Up);
         if has_come_up {
             // Regions may have waited for it.
-            self.patrol.unsettle();
+            self.patrol.speed_up();
         }
         self.update_prepared(now);
-        Ok(HeartbeatReply {
+        Ok(StoreHeartbeatReply {
             cluster_version: self.version()?,
             state,
             format: self.format,
@@ -525,13 +542,13 @@ impl Cluster {
     }
 
     /// Counts a store's stream of region heartbeats as it opens (1) or ends (-1).
-    pub fn count_stream(&mut self, store: StoreId, change: i32) {
-        self.stores.count_stream(store, change);
+    pub fn adjust_stream_count(&mut self, store: StoreId, change: i32) {
+        self.stores.adjust_stream_count(store, change);
     }
 
     /// The lowest version among the stores; empty if there is none.
     pub fn version(&self) -> Result<String> {
-        self.settings()?;
+        self.meta()?;
         let version = self.stores.cluster_version();
         Ok(version.map(|version| version.to_string()).unwrap_or_default())
     }
@@ -540,8 +557,8 @@ impl Cluster {
 
     /// Records a leader's report. [`Cluster::next_step`] computes the response.
     pub fn region_heartbeat(&mut self, report: RegionHeartbeatRequest, now: Moment) -> Result<()> {
-        self.settings()?;
-        self.wake(now);
+        self.meta()?;
+        self.detect_pause(now);
         let region =
             report.region.as_ref().ok_or_else(|| invalid("a heartbeat without a region"))?;
         check_region(region)?;
@@ -553,20 +570,20 @@ impl Cluster {
         }
         self.stores.registered(leader.store())?;
         let (id, known) = (region.region_id(), self.regions.get(region.region_id()).cloned());
-        self.accept(RegionRecord::reported(report, known.as_deref(), now), now)?;
+        self.accept_region(RegionRecord::from_heartbeat(report, known.as_deref(), now), now)?;
         self.update_prepared(now);
         let record = self.regions.get(id).expect("it was accepted").clone();
         if let Some(known) = known {
-            self.note_arrivals(&known, &record);
+            self.record_arrivals(&known, &record);
         }
         // Only an accepted report may advance an operator: a stale one would look like a foreign change of peers.
-        self.operators.on_report(&record, now);
-        self.forget_learners(&record);
+        self.operators.on_heartbeat(&record, now);
+        self.prune_manual_learners(&record);
         Ok(())
     }
 
     /// Credits stores with the replicas that received their data between two reports of a region.
-    fn note_arrivals(&mut self, before: &RegionRecord, after: &RegionRecord) {
+    fn record_arrivals(&mut self, before: &RegionRecord, after: &RegionRecord) {
         if before.pending_peers.is_empty() && before.region.peers == after.region.peers {
             return;
         }
@@ -574,8 +591,10 @@ impl Cluster {
             let is_new = before.region.peer_by_id(peer.peer_id()).is_none();
             is_new || before.pending_peers.iter().any(|pending| pending.id == peer.id)
         };
-        for peer in after.region.peers.iter().filter(was_empty).filter(|it| after.is_well(it)) {
-            self.stores.replica_arrived(peer.store(), after.weight());
+        for peer in
+            after.region.peers.iter().filter(was_empty).filter(|it| after.is_peer_healthy(it))
+        {
+            self.stores.record_replica_arrival(peer.store(), after.weight());
         }
     }
 
@@ -583,7 +602,7 @@ impl Cluster {
     /// others are assumed to be led from the same store until they report, because that store campaigns first: a client
     /// without a leader waits, while one with the wrong leader is redirected. Regions with a newer record are skipped.
     pub fn report_split(&mut self, regions: Vec<Region>, now: Moment) -> Result<()> {
-        self.settings()?;
+        self.meta()?;
         for region in &regions {
             check_region(region)?;
         }
@@ -601,7 +620,7 @@ impl Cluster {
                     RegionRecord::with_assumed_leader(region, candidate.map(|peer| peer.store()))
                 }
             };
-            match self.accept(record, now) {
+            match self.accept_region(record, now) {
                 Ok(()) | Err(Error::StaleRegion(_)) => {}
                 Err(error) => return Err(error),
             }
@@ -611,50 +630,53 @@ impl Cluster {
 
     /// Returns the region changes since the last call. Written as one batch, they make the rows match the tree.
     pub fn take_region_changes(&mut self) -> Vec<Change> {
-        let ids = std::mem::take(&mut self.unsaved);
+        let ids = std::mem::take(&mut self.dirty_regions);
         let change = |id| match self.regions.get(id) {
             Some(record) => Change::Region(record.region.clone()),
-            None => Change::RegionGone(id),
+            None => Change::RegionRemoved(id),
         };
-        ids.into_iter().flat_map(|id| [Some(change(id)), self.last_leader(id)]).flatten().collect()
+        ids.into_iter()
+            .flat_map(|id| [Some(change(id)), self.last_leader_change(id)])
+            .flatten()
+            .collect()
     }
 
     /// The region that contains `key`.
     pub fn region_by_key(&self, key: &[u8]) -> Result<Option<Arc<RegionRecord>>> {
-        self.settings()?;
+        self.meta()?;
         Ok(self.regions.by_key(key).cloned())
     }
 
     /// The region before the one that contains `key`.
     pub fn region_before_key(&self, key: &[u8]) -> Result<Option<Arc<RegionRecord>>> {
-        self.settings()?;
+        self.meta()?;
         Ok(self.regions.previous(key).cloned())
     }
 
     pub fn region_by_id(&self, id: RegionId) -> Result<Option<Arc<RegionRecord>>> {
-        self.settings()?;
+        self.meta()?;
         Ok(self.regions.get(id).cloned())
     }
 
     /// A store's replica counts and sizes, as reported by leaders.
-    pub fn holdings(&self, store: StoreId) -> Result<&Tally> {
-        self.settings()?;
-        Ok(self.regions.on(store))
+    pub fn store_totals(&self, store: StoreId) -> Result<&StoreTotals> {
+        self.meta()?;
+        Ok(self.regions.store_totals(store))
     }
 
     /// How many regions are known.
     pub fn region_count(&self) -> Result<usize> {
-        self.settings()?;
+        self.meta()?;
         Ok(self.regions.len())
     }
 
     /// The regions of a range in the order of their keys, at most `limit`.
     pub fn scan(&self, range: KeyBounds<'_>, limit: usize) -> Result<Vec<Arc<RegionRecord>>> {
-        self.settings()?;
+        self.meta()?;
         Ok(self.regions.scan(range, limit))
     }
 
-    fn accept(&mut self, mut record: RegionRecord, now: Moment) -> Result<()> {
+    fn accept_region(&mut self, mut record: RegionRecord, now: Moment) -> Result<()> {
         let id = record.id();
         let known = self.regions.get(id);
         // A region that has lost no keys keeps its age, which the merge checker waits for.
@@ -667,16 +689,16 @@ impl Cluster {
         });
         let replaced = self.regions.accept(record)?;
         if !saved {
-            self.unsaved.insert(id);
+            self.dirty_regions.insert(id);
             for peer in self.regions.get(id).iter().flat_map(|it| &it.region.peers) {
-                self.stores.note_replica(peer.store());
+                self.stores.mark_non_empty(peer.store());
             }
         }
         for gone in &replaced {
-            self.kept_learners.remove(gone);
-            self.operators.displaced(*gone, id, now);
+            self.manual_learners.remove(gone);
+            self.operators.on_region_replaced(*gone, id, now);
         }
-        self.unsaved.extend(replaced);
+        self.dirty_regions.extend(replaced);
         Ok(())
     }
 }

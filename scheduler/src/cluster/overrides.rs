@@ -12,7 +12,7 @@ use super::{Cluster, Decision, invalid};
 use crate::error::Result;
 use crate::state::moment::Moment;
 use crate::state::records::Record;
-pub use crate::state::records::{Overrides, Values};
+pub use crate::state::records::{Overrides, SettingValues};
 
 /// The limit for the names and values of one list. Every heartbeat and its response carry two lists.
 const BYTES_MAX: usize = 8 << 10;
@@ -42,13 +42,13 @@ pub struct StoreSettings {
     pub is_responding: bool,
     /// Whether its release ignores overrides.
     pub is_too_old: bool,
-    pub file: Values,
-    pub overrides: Values,
-    pub refused: Values,
+    pub file: SettingValues,
+    pub overrides: SettingValues,
+    pub refused: SettingValues,
 }
 
 impl Overrides {
-    pub fn of_store(&self, id: u64) -> Values {
+    pub fn for_store(&self, id: u64) -> SettingValues {
         self.all
             .clone()
             .into_iter()
@@ -57,7 +57,7 @@ impl Overrides {
     }
 
     /// Returns the list that has changed.
-    pub fn apply(&mut self, change: &OverridesChange) -> &Values {
+    pub fn apply(&mut self, change: &OverridesChange) -> &SettingValues {
         let values = change.store.map_or(&mut self.all, |id| self.stores.entry(id).or_default());
         for (key, value) in change.values.clone() {
             match value {
@@ -86,7 +86,7 @@ impl Cluster {
             return Err(invalid(format!("the settings would be longer than {BYTES_MAX} bytes")));
         }
         overrides.stores.retain(|id, values| exists(id) && !values.is_empty());
-        Ok(Decision::saving(Record::Overrides(overrides)))
+        Ok(Decision::from_record(Record::Overrides(overrides)))
     }
 
     pub fn overrides_status(&self, now: Moment) -> OverridesStatus {
@@ -94,7 +94,7 @@ impl Cluster {
             let settings = record.settings.as_deref().cloned().unwrap_or_default();
             StoreSettings {
                 id: record.store.id,
-                is_responding: record.silence(now) <= self.disconnected,
+                is_responding: record.heartbeat_age(now) <= self.disconnect_timeout,
                 is_too_old: record.heartbeat.is_some() && record.settings.is_none(),
                 file: settings.file,
                 overrides: settings.overrides,

@@ -17,7 +17,7 @@ use skerry_proto::types::{StoreId, Ts};
 use super::{Cluster, Decision};
 use crate::Result;
 use crate::persist::Change;
-use crate::state::history::{Ownership, Stamp, StoreSite, Timeline};
+use crate::state::history::{HistoryStamp, Ownership, StoreLocation, Timeline};
 use crate::state::records::Record;
 use crate::state::stores::StoreRecord;
 
@@ -39,7 +39,7 @@ pub struct OwnerCheck {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct StampedObject {
     /// Version 0.1.0 writes none.
-    pub stamp: Option<Stamp>,
+    pub stamp: Option<HistoryStamp>,
     /// A timestamp of when it was written.
     pub ts: u64,
 }
@@ -47,7 +47,7 @@ pub struct StampedObject {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OwnerVerdict {
-    Owner(Grant),
+    Owner(OwnerGrant),
     Diverged,
     Moved,
     /// Too few stores have reported to this scheduler to tell whether the cluster has moved.
@@ -55,27 +55,29 @@ pub enum OwnerVerdict {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Grant {
+pub struct OwnerGrant {
     /// The newest stamp of the cluster: a new one, if the caller wants one.
-    pub stamp: Stamp,
+    pub stamp: HistoryStamp,
     /// The stores may lack a few seconds of the objects up to this Unix millisecond.
     pub uncertain_until_ms: u64,
 }
 
 impl Cluster {
     pub fn check_owner(&mut self, check: &OwnerCheck) -> Result<Decision<OwnerVerdict>> {
-        self.settings()?;
+        self.meta()?;
         self.check_standby_writer(0)?;
 
         let mut ownership = self.records.ownership.clone();
-        if !self.update_sites(&mut ownership, check.wants_stamp) {
-            return Ok(Decision { answer: OwnerVerdict::TooEarly, changes: Vec::new() });
+        if !self.update_store_locations(&mut ownership, check.wants_stamp) {
+            return Ok(Decision { response: OwnerVerdict::TooEarly, changes: Vec::new() });
         }
 
-        let mut history =
-            Stamp { sequence: ownership.sequence, timelines: self.records.timelines.clone() };
+        let mut history = HistoryStamp {
+            sequence: ownership.sequence,
+            timelines: self.records.timelines.clone(),
+        };
         for object in &check.found {
-            recall_forgotten(&mut history, object, ownership.forgotten_until_ms);
+            recover_lost_stamps(&mut history, object, ownership.forgotten_until_ms);
         }
 
         // A process that is resumed from a snapshot of its memory keeps its timeline. It must leave that one, or it
@@ -91,10 +93,10 @@ impl Cluster {
             self.begin_timeline(&mut history, check.nonce);
         }
 
-        let answer = refusal(&history, &ownership, &check.found).unwrap_or_else(|| {
+        let response = refusal(&history, &ownership, &check.found).unwrap_or_else(|| {
             history.sequence += u64::from(check.wants_stamp);
             let uncertain_until_ms = ownership.forgotten_until_ms;
-            OwnerVerdict::Owner(Grant { stamp: shortened(&history), uncertain_until_ms })
+            OwnerVerdict::Owner(OwnerGrant { stamp: truncated_stamp(&history), uncertain_until_ms })
         });
         ownership.sequence = history.sequence;
 
@@ -105,21 +107,24 @@ impl Cluster {
         if ownership != self.records.ownership {
             changes.push(Change::Record(Record::Ownership(ownership)));
         }
-        Ok(Decision { answer, changes })
+        Ok(Decision { response, changes })
     }
 
     /// Version 0.1.0 notes no sites. Returns the row that notes them before the first store registers at another.
-    pub(super) fn note_first_sites(&self, store: &Store) -> Option<Change> {
+    pub(super) fn record_initial_locations(&self, store: &Store) -> Option<Change> {
         let known = &self.stores.get(StoreId::new(store.id))?.store;
-        let has_moved = !site_at(known).is_same_place(&site_at(store));
+        let has_moved = !registered_location(known).is_same_location(&registered_location(store));
         if !has_moved
             || !self.records.ownership.stores.is_empty()
             || self.records.backup_schedule.is_none()
         {
             return None;
         }
-        let stores =
-            self.stores.iter().map(|record| (record.store.id, site_at(&record.store))).collect();
+        let stores = self
+            .stores
+            .iter()
+            .map(|record| (record.store.id, registered_location(&record.store)))
+            .collect();
         Some(Change::Record(Record::Ownership(Ownership {
             stores,
             ..self.records.ownership.clone()
@@ -127,7 +132,7 @@ impl Cluster {
     }
 
     /// Returns the rows that note a store whose directory is older than at the last stamp.
-    pub(super) fn note_rolled_back_store(&self, store: &Store) -> Result<Vec<Change>> {
+    pub(super) fn record_rolled_back_store(&self, store: &Store) -> Result<Vec<Change>> {
         let mut ownership = self.records.ownership.clone();
         let site = ownership.stores.get_mut(&store.id);
         let Some(site) = site.filter(|site| store.generation < site.generation) else {
@@ -138,7 +143,7 @@ impl Cluster {
 
         // Raft makes up for a minority of a region's replicas. Beyond that, it is unknown how much of the history is
         // left, so the cluster disowns all of it.
-        let replicas = ownership.stores.len().min(self.settings()?.max_peer_count as usize);
+        let replicas = ownership.stores.len().min(self.meta()?.max_peer_count as usize);
         let has_lost_writes = 2 * ownership.rolled_back_stores.len() > replicas;
         let mut changes = vec![Change::Record(Record::Ownership(ownership))];
         if has_lost_writes {
@@ -149,21 +154,21 @@ impl Cluster {
     }
 
     /// Returns the row that lets a scheduler from an old copy recognise its forgotten stamps.
-    pub(super) fn note_forgotten_stamps(&self, forgotten_until_ms: u64) -> Change {
+    pub(super) fn record_lost_stamps(&self, forgotten_until_ms: u64) -> Change {
         Change::Record(Record::Ownership(Ownership {
             forgotten_until_ms,
             ..self.records.ownership.clone()
         }))
     }
 
-    pub(super) fn begin_timeline(&mut self, history: &mut Stamp, id: u64) {
+    pub(super) fn begin_timeline(&mut self, history: &mut HistoryStamp, id: u64) {
         history.timelines.push(Timeline { id, first_sequence: history.sequence + 1, end_ms: None });
         history.timelines.drain(..history.timelines.len().saturating_sub(TIMELINES_MAX));
         self.own_timeline = Some(id);
     }
 
     /// Notes where the stores are, and whether they have moved. Returns `false` if that is not yet known.
-    fn update_sites(&self, ownership: &mut Ownership, is_stamping: bool) -> bool {
+    fn update_store_locations(&self, ownership: &mut Ownership, is_stamping: bool) -> bool {
         let record_of =
             |id: u64| self.stores.get(StoreId::new(id)).filter(|record| !record.is_tombstone());
         ownership.stores.retain(|id, _| record_of(*id).is_some());
@@ -172,9 +177,9 @@ impl Cluster {
         let mut reported = 0;
         let mut has_any_stayed = ownership.stores.is_empty();
         for (id, site) in &ownership.stores {
-            if let Some(present) = record_of(*id).and_then(site_of) {
+            if let Some(present) = record_of(*id).and_then(reported_location) {
                 reported += 1;
-                has_any_stayed |= site.is_same_place(&present);
+                has_any_stayed |= site.is_same_location(&present);
             }
         }
         if !has_any_stayed {
@@ -188,7 +193,7 @@ impl Cluster {
         }
 
         for record in self.stores.iter().filter(|record| !record.is_tombstone()) {
-            let Some(mut site) = site_of(record) else { continue };
+            let Some(mut site) = reported_location(record) else { continue };
             if !is_stamping {
                 let noted = ownership.stores.get(&record.store.id);
                 site.generation = noted.map_or(0, |noted| noted.generation);
@@ -200,19 +205,22 @@ impl Cluster {
 }
 
 /// Returns `None` unless the store has sent this scheduler a heartbeat.
-fn site_of(record: &StoreRecord) -> Option<StoreSite> {
+fn reported_location(record: &StoreRecord) -> Option<StoreLocation> {
     record.heartbeat.as_ref()?;
-    Some(StoreSite { generation: record.report.generation, ..site_at(&record.store) })
+    Some(StoreLocation {
+        generation: record.report.generation,
+        ..registered_location(&record.store)
+    })
 }
 
-fn site_at(store: &Store) -> StoreSite {
+fn registered_location(store: &Store) -> StoreLocation {
     // Without the port, which a playground may choose anew at each start.
     let host = store.address.rsplit_once(':').map_or(store.address.as_str(), |(host, _)| host);
-    StoreSite { host: host.to_string(), data_dir: store.deploy_path.clone(), generation: 0 }
+    StoreLocation { host: host.to_string(), data_dir: store.deploy_path.clone(), generation: 0 }
 }
 
 fn refusal(
-    history: &Stamp,
+    history: &HistoryStamp,
     ownership: &Ownership,
     found: &[StampedObject],
 ) -> Option<OwnerVerdict> {
@@ -221,7 +229,7 @@ fn refusal(
     let newest = found.iter().map(sequence_of).max()?;
 
     // An older stamp may be from before all timelines that are remembered. The writer of the newest has checked it.
-    let is_foreign = |stamp: &Stamp| {
+    let is_foreign = |stamp: &HistoryStamp| {
         history.conflicts_with(stamp) || stamp.sequence == newest && !history.contains(stamp)
     };
     let has_foreign = found.iter().filter_map(|object| object.stamp.as_ref()).any(is_foreign);
@@ -232,7 +240,11 @@ fn refusal(
 }
 
 /// Extends the history up to an object that the stores have lived through, and that only the scheduler has forgotten.
-fn recall_forgotten(history: &mut Stamp, object: &StampedObject, forgotten_until_ms: u64) {
+fn recover_lost_stamps(
+    history: &mut HistoryStamp,
+    object: &StampedObject,
+    forgotten_until_ms: u64,
+) {
     let Some(stamp) = &object.stamp else { return };
     let is_forgotten = stamp.sequence > history.sequence
         && Ts::from(object.ts).physical_ms() < forgotten_until_ms
@@ -250,10 +262,10 @@ fn recall_forgotten(history: &mut Stamp, object: &StampedObject, forgotten_until
 }
 
 /// Returns the newest point of `history`, with only the last timelines that have issued stamps.
-fn shortened(history: &Stamp) -> Stamp {
+fn truncated_stamp(history: &HistoryStamp) -> HistoryStamp {
     let mut timelines: Vec<Timeline> = history.timelines.iter().rev().copied().collect();
     timelines.dedup_by_key(|timeline| timeline.first_sequence);
     timelines.truncate(TIMELINES_IN_STAMP);
     timelines.reverse();
-    Stamp { sequence: history.sequence, timelines }
+    HistoryStamp { sequence: history.sequence, timelines }
 }

@@ -11,24 +11,24 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use skerry_proto::keyspacepb::KeyspaceMeta;
 use skerry_proto::nodepb::Quotas;
-use skerry_proto::tenant;
+use skerry_proto::quota_scope;
 
 use super::etcd_tenants::EtcdSettings;
 use super::{Cluster, Decision, invalid, limits};
 use crate::error::Result;
-use crate::state::keyspace::is_living;
+use crate::state::keyspace::is_live;
 use crate::state::moment::Moment;
 use crate::state::records::Record;
 
 /// Begins the name of an etcd tenant, whose quota is in its record and is enforced by its leader.
-pub(crate) const ETCD: &str = "etcd/";
+pub(crate) const ETCD_SCOPE_PREFIX: &str = "etcd/";
 
 /// Bytes, by the name that a tenant has in heartbeats.
-type ByTenant = BTreeMap<String, u64>;
+type BytesByScope = BTreeMap<String, u64>;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct TenantUsage {
+pub struct QuotaUsage {
     /// `keyspace/NAME`, `client/NAME` or `etcd/NAME`.
     pub tenant: String,
     pub stored_bytes: u64,
@@ -41,7 +41,7 @@ pub struct TenantUsage {
     pub raised_alarm: Option<String>,
 }
 
-impl TenantUsage {
+impl QuotaUsage {
     /// How much of its quota it uses, rounded down. From 100 on, its values are refused.
     pub fn percent(&self) -> Option<u128> {
         let stored = 100 * u128::from(self.stored_bytes);
@@ -52,18 +52,19 @@ impl TenantUsage {
 
 impl Cluster {
     /// Returns all tenants: those with a raised alarm first, then those nearest to their quotas, and then the largest.
-    pub fn tenants(&self, now: Moment) -> Vec<TenantUsage> {
-        let (quotas, usage) = (self.quotas(), self.usage(now));
-        let mut tenants =
-            Vec::from_iter(self.tenant_names(&quotas, &usage).into_iter().map(|(tenant, id)| {
+    pub fn quota_usages(&self, now: Moment) -> Vec<QuotaUsage> {
+        let (quotas, usage) = (self.quotas(), self.usage_by_scope(now));
+        let mut tenants = Vec::from_iter(self.quota_scope_names(&quotas, &usage).into_iter().map(
+            |(tenant, id)| {
                 let stored_bytes = usage.get(&id).copied().unwrap_or(0);
                 let quota_bytes = quotas.get(&id).copied();
-                TenantUsage { tenant, stored_bytes, quota_bytes, ..TenantUsage::default() }
-            }));
+                QuotaUsage { tenant, stored_bytes, quota_bytes, ..QuotaUsage::default() }
+            },
+        ));
         tenants.extend(self.etcd_tenants.iter().map(|it| {
             let usage = self.etcd_tenants.usage(it).unwrap_or_default();
-            TenantUsage {
-                tenant: format!("{ETCD}{}", it.name),
+            QuotaUsage {
+                tenant: format!("{ETCD_SCOPE_PREFIX}{}", it.name),
                 stored_bytes: usage.bytes,
                 quota_bytes: Some(it.quota_bytes),
                 has_alarm: usage.has_alarm,
@@ -76,25 +77,25 @@ impl Cluster {
         tenants
     }
 
-    /// Sets or removes the quota of one of [`Cluster::tenants`].
+    /// Sets or removes the quota of one of [`Cluster::quota_usages`].
     pub fn set_quota(&self, tenant: &str, bytes: Option<u64>, now: Moment) -> Result<Decision<()>> {
-        self.settings()?;
-        if let Some(name) = tenant.strip_prefix(ETCD) {
+        self.meta()?;
+        if let Some(name) = tenant.strip_prefix(ETCD_SCOPE_PREFIX) {
             let to = EtcdSettings { quota_bytes: bytes.or(Some(u64::MAX)), ..Default::default() };
             return Ok(Decision {
-                answer: (),
+                response: (),
                 changes: self.change_etcd_tenant(name, to)?.changes,
             });
         }
         let mut quotas = self.quotas();
-        let id = self.tenant_names(&quotas, &self.usage(now)).remove(tenant).ok_or_else(|| {
+        let id = self.quota_scope_names(&quotas, &self.usage_by_scope(now)).remove(tenant).ok_or_else(|| {
             invalid(format!("there is no tenant {tenant:?}; `skerry ctl quota list` shows keyspaces and limited clients"))
         })?;
         match bytes {
             Some(bytes) => quotas.insert(id, bytes),
             None => quotas.remove(&id),
         };
-        Ok(Decision::saving(self.quotas_record(quotas)?))
+        Ok(Decision::from_record(self.quotas_record(quotas)?))
     }
 
     /// Returns what stores are to enforce, unless this scheduler is too new to know the usage.
@@ -104,12 +105,12 @@ impl Cluster {
             return Some(Quotas::default());
         }
         // A sum without some stores would be too low, and would lift a quota that is exceeded.
-        if now.since(self.began) < self.disconnected
+        if now.since(self.started_at) < self.disconnect_timeout
             && self.stores.iter().any(|it| !it.is_tombstone() && it.usage.is_none())
         {
             return None;
         }
-        let usage = self.usage(now);
+        let usage = self.usage_by_scope(now);
         let stored = |id| usage.get(id).copied().unwrap_or(0);
         // A standby applies the changes of all tenants in one order, so a refusal would stop them all.
         let is_enforced = self.standby_writer() == 0;
@@ -124,14 +125,14 @@ impl Cluster {
     /// Returns the quotas by the names that operators use, which also hold in another cluster.
     pub(super) fn quotas_by_name(&self) -> BTreeMap<String, u64> {
         let quotas = &self.records.quotas;
-        let names = self.tenant_names(quotas, &ByTenant::new());
+        let names = self.quota_scope_names(quotas, &BytesByScope::new());
         names.into_iter().filter_map(|(name, id)| Some((name, *quotas.get(&id)?))).collect()
     }
 
     /// Adds quotas from [`Cluster::quotas_by_name`]. Those that are set here stay as they are.
     pub(super) fn with_missing_quotas(&self, by_name: BTreeMap<String, u64>) -> Result<Record> {
         // A limited client has the same name in heartbeats, and need not be configured yet.
-        let mut ids = self.tenant_names(&by_name, &ByTenant::new());
+        let mut ids = self.quota_scope_names(&by_name, &BytesByScope::new());
         let mut quotas = self.quotas();
         for (name, bytes) in by_name {
             if let Some(id) = ids.remove(&name) {
@@ -141,28 +142,28 @@ impl Cluster {
         self.quotas_record(quotas)
     }
 
-    fn quotas_record(&self, quotas: ByTenant) -> Result<Record> {
+    fn quotas_record(&self, quotas: BytesByScope) -> Result<Record> {
         let bytes_before = limits::json_bytes(&self.records.quotas);
         limits::QUOTAS_BYTES.check_change(bytes_before, limits::json_bytes(&quotas))?;
         Ok(Record::Quotas(quotas))
     }
 
     /// Converts the name that a tenant has in heartbeats to the one that operators use.
-    pub(crate) fn tenant_name(&self, id: &str) -> String {
-        let names = self.tenant_names(&ByTenant::new(), &ByTenant::new());
+    pub(crate) fn quota_scope_name(&self, id: &str) -> String {
+        let names = self.quota_scope_names(&BytesByScope::new(), &BytesByScope::new());
         let found = names.into_iter().find(|(_, known)| known == id);
         found.map_or_else(|| id.to_string(), |(name, _)| name)
     }
 
-    fn quotas(&self) -> ByTenant {
+    fn quotas(&self) -> BytesByScope {
         self.records.quotas.clone()
     }
 
-    fn usage(&self, now: Moment) -> ByTenant {
-        let live = self.stores.iter().filter(|it| it.silence(now) <= self.disconnected);
+    fn usage_by_scope(&self, now: Moment) -> BytesByScope {
+        let live = self.stores.iter().filter(|it| it.heartbeat_age(now) <= self.disconnect_timeout);
         let reports =
             BTreeMap::from_iter(live.filter_map(|it| Some((it.store.id, it.usage.as_ref()?))));
-        let mut sums = ByTenant::new();
+        let mut sums = BytesByScope::new();
         for (id, share) in reports.values().flat_map(|it| &it.tenants) {
             // An estimate counts only for a store without a report, or that store's part would count twice.
             let missing =
@@ -177,14 +178,20 @@ impl Cluster {
     }
 
     /// Maps the names that operators use to those in heartbeats.
-    fn tenant_names(&self, quotas: &ByTenant, usage: &ByTenant) -> BTreeMap<String, String> {
-        let clients = quotas.keys().chain(usage.keys()).filter(|id| id.starts_with(tenant::CLIENT));
+    fn quota_scope_names(
+        &self,
+        quotas: &BytesByScope,
+        usage: &BytesByScope,
+    ) -> BTreeMap<String, String> {
+        let clients = quotas
+            .keys()
+            .chain(usage.keys())
+            .filter(|id| id.starts_with(quota_scope::CLIENT_PREFIX));
         let named = |keyspace: KeyspaceMeta| {
-            let id = tenant::of_keyspace(keyspace.id.unwrap_or_default());
-            let is_listed = is_living(keyspace.state())
-                || quotas.contains_key(&id)
-                || usage.get(&id) > Some(&0);
-            is_listed.then(|| (format!("{}{}", tenant::KEYSPACE, keyspace.name), id))
+            let id = quota_scope::for_keyspace(keyspace.id.unwrap_or_default());
+            let is_listed =
+                is_live(keyspace.state()) || quotas.contains_key(&id) || usage.get(&id) > Some(&0);
+            is_listed.then(|| (format!("{}{}", quota_scope::KEYSPACE_PREFIX, keyspace.name), id))
         };
         let keyspaces = if self.has_keyspaces() { self.keyspaces.list(0, 0) } else { Vec::new() };
         clients

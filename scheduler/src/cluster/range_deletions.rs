@@ -49,7 +49,7 @@ fn merge_oldest(group: &[&RangeDeletion], excess: usize) -> Vec<Change> {
     let mut weight_before = weight(first);
     for next in rest {
         // With the later timestamp and the union of the ranges, one record covers both.
-        changes.push(Change::RangeDeletionGone(merged.ts));
+        changes.push(Change::RangeDeletionRemoved(merged.ts));
         let start = merged.bounds().start.min(next.bounds().start);
         let end = std::cmp::max_by(&merged.end_key, &next.end_key, |a, b| compare_ends(a, b));
         merged = RangeDeletion::new(KeyBounds::new(start, end), next.ts);
@@ -64,7 +64,7 @@ fn merge_oldest(group: &[&RangeDeletion], excess: usize) -> Vec<Change> {
 }
 
 /// Stands for all deletions below a timestamp limit, when their records may be lost.
-pub(crate) fn unknown_before(limit_ms: u64) -> Change {
+pub(crate) fn assume_deleted_before(limit_ms: u64) -> Change {
     Change::RangeDeletion(RangeDeletion::new(KeyBounds::ALL, Ts::compose(limit_ms, 0).get()))
 }
 
@@ -97,10 +97,10 @@ impl Cluster {
             return Err(invalid("a range deletion without keys"));
         }
         limits::RANGE_DELETION_BYTES.check(deletion.start_key.len() + deletion.end_key.len())?;
-        planted!(RangeDeletionForgotten, return Ok(Decision { answer: (), changes: vec![] }));
+        planted!(RangeDeletionForgotten, return Ok(Decision { response: (), changes: vec![] }));
         // Readers assume a deletion of all keys at the safe point, which covers these records.
-        let expired = self.range_deletions.range(..=self.safe_point()?);
-        let mut changes = Vec::from_iter(expired.map(|(ts, _)| Change::RangeDeletionGone(*ts)));
+        let expired = self.range_deletions.range(..=self.gc_safe_point()?);
+        let mut changes = Vec::from_iter(expired.map(|(ts, _)| Change::RangeDeletionRemoved(*ts)));
         let kept = self.range_deletions.values().skip(changes.len());
         let total = kept.clone().map(weight).sum::<usize>() + weight(&deletion);
         if total > WEIGHT_MAX {
@@ -108,12 +108,12 @@ impl Cluster {
         }
         // A copy, because the given keys may be slices that keep a whole request in memory.
         changes.push(Change::RangeDeletion(RangeDeletion::new(deletion.bounds(), deletion.ts)));
-        Ok(Decision { answer: (), changes: self.history_rows(changes) })
+        Ok(Decision { response: (), changes: self.persist_if_supported(changes) })
     }
 
     /// Step 3. Returns the parts of `range` that may have been deleted after `ts`.
     pub fn range_deletions(&self, range: KeyBounds<'_>, ts: u64) -> Result<Vec<RangeDeletion>> {
-        let expired = RangeDeletion::new(KeyBounds::ALL, self.safe_point()?);
+        let expired = RangeDeletion::new(KeyBounds::ALL, self.gc_safe_point()?);
         let recorded = self.range_deletions.range(ts..).map(|(_, deletion)| deletion);
         let later = [&expired].into_iter().chain(recorded).filter(|deletion| deletion.ts > ts);
         Ok(later
@@ -122,11 +122,11 @@ impl Cluster {
     }
 
     /// Returns `changes` if the cluster's format has rows for them. Otherwise keeps them in memory only.
-    pub(crate) fn history_rows(&mut self, changes: Vec<Change>) -> Vec<Change> {
+    pub(crate) fn persist_if_supported(&mut self, changes: Vec<Change>) -> Vec<Change> {
         if self.format >= format::HISTORY {
             return changes;
         }
-        self.install(changes, self.awake);
+        self.install(changes, self.last_event_at);
         Vec::new()
     }
 }

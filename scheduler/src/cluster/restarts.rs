@@ -27,7 +27,7 @@ use crate::state::region_tree::RegionRecord;
 const VOTERS_MIN: usize = 3;
 
 /// The reason to ask again later, or `None` to go on.
-pub type Wait = Option<String>;
+pub type WaitReason = Option<String>;
 
 impl Cluster {
     /// Step 1. `is_member` says that a member of the scheduler's group stops with the store. Safe to repeat.
@@ -36,39 +36,40 @@ impl Cluster {
         id: StoreId,
         is_member: bool,
         now: Moment,
-    ) -> Result<Decision<Wait>> {
-        if self.regions.replicas_on(id) == 0 && !is_member {
+    ) -> Result<Decision<WaitReason>> {
+        if self.regions.replica_count(id) == 0 && !is_member {
             return Ok(unchanged(None));
         }
         let address = self.store(id)?.store.address.clone();
-        if let Some(other) = self.restarting(now).find(|other| *other != address) {
+        if let Some(other) = self.restarting_addresses(now).find(|other| *other != address) {
             return Ok(unchanged(Some(format!("the store at {other} is restarting"))));
         }
-        let mut regions = self.regions.on(id).replicas.iter().filter_map(|it| self.regions.get(it));
-        if let Some(reason) = regions.find_map(|record| self.delays_stop(record, id, now)) {
+        let mut regions =
+            self.regions.store_totals(id).replicas.iter().filter_map(|it| self.regions.get(it));
+        if let Some(reason) = regions.find_map(|record| self.stop_blocker(record, id, now)) {
             return Ok(unchanged(Some(reason)));
         }
         let lock = RestartLock { address, since_ms: now.wall_ms };
         Ok(Decision {
-            answer: None,
+            response: None,
             changes: vec![Change::Record(Record::RestartLock(Some(lock)))],
         })
     }
 
     /// Step 2. Ignores the health of other stores, so that the loss of one does not keep the rest unready.
-    pub fn finish_start(&self, id: StoreId, now: Moment) -> Result<Decision<Wait>> {
+    pub fn finish_start(&self, id: StoreId, now: Moment) -> Result<Decision<WaitReason>> {
         let Store { address, start_timestamp, .. } = &self.stores.registered(id)?.store;
         if !self.is_responding(id, now) {
             return Ok(unchanged(Some("the scheduler has no heartbeat of this store".into())));
         }
         let at_address = self.stores.iter().filter(|it| it.store.address == *address);
         let former = at_address.filter(|it| it.id() != id);
-        let lost: usize = former.map(|it| self.regions.replicas_on(it.id())).sum();
+        let lost: usize = former.map(|it| self.regions.replica_count(it.id())).sum();
         if lost > 0 {
             return Ok(unchanged(Some(format!("replicas of the lost disk to rebuild: {lost}"))));
         }
-        let mut regions = self.regions.after(RegionId::new(0), usize::MAX);
-        if let Some(record) = regions.find(|record| self.delays_start(record, id)) {
+        let mut regions = self.regions.iter_after(RegionId::new(0), usize::MAX);
+        if let Some(record) = regions.find(|record| self.blocks_readiness(record, id)) {
             let reason = format!("region {} waits for its replica on this store", record.region.id);
             return Ok(unchanged(Some(reason)));
         }
@@ -78,13 +79,13 @@ impl Cluster {
         ready.insert(address.clone(), *start_timestamp);
         let mut changes = vec![Change::Record(Record::ReadyStores(ready))];
         changes.extend(held.map(|_| Change::Record(Record::RestartLock(None))));
-        Ok(Decision { answer: None, changes })
+        Ok(Decision { response: None, changes })
     }
 
     /// Returns the addresses of the lock's holder, and of the stores that are still starting.
-    fn restarting(&self, now: Moment) -> impl Iterator<Item = String> {
+    fn restarting_addresses(&self, now: Moment) -> impl Iterator<Item = String> {
         let (ready, expiry_ms) =
-            (self.records.ready_stores.clone(), self.patience().down.as_millis());
+            (self.records.ready_stores.clone(), self.store_timeouts().down.as_millis());
         let running = self
             .stores
             .iter()
@@ -100,13 +101,13 @@ impl Cluster {
             .map(|it| it.address)
     }
 
-    fn delays_stop(&self, record: &RegionRecord, id: StoreId, now: Moment) -> Wait {
+    fn stop_blocker(&self, record: &RegionRecord, id: StoreId, now: Moment) -> WaitReason {
         let is_healthy =
-            |peer: &Peer| record.is_well(peer) && self.is_responding(peer.store(), now);
+            |peer: &Peer| record.is_peer_healthy(peer) && self.is_responding(peer.store(), now);
         let problem = match record.voters().find(|peer| peer.store() != id && !is_healthy(peer)) {
             Some(peer) => format!("has no healthy replica on store {}", peer.store_id),
             None if record.leader.is_none() => "has not reported yet".to_string(),
-            None if self.is_too_few(record, record.voters().count()) => {
+            None if self.has_too_few_replicas(record, record.voters().count()) => {
                 "lacks a replica".to_string()
             }
             None => return None,
@@ -115,20 +116,22 @@ impl Cluster {
     }
 
     /// A learner that only balances the stores does not count: a new store receives those for hours.
-    fn delays_start(&self, record: &RegionRecord, id: StoreId) -> bool {
+    fn blocks_readiness(&self, record: &RegionRecord, id: StoreId) -> bool {
         match record.region.peer_on_store(id) {
-            Some(own) if record.is_well(own) => false,
-            Some(own) => !own.is_learner() || self.is_too_few(record, record.voters().count()),
-            None => self.is_too_few(record, record.region.peers.len()),
+            Some(own) if record.is_peer_healthy(own) => false,
+            Some(own) => {
+                !own.is_learner() || self.has_too_few_replicas(record, record.voters().count())
+            }
+            None => self.has_too_few_replicas(record, record.region.peers.len()),
         }
     }
 
     /// Whether `count` replicas are fewer than the region should have, and too few to lose one.
-    fn is_too_few(&self, record: &RegionRecord, count: usize) -> bool {
+    fn has_too_few_replicas(&self, record: &RegionRecord, count: usize) -> bool {
         count < VOTERS_MIN && count < self.rules.replicas_at(&record.region.start_key)
     }
 }
 
-fn unchanged(answer: Wait) -> Decision<Wait> {
-    Decision { answer, changes: Vec::new() }
+fn unchanged(response: WaitReason) -> Decision<WaitReason> {
+    Decision { response, changes: Vec::new() }
 }

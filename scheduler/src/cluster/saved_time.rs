@@ -11,11 +11,11 @@ const SAVE_INTERVAL_MS: u64 = 30_000;
 const LIMIT_LEAD_MS: u64 = 70_000;
 
 /// Clocks that are further apart dispute the time, and a larger correction is a jump.
-pub(crate) const DISPUTE_MS: u64 = 30_000;
+pub(crate) const CLOCK_CONFLICT_MS: u64 = 30_000;
 
 /// Why the time is not good for expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Dispute {
+pub enum ClockConflict {
     /// Clocks are far apart, and no two machines agree.
     NoMajority,
     /// Most clocks are behind the time that the cluster had reached.
@@ -24,7 +24,7 @@ pub enum Dispute {
 
 /// Whether a clock that shows `wall_ms` contradicts the saved time.
 pub(crate) fn is_behind(wall_ms: u64, saved_ms: u64) -> bool {
-    wall_ms < saved_ms.saturating_sub(DISPUTE_MS)
+    wall_ms < saved_ms.saturating_sub(CLOCK_CONFLICT_MS)
 }
 
 impl Cluster {
@@ -32,8 +32,8 @@ impl Cluster {
     pub fn saved_time_ms(&self) -> u64 {
         // A rebuilt scheduler, and the data of version 0.1.0, have only their timestamps to go by.
         self.records.saved_time_ms.unwrap_or(match self.timestamp_lead {
-            Some([start_ms, end_ms]) if end_ms >= self.timestamps_ms => start_ms,
-            _ => self.timestamps_ms.saturating_sub(LIMIT_LEAD_MS),
+            Some([start_ms, end_ms]) if end_ms >= self.timestamp_limit_ms => start_ms,
+            _ => self.timestamp_limit_ms.saturating_sub(LIMIT_LEAD_MS),
         })
     }
 
@@ -41,9 +41,9 @@ impl Cluster {
     pub(crate) fn save_time(&self, now: Moment) -> Decision<()> {
         match self.records.saved_time_ms {
             Some(saved_ms) if saved_ms.abs_diff(now.wall_ms) < SAVE_INTERVAL_MS => {
-                Decision { answer: (), changes: Vec::new() }
+                Decision { response: (), changes: Vec::new() }
             }
-            _ => Decision::saving(Record::SavedTime(now.wall_ms)),
+            _ => Decision::from_record(Record::SavedTime(now.wall_ms)),
         }
     }
 }

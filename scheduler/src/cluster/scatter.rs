@@ -21,18 +21,20 @@ use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{RegionId, StoreId};
 use skerry_proto::{boundary, split_limits};
 
-use super::etcd_tenants::NOT_SPLIT;
+use super::etcd_tenants::TENANT_SPLIT_REFUSAL;
 use super::{Cluster, Decision};
 use crate::Result;
 use crate::persist::Change;
-use crate::schedule::checkers::replica::{heirs, is_whole};
+use crate::schedule::checkers::replica::{is_fully_replicated, transferee_candidates};
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::filter::{
-    Reason, is_worse_fit, leader_target, replica_place, replica_place_among,
+    FilterReason, check_leader_target, check_placement, check_placement_among, is_worse_fit,
 };
-use crate::schedule::location::{Crowding, broken_isolation};
-use crate::schedule::operator::{Goal, Kind, Plan, Priority, Step, Task};
-use crate::schedule::rules::Fit;
+use crate::schedule::location::{Crowding, isolation_violation};
+use crate::schedule::operator::{
+    OperatorKind, OperatorTask, Plan, Priority, Step, TargetPlacement,
+};
+use crate::schedule::rules::RegionFit;
 use crate::state::moment::Moment;
 use crate::state::region_tree::RegionRecord;
 use crate::state::stores::StoreRecord;
@@ -41,7 +43,7 @@ use crate::state::stores::StoreRecord;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BatchOutcome {
     /// Regions that are done or in progress.
-    pub well: Vec<RegionId>,
+    pub succeeded: Vec<RegionId>,
     /// Others, with the reason.
     pub failed: BTreeMap<RegionId, String>,
 }
@@ -49,13 +51,13 @@ pub struct BatchOutcome {
 impl BatchOutcome {
     /// The percentage that succeeded.
     pub fn percentage(&self) -> u64 {
-        let all = self.well.len() + self.failed.len();
-        (self.well.len() * 100).checked_div(all).map_or(100, |percent| percent as u64)
+        let all = self.succeeded.len() + self.failed.len();
+        (self.succeeded.len() * 100).checked_div(all).map_or(100, |percent| percent as u64)
     }
 }
 
 /// How long a group is remembered after its last use.
-const GROUP_LIFE: Duration = Duration::from_secs(180);
+const GROUP_TTL: Duration = Duration::from_secs(180);
 
 /// Beyond this many groups, the least recently used is dropped.
 const GROUPS_MAX: usize = 1_024;
@@ -63,43 +65,43 @@ const GROUP_NAME_BYTES_MAX: usize = 1_024;
 
 /// Recently used scatter groups.
 #[derive(Debug, Default)]
-pub(super) struct Groups {
-    named: BTreeMap<String, (Moment, Spread)>,
+pub(super) struct ScatterGroups {
+    by_name: BTreeMap<String, (Moment, ScatterGroup)>,
 }
 
-impl Groups {
-    fn take(&mut self, name: &str, now: Moment) -> Spread {
-        self.named.retain(|_, (last, _)| now.since(*last) < GROUP_LIFE);
-        self.named.remove(name).unwrap_or_default().1
+impl ScatterGroups {
+    fn take(&mut self, name: &str, now: Moment) -> ScatterGroup {
+        self.by_name.retain(|_, (last, _)| now.since(*last) < GROUP_TTL);
+        self.by_name.remove(name).unwrap_or_default().1
     }
 
-    fn put(&mut self, name: &str, spread: Spread, now: Moment) {
-        if self.named.len() >= GROUPS_MAX {
-            let oldest = self.named.iter().min_by_key(|(_, (last, _))| last.monotonic);
+    fn put(&mut self, name: &str, spread: ScatterGroup, now: Moment) {
+        if self.by_name.len() >= GROUPS_MAX {
+            let oldest = self.by_name.iter().min_by_key(|(_, (last, _))| last.monotonic);
             let oldest = oldest.expect("there are some").0.clone();
-            self.named.remove(&oldest);
+            self.by_name.remove(&oldest);
         }
-        self.named.insert(name.to_string(), (now, spread));
+        self.by_name.insert(name.to_string(), (now, spread));
     }
 }
 
 /// Where one region of a group was sent.
 #[derive(Debug)]
-struct Place {
+struct RegionPlacement {
     replicas: Vec<StoreId>,
     leader: Option<StoreId>,
 }
 
 /// The placement of a group's regions, with counts per store.
 #[derive(Debug, Default)]
-struct Spread {
-    places: BTreeMap<RegionId, Place>,
+struct ScatterGroup {
+    placements: BTreeMap<RegionId, RegionPlacement>,
     replicas: BTreeMap<StoreId, usize>,
     leaders: BTreeMap<StoreId, usize>,
 }
 
-impl Spread {
-    fn add(&mut self, region: RegionId, place: Place) {
+impl ScatterGroup {
+    fn add(&mut self, region: RegionId, place: RegionPlacement) {
         self.remove(region);
         for store in &place.replicas {
             *self.replicas.entry(*store).or_default() += 1;
@@ -107,12 +109,12 @@ impl Spread {
         if let Some(leader) = place.leader {
             *self.leaders.entry(leader).or_default() += 1;
         }
-        self.places.insert(region, place);
+        self.placements.insert(region, place);
     }
 
     /// Removes a region from the counts, so that it does not compete with itself when scattered again.
     fn remove(&mut self, region: RegionId) {
-        let Some(place) = self.places.remove(&region) else {
+        let Some(place) = self.placements.remove(&region) else {
             return;
         };
         for store in &place.replicas {
@@ -132,29 +134,29 @@ impl Cluster {
         regions: &[RegionId],
         now: Moment,
     ) -> Result<Decision<BatchOutcome>> {
-        self.settings()?;
+        self.meta()?;
         if group.len() > GROUP_NAME_BYTES_MAX {
             return Err(super::invalid(format!(
                 "the name of a group may have {GROUP_NAME_BYTES_MAX} bytes"
             )));
         }
-        let mut spread = self.groups.take(group, now);
+        let mut spread = self.scatter_groups.take(group, now);
         let done = self.scatter_all(regions, &mut spread, now);
-        self.groups.put(group, spread, now);
+        self.scatter_groups.put(group, spread, now);
         done
     }
 
     fn scatter_all(
         &mut self,
         regions: &[RegionId],
-        spread: &mut Spread,
+        spread: &mut ScatterGroup,
         now: Moment,
     ) -> Result<Decision<BatchOutcome>> {
         let (mut several, mut changes) = (BatchOutcome::default(), Vec::new());
         for id in regions {
             match self.scatter_one(*id, spread, now)? {
                 Ok(more) => {
-                    several.well.push(*id);
+                    several.succeeded.push(*id);
                     changes.extend(more);
                 }
                 Err(reason) => {
@@ -162,52 +164,58 @@ impl Cluster {
                 }
             }
         }
-        Ok(Decision { answer: several, changes: super::steps::with_one_bound(changes) })
+        Ok(Decision { response: several, changes: super::steps::keep_last_id_bound(changes) })
     }
 
     fn scatter_one(
         &mut self,
         id: RegionId,
-        spread: &mut Spread,
+        spread: &mut ScatterGroup,
         now: Moment,
     ) -> Result<std::result::Result<Vec<Change>, String>> {
         let Some(record) = self.regions.get(id).cloned() else {
             return Ok(Err(format!("{id} is unknown")));
         };
         let view = self.view(now);
-        if !is_whole(&view, &record, None) {
+        if !is_fully_replicated(&view, &record, None) {
             return Ok(Err(format!("{} is not whole", record.region)));
         }
-        if !self.operators.has_capacity(id, Priority::Admin) {
+        if !self.operators.can_start(id, Priority::Admin) {
             return Ok(Err(format!("{id} has an operator already")));
         }
         spread.remove(id);
-        let fit = view.fit(&record).map(|fit| refitted(&view, &record, fit, spread));
+        let fit = view.fit(&record).map(|fit| scatter_fit(&view, &record, fit, spread));
         let (voters, learners) = match &fit {
-            Some(fit) => (stores_of(fit, true), stores_of(fit, false)),
-            None => (chosen(&view, &record, spread), Vec::new()),
+            Some(fit) => (stores_with_role(fit, true), stores_with_role(fit, false)),
+            None => (choose_voter_stores(&view, &record, spread), Vec::new()),
         };
         let leads = |store: &&StoreId| {
             let peer = record.region.peer_on_store(**store);
-            let refused = peer.map(|peer| leader_target(&view, &record, peer));
+            let refused = peer.map(|peer| check_leader_target(&view, &record, peer));
             // Claims are compared below, as they will be after the moves.
-            matches!(refused, None | Some(Ok(()) | Err(Reason::Role)))
-                && !view.no_leaders.contains(store)
+            matches!(refused, None | Some(Ok(()) | Err(FilterReason::RoleMismatch)))
+                && !view.evicted_stores.contains(store)
         };
         let count = |store: &&StoreId| {
-            let own = !record.is_led_from(**store);
-            let claim = Reverse(fit.as_ref().map(|fit| fit.claim(**store)));
+            let own = !record.has_leader_on(**store);
+            let claim = Reverse(fit.as_ref().map(|fit| fit.leader_preference(**store)));
             (claim, spread.leaders.get(store).copied().unwrap_or(0), own, **store)
         };
         let leader = voters.iter().filter(leads).min_by_key(count).copied();
-        let heirs = heirs(&view, &record);
+        let transferees = transferee_candidates(&view, &record);
         // Count the goal rather than the present stores, so that the group's next region goes elsewhere.
-        spread.add(id, Place { replicas: [&voters[..], &learners].concat(), leader });
-        let goal = Goal { voters, learners, leader, heirs, ..Goal::default() };
-        let (kind, priority) = (Kind::Admin, Priority::Admin);
-        let plan =
-            Plan { region: id, name: "scatter-region", kind, priority, task: Task::Reach(goal) };
-        Ok(Ok(self.start(plan, &record, now)?))
+        spread.add(id, RegionPlacement { replicas: [&voters[..], &learners].concat(), leader });
+        let goal =
+            TargetPlacement { voters, learners, leader, transferees, ..TargetPlacement::default() };
+        let (kind, priority) = (OperatorKind::Admin, Priority::Admin);
+        let plan = Plan {
+            region: id,
+            name: "scatter-region",
+            kind,
+            priority,
+            task: OperatorTask::Placement(goal),
+        };
+        Ok(Ok(self.start_operator(plan, &record, now)?))
     }
 
     /// Refuses what [`Cluster::split_at`] must not do for a client, as if all splits were on the fullest store.
@@ -215,8 +223,7 @@ impl Cluster {
         split_limits::check_keys(keys).map_err(super::invalid)?;
         let is_new = |key: &&Bytes| {
             self.regions.by_key(key).is_some_and(|it| {
-                it.region.start_key != **key
-                    && self.operators.has_capacity(it.id(), Priority::Admin)
+                it.region.start_key != **key && self.operators.can_start(it.id(), Priority::Admin)
             })
         };
         let new = Vec::from_iter(keys.iter().filter(is_new).cloned());
@@ -225,8 +232,11 @@ impl Cluster {
         let coming: usize = steps
             .map(|step| if let Step::Split { keys, .. } = step { keys.len() } else { 0 })
             .sum();
-        let present =
-            self.stores.iter().map(|store| self.regions.on(store.id()).replicas.len()).max();
+        let present = self
+            .stores
+            .iter()
+            .map(|store| self.regions.store_totals(store.id()).replicas.len())
+            .max();
         split_limits::check_replicas(&new, present.unwrap_or(0) + coming).map_err(super::invalid)
     }
 
@@ -242,7 +252,7 @@ impl Cluster {
         let region =
             self.regions.by_key(key).map_or(KeyBounds::ALL, |record| record.region.bounds());
         if is_reserved(key) && key != region.start {
-            return Err(super::invalid(NOT_SPLIT));
+            return Err(super::invalid(TENANT_SPLIT_REFUSAL));
         }
         boundary::for_request(key, region, policy).map_err(|error| match error {
             BoundaryError::Raw(key) => super::invalid(format!(
@@ -257,7 +267,7 @@ impl Cluster {
 
     /// Splits regions at `keys`. A key that is already a boundary counts as done.
     pub fn split_at(&mut self, keys: &[Bytes], now: Moment) -> Result<Decision<BatchOutcome>> {
-        self.settings()?;
+        self.meta()?;
         let mut several = BatchOutcome::default();
         let policy = self.view(now).raw_boundaries();
         let formatter = KeyFormatter::redacted(self.has_keyspaces());
@@ -270,7 +280,7 @@ impl Cluster {
                 continue;
             };
             match *key == record.region.start_key {
-                true => several.well.push(record.id()),
+                true => several.succeeded.push(record.id()),
                 false => cuts.entry(record.id()).or_default().push(key.clone()),
             }
         }
@@ -279,37 +289,41 @@ impl Cluster {
             keys.sort();
             keys.dedup();
             let record = self.regions.get(region).expect("it was found by a key").clone();
-            let task = Task::Do(Step::Split { policy: CheckPolicy::Usekey, keys });
-            let (kind, priority) = (Kind::Split, Priority::Admin);
+            let task = OperatorTask::Step(Step::Split { policy: CheckPolicy::Usekey, keys });
+            let (kind, priority) = (OperatorKind::Split, Priority::Admin);
             let plan = Plan { region, name: "split-at-keys", kind, priority, task };
             if record.leader.is_none() {
                 several.failed.insert(region, "no leader has reported".to_string());
-            } else if !self.operators.has_capacity(region, Priority::Admin) {
+            } else if !self.operators.can_start(region, Priority::Admin) {
                 several.failed.insert(region, "it has an operator already".to_string());
             } else {
-                changes.extend(self.start(plan, &record, now)?);
+                changes.extend(self.start_operator(plan, &record, now)?);
                 // Not a success yet: the client retries until its keys are boundaries.
                 several.failed.insert(region, "it is being split".to_string());
             }
         }
-        Ok(Decision { answer: several, changes })
+        Ok(Decision { response: several, changes })
     }
 }
 
 /// Picks the stores for a region's voters one by one. Prefers the greatest distance from earlier picks, then the
 /// fewest replicas of the group, then a store that already has a replica.
-fn chosen(view: &ClusterView<'_>, record: &RegionRecord, spread: &Spread) -> Vec<StoreId> {
+fn choose_voter_stores(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    spread: &ScatterGroup,
+) -> Vec<StoreId> {
     let has = |store: StoreId| record.region.peer_on_store(store).is_some();
     // The isolation level is checked below, against the picks rather than the present replicas.
     let may = |store: &&StoreRecord| {
-        has(store.id()) || replica_place_among(view, record, store, None, Vec::new).is_ok()
+        has(store.id()) || check_placement_among(view, record, store, None, Vec::new).is_ok()
     };
     let mut left: Vec<&StoreRecord> = view.stores.iter().filter(may).collect();
     let mut chosen: Vec<&StoreRecord> = Vec::new();
     while chosen.len() < view.replicas_max && !left.is_empty() {
         let rank = |store: &&StoreRecord| {
             let count = spread.replicas.get(&store.id()).copied().unwrap_or(0);
-            let crowding = Crowding::of(store, &chosen, view.settings.into());
+            let crowding = Crowding::new(store, &chosen, view.settings.into());
             (crowding, count, !has(store.id()), store.id())
         };
         let best = left.iter().copied().min_by_key(rank).expect("some are left");
@@ -317,36 +331,36 @@ fn chosen(view: &ClusterView<'_>, record: &RegionRecord, spread: &Spread) -> Vec
         chosen.push(best);
         // Present stores stay eligible, so that the region never ends up with fewer replicas.
         left.retain(|store| {
-            has(store.id()) || broken_isolation(store, &chosen, view.settings.into()).is_none()
+            has(store.id()) || isolation_violation(store, &chosen, view.settings.into()).is_none()
         });
     }
     chosen.into_iter().map(StoreRecord::id).collect()
 }
 
-/// Like [`chosen`], under placement rules: moves each replica to the store that has the fewest replicas of the group
+/// Like [`choose_voter_stores`], under placement rules: moves each replica to the store that has the fewest replicas of the group
 /// and fits equally well.
-fn refitted<'a>(
+fn scatter_fit<'a>(
     view: &ClusterView<'a>,
     record: &RegionRecord,
-    mut fit: Fit<'a>,
-    spread: &Spread,
-) -> Fit<'a> {
+    mut fit: RegionFit<'a>,
+    spread: &ScatterGroup,
+) -> RegionFit<'a> {
     let count = |store: StoreId| spread.replicas.get(&store).copied().unwrap_or(0);
     for from in record.region.peers.iter().map(|peer| peer.store()) {
         let is_better = |to: &&StoreRecord| {
             count(to.id()) < count(from)
-                && fit.on(to.id()).is_none()
-                && replica_place(view, record, to, None).is_ok()
-                && !is_worse_fit(view, record, &fit, &fit.moved(from, to))
+                && fit.replica_on(to.id()).is_none()
+                && check_placement(view, record, to, None).is_ok()
+                && !is_worse_fit(view, record, &fit, &fit.with_move(from, to))
         };
         if let Some(to) = view.stores.iter().filter(is_better).min_by_key(|to| count(to.id())) {
-            fit = fit.moved(from, to);
+            fit = fit.with_move(from, to);
         }
     }
     fit
 }
 
 /// The stores of the voters, or of the learners.
-fn stores_of(fit: &Fit<'_>, votes: bool) -> Vec<StoreId> {
-    fit.replicas().iter().filter(|it| it.votes == votes).map(|it| it.store.id()).collect()
+fn stores_with_role(fit: &RegionFit<'_>, votes: bool) -> Vec<StoreId> {
+    fit.replicas().iter().filter(|it| it.is_voter == votes).map(|it| it.store.id()).collect()
 }

@@ -1,6 +1,6 @@
 //! Turns the plans of checkers and balancers into instructions for leaders.
 //!
-//! 1. An accepted heartbeat may advance or finish the region's operator. [`Cluster::wants_step`] checks, read-only,
+//! 1. An accepted heartbeat may advance or finish the region's operator. [`Cluster::needs_step`] checks, read-only,
 //!    whether the leader needs an instruction; [`Cluster::next_step`] produces it. If the region has no operator, the
 //!    checkers run.
 //! 2. Ten times a second [`Cluster::tick`] cancels operators that are late or cannot finish, runs the `super::patrol`
@@ -28,27 +28,27 @@ use crate::Result;
 use crate::persist::Change;
 use crate::planted::planted;
 use crate::schedule::balance;
-use crate::schedule::checkers::learner::GIVE_UP;
-use crate::schedule::checkers::{self, Blocked, Verdict};
+use crate::schedule::checkers::learner::REMOVE_STARVED_LEARNER;
+use crate::schedule::checkers::{self, BlockedRepair, CheckResult};
 use crate::schedule::cluster_view::ClusterView;
-use crate::schedule::operator::limits::Way;
-use crate::schedule::operator::{Ending, Kind, Order, Plan, Task};
+use crate::schedule::operator::limits::StoreLimitKind;
+use crate::schedule::operator::{EndStatus, OperatorKind, OperatorTask, Plan, StepCommand};
+use crate::schedule::repair_queue::Slot;
 use crate::schedule::spread::order_swaps;
-use crate::schedule::waiting::Slot;
 use crate::state::moment::Moment;
 use crate::state::region_tree::RegionRecord;
 
 /// Operators that one balancer, or the patrol, may start in one tick.
-pub(super) const STARTS_MAX: usize = 64;
+pub(super) const OPERATORS_PER_TICK_MAX: usize = 64;
 
 /// Percent of the regions that must have reported before stores are compared.
 const REPORTED_PERCENT: usize = 80;
 
 /// Stop waiting for reports after this long: regions without a leader never report.
-const PREPARING_MAX: Duration = Duration::from_secs(300);
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// One in this many repair slots is reserved for regions that have lost a replica.
-const RESERVED_SHARE: usize = 4;
+const RESERVED_SLOTS_DIVISOR: usize = 4;
 
 /// An order for a region's leader. Void unless the region still has this epoch and this leader.
 #[derive(Clone, Debug, PartialEq)]
@@ -56,18 +56,21 @@ pub struct Instruction {
     pub region_id: RegionId,
     pub epoch: RegionEpoch,
     pub leader: Peer,
-    pub order: Order,
+    pub command: StepCommand,
 }
 
 impl Cluster {
     /// Whether the region's leader needs an instruction.
-    pub fn wants_step(&self, id: RegionId, now: Moment) -> bool {
+    pub fn needs_step(&self, id: RegionId, now: Moment) -> bool {
         let Some(record) = self.regions.get(id) else { return false };
         let view = self.view(now);
         let running = self.operators.get(id);
         match running.filter(|it| view.cancel_reason(it, record).is_none()) {
-            Some(operator) => operator.order(record).is_some(),
-            None => running.is_some() || matches!(self.repair_verdict(record, now), Verdict::Do(_)),
+            Some(operator) => operator.command(record).is_some(),
+            None => {
+                running.is_some()
+                    || matches!(self.check_on_heartbeat(record, now), CheckResult::Schedule(_))
+            }
         }
     }
 
@@ -78,55 +81,57 @@ impl Cluster {
         store: StoreId,
         now: Moment,
     ) -> Result<Decision<Option<Instruction>>> {
-        let nothing = Decision { answer: None, changes: vec![] };
+        let nothing = Decision { response: None, changes: vec![] };
         // Leadership may have moved since the push was queued.
-        let known = self.regions.get(id).filter(|record| record.is_led_from(store)).cloned();
+        let known = self.regions.get(id).filter(|record| record.has_leader_on(store)).cloned();
         let Some(record) = known else { return Ok(nothing) };
         // First, so that the checkers can plan a replacement in the same call.
-        self.end_if_hopeless(&record, now);
+        self.cancel_if_obsolete(&record, now);
         let mut changes = Vec::new();
         if self.operators.get(id).is_none() {
-            let Verdict::Do(plan) = self.repair_verdict(&record, now) else { return Ok(nothing) };
-            changes = self.start(plan, &record, now)?;
+            let CheckResult::Schedule(plan) = self.check_on_heartbeat(&record, now) else {
+                return Ok(nothing);
+            };
+            changes = self.start_operator(plan, &record, now)?;
         }
-        let order = self.operators.get(id).and_then(|operator| operator.order(&record));
+        let command = self.operators.get(id).and_then(|operator| operator.command(&record));
         self.operators.mark_sent(id, now);
         let leader = record.leader.expect("it is led");
         let epoch = record.region.epoch();
-        let answer = order.map(|order| Instruction { region_id: id, epoch, leader, order });
-        Ok(Decision { answer, changes })
+        let response = command.map(|command| Instruction { region_id: id, epoch, leader, command });
+        Ok(Decision { response, changes })
     }
 
     /// Runs periodic work. The answer is whether there are instructions to push.
     pub fn tick(&mut self, now: Moment) -> Result<Decision<bool>> {
         let mut changes = Vec::new();
         if !self.is_bootstrapped() {
-            return Ok(Decision { answer: false, changes });
+            return Ok(Decision { response: false, changes });
         }
-        self.wake(now);
+        self.detect_pause(now);
         self.update_prepared(now);
-        self.schedule.tick(now);
+        self.schedule_settings.tick(now);
         // A temporary setting that the default rule mirrors may just have expired.
-        self.align_default_rule();
+        self.sync_default_rule();
         // Ending operators frees slots for those that start below.
         self.operators.tick(&self.regions, now);
-        self.end_hopeless(now);
-        if !self.schedule.current().halt_scheduling {
+        self.cancel_obsolete_operators(now);
+        if !self.schedule_settings.current().halt_scheduling {
             // Repairs go before balancing, because both draw on the same store limits.
             changes.extend(self.patrol(now)?);
             if self.is_prepared {
                 changes.extend(self.balance(now)?);
             }
         }
-        changes.extend(self.forgotten_keyspace(now));
+        changes.extend(self.recover_lost_keyspace(now));
         // Before burials, whose rows must win.
         changes.extend(self.generation_changes());
         changes.extend(self.bury_empty_stores(now));
         changes.extend(self.silence_changes(now));
         changes.extend(self.manual_learners_change());
         self.drop_unreachable_pushes(now);
-        let answer = self.operators.stores_with_steps().next().is_some();
-        Ok(Decision { answer, changes: with_one_bound(changes) })
+        let response = self.operators.stores_with_steps().next().is_some();
+        Ok(Decision { response, changes: keep_last_id_bound(changes) })
     }
 
     /// Queues a push to the region's leader on `store`.
@@ -134,7 +139,7 @@ impl Cluster {
         self.operators.queue_step(region, store);
     }
 
-    /// Takes up to `limit` regions from the push queue of `store`.
+    /// Takes up to `operator_limit` regions from the push queue of `store`.
     pub fn take_queued_steps(&mut self, store: StoreId, limit: usize) -> Vec<RegionId> {
         self.operators.take_queued(store, limit)
     }
@@ -150,17 +155,17 @@ impl Cluster {
             stores: &self.stores,
             regions: &self.regions,
             operators: &self.operators,
-            waiting: &self.waiting,
-            is_optional: false,
+            repair_queue: &self.repair_queue,
+            is_balancing: false,
             is_heartbeat: false,
-            limits: &self.limits,
-            settings: self.schedule.current(),
-            no_leaders: self.balancers.no_leaders(),
-            kept_learners: &self.kept_learners,
+            store_limits: &self.store_limits,
+            settings: self.schedule_settings.current(),
+            evicted_stores: self.balancers.evicted_stores(),
+            manual_learners: &self.manual_learners,
             rules: &self.rules,
             etcd_tenants: &self.etcd_tenants,
-            replicas_max: self.settings.map_or(1, |settings| settings.max_peer_count as usize),
-            patience: self.patience(),
+            replicas_max: self.meta.map_or(1, |settings| settings.max_peer_count as usize),
+            store_timeouts: self.store_timeouts(),
             is_prepared: self.is_prepared,
             format: self.format,
             now,
@@ -168,83 +173,90 @@ impl Cluster {
     }
 
     /// Runs the checkers after a heartbeat: repairs only, no optimisations.
-    fn repair_verdict(&self, record: &RegionRecord, now: Moment) -> Verdict {
-        self.judge(record, &ClusterView { is_heartbeat: true, ..self.view(now) })
+    fn check_on_heartbeat(&self, record: &RegionRecord, now: Moment) -> CheckResult {
+        self.run_checkers_with(record, &ClusterView { is_heartbeat: true, ..self.view(now) })
     }
 
     /// Runs the checkers, subject to the operator limits.
-    pub(super) fn verdict(&self, record: &RegionRecord, now: Moment) -> Verdict {
-        self.judge(record, &self.view(now))
+    pub(super) fn run_checkers(&self, record: &RegionRecord, now: Moment) -> CheckResult {
+        self.run_checkers_with(record, &self.view(now))
     }
 
-    fn judge(&self, record: &RegionRecord, view: &ClusterView<'_>) -> Verdict {
+    fn run_checkers_with(&self, record: &RegionRecord, view: &ClusterView<'_>) -> CheckResult {
         if !self.is_bootstrapped()
             || record.leader.is_none()
-            || self.schedule.current().halt_scheduling
+            || self.schedule_settings.current().halt_scheduling
         {
-            return Verdict::Well;
+            return CheckResult::Healthy;
         }
         let verdict = checkers::check(view, record);
-        let Verdict::Do(plan) = &verdict else { return verdict };
+        let CheckResult::Schedule(plan) = &verdict else { return verdict };
         // Leaving a joint configuration is never put off: the region can do nothing else.
-        match !matches!(plan.task, Task::Reach(_)) || has_slot(view, plan, record) {
+        match !matches!(plan.task, OperatorTask::Placement(_)) || has_slot(view, plan, record) {
             true => verdict,
-            false => Verdict::Stuck(Blocked::crowded_out(plan, self.operators.count(plan.kind))),
+            false => CheckResult::Blocked(BlockedRepair::by_operator_limit(
+                plan,
+                self.operators.count(plan.kind),
+            )),
         }
     }
 
     /// Starts an operator for `plan`: allocates its peer ids and charges the store limits.
-    pub(super) fn start(
+    pub(super) fn start_operator(
         &mut self,
         mut plan: Plan,
         record: &RegionRecord,
         now: Moment,
     ) -> Result<Vec<Change>> {
-        if let Task::Reach(goal) | Task::Merge(goal, _) = &mut plan.task {
+        if let OperatorTask::Placement(goal) | OperatorTask::Merge(goal, _) = &mut plan.task {
             goal.swaps = order_swaps(&self.view(now), record, goal);
         }
 
         let needed = match &plan.task {
-            Task::Reach(goal) | Task::Merge(goal, _) => goal.new_replicas(record) as u64,
-            Task::Do(_) => 0,
+            OperatorTask::Placement(goal) | OperatorTask::Merge(goal, _) => {
+                goal.new_replica_count(record) as u64
+            }
+            OperatorTask::Step(_) => 0,
         };
         // `1..1` is empty: a plan without new replicas needs no id, and so no write.
         let (mut ids, mut changes) = (1..1, Vec::new());
         if needed > 0 {
-            let Decision { answer: last, changes: bound } = self.allocate_ids(needed)?;
+            let Decision { response: last, changes: bound } = self.allocate_ids(needed)?;
             (ids, changes) = (last + 1 - needed..last + 1, bound);
         }
-        let gives_up = plan.name == GIVE_UP;
+        let gives_up = plan.name == REMOVE_STARVED_LEARNER;
         let Some(operator) = self.operators.start(plan, ids, record, now) else {
             return Ok(changes);
         };
         // Count the failure against the store, or it could be chosen for the replacement again and again.
         if gives_up {
-            operator.leaving().for_each(|peer| self.stores.replica_failed(peer.store(), now));
+            operator
+                .peers_to_remove()
+                .for_each(|peer| self.stores.record_replica_failure(peer.store(), now));
         }
         // Charge at the start, so that the next plan of the same tick sees the limit.
-        let moved: Vec<(StoreId, Way)> = operator
-            .effects()
+        let moved: Vec<(StoreId, StoreLimitKind)> = operator
+            .influence()
             .filter_map(|(store, effect)| match effect.regions {
                 0 => None,
-                more if more > 0 => Some((store, Way::Add)),
-                _ => Some((store, Way::Remove)),
+                more if more > 0 => Some((store, StoreLimitKind::Add)),
+                _ => Some((store, StoreLimitKind::Remove)),
             })
             .collect();
         for (store, way) in moved {
-            let rate = self.view(now).rate(store, way);
-            self.limits.take(store, way, record.weight(), rate, now);
+            let rate = self.view(now).store_limit(store, way);
+            self.store_limits.take(store, way, record.weight(), rate, now);
         }
         Ok(changes)
     }
 
     /// Sets `is_prepared` once enough regions and stores have reported. It stays set until a restart.
     pub(super) fn update_prepared(&mut self, now: Moment) {
-        let (reported, all) = (self.regions.reported(), self.regions.len());
+        let (reported, all) = (self.regions.reported_count(), self.regions.len());
         let is_known = all > 0 && reported * 100 >= all * REPORTED_PERCENT;
         self.is_prepared = self.is_prepared
             || (is_known && self.stores.most_have_reported())
-            || now.since(self.began) >= PREPARING_MAX;
+            || now.since(self.started_at) >= PREPARE_TIMEOUT;
         planted!(BalanceUnprepared, self.is_prepared = true);
     }
 
@@ -253,15 +265,18 @@ impl Cluster {
         let mut changes = Vec::new();
         // Move the balancers out, so that they can be mutated while the view borrows `self`.
         let mut balancers = std::mem::replace(&mut self.balancers, balance::Balancers::new(0));
-        let no_leaders = balancers.no_leaders().clone();
+        let no_leaders = balancers.evicted_stores().clone();
         for place in 0..balancers.len() {
-            for _ in 0..STARTS_MAX {
+            for _ in 0..OPERATORS_PER_TICK_MAX {
                 // A new view for each plan, whose scores include the operators that were just started.
-                let view =
-                    ClusterView { no_leaders: &no_leaders, is_optional: true, ..self.view(now) };
-                let Some(plan) = balancers.next(place, &view) else { break };
+                let view = ClusterView {
+                    evicted_stores: &no_leaders,
+                    is_balancing: true,
+                    ..self.view(now)
+                };
+                let Some(plan) = balancers.next_plan(place, &view) else { break };
                 let record = self.regions.get(plan.region).expect("it was chosen just now").clone();
-                match self.start(plan, &record, now) {
+                match self.start_operator(plan, &record, now) {
                     Ok(more) => changes.extend(more),
                     Err(error) => {
                         self.balancers = balancers;
@@ -284,7 +299,7 @@ impl Cluster {
         }
     }
 
-    fn end_hopeless(&mut self, now: Moment) {
+    fn cancel_obsolete_operators(&mut self, now: Moment) {
         let view = self.view(now);
         let is_hopeless = |region: RegionId| {
             let operator = self.operators.get(region)?;
@@ -294,40 +309,42 @@ impl Cluster {
         let hopeless: Vec<(RegionId, String)> =
             running.filter_map(|region| Some((region, is_hopeless(region)?))).collect();
         for (region, reason) in hopeless {
-            self.operators.end(region, Ending::Cancelled(reason), now);
+            self.operators.finish(region, EndStatus::Cancelled(reason), now);
         }
     }
 
-    fn end_if_hopeless(&mut self, record: &RegionRecord, now: Moment) {
+    fn cancel_if_obsolete(&mut self, record: &RegionRecord, now: Moment) {
         let operator = self.operators.get(record.id());
         let reason = operator.and_then(|it| self.view(now).cancel_reason(it, record));
         if let Some(reason) = reason {
-            self.operators.end(record.id(), Ending::Cancelled(reason), now);
+            self.operators.finish(record.id(), EndStatus::Cancelled(reason), now);
         }
     }
 
     /// How many operators of each kind run.
-    pub fn running(&self, kind: Kind) -> usize {
+    pub fn running_operator_count(&self, kind: OperatorKind) -> usize {
         self.operators.count(kind)
     }
 }
 
 /// Whether the concurrency limits allow `plan` to start.
 fn has_slot(view: &ClusterView<'_>, plan: &Plan, record: &RegionRecord) -> bool {
-    let (running, limit) = (view.operators.count(plan.kind), balance::limit(plan.kind, view));
-    if plan.kind != Kind::Replica {
+    let (running, limit) =
+        (view.operators.count(plan.kind), balance::operator_limit(plan.kind, view));
+    if plan.kind != OperatorKind::Replica {
         return running < limit;
     }
-    let need = view.need(record);
+    let need = view.repair_rank(record);
     // Reserve slots for regions that have lost a replica, so that emptying a store cannot starve them.
     let wanted = view.rules.voters_at(&record.region.start_key);
-    let kept = if need < wanted { 0 } else { limit / RESERVED_SHARE };
-    let is_its_turn = view.waiting.kept_for(Slot::Repair).is_none_or(|first| need <= first);
+    let kept = if need < wanted { 0 } else { limit / RESERVED_SLOTS_DIVISOR };
+    let is_its_turn =
+        view.repair_queue.reserved_for(Slot::Repair).is_none_or(|first| need <= first);
     running + kept < limit && is_its_turn
 }
 
 /// Keeps only the last id bound, which is the highest.
-pub(super) fn with_one_bound(changes: Vec<Change>) -> Vec<Change> {
+pub(super) fn keep_last_id_bound(changes: Vec<Change>) -> Vec<Change> {
     let is_bound = |change: &Change| matches!(change, Change::IdBound(_));
     let last = changes.iter().rposition(is_bound);
     let kept = |(place, change)| (!is_bound(&change) || Some(place) == last).then_some(change);

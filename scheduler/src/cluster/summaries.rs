@@ -7,9 +7,9 @@ use skerry_proto::etcd::TenantId;
 use skerry_proto::types::StoreId;
 
 use super::Cluster;
-use super::store_life::DrainProgress;
+use super::store_lifecycle::DrainProgress;
 use crate::Result;
-use crate::schedule::operator::limits::Way;
+use crate::schedule::operator::limits::StoreLimitKind;
 use crate::schedule::rules::Rules;
 use crate::state::moment::Moment;
 use crate::state::region_tree::RegionRecord;
@@ -37,12 +37,12 @@ pub struct StoreSummary {
     pub replica_mib: u64,
     pub leader_mib: u64,
     /// Set while the store is being emptied.
-    pub leaving: Option<DrainProgress>,
+    pub drain_progress: Option<DrainProgress>,
 }
 
 /// Region problems, named as in PD.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
+pub enum RegionFault {
     /// Fewer replicas than wanted.
     MissPeer,
     /// More replicas than wanted.
@@ -63,18 +63,18 @@ pub enum Fault {
     UndersizedRegion,
 }
 
-impl Fault {
-    pub fn parse(text: &str) -> Option<Fault> {
+impl RegionFault {
+    pub fn parse(text: &str) -> Option<RegionFault> {
         Some(match text {
-            "miss-peer" => Fault::MissPeer,
-            "extra-peer" => Fault::ExtraPeer,
-            "down-peer" => Fault::DownPeer,
-            "pending-peer" => Fault::PendingPeer,
-            "learner-peer" => Fault::LearnerPeer,
-            "offline-peer" => Fault::OfflinePeer,
-            "empty-region" => Fault::EmptyRegion,
-            "oversized-region" => Fault::OversizedRegion,
-            "undersized-region" => Fault::UndersizedRegion,
+            "miss-peer" => RegionFault::MissPeer,
+            "extra-peer" => RegionFault::ExtraPeer,
+            "down-peer" => RegionFault::DownPeer,
+            "pending-peer" => RegionFault::PendingPeer,
+            "learner-peer" => RegionFault::LearnerPeer,
+            "offline-peer" => RegionFault::OfflinePeer,
+            "empty-region" => RegionFault::EmptyRegion,
+            "oversized-region" => RegionFault::OversizedRegion,
+            "undersized-region" => RegionFault::UndersizedRegion,
             _ => return None,
         })
     }
@@ -83,71 +83,77 @@ impl Fault {
 impl Cluster {
     /// The busiest regions that a store leads, the busiest first.
     pub fn hot_regions(&self, leader: StoreId, limit: usize) -> Vec<Arc<RegionRecord>> {
-        let busiest = self.regions.on(leader).hot.iter().rev().take(limit);
+        let busiest = self.regions.store_totals(leader).hot_leaders.iter().rev().take(limit);
         busiest.filter_map(|(_, id)| self.regions.get(*id).cloned()).collect()
     }
 
-    pub fn summary(&self, id: StoreId, now: Moment) -> Result<StoreSummary> {
+    pub fn store_summary(&self, id: StoreId, now: Moment) -> Result<StoreSummary> {
         let (record, view) = (self.store(id)?, self.view(now));
         let liveness = match view.liveness(id) {
             Liveness::Up if record.has_stopped() => Liveness::Disconnected,
             liveness => liveness,
         };
-        let held = self.regions.on(id);
+        let held = self.regions.store_totals(id);
         Ok(StoreSummary {
             record: record.clone(),
             liveness,
             leader_score: view.leader_score(id, 0),
             region_score: view.region_score(id, 0),
-            add_limit: view.rate(id, Way::Add),
-            remove_limit: view.rate(id, Way::Remove),
+            add_limit: view.store_limit(id, StoreLimitKind::Add),
+            remove_limit: view.store_limit(id, StoreLimitKind::Remove),
             replicas: held.replicas.len(),
             leaders: held.leaders.len(),
             replica_mib: held.reported_mib,
-            leader_mib: held.led_mib,
-            leaving: self.leaving(id, now)?,
+            leader_mib: held.leader_mib,
+            drain_progress: self.drain_progress(id, now)?,
         })
     }
 
     /// All stores, by id.
-    pub fn summaries(&self, now: Moment) -> Result<Vec<StoreSummary>> {
-        self.stores()?.map(|record| self.summary(record.id(), now)).collect()
+    pub fn store_summaries(&self, now: Moment) -> Result<Vec<StoreSummary>> {
+        self.stores()?.map(|record| self.store_summary(record.id(), now)).collect()
     }
 
     /// Copies the state needed to check regions for faults.
     pub fn fault_check(&self, now: Moment) -> Result<FaultCheck> {
-        self.settings()?;
+        self.meta()?;
         let view = self.view(now);
         let ids = self.stores.iter().map(StoreRecord::id);
-        let leaving = ids.filter(|id| view.liveness(*id) == Liveness::Offline).collect();
-        Ok(FaultCheck { rules: self.rules.clone(), leaving })
+        let offline_stores = ids.filter(|id| view.liveness(*id) == Liveness::Offline).collect();
+        Ok(FaultCheck { rules: self.rules.clone(), offline_stores })
     }
 }
 
-/// A copy of the state needed to check regions for a [`Fault`].
+/// A copy of the state needed to check regions for a [`RegionFault`].
 #[derive(Clone, Debug)]
 pub struct FaultCheck {
     rules: Rules,
     /// Stores that are being emptied.
-    leaving: BTreeSet<StoreId>,
+    offline_stores: BTreeSet<StoreId>,
 }
 
 impl FaultCheck {
     /// Whether a region has a fault.
-    pub fn is_broken(&self, fault: Fault, record: &RegionRecord) -> bool {
+    pub fn has_fault(&self, fault: RegionFault, record: &RegionRecord) -> bool {
         let peers = &record.region.peers;
         match fault {
-            Fault::MissPeer => peers.len() < self.rules.replicas_at(&record.region.start_key),
-            Fault::ExtraPeer => peers.len() > self.rules.replicas_at(&record.region.start_key),
-            Fault::DownPeer => !record.down_peers.is_empty(),
-            Fault::PendingPeer => !record.pending_peers.is_empty(),
-            Fault::LearnerPeer => peers.iter().any(|peer| peer.is_learner()),
-            Fault::OfflinePeer => peers.iter().any(|peer| self.leaving.contains(&peer.store())),
-            Fault::EmptyRegion => record.is_next_to_empty(),
-            Fault::OversizedRegion => {
-                record.size_mib >= OVERSIZED_MIB && TenantId::of_region(&record.region).is_none()
+            RegionFault::MissPeer => peers.len() < self.rules.replicas_at(&record.region.start_key),
+            RegionFault::ExtraPeer => {
+                peers.len() > self.rules.replicas_at(&record.region.start_key)
             }
-            Fault::UndersizedRegion => record.leader.is_some() && record.size_mib <= UNDERSIZED_MIB,
+            RegionFault::DownPeer => !record.down_peers.is_empty(),
+            RegionFault::PendingPeer => !record.pending_peers.is_empty(),
+            RegionFault::LearnerPeer => peers.iter().any(|peer| peer.is_learner()),
+            RegionFault::OfflinePeer => {
+                peers.iter().any(|peer| self.offline_stores.contains(&peer.store()))
+            }
+            RegionFault::EmptyRegion => record.is_nearly_empty(),
+            RegionFault::OversizedRegion => {
+                record.size_mib >= OVERSIZED_MIB && TenantId::from_region(&record.region).is_none()
+            }
+            RegionFault::UndersizedRegion => {
+                record.leader.is_some() && record.size_mib <= UNDERSIZED_MIB
+            }
         }
     }
 }

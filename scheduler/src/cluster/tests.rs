@@ -187,7 +187,7 @@ impl Runner {
         decision: Result<Decision<T>>,
         print: impl FnOnce(T) -> String,
     ) -> Outcome {
-        let Decision { answer, changes } = decision.map_err(described)?;
+        let Decision { response, changes } = decision.map_err(described)?;
         let writes = writes(&changes);
         if context.tags.contains("lost") {
             return Ok(format!("{writes}lost before it was written\n"));
@@ -195,7 +195,7 @@ impl Runner {
         self.storage().write(&changes, Durability::Synced)?;
         let now = self.now();
         self.cluster.install(changes, now);
-        Ok(format!("{writes}{}\n", print(answer)))
+        Ok(format!("{writes}{}\n", print(response)))
     }
 
     fn save(&mut self) -> Outcome {
@@ -229,7 +229,7 @@ impl goldenscript::Runner for Runner {
             Command::Advance { seconds } => {
                 for _ in 0..*seconds {
                     self.clock.advance_ms(1_000);
-                    self.cluster.wake(Moment::now(&self.clock));
+                    self.cluster.detect_pause(Moment::now(&self.clock));
                 }
             }
             decision => return self.decide(decision, context),
@@ -250,7 +250,7 @@ impl Runner {
             }
             Command::PutSettings { id, replicas } => {
                 let settings = metapb::Cluster { id: *id, max_peer_count: *replicas };
-                let decision = self.cluster.put_settings(Some(settings));
+                let decision = self.cluster.put_meta(Some(settings));
                 self.carry_out(context, decision, |()| "put".to_string())
             }
             Command::Ids { count } => {
@@ -271,7 +271,7 @@ impl Runner {
             Command::Bury { id } => {
                 let mut store = self.cluster.store(StoreId::new(*id))?.store.clone();
                 store.state = metapb::StoreState::Tombstone.into();
-                let decision = Decision { answer: (), changes: vec![Change::Store(store)] };
+                let decision = Decision { response: (), changes: vec![Change::Store(store)] };
                 self.carry_out(context, Ok(decision), |()| "buried".to_string())
             }
             Command::RaiseSafePoint { to } => {
@@ -343,7 +343,7 @@ impl Runner {
         };
         let now = self.now();
         self.cluster.region_heartbeat(report, now).map_err(described)?;
-        if !self.cluster.wants_step(id, self.now()) {
+        if !self.cluster.needs_step(id, self.now()) {
             return Ok(String::new());
         }
         self.tell(context, id, leader.expect("the heartbeat was accepted").store())
@@ -380,7 +380,7 @@ impl Runner {
     fn look(&self, command: &Command) -> Outcome {
         match command {
             Command::Settings => {
-                let settings = self.cluster.settings().map_err(described)?;
+                let settings = self.cluster.meta().map_err(described)?;
                 let (id, replicas) = (settings.id, settings.max_peer_count);
                 Ok(format!("cluster {id} max_peer_count={replicas}\n"))
             }
@@ -404,7 +404,7 @@ impl Runner {
                 many(self.cluster.batch_scan(&ranges, limit.unwrap_or(usize::MAX), *whole))
             }
             Command::SafePoint => {
-                Ok(format!("{}\n", self.cluster.safe_point().map_err(described)?))
+                Ok(format!("{}\n", self.cluster.gc_safe_point().map_err(described)?))
             }
             Command::Keyspace { name } => {
                 let found = self.cluster.keyspace_by_name(name).map_err(described)?;
@@ -428,28 +428,28 @@ fn writes(changes: &[Change]) -> String {
         Change::ClusterId(id) => format!("id {id}"),
         Change::Cluster(_) => "settings".to_string(),
         Change::Store(store) => format!("s{}", store.id),
-        Change::StoreGone(id) => format!("-{id:?}"),
-        Change::StoreForgotten(id) => format!("{id:?} is forgotten"),
+        Change::StoreRemoved(id) => format!("-{id:?}"),
+        Change::StoreIdRetired(id) => format!("{id:?} is forgotten"),
         Change::Tuning(id, _) => format!("tuning of {id:?}"),
-        Change::TuningGone(id) => format!("-tuning of {id:?}"),
+        Change::TuningRemoved(id) => format!("-tuning of {id:?}"),
         Change::Settings(_) => "schedule".to_string(),
         Change::Balancers(_) => "balancers".to_string(),
         Change::Region(region) => format!("r{}", region.id),
-        Change::RegionGone(id) => format!("-{id:?}"),
+        Change::RegionRemoved(id) => format!("-{id:?}"),
         Change::IdBound(bound) => format!("ids up to {bound}"),
         Change::TimestampLimit(limit_ms) => format!("timestamps up to {limit_ms}"),
-        Change::SafePoint(safe_point) => format!("safe point {safe_point}"),
+        Change::GcSafePoint(safe_point) => format!("safe point {safe_point}"),
         Change::TxnSafePoint(safe_point) => format!("txn safe point {safe_point}"),
-        Change::KeyspacePoints(id, _) => format!("safe points of keyspace {id}"),
+        Change::KeyspaceSafePoints(id, _) => format!("safe points of keyspace {id}"),
         Change::Barrier(name, _) => format!("barrier {}", name.name),
-        Change::BarrierGone(name) => format!("-barrier {}", name.name),
+        Change::BarrierRemoved(name) => format!("-barrier {}", name.name),
         Change::Keyspace(keyspace) => format!("keyspace {}", keyspace.name),
         Change::Record(record) => match record.encode() {
             (name, serde_json::Value::Null) => format!("-record {name}"),
             (name, _) => format!("record {name}"),
         },
         Change::EtcdKey(pair) => format!("etcd {}", pair.key.escape_ascii()),
-        Change::EtcdKeyGone(key) => format!("-etcd {}", key.escape_ascii()),
+        Change::EtcdKeyRemoved(key) => format!("-etcd {}", key.escape_ascii()),
         Change::EtcdRevision(revision) => format!("etcd revision {revision}"),
         of_a_group => format!("{of_a_group:?}"),
     };
@@ -467,10 +467,10 @@ fn print_store(record: &StoreRecord, now: Moment) -> String {
 }
 
 fn print_instruction(instruction: Option<Instruction>) -> String {
-    let Some(Instruction { region_id, epoch, leader, order }) = instruction else {
+    let Some(Instruction { region_id, epoch, leader, command }) = instruction else {
         return "nothing".to_string();
     };
-    format!("{leader:#} of {region_id:?} at {epoch:#}: {order}")
+    format!("{leader:#} of {region_id:?} at {epoch:#}: {command}")
 }
 
 fn print_split(ids: &[SplitId]) -> String {

@@ -15,7 +15,7 @@ use skerry_proto::types::Ts;
 
 use super::{Cluster, Decision};
 use crate::persist::Change;
-use crate::state::history::{Stamp, Timeline};
+use crate::state::history::{HistoryStamp, Timeline};
 use crate::state::records::Record;
 
 impl Cluster {
@@ -27,7 +27,7 @@ impl Cluster {
     ) -> Decision<CheckTimelineResponse> {
         let timelines = &self.records.timelines;
         let is_in_history = timelines.iter().any(|timeline| {
-            let end_ms = timeline.end_ms.unwrap_or(self.timestamps_ms);
+            let end_ms = timeline.end_ms.unwrap_or(self.timestamp_limit_ms);
             timeline.id == point.timeline && Ts::from(point.ts).physical_ms() < end_ms
         });
 
@@ -35,43 +35,45 @@ impl Cluster {
         let has_own_timeline =
             timelines.last().is_some_and(|last| Some(last.id) == self.own_timeline);
         if !has_own_timeline {
-            let mut history =
-                Stamp { sequence: self.records.ownership.sequence, timelines: timelines.clone() };
+            let mut history = HistoryStamp {
+                sequence: self.records.ownership.sequence,
+                timelines: timelines.clone(),
+            };
             self.begin_timeline(&mut history, nonce);
             changes.push(Change::Record(Record::Timelines(history.timelines)));
         }
 
-        let answer = CheckTimelineResponse {
+        let response = CheckTimelineResponse {
             header: None,
             has_diverged: point.timeline != 0 && !is_in_history,
             timeline: self.own_timeline.expect("it has begun"),
-            ts_limit: Ts::compose(self.timestamps_ms, 0).get(),
+            ts_limit: Ts::compose(self.timestamp_limit_ms, 0).get(),
         };
-        Decision { answer, changes }
+        Decision { response, changes }
     }
 
     /// Whether [`Cluster::end_earlier_timelines`] must come before the timestamp limit is raised.
     pub fn has_timelines_to_end(&self) -> bool {
-        self.records.timelines.iter().any(|timeline| self.must_end(timeline))
+        self.records.timelines.iter().any(|timeline| self.must_end_timeline(timeline))
     }
 
     /// Ends the timelines of earlier leaders at the present timestamp limit.
     pub fn end_earlier_timelines(&self) -> Decision<()> {
         let mut timelines = self.records.timelines.clone();
         for timeline in &mut timelines {
-            if self.must_end(timeline) {
-                timeline.end_ms = Some(self.timestamps_ms);
+            if self.must_end_timeline(timeline) {
+                timeline.end_ms = Some(self.timestamp_limit_ms);
             }
         }
 
         // All requests that wait for a new leader's first timestamp come here, and one write is enough.
         if timelines == self.records.timelines {
-            return Decision { answer: (), changes: Vec::new() };
+            return Decision { response: (), changes: Vec::new() };
         }
-        Decision::saving(Record::Timelines(timelines))
+        Decision::from_record(Record::Timelines(timelines))
     }
 
-    fn must_end(&self, timeline: &Timeline) -> bool {
+    fn must_end_timeline(&self, timeline: &Timeline) -> bool {
         timeline.end_ms.is_none() && Some(timeline.id) != self.own_timeline
     }
 }
@@ -121,7 +123,7 @@ mod tests {
             };
             let decision = self.cluster.check_timeline(&point, self.nonce);
             self.save(decision.changes);
-            decision.answer
+            decision.response
         }
     }
 

@@ -10,7 +10,7 @@ use crate::state::moment::Moment;
 impl Cluster {
     /// All timestamps so far are below this Unix millisecond.
     pub fn timestamp_limit_ms(&self) -> u64 {
-        self.timestamps_ms
+        self.timestamp_limit_ms
     }
 
     /// The start and the end of the last such period, in Unix milliseconds.
@@ -19,7 +19,7 @@ impl Cluster {
     }
 
     /// Returns the rows to save with a new limit of timestamps, which is normally one window ahead.
-    pub fn note_timestamp_lead(
+    pub fn record_timestamp_lead(
         &mut self,
         limit_ms: u64,
         window_ms: u64,
@@ -30,6 +30,6 @@ impl Cluster {
         }
         let running = self.timestamp_lead.filter(|[_, end]| *end >= now.wall_ms);
         let start = running.map_or(now.wall_ms, |[start, _]| start.min(now.wall_ms));
-        self.history_rows(vec![Change::TimestampLead([start, limit_ms])])
+        self.persist_if_supported(vec![Change::TimestampLead([start, limit_ms])])
     }
 }

@@ -44,7 +44,7 @@ impl Cluster {
             let stores = behind.join(", ");
             return Err(invalid(format!("these stores still run an older release: {stores}")));
         }
-        Ok(Decision { answer: format::NEWEST, changes: self.raise_format(format::NEWEST) })
+        Ok(Decision { response: format::NEWEST, changes: self.raise_format(format::NEWEST) })
     }
 
     pub(super) fn raise_format(&self, to: u32) -> Vec<Change> {

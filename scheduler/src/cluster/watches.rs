@@ -8,7 +8,7 @@ use skerry_proto::types::Ts;
 
 use super::{Cluster, Decision, invalid};
 use crate::Result;
-use crate::gc::{Barrier, BarrierName, Marks};
+use crate::gc::{Barrier, BarrierName, SafePoints};
 use crate::persist::Change;
 use crate::state::moment::Moment;
 
@@ -44,9 +44,10 @@ impl Cluster {
                 "the name of a watch has 1 to {NAME_BYTES_MAX} letters, digits, '-', '_' and '.'"
             )));
         }
-        let (marks, name) = (self.marks()?, BarrierName::of(&format!("{WATCH_PREFIX}{name}")));
+        let (marks, name) =
+            (self.safe_points()?, BarrierName::new(&format!("{WATCH_PREFIX}{name}")));
         let Some(checkpoint) = checkpoint else {
-            return Ok(Decision { answer: (), changes: self.delete_barrier(name, now)?.changes });
+            return Ok(Decision { response: (), changes: self.delete_barrier(name, now)?.changes });
         };
         if marks.barrier(&name, now.wall_ms).is_none()
             && named_watches(marks, now).count() >= WATCHES_MAX
@@ -61,11 +62,11 @@ impl Cluster {
             ts: ts.get().max(marks.txn()),
             expires_ms: Some(checkpoint.physical_ms().min(now.wall_ms) + LAG_MS_MAX),
         };
-        Ok(Decision { answer: (), changes: vec![Change::Barrier(name, barrier)] })
+        Ok(Decision { response: (), changes: vec![Change::Barrier(name, barrier)] })
     }
 }
 
-pub(crate) fn named_watches(marks: &Marks, now: Moment) -> impl Iterator<Item = NamedWatch> {
+pub(crate) fn named_watches(marks: &SafePoints, now: Moment) -> impl Iterator<Item = NamedWatch> {
     marks.barriers(now.wall_ms).filter_map(move |(name, barrier)| {
         let left_ms = barrier.expires_ms? - now.wall_ms;
         Some(NamedWatch {

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-/// Like [`duration`], but with milliseconds, as in PD's configuration: `1m0.5s`.
-pub(crate) fn exact_duration(length: Duration) -> String {
-    let text = duration(length);
+/// Like [`format_duration`], but with milliseconds, as in PD's configuration: `1m0.5s`.
+pub(crate) fn format_exact_duration(length: Duration) -> String {
+    let text = format_duration(length);
     match length.subsec_millis() {
         0 => text,
         milliseconds => {
@@ -31,7 +31,7 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
 }
 
 /// Formats a duration as `26h3m9s`.
-pub(crate) fn duration(length: Duration) -> String {
+pub(crate) fn format_duration(length: Duration) -> String {
     let seconds = length.as_secs();
     let (hours, minutes) = (seconds / 3_600, seconds / 60 % 60);
     match (hours, minutes) {
@@ -47,7 +47,8 @@ mod tests {
 
     #[test]
     fn lengths_are_for_people() {
-        let lengths = [0, 59, 60, 3_599, 3_600, 93_784].map(Duration::from_secs).map(duration);
+        let lengths =
+            [0, 59, 60, 3_599, 3_600, 93_784].map(Duration::from_secs).map(format_duration);
         assert_eq!(lengths, ["0s", "59s", "1m0s", "59m59s", "1h0m0s", "26h3m4s"]);
     }
 
@@ -55,7 +56,7 @@ mod tests {
     fn lengths_are_read_as_they_are_written() {
         for text in ["0s", "10s", "0.25s", "10m0s", "1h0m1.5s", "26h3m4s"] {
             let length = parse_duration(text).expect(text);
-            assert_eq!(exact_duration(length), text);
+            assert_eq!(format_exact_duration(length), text);
         }
         assert_eq!(parse_duration("250ms"), Some(Duration::from_millis(250)));
         assert_eq!(parse_duration("1h30m"), Some(Duration::from_secs(5_400)));

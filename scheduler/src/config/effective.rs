@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use serde_json::{Map, Value};
 
-use crate::config::settings::Settings;
+use crate::config::settings::ScheduleSettings;
 use crate::state::moment::Moment;
 use crate::{Error, Result};
 
@@ -26,26 +26,26 @@ pub(crate) const TTL_MAX: Duration = Duration::from_secs(30 * 86_400);
 
 /// The three layers of settings. See the module docs.
 #[derive(Debug)]
-pub struct Schedule {
-    file: Settings,
+pub struct LayeredSettings {
+    file: ScheduleSettings,
     /// Durable overrides, by name.
-    set: Map<String, Value>,
+    overrides: Map<String, Value>,
     /// Why the overrides conflict with the file, if they do.
-    contradiction: Option<String>,
+    conflict: Option<String>,
     /// The file plus durable overrides.
-    durable: Settings,
+    durable: ScheduleSettings,
     /// Temporary overrides, with their expiry.
     temporary: BTreeMap<String, (Value, Moment)>,
     /// All three layers.
-    current: Settings,
+    current: ScheduleSettings,
 }
 
-impl Schedule {
+impl LayeredSettings {
     /// Starts without overrides.
-    pub fn new(file: Settings) -> Schedule {
-        Schedule {
-            set: Map::new(),
-            contradiction: None,
+    pub fn new(file: ScheduleSettings) -> LayeredSettings {
+        LayeredSettings {
+            overrides: Map::new(),
+            conflict: None,
             durable: file.clone(),
             temporary: BTreeMap::new(),
             current: file.clone(),
@@ -54,41 +54,41 @@ impl Schedule {
     }
 
     /// The settings in effect.
-    pub fn current(&self) -> &Settings {
+    pub fn current(&self) -> &ScheduleSettings {
         &self.current
     }
 
     /// The settings without temporary overrides.
-    pub fn durable(&self) -> &Settings {
+    pub fn durable(&self) -> &ScheduleSettings {
         &self.durable
     }
 
     /// The settings of the configuration file.
-    pub fn file(&self) -> &Settings {
+    pub fn file(&self) -> &ScheduleSettings {
         &self.file
     }
 
     /// The durable overrides.
-    pub fn set(&self) -> &Map<String, Value> {
-        &self.set
+    pub fn overrides(&self) -> &Map<String, Value> {
+        &self.overrides
     }
 
     /// Why the overrides are ignored, if they conflict with the file.
-    pub fn contradiction(&self) -> Option<&str> {
-        self.contradiction.as_deref()
+    pub fn conflict(&self) -> Option<&str> {
+        self.conflict.as_deref()
     }
 
     /// Returns the overrides as they would be after `change`. Null resets a setting to the file's value.
-    pub fn set_with(&self, change: &Map<String, Value>) -> Result<Map<String, Value>> {
-        let file = self.file.by_name();
-        let mut set = self.set.clone();
+    pub fn overrides_with(&self, change: &Map<String, Value>) -> Result<Map<String, Value>> {
+        let file = self.file.to_map();
+        let mut set = self.overrides.clone();
         for (name, value) in change {
             match value {
                 Value::Null if file.contains_key(name) => set.remove(name),
                 value => set.insert(name.clone(), value.clone()),
             };
         }
-        let all = self.file.with(&set)?.by_name();
+        let all = self.file.with_changes(&set)?.to_map();
         Ok(all.into_iter().filter(|(name, value)| file[name] != *value).collect())
     }
 
@@ -99,15 +99,15 @@ impl Schedule {
 
     /// Applies persisted overrides. The file may have changed since; if they conflict, only the file applies.
     pub fn install(&mut self, set: Map<String, Value>) {
-        let together = self.file.with(&set);
-        self.contradiction = together.as_ref().err().map(ToString::to_string);
+        let together = self.file.with_changes(&set);
+        self.conflict = together.as_ref().err().map(ToString::to_string);
         self.durable = together.unwrap_or_else(|_| self.file.clone());
-        self.set = set;
-        self.merge();
+        self.overrides = set;
+        self.recompute();
     }
 
     /// Sets temporary overrides for `time`, or clears them if `time` is zero. All or nothing.
-    pub fn set_for(
+    pub fn set_temporary(
         &mut self,
         change: &Map<String, Value>,
         time: Duration,
@@ -127,7 +127,7 @@ impl Schedule {
                 false => temporary.insert(name.clone(), (value.clone(), end)),
             };
         }
-        self.current = merged(&self.durable, &temporary)?;
+        self.current = merge_layers(&self.durable, &temporary)?;
         self.temporary = temporary;
         Ok(())
     }
@@ -137,22 +137,25 @@ impl Schedule {
         let before = self.temporary.len();
         self.temporary.retain(|_, (_, end)| end.monotonic > now.monotonic);
         if self.temporary.len() < before {
-            self.merge();
+            self.recompute();
         }
     }
 
     /// Recomputes `current`. Drops all temporary overrides if they conflict with the durable settings.
-    fn merge(&mut self) {
-        self.current = merged(&self.durable, &self.temporary).unwrap_or_else(|_| {
+    fn recompute(&mut self) {
+        self.current = merge_layers(&self.durable, &self.temporary).unwrap_or_else(|_| {
             self.temporary.clear();
             self.durable.clone()
         });
     }
 }
 
-fn merged(durable: &Settings, temporary: &BTreeMap<String, (Value, Moment)>) -> Result<Settings> {
+fn merge_layers(
+    durable: &ScheduleSettings,
+    temporary: &BTreeMap<String, (Value, Moment)>,
+) -> Result<ScheduleSettings> {
     match temporary.is_empty() {
         true => Ok(durable.clone()),
-        false => durable.with(temporary.iter().map(|(name, (value, _))| (name, value))),
+        false => durable.with_changes(temporary.iter().map(|(name, (value, _))| (name, value))),
     }
 }

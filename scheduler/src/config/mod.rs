@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use skerry_base::config::{ByteSize, Check};
+use skerry_base::config::{ByteSize, SectionValidator};
 
-use self::names::PAIRS;
-use self::settings::Settings;
+use self::names::ALIASES;
+use self::settings::ScheduleSettings;
 use crate::gc::GcSchedule;
 use crate::state::host::host_name;
 use crate::state::stores::StoreTimeouts;
@@ -123,13 +123,13 @@ skerry_base::section! {
 
 impl SchedulerConfig {
     /// The address that clients and stores connect to.
-    pub fn advertised(&self) -> &str {
+    pub fn advertised_address(&self) -> &str {
         if self.advertise_addr.is_empty() { &self.addr } else { &self.advertise_addr }
     }
 
     pub fn member_name(&self) -> &str {
         match &*self.name {
-            "" => host_name(self.advertised()).unwrap_or("scheduler-1"),
+            "" => host_name(self.advertised_address()).unwrap_or("scheduler-1"),
             name => name,
         }
     }
@@ -142,7 +142,7 @@ impl SchedulerConfig {
 
     /// Everything that is wrong with these values, each as a sentence that begins with the key.
     pub fn problems(&self) -> Vec<String> {
-        let mut check = Check::of(Self::SECTION);
+        let mut check = SectionValidator::new(Self::SECTION);
         check.problems.extend(self.address_problems());
         check.within("replicas-max", self.replicas_max, 1..=REPLICAS_LIMIT);
         check.within("tso-window-ms", self.tso_window_ms, 100..=60_000);
@@ -158,7 +158,8 @@ impl SchedulerConfig {
         check.within("gc-life-time-ms", self.gc_life_time_ms, 0..=365 * 86_400_000);
         check.within("gc-interval-ms", self.gc_interval_ms, 100..=86_400_000);
         // Settings with a different name in the file were checked under that name.
-        let is_checked = |problem: &String| PAIRS.iter().any(|pair| problem.starts_with(pair.live));
+        let is_checked =
+            |problem: &String| ALIASES.iter().any(|pair| problem.starts_with(pair.online));
         let settings =
             self.settings().problems().into_iter().filter(|problem| !is_checked(problem));
         check.problems.extend(settings.map(|problem| format!("scheduler.{problem}")));
@@ -186,8 +187,8 @@ impl SchedulerConfig {
             let example = "a host name such as skerry.example.com";
             problems.push(format!("scheduler.allowed-hosts has {name:?}; expected {example}"));
         }
-        let advertised = self.advertised();
-        if host(advertised).is_some_and(|host| UNSPECIFIED.contains(&host)) {
+        let advertised = self.advertised_address();
+        if host(advertised).is_some_and(|host| UNSPECIFIED_HOSTS.contains(&host)) {
             problems.push(format!(
                 "others cannot connect to {advertised}; set scheduler.advertise-addr (for a playground, \
                  --advertise-host) to the address by which they reach this machine"
@@ -197,7 +198,7 @@ impl SchedulerConfig {
     }
 
     /// When silent stores count as disconnected and down.
-    pub fn patience(&self) -> StoreTimeouts {
+    pub fn store_timeouts(&self) -> StoreTimeouts {
         StoreTimeouts {
             disconnected: Duration::from_millis(self.store_disconnected_ms),
             down: Duration::from_millis(self.store_down_ms),
@@ -213,8 +214,8 @@ impl SchedulerConfig {
     }
 
     /// The subset that can be changed at runtime.
-    pub fn settings(&self) -> Settings {
-        Settings {
+    pub fn settings(&self) -> ScheduleSettings {
+        ScheduleSettings {
             leader_schedule_limit: self.leader_schedule_limit,
             region_schedule_limit: self.region_schedule_limit,
             replica_schedule_limit: self.replica_schedule_limit,
@@ -240,7 +241,7 @@ impl SchedulerConfig {
 }
 
 /// Hosts that mean every interface of the machine.
-const UNSPECIFIED: [&str; 2] = ["0.0.0.0", "[::]"];
+const UNSPECIFIED_HOSTS: [&str; 2] = ["0.0.0.0", "[::]"];
 
 /// Returns the host of a valid `host:port` address.
 fn host(address: &str) -> Option<&str> {
@@ -279,14 +280,14 @@ mod tests {
         file["location-labels"] = vec!["zone", "host"].into();
         file["isolation-level"] = "zone".into();
         let config: SchedulerConfig = serde_json::from_value(file.clone().into()).expect("a file");
-        let settings = config.settings().by_name();
+        let settings = config.settings().to_map();
         let has_one_name = |name: &&String| file.contains_key(*name);
         assert!(settings.keys().filter(has_one_name).count() > 8);
         for name in settings.keys().filter(has_one_name) {
             assert_eq!(settings[name], file[name], "{name}");
         }
-        for pair in PAIRS.iter().filter(|pair| settings.contains_key(pair.live)) {
-            assert_eq!(settings[pair.live], pair.to_live(&file[pair.file]).expect(pair.file));
+        for pair in ALIASES.iter().filter(|pair| settings.contains_key(pair.online)) {
+            assert_eq!(settings[pair.online], pair.to_online(&file[pair.file]).expect(pair.file));
         }
         assert_eq!(settings["max-store-down-time-ms"], file["store-down-ms"]);
     }

@@ -1,5 +1,5 @@
 //! Settings that have two names. The configuration file uses Skerry's, which include the unit; `/config` and `skerry
-//! ctl config` use PD's, so that PD's tools work. Both places accept both names: [`PAIRS`] lists them, and [`Pair`]
+//! ctl config` use PD's, so that PD's tools work. Both places accept both names: [`ALIASES`] lists them, and [`SettingAlias`]
 //! converts values between their units.
 
 use std::time::Duration;
@@ -8,17 +8,17 @@ use serde_json::Value;
 use skerry_base::config::spelling::nearest;
 
 use crate::config::SchedulerConfig;
-use crate::config::durations::{exact_duration, parse_duration};
-use crate::config::settings::Settings;
+use crate::config::durations::{format_exact_duration, parse_duration};
+use crate::config::settings::ScheduleSettings;
 use crate::{Error, Result};
 
 /// One setting with both of its names.
 #[derive(Debug)]
-pub struct Pair {
+pub struct SettingAlias {
     /// In section `[scheduler]` of the configuration file.
     pub file: &'static str,
     /// In `/config`, where it can be changed while the scheduler runs.
-    pub live: &'static str,
+    pub online: &'static str,
     unit: Unit,
 }
 
@@ -30,21 +30,25 @@ enum Unit {
     /// Milliseconds in the file, a time such as `10m0s` in `/config`.
     Time,
     /// A percentage in the file, a ratio in `/config`.
-    Part,
+    Ratio,
 }
 
 /// Settings not listed here have only one name.
-pub static PAIRS: [Pair; 5] = [
-    Pair { file: "replicas-max", live: "max-replicas", unit: Unit::Count },
-    Pair { file: "store-down-ms", live: "max-store-down-time", unit: Unit::Time },
-    Pair { file: "split-merge-interval-ms", live: "split-merge-interval", unit: Unit::Time },
-    Pair { file: "high-space-percent", live: "high-space-ratio", unit: Unit::Part },
-    Pair { file: "low-space-percent", live: "low-space-ratio", unit: Unit::Part },
+pub static ALIASES: [SettingAlias; 5] = [
+    SettingAlias { file: "replicas-max", online: "max-replicas", unit: Unit::Count },
+    SettingAlias { file: "store-down-ms", online: "max-store-down-time", unit: Unit::Time },
+    SettingAlias {
+        file: "split-merge-interval-ms",
+        online: "split-merge-interval",
+        unit: Unit::Time,
+    },
+    SettingAlias { file: "high-space-percent", online: "high-space-ratio", unit: Unit::Ratio },
+    SettingAlias { file: "low-space-percent", online: "low-space-ratio", unit: Unit::Ratio },
 ];
 
 /// PD settings for features that Skerry lacks. Tools set them along with others, and rejecting one would fail the whole
 /// request. So they are accepted, and the response says that they have no effect.
-const WITHOUT_EFFECT: [&str; 40] = [
+const IGNORED_SETTINGS: [&str; 40] = [
     "affinity-schedule-limit",
     "dashboard-address",
     "enable-cross-table-merge",
@@ -87,23 +91,25 @@ const WITHOUT_EFFECT: [&str; 40] = [
     "witness-schedule-limit",
 ];
 
-const REPAIRS: &str = "repairs can only be stopped as a whole, with halt-scheduling";
+const REPAIRS_MESSAGE: &str = "repairs can only be stopped as a whole, with halt-scheduling";
 
 /// PD switches with a fixed value here, and the reason. Ignoring the other value would be harmful.
-const FIXED: [(&str, bool, &str); 8] = [
+const FIXED_SETTINGS: [(&str, bool, &str); 8] = [
     ("block-safe-point-v1", false, "the older calls about safe points are always served"),
-    ("enable-make-up-replica", true, REPAIRS),
+    ("enable-make-up-replica", true, REPAIRS_MESSAGE),
     ("enable-placement-rules", true, "delete the rules that are not wanted"),
-    ("enable-remove-down-replica", true, REPAIRS),
-    ("enable-remove-extra-replica", true, REPAIRS),
-    ("enable-replace-offline-replica", true, REPAIRS),
+    ("enable-remove-down-replica", true, REPAIRS_MESSAGE),
+    ("enable-remove-extra-replica", true, REPAIRS_MESSAGE),
+    ("enable-replace-offline-replica", true, REPAIRS_MESSAGE),
     ("enable-witness", false, "every replica has the data"),
     ("strictly-match-label", false, "a store may have any labels"),
 ];
 
 /// Whether `name` is a fixed switch. Returns an error if `value` would change it.
 pub fn is_fixed(name: &str, value: &Value) -> Result<bool> {
-    let Some((_, is_on, why)) = FIXED.iter().find(|it| it.0 == name) else { return Ok(false) };
+    let Some((_, is_on, why)) = FIXED_SETTINGS.iter().find(|it| it.0 == name) else {
+        return Ok(false);
+    };
     if value.as_bool().or_else(|| value.as_str()?.parse().ok()) == Some(*is_on) {
         return Ok(true);
     }
@@ -113,22 +119,22 @@ pub fn is_fixed(name: &str, value: &Value) -> Result<bool> {
 
 /// Whether `name` is a PD setting that is safe to ignore.
 pub fn has_no_effect(name: &str) -> bool {
-    WITHOUT_EFFECT.contains(&name)
+    IGNORED_SETTINGS.contains(&name)
 }
 
-impl Pair {
+impl SettingAlias {
     /// The setting that has this name in the file.
-    pub fn of_file(name: &str) -> Option<&'static Pair> {
-        PAIRS.iter().find(|pair| pair.file == name)
+    pub fn by_file_name(name: &str) -> Option<&'static SettingAlias> {
+        ALIASES.iter().find(|pair| pair.file == name)
     }
 
     /// The setting that has this name in `/config`.
-    pub fn of_live(name: &str) -> Option<&'static Pair> {
-        PAIRS.iter().find(|pair| pair.live == name)
+    pub fn by_online_name(name: &str) -> Option<&'static SettingAlias> {
+        ALIASES.iter().find(|pair| pair.online == name)
     }
 
     /// Converts a value from the file's unit to that of `/config`.
-    pub fn to_live(&self, value: &Value) -> Result<Value> {
+    pub fn to_online(&self, value: &Value) -> Result<Value> {
         let wrong = |wanted| Error::InvalidValue(format!("{} is {value}, not {wanted}", self.file));
         match self.unit {
             Unit::Count => match value.is_u64() {
@@ -137,18 +143,19 @@ impl Pair {
             },
             Unit::Time => {
                 let length = value.as_u64().ok_or_else(|| wrong("a number of milliseconds"))?;
-                Ok(exact_duration(Duration::from_millis(length)).into())
+                Ok(format_exact_duration(Duration::from_millis(length)).into())
             }
-            Unit::Part => {
+            Unit::Ratio => {
                 let percent = value.as_f64().ok_or_else(|| wrong("a percentage"))?;
                 Ok((percent / 100.0).into())
             }
         }
     }
 
-    /// The inverse of [`Pair::to_live`].
+    /// The inverse of [`SettingAlias::to_online`].
     pub fn to_file(&self, value: &Value) -> Result<Value> {
-        let wrong = |wanted| Error::InvalidValue(format!("{} is {value}, not {wanted}", self.live));
+        let wrong =
+            |wanted| Error::InvalidValue(format!("{} is {value}, not {wanted}", self.online));
         match self.unit {
             Unit::Count => match value.is_u64() {
                 true => Ok(value.clone()),
@@ -159,7 +166,7 @@ impl Pair {
                 let length = length.ok_or_else(|| wrong("a time like \"10m\""))?;
                 Ok(u64::try_from(length.as_millis()).unwrap_or(u64::MAX).into())
             }
-            Unit::Part => {
+            Unit::Ratio => {
                 let percent = value.as_f64().ok_or_else(|| wrong("a fraction like 0.75"))? * 100.0;
                 let whole = percent.round();
                 let is_whole = (percent - whole).abs() < 1e-6 && (0.0..=100.0).contains(&whole);
@@ -173,27 +180,28 @@ impl Pair {
 }
 
 /// The `/config` name of a file setting, if it can be changed at runtime.
-pub fn live_name(file: &str) -> Option<&str> {
-    let other: Option<&str> = Pair::of_file(file).map(|pair| pair.live);
-    other.or_else(|| live_names().iter().any(|name| name == file).then_some(file))
+pub fn to_online_name(file: &str) -> Option<&str> {
+    let other: Option<&str> = SettingAlias::by_file_name(file).map(|pair| pair.online);
+    other.or_else(|| online_names().iter().any(|name| name == file).then_some(file))
 }
 
 /// The `/config` names of all runtime settings.
-fn live_names() -> Vec<String> {
-    let names = Settings::default().by_name().into_iter().map(|(name, _)| name);
-    let own = names.filter(|name| !name.ends_with("-ms") && Pair::of_live(name).is_none());
-    own.chain(PAIRS.iter().map(|pair| pair.live.to_string())).collect()
+fn online_names() -> Vec<String> {
+    let names = ScheduleSettings::default().to_map().into_iter().map(|(name, _)| name);
+    let own =
+        names.filter(|name| !name.ends_with("-ms") && SettingAlias::by_online_name(name).is_none());
+    own.chain(ALIASES.iter().map(|pair| pair.online.to_string())).collect()
 }
 
 /// The error text for a name that `/config` does not have, with a suggestion.
-pub fn unknown(name: &str) -> String {
+pub fn unknown_setting_message(name: &str) -> String {
     if SchedulerConfig::reference().settings.iter().any(|setting| setting.name == name) {
         return format!(
             "{name} needs a restart: change it in the configuration file of each scheduler"
         );
     }
-    let live = live_names();
-    let names = live.iter().map(String::as_str).chain(PAIRS.iter().map(|pair| pair.file));
+    let live = online_names();
+    let names = live.iter().map(String::as_str).chain(ALIASES.iter().map(|pair| pair.file));
     let meant = nearest(name, names).map(|meant| format!("; did you mean {meant}?"));
     let all = || "; `skerry ctl config show` lists them".to_string();
     format!("no setting is called {name:?}{}", meant.unwrap_or_else(all))
@@ -207,7 +215,7 @@ mod tests {
 
     #[test]
     fn nothing_is_called_without_effect_that_can_be_set() {
-        let live = live_names();
+        let live = online_names();
         assert!(!live.iter().any(|name| has_no_effect(name)));
     }
 
@@ -221,17 +229,21 @@ mod tests {
             ("low-space-percent", json!(100), json!(1.0)),
         ];
         for (name, file, live) in cases {
-            let pair = Pair::of_file(name).expect(name);
-            assert_eq!(pair.to_live(&file).expect(name), live);
+            let pair = SettingAlias::by_file_name(name).expect(name);
+            assert_eq!(pair.to_online(&file).expect(name), live);
             assert_eq!(pair.to_file(&live).expect(name), file);
         }
     }
 
     #[test]
     fn a_value_in_a_wrong_unit_is_refused_by_the_name_that_was_used() {
-        let refused = |name: &str, value: Value| match Pair::of_file(name) {
-            Some(pair) => pair.to_live(&value).expect_err(name).to_string(),
-            None => Pair::of_live(name).expect(name).to_file(&value).expect_err(name).to_string(),
+        let refused = |name: &str, value: Value| match SettingAlias::by_file_name(name) {
+            Some(pair) => pair.to_online(&value).expect_err(name).to_string(),
+            None => SettingAlias::by_online_name(name)
+                .expect(name)
+                .to_file(&value)
+                .expect_err(name)
+                .to_string(),
         };
         for (name, value) in [
             ("store-down-ms", json!("soon")),
@@ -244,28 +256,28 @@ mod tests {
         }
     }
 
-    /// A setting either has the same name everywhere or is listed in `PAIRS`.
+    /// A setting either has the same name everywhere or is listed in `ALIASES`.
     #[test]
     fn every_setting_that_can_be_changed_is_in_the_file_under_a_name_that_is_known() {
         let file = SchedulerConfig::reference().settings;
-        for name in live_names().iter().filter(|name| *name != "halt-scheduling") {
-            let in_file = Pair::of_live(name).map_or(&name[..], |pair| pair.file);
+        for name in online_names().iter().filter(|name| *name != "halt-scheduling") {
+            let in_file = SettingAlias::by_online_name(name).map_or(&name[..], |pair| pair.file);
             assert!(
                 file.iter().any(|setting| setting.name == in_file),
                 "{name} is not in the file"
             );
-            assert_eq!(live_name(in_file), Some(&name[..]));
+            assert_eq!(to_online_name(in_file), Some(&name[..]));
         }
-        assert_eq!(live_name("gc-life-time-ms"), None);
+        assert_eq!(to_online_name("gc-life-time-ms"), None);
     }
 
     #[test]
     fn an_unknown_name_is_answered_with_what_was_meant() {
-        assert!(unknown("store-limits").ends_with("did you mean store-limit?"));
-        assert!(unknown("store-down").ends_with("did you mean store-down-ms?"));
-        assert!(unknown("gc-life-time-ms").contains("configuration file"));
+        assert!(unknown_setting_message("store-limits").ends_with("did you mean store-limit?"));
+        assert!(unknown_setting_message("store-down").ends_with("did you mean store-down-ms?"));
+        assert!(unknown_setting_message("gc-life-time-ms").contains("configuration file"));
         assert_eq!(
-            unknown("moon-phase"),
+            unknown_setting_message("moon-phase"),
             "no setting is called \"moon-phase\"; `skerry ctl config show` lists them"
         );
     }

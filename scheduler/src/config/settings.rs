@@ -14,7 +14,7 @@ use crate::{Error, Result};
 /// [`SchedulerConfig`] describes each setting, and has its default.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
-pub struct Settings {
+pub struct ScheduleSettings {
     pub leader_schedule_limit: u32,
     pub region_schedule_limit: u32,
     pub replica_schedule_limit: u32,
@@ -38,14 +38,14 @@ pub struct Settings {
     pub halt_scheduling: bool,
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
+impl Default for ScheduleSettings {
+    fn default() -> ScheduleSettings {
         SchedulerConfig::default().settings()
     }
 }
 
-impl Settings {
-    pub fn by_name(&self) -> Map<String, Value> {
+impl ScheduleSettings {
+    pub fn to_map(&self) -> Map<String, Value> {
         match serde_json::to_value(self).expect("numbers and strings") {
             Value::Object(all) => all,
             _ => unreachable!("settings are an object"),
@@ -53,13 +53,13 @@ impl Settings {
     }
 
     /// Returns a copy with `change` applied. Fails if any name is unknown or any value invalid.
-    pub fn with<'a>(
+    pub fn with_changes<'a>(
         &self,
         change: impl IntoIterator<Item = (&'a String, &'a Value)>,
-    ) -> Result<Settings> {
+    ) -> Result<ScheduleSettings> {
         let mut settings = self.clone();
         for (name, value) in change {
-            let mut all = settings.by_name();
+            let mut all = settings.to_map();
             let unknown = || Error::InvalidValue(format!("no setting is called {name:?}"));
             let wanted = match all.insert(name.clone(), value.clone()).ok_or_else(unknown)? {
                 Value::Bool(_) => "true or false",

@@ -1,9 +1,9 @@
 //! Garbage collection: the safe points, the barriers that hold them back, and the stores' progress.
 //! The cluster owns it ([`crate::cluster::collection`]).
 //!
-//! * [`marks`]: the two safe points and their barriers. Persisted, since clients rely on them.
+//! * [`safe_points`]: the two safe points and their barriers. Persisted, since clients rely on them.
 //! * [`round`]: the stores' progress through a round. In memory: a restart repeats the round.
-//! * [`ranges`]: the union of the key ranges that stores report.
+//! * [`range_set`]: the union of the key ranges that stores report.
 //!
 //! # How old versions are collected
 //!
@@ -29,7 +29,7 @@
 //!
 //! # Keyspaces
 //!
-//! Each keyspace has its own safe points and barriers ([`Marks::of`]); stores know only the cluster's. Raising one
+//! Each keyspace has its own safe points and barriers ([`SafePoints::for_scope`]); stores know only the cluster's. Raising one
 //! keyspace's safe points moves no others. The cluster's safe points never pass a keyspace's barrier or the target of a
 //! client that drives a keyspace, and they follow once those of all keyspaces have risen. So the keyspace that retains
 //! the most decides when disk space is reclaimed.
@@ -37,21 +37,21 @@
 //! **Invariants.**
 //!
 //! 1. The cluster's safe points never decrease. Asserted in `install_gc`.
-//! 2. Nor do those of a keyspace. Asserted in `install_points`.
+//! 2. Nor do those of a keyspace. Asserted in `install_keyspace`.
 //! 3. A round collects nothing above the lowest barrier at its start.
 //!    Checked by `a_barrier_holds_it_back_until_it_falls`.
 
-pub(crate) mod marks;
-pub(crate) mod ranges;
+pub(crate) mod range_set;
 pub(crate) mod round;
+pub(crate) mod safe_points;
 
 use std::time::Duration;
 
 use skerry_proto::gcpb::{ReportRequest, ReportResponse};
 
 use crate::state::moment::Moment;
-pub use marks::{Barrier, BarrierName, Marks, Points, Scope};
-pub use round::{Order, Phase, Report, Round};
+pub use round::{GcInstruction, GcPhase, GcReport, Round};
+pub use safe_points::{Barrier, BarrierName, GcScope, KeyspaceSafePoints, SafePoints};
 
 /// When automatic garbage collection runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,39 +64,39 @@ pub struct GcSchedule {
 
 /// All garbage collection state.
 #[derive(Debug)]
-pub struct Collection {
+pub struct GcCoordinator {
     /// Persisted.
-    pub marks: Marks,
+    pub safe_points: SafePoints,
     /// In memory only.
     pub round: Round,
 }
 
-impl Collection {
-    pub fn new(now: Moment) -> Collection {
-        Collection { marks: Marks::default(), round: Round::new(now) }
+impl GcCoordinator {
+    pub fn new(now: Moment) -> GcCoordinator {
+        GcCoordinator { safe_points: SafePoints::default(), round: Round::new(now) }
     }
 }
 
-impl From<ReportRequest> for Report {
+impl From<ReportRequest> for GcReport {
     /// Drops the store id.
-    fn from(request: ReportRequest) -> Report {
+    fn from(request: ReportRequest) -> GcReport {
         let free = request.free_of_locks.into_iter();
-        Report {
+        GcReport {
             enforced: request.enforced,
             resolved_to: request.resolved_to,
-            free: free.map(|range| (range.start_key, range.end_key)).collect(),
+            resolved_ranges: free.map(|range| (range.start_key, range.end_key)).collect(),
             collecting_to: request.collecting_to,
             regions: request.regions,
             regions_left: request.regions_left,
-            dropped: request.records_dropped,
-            obstacle: request.obstacle,
+            records_dropped: request.records_dropped,
+            blocked_by: request.obstacle,
         }
     }
 }
 
-impl From<Order> for ReportResponse {
+impl From<GcInstruction> for ReportResponse {
     /// The transport fills in the header.
-    fn from(order: Order) -> ReportResponse {
+    fn from(order: GcInstruction) -> ReportResponse {
         ReportResponse {
             header: None,
             safe_point: order.safe_point,

@@ -7,21 +7,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use skerry_proto::types::StoreId;
 
-use super::ranges::Ranges;
+use super::range_set::RangeSet;
 use crate::state::moment::Moment;
 
 /// How long a store may rely on the safe point it last received.
 pub(crate) const LEASE: Duration = Duration::from_secs(300);
 
 /// After this long every earlier lease has expired, assuming that clock rates differ by less than an eighth.
-const LEASE_OVER: Duration = Duration::from_secs(300 + 300 / 8);
+const LEASE_EXPIRY_WAIT: Duration = Duration::from_secs(300 + 300 / 8);
 
 /// A round can finish without a store that has been silent this long: its regions have other leaders by then.
-const SILENCE: Duration = Duration::from_secs(60);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A step of a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Phase {
+pub enum GcPhase {
     /// Nothing is being done.
     Idle,
     /// Waiting for stores to acknowledge the safe point.
@@ -32,27 +32,27 @@ pub enum Phase {
     Collect,
 }
 
-impl Phase {
+impl GcPhase {
     /// The name for display.
     pub fn name(self) -> &'static str {
         match self {
-            Phase::Idle => "idle",
-            Phase::Announce => "announcing",
-            Phase::Resolve => "resolving locks",
-            Phase::Collect => "collecting",
+            GcPhase::Idle => "idle",
+            GcPhase::Announce => "announcing",
+            GcPhase::Resolve => "resolving locks",
+            GcPhase::Collect => "collecting",
         }
     }
 }
 
 /// A store's progress report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Report {
+pub struct GcReport {
     /// The safe point that the store enforces.
     pub enforced: u64,
     /// The timestamp up to which `free` has no locks.
     pub resolved_to: u64,
     /// Lock-free ranges, as start and end keys.
-    pub free: Vec<(Bytes, Bytes)>,
+    pub resolved_ranges: Vec<(Bytes, Bytes)>,
     /// The safe point of its current or last collection.
     pub collecting_to: u64,
     /// Regions that it leads.
@@ -60,14 +60,14 @@ pub struct Report {
     /// Those of them that are not done.
     pub regions_left: u64,
     /// Records dropped since the store started.
-    pub dropped: u64,
+    pub records_dropped: u64,
     /// Why it is blocked, or empty.
-    pub obstacle: String,
+    pub blocked_by: String,
 }
 
-/// The response to a [`Report`].
+/// The response to a [`GcReport`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Order {
+pub struct GcInstruction {
     /// The safe point to enforce.
     pub safe_point: u64,
     /// How long the store may rely on `safe_point`.
@@ -82,19 +82,19 @@ pub struct Order {
 #[derive(Clone, Debug)]
 pub struct StoreProgress {
     /// The report, without its ranges.
-    pub report: Report,
+    pub report: GcReport,
     /// When it came.
-    pub at: Moment,
+    pub reported_at: Moment,
     /// When it last had no region left to collect.
     pub done_at: Moment,
 }
 
 /// A round that has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Finished {
+pub struct FinishedRound {
     pub safe_point: u64,
     /// From its beginning to the last region.
-    pub took: Duration,
+    pub duration: Duration,
     /// When, in milliseconds since 1970.
     pub wall_ms: u64,
 }
@@ -102,35 +102,35 @@ pub struct Finished {
 /// The round under way, or the last one.
 #[derive(Debug)]
 pub struct Round {
-    phase: Phase,
+    phase: GcPhase,
     /// The round's safe point. Strictly increasing, so it also identifies the round.
     target: u64,
-    began: Moment,
-    free: Ranges,
+    started_at: Moment,
+    resolved_ranges: RangeSet,
     /// There are no locks of transactions that began at or below this.
-    collectable: u64,
+    collectable_ts: u64,
     stores: BTreeMap<StoreId, StoreProgress>,
-    last: Option<Finished>,
+    last_finished: Option<FinishedRound>,
     /// The next round was requested ahead of schedule.
-    pub is_wanted: bool,
+    pub is_requested: bool,
 }
 
 impl Round {
     /// Starts idle.
     pub fn new(now: Moment) -> Round {
         Round {
-            phase: Phase::Idle,
+            phase: GcPhase::Idle,
             target: 0,
-            began: now,
-            free: Ranges::default(),
-            collectable: 0,
+            started_at: now,
+            resolved_ranges: RangeSet::default(),
+            collectable_ts: 0,
             stores: BTreeMap::new(),
-            last: None,
-            is_wanted: false,
+            last_finished: None,
+            is_requested: false,
         }
     }
 
-    pub fn phase(&self) -> Phase {
+    pub fn phase(&self) -> GcPhase {
         self.phase
     }
 
@@ -140,13 +140,13 @@ impl Round {
     }
 
     /// When the round began; before the first round, when the scheduler started.
-    pub fn began(&self) -> Moment {
-        self.began
+    pub fn started_at(&self) -> Moment {
+        self.started_at
     }
 
     /// The last finished round.
-    pub fn last(&self) -> Option<Finished> {
-        self.last
+    pub fn last_finished(&self) -> Option<FinishedRound> {
+        self.last_finished
     }
 
     /// Each store's latest report.
@@ -155,20 +155,20 @@ impl Round {
     }
 
     /// The first key that may still have locks in the way.
-    pub fn first_missing(&self) -> Option<Bytes> {
-        self.free.first_missing()
+    pub fn first_unresolved_key(&self) -> Option<Bytes> {
+        self.resolved_ranges.first_missing()
     }
 
     /// Whether the next round may begin.
     pub fn may_begin(&self) -> bool {
-        matches!(self.phase, Phase::Idle | Phase::Collect)
+        matches!(self.phase, GcPhase::Idle | GcPhase::Collect)
     }
 
     /// Begins a round if one may begin and `target` is above the last round's. `target` must be durable.
     pub fn begin(&mut self, target: u64, now: Moment) {
         if target > self.target && self.may_begin() {
-            (self.phase, self.target, self.began) = (Phase::Announce, target, now);
-            self.free = Ranges::default();
+            (self.phase, self.target, self.started_at) = (GcPhase::Announce, target, now);
+            self.resolved_ranges = RangeSet::default();
         }
     }
 
@@ -177,41 +177,46 @@ impl Round {
         let has_acknowledged =
             |id: &StoreId| self.stores.get(id).is_some_and(|it| it.report.enforced >= self.target);
         // A store that has not acknowledged by then has lost its lease, and admits no transactions.
-        let is_over = now.since(self.began) >= LEASE_OVER;
-        if self.phase == Phase::Announce && (is_over || members.iter().all(has_acknowledged)) {
-            self.phase = Phase::Resolve;
+        let is_over = now.since(self.started_at) >= LEASE_EXPIRY_WAIT;
+        if self.phase == GcPhase::Announce && (is_over || members.iter().all(has_acknowledged)) {
+            self.phase = GcPhase::Resolve;
         }
         self.stores.retain(|id, _| members.contains(id));
     }
 
     /// Records a store's report. Returns the round's safe point if this report completes lock resolution. The caller
     /// may publish it as the gc safe point; collection starts once that is durable.
-    pub fn report(&mut self, store: StoreId, mut report: Report, now: Moment) -> Option<u64> {
-        let free = std::mem::take(&mut report.free);
+    pub fn record_report(
+        &mut self,
+        store: StoreId,
+        mut report: GcReport,
+        now: Moment,
+    ) -> Option<u64> {
+        let free = std::mem::take(&mut report.resolved_ranges);
         // A range that was reported for another safe point proves nothing about this one.
-        let is_of_round = self.phase == Phase::Resolve && report.resolved_to == self.target;
+        let is_of_round = self.phase == GcPhase::Resolve && report.resolved_to == self.target;
         let unfinished = self.stores.get(&store).filter(|_| report.regions_left > 0);
         let done_at = unfinished.map_or(now, |it| it.done_at);
-        self.stores.insert(store, StoreProgress { report, at: now, done_at });
+        self.stores.insert(store, StoreProgress { report, reported_at: now, done_at });
         if is_of_round {
-            free.into_iter().for_each(|(start, end)| self.free.insert(start, &end));
+            free.into_iter().for_each(|(start, end)| self.resolved_ranges.insert(start, &end));
             // Only now may versions go: a lock in any region may need the commit record of its primary key in another.
-            if self.free.is_everything() {
-                (self.phase, self.collectable) = (Phase::Collect, self.target);
+            if self.resolved_ranges.covers_all_keys() {
+                (self.phase, self.collectable_ts) = (GcPhase::Collect, self.target);
                 return Some(self.target);
             }
         }
-        if self.phase == Phase::Collect && self.is_collected(now) {
-            let (took, wall_ms) = (now.since(self.began), now.wall_ms);
-            self.last = Some(Finished { safe_point: self.target, took, wall_ms });
-            self.phase = Phase::Idle;
+        if self.phase == GcPhase::Collect && self.is_collected(now) {
+            let (duration, wall_ms) = (now.since(self.started_at), now.wall_ms);
+            self.last_finished = Some(FinishedRound { safe_point: self.target, duration, wall_ms });
+            self.phase = GcPhase::Idle;
         }
         None
     }
 
     /// Whether all stores that reported recently have finished collecting.
     fn is_collected(&self, now: Moment) -> bool {
-        let speaking = self.stores.values().filter(|it| now.since(it.at) < SILENCE);
+        let speaking = self.stores.values().filter(|it| now.since(it.reported_at) < REPORT_TIMEOUT);
         let is_done = |it: &StoreProgress| {
             it.report.collecting_to >= self.target && it.report.regions_left == 0
         };
@@ -219,13 +224,13 @@ impl Round {
     }
 
     /// The order for stores, given the durable safe points `txn` and `gc`.
-    pub fn order(&self, txn: u64, gc: u64) -> Order {
-        Order {
+    pub fn instruction(&self, txn: u64, gc: u64) -> GcInstruction {
+        GcInstruction {
             safe_point: txn,
             lease: LEASE,
-            resolve_to: if self.phase == Phase::Resolve { self.target } else { 0 },
+            resolve_to: if self.phase == GcPhase::Resolve { self.target } else { 0 },
             // Nothing is dropped before the gc safe point that announces it is durable.
-            collect_to: if gc >= self.collectable { self.collectable } else { 0 },
+            collect_to: if gc >= self.collectable_ts { self.collectable_ts } else { 0 },
         }
     }
 }
@@ -240,95 +245,109 @@ mod tests {
         Moment { monotonic: Duration::from_secs(seconds), wall_ms: seconds * 1_000 }
     }
 
-    fn enforced(enforced: u64) -> Report {
-        Report { enforced, ..Report::default() }
+    fn enforced(enforced: u64) -> GcReport {
+        GcReport { enforced, ..GcReport::default() }
     }
 
-    fn free(to: u64, start: &'static str, end: &'static str) -> Report {
+    fn free(to: u64, start: &'static str, end: &'static str) -> GcReport {
         let range = (Bytes::from(start), Bytes::from(end));
-        Report { enforced: to, resolved_to: to, free: vec![range], ..Report::default() }
+        GcReport {
+            enforced: to,
+            resolved_to: to,
+            resolved_ranges: vec![range],
+            ..GcReport::default()
+        }
     }
 
     #[test]
     fn nothing_is_resolved_before_all_have_heard_and_nothing_collected_before_all_is_resolved() {
         let mut round = Round::new(at(0));
         round.begin(70, at(1));
-        assert_eq!(round.report(STORES[0], enforced(70), at(2)), None);
+        assert_eq!(round.record_report(STORES[0], enforced(70), at(2)), None);
         round.tick(&STORES, at(2));
-        assert_eq!(round.order(70, 0).resolve_to, 0, "the other has not heard");
+        assert_eq!(round.instruction(70, 0).resolve_to, 0, "the other has not heard");
         // Ranges resolved before the other store acknowledged do not count.
-        assert_eq!(round.report(STORES[0], free(70, "", ""), at(3)), None);
-        round.report(STORES[1], enforced(70), at(3));
+        assert_eq!(round.record_report(STORES[0], free(70, "", ""), at(3)), None);
+        round.record_report(STORES[1], enforced(70), at(3));
         round.tick(&STORES, at(3));
-        assert_eq!(round.order(70, 0).resolve_to, 70);
-        assert_eq!(round.report(STORES[0], free(70, "", "m"), at(4)), None);
-        assert_eq!(round.report(STORES[1], free(60, "m", ""), at(4)), None, "of another round");
-        assert_eq!(round.order(70, 0).collect_to, 0);
-        assert_eq!(round.report(STORES[1], free(70, "k", ""), at(5)), Some(70));
-        assert_eq!(round.order(70, 0).collect_to, 0, "the gc safe point is not durable yet");
-        assert_eq!(round.order(70, 70).collect_to, 70);
+        assert_eq!(round.instruction(70, 0).resolve_to, 70);
+        assert_eq!(round.record_report(STORES[0], free(70, "", "m"), at(4)), None);
+        assert_eq!(
+            round.record_report(STORES[1], free(60, "m", ""), at(4)),
+            None,
+            "of another round"
+        );
+        assert_eq!(round.instruction(70, 0).collect_to, 0);
+        assert_eq!(round.record_report(STORES[1], free(70, "k", ""), at(5)), Some(70));
+        assert_eq!(round.instruction(70, 0).collect_to, 0, "the gc safe point is not durable yet");
+        assert_eq!(round.instruction(70, 70).collect_to, 70);
     }
 
     #[test]
     fn a_silent_store_is_waited_for_until_its_lease_is_over_on_any_clock() {
         let mut round = Round::new(at(0));
         round.begin(70, at(100));
-        round.report(STORES[0], enforced(70), at(101));
+        round.record_report(STORES[0], enforced(70), at(101));
         round.tick(&STORES, at(400));
-        assert_eq!(round.phase(), Phase::Announce);
+        assert_eq!(round.phase(), GcPhase::Announce);
         round.tick(&STORES, at(438));
-        assert_eq!(round.phase(), Phase::Resolve);
+        assert_eq!(round.phase(), GcPhase::Resolve);
     }
 
     #[test]
     fn a_round_ends_when_all_reporting_stores_are_done_and_the_next_one_goes_further() {
         let mut round = Round::new(at(0));
         round.begin(70, at(1));
-        round.report(STORES[0], enforced(70), at(1));
+        round.record_report(STORES[0], enforced(70), at(1));
         round.tick(&STORES[..1], at(1));
-        round.report(STORES[0], free(70, "", ""), at(2));
-        let left = Report { collecting_to: 70, regions_left: 3, ..enforced(70) };
-        round.report(STORES[0], left.clone(), at(3));
-        assert_eq!(round.phase(), Phase::Collect);
-        round.report(STORES[0], Report { regions_left: 0, ..left }, at(9));
-        assert_eq!(round.phase(), Phase::Idle);
-        let took = Duration::from_secs(8);
-        assert_eq!(round.last(), Some(Finished { safe_point: 70, took, wall_ms: 9_000 }));
+        round.record_report(STORES[0], free(70, "", ""), at(2));
+        let left = GcReport { collecting_to: 70, regions_left: 3, ..enforced(70) };
+        round.record_report(STORES[0], left.clone(), at(3));
+        assert_eq!(round.phase(), GcPhase::Collect);
+        round.record_report(STORES[0], GcReport { regions_left: 0, ..left }, at(9));
+        assert_eq!(round.phase(), GcPhase::Idle);
+        let duration = Duration::from_secs(8);
+        assert_eq!(
+            round.last_finished(),
+            Some(FinishedRound { safe_point: 70, duration, wall_ms: 9_000 })
+        );
         round.begin(70, at(10));
-        assert_eq!(round.phase(), Phase::Idle, "that was done");
+        assert_eq!(round.phase(), GcPhase::Idle, "that was done");
         round.begin(71, at(10));
-        assert_eq!(round.phase(), Phase::Announce);
-        assert_eq!(round.order(71, 70).collect_to, 70, "the last one goes on meanwhile");
-        round.report(STORES[0], enforced(71), at(11));
+        assert_eq!(round.phase(), GcPhase::Announce);
+        assert_eq!(round.instruction(71, 70).collect_to, 70, "the last one goes on meanwhile");
+        round.record_report(STORES[0], enforced(71), at(11));
         round.tick(&STORES[..1], at(11));
-        let half = round.report(STORES[0], free(71, "", "m"), at(12));
+        let half = round.record_report(STORES[0], free(71, "", "m"), at(12));
         assert_eq!(half, None, "where the last one found no locks there may be newer ones");
-        assert_eq!(round.first_missing(), Some(Bytes::from("m")));
+        assert_eq!(round.first_unresolved_key(), Some(Bytes::from("m")));
     }
 
     /// The store may have renewed its lease just before the round began, and its clock may be 10% slow.
     #[test]
     fn a_round_does_not_go_on_while_a_silent_store_relies_on_what_it_was_told() {
         let mut round = Round::new(at(0));
-        let lease = round.order(60, 60).lease;
+        let lease = round.instruction(60, 60).lease;
         round.begin(70, at(100));
         let over = at(100).monotonic + lease * 11 / 10;
         let just_before = over - Duration::from_millis(1);
         round.tick(&STORES, Moment { monotonic: just_before, wall_ms: 0 });
-        assert_eq!(round.phase(), Phase::Announce);
+        assert_eq!(round.phase(), GcPhase::Announce);
     }
 
     #[test]
     fn a_store_that_has_fallen_silent_keeps_no_round_from_its_end() {
         let mut round = Round::new(at(0));
         round.begin(70, at(1));
-        STORES.iter().for_each(|store| assert_eq!(round.report(*store, enforced(70), at(1)), None));
+        STORES
+            .iter()
+            .for_each(|store| assert_eq!(round.record_report(*store, enforced(70), at(1)), None));
         round.tick(&STORES, at(1));
-        round.report(STORES[0], free(70, "", ""), at(2));
-        let done = Report { collecting_to: 70, ..enforced(70) };
-        round.report(STORES[0], done.clone(), at(50));
-        assert_eq!(round.phase(), Phase::Collect, "the other may just be slow");
-        round.report(STORES[0], done, at(70));
-        assert_eq!(round.phase(), Phase::Idle);
+        round.record_report(STORES[0], free(70, "", ""), at(2));
+        let done = GcReport { collecting_to: 70, ..enforced(70) };
+        round.record_report(STORES[0], done.clone(), at(50));
+        assert_eq!(round.phase(), GcPhase::Collect, "the other may just be slow");
+        round.record_report(STORES[0], done, at(70));
+        assert_eq!(round.phase(), GcPhase::Idle);
     }
 }

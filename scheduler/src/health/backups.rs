@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use super::{Finding, Level, command};
-use crate::cluster::explain::short;
+use super::{Finding, FindingLevel, suggest};
+use crate::cluster::explain::format_short_duration;
 use crate::state::backup::{
-    BackupState, LogStatus, RETRY_INTERVAL, STANDBY_RESTORE, Schedule, Status,
+    BackupSchedule, BackupState, BackupStatus, LogStatus, RETRY_INTERVAL, STANDBY_RESTORE,
 };
 
 /// Begins the name of a schedule's GC barrier.
@@ -24,14 +24,14 @@ const REPAIR_SHOWN_MS: u64 = 86_400_000;
 pub fn findings(state: &BackupState, leading_since_ms: u64, now_ms: u64) -> Vec<Finding> {
     let mut findings = Vec::new();
     if let Some(schedule) = &state.schedule {
-        findings.extend(of_schedule(state, schedule, leading_since_ms, now_ms));
+        findings.extend(check_schedule(state, schedule, leading_since_ms, now_ms));
     }
     if let Some(standby) = &state.standby {
-        let finding = lag("This standby of the backups in", &standby.log, now_ms);
-        findings.extend(finding.map(|finding| finding.of("standby")));
+        let finding = check_lag("This standby of the backups in", &standby.log, now_ms);
+        findings.extend(finding.map(|finding| finding.with_subject("standby")));
     }
     for finding in &mut findings {
-        finding.command = Some(command("Show the backups", "backup status"));
+        finding.command = Some(suggest("Show the backups", "backup status"));
     }
 
     if let Some(replaced) = &state.replaced {
@@ -42,7 +42,7 @@ pub fn findings(state: &BackupState, leading_since_ms: u64, now_ms: u64) -> Vec<
             replaced.successor()
         );
         findings.push(Finding::new(
-            Level::Fault,
+            FindingLevel::Fault,
             "This cluster was replaced, and refuses writes",
             advice,
         ));
@@ -52,15 +52,15 @@ pub fn findings(state: &BackupState, leading_since_ms: u64, now_ms: u64) -> Vec<
         if name != STANDBY_RESTORE && restore.is_running(now_ms) {
             let title = format!("The {} has not ended", restore.describe());
             let advice = "Keep applications away from its keys until it has.";
-            findings.push(Finding::new(Level::Warning, title, advice));
+            findings.push(Finding::new(FindingLevel::Warning, title, advice));
         }
     }
     findings
 }
 
-fn of_schedule(
+fn check_schedule(
     state: &BackupState,
-    schedule: &Schedule,
+    schedule: &BackupSchedule,
     leading_since_ms: u64,
     now_ms: u64,
 ) -> Vec<Finding> {
@@ -72,37 +72,53 @@ fn of_schedule(
     }
     if let Some(refusal) = state.window.as_ref().and_then(|window| window.refusal.as_ref()) {
         let advice = format!("New writes are in no backup, because {refusal}.");
-        return vec![Finding::new(Level::Fault, format!("Backups to {url} have stopped"), advice)];
+        return vec![Finding::new(
+            FindingLevel::Fault,
+            format!("Backups to {url} have stopped"),
+            advice,
+        )];
     }
 
-    let of_log = state.log.as_ref().and_then(|log| lag("The continuous backup to", log, now_ms));
+    let of_log =
+        state.log.as_ref().and_then(|log| check_lag("The continuous backup to", log, now_ms));
     let by_subject = [
-        ("schedule", of_last_attempt(schedule, state.status.as_ref(), now_ms)),
+        ("schedule", check_last_attempt(schedule, state.status.as_ref(), now_ms)),
         ("log", of_log),
-        ("location", of_location(state, schedule, leading_since_ms, now_ms)),
+        ("location", check_location(state, schedule, leading_since_ms, now_ms)),
     ];
-    by_subject.into_iter().filter_map(|(subject, finding)| Some(finding?.of(subject))).collect()
+    by_subject
+        .into_iter()
+        .filter_map(|(subject, finding)| Some(finding?.with_subject(subject)))
+        .collect()
 }
 
-fn of_last_attempt(schedule: &Schedule, status: Option<&Status>, now_ms: u64) -> Option<Finding> {
+fn check_last_attempt(
+    schedule: &BackupSchedule,
+    status: Option<&BackupStatus>,
+    now_ms: u64,
+) -> Option<Finding> {
     let url = &schedule.url;
     let last = status.cloned().unwrap_or_default();
     let age = match last.age(now_ms) {
-        Some(age) => format!("The last good one is {} old.", short(age)),
+        Some(age) => format!("The last good one is {} old.", format_short_duration(age)),
         None => "None has succeeded yet.".to_string(),
     };
 
     // A fault at once: the attempt may have failed because the earlier backups are gone, too.
     if let Some(error) = &last.error {
         let advice = format!("{age} The error: {error}");
-        return Some(Finding::new(Level::Fault, format!("The backup to {url} failed"), advice));
+        return Some(Finding::new(
+            FindingLevel::Fault,
+            format!("The backup to {url} failed"),
+            advice,
+        ));
     }
 
-    let late = since(schedule.due_ms(status, now_ms).max(schedule.set_ms), now_ms);
-    let usual = schedule.interval().max(since(last.began_ms, last.ended_ms));
+    let late = elapsed(schedule.due_ms(status, now_ms).max(schedule.set_ms), now_ms);
+    let usual = schedule.interval().max(elapsed(last.began_ms, last.ended_ms));
     let is_stale = status.is_some() && late > usual.saturating_mul(2).max(RETRY_INTERVAL / 2);
     if is_stale || late > LATE_AFTER {
-        let level = if is_stale { Level::Fault } else { Level::Warning };
+        let level = if is_stale { FindingLevel::Fault } else { FindingLevel::Warning };
         let advice = format!("{age} Check the location and the rate.");
         return Some(Finding::new(level, format!("The backup to {url} has not ended"), advice));
     }
@@ -110,12 +126,16 @@ fn of_last_attempt(schedule: &Schedule, status: Option<&Status>, now_ms: u64) ->
     last.repaired_ms.filter(|repaired_ms| repaired_ms.abs_diff(now_ms) < REPAIR_SHOWN_MS)?;
     let advice = "The newest is whole again. `skerry ctl backup list` shows what can be restored. Find out what \
                   deletes or changes files there.";
-    Some(Finding::new(Level::Warning, format!("Earlier backups in {url} are corrupted"), advice))
+    Some(Finding::new(
+        FindingLevel::Warning,
+        format!("Earlier backups in {url} are corrupted"),
+        advice,
+    ))
 }
 
-fn of_location(
+fn check_location(
     state: &BackupState,
-    schedule: &Schedule,
+    schedule: &BackupSchedule,
     leading_since_ms: u64,
     now_ms: u64,
 ) -> Option<Finding> {
@@ -125,14 +145,17 @@ fn of_location(
     if let Some(damage) = &window.damage {
         let restorable = match window.recovery_point {
             Some(point) => {
-                format!("The recovery point is {} old", short(since(point.time_ms, now_ms)))
+                format!(
+                    "The recovery point is {} old",
+                    format_short_duration(elapsed(point.time_ms, now_ms))
+                )
             }
             None => "Nothing can be restored".to_string(),
         };
         let advice =
             format!("{restorable}, because {}. A new backup closes the gap.", damage.reason);
         return Some(Finding::new(
-            Level::Fault,
+            FindingLevel::Fault,
             format!("The backups in {url} have a gap"),
             advice,
         ));
@@ -147,27 +170,28 @@ fn of_location(
     (unchecked > DETECTION_TIME).then(|| {
         let advice = format!(
             "The location could not be inspected for {}.{}",
-            short(unchecked),
-            error_sentence(window.error.as_deref())
+            format_short_duration(unchecked),
+            error_suffix(window.error.as_deref())
         );
-        Finding::new(Level::Fault, format!("The recovery point in {url} is unknown"), advice)
+        Finding::new(FindingLevel::Fault, format!("The recovery point in {url} is unknown"), advice)
     })
 }
 
-fn lag(subject: &str, log: &LogStatus, now_ms: u64) -> Option<Finding> {
+fn check_lag(subject: &str, log: &LogStatus, now_ms: u64) -> Option<Finding> {
     let lag = log.lag(now_ms);
     (lag > LAG_MAX).then(|| {
-        let error = error_sentence(log.error.as_deref());
-        let advice = format!("It lacks the changes of the last {}.{error}", short(lag));
-        Finding::new(Level::Fault, format!("{subject} {} is behind", log.url), advice)
+        let error = error_suffix(log.error.as_deref());
+        let advice =
+            format!("It lacks the changes of the last {}.{error}", format_short_duration(lag));
+        Finding::new(FindingLevel::Fault, format!("{subject} {} is behind", log.url), advice)
     })
 }
 
-fn error_sentence(error: Option<&str>) -> String {
+fn error_suffix(error: Option<&str>) -> String {
     error.map(|error| format!(" The error: {error}")).unwrap_or_default()
 }
 
-fn since(earlier_ms: u64, now_ms: u64) -> Duration {
+fn elapsed(earlier_ms: u64, now_ms: u64) -> Duration {
     Duration::from_millis(now_ms.saturating_sub(earlier_ms))
 }
 
@@ -178,22 +202,23 @@ mod tests {
 
     #[test]
     fn a_backup_that_fails_or_is_overdue_is_a_fault() {
-        let schedule = Schedule { interval_seconds: 300, ..Schedule::default() };
+        let schedule = BackupSchedule { interval_seconds: 300, ..BackupSchedule::default() };
         let level =
-            |status, now_ms| of_last_attempt(&schedule, status, now_ms).map(|found| found.level);
-        let made = Status { began_ms: 1_000, ended_ms: 9_000, ..Status::default() };
-        let failed = Status { error: Some("no".to_string()), ..made.clone() };
+            |status, now_ms| check_last_attempt(&schedule, status, now_ms).map(|found| found.level);
+        let made = BackupStatus { began_ms: 1_000, ended_ms: 9_000, ..BackupStatus::default() };
+        let failed = BackupStatus { error: Some("no".to_string()), ..made.clone() };
 
-        assert_eq!(level(Some(&failed), 0), Some(Level::Fault));
-        assert_eq!(level(None, 4_000_000), Some(Level::Warning));
+        assert_eq!(level(Some(&failed), 0), Some(FindingLevel::Fault));
+        assert_eq!(level(None, 4_000_000), Some(FindingLevel::Warning));
         assert_eq!(level(Some(&made), 400_000), None);
-        assert_eq!(level(Some(&made), 1_000_000), Some(Level::Fault));
+        assert_eq!(level(Some(&made), 1_000_000), Some(FindingLevel::Fault));
     }
 
     #[test]
     fn a_log_is_behind_a_minute_from_its_time_in_either_direction() {
         let log = LogStatus { reached_ms: 100_000, ..LogStatus::default() };
-        let is_late = [30_000, 160_000, 161_000].map(|now_ms| lag("", &log, now_ms).is_some());
+        let is_late =
+            [30_000, 160_000, 161_000].map(|now_ms| check_lag("", &log, now_ms).is_some());
         assert_eq!(is_late, [true, false, true]);
     }
 
@@ -201,7 +226,8 @@ mod tests {
     fn a_new_leader_does_not_hide_that_the_location_was_not_inspected() {
         let window = Some(RecoveryWindow { checked_ms: 1_000, ..RecoveryWindow::default() });
         let state = BackupState { window, ..BackupState::default() };
-        let is_fault = |now_ms| of_location(&state, &Schedule::default(), now_ms, now_ms).is_some();
+        let is_fault =
+            |now_ms| check_location(&state, &BackupSchedule::default(), now_ms, now_ms).is_some();
         assert!(!is_fault(121_000) && is_fault(121_001));
     }
 }

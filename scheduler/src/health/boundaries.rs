@@ -5,25 +5,25 @@
 use skerry_proto::boundary;
 use skerry_proto::nodepb::RawBoundaries;
 
-use super::findings::counted;
-use super::{Facts, Finding, Level, command};
-use crate::schedule::checkers::boundary::is_unwanted;
+use super::findings::count_phrase;
+use super::{Finding, FindingLevel, HealthInputs, suggest};
+use crate::schedule::checkers::boundary::violates_policy;
 use crate::state::region_tree::RegionRecord;
 
-pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
+pub(super) fn findings(facts: &HealthInputs) -> Vec<Finding> {
     // During an upgrade, the advice would name a setting that some stores do not have.
     if facts.raw_boundaries == RawBoundaries::Unreported {
         return Vec::new();
     }
-    unreadable(facts).into_iter().chain(oversized(facts)).collect()
+    check_undecodable(facts).into_iter().chain(check_oversized(facts)).collect()
 }
 
-fn unreadable(facts: &Facts) -> Option<Finding> {
-    let is_bad = |key: &[u8]| is_unwanted(key, facts.raw_boundaries);
+fn check_undecodable(facts: &HealthInputs) -> Option<Finding> {
+    let is_bad = |key: &[u8]| violates_policy(key, facts.raw_boundaries);
     let regions = regions_where(facts, |record| {
         is_bad(&record.region.start_key) || is_bad(&record.region.end_key)
     });
-    let subject = counted(regions.len(), "region has", "regions have")?;
+    let subject = count_phrase(regions.len(), "region has", "regions have")?;
 
     let title = format!("{subject} a boundary that TiKV's transactional clients cannot decode");
     let advice = if facts.raw_boundaries == RawBoundaries::Keep {
@@ -33,17 +33,20 @@ fn unreadable(facts: &Facts) -> Option<Finding> {
     } else {
         "Those clients fail there until the regions are merged, which happens automatically."
     };
-    Some(Finding::new(Level::Warning, title, advice).about("unreadable", regions.into_iter()))
+    Some(
+        Finding::new(FindingLevel::Warning, title, advice)
+            .with_regions("unreadable", regions.into_iter()),
+    )
 }
 
-fn oversized(facts: &Facts) -> Option<Finding> {
+fn check_oversized(facts: &HealthInputs) -> Option<Finding> {
     let heartbeats = facts.stores.iter().filter_map(|store| store.record.heartbeat.as_ref());
     let size_max = heartbeats.map(|heartbeat| heartbeat.stats.region_size_max).max()?;
     let regions = regions_where(facts, |record| {
         record.size_mib > size_max.div_ceil(1 << 20)
             && boundary::is_indivisible(record.region.bounds(), facts.raw_boundaries)
     });
-    let subject = counted(regions.len(), "region is", "regions are")?;
+    let subject = count_phrase(regions.len(), "region is", "regions are")?;
 
     // A region of one encoded key stays whole under every setting.
     let first =
@@ -51,7 +54,8 @@ fn oversized(facts: &Facts) -> Option<Finding> {
     let has_one_key = boundary::is_indivisible(first.0.region.bounds(), RawBoundaries::Allow);
     let title = format!("{subject} too large and cannot be split");
     let finding = |advice| {
-        Finding::new(Level::Warning, title, advice).about("oversized", regions.into_iter())
+        Finding::new(FindingLevel::Warning, title, advice)
+            .with_regions("oversized", regions.into_iter())
     };
     if has_one_key {
         let advice = "It holds versions of one key, or raw keys that begin with one encoded key and so look like its \
@@ -63,11 +67,11 @@ fn oversized(facts: &Facts) -> Option<Finding> {
         clients. It still serves, but has only one leader and is slow to move. Use a shorter prefix or API version 2, \
         or allow such splits.";
     let allow =
-        command("If no such client will use this cluster", "config set raw-boundaries allow");
-    Some(finding(advice).with(allow))
+        suggest("If no such client will use this cluster", "config set raw-boundaries allow");
+    Some(finding(advice).with_command(allow))
 }
 
-fn regions_where(facts: &Facts, is_wanted: impl Fn(&RegionRecord) -> bool) -> Vec<u64> {
+fn regions_where(facts: &HealthInputs, is_wanted: impl Fn(&RegionRecord) -> bool) -> Vec<u64> {
     let found = facts.regions.iter().filter(|(record, _)| is_wanted(record));
     found.map(|(record, _)| record.region.id).collect()
 }

@@ -6,23 +6,23 @@ use std::time::Duration;
 use skerry_proto::metapb::DiskUsage;
 use skerry_proto::types::Ts;
 use skerry_raftstore::region::has_quorum;
-use skerry_security::validity::{Renewal, describe_time_left};
+use skerry_security::validity::{RenewalStatus, describe_time_left};
 
-use super::{Command, Condition, Facts, Finding, Level, command};
-use crate::cluster::corruption::Healing;
-use crate::cluster::explain::short;
-use crate::cluster::quotas::{ETCD, TenantUsage};
-use crate::cluster::saved_time::{Dispute, is_behind};
+use super::{Finding, FindingLevel, HealthInputs, RegionCondition, SuggestedCommand, suggest};
+use crate::cluster::corruption::HealingState;
+use crate::cluster::explain::format_short_duration;
+use crate::cluster::quotas::{ETCD_SCOPE_PREFIX, QuotaUsage};
+use crate::cluster::saved_time::{ClockConflict, is_behind};
 use crate::cluster::summaries::StoreSummary;
 use crate::cluster::watches::named_watches;
-use crate::gc::Phase;
+use crate::gc::GcPhase;
 use crate::health::backups::{self, BARRIER_PREFIX};
-use crate::state::stores::{Liveness, SLOW};
+use crate::state::stores::{Liveness, SLOW_SCORE_MIN};
 
 /// The most regions that a finding names.
 const EXAMPLES_MAX: usize = 5;
 /// The time that leaders have to report to a new scheduler, and the parts of a split to any.
-const REPORT_TIME: Duration = Duration::from_secs(10);
+const REPORT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// A clock that is further from the cluster's time is named.
 const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(5);
 /// A recovery puts timestamps a minute ahead.
@@ -31,20 +31,20 @@ const TIMESTAMP_LEAD_MAX: Duration = Duration::from_secs(120);
 const WATCH_LAG_SECONDS_MAX: u64 = 600;
 const DAY: Duration = Duration::from_secs(86_400);
 
-type Check = (&'static str, fn(&Facts) -> Vec<Finding>);
+type Check = (&'static str, fn(&HealthInputs) -> Vec<Finding>);
 
 /// The most urgent first.
 pub(super) const CHECKS: [Check; 16] = [
     ("alarms", alarms),
     ("regions", |facts| {
-        [holes(facts), leaderless(facts), without_space(facts), unreported(facts)]
+        [holes(facts), leaderless(facts), out_of_space(facts), unreported(facts)]
             .into_iter()
             .flatten()
             .collect()
     }),
     ("corruption", corruption),
     ("stores", stores),
-    ("replicas", |facts| degraded(facts).into_iter().chain(stuck(facts)).collect()),
+    ("replicas", |facts| degraded(facts).into_iter().chain(stuck_repairs(facts)).collect()),
     ("schedulers", schedulers),
     ("clocks", clocks),
     ("zones", super::zones::findings),
@@ -55,7 +55,7 @@ pub(super) const CHECKS: [Check; 16] = [
         findings
     }),
     ("certificates", certificates),
-    ("gc", |facts| Vec::from_iter(collection(facts))),
+    ("gc", |facts| Vec::from_iter(garbage_collection(facts))),
     ("locks", |facts| Vec::from_iter(old_lock(facts))),
     ("watches", watches),
     ("quotas", quotas),
@@ -65,7 +65,7 @@ pub(super) const CHECKS: [Check; 16] = [
 
 impl Finding {
     pub(super) fn new(
-        level: Level,
+        level: FindingLevel,
         title: impl Into<String>,
         advice: impl Into<String>,
     ) -> Finding {
@@ -81,57 +81,62 @@ impl Finding {
         }
     }
 
-    pub(super) fn with(self, command: Command) -> Finding {
+    pub(super) fn with_command(self, command: SuggestedCommand) -> Finding {
         Finding { command: Some(command), ..self }
     }
 
-    pub(super) fn of(self, subject: impl ToString) -> Finding {
+    pub(super) fn with_subject(self, subject: impl ToString) -> Finding {
         Finding { subject: Some(subject.to_string()), ..self }
     }
 
-    pub(super) fn about(self, subject: &str, regions: impl Iterator<Item = u64>) -> Finding {
+    pub(super) fn with_regions(self, subject: &str, regions: impl Iterator<Item = u64>) -> Finding {
         let regions: Vec<u64> = regions.take(EXAMPLES_MAX).collect();
-        let explain = |id| command("Explain the first", format!("operator explain {id}"));
-        Finding { command: regions.first().map(explain), regions, ..self.of(subject) }
+        let explain = |id| suggest("Explain the first", format!("operator explain {id}"));
+        Finding { command: regions.first().map(explain), regions, ..self.with_subject(subject) }
     }
 }
 
-fn alarms(facts: &Facts) -> Vec<Finding> {
-    let findings = facts.alarms.iter().map(|it| Finding::new(Level::Fault, &it.title, &it.advice));
-    findings.map(|it| it.with(command("When that is done", "alarm disarm"))).collect()
+fn alarms(facts: &HealthInputs) -> Vec<Finding> {
+    let findings =
+        facts.alarms.iter().map(|it| Finding::new(FindingLevel::Fault, &it.title, &it.advice));
+    findings.map(|it| it.with_command(suggest("When that is done", "alarm disarm"))).collect()
 }
 
 /// Looks for keys between two regions, before the first and after the last.
-fn holes(facts: &Facts) -> Option<Finding> {
+fn holes(facts: &HealthInputs) -> Option<Finding> {
     let regions = || facts.regions.iter().map(|(record, _)| Some(record));
     let mut beside = Vec::new();
     for (left, right) in [None].into_iter().chain(regions()).zip(regions().chain([None])) {
         let end = left.map_or(&[][..], |it| &it.region.end_key);
         let start = right.map_or(&[][..], |it| &it.region.start_key);
         if end != start
-            && left.iter().chain(&right).all(|it| facts.now.since(it.split_at) > REPORT_TIME)
+            && left
+                .iter()
+                .chain(&right)
+                .all(|it| facts.now.since(it.split_at) > REPORT_GRACE_PERIOD)
         {
             beside.extend(left.or(right).map(|it| it.region.id));
         }
     }
     let title =
-        counted(beside.len(), "range of keys has no region", "ranges of keys have no region")?;
+        count_phrase(beside.len(), "range of keys has no region", "ranges of keys have no region")?;
     let advice = "Clients cannot find these keys. Start the stores that had them; `skerry ctl recover` rebuilds what is lost.";
-    Some(Finding::new(Level::Fault, title, advice).about("holes", beside.into_iter()))
+    Some(Finding::new(FindingLevel::Fault, title, advice).with_regions("holes", beside.into_iter()))
 }
 
-fn corruption(facts: &Facts) -> Vec<Finding> {
+fn corruption(facts: &HealthInputs) -> Vec<Finding> {
     let mut findings = Vec::from_iter(facts.corruptions.iter().map(|corruption| {
-        let (level, advice) = match &corruption.healing {
-            Healing::Waiting(reason) => {
-                (Level::Warning, format!("It waits until its regions can do without it: {reason}."))
-            }
-            Healing::GivenUp => (
-                Level::Warning,
+        let (level, advice) = match &corruption.state {
+            HealingState::Waiting(reason) => (
+                FindingLevel::Warning,
+                format!("It waits until its regions can do without it: {reason}."),
+            ),
+            HealingState::Released => (
+                FindingLevel::Warning,
                 "Its regions get new replicas by themselves. Check its disk and memory.".into(),
             ),
-            Healing::Stuck(reason) => {
-                (Level::Fault, format!("It cannot heal: {reason}. Its log says what to do."))
+            HealingState::Stuck(reason) => {
+                (FindingLevel::Fault, format!("It cannot heal: {reason}. Its log says what to do."))
             }
         };
         Finding::new(level, format!("The {corruption}"), advice)
@@ -139,25 +144,25 @@ fn corruption(facts: &Facts) -> Vec<Finding> {
     let regions = BTreeSet::from_iter(
         facts.stores.iter().flat_map(|it| &it.record.report.inconsistent_regions),
     );
-    if let Some(title) = counted(
+    if let Some(title) = count_phrase(
         regions.len(),
         "region has replicas that disagree",
         "regions have replicas that disagree",
     ) {
         let advice = "No majority shows which is right. Start the missing stores, or remove the replica that you distrust.";
         findings.push(
-            Finding::new(Level::Fault, title, advice)
-                .about("inconsistent", regions.into_iter().copied()),
+            Finding::new(FindingLevel::Fault, title, advice)
+                .with_regions("inconsistent", regions.into_iter().copied()),
         );
     }
     findings
 }
 
-fn schedulers(facts: &Facts) -> Vec<Finding> {
+fn schedulers(facts: &HealthInputs) -> Vec<Finding> {
     let advice = "Start it again, or check its network. The cluster stops when half of its schedulers are lost.";
     let finding = |member| {
         Finding::new(
-            Level::Fault,
+            FindingLevel::Fault,
             format!("Scheduler {member} is not responding or lagging"),
             advice,
         )
@@ -165,24 +170,24 @@ fn schedulers(facts: &Facts) -> Vec<Finding> {
     facts.silent_members.iter().map(finding).collect()
 }
 
-fn clocks(facts: &Facts) -> Vec<Finding> {
-    if !facts.knows_time {
+fn clocks(facts: &HealthInputs) -> Vec<Finding> {
+    if !facts.is_time_settled {
         let advice = "It issues no timestamps until then. Start a store on another machine, or declare those stores lost.";
         return vec![Finding::new(
-            Level::Fault,
+            FindingLevel::Fault,
             "The scheduler waits for a store to confirm its clock",
             advice,
         )];
     }
-    if let Some(Dispute::BehindSavedTime { saved_ms }) = facts.time_dispute {
+    if let Some(ClockConflict::BehindSavedTime { saved_ms }) = facts.clock_conflict {
         return clocks_behind(facts, saved_ms);
     }
     let (mut findings, now_ms) = (Vec::new(), facts.now.wall_ms);
-    if facts.time_dispute == Some(Dispute::NoMajority) {
+    if facts.clock_conflict == Some(ClockConflict::NoMajority) {
         let advice = "Stores that start refuse keys with a TTL. Start a third machine, or set the wrong clock and \
             restart its processes.";
         findings.push(Finding::new(
-            Level::Fault,
+            FindingLevel::Fault,
             "Clocks differ, and no majority shows which is right",
             advice,
         ));
@@ -194,10 +199,10 @@ fn clocks(facts: &Facts) -> Vec<Finding> {
             let advice = format!(
                 "It differs by {} from the cluster's time, which is used instead. Set that clock. If it is right, and \
                  most clocks agree with it, run `skerry ctl clock confirm`.",
-                short(offset)
+                format_short_duration(offset)
             );
             findings.push(Finding::new(
-                Level::Fault,
+                FindingLevel::Fault,
                 format!("The clock of {node} is {way}"),
                 advice,
             ));
@@ -208,32 +213,40 @@ fn clocks(facts: &Facts) -> Vec<Finding> {
         let advice = format!(
             "They lead by {}, so a scheduler has run with a wrong clock, or does now. Until the clock has caught up, \
              locks and old versions stay twice as long, and `restore --at` needs a timestamp.",
-            short(lead)
+            format_short_duration(lead)
         );
-        findings.push(Finding::new(Level::Warning, "Timestamps are ahead of the clock", advice));
+        findings.push(Finding::new(
+            FindingLevel::Warning,
+            "Timestamps are ahead of the clock",
+            advice,
+        ));
     }
     findings
 }
 
 /// Names only the clocks that contradict the saved time. Without a cluster's time, no other can be judged.
-fn clocks_behind(facts: &Facts, saved_ms: u64) -> Vec<Finding> {
+fn clocks_behind(facts: &HealthInputs, saved_ms: u64) -> Vec<Finding> {
     let title = "Most clocks are behind the time that the cluster had reached";
     let advice = "Stores refuse keys with a TTL. Set the clocks; no restart is needed.";
-    let confirm = command("If they are right, and were ahead before", "clock confirm");
-    let mut findings = vec![Finding::new(Level::Fault, title, advice).with(confirm)];
+    let confirm = suggest("If they are right, and were ahead before", "clock confirm");
+    let mut findings = vec![Finding::new(FindingLevel::Fault, title, advice).with_command(confirm)];
 
     for (node, report) in
         facts.nodes.iter().filter(|(_, report)| is_behind(report.wall_ms, saved_ms))
     {
-        let offset = short(Duration::from_millis(saved_ms - report.wall_ms));
+        let offset = format_short_duration(Duration::from_millis(saved_ms - report.wall_ms));
         let advice =
             format!("It is {offset} behind the cluster's last known time. Set that clock.");
-        findings.push(Finding::new(Level::Fault, format!("The clock of {node} is behind"), advice));
+        findings.push(Finding::new(
+            FindingLevel::Fault,
+            format!("The clock of {node} is behind"),
+            advice,
+        ));
     }
     findings
 }
 
-fn old_lock(facts: &Facts) -> Option<Finding> {
+fn old_lock(facts: &HealthInputs) -> Option<Finding> {
     let lock = facts.oldest_lock.as_ref()?;
     let mut place = format!("region {}", lock.region_id);
     if !lock.tenants.is_empty() {
@@ -243,16 +256,16 @@ fn old_lock(facts: &Facts) -> Option<Finding> {
         "Transaction {} began {} ago, and has a lock in {place}. It can delay reads, watches and backups. If its \
          client is stuck or gone, abort it.",
         lock.start_ts,
-        short(Duration::from_millis(lock.age_ms))
+        format_short_duration(Duration::from_millis(lock.age_ms))
     );
-    let finding = Finding::new(Level::Warning, "A transaction holds an old lock", advice);
+    let finding = Finding::new(FindingLevel::Warning, "A transaction holds an old lock", advice);
     Some(Finding {
         regions: vec![lock.region_id],
-        ..finding.with(command("List the locks", "txn locks"))
+        ..finding.with_command(suggest("List the locks", "txn locks"))
     })
 }
 
-fn foreign_etcd_keys(facts: &Facts) -> Option<Finding> {
+fn foreign_etcd_keys(facts: &HealthInputs) -> Option<Finding> {
     let count = facts.foreign_etcd_keys;
     if count == 0 {
         return None;
@@ -263,27 +276,27 @@ fn foreign_etcd_keys(facts: &Facts) -> Option<Finding> {
         "An etcd client has written to the scheduler's port (keys: {count}). Copy its keys to the etcd port of a \
          store, usually 20200. When you have checked the copy, delete them at the scheduler's port."
     );
-    Some(Finding::new(Level::Warning, title, advice).of("etcd-keys"))
+    Some(Finding::new(FindingLevel::Warning, title, advice).with_subject("etcd-keys"))
 }
 
-fn certificate_expiry(facts: &Facts) -> Option<Finding> {
+fn certificate_expiry(facts: &HealthInputs) -> Option<Finding> {
     let now_s = facts.now.wall_ms / 1_000;
     let (holder, validity) =
         facts.certificates().into_iter().min_by_key(|(_, validity)| validity.urgency(now_s))?;
     let level = match validity.renewal(now_s) {
-        Renewal::Critical => Level::Fault,
-        Renewal::Overdue => Level::Warning,
-        Renewal::NotDue => return None,
+        RenewalStatus::Critical => FindingLevel::Fault,
+        RenewalStatus::Overdue => FindingLevel::Warning,
+        RenewalStatus::NotDue => return None,
     };
 
     let time_left = describe_time_left(validity.seconds_left(now_s));
     let title = format!("The certificate of {holder} has {time_left}");
     let advice = "Renew it, or no new connection is made. No node needs a restart.";
-    Some(Finding::new(level, title, advice).of("expiry"))
+    Some(Finding::new(level, title, advice).with_subject("expiry"))
 }
 
 /// Names one pair of nodes that cannot connect. One wrong file usually affects many pairs.
-fn certificate_refusal(facts: &Facts) -> Option<Finding> {
+fn certificate_refusal(facts: &HealthInputs) -> Option<Finding> {
     facts.nodes.iter().find_map(|(node, report)| {
         let (server, reason) = report.refused_by.first_key_value()?;
         let title = format!("A certificate is refused between {node} and {server}");
@@ -291,18 +304,18 @@ fn certificate_refusal(facts: &Facts) -> Option<Finding> {
             "The first cannot connect to the second, because {reason}. Give all nodes the same authorities and \
              security.node-names. No node needs a restart."
         );
-        Some(Finding::new(Level::Warning, title, advice).of("refusal"))
+        Some(Finding::new(FindingLevel::Warning, title, advice).with_subject("refusal"))
     })
 }
 
-fn certificates(facts: &Facts) -> Vec<Finding> {
+fn certificates(facts: &HealthInputs) -> Vec<Finding> {
     let mut findings = Vec::from_iter(certificate_expiry(facts));
     findings.extend(certificate_refusal(facts));
     for (node, report) in facts.nodes.iter().filter(|(_, report)| !report.tls_error.is_empty()) {
         let advice =
             format!("It keeps the old ones, but would not start again: {}.", report.tls_error);
         findings.push(Finding::new(
-            Level::Warning,
+            FindingLevel::Warning,
             format!("The new TLS files or roles of {node} cannot be used"),
             advice,
         ));
@@ -310,29 +323,30 @@ fn certificates(facts: &Facts) -> Vec<Finding> {
     findings
 }
 
-fn collection(facts: &Facts) -> Option<Finding> {
-    let (gc, now) = (facts.collection.as_ref()?, facts.now);
-    let patience = (3 * gc.gc_schedule.interval).max(3 * REPORT_TIME);
-    let is_stuck = matches!(gc.phase, Phase::Announce | Phase::Resolve) && gc.age > patience;
+fn garbage_collection(facts: &HealthInputs) -> Option<Finding> {
+    let (gc, now) = (facts.gc.as_ref()?, facts.now);
+    let patience = (3 * gc.gc_schedule.interval).max(3 * REPORT_GRACE_PERIOD);
+    let is_stuck = matches!(gc.phase, GcPhase::Announce | GcPhase::Resolve) && gc.age > patience;
     // Barriers are meant to hold the safe point, and a schedule's for as long as its interval.
-    let is_forgotten = gc.marks.barriers(now.wall_ms).any(|(name, barrier)| {
+    let is_forgotten = gc.safe_points.barriers(now.wall_ms).any(|(name, barrier)| {
         let age =
             Duration::from_millis(now.wall_ms.saturating_sub(Ts::from(barrier.ts).physical_ms()));
         age > DAY + gc.gc_schedule.life_time && !name.name.starts_with(BARRIER_PREFIX)
     });
-    let title = match gc.stores.iter().find(|(_, it)| it.at.since(it.done_at) > 2 * patience) {
-        _ if is_stuck || is_forgotten => "The GC safe point stands still".to_string(),
-        behind => format!("Garbage collection on store {} does not finish", behind?.0.get()),
-    };
-    let cause = gc.obstacle.as_ref().map_or(String::new(), |obstacle| format!(": {obstacle}"));
+    let title =
+        match gc.stores.iter().find(|(_, it)| it.reported_at.since(it.done_at) > 2 * patience) {
+            _ if is_stuck || is_forgotten => "The GC safe point stands still".to_string(),
+            behind => format!("Garbage collection on store {} does not finish", behind?.0.get()),
+        };
+    let cause = gc.blocked_by.as_ref().map_or(String::new(), |obstacle| format!(": {obstacle}"));
     Some(
-        Finding::new(Level::Warning, title, format!("Old versions pile up{cause}."))
-            .with(command("Show its progress", "gc status")),
+        Finding::new(FindingLevel::Warning, title, format!("Old versions pile up{cause}."))
+            .with_command(suggest("Show its progress", "gc status")),
     )
 }
 
-fn watches(facts: &Facts) -> Vec<Finding> {
-    let all = facts.collection.iter().flat_map(|gc| named_watches(&gc.marks, facts.now));
+fn watches(facts: &HealthInputs) -> Vec<Finding> {
+    let all = facts.gc.iter().flat_map(|gc| named_watches(&gc.safe_points, facts.now));
     let late = all.filter(|watch| watch.lag_seconds > WATCH_LAG_SECONDS_MAX);
     Vec::from_iter(late.map(|watch| {
         // Not in the title, where each change would be an event.
@@ -340,21 +354,21 @@ fn watches(facts: &Facts) -> Vec<Finding> {
         let advice = format!(
             "Old versions of {minutes} minutes are kept for it. Start its consumer, or remove it."
         );
-        Finding::new(Level::Warning, format!("The watch {} is behind", watch.name), advice)
-            .with(command("Show all named watches", "watches"))
+        Finding::new(FindingLevel::Warning, format!("The watch {} is behind", watch.name), advice)
+            .with_command(suggest("Show all named watches", "watches"))
     }))
 }
 
-fn quotas(facts: &Facts) -> Vec<Finding> {
-    let finding = |usage: &TenantUsage| {
+fn quotas(facts: &HealthInputs) -> Vec<Finding> {
+    let finding = |usage: &QuotaUsage| {
         if let Some(alarm) = &usage.raised_alarm {
             let title =
                 format!("A client of the tenant {} has raised the alarm {alarm}", usage.tenant);
             let advice = "Its puts fail until `etcdctl alarm disarm`.";
             return Some(
-                Finding::new(Level::Warning, title, advice)
-                    .of(&usage.tenant)
-                    .with(command("Show the etcd tenants", "etcd list")),
+                Finding::new(FindingLevel::Warning, title, advice)
+                    .with_subject(&usage.tenant)
+                    .with_command(suggest("Show the etcd tenants", "etcd list")),
             );
         }
         let state = match usage.percent()? {
@@ -363,42 +377,41 @@ fn quotas(facts: &Facts) -> Vec<Finding> {
             _ => "over",
         };
         let title = format!("The tenant {} is {state} its quota", usage.tenant);
-        let advice = match usage.tenant.starts_with(ETCD) {
+        let advice = match usage.tenant.starts_with(ETCD_SCOPE_PREFIX) {
             true => "Beyond it, puts fail. Compact its history, or raise the quota.",
             false => "Beyond it, only reads and deletes work. Delete data, or raise the quota.",
         };
         Some(
-            Finding::new(Level::Warning, title, advice)
-                .of(&usage.tenant)
-                .with(command("Show all tenants", "quota list")),
+            Finding::new(FindingLevel::Warning, title, advice)
+                .with_subject(&usage.tenant)
+                .with_command(suggest("Show all tenants", "quota list")),
         )
     };
-    facts.tenants.iter().map_while(finding).take(EXAMPLES_MAX).collect()
+    facts.quota_usages.iter().map_while(finding).take(EXAMPLES_MAX).collect()
 }
 
-fn scheduling(facts: &Facts) -> Vec<Finding> {
+fn scheduling(facts: &HealthInputs) -> Vec<Finding> {
     let advice = "No replica is repaired or moved until it is resumed.";
-    let resume = command("Resume it", "config set halt-scheduling false");
-    Vec::from_iter(
-        facts
-            .is_halted
-            .then(|| Finding::new(Level::Warning, "Scheduling is halted", advice).with(resume)),
-    )
+    let resume = suggest("Resume it", "config set halt-scheduling false");
+    Vec::from_iter(facts.is_halted.then(|| {
+        Finding::new(FindingLevel::Warning, "Scheduling is halted", advice).with_command(resume)
+    }))
 }
 
-fn stores(facts: &Facts) -> Vec<Finding> {
+fn stores(facts: &HealthInputs) -> Vec<Finding> {
     if facts.stores.is_empty() {
         let advice =
             "Start a store with this scheduler's address. The first one creates the cluster.";
-        return vec![Finding::new(Level::Fault, "No store has joined yet", advice)];
+        return vec![Finding::new(FindingLevel::Fault, "No store has joined yet", advice)];
     }
-    facts.stores.iter().filter_map(|store| of_store(facts, store)).collect()
+    facts.stores.iter().filter_map(|store| check_store(facts, store)).collect()
 }
 
-fn of_store(facts: &Facts, summary: &StoreSummary) -> Option<Finding> {
+fn check_store(facts: &HealthInputs, summary: &StoreSummary) -> Option<Finding> {
     let (record, id) = (&summary.record, summary.record.store.id);
     let finding = |level, state, advice: &str| {
-        Finding::new(level, format!("Store {} {state}", record.title()), advice).of(id)
+        Finding::new(level, format!("Store {} {state}", record.display_name()), advice)
+            .with_subject(id)
     };
     if summary.liveness == Liveness::Down {
         let advice = match summary.replicas {
@@ -407,8 +420,8 @@ fn of_store(facts: &Facts, summary: &StoreSummary) -> Option<Finding> {
                 "Its replicas are rebuilt on other stores, where there is space. Start it again, or remove it."
             }
         };
-        let remove = command("Remove it", format!("store offline {id}"));
-        return Some(finding(Level::Fault, "is down", advice).with(remove));
+        let remove = suggest("Remove it", format!("store offline {id}"));
+        return Some(finding(FindingLevel::Fault, "is down", advice).with_command(remove));
     }
     if facts.is_silent(summary) {
         let state = if record.has_stopped() { "has stopped" } else { "is not responding" };
@@ -416,41 +429,42 @@ fn of_store(facts: &Facts, summary: &StoreSummary) -> Option<Finding> {
             "Start the store at {} again, or check its network. After {} without a heartbeat, its replicas are rebuilt on \
              other stores.",
             record.store.address,
-            short(facts.patience.down)
+            format_short_duration(facts.store_timeouts.down)
         );
-        return Some(finding(Level::Fault, state, &advice));
+        return Some(finding(FindingLevel::Fault, state, &advice));
     }
     match record.heartbeat.as_ref()?.stats.disk_usage() {
         DiskUsage::Full | DiskUsage::Exhausted => {
             let advice = "Its replicas take no new data, so their regions tolerate fewer failures. Free space on its disk, \
                 or add a store.";
-            Some(finding(Level::Fault, "has a full disk", advice))
+            Some(finding(FindingLevel::Fault, "has a full disk", advice))
         }
         DiskUsage::Short => {
             let advice = "Free space on its disk, or add a store, before the disk is full.";
-            Some(finding(Level::Warning, "is low on disk space", advice))
+            Some(finding(FindingLevel::Warning, "is low on disk space", advice))
         }
-        DiskUsage::Enough => (record.slow_score() >= SLOW)
-            .then(|| finding(Level::Warning, "is slow", "Check its disk and its processor load.")),
+        DiskUsage::Enough => (record.slow_score() >= SLOW_SCORE_MIN).then(|| {
+            finding(FindingLevel::Warning, "is slow", "Check its disk and its processor load.")
+        }),
     }
 }
 
-fn leaderless(facts: &Facts) -> Option<Finding> {
-    let title = counted(
-        facts.ids(Condition::Leaderless).count(),
+fn leaderless(facts: &HealthInputs) -> Option<Finding> {
+    let title = count_phrase(
+        facts.region_ids(RegionCondition::Leaderless).count(),
         "region has no leader",
         "regions have no leader",
     )?;
     let advice = "Their keys can be neither read nor written. A region elects a leader within seconds once most of its \
         stores run.";
     Some(
-        Finding::new(Level::Fault, title, advice)
-            .about("leaderless", facts.ids(Condition::Leaderless)),
+        Finding::new(FindingLevel::Fault, title, advice)
+            .with_regions("leaderless", facts.region_ids(RegionCondition::Leaderless)),
     )
 }
 
 /// Finds the regions that would have a majority, but for full disks.
-fn without_space(facts: &Facts) -> Option<Finding> {
+fn out_of_space(facts: &HealthInputs) -> Option<Finding> {
     let mut full = BTreeSet::new();
     let mut writable = BTreeSet::new();
     for store in facts.stores.iter().filter(|store| !facts.is_silent(store)) {
@@ -471,32 +485,35 @@ fn without_space(facts: &Facts) -> Option<Finding> {
         })
         .map(|region| region.id)
         .collect();
-    let title = counted(refusing.len(), "region refuses new data", "regions refuse new data")?;
+    let title = count_phrase(refusing.len(), "region refuses new data", "regions refuse new data")?;
     let advice = "No majority of their stores responds and has disk space. Free space, delete data, start the stores \
         that have stopped, or add a store.";
-    Some(Finding::new(Level::Fault, title, advice).about("no-space", refusing.into_iter()))
+    Some(
+        Finding::new(FindingLevel::Fault, title, advice)
+            .with_regions("no-space", refusing.into_iter()),
+    )
 }
 
-fn degraded(facts: &Facts) -> Option<Finding> {
-    let title = counted(
-        facts.ids(Condition::Degraded).count(),
+fn degraded(facts: &HealthInputs) -> Option<Finding> {
+    let title = count_phrase(
+        facts.region_ids(RegionCondition::Degraded).count(),
         "region lacks a replica",
         "regions lack a replica",
     )?;
-    let (wanted, stores) = (facts.replicas_wanted, facts.stores.len());
+    let (wanted, stores) = (facts.expected_replicas, facts.stores.len());
     let finding = if stores < wanted {
         let advice = format!("{wanted} replicas are wanted, each on its own store. Add a store.");
-        Finding::new(Level::Warning, title, advice)
+        Finding::new(FindingLevel::Warning, title, advice)
     } else {
         let advice = "They still serve clients, but a replica is missing or not responding, so they tolerate fewer failures.";
-        Finding::new(Level::Fault, title, advice)
+        Finding::new(FindingLevel::Fault, title, advice)
     };
-    Some(finding.about("degraded", facts.ids(Condition::Degraded)))
+    Some(finding.with_regions("degraded", facts.region_ids(RegionCondition::Degraded)))
 }
 
-fn stuck(facts: &Facts) -> Option<Finding> {
-    let (first, blocked) = facts.stuck.examples.first()?;
-    let title = match facts.stuck.count {
+fn stuck_repairs(facts: &HealthInputs) -> Option<Finding> {
+    let (first, blocked) = facts.stuck_repairs.examples.first()?;
+    let title = match facts.stuck_repairs.count {
         1 => "The repair of 1 region is stuck".to_string(),
         count => format!("The repairs of {count} regions are stuck"),
     };
@@ -504,13 +521,13 @@ fn stuck(facts: &Facts) -> Option<Finding> {
         "Region {} is waiting to {blocked}. Add a store that qualifies, or make one of these qualify.",
         first.get()
     );
-    let regions = facts.stuck.examples.iter().map(|(id, _)| id.get());
-    Some(Finding::new(Level::Warning, title, advice).about("stuck", regions))
+    let regions = facts.stuck_repairs.examples.iter().map(|(id, _)| id.get());
+    Some(Finding::new(FindingLevel::Warning, title, advice).with_regions("stuck", regions))
 }
 
-fn unreported(facts: &Facts) -> Option<Finding> {
-    let title = counted(
-        facts.ids(Condition::Unreported).count(),
+fn unreported(facts: &HealthInputs) -> Option<Finding> {
+    let title = count_phrase(
+        facts.region_ids(RegionCondition::Unreported).count(),
         "region has not reported",
         "regions have not reported",
     )?;
@@ -518,14 +535,17 @@ fn unreported(facts: &Facts) -> Option<Finding> {
     // A group remembers the last leaders, which clients can try meanwhile.
     let has_hints = facts.regions.iter().all(|(record, _)| record.likely_leader().is_some());
     let is_late = facts.regions.iter().any(|(record, it)| {
-        *it == Condition::Unreported && facts.now.since(record.split_at) > REPORT_TIME
+        *it == RegionCondition::Unreported && facts.now.since(record.split_at) > REPORT_GRACE_PERIOD
     });
-    let level = if has_hints && !is_late { Level::Warning } else { Level::Fault };
-    Some(Finding::new(level, title, advice).about("unreported", facts.ids(Condition::Unreported)))
+    let level = if has_hints && !is_late { FindingLevel::Warning } else { FindingLevel::Fault };
+    Some(
+        Finding::new(level, title, advice)
+            .with_regions("unreported", facts.region_ids(RegionCondition::Unreported)),
+    )
 }
 
 /// Returns a title such as "2 regions have no leader", unless the count is 0.
-pub(super) fn counted(count: usize, one: &str, several: &str) -> Option<String> {
+pub(super) fn count_phrase(count: usize, one: &str, several: &str) -> Option<String> {
     match count {
         0 => None,
         1 => Some(format!("1 {one}")),

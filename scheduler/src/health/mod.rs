@@ -1,8 +1,8 @@
 //! The one verdict on a cluster's health. `ctl health`, the page, `/metrics` and the alerts all show it.
 //!
-//! 1. [`Facts`] are copied out of the cluster under its mutex. The server adds the regions, each with its
-//!    [`Condition`] (`survey`), and what it knows of members, clocks and certificates.
-//! 2. [`Facts::verdict`] turns them into findings, each with advice (`findings`).
+//! 1. [`HealthInputs`] are copied out of the cluster under its mutex. The server adds the regions, each with its
+//!    [`RegionCondition`] (`region_condition`), and what it knows of members, clocks and certificates.
+//! 2. [`HealthInputs::evaluate`] turns them into findings, each with advice (`findings`).
 //!
 //! The cluster is *healthy* if no finding is a [fault](Level::Fault).
 //!
@@ -15,7 +15,7 @@
 pub mod backups;
 mod boundaries;
 mod findings;
-mod survey;
+mod region_condition;
 #[cfg(test)]
 mod tests;
 mod zones;
@@ -27,12 +27,12 @@ use skerry_proto::nodepb::{NodeReport, OldLock, RawBoundaries};
 use skerry_proto::types::StoreId;
 use skerry_security::validity::Validity;
 
-pub use self::survey::{Condition, Survey};
+pub use self::region_condition::{RegionClassifier, RegionCondition};
 use crate::cluster::alarms::Alarm;
-use crate::cluster::collection::GcStatus;
-use crate::cluster::corruption::Corruption;
-use crate::cluster::quotas::TenantUsage;
-use crate::cluster::saved_time::Dispute;
+use crate::cluster::corruption::CorruptionReport;
+use crate::cluster::gc::GcStatus;
+use crate::cluster::quotas::QuotaUsage;
+use crate::cluster::saved_time::ClockConflict;
 use crate::cluster::summaries::StoreSummary;
 use crate::cluster::{Cluster, StuckRepairs};
 use crate::state::backup::BackupState;
@@ -41,7 +41,7 @@ use crate::state::region_tree::RegionRecord;
 use crate::state::stores::{Liveness, StoreTimeouts};
 
 #[derive(Debug, Serialize)]
-pub struct Verdict {
+pub struct HealthReport {
     pub healthy: bool,
     /// The worst first.
     pub findings: Vec<Finding>,
@@ -49,7 +49,7 @@ pub struct Verdict {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Level {
+pub enum FindingLevel {
     /// Data is unavailable or less safe than it should be.
     Fault,
     #[default]
@@ -66,56 +66,56 @@ pub struct Finding {
     /// Names a problem whose title changes while it lasts, so that the events do not report its end too early.
     #[serde(skip)]
     pub subject: Option<String>,
-    pub level: Level,
+    pub level: FindingLevel,
     /// Has no running time in it, because a screen reader announces every change.
     pub title: String,
     pub advice: String,
     /// Some of the affected regions.
     pub regions: Vec<u64>,
-    pub command: Option<Command>,
+    pub command: Option<SuggestedCommand>,
 }
 
 /// A `ctl` line for the operator to copy.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Command {
+pub struct SuggestedCommand {
     pub purpose: String,
     /// The arguments after `skerry ctl`. The reader adds the address at which it reaches the scheduler.
     pub words: String,
 }
 
-pub(crate) fn command(purpose: impl Into<String>, words: impl Into<String>) -> Command {
-    Command { purpose: purpose.into(), words: words.into() }
+pub(crate) fn suggest(purpose: impl Into<String>, words: impl Into<String>) -> SuggestedCommand {
+    SuggestedCommand { purpose: purpose.into(), words: words.into() }
 }
 
 /// All that the verdict depends on.
-pub struct Facts {
+pub struct HealthInputs {
     /// In the order of keys.
-    pub regions: Vec<(Arc<RegionRecord>, Condition)>,
+    pub regions: Vec<(Arc<RegionRecord>, RegionCondition)>,
     /// The members that do not answer their leader, such as `scheduler-2 at db2:2379`.
     pub silent_members: Vec<String>,
     /// For each scheduler that votes, the stores on its machine.
-    pub stores_beside_schedulers: Vec<Vec<StoreId>>,
+    pub colocated_stores: Vec<Vec<StoreId>>,
     /// The nodes that respond, such as `store 4 at db1:20160`, each with its report as of now.
     pub nodes: Vec<(String, NodeReport)>,
-    pub knows_time: bool,
-    pub time_dispute: Option<Dispute>,
+    pub is_time_settled: bool,
+    pub clock_conflict: Option<ClockConflict>,
     pub backups: BackupState,
     leading_since_ms: u64,
     pub(crate) now: Moment,
     /// Without tombstones.
     pub(crate) stores: Vec<StoreSummary>,
-    pub(crate) collection: Option<GcStatus>,
-    pub(crate) tenants: Vec<TenantUsage>,
+    pub(crate) gc: Option<GcStatus>,
+    pub(crate) quota_usages: Vec<QuotaUsage>,
 
-    patience: StoreTimeouts,
-    replicas_wanted: usize,
+    store_timeouts: StoreTimeouts,
+    expected_replicas: usize,
     location_labels: Vec<String>,
     is_halted: bool,
     raw_boundaries: RawBoundaries,
     timestamp_limit_ms: u64,
-    stuck: StuckRepairs,
-    corruptions: Vec<Corruption>,
+    stuck_repairs: StuckRepairs,
+    corruptions: Vec<CorruptionReport>,
     alarms: Vec<Alarm>,
     oldest_lock: Option<OldLock>,
     foreign_etcd_keys: usize,
@@ -124,44 +124,44 @@ pub struct Facts {
 /// Returns the oldest lock that a responding store reports, with its tenants named for operators.
 fn oldest_lock(cluster: &Cluster, now: Moment) -> Option<OldLock> {
     let responding =
-        cluster.stores().ok()?.filter(|store| !store.is_silent(now, cluster.patience()));
+        cluster.stores().ok()?.filter(|store| !store.is_silent(now, cluster.store_timeouts()));
     let reported = responding.filter_map(|store| store.report.oldest_lock.clone());
     let oldest = reported.min_by_key(|lock| lock.start_ts)?;
-    let tenants = oldest.tenants.iter().map(|id| cluster.tenant_name(id)).collect();
+    let tenants = oldest.tenants.iter().map(|id| cluster.quota_scope_name(id)).collect();
     Some(OldLock { tenants, ..oldest })
 }
 
-impl Facts {
+impl HealthInputs {
     /// Copies what the cluster knows, which is nothing of members and nodes.
-    pub fn of(
+    pub fn new(
         cluster: &Cluster,
-        regions: Vec<(Arc<RegionRecord>, Condition)>,
+        regions: Vec<(Arc<RegionRecord>, RegionCondition)>,
         now: Moment,
-    ) -> Facts {
+    ) -> HealthInputs {
         // These queries fail only before bootstrap, when there is nothing to list.
-        let mut stores = cluster.summaries(now).unwrap_or_default();
+        let mut stores = cluster.store_summaries(now).unwrap_or_default();
         stores.retain(|summary| summary.liveness != Liveness::Tombstone);
-        Facts {
+        HealthInputs {
             regions,
             silent_members: Vec::new(),
-            stores_beside_schedulers: Vec::new(),
+            colocated_stores: Vec::new(),
             nodes: Vec::new(),
-            knows_time: true,
-            time_dispute: None,
+            is_time_settled: true,
+            clock_conflict: None,
             backups: cluster.backup_state(),
-            leading_since_ms: cluster.began().wall_ms,
+            leading_since_ms: cluster.started_at().wall_ms,
             now,
             stores,
-            collection: cluster.gc_status(now).ok(),
+            gc: cluster.gc_status(now).ok(),
 
-            tenants: cluster.tenants(now),
-            patience: cluster.patience(),
-            replicas_wanted: cluster.settings().map_or(0, |it| it.max_peer_count as usize),
-            location_labels: cluster.schedule().current().location_labels.clone(),
-            is_halted: cluster.schedule().current().halt_scheduling,
+            quota_usages: cluster.quota_usages(now),
+            store_timeouts: cluster.store_timeouts(),
+            expected_replicas: cluster.meta().map_or(0, |it| it.max_peer_count as usize),
+            location_labels: cluster.schedule_settings().current().location_labels.clone(),
+            is_halted: cluster.schedule_settings().current().halt_scheduling,
             raw_boundaries: cluster.raw_boundaries(now),
             timestamp_limit_ms: cluster.timestamp_limit_ms(),
-            stuck: cluster.stuck_repairs(now),
+            stuck_repairs: cluster.stuck_repairs(now),
             corruptions: cluster.corruptions(now).collect(),
             alarms: cluster.alarms(now),
             oldest_lock: oldest_lock(cluster, now),
@@ -169,13 +169,16 @@ impl Facts {
         }
     }
 
-    pub fn verdict(&self) -> Verdict {
+    pub fn evaluate(&self) -> HealthReport {
         let mut findings = Vec::new();
         for (check, run) in findings::CHECKS {
             findings.extend(run(self).into_iter().map(|finding| Finding { check, ..finding }));
         }
         findings.sort_by_key(|finding| finding.level);
-        Verdict { healthy: findings.iter().all(|it| it.level != Level::Fault), findings }
+        HealthReport {
+            healthy: findings.iter().all(|it| it.level != FindingLevel::Fault),
+            findings,
+        }
     }
 
     /// Returns the certificate of each node, and the most urgent one of their authorities, each with its holder.
@@ -207,19 +210,19 @@ impl Facts {
     }
 
     /// Returns the ids of the regions in this condition.
-    pub(crate) fn ids(&self, wanted: Condition) -> impl Iterator<Item = u64> {
+    pub(crate) fn region_ids(&self, wanted: RegionCondition) -> impl Iterator<Item = u64> {
         let found = self.regions.iter().filter(move |(_, condition)| *condition == wanted);
         found.map(|(record, _)| record.region.id)
     }
 
     pub(crate) fn is_silent(&self, summary: &StoreSummary) -> bool {
-        summary.record.is_silent(self.now, self.patience)
+        summary.record.is_silent(self.now, self.store_timeouts)
     }
 }
 
-impl Verdict {
+impl HealthReport {
     /// Returns each check with the level of its worst finding.
-    pub fn checks(&self) -> impl Iterator<Item = (&'static str, Option<Level>)> {
+    pub fn checks(&self) -> impl Iterator<Item = (&'static str, Option<FindingLevel>)> {
         let worst = |check| self.findings.iter().find(|it| it.check == check).map(|it| it.level);
         findings::CHECKS.map(|(check, _)| (check, worst(check))).into_iter()
     }

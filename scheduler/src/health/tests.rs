@@ -11,12 +11,12 @@ use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{ClusterId, StoreId, Ts};
 use skerry_raftstore::engine::format;
 
-use super::{Facts, Survey};
+use super::{HealthInputs, RegionClassifier};
 use crate::cluster::Cluster;
 use crate::config::SchedulerConfig;
-use crate::gc::Report;
+use crate::gc::GcReport;
 use crate::persist::Change;
-use crate::state::backup::Standby;
+use crate::state::backup::StandbyRecord;
 use crate::state::moment::Moment;
 use crate::state::records::Record;
 
@@ -71,14 +71,18 @@ fn leading() -> StoreReport {
     StoreReport { led_regions: vec![2], ..StoreReport::default() }
 }
 
-fn facts(cluster: &Cluster, seconds: u64) -> Facts {
+fn facts(cluster: &Cluster, seconds: u64) -> HealthInputs {
     let regions = cluster.scan(KeyBounds::ALL, 9).unwrap();
-    Facts::of(cluster, Survey::new(cluster, at(seconds)).unwrap().judge(regions), at(seconds))
+    HealthInputs::new(
+        cluster,
+        RegionClassifier::new(cluster, at(seconds)).unwrap().classify_all(regions),
+        at(seconds),
+    )
 }
 
-fn titles(facts: &Facts) -> String {
+fn titles(facts: &HealthInputs) -> String {
     Vec::from_iter(
-        facts.verdict().findings.iter().map(|it| format!("{:?}: {}", it.level, it.title)),
+        facts.evaluate().findings.iter().map(|it| format!("{:?}: {}", it.level, it.title)),
     )
     .join("; ")
 }
@@ -128,7 +132,7 @@ fn an_old_lock_is_named_for_as_long_as_its_store_reports_it() {
     let report = StoreReport { oldest_lock: Some(lock), ..leading() };
     assert_eq!(after(cluster, 1, report), "Warning: A transaction holds an old lock");
 
-    let advice = facts(cluster, 1).verdict().findings.remove(0).advice;
+    let advice = facts(cluster, 1).evaluate().findings.remove(0).advice;
     assert!(advice.contains("Transaction 77") && advice.contains("client/a"), "{advice}");
     assert_eq!(after(cluster, 2, leading()), "");
 }
@@ -140,8 +144,8 @@ fn replicas_that_disagree_and_a_broken_stream_are_faults_at_once() {
     assert_eq!(after(cluster, 1, differs), "Fault: 1 region has replicas that disagree");
     assert_eq!(after(cluster, 1, leading()), "");
     let healthy = [1, 1, -1, -1].map(|change| {
-        cluster.count_stream(STORE, change);
-        facts(cluster, 1).verdict().healthy
+        cluster.adjust_stream_count(STORE, change);
+        facts(cluster, 1).evaluate().healthy
     });
     assert_eq!(healthy, [true, true, true, false]);
 }
@@ -151,7 +155,11 @@ fn a_collection_or_a_safe_point_that_stands_still_is_a_warning() {
     let cluster = &mut cluster("");
     let mut unfinished_at = |seconds| {
         let _ = cluster
-            .collection_report(STORE, Report { regions_left: 1, ..Report::default() }, at(seconds))
+            .record_gc_report(
+                STORE,
+                GcReport { regions_left: 1, ..GcReport::default() },
+                at(seconds),
+            )
             .unwrap();
         after(cluster, seconds, leading())
     };
@@ -160,7 +168,7 @@ fn a_collection_or_a_safe_point_that_stands_still_is_a_warning() {
         ["", "Warning: Garbage collection on store 1 does not finish"]
     );
     cluster.install(vec![Change::TxnSafePoint(9)], at(4_000));
-    let _ = cluster.collection_tick(None, at(4_000)).unwrap();
+    let _ = cluster.tick_gc(None, at(4_000)).unwrap();
     assert_eq!(after(cluster, 6_000, leading()), "Warning: The GC safe point stands still");
 }
 
@@ -185,7 +193,7 @@ fn a_certificate_is_judged_by_the_share_of_its_lifetime_that_is_left() {
             certificate_lifetime_s: lifetime_s,
             ..Default::default()
         };
-        let facts = Facts { nodes: vec![("a".into(), node)], ..facts(&cluster(""), 0) };
+        let facts = HealthInputs { nodes: vec![("a".into(), node)], ..facts(&cluster(""), 0) };
         assert_eq!(titles(&facts), expected);
     }
 }
@@ -199,7 +207,7 @@ fn a_fresh_certificate_that_ends_sooner_does_not_hide_an_overdue_authority() {
         authority_lifetime_s: 3_650 * 86_400,
         ..Default::default()
     };
-    let facts = Facts { nodes: vec![("a".into(), node)], ..facts(&cluster(""), 0) };
+    let facts = HealthInputs { nodes: vec![("a".into(), node)], ..facts(&cluster(""), 0) };
     assert_eq!(titles(&facts), "Warning: The certificate of the authority has 10 days left");
 }
 
@@ -238,15 +246,15 @@ fn each_kind_of_evidence_shows_an_old_scheduler() {
             watermark: Some(Watermark { incarnation, timestamp_limit_ms, id_bound }),
             ..leading()
         };
-        let changes = cluster.catch_up_with(STORE, &report).unwrap().changes;
+        let changes = cluster.recover_from_stale_copy(STORE, &report).unwrap().changes;
         assert_eq!(crate::persist::timestamp_limit(&changes) > timestamp_limit_ms, is_old);
         cluster.install(changes, at(1));
         let found = [
-            !facts(cluster, 1).verdict().healthy,
-            cluster.allocate_ids(1).unwrap().answer > 101,
+            !facts(cluster, 1).evaluate().healthy,
+            cluster.allocate_ids(1).unwrap().response > 101,
             !cluster.range_deletions(KeyBounds::ALL, 1).unwrap().is_empty(),
         ];
-        assert_eq!((found, cluster.is_old_copy(&report)), ([is_old; 3], false), "{report:?}");
+        assert_eq!((found, cluster.is_stale_copy(&report)), ([is_old; 3], false), "{report:?}");
     }
 }
 
@@ -255,11 +263,11 @@ fn the_watermark_stands_still_until_a_store_has_reported() {
     let cluster = &mut cluster("");
     cluster.install(vec![Change::Watermark(1_000), Change::TimestampLimit(2_000)], at(1));
     assert_eq!(
-        (cluster.watermark_row(3_000), cluster.watermark().timestamp_limit_ms),
+        (cluster.watermark_change(3_000), cluster.watermark().timestamp_limit_ms),
         (None, 1_000)
     );
     after(cluster, 1, leading());
-    assert_eq!(cluster.watermark_row(3_000), Some(Change::Watermark(3_000)));
+    assert_eq!(cluster.watermark_change(3_000), Some(Change::Watermark(3_000)));
 }
 
 #[test]
@@ -278,7 +286,7 @@ fn range_deletions_that_are_dropped_stay_covered() {
     let cluster = &mut cluster("");
     let mut record = |safe_point, ts| {
         let range = if ts == 1 { KeyBounds::new(b"a", b"b") } else { KeyBounds::new(b"x", b"y") };
-        cluster.install(vec![Change::SafePoint(safe_point)], at(0));
+        cluster.install(vec![Change::GcSafePoint(safe_point)], at(0));
         let changes =
             cluster.record_range_deletion(RangeDeletion::new(range, ts), &[]).unwrap().changes;
         cluster.install(changes, at(0));
@@ -338,14 +346,14 @@ fn a_quota_is_compared_with_the_sum_of_all_stores_and_estimates_for_silent_ones(
         assert_eq!(titles(&facts(&cluster, 2)), if state.is_empty() { "" } else { &title });
     }
     for (writer, is_enforced) in [(7, false), (0, true)] {
-        let standby = Standby { writer, ..Standby::default() };
+        let standby = StandbyRecord { writer, ..StandbyRecord::default() };
         cluster.install(vec![Change::Record(Record::Standby(Some(standby)))], at(2));
         assert_eq!(is_over(&cluster, 2), Some(is_enforced));
     }
     for bytes in [30, 70] {
         (5..60).for_each(|seconds| report(&mut cluster, 1, seconds, Some(bytes)));
         assert_eq!(
-            cluster.tenants(at(60))[0].stored_bytes,
+            cluster.quota_usages(at(60))[0].stored_bytes,
             2 * bytes,
             "the other is not responding"
         );
@@ -362,13 +370,13 @@ fn set_watch(cluster: &mut Cluster, name: &str, checkpoint_s: Option<u64>, now_s
 fn a_named_watch_holds_collection_until_its_checkpoint_is_a_day_old() {
     let cluster = &mut cluster("");
     let held_s = |cluster: &Cluster, now_s| {
-        let (_, lowest) = cluster.marks().unwrap().lowest(at(now_s).wall_ms)?;
+        let (_, lowest) = cluster.safe_points().unwrap().lowest_barrier(at(now_s).wall_ms)?;
         Some(Ts::from(lowest.ts).physical_ms() / 1_000)
     };
     assert!(set_watch(cluster, "a", Some(1_000), 1_000));
     assert_eq!(after(cluster, 1_600, leading()), "");
     assert_eq!(after(cluster, 1_660, leading()), "Warning: The watch a is behind");
-    assert!(facts(cluster, 1_660).verdict().findings[0].advice.contains("11 minutes"));
+    assert!(facts(cluster, 1_660).evaluate().findings[0].advice.contains("11 minutes"));
     assert!(set_watch(cluster, "a", Some(1_000), 87_000));
     assert_eq!([87_399, 87_400].map(|now| held_s(cluster, now)), [Some(700), None]);
     assert!(set_watch(cluster, "ahead", Some(999_999), 100_000));
@@ -403,6 +411,6 @@ fn foreign_etcd_keys_are_a_warning_until_they_are_deleted() {
         "Warning: The scheduler holds etcd keys that are in no backup"
     );
 
-    cluster.install(vec![Change::EtcdKeyGone("/config/a".into())], at(1));
+    cluster.install(vec![Change::EtcdKeyRemoved("/config/a".into())], at(1));
     assert_eq!(after(cluster, 1, leading()), "");
 }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use skerry_proto::metapb::{Peer, PeerRole};
 use skerry_proto::types::StoreId;
 
-use super::{Facts, Finding, Level};
+use super::{Finding, FindingLevel, HealthInputs};
 use crate::state::region_tree::RegionRecord;
 
 /// The label that is checked if `location-labels` is empty, because that setting is easily forgotten.
@@ -27,7 +27,7 @@ struct Zones<'a> {
     count: usize,
 }
 
-pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
+pub(super) fn findings(facts: &HealthInputs) -> Vec<Finding> {
     let zones = if facts.location_labels.is_empty() {
         Zones::by_label(facts, DEFAULT_LABEL)
     } else {
@@ -35,12 +35,12 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
     };
     let Some(zones) = zones else { return Vec::new() };
 
-    let mut findings = of_regions(facts, &zones);
-    findings.extend(of_schedulers(facts, &zones));
+    let mut findings = check_regions(facts, &zones);
+    findings.extend(check_schedulers(facts, &zones));
     findings
 }
 
-fn of_regions(facts: &Facts, zones: &Zones<'_>) -> Vec<Finding> {
+fn check_regions(facts: &HealthInputs, zones: &Zones<'_>) -> Vec<Finding> {
     let mut exposed: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
     for (record, _) in &facts.regions {
         for zone in zones.needed_by(record) {
@@ -63,18 +63,18 @@ fn of_regions(facts: &Facts, zones: &Zones<'_>) -> Vec<Finding> {
         let noun = if regions.len() == 1 { "region" } else { "regions" };
         let title = format!("The loss of {label} {zone} would stop {} {noun}", regions.len());
         let advice = format!("At least half of their voters are there. {remedy}");
-        Finding::new(Level::Warning, title, advice).about(zone, regions.into_iter())
+        Finding::new(FindingLevel::Warning, title, advice).with_regions(zone, regions.into_iter())
     };
     exposed.into_iter().take(FINDINGS_MAX).map(finding).collect()
 }
 
-fn of_schedulers(facts: &Facts, zones: &Zones<'_>) -> Vec<Finding> {
+fn check_schedulers(facts: &HealthInputs, zones: &Zones<'_>) -> Vec<Finding> {
     // Schedulers have no labels. Each is in the zone of the stores on its machine, if those agree.
     let zone_of = |stores: &Vec<StoreId>| {
-        let first = zones.of(*stores.first()?);
-        first.filter(|_| stores.iter().all(|store| zones.of(*store) == first))
+        let first = zones.zone_of(*stores.first()?);
+        first.filter(|_| stores.iter().all(|store| zones.zone_of(*store) == first))
     };
-    let members: Vec<_> = facts.stores_beside_schedulers.iter().map(zone_of).collect();
+    let members: Vec<_> = facts.colocated_stores.iter().map(zone_of).collect();
 
     let label = zones.label;
     let finding = |zone| {
@@ -83,14 +83,14 @@ fn of_schedulers(facts: &Facts, zones: &Zones<'_>) -> Vec<Finding> {
             "At least half of them are there, and transactions and repairs need a majority. Run three schedulers, \
              each in its own {label}."
         );
-        Finding::new(Level::Warning, title, advice)
+        Finding::new(FindingLevel::Warning, title, advice)
     };
     needed_for_majority(&members).into_iter().map(finding).collect()
 }
 
 impl<'a> Zones<'a> {
     /// Returns `None` unless the stores have several values of this label.
-    fn by_label(facts: &'a Facts, label: &'a str) -> Option<Zones<'a>> {
+    fn by_label(facts: &'a HealthInputs, label: &'a str) -> Option<Zones<'a>> {
         let stores = facts.stores.iter().map(|summary| &summary.record);
         let by_store: BTreeMap<_, _> =
             stores.filter_map(|store| Some((store.id(), store.label(label)?))).collect();
@@ -98,14 +98,14 @@ impl<'a> Zones<'a> {
         (count > 1).then_some(Zones { label, by_store, count })
     }
 
-    fn of(&self, store: StoreId) -> Option<&'a str> {
+    fn zone_of(&self, store: StoreId) -> Option<&'a str> {
         self.by_store.get(&store).copied()
     }
 
     /// Returns the zones without which the region has no quorum. A joint configuration is judged by its outcome.
     fn needed_by(&self, record: &RegionRecord) -> BTreeSet<&'a str> {
         let staying = record.voters().filter(|peer| peer.role() != PeerRole::DemotingVoter);
-        let voters: Vec<_> = staying.map(Peer::store).map(|store| self.of(store)).collect();
+        let voters: Vec<_> = staying.map(Peer::store).map(|store| self.zone_of(store)).collect();
         if voters.len() < REDUNDANCY_MIN {
             return BTreeSet::new();
         }

@@ -12,7 +12,7 @@ use skerry_raftstore::message::effects::RegionReport;
 use super::LeaderState;
 use crate::cluster::Decision;
 use crate::cluster::limits;
-use crate::members::Group;
+use crate::members::SchedulerGroup;
 use crate::persist::Change;
 use crate::state::member_list::{MemberList, is_healthy};
 use crate::{Error, Result};
@@ -20,27 +20,27 @@ use crate::{Error, Result};
 /// The PD version whose behaviour Skerry follows. Clients use it to enable features.
 pub(crate) const COMPATIBLE_VERSION: &str = "8.5.5";
 /// A new leader ignores priorities for this long. The Rust client does not survive two changes in quick succession.
-const SETTLING: Duration = Duration::from_secs(10);
+const PRIORITY_TRANSFER_DELAY: Duration = Duration::from_secs(10);
 
 /// How long a hand-over may take, and how often it is checked.
-const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
-const HAND_OVER_POLL: Duration = Duration::from_millis(2);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
+const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A member as the leader sees it.
-pub(crate) struct Listed {
+pub(crate) struct MemberStatus {
     pub(crate) member: Member,
-    pub(crate) leads: bool,
-    pub(crate) votes: bool,
+    pub(crate) is_leader: bool,
+    pub(crate) is_voter: bool,
     pub(crate) is_healthy: bool,
 }
 
-impl Listed {
+impl MemberStatus {
     pub(crate) fn address(&self) -> &str {
         self.member.client_urls[0].split_once("://").unwrap_or_default().1
     }
 
     pub(crate) fn role(&self) -> &'static str {
-        match (self.leads, self.votes) {
+        match (self.is_leader, self.is_voter) {
             (true, _) => "leader",
             (false, true) => "voter",
             (false, false) => "learner",
@@ -50,16 +50,24 @@ impl Listed {
 
 impl LeaderState {
     /// Lists the members by id. A single scheduler lists itself, at `address`.
-    pub(crate) fn members(&self, address: &str) -> Vec<Listed> {
-        let Ok((group, report)) = self.report() else {
-            let member = self.to_wire(1, self.config.member_name(), address, 0);
-            return vec![Listed { member, leads: true, votes: true, is_healthy: true }];
+    pub(crate) fn members(&self, address: &str) -> Vec<MemberStatus> {
+        let Ok((group, report)) = self.group_report() else {
+            let member = self.member_to_wire(1, self.config.member_name(), address, 0);
+            return vec![MemberStatus {
+                member,
+                is_leader: true,
+                is_voter: true,
+                is_healthy: true,
+            }];
         };
         let members = self.cluster().member_list().members.clone().into_iter();
-        let listed = members.map(|(id, it)| Listed {
-            member: self.to_wire(id, &it.name, &it.address, it.priority),
-            leads: id == group.member_id,
-            votes: report.region.peer_by_id(PeerId::new(id)).is_some_and(|peer| !peer.is_learner()),
+        let listed = members.map(|(id, it)| MemberStatus {
+            member: self.member_to_wire(id, &it.name, &it.address, it.priority),
+            is_leader: id == group.member_id,
+            is_voter: report
+                .region
+                .peer_by_id(PeerId::new(id))
+                .is_some_and(|peer| !peer.is_learner()),
             is_healthy: is_healthy(&report, id),
         });
         listed.collect()
@@ -67,10 +75,10 @@ impl LeaderState {
 
     /// Returns this member, which is at `address`. It is missing from the list between its removal and its hand-over.
     pub(crate) fn leader(&self, address: &str) -> Member {
-        let listed = self.members(address).into_iter().find(|listed| listed.leads);
+        let listed = self.members(address).into_iter().find(|listed| listed.is_leader);
         let id = self.group().map_or(1, |(group, _)| group.member_id);
         listed.map_or_else(
-            || self.to_wire(id, self.config.member_name(), address, 0),
+            || self.member_to_wire(id, self.config.member_name(), address, 0),
             |listed| listed.member,
         )
     }
@@ -82,18 +90,18 @@ impl LeaderState {
     ) -> Result<T> {
         let decided = self.decide(|cluster, _| {
             let mut member_list = cluster.member_list().clone();
-            let answer = edit(&mut member_list, &self.report()?.1)?;
+            let response = edit(&mut member_list, &self.group_report()?.1)?;
             limits::check_members(cluster.member_list(), &member_list)?;
             let change =
                 (member_list != *cluster.member_list()).then_some(Change::MemberList(member_list));
-            Ok(Decision { answer, changes: Vec::from_iter(change) })
+            Ok(Decision { response, changes: Vec::from_iter(change) })
         });
         decided.await
     }
 
     /// Gives a new member its identity; see [`MemberList::admit`].
-    pub async fn admit(self: &Arc<Self>, newcomer: &HelloMessage) -> Result<MemberIdentity> {
-        let cluster_id = self.id.get();
+    pub async fn admit_member(self: &Arc<Self>, newcomer: &HelloMessage) -> Result<MemberIdentity> {
+        let cluster_id = self.cluster_id.get();
         self.edit_member_list(|member_list, _| {
             Ok(MemberIdentity {
                 cluster_id,
@@ -104,7 +112,7 @@ impl LeaderState {
         .await
     }
 
-    /// Returns the change that the group needs next, for [`Group::change`]: of its peers, or else of its leader, in
+    /// Returns the change that the group needs next, for [`SchedulerGroup::propose_admin`]: of its peers, or else of its leader, in
     /// favour of a member of higher priority that is not slow.
     pub fn next_group_step(
         &self,
@@ -114,41 +122,47 @@ impl LeaderState {
         // In a later term, this leader state's member list may be out of date.
         let (report, member_list) =
             (group.report().filter(|report| report.term == term.get())?, cluster.member_list());
-        let has_settled = self.now().since(cluster.began()) >= SETTLING;
+        let has_settled = self.now().since(cluster.started_at()) >= PRIORITY_TRANSFER_DELAY;
         let is_better = |id| {
             has_settled
                 && member_list.priority(id) > member_list.priority(group.member_id)
                 && !is_slow(id)
         };
-        let step =
-            member_list.next_step(&report).or_else(|| member_list.transfer(&report, is_better))?;
+        let step = member_list
+            .next_step(&report)
+            .or_else(|| member_list.plan_leader_transfer(&report, is_better))?;
         Some((report, step))
     }
 
     /// Hands leadership to the member of this name, or to any, and waits until this one has stepped down.
-    pub async fn hand_over(&self, name: Option<&str>) -> Result<()> {
-        let ((group, report), member_list) = (self.report()?, self.cluster().member_list().clone());
-        let wanted = name.map(|name| member_list.named(name)).transpose()?;
+    pub async fn transfer_leader(&self, name: Option<&str>) -> Result<()> {
+        let ((group, report), member_list) =
+            (self.group_report()?, self.cluster().member_list().clone());
+        let wanted = name.map(|name| member_list.find_id(name)).transpose()?;
         if wanted == Some(group.member_id) {
             return Ok(());
         }
-        let transfer = member_list.transfer(&report, |id| wanted.is_none_or(|wanted| wanted == id));
+        let transfer = member_list
+            .plan_leader_transfer(&report, |id| wanted.is_none_or(|wanted| wanted == id));
         let failed =
             |reason| Error::InvalidValue(format!("leadership was not transferred: {reason}"));
         group
-            .change(&report, transfer.ok_or_else(|| failed("only a healthy voter can take over"))?)
+            .propose_admin(
+                &report,
+                transfer.ok_or_else(|| failed("only a healthy voter can take over"))?,
+            )
             .await?;
         let stepped_down = async {
-            while group.led_term().is_some_and(|term| term.get() == report.term) {
-                tokio::time::sleep(HAND_OVER_POLL).await;
+            while group.leader_term().is_some_and(|term| term.get() == report.term) {
+                tokio::time::sleep(TRANSFER_POLL_INTERVAL).await;
             }
         };
-        tokio::time::timeout(HAND_OVER_TIMEOUT, stepped_down)
+        tokio::time::timeout(TRANSFER_TIMEOUT, stepped_down)
             .await
             .map_err(|_| failed("the other member did not respond"))
     }
 
-    fn report(&self) -> Result<(&Group, RegionReport)> {
+    fn group_report(&self) -> Result<(&SchedulerGroup, RegionReport)> {
         let single = || {
             Error::InvalidValue("this is the only scheduler; start others with --join".to_string())
         };
@@ -156,7 +170,13 @@ impl LeaderState {
         Ok((group, group.report().expect("a leader state opens after a report")))
     }
 
-    fn to_wire(&self, member_id: u64, name: &str, address: &str, leader_priority: i32) -> Member {
+    fn member_to_wire(
+        &self,
+        member_id: u64,
+        name: &str,
+        address: &str,
+        leader_priority: i32,
+    ) -> Member {
         let schemes = self.config.schemes.unwrap_or(&["http"]).iter();
         let urls: Vec<_> = schemes.map(|scheme| format!("{scheme}://{address}")).collect();
         Member {

@@ -33,17 +33,17 @@ use tokio::time::{Interval, MissedTickBehavior};
 
 use crate::cluster::{Cluster, Decision, Instruction};
 use crate::config::SchedulerConfig;
-use crate::members::Group;
+use crate::members::SchedulerGroup;
 use crate::members::clock::MajorityClock;
 use crate::persist::{self, Change, Storage};
 use crate::planted::planted;
-use crate::state::activity::History;
+use crate::state::activity::ActivityHistory;
 use crate::state::moment::Moment;
 use crate::tso::Oracle;
 use crate::{Error, Result};
 
 pub(crate) mod members;
-pub(crate) mod moves;
+pub(crate) mod region_admin;
 mod regions;
 mod startup;
 mod timestamps;
@@ -52,44 +52,44 @@ mod timestamps;
 const REGION_ROWS_MAX: usize = 256;
 
 /// Where a leader state's rows are kept.
-pub(crate) enum Home {
+pub(crate) enum StorageBackend {
     Single(Storage),
-    Group(Group, Term),
+    Group(SchedulerGroup, Term),
 }
 
 /// See the module docs.
 pub struct LeaderState {
-    pub id: ClusterId,
+    pub cluster_id: ClusterId,
     pub(crate) config: SchedulerConfig,
     pub(crate) logger: Logger,
-    home: Home,
+    backend: StorageBackend,
     /// Held only for arithmetic.
     pub(crate) oracle: Mutex<Oracle>,
     pub(crate) timestamps_allocated: AtomicU64,
     /// The permit to write the timestamp limit, so that limits are saved in ascending order.
-    pub(crate) limit_turn: Arc<Semaphore>,
+    pub(crate) limit_permit: Arc<Semaphore>,
     /// Set when the leader state ends or the server stops; streams end then.
     pub(crate) stop: watch::Sender<bool>,
-    is_over: watch::Sender<bool>,
+    has_ended: watch::Sender<bool>,
     /// Signalled when there are instructions to push to a store.
-    pub(crate) news: watch::Sender<()>,
+    pub(crate) instructions_ready: watch::Sender<()>,
     /// Requests an early tick, after an event that regions may have been waiting for.
-    look: Notify,
+    tick_requested: Notify,
     clock: Arc<dyn Clock>,
     /// The same clock, if other nodes have a vote on it. They have none in the library.
     pub(crate) majority_clock: Option<Arc<MajorityClock>>,
     /// Guards the whole state. Held for a lookup or an insertion, never across an await, a write or a
     /// conversion of many regions.
     cluster: Mutex<Cluster>,
-    activity: Mutex<History>,
+    activity: Mutex<ActivityHistory>,
     /// The permit to write. Its holder is the only one between a decision and its installation.
-    turn: Arc<Semaphore>,
+    write_permit: Arc<Semaphore>,
 }
 
 impl LeaderState {
     /// Opens a leader state if this member leads its group.
     pub async fn open(
-        group: &Group,
+        group: &SchedulerGroup,
         config: &SchedulerConfig,
         clock: &Arc<MajorityClock>,
         logger: &Logger,
@@ -97,78 +97,78 @@ impl LeaderState {
         let (term, rows) = group.read_as_leader().await?;
         let (id, home) = (
             persist::cluster_id(&rows).expect("a group has a cluster"),
-            Home::Group(group.clone(), term),
+            StorageBackend::Group(group.clone(), term),
         );
         let leader_state =
             LeaderState::new(config.clone(), id, rows, home, clock.clone(), logger.clone());
-        clock.begin_to_lead(leader_state.cluster().saved_time_ms());
+        clock.on_become_leader(leader_state.cluster().saved_time_ms());
         Ok(Arc::new(LeaderState { majority_clock: Some(clock.clone()), ..leader_state }))
     }
 
     /// Restores the state from `rows`.
     pub(crate) fn new(
         config: SchedulerConfig,
-        id: ClusterId,
+        cluster_id: ClusterId,
         rows: Vec<Change>,
-        home: Home,
+        backend: StorageBackend,
         clock: Arc<dyn Clock>,
         logger: Logger,
     ) -> LeaderState {
         let now = Moment::now(&*clock);
         let oracle = Oracle::restore(persist::timestamp_limit(&rows), config.tso_window_ms, now);
-        let cluster = Cluster::restore(id, &config, rows, now);
+        let cluster = Cluster::restore(cluster_id, &config, rows, now);
         LeaderState {
-            id,
+            cluster_id,
             config,
             logger,
-            home,
+            backend,
             oracle: Mutex::new(oracle),
             timestamps_allocated: AtomicU64::new(0),
             activity: Mutex::default(),
-            limit_turn: Arc::new(Semaphore::new(1)),
+            limit_permit: Arc::new(Semaphore::new(1)),
             stop: watch::Sender::new(false),
-            is_over: watch::Sender::new(false),
-            news: watch::Sender::new(()),
-            look: Notify::new(),
+            has_ended: watch::Sender::new(false),
+            instructions_ready: watch::Sender::new(()),
+            tick_requested: Notify::new(),
             majority_clock: None,
             clock,
             cluster: Mutex::new(cluster),
-            turn: Arc::new(Semaphore::new(1)),
+            write_permit: Arc::new(Semaphore::new(1)),
         }
     }
 
     /// The group and this leader state's term in it; `None` for a single scheduler.
-    pub fn group(&self) -> Option<(&Group, Term)> {
-        let Home::Group(group, term) = &self.home else { return None };
-        planted!(LeaderStateSurvives, return Some((group, group.led_term().unwrap_or(*term))));
+    pub fn group(&self) -> Option<(&SchedulerGroup, Term)> {
+        let StorageBackend::Group(group, term) = &self.backend else { return None };
+        planted!(LeaderStateSurvives, return Some((group, group.leader_term().unwrap_or(*term))));
         Some((group, *term))
     }
 
     /// Succeeds only if no later leader state had begun when it was called. Queries are linearizable after it.
-    pub async fn confirm(&self) -> Result<()> {
+    pub async fn confirm_leadership(&self) -> Result<()> {
         if let Some((group, term)) = self.group() {
-            group.confirm(term).await.inspect_err(|_| self.end())?;
+            group.confirm_leadership(term).await.inspect_err(|_| self.end())?;
         }
-        if *self.is_over.borrow() { Err(Error::NotLeader) } else { Ok(()) }
+        if *self.has_ended.borrow() { Err(Error::NotLeader) } else { Ok(()) }
     }
 
     /// Whether the leader state has ended. Ends it if raft has moved on.
-    pub fn is_over(&self) -> bool {
-        if self.group().is_some_and(|(group, term)| group.led_term() != Some(term)) {
+    pub fn has_ended(&self) -> bool {
+        if self.group().is_some_and(|(group, term)| group.leader_term() != Some(term)) {
             self.end();
         }
-        *self.is_over.borrow()
+        *self.has_ended.borrow()
     }
 
     fn end(&self) {
         planted!(LeaderStateSurvives, return);
-        self.is_over.send_replace(true);
+        self.has_ended.send_replace(true);
         self.stop.send_replace(true);
     }
 
     /// Waits for the writes in progress, and ends the leader state.
     pub async fn close(&self) {
-        let _turns = (self.turn.acquire().await, self.limit_turn.acquire().await);
+        let _turns = (self.write_permit.acquire().await, self.limit_permit.acquire().await);
         self.end();
     }
 
@@ -180,7 +180,7 @@ impl LeaderState {
     }
 
     /// Locks the history of requests.
-    pub(crate) fn activity(&self) -> MutexGuard<'_, History> {
+    pub(crate) fn activity(&self) -> MutexGuard<'_, ActivityHistory> {
         self.activity.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -205,14 +205,14 @@ impl LeaderState {
     where
         F: FnOnce(&mut Cluster, Moment) -> Result<Decision<T>>,
     {
-        let mut turn = self.take(&self.turn).await?;
-        let Decision { answer, changes } = event(&mut self.cluster(), self.now())?;
+        let mut turn = self.acquire_permit(&self.write_permit).await?;
+        let Decision { response, changes } = event(&mut self.cluster(), self.now())?;
         if !changes.is_empty() {
             turn = self.write(turn, changes, Durability::Synced, LeaderState::install).await?;
         }
         let looked = look(&self.cluster());
         drop(turn);
-        Ok((answer, looked))
+        Ok((response, looked))
     }
 
     /// Returns the next instruction for the leader of `region` on `store`, once its ids are durable.
@@ -225,19 +225,19 @@ impl LeaderState {
         planted!(InstructionUnconfirmed, return Ok(instruction));
         // A deposed leader still hears of epochs that its successor has made, and has lower ids left. A store would
         // take a peer with such an id for older than one that the successor has added and removed there.
-        self.confirm().await?;
+        self.confirm_leadership().await?;
         Ok(instruction)
     }
 
     /// Blocks all decisions, like a hung write.
     #[cfg(test)]
-    pub(crate) async fn hang(&self) -> OwnedSemaphorePermit {
-        Arc::clone(&self.turn).acquire_owned().await.expect("never closed")
+    pub(crate) async fn block_decisions(&self) -> OwnedSemaphorePermit {
+        Arc::clone(&self.write_permit).acquire_owned().await.expect("never closed")
     }
 
     /// Writes the rows of regions that heartbeats have changed. They are not synced: see `persist.rs`.
     pub async fn save_regions(self: &Arc<Self>) -> Result<()> {
-        let mut turn = self.take(&self.turn).await?;
+        let mut turn = self.acquire_permit(&self.write_permit).await?;
         let changes = self.cluster().take_region_changes();
         for chunk in changes.chunks(self.group().map_or(usize::MAX, |_| REGION_ROWS_MAX)) {
             turn = self.write(turn, chunk.to_vec(), Durability::Buffered, |_, _| ()).await?;
@@ -247,71 +247,74 @@ impl LeaderState {
 
     /// Does the periodic work until the leader state ends.
     pub(crate) async fn run(self: &Arc<Self>) {
-        let mut is_over = self.is_over.subscribe();
+        let mut is_over = self.has_ended.subscribe();
         tokio::select! {
             _ = is_over.wait_for(|is_over| *is_over) => {}
-            () = self.keep_window() => {}
-            () = self.keep_regions_saved() => {}
+            () = self.renew_limit_periodically() => {}
+            () = self.save_regions_periodically() => {}
             () = self.run_ticks() => {}
         }
     }
 
     /// Ticks the cluster and garbage collection periodically, or earlier on request.
     pub(crate) async fn run_ticks(self: &Arc<Self>) {
-        let mut ticks = every(self.config.schedule_interval_ms);
-        while !self.is_over() {
+        let mut ticks = interval_timer(self.config.schedule_interval_ms);
+        while !self.has_ended() {
             tokio::select! {
                 _ = ticks.tick() => {}
-                () = self.look.notified() => {}
+                () = self.tick_requested.notified() => {}
             }
             let placed = self.decide(|cluster, now| cluster.tick(now)).await;
             if let Ok(true) = placed {
                 self.wake_streams();
             }
-            if let Err(error) = placed.and(self.tick_collection().await).and(self.save_time().await)
-                && !self.is_over()
+            if let Err(error) = placed.and(self.tick_gc().await).and(self.save_time().await)
+                && !self.has_ended()
             {
                 warn!(self.logger, "a periodic decision has failed: {}", error);
             }
         }
     }
 
-    async fn tick_collection(self: &Arc<Self>) -> Result<()> {
-        if !self.may_collect() {
+    async fn tick_gc(self: &Arc<Self>) -> Result<()> {
+        if !self.may_run_gc() {
             return Ok(());
         }
-        let is_due = self.cluster().collection_is_due(self.now());
-        let drawn = if is_due { self.timestamps(&[1]).await?.pop() } else { None };
-        self.decide(|cluster, now| cluster.collection_tick(drawn, now)).await
+        let is_due = self.cluster().is_gc_due(self.now());
+        let drawn = if is_due { self.allocate_timestamps(&[1]).await?.pop() } else { None };
+        self.decide(|cluster, now| cluster.tick_gc(drawn, now)).await
     }
 
     /// Requests an immediate tick.
     pub(crate) fn tick_now(&self) {
-        self.look.notify_one();
+        self.tick_requested.notify_one();
     }
 
     /// Wakes the heartbeat streams to push instructions.
     pub(crate) fn wake_streams(&self) {
-        self.news.send_replace(());
+        self.instructions_ready.send_replace(());
     }
 
-    pub(crate) async fn keep_regions_saved(self: &Arc<Self>) {
-        let mut ticks = every(self.config.region_save_ms);
+    pub(crate) async fn save_regions_periodically(self: &Arc<Self>) {
+        let mut ticks = interval_timer(self.config.region_save_ms);
         while self.save_regions().await.is_ok() {
             ticks.tick().await;
         }
     }
 
     /// Waits for a turn. Fails if the leader state has ended by then.
-    pub(crate) async fn take(&self, turn: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit> {
-        let turn = self.unless_over(Arc::clone(turn).acquire_owned()).await;
+    pub(crate) async fn acquire_permit(
+        &self,
+        turn: &Arc<Semaphore>,
+    ) -> Result<OwnedSemaphorePermit> {
+        let turn = self.unless_ended(Arc::clone(turn).acquire_owned()).await;
         let turn = turn.ok_or(Error::NotLeader)?.expect("never closed");
-        if *self.is_over.borrow() { Err(Error::NotLeader) } else { Ok(turn) }
+        if *self.has_ended.borrow() { Err(Error::NotLeader) } else { Ok(turn) }
     }
 
     /// Stops waiting when the leader state ends, so that a hung disk does not keep requests from the next leader.
-    async fn unless_over<T>(&self, work: impl Future<Output = T>) -> Option<T> {
-        let mut is_over = self.is_over.subscribe();
+    async fn unless_ended<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let mut is_over = self.has_ended.subscribe();
         tokio::select! {
             biased;
             result = work => Some(result),
@@ -341,15 +344,15 @@ impl LeaderState {
         };
         if let Some((group, term)) = self.group() {
             group.write(term, changes, done);
-        } else if let Home::Single(storage) = &self.home {
+        } else if let StorageBackend::Single(storage) = &self.backend {
             let storage = storage.clone();
-            blocking(move || match storage.write(&changes, durability) {
+            run_blocking(move || match storage.write(&changes, durability) {
                 Ok(()) => done(Ok(changes)),
                 Err(error) => fatal(&format!("the scheduler cannot write its state: {error}")),
             })
             .await;
         }
-        self.unless_over(receiver)
+        self.unless_ended(receiver)
             .await
             .and_then(|sent| sent.ok())
             .unwrap_or(Err(Error::OutcomeUnknown))
@@ -357,14 +360,16 @@ impl LeaderState {
 }
 
 /// Returns a timer that does not make up for missed ticks.
-pub(crate) fn every(milliseconds: u64) -> Interval {
+pub(crate) fn interval_timer(milliseconds: u64) -> Interval {
     let mut ticks = tokio::time::interval(Duration::from_millis(milliseconds));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks
 }
 
 /// Runs `work` on the blocking thread pool. It completes even if the future is dropped.
-pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+pub(crate) async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> T {
     match spawn_blocking(work).await {
         Ok(value) => value,
         Err(error) if error.is_panic() => {

@@ -14,7 +14,7 @@ use crate::Result;
 use crate::state::region_tree::RegionRecord;
 
 /// Regions per chunk: a few hundred microseconds of work.
-const PART: usize = 2_048;
+const REGIONS_PER_CHUNK: usize = 2_048;
 
 impl LeaderState {
     /// The regions of a range in the order of their keys, at most `limit`.
@@ -25,7 +25,7 @@ impl LeaderState {
     ) -> Result<Vec<Arc<RegionRecord>>> {
         let (mut found, mut start) = (Vec::new(), Bytes::copy_from_slice(range.start));
         loop {
-            let remaining = (limit - found.len()).min(PART);
+            let remaining = (limit - found.len()).min(REGIONS_PER_CHUNK);
             let part = self.cluster().scan(KeyBounds::new(&start, range.end), remaining)?;
             let is_last = part.len() < remaining || found.len() + part.len() == limit;
             start = part.last().map(|last| last.region.end_key.clone()).unwrap_or_default();
@@ -41,11 +41,11 @@ impl LeaderState {
         let mut ids: Vec<RegionId> = {
             let cluster = self.cluster();
             cluster.store(store)?;
-            cluster.holdings(store)?.replicas.iter().collect()
+            cluster.store_totals(store)?.replicas.iter().collect()
         };
         ids.sort_unstable();
         let mut found = Vec::new();
-        for part in ids.chunks(PART) {
+        for part in ids.chunks(REGIONS_PER_CHUNK) {
             let cluster = self.cluster();
             for id in part {
                 found.extend(cluster.region_by_id(*id)?);
@@ -68,7 +68,7 @@ mod tests {
     use crate::persist::{Change, Storage};
 
     /// Enough for several chunks and a partial one.
-    const COUNT: u64 = 2 * PART as u64 + 9;
+    const COUNT: u64 = 2 * REGIONS_PER_CHUNK as u64 + 9;
 
     fn key(number: u64) -> Bytes {
         match number {
@@ -101,7 +101,7 @@ mod tests {
             config,
             id,
             rows.collect(),
-            crate::leader_state::Home::Single(storage),
+            crate::leader_state::StorageBackend::Single(storage),
             Arc::new(clock),
             logger,
         )
@@ -116,10 +116,13 @@ mod tests {
         };
         let all: Vec<u64> = (0..COUNT).collect();
         assert_eq!(numbers(KeyBounds::ALL, usize::MAX), all);
-        assert_eq!(numbers(KeyBounds::ALL, PART), all[..PART]);
-        assert_eq!(numbers(KeyBounds::ALL, PART + 1), all[..=PART]);
-        let (start, end) = (key(5), key(5 + PART as u64));
-        assert_eq!(numbers(KeyBounds::new(&start, &end), usize::MAX), all[5..5 + PART]);
+        assert_eq!(numbers(KeyBounds::ALL, REGIONS_PER_CHUNK), all[..REGIONS_PER_CHUNK]);
+        assert_eq!(numbers(KeyBounds::ALL, REGIONS_PER_CHUNK + 1), all[..=REGIONS_PER_CHUNK]);
+        let (start, end) = (key(5), key(5 + REGIONS_PER_CHUNK as u64));
+        assert_eq!(
+            numbers(KeyBounds::new(&start, &end), usize::MAX),
+            all[5..5 + REGIONS_PER_CHUNK]
+        );
         assert!(numbers(KeyBounds::new(&end, &start), usize::MAX).is_empty());
 
         let held = leader_state.regions_on(StoreId::new(2)).expect("there is such a store");

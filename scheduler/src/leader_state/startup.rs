@@ -1,5 +1,5 @@
 //! A scheduler that has just started trusts neither its clock ([`crate::members::clock`]) nor its disk
-//! ([`crate::cluster::old_copy`]). Heartbeats bring the evidence on both, so timestamps and ids wait for them.
+//! ([`crate::cluster::stale_copy`]). Heartbeats bring the evidence on both, so timestamps and ids wait for them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use skerry_raftstore::engine::format;
 use slog::{error, warn};
 
 use super::LeaderState;
-use crate::cluster::saved_time::{Dispute, is_behind};
+use crate::cluster::saved_time::{ClockConflict, is_behind};
 use crate::members::clock::MajorityClock;
 use crate::{Error, Result};
 
@@ -21,12 +21,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl LeaderState {
     /// Whether the cluster's time is settled.
-    pub fn knows_time(&self) -> bool {
-        self.majority_clock.as_ref().is_none_or(|clock| clock.is_settled() || self.settle(clock))
+    pub fn is_time_settled(&self) -> bool {
+        self.majority_clock
+            .as_ref()
+            .is_none_or(|clock| clock.is_settled() || self.settle_time(clock))
     }
 
-    pub(crate) fn time_dispute(&self) -> Option<Dispute> {
-        self.majority_clock.as_ref()?.dispute()
+    pub(crate) fn clock_conflict(&self) -> Option<ClockConflict> {
+        self.majority_clock.as_ref()?.conflict()
     }
 
     /// Saves the cluster's time if it is established, and the saved one is out of date.
@@ -60,13 +62,13 @@ impl LeaderState {
     }
 
     /// Whether the clock tells the true age of versions and barriers.
-    pub(crate) fn may_collect(&self) -> bool {
+    pub(crate) fn may_run_gc(&self) -> bool {
         let life_time = Duration::from_millis(self.config.gc_life_time_ms);
-        self.knows_time()
+        self.is_time_settled()
             && self.majority_clock.as_ref().is_none_or(|clock| !clock.has_jumped_within(life_time))
     }
 
-    fn settle(&self, clock: &MajorityClock) -> bool {
+    fn settle_time(&self, clock: &MajorityClock) -> bool {
         let cluster = self.cluster();
         let stores = cluster.stores().into_iter().flatten().map(|record| &record.store);
         // Stores of older releases report no clock.
@@ -86,17 +88,17 @@ impl LeaderState {
     /// Waits a moment for the cluster's time.
     pub(crate) async fn wait_for_time(&self) -> Option<u64> {
         let end = self.now().monotonic + WAIT_MAX;
-        while !self.knows_time() && self.now().monotonic < end {
+        while !self.is_time_settled() && self.now().monotonic < end {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        self.knows_time().then(|| self.now().wall_ms)
+        self.is_time_settled().then(|| self.now().wall_ms)
     }
 
     /// Waits until all stores have reported, or have had the time to.
     pub(crate) async fn wait_for_stores(&self) {
         let must_wait = || {
             let cluster = self.cluster();
-            self.now().since(cluster.began()) < WAIT_MAX
+            self.now().since(cluster.started_at()) < WAIT_MAX
                 && cluster.stores().into_iter().flatten().any(|it| {
                     it.store.generation > 0 && !it.is_tombstone() && it.heartbeat.is_none()
                 })
@@ -107,16 +109,16 @@ impl LeaderState {
     }
 
     /// Checks the disk against a store's report, and only then counts its clock, which may let timestamps begin.
-    pub(crate) async fn examine(
+    pub(crate) async fn check_store_report(
         self: &Arc<Self>,
         store: StoreId,
         report: &StoreReport,
     ) -> Result<()> {
-        if self.cluster().is_old_copy(report) {
+        if self.cluster().is_stale_copy(report) {
             let floor_ms = self.cluster().timestamp_floor_ms(report);
             self.oracle().raise_above(Ts::compose(floor_ms, 0), self.now());
             if let Some(alarm) =
-                self.decide(|cluster, _| cluster.catch_up_with(store, report)).await?
+                self.decide(|cluster, _| cluster.recover_from_stale_copy(store, report)).await?
             {
                 error!(self.logger, "{}. {}", alarm.title, alarm.advice);
             }
@@ -131,7 +133,7 @@ impl LeaderState {
             (&self.majority_clock, &report.node, address)
         {
             clock.on_report(&address, node.clone());
-            self.settle(clock);
+            self.settle_time(clock);
         }
         Ok(())
     }

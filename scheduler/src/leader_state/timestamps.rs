@@ -15,31 +15,31 @@ use skerry_base::time::fatal;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::Durability;
 
-use crate::leader_state::{LeaderState, every};
+use crate::leader_state::{LeaderState, interval_timer};
 use crate::persist::Change;
 use crate::planted::planted;
 use crate::tso::{Allocation, Oracle};
 use crate::{Error, Result};
 
 /// The wait when a millisecond's timestamps are used up; it has passed by then.
-const USED_UP_WAIT: Duration = Duration::from_millis(1);
+const EXHAUSTED_RETRY_DELAY: Duration = Duration::from_millis(1);
 
 impl LeaderState {
     /// Allocates a run of timestamps for each of `counts` (1 to [`crate::tso::LOGICAL_MAX`]), and returns the largest
     /// of each run. Locks and reads the clock only once, unless it has to wait.
-    pub async fn timestamps(self: &Arc<Self>, counts: &[u32]) -> Result<Vec<Ts>> {
-        if !self.knows_time() {
+    pub async fn allocate_timestamps(self: &Arc<Self>, counts: &[u32]) -> Result<Vec<Ts>> {
+        if !self.is_time_settled() {
             return Err(Error::TimeUnknown);
         }
         let mut granted = Vec::with_capacity(counts.len());
-        while let Some(obstacle) = self.allocate(&counts[granted.len()..], &mut granted) {
+        while let Some(obstacle) = self.try_allocate(&counts[granted.len()..], &mut granted) {
             match obstacle {
                 Allocation::NeedsWindow => self.renew_limit().await?,
-                _ => tokio::time::sleep(USED_UP_WAIT).await,
+                _ => tokio::time::sleep(EXHAUSTED_RETRY_DELAY).await,
             }
         }
         planted!(ConfirmedFirst, return Ok(granted));
-        self.confirm().await?;
+        self.confirm_leadership().await?;
         Ok(granted)
     }
 
@@ -47,7 +47,7 @@ impl LeaderState {
     pub(crate) async fn raise_timestamps_above(self: &Arc<Self>, ts: Ts) -> Result<()> {
         self.oracle().raise_above(ts, self.now());
         // A timestamp is only issued below a saved limit, so taking one makes the jump durable.
-        self.timestamps(&[1]).await.map(drop)
+        self.allocate_timestamps(&[1]).await.map(drop)
     }
 
     pub(crate) fn timestamps_allocated(&self) -> u64 {
@@ -55,8 +55,8 @@ impl LeaderState {
     }
 
     /// Renews the limit ahead of use, so that requests do not wait for it.
-    pub(crate) async fn keep_window(self: &Arc<Self>) {
-        let mut ticks = every(self.config.tso_window_ms / 6);
+    pub(crate) async fn renew_limit_periodically(self: &Arc<Self>) {
+        let mut ticks = interval_timer(self.config.tso_window_ms / 6);
         // The first limit waits for a request, so that a new cluster is not bound to this machine's clock.
         let is_unused = || self.majority_clock.is_some() && self.oracle().limit_ms() == 0;
         while is_unused() || self.renew_limit().await.is_ok() {
@@ -72,24 +72,24 @@ impl LeaderState {
             self.decide(|cluster, _| Ok(cluster.end_earlier_timelines())).await?;
         }
 
-        let turn = self.take(&self.limit_turn).await?;
-        if !self.knows_time() {
+        let turn = self.acquire_permit(&self.limit_permit).await?;
+        if !self.is_time_settled() {
             return Ok(());
         }
-        let Some(limit_ms) = self.oracle().wanted_limit(self.now()) else { return Ok(()) };
+        let Some(limit_ms) = self.oracle().next_limit(self.now()) else { return Ok(()) };
         let mut changes =
-            self.cluster().note_timestamp_lead(limit_ms, self.config.tso_window_ms, self.now());
-        changes.extend(self.cluster().watermark_row(limit_ms));
+            self.cluster().record_timestamp_lead(limit_ms, self.config.tso_window_ms, self.now());
+        changes.extend(self.cluster().watermark_change(limit_ms));
         changes.push(Change::TimestampLimit(limit_ms));
         let saved = move |leader_state: &LeaderState, changes| {
             leader_state.install(changes);
-            leader_state.oracle().saved(limit_ms);
+            leader_state.oracle().on_limit_saved(limit_ms);
         };
         self.write(turn, changes, Durability::Synced, saved).await.map(drop)
     }
 
     /// Allocates until a request cannot be granted, and returns the reason.
-    fn allocate(&self, counts: &[u32], granted: &mut Vec<Ts>) -> Option<Allocation> {
+    fn try_allocate(&self, counts: &[u32], granted: &mut Vec<Ts>) -> Option<Allocation> {
         let (now, mut oracle) = (self.now(), self.oracle());
         for count in counts {
             match oracle.allocate(*count, now) {

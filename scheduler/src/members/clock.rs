@@ -29,15 +29,15 @@ use skerry_proto::memberpb::HelloMessage;
 use skerry_proto::nodepb::{NodeReport, ProcessStats};
 use skerry_security::Dialer;
 
-use crate::cluster::saved_time::{DISPUTE_MS, Dispute, is_behind};
+use crate::cluster::saved_time::{CLOCK_CONFLICT_MS, ClockConflict, is_behind};
 use crate::planted::planted;
 
 /// How long the first vote waits for the others.
-const VOTING_TIME: Duration = Duration::from_secs(2);
+const VOTING_TIMEOUT: Duration = Duration::from_secs(2);
 /// A node that has not reported for this long has no vote.
-const VOTE_LIFE: Duration = Duration::from_secs(60);
+const VOTE_TTL: Duration = Duration::from_secs(60);
 /// How long a time that looks wrong waits for a running node to contradict it. Longer than a heartbeat interval.
-const OBJECTION_TIME: Duration = Duration::from_secs(5);
+const OBJECTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// A time that is further ahead of the saved time looks wrong.
 const USUAL_DOWNTIME_MS: u64 = 300_000;
 
@@ -62,7 +62,7 @@ struct State {
     settling_since: Option<Duration>,
     /// 0 until this scheduler has led.
     saved_ms: u64,
-    dispute: Option<Dispute>,
+    conflict: Option<ClockConflict>,
     is_established: bool,
     /// When the settled time last jumped forward.
     jumped_at: Option<Duration>,
@@ -74,7 +74,7 @@ struct Vote {
     /// The offsets of its last two reports. A delay makes one too low, so the higher counts.
     offsets: [i64; 2],
     /// Whether the clock has agreed with the cluster's time since its process started.
-    was_right: bool,
+    was_accurate: bool,
 }
 
 /// A time in Unix milliseconds, and a machine that shows it.
@@ -85,7 +85,7 @@ fn agree(one_ms: u64, other_ms: u64) -> bool {
 }
 
 fn are_far_apart(one_ms: u64, other_ms: u64) -> bool {
-    one_ms.abs_diff(other_ms) > DISPUTE_MS
+    one_ms.abs_diff(other_ms) > CLOCK_CONFLICT_MS
 }
 
 /// Whether a node's clock has no ignored step, and shows the cluster's time if the node knows that.
@@ -95,15 +95,15 @@ fn is_consistent(report: &NodeReport) -> bool {
 }
 
 /// Counts the machines that agree with a time. The nodes of one machine share its clock, right or wrong.
-fn support(readings: &[Reading<'_>], time_ms: u64) -> usize {
+fn count_agreeing(readings: &[Reading<'_>], time_ms: u64) -> usize {
     let agreeing = readings.iter().filter(|(shown_ms, _)| agree(*shown_ms, time_ms));
     BTreeSet::from_iter(agreeing.map(|(_, machine)| machine)).len()
 }
 
 /// Returns the time that most machines agree with, and the earliest of several.
-fn most_supported(readings: &[Reading<'_>]) -> Option<u64> {
+fn most_agreed_time(readings: &[Reading<'_>]) -> Option<u64> {
     let times = readings.iter().map(|(time_ms, _)| *time_ms);
-    times.min_by_key(|time_ms| (Reverse(support(readings, *time_ms)), *time_ms))
+    times.min_by_key(|time_ms| (Reverse(count_agreeing(readings, *time_ms)), *time_ms))
 }
 
 /// Returns what a node of this process has to report.
@@ -145,7 +145,7 @@ impl MajorityClock {
     }
 
     /// Adds the statistics of this process to its own reports.
-    pub fn reporting(self: Arc<Self>, stats: fn() -> ProcessStats) -> Arc<MajorityClock> {
+    pub fn with_process_stats(self: Arc<Self>, stats: fn() -> ProcessStats) -> Arc<MajorityClock> {
         self.process_stats.get_or_init(|| stats);
         self
     }
@@ -163,8 +163,8 @@ impl MajorityClock {
     pub fn report_of(&self, address: &str) -> Option<NodeReport> {
         let state = self.state();
         let vote @ Vote { report, at, .. } = state.votes.get(address)?;
-        let steady_ms = self.carried_forward(vote, report.steady_ms);
-        let wall_ms = self.carried_forward(vote, report.wall_ms);
+        let steady_ms = self.extrapolate(vote, report.steady_ms);
+        let wall_ms = self.extrapolate(vote, report.wall_ms);
         let mut report = NodeReport { wall_ms, steady_ms, ..report.clone() };
         if let Some(ProcessStats { uptime_ms, .. }) = &mut report.stats {
             *uptime_ms =
@@ -216,30 +216,31 @@ impl MajorityClock {
         let comparable =
             earlier.filter(|vote| is_consistent(&vote.report) || !is_consistent(&report));
         let offsets = [offset, comparable.map_or(offset, |vote| vote.offsets[0])];
-        let was_right = earlier.is_some_and(|vote| vote.was_right)
+        let was_accurate = earlier.is_some_and(|vote| vote.was_accurate)
             || (report.cluster_ms > 0 && agree(report.steady_ms, report.cluster_ms))
             || (state.is_established && agree(report.steady_ms, current_ms));
-        state.votes.insert(address.to_string(), Vote { report, at, offsets, was_right });
-        state.votes.retain(|_, vote| at.saturating_sub(vote.at) < VOTE_LIFE);
+        state.votes.insert(address.to_string(), Vote { report, at, offsets, was_accurate });
+        state.votes.retain(|_, vote| at.saturating_sub(vote.at) < VOTE_TTL);
         state.first_vote_at.get_or_insert(at);
 
         // If a clock that was right is far off, this scheduler's machine may have been frozen. Any other clock that is
         // far off was wrong from the start.
         let reported_ms = self.clock.at_offset(offsets[0].max(offsets[1]));
-        let is_wrong = state.is_established && !was_right && are_far_apart(reported_ms, current_ms);
+        let is_wrong =
+            state.is_established && !was_accurate && are_far_apart(reported_ms, current_ms);
         if is_wrong || is_behind(reported_ms, state.saved_ms) {
             return;
         }
 
         // A tie changes nothing, and one machine alone never moves the time.
         let clocks = self.clocks(&state);
-        if support(&clocks, reported_ms) > support(&clocks, current_ms).max(1) {
+        if count_agreeing(&clocks, reported_ms) > count_agreeing(&clocks, current_ms).max(1) {
             self.set(&mut state, reported_ms);
         }
     }
 
     /// Checks the time of an earlier term against the saved time, when this scheduler begins to lead.
-    pub fn begin_to_lead(&self, saved_ms: u64) {
+    pub fn on_become_leader(&self, saved_ms: u64) {
         let mut state = self.state();
         state.saved_ms = saved_ms;
         if !state.is_established || is_behind(self.clock.wall_ms(), saved_ms) {
@@ -257,9 +258,11 @@ impl MajorityClock {
         }
 
         let clocks = self.clocks(&state);
-        let agreed_ms = most_supported(&clocks).filter(|time_ms| support(&clocks, *time_ms) > 1);
+        let agreed_ms =
+            most_agreed_time(&clocks).filter(|time_ms| count_agreeing(&clocks, *time_ms) > 1);
         let running_ms = self.time_of_running_nodes(&state);
-        if !self.is_settled() && self.awaits_votes(&state, expected, agreed_ms, running_ms) {
+        if !self.is_settled() && self.should_wait_for_votes(&state, expected, agreed_ms, running_ms)
+        {
             return;
         }
 
@@ -281,26 +284,26 @@ impl MajorityClock {
                     && voted_ms > saved_ms + USUAL_DOWNTIME_MS
                     && !times().all(|time_ms| is_possible(&time_ms)) =>
             {
-                (continued_ms, Some(Dispute::NoMajority))
+                (continued_ms, Some(ClockConflict::NoMajority))
             }
             (None, Some(voted_ms)) => {
                 let is_tie =
                     agreed_ms.is_none() && times().any(|time_ms| are_far_apart(time_ms, voted_ms));
-                (voted_ms, is_tie.then_some(Dispute::NoMajority))
+                (voted_ms, is_tie.then_some(ClockConflict::NoMajority))
             }
             // A remaining clock may as well be far ahead, so timestamps go on from the saved time.
-            (None, None) => (continued_ms, Some(Dispute::BehindSavedTime { saved_ms })),
+            (None, None) => (continued_ms, Some(ClockConflict::BehindSavedTime { saved_ms })),
         };
 
         self.set(&mut state, now_ms);
-        state.dispute = dispute;
+        state.conflict = dispute;
         // A founder that has heard no other node must not bind the cluster to its clock.
         state.is_established = dispute.is_none() && !state.votes.is_empty();
         self.is_settled.store(true, Ordering::SeqCst);
     }
 
     /// Whether a node that has not voted yet is worth waiting for.
-    fn awaits_votes(
+    fn should_wait_for_votes(
         &self,
         state: &State,
         expected: &[&str],
@@ -317,7 +320,7 @@ impl MajorityClock {
             // This machine may be the first to boot after a power cut, and the one with the flat battery.
             let clocks = self.clocks(state);
             let is_alone = clocks.iter().all(|(_, machine)| *machine == clocks[0].1);
-            let is_over = has_passed(state.first_vote_at, VOTING_TIME);
+            let is_over = has_passed(state.first_vote_at, VOTING_TIMEOUT);
             return silent
                 .any(|address| !is_over || is_alone && host(address) != host(&self.address));
         };
@@ -328,7 +331,9 @@ impl MajorityClock {
                 state.saved_ms > 0 && agreed_ms.saturating_sub(state.saved_ms) > USUAL_DOWNTIME_MS
             }
         };
-        looks_wrong && silent.next().is_some() && !has_passed(state.settling_since, OBJECTION_TIME)
+        looks_wrong
+            && silent.next().is_some()
+            && !has_passed(state.settling_since, OBJECTION_TIMEOUT)
     }
 
     /// Establishes the time that the wall clocks of most machines show, however far off it is, and returns it. Returns
@@ -337,12 +342,12 @@ impl MajorityClock {
         let mut state = self.state();
         let clocks = self.readings(&state, |wall_ms, _| wall_ms);
         let machines = BTreeSet::from_iter(clocks.iter().map(|(_, machine)| machine)).len();
-        let now_ms =
-            most_supported(&clocks).filter(|time_ms| 2 * support(&clocks, *time_ms) > machines)?;
+        let now_ms = most_agreed_time(&clocks)
+            .filter(|time_ms| 2 * count_agreeing(&clocks, *time_ms) > machines)?;
 
         self.set(&mut state, now_ms);
         state.saved_ms = now_ms;
-        state.dispute = None;
+        state.conflict = None;
         state.is_established = true;
         Some(now_ms)
     }
@@ -357,8 +362,8 @@ impl MajorityClock {
         self.state().is_established
     }
 
-    pub fn dispute(&self) -> Option<Dispute> {
-        self.state().dispute
+    pub fn conflict(&self) -> Option<ClockConflict> {
+        self.state().conflict
     }
 
     /// Whether the time has lately jumped forward, so that recent timestamps look older than they are.
@@ -367,7 +372,7 @@ impl MajorityClock {
     }
 
     fn set(&self, state: &mut State, now_ms: u64) {
-        if self.is_settled() && now_ms > self.clock.wall_ms() + DISPUTE_MS {
+        if self.is_settled() && now_ms > self.clock.wall_ms() + CLOCK_CONFLICT_MS {
             state.jumped_at = Some(self.monotonic());
         }
         self.clock.set(now_ms);
@@ -384,11 +389,11 @@ impl MajorityClock {
         let running = state.votes.iter().filter(|(_, vote)| vote.report.cluster_ms > 0);
         let readings = running.map(|(address, vote)| {
             (
-                self.carried_forward(vote, vote.report.cluster_ms),
-                Machine::of(address, vote.report.process),
+                self.extrapolate(vote, vote.report.cluster_ms),
+                Machine::new(address, vote.report.process),
             )
         });
-        most_supported(&Vec::from_iter(
+        most_agreed_time(&Vec::from_iter(
             readings.filter(|(time_ms, _)| !is_behind(*time_ms, state.saved_ms)),
         ))
     }
@@ -414,17 +419,17 @@ impl MajorityClock {
         choose: impl Fn(u64, u64) -> u64,
     ) -> Vec<Reading<'a>> {
         let own_ms = choose(self.clock.machine_ms(), self.clock.steady_ms());
-        let mut readings = vec![(own_ms, Machine::of(&self.address, self.process))];
+        let mut readings = vec![(own_ms, Machine::new(&self.address, self.process))];
         for (address, vote) in &state.votes {
-            let wall_ms = self.carried_forward(vote, vote.report.wall_ms);
-            let steady_ms = self.carried_forward(vote, vote.report.steady_ms);
-            readings.push((choose(wall_ms, steady_ms), Machine::of(address, vote.report.process)));
+            let wall_ms = self.extrapolate(vote, vote.report.wall_ms);
+            let steady_ms = self.extrapolate(vote, vote.report.steady_ms);
+            readings.push((choose(wall_ms, steady_ms), Machine::new(address, vote.report.process)));
         }
         readings
     }
 
     /// Returns what a clock shows now that showed `reported_ms` in the report of `vote`.
-    fn carried_forward(&self, vote: &Vote, reported_ms: u64) -> u64 {
+    fn extrapolate(&self, vote: &Vote, reported_ms: u64) -> u64 {
         let steady_ms = self.clock.at_offset(vote.offsets[0].max(vote.offsets[1]));
         steady_ms.saturating_add(reported_ms).saturating_sub(vote.report.steady_ms)
     }
@@ -442,7 +447,7 @@ enum Machine<'a> {
 }
 
 impl Machine<'_> {
-    fn of(address: &str, process: u64) -> Machine<'_> {
+    fn new(address: &str, process: u64) -> Machine<'_> {
         host(address).map_or(Machine::Process(process), Machine::Host)
     }
 }

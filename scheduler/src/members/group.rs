@@ -11,7 +11,7 @@ use skerry_proto::raft_cmdpb::admin_request;
 use skerry_proto::types::{RegionId, Term};
 use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::message::effects::RegionReport;
-use skerry_raftstore::message::reply::{Outcome, Refusal, Replies, Reply};
+use skerry_raftstore::message::reply::{Outcome, Refusal, Reply, ReplyTracker};
 use skerry_raftstore::message::{Command, CommandKind, Consistency, RegionView, RequestContext};
 use skerry_raftstore::shared::local_reader::LocalReader;
 use skerry_raftstore::store::threads::StoreHandle;
@@ -50,17 +50,23 @@ pub type LastReport = Arc<Mutex<Option<RegionReport>>>;
 
 /// Cheap to clone.
 #[derive(Clone)]
-pub struct Group {
+pub struct SchedulerGroup {
     pub member_id: u64,
     store: StoreHandle,
     reader: LocalReader,
-    replies: Arc<Replies>,
+    replies: Arc<ReplyTracker>,
     report: LastReport,
 }
 
-impl Group {
-    pub fn new(member_id: u64, store: StoreHandle, report: LastReport) -> Group {
-        Group { member_id, reader: store.reader(), store, replies: Replies::new(), report }
+impl SchedulerGroup {
+    pub fn new(member_id: u64, store: StoreHandle, report: LastReport) -> SchedulerGroup {
+        SchedulerGroup {
+            member_id,
+            reader: store.reader(),
+            store,
+            replies: ReplyTracker::new(),
+            report,
+        }
     }
 
     /// The state of the group when this member last led it.
@@ -68,9 +74,9 @@ impl Group {
         self.report.lock().expect("no holder panics").clone()
     }
 
-    /// The term in which this member believes that it leads. Only [`Group::confirm`] is sure.
-    pub fn led_term(&self) -> Option<Term> {
-        self.store.led(REGION).map(|(_, term)| term)
+    /// The term in which this member believes that it leads. Only [`Group::confirm_leadership`] is sure.
+    pub fn leader_term(&self) -> Option<Term> {
+        self.store.local_leader(REGION).map(|(_, term)| term)
     }
 
     /// Returns the term in which this member leads, and all rows that were committed before this call.
@@ -83,13 +89,13 @@ impl Group {
 
     /// Returns the rows as far as this member has applied them.
     pub fn applied_rows(&self) -> Result<Vec<Change>> {
-        let replica = self.store.stored().replica(REGION)?.ok_or(Error::NotLeader)?;
+        let replica = self.store.stored_replicas().replica(REGION)?.ok_or(Error::NotLeader)?;
         Layout::Group.load(&*replica.view.view)
     }
 
     /// Succeeds only if no later term had a leader when it was called. Without a lease it needs a round of messages,
     /// which concurrent callers share.
-    pub async fn confirm(&self, term: Term) -> Result<()> {
+    pub async fn confirm_leadership(&self, term: Term) -> Result<()> {
         if self.reader.has_lease(REGION, term) { Ok(()) } else { self.view(term).await.map(drop) }
     }
 
@@ -101,27 +107,27 @@ impl Group {
         done: impl FnOnce(Result<Vec<Change>>) + Send + 'static,
     ) {
         let batch = Layout::Group.batch(&changes);
-        let reply = self.replies.reply(move |outcome| done(result_of(outcome).map(|_| changes)));
+        let reply = self.replies.reply(move |outcome| done(into_result(outcome).map(|_| changes)));
         self.send(term, EPOCH, CommandKind::Write { batch, reply });
     }
 
     /// Changes the peers or the leader, unless they have changed since `report`.
-    pub async fn change(
+    pub async fn propose_admin(
         &self,
         report: &RegionReport,
         request: admin_request::Command,
     ) -> Result<()> {
         let (term, epoch) = (Term::new(report.term), report.region.epoch());
-        self.ask(term, epoch, |reply| CommandKind::Admin { request, reply }).await.map(drop)
+        self.request(term, epoch, |reply| CommandKind::Admin { request, reply }).await.map(drop)
     }
 
     async fn view(&self, term: Term) -> Result<RegionView> {
         let read = |reply| CommandKind::Read { consistency: Consistency::Leader, reply };
-        let view = self.ask(term, EPOCH, read).await;
+        let view = self.request(term, EPOCH, read).await;
         view.ok().filter(|view| view.term == term).ok_or(Error::NotLeader)
     }
 
-    async fn ask<T: Send + 'static>(
+    async fn request<T: Send + 'static>(
         &self,
         term: Term,
         epoch: RegionEpoch,
@@ -129,17 +135,17 @@ impl Group {
     ) -> Result<T> {
         let (sender, receiver) = oneshot::channel();
         self.send(term, epoch, kind(self.replies.reply(move |outcome| drop(sender.send(outcome)))));
-        receiver.await.map_or(Err(Error::OutcomeUnknown), result_of)
+        receiver.await.map_or(Err(Error::OutcomeUnknown), into_result)
     }
 
     fn send(&self, term: Term, epoch: RegionEpoch, kind: CommandKind) {
         let context =
             RequestContext { region_id: REGION, epoch, term: Some(term), ..Default::default() };
-        self.store.command(Command { context, kind });
+        self.store.send_command(Command { context, kind });
     }
 }
 
-fn result_of<T>(outcome: Outcome<T>) -> Result<T> {
+fn into_result<T>(outcome: Outcome<T>) -> Result<T> {
     match outcome {
         Outcome::Done(value) => Ok(value),
         Outcome::Refused(Refusal::Admin(reason)) => Err(Error::InvalidValue(reason)),

@@ -18,20 +18,21 @@ use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, Write
 use skerry_raftstore::store::bootstrap::bootstrap;
 
 use super::group::{EPOCH, REGION};
-use crate::cluster::range_deletions::unknown_before;
+use crate::cluster::range_deletions::assume_deleted_before;
 use crate::persist::{self, Change, Layout};
-use crate::recovery::rebuild::TIME_UNSEEN_MS;
+use crate::recovery::rebuild::TIMESTAMP_MARGIN_MS;
 use crate::state::records::{Alarm, Record};
 use crate::{Error, Result};
 
 /// Sorts above raftstore's keys, and below the rows of a single scheduler.
-const KEY: &[u8] = b"Seat";
+const IDENTITY_KEY: &[u8] = b"Seat";
 
 /// The margin for ids that the lost majority issued after the survivor last heard from it.
-const IDS_UNSEEN: u64 = 1 << 32;
+const ID_MARGIN: u64 = 1 << 32;
 
 pub fn read(engine: &dyn Engine) -> Result<Option<MemberIdentity>> {
-    let identity = engine.get(ColumnFamily::Raft, KEY)?.map(MemberIdentity::decode).transpose();
+    let identity =
+        engine.get(ColumnFamily::Raft, IDENTITY_KEY)?.map(MemberIdentity::decode).transpose();
     Ok(identity.map_err(|error| EngineError::Corrupted {
         what: "the member's identity".to_string(),
         reason: error.to_string(),
@@ -44,7 +45,7 @@ pub fn save(engine: &dyn Engine, identity: MemberIdentity) -> Result<()> {
 }
 
 fn save_with(engine: &dyn Engine, identity: MemberIdentity, mut batch: WriteBatch) -> Result<()> {
-    batch.put(ColumnFamily::Raft, KEY, identity.encode_to_vec());
+    batch.put(ColumnFamily::Raft, IDENTITY_KEY, identity.encode_to_vec());
     Ok(engine.write(batch, Durability::Synced)?)
 }
 
@@ -79,9 +80,9 @@ pub fn become_group(
 
 /// The plan for turning the survivor of a lost majority into a single scheduler.
 #[derive(Debug)]
-pub struct Recovery {
+pub struct MemberRecovery {
     /// The names and addresses of the other members.
-    pub dropped: Vec<String>,
+    pub dropped_members: Vec<String>,
     /// New timestamps begin here, in Unix milliseconds.
     pub limit_ms: u64,
     /// New ids begin above this.
@@ -89,9 +90,13 @@ pub struct Recovery {
     rows: Vec<Change>,
 }
 
-impl Recovery {
+impl MemberRecovery {
     /// Reads the engine of a member that is not running. Changes nothing.
-    pub fn plan(engine: &dyn Engine, identity: MemberIdentity, now_ms: u64) -> Result<Recovery> {
+    pub fn plan(
+        engine: &dyn Engine,
+        identity: MemberIdentity,
+        now_ms: u64,
+    ) -> Result<MemberRecovery> {
         let (mut rows, mut member_list) =
             (Layout::Group.load(&*engine.view())?, Layout::Group.member_list(engine)?);
         if member_list.members.remove(&identity.member_id).is_none() {
@@ -100,18 +105,21 @@ impl Recovery {
             ));
         }
         let others = std::mem::take(&mut member_list.members).into_values();
-        let dropped =
+        let dropped_members =
             others.map(|member| format!("{} at {}", member.name, member.address)).collect();
         // A new generation shuts out the old members, should they come back. It rises even if the clock is behind.
         member_list.generation = now_ms.max(member_list.generation + 1);
         let bound =
             |row: &Change| if let Change::IdBound(bound) = row { Some(*bound) } else { None };
         // This member may have missed the last writes, so ids and timestamps skip a margin.
-        let id_bound = rows.iter().find_map(bound).unwrap_or(0) + IDS_UNSEEN;
-        let limit_ms = persist::timestamp_limit(&rows).max(now_ms) + TIME_UNSEEN_MS;
+        let id_bound = rows.iter().find_map(bound).unwrap_or(0) + ID_MARGIN;
+        let limit_ms = persist::timestamp_limit(&rows).max(now_ms) + TIMESTAMP_MARGIN_MS;
         // A single scheduler would never update these.
         rows.retain(|row| {
-            !matches!(row, Change::LastLeader(..) | Change::SilentSince(..) | Change::Temporary(_))
+            !matches!(
+                row,
+                Change::LastLeader(..) | Change::SilentSince(..) | Change::TemporarySettings(_)
+            )
         });
         rows.extend([
             Change::MemberList(member_list),
@@ -121,17 +129,17 @@ impl Recovery {
         ]);
         // It may have missed records of range deletions too.
         if rows.iter().any(|row| matches!(row, Change::Format(format::HISTORY..))) {
-            rows.extend([unknown_before(limit_ms), Change::Watermark(limit_ms)]);
+            rows.extend([assume_deleted_before(limit_ms), Change::Watermark(limit_ms)]);
         }
-        Ok(Recovery { dropped, limit_ms, id_bound, rows })
+        Ok(MemberRecovery { dropped_members, limit_ms, id_bound, rows })
     }
 
     pub fn apply(&self, engine: &dyn Engine) -> Result<()> {
         let mut batch = Layout::Single.batch(&self.rows);
         Layout::Group.clear(&mut batch);
         // Raftstore's state goes in the same batch, so that a later group does not inherit it.
-        batch.delete_range(ColumnFamily::Raft, KeyRange::new(&b"\0"[..], KEY));
-        batch.delete(ColumnFamily::Raft, KEY);
+        batch.delete_range(ColumnFamily::Raft, KeyRange::new(&b"\0"[..], IDENTITY_KEY));
+        batch.delete(ColumnFamily::Raft, IDENTITY_KEY);
         Ok(engine.write(batch, Durability::Synced)?)
     }
 }

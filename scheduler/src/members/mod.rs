@@ -10,7 +10,7 @@
 //! | --- | --- |
 //! | [`group`] | writes and reads the rows through a raftstore of the member's own |
 //! | [`MemberList`] | the list of members, and the raft changes that follow from it |
-//! | [`founding`] | whether a process without data founds a cluster or joins one |
+//! | [`discovery`] | whether a process without data founds a cluster or joins one |
 //! | [`identity`] | a member's identity on disk; from a single scheduler to a group, and back |
 //! | [`clock`] | the cluster's time, by a majority of the machines' clocks |
 //!
@@ -24,11 +24,11 @@
 //! Checked by `a_wiped_member_keeps_its_name_but_not_its_id`.
 
 pub mod clock;
-pub mod founding;
+pub mod discovery;
 pub mod group;
 pub mod identity;
 #[cfg(test)]
 mod tests;
 
-pub use self::group::Group;
+pub use self::group::SchedulerGroup;
 pub use crate::state::member_list::MemberList;

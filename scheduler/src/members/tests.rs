@@ -15,7 +15,7 @@ use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::message::effects::RegionReport;
 
 use super::clock::MajorityClock;
-use super::founding::{Known, Verdict};
+use super::discovery::{DiscoveryDecision, KnownSchedulers};
 use crate::cluster::Cluster;
 use crate::config::SchedulerConfig;
 use crate::persist::{Change, Storage};
@@ -83,7 +83,7 @@ fn a_group_grows_to_an_odd_number_of_at_most_five_voters() {
 fn a_wiped_member_keeps_its_name_but_not_its_id() {
     let (mut member_list, report) = group("VVv");
     assert_eq!([(); 2].map(|()| member_list.admit(&hello("host3", 99))), [4, 4]);
-    assert_eq!(member_list.named("scheduler-3").unwrap(), 4);
+    assert_eq!(member_list.find_id("scheduler-3").unwrap(), 4);
     assert_eq!(shown(member_list.next_step(&report)), "RemoveNode 3;");
 }
 
@@ -96,7 +96,7 @@ fn a_removal_must_leave_a_healthy_majority_and_a_removed_leader_hands_over() {
         assert_eq!(member_list.remove(id, &report).is_ok(), is_allowed, "{id} of {letters}");
     }
     let (mut member_list, report) = group("VVV");
-    member_list.member(3).unwrap().priority = 1;
+    member_list.member_mut(3).unwrap().priority = 1;
     member_list.remove(1, &report).unwrap();
     assert_eq!(shown(member_list.next_step(&report)), "to 3;");
 }
@@ -108,27 +108,33 @@ fn only_the_lowest_address_founds_and_only_once_all_have_answered() {
         let answer = HelloMessage { known, ..hello("c", 1) };
         let answers =
             BTreeMap::from(["alias", "c"].map(|dialled| (dialled.to_string(), answer.clone())));
-        Known::default().verdict(&hello(own, 2), &answers) == Verdict::Found
+        KnownSchedulers::default().decide(&hello(own, 2), &answers) == DiscoveryDecision::Bootstrap
     };
     assert_eq!([founds("b", &["b"]), founds("d", &[]), founds("b", &["e"])], [true, false, false]);
 }
 
 #[test]
 fn a_typo_is_forgotten_once_it_is_corrected_and_a_shared_address_founds_nothing() {
-    let mut known = Known::new(["b".to_string()]);
+    let mut known = KnownSchedulers::new(["b".to_string()]);
     known.learn(&HelloMessage { known: vec!["typo".to_string()], ..hello("b", 1) });
-    assert_eq!(known.first_hand(), ["b"]);
+    assert_eq!(known.direct_addresses(), ["b"]);
     let corrected = BTreeMap::from([("b".to_string(), hello("b", 2))]);
-    assert_eq!(known.verdict(&hello("a", 3), &corrected), Verdict::Found);
-    assert_ne!(known.verdict(&hello("b", 3), &corrected), Verdict::Found);
+    assert_eq!(known.decide(&hello("a", 3), &corrected), DiscoveryDecision::Bootstrap);
+    assert_ne!(known.decide(&hello("b", 3), &corrected), DiscoveryDecision::Bootstrap);
 }
 
 #[test]
 fn a_clock_that_is_ahead_of_most_others_founds_nothing() {
     let at = |address: &str, wall_ms| HelloMessage { wall_ms, ..hello(address, 1) };
     let answers = BTreeMap::from([("b".into(), at("b", 0)), ("c".into(), at("c", 60_000))]);
-    assert_eq!(Known::default().verdict(&at("a", 61_000), &answers), Verdict::Found);
-    assert_ne!(Known::default().verdict(&at("a", 63_000), &answers), Verdict::Found);
+    assert_eq!(
+        KnownSchedulers::default().decide(&at("a", 61_000), &answers),
+        DiscoveryDecision::Bootstrap
+    );
+    assert_ne!(
+        KnownSchedulers::default().decide(&at("a", 63_000), &answers),
+        DiscoveryDecision::Bootstrap
+    );
 }
 
 #[test]
@@ -170,7 +176,7 @@ fn a_tie_is_disputed_until_a_third_clock_breaks_it() {
         clock.settle(&["b:1"], 0);
         (
             clock.wall_ms(),
-            clock.dispute().is_some(),
+            clock.conflict().is_some(),
             clock.has_jumped_within(Duration::from_secs(1)),
         )
     });
@@ -192,7 +198,7 @@ fn the_silence_of_a_store_adds_up_over_failovers() {
             Moment::now(&clock),
         )
     };
-    let silence = || take_over().store(StoreId::new(1)).unwrap().silence(Moment::now(&clock));
+    let silence = || take_over().store(StoreId::new(1)).unwrap().heartbeat_age(Moment::now(&clock));
     let (settings, store) = (
         metapb::Cluster { id: 7, max_peer_count: 3 },
         metapb::Store { id: 1, ..Default::default() },

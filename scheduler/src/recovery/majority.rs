@@ -31,16 +31,17 @@ use skerry_raftstore::engine::KeyRange;
 use crate::planted::planted;
 
 /// How far new regions are above the highest known version. The lost stores may have split further.
-const VERSIONS_UNSEEN: u64 = 100_000;
+const VERSION_MARGIN: u64 = 100_000;
 
 /// A store whose last heartbeat is this far behind the newest of any store may be lost, in nanoseconds.
-const SILENCE_NS: i64 = 20_000_000_000;
+const HEARTBEAT_LAG_NS_MAX: i64 = 20_000_000_000;
 
 /// Whether most voters of `region` are on stores that still report. If not, an outdated replica of its keys may be the
 /// best one that is left, and must not be destroyed because the scheduler knows this newer region.
 pub fn has_live_majority(region: &Region, stores: &[Store]) -> bool {
     let newest = stores.iter().map(|store| store.last_heartbeat).max().unwrap_or(0);
-    let reports = |store: &&Store| newest.saturating_sub(store.last_heartbeat) < SILENCE_NS;
+    let reports =
+        |store: &&Store| newest.saturating_sub(store.last_heartbeat) < HEARTBEAT_LAG_NS_MAX;
     let is_live =
         |peer: &&Peer| stores.iter().filter(reports).any(|store| store.id == peer.store_id);
     let voters = region.peers.iter().filter(|peer| !peer.is_learner());
@@ -49,15 +50,15 @@ pub fn has_live_majority(region: &Region, stores: &[Store]) -> bool {
 
 /// What is left to do.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Plan {
+pub struct RecoveryPlan {
     /// The replicas of regions that have lost their majority, the best first.
     pub survivors: Vec<Survivor>,
     /// Keys that no replica has, each with a store that has space for them.
     pub holes: Vec<(KeyRange, StoreId)>,
     /// Tombstones of those regions that are not marked yet.
-    burials: Vec<(StoreId, RegionId)>,
+    unmarked_tombstones: Vec<(StoreId, RegionId)>,
     /// Regions that must come to rest before anything is done.
-    pub restless: BTreeSet<RegionId>,
+    pub unstable_regions: BTreeSet<RegionId>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -65,18 +66,18 @@ pub struct Survivor {
     pub store: StoreId,
     pub replica: Replica,
     /// The keys for which it is the best replica.
-    pub provides: Vec<KeyRange>,
+    pub provided_ranges: Vec<KeyRange>,
 }
 
 /// A replica or tombstone on a store that is left.
 #[derive(Clone, Copy)]
-struct Found<'a> {
+struct StoreReplica<'a> {
     store: StoreId,
     replica: &'a Replica,
     region: &'a Region,
 }
 
-impl Found<'_> {
+impl StoreReplica<'_> {
     fn is_tombstone(&self) -> bool {
         matches!(self.replica.state(), State::Tombstone | State::Gone)
     }
@@ -87,20 +88,20 @@ impl Found<'_> {
 }
 
 /// The inventories, by region.
-pub struct Survey<'a> {
+pub struct RecoveryPlanner<'a> {
     stores: BTreeSet<StoreId>,
-    regions: BTreeMap<RegionId, Vec<Found<'a>>>,
+    regions: BTreeMap<RegionId, Vec<StoreReplica<'a>>>,
 }
 
-impl<'a> Survey<'a> {
-    pub fn new(inventories: &'a [Inventory]) -> Survey<'a> {
-        let mut survey = Survey { stores: BTreeSet::new(), regions: BTreeMap::new() };
+impl<'a> RecoveryPlanner<'a> {
+    pub fn new(inventories: &'a [Inventory]) -> RecoveryPlanner<'a> {
+        let mut survey = RecoveryPlanner { stores: BTreeSet::new(), regions: BTreeMap::new() };
         for inventory in inventories {
             let store = StoreId::new(inventory.store_id);
             survey.stores.insert(store);
             for replica in &inventory.replicas {
                 let Some(region) = &replica.region else { continue };
-                survey.regions.entry(region.region_id()).or_default().push(Found {
+                survey.regions.entry(region.region_id()).or_default().push(StoreReplica {
                     store,
                     replica,
                     region,
@@ -111,39 +112,39 @@ impl<'a> Survey<'a> {
     }
 
     /// Steps 1 and 2.
-    pub fn plan(&self) -> Plan {
-        let (mut plan, mut free) = (Plan::default(), Unclaimed::all());
-        let mut dead: Vec<Found<'_>> = Vec::new();
+    pub fn plan(&self) -> RecoveryPlan {
+        let (mut plan, mut free) = (RecoveryPlan::default(), UnclaimedRanges::all());
+        let mut dead: Vec<StoreReplica<'_>> = Vec::new();
         // Living regions claim their keys first, so that no stale replica is rebuilt over them.
         for found in self.regions.values() {
-            match newest(found) {
-                Some(region) if self.lives(region) => drop(free.take(region.bounds())),
+            match newest_region(found) {
+                Some(region) if self.has_quorum(region) => drop(free.take(region.bounds())),
                 Some(_) => dead.extend(found),
                 // Only its id is known, so it may be the child of a split that is still to be applied.
                 None => {}
             }
         }
         let (tombstones, mut replicas): (Vec<_>, Vec<_>) =
-            dead.into_iter().partition(Found::is_tombstone);
+            dead.into_iter().partition(StoreReplica::is_tombstone);
         let unmarked = tombstones.iter().filter(|it| it.replica.state() == State::Tombstone);
-        plan.burials = unmarked.map(|it| (it.store, it.region.region_id())).collect();
+        plan.unmarked_tombstones = unmarked.map(|it| (it.store, it.region.region_id())).collect();
         // The best first, because each takes the keys that are left. Within a version, logs compare as in an election.
         replicas.sort_by_key(|it| {
             Reverse((it.region.epoch().version, it.replica.last_term, it.replica.last_index))
         });
         planted!(OldestReplicaChosen, replicas.reverse());
         for found in replicas {
-            let Found { store, replica, region } = found;
+            let StoreReplica { store, replica, region } = found;
             // Such a replica may still change, so its place in the order is not final.
             if replica.leads
                 || replica.state() == State::Installing
-                || self.awaits_living_target(found)
+                || self.has_pending_merge(found)
             {
-                plan.restless.insert(region.region_id());
+                plan.unstable_regions.insert(region.region_id());
             }
-            let provides =
+            let provided_ranges =
                 if replica.state() == State::Empty { vec![] } else { free.take(region.bounds()) };
-            plan.survivors.push(Survivor { store, replica: replica.clone(), provides });
+            plan.survivors.push(Survivor { store, replica: replica.clone(), provided_ranges });
         }
         plan.holes = free.0.into_iter().filter_map(|hole| self.store_for(hole)).collect();
         plan
@@ -151,8 +152,8 @@ impl<'a> Survey<'a> {
 
     /// The regions that live, and have no leader yet.
     pub fn leaderless(&self) -> Vec<RegionId> {
-        let is_leaderless = |found: &[Found<'_>]| {
-            newest(found).is_some_and(|it| self.lives(it))
+        let is_leaderless = |found: &[StoreReplica<'_>]| {
+            newest_region(found).is_some_and(|it| self.has_quorum(it))
                 && !found.iter().any(|it| it.replica.leads)
         };
         self.regions.iter().filter(|(_, found)| is_leaderless(found)).map(|(id, _)| *id).collect()
@@ -161,15 +162,15 @@ impl<'a> Survey<'a> {
     /// The version for new regions. `known` is the highest one that the scheduler has heard of.
     pub fn next_version(&self, known: u64) -> u64 {
         let versions = self.regions.values().flatten().map(|it| it.region.epoch().version);
-        versions.fold(known, u64::max).saturating_add(VERSIONS_UNSEEN)
+        versions.fold(known, u64::max).saturating_add(VERSION_MARGIN)
     }
 
     /// Whether a majority is left. A voter that has not been created yet counts, because any candidate creates it.
-    fn lives(&self, region: &Region) -> bool {
+    fn has_quorum(&self, region: &Region) -> bool {
         let found = &self.regions[&region.region_id()];
         let is_left = |peer: &&Peer| {
             // A higher peer id on the store, or a tombstone, shows that this voter was destroyed.
-            let ends_it = |it: &Found<'_>| {
+            let ends_it = |it: &StoreReplica<'_>| {
                 it.peer_id() > peer.id || it.is_tombstone() && it.peer_id() == peer.id
             };
             self.stores.contains(&peer.store())
@@ -180,7 +181,7 @@ impl<'a> Survey<'a> {
                 region.peers.iter().filter(|peer| [PeerRole::Voter, side].contains(&peer.role()));
             2 * voters.clone().filter(is_left).count() > voters.count()
         };
-        let has_data = |it: &Found<'_>| {
+        let has_data = |it: &StoreReplica<'_>| {
             let votes =
                 region.peers.iter().any(|peer| peer.id == it.peer_id() && !peer.is_learner());
             votes && matches!(it.replica.state(), State::Whole | State::Installing)
@@ -192,15 +193,15 @@ impl<'a> Survey<'a> {
     }
 
     /// Whether this is a frozen replica that the target on its store may still absorb.
-    fn awaits_living_target(&self, source: Found<'_>) -> bool {
+    fn has_pending_merge(&self, source: StoreReplica<'_>) -> bool {
         let Some(target) = source.replica.merge.as_ref().and_then(|step| step.target()) else {
             return false;
         };
         let Some(found) = self.regions.get(&target.region_id()) else { return false };
-        let may_absorb = |it: &Found<'_>| {
+        let may_absorb = |it: &StoreReplica<'_>| {
             it.store == source.store && !it.is_tombstone() && it.region.epoch() == target.epoch()
         };
-        found.iter().any(may_absorb) && newest(found).is_some_and(|it| self.lives(it))
+        found.iter().any(may_absorb) && newest_region(found).is_some_and(|it| self.has_quorum(it))
     }
 
     /// Pairs a hole with the store that has the fewest stale replicas in its way.
@@ -219,27 +220,28 @@ impl<'a> Survey<'a> {
 }
 
 /// The newest known form of a region. Of equal epochs a replica's counts, since a tombstone may list one peer more.
-fn newest<'a>(found: &[Found<'a>]) -> Option<&'a Region> {
+fn newest_region<'a>(found: &[StoreReplica<'a>]) -> Option<&'a Region> {
     let known = found
         .iter()
         .filter(|it| it.replica.state() != State::Empty && it.region.epoch().version > 0);
-    let age = |it: &&Found<'_>| {
+    let age = |it: &&StoreReplica<'_>| {
         (it.region.epoch().version, it.region.epoch().conf_ver, !it.is_tombstone())
     };
     known.max_by_key(age).map(|it| it.region)
 }
 
-impl Plan {
+impl RecoveryPlan {
     /// Whether nothing is left to do, apart from the holes unless they are to be filled.
     pub fn is_done(&self, fills_holes: bool) -> bool {
         self.survivors.is_empty()
-            && self.burials.is_empty()
+            && self.unmarked_tombstones.is_empty()
             && (self.holes.is_empty() || !fills_holes)
     }
 
-    /// How many ids [`Plan::orders`] takes at most.
+    /// How many ids [`RecoveryPlan::orders`] takes at most.
     pub fn ids_needed(&self) -> usize {
-        2 * (self.survivors.iter().map(|it| it.provides.len()).sum::<usize>() + self.holes.len())
+        2 * (self.survivors.iter().map(|it| it.provided_ranges.len()).sum::<usize>()
+            + self.holes.len())
     }
 
     /// Returns the orders of the first stage that has any. The next survey shows whether they were carried out.
@@ -261,15 +263,15 @@ impl Plan {
         };
         // A frozen replica goes after its target, which could otherwise still try to absorb it.
         let stage = |it: &Survivor| {
-            (it.replica.merge.iter().any(|it| it.target().is_some()), it.provides.is_empty())
+            (it.replica.merge.iter().any(|it| it.target().is_some()), it.provided_ranges.is_empty())
         };
         // One stage at a time, so that replicas that provide nothing outlast those that are rebuilt before them.
         let kinds: Vec<(StoreId, order::Kind)> = match self.survivors.iter().map(stage).min() {
-            _ if !self.restless.is_empty() => Vec::new(),
+            _ if !self.unstable_regions.is_empty() => Vec::new(),
             Some(first) => {
                 let replace = |it: &Survivor| {
                     let successors =
-                        it.provides.iter().map(|range| region(range, it.store)).collect();
+                        it.provided_ranges.iter().map(|range| region(range, it.store)).collect();
                     (
                         it.store,
                         order::Kind::Replace(Replacement {
@@ -286,7 +288,7 @@ impl Plan {
                 .map(|(hole, store)| (*store, order::Kind::Create(region(hole, *store))))
                 .collect(),
             None => self
-                .burials
+                .unmarked_tombstones
                 .iter()
                 .map(|(store, id)| (*store, order::Kind::Bury(id.get())))
                 .collect(),
@@ -296,11 +298,11 @@ impl Plan {
 }
 
 /// The keys that no region has been found for yet, in order.
-struct Unclaimed(Vec<KeyRange>);
+struct UnclaimedRanges(Vec<KeyRange>);
 
-impl Unclaimed {
-    fn all() -> Unclaimed {
-        Unclaimed(vec![KeyRange::default()])
+impl UnclaimedRanges {
+    fn all() -> UnclaimedRanges {
+        UnclaimedRanges(vec![KeyRange::default()])
     }
 
     /// Removes and returns the parts that lie within `bounds`.

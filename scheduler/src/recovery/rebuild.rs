@@ -6,8 +6,8 @@
 //! | what | from |
 //! | --- | --- |
 //! | cluster id, settings | the id that all stores agree on; the replica count of the configuration |
-//! | ids | the highest of any store, region or replica, plus [`IDS_UNSEEN`] |
-//! | timestamps | the highest timestamp estimate or clock of any store, plus [`TIME_UNSEEN_MS`] |
+//! | ids | the highest of any store, region or replica, plus [`ID_MARGIN`] |
+//! | timestamps | the highest timestamp estimate or clock of any store, plus [`TIMESTAMP_MARGIN_MS`] |
 //! | safe points | the highest of any store |
 //! | the data format | the highest that any store has marked its directory with |
 //! | being a standby, or replaced | the fence of at least half of the stores |
@@ -32,7 +32,7 @@ use skerry_proto::types::{ClusterId, KeyspaceId, Ts};
 use skerry_raftstore::engine::format;
 
 use crate::persist::{Change, Storage};
-use crate::state::backup::{Replaced, Standby};
+use crate::state::backup::{ReplacedRecord, StandbyRecord};
 use crate::state::ids::ID_MAX;
 use crate::state::keyspace::{DEFAULT_ID, default_keyspace};
 use crate::state::moment::WALL_MS_MAX;
@@ -40,20 +40,20 @@ use crate::state::records::{Alarm, Record};
 use crate::{Error, Result};
 
 /// Margin for ids that no store has seen: those issued to clients or reserved in a batch.
-pub const IDS_UNSEEN: u64 = 1_000_000;
+pub const ID_MARGIN: u64 = 1_000_000;
 /// Margin for timestamps ahead of the stores' estimates.
-pub const TIME_UNSEEN_MS: u64 = 60_000;
+pub const TIMESTAMP_MARGIN_MS: u64 = 60_000;
 
 /// One store's input to recovery.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Witness {
+pub struct StoreRecoveryInfo {
     pub cluster_id: u64,
     /// The metadata it registers with.
     pub store: Store,
     /// The highest id that it has seen.
     pub id_max: u64,
     /// All stores that its regions name.
-    pub named: BTreeSet<u64>,
+    pub referenced_stores: BTreeSet<u64>,
     /// The start and end keys of its regions.
     pub boundaries: BTreeSet<Vec<u8>>,
     /// Its estimated upper bound of all issued timestamps; 0 if it has seen none.
@@ -71,56 +71,57 @@ pub struct Witness {
 }
 
 /// Builds the rows of the replacement scheduler. `lost` lists stores that will not come back.
-pub fn rows(
-    witnesses: &[Witness],
+pub fn build_rows(
+    witnesses: &[StoreRecoveryInfo],
     lost: &BTreeSet<u64>,
     replicas_max: u32,
     now_ms: u64,
 ) -> Result<Vec<Change>> {
-    let first = witnesses.first().ok_or_else(|| refused("no store was asked".to_string()))?;
+    let first =
+        witnesses.first().ok_or_else(|| recovery_error("no store was asked".to_string()))?;
     if let Some(other) = witnesses.iter().find(|other| other.cluster_id != first.cluster_id) {
-        return Err(refused(format!(
+        return Err(recovery_error(format!(
             "store {} belongs to cluster {}, store {} to cluster {}",
             first.store.id, first.cluster_id, other.store.id, other.cluster_id
         )));
     }
-    let present: BTreeMap<u64, &Witness> =
+    let present: BTreeMap<u64, &StoreRecoveryInfo> =
         witnesses.iter().map(|witness| (witness.store.id, witness)).collect();
     // A store that was not asked may know higher ids and timestamps than all others.
-    let named = witnesses.iter().flat_map(|witness| witness.named.iter().copied());
+    let named = witnesses.iter().flat_map(|witness| witness.referenced_stores.iter().copied());
     let missing: BTreeSet<u64> =
         named.filter(|id| !present.contains_key(id) && !lost.contains(id)).collect();
     if !missing.is_empty() {
         let missing: Vec<String> = missing.iter().map(u64::to_string).collect();
-        return Err(refused(format!(
+        return Err(recovery_error(format!(
             "regions name stores that were not asked: {}. Ask them too, or say that they are lost",
             missing.join(", ")
         )));
     }
-    let highest = |of: fn(&Witness) -> u64| witnesses.iter().map(of).max().unwrap_or(0);
+    let highest = |of: fn(&StoreRecoveryInfo) -> u64| witnesses.iter().map(of).max().unwrap_or(0);
     let lost_max = lost.last().copied().unwrap_or(0);
     let ids = highest(|witness| witness.id_max.max(witness.store.id)).max(lost_max);
     let witnessed_ms =
         highest(|witness| Ts::from(witness.timestamp).physical_ms().max(witness.wall_ms));
     if first.cluster_id == 0 || ids > ID_MAX || witnessed_ms.max(now_ms) > WALL_MS_MAX {
-        return Err(refused("a cluster id, an id or a clock is out of range".to_string()));
+        return Err(recovery_error("a cluster id, an id or a clock is out of range".to_string()));
     }
     // The highest, because that store may have collected versions up to it.
     let safe_point = highest(|witness| witness.safe_point);
-    let timestamp_limit_ms = witnessed_ms.max(now_ms) + TIME_UNSEEN_MS;
+    let timestamp_limit_ms = witnessed_ms.max(now_ms) + TIMESTAMP_MARGIN_MS;
     let mut changes = vec![
         Change::ClusterId(ClusterId::new(first.cluster_id)),
         Change::Cluster(Cluster { id: first.cluster_id, max_peer_count: replicas_max }),
-        Change::IdBound(ids + IDS_UNSEEN),
+        Change::IdBound(ids + ID_MARGIN),
         Change::TimestampLimit(timestamp_limit_ms),
         Change::Keyspace(default_keyspace(now_ms)),
         alarm_row(),
     ];
-    changes.extend(keyspaces(witnesses, now_ms).into_iter().map(Change::Keyspace));
+    changes.extend(recover_keyspaces(witnesses, now_ms).into_iter().map(Change::Keyspace));
     changes.extend(format_rows(witnesses, timestamp_limit_ms)?);
     changes.extend(fence_rows(witnesses, now_ms));
     if safe_point > 0 {
-        changes.extend([Change::SafePoint(safe_point), Change::TxnSafePoint(safe_point)]);
+        changes.extend([Change::GcSafePoint(safe_point), Change::TxnSafePoint(safe_point)]);
     }
     changes.extend(present.values().map(|witness| {
         let (state, node_state) = (StoreState::Up.into(), NodeState::Serving.into());
@@ -143,10 +144,10 @@ fn lost_store(id: u64) -> Store {
 }
 
 /// A store marks its directory only after the cluster has raised its format, so one mark is proof enough.
-fn format_rows(witnesses: &[Witness], timestamp_limit_ms: u64) -> Result<Vec<Change>> {
+fn format_rows(witnesses: &[StoreRecoveryInfo], timestamp_limit_ms: u64) -> Result<Vec<Change>> {
     let marked = witnesses.iter().map(|witness| witness.format).max().unwrap_or(0);
     if marked > format::NEWEST {
-        return Err(refused(format!(
+        return Err(recovery_error(format!(
             "the stores use data format {marked}; recover with a newer release"
         )));
     }
@@ -164,17 +165,17 @@ fn format_rows(witnesses: &[Witness], timestamp_limit_ms: u64) -> Result<Vec<Cha
 }
 
 /// Keeps a standby or a replaced cluster closed. A few stores may have been down when the fence last changed.
-fn fence_rows(witnesses: &[Witness], now_ms: u64) -> Vec<Change> {
-    let half_agree = |is_set: fn(&Witness) -> bool| {
+fn fence_rows(witnesses: &[StoreRecoveryInfo], now_ms: u64) -> Vec<Change> {
+    let half_agree = |is_set: fn(&StoreRecoveryInfo) -> bool| {
         2 * witnesses.iter().filter(|witness| is_set(witness)).count() >= witnesses.len()
     };
 
     let mut records = Vec::new();
     if half_agree(|witness| witness.is_standby) {
-        records.push(Record::Standby(Some(Standby::without_progress(now_ms))));
+        records.push(Record::Standby(Some(StandbyRecord::without_progress(now_ms))));
     }
     if half_agree(|witness| witness.is_replaced) {
-        records.push(Record::Replaced(Some(Replaced::by_unknown_standby())));
+        records.push(Record::Replaced(Some(ReplacedRecord::by_unknown_standby())));
     }
     records.into_iter().map(Change::Record).collect()
 }
@@ -196,7 +197,7 @@ fn alarm_row() -> Change {
 /// Returns a record for each keyspace but the default, so that no new tenant gets its id and data. Regions are split at
 /// the bounds of every keyspace, and never merged there. The records are disabled, because the keyspace may have been
 /// retired.
-fn keyspaces(witnesses: &[Witness], now_ms: u64) -> Vec<KeyspaceMeta> {
+fn recover_keyspaces(witnesses: &[StoreRecoveryInfo], now_ms: u64) -> Vec<KeyspaceMeta> {
     let boundaries: BTreeSet<&Vec<u8>> =
         witnesses.iter().flat_map(|witness| &witness.boundaries).collect();
     let starting_at = |key: &Vec<u8>| {
@@ -218,14 +219,14 @@ pub(crate) fn lost_keyspace(id: u32, now_ms: u64) -> KeyspaceMeta {
 /// Writes the rows. Fails unless the storage is empty.
 pub fn write(storage: &Storage, rows: &[Change]) -> Result<()> {
     if !storage.load()?.is_empty() {
-        return Err(refused(
+        return Err(recovery_error(
             "scheduler data already exists; recover into an empty folder".to_string(),
         ));
     }
     storage.write(rows, skerry_raftstore::engine::Durability::Synced)
 }
 
-fn refused(reason: String) -> Error {
+fn recovery_error(reason: String) -> Error {
     Error::Recover(reason)
 }
 
@@ -240,19 +241,19 @@ mod tests {
 
     const MINUTE_MS: u64 = 60_000;
 
-    fn witness(store_id: u64, id_max: u64) -> Witness {
-        Witness {
+    fn witness(store_id: u64, id_max: u64) -> StoreRecoveryInfo {
+        StoreRecoveryInfo {
             cluster_id: 7,
             store: Store { id: store_id, address: format!("s{store_id}:1"), ..Store::default() },
             id_max,
-            named: [1, 4, 5].into(),
-            ..Witness::default()
+            referenced_stores: [1, 4, 5].into(),
+            ..StoreRecoveryInfo::default()
         }
     }
 
-    fn reason(witnesses: &[Witness], lost: &[u64]) -> String {
+    fn reason(witnesses: &[StoreRecoveryInfo], lost: &[u64]) -> String {
         let lost = lost.iter().copied().collect();
-        rows(witnesses, &lost, 3, 0).expect_err("it is refused").to_string()
+        build_rows(witnesses, &lost, 3, 0).expect_err("it is refused").to_string()
     }
 
     #[test]
@@ -261,10 +262,13 @@ mod tests {
         witnesses[0].timestamp = Ts::compose(50 * MINUTE_MS, 3).get();
         witnesses[1].wall_ms = 40 * MINUTE_MS;
         witnesses[2].safe_point = 44;
-        let rows = rows(&witnesses, &BTreeSet::new(), 3, 45 * MINUTE_MS).expect("all are there");
-        assert!(rows.contains(&Change::IdBound(1_004 + IDS_UNSEEN)));
+        let rows =
+            build_rows(&witnesses, &BTreeSet::new(), 3, 45 * MINUTE_MS).expect("all are there");
+        assert!(rows.contains(&Change::IdBound(1_004 + ID_MARGIN)));
         assert!(rows.contains(&Change::TimestampLimit(51 * MINUTE_MS)));
-        assert!(rows.contains(&Change::SafePoint(44)) && rows.contains(&Change::TxnSafePoint(44)));
+        assert!(
+            rows.contains(&Change::GcSafePoint(44)) && rows.contains(&Change::TxnSafePoint(44))
+        );
         let stores = rows.iter().filter(|row| matches!(row, Change::Store(_))).count();
         assert_eq!(stores, 3);
     }
@@ -277,7 +281,7 @@ mod tests {
         witnesses[1].is_replaced = true;
         witnesses[2].is_replaced = true;
 
-        let rows = rows(&witnesses, &BTreeSet::new(), 3, 0).expect("all are there");
+        let rows = build_rows(&witnesses, &BTreeSet::new(), 3, 0).expect("all are there");
         assert!(rows.contains(&Change::Format(format::NEWEST)));
         assert!(rows.iter().any(|row| matches!(row, Change::RangeDeletion(_))));
         assert!(rows.iter().any(|row| matches!(row, Change::Record(Record::Replaced(Some(_))))));
@@ -291,8 +295,8 @@ mod tests {
     fn a_store_that_others_name_must_be_asked_or_be_lost() {
         let two = [witness(1, 9), witness(4, 9)];
         assert!(reason(&two, &[]).contains("that were not asked: 5."));
-        let rows = rows(&two, &[5].into(), 3, 0).expect("it is known to be lost");
-        assert!(rows.contains(&Change::IdBound(9 + IDS_UNSEEN)));
+        let rows = build_rows(&two, &[5].into(), 3, 0).expect("it is known to be lost");
+        assert!(rows.contains(&Change::IdBound(9 + ID_MARGIN)));
         let stores = rows.iter().filter_map(|row| match row {
             Change::Store(store) => {
                 Some((store.id, store.node_state(), store.physically_destroyed))
@@ -309,7 +313,7 @@ mod tests {
 
     #[test]
     fn what_was_put_together_survives_a_loss_of_power_and_is_not_written_over() {
-        let rows = rows(&[witness(1, 9)], &[4, 5].into(), 3, 0).expect("the others are lost");
+        let rows = build_rows(&[witness(1, 9)], &[4, 5].into(), 3, 0).expect("the others are lost");
         let engine = Arc::new(MemoryEngine::new());
         write(&Storage::new(Arc::clone(&engine) as Arc<_>), &rows).expect("there was nothing");
         let found = Storage::new(Arc::new(engine.crash(0)));
@@ -320,7 +324,7 @@ mod tests {
 
     #[test]
     fn stores_of_two_clusters_have_no_scheduler_in_common() {
-        let other = Witness { cluster_id: 8, ..witness(4, 9) };
+        let other = StoreRecoveryInfo { cluster_id: 8, ..witness(4, 9) };
         assert!(reason(&[witness(1, 9), other], &[]).contains("store 4 to cluster 8"));
         assert!(reason(&[], &[]).contains("no store"));
     }
@@ -337,7 +341,7 @@ mod tests {
         // Other splits are not keyspaces.
         witnesses[2].boundaries = [vec![], b"rabbit".to_vec(), bounds(KeyMode::Raw, 900).0].into();
         let mut keyspaces = Keyspaces::default();
-        for row in rows(&witnesses, &BTreeSet::new(), 3, 0).expect("all are there") {
+        for row in build_rows(&witnesses, &BTreeSet::new(), 3, 0).expect("all are there") {
             if let Change::Keyspace(keyspace) = row {
                 keyspaces.install(keyspace);
             }

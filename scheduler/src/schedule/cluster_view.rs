@@ -13,34 +13,34 @@ use skerry_proto::nodepb::RawBoundaries;
 use skerry_proto::pdpb::StoreStats;
 use skerry_proto::types::{RegionId, StoreId};
 
-use crate::config::settings::Settings;
+use crate::config::settings::ScheduleSettings;
 use crate::schedule::checkers::merge;
 use crate::schedule::checkers::replica::REPLACE_DOWN;
-use crate::schedule::operator::limits::{StoreLimits, Way};
-use crate::schedule::operator::{Operator, Operators, Step, catch_up_timeout};
-use crate::schedule::rules::{Fit, Replica, Rules};
-use crate::schedule::waiting::{NOT_URGENT, Need, RepairQueue};
+use crate::schedule::operator::limits::{StoreLimitKind, StoreLimits};
+use crate::schedule::operator::{Operator, OperatorController, Step, catch_up_timeout};
+use crate::schedule::repair_queue::{NOT_URGENT, RepairQueue, RepairRank};
+use crate::schedule::rules::{FitReplica, RegionFit, Rules};
 use crate::state::etcd_tenants::EtcdTenants;
 use crate::state::keyspace::VERSION_LABEL;
 use crate::state::moment::Moment;
 use crate::state::region_tree::{RegionRecord, RegionTree};
-use crate::state::stores::{Liveness, SLOW, StoreRecord, StoreTimeouts, Stores};
+use crate::state::stores::{Liveness, SLOW_SCORE_MIN, StoreRecord, StoreTimeouts, Stores};
 
 /// Multiplies the down timeout for a replica that only its leader reports as down.
-const LEADER_ALONE: u32 = 6;
+const PEER_DOWN_TIMEOUT_FACTOR: u32 = 6;
 
 /// A disk, in bytes.
 #[derive(Clone, Copy, Debug)]
-pub struct Disk {
+pub struct DiskEstimate {
     pub capacity: u64,
     pub available: u64,
     /// The total size of the store's replicas.
-    pub own: u64,
+    pub replica_bytes: u64,
 }
 
-impl Disk {
+impl DiskEstimate {
     /// The fraction in use.
-    pub fn used(&self) -> f64 {
+    pub fn used_ratio(&self) -> f64 {
         1.0 - self.available as f64 / self.capacity.max(1) as f64
     }
 }
@@ -50,26 +50,26 @@ impl Disk {
 pub struct ClusterView<'a> {
     pub stores: &'a Stores,
     pub regions: &'a RegionTree,
-    pub operators: &'a Operators,
+    pub operators: &'a OperatorController,
     /// Repairs that wait for their turn.
-    pub waiting: &'a RepairQueue,
+    pub repair_queue: &'a RepairQueue,
     /// Whether the caller is optimising healthy regions rather than repairing them.
-    pub is_optional: bool,
+    pub is_balancing: bool,
     /// Whether a heartbeat is being handled. Optimisations compare all stores, so they are then left to the patrol.
     pub is_heartbeat: bool,
     /// How fast replicas may come and go.
-    pub limits: &'a StoreLimits,
-    pub settings: &'a Settings,
+    pub store_limits: &'a StoreLimits,
+    pub settings: &'a ScheduleSettings,
     /// Stores whose leaders are being evicted.
-    pub no_leaders: &'a BTreeSet<StoreId>,
+    pub evicted_stores: &'a BTreeSet<StoreId>,
     /// Manually added learners, which the checkers leave alone.
-    pub kept_learners: &'a BTreeMap<RegionId, BTreeSet<StoreId>>,
+    pub manual_learners: &'a BTreeMap<RegionId, BTreeSet<StoreId>>,
     pub rules: &'a Rules,
     pub etcd_tenants: &'a EtcdTenants,
     /// The replica count for regions without placement rules.
     pub replicas_max: usize,
     /// When a silent store counts as disconnected or down.
-    pub patience: StoreTimeouts,
+    pub store_timeouts: StoreTimeouts,
     /// Whether enough is known for decisions that compare stores.
     pub is_prepared: bool,
     /// The data format that the cluster uses.
@@ -101,34 +101,34 @@ impl<'a> ClusterView<'a> {
     }
 
     /// Whether this learner was added manually.
-    pub fn is_kept(&self, record: &RegionRecord, learner: &Peer) -> bool {
-        let kept = self.kept_learners.get(&record.id());
+    pub fn is_manual_learner(&self, record: &RegionRecord, learner: &Peer) -> bool {
+        let kept = self.manual_learners.get(&record.id());
         kept.is_some_and(|stores| stores.contains(&learner.store()))
     }
 
     /// Whether only the default rule, which mirrors the settings, applies to the region.
-    pub fn is_plain(&self, record: &RegionRecord) -> bool {
-        self.rules.is_plain(record.region.bounds())
+    pub fn has_only_default_rule(&self, record: &RegionRecord) -> bool {
+        self.rules.has_only_default_rule(record.region.bounds())
     }
 
     /// How a region fits its placement rules, unless it is plain.
-    pub fn fit(&self, record: &RegionRecord) -> Option<Fit<'a>> {
-        (!self.is_plain(record)).then(|| self.match_rules(record))
+    pub fn fit(&self, record: &RegionRecord) -> Option<RegionFit<'a>> {
+        (!self.has_only_default_rule(record)).then(|| self.match_rules(record))
     }
 
     /// Matches the replicas that may stay to the rules at the region's start key.
-    pub fn match_rules(&self, record: &RegionRecord) -> Fit<'a> {
+    pub fn match_rules(&self, record: &RegionRecord) -> RegionFit<'a> {
         let staying = record.region.peers.iter().filter(|peer| !self.must_leave(record, peer));
         let replicas = staying.filter_map(|peer| {
-            Some(Replica { store: self.stores.get(peer.store())?, votes: !peer.is_learner() })
+            Some(FitReplica { store: self.stores.get(peer.store())?, is_voter: !peer.is_learner() })
         });
-        Fit::new(self.rules.at(&record.region.start_key).collect(), replicas.collect())
+        RegionFit::new(self.rules.for_key(&record.region.start_key).collect(), replicas.collect())
     }
 
     /// An unknown store counts as a tombstone.
     pub fn liveness(&self, id: StoreId) -> Liveness {
         let record = self.stores.get(id);
-        record.map_or(Liveness::Tombstone, |record| record.liveness(self.now, self.patience))
+        record.map_or(Liveness::Tombstone, |record| record.liveness(self.now, self.store_timeouts))
     }
 
     pub fn is_up(&self, id: StoreId) -> bool {
@@ -137,44 +137,44 @@ impl<'a> ClusterView<'a> {
 
     /// See [`StoreRecord::is_silent`].
     pub fn is_silent(&self, id: StoreId) -> bool {
-        self.stores.get(id).is_none_or(|it| it.is_silent(self.now, self.patience))
+        self.stores.get(id).is_none_or(|it| it.is_silent(self.now, self.store_timeouts))
     }
 
-    /// The store's self-reported slow score; see [`SLOW`].
+    /// The store's self-reported slow score; see [`SLOW_SCORE_MIN`].
     pub fn slow_score(&self, id: StoreId) -> u64 {
         self.stores.get(id).map_or(0, StoreRecord::slow_score)
     }
 
     /// Whether the store has been heard from recently, even if it is being emptied.
     pub fn is_reachable(&self, id: StoreId) -> bool {
-        let silence = self.stores.get(id).map(|record| record.silence(self.now));
-        silence.is_some_and(|silence| silence <= self.patience.disconnected)
+        let silence = self.stores.get(id).map(|record| record.heartbeat_age(self.now));
+        silence.is_some_and(|silence| silence <= self.store_timeouts.disconnected)
     }
 
     /// Whether a replica should be given up. The scheduler must see the store as down *and* the leader must report the
     /// replica as down or pending; otherwise a partition between scheduler and store would have all its data copied
     /// elsewhere. The leader's report alone suffices after the down timeout if the store reports being slow, or else
-    /// after `LEADER_ALONE` times that timeout.
+    /// after `PEER_DOWN_TIMEOUT_FACTOR` times that timeout.
     pub fn is_dead(&self, record: &RegionRecord, peer: &Peer) -> bool {
         match self.liveness(peer.store()) {
             Liveness::Tombstone => true,
-            Liveness::Down => !record.is_well(peer),
-            _ => record.silence_of(peer) > self.peer_down_timeout(peer.store()),
+            Liveness::Down => !record.is_peer_healthy(peer),
+            _ => record.down_time(peer) > self.peer_down_timeout(peer.store()),
         }
     }
 
     /// The down timeout for a replica that only its leader reports as down.
     pub fn peer_down_timeout(&self, id: StoreId) -> Duration {
-        match self.slow_score(id) >= SLOW {
-            true => self.patience.down,
-            false => self.patience.down * LEADER_ALONE,
+        match self.slow_score(id) >= SLOW_SCORE_MIN {
+            true => self.store_timeouts.down,
+            false => self.store_timeouts.down * PEER_DOWN_TIMEOUT_FACTOR,
         }
     }
 
     /// The urgency of work on this region; lower is more urgent.
-    pub fn need(&self, record: &RegionRecord) -> Need {
-        let lives = |peer: &&Peer| self.is_reachable(peer.store()) && !record.is_silent(peer);
-        if self.is_optional { NOT_URGENT } else { record.voters().filter(lives).count() }
+    pub fn repair_rank(&self, record: &RegionRecord) -> RepairRank {
+        let lives = |peer: &&Peer| self.is_reachable(peer.store()) && !record.is_peer_down(peer);
+        if self.is_balancing { NOT_URGENT } else { record.voters().filter(lives).count() }
     }
 
     /// Whether a learner has waited too long for its snapshot.
@@ -205,7 +205,7 @@ impl<'a> ClusterView<'a> {
         let stops_writes = !peer.is_learner() && 2 * full_voters >= record.voters().count();
         let has_lagged_long = record
             .pending_since(peer)
-            .is_some_and(|since| self.now.since(since) > self.patience.down);
+            .is_some_and(|since| self.now.since(since) > self.store_timeouts.down);
         let is_spare = |store: &StoreRecord| {
             self.is_up(store.id())
                 && !store.has_full_disk()
@@ -217,8 +217,8 @@ impl<'a> ClusterView<'a> {
     /// Whether a replica is given up neither as dead nor for a full disk, and its store is not down.
     /// The store may be being emptied.
     pub fn is_working(&self, record: &RegionRecord, peer: &Peer) -> bool {
-        let silence = self.stores.get(peer.store()).map(|store| store.silence(self.now));
-        silence.is_some_and(|silence| silence <= self.patience.down)
+        let silence = self.stores.get(peer.store()).map(|store| store.heartbeat_age(self.now));
+        silence.is_some_and(|silence| silence <= self.store_timeouts.down)
             && !self.is_dead(record, peer)
             && !self.must_leave_full_disk(record, peer)
     }
@@ -240,11 +240,11 @@ impl<'a> ClusterView<'a> {
     }
 
     /// How many replicas may come to a store, or leave it, in a minute.
-    pub fn rate(&self, id: StoreId, way: Way) -> u32 {
+    pub fn store_limit(&self, id: StoreId, way: StoreLimitKind) -> u32 {
         let tuning = self.stores.get(id).map(|record| record.tuning).unwrap_or_default();
         let own = match way {
-            Way::Add => tuning.add_limit,
-            Way::Remove => tuning.remove_limit,
+            StoreLimitKind::Add => tuning.add_limit,
+            StoreLimitKind::Remove => tuning.remove_limit,
         };
         own.unwrap_or(self.settings.store_limit)
     }
@@ -252,56 +252,58 @@ impl<'a> ClusterView<'a> {
     /// The store's region score after adding `more_mib`.
     pub fn region_score(&self, id: StoreId, more_mib: i64) -> f64 {
         let Some(record) = self.stores.get(id) else { return 0.0 };
-        let size = i64::try_from(self.regions.on(id).size_mib).unwrap_or(i64::MAX);
+        let size = i64::try_from(self.regions.store_totals(id).size_mib).unwrap_or(i64::MAX);
         let size =
-            size.saturating_add(self.operators.effect_on(id).size_mib).saturating_add(more_mib);
-        let pressure = record.heartbeat.as_ref().map_or(1.0, |it| self.pressure(&it.stats));
+            size.saturating_add(self.operators.influence_on(id).size_mib).saturating_add(more_mib);
+        let pressure = record.heartbeat.as_ref().map_or(1.0, |it| self.disk_pressure(&it.stats));
         size.max(0) as f64 * pressure / record.tuning.region_weight
     }
 
     /// The store's leader score after adding `more` leaders.
     pub fn leader_score(&self, id: StoreId, more: i64) -> f64 {
         let Some(record) = self.stores.get(id) else { return 0.0 };
-        let leaders = i64::try_from(self.regions.on(id).leaders.len()).unwrap_or(i64::MAX);
-        let leaders = leaders + self.operators.effect_on(id).leaders + more;
+        let leaders =
+            i64::try_from(self.regions.store_totals(id).leaders.len()).unwrap_or(i64::MAX);
+        let leaders = leaders + self.operators.influence_on(id).leaders + more;
         leaders.max(0) as f64 / record.tuning.leader_weight
     }
 
     /// Bytes per second of the regions that the store leads, counting running operators.
-    pub fn rate_score(&self, id: StoreId) -> i64 {
-        let rate = i64::try_from(self.regions.on(id).rate).unwrap_or(i64::MAX);
-        rate.saturating_add(self.operators.effect_on(id).rate).max(0)
+    pub fn load_score(&self, id: StoreId) -> i64 {
+        let rate = i64::try_from(self.regions.store_totals(id).rate).unwrap_or(i64::MAX);
+        rate.saturating_add(self.operators.influence_on(id).rate).max(0)
     }
 
     /// Bytes per second written to the store's hot replicas, counting running operators.
     pub fn write_score(&self, id: StoreId) -> i64 {
-        let rate = i64::try_from(self.regions.on(id).write_rate).unwrap_or(i64::MAX);
-        rate.saturating_add(self.operators.effect_on(id).write_rate).max(0)
+        let rate = i64::try_from(self.regions.store_totals(id).write_rate).unwrap_or(i64::MAX);
+        rate.saturating_add(self.operators.influence_on(id).write_rate).max(0)
     }
 
     /// Whether a region has been hot long enough to be worth moving or splitting.
-    pub fn stays_hot(&self, record: &RegionRecord) -> bool {
+    pub fn is_persistently_hot(&self, record: &RegionRecord) -> bool {
         let seconds = self.settings.hot_region_seconds;
-        seconds > 0 && record.hot_for().as_secs() >= seconds
+        seconds > 0 && record.hot_duration().as_secs() >= seconds
     }
 
     /// The store's disk once all replicas in flight, and `more_mib`, have arrived.
-    pub fn disk(&self, store: &StoreRecord, more_mib: u64) -> Option<Disk> {
+    pub fn disk(&self, store: &StoreRecord, more_mib: u64) -> Option<DiskEstimate> {
         let stats = &store.heartbeat.as_ref()?.stats;
-        let (id, tally) = (store.id(), self.regions.on(store.id()));
-        let begun = u64::try_from(self.operators.effect_on(id).coming_mib).unwrap_or(0);
+        let (id, tally) = (store.id(), self.regions.store_totals(store.id()));
+        let begun = u64::try_from(self.operators.influence_on(id).incoming_mib).unwrap_or(0);
         // The store's last heartbeat shows none of these bytes yet.
-        let coming =
-            [begun, tally.pending_mib, store.intake.arrived_mib, more_mib].into_iter().sum::<u64>();
-        (stats.capacity > 0).then(|| Disk {
+        let coming = [begun, tally.pending_mib, store.arrivals.arrived_mib, more_mib]
+            .into_iter()
+            .sum::<u64>();
+        (stats.capacity > 0).then(|| DiskEstimate {
             capacity: stats.capacity,
             available: stats.available.saturating_sub(coming << 20),
-            own: tally.size_mib << 20,
+            replica_bytes: tally.size_mib << 20,
         })
     }
 
     /// The factor by which a filling disk scales the region score.
-    fn pressure(&self, stats: &StoreStats) -> f64 {
+    fn disk_pressure(&self, stats: &StoreStats) -> f64 {
         if stats.capacity == 0 {
             return 1.0;
         }
@@ -311,36 +313,39 @@ impl<'a> ClusterView<'a> {
     }
 
     /// The dead replica that the operator is replacing, if it has come back.
-    fn revived(&self, operator: &Operator, record: &RegionRecord) -> Option<Peer> {
+    fn recovered_peer(&self, operator: &Operator, record: &RegionRecord) -> Option<Peer> {
         // Once the new replica has its data, it is as good as the old one.
-        let is_early = matches!(operator.step(), Some(Step::AddLearner(_)));
+        let is_early = matches!(operator.current_step(), Some(Step::AddLearner(_)));
         let is_back = |peer: &Peer| {
             self.liveness(peer.store()) != Liveness::Down && !self.is_dead(record, peer)
         };
-        let mut leaving = operator.leaving().filter(|_| is_early && operator.name == REPLACE_DOWN);
+        let mut leaving =
+            operator.peers_to_remove().filter(|_| is_early && operator.name == REPLACE_DOWN);
         leaving.find(|peer| is_back(peer)).copied()
     }
 
     /// Returns the reason if the operator can no longer finish, or is no longer needed.
     pub fn cancel_reason(&self, operator: &Operator, record: &RegionRecord) -> Option<String> {
-        if let Some(peer) = self.revived(operator, record) {
+        if let Some(peer) = self.recovered_peer(operator, record) {
             return Some(format!("{} is responding again", peer.store()));
         }
         if let Some(reason) = merge::cancel_reason(self, operator, record) {
             return Some(reason);
         }
-        let step = operator.step()?;
+        let step = operator.current_step()?;
         let peer = match step {
-            Step::AddLearner(peer) | Step::Promote(peer) | Step::Transfer(peer) => peer,
+            Step::AddLearner(peer) | Step::PromoteLearner(peer) | Step::TransferLeader(peer) => {
+                peer
+            }
             Step::EnterJoint { promote, .. } => promote,
             // These steps wait for no particular store.
-            Step::Remove(_) | Step::LeaveJoint | Step::Split { .. } | Step::Merge(_) => {
+            Step::RemovePeer(_) | Step::LeaveJoint | Step::Split { .. } | Step::Merge(_) => {
                 return None;
             }
         };
         let (store, has_begun) = (peer.store(), step.is_waiting(record));
         match self.liveness(store) {
-            Liveness::Up if matches!(step, Step::Transfer(_)) && self.is_silent(store) => {
+            Liveness::Up if matches!(step, Step::TransferLeader(_)) && self.is_silent(store) => {
                 return Some(format!("{store} is not responding"));
             }
             Liveness::Up => {}
@@ -349,7 +354,7 @@ impl<'a> ClusterView<'a> {
             Liveness::Disconnected => return Some(format!("{store} is not responding")),
             state => return Some(format!("{store} is {}", state.to_string().to_lowercase())),
         }
-        let is_missed = record.silence_of(peer) > self.patience.down;
+        let is_missed = record.down_time(peer) > self.store_timeouts.down;
         is_missed.then(|| format!("{} on {store} is not responding to its leader", peer.peer_id()))
     }
 }

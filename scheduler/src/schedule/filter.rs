@@ -16,25 +16,25 @@ use skerry_proto::metapb::{DiskUsage, Peer};
 use skerry_proto::types::StoreId;
 
 use crate::schedule::cluster_view::ClusterView;
-use crate::schedule::location::{Crowding, broken_isolation};
-use crate::schedule::operator::limits::Way;
-use crate::schedule::rules::{Claim, Fit};
+use crate::schedule::location::{Crowding, isolation_violation};
+use crate::schedule::operator::limits::StoreLimitKind;
+use crate::schedule::repair_queue::Slot;
+use crate::schedule::rules::{LeaderPreference, RegionFit};
 use crate::schedule::spread::crowding;
-use crate::schedule::waiting::Slot;
 use crate::state::region_tree::RegionRecord;
-use crate::state::stores::{Liveness, SLOW, StoreRecord};
+use crate::state::stores::{Liveness, SLOW_SCORE_MIN, StoreRecord};
 
-/// Replicas are negligible if they use less than one part in this many of the disk, and less than [`OWN_BYTES_MIN`].
-const OWN_PART_MIN: u64 = 10;
+/// Replicas are negligible if they use less than one part in this many of the disk, and less than [`NEGLIGIBLE_BYTES_MAX`].
+const NEGLIGIBLE_DISK_DIVISOR: u64 = 10;
 
-/// See [`OWN_PART_MIN`]. Dozens of regions of usual size.
-const OWN_BYTES_MIN: u64 = 8 << 30;
+/// See [`NEGLIGIBLE_DISK_DIVISOR`]. Dozens of regions of usual size.
+const NEGLIGIBLE_BYTES_MAX: u64 = 8 << 30;
 
 /// Why a store is not chosen.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Reason {
+pub enum FilterReason {
     /// It is unknown or a tombstone.
-    Gone,
+    Removed,
     /// It is being emptied.
     Offline,
     /// It has been silent for longer than the down timeout.
@@ -48,202 +48,220 @@ pub enum Reason {
     /// It is about to stop.
     Stopping,
     /// Its disk has no space.
-    Full,
+    DiskFull,
     /// Its disk usage would exceed this percentage.
     LowSpace(u32),
     /// It has a replica of the region.
     HasReplica,
     /// It lacks the labels that a placement rule requires for this replica.
-    Labels,
+    LabelMismatch,
     /// The placement rules prefer the present leader.
-    Role,
+    RoleMismatch,
     /// It shares a location with another replica, which the isolation level forbids.
     Isolation(String),
     /// Another store is farther from the region's other replicas, and is worth waiting for.
     WorseLocation,
     /// It has many replicas without data.
-    Pending(u64),
+    PendingPeers(u64),
     /// This many consecutive replicas failed to receive their data there.
-    Fails(u32),
+    SnapshotFailures(u32),
     /// Its next slot is reserved for a region with fewer replicas.
-    Kept,
+    SlotReserved,
     /// It is sending or receiving too many snapshots.
-    Snapshots(u64),
+    SnapshotLimit(u64),
     /// It has reached its limit of replicas added or removed per minute.
-    Limit(Way, u32),
+    StoreLimit(StoreLimitKind, u32),
     /// Leaders are being evicted from it.
     EvictsLeaders,
     /// Its replica has no vote.
-    NoVote,
+    NotVoter,
     /// Its replica needs a snapshot or is silent.
-    Unwell,
+    Unhealthy,
 }
 
-impl Reason {
+impl FilterReason {
     /// Whether this is only throttling, which clears as other operators finish.
-    pub fn is_turn(&self) -> bool {
-        matches!(self, Reason::Pending(_) | Reason::Snapshots(_) | Reason::Limit(..) | Reason::Kept)
+    pub fn is_throttled(&self) -> bool {
+        matches!(
+            self,
+            FilterReason::PendingPeers(_)
+                | FilterReason::SnapshotLimit(_)
+                | FilterReason::StoreLimit(..)
+                | FilterReason::SlotReserved
+        )
     }
 
-    /// Whether this is expected to clear by itself. A store that stays silent becomes [`Reason::Down`].
+    /// Whether this is expected to clear by itself. A store that stays silent becomes [`FilterReason::Down`].
     pub fn is_temporary(&self) -> bool {
-        self.is_turn()
+        self.is_throttled()
             || matches!(
                 self,
-                Reason::Disconnected
-                    | Reason::Busy
-                    | Reason::Slow(_)
-                    | Reason::Stopping
-                    | Reason::Unwell
+                FilterReason::Disconnected
+                    | FilterReason::Busy
+                    | FilterReason::Slow(_)
+                    | FilterReason::Stopping
+                    | FilterReason::Unhealthy
             )
     }
 }
 
-impl fmt::Display for Reason {
+impl fmt::Display for FilterReason {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Reason::Gone => formatter.write_str("is not part of the cluster"),
-            Reason::Offline => formatter.write_str("is being emptied"),
-            Reason::Down => formatter.write_str("is down"),
-            Reason::Disconnected => formatter.write_str("is not responding"),
-            Reason::Busy => formatter.write_str("is busy"),
-            Reason::Slow(score) => write!(formatter, "is slow (score {score})"),
-            Reason::Stopping => formatter.write_str("is stopping"),
-            Reason::Full => formatter.write_str("has a disk that is nearly full"),
-            Reason::LowSpace(percent) => {
+            FilterReason::Removed => formatter.write_str("is not part of the cluster"),
+            FilterReason::Offline => formatter.write_str("is being emptied"),
+            FilterReason::Down => formatter.write_str("is down"),
+            FilterReason::Disconnected => formatter.write_str("is not responding"),
+            FilterReason::Busy => formatter.write_str("is busy"),
+            FilterReason::Slow(score) => write!(formatter, "is slow (score {score})"),
+            FilterReason::Stopping => formatter.write_str("is stopping"),
+            FilterReason::DiskFull => formatter.write_str("has a disk that is nearly full"),
+            FilterReason::LowSpace(percent) => {
                 write!(formatter, "would have its disk above {percent} %")
             }
-            Reason::HasReplica => formatter.write_str("has a replica already"),
-            Reason::Labels => formatter.write_str("lacks the labels that the rules require"),
-            Reason::Role => formatter.write_str("is not where the rules want the leader"),
-            Reason::Isolation(place) => write!(formatter, "is in {place}"),
-            Reason::WorseLocation => formatter.write_str("is too close to another replica"),
-            Reason::Pending(count) => write!(formatter, "waits for the data of {count} replicas"),
-            Reason::Fails(count) => {
+            FilterReason::HasReplica => formatter.write_str("has a replica already"),
+            FilterReason::LabelMismatch => {
+                formatter.write_str("lacks the labels that the rules require")
+            }
+            FilterReason::RoleMismatch => {
+                formatter.write_str("is not where the rules want the leader")
+            }
+            FilterReason::Isolation(place) => write!(formatter, "is in {place}"),
+            FilterReason::WorseLocation => formatter.write_str("is too close to another replica"),
+            FilterReason::PendingPeers(count) => {
+                write!(formatter, "waits for the data of {count} replicas")
+            }
+            FilterReason::SnapshotFailures(count) => {
                 write!(formatter, "did not take the data of its last {count} replicas")
             }
-            Reason::Kept => {
+            FilterReason::SlotReserved => {
                 formatter.write_str("reserves its next slot for a region that needs it more")
             }
-            Reason::Snapshots(count) => write!(formatter, "is at {count} snapshots"),
-            Reason::Limit(Way::Add, rate) => {
+            FilterReason::SnapshotLimit(count) => write!(formatter, "is at {count} snapshots"),
+            FilterReason::StoreLimit(StoreLimitKind::Add, rate) => {
                 write!(formatter, "takes no more than {rate} replicas a minute")
             }
-            Reason::Limit(Way::Remove, rate) => {
+            FilterReason::StoreLimit(StoreLimitKind::Remove, rate) => {
                 write!(formatter, "gives no more than {rate} replicas a minute")
             }
-            Reason::EvictsLeaders => formatter.write_str("must not lead"),
-            Reason::NoVote => formatter.write_str("has a replica without a vote"),
-            Reason::Unwell => formatter.write_str("has a replica that lags or is not responding"),
+            FilterReason::EvictsLeaders => formatter.write_str("must not lead"),
+            FilterReason::NotVoter => formatter.write_str("has a replica without a vote"),
+            FilterReason::Unhealthy => {
+                formatter.write_str("has a replica that lags or is not responding")
+            }
         }
     }
 }
 
 /// A store that was not chosen, and why: `store 4 is down`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
+pub struct StoreRefusal {
     pub store: StoreId,
-    pub reason: Reason,
+    pub reason: FilterReason,
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for StoreRefusal {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{} {}", self.store, self.reason)
     }
 }
 
 /// Checks that `store` may take a new replica of the region now. The replica on `leaves` is ignored.
-pub(crate) fn replica_target(
+pub(crate) fn check_replica_target(
     view: &ClusterView<'_>,
     record: &RegionRecord,
     store: &StoreRecord,
     leaves: Option<StoreId>,
-) -> Result<(), Reason> {
-    replica_place(view, record, store, leaves)?;
-    takes_replica_now(view, record, store)
+) -> Result<(), FilterReason> {
+    check_placement(view, record, store, leaves)?;
+    check_target_load(view, record, store)
 }
 
-/// The part of [`replica_target`] that is about the store's current load.
-pub(crate) fn takes_replica_now(
+/// The part of [`check_replica_target`] that is about the store's current load.
+pub(crate) fn check_target_load(
     view: &ClusterView<'_>,
     record: &RegionRecord,
     store: &StoreRecord,
-) -> Result<(), Reason> {
-    keeps_up(view, store)?;
-    is_its_turn(view, record, Slot::Receiver(store.id()))?;
-    takes_data(view, store)?;
-    within_limit(view, store.id(), Way::Add, record)
+) -> Result<(), FilterReason> {
+    check_responsive(view, store)?;
+    check_reservation(view, record, Slot::Receiver(store.id()))?;
+    check_snapshot_receiver(view, store)?;
+    check_store_limit(view, store.id(), StoreLimitKind::Add, record)
 }
 
-/// Like [`replica_target`], but ignores the store's current load.
-pub(crate) fn replica_place(
+/// Like [`check_replica_target`], but ignores the store's current load.
+pub(crate) fn check_placement(
     view: &ClusterView<'_>,
     record: &RegionRecord,
     store: &StoreRecord,
     leaves: Option<StoreId>,
-) -> Result<(), Reason> {
-    replica_place_among(view, record, store, leaves, || view.peer_stores(record, leaves))
+) -> Result<(), FilterReason> {
+    check_placement_among(view, record, store, leaves, || view.peer_stores(record, leaves))
 }
 
-/// Like [`replica_place`], but checks the isolation level against `others` instead of the present replicas.
-pub(crate) fn replica_place_among<'a>(
+/// Like [`check_placement`], but checks the isolation level against `others` instead of the present replicas.
+pub(crate) fn check_placement_among<'a>(
     view: &ClusterView<'a>,
     record: &RegionRecord,
     store: &StoreRecord,
     leaves: Option<StoreId>,
     others: impl FnOnce() -> Vec<&'a StoreRecord>,
-) -> Result<(), Reason> {
-    stays(view, store.id())?;
+) -> Result<(), FilterReason> {
+    check_store_up(view, store.id())?;
     if record.region.peer_on_store(store.id()).is_some() {
-        return Err(Reason::HasReplica);
+        return Err(FilterReason::HasReplica);
     }
-    has_space(view, store, record.weight())?;
+    check_space(view, store, record.weight())?;
     if let Some(fit) = view.fit(record) {
-        return keeps_rules(&fit, store, leaves);
+        return check_rules(&fit, store, leaves);
     }
-    match broken_isolation(store, &others(), view.settings.into()) {
-        Some(place) => Err(Reason::Isolation(place)),
+    match isolation_violation(store, &others(), view.settings.into()) {
+        Some(place) => Err(FilterReason::Isolation(place)),
         None => Ok(()),
     }
 }
 
 /// Checks that some rule admits `store`, and that a replica there satisfies the rules as well as the one on `leaves`.
-fn keeps_rules(fit: &Fit<'_>, store: &StoreRecord, leaves: Option<StoreId>) -> Result<(), Reason> {
-    if !fit.served().any(|(rule, _)| rule.admits(store)) {
-        return Err(Reason::Labels);
+fn check_rules(
+    fit: &RegionFit<'_>,
+    store: &StoreRecord,
+    leaves: Option<StoreId>,
+) -> Result<(), FilterReason> {
+    if !fit.assignments().any(|(rule, _)| rule.matches_store(store)) {
+        return Err(FilterReason::LabelMismatch);
     }
-    let Some(after) = leaves.map(|from| fit.moved(from, store)) else { return Ok(()) };
-    if after.assigned() < fit.assigned() {
-        return Err(Reason::Labels);
+    let Some(after) = leaves.map(|from| fit.with_move(from, store)) else { return Ok(()) };
+    if after.assigned_count() < fit.assigned_count() {
+        return Err(FilterReason::LabelMismatch);
     }
-    after.new_breach(fit, store).map_or(Ok(()), |place| Err(Reason::Isolation(place)))
+    after.new_violation(fit, store).map_or(Ok(()), |place| Err(FilterReason::Isolation(place)))
 }
 
 /// Whether moving a replica would put the region's replicas closer together.
-pub(crate) fn crowds(
+pub(crate) fn reduces_isolation(
     view: &ClusterView<'_>,
     record: &RegionRecord,
     from: &StoreRecord,
     to: &StoreRecord,
 ) -> bool {
     if let Some(fit) = view.fit(record) {
-        return is_worse_fit(view, record, &fit, &fit.moved(from.id(), to));
+        return is_worse_fit(view, record, &fit, &fit.with_move(from.id(), to));
     }
     let (peer_stores, places) = (view.peer_stores(record, Some(from.id())), view.settings.into());
-    Crowding::of(to, &peer_stores, places) > Crowding::of(from, &peer_stores, places)
+    Crowding::new(to, &peer_stores, places) > Crowding::new(from, &peer_stores, places)
 }
 
 /// Whether `after` satisfies the rules less well than `before`, or equally well with the voters closer together.
 pub(crate) fn is_worse_fit(
     view: &ClusterView<'_>,
     record: &RegionRecord,
-    before: &Fit<'_>,
-    after: &Fit<'_>,
+    before: &RegionFit<'_>,
+    after: &RegionFit<'_>,
 ) -> bool {
-    let of_voters = |fit: &Fit<'_>| {
+    let of_voters = |fit: &RegionFit<'_>| {
         // A fit omits the voters that must leave, which vote until they are replaced.
         let leaving = record.voters().filter(|peer| view.must_leave(record, peer)).map(Peer::store);
-        let voters = fit.replicas().iter().filter(|replica| replica.votes);
+        let voters = fit.replicas().iter().filter(|replica| replica.is_voter);
         crowding(view, record, voters.map(|replica| replica.store.id()).chain(leaving))
     };
     !after.is_as_good_as(before)
@@ -251,134 +269,151 @@ pub(crate) fn is_worse_fit(
 }
 
 /// Checks that the leader on `store` may send a snapshot to a new replica.
-pub(crate) fn snapshot_sender(
+pub(crate) fn check_snapshot_sender(
     view: &ClusterView<'_>,
     record: &RegionRecord,
     store: StoreId,
-) -> Result<(), Reason> {
-    is_its_turn(view, record, Slot::Sender(store))?;
+) -> Result<(), FilterReason> {
+    check_reservation(view, record, Slot::Sender(store))?;
     let sending = view.stores.get(store).and_then(|record| record.heartbeat.as_ref());
     let sending = sending.map_or(0, |heartbeat| u64::from(heartbeat.stats.sending_snap_count));
     // Heartbeats miss the operators that have just started, and operators miss the snapshots that raft sends by itself.
-    let count = sending.max(counted(view.operators.effect_on(store).sending_snapshots));
+    let count = sending.max(non_negative(view.operators.influence_on(store).sending_snapshots));
     if count >= u64::from(view.settings.max_snapshot_count) {
-        return Err(Reason::Snapshots(count));
+        return Err(FilterReason::SnapshotLimit(count));
     }
     Ok(())
 }
 
 /// Checks that a replica may be moved off `store` for balance.
-pub(crate) fn replica_source(
+pub(crate) fn check_replica_source(
     view: &ClusterView<'_>,
     record: &RegionRecord,
     store: StoreId,
-) -> Result<(), Reason> {
-    within_limit(view, store, Way::Remove, record)
+) -> Result<(), FilterReason> {
+    check_store_limit(view, store, StoreLimitKind::Remove, record)
 }
 
 /// Whether the replica `peer` may lead its region.
-pub(crate) fn leader_target(
+pub(crate) fn check_leader_target(
     view: &ClusterView<'_>,
     record: &RegionRecord,
     peer: &Peer,
-) -> Result<(), Reason> {
+) -> Result<(), FilterReason> {
     let store = peer.store();
     // On an offline store, leadership would have to move again right away.
-    stays(view, store)?;
-    if view.no_leaders.contains(&store) {
-        return Err(Reason::EvictsLeaders);
+    check_store_up(view, store)?;
+    if view.evicted_stores.contains(&store) {
+        return Err(FilterReason::EvictsLeaders);
     }
     if peer.is_learner() {
-        return Err(Reason::NoVote);
+        return Err(FilterReason::NotVoter);
     }
     // The store would give the leadership back at once.
     let is_leader_full = record.leader.is_some_and(|leader| view.has_full_disk(leader.store()));
     if view.has_full_disk(store) && !is_leader_full {
-        return Err(Reason::Full);
+        return Err(FilterReason::DiskFull);
     }
-    has_claim(view, record, store)?;
-    if !record.is_well(peer) {
-        return Err(Reason::Unwell);
+    check_leader_preference(view, record, store)?;
+    if !record.is_peer_healthy(peer) {
+        return Err(FilterReason::Unhealthy);
     }
-    view.stores.get(store).map_or(Ok(()), |store| keeps_up(view, store))
+    view.stores.get(store).map_or(Ok(()), |store| check_responsive(view, store))
 }
 
 /// Checks that the rules rank `store` at least as high as the current leader's store. An eviction overrides a leader
 /// rule, but not a follower rule.
-fn has_claim(view: &ClusterView<'_>, record: &RegionRecord, store: StoreId) -> Result<(), Reason> {
+fn check_leader_preference(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    store: StoreId,
+) -> Result<(), FilterReason> {
     let (Some(fit), Some(leader)) = (view.fit(record), record.leader) else { return Ok(()) };
-    let enough = match view.no_leaders.contains(&leader.store()) {
-        true => Claim::Voter,
-        false => Claim::Leader,
+    let enough = match view.evicted_stores.contains(&leader.store()) {
+        true => LeaderPreference::Voter,
+        false => LeaderPreference::Leader,
     };
-    match fit.claim(store) >= fit.claim(leader.store()).min(enough) {
+    match fit.leader_preference(store) >= fit.leader_preference(leader.store()).min(enough) {
         true => Ok(()),
-        false => Err(Reason::Role),
+        false => Err(FilterReason::RoleMismatch),
     }
 }
 
 /// Checks that the store responds, and does not report being stopping, busy or slow.
-fn keeps_up(view: &ClusterView<'_>, store: &StoreRecord) -> Result<(), Reason> {
+fn check_responsive(view: &ClusterView<'_>, store: &StoreRecord) -> Result<(), FilterReason> {
     let Some(stats) = store.heartbeat.as_ref().map(|heartbeat| &heartbeat.stats) else {
         return Ok(());
     };
     match stats.slow_score {
-        _ if stats.is_stopping => Err(Reason::Stopping),
-        _ if view.is_silent(store.id()) => Err(Reason::Disconnected),
-        _ if stats.is_busy => Err(Reason::Busy),
-        score if score >= SLOW => Err(Reason::Slow(score)),
+        _ if stats.is_stopping => Err(FilterReason::Stopping),
+        _ if view.is_silent(store.id()) => Err(FilterReason::Disconnected),
+        _ if stats.is_busy => Err(FilterReason::Busy),
+        score if score >= SLOW_SCORE_MIN => Err(FilterReason::Slow(score)),
         _ => Ok(()),
     }
 }
 
 /// Checks that the slot is not reserved for a more urgent region.
-fn is_its_turn(view: &ClusterView<'_>, record: &RegionRecord, place: Slot) -> Result<(), Reason> {
-    match view.waiting.kept_for(place) {
-        Some(need) if need < view.need(record) => Err(Reason::Kept),
+fn check_reservation(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    place: Slot,
+) -> Result<(), FilterReason> {
+    match view.repair_queue.reserved_for(place) {
+        Some(need) if need < view.repair_rank(record) => Err(FilterReason::SlotReserved),
         _ => Ok(()),
     }
 }
 
 /// Checks that the store is up and not being removed.
-pub(crate) fn stays(view: &ClusterView<'_>, store: StoreId) -> Result<(), Reason> {
+pub(crate) fn check_store_up(view: &ClusterView<'_>, store: StoreId) -> Result<(), FilterReason> {
     match view.liveness(store) {
         Liveness::Up => Ok(()),
-        Liveness::Disconnected => Err(Reason::Disconnected),
-        Liveness::Down => Err(Reason::Down),
-        Liveness::Offline => Err(Reason::Offline),
-        Liveness::Tombstone => Err(Reason::Gone),
+        Liveness::Disconnected => Err(FilterReason::Disconnected),
+        Liveness::Down => Err(FilterReason::Down),
+        Liveness::Offline => Err(FilterReason::Offline),
+        Liveness::Tombstone => Err(FilterReason::Removed),
     }
 }
 
 /// Checks that the store's disk has space for `more_mib`. See the module docs.
-fn has_space(view: &ClusterView<'_>, store: &StoreRecord, more_mib: u64) -> Result<(), Reason> {
+fn check_space(
+    view: &ClusterView<'_>,
+    store: &StoreRecord,
+    more_mib: u64,
+) -> Result<(), FilterReason> {
     let Some(disk) = view.disk(store, more_mib) else { return Ok(()) };
     // A disk that is short of space may still take the empty regions of a new cluster.
     let too_little = if more_mib > 1 { DiskUsage::Short } else { DiskUsage::Full };
     let reports_too_little =
         store.heartbeat.as_ref().is_some_and(|it| it.stats.disk_usage() >= too_little);
     if reports_too_little || disk.available == 0 {
-        return Err(Reason::Full);
+        return Err(FilterReason::DiskFull);
     }
-    let is_its_own = disk.own >= OWN_BYTES_MIN.min(disk.capacity / OWN_PART_MIN);
+    let is_its_own =
+        disk.replica_bytes >= NEGLIGIBLE_BYTES_MAX.min(disk.capacity / NEGLIGIBLE_DISK_DIVISOR);
     let allowed = view.settings.low_space_ratio;
-    match is_its_own && disk.used() > allowed {
-        true => Err(Reason::LowSpace((allowed * 100.0).round() as u32)),
+    match is_its_own && disk.used_ratio() > allowed {
+        true => Err(FilterReason::LowSpace((allowed * 100.0).round() as u32)),
         false => Ok(()),
     }
 }
 
 /// Checks that the store is neither backed off nor at its limit of pending peers or snapshots.
-fn takes_data(view: &ClusterView<'_>, store: &StoreRecord) -> Result<(), Reason> {
-    let arriving = counted(view.operators.effect_on(store.id()).arriving);
-    let reported = u64::try_from(view.regions.on(store.id()).pending.len()).unwrap_or(u64::MAX);
-    if store.intake.rests(view.now, arriving) {
-        return Err(Reason::Fails(store.intake.failures));
+fn check_snapshot_receiver(
+    view: &ClusterView<'_>,
+    store: &StoreRecord,
+) -> Result<(), FilterReason> {
+    let arriving = non_negative(view.operators.influence_on(store.id()).incoming_replicas);
+    let reported =
+        u64::try_from(view.regions.store_totals(store.id()).pending.len()).unwrap_or(u64::MAX);
+    if store.arrivals.is_backing_off(view.now, arriving) {
+        return Err(FilterReason::SnapshotFailures(store.arrivals.failures));
     }
     // The maximum, not the sum: a new learner is in both counts once its leader has reported it.
     let pending = arriving.max(reported);
     if pending >= u64::from(view.settings.max_pending_peer_count) {
-        return Err(Reason::Pending(pending));
+        return Err(FilterReason::PendingPeers(pending));
     }
     let stats = store.heartbeat.as_ref().map(|heartbeat| &heartbeat.stats);
     let snapshots = stats.map_or(0, |stats| {
@@ -386,24 +421,24 @@ fn takes_data(view: &ClusterView<'_>, store: &StoreRecord) -> Result<(), Reason>
     });
     let snapshots = snapshots.max(arriving);
     if snapshots >= u64::from(view.settings.max_snapshot_count) {
-        return Err(Reason::Snapshots(snapshots));
+        return Err(FilterReason::SnapshotLimit(snapshots));
     }
     Ok(())
 }
 
-fn within_limit(
+fn check_store_limit(
     view: &ClusterView<'_>,
     store: StoreId,
-    way: Way,
+    way: StoreLimitKind,
     record: &RegionRecord,
-) -> Result<(), Reason> {
-    let rate = view.rate(store, way);
-    match view.limits.allows(store, way, record.weight(), rate, view.now) {
+) -> Result<(), FilterReason> {
+    let rate = view.store_limit(store, way);
+    match view.store_limits.allows(store, way, record.weight(), rate, view.now) {
         true => Ok(()),
-        false => Err(Reason::Limit(way, rate)),
+        false => Err(FilterReason::StoreLimit(way, rate)),
     }
 }
 
-fn counted(count: i64) -> u64 {
+fn non_negative(count: i64) -> u64 {
     u64::try_from(count).unwrap_or(0)
 }

@@ -7,7 +7,7 @@
 //! **Invariant.** Without location labels all stores are equivalent.
 //! Checked by `without_location_labels_no_store_is_closer_than_another`.
 
-use crate::config::settings::Settings;
+use crate::config::settings::ScheduleSettings;
 use crate::state::stores::StoreRecord;
 
 /// The location labels of the settings or of a placement rule.
@@ -19,8 +19,8 @@ pub struct Topology<'a> {
     pub isolation_level: &'a str,
 }
 
-impl<'a> From<&'a Settings> for Topology<'a> {
-    fn from(settings: &'a Settings) -> Topology<'a> {
+impl<'a> From<&'a ScheduleSettings> for Topology<'a> {
+    fn from(settings: &'a ScheduleSettings) -> Topology<'a> {
         Topology { labels: &settings.location_labels, isolation_level: &settings.isolation_level }
     }
 }
@@ -31,7 +31,7 @@ pub struct Crowding(Vec<usize>);
 
 impl Crowding {
     /// The crowding of a replica on `store`, given replicas on `others`.
-    pub fn of(store: &StoreRecord, others: &[&StoreRecord], places: Topology<'_>) -> Crowding {
+    pub fn new(store: &StoreRecord, others: &[&StoreRecord], places: Topology<'_>) -> Crowding {
         let labels = places.labels;
         let mut counts = vec![0; labels.len()];
         for other in others.iter().filter(|other| other.id() != store.id()) {
@@ -42,23 +42,23 @@ impl Crowding {
     }
 
     /// The sum over replicas on all these stores.
-    pub fn among(stores: &[&StoreRecord], places: Topology<'_>) -> Crowding {
+    pub fn total(stores: &[&StoreRecord], places: Topology<'_>) -> Crowding {
         let mut sums = vec![0; places.labels.len()];
         for store in stores {
-            let Crowding(counts) = Crowding::of(store, stores, places);
+            let Crowding(counts) = Crowding::new(store, stores, places);
             sums.iter_mut().zip(counts).for_each(|(sum, count)| *sum += count);
         }
         Crowding(sums)
     }
 
     /// Whether no unit is shared.
-    pub fn is_none(&self) -> bool {
+    pub fn is_zero(&self) -> bool {
         self.0.iter().all(|count| *count == 0)
     }
 }
 
 /// Describes the conflict if a replica on `store` would violate the isolation level.
-pub(crate) fn broken_isolation(
+pub(crate) fn isolation_violation(
     store: &StoreRecord,
     others: &[&StoreRecord],
     places: Topology<'_>,

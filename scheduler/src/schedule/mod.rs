@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `location`, `rules` | the topology of stores, and the placement rules |
 //! | `operator` | a change to one region, in steps, and the limits on how many run |
-//! | `waiting` | throttled repairs, most urgent first |
+//! | `repair_queue` | throttled repairs, most urgent first |
 //! | `cluster_view`, `filter` | what a decision may look at, and which stores it may choose |
 //! | `spread` | keeps the voters of a region apart while they move |
 //! | `checkers` | find and repair the faults of one region |
@@ -16,8 +16,8 @@ pub(crate) mod cluster_view;
 pub(crate) mod filter;
 pub(crate) mod location;
 pub mod operator;
+pub(crate) mod repair_queue;
 pub(crate) mod rules;
 pub(crate) mod spread;
-pub(crate) mod waiting;
 
-pub use self::rules::Edit;
+pub use self::rules::RuleEdit;

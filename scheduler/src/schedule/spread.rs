@@ -15,9 +15,9 @@ use skerry_proto::types::StoreId;
 
 use crate::planted::planted;
 use crate::schedule::cluster_view::ClusterView;
-use crate::schedule::filter::{Reason, Refusal};
+use crate::schedule::filter::{FilterReason, StoreRefusal};
 use crate::schedule::location::{Crowding, Topology};
-use crate::schedule::operator::{Goal, Swap};
+use crate::schedule::operator::{TargetPlacement, VoterSwap};
 use crate::state::region_tree::RegionRecord;
 
 /// A store that a repair considers. `L` ranks locations; less is better.
@@ -26,7 +26,7 @@ pub(crate) struct Candidate<L> {
     /// `None` if the labels or the region's other replicas rule the store out.
     pub(crate) location: Option<L>,
     /// Why the store cannot take the replica now.
-    pub(crate) obstacle: Option<Reason>,
+    pub(crate) blocked_by: Option<FilterReason>,
 }
 
 /// Returns the store for a new replica, or why each store was refused.
@@ -39,19 +39,19 @@ pub(crate) fn choose_store<L: Ord>(
     record: &RegionRecord,
     candidates: &[Candidate<L>],
     present: Option<&L>,
-) -> Result<StoreId, Vec<Refusal>> {
-    let worst_accepted = worst_accepted(candidates, present);
+) -> Result<StoreId, Vec<StoreRefusal>> {
+    let worst_accepted = worst_acceptable_location(candidates, present);
     planted!(ThrottledZoneSkipped, let worst_accepted = best_location(candidates, |_| false));
 
     let mut refusals = Vec::new();
     let mut eligible = Vec::new();
-    for &Candidate { store, ref location, ref obstacle } in candidates {
+    for &Candidate { store, ref location, ref blocked_by } in candidates {
         let is_worse = worst_accepted.is_some() && location.as_ref() > worst_accepted;
         // A throttled store in a worse location is refused for its location, or the repair would reserve its slots.
-        if is_worse && obstacle.as_ref().is_none_or(Reason::is_temporary) {
-            refusals.push(Refusal { store, reason: Reason::WorseLocation });
-        } else if let Some(reason) = obstacle.clone() {
-            refusals.push(Refusal { store, reason });
+        if is_worse && blocked_by.as_ref().is_none_or(FilterReason::is_temporary) {
+            refusals.push(StoreRefusal { store, reason: FilterReason::WorseLocation });
+        } else if let Some(reason) = blocked_by.clone() {
+            refusals.push(StoreRefusal { store, reason });
         } else {
             eligible.push(store);
         }
@@ -67,26 +67,27 @@ pub(crate) fn choose_store<L: Ord>(
 }
 
 /// Returns the worst location that [`choose_store`] accepts, or `None` if no store is worth waiting for.
-pub(crate) fn worst_accepted<'a, L: Ord>(
+pub(crate) fn worst_acceptable_location<'a, L: Ord>(
     candidates: &'a [Candidate<L>],
     present: Option<&'a L>,
 ) -> Option<&'a L> {
-    let available_soon = best_location(candidates, Reason::is_temporary)?;
+    let available_soon = best_location(candidates, FilterReason::is_temporary)?;
     let Some(present) = present else { return Some(available_soon) };
 
-    let remains = |reason: &Reason| !matches!(reason, Reason::Offline | Reason::Gone);
+    let remains =
+        |reason: &FilterReason| !matches!(reason, FilterReason::Offline | FilterReason::Removed);
     let allowed_by_labels = best_location(candidates, remains)?;
     Some(available_soon.min(allowed_by_labels.max(present)))
 }
 
-/// Returns the best location among the stores that have no obstacle, or one that `is_ignored`.
+/// Returns the best location among the stores that have no obstacle, or one that `is_disabled`.
 fn best_location<L: Ord>(
     candidates: &[Candidate<L>],
-    is_ignored: impl Fn(&Reason) -> bool,
+    is_ignored: impl Fn(&FilterReason) -> bool,
 ) -> Option<&L> {
     candidates
         .iter()
-        .filter(|candidate| candidate.obstacle.as_ref().is_none_or(&is_ignored))
+        .filter(|candidate| candidate.blocked_by.as_ref().is_none_or(&is_ignored))
         .filter_map(|candidate| candidate.location.as_ref())
         .min()
 }
@@ -98,7 +99,7 @@ pub(crate) fn crowding(
     voters: impl IntoIterator<Item = StoreId>,
 ) -> Crowding {
     let stores: Vec<_> = voters.into_iter().filter_map(|id| view.stores.get(id)).collect();
-    Crowding::among(&stores, topology(view, record))
+    Crowding::total(&stores, topology(view, record))
 }
 
 /// Returns the [`crowding`] after the region has lost the voter on `from` and gained one on `to`.
@@ -114,27 +115,31 @@ pub(crate) fn crowding_after(
 
 /// Returns the location labels of the region's first rule for voters that has any, or else those of the settings.
 fn topology<'a>(view: &ClusterView<'a>, record: &RegionRecord) -> Topology<'a> {
-    let of_voters = view.rules.at(&record.region.start_key).filter(|rule| rule.votes());
+    let of_voters = view.rules.for_key(&record.region.start_key).filter(|rule| rule.is_voting());
     let labelled = of_voters.map(Topology::from).find(|topology| !topology.labels.is_empty());
     labelled.unwrap_or(view.settings.into())
 }
 
 /// Pairs the goal's new voters with those that leave. Each swap takes a snapshot, so a new voter that replaced one of
 /// another zone would share its zone with an old voter for that long.
-pub(crate) fn order_swaps(view: &ClusterView<'_>, record: &RegionRecord, goal: &Goal) -> Vec<Swap> {
+pub(crate) fn order_swaps(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    goal: &TargetPlacement,
+) -> Vec<VoterSwap> {
     let mut voters: Vec<StoreId> = record.voters().map(Peer::store).collect();
     let mut swaps = Vec::new();
     loop {
         let before = crowding(view, record, voters.iter().copied());
         let arriving = goal.voters.iter().filter(|store| !voters.contains(store));
         let leaving = || voters.iter().filter(|store| !goal.voters.contains(store));
-        let possible = arriving.flat_map(|&to| leaving().map(move |&from| Swap { from, to }));
+        let possible = arriving.flat_map(|&to| leaving().map(move |&from| VoterSwap { from, to }));
 
         // The leader goes as late as it can, so that a new voter is there to take over.
         let best = possible.min_by_key(|swap| {
             let staying = voters.iter().copied().filter(|store| *store != swap.from);
             let after = crowding(view, record, staying.chain([swap.to]));
-            (after > before, record.is_led_from(swap.from), after)
+            (after > before, record.has_leader_on(swap.from), after)
         });
         let Some(swap) = best else { return swaps };
 

@@ -23,10 +23,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
-use super::reply::{Reply, status as status_of, stopping};
+use super::reply::{Reply, stopping_status, to_status as status_of};
 use crate::error::Error;
 use crate::leader_state::LeaderState;
-use crate::leader_state::members::Listed;
+use crate::leader_state::members::MemberStatus;
 
 /// The revision of the meta storage, which is always empty.
 const REVISION: i64 = 1;
@@ -38,7 +38,7 @@ pub(super) fn is_only_for_stores(path: &str) -> bool {
 }
 
 /// The scheduler has etcd's usual port, so etcd's tools come here by default. Only the leader knows the stores.
-pub(super) fn advice(leader_state: Option<&LeaderState>) -> String {
+pub(super) fn wrong_port_hint(leader_state: Option<&LeaderState>) -> String {
     let address = leader_state.and_then(|state| {
         let cluster = state.cluster();
         let stores = cluster.stores().ok()?.filter(|record| !record.is_tombstone());
@@ -62,7 +62,7 @@ impl EtcdCompat {
 
     fn header(&self) -> Option<ResponseHeader> {
         Some(ResponseHeader {
-            cluster_id: self.leader_state.id.get(),
+            cluster_id: self.leader_state.cluster_id.get(),
             member_id: self.leader_state.group().map_or(1, |(group, _)| group.member_id),
             revision: self.leader_state.cluster().etcd_revision(),
             raft_term: self.leader_state.group().map_or(1, |(_, term)| term.get()),
@@ -74,13 +74,13 @@ impl EtcdCompat {
         match error {
             Error::Malformed(_) => Status::new(
                 status.code(),
-                format!("{} ({})", status.message(), advice(Some(&self.leader_state))),
+                format!("{} ({})", status.message(), wrong_port_hint(Some(&self.leader_state))),
             ),
             _ => status,
         }
     }
 
-    async fn change(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
+    async fn run_txn(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
         let decided =
             self.leader_state.decide(|cluster, now| cluster.etcd_txn(&request, now)).await;
         let answer = decided.map_err(|error| self.refusal(&error))?;
@@ -88,9 +88,9 @@ impl EtcdCompat {
     }
 
     /// Runs one operation as a transaction and returns its response.
-    async fn change_one(&self, operation: Operation) -> Result<Option<Done>, Status> {
+    async fn run_operation(&self, operation: Operation) -> Result<Option<Done>, Status> {
         let success = vec![RequestOp { request: Some(operation) }];
-        let answer = self.change(TxnRequest { success, ..TxnRequest::default() }).await?;
+        let answer = self.run_txn(TxnRequest { success, ..TxnRequest::default() }).await?;
         Ok(answer.responses.into_iter().next().and_then(|it| it.response))
     }
 }
@@ -99,12 +99,12 @@ impl EtcdCompat {
 impl Cluster for EtcdCompat {
     async fn member_list(&self, _: Request<MemberListRequest>) -> Reply<MemberListResponse> {
         let members = self.leader_state.members(&self.address).into_iter().map(
-            |Listed { member, votes, .. }| Member {
+            |MemberStatus { member, is_voter, .. }| Member {
                 id: member.member_id,
                 name: member.name,
                 peer_ur_ls: member.peer_urls,
                 client_ur_ls: member.client_urls,
-                is_learner: !votes,
+                is_learner: !is_voter,
             },
         );
         let (header, members) = (self.header(), members.collect());
@@ -121,7 +121,7 @@ impl Kv for EtcdCompat {
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Reply<PutResponse> {
-        match self.change_one(Operation::RequestPut(request.into_inner())).await? {
+        match self.run_operation(Operation::RequestPut(request.into_inner())).await? {
             Some(Done::ResponsePut(answer)) => {
                 Ok(Response::new(PutResponse { header: self.header(), ..answer }))
             }
@@ -133,7 +133,7 @@ impl Kv for EtcdCompat {
         &self,
         request: Request<DeleteRangeRequest>,
     ) -> Reply<DeleteRangeResponse> {
-        match self.change_one(Operation::RequestDeleteRange(request.into_inner())).await? {
+        match self.run_operation(Operation::RequestDeleteRange(request.into_inner())).await? {
             Some(Done::ResponseDeleteRange(answer)) => {
                 Ok(Response::new(DeleteRangeResponse { header: self.header(), ..answer }))
             }
@@ -142,14 +142,14 @@ impl Kv for EtcdCompat {
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> Reply<TxnResponse> {
-        self.change(request.into_inner()).await.map(Response::new)
+        self.run_txn(request.into_inner()).await.map(Response::new)
     }
 }
 
 #[tonic::async_trait]
 impl MetaStorage for EtcdCompat {
     async fn get(&self, _: Request<GetRequest>) -> Reply<GetResponse> {
-        let cluster_id = self.leader_state.id.get();
+        let cluster_id = self.leader_state.cluster_id.get();
         let header = Some(meta_storagepb::ResponseHeader { cluster_id, revision: REVISION });
         Ok(Response::new(GetResponse { header, ..GetResponse::default() }))
     }
@@ -163,7 +163,7 @@ impl MetaStorage for EtcdCompat {
                 // An error means that the server is gone, which is a stop as well.
                 _ = stop.wait_for(|stop| *stop) => {
                     // The client may have disconnected.
-                    let _ = sender.try_send(Err(stopping()));
+                    let _ = sender.try_send(Err(stopping_status()));
                 }
                 () = sender.closed() => {}
             }

@@ -9,7 +9,7 @@ use skerry_proto::etcdpb::{SyncRequest, SyncResponse};
 use skerry_proto::types::StoreId;
 use tonic::Request;
 
-use super::reply::{Reply, admit, reply};
+use super::reply::{Reply, check_cluster_id, reply};
 use crate::cluster::Cluster;
 use crate::cluster::etcd_tenants::NewEtcdTenant;
 use crate::leader_state::LeaderState;
@@ -20,7 +20,7 @@ pub(super) struct TenantsService(pub(super) Arc<LeaderState>);
 #[tonic::async_trait]
 impl Tenants for TenantsService {
     async fn sync(&self, request: Request<SyncRequest>) -> Reply<SyncResponse> {
-        admit(&self.0, request.get_ref().header.as_ref())?;
+        check_cluster_id(&self.0, request.get_ref().header.as_ref())?;
         reply(&self.0, sync(&self.0, request.into_inner()).await, |header, response| SyncResponse {
             header,
             ..response.unwrap_or_default()

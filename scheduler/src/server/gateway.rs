@@ -47,22 +47,24 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tower::{Layer as _, ServiceExt};
 
+use super::cross_site::with_cross_site_guard;
 use super::etcd_tenants::TenantsService;
-use super::guard::refusing_foreign_sites;
-use super::health::Probe;
-use super::leader::{Leader, LeaderTracker, PASSED_ON, RETRY, no_leader, outcome_unknown};
+use super::health::HealthService;
+use super::leader::{
+    FORWARDED_HEADER, Leader, LeaderTracker, RETRY_DELAY, no_leader, outcome_unknown,
+};
 use super::relay::Relay;
-use super::{etcd_compat, gc, keyspaces, placement};
-use crate::api::shapes::ErrorShape;
+use super::{etcd_compat, gc, keyspaces, pd_service};
+use crate::api::responses::ErrorResponse;
 use crate::api::{self, is_grpc, paths};
 use crate::config::SchedulerConfig;
-use crate::config::names::Pair;
+use crate::config::names::SettingAlias;
 use crate::leader_state::LeaderState;
 
 /// Streams that only the leader serves, or refuses.
-const STREAMS: [&str; 5] =
-    [HEARTBEATS, "/ReportBuckets", "/SyncRegions", "/AcquireTokenBuckets", "/Watch"];
-const HEARTBEATS: &str = "/pdpb.PD/RegionHeartbeat";
+const LEADER_ONLY_STREAMS: [&str; 5] =
+    [REGION_HEARTBEAT_PATH, "/ReportBuckets", "/SyncRegions", "/AcquireTokenBuckets", "/Watch"];
+const REGION_HEARTBEAT_PATH: &str = "/pdpb.PD/RegionHeartbeat";
 
 /// The longest gRPC request, but for the reports of nodes.
 const CLIENT_REQUEST_BYTES_MAX: usize = 4 << 20;
@@ -80,7 +82,7 @@ pub struct Gateway {
     pub(super) tracker: Arc<LeaderTracker>,
     /// The address of the member that was last known to lead.
     leader_address: Mutex<String>,
-    more_metrics: OnceLock<Box<dyn Fn() -> String + Send + Sync>>,
+    extra_metrics: OnceLock<Box<dyn Fn() -> String + Send + Sync>>,
 }
 
 impl Gateway {
@@ -91,19 +93,19 @@ impl Gateway {
             security,
             tracker: Arc::default(),
             leader_address: Mutex::default(),
-            more_metrics: OnceLock::new(),
+            extra_metrics: OnceLock::new(),
         })
     }
 
     /// Appends the text of `metrics` to `/metrics`, for the services that [`Gateway::serve`] is given.
-    pub fn show_metrics(&self, metrics: impl Fn() -> String + Send + Sync + 'static) {
-        self.more_metrics.get_or_init(|| Box::new(metrics));
+    pub fn set_extra_metrics(&self, metrics: impl Fn() -> String + Send + Sync + 'static) {
+        self.extra_metrics.get_or_init(|| Box::new(metrics));
     }
 
     /// Serves requests from `leader_state` until it ends or `until` resolves, and then closes it.
     pub async fn lead(&self, leader_state: &Arc<LeaderState>, until: impl Future<Output = ()>) {
         log_overridden(leader_state);
-        self.tracker.leader.send_replace(Some(Leader::Here(
+        self.tracker.leader.send_replace(Some(Leader::Local(
             Arc::clone(leader_state),
             routes(leader_state, &self.address, &self.security),
         )));
@@ -122,38 +124,38 @@ impl Gateway {
     pub fn follow(&self, member_id: u64, address: &str, channel: Channel) {
         *self.leader_address.lock().expect("no holder panics") = address.to_string();
         self.tracker.leader.send_if_modified(|leader| match leader {
-            Some(Leader::Here(..)) => false,
-            Some(Leader::Elsewhere(known, _)) => {
+            Some(Leader::Local(..)) => false,
+            Some(Leader::Remote(known, _)) => {
                 let is_new = *known != member_id;
-                *leader = Some(Leader::Elsewhere(member_id, channel));
+                *leader = Some(Leader::Remote(member_id, channel));
                 is_new
             }
-            None => leader.replace(Leader::Elsewhere(member_id, channel)).is_none(),
+            None => leader.replace(Leader::Remote(member_id, channel)).is_none(),
         });
     }
 
     pub fn leader_state(&self) -> Option<Arc<LeaderState>> {
-        let Some(Leader::Here(leader_state, _)) = &*self.tracker.leader.borrow() else {
+        let Some(Leader::Local(leader_state, _)) = &*self.tracker.leader.borrow() else {
             return None;
         };
         Some(Arc::clone(leader_state))
     }
 
     /// Resolves once another member is known to lead.
-    pub async fn until_following(&self) {
-        while !matches!(*self.tracker.leader.borrow(), Some(Leader::Elsewhere(..))) {
-            self.doubt_leader();
-            sleep(RETRY).await;
+    pub async fn wait_until_following(&self) {
+        while !matches!(*self.tracker.leader.borrow(), Some(Leader::Remote(..))) {
+            self.request_leader_refresh();
+            sleep(RETRY_DELAY).await;
         }
     }
 
-    pub fn doubt_leader(&self) {
-        self.tracker.doubted.notify_one();
+    pub fn request_leader_refresh(&self) {
+        self.tracker.refresh_requested.notify_one();
     }
 
     /// Resolves when the members should be asked for their leader.
-    pub async fn leader_doubted(&self) {
-        self.tracker.doubted.notified().await;
+    pub async fn leader_refresh_requested(&self) {
+        self.tracker.refresh_requested.notified().await;
     }
 
     /// Becomes true when the server begins to stop.
@@ -169,13 +171,15 @@ impl Gateway {
         more: Routes,
         shutdown: impl Future<Output = ()>,
     ) {
-        let request_bytes_max = self.config.request_size_max.length().min(CLIENT_REQUEST_BYTES_MAX);
+        let request_bytes_max =
+            self.config.request_size_max.as_usize().min(CLIENT_REQUEST_BYTES_MAX);
         let admission = Admission::new(request_bytes_max, BUDGET_BYTES, "the scheduler's 128 MiB");
 
         // A bare refusal by role would invite the user of an etcd client to try the admin's certificate.
         let gateway = Arc::clone(self);
-        let guard = self.security.guard().with_advice(move |path| {
-            is_etcd_call(path).then(|| etcd_compat::advice(gateway.leader_state().as_deref()))
+        let guard = self.security.auth_layer().with_advice(move |path| {
+            is_etcd_call(path)
+                .then(|| etcd_compat::wrong_port_hint(gateway.leader_state().as_deref()))
         });
 
         let routes = Routes::from(self.router(more)).prepare();
@@ -198,9 +202,9 @@ impl Gateway {
     }
 
     fn router(self: &Arc<Self>, more: Routes) -> Router {
-        let probe = Probe::new(&["pdpb.PD", "keyspacepb.Keyspace"], self.stopping());
+        let probe = HealthService::new(&["pdpb.PD", "keyspacepb.Keyspace"], self.stopping());
         let relay = PdServer::new(Relay(Arc::clone(&self.tracker)))
-            .max_decoding_message_size(self.config.request_size_max.length())
+            .max_decoding_message_size(self.config.request_size_max.as_usize())
             .accept_compressed(CompressionEncoding::Gzip);
         let gateway = Arc::clone(self);
         let handle = move |request: Request| {
@@ -221,9 +225,9 @@ impl Gateway {
             .route_service("/pdpb.PD/QueryRegion", relay)
             .route("/pd/ping", get(async || ()))
             .route(paths::FORMAT, get(own_format))
-            .merge(api::page::files::router())
+            .merge(api::web_ui::assets::router())
             .fallback_service(tower::service_fn(handle));
-        refusing_foreign_sites(router, &self.address, &self.config.allowed_hosts)
+        with_cross_site_guard(router, &self.address, &self.config.allowed_hosts)
     }
 
     /// Appends the metrics of the port, which every member has.
@@ -232,29 +236,31 @@ impl Gateway {
         head.headers.remove(header::CONTENT_LENGTH);
         let body = to_bytes(body, usize::MAX).await.unwrap_or_default();
         let mut own = self.security.metrics();
-        own.extend(self.more_metrics.get().map(|metrics| metrics()));
+        own.extend(self.extra_metrics.get().map(|metrics| metrics()));
         Response::from_parts(head, [&body, own.as_bytes()].concat().into())
     }
 
     async fn handle(&self, request: Request) -> Response {
         let (path, is_grpc) = (request.uri().path(), is_grpc(request.headers()));
         if etcd_compat::is_only_for_stores(path) {
-            return Status::unimplemented(etcd_compat::advice(self.leader_state().as_deref()))
-                .into_http();
+            return Status::unimplemented(etcd_compat::wrong_port_hint(
+                self.leader_state().as_deref(),
+            ))
+            .into_http();
         }
-        let is_local =
-            path == "/metrics" || is_grpc && STREAMS.iter().any(|name| path.ends_with(name));
-        let was_passed_on = request.headers().contains_key(PASSED_ON);
+        let is_local = path == "/metrics"
+            || is_grpc && LEADER_ONLY_STREAMS.iter().any(|name| path.ends_with(name));
+        let was_passed_on = request.headers().contains_key(FORWARDED_HEADER);
         let mut leaders = self.tracker.leader.subscribe();
         let leader = leaders.borrow_and_update().clone();
         match leader {
-            Some(Leader::Here(leader_state, routes))
+            Some(Leader::Local(leader_state, routes))
                 if is_local || leader_state.group().is_none() =>
             {
                 call(routes, request).await
             }
             // Otherwise clients could not find the regions of a store that reaches every member but the leader.
-            Some(Leader::Elsewhere(_, channel)) if path == HEARTBEATS && !was_passed_on => {
+            Some(Leader::Remote(_, channel)) if path == REGION_HEARTBEAT_PATH && !was_passed_on => {
                 let mut stop = self.stopping();
                 let until = async move {
                     tokio::select! {
@@ -262,7 +268,7 @@ impl Gateway {
                         _ = stop.wait_for(|stop| *stop) => {}
                     }
                 };
-                pass_on_stream(channel, request, until).await.unwrap_or_else(Status::into_http)
+                forward_stream(channel, request, until).await.unwrap_or_else(Status::into_http)
             }
             _ if path == "/metrics" => crate::api::metrics_of_follower(),
             _ if is_local => refusal(no_leader(), is_grpc, was_passed_on),
@@ -275,9 +281,9 @@ impl Gateway {
 
     async fn handle_at_leader(&self, request: Request) -> Result<Response, Status> {
         let (mut head, body) = request.into_parts();
-        let body = to_bytes(body, self.config.request_size_max.length()).await;
+        let body = to_bytes(body, self.config.request_size_max.as_usize()).await;
         let body = body.map_err(|error| Status::out_of_range(error.to_string()))?;
-        let was_passed_on = mark_as_passed_on(&mut head);
+        let was_passed_on = mark_forwarded(&mut head);
         let is_repeatable = head.method == Method::GET
             || ["/pdpb.", "/gcpb.", "/etcdpb.", "/etcdserverpb.KV/Range"]
                 .iter()
@@ -286,11 +292,11 @@ impl Gateway {
             let request = Request::from_parts(head.clone(), Body::from(body.clone()));
             async move {
                 let response = match leader {
-                    Leader::Here(leader_state, routes) => {
-                        leader_state.confirm().await.map_err(|_| no_leader())?;
+                    Leader::Local(leader_state, routes) => {
+                        leader_state.confirm_leadership().await.map_err(|_| no_leader())?;
                         call(routes, request).await
                     }
-                    Leader::Elsewhere(_, channel) => pass_on(channel, request).await?,
+                    Leader::Remote(_, channel) => forward(channel, request).await?,
                 };
                 let status = Status::from_header_map(response.headers());
                 match status
@@ -303,15 +309,16 @@ impl Gateway {
                 }
             }
         };
-        let result = self.tracker.at_leader(was_passed_on, is_repeatable, attempt).await;
-        result.map_err(|status| if is_repeatable { self.unreached(status) } else { status })
+        let result = self.tracker.call_leader(was_passed_on, is_repeatable, attempt).await;
+        result
+            .map_err(|status| if is_repeatable { self.explain_unreachable(status) } else { status })
     }
 
     /// Explains why a request that is safe to repeat got no response from another member.
-    fn unreached(&self, status: Status) -> Status {
+    fn explain_unreachable(&self, status: Status) -> Status {
         let is_own =
             [no_leader(), outcome_unknown()].iter().any(|it| it.message() == status.message());
-        if !is_own || !matches!(*self.tracker.leader.borrow(), Some(Leader::Elsewhere(..))) {
+        if !is_own || !matches!(*self.tracker.leader.borrow(), Some(Leader::Remote(..))) {
             return status;
         }
         Status::unavailable(format!(
@@ -325,8 +332,11 @@ impl Gateway {
 
 /// The newest data format that this very program reads. An older member passes the request on, as it does all others.
 async fn own_format(request: Request) -> String {
-    let format =
-        if request.headers().contains_key(PASSED_ON) { format::FIRST } else { format::NEWEST };
+    let format = if request.headers().contains_key(FORWARDED_HEADER) {
+        format::FIRST
+    } else {
+        format::NEWEST
+    };
     format!("{format}\n")
 }
 
@@ -336,7 +346,7 @@ async fn call(routes: Routes, request: Request) -> Response {
 }
 
 /// Classifies a failure to pass a request on.
-fn lost(error: &(dyn std::error::Error + 'static)) -> Status {
+fn forwarding_error(error: &(dyn std::error::Error + 'static)) -> Status {
     let mut causes = std::iter::successors(Some(error), |error| error.source());
     if causes.any(|cause| cause.is::<tonic::ConnectError>()) {
         no_leader()
@@ -346,20 +356,20 @@ fn lost(error: &(dyn std::error::Error + 'static)) -> Status {
 }
 
 /// Returns whether it was marked already.
-fn mark_as_passed_on(head: &mut Parts) -> bool {
+fn mark_forwarded(head: &mut Parts) -> bool {
     head.headers.remove(header::HOST);
     head.version = Version::HTTP_2;
-    head.headers.insert(PASSED_ON, HeaderValue::from_static("1")).is_some()
+    head.headers.insert(FORWARDED_HEADER, HeaderValue::from_static("1")).is_some()
 }
 
 /// Connects a stream to the leader in both directions, until either side ends it or `until` resolves.
-async fn pass_on_stream(
+async fn forward_stream(
     channel: Channel,
     request: Request,
     until: impl Future<Output = ()> + Send + 'static,
 ) -> Result<Response, Status> {
     let ((mut head, body), mut until) = (request.into_parts(), Box::pin(until));
-    mark_as_passed_on(&mut head);
+    mark_forwarded(&mut head);
     let request = axum::http::Request::from_parts(head, tonic::body::Body::new(body));
     let (head, body) = tokio::select! {
         response = channel.oneshot(request) => response.map_err(|_| no_leader())?.into_parts(),
@@ -371,9 +381,9 @@ async fn pass_on_stream(
 
 /// Returns the leader's whole response. One that waited for a slow client would fill the window of `channel`, which all
 /// clients share.
-async fn pass_on(channel: Channel, request: Request) -> Result<Response, Status> {
+async fn forward(channel: Channel, request: Request) -> Result<Response, Status> {
     let response = channel.oneshot(request.map(tonic::body::Body::new)).await;
-    let (head, body) = response.map_err(|error| lost(&error))?.into_parts();
+    let (head, body) = response.map_err(|error| forwarding_error(&error))?.into_parts();
     if body.is_end_stream() {
         return Ok(Response::from_parts(head, Body::empty()));
     }
@@ -391,17 +401,17 @@ fn refusal(status: Status, is_grpc: bool, was_passed_on: bool) -> Response {
         Code::OutOfRange => StatusCode::PAYLOAD_TOO_LARGE,
         _ => StatusCode::INTERNAL_SERVER_ERROR,
     };
-    (code, Json(ErrorShape { error: status.message().into() })).into_response()
+    (code, Json(ErrorResponse { error: status.message().into() })).into_response()
 }
 
 /// The services and the JSON interface, by path.
 fn routes(leader_state: &Arc<LeaderState>, address: &str, security: &Security) -> Routes {
-    let size = leader_state.config.request_size_max.length();
-    let placement = placement::Placement::new(Arc::clone(leader_state), address.to_string());
+    let size = leader_state.config.request_size_max.as_usize();
+    let placement = pd_service::PdService::new(Arc::clone(leader_state), address.to_string());
     let placement = PdServer::new(placement)
         .max_decoding_message_size(size)
         .accept_compressed(CompressionEncoding::Gzip);
-    let keyspaces = KeyspaceServer::new(keyspaces::Keyspaces::new(Arc::clone(leader_state)))
+    let keyspaces = KeyspaceServer::new(keyspaces::KeyspaceService::new(Arc::clone(leader_state)))
         .max_decoding_message_size(size)
         .accept_compressed(CompressionEncoding::Gzip);
     let etcd_compat = etcd_compat::EtcdCompat::new(Arc::clone(leader_state), address.to_string());
@@ -422,13 +432,13 @@ fn routes(leader_state: &Arc<LeaderState>, address: &str, security: &Security) -
 /// Logs each overridden setting, as a warning if the configuration file sets it explicitly.
 fn log_overridden(leader_state: &LeaderState) {
     let (cluster, logger) = (leader_state.cluster(), &leader_state.logger);
-    if let Some(reason) = cluster.schedule().contradiction() {
+    if let Some(reason) = cluster.schedule_settings().conflict() {
         warn!(logger, "settings from `skerry ctl config set` conflict with the configuration file; using only the \
             file"; "reason" => reason);
     }
-    for setting in api::overridden(&cluster, &leader_state.config) {
+    for setting in api::overridden_settings(&cluster, &leader_state.config) {
         let name = &setting.name;
-        let in_file = Pair::of_live(name).map_or(&name[..], |pair| pair.file);
+        let in_file = SettingAlias::by_online_name(name).map_or(&name[..], |pair| pair.file);
         let (value, file) = (setting.value.to_string(), setting.file.to_string());
         let back = format!("skerry ctl config unset {name}");
         if leader_state.config.given.contains(in_file) {

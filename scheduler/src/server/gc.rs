@@ -1,4 +1,4 @@
-//! Garbage collection RPCs: the safe point and barrier calls of `pdpb.PD`, delegated by [`super::placement`], and the
+//! Garbage collection RPCs: the safe point and barrier calls of `pdpb.PD`, delegated by [`super::pd_service`], and the
 //! stores' service (`gcpb.Gc`).
 //!
 //! A call that names a keyspace applies to that keyspace's safe points and barriers ([`crate::gc`]).
@@ -17,34 +17,34 @@ use skerry_proto::gcpb::{
 use skerry_proto::pdpb::*;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::StoreId;
-use skerry_security::{Peer, Scopes};
+use skerry_security::{KeyScopes, Peer};
 use tonic::Request;
 
-use super::reply::{Reply, admit, reply};
+use super::reply::{Reply, check_cluster_id, reply};
 use crate::cluster::Cluster;
-use crate::cluster::collection::Advance;
-use crate::gc::{Barrier, BarrierName, Marks, Report, Scope};
+use crate::cluster::gc::SafePointAdvance;
+use crate::gc::{Barrier, BarrierName, GcReport, GcScope, SafePoints};
 use crate::leader_state::LeaderState;
 
 /// The id sent by clients without a keyspace.
 const NO_KEYSPACE: u32 = u32::MAX;
 
 /// Clients built on the older protobuf definition omit the id when it is 0.
-fn scope_of(keyspace_id: Option<u32>) -> Scope {
+fn scope_from_id(keyspace_id: Option<u32>) -> GcScope {
     Some(keyspace_id.unwrap_or_default()).filter(|id| *id != NO_KEYSPACE)
 }
 
-fn named(scope: Option<KeyspaceScope>) -> Scope {
-    scope_of(scope?.keyspace_id)
+fn scope_from_wire(scope: Option<KeyspaceScope>) -> GcScope {
+    scope_from_id(scope?.keyspace_id)
 }
 
 pub(super) async fn get_safe_point(
     leader_state: &Arc<LeaderState>,
-    scope: Scope,
+    scope: GcScope,
     request: GetGcSafePointRequest,
 ) -> Reply<GetGcSafePointResponse> {
-    admit(leader_state, request.header.as_ref())?;
-    let safe_point = leader_state.cluster().marks_of(scope).map(|marks| marks.gc());
+    check_cluster_id(leader_state, request.header.as_ref())?;
+    let safe_point = leader_state.cluster().safe_points_for(scope).map(|marks| marks.gc());
     reply(leader_state, safe_point, |header, safe_point| GetGcSafePointResponse {
         header,
         safe_point: safe_point.unwrap_or_default(),
@@ -53,10 +53,10 @@ pub(super) async fn get_safe_point(
 
 pub(super) async fn update_safe_point(
     leader_state: &Arc<LeaderState>,
-    scope: Scope,
+    scope: GcScope,
     request: UpdateGcSafePointRequest,
 ) -> Reply<UpdateGcSafePointResponse> {
-    admit(leader_state, request.header.as_ref())?;
+    check_cluster_id(leader_state, request.header.as_ref())?;
     let wanted = request.safe_point;
     let raised =
         leader_state.decide(|cluster, now| cluster.raise_safe_point(scope, wanted, now)).await;
@@ -68,10 +68,10 @@ pub(super) async fn update_safe_point(
 
 pub(super) async fn update_service(
     leader_state: &Arc<LeaderState>,
-    scope: Scope,
+    scope: GcScope,
     request: UpdateServiceGcSafePointRequest,
 ) -> Reply<UpdateServiceGcSafePointResponse> {
-    admit(leader_state, request.header.as_ref())?;
+    check_cluster_id(leader_state, request.header.as_ref())?;
     let UpdateServiceGcSafePointRequest { service_id, ttl, safe_point, .. } = request;
     let name = String::from_utf8_lossy(&service_id).into_owned();
     let event = |cluster: &mut Cluster, now| {
@@ -93,7 +93,7 @@ pub(super) async fn get_safe_point_v2(
     request: GetGcSafePointV2Request,
 ) -> Reply<GetGcSafePointV2Response> {
     let older = GetGcSafePointRequest { header: request.header };
-    let answer = get_safe_point(leader_state, scope_of(request.keyspace_id), older).await?;
+    let answer = get_safe_point(leader_state, scope_from_id(request.keyspace_id), older).await?;
     Ok(answer.map(|GetGcSafePointResponse { header, safe_point }| GetGcSafePointV2Response {
         header,
         safe_point,
@@ -104,8 +104,8 @@ pub(super) async fn get_all_safe_points_v2(
     leader_state: &Arc<LeaderState>,
     request: GetAllGcSafePointV2Request,
 ) -> Reply<GetAllGcSafePointV2Response> {
-    admit(leader_state, request.header.as_ref())?;
-    let all = leader_state.cluster().all_marks();
+    check_cluster_id(leader_state, request.header.as_ref())?;
+    let all = leader_state.cluster().all_safe_points();
     reply(leader_state, all, |header, all| {
         let keyspaces = all.into_iter().flatten().filter(|(scope, _)| scope.is_some());
         let points = keyspaces
@@ -120,7 +120,7 @@ pub(super) async fn update_safe_point_v2(
 ) -> Reply<UpdateGcSafePointV2Response> {
     let UpdateGcSafePointV2Request { header, safe_point, .. } = request;
     let older = UpdateGcSafePointRequest { header, safe_point };
-    let answer = update_safe_point(leader_state, scope_of(request.keyspace_id), older).await?;
+    let answer = update_safe_point(leader_state, scope_from_id(request.keyspace_id), older).await?;
     Ok(answer.map(|UpdateGcSafePointResponse { header, new_safe_point }| {
         UpdateGcSafePointV2Response { header, new_safe_point }
     }))
@@ -132,7 +132,7 @@ pub(super) async fn update_service_v2(
 ) -> Reply<UpdateServiceSafePointV2Response> {
     let UpdateServiceSafePointV2Request { header, service_id, safe_point, ttl, .. } = request;
     let older = UpdateServiceGcSafePointRequest { header, service_id, ttl, safe_point };
-    let answer = update_service(leader_state, scope_of(request.keyspace_id), older).await?;
+    let answer = update_service(leader_state, scope_from_id(request.keyspace_id), older).await?;
     Ok(answer.map(|answer| UpdateServiceSafePointV2Response {
         header: answer.header,
         service_id: answer.service_id,
@@ -145,13 +145,14 @@ pub(super) async fn get_state(
     leader_state: &Arc<LeaderState>,
     request: GetGcStateRequest,
 ) -> Reply<GetGcStateResponse> {
-    admit(leader_state, request.header.as_ref())?;
-    let scope = named(request.keyspace_scope);
-    let (wall_ms, marks) = (leader_state.now().wall_ms, leader_state.cluster().marks_of(scope));
+    check_cluster_id(leader_state, request.header.as_ref())?;
+    let scope = scope_from_wire(request.keyspace_scope);
+    let (wall_ms, marks) =
+        (leader_state.now().wall_ms, leader_state.cluster().safe_points_for(scope));
     reply(leader_state, marks, |header, marks| {
         let marks = marks.unwrap_or_default();
-        let state = state_of(&marks, scope, request.exclude_gc_barriers, wall_ms);
-        let globals = GlobalGcBarriersInfo { barriers: globals_of(&marks, wall_ms) };
+        let state = gc_state(&marks, scope, request.exclude_gc_barriers, wall_ms);
+        let globals = GlobalGcBarriersInfo { barriers: global_barriers(&marks, wall_ms) };
         let is_wanted = request.include_global_gc_barriers;
         GetGcStateResponse {
             header,
@@ -165,15 +166,15 @@ pub(super) async fn get_all_states(
     leader_state: &Arc<LeaderState>,
     request: GetAllKeyspacesGcStatesRequest,
 ) -> Reply<GetAllKeyspacesGcStatesResponse> {
-    admit(leader_state, request.header.as_ref())?;
-    let (wall_ms, all) = (leader_state.now().wall_ms, leader_state.cluster().all_marks());
+    check_cluster_id(leader_state, request.header.as_ref())?;
+    let (wall_ms, all) = (leader_state.now().wall_ms, leader_state.cluster().all_safe_points());
     reply(leader_state, all, |header, all| {
         let all = all.unwrap_or_default();
-        let state = |(scope, marks): &(Scope, Marks)| {
-            state_of(marks, *scope, request.exclude_gc_barriers, wall_ms)
+        let state = |(scope, marks): &(GcScope, SafePoints)| {
+            gc_state(marks, *scope, request.exclude_gc_barriers, wall_ms)
         };
         let cluster = all.first().filter(|_| !request.exclude_global_gc_barriers);
-        let globals = cluster.map(|(_, marks)| globals_of(marks, wall_ms));
+        let globals = cluster.map(|(_, marks)| global_barriers(marks, wall_ms));
         GetAllKeyspacesGcStatesResponse {
             header,
             gc_states: all.iter().map(state).collect(),
@@ -186,13 +187,13 @@ pub(super) async fn advance_txn_safe_point(
     leader_state: &Arc<LeaderState>,
     request: AdvanceTxnSafePointRequest,
 ) -> Reply<AdvanceTxnSafePointResponse> {
-    admit(leader_state, request.header.as_ref())?;
-    let (scope, target) = (named(request.keyspace_scope), request.target);
+    check_cluster_id(leader_state, request.header.as_ref())?;
+    let (scope, target) = (scope_from_wire(request.keyspace_scope), request.target);
     let raised = leader_state
         .decide(|cluster, now| cluster.advance_txn_safe_point(scope, target, now))
         .await;
     reply(leader_state, raised, |header, advance| {
-        let Advance { old, new, blocker } = advance.unwrap_or_default();
+        let SafePointAdvance { old, new, blocker } = advance.unwrap_or_default();
         let described = |(name, ts): (BarrierName, u64)| format!("barrier \"{name}\" at {ts}");
         AdvanceTxnSafePointResponse {
             header,
@@ -207,12 +208,12 @@ pub(super) async fn advance_gc_safe_point(
     leader_state: &Arc<LeaderState>,
     request: AdvanceGcSafePointRequest,
 ) -> Reply<AdvanceGcSafePointResponse> {
-    admit(leader_state, request.header.as_ref())?;
-    let (scope, target) = (named(request.keyspace_scope), request.target);
+    check_cluster_id(leader_state, request.header.as_ref())?;
+    let (scope, target) = (scope_from_wire(request.keyspace_scope), request.target);
     let raised =
         leader_state.decide(|cluster, _| cluster.advance_gc_safe_point(scope, target)).await;
     reply(leader_state, raised, |header, advance| {
-        let Advance { old, new, .. } = advance.unwrap_or_default();
+        let SafePointAdvance { old, new, .. } = advance.unwrap_or_default();
         AdvanceGcSafePointResponse { header, old_gc_safe_point: old, new_gc_safe_point: new }
     })
 }
@@ -221,13 +222,13 @@ pub(super) async fn set_barrier(
     leader_state: &Arc<LeaderState>,
     request: SetGcBarrierRequest,
 ) -> Reply<SetGcBarrierResponse> {
-    admit(leader_state, request.header.as_ref())?;
-    let name = BarrierName::within(named(request.keyspace_scope), &request.barrier_id);
-    let put_up = put_up(leader_state, &name, request.barrier_ts, request.ttl_seconds).await;
+    check_cluster_id(leader_state, request.header.as_ref())?;
+    let name = BarrierName::scoped(scope_from_wire(request.keyspace_scope), &request.barrier_id);
+    let put_up = save_barrier(leader_state, &name, request.barrier_ts, request.ttl_seconds).await;
     let wall_ms = leader_state.now().wall_ms;
     reply(leader_state, put_up, |header, barrier| SetGcBarrierResponse {
         header,
-        new_barrier_info: barrier.map(|barrier| info(&name, &barrier, wall_ms)),
+        new_barrier_info: barrier.map(|barrier| barrier_info(&name, &barrier, wall_ms)),
     })
 }
 
@@ -235,17 +236,17 @@ pub(super) async fn set_global_barrier(
     leader_state: &Arc<LeaderState>,
     request: SetGlobalGcBarrierRequest,
 ) -> Reply<SetGlobalGcBarrierResponse> {
-    admit(leader_state, request.header.as_ref())?;
+    check_cluster_id(leader_state, request.header.as_ref())?;
     let name = BarrierName::global(&request.barrier_id);
-    let put_up = put_up(leader_state, &name, request.barrier_ts, request.ttl_seconds).await;
+    let put_up = save_barrier(leader_state, &name, request.barrier_ts, request.ttl_seconds).await;
     let wall_ms = leader_state.now().wall_ms;
     reply(leader_state, put_up, |header, barrier| SetGlobalGcBarrierResponse {
         header,
-        new_barrier_info: barrier.map(|barrier| global(&name, &barrier, wall_ms)),
+        new_barrier_info: barrier.map(|barrier| global_barrier_info(&name, &barrier, wall_ms)),
     })
 }
 
-async fn put_up(
+async fn save_barrier(
     leader_state: &Arc<LeaderState>,
     name: &BarrierName,
     ts: u64,
@@ -259,14 +260,16 @@ pub(super) async fn delete_barrier(
     leader_state: &Arc<LeaderState>,
     request: DeleteGcBarrierRequest,
 ) -> Reply<DeleteGcBarrierResponse> {
-    admit(leader_state, request.header.as_ref())?;
-    let name = BarrierName::within(named(request.keyspace_scope), &request.barrier_id);
+    check_cluster_id(leader_state, request.header.as_ref())?;
+    let name = BarrierName::scoped(scope_from_wire(request.keyspace_scope), &request.barrier_id);
     let deleted =
         leader_state.decide(|cluster, now| cluster.delete_barrier(name.clone(), now)).await;
     let wall_ms = leader_state.now().wall_ms;
     reply(leader_state, deleted, |header, barrier| DeleteGcBarrierResponse {
         header,
-        deleted_barrier_info: barrier.flatten().map(|barrier| info(&name, &barrier, wall_ms)),
+        deleted_barrier_info: barrier
+            .flatten()
+            .map(|barrier| barrier_info(&name, &barrier, wall_ms)),
     })
 }
 
@@ -274,18 +277,20 @@ pub(super) async fn delete_global_barrier(
     leader_state: &Arc<LeaderState>,
     request: DeleteGlobalGcBarrierRequest,
 ) -> Reply<DeleteGlobalGcBarrierResponse> {
-    admit(leader_state, request.header.as_ref())?;
+    check_cluster_id(leader_state, request.header.as_ref())?;
     let name = BarrierName::global(&request.barrier_id);
     let deleted =
         leader_state.decide(|cluster, now| cluster.delete_barrier(name.clone(), now)).await;
     let wall_ms = leader_state.now().wall_ms;
     reply(leader_state, deleted, |header, barrier| DeleteGlobalGcBarrierResponse {
         header,
-        deleted_barrier_info: barrier.flatten().map(|barrier| global(&name, &barrier, wall_ms)),
+        deleted_barrier_info: barrier
+            .flatten()
+            .map(|barrier| global_barrier_info(&name, &barrier, wall_ms)),
     })
 }
 
-fn state_of(marks: &Marks, scope: Scope, without_barriers: bool, wall_ms: u64) -> GcState {
+fn gc_state(marks: &SafePoints, scope: GcScope, without_barriers: bool, wall_ms: u64) -> GcState {
     let own = marks
         .barriers(wall_ms)
         .filter(|(name, _)| name.scope == scope && !name.is_global && !without_barriers);
@@ -294,21 +299,21 @@ fn state_of(marks: &Marks, scope: Scope, without_barriers: bool, wall_ms: u64) -
         is_keyspace_level_gc: scope.is_some(),
         txn_safe_point: marks.txn(),
         gc_safe_point: marks.gc(),
-        gc_barriers: own.map(|(name, barrier)| info(name, barrier, wall_ms)).collect(),
+        gc_barriers: own.map(|(name, barrier)| barrier_info(name, barrier, wall_ms)).collect(),
     }
 }
 
-fn globals_of(marks: &Marks, wall_ms: u64) -> Vec<GlobalGcBarrierInfo> {
+fn global_barriers(marks: &SafePoints, wall_ms: u64) -> Vec<GlobalGcBarrierInfo> {
     let globals = marks.barriers(wall_ms).filter(|(name, _)| name.is_global);
-    globals.map(|(name, barrier)| global(name, barrier, wall_ms)).collect()
+    globals.map(|(name, barrier)| global_barrier_info(name, barrier, wall_ms)).collect()
 }
 
-fn info(name: &BarrierName, barrier: &Barrier, wall_ms: u64) -> GcBarrierInfo {
+fn barrier_info(name: &BarrierName, barrier: &Barrier, wall_ms: u64) -> GcBarrierInfo {
     let (barrier_id, ttl_seconds) = (name.name.clone(), barrier.seconds_left(wall_ms));
     GcBarrierInfo { barrier_id, barrier_ts: barrier.ts, ttl_seconds }
 }
 
-fn global(name: &BarrierName, barrier: &Barrier, wall_ms: u64) -> GlobalGcBarrierInfo {
+fn global_barrier_info(name: &BarrierName, barrier: &Barrier, wall_ms: u64) -> GlobalGcBarrierInfo {
     let (barrier_id, ttl_seconds) = (name.name.clone(), barrier.seconds_left(wall_ms));
     GlobalGcBarrierInfo { barrier_id, barrier_ts: barrier.ts, ttl_seconds }
 }
@@ -316,11 +321,11 @@ fn global(name: &BarrierName, barrier: &Barrier, wall_ms: u64) -> GlobalGcBarrie
 /// The service for stores.
 pub(super) struct GcService {
     leader_state: Arc<LeaderState>,
-    scopes: Scopes,
+    scopes: KeyScopes,
 }
 
 impl GcService {
-    pub(super) fn new(leader_state: Arc<LeaderState>, scopes: &Scopes) -> GcService {
+    pub(super) fn new(leader_state: Arc<LeaderState>, scopes: &KeyScopes) -> GcService {
         GcService { leader_state, scopes: scopes.clone() }
     }
 }
@@ -332,9 +337,9 @@ impl Gc for GcService {
         request: Request<RecordRangeDeletionRequest>,
     ) -> Reply<RecordRangeDeletionResponse> {
         let RecordRangeDeletionRequest { header, start_key, end_key } = request.into_inner();
-        admit(&self.leader_state, header.as_ref())?;
+        check_cluster_id(&self.leader_state, header.as_ref())?;
         let recorded = async {
-            let ts = self.leader_state.timestamps(&[1]).await?[0].get();
+            let ts = self.leader_state.allocate_timestamps(&[1]).await?[0].get();
             let deletion = RangeDeletion { start_key, end_key, ts };
             let bounds = Vec::from_iter(self.scopes.bounds().iter().map(|key| encode_bytes(key)));
             self.leader_state
@@ -353,18 +358,20 @@ impl Gc for GcService {
         request: Request<ListRangeDeletionsRequest>,
     ) -> Reply<ListRangeDeletionsResponse> {
         let ListRangeDeletionsRequest { header, start_key, end_key, after_ts } = request.get_ref();
-        admit(&self.leader_state, header.as_ref())?;
+        check_cluster_id(&self.leader_state, header.as_ref())?;
         // A boundary that is no encoded key counts as no bound.
         let key = |boundary| decode_bytes(boundary).map(|(key, _)| key).unwrap_or_default();
         if let Some(peer) = request.extensions().get::<Peer>()
-            && peer.scope().is_some_and(|scope| !scope.has_range(&key(start_key), &key(end_key)))
+            && peer
+                .scope()
+                .is_some_and(|scope| !scope.contains_range(&key(start_key), &key(end_key)))
         {
             return Err(peer.refuse_keys());
         }
         let found = {
             let cluster = self.leader_state.cluster();
             let deletions = cluster.range_deletions(KeyBounds::new(start_key, end_key), *after_ts);
-            deletions.and_then(|deletions| Ok((deletions, cluster.safe_point()?)))
+            deletions.and_then(|deletions| Ok((deletions, cluster.gc_safe_point()?)))
         };
         reply(&self.leader_state, found, |header, found| {
             let (deletions, safe_point) = found.unwrap_or_default();
@@ -377,7 +384,7 @@ impl Gc for GcService {
         request: Request<SetWatchBarrierRequest>,
     ) -> Reply<SetWatchBarrierResponse> {
         let SetWatchBarrierRequest { header, name, checkpoint } = request.into_inner();
-        admit(&self.leader_state, header.as_ref())?;
+        check_cluster_id(&self.leader_state, header.as_ref())?;
         let checkpoint = checkpoint.map(Into::into);
         let set = self
             .leader_state
@@ -391,14 +398,14 @@ impl Gc for GcService {
     ) -> Reply<CheckTimelineResponse> {
         let leader_state = &self.leader_state;
         let request = request.into_inner();
-        admit(leader_state, request.header.as_ref())?;
+        check_cluster_id(leader_state, request.header.as_ref())?;
 
         let checked = async {
             let response = leader_state
                 .decide(|cluster, _| Ok(cluster.check_timeline(&request, entropy())))
                 .await?;
             // A deposed leader would take the timeline of its successor for a foreign one.
-            leader_state.confirm().await.map(|()| response)
+            leader_state.confirm_leadership().await.map(|()| response)
         };
         reply(leader_state, checked.await, |header, response| CheckTimelineResponse {
             header,
@@ -409,13 +416,13 @@ impl Gc for GcService {
     async fn report(&self, request: Request<ReportRequest>) -> Reply<ReportResponse> {
         let leader_state = &self.leader_state;
         let request = request.into_inner();
-        admit(leader_state, request.header.as_ref())?;
+        check_cluster_id(leader_state, request.header.as_ref())?;
         let store = StoreId::new(request.store_id);
-        let report = Report::from(request);
+        let report = GcReport::from(request);
         // Read the order in the same turn. With another decision in between, the store could get an order it already
         // has, and stay silent.
-        let event = |cluster: &mut Cluster, now| cluster.collection_report(store, report, now);
-        let taken = leader_state.decide_and_read(event, Cluster::collection_order).await;
+        let event = |cluster: &mut Cluster, now| cluster.record_gc_report(store, report, now);
+        let taken = leader_state.decide_and_read(event, Cluster::gc_instruction).await;
         let order = taken.and_then(|((), order)| order);
         reply(leader_state, order, |header, order| match order {
             Some(order) => ReportResponse { header, ..order.into() },

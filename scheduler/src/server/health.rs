@@ -12,18 +12,21 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
 /// A watcher gets at most the current status and the shutdown notice.
-const WATCHED_MAX: usize = 2;
+const WATCH_CHANNEL_CAPACITY: usize = 2;
 
 /// The health service.
-pub struct Probe {
+pub struct HealthService {
     services: &'static [&'static str],
     stopping: watch::Receiver<bool>,
 }
 
-impl Probe {
+impl HealthService {
     /// Reports SERVING for the process and its `services` until `stopping` is true.
-    pub fn new(services: &'static [&'static str], stopping: watch::Receiver<bool>) -> Probe {
-        Probe { services, stopping }
+    pub fn new(
+        services: &'static [&'static str],
+        stopping: watch::Receiver<bool>,
+    ) -> HealthService {
+        HealthService { services, stopping }
     }
 
     /// The empty name stands for the process as a whole.
@@ -37,7 +40,7 @@ fn status(is_stopping: bool) -> ServingStatus {
 }
 
 #[tonic::async_trait]
-impl Health for Probe {
+impl Health for HealthService {
     async fn check(
         &self,
         request: Request<HealthCheckRequest>,
@@ -58,7 +61,7 @@ impl Health for Probe {
             true => status(*stopping.borrow()),
             false => ServingStatus::ServiceUnknown,
         };
-        let (sender, stream) = mpsc::channel(WATCHED_MAX);
+        let (sender, stream) = mpsc::channel(WATCH_CHANNEL_CAPACITY);
         let response = |status: ServingStatus| Ok(HealthCheckResponse { status: status.into() });
         sender.try_send(response(now)).expect("there is space for the first");
         tokio::spawn(async move {
@@ -92,7 +95,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("it is bound");
         let (stop, mut stopped) = watch::channel(false);
-        let probe = Probe::new(&["pdpb.PD"], stop.subscribe());
+        let probe = HealthService::new(&["pdpb.PD"], stop.subscribe());
         let server = Server::builder().add_service(HealthServer::new(probe));
         let serving = tokio::spawn(async move {
             let stopped = async move { drop(stopped.wait_for(|stop| *stop).await) };

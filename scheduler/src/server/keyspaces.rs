@@ -11,28 +11,28 @@ use skerry_proto::keyspacepb::{
 };
 use tonic::Request;
 
-use super::reply::{Reply, admit, reply};
+use super::reply::{Reply, check_cluster_id, reply};
 use crate::Error;
 use crate::leader_state::LeaderState;
 
-pub(super) struct Keyspaces {
+pub(super) struct KeyspaceService {
     leader_state: Arc<LeaderState>,
 }
 
-impl Keyspaces {
-    pub(super) fn new(leader_state: Arc<LeaderState>) -> Keyspaces {
-        Keyspaces { leader_state }
+impl KeyspaceService {
+    pub(super) fn new(leader_state: Arc<LeaderState>) -> KeyspaceService {
+        KeyspaceService { leader_state }
     }
 }
 
 #[tonic::async_trait]
-impl Keyspace for Keyspaces {
+impl Keyspace for KeyspaceService {
     async fn load_keyspace(
         &self,
         request: Request<LoadKeyspaceRequest>,
     ) -> Reply<LoadKeyspaceResponse> {
         let request = request.into_inner();
-        admit(&self.leader_state, request.header.as_ref())?;
+        check_cluster_id(&self.leader_state, request.header.as_ref())?;
         let found = self.leader_state.cluster().keyspace_by_name(&request.name);
         reply(&self.leader_state, found, |header, keyspace| LoadKeyspaceResponse {
             header,
@@ -45,7 +45,7 @@ impl Keyspace for Keyspaces {
         request: Request<LoadKeyspaceByIdRequest>,
     ) -> Reply<LoadKeyspaceResponse> {
         let request = request.into_inner();
-        admit(&self.leader_state, request.header.as_ref())?;
+        check_cluster_id(&self.leader_state, request.header.as_ref())?;
         let found = self.leader_state.cluster().keyspace_by_id(request.id.unwrap_or_default());
         reply(&self.leader_state, found, |header, keyspace| LoadKeyspaceResponse {
             header,
@@ -58,7 +58,7 @@ impl Keyspace for Keyspaces {
         request: Request<UpdateKeyspaceStateRequest>,
     ) -> Reply<UpdateKeyspaceStateResponse> {
         let UpdateKeyspaceStateRequest { header, id, state } = request.into_inner();
-        admit(&self.leader_state, header.as_ref())?;
+        check_cluster_id(&self.leader_state, header.as_ref())?;
         let changed = self.leader_state.decide(|cluster, now| {
             let unknown = |_| Error::InvalidValue(format!("no state has the number {state}"));
             let state = KeyspaceState::try_from(state).map_err(unknown)?;
@@ -77,7 +77,7 @@ impl Keyspace for Keyspaces {
         request: Request<GetAllKeyspacesRequest>,
     ) -> Reply<GetAllKeyspacesResponse> {
         let request = request.into_inner();
-        admit(&self.leader_state, request.header.as_ref())?;
+        check_cluster_id(&self.leader_state, request.header.as_ref())?;
         let start = request.start_id.unwrap_or_default();
         let found = self.leader_state.cluster().keyspaces(start, request.limit);
         reply(&self.leader_state, found, |header, keyspaces| GetAllKeyspacesResponse {

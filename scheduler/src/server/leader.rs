@@ -14,25 +14,25 @@ use crate::Error;
 use crate::leader_state::LeaderState;
 
 /// Marks a request that a member has passed on.
-pub(super) const PASSED_ON: &str = "skerry-passed-on";
+pub(super) const FORWARDED_HEADER: &str = "skerry-passed-on";
 /// How long a request waits for a leader: two elections, and just under the 2 s after which the Rust client gives up.
-const HOLD: Duration = Duration::from_millis(1_900);
+const LEADER_WAIT_TIMEOUT: Duration = Duration::from_millis(1_900);
 /// The pause between two attempts.
-pub(super) const RETRY: Duration = Duration::from_millis(5);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// A leader that takes this long to respond may have been replaced, so the member checks.
-const DOUBT: Duration = Duration::from_millis(100);
+const LEADER_REFRESH_AFTER: Duration = Duration::from_millis(100);
 #[derive(Clone)]
 pub(super) enum Leader {
-    Here(Arc<LeaderState>, Routes),
+    Local(Arc<LeaderState>, Routes),
     /// A member id, and the channel to that member.
-    Elsewhere(u64, Channel),
+    Remote(u64, Channel),
 }
 
 #[derive(Default)]
 pub(super) struct LeaderTracker {
     pub(super) leader: watch::Sender<Option<Leader>>,
     /// Signalled when the members should be asked for their leader.
-    pub(super) doubted: Notify,
+    pub(super) refresh_requested: Notify,
     /// Set when the server begins to stop.
     pub(super) stop: watch::Sender<bool>,
 }
@@ -40,7 +40,7 @@ pub(super) struct LeaderTracker {
 impl LeaderTracker {
     /// Runs `attempt` until a leader has answered. It fails with UNAVAILABLE if it had no effect, and with UNKNOWN if
     /// it may have had one. A request that `was_passed_on` gets only one attempt here, since its sender retries.
-    pub(super) async fn at_leader<T, F>(
+    pub(super) async fn call_leader<T, F>(
         &self,
         was_passed_on: bool,
         is_repeatable: bool,
@@ -53,11 +53,11 @@ impl LeaderTracker {
         loop {
             let leader = leaders.borrow_and_update().clone();
             let result = match leader {
-                Some(here @ Leader::Here(..)) => attempt(here).await,
+                Some(here @ Leader::Local(..)) => attempt(here).await,
                 Some(elsewhere) if !was_passed_on => tokio::select! {
                     biased;
                     result = attempt(elsewhere) => result,
-                    () = self.until_replaced(&mut leaders, is_repeatable) => Err(outcome_unknown()),
+                    () = self.wait_for_leader_change(&mut leaders, is_repeatable) => Err(outcome_unknown()),
                 },
                 _ => Err(no_leader()),
             };
@@ -68,26 +68,26 @@ impl LeaderTracker {
             if was_passed_on || *self.stop.borrow() || !result.as_ref().is_err_and(may_retry) {
                 return result;
             }
-            self.doubted.notify_one();
+            self.refresh_requested.notify_one();
             tokio::select! {
-                _ = timeout(RETRY, leaders.changed()) => {}
-                () = deadline.get_or_insert_with(|| Box::pin(sleep(HOLD))) => return result,
+                _ = timeout(RETRY_DELAY, leaders.changed()) => {}
+                () = deadline.get_or_insert_with(|| Box::pin(sleep(LEADER_WAIT_TIMEOUT))) => return result,
             }
         }
     }
 
     /// Resolves when there is another leader. A frozen machine closes no connection, so a request must not wait for it.
-    async fn until_replaced(
+    async fn wait_for_leader_change(
         &self,
         leaders: &mut watch::Receiver<Option<Leader>>,
         is_repeatable: bool,
     ) {
-        while timeout(DOUBT, leaders.changed()).await.is_err() {
-            self.doubted.notify_one();
+        while timeout(LEADER_REFRESH_AFTER, leaders.changed()).await.is_err() {
+            self.refresh_requested.notify_one();
         }
         if !is_repeatable {
             // Only the old leader knows the outcome, and it may be alive.
-            sleep(HOLD).await;
+            sleep(LEADER_WAIT_TIMEOUT).await;
         }
     }
 }

@@ -32,15 +32,15 @@
 //! What it does not do: the methods that `proto/proto/pdpb/service.proto` lists
 //! beyond those in `placement.rs`.
 
+mod cross_site;
 mod etcd_compat;
 mod etcd_tenants;
 mod gateway;
 mod gc;
-mod guard;
 pub mod health;
 mod keyspaces;
 mod leader;
-mod placement;
+mod pd_service;
 mod relay;
 mod reply;
 mod streams;
@@ -60,10 +60,10 @@ use tokio::sync::oneshot;
 use tokio_stream::Stream;
 use tonic::service::Routes;
 
+pub use self::cross_site::with_cross_site_guard;
 pub use self::gateway::Gateway;
-pub use self::guard::refusing_foreign_sites;
 use crate::config::SchedulerConfig;
-use crate::leader_state::{Home, LeaderState};
+use crate::leader_state::{LeaderState, StorageBackend};
 use crate::members::clock::MajorityClock;
 use crate::persist::{self, Change, Storage};
 use crate::{Error, Result};
@@ -96,30 +96,31 @@ impl Scheduler {
                 id
             }
         };
-        let leader_state = LeaderState::new(config, id, rows, Home::Single(storage), clock, logger);
+        let leader_state =
+            LeaderState::new(config, id, rows, StorageBackend::Single(storage), clock, logger);
         Ok(Scheduler { leader_state: Arc::new(leader_state) })
     }
 
     /// Like [`Scheduler::open`], for a scheduler whose clock the stores may outvote.
-    pub fn open_with_votes(
+    pub fn open_with_majority_clock(
         config: SchedulerConfig,
         engine: Arc<dyn Engine>,
         clock: Arc<MajorityClock>,
         logger: Logger,
     ) -> Result<Scheduler> {
         let mut scheduler = Scheduler::open(config, engine, clock.clone(), logger)?;
-        clock.begin_to_lead(scheduler.leader_state.cluster().saved_time_ms());
+        clock.on_become_leader(scheduler.leader_state.cluster().saved_time_ms());
         Arc::get_mut(&mut scheduler.leader_state).expect("it is new").majority_clock = Some(clock);
         Ok(scheduler)
     }
 
     pub fn cluster_id(&self) -> ClusterId {
-        self.leader_state.id
+        self.leader_state.cluster_id
     }
 
     /// Returns a new timestamp to a caller in this process. Never returns once the scheduler has stopped.
     pub async fn timestamp(&self) -> Ts {
-        match self.leader_state.timestamps(&[1]).await {
+        match self.leader_state.allocate_timestamps(&[1]).await {
             Ok(granted) => granted[0],
             Err(_stopped) => pending().await,
         }
@@ -127,10 +128,10 @@ impl Scheduler {
 
     /// Requests a round of garbage collection if there has never been one. Later rounds are timed from the last one,
     /// but the first from the start of the process, which may never live that long.
-    pub fn start_collecting(&self) -> Result<()> {
+    pub fn request_initial_gc(&self) -> Result<()> {
         let mut cluster = self.leader_state.cluster();
-        if cluster.marks()?.txn() == 0 && self.leader_state.config.gc_life_time_ms > 0 {
-            cluster.want_collection()?;
+        if cluster.safe_points()?.txn() == 0 && self.leader_state.config.gc_life_time_ms > 0 {
+            cluster.request_gc()?;
         }
         Ok(())
     }
@@ -142,7 +143,7 @@ impl Scheduler {
         listener: TcpListener,
         shutdown: impl Future<Output = ()> + Send,
     ) -> Result<()> {
-        let address = advertised(&self.leader_state.config, &listener)?;
+        let address = advertised_address(&self.leader_state.config, &listener)?;
         let incoming = Security::default().accept(listener);
         self.serve_connections(incoming, address, shutdown).await;
         Ok(())
@@ -178,7 +179,7 @@ impl Scheduler {
 }
 
 /// `host:port` under which clients reach this scheduler.
-fn advertised(config: &SchedulerConfig, listener: &TcpListener) -> Result<String> {
+fn advertised_address(config: &SchedulerConfig, listener: &TcpListener) -> Result<String> {
     if !config.advertise_addr.is_empty() {
         return Ok(config.advertise_addr.clone());
     }

@@ -10,24 +10,28 @@ use tonic::codegen::BoxStream;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::leader::{Leader, LeaderTracker, PASSED_ON};
-use super::placement::{give_timestamps, query_regions};
-use super::reply::{Batch, Reply, status};
-use super::streams::Answers;
+use super::leader::{FORWARDED_HEADER, Leader, LeaderTracker};
+use super::pd_service::{query_regions, serve_tso_batch};
+use super::reply::{BatchResult, Reply, to_status};
+use super::streams::ResponseStream;
 
 /// The most requests for timestamps that are served as one batch, which lowers their cost for a fast sender.
-const GATHERED_MAX: usize = 128;
+const TSO_BATCH_SIZE_MAX: usize = 128;
 
 pub(super) struct Relay(pub(super) Arc<LeaderTracker>);
 
 #[tonic::async_trait]
 impl Pd for Relay {
     async fn tso(&self, request: Request<Streaming<TsoRequest>>) -> Reply<BoxStream<TsoResponse>> {
-        self.relay(request, GATHERED_MAX, |leader, requests| async move {
+        self.relay(request, TSO_BATCH_SIZE_MAX, |leader, requests| async move {
             match leader {
-                Leader::Here(leader_state, _) => give_timestamps(leader_state, requests).await,
-                Leader::Elsewhere(_, channel) => {
-                    collect(requests.len(), client(channel).tso(passed_on(requests)).await).await
+                Leader::Local(leader_state, _) => serve_tso_batch(leader_state, requests).await,
+                Leader::Remote(_, channel) => {
+                    collect_responses(
+                        requests.len(),
+                        client(channel).tso(forwarded_request(requests)).await,
+                    )
+                    .await
                 }
             }
         })
@@ -40,16 +44,19 @@ impl Pd for Relay {
         // A query is a batch already, and its response can be large.
         self.relay(request, 1, |leader, requests| async move {
             match leader {
-                Leader::Here(leader_state, _) => {
-                    leader_state.confirm().await.map_err(|error| status(&error))?;
+                Leader::Local(leader_state, _) => {
+                    leader_state.confirm_leadership().await.map_err(|error| to_status(&error))?;
                     Ok(requests
                         .iter()
                         .map(|request| query_regions(&leader_state, request))
                         .collect())
                 }
-                Leader::Elsewhere(_, channel) => {
-                    collect(requests.len(), client(channel).query_region(passed_on(requests)).await)
-                        .await
+                Leader::Remote(_, channel) => {
+                    collect_responses(
+                        requests.len(),
+                        client(channel).query_region(forwarded_request(requests)).await,
+                    )
+                    .await
                 }
             }
         })
@@ -66,19 +73,20 @@ impl Relay {
     where
         Q: Clone + Send + Sync + 'static,
         A: Unpin + Send + 'static,
-        F: Future<Output = Batch<A>> + Send + 'static,
+        F: Future<Output = BatchResult<A>> + Send + 'static,
     {
         let (tracker, was_passed_on) =
-            (Arc::clone(&self.0), request.metadata().contains_key(PASSED_ON));
-        let answers = Answers::new(
+            (Arc::clone(&self.0), request.metadata().contains_key(FORWARDED_HEADER));
+        let answers = ResponseStream::new(
             self.0.stop.subscribe(),
             request.into_inner(),
             gathered_max,
             move |requests| {
                 let tracker = Arc::clone(&tracker);
                 Box::pin(async move {
-                    let batch = tracker
-                        .at_leader(was_passed_on, true, |leader| answer(leader, requests.clone()));
+                    let batch = tracker.call_leader(was_passed_on, true, |leader| {
+                        answer(leader, requests.clone())
+                    });
                     batch.await.unwrap_or_else(|status| vec![Err(status)])
                 })
             },
@@ -91,14 +99,14 @@ fn client(channel: Channel) -> PdClient {
     PdClient::new(channel).max_decoding_message_size(usize::MAX)
 }
 
-fn passed_on<Q>(requests: Vec<Q>) -> Request<tokio_stream::Iter<std::vec::IntoIter<Q>>> {
+fn forwarded_request<Q>(requests: Vec<Q>) -> Request<tokio_stream::Iter<std::vec::IntoIter<Q>>> {
     let mut request = Request::new(tokio_stream::iter(requests));
-    request.metadata_mut().insert(PASSED_ON, 1.into());
+    request.metadata_mut().insert(FORWARDED_HEADER, 1.into());
     request
 }
 
 /// Reads the leader's `count` answers, up to the end of the stream.
-async fn collect<A>(count: usize, response: Reply<Streaming<A>>) -> Batch<A> {
+async fn collect_responses<A>(count: usize, response: Reply<Streaming<A>>) -> BatchResult<A> {
     let broken = || {
         Status::unavailable(
             "this scheduler is not leader, and has lost the connection to the leader",

@@ -28,49 +28,49 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
-use super::reply::{admit, header, reply, stopping};
+use super::reply::{check_cluster_id, header, reply, stopping_status};
 use crate::Error;
 use crate::cluster::Instruction;
 use crate::leader_state::LeaderState;
-use crate::schedule::operator::Order;
+use crate::schedule::operator::StepCommand;
 
 /// The capacity of a store's outbound queue. Overflow is dropped: the next heartbeat gets the instruction again.
-const HEARTBEAT_ANSWERS_MAX: usize = 64;
+const HEARTBEAT_RESPONSES_MAX: usize = 64;
 
 /// The answers to a batch of requests, in their order; after an error there are no more.
-type Work<A> = Pin<Box<dyn Future<Output = Vec<Result<A, Status>>> + Send>>;
+type BatchFuture<A> = Pin<Box<dyn Future<Output = Vec<Result<A, Status>>> + Send>>;
 
 /// Answers each request of a stream, in order. Creating it does not wait, so the client gets the response headers
 /// before its first request.
 ///
 /// It answers all requests that have arrived before reading more, so a client that does not read gets backpressure.
-pub(super) struct Answers<Q, A> {
+pub(super) struct ResponseStream<Q, A> {
     /// `None` after the client's last request, or after an error.
     inbound: Option<Streaming<Q>>,
     /// Why `inbound` has ended, if its client has exceeded a limit.
     refusal: Option<Status>,
     /// The most requests that are served as one batch.
-    gathered_max: usize,
-    work: Box<dyn Fn(Vec<Q>) -> Work<A> + Send>,
-    working: Option<Work<A>>,
+    batch_size_max: usize,
+    handler: Box<dyn Fn(Vec<Q>) -> BatchFuture<A> + Send>,
+    in_flight: Option<BatchFuture<A>>,
     ready: VecDeque<Result<A, Status>>,
     stop: Pin<Box<dyn Future<Output = ()> + Send>>,
 }
 
-impl<Q, A> Answers<Q, A> {
-    /// Answers the requests of `inbound` by `work`, until the server stops.
+impl<Q, A> ResponseStream<Q, A> {
+    /// Answers the requests of `inbound` by `handler`, until the server stops.
     pub(super) fn new(
         mut stop: watch::Receiver<bool>,
         inbound: Streaming<Q>,
-        gathered_max: usize,
-        work: impl Fn(Vec<Q>) -> Work<A> + Send + 'static,
-    ) -> Answers<Q, A> {
-        Answers {
+        batch_size_max: usize,
+        work: impl Fn(Vec<Q>) -> BatchFuture<A> + Send + 'static,
+    ) -> ResponseStream<Q, A> {
+        ResponseStream {
             inbound: Some(inbound),
             refusal: None,
-            gathered_max,
-            work: Box::new(work),
-            working: None,
+            batch_size_max,
+            handler: Box::new(work),
+            in_flight: None,
             ready: VecDeque::new(),
             stop: Box::pin(async move {
                 let _ = stop.wait_for(|stop| *stop).await;
@@ -79,7 +79,7 @@ impl<Q, A> Answers<Q, A> {
     }
 
     /// Takes the requests that have arrived. Empty at the end of the stream.
-    fn poll_gather(&mut self, context: &mut Context<'_>) -> Poll<Vec<Q>> {
+    fn poll_batch(&mut self, context: &mut Context<'_>) -> Poll<Vec<Q>> {
         let mut gathered = Vec::new();
         while let Some(inbound) = &mut self.inbound {
             match Pin::new(inbound).poll_next(context) {
@@ -94,7 +94,7 @@ impl<Q, A> Answers<Q, A> {
                 Poll::Pending if gathered.is_empty() => return Poll::Pending,
                 Poll::Pending => break,
             }
-            if gathered.len() == self.gathered_max {
+            if gathered.len() == self.batch_size_max {
                 break;
             }
         }
@@ -103,13 +103,13 @@ impl<Q, A> Answers<Q, A> {
 
     fn end(&mut self, with: Status) -> Poll<Option<Result<A, Status>>> {
         self.inbound = None;
-        self.working = None;
+        self.in_flight = None;
         self.ready.clear();
         Poll::Ready(Some(Err(with)))
     }
 }
 
-impl<Q, A: Unpin> Stream for Answers<Q, A> {
+impl<Q, A: Unpin> Stream for ResponseStream<Q, A> {
     type Item = Result<A, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -118,37 +118,37 @@ impl<Q, A: Unpin> Stream for Answers<Q, A> {
             match this.ready.pop_front() {
                 Some(Ok(answer)) => return Poll::Ready(Some(Ok(answer))),
                 Some(Err(status)) => return this.end(status),
-                None if this.inbound.is_none() && this.working.is_none() => {
+                None if this.inbound.is_none() && this.in_flight.is_none() => {
                     return Poll::Ready(this.refusal.take().map(Err));
                 }
                 None => {}
             }
             if this.stop.as_mut().poll(context).is_ready() {
-                return this.end(stopping());
+                return this.end(stopping_status());
             }
-            if let Some(working) = &mut this.working {
+            if let Some(working) = &mut this.in_flight {
                 this.ready.extend(ready!(working.as_mut().poll(context)));
-                this.working = None;
+                this.in_flight = None;
                 continue;
             }
-            let gathered = ready!(this.poll_gather(context));
+            let gathered = ready!(this.poll_batch(context));
             if !gathered.is_empty() {
-                this.working = Some((this.work)(gathered));
+                this.in_flight = Some((this.handler)(gathered));
             }
         }
     }
 }
 
 /// Spawns a task that reads a store's region heartbeats. Returns the response stream.
-pub(super) fn heartbeats(
+pub(super) fn serve_heartbeats(
     leader_state: Arc<LeaderState>,
     store: Option<StoreId>,
     inbound: Streaming<RegionHeartbeatRequest>,
 ) -> impl Stream<Item = Result<RegionHeartbeatResponse, Status>> {
-    let (sender, receiver) = mpsc::channel(HEARTBEAT_ANSWERS_MAX);
+    let (sender, receiver) = mpsc::channel(HEARTBEAT_RESPONSES_MAX);
     tokio::spawn(async move {
         let count = |change| {
-            store.into_iter().for_each(|id| leader_state.cluster().count_stream(id, change))
+            store.into_iter().for_each(|id| leader_state.cluster().adjust_stream_count(id, change))
         };
         count(1);
         read_heartbeats(Arc::clone(&leader_state), inbound, sender).await;
@@ -159,8 +159,8 @@ pub(super) fn heartbeats(
 
 /// An event that may produce a response on a heartbeat stream.
 enum StreamEvent {
-    Report(Box<RegionHeartbeatRequest>),
-    Quiet,
+    Heartbeat(Box<RegionHeartbeatRequest>),
+    KeepAlive,
     Stop,
 }
 
@@ -185,20 +185,20 @@ async fn read_heartbeats(
     loop {
         let event = tokio::select! {
             report = inbound.message() => match report {
-                Ok(Some(report)) => StreamEvent::Report(Box::new(report)),
+                Ok(Some(report)) => StreamEvent::Heartbeat(Box::new(report)),
                 Ok(None) | Err(_) => return,
             },
-            _ = keep_alive.tick() => StreamEvent::Quiet,
+            _ = keep_alive.tick() => StreamEvent::KeepAlive,
             _ = stop.wait_for(|stop| *stop) => StreamEvent::Stop,
             () = outbound.closed() => return,
         };
         let answer = match event {
-            StreamEvent::Report(report) => on_report(&leader_state, *report, &stream_store),
-            StreamEvent::Quiet => Some(Ok(RegionHeartbeatResponse {
+            StreamEvent::Heartbeat(report) => on_heartbeat(&leader_state, *report, &stream_store),
+            StreamEvent::KeepAlive => Some(Ok(RegionHeartbeatResponse {
                 header: header(&leader_state),
                 ..RegionHeartbeatResponse::default()
             })),
-            StreamEvent::Stop => Some(Err(stopping())),
+            StreamEvent::Stop => Some(Err(stopping_status())),
         };
         let Some(answer) = answer else { continue };
         let last = answer.is_err();
@@ -219,12 +219,12 @@ async fn read_heartbeats(
 }
 
 /// Records one heartbeat, and queues an instruction if the leader needs one. Returns a response only on rejection.
-fn on_report(
+fn on_heartbeat(
     leader_state: &LeaderState,
     report: RegionHeartbeatRequest,
     stream_store: &watch::Sender<Option<StoreId>>,
 ) -> Option<Result<RegionHeartbeatResponse, Status>> {
-    if let Err(status) = admit(leader_state, report.header.as_ref()) {
+    if let Err(status) = check_cluster_id(leader_state, report.header.as_ref()) {
         return Some(Err(status));
     }
     let target_peer = report.leader;
@@ -235,7 +235,7 @@ fn on_report(
             let store = target_peer.expect("none is accepted without").store();
             let region = region.expect("none is accepted without");
             let mut cluster = leader_state.cluster();
-            let wants_step = cluster.wants_step(region, leader_state.now());
+            let wants_step = cluster.needs_step(region, leader_state.now());
             if wants_step {
                 cluster.queue_step(region, store);
             }
@@ -265,7 +265,7 @@ async fn push_instructions(
     mut stream_store: watch::Receiver<Option<StoreId>>,
     outbound: mpsc::Sender<Result<RegionHeartbeatResponse, Status>>,
 ) {
-    let mut news = leader_state.news.subscribe();
+    let mut news = leader_state.instructions_ready.subscribe();
     loop {
         tokio::select! {
             reported = stream_store.changed() => if reported.is_err() { return },
@@ -290,7 +290,7 @@ async fn next_step(
     stream_store: StoreId,
 ) -> Option<RegionHeartbeatResponse> {
     // The step may have become unnecessary; then avoid waiting for the write permit.
-    if !leader_state.cluster().wants_step(region, leader_state.now()) {
+    if !leader_state.cluster().needs_step(region, leader_state.now()) {
         return None;
     }
     match leader_state.next_step(region, stream_store).await {
@@ -304,8 +304,8 @@ async fn next_step(
 }
 
 fn to_wire(leader_state: &LeaderState, instruction: Instruction) -> RegionHeartbeatResponse {
-    let Instruction { region_id, epoch, leader, order } = instruction;
-    info!(leader_state.logger, "a leader is told to {}", order; "region" => region_id.get(), "epoch" => %epoch,
+    let Instruction { region_id, epoch, leader, command } = instruction;
+    info!(leader_state.logger, "a leader is told to {}", command; "region" => region_id.get(), "epoch" => %epoch,
         "leader" => %leader);
     let mut answer = RegionHeartbeatResponse {
         header: header(leader_state),
@@ -314,14 +314,16 @@ fn to_wire(leader_state: &LeaderState, instruction: Instruction) -> RegionHeartb
         target_peer: Some(leader),
         ..RegionHeartbeatResponse::default()
     };
-    match order {
-        Order::Change(change) => answer.change_peer = Some(change),
-        Order::ChangeJointly(changes) => answer.change_peer_v2 = Some(ChangePeerV2 { changes }),
-        Order::Transfer(heir) => {
+    match command {
+        StepCommand::ChangePeer(change) => answer.change_peer = Some(change),
+        StepCommand::ChangePeerV2(changes) => {
+            answer.change_peer_v2 = Some(ChangePeerV2 { changes })
+        }
+        StepCommand::TransferLeader(heir) => {
             answer.transfer_leader = Some(TransferLeader { peer: Some(heir), peers: Vec::new() });
         }
-        Order::Merge(target) => answer.merge = Some(Merge { target: Some(target) }),
-        Order::Split { policy, keys } => {
+        StepCommand::Merge(target) => answer.merge = Some(Merge { target: Some(target) }),
+        StepCommand::Split { policy, keys } => {
             answer.split_region = Some(SplitRegion { policy: policy.into(), keys });
         }
     }

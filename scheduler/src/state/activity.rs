@@ -25,9 +25,9 @@ use crate::state::moment::Moment;
 const HOUR: Duration = Duration::from_secs(3_600);
 
 /// The mean size of a request is taken from this long before a step to this long after it.
-const SIZE_REACH: Duration = Duration::from_secs(60);
+const SIZE_AVERAGING_RADIUS: Duration = Duration::from_secs(60);
 /// A store's hot keys are forgotten once it has missed a heartbeat, even at the longest interval.
-const HOT_KEYS_LIFE: Duration = Duration::from_secs(20);
+const HOT_KEYS_TTL: Duration = Duration::from_secs(20);
 /// The length of the lists of slow requests and hot keys.
 const LISTED_MAX: usize = 50;
 /// Limits on a heartbeat's contents, above what stores send.
@@ -58,9 +58,9 @@ impl Span {
         }
     }
 
-    /// [`SIZE_REACH`] in steps.
-    fn reach(self) -> usize {
-        (SIZE_REACH.as_secs() / self.step().as_secs()) as usize
+    /// [`SIZE_AVERAGING_RADIUS`] in steps.
+    fn averaging_steps(self) -> usize {
+        (SIZE_AVERAGING_RADIUS.as_secs() / self.step().as_secs()) as usize
     }
 }
 
@@ -96,7 +96,7 @@ pub struct Gauges {
 
 /// A hot key with its store, and its reads and writes per second.
 #[derive(Clone, Debug)]
-pub struct Hot {
+pub struct HotKeyLoad {
     pub store: u64,
     pub key: HotKey,
     pub reads: f64,
@@ -104,17 +104,17 @@ pub struct Hot {
 }
 
 #[derive(Debug, Default)]
-pub struct History {
+pub struct ActivityHistory {
     /// Indexed by [`Span`].
-    timelines: [Timeline; 2],
+    series: [TimeSeries; 2],
     /// With their stores, newest first.
-    slow: VecDeque<(Moment, u64, SlowRequest)>,
+    slow_requests: VecDeque<(Moment, u64, SlowRequest)>,
     /// By store, from its latest heartbeat.
-    hot: BTreeMap<u64, (Moment, Vec<Hot>)>,
+    hot: BTreeMap<u64, (Moment, Vec<HotKeyLoad>)>,
 }
 
 #[derive(Debug, Default)]
-struct Timeline {
+struct TimeSeries {
     /// By store; `None` is the cluster. Finished steps with their monotonic ends, oldest first.
     samples: BTreeMap<Option<u64>, VecDeque<(Duration, Sample)>>,
     step: Option<Step>,
@@ -123,7 +123,7 @@ struct Timeline {
 /// The step in progress.
 #[derive(Debug, Default)]
 struct Step {
-    began: Moment,
+    started_at: Moment,
     stores: BTreeMap<u64, Totals>,
     cluster: Totals,
 }
@@ -136,19 +136,20 @@ struct Totals {
     writes: f64,
     read_bytes: f64,
     written_bytes: f64,
-    read_durations: Durations,
-    write_durations: Durations,
+    read_durations: LatencyHistogram,
+    write_durations: LatencyHistogram,
     cpu_seconds: f64,
     gauges: Gauges,
 }
 
-impl History {
+impl ActivityHistory {
     /// Records the heartbeat of a registered store.
     pub fn record(&mut self, stats: &StoreStats, activity: Activity, now: Moment) {
         self.advance(now);
         let (store, seconds) = (stats.store_id, activity.interval_ms.max(1) as f64 / 1_000.0);
-        for timeline in &mut self.timelines {
-            let step = timeline.step.get_or_insert_with(|| Step { began: now, ..Step::default() });
+        for timeline in &mut self.series {
+            let step =
+                timeline.step.get_or_insert_with(|| Step { started_at: now, ..Step::default() });
             step.stores.entry(store).or_default().add(stats, &activity, seconds);
             step.cluster.add(stats, &activity, seconds);
         }
@@ -157,17 +158,17 @@ impl History {
         slow.retain(|request| request.key.len() + request.method.len() <= ITEM_BYTES_MAX);
         slow.sort_by_key(|request| request.at_ms);
         for mut request in slow {
-            request.key = detached(&request.key);
-            self.slow.push_front((now, store, request));
-            self.slow.truncate(LISTED_MAX);
+            request.key = copy_key(&request.key);
+            self.slow_requests.push_front((now, store, request));
+            self.slow_requests.truncate(LISTED_MAX);
         }
 
         let keys = activity.hot_keys.into_iter().filter(|hot| hot.key.len() <= ITEM_BYTES_MAX);
-        let hot = keys.take(LISTED_MAX).map(|key| Hot {
+        let hot = keys.take(LISTED_MAX).map(|key| HotKeyLoad {
             store,
             reads: key.reads as f64 / seconds,
             writes: key.writes as f64 / seconds,
-            key: HotKey { key: detached(&key.key), ..key },
+            key: HotKey { key: copy_key(&key.key), ..key },
         });
         self.hot.insert(store, (now, hot.collect()));
     }
@@ -175,15 +176,15 @@ impl History {
     /// Finishes the current step if its time is over, and forgets what is too old.
     pub fn advance(&mut self, now: Moment) {
         for span in Span::ALL {
-            self.timelines[span as usize].advance(span, now);
+            self.series[span as usize].advance(span, now);
         }
-        self.slow.retain(|(at, ..)| now.since(*at) < HOUR);
-        self.hot.retain(|_, (at, _)| now.since(*at) < HOT_KEYS_LIFE);
+        self.slow_requests.retain(|(at, ..)| now.since(*at) < HOUR);
+        self.hot.retain(|_, (at, _)| now.since(*at) < HOT_KEYS_TTL);
     }
 
     /// Returns the finished steps of a store or of the cluster, oldest first. Times without heartbeats have none.
     pub fn samples(&self, span: Span, store: Option<u64>) -> Vec<Sample> {
-        let Some(steps) = self.timelines[span as usize].samples.get(&store) else {
+        let Some(steps) = self.series[span as usize].samples.get(&store) else {
             return Vec::new();
         };
         (0..steps.len()).map(|index| with_throughput(steps, index, span)).collect()
@@ -191,21 +192,22 @@ impl History {
 
     /// Returns a store's last sample.
     pub fn latest(&self, store: u64) -> Option<Sample> {
-        let steps = self.timelines[Span::Hour as usize].samples.get(&Some(store))?;
+        let steps = self.series[Span::Hour as usize].samples.get(&Some(store))?;
         Some(with_throughput(steps, steps.len().checked_sub(1)?, Span::Hour))
     }
 
     /// Returns slow requests with their stores, newest first.
-    pub fn slow(&self) -> Vec<(u64, SlowRequest)> {
-        let slow = self.slow.iter().map(|(_, store, request)| (*store, request.clone()));
+    pub fn slow_requests(&self) -> Vec<(u64, SlowRequest)> {
+        let slow = self.slow_requests.iter().map(|(_, store, request)| (*store, request.clone()));
         let mut slow: Vec<_> = slow.collect();
         slow.sort_by_key(|(_, request)| Reverse(request.at_ms));
         slow
     }
 
     /// Returns the keys that are hot now, the hottest first.
-    pub fn hot_keys(&self) -> Vec<Hot> {
-        let mut hot: Vec<Hot> = self.hot.values().flat_map(|(_, keys)| keys).cloned().collect();
+    pub fn hot_keys(&self) -> Vec<HotKeyLoad> {
+        let mut hot: Vec<HotKeyLoad> =
+            self.hot.values().flat_map(|(_, keys)| keys).cloned().collect();
         hot.sort_by(|one, other| (other.reads + other.writes).total_cmp(&(one.reads + one.writes)));
         hot.truncate(LISTED_MAX);
         hot
@@ -213,14 +215,16 @@ impl History {
 }
 
 /// Copies a key, which would otherwise keep its whole message in memory.
-fn detached(key: &[u8]) -> bytes::Bytes {
+fn copy_key(key: &[u8]) -> bytes::Bytes {
     bytes::Bytes::copy_from_slice(key)
 }
 
 /// Step 4 of the module docs.
 fn with_throughput(steps: &VecDeque<(Duration, Sample)>, index: usize, span: Span) -> Sample {
-    let near =
-        steps.range(index.saturating_sub(span.reach())..steps.len().min(index + span.reach() + 1));
+    let near = steps.range(
+        index.saturating_sub(span.averaging_steps())
+            ..steps.len().min(index + span.averaging_steps() + 1),
+    );
     let sum = |rate: fn(&Sample) -> f64| near.clone().map(|(_, it)| rate(it)).sum::<f64>();
     let share = |own: f64, all: f64| if own > 0.0 { own / all } else { 0.0 };
     let (_, sample) = &steps[index];
@@ -231,15 +235,16 @@ fn with_throughput(steps: &VecDeque<(Duration, Sample)>, index: usize, span: Spa
     }
 }
 
-impl Timeline {
+impl TimeSeries {
     fn advance(&mut self, span: Span, now: Moment) {
-        if let Some(step) = self.step.take_if(|step| now.since(step.began) >= span.step()) {
-            for (store, sample) in step.samples(step.began.wall_ms + span.step().as_secs() * 1_000)
+        if let Some(step) = self.step.take_if(|step| now.since(step.started_at) >= span.step()) {
+            for (store, sample) in
+                step.samples(step.started_at.wall_ms + span.step().as_secs() * 1_000)
             {
                 self.samples
                     .entry(store)
                     .or_default()
-                    .push_back((step.began.monotonic + span.step(), sample));
+                    .push_back((step.started_at.monotonic + span.step(), sample));
             }
         }
         self.samples.retain(|_, samples| {
@@ -306,9 +311,9 @@ impl Totals {
 
 /// Requests by the upper and the lower bound of their bucket, in microseconds.
 #[derive(Debug, Default)]
-struct Durations(BTreeMap<(u64, u64), f64>);
+struct LatencyHistogram(BTreeMap<(u64, u64), f64>);
 
-impl Durations {
+impl LatencyHistogram {
     /// Returns the number of requests in `buckets`.
     fn add(&mut self, buckets: &[Bucket]) -> f64 {
         for bucket in buckets {
@@ -354,7 +359,7 @@ mod tests {
 
     #[test]
     fn stores_with_different_intervals_add_up_to_one_rate_and_one_distribution() {
-        let mut history = History::default();
+        let mut history = ActivityHistory::default();
         for second in [0, 3, 6, 9] {
             history.record(&store(1), writes(3, 1_000, 240), at(second));
         }
@@ -378,7 +383,7 @@ mod tests {
 
     #[test]
     fn throughput_begins_and_ends_with_the_requests_although_bytes_arrive_late() {
-        let mut history = History::default();
+        let mut history = ActivityHistory::default();
         let steps = [(0, 0), (10, 0), (30, 1_000), (0, 3_000), (0, 0)];
         for (step, (count, bytes_written)) in (0..).zip(steps) {
             history.record(
@@ -395,7 +400,7 @@ mod tests {
 
     #[test]
     fn each_span_keeps_its_length_and_silence_leaves_nothing() {
-        let mut history = History::default();
+        let mut history = ActivityHistory::default();
         for second in (0..=86_400).step_by(10) {
             let slow = vec![SlowRequest { at_ms: second, ..SlowRequest::default() }];
             let hot_keys = vec![HotKey { reads: 50, ..HotKey::default() }];
@@ -403,15 +408,18 @@ mod tests {
         }
         assert_eq!(history.samples(Span::Hour, None).len(), 360);
         assert_eq!(history.samples(Span::Day, Some(1)).len(), 288);
-        assert_eq!((history.slow().len(), history.slow()[0].1.at_ms), (LISTED_MAX, 86_400));
+        assert_eq!(
+            (history.slow_requests().len(), history.slow_requests()[0].1.at_ms),
+            (LISTED_MAX, 86_400)
+        );
         assert_eq!(history.hot_keys()[0].reads, 5.0);
         history.advance(at(86_420));
-        assert!(history.hot_keys().is_empty() && !history.slow().is_empty());
+        assert!(history.hot_keys().is_empty() && !history.slow_requests().is_empty());
         history.advance(at(91_000));
-        assert!(history.samples(Span::Hour, None).is_empty() && history.slow().is_empty());
+        assert!(history.samples(Span::Hour, None).is_empty() && history.slow_requests().is_empty());
         assert_eq!(history.samples(Span::Day, None).len(), 274);
         history.advance(at(180_000));
-        assert!(history.timelines.iter().all(|it| it.samples.is_empty()));
+        assert!(history.series.iter().all(|it| it.samples.is_empty()));
     }
 
     #[test]
@@ -425,15 +433,15 @@ mod tests {
             slow: vec![SlowRequest { key: key.clone(), ..SlowRequest::default() }],
             hot_keys: vec![HotKey { key, ..HotKey::default() }],
         };
-        let mut history = History::default();
+        let mut history = ActivityHistory::default();
         history.record(&store(1), activity, at(0));
         assert_eq!(
-            history.timelines[0].step.as_ref().map(|step| step.cluster.read_durations.0.len()),
+            history.series[0].step.as_ref().map(|step| step.cluster.read_durations.0.len()),
             Some(BUCKETS_MAX)
         );
         history.advance(at(10));
         let sample = &history.samples(Span::Hour, None)[0];
         assert!(sample.reads.is_finite() && sample.write_p50_us.is_none(), "{sample:?}");
-        assert!(history.slow().is_empty() && history.hot_keys().is_empty());
+        assert!(history.slow_requests().is_empty() && history.hot_keys().is_empty());
     }
 }

@@ -27,15 +27,15 @@ const UNKNOWN_LOCATION: &str = "an unknown location";
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BackupState {
-    pub schedule: Option<Schedule>,
-    pub status: Option<Status>,
+    pub schedule: Option<BackupSchedule>,
+    pub status: Option<BackupStatus>,
     /// Set if and only if the schedule has a log.
     pub log: Option<LogStatus>,
     /// A log that was stopped may still have its GC barrier.
     pub has_stopped_log: bool,
     pub window: Option<RecoveryWindow>,
-    pub standby: Option<Standby>,
-    pub replaced: Option<Replaced>,
+    pub standby: Option<StandbyRecord>,
+    pub replaced: Option<ReplacedRecord>,
     /// The restores and imports that have not ended, by a hash of their source and destination.
     pub restores: BTreeMap<String, RestoreRecord>,
     /// The timestamp of the newest range deletion, or 0. A forced recovery records one for all that it may have lost.
@@ -43,7 +43,7 @@ pub struct BackupState {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Schedule {
+pub struct BackupSchedule {
     pub url: String,
     /// The file with the key, on every scheduler's machine.
     pub key_file: Option<PathBuf>,
@@ -60,7 +60,7 @@ pub struct Schedule {
 /// The last attempt at a scheduled backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Status {
+pub struct BackupStatus {
     pub url: String,
     /// That of its schedule. An older release records none.
     pub set_ms: Option<u64>,
@@ -101,7 +101,7 @@ pub struct RecoveryWindow {
     pub oldest_backup_ms: Option<u64>,
     pub recovery_point: Option<RecoveryPoint>,
     /// Why the recovery point is older than what the cluster has written.
-    pub damage: Option<Damage>,
+    pub damage: Option<BackupDamage>,
     /// Why this cluster may not write to the location.
     pub refusal: Option<String>,
     /// Why a later inspection has failed.
@@ -119,7 +119,7 @@ pub struct RecoveryPoint {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Damage {
+pub struct BackupDamage {
     pub reason: String,
     /// Whether a backup is damaged, rather than the log after it.
     pub is_in_backup: bool,
@@ -140,7 +140,7 @@ pub struct VerifiedObjects {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Standby {
+pub struct StandbyRecord {
     /// The id of the only client that the stores serve. Each command takes a new one.
     pub writer: u64,
     /// Rises with each save, so that a delayed request cannot undo a later one.
@@ -153,7 +153,7 @@ pub struct Standby {
 
 /// A standby of this cluster was promoted, so this cluster accepts no more writes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Replaced {
+pub struct ReplacedRecord {
     /// The location that says so.
     pub url: String,
     pub by_cluster_id: u64,
@@ -213,7 +213,7 @@ impl BackupState {
     }
 
     /// Returns the damage of the location, unless a backup was completed after it was found.
-    pub fn unrepaired_damage(&self) -> Option<&Damage> {
+    pub fn unrepaired_damage(&self) -> Option<&BackupDamage> {
         let damage = self.window.as_ref()?.damage.as_ref()?;
         (damage.last_backup_ts >= self.last_backup_ts()).then_some(damage)
     }
@@ -223,7 +223,7 @@ impl BackupState {
     }
 }
 
-impl Schedule {
+impl BackupSchedule {
     pub fn interval(&self) -> Duration {
         Duration::from_secs(self.interval_seconds)
     }
@@ -233,7 +233,7 @@ impl Schedule {
     }
 
     /// Returns when the next regular backup should begin.
-    pub fn due_ms(&self, status: Option<&Status>, now_ms: u64) -> u64 {
+    pub fn due_ms(&self, status: Option<&BackupStatus>, now_ms: u64) -> u64 {
         let Some(status) = status else { return 0 };
 
         // A schedule that was set again may have another key, so it is tried at once.
@@ -251,16 +251,16 @@ impl Schedule {
     }
 }
 
-impl Status {
+impl BackupStatus {
     /// The age of the last backup that was completed.
     pub fn age(&self, now_ms: u64) -> Option<Duration> {
         Some(Duration::from_millis(now_ms.saturating_sub(self.last_backup_ms?)))
     }
 }
 
-impl Standby {
+impl StandbyRecord {
     /// Returns the record of a rebuilt scheduler, which knows only that its cluster is a standby.
-    pub fn without_progress(now_ms: u64) -> Standby {
+    pub fn without_progress(now_ms: u64) -> StandbyRecord {
         let error = "its scheduler was rebuilt, and has lost its position in the log. Add --restart --force to the \
                      command that follows; if the location is lost too, run `skerry ctl backup promote --as-is --force`";
         let log = LogStatus {
@@ -270,7 +270,7 @@ impl Standby {
             ..LogStatus::default()
         };
         // No command has this id, so one that is still running is deposed.
-        Standby { writer: u64::MAX, version: 0, log, progress: Value::Null }
+        StandbyRecord { writer: u64::MAX, version: 0, log, progress: Value::Null }
     }
 
     pub fn has_progress(&self) -> bool {
@@ -278,10 +278,10 @@ impl Standby {
     }
 }
 
-impl Replaced {
+impl ReplacedRecord {
     /// Returns the record of a rebuilt scheduler, which knows only that its cluster was replaced.
-    pub fn by_unknown_standby() -> Replaced {
-        Replaced { url: UNKNOWN_LOCATION.into(), by_cluster_id: 0 }
+    pub fn by_unknown_standby() -> ReplacedRecord {
+        ReplacedRecord { url: UNKNOWN_LOCATION.into(), by_cluster_id: 0 }
     }
 
     /// Names the cluster that has taken over, for the beginning of a sentence.
@@ -322,11 +322,11 @@ mod tests {
 
     #[test]
     fn a_backup_is_due_at_once_then_after_its_interval_and_sooner_after_a_failure() {
-        let schedule = Schedule { interval_seconds: 300, ..Schedule::default() };
-        let made = Status { began_ms: 1_000, ended_ms: 9_000, ..Status::default() };
-        let failed = Status { error: Some("no".to_string()), ..made.clone() };
-        let in_future = Status { began_ms: 900_000, ..made.clone() };
-        let of_another = Status { set_ms: Some(7), ..made.clone() };
+        let schedule = BackupSchedule { interval_seconds: 300, ..BackupSchedule::default() };
+        let made = BackupStatus { began_ms: 1_000, ended_ms: 9_000, ..BackupStatus::default() };
+        let failed = BackupStatus { error: Some("no".to_string()), ..made.clone() };
+        let in_future = BackupStatus { began_ms: 900_000, ..made.clone() };
+        let of_another = BackupStatus { set_ms: Some(7), ..made.clone() };
 
         let due = [None, Some(&made), Some(&failed), Some(&in_future), Some(&of_another)]
             .map(|status| schedule.due_ms(status, 10_000));
@@ -335,9 +335,11 @@ mod tests {
 
     #[test]
     fn one_backup_follows_each_start_of_the_log_and_each_damage() {
-        let made = |ts| Some(Status { last_backup: Some((1, ts)), ..Status::default() });
+        let made =
+            |ts| Some(BackupStatus { last_backup: Some((1, ts)), ..BackupStatus::default() });
         let log = |since| Some(LogStatus { since, ..LogStatus::default() });
-        let schedule = Some(Schedule { interval_seconds: 3_600, ..Schedule::default() });
+        let schedule =
+            Some(BackupSchedule { interval_seconds: 3_600, ..BackupSchedule::default() });
         let mut state = BackupState { schedule, log: log(0), ..BackupState::default() };
         assert!(!state.is_backup_due(1_000) && state.is_backup_due(5_000));
 
@@ -347,7 +349,8 @@ mod tests {
         state.status = made(8);
         assert!(!state.is_backup_due(9_000));
 
-        let damage = Some(Damage { reason: String::new(), is_in_backup: false, last_backup_ts: 8 });
+        let damage =
+            Some(BackupDamage { reason: String::new(), is_in_backup: false, last_backup_ts: 8 });
         state.window = Some(RecoveryWindow { damage, ..RecoveryWindow::default() });
         assert!(state.is_backup_due(9_000));
         state.status = made(9);

@@ -6,7 +6,7 @@ use skerry_proto::etcd::TenantId;
 use skerry_proto::etcdpb::{Tenant, Usage};
 
 /// A store that has missed more changes gets all records again.
-const CHANGES_KEPT: usize = 1_024;
+const RECENT_CHANGES_MAX: usize = 1_024;
 
 #[derive(Debug, Default)]
 pub struct EtcdTenants {
@@ -29,7 +29,7 @@ impl EtcdTenants {
         self.records.get(&id)
     }
 
-    pub fn named(&self, name: &str) -> Option<&Tenant> {
+    pub fn by_name(&self, name: &str) -> Option<&Tenant> {
         self.get(*self.ids.get(name)?)
     }
 
@@ -58,7 +58,7 @@ impl EtcdTenants {
         }
         self.sequence += 1;
         self.changed.push_front(id);
-        self.changed.truncate(CHANGES_KEPT);
+        self.changed.truncate(RECENT_CHANGES_MAX);
     }
 
     pub(crate) fn sequence(&self) -> u64 {

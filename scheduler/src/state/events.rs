@@ -45,7 +45,7 @@ pub(crate) struct Observation {
     /// Recorded if the state is new.
     pub(crate) event: Event,
     /// Recorded when the subject is gone.
-    pub(crate) ending: String,
+    pub(crate) end_message: String,
 }
 
 /// By subject. `None` means that the subject exists, but its state is not known now.
@@ -64,17 +64,17 @@ impl EventLog {
     /// Records the differences from the last observations, and returns whether there were any.
     pub(crate) fn observe(&mut self, observations: Observations, now_ms: u64) -> bool {
         let mut new = Vec::new();
-        self.subjects.retain(|subject, (_, ending)| {
+        self.subjects.retain(|subject, (_, end_message)| {
             let exists = observations.contains_key(subject);
             if !exists {
-                new.push(Event { at_ms: now_ms, level: Severity::Info, text: ending.clone() });
+                new.push(Event { at_ms: now_ms, level: Severity::Info, text: end_message.clone() });
             }
             exists
         });
         for (subject, observation) in observations {
-            let Some(Observation { state, event, ending }) = observation else { continue };
+            let Some(Observation { state, event, end_message }) = observation else { continue };
             if self.subjects.get(&subject).is_none_or(|(known, _)| *known != state) {
-                self.subjects.insert(subject, (state, ending));
+                self.subjects.insert(subject, (state, end_message));
                 new.push(event);
             }
         }
@@ -106,7 +106,7 @@ mod tests {
         let observation = state.map(|state| Observation {
             state: state.into(),
             event: Event { at_ms, level: Severity::Info, text: state.into() },
-            ending: format!("end of {state}"),
+            end_message: format!("end of {state}"),
         });
         [("subject".to_string(), observation)].into()
     }

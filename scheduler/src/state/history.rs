@@ -2,7 +2,7 @@
 //! all have the same cluster id.
 //!
 //! Each scheduler that leads begins a timeline with a random id. Every manifest and log segment of a backup carries a
-//! [`Stamp`]: the next number of a sequence, with the timeline that has issued it. A copy of the disks, and a cluster
+//! [`HistoryStamp`]: the next number of a sequence, with the timeline that has issued it. A copy of the disks, and a cluster
 //! that is rolled back to a snapshot, must start a scheduler, and so issue the same numbers on another timeline:
 //!
 //! ```text
@@ -31,13 +31,13 @@ pub struct Timeline {
 
 /// A point in the history of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Stamp {
+pub struct HistoryStamp {
     pub sequence: u64,
     /// The last timelines that lead to this point, the oldest first.
     pub timelines: Vec<Timeline>,
 }
 
-impl Stamp {
+impl HistoryStamp {
     /// Returns the id of the timeline that has issued `sequence`, if this stamp knows it.
     fn timeline_at(&self, sequence: u64) -> Option<u64> {
         if sequence > self.sequence {
@@ -48,13 +48,13 @@ impl Stamp {
     }
 
     /// Whether `earlier` is known to lie on the way to this point.
-    pub fn contains(&self, earlier: &Stamp) -> bool {
+    pub fn contains(&self, earlier: &HistoryStamp) -> bool {
         let own = self.timeline_at(earlier.sequence);
         own.is_some() && own == earlier.timeline_at(earlier.sequence)
     }
 
     /// Whether the two are known to lie on different branches.
-    pub fn conflicts_with(&self, other: &Stamp) -> bool {
+    pub fn conflicts_with(&self, other: &HistoryStamp) -> bool {
         let common = self.sequence.min(other.sequence);
         let timelines = self.timeline_at(common).zip(other.timeline_at(common));
         timelines.is_some_and(|(own, others)| own != others)
@@ -67,7 +67,7 @@ pub struct Ownership {
     /// The number of the last stamp.
     pub sequence: u64,
     /// The stores at the time of that stamp, by id.
-    pub stores: BTreeMap<u64, StoreSite>,
+    pub stores: BTreeMap<u64, StoreLocation>,
     /// The last stamp before the stores appeared on other hosts or paths, until an operator confirms the move.
     pub moved_after: Option<u64>,
     /// The stores that have since registered with an older directory.
@@ -78,14 +78,14 @@ pub struct Ownership {
 
 /// Where a store runs, and how far its directory has come.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoreSite {
+pub struct StoreLocation {
     pub host: String,
     pub data_dir: String,
     pub generation: u64,
 }
 
-impl StoreSite {
-    pub fn is_same_place(&self, other: &StoreSite) -> bool {
+impl StoreLocation {
+    pub fn is_same_location(&self, other: &StoreLocation) -> bool {
         self.host == other.host && self.data_dir == other.data_dir
     }
 }
@@ -94,9 +94,9 @@ impl StoreSite {
 mod tests {
     use super::*;
 
-    fn stamp(sequence: u64, timelines: &[(u64, u64)]) -> Stamp {
+    fn stamp(sequence: u64, timelines: &[(u64, u64)]) -> HistoryStamp {
         let timeline = |&(id, first_sequence)| Timeline { id, first_sequence, end_ms: None };
-        Stamp { sequence, timelines: timelines.iter().map(timeline).collect() }
+        HistoryStamp { sequence, timelines: timelines.iter().map(timeline).collect() }
     }
 
     #[test]

@@ -15,14 +15,14 @@ pub(crate) struct IdAllocator {
     /// The newest id taken.
     last: u64,
     /// The bound that is durable.
-    durable: u64,
+    durable_bound: u64,
     /// How many ids one durable write reserves.
-    batch: u64,
+    batch_size: u64,
 }
 
 /// Allocated ids, and the bound to persist before handing them out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct TakenIds {
+pub(crate) struct AllocatedIds {
     /// The largest of the consecutive ids.
     pub last: u64,
     /// The bound to be made durable first, unless the old one suffices.
@@ -30,40 +30,44 @@ pub(crate) struct TakenIds {
 }
 
 impl IdAllocator {
-    pub(crate) fn new(batch: u64) -> IdAllocator {
-        assert!(batch > 0, "ids are reserved in batches of at least one");
-        IdAllocator { last: 0, durable: 0, batch }
+    pub(crate) fn new(batch_size: u64) -> IdAllocator {
+        assert!(batch_size > 0, "ids are reserved in batches of at least one");
+        IdAllocator { last: 0, durable_bound: 0, batch_size }
     }
 
     /// Takes `count` consecutive ids. They are gone even if the bound never becomes durable.
-    pub(crate) fn take(&mut self, count: u64) -> TakenIds {
+    pub(crate) fn allocate(&mut self, count: u64) -> AllocatedIds {
         assert!(count > 0, "no ids asked for");
         self.last = self.last.checked_add(count).expect("2^64 ids outlast every cluster");
-        let is_beyond = self.last > self.durable;
-        planted!(IdBoundNotSaved if self.durable > 0, let is_beyond = false);
+        let is_beyond = self.last > self.durable_bound;
+        planted!(IdBoundNotSaved if self.durable_bound > 0, let is_beyond = false);
         // Reserve a batch ahead, so that most requests need no write.
-        let bound = is_beyond.then(|| self.last.saturating_add(self.batch));
-        TakenIds { last: self.last, bound }
+        let bound = is_beyond.then(|| self.last.saturating_add(self.batch_size));
+        AllocatedIds { last: self.last, bound }
     }
 
     /// Reports that `bound` is durable, by this process or one before it.
-    pub(crate) fn reserved(&mut self, bound: u64) {
-        assert!(bound >= self.durable, "id bound goes back from {} to {bound}", self.durable);
-        self.durable = bound;
+    pub(crate) fn on_bound_saved(&mut self, bound: u64) {
+        assert!(
+            bound >= self.durable_bound,
+            "id bound goes back from {} to {bound}",
+            self.durable_bound
+        );
+        self.durable_bound = bound;
     }
 
     pub(crate) fn bound(&self) -> u64 {
-        self.durable
+        self.durable_bound
     }
 
     /// Skips all ids up to `id`, and returns the bound to be made durable.
     pub(crate) fn skip_to(&mut self, id: u64) -> u64 {
-        self.last = self.last.max(self.durable).max(id);
+        self.last = self.last.max(self.durable_bound).max(id);
         self.last
     }
 
     /// Skips the rest of the last batch. Called once after a restart, when the bound has been loaded.
     pub(crate) fn skip_to_bound(&mut self) {
-        self.last = self.last.max(self.durable);
+        self.last = self.last.max(self.durable_bound);
     }
 }

@@ -48,7 +48,7 @@ pub fn default_keyspace(wall_ms: u64) -> KeyspaceMeta {
 }
 
 /// Whether a keyspace in this state has clients, or may have some again.
-pub fn is_living(state: KeyspaceState) -> bool {
+pub fn is_live(state: KeyspaceState) -> bool {
     matches!(state, KeyspaceState::Enabled | KeyspaceState::Disabled)
 }
 
@@ -79,8 +79,8 @@ impl Keyspaces {
     }
 
     /// The ids of enabled and disabled keyspaces.
-    pub fn living(&self) -> impl Iterator<Item = u32> {
-        self.records.iter().filter(|(_, record)| is_living(record.state())).map(|(id, _)| *id)
+    pub fn live_ids(&self) -> impl Iterator<Item = u32> {
+        self.records.iter().filter(|(_, record)| is_live(record.state())).map(|(id, _)| *id)
     }
 
     /// The id for a new keyspace. Ids are never reused, because old keys may remain.

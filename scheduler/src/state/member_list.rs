@@ -70,7 +70,7 @@ impl MemberList {
                 let mut names =
                     [name].into_iter().chain((id..).map(|number| format!("scheduler-{number}")));
                 let name =
-                    names.find(|name| self.named(name).is_err()).expect("names do not run out");
+                    names.find(|name| self.find_id(name).is_err()).expect("names do not run out");
                 Member { name, address, priority: 0, process }
             }
         };
@@ -81,7 +81,7 @@ impl MemberList {
 
     /// Records where a member is. One that was named after its old host takes the new host's name, if that is free.
     pub fn set_address(&mut self, id: u64, address: String) {
-        let free = host_name(&address).filter(|name| self.named(name).is_err());
+        let free = host_name(&address).filter(|name| self.find_id(name).is_err());
         let Some(member) = self.members.get_mut(&id) else { return };
         if let Some(name) = free.filter(|_| host_name(&member.address) == Some(&member.name)) {
             member.name = name.to_string();
@@ -90,10 +90,10 @@ impl MemberList {
     }
 
     /// Returns the id of the member with this name or address.
-    pub fn named(&self, name: &str) -> Result<u64> {
+    pub fn find_id(&self, name: &str) -> Result<u64> {
         let found =
             self.members.iter().find(|(_, member)| member.name == name || member.address == name);
-        found.map(|(id, _)| *id).ok_or_else(|| unknown(name))
+        found.map(|(id, _)| *id).ok_or_else(|| unknown_member(name))
     }
 
     /// A follower's member list may be too old to know a member, so absence alone does not mean removal.
@@ -101,13 +101,13 @@ impl MemberList {
         id <= self.last_id && !self.members.contains_key(&id)
     }
 
-    pub fn member(&mut self, id: u64) -> Result<&mut Member> {
-        self.members.get_mut(&id).ok_or_else(|| unknown(&id.to_string()))
+    pub fn member_mut(&mut self, id: u64) -> Result<&mut Member> {
+        self.members.get_mut(&id).ok_or_else(|| unknown_member(&id.to_string()))
     }
 
     /// Removes a member, unless the remaining voters would have no healthy majority.
     pub fn remove(&mut self, id: u64, report: &RegionReport) -> Result<()> {
-        let name = self.member(id)?.name.clone();
+        let name = self.member_mut(id)?.name.clone();
         let remaining: Vec<_> = self.voters(report).filter(|peer| peer.id != id).collect();
         let healthy = remaining.iter().filter(|peer| is_healthy(report, peer.id)).count();
         if 2 * healthy <= remaining.len() {
@@ -125,17 +125,17 @@ impl MemberList {
         let peers = &report.region.peers;
         // A joint configuration blocks every other change.
         if is_joint(&report.region) {
-            return Some(change(ConfChangeType::AddNode, &[]));
+            return Some(conf_change(ConfChangeType::AddNode, &[]));
         }
         // A removed leader hands over first, and its successor removes it from raft.
         if !self.members.contains_key(&report.leader.id) {
-            return self.transfer(report, |_| true);
+            return self.plan_leader_transfer(report, |_| true);
         }
         if let Some(gone) = peers.iter().find(|peer| !self.members.contains_key(&peer.id)) {
-            return Some(change(ConfChangeType::RemoveNode, &[gone.id]));
+            return Some(conf_change(ConfChangeType::RemoveNode, &[gone.id]));
         }
         if let Some(new) = self.members.keys().find(|id| peers.iter().all(|peer| peer.id != **id)) {
-            return Some(change(ConfChangeType::AddLearnerNode, &[*new]));
+            return Some(conf_change(ConfChangeType::AddLearnerNode, &[*new]));
         }
         let learners = || peers.iter().filter(|peer| peer.is_learner()).map(|peer| peer.id);
         let ready: Vec<u64> = learners().filter(|id| is_healthy(report, *id)).collect();
@@ -144,11 +144,15 @@ impl MemberList {
         // From an odd number, two learners are promoted in one joint change, to skip the even number.
         let to_next_odd = 1 + voters % 2;
         let promoted = ready.get(..to_next_odd).filter(|_| voters < VOTERS_MAX)?;
-        Some(change(ConfChangeType::AddNode, promoted))
+        Some(conf_change(ConfChangeType::AddNode, promoted))
     }
 
     /// Returns a transfer to the healthy voters of the highest priority among those that are `wanted`.
-    pub fn transfer(&self, report: &RegionReport, wanted: impl Fn(u64) -> bool) -> Option<Command> {
+    pub fn plan_leader_transfer(
+        &self,
+        report: &RegionReport,
+        wanted: impl Fn(u64) -> bool,
+    ) -> Option<Command> {
         let is_fit = |peer: &Peer| {
             peer.id != report.leader.id && is_healthy(report, peer.id) && wanted(peer.id)
         };
@@ -177,7 +181,7 @@ pub fn is_healthy(report: &RegionReport, id: u64) -> bool {
 }
 
 /// Builds a configuration change. An empty one leaves the joint configuration.
-fn change(kind: ConfChangeType, ids: &[u64]) -> Command {
+fn conf_change(kind: ConfChangeType, ids: &[u64]) -> Command {
     let role =
         if kind == ConfChangeType::AddLearnerNode { PeerRole::Learner } else { PeerRole::Voter };
     let one = |&id: &u64| ChangePeerRequest {
@@ -187,7 +191,7 @@ fn change(kind: ConfChangeType, ids: &[u64]) -> Command {
     Command::ChangePeerV2(ChangePeerV2Request { changes: ids.iter().map(one).collect() })
 }
 
-fn unknown(name: &str) -> Error {
+fn unknown_member(name: &str) -> Error {
     Error::InvalidValue(format!(
         "there is no member {name}; `skerry ctl scheduler members` lists all"
     ))

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, from_slice, json};
 
 use super::backup::{
-    LogStatus, RecoveryWindow, Replaced, RestoreRecord, Schedule, Standby, Status,
+    BackupSchedule, BackupStatus, LogStatus, RecoveryWindow, ReplacedRecord, RestoreRecord,
+    StandbyRecord,
 };
 use super::events::EventLog;
 use super::history::{Ownership, Timeline};
@@ -23,15 +24,15 @@ pub struct Alarm {
 }
 
 /// Values of settings as they are typed, by `section.key`.
-pub type Values = BTreeMap<String, String>;
+pub type SettingValues = BTreeMap<String, String>;
 
 /// The settings of stores that an operator has changed while the cluster runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Overrides {
-    pub all: Values,
+    pub all: SettingValues,
     /// By store id. These win.
-    pub stores: BTreeMap<u64, Values>,
+    pub stores: BTreeMap<u64, SettingValues>,
 }
 
 /// Held by the one store that may be restarting.
@@ -61,12 +62,12 @@ pub enum Record {
     SavedTime(u64),
     Timelines(Vec<Timeline>),
     Ownership(Ownership),
-    BackupSchedule(Option<Schedule>),
-    BackupStatus(Status),
+    BackupSchedule(Option<BackupSchedule>),
+    BackupStatus(BackupStatus),
     BackupLog(Option<LogStatus>),
     RecoveryWindow(Option<RecoveryWindow>),
-    Standby(Option<Standby>),
-    Replaced(Option<Replaced>),
+    Standby(Option<StandbyRecord>),
+    Replaced(Option<ReplacedRecord>),
     Restore(String, Option<RestoreRecord>),
 }
 
@@ -86,12 +87,12 @@ pub(crate) struct Records {
     /// The oldest first.
     pub(crate) timelines: Vec<Timeline>,
     pub(crate) ownership: Ownership,
-    pub(crate) backup_schedule: Option<Schedule>,
-    pub(crate) backup_status: Option<Status>,
+    pub(crate) backup_schedule: Option<BackupSchedule>,
+    pub(crate) backup_status: Option<BackupStatus>,
     pub(crate) backup_log: Option<LogStatus>,
     pub(crate) recovery_window: Option<RecoveryWindow>,
-    pub(crate) standby: Option<Standby>,
-    pub(crate) replaced: Option<Replaced>,
+    pub(crate) standby: Option<StandbyRecord>,
+    pub(crate) replaced: Option<ReplacedRecord>,
     pub(crate) restores: BTreeMap<String, RestoreRecord>,
 }
 

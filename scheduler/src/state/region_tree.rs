@@ -12,7 +12,7 @@
 //! 4. A heartbeat that repeats range, epoch and peers, as nearly all do, costs two look-ups.
 //!
 //! **Invariant.** Regions in the tree never overlap, both maps hold the same regions, and the tallies of stores
-//! ([`tally`]) match them. Checked by `every_key_has_at_most_one_region_and_its_version_never_falls`.
+//! ([`totals`]) match them. Checked by `every_key_has_at_most_one_region_and_its_version_never_falls`.
 //!
 //! What it does not do: it never invents a region to fill a hole, and it knows nothing of stores. The versions of holes
 //! are not saved: after a restart a stale region may fill one, until the true owner reports.
@@ -34,15 +34,15 @@ use crate::state::moment::Moment;
 use crate::{Error, Result};
 
 mod load;
-pub(crate) mod tally;
+pub(crate) mod totals;
 
 pub use self::load::Flow;
 use self::load::Load;
-use self::tally::Tallies;
-pub use self::tally::{Bag, HOT_RATE, Tally};
+use self::totals::TotalsByStore;
+pub use self::totals::{HOT_RATE, RegionSet, StoreTotals};
 
 /// Caps the MiB and the keys that a leader reports, so that sums over regions cannot overflow.
-const AMOUNT_MAX: u64 = 1 << 36;
+const REPORTED_SIZE_MAX: u64 = 1 << 36;
 
 /// A region and its leader's latest report. Shared and immutable: each heartbeat creates a new record.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -76,7 +76,7 @@ pub struct RegionRecord {
 }
 
 /// How long an interval was, if its leader knows both ends.
-fn length(interval: TimeInterval) -> Option<Duration> {
+fn interval_duration(interval: TimeInterval) -> Option<Duration> {
     let is_known = interval.start_timestamp > 0;
     let seconds = interval.end_timestamp.checked_sub(interval.start_timestamp);
     seconds.filter(|_| is_known).map(Duration::from_secs)
@@ -84,33 +84,34 @@ fn length(interval: TimeInterval) -> Option<Duration> {
 
 impl RegionRecord {
     /// A record without a leader: from disk, from bootstrap, or the new half of a split.
-    pub fn silent(region: Region) -> RegionRecord {
+    pub fn without_leader(region: Region) -> RegionRecord {
         RegionRecord { region, ..RegionRecord::default() }
     }
 
     /// The same, for a region that has become known at `now`.
-    pub fn loaded(region: Region, now: Moment) -> RegionRecord {
-        RegionRecord { split_at: now, ..RegionRecord::silent(region) }
+    pub fn from_disk(region: Region, now: Moment) -> RegionRecord {
+        RegionRecord { split_at: now, ..RegionRecord::without_leader(region) }
     }
 
-    /// A record for a region that has not reported, assuming that its leader is on store `on`.
+    /// A record for a region that has not reported, assuming that its leader is on store `store_totals`.
     pub fn with_assumed_leader(region: Region, on: Option<StoreId>) -> RegionRecord {
         let leader = on.and_then(|store| region.peer_on_store(store)).copied();
-        RegionRecord { leader, ..RegionRecord::silent(region) }
+        RegionRecord { leader, ..RegionRecord::without_leader(region) }
     }
 
     /// Builds a record from a heartbeat and the previous record. A leader that does not know size and keys yet reports
     /// both as 0, and the old values are kept. The same goes for a term of 0.
-    pub fn reported(
+    pub fn from_heartbeat(
         report: RegionHeartbeatRequest,
         earlier: Option<&RegionRecord>,
         now: Moment,
     ) -> RegionRecord {
         let (size_mib, keys) = match (report.approximate_size, report.approximate_keys) {
             (0, 0) => earlier.map_or((0, 0), |earlier| (earlier.size_mib, earlier.keys)),
-            (size, keys) => {
-                ((size >> 20).clamp(u64::from(size > 0), AMOUNT_MAX), keys.min(AMOUNT_MAX))
-            }
+            (size, keys) => (
+                (size >> 20).clamp(u64::from(size > 0), REPORTED_SIZE_MAX),
+                keys.min(REPORTED_SIZE_MAX),
+            ),
         };
         let term = match report.term {
             0 => earlier.map_or(0, |earlier| earlier.term),
@@ -123,11 +124,11 @@ impl RegionRecord {
             keys_read: report.keys_read,
         };
         let region = report.region.unwrap_or_default();
-        let load = earlier.map(|earlier| earlier.load_as(&region)).unwrap_or_default();
+        let load = earlier.map(|earlier| earlier.inherited_load(&region)).unwrap_or_default();
         let since = |peer: &Peer| earlier.and_then(|it| it.pending_since(peer)).unwrap_or(now);
         let pending_since = report.pending_peers.iter().map(since).collect();
         RegionRecord {
-            load: load.and(flow, report.interval.and_then(length), now),
+            load: load.with_heartbeat(flow, report.interval.and_then(interval_duration), now),
             flow,
             region,
             leader: report.leader,
@@ -150,11 +151,11 @@ impl RegionRecord {
 
     /// A copy of this record with new region metadata.
     pub fn with_region(&self, region: Region) -> RegionRecord {
-        RegionRecord { load: self.load_as(&region), region, ..self.clone() }
+        RegionRecord { load: self.inherited_load(&region), region, ..self.clone() }
     }
 
     /// The load that a newer form of the region starts with.
-    fn load_as(&self, region: &Region) -> Load {
+    fn inherited_load(&self, region: &Region) -> Load {
         let is_split = region.epoch().version != self.region.epoch().version;
         if is_split { self.load.after_split() } else { self.load }
     }
@@ -179,7 +180,7 @@ impl RegionRecord {
     }
 
     /// For how long it has been hot, without a break and without a split.
-    pub fn hot_for(&self) -> Duration {
+    pub fn hot_duration(&self) -> Duration {
         Duration::from_millis(self.load.hot_ms)
     }
 
@@ -190,21 +191,21 @@ impl RegionRecord {
 
     /// Whether it has the range of an etcd tenant. Such a region is never split.
     pub fn is_etcd_tenant(&self) -> bool {
-        TenantId::of_region(&self.region).is_some()
+        TenantId::from_region(&self.region).is_some()
     }
 
     /// Whether the leader reports the region as nearly empty.
-    pub fn is_next_to_empty(&self) -> bool {
+    pub fn is_nearly_empty(&self) -> bool {
         self.leader.is_some() && self.size_mib <= 1
     }
 
     /// Whether the leader reports this replica as neither down nor pending.
-    pub fn is_well(&self, peer: &Peer) -> bool {
-        !self.is_silent(peer) && !self.pending_peers.iter().any(|pending| pending.id == peer.id)
+    pub fn is_peer_healthy(&self, peer: &Peer) -> bool {
+        !self.is_peer_down(peer) && !self.pending_peers.iter().any(|pending| pending.id == peer.id)
     }
 
     /// Whether the leader has not heard from this replica for a while.
-    pub fn is_silent(&self, peer: &Peer) -> bool {
+    pub fn is_peer_down(&self, peer: &Peer) -> bool {
         self.down_peers.iter().any(|down| down.peer.is_some_and(|it| it.id == peer.id))
     }
 
@@ -215,14 +216,14 @@ impl RegionRecord {
     }
 
     /// How long this replica had been down at the leader's last report.
-    pub fn silence_of(&self, peer: &Peer) -> Duration {
+    pub fn down_time(&self, peer: &Peer) -> Duration {
         let is_it = |down: &&PeerStats| down.peer.is_some_and(|it| it.id == peer.id);
         let down = self.down_peers.iter().find(is_it);
         Duration::from_secs(down.map_or(0, |down| down.down_seconds))
     }
 
     /// Whether the leader is on this store.
-    pub fn is_led_from(&self, store: StoreId) -> bool {
+    pub fn has_leader_on(&self, store: StoreId) -> bool {
         self.leader.is_some_and(|leader| leader.store() == store)
     }
 
@@ -236,7 +237,7 @@ impl RegionRecord {
     }
 
     /// Whether `other` contributes the same to the stores' tallies.
-    fn weighs_as(&self, other: &RegionRecord) -> bool {
+    fn has_same_totals(&self, other: &RegionRecord) -> bool {
         let place = |leader: Peer| (leader.id, leader.store_id);
         self.leader.map(place) == other.leader.map(place)
             && self.size_mib == other.size_mib
@@ -255,20 +256,20 @@ pub struct RegionTree {
     /// The version that the keys from each of these on had last. It outlasts the records, so that a late heartbeat
     /// cannot bring a merged region back into the hole that a later split has left.
     versions: BTreeMap<Bytes, u64>,
-    tallies: Tallies,
+    totals: TotalsByStore,
     /// The number of regions with a known leader.
-    reported: usize,
+    reported_count: usize,
 }
 
 impl RegionTree {
     /// Inserts `record` if the epoch rules allow. Returns the ids of other regions that it replaced.
     pub fn accept(&mut self, record: RegionRecord) -> Result<Vec<RegionId>> {
-        if self.repeats(&record) {
-            self.renew(record);
+        if self.is_unchanged(&record) {
+            self.update_in_place(record);
             return Ok(Vec::new());
         }
         // Check all overlaps before removing any, so that a refused record changes nothing.
-        self.check(&record)?;
+        self.check_epoch(&record)?;
         let id = record.id();
         let mut replaced = Vec::new();
         for other in self.overlapping(record.region.bounds()) {
@@ -280,8 +281,8 @@ impl RegionTree {
         // Its old range need not overlap the new one.
         self.remove(id);
         self.set_version(&record.region);
-        self.tallies.add(&record);
-        self.reported += usize::from(record.has_leader());
+        self.totals.add(&record);
+        self.reported_count += usize::from(record.has_leader());
         self.by_start.insert(record.region.start_key.clone(), id);
         self.by_id.insert(id, Arc::new(record));
         assert_eq!(self.by_id.len(), self.by_start.len(), "two regions begin at one key");
@@ -290,7 +291,7 @@ impl RegionTree {
 
     /// Whether `record` has the known range, epoch and peers, and no older term. If so, it has already passed the epoch
     /// rules.
-    fn repeats(&self, record: &RegionRecord) -> bool {
+    fn is_unchanged(&self, record: &RegionRecord) -> bool {
         let is_repeated = |known: &Arc<RegionRecord>| {
             planted!(OldTermBelieved, return known.region == record.region);
             known.region == record.region && (record.term == 0 || record.term >= known.term)
@@ -299,13 +300,13 @@ impl RegionTree {
     }
 
     /// Replaces the record of the same region.
-    fn renew(&mut self, record: RegionRecord) {
+    fn update_in_place(&mut self, record: RegionRecord) {
         let known = self.by_id.get_mut(&record.id()).expect("the region is known");
-        self.reported += usize::from(record.has_leader());
-        self.reported -= usize::from(known.has_leader());
-        if !known.weighs_as(&record) {
-            self.tallies.remove(known);
-            self.tallies.add(&record);
+        self.reported_count += usize::from(record.has_leader());
+        self.reported_count -= usize::from(known.has_leader());
+        if !known.has_same_totals(&record) {
+            self.totals.remove(known);
+            self.totals.add(&record);
         }
         *known = Arc::new(record);
     }
@@ -322,28 +323,32 @@ impl RegionTree {
         if let Some(record) = self.by_id.remove(&id) {
             let removed = self.by_start.remove(&record.region.start_key);
             assert_eq!(removed, Some(id), "the two maps differ about {id}");
-            self.tallies.remove(&record);
-            self.reported -= usize::from(record.has_leader());
+            self.totals.remove(&record);
+            self.reported_count -= usize::from(record.has_leader());
         }
     }
 
     /// The tally of a store.
-    pub fn on(&self, store: StoreId) -> &Tally {
-        self.tallies.get(store)
+    pub fn store_totals(&self, store: StoreId) -> &StoreTotals {
+        self.totals.get(store)
     }
 
     /// How many regions have a replica on `store`.
-    pub fn replicas_on(&self, store: StoreId) -> usize {
-        self.on(store).replicas.len()
+    pub fn replica_count(&self, store: StoreId) -> usize {
+        self.store_totals(store).replicas.len()
     }
 
     /// The number of regions with a known leader.
-    pub fn reported(&self) -> usize {
-        self.reported
+    pub fn reported_count(&self) -> usize {
+        self.reported_count
     }
 
     /// At most `limit` regions after the one with this id, by id.
-    pub fn after(&self, id: RegionId, limit: usize) -> impl Iterator<Item = &Arc<RegionRecord>> {
+    pub fn iter_after(
+        &self,
+        id: RegionId,
+        limit: usize,
+    ) -> impl Iterator<Item = &Arc<RegionRecord>> {
         self.by_id.range((Excluded(id), Unbounded)).map(|(_, record)| record).take(limit)
     }
 
@@ -414,19 +419,19 @@ impl RegionTree {
     }
 
     /// Applies rules 1 and 2 of the module docs.
-    fn check(&self, record: &RegionRecord) -> Result<()> {
+    fn check_epoch(&self, record: &RegionRecord) -> Result<()> {
         planted!(StaleHeartbeat, return Ok(()));
         let (id, epoch) = (record.id(), record.region.epoch());
         if let Some(known) = self.by_id.get(&id) {
             let known_epoch = known.region.epoch();
             // A deposed leader may report the current epoch. Only its term gives it away.
             if epoch.is_stale(&known_epoch) || (record.term > 0 && record.term < known.term) {
-                return Err(stale(record, known));
+                return Err(stale_region_error(record, known));
             }
             // Every change of range raises the version, so one of the two records is wrong.
             let moved = record.region.bounds() != known.region.bounds();
             if moved && epoch.version == known_epoch.version && known.has_leader() {
-                return Err(stale(record, known));
+                return Err(stale_region_error(record, known));
             }
         }
         // Versions of different regions are comparable where they overlap, because splits and merges raise them.
@@ -436,7 +441,7 @@ impl RegionTree {
                 || (version == epoch.version && !known.has_leader())
                 || known.id() == id;
             if !must_give_way {
-                return Err(stale(record, &known));
+                return Err(stale_region_error(record, &known));
             }
         }
         let inside = self.versions_inside(record.region.bounds()).map(|(_, version)| *version);
@@ -451,7 +456,7 @@ impl RegionTree {
     }
 }
 
-fn stale(record: &RegionRecord, known: &RegionRecord) -> Error {
+fn stale_region_error(record: &RegionRecord, known: &RegionRecord) -> Error {
     let (term, known_term) = (record.term, known.term);
     Error::StaleRegion(format!(
         "region is stale or claims keys of another: reported {} at term {term}, known {} at term {known_term}",
@@ -472,20 +477,21 @@ mod tests {
     fn assert_tallied(tree: &RegionTree) {
         for store in (1..=3).map(StoreId::new) {
             let here = || {
-                tree.after(RegionId::new(0), usize::MAX)
+                tree.iter_after(RegionId::new(0), usize::MAX)
                     .filter(|it| it.region.peer_on_store(store).is_some())
             };
-            let led =
-                || tree.after(RegionId::new(0), usize::MAX).filter(|it| it.is_led_from(store));
-            let tally = tree.on(store);
+            let led = || {
+                tree.iter_after(RegionId::new(0), usize::MAX).filter(|it| it.has_leader_on(store))
+            };
+            let tally = tree.store_totals(store);
             assert_eq!(tally.replicas.len(), here().count());
             assert_eq!(tally.leaders.len(), led().count());
             assert!(here().all(|it| tally.replicas.iter().any(|id| id == it.id())));
             assert_eq!(tally.size_mib, here().map(|it| it.weight()).sum::<u64>());
         }
         assert_eq!(
-            tree.reported(),
-            tree.after(RegionId::new(0), usize::MAX).filter(|it| it.leader.is_some()).count()
+            tree.reported_count(),
+            tree.iter_after(RegionId::new(0), usize::MAX).filter(|it| it.leader.is_some()).count()
         );
     }
 
@@ -500,7 +506,11 @@ mod tests {
             peers: vec![peer],
         };
         let size_mib = id * version;
-        RegionRecord { leader: reported.then_some(peer), size_mib, ..RegionRecord::silent(region) }
+        RegionRecord {
+            leader: reported.then_some(peer),
+            size_mib,
+            ..RegionRecord::without_leader(region)
+        }
     }
 
     /// One report with small ids, keys and versions, so that collisions of every kind are common.
@@ -577,10 +587,10 @@ mod tests {
             bytes_written,
             ..RegionHeartbeatRequest::default()
         };
-        let mut record = RegionRecord::reported(report(9_999), None, at(0));
+        let mut record = RegionRecord::from_heartbeat(report(9_999), None, at(0));
         let mut rates = Vec::new();
         for (bytes, ms) in [(1_000, 500), (3_000, 1_000), (0, 1_100), (0, 3_000)] {
-            record = RegionRecord::reported(report(bytes), Some(&record), at(ms));
+            record = RegionRecord::from_heartbeat(report(bytes), Some(&record), at(ms));
             rates.push(record.rate());
         }
         assert_eq!(rates, [0, 2_000, 2_000, 1_000]);
@@ -596,7 +606,7 @@ mod tests {
             ..RegionHeartbeatRequest::default()
         };
         // A thousand bytes a second, and the first heartbeat counts like the others.
-        let mut record = RegionRecord::reported(report(10_000, 100, 110), None, at(0));
+        let mut record = RegionRecord::from_heartbeat(report(10_000, 100, 110), None, at(0));
         assert_eq!(record.rate(), 500);
         let told = [
             // The one from 110 to 170 is lost.
@@ -610,14 +620,17 @@ mod tests {
         ];
         let mut rates = Vec::new();
         for (report, ms) in told {
-            record = RegionRecord::reported(report, Some(&record), at(ms));
+            record = RegionRecord::from_heartbeat(report, Some(&record), at(ms));
             rates.push(record.rate());
         }
         assert_eq!(rates, [750, 750, 875, 937, 968]);
         // An invalid interval falls back to arrival times.
         for (start, end) in [(0, 500), (500, 400)] {
-            let late =
-                RegionRecord::reported(report(968_000, start, end), Some(&record), at(1_900_000));
+            let late = RegionRecord::from_heartbeat(
+                report(968_000, start, end),
+                Some(&record),
+                at(1_900_000),
+            );
             assert_eq!(late.rate(), 968);
         }
     }
@@ -631,14 +644,15 @@ mod tests {
             interval: Some(TimeInterval { start_timestamp, end_timestamp }),
             ..RegionHeartbeatRequest::default()
         };
-        let busy = RegionRecord::reported(report(960_000, 1, 61), None, at(60));
+        let busy = RegionRecord::from_heartbeat(report(960_000, 1, 61), None, at(60));
         assert_eq!(busy.rate(), 8_000);
         let calm = |reports: u64| {
             let each = 300 / reports;
             let mut record = busy.clone();
             for number in 0..reports {
                 let (start, end) = (61 + number * each, 61 + (number + 1) * each);
-                record = RegionRecord::reported(report(0, start, end), Some(&record), at(end));
+                record =
+                    RegionRecord::from_heartbeat(report(0, start, end), Some(&record), at(end));
             }
             record.rate()
         };
@@ -653,12 +667,12 @@ mod tests {
             ..RegionHeartbeatRequest::default()
         };
         let sizes = |record: &RegionRecord| (record.size_mib, record.keys);
-        let empty = RegionRecord::reported(report(1, 0), None, NOW);
+        let empty = RegionRecord::from_heartbeat(report(1, 0), None, NOW);
         assert_eq!(sizes(&empty), (1, 0));
-        let grown = RegionRecord::reported(report(7 << 20, 30), Some(&empty), NOW);
+        let grown = RegionRecord::from_heartbeat(report(7 << 20, 30), Some(&empty), NOW);
         assert_eq!(sizes(&grown), (7, 30));
-        let unknown = RegionRecord::reported(report(0, 0), Some(&grown), NOW);
+        let unknown = RegionRecord::from_heartbeat(report(0, 0), Some(&grown), NOW);
         assert_eq!(sizes(&unknown), (7, 30));
-        assert_eq!(sizes(&RegionRecord::reported(report(0, 0), None, NOW)), (0, 0));
+        assert_eq!(sizes(&RegionRecord::from_heartbeat(report(0, 0), None, NOW)), (0, 0));
     }
 }

@@ -14,7 +14,7 @@ use crate::state::host::host_name;
 use crate::state::moment::Moment;
 use crate::{Error, Result};
 
-const ELECTION_TIME: Duration = Duration::from_secs(5);
+const ELECTION_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// One store.
 #[derive(Clone, Debug)]
@@ -29,8 +29,8 @@ pub struct StoreRecord {
     pub silent_since_ms: Option<u64>,
     pub tuning: StoreTuning,
     /// How long the scheduler itself has been paused since the store's last heartbeat.
-    pub paused: Duration,
-    pub intake: Intake,
+    pub scheduler_pause: Duration,
+    pub arrivals: ReplicaArrivals,
     /// The highest resolved timestamp that it has reported since the scheduler started.
     pub resolved_ts: u64,
     /// From the last heartbeat, without the list of leaders.
@@ -40,34 +40,35 @@ pub struct StoreRecord {
     /// From the last heartbeat. An older release sends none.
     pub settings: Option<Arc<skerry_proto::nodepb::Settings>>,
     /// Regions that it last reported as their leader but does not lead, and since when. Stepping down is not reported.
-    unled: BTreeMap<RegionId, Moment>,
+    lost_leader_since: BTreeMap<RegionId, Moment>,
     /// Its open streams of region heartbeats, and whether the last has ended since its last heartbeat.
-    streams: i32,
-    has_hung_up: bool,
+    open_streams: i32,
+    has_closed_streams: bool,
 }
 
 /// The outcome of replicas recently added to a store. This is the only way to detect a store that sends heartbeats but
 /// cannot receive snapshots, because its disk is full or hung or it expects another format.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Intake {
+pub struct ReplicaArrivals {
     /// MiB that have arrived since its last heartbeat: its disk does not show them yet.
     pub arrived_mib: u64,
     /// Consecutive replicas abandoned because their data never arrived.
     pub failures: u32,
     /// The time of the last failure.
-    failed: Moment,
+    failed_at: Moment,
 }
 
 /// After this many consecutive failures, a store gets no replicas for a while.
 const FAILURES_MAX: u32 = 2;
 
 /// The length of that backoff. Afterwards the store gets one replica at a time until one succeeds.
-const REST: Duration = Duration::from_secs(1_800);
+const FAILURE_BACKOFF: Duration = Duration::from_secs(1_800);
 
-impl Intake {
+impl ReplicaArrivals {
     /// Whether the store should get no new replica, given `arriving` replicas in flight.
-    pub fn rests(&self, now: Moment, arriving: u64) -> bool {
-        self.failures >= FAILURES_MAX && (now.since(self.failed) < REST || arriving > 0)
+    pub fn is_backing_off(&self, now: Moment, arriving: u64) -> bool {
+        self.failures >= FAILURES_MAX
+            && (now.since(self.failed_at) < FAILURE_BACKOFF || arriving > 0)
     }
 }
 
@@ -92,7 +93,7 @@ impl Default for StoreTuning {
 }
 
 /// The score at which a store counts as slow: 1 is healthy, 100 the worst, 0 unreported.
-pub const SLOW: u64 = 80;
+pub const SLOW_SCORE_MIN: u64 = 80;
 
 #[derive(Clone, Debug)]
 pub struct Heartbeat {
@@ -139,7 +140,7 @@ impl StoreRecord {
             StoreState::Offline => return Liveness::Offline,
             StoreState::Up => {}
         }
-        match self.silence(now) {
+        match self.heartbeat_age(now) {
             silence if silence > patience.down => Liveness::Down,
             silence if silence > patience.disconnected => Liveness::Disconnected,
             // A store that is known only from disk may be long dead, so it is not up before its first heartbeat.
@@ -153,12 +154,12 @@ impl StoreRecord {
     }
 
     /// Time since the last heartbeat (or since `known_since`), excluding pauses of the scheduler.
-    pub fn silence(&self, now: Moment) -> Duration {
+    pub fn heartbeat_age(&self, now: Moment) -> Duration {
         let last = self.heartbeat.as_ref().map_or(self.known_since, |heartbeat| heartbeat.at);
         // Add the time that earlier leaders saw, or every failover would restart the wait for a dead store.
         let since_ms = self.silent_since_ms.filter(|_| self.heartbeat.is_none());
         let inherited_ms = since_ms.map_or(0, |since_ms| last.wall_ms.saturating_sub(since_ms));
-        now.since(last).saturating_sub(self.paused) + Duration::from_millis(inherited_ms)
+        now.since(last).saturating_sub(self.scheduler_pause) + Duration::from_millis(inherited_ms)
     }
 
     /// The score from the last heartbeat, or 0.
@@ -179,20 +180,22 @@ impl StoreRecord {
 
     /// Whether the store seems unresponsive. It gets neither leaders nor replicas then.
     pub fn is_silent(&self, now: Moment, patience: StoreTimeouts) -> bool {
-        self.has_stopped() || self.has_hung_up || self.silence(now) > patience.disconnected / 2
+        self.has_stopped()
+            || self.has_closed_streams
+            || self.heartbeat_age(now) > patience.disconnected / 2
     }
 
     /// Returns the regions that it has stopped leading for longer than a successor needs to report.
     pub fn lost_leaders(&self) -> impl Iterator<Item = RegionId> {
         let last = self.heartbeat.as_ref().map_or(self.known_since, |heartbeat| heartbeat.at);
-        self.unled
+        self.lost_leader_since
             .iter()
-            .filter(move |(_, since)| last.since(**since) > ELECTION_TIME)
+            .filter(move |(_, since)| last.since(**since) > ELECTION_GRACE_PERIOD)
             .map(|(id, _)| *id)
     }
 
     /// Returns the id and the host, for messages: `8 on db2`.
-    pub fn title(&self) -> String {
+    pub fn display_name(&self) -> String {
         let metapb::Store { id, address, .. } = &self.store;
         host_name(address).map_or_else(|| id.to_string(), |host| format!("{id} on {host}"))
     }
@@ -204,7 +207,7 @@ impl StoreRecord {
     }
 
     /// The store as clients see it: with the time of its last heartbeat, in nanoseconds as the wire has it.
-    pub fn described(&self) -> metapb::Store {
+    pub fn to_wire(&self) -> metapb::Store {
         let mut store = self.store.clone();
         if let Some(heartbeat) = &self.heartbeat {
             let nanoseconds = heartbeat.at.wall_ms.saturating_mul(1_000_000);
@@ -227,7 +230,7 @@ impl StoreRecord {
 pub struct Stores {
     records: BTreeMap<StoreId, StoreRecord>,
     /// Stores that were removed for good and are not listed any more.
-    forgotten: BTreeSet<StoreId>,
+    retired_ids: BTreeSet<StoreId>,
 }
 
 impl Stores {
@@ -242,7 +245,7 @@ impl Stores {
 
     /// Looks up a store that may send heartbeats: one that is registered and not a tombstone.
     pub fn registered(&self, id: StoreId) -> Result<&StoreRecord> {
-        self.expect_not_forgotten(id)?;
+        self.check_not_retired(id)?;
         let record = self.records.get(&id).ok_or(Error::UnknownStore(id.get()))?;
         if record.is_tombstone() {
             return Err(Error::StoreTombstone(id.get()));
@@ -252,7 +255,7 @@ impl Stores {
 
     /// Validates a registration and returns the record to persist. The scheduler owns the store's state, so the state
     /// in the request is ignored.
-    pub fn admit(&self, mut store: metapb::Store) -> Result<metapb::Store> {
+    pub fn validate_registration(&self, mut store: metapb::Store) -> Result<metapb::Store> {
         if store.id == 0 {
             return Err(Error::InvalidValue("a store needs an id other than 0".to_string()));
         }
@@ -310,13 +313,13 @@ impl Stores {
                     known_since: now,
                     silent_since_ms: None,
                     tuning,
-                    paused: Duration::ZERO,
-                    intake: Intake::default(),
+                    scheduler_pause: Duration::ZERO,
+                    arrivals: ReplicaArrivals::default(),
                     resolved_ts: 0,
                     report: StoreReport::default(),
-                    unled: BTreeMap::new(),
-                    streams: 0,
-                    has_hung_up: false,
+                    lost_leader_since: BTreeMap::new(),
+                    open_streams: 0,
+                    has_closed_streams: false,
                 };
                 self.records.insert(record.id(), record);
                 true
@@ -325,7 +328,7 @@ impl Stores {
     }
 
     /// Applies weights and limits, if the store still exists.
-    pub fn tune(&mut self, id: StoreId, tuning: StoreTuning) {
+    pub fn set_tuning(&mut self, id: StoreId, tuning: StoreTuning) {
         if let Some(record) = self.records.get_mut(&id) {
             record.tuning = tuning;
         }
@@ -333,7 +336,7 @@ impl Stores {
 
     /// Corrects the last heartbeat of a store that was empty then, and has been given a replica since. If no further
     /// heartbeat came, that one would allow the store to become a tombstone.
-    pub fn note_replica(&mut self, id: StoreId) {
+    pub fn mark_non_empty(&mut self, id: StoreId) {
         if let Some(heartbeat) = self.records.get_mut(&id).and_then(|it| it.heartbeat.as_mut()) {
             heartbeat.stats.region_count = heartbeat.stats.region_count.max(1);
         }
@@ -345,27 +348,27 @@ impl Stores {
     }
 
     /// Refuses this id from now on.
-    pub fn forget(&mut self, id: StoreId) {
-        self.forgotten.insert(id);
+    pub fn retire_id(&mut self, id: StoreId) {
+        self.retired_ids.insert(id);
     }
 
     /// Refuses a store that was removed for good, and is not listed any more.
-    pub fn expect_not_forgotten(&self, id: StoreId) -> Result<()> {
-        match self.forgotten.contains(&id) {
+    pub fn check_not_retired(&self, id: StoreId) -> Result<()> {
+        match self.retired_ids.contains(&id) {
             true => Err(Error::StoreTombstone(id.get())),
             false => Ok(()),
         }
     }
 
     /// Records a resolved timestamp. A store reports a lower one while it has a replica that is new.
-    pub fn resolved(&mut self, id: StoreId, ts: u64) -> Result<()> {
+    pub fn record_resolved_ts(&mut self, id: StoreId, ts: u64) -> Result<()> {
         self.registered(id)?;
         self.records.entry(id).and_modify(|record| record.resolved_ts = record.resolved_ts.max(ts));
         Ok(())
     }
 
     /// Records a heartbeat and returns the store. `leaders` are the regions that it is believed to lead.
-    pub fn heartbeat(
+    pub fn record_heartbeat(
         &mut self,
         mut stats: StoreStats,
         leaders: impl Iterator<Item = RegionId>,
@@ -378,43 +381,44 @@ impl Stores {
             let led = BTreeSet::from_iter(std::mem::take(&mut report.led_regions));
             let unled = leaders.filter(|id| !led.contains(&id.get()));
             // Keep the time of the first such heartbeat: only a lasting absence means that no successor was elected.
-            record.unled = unled.map(|id| (id, *record.unled.get(&id).unwrap_or(&at))).collect();
+            record.lost_leader_since =
+                unled.map(|id| (id, *record.lost_leader_since.get(&id).unwrap_or(&at))).collect();
             record.report = report;
         }
-        record.has_hung_up = false;
+        record.has_closed_streams = false;
         // Not left in the statistics, which any client can read.
         record.usage = stats.usage.take().map(Arc::new).or(record.usage.take());
         record.settings = stats.settings.take().map(Arc::new);
         record.heartbeat = Some(Heartbeat { stats, at });
-        (record.paused, record.intake.arrived_mib) = (Duration::ZERO, 0);
+        (record.scheduler_pause, record.arrivals.arrived_mib) = (Duration::ZERO, 0);
         Ok(record)
     }
 
-    pub fn count_stream(&mut self, id: StoreId, change: i32) {
+    pub fn adjust_stream_count(&mut self, id: StoreId, change: i32) {
         if let Some(record) = self.records.get_mut(&id) {
-            record.streams += change;
-            record.has_hung_up = record.streams <= 0;
+            record.open_streams += change;
+            record.has_closed_streams = record.open_streams <= 0;
         }
     }
 
     /// Excludes a pause of the scheduler from every store's silence.
     pub fn discount_pause(&mut self, pause: Duration) {
-        self.records.values_mut().for_each(|record| record.paused += pause);
+        self.records.values_mut().for_each(|record| record.scheduler_pause += pause);
     }
 
     /// Records that a replica on this store received its data.
-    pub fn replica_arrived(&mut self, id: StoreId, size_mib: u64) {
+    pub fn record_replica_arrival(&mut self, id: StoreId, size_mib: u64) {
         if let Some(record) = self.records.get_mut(&id) {
-            record.intake.arrived_mib += size_mib;
-            record.intake.failures = 0;
+            record.arrivals.arrived_mib += size_mib;
+            record.arrivals.failures = 0;
         }
     }
 
     /// Records that a replica on this store was abandoned because its data never arrived.
-    pub fn replica_failed(&mut self, id: StoreId, now: Moment) {
+    pub fn record_replica_failure(&mut self, id: StoreId, now: Moment) {
         if let Some(record) = self.records.get_mut(&id) {
-            record.intake.failures += 1;
-            record.intake.failed = now;
+            record.arrivals.failures += 1;
+            record.arrivals.failed_at = now;
         }
     }
 
@@ -555,7 +559,7 @@ mod tests {
         assert_eq!(liveness(&stores, 1_890), Liveness::Disconnected);
         assert_eq!(liveness(&stores, 1_891), Liveness::Down);
         let stats = StoreStats { store_id: 1, ..StoreStats::default() };
-        stores.heartbeat(stats, std::iter::empty(), at(100)).expect("known");
+        stores.record_heartbeat(stats, std::iter::empty(), at(100)).expect("known");
         assert_eq!(liveness(&stores, 120), Liveness::Up);
         assert_eq!(liveness(&stores, 121), Liveness::Disconnected);
         assert_eq!(liveness(&stores, 1_901), Liveness::Down);
@@ -570,7 +574,12 @@ mod tests {
         let store = metapb::Store { id: 1, address: "a:1".to_string(), ..metapb::Store::default() };
         let destroyed = metapb::Store { physically_destroyed: true, ..store.clone() };
         stores.install(destroyed.clone(), Moment::default());
-        assert!(stores.admit(store).expect("admitted").physically_destroyed);
-        assert!(!Stores::default().admit(destroyed).expect("admitted").physically_destroyed);
+        assert!(stores.validate_registration(store).expect("admitted").physically_destroyed);
+        assert!(
+            !Stores::default()
+                .validate_registration(destroyed)
+                .expect("admitted")
+                .physically_destroyed
+        );
     }
 }

@@ -8,9 +8,9 @@
 //!
 //! 1. The disk holds one number, the **limit**. No physical part at or above it was ever handed out.
 //! 2. Before the oracle uses time at or above the limit, it asks for a new one a *window* ahead
-//!    ([`Allocation::NeedsWindow`]); the caller saves it and reports [`Oracle::saved`]. In between,
+//!    ([`Allocation::NeedsWindow`]); the caller saves it and reports [`Oracle::on_limit_saved`]. In between,
 //!    allocation is arithmetic under a mutex.
-//! 3. While timestamps are being used the limit is renewed early ([`Oracle::wanted_limit`]), so that
+//! 3. While timestamps are being used the limit is renewed early ([`Oracle::next_limit`]), so that
 //!    requests do not wait for the disk. An idle oracle writes nothing.
 //! 4. After a restart the oracle starts at the saved limit, above every earlier timestamp. It then asks for a nearer
 //!    limit, so that a crash-looping process does not gain a window on the clock with each restart.
@@ -73,7 +73,7 @@ pub struct Oracle {
     /// The saved limit, exclusive. Only grows.
     limit_ms: u64,
     /// Something was handed out since the limit was last saved.
-    used: bool,
+    is_used: bool,
 }
 
 impl Oracle {
@@ -92,7 +92,7 @@ impl Oracle {
             moved_at: now.monotonic,
             borrowed_ms: 0,
             limit_ms,
-            used: false,
+            is_used: false,
         }
     }
 
@@ -119,15 +119,15 @@ impl Oracle {
             return Allocation::NeedsWindow;
         }
         self.logical += count;
-        self.used = true;
+        self.is_used = true;
         Allocation::Granted(Ts::compose(self.physical_ms, u64::from(self.logical)))
     }
 
     /// The limit to save now, if any: either the old one is reached, or timestamps are in use and a third of the window
     /// has passed.
-    pub fn wanted_limit(&mut self, now: Moment) -> Option<u64> {
+    pub fn next_limit(&mut self, now: Moment) -> Option<u64> {
         let starved = self.physical_ms >= self.limit_ms;
-        if !starved && !self.used {
+        if !starved && !self.is_used {
             return None;
         }
         let time = self.physical_ms.max(now.wall_ms);
@@ -145,10 +145,10 @@ impl Oracle {
     }
 
     /// Reports that `limit_ms` is durable.
-    pub fn saved(&mut self, limit_ms: u64) {
+    pub fn on_limit_saved(&mut self, limit_ms: u64) {
         assert!(limit_ms >= self.limit_ms, "limit goes back from {} to {limit_ms}", self.limit_ms);
         self.limit_ms = limit_ms;
-        self.used = false;
+        self.is_used = false;
     }
 
     /// The saved limit.

@@ -45,9 +45,9 @@ impl Runner {
 
     /// Saves the limit if one is wanted.
     fn keep(&mut self) -> Option<u64> {
-        let limit_ms = self.oracle.wanted_limit(self.now())?;
+        let limit_ms = self.oracle.next_limit(self.now())?;
         self.saved_ms = limit_ms;
-        self.oracle.saved(limit_ms);
+        self.oracle.on_limit_saved(limit_ms);
         Some(limit_ms)
     }
 }
@@ -106,7 +106,7 @@ fn a_greedy_caller_neither_delays_a_modest_one_nor_hurries_time() {
     for (count, forced_ms) in [(LOGICAL_MAX, 0), (1_000, 0), (LOGICAL_MAX, 2_000)] {
         let mut runner = Runner::new();
         runner.oracle = Oracle::restore(1_000 + forced_ms, WINDOW_MS, runner.now());
-        runner.oracle.saved(u64::MAX);
+        runner.oracle.on_limit_saved(u64::MAX);
         let mut taken = 0;
         for _ in 0..1_000 {
             while let Allocation::Granted(_) = runner.oracle.allocate(count, runner.now()) {
@@ -176,7 +176,7 @@ proptest! {
                     runner.keep();
                 }
                 Happening::DieWhileSaving => {
-                    if let Some(limit_ms) = runner.oracle.wanted_limit(runner.now()) {
+                    if let Some(limit_ms) = runner.oracle.next_limit(runner.now()) {
                         runner.saved_ms = limit_ms;
                     }
                     runner.oracle = Oracle::restore(runner.saved_ms, WINDOW_MS, runner.now());

@@ -1,7 +1,7 @@
 //! Counts the *backlog* of a connection: what HTTP/2 has received for calls that do not read on. It can reach the
 //! flow-control window, a megabyte on each of thousands of connections, and the library does not tell its size.
 //!
-//! 1. [`Backlog`] sees the connection's bytes, and adds up its DATA frames. Each [`Reader`] subtracts those it takes.
+//! 1. [`Backlog`] sees the connection's bytes, and adds up its DATA frames. Each [`BodyReader`] subtracts those it takes.
 //! 2. What stays from one check to the next is reserved. If that fails, the connection is closed.
 //! 3. If every reader is waiting for more, nothing is buffered: the rest belonged to calls that ended unread.
 //!
@@ -24,7 +24,7 @@ use tokio::time::{Sleep, sleep};
 use tonic::Status;
 use tonic::body::Body;
 
-use super::{Client, Reservation};
+use super::{AdmissionClient, Reservation};
 use crate::locked;
 use crate::protocol::PREFACE_BYTES;
 
@@ -46,70 +46,70 @@ const HEADERS: u8 = 1;
 
 /// An amount of DATA frames.
 #[derive(Clone, Copy, Default)]
-struct Frames {
+struct FrameTally {
     bytes: i64,
-    small: i64,
+    small_frames: i64,
 }
 
-impl Frames {
+impl FrameTally {
     fn add(&mut self, length: usize) {
         if length > 0 {
             self.bytes += length as i64 + FRAME_OVERHEAD_BYTES;
-            self.small += i64::from(length <= SMALL_FRAME_BYTES);
+            self.small_frames += i64::from(length <= SMALL_FRAME_BYTES);
         }
     }
 
-    fn min(self, other: Frames) -> Frames {
-        self.without(self.without(other))
+    fn min(self, other: FrameTally) -> FrameTally {
+        self.saturating_sub(self.saturating_sub(other))
     }
 
-    fn without(self, other: Frames) -> Frames {
-        Frames {
+    fn saturating_sub(self, other: FrameTally) -> FrameTally {
+        FrameTally {
             bytes: (self.bytes - other.bytes).max(0),
-            small: (self.small - other.small).max(0),
+            small_frames: (self.small_frames - other.small_frames).max(0),
         }
     }
 }
 
 /// What the readers of a connection have in common.
 #[derive(Default)]
-pub(super) struct Readers {
+pub(super) struct BodyReaders {
     /// Since the connection last looked.
-    taken: Frames,
+    consumed: FrameTally,
     /// A recent value of the connection's filler.
-    filler: i64,
-    /// How many are not waiting for a frame, by `filler` when they last were.
+    interleaved_bytes: i64,
+    /// How many are not waiting for a frame, by `interleaved_bytes` when they last were.
     busy: BTreeMap<i64, usize>,
-    /// See [`Client::is_congested`].
+    /// See [`AdmissionClient::is_congested`].
     pub(super) is_congested: bool,
 }
 
 /// See the module docs. Its errors are reasons to close the connection.
 pub(crate) struct Backlog {
-    client: Arc<Client>,
+    client: Arc<AdmissionClient>,
     /// The bytes up to the next frame, and the part of its header that has arrived.
     skip: usize,
     header: Vec<u8>,
     last_stream: u32,
     /// The stream of the last DATA frame, and its bytes since one of another.
-    run: (u32, i64),
-    unread: Frames,
-    filler: i64,
-    /// The next check, the least `unread` since the last one, and `filler` at that one.
-    check: Option<(Pin<Box<Sleep>>, Frames, i64)>,
+    current_run: (u32, i64),
+    unread: FrameTally,
+    interleaved_bytes: i64,
+    /// The next check, the least `unread` since the last one, and `interleaved_bytes` at that one.
+    check: Option<(Pin<Box<Sleep>>, FrameTally, i64)>,
     memory: Option<Reservation>,
 }
 
 impl Backlog {
-    pub(crate) fn new(client: Arc<Client>) -> Backlog {
+    pub(crate) fn new(client: Arc<AdmissionClient>) -> Backlog {
         Backlog {
             client,
             skip: PREFACE_BYTES,
             header: Vec::new(),
             last_stream: 0,
-            run: (0, 0),
-            unread: Frames::default(),
-            filler: 0,
+            current_run: (0, 0),
+            unread: FrameTally::default(),
+            interleaved_bytes: 0,
             check: None,
             memory: None,
         }
@@ -135,61 +135,70 @@ impl Backlog {
         }
         let bytes = (FRAME_HEADER_BYTES + length) as i64;
         if kind != DATA {
-            self.filler += bytes;
+            self.interleaved_bytes += bytes;
             return Ok(());
         }
-        if stream != self.run.0 {
-            self.filler += std::mem::replace(&mut self.run, (stream, 0)).1;
+        if stream != self.current_run.0 {
+            self.interleaved_bytes += std::mem::replace(&mut self.current_run, (stream, 0)).1;
         }
-        self.run.1 += bytes;
+        self.current_run.1 += bytes;
         self.unread.add(length);
         Ok(())
     }
 
     /// Steps 2 and 3, if they are due.
     pub(crate) fn check(&mut self, task: &mut Context<'_>) -> Result<(), &'static str> {
-        let Client { link, tenant, .. } = &*self.client;
-        let mut readers = locked(&link.readers);
-        self.unread = self.unread.without(std::mem::take(&mut readers.taken));
-        readers.is_congested = self.unread.small >= CONGESTION_FRAMES && !readers.busy.is_empty();
+        let AdmissionClient { connection, resource_group, .. } = &*self.client;
+        let mut readers = locked(&connection.readers);
+        self.unread = self.unread.saturating_sub(std::mem::take(&mut readers.consumed));
+        readers.is_congested =
+            self.unread.small_frames >= CONGESTION_FRAMES && !readers.busy.is_empty();
         loop {
             if let Some((timer, old, filler)) = &mut self.check {
                 *old = old.min(self.unread);
                 if timer.as_mut().poll(task).is_pending() {
                     return Ok(());
                 }
-                if let Some(backlogs) = link.backlogs.get().filter(|_| !readers.busy.is_empty()) {
-                    let memory = self.memory.get_or_insert_with(|| backlogs.nothing(*tenant));
+                if let Some(backlogs) =
+                    connection.backlogs.get().filter(|_| !readers.busy.is_empty())
+                {
+                    let memory = self
+                        .memory
+                        .get_or_insert_with(|| backlogs.empty_reservation(*resource_group));
                     let bytes = readers.backlog(*old, *filler) as usize;
                     if bytes > backlogs.bytes_max() || !memory.try_resize(bytes) {
                         return Err("too many requests of this client wait to be read");
                     }
                 } else {
-                    self.unread = self.unread.without(*old);
+                    self.unread = self.unread.saturating_sub(*old);
                     self.memory = None;
                 }
-                readers.filler = *filler;
+                readers.interleaved_bytes = *filler;
             }
-            if readers.backlog(self.unread, self.filler) <= BYTES_MIN {
-                (self.check, self.memory, readers.filler) = (None, None, self.filler);
+            if readers.backlog(self.unread, self.interleaved_bytes) <= BYTES_MIN {
+                (self.check, self.memory, readers.interleaved_bytes) =
+                    (None, None, self.interleaved_bytes);
                 return Ok(());
             }
-            self.check = Some((Box::pin(sleep(CHECK_INTERVAL)), self.unread, self.filler));
+            self.check =
+                Some((Box::pin(sleep(CHECK_INTERVAL)), self.unread, self.interleaved_bytes));
         }
     }
 }
 
-impl Readers {
-    /// Returns the memory that `unread` can take, if the connection has had so much `filler`.
-    fn backlog(&self, unread: Frames, filler: i64) -> i64 {
-        let (bytes, since) =
-            (unread.bytes.min(BYTES_MAX), self.busy.keys().next().unwrap_or(&self.filler));
-        bytes + (filler - since).clamp(0, bytes + BUFFER_BYTES * unread.small)
+impl BodyReaders {
+    /// Returns the memory that `unread` can take, if the connection has had so much `interleaved_bytes`.
+    fn backlog(&self, unread: FrameTally, filler: i64) -> i64 {
+        let (bytes, since) = (
+            unread.bytes.min(BYTES_MAX),
+            self.busy.keys().next().unwrap_or(&self.interleaved_bytes),
+        );
+        bytes + (filler - since).clamp(0, bytes + BUFFER_BYTES * unread.small_frames)
     }
 }
 
 /// The body of a request.
-pub(super) struct Reader {
+pub(super) struct BodyReader {
     body: Body,
     /// What had arrived with the headers.
     first: Option<Result<Option<Bytes>, Status>>,
@@ -199,14 +208,14 @@ pub(super) struct Reader {
 
 /// Is the body's waker: a reader is busy from its wake-up on, even if its handler never polls it again.
 struct ReaderState {
-    client: Arc<Client>,
-    /// Its key in [`Readers::busy`].
+    client: Arc<AdmissionClient>,
+    /// Its key in [`BodyReaders::busy`].
     busy_since: Mutex<Option<i64>>,
-    task: AtomicWaker,
+    waker: AtomicWaker,
 }
 
-impl Reader {
-    pub(super) fn new(client: &Arc<Client>, mut body: Body) -> Reader {
+impl BodyReader {
+    pub(super) fn new(client: &Arc<AdmissionClient>, mut body: Body) -> BodyReader {
         let first = match poll_content(client, &mut body, Waker::noop()) {
             Poll::Ready(first) => Some(first),
             Poll::Pending => None,
@@ -215,12 +224,12 @@ impl Reader {
             let state = ReaderState {
                 client: client.clone(),
                 busy_since: Mutex::default(),
-                task: AtomicWaker::new(),
+                waker: AtomicWaker::new(),
             };
             state.set_busy(true);
             Arc::new(state)
         });
-        Reader { body, first, state }
+        BodyReader { body, first, state }
     }
 
     pub(super) fn is_at_end(&self) -> bool {
@@ -235,7 +244,7 @@ impl Reader {
         let Some(state) = &self.state else { return Ok(None) };
         let waker = Waker::from(state.clone());
         let content = poll_fn(|task| {
-            state.task.register(task.waker());
+            state.waker.register(task.waker());
             let content = poll_content(&state.client, &mut self.body, &waker);
             if content.is_ready() {
                 return content;
@@ -251,14 +260,14 @@ impl Reader {
 }
 
 fn poll_content(
-    client: &Client,
+    client: &AdmissionClient,
     body: &mut Body,
     waker: &Waker,
 ) -> Poll<Result<Option<Bytes>, Status>> {
     let frame = ready!(Pin::new(body).poll_frame(&mut Context::from_waker(waker))).transpose()?;
     Poll::Ready(Ok(frame.map(|frame| {
         let bytes = frame.into_data().unwrap_or_default();
-        locked(&client.link.readers).taken.add(bytes.len());
+        locked(&client.connection.readers).consumed.add(bytes.len());
         // A copy does not keep the read buffer.
         if bytes.len() <= SMALL_FRAME_BYTES { Bytes::copy_from_slice(&bytes) } else { bytes }
     })))
@@ -270,9 +279,10 @@ impl ReaderState {
         if since.is_some() == is_busy {
             return;
         }
-        let Readers { busy, filler, .. } = &mut *locked(&self.client.link.readers);
+        let BodyReaders { busy, interleaved_bytes, .. } =
+            &mut *locked(&self.client.connection.readers);
         match since.take() {
-            None => *busy.entry(*since.insert(*filler)).or_default() += 1,
+            None => *busy.entry(*since.insert(*interleaved_bytes)).or_default() += 1,
             Some(since) if busy[&since] == 1 => drop(busy.remove(&since)),
             Some(since) => *busy.entry(since).or_default() -= 1,
         }
@@ -282,7 +292,7 @@ impl ReaderState {
 impl Wake for ReaderState {
     fn wake(self: Arc<Self>) {
         self.set_busy(true);
-        self.task.wake();
+        self.waker.wake();
     }
 }
 

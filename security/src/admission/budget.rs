@@ -10,7 +10,7 @@
 //! 4. A tenant's only large reservation may take most of what is free. So a quarter of the capacity is served at once,
 //!    whatever one other tenant holds.
 //!
-//! **Invariant.** All reservations together are within the capacity, but for [`TENANT_BYTES_MIN`] for each tenant.
+//! **Invariant.** All reservations together are within the capacity, but for [`GROUP_BYTES_MIN`] for each tenant.
 //! Checked by `each_tenant_leaves_something_for_the_next_and_all_comes_back`.
 
 use std::collections::BTreeMap;
@@ -20,17 +20,17 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::Tenant;
+use super::ResourceGroup;
 use super::slow_readers::SlowReaders;
 use crate::locked;
 
 /// The largest reservation that counts as small.
 const SMALL_BYTES: usize = 256 << 10;
 /// How many times the free bytes a tenant may hold: usually, and at most.
-const FACTOR: usize = 2;
-const FACTOR_MAX: usize = 7;
+const SHARE_FACTOR: usize = 2;
+const SHARE_FACTOR_MAX: usize = 7;
 /// A tenant gets this much even if very many others have left nothing.
-const TENANT_BYTES_MIN: usize = 32 << 10;
+const GROUP_BYTES_MIN: usize = 32 << 10;
 /// A watch that has waited for this long disconnects slow readers, and then again at the same interval.
 const STARVATION_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -46,9 +46,9 @@ pub struct Budget {
 #[derive(Default)]
 struct State {
     used: usize,
-    held: BTreeMap<Tenant, usize>,
+    held: BTreeMap<ResourceGroup, usize>,
     /// By tenant and ticket.
-    waiters: BTreeMap<Tenant, BTreeMap<u64, Waiter>>,
+    waiters: BTreeMap<ResourceGroup, BTreeMap<u64, Waiter>>,
     next_ticket: u64,
 }
 
@@ -74,29 +74,30 @@ impl Budget {
     }
 
     /// Returns an empty reservation.
-    pub fn nothing(self: &Arc<Self>, tenant: Tenant) -> Reservation {
-        Reservation { budget: self.clone(), tenant, bytes: 0, ticket: None }
+    pub fn empty_reservation(self: &Arc<Self>, resource_group: ResourceGroup) -> Reservation {
+        Reservation { budget: self.clone(), resource_group, bytes: 0, ticket: None }
     }
 
     /// Whether a tenant that has `held` may take `more`, for a reservation of `total` bytes.
     fn fits(&self, state: &State, held: usize, more: usize, total: usize) -> bool {
         let free = self.capacity.saturating_sub(state.used + more);
         let threshold = if total <= SMALL_BYTES {
-            (FACTOR * free + self.capacity / 8).min(FACTOR_MAX * free)
+            (SHARE_FACTOR * free + self.capacity / 8).min(SHARE_FACTOR_MAX * free)
         } else if held + more - total <= SMALL_BYTES {
-            FACTOR_MAX * free
+            SHARE_FACTOR_MAX * free
         } else {
-            FACTOR * free
+            SHARE_FACTOR * free
         };
-        held + more <= threshold.max(TENANT_BYTES_MIN)
+        held + more <= threshold.max(GROUP_BYTES_MIN)
     }
 
-    fn serve_waiters(&self, state: &mut State) {
+    fn grant_waiters(&self, state: &mut State) {
         loop {
-            let level = state.level();
+            let level = state.fairness_threshold();
             let may_go =
                 |(held, _, _, bytes): &_| *held < level && self.fits(state, *held, *bytes, *bytes);
-            let Some((_, ticket, tenant, bytes)) = state.heads().filter(may_go).min() else {
+            let Some((_, ticket, tenant, bytes)) = state.first_waiters().filter(may_go).min()
+            else {
                 return;
             };
             state.resize(tenant, 0, bytes);
@@ -106,12 +107,12 @@ impl Budget {
 }
 
 impl State {
-    fn held_by(&self, tenant: Tenant) -> usize {
+    fn held_by(&self, tenant: ResourceGroup) -> usize {
         self.held.get(&tenant).copied().unwrap_or(0)
     }
 
     /// Returns each tenant's first waiter: what the tenant holds, the ticket, the tenant, and the bytes wanted.
-    fn heads(&self) -> impl Iterator<Item = (usize, u64, Tenant, usize)> {
+    fn first_waiters(&self) -> impl Iterator<Item = (usize, u64, ResourceGroup, usize)> {
         self.waiters.iter().filter_map(|(tenant, waiters)| {
             let (ticket, waiter) = waiters.first_key_value()?;
             Some((self.held_by(*tenant), *ticket, *tenant, waiter.bytes))
@@ -119,11 +120,11 @@ impl State {
     }
 
     /// Returns the least that a waiting tenant would hold once it is served.
-    fn level(&self) -> usize {
-        self.heads().map(|(held, _, _, bytes)| held + bytes).min().unwrap_or(usize::MAX)
+    fn fairness_threshold(&self) -> usize {
+        self.first_waiters().map(|(held, _, _, bytes)| held + bytes).min().unwrap_or(usize::MAX)
     }
 
-    fn resize(&mut self, tenant: Tenant, from: usize, to: usize) {
+    fn resize(&mut self, tenant: ResourceGroup, from: usize, to: usize) {
         self.used = self.used + to - from;
         match self.held_by(tenant) + to - from {
             0 => self.held.remove(&tenant),
@@ -131,7 +132,7 @@ impl State {
         };
     }
 
-    fn remove_waiter(&mut self, tenant: Tenant, ticket: u64) -> Option<Waiter> {
+    fn remove_waiter(&mut self, tenant: ResourceGroup, ticket: u64) -> Option<Waiter> {
         let waiters = self.waiters.get_mut(&tenant)?;
         let waiter = waiters.remove(&ticket);
         if waiters.is_empty() {
@@ -144,7 +145,7 @@ impl State {
 /// Bytes of a budget. Released on drop.
 pub struct Reservation {
     budget: Arc<Budget>,
-    tenant: Tenant,
+    resource_group: ResourceGroup,
     bytes: usize,
     /// Set if it had to wait. It holds its bytes once the ticket has left the queue.
     ticket: Option<u64>,
@@ -155,13 +156,13 @@ impl Reservation {
         self.bytes
     }
 
-    pub fn tenant(&self) -> Tenant {
-        self.tenant
+    pub fn resource_group(&self) -> ResourceGroup {
+        self.resource_group
     }
 
     /// Returns an empty reservation of the same budget.
-    pub fn nothing(&self, tenant: Tenant) -> Reservation {
-        self.budget.nothing(tenant)
+    pub fn empty_reservation(&self, tenant: ResourceGroup) -> Reservation {
+        self.budget.empty_reservation(tenant)
     }
 
     /// Returns whether two thirds of the budget would still be free with `bytes` more. A caller that can do with less
@@ -180,20 +181,21 @@ impl Reservation {
         let mut state = locked(&self.budget.state);
         let more = bytes.saturating_sub(self.bytes);
         if more > 0 {
-            let held = state.held_by(self.tenant);
+            let held = state.held_by(self.resource_group);
             let is_next = bytes <= SMALL_BYTES
-                || !state.waiters.contains_key(&self.tenant) && held < state.level();
+                || !state.waiters.contains_key(&self.resource_group)
+                    && held < state.fairness_threshold();
             if !is_next || !self.budget.fits(&state, held, more, bytes) {
                 return false;
             }
         }
-        state.resize(self.tenant, std::mem::replace(&mut self.bytes, bytes), bytes);
-        self.budget.serve_waiters(&mut state);
+        state.resize(self.resource_group, std::mem::replace(&mut self.bytes, bytes), bytes);
+        self.budget.grant_waiters(&mut state);
         true
     }
 
     /// Changes the size. If that needs a wait, it holds nothing meanwhile.
-    pub async fn resized(mut self, bytes: usize) -> Reservation {
+    pub async fn resize(mut self, bytes: usize) -> Reservation {
         if self.try_resize(bytes) {
             return self;
         }
@@ -201,16 +203,16 @@ impl Reservation {
         {
             let (bytes, mut state) =
                 (bytes.min(self.budget.bytes_max()), locked(&self.budget.state));
-            state.resize(self.tenant, self.bytes, 0);
+            state.resize(self.resource_group, self.bytes, 0);
             let ticket = state.next_ticket;
             state.next_ticket += 1;
             state
                 .waiters
-                .entry(self.tenant)
+                .entry(self.resource_group)
                 .or_default()
                 .insert(ticket, Waiter { bytes, _granted });
             (self.bytes, self.ticket) = (bytes, Some(ticket));
-            self.budget.serve_waiters(&mut state);
+            self.budget.grant_waiters(&mut state);
         }
         match &self.budget.slow_readers {
             // Boxed, so that the futures of other requests need no space for the timer.
@@ -225,7 +227,7 @@ impl Reservation {
         while timeout(STARVATION_TIMEOUT, &mut granted).await.is_err() {
             // A tenant that has used up its share must not close the connections of those that hold less.
             let held_by = |tenant| locked(&self.budget.state).held_by(tenant);
-            let less = 1..held_by(self.tenant);
+            let less = 1..held_by(self.resource_group);
             slow_readers.disconnect(self.bytes, |tenant| !less.contains(&held_by(tenant)));
         }
     }
@@ -237,10 +239,11 @@ impl Drop for Reservation {
             return;
         }
         let mut state = locked(&self.budget.state);
-        if self.ticket.and_then(|ticket| state.remove_waiter(self.tenant, ticket)).is_none() {
-            state.resize(self.tenant, self.bytes, 0);
+        if self.ticket.and_then(|ticket| state.remove_waiter(self.resource_group, ticket)).is_none()
+        {
+            state.resize(self.resource_group, self.bytes, 0);
         }
-        self.budget.serve_waiters(&mut state);
+        self.budget.grant_waiters(&mut state);
     }
 }
 
@@ -254,7 +257,7 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     fn take(budget: &Arc<Budget>, tenant: u32, bytes: usize) -> Option<Reservation> {
-        budget.nothing(Tenant::Keyspace(tenant)).resized(bytes).now_or_never()
+        budget.empty_reservation(ResourceGroup::Keyspace(tenant)).resize(bytes).now_or_never()
     }
 
     fn fill(budget: &Arc<Budget>, tenant: u32, bytes: usize) -> Vec<Reservation> {
@@ -262,7 +265,8 @@ mod tests {
     }
 
     fn wait(budget: &Arc<Budget>, tenant: u32, bytes: usize) -> BoxFuture<'static, Reservation> {
-        let mut waiting = budget.nothing(Tenant::Keyspace(tenant)).resized(bytes).boxed();
+        let mut waiting =
+            budget.empty_reservation(ResourceGroup::Keyspace(tenant)).resize(bytes).boxed();
         assert!((&mut waiting).now_or_never().is_none());
         waiting
     }

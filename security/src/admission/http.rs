@@ -10,14 +10,14 @@ use tokio::time::timeout;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::backlog::Reader;
-use super::requests::in_time;
-use super::{Admitted, FREE_BYTES, Reservation, holding};
+use super::backlog::BodyReader;
+use super::requests::with_receive_timeout;
+use super::{AdmittedCall, Reservation, UNACCOUNTED_BYTES_MAX, attach_guard};
 
 /// How long a body waits for memory. Unlike a gRPC call it has no deadline, and its connection is not read meanwhile.
-const WAIT_MAX: Duration = Duration::from_secs(30);
+const RESERVE_TIMEOUT: Duration = Duration::from_secs(30);
 
-impl Admitted {
+impl AdmittedCall {
     /// Returns the whole body. One of unknown length counts as the largest until it has arrived.
     pub async fn read_body(&self, headers: &HeaderMap, body: Body) -> Result<Bytes, Status> {
         let limit = self.admission.request_bytes_max;
@@ -27,11 +27,13 @@ impl Admitted {
         if length > limit && headers.contains_key(header::EXPECT) {
             return Err(too_large());
         }
-        let mut reader = Reader::new(&self.client, body);
+        let mut reader = BodyReader::new(&self.client, body);
         let length = if length > limit { 0 } else { length };
         let full = |_| self.admission.refusal("this body");
-        let reserved = match length > FREE_BYTES {
-            true => Some(timeout(WAIT_MAX, self.reserve_arrival(length)).await.map_err(full)??),
+        let reserved = match length > UNACCOUNTED_BYTES_MAX {
+            true => Some(
+                timeout(RESERVE_TIMEOUT, self.reserve_incoming(length)).await.map_err(full)??,
+            ),
             false => None,
         };
         let (mut bytes, mut received) = (Vec::with_capacity(length), 0);
@@ -45,30 +47,30 @@ impl Admitted {
             }
             Ok(())
         };
-        in_time(arrival).await?;
+        with_receive_timeout(arrival).await?;
         if received > length {
             return Err(too_large());
         }
         let Some((_, mut memory)) = reserved else { return Ok(bytes.into()) };
         bytes.shrink_to_fit();
         let _shrunk = memory.try_resize(received);
-        Ok(holding(bytes.into(), memory))
+        Ok(attach_guard(bytes.into(), memory))
     }
 
     /// Returns a body that may never end, as it arrives. The caller must limit how much of it it keeps.
     pub fn read_chunks(&self, body: Body) -> impl Stream<Item = Result<Bytes, Status>> + use<> {
-        stream::try_unfold(Reader::new(&self.client, body), async |mut reader| {
+        stream::try_unfold(BodyReader::new(&self.client, body), async |mut reader| {
             Ok(reader.next().await?.map(|chunk| (chunk, reader)))
         })
     }
 
     /// Returns an empty reservation in the budget for decoded requests.
     pub fn decoded_memory(&self) -> Reservation {
-        self.admission.decoded.nothing(self.client.tenant)
+        self.admission.decoded.empty_reservation(self.client.resource_group)
     }
 
     /// Waits for the memory of what a body decodes to.
     pub async fn reserve_decoded(&self, bytes: usize) -> Reservation {
-        self.decoded_memory().resized(bytes.saturating_sub(FREE_BYTES)).await
+        self.decoded_memory().resize(bytes.saturating_sub(UNACCOUNTED_BYTES_MAX)).await
     }
 }

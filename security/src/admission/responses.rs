@@ -10,10 +10,10 @@ use hyper::{HeaderMap, Response};
 use tonic::Status;
 use tonic::body::Body;
 
-use super::{Admitted, FREE_BYTES, Reservation, Tenant, holding};
+use super::{AdmittedCall, Reservation, ResourceGroup, UNACCOUNTED_BYTES_MAX, attach_guard};
 use crate::locked;
 
-impl Admitted {
+impl AdmittedCall {
     /// Makes the call's further responses count against the budget of watches.
     pub fn mark_as_watch(&self) {
         self.stream_budget.get_or_init(|| self.admission.watches.clone());
@@ -27,7 +27,7 @@ impl Admitted {
     /// Closes the connection whose watch response is most overdue, if any is. It spares other certificates and tenants.
     pub fn disconnect_slowest_watch(&self) {
         self.admission.watches.slow_readers.disconnect(1, |tenant| {
-            tenant == self.client.tenant || matches!(tenant, Tenant::Connection(_))
+            tenant == self.client.resource_group || matches!(tenant, ResourceGroup::Connection(_))
         });
     }
 
@@ -37,7 +37,7 @@ impl Admitted {
             Some(streams) => &streams.responses,
             None => &self.admission.responses,
         };
-        budget.nothing(self.client.tenant)
+        budget.empty_reservation(self.client.resource_group)
     }
 
     /// Reserves a buffer for responses, or refuses a call that has not begun. `what` names the buffer.
@@ -47,7 +47,7 @@ impl Admitted {
     }
 
     /// Returns bytes for the connection, which keep `memory` until they are sent.
-    pub fn outgoing(
+    pub fn track_outgoing(
         self: &Arc<Self>,
         bytes: impl Into<Bytes>,
         memory: impl Send + 'static,
@@ -57,12 +57,15 @@ impl Admitted {
             .stream_budget
             .get()
             .map(|streams| streams.slow_readers.track(self.client.clone(), bytes.len()));
-        holding(bytes, (memory, tracked, self.clone(), locked(&self.client.link.unsent).clone()))
+        attach_guard(
+            bytes,
+            (memory, tracked, self.clone(), locked(&self.client.connection.unsent).clone()),
+        )
     }
 
     /// Reserves each piece of a response; `memory` is what the first one has already. A piece for which there is no
     /// memory is dropped, and fails the call.
-    pub fn respond(
+    pub fn track_response(
         self: Arc<Self>,
         response: Response<Body>,
         memory: Reservation,
@@ -70,13 +73,19 @@ impl Admitted {
         let kind = response.headers().get("content-type");
         let is_grpc = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
         response.map(|inner| {
-            Body::new(Reserved { call: self, inner, is_grpc, first: Some(memory), largest: None })
+            Body::new(AccountedBody {
+                call: self,
+                inner,
+                is_grpc,
+                first: Some(memory),
+                largest: None,
+            })
         })
     }
 }
 
-struct Reserved {
-    call: Arc<Admitted>,
+struct AccountedBody {
+    call: Arc<AdmittedCall>,
     inner: Body,
     is_grpc: bool,
     first: Option<Reservation>,
@@ -84,18 +93,20 @@ struct Reserved {
     largest: Option<Arc<Reservation>>,
 }
 
-impl Reserved {
+impl AccountedBody {
     fn reserve(&mut self, bytes: Bytes) -> Result<Frame<Bytes>, Status> {
         let mut memory = match self.first.take() {
-            Some(_) if bytes.len() <= FREE_BYTES => {
-                return Ok(Frame::data(self.call.outgoing(bytes, ())));
+            Some(_) if bytes.len() <= UNACCOUNTED_BYTES_MAX => {
+                return Ok(Frame::data(self.call.track_outgoing(bytes, ())));
             }
             first => first.unwrap_or_else(|| self.call.response_memory()),
         };
         if !memory.try_resize(bytes.len()) {
             self.inner = Body::empty();
-            let status =
-                self.call.admission.exhausted(&format!("a response of {} bytes", bytes.len()));
+            let status = self
+                .call
+                .admission
+                .exhausted_error(&format!("a response of {} bytes", bytes.len()));
             let mut trailers = HeaderMap::new();
             status.add_header(&mut trailers)?;
             return if self.is_grpc { Ok(Frame::trailers(trailers)) } else { Err(status) };
@@ -103,11 +114,11 @@ impl Reserved {
         let memory = Arc::new(memory);
         self.largest =
             self.largest.take().into_iter().chain([memory.clone()]).max_by_key(|it| it.bytes());
-        Ok(Frame::data(self.call.outgoing(bytes, memory)))
+        Ok(Frame::data(self.call.track_outgoing(bytes, memory)))
     }
 }
 
-impl hyper::body::Body for Reserved {
+impl hyper::body::Body for AccountedBody {
     type Data = Bytes;
     type Error = Status;
 

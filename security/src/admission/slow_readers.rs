@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Budget, Client, Tenant};
+use super::{AdmissionClient, Budget, ResourceGroup};
 use crate::locked;
 
 /// A response is overdue after this time, plus the time that it takes at [`BYTES_PER_MS_MIN`].
@@ -69,12 +69,12 @@ type Key = (Instant, u64);
 /// The unsent responses of a [`StreamBudget`].
 #[derive(Default)]
 pub(super) struct SlowReaders {
-    unsent: Mutex<BTreeMap<Key, Unsent>>,
+    unsent: Mutex<BTreeMap<Key, UnsentResponse>>,
     next_number: AtomicU64,
 }
 
-struct Unsent {
-    client: Arc<Client>,
+struct UnsentResponse {
+    client: Arc<AdmissionClient>,
     bytes: usize,
 }
 
@@ -86,20 +86,26 @@ pub(super) struct UnsentGuard {
 
 impl SlowReaders {
     /// Records that a response was passed to the connection of `client`.
-    pub(super) fn track(self: &Arc<Self>, client: Arc<Client>, bytes: usize) -> UnsentGuard {
+    pub(super) fn track(
+        self: &Arc<Self>,
+        client: Arc<AdmissionClient>,
+        bytes: usize,
+    ) -> UnsentGuard {
         let transfer = Duration::from_millis((bytes / BYTES_PER_MS_MIN) as u64);
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
         let key = (now() + SEND_TIMEOUT + transfer, number);
-        locked(&self.unsent).insert(key, Unsent { client, bytes });
+        locked(&self.unsent).insert(key, UnsentResponse { client, bytes });
         UnsentGuard { readers: self.clone(), key }
     }
 
     /// Closes connections with overdue responses until that frees `bytes`: first the stalled ones, then the slow ones,
     /// and of each kind the most overdue first.
-    pub(super) fn disconnect(&self, bytes: usize, may_disconnect: impl Fn(Tenant) -> bool) {
+    pub(super) fn disconnect(&self, bytes: usize, may_disconnect: impl Fn(ResourceGroup) -> bool) {
         let mut unsent = locked(&self.unsent);
         let now = now();
-        let is_stalled = |response: &Unsent| locked(&response.client.link.progress).is_stalled(now);
+        let is_stalled = |response: &UnsentResponse| {
+            locked(&response.client.connection.progress).is_stalled(now)
+        };
         let overdue = unsent.range(..(now, 0));
         let stalled = overdue.clone().filter(|(_, response)| is_stalled(response));
         let slow = overdue
@@ -112,7 +118,7 @@ impl SlowReaders {
             if freed >= bytes {
                 break;
             }
-            if may_disconnect(response.client.tenant) {
+            if may_disconnect(response.client.resource_group) {
                 response.client.mark_as_slow_reader();
                 freed += response.bytes;
                 closed.push(*key);
@@ -146,25 +152,28 @@ mod tests {
     use tokio::time::{sleep, timeout};
 
     use super::*;
-    use crate::admission::{Admission, Admitted};
+    use crate::admission::{Admission, AdmittedCall};
 
     const MIB: usize = 1 << 20;
 
-    fn open(admission: &Arc<Admission>, tenant: &str) -> Arc<Admitted> {
-        let client = Client::new(Some(tenant));
-        admission.open(&client, &Default::default(), &Default::default()).unwrap()
+    fn open(admission: &Arc<Admission>, tenant: &str) -> Arc<AdmittedCall> {
+        let client = AdmissionClient::new(Some(tenant));
+        admission.admit(&client, &Default::default(), &Default::default()).unwrap()
     }
 
     /// Returns a watch with an unsent response, if there is memory for that.
-    fn unread_watch(admission: &Arc<Admission>, tenant: &str) -> Option<(Arc<Admitted>, Bytes)> {
+    fn unread_watch(
+        admission: &Arc<Admission>,
+        tenant: &str,
+    ) -> Option<(Arc<AdmittedCall>, Bytes)> {
         let call = open(admission, tenant);
         call.mark_as_watch();
-        let memory = call.response_memory().resized(MIB).now_or_never()?;
-        let response = call.outgoing(vec![0; MIB], memory);
+        let memory = call.response_memory().resize(MIB).now_or_never()?;
+        let response = call.track_outgoing(vec![0; MIB], memory);
         Some((call, response))
     }
 
-    fn is_closed(call: &Admitted) -> bool {
+    fn is_closed(call: &AdmittedCall) -> bool {
         call.client.is_slow_reader(Waker::noop())
     }
 
@@ -178,7 +187,7 @@ mod tests {
         let reader = open(&admission, "shop");
         reader.mark_as_watch();
         let wait =
-            |millis| timeout(Duration::from_millis(millis), reader.response_memory().resized(MIB));
+            |millis| timeout(Duration::from_millis(millis), reader.response_memory().resize(MIB));
         assert!(wait(1_900).await.is_err());
         sleep(10 * SEND_TIMEOUT).await;
         assert!(!unread.iter().any(|(call, _)| is_closed(call)), "none was overdue during a wait");
@@ -216,17 +225,15 @@ mod tests {
         let unread = open(&admission, "shop");
         unread.mark_as_keep_alive();
         let mut responses = Vec::new();
-        while let Some(memory) = unread.response_memory().resized(4 << 10).now_or_never() {
-            responses.push(unread.outgoing(vec![0; 40], memory));
+        while let Some(memory) = unread.response_memory().resize(4 << 10).now_or_never() {
+            responses.push(unread.track_outgoing(vec![0; 40], memory));
         }
         assert!(open(&admission, "shop").response_memory().try_resize(32 * MIB));
         assert!(unread_watch(&admission, "shop").is_some());
 
         let reader = open(&admission, "shop");
         reader.mark_as_keep_alive();
-        assert!(
-            timeout(2 * SEND_TIMEOUT, reader.response_memory().resized(4 << 10)).await.is_err()
-        );
+        assert!(timeout(2 * SEND_TIMEOUT, reader.response_memory().resize(4 << 10)).await.is_err());
         assert!(is_closed(&unread) && !is_closed(&reader));
     }
 }

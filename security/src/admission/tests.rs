@@ -19,8 +19,8 @@ fn admission() -> Arc<Admission> {
     Admission::new(MIB + 10, 4 * MIB, "the setting")
 }
 
-fn open(admission: &Arc<Admission>, name: &str) -> Arc<Admitted> {
-    admission.open(&Client::new(Some(name)), &Uri::default(), &HeaderMap::new()).unwrap()
+fn open(admission: &Arc<Admission>, name: &str) -> Arc<AdmittedCall> {
+    admission.admit(&AdmissionClient::new(Some(name)), &Uri::default(), &HeaderMap::new()).unwrap()
 }
 
 fn framed(flag: u8, message: &[u8]) -> Vec<u8> {
@@ -51,14 +51,14 @@ fn body(bytes: &[u8], piece: usize, stalls: bool) -> Body {
     ))
 }
 
-fn requests(call: &Arc<Admitted>, body: Body) -> Requests {
+fn requests(call: &Arc<AdmittedCall>, body: Body) -> RequestReader {
     let headers =
         [("grpc-encoding".parse().unwrap(), "gzip".parse().unwrap())].into_iter().collect();
-    Requests::new(call, Shape::of("/tikvpb.Tikv/RawBatchPut").unwrap(), &headers, body)
+    RequestReader::new(call, Shape::for_method("/tikvpb.Tikv/RawBatchPut").unwrap(), &headers, body)
 }
 
-async fn read(call: &Arc<Admitted>, bytes: &[u8]) -> Result<Bytes, Code> {
-    let read = requests(call, body(bytes, 16 << 10, false)).only().await;
+async fn read(call: &Arc<AdmittedCall>, bytes: &[u8]) -> Result<Bytes, Code> {
+    let read = requests(call, body(bytes, 16 << 10, false)).read_unary().await;
     read.map(|message| message.bytes).map_err(|status| status.code())
 }
 
@@ -68,10 +68,10 @@ async fn next_frame(body: &mut Body) -> Result<Frame<Bytes>, Status> {
 
 #[tokio::test]
 async fn how_a_body_is_cut_into_chunks_changes_nothing() {
-    let sent = [padding(3), Vec::new(), padding(2 * FREE_BYTES), pairs(100)];
+    let sent = [padding(3), Vec::new(), padding(2 * UNACCOUNTED_BYTES_MAX), pairs(100)];
     let bytes = sent.each_ref().map(|it| [framed(0, it), gzip(it)].concat()).concat();
     for piece in [1, 4, 5, 6, 1_000, MIB] {
-        let all = requests(&open(&admission(), "a"), body(&bytes, piece, false)).all();
+        let all = requests(&open(&admission(), "a"), body(&bytes, piece, false)).into_stream();
         let read: Vec<_> = all.map(|message| message.unwrap().bytes).collect().await;
         assert!(read.iter().eq(sent.iter().flat_map(|it| [it, it])), "pieces of {piece}");
     }
@@ -122,8 +122,8 @@ async fn a_message_waits_for_the_last_slice_of_earlier_ones_of_its_own_tenant() 
 async fn a_request_that_stalls_loses_its_memory_and_none_waits_behind_it_on_its_connection() {
     let bytes = framed(0, &padding(MIB));
     let call = open(&admission(), "a");
-    let mut stalled = [HEADER_BYTES, bytes.len()]
-        .map(|sent| requests(&call, body(&bytes[..sent], MIB, true)).only().boxed());
+    let mut stalled = [GRPC_HEADER_BYTES, bytes.len()]
+        .map(|sent| requests(&call, body(&bytes[..sent], MIB, true)).read_unary().boxed());
     assert!(stalled.iter_mut().all(|it| it.now_or_never().is_none()));
     assert_eq!(read(&call, &bytes).await, Err(Code::ResourceExhausted));
     for request in stalled {
@@ -138,7 +138,7 @@ fn open_calls_are_counted_but_not_those_of_nodes() {
     let count = |path_bytes: usize, fields: usize| {
         let uri = "/".repeat(path_bytes).parse().unwrap();
         let headers = (0..fields).map(|it| (format!("h{it}").parse().unwrap(), 1.into())).collect();
-        let call = |_| admission.open(&Client::new(Some("a")), &uri, &headers).ok();
+        let call = |_| admission.admit(&AdmissionClient::new(Some("a")), &uri, &headers).ok();
         let calls = Vec::from_iter((0..1_000).map_while(call));
         open(&admission, "b");
         calls.len()
@@ -153,7 +153,7 @@ async fn a_response_is_reserved_until_it_is_sent_and_its_stream_has_ended() {
     let respond = async || {
         let response = Response::builder().header("content-type", "application/grpc");
         let response = response.body(body(&vec![0; MIB], MIB, true)).unwrap();
-        let mut body = call.clone().respond(response, call.response_memory()).into_body();
+        let mut body = call.clone().track_response(response, call.response_memory()).into_body();
         (next_frame(&mut body).await.unwrap(), body)
     };
     let (unsent, _open) = (respond().await.0, respond().await.1);
@@ -169,7 +169,7 @@ async fn the_layer_passes_large_messages_one_by_one_and_counts_the_buffers_of_st
     let admitted = async |method, path| {
         let mut request =
             Request::builder().method(method).uri(path).body(body(&bytes, MIB, true)).unwrap();
-        admit(take_body(&call, &mut request), &mut request).await.unwrap();
+        admit_body(take_body(&call, &mut request), &mut request).await.unwrap();
         request.into_body()
     };
     assert!(admitted("GET", "/metrics").await.is_end_stream());
@@ -210,7 +210,7 @@ fn trailers_are_found_however_the_bytes_are_cut() {
     let frames =
         [vec![1; 24], http2_frame(1, 1, 30), http2_frame(0, 1, 300), http2_frame(1, 3, 0)].concat();
     for piece in [1, 8, 9, 10, 1_000] {
-        let mut backlog = Backlog::new(Client::new(None));
+        let mut backlog = Backlog::new(AdmissionClient::new(None));
         frames.chunks(piece).try_for_each(|it| backlog.receive(it)).unwrap();
         http2_frame(1, 3, 0).chunks(piece).try_for_each(|it| backlog.receive(it)).unwrap_err();
     }
@@ -229,7 +229,7 @@ async fn a_backlog_is_reserved_only_while_a_reader_leaves_it() {
             let mut frames = Some(frames);
             let body = Body::new(axum::body::Body::from_stream(stream::once(body)));
             let (mut reader, mut backlog) =
-                (backlog::Reader::new(&client, body), Backlog::new(client));
+                (backlog::BodyReader::new(&client, body), Backlog::new(client));
             assert!(reader.next().now_or_never().is_none());
             backlog.receive(&[vec![0; 24], http2_frame(0, 1, MIB)].concat()).unwrap();
             let task = &mut std::task::Context::from_waker(std::task::Waker::noop());
@@ -265,7 +265,7 @@ async fn unread_frames_are_charged_for_what_lies_between_them() {
         // What came before the call does not count.
         backlog.receive(&[vec![0; 24], other_kind.repeat(2_200)].concat()).unwrap();
         backlog.check(task).unwrap();
-        let _reader = backlog::Reader::new(&client, body(b"", 1, true));
+        let _reader = backlog::BodyReader::new(&client, body(b"", 1, true));
         backlog.receive(&[&frame[..], filler].concat().repeat(2_200)).unwrap();
         backlog.check(task).unwrap();
         tokio::time::sleep(2 * backlog::CHECK_INTERVAL).await;
@@ -277,7 +277,7 @@ async fn unread_frames_are_charged_for_what_lies_between_them() {
 async fn a_small_message_does_not_keep_its_read_buffer() {
     let buffer = Bytes::from(framed(0, &pairs(1)));
     let body = Body::new(axum::body::Body::from(buffer.clone()));
-    let _message = requests(&open(&admission(), "a"), body).only().await.unwrap();
+    let _message = requests(&open(&admission(), "a"), body).read_unary().await.unwrap();
     assert!(buffer.is_unique());
 }
 
@@ -285,7 +285,13 @@ async fn a_small_message_does_not_keep_its_read_buffer() {
 async fn even_an_empty_message_waits_for_the_memory_of_its_decoder() {
     let admission = admission();
     let call = open(&admission, "a");
-    let more = || admission.decoded.nothing(call.client.tenant).resized(8 << 10).now_or_never();
+    let more = || {
+        admission
+            .decoded
+            .empty_reservation(call.client.resource_group)
+            .resize(8 << 10)
+            .now_or_never()
+    };
     let _all = Vec::from_iter(std::iter::from_fn(more));
     assert!(tokio::time::timeout(backlog::CHECK_INTERVAL, read(&call, &gzip(b""))).await.is_err());
 }

@@ -2,8 +2,8 @@
 //!
 //! Each such frame costs points, which come from two token buckets:
 //!
-//! * That of its connection ([`Meter`]). When it is empty, the connection is closed.
-//! * That of its client ([`ClientAllowance`]), which outlives connections. When it is empty, the connections that go on
+//! * That of its connection ([`AbuseMeter`]). When it is empty, the connection is closed.
+//! * That of its client ([`ClientBucket`]), which outlives connections. When it is empty, the connections that go on
 //!   spending are slowed down. They are not closed for that, because an honest program may share the client's address.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::frames::{Header, code, flag, kind};
+use super::frames::{FrameHeader, code, flag, kind};
 use crate::locked;
 
 const CONNECTION_POINTS: u64 = 200_000;
@@ -20,9 +20,9 @@ const CONNECTION_POINTS_PER_SECOND: u64 = 10_000;
 const CLIENT_POINTS: u64 = 10 * CONNECTION_POINTS;
 const CLIENT_POINTS_PER_SECOND: u64 = 25_000;
 /// A connection that is at most this far in debt is never slowed down, whatever else comes from its address.
-const HARMLESS_POINTS: u64 = 2_000;
+const UNTHROTTLED_POINTS_MAX: u64 = 2_000;
 /// Short enough that a connection that is slowed down still answers keepalive pings.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const THROTTLE_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Clients are hashed into this many buckets, so that changing addresses cannot use up memory.
 const CLIENT_BUCKETS: usize = 256;
 
@@ -32,13 +32,13 @@ const CONTROL_FRAMES_PER_FRAME: u64 = 4;
 /// A client that reads a large frame in pieces may update its windows for each piece.
 const BYTES_PER_CONTROL_FRAME: u64 = 256;
 /// Bounds the flood that a connection can save up for.
-const SAVED_FRAMES_MAX: u64 = 200_000;
+const CONTROL_FRAME_CREDIT_MAX: u64 = 200_000;
 /// A DATA frame of this size is limited by bandwidth rather than by its cost to the server.
 const BULK_BYTES: usize = 1 << 10;
 
 /// A kind of frame that does no useful work. As an error, it is the kind that has emptied a connection's bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Waste {
+pub(super) enum AbuseKind {
     #[error("too many cancelled requests")]
     Cancellation,
     #[error("too many streams that are reset as soon as they are opened")]
@@ -53,14 +53,14 @@ pub(super) enum Waste {
     Control(&'static str),
 }
 
-impl Waste {
+impl AbuseKind {
     /// The more of a kind an honest client can produce, the cheaper it is. `docs/operate/security.md` lists the result.
     fn points(self) -> u64 {
         match self {
-            Waste::Cancellation => 2,
-            Waste::RapidReset | Waste::LateFrame => 10,
-            Waste::Control(_) => 100,
-            Waste::StreamError | Waste::Settings => 200,
+            AbuseKind::Cancellation => 2,
+            AbuseKind::RapidReset | AbuseKind::LateFrame => 10,
+            AbuseKind::Control(_) => 100,
+            AbuseKind::StreamError | AbuseKind::Settings => 200,
         }
     }
 }
@@ -83,14 +83,14 @@ impl Debt {
 }
 
 /// The allowances of all clients of a port.
-pub(crate) struct ClientAllowances(Vec<Arc<ClientAllowance>>);
+pub(crate) struct ClientBuckets(Vec<Arc<ClientBucket>>);
 
-impl ClientAllowances {
-    pub(crate) fn new() -> ClientAllowances {
-        ClientAllowances((0..CLIENT_BUCKETS).map(|_| Arc::default()).collect())
+impl ClientBuckets {
+    pub(crate) fn new() -> ClientBuckets {
+        ClientBuckets((0..CLIENT_BUCKETS).map(|_| Arc::default()).collect())
     }
 
-    pub(super) fn of(&self, client: impl Hash) -> Arc<ClientAllowance> {
+    pub(super) fn get(&self, client: impl Hash) -> Arc<ClientBucket> {
         let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(client);
         self.0[hash as usize % CLIENT_BUCKETS].clone()
     }
@@ -98,7 +98,7 @@ impl ClientAllowances {
 
 /// The bucket that the past and present connections of a client share.
 #[derive(Default)]
-pub(super) struct ClientAllowance {
+pub(super) struct ClientBucket {
     debt: Mutex<Debt>,
     /// Has a clone for each connection that is pausing.
     pausing: Arc<()>,
@@ -106,11 +106,11 @@ pub(super) struct ClientAllowance {
 
 /// The account of one connection.
 #[derive(Default)]
-pub(super) struct Meter {
+pub(super) struct AbuseMeter {
     /// `None` exempts the connection from all limits.
-    client: Option<Arc<ClientAllowance>>,
+    client: Option<Arc<ClientBucket>>,
     debt: Debt,
-    /// The points that were spent since [`Meter::settle`].
+    /// The points that were spent since [`AbuseMeter::settle`].
     unsettled: u64,
     pausing: Option<Arc<()>>,
     /// The control frames that the requests and responses so far account for. They cost nothing.
@@ -119,16 +119,16 @@ pub(super) struct Meter {
     cancellable_streams: u64,
     /// The stream that the previous frame has opened.
     just_opened: Option<u32>,
-    exceeded: Option<Waste>,
+    exceeded: Option<AbuseKind>,
 }
 
-impl Meter {
-    pub(super) fn new(client: Option<Arc<ClientAllowance>>) -> Meter {
-        Meter { client, ..Meter::default() }
+impl AbuseMeter {
+    pub(super) fn new(client: Option<Arc<ClientBucket>>) -> AbuseMeter {
+        AbuseMeter { client, ..AbuseMeter::default() }
     }
 
     /// Accounts for a frame from the client.
-    pub(super) fn on_received(&mut self, header: Header) {
+    pub(super) fn on_received(&mut self, header: FrameHeader) {
         let just_opened = self.just_opened.take();
         match header.kind {
             kind::HEADERS => {
@@ -137,34 +137,34 @@ impl Meter {
                 self.expect_control_frames(CONTROL_FRAMES_PER_FRAME);
             }
             // The rest of a large request may be under way when the server refuses it.
-            kind::DATA if header.length >= BULK_BYTES => self.refund(Waste::LateFrame),
+            kind::DATA if header.length >= BULK_BYTES => self.refund(AbuseKind::LateFrame),
             kind::DATA if header.length > 0 => {}
-            kind::DATA if header.has(flag::END_STREAM) => self.on_control_frame("final DATA"),
+            kind::DATA if header.has_flag(flag::END_STREAM) => self.on_control_frame("final DATA"),
             kind::DATA => self.on_control_frame("empty DATA"),
             kind::RST_STREAM if self.cancellable_streams > 0 => {
                 self.cancellable_streams -= 1;
                 let is_rapid = just_opened == Some(header.stream);
-                self.charge(if is_rapid { Waste::RapidReset } else { Waste::Cancellation });
+                self.charge(if is_rapid { AbuseKind::RapidReset } else { AbuseKind::Cancellation });
             }
             kind::RST_STREAM => self.on_control_frame("RST_STREAM"),
             // Never free, because a new window size is applied to every open stream.
-            kind::SETTINGS => self.charge(Waste::Settings),
+            kind::SETTINGS => self.charge(AbuseKind::Settings),
             kind::PING => self.on_control_frame("PING"),
             kind::PRIORITY => self.on_control_frame("PRIORITY"),
             kind::WINDOW_UPDATE => self.on_control_frame("WINDOW_UPDATE"),
             kind::CONTINUATION => self.on_control_frame("CONTINUATION"),
-            kind::GOAWAY => self.charge(Waste::Control("GOAWAY")),
+            kind::GOAWAY => self.charge(AbuseKind::Control("GOAWAY")),
             _ => self.on_control_frame("unknown"),
         }
     }
 
     /// Accounts for a frame from the server. Its resets reveal every way in which a client can provoke one.
-    pub(super) fn on_sent(&mut self, header: Header, error_code: Option<u32>) {
+    pub(super) fn on_sent(&mut self, header: FrameHeader, error_code: Option<u32>) {
         match (header.kind, error_code) {
             (kind::HEADERS, _) => {
                 self.expect_control_frames(CONTROL_FRAMES_PER_FRAME);
                 // A reset is the usual way to end a stream that was served.
-                self.refund(Waste::RapidReset);
+                self.refund(AbuseKind::RapidReset);
             }
             (kind::DATA, _) => {
                 let pieces = header.length as u64 / BYTES_PER_CONTROL_FRAME;
@@ -173,15 +173,15 @@ impl Meter {
             // These are the server's own decisions.
             (kind::RST_STREAM, Some(code::NO_ERROR | code::CANCEL | code::INTERNAL_ERROR)) => {}
             (kind::RST_STREAM, Some(code::STREAM_CLOSED | code::REFUSED_STREAM)) => {
-                self.charge(Waste::LateFrame);
+                self.charge(AbuseKind::LateFrame);
             }
-            (kind::RST_STREAM, _) => self.charge(Waste::StreamError),
+            (kind::RST_STREAM, _) => self.charge(AbuseKind::StreamError),
             _ => {}
         }
     }
 
     /// Returns how long the connection must pause for the frames since the last call. Fails if it must be closed.
-    pub(super) fn settle(&mut self, now: Instant) -> Result<Duration, Waste> {
+    pub(super) fn settle(&mut self, now: Instant) -> Result<Duration, AbuseKind> {
         let Some(client) = &self.client else { return Ok(Duration::ZERO) };
         if let Some(waste) = self.exceeded {
             return Err(waste);
@@ -190,7 +190,7 @@ impl Meter {
         self.pausing = None;
         self.debt.repay(now, CONNECTION_POINTS_PER_SECOND);
         let points = std::mem::take(&mut self.unsettled);
-        if points == 0 || self.debt.points <= HARMLESS_POINTS {
+        if points == 0 || self.debt.points <= UNTHROTTLED_POINTS_MAX {
             return Ok(Duration::ZERO);
         }
 
@@ -204,7 +204,7 @@ impl Meter {
         // The connections that pause share the client's rate, so one that spends little waits little.
         let sharers = Arc::strong_count(&client.pausing) as u64;
         let pause = Duration::from_micros(points * sharers * 1_000_000 / CLIENT_POINTS_PER_SECOND);
-        let pause = pause.min(PAUSE_MAX);
+        let pause = pause.min(THROTTLE_DELAY_MAX);
         self.pausing = Some(client.pausing.clone());
         // A forced pause repays nothing. Otherwise slowing a flood down would keep its connection open.
         self.debt.repaid_until = Some(now + pause);
@@ -212,18 +212,19 @@ impl Meter {
     }
 
     fn expect_control_frames(&mut self, count: u64) {
-        self.expected_control_frames = (self.expected_control_frames + count).min(SAVED_FRAMES_MAX);
+        self.expected_control_frames =
+            (self.expected_control_frames + count).min(CONTROL_FRAME_CREDIT_MAX);
     }
 
     fn on_control_frame(&mut self, name: &'static str) {
         if self.expected_control_frames > 0 {
             self.expected_control_frames -= 1;
         } else {
-            self.charge(Waste::Control(name));
+            self.charge(AbuseKind::Control(name));
         }
     }
 
-    fn charge(&mut self, waste: Waste) {
+    fn charge(&mut self, waste: AbuseKind) {
         self.debt.points += waste.points();
         self.unsettled += waste.points();
         if self.debt.points > CONNECTION_POINTS {
@@ -231,7 +232,7 @@ impl Meter {
         }
     }
 
-    fn refund(&mut self, waste: Waste) {
+    fn refund(&mut self, waste: AbuseKind) {
         self.debt.points = self.debt.points.saturating_sub(waste.points());
     }
 }
@@ -241,11 +242,11 @@ impl Meter {
 mod tests {
     use super::*;
 
-    fn header(kind: u8) -> Header {
-        Header { length: 8, kind, flags: 0, stream: 1 }
+    fn header(kind: u8) -> FrameHeader {
+        FrameHeader { length: 8, kind, flags: 0, stream: 1 }
     }
 
-    fn receive(meter: &mut Meter, kinds: &[u8], times: usize) {
+    fn receive(meter: &mut AbuseMeter, kinds: &[u8], times: usize) {
         for kind in kinds.repeat(times) {
             meter.on_received(header(kind));
         }
@@ -253,7 +254,7 @@ mod tests {
 
     #[test]
     fn a_connection_below_the_rates_lives_for_ever() {
-        let mut meter = Meter::new(Some(Arc::default()));
+        let mut meter = AbuseMeter::new(Some(Arc::default()));
         let mut now = Instant::now();
         for _ in 0..5_000 {
             receive(&mut meter, &[kind::HEADERS, kind::DATA, kind::RST_STREAM], 100);
@@ -266,7 +267,7 @@ mod tests {
 
     #[test]
     fn frames_that_accompany_responses_are_free_at_any_rate() {
-        let mut meter = Meter::new(Some(Arc::default()));
+        let mut meter = AbuseMeter::new(Some(Arc::default()));
         let now = Instant::now();
         for _ in 0..200_000 {
             receive(&mut meter, &[kind::HEADERS], 1);
@@ -281,13 +282,13 @@ mod tests {
     fn a_client_that_reconnects_is_slowed_down_but_a_quiet_connection_of_its_address_is_not() {
         // The first leaves before it is closed.
         for (batches, expected_closed) in [(10, 0), (100, 200)] {
-            let client = Arc::new(ClientAllowance::default());
+            let client = Arc::new(ClientBucket::default());
             let began = Instant::now();
             let mut now = began;
             let mut pings = 0;
             let mut closed = 0;
             for _ in 0..200 {
-                let mut meter = Meter::new(Some(client.clone()));
+                let mut meter = AbuseMeter::new(Some(client.clone()));
                 for _ in 0..batches {
                     receive(&mut meter, &[kind::PING], 100);
                     pings += 100;
@@ -296,7 +297,7 @@ mod tests {
                         break;
                     };
 
-                    let mut quiet = Meter::new(Some(client.clone()));
+                    let mut quiet = AbuseMeter::new(Some(client.clone()));
                     receive(&mut quiet, &[kind::HEADERS, kind::DATA, kind::RST_STREAM], 50);
                     assert_eq!(quiet.settle(now), Ok(Duration::ZERO));
                     now += pause;

@@ -17,7 +17,7 @@ use std::ops::Range;
 
 use hyper::http::uri::Authority;
 
-use super::frames::{Header, PAYLOAD_BYTES_MAX, flag, kind};
+use super::frames::{FrameHeader, PAYLOAD_BYTES_MAX, flag, kind};
 
 /// The index of `:authority` in HPACK's static table.
 const AUTHORITY_INDEX: usize = 1;
@@ -33,13 +33,13 @@ const HUFFMAN_SYMBOLS: [&[u8]; 15] = [
 ];
 
 /// Returns a new payload for a frame, or `None` if it has no authority that needs and allows a repair.
-pub(super) fn repair(header: Header, payload: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn repair(header: FrameHeader, payload: &[u8]) -> Option<Vec<u8>> {
     if header.kind != kind::HEADERS {
         return None;
     }
-    let position =
-        usize::from(header.has(flag::PADDED)) + 5 * usize::from(header.has(flag::PRIORITY));
-    let (range, value) = Fields { payload, position }.find_authority()?;
+    let position = usize::from(header.has_flag(flag::PADDED))
+        + 5 * usize::from(header.has_flag(flag::PRIORITY));
+    let (range, value) = HpackCursor { payload, position }.find_authority()?;
     if Authority::try_from(&value[..]).is_ok() {
         return None;
     }
@@ -64,12 +64,12 @@ fn first_address(value: &str) -> Option<Authority> {
 }
 
 /// A cursor over the fields of a header block. Its methods return `None` at the end of the frame.
-struct Fields<'a> {
+struct HpackCursor<'a> {
     payload: &'a [u8],
     position: usize,
 }
 
-impl<'a> Fields<'a> {
+impl<'a> HpackCursor<'a> {
     /// Returns the position and the text of the authority, if it is spelled out.
     fn find_authority(mut self) -> Option<(Range<usize>, Vec<u8>)> {
         for _ in 0..LEADING_FIELDS {

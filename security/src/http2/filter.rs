@@ -10,13 +10,13 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
-use super::abuse::{ClientAllowances, Meter};
-use super::frames::{self, Scanner, code, kind};
-use super::inbound::Inbound;
-use super::streams::Streams;
-use crate::counters::Reason;
+use super::abuse::{AbuseMeter, ClientBuckets};
+use super::frames::{self, FrameScanner, code, kind};
+use super::inbound::InboundBuffer;
+use super::streams::StreamExecutor;
+use crate::access_table::Access;
+use crate::counters::RefusalReason;
 use crate::roles::Peer;
-use crate::table::Access;
 
 const READ_BYTES: usize = 32 << 10;
 /// The frames that are read while the client accepts no output. `h2` may queue a reply to each, which the meter cannot
@@ -30,16 +30,16 @@ const CONGESTION_PAUSE: Duration = Duration::from_millis(10);
 /// A larger read has enough to merge without that pause.
 const SMALL_READ_BYTES: usize = 4 << 10;
 /// The calls that may wait to be admitted before the connection pauses.
-const UNADMITTED_MAX: usize = 512;
+const PENDING_CALLS_MAX: usize = 512;
 
 /// See the module docs.
-pub(crate) struct Filter<T> {
+pub(crate) struct FrameFilter<T> {
     io: T,
     peer: Peer,
-    streams: Streams,
-    inbound: Inbound,
-    outbound: Scanner,
-    meter: Meter,
+    streams: StreamExecutor,
+    inbound: InboundBuffer,
+    outbound: FrameScanner,
+    meter: AbuseMeter,
     /// Nothing is read until it ends.
     pause: Option<Pin<Box<Sleep>>>,
     /// Set while a write waits for the client: the frames that were read since it began.
@@ -48,30 +48,30 @@ pub(crate) struct Filter<T> {
     is_closed: bool,
 }
 
-impl<T: AsyncRead + AsyncWrite + Unpin> Filter<T> {
+impl<T: AsyncRead + AsyncWrite + Unpin> FrameFilter<T> {
     /// `received` has the bytes that were already read from `io`.
     pub(crate) fn new(
         io: T,
         received: &[u8],
         peer: Peer,
-        streams: Streams,
-        allowances: &ClientAllowances,
-    ) -> Filter<T> {
-        let allowance = if !peer.is_certified() {
-            Some(allowances.of(peer.ip()))
-        } else if peer.may(Access::Node) {
+        streams: StreamExecutor,
+        allowances: &ClientBuckets,
+    ) -> FrameFilter<T> {
+        let allowance = if !peer.has_certificate() {
+            Some(allowances.get(peer.ip()))
+        } else if peer.has_access(Access::Node) {
             // A node passes on the cancellations of many clients. One of them must not cost the others their calls.
             None
         } else {
-            Some(allowances.of(peer.name()))
+            Some(allowances.get(peer.name()))
         };
-        Filter {
+        FrameFilter {
             io,
             peer,
             streams,
-            inbound: Inbound::new(received),
-            outbound: Scanner::default(),
-            meter: Meter::new(allowance),
+            inbound: InboundBuffer::new(received),
+            outbound: FrameScanner::default(),
+            meter: AbuseMeter::new(allowance),
             pause: None,
             frames_while_blocked: None,
             congested_since: None,
@@ -81,7 +81,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Filter<T> {
 
     /// Waits until the connection may read, and returns the number of frames that it may.
     #[allow(clippy::disallowed_methods, reason = "the simulator has no sockets")]
-    fn poll_permission(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
+    fn poll_read_quota(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
         if self.is_closed {
             return Poll::Ready(Err(ErrorKind::ConnectionAborted.into()));
         }
@@ -92,7 +92,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Filter<T> {
             }
             let now = Instant::now();
             let pause = match self.meter.settle(now) {
-                Ok(Duration::ZERO) if self.waits_for_handlers(now) => CONGESTION_PAUSE,
+                Ok(Duration::ZERO) if self.is_waiting_for_handlers(now) => CONGESTION_PAUSE,
                 Ok(Duration::ZERO) => break,
                 Ok(pause) => pause,
                 Err(waste) => {
@@ -102,21 +102,21 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Filter<T> {
             self.pause = Some(Box::pin(sleep(pause)));
         }
 
-        if self.waits_for_write() {
+        if self.is_waiting_for_write() {
             return Poll::Pending;
         }
         self.streams.poll_frames_allowed(context).map(Ok)
     }
 
     /// Returns true if the client sends faster than it is served, and must be held back.
-    fn waits_for_handlers(&mut self, now: Instant) -> bool {
-        let client = self.peer.client();
+    fn is_waiting_for_handlers(&mut self, now: Instant) -> bool {
+        let client = self.peer.admission_client();
         self.congested_since = client.is_congested().then(|| self.congested_since.unwrap_or(now));
         self.congested_since.is_some_and(|since| now < since + CONGESTION_WAIT_MAX)
-            || client.unadmitted_calls() >= UNADMITTED_MAX
+            || client.pending_calls() >= PENDING_CALLS_MAX
     }
 
-    fn waits_for_write(&self) -> bool {
+    fn is_waiting_for_write(&self) -> bool {
         self.frames_while_blocked.is_some_and(|count| count >= FRAMES_WHILE_BLOCKED_MAX)
     }
 
@@ -153,7 +153,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Filter<T> {
             self.frames_while_blocked.get_or_insert(0);
             return;
         }
-        if self.waits_for_write() {
+        if self.is_waiting_for_write() {
             // The same task reads, and has registered no waker for that.
             context.waker().wake_by_ref();
         }
@@ -181,15 +181,15 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Filter<T> {
 }
 
 fn report(peer: &Peer, reason: &dyn Display) {
-    let detail = if peer.is_certified() {
+    let detail = if peer.has_certificate() {
         format!("{reason}, with the certificate {}", peer.name())
     } else {
         reason.to_string()
     };
-    peer.0.counters.refuse(Reason::Http2, peer.0.address, &detail);
+    peer.0.counters.record_refusal(RefusalReason::Http2, peer.0.address, &detail);
 }
 
-impl<T: AsyncRead + AsyncWrite + Unpin> AsyncRead for Filter<T> {
+impl<T: AsyncRead + AsyncWrite + Unpin> AsyncRead for FrameFilter<T> {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -197,7 +197,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> AsyncRead for Filter<T> {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         while !this.inbound.pop(buffer) {
-            let frames_max = ready!(this.poll_permission(context))?;
+            let frames_max = ready!(this.poll_read_quota(context))?;
             let processed =
                 this.inbound.process(frames_max, |header| this.meter.on_received(header));
             let count =
@@ -215,7 +215,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> AsyncRead for Filter<T> {
     }
 }
 
-impl<T: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Filter<T> {
+impl<T: AsyncRead + AsyncWrite + Unpin> AsyncWrite for FrameFilter<T> {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,

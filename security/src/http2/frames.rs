@@ -38,7 +38,7 @@ pub(super) mod code {
 const STREAM_ID_MAX: u32 = u32::MAX >> 1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Header {
+pub(super) struct FrameHeader {
     /// The length of the payload.
     pub length: usize,
     pub kind: u8,
@@ -46,11 +46,11 @@ pub(super) struct Header {
     pub stream: u32,
 }
 
-impl Header {
+impl FrameHeader {
     /// Returns the header at the start of `bytes`, or `None` if it is incomplete.
-    pub(super) fn parse(bytes: &[u8]) -> Option<Header> {
+    pub(super) fn parse(bytes: &[u8]) -> Option<FrameHeader> {
         let bytes: &[u8; HEADER_BYTES] = bytes.first_chunk()?;
-        Some(Header {
+        Some(FrameHeader {
             length: u32::from_be_bytes([0, bytes[0], bytes[1], bytes[2]]) as usize,
             kind: bytes[3],
             flags: bytes[4],
@@ -67,7 +67,7 @@ impl Header {
         bytes
     }
 
-    pub(super) fn has(self, flag: u8) -> bool {
+    pub(super) fn has_flag(self, flag: u8) -> bool {
         self.flags & flag != 0
     }
 }
@@ -75,28 +75,32 @@ impl Header {
 /// Returns a GOAWAY frame. It declares that any stream may have been processed, so the client repeats none by itself.
 pub(super) fn go_away(code: u32, reason: &str) -> Vec<u8> {
     let payload = [&STREAM_ID_MAX.to_be_bytes(), &code.to_be_bytes(), reason.as_bytes()].concat();
-    let header = Header { length: payload.len(), kind: kind::GOAWAY, flags: 0, stream: 0 };
+    let header = FrameHeader { length: payload.len(), kind: kind::GOAWAY, flags: 0, stream: 0 };
     [&header.encode()[..], &payload].concat()
 }
 
 /// Finds the frames in the bytes that the server writes, however the writes cut them.
 #[derive(Default)]
-pub(super) struct Scanner {
+pub(super) struct FrameScanner {
     /// The current frame, up to the end of its header or error code.
     start: Vec<u8>,
     /// The bytes that remain of a frame that was already reported.
     skip: usize,
 }
 
-impl Scanner {
+impl FrameScanner {
     /// Calls `on_frame` with the header of each frame, and its error code if it has one.
-    pub(super) fn scan(&mut self, mut bytes: &[u8], mut on_frame: impl FnMut(Header, Option<u32>)) {
+    pub(super) fn scan(
+        &mut self,
+        mut bytes: &[u8],
+        mut on_frame: impl FnMut(FrameHeader, Option<u32>),
+    ) {
         while let Some([byte, rest @ ..]) = bytes.get(self.skip..) {
             bytes = rest;
             self.skip = 0;
             self.start.push(*byte);
 
-            let Some(header) = Header::parse(&self.start) else { continue };
+            let Some(header) = FrameHeader::parse(&self.start) else { continue };
             let code_end = match header.kind {
                 kind::RST_STREAM => 4,
                 kind::GOAWAY => 8,
@@ -126,7 +130,7 @@ mod tests {
     fn frames_and_their_codes_are_found_however_the_bytes_are_cut() {
         let bytes = [frame(kind::DATA, 0, 1, &[3; 40]), cancel(1), go_away(11, "why")].concat();
         for size in 1..=bytes.len() {
-            let mut scanner = Scanner::default();
+            let mut scanner = FrameScanner::default();
             let mut found = Vec::new();
             for piece in bytes.chunks(size) {
                 scanner.scan(piece, |header, code| found.push((header.kind, code)));

@@ -11,7 +11,7 @@ use bytes::{Buf as _, BytesMut};
 use tokio::io::ReadBuf;
 
 use super::authority;
-use super::frames::{HEADER_BYTES, Header, PAYLOAD_BYTES_MAX, flag, kind};
+use super::frames::{FrameHeader, HEADER_BYTES, PAYLOAD_BYTES_MAX, flag, kind};
 use crate::protocol::PREFACE_BYTES;
 
 /// `h2` does not limit the number of DATA frames of at least this size.
@@ -24,7 +24,7 @@ const RESET_STREAMS_MAX: usize = 1_024;
 pub(super) struct FrameTooLarge;
 
 /// See the module docs. Its buffers are allocated only while they hold something, because most connections are idle.
-pub(super) struct Inbound {
+pub(super) struct InboundBuffer {
     input: BytesMut,
     output: BytesMut,
     /// The bytes of the connection preface that have not been handed on. `h2` checks them.
@@ -33,9 +33,9 @@ pub(super) struct Inbound {
     reset_streams: BTreeSet<u32>,
 }
 
-impl Inbound {
-    pub(super) fn new(received: &[u8]) -> Inbound {
-        Inbound {
+impl InboundBuffer {
+    pub(super) fn new(received: &[u8]) -> InboundBuffer {
+        InboundBuffer {
             input: received.into(),
             output: BytesMut::new(),
             preface_missing: PREFACE_BYTES,
@@ -70,7 +70,7 @@ impl Inbound {
     pub(super) fn process(
         &mut self,
         frames_max: usize,
-        mut on_frame: impl FnMut(Header),
+        mut on_frame: impl FnMut(FrameHeader),
     ) -> Result<usize, FrameTooLarge> {
         if self.preface_missing > 0 {
             let count = self.preface_missing.min(self.input.len());
@@ -84,7 +84,7 @@ impl Inbound {
         let mut small: BTreeMap<u32, Vec<u8>> = BTreeMap::new();
         let mut count = 0;
         while count < frames_max
-            && let Some(header) = Header::parse(&self.input)
+            && let Some(header) = FrameHeader::parse(&self.input)
         {
             if header.length > PAYLOAD_BYTES_MAX {
                 return Err(FrameTooLarge);
@@ -122,21 +122,21 @@ fn append_data(
         for payload in content.chunks(PAYLOAD_BYTES_MAX) {
             append(
                 output,
-                Header { length: payload.len(), kind: kind::DATA, flags, stream },
+                FrameHeader { length: payload.len(), kind: kind::DATA, flags, stream },
                 payload,
             );
         }
     }
 }
 
-fn append(output: &mut BytesMut, header: Header, payload: &[u8]) {
-    output.extend_from_slice(&Header { length: payload.len(), ..header }.encode());
+fn append(output: &mut BytesMut, header: FrameHeader, payload: &[u8]) {
+    output.extend_from_slice(&FrameHeader { length: payload.len(), ..header }.encode());
     output.extend_from_slice(payload);
 }
 
 /// Returns true for a frame that carries bytes of a stream, and has no other effect.
-fn is_plain_data(header: Header) -> bool {
-    header.kind == kind::DATA && !header.has(flag::END_STREAM | flag::PADDED)
+fn is_plain_data(header: FrameHeader) -> bool {
+    header.kind == kind::DATA && !header.has_flag(flag::END_STREAM | flag::PADDED)
 }
 
 fn consume(buffer: &mut BytesMut, count: usize) {

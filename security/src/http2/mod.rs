@@ -25,6 +25,6 @@ mod streams;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use self::abuse::ClientAllowances;
-pub(crate) use self::filter::Filter;
-pub(crate) use self::streams::Streams;
+pub(crate) use self::abuse::ClientBuckets;
+pub(crate) use self::filter::FrameFilter;
+pub(crate) use self::streams::StreamExecutor;

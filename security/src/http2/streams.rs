@@ -18,10 +18,10 @@ const UNSTARTED_MAX: usize = 64;
 
 /// See the module docs. Clones share the counts.
 #[derive(Clone, Default)]
-pub(crate) struct Streams(Arc<Counts>);
+pub(crate) struct StreamExecutor(Arc<StreamCounts>);
 
 #[derive(Default)]
-struct Counts {
+struct StreamCounts {
     open: AtomicUsize,
     /// The tasks that the runtime has not polled yet.
     unstarted: AtomicUsize,
@@ -30,8 +30,8 @@ struct Counts {
     connection: AtomicWaker,
 }
 
-impl Streams {
-    pub(crate) fn open(&self) -> usize {
+impl StreamExecutor {
+    pub(crate) fn open_count(&self) -> usize {
         self.0.open.load(Relaxed)
     }
 
@@ -61,7 +61,7 @@ impl Streams {
     }
 }
 
-impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Streams {
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for StreamExecutor {
     fn execute(&self, stream: F) {
         self.0.open.fetch_add(1, Relaxed);
         self.0.unstarted.fetch_add(1, SeqCst);
@@ -79,7 +79,7 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Streams
 }
 
 /// Counts as open until it is dropped.
-struct OpenStream(Arc<Counts>);
+struct OpenStream(Arc<StreamCounts>);
 
 impl Drop for OpenStream {
     fn drop(&mut self) {

@@ -13,9 +13,9 @@ use tokio::time::{sleep, timeout};
 use tonic::body::Body;
 
 use super::authority::{encode_string, repair};
-use super::frames::{HEADER_BYTES, Header, code, flag, kind};
-use crate::admission::{Admission, admit, take_body};
-use crate::connection::{Accepted, Connection};
+use super::frames::{FrameHeader, HEADER_BYTES, code, flag, kind};
+use crate::admission::{Admission, admit_body, take_body};
+use crate::connection::{Connection, ServerState};
 use crate::{HttpServer, Peer, Protocol, Security, SecurityConfig};
 
 const ACK: u8 = 0x01;
@@ -25,7 +25,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const LAST_STREAM: u32 = 9_999_999;
 
 pub(super) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    [&Header { length: payload.len(), kind, flags, stream }.encode()[..], payload].concat()
+    [&FrameHeader { length: payload.len(), kind, flags, stream }.encode()[..], payload].concat()
 }
 
 pub(super) fn cancel(stream: u32) -> Vec<u8> {
@@ -54,7 +54,7 @@ async fn respond(mut request: Request<Body>, peer: Peer) -> Response<Body> {
         "/wait" => pending().await,
         "/host" => request.uri().authority().unwrap().to_string(),
         "/lookup" => {
-            let _unadmitted = peer.client().await_admission();
+            let _unadmitted = peer.admission_client().pending_call_guard();
             sleep(SECOND / 10).await;
             request.into_body().frame().await;
             String::new()
@@ -65,9 +65,10 @@ async fn respond(mut request: Request<Body>, peer: Peer) -> Response<Body> {
         }
         "/etcdserverpb.Lease/LeaseKeepAlive" => {
             let admission = Admission::new(1 << 20, 1 << 30, "a setting");
-            let call = admission.open(peer.client(), request.uri(), request.headers()).unwrap();
+            let call =
+                admission.admit(peer.admission_client(), request.uri(), request.headers()).unwrap();
             let requests = take_body(&call, &mut request);
-            admit(requests, &mut request).await.unwrap();
+            admit_body(requests, &mut request).await.unwrap();
             while request.uri().query() == Some("slowly")
                 && request.body_mut().frame().await.is_some()
             {
@@ -94,9 +95,9 @@ impl Client {
     /// Each direction of the connection buffers `pipe_bytes`.
     async fn connect_with(streams_max: u32, pipe_bytes: usize) -> Client {
         let config = SecurityConfig::default();
-        let peer = Peer::named("skerry-client", &config).unwrap();
-        let place = Security::default().0.places.take(peer.ip(), None, false).unwrap();
-        let accepted = Accepted::new(peer.clone(), place, &config);
+        let peer = Peer::from_name("skerry-client", &config).unwrap();
+        let place = Security::default().0.limiter.try_acquire(peer.ip(), None, false).unwrap();
+        let accepted = ServerState::new(peer.clone(), place, &config);
         let (pipe, far) = duplex(pipe_bytes);
         // As after a TLS handshake that names no protocol, which must not evade the policy.
         let connection = Connection::new(Box::new(far), Protocol::Http1, None, Some(accepted));
@@ -132,11 +133,11 @@ impl Client {
     }
 
     /// Returns the next frame of this kind, or `None` once the server has closed the connection or is idle.
-    async fn next(&mut self, kind: u8) -> Option<(Header, String)> {
+    async fn next(&mut self, kind: u8) -> Option<(FrameHeader, String)> {
         loop {
             let mut header = [0; HEADER_BYTES];
             timeout(5 * SECOND, self.pipe.read_exact(&mut header)).await.ok()?.ok()?;
-            let header = Header::parse(&header).unwrap();
+            let header = FrameHeader::parse(&header).unwrap();
             let mut payload = vec![0; header.length];
             self.pipe.read_exact(&mut payload).await.unwrap();
             if header.kind == kind {
@@ -243,7 +244,7 @@ async fn only_a_limited_number_of_error_bodies_wait_for_a_closed_window() {
 
     let mut waiting = 0;
     while let Some((header, _)) = client.next(kind::HEADERS).await {
-        waiting += usize::from(!header.has(flag::END_STREAM));
+        waiting += usize::from(!header.has_flag(flag::END_STREAM));
     }
     assert_eq!(waiting, 1_024);
 }
@@ -347,7 +348,10 @@ fn a_damaged_header_block_never_panics() {
             let mut block = HUFFMAN_FIELD.to_vec();
             block[position] = byte;
             for (length, flags) in [(block.len(), 0), (position, 0), (position, byte)] {
-                repair(Header { length, kind: kind::HEADERS, flags, stream: 1 }, &block[..length]);
+                repair(
+                    FrameHeader { length, kind: kind::HEADERS, flags, stream: 1 },
+                    &block[..length],
+                );
             }
         }
     }

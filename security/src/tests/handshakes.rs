@@ -11,15 +11,15 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::*;
 use crate::authority::{ADMIN, CLIENT, DAY_S};
-use crate::trust::{Files, Shown, Trust};
+use crate::tls_context::{PresentedChain, TlsContext, TlsFiles};
 
 impl Site {
     fn certificate(&self, holder: &str) -> CertificateDer<'static> {
         CertificateDer::from_pem_file(self.folder.cert(holder)).unwrap()
     }
 
-    fn trust(&self) -> Trust {
-        Trust::new(Files::read(&self.config).unwrap(), &self.config).unwrap()
+    fn trust(&self) -> TlsContext {
+        TlsContext::new(TlsFiles::read(&self.config).unwrap(), &self.config).unwrap()
     }
 
     /// Returns a client that may do what a [`Dialer`] does not: resume sessions, show no certificate, or show the
@@ -29,7 +29,7 @@ impl Site {
         version: &'static SupportedProtocolVersion,
         holders: Option<(&str, &str)>,
     ) -> TlsConnector {
-        let provider = self.trust().accepting.crypto_provider().clone();
+        let provider = self.trust().server_config.crypto_provider().clone();
         let mut roots = RootCertStore::empty();
         roots.add(self.certificate("ca")).unwrap();
         let builder = ClientConfig::builder_with_provider(provider.clone());
@@ -56,12 +56,12 @@ async fn handshake(client: &TlsConnector, address: &str) -> io::Result<Option<Ha
 #[tokio::test]
 async fn a_certificate_with_one_flaw_is_refused_for_that_flaw() {
     let (site, other) = (Site::new(), Site::new());
-    let (good, tomorrow) = (Subject::client(CLIENT.name, 1), now_s() + DAY_S);
+    let (good, tomorrow) = (CertSubject::client(CLIENT.common_name, 1), now_s() + DAY_S);
     let flawed = [
-        ("expired", Subject { valid_s: 1..2, ..good.clone() }),
-        ("not-yet-valid", Subject { valid_s: tomorrow..tomorrow + 1, ..good.clone() }),
-        ("usage", Subject { is_client: false, hosts: vec!["a".into()], ..good.clone() }),
-        ("name", Subject { name: "stranger".into(), ..good.clone() }),
+        ("expired", CertSubject { valid_s: 1..2, ..good.clone() }),
+        ("not-yet-valid", CertSubject { valid_s: tomorrow..tomorrow + 1, ..good.clone() }),
+        ("usage", CertSubject { is_client: false, hosts: vec!["a".into()], ..good.clone() }),
+        ("name", CertSubject { name: "stranger".into(), ..good.clone() }),
         ("revoked", good),
     ];
     flawed.iter().for_each(|(reason, subject)| site.authority.issue(reason, subject).unwrap());
@@ -122,13 +122,13 @@ async fn a_server_resumes_no_session() {
 #[tokio::test]
 async fn a_dialer_resumes_no_session() {
     let trust = Site::new().trust();
-    let mut willing = (*trust.accepting).clone();
+    let mut willing = (*trust.server_config).clone();
     willing.session_storage = rustls::server::ServerSessionMemoryCache::new(16);
     willing.send_tls13_tickets = 1;
     let server = TlsAcceptor::from(Arc::new(willing));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let client = TlsConnector::from(trust.dialing(Protocol::Http1));
+    let client = TlsConnector::from(trust.client_config(Protocol::Http1));
     for _ in 0..2 {
         let serve = async { server.accept(listener.accept().await?.0).await?.write_u8(0).await };
         let (kind, ()) = tokio::try_join!(handshake(&client, &address), serve).unwrap();
@@ -140,13 +140,16 @@ async fn a_dialer_resumes_no_session() {
 async fn a_node_neither_starts_as_an_admin_nor_dials_one() {
     let mut site = Site::new();
     let node = site.open().unwrap().dialer();
-    let admin = Subject { hosts: vec!["127.0.0.1".into()], ..Subject::client(ADMIN.name, 1) };
-    site.authority.issue(NODE.file, &admin).unwrap();
+    let admin = CertSubject {
+        hosts: vec!["127.0.0.1".into()],
+        ..CertSubject::client(ADMIN.common_name, 1)
+    };
+    site.authority.issue(NODE.file_stem, &admin).unwrap();
     assert!(site.open().err().unwrap().to_string().contains("security.node-names"));
-    site.config.node_names.push(ADMIN.name.into());
+    site.config.node_names.push(ADMIN.common_name.into());
     let Port { incoming, address, .. } = site.port().await;
     let refusal = tokio::select! {
-        dialled = node.raft(&address) => dialled.err().unwrap().to_string(),
+        dialled = node.connect_raft(&address) => dialled.err().unwrap().to_string(),
         _ = incoming.count() => unreachable!(),
     };
     assert!(refusal.contains("lacks the role node"), "{refusal}");
@@ -159,7 +162,7 @@ fn a_node_does_not_start_with_a_certificate_that_cannot_serve_its_host() {
         |host: &str| Security::open(&site.config, &[host.into()], Logger::root(Discard, o!()));
     assert!(open("localhost").is_ok());
     assert!(open("elsewhere").err().unwrap().to_string().contains("host elsewhere"));
-    site.authority.issue(NODE.file, &Subject::client(NODE.name, 1)).unwrap();
+    site.authority.issue(NODE.file_stem, &CertSubject::client(NODE.common_name, 1)).unwrap();
     assert!(site.open().err().unwrap().to_string().contains("serverAuth"));
 }
 
@@ -185,9 +188,15 @@ fn a_revocation_during_the_handshake_is_not_missed() {
     site.authority.revoke(&site.folder.cert("client")).unwrap();
     credentials.reload();
     let is_lost = |holder| {
-        let shown =
-            Shown { chain: vec![site.certificate(holder)], server: None, at: UnixTime::now() };
-        credentials.enrol(shown, ([127, 0, 0, 1], 1).into(), &used).is_lost.load(Ordering::SeqCst)
+        let shown = PresentedChain {
+            chain: vec![site.certificate(holder)],
+            server_name: None,
+            verified_at: UnixTime::now(),
+        };
+        credentials
+            .register_connection(shown, ([127, 0, 0, 1], 1).into(), &used)
+            .is_revoked
+            .load(Ordering::SeqCst)
     };
     assert_eq!(["client", "admin"].map(is_lost), [true, false]);
 }

@@ -11,7 +11,7 @@ use tonic::transport::server::Connected as _;
 use tower::{Layer as _, ServiceExt as _, service_fn};
 
 use super::*;
-use crate::admission::{Admission, Tenant};
+use crate::admission::{Admission, ResourceGroup};
 use crate::protocol::ALPN_IMPERSONATION;
 
 impl Port {
@@ -22,28 +22,34 @@ impl Port {
     fn caller(&self, sender: &Peer, identity: impl AsRef<[u8]>) -> Result<Peer, Code> {
         let mut headers = HeaderMap::new();
         headers.insert(CALLER_HEADER, identity.as_ref().try_into().unwrap());
-        self.security.caller(sender, &mut headers).map(Option::unwrap).map_err(|it| it.code())
+        self.security
+            .impersonated_caller(sender, &mut headers)
+            .map(Option::unwrap)
+            .map_err(|it| it.code())
     }
 }
 
-fn tenant(peer: &Peer) -> Tenant {
-    let call =
-        Admission::new(0, 1 << 20, "").open(peer.client(), &Uri::default(), &HeaderMap::new());
-    call.unwrap().response_memory().tenant()
+fn tenant(peer: &Peer) -> ResourceGroup {
+    let call = Admission::new(0, 1 << 20, "").admit(
+        peer.admission_client(),
+        &Uri::default(),
+        &HeaderMap::new(),
+    );
+    call.unwrap().response_memory().resource_group()
 }
 
 #[tokio::test]
 async fn a_node_and_no_other_peer_may_call_with_the_rights_of_its_caller() {
     let mut site = Site::new();
     site.config.limited_clients = vec![rights::limit("a shop", None, "b", "d")];
-    site.authority.issue("shop", &Subject::client("a shop", 1)).unwrap();
+    site.authority.issue("shop", &CertSubject::client("a shop", 1)).unwrap();
     let mut port = site.port().await;
     let node = port.peer(&site.dialer("node")).await;
     let admin = port.peer(&site.dialer("admin")).await;
     let shop = port.peer(&site.dialer("shop")).await;
 
     let caller = port.caller(&node, shop.identity()).unwrap();
-    assert_eq!([b"a", b"c"].map(|key| caller.scope().unwrap().has_key(key)), [false, true]);
+    assert_eq!([b"a", b"c"].map(|key| caller.scope().unwrap().contains_key(key)), [false, true]);
     assert_eq!((caller.limited_names(), tenant(&caller)), (shop.limited_names(), tenant(&shop)));
     assert_eq!(port.caller(&admin, shop.identity()).err(), Some(Code::PermissionDenied));
     for without_role in ["10.0.0.7:0 cn=78", "10.0.0.7:5000"] {
@@ -59,7 +65,7 @@ async fn a_node_and_no_other_peer_may_call_with_the_rights_of_its_caller() {
         let handler = service_fn(|_| async { Ok::<_, Infallible>(Response::new(Body::empty())) });
         let request = Request::get("/metrics").header(CALLER_HEADER, caller.identity().as_bytes());
         let request = request.extension(sender.clone()).body(Body::empty()).unwrap();
-        let response = port.security.guard().layer(handler).oneshot(request).await.unwrap();
+        let response = port.security.auth_layer().layer(handler).oneshot(request).await.unwrap();
         assert_eq!(response.status(), status);
     }
 }
@@ -87,13 +93,13 @@ async fn a_server_that_would_ignore_the_caller_is_not_dialled() {
     let endpoint =
         Endpoint::try_from(format!("http://{}", listener.local_addr().unwrap())).unwrap();
     for is_older in [false, true] {
-        let mut config = security.0.credentials.as_ref().unwrap().current().accepting.clone();
+        let mut config = security.0.credentials.as_ref().unwrap().current().server_config.clone();
         Arc::make_mut(&mut config)
             .alpn_protocols
             .retain(|it| !is_older || it != ALPN_IMPERSONATION);
         let accept = async { TlsAcceptor::from(config).accept(listener.accept().await?.0).await };
         let dialer = security.impersonating_dialer();
-        let (_server, channel) = tokio::join!(accept, dialer.channel(&endpoint));
+        let (_server, channel) = tokio::join!(accept, dialer.connect(&endpoint));
         assert_eq!(channel.is_err(), is_older);
     }
 }

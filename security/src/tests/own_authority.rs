@@ -16,7 +16,7 @@ fn certify(name: &str, end_year: i32, issuer: Option<&Certified>) -> Certified {
     let mut params = CertificateParams::new(["127.0.0.1".to_string()]).unwrap();
     params.distinguished_name.push(DnType::CommonName, name);
     params.not_after = date_time_ymd(end_year, 1, 1);
-    if name != NODE.name {
+    if name != NODE.common_name {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     }
 
@@ -47,7 +47,7 @@ fn assert_authority_ends(site: &Site, year: i32) {
 fn only_the_chain_in_use_is_judged() {
     let root = certify("root", 2300, None);
     let intermediate = certify("intermediate", 2200, Some(&root));
-    let node = certify(NODE.name, 2100, Some(&root));
+    let node = certify(NODE.common_name, 2100, Some(&root));
     let retired = certify("retired", 2001, None);
     let same_name = certify("root", 2400, None);
     let mut before_renewal = root.params.clone();
@@ -60,7 +60,7 @@ fn only_the_chain_in_use_is_judged() {
     assert_authority_ends(&site_with(&bundle, &[&node, &retired, &intermediate]), 2300);
     assert_authority_ends(&site_with(&[&before_renewal], &[&node]), 2001);
 
-    let below = certify(NODE.name, 2100, Some(&intermediate));
+    let below = certify(NODE.common_name, 2100, Some(&intermediate));
     assert_authority_ends(&site_with(&bundle, &[&below, &intermediate, &root]), 2200);
 }
 
@@ -69,8 +69,8 @@ async fn an_expired_root_of_the_bundle_is_not_trusted() {
     let root = certify("root", 2300, None);
     let retired = certify("retired", 2001, None);
     let bundle = [&root.pem[..], &retired.pem];
-    let site = site_with(&bundle, &[&certify(NODE.name, 2100, Some(&root))]);
-    let stranger = site_with(&bundle, &[&certify(NODE.name, 2100, Some(&retired))]);
+    let site = site_with(&bundle, &[&certify(NODE.common_name, 2100, Some(&root))]);
+    let stranger = site_with(&bundle, &[&certify(NODE.common_name, 2100, Some(&retired))]);
 
     let mut port = site.port().await;
     port.pair(&site.dialer("node")).await;
@@ -85,18 +85,20 @@ async fn an_expired_root_of_the_bundle_is_not_trusted() {
 fn an_error_names_the_certificate_whose_dates_are_wrong() {
     let root = certify("root", 2300, None);
     let intermediate = certify("issuing", 2001, Some(&root));
-    let site =
-        site_with(&[&root.pem], &[&certify(NODE.name, 2100, Some(&intermediate)), &intermediate]);
+    let site = site_with(
+        &[&root.pem],
+        &[&certify(NODE.common_name, 2100, Some(&intermediate)), &intermediate],
+    );
     let error = site.open().err().unwrap().to_string();
     assert!(error.contains("\"CN=issuing\" has expired, on Jan"), "{error}");
 
     let site = Site::new();
-    let early = Subject {
+    let early = CertSubject {
         valid_s: 2 * now_s()..3 * now_s(),
         hosts: vec!["a".into()],
-        ..Subject::client(NODE.name, 1)
+        ..CertSubject::client(NODE.common_name, 1)
     };
-    site.authority.issue(NODE.file, &early).unwrap();
+    site.authority.issue(NODE.file_stem, &early).unwrap();
     for error in [site.open().err(), site.dialer("node").check_certificate().err()] {
         assert!(error.unwrap().to_string().contains("is not valid yet, only from"));
     }

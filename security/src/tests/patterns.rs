@@ -3,7 +3,7 @@
 use super::rights::limit;
 use super::*;
 use crate::patterns::Pattern;
-use crate::roles::{Names, Roles};
+use crate::roles::{CertNames, Roles};
 
 #[test]
 fn a_pattern_matches_one_label_or_whole_path_segments() {
@@ -88,11 +88,12 @@ fn a_second_name_that_matches_a_pattern_adds_no_rights() {
         ..Default::default()
     };
     let most_access = |common: &str, alternative: &str| {
-        let names = Names { common: vec![common.into()], alternative: vec![alternative.into()] };
-        let roles = Roles::of(&names, &config)?;
+        let names =
+            CertNames { common: vec![common.into()], alternative: vec![alternative.into()] };
+        let roles = Roles::from_names(&names, &config)?;
         [Access::Node, Access::UnlimitedClient, Access::Client]
             .into_iter()
-            .find(|access| roles.allow(*access))
+            .find(|access| roles.allows(*access))
     };
     assert_eq!(most_access("a", "a.db.example"), Some(Access::Node));
     assert_eq!(most_access("a", "spiffe://x/db/a"), Some(Access::Node));
@@ -108,7 +109,8 @@ fn a_common_name_cannot_claim_the_spiffe_id_of_another() {
     let config = SecurityConfig { admin_names: vec![admin.clone()], ..SecurityConfig::default() };
 
     for (own_id, has_role) in [("spiffe://x/ops/alice", true), ("spiffe://x/web", false)] {
-        let names = Names { common: vec![admin.clone()], alternative: vec![own_id.to_string()] };
-        assert_eq!(Roles::of(&names, &config).is_some(), has_role);
+        let names =
+            CertNames { common: vec![admin.clone()], alternative: vec![own_id.to_string()] };
+        assert_eq!(Roles::from_names(&names, &config).is_some(), has_role);
     }
 }

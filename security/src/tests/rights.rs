@@ -11,7 +11,7 @@ use tonic::transport::server::Connected as _;
 use tower::{Layer as _, ServiceExt as _, service_fn};
 
 use super::*;
-use crate::table::Access::*;
+use crate::access_table::Access::*;
 
 /// Other fields have the defaults of a configuration file.
 pub(super) fn limit(name: &str, keyspace: Option<u32>, start: &str, end: &str) -> LimitedClient {
@@ -21,22 +21,22 @@ pub(super) fn limit(name: &str, keyspace: Option<u32>, start: &str, end: &str) -
 }
 
 fn roles(config: &SecurityConfig, common: &str, alternative: &str) -> Option<Roles> {
-    let names = Names { common: vec![common.into()], alternative: vec![alternative.into()] };
-    Roles::of(&names, config)
+    let names = CertNames { common: vec![common.into()], alternative: vec![alternative.into()] };
+    Roles::from_names(&names, config)
 }
 
 /// Returns the client `shop`, as a server with these limits sees it.
 async fn shop(limits: &[LimitedClient]) -> Peer {
     let mut site = Site::new();
     site.config.limited_clients = limits.to_vec();
-    site.authority.issue("shop", &Subject::client("shop", 1)).unwrap();
+    site.authority.issue("shop", &CertSubject::client("shop", 1)).unwrap();
     site.port().await.pair(&site.dialer("shop")).await.1.connect_info()
 }
 
 #[track_caller]
 fn assert_keys(peer: &Peer, own: &[&str], foreign: &[&str]) {
     let mut keys = [own, foreign].concat();
-    keys.retain(|key| peer.scope().unwrap().has_key(key.as_bytes()));
+    keys.retain(|key| peer.scope().unwrap().contains_key(key.as_bytes()));
     assert_eq!(keys, own);
 }
 
@@ -56,7 +56,7 @@ fn each_role_has_exactly_its_access() {
     ];
     for (name, expected) in table {
         for roles in [roles(&config, name, "x"), roles(&config, "x", name)] {
-            let has = |access: &Access| roles.as_ref().is_some_and(|roles| roles.allow(*access));
+            let has = |access: &Access| roles.as_ref().is_some_and(|roles| roles.allows(*access));
             assert_eq!(Vec::from_iter(all.into_iter().filter(has)), expected, "{name}");
         }
     }
@@ -79,7 +79,7 @@ async fn each_bound_of_a_range_refuses_alone() {
     let peer = shop(&limits.map(|(name, start, end)| limit(name, None, start, end))).await;
     assert_keys(&peer, &["b", "czz", "x", "zzz"], &["", "azz", "d", "e", "wzz"]);
     let has =
-        |(from, to): (&str, &str)| peer.scope().unwrap().has_range(from.as_ref(), to.as_ref());
+        |(from, to): (&str, &str)| peer.scope().unwrap().contains_range(from.as_ref(), to.as_ref());
     assert_eq!([("b", "d"), ("c", "cc"), ("x", "y"), ("x", "")].map(has), [true; 4]);
     let beyond = [("azz", "d"), ("", "d"), ("b", "d\0"), ("b", ""), ("b", "y"), ("w", "")];
     assert_eq!(beyond.map(has), [false; 6]);
@@ -126,7 +126,7 @@ async fn the_guard_passes_on_only_what_the_table_allows() {
     for (method, target, status) in cases {
         let handler = service_fn(|_| async { Ok::<_, Infallible>(Response::new(Body::empty())) });
         let request = Request::builder().method(method).uri(target).extension(peer.clone());
-        let guarded = port.security.guard().layer(handler);
+        let guarded = port.security.auth_layer().layer(handler);
         let response = guarded.oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
         assert_eq!(response.status(), status, "{method} {target}");
     }

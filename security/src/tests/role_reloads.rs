@@ -20,7 +20,7 @@ fn parse(_name: &str, text: &str) -> Result<SecurityConfig, Vec<String>> {
 
 async fn start() -> (Site, Port) {
     let site = Site::new();
-    site.authority.issue("shop", &Subject::client("shop", 1)).unwrap();
+    site.authority.issue("shop", &CertSubject::client("shop", 1)).unwrap();
     let port = site.port().await;
     port.security.reload_roles_from(&site.folder.path().join("roles"), parse);
     (site, port)
@@ -47,12 +47,12 @@ async fn a_change_of_roles_cuts_the_connections_concerned_and_no_others() {
 
     set_roles(&site, &port, "z");
     let (_wide, mut of_wide) = port.pair(&shop).await;
-    assert_eq!(scopes.clients_of(b"x"), [0]);
+    assert_eq!(scopes.clients_for_key(b"x"), [0]);
 
     set_roles(&site, &port, "d");
     assert!(!is_open(&mut of_wide).await);
     let (_narrow, mut of_narrow) = port.pair(&shop).await;
-    assert!(!of_narrow.connect_info().scope().unwrap().has_key(b"x"));
+    assert!(!of_narrow.connect_info().scope().unwrap().contains_key(b"x"));
 
     set_roles(&site, &port, "defaults");
     assert!(!is_open(&mut of_narrow).await);
@@ -72,7 +72,7 @@ async fn a_forwarded_caller_does_not_keep_its_old_roles() {
     let forward = |connection: &Connection| {
         let mut headers = HeaderMap::new();
         headers.insert(CALLER_HEADER, identity.as_bytes().try_into().unwrap());
-        port.security.caller(&connection.connect_info(), &mut headers).is_ok()
+        port.security.impersonated_caller(&connection.connect_info(), &mut headers).is_ok()
     };
     assert!(forward(&of_forwarder));
 

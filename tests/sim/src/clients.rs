@@ -18,15 +18,15 @@ use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::types::{RegionId, StoreId};
 use skerry_raftstore::message::reply::Refusal;
 
-use super::lasting;
+use super::long_faults;
 use super::trace::{MILLISECOND, Moment};
-use crate::checker::{Action, Ending, History, OperationId};
+use crate::checker::{Action, History, OperationId, OperationResult};
 
 /// The number of keys. Small, so that clients contend.
 pub const KEYS: u64 = 24;
 
 /// How long a client waits for an answer.
-pub const PATIENCE: Moment = 1_500 * MILLISECOND;
+pub const REQUEST_TIMEOUT: Moment = 1_500 * MILLISECOND;
 
 /// Returns the key with this number. Each starts with a different letter, so split keys are easy to name.
 pub fn key(number: u64) -> Bytes {
@@ -35,18 +35,18 @@ pub fn key(number: u64) -> Bytes {
 }
 
 /// Returns the split key just before the key with this number.
-pub fn cut(number: u64) -> Bytes {
+pub fn split_key_before(number: u64) -> Bytes {
     key(number).slice(..1)
 }
 
 /// The path that a request takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum RequestPath {
     /// A write, to the leader.
     Write,
     /// A read at any replica.
     Replica,
-    /// A lease read, which falls back to [`Way::Leader`] without a valid lease.
+    /// A lease read, which falls back to [`RequestPath::Leader`] without a valid lease.
     Lease,
     /// A read through the leader.
     Leader,
@@ -54,7 +54,7 @@ pub enum Way {
 
 /// A store's response.
 #[derive(Clone, Debug)]
-pub enum Answer {
+pub enum StoreResponse {
     /// The write happened, at this index and term of the region's log.
     Written { region_id: RegionId, index: u64, term: u64 },
     /// The key holds this.
@@ -76,12 +76,12 @@ pub struct Request {
     pub region: Region,
     pub key: Bytes,
     pub action: Action,
-    pub way: Way,
+    pub path: RequestPath,
 }
 
 /// What a client does next.
 #[derive(Debug)]
-pub enum Next {
+pub enum NextAction {
     /// Begin another operation or ask again, after this long.
     After(Moment),
     /// Nothing: no operation is in progress.
@@ -97,7 +97,7 @@ struct Route {
 
 /// The behaviour of the clients in one run.
 #[derive(Clone, Copy, Debug)]
-pub struct Profile {
+pub struct ClientProfile {
     /// How many of the keys they use, spread over all.
     keys: u64,
     /// The longest pause between two operations.
@@ -106,29 +106,37 @@ pub struct Profile {
     value_max: u64,
 }
 
-impl Profile {
+impl ClientProfile {
     /// Few or many keys, short values.
-    pub fn of_seed(seed: u64) -> Profile {
+    pub fn from_seed(seed: u64) -> ClientProfile {
         let mut rng = Rng::for_purpose(seed, "clients");
-        let keys = rng.pick(&[3, 8, KEYS, KEYS]).expect("there are several");
+        let keys = rng.choose(&[3, 8, KEYS, KEYS]).expect("there are several");
         let pauses = [20 * MILLISECOND, 100 * MILLISECOND, 150 * MILLISECOND];
-        Profile { keys, pause_max: rng.pick(&pauses).expect("there are several"), value_max: 0 }
+        ClientProfile {
+            keys,
+            pause_max: rng.choose(&pauses).expect("there are several"),
+            value_max: 0,
+        }
     }
 
     /// All keys, and values of any length, with the pauses that these need.
-    pub fn of_long_seed(seed: u64) -> Profile {
-        Profile { keys: KEYS, pause_max: 400 * MILLISECOND, value_max: lasting::value_max(seed) }
+    pub fn for_long_run(seed: u64) -> ClientProfile {
+        ClientProfile {
+            keys: KEYS,
+            pause_max: 400 * MILLISECOND,
+            value_max: long_faults::value_max(seed),
+        }
     }
 }
 
 pub struct Client {
     number: usize,
-    profile: Profile,
+    profile: ClientProfile,
     rng: Rng,
     /// A key that was just read and is read again next, to check that its value does not go back in time.
-    again: Option<Bytes>,
+    reread_key: Option<Bytes>,
     routes: BTreeMap<RegionId, Route>,
-    current: Option<Current>,
+    current: Option<PendingOperation>,
     attempts: u64,
     values: u64,
     /// Operations that ended with an answer.
@@ -136,20 +144,20 @@ pub struct Client {
 }
 
 /// The operation in progress.
-struct Current {
+struct PendingOperation {
     id: OperationId,
     key: Bytes,
     action: Action,
-    way: Way,
+    path: RequestPath,
 }
 
 impl Client {
-    pub fn new(number: usize, profile: Profile, seed: u64) -> Client {
+    pub fn new(number: usize, profile: ClientProfile, seed: u64) -> Client {
         Client {
             number,
             profile,
             rng: Rng::for_purpose(splitmix64(seed) ^ number as u64, "client"),
-            again: None,
+            reread_key: None,
             routes: BTreeMap::new(),
             current: None,
             attempts: 0,
@@ -169,7 +177,7 @@ impl Client {
     }
 
     /// Begins an operation unless one is in progress, and returns its request; `None` if there is no route.
-    pub fn ask(
+    pub fn next_request(
         &mut self,
         history: &mut History,
         stamp: u64,
@@ -181,10 +189,10 @@ impl Client {
         }
         self.attempts += 1;
         let current = self.current.as_ref().expect("an operation was begun");
-        let (key, action, way) = (current.key.clone(), current.action.clone(), current.way);
+        let (key, action, path) = (current.key.clone(), current.action.clone(), current.path);
         let route = self.route(&key, look_up)?;
-        let peer = match (way, route.leader) {
-            (Way::Replica, _) | (_, None) => self.rng.pick(&route.region.peers)?,
+        let peer = match (path, route.leader) {
+            (RequestPath::Replica, _) | (_, None) => self.rng.choose(&route.region.peers)?,
             (_, Some(leader)) => leader,
         };
         Some(Request {
@@ -194,77 +202,77 @@ impl Client {
             region: route.region,
             key,
             action,
-            way,
+            path,
         })
     }
 
     /// Handles an answer to the current attempt.
-    pub fn hear(
+    pub fn on_response(
         &mut self,
         history: &mut History,
         stamp: u64,
         region_id: RegionId,
-        answer: &Answer,
-    ) -> Next {
+        answer: &StoreResponse,
+    ) -> NextAction {
         let ending = match answer {
-            Answer::Written { .. } => Ending::Written,
-            Answer::Found(found) => Ending::Found(found.clone()),
-            Answer::Unknown => Ending::Unknown,
-            Answer::Refused(refusal) => {
-                self.learn(region_id, refusal);
-                return Next::After(self.pause_before_retry());
+            StoreResponse::Written { .. } => OperationResult::Written,
+            StoreResponse::Found(found) => OperationResult::Found(found.clone()),
+            StoreResponse::Unknown => OperationResult::Unknown,
+            StoreResponse::Refused(refusal) => {
+                self.update_routes(region_id, refusal);
+                return NextAction::After(self.retry_delay());
             }
         };
         self.end(history, stamp, ending)
     }
 
     /// Handles a timeout of the current attempt.
-    pub fn give_up(&mut self, history: &mut History, stamp: u64) -> Next {
+    pub fn on_timeout(&mut self, history: &mut History, stamp: u64) -> NextAction {
         self.routes.clear();
-        let Some(current) = &self.current else { return Next::Nothing };
+        let Some(current) = &self.current else { return NextAction::Nothing };
         match current.action {
-            Action::Get => Next::After(self.pause_before_retry()),
-            _ => self.end(history, stamp, Ending::Unknown),
+            Action::Get => NextAction::After(self.retry_delay()),
+            _ => self.end(history, stamp, OperationResult::Unknown),
         }
     }
 
     fn begin(&mut self, history: &mut History, stamp: u64, only_reads: bool) {
-        let again = self.again.take();
+        let again = self.reread_key.take();
         let number = self.rng.below(self.profile.keys) * (KEYS / self.profile.keys);
         let luck = match again.is_some() || only_reads {
             true => self.rng.between(50, 99),
             false => self.rng.below(100),
         };
         let key = again.unwrap_or_else(|| key(number));
-        let (action, way) = match luck {
+        let (action, path) = match luck {
             0..45 => {
                 self.values += 1;
                 let mut value = format!("c{}-{}", self.number, self.values).into_bytes();
                 let length = self.rng.below(self.profile.value_max + 1) as usize;
                 value.resize(value.len().max(length), b'.');
-                (Action::Put(Bytes::from(value)), Way::Write)
+                (Action::Put(Bytes::from(value)), RequestPath::Write)
             }
-            45..50 => (Action::Delete, Way::Write),
-            50..68 => (Action::Get, Way::Replica),
-            68..86 => (Action::Get, Way::Lease),
-            _ => (Action::Get, Way::Leader),
+            45..50 => (Action::Delete, RequestPath::Write),
+            50..68 => (Action::Get, RequestPath::Replica),
+            68..86 => (Action::Get, RequestPath::Lease),
+            _ => (Action::Get, RequestPath::Leader),
         };
         let id = history.begin(self.number, key.clone(), action.clone(), stamp);
-        self.current = Some(Current { id, key, action, way });
+        self.current = Some(PendingOperation { id, key, action, path });
     }
 
-    fn end(&mut self, history: &mut History, stamp: u64, ending: Ending) -> Next {
-        let Some(current) = self.current.take() else { return Next::Nothing };
+    fn end(&mut self, history: &mut History, stamp: u64, ending: OperationResult) -> NextAction {
+        let Some(current) = self.current.take() else { return NextAction::Nothing };
         self.attempts += 1;
-        if ending != Ending::Unknown {
+        if ending != OperationResult::Unknown {
             history.end(current.id, ending, stamp);
             self.acknowledged += 1;
         }
         if current.action == Action::Get && self.rng.percent(30) {
-            self.again = Some(current.key);
-            return Next::After(self.rng.between(1, MILLISECOND));
+            self.reread_key = Some(current.key);
+            return NextAction::After(self.rng.between(1, MILLISECOND));
         }
-        Next::After(self.rng.between(MILLISECOND, self.profile.pause_max))
+        NextAction::After(self.rng.between(MILLISECOND, self.profile.pause_max))
     }
 
     /// Returns the newest cached route for a key, or else the scheduler's.
@@ -285,7 +293,7 @@ impl Client {
     }
 
     /// Updates the route cache from a refusal.
-    fn learn(&mut self, region_id: RegionId, refusal: &Refusal) {
+    fn update_routes(&mut self, region_id: RegionId, refusal: &Refusal) {
         match refusal {
             Refusal::NotLeader { region_id, leader } => {
                 if let Some(route) = self.routes.get_mut(region_id) {
@@ -308,7 +316,7 @@ impl Client {
         }
     }
 
-    fn pause_before_retry(&mut self) -> Moment {
+    fn retry_delay(&mut self) -> Moment {
         self.attempts += 1;
         self.rng.between(5 * MILLISECOND, 100 * MILLISECOND)
     }

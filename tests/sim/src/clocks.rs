@@ -10,7 +10,7 @@ use skerry_base::random::Rng;
 use skerry_base::time::Clock;
 use skerry_proto::types::Ts;
 
-use crate::invariants::{Broken, TIME_IS_SANE, hold};
+use crate::invariants::{InvariantViolation, TIME_IS_SANE, ensure};
 use crate::trace::{MILLISECOND, Moment};
 
 /// The true wall time when a run begins.
@@ -34,8 +34,8 @@ impl WallClock {
     }
 
     /// Sets the clock wrong, or mostly right if it was wrong. Returns the name of the event.
-    pub(crate) fn leap(&self, rng: &mut Rng) -> &'static str {
-        let hours = rng.pick(&[1, 3 * 24, 365 * 24, 20 * 365 * 24]).expect("there are several");
+    pub(crate) fn jump(&self, rng: &mut Rng) -> &'static str {
+        let hours = rng.choose(&[1, 3 * 24, 365 * 24, 20 * 365 * 24]).expect("there are several");
         let (sign, event) = match rng.percent(50) {
             _ if self.is_wrong() && rng.percent(70) => (0, "clock: set right"),
             true => (1, "clock: far ahead"),
@@ -45,7 +45,7 @@ impl WallClock {
         event
     }
 
-    pub(crate) fn set_right(&self) {
+    pub(crate) fn reset(&self) {
         self.error_ms.store(0, Relaxed);
     }
 
@@ -70,9 +70,9 @@ pub(crate) fn true_ms(now: Moment) -> u64 {
 }
 
 /// Checks a new timestamp and the cluster's time. Timestamps never go back, so they would hide a time that is behind.
-pub(crate) fn check_time(ts: Ts, cluster_ms: u64, now: Moment) -> Result<(), Broken> {
+pub(crate) fn check_time(ts: Ts, cluster_ms: u64, now: Moment) -> Result<(), InvariantViolation> {
     let errors_ms = [ts.physical_ms(), cluster_ms].map(|it| it as i64 - true_ms(now) as i64);
-    hold(errors_ms.iter().all(|it| it.unsigned_abs() < ERROR_MAX_MS), TIME_IS_SANE, || {
+    ensure(errors_ms.iter().all(|it| it.unsigned_abs() < ERROR_MAX_MS), TIME_IS_SANE, || {
         format!("timestamps and the time are off by {errors_ms:?} ms")
     })
 }

@@ -9,12 +9,12 @@ use skerry_base::random::Rng;
 use super::trace::{MILLISECOND, Moment, SECOND};
 
 /// The range of bandwidths, in bytes per second. A lightly loaded store sends a few kilobytes per second.
-const WIDTHS: (u64, u64) = (10_000, 200_000);
+const BANDWIDTH_RANGE: (u64, u64) = (10_000, 200_000);
 /// How long a message may wait for those before it.
 const WAIT_MAX: Moment = SECOND;
 /// How long a connection lasts, at least and at most, and how long a new one takes.
-const CONNECTED: (Moment, Moment) = (200 * MILLISECOND, 5 * SECOND);
-const RECONNECTING: (Moment, Moment) = (MILLISECOND, 300 * MILLISECOND);
+const LIFETIME_RANGE: (Moment, Moment) = (200 * MILLISECOND, 5 * SECOND);
+const RECONNECT_DELAY_RANGE: (Moment, Moment) = (MILLISECOND, 300 * MILLISECOND);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Connection {
@@ -26,16 +26,16 @@ pub(super) struct Connection {
 
 impl Connection {
     pub(super) fn new(now: Moment, rng: &mut Rng) -> Connection {
-        let bytes_per_second = rng.between(WIDTHS.0, WIDTHS.1);
-        let breaks_at = now + rng.between(CONNECTED.0, CONNECTED.1);
+        let bytes_per_second = rng.between(BANDWIDTH_RANGE.0, BANDWIDTH_RANGE.1);
+        let breaks_at = now + rng.between(LIFETIME_RANGE.0, LIFETIME_RANGE.1);
         Connection { bytes_per_second, free_at: now, breaks_at }
     }
 
     /// Returns the delay of a message of this size, or `None` if it is lost.
-    pub(super) fn carry(&mut self, bytes: u64, now: Moment, rng: &mut Rng) -> Option<Moment> {
+    pub(super) fn transmit(&mut self, bytes: u64, now: Moment, rng: &mut Rng) -> Option<Moment> {
         if now >= self.breaks_at {
-            self.free_at = now + rng.between(RECONNECTING.0, RECONNECTING.1);
-            self.breaks_at = self.free_at + rng.between(CONNECTED.0, CONNECTED.1);
+            self.free_at = now + rng.between(RECONNECT_DELAY_RANGE.0, RECONNECT_DELAY_RANGE.1);
+            self.breaks_at = self.free_at + rng.between(LIFETIME_RANGE.0, LIFETIME_RANGE.1);
         }
         let begins = self.free_at.max(now);
         if begins - now > WAIT_MAX {
@@ -55,19 +55,19 @@ mod tests {
         let rng = &mut Rng::for_purpose(1, "connection");
         let mut connection =
             Connection { bytes_per_second: 1_000, free_at: 0, breaks_at: 10 * SECOND };
-        assert_eq!(connection.carry(500, 0, rng), Some(SECOND / 2));
-        assert_eq!(connection.carry(1, SECOND / 4, rng), Some(SECOND / 4 + MILLISECOND));
-        assert_eq!(connection.carry(2_000, SECOND / 2, rng), Some(2 * SECOND + MILLISECOND));
-        assert_eq!(connection.carry(1, SECOND, rng), None, "the queue is full");
-        assert!(connection.carry(1, 2 * SECOND, rng).is_some());
+        assert_eq!(connection.transmit(500, 0, rng), Some(SECOND / 2));
+        assert_eq!(connection.transmit(1, SECOND / 4, rng), Some(SECOND / 4 + MILLISECOND));
+        assert_eq!(connection.transmit(2_000, SECOND / 2, rng), Some(2 * SECOND + MILLISECOND));
+        assert_eq!(connection.transmit(1, SECOND, rng), None, "the queue is full");
+        assert!(connection.transmit(1, 2 * SECOND, rng).is_some());
     }
 
     #[test]
     fn what_is_on_its_way_when_the_connection_breaks_is_lost_and_the_next_one_carries_again() {
         let rng = &mut Rng::for_purpose(1, "connection");
         let mut connection = Connection { bytes_per_second: 1_000, free_at: 0, breaks_at: SECOND };
-        assert_eq!(connection.carry(1_000, 0, rng), None);
-        let way = connection.carry(1, 2 * SECOND, rng).expect("there is a new connection");
-        assert!((RECONNECTING.0..=RECONNECTING.1 + MILLISECOND).contains(&way));
+        assert_eq!(connection.transmit(1_000, 0, rng), None);
+        let way = connection.transmit(1, 2 * SECOND, rng).expect("there is a new connection");
+        assert!((RECONNECT_DELAY_RANGE.0..=RECONNECT_DELAY_RANGE.1 + MILLISECOND).contains(&way));
     }
 }

@@ -33,18 +33,18 @@ use skerry_raftstore::{Error, Result};
 use super::trace::Digest;
 
 /// No power loss is scheduled.
-const FOR_EVER: u64 = u64::MAX;
+const UNLIMITED_WRITES: u64 = u64::MAX;
 
 pub struct Disk {
-    engine: Arc<PluggedEngine>,
-    log: Arc<PluggedLog>,
-    plug: Arc<Plug>,
-    snapshots: tempfile::TempDir,
+    engine: Arc<FaultyEngine>,
+    log: Arc<FaultyLog>,
+    shared: Arc<DiskState>,
+    snapshot_directory: tempfile::TempDir,
 }
 
 /// State shared by both engines of a disk.
 #[derive(Debug)]
-struct Plug {
+struct DiskState {
     /// Writes until the power goes.
     writes_left: AtomicU64,
     /// A hash of everything written.
@@ -53,11 +53,11 @@ struct Plug {
     /// Whether there is no space for another table file.
     is_full: AtomicBool,
     /// Table files for which there was no space.
-    without_space: AtomicU64,
+    no_space_errors: AtomicU64,
     /// Writes to the transactional column families, if recording is on.
-    noted: Mutex<Option<Vec<Operation>>>,
+    recorded: Mutex<Option<Vec<Operation>>>,
     /// The commit records of the table that an entry is becoming. They are noted when it is ingested.
-    in_table: Mutex<Vec<Operation>>,
+    pending_table_records: Mutex<Vec<Operation>>,
     /// The region and index of each entry that has become a table.
     ingested: Mutex<BTreeSet<(u64, u64)>>,
 }
@@ -74,24 +74,28 @@ pub struct LogState {
 impl Disk {
     /// An empty disk.
     pub fn new() -> Disk {
-        Disk::holding(MemoryEngine::new(), MemoryLog::new(), snapshot_directory())
+        Disk::from_engines(MemoryEngine::new(), MemoryLog::new(), snapshot_directory())
     }
 
-    fn holding(engine: MemoryEngine, log: MemoryLog, snapshots: tempfile::TempDir) -> Disk {
-        let plug = Arc::new(Plug {
-            writes_left: AtomicU64::new(FOR_EVER),
+    fn from_engines(
+        engine: MemoryEngine,
+        log: MemoryLog,
+        snapshot_directory: tempfile::TempDir,
+    ) -> Disk {
+        let shared = Arc::new(DiskState {
+            writes_left: AtomicU64::new(UNLIMITED_WRITES),
             digest: Mutex::default(),
             writes: AtomicU64::new(0),
             is_full: AtomicBool::new(false),
-            without_space: AtomicU64::new(0),
-            noted: Mutex::default(),
-            in_table: Mutex::default(),
+            no_space_errors: AtomicU64::new(0),
+            recorded: Mutex::default(),
+            pending_table_records: Mutex::default(),
             ingested: Mutex::default(),
         });
-        let engine = Arc::new(PluggedEngine { inner: engine, plug: plug.clone() });
-        let ledger = Mutex::new(Ledger::of(&log));
-        let log = Arc::new(PluggedLog { inner: log, plug: plug.clone(), ledger });
-        Disk { engine, log, plug, snapshots }
+        let engine = Arc::new(FaultyEngine { inner: engine, disk: shared.clone() });
+        let tracker = Mutex::new(DurabilityTracker::from_log(&log));
+        let log = Arc::new(FaultyLog { inner: log, disk: shared.clone(), tracker });
+        Disk { engine, log, shared, snapshot_directory }
     }
 
     /// The data engine.
@@ -105,47 +109,47 @@ impl Disk {
     }
 
     /// Where snapshot files are.
-    pub fn snapshots(&self) -> &Path {
-        self.snapshots.path()
+    pub fn snapshot_directory(&self) -> &Path {
+        self.snapshot_directory.path()
     }
 
     /// Pulls the plug after `writes` more writes.
-    pub fn pull_plug_after(&self, writes: u64) {
-        self.plug.writes_left.store(writes, Ordering::Relaxed);
+    pub fn fail_after_writes(&self, writes: u64) {
+        self.shared.writes_left.store(writes, Ordering::Relaxed);
     }
 
     /// Whether a write has failed because the plug is pulled.
-    pub fn is_unplugged(&self) -> bool {
-        self.plug.writes_left.load(Ordering::Relaxed) == 0
+    pub fn is_failing(&self) -> bool {
+        self.shared.writes_left.load(Ordering::Relaxed) == 0
     }
 
     /// Makes the disk full, so that table files fail, or frees it again.
     pub fn set_full(&self, is_full: bool) {
-        self.plug.is_full.store(is_full, Ordering::Relaxed);
+        self.shared.is_full.store(is_full, Ordering::Relaxed);
     }
 
     pub fn is_full(&self) -> bool {
-        self.plug.is_full.load(Ordering::Relaxed)
+        self.shared.is_full.load(Ordering::Relaxed)
     }
 
     /// Returns how many table files failed for lack of space since the last call.
-    pub fn take_without_space(&self) -> u64 {
-        self.plug.without_space.swap(0, Ordering::Relaxed)
+    pub fn take_no_space_errors(&self) -> u64 {
+        self.shared.no_space_errors.swap(0, Ordering::Relaxed)
     }
 
     /// Returns the region and index of the entries that have become tables since the last call.
     pub fn take_ingested(&self) -> BTreeSet<(u64, u64)> {
-        std::mem::take(&mut self.plug.ingested.lock().expect("no holder panics"))
+        std::mem::take(&mut self.shared.ingested.lock().expect("no holder panics"))
     }
 
     /// Starts recording writes to the transactional column families.
-    pub fn note(&self) {
-        *self.plug.noted() = Some(Vec::new());
+    pub fn start_recording(&self) {
+        *self.shared.recorded() = Some(Vec::new());
     }
 
     /// Returns the writes recorded since the last call.
-    pub fn take_noted(&self) -> Vec<Operation> {
-        self.plug.noted().as_mut().map(std::mem::take).unwrap_or_default()
+    pub fn take_recorded(&self) -> Vec<Operation> {
+        self.shared.recorded().as_mut().map(std::mem::take).unwrap_or_default()
     }
 
     /// Returns the disk as a restart finds it after power loss. The store must have been dropped.
@@ -164,14 +168,15 @@ impl Disk {
         let Ok(log) = Arc::try_unwrap(self.log) else {
             panic!("the log of a store that is gone is still in use");
         };
-        let disk = Disk::holding(engine, log.inner, self.snapshots);
-        *disk.plug.ingested.lock().expect("no holder panics") = ingested;
+        let disk = Disk::from_engines(engine, log.inner, self.snapshot_directory);
+        *disk.shared.ingested.lock().expect("no holder panics") = ingested;
         disk
     }
 
     /// Files of snapshots that are being written, in the order of their names.
     pub fn unfinished_files(&self) -> Vec<PathBuf> {
-        let entries = std::fs::read_dir(self.snapshots.path()).expect("the directory is there");
+        let entries =
+            std::fs::read_dir(self.snapshot_directory.path()).expect("the directory is there");
         let mut found: Vec<PathBuf> =
             entries.map(|entry| entry.expect("an entry").path()).collect();
         found.retain(|path| path.extension().is_some_and(|extension| extension == "tmp"));
@@ -189,8 +194,8 @@ impl Disk {
     }
 
     /// Returns a hash of everything written, and the number of writes.
-    pub fn written(&self) -> (u64, u64) {
-        (self.plug.digest().value(), self.plug.writes.load(Ordering::Relaxed))
+    pub fn write_digest(&self) -> (u64, u64) {
+        (self.shared.digest().value(), self.shared.writes.load(Ordering::Relaxed))
     }
 
     /// Returns the value of a key in the data engine if all unsynced writes were lost now.
@@ -206,8 +211,8 @@ impl Disk {
     }
 
     /// Returns the durable state of a region's log.
-    pub fn kept(&self, region: u64) -> LogState {
-        let ledger = self.log.ledger.lock().expect("nothing panics while it holds this lock");
+    pub fn durable_log_state(&self, region: u64) -> LogState {
+        let ledger = self.log.tracker.lock().expect("nothing panics while it holds this lock");
         ledger.durable.get(&region).cloned().unwrap_or_default()
     }
 }
@@ -235,27 +240,27 @@ fn entry_of(table: &Path) -> Option<(u64, u64)> {
     parts.next()?.parse().ok().zip(parts.next()?.parse().ok())
 }
 
-impl Plug {
-    fn in_table(&self) -> std::sync::MutexGuard<'_, Vec<Operation>> {
-        self.in_table.lock().expect("no holder panics")
+impl DiskState {
+    fn pending_table_records(&self) -> std::sync::MutexGuard<'_, Vec<Operation>> {
+        self.pending_table_records.lock().expect("no holder panics")
     }
 
     /// Counts a write, or fails it if the power is off.
-    fn pass(&self) -> Result<()> {
+    fn admit_write(&self) -> Result<()> {
         let left = self.writes_left.load(Ordering::Relaxed);
         if left == 0 {
             let reason = "the power is off".to_string();
             return Err(Error::Engine { operation: "a write", reason });
         }
-        if left != FOR_EVER {
+        if left != UNLIMITED_WRITES {
             self.writes_left.store(left - 1, Ordering::Relaxed);
         }
         self.writes.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 
-    fn noted(&self) -> std::sync::MutexGuard<'_, Option<Vec<Operation>>> {
-        self.noted.lock().expect("nothing panics while it holds this lock")
+    fn recorded(&self) -> std::sync::MutexGuard<'_, Option<Vec<Operation>>> {
+        self.recorded.lock().expect("nothing panics while it holds this lock")
     }
 
     fn digest(&self) -> std::sync::MutexGuard<'_, Digest> {
@@ -263,12 +268,12 @@ impl Plug {
     }
 }
 
-struct PluggedEngine {
+struct FaultyEngine {
     inner: MemoryEngine,
-    plug: Arc<Plug>,
+    disk: Arc<DiskState>,
 }
 
-impl Engine for PluggedEngine {
+impl Engine for FaultyEngine {
     fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
         self.inner.get(family, key)
     }
@@ -278,21 +283,21 @@ impl Engine for PluggedEngine {
     }
 
     fn write(&self, batch: WriteBatch, durability: Durability) -> Result<()> {
-        self.plug.pass()?;
-        let mut digest = self.plug.digest();
-        digest.number(u64::from(durability == Durability::Synced));
+        self.disk.admit_write()?;
+        let mut digest = self.disk.digest();
+        digest.write_u64(u64::from(durability == Durability::Synced));
         for operation in batch.operations() {
             let (family, first, second) = match operation {
                 Operation::Put(family, key, value) => (family, key, value),
                 Operation::Delete(family, key) => (family, key, key),
                 Operation::DeleteRange(family, range) => (family, &range.start, &range.end),
             };
-            digest.number(*family as u64);
-            digest.bytes(first);
-            digest.bytes(second);
+            digest.write_u64(*family as u64);
+            digest.write_bytes(first);
+            digest.write_bytes(second);
         }
         drop(digest);
-        if let Some(noted) = &mut *self.plug.noted() {
+        if let Some(noted) = &mut *self.disk.recorded() {
             let is_of_transactions = |operation: &&Operation| {
                 matches!(
                     operation,
@@ -306,26 +311,26 @@ impl Engine for PluggedEngine {
     }
 
     fn destroy_range(&self, family: ColumnFamily, range: &KeyRange) -> Result<()> {
-        self.plug.pass()?;
-        self.plug.digest().bytes(&range.start);
+        self.disk.admit_write()?;
+        self.disk.digest().write_bytes(&range.start);
         self.inner.destroy_range(family, range)
     }
 
     fn table_writer(&self, family: ColumnFamily, path: &Path) -> Result<Box<dyn TableWriter>> {
         let inner = self.inner.table_writer(family, path)?;
-        self.plug.in_table().clear();
-        self.plug.ingested.lock().expect("no holder panics").extend(entry_of(path));
-        let is_noted = family == ColumnFamily::Write && entry_of(path).is_some();
-        Ok(Box::new(PluggedTable { inner, is_noted, plug: self.plug.clone() }))
+        self.disk.pending_table_records().clear();
+        self.disk.ingested.lock().expect("no holder panics").extend(entry_of(path));
+        let is_recorded = family == ColumnFamily::Write && entry_of(path).is_some();
+        Ok(Box::new(FaultyTableWriter { inner, is_recorded, disk: self.disk.clone() }))
     }
 
     fn ingest(&self, family: ColumnFamily, tables: &[PathBuf]) -> Result<()> {
-        self.plug.pass()?;
-        self.plug.digest().number(tables.len() as u64);
-        if let Some(noted) = &mut *self.plug.noted()
+        self.disk.admit_write()?;
+        self.disk.digest().write_u64(tables.len() as u64);
+        if let Some(noted) = &mut *self.disk.recorded()
             && tables.iter().any(|path| entry_of(path).is_some())
         {
-            noted.append(&mut self.plug.in_table());
+            noted.append(&mut self.disk.pending_table_records());
         }
         self.inner.ingest(family, tables)
     }
@@ -334,8 +339,8 @@ impl Engine for PluggedEngine {
         self.inner.table_size(family, range)
     }
 
-    fn buffered_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
-        self.inner.buffered_size(family, range)
+    fn memtable_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
+        self.inner.memtable_size(family, range)
     }
 
     fn checkpoint(&self, path: &Path) -> Result<()> {
@@ -344,28 +349,28 @@ impl Engine for PluggedEngine {
 }
 
 /// A table writer that fails in `finish` if the disk is full.
-struct PluggedTable {
+struct FaultyTableWriter {
     inner: Box<dyn TableWriter>,
-    is_noted: bool,
-    plug: Arc<Plug>,
+    is_recorded: bool,
+    disk: Arc<DiskState>,
 }
 
-impl TableWriter for PluggedTable {
+impl TableWriter for FaultyTableWriter {
     fn delete_range(&mut self, range: &KeyRange) -> Result<()> {
         self.inner.delete_range(range)
     }
 
     fn put(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
-        if self.is_noted {
+        if self.is_recorded {
             let [key, value] = [key, value].map(Bytes::copy_from_slice);
-            self.plug.in_table().push(Operation::Put(ColumnFamily::Write, key, value));
+            self.disk.pending_table_records().push(Operation::Put(ColumnFamily::Write, key, value));
         }
         self.inner.put(key, value)
     }
 
     fn finish(self: Box<Self>) -> Result<u64> {
-        if self.plug.is_full.load(Ordering::Relaxed) {
-            self.plug.without_space.fetch_add(1, Ordering::Relaxed);
+        if self.disk.is_full.load(Ordering::Relaxed) {
+            self.disk.no_space_errors.fetch_add(1, Ordering::Relaxed);
             let reason = "no space left on device".to_string();
             return Err(Error::Engine { operation: "a table file", reason });
         }
@@ -373,31 +378,31 @@ impl TableWriter for PluggedTable {
     }
 }
 
-struct PluggedLog {
+struct FaultyLog {
     inner: MemoryLog,
-    plug: Arc<Plug>,
-    ledger: Mutex<Ledger>,
+    disk: Arc<DiskState>,
+    tracker: Mutex<DurabilityTracker>,
 }
 
-/// **Invariant.** `present` is `durable` plus the writes since the last sync.
+/// **Invariant.** `current` is `durable` plus the writes since the last sync.
 #[derive(Debug, Default)]
-struct Ledger {
-    present: BTreeMap<u64, LogState>,
+struct DurabilityTracker {
+    current: BTreeMap<u64, LogState>,
     durable: BTreeMap<u64, LogState>,
     /// Regions in which the two may differ.
-    differ: Vec<u64>,
+    dirty_regions: Vec<u64>,
 }
 
-impl Ledger {
+impl DurabilityTracker {
     /// Everything found in a log after a restart is durable.
-    fn of(log: &MemoryLog) -> Ledger {
-        let mut ledger = Ledger::default();
+    fn from_log(log: &MemoryLog) -> DurabilityTracker {
+        let mut ledger = DurabilityTracker::default();
         for region in log.regions().expect("memory is read") {
             let last = log.bounds(region).expect("memory is read").map(|bounds| bounds.last);
             let state = log.state(region).expect("memory is read");
-            ledger.present.insert(region, LogState { last, state });
+            ledger.current.insert(region, LogState { last, state });
         }
-        ledger.durable = ledger.present.clone();
+        ledger.durable = ledger.current.clone();
         ledger
     }
 
@@ -406,25 +411,25 @@ impl Ledger {
             let region = match operation {
                 LogOperation::Append(region, entries) => {
                     if let Some(entry) = entries.last() {
-                        self.present.entry(*region).or_default().last = Some(entry.index);
+                        self.current.entry(*region).or_default().last = Some(entry.index);
                     }
                     *region
                 }
                 LogOperation::State(region, state) => {
-                    self.present.entry(*region).or_default().state = Some(state.clone());
+                    self.current.entry(*region).or_default().state = Some(state.clone());
                     *region
                 }
                 LogOperation::Clean(region) => {
-                    self.present.remove(region);
+                    self.current.remove(region);
                     *region
                 }
                 LogOperation::CompactTo(..) => continue,
             };
-            self.differ.push(region);
+            self.dirty_regions.push(region);
         }
         if durability == Durability::Synced {
-            for region in self.differ.drain(..) {
-                match self.present.get(&region) {
+            for region in self.dirty_regions.drain(..) {
+                match self.current.get(&region) {
                     Some(kept) => drop(self.durable.insert(region, kept.clone())),
                     None => drop(self.durable.remove(&region)),
                 }
@@ -433,31 +438,31 @@ impl Ledger {
     }
 }
 
-impl LogEngine for PluggedLog {
+impl LogEngine for FaultyLog {
     fn write(&self, batch: Vec<LogOperation>, durability: Durability) -> Result<u64> {
-        self.plug.pass()?;
-        let mut digest = self.plug.digest();
-        digest.number(u64::from(durability == Durability::Synced));
+        self.disk.admit_write()?;
+        let mut digest = self.disk.digest();
+        digest.write_u64(u64::from(durability == Durability::Synced));
         for operation in &batch {
             match operation {
                 LogOperation::Append(region, entries) => {
-                    digest.number(*region);
+                    digest.write_u64(*region);
                     for entry in entries {
-                        digest.number(entry.index << 20 ^ entry.term);
-                        digest.bytes(&entry.data);
+                        digest.write_u64(entry.index << 20 ^ entry.term);
+                        digest.write_bytes(&entry.data);
                     }
                 }
                 LogOperation::State(region, state) => {
-                    digest.number(*region);
-                    digest.bytes(&state.hard_state);
-                    digest.number(state.last_index);
+                    digest.write_u64(*region);
+                    digest.write_bytes(&state.hard_state);
+                    digest.write_u64(state.last_index);
                 }
-                LogOperation::CompactTo(region, index) => digest.number(*region ^ *index << 20),
-                LogOperation::Clean(region) => digest.number(!*region),
+                LogOperation::CompactTo(region, index) => digest.write_u64(*region ^ *index << 20),
+                LogOperation::Clean(region) => digest.write_u64(!*region),
             }
         }
         drop(digest);
-        let mut ledger = self.ledger.lock().expect("nothing panics while it holds this lock");
+        let mut ledger = self.tracker.lock().expect("nothing panics while it holds this lock");
         ledger.write(&batch, durability);
         self.inner.write(batch, durability)
     }
@@ -512,7 +517,7 @@ mod tests {
             put(&disk, "b", Durability::Buffered).expect("the power is on");
             append(&disk, 1, Durability::Synced);
             append(&disk, 2, Durability::Buffered);
-            assert_eq!(disk.kept(4).last, Some(1));
+            assert_eq!(disk.durable_log_state(4).last, Some(1));
 
             let disk = disk.lose_power(&mut Rng::for_purpose(seed, "disk"));
             let has = |key: &str| disk.engine().get(ColumnFamily::Raw, key.as_bytes());
@@ -527,12 +532,12 @@ mod tests {
     #[test]
     fn without_power_nothing_is_written() {
         let disk = Disk::new();
-        disk.pull_plug_after(1);
+        disk.fail_after_writes(1);
         put(&disk, "a", Durability::Buffered).expect("one write is left");
-        assert!(disk.is_unplugged());
-        let before = disk.written();
+        assert!(disk.is_failing());
+        let before = disk.write_digest();
         assert!(put(&disk, "b", Durability::Synced).is_err());
-        assert_eq!(disk.written(), before);
+        assert_eq!(disk.write_digest(), before);
         assert_eq!(disk.engine().get(ColumnFamily::Raw, b"b").expect("memory is read"), None);
     }
 }

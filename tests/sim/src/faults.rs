@@ -6,7 +6,7 @@
 
 use skerry_base::random::Rng;
 
-use super::network::Shape;
+use super::network::PartitionKind;
 use super::trace::{MILLISECOND, Moment, SECOND};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,11 +22,11 @@ pub enum Fault {
     /// A store freezes for a while, then resumes as if nothing had happened.
     Pause(usize),
     /// The network is partitioned.
-    Partition(Shape),
+    Partition(PartitionKind),
     /// Links drop, duplicate, reorder and delay messages.
-    Spoil,
+    DegradedNetwork,
     /// The clocks and ticks of all stores change their pace.
-    Drift,
+    ClockDrift,
     /// A store's disk becomes slow.
     SlowDisk(usize),
     /// A store's disk has no space for another snapshot.
@@ -34,27 +34,27 @@ pub enum Fault {
     /// A disk fails all writes after the given number. The store exits, and restarts when the disk has recovered.
     FailingDisk(usize, u64),
     /// A store's clocks jump: the monotonic clock forward, the wall clock either way.
-    ClockLeap(usize),
+    ClockJump(usize),
     /// Some links have little bandwidth, and their connections break.
     Congestion,
     /// Some actors of a store stop while the others go on.
-    Stall(usize, Part),
+    Stall(usize, ActorKind),
     /// A store's raft log writes hang for a long time, during which no other fault starts.
     HangingDisk(usize),
     /// Both followers of a leader pause for about an election timeout.
-    Doze,
+    PausedFollowers,
     /// One follower is cut off from its leader for a while. Then the leader is isolated, and the follower that gave it
     /// its quorum restarts.
-    Rival,
+    RivalCandidate,
     /// A leader can send to its followers but receives nothing from them.
-    DeafLeader,
+    SendOnlyLeader,
     /// A leader is cut off, but keeps receiving delayed messages from before.
-    Echo,
+    DelayedResponses,
 }
 
 /// A kind of actor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum ActorKind {
     /// Raft workers.
     Workers,
     /// The log writer.
@@ -77,19 +77,19 @@ impl Fault {
             Fault::Kill(_) => "fault: kill",
             Fault::Pause(_) => "fault: pause",
             Fault::Partition(_) => "fault: partition",
-            Fault::Spoil => "fault: bad network",
-            Fault::Drift => "fault: clock drift",
+            Fault::DegradedNetwork => "fault: bad network",
+            Fault::ClockDrift => "fault: clock drift",
             Fault::SlowDisk(_) => "fault: slow disk",
             Fault::FullDisk(_) => "fault: full disk",
             Fault::FailingDisk(..) => "fault: failing disk",
-            Fault::ClockLeap(_) => "fault: clock leap",
+            Fault::ClockJump(_) => "fault: clock leap",
             Fault::Congestion => "fault: congestion",
             Fault::Stall(..) => "fault: stall",
             Fault::HangingDisk(_) => "fault: hanging disk",
-            Fault::Doze => "fault: doze",
-            Fault::Rival => "fault: rival",
-            Fault::DeafLeader => "fault: deaf leader",
-            Fault::Echo => "fault: echo",
+            Fault::PausedFollowers => "fault: doze",
+            Fault::RivalCandidate => "fault: rival",
+            Fault::SendOnlyLeader => "fault: deaf leader",
+            Fault::DelayedResponses => "fault: echo",
         }
     }
 
@@ -119,24 +119,30 @@ impl Fault {
 
 /// The actors that can stall. Apply workers are listed twice: most hazards come from other actors running ahead of
 /// them.
-const PARTS: [Part; 6] =
-    [Part::Appliers, Part::Appliers, Part::LogWriter, Part::Workers, Part::Store, Part::Background];
+const STALLABLE_ACTORS: [ActorKind; 6] = [
+    ActorKind::Appliers,
+    ActorKind::Appliers,
+    ActorKind::LogWriter,
+    ActorKind::Workers,
+    ActorKind::Store,
+    ActorKind::Background,
+];
 
 /// Draws faults.
 #[derive(Debug)]
-pub struct Plan {
+pub struct FaultGenerator {
     rng: Rng,
     stores: usize,
 }
 
-impl Plan {
+impl FaultGenerator {
     /// The plan of a seed.
-    pub fn new(stores: usize, seed: u64) -> Plan {
-        Plan { rng: Rng::for_purpose(seed, "faults"), stores }
+    pub fn new(stores: usize, seed: u64) -> FaultGenerator {
+        FaultGenerator { rng: Rng::for_purpose(seed, "faults"), stores }
     }
 
     /// How long until the next fault begins.
-    pub fn pause(&mut self) -> Moment {
+    pub fn next_interval(&mut self) -> Moment {
         self.rng.between(300 * MILLISECOND, 5 * SECOND / 2)
     }
 
@@ -149,22 +155,25 @@ impl Plan {
             28..31 => Fault::Blackout,
             31..42 => Fault::Kill(store),
             42..53 => Fault::Pause(store),
-            53..70 => {
-                Fault::Partition(self.rng.pick(&Shape::ALL).expect("there are several shapes"))
-            }
-            70..77 => Fault::Spoil,
-            77..83 => Fault::Drift,
+            53..70 => Fault::Partition(
+                self.rng.choose(&PartitionKind::ALL).expect("there are several shapes"),
+            ),
+            70..77 => Fault::DegradedNetwork,
+            77..83 => Fault::ClockDrift,
             83..90 => Fault::SlowDisk(store),
             98..100 => Fault::HangingDisk(store),
             100..103 => Fault::FullDisk(store),
-            103..108 => Fault::Doze,
-            108..112 => Fault::Rival,
-            112..116 => Fault::DeafLeader,
-            116..120 => Fault::Echo,
+            103..108 => Fault::PausedFollowers,
+            108..112 => Fault::RivalCandidate,
+            112..116 => Fault::SendOnlyLeader,
+            116..120 => Fault::DelayedResponses,
             120..125 => Fault::FailingDisk(store, self.rng.between(0, 30)),
-            125..128 => Fault::ClockLeap(store),
+            125..128 => Fault::ClockJump(store),
             128.. => Fault::Congestion,
-            _ => Fault::Stall(store, self.rng.pick(&PARTS).expect("there are several parts")),
+            _ => Fault::Stall(
+                store,
+                self.rng.choose(&STALLABLE_ACTORS).expect("there are several parts"),
+            ),
         };
         let lasts = match fault {
             // Sometimes shorter than the others take to notice, sometimes longer.
@@ -174,10 +183,10 @@ impl Plan {
                 self.rng.between(MILLISECOND, 300 * MILLISECOND)
             }
             Fault::Blackout => self.rng.between(200 * MILLISECOND, 2 * SECOND),
-            Fault::Doze => self.rng.between(SECOND, 17 * SECOND / 10),
-            Fault::DeafLeader => self.rng.between(SECOND, 5 * SECOND / 2),
-            Fault::Echo => self.rng.between(7 * SECOND / 2, 5 * SECOND),
-            Fault::Rival => self.rng.between(3 * SECOND / 2, 3 * SECOND),
+            Fault::PausedFollowers => self.rng.between(SECOND, 17 * SECOND / 10),
+            Fault::SendOnlyLeader => self.rng.between(SECOND, 5 * SECOND / 2),
+            Fault::DelayedResponses => self.rng.between(7 * SECOND / 2, 5 * SECOND),
+            Fault::RivalCandidate => self.rng.between(3 * SECOND / 2, 3 * SECOND),
             Fault::HangingDisk(_) => self.rng.between(15 * SECOND, 25 * SECOND),
             _ => self.rng.between(200 * MILLISECOND, 6 * SECOND),
         };
@@ -198,7 +207,7 @@ mod tests {
 
     #[test]
     fn a_plan_draws_every_fault_by_a_name_that_is_listed() {
-        let mut plan = Plan::new(5, 1);
+        let mut plan = FaultGenerator::new(5, 1);
         let drawn: BTreeSet<_> = (0..1_000).map(|_| plan.next_fault().0.name()).collect();
         assert_eq!(drawn, BTreeSet::from(Fault::NAMES));
     }

@@ -1,6 +1,6 @@
 //! Runs in which stores know that their disks are full, and act on it as in production.
 //!
-//! * In a lasting run, one disk is full or exhausted until the end ([`crate::lasting`]). No write may be refused for
+//! * In a lasting run, one disk is full or exhausted until the end ([`crate::long_fault`]). No write may be refused for
 //!   it, clients must be served as promptly as ever, and the other stores must stay within their budgets.
 //! * In other runs, any number of disks fill up and are emptied, beside all the usual faults.
 //!
@@ -15,7 +15,7 @@ use skerry_raftstore::shared::disk_space::NoSpace;
 
 use crate::checker::Action;
 use crate::clients::Request;
-use crate::invariants::{Broken, FULL_MINORITY_STOPS_NOTHING, FULL_STORE_LAGS, hold};
+use crate::invariants::{FULL_MINORITY_STOPS_NOTHING, FULL_STORE_LAGS, InvariantViolation, ensure};
 use crate::queue::Event;
 use crate::trace::SECOND;
 use crate::world::World;
@@ -27,19 +27,19 @@ pub(super) struct FullDisks {
 }
 
 impl FullDisks {
-    pub(super) fn of_seed(seed: u64) -> FullDisks {
+    pub(super) fn from_seed(seed: u64) -> FullDisks {
         FullDisks { rng: Rng::for_purpose(seed, "full disks"), last_indexes: BTreeMap::new() }
     }
 }
 
 impl World {
     /// Gives a random disk a random state, and schedules the next change.
-    pub(super) fn change_disk_usage(&mut self) -> Result<(), Broken> {
-        if !self.is_dangerous {
+    pub(super) fn change_disk_usage(&mut self) -> Result<(), InvariantViolation> {
+        if !self.is_fault_phase {
             return Ok(());
         }
         let rng = &mut self.full_disks.rng;
-        self.queue.plan(self.now + rng.between(SECOND / 10, 2 * SECOND), Event::DiskUsage);
+        self.queue.schedule(self.now + rng.between(SECOND / 10, 2 * SECOND), Event::DiskUsage);
 
         let node = &mut self.nodes[rng.index(self.settings.stores)];
         let usage = match rng.below(10) {
@@ -49,7 +49,7 @@ impl World {
             _ => DiskUsage::Enough,
         };
         node.set_disk_usage(usage);
-        self.trace.tell(self.now, "!", || format!("the disk of {} is {usage:?}", node.id));
+        self.trace.log(self.now, "!", || format!("the disk of {} is {usage:?}", node.id));
         Ok(())
     }
 
@@ -58,7 +58,7 @@ impl World {
         let Some(sender) = self.node_of(sender).filter(|_| self.settings.full_disks) else {
             return;
         };
-        self.nodes[node].move_clock(self.now);
+        self.nodes[node].advance_clock(self.now);
         if let Some(store) = &self.nodes[node].store {
             let sender = &self.nodes[sender];
             store.handle().disk_space().on_report(sender.id, sender.disk_usage);
@@ -66,7 +66,11 @@ impl World {
     }
 
     /// Returns whether a store admits a request, by the check that servers make before they propose a write.
-    pub(super) fn has_space_for(&mut self, node: usize, request: &Request) -> Result<bool, Broken> {
+    pub(super) fn has_space_for(
+        &mut self,
+        node: usize,
+        request: &Request,
+    ) -> Result<bool, InvariantViolation> {
         let refused_from = match request.action {
             Action::Get => return Ok(true),
             Action::Put(_) => DiskUsage::Full,
@@ -84,8 +88,8 @@ impl World {
             let region = region().expect("only a leader refuses");
             let voters = region.peers.iter().filter(|peer| !peer.is_learner()).count();
             let is_one_of_many = full.len() == 1 && voters >= 3 && !is_joint(&region);
-            let has_other_fault = !self.settings.lasting && !silent.is_empty();
-            hold(!is_one_of_many || has_other_fault, FULL_MINORITY_STOPS_NOTHING, || {
+            let has_other_fault = !self.settings.long_fault && !silent.is_empty();
+            ensure(!is_one_of_many || has_other_fault, FULL_MINORITY_STOPS_NOTHING, || {
                 format!("{region:#}: {refusal:?}")
             })?;
         }
@@ -93,12 +97,13 @@ impl World {
     }
 
     /// Checks that the one full store of a lasting run leads nothing, and that its logs stand still if it is exhausted.
-    pub(super) fn full_store_lags(&mut self, node: usize) -> Result<(), Broken> {
+    pub(super) fn check_full_store_lags(&mut self, node: usize) -> Result<(), InvariantViolation> {
         let is_exhausted = self.nodes[node].disk_usage == DiskUsage::Exhausted;
-        for status in self.invariants.shown(node) {
-            let before = *self.full_disks.last_indexes.entry(status.peer.id).or_insert(status.last);
-            let has_grown = is_exhausted && status.last > before;
-            hold(!status.is_leader && !has_grown, FULL_STORE_LAGS, || {
+        for status in self.invariants.statuses(node) {
+            let before =
+                *self.full_disks.last_indexes.entry(status.peer.id).or_insert(status.last_index);
+            let has_grown = is_exhausted && status.last_index > before;
+            ensure(!status.is_leader && !has_grown, FULL_STORE_LAGS, || {
                 format!("its log ended at {before}: {status:?}")
             })?;
         }

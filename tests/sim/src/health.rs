@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 
 use skerry_proto::metapb::{Peer, PeerRole};
 use skerry_raftstore::peer::PeerStatus;
-use skerry_scheduler::state::backup::Schedule;
+use skerry_scheduler::state::backup::BackupSchedule;
 
 use crate::Settings;
 use crate::clients::{KEYS, key};
-use crate::invariants::{Broken, HEALTH_IS_TRUE, hold};
+use crate::invariants::{HEALTH_IS_TRUE, InvariantViolation, ensure};
 use crate::queue::Event;
 use crate::trace::{Moment, SECOND};
 use crate::transactions::Transactions;
@@ -26,7 +26,7 @@ const INTERVAL: Moment = SECOND / 4;
 const WINDOW: Moment = 60 * SECOND;
 
 #[derive(Default)]
-pub(super) struct Health {
+pub(super) struct HealthChecker {
     /// When there last was a fault in the verdict, or no verdict.
     unhealthy_at: Moment,
     /// When each key was last served, by its number.
@@ -35,7 +35,7 @@ pub(super) struct Health {
     proposed: BTreeMap<u64, u64>,
 }
 
-impl Health {
+impl HealthChecker {
     /// Whether every key has been served after `moment`.
     pub(super) fn has_served_all_since(&self, moment: Moment) -> bool {
         self.served_at.iter().all(|at| *at > moment)
@@ -44,24 +44,24 @@ impl Health {
 
 impl World {
     /// Runs every [`INTERVAL`].
-    pub(super) fn judge(&mut self) -> Result<(), Broken> {
-        self.queue.plan(self.now + INTERVAL, Event::Judge);
-        self.note_served_keys();
+    pub(super) fn check_health(&mut self) -> Result<(), InvariantViolation> {
+        self.queue.schedule(self.now + INTERVAL, Event::HealthCheck);
+        self.record_served_keys();
         let (status, corruption) =
             self.transactions.as_ref().and_then(Transactions::last_backup).unzip();
-        let mut facts = self.scheduler.facts(self.now);
-        facts.backups.schedule = status.as_ref().map(|status| Schedule {
+        let mut facts = self.scheduler.health_inputs(self.now);
+        facts.backups.schedule = status.as_ref().map(|status| BackupSchedule {
             interval_seconds: 3_600,
             set_ms: status.began_ms,
-            ..Schedule::default()
+            ..BackupSchedule::default()
         });
         facts.backups.status = status;
-        if self.scheduler.is_away(self.now) || !facts.verdict().healthy {
+        if self.scheduler.is_unavailable(self.now) || !facts.evaluate().healthy {
             self.health.unhealthy_at = self.now;
         }
         let window = match self.settings {
-            Settings { lasting: true, .. } => WINDOW,
-            Settings { governed: true, .. } => WINDOW / 3,
+            Settings { long_fault: true, .. } => WINDOW,
+            Settings { scheduler_driven: true, .. } => WINDOW / 3,
             _ => WINDOW / 2,
         };
         if self.now - self.health.unhealthy_at < window {
@@ -69,21 +69,23 @@ impl World {
         }
         self.trace.count("healthy for long");
         for (number, at) in (0..).zip(self.health.served_at) {
-            hold(self.now - at <= window, HEALTH_IS_TRUE, || {
+            ensure(self.now - at <= window, HEALTH_IS_TRUE, || {
                 format!("{:?} was last served at {at} us\n{}", key(number), self.describe_cluster())
             })?;
         }
-        corruption.flatten().map_or(Ok(()), |what| Err(Broken { invariant: HEALTH_IS_TRUE, what }))
+        corruption.flatten().map_or(Ok(()), |details| {
+            Err(InvariantViolation { invariant: HEALTH_IS_TRUE, details })
+        })
     }
 
     /// A leader serves its keys if it has a quorum, is not frozen, and has applied all that it had proposed before.
-    fn note_served_keys(&mut self) {
+    fn record_served_keys(&mut self) {
         let (before, keys) =
             (std::mem::take(&mut self.health.proposed), Vec::from_iter((0..KEYS).map(key)));
-        for node in (0..self.nodes.len()).filter(|node| self.nodes[*node].is_awake(self.now)) {
-            for leader in self.invariants.shown(node).filter(|status| status.is_leader) {
-                self.health.proposed.insert(leader.peer.id, leader.last);
-                let proposed = before.get(&leader.peer.id).unwrap_or(&leader.last);
+        for node in (0..self.nodes.len()).filter(|node| self.nodes[*node].is_active(self.now)) {
+            for leader in self.invariants.statuses(node).filter(|status| status.is_leader) {
+                self.health.proposed.insert(leader.peer.id, leader.last_index);
+                let proposed = before.get(&leader.peer.id).unwrap_or(&leader.last_index);
                 let is_frozen = leader.merge.as_ref().is_some_and(|step| step.target().is_some());
                 if leader.applied >= *proposed && !is_frozen && self.has_quorum(node, leader) {
                     let all = keys.iter().zip(&mut self.health.served_at);
@@ -97,12 +99,12 @@ impl World {
     fn has_quorum(&self, node: usize, leader: &PeerStatus) -> bool {
         let follows = |peer: &&Peer| {
             let other = self.node_of(peer.store_id).expect("all stores are known");
-            self.nodes[other].is_awake(self.now)
+            self.nodes[other].is_active(self.now)
                 && self.network.is_open(node, other)
                 && self.network.is_open(other, node)
                 && self
                     .invariants
-                    .shown(other)
+                    .statuses(other)
                     .any(|it| it.peer.id == peer.id && it.term == leader.term)
         };
         // A joint configuration needs both majorities.

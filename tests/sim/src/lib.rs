@@ -4,7 +4,7 @@
 //!
 //! A seed decides everything: the cluster's settings, the order in which actors run, the fate of every message, the
 //! faults and the clients' requests. The same seed gives the same run, down to the last byte written. Runs are compared
-//! by [`Summary::trace`], a hash of every delivered message, every write and every answer.
+//! by [`Summary::trace_hash`], a hash of every delivered message, every write and every answer.
 //!
 //! # To replay
 //!
@@ -22,16 +22,16 @@
 //!
 //! 1. `queue` holds future events. [`world`] takes the next one, advances the clock to it and handles it: nothing
 //!    runs between events, and nothing waits.
-//! 2. [`node`] is a store with its disk and its clock; `handling` runs its actors and delivers their output. The
+//! 2. [`node`] is a store with its disk and its clock; `store_events` runs its actors and delivers their output. The
 //!    actors are production code; only the disk, the clock and the network are simulated.
-//! 3. [`faults`] draws faults, `mishaps` injects them, and `plots` coordinates those that involve several stores.
+//! 3. [`faults`] draws faults, `fault_injection` injects them, and `targeted_faults` coordinates those that involve several stores.
 //! 4. [`invariants`] are checked after every step, and `health` compares the scheduler's verdict with the truth.
-//! 5. At the end everything heals, clients must make progress, replicas must converge (`settle`), and the clients'
+//! 5. At the end everything heals, clients must make progress, replicas must converge (`convergence`), and the clients'
 //!    history must be linearizable ([`crate::checker`]).
 //!
 //! A *life* of a store or client lasts from one start to the next crash. Events for an earlier life are dropped.
 //!
-//! In some runs a single fault lasts for minutes or an hour ([`lasting`]). In some, disks fill up (`full_disks`).
+//! In some runs a single fault lasts for minutes or an hour ([`long_faults`]). In some, disks fill up (`full_disks`).
 //!
 //! In some runs clients commit transactions over several keys instead ([`transactions`]), and their history must
 //! satisfy snapshot isolation ([`crate::checker::isolation`]).
@@ -57,7 +57,7 @@ use skerry_base::planted::plant;
 use skerry_raftstore::planted::Planted;
 use skerry_storage::planted::Planted as TxnPlanted;
 
-use self::checker::{Checked, isolation};
+use self::checker::{CheckStats, isolation};
 use self::trace::{Moment, SECOND};
 use self::world::World;
 
@@ -65,28 +65,28 @@ pub mod checker;
 pub mod clients;
 mod clocks;
 mod connection;
+mod convergence;
 mod disaster;
 pub mod disk;
 mod etcd;
+mod fault_injection;
 pub mod faults;
 mod full_disks;
-mod handling;
 mod health;
 pub mod invariants;
 pub mod lab;
-pub mod lasting;
+pub mod long_faults;
 pub mod members;
 mod merges;
-mod mishaps;
 pub mod network;
 pub mod node;
-mod plots;
 mod queue;
 mod recovery;
 pub mod scheduler;
 pub mod script;
-mod settle;
 mod snapshots;
+mod store_events;
+mod targeted_faults;
 pub mod trace;
 pub mod transactions;
 mod versions;
@@ -100,11 +100,11 @@ pub struct Settings {
     pub stores: usize,
     pub clients: usize,
     /// How long faults are injected.
-    pub dangerous: Moment,
+    pub fault_duration: Moment,
     /// Whether the trace is printed.
-    pub tells: bool,
+    pub prints_trace: bool,
     /// Whether the scheduler places replicas. Otherwise the random operator does, as long as faults are injected.
-    pub governed: bool,
+    pub scheduler_driven: bool,
     /// Whether the stores of a governed run are in zones, one of which is lost during a drain.
     pub zones: bool,
     /// Whether clients run transactions; else they read and write single keys.
@@ -119,9 +119,9 @@ pub struct Settings {
     /// corrupted.
     pub merges: bool,
     /// Whether the faults end with the loss of a majority, which is then recovered.
-    pub recovers: bool,
+    pub majority_loss: bool,
     /// Whether there is one long fault instead of many short ones.
-    pub lasting: bool,
+    pub long_fault: bool,
     /// Whether disks fill up, and their stores know it.
     pub full_disks: bool,
     /// Whether the nodes are the members of a scheduler group instead of stores.
@@ -133,7 +133,7 @@ pub struct Settings {
     /// A bug in every store, to show that it is found.
     pub planted: Option<Planted>,
     /// A bug in the scheduler, likewise.
-    pub planted_above: Option<skerry_scheduler::planted::Planted>,
+    pub planted_scheduler: Option<skerry_scheduler::planted::Planted>,
     /// A bug in the executor of every store.
     pub planted_txn: Option<TxnPlanted>,
     /// A bug in the making of backups.
@@ -151,7 +151,7 @@ impl Settings {
     pub(crate) fn plant(&self) -> impl Sized + use<> {
         (
             plant(&skerry_raftstore::planted::SWITCH, self.planted),
-            plant(&skerry_scheduler::planted::SWITCH, self.planted_above),
+            plant(&skerry_scheduler::planted::SWITCH, self.planted_scheduler),
             plant(&skerry_storage::planted::SWITCH, self.planted_txn),
             plant(&skerry_backup::planted::SWITCH, self.planted_backup),
             plant(&skerry_client::planted::SWITCH, self.planted_client),
@@ -160,28 +160,28 @@ impl Settings {
     }
 
     /// The settings that `make sim` uses.
-    pub fn of_seed(seed: u64) -> Settings {
+    pub fn from_seed(seed: u64) -> Settings {
         Settings {
             seed,
             stores: 5,
             clients: 8,
-            dangerous: 60 * SECOND,
-            tells: false,
-            governed: false,
+            fault_duration: 60 * SECOND,
+            prints_trace: false,
+            scheduler_driven: false,
             zones: false,
             transactions: false,
             backups: false,
             hostile: false,
             watches: false,
             merges: false,
-            recovers: false,
-            lasting: false,
+            majority_loss: false,
+            long_fault: false,
             full_disks: false,
             members: false,
             etcd: false,
             disaster: false,
             planted: None,
-            planted_above: None,
+            planted_scheduler: None,
             planted_txn: None,
             planted_backup: None,
             planted_client: None,
@@ -195,19 +195,19 @@ impl Settings {
 pub struct Summary {
     pub seed: u64,
     /// How long it took in the simulated world.
-    pub simulated: Moment,
+    pub simulated_time: Moment,
     /// The number of events.
     pub steps: u64,
     /// A hash of everything that happened.
-    pub trace: u64,
+    pub trace_hash: u64,
     /// The number of faults injected.
     pub faults: u64,
     /// Event counts, by name.
     pub counts: BTreeMap<&'static str, u64>,
     /// Statistics of the linearizability check.
-    pub checked: Checked,
+    pub linearizability: CheckStats,
     /// Statistics of the isolation check.
-    pub isolated: isolation::Checked,
+    pub isolation: isolation::CheckStats,
 }
 
 /// A violation that a run found.
@@ -216,13 +216,13 @@ pub struct Failure {
     pub seed: u64,
     /// When, in the simulated world.
     pub at: Moment,
-    pub what: String,
+    pub message: String,
 }
 
 impl fmt::Display for Failure {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Failure { seed, at, what } = self;
-        write!(formatter, "seed {seed} after {}.{:06} s: {what}", at / SECOND, at % SECOND)
+        let Failure { seed, at, message } = self;
+        write!(formatter, "seed {seed} after {}.{:06} s: {message}", at / SECOND, at % SECOND)
     }
 }
 

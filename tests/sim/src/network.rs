@@ -18,35 +18,55 @@ use super::trace::{MILLISECOND, Moment, SECOND};
 struct LinkQuality {
     /// The minimum and maximum delay.
     delay: (Moment, Moment),
-    /// In percent, like `doubled`.
-    lost: u64,
-    doubled: u64,
+    /// In percent, like `duplicate_percent`.
+    loss_percent: u64,
+    duplicate_percent: u64,
     /// The percentage of messages that are delayed by up to two seconds.
-    wandering: u64,
+    straggler_percent: u64,
 }
 
-const CALM: LinkQuality =
-    LinkQuality { delay: (100, 2 * MILLISECOND), lost: 0, doubled: 0, wandering: 0 };
-const ROUGH: LinkQuality =
-    LinkQuality { delay: (100, 60 * MILLISECOND), lost: 5, doubled: 5, wandering: 2 };
+const HEALTHY: LinkQuality = LinkQuality {
+    delay: (100, 2 * MILLISECOND),
+    loss_percent: 0,
+    duplicate_percent: 0,
+    straggler_percent: 0,
+};
+const DEGRADED: LinkQuality = LinkQuality {
+    delay: (100, 60 * MILLISECOND),
+    loss_percent: 5,
+    duplicate_percent: 5,
+    straggler_percent: 2,
+};
 /// The course's "unreliable" network drops one message in ten; this one also duplicates, delays and reorders.
-const UNRELIABLE: LinkQuality =
-    LinkQuality { delay: (100, 20 * MILLISECOND), lost: 10, doubled: 5, wandering: 2 };
-const DREADFUL: LinkQuality =
-    LinkQuality { delay: (MILLISECOND, 300 * MILLISECOND), lost: 30, doubled: 10, wandering: 5 };
+const UNRELIABLE: LinkQuality = LinkQuality {
+    delay: (100, 20 * MILLISECOND),
+    loss_percent: 10,
+    duplicate_percent: 5,
+    straggler_percent: 2,
+};
+const SEVERELY_DEGRADED: LinkQuality = LinkQuality {
+    delay: (MILLISECOND, 300 * MILLISECOND),
+    loss_percent: 30,
+    duplicate_percent: 10,
+    straggler_percent: 5,
+};
 
-const LAGGING: LinkQuality =
-    LinkQuality { delay: (300 * MILLISECOND, 3 * SECOND), lost: 0, doubled: 0, wandering: 0 };
+const LAGGING: LinkQuality = LinkQuality {
+    delay: (300 * MILLISECOND, 3 * SECOND),
+    loss_percent: 0,
+    duplicate_percent: 0,
+    straggler_percent: 0,
+};
 
 /// The percentage of partitions that also affect the scheduler.
-const SCHEDULER_CUT: u64 = 60;
+const SCHEDULER_PARTITION_PERCENT: u64 = 60;
 
-/// The maximum delay of a `wandering` message.
-const WANDERING_MAX: Moment = 2 * SECOND;
+/// The maximum delay of a `straggler_percent` message.
+const STRAGGLER_DELAY_MAX: Moment = 2 * SECOND;
 
 /// The shape of a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Shape {
+pub enum PartitionKind {
     /// One store alone.
     Isolated,
     /// Two sides.
@@ -54,24 +74,24 @@ pub enum Shape {
     /// Two sides, and one store that hears both.
     Bridge,
     /// One store can receive but not send.
-    Mute,
+    ReceiveOnly,
     /// One store can send but not receive.
-    Deaf,
+    SendOnly,
     /// Each hears only its neighbours.
     Ring,
     /// Any link may be closed.
     Random,
 }
 
-impl Shape {
-    pub const ALL: [Shape; 7] = [
-        Shape::Isolated,
-        Shape::Halves,
-        Shape::Bridge,
-        Shape::Mute,
-        Shape::Deaf,
-        Shape::Ring,
-        Shape::Random,
+impl PartitionKind {
+    pub const ALL: [PartitionKind; 7] = [
+        PartitionKind::Isolated,
+        PartitionKind::Halves,
+        PartitionKind::Bridge,
+        PartitionKind::ReceiveOnly,
+        PartitionKind::SendOnly,
+        PartitionKind::Ring,
+        PartitionKind::Random,
     ];
 }
 
@@ -83,9 +103,9 @@ pub struct Network {
     closed: Vec<bool>,
     quality: Vec<LinkQuality>,
     /// The low-bandwidth links.
-    narrow: BTreeMap<usize, Connection>,
+    throttle: BTreeMap<usize, Connection>,
     /// The store whose connectivity the scheduler shares, if any.
-    scheduler_beside: Option<usize>,
+    scheduler_host: Option<usize>,
 }
 
 impl Network {
@@ -96,20 +116,20 @@ impl Network {
             stores,
             rng: Rng::for_purpose(seed, "network"),
             closed: vec![false; links],
-            quality: vec![CALM; links],
-            narrow: BTreeMap::new(),
-            scheduler_beside: None,
+            quality: vec![HEALTHY; links],
+            throttle: BTreeMap::new(),
+            scheduler_host: None,
         }
     }
 
     /// Adds a store, with healthy links to and from all others.
-    pub fn join(&mut self) {
+    pub fn add_store(&mut self) {
         let before = self.stores;
         self.stores += 1;
         let links = self.stores * self.stores;
-        self.narrow.clear();
+        self.throttle.clear();
         let closed = std::mem::replace(&mut self.closed, vec![false; links]);
-        let quality = std::mem::replace(&mut self.quality, vec![CALM; links]);
+        let quality = std::mem::replace(&mut self.quality, vec![HEALTHY; links]);
         for from in 0..before {
             for to in 0..before {
                 let (old, new) = (from * before + to, self.link(from, to));
@@ -122,14 +142,15 @@ impl Network {
     pub fn send(&mut self, from: usize, to: usize, bytes: u64, now: Moment) -> [Option<Moment>; 2] {
         let link = self.link(from, to);
         let quality = self.quality[link];
-        if self.closed[link] || self.rng.percent(quality.lost) {
+        if self.closed[link] || self.rng.percent(quality.loss_percent) {
             return [None, None];
         }
-        if let Some(connection) = self.narrow.get_mut(&link) {
-            return [connection.carry(bytes, now, &mut self.rng), None];
+        if let Some(connection) = self.throttle.get_mut(&link) {
+            return [connection.transmit(bytes, now, &mut self.rng), None];
         }
-        let first = self.way(quality);
-        let second = self.rng.percent(quality.doubled).then(|| self.way(quality));
+        let first = self.random_delay(quality);
+        let second =
+            self.rng.percent(quality.duplicate_percent).then(|| self.random_delay(quality));
         [Some(first), second]
     }
 
@@ -141,13 +162,13 @@ impl Network {
     /// Whether the scheduler and a store reach each other.
     pub fn reaches_scheduler(&self, store: usize) -> bool {
         let reaches = |beside| self.is_open(store, beside) && self.is_open(beside, store);
-        self.scheduler_beside.is_none_or(reaches)
+        self.scheduler_host.is_none_or(reaches)
     }
 
     /// Partitions the network, usually including the scheduler. Replaces the previous partition.
-    pub fn cut(&mut self, shape: Shape) {
+    pub fn partition(&mut self, shape: PartitionKind) {
         let beside = self.rng.index(self.stores);
-        self.scheduler_beside = self.rng.percent(SCHEDULER_CUT).then_some(beside);
+        self.scheduler_host = self.rng.percent(SCHEDULER_PARTITION_PERCENT).then_some(beside);
         let mut order: Vec<usize> = (0..self.stores).collect();
         self.rng.shuffle(&mut order);
         let rank: BTreeMap<usize, usize> =
@@ -157,16 +178,16 @@ impl Network {
             for to in 0..self.stores {
                 let (a, b) = (rank[&from], rank[&to]);
                 let is_closed = match shape {
-                    Shape::Isolated => a == 0 || b == 0,
-                    Shape::Halves => (a < left) != (b < left),
-                    Shape::Bridge => {
+                    PartitionKind::Isolated => a == 0 || b == 0,
+                    PartitionKind::Halves => (a < left) != (b < left),
+                    PartitionKind::Bridge => {
                         let last = self.stores - 1;
                         a != last && b != last && (a < left) != (b < left)
                     }
-                    Shape::Mute => a == 0,
-                    Shape::Deaf => b == 0,
-                    Shape::Ring => ![1, self.stores - 1].contains(&a.abs_diff(b)),
-                    Shape::Random => self.rng.percent(40),
+                    PartitionKind::ReceiveOnly => a == 0,
+                    PartitionKind::SendOnly => b == 0,
+                    PartitionKind::Ring => ![1, self.stores - 1].contains(&a.abs_diff(b)),
+                    PartitionKind::Random => self.rng.percent(40),
                 };
                 let link = self.link(from, to);
                 self.closed[link] = is_closed && from != to;
@@ -175,7 +196,7 @@ impl Network {
     }
 
     /// Partitions the network in two; `is_left` gives each store's side. Replaces the previous partition.
-    pub fn separate(&mut self, is_left: &[bool]) {
+    pub fn partition_in_two(&mut self, is_left: &[bool]) {
         for from in 0..self.stores {
             for to in 0..self.stores {
                 let link = self.link(from, to);
@@ -191,9 +212,9 @@ impl Network {
     }
 
     /// Opens all links.
-    pub fn heal(&mut self) {
+    pub fn heal_partition(&mut self) {
         self.closed.fill(false);
-        self.scheduler_beside = None;
+        self.scheduler_host = None;
     }
 
     /// Delays all messages from one store to another by up to seconds.
@@ -203,26 +224,26 @@ impl Network {
     }
 
     /// Whether [`Network::lag`] is in effect on a link.
-    pub fn lags(&self, from: usize, to: usize) -> bool {
+    pub fn is_lagging(&self, from: usize, to: usize) -> bool {
         self.quality[self.link(from, to)] == LAGGING
     }
 
     /// Degrades random links.
-    pub fn spoil(&mut self) {
+    pub fn degrade(&mut self) {
         for link in 0..self.quality.len() {
             self.quality[link] = match self.rng.below(4) {
-                0 => DREADFUL,
-                1 | 2 => ROUGH,
-                _ => CALM,
+                0 => SEVERELY_DEGRADED,
+                1 | 2 => DEGRADED,
+                _ => HEALTHY,
             };
         }
     }
 
     /// Limits the bandwidth of about half of the links.
-    pub fn narrow(&mut self, now: Moment) {
+    pub fn throttle(&mut self, now: Moment) {
         for link in 0..self.quality.len() {
             if self.rng.percent(50) {
-                self.narrow.insert(link, Connection::new(now, &mut self.rng));
+                self.throttle.insert(link, Connection::new(now, &mut self.rng));
             }
         }
     }
@@ -233,18 +254,18 @@ impl Network {
     }
 
     /// Restores the quality of all links. Closed links stay closed.
-    pub fn repair(&mut self) {
-        self.narrow.clear();
-        self.quality.fill(CALM);
+    pub fn restore_quality(&mut self) {
+        self.throttle.clear();
+        self.quality.fill(HEALTHY);
     }
 
     fn link(&self, from: usize, to: usize) -> usize {
         from * self.stores + to
     }
 
-    fn way(&mut self, quality: LinkQuality) -> Moment {
-        match self.rng.percent(quality.wandering) {
-            true => self.rng.between(quality.delay.1, WANDERING_MAX),
+    fn random_delay(&mut self, quality: LinkQuality) -> Moment {
+        match self.rng.percent(quality.straggler_percent) {
+            true => self.rng.between(quality.delay.1, STRAGGLER_DELAY_MAX),
             false => self.rng.between(quality.delay.0, quality.delay.1),
         }
     }
@@ -262,24 +283,24 @@ mod tests {
     #[test]
     fn every_shape_closes_the_links_that_its_name_says() {
         let expected = [
-            (Shape::Isolated, 12..=12),
-            (Shape::Halves, 8..=12),
-            (Shape::Bridge, 12..=14),
-            (Shape::Mute, 16..=16),
-            (Shape::Deaf, 16..=16),
-            (Shape::Ring, 10..=10),
-            (Shape::Random, 2..=19),
+            (PartitionKind::Isolated, 12..=12),
+            (PartitionKind::Halves, 8..=12),
+            (PartitionKind::Bridge, 12..=14),
+            (PartitionKind::ReceiveOnly, 16..=16),
+            (PartitionKind::SendOnly, 16..=16),
+            (PartitionKind::Ring, 10..=10),
+            (PartitionKind::Random, 2..=19),
         ];
-        assert_eq!(expected.len(), Shape::ALL.len());
+        assert_eq!(expected.len(), PartitionKind::ALL.len());
         for (shape, open) in expected {
             let mut network = Network::new(5, 1);
             assert_eq!(open_links(&network), 20);
             for _ in 0..20 {
-                network.cut(shape);
+                network.partition(shape);
                 let links = open_links(&network);
                 assert!(open.contains(&links), "{shape:?} leaves {links} links open");
             }
-            network.heal();
+            network.heal_partition();
             assert_eq!(open_links(&network), 20);
         }
     }
@@ -290,12 +311,12 @@ mod tests {
         assert!((0..5).all(|store| network.reaches_scheduler(store)));
         let mut reached = [0; 6];
         for _ in 0..100 {
-            network.cut(Shape::Isolated);
+            network.partition(PartitionKind::Isolated);
             reached[(0..5).filter(|store| network.reaches_scheduler(*store)).count()] += 1;
         }
         assert!(reached[1] > 0 && reached[4] > 0 && reached[5] > 0, "{reached:?}");
         assert_eq!(reached.iter().sum::<i32>(), reached[1] + reached[4] + reached[5]);
-        network.heal();
+        network.heal_partition();
         assert!((0..5).all(|store| network.reaches_scheduler(store)));
     }
 
@@ -314,7 +335,7 @@ mod tests {
         let mut network = Network::new(5, 1);
         network.close(0, 1);
         network.close(4, 2);
-        network.join();
+        network.add_store();
         assert_eq!(open_links(&network), 18);
         assert!(!network.is_open(0, 1) && !network.is_open(4, 2));
         assert!((0..5).all(|other| network.is_open(5, other) && network.is_open(other, 5)));
@@ -324,14 +345,14 @@ mod tests {
     fn a_calm_network_loses_nothing_and_a_spoiled_one_does_everything() {
         let mut network = Network::new(5, 2);
         assert!((0..1_000).all(|_| matches!(network.send(0, 1, 100, 0), [Some(_), None])));
-        network.spoil();
+        network.degrade();
         let mut seen = [0; 3];
         for link in 0..20_000 {
             let arrivals = network.send(link % 5, (link + 1) % 5, 100, 0);
             seen[arrivals.iter().flatten().count()] += 1;
         }
         assert!(seen.iter().all(|count| *count > 100), "{seen:?}");
-        network.repair();
+        network.restore_quality();
         assert!((0..1_000).all(|_| matches!(network.send(0, 1, 100, 0), [Some(_), None])));
     }
 
@@ -339,7 +360,7 @@ mod tests {
     fn the_same_seed_draws_the_same_luck() {
         let draws = |seed| {
             let mut network = Network::new(3, seed);
-            network.spoil();
+            network.degrade();
             (0..100).map(|_| network.send(0, 1, 100, 0)).collect::<Vec<_>>()
         };
         assert_eq!(draws(7), draws(7));

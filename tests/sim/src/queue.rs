@@ -4,13 +4,13 @@ use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 
 use skerry_proto::raft_serverpb::RaftMessage;
-use skerry_raftstore::message::effects::{RegionReport, SplitAsk};
+use skerry_raftstore::message::effects::{AskSplit, RegionReport};
 
-use super::clients::{Answer, Request};
+use super::clients::{Request, StoreResponse};
 use super::etcd::EtcdEvent;
 use super::faults::Fault;
 use super::scheduler::Step;
-use super::script::{ScriptRequest, Ticket};
+use super::script::{ScriptRequest, ScriptRequestId};
 use super::trace::Moment;
 use super::transactions::TxnEvent;
 
@@ -20,12 +20,12 @@ pub(super) enum Event {
     /// A tick of a store.
     Tick {
         node: usize,
-        life: u64,
+        incarnation: u64,
     },
     /// An actor of a store takes a batch.
-    Turn {
+    RunActor {
         node: usize,
-        life: u64,
+        incarnation: u64,
         actor: usize,
     },
     /// A message reaches a store.
@@ -36,129 +36,129 @@ pub(super) enum Event {
     /// A snapshot, with its files, reaches a store.
     DeliverSnapshot {
         from: usize,
-        life: u64,
+        incarnation: u64,
         node: usize,
         message: Box<RaftMessage>,
     },
     /// A request reaches a store.
     Request(Box<Request>),
     /// An answer reaches a client.
-    Answer {
+    Response {
         client: usize,
         attempt: u64,
         region: u64,
-        answer: Box<Answer>,
+        response: Box<StoreResponse>,
     },
     /// A client sends a request.
-    Ask {
+    ClientSend {
         client: usize,
     },
     /// A client's attempt times out.
-    GiveUp {
+    ClientTimeout {
         client: usize,
         attempt: u64,
     },
     /// A report reaches the scheduler.
     Report(Box<RegionReport>),
     /// A split request reaches the scheduler.
-    SplitAsk(Box<SplitAsk>),
+    SplitRequest(Box<AskSplit>),
     /// Some stores send a heartbeat.
-    Beat,
+    StoreHeartbeats,
     /// The scheduler judges the cluster's health.
-    Judge,
+    HealthCheck,
     /// The scheduler ticks.
-    Govern,
+    SchedulerTick,
     /// The operator picks its next step.
-    Operate,
+    OperatorTick,
     /// A step of the operator reaches a store.
     Step(Box<Step>),
     /// A script's request reaches a store.
-    ScriptRequest(Box<ScriptRequest>, Ticket),
+    ScriptRequest(Box<ScriptRequest>, ScriptRequestId),
     /// The next fault begins.
     Fault,
     /// The periodic check during a long-lasting fault.
-    Last,
+    LongFaultTick,
     /// A disk fills up or is emptied.
     DiskUsage,
     /// A fault ends.
-    Over(Fault),
+    FaultEnd(Fault),
     /// A store starts.
     Start {
         node: usize,
     },
-    /// A leader is isolated, and a voter that was following it goes down until `back`.
-    Betray {
+    /// A leader is isolated, and a voter that was following it goes down until `restart_at`.
+    IsolateLeader {
         leader: usize,
         voter: usize,
-        back: Moment,
+        restart_at: Moment,
     },
     /// The links from some stores to others close.
-    Silence {
-        speakers: Vec<usize>,
-        listeners: Vec<usize>,
+    CloseLinks {
+        senders: Vec<usize>,
+        receivers: Vec<usize>,
     },
     /// A region is split, whatever its range is by then.
-    Cut {
+    Split {
         region: u64,
     },
     /// All links open.
-    Reunite,
+    HealPartition,
     Transactions(Box<TxnEvent>),
     Etcd(Box<EtcdEvent>),
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Queue {
-    events: BinaryHeap<Reverse<Planned>>,
-    planned: u64,
+pub(super) struct EventQueue {
+    events: BinaryHeap<Reverse<ScheduledEvent>>,
+    last_sequence: u64,
 }
 
 #[derive(Debug)]
-struct Planned {
+struct ScheduledEvent {
     at: Moment,
-    number: u64,
+    sequence: u64,
     event: Event,
 }
 
-impl Queue {
-    pub(super) fn plan(&mut self, at: Moment, event: Event) {
-        self.planned += 1;
-        self.events.push(Reverse(Planned { at, number: self.planned, event }));
+impl EventQueue {
+    pub(super) fn schedule(&mut self, at: Moment, event: Event) {
+        self.last_sequence += 1;
+        self.events.push(Reverse(ScheduledEvent { at, sequence: self.last_sequence, event }));
     }
 
     /// The next event before `end`.
-    pub(super) fn next(&mut self, end: Moment) -> Option<(Moment, Event)> {
+    pub(super) fn pop_before(&mut self, end: Moment) -> Option<(Moment, Event)> {
         let Reverse(next) = self.events.peek()?;
         if next.at >= end {
             return None;
         }
-        let Reverse(Planned { at, event, .. }) = self.events.pop()?;
+        let Reverse(ScheduledEvent { at, event, .. }) = self.events.pop()?;
         Some((at, event))
     }
 }
 
-impl Planned {
+impl ScheduledEvent {
     fn order(&self) -> (Moment, u64) {
-        (self.at, self.number)
+        (self.at, self.sequence)
     }
 }
 
-impl PartialEq for Planned {
-    fn eq(&self, other: &Planned) -> bool {
+impl PartialEq for ScheduledEvent {
+    fn eq(&self, other: &ScheduledEvent) -> bool {
         self.order() == other.order()
     }
 }
 
-impl Eq for Planned {}
+impl Eq for ScheduledEvent {}
 
-impl PartialOrd for Planned {
-    fn partial_cmp(&self, other: &Planned) -> Option<Ordering> {
+impl PartialOrd for ScheduledEvent {
+    fn partial_cmp(&self, other: &ScheduledEvent) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Planned {
-    fn cmp(&self, other: &Planned) -> Ordering {
+impl Ord for ScheduledEvent {
+    fn cmp(&self, other: &ScheduledEvent) -> Ordering {
         self.order().cmp(&other.order())
     }
 }
@@ -169,12 +169,12 @@ mod tests {
 
     #[test]
     fn events_come_by_time_and_then_in_the_order_of_planning() {
-        let mut queue = Queue::default();
+        let mut queue = EventQueue::default();
         for (at, client) in [(5, 0), (3, 1), (5, 2), (3, 3), (9, 4)] {
-            queue.plan(at, Event::Ask { client });
+            queue.schedule(at, Event::ClientSend { client });
         }
         let mut seen = Vec::new();
-        while let Some((at, Event::Ask { client })) = queue.next(9) {
+        while let Some((at, Event::ClientSend { client })) = queue.pop_before(9) {
             seen.push((at, client));
         }
         assert_eq!(seen, [(3, 1), (3, 3), (5, 0), (5, 2)]);

@@ -16,80 +16,86 @@ use skerry_proto::repairpb::{Inventory, Order, order};
 use skerry_proto::types::StoreId;
 use skerry_raftstore::engine::ColumnFamily;
 use skerry_raftstore::engine::keys::data_key;
-use skerry_scheduler::recovery::majority::{Plan, Survey, Survivor};
+use skerry_scheduler::recovery::majority::{RecoveryPlan, RecoveryPlanner, Survivor};
 
-use super::clients::{Client, KEYS, Profile, key};
-use super::invariants::{BEST_SURVIVES, Broken, hold};
+use super::clients::{Client, ClientProfile, KEYS, key};
+use super::invariants::{BEST_SURVIVES, InvariantViolation, ensure};
 use super::queue::Event;
 use super::trace::{MILLISECOND, Moment, SECOND};
 use super::world::World;
-use crate::checker::{Action, Ending};
+use crate::checker::{Action, OperationResult};
 
 /// After this long the scheduler lets a silent store be declared lost.
-const SILENCE: Moment = 21 * SECOND;
+const STORE_LOST_AFTER: Moment = 21 * SECOND;
 /// As in `ctl recover`.
-const SURVEY_PAUSE: Moment = 2 * SECOND;
+const SURVEY_INTERVAL: Moment = 2 * SECOND;
 const SURVEYS_MAX: usize = 60;
 
 /// The percentage of stages that a power loss interrupts.
-const INTERRUPTIONS: u64 = 40;
+const INTERRUPTION_PERCENT: u64 = 40;
 
 /// The values that each rebuilt key may have.
-type Allowed = BTreeMap<Bytes, BTreeSet<Option<Bytes>>>;
+type AllowedValues = BTreeMap<Bytes, BTreeSet<Option<Bytes>>>;
 
 impl World {
-    pub(super) fn lose_majority_and_recover(&mut self) -> Result<(), Broken> {
+    pub(super) fn lose_majority_and_recover(&mut self) -> Result<(), InvariantViolation> {
         let lost = self.lose_stores();
-        self.is_busy = false;
+        self.has_active_clients = false;
         self.heal()?;
-        self.run_until(self.now + SILENCE)?;
+        self.run_until(self.now + STORE_LOST_AFTER)?;
         lost.into_iter().for_each(|store| self.scheduler.declare_lost(store, self.now));
         let allowed = self.recover()?;
-        self.must_agree()?;
+        self.must_converge()?;
         self.begin_new_history(&allowed)
     }
 
     /// Step 1.
     fn lose_stores(&mut self) -> Vec<StoreId> {
         let regions = self.scheduler.regions();
-        let record = self.rng.pick(&regions).expect("there is a region");
+        let record = self.rng.choose(&regions).expect("there is a region");
         let mut stores: Vec<StoreId> =
             record.region.peers.iter().map(|peer| peer.store()).collect();
         self.rng.shuffle(&mut stores);
         stores.truncate(if self.rng.percent(25) { 3 } else { 2 });
         for store in &stores {
             let node = self.node_of(store.get()).expect("all stores are known");
-            self.trace.tell(self.now, store, || "is lost for good".to_string());
+            self.trace.log(self.now, store, || "is lost for good".to_string());
             self.kill_until(node, self.now);
             self.nodes[node].is_lost = true;
-            self.scheduler.miss(*store);
+            self.scheduler.forget_store(*store);
         }
         stores
     }
 
     /// Step 2.
-    fn recover(&mut self) -> Result<Allowed, Broken> {
-        let (mut allowed, mut before) = (Allowed::new(), None);
+    fn recover(&mut self) -> Result<AllowedValues, InvariantViolation> {
+        let (mut allowed, mut before) = (AllowedValues::new(), None);
         for _ in 0..SURVEYS_MAX {
-            self.run_until(self.now + SURVEY_PAUSE)?;
+            self.run_until(self.now + SURVEY_INTERVAL)?;
             let Some(inventories) = self.inventories() else { continue };
-            let survey = Survey::new(&inventories);
+            let survey = RecoveryPlanner::new(&inventories);
             let plan = survey.plan();
-            if before.replace(plan.clone()).as_ref() != Some(&plan) || !plan.restless.is_empty() {
+            if before.replace(plan.clone()).as_ref() != Some(&plan)
+                || !plan.unstable_regions.is_empty()
+            {
                 continue;
             }
             if plan.is_done(true) && survey.leaderless().is_empty() {
                 return Ok(allowed);
             }
-            self.note_allowed(&plan, &mut allowed);
+            self.record_allowed_values(&plan, &mut allowed);
             let known = self.scheduler.regions().iter().map(|it| it.region.epoch().version).max();
-            let ids = self.scheduler.ids(plan.ids_needed().max(1));
-            self.carry_out(plan.orders(true, survey.next_version(known.unwrap_or(0)), ids))?;
+            let ids = self.scheduler.allocate_ids(plan.ids_needed().max(1));
+            self.execute_recovery_orders(plan.orders(
+                true,
+                survey.next_version(known.unwrap_or(0)),
+                ids,
+            ))?;
             before = None;
         }
-        Err(Broken {
+        Err(InvariantViolation {
             invariant: "liveness",
-            what: format!("the recovery does not end: {before:?}\n{}", self.describe_cluster()),
+            details: format!("the recovery does not end: {before:?}\n{}", self.describe_cluster()),
         })
     }
 
@@ -100,18 +106,23 @@ impl World {
             .collect()
     }
 
-    fn carry_out(&mut self, orders: Vec<(StoreId, Order)>) -> Result<(), Broken> {
+    fn execute_recovery_orders(
+        &mut self,
+        orders: Vec<(StoreId, Order)>,
+    ) -> Result<(), InvariantViolation> {
         let mut nodes = Vec::new();
         for (store, order) in orders {
-            self.trace.tell(self.now, "recovery", || format!("{store} {order:?}"));
+            self.trace.log(self.now, "recovery", || format!("{store} {order:?}"));
             self.trace.count(name_of(&order));
             let node = self.node_of(store.get()).expect("all stores are known");
             let running = self.nodes[node].store.as_ref().expect("it has just answered");
             running.handle().rebuild(order).expect("memory takes everything");
-            self.after(node)?;
+            self.after_store_event(node)?;
             nodes.push(node);
         }
-        if let Some(node) = self.rng.pick(&nodes).filter(|_| self.rng.percent(INTERRUPTIONS)) {
+        if let Some(node) =
+            self.rng.choose(&nodes).filter(|_| self.rng.percent(INTERRUPTION_PERCENT))
+        {
             let until = self.now + self.rng.below(3 * MILLISECOND);
             self.run_until(until)?;
             self.trace.count("recovery: interrupted");
@@ -121,9 +132,10 @@ impl World {
     }
 
     /// Adds the keys that `plan` is the first to rebuild. Looks at the disks, and not at the plan's choice.
-    fn note_allowed(&self, plan: &Plan, allowed: &mut Allowed) {
+    fn record_allowed_values(&self, plan: &RecoveryPlan, allowed: &mut AllowedValues) {
         for key in (0..KEYS).map(key) {
-            let provides = |it: &Survivor| it.provides.iter().any(|range| range.contains(&key));
+            let provides =
+                |it: &Survivor| it.provided_ranges.iter().any(|range| range.contains(&key));
             if !plan.survivors.iter().any(provides)
                 && !plan.holes.iter().any(|(hole, _)| hole.contains(&key))
             {
@@ -172,33 +184,33 @@ impl World {
     }
 
     /// Steps 3 and 4.
-    fn begin_new_history(&mut self, allowed: &Allowed) -> Result<(), Broken> {
+    fn begin_new_history(&mut self, allowed: &AllowedValues) -> Result<(), InvariantViolation> {
         (0..KEYS)
             .map(key)
             .filter(|key| !allowed.contains_key(key))
             .for_each(|key| self.read_at_leader(key));
         let checked = std::mem::take(&mut self.history).check();
-        checked.map_err(|violation| Broken {
+        checked.map_err(|violation| InvariantViolation {
             invariant: "linearizability",
-            what: violation.to_string(),
+            details: violation.to_string(),
         })?;
         for key in (0..KEYS).map(key) {
             let value = self.value_at_leader(&key);
             let values = allowed.get(&key);
-            hold(values.is_none_or(|values| values.contains(&value)), BEST_SURVIVES, || {
+            ensure(values.is_none_or(|values| values.contains(&value)), BEST_SURVIVES, || {
                 format!("{key:?} has {value:?}, and not one of {values:?}")
             })?;
             if let Some(value) = value {
                 let id = self.history.begin(usize::MAX, key, Action::Put(value), self.steps);
-                self.history.end(id, Ending::Written, self.steps);
+                self.history.end(id, OperationResult::Written, self.steps);
             }
         }
         let seed = self.settings.seed;
         for client in 0..self.clients.len() {
-            self.clients[client] = Client::new(client, Profile::of_seed(seed), !seed);
-            self.queue.plan(self.now + MILLISECOND, Event::Ask { client });
+            self.clients[client] = Client::new(client, ClientProfile::from_seed(seed), !seed);
+            self.queue.schedule(self.now + MILLISECOND, Event::ClientSend { client });
         }
-        self.is_busy = true;
+        self.has_active_clients = true;
         Ok(())
     }
 }

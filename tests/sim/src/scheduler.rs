@@ -6,8 +6,8 @@
 //! information is deliberately stale, so steps may be refused. Once everything has healed it stops, and the scheduler's
 //! own rule repairs the rest: in response to reports, as in production, and occasionally unprompted.
 //!
-//! In other runs the scheduler governs from the start (`governor`), and the operator only splits regions; in some of
-//! them a store leaves and another joins (`turnover`). In all runs, stores send heartbeats (`startup`).
+//! In other runs the scheduler governs from the start (`placement`), and the operator only splits regions; in some of
+//! them a store leaves and another joins (`store_replacement`). In all runs, stores send heartbeats (`startup`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,35 +27,35 @@ use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{ClusterId, PeerId, RegionId, StoreId, Ts};
 use skerry_raftstore::engine::Durability;
 use skerry_raftstore::engine::memory::MemoryEngine;
-use skerry_raftstore::message::effects::{OrphanedPeer, RegionReport, SplitAsk};
+use skerry_raftstore::message::effects::{AskSplit, OrphanedPeer, RegionReport};
 use skerry_raftstore::region::check_merge;
 use skerry_scheduler::cluster::ownership::{OwnerCheck, OwnerVerdict};
 use skerry_scheduler::cluster::{Cluster, Decision, Instruction};
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::persist::{Change, Storage};
 use skerry_scheduler::recovery::majority::has_live_majority;
-use skerry_scheduler::schedule::operator::Order;
+use skerry_scheduler::schedule::operator::StepCommand;
 use skerry_scheduler::state::moment::Moment as Reading;
 use skerry_scheduler::state::region_tree::RegionRecord;
 use skerry_scheduler::tso::{Allocation, Oracle};
 
 use super::Settings;
-use super::clients::{KEYS, cut};
+use super::clients::{KEYS, split_key_before};
 use super::invariants::scheduler::SchedulerInvariants;
 use super::trace::Moment;
 
-mod collection;
 mod corruption;
 mod deposed;
-mod governor;
+mod gc;
+mod placement;
 mod startup;
-mod turnover;
+mod store_replacement;
 mod upgrade;
 mod zones;
 
-pub(super) use self::corruption::Healing;
+pub(super) use self::corruption::CorruptedStore;
 use self::startup::Startup;
-use self::turnover::Turnover;
+use self::store_replacement::StoreReplacement;
 
 /// Replicas that a region should have.
 const REPLICAS: usize = 3;
@@ -64,10 +64,10 @@ const REPLICAS: usize = 3;
 const REGIONS_MAX: usize = 10;
 
 /// How many more there may be for a plot.
-const REGIONS_BEYOND: usize = 3;
+const EXTRA_REGIONS_MAX: usize = 3;
 
 /// The percentage of steps that are merges, in runs that have them.
-const MERGES: u64 = 35;
+const MERGE_PERCENT: u64 = 35;
 
 /// A step that the operator wants a leader to take.
 #[derive(Clone, Debug)]
@@ -83,7 +83,7 @@ pub struct Scheduler {
     rng: Rng,
     stores: Vec<StoreId>,
     /// Whether it decides where replicas are all the time, and not only at the end.
-    is_governing: bool,
+    controls_placement: bool,
     /// Whether the operator merges regions.
     merges: bool,
     /// The least size that a region is said to have, in bytes. Store limits hardly apply to empty regions.
@@ -95,36 +95,36 @@ pub struct Scheduler {
     /// How far the oracle's clock is ahead of the cluster's time, which would ignore such jumps.
     skew_ms: u64,
     /// When it is back from a loss of power.
-    away_until: Moment,
+    down_until: Moment,
     /// A former leader that does not know it yet, and when it finds out.
     deposed: Option<(Cluster, Moment)>,
     /// The store that leaves, and the one that joins.
-    turnover: Option<Turnover>,
-    pub(super) overseer: SchedulerInvariants,
+    replacement: Option<StoreReplacement>,
+    pub(super) invariants: SchedulerInvariants,
 }
 
 impl Scheduler {
     /// Returns a scheduler and the first region, which has replicas on the first `replicas` stores. The scheduler is
     /// bootstrapped with only the first replica; the others appear to have been added since.
     pub fn new(settings: &Settings, replicas: usize) -> (Scheduler, Region) {
-        let &Settings { stores, seed, governed: is_governing, merges, .. } = settings;
-        let config = governor::config(is_governing);
+        let &Settings { stores, seed, scheduler_driven: controls_placement, merges, .. } = settings;
+        let config = placement::config(controls_placement);
         let began = Reading::default();
         let mut scheduler = Scheduler {
             cluster: Cluster::restore(ClusterId::new(1), &config, Vec::new(), began),
             rng: Rng::for_purpose(seed, "operator"),
             stores: Vec::new(),
-            is_governing,
+            controls_placement,
             merges,
             region_size_min: 0,
             engine: Arc::new(MemoryEngine::new()),
             oracle: Oracle::restore(0, config.tso_window_ms, began),
             startup: Startup::new(seed),
             skew_ms: 0,
-            away_until: 0,
-            turnover: None,
+            down_until: 0,
+            replacement: None,
             deposed: None,
-            overseer: SchedulerInvariants::default(),
+            invariants: SchedulerInvariants::default(),
         };
         let count = (stores + 1 + replicas) as u64;
         let last = scheduler.decide(|cluster| cluster.allocate_ids(count));
@@ -160,7 +160,7 @@ impl Scheduler {
     }
 
     /// Handles a leader's region report. A stale report is rejected, as it should be.
-    pub fn report(&mut self, report: RegionReport, now: Moment) {
+    pub fn on_region_report(&mut self, report: RegionReport, now: Moment) {
         let peer = |id: PeerId| report.region.peer_by_id(id).copied();
         // A tick is a tenth of a second.
         let stats =
@@ -174,50 +174,50 @@ impl Scheduler {
                 .size
                 .map_or(0, |it| it.region_size.bytes.max(1))
                 .max(self.region_size_min),
-            is_size_bound: report.size.is_some_and(|it| it.is_bound),
+            is_size_bound: report.size.is_some_and(|it| it.is_upper_bound),
             region: Some(report.region.clone()),
             ..RegionHeartbeatRequest::default()
         };
         if let Some((deposed, _)) = &mut self.deposed {
-            let _ = deposed.region_heartbeat(request.clone(), reading(now));
+            let _ = deposed.region_heartbeat(request.clone(), clock_reading(now));
         }
-        let _ = self.cluster.region_heartbeat(request, reading(now));
-        if self.is_governing {
-            self.overseer.heard(&self.cluster, &report.region);
+        let _ = self.cluster.region_heartbeat(request, clock_reading(now));
+        if self.controls_placement {
+            self.invariants.check_region_heartbeat(&self.cluster, &report.region);
         }
     }
 
     /// Returns a timestamp if the scheduler is up and can issue one immediately.
     pub(super) fn timestamp(&mut self, now: Moment) -> Option<Ts> {
-        if self.is_away(now) {
+        if self.is_unavailable(now) {
             return None;
         }
-        self.allocate(1, now)
+        self.allocate_timestamps(1, now)
     }
 
     /// Returns the step that the scheduler's own rule wants from a region's leader. In ungoverned runs all stores are
     /// first marked alive, because this is called only after everything has healed.
-    pub fn rule(&mut self, region: RegionId, now: Moment) -> Option<Step> {
-        for store in self.stores.iter().filter(|_| !self.is_governing) {
+    pub fn scheduled_step(&mut self, region: RegionId, now: Moment) -> Option<Step> {
+        for store in self.stores.iter().filter(|_| !self.controls_placement) {
             let stats = StoreStats { store_id: store.get(), ..StoreStats::default() };
-            let heard = self.cluster.store_heartbeat(stats, reading(now));
+            let heard = self.cluster.store_heartbeat(stats, clock_reading(now));
             heard.expect("all stores have registered");
         }
-        self.answer(region, now)
+        self.next_instruction(region, now)
     }
 
-    fn answer(&mut self, region: RegionId, now: Moment) -> Option<Step> {
+    fn next_instruction(&mut self, region: RegionId, now: Moment) -> Option<Step> {
         let record = self.cluster.region_by_id(region).expect("the cluster is bootstrapped")?;
         let store = record.leader?.store();
-        let told = self.decide(|cluster| cluster.next_step(region, store, reading(now)));
-        if self.is_governing {
-            self.overseer.check_new_operators(&self.cluster);
+        let told = self.decide(|cluster| cluster.next_step(region, store, clock_reading(now)));
+        if self.controls_placement {
+            self.invariants.check_new_operators(&self.cluster);
         }
         let told = told?;
-        if self.is_governing {
-            self.overseer.told(&record, &told);
+        if self.controls_placement {
+            self.invariants.check_instruction(&record, &told);
         }
-        step_of(&record, told)
+        step_from_instruction(&record, told)
     }
 
     /// The region of a key, and its leader if one has reported.
@@ -231,10 +231,10 @@ impl Scheduler {
         self.cluster.scan(KeyBounds::ALL, usize::MAX >> 1).expect("the cluster is bootstrapped")
     }
 
-    /// Returns the next step: the operator's if `is_restless`, otherwise the rule's for a region that needs repair.
+    /// Returns the next step: the operator's if `is_operator_active`, otherwise the rule's for a region that needs repair.
     pub fn next_step(&mut self, is_restless: bool, now: Moment) -> Option<Step> {
-        if self.is_governing {
-            return if is_restless { self.cut_one() } else { None };
+        if self.controls_placement {
+            return if is_restless { self.maybe_split() } else { None };
         }
         let mut regions = self.regions();
         if !is_restless {
@@ -242,14 +242,14 @@ impl Scheduler {
         }
         if is_restless
             && self.merges
-            && self.rng.percent(MERGES)
-            && let Some(step) = self.merge_some(&regions)
+            && self.rng.percent(MERGE_PERCENT)
+            && let Some(step) = self.random_merge(&regions)
         {
             return Some(step);
         }
-        let record = self.rng.pick(&regions)?;
+        let record = self.rng.choose(&regions)?;
         if !is_restless {
-            return self.rule(record.id(), now);
+            return self.scheduled_step(record.id(), now);
         }
         self.step_for(record.region.clone(), record.leader?, regions.len() < REGIONS_MAX)
     }
@@ -261,7 +261,7 @@ impl Scheduler {
         leader: Peer,
         may_split: bool,
     ) -> Option<Step> {
-        let command = self.change_of_peers(&region, leader).map(Command::ChangePeerV2);
+        let command = self.next_peer_change(&region, leader).map(Command::ChangePeerV2);
         let command = match (command, self.rng.below(100)) {
             (Some(command), _) => command,
             (None, 0..30) if may_split => self.split(&region)?,
@@ -273,21 +273,25 @@ impl Scheduler {
     }
 
     /// Picks two neighbours on the same stores, to merge either way.
-    fn merge_some(&mut self, regions: &[Arc<RegionRecord>]) -> Option<Step> {
+    fn random_merge(&mut self, regions: &[Arc<RegionRecord>]) -> Option<Step> {
         let both_ways =
             regions.windows(2).flat_map(|pair| [(&pair[0], &pair[1]), (&pair[1], &pair[0])]);
         let pairs = both_ways
             .filter(|(source, target)| check_merge(&source.region, &target.region).is_ok());
-        let (source, target) = self.rng.pick(&pairs.collect::<Vec<_>>())?;
+        let (source, target) = self.rng.choose(&pairs.collect::<Vec<_>>())?;
         Some(Step {
             region: source.region.clone(),
             leader: source.leader?,
-            command: freeze(target.region.clone()),
+            command: freeze_command(target.region.clone()),
         })
     }
 
     /// Returns the tombstone message for a replica that hears from no peer, if it deserves one.
-    pub(super) fn judge_orphan(&self, orphan: &OrphanedPeer, own: &Region) -> Option<RaftMessage> {
+    pub(super) fn tombstone_for_orphan(
+        &self,
+        orphan: &OrphanedPeer,
+        own: &Region,
+    ) -> Option<RaftMessage> {
         // The readings of this scheduler have no wall time.
         let described = |record: &skerry_scheduler::state::stores::StoreRecord| metapb::Store {
             last_heartbeat: record
@@ -301,21 +305,21 @@ impl Scheduler {
         if let Some(record) =
             self.cluster.region_by_id(orphan.region_id).expect("it is bootstrapped")
         {
-            return orphan.verdict(&record.region).filter(|_| lives(&record.region));
+            return orphan.tombstone_if_removed(&record.region).filter(|_| lives(&record.region));
         }
         let known = self.cluster.scan(own.bounds(), usize::MAX >> 1).expect("it is bootstrapped");
         let known: Vec<Region> =
             known.iter().map(|record| record.region.clone()).filter(lives).collect();
-        orphan.verdict_by_range(own, &known).filter(|_| !own.peers.is_empty())
+        orphan.tombstone_if_superseded(own, &known).filter(|_| !own.peers.is_empty())
     }
 
     /// Stops counting a store as alive.
-    pub(super) fn miss(&mut self, store: StoreId) {
+    pub(super) fn forget_store(&mut self, store: StoreId) {
         self.stores.retain(|id| *id != store);
     }
 
     pub(super) fn declare_lost(&mut self, store: StoreId, now: Moment) {
-        self.decide(|cluster| cluster.declare_lost(store, reading(now)));
+        self.decide(|cluster| cluster.declare_lost(store, clock_reading(now)));
     }
 
     pub(super) fn check_owner(&mut self, check: &OwnerCheck) -> OwnerVerdict {
@@ -323,13 +327,13 @@ impl Scheduler {
     }
 
     /// Takes `count` ids.
-    pub(super) fn ids(&mut self, count: usize) -> std::ops::RangeInclusive<u64> {
+    pub(super) fn allocate_ids(&mut self, count: usize) -> std::ops::RangeInclusive<u64> {
         let last = self.decide(|cluster| cluster.allocate_ids(count as u64));
         last + 1 - count as u64..=last
     }
 
     /// The operator's first priority: finish any membership change and get to three voters.
-    fn change_of_peers(&mut self, region: &Region, leader: Peer) -> Option<ChangePeerV2Request> {
+    fn next_peer_change(&mut self, region: &Region, leader: Peer) -> Option<ChangePeerV2Request> {
         let is_joint =
             |peer: &Peer| matches!(peer.role(), PeerRole::IncomingVoter | PeerRole::DemotingVoter);
         if region.peers.iter().any(is_joint) {
@@ -339,23 +343,23 @@ impl Scheduler {
             region.peers.iter().filter(|peer| peer.is_learner()).copied().collect();
         let voters: Vec<Peer> =
             region.peers.iter().filter(|peer| !peer.is_learner()).copied().collect();
-        if let Some(learner) = self.rng.pick(&learners) {
+        if let Some(learner) = self.rng.choose(&learners) {
             return Some(match self.rng.below(100) {
                 // Swap one voter for another: the old and new majorities need not overlap.
                 0..35 if voters.len() >= REPLICAS => {
-                    let leaving = self.pick_but(&voters, leader)?;
-                    several(vec![
+                    let leaving = self.pick_except(&voters, leader)?;
+                    peer_changes(vec![
                         change(ConfChangeType::AddNode, learner),
                         change(ConfChangeType::AddLearnerNode, leaving),
                     ])
                 }
-                35..45 => one(ConfChangeType::RemoveNode, learner),
-                _ => one(ConfChangeType::AddNode, learner),
+                35..45 => single_peer_change(ConfChangeType::RemoveNode, learner),
+                _ => single_peer_change(ConfChangeType::AddNode, learner),
             });
         }
         if voters.len() > REPLICAS {
-            let leaving = self.pick_but(&voters, leader)?;
-            return Some(one(ConfChangeType::RemoveNode, leaving));
+            let leaving = self.pick_except(&voters, leader)?;
+            return Some(single_peer_change(ConfChangeType::RemoveNode, leaving));
         }
         (voters.len() < REPLICAS).then(|| self.add_learner(region)).flatten()
     }
@@ -365,12 +369,15 @@ impl Scheduler {
             0..7 => self.add_learner(region),
             7..9 => {
                 // Demote a voter and add a learner in one joint change.
-                let leaving = self.pick_but(&region.peers, leader)?;
+                let leaving = self.pick_except(&region.peers, leader)?;
                 let arriving = self.add_learner(region)?.changes;
                 let demoted = change(ConfChangeType::AddLearnerNode, leaving);
-                Some(several([arriving, vec![demoted]].concat()))
+                Some(peer_changes([arriving, vec![demoted]].concat()))
             }
-            _ => Some(one(ConfChangeType::RemoveNode, self.pick_but(&region.peers, leader)?)),
+            _ => Some(single_peer_change(
+                ConfChangeType::RemoveNode,
+                self.pick_except(&region.peers, leader)?,
+            )),
         }
     }
 
@@ -381,8 +388,8 @@ impl Scheduler {
             .copied()
             .filter(|store| region.peer_on_store(*store).is_none())
             .collect();
-        let store = self.rng.pick(&without)?;
-        Some(one(ConfChangeType::AddLearnerNode, self.new_learner(store)))
+        let store = self.rng.choose(&without)?;
+        Some(single_peer_change(ConfChangeType::AddLearnerNode, self.new_learner(store)))
     }
 
     /// Allocates a learner for a store that has no replica of the region.
@@ -393,7 +400,7 @@ impl Scheduler {
 
     fn split(&mut self, region: &Region) -> Option<Command> {
         let inside = |key: &Bytes| *key > region.start_key && region.contains_key(key);
-        let mut cuts: Vec<Bytes> = (0..KEYS).map(cut).filter(inside).collect();
+        let mut cuts: Vec<Bytes> = (0..KEYS).map(split_key_before).filter(inside).collect();
         self.rng.shuffle(&mut cuts);
         cuts.truncate(self.rng.between(1, 2) as usize);
         cuts.sort();
@@ -401,8 +408,8 @@ impl Scheduler {
     }
 
     /// Returns a step that splits a region, unless there are far too many regions.
-    pub fn cut_now(&mut self, region: &Region, leader: Peer) -> Option<Step> {
-        if self.regions().len() >= REGIONS_MAX + REGIONS_BEYOND {
+    pub fn force_split(&mut self, region: &Region, leader: Peer) -> Option<Step> {
+        if self.regions().len() >= REGIONS_MAX + EXTRA_REGIONS_MAX {
             return None;
         }
         let command = self.split(region)?;
@@ -410,7 +417,7 @@ impl Scheduler {
     }
 
     /// Grants a store's request to split a region that has grown.
-    pub fn allow_split(&mut self, ask: &SplitAsk) -> Option<Step> {
+    pub fn allow_split(&mut self, ask: &AskSplit) -> Option<Step> {
         if self.regions().len() >= REGIONS_MAX {
             return None;
         }
@@ -421,30 +428,30 @@ impl Scheduler {
     /// Returns the command that splits a region at `cuts`, with new ids; `None` if the scheduler refuses.
     pub(super) fn split_at(&mut self, region: &Region, cuts: Vec<Bytes>) -> Option<Command> {
         let count = u32::try_from(cuts.len()).expect("a few");
-        if count == 0 || !self.startup.knows_time {
+        if count == 0 || !self.startup.is_time_settled {
             return None;
         }
         let asked = self.cluster.ask_split(Some(region.clone()), count);
-        let Decision { answer, changes } = asked.ok()?;
+        let Decision { response, changes } = asked.ok()?;
         self.install(changes);
-        if self.is_governing {
-            self.overseer.split(region, &answer);
+        if self.controls_placement {
+            self.invariants.check_split_ids(region, &response);
         }
         let request = |(split_key, ids): (Bytes, skerry_proto::pdpb::SplitId)| SplitRequest {
             split_key,
             new_region_id: ids.new_region_id,
             new_peer_ids: ids.new_peer_ids,
         };
-        let requests = cuts.into_iter().zip(answer).map(request).collect();
+        let requests = cuts.into_iter().zip(response).map(request).collect();
         Some(Command::Splits(BatchSplitRequest { requests, right_derive: self.rng.percent(50) }))
     }
 
     /// The same without the scheduler's consent, so that the store alone decides.
-    pub(super) fn split_unasked(&mut self, region: &Region, cuts: Vec<Bytes>) -> Command {
+    pub(super) fn split_unchecked(&mut self, region: &Region, cuts: Vec<Bytes>) -> Command {
         let request = |split_key| SplitRequest {
             split_key,
-            new_region_id: *self.ids(1).end(),
-            new_peer_ids: self.ids(region.peers.len()).collect(),
+            new_region_id: *self.allocate_ids(1).end(),
+            new_peer_ids: self.allocate_ids(region.peers.len()).collect(),
         };
         Command::Splits(BatchSplitRequest {
             requests: cuts.into_iter().map(request).collect(),
@@ -457,9 +464,10 @@ impl Scheduler {
         &mut self,
         decide: impl FnOnce(&mut Cluster) -> skerry_scheduler::Result<Decision<T>>,
     ) -> T {
-        let Decision { answer, changes } = decide(&mut self.cluster).expect("the request is sound");
+        let Decision { response, changes } =
+            decide(&mut self.cluster).expect("the request is sound");
         self.install(changes);
-        answer
+        response
     }
 
     fn install(&mut self, changes: Vec<Change>) {
@@ -472,43 +480,43 @@ impl Scheduler {
     }
 
     fn transfer(&mut self, region: &Region, leader: Peer) -> Option<Command> {
-        let heir = self.pick_but(&region.peers, leader)?;
+        let heir = self.pick_except(&region.peers, leader)?;
         Some(Command::TransferLeader(TransferLeaderRequest { peer: Some(heir), peers: Vec::new() }))
     }
 
-    fn pick_but(&mut self, peers: &[Peer], but: Peer) -> Option<Peer> {
+    fn pick_except(&mut self, peers: &[Peer], but: Peer) -> Option<Peer> {
         let others: Vec<Peer> = peers.iter().filter(|peer| peer.id != but.id).copied().collect();
-        self.rng.pick(&others)
+        self.rng.choose(&others)
     }
 }
 
-fn step_of(record: &RegionRecord, told: Instruction) -> Option<Step> {
-    let Instruction { leader, order, .. } = told;
+fn step_from_instruction(record: &RegionRecord, told: Instruction) -> Option<Step> {
+    let Instruction { leader, command: order, .. } = told;
     let known = |change: ChangePeer| ChangePeerRequest {
         change_type: change.change_type,
         peer: change.peer,
     };
     let command = match order {
-        Order::Change(change) => Command::ChangePeerV2(several(vec![known(change)])),
-        Order::ChangeJointly(changes) => {
-            Command::ChangePeerV2(several(changes.into_iter().map(known).collect()))
+        StepCommand::ChangePeer(change) => Command::ChangePeerV2(peer_changes(vec![known(change)])),
+        StepCommand::ChangePeerV2(changes) => {
+            Command::ChangePeerV2(peer_changes(changes.into_iter().map(known).collect()))
         }
-        Order::Transfer(heir) => {
+        StepCommand::TransferLeader(heir) => {
             Command::TransferLeader(TransferLeaderRequest { peer: Some(heir), peers: vec![] })
         }
-        Order::Merge(target) => freeze(target),
+        StepCommand::Merge(target) => freeze_command(target),
         // No run asks the scheduler to order a split.
-        Order::Split { .. } => return None,
+        StepCommand::Split { .. } => return None,
     };
     Some(Step { region: record.region.clone(), leader, command })
 }
 
-pub(crate) fn freeze(target: Region) -> Command {
+pub(crate) fn freeze_command(target: Region) -> Command {
     Command::Merge(mergepb::Step::new(mergepb::step::Kind::Freeze, target))
 }
 
 /// Converts simulated time to a scheduler clock reading.
-fn reading(now: Moment) -> Reading {
+fn clock_reading(now: Moment) -> Reading {
     Reading { monotonic: Duration::from_micros(now), wall_ms: 0 }
 }
 
@@ -540,10 +548,10 @@ fn voter(id: u64, store_id: u64) -> Peer {
 }
 
 /// A change of one peer.
-pub(crate) fn one(kind: ConfChangeType, peer: Peer) -> ChangePeerV2Request {
-    several(vec![change(kind, peer)])
+pub(crate) fn single_peer_change(kind: ConfChangeType, peer: Peer) -> ChangePeerV2Request {
+    peer_changes(vec![change(kind, peer)])
 }
 
-fn several(changes: Vec<ChangePeerRequest>) -> ChangePeerV2Request {
+fn peer_changes(changes: Vec<ChangePeerRequest>) -> ChangePeerV2Request {
     ChangePeerV2Request { changes }
 }

@@ -1,8 +1,8 @@
 //! A world that a script drives: there are no faults and no requests unless the script asks for them.
 //!
 //! 1. [`World::scripted`] begins with a replica of the first region on every store and all stores running.
-//! 2. [`World::ask_store`] sends a [`ScriptRequest`] to a store, as a client or the scheduler would; [`World::pass`]
-//!    advances time, and [`World::take_answer`] polls for the answer. It may never come: stores lose power, and a few
+//! 2. [`World::send_script_request`] sends a [`ScriptRequest`] to a store, as a client or the scheduler would; [`World::run_for`]
+//!    advances time, and [`World::take_script_response`] polls for the answer. It may never come: stores lose power, and a few
 //!    answers are lost.
 //! 3. In between, the script partitions and degrades the network and turns power off and on.
 //! 4. [`World::finish`] ends the run as usual: all heals, clients progress, replicas converge, the history is checked.
@@ -20,18 +20,18 @@ use skerry_proto::types::StoreId;
 use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::engine::log::LogEngine;
 use skerry_raftstore::engine::{ColumnFamily, Engine, WriteBatch};
-use skerry_raftstore::message::reply::{Outcome, Refusal, Replies, Reply};
+use skerry_raftstore::message::reply::{Outcome, Refusal, Reply, ReplyTracker};
 use skerry_raftstore::message::{
-    AdminDone, Command, CommandKind, Consistency, RegionView, RequestContext, Written,
+    AdminResult, Command, CommandKind, Consistency, RegionView, RequestContext, WriteReceipt,
 };
 use skerry_raftstore::peer::PeerStatus;
 
-use super::handling::ANSWERS_LOST;
-use super::invariants::Broken;
+use super::invariants::InvariantViolation;
 use super::network::Network;
 use super::queue::Event;
+use super::store_events::RESPONSE_LOSS_PER_MILLE;
 use super::trace::{MILLISECOND, Moment};
-use super::world::{Letter, Letters, World};
+use super::world::{PendingResponse, ResponseOutbox, World};
 use super::{Failure, Settings, Summary};
 
 #[derive(Clone, Debug)]
@@ -39,7 +39,7 @@ pub struct ScriptRequest {
     pub store: StoreId,
     /// The region, as the script believes it to be.
     pub context: RequestContext,
-    pub wish: ScriptCommand,
+    pub command: ScriptCommand,
 }
 
 #[derive(Clone, Debug)]
@@ -55,10 +55,10 @@ pub enum ScriptCommand {
 #[derive(Debug)]
 pub enum ScriptResponse {
     /// The write was applied.
-    Written(Written),
+    Written(WriteReceipt),
     View(RegionView),
     /// The region was changed.
-    Changed(AdminDone),
+    Changed(AdminResult),
     /// It certainly did not happen.
     Refused(Refusal),
     /// It may or may not have happened.
@@ -67,21 +67,21 @@ pub enum ScriptResponse {
 
 /// Identifies a request until its answer is taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Ticket(u64);
+pub struct ScriptRequestId(u64);
 
 /// The number of requests sent, and the answers not yet taken.
 #[derive(Debug, Default)]
-pub(super) struct Desk {
+pub(super) struct ScriptMailbox {
     sent: u64,
-    answers: BTreeMap<Ticket, ScriptResponse>,
+    responses: BTreeMap<ScriptRequestId, ScriptResponse>,
 }
 
 impl World {
     /// A world with a replica of the first region on every store, all of them running.
     pub fn scripted(settings: Settings, config: RaftConfig) -> Result<World, Failure> {
         let stores = settings.stores;
-        let mut world = World::of(settings, stores, config);
-        world.voters_wanted = None;
+        let mut world = World::with_config(settings, stores, config);
+        world.expected_voters = None;
         for node in 0..stores {
             world.power_on(node)?;
         }
@@ -89,7 +89,7 @@ impl World {
     }
 
     /// Lets time go by.
-    pub fn pass(&mut self, span: Moment) -> Result<(), Failure> {
+    pub fn run_for(&mut self, span: Moment) -> Result<(), Failure> {
         let outcome = self.run_until(self.now + span);
         outcome.map_err(|broken| self.failure(&broken))
     }
@@ -99,28 +99,28 @@ impl World {
     }
 
     /// Sends a request.
-    pub fn ask_store(&mut self, scripted: ScriptRequest) -> Ticket {
-        self.desk.sent += 1;
-        let ticket = Ticket(self.desk.sent);
+    pub fn send_script_request(&mut self, scripted: ScriptRequest) -> ScriptRequestId {
+        self.script_mailbox.sent += 1;
+        let ticket = ScriptRequestId(self.script_mailbox.sent);
         let arrives = self.now + self.rng.between(100, MILLISECOND);
-        self.queue.plan(arrives, Event::ScriptRequest(Box::new(scripted), ticket));
+        self.queue.schedule(arrives, Event::ScriptRequest(Box::new(scripted), ticket));
         ticket
     }
 
     /// The answer, if it has come.
-    pub fn take_answer(&mut self, ticket: Ticket) -> Option<ScriptResponse> {
-        self.desk.answers.remove(&ticket)
+    pub fn take_script_response(&mut self, ticket: ScriptRequestId) -> Option<ScriptResponse> {
+        self.script_mailbox.responses.remove(&ticket)
     }
 
     /// Starts or stops the background clients.
-    pub fn set_busy(&mut self, is_busy: bool) {
-        if is_busy && !self.is_busy {
+    pub fn set_clients_active(&mut self, is_busy: bool) {
+        if is_busy && !self.has_active_clients {
             for client in 0..self.clients.len() {
                 let at = self.now + self.rng.below(50 * MILLISECOND);
-                self.queue.plan(at, Event::Ask { client });
+                self.queue.schedule(at, Event::ClientSend { client });
             }
         }
-        self.is_busy = is_busy;
+        self.has_active_clients = is_busy;
     }
 
     /// Turns a store's power off: it stops at once, and its disk loses what was not synced.
@@ -132,12 +132,12 @@ impl World {
 
     /// Turns a store's power on again.
     pub fn power_on(&mut self, node: usize) -> Result<(), Failure> {
-        self.start(node).map_err(|broken| self.failure(&broken))
+        self.start_store(node).map_err(|broken| self.failure(&broken))
     }
 
     /// Makes a store lose power in mid-turn, after `writes` more writes. It restarts by itself.
     pub fn power_off_at_write(&mut self, node: usize, writes: u64) {
-        self.nodes[node].disk().pull_plug_after(writes);
+        self.nodes[node].disk().fail_after_writes(writes);
     }
 
     pub fn network(&mut self) -> &mut Network {
@@ -151,17 +151,17 @@ impl World {
 
     /// Counts something that the script did.
     pub fn count(&mut self, what: &'static str) {
-        self.trace.tell(self.now, "!", || what.to_string());
+        self.trace.log(self.now, "!", || what.to_string());
         self.trace.count(what);
     }
 
     /// Adds a line to the trace.
-    pub fn tell(&self, what: impl FnOnce() -> String) {
-        self.trace.tell(self.now, "lab", what);
+    pub fn log_event(&self, what: impl FnOnce() -> String) {
+        self.trace.log(self.now, "lab", what);
     }
 
     /// How often something has happened so far.
-    pub fn count_of(&self, what: &str) -> u64 {
+    pub fn event_count(&self, what: &str) -> u64 {
         self.trace.counts().get(what).copied().unwrap_or(0)
     }
 
@@ -171,7 +171,7 @@ impl World {
     }
 
     /// Whether a store runs.
-    pub fn is_on(&self, node: usize) -> bool {
+    pub fn is_running(&self, node: usize) -> bool {
         self.nodes[node].store.is_some()
     }
 
@@ -181,13 +181,13 @@ impl World {
     }
 
     /// The number of a store.
-    pub fn number_of(&self, store: StoreId) -> usize {
+    pub fn store_number(&self, store: StoreId) -> usize {
         self.node_of(store.get()).expect("all stores are known")
     }
 
     /// Returns the last status of each replica on a store; none while it is off.
-    pub fn shown(&self, node: usize) -> impl Iterator<Item = &PeerStatus> {
-        self.invariants.shown(node)
+    pub fn statuses(&self, node: usize) -> impl Iterator<Item = &PeerStatus> {
+        self.invariants.statuses(node)
     }
 
     /// The data engine of a store, which is there also while the store is off.
@@ -196,7 +196,7 @@ impl World {
     }
 
     /// The raft log of a store.
-    pub fn log(&self, node: usize) -> Arc<dyn LogEngine> {
+    pub fn raft_log(&self, node: usize) -> Arc<dyn LogEngine> {
         self.nodes[node].disk().log()
     }
 
@@ -223,12 +223,12 @@ impl World {
     /// Heals everything, then checks that clients progress, replicas converge and the history is linearizable.
     pub fn finish(&mut self) -> Result<Summary, Failure> {
         let outcome = self.heal().and_then(|()| {
-            self.set_busy(true);
+            self.set_clients_active(true);
             self.must_progress()?;
-            self.must_agree()
+            self.must_converge()
         });
         outcome.map_err(|broken| self.failure(&broken))?;
-        self.read_everything();
+        self.read_all_keys();
         self.summary()
     }
 
@@ -236,17 +236,17 @@ impl World {
     pub(super) fn run_script_request(
         &mut self,
         scripted: ScriptRequest,
-        ticket: Ticket,
-    ) -> Result<(), Broken> {
+        ticket: ScriptRequestId,
+    ) -> Result<(), InvariantViolation> {
         let Some(number) = self.node_of(scripted.store.get()) else { return Ok(()) };
-        let ScriptRequest { context, wish, .. } = scripted;
+        let ScriptRequest { context, command, .. } = scripted;
         let region = context.region_id.get();
-        self.nodes[number].move_clock(self.now);
+        self.nodes[number].advance_clock(self.now);
         let node = &mut self.nodes[number];
         let Some(store) = &mut node.store else { return Ok(()) };
-        let (replies, letters) = (&node.replies, &self.letters);
+        let (replies, letters) = (&node.replies, &self.outbox);
         let desk = (ticket, region);
-        let kind = match wish {
+        let kind = match command {
             ScriptCommand::Write(batch) => {
                 let reply = reply(replies, letters, desk, ScriptResponse::Written);
                 CommandKind::Write { batch, reply }
@@ -260,43 +260,43 @@ impl World {
                 CommandKind::Admin { request, reply }
             }
         };
-        store.command(Command { context, kind });
-        self.after(number)
+        store.send_command(Command { context, kind });
+        self.after_store_event(number)
     }
 
     /// Stores an answer for the script, or occasionally loses it.
-    pub(super) fn hand_in(
+    pub(super) fn deliver_script_response(
         &mut self,
-        ticket: Ticket,
+        ticket: ScriptRequestId,
         region: u64,
         told: ScriptResponse,
-    ) -> Result<(), Broken> {
-        if let ScriptResponse::Written(Written { index, term, .. }) = &told {
-            self.trace.mix(self.now, 5, *index);
-            self.invariants.answered(region, *index, term.get())?;
+    ) -> Result<(), InvariantViolation> {
+        if let ScriptResponse::Written(WriteReceipt { index, term, .. }) = &told {
+            self.trace.hash_event(self.now, 5, *index);
+            self.invariants.check_acknowledged_write(region, *index, term.get())?;
         }
-        if self.rng.below(1_000) >= ANSWERS_LOST {
-            self.desk.answers.insert(ticket, told);
+        if self.rng.below(1_000) >= RESPONSE_LOSS_PER_MILLE {
+            self.script_mailbox.responses.insert(ticket, told);
         }
         Ok(())
     }
 }
 
-/// Returns a reply that appends its answer to `letters`.
+/// Returns a reply that appends its answer to `outbox`.
 fn reply<T: 'static>(
-    replies: &Arc<Replies>,
-    letters: &Letters,
-    (ticket, region): (Ticket, u64),
+    replies: &Arc<ReplyTracker>,
+    letters: &ResponseOutbox,
+    (request_id, region): (ScriptRequestId, u64),
     done: fn(T) -> ScriptResponse,
 ) -> Reply<T> {
     let letters = letters.clone();
     replies.reply(move |outcome| {
-        let told = match outcome {
+        let response = match outcome {
             Outcome::Done(value) => done(value),
             Outcome::Refused(refusal) => ScriptResponse::Refused(refusal),
             Outcome::Unknown(_) => ScriptResponse::Unknown,
         };
-        let letter = Letter::Script { ticket, region, told };
+        let letter = PendingResponse::Script { request_id, region, response };
         letters.lock().expect("no holder panics").push(letter);
     })
 }

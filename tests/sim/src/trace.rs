@@ -24,24 +24,24 @@ impl Default for Digest {
 
 impl Digest {
     /// Mixes a number in.
-    pub fn number(&mut self, number: u64) {
+    pub fn write_u64(&mut self, number: u64) {
         self.0 = splitmix64(self.0 ^ number);
     }
 
     /// Mixes bytes in, with their length.
-    pub fn bytes(&mut self, bytes: &[u8]) {
-        self.number(bytes.len() as u64);
+    pub fn write_bytes(&mut self, bytes: &[u8]) {
+        self.write_u64(bytes.len() as u64);
         let (words, rest) = bytes.as_chunks::<8>();
         let (blocks, words) = words.as_chunks::<LANES>();
         if !blocks.is_empty() {
             let mut lanes = [self.0; LANES];
             for block in blocks {
-                lanes.iter_mut().zip(block).for_each(|(lane, word)| *lane = stir(*lane, word));
+                lanes.iter_mut().zip(block).for_each(|(lane, word)| *lane = mix_word(*lane, word));
             }
-            lanes.into_iter().for_each(|lane| self.number(lane));
+            lanes.into_iter().for_each(|lane| self.write_u64(lane));
         }
-        self.0 = words.iter().fold(self.0, stir);
-        self.number(rest.iter().fold(0, |rest, byte| rest << 8 | u64::from(*byte)));
+        self.0 = words.iter().fold(self.0, mix_word);
+        self.write_u64(rest.iter().fold(0, |rest, byte| rest << 8 | u64::from(*byte)));
     }
 
     /// The hash so far.
@@ -54,7 +54,7 @@ impl Digest {
 const LANES: usize = 8;
 
 /// A weaker mix than that of numbers: it runs over every byte that is sent or written.
-fn stir(state: u64, word: &[u8; 8]) -> u64 {
+fn mix_word(state: u64, word: &[u8; 8]) -> u64 {
     (state ^ u64::from_le_bytes(*word)).wrapping_mul(0x9E37_79B9_7F4A_7C15).rotate_left(29)
 }
 
@@ -63,28 +63,28 @@ pub struct Trace {
     digest: Digest,
     counts: BTreeMap<&'static str, u64>,
     /// Whether the trace is printed. Printing costs as much as the run itself.
-    tells: bool,
+    is_printed: bool,
 }
 
 impl Trace {
-    /// The trace is printed if `tells` is set.
-    pub fn new(tells: bool) -> Trace {
-        Trace { tells, ..Trace::default() }
+    /// The trace is printed if `is_printed` is set.
+    pub fn new(is_printed: bool) -> Trace {
+        Trace { is_printed, ..Trace::default() }
     }
 
     /// Hashes an event: a delivery, an answer or a disk write.
-    pub fn mix(&mut self, now: Moment, kind: u64, number: u64) {
-        self.digest.number(now);
-        self.digest.number(kind << 56 ^ number);
+    pub fn hash_event(&mut self, now: Moment, kind: u64, number: u64) {
+        self.digest.write_u64(now);
+        self.digest.write_u64(kind << 56 ^ number);
     }
 
     /// Mixes bytes into the hash.
-    pub fn mix_bytes(&mut self, bytes: &[u8]) {
-        self.digest.bytes(bytes);
+    pub fn hash_bytes(&mut self, bytes: &[u8]) {
+        self.digest.write_bytes(bytes);
     }
 
     /// The hash so far.
-    pub fn value(&self) -> u64 {
+    pub fn hash(&self) -> u64 {
         self.digest.value()
     }
 
@@ -99,13 +99,13 @@ impl Trace {
     }
 
     /// Whether the trace is printed.
-    pub fn tells(&self) -> bool {
-        self.tells
+    pub fn is_printed(&self) -> bool {
+        self.is_printed
     }
 
     /// Prints a line of the trace: time, component, event.
-    pub fn tell(&self, now: Moment, component: impl Display, event: impl FnOnce() -> String) {
-        if self.tells {
+    pub fn log(&self, now: Moment, component: impl Display, event: impl FnOnce() -> String) {
+        if self.is_printed {
             let (seconds, rest) = (now / SECOND, now % SECOND);
             println!("{seconds:3}.{rest:06} {component:>4}  {}", event());
         }

@@ -11,10 +11,10 @@ use skerry_proto::raft_serverpb::{ExtraMessage, RaftMessage};
 use super::world::World;
 
 /// A kind of message that does not exist yet.
-const NOT_YET_KNOWN: i32 = 4_711;
+const UNKNOWN_MESSAGE_TYPE: i32 = 4_711;
 
 /// One in this many messages to an older store is accompanied by such a message.
-const NEWS: u64 = 300;
+const UNKNOWN_MESSAGE_ONE_IN: u64 = 300;
 
 /// Whether the store with this number is older than others in the run of a seed.
 pub(super) fn is_older(number: usize, seed: u64) -> bool {
@@ -23,7 +23,7 @@ pub(super) fn is_older(number: usize, seed: u64) -> bool {
 
 impl World {
     /// Clears the newer fields of a message between stores of different versions.
-    pub(super) fn as_heard(&mut self, from: usize, to: usize, message: &mut RaftMessage) {
+    pub(super) fn strip_newer_fields(&mut self, from: usize, to: usize, message: &mut RaftMessage) {
         let seed = self.settings.seed;
         if is_older(from, seed) == is_older(to, seed) {
             return;
@@ -34,7 +34,7 @@ impl World {
     }
 
     /// Occasionally returns a message of an unknown type for a newer store to send along with `message`.
-    pub(super) fn news_beside(
+    pub(super) fn maybe_unknown_message(
         &mut self,
         from: usize,
         to: usize,
@@ -42,11 +42,11 @@ impl World {
     ) -> Option<RaftMessage> {
         let seed = self.settings.seed;
         let is_new = !is_older(from, seed) && is_older(to, seed) && message.region_id > 0;
-        if !is_new || self.rng.below(NEWS) > 0 {
+        if !is_new || self.rng.below(UNKNOWN_MESSAGE_ONE_IN) > 0 {
             return None;
         }
         self.trace.count("message of a newer version");
-        let extra = ExtraMessage { r#type: NOT_YET_KNOWN, ..ExtraMessage::default() };
+        let extra = ExtraMessage { r#type: UNKNOWN_MESSAGE_TYPE, ..ExtraMessage::default() };
         let message =
             RaftMessage { message: Default::default(), extra_msg: Some(extra), ..message.clone() };
         Some(message)

@@ -1,7 +1,7 @@
 //! The simulated world: stores, network, clients, scheduler and faults, moved from one event to the next.
 //!
 //! A run has three phases. In the *dangerous* phase faults come and go. Then everything heals, and each client must
-//! soon finish a few operations. Then clients stop, and all replicas must converge (`super::settle`). Finally the
+//! soon finish a few operations. Then clients stop, and all replicas must converge (`super::convergence`). Finally the
 //! clients' history is checked.
 
 use std::collections::BTreeSet;
@@ -13,87 +13,93 @@ use skerry_base::random::Rng;
 use skerry_proto::metapb::Region;
 use skerry_proto::types::StoreId;
 use skerry_raftstore::config::{RaftConfig, RawBoundaries};
-use skerry_raftstore::message::effects::{RegionReport, SplitAsk};
+use skerry_raftstore::message::effects::{AskSplit, RegionReport};
 use skerry_raftstore::store::bootstrap;
 
-use super::clients::{Answer, Client, Next, PATIENCE, Profile};
+use super::clients::{Client, ClientProfile, NextAction, REQUEST_TIMEOUT, StoreResponse};
 use super::etcd::{EtcdEvent, Tenants};
-use super::faults::Plan;
+use super::faults::FaultGenerator;
 use super::full_disks::FullDisks;
-use super::health::Health;
-use super::invariants::{Broken, Invariants};
-use super::lasting::{self, Lasting};
+use super::health::HealthChecker;
+use super::invariants::{InvariantViolation, Invariants};
+use super::long_faults::{self, LongFaultRun};
 use super::network::Network;
 use super::node::Node;
-use super::plots::Held;
-use super::queue::{Event, Queue};
-use super::scheduler::{Healing, Scheduler, Step};
-use super::script::{Desk, ScriptResponse, Ticket};
+use super::queue::{Event, EventQueue};
+use super::scheduler::{CorruptedStore, Scheduler, Step};
+use super::script::{ScriptMailbox, ScriptRequestId, ScriptResponse};
+use super::targeted_faults::DelayedLink;
 use super::trace::{MILLISECOND, Moment, SECOND, Trace};
 use super::transactions::Transactions;
 use super::{Failure, Settings, Summary};
 use crate::checker::History;
 
 /// The number of events between checks of all disks.
-const SWEEP_EVENTS: u64 = 1_000;
+const EVENTS_PER_DISK_CHECK: u64 = 1_000;
 /// The approximate size of a client's key and value.
 const PAIR_BYTES: u64 = 16;
 
 /// A store's response, waiting to be delivered.
-pub(super) enum Letter {
+pub(super) enum PendingResponse {
     /// To a client.
-    Client { client: usize, attempt: u64, region: u64, is_replica_read: bool, answer: Answer },
+    Client {
+        client: usize,
+        attempt: u64,
+        region: u64,
+        is_replica_read: bool,
+        response: StoreResponse,
+    },
     /// To a script.
-    Script { ticket: Ticket, region: u64, told: ScriptResponse },
+    Script { request_id: ScriptRequestId, region: u64, response: ScriptResponse },
     /// To the operator: how a step ended.
     Operator(&'static str),
 }
 
 /// Responses waiting to be delivered. Shared with the stores' reply callbacks.
-pub(super) type Letters = Arc<Mutex<Vec<Letter>>>;
+pub(super) type ResponseOutbox = Arc<Mutex<Vec<PendingResponse>>>;
 
 pub struct World {
     pub(super) settings: Settings,
     pub(super) now: Moment,
-    pub(super) queue: Queue,
+    pub(super) queue: EventQueue,
     pub(super) nodes: Vec<Node>,
     pub(super) network: Network,
     pub(super) scheduler: Scheduler,
     pub(super) clients: Vec<Client>,
     pub(super) history: History,
     pub(super) invariants: Invariants,
-    pub(super) health: Health,
+    pub(super) health: HealthChecker,
     pub(super) trace: Trace,
-    pub(super) plan: Plan,
+    pub(super) fault_generator: FaultGenerator,
     pub(super) rng: Rng,
-    pub(super) letters: Letters,
-    pub(super) desk: Desk,
+    pub(super) outbox: ResponseOutbox,
+    pub(super) script_mailbox: ScriptMailbox,
     pub(super) config: RaftConfig,
     /// The number of events so far. Also the history's logical clock, on which no two events coincide.
     pub(super) steps: u64,
     /// Whether faults are injected and the operator makes random changes.
-    pub(super) is_dangerous: bool,
+    pub(super) is_fault_phase: bool,
     /// When a fault last began or ended.
-    pub(super) troubled_at: Moment,
+    pub(super) last_fault_at: Moment,
     /// The time and store of the last disk write.
-    pub(super) written_at: (Moment, StoreId),
+    pub(super) last_write: (Moment, StoreId),
     /// Messages that replicas have sent since the counter was reset.
-    pub(super) said: u64,
+    pub(super) messages_sent: u64,
     /// Whether clients begin operations.
-    pub(super) is_busy: bool,
+    pub(super) has_active_clients: bool,
     /// How many voters each region must end up with; `None` if a script decides.
-    pub(super) voters_wanted: Option<usize>,
+    pub(super) expected_voters: Option<usize>,
     /// Until when clients begin only reads.
-    pub(super) quiet_until: Moment,
+    pub(super) read_only_until: Moment,
     /// The link on which a plot delays messages.
-    pub(super) held: Option<Held>,
+    pub(super) delayed_link: Option<DelayedLink>,
     /// The long-lasting fault, in runs that have one.
-    pub(super) lasting: Option<Lasting>,
+    pub(super) long_fault: Option<LongFaultRun>,
     pub(super) full_disks: FullDisks,
     /// The merges that a plot has seen a store get ready for: its number, the region and the version.
-    pub(super) ambushed: BTreeSet<(usize, u64, u64)>,
+    pub(super) seen_merges: BTreeSet<(usize, u64, u64)>,
     /// The store that is waiting to be released from corrupted replicas.
-    pub(super) healing: Option<Healing>,
+    pub(super) corrupted_store: Option<CorruptedStore>,
     /// Clients of transactions, in runs that have them.
     pub(super) transactions: Option<Transactions>,
     /// etcd's tenants, likewise.
@@ -104,22 +110,22 @@ impl World {
     /// The world of a seed, before anything has happened.
     pub fn new(settings: Settings) -> World {
         let seed = settings.seed;
-        let config = if settings.lasting { lasting::config(seed) } else { config(seed) };
-        let mut world = World::of(settings, 1, config);
-        world.is_dangerous = true;
-        world.is_busy = true;
-        world.plan_beginning();
+        let config = if settings.long_fault { long_faults::config(seed) } else { config(seed) };
+        let mut world = World::with_config(settings, 1, config);
+        world.is_fault_phase = true;
+        world.has_active_clients = true;
+        world.schedule_initial_events();
         world
     }
 
     /// A world with no scheduled events, and the first region on the first `replicas` stores.
-    pub(super) fn of(settings: Settings, replicas: usize, config: RaftConfig) -> World {
+    pub(super) fn with_config(settings: Settings, replicas: usize, config: RaftConfig) -> World {
         let seed = settings.seed;
         // A run must be the same on every machine.
         let mut config = config.for_cores(4);
         if !settings.merges {
             config.measure_bytes_per_second = ByteSize(0);
-        } else if !settings.recovers && !seed.is_multiple_of(3) {
+        } else if !settings.majority_loss && !seed.is_multiple_of(3) {
             // With so short a log, a store that misses a merge gets it as a snapshot.
             (config.log_gc_ticks, config.log_gc_threshold, config.log_gc_count_max) = (2, 4, 8);
         }
@@ -135,11 +141,11 @@ impl World {
             Transactions::new(settings.clients, settings.stores, seed)
         });
         let clients = if settings.transactions { 0 } else { settings.clients };
-        let profile = match settings.lasting {
-            true => Profile::of_long_seed(seed),
-            false => Profile::of_seed(seed),
+        let profile = match settings.long_fault {
+            true => ClientProfile::for_long_run(seed),
+            false => ClientProfile::from_seed(seed),
         };
-        let lasting = settings.lasting.then(|| Lasting::new(&settings, clients));
+        let long_fault = settings.long_fault.then(|| LongFaultRun::new(&settings, clients));
         for node in &nodes[..replicas] {
             let disk = node.disk();
             bootstrap::bootstrap(&*disk.engine(), &*disk.log(), &region)
@@ -147,32 +153,32 @@ impl World {
         }
         World {
             now: 0,
-            queue: Queue::default(),
+            queue: EventQueue::default(),
             network: Network::new(settings.stores, seed),
             clients: (0..clients).map(|number| Client::new(number, profile, seed)).collect(),
             history: History::default(),
             invariants: Invariants::new(settings.stores),
-            health: Health::default(),
-            trace: Trace::new(settings.tells),
-            plan: Plan::new(settings.stores, seed),
+            health: HealthChecker::default(),
+            trace: Trace::new(settings.prints_trace),
+            fault_generator: FaultGenerator::new(settings.stores, seed),
             rng: Rng::for_purpose(seed, "world"),
-            letters: Letters::default(),
-            desk: Desk::default(),
+            outbox: ResponseOutbox::default(),
+            script_mailbox: ScriptMailbox::default(),
             tenants: settings.etcd.then(|| Tenants::new(seed, &config)),
             config,
             steps: 0,
-            is_dangerous: false,
-            troubled_at: 0,
-            written_at: (0, StoreId::default()),
-            said: 0,
-            is_busy: false,
-            voters_wanted: Some(3),
-            quiet_until: 0,
-            held: None,
-            ambushed: BTreeSet::new(),
-            healing: None,
-            lasting,
-            full_disks: FullDisks::of_seed(seed),
+            is_fault_phase: false,
+            last_fault_at: 0,
+            last_write: (0, StoreId::default()),
+            messages_sent: 0,
+            has_active_clients: false,
+            expected_voters: Some(3),
+            read_only_until: 0,
+            delayed_link: None,
+            seen_merges: BTreeSet::new(),
+            corrupted_store: None,
+            long_fault,
+            full_disks: FullDisks::from_seed(seed),
             transactions,
             nodes,
             scheduler,
@@ -180,69 +186,69 @@ impl World {
         }
     }
 
-    fn plan_beginning(&mut self) {
+    fn schedule_initial_events(&mut self) {
         for node in 0..self.nodes.len() {
-            self.queue.plan(0, Event::Start { node });
+            self.queue.schedule(0, Event::Start { node });
         }
         for client in 0..self.clients.len() {
             let at = self.rng.between(SECOND, 2 * SECOND);
-            self.queue.plan(at, Event::Ask { client });
+            self.queue.schedule(at, Event::ClientSend { client });
         }
-        self.queue.plan(SECOND, Event::Operate);
-        self.queue.plan(SECOND / 2, Event::Beat);
-        self.queue.plan(SECOND, Event::Judge);
-        if self.settings.governed {
-            self.begin_to_govern();
+        self.queue.schedule(SECOND, Event::OperatorTick);
+        self.queue.schedule(SECOND / 2, Event::StoreHeartbeats);
+        self.queue.schedule(SECOND, Event::HealthCheck);
+        if self.settings.scheduler_driven {
+            self.start_scheduling();
         }
         if self.settings.transactions {
             self.begin_transactions();
         }
         if self.settings.etcd {
-            self.plan_etcd_event(SECOND, EtcdEvent::Disturb);
+            self.schedule_etcd_event(SECOND, EtcdEvent::InjectFault);
         }
-        if self.settings.lasting {
-            return self.begin_to_last();
+        if self.settings.long_fault {
+            return self.schedule_long_fault();
         }
         // Long enough for the first region to have three replicas.
-        self.queue.plan(5 * SECOND, Event::Fault);
+        self.queue.schedule(5 * SECOND, Event::Fault);
         if self.settings.full_disks {
-            self.queue.plan(5 * SECOND, Event::DiskUsage);
+            self.queue.schedule(5 * SECOND, Event::DiskUsage);
         }
     }
 
     /// Runs all phases and checks the history.
     pub fn run(mut self) -> Result<Summary, Failure> {
-        let outcome = self.live();
+        let outcome = self.run_phases();
         outcome.map_err(|broken| self.failure(&broken))?;
         self.summary()
     }
 
     /// A failure at this moment.
     pub(super) fn failure(&self, what: &dyn Display) -> Failure {
-        Failure { seed: self.settings.seed, at: self.now, what: what.to_string() }
+        Failure { seed: self.settings.seed, at: self.now, message: what.to_string() }
     }
 
     /// Checks the history and returns the run's statistics.
     pub(super) fn summary(&self) -> Result<Summary, Failure> {
-        let checked = self.history.check().map_err(|violation| self.failure(&violation))?;
+        let linearizability = self.history.check().map_err(|violation| self.failure(&violation))?;
         let isolated = self.transactions.as_ref().map(Transactions::check).transpose();
         let isolated = isolated.map_err(|broken| self.failure(&broken))?;
         let faults = self.trace.counts().iter().filter(|(name, _)| name.starts_with("fault"));
         Ok(Summary {
             seed: self.settings.seed,
-            simulated: self.now,
+            simulated_time: self.now,
             steps: self.steps,
-            trace: self.trace.value(),
+            trace_hash: self.trace.hash(),
             faults: faults.map(|(_, count)| count).sum(),
             counts: self.trace.counts().clone(),
-            checked,
-            isolated: isolated.unwrap_or_default(),
+            linearizability,
+            isolation: isolated.unwrap_or_default(),
         })
     }
 
-    fn live(&mut self) -> Result<(), Broken> {
-        self.run_until(self.settings.dangerous)?;
-        match self.settings.recovers {
+    fn run_phases(&mut self) -> Result<(), InvariantViolation> {
+        self.run_until(self.settings.fault_duration)?;
+        match self.settings.majority_loss {
             true => self.lose_majority_and_recover()?,
             false => self.heal()?,
         }
@@ -250,198 +256,207 @@ impl World {
         if self.settings.zones {
             self.must_survive_zone_loss()?;
         }
-        self.transactions_must_end()?;
-        self.tenants_must_settle()?;
-        self.must_agree()?;
+        self.check_transactions_finish()?;
+        self.check_tenants_settle()?;
+        self.must_converge()?;
         match self.settings.watches {
-            true => self.watches_must_settle()?,
-            false => self.must_rest()?,
+            true => self.check_watches_settle()?,
+            false => self.must_become_idle()?,
         }
-        self.read_everything();
+        self.read_all_keys();
         Ok(())
     }
 
     /// Handles all events scheduled before `end`.
-    pub(super) fn run_until(&mut self, end: Moment) -> Result<(), Broken> {
-        while let Some((at, event)) = self.queue.next(end) {
+    pub(super) fn run_until(&mut self, end: Moment) -> Result<(), InvariantViolation> {
+        while let Some((at, event)) = self.queue.pop_before(end) {
             assert!(at >= self.now, "time goes back");
             self.now = at;
             self.steps += 1;
-            self.happen(event)?;
-            if self.steps.is_multiple_of(SWEEP_EVENTS) {
-                self.invariants.sweep(&self.nodes)?;
-                self.invariants.sleepers_notice(&self.nodes, self.now)?;
+            self.handle_event(event)?;
+            if self.steps.is_multiple_of(EVENTS_PER_DISK_CHECK) {
+                self.invariants.check_disks(&self.nodes)?;
+                self.invariants.check_hibernating_replicas(&self.nodes, self.now)?;
             }
         }
         self.now = end;
         Ok(())
     }
 
-    fn happen(&mut self, event: Event) -> Result<(), Broken> {
+    fn handle_event(&mut self, event: Event) -> Result<(), InvariantViolation> {
         match event {
-            Event::Tick { node, life } => self.tick(node, life),
-            Event::Turn { node, life, actor } => self.turn(node, life, actor),
+            Event::Tick { node, incarnation } => self.tick(node, incarnation),
+            Event::RunActor { node, incarnation, actor } => {
+                self.run_actor(node, incarnation, actor)
+            }
             Event::Deliver { node, message } => self.deliver(node, message),
-            Event::DeliverSnapshot { from, life, node, message } => {
-                self.deliver_snapshot((from, life), node, message)
+            Event::DeliverSnapshot { from, incarnation, node, message } => {
+                self.deliver_snapshot((from, incarnation), node, message)
             }
-            Event::Request(request) => self.request(*request),
-            Event::Step(step) => self.take_step(*step),
+            Event::Request(request) => self.on_client_request(*request),
+            Event::Step(step) => self.on_operator_step(*step),
             Event::ScriptRequest(scripted, ticket) => self.run_script_request(*scripted, ticket),
-            Event::Start { node } => self.start(node),
-            Event::Answer { client, attempt, region, answer } => {
-                self.answer(client, attempt, region, &answer);
+            Event::Start { node } => self.start_store(node),
+            Event::Response { client, attempt, region, response } => {
+                self.on_client_response(client, attempt, region, &response);
                 Ok(())
             }
-            Event::Ask { client } => {
-                self.ask(client);
+            Event::ClientSend { client } => {
+                self.send_client_request(client);
                 Ok(())
             }
-            Event::GiveUp { client, attempt } => {
-                self.give_up(client, attempt);
+            Event::ClientTimeout { client, attempt } => {
+                self.on_client_timeout(client, attempt);
                 Ok(())
             }
-            Event::Report(report) => self.report(*report),
-            Event::Beat => self.beat(),
-            Event::Judge => self.judge(),
-            Event::Govern => self.govern(),
-            Event::SplitAsk(ask) => {
-                self.split_ask(&ask);
+            Event::Report(report) => self.on_region_report(*report),
+            Event::StoreHeartbeats => self.send_store_heartbeats(),
+            Event::HealthCheck => self.check_health(),
+            Event::SchedulerTick => self.tick_scheduler(),
+            Event::SplitRequest(ask) => {
+                self.on_split_request(&ask);
                 Ok(())
             }
-            Event::Operate => {
-                self.operate();
+            Event::OperatorTick => {
+                self.tick_operator();
                 Ok(())
             }
-            Event::Fault => self.fault(),
-            Event::Last => self.last(),
+            Event::Fault => self.inject_next_fault(),
+            Event::LongFaultTick => self.tick_long_fault(),
             Event::DiskUsage => self.change_disk_usage(),
-            Event::Over(fault) => self.fault_is_over(fault),
-            Event::Betray { leader, voter, back } => {
-                self.betray(leader, voter, back);
+            Event::FaultEnd(fault) => self.end_fault(fault),
+            Event::IsolateLeader { leader, voter, restart_at } => {
+                self.isolate_leader_and_restart_voter(leader, voter, restart_at);
                 Ok(())
             }
-            Event::Silence { speakers, listeners } => {
-                self.silence(&speakers, &listeners);
+            Event::CloseLinks { senders, receivers } => {
+                self.close_links(&senders, &receivers);
                 Ok(())
             }
-            Event::Cut { region } => {
-                self.cut_region(region);
+            Event::Split { region } => {
+                self.force_split(region);
                 Ok(())
             }
-            Event::Reunite => {
-                self.network.heal();
+            Event::HealPartition => {
+                self.network.heal_partition();
                 Ok(())
             }
-            Event::Transactions(happening) => self.happens(*happening),
-            Event::Etcd(event) => self.etcd_happens(*event),
+            Event::Transactions(happening) => self.handle_txn_event(*happening),
+            Event::Etcd(event) => self.handle_etcd_event(*event),
         }
     }
 
     // ---- Clients ------------------------------------------------------------------------------------
 
-    fn ask(&mut self, client: usize) {
-        if !self.is_busy {
+    fn send_client_request(&mut self, client: usize) {
+        if !self.has_active_clients {
             return;
         }
         let scheduler = &self.scheduler;
         let look_up = |key: &[u8]| scheduler.look_up(key);
-        let only_reads = self.now < self.quiet_until;
+        let only_reads = self.now < self.read_only_until;
         let asking = &mut self.clients[client];
-        let request = asking.ask(&mut self.history, self.steps, only_reads, look_up);
+        let request = asking.next_request(&mut self.history, self.steps, only_reads, look_up);
         match request {
             Some(request) => {
-                self.client_asks(&request);
+                self.record_client_attempt(&request);
                 let attempt = request.attempt;
                 let arrives = self.now + self.rng.between(100, MILLISECOND);
-                self.queue.plan(arrives, Event::Request(Box::new(request)));
-                self.queue.plan(self.now + PATIENCE, Event::GiveUp { client, attempt });
+                self.queue.schedule(arrives, Event::Request(Box::new(request)));
+                self.queue
+                    .schedule(self.now + REQUEST_TIMEOUT, Event::ClientTimeout { client, attempt });
             }
-            None => self.queue.plan(self.now + 50 * MILLISECOND, Event::Ask { client }),
+            None => self.queue.schedule(self.now + 50 * MILLISECOND, Event::ClientSend { client }),
         }
     }
 
-    fn answer(&mut self, client: usize, attempt: u64, region: u64, answer: &Answer) {
+    fn on_client_response(
+        &mut self,
+        client: usize,
+        attempt: u64,
+        region: u64,
+        answer: &StoreResponse,
+    ) {
         if self.clients[client].attempt() != attempt {
             return;
         }
         let mixed = match answer {
-            Answer::Written { index, .. } => *index,
-            Answer::Found(found) => {
-                self.trace.mix_bytes(found.as_deref().unwrap_or_default());
+            StoreResponse::Written { index, .. } => *index,
+            StoreResponse::Found(found) => {
+                self.trace.hash_bytes(found.as_deref().unwrap_or_default());
                 1
             }
-            Answer::Refused(_) => 2,
-            Answer::Unknown => 3,
+            StoreResponse::Refused(_) => 2,
+            StoreResponse::Unknown => 3,
         };
-        self.trace.mix(self.now, 2, mixed);
+        self.trace.hash_event(self.now, 2, mixed);
         let steps = self.steps;
-        self.trace.tell(self.now, format_args!("c{client}"), || {
+        self.trace.log(self.now, format_args!("c{client}"), || {
             format!("at {steps} hears from r{region}: {answer:?}")
         });
         let region = region.into();
-        let next = self.clients[client].hear(&mut self.history, self.steps, region, answer);
-        self.next_of(client, next);
+        let next = self.clients[client].on_response(&mut self.history, self.steps, region, answer);
+        self.schedule_client(client, next);
     }
 
-    fn give_up(&mut self, client: usize, attempt: u64) {
+    fn on_client_timeout(&mut self, client: usize, attempt: u64) {
         if self.clients[client].attempt() == attempt {
             self.trace.count("client gives up");
-            let next = self.clients[client].give_up(&mut self.history, self.steps);
-            self.next_of(client, next);
+            let next = self.clients[client].on_timeout(&mut self.history, self.steps);
+            self.schedule_client(client, next);
         }
     }
 
-    fn next_of(&mut self, client: usize, next: Next) {
-        self.client_goes_on(client);
-        if let Next::After(pause) = next {
-            self.queue.plan(self.now + pause, Event::Ask { client });
+    fn schedule_client(&mut self, client: usize, next: NextAction) {
+        self.record_client_progress(client);
+        if let NextAction::After(pause) = next {
+            self.queue.schedule(self.now + pause, Event::ClientSend { client });
         }
     }
 
     // ---- The operator -------------------------------------------------------------------------------
 
-    fn operate(&mut self) {
+    fn tick_operator(&mut self) {
         let pause = self.rng.between(100 * MILLISECOND, 700 * MILLISECOND);
-        self.queue.plan(self.now + pause, Event::Operate);
-        if self.scheduler.is_away(self.now) {
+        self.queue.schedule(self.now + pause, Event::OperatorTick);
+        if self.scheduler.is_unavailable(self.now) {
             return;
         }
-        if let Some(step) = self.scheduler.next_step(self.is_restless(), self.now) {
-            self.plan_step(step);
+        if let Some(step) = self.scheduler.next_step(self.is_operator_active(), self.now) {
+            self.schedule_step(step);
         }
     }
 
     /// Delivers a region report, and sends the scheduler's next step to the leader.
-    fn report(&mut self, report: RegionReport) -> Result<(), Broken> {
-        if self.scheduler.is_away(self.now) {
+    fn on_region_report(&mut self, report: RegionReport) -> Result<(), InvariantViolation> {
+        if self.scheduler.is_unavailable(self.now) {
             return Ok(());
         }
         let region = report.region.region_id();
-        self.scheduler.report(report, self.now);
+        self.scheduler.on_region_report(report, self.now);
         // A script places replicas itself.
-        let is_ruled = self.settings.governed || !self.is_restless();
+        let is_ruled = self.settings.scheduler_driven || !self.is_operator_active();
         if is_ruled
-            && self.voters_wanted.is_some()
-            && let Some(step) = self.scheduler.rule(region, self.now)
+            && self.expected_voters.is_some()
+            && let Some(step) = self.scheduler.scheduled_step(region, self.now)
         {
             self.trace.count("step by the rule");
-            self.plan_step(step);
+            self.schedule_step(step);
         }
-        self.scheduler.overseer.verdict()
+        self.scheduler.invariants.take_violation()
     }
 
     /// Handles a store's request to split a region that has grown.
-    fn split_ask(&mut self, ask: &SplitAsk) {
+    fn on_split_request(&mut self, ask: &AskSplit) {
         if let Some(step) = self.scheduler.allow_split(ask) {
             self.trace.count("split asked for by a store");
-            self.plan_step(step);
+            self.schedule_step(step);
         }
     }
 
-    pub(super) fn plan_step(&mut self, step: Step) {
+    pub(super) fn schedule_step(&mut self, step: Step) {
         let arrives = self.now + self.rng.between(100, 2 * MILLISECOND);
-        self.queue.plan(arrives, Event::Step(Box::new(step)));
+        self.queue.schedule(arrives, Event::Step(Box::new(step)));
     }
 
     /// Returns the number of the node with this store id.
@@ -451,7 +466,7 @@ impl World {
 
     /// The regions as their leaders show them, in the order of their keys.
     pub(super) fn led_regions(&self) -> Vec<Arc<Region>> {
-        let shown = (0..self.nodes.len()).flat_map(|number| self.invariants.shown(number));
+        let shown = (0..self.nodes.len()).flat_map(|number| self.invariants.statuses(number));
         let mut led: Vec<_> =
             shown.filter(|status| status.is_leader).map(|status| status.region.clone()).collect();
         led.sort_by(|a, b| a.start_key.cmp(&b.start_key));

@@ -11,7 +11,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let arguments = Vec::from_iter(std::env::args());
     let mut client = Client::connect_with(&arguments[1], Dialer::with_folder(&arguments[2])?)?;
     if !is_full_size() {
-        client = client.with_options(Options { timeout: wait::PATIENCE, ..Options::default() });
+        client = client.with_options(Options { timeout: wait::WAIT_TIMEOUT, ..Options::default() });
     }
     for key in std::io::stdin().lines() {
         let key = key?;

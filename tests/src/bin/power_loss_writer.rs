@@ -20,7 +20,9 @@ use skerry_base::config::ByteSize;
 use skerry_base::time::splitmix64;
 use skerry_proto::raft_serverpb::RaftLocalState;
 use skerry_raftstore::config::{RaftEngineConfig, RocksConfig};
-use skerry_raftstore::engine::directory::{DataDirectory, Identity, LogKind, Purpose};
+use skerry_raftstore::engine::directory::{
+    DataDirectory, DirectoryIdentity, DirectoryPurpose, LogEngineKind,
+};
 use skerry_raftstore::engine::log::{LogEngine, LogOperation};
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
@@ -43,29 +45,34 @@ fn main() {
         Some(other) => panic!("{other} is no option"),
     };
     println!("opening");
-    let data = || DataRecords::open(directory, rocks(durability));
-    let log = |kind: fn(LogKind) -> LogKind| LogRecords::open(directory, durability, kind);
+    let data = || DataRecords::open(directory, rocks_config(durability));
+    let log =
+        |kind: fn(LogEngineKind) -> LogEngineKind| LogRecords::open(directory, durability, kind);
     match &engine[..] {
         "data" => write_records(&data(), writes, durability),
         "blobs" => {
-            let config = RocksConfig { enable_blob_files: true, ..rocks(durability) };
+            let config = RocksConfig { enable_blob_files: true, ..rocks_config(durability) };
             write_records(&DataRecords::open(directory, config), writes, durability);
         }
-        "raft-engine" => write_records(&log(|_| LogKind::RaftEngine), writes, durability),
-        "rocks-log" => write_records(&log(|_| LogKind::Rocksdb), writes, durability),
-        "moving-log" => write_records(&log(the_other), writes, durability),
+        "raft-engine" => write_records(&log(|_| LogEngineKind::RaftEngine), writes, durability),
+        "rocks-log" => write_records(&log(|_| LogEngineKind::Rocksdb), writes, durability),
+        "moving-log" => write_records(&log(other_log_kind), writes, durability),
         "files" => change_files(directory),
         other => panic!("{other} is no engine"),
     }
 }
 
-fn the_other(kind: LogKind) -> LogKind {
-    if kind == LogKind::RaftEngine { LogKind::Rocksdb } else { LogKind::RaftEngine }
+fn other_log_kind(kind: LogEngineKind) -> LogEngineKind {
+    if kind == LogEngineKind::RaftEngine {
+        LogEngineKind::Rocksdb
+    } else {
+        LogEngineKind::RaftEngine
+    }
 }
 
 /// Uses files so small that a few hundred records fill several, except in runs without syncs: an engine syncs a file
 /// that is full.
-fn rocks(durability: Durability) -> RocksConfig {
+fn rocks_config(durability: Durability) -> RocksConfig {
     match durability {
         Durability::Synced => {
             RocksConfig { write_buffer_size: ByteSize::kib(256), ..RocksConfig::small() }
@@ -75,7 +82,7 @@ fn rocks(durability: Durability) -> RocksConfig {
 }
 
 /// The same for raft-engine.
-fn raft_engine(durability: Durability) -> RaftEngineConfig {
+fn raft_engine_config(durability: Durability) -> RaftEngineConfig {
     match durability {
         Durability::Synced => RaftEngineConfig {
             target_file_size: ByteSize::kib(64),
@@ -135,7 +142,8 @@ const FAMILIES: [ColumnFamily; 2] = [ColumnFamily::Default, ColumnFamily::Raw];
 
 impl DataRecords {
     fn open(path: &Path, config: RocksConfig) -> DataRecords {
-        let directory = DataDirectory::open(path, Purpose::SCHEDULER).expect("the directory opens");
+        let directory =
+            DataDirectory::open(path, DirectoryPurpose::SCHEDULER).expect("the directory opens");
         let engine = RocksEngine::open(&directory.data_path(), &config, None);
         let engine = engine.expect("the data engine opens");
         directory.ensure_identity(identity()).expect("the directory is ours");
@@ -197,7 +205,7 @@ impl Records for DataRecords {
             batch.delete(ColumnFamily::Default, key(number.saturating_sub(32)));
         }
         if number.is_multiple_of(64) {
-            self.engine.collect_blobs(true).expect("a collection");
+            self.engine.gc_blobs(true).expect("a collection");
         }
         let counter = number.to_be_bytes().to_vec();
         batch.put(ColumnFamily::Raft, DataRecords::counter(thread), counter);
@@ -213,12 +221,17 @@ struct LogRecords {
 
 impl LogRecords {
     /// Opens the log. `kind` maps the directory's current log engine to the one to use.
-    fn open(path: &Path, durability: Durability, kind: fn(LogKind) -> LogKind) -> LogRecords {
-        let mut config = raft_engine(durability);
-        let directory = DataDirectory::open(path, Purpose::replicated_store(&config));
+    fn open(
+        path: &Path,
+        durability: Durability,
+        kind: fn(LogEngineKind) -> LogEngineKind,
+    ) -> LogRecords {
+        let mut config = raft_engine_config(durability);
+        let directory = DataDirectory::open(path, DirectoryPurpose::replicated_store(&config));
         let directory = directory.expect("the directory opens");
-        config.enable = kind(directory.manifest().log) == LogKind::RaftEngine;
-        let log = directory.open_log(&config, &rocks(durability)).expect("the raft log opens");
+        config.enable = kind(directory.manifest().log) == LogEngineKind::RaftEngine;
+        let log =
+            directory.open_log(&config, &rocks_config(durability)).expect("the raft log opens");
         LogRecords { log, _directory: directory }
     }
 
@@ -266,8 +279,8 @@ impl Records for LogRecords {
 }
 
 /// Once a directory has an identity, a missing engine is an error, so lost directory entries are noticed.
-fn identity() -> Identity {
-    Identity { cluster_id: Some(7), store_id: Some(1), api_version: Some(1) }
+fn identity() -> DirectoryIdentity {
+    DirectoryIdentity { cluster_id: Some(7), store_id: Some(1), api_version: Some(1) }
 }
 
 /// Performs each kind of file operation that the shim has to see, then waits to be killed.

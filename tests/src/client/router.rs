@@ -17,7 +17,7 @@ use skerry_proto::tikvpb::tikv_client::TikvClient;
 use tokio::time::timeout;
 use tonic::Status;
 
-use super::{Answer, ApiVersion, RawClient, cluster_id, context_of, refused};
+use super::{ApiVersion, RawClient, RequestResult, cluster_id, refused, request_context};
 
 pub struct Router {
     scheduler: PdClient,
@@ -47,8 +47,8 @@ impl Router {
     pub fn call<T>(
         &mut self,
         key: &[u8],
-        request: impl AsyncFnOnce(&RawClient) -> Answer<T>,
-    ) -> Answer<T> {
+        request: impl AsyncFnOnce(&RawClient) -> RequestResult<T>,
+    ) -> RequestResult<T> {
         let limit = self.timeout;
         let route = self.route(key)?;
         let answer = block_on(async { timeout(limit, request(&route.replicas[0])).await })
@@ -60,16 +60,16 @@ impl Router {
         answer
     }
 
-    pub fn get(&mut self, key: &str) -> Answer<Option<Bytes>> {
+    pub fn get(&mut self, key: &str) -> RequestResult<Option<Bytes>> {
         self.call(key.as_bytes(), async |client| client.get(key).await)
     }
 
-    pub fn put(&mut self, key: &str, value: &str) -> Answer<()> {
+    pub fn put(&mut self, key: &str, value: &str) -> RequestResult<()> {
         self.call(key.as_bytes(), async |client| client.put(key, value.to_string()).await)
     }
 
     /// Returns the route that the next request for `key` takes.
-    pub fn route(&mut self, key: &[u8]) -> Answer<&mut Route> {
+    pub fn route(&mut self, key: &[u8]) -> RequestResult<&mut Route> {
         let cached = self.routes.iter().position(|route| route.region.contains_key(key));
         if let Some(index) = cached
             && !std::mem::take(&mut self.routes[index].has_failed)
@@ -105,7 +105,7 @@ impl Router {
                 entry.insert(super::store(found.store?.address));
             }
             let store = self.stores[&peer.store_id].clone();
-            let context = context_of(&region, *peer, ApiVersion::V1);
+            let context = request_context(&region, *peer, ApiVersion::V1);
             replicas.push(RawClient { store, context, prefix: b"", for_cas: false });
         }
         replicas.rotate_left(region.peers.iter().position(|peer| peer.id == leader.id)?);

@@ -8,14 +8,14 @@ use toml::Table;
 
 use super::instance::{Instance, Role};
 use super::{Cluster, Links};
-use crate::director::Director;
 use crate::network::Network;
-use crate::not_tested;
-use crate::process::{Addresses, Ground, Launch};
+use crate::process::{Addresses, Launcher, TestEnv};
 use crate::proxy::ProxySet;
+use crate::report_skipped;
+use crate::scheduler_proxy::SchedulerProxy;
+use crate::skewed_clock::SkewedClock;
 use crate::slow_disk::SlowDisk;
 use crate::small_disk::SmallDisk;
-use crate::wrong_clock::WrongClock;
 
 enum Topology {
     Nodes(usize),
@@ -58,8 +58,8 @@ pub struct ClusterBuilder {
     links: LinkKind,
     pub(super) has_tls: bool,
     has_slow_disks: bool,
-    has_wrong_clocks: bool,
-    has_director: bool,
+    has_skewed_clocks: bool,
+    has_scheduler_proxy: bool,
 }
 
 impl ClusterBuilder {
@@ -69,7 +69,7 @@ impl ClusterBuilder {
     }
 
     /// Runs schedulers and stores as separate processes, so that they can fail separately.
-    pub fn separate(self, schedulers: usize, stores: usize) -> Self {
+    pub fn separate_processes(self, schedulers: usize, stores: usize) -> Self {
         Self { topology: Topology::Separate { schedulers, stores }, ..self }
     }
 
@@ -109,24 +109,24 @@ impl ClusterBuilder {
     }
 
     /// Enables [`Instance::clock`]. The clocks start at the right time.
-    pub fn wrong_clocks(self) -> Self {
-        Self { has_wrong_clocks: true, ..self }
+    pub fn skewed_clocks(self) -> Self {
+        Self { has_skewed_clocks: true, ..self }
     }
 
-    /// Puts the stores behind [proxies](crate::proxy), so that [`Cluster::cut`] holds traffic back.
+    /// Puts the stores behind [proxies](crate::proxy), so that [`Cluster::block_link`] holds traffic back.
     pub fn proxies(self) -> Self {
         Self { links: LinkKind::Proxies, ..self }
     }
 
-    /// Gives each instance a [network namespace](crate::network), so that [`Cluster::cut`] drops packets. The test must
+    /// Gives each instance a [network namespace](crate::network), so that [`Cluster::block_link`] drops packets. The test must
     /// run [as root](crate::root). Implies TLS, which servers require on other addresses than the loopback.
     pub fn namespaces(self) -> Self {
         Self { links: LinkKind::Namespaces, ..self.tls() }
     }
 
-    /// Lets the test place the replicas of separate stores, through [`Cluster::director`].
-    pub fn director(self) -> Self {
-        Self { has_director: true, ..self }
+    /// Lets the test place the replicas of separate stores, through [`Cluster::scheduler_proxy`].
+    pub fn scheduler_proxy(self) -> Self {
+        Self { has_scheduler_proxy: true, ..self }
     }
 
     /// Builds and [starts](Cluster::start) a cluster whose options work on every machine.
@@ -149,13 +149,13 @@ impl ClusterBuilder {
 
     /// Like [`Self::try_start`], but starts no process.
     pub fn try_build(self) -> Option<Cluster> {
-        let mut ground = Ground::new();
-        ground.program = self.program.clone();
+        let mut env = TestEnv::new();
+        env.program = self.program.clone();
         let links = match self.links {
             LinkKind::Direct => Links::Direct,
             LinkKind::Proxies => Links::Proxies(ProxySet::new()),
             LinkKind::Namespaces => Links::Namespaces(
-                Network::new().inspect_err(|reason| not_tested("namespaces", reason)).ok()?,
+                Network::new().inspect_err(|reason| report_skipped("namespaces", reason)).ok()?,
             ),
         };
         let (role, schedulers, stores) = match self.topology {
@@ -163,7 +163,7 @@ impl ClusterBuilder {
             Topology::Separate { schedulers, stores } => (Role::Scheduler, schedulers, stores),
         };
         let mut cluster =
-            Cluster { instances: Vec::new(), links, director: None, options: self, ground };
+            Cluster { instances: Vec::new(), links, scheduler_proxy: None, options: self, env };
 
         // The schedulers come first, because all command lines need their addresses.
         for _ in 0..schedulers {
@@ -172,7 +172,8 @@ impl ClusterBuilder {
         if role == Role::Node || schedulers > 1 {
             cluster.schedulers().for_each(|member| member.set_flag("--join", &cluster.endpoints()));
         }
-        cluster.director = cluster.options.has_director.then(|| Director::start(cluster.address()));
+        cluster.scheduler_proxy =
+            cluster.options.has_scheduler_proxy.then(|| SchedulerProxy::start(cluster.address()));
 
         for _ in 0..stores {
             cluster.instances.push(cluster.new_instance(Role::Store)?);
@@ -193,17 +194,17 @@ impl Cluster {
                 ("scheduler", format!("scheduler-{}", self.schedulers().count() + 1))
             }
         };
-        let mut launch = self.ground.launch(verb);
+        let mut launch = self.env.launch(verb);
 
-        let mut directory = self.ground.path(&name);
+        let mut directory = self.env.path(&name);
         let mut small_disk = None;
         if role != Role::Scheduler {
             small_disk = self
                 .mount_disk(directory.clone(), store_number)
-                .inspect_err(|error| not_tested("small disks", &error.to_string()))
+                .inspect_err(|error| report_skipped("small disks", &error.to_string()))
                 .ok()?;
             if let Some(labels) = self.options.labels.get(store_number) {
-                launch = launch.with("--labels", labels);
+                launch = launch.flag("--labels", labels);
             }
         }
         if small_disk.is_some() {
@@ -213,16 +214,16 @@ impl Cluster {
 
         let mut slow_disk = None;
         if self.options.has_slow_disks {
-            let disk = SlowDisk::new(self.ground.path(&format!("{name}.syncs")))?;
+            let disk = SlowDisk::new(self.env.path(&format!("{name}.syncs")))?;
             launch = launch.environment(slow_disk.insert(disk).environment());
         }
         let mut clock = None;
-        if self.options.has_wrong_clocks {
-            let own = WrongClock::named(&self.ground, &format!("{name}.clock"))?;
-            launch = clock.insert(own).given_to(launch);
+        if self.options.has_skewed_clocks {
+            let own = SkewedClock::named(&self.env, &format!("{name}.clock"))?;
+            launch = clock.insert(own).apply_to(launch);
         }
 
-        let launch = self.with_addresses(launch, role).with("--data-dir", &directory);
+        let launch = self.with_addresses(launch, role).flag("--data-dir", &directory);
         let mut instance = Instance {
             role,
             index: self.instances.len(),
@@ -243,17 +244,17 @@ impl Cluster {
         let disk = match &self.options.disks {
             Disks::Shared => return Ok(None),
             Disks::Memory(sizes_mib) => SmallDisk::mount(path, &format!("{}m", sizes_mib[store])),
-            Disks::Ext4(size_mib) => SmallDisk::in_file(path, &format!("{size_mib}M")),
+            Disks::Ext4(size_mib) => SmallDisk::mount_ext4(path, &format!("{size_mib}M")),
         };
         disk.map(Some).ok_or_else(|| std::io::Error::other("mounting is not allowed"))
     }
 
     /// Chooses where an instance listens, and gives it the certificate for that host.
-    fn with_addresses(&self, mut launch: Launch, role: Role) -> Launch {
-        let mut certs = self.ground.path("certs");
+    fn with_addresses(&self, mut launch: Launcher, role: Role) -> Launcher {
+        let mut certs = self.env.path("certs");
         let own = if let Links::Namespaces(network) = &self.links {
-            let (namespace, host) = network.join().expect("the bridge could be created");
-            launch = launch.inside(namespace);
+            let (namespace, host) = network.add_member().expect("the bridge could be created");
+            launch = launch.in_namespace(namespace);
             certs.push(format!("nodes/{host}"));
             let port = |number| SocketAddr::new(host, number);
             Addresses { scheduler: port(2379), store: port(20160), status: port(20180) }
@@ -261,7 +262,7 @@ impl Cluster {
             Addresses::free()
         };
         if self.options.has_tls {
-            launch = launch.with("--certs", certs);
+            launch = launch.flag("--certs", certs);
         }
 
         let flags = match role {
@@ -278,14 +279,14 @@ impl Cluster {
                 ("--status-addr", own.status),
                 (
                     "--scheduler-addr",
-                    self.director.as_ref().map_or(self.address(), Director::address),
+                    self.scheduler_proxy.as_ref().map_or(self.address(), SchedulerProxy::address),
                 ),
             ],
         };
         for (flag, address) in flags {
-            launch = launch.with(flag, address.to_string());
+            launch = launch.flag(flag, address.to_string());
         }
-        launch.at(own)
+        launch.with_addresses(own)
     }
 
     /// Opens an instance's proxies, and writes its configuration file.
@@ -313,7 +314,7 @@ impl Cluster {
             }
         }
 
-        let file = self.ground.file(&format!("{}.toml", instance.name), &config.to_string());
+        let file = self.env.write_file(&format!("{}.toml", instance.name), &config.to_string());
         instance.set_flag("--config", &file.to_string_lossy());
     }
 
@@ -321,13 +322,13 @@ impl Cluster {
         if !self.options.has_tls {
             return;
         }
-        let mut create = self.ground.launch("cert").argument("create");
+        let mut create = self.env.launch("cert").arg("create");
         if matches!(self.links, Links::Namespaces(_)) {
             for instance in &self.instances {
-                create = create.argument(instance.host().to_string());
+                create = create.arg(instance.host().to_string());
             }
         }
-        create.with("--dir", self.ground.path("certs")).run_to_end().assert_clean();
+        create.flag("--dir", self.env.path("certs")).run_to_end().assert_success();
     }
 }
 

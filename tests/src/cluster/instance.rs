@@ -8,10 +8,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use rustix::process::Signal;
 use skerry_base::metrics::process::resident_bytes_of;
 
-use crate::process::{Addresses, Ended, Launch, Process};
+use crate::process::{Addresses, Launcher, Process, ProcessOutput};
+use crate::skewed_clock::SkewedClock;
 use crate::slow_disk::SlowDisk;
 use crate::small_disk::SmallDisk;
-use crate::wrong_clock::WrongClock;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
@@ -28,13 +28,13 @@ pub struct Instance {
     pub(super) name: String,
     /// The addresses that others connect to: those of its proxies, if it has any.
     pub(super) advertised: Addresses,
-    pub(super) launch: Mutex<Launch>,
+    pub(super) launch: Mutex<Launcher>,
     /// Declared before the disks, so that it is killed before they are unmounted.
     pub(super) process: Mutex<Option<Process>>,
     pub(super) directory: PathBuf,
     pub(super) small_disk: Option<SmallDisk>,
     pub(super) slow_disk: Option<SlowDisk>,
-    pub(super) clock: Option<WrongClock>,
+    pub(super) clock: Option<SkewedClock>,
 }
 
 impl Instance {
@@ -79,23 +79,23 @@ impl Instance {
         self.slow_disk.as_ref().expect("the cluster was built with slow disks")
     }
 
-    pub fn clock(&self) -> &WrongClock {
+    pub fn clock(&self) -> &SkewedClock {
         self.clock.as_ref().expect("the cluster was built with wrong clocks")
     }
 
     /// Returns a copy of its command line.
-    pub fn launch(&self) -> Launch {
+    pub fn launch(&self) -> Launcher {
         self.launch.lock().expect("no holder panics").clone()
     }
 
     /// Replaces the command line for all later starts.
-    pub fn set_launch(&self, launch: Launch) {
+    pub fn set_launch(&self, launch: Launcher) {
         *self.launch.lock().expect("no holder panics") = launch;
     }
 
     /// Sets a flag for all later starts.
     pub fn set_flag(&self, flag: &str, value: &str) {
-        self.set_launch(self.launch().with(flag, value));
+        self.set_launch(self.launch().flag(flag, value));
     }
 
     /// Starts the process, and waits until it is ready.
@@ -107,7 +107,7 @@ impl Instance {
     }
 
     /// Like [`Instance::start`], for a process that may refuse to start.
-    pub fn try_start(&self) -> Result<(), Ended> {
+    pub fn try_start(&self) -> Result<(), ProcessOutput> {
         if !self.is_started() {
             let process = self.launch().try_start()?;
             *self.process() = Some(process);
@@ -120,8 +120,8 @@ impl Instance {
         self.process().get_or_insert_with(|| self.launch().spawn());
     }
 
-    pub(super) fn until_ready(&self) {
-        self.process().as_mut().expect("it was spawned").until_ready();
+    pub(super) fn wait_until_ready(&self) {
+        self.process().as_mut().expect("it was spawned").wait_until_ready();
     }
 
     /// Sends SIGKILL and waits for the exit.
@@ -135,7 +135,7 @@ impl Instance {
     #[track_caller]
     pub fn stop(&self) {
         if let Some(process) = self.take_process() {
-            process.stop().assert_clean();
+            process.stop().assert_success();
         }
     }
 
@@ -159,14 +159,14 @@ impl Instance {
         self.process().take()
     }
 
-    /// Returns whether it has a process. That includes one whose exit [`Instance::exited`] has not yet returned.
+    /// Returns whether it has a process. That includes one whose exit [`Instance::take_exit`] has not yet returned.
     pub fn is_started(&self) -> bool {
         self.process().is_some()
     }
 
     /// Returns the result of the process if it has exited by itself. The instance can then be started again.
-    pub fn exited(&self) -> Option<Ended> {
-        self.process().take_if(|process| !process.is_running()).map(Process::end)
+    pub fn take_exit(&self) -> Option<ProcessOutput> {
+        self.process().take_if(|process| !process.is_running()).map(Process::wait_for_exit)
     }
 
     /// Returns the stderr of the current process so far.
@@ -185,7 +185,7 @@ impl Instance {
 
     /// Returns the total size of its files.
     pub fn disk_bytes(&self) -> u64 {
-        bytes_below(&self.directory)
+        directory_size(&self.directory)
     }
 
     fn process(&self) -> MutexGuard<'_, Option<Process>> {
@@ -194,10 +194,10 @@ impl Instance {
 }
 
 /// Returns the total size of the files below a directory, skipping those that disappear meanwhile.
-fn bytes_below(directory: &Path) -> u64 {
+fn directory_size(directory: &Path) -> u64 {
     let Ok(entries) = std::fs::read_dir(directory) else { return 0 };
     let size = |entry: DirEntry| match entry.metadata() {
-        Ok(data) if data.is_dir() => bytes_below(&entry.path()),
+        Ok(data) if data.is_dir() => directory_size(&entry.path()),
         Ok(data) => data.len(),
         Err(_) => 0,
     };

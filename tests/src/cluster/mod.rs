@@ -35,15 +35,15 @@ use skerry_proto::pdpb::{GetAllStoresRequest, Region, RequestHeader, ScanRegions
 
 pub use builder::ClusterBuilder;
 pub use instance::Instance;
-pub use placement::{Placed, Placement, cut, get};
+pub use placement::{Placement, RegionPlacement, get_pd_json, split_evenly};
 
 use self::instance::Role;
-use crate::client::{Answer, cluster_id};
-use crate::director::Director;
+use crate::client::{RequestResult, cluster_id};
 use crate::network::Network;
-use crate::process::{Ended, Ground};
+use crate::process::{ProcessOutput, TestEnv};
 use crate::proxy::ProxySet;
-use crate::wait::{PATIENCE, until};
+use crate::scheduler_proxy::SchedulerProxy;
+use crate::wait::{WAIT_TIMEOUT, until};
 
 /// How the instances reach each other.
 enum Links {
@@ -56,11 +56,11 @@ enum Links {
 pub struct Cluster {
     instances: Vec<Instance>,
     links: Links,
-    director: Option<Director>,
+    scheduler_proxy: Option<SchedulerProxy>,
     /// Kept for instances that are added later.
     options: ClusterBuilder,
     /// Dropped last, because the processes write into it.
-    ground: Ground,
+    env: TestEnv,
 }
 
 impl Cluster {
@@ -73,15 +73,15 @@ impl Cluster {
     pub fn start(&self) {
         // No member of a group is ready before the others run.
         self.schedulers().for_each(Instance::spawn);
-        self.schedulers().for_each(Instance::until_ready);
+        self.schedulers().for_each(Instance::wait_until_ready);
         if self.schedulers().count() > 1 {
-            self.until_schedulers_healthy();
+            self.wait_until_schedulers_healthy();
         }
 
         self.stores().for_each(Instance::start);
         let stores = self.stores().count();
         if stores > 0 {
-            self.until_replicated(stores.min(3));
+            self.wait_until_replicated(stores.min(3));
         }
     }
 
@@ -145,12 +145,12 @@ impl Cluster {
     }
 
     /// Returns the temporary directory, which the test may use too.
-    pub fn ground(&self) -> &Ground {
-        &self.ground
+    pub fn env(&self) -> &TestEnv {
+        &self.env
     }
 
-    pub fn director(&self) -> &Director {
-        self.director.as_ref().expect("the cluster was built with a director")
+    pub fn scheduler_proxy(&self) -> &SchedulerProxy {
+        self.scheduler_proxy.as_ref().expect("the cluster was built with a director")
     }
 
     /// Returns a dialer with the certificate of `holder`, such as `client` or `admin`, or a plain one without TLS.
@@ -158,7 +158,7 @@ impl Cluster {
         if !self.options.has_tls {
             return Dialer::default();
         }
-        let file = |name, extension| self.ground.path(&format!("certs/{name}.{extension}"));
+        let file = |name, extension| self.env.path(&format!("certs/{name}.{extension}"));
         Dialer::with_files(file("ca", "crt"), file(holder, "crt"), file(holder, "key"))
             .expect("the certificate was issued")
     }
@@ -166,7 +166,7 @@ impl Cluster {
     /// Panics if a process has exited by itself.
     pub fn assert_alive(&self) {
         for instance in &self.instances {
-            if let Some(ended) = instance.exited() {
+            if let Some(ended) = instance.take_exit() {
                 panic!("{} has died with {}: {}", instance.name(), ended.status, ended.stderr);
             }
         }
@@ -175,67 +175,71 @@ impl Cluster {
     // ---- Partitions ---------------------------------------------------------------------------------
 
     /// Blocks traffic from one store or node to another.
-    pub fn cut(&self, from: usize, to: usize) {
+    pub fn block_link(&self, from: usize, to: usize) {
         match &self.links {
             Links::Direct => panic!("a partition needs proxies or namespaces"),
-            Links::Proxies(proxies) => proxies.cut(Some(from), Some(to)),
-            Links::Namespaces(network) => network.cut(self.store(from).index, self.store(to).index),
+            Links::Proxies(proxies) => proxies.block_link(Some(from), Some(to)),
+            Links::Namespaces(network) => {
+                network.block_link(self.store(from).index, self.store(to).index)
+            }
         }
     }
 
     /// Blocks traffic between one store or node and all others. Clients still reach it.
     pub fn isolate(&self, store: usize) {
         for other in (0..self.stores().count()).filter(|other| *other != store) {
-            self.cut(store, other);
-            self.cut(other, store);
+            self.block_link(store, other);
+            self.block_link(other, store);
         }
     }
 
     /// Blocks traffic to a store from clients and from separate schedulers.
-    pub fn cut_from_outside(&self, store: usize) {
+    pub fn block_external_traffic(&self, store: usize) {
         let Links::Proxies(proxies) = &self.links else { panic!("this partition needs proxies") };
-        proxies.cut(None, Some(store));
+        proxies.block_link(None, Some(store));
     }
 
     /// Ends all partitions.
-    pub fn repair(&self) {
+    pub fn heal_partitions(&self) {
         match &self.links {
             Links::Direct => {}
-            Links::Proxies(proxies) => proxies.repair(),
-            Links::Namespaces(network) => network.repair(),
+            Links::Proxies(proxies) => proxies.heal_partitions(),
+            Links::Namespaces(network) => network.heal_partitions(),
         }
     }
 
     // ---- Requests to the last scheduler that runs ---------------------------------------------------
 
-    fn contact(&self) -> SocketAddr {
+    fn running_scheduler_address(&self) -> SocketAddr {
         let running = self.schedulers().filter(|member| member.is_started()).last();
         running.map_or(self.address(), Instance::scheduler_address)
     }
 
     /// Runs `skerry ctl` with these space-separated arguments.
     #[track_caller]
-    pub fn ctl(&self, words: &str) -> Ended {
-        let mut ctl =
-            self.ground.launch("ctl").with("--scheduler-addr", self.contact().to_string());
+    pub fn ctl(&self, words: &str) -> ProcessOutput {
+        let mut ctl = self
+            .env
+            .launch("ctl")
+            .flag("--scheduler-addr", self.running_scheduler_address().to_string());
         if self.options.has_tls {
-            ctl = ctl.with("--certs", self.ground.path("certs"));
+            ctl = ctl.flag("--certs", self.env.path("certs"));
         }
-        ctl.words(words).run_to_end()
+        ctl.args(words).run_to_end()
     }
 
     /// Runs a `ctl` command that must succeed, and returns its output.
     #[track_caller]
-    pub fn run(&self, words: &str) -> String {
+    pub fn ctl_ok(&self, words: &str) -> String {
         let ended = self.ctl(words);
-        ended.assert_clean();
+        ended.assert_success();
         ended.stdout.trim().to_string()
     }
 
-    /// Like [`Cluster::run`], with `--json`.
+    /// Like [`Cluster::ctl_ok`], with `--json`.
     #[track_caller]
-    pub fn json(&self, words: &str) -> Value {
-        serde_json::from_str(&self.run(&format!("--json {words}"))).expect("it prints JSON")
+    pub fn ctl_json(&self, words: &str) -> Value {
+        serde_json::from_str(&self.ctl_ok(&format!("--json {words}"))).expect("it prints JSON")
     }
 
     /// Waits until the scheduler returns a timestamp.
@@ -245,15 +249,17 @@ impl Cluster {
         })
     }
 
-    async fn connect(&self) -> Answer<(PdClient, Option<RequestHeader>)> {
-        let endpoint = endpoint(&self.contact().to_string()).expect("it is a socket address");
-        let mut scheduler = PdClient::new(self.dialer("admin").lazy(&endpoint.timeout(PATIENCE)));
+    async fn connect(&self) -> RequestResult<(PdClient, Option<RequestHeader>)> {
+        let endpoint = endpoint(&self.running_scheduler_address().to_string())
+            .expect("it is a socket address");
+        let mut scheduler =
+            PdClient::new(self.dialer("admin").connect_lazy(&endpoint.timeout(WAIT_TIMEOUT)));
         let cluster_id = cluster_id(&mut scheduler).await?;
         Ok((scheduler, Some(RequestHeader { cluster_id, ..RequestHeader::default() })))
     }
 
     /// Returns all regions as the scheduler knows them.
-    pub fn regions(&self) -> Answer<Vec<Region>> {
+    pub fn regions(&self) -> RequestResult<Vec<Region>> {
         block_on(async {
             let (mut scheduler, header) = self.connect().await?;
             let request = ScanRegionsRequest { header, limit: 1 << 20, ..Default::default() };
@@ -261,7 +267,7 @@ impl Cluster {
         })
     }
 
-    fn registered_stores(&self) -> Answer<Vec<Store>> {
+    fn registered_stores(&self) -> RequestResult<Vec<Store>> {
         block_on(async {
             let (mut scheduler, header) = self.connect().await?;
             let request = GetAllStoresRequest { header, exclude_tombstone_stores: true };
@@ -302,7 +308,7 @@ impl Cluster {
 
     fn transfer_leaders(&self, key: Option<&[u8]>, store: usize) {
         let store_id = self.store_id(store);
-        self.run("scheduler pause all 600");
+        self.ctl_ok("scheduler pause all 600");
 
         until("the store leads", || {
             let regions = self.regions().ok().filter(|regions| !regions.is_empty())?;
@@ -319,7 +325,7 @@ impl Cluster {
     }
 
     /// Waits until every region has a leader, at least `replicas` voters and no pending peers.
-    pub fn until_replicated(&self, replicas: usize) {
+    pub fn wait_until_replicated(&self, replicas: usize) {
         let is_replicated = |region: &Region| {
             let peers = region.region.iter().flat_map(|region| &region.peers);
             let voters = peers.filter(|peer| peer.role() == PeerRole::Voter).count();
@@ -349,7 +355,7 @@ impl Cluster {
     }
 
     /// Waits until there are as many members as running schedulers, and all are healthy.
-    pub fn until_schedulers_healthy(&self) {
+    pub fn wait_until_schedulers_healthy(&self) {
         let running = self.schedulers().filter(|member| member.is_started()).count();
         // The group keeps its number of voters odd.
         let learners_max = 1 - running % 2;

@@ -8,11 +8,11 @@ use serde_json::{Value, json};
 use crate::client;
 
 /// Split keys per request.
-const CUTS_MAX: usize = 250;
+const SPLIT_KEYS_MAX: usize = 250;
 
 /// The placement of one region.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Placed {
+pub struct RegionPlacement {
     pub id: u64,
     /// How often its replicas have changed.
     pub conf_ver: u64,
@@ -30,12 +30,12 @@ pub struct Placed {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Placement {
     /// By key.
-    pub regions: Vec<Placed>,
+    pub regions: Vec<RegionPlacement>,
 }
 
 /// The JSON under `/pd/api/v1`.
 #[track_caller]
-pub fn get(address: SocketAddr, path: &str) -> Value {
+pub fn get_pd_json(address: SocketAddr, path: &str) -> Value {
     let (status, body) = client::http(address, "GET", &format!("/pd/api/v1{path}"));
     assert_eq!(status, 200, "{path}: {body}");
     serde_json::from_str(&body).expect("JSON")
@@ -43,13 +43,13 @@ pub fn get(address: SocketAddr, path: &str) -> Value {
 
 /// Splits the range of hexadecimal keys into `parts` equal regions.
 #[track_caller]
-pub fn cut(address: SocketAddr, parts: usize) {
+pub fn split_evenly(address: SocketAddr, parts: usize) {
     let key = |number: usize| {
         let digits = format!("{:08x}", (number << 32) / parts);
         digits.bytes().map(|byte| format!("{byte:02X}")).collect::<String>()
     };
     let keys: Vec<String> = (1..parts).map(key).collect();
-    for keys in keys.chunks(CUTS_MAX) {
+    for keys in keys.chunks(SPLIT_KEYS_MAX) {
         let body = json!({ "split_keys": keys, "retry_limit": 100 }).to_string();
         let path = "/pd/api/v1/regions/split";
         let (status, answer) = client::http_with_body(address, "POST", path, &body);
@@ -62,22 +62,22 @@ pub fn cut(address: SocketAddr, parts: usize) {
 impl Placement {
     /// Asks the scheduler.
     #[track_caller]
-    pub fn of(address: SocketAddr) -> Placement {
-        let found = get(address, "/regions");
-        let regions = found["regions"].as_array().into_iter().flatten().map(placed);
+    pub fn fetch(address: SocketAddr) -> Placement {
+        let found = get_pd_json(address, "/regions");
+        let regions = found["regions"].as_array().into_iter().flatten().map(parse_region);
         Placement { regions: regions.collect() }
     }
 
     /// Whether every region has a leader and exactly `replicas` replicas, all of them healthy voters.
-    pub fn is_whole(&self, replicas: usize) -> bool {
-        let is_whole = |region: &Placed| {
+    pub fn is_fully_replicated(&self, replicas: usize) -> bool {
+        let is_whole = |region: &RegionPlacement| {
             region.is_settled && region.peers.len() == replicas && region.leader.is_some()
         };
         !self.regions.is_empty() && self.regions.iter().all(is_whole)
     }
 
     /// Returns the number of replicas by store, omitting stores that have none.
-    pub fn held(&self) -> BTreeMap<u64, usize> {
+    pub fn replica_counts(&self) -> BTreeMap<u64, usize> {
         let mut held = BTreeMap::new();
         for store in self.regions.iter().flat_map(|region| region.peers.values()) {
             *held.entry(*store).or_default() += 1;
@@ -86,19 +86,19 @@ impl Placement {
     }
 
     /// Returns the highest and the lowest replica count among these stores.
-    pub fn extremes(&self, stores: &[u64]) -> (usize, usize) {
-        let held = self.held();
+    pub fn max_and_min_replicas(&self, stores: &[u64]) -> (usize, usize) {
+        let held = self.replica_counts();
         let counts = || stores.iter().map(|store| held.get(store).copied().unwrap_or(0));
         (counts().max().unwrap_or(0), counts().min().unwrap_or(0))
     }
 
     /// The sum of all changes of replicas so far.
-    pub fn changes(&self) -> u64 {
+    pub fn conf_changes(&self) -> u64 {
         self.regions.iter().map(|region| region.conf_ver).sum()
     }
 }
 
-fn placed(region: &Value) -> Placed {
+fn parse_region(region: &Value) -> RegionPlacement {
     let peers = region["peers"].as_array().cloned().unwrap_or_default();
     let voters = |names: [&str; 2]| {
         peers.iter().filter(|peer| names.iter().any(|name| peer["role_name"] == *name)).count()
@@ -106,7 +106,7 @@ fn placed(region: &Value) -> Placed {
     let ids = |peer: &Value| Some((peer["id"].as_u64()?, peer["store_id"].as_u64()?));
     let is_empty = |list: &Value| list.as_array().is_none_or(Vec::is_empty);
     let all_follow = is_empty(&region["pending_peers"]) && is_empty(&region["down_peers"]);
-    Placed {
+    RegionPlacement {
         id: region["id"].as_u64().expect("a region has an id"),
         conf_ver: region["epoch"]["conf_ver"].as_u64().expect("a region has an epoch"),
         peers: peers.iter().filter_map(ids).collect(),

@@ -12,13 +12,13 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 
 use crate::network::Network;
-use crate::process::{Ground, binary};
+use crate::process::{TestEnv, binary};
 
 const TOOLS: &str = "dpkg-shlibdeps strip adduser nsenter setpriv curl prometheus weed";
 
 /// Fills a folder as `packaging/dist` does, but with empty documents. Unlike a release, the program may need RocksDB as
 /// a library. `public` is an authority that all machines trust.
-const PREPARE: &str = r#"
+const PREPARE_SCRIPT: &str = r#"
     chmod 755 .
     mkdir -p lib dist/completions dist/man
     ldd "$PROGRAM" | awk '/librocksdb/ { print $3 }' | xargs -r ln -s -t lib
@@ -32,13 +32,13 @@ pub struct Machines {
     /// The parent of each machine's first process.
     running: BTreeMap<&'static str, Child>,
     network: Network,
-    ground: Ground,
+    env: TestEnv,
 }
 
 impl Machines {
     /// Needs root. Prints the reason and returns `None` if something else is missing here.
     pub fn boot(names: &[&'static str]) -> Option<Machines> {
-        let ground = Ground::new();
+        let ground = TestEnv::new();
         let shell = |script: &str| {
             let mut bash = Command::new("bash");
             bash.env("PROGRAM", binary()).env("TESTS", env!("CARGO_MANIFEST_DIR"));
@@ -47,16 +47,17 @@ impl Machines {
         let network =
             shell(&format!("PATH=$PATH:/usr/sbin; hash {TOOLS}")).and_then(|_| Network::new());
         let network =
-            network.inspect_err(|why| crate::not_tested("the installed package", why)).ok()?;
-        shell(PREPARE).unwrap_or_else(|error| panic!("{error}"));
+            network.inspect_err(|why| crate::report_skipped("the installed package", why)).ok()?;
+        shell(PREPARE_SCRIPT).unwrap_or_else(|error| panic!("{error}"));
 
-        let mut machines = Machines { running: BTreeMap::new(), network, ground };
-        let places =
-            Vec::from_iter(names.iter().map(|_| machines.network.join().expect("a namespace")));
+        let mut machines = Machines { running: BTreeMap::new(), network, env: ground };
+        let places = Vec::from_iter(
+            names.iter().map(|_| machines.network.add_member().expect("a namespace")),
+        );
         let hosts = String::from_iter(
             names.iter().zip(&places).map(|(name, (_, ip))| format!("{ip} {name}\n")),
         );
-        machines.ground.file(
+        machines.env.write_file(
             "hosts",
             &format!("127.0.0.1 localhost\n{} s3.example.com\n{hosts}", places[0].1),
         );
@@ -71,7 +72,7 @@ impl Machines {
             .arg(format!("--net=/run/netns/{namespace}"))
             .args(["unshare", "--mount-proc", "--uts", "--pid", "--kill-child"])
             .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/src/machine/boot"))
-            .arg(self.ground.path(""))
+            .arg(self.env.path(""))
             .arg(name)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

@@ -3,12 +3,12 @@
 //! `kill -9` shows nothing about durability, because the operating system keeps every page that the dead
 //! process wrote. A [`PowerCut`] removes unsynced data from the files:
 //!
-//! 1. [`PowerCut::over`] notes what a directory holds, which counts as synced;
+//! 1. [`PowerCut::record`] notes what a directory holds, which counts as synced;
 //! 2. the process under test is started with [`PowerCut::environment`], which loads a small library
 //!    (`shim.c`) into it that keeps a second copy of every file, as of its last sync, and a journal of
 //!    changed names and synced directories (`names`);
 //! 3. the test kills the process with SIGKILL whenever it likes, or has it die at some operation on its
-//!    files ([`PowerCut::dying_at`]), which reaches moments that cannot be seen from outside;
+//!    files ([`PowerCut::environment_crashing_at`]), which reaches moments that cannot be seen from outside;
 //! 4. [`PowerCut::cut`] replaces the directory with a state that a power cut might have left, chosen by a seed. Synced
 //!    bytes survive; of the rest none, some or all, with a torn end or in any order of pages (`image`). Synced name
 //!    changes survive, and a random prefix of the rest;
@@ -40,7 +40,7 @@ use skerry_base::random::Rng;
 
 use crate::preload;
 use image::after_power_loss;
-use names::{Inode, Journal, Names, Node};
+use names::{DirectoryTree, Inode, Journal, Node};
 
 mod image;
 mod names;
@@ -55,7 +55,7 @@ pub struct PowerCut {
     /// Beside the directory, on the same file system, because it holds hard links.
     trace: PathBuf,
     root: Inode,
-    before: Names,
+    before: DirectoryTree,
     /// Held open so that the directories' inode numbers are not reused.
     _open: Vec<File>,
 }
@@ -63,22 +63,22 @@ pub struct PowerCut {
 impl PowerCut {
     /// Begins recording below `directory`, which must exist, for the process started next. Prints the reason and
     /// returns `None` without Linux or a C compiler.
-    pub fn over(directory: &Path) -> Option<PowerCut> {
-        let shim = match preload::compiled("power-loss", SHIM) {
+    pub fn record(directory: &Path) -> Option<PowerCut> {
+        let shim = match preload::compile("power-loss", SHIM) {
             Ok(shim) => shim,
             Err(reason) => {
-                crate::not_tested("power loss", &reason);
+                crate::report_skipped("power loss", &reason);
                 return None;
             }
         };
         let directory = directory.canonicalize().expect("the directory exists");
-        let trace = beside(&directory, ".trace");
+        let trace = sibling_path(&directory, ".trace");
         for kind in ["live", "durable"] {
             fs::create_dir_all(trace.join(kind)).expect("the trace is made");
         }
         fs::write(trace.join("journal"), "").expect("the journal is made");
         let root = fs::metadata(&directory).expect("the directory exists").ino();
-        let (before, open) = Names::scan(&directory);
+        let (before, open) = DirectoryTree::scan(&directory);
         for (path, node) in before.paths(root) {
             if let Node::File(inode) = node {
                 let path = directory.join(path);
@@ -103,29 +103,32 @@ impl PowerCut {
 
     /// The same for a process that kills itself at the operation with this number: a write, a sync, or a
     /// change of a name.
-    pub fn dying_at(&self, operation: u64) -> impl Iterator<Item = (&'static str, OsString)> {
+    pub fn environment_crashing_at(
+        &self,
+        operation: u64,
+    ) -> impl Iterator<Item = (&'static str, OsString)> {
         let operation = operation.to_string().into();
         self.environment().into_iter().chain([("SKERRY_POWER_LOSS_OPERATIONS", operation)])
     }
 
     /// Replaces the directory with a state that a power cut might have left, chosen by `seed`. The process must be
     /// dead.
-    pub fn cut(self, seed: u64) -> Loss {
+    pub fn cut(self, seed: u64) -> LossSummary {
         let mut rng = Rng::new(seed);
         self.replace(&mut Survival::AtRandom(&mut rng))
     }
 
     /// Replaces the directory with its synced state only, the worst case of a power cut.
-    pub fn cut_to_what_was_synced(self) -> Loss {
+    pub fn cut_to_synced_state(self) -> LossSummary {
         self.replace(&mut Survival::Nothing)
     }
 
-    fn replace(self, survival: &mut Survival<'_>) -> Loss {
+    fn replace(self, survival: &mut Survival<'_>) -> LossSummary {
         let journal = fs::read(self.trace.join("journal")).expect("the journal");
         let journal = Journal::read(&journal);
         let present = journal.replay(self.before.clone(), usize::MAX);
         self.assert_complete(&present);
-        let pending = journal.pending();
+        let pending = journal.unsynced_count();
         let survivors = match survival {
             Survival::Nothing => 0,
             Survival::AtRandom(rng) => match rng.below(3) {
@@ -135,8 +138,8 @@ impl PowerCut {
             },
         };
         let after = journal.replay(self.before.clone(), survivors);
-        let mut loss = Loss { names: pending - survivors, ..Loss::default() };
-        let target = beside(&self.directory, ".after");
+        let mut loss = LossSummary { names: pending - survivors, ..LossSummary::default() };
+        let target = sibling_path(&self.directory, ".after");
         fs::create_dir(&target).expect("the new directory");
         let mut made: Vec<(Inode, PathBuf)> = Vec::new();
         for (path, node) in after.paths(self.root) {
@@ -159,7 +162,12 @@ impl PowerCut {
     }
 
     /// Returns a file's content after the cut.
-    fn content(&self, inode: Inode, survival: &mut Survival<'_>, loss: &mut Loss) -> Vec<u8> {
+    fn content(
+        &self,
+        inode: Inode,
+        survival: &mut Survival<'_>,
+        loss: &mut LossSummary,
+    ) -> Vec<u8> {
         let read =
             |kind: &str| fs::read(self.trace.join(kind).join(inode.to_string())).expect("traced");
         let (live, durable) = (read("live"), read("durable"));
@@ -179,9 +187,9 @@ impl PowerCut {
     }
 
     /// The journal must explain every name, but for the one change during which the process was killed.
-    fn assert_complete(&self, replayed: &Names) {
+    fn assert_complete(&self, replayed: &DirectoryTree) {
         let replayed = replayed.paths(self.root);
-        let (found, _open) = Names::scan(&self.directory);
+        let (found, _open) = DirectoryTree::scan(&self.directory);
         let found = found.paths(self.root);
         let gone = replayed.iter().filter(|(path, node)| found.get(*path) != Some(node));
         let new = found.iter().filter(|(path, node)| replayed.get(*path) != Some(node));
@@ -202,7 +210,7 @@ enum Survival<'a> {
 
 /// The losses of a power cut.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Loss {
+pub struct LossSummary {
     /// Files that changed.
     pub files: usize,
     /// Bytes that differ from those the process wrote.
@@ -211,21 +219,21 @@ pub struct Loss {
     pub names: usize,
 }
 
-impl fmt::Display for Loss {
+impl fmt::Display for LossSummary {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Loss { files, bytes, names } = self;
+        let LossSummary { files, bytes, names } = self;
         write!(formatter, "power cut: {bytes} bytes of {files} files and {names} names were lost")
     }
 }
 
 /// Returns how many cut points a test tries: `SKERRY_POWER_LOSS_POINTS`, or `default`.
 #[allow(clippy::disallowed_methods)] // Tests read the environment in this crate and nowhere else.
-pub fn points(default: u64) -> u64 {
+pub fn crash_points(default: u64) -> u64 {
     let wanted = std::env::var("SKERRY_POWER_LOSS_POINTS").ok();
     wanted.map_or(default, |text| text.parse().expect("SKERRY_POWER_LOSS_POINTS is a number"))
 }
 
-fn beside(directory: &Path, ending: &str) -> PathBuf {
+fn sibling_path(directory: &Path, ending: &str) -> PathBuf {
     let mut name = directory.file_name().expect("not the root").to_os_string();
     name.push(ending);
     directory.with_file_name(name)

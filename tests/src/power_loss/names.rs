@@ -21,14 +21,14 @@ pub(super) enum Node {
 
 /// Every name, by the directory it is in.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Names {
+pub(super) struct DirectoryTree {
     nodes: BTreeMap<(Inode, String), Node>,
 }
 
-impl Names {
+impl DirectoryTree {
     /// Returns the current names below `root`, and open handles of its directories.
-    pub(super) fn scan(root: &Path) -> (Names, Vec<File>) {
-        let (mut names, mut open) = (Names::default(), Vec::new());
+    pub(super) fn scan(root: &Path) -> (DirectoryTree, Vec<File>) {
+        let (mut names, mut open) = (DirectoryTree::default(), Vec::new());
         let mut folders = vec![root.to_path_buf()];
         while let Some(folder) = folders.pop() {
             let parent = fs::metadata(&folder).expect("a directory").ino();
@@ -69,11 +69,11 @@ impl Names {
 
     fn apply(&mut self, change: &Change) {
         match change {
-            Change::Add { folder, name, node } => {
-                self.nodes.insert((*folder, name.clone()), *node);
+            Change::Add { parent, name, node } => {
+                self.nodes.insert((*parent, name.clone()), *node);
             }
-            Change::Remove { folder, name } => {
-                self.nodes.remove(&(*folder, name.clone()));
+            Change::Remove { parent, name } => {
+                self.nodes.remove(&(*parent, name.clone()));
             }
             Change::Rename { from, to, node } => {
                 let node = node.or_else(|| self.nodes.get(from).copied());
@@ -90,12 +90,12 @@ impl Names {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Change {
     Add {
-        folder: Inode,
+        parent: Inode,
         name: String,
         node: Node,
     },
     Remove {
-        folder: Inode,
+        parent: Inode,
         name: String,
     },
     Rename {
@@ -109,7 +109,7 @@ enum Change {
 impl Change {
     fn is_in(&self, directory: Inode) -> bool {
         match self {
-            Change::Add { folder, .. } | Change::Remove { folder, .. } => *folder == directory,
+            Change::Add { parent, .. } | Change::Remove { parent, .. } => *parent == directory,
             // A rename is atomic: syncing either directory makes both ends durable.
             Change::Rename { from, to, .. } => from.0 == directory || to.0 == directory,
         }
@@ -142,14 +142,14 @@ impl Journal {
         let change = match words[..] {
             ["create" | "link", folder, node, name] => {
                 let node = Node::File(inode(node)?);
-                Change::Add { folder: inode(folder)?, name: name.to_string(), node }
+                Change::Add { parent: inode(folder)?, name: name.to_string(), node }
             }
             ["mkdir", folder, node, name] => {
                 let node = Node::Directory(inode(node)?);
-                Change::Add { folder: inode(folder)?, name: name.to_string(), node }
+                Change::Add { parent: inode(folder)?, name: name.to_string(), node }
             }
             ["remove", folder, name] => {
-                Change::Remove { folder: inode(folder)?, name: name.to_string() }
+                Change::Remove { parent: inode(folder)?, name: name.to_string() }
             }
             ["rename", from, to, old, new] => Change::Rename {
                 from: (inode(from)?, old.to_string()),
@@ -170,12 +170,12 @@ impl Journal {
     }
 
     /// How many changes were not synced.
-    pub(super) fn pending(&self) -> usize {
+    pub(super) fn unsynced_count(&self) -> usize {
         self.changes.iter().filter(|(_, synced)| !synced).count()
     }
 
     /// Returns the names after all synced changes and the first `survivors` unsynced ones.
-    pub(super) fn replay(&self, before: Names, survivors: usize) -> Names {
+    pub(super) fn replay(&self, before: DirectoryTree, survivors: usize) -> DirectoryTree {
         let (mut everything, mut after, mut left) = (before.clone(), before, survivors);
         for (change, synced) in &self.changes {
             let mut change = change.clone();
@@ -200,8 +200,8 @@ mod tests {
     use super::*;
 
     /// Directory 1 is the root; it holds directory 2 and the file `old`.
-    fn before() -> Names {
-        let mut names = Names::default();
+    fn before() -> DirectoryTree {
+        let mut names = DirectoryTree::default();
         names.nodes.insert((1, "folder".into()), Node::Directory(2));
         names.nodes.insert((1, "old".into()), Node::File(10));
         names

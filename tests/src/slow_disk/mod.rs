@@ -16,20 +16,20 @@ const SHIM: &str = include_str!("shim.c");
 pub struct SlowDisk {
     library: PathBuf,
     /// Holds the sync delay in milliseconds, or -1 to hang.
-    word: PathBuf,
+    control_file: PathBuf,
 }
 
 impl SlowDisk {
     /// Creates a disk with no delay, and its control file. Prints the reason and returns `None` if unsupported here.
-    pub fn new(word: PathBuf) -> Option<SlowDisk> {
-        match preload::compiled("slow-disk", SHIM) {
+    pub fn new(control_file: PathBuf) -> Option<SlowDisk> {
+        match preload::compile("slow-disk", SHIM) {
             Ok(library) => {
-                let disk = SlowDisk { library, word };
-                disk.takes(Duration::ZERO);
+                let disk = SlowDisk { library, control_file };
+                disk.set_sync_delay(Duration::ZERO);
                 Some(disk)
             }
             Err(reason) => {
-                crate::not_tested("slow disks", &reason);
+                crate::report_skipped("slow disks", &reason);
                 None
             }
         }
@@ -39,34 +39,34 @@ impl SlowDisk {
     pub fn environment(&self) -> [(&'static str, OsString); 2] {
         [
             ("LD_PRELOAD", self.library.clone().into()),
-            ("SKERRY_SLOW_DISK", self.word.clone().into()),
+            ("SKERRY_SLOW_DISK", self.control_file.clone().into()),
         ]
     }
 
     /// From now on every sync takes this much longer.
-    pub fn takes(&self, time: Duration) {
-        self.say(&time.as_millis().to_string());
+    pub fn set_sync_delay(&self, time: Duration) {
+        self.write_control_file(&time.as_millis().to_string());
     }
 
     /// From now on no sync returns.
-    pub fn hangs(&self) {
-        self.say("-1");
+    pub fn hang_syncs(&self) {
+        self.write_control_file("-1");
     }
 
     /// From now on syncs work, and no read of a table file returns.
-    pub fn hangs_in_reads(&self) {
-        self.say("-2");
+    pub fn hang_reads(&self) {
+        self.write_control_file("-2");
     }
 
     /// Returns how many reads have begun to hang.
     pub fn hanging_reads(&self) -> u64 {
-        std::fs::metadata(format!("{}.reads", self.word.display())).map_or(0, |it| it.len())
+        std::fs::metadata(format!("{}.reads", self.control_file.display())).map_or(0, |it| it.len())
     }
 
-    fn say(&self, word: &str) {
+    fn write_control_file(&self, word: &str) {
         // Replaced as a whole: the process may read at any moment.
-        let new = self.word.with_extension("new");
+        let new = self.control_file.with_extension("new");
         std::fs::write(&new, word).expect("the test's folder is writable");
-        std::fs::rename(new, &self.word).expect("both are in one folder");
+        std::fs::rename(new, &self.control_file).expect("both are in one folder");
     }
 }

@@ -8,16 +8,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skerry_base::time::{spawn, splitmix64};
-use skerry_sim::checker::{Action, Checked, Ending, History};
+use skerry_sim::checker::{Action, CheckStats, History, OperationResult};
 
 use crate::client::Router;
-use crate::wait::{Stopwatch, let_pass};
+use crate::wait::{Stopwatch, sleep_for};
 
 /// Few enough that clients contend on each.
 const KEYS: u64 = 24;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The backoff after a failed attempt.
-const REST: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Running clients.
 pub struct HistoryLoad {
@@ -26,34 +26,34 @@ pub struct HistoryLoad {
 }
 
 struct Shared {
-    watch: Stopwatch,
+    stopwatch: Stopwatch,
     history: Mutex<History>,
     /// Beginning and end, in microseconds, of each write that was acknowledged.
-    written: Mutex<Vec<(u64, u64)>>,
+    write_intervals: Mutex<Vec<(u64, u64)>>,
     is_stopping: AtomicBool,
     acknowledged: AtomicU64,
 }
 
 /// The result of a run.
-pub struct Report {
+pub struct HistoryReport {
     /// Statistics of the linearizability check.
-    pub checked: Checked,
-    written: Vec<(u64, u64)>,
+    pub checked: CheckStats,
+    write_intervals: Vec<(u64, u64)>,
 }
 
 impl HistoryLoad {
     /// Lets `clients` work, each on one key at a time.
     pub fn start(scheduler: SocketAddr, clients: usize, seed: u64) -> HistoryLoad {
         let shared = Arc::new(Shared {
-            watch: Stopwatch::start(),
+            stopwatch: Stopwatch::start(),
             history: Mutex::default(),
-            written: Mutex::default(),
+            write_intervals: Mutex::default(),
             is_stopping: AtomicBool::new(false),
             acknowledged: AtomicU64::new(0),
         });
         let client = |number| {
             let shared = shared.clone();
-            spawn("client", move || work(&shared, scheduler, number, seed))
+            spawn("client", move || run_client(&shared, scheduler, number, seed))
         };
         let clients = (0..clients).map(client).collect();
         HistoryLoad { shared, clients }
@@ -70,22 +70,29 @@ impl HistoryLoad {
     }
 
     /// Stops the clients, reads every key once more, and checks that the history is linearizable.
-    pub fn finish(mut self, scheduler: SocketAddr) -> Report {
+    pub fn finish(mut self, scheduler: SocketAddr) -> HistoryReport {
         self.shared.is_stopping.store(true, Ordering::Relaxed);
         for client in self.clients.drain(..) {
             client.join().expect("a client does not panic");
         }
         let mut last = Router::new(scheduler, ATTEMPT_TIMEOUT);
         for key in 0..KEYS {
-            let mut ending = Ending::Refused;
-            while ending == Ending::Refused {
-                ending = operate(&self.shared, &mut last, usize::MAX, key_of(key), Action::Get);
+            let mut ending = OperationResult::Refused;
+            while ending == OperationResult::Refused {
+                ending = execute_and_record(
+                    &self.shared,
+                    &mut last,
+                    usize::MAX,
+                    numbered_key(key),
+                    Action::Get,
+                );
             }
         }
         let history = self.shared.history.lock().expect("no holder panics");
         let checked = history.check().unwrap_or_else(|violation| panic!("{violation}"));
-        let written = std::mem::take(&mut *self.shared.written.lock().expect("no holder panics"));
-        Report { checked, written }
+        let write_intervals =
+            std::mem::take(&mut *self.shared.write_intervals.lock().expect("no holder panics"));
+        HistoryReport { checked, write_intervals }
     }
 }
 
@@ -95,25 +102,25 @@ impl Drop for HistoryLoad {
     }
 }
 
-impl Report {
+impl HistoryReport {
     /// Returns the time from `moment` (see [`HistoryLoad::now`]) until the first write begun after it was acknowledged.
-    pub fn pause_after(&self, moment: u64) -> Option<Duration> {
-        let later = self.written.iter().filter(|(began, _)| *began > moment);
+    pub fn recovery_time_after(&self, moment: u64) -> Option<Duration> {
+        let later = self.write_intervals.iter().filter(|(began, _)| *began > moment);
         later.map(|(_, ended)| Duration::from_micros(ended - moment)).min()
     }
 }
 
 impl Shared {
     fn now(&self) -> u64 {
-        u64::try_from(self.watch.elapsed().as_micros()).expect("not that long")
+        u64::try_from(self.stopwatch.elapsed().as_micros()).expect("not that long")
     }
 }
 
-fn key_of(number: u64) -> Bytes {
+fn numbered_key(number: u64) -> Bytes {
     Bytes::from(format!("key {number:02}"))
 }
 
-fn work(shared: &Shared, scheduler: SocketAddr, number: usize, seed: u64) {
+fn run_client(shared: &Shared, scheduler: SocketAddr, number: usize, seed: u64) {
     let mut client = Router::new(scheduler, ATTEMPT_TIMEOUT);
     let mut draw = splitmix64(seed ^ (number as u64) << 32);
     let mut seen: Option<Bytes> = None;
@@ -121,7 +128,7 @@ fn work(shared: &Shared, scheduler: SocketAddr, number: usize, seed: u64) {
     while !shared.is_stopping.load(Ordering::Relaxed) {
         draw = splitmix64(draw);
         count += 1;
-        let key = key_of(draw % KEYS);
+        let key = numbered_key(draw % KEYS);
         let new = Bytes::from(format!("{number}.{count}"));
         let action = match (draw >> 32) % 10 {
             0..4 => Action::Get,
@@ -129,54 +136,54 @@ fn work(shared: &Shared, scheduler: SocketAddr, number: usize, seed: u64) {
             8 => Action::CompareAndSet { expected: seen.clone(), new },
             _ => Action::Delete,
         };
-        let ending = operate(shared, &mut client, number, key, action);
+        let ending = execute_and_record(shared, &mut client, number, key, action);
         match ending {
-            Ending::Found(found) => seen = found,
-            Ending::Written => {}
-            Ending::Refused | Ending::Unknown => let_pass(REST),
+            OperationResult::Found(found) => seen = found,
+            OperationResult::Written => {}
+            OperationResult::Refused | OperationResult::Unknown => sleep_for(RETRY_DELAY),
         }
     }
 }
 
-fn operate(
+fn execute_and_record(
     shared: &Shared,
     client: &mut Router,
     number: usize,
     key: Bytes,
     action: Action,
-) -> Ending {
+) -> OperationResult {
     let began = shared.now();
     let id = {
         let mut history = shared.history.lock().expect("no holder panics");
         history.begin(number, key.clone(), action.clone(), began)
     };
-    let ending = attempt(client, &key, &action);
+    let ending = send_once(client, &key, &action);
     let ended = shared.now();
     match &ending {
-        Ending::Written | Ending::Found(_) => {
+        OperationResult::Written | OperationResult::Found(_) => {
             shared.acknowledged.fetch_add(1, Ordering::Relaxed);
         }
-        Ending::Refused | Ending::Unknown => {}
+        OperationResult::Refused | OperationResult::Unknown => {}
     }
-    if ending == Ending::Written {
-        shared.written.lock().expect("no holder panics").push((began, ended));
+    if ending == OperationResult::Written {
+        shared.write_intervals.lock().expect("no holder panics").push((began, ended));
     }
-    if ending != Ending::Unknown {
+    if ending != OperationResult::Unknown {
         shared.history.lock().expect("no holder panics").end(id, ending.clone(), ended);
     }
     ending
 }
 
 /// Sends the request once: a repeated write could take effect twice.
-fn attempt(router: &mut Router, key: &[u8], action: &Action) -> Ending {
+fn send_once(router: &mut Router, key: &[u8], action: &Action) -> OperationResult {
     let answer = router.call(key, async |client| {
         let client = client.atomic();
         match action.clone() {
-            Action::Get => client.get(key).await.map(Ending::Found),
-            Action::Put(value) => client.put(key, value).await.map(|()| Ending::Written),
-            Action::Delete => client.delete(key).await.map(|()| Ending::Written),
+            Action::Get => client.get(key).await.map(OperationResult::Found),
+            Action::Put(value) => client.put(key, value).await.map(|()| OperationResult::Written),
+            Action::Delete => client.delete(key).await.map(|()| OperationResult::Written),
             Action::CompareAndSet { expected, new } => {
-                client.compare_and_swap(key, expected, new).await.map(Ending::Found)
+                client.compare_and_swap(key, expected, new).await.map(OperationResult::Found)
             }
         }
     });
@@ -184,8 +191,8 @@ fn attempt(router: &mut Router, key: &[u8], action: &Action) -> Ending {
         Ok(ending) => ending,
         // A read without a response has changed nothing.
         Err(failure) if failure.is_undetermined() && !matches!(action, Action::Get) => {
-            Ending::Unknown
+            OperationResult::Unknown
         }
-        Err(_) => Ending::Refused,
+        Err(_) => OperationResult::Refused,
     }
 }

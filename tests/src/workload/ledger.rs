@@ -13,7 +13,7 @@ use bytes::Bytes;
 use skerry_base::time::splitmix64;
 use skerry_client::blocking::block_on;
 
-use crate::client::{Answer, RawClient, Router};
+use crate::client::{RawClient, RequestResult, Router};
 use crate::cluster::Cluster;
 use crate::wait::until_ok;
 
@@ -24,10 +24,10 @@ const BATCH_BYTES: usize = 512 << 10;
 
 /// Clones share the record.
 #[derive(Clone, Default)]
-pub struct Ledger(Arc<Mutex<Record>>);
+pub struct Ledger(Arc<Mutex<LedgerState>>);
 
 #[derive(Default)]
-struct Record {
+struct LedgerState {
     last_sequence: u64,
     /// The versions that each key may hold, oldest first.
     versions: BTreeMap<Bytes, Vec<Version>>,
@@ -43,7 +43,7 @@ struct Version {
 }
 
 /// A write that the ledger knows as attempted.
-pub struct Write {
+pub struct AttemptedWrite {
     sequence: u64,
     pub(super) keys: Vec<Bytes>,
     /// `None` for a delete, which has one key.
@@ -58,9 +58,9 @@ enum Violation {
     Torn(Vec<Bytes>),
 }
 
-impl Write {
+impl AttemptedWrite {
     /// Sends it once, as one request. Its keys must be in one region.
-    pub fn send(&self, router: &mut Router) -> Answer<()> {
+    pub fn send(&self, router: &mut Router) -> RequestResult<()> {
         router.call(&self.keys[0], async |client| match (&self.keys[..], &self.value) {
             (keys, None) => client.delete(&keys[0]).await,
             ([key], Some(value)) => client.put(key, value.clone()).await,
@@ -73,19 +73,19 @@ impl Write {
 
 impl Ledger {
     /// Records an attempt to set all `keys` to a value that no other write has.
-    pub fn begin_put(&self, keys: Vec<Bytes>, value_size: usize) -> Write {
+    pub fn begin_put(&self, keys: Vec<Bytes>, value_size: usize) -> AttemptedWrite {
         self.begin(keys, Some(value_size))
     }
 
-    pub fn begin_delete(&self, key: Bytes) -> Write {
+    pub fn begin_delete(&self, key: Bytes) -> AttemptedWrite {
         self.begin(vec![key], None)
     }
 
-    fn begin(&self, keys: Vec<Bytes>, value_size: Option<usize>) -> Write {
-        let mut record = self.record();
+    fn begin(&self, keys: Vec<Bytes>, value_size: Option<usize>) -> AttemptedWrite {
+        let mut record = self.state();
         record.last_sequence += 1;
         let sequence = record.last_sequence;
-        let value = value_size.map(|size| value_of(sequence, size));
+        let value = value_size.map(|size| numbered_value(sequence, size));
 
         for key in &keys {
             let versions = record.versions.entry(key.clone());
@@ -93,12 +93,12 @@ impl Ledger {
             versions.push(Version { sequence, value: value.clone() });
         }
         record.unacknowledged.insert(sequence, keys.clone());
-        Write { sequence, keys, value }
+        AttemptedWrite { sequence, keys, value }
     }
 
     /// Records that the cluster has acknowledged a write, so that older versions of its keys are no longer accepted.
-    pub fn acknowledge(&self, write: &Write) {
-        let mut record = self.record();
+    pub fn acknowledge(&self, write: &AttemptedWrite) {
+        let mut record = self.state();
         record.unacknowledged.remove(&write.sequence);
         for key in &write.keys {
             let versions = record.versions.get_mut(key).expect("the write was begun here");
@@ -108,7 +108,7 @@ impl Ledger {
 
     /// Returns the keys whose last acknowledged write is a put, in order.
     pub fn acknowledged_keys(&self) -> Vec<Bytes> {
-        let record = self.record();
+        let record = self.state();
         let present = record.versions.iter().filter(|(_, versions)| versions[0].value.is_some());
         present.map(|(key, _)| key.clone()).collect()
     }
@@ -125,12 +125,12 @@ impl Ledger {
 
     /// Reads all raw keys from their leaders, and checks them. Only a failed read is repeated, never a wrong one.
     #[track_caller]
-    pub fn assert_kept(&self, scheduler: SocketAddr) {
-        self.assert_kept_through(&mut Router::new(scheduler, ATTEMPT_TIMEOUT));
+    pub fn assert_no_lost_writes(&self, scheduler: SocketAddr) {
+        self.assert_no_lost_writes_via(&mut Router::new(scheduler, ATTEMPT_TIMEOUT));
     }
 
     #[track_caller]
-    pub(super) fn assert_kept_through(&self, router: &mut Router) {
+    pub(super) fn assert_no_lost_writes_via(&self, router: &mut Router) {
         let mut found = BTreeMap::new();
         for mut unread in self.batches() {
             while !unread.is_empty() {
@@ -145,7 +145,7 @@ impl Ledger {
     /// Checks all raw keys by replica reads at one store. Returns `None` if it does not serve them, and panics if it
     /// serves wrong data.
     #[track_caller]
-    pub fn read_through(&self, cluster: &Cluster, store: usize) -> Option<()> {
+    pub fn verify_at_store(&self, cluster: &Cluster, store: usize) -> Option<()> {
         let store_id = cluster.try_store_id(store)?;
         let address = cluster.store(store).addresses().store;
         let keys = self.batches().concat();
@@ -154,7 +154,8 @@ impl Ledger {
         for region in cluster.regions().ok()?.into_iter().filter_map(|found| found.region) {
             let peer = *region.peers.iter().find(|peer| peer.store_id == store_id)?;
             let within = keys.iter().filter(|key| region.contains_key(key));
-            let read = async { RawClient::replica(address, &region, peer).batch_get(within).await };
+            let read =
+                async { RawClient::for_replica(address, &region, peer).batch_get(within).await };
             found.extend(block_on(read).ok()?);
         }
         self.assert_matches(&found);
@@ -166,7 +167,7 @@ impl Ledger {
         let mut batches = Vec::new();
         let mut batch = Vec::new();
         let mut bytes = 0;
-        for (key, versions) in &self.record().versions {
+        for (key, versions) in &self.state().versions {
             let values = versions.iter().filter_map(|version| version.value.as_ref());
             bytes += key.len() + values.map(Bytes::len).max().unwrap_or(0);
             batch.push(key.clone());
@@ -186,7 +187,7 @@ impl Ledger {
     }
 
     fn violations(&self, found: &BTreeMap<Bytes, Bytes>) -> Vec<Violation> {
-        let record = self.record();
+        let record = self.state();
         let mut violations = Vec::new();
 
         // Values are unique, so the value of a key identifies the write that it holds.
@@ -211,13 +212,16 @@ impl Ledger {
         violations
     }
 
-    fn record(&self) -> MutexGuard<'_, Record> {
+    fn state(&self) -> MutexGuard<'_, LedgerState> {
         self.0.lock().expect("no holder panics")
     }
 }
 
 /// Reads those of the sorted `keys` that are in the region of the first, and removes them from the list.
-fn read_first_region(router: &mut Router, keys: &mut Vec<Bytes>) -> Answer<Vec<(Bytes, Bytes)>> {
+fn read_first_region(
+    router: &mut Router,
+    keys: &mut Vec<Bytes>,
+) -> RequestResult<Vec<(Bytes, Bytes)>> {
     let region = &router.route(&keys[0])?.region;
     let count = keys.partition_point(|key| region.contains_key(key));
     let pairs = router.call(&keys[0], async |client| client.batch_get(&keys[..count]).await)?;
@@ -226,7 +230,7 @@ fn read_first_region(router: &mut Router, keys: &mut Vec<Bytes>) -> Answer<Vec<(
 }
 
 /// Returns `number` followed by incompressible bytes, at least 8 bytes in all.
-pub fn value_of(number: u64, size: usize) -> Bytes {
+pub fn numbered_value(number: u64, size: usize) -> Bytes {
     let mut value = number.to_le_bytes().to_vec();
     let mut word = number;
     while value.len() < size {
@@ -241,7 +245,7 @@ pub fn value_of(number: u64, size: usize) -> Bytes {
 mod tests {
     use super::*;
 
-    fn data_after(writes: &[&Write]) -> BTreeMap<Bytes, Bytes> {
+    fn data_after(writes: &[&AttemptedWrite]) -> BTreeMap<Bytes, Bytes> {
         let mut data = BTreeMap::new();
         for write in writes {
             data.extend(write.keys.iter().map(|key| (key.clone(), write.value.clone().unwrap())));

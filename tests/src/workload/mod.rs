@@ -1,6 +1,6 @@
 //! Writers that run in the background while a test injects faults, and the check that no write was lost.
 //!
-//! 1. [`Workload::builder`] chooses the [`Requests`], the [`Keys`] and the pace. Each writer is a thread.
+//! 1. [`Workload::builder`] chooses the [`RequestMode`], the [`KeyPattern`] and the pace. Each writer is a thread.
 //! 2. Every write is recorded in a [`Ledger`] before it is sent, and again when it is acknowledged. A test that needs
 //!    no background writers uses a ledger alone.
 //! 3. [`Workload::finish`] stops the writers, reads all keys back, and panics if a write was lost or has failed.
@@ -27,18 +27,18 @@ use skerry_base::time::spawn;
 use skerry_client::Options;
 use skerry_client::blocking::Client;
 
-pub use history::{HistoryLoad, Report};
-pub use ledger::{Ledger, Write, value_of};
+pub use history::{HistoryLoad, HistoryReport};
+pub use ledger::{AttemptedWrite, Ledger, numbered_value};
 pub use scheduler_load::SchedulerLoad;
-pub use watched_bank::{Mirror, WatchedBank};
+pub use watched_bank::{BankMirror, WatchedBank};
 
 use self::writer::Connection;
 use crate::client::Router;
-use crate::wait::{Stopwatch, let_pass, until, until_ok};
+use crate::wait::{Stopwatch, sleep_for, until, until_ok};
 
 /// How a write is sent.
 #[derive(Clone, Copy)]
-pub enum Requests {
+pub enum RequestMode {
     /// A raw put through `skerry-client`, which retries. A failure is one that an application would see.
     Raw,
     /// A transaction through `skerry-client`.
@@ -51,7 +51,7 @@ pub enum Requests {
 
 /// Which keys a write sets.
 #[derive(Clone, Copy)]
-pub enum Keys {
+pub enum KeyPattern {
     /// Each writer overwrites this many keys of its own in turn. They are evenly distributed hexadecimal numbers.
     PerWriter(u64),
     /// A function of the writer's number and of a number that is unique to the write. Several keys must be written
@@ -64,9 +64,9 @@ pub struct WorkloadBuilder {
     scheduler: SocketAddr,
     client: Option<Client>,
     ledger: Ledger,
-    requests: Requests,
+    requests: RequestMode,
     writers: usize,
-    keys: Keys,
+    keys: KeyPattern,
     prefix: &'static str,
     value_size: usize,
     pause: Duration,
@@ -74,7 +74,7 @@ pub struct WorkloadBuilder {
 }
 
 impl WorkloadBuilder {
-    pub fn requests(self, requests: Requests) -> Self {
+    pub fn requests(self, requests: RequestMode) -> Self {
         Self { requests, ..self }
     }
 
@@ -82,11 +82,11 @@ impl WorkloadBuilder {
         Self { writers, ..self }
     }
 
-    pub fn keys(self, keys: Keys) -> Self {
+    pub fn keys(self, keys: KeyPattern) -> Self {
         Self { keys, ..self }
     }
 
-    /// Sets a prefix for [`Keys::PerWriter`].
+    /// Sets a prefix for [`KeyPattern::PerWriter`].
     pub fn prefix(self, prefix: &'static str) -> Self {
         Self { prefix, ..self }
     }
@@ -116,7 +116,7 @@ impl WorkloadBuilder {
     }
 
     pub fn start(mut self) -> Workload {
-        self.allows_failures |= matches!(self.requests, Requests::WithoutRetries { .. });
+        self.allows_failures |= matches!(self.requests, RequestMode::WithoutRetries { .. });
         let connections: Vec<Connection> = (0..self.writers).map(|_| self.connect()).collect();
         let shared = Arc::new(Shared {
             options: self,
@@ -135,10 +135,10 @@ impl WorkloadBuilder {
     fn connect(&self) -> Connection {
         let client = || self.client.clone().unwrap_or_else(|| retrying_client(self.scheduler));
         match self.requests {
-            Requests::Raw => Connection::Raw(client()),
-            Requests::Transactions => Connection::Transactions(client()),
-            Requests::Mixed => Connection::Mixed(client()),
-            Requests::WithoutRetries { timeout } => {
+            RequestMode::Raw => Connection::Raw(client()),
+            RequestMode::Transactions => Connection::Transactions(client()),
+            RequestMode::Mixed => Connection::Mixed(client()),
+            RequestMode::WithoutRetries { timeout } => {
                 Connection::WithoutRetries(Router::new(self.scheduler, timeout))
             }
         }
@@ -202,9 +202,9 @@ impl Workload {
             scheduler,
             client: None,
             ledger: Ledger::default(),
-            requests: Requests::Raw,
+            requests: RequestMode::Raw,
             writers: 4,
-            keys: Keys::PerWriter(100),
+            keys: KeyPattern::PerWriter(100),
             prefix: "",
             value_size: 100,
             pause: Duration::from_millis(5),
@@ -283,7 +283,7 @@ impl Workload {
     pub fn rate_over(&self, time: Duration) -> f64 {
         let before = self.acknowledged();
         let watch = Stopwatch::start();
-        let_pass(time);
+        sleep_for(time);
         (self.acknowledged() - before) as f64 / watch.elapsed().as_secs_f64()
     }
 }

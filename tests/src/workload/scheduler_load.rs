@@ -8,13 +8,13 @@ use skerry_base::time::spawn;
 use skerry_client::blocking::block_on;
 use skerry_client::grpc::SchedulerClient;
 
-use super::{Keys, Requests, Workload, retrying_client};
-use crate::wait::{Stopwatch, let_pass, until};
+use super::{KeyPattern, RequestMode, Workload, retrying_client};
+use crate::wait::{Stopwatch, sleep_for, until};
 
 pub struct SchedulerLoad {
     commits: Workload,
-    timestamps: Sequence,
-    ids: Sequence,
+    timestamps: SequenceMonitor,
+    ids: SequenceMonitor,
 }
 
 impl SchedulerLoad {
@@ -25,56 +25,59 @@ impl SchedulerLoad {
 
         let commits = Workload::builder(scheduler)
             .client(client.clone())
-            .requests(Requests::Transactions)
+            .requests(RequestMode::Transactions)
             .writers(1)
-            .keys(Keys::Custom(|_, unique| vec![format!("commit-{unique}").into()]))
+            .keys(KeyPattern::Custom(|_, unique| vec![format!("commit-{unique}").into()]))
             .allow_failures()
             .start();
         let next_timestamp = move || Some(client.timestamp().ok()?.get());
         let next_id = move || block_on(allocator.allocate_ids(1)).ok()?.pop();
         SchedulerLoad {
             commits,
-            timestamps: Sequence::follow(Duration::from_millis(1), next_timestamp),
-            ids: Sequence::follow(Duration::from_millis(10), next_id),
+            timestamps: SequenceMonitor::start(Duration::from_millis(1), next_timestamp),
+            ids: SequenceMonitor::start(Duration::from_millis(10), next_id),
         }
     }
 
     /// Waits until all three make progress. Returns the longest pause of timestamps since the last call.
-    pub fn until_served(&self) -> Duration {
+    pub fn wait_for_progress(&self) -> Duration {
         self.commits.wait_for_writes(1);
-        self.ids.until_served();
-        self.timestamps.until_served()
+        self.ids.wait_for_progress();
+        self.timestamps.wait_for_progress()
     }
 
     /// Checks everything, and returns the number of commits.
     pub fn finish(self) -> u64 {
         let commits = self.commits.finish();
-        assert_eq!(self.timestamps.observed().regressions, [], "timestamps did not increase");
-        assert_eq!(self.ids.observed().regressions, [], "ids did not increase");
+        assert_eq!(self.timestamps.stats().regressions, [], "timestamps did not increase");
+        assert_eq!(self.ids.stats().regressions, [], "ids did not increase");
         commits
     }
 }
 
 /// A thread that fetches numbers until this is dropped.
-struct Sequence(Arc<Mutex<Observed>>);
+struct SequenceMonitor(Arc<Mutex<SequenceStats>>);
 
 #[derive(Clone, Default)]
-struct Observed {
+struct SequenceStats {
     count: u64,
     longest_pause: Duration,
     /// Pairs of consecutive numbers in which the second is not greater.
     regressions: Vec<(u64, u64)>,
 }
 
-impl Sequence {
-    fn follow(interval: Duration, fetch: impl Fn() -> Option<u64> + Send + 'static) -> Sequence {
-        let sequence = Sequence(Arc::default());
+impl SequenceMonitor {
+    fn start(
+        interval: Duration,
+        fetch: impl Fn() -> Option<u64> + Send + 'static,
+    ) -> SequenceMonitor {
+        let sequence = SequenceMonitor(Arc::default());
         let shared = Arc::downgrade(&sequence.0);
         spawn("sequence", move || {
             let mut last = 0;
             let mut since_last = Stopwatch::start();
             while let Some(shared) = shared.upgrade() {
-                let_pass(interval);
+                sleep_for(interval);
                 let Some(next) = fetch() else { continue };
 
                 let mut observed = shared.lock().expect("no holder panics");
@@ -90,14 +93,14 @@ impl Sequence {
         sequence
     }
 
-    fn observed(&self) -> Observed {
+    fn stats(&self) -> SequenceStats {
         self.0.lock().expect("no holder panics").clone()
     }
 
-    fn until_served(&self) -> Duration {
+    fn wait_for_progress(&self) -> Duration {
         // The first number may have been requested before this call.
-        let goal = self.observed().count + 2;
-        until("the scheduler serves", || (self.observed().count >= goal).then_some(()));
+        let goal = self.stats().count + 2;
+        until("the scheduler serves", || (self.stats().count >= goal).then_some(()));
         std::mem::take(&mut self.0.lock().expect("no holder panics").longest_pause)
     }
 }

@@ -14,26 +14,26 @@ use skerry_base::time::spawn;
 use skerry_client::{Client, CommitMode, Options, Result, Transaction};
 use tokio::task::JoinSet;
 
-use crate::client::cut;
-use crate::process::Launch;
-use crate::wait::{let_pass_async, until_async};
+use crate::client::split_at_keys;
+use crate::process::Launcher;
+use crate::wait::{sleep_for_async, until_async};
 
 const ACCOUNTS: u64 = 90;
-const BALANCE: i64 = 100;
+const INITIAL_BALANCE: i64 = 100;
 const PAUSE: Duration = Duration::from_millis(50);
 /// The most lines that one consumer process prints.
-const LIFE_MAX: u64 = 120;
+const CONSUMER_LINES_MAX: u64 = 120;
 /// The last commit writes this key.
-const CLOSED: &str = "the-bank/closed";
+const CLOSED_KEY: &str = "the-bank/closed";
 
 pub struct WatchedBank {
     client: Client,
     tellers: JoinSet<()>,
-    mirror: JoinHandle<Mirror>,
+    mirror: JoinHandle<BankMirror>,
 }
 
 #[derive(Default)]
-pub struct Mirror {
+pub struct BankMirror {
     pairs: BTreeMap<String, i64>,
     ts: u64,
     commits: u64,
@@ -41,33 +41,35 @@ pub struct Mirror {
     kills: u64,
 }
 
-fn account(number: u64) -> String {
+fn account_key(number: u64) -> String {
     format!("the-bank/account/{number:02}")
 }
 
-fn number(value: &[u8]) -> i64 {
+fn parse_number(value: &[u8]) -> i64 {
     String::from_utf8_lossy(value).parse().expect("all values are numbers")
 }
 
 async fn add(txn: &mut Transaction, key: String, amount: i64) -> Result<()> {
-    let old = txn.get(key.clone()).await?.map_or(0, |value| number(&value));
+    let old = txn.get(key.clone()).await?.map_or(0, |value| parse_number(&value));
     txn.put(key, (old + amount).to_string())
 }
 
 async fn transfer(client: &Client, rng: &mut Rng) -> Result<()> {
     let (mut txn, amount) = (client.begin().await?, rng.between(1, 50) as i64);
-    add(&mut txn, account(rng.below(ACCOUNTS)), -amount).await?;
-    add(&mut txn, account(rng.below(ACCOUNTS)), amount).await?;
+    add(&mut txn, account_key(rng.below(ACCOUNTS)), -amount).await?;
+    add(&mut txn, account_key(rng.below(ACCOUNTS)), amount).await?;
     add(&mut txn, format!("the-bank/teller/{:?}", client.options().commit), 1).await?;
     txn.commit().await
 }
 
 impl WatchedBank {
     pub async fn start(scheduler: SocketAddr, seed: u64) -> WatchedBank {
-        until_async("it splits", async || cut(scheduler, &[&account(30), &account(60)]).await.ok())
-            .await;
+        until_async("it splits", async || {
+            split_at_keys(scheduler, &[&account_key(30), &account_key(60)]).await.ok()
+        })
+        .await;
         let client = Client::connect(&scheduler.to_string()).await.expect("a cluster");
-        let accounts = || (0..ACCOUNTS).map(|it| (account(it), BALANCE.to_string()));
+        let accounts = || (0..ACCOUNTS).map(|it| (account_key(it), INITIAL_BALANCE.to_string()));
         client.transaction(async |txn| txn.put_many(accounts())).await.expect("a commit");
         let tellers =
             [CommitMode::TwoPhase, CommitMode::OnePhase, CommitMode::Async].map(|commit| {
@@ -81,12 +83,13 @@ impl WatchedBank {
                 async move {
                     loop {
                         let _any_outcome = transfer(&client, &mut rng).await;
-                        let_pass_async(PAUSE).await;
+                        sleep_for_async(PAUSE).await;
                     }
                 }
             });
-        let ctl = Launch::of("ctl").with("--scheduler-addr", scheduler.to_string());
-        let mirror = spawn("mirror", move || Mirror::follow(ctl, seed, LIFE_MAX, drop));
+        let ctl = Launcher::new("ctl").flag("--scheduler-addr", scheduler.to_string());
+        let mirror =
+            spawn("mirror", move || BankMirror::follow(ctl, seed, CONSUMER_LINES_MAX, drop));
         WatchedBank { client, tellers: tellers.into_iter().collect(), mirror }
     }
 
@@ -95,7 +98,7 @@ impl WatchedBank {
         self.tellers.shutdown().await;
         // It writes every account, so no transfer that is still under way commits between its read and its commit.
         let closing = self.client.transaction(async |txn| {
-            txn.put(CLOSED, "1")?;
+            txn.put(CLOSED_KEY, "1")?;
             let pairs = txn.scan("the-bank/", "the-bank0", 100).await?;
             txn.put_many(
                 pairs.iter().filter(|(key, _)| key.starts_with(b"the-bank/account")).cloned(),
@@ -111,14 +114,16 @@ impl WatchedBank {
     }
 }
 
-impl Mirror {
+impl BankMirror {
     /// Compares the mirror with the pairs of the closed bank, and returns a summary.
     pub fn compare(self, stored: Vec<(Vec<u8>, Vec<u8>)>) -> String {
-        let (Mirror { pairs, commits, checkpoints, kills, .. }, stored) =
+        let (BankMirror { pairs, commits, checkpoints, kills, .. }, stored) =
             (self, stored.into_iter());
         assert_eq!(
             pairs,
-            stored.map(|(key, value)| (key.escape_ascii().to_string(), number(&value))).collect()
+            stored
+                .map(|(key, value)| (key.escape_ascii().to_string(), parse_number(&value)))
+                .collect()
         );
         let summary = format!(
             "{commits} commits, {checkpoints} checkpoints and {kills} kills of its consumer"
@@ -128,28 +133,28 @@ impl Mirror {
     }
 
     /// Returns once the bank is closed. A consumer prints up to `life_max` lines; `reached` gets each new timestamp.
-    pub fn follow(ctl: Launch, seed: u64, life_max: u64, reached: impl Fn(u64)) -> Mirror {
-        let (mut mirror, mut rng) = (Mirror::default(), Rng::for_purpose(seed, "mirror"));
-        let mut launch = ctl.words("watch the-bank/ --prefix --json --from snapshot");
-        while !mirror.pairs.contains_key(CLOSED) {
+    pub fn follow(ctl: Launcher, seed: u64, life_max: u64, reached: impl Fn(u64)) -> BankMirror {
+        let (mut mirror, mut rng) = (BankMirror::default(), Rng::for_purpose(seed, "mirror"));
+        let mut launch = ctl.args("watch the-bank/ --prefix --json --from snapshot");
+        while !mirror.pairs.contains_key(CLOSED_KEY) {
             let (mut consumer, mut pending) = (launch.spawn(), Vec::new());
             // It cannot begin while the scheduler is down. Once it has begun, it must not end.
             if consumer.try_next_line().is_none() {
-                crate::wait::let_pass(PAUSE);
+                crate::wait::sleep_for(PAUSE);
                 continue;
             }
             for _ in 0..rng.between(1, life_max.min(life_max / 12 * (mirror.kills + 1))) {
                 let event: Value = serde_json::from_str(&consumer.next_line()).expect("JSON");
                 pending.push(event.clone());
                 if let Some(token) = event["token"].as_str() {
-                    launch = launch.with("--from", token);
+                    launch = launch.flag("--from", token);
                     let before = mirror.ts;
                     pending.drain(..).for_each(|event| mirror.apply(&event));
                     if mirror.ts > before {
                         reached(mirror.ts);
                     }
                 }
-                if mirror.pairs.contains_key(CLOSED) {
+                if mirror.pairs.contains_key(CLOSED_KEY) {
                     break;
                 }
             }
@@ -166,7 +171,7 @@ impl Mirror {
                 .as_array()
                 .into_iter()
                 .flatten()
-                .map(|it| (text(&it["key"]), number(text(&it["value"]).as_bytes())))
+                .map(|it| (text(&it["key"]), parse_number(text(&it["value"]).as_bytes())))
         };
         let ts = text(&event["ts"]).parse().expect("a timestamp");
         match event["type"].as_str() {
@@ -180,7 +185,7 @@ impl Mirror {
             let old = self.pairs.insert(key.clone(), value).unwrap_or(0);
             assert!(!key.contains("teller") || value == old + 1, "{event} after transfer {old}");
         }
-        let total: i64 = (0..ACCOUNTS).map(|it| self.pairs[&account(it)]).sum();
-        assert_eq!(total, ACCOUNTS as i64 * BALANCE, "at {event}");
+        let total: i64 = (0..ACCOUNTS).map(|it| self.pairs[&account_key(it)]).sum();
+        assert_eq!(total, ACCOUNTS as i64 * INITIAL_BALANCE, "at {event}");
     }
 }

@@ -9,9 +9,9 @@ use bytes::Bytes;
 use skerry_base::time::splitmix64;
 use skerry_client::blocking::Client;
 
-use super::{Keys, Ledger, Shared, Write};
+use super::{AttemptedWrite, KeyPattern, Ledger, Shared};
 use crate::client::Router;
-use crate::wait::{Stopwatch, let_pass};
+use crate::wait::{Stopwatch, sleep_for};
 
 /// The pause after a failed write.
 const BACKOFF: Duration = Duration::from_millis(20);
@@ -37,11 +37,11 @@ pub(super) fn run(shared: &Shared, writer: usize, mut connection: Connection) ->
 
     for number in 0_u64.. {
         let keys = match options.keys {
-            Keys::PerWriter(count) => {
+            KeyPattern::PerWriter(count) => {
                 let position = splitmix64(seed ^ (number % count));
                 vec![format!("{}{position:016x}", options.prefix).into()]
             }
-            Keys::Custom(keys) => keys(writer, unique_number()),
+            KeyPattern::Custom(keys) => keys(writer, unique_number()),
         };
         let write = options.ledger.begin_put(keys, options.value_size);
 
@@ -51,7 +51,7 @@ pub(super) fn run(shared: &Shared, writer: usize, mut connection: Connection) ->
 
         if let Err(error) = result {
             *shared.statistics().failures.entry(error.to_string()).or_default() += 1;
-            let_pass(BACKOFF);
+            sleep_for(BACKOFF);
         } else {
             options.ledger.acknowledge(&write);
             let mut statistics = shared.statistics();
@@ -61,7 +61,7 @@ pub(super) fn run(shared: &Shared, writer: usize, mut connection: Connection) ->
             statistics.acknowledged += 1;
         }
 
-        let_pass(options.pause);
+        sleep_for(options.pause);
         if shared.is_stopping.load(Ordering::Relaxed) {
             break;
         }
@@ -70,7 +70,7 @@ pub(super) fn run(shared: &Shared, writer: usize, mut connection: Connection) ->
 }
 
 impl Connection {
-    fn send(&mut self, write: &Write) -> Result<(), Box<dyn Error>> {
+    fn send(&mut self, write: &AttemptedWrite) -> Result<(), Box<dyn Error>> {
         let value = write.value.as_deref().expect("writers do not delete");
         let pairs = || write.keys.iter().map(|key| (key, value));
         match self {
@@ -97,7 +97,7 @@ impl Connection {
     #[track_caller]
     pub(super) fn read_back(&mut self, ledger: &Ledger) {
         match self {
-            Connection::WithoutRetries(router) => ledger.assert_kept_through(router),
+            Connection::WithoutRetries(router) => ledger.assert_no_lost_writes_via(router),
             Connection::Raw(client) => check(ledger, &|keys| client.get_many(keys)),
             Connection::Transactions(client) => {
                 check(ledger, &|keys| client.begin()?.get_many(keys))

@@ -9,12 +9,12 @@ use std::time::Duration;
 use serde_json::Value;
 use skerry_base::time::{Clock, SystemClock, spawn};
 use skerry_proto::types::Ts;
-use skerry_raftstore::engine::disk::Disk;
+use skerry_raftstore::engine::disk::DiskStats;
 use skerry_tests::cluster::Cluster;
-use skerry_tests::process::{Ground, Launch, ctl};
-use skerry_tests::prometheus::{Pace, Prometheus, printed};
+use skerry_tests::process::{Launcher, TestEnv, ctl};
+use skerry_tests::prometheus::{AlertTiming, Prometheus, monitoring_output};
 use skerry_tests::small_disk::SmallDisk;
-use skerry_tests::wait::{Stopwatch, let_pass, until};
+use skerry_tests::wait::{Stopwatch, sleep_for, until};
 use skerry_tests::workload::Workload;
 
 use crate::is_full_size;
@@ -26,12 +26,12 @@ fn start_writers(scheduler: SocketAddr) -> Workload {
 }
 
 fn watch(schedulers: &[SocketAddr], stores: usize) -> Option<Prometheus> {
-    Prometheus::start(schedulers, stores, Pace::of_tier())
+    Prometheus::start(schedulers, stores, AlertTiming::for_tier())
 }
 
 #[test]
 fn every_alert_has_a_drill() {
-    for line in printed("alerts").lines() {
+    for line in monitoring_output("alerts").lines() {
         if let Some((_, alert)) = line.split_once("- alert: ") {
             assert!(include_str!("alerts.rs").contains(&format!("{alert:?}")), "{alert}");
         }
@@ -40,27 +40,31 @@ fn every_alert_has_a_drill() {
 
 #[test]
 fn a_playground_in_peace_fills_every_panel_and_raises_no_alert() {
-    let ground = Ground::new();
-    let launch = ground.replicated_playground().with("--config", ground.file("usual.toml", ""));
+    let ground = TestEnv::new();
+    let launch =
+        ground.replicated_playground().flag("--config", ground.write_file("usual.toml", ""));
     let (playground, addresses) = (launch.start(), launch.addresses());
     let Some(prometheus) = watch(&[addresses.scheduler], 3) else { return };
     let writers = start_writers(addresses.scheduler);
     let schedule = format!("backup every 1h {}", ground.path("backups").display());
-    ctl(addresses.scheduler, &schedule).assert_clean();
-    prometheus.until("skerry_scheduler_backup_age_seconds", true);
-    prometheus.until("skerry_scheduler_recovery_point_age_seconds", true);
+    ctl(addresses.scheduler, &schedule).assert_success();
+    prometheus.wait_for_query("skerry_scheduler_backup_age_seconds", true);
+    prometheus.wait_for_query("skerry_scheduler_recovery_point_age_seconds", true);
     let (queries, peace) = (dashboard_queries(), Stopwatch::start());
-    for name in metric_names(&(queries.join(" ") + &printed("alerts"))) {
+    for name in metric_names(&(queries.join(" ") + &monitoring_output("alerts"))) {
         assert!(!prometheus.query(&name).is_empty(), "no target has {name}");
     }
     for query in queries {
-        prometheus.until(&query.replace("$job", "skerry").replace("$__rate_interval", "1m"), true);
+        prometheus.wait_for_query(
+            &query.replace("$job", "skerry").replace("$__rate_interval", "1m"),
+            true,
+        );
     }
     while is_full_size() && peace.elapsed() < Duration::from_secs(1_800) {
         for words in ["txn put alice 70 bob 30", "txn scan", "raw get alice"] {
             ctl(addresses.scheduler, words);
         }
-        let_pass(Duration::from_secs(5));
+        sleep_for(Duration::from_secs(5));
     }
     // The quick rules take seconds for minutes, and a machine that runs other tests can be slow for that long.
     let ignored =
@@ -74,12 +78,12 @@ fn a_playground_in_peace_fills_every_panel_and_raises_no_alert() {
     println!(
         "drill: {writes} writes in {took:.0?} of peace: no alert fired, {pending} were pending"
     );
-    playground.stop().assert_clean();
+    playground.stop().assert_success();
 }
 
 fn dashboard_queries() -> Vec<String> {
     let dashboard: Value =
-        serde_json::from_str(&printed("dashboard")).expect("the dashboard is JSON");
+        serde_json::from_str(&monitoring_output("dashboard")).expect("the dashboard is JSON");
     let panels = dashboard["panels"].as_array().expect("it has panels");
     let targets = panels.iter().filter_map(|panel| panel["targets"].as_array()).flatten();
     targets.map(|target| target["expr"].as_str().expect("a query").to_string()).collect()
@@ -95,17 +99,20 @@ fn metric_names(text: &str) -> BTreeSet<String> {
 
 #[test]
 fn disks_that_are_slow_or_hang_raise_their_alerts() {
-    let Some(cluster) = Cluster::builder().separate(1, 3).slow_disks().try_start() else { return };
+    let Some(cluster) = Cluster::builder().separate_processes(1, 3).slow_disks().try_start() else {
+        return;
+    };
     let Some(prometheus) = watch(&[cluster.address()], 3) else { return };
     let writers = start_writers(cluster.address());
-    let all_take = |time| (0..3).for_each(|number| cluster.store(number).slow_disk().takes(time));
-    prometheus.fires_after("SkerryDiskHangs", || cluster.store(0).slow_disk().hangs());
+    let all_take =
+        |time| (0..3).for_each(|number| cluster.store(number).slow_disk().set_sync_delay(time));
+    prometheus.assert_fires_after("SkerryDiskHangs", || cluster.store(0).slow_disk().hang_syncs());
     all_take(Duration::ZERO);
-    prometheus.until_silent("SkerryDiskHangs");
-    prometheus.fires_after("SkerryDiskSlow", || {
-        cluster.store(0).slow_disk().takes(Duration::from_millis(300))
+    prometheus.wait_until_inactive("SkerryDiskHangs");
+    prometheus.assert_fires_after("SkerryDiskSlow", || {
+        cluster.store(0).slow_disk().set_sync_delay(Duration::from_millis(300))
     });
-    prometheus.fires_after("SkerryRequestsSlow", || all_take(Duration::from_millis(1_200)));
+    prometheus.assert_fires_after("SkerryRequestsSlow", || all_take(Duration::from_millis(1_200)));
     all_take(Duration::ZERO);
     writers.finish();
     cluster.stop();
@@ -113,18 +120,22 @@ fn disks_that_are_slow_or_hang_raise_their_alerts() {
 
 #[test]
 fn a_neglected_store_raises_its_alerts() {
-    if !skerry_tests::root::goes_on_as_root() {
+    if !skerry_tests::root::enter_root_namespaces() {
         return;
     }
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let Some(disk) = SmallDisk::mount(ground.path("disk"), "200m") else {
-        return skerry_tests::not_tested("alerts about space", "mounting a disk is not allowed");
+        return skerry_tests::report_skipped(
+            "alerts about space",
+            "mounting a disk is not allowed",
+        );
     };
     let scheduler = ground.scheduler().start();
     let address = scheduler.addresses().scheduler;
-    let launch = ground.member(address, "unused").with("--data-dir", disk.path().join("store"));
+    let launch =
+        ground.named_server(address, "unused").flag("--data-dir", disk.path().join("store"));
     let mut store = Some(launch.start());
-    let order = |words: &str| ctl(address, words).assert_clean();
+    let order = |words: &str| ctl(address, words).assert_success();
     // Before the first round of collection, while the safe point is still below that timestamp.
     let two_days_ago = Ts::compose(SystemClock.wall_ms() - 2 * 86_400_000, 0).get();
     order(&format!("gc barrier set forgotten {two_days_ago} --ttl 86400"));
@@ -132,31 +143,34 @@ fn a_neglected_store_raises_its_alerts() {
     let Some(prometheus) = watch(&[address], 1) else { return };
 
     // Together, because each rule waits for a quarter of an hour.
-    prometheus.fires_after("SkerryGcBehind", || {
+    prometheus.assert_fires_after("SkerryGcBehind", || {
         order("gc run");
-        prometheus.fires_after("SkerryReplicasMissing", || order("config set max-replicas 3"));
+        prometheus
+            .assert_fires_after("SkerryReplicasMissing", || order("config set max-replicas 3"));
     });
     // The verdict has known of the barrier all along.
     let alert = "SkerryHealthWarning";
-    prometheus
-        .until(&format!(r#"ALERTS{{alertname="{alert}",check="gc",alertstate="firing"}}"#), true);
+    prometheus.wait_for_query(
+        &format!(r#"ALERTS{{alertname="{alert}",check="gc",alertstate="firing"}}"#),
+        true,
+    );
     let leave_free = |percent: u64| {
-        let Disk { capacity, free } = Disk::of(disk.path()).expect("it is mounted");
+        let DiskStats { capacity, free } = DiskStats::for_path(disk.path()).expect("it is mounted");
         let filler = vec![7; (free - capacity * percent / 100) as usize];
         std::fs::write(disk.path().join(format!("filler-{percent}")), filler).expect("it fits");
     };
-    prometheus.fires_after("SkerryDiskLow", || leave_free(26));
-    prometheus.fires_after("SkerryUnhealthy", || {
-        prometheus.fires_after("SkerryDiskFull", || leave_free(15));
+    prometheus.assert_fires_after("SkerryDiskLow", || leave_free(26));
+    prometheus.assert_fires_after("SkerryUnhealthy", || {
+        prometheus.assert_fires_after("SkerryDiskFull", || leave_free(15));
     });
-    prometheus.fires_after("SkerryRestartsOften", || {
+    prometheus.assert_fires_after("SkerryRestartsOften", || {
         for restarts in 1..=3 {
             store.take().expect("it runs").kill();
             // Start times are whole seconds, so two starts within one would look like a single one.
-            let_pass(Duration::from_secs(1));
+            sleep_for(Duration::from_secs(1));
             store = Some(launch.start());
             let seen = format!("changes(process_start_time_seconds[1h]) == {restarts}");
-            prometheus.until(&seen, true);
+            prometheus.wait_for_query(&seen, true);
         }
     });
     #[cfg(target_os = "linux")]
@@ -167,22 +181,24 @@ fn a_neglected_store_raises_its_alerts() {
             .expect("it is a child");
     }
     let open = std::fs::read_dir(format!("/proc/{}/fd", scheduler.id())).expect("it runs").count();
-    prometheus.fires_after("SkerryFilesRunOut", || leak(address, FILES_MAX * 9 / 10 - open as u64));
+    prometheus.assert_fires_after("SkerryFilesRunOut", || {
+        leak(address, FILES_MAX * 9 / 10 - open as u64)
+    });
 }
 
 #[test]
 fn a_log_and_a_standby_that_fall_behind_raise_their_alert() {
-    let ground = Ground::new();
-    let start = |name| ground.playground().with("--data-dir", ground.path(name)).start();
+    let ground = TestEnv::new();
+    let start = |name| ground.playground().flag("--data-dir", ground.path(name)).start();
     let clusters = ["source", "standby"].map(start);
     let [from, to] = clusters.each_ref().map(|it| it.addresses().scheduler);
     let (Some(source), Some(standby)) = (watch(&[from], 1), watch(&[to], 1)) else { return };
     let (folder, away) = (ground.path("backups"), ground.path("away"));
-    ctl(from, &format!("backup every 1h {} --log", folder.display())).assert_clean();
+    ctl(from, &format!("backup every 1h {} --log", folder.display())).assert_success();
     until("a backup is made", || ctl(from, "backup status").stdout.contains("taken").then_some(()));
     let words = format!("--scheduler-addr {to} backup restore {} --follow", folder.display());
     let _follower =
-        words.split(' ').fold(Launch::of("ctl"), Launch::argument).start_until("standby");
+        words.split(' ').fold(Launcher::new("ctl"), Launcher::arg).start_until_logged("standby");
     until("it follows", || ctl(to, "backup status").stdout.contains("behind").then_some(()));
     // A file in place of the folder, in one step: the scheduler would create a missing one.
     std::fs::write(&away, "").unwrap();
@@ -191,14 +207,14 @@ fn a_log_and_a_standby_that_fall_behind_raise_their_alert() {
         renameat_with(CWD, &folder, CWD, &away, RenameFlags::EXCHANGE).unwrap();
     };
     let alert = "SkerryBackupBehind";
-    standby.fires_after(alert, || source.fires_after(alert, swap));
+    standby.assert_fires_after(alert, || source.assert_fires_after(alert, swap));
     for at in [from, to] {
         let health = ctl(at, "health").stdout;
         assert!(health.contains("is behind") && health.contains("The error"), "{health}");
     }
     swap();
-    source.until_silent(alert);
-    standby.until_silent(alert);
+    source.wait_until_inactive(alert);
+    standby.wait_until_inactive(alert);
 }
 
 /// Opens connections like a careless client, and uses them now and then so that the scheduler does not close them.
@@ -209,25 +225,25 @@ fn leak(address: SocketAddr, count: u64) {
     // The thread ends with the scheduler.
     spawn("leak", move || {
         while leaked.iter_mut().all(|stream| stream.write_all(request.as_bytes()).is_ok()) {
-            let_pass(Duration::from_secs(5));
+            sleep_for(Duration::from_secs(5));
         }
     });
 }
 
 #[test]
 fn machines_that_die_one_by_one_raise_their_alerts() {
-    let cluster = Cluster::builder().separate(3, 3).start();
+    let cluster = Cluster::builder().separate_processes(3, 3).start();
     let Some(prometheus) = watch(&[0, 1, 2].map(|it| cluster.scheduler(it).scheduler_address()), 3)
     else {
         return;
     };
-    prometheus.fires_after("SkerryStoreDown", || cluster.store(2).kill());
-    prometheus.fires_after("SkerryRegionsUnavailable", || cluster.store(1).kill());
+    prometheus.assert_fires_after("SkerryStoreDown", || cluster.store(2).kill());
+    prometheus.assert_fires_after("SkerryRegionsUnavailable", || cluster.store(1).kill());
     let leader = cluster.scheduler_leader();
     let kill_scheduler =
         |after_leader: usize| cluster.scheduler((leader + after_leader) % 3).kill();
-    prometheus.fires_after("SkerrySchedulerDown", || kill_scheduler(1));
-    prometheus.fires_after("SkerryStoreCutOff", || {
-        prometheus.fires_after("SkerryNoScheduler", || kill_scheduler(2));
+    prometheus.assert_fires_after("SkerrySchedulerDown", || kill_scheduler(1));
+    prometheus.assert_fires_after("SkerryStoreCutOff", || {
+        prometheus.assert_fires_after("SkerryNoScheduler", || kill_scheduler(2));
     });
 }

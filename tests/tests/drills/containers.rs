@@ -3,18 +3,21 @@
 use std::path::Path;
 use std::process::Command;
 
-use skerry_tests::not_tested;
-use skerry_tests::process::{Ground, binary};
-use skerry_tests::root::goes_on_as_root;
+use skerry_tests::process::{TestEnv, binary};
+use skerry_tests::report_skipped;
+use skerry_tests::root::enter_root_namespaces;
 
 /// Runs a drill in namespaces of its own, so that its mounts, addresses and processes end with it.
 fn drill(name: &str, tools: &[&str]) {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let is_missing = |tool: &&&str| !std::env::split_paths(&path).any(|it| it.join(tool).exists());
     if let Some(tool) = tools.iter().chain(&["python3", "ip"]).find(is_missing) {
-        return not_tested(name, &format!("{tool} is missing; `.ci/setup --verify` installs it"));
+        return report_skipped(
+            name,
+            &format!("{tool} is missing; `.ci/setup --verify` installs it"),
+        );
     }
-    if !goes_on_as_root() {
+    if !enter_root_namespaces() {
         return;
     }
     let unshare = || {
@@ -23,9 +26,9 @@ fn drill(name: &str, tools: &[&str]) {
         command
     };
     if !unshare().arg("true").output().is_ok_and(|it| it.status.success()) {
-        return not_tested(name, "this machine allows no namespaces");
+        return report_skipped(name, "this machine allows no namespaces");
     }
-    let (ground, mut command) = (Ground::new(), unshare());
+    let (ground, mut command) = (TestEnv::new(), unshare());
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("kubernetes/drill.py");
     command.args(["python3", "-B"]).arg(script).arg(name).arg(ground.path("work"));
     let ran = command

@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use skerry_tests::machine::Machines;
-use skerry_tests::prometheus::Pace;
-use skerry_tests::wait::{let_pass, poll};
+use skerry_tests::prometheus::AlertTiming;
+use skerry_tests::wait::{poll, sleep_for};
 
 /// Longer than the alerts wait in production.
 const PATIENCE: Duration = Duration::from_secs(300);
@@ -66,7 +66,7 @@ impl Operator {
     fn until(&self, command: &str, words: &str) {
         let mut last = String::new();
         let found = poll(PATIENCE, || {
-            let_pass(Duration::from_millis(500));
+            sleep_for(Duration::from_millis(500));
             last = self.machines.try_run("admin", command).unwrap_or_else(|output| output);
             last.contains(words).then_some(())
         });
@@ -110,7 +110,7 @@ impl Operator {
     fn monitors(&mut self) {
         self.follow("4. Metrics and alerts");
         for file in ["prometheus.yml", "skerry-alerts.yml"] {
-            let text = Pace::of_tier()
+            let text = AlertTiming::for_tier()
                 .adapt(&self.machines.run("admin", &format!("cat /etc/prometheus/{file}")));
             self.machines.run("admin", &format!("cat > /etc/prometheus/{file} <<'EOF'\n{text}EOF"));
         }
@@ -175,13 +175,13 @@ impl Operator {
 }
 
 fn sections_with_blocks() -> VecDeque<String> {
-    let page = skerry_tests::snippets::read("docs/operate/deploy.md");
+    let page = skerry_tests::snippets::read_repository_file("docs/operate/deploy.md");
     page.split("\n## ").filter(|section| section.contains("```")).map(String::from).collect()
 }
 
 #[test]
 fn the_production_page_works_as_written() {
-    if !skerry_tests::root::goes_on_as_root() {
+    if !skerry_tests::root::enter_root_namespaces() {
         return;
     }
     let Some(machines) = Machines::boot(&["admin", "db1", "db2", "db3", "db4"]) else { return };
@@ -197,7 +197,7 @@ fn the_production_page_works_as_written() {
 
 #[test]
 fn the_variant_with_an_own_authority_works_as_written() {
-    if !skerry_tests::root::goes_on_as_root() {
+    if !skerry_tests::root::enter_root_namespaces() {
         return;
     }
     let Some(machines) = Machines::boot(&["admin", "db1", "db2", "db3"]) else { return };

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use skerry_tests::cluster::Cluster;
-use skerry_tests::measured;
-use skerry_tests::wait::{Stopwatch, let_pass, until, until_within};
-use skerry_tests::workload::{Requests, Workload};
+use skerry_tests::report_measurement;
+use skerry_tests::wait::{Stopwatch, sleep_for, until, until_within};
+use skerry_tests::workload::{RequestMode, Workload};
 
 use crate::is_full_size;
 
@@ -18,61 +18,65 @@ const NOTICED: Duration = Duration::from_secs(10);
 fn a_store_whose_disk_hangs_for_ever_is_succeeded_and_ends_by_itself() {
     // A minute at full size, less in the smoke test.
     let soon = if is_full_size() { "" } else { "[raftstore]\nhang-ticks-max = 100\n" };
-    let Some(cluster) = Cluster::builder().separate(1, 3).config(soon).slow_disks().try_start()
+    let Some(cluster) =
+        Cluster::builder().separate_processes(1, 3).config(soon).slow_disks().try_start()
     else {
         return;
     };
     let writer = Workload::builder(cluster.address())
         .writers(1)
-        .requests(Requests::WithoutRetries { timeout: Duration::from_secs(3) })
+        .requests(RequestMode::WithoutRetries { timeout: Duration::from_secs(3) })
         .start();
     writer.wait_for_writes(1);
     let leader = cluster.leader();
     writer.reset_measurements();
     let watch = Stopwatch::start();
-    cluster.store(leader).slow_disk().hangs();
-    let_pass(Duration::from_secs(1));
-    measured(
+    cluster.store(leader).slow_disk().hang_syncs();
+    sleep_for(Duration::from_secs(1));
+    report_measurement(
         "pause of writes when the leader's disk hangs",
         &writer.longest_pause(),
         "goal: at most 5 s",
     );
     if is_full_size() {
         // Otherwise the exit alone, a minute later, could have caused the election.
-        assert!(cluster.store(leader).exited().is_none(), "writes resumed only after the exit");
+        assert!(cluster.store(leader).take_exit().is_none(), "writes resumed only after the exit");
     }
-    let ended = until_within(EXIT_TIMEOUT, "the process exits", || cluster.store(leader).exited());
+    let ended =
+        until_within(EXIT_TIMEOUT, "the process exits", || cluster.store(leader).take_exit());
     ended.assert_failed(&["hang-ticks-max"]);
-    measured(
+    report_measurement(
         "time until a store with a hanging disk exits",
         &watch.elapsed(),
         "goal: at most 90 s",
     );
-    cluster.store(leader).slow_disk().takes(Duration::ZERO);
+    cluster.store(leader).slow_disk().set_sync_delay(Duration::ZERO);
     cluster.store(leader).start();
-    cluster.until_replicated(3);
+    cluster.wait_until_replicated(3);
     println!("drill: {} writes by one client, none lost", writer.finish());
     cluster.stop();
 }
 
 #[test]
 fn clients_keep_their_rate_while_one_disk_is_slow() {
-    let Some(cluster) = Cluster::builder().separate(1, 3).slow_disks().try_start() else { return };
+    let Some(cluster) = Cluster::builder().separate_processes(1, 3).slow_disks().try_start() else {
+        return;
+    };
     let writers =
         Workload::builder(cluster.address()).writers(8).value_size(1_000).pause_ms(0).start();
     let window = Duration::from_secs(if is_full_size() { 10 } else { 2 });
-    let_pass(window / 2);
+    sleep_for(window / 2);
     let before = writers.rate_over(window);
     let leader = cluster.leader();
     for delay in [500, 4_000].map(Duration::from_millis) {
-        cluster.store(leader).slow_disk().takes(delay);
-        let_pass(NOTICED);
+        cluster.store(leader).slow_disk().set_sync_delay(delay);
+        sleep_for(NOTICED);
         let rate = writers.rate_over(window);
         let what = format!("writes per second while one disk takes {delay:?} to sync");
-        measured(&what, &rate, &format!("goal: 70 % of the {before:.0} before"));
+        report_measurement(&what, &rate, &format!("goal: 70 % of the {before:.0} before"));
     }
     until("another store leads", || (cluster.leader() != leader).then_some(()));
-    cluster.store(leader).slow_disk().takes(Duration::ZERO);
+    cluster.store(leader).slow_disk().set_sync_delay(Duration::ZERO);
     writers.finish();
     cluster.stop();
 }

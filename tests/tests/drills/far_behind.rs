@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use skerry_tests::client::http;
 use skerry_tests::cluster::Cluster;
-use skerry_tests::measured;
-use skerry_tests::wait::{Stopwatch, let_pass, until, until_within};
-use skerry_tests::workload::{Keys, Workload, WorkloadBuilder};
+use skerry_tests::report_measurement;
+use skerry_tests::wait::{Stopwatch, sleep_for, until, until_within};
+use skerry_tests::workload::{KeyPattern, Workload, WorkloadBuilder};
 
 use crate::is_full_size;
 
@@ -19,7 +19,10 @@ const VALUE: usize = 200 << 10;
 const STEP: u64 = 128 << 20;
 
 fn large_writers(cluster: &Cluster) -> WorkloadBuilder {
-    Workload::builder(cluster.address()).keys(Keys::PerWriter(50)).value_size(VALUE).pause_ms(0)
+    Workload::builder(cluster.address())
+        .keys(KeyPattern::PerWriter(50))
+        .value_size(VALUE)
+        .pause_ms(0)
 }
 
 /// Returns how many replicas the running stores report as far behind.
@@ -45,9 +48,9 @@ fn until_written(writers: &Workload, bytes: u64) {
 
 #[test]
 fn a_store_that_was_away_while_much_was_written_catches_up_and_no_write_fails() {
-    let cluster = Cluster::builder().separate(1, 3).start();
+    let cluster = Cluster::builder().separate_processes(1, 3).start();
     let others = Workload::builder(cluster.address()).writers(2).pause_ms(10).start();
-    let_pass(Duration::from_secs(3));
+    sleep_for(Duration::from_secs(3));
     let leader = cluster.leader();
     let away = (leader + 1) % 3;
     cluster.store(away).kill();
@@ -58,10 +61,10 @@ fn a_store_that_was_away_while_much_was_written_catches_up_and_no_write_fails() 
     writers.finish();
     if is_full_size() {
         // Writes are slow for some seconds after that load, and an inflated baseline would hide a slow catch-up.
-        let_pass(Duration::from_secs(20));
+        sleep_for(Duration::from_secs(20));
     }
     others.reset_measurements();
-    let_pass(Duration::from_secs(if is_full_size() { 10 } else { 1 }));
+    sleep_for(Duration::from_secs(if is_full_size() { 10 } else { 1 }));
     let before = others.latency(0.99);
     let running: Vec<usize> = (0..3).filter(|store| *store != away).collect();
     let memory = |cluster: &Cluster| {
@@ -77,10 +80,10 @@ fn a_store_that_was_away_while_much_was_written_catches_up_and_no_write_fails() 
         most = most.max(memory(&cluster));
         (replicas_behind(&cluster) == 0).then_some(())
     });
-    cluster.until_replicated(3);
-    measured("time for a store to catch up", &watch.elapsed(), "goal: at most 20 s");
+    cluster.wait_until_replicated(3);
+    report_measurement("time for a store to catch up", &watch.elapsed(), "goal: at most 20 s");
     let goal = format!("goal: at most twice the {before:.2?} before");
-    measured("p99 of writes while a store catches up", &others.latency(0.99), &goal);
+    report_measurement("p99 of writes while a store catches up", &others.latency(0.99), &goal);
     println!("drill: the longest write meanwhile took {:.2?}", others.latency(1.0));
     let more = most.saturating_sub(memory_before);
     println!("drill: no process took more than {} MiB more meanwhile", more >> 20);
@@ -97,7 +100,7 @@ const DIRECTORY: u64 = 3 << 29;
 /// were kept for the store that is away.
 #[test]
 fn a_store_that_never_comes_back_fills_neither_memory_nor_disk_of_the_others() {
-    let cluster = Cluster::builder().separate(1, 3).start();
+    let cluster = Cluster::builder().separate_processes(1, 3).start();
     let leader = cluster.leader();
     let away = (leader + 1) % 3;
     let running: Vec<usize> = (0..3).filter(|store| *store != away).collect();

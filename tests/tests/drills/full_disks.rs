@@ -14,15 +14,15 @@ use skerry_base::time::splitmix64;
 use skerry_proto::kvrpcpb::UnsafeDestroyRangeRequest;
 use skerry_proto::metapb::Peer;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
-use skerry_tests::client::{Failure, Router};
+use skerry_tests::client::{RequestError, Router};
 use skerry_tests::cluster::{Cluster, Instance};
-use skerry_tests::etcd::{Etcd, block_on, next};
-use skerry_tests::http::Http;
-use skerry_tests::process::{Ground, ctl};
+use skerry_tests::etcd::{EtcdTestClient, block_on, next_response};
+use skerry_tests::http::HttpConnection;
+use skerry_tests::process::{TestEnv, ctl};
 use skerry_tests::small_disk::SmallDisk;
 use skerry_tests::wait::{self, Stopwatch};
-use skerry_tests::workload::{Ledger, Write};
-use skerry_tests::{measured, not_tested, number_from_environment};
+use skerry_tests::workload::{AttemptedWrite, Ledger};
+use skerry_tests::{number_from_environment, report_measurement, report_skipped};
 
 /// The default size of the largest disk.
 const DISK_MIB: u64 = 320;
@@ -44,19 +44,19 @@ enum Written {
 }
 
 /// Repeats a write until it is acknowledged, or refused because a disk is full.
-fn send(router: &mut Router, ledger: &Ledger, write: &Write) -> Written {
+fn send(router: &mut Router, ledger: &Ledger, write: &AttemptedWrite) -> Written {
     wait::until_ok("a write is answered", || match write.send(router) {
         Ok(()) => {
             ledger.acknowledge(write);
             Ok(Written::Done)
         }
-        Err(Failure::Region(error)) if error.disk_full.is_some() => Ok(Written::Refused),
+        Err(RequestError::Region(error)) if error.disk_full.is_some() => Ok(Written::Refused),
         Err(failure) => Err(failure),
     })
 }
 
 /// Begins a put of a new key, anywhere among those of its writer.
-fn new_put(ledger: &Ledger, writer: u64) -> Write {
+fn new_put(ledger: &Ledger, writer: u64) -> AttemptedWrite {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let position = splitmix64(NEXT.fetch_add(1, Ordering::Relaxed));
     ledger.begin_put(vec![Bytes::from(format!("{writer}{position:016x}"))], VALUE_BYTES)
@@ -65,14 +65,14 @@ fn new_put(ledger: &Ledger, writer: u64) -> Write {
 /// Clients write until each is refused again and again.
 fn fill(cluster: &Cluster, ledger: &Ledger) {
     let write_until_full = |writer| {
-        let mut router = Router::new(cluster.address(), wait::PATIENCE);
+        let mut router = Router::new(cluster.address(), wait::WAIT_TIMEOUT);
         let mut refusals = 0;
         while refusals < REFUSALS {
             if send(&mut router, ledger, &new_put(ledger, writer)) == Written::Done {
                 refusals = 0;
             } else {
                 refusals += 1;
-                wait::let_pass(PAUSE);
+                wait::sleep_for(PAUSE);
             }
         }
     };
@@ -100,7 +100,7 @@ fn fill_until_reported(cluster: &Cluster, ledger: &Ledger) {
 
 /// Deletes every fourth pair, so that no table loses all that it has, and waits until a put succeeds again.
 fn free_space(cluster: &Cluster, ledger: &Ledger) {
-    let mut router = Router::new(cluster.address(), wait::PATIENCE);
+    let mut router = Router::new(cluster.address(), wait::WAIT_TIMEOUT);
     for key in ledger.acknowledged_keys().into_iter().step_by(4) {
         let deleted = send(&mut router, ledger, &ledger.begin_delete(key));
         assert_eq!(deleted, Written::Done, "a delete is refused");
@@ -110,20 +110,25 @@ fn free_space(cluster: &Cluster, ledger: &Ledger) {
     let watch = Stopwatch::start();
     let put = new_put(ledger, 0);
     wait::until_within(SPACE_TIMEOUT, "there is space again", || {
-        wait::let_pass(PAUSE);
+        wait::sleep_for(PAUSE);
         (send(&mut router, ledger, &put) == Written::Done).then_some(())
     });
-    measured("time until deletes free a full disk", &watch.elapsed(), "goal: at most 60 s");
+    report_measurement(
+        "time until deletes free a full disk",
+        &watch.elapsed(),
+        "goal: at most 60 s",
+    );
 }
 
 #[test]
 fn clients_fill_three_disks_and_every_store_lives_on() {
-    if !skerry_tests::root::goes_on_as_root() {
+    if !skerry_tests::root::enter_root_namespaces() {
         return;
     }
     let large = number_from_environment("DRILL_DISK_MIB").unwrap_or(DISK_MIB);
     let rounds = number_from_environment("DRILL_ROUNDS").unwrap_or(1);
-    let builder = Cluster::builder().separate(1, 3).small_disks(&[large, large * 3 / 4, large]);
+    let builder =
+        Cluster::builder().separate_processes(1, 3).small_disks(&[large, large * 3 / 4, large]);
     let Some(cluster) = builder.try_start() else { return };
     wait::until("the cluster is healthy", || cluster.ctl("health").status.success().then_some(()));
 
@@ -132,40 +137,40 @@ fn clients_fill_three_disks_and_every_store_lives_on() {
         fill_until_reported(&cluster, &ledger);
         let pairs = ledger.acknowledged_keys().len();
         assert!(pairs as u64 * VALUE_BYTES as u64 > large << 17, "full after only {pairs} pairs");
-        ledger.assert_kept(cluster.address());
+        ledger.assert_no_lost_writes(cluster.address());
         free_space(&cluster, &ledger);
     }
 
     fill(&cluster, &ledger);
     cluster.stores().for_each(Instance::kill);
     cluster.stores().for_each(Instance::start);
-    ledger.assert_kept(cluster.address());
+    ledger.assert_no_lost_writes(cluster.address());
     free_space(&cluster, &ledger);
 
     // The smallest disk is still full of data whose deletion it has missed. It must recover without help.
-    let mut router = Router::new(cluster.address(), wait::PATIENCE);
+    let mut router = Router::new(cluster.address(), wait::WAIT_TIMEOUT);
     for key in ledger.acknowledged_keys().into_iter().skip(10) {
         assert_eq!(send(&mut router, &ledger, &ledger.begin_delete(key)), Written::Done);
     }
     wait::until_within(SPACE_TIMEOUT, "the smallest store has caught up", || {
-        wait::let_pass(PAUSE);
-        ledger.read_through(&cluster, 1)
+        wait::sleep_for(PAUSE);
+        ledger.verify_at_store(&cluster, 1)
     });
     cluster.assert_alive();
 }
 
 /// Starts three nodes on small disks. Also returns the number of the node that leads all regions and the schedulers.
 fn nodes_with_one_leader() -> Option<(Cluster, usize)> {
-    if !skerry_tests::root::goes_on_as_root() {
+    if !skerry_tests::root::enter_root_namespaces() {
         return None;
     }
     let short_logs = "[raftstore]\nlog-gc-count-max = 100\n";
     let cluster = Cluster::builder().config(short_logs).small_disks(&[200; 3]).try_start()?;
     let leader = cluster.scheduler_leader();
     assert_all_apis_write(&cluster, leader);
-    cluster.until_replicated(3);
+    cluster.wait_until_replicated(3);
     cluster.transfer_all_leaders(leader);
-    cluster.run("scheduler pause all 0");
+    cluster.ctl_ok("scheduler pause all 0");
     Some((cluster, leader))
 }
 
@@ -178,16 +183,19 @@ fn assert_all_apis_write(cluster: &Cluster, node: usize) {
     let node = cluster.store(node);
     wait::until("HTTP takes a write", || {
         let response = block_on(async {
-            Http::plain(node.scheduler_address()).await.ask("PUT /kv/txn/carol", b"5").await
+            HttpConnection::open_plaintext(node.scheduler_address())
+                .await
+                .request("PUT /kv/txn/carol", b"5")
+                .await
         });
         (response.ok()?.status == 204).then_some(())
     });
 
-    let etcd = Etcd::at(node.etcd_address());
+    let etcd = EtcdTestClient::new(node.etcd_address());
     wait::until("etcd takes a write, and a watch sees it", || {
         let mut watch = etcd.watch("pear").ok()?;
         etcd.put("pear", "green").ok()?;
-        next(&mut watch).ok()?.events.pop()
+        next_response(&mut watch).ok()?.events.pop()
     });
 }
 
@@ -222,7 +230,8 @@ fn one_full_disk_of_three_stops_no_write_and_its_store_catches_up() {
     // It applies the writes that it has missed after the destruction, so it has the leader delete them.
     cluster.ctl("raw put y1 missed");
     assert!(cluster.ctl("raw get y1").stdout.contains("missed"));
-    let mut store = TikvClient::new(Etcd::at(cluster.store(full).addresses().store).channel());
+    let mut store =
+        TikvClient::new(EtcdTestClient::new(cluster.store(full).addresses().store).channel());
     let destroy =
         UnsafeDestroyRangeRequest { context: None, start_key: "y".into(), end_key: "z".into() };
     let error = block_on(store.unsafe_destroy_range(destroy)).unwrap().into_inner().error;
@@ -230,8 +239,8 @@ fn one_full_disk_of_three_stops_no_write_and_its_store_catches_up() {
     assert!(!cluster.ctl("raw get y1").stdout.contains("missed"));
 
     std::fs::remove_file(filler).expect("it is there");
-    wait::until("it has caught up", || ledger.read_through(&cluster, full));
-    cluster.until_replicated(3);
+    wait::until("it has caught up", || ledger.verify_at_store(&cluster, full));
+    cluster.wait_until_replicated(3);
     cluster.assert_alive();
 }
 
@@ -254,8 +263,8 @@ fn a_full_and_a_dead_store_of_three_refuse_new_data_and_take_deletes() {
         let error = cluster.ctl("raw put apple green").stderr;
         if error.contains(&reason) { Ok(()) } else { Err(error) }
     });
-    cluster.run("raw delete apple");
-    cluster.run("txn delete alice");
+    cluster.ctl_ok("raw delete apple");
+    cluster.ctl_ok("txn delete alice");
 
     cluster.store(dead).start();
     assert_all_apis_write(&cluster, full);
@@ -275,42 +284,42 @@ fn a_leading_node_that_loses_its_last_byte_stops_no_write() {
 
     std::fs::remove_file(filler).expect("it is there");
     wait::until("it has caught up", || {
-        if cluster.store(full).exited().is_some() {
+        if cluster.store(full).take_exit().is_some() {
             cluster.store(full).start();
         }
-        ledger.read_through(&cluster, full)
+        ledger.verify_at_store(&cluster, full)
     });
 }
 
 /// Another program, not a client, takes all the free space, and the stores are killed.
 #[test]
 fn a_store_and_a_scheduler_start_on_disks_without_a_free_byte() {
-    if !skerry_tests::root::goes_on_as_root() {
+    if !skerry_tests::root::enter_root_namespaces() {
         return;
     }
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let disks =
         ["scheduler-disk", "store-disk"].map(|name| SmallDisk::mount(ground.path(name), "96m"));
     let [Some(first), Some(second)] = disks else {
-        not_tested("starts on full disks", "mounting is not allowed");
+        report_skipped("starts on full disks", "mounting is not allowed");
         return;
     };
-    let scheduler = ground.scheduler().with("--data-dir", first.path().join("data"));
+    let scheduler = ground.scheduler().flag("--data-dir", first.path().join("data"));
     let running = scheduler.start();
     let address = running.addresses().scheduler;
-    let store = ground.server(address).with("--data-dir", second.path().join("data"));
+    let store = ground.server(address).flag("--data-dir", second.path().join("data"));
     let served = store.start();
     let reserves = [&first, &second].map(|disk| disk.path().join("data/reserve"));
     wait::until("both keep a reserve", || reserves.iter().all(|it| it.exists()).then_some(()));
-    ctl(address, "raw put apple red").assert_clean();
+    ctl(address, "raw put apple red").assert_success();
     running.kill();
     served.kill();
     let others = [first.fill(), second.fill()];
     let (running, served) = (scheduler.start(), store.start());
     assert_eq!(ctl(address, "raw get apple").stdout, "red");
-    ctl(address, "tso").assert_clean();
+    ctl(address, "tso").assert_success();
     ctl(address, "raw put pear green").assert_failed(&["out of disk space"]);
-    ctl(address, "raw delete apple").assert_clean();
+    ctl(address, "raw delete apple").assert_success();
     // Once the space is freed, the reserves are created again.
     others.iter().for_each(|other| std::fs::remove_file(other).expect("it is there"));
     wait::until("both keep a reserve again", || {
@@ -319,6 +328,6 @@ fn a_store_and_a_scheduler_start_on_disks_without_a_free_byte() {
     wait::until("there is space", || {
         ctl(address, "raw put pear green").status.success().then_some(())
     });
-    served.stop().assert_clean();
-    running.stop().assert_clean();
+    served.stop().assert_success();
+    running.stop().assert_success();
 }

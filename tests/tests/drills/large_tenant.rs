@@ -9,8 +9,8 @@ use skerry_proto::etcdserverpb::{PutRequest, RangeRequest};
 use skerry_proto::pdpb::Region;
 use skerry_tests::client::http_with_body;
 use skerry_tests::cluster::Cluster;
-use skerry_tests::etcd::{Etcd, block_on};
-use skerry_tests::wait::{self, PATIENCE, Stopwatch};
+use skerry_tests::etcd::{EtcdTestClient, block_on};
+use skerry_tests::wait::{self, Stopwatch, WAIT_TIMEOUT};
 
 use crate::is_full_size;
 
@@ -27,16 +27,16 @@ const SHORT: &str =
 fn a_replica_of_a_large_tenant_is_replaced_without_a_failed_request() {
     let (bytes, settings, patience) = match is_full_size() {
         true => (6 << 30, FULL, Duration::from_secs(1_800)),
-        false => (40 << 20, SHORT, 3 * PATIENCE),
+        false => (40 << 20, SHORT, 3 * WAIT_TIMEOUT),
     };
     let configuration =
         format!("[raftstore]\n{settings}\n[scheduler]\nregion-schedule-limit = 0\n");
-    let mut cluster = Cluster::builder().separate(1, 3).config(&configuration).start();
+    let mut cluster = Cluster::builder().separate_processes(1, 3).config(&configuration).start();
     let tenant = serde_json::json!({ "name": NAME, "quota_bytes": QUOTA_BYTES_MAX }).to_string();
     assert_eq!(http_with_body(cluster.address(), "POST", "/pd/api/v1/etcd", &tenant).0, 200);
     cluster.add_store().start();
-    let clients =
-        [0, 1, 2, 3].map(|store| Etcd::at(cluster.store(store).etcd_address()).tenant(NAME));
+    let clients = [0, 1, 2, 3]
+        .map(|store| EtcdTestClient::new(cluster.store(store).etcd_address()).tenant(NAME));
     let values = bytes / VALUE_BYTES;
     for number in 0..values {
         block_on(clients[0].kv().put(pair(number))).expect("the tenant is filled");
@@ -46,7 +46,7 @@ fn a_replica_of_a_large_tenant_is_replaced_without_a_failed_request() {
     let (id, from) =
         (before.region.unwrap_or_default().id, before.leader.unwrap_or_default().store_id);
     let to = cluster.store_id(3);
-    cluster.ctl(&format!("operator add transfer-peer {id} {from} {to}")).assert_clean();
+    cluster.ctl(&format!("operator add transfer-peer {id} {from} {to}")).assert_success();
     let (watch, has_moved) = (Stopwatch::start(), AtomicBool::new(false));
     std::thread::scope(|scope| {
         let goes_on = || !has_moved.load(Ordering::Relaxed) && watch.elapsed() < patience;
@@ -54,7 +54,7 @@ fn a_replica_of_a_large_tenant_is_replaced_without_a_failed_request() {
             scope.spawn(move || write_and_read(client, store, goes_on));
         }
         while goes_on() {
-            wait::let_pass(Duration::from_millis(200));
+            wait::sleep_for(Duration::from_millis(200));
             let peers = tenant_region(&cluster).region.unwrap_or_default().peers;
             has_moved.store(peers.iter().all(|peer| peer.store_id != from), Ordering::Relaxed);
         }
@@ -83,7 +83,7 @@ fn a_replica_of_a_large_tenant_is_replaced_without_a_failed_request() {
 /// Its value cannot be compressed.
 fn pair(number: usize) -> PutRequest {
     let (mut rng, mut value) = (Rng::new(number as u64), vec![0; VALUE_BYTES]);
-    value.chunks_mut(8).for_each(|word| word.copy_from_slice(&rng.draw().to_le_bytes()));
+    value.chunks_mut(8).for_each(|word| word.copy_from_slice(&rng.next_u64().to_le_bytes()));
     PutRequest {
         key: format!("large/{number:08}").into(),
         value: value.into(),
@@ -94,11 +94,11 @@ fn pair(number: usize) -> PutRequest {
 fn tenant_region(cluster: &Cluster) -> Region {
     let mut regions = cluster.regions().expect("the scheduler answers").into_iter();
     regions
-        .find(|it| it.region.as_ref().and_then(TenantId::of_region).is_some())
+        .find(|it| it.region.as_ref().and_then(TenantId::from_region).is_some())
         .expect("it has one")
 }
 
-fn write_and_read(client: &Etcd, store: usize, goes_on: impl Fn() -> bool) {
+fn write_and_read(client: &EtcdTestClient, store: usize, goes_on: impl Fn() -> bool) {
     let pause = Duration::from_millis(if is_full_size() { 2 } else { 50 });
     let (mut count, mut longest) = (0, Duration::ZERO);
     while goes_on() {
@@ -107,7 +107,7 @@ fn write_and_read(client: &Etcd, store: usize, goes_on: impl Fn() -> bool) {
         client.put(&key, &value).expect("no write fails");
         assert_eq!(client.get(&key).expect("no read fails"), Some(value));
         (count, longest) = (count + 1, longest.max(watch.elapsed()));
-        wait::let_pass(pause);
+        wait::sleep_for(pause);
     }
     println!(
         "drill: the client of store {store} wrote and read {count} times, the slowest in {longest:.2?}"

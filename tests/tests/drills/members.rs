@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use skerry_base::time::spawn;
 use skerry_tests::cluster::Cluster;
-use skerry_tests::wait::{let_pass, until};
+use skerry_tests::wait::{sleep_for, until};
 use skerry_tests::workload::SchedulerLoad;
-use skerry_tests::{go, measured, python};
+use skerry_tests::{go, python, report_measurement};
 use tikv_client::TransactionClient;
 use tokio::runtime::Runtime;
 
@@ -50,14 +50,14 @@ impl Clients {
             _runtime: runtime,
         };
         let script = concat!(env!("CARGO_MANIFEST_DIR"), "/python/forever.py");
-        let go = go::with_client();
+        let go = go::build_client();
         for (name, program, arguments) in [
             ("Go (limit 3 s)", go, [&address, "forever"]),
-            ("Python (limit 2 s)", python::with_client(), [script, &address]),
+            ("Python (limit 2 s)", python::install_client(), [script, &address]),
         ] {
             match program {
                 Ok(program) => clients.watch(name, Command::new(program).args(arguments)),
-                Err(reason) => skerry_tests::not_tested(name, &reason),
+                Err(reason) => skerry_tests::report_skipped(name, &reason),
             }
         }
         clients
@@ -117,24 +117,24 @@ async fn commit(client: &TransactionClient, number: u64) -> tikv_client::Result<
 
 #[test]
 fn the_leader_hands_over_and_is_killed_while_unmodified_clients_work() {
-    let cluster = Cluster::builder().separate(3, 1).start();
-    cluster.ctl("ready --wait 60").assert_clean();
+    let cluster = Cluster::builder().separate_processes(3, 1).start();
+    cluster.ctl("ready --wait 60").assert_success();
     let clients = Clients::start(cluster.scheduler(1).scheduler_address().to_string());
     let load = SchedulerLoad::start(cluster.scheduler(2).scheduler_address());
     assert_eq!(clients.errors(), []);
     let (rounds, mut hand_overs, mut kills) =
         (if is_full_size() { 20 } else { 2 }, Vec::new(), Vec::new());
     for _ in 0..rounds {
-        load.until_served();
-        cluster.ctl("scheduler members transfer").assert_clean();
-        hand_overs.push(load.until_served());
+        load.wait_for_progress();
+        cluster.ctl("scheduler members transfer").assert_success();
+        hand_overs.push(load.wait_for_progress());
         assert_eq!(clients.errors(), [], "at a hand-over");
-        let_pass(BETWEEN / 3);
+        sleep_for(BETWEEN / 3);
     }
     for _ in 0..rounds {
         let leader = cluster.scheduler_leader();
         cluster.scheduler(leader).kill();
-        let pause = load.until_served();
+        let pause = load.wait_for_progress();
         let errors = clients.errors();
         errors.iter().for_each(|(name, error)| {
             println!("drill: in a pause of {pause:.2?}, {name}: {error}")
@@ -142,8 +142,8 @@ fn the_leader_hands_over_and_is_killed_while_unmodified_clients_work() {
         assert!(errors.is_empty() || pause >= Duration::from_secs(1) || !is_full_size());
         kills.push(pause);
         cluster.scheduler(leader).spawn();
-        cluster.until_schedulers_healthy();
-        let_pass(BETWEEN);
+        cluster.wait_until_schedulers_healthy();
+        sleep_for(BETWEEN);
     }
     hand_overs.sort();
     kills.sort();
@@ -152,27 +152,37 @@ fn the_leader_hands_over_and_is_killed_while_unmodified_clients_work() {
         clients.names,
         hand_overs[rounds - 1]
     );
-    measured(
+    report_measurement(
         "median pause of timestamps at a leader transfer",
         &hand_overs[rounds / 2],
         "goal: at most 50 ms",
     );
-    measured("median pause of timestamps at a kill", &kills[rounds / 2], "goal: at most 1 s");
-    measured("longest pause of timestamps at a kill", &kills[rounds - 1], "goal: at most 2 s");
+    report_measurement(
+        "median pause of timestamps at a kill",
+        &kills[rounds / 2],
+        "goal: at most 1 s",
+    );
+    report_measurement(
+        "longest pause of timestamps at a kill",
+        &kills[rounds - 1],
+        "goal: at most 2 s",
+    );
     println!("drill: {} commits, none lost", load.finish());
 }
 
 #[test]
 fn a_leader_whose_disk_hangs_is_replaced() {
-    let Some(cluster) = Cluster::builder().separate(3, 1).slow_disks().try_start() else { return };
-    cluster.ctl(&format!("scheduler members transfer {}", cluster.address())).assert_clean();
+    let Some(cluster) = Cluster::builder().separate_processes(3, 1).slow_disks().try_start() else {
+        return;
+    };
+    cluster.ctl(&format!("scheduler members transfer {}", cluster.address())).assert_success();
     let load = SchedulerLoad::start(cluster.address());
-    load.until_served();
-    cluster.scheduler(0).slow_disk().hangs();
+    load.wait_for_progress();
+    cluster.scheduler(0).slow_disk().hang_syncs();
     until("another member leads", || (cluster.scheduler_leader() != 0).then_some(()));
-    measured(
+    report_measurement(
         "pause of timestamps when the leader's disk hangs",
-        &load.until_served(),
+        &load.wait_for_progress(),
         "goal: at most 2 s",
     );
     load.finish();

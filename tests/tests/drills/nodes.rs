@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use skerry_tests::cluster::{Cluster, Instance};
-use skerry_tests::wait::{Stopwatch, let_pass, until};
+use skerry_tests::wait::{Stopwatch, sleep_for, until};
 use skerry_tests::workload::SchedulerLoad;
 
 use crate::is_full_size;
@@ -13,7 +13,7 @@ const QUICK: &str =
     "server.store-heartbeat-interval-ms = 500\nscheduler.store-disconnected-ms = 3000";
 
 fn until_healthy(cluster: &Cluster) {
-    cluster.until_schedulers_healthy();
+    cluster.wait_until_schedulers_healthy();
     until("there are three stores, each with all regions", || {
         let stores = cluster.ctl("store list").stdout;
         let is_settled = stores.matches(" Up ").count() == 3 && !stores.contains("Offline");
@@ -38,7 +38,7 @@ fn three_nodes_need_nothing_but_their_command_line() {
         println!(
             "drill: {what}: healthy after {:.1?}, timestamps paused {:.2?}",
             healing.elapsed(),
-            load.until_served()
+            load.wait_for_progress()
         );
     };
     for offset in 0..if is_full_size() { 2 } else { 1 } {
@@ -46,7 +46,7 @@ fn three_nodes_need_nothing_but_their_command_line() {
         let role = ["leader", "follower"][offset];
         let served = |what: &str| {
             let watch = Stopwatch::start();
-            let pause = load.until_served();
+            let pause = load.wait_for_progress();
             println!(
                 "drill: {role} {what}: commits after {:.2?}, timestamps paused {pause:.2?}",
                 watch.elapsed()
@@ -61,15 +61,15 @@ fn three_nodes_need_nothing_but_their_command_line() {
         let frozen = victim(&cluster);
         cluster.store(frozen).freeze();
         served("frozen");
-        let_pass(outage);
+        sleep_for(outage);
         cluster.store(frozen).thaw();
         report("thawed", &cluster);
 
         let isolated = victim(&cluster);
         cluster.isolate(isolated);
-        let_pass(outage);
+        sleep_for(outage);
         served("cut off for a while");
-        cluster.repair();
+        cluster.heal_partitions();
         report("connected again", &cluster);
 
         let wiped = victim(&cluster);

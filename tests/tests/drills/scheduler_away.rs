@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use skerry_tests::cluster::Cluster;
-use skerry_tests::measured;
-use skerry_tests::wait::let_pass;
-use skerry_tests::workload::{Requests, Workload};
+use skerry_tests::report_measurement;
+use skerry_tests::wait::sleep_for;
+use skerry_tests::workload::{RequestMode, Workload};
 
 const GOAL: &str = "goal: at most 3 s";
 /// A restarted store has to hear from its leaders before the next one stops.
@@ -15,10 +15,10 @@ const SILENCE: Duration = Duration::from_secs(6);
 
 #[test]
 fn stores_are_started_anew_and_connections_break_while_the_scheduler_is_dead() {
-    let cluster = Cluster::builder().separate(1, 3).proxies().start();
+    let cluster = Cluster::builder().separate_processes(1, 3).proxies().start();
     let writer = Workload::builder(cluster.address())
         .writers(1)
-        .requests(Requests::WithoutRetries { timeout: Duration::from_secs(3) })
+        .requests(RequestMode::WithoutRetries { timeout: Duration::from_secs(3) })
         .start();
     writer.wait_for_writes(1);
     cluster.scheduler(0).kill();
@@ -26,15 +26,15 @@ fn stores_are_started_anew_and_connections_break_while_the_scheduler_is_dead() {
         writer.reset_measurements();
         cluster.store(store).kill();
         cluster.store(store).start();
-        let_pass(BETWEEN_STORES);
+        sleep_for(BETWEEN_STORES);
         let what = format!("pause of writes while store {store} restarts without a scheduler");
-        measured(&what, &writer.longest_pause(), GOAL);
+        report_measurement(&what, &writer.longest_pause(), GOAL);
     }
     (0..3).for_each(|store| cluster.isolate(store));
-    let_pass(SILENCE);
-    cluster.repair();
+    sleep_for(SILENCE);
+    cluster.heal_partitions();
     writer.reset_measurements();
-    measured(
+    report_measurement(
         "pause of writes after a partition without a scheduler",
         &writer.longest_pause(),
         GOAL,

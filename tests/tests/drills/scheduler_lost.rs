@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use skerry_tests::client::{cluster_id, scheduler};
 use skerry_tests::cluster::Cluster;
-use skerry_tests::process::Ended;
-use skerry_tests::workload::{Ledger, Requests, Workload};
+use skerry_tests::process::ProcessOutput;
+use skerry_tests::workload::{Ledger, RequestMode, Workload};
 
 /// Starts the scheduler once with `--recover` and the running stores.
-fn recover_scheduler(cluster: &Cluster) -> Result<(), Ended> {
+fn recover_scheduler(cluster: &Cluster) -> Result<(), ProcessOutput> {
     let running = cluster.stores().filter(|store| store.is_started());
     let statuses: Vec<String> = running.map(|store| store.addresses().status.to_string()).collect();
 
@@ -22,14 +22,14 @@ fn recover_scheduler(cluster: &Cluster) -> Result<(), Ended> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_scheduler_whose_data_is_lost_is_put_together_again_from_what_the_stores_know() {
-    let mut cluster = Cluster::builder().separate(1, 3).start();
+    let mut cluster = Cluster::builder().separate_processes(1, 3).start();
     let ledger = Ledger::default();
     ledger.write(cluster.address(), 0..20, 100);
     let known = cluster_id(&mut scheduler(cluster.address())).await.expect("it is there");
     let before = cluster.timestamp();
     let writer = Workload::builder(cluster.address())
         .writers(1)
-        .requests(Requests::WithoutRetries { timeout: Duration::from_secs(3) })
+        .requests(RequestMode::WithoutRetries { timeout: Duration::from_secs(3) })
         .start();
     writer.wait_for_writes(1);
     cluster.scheduler(0).wipe();
@@ -44,14 +44,14 @@ async fn a_scheduler_whose_data_is_lost_is_put_together_again_from_what_the_stor
     let again = cluster_id(&mut scheduler(cluster.address())).await.expect("it is there");
     assert_eq!(again, known, "the stores would refuse another cluster");
     assert!(cluster.timestamp() > before);
-    assert!(cluster.run("alarm list").contains("rebuilt from the stores"));
-    cluster.run("alarm disarm");
-    cluster.until_replicated(3);
+    assert!(cluster.ctl_ok("alarm list").contains("rebuilt from the stores"));
+    cluster.ctl_ok("alarm disarm");
+    cluster.wait_until_replicated(3);
     let status = cluster.ctl("upgrade status").stdout;
     assert!(status.contains("No upgrade is under way"), "the stores know the format: {status}");
     writer.finish();
     ledger.write(cluster.address(), 10..40, 100);
-    ledger.assert_kept(cluster.address());
+    ledger.assert_no_lost_writes(cluster.address());
 
     // Now it has data of its own.
     cluster.scheduler(0).kill();
@@ -60,6 +60,6 @@ async fn a_scheduler_whose_data_is_lost_is_put_together_again_from_what_the_stor
     cluster.scheduler(0).start();
     // A new store needs an unused id.
     cluster.add_store().start();
-    cluster.until_replicated(3);
+    cluster.wait_until_replicated(3);
     cluster.stop();
 }

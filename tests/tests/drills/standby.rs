@@ -5,16 +5,16 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use skerry_tests::measured;
-use skerry_tests::process::{Ground, Launch, ctl};
-use skerry_tests::wait::{Stopwatch, let_pass, until};
+use skerry_tests::process::{Launcher, TestEnv, ctl};
+use skerry_tests::report_measurement;
+use skerry_tests::wait::{Stopwatch, sleep_for, until};
 
 use crate::is_full_size;
 
 /// Each batch is one `juicefs sync` of this many files into a new directory. That needs no mount, and so no root.
 const FILES: usize = 10;
 
-fn juicefs(ground: &Ground, at: SocketAddr, words: &str) -> Command {
+fn juicefs(ground: &TestEnv, at: SocketAddr, words: &str) -> Command {
     let (mut command, url) = (Command::new("juicefs"), format!("tikv://{at}/drill"));
     command.arg("--no-agent").args(words.replace("URL", &url).split(' '));
     command.env("VOLUME", url).current_dir(ground.path(""));
@@ -40,17 +40,17 @@ fn is_whole(batch: &Path) -> bool {
 
 /// Copies batches until `is_over`. Returns when each has ended, and the process of a further one.
 fn work(
-    ground: &Ground,
+    ground: &TestEnv,
     at: SocketAddr,
     clock: &Stopwatch,
     mut is_over: impl FnMut() -> bool,
 ) -> (Vec<Duration>, Child) {
     std::fs::create_dir(ground.path("files")).expect("it is new");
-    (0..FILES).for_each(|file| drop(ground.file(&format!("files/{file}"), &content(file))));
+    (0..FILES).for_each(|file| drop(ground.write_file(&format!("files/{file}"), &content(file))));
     let copy = |batch: usize| juicefs(ground, at, &format!("sync files/ jfs://VOLUME/{batch}/"));
     let mut ended = Vec::new();
     while ended.is_empty() || !is_over() {
-        let_pass(Duration::from_millis(if is_full_size() { 0 } else { 500 }));
+        sleep_for(Duration::from_millis(if is_full_size() { 0 } else { 500 }));
         succeed(copy(ended.len()));
         ended.push(clock.elapsed());
     }
@@ -61,19 +61,19 @@ fn work(
 #[test]
 fn juicefs_goes_on_at_the_standby_of_a_killed_cluster() {
     if Command::new("juicefs").arg("version").output().is_err() {
-        return skerry_tests::not_tested("JuiceFS on a standby", "juicefs is not installed");
+        return skerry_tests::report_skipped("JuiceFS on a standby", "juicefs is not installed");
     }
-    let ground = Ground::new();
-    let start = |name| ground.replicated_playground().with("--data-dir", ground.path(name)).start();
+    let ground = TestEnv::new();
+    let start = |name| ground.replicated_playground().flag("--data-dir", ground.path(name)).start();
     let [source, standby] = ["source", "standby"].map(start);
     let [from, to] = [&source, &standby].map(|it| it.addresses().scheduler);
     let [folder, objects] = ["backups", "objects"].map(|it| ground.path(it).display().to_string());
     succeed(juicefs(&ground, from, &format!("format --bucket {objects} URL drill")));
-    ctl(from, &format!("backup every 1m {folder} --log")).assert_clean();
+    ctl(from, &format!("backup every 1m {folder} --log")).assert_success();
     until("a backup is made", || ctl(from, "backup status").stdout.contains("taken").then_some(()));
     let words = format!("--scheduler-addr {to} backup restore {folder} --follow");
     let follower =
-        words.split(' ').fold(Launch::of("ctl"), Launch::argument).start_until("standby");
+        words.split(' ').fold(Launcher::new("ctl"), Launcher::arg).start_until_logged("standby");
 
     let json = |at, words| -> serde_json::Value {
         serde_json::from_str(&ctl(at, words).stdout).expect("it prints JSON")
@@ -83,18 +83,22 @@ fn juicefs_goes_on_at_the_standby_of_a_killed_cluster() {
     let (ended, mut last) = work(&ground, from, &clock, || {
         // On a slow machine too, the standby has at least the first batch.
         let ts = *first_ts.get_or_insert_with(|| json(from, "--json tso")["ts"].as_u64());
-        assert!(clock.elapsed() < length + skerry_tests::wait::PATIENCE, "the standby stands");
+        assert!(clock.elapsed() < length + skerry_tests::wait::WAIT_TIMEOUT, "the standby stands");
         clock.elapsed() > length && json(to, "--json backup status")["standby"]["ts"].as_u64() > ts
     });
     // So that the kill comes amid that batch.
-    let_pass(Duration::from_millis(80));
+    sleep_for(Duration::from_millis(80));
     source.kill();
     let killed = clock.elapsed();
     last.kill().and_then(|()| last.wait()).unwrap();
 
-    ctl(to, "backup promote").assert_clean();
-    measured("time to promote a standby", &(clock.elapsed() - killed), "goal: at most 20 s");
-    follower.end().assert_clean();
+    ctl(to, "backup promote").assert_success();
+    report_measurement(
+        "time to promote a standby",
+        &(clock.elapsed() - killed),
+        "goal: at most 20 s",
+    );
+    follower.wait_for_exit().assert_success();
     for words in ["fsck URL", "fsck URL --path / --recursive"] {
         let log = succeed(juicefs(&ground, to, words));
         assert!(!log.contains("<ERROR>"), "{log}");
@@ -106,7 +110,7 @@ fn juicefs_goes_on_at_the_standby_of_a_killed_cluster() {
     assert!(kept > 0 && is_whole(&ground.path("found/later")));
     assert!((kept + 1..=ended.len()).all(|batch| !found(batch).exists()), "batch {kept} is lost");
     println!("drill: the standby has {kept} of {} batches of {FILES} files", ended.len());
-    measured(
+    report_measurement(
         "span of writes that a promoted standby lacks",
         &(killed - ended[kept - 1]),
         "goal: at most 10 s",

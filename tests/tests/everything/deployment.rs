@@ -15,8 +15,8 @@ use skerry_client::Dialer;
 use skerry_client::blocking::{Client, block_on};
 use skerry_client::grpc::SchedulerClient;
 use skerry_tests::cluster::{Cluster, Instance};
-use skerry_tests::http::Http;
-use skerry_tests::process::{Ended, Launch, Process};
+use skerry_tests::http::HttpConnection;
+use skerry_tests::process::{Launcher, Process, ProcessOutput};
 use skerry_tests::text_from_environment;
 
 use crate::SETTINGS;
@@ -55,7 +55,7 @@ impl Deployment {
             .namespaces()
             .ext4_disks(2_048 + 3 * SETTINGS.data_mib)
             .slow_disks()
-            .wrong_clocks();
+            .skewed_clocks();
         if let Some(program) = text_from_environment("SKERRY_PROGRAM") {
             builder = builder.program(program.as_ref());
         }
@@ -85,7 +85,7 @@ impl Deployment {
     }
 
     pub(crate) fn path(&self, name: &str) -> String {
-        self.nodes.ground().path(name).display().to_string()
+        self.nodes.env().path(name).display().to_string()
     }
 
     /// Returns a text for each machine, separated by commas.
@@ -137,7 +137,7 @@ impl Deployment {
     }
 
     pub(crate) fn cert(&self, words: &str) {
-        finish(&self.nodes.ground().launch("cert").words(words).with("--dir", self.path("certs")));
+        finish(&self.nodes.env().launch("cert").args(words).flag("--dir", self.path("certs")));
     }
 
     pub(crate) fn client(&self) -> Client {
@@ -155,38 +155,37 @@ impl Deployment {
         self.nodes.store(self.contact.load(Relaxed)).scheduler_address()
     }
 
-    pub(crate) fn ctl_at(&self, schedulers: impl ToString) -> Launch {
+    pub(crate) fn ctl_at(&self, schedulers: impl ToString) -> Launcher {
         self.nodes
-            .ground()
+            .env()
             .launch("ctl")
-            .with("--certs", self.path("certs"))
-            .with("--scheduler-addr", schedulers.to_string())
+            .flag("--certs", self.path("certs"))
+            .flag("--scheduler-addr", schedulers.to_string())
     }
 
-    pub(crate) fn ctl(&self, words: &str) -> Launch {
-        self.ctl_at(self.contact()).words(words)
+    pub(crate) fn ctl(&self, words: &str) -> Launcher {
+        self.ctl_at(self.contact()).args(words)
     }
 
     /// Returns the list that `ctl` prints, or none if it fails.
     pub(crate) fn ask(&self, words: &str) -> Vec<Value> {
-        serde_json::from_str(&self.ctl(words).argument("--json").run_to_end().stdout)
-            .unwrap_or_default()
+        serde_json::from_str(&self.ctl(words).arg("--json").run_to_end().stdout).unwrap_or_default()
     }
 
     /// Returns a page of the scheduler's API, or null unless it comes within a second.
     pub(crate) fn get(&self, path: &str) -> Value {
         thread_local! {
             /// Saves a handshake for each poll.
-            static KEPT: Cell<Option<(SocketAddr, Http)>> = const { Cell::new(None) };
+            static KEPT: Cell<Option<(SocketAddr, HttpConnection)>> = const { Cell::new(None) };
         }
         let contact = self.contact();
         let kept = KEPT.take();
         let get = async {
             let mut http = match kept {
                 Some((address, http)) if address == contact => http,
-                _ => Http::open(&self.admin, contact).await.ok()?,
+                _ => HttpConnection::open(&self.admin, contact).await.ok()?,
             };
-            let response = http.ask(&format!("GET /pd/api/v1{path}"), b"").await.ok()?;
+            let response = http.request(&format!("GET /pd/api/v1{path}"), b"").await.ok()?;
             KEPT.set(Some((contact, http)));
             (response.status == 200).then(|| response.json())
         };
@@ -209,7 +208,7 @@ impl Deployment {
                 && self.ctl("ready --replicas 3").run_to_end().status.success()
         });
         let printed = |words| {
-            let Ended { stdout, stderr, .. } = self.ctl(words).run_to_end();
+            let ProcessOutput { stdout, stderr, .. } = self.ctl(words).run_to_end();
             (stdout + &stderr).lines().next().unwrap_or_default().to_string()
         };
         assert!(
@@ -226,10 +225,10 @@ pub(crate) fn configuration() -> String {
 
 /// Runs a command that must succeed, and may take long.
 #[track_caller]
-pub(crate) fn finish(launch: &Launch) -> Ended {
+pub(crate) fn finish(launch: &Launcher) -> ProcessOutput {
     let mut process = launch.spawn();
     within(REPAIR_SECONDS, || !process.is_running());
-    let ended = process.end();
+    let ended = process.wait_for_exit();
     assert!(ended.status.success(), "{ended:?} of {launch:?}");
     ended
 }

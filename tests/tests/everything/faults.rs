@@ -12,7 +12,7 @@ use skerry_client::blocking::block_on;
 use skerry_proto::codec::encode_bytes;
 use skerry_tests::cluster::Instance;
 use skerry_tests::wait::{poll, until};
-use skerry_tests::{measured, text_from_environment};
+use skerry_tests::{report_measurement, text_from_environment};
 
 use crate::SETTINGS;
 use crate::deployment::{Deployment, MET_CORRUPTION, NODES, REPAIR_SECONDS, finish, save_log};
@@ -72,7 +72,7 @@ pub(crate) fn inflict_until(cluster: &'static Deployment, end: f64) {
             rng.shuffle(&mut due);
         }
         let &(name, ends_process, inflict) = due.pop().expect("DRILL_FAULTS names a fault");
-        let mut scene = Scene::new(cluster, name, ends_process, Rng::new(rng.draw()));
+        let mut scene = Scene::new(cluster, name, ends_process, Rng::new(rng.next_u64()));
         println!("{:6.0} s  {}", now(), scene.episode.title);
         inflict(&mut scene);
         cluster.until_repaired();
@@ -102,9 +102,7 @@ impl Scene {
         // The leading scheduler also makes the backups. Left alone, it would end up on the node that is never killed.
         if rng.percent(35) {
             finish(
-                &cluster
-                    .ctl("scheduler members transfer")
-                    .argument(cluster.nodes.store(victim).name()),
+                &cluster.ctl("scheduler members transfer").arg(cluster.nodes.store(victim).name()),
             );
         }
         sleep(CALM_SECONDS);
@@ -158,7 +156,7 @@ impl Scene {
         within(HEALTH_TIMEOUT_SECONDS, || first().is_some());
         let (took, title) = first().unwrap_or((f64::INFINITY, words.join("…")));
         let text = format!("“{title}” after {took:.1} s (documented: {seconds} s)");
-        measured(
+        report_measurement(
             &format!("seconds until health says “{title}”"),
             &took,
             &format!("documented: {seconds}"),
@@ -224,11 +222,11 @@ fn partition(scene: &mut Scene) {
     let (victim, is_mute) = (scene.victim, scene.rng.percent(50));
     for other in (0..=NODES).filter(|it| *it != victim) {
         let (from, to) = if is_mute { (victim, other) } else { (other, victim) };
-        scene.cluster.nodes.cut(from, to);
+        scene.cluster.nodes.block_link(from, to);
     }
     scene.must_be_missed(10.0);
     scene.hold();
-    scene.cluster.nodes.repair();
+    scene.cluster.nodes.heal_partitions();
 }
 
 /// Drops only what one node sends to that of the leading scheduler.
@@ -241,20 +239,20 @@ fn cut_link(scene: &mut Scene) {
         cluster.nodes.store(follower).name(),
         cluster.nodes.store(leader).name()
     );
-    cluster.nodes.cut(follower, leader);
+    cluster.nodes.block_link(follower, leader);
     scene.must_be_named(
         2.0,
         &[&format!("{} is not responding", cluster.nodes.store(follower).scheduler_address())],
     );
     scene.hold();
-    cluster.nodes.repair();
+    cluster.nodes.heal_partitions();
 }
 
 fn slow_disk(scene: &mut Scene) {
-    scene.machine.slow_disk().takes(Duration::from_millis(scene.rng.between(600, 1_500)));
+    scene.machine.slow_disk().set_sync_delay(Duration::from_millis(scene.rng.between(600, 1_500)));
     scene.store_must_be_named(10.0, "is slow");
     scene.hold();
-    scene.machine.slow_disk().takes(Duration::ZERO);
+    scene.machine.slow_disk().set_sync_delay(Duration::ZERO);
 }
 
 /// Another file takes nearly all free space of one store for some seconds.
@@ -303,7 +301,7 @@ fn flip_bits(scene: &mut Scene) {
 fn flip_a_bit(machine: &Instance, rng: &mut Rng) -> Option<(File, u64, u8)> {
     let mut tables = files(&machine.directory().join("store/data"));
     tables.retain(|(path, size)| *size > 1 << 20 && path.extension().is_some_and(|it| it == "sst"));
-    let (path, size) = rng.pick(&tables)?;
+    let (path, size) = rng.choose(&tables)?;
     let file = File::options().read(true).write(true).open(&path).ok()?;
     let (place, mut byte) = (rng.below(size), [0]);
     record().flipped.push((machine.name().to_string(), path.file_name()?.display().to_string()));
@@ -316,7 +314,7 @@ fn flip_a_bit(machine: &Instance, rng: &mut Rng) -> Option<(File, u64, u8)> {
 fn scrub(cluster: &Deployment, nodes: &[usize], meanwhile: impl FnOnce()) {
     let machines = || nodes.iter().map(|it| cluster.nodes.store(*it));
     let configure = |machine: &Instance, words| {
-        cluster.ctl(words).with("--store", machine.store_address().to_string()).run_to_end()
+        cluster.ctl(words).flag("--store", machine.store_address().to_string()).run_to_end()
     };
     let begin = |machine| configure(machine, "config set scrub-interval-seconds 2");
     machines().for_each(|it| drop(begin(it)));
@@ -349,10 +347,10 @@ pub(crate) fn compare_replicas(cluster: &Deployment) {
 /// The clock stays within the validity of the certificates.
 fn wrong_clock(scene: &mut Scene) {
     let hours = if scene.rng.percent(50) { -1 } else { scene.rng.between(1, 2_000) as i64 };
-    scene.machine.clock().set_ahead(hours);
+    scene.machine.clock().set_offset_hours(hours);
     scene.must_be_named(3.0, &["The clock of store", &scene.machine.store_address().to_string()]);
     scene.hold();
-    scene.machine.clock().set_ahead(0);
+    scene.machine.clock().set_offset_hours(0);
 }
 
 /// The spare machine joins, and the victim becomes the spare.
@@ -366,7 +364,7 @@ fn add_and_drain(scene: &mut Scene) {
     let process = cluster.take(machine.name());
     finish(&cluster.ctl(&format!("store offline {}", scene.store_id)));
     save_log(machine.name(), &process.stop().stderr);
-    finish(&cluster.ctl("scheduler members remove").argument(machine.name()));
+    finish(&cluster.ctl("scheduler members remove").arg(machine.name()));
     scene.machine.wipe();
     // The next fault may make the new member the leader.
     sleep(joined + REDIAL_SECONDS - now());
@@ -427,7 +425,7 @@ pub(crate) fn split_and_merge(cluster: &Deployment, end: f64) {
     let (mut cuts, mut splits) = (BTreeSet::<Vec<u8>>::new(), 0);
     while now() < end {
         sleep(5.0);
-        let Ok(regions) = block_on(scheduler.regions(b"", 10_000)) else { continue };
+        let Ok(regions) = block_on(scheduler.scan_regions(b"", 10_000)) else { continue };
         let regions = Vec::from_iter(regions.into_iter().filter_map(|it| it.region));
         record().measure("regions", "cluster", regions.len() as f64);
         cuts.retain(|cut| !regions.iter().any(|it| it.start_key < *cut && it.end_key > *cut));
@@ -441,7 +439,7 @@ pub(crate) fn split_and_merge(cluster: &Deployment, end: f64) {
                 cuts.insert(key);
                 splits += 1;
             }
-        } else if let Some(pair) = rng.pick(&Vec::from_iter(
+        } else if let Some(pair) = rng.choose(&Vec::from_iter(
             regions.windows(2).filter(|it| cuts.contains(&it[0].end_key[..])),
         )) {
             let source = rng.index(2);
@@ -469,6 +467,6 @@ fn busy_key(rng: &mut Rng) -> Vec<u8> {
         2 => format!("bulk/{:06}/4", rng.below(SETTINGS.data_mib / 2)).into(),
         3 => crate::registers::key(rng).into(),
         // JuiceFS's inodes, by their lowest byte.
-        _ => [b"files\xfdA", &[rng.draw() as u8][..]].concat(),
+        _ => [b"files\xfdA", &[rng.next_u64() as u8][..]].concat(),
     }
 }

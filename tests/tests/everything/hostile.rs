@@ -46,7 +46,7 @@ pub(crate) fn run(cluster: &Deployment) {
         .stores()
         .flat_map(|it| [it.store_address().to_string(), it.scheduler_address().to_string()]);
     let dial = |address: &str| {
-        block_on(async { scheduler.dialer().lazy(&endpoint(address).expect("an address")) })
+        block_on(async { scheduler.dialer().connect_lazy(&endpoint(address).expect("an address")) })
     };
     let channels = addresses.map(|it| (it.clone(), dial(&it))).collect();
     let (schema, rng) = (Schema::read(), Rng::for_purpose(SETTINGS.seed, "hostile"));

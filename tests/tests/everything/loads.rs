@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 
 use skerry_tests::http;
-use skerry_tests::process::{Launch, target_directory};
+use skerry_tests::process::{Launcher, target_directory};
 use skerry_tests::wait::until;
-use skerry_tests::workload::Mirror;
+use skerry_tests::workload::BankMirror;
 
 use crate::deployment::{Deployment, REPAIR_SECONDS, finish, save_log};
 use crate::monitor::age_seconds;
@@ -24,20 +24,20 @@ pub(crate) fn program() -> PathBuf {
     target_directory().join("go-loads")
 }
 
-pub(crate) fn tool(program: impl AsRef<Path>, words: &str) -> Launch {
+pub(crate) fn tool(program: impl AsRef<Path>, words: &str) -> Launcher {
     let (first, rest) = words.split_once(' ').expect("several words");
-    Launch::of(first).words(rest).program(program.as_ref())
+    Launcher::new(first).args(rest).program(program.as_ref())
 }
 
 /// `URL` among the words stands for the file system in the cluster of these schedulers.
-pub(crate) fn juicefs(cluster: &Deployment, schedulers: &str, words: &str) -> Launch {
-    let certs = http::escaped(cluster.path("certs").as_bytes());
+pub(crate) fn juicefs(cluster: &Deployment, schedulers: &str, words: &str) -> Launcher {
+    let certs = http::percent_encode(cluster.path("certs").as_bytes());
     let url = format!(
         "tikv://{schedulers}/files?ca={certs}/ca.crt&cert={certs}/client.crt&key={certs}/client.key"
     );
     // Its client of TiKV logs to stdout, and would block once that pipe is full.
-    let shell = Launch::of("-c").program("sh".as_ref()).argument(r#"exec juicefs "$@" >&2"#);
-    shell.words("sh --no-agent").words(&words.replace("URL", &url))
+    let shell = Launcher::new("-c").program("sh".as_ref()).arg(r#"exec juicefs "$@" >&2"#);
+    shell.args("sh --no-agent").args(&words.replace("URL", &url))
 }
 
 fn mount_juicefs(cluster: &Deployment) {
@@ -64,10 +64,10 @@ fn start_apiserver(cluster: &Deployment) {
          --advertise-address=192.0.2.1 --service-cluster-ip-range=10.96.0.0/24 --service-account-key-file={key} \
          --service-account-signing-key-file={key} --service-account-issuer=https://kubernetes"
     );
-    let tokens = cluster.nodes.ground().file("tokens", "admin,admin,1,system:masters");
+    let tokens = cluster.nodes.env().write_file("tokens", "admin,admin,1,system:masters");
     cluster.keep(
         "kube-apiserver",
-        tool("kube-apiserver", &flags).with("--token-auth-file", tokens).spawn(),
+        tool("kube-apiserver", &flags).flag("--token-auth-file", tokens).spawn(),
     );
 }
 
@@ -102,7 +102,7 @@ fn start_go(cluster: &Deployment) -> JoinHandle<Option<()>> {
         while let Some(line) = go.try_next_line() {
             note(&line);
             if record().are_loads_over && !std::mem::replace(&mut is_stopping, true) {
-                go.ask_to_stop();
+                go.request_stop();
             }
             // A drill that is given up does not wait for this thread.
             if now() > saved.1 + 5.0 {
@@ -111,7 +111,7 @@ fn start_go(cluster: &Deployment) -> JoinHandle<Option<()>> {
                 saved = (log.len(), now());
             }
         }
-        let ended = go.end();
+        let ended = go.wait_for_exit();
         save_log("loads", &ended.stderr[saved.0..]);
         assert!(ended.status.success(), "the loads in Go have ended with {}", ended.status);
     })
@@ -119,7 +119,7 @@ fn start_go(cluster: &Deployment) -> JoinHandle<Option<()>> {
 
 fn mirror(cluster: &Deployment) {
     let reached = |ts| record().count("mirror", true, age_seconds(ts));
-    let mirror = Mirror::follow(
+    let mirror = BankMirror::follow(
         cluster.ctl_at(cluster.nodes.endpoints()),
         SETTINGS.seed,
         CONSUMER_LIFE_MAX,

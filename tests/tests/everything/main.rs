@@ -37,7 +37,7 @@ use std::sync::LazyLock;
 
 use skerry_base::time::{SystemClock, now_seconds};
 use skerry_tests::process::{install_lock, target_directory};
-use skerry_tests::{not_tested, number_from_environment, root};
+use skerry_tests::{number_from_environment, report_skipped, root};
 
 use crate::deployment::Deployment;
 use crate::loads::Loads;
@@ -116,17 +116,17 @@ fn run_in_namespaces() {
     if let Some(device) =
         ["/dev/fuse", "/dev/loop-control"].iter().find(|it| fs::File::open(it).is_err())
     {
-        return not_tested("everything at once", &format!("it needs root, and {device}"));
+        return report_skipped("everything at once", &format!("it needs root, and {device}"));
     }
     let tools = ["juicefs", "kube-apiserver", "mkfs.ext4", "openssl", "ip"];
     if let Some(tool) = tools.iter().find(|it| Command::new(it).arg("--version").output().is_err())
     {
-        return not_tested("everything at once", &format!("{tool} is not installed"));
+        return report_skipped("everything at once", &format!("{tool} is not installed"));
     }
     let _alone = install_lock("everything");
     match skerry_tests::go::build(Path::new("./loads"), &loads::program()) {
-        Err(reason) if reason == skerry_tests::go::MISSING => {
-            return not_tested("everything at once", &reason);
+        Err(reason) if reason == skerry_tests::go::NOT_INSTALLED => {
+            return report_skipped("everything at once", &reason);
         }
         built => built.expect("the loads compile"),
     }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Advice, fadvise};
 use skerry_base::time::{Clock as _, SystemClock};
 use skerry_proto::types::Ts;
-use skerry_tests::process::Ended;
+use skerry_tests::process::ProcessOutput;
 
 use crate::SETTINGS;
 use crate::deployment::{Deployment, save_log};
@@ -75,11 +75,11 @@ fn notice_exits(cluster: &Deployment) {
         all.remove_entry(&name)
     };
     while let Some((name, process)) = exited() {
-        report_exit(&name, &process.end());
+        report_exit(&name, &process.wait_for_exit());
     }
 
     for node in cluster.nodes.stores() {
-        if let Some(ended) = node.exited() {
+        if let Some(ended) = node.take_exit() {
             report_exit(node.name(), &ended);
             // As a supervisor would, so that the rest of the run still shows something.
             node.spawn();
@@ -87,7 +87,7 @@ fn notice_exits(cluster: &Deployment) {
     }
 }
 
-fn report_exit(name: &str, ended: &Ended) {
+fn report_exit(name: &str, ended: &ProcessOutput) {
     save_log(name, &ended.stderr);
     let last = ended.stderr.lines().last().unwrap_or_default();
     record().judge("processes", false, format!("{name} has ended with {}: {last}", ended.status));

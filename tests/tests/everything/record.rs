@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use skerry_base::time::spawn;
-use skerry_tests::wait::{Stopwatch, let_pass};
+use skerry_tests::wait::{Stopwatch, sleep_for};
 
 /// Of a bad verdict.
 const REASONS_MAX: usize = 8;
@@ -114,7 +114,7 @@ pub(crate) fn now() -> f64 {
 }
 
 pub(crate) fn sleep(seconds: f64) {
-    let_pass(Duration::from_secs_f64(seconds.max(0.0)));
+    sleep_for(Duration::from_secs_f64(seconds.max(0.0)));
 }
 
 /// Polls for at most `seconds`, and seldom: many probes start a process.

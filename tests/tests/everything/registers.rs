@@ -10,7 +10,7 @@ use serde_json::json;
 use skerry_base::random::Rng;
 use skerry_client::blocking::block_on;
 use skerry_client::{Client, Options, Swapped};
-use skerry_tests::wait::let_pass_async;
+use skerry_tests::wait::sleep_for_async;
 
 use crate::deployment::{Deployment, finish};
 use crate::record::{now, record};
@@ -42,7 +42,7 @@ async fn work(client: Client, number: usize) -> Vec<String> {
     let mut rng = Rng::for_purpose(SETTINGS.seed, &format!("register {number}"));
     let (mut history, mut known) = (Vec::new(), BTreeMap::<String, String>::new());
     while !record().are_loads_over {
-        let_pass_async(Duration::from_secs_f64(PERIOD_SECONDS - now() % PERIOD_SECONDS)).await;
+        sleep_for_async(Duration::from_secs_f64(PERIOD_SECONDS - now() % PERIOD_SECONDS)).await;
         // The first two only read: a write would soon lead them away from a deposed leader.
         let kind = if number < 2 { "get" } else { ["get", "put", "swap"][rng.index(3)] };
         let (key, new) = (key(&mut rng), format!("{number}-{}", history.len()));

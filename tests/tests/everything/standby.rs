@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use serde_json::Value;
 use skerry_client::blocking::Client;
 use skerry_client::{Result, Scan};
-use skerry_tests::etcd::{Etcd, everything};
+use skerry_tests::etcd::{EtcdTestClient, all_keys_request};
 
 use crate::deployment::{Deployment, REPAIR_SECONDS, configuration, finish, save_log};
 use crate::faults::LONG_LIVED;
@@ -27,10 +27,10 @@ impl Standby {
         finish(&cluster.ctl(&format!("backup every 2m {folder} --keep 6m --log")));
         let launch = cluster
             .nodes
-            .ground()
+            .env()
             .playground()
-            .with("--certs", cluster.path("certs"))
-            .with("--config", cluster.nodes.ground().file("standby.toml", &configuration()));
+            .flag("--certs", cluster.path("certs"))
+            .flag("--config", cluster.nodes.env().write_file("standby.toml", &configuration()));
         let process = launch.start();
         let standby =
             Standby { scheduler: process.addresses().scheduler, etcd: process.etcd_address() };
@@ -38,7 +38,7 @@ impl Standby {
         let status = || cluster.ctl("backup status").run_to_end().stdout;
         assert!(within(REPAIR_SECONDS, || status().contains("taken")), "{}", status());
         let follow =
-            cluster.ctl_at(standby.scheduler).words(&format!("backup restore {folder} --follow"));
+            cluster.ctl_at(standby.scheduler).args(&format!("backup restore {folder} --follow"));
         cluster.keep("follower", follow.spawn());
         standby.catch_up(cluster);
         background("standby", move || {
@@ -51,7 +51,7 @@ impl Standby {
     }
 
     fn lag(self, cluster: &Deployment) -> Option<f64> {
-        let status = cluster.ctl_at(self.scheduler).words("--json backup status").run_to_end();
+        let status = cluster.ctl_at(self.scheduler).args("--json backup status").run_to_end();
         serde_json::from_str::<Value>(&status.stdout).ok()?["standby"]["ts"]
             .as_u64()
             .map(age_seconds)
@@ -73,8 +73,8 @@ impl Standby {
         self.catch_up(cluster);
         finish(&cluster.ctl("backup stop"));
         let (follower, address) = (cluster.take("follower"), self.scheduler.to_string());
-        finish(&cluster.ctl_at(&address).words("backup promote --detach"));
-        save_log("follower", &follower.end().stderr);
+        finish(&cluster.ctl_at(&address).args("backup promote --detach"));
+        save_log("follower", &follower.wait_for_exit().stderr);
 
         let promoted =
             Client::connect_with(&address, cluster.nodes.dialer("client")).expect("it is open");
@@ -87,8 +87,8 @@ impl Standby {
         }
         let objects = compare(
             [(cluster.nodes.store(LONG_LIVED).host(), 20200).into(), self.etcd].map(|at| {
-                let all = Etcd::with(at, cluster.nodes.dialer(TENANT))
-                    .range(everything())
+                let all = EtcdTestClient::with_dialer(at, cluster.nodes.dialer(TENANT))
+                    .range(all_keys_request())
                     .expect("the tenant serves");
                 let lasting = all.kvs.into_iter().filter(|it| it.lease == 0);
                 lasting.map(|it| Ok((it.key.to_vec(), (it.value, it.mod_revision))))

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use skerry_tests::measured;
+use skerry_tests::report_measurement;
 
 use crate::deployment::BUDGET_MIB;
 use crate::faults::{FAULTS, LONG_LIVED};
@@ -27,7 +27,11 @@ pub(crate) fn add(record: &mut Record) {
     record.judge("health", true, format!("all {named} expected findings came"));
     let (load, pause) = longest_pause(record, &span);
     // The Go client needs 13 seconds to give a connection up, and may meet a second one.
-    measured("longest pause of a load under all faults, in seconds", &pause, "goal: at most 30");
+    report_measurement(
+        "longest pause of a load under all faults, in seconds",
+        &pause,
+        "goal: at most 30",
+    );
     record.judge(
         "pauses",
         pause <= PAUSE_SECONDS_MAX,
@@ -43,7 +47,7 @@ pub(crate) fn add(record: &mut Record) {
         format!("a node had at most {peak:.0} MiB; accepted: {limit} MiB"),
     );
     let idle = quantile(&record.figures[CORES]["idle"], &span, 0.5).unwrap_or(f64::NAN);
-    measured("median of idle cores under all faults", &idle, "goal: at least 0.5");
+    report_measurement("median of idle cores under all faults", &idle, "goal: at least 0.5");
 
     let is_missing = |name: &&str| !record.episodes.iter().any(|it| it.title.starts_with(name));
     let missing = Vec::from_iter(FAULTS.iter().map(|it| it.0).filter(is_missing)).join(", ");

@@ -9,10 +9,10 @@ use skerry_proto::codec::KeyMode::{self, Raw, Transactional};
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_security::Dialer;
-use skerry_security::authority::{Authority, Folder, Subject};
-use skerry_tests::etcd::Etcd;
-use skerry_tests::http::{Http, Response};
-use skerry_tests::process::{Ground, Process};
+use skerry_security::authority::{Authority, CertDirectory, CertSubject};
+use skerry_tests::etcd::EtcdTestClient;
+use skerry_tests::http::{HttpConnection, Response};
+use skerry_tests::process::{Process, TestEnv};
 use skerry_tests::text_from_environment;
 use skerry_tests::wait::until_async;
 use tonic::transport::Channel;
@@ -56,20 +56,20 @@ pub(crate) struct Cluster {
     /// The fuzzer's connections, by store; `None` is the scheduler.
     channels: BTreeMap<Option<u64>, Channel>,
     pub(crate) fuzzer: Dialer,
-    admin: Http,
+    admin: HttpConnection,
     process: Process,
-    _ground: Ground,
+    _ground: TestEnv,
 }
 
 impl Cluster {
     /// The fuzzer will have the certificate of `holder`.
     pub(crate) async fn start(holder: &str, keys: Keys, collects: bool) -> Cluster {
-        let ground = Ground::new();
-        let folder = Folder::at(&ground.path("certs"));
+        let ground = TestEnv::new();
+        let folder = CertDirectory::new(&ground.path("certs"));
         let authority = Authority::open_or_create(&folder).expect("the directory is ours");
         authority.issue_roles(&[], 100).expect("the directory is ours");
         for name in [LIMITED, TENANT] {
-            authority.issue(name, &Subject::client(name, 100)).expect("the directory is ours");
+            authority.issue(name, &CertSubject::client(name, 100)).expect("the directory is ours");
         }
         let config = format!(
             "security.limited-clients = [{{ name = '{LIMITED}', {} }}]\nstorage.lock-wait-ms = 10\n{}",
@@ -78,9 +78,9 @@ impl Cluster {
         );
         let mut launch = ground
             .replicated_playground()
-            .with("--api-version", if keys.api_version() == ApiVersion::V2 { "2" } else { "1" })
-            .with("--certs", folder.path())
-            .with("--config", ground.file("fuzz.toml", &config));
+            .flag("--api-version", if keys.api_version() == ApiVersion::V2 { "2" } else { "1" })
+            .flag("--certs", folder.path())
+            .flag("--config", ground.write_file("fuzz.toml", &config));
         if let Some(program) = text_from_environment("SKERRY_PROGRAM") {
             launch = launch.program(program.as_ref());
         }
@@ -88,8 +88,9 @@ impl Cluster {
         let [owner, fuzzer] = ["client", holder].map(|it| {
             Dialer::with_files(folder.ca(), folder.cert(it), folder.key(it)).expect("its files")
         });
-        let dial =
-            |dialer: &Dialer, address: &str| dialer.lazy(&endpoint(address).expect("an address"));
+        let dial = |dialer: &Dialer, address: &str| {
+            dialer.connect_lazy(&endpoint(address).expect("an address"))
+        };
         let address = process.addresses().scheduler.to_string();
         let mut channels = BTreeMap::from([(None, dial(&fuzzer, &address))]);
         let scheduler = SchedulerClient::connect_with(&[address], owner.clone()).await;
@@ -101,11 +102,13 @@ impl Cluster {
         // HTTP knows keyspaces by their names.
         let admin = Dialer::with_folder(folder.path()).expect("its files");
         let mut admin =
-            Http::open(&admin, process.addresses().scheduler).await.expect("it is ready");
+            HttpConnection::open(&admin, process.addresses().scheduler).await.expect("it is ready");
         for id in (1..=KEYSPACE + 1).filter(|_| matches!(keys, Keys::Keyspace)) {
             let body = format!(r#"{{"name": "k{id}"}}"#);
-            let made =
-                admin.ask("POST /pd/api/v2/keyspaces", body.as_bytes()).await.expect("it is ready");
+            let made = admin
+                .request("POST /pd/api/v2/keyspaces", body.as_bytes())
+                .await
+                .expect("it is ready");
             assert_eq!(made.json()["id"], id);
         }
         Cluster {
@@ -129,13 +132,19 @@ impl Cluster {
     }
 
     /// Creates the tenant of [`TENANT`]. Returns an etcd port, the owner's client, and the fuzzer's for each store.
-    pub(crate) async fn etcd(&mut self) -> (SocketAddr, Etcd, Vec<Etcd>) {
-        let made = self.admin.ask("POST /pd/api/v1/etcd", br#"{"name": "own"}"#).await;
+    pub(crate) async fn etcd(&mut self) -> (SocketAddr, EtcdTestClient, Vec<EtcdTestClient>) {
+        let made = self.admin.request("POST /pd/api/v1/etcd", br#"{"name": "own"}"#).await;
         assert_eq!(made.expect("it is ready").json()["id"], 1);
         let (address, stores) =
             (self.process.etcd_address(), self.scheduler.stores().await.expect("it is ready"));
-        let ports = stores.iter().map(|store| Etcd::with(&store.etcd_address, self.fuzzer.clone()));
-        (address, Etcd::with(address, self.scheduler.dialer().clone()), ports.collect())
+        let ports = stores
+            .iter()
+            .map(|store| EtcdTestClient::with_dialer(&store.etcd_address, self.fuzzer.clone()));
+        (
+            address,
+            EtcdTestClient::with_dialer(address, self.scheduler.dialer().clone()),
+            ports.collect(),
+        )
     }
 
     pub(crate) fn channel(&self, store: Option<u64>) -> Channel {
@@ -232,6 +241,6 @@ impl Cluster {
         let Cluster { process, .. } = self;
         // Not on this thread, which has to close the connections when the servers ask for it.
         let ended = tokio::task::spawn_blocking(move || process.stop());
-        ended.await.expect("it stops in time").assert_clean();
+        ended.await.expect("it stops in time").assert_success();
     }
 }

@@ -10,7 +10,7 @@ use skerry_proto::etcd::is_etcd_call;
 use skerry_proto::etcdserverpb::alarm_request::AlarmAction;
 use skerry_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use skerry_proto::etcdserverpb::{AlarmRequest, AlarmType};
-use skerry_tests::etcd::{Etcd, everything};
+use skerry_tests::etcd::{EtcdTestClient, all_keys_request};
 use skerry_tests::number_from_environment;
 use skerry_tests::wait::until;
 
@@ -47,7 +47,7 @@ async fn run_seed(holder: &str, seed: u64) -> Tally {
         let key = String::from_utf8(Keys::Range.of_wave(KeyMode::Transactional, number));
         owner.put(&(key.expect("it is text") + "b"), SECRET).expect("a put");
     }
-    let foreign_data = || until("it is read", || owner.range(everything()).ok()).kvs;
+    let foreign_data = || until("it is read", || owner.range(all_keys_request()).ok()).kvs;
     let before = foreign_data();
     for number in 0..WAVES {
         let mut wave = cluster.wave(number, 0).await;
@@ -82,7 +82,7 @@ async fn run_seed(holder: &str, seed: u64) -> Tally {
 }
 
 /// Clears the alarms that the fuzzer has raised, which stop all writes. Returns the revision.
-async fn disarm(etcd: &Etcd) -> u64 {
+async fn disarm(etcd: &EtcdTestClient) -> u64 {
     let mut client = MaintenanceClient::new(etcd.channel());
     let all = AlarmRequest { alarm: AlarmType::None.into(), ..Default::default() };
     let raised = client.alarm(all).await.map(|it| it.into_inner()).unwrap_or_default();

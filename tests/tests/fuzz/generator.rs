@@ -130,7 +130,7 @@ impl<'a> Generator<'a> {
     }
 
     fn pick<T: Clone>(&mut self, all: &[T]) -> T {
-        self.rng.pick(all).expect("there is a choice")
+        self.rng.choose(all).expect("there is a choice")
     }
 
     fn is_inside(&self, part: &str) -> bool {
@@ -195,7 +195,7 @@ impl<'a> Generator<'a> {
         let (choices, mut fields): (Vec<&Field>, Vec<&Field>) = self.schema.messages[name]
             .iter()
             .partition(|field| field.oneof_index.is_some() && !field.proto3_optional());
-        fields.extend(self.rng.pick(&choices));
+        fields.extend(self.rng.choose(&choices));
         fields.retain(|_| self.rng.percent(percent));
         let mut encoded = Vec::new();
         for field in fields {

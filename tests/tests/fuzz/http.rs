@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 
 use serde_json::{Value, json};
-use skerry_base::hex::hexadecimal;
+use skerry_base::hex::to_hex;
 use skerry_base::random::Rng;
 use skerry_proto::codec::KeyMode;
 use skerry_security::Dialer;
-use skerry_tests::http::{Http, Response, escaped};
+use skerry_tests::http::{HttpConnection, Response, percent_encode};
 
 use crate::generator::Wave;
 use crate::keys::{KEYSPACE, Keys};
@@ -27,7 +27,7 @@ fn one_of(rng: &mut Rng, words: &[&'static str]) -> &'static str {
 fn key(wave: &Wave, rng: &mut Rng) -> Vec<u8> {
     let mut key = wave.keys.of_wave(KeyMode::Raw, wave.number);
     match rng.below(20) {
-        0..3 => key = rng.pick(&wave.keys.targets(KeyMode::Raw)).expect("there are some"),
+        0..3 => key = rng.choose(&wave.keys.targets(KeyMode::Raw)).expect("there are some"),
         3 => key.resize(rng.between(8_185, 8_200) as usize, b'k'),
         _ => key.extend(one_of(rng, &["", "a", "b", "\0", "/../../n"]).bytes()),
     }
@@ -38,7 +38,7 @@ fn key(wave: &Wave, rng: &mut Rng) -> Vec<u8> {
 
 fn list(wave: &Wave, rng: &mut Rng, entries: &[Value]) -> Value {
     Value::from_iter((0..rng.below(3)).map(|_| {
-        let mut entry = rng.pick(entries).expect("there are some");
+        let mut entry = rng.choose(entries).expect("there are some");
         entry["key"] = String::from_utf8_lossy(&key(wave, rng)).into();
         entry
     }))
@@ -76,14 +76,14 @@ pub(crate) fn request(wave: &Wave, rng: &mut Rng) -> Request {
     );
     let name = kind.replace('@', one_of(rng, &["/kv/raw", "/kv/txn"]));
     let [one, other] = [(); 2].map(|()| key(wave, rng));
-    let (key, end) = (escaped(&one), escaped(&other));
+    let (key, end) = (percent_encode(&one), percent_encode(&other));
     let (mut target, mut body, options): (_, _, &[_]) = match kind {
         "POST /kv/txn" => ("?".to_string(), transaction(wave, rng), &[]),
         "GET @" => {
             let ranges = [
                 format!("?prefix={key}"),
                 format!("?start={key}&end={end}"),
-                format!("?prefix={key}&cursor={}", hexadecimal(&other)),
+                format!("?prefix={key}&cursor={}", to_hex(&other)),
             ];
             (
                 ranges[rng.index(3)].clone(),
@@ -119,7 +119,10 @@ pub(crate) async fn send(
     request: Request,
 ) -> (Request, Option<Response>) {
     let exchange = async {
-        Http::open(&dialer, address).await?.ask(&request.head, request.body.as_bytes()).await
+        HttpConnection::open(&dialer, address)
+            .await?
+            .request(&request.head, request.body.as_bytes())
+            .await
     };
     let response = tokio::time::timeout(CANCEL_AFTER, exchange).await;
     (request, response.ok().and_then(Result::ok))

@@ -6,7 +6,7 @@ use std::time::Duration;
 use skerry_base::time::splitmix64;
 use skerry_client::Client;
 use skerry_tests::client::http;
-use skerry_tests::process::{Ground, Process, ctl};
+use skerry_tests::process::{Process, TestEnv, ctl};
 use skerry_tests::slow_disk::SlowDisk;
 use skerry_tests::wait;
 use tokio::task::JoinSet;
@@ -22,7 +22,7 @@ fn key(number: u64) -> String {
 async fn connect(process: &Process) -> Client {
     let client =
         Client::connect(&process.addresses().scheduler.to_string()).await.expect("it is ready");
-    client.with_options(skerry_client::Options { timeout: wait::PATIENCE, ..client.options() })
+    client.with_options(skerry_client::Options { timeout: wait::WAIT_TIMEOUT, ..client.options() })
 }
 
 /// Writes raw and transactional pairs that do not compress.
@@ -67,10 +67,10 @@ async fn request(client: Client, kind: u64, key: String) -> skerry_client::Resul
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_wait_for_the_disk_together_while_the_only_network_thread_serves_cached_ones() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let Some(disk) = SlowDisk::new(ground.path("disk")) else { return };
-    let config = ground.file("one.toml", "server.worker-threads = 1");
-    let launch = ground.playground().with("--config", config).environment(disk.environment());
+    let config = ground.write_file("one.toml", "server.worker-threads = 1");
+    let launch = ground.playground().flag("--config", config).environment(disk.environment());
     let process = launch.start();
     load(&connect(&process).await, 0..7_000, 200).await;
     process.stop();
@@ -78,21 +78,23 @@ async fn reads_wait_for_the_disk_together_while_the_only_network_thread_serves_c
     let client = connect(&process).await;
     // These are in the memtable. Blocks would not stay cached, because RocksDB rewrites files after a start.
     load(&client, 9_000..9_500, 8).await;
-    disk.hangs_in_reads();
+    disk.hang_reads();
     let cold: JoinSet<_> = (1..=32).map(|it| request(client.clone(), it, key(200 * it))).collect();
     wait::until("all of them read at once", || (disk.hanging_reads() >= 32).then_some(()));
     for kind in 0..8 {
         assert!(request(client.clone(), kind, key(9_020 - 2 * kind)).await.expect("an answer"));
     }
-    disk.takes(Duration::ZERO);
+    disk.set_sync_delay(Duration::ZERO);
     assert!(cold.join_all().await.into_iter().all(|it| it.expect("an answer")));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deleted_data_leaves_the_disk_by_itself_and_later_rounds_let_its_region_sleep() {
-    let ground = Ground::new();
-    let process =
-        ground.replicated_playground().with("--config", ground.file("gc.toml", SHORT_LIFE)).start();
+    let ground = TestEnv::new();
+    let process = ground
+        .replicated_playground()
+        .flag("--config", ground.write_file("gc.toml", SHORT_LIFE))
+        .start();
     let (client, tables) =
         (connect(&process).await, || metric(&process, "skerry_engine_table_bytes"));
     load(&client, 0..1_000, 4_000).await;
@@ -119,7 +121,7 @@ async fn deleted_data_leaves_the_disk_by_itself_and_later_rounds_let_its_region_
         hold_at(client.timestamp().await.ok()?.get());
         let ts = client.timestamp().await.ok()?.get();
         let is_resolved = || number("/pd/api/v1/min-resolved-ts", "/min_resolved_ts") >= Some(ts);
-        wait::poll(wait::PATIENCE / 3, || (is_resolved() && sleeps()).then_some(()))?;
+        wait::poll(wait::WAIT_TIMEOUT / 3, || (is_resolved() && sleeps()).then_some(()))?;
         hold_at(ts);
         let has_ended = || number("/pd/api/v1/gc/status", "/last_round/safe_point") >= Some(ts);
         wait::until("a round ends", || has_ended().then(sleeps)).then_some(())

@@ -22,30 +22,30 @@ use std::net::SocketAddr;
 use futures_util::TryStreamExt as _;
 use serde_json::Value;
 use skerry_client::{Client, Options, Scan};
-use skerry_tests::process::{Ended, Ground, Launch, Process, ctl};
-use skerry_tests::wait::PATIENCE;
+use skerry_tests::process::{Launcher, Process, ProcessOutput, TestEnv, ctl};
+use skerry_tests::wait::WAIT_TIMEOUT;
 
 type Pairs = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// Starts a playground of one store, with its data in `name`.
-fn cluster(ground: &Ground, name: &str) -> (Process, SocketAddr) {
-    started(ground.playground().with("--data-dir", ground.path(name)))
+fn cluster(ground: &TestEnv, name: &str) -> (Process, SocketAddr) {
+    started(ground.playground().flag("--data-dir", ground.path(name)))
 }
 
-fn started(launch: Launch) -> (Process, SocketAddr) {
+fn started(launch: Launcher) -> (Process, SocketAddr) {
     (launch.start(), launch.addresses().scheduler)
 }
 
-fn command(address: SocketAddr, words: &str) -> Launch {
-    let launch = Launch::of("ctl").with("--scheduler-addr", address.to_string());
-    words.split(' ').fold(launch, |launch, word| launch.argument(word))
+fn command(address: SocketAddr, words: &str) -> Launcher {
+    let launch = Launcher::new("ctl").flag("--scheduler-addr", address.to_string());
+    words.split(' ').fold(launch, |launch, word| launch.arg(word))
 }
 
 /// Runs a command that must succeed, and returns its output.
 #[track_caller]
 fn run(address: SocketAddr, words: &str) -> String {
     let ended = ctl(address, words);
-    ended.assert_clean();
+    ended.assert_success();
     ended.stdout
 }
 
@@ -55,8 +55,8 @@ fn json(address: SocketAddr, words: &str) -> Value {
 }
 
 #[track_caller]
-fn parsed(ended: Ended) -> Value {
-    ended.assert_clean();
+fn parsed(ended: ProcessOutput) -> Value {
+    ended.assert_success();
     serde_json::from_str(&ended.stdout).expect("it prints JSON")
 }
 
@@ -68,14 +68,14 @@ fn until_health_says(address: SocketAddr, words: &str) {
     });
 }
 
-fn place(ground: &Ground, name: &str) -> String {
+fn place(ground: &TestEnv, name: &str) -> String {
     ground.path(name).display().to_string()
 }
 
 async fn connect(address: SocketAddr) -> Client {
     let client = Client::connect(&address.to_string()).await.expect("a cluster");
     client.with_options(Options {
-        timeout: PATIENCE,
+        timeout: WAIT_TIMEOUT,
         repeat_raw_writes: true,
         ..Options::default()
     })

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use skerry_base::time::splitmix64;
 use skerry_proto::kvrpcpb;
 use skerry_tests::client::{self, ApiVersion, RawClient};
-use skerry_tests::process::{Addresses, Ground, Process};
+use skerry_tests::process::{Addresses, Process, TestEnv};
 use skerry_tests::wait;
 use tonic::Code;
 
@@ -102,7 +102,7 @@ fn almost_http() -> Vec<Vec<u8>> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn garbage_on_every_port_harms_only_its_sender() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let mut process = ground.playground().start();
     let friend = Friend::start(&process).await;
     for port in ports(process.addresses()) {
@@ -116,12 +116,12 @@ async fn garbage_on_every_port_harms_only_its_sender() {
     }
     friend.stop().await;
     assert!(process.is_running());
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn silent_connections_keep_no_client_out_and_do_not_hold_up_the_end() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = ground.playground().start();
     let mut silent = Vec::new();
     for port in ports(process.addresses()) {
@@ -131,7 +131,7 @@ async fn silent_connections_keep_no_client_out_and_do_not_hold_up_the_end() {
     }
     let friend = Friend::start(&process).await;
     friend.stop().await;
-    process.stop().assert_clean();
+    process.stop().assert_success();
     drop(silent);
 }
 
@@ -148,7 +148,7 @@ const BROKEN_BODIES: [(&str, &str); 6] = [
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_cut_short_are_errors_to_their_sender() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = ground.playground().start();
     let friend = Friend::start(&process).await;
     let addresses = process.addresses();
@@ -173,12 +173,12 @@ async fn requests_cut_short_are_errors_to_their_sender() {
         friend.is_well().await;
     }
     friend.stop().await;
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_call_that_does_not_exist_is_unimplemented() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = ground.playground().start();
     let Addresses { scheduler, store, .. } = process.addresses();
     let empty = "\0\0\0\0\0";
@@ -194,12 +194,12 @@ async fn a_call_that_does_not_exist_is_unimplemented() {
         let code = client::call_with_body(address, method, empty).await;
         assert_eq!(code, Code::Unimplemented, "{method}");
     }
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_that_lie_about_their_region_are_told_the_truth() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = ground.playground().start();
     let scheduler = process.addresses().scheduler;
     let connected = RawClient::connect(scheduler, ApiVersion::V1).await;
@@ -222,12 +222,12 @@ async fn requests_that_lie_about_their_region_are_told_the_truth() {
     // A missing context is not malformed, but names no store and no region either.
     ask(None).await;
     assert_eq!(client.get("k").await.expect("a get"), None);
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }
 
 #[tokio::test]
 async fn hot_and_routed_calls_fail_and_count_alike() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = ground.playground().start();
     let Addresses { store, status, .. } = process.addresses();
     for (flaw, body) in BROKEN_BODIES {
@@ -240,12 +240,12 @@ async fn hot_and_routed_calls_fail_and_count_alike() {
             assert!(metrics.contains(&labels), "{labels}");
         }
     }
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }
 
 #[tokio::test]
 async fn a_client_cannot_create_a_label_value() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = ground.playground().start();
     let Addresses { store, status, .. } = process.addresses();
     for path in ["/tikvpb.Tikv/MadeUp", "/MadeUp/RawGet"] {
@@ -253,5 +253,5 @@ async fn a_client_cannot_create_a_label_value() {
     }
     let (_, metrics) = client::http(status, "GET", "/metrics");
     assert!(metrics.contains("method=\"other\"") && !metrics.contains("MadeUp"), "{metrics}");
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }

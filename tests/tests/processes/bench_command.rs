@@ -5,23 +5,22 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use skerry_tests::process::{Ended, Ground, Launch, Process};
+use skerry_tests::process::{Launcher, Process, ProcessOutput, TestEnv};
 use skerry_tests::wait;
 
 /// A small benchmark with these arguments.
-fn bench(words: &[&str]) -> Launch {
-    let launch =
-        Launch::of("bench").with("--keys", "500").with("--clients", "8").argument("--json");
-    words.iter().fold(launch, |launch, &word| launch.argument(word))
+fn bench(words: &[&str]) -> Launcher {
+    let launch = Launcher::new("bench").flag("--keys", "500").flag("--clients", "8").arg("--json");
+    words.iter().fold(launch, |launch, &word| launch.arg(word))
 }
 
-fn results(ended: &Ended) -> Value {
+fn results(ended: &ProcessOutput) -> Value {
     serde_json::from_str(&ended.stdout).unwrap_or_else(|error| panic!("{error}: {ended:#?}"))
 }
 
 #[test]
 fn every_workload_runs_against_a_cluster_and_its_figures_add_up() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let cluster = ground.replicated_playground().start();
     let scheduler = cluster.addresses().scheduler.to_string();
     let workloads = [
@@ -41,13 +40,13 @@ fn every_workload_runs_against_a_cluster_and_its_figures_add_up() {
         "bank",
     ];
     let ended = bench(&workloads)
-        .with("--scheduler-addr", scheduler)
-        .with("--operations", "200")
-        .with("--scan-length", "10")
-        .with("--regions", "3")
-        .with("--seconds", "45")
+        .flag("--scheduler-addr", scheduler)
+        .flag("--operations", "200")
+        .flag("--scan-length", "10")
+        .flag("--regions", "3")
+        .flag("--seconds", "45")
         .run_to_end();
-    ended.assert_clean();
+    ended.assert_success();
     let results = results(&ended);
     assert_eq!(results["complete"], true);
     let results = results["results"].as_array().expect("a list").clone();
@@ -64,12 +63,12 @@ fn every_workload_runs_against_a_cluster_and_its_figures_add_up() {
         assert!(number("p50_ms") > 0.0 && number("p50_ms") <= number("p99_ms"), "{result}");
         assert!(number("p99_ms") <= number("max_ms"), "{result}");
     }
-    cluster.stop().assert_clean();
+    cluster.stop().assert_success();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_running_cluster_is_left_as_it_was() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let cluster = ground.replicated_playground().start();
     let scheduler = cluster.addresses().scheduler.to_string();
     let client = tikv_client::RawClient::new(vec![scheduler.clone()]).await.expect("a client");
@@ -77,20 +76,20 @@ async fn a_running_cluster_is_left_as_it_was() {
         client.put(key.to_string(), "a user's").await.expect("a put");
     }
     let run = |words: &[&str]| {
-        let launch = bench(words).with("--scheduler-addr", scheduler.clone());
-        let launch = launch.with("--operations", "300").with("--regions", "4");
+        let launch = bench(words).flag("--scheduler-addr", scheduler.clone());
+        let launch = launch.flag("--operations", "300").flag("--regions", "4");
         async move { tokio::task::spawn_blocking(move || launch.run_to_end()).await.expect("it ends") }
     };
     let keys = async || {
         let all = "a".to_string().."z".to_string();
         client.scan_keys(all, 10_000).await.expect("they are read").len()
     };
-    run(&["put", "get", "--keep"]).await.assert_clean();
+    run(&["put", "get", "--keep"]).await.assert_success();
     assert_eq!(keys().await, 503);
-    run(&["get", "--no-load"]).await.assert_clean();
+    run(&["get", "--no-load"]).await.assert_success();
     assert_eq!(keys().await, 503);
     let ended = run(&["put", "txn-two-regions", "bank"]).await;
-    ended.assert_clean();
+    ended.assert_success();
     assert!(ended.stderr.contains("removed the"), "{ended:?}");
     assert_eq!(keys().await, 3, "those of users are left");
     let client = tikv_client::TransactionClient::new(vec![scheduler.clone()]).await;
@@ -99,43 +98,43 @@ async fn a_running_cluster_is_left_as_it_was() {
     let left = reader.scan_keys(all, 10_000).await.expect("they are read").count();
     assert_eq!(left, 0);
     reader.rollback().await.expect("it has written nothing");
-    cluster.stop().assert_clean();
+    cluster.stop().assert_success();
 }
 
 #[test]
 fn a_stall_is_felt_by_all_operations_that_were_due_meanwhile() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let cluster = ground.replicated_playground().start();
     let process = bench(&["put"])
-        .with("--scheduler-addr", cluster.addresses().scheduler.to_string())
-        .with("--clients", "4")
-        .with("--rate", "200")
-        .with("--operations", "800")
-        .with("--seconds", "45")
-        .start_until("ops/s");
+        .flag("--scheduler-addr", cluster.addresses().scheduler.to_string())
+        .flag("--clients", "4")
+        .flag("--rate", "200")
+        .flag("--operations", "800")
+        .flag("--seconds", "45")
+        .start_until_logged("ops/s");
     cluster.signal(Signal::STOP);
-    wait::let_pass(Duration::from_millis(1_500));
+    wait::sleep_for(Duration::from_millis(1_500));
     cluster.signal(Signal::CONT);
-    let ended = process.end();
-    ended.assert_clean();
+    let ended = process.wait_for_exit();
+    ended.assert_success();
     let results = results(&ended);
     // About 300 of 800 requests were late. Measured from when they were actually sent, only four would be.
     assert_eq!(number(&results, "operations"), 800.0, "{results}");
     assert!(number(&results, "p99_ms") > 700.0, "{results}");
     assert!(number(&results, "per_second") < 220.0, "the rate is a limit: {results}");
-    cluster.stop().assert_clean();
+    cluster.stop().assert_success();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bank_from_which_money_is_stolen_is_found_out() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let cluster = ground.replicated_playground().start();
     let scheduler = cluster.addresses().scheduler.to_string();
     let process = bench(&["bank"])
-        .with("--scheduler-addr", scheduler.clone())
-        .with("--accounts", "12")
-        .with("--seconds", "600")
-        .start_until("ops/s");
+        .flag("--scheduler-addr", scheduler.clone())
+        .flag("--accounts", "12")
+        .flag("--seconds", "600")
+        .start_until_logged("ops/s");
     let client = tikv_client::TransactionClient::new(vec![scheduler]).await.expect("a client");
     // Give the first account far more than the total. This may conflict with the benchmark's clients.
     let account = format!("bench{:016x}", (0.5 / 12.0 * u64::MAX as f64) as u64);
@@ -149,10 +148,11 @@ async fn a_bank_from_which_money_is_stolen_is_found_out() {
         txn.commit().await.ok()
     })
     .await;
-    let ended = tokio::task::spawn_blocking(move || process.end()).await.expect("it ends");
+    let ended =
+        tokio::task::spawn_blocking(move || process.wait_for_exit()).await.expect("it ends");
     ended.assert_failed(&["bank: the 12 accounts hold", "and not 12000"]);
     assert!(results(&ended)["results"][0]["bank"]["broken"].is_string(), "{ended:#?}");
-    cluster.stop().assert_clean();
+    cluster.stop().assert_success();
 }
 
 /// Returns the address of the scheduler that the benchmark started.
@@ -164,7 +164,7 @@ fn own_scheduler(process: &Process) -> String {
 
 #[test]
 fn an_interrupt_keeps_what_was_measured_and_leaves_nothing_running() {
-    let process = bench(&["put"]).with("--seconds", "600").start_until("ops/s");
+    let process = bench(&["put"]).flag("--seconds", "600").start_until_logged("ops/s");
     let scheduler = own_scheduler(&process);
     let ended = process.stop();
     ended.assert_failed(&["interrupted", "partial"]);
@@ -183,9 +183,9 @@ fn number(results: &Value, name: &str) -> f64 {
 #[test]
 fn servers_end_even_if_it_is_killed() {
     // Files that it cannot clean up are removed with the test's directory.
-    let ground = Ground::new();
-    let launch = bench(&["put", "--separate"]).with("--scratch", ground.path(""));
-    let process = launch.with("--seconds", "600").start_until("ops/s");
+    let ground = TestEnv::new();
+    let launch = bench(&["put", "--separate"]).flag("--scratch", ground.path(""));
+    let process = launch.flag("--seconds", "600").start_until_logged("ops/s");
     let heard = process.stderr();
     let behind = heard.split("scheduler ").nth(1).expect("it has said where");
     let scheduler = behind.lines().next().expect("a line").to_string();
@@ -199,9 +199,9 @@ fn servers_end_even_if_it_is_killed() {
 #[test]
 fn batches_are_counted_and_the_started_servers_are_measured() {
     let ended = bench(&["put", "get", "--separate"])
-        .words("--api batch --batch-size 16 --value-size 1000 --operations 300 --seconds 45")
+        .args("--api batch --batch-size 16 --value-size 1000 --operations 300 --seconds 45")
         .run_to_end();
-    ended.assert_clean();
+    ended.assert_success();
 
     let results = results(&ended);
     for result in results["results"].as_array().expect("a list") {
@@ -219,7 +219,7 @@ fn batches_are_counted_and_the_started_servers_are_measured() {
 
 #[test]
 fn impossible_runs_are_refused_with_the_reason() {
-    let _ground = Ground::new();
+    let _ground = TestEnv::new();
     for (arguments, reason) in [
         ("put --scheduler-addr 127.0.0.1:1", "127.0.0.1:1"),
         ("bank --accounts 1", "--accounts 1 are too few"),
@@ -231,19 +231,19 @@ fn impossible_runs_are_refused_with_the_reason() {
         ("scenario failover --trials 1", "make bench WHAT=scenario"),
         ("scenario --help", "make bench WHAT=scenario"),
     ] {
-        Launch::of("bench").words(arguments).run_to_end().assert_refused(&[reason]);
+        Launcher::new("bench").args(arguments).run_to_end().assert_refused(&[reason]);
     }
 }
 
 #[test]
 fn a_cluster_without_a_leader_is_told_as_such_and_not_as_a_rate() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let scheduler = ground.scheduler().start();
     let address = scheduler.addresses().scheduler;
     let mut stores: Vec<Process> =
-        ["one", "two", "three"].map(|name| ground.member(address, name).start()).into();
-    let first = bench(&["put"]).with("--scheduler-addr", address.to_string());
-    let first = first.with("--operations", "10");
+        ["one", "two", "three"].map(|name| ground.named_server(address, name).start()).into();
+    let first = bench(&["put"]).flag("--scheduler-addr", address.to_string());
+    let first = first.flag("--operations", "10");
     // Three replicas are made before two of them are lost.
     wait::until("the region has three replicas", || {
         let (_, body) = skerry_tests::client::http(address, "GET", "/pd/api/v1/regions");
@@ -252,26 +252,27 @@ fn a_cluster_without_a_leader_is_told_as_such_and_not_as_a_rate() {
         let is_whole = |region: &Value| region["peers"].as_array().map(Vec::len) == Some(3);
         (!regions.is_empty() && regions.iter().all(is_whole)).then_some(())
     });
-    first.run_to_end().assert_clean();
+    first.run_to_end().assert_success();
     for store in stores.drain(1..) {
         store.kill();
     }
     for keys in ["1", "4"] {
-        let hasty = first.clone().with("--batch-size", keys).with("--patience", "1");
-        let ended = hasty.with("--seconds", "1").run_to_end();
+        let hasty = first.clone().flag("--batch-size", keys).flag("--patience", "1");
+        let ended = hasty.flag("--seconds", "1").run_to_end();
         ended.assert_failed(&["no put was done"]);
         assert_eq!(number(&results(&ended), "operations"), 0.0);
     }
     // An interrupt does not wait for the clients to time out.
-    let patient = first.with("--patience", "600").with("--seconds", "600");
-    let patient = patient.with("--operations", "1000000").start_until("0 ops/s");
+    let patient = first.flag("--patience", "600").flag("--seconds", "600");
+    let patient = patient.flag("--operations", "1000000").start_until_logged("0 ops/s");
     patient.stop().assert_failed(&["interrupted", "partial"]);
 }
 
 #[test]
 fn a_server_that_dies_ends_the_run_with_a_table_of_partial_results() {
-    let _ground = Ground::new();
-    let process = Launch::of("bench").words("put get --no-load --seconds 600").start_until("ops/s");
+    let _ground = TestEnv::new();
+    let process =
+        Launcher::new("bench").args("put get --no-load --seconds 600").start_until_logged("ops/s");
 
     // The playground is the benchmark's only child.
     let children = format!("/proc/{0}/task/{0}/children", process.id());
@@ -279,7 +280,7 @@ fn a_server_that_dies_ends_the_run_with_a_table_of_partial_results() {
     let playground = child.trim().parse().ok().and_then(Pid::from_raw).expect("one process id");
     kill_process(playground, Signal::KILL).expect("it runs");
 
-    let ended = process.end();
+    let ended = process.wait_for_exit();
     ended.assert_failed(&["playground ended with", "the results are partial"]);
     let has_row = |workload: &str| ended.stdout.lines().any(|row| row.starts_with(workload));
     assert!(has_row("put"), "{ended:#?}");

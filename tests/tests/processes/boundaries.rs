@@ -5,11 +5,11 @@ use std::path::Path;
 use std::process::Command;
 
 use serde_json::{Value, json};
-use skerry_base::hex::{from_hexadecimal, hexadecimal};
+use skerry_base::hex::{from_hex, to_hex};
 use skerry_proto::codec::{decode_bytes, encode_bytes};
-use skerry_tests::process::{Ground, Process, ctl};
+use skerry_tests::process::{Process, TestEnv, ctl};
 use skerry_tests::wait::until;
-use skerry_tests::{client, go, java, not_tested};
+use skerry_tests::{client, go, java, report_skipped};
 
 /// Transactional keys on both sides of the raw prefix `session/`, and with it.
 const KEYS: [&str; 6] = ["a", "m", "session.", "session/", "session/7", "t"];
@@ -20,12 +20,14 @@ raftstore = { split-size = "200KiB", region-size-max = "300KiB", split-check-siz
 scheduler = { replicas-max = 1 }
 "#;
 
-fn start_with_sessions(ground: &Ground) -> Process {
-    let process =
-        ground.playground().with("--config", ground.file("small.toml", SMALL_REGIONS)).start();
+fn start_with_sessions(ground: &TestEnv) -> Process {
+    let process = ground
+        .playground()
+        .flag("--config", ground.write_file("small.toml", SMALL_REGIONS))
+        .start();
     let lines = (0..SESSIONS).map(|number| format!("session/{number}\t{number:01000}\n"));
-    let pairs = ground.file("pairs", &String::from_iter(lines));
-    ctl(process.addresses().scheduler, &format!("raw load {}", pairs.display())).assert_clean();
+    let pairs = ground.write_file("pairs", &String::from_iter(lines));
+    ctl(process.addresses().scheduler, &format!("raw load {}", pairs.display())).assert_success();
     process
 }
 
@@ -36,7 +38,7 @@ fn regions(scheduler: SocketAddr, words: &str) -> Vec<Value> {
 
 fn count_unreadable_boundaries(scheduler: SocketAddr) -> usize {
     let is_unreadable = |region: &&Value| {
-        let end = from_hexadecimal(region["end_key_hex"].as_str().expect("a key in hexadecimal"))
+        let end = from_hex(region["end_key_hex"].as_str().expect("a key in hexadecimal"))
             .expect("a key in hexadecimal");
         !end.is_empty() && !matches!(decode_bytes(&end), Ok((_, [])))
     };
@@ -59,7 +61,7 @@ fn split(scheduler: SocketAddr, key: &str, shown: &str) {
 }
 
 /// Checks all boundaries, writes transactional keys, and scans them with the Go and the Java client.
-pub(crate) fn assert_clients_scan(ground: &Ground, scheduler: SocketAddr) {
+pub(crate) fn assert_clients_scan(ground: &TestEnv, scheduler: SocketAddr) {
     assert_eq!(count_unreadable_boundaries(scheduler), 0);
     let put = format!("txn put {} marked", KEYS.join(" marked "));
     until("the keys are written", || ctl(scheduler, &put).status.success().then_some(()));
@@ -74,23 +76,23 @@ pub(crate) fn assert_clients_scan(ground: &Ground, scheduler: SocketAddr) {
             String::from_utf8_lossy(&output.stderr)
         );
     };
-    match go::with_client() {
+    match go::build_client() {
         Ok(_) => {
             go::build(Path::new("./scan"), &ground.path("scan")).expect("the Go program builds");
             assert_scans(Command::new(ground.path("scan")));
         }
-        Err(reason) => not_tested("the Go client", &reason),
+        Err(reason) => report_skipped("the Go client", &reason),
     }
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/java/Scan.java");
-    match java::with_client() {
+    match java::install_client() {
         Ok(java) => assert_scans(java.command(&source)),
-        Err(reason) => not_tested("the Java client", &reason),
+        Err(reason) => report_skipped("the Java client", &reason),
     }
 }
 
 #[test]
 fn go_and_java_scan_keys_that_are_written_after_a_large_raw_prefix() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = start_with_sessions(&ground);
     let scheduler = process.addresses().scheduler;
 
@@ -109,23 +111,23 @@ fn go_and_java_scan_keys_that_are_written_after_a_large_raw_prefix() {
 
 #[test]
 fn raw_boundaries_are_made_on_request_and_later_reported_and_removed() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = start_with_sessions(&ground);
     let scheduler = process.addresses().scheduler;
 
     // These are the boundaries that release 0.1.0 made.
-    ctl(scheduler, "config set raw-boundaries allow").assert_clean();
+    ctl(scheduler, "config set raw-boundaries allow").assert_success();
     until("the prefix is split", || (count_unreadable_boundaries(scheduler) >= 5).then_some(()));
     split(scheduler, "messages/5 --raw", "messages/5 (raw)");
     assert!(!ctl(scheduler, "health").stdout.contains("cannot"));
 
-    ctl(scheduler, "config unset raw-boundaries").assert_clean();
+    ctl(scheduler, "config unset raw-boundaries").assert_success();
     until("the single boundary is gone", || {
         (!ctl(scheduler, "region list").stdout.contains("messages/5")).then_some(())
     });
     until_health_says(scheduler, "clients cannot decode");
 
-    ctl(scheduler, "config set raw-boundaries remove").assert_clean();
+    ctl(scheduler, "config set raw-boundaries remove").assert_success();
     until("all are gone", || (count_unreadable_boundaries(scheduler) == 0).then_some(()));
     assert_clients_scan(&ground, scheduler);
     assert_eq!(
@@ -136,14 +138,14 @@ fn raw_boundaries_are_made_on_request_and_later_reported_and_removed() {
 
 #[test]
 fn manual_splits_take_user_keys_and_make_only_encoded_boundaries() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = ground.playground().start();
     let scheduler = process.addresses().scheduler;
     split(scheduler, "account/alice", "account/alice");
     split(scheduler, "m --raw", "m");
 
     let post = |key: &[u8]| {
-        let body = json!({ "split_keys": [hexadecimal(key)], "retry_limit": 100 }).to_string();
+        let body = json!({ "split_keys": [to_hex(key)], "retry_limit": 100 }).to_string();
         client::http_with_body(scheduler, "POST", "/pd/api/v1/regions/split", &body).1
     };
     assert!(post(b"session/5").contains("would break"));
@@ -155,13 +157,13 @@ fn manual_splits_take_user_keys_and_make_only_encoded_boundaries() {
 
     // Regression: Skerry's client took this boundary for proof of API version 2.
     split(scheduler, r"r\x00\x00\x00", r"r\x00\x00\x00");
-    ctl(scheduler, "raw put a 1").assert_clean();
+    ctl(scheduler, "raw put a 1").assert_success();
 }
 
 #[test]
 fn manual_splits_in_a_keyspace_take_keys_without_its_prefix() {
-    let ground = Ground::new();
-    let process = ground.playground().with("--api-version", "2").start();
+    let ground = TestEnv::new();
+    let process = ground.playground().flag("--api-version", "2").start();
     let scheduler = process.addresses().scheduler;
 
     split(scheduler, "session/5 --raw", "session/5 (keyspace 0, raw)");

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use skerry_tests::process::Ground;
+use skerry_tests::process::TestEnv;
 
 const SCRIPTS: [&str; 4] = [".ci/run", ".ci/rocksdb", ".ci/common", ".cargo/rustc"];
 
@@ -14,7 +14,7 @@ const SCRIPTS: [&str; 4] = [".ci/run", ".ci/rocksdb", ".ci/common", ".cargo/rust
 struct Project(PathBuf);
 
 impl Project {
-    fn new(ground: &Ground, directory: &str, package: &str, main: &str) -> Project {
+    fn new(ground: &TestEnv, directory: &str, package: &str, main: &str) -> Project {
         let project = Project(ground.path(directory));
         let manifest = format!(
             "[package]\nname = '{package}'\nversion = '0.1.0+7.7.7'\nedition = '2024'\n[workspace]"
@@ -58,7 +58,7 @@ impl Project {
 
 #[test]
 fn ci_compiles_a_fresh_clone_only_if_its_contents_differ() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let clone = |name, word| Project::new(&ground, name, "app", &format!("print!({word:?})"));
     let compiles = |project: &Project| project.run("bash .ci/run 2>&1").contains("Compiling");
 
@@ -83,7 +83,7 @@ fn ci_compiles_a_fresh_clone_only_if_its_contents_differ() {
 
 #[test]
 fn only_development_builds_have_test_code() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     for (package, condition) in
         [("skerry-base", "planted_bugs"), ("tokio", r#"feature = "test-util""#)]
     {
@@ -96,7 +96,7 @@ fn only_development_builds_have_test_code() {
 
 #[test]
 fn the_prebuilt_rocksdb_needs_its_checksum_its_version_and_a_development_build() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let project =
         Project::new(&ground, "a project", "librocksdb-sys", r#"print!(env!("PREBUILT"))"#);
     project.write(

@@ -7,12 +7,12 @@ use skerry_proto::metapb::PeerRole;
 use skerry_proto::pdpb::Region;
 use skerry_proto::raft_serverpb::{PeerState, RegionLocalState};
 use skerry_raftstore::config::{RaftEngineConfig, RocksConfig};
-use skerry_raftstore::engine::directory::{DataDirectory, Purpose};
+use skerry_raftstore::engine::directory::{DataDirectory, DirectoryPurpose};
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::engine::{ColumnFamily, Engine as _, KeyRange, keys};
 use skerry_tests::client::http;
 use skerry_tests::cluster::Cluster;
-use skerry_tests::corruption::{Corruption, corrupt, files};
+use skerry_tests::corruption::{Corruption, corrupt, files_with_extension};
 use skerry_tests::wait::until;
 use skerry_tests::workload::Ledger;
 
@@ -25,7 +25,7 @@ const SMALL: &str = "[raftstore]\n\
 /// A store misses the splits of its regions, and no replica still has the log that it needs.
 #[test]
 fn a_store_that_missed_two_splits_and_the_log_catches_up_by_snapshot() {
-    let cluster = Cluster::builder().separate(1, 3).config(SMALL).start();
+    let cluster = Cluster::builder().separate_processes(1, 3).config(SMALL).start();
     let ledger = Ledger::default();
     ledger.write(cluster.address(), 0..50, 1_000);
     let regions = cluster.regions().expect("the scheduler answers").len();
@@ -37,17 +37,17 @@ fn a_store_that_missed_two_splits_and_the_log_catches_up_by_snapshot() {
     // The new regions' logs must be truncated too, or the store could catch up without snapshots.
     ledger.write(cluster.address(), 0..400, 100);
     cluster.store(2).start();
-    cluster.until_replicated(3);
-    until("the store has everything", || ledger.read_through(&cluster, 2));
+    cluster.wait_until_replicated(3);
+    until("the store has everything", || ledger.verify_at_store(&cluster, 2));
     let installed = cluster.store(2).log().matches("snapshot installed").count();
     assert!(installed >= 2, "it was not by snapshots: {}", cluster.store(2).log());
     // Its replicas work: it forms a majority with either of the others, and may lead.
     for other in [0, 1] {
         cluster.store(other).kill();
-        ledger.assert_kept(cluster.address());
+        ledger.assert_no_lost_writes(cluster.address());
         ledger.write(cluster.address(), 0..20, 100);
         cluster.store(other).start();
-        cluster.until_replicated(3);
+        cluster.wait_until_replicated(3);
     }
     cluster.stop();
 }
@@ -56,7 +56,7 @@ fn a_store_that_missed_two_splits_and_the_log_catches_up_by_snapshot() {
 #[test]
 fn a_snapshot_with_a_flipped_bit_is_sent_again() {
     let mut cluster = Cluster::builder()
-        .separate(1, 2)
+        .separate_processes(1, 2)
         .config("[raftstore]\nsnapshot-bytes-per-second = \"1MiB\"\n")
         .start();
     let ledger = Ledger::default();
@@ -66,9 +66,9 @@ fn a_snapshot_with_a_flipped_bit_is_sent_again() {
     let sent = until("a snapshot is on its way", || {
         [0, 1].into_iter().find_map(|number| {
             let directory = cluster.store(number).directory().join("snapshots");
-            let complete = files(&directory, "meta").into_iter().find_map(|list| {
+            let complete = files_with_extension(&directory, "meta").into_iter().find_map(|list| {
                 let name = list.file_stem()?.to_str()?.to_string();
-                let tables = files(&directory, "sst");
+                let tables = files_with_extension(&directory, "sst");
                 let size = |path: &PathBuf| std::fs::metadata(path).map_or(0, |found| found.len());
                 tables.into_iter().find(|table| {
                     let is_part = table.to_str().is_some_and(|path| path.contains(&name));
@@ -80,12 +80,12 @@ fn a_snapshot_with_a_flipped_bit_is_sent_again() {
     });
     let (sender, table) = sent;
     let _corrupted = corrupt(&table, Corruption::BitAtTheEnd);
-    cluster.until_replicated(3);
-    until("the newcomer has everything", || ledger.read_through(&cluster, 2));
+    cluster.wait_until_replicated(3);
+    until("the newcomer has everything", || ledger.verify_at_store(&cluster, 2));
     let said = cluster.store(sender).log();
     assert!(said.contains("a snapshot was not sent; raft will try again"), "{said}");
     assert!(said.contains("is corrupted"), "{said}");
-    ledger.assert_kept(cluster.address());
+    ledger.assert_no_lost_writes(cluster.address());
     cluster.stop();
 }
 
@@ -99,7 +99,7 @@ struct Remains {
 
 fn remains(directory: &Path) -> Remains {
     let config = RaftEngineConfig::default();
-    let opened = DataDirectory::open(directory, Purpose::replicated_store(&config));
+    let opened = DataDirectory::open(directory, DirectoryPurpose::replicated_store(&config));
     let opened = opened.expect("a stopped store's directory");
     let rocks = RocksConfig::default();
     let engine = RocksEngine::open(&opened.data_path(), &rocks, None).expect("its data");
@@ -109,7 +109,7 @@ fn remains(directory: &Path) -> Remains {
         let mut cursor = view.cursor(family, &KeyRange::default()).expect("it reads");
         let mut standing = cursor.seek_to_first().expect("it reads");
         while standing {
-            if keys::region_of_state(cursor.key()).is_some() {
+            if keys::decode_region_state_key(cursor.key()).is_some() {
                 let state = RegionLocalState::decode(cursor.value()).expect("a state");
                 regions += usize::from(state.state() != PeerState::Tombstone);
             }
@@ -128,8 +128,11 @@ fn remains(directory: &Path) -> Remains {
 fn a_fourth_store_takes_over_and_another_leaves_nothing_behind() {
     // The director acts only on reports, and a sleeping leader reports only every five minutes.
     let awake = "hibernate-after-ticks = 0\n[server]\nregion-heartbeat-interval-ms = 500\n";
-    let mut cluster =
-        Cluster::builder().separate(1, 3).config(&format!("{SMALL}{awake}")).director().start();
+    let mut cluster = Cluster::builder()
+        .separate_processes(1, 3)
+        .config(&format!("{SMALL}{awake}"))
+        .scheduler_proxy()
+        .start();
     let ledger = Ledger::default();
     ledger.write(cluster.address(), 0..200, 4_000);
     cluster.add_store().start();
@@ -137,7 +140,7 @@ fn a_fourth_store_takes_over_and_another_leaves_nothing_behind() {
     // Remove the leader's store, so that a transfer is needed first.
     let leaver = cluster.leader();
     let stay: Vec<usize> = (0..4).filter(|number| *number != leaver).collect();
-    cluster.director().place(stay.iter().map(|number| ids[*number]));
+    cluster.scheduler_proxy().place_replicas(stay.iter().map(|number| ids[*number]));
     until("every region has moved", || {
         let regions = cluster.regions().ok()?;
         let stores = |region: &Region| -> Vec<u64> {
@@ -151,11 +154,11 @@ fn a_fourth_store_takes_over_and_another_leaves_nothing_behind() {
         wanted.sort_unstable();
         regions.iter().all(|region| stores(region) == wanted).then_some(())
     });
-    let orders = cluster.director().orders();
+    let orders = cluster.scheduler_proxy().instruction_counts();
     for order in ["add", "promote", "transfer", "remove"] {
         assert!(orders.contains_key(order), "never ordered: {order}; {orders:?}");
     }
-    until("the fourth store has everything", || ledger.read_through(&cluster, 3));
+    until("the fourth store has everything", || ledger.verify_at_store(&cluster, 3));
     until("the other holds no region", || {
         let (_, status) = http(cluster.store(leaver).addresses().status, "GET", "/status");
         let status: serde_json::Value = serde_json::from_str(&status).ok()?;
@@ -169,7 +172,7 @@ fn a_fourth_store_takes_over_and_another_leaves_nothing_behind() {
     let left = remains(&cluster.store(leaver).directory());
     assert_eq!((left.regions, left.pairs, left.files), (0, 0, 0), "something was left behind");
     assert_eq!(left.logs, Vec::<u64>::new(), "logs were left behind");
-    ledger.assert_kept(cluster.address());
+    ledger.assert_no_lost_writes(cluster.address());
     // Empty as it is, it starts again.
     cluster.store(leaver).start();
     cluster.stop();

@@ -23,8 +23,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use skerry_proto::kvrpcpb;
 use skerry_tests::client::{self, ApiVersion, DEFAULT_KEYSPACE};
-use skerry_tests::process::{Ground, Process};
-use skerry_tests::{go, not_tested, python, wait};
+use skerry_tests::process::{Process, TestEnv};
+use skerry_tests::{go, python, report_skipped, wait};
 use tikv_client::{Config, Key, KvPair, RawClient, TimestampExt, TransactionClient, Value};
 
 /// A request may take this long before the client gives up, which is longer than its default: a machine
@@ -39,10 +39,10 @@ struct Cluster {
 }
 
 impl Cluster {
-    async fn start(ground: &Ground, api_version: ApiVersion) -> Cluster {
+    async fn start(ground: &TestEnv, api_version: ApiVersion) -> Cluster {
         let number = if api_version == ApiVersion::V2 { "2" } else { "1" };
-        let launch = ground.replicated_playground().with("--api-version", number);
-        let process = launch.with("--data-dir", ground.path(number)).start();
+        let launch = ground.replicated_playground().flag("--api-version", number);
+        let process = launch.flag("--data-dir", ground.path(number)).start();
         let client = RawClient::new_with_config(endpoints(&process), config(api_version)).await;
         Cluster { client: client.expect("a ready cluster is found"), api_version, process }
     }
@@ -66,12 +66,12 @@ fn config(api_version: ApiVersion) -> Config {
 
 /// Runs a test on a fresh cluster of each API version, and checks that each stops cleanly.
 async fn on_both_versions(scenario: impl AsyncFn(&Cluster)) {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     for api_version in [ApiVersion::V1, ApiVersion::V2] {
         println!("on {api_version:?}");
         let cluster = Cluster::start(&ground, api_version).await;
         scenario(&cluster).await;
-        cluster.process.stop().assert_clean();
+        cluster.process.stop().assert_success();
     }
 }
 
@@ -175,7 +175,7 @@ async fn scans_go_both_ways_and_stop_at_their_limit() {
 /// An open scan terminates only within a keyspace: see the head of this file.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_open_scan_of_a_keyspace_ends_with_its_data() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let cluster = Cluster::start(&ground, ApiVersion::V2).await;
     put_letters(&cluster.client).await;
     let found = cluster.client.scan(.., 1_000).await.expect("a scan of everything");
@@ -184,12 +184,12 @@ async fn an_open_scan_of_a_keyspace_ends_with_its_data() {
     assert_eq!(texts(found), ["d=dd", "e=ee"]);
     let found = cluster.client.scan_keys_reverse(.., 2).await.expect("a scan from the end");
     assert_eq!(key_texts(found), ["e", "d"]);
-    cluster.process.stop().assert_clean();
+    cluster.process.stop().assert_success();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_scan_that_ends_outside_its_region_is_cut_at_the_region() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let cluster = Cluster::start(&ground, ApiVersion::V2).await;
     put_letters(&cluster.client).await;
     let by_hand = cluster.by_hand().await;
@@ -208,7 +208,7 @@ async fn a_scan_that_ends_outside_its_region_is_cut_at_the_region() {
     let found = by_hand.scan_with(reverse).await.expect("an upper bound is cut, not refused");
     let keys: Vec<&[u8]> = found.iter().map(|(key, _)| &key[..]).collect();
     assert_eq!(keys, [b"e", b"d", b"c", b"b"]);
-    cluster.process.stop().assert_clean();
+    cluster.process.stop().assert_success();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -409,7 +409,7 @@ async fn a_client_of_the_other_api_version_is_refused_in_words() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_outlives_a_restart_of_the_cluster() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let launch = ground.replicated_playground();
     let process = launch.start();
     let client = RawClient::new_with_config(endpoints(&process), config(ApiVersion::V1)).await;
@@ -423,32 +423,32 @@ async fn a_client_outlives_a_restart_of_the_cluster() {
             .await;
     assert_eq!(found, value("kept"));
     client.put(key("after"), "written").await.expect("a put");
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }
 
 #[test]
 fn the_go_client_of_today_finds_what_it_expects() {
-    let program = match go::with_client() {
+    let program = match go::build_client() {
         Ok(program) => program,
-        Err(reason) => return not_tested("the Go client", &reason),
+        Err(reason) => return report_skipped("the Go client", &reason),
     };
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = ground.replicated_playground().start();
     let ran = Command::new(program).arg(process.addresses().scheduler.to_string()).output();
     let ran = ran.expect("it was just built");
     let out = String::from_utf8_lossy(&ran.stdout);
     let told: Vec<&str> = out.lines().filter(|line| !line.starts_with('[')).collect();
     assert!(ran.status.success(), "{told:#?}");
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }
 
 #[test]
 fn the_python_client_reads_and_writes() {
-    let interpreter = match python::with_client() {
+    let interpreter = match python::install_client() {
         Ok(interpreter) => interpreter,
-        Err(reason) => return not_tested("the Python client", &reason),
+        Err(reason) => return report_skipped("the Python client", &reason),
     };
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = ground.replicated_playground().start();
     for name in ["raw.py", "txn.py"] {
         let script = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("python").join(name);
@@ -462,5 +462,5 @@ fn the_python_client_reads_and_writes() {
         assert!(ran.status.success(), "{name}: {out}\n{err}");
         assert!(out.ends_with("all scenarios hold\n"), "{name}: {out}\n{err}");
     }
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }

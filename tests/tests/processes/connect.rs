@@ -4,20 +4,20 @@ use skerry_client::grpc::SchedulerClient;
 use skerry_client::{Client, CommitMode, Error, Options};
 use skerry_kv::embedded::{Db, Scan};
 use skerry_tests::cluster::Cluster;
-use skerry_tests::process::Ground;
-use skerry_tests::wait::{PATIENCE, Stopwatch};
+use skerry_tests::process::TestEnv;
+use skerry_tests::wait::{Stopwatch, WAIT_TIMEOUT};
 use tikv_client::{Config, TransactionClient};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn transactions_survive_their_leader_and_raw_pairs_the_scheduler_too() {
-    let cluster = Cluster::builder().separate(1, 3).start();
+    let cluster = Cluster::builder().separate_processes(1, 3).start();
     let address = cluster.address().to_string();
     let watch = Stopwatch::start();
     let client = Client::connect(&address).await.expect("a cluster");
     println!("skerry-client opens in {:?}", watch.elapsed());
     let client = client.with_options(Options {
         commit: CommitMode::Async,
-        timeout: PATIENCE,
+        timeout: WAIT_TIMEOUT,
         ..Options::default()
     });
     let mut txn = client.begin().await.expect("a timestamp");
@@ -27,9 +27,9 @@ async fn transactions_survive_their_leader_and_raw_pairs_the_scheduler_too() {
     txn.put_many([(&b"low"[..], "1"), (&[0xFF; 12], "2")]).expect("valid keys");
     txn.commit().await.expect("the lock was replicated");
     cluster.store(leader).start();
-    cluster.until_replicated(3);
+    cluster.wait_until_replicated(3);
 
-    let (config, watch) = (Config::default().with_timeout(PATIENCE), Stopwatch::start());
+    let (config, watch) = (Config::default().with_timeout(WAIT_TIMEOUT), Stopwatch::start());
     let other = TransactionClient::new_with_config(vec![address], config).await.expect("a cluster");
     println!("tikv-client opens in {:?}", watch.elapsed());
     let mut seen = other.begin_optimistic().await.expect("a timestamp");
@@ -45,7 +45,7 @@ async fn transactions_survive_their_leader_and_raw_pairs_the_scheduler_too() {
 
 #[test]
 fn a_connected_database_takes_large_transactions_and_knows_when_a_write_was_not_sent() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = ground.playground().start();
     let address = process.addresses().scheduler.to_string();
     let db = Db::connect(&address).expect("a cluster");
@@ -53,13 +53,16 @@ fn a_connected_database_takes_large_transactions_and_knows_when_a_write_was_not_
     db.transaction(|txn| txn.put_many((1..=80).map(|key| ([key], vec![key; 1 << 20]))))
         .expect("a commit");
     let txn = db.begin().expect("a timestamp");
-    let barrier = db.keep(&txn, PATIENCE).expect("it has just begun");
+    let barrier = db.keep(&txn, WAIT_TIMEOUT).expect("it has just begun");
     assert!(txn.iter(&Scan::default()).map(|pair| pair.expect("a pair").1[0]).eq(1..=80));
     assert!(matches!(db.put("k", vec![0; 40 << 20]), Err(Error::Invalid(_))));
     drop(barrier);
 
     let unused = Db::connect(&address).expect("a cluster");
-    unused.as_async().regions().insert(db.as_async().regions().find(b"k").expect("it is cached"));
+    unused
+        .as_async()
+        .region_cache()
+        .insert(db.as_async().region_cache().find(b"k").expect("it is cached"));
     process.kill();
     let refused = unused.with_deadline(std::time::Duration::from_secs(2)).put("k", "v");
     assert!(matches!(refused, Err(Error::Busy(_))), "{refused:?}");
@@ -68,7 +71,7 @@ fn a_connected_database_takes_large_transactions_and_knows_when_a_write_was_not_
 
 #[tokio::test]
 async fn calls_to_the_scheduler_can_be_repeated() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = ground.playground().start();
     let addresses = [process.addresses().scheduler.to_string()];
     let scheduler = SchedulerClient::connect(&addresses).await.expect("it serves");
@@ -83,5 +86,5 @@ async fn calls_to_the_scheduler_can_be_repeated() {
     }
     assert!(ids.is_sorted_by(|one, next| one < next), "{ids:?}");
     assert_eq!(scheduler.stores().await.expect("it serves").len(), 1);
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }

@@ -8,8 +8,10 @@
 use std::path::{Path, PathBuf};
 
 use skerry_tests::cluster::Cluster;
-use skerry_tests::corruption::{Corruption, copy_directory, corrupt, exchange, files, largest};
-use skerry_tests::process::Ended;
+use skerry_tests::corruption::{
+    Corruption, copy_directory, corrupt, files_with_extension, largest_file, swap_paths,
+};
+use skerry_tests::process::ProcessOutput;
 use skerry_tests::wait::until;
 use skerry_tests::workload::Ledger;
 
@@ -33,7 +35,7 @@ struct Scenario {
 /// What became of a corrupted store.
 enum Fate {
     /// It exited with an error.
-    Refused(Ended),
+    Refused(ProcessOutput),
     /// It has everything.
     Serves,
 }
@@ -41,14 +43,14 @@ enum Fate {
 impl Scenario {
     fn begin(config: &str) -> Scenario {
         let config = format!("{config}[storage]\nheal-corruption = false\n");
-        let cluster = Cluster::builder().separate(1, 3).config(&config).start();
+        let cluster = Cluster::builder().separate_processes(1, 3).config(&config).start();
         let ledger = Ledger::default();
         ledger.write(cluster.address(), 0..PAIRS, 1_000);
         Scenario { cluster, ledger }
     }
 
     fn assert_kept(&self) {
-        self.ledger.assert_kept(self.cluster.address());
+        self.ledger.assert_no_lost_writes(self.cluster.address());
     }
 
     /// Starts the victim and waits until it has exited or has served all data correctly.
@@ -57,10 +59,10 @@ impl Scenario {
             return Fate::Refused(ended);
         }
         until("the corrupted store serves or gives up", || {
-            if self.ledger.read_through(&self.cluster, VICTIM).is_some() {
+            if self.ledger.verify_at_store(&self.cluster, VICTIM).is_some() {
                 return Some(Fate::Serves);
             }
-            self.cluster.store(VICTIM).exited().map(Fate::Refused)
+            self.cluster.store(VICTIM).take_exit().map(Fate::Refused)
         })
     }
 
@@ -78,7 +80,7 @@ impl Scenario {
     fn end(self) {
         self.cluster.store(VICTIM).start();
         until("the repaired store has everything", || {
-            self.ledger.read_through(&self.cluster, VICTIM)
+            self.ledger.verify_at_store(&self.cluster, VICTIM)
         });
         self.assert_kept();
         self.cluster.stop();
@@ -86,7 +88,7 @@ impl Scenario {
 }
 
 fn raft_engine_files(directory: &Path) -> Vec<PathBuf> {
-    files(&directory.join("raft/raft-engine"), "raftlog")
+    files_with_extension(&directory.join("raft/raft-engine"), "raftlog")
 }
 
 fn newest(mut files: Vec<PathBuf>) -> PathBuf {
@@ -103,7 +105,7 @@ fn a_raft_log_corrupted_at_rest_is_refused_by_the_name_of_its_file() {
     for (path, kind) in [
         (&last, Corruption::BitInTheMiddle),
         (&last, Corruption::BitAtTheEnd),
-        (&last, Corruption::EndCutOff),
+        (&last, Corruption::Truncated),
         (&last, Corruption::Removed),
         (&log[log.len() / 2], Corruption::Removed),
         (&log[0], Corruption::Removed),
@@ -128,8 +130,8 @@ fn tables_corrupted_at_rest_are_found_when_they_are_read() {
         let scenario = Scenario::begin(config);
         scenario.cluster.store(VICTIM).stop();
         let directory = scenario.directory().join(part);
-        let table = largest(&directory, "sst");
-        for kind in [Corruption::BitInTheMiddle, Corruption::EndCutOff, Corruption::Removed] {
+        let table = largest_file(&directory, "sst");
+        for kind in [Corruption::BitInTheMiddle, Corruption::Truncated, Corruption::Removed] {
             println!("{kind:?} of {}", table.display());
             let corrupted = corrupt(&table, kind);
             match scenario.fate() {
@@ -156,14 +158,14 @@ fn a_raft_log_corrupted_after_a_crash_is_refused_or_its_end_was_torn() {
     for (config, log, ending) in
         [(RAFT_ENGINE, "raft/raft-engine", "raftlog"), (ROCKSDB, "raft/rocksdb", "log")]
     {
-        for kind in [Corruption::EndCutOff, Corruption::BitAtTheEnd, Corruption::BitInTheMiddle] {
+        for kind in [Corruption::Truncated, Corruption::BitAtTheEnd, Corruption::BitInTheMiddle] {
             let scenario = Scenario::begin(config);
             scenario.cluster.store(VICTIM).kill();
-            let path = newest(files(&scenario.directory().join(log), ending));
+            let path = newest(files_with_extension(&scenario.directory().join(log), ending));
             let corrupted = corrupt(&path, kind);
             match scenario.fate() {
                 Fate::Refused(ended) => {
-                    println!("{kind:?} of {}: {:?}", corrupted.name(), ended.complaints());
+                    println!("{kind:?} of {}: {:?}", corrupted.name(), ended.error_messages());
                     let named = ["raft log of r", "has lost acknowledged entries", "is corrupted"];
                     let is_named = named.iter().any(|words| ended.stderr.contains(words));
                     assert!(is_named, "{ended:#?}");
@@ -183,12 +185,12 @@ fn the_directory_of_another_store_is_refused() {
     scenario.cluster.store(VICTIM).stop();
     scenario.cluster.store(0).stop();
     let (own, copy) =
-        (scenario.cluster.ground().path("own"), scenario.cluster.ground().path("copy-of-another"));
+        (scenario.cluster.env().path("own"), scenario.cluster.env().path("copy-of-another"));
     copy_directory(&scenario.directory(), &own);
     copy_directory(&other, &copy);
 
     println!("two stores have each other's directories");
-    exchange(&other, &scenario.directory());
+    swap_paths(&other, &scenario.directory());
     for number in [0, VICTIM] {
         let ended = scenario
             .cluster
@@ -197,10 +199,10 @@ fn the_directory_of_another_store_is_refused() {
             .expect_err("an exchanged directory is refused");
         ended.assert_refused(&["has address", "exchanged", "put it back"]);
     }
-    exchange(&other, &scenario.directory());
+    swap_paths(&other, &scenario.directory());
     for part in ["data", "raft"] {
         println!("two stores have each other's {part}");
-        exchange(&other.join(part), &scenario.directory().join(part));
+        swap_paths(&other.join(part), &scenario.directory().join(part));
         for number in [0, VICTIM] {
             let ended = scenario
                 .cluster
@@ -209,7 +211,7 @@ fn the_directory_of_another_store_is_refused() {
                 .expect_err("an exchanged part is refused");
             ended.assert_refused(&["skerry-owner", "put back", part]);
         }
-        exchange(&other.join(part), &scenario.directory().join(part));
+        swap_paths(&other.join(part), &scenario.directory().join(part));
     }
 
     println!("a store has a copy of another's directory");
@@ -219,16 +221,16 @@ fn the_directory_of_another_store_is_refused() {
     ended.assert_refused(&["is running at", "is a copy", "--data-dir"]);
     println!("a new store has it");
     let scheduler = scenario.cluster.address();
-    let newcomer = scenario.cluster.ground().member(scheduler, "copy-of-another");
+    let newcomer = scenario.cluster.env().named_server(scheduler, "copy-of-another");
     newcomer.run_to_end().assert_refused(&["is running at", "is a copy", "--data-dir"]);
 
     println!("a store has the directory of another cluster");
-    let ground = scenario.cluster.ground();
-    let launch = ground.scheduler().with("--data-dir", ground.path("other-scheduler"));
+    let ground = scenario.cluster.env();
+    let launch = ground.scheduler().flag("--data-dir", ground.path("other-scheduler"));
     let strangers = launch.start();
-    let member = ground.member(launch.addresses().scheduler, "stranger");
-    member.start().stop().assert_clean();
-    strangers.stop().assert_clean();
+    let member = ground.named_server(launch.addresses().scheduler, "stranger");
+    member.start().stop().assert_success();
+    strangers.stop().assert_success();
     scenario.put_back(&ground.path("stranger"));
     let ended =
         scenario.cluster.store(VICTIM).try_start().expect_err("another cluster's is refused");

@@ -10,11 +10,11 @@ use skerry_base::random::Rng;
 use skerry_base::time::splitmix64;
 use skerry_client::blocking::block_on;
 use skerry_tests::client::{ApiVersion, RawClient, Router};
-use skerry_tests::power_loss::{PowerCut, points};
-use skerry_tests::process::{Ground, Launch, Process};
+use skerry_tests::power_loss::{PowerCut, crash_points};
+use skerry_tests::process::{Launcher, Process, TestEnv};
 use skerry_tests::small_disk::SmallDisk;
-use skerry_tests::workload::{Keys, Ledger, Requests, Workload, WorkloadBuilder};
-use skerry_tests::{measured, wait};
+use skerry_tests::workload::{KeyPattern, Ledger, RequestMode, Workload, WorkloadBuilder};
+use skerry_tests::{report_measurement, wait};
 
 /// How often the process is killed.
 const KILLS: u64 = 50;
@@ -28,7 +28,7 @@ const OPERATIONS_MAX: u64 = 1_500;
 /// A failed write is not repeated, so that half of one stays visible.
 fn writers(process: &Process, ledger: &Ledger) -> WorkloadBuilder {
     Workload::builder(process.addresses().scheduler)
-        .requests(Requests::WithoutRetries { timeout: wait::PATIENCE })
+        .requests(RequestMode::WithoutRetries { timeout: wait::WAIT_TIMEOUT })
         .ledger(ledger)
         .pause_ms(0)
 }
@@ -42,13 +42,13 @@ fn write_pairs(process: &Process, ledger: &Ledger) -> Workload {
         }
         keys
     }
-    writers(process, ledger).keys(Keys::Custom(keys)).start()
+    writers(process, ledger).keys(KeyPattern::Custom(keys)).start()
 }
 
 /// Writes batches that are large enough for stores to ingest them as tables.
 fn write_tables(process: &Process, ledger: &Ledger) -> Workload {
     let keys = |_, _| (0..9).map(|number| format!("fresh-table/{number}").into()).collect();
-    writers(process, ledger).writers(1).keys(Keys::Custom(keys)).value_size(256 << 10).start()
+    writers(process, ledger).writers(1).keys(KeyPattern::Custom(keys)).value_size(256 << 10).start()
 }
 
 /// Waits until `count` writes were acknowledged or the process has died.
@@ -59,24 +59,24 @@ fn wait_for(workload: &Workload, process: &mut Process, count: u64) {
 }
 
 /// Starts a playground of one store, which must serve as soon as it is ready, and checks its data.
-fn start_and_check(launch: &Launch, ledger: &Ledger) -> Process {
+fn start_and_check(launch: &Launcher, ledger: &Ledger) -> Process {
     let process = launch.start();
     let scheduler = process.addresses().scheduler;
-    Router::new(scheduler, wait::PATIENCE).get("any").expect("a ready store answers");
-    ledger.assert_kept(scheduler);
+    Router::new(scheduler, wait::WAIT_TIMEOUT).get("any").expect("a ready store answers");
+    ledger.assert_no_lost_writes(scheduler);
     process
 }
 
 #[test]
 fn fifty_kills_lose_no_acknowledged_write() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let launch = ground.playground();
     let ledger = Ledger::default();
     let mut slowest = Duration::ZERO;
     for round in 0..KILLS {
         println!("round {round}");
         let mut process = start_and_check(&launch, &ledger);
-        slowest = slowest.max(process.start_time());
+        slowest = slowest.max(process.startup_time());
         let load = write_pairs(&process, &ledger);
         // Some rounds die among their first writes, others after a hundred.
         wait_for(&load, &mut process, 1 + splitmix64(round) % 120);
@@ -84,11 +84,11 @@ fn fifty_kills_lose_no_acknowledged_write() {
         process.kill();
         load.stop();
     }
-    start_and_check(&launch, &ledger).stop().assert_clean();
+    start_and_check(&launch, &ledger).stop().assert_success();
     let writes = ledger.acknowledged_keys().len() as u64;
     println!("{KILLS} kills, {writes} acknowledged writes kept");
     assert!(writes > KILLS * 20, "too few writes to mean anything");
-    measured("slowest start after a kill", &slowest, "goal: at most 10 s");
+    report_measurement("slowest start after a kill", &slowest, "goal: at most 10 s");
 }
 
 /// Writes until the process kills itself, or kills it after a few dozen writes.
@@ -109,31 +109,31 @@ fn write_for_a_while(mut process: Process, round: u64, ledger: &Ledger) {
 /// recovery must survive being interrupted.
 #[test]
 fn fifty_power_cuts_lose_no_acknowledged_write() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let launch = ground.playground();
-    cut_power(&ground, &launch, points(POWER_CUTS));
+    cut_power(&ground, &launch, crash_points(POWER_CUTS));
 }
 
 /// All three stores lose power at once, in the middle of writes to their logs and data.
 #[test]
 fn power_cuts_of_all_stores_lose_no_acknowledged_write() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let launch = ground.replicated_playground();
-    cut_power(&ground, &launch, points(CLUSTER_POWER_CUTS));
+    cut_power(&ground, &launch, crash_points(CLUSTER_POWER_CUTS));
 }
 
 #[test]
 fn nor_do_they_with_the_raft_log_in_rocksdb() {
-    let ground = Ground::new();
-    let rocks = ground.file("rocks.toml", "[raft-engine]\nenable = false\n");
-    let launch = ground.replicated_playground().with("--config", rocks);
-    cut_power(&ground, &launch, points(CLUSTER_POWER_CUTS));
+    let ground = TestEnv::new();
+    let rocks = ground.write_file("rocks.toml", "[raft-engine]\nenable = false\n");
+    let launch = ground.replicated_playground().flag("--config", rocks);
+    cut_power(&ground, &launch, crash_points(CLUSTER_POWER_CUTS));
 }
 
 /// Recording for a power cut makes all stores take turns at the disk, so on a busy machine there are elections.
 #[test]
 fn writes_across_a_change_of_leader_are_acknowledged_and_kept() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let launch = ground.replicated_playground();
     let mut process = launch.start();
     let scheduler = process.addresses().scheduler;
@@ -152,24 +152,24 @@ fn writes_across_a_change_of_leader_are_acknowledged_and_kept() {
     pairs.stop();
     tables.stop();
     let _restarted = launch.start();
-    ledger.assert_kept(scheduler);
+    ledger.assert_no_lost_writes(scheduler);
 }
 
 /// Starts the process and cuts its power, `cuts` times.
-fn cut_power(ground: &Ground, launch: &Launch, cuts: u64) {
+fn cut_power(ground: &TestEnv, launch: &Launcher, cuts: u64) {
     let data = ground.path("data");
     std::fs::create_dir(&data).expect("a directory below the temporary one can be made");
     let ledger = Ledger::default();
     let mut rng = Rng::new(2026);
     for round in 0..cuts {
-        let Some(cut) = PowerCut::over(&data) else { return };
+        let Some(cut) = PowerCut::record(&data) else { return };
         let dies_itself = rng.below(3) == 0;
         let operation = if dies_itself { rng.below(OPERATIONS_MAX) } else { u64::MAX >> 1 };
-        let recorded = launch.clone().environment(cut.dying_at(operation));
+        let recorded = launch.clone().environment(cut.environment_crashing_at(operation));
         match recorded.try_start() {
             Ok(process) if dies_itself => write_for_a_while(process, round, &ledger),
             Ok(process) => {
-                ledger.assert_kept(process.addresses().scheduler);
+                ledger.assert_no_lost_writes(process.addresses().scheduler);
                 write_for_a_while(process, round, &ledger);
             }
             Err(ended) => assert!(dies_itself && ended.was_killed(), "{ended:#?}"),
@@ -177,8 +177,8 @@ fn cut_power(ground: &Ground, launch: &Launch, cuts: u64) {
         println!("{round}: {}", cut.cut(rng.below(u64::MAX)));
     }
     let process = launch.start();
-    ledger.assert_kept(process.addresses().scheduler);
-    process.stop().assert_clean();
+    ledger.assert_no_lost_writes(process.addresses().scheduler);
+    process.stop().assert_success();
     let writes = ledger.acknowledged_keys().len() as u64;
     println!("{cuts} power cuts, {writes} acknowledged writes kept");
     assert!(writes > cuts * 10, "too few writes to mean anything");
@@ -186,35 +186,35 @@ fn cut_power(ground: &Ground, launch: &Launch, cuts: u64) {
 
 #[test]
 fn stopping_under_load_answers_everyone_and_keeps_what_was_acknowledged() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let launch = ground.playground();
     let mut process = launch.start();
     let ledger = Ledger::default();
     let load = write_pairs(&process, &ledger);
     wait_for(&load, &mut process, 100);
-    process.stop().assert_clean();
+    process.stop().assert_success();
     load.stop();
 
-    start_and_check(&launch, &ledger).stop().assert_clean();
+    start_and_check(&launch, &ledger).stop().assert_success();
 }
 
 /// Usually clients are refused long before (`drills/full_disks.rs`).
 #[test]
 fn a_full_disk_ends_the_process_with_one_sentence_and_harms_nothing() {
-    if !skerry_tests::root::goes_on_as_root() {
+    if !skerry_tests::root::enter_root_namespaces() {
         return;
     }
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let Some(disk) = SmallDisk::mount(ground.path("disk"), "24m") else {
-        skerry_tests::not_tested("full disk", "mounting is not allowed");
+        skerry_tests::report_skipped("full disk", "mounting is not allowed");
         return;
     };
-    let careless = ground.file("careless.toml", "[storage]\ndisk-free-min = 0\n");
+    let careless = ground.write_file("careless.toml", "[storage]\ndisk-free-min = 0\n");
     let data = disk.path().join("data");
-    let launch = ground.playground().with("--config", careless).with("--data-dir", data);
+    let launch = ground.playground().flag("--config", careless).flag("--data-dir", data);
     let process = launch.start();
     let scheduler = process.addresses().scheduler;
-    let mut router = Router::new(scheduler, wait::PATIENCE);
+    let mut router = Router::new(scheduler, wait::WAIT_TIMEOUT);
     let ledger = Ledger::default();
     for number in 1.. {
         let write = ledger.begin_put(vec![format!("fresh/{number:06}").into()], 16 << 10);
@@ -224,12 +224,12 @@ fn a_full_disk_ends_the_process_with_one_sentence_and_harms_nothing() {
         ledger.acknowledge(&write);
         assert!(number < 4096, "64 MB were written to a disk of 24 MB");
     }
-    process.end().assert_failed(&["full"]);
+    process.wait_for_exit().assert_failed(&["full"]);
     let writes = ledger.acknowledged_keys().len();
     assert!(writes > 100, "the disk was full after {writes} writes");
 
     disk.resize("256m");
     let process = start_and_check(&launch, &ledger);
-    Router::new(scheduler, wait::PATIENCE).put("after", "space").expect("there is space again");
-    process.stop().assert_clean();
+    Router::new(scheduler, wait::WAIT_TIMEOUT).put("after", "space").expect("there is space again");
+    process.stop().assert_success();
 }

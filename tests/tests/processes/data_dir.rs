@@ -4,12 +4,12 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use skerry_tests::process::{Ground, Launch, Process, ctl, free_ports};
+use skerry_tests::process::{Launcher, Process, TestEnv, ctl, free_ports};
 
-fn config_with(ground: &Ground, data_dir: &str) -> PathBuf {
+fn config_with(ground: &TestEnv, data_dir: &str) -> PathBuf {
     let text =
         format!("[storage]\ndata-dir = {:?}\ndisk-reserve-size = \"0B\"\n", ground.path(data_dir));
-    ground.file(&format!("{}.toml", data_dir.replace('/', "-")), &text)
+    ground.write_file(&format!("{}.toml", data_dir.replace('/', "-")), &text)
 }
 
 fn addresses<const COUNT: usize>() -> [SocketAddr; COUNT] {
@@ -17,36 +17,36 @@ fn addresses<const COUNT: usize>() -> [SocketAddr; COUNT] {
 }
 
 /// Returns a node that has `data_dir` in its configuration file.
-fn node(ground: &Ground, address: SocketAddr, join: &[SocketAddr], data_dir: &str) -> Launch {
-    Launch::of("node")
-        .with("--addr", address.to_string())
-        .with("--join", Vec::from_iter(join.iter().map(SocketAddr::to_string)).join(","))
-        .with("--store-addr", "127.0.0.1:0")
-        .with("--config", config_with(ground, data_dir))
+fn node(ground: &TestEnv, address: SocketAddr, join: &[SocketAddr], data_dir: &str) -> Launcher {
+    Launcher::new("node")
+        .flag("--addr", address.to_string())
+        .flag("--join", Vec::from_iter(join.iter().map(SocketAddr::to_string)).join(","))
+        .flag("--store-addr", "127.0.0.1:0")
+        .flag("--config", config_with(ground, data_dir))
 }
 
 #[test]
 fn a_path_can_move_between_the_flag_and_the_file() {
     for begins_with_flag in [true, false] {
-        let ground = Ground::new();
+        let ground = TestEnv::new();
         let [address, moved] = addresses();
         let by_file = node(&ground, address, &[address], "disk");
         let by_flag =
-            node(&ground, address, &[address], "unused").with("--data-dir", ground.path("disk"));
+            node(&ground, address, &[address], "unused").flag("--data-dir", ground.path("disk"));
         let [first, second] =
             if begins_with_flag { [by_flag, by_file] } else { [by_file, by_flag] };
 
         let process = first.start();
-        ctl(address, "ready --wait 60").assert_clean();
-        ctl(address, "txn put hello world").assert_clean();
-        process.stop().assert_clean();
+        ctl(address, "ready --wait 60").assert_success();
+        ctl(address, "txn put hello world").assert_success();
+        process.stop().assert_success();
 
         let old = ground.path("disk").display().to_string();
         for wrong in [
             node(&ground, moved, &[moved], "."),
             node(&ground, address, &[address], "disk/child"),
-            ground.playground().with("--data-dir", ground.path("disk")),
-            ground.scheduler().with("--data-dir", ground.path("")),
+            ground.playground().flag("--data-dir", ground.path("disk")),
+            ground.scheduler().flag("--data-dir", ground.path("")),
         ] {
             let ended = wrong.run_to_end();
             ended.assert_refused(&["existing cluster"]);
@@ -54,30 +54,30 @@ fn a_path_can_move_between_the_flag_and_the_file() {
         }
 
         let _process = second.start();
-        ctl(address, "ready --wait 60").assert_clean();
+        ctl(address, "ready --wait 60").assert_success();
         assert_eq!(ctl(address, "txn get hello").stdout, "world");
     }
 }
 
 #[test]
 fn a_new_store_beside_an_old_one_joins_only_its_cluster() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let own = ground.scheduler().start();
-    let foreign = ground.scheduler().with("--data-dir", ground.path("foreign")).start();
-    ground.member(own.addresses().scheduler, "disk/old").start().stop().assert_clean();
+    let foreign = ground.scheduler().flag("--data-dir", ground.path("foreign")).start();
+    ground.named_server(own.addresses().scheduler, "disk/old").start().stop().assert_success();
 
-    let refused = ground.member(foreign.addresses().scheduler, "disk").run_to_end();
+    let refused = ground.named_server(foreign.addresses().scheduler, "disk").run_to_end();
     refused.assert_refused(&["disk/old", "join another cluster"]);
-    ground.member(own.addresses().scheduler, "disk").start();
+    ground.named_server(own.addresses().scheduler, "disk").start();
 }
 
 #[test]
 fn nodes_without_their_schedulers_rejoin_but_found_no_cluster() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let join: [SocketAddr; 3] = addresses();
     let disk = |number: usize| ground.path(&format!("disk{number}"));
     let launches = [0, 1, 2].map(|number| {
-        node(&ground, join[number], &join, "unused").with("--data-dir", disk(number))
+        node(&ground, join[number], &join, "unused").flag("--data-dir", disk(number))
     });
     let lose_scheduler = |number| std::fs::remove_dir_all(disk(number).join("scheduler")).unwrap();
     let until_three_vote = || {
@@ -85,24 +85,24 @@ fn nodes_without_their_schedulers_rejoin_but_found_no_cluster() {
             (ctl(join[0], "scheduler members").stdout.matches("voter").count() == 2).then_some(())
         });
     };
-    let mut nodes = Vec::from_iter(launches.iter().map(Launch::spawn));
-    nodes.iter_mut().for_each(Process::until_ready);
+    let mut nodes = Vec::from_iter(launches.iter().map(Launcher::spawn));
+    nodes.iter_mut().for_each(Process::wait_until_ready);
     until_three_vote();
 
     nodes.pop();
     lose_scheduler(2);
-    nodes.push(launches[2].start_until("this scheduler has joined a group"));
+    nodes.push(launches[2].start_until_logged("this scheduler has joined a group"));
 
     // The node with the lowest address, which would found the cluster, has no data at all.
     nodes.clear();
     (0..3).for_each(lose_scheduler);
     let founder = (0..3).min_by_key(|number| join[*number].to_string()).unwrap();
     std::fs::remove_dir_all(disk(founder)).unwrap();
-    nodes.extend(launches.iter().map(Launch::spawn));
+    nodes.extend(launches.iter().map(Launcher::spawn));
     let ended = skerry_tests::wait::until("a node refuses", || {
         nodes.iter_mut().position(|node| !node.is_running())
     });
-    nodes.remove(ended).end().assert_failed(&["found an empty cluster", "--recover"]);
+    nodes.remove(ended).wait_for_exit().assert_failed(&["found an empty cluster", "--recover"]);
     assert_eq!(
         skerry_raftstore::engine::directory::inspect(&disk(founder).join("scheduler")),
         None

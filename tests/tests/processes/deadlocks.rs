@@ -6,9 +6,9 @@ use bytes::Bytes;
 use skerry_proto::deadlock::deadlock_client::DeadlockClient;
 use skerry_proto::deadlock::{WaitForEntriesRequest, WaitForEntry};
 use skerry_proto::kvrpcpb::{self, Mutation, PessimisticLockRequest, PessimisticLockResponse};
-use skerry_tests::client::{ApiVersion, Leader, channel, cut, http};
-use skerry_tests::measured;
-use skerry_tests::process::{Ground, Launch};
+use skerry_tests::client::{ApiVersion, RegionLeader, channel, http, split_at_keys};
+use skerry_tests::process::{Launcher, TestEnv};
+use skerry_tests::report_measurement;
 use skerry_tests::wait::{Stopwatch, until_async};
 use tokio::task::JoinHandle;
 
@@ -17,13 +17,13 @@ const KEYS: [&str; 3] = ["a", "k", "z"];
 /// Longer than any test.
 const PATIENCE_MS: i64 = 50_000;
 
-async fn leader(address: SocketAddr, key: &str) -> Leader {
-    let found = Leader::of(address, key.as_bytes(), ApiVersion::V1).await;
+async fn leader(address: SocketAddr, key: &str) -> RegionLeader {
+    let found = RegionLeader::for_key(address, key.as_bytes(), ApiVersion::V1).await;
     found.expect("the region has a leader")
 }
 
 /// Requests a lock with a long wait timeout, for the transaction that began at `start`.
-async fn lock(mut leader: Leader, key: &str, start: u64) -> PessimisticLockResponse {
+async fn lock(mut leader: RegionLeader, key: &str, start: u64) -> PessimisticLockResponse {
     let mutation = Mutation {
         op: kvrpcpb::Op::PessimisticLock.into(),
         key: key.to_string().into(),
@@ -43,7 +43,7 @@ async fn lock(mut leader: Leader, key: &str, start: u64) -> PessimisticLockRespo
     leader.store.kv_pessimistic_lock(request).await.expect("an answer").into_inner()
 }
 
-async fn unlock(mut leader: Leader, key: &str, start: u64) {
+async fn unlock(mut leader: RegionLeader, key: &str, start: u64) {
     let request = kvrpcpb::PessimisticRollbackRequest {
         context: Some(leader.context),
         start_version: start,
@@ -53,7 +53,11 @@ async fn unlock(mut leader: Leader, key: &str, start: u64) {
     leader.store.kv_pessimistic_rollback(request).await.expect("an answer");
 }
 
-fn waiting(leader: Leader, key: &'static str, start: u64) -> JoinHandle<PessimisticLockResponse> {
+fn waiting(
+    leader: RegionLeader,
+    key: &'static str,
+    start: u64,
+) -> JoinHandle<PessimisticLockResponse> {
     tokio::spawn(lock(leader, key, start))
 }
 
@@ -62,9 +66,10 @@ async fn lead_from(address: SocketAddr, key: &str, store_id: u64) {
     let region = leader(address, key).await.context.region_id;
     let order = ["operator", "add", "transfer-leader", &region.to_string(), &store_id.to_string()]
         .iter()
-        .fold(Launch::of("ctl").with("--scheduler-addr", address.to_string()), |launch, word| {
-            launch.argument(word)
-        });
+        .fold(
+            Launcher::new("ctl").flag("--scheduler-addr", address.to_string()),
+            |launch, word| launch.arg(word),
+        );
     until_async("the store leads", async || {
         if leader(address, key).await.store_id() == store_id {
             return Some(());
@@ -77,7 +82,7 @@ async fn lead_from(address: SocketAddr, key: &str, store_id: u64) {
 }
 
 /// Returns all waits known to a store's detector, or `None` if the store is not the detector.
-async fn edges(leader: &Leader, address: SocketAddr) -> Option<Vec<WaitForEntry>> {
+async fn edges(leader: &RegionLeader, address: SocketAddr) -> Option<Vec<WaitForEntry>> {
     let (_, body) = http(address, "GET", &format!("/pd/api/v1/store/{}", leader.store_id()));
     let store: serde_json::Value = serde_json::from_str(&body).expect("JSON");
     let home = store["store"]["address"].as_str().expect("an address").to_string();
@@ -87,7 +92,7 @@ async fn edges(leader: &Leader, address: SocketAddr) -> Option<Vec<WaitForEntry>
 }
 
 /// Three transactions have a key each, and the first two wait for the next one's.
-async fn two_of_three_wait(address: SocketAddr) -> [Leader; 3] {
+async fn two_of_three_wait(address: SocketAddr) -> [RegionLeader; 3] {
     let leaders = [
         leader(address, KEYS[0]).await,
         leader(address, KEYS[1]).await,
@@ -102,10 +107,10 @@ async fn two_of_three_wait(address: SocketAddr) -> [Leader; 3] {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cycle_of_three_over_three_stores_is_broken_at_once_and_its_chain_is_named() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = ground.replicated_playground().start();
     let address = process.addresses().scheduler;
-    cut(address, &["h", "p"]).await.expect("three regions");
+    split_at_keys(address, &["h", "p"]).await.expect("three regions");
     let (_, body) = http(address, "GET", "/pd/api/v1/stores");
     let stores: serde_json::Value = serde_json::from_str(&body).expect("JSON");
     let id = |index: usize| stores["stores"][index]["store"]["id"].as_u64().expect("a number");
@@ -124,7 +129,7 @@ async fn a_cycle_of_three_over_three_stores_is_broken_at_once_and_its_chain_is_n
 
     let watch = Stopwatch::start();
     let answer = lock(leaders[0].clone(), "a", 12).await;
-    measured("time to break a deadlock", &watch.elapsed(), "goal: at most 1 s");
+    report_measurement("time to break a deadlock", &watch.elapsed(), "goal: at most 1 s");
     let found = answer.errors[0].deadlock.as_ref().expect("a deadlock");
     assert_eq!((found.lock_ts, &found.lock_key[..]), (10, &b"a"[..]));
     let told: Vec<(u64, u64, &[u8], &[u8])> = found
@@ -161,12 +166,12 @@ async fn a_cycle_of_three_over_three_stores_is_broken_at_once_and_its_chain_is_n
         edges(&detector, address).await?.is_empty().then_some(())
     })
     .await;
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_that_waited_says_for_how_long_the_lock_has_been_in_its_way() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = ground.playground().start();
     let address = process.addresses().scheduler;
     let mut leader = leader(address, "a").await;
@@ -187,5 +192,5 @@ async fn a_request_that_waited_says_for_how_long_the_lock_has_been_in_its_way() 
     let answer = leader.store.kv_pessimistic_lock(request).await.expect("an answer").into_inner();
     let locked = answer.errors[0].locked.as_ref().expect("it is locked");
     assert!(locked.duration_to_last_update_ms >= 50, "{locked:?}");
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use skerry_tests::cluster::get;
-use skerry_tests::process::{Ground, Launch};
-use skerry_tests::terminal::{ENTERS, LEAVES, Terminal};
+use skerry_tests::cluster::get_pd_json;
+use skerry_tests::process::{Launcher, TestEnv};
+use skerry_tests::terminal::{ENTER_ALTERNATE_SCREEN, LEAVE_ALTERNATE_SCREEN, Terminal};
 use skerry_tests::wait;
 
 /// How long a demo may take on a busy machine.
@@ -14,17 +14,17 @@ const PATIENCE: Duration = Duration::from_secs(240);
 
 /// Runs a demo to its end and compares its last frame with the scheduler's state. Returns the demo's notes.
 fn watch(demo: &str, stores: u16, seed: u64) -> Value {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let temporary = ground.path("tmp");
     std::fs::create_dir(&temporary).expect("it is not there");
-    let mut process = Launch::of("demo")
-        .argument(demo)
-        .with("--stores", stores.to_string())
-        .with("--seed", seed.to_string())
-        .argument("--json")
-        .argument("--hold")
+    let mut process = Launcher::new("demo")
+        .arg(demo)
+        .flag("--stores", stores.to_string())
+        .flag("--seed", seed.to_string())
+        .arg("--json")
+        .arg("--hold")
         .environment([("TMPDIR", &temporary)])
-        .start_until("start, with");
+        .start_until_logged("start, with");
     let over = wait::poll(PATIENCE, || {
         (!process.is_running() || process.stderr().contains("finished; the cluster runs"))
             .then_some(())
@@ -34,16 +34,16 @@ fn watch(demo: &str, stores: u16, seed: u64) -> Value {
     assert_eq!((&told["demo"], &told["seed"]), (&json!(demo), &json!(seed)), "{told}");
 
     let scheduler = told["scheduler"].as_str().expect("it has an address");
-    let regions = get(scheduler.parse().expect("an address"), "/regions");
+    let regions = get_pd_json(scheduler.parse().expect("an address"), "/regions");
     assert_was_true(&told["view"]["regions"], &as_drawn(&regions));
-    let listed = get(scheduler.parse().expect("an address"), "/stores");
+    let listed = get_pd_json(scheduler.parse().expect("an address"), "/stores");
     let state = |store: &Value| json!([store["store"]["id"], store["store"]["state_name"]]);
     let states: Vec<Value> = listed["stores"].as_array().into_iter().flatten().map(state).collect();
     let drawn = told["view"]["stores"].as_array().into_iter().flatten();
     let drawn: Vec<Value> = drawn.map(|store| json!([store["id"], store["state"]])).collect();
     assert_eq!(drawn, states);
 
-    process.stop().assert_clean();
+    process.stop().assert_success();
     assert_nothing_left(&temporary);
     told["facts"].clone()
 }
@@ -142,17 +142,18 @@ fn the_leader_of_an_etcd_tenant_dies_and_no_watcher_misses_an_event() {
 
 /// Leaves a demo in the middle by `leave`; the terminal, the processes and the disk must be as before.
 fn leave_by(leave: impl FnOnce(&mut Terminal)) {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let temporary = ground.path("tmp");
     std::fs::create_dir(&temporary).expect("it is not there");
     let mut terminal = Terminal::run(&["demo", "split"], 100, 30, &temporary);
-    terminal.until(ENTERS);
-    terminal.until("leads");
-    terminal.until("regions, in the order of their keys");
+    terminal.wait_for_output(ENTER_ALTERNATE_SCREEN);
+    terminal.wait_for_output("leads");
+    terminal.wait_for_output("regions, in the order of their keys");
     leave(&mut terminal);
-    let (status, shown) = terminal.end();
+    let (status, shown) = terminal.wait_for_exit();
     assert!(status.success(), "{status}: {shown}");
-    let (_, after) = shown.rsplit_once(LEAVES).expect("the terminal was given back");
+    let (_, after) =
+        shown.rsplit_once(LEAVE_ALTERNATE_SCREEN).expect("the terminal was given back");
     assert!(after.contains("quit early"), "{after}");
     assert_nothing_left(&temporary);
 }
@@ -170,12 +171,12 @@ fn so_do_an_interrupt_and_a_signal() {
 
 #[test]
 fn the_leader_of_three_schedulers_is_killed_and_nothing_is_lost() {
-    let _ground = Ground::new();
-    let mut process = Launch::of("demo")
-        .argument("failover")
-        .argument("--scheduler")
-        .argument("--json")
-        .start_until("");
+    let _ground = TestEnv::new();
+    let mut process = Launcher::new("demo")
+        .arg("failover")
+        .arg("--scheduler")
+        .arg("--json")
+        .start_until_logged("");
     wait::poll(PATIENCE, || (!process.is_running()).then_some(()));
     let told: Value = serde_json::from_str(&process.next_line()).expect("JSON");
     assert!(told["facts"]["lost"] == 0 && told["facts"]["gap_ms"].as_u64() > Some(0), "{told}");

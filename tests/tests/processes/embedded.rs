@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use skerry_kv::embedded::{Db, Error, Settings};
-use skerry_tests::process::{Ground, ctl, free_ports};
+use skerry_tests::process::{TestEnv, ctl, free_ports};
 use tikv_client::{RawClient, TransactionClient};
 
 /// How often the writer is started and killed.
@@ -44,7 +44,7 @@ fn high(number: u64) -> Vec<u8> {
 
 #[test]
 fn a_process_that_is_killed_while_it_writes_loses_nothing_acknowledged() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let directory = ground.path("db");
     let mut next = 0;
     for life in 0..LIVES {
@@ -67,14 +67,14 @@ fn a_process_that_is_killed_while_it_writes_loses_nothing_acknowledged() {
 }
 
 /// Returns a configuration file for `servers` servers, and the port of their scheduler.
-fn config(ground: &Ground, servers: u16) -> (std::path::PathBuf, u16) {
+fn config(ground: &TestEnv, servers: u16) -> (std::path::PathBuf, u16) {
     let port = free_ports(2 * servers + 1);
     let data = ground.path("data");
     let text = format!(
         "mode: config\nserversNum: {servers}\naddress: 127.0.0.1\nport: {port}\npersistPath: {}\ndebug: false\n",
         data.display()
     );
-    (ground.file("config.yaml", &text), port + servers)
+    (ground.write_file("config.yaml", &text), port + servers)
 }
 
 fn name(number: u32) -> String {
@@ -83,7 +83,7 @@ fn name(number: u32) -> String {
 
 #[test]
 fn three_servers_in_a_process_replicate_and_keep_everything() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let (file, scheduler) = config(&ground, 3);
     let db = Db::from_config(&file).expect("three servers start");
     for number in 0..100 {
@@ -131,12 +131,12 @@ fn three_servers_in_a_process_replicate_and_keep_everything() {
 
 #[test]
 fn databases_of_several_servers_live_side_by_side_on_any_ports() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let open = |name: &str| {
         let path = ground.path(name);
         let text =
             format!("mode: config\nserversNum: 3\nport: 0\npersistPath: {}\n", path.display());
-        let file = ground.file(&format!("{name}.yaml"), &text);
+        let file = ground.write_file(&format!("{name}.yaml"), &text);
         Db::from_config(&file).expect("it finds ports")
     };
     for _ in 0..2 {
@@ -169,7 +169,7 @@ fn read_as_a_client(scheduler: u16) {
 /// The library and the server share one disk format, so each can read the other's data.
 #[test]
 fn a_playground_serves_what_the_library_has_written() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let db = Db::open(ground.path("data")).expect("it opens");
     db.put("k", "from the library").expect("a put");
     db.close().expect("it closes");
@@ -184,7 +184,7 @@ fn a_playground_serves_what_the_library_has_written() {
     });
     let busy = Db::open(ground.path("data")).map(|_| ()).expect_err("a playground has it open");
     assert!(busy.to_string().contains("open already"), "{busy}");
-    process.stop().assert_clean();
+    process.stop().assert_success();
     let db = Db::open(ground.path("data")).expect("it opens");
     assert_eq!(db.get("k"), Ok(Some(b"from a client".to_vec())));
     assert!(fs::read_dir(ground.path("data")).expect("it is there").count() >= 2);
@@ -192,7 +192,7 @@ fn a_playground_serves_what_the_library_has_written() {
 
 #[test]
 fn a_database_of_one_server_can_grow_to_three() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     Db::open(ground.path("data")).and_then(|db| db.put("k", "v")).expect("a put");
     let db = Db::from_config(config(&ground, 3).0).expect("three servers start");
     assert_eq!(db.get("k"), Ok(Some(b"v".to_vec())));
@@ -200,12 +200,12 @@ fn a_database_of_one_server_can_grow_to_three() {
 
 #[test]
 fn an_embedded_cluster_runs_its_backup_schedule_also_after_it_is_opened_again() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let folder = ground.path("backups").display().to_string();
     let (file, port) = config(&ground, 3);
     let scheduler = ([127, 0, 0, 1], port).into();
     let db = Db::from_config(&file).expect("three servers start");
-    ctl(scheduler, &format!("backup every 1s {folder}")).assert_clean();
+    ctl(scheduler, &format!("backup every 1s {folder}")).assert_success();
     db.close().expect("it closes");
 
     let db = Db::from_config(&file).expect("it opens again");
@@ -213,7 +213,7 @@ fn an_embedded_cluster_runs_its_backup_schedule_also_after_it_is_opened_again() 
     skerry_tests::wait::until("a backup has the key", || {
         ctl(scheduler, &format!("backup describe {folder}")).stdout.contains("1 raw").then_some(())
     });
-    ctl(scheduler, &format!("backup restore {folder} --into-prefix copy/")).assert_clean();
+    ctl(scheduler, &format!("backup restore {folder} --into-prefix copy/")).assert_success();
     assert_eq!(db.get("copy/apple"), Ok(Some(b"red".to_vec())));
     db.close().expect("it closes");
 }

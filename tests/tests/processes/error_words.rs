@@ -10,7 +10,7 @@ use skerry_proto::pdpb;
 use skerry_proto::tikvpb::BatchCommandsRequest;
 use skerry_proto::tikvpb::batch_commands_request::Request;
 use skerry_proto::tikvpb::batch_commands_request::request::Cmd;
-use skerry_tests::client::{self, ApiVersion, Leader};
+use skerry_tests::client::{self, ApiVersion, RegionLeader};
 use skerry_tests::cluster::Cluster;
 use skerry_tests::wait::until_async;
 
@@ -22,8 +22,9 @@ const SAFE_POINT: u64 = 100;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn errors_have_the_words_that_clients_look_for() {
     let configuration = "[scheduler]\ngc-life-time-ms = 0\n[gc]\npoll-interval-ms = 100\n";
-    let cluster = Cluster::builder().separate(1, 1).config(configuration).start();
-    let leader = Leader::of(cluster.address(), b"k", ApiVersion::V1).await.expect("a leader");
+    let cluster = Cluster::builder().separate_processes(1, 1).config(configuration).start();
+    let leader =
+        RegionLeader::for_key(cluster.address(), b"k", ApiVersion::V1).await.expect("a leader");
     let mut said = of_writes(leader.clone()).await;
     said.extend(of_scheduler(cluster.address()).await);
     said.extend(of_reads(leader, &cluster).await);
@@ -40,7 +41,7 @@ async fn errors_have_the_words_that_clients_look_for() {
     assert!(unlisted.is_empty(), "{unlisted:#?}");
 }
 
-async fn of_writes(Leader { mut store, context }: Leader) -> Said {
+async fn of_writes(RegionLeader { mut store, context }: RegionLeader) -> Said {
     let prewrite = |start_version| PrewriteRequest {
         context: Some(context.clone()),
         mutations: vec![Mutation { key: "k".into(), value: "v".into(), ..Default::default() }],
@@ -109,7 +110,7 @@ async fn of_scheduler(address: SocketAddr) -> Said {
     ])
 }
 
-async fn of_reads(Leader { mut store, context }: Leader, cluster: &Cluster) -> Said {
+async fn of_reads(RegionLeader { mut store, context }: RegionLeader, cluster: &Cluster) -> Said {
     let get = |version, context| GetRequest {
         context: Some(context),
         key: "k".into(),

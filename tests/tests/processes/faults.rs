@@ -17,14 +17,14 @@ const QUICK: &str =
     "[server]\nstore-heartbeat-interval-ms = 200\nregion-heartbeat-interval-ms = 1000\n";
 
 fn builder(stores: usize) -> ClusterBuilder {
-    Cluster::builder().separate(1, stores).config(QUICK)
+    Cluster::builder().separate_processes(1, stores).config(QUICK)
 }
 
 /// Starts a cluster, and pauses its balancers.
 fn start_paused(cluster: Cluster) -> Cluster {
     cluster.start();
-    cluster.run("ready --wait 60");
-    cluster.run("scheduler pause all 600");
+    cluster.ctl_ok("ready --wait 60");
+    cluster.ctl_ok("scheduler pause all 600");
     cluster
 }
 

@@ -11,8 +11,8 @@ use skerry_proto::kvrpcpb::{
     ScanLockRequest,
 };
 use skerry_proto::pdpb::{RequestHeader, UpdateServiceGcSafePointRequest};
-use skerry_tests::client::{ApiVersion, Leader, cluster_id, cut, http, scheduler};
-use skerry_tests::process::{self, Ended, Ground, Launch, Process};
+use skerry_tests::client::{ApiVersion, RegionLeader, cluster_id, http, scheduler, split_at_keys};
+use skerry_tests::process::{self, Launcher, Process, ProcessOutput, TestEnv};
 use skerry_tests::wait;
 use tikv_client::{Config, Snapshot, TimestampExt, TransactionClient, TransactionOptions};
 
@@ -22,12 +22,12 @@ mod outcomes;
 const BY_HAND: &str =
     "[scheduler]\nleader-schedule-limit = 0\ngc-life-time-ms = 0\n\n[gc]\npoll-interval-ms = 100\n";
 
-fn launch(ground: &Ground, config: &str) -> Launch {
-    ground.replicated_playground().with("--config", ground.file("gc.toml", config))
+fn launch(ground: &TestEnv, config: &str) -> Launcher {
+    ground.replicated_playground().flag("--config", ground.write_file("gc.toml", config))
 }
 
 /// Runs `skerry ctl gc` with these arguments.
-fn ctl(address: SocketAddr, words: &str) -> Ended {
+fn ctl(address: SocketAddr, words: &str) -> ProcessOutput {
     process::ctl(address, &format!("gc {words}"))
 }
 
@@ -39,7 +39,7 @@ fn status(address: SocketAddr) -> Value {
 
 /// Starts a round that reaches at least `ts`, and waits for it to finish.
 fn collect(address: SocketAddr, ts: u64) -> Value {
-    ctl(address, "run").assert_clean();
+    ctl(address, "run").assert_success();
     wait::until("the round has ended", || {
         let status = status(address);
         let reached = status["last_round"]["safe_point"].as_u64().unwrap_or(0);
@@ -49,7 +49,7 @@ fn collect(address: SocketAddr, ts: u64) -> Value {
 
 async fn transactions(process: &Process) -> TransactionClient {
     let endpoints = vec![process.addresses().scheduler.to_string()];
-    let config = Config::default().with_timeout(wait::PATIENCE);
+    let config = Config::default().with_timeout(wait::WAIT_TIMEOUT);
     TransactionClient::new_with_config(endpoints, config).await.expect("a ready cluster is found")
 }
 
@@ -77,10 +77,10 @@ async fn get(client: &TransactionClient, key: &str, ts: u64) -> Option<String> {
 }
 
 /// Sends handmade requests to the leader of a key.
-struct ByHand(Leader);
+struct ByHand(RegionLeader);
 
 async fn leader(address: SocketAddr, key: &str) -> ByHand {
-    let found = Leader::of(address, key.as_bytes(), ApiVersion::V1).await;
+    let found = RegionLeader::for_key(address, key.as_bytes(), ApiVersion::V1).await;
     ByHand(found.expect("the region has a leader"))
 }
 
@@ -169,7 +169,7 @@ impl ByHand {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn old_versions_vanish_and_reads_below_the_safe_point_are_refused() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = launch(&ground, BY_HAND).start();
     let address = process.addresses().scheduler;
     let client = transactions(&process).await;
@@ -213,16 +213,16 @@ async fn old_versions_vanish_and_reads_below_the_safe_point_are_refused() {
 
     let told = ctl(address, "status");
     assert!(told.stdout.contains("idle") && told.stdout.contains("nothing"), "{told:?}");
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_dead_clients_have_left_is_ended_wherever_their_primary_keys_are() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = launch(&ground, BY_HAND).start();
     let address = process.addresses().scheduler;
     let client = transactions(&process).await;
-    cut(address, &["m"]).await.expect("two regions");
+    split_at_keys(address, &["m"]).await.expect("two regions");
     let (mut left, mut right) = (leader(address, "a").await, leader(address, "z").await);
     for key in ["committed", "a1", "a2", "a3"] {
         put(&client, key, Some("old")).await;
@@ -268,17 +268,17 @@ async fn what_dead_clients_have_left_is_ended_wherever_their_primary_keys_are() 
         "a3=old",
     ];
     assert_eq!(found, expected);
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }
 
 /// Scans drop a list of secondary keys this long. Without it, the second transaction would seem to have all its locks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_async_commit_is_resolved_by_all_of_its_secondary_keys() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = launch(&ground, BY_HAND).start();
     let address = process.addresses().scheduler;
     let client = transactions(&process).await;
-    cut(address, &["m"]).await.expect("two regions");
+    split_at_keys(address, &["m"]).await.expect("two regions");
     let (mut left, mut right) = (leader(address, "a").await, leader(address, "z").await);
     for (primary, locked, expected) in [("z1", 100, Some("new")), ("z2", 99, None)] {
         let keys = Vec::from_iter((0..100).map(|number| format!("a{primary}{number:04000}")));
@@ -295,12 +295,12 @@ async fn a_large_async_commit_is_resolved_by_all_of_its_secondary_keys() {
             assert_eq!(get(&client, key, after).await.as_deref(), expected, "{primary}");
         }
     }
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_service_that_needs_old_versions_keeps_them() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = launch(&ground, BY_HAND).start();
     let address = process.addresses().scheduler;
     let client = transactions(&process).await;
@@ -333,14 +333,14 @@ async fn a_service_that_needs_old_versions_keeps_them() {
     collect(address, needed + 1);
     assert_eq!(store.records("k").await, 1);
     assert_eq!(get(&client, "k", now(&client).await).await, Some("three".to_string()));
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }
 
 /// The GC life time is short, and collection is throttled so that the kills hit it in mid-round.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_kill_in_the_middle_loses_nothing_and_what_was_begun_is_ended() {
     const KEYS: usize = 1_000;
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let config = "[scheduler]\nleader-schedule-limit = 0\ngc-life-time-ms = 0\n\n\
                   [gc]\npoll-interval-ms = 100\nio-bytes-per-second = \"80KiB\"\n";
     let launch = launch(&ground, config);
@@ -356,7 +356,7 @@ async fn a_kill_in_the_middle_loses_nothing_and_what_was_begun_is_ended() {
     }
     let last = now(&client).await;
     let mut store = leader(address, "k000").await;
-    ctl(address, "run").assert_clean();
+    ctl(address, "run").assert_success();
     wait::until_async("something is dropped", async || {
         (store.records("k000").await == 1).then_some(())
     })
@@ -377,5 +377,5 @@ async fn a_kill_in_the_middle_loses_nothing_and_what_was_begun_is_ended() {
         assert_eq!(store.records(&key).await, 1, "{key}");
         assert_eq!(get(&client, &key, after).await, Some(format!("{number}.7")));
     }
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }

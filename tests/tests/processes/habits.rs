@@ -1,15 +1,15 @@
 //! Commands that users of etcd or Redis type out of habit either work or suggest the right one.
 
-use skerry_tests::process::{Ground, Launch, binary, ctl};
+use skerry_tests::process::{Launcher, TestEnv, binary, ctl};
 use skerry_tests::wait::until;
 
 #[test]
 fn habits_from_elsewhere_work_or_are_pointed_the_way() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = ground.playground().start();
     let address = process.addresses().scheduler;
     for put in ["ha 1 --ttl 1h30m", "hb 2", "i 3"] {
-        ctl(address, &format!("raw put {put}")).assert_clean();
+        ctl(address, &format!("raw put {put}")).assert_success();
     }
     assert_eq!(ctl(address, "raw get --prefix h").stdout, "ha\t1\nhb\t2");
     assert_eq!(ctl(address, "raw scan hb i").stdout, "hb\t2");
@@ -21,14 +21,14 @@ fn habits_from_elsewhere_work_or_are_pointed_the_way() {
     assert!(ctl(address, "raw expire hb 5").stderr.contains("put --ttl"));
     assert!(ctl(address, "member list").stderr.contains("scheduler members"));
     ctl(address, "txn put t 1 --ttl 1m").assert_failed(&["only raw keys can expire"]);
-    ctl(address, "txn put alice 70").assert_clean();
+    ctl(address, "txn put alice 70").assert_success();
     for (words, hint) in [("raw get alice", "use `txn get`"), ("txn get i", "use `raw get`")] {
         until(hint, || ctl(address, words).stderr.contains(hint).then_some(()));
     }
-    assert_eq!(ctl(address, "raw get t").complaints(), ["skerry: not found"]);
-    let as_etcdctl = Launch::of("ctl").with("--endpoints", address.to_string()).argument("tso");
-    as_etcdctl.run_to_end().assert_clean();
-    process.stop().assert_clean();
+    assert_eq!(ctl(address, "raw get t").error_messages(), ["skerry: not found"]);
+    let as_etcdctl = Launcher::new("ctl").flag("--endpoints", address.to_string()).arg("tso");
+    as_etcdctl.run_to_end().assert_success();
+    process.stop().assert_success();
 }
 
 #[test]
@@ -41,7 +41,7 @@ fn a_closed_pipe_does_not_change_the_exit_code() {
 
 #[test]
 fn an_operator_ignores_none_of_its_arguments() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = ground.playground().start();
     let regions = || ctl(process.addresses().scheduler, "region list").stdout;
     let id =
@@ -51,6 +51,6 @@ fn an_operator_ignores_none_of_its_arguments() {
     };
     add("transfer-region", "1 1 1").assert_failed(&["store 1 is named twice"]);
     add("split-region", "--policy scan --key mango").assert_failed(&["usekey"]);
-    add("split-region", "--key mango").assert_clean();
+    add("split-region", "--key mango").assert_success();
     until("it is split there", || regions().contains("mango").then_some(()));
 }

@@ -4,8 +4,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use skerry_client::blocking::Client;
 use skerry_tests::cluster::Cluster;
-use skerry_tests::wait::{PATIENCE, until};
-use skerry_tests::workload::{Keys, Ledger, Requests, Workload, retrying_client};
+use skerry_tests::wait::{WAIT_TIMEOUT, until};
+use skerry_tests::workload::{KeyPattern, Ledger, RequestMode, Workload, retrying_client};
 
 /// Returns the message with which the workload's check fails.
 fn failure_of(workload: Workload) -> String {
@@ -18,13 +18,15 @@ fn the_workload_notices_a_lost_write_and_a_failed_one() {
     let cluster = Cluster::builder().nodes(1).start();
     let client = retrying_client(cluster.address());
 
-    let without_retries = Requests::WithoutRetries { timeout: PATIENCE };
-    for requests in [Requests::Raw, Requests::Transactions, Requests::Mixed, without_retries] {
+    let without_retries = RequestMode::WithoutRetries { timeout: WAIT_TIMEOUT };
+    for requests in
+        [RequestMode::Raw, RequestMode::Transactions, RequestMode::Mixed, without_retries]
+    {
         let ledger = Ledger::default();
         // No key is written twice, so no later write hides the loss.
         let workload = Workload::builder(cluster.address())
             .requests(requests)
-            .keys(Keys::PerWriter(u64::MAX))
+            .keys(KeyPattern::PerWriter(u64::MAX))
             .ledger(&ledger)
             .start();
         workload.wait_for_writes(5);
@@ -43,7 +45,7 @@ fn the_workload_notices_a_lost_write_and_a_failed_one() {
 
 #[test]
 fn nodes_in_namespaces_have_their_labels_and_can_be_isolated() {
-    if !skerry_tests::root::goes_on_as_root() {
+    if !skerry_tests::root::enter_root_namespaces() {
         return;
     }
     let labels = ["zone=a", "zone=b", "zone=c"];
@@ -52,7 +54,7 @@ fn nodes_in_namespaces_have_their_labels_and_can_be_isolated() {
         .labels(&labels)
         .config("scheduler.leader-schedule-limit = 0");
     let Some(cluster) = builder.try_start() else { return };
-    let listed = cluster.run("store list");
+    let listed = cluster.ctl_ok("store list");
     for (store, label) in cluster.stores().zip(labels) {
         let address = store.store_address().to_string();
         assert!(
@@ -68,8 +70,8 @@ fn nodes_in_namespaces_have_their_labels_and_can_be_isolated() {
     until("another store leads", || (cluster.leader() != 0).then_some(()));
     workload.wait_for_writes(10);
 
-    cluster.repair();
-    cluster.until_schedulers_healthy();
+    cluster.heal_partitions();
+    cluster.wait_until_schedulers_healthy();
     workload.finish();
 }
 
@@ -80,6 +82,6 @@ fn writes_continue_while_the_leader_is_isolated() {
     let workload = Workload::builder(cluster.address()).start();
     cluster.isolate(cluster.leader());
     workload.wait_for_writes(100);
-    cluster.repair();
+    cluster.heal_partitions();
     workload.finish();
 }

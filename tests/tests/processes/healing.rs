@@ -11,10 +11,10 @@ use skerry_proto::kvrpcpb::UnsafeDestroyRangeRequest;
 use skerry_raftstore::config::RocksConfig;
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine as _, KeyRange, WriteBatch};
-use skerry_server::tasks::scrub::OUTVOTED;
+use skerry_server::tasks::scrub::OUTVOTED_PREFIX;
 use skerry_tests::client;
-use skerry_tests::cluster::{Cluster, Placement, cut, get};
-use skerry_tests::corruption::largest;
+use skerry_tests::cluster::{Cluster, Placement, get_pd_json, split_evenly};
+use skerry_tests::corruption::largest_file;
 use skerry_tests::process::ctl;
 use skerry_tests::wait::{Stopwatch, until};
 use skerry_tests::workload::Ledger;
@@ -31,8 +31,8 @@ struct Scenario {
 impl Scenario {
     /// The victim joins last, so it gets its data as the tables of snapshots.
     fn begin() -> Scenario {
-        let mut cluster = Cluster::builder().separate(1, 2).config(CONFIGURATION).start();
-        cut(cluster.address(), 8);
+        let mut cluster = Cluster::builder().separate_processes(1, 2).config(CONFIGURATION).start();
+        split_evenly(cluster.address(), 8);
         let ledger = Ledger::default();
         ledger.write(cluster.address(), 0..200, 1_000);
         cluster.add_store().start();
@@ -45,9 +45,9 @@ impl Scenario {
     fn until_whole(&self) {
         until("the store serves everything", || {
             self.cluster.assert_alive();
-            self.ledger.read_through(&self.cluster, VICTIM)
+            self.ledger.verify_at_store(&self.cluster, VICTIM)
         });
-        self.cluster.until_replicated(3);
+        self.cluster.wait_until_replicated(3);
     }
 
     fn until_said(&self, words: &str) {
@@ -62,11 +62,11 @@ impl Scenario {
     fn uncached_table(&self) -> PathBuf {
         self.cluster.store(VICTIM).stop();
         self.cluster.store(VICTIM).start();
-        largest(&self.cluster.store(VICTIM).directory().join("data"), "sst")
+        largest_file(&self.cluster.store(VICTIM).directory().join("data"), "sst")
     }
 
     fn peers(&self) -> Vec<u64> {
-        let regions = Placement::of(self.cluster.address()).regions;
+        let regions = Placement::fetch(self.cluster.address()).regions;
         regions.into_iter().flat_map(|region| region.peers.into_keys()).collect()
     }
 }
@@ -140,7 +140,7 @@ fn a_bit_flipped_in_any_kind_of_file_gives_no_wrong_answer_and_needs_no_operator
         let id = scenario.cluster.try_store_id(VICTIM);
         println!("{kind}: whole after {:?}, as store {id:?}", watch.elapsed());
     }
-    scenario.ledger.assert_kept(scenario.cluster.address());
+    scenario.ledger.assert_no_lost_writes(scenario.cluster.address());
     scenario.cluster.assert_alive();
 }
 
@@ -148,7 +148,7 @@ fn a_bit_flipped_in_any_kind_of_file_gives_no_wrong_answer_and_needs_no_operator
 async fn a_store_with_a_broken_blob_file_is_replaced() {
     let configuration = format!("{CONFIGURATION}[rocksdb]\nenable-blob-files = true\n");
     let scenario = Scenario {
-        cluster: Cluster::builder().separate(1, 3).config(&configuration).start(),
+        cluster: Cluster::builder().separate_processes(1, 3).config(&configuration).start(),
         ledger: Ledger::default(),
     };
     scenario.until_whole();
@@ -165,7 +165,7 @@ async fn a_store_with_a_broken_blob_file_is_replaced() {
 
     let id = scenario.cluster.try_store_id(VICTIM);
     scenario.cluster.store(VICTIM).stop();
-    flip(&largest(&scenario.cluster.store(VICTIM).directory().join("data"), "blob"));
+    flip(&largest_file(&scenario.cluster.store(VICTIM).directory().join("data"), "blob"));
     scenario.cluster.store(VICTIM).start();
     until("the store is a new one", || {
         scenario.cluster.try_store_id(VICTIM).filter(|new| Some(*new) != id)
@@ -195,11 +195,11 @@ fn a_replica_that_differs_from_both_others_is_replaced() {
 /// No checksum would show this corruption again.
 #[test]
 fn an_outvoted_replica_that_cannot_be_given_up_does_not_run_again() {
-    let cluster = Cluster::builder().separate(1, 1).config(CONFIGURATION).start();
-    let region = Placement::of(cluster.address()).regions[0].id;
+    let cluster = Cluster::builder().separate_processes(1, 1).config(CONFIGURATION).start();
+    let region = Placement::fetch(cluster.address()).regions[0].id;
     let note = cluster.store(0).directory().join("DAMAGED");
     cluster.store(0).stop();
-    fs::write(&note, format!("{OUTVOTED}{region} is corrupted")).expect("a note");
+    fs::write(&note, format!("{OUTVOTED_PREFIX}{region} is corrupted")).expect("a note");
     for _ in 0..2 {
         cluster
             .store(0)
@@ -216,7 +216,7 @@ fn a_healing_that_was_killed_goes_on_and_the_new_store_has_the_labels_of_the_old
     let scheduler = scenario.cluster.address();
     let directory = scenario.cluster.store(VICTIM).directory();
     let id = scenario.cluster.store_id(VICTIM);
-    ctl(scheduler, &format!("store label {id} rack=r7")).assert_clean();
+    ctl(scheduler, &format!("store label {id} rack=r7")).assert_success();
 
     println!("killed after the corrupted table was dropped: nothing is left to do");
     scenario.cluster.store(VICTIM).kill();
@@ -235,7 +235,7 @@ fn a_healing_that_was_killed_goes_on_and_the_new_store_has_the_labels_of_the_old
     scenario.until_whole();
     let new = scenario.cluster.store_id(VICTIM);
     assert_ne!(new, id);
-    let labels = get(scheduler, &format!("/store/{new}"))["store"]["labels"].to_string();
+    let labels = get_pd_json(scheduler, &format!("/store/{new}"))["store"]["labels"].to_string();
     assert!(labels.contains("r7"), "{labels}");
     scenario.cluster.stop();
 }
@@ -265,7 +265,7 @@ fn nothing_is_given_up_while_the_region_cannot_do_without_it() {
     let table = scenario.uncached_table();
     scenario.cluster.store(0).kill();
     flip(&table);
-    let ended = until("the store gives up", || scenario.cluster.store(VICTIM).exited());
+    let ended = until("the store gives up", || scenario.cluster.store(VICTIM).take_exit());
     ended.assert_failed(&["is corrupted", "not given up"]);
     assert!(table.exists());
 
@@ -281,7 +281,7 @@ async fn a_missing_volume_and_a_destroyed_range_are_not_taken_for_corruption() {
     let scenario = Scenario::begin();
     let id = scenario.cluster.try_store_id(VICTIM);
     let data = scenario.cluster.store(VICTIM).directory().join("data");
-    let aside = scenario.cluster.ground().path("aside");
+    let aside = scenario.cluster.env().path("aside");
     scenario.cluster.store(VICTIM).stop();
     fs::rename(&data, &aside).expect("a rename");
     scenario

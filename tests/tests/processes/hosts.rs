@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use serde_json::Value;
 use skerry_tests::client;
-use skerry_tests::process::{Ground, Launch, ctl, free_port};
+use skerry_tests::process::{Launcher, TestEnv, ctl, free_port};
 
 fn get(scheduler: SocketAddr, path: &str) -> Value {
     serde_json::from_str(&client::http(scheduler, "GET", &format!("/pd/api/v1/{path}")).1)
@@ -13,37 +13,38 @@ fn get(scheduler: SocketAddr, path: &str) -> Value {
 
 #[test]
 fn configured_labels_win_at_each_start_and_others_stay() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let scheduler = ground.scheduler().start();
     let at = scheduler.addresses().scheduler;
-    let file = ground.file("labels.toml", "[server]\nlabels = { zone = 'file', disk = 'ssd' }");
-    let launch = ground.server(at).with("--config", file);
+    let file =
+        ground.write_file("labels.toml", "[server]\nlabels = { zone = 'file', disk = 'ssd' }");
+    let launch = ground.server(at).flag("--config", file);
     let assert_has = |labels: &str| {
         let list = ctl(at, "store list").stdout;
         assert!(list.contains(labels), "{list}");
     };
     let store = launch.clone().environment([("SKERRY_LABELS", "zone=env,row=,")]).start();
     assert_has("disk=ssd,zone=env ");
-    ctl(at, "store label 127.0.0.1 zone=ctl rack=r").assert_clean();
+    ctl(at, "store label 127.0.0.1 zone=ctl rack=r").assert_success();
     assert_has("zone=ctl");
     store.kill();
-    let _store = launch.clone().with("--labels", "zone=flag").start();
+    let _store = launch.clone().flag("--labels", "zone=flag").start();
     assert_has("disk=ssd,zone=flag,rack=r ");
 
     for (labels, reason) in
         [("zone", "KEY=VALUE"), ("a b=c", "not a valid label"), ("skerry.x=1", "reserved")]
     {
-        launch.clone().with("--labels", labels).run_to_end().assert_refused(&[reason]);
+        launch.clone().flag("--labels", labels).run_to_end().assert_refused(&[reason]);
     }
-    let empty = ground.file("empty.toml", "[server.labels]\nzone = ''");
-    launch.with("--config", empty).run_to_end().assert_refused(&["zone has no value"]);
+    let empty = ground.write_file("empty.toml", "[server.labels]\nzone = ''");
+    launch.flag("--config", empty).run_to_end().assert_refused(&["zone has no value"]);
 }
 
 #[test]
 fn stores_are_known_by_their_hosts_and_are_targets_until_they_are_removed() {
-    let ground = Ground::new();
-    let single = ground.file("single.toml", "[scheduler]\nreplicas-max = 1");
-    let scheduler = ground.scheduler().with("--config", single).start();
+    let ground = TestEnv::new();
+    let single = ground.write_file("single.toml", "[scheduler]\nreplicas-max = 1");
+    let scheduler = ground.scheduler().flag("--config", single).start();
     let at = scheduler.addresses().scheduler;
     let names = || {
         let groups = get(at, "prometheus/targets");
@@ -53,18 +54,18 @@ fn stores_are_known_by_their_hosts_and_are_targets_until_they_are_removed() {
     };
     assert_eq!(names(), "scheduler-1");
     let register = |address: &str, status: &str| {
-        let launch = ground.member(at, address).with("--advertise-addr", address);
-        launch.with("--status-addr", status).argument("--insecure").start()
+        let launch = ground.named_server(at, address).flag("--advertise-addr", address);
+        launch.flag("--status-addr", status).arg("--insecure").start()
     };
     let _first = register("db1.invalid:1", "0.0.0.0:0");
     register("db2.invalid:1", "127.0.0.1:0").kill();
     let _last = register("db2.invalid:2", "0.0.0.0:0");
     assert_eq!(names(), "scheduler-1 db1 db2");
     assert_eq!(get(at, "stores")["stores"][0]["store"]["name"], "db1");
-    ctl(at, "store label db1 a=b").assert_clean();
+    ctl(at, "store label db1 a=b").assert_success();
     ctl(at, "store label db2 a=b").assert_failed(&["several stores", "db2.invalid:2"]);
-    ctl(at, "store offline db2.invalid:2").assert_clean();
-    ctl(at, "store label db2 a=b").assert_clean();
+    ctl(at, "store offline db2.invalid:2").assert_success();
+    ctl(at, "store label db2 a=b").assert_success();
     assert_eq!(names(), "scheduler-1 db1");
 }
 
@@ -72,12 +73,12 @@ fn stores_are_known_by_their_hosts_and_are_targets_until_they_are_removed() {
 fn a_node_whose_port_is_taken_is_not_told_to_become_a_store() {
     let taken = format!("127.0.0.1:{}", free_port());
     let _listener = std::net::TcpListener::bind(&taken).expect("it is free");
-    let node = Launch::of("node").with("--join", &taken);
+    let node = Launcher::new("node").flag("--join", &taken);
     node.run_to_end().assert_refused(&["can listen on no entry", &taken, "in use"]);
 }
 
 #[test]
 fn a_node_that_is_not_in_its_list_is_told_how_to_join() {
-    let node = Launch::of("node").with("--join", "198.51.100.1").argument("--insecure");
+    let node = Launcher::new("node").flag("--join", "198.51.100.1").arg("--insecure");
     node.run_to_end().assert_refused(&["belongs to another machine", "skerry server"]);
 }

@@ -6,25 +6,26 @@ mod failures;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use skerry_client::{Client, KeyspaceId};
-use skerry_tests::client::{cut, http_with_body};
-use skerry_tests::http::{Http, escaped};
-use skerry_tests::process::{Ground, Process};
-use skerry_tests::wait::{let_pass_async, until_async};
+use skerry_tests::client::{http_with_body, split_at_keys};
+use skerry_tests::http::{HttpConnection, percent_encode};
+use skerry_tests::process::{Process, TestEnv};
+use skerry_tests::wait::{sleep_for_async, until_async};
 
 const MIB: usize = 1 << 20;
 
-async fn connect(cluster: &Process) -> (Http, Client) {
+async fn connect(cluster: &Process) -> (HttpConnection, Client) {
     let scheduler = cluster.addresses().scheduler;
     let client = async || Client::connect(&scheduler.to_string()).await.ok();
     let client = until_async("the cluster is ready", client).await;
-    (Http::plain(scheduler).await, client)
+    (HttpConnection::open_plaintext(scheduler).await, client)
 }
 
 /// Returns the keys of each page.
-async fn pages(http: &mut Http, target: &str) -> Value {
+async fn pages(http: &mut HttpConnection, target: &str) -> Value {
     let (mut pages, mut cursor) = (Vec::new(), String::new());
     loop {
-        let page = http.must(200, &format!("GET {target}&cursor={cursor}"), "").await.json();
+        let page =
+            http.expect_status(200, &format!("GET {target}&cursor={cursor}"), "").await.json();
         let items = page["items"].as_array().expect("a list");
         pages.push(Value::from_iter(items.iter().map(|item| item["key"].clone())));
         let Some(next) = page["cursor"].as_str() else { return pages.into() };
@@ -34,7 +35,7 @@ async fn pages(http: &mut Http, target: &str) -> Value {
 
 #[tokio::test]
 async fn any_bytes_are_keys_and_values_that_other_clients_see() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let cluster = ground.playground().start();
     let (mut http, client) = connect(&cluster).await;
     let all = Vec::from_iter(0..=255);
@@ -44,50 +45,54 @@ async fn any_bytes_are_keys_and_values_that_other_clients_see() {
         ("../../metrics", b"../../metrics"),
         ("/a//b+c%2F/", b"/a//b+c//"),
         ("?key=a+b%2B", b"a b+"),
-        (&escaped(&all), &all),
+        (&percent_encode(&all), &all),
     ];
     for (mode, (path, key)) in ["raw", "txn"].iter().flat_map(|mode| keys.map(|it| (*mode, it))) {
-        let get = format!("GET /kv/{mode}/?key={}", escaped(key));
-        http.must(204, &format!("PUT /kv/{mode}/{path}"), key).await;
-        assert_eq!(http.must(200, &get, "").await.body, key);
+        let get = format!("GET /kv/{mode}/?key={}", percent_encode(key));
+        http.expect_status(204, &format!("PUT /kv/{mode}/{path}"), key).await;
+        assert_eq!(http.expect_status(200, &get, "").await.body, key);
         let seen = [client.get(key).await, client.begin().await.unwrap().get(key).await];
         assert_eq!(seen, ["raw", "txn"].map(|it| Ok((it == mode).then(|| key.to_vec()))));
         for _ in 0..2 {
-            http.must(204, &format!("DELETE /kv/{mode}/{path}"), "").await;
-            http.must(404, &get, "").await;
+            http.expect_status(204, &format!("DELETE /kv/{mode}/{path}"), "").await;
+            http.expect_status(404, &get, "").await;
         }
     }
-    http.must(204, "PUT /kv/raw/k\nTransfer-Encoding: chunked", "1\r\na\r\n2\r\nbc\r\n0\r\n\r\n")
-        .await;
-    assert_eq!(http.must(200, "HEAD /kv/raw/k", "").await.header("content-length"), "3");
+    http.expect_status(
+        204,
+        "PUT /kv/raw/k\nTransfer-Encoding: chunked",
+        "1\r\na\r\n2\r\nbc\r\n0\r\n\r\n",
+    )
+    .await;
+    assert_eq!(http.expect_status(200, "HEAD /kv/raw/k", "").await.header("content-length"), "3");
 
     let key = json!({"base64": "/w=="});
     let steps = json!([{"op": "get", "key": key}, {"op": "put", "key": key, "value": "\0"}, {"op": "get", "key": key}]);
     let body = json!({"if": [{"key": key, "value": ""}], "else": steps});
-    let outcome = http.must(200, "POST /kv/txn", body.to_string()).await.json();
+    let outcome = http.expect_status(200, "POST /kv/txn", body.to_string()).await.json();
     assert_eq!(outcome, json!({"succeeded": false, "values": [null, {"base64": "AA=="}]}));
-    assert_eq!(http.must(200, "GET /kv/txn/%FF", "").await.body, [0]);
+    assert_eq!(http.expect_status(200, "GET /kv/txn/%FF", "").await.body, [0]);
 
-    let metrics = http.ask("GET /metrics", b"").await.unwrap().text();
+    let metrics = http.request("GET /metrics", b"").await.unwrap().text();
     assert!(
         metrics
             .contains("skerry_http_request_seconds_count{code=\"404\",operation=\"txn_get\"} 12\n")
     );
     drop((http, client));
-    tokio::task::spawn_blocking(|| cluster.stop()).await.unwrap().assert_clean();
+    tokio::task::spawn_blocking(|| cluster.stop()).await.unwrap().assert_success();
 }
 
 #[tokio::test]
 async fn scans_are_paged_by_count_and_by_size_across_regions() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let cluster = ground.playground().start();
     let (mut http, _) = connect(&cluster).await;
     for (mode, boundary) in [("raw", "b1"), ("txn", "b2")] {
         for key in ["", "a", "b1", "b2", "b3", "c"] {
-            http.must(204, &format!("PUT /kv/{mode}/{key}"), key).await;
+            http.expect_status(204, &format!("PUT /kv/{mode}/{key}"), key).await;
         }
         until_async("it splits", async || {
-            cut(cluster.addresses().scheduler, &[boundary]).await.ok()
+            split_at_keys(cluster.addresses().scheduler, &[boundary]).await.ok()
         })
         .await;
         for (query, expected) in [
@@ -101,21 +106,21 @@ async fn scans_are_paged_by_count_and_by_size_across_regions() {
             assert_eq!(pages(&mut http, &format!("/kv/{mode}?{query}")).await, expected, "{query}");
         }
         for (key, bytes) in [("x1", MIB / 2), ("x2", MIB / 2), ("x3", 1), ("x4", 2 * MIB)] {
-            http.must(204, &format!("PUT /kv/{mode}/{key}"), vec![b'v'; bytes]).await;
+            http.expect_status(204, &format!("PUT /kv/{mode}/{key}"), vec![b'v'; bytes]).await;
             assert_eq!(
-                http.must(200, &format!("GET /kv/{mode}/{key}"), "").await.body.len(),
+                http.expect_status(200, &format!("GET /kv/{mode}/{key}"), "").await.body.len(),
                 bytes
             );
         }
         let large = format!("/kv/{mode}?prefix=x");
         assert_eq!(pages(&mut http, &large).await, json!([["x1"], ["x2", "x3"], ["x4"]]));
-        let keys = http.must(200, &format!("GET {large}&keys_only=true"), "").await.json();
+        let keys = http.expect_status(200, &format!("GET {large}&keys_only=true"), "").await.json();
         assert_eq!(keys["items"][3], json!({"key": "x4"}));
     }
     let mut steps = vec![json!({"op": "get", "key": "x4"}); 10];
     steps[0] = json!({"op": "delete", "key": "a"});
-    http.must(413, "POST /kv/txn", json!({"then": steps}).to_string()).await;
-    http.must(200, "GET /kv/txn/a", "").await;
+    http.expect_status(413, "POST /kv/txn", json!({"then": steps}).to_string()).await;
+    http.expect_status(200, "GET /kv/txn/a", "").await;
 
     // The limit holds at the store, before a value takes the memory of this node.
     let client = connect(&cluster).await.1.with_response_limit(MIB as u32);
@@ -125,12 +130,13 @@ async fn scans_are_paged_by_count_and_by_size_across_regions() {
 
 #[tokio::test]
 async fn preconditions_decide_and_raw_keys_expire() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let cluster = ground.playground().start();
     let (mut http, _) = connect(&cluster).await;
     for mode in ["raw", "txn"] {
         let value = vec![1; 20_000];
-        let tag = http.must(204, &format!("PUT /kv/{mode}/k\nIf-None-Match: *"), value).await;
+        let tag =
+            http.expect_status(204, &format!("PUT /kv/{mode}/k\nIf-None-Match: *"), value).await;
         for (status, method, header) in [
             (412, "PUT", "If-None-Match: *"),
             (412, "PUT", "If-Match: W/TAG"),
@@ -149,45 +155,51 @@ async fn preconditions_decide_and_raw_keys_expire() {
         ] {
             let header = header.replace("TAG", tag.header("etag"));
             let header = header.replace("BARE", tag.header("etag").trim_matches('"'));
-            http.must(status, &format!("{method} /kv/{mode}/k\n{header}"), "").await;
+            http.expect_status(status, &format!("{method} /kv/{mode}/k\n{header}"), "").await;
         }
     }
-    http.must(204, "PUT /kv/raw/k?ttl=9000\nIf-None-Match: *", "").await;
-    http.must(204, "PUT /kv/raw/k\nIf-Match: *", "keeps the expiry").await;
-    let left = http.must(200, "GET /kv/raw/k?with_ttl=true", "").await;
+    http.expect_status(204, "PUT /kv/raw/k?ttl=9000\nIf-None-Match: *", "").await;
+    http.expect_status(204, "PUT /kv/raw/k\nIf-Match: *", "keeps the expiry").await;
+    let left = http.expect_status(200, "GET /kv/raw/k?with_ttl=true", "").await;
     assert!((8_000..=9_001).contains(&left.header("skerry-ttl").parse::<u32>().unwrap()));
-    http.must(204, "PUT /kv/raw/k?ttl=1", "").await;
-    let is_gone = async || (http.patiently("GET /kv/raw/k", b"").await.status == 404).then_some(());
+    http.expect_status(204, "PUT /kv/raw/k?ttl=1", "").await;
+    let is_gone = async || {
+        (http.request_with_long_timeout("GET /kv/raw/k", b"").await.status == 404).then_some(())
+    };
     until_async("it expires", is_gone).await;
 }
 
 #[tokio::test]
 async fn one_swap_wins_and_none_overwrites_a_plain_put() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let cluster = ground.playground().start();
-    let mut callers = join_all((0..4).map(|_| Http::plain(cluster.addresses().scheduler))).await;
+    let mut callers =
+        join_all((0..4).map(|_| HttpConnection::open_plaintext(cluster.addresses().scheduler)))
+            .await;
     for round in 0..100 {
         let path = if round % 5 == 0 { "/kv/txn/k" } else { "/kv/raw/k" };
         let put = format!("PUT {path}");
-        let tag = callers[0].must(204, &put, "old").await;
+        let tag = callers[0].expect_status(204, &put, "old").await;
         let swap = format!("{put}\nIf-Match: {}", tag.header("etag"));
         let writes = [(&swap, "swapped"), (&swap, "swapped"), (&swap, "swapped"), (&put, "put")];
         let racing = callers.iter_mut().zip(writes).take(3 + round % 2);
         let responses =
-            join_all(racing.map(|(http, (head, value))| http.patiently(head, value.as_bytes())))
-                .await;
+            join_all(racing.map(|(http, (head, value))| {
+                http.request_with_long_timeout(head, value.as_bytes())
+            }))
+            .await;
         assert!(responses[..3].iter().filter(|it| it.status != 412).count() <= 1);
-        let value = callers[0].must(200, &format!("GET {path}"), "").await.text();
+        let value = callers[0].expect_status(200, &format!("GET {path}"), "").await.text();
         assert_eq!(value, ["swapped", "put"][round % 2]);
     }
 }
 
 #[tokio::test]
 async fn a_transaction_conflicts_on_keys_that_it_only_reads() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let cluster = ground.playground().start();
     let (mut http, client) = connect(&cluster).await;
-    let mut other = Http::plain(cluster.addresses().scheduler).await;
+    let mut other = HttpConnection::open_plaintext(cluster.addresses().scheduler).await;
     // Write skew: each writes its own key and reads the other's, so only one may find that missing.
     for round in 0..20 {
         let [one, two] = [("a", "b"), ("b", "a")].map(|(own, read)| {
@@ -200,8 +212,10 @@ async fn a_transaction_conflicts_on_keys_that_it_only_reads() {
                 _ => json!({"then": [{"op": "get", "key": key}, put]}).to_string(),
             }
         });
-        let both =
-            tokio::join!(http.must(200, "POST /kv/txn", one), other.must(200, "POST /kv/txn", two));
+        let both = tokio::join!(
+            http.expect_status(200, "POST /kv/txn", one),
+            other.expect_status(200, "POST /kv/txn", two)
+        );
         assert_ne!(both.0.json(), both.1.json());
     }
     // A reader passes a lock; a writer gives up. Repeated, because a slow machine may let the lock expire.
@@ -209,9 +223,13 @@ async fn a_transaction_conflicts_on_keys_that_it_only_reads() {
         let mut holder = client.begin().await.ok()?;
         holder.get_for_update("held").await.ok()?;
         let mut body = json!({"if": [{"key": "held", "exists": false}]});
-        http.must(200, "POST /kv/txn", body.to_string()).await;
+        http.expect_status(200, "POST /kv/txn", body.to_string()).await;
         body["then"] = json!([{"op": "delete", "key": "free"}]);
-        (http.patiently("POST /kv/txn?timeout=1", body.to_string().as_bytes()).await.status == 409)
+        (http
+            .request_with_long_timeout("POST /kv/txn?timeout=1", body.to_string().as_bytes())
+            .await
+            .status
+            == 409)
             .then_some(())
     })
     .await;
@@ -219,13 +237,13 @@ async fn a_transaction_conflicts_on_keys_that_it_only_reads() {
 
 #[tokio::test]
 async fn a_write_outlives_its_caller_but_half_a_body_writes_nothing() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let cluster = ground.playground().start();
     let (mut http, client) = connect(&cluster).await;
     let vanish = async |head| {
-        let mut caller = Http::plain(cluster.addresses().scheduler).await;
+        let mut caller = HttpConnection::open_plaintext(cluster.addresses().scheduler).await;
         caller.send(head, b"value").await.unwrap();
-        let_pass_async(std::time::Duration::from_millis(200)).await;
+        sleep_for_async(std::time::Duration::from_millis(200)).await;
     };
     until_async("the write is done", async || {
         let mut holder = client.begin().await.ok()?;
@@ -233,20 +251,20 @@ async fn a_write_outlives_its_caller_but_half_a_body_writes_nothing() {
         vanish("PUT /kv/txn/whole?timeout=60").await;
         vanish("PUT /kv/raw/half\nContent-Length: 10").await;
         holder.rollback().await;
-        let_pass_async(std::time::Duration::from_millis(300)).await;
+        sleep_for_async(std::time::Duration::from_millis(300)).await;
         client.begin().await.ok()?.get("whole").await.ok()?
     })
     .await;
-    http.must(404, "GET /kv/raw/half", "").await;
+    http.expect_status(404, "GET /kv/raw/half", "").await;
 }
 
 #[tokio::test]
 async fn the_smallest_memory_budget_holds_seven_of_the_largest_bodies() {
-    let ground = Ground::new();
-    let file = ground.file("small.toml", "storage.memory-usage-limit = '512MiB'");
-    let cluster = ground.playground().with("--config", file).start();
+    let ground = TestEnv::new();
+    let file = ground.write_file("small.toml", "storage.memory-usage-limit = '512MiB'");
+    let cluster = ground.playground().flag("--config", file).start();
     let announce = async || {
-        let mut http = Http::plain(cluster.addresses().scheduler).await;
+        let mut http = HttpConnection::open_plaintext(cluster.addresses().scheduler).await;
         http.send("PUT /kv/raw/k\nContent-Length: 4194304\nExpect: 100-continue", b"")
             .await
             .unwrap();
@@ -254,29 +272,31 @@ async fn the_smallest_memory_budget_holds_seven_of_the_largest_bodies() {
         http
     };
     let stalled = join_all((0..7).map(|_| announce())).await;
-    let put = async || connect(&cluster).await.0.must(204, "PUT /kv/raw/k", vec![7; 4 * MIB]).await;
+    let put = async || {
+        connect(&cluster).await.0.expect_status(204, "PUT /kv/raw/k", vec![7; 4 * MIB]).await
+    };
     let waits = async || tokio::time::timeout(std::time::Duration::from_secs(2), put()).await.err();
     until_async("the eighth waits", waits).await;
     drop(stalled);
     put().await;
     let (mut http, _) = connect(&cluster).await;
-    assert_eq!(http.must(200, "GET /kv/raw/k", "").await.body.len(), 4 * MIB);
+    assert_eq!(http.expect_status(200, "GET /kv/raw/k", "").await.body.len(), 4 * MIB);
 }
 
 #[tokio::test]
 async fn keyspaces_are_chosen_by_name_while_they_are_enabled() {
-    let ground = Ground::new();
-    let cluster = ground.playground().with("--api-version", "2").start();
+    let ground = TestEnv::new();
+    let cluster = ground.playground().flag("--api-version", "2").start();
     let (mut http, client) = connect(&cluster).await;
     let admin = |method, path: &str, body| {
         let path = format!("/pd/api/v2/keyspaces{path}");
         assert_eq!(http_with_body(cluster.addresses().scheduler, method, &path, body).0, 200);
     };
-    http.must(403, "GET /kv/raw/k?keyspace=shop", "").await;
+    http.expect_status(403, "GET /kv/raw/k?keyspace=shop", "").await;
     admin("POST", "", r#"{"name": "shop"}"#);
     for mode in ["raw", "txn"] {
-        http.must(204, &format!("PUT /kv/{mode}/default"), "").await;
-        http.must(204, &format!("PUT /kv/{mode}/?keyspace=shop"), "mine").await;
+        http.expect_status(204, &format!("PUT /kv/{mode}/default"), "").await;
+        http.expect_status(204, &format!("PUT /kv/{mode}/?keyspace=shop"), "mine").await;
         assert_eq!(
             pages(&mut http, &format!("/kv/{mode}?keyspace=DEFAULT")).await,
             json!([["default"]])
@@ -292,17 +312,21 @@ async fn keyspaces_are_chosen_by_name_while_they_are_enabled() {
     );
     admin("PUT", "/shop/state", r#"{"state": "DISABLED"}"#);
     let is_refused = async || {
-        (http.patiently("GET /kv/raw?keyspace=shop", b"").await.status == 403).then_some(())
+        (http.request_with_long_timeout("GET /kv/raw?keyspace=shop", b"").await.status == 403)
+            .then_some(())
     };
     until_async("it is disabled", is_refused).await;
 }
 
 #[tokio::test]
 async fn browsers_run_no_value_and_foreign_sites_reach_none() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let cluster = ground.playground().start();
     let ask = async |status, head: &str, body| {
-        Http::plain(cluster.addresses().scheduler).await.must(status, head, body).await
+        HttpConnection::open_plaintext(cluster.addresses().scheduler)
+            .await
+            .expect_status(status, head, body)
+            .await
     };
     ask(204, "PUT /kv/txn/a.html\nContent-Type: text/html", "<script>alert(1)</script>").await;
     for headers in [
@@ -333,7 +357,7 @@ async fn browsers_run_no_value_and_foreign_sites_reach_none() {
 
 #[tokio::test]
 async fn bad_input_gets_a_4xx_with_one_sentence() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let cluster = ground.playground().start();
     let gets = |count| json!({"then": vec![json!({"op": "get", "key": ""}); count]}).to_string();
     let (huge, post) = ("x".repeat(4 * MIB + 1), "POST /kv/txn");
@@ -378,8 +402,11 @@ async fn bad_input_gets_a_4xx_with_one_sentence() {
         (400, post, &gets(2_000), "too many entries"),
     ];
     for (status, head, body, words) in cases {
-        let error =
-            Http::plain(cluster.addresses().scheduler).await.must(status, head, body).await.json();
+        let error = HttpConnection::open_plaintext(cluster.addresses().scheduler)
+            .await
+            .expect_status(status, head, body)
+            .await
+            .json();
         let sentence = error["error"].as_str().unwrap();
         assert!(
             sentence.contains(words) && sentence.len() < 120 && !sentence.contains(". "),
@@ -388,7 +415,11 @@ async fn bad_input_gets_a_4xx_with_one_sentence() {
     }
     let (mut http, _) = connect(&cluster).await;
     assert_eq!(pages(&mut http, "/kv/raw?").await, json!([[]]));
-    http.must(200, post, gets(128)).await;
-    http.must(200, post, json!({"if": [{"key": "", "value": "\",{".repeat(9_000)}]}).to_string())
-        .await;
+    http.expect_status(200, post, gets(128)).await;
+    http.expect_status(
+        200,
+        post,
+        json!({"if": [{"key": "", "value": "\",{".repeat(9_000)}]}).to_string(),
+    )
+    .await;
 }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use serde_json::{Value, json};
 use skerry_tests::client;
-use skerry_tests::process::Ground;
+use skerry_tests::process::TestEnv;
 use tikv_client::{Config, RawClient, TransactionClient};
 
 fn keyspaces(address: SocketAddr, method: &str, path: &str, body: &Value) -> (u16, Value) {
@@ -15,8 +15,8 @@ fn keyspaces(address: SocketAddr, method: &str, path: &str, body: &Value) -> (u1
 
 #[test]
 fn a_keyspace_is_made_found_configured_and_switched_off() {
-    let ground = Ground::new();
-    let process = ground.replicated_playground().with("--api-version", "2").start();
+    let ground = TestEnv::new();
+    let process = ground.replicated_playground().flag("--api-version", "2").start();
     let address = process.addresses().scheduler;
     let nothing = json!({});
     let new = json!({ "name": "tenant", "config": { "owner": "me" } });
@@ -63,21 +63,21 @@ fn a_keyspace_is_made_found_configured_and_switched_off() {
         let (status, refusal) = keyspaces(address, method, path, &body);
         assert!(status == 400 && refusal["error"].is_string(), "{method} {path}: {refusal}");
     }
-    process.stop().assert_clean();
+    process.stop().assert_success();
 
     let process =
-        ground.playground().with("--api-version", "1").with("--data-dir", ground.path("v1"));
+        ground.playground().flag("--api-version", "1").flag("--data-dir", ground.path("v1"));
     let process = process.start();
     let new = json!({ "name": "tenant" });
     let (status, refusal) = keyspaces(process.addresses().scheduler, "POST", "", &new);
     assert!(status == 400 && refusal.to_string().contains("api-version"), "{refusal}");
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_keyspace_that_is_wiped_leaves_its_neighbours_whole() {
-    let ground = Ground::new();
-    let process = ground.replicated_playground().with("--api-version", "2").start();
+    let ground = TestEnv::new();
+    let process = ground.replicated_playground().flag("--api-version", "2").start();
     let address = process.addresses().scheduler;
     let names = ["before", "wiped", "behind"];
     for name in names {
@@ -109,5 +109,5 @@ async fn a_keyspace_that_is_wiped_leaves_its_neighbours_whole() {
         }
         reader.rollback().await.expect("it wrote nothing");
     }
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }

@@ -4,12 +4,12 @@ mod rust;
 
 use std::process::Command;
 
-use skerry_tests::{go, java, not_tested, python, snippets};
+use skerry_tests::{go, java, python, report_skipped, snippets};
 
 #[test]
 fn the_go_page_runs() {
-    if let Err(reason) = go::with_client() {
-        return not_tested("the Go page", &reason);
+    if let Err(reason) = go::build_client() {
+        return report_skipped("the Go page", &reason);
     }
     snippets::run("docs/use/go.md", "go", "main.go", |file| {
         let program = file.with_extension("");
@@ -20,27 +20,30 @@ fn the_go_page_runs() {
 
 #[test]
 fn the_go_page_names_the_tested_version() {
-    let page = snippets::read("docs/use/go.md");
+    let page = snippets::read_repository_file("docs/use/go.md");
     let named = page.lines().find_map(|line| line.strip_prefix("    go get ")).expect("a version");
     let required = format!("{}\n", named.replace('@', " "));
-    assert!(snippets::read("tests/clients/go/go.mod").contains(&required), "{named}");
+    assert!(
+        snippets::read_repository_file("tests/clients/go/go.mod").contains(&required),
+        "{named}"
+    );
 }
 
 #[test]
 fn the_java_page_runs() {
-    assert!(snippets::read("docs/use/java.md").contains(java::LIBRARIES[0]));
-    match java::with_client() {
+    assert!(snippets::read_repository_file("docs/use/java.md").contains(java::LIBRARIES[0]));
+    match java::install_client() {
         Ok(java) => {
             snippets::run("docs/use/java.md", "java", "Main.java", |file| java.command(file))
         }
-        Err(reason) => not_tested("the Java page", &reason),
+        Err(reason) => report_skipped("the Java page", &reason),
     }
 }
 
 #[test]
 fn the_javascript_page_runs() {
     if Command::new("node").arg("--version").output().is_err() {
-        return not_tested("the JavaScript page", "Node.js is not installed");
+        return report_skipped("the JavaScript page", "Node.js is not installed");
     }
     snippets::run("docs/use/javascript.md", "js", "main.mjs", |file| {
         let mut node = Command::new("node");
@@ -51,9 +54,9 @@ fn the_javascript_page_runs() {
 
 #[test]
 fn the_python_page_runs() {
-    let interpreter = match python::with_client() {
+    let interpreter = match python::install_client() {
         Ok(interpreter) => interpreter,
-        Err(reason) => return not_tested("the Python page", &reason),
+        Err(reason) => return report_skipped("the Python page", &reason),
     };
     snippets::run("docs/use/python.md", "python", "main.py", |file| {
         let mut python = Command::new(&interpreter);

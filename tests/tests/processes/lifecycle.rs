@@ -6,14 +6,16 @@ use std::net::{SocketAddr, TcpStream};
 use serde_json::json;
 use skerry_tests::client::{http, http_with_body, send_raw};
 use skerry_tests::cluster::Cluster;
-use skerry_tests::process::{Addresses, Ground, Launch, Process, ctl};
+use skerry_tests::process::{Addresses, Launcher, Process, TestEnv, ctl};
 use skerry_tests::wait::until;
 
 const QUICK: &str =
     "[server]\nstore-heartbeat-interval-ms = 200\nregion-heartbeat-interval-ms = 500\n";
 
-fn store(ground: &Ground, scheduler: SocketAddr, name: &str) -> Launch {
-    ground.member(scheduler, name).with("--config", ground.file(&format!("{name}.toml"), QUICK))
+fn store(ground: &TestEnv, scheduler: SocketAddr, name: &str) -> Launcher {
+    ground
+        .named_server(scheduler, name)
+        .flag("--config", ground.write_file(&format!("{name}.toml"), QUICK))
 }
 
 fn store_id(process: &Process) -> u64 {
@@ -26,9 +28,9 @@ fn until_logged(process: &Process, words: &str) {
 
 #[test]
 fn a_store_that_waits_is_live_and_its_probe_port_gives_nothing_else() {
-    let (ground, Addresses { scheduler, status: probe, .. }) = (Ground::new(), Addresses::free());
-    let launch = ground.server(scheduler).with("--probe-addr", probe.to_string());
-    let waiting = launch.start_until("probes are served");
+    let (ground, Addresses { scheduler, status: probe, .. }) = (TestEnv::new(), Addresses::free());
+    let launch = ground.server(scheduler).flag("--probe-addr", probe.to_string());
+    let waiting = launch.start_until_logged("probes are served");
     let codes = ["/livez", "/readyz", "/metrics"].map(|path| http(probe, "GET", path).0);
     assert_eq!(codes, [200, 503, 404]);
     let idle = [(); 9].map(|()| {
@@ -45,26 +47,26 @@ fn a_store_that_waits_is_live_and_its_probe_port_gives_nothing_else() {
 
 #[test]
 fn a_store_stops_when_the_others_are_whole_and_is_ready_when_it_has_caught_up() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let scheduler = ground.scheduler().start();
     let (address, probes) =
         (scheduler.addresses().scheduler, [(); 3].map(|()| Addresses::free().status));
     let launches = [(0, "1h"), (1, "1h"), (2, "1s")].map(|(number, timeout)| {
         store(&ground, address, &format!("s{number}"))
-            .with("--probe-addr", probes[number].to_string())
-            .with("--safe-stop-timeout", timeout)
+            .flag("--probe-addr", probes[number].to_string())
+            .flag("--safe-stop-timeout", timeout)
     });
     let is_ready = |number: usize| http(probes[number], "GET", "/readyz").0 == 200;
-    let [first, second, impatient] = launches.each_ref().map(Launch::start);
+    let [first, second, impatient] = launches.each_ref().map(Launcher::start);
     until("all are ready", || (0..3).all(is_ready).then_some(()));
 
-    first.stop().assert_clean();
-    second.ask_to_stop();
+    first.stop().assert_success();
+    second.request_stop();
     until_logged(&second, "is restarting");
     until("it still serves", || ctl(address, "raw put a b").status.success().then_some(()));
     assert!(is_ready(1) && is_ready(2));
     let first = launches[0].start();
-    second.end().assert_clean();
+    second.wait_for_exit().assert_success();
     assert!(impatient.stop().stderr.contains("--safe-stop-timeout has passed"));
 
     // Alone, a replica cannot know what it has missed. Two are ready without the third.
@@ -81,7 +83,7 @@ fn a_store_stops_when_the_others_are_whole_and_is_ready_when_it_has_caught_up() 
 
 #[test]
 fn a_node_also_waits_for_the_schedulers() {
-    let cluster = Cluster::builder().separate(3, 1).config(QUICK).start();
+    let cluster = Cluster::builder().separate_processes(3, 1).config(QUICK).start();
     let id = cluster.store_id(0);
     cluster.scheduler(2).kill();
     for (call, member, reason) in [
@@ -101,18 +103,17 @@ fn a_node_also_waits_for_the_schedulers() {
 
 #[test]
 fn only_a_drained_store_rejoins() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let settings = format!("{QUICK}[scheduler]\nreplicas-max = 1\nstore-disconnected-ms = 2000\n");
     let scheduler =
-        ground.scheduler().with("--config", ground.file("scheduler.toml", &settings)).start();
+        ground.scheduler().flag("--config", ground.write_file("scheduler.toml", &settings)).start();
     let address = scheduler.addresses().scheduler;
-    let launches =
-        ["drained", "lost"].map(|name| store(&ground, address, name).argument("--rejoin"));
-    let [drained, lost] = launches.each_ref().map(Launch::start);
+    let launches = ["drained", "lost"].map(|name| store(&ground, address, name).arg("--rejoin"));
+    let [drained, lost] = launches.each_ref().map(Launcher::start);
     let ids = [&drained, &lost].map(store_id);
-    ctl(address, &format!("store offline {}", ids[0])).assert_clean();
-    drained.stop().assert_clean();
-    lost.stop().assert_clean();
+    ctl(address, &format!("store offline {}", ids[0])).assert_success();
+    drained.stop().assert_success();
+    lost.stop().assert_success();
     assert!(!ids.contains(&store_id(&launches[0].start())));
 
     // This one has the only replicas.
@@ -123,13 +124,13 @@ fn only_a_drained_store_rejoins() {
 
 #[test]
 fn only_a_new_store_needs_the_api_server_for_its_zone() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let scheduler = ground.scheduler().start();
     let address = scheduler.addresses().scheduler;
     let launch = ground.server(address);
-    let in_pod = launch.clone().with("--zone-from-node", "none");
+    let in_pod = launch.clone().flag("--zone-from-node", "none");
     in_pod.run_to_end().assert_refused(&["cannot read the zone of the Kubernetes node none"]);
-    launch.with("--labels", "zone=a").start().stop().assert_clean();
+    launch.flag("--labels", "zone=a").start().stop().assert_success();
     let _store = in_pod.start();
     assert!(ctl(address, "store list").stdout.contains("zone=a"));
 }

@@ -4,8 +4,8 @@ use skerry_proto::metapb::{Peer, PeerRole, Region, RegionEpoch, Store};
 use skerry_proto::pdpb::{BootstrapRequest, RegionHeartbeatRequest, RequestHeader};
 use skerry_tests::client::{self, http, http_with_body};
 use skerry_tests::cluster::Cluster;
-use skerry_tests::process::{Ground, Launch, ctl, free_ports};
-use skerry_tests::wait::{PATIENCE, until, until_async};
+use skerry_tests::process::{Launcher, TestEnv, ctl, free_ports};
+use skerry_tests::wait::{WAIT_TIMEOUT, until, until_async};
 use skerry_tests::workload::SchedulerLoad;
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
@@ -13,20 +13,20 @@ use tokio_stream::wrappers::ReceiverStream;
 
 #[test]
 fn a_single_scheduler_grows_to_three_and_five_and_shrinks_while_clients_work() {
-    let mut cluster = Cluster::builder().separate(1, 1).start();
+    let mut cluster = Cluster::builder().separate_processes(1, 1).start();
     let load = SchedulerLoad::start(cluster.address());
-    cluster.ctl("config set store-limit 77").assert_clean();
+    cluster.ctl("config set store-limit 77").assert_success();
     cluster.ctl("scheduler members transfer").assert_refused(&["only scheduler", "--join"]);
     for voters in [1, 3, 3, 5] {
         // Any one member is enough to find the group.
         cluster.add_scheduler().start();
-        cluster.until_schedulers_healthy();
+        cluster.wait_until_schedulers_healthy();
         assert_eq!(
             cluster.members().iter().filter(|member| member["role"] != "learner").count(),
             voters
         );
     }
-    cluster.ctl("scheduler pause balance-leader 600").assert_clean();
+    cluster.ctl("scheduler pause balance-leader 600").assert_success();
     assert_eq!(
         http_with_body(
             cluster.scheduler(2).scheduler_address(),
@@ -37,7 +37,7 @@ fn a_single_scheduler_grows_to_three_and_five_and_shrinks_while_clients_work() {
         .0,
         200
     );
-    cluster.ctl("scheduler members priority scheduler-4 9").assert_clean();
+    cluster.ctl("scheduler members priority scheduler-4 9").assert_success();
     until("the highest priority leads", || (cluster.scheduler_leader() == 3).then_some(()));
     for name in ["scheduler-1", "scheduler-4"] {
         until("it can be removed", || {
@@ -46,7 +46,7 @@ fn a_single_scheduler_grows_to_three_and_five_and_shrinks_while_clients_work() {
     }
     assert!(![0, 3].contains(&cluster.scheduler_leader()));
     // A removed member still passes requests on.
-    load.until_served();
+    load.wait_for_progress();
     load.finish();
     assert!(ctl(cluster.address(), "config get store-limit").stdout.contains("77"));
     assert!(http(cluster.address(), "GET", "/pd/api/v1/config").1.contains(r#""value": 55"#));
@@ -56,18 +56,18 @@ fn a_single_scheduler_grows_to_three_and_five_and_shrinks_while_clients_work() {
             .contains("balance-leader")
     );
     [0, 3].into_iter().for_each(|number| cluster.scheduler(number).stop());
-    cluster.until_schedulers_healthy();
+    cluster.wait_until_schedulers_healthy();
     // The store was given only the address of the first.
     cluster.store(0).stop();
     cluster.store(0).start();
-    cluster.ctl("txn put after all").assert_clean();
+    cluster.ctl("txn put after all").assert_success();
 }
 
 #[test]
 fn a_store_follows_the_last_member_and_forgets_it_when_pointed_elsewhere() {
-    let cluster = Cluster::builder().separate(3, 1).start();
+    let cluster = Cluster::builder().separate_processes(3, 1).start();
     let leader = cluster.scheduler_leader();
-    cluster.ctl("ready --wait 60").assert_clean();
+    cluster.ctl("ready --wait 60").assert_success();
     for removed in [(leader + 1) % 3, leader] {
         let remove =
             format!("scheduler members remove {}", cluster.scheduler(removed).scheduler_address());
@@ -79,41 +79,41 @@ fn a_store_follows_the_last_member_and_forgets_it_when_pointed_elsewhere() {
     until("the store reports to it", || cluster.ctl("health").status.success().then_some(()));
     cluster.store(0).stop();
 
-    let other = cluster.ground().scheduler().start();
+    let other = cluster.env().scheduler().start();
     cluster
         .store(0)
         .launch()
-        .with("--scheduler-addr", other.addresses().scheduler.to_string())
+        .flag("--scheduler-addr", other.addresses().scheduler.to_string())
         .run_to_end()
         .assert_refused(&["cluster"]);
 }
 
 #[test]
 fn a_lost_majority_is_recovered_from_one_member() {
-    let cluster = Cluster::builder().separate(3, 0).start();
-    let _store = cluster.ground().server(cluster.scheduler(1).scheduler_address()).start();
+    let cluster = Cluster::builder().separate_processes(3, 0).start();
+    let _store = cluster.env().server(cluster.scheduler(1).scheduler_address()).start();
     let load = SchedulerLoad::start(cluster.scheduler(1).scheduler_address());
-    cluster.ctl("config set store-limit 77").assert_clean();
-    cluster.ctl(&format!("scheduler members transfer {}", cluster.address())).assert_clean();
-    load.until_served();
+    cluster.ctl("config set store-limit 77").assert_success();
+    cluster.ctl(&format!("scheduler members transfer {}", cluster.address())).assert_success();
+    load.wait_for_progress();
     [1, 2].into_iter().for_each(|number| cluster.scheduler(number).kill());
     until("it gives up", || cluster.ctl("store list").stderr.contains("majority").then_some(()));
     cluster.scheduler(0).kill();
 
-    let recover = cluster.scheduler(0).launch().argument("--lost-majority");
+    let recover = cluster.scheduler(0).launch().arg("--lost-majority");
     let plan = recover.run_to_end().stdout;
     assert!(
         plan.contains("Nothing was changed")
             && plan.contains(&cluster.scheduler(2).scheduler_address().to_string()),
         "{plan}"
     );
-    recover.clone().argument("--yes").run_to_end().assert_clean();
+    recover.clone().arg("--yes").run_to_end().assert_success();
     recover.run_to_end().assert_refused(&["not the directory of a member"]);
     cluster.scheduler(0).spawn();
-    load.until_served();
+    load.wait_for_progress();
     assert!(cluster.ctl("config get store-limit").stdout.contains("77"));
-    assert!(cluster.run("alarm list").contains("recovered from one member"));
-    cluster.run("alarm disarm");
+    assert!(cluster.ctl_ok("alarm list").contains("recovered from one member"));
+    cluster.ctl_ok("alarm disarm");
     for number in [1, 2] {
         cluster
             .scheduler(number)
@@ -123,9 +123,9 @@ fn a_lost_majority_is_recovered_from_one_member() {
         cluster.scheduler(number).wipe();
         cluster.scheduler(number).spawn();
     }
-    cluster.until_schedulers_healthy();
+    cluster.wait_until_schedulers_healthy();
     cluster.scheduler(cluster.scheduler_leader()).kill();
-    load.until_served();
+    load.wait_for_progress();
     load.finish();
 }
 
@@ -134,7 +134,7 @@ fn a_lost_majority_is_recovered_from_one_member() {
 async fn a_leader_that_no_follower_confirms_instructs_no_region() {
     // No write of region rows may be under way: it would hang, and hold up the instruction too.
     let config = "[scheduler]\nstrict-timestamps = true\nregion-save-ms = 60000";
-    let cluster = Cluster::builder().separate(3, 0).config(config).start();
+    let cluster = Cluster::builder().separate_processes(3, 0).config(config).start();
     let region = |conf_ver, role: PeerRole| Region {
         id: 2,
         region_epoch: Some(RegionEpoch { conf_ver, version: 1 }),
@@ -170,39 +170,39 @@ async fn a_leader_that_no_follower_confirms_instructs_no_region() {
     // On a slow machine it may have stepped down already.
     let _ = heartbeats.send(heartbeat(header, 4)).await;
     let is_told = answers.any(|it| it.region_epoch.is_some_and(|epoch| epoch.conf_ver == 4));
-    assert!(!timeout(PATIENCE, is_told).await.expect("the stream ends when it steps down"));
+    assert!(!timeout(WAIT_TIMEOUT, is_told).await.expect("the stream ends when it steps down"));
 }
 
 #[test]
 fn the_same_line_three_times_is_a_cluster() {
-    let (ground, first) = (Ground::new(), free_ports(3));
+    let (ground, first) = (TestEnv::new(), free_ports(3));
     let join = [0, 1, 2].map(|offset| format!("127.0.0.1:{}", first + offset));
     let config =
         format!("[storage]\ndata-dir = {:?}\ndisk-reserve-size = \"0B\"\n", ground.path("data"));
-    let line = Launch::of("node")
-        .with("--join", join.join(","))
-        .with("--store-addr", "127.0.0.1:0")
-        .with("--config", ground.file("node.toml", &config));
+    let line = Launcher::new("node")
+        .flag("--join", join.join(","))
+        .flag("--store-addr", "127.0.0.1:0")
+        .flag("--config", ground.write_file("node.toml", &config));
     let mut nodes = [
-        line.start_until("may have a cluster already"),
-        line.start_until(""),
-        line.start_until(""),
+        line.start_until_logged("may have a cluster already"),
+        line.start_until_logged(""),
+        line.start_until_logged(""),
     ];
     assert!(nodes.iter_mut().all(|node| node.next_line().starts_with("Ready: scheduler")));
-    ctl(join[2].parse().expect("an address"), "ready --replicas 3 --wait 60").assert_clean();
+    ctl(join[2].parse().expect("an address"), "ready --replicas 3 --wait 60").assert_success();
     line.run_to_end().assert_refused(&["--join", "in use"]);
 }
 
 /// All members come back at other addresses.
 #[test]
 fn a_playground_keeps_its_three_schedulers_on_any_ports() {
-    let ground = Ground::new();
-    let playground = Launch::of("playground")
-        .argument("--any-port")
-        .with("--stores", "1")
-        .with("--data-dir", ground.path("data"));
+    let ground = TestEnv::new();
+    let playground = Launcher::new("playground")
+        .arg("--any-port")
+        .flag("--stores", "1")
+        .flag("--data-dir", ground.path("data"));
     for (launch, words, expected) in [
-        (playground.clone().with("--schedulers", "3"), "txn put k kept", ""),
+        (playground.clone().flag("--schedulers", "3"), "txn put k kept", ""),
         (playground, "txn get k", "kept"),
     ] {
         let process = launch.start();
@@ -214,21 +214,21 @@ fn a_playground_keeps_its_three_schedulers_on_any_ports() {
             .expect("an address");
         assert_eq!(ctl(address, "scheduler members").stdout.matches("healthy").count(), 3);
         assert!(ctl(address, words).stdout.contains(expected));
-        process.stop().assert_clean();
+        process.stop().assert_success();
     }
 }
 
 #[tokio::test]
 async fn an_empty_process_shows_no_cluster_id() {
-    let (ground, first) = (Ground::new(), free_ports(3));
+    let (ground, first) = (TestEnv::new(), free_ports(3));
     let join = [0, 1, 2].map(|offset| format!("127.0.0.1:{}", first + offset));
     let config =
         format!("[storage]\ndata-dir = {:?}\ndisk-reserve-size = \"0B\"\n", ground.path("data"));
-    let node = Launch::of("node")
-        .with("--join", join.join(","))
-        .with("--store-addr", "127.0.0.1:0")
-        .with("--config", ground.file("node.toml", &config))
-        .start_until("may have a cluster already");
+    let node = Launcher::new("node")
+        .flag("--join", join.join(","))
+        .flag("--store-addr", "127.0.0.1:0")
+        .flag("--config", ground.write_file("node.toml", &config))
+        .start_until_logged("may have a cluster already");
     assert!(std::net::TcpStream::connect(&join[0]).is_ok(), "its port is open");
     let mut scheduler = client::scheduler(join[0].parse().expect("an address"));
     let patience = std::time::Duration::from_secs(2);

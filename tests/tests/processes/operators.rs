@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use serde_json::Value;
 use skerry_tests::client;
-use skerry_tests::process::{Ground, ctl};
+use skerry_tests::process::{TestEnv, ctl};
 use skerry_tests::wait;
 
 /// The JSON under `/pd/api/v1`.
@@ -25,17 +25,17 @@ fn places(region: &Value) -> (Vec<u64>, Option<u64>) {
 
 #[test]
 fn a_person_moves_replicas_and_empties_a_store() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let config =
         "[server]\nstore-heartbeat-interval-ms = 200\nregion-heartbeat-interval-ms = 500\n";
     let process = ground
         .replicated_playground()
-        .with("--stores", "4")
-        .with("--config", ground.file("quick.toml", config))
+        .flag("--stores", "4")
+        .flag("--config", ground.write_file("quick.toml", config))
         .start();
     let scheduler = process.addresses().scheduler;
     // Pause the balancers, so that every later change is one that the test asked for.
-    ctl(scheduler, "scheduler pause all 600").assert_clean();
+    ctl(scheduler, "scheduler pause all 600").assert_success();
     let region = get(scheduler, "/regions")["regions"][0].clone();
     let id = region["id"].as_u64().expect("a number");
     let look = || places(&get(scheduler, &format!("/region/id/{id}")));
@@ -51,10 +51,10 @@ fn a_person_moves_replicas_and_empties_a_store() {
     let free = *all.iter().find(|store| !held.contains(store)).expect("three of four hold it");
     let heir = *held.iter().find(|store| Some(**store) != leader).expect("two follow");
 
-    ctl(scheduler, &format!("operator add transfer-leader {id} {heir}")).assert_clean();
+    ctl(scheduler, &format!("operator add transfer-leader {id} {heir}")).assert_success();
     wait::until("the heir leads", || (look().1 == Some(heir)).then_some(()));
     let old = leader.expect("a ready region is led");
-    ctl(scheduler, &format!("operator add transfer-peer {id} {old} {free}")).assert_clean();
+    ctl(scheduler, &format!("operator add transfer-peer {id} {old} {free}")).assert_success();
     let moved = || {
         let (stores, _) = look();
         (stores.contains(&free) && !stores.contains(&old)).then_some(())
@@ -62,14 +62,14 @@ fn a_person_moves_replicas_and_empties_a_store() {
     wait::until("the replica has moved", moved);
     // The move is explained, and an impossible one is refused with a reason.
     let explained = ctl(scheduler, &format!("operator explain {id}"));
-    explained.assert_clean();
+    explained.assert_success();
     assert!(explained.stdout.contains("admin-transfer-peer"), "{explained:?}");
     let refused = ctl(scheduler, &format!("operator add transfer-leader {id} {old}"));
     refused.assert_failed(&["has no replica"]);
 
     // A store is emptied: the replica goes to the one that is free again.
     let emptied = ctl(scheduler, &format!("store offline {free}"));
-    emptied.assert_clean();
+    emptied.assert_success();
     assert!(emptied.stdout.contains("is empty"), "{emptied:?}");
     assert_eq!(look().0.len(), 3);
     assert!(!look().0.contains(&free), "{:?}", look());
@@ -78,13 +78,13 @@ fn a_person_moves_replicas_and_empties_a_store() {
 
     // There is no store left to drain to: the command says so instead of hanging silently.
     let begun = ctl(scheduler, &format!("store offline {old} --no-wait"));
-    begun.assert_clean();
+    begun.assert_success();
     assert!(begun.stdout.contains("3 replicas are required"), "{begun:?}");
     let stuck = ctl(scheduler, &format!("operator explain {id}"));
     assert!(stuck.stdout.contains("stuck: "), "{stuck:?}");
     assert!(stuck.stdout.contains("has a replica already"), "{stuck:?}");
-    ctl(scheduler, &format!("store cancel-offline {old}")).assert_clean();
+    ctl(scheduler, &format!("store cancel-offline {old}")).assert_success();
     let listed = ctl(scheduler, "store list");
     assert!(!listed.stdout.contains("Offline"), "{listed:?}");
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use skerry_server::config::load;
-use skerry_server::node::VIEWS_TIMEOUT;
-use skerry_tests::process::{Ground, Launch, binary, free_ports};
+use skerry_server::node::ENGINE_CLOSE_TIMEOUT;
+use skerry_tests::process::{Launcher, TestEnv, binary, free_ports};
 use skerry_tests::wait;
 
 fn root() -> PathBuf {
@@ -102,7 +102,7 @@ fn the_installed_configuration_is_right_and_services_have_time_to_stop() {
     let path = root().join("packaging/deb/skerry.toml");
     let config = load::read(Some(&path)).expect("the installed file can be read").config;
     assert_eq!(config.problems(), Vec::<String>::new());
-    let stop = Duration::from_millis(config.server.stop_timeout_ms.into()) + VIEWS_TIMEOUT;
+    let stop = Duration::from_millis(config.server.stop_timeout_ms.into()) + ENGINE_CLOSE_TIMEOUT;
     let unit = text("packaging/deb/skerry-node.service");
     let value = |key: &str| {
         let line = unit.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
@@ -115,14 +115,14 @@ fn the_installed_configuration_is_right_and_services_have_time_to_stop() {
 
 #[test]
 fn every_command_has_a_page_and_is_completed() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let pages = ground.path("man");
-    Launch::of("man").argument(&pages).run_to_end().assert_clean();
+    Launcher::new("man").arg(&pages).run_to_end().assert_success();
     for page in ["skerry.1", "skerry-playground.1", "skerry-ctl-raw-put.1"] {
         assert!(pages.join(page).exists(), "there is no {page}");
     }
     assert!(!pages.join("skerry-guarded.1").exists(), "it is for the program itself");
-    // These commands print more lines than a `Launch` buffers.
+    // These commands print more lines than a `Launcher` buffers.
     let printed = |words: &[&str]| {
         let ended = Command::new(binary()).args(words).output().expect("the binary runs");
         assert!(ended.status.success(), "{words:?}: {ended:?}");
@@ -136,21 +136,21 @@ fn every_command_has_a_page_and_is_completed() {
 
 #[test]
 fn ready_is_said_of_a_cluster_that_serves_and_of_no_other() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let playground = ground.replicated_playground();
     let scheduler = playground.addresses().scheduler.to_string();
     let ready = |patience: &str| {
-        let ask = Launch::of("ctl").argument("ready").with("--wait", patience);
-        ask.with("--scheduler-addr", scheduler.clone())
+        let ask = Launcher::new("ctl").arg("ready").flag("--wait", patience);
+        ask.flag("--scheduler-addr", scheduler.clone())
     };
     ready("0").run_to_end().assert_refused(&["not ready"]);
     let cluster = playground.start();
     let ended = ready("20").run_to_end();
-    ended.assert_clean();
+    ended.assert_success();
     assert_eq!(ended.stdout, "ready: 2 regions have a leader and at least 3 replicas");
-    ready("20").with("--replicas", "3").run_to_end().assert_clean();
-    ready("0").with("--replicas", "4").run_to_end().assert_refused(&["has 3 of 4 replicas"]);
-    cluster.stop().assert_clean();
+    ready("20").flag("--replicas", "3").run_to_end().assert_success();
+    ready("0").flag("--replicas", "4").run_to_end().assert_refused(&["has 3 of 4 replicas"]);
+    cluster.stop().assert_success();
     ready("1").run_to_end().assert_refused(&["not ready"]);
 }
 
@@ -172,7 +172,7 @@ fn release(folder: &Path) -> String {
 
 #[test]
 fn one_line_gives_a_job_a_cluster() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let folder = ground.path("release");
     let archive = release(&folder);
     let (stores, outputs) = (free_ports(2), ground.path("outputs"));
@@ -196,11 +196,11 @@ fn one_line_gives_a_job_a_cluster() {
         line.unwrap_or_else(|| panic!("no {key} in {said:?}")).to_string()
     };
     assert_eq!(output("scheduler"), format!("127.0.0.1:{scheduler}"));
-    let ready = Launch::of("ctl").argument("ready").with("--scheduler-addr", output("scheduler"));
+    let ready = Launcher::new("ctl").arg("ready").flag("--scheduler-addr", output("scheduler"));
     let ended = ready.run_to_end();
     let process = output("pid").parse().ok().and_then(Pid::from_raw).expect("a process");
     kill_process(process, Signal::TERM).expect("it runs");
-    ended.assert_clean();
+    ended.assert_success();
     let address = format!("127.0.0.1:{scheduler}");
     wait::until("the playground ends", || TcpStream::connect(&address).is_err().then_some(()));
 

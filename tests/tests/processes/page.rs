@@ -18,9 +18,9 @@ use std::net::SocketAddr;
 
 use serde_json::{Value, json};
 use skerry_tests::browser::Browser;
-use skerry_tests::not_tested;
-use skerry_tests::process::{Ground, ctl};
-use skerry_tests::wait::{PATIENCE, poll};
+use skerry_tests::process::{TestEnv, ctl};
+use skerry_tests::report_skipped;
+use skerry_tests::wait::{WAIT_TIMEOUT, poll};
 
 /// The page of one scheduler, open in a browser.
 struct Page {
@@ -28,8 +28,8 @@ struct Page {
     scheduler: SocketAddr,
 }
 
-fn browser(ground: &Ground) -> Option<Browser> {
-    Browser::start(ground).inspect_err(|reason| not_tested("the page", reason)).ok()
+fn browser(ground: &TestEnv) -> Option<Browser> {
+    Browser::start(ground).inspect_err(|reason| report_skipped("the page", reason)).ok()
 }
 
 impl Page {
@@ -40,8 +40,8 @@ impl Page {
     fn open_at(mut browser: Browser, url: &str, scheduler: SocketAddr) -> Page {
         browser.open(url);
         let reader = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/processes/page/reader.js");
-        browser.run(&std::fs::read_to_string(reader).expect("it is in the repository"));
-        browser.until("document.querySelector('#members')");
+        browser.evaluate(&std::fs::read_to_string(reader).expect("it is in the repository"));
+        browser.wait_until("document.querySelector('#members')");
         Page { browser, scheduler }
     }
 
@@ -54,15 +54,15 @@ impl Page {
     /// Waits until an element's text contains `words`.
     #[track_caller]
     fn until_says(&mut self, selector: &str, words: &str) {
-        self.browser.until(&format!("read.text({selector:?}).includes({words:?})"));
+        self.browser.wait_until(&format!("read.text({selector:?}).includes({words:?})"));
     }
 
     /// Waits until `script` reads from the page what `expected` makes of the output of a `ctl` command.
     #[track_caller]
     fn agrees(&mut self, script: &str, words: &str, expected: impl Fn(&Value) -> Value) {
         let mut last = (Value::Null, Value::Null);
-        let agreed = poll(PATIENCE, || {
-            last = (self.browser.run(script), expected(&self.ctl(words)));
+        let agreed = poll(WAIT_TIMEOUT, || {
+            last = (self.browser.evaluate(script), expected(&self.ctl(words)));
             (last.0 == last.1).then_some(())
         });
         assert!(agreed.is_some(), "{script} is\n{}\nbut `ctl {words}` says\n{}", last.0, last.1);
@@ -112,10 +112,10 @@ impl Page {
 
     #[track_caller]
     fn offers_valid_commands(&mut self) {
-        let lines = self.browser.run("read.texts('.command code')");
+        let lines = self.browser.evaluate("read.texts('.command code')");
         assert!(each(&lines).count() > 0);
         for line in each(&lines).filter_map(Value::as_str) {
-            let parsed = skerry_cli::grammar().try_get_matches_from(line.split(' '));
+            let parsed = skerry_cli::clap_command().try_get_matches_from(line.split(' '));
             parsed.unwrap_or_else(|error| panic!("{line}: {error}"));
         }
     }
@@ -124,15 +124,15 @@ impl Page {
     #[track_caller]
     fn is_accessible(&mut self, width: u32, scheme: &str) {
         // The audit takes many turns of the event loop, and must not see elements come and go.
-        self.browser.run("document.querySelector('#pause').checked = true");
+        self.browser.evaluate("document.querySelector('#pause').checked = true");
         self.browser.resize(width, 1.0, scheme);
-        assert_eq!(self.browser.run("document.documentElement.scrollWidth"), width);
-        match self.browser.audit() {
+        assert_eq!(self.browser.evaluate("document.documentElement.scrollWidth"), width);
+        match self.browser.audit_accessibility() {
             Ok(violations) => assert_eq!(violations, [""; 0], "{width} pixels, {scheme}"),
-            Err(reason) => not_tested("the page's accessibility", &reason),
+            Err(reason) => report_skipped("the page's accessibility", &reason),
         }
         self.browser.resize(1_280, 1.0, "light");
-        self.browser.run("document.querySelector('#pause').checked = false");
+        self.browser.evaluate("document.querySelector('#pause').checked = false");
     }
 }
 

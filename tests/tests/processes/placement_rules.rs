@@ -5,18 +5,18 @@ use std::net::SocketAddr;
 use serde_json::{Value, json};
 use skerry_proto::kvrpcpb::{Context, RawGetRequest};
 use skerry_tests::client;
-use skerry_tests::process::{Ground, ctl};
+use skerry_tests::process::{TestEnv, ctl};
 use skerry_tests::wait::{until, until_async};
 
 const DOCUMENT: &str = include_str!("../../../docs/operate/placement_rules.md");
 
 #[test]
 fn the_examples_split_regions_and_place_leaders_voters_and_learners() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     // Ports are set aside for four stores only.
-    let launch = ground.replicated_playground().with("--stores", "5");
+    let launch = ground.replicated_playground().flag("--stores", "5");
     let process =
-        launch.with("--store-addr", "127.0.0.1:0").with("--status-addr", "127.0.0.1:0").start();
+        launch.flag("--store-addr", "127.0.0.1:0").flag("--status-addr", "127.0.0.1:0").start();
     let ask = |method: &str, path: &str, body: &str| -> Value {
         let (address, path) = (process.addresses().scheduler, format!("/pd/api/v1{path}"));
         let (status, answer) = client::http_with_body(address, method, &path, body);
@@ -53,13 +53,13 @@ fn the_examples_split_regions_and_place_leaders_voters_and_learners() {
         (are_placed && ask("GET", "/regions/replicated", "") == "REPLICATED").then_some(())
     });
     learner_serves_reads(process.addresses().scheduler, &listed["stores"][0]["store"]);
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }
 
 #[test]
 fn ctl_takes_and_shows_user_keys_in_rules_and_split_errors() {
-    let ground = Ground::new();
-    let process = ground.replicated_playground().with("--api-version", "1").start();
+    let ground = TestEnv::new();
+    let process = ground.replicated_playground().flag("--api-version", "1").start();
     let run = |words: &str| ctl(process.addresses().scheduler, words);
     let run_json = |words: &str| -> Value {
         serde_json::from_str(&run(&format!("--json {words}")).stdout).expect("JSON")
@@ -85,14 +85,14 @@ fn ctl_takes_and_shows_user_keys_in_rules_and_split_errors() {
     run_json("rule delete fast");
     assert!(run("rule delete fast").stderr.contains("no rule pd/fast"));
     assert!(run("rule set long --raw --start session/5 --count 1").stderr.contains("at most 8"));
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }
 
 #[tokio::main(flavor = "current_thread")]
 async fn learner_serves_reads(scheduler: SocketAddr, store: &Value) {
     let writer = skerry_client::Client::connect(&scheduler.to_string()).await.expect("a cluster");
     writer.put("a", "fresh").await.expect("a put");
-    let region = writer.regions().find(b"a").expect("it is cached").region;
+    let region = writer.region_cache().find(b"a").expect("it is cached").region;
     let peer = region.peers.iter().find(|peer| store["id"] == peer.store_id).copied();
     let (region_id, region_epoch) = (region.id, region.region_epoch);
     let context =

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
 use skerry_base::random::Rng;
-use skerry_tests::power_loss::{PowerCut, points};
+use skerry_tests::power_loss::{PowerCut, crash_points};
 
 /// Cuts in one directory, one after another.
 const CUTS_OF_A_STORE: u64 = 6;
@@ -114,14 +114,14 @@ fn lose_power_repeatedly(engine: &str, seed: u64, cuts: u64) -> Result<(), Strin
     let mut rng = Rng::new(seed);
     let mut acknowledged = Progress::new();
     for life in 0..cuts {
-        let Some(cut) = PowerCut::over(&directory) else { return Ok(()) };
+        let Some(cut) = PowerCut::record(&directory) else { return Ok(()) };
         // Either it kills itself at some operation, often while still opening, or the test kills it.
         let (operation, writes) = match rng.below(4) {
             0 => (rng.below(OPERATIONS_OF_OPENING), u64::MAX),
             1 | 2 => (rng.below(OPERATIONS_OF_A_WRITE * WRITES_MAX), u64::MAX),
             _ => (u64::MAX >> 1, rng.below(WRITES_MAX)),
         };
-        let environment = cut.dying_at(operation);
+        let environment = cut.environment_crashing_at(operation);
         let mut writer = Writer::start(&[engine], &directory, "1000000", environment);
         if let Some(found) = writer.found().map_err(|words| format!("life {life}: {words}"))? {
             check(&acknowledged, &found).map_err(|loss| format!("life {life}: {loss}"))?;
@@ -153,7 +153,7 @@ fn check(acknowledged: &Progress, found: &Progress) -> Result<(), String> {
 }
 
 fn nothing_acknowledged_is_lost(engine: &str) {
-    let points = points(POINTS);
+    let points = crash_points(POINTS);
     for seed in 0..points.div_ceil(CUTS_OF_A_STORE) {
         let cuts = CUTS_OF_A_STORE.min(points - seed * CUTS_OF_A_STORE);
         if let Err(loss) = lose_power_repeatedly(engine, seed, cuts) {
@@ -193,13 +193,13 @@ fn without_syncing_each_engine_is_caught() {
         let ground = tempfile::tempdir().expect("a directory");
         let directory = ground.path().join("store");
         fs::create_dir(&directory).expect("create");
-        let Some(cut) = PowerCut::over(&directory) else { return };
+        let Some(cut) = PowerCut::record(&directory) else { return };
         let arguments = [engine, "--without-sync"];
         let mut writer = Writer::start(&arguments, &directory, "1000000", cut.environment());
         let found = writer.found().expect("an empty store opens");
         let mut acknowledged = found.expect("the writer was not killed");
         writer.kill_after(20, &mut acknowledged);
-        println!("{engine}: {}", cut.cut_to_what_was_synced());
+        println!("{engine}: {}", cut.cut_to_synced_state());
         let mut writer = Writer::start(&arguments, &directory, "0", []);
         // Either it forgot without noticing, or it noticed and refused to start.
         let found = writer.found().map(|found| found.expect("the writer was not killed"));
@@ -214,12 +214,12 @@ fn a_cut_leaves_exactly_what_was_synced() {
     let ground = tempfile::tempdir().expect("a directory");
     let directory = ground.path().join("store");
     fs::create_dir(&directory).expect("create");
-    let Some(cut) = PowerCut::over(&directory) else { return };
+    let Some(cut) = PowerCut::record(&directory) else { return };
     let mut writer = Writer::start(&["files"], &directory, "0", cut.environment());
     writer.found().expect("it changes files");
     writer.child.kill().expect("kill");
     writer.child.wait().expect("it is dead");
-    let loss = cut.cut_to_what_was_synced();
+    let loss = cut.cut_to_synced_state();
     let read = |name: &str| fs::read_to_string(directory.join(name)).unwrap_or("(gone)".into());
     // Name changes after the last sync of their directory are undone.
     assert_eq!(read("kept"), "(gone)");

@@ -9,16 +9,16 @@ use std::process::Command;
 
 use skerry_proto::kvrpcpb::{Context, GetRequest};
 use skerry_tests::client::{self, ApiVersion, RawClient};
-use skerry_tests::process::{Addresses, Ground, Launch, ctl, free_port};
-use skerry_tests::{not_tested, wait};
+use skerry_tests::process::{Addresses, Launcher, TestEnv, ctl, free_port};
+use skerry_tests::{report_skipped, wait};
 
 async fn connect(scheduler: SocketAddr) -> RawClient {
-    RawClient::connect_when_led(scheduler).await
+    RawClient::connect_when_ready(scheduler).await
 }
 
 #[test]
 fn the_ready_line_is_followed_by_three_commands_that_work_when_pasted() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let mut process = ground.playground().start();
     let addresses = process.addresses();
     for address in [addresses.scheduler, addresses.store, addresses.status] {
@@ -33,7 +33,7 @@ fn the_ready_line_is_followed_by_three_commands_that_work_when_pasted() {
     let mut printed = Vec::new();
     for command in &commands {
         if command.contains("curl ") && !has_curl {
-            not_tested(command, "curl is not installed");
+            report_skipped(command, "curl is not installed");
             continue;
         }
         // From an empty directory: a pasted command may not depend on where it is pasted.
@@ -46,12 +46,12 @@ fn the_ready_line_is_followed_by_three_commands_that_work_when_pasted() {
         printed[1..].iter().all(|it| it.contains("world")),
         "put and get are a pair: {printed:?}"
     );
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }
 
 #[test]
 fn one_switch_moves_all_ports_together() {
-    let _ground = Ground::new();
+    let _ground = TestEnv::new();
     // Other listeners hold the three ports that the flags name.
     let (first, offset) = (skerry_tests::process::free_ports(6), 3);
     let at = |step| SocketAddr::from(([127, 0, 0, 1], first + step));
@@ -64,146 +64,146 @@ fn one_switch_moves_all_ports_together() {
     };
     let strangers = [base.scheduler, base.store, base.status].map(TcpListener::bind);
     assert!(strangers.iter().all(Result::is_ok), "free ports can be taken");
-    let process = Launch::of("playground")
-        .with("--stores", "1")
-        .with("--scheduler-addr", base.scheduler.to_string())
-        .with("--store-addr", base.store.to_string())
-        .with("--status-addr", base.status.to_string())
-        .with("--port-offset", offset.to_string())
-        .argument("--ephemeral")
-        .at(addresses)
+    let process = Launcher::new("playground")
+        .flag("--stores", "1")
+        .flag("--scheduler-addr", base.scheduler.to_string())
+        .flag("--store-addr", base.store.to_string())
+        .flag("--status-addr", base.status.to_string())
+        .flag("--port-offset", offset.to_string())
+        .arg("--ephemeral")
+        .with_addresses(addresses)
         .start();
     let put = ctl(addresses.scheduler, "raw put moved together");
-    put.assert_clean();
+    put.assert_success();
     assert_eq!(client::http(addresses.status, "GET", "/status").0, 200);
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }
 
 #[test]
 fn an_ephemeral_playground_leaves_nothing_behind() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let ports = Addresses::free();
-    let process = Launch::of("playground")
-        .with("--stores", "1")
-        .with("--scheduler-addr", ports.scheduler.to_string())
-        .with("--store-addr", ports.store.to_string())
-        .with("--status-addr", ports.status.to_string())
-        .argument("--ephemeral")
+    let process = Launcher::new("playground")
+        .flag("--stores", "1")
+        .flag("--scheduler-addr", ports.scheduler.to_string())
+        .flag("--store-addr", ports.store.to_string())
+        .flag("--status-addr", ports.status.to_string())
+        .arg("--ephemeral")
         .environment([("TMPDIR", ground.path(""))])
-        .at(ports)
+        .with_addresses(ports)
         .start();
-    ctl(ports.scheduler, "raw put here today").assert_clean();
-    process.stop().assert_clean();
+    ctl(ports.scheduler, "raw put here today").assert_success();
+    process.stop().assert_success();
     let left = std::fs::read_dir(ground.path("")).expect("the ground is a directory").count();
     assert_eq!(left, 0, "files were left in the temporary directory");
 }
 
 #[test]
 fn a_second_process_on_the_same_directory_is_refused_and_the_first_goes_on() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = ground.playground().start();
-    ctl(process.addresses().scheduler, "raw put mine first").assert_clean();
+    ctl(process.addresses().scheduler, "raw put mine first").assert_success();
 
     let second = ground.playground().run_to_end();
     second.assert_refused(&["in use by another process", "--data-dir"]);
 
     let got = ctl(process.addresses().scheduler, "raw get mine");
     assert_eq!(got.stdout, "first");
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }
 
 #[test]
 fn a_port_in_use_is_named_with_its_flag() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     for flag in ["--scheduler-addr", "--store-addr", "--status-addr"] {
         let taken =
             TcpListener::bind(("127.0.0.1", free_port())).expect("a free port can be taken");
         let address = taken.local_addr().expect("a bound socket has an address").to_string();
-        let launch = ground.playground().with(flag, &address);
+        let launch = ground.playground().flag(flag, &address);
         launch.run_to_end().assert_refused(&[flag, &address]);
         drop(taken);
         // After a port conflict, a second try on the same directory works.
-        launch.start().stop().assert_clean();
+        launch.start().stop().assert_success();
     }
 }
 
 #[test]
 fn an_unknown_setting_is_refused_by_its_name_before_anything_is_made() {
-    let ground = Ground::new();
-    let file = ground.file("wrong.toml", "[raft-store]\nelection-tickz = 10\n");
-    let ended = ground.playground().with("--config", &file).run_to_end();
+    let ground = TestEnv::new();
+    let file = ground.write_file("wrong.toml", "[raft-store]\nelection-tickz = 10\n");
+    let ended = ground.playground().flag("--config", &file).run_to_end();
     ended.assert_refused(&["wrong.toml"]);
-    let line = ended.complaints().join("");
+    let line = ended.error_messages().join("");
     assert!(line.contains("raft-store") || line.contains("election-tickz"), "{line}");
     assert!(!ground.path("data").exists(), "a refused start made a directory");
 
-    let checked = Launch::of("config").argument("check").argument(&file).run_to_end();
+    let checked = Launcher::new("config").arg("check").arg(&file).run_to_end();
     assert_eq!(checked.status.code(), Some(1), "{checked:?}");
 }
 
 #[test]
 fn the_default_configuration_passes_its_own_check() {
-    let ground = Ground::new();
-    let default = Launch::of("config").argument("default").run_to_end();
-    default.assert_clean();
-    let file = ground.file("default.toml", &default.stdout);
-    let checked = Launch::of("config").argument("check").argument(&file).run_to_end();
-    checked.assert_clean();
+    let ground = TestEnv::new();
+    let default = Launcher::new("config").arg("default").run_to_end();
+    default.assert_success();
+    let file = ground.write_file("default.toml", &default.stdout);
+    let checked = Launcher::new("config").arg("check").arg(&file).run_to_end();
+    checked.assert_success();
     assert_eq!(checked.stdout, format!("{}: ok", file.display()));
-    let process = ground.playground().with("--config", &file).start();
-    process.stop().assert_clean();
+    let process = ground.playground().flag("--config", &file).start();
+    process.stop().assert_success();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_of_another_cluster_is_refused_and_keeps_its_data() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let own = ground.scheduler().start();
     let launch = ground.server(own.addresses().scheduler);
     let store = launch.start();
     connect(own.addresses().scheduler).await.put("home", "sweet").await.expect("a put");
-    store.stop().assert_clean();
+    store.stop().assert_success();
 
-    let foreign = ground.scheduler().with("--data-dir", ground.path("foreign")).start();
-    let lost = launch.clone().with("--scheduler-addr", foreign.addresses().scheduler.to_string());
+    let foreign = ground.scheduler().flag("--data-dir", ground.path("foreign")).start();
+    let lost = launch.clone().flag("--scheduler-addr", foreign.addresses().scheduler.to_string());
     lost.run_to_end().assert_refused(&["cluster"]);
 
     let store = launch.start();
     let value = connect(own.addresses().scheduler).await.get("home").await.expect("a get");
     assert_eq!(value.as_deref(), Some(&b"sweet"[..]));
-    store.stop().assert_clean();
+    store.stop().assert_success();
 }
 
 #[test]
 fn the_api_version_is_fixed_when_the_cluster_is_bootstrapped() {
-    let ground = Ground::new();
-    ground.playground().with("--api-version", "2").start().stop().assert_clean();
-    let other = ground.playground().with("--api-version", "1").run_to_end();
+    let ground = TestEnv::new();
+    ground.playground().flag("--api-version", "2").start().stop().assert_success();
+    let other = ground.playground().flag("--api-version", "1").run_to_end();
     other.assert_refused(&["api", "version"]);
     // Without the flag, the stored API version is used.
-    ground.playground().start().stop().assert_clean();
+    ground.playground().start().stop().assert_success();
 }
 
 #[test]
 fn a_directory_that_cannot_be_used_is_named() {
-    let ground = Ground::new();
-    let file = ground.file("not-a-directory", "in the way");
-    let ended = ground.playground().with("--data-dir", &file).run_to_end();
+    let ground = TestEnv::new();
+    let file = ground.write_file("not-a-directory", "in the way");
+    let ended = ground.playground().flag("--data-dir", &file).run_to_end();
     ended.assert_refused(&["not-a-directory"]);
     assert_eq!(std::fs::read(&file).expect("the file is still there"), b"in the way");
 
     // Not even root can create directories here.
-    let ended = ground.playground().with("--data-dir", "/proc/skerry").run_to_end();
+    let ended = ground.playground().flag("--data-dir", "/proc/skerry").run_to_end();
     ended.assert_refused(&["/proc/skerry"]);
 }
 
 #[test]
 fn a_directory_of_something_else_is_refused_and_left_alone() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let launch = ground.playground();
-    launch.start().stop().assert_clean();
+    launch.start().stop().assert_success();
     // A scheduler refuses a store's directory.
     let store = ground.path("data").join("store-1");
-    ground.scheduler().with("--data-dir", &store).run_to_end().assert_refused(&["scheduler"]);
+    ground.scheduler().flag("--data-dir", &store).run_to_end().assert_refused(&["scheduler"]);
 
     // A format from the future.
     let manifest = store.join("skerry-manifest.toml");
@@ -212,13 +212,13 @@ fn a_directory_of_something_else_is_refused_and_left_alone() {
     launch.run_to_end().assert_refused(&["99"]);
 
     std::fs::write(&manifest, text).expect("a manifest can be replaced");
-    launch.start().stop().assert_clean();
+    launch.start().stop().assert_success();
 }
 
 #[test]
 fn wrong_usage_is_told_with_exit_code_2() {
-    let _ground = Ground::new();
-    for launch in [Launch::of("playgruond"), Launch::of("server").argument("--port")] {
+    let _ground = TestEnv::new();
+    for launch in [Launcher::new("playgruond"), Launcher::new("server").arg("--port")] {
         let ended = launch.run_to_end();
         assert_eq!(ended.status.code(), Some(2), "{ended:?}");
         assert!(ended.stderr.contains("Usage"), "{ended:?}");
@@ -227,14 +227,14 @@ fn wrong_usage_is_told_with_exit_code_2() {
 
 #[test]
 fn ctl_reads_and_writes_what_a_user_types() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     for version in ["1", "2"] {
         let data = ground.path(version);
-        let launch = ground.playground().with("--api-version", version).with("--data-dir", data);
+        let launch = ground.playground().flag("--api-version", version).flag("--data-dir", data);
         let process = launch.start();
         let scheduler = process.addresses().scheduler;
         for (key, value) in [("apple", "red"), ("banana", "yellow"), ("cherry", "dark")] {
-            ctl(scheduler, &format!("raw put {key} {value}")).assert_clean();
+            ctl(scheduler, &format!("raw put {key} {value}")).assert_success();
         }
         assert_eq!(ctl(scheduler, "raw get banana").stdout, "yellow");
         ctl(scheduler, "raw get durian").assert_failed(&["not found"]);
@@ -242,10 +242,10 @@ fn ctl_reads_and_writes_what_a_user_types() {
         // Over all regions, in both directions.
         let all = ["apple\tred", "banana\tyellow", "cherry\tdark"];
         let scan = ctl(scheduler, "raw scan");
-        scan.assert_clean();
+        scan.assert_success();
         assert_eq!(scan.stdout.lines().collect::<Vec<_>>(), all);
         let scan = ctl(scheduler, "raw scan --reverse");
-        scan.assert_clean();
+        scan.assert_success();
         assert_eq!(scan.stdout.lines().rev().collect::<Vec<_>>(), all);
         let scan = ctl(scheduler, "raw scan --limit 2").stdout;
         assert!(scan.contains("apple") && scan.contains("banana"), "{scan}");
@@ -259,28 +259,28 @@ fn ctl_reads_and_writes_what_a_user_types() {
         assert_eq!(several, "cherry\tdark\napple\tred");
         ctl(scheduler, "raw get durian fig").assert_failed(&["not found"]);
 
-        ctl(scheduler, "raw delete banana").assert_clean();
+        ctl(scheduler, "raw delete banana").assert_success();
         ctl(scheduler, "raw get banana").assert_failed(&["not found"]);
 
         // The file is taken literally, including the backslash and the newline.
         let file = ground.path("value");
         std::fs::write(&file, "\\x41\n").expect("a file");
         let put = format!("raw put filed --ttl 1000 --file {}", file.display());
-        ctl(scheduler, &put).assert_clean();
+        ctl(scheduler, &put).assert_success();
         assert_eq!(ctl(scheduler, "raw get filed").stdout, "\\\\x41\\x0a");
         let left: u64 = ctl(scheduler, "raw ttl filed").stdout.parse().expect("a number");
         assert!((900..=1_000).contains(&left), "{left}");
         assert_eq!(ctl(scheduler, "raw ttl cherry").stdout, "0");
         ctl(scheduler, "raw ttl banana").assert_failed(&["not found"]);
-        ctl(scheduler, "raw delete filed nothing").assert_clean();
+        ctl(scheduler, "raw delete filed nothing").assert_success();
         ctl(scheduler, "raw get filed").assert_failed(&["not found"]);
         ctl(scheduler, "raw delete --prefix a b").assert_failed(&["one KEY"]);
 
         for key in ["app", "ap", "aq", "appl\\xff\\xff"] {
-            ctl(scheduler, &format!("raw put {key} v")).assert_clean();
+            ctl(scheduler, &format!("raw put {key} v")).assert_success();
         }
         let deleted = ctl(scheduler, "raw delete --prefix app");
-        deleted.assert_clean();
+        deleted.assert_success();
         assert!(deleted.stdout.ends_with("begin with app: 3"), "{deleted:?}");
         let left = ctl(scheduler, "raw scan").stdout;
         assert_eq!(left.lines().collect::<Vec<_>>(), ["ap\tv", "aq\tv", "cherry\tdark"]);
@@ -289,30 +289,30 @@ fn ctl_reads_and_writes_what_a_user_types() {
         assert!(regions.contains("A new cluster has"), "{regions}");
         changes_on_condition_and_in_bulk(scheduler, &ground.path("pairs"));
         changes_in_transactions(scheduler);
-        process.stop().assert_clean();
+        process.stop().assert_success();
     }
 }
 
 fn changes_in_transactions(scheduler: SocketAddr) {
     ctl(scheduler, "txn get cherry").assert_failed(&["not found"]);
-    ctl(scheduler, "txn put a 1 b -2 c 3").assert_clean();
+    ctl(scheduler, "txn put a 1 b -2 c 3").assert_success();
     ctl(scheduler, "txn put a 9 b").assert_failed(&["no VALUE"]);
     assert_eq!(ctl(scheduler, "txn get a").stdout, "1");
     assert_eq!(ctl(scheduler, "txn get c x b").stdout, "c\t3\nb\t-2");
-    ctl(scheduler, "txn delete b x").assert_clean();
+    ctl(scheduler, "txn delete b x").assert_success();
     assert_eq!(ctl(scheduler, "txn scan --reverse").stdout, "c\t3\na\t1");
 }
 
 fn changes_on_condition_and_in_bulk(scheduler: SocketAddr, file: &Path) {
-    ctl(scheduler, "raw cas lock mine").assert_clean();
+    ctl(scheduler, "raw cas lock mine").assert_success();
     ctl(scheduler, "raw cas lock yours").assert_failed(&["not set", "mine"]);
-    ctl(scheduler, "raw cas lock yours --old mine").assert_clean();
+    ctl(scheduler, "raw cas lock yours --old mine").assert_success();
     ctl(scheduler, "raw cas nothing x --old y").assert_failed(&["not set", "does not exist"]);
     assert_eq!(ctl(scheduler, "raw get lock").stdout, "yours");
-    ctl(scheduler, "raw cas lock ours --old yours --ttl 1000").assert_clean();
-    ctl(scheduler, "raw cas lock theirs --old ours").assert_clean();
+    ctl(scheduler, "raw cas lock ours --old yours --ttl 1000").assert_success();
+    ctl(scheduler, "raw cas lock theirs --old ours").assert_success();
     assert_ne!(ctl(scheduler, "raw ttl lock").stdout, "0");
-    ctl(scheduler, "raw cas lock ours --old theirs --ttl 0").assert_clean();
+    ctl(scheduler, "raw cas lock ours --old theirs --ttl 0").assert_success();
     assert_eq!(ctl(scheduler, "raw ttl lock").stdout, "0");
 
     let lines: String = (0..3_000).map(|it| format!("load{it:04}\t{it}\\x00\n")).collect();
@@ -331,11 +331,11 @@ fn changes_on_condition_and_in_bulk(scheduler: SocketAddr, file: &Path) {
 
 #[test]
 fn ctl_shows_the_cluster_to_people_and_to_scripts() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = ground.playground().start();
     let addresses = process.addresses();
     let stores = ctl(addresses.scheduler, "store list");
-    stores.assert_clean();
+    stores.assert_success();
     assert!(stores.stdout.contains(&addresses.store.to_string()), "{stores:?}");
     assert_eq!(ctl(addresses.scheduler, "store").stdout, stores.stdout);
     let unreachable = SocketAddr::from(([127, 0, 0, 1], 1));
@@ -343,26 +343,26 @@ fn ctl_shows_the_cluster_to_people_and_to_scripts() {
 
     for words in ["--json store list", "--json region list"] {
         let shown = ctl(addresses.scheduler, words);
-        shown.assert_clean();
+        shown.assert_success();
         let value: serde_json::Value = serde_json::from_str(&shown.stdout).expect("it is JSON");
         assert!(!value.is_null(), "{shown:?}");
     }
     let earlier = ctl(addresses.scheduler, "tso");
-    earlier.assert_clean();
+    earlier.assert_success();
     assert_ne!(earlier.stdout, ctl(addresses.scheduler, "tso").stdout, "no two are the same");
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }
 
 #[test]
 fn ctl_without_a_cluster_names_the_address_it_tried() {
-    let _ground = Ground::new();
+    let _ground = TestEnv::new();
     let unreachable = SocketAddr::from(([127, 0, 0, 1], free_port()));
     ctl(unreachable, "store list").assert_failed(&[&unreachable.to_string()]);
 }
 
 #[test]
 fn ctl_at_the_port_of_a_store_says_what_answers_there() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = ground.playground().start();
     let addresses = process.addresses();
     for words in ["region list", "raw scan"] {
@@ -371,12 +371,12 @@ fn ctl_at_the_port_of_a_store_says_what_answers_there() {
     }
     ctl(addresses.store, "store list").assert_failed(&["no scheduler"]);
     ctl(addresses.status, "store list").assert_failed(&["try /metrics"]);
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn timestamps_never_go_back_over_kills_of_the_scheduler() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let launch = ground.scheduler();
     let mut newest = 0;
     for _ in 0..5 {
@@ -393,7 +393,7 @@ async fn timestamps_never_go_back_over_kills_of_the_scheduler() {
 /// A store fetches the scheduler's time by itself, before any client request.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_knows_the_time_when_its_scheduler_is_gone() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let scheduler = ground.scheduler().start();
     let address = scheduler.addresses().scheduler;
     let store = ground.server(address).start();
@@ -414,7 +414,7 @@ async fn a_store_knows_the_time_when_its_scheduler_is_gone() {
     let get = GetRequest { context, key: "k".into(), version: given, ..GetRequest::default() };
     let got = client.store().kv_get(get).await.expect("an answer").into_inner();
     assert!(got.not_found && got.region_error.is_none() && got.error.is_none(), "{got:?}");
-    store.stop().assert_clean();
+    store.stop().assert_success();
 }
 
 /// Fetches `count` batches of seven timestamps and returns the largest of each.
@@ -438,7 +438,7 @@ async fn timestamps(address: SocketAddr, count: u32) -> Vec<i64> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_goes_on_while_its_scheduler_restarts() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let scheduler_launch = ground.scheduler();
     let scheduler = scheduler_launch.start();
     let address = scheduler.addresses().scheduler;
@@ -455,13 +455,13 @@ async fn a_store_goes_on_while_its_scheduler_restarts() {
     .await;
     let found = client.batch_get(["before", "without"]).await.expect("a get");
     assert_eq!(found.len(), 2);
-    store.stop().assert_clean();
-    scheduler.stop().assert_clean();
+    store.stop().assert_success();
+    scheduler.stop().assert_success();
 }
 
 #[test]
 fn the_status_port_tells_the_state_and_every_setting() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = ground.playground().start();
     let status = process.addresses().status;
     for path in ["/status", "/config"] {
@@ -472,12 +472,12 @@ fn the_status_port_tells_the_state_and_every_setting() {
     assert_eq!(code, 200);
     assert!(metrics.lines().any(|line| line.starts_with("# TYPE ")), "{metrics}");
     assert_eq!(client::http(status, "GET", "/no/such/page").0, 404);
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }
 
 #[test]
 fn the_scheduler_answers_http_on_the_port_that_speaks_grpc() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = ground.playground().start();
     let scheduler = process.addresses().scheduler;
     for page in ["regions", "stores", "members", "health", "version", "cluster"] {
@@ -491,17 +491,17 @@ fn the_scheduler_answers_http_on_the_port_that_speaks_grpc() {
     // Programs wait for this code before they use the scheduler.
     assert_eq!(client::http(scheduler, "HEAD", "/pd/api/v1/regions").0, 405);
     assert_eq!(client::http(scheduler, "GET", "/pd/api/v1/nothing").0, 404);
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }
 
 #[test]
 fn data_stays_where_it_was_put() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let launch = ground.playground();
     let process = launch.start();
-    ctl(process.addresses().scheduler, "raw put stay here").assert_clean();
+    ctl(process.addresses().scheduler, "raw put stay here").assert_success();
     assert!(process.ready_line().contains(&*ground.path("data").to_string_lossy()));
-    process.stop().assert_clean();
+    process.stop().assert_success();
     for part in ["scheduler", "store-1"] {
         let manifest = Path::new("data").join(part).join("skerry-manifest.toml");
         let manifest = ground.path(&manifest.to_string_lossy());
@@ -510,38 +510,38 @@ fn data_stays_where_it_was_put() {
     let process = launch.start();
     let got = ctl(process.addresses().scheduler, "raw get stay");
     assert_eq!(got.stdout, "here");
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }
 
 /// Regression: stores that had already started were dropped as in a crash.
 #[test]
 fn a_signal_while_a_playground_starts_stops_what_runs_already() {
-    let ground = Ground::new();
-    let launch = ground.replicated_playground().with("--log-level", "info");
-    let process = launch.start_until("store serves");
+    let ground = TestEnv::new();
+    let launch = ground.replicated_playground().flag("--log-level", "info");
+    let process = launch.start_until_logged("store serves");
     let ended = process.stop();
-    ended.assert_clean();
+    ended.assert_success();
     let count = |words: &str| ended.stderr.matches(words).count();
     let (served, stopped) = (count("store serves"), count("store has stopped"));
     assert!(served >= 1 && stopped >= served, "{served} served, {stopped} stopped: {ended:#?}");
 
     let process = launch.start();
     let scheduler = process.addresses().scheduler;
-    ctl(scheduler, "raw put after all").assert_clean();
-    process.stop().assert_clean();
+    ctl(scheduler, "raw put after all").assert_success();
+    process.stop().assert_success();
 }
 
 #[test]
 fn a_signal_while_a_store_waits_for_its_scheduler_stops_it_cleanly() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let scheduler = ground.scheduler();
-    let store = ground.member(scheduler.addresses().scheduler, "store-1");
-    let process = store.clone().with("--log-level", "info").start_until("open files");
+    let store = ground.named_server(scheduler.addresses().scheduler, "store-1");
+    let process = store.clone().flag("--log-level", "info").start_until_logged("open files");
     let ended = process.stop();
-    ended.assert_clean();
+    ended.assert_success();
     assert!(ended.stderr.contains("store has stopped before it was started"), "{ended:#?}");
 
     let scheduler = scheduler.start();
-    store.start().stop().assert_clean();
-    scheduler.stop().assert_clean();
+    store.start().stop().assert_success();
+    scheduler.stop().assert_success();
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde_json::Value;
 use skerry_proto::etcd::is_etcd_call;
 use skerry_tests::client;
-use skerry_tests::process::Ground;
+use skerry_tests::process::TestEnv;
 use tonic::Code;
 
 const SERVICES: [&str; 4] =
@@ -67,7 +67,7 @@ fn the_document_has_each_public_call_once_and_a_reason_for_each_that_is_not_serv
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn grpc_calls_are_answered_as_the_document_says() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = ground.replicated_playground().start();
     let (addresses, mut wrong) = (process.addresses(), Vec::new());
     for Row { call, answer, .. } in rows().iter().filter(|row| !row.call.contains(' ')) {
@@ -87,12 +87,12 @@ async fn grpc_calls_are_answered_as_the_document_says() {
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }
 
 #[test]
 fn http_paths_are_answered_as_the_document_says() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = ground.replicated_playground().start();
     let (address, mut wrong) = (process.addresses().scheduler, Vec::new());
     let values = placeholders(address);
@@ -120,7 +120,7 @@ fn http_paths_are_answered_as_the_document_says() {
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }
 
 /// Returns a body for paths where an empty one would request a feature that only PD has.

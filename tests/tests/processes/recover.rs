@@ -1,35 +1,35 @@
 //! Two stores of three are lost for good, and `skerry ctl recover` makes every region writable again.
 
 use skerry_client::{Client, Event, WatchOptions};
-use skerry_tests::cluster::{Cluster, Placement, cut};
-use skerry_tests::process::{Ended, ctl};
-use skerry_tests::wait::{PATIENCE, until};
-use skerry_tests::workload::{Keys, Ledger, Workload};
+use skerry_tests::cluster::{Cluster, Placement, split_evenly};
+use skerry_tests::process::{ProcessOutput, ctl};
+use skerry_tests::wait::{WAIT_TIMEOUT, until};
+use skerry_tests::workload::{KeyPattern, Ledger, Workload};
 
 const CONFIGURATION: &str = "[scheduler]\nstore-disconnected-ms = 6000\n";
 
 #[test]
 fn the_last_store_of_three_carries_on_and_the_lost_ones_are_refused() {
-    let mut cluster = Cluster::builder().separate(1, 3).config(CONFIGURATION).start();
+    let mut cluster = Cluster::builder().separate_processes(1, 3).config(CONFIGURATION).start();
     let scheduler = cluster.address();
-    cut(scheduler, 16);
-    cluster.until_replicated(3);
+    split_evenly(scheduler, 16);
+    cluster.wait_until_replicated(3);
     let ledger = Ledger::default();
     ledger.write(cluster.address(), 0..100, 100);
-    until("the survivor has caught up", || ledger.read_through(&cluster, 0));
+    until("the survivor has caught up", || ledger.verify_at_store(&cluster, 0));
     let recover = format!("recover --lost {},{}", cluster.store_id(1), cluster.store_id(2));
 
     (1..3).for_each(|store| cluster.store(store).kill());
     let shown = ctl(scheduler, &recover);
-    shown.assert_clean();
+    shown.assert_success();
     println!("{}", shown.stdout);
-    let regions = Placement::of(scheduler).regions.len();
+    let regions = Placement::fetch(scheduler).regions.len();
     assert_eq!(shown.stdout.matches("writes after entry").count(), regions);
     assert!(shown.stdout.contains("Nothing was changed"));
 
-    ctl(scheduler, &format!("{recover} --yes")).assert_clean();
-    ledger.assert_kept(cluster.address());
-    let writers = Workload::builder(scheduler).keys(Keys::PerWriter(50)).pause_ms(2).start();
+    ctl(scheduler, &format!("{recover} --yes")).assert_success();
+    ledger.assert_no_lost_writes(cluster.address());
+    let writers = Workload::builder(scheduler).keys(KeyPattern::PerWriter(50)).pause_ms(2).start();
     let again = ctl(scheduler, &format!("{recover} --yes"));
     assert!(again.stdout.contains("Every region has a majority"), "{again:#?}");
 
@@ -38,29 +38,29 @@ fn the_last_store_of_three_carries_on_and_the_lost_ones_are_refused() {
         cluster.store(store).try_start().expect_err("it is refused").assert_refused(&["removed"]);
     }
     (0..2).for_each(|_| cluster.add_store().start());
-    cluster.until_replicated(3);
+    cluster.wait_until_replicated(3);
     writers.finish();
-    until("a new store has everything", || ledger.read_through(&cluster, 4));
+    until("a new store has everything", || ledger.verify_at_store(&cluster, 4));
     cluster.stop();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_without_any_replica_stay_unavailable_until_they_are_wanted_empty() {
     let mut cluster = Cluster::builder()
-        .separate(1, 1)
+        .separate_processes(1, 1)
         .config(&format!("{CONFIGURATION}max-replicas = 1\n"))
         .start();
     let scheduler = cluster.address();
     let lost = cluster.store_id(0);
-    ctl(scheduler, "raw put old 1").assert_clean();
-    ctl(scheduler, "scheduler remove balance-region").assert_clean();
+    ctl(scheduler, "raw put old 1").assert_success();
+    ctl(scheduler, "scheduler remove balance-region").assert_success();
     let client = Client::connect(&scheduler.to_string()).await.expect("it runs");
     let mut watch =
-        client.with_deadline(10 * PATIENCE).watch(WatchOptions::key("k")).await.unwrap();
+        client.with_deadline(10 * WAIT_TIMEOUT).watch(WatchOptions::key("k")).await.unwrap();
     cluster.add_store().start();
     cluster.store(0).kill();
     let recover = format!("recover --lost {lost} --yes");
-    let is_early = |ended: &Ended| ended.stderr.contains("counts as lost after");
+    let is_early = |ended: &ProcessOutput| ended.stderr.contains("counts as lost after");
     let ended = until("the store counts as lost", || {
         Some(ctl(scheduler, &recover)).filter(|it| !is_early(it))
     });
@@ -76,8 +76,8 @@ async fn keys_without_any_replica_stay_unavailable_until_they_are_wanted_empty()
         .assert_failed(&["was removed while regions"]);
     assert!(directory.join("data/CURRENT").exists());
 
-    ctl(scheduler, &format!("{recover} --empty")).assert_clean();
-    ctl(scheduler, "raw put new 2").assert_clean();
+    ctl(scheduler, &format!("{recover} --empty")).assert_success();
+    ctl(scheduler, "raw put new 2").assert_success();
     assert_eq!(ctl(scheduler, "raw scan").stdout, "new\t2");
     println!("a watch learns that its keys are gone");
     while !matches!(watch.next().await.unwrap(), Event::Reload { .. }) {}

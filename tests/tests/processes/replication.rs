@@ -12,26 +12,26 @@ use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::tikvpb::BatchRaftMessage;
 use skerry_tests::client::{ApiVersion, RawClient, Router, http};
 use skerry_tests::cluster::{Cluster, Instance};
-use skerry_tests::process::{Ground, Launch};
-use skerry_tests::wait::{let_pass, until, until_ok};
+use skerry_tests::process::{Launcher, TestEnv};
+use skerry_tests::wait::{sleep_for, until, until_ok};
 use skerry_tests::workload::Ledger;
 
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 
-fn status(launch: &Launch) -> serde_json::Value {
+fn status(launch: &Launcher) -> serde_json::Value {
     let (code, body) = http(launch.addresses().status, "GET", "/status");
     assert_eq!(code, 200, "{body}");
     serde_json::from_str(&body).expect("the status is JSON")
 }
 
-async fn connect(launch: &Launch) -> RawClient {
+async fn connect(launch: &Launcher) -> RawClient {
     let connected = RawClient::connect(launch.addresses().scheduler, ApiVersion::V1).await;
     connected.expect("a ready cluster is found")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_playground_of_three_stores_has_three_replicas_and_keeps_its_data() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let launch = ground.replicated_playground();
     let process = launch.start();
     let shown = status(&launch);
@@ -49,24 +49,24 @@ async fn a_playground_of_three_stores_has_three_replicas_and_keeps_its_data() {
     assert_eq!(kept, Some(Bytes::from("by three")));
     let said = process.stderr();
     let ended = process.stop();
-    ended.assert_clean();
+    ended.assert_success();
     // Its stores stop one after the other, and do not complain of each other.
     assert_eq!(ended.stderr, said);
 }
 
 #[test]
 fn the_raft_log_moves_to_the_other_engine_and_back() {
-    let ground = Ground::new();
-    let rocks = ground.file("rocks.toml", "[raft-engine]\nenable = false\n");
+    let ground = TestEnv::new();
+    let rocks = ground.write_file("rocks.toml", "[raft-engine]\nenable = false\n");
     let launch = ground.replicated_playground();
-    launch.start().stop().assert_clean();
-    launch.clone().with("--config", rocks).start().stop().assert_clean();
-    launch.start().stop().assert_clean();
+    launch.start().stop().assert_success();
+    launch.clone().flag("--config", rocks).start().stop().assert_success();
+    launch.start().stop().assert_success();
 }
 
 #[test]
 fn a_cluster_serves_while_the_scheduler_or_one_store_is_away() {
-    let cluster = Cluster::builder().separate(1, 3).start();
+    let cluster = Cluster::builder().separate_processes(1, 3).start();
     let mut client = Router::new(cluster.address(), ATTEMPT_TIMEOUT);
     client.put("a", "1").expect("a put");
     cluster.scheduler(0).kill();
@@ -78,7 +78,7 @@ fn a_cluster_serves_while_the_scheduler_or_one_store_is_away() {
     cluster.store(leader).kill();
     until_ok("two of three stores take a write", || client.put("b", "2"));
     cluster.store(leader).start();
-    cluster.until_replicated(3);
+    cluster.wait_until_replicated(3);
     assert_eq!(client.get("a").expect("a get"), Some(Bytes::from("1")));
     cluster.stop();
 }
@@ -86,7 +86,7 @@ fn a_cluster_serves_while_the_scheduler_or_one_store_is_away() {
 /// Regression: a store that lost a connection forgot the other store's address and had to ask the scheduler.
 #[test]
 fn stores_find_each_other_again_while_the_scheduler_is_away() {
-    let cluster = Cluster::builder().separate(1, 3).proxies().start();
+    let cluster = Cluster::builder().separate_processes(1, 3).proxies().start();
     let mut client = Router::new(cluster.address(), ATTEMPT_TIMEOUT);
     let mut written = 0;
     let mut until_written = || {
@@ -109,18 +109,18 @@ fn stores_find_each_other_again_while_the_scheduler_is_away() {
     until_written();
     // A partition long enough for all connections to time out.
     (0..3).for_each(|store| cluster.isolate(store));
-    let_pass(Duration::from_secs(6));
-    cluster.repair();
+    sleep_for(Duration::from_secs(6));
+    cluster.heal_partitions();
     until_written();
     cluster.scheduler(0).start();
-    cluster.until_replicated(3);
+    cluster.wait_until_replicated(3);
     cluster.stop();
 }
 
 /// Regression: the regions of a stopped store had no leader for a second.
 #[test]
 fn a_store_that_is_stopped_lets_others_lead_first() {
-    let cluster = Cluster::builder().separate(1, 3).start();
+    let cluster = Cluster::builder().separate_processes(1, 3).start();
     for store in 0..3 {
         let mut client = Router::new(cluster.address(), ATTEMPT_TIMEOUT);
         let replicas = client.route(b"k").expect("the scheduler answers").replicas.clone();
@@ -129,9 +129,9 @@ fn a_store_that_is_stopped_lets_others_lead_first() {
         let is_written = replicas.iter().any(|replica| block_on(replica.put("k", "v")).is_ok());
         assert!(is_written, "store {store}");
         cluster.store(store).start();
-        cluster.until_replicated(3);
+        cluster.wait_until_replicated(3);
         // The scheduler's information may be stale, and a restarted store does not vote for a second.
-        let_pass(Duration::from_secs(2));
+        sleep_for(Duration::from_secs(2));
     }
     cluster.stop();
 }
@@ -139,13 +139,13 @@ fn a_store_that_is_stopped_lets_others_lead_first() {
 /// A new store gets replicas only when regions lack some, and then serves them.
 #[test]
 fn a_store_that_joins_later_gets_its_replicas_by_snapshot() {
-    let mut cluster = Cluster::builder().separate(1, 2).start();
+    let mut cluster = Cluster::builder().separate_processes(1, 2).start();
     let mut client = Router::new(cluster.address(), ATTEMPT_TIMEOUT);
     for number in 0..100 {
         client.put(&format!("k{number}"), "v").expect("a put");
     }
     cluster.add_store().start();
-    cluster.until_replicated(3);
+    cluster.wait_until_replicated(3);
     // The two that are left must include the one that came last.
     cluster.store(0).kill();
     until_ok("the newcomer helps to take a write", || client.put("late", "v"));
@@ -155,7 +155,7 @@ fn a_store_that_joins_later_gets_its_replicas_by_snapshot() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raft_messages_of_strangers_are_refused() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let launch = ground.replicated_playground();
     let process = launch.start();
     let message = RaftMessage { region_id: 2, message: Bytes::from("x"), ..Default::default() };
@@ -176,17 +176,17 @@ async fn raft_messages_of_strangers_are_refused() {
     let counted = metrics.lines().find(|line| line.starts_with("skerry_raft_misdirected"));
     assert!(counted.is_some_and(|line| line.ends_with(" 1")), "{counted:?}");
     connect(&launch).await.put("k", "v").await.expect("it serves on");
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }
 
 #[test]
 fn a_region_that_grows_is_cut_and_its_clients_go_on() {
-    let ground = Ground::new();
-    let small = ground.file(
+    let ground = TestEnv::new();
+    let small = ground.write_file(
         "small.toml",
         "[raftstore]\nsplit-check-size = \"64KiB\"\nsplit-size = \"256KiB\"\nregion-size-max = \"384KiB\"\n",
     );
-    let launch = ground.replicated_playground().with("--config", small);
+    let launch = ground.replicated_playground().flag("--config", small);
     let process = launch.start();
     let ledger = Ledger::default();
     ledger.write(launch.addresses().scheduler, 0..400, 4_000);
@@ -194,6 +194,6 @@ fn a_region_that_grows_is_cut_and_its_clients_go_on() {
         let regions = status(&launch)["regions"].as_array().map_or(0, Vec::len);
         (regions > 3).then_some(())
     });
-    ledger.assert_kept(launch.addresses().scheduler);
-    process.stop().assert_clean();
+    ledger.assert_no_lost_writes(launch.addresses().scheduler);
+    process.stop().assert_success();
 }

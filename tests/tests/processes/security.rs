@@ -25,10 +25,10 @@ use std::sync::Arc;
 use skerry_client::grpc::endpoint;
 use skerry_client::{Client, Options};
 use skerry_security::Dialer;
-use skerry_security::authority::{Authority, Folder};
-use skerry_tests::process::{Ended, Ground, Launch};
-use skerry_tests::wait::{PATIENCE, until_async};
-use skerry_tests::workload::{Keys, Requests, Workload};
+use skerry_security::authority::{Authority, CertDirectory};
+use skerry_tests::process::{Launcher, ProcessOutput, TestEnv};
+use skerry_tests::wait::{WAIT_TIMEOUT, until_async};
+use skerry_tests::workload::{KeyPattern, RequestMode, Workload};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinSet;
 use tonic::codegen::{Service, http};
@@ -37,23 +37,23 @@ use tonic::{Code, Status};
 
 /// A folder that `skerry cert create` has made.
 struct Certs {
-    folder: Folder,
+    folder: CertDirectory,
     authority: Authority,
 }
 
 impl Certs {
-    fn create(ground: &Ground, name: &str) -> Certs {
-        let folder = Folder::at(&ground.path(name));
-        Launch::of("cert")
-            .argument("create")
-            .with("--dir", folder.path())
+    fn create(ground: &TestEnv, name: &str) -> Certs {
+        let folder = CertDirectory::new(&ground.path(name));
+        Launcher::new("cert")
+            .arg("create")
+            .flag("--dir", folder.path())
             .run_to_end()
-            .assert_clean();
+            .assert_success();
         Certs::open(ground, name)
     }
 
-    fn open(ground: &Ground, name: &str) -> Certs {
-        let folder = Folder::at(&ground.path(name));
+    fn open(ground: &TestEnv, name: &str) -> Certs {
+        let folder = CertDirectory::new(&ground.path(name));
         Certs { authority: Authority::open(&folder).expect("it was just made"), folder }
     }
 
@@ -63,20 +63,20 @@ impl Certs {
     }
 
     /// Gives a server these certificates and a configuration file.
-    fn secure(&self, launch: Launch, config: &str) -> Launch {
+    fn secure(&self, launch: Launcher, config: &str) -> Launcher {
         let file = self.folder.path().with_extension("toml");
         std::fs::write(&file, config).expect("the directory is ours");
-        launch.with("--certs", self.folder.path()).with("--config", file)
+        launch.flag("--certs", self.folder.path()).flag("--config", file)
     }
 
-    fn ctl(&self, scheduler: SocketAddr, words: &str) -> Ended {
+    fn ctl(&self, scheduler: SocketAddr, words: &str) -> ProcessOutput {
         let certs = self.folder.path().display();
         skerry_tests::process::ctl(scheduler, &format!("--certs {certs} {words}"))
     }
 }
 
 fn channel(dialer: &Dialer, address: SocketAddr) -> Channel {
-    dialer.lazy(&endpoint(&address.to_string()).expect("an address"))
+    dialer.connect_lazy(&endpoint(&address.to_string()).expect("an address"))
 }
 
 /// Makes one HTTP request without a body, such as `GET /metrics`. Returns the status and the whole response.
@@ -85,7 +85,8 @@ async fn ask(
     address: SocketAddr,
     request: &str,
 ) -> std::io::Result<(u16, String)> {
-    let (mut connection, mut text) = (dialer.http(&address.to_string()).await?, String::new());
+    let (mut connection, mut text) =
+        (dialer.connect_http(&address.to_string()).await?, String::new());
     connection.write_all(format!("{request} HTTP/1.0\r\n\r\n").as_bytes()).await?;
     connection.read_to_string(&mut text).await?;
     let status = text.split(' ').nth(1).and_then(|status| status.parse().ok());
@@ -117,16 +118,16 @@ async fn connect(scheduler: SocketAddr, dialer: Dialer) -> Client {
     let client = until_async("the cluster is ready", async || {
         Client::connect_with(&scheduler.to_string(), dialer.clone()).await.ok()
     });
-    client.await.with_options(Options { timeout: PATIENCE, ..Options::default() })
+    client.await.with_options(Options { timeout: WAIT_TIMEOUT, ..Options::default() })
 }
 
 /// Starts two writers that write and read one key each all the time, raw and in transactions. No call may fail.
 fn start_load(scheduler: SocketAddr, client: Client) -> Workload {
     Workload::builder(scheduler)
         .client(client.into())
-        .requests(Requests::Mixed)
+        .requests(RequestMode::Mixed)
         .writers(2)
-        .keys(Keys::PerWriter(1))
+        .keys(KeyPattern::PerWriter(1))
         .pause_ms(0)
         .start()
 }

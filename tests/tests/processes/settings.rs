@@ -4,25 +4,25 @@ mod online;
 
 use std::net::SocketAddr;
 
-use skerry_tests::process::{Addresses, Ended, Ground, Launch, Process, ctl};
+use skerry_tests::process::{Addresses, Launcher, Process, ProcessOutput, TestEnv, ctl};
 
 /// Runs `skerry ctl`, which must succeed, and returns its output.
 #[track_caller]
 fn told(address: SocketAddr, words: &str) -> String {
     let ended = ctl(address, words);
-    ended.assert_clean();
+    ended.assert_success();
     ended.stdout
 }
 
-fn config(words: &[&str]) -> Ended {
-    words.iter().fold(Launch::of("config"), |launch, &word| launch.argument(word)).run_to_end()
+fn config(words: &[&str]) -> ProcessOutput {
+    words.iter().fold(Launcher::new("config"), |launch, &word| launch.arg(word)).run_to_end()
 }
 
 #[test]
 fn a_setting_that_was_changed_wins_over_the_file_says_so_and_goes_back() {
-    let ground = Ground::new();
-    let file = ground.file("skerry.toml", "[scheduler]\nmax-store-down-time = \"10m\"\n");
-    let launch = ground.playground().with("--config", &file);
+    let ground = TestEnv::new();
+    let file = ground.write_file("skerry.toml", "[scheduler]\nmax-store-down-time = \"10m\"\n");
+    let launch = ground.playground().flag("--config", &file);
     let process = launch.start();
     let address = process.addresses().scheduler;
     let get = |key: &str| told(address, &format!("config get {key}"));
@@ -31,7 +31,7 @@ fn a_setting_that_was_changed_wins_over_the_file_says_so_and_goes_back() {
     told(address, "config set high-space-percent 70");
     assert_eq!(get("max-store-down-time"), "1m30s");
     assert_eq!(get("high-space-ratio"), "0.7");
-    process.stop().assert_clean();
+    process.stop().assert_success();
 
     let process = launch.start();
     let said = process.stderr();
@@ -45,36 +45,36 @@ fn a_setting_that_was_changed_wins_over_the_file_says_so_and_goes_back() {
     assert!(shown.lines().any(|line| line.contains("1m30s") && line.ends_with("10m0s")), "{shown}");
     let back = told(address, "config unset store-down-ms");
     assert_eq!(back, "store-down-ms is 600000 again, as the configuration says");
-    process.stop().assert_clean();
+    process.stop().assert_success();
 
     let process = launch.start();
     assert_eq!(get("max-store-down-time"), "10m0s");
     assert!(!process.stderr().contains("wins over"), "{}", process.stderr());
     ctl(address, "config get gc-life-time-ms").assert_refused(&["configuration file"]);
     ctl(address, "config set store-limits 7").assert_refused(&["store-limit?"]);
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }
 
 /// Runs `skerry` with `SKERRY_SCHEDULER_ADDR`.
-fn in_environment(addresses: &str, words: &[&str]) -> Ended {
-    let launch = words[1..].iter().fold(Launch::of(words[0]), |it, &word| it.argument(word));
+fn in_environment(addresses: &str, words: &[&str]) -> ProcessOutput {
+    let launch = words[1..].iter().fold(Launcher::new(words[0]), |it, &word| it.arg(word));
     launch.environment([("SKERRY_SCHEDULER_ADDR", addresses)]).run_to_end()
 }
 
 #[test]
 fn the_scheduler_is_found_by_every_form_of_its_address_also_in_the_environment() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let scheduler = ground.scheduler().start();
     let address = scheduler.addresses().scheduler;
     // One form of address in a store's flags, another in its file.
     let file = format!("[server]\nscheduler-addr = \"http://{address}/\"\n");
-    let file = ground.file("store.toml", &file);
+    let file = ground.write_file("store.toml", &file);
     let ports = Addresses::free();
-    let store = Launch::of("server")
-        .with("--config", file)
-        .with("--addr", format!("http://{}/", ports.store))
-        .with("--status-addr", ports.status.to_string())
-        .with("--data-dir", ground.path("store"))
+    let store = Launcher::new("server")
+        .flag("--config", file)
+        .flag("--addr", format!("http://{}/", ports.store))
+        .flag("--status-addr", ports.status.to_string())
+        .flag("--data-dir", ground.path("store"))
         .start();
     let unreachable = "127.0.0.1:1";
     for form in [
@@ -83,24 +83,24 @@ fn the_scheduler_is_found_by_every_form_of_its_address_also_in_the_environment()
         format!("http://{address}/"),
         format!("{unreachable}, http://{address}/"),
     ] {
-        in_environment(&form, &["ctl", "raw", "put", "k", "v"]).assert_clean();
-        in_environment(&form, &["ctl", "store", "list"]).assert_clean();
+        in_environment(&form, &["ctl", "raw", "put", "k", "v"]).assert_success();
+        in_environment(&form, &["ctl", "store", "list"]).assert_success();
         let flag = ["ctl", "--scheduler-addr", &form, "raw", "get", "k"];
         assert_eq!(in_environment(unreachable, &flag).stdout, "v", "a flag wins: {form}");
         let bench = ["bench", "put", "--operations", "10", "--clients", "1"];
         let ended = in_environment(&form, &bench);
-        ended.assert_clean();
+        ended.assert_success();
         assert!(ended.stderr.contains("SKERRY_SCHEDULER_ADDR"), "{ended:?}");
     }
     let wrong = in_environment("localhost:", &["ctl", "raw", "get", "k"]);
     wrong.assert_refused(&["localhost", "HOST:PORT"]);
-    store.stop().assert_clean();
-    scheduler.stop().assert_clean();
+    store.stop().assert_success();
+    scheduler.stop().assert_success();
 }
 
 #[test]
 fn what_people_type_from_habit_works() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process: Process = ground.playground().start();
     let address = process.addresses().scheduler;
     for (key, value) in [("a", "0"), ("user:1", "one"), ("user:2", "two"), ("user;", "other")] {
@@ -124,14 +124,14 @@ fn what_people_type_from_habit_works() {
     told(address, &format!("store label {store} zone=a"));
     assert!(told(address, "store list").contains("zone=a"));
     ctl(address, "store label nowhere:1 zone=a").assert_refused(&["nowhere:1", &store]);
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }
 
 #[test]
 fn a_file_is_told_everything_that_is_wrong_with_it_at_once() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let text = "[raftstore]\nregion-size-max = \"10MiB\"\ntick = 5\n[server]\naddr = 7\n";
-    let file = ground.file("wrong.toml", text);
+    let file = ground.write_file("wrong.toml", text);
     let checked = config(&["check", &file.display().to_string()]);
     checked.assert_refused(&["wrong.toml", "3 problems"]);
     let lines: Vec<&str> = checked.stdout.lines().collect();
@@ -144,7 +144,7 @@ fn a_file_is_told_everything_that_is_wrong_with_it_at_once() {
 #[test]
 fn a_key_is_explained_by_either_of_its_names() {
     let explained = config(&["explain", "store-down-ms"]);
-    explained.assert_clean();
+    explained.assert_success();
     assert!(explained.stdout.starts_with("scheduler.store-down-ms = 600000\n"), "{explained:?}");
     assert!(explained.stdout.contains("config set max-store-down-time"), "{explained:?}");
     assert_eq!(config(&["explain", "max-store-down-time"]).stdout, explained.stdout);

@@ -5,8 +5,8 @@ use std::time::Duration;
 use serde_json::Value;
 use skerry_proto::kvrpcpb::{ApiVersion, Mutation, Op, PessimisticLockRequest, RawCasRequest};
 use skerry_proto::pdpb::{GetStoreRequest, RequestHeader};
-use skerry_tests::client::{self, Leader, RawClient};
-use skerry_tests::process::{Ground, Process, ctl};
+use skerry_tests::client::{self, RawClient, RegionLeader};
+use skerry_tests::process::{Process, TestEnv, ctl};
 use skerry_tests::slow_disk::SlowDisk;
 use skerry_tests::wait::{until, until_async};
 
@@ -14,11 +14,11 @@ const KEY: &str = "canary";
 const SYNC: Duration = Duration::from_millis(700);
 
 /// Starts a playground that logs JSON, with more settings.
-fn start(ground: &Ground, disk: &SlowDisk, more: &str) -> Process {
+fn start(ground: &TestEnv, disk: &SlowDisk, more: &str) -> Process {
     let settings = format!(
         "[server]\nstore-heartbeat-interval-ms = 500\n[log]\nlevel = \"info\"\nformat = \"json\"\n{more}"
     );
-    let launch = ground.playground().with("--config", ground.file("skerry.toml", &settings));
+    let launch = ground.playground().flag("--config", ground.write_file("skerry.toml", &settings));
     launch.environment(disk.environment()).start()
 }
 
@@ -45,27 +45,28 @@ fn activity(process: &Process, query: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_request_is_logged_with_the_stage_in_which_it_waited() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let Some(disk) = SlowDisk::new(ground.path("disk")) else { return };
     let process = start(&ground, &disk, "[storage]\npending-writes-max = 2\n");
     let address = process.addresses().scheduler;
-    let client = RawClient::connect_when_led(address).await;
+    let client = RawClient::connect_when_ready(address).await;
 
     // Of three writers of one key, the first syncs, the second waits for its latch, and the third for a permit.
-    disk.takes(SYNC);
+    disk.set_sync_delay(SYNC);
     let swap = async || {
         let (context, key) = (client.context(), client.key(KEY));
         let swap = RawCasRequest { context, key, previous_not_exist: true, ..Default::default() };
         client.store().raw_compare_and_swap(swap).await.expect("an answer");
     };
     tokio::join!(swap(), swap(), swap());
-    disk.takes(Duration::ZERO);
+    disk.set_sync_delay(Duration::ZERO);
     for stage in ["log_ms", "latch_ms", "queue_ms"] {
         assert_eq!(logged(&process, "RawCompareAndSwap", stage)["key"], "?");
     }
 
     // The second transaction waits for the lock of the first, until the store's time limit.
-    let mut leader = Leader::of(address, KEY.as_bytes(), ApiVersion::V1).await.expect("a leader");
+    let mut leader =
+        RegionLeader::for_key(address, KEY.as_bytes(), ApiVersion::V1).await.expect("a leader");
     for _ in 0..2 {
         let now = ctl(address, "tso").stdout.lines().next().and_then(|line| line.parse().ok());
         let start_version = now.expect("a timestamp");
@@ -99,14 +100,14 @@ async fn a_slow_request_is_logged_with_the_stage_in_which_it_waited() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_scheduler_learns_rates_and_the_hot_key_and_tells_no_client() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let Some(disk) = SlowDisk::new(ground.path("disk")) else { return };
     let process = start(&ground, &disk, "redact = false\n");
     let address = process.addresses().scheduler;
-    let client = RawClient::connect_when_led(address).await;
-    disk.takes(SYNC);
+    let client = RawClient::connect_when_ready(address).await;
+    disk.set_sync_delay(SYNC);
     client.put(KEY, "yellow").await.expect("it is written");
-    disk.takes(Duration::ZERO);
+    disk.set_sync_delay(Duration::ZERO);
     assert_eq!(logged(&process, "RawPut", "log_ms")["key"], KEY);
 
     let seen = until_async("a step with reads is over, and the key is hot", async || {
@@ -128,5 +129,5 @@ async fn the_scheduler_learns_rates_and_the_hot_key_and_tells_no_client() {
     let store = scheduler.get_store(GetStoreRequest { header, store_id: 1 }).await;
     let stats = store.expect("an answer").into_inner().stats.expect("it has sent heartbeats");
     assert_eq!(stats.activity, None);
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }

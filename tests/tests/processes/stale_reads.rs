@@ -1,14 +1,14 @@
 //! Stale reads on real processes: a region that sleeps advances, and a follower serves when all others are dead.
 
 use skerry_proto::kvrpcpb::*;
-use skerry_tests::client::{self, ApiVersion, Leader, http};
+use skerry_tests::client::{self, ApiVersion, RegionLeader, http};
 use skerry_tests::cluster::Cluster;
-use skerry_tests::wait::{PATIENCE, until, until_async};
+use skerry_tests::wait::{WAIT_TIMEOUT, until, until_async};
 use tikv_client::{Config, TimestampExt, TransactionClient};
 
 async fn connect(cluster: &Cluster) -> TransactionClient {
     let address = cluster.address().to_string();
-    let config = Config::default().with_timeout(PATIENCE);
+    let config = Config::default().with_timeout(WAIT_TIMEOUT);
     TransactionClient::new_with_config(vec![address], config).await.expect("a cluster")
 }
 
@@ -38,7 +38,7 @@ fn until_resolved_beyond(cluster: &Cluster, ts: u64) -> u64 {
 async fn a_follower_that_is_left_alone_serves_what_is_resolved_and_nothing_newer() {
     let configuration = "[scheduler]\nleader-schedule-limit = 0\n\
         [storage]\ndisk-reserve-size = \"0B\"\nresolved-ts-interval-ms = 100\n";
-    let cluster = Cluster::builder().separate(1, 3).config(configuration).start();
+    let cluster = Cluster::builder().separate_processes(1, 3).config(configuration).start();
     let written = commit(&cluster, "old").await;
     let follower = (cluster.leader() + 1) % 3;
     let addresses = cluster.store(follower).addresses();
@@ -55,7 +55,8 @@ async fn a_follower_that_is_left_alone_serves_what_is_resolved_and_nothing_newer
     .await;
 
     // An old transaction locks the key now. It can only commit above the resolved timestamp.
-    let mut leader = Leader::of(cluster.address(), b"k", ApiVersion::V1).await.expect("a leader");
+    let mut leader =
+        RegionLeader::for_key(cluster.address(), b"k", ApiVersion::V1).await.expect("a leader");
     let prewrite = PrewriteRequest {
         context: Some(leader.context.clone()),
         mutations: vec![Mutation { key: "k".into(), value: "new".into(), ..Default::default() }],

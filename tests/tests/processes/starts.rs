@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use skerry_tests::client::{ApiVersion, RawClient};
 use skerry_tests::number_from_environment;
-use skerry_tests::process::{Ground, Launch, Process};
+use skerry_tests::process::{Launcher, Process, TestEnv};
 use skerry_tests::wait::Stopwatch;
 
 /// The default number of playgrounds.
@@ -39,21 +39,21 @@ async fn use_once(told: &BTreeMap<String, String>, key: &str) {
 }
 
 /// Starts and stops one playground. Returns the times until it was ready and until its first write succeeded.
-fn live_once(ground: &Ground, name: &str) -> (Duration, Duration) {
+fn live_once(ground: &TestEnv, name: &str) -> (Duration, Duration) {
     let file = ground.path(name);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let watch = Stopwatch::start();
-    let process = Launch::of("playground")
-        .argument("--ephemeral")
-        .argument("--any-port")
-        .with("--ready-file", &file)
+    let process = Launcher::new("playground")
+        .arg("--ephemeral")
+        .arg("--any-port")
+        .flag("--ready-file", &file)
         .environment([("TMPDIR", ground.path("temporary"))])
         .start();
     let ready = watch.elapsed();
     runtime.block_on(use_once(&told(&file), name));
     let written = watch.elapsed();
     let ended = process.stop();
-    ended.assert_clean();
+    ended.assert_success();
     assert_eq!(ended.stderr, "", "there is nothing to tell about a cluster that comes and goes");
     assert!(!file.exists(), "a clean end removes {}", file.display());
     (ready, written)
@@ -62,7 +62,7 @@ fn live_once(ground: &Ground, name: &str) -> (Duration, Duration) {
 #[test]
 fn playgrounds_start_serve_and_end_many_times_side_by_side_and_leave_nothing() {
     let starts = number_from_environment("SKERRY_STARTS").unwrap_or(STARTS);
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     std::fs::create_dir(ground.path("temporary")).expect("a directory");
     let times = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
@@ -91,22 +91,22 @@ fn playgrounds_start_serve_and_end_many_times_side_by_side_and_leave_nothing() {
 }
 
 /// A store and a scheduler on any ports, as processes of their own.
-fn any_port(ground: &Ground, verb: &str, name: &str) -> Launch {
-    Launch::of(verb)
-        .with("--addr", "127.0.0.1:0")
-        .with("--data-dir", ground.path(name))
-        .with("--ready-file", ground.path(&format!("{name}.ready")))
+fn any_port(ground: &TestEnv, verb: &str, name: &str) -> Launcher {
+    Launcher::new(verb)
+        .flag("--addr", "127.0.0.1:0")
+        .flag("--data-dir", ground.path(name))
+        .flag("--ready-file", ground.path(&format!("{name}.ready")))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_comes_back_on_another_port_is_found_there() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let scheduler = any_port(&ground, "scheduler", "scheduler").start();
     let found = told(&ground.path("scheduler.ready"))["scheduler"].clone();
     assert_eq!(scheduler.ready_line(), format!("Ready: scheduler {found}"));
     let store = any_port(&ground, "server", "store")
-        .with("--status-addr", "127.0.0.1:0")
-        .with("--scheduler-addr", &found);
+        .flag("--status-addr", "127.0.0.1:0")
+        .flag("--scheduler-addr", &found);
     let mut homes = Vec::new();
     for round in ["first", "second"] {
         let process: Process = store.start();
@@ -115,46 +115,46 @@ async fn a_store_that_comes_back_on_another_port_is_found_there() {
         assert_ne!(address(&told["status"]).port(), 0);
         assert_eq!((&told["scheduler"], &told["pid"]), (&found, &process.id().to_string()));
         // Through the scheduler, which must know where it is now.
-        RawClient::connect_when_led(address(&found)).await;
+        RawClient::connect_when_ready(address(&found)).await;
         use_once(&told, round).await;
         homes.push(told["stores"].clone());
-        process.stop().assert_clean();
+        process.stop().assert_success();
     }
     assert!(homes.iter().all(|home| address(home).port() != 0), "{homes:?}");
-    scheduler.stop().assert_clean();
+    scheduler.stop().assert_success();
 }
 
 /// Regression: a playground of five that was restarted without `--stores` started three, and was never ready.
 #[test]
 fn a_playground_on_any_ports_comes_back_with_all_its_stores_on_others() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let file = ground.path("ready");
-    let launch = Launch::of("playground")
-        .argument("--any-port")
-        .with("--ready-file", &file)
-        .with("--data-dir", ground.path("data"));
-    for again in [launch.clone().with("--stores", "4"), launch.clone()] {
+    let launch = Launcher::new("playground")
+        .arg("--any-port")
+        .flag("--ready-file", &file)
+        .flag("--data-dir", ground.path("data"));
+    for again in [launch.clone().flag("--stores", "4"), launch.clone()] {
         let process = again.start();
         let told = told(&file);
         assert_eq!(told["stores"].split(',').count(), 4, "{told:?}");
         runtime.block_on(use_once(&told, "stay"));
         let ended = process.stop();
-        ended.assert_clean();
+        ended.assert_success();
         assert!(ended.stdout.contains("data of 4 stores is kept in"), "{ended:?}");
     }
-    launch.with("--stores", "3").run_to_end().assert_refused(&["4 stores", "--stores 3"]);
+    launch.flag("--stores", "3").run_to_end().assert_refused(&["4 stores", "--stores 3"]);
 }
 
 /// The error that a second `make run` gets while the first is running.
 #[test]
 fn a_second_playground_beside_the_first_is_told_what_to_do() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let first = ground.playground();
     let process = first.start();
     first.run_to_end().assert_refused(&["address in use", "--any-port --data-dir ./data2"]);
-    let same_data = Launch::of("playground").with("--stores", "1").argument("--any-port");
-    let same_data = same_data.with("--data-dir", ground.path("data"));
+    let same_data = Launcher::new("playground").flag("--stores", "1").arg("--any-port");
+    let same_data = same_data.flag("--data-dir", ground.path("data"));
     same_data.run_to_end().assert_refused(&["in use by another process", "--data-dir"]);
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }

@@ -21,10 +21,10 @@ use std::process::Command;
 
 use listed::{Care, care};
 use serde_json::Value;
-use skerry_tests::process::{Ground, Launch, Process, binary, free_ports};
-use skerry_tests::snippets::USUAL_SCHEDULER;
+use skerry_tests::process::{Launcher, Process, TestEnv, binary, free_ports};
+use skerry_tests::snippets::DOCUMENTED_SCHEDULER_ADDRESS;
 use skerry_tests::wait::Stopwatch;
-use skerry_tests::{client, not_tested, python};
+use skerry_tests::{client, python, report_skipped};
 use told::{Grammar, Kind, Told};
 
 /// Seconds that a command may take: many times what the slowest needs.
@@ -41,7 +41,7 @@ enum Done {
 
 /// Where commands are run.
 struct Stage<'a> {
-    ground: &'a Ground,
+    ground: &'a TestEnv,
     grammar: &'a Grammar,
     /// Of `make help`.
     verbs: BTreeSet<String>,
@@ -56,17 +56,17 @@ struct Stage<'a> {
 }
 
 impl<'a> Stage<'a> {
-    fn new(ground: &'a Ground, grammar: &'a Grammar) -> Stage<'a> {
+    fn new(ground: &'a TestEnv, grammar: &'a Grammar) -> Stage<'a> {
         let quick = "[server]\nstore-heartbeat-interval-ms = 200\nregion-heartbeat-interval-ms = 500\n\
                      [scheduler]\nleader-schedule-limit = 0\n";
-        let launch = ground.replicated_playground().with("--stores", "4");
-        let cluster = launch.with("--config", ground.file("quick.toml", quick)).start();
+        let launch = ground.replicated_playground().flag("--stores", "4");
+        let cluster = launch.flag("--config", ground.write_file("quick.toml", quick)).start();
         let home = ground.path("target/debug");
         std::fs::create_dir_all(&home).expect("a directory can be made");
         symlink(binary(), home.join("skerry")).expect("the program can be put there");
         // A stand-in for `your-tests` in the documents: a client that needs the cluster's address.
         let client = "#!/bin/sh\nskerry ctl --scheduler-addr $PD_ENDPOINTS raw put hello world\n";
-        let client = ground.file("your-tests", client);
+        let client = ground.write_file("your-tests", client);
         std::fs::set_permissions(client, Permissions::from_mode(0o755)).expect("it is ours");
         let verbs = told::verbs();
         Stage { ground, grammar, verbs, cluster, servers: Vec::new(), scheduler: None, started: 0 }
@@ -109,7 +109,7 @@ impl<'a> Stage<'a> {
         let here = self.cluster.addresses().scheduler.to_string();
         let script = script.replace("skerry ctl", &format!("skerry ctl --scheduler-addr {here}"));
         let etcd = self.cluster.etcd_address().to_string();
-        script.replace(USUAL_SCHEDULER, &here).replace("127.0.0.1:20200", &etcd)
+        script.replace(DOCUMENTED_SCHEDULER_ADDRESS, &here).replace("127.0.0.1:20200", &etcd)
     }
 
     /// Runs `script` and returns its output if it succeeds.
@@ -194,7 +194,7 @@ impl<'a> Stage<'a> {
             script.push_str(SHORT);
             // `--separate` starts servers of its own.
             if !command.contains("--scheduler-addr") && !command.contains("--separate") {
-                script.push_str(&format!(" --scheduler-addr {USUAL_SCHEDULER}"));
+                script.push_str(&format!(" --scheduler-addr {DOCUMENTED_SCHEDULER_ADDRESS}"));
             }
         }
         self.shell(&self.aimed(&script)).map(drop)
@@ -207,7 +207,7 @@ impl<'a> Stage<'a> {
             let address = words.iter().skip_while(|word| *word != flag).nth(1);
             address.is_none_or(|address| address.starts_with("127.0.0.1:"))
         };
-        let mut launch = words.iter().fold(Launch::of(verb), |launch, word| launch.argument(word));
+        let mut launch = words.iter().fold(Launcher::new(verb), |launch, word| launch.arg(word));
         let ports = match verb {
             "playground" => vec!["--scheduler-addr", "--store-addr", "--status-addr"],
             "scheduler" => vec!["--addr"],
@@ -218,14 +218,14 @@ impl<'a> Stage<'a> {
             if verb == "scheduler" {
                 self.scheduler = Some(address.clone());
             }
-            launch = launch.with(flag, address);
+            launch = launch.flag(flag, address);
         }
         if verb == "server" && is_free("--scheduler-addr") {
             let scheduler = self.scheduler.clone().unwrap_or_else(|| self.start_scheduler());
-            launch = launch.with("--scheduler-addr", scheduler);
+            launch = launch.flag("--scheduler-addr", scheduler);
         }
         if !has("--ephemeral") {
-            launch = launch.with("--data-dir", self.directory());
+            launch = launch.flag("--data-dir", self.directory());
         }
         let started = launch.try_start().map_err(|ended| format!("{ended:#?}"))?;
         self.servers.push(started);
@@ -233,7 +233,7 @@ impl<'a> Stage<'a> {
     }
 
     fn start_scheduler(&mut self) -> String {
-        let launch = self.ground.scheduler().with("--data-dir", self.directory());
+        let launch = self.ground.scheduler().flag("--data-dir", self.directory());
         let address = launch.addresses().scheduler.to_string();
         self.servers.push(launch.start());
         address
@@ -247,7 +247,7 @@ impl<'a> Stage<'a> {
     /// The last one first: stores before their scheduler.
     fn stop_servers(&mut self) {
         while let Some(server) = self.servers.pop() {
-            server.stop().assert_clean();
+            server.stop().assert_success();
         }
         self.scheduler = None;
     }
@@ -259,7 +259,7 @@ impl<'a> Stage<'a> {
         if self.grammar.commands.contains(&words.join(" ")) {
             return Ok(());
         }
-        let matched = skerry_cli::grammar().try_get_matches_from(words);
+        let matched = skerry_cli::clap_command().try_get_matches_from(words);
         matched.map(drop).map_err(|error| error.to_string())
     }
 
@@ -292,14 +292,14 @@ impl<'a> Stage<'a> {
     }
 
     fn python(&self, lines: &str) -> Result<(), String> {
-        match python::with_client() {
+        match python::install_client() {
             Ok(interpreter) => {
-                let file = self.ground.file("lines.py", &self.aimed(lines));
+                let file = self.ground.write_file("lines.py", &self.aimed(lines));
                 let run = format!("'{}' '{}'", interpreter.display(), file.display());
                 self.shell(&run).map(drop)
             }
             Err(reason) => {
-                not_tested("lines of Python in documents", &reason);
+                report_skipped("lines of Python in documents", &reason);
                 Ok(())
             }
         }
@@ -411,7 +411,7 @@ fn rust_lines() -> [Lines; 3] {
 fn everything_that_we_tell_people_to_type_works() {
     let grammar = Grammar::of_program();
     let told = told::everywhere(&grammar);
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let mut stage = Stage::new(&ground, &grammar);
     let (mut seen, mut broken) = (BTreeSet::new(), Vec::new());
     let mut tally: BTreeMap<String, usize> = BTreeMap::new();
@@ -433,7 +433,7 @@ fn everything_that_we_tell_people_to_type_works() {
         *tally.entry(done).or_default() += 1;
     }
     stage.stop_servers();
-    stage.cluster.stop().assert_clean();
+    stage.cluster.stop().assert_success();
     println!("\n{} commands in {} places:", seen.len(), told.len());
     tally.iter().for_each(|(done, count)| println!("{count:5} {done}"));
 

@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 
 use serde_json::Value;
-use skerry_tests::process::{Ground, Launch, Process, ctl};
+use skerry_tests::process::{Launcher, Process, TestEnv, ctl};
 use skerry_tests::wait;
 
 /// Stores send five heartbeats a second.
@@ -32,27 +32,27 @@ fn answers(address: SocketAddr, id: u64) -> bool {
 
 #[test]
 fn missing_stores_are_named() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let settings = "[scheduler]\nstore-disconnected-ms = 2000\nleader-schedule-limit = 0\n";
-    let settings = ground.file("scheduler.toml", &format!("{QUICK}{settings}"));
-    let scheduler = ground.scheduler().with("--config", settings);
+    let settings = ground.write_file("scheduler.toml", &format!("{QUICK}{settings}"));
+    let scheduler = ground.scheduler().flag("--config", settings);
     let scheduler = scheduler.start();
     let address = scheduler.addresses().scheduler;
-    let quick = ground.file("quick.toml", QUICK);
+    let quick = ground.write_file("quick.toml", QUICK);
     let launches = ["one", "two", "three"]
-        .map(|name| ground.member(address, name).with("--config", quick.clone()));
-    let [one, two, three] = launches.each_ref().map(Launch::start);
+        .map(|name| ground.named_server(address, name).flag("--config", quick.clone()));
+    let [one, two, three] = launches.each_ref().map(Launcher::start);
     let healthy = wait::until("the cluster is whole", || {
         let health = ctl(address, "health");
         health.status.success().then_some(health)
     });
     assert!(healthy.stdout.starts_with("healthy\n"), "{healthy:?}");
-    ctl(address, "raw put apple red").assert_clean();
+    ctl(address, "raw put apple red").assert_success();
     let ids = [&one, &two, &three].map(store_id);
     let region = json(address, "region list")[0]["id"].as_u64().expect("there is one");
 
     // One store stops cleanly: it reports that itself, and its data is still served.
-    three.stop().assert_clean();
+    three.stop().assert_success();
     let listed = json(address, "store list");
     let states: Vec<&Value> = listed.as_array().into_iter().flatten().collect();
     let state = states.iter().find(|store| store["id"] == ids[2]).expect("it is listed");
@@ -97,34 +97,34 @@ fn missing_stores_are_named() {
     let back = [launches[1].start(), launches[2].start()];
     wait::until("all is well again", || ctl(address, "health").status.success().then_some(()));
     assert_eq!(ctl(address, "raw get apple").stdout, "red");
-    back.into_iter().chain([one]).for_each(|store| store.stop().assert_clean());
-    scheduler.stop().assert_clean();
+    back.into_iter().chain([one]).for_each(|store| store.stop().assert_success());
+    scheduler.stop().assert_success();
 }
 
 #[test]
 fn a_store_that_was_removed_does_not_come_back() {
-    let ground = Ground::new();
-    let settings = ground.file("scheduler.toml", "[scheduler]\nreplicas-max = 1\n");
-    let launch = ground.scheduler().with("--config", settings);
+    let ground = TestEnv::new();
+    let settings = ground.write_file("scheduler.toml", "[scheduler]\nreplicas-max = 1\n");
+    let launch = ground.scheduler().flag("--config", settings);
     let scheduler = launch.start();
     let address = scheduler.addresses().scheduler;
-    let quick = ground.file("quick.toml", QUICK);
+    let quick = ground.write_file("quick.toml", QUICK);
     let [stays, leaves] = ["stays", "leaves"]
-        .map(|name| ground.member(address, name).with("--config", quick.clone()));
+        .map(|name| ground.named_server(address, name).flag("--config", quick.clone()));
     let stays = stays.start();
     let leaving = leaves.start();
     let id = store_id(&leaving);
-    ctl(address, &format!("store offline {id}")).assert_clean();
-    leaving.stop().assert_clean();
-    ctl(address, "store remove-tombstones").assert_clean();
+    ctl(address, &format!("store offline {id}")).assert_success();
+    leaving.stop().assert_success();
+    ctl(address, "store remove-tombstones").assert_success();
     assert!(!ctl(address, "store list").stdout.contains("Tombstone"));
     let refused =
         ["removed from the cluster for good", "with an empty one it joins as a new store"];
     leaves.run_to_end().assert_refused(&refused);
     // Nor after a restart of the scheduler.
-    scheduler.stop().assert_clean();
+    scheduler.stop().assert_success();
     let scheduler = launch.start();
     leaves.run_to_end().assert_refused(&refused);
-    stays.stop().assert_clean();
-    scheduler.stop().assert_clean();
+    stays.stop().assert_success();
+    scheduler.stop().assert_success();
 }

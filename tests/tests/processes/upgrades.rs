@@ -4,20 +4,20 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use skerry_raftstore::engine::format;
-use skerry_tests::cluster::{Cluster, Placement, cut};
-use skerry_tests::etcd::Etcd;
-use skerry_tests::process::{Ground, Process, binary, ctl};
+use skerry_tests::cluster::{Cluster, Placement, split_evenly};
+use skerry_tests::etcd::EtcdTestClient;
+use skerry_tests::process::{Process, TestEnv, binary, ctl};
 use skerry_tests::wait::{self};
-use skerry_tests::workload::{Keys, Workload};
-use skerry_tests::{not_tested, text_from_environment};
+use skerry_tests::workload::{KeyPattern, Workload};
+use skerry_tests::{report_skipped, text_from_environment};
 
 /// The archives were made by `tests/releases/make`.
 fn releases() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("releases")
 }
 
-fn unpack(name: &str) -> Ground {
-    let (ground, archive) = (Ground::new(), releases().join(format!("{name}.tar.gz")));
+fn unpack(name: &str) -> TestEnv {
+    let (ground, archive) = (TestEnv::new(), releases().join(format!("{name}.tar.gz")));
     let tar = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(ground.path("")).status();
     assert!(tar.is_ok_and(|status| status.success()), "no data of {name}");
     ground
@@ -28,7 +28,8 @@ fn assert_has_the_pairs(process: &Process, has_etcd: bool) {
     assert_eq!(said("raw get in-a-table in-the-log"), "in-a-table\t1\nin-the-log\t2");
     assert_eq!(said("txn get in-a-table in-the-log"), "in-a-table\t3\nin-the-log\t4");
     for key in ["in-a-table", "in-the-log"].into_iter().filter(|_| has_etcd) {
-        let value = Etcd::at(process.etcd_address()).get(key).expect("the tenant serves");
+        let value =
+            EtcdTestClient::new(process.etcd_address()).get(key).expect("the tenant serves");
         assert_eq!(value.as_deref(), Some("etcd"));
     }
 }
@@ -41,7 +42,7 @@ fn the_data_and_the_backup_of_every_release_are_read() {
     let versions = Vec::from_iter(names.filter(|name| name.starts_with(char::is_numeric)));
     assert!(versions.contains(&"0.1.0".to_string()), "{versions:?}");
     for version in versions {
-        let (ground, other) = (unpack(&version), Ground::new());
+        let (ground, other) = (unpack(&version), TestEnv::new());
         assert_has_the_pairs(&ground.playground().start(), true);
         let empty = other.playground().start();
         let restore = format!("backup restore {}", ground.path("backups").display());
@@ -54,9 +55,9 @@ fn the_data_and_the_backup_of_every_release_are_read() {
 #[test]
 fn the_schedule_quota_and_setting_of_the_first_release_stay_in_effect() {
     let ground = unpack("records-0.1.0");
-    let s3 = skerry_tests::s3::S3::start();
+    let s3 = skerry_tests::s3::FakeS3::start();
     let process =
-        ground.playground().with("--api-version", "2").environment(s3.environment()).start();
+        ground.playground().flag("--api-version", "2").environment(s3.environment()).start();
     let output = |words| ctl(process.addresses().scheduler, words).stdout;
 
     assert!(output("--json quota list").contains(&(7_u64 << 30).to_string()));
@@ -74,7 +75,7 @@ fn a_cluster_of_the_first_release_goes_on_with_its_location() {
     let process = ground.playground().start();
     for verb in ["create", "verify"] {
         let words = format!("backup {verb} {}", ground.path("backups").display());
-        ctl(process.addresses().scheduler, &words).assert_clean();
+        ctl(process.addresses().scheduler, &words).assert_success();
     }
     assert!(ground.path("backups/owner").exists());
 }
@@ -86,7 +87,7 @@ fn the_data_of_every_format_is_read_and_upgraded() {
         let launch = ground.playground();
         let said = |words: &str| {
             let ended = ctl(launch.addresses().scheduler, words);
-            ended.assert_clean();
+            ended.assert_success();
             ended.stdout
         };
         for expected in [number, format::NEWEST] {
@@ -107,7 +108,7 @@ fn the_data_of_every_format_is_read_and_upgraded() {
                 .assert_failed(&["upgrade finish"]);
             }
             said("upgrade finish");
-            process.stop().assert_clean();
+            process.stop().assert_success();
         }
     }
 }
@@ -118,7 +119,7 @@ fn roll(cluster: &Cluster, program: &Path, writers: &Workload) {
         instance.stop();
         instance.set_launch(instance.launch().program(program));
         instance.start();
-        cluster.until_replicated(3);
+        cluster.wait_until_replicated(3);
         writers.wait_for_writes(500);
     }
 }
@@ -127,23 +128,26 @@ fn roll(cluster: &Cluster, program: &Path, writers: &Workload) {
 #[ignore = "nightly"]
 fn a_cluster_under_load_is_upgraded_and_goes_back_without_a_failed_operation() {
     let Some(before) = text_from_environment("SKERRY_BEFORE").map(PathBuf::from) else {
-        return not_tested(
+        return report_skipped(
             "an upgrade",
             "SKERRY_BEFORE does not name a program of the last format",
         );
     };
-    let mut cluster = Cluster::builder().separate(1, 3).program(&before).start();
+    let mut cluster = Cluster::builder().separate_processes(1, 3).program(&before).start();
     let scheduler = cluster.address();
-    cut(scheduler, 16);
-    let writers =
-        Workload::builder(scheduler).keys(Keys::PerWriter(200)).value_size(200).pause_ms(2).start();
+    split_evenly(scheduler, 16);
+    let writers = Workload::builder(scheduler)
+        .keys(KeyPattern::PerWriter(200))
+        .value_size(200)
+        .pause_ms(2)
+        .start();
     roll(&cluster, &binary(), &writers);
 
     println!("a store of the old release joins, and gets snapshots from the new one");
     cluster.add_store().start();
     let old = cluster.store_id(3);
     wait::until("it has replicas", || {
-        Placement::of(scheduler).held().contains_key(&old).then_some(())
+        Placement::fetch(scheduler).replica_counts().contains_key(&old).then_some(())
     });
     ctl(scheduler, "upgrade finish").assert_failed(&[&format!("store {old}")]);
 
@@ -151,7 +155,7 @@ fn a_cluster_under_load_is_upgraded_and_goes_back_without_a_failed_operation() {
     roll(&cluster, &before, &writers);
     roll(&cluster, &binary(), &writers);
     println!("{}", ctl(scheduler, "upgrade status").stdout);
-    ctl(scheduler, "upgrade finish").assert_clean();
+    ctl(scheduler, "upgrade finish").assert_success();
     writers.finish();
 
     cluster.store(0).stop();

@@ -11,21 +11,22 @@ use std::net::SocketAddr;
 use serde_json::Value;
 use skerry_client::blocking::{Client, Watch, block_on};
 use skerry_client::{Change, Error, Event, Options, Scan, Start, WatchOptions};
-use skerry_tests::process::{Ground, Process, ctl};
-use skerry_tests::wait::{PATIENCE, Stopwatch, until};
+use skerry_tests::process::{Process, TestEnv, ctl};
+use skerry_tests::wait::{Stopwatch, WAIT_TIMEOUT, until};
 
 fn connect(scheduler: SocketAddr) -> Client {
     let client = until("the cluster is ready", || Client::connect(&scheduler.to_string()).ok());
     client.with_options(Options {
-        timeout: PATIENCE,
+        timeout: WAIT_TIMEOUT,
         repeat_raw_writes: true,
         ..Options::default()
     })
 }
 
 /// Starts a playground of one store.
-fn start(ground: &Ground, config: &str) -> (Process, SocketAddr, Client) {
-    let process = ground.playground().with("--config", ground.file("skerry.toml", config)).start();
+fn start(ground: &TestEnv, config: &str) -> (Process, SocketAddr, Client) {
+    let process =
+        ground.playground().flag("--config", ground.write_file("skerry.toml", config)).start();
     let scheduler = process.addresses().scheduler;
     (process, scheduler, connect(scheduler))
 }
@@ -34,7 +35,7 @@ fn start(ground: &Ground, config: &str) -> (Process, SocketAddr, Client) {
 #[track_caller]
 fn run(scheduler: SocketAddr, words: &str) -> String {
     let ended = ctl(scheduler, words);
-    ended.assert_clean();
+    ended.assert_success();
     ended.stdout
 }
 
@@ -90,7 +91,7 @@ impl Mirror {
         };
         loop {
             let event =
-                watch.next_timeout(PATIENCE.saturating_sub(time.elapsed())).expect("no error");
+                watch.next_timeout(WAIT_TIMEOUT.saturating_sub(time.elapsed())).expect("no error");
             let (text, gone, changes) = match event
                 .unwrap_or_else(|| panic!("{options:?} stands after {seen:?}"))
             {

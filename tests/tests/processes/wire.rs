@@ -7,7 +7,7 @@ use skerry_proto::metapb;
 use skerry_proto::pdpb::{GetRegionByIdRequest, GetStoreRequest, RequestHeader};
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_tests::client::{self, ApiVersion, RawClient};
-use skerry_tests::process::{Ground, Process};
+use skerry_tests::process::{Process, TestEnv};
 use skerry_tests::wait::until_async;
 
 mod range_deletions;
@@ -18,12 +18,12 @@ mod streams;
 struct Cluster {
     process: Process,
     client: RawClient,
-    _ground: Ground,
+    _ground: TestEnv,
 }
 
 impl Cluster {
     async fn start() -> Cluster {
-        let ground = Ground::new();
+        let ground = TestEnv::new();
         let process = ground.replicated_playground().start();
         let client = connect(&process).await;
         Cluster { process, client, _ground: ground }
@@ -64,7 +64,7 @@ impl Cluster {
     }
 
     fn stop(self) {
-        self.process.stop().assert_clean();
+        self.process.stop().assert_success();
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skerry_tests::cluster::{Cluster, Placement, cut};
+use skerry_tests::cluster::{Cluster, Placement, split_evenly};
 use skerry_tests::wait::until;
 
 const LABELS: [&str; 6] = ["zone=a", "zone=b", "zone=c", "zone=a", "zone=b", "zone=c"];
@@ -11,10 +11,11 @@ const REGIONS: usize = 32;
 #[test]
 fn every_region_accepts_writes_when_a_zone_is_lost_during_a_drain() {
     let config = "[scheduler]\nlocation-labels = ['zone']";
-    let cluster = Cluster::builder().separate(1, 6).labels(&LABELS).config(config).start();
+    let cluster =
+        Cluster::builder().separate_processes(1, 6).labels(&LABELS).config(config).start();
     let zones: BTreeMap<u64, &str> =
         (0..6).map(|store| cluster.store_id(store)).zip(LABELS).collect();
-    let placement = || Placement::of(cluster.address());
+    let placement = || Placement::fetch(cluster.address());
     let is_spread = |placement: &Placement| {
         placement.regions.iter().all(|region| {
             region.peers.values().map(|store| zones[store]).collect::<BTreeSet<_>>().len() == 3
@@ -22,23 +23,23 @@ fn every_region_accepts_writes_when_a_zone_is_lost_during_a_drain() {
     };
     let until_spread = || {
         until("every region is in three zones", || {
-            Some(placement()).filter(|now| now.is_whole(3) && is_spread(now))
+            Some(placement()).filter(|now| now.is_fully_replicated(3) && is_spread(now))
         })
     };
-    cluster.run("scheduler pause all 600");
+    cluster.ctl_ok("scheduler pause all 600");
     until_spread();
-    cut(cluster.address(), REGIONS);
-    let held = until_spread().held();
+    split_evenly(cluster.address(), REGIONS);
+    let held = until_spread().replica_counts();
 
     // The other store of zone a takes ten empty regions at once, and then one every six seconds.
     let zone_a = [0, 3].map(|store| cluster.store_id(store));
     let drained = zone_a.into_iter().max_by_key(|store| held.get(store)).expect("there are two");
-    cluster.run("config set store-limit 1");
-    cluster.run(&format!("store offline {drained} --no-wait"));
+    cluster.ctl_ok("config set store-limit 1");
+    cluster.ctl_ok(&format!("store offline {drained} --no-wait"));
     until("the drain has met the limit", || {
         let now = placement();
         assert!(is_spread(&now), "{now:?}");
-        (now.held().get(&drained).unwrap_or(&0) + 10 < held[&drained]).then_some(())
+        (now.replica_counts().get(&drained).unwrap_or(&0) + 10 < held[&drained]).then_some(())
     });
     assert!(!cluster.ctl("health").stdout.contains("would stop"));
 
@@ -60,6 +61,6 @@ fn health_warns_of_a_zone_that_has_most_voters_and_most_schedulers() {
         warns.then_some(())
     });
 
-    cluster.run(&format!("store label {} zone=c", cluster.store_id(0)));
+    cluster.ctl_ok(&format!("store label {} zone=c", cluster.store_id(0)));
     assert!(!cluster.ctl("health").stdout.contains("would stop"));
 }

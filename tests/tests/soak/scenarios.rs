@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use skerry_base::time::splitmix64;
-use skerry_tests::wait::{Stopwatch, let_pass_async, until_async};
+use skerry_tests::wait::{Stopwatch, sleep_for_async, until_async};
 use tikv_client::{
     CheckLevel, Config, Key, KvPair, ProtoLockInfo, RawClient, Snapshot, Transaction,
     TransactionClient, TransactionOptions,
@@ -143,7 +143,7 @@ impl Scenarios {
                 let (complaints, locks) = (&counts.complaints, self.locks().await);
                 panic!("{still:?} did not get on: {complaints:#?}; locks now: {locks:#?}");
             }
-            let_pass_async(Duration::from_millis(50)).await;
+            sleep_for_async(Duration::from_millis(50)).await;
         }
     }
 

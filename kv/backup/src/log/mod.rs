@@ -4,7 +4,7 @@
 //!    a numbered *segment*, with the checkpoints that they reach and all that it needs to resume.
 //! 2. It then moves a GC barrier to the checkpoint. If that has lapsed, it begins a new *run* of segments.
 //! 3. A [`Replay`] brings a restored backup to a later moment of the run in which that backup was made.
-//! 4. A standby does so again and again, from its [`Position`].
+//! 4. A standby does so again and again, from its [`LogPosition`].
 //!
 //! | module | purpose |
 //! | --- | --- |
@@ -36,8 +36,8 @@ mod tenants;
 #[cfg(test)]
 mod tests;
 
-pub use self::recorder::{BARRIER, Pace, record};
-pub use self::replay::{MEMORY_BYTES, Position, Replay, Replayed, Write};
-pub(crate) use self::segment::{Entry, files_of};
-pub use self::segment::{Erased, Head, Tenant, TenantChange, TenantEntry};
+pub use self::recorder::{FlushPolicy, LOG_BARRIER, record};
+pub use self::replay::{LogPosition, REPLAY_MEMORY_BYTES, Replay, ReplayOutput, ReplayWrite};
+pub use self::segment::{DeletedRange, SegmentHeader, TenantChange, TenantEntry, TenantProgress};
+pub(crate) use self::segment::{SegmentEntry, referenced_files};
 pub use self::tenants::TenantFilter;

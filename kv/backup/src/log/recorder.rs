@@ -11,101 +11,101 @@ use skerry_client::{Change, Event, Start, Watch, WatchOptions};
 use skerry_proto::backuppb::{Record, Space};
 use skerry_proto::types::Ts;
 
-use super::segment::{Entry, Erased, Head, Tenant, TenantEntry};
-use super::tenants::{self, Backlog, Read};
+use super::segment::{DeletedRange, SegmentEntry, SegmentHeader, TenantEntry, TenantProgress};
+use super::tenants::{self, TenantBacklog, TenantRead};
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
-use crate::etcd::{Reported, reported_revisions};
-use crate::manifest::{About, is_raw, spaces};
-use crate::owner::Owner;
+use crate::etcd::{ReportedTenant, reported_revisions};
+use crate::manifest::{ClusterMetadata, is_raw, spaces};
+use crate::owner::Ownership;
 use crate::planted::planted;
-use crate::repository::{Listed, Repository};
+use crate::repository::{FileMeta, Repository};
 
-pub const BARRIER: &str = "scheduled-backup-log";
+pub const LOG_BARRIER: &str = "scheduled-backup-log";
 /// A log whose checkpoint stands for this long gives up its versions, or their garbage would fill the stores.
-const BARRIER_LIFE: Duration = Duration::from_secs(24 * 3_600);
+const BARRIER_TTL: Duration = Duration::from_secs(24 * 3_600);
 const LIST_INTERVAL: Duration = Duration::from_secs(1);
 /// A head grows with the regions and tenants. Without changes it waits an interval for each such size, up to a limit.
-const IDLE_HEAD_BYTES: usize = 16 << 10;
+const IDLE_HEADER_BYTES: usize = 16 << 10;
 const IDLE_INTERVALS_MAX: usize = 8;
 
 /// A segment ends after this time, or at this size.
 #[derive(Clone, Copy, Debug)]
-pub struct Pace {
+pub struct FlushPolicy {
     pub interval: Duration,
     pub segment_bytes: usize,
 }
 
-impl Default for Pace {
-    fn default() -> Pace {
-        Pace { interval: Duration::from_secs(3), segment_bytes: 8 << 20 }
+impl Default for FlushPolicy {
+    fn default() -> FlushPolicy {
+        FlushPolicy { interval: Duration::from_secs(3), segment_bytes: 8 << 20 }
     }
 }
 
-impl Pace {
+impl FlushPolicy {
     /// Returns the longest time for which a working recorder waits after this segment.
-    pub(crate) fn pause_after(&self, head: &Head) -> Duration {
+    pub(crate) fn max_delay_after(&self, head: &SegmentHeader) -> Duration {
         self.interval * idle_intervals(head).max(1) as u32
     }
 }
 
-fn idle_intervals(head: &Head) -> usize {
-    (serde_json::json!(head).to_string().len() / IDLE_HEAD_BYTES).min(IDLE_INTERVALS_MAX)
+fn idle_intervals(head: &SegmentHeader) -> usize {
+    (serde_json::json!(head).to_string().len() / IDLE_HEADER_BYTES).min(IDLE_INTERVALS_MAX)
 }
 
 enum Input {
     Event(Space, Box<Watch>, skerry_client::Result<Event>),
-    Listed(Result<(u64, Vec<Reported>)>),
-    Read(u32, Result<Read>),
+    TenantsListed(Result<(u64, Vec<ReportedTenant>)>),
+    TenantRead(u32, Result<TenantRead>),
     Tick,
 }
 
 struct Recorder<'a> {
     cluster: &'a dyn Cluster,
     repository: &'a Repository,
-    owner: Owner<'a>,
+    owner: Ownership<'a>,
     inputs: FuturesUnordered<LocalBoxFuture<'a, Input>>,
     /// That of the last segment, but with the checkpoints, tokens and tenants after `entries`.
-    head: Head,
+    header: SegmentHeader,
     /// The file of the last segment, if this recorder has written it.
-    last_file: Option<Listed>,
-    entries: Vec<Entry>,
-    bytes: usize,
+    last_file: Option<FileMeta>,
+    entries: Vec<SegmentEntry>,
+    buffered_bytes: usize,
     raw_checkpoints: BTreeMap<Space, u64>,
-    backlog: Backlog,
+    backlog: TenantBacklog,
     barrier_ts: u64,
     idle_ticks_left: usize,
     /// A tenant that cannot be read does not stop the rest.
-    trouble: Option<Error>,
+    tenant_error: Option<Error>,
 }
 
 /// Continues the log of `cluster`, or begins a run. Calls `report` after each segment, with any error of a tenant.
 pub async fn record(
     cluster: &dyn Cluster,
     repository: &Repository,
-    pace: Pace,
-    mut report: impl AsyncFnMut(&Head, Option<Error>),
+    pace: FlushPolicy,
+    mut report: impl AsyncFnMut(&SegmentHeader, Option<Error>),
 ) -> Result<Infallible> {
     let mut recorder = Recorder::open(cluster, repository).await?;
-    recorder.tick_after(Duration::ZERO);
-    recorder.list_after(Duration::ZERO);
+    recorder.schedule_tick(Duration::ZERO);
+    recorder.schedule_tenant_listing(Duration::ZERO);
     loop {
         let input = recorder.inputs.next().await.expect("a tick is always pending");
         if recorder.handle(input, pace)? {
-            recorder.store().await?;
-            report(&recorder.head, recorder.trouble.take()).await;
+            recorder.flush_segment().await?;
+            report(&recorder.header, recorder.tenant_error.take()).await;
         }
     }
 }
 
 impl<'a> Recorder<'a> {
     async fn open(cluster: &'a dyn Cluster, repository: &'a Repository) -> Result<Recorder<'a>> {
-        let owner = Owner::claim(cluster, repository).await?;
+        let owner = Ownership::claim(cluster, repository).await?;
         let number = repository.last_segment().await?;
         let last = match repository.segment(number).await {
             Err(Error::Corrupted { .. }) => None,
             // It was there a moment ago, so a gateway may be failing. A new run would leave every standby behind.
-            Ok(None) if number > 0 => return Err(repository.missing(number)),
+            Ok(None) if number > 0 => return Err(repository.missing_segment_error(number)),
             segment => segment?.map(|(head, _)| head),
         };
         if let Some(mut head) = last {
@@ -124,12 +124,16 @@ impl<'a> Recorder<'a> {
         // Before the run's timestamp, so that each of its backups has these revisions.
         let tenants = reported_revisions(cluster).await?.into_iter().map(|(it, revision)| {
             let revision = revision.unwrap_or(0);
-            (it.id, Tenant { name: it.name, settings: it.settings, revision, fingerprint: 0 })
+            (
+                it.id,
+                TenantProgress { name: it.name, settings: it.settings, revision, fingerprint: 0 },
+            )
         });
         let watches = watch_all(cluster, None).await?;
         let since = cluster.client().timestamp().await?.get();
         let (cluster_id, tenants) = (cluster.id(), tenants.collect());
-        let mut head = Head { number, cluster_id, since, tenants, ..Head::default() };
+        let mut head =
+            SegmentHeader { number, cluster_id, since, tenants, ..SegmentHeader::default() };
         [head.closed_ts, head.ts, head.raw_ts, head.etcd_ts] = [since; 4];
         Ok(Recorder { barrier_ts: 0, ..Recorder::new(cluster, repository, owner, head, watches) })
     }
@@ -137,58 +141,58 @@ impl<'a> Recorder<'a> {
     fn new(
         cluster: &'a dyn Cluster,
         repository: &'a Repository,
-        owner: Owner<'a>,
-        head: Head,
+        owner: Ownership<'a>,
+        header: SegmentHeader,
         watches: Vec<(Space, Watch)>,
     ) -> Recorder<'a> {
         let mut recorder = Recorder {
             cluster,
             repository,
             inputs: FuturesUnordered::new(),
-            barrier_ts: head.ts.min(head.raw_ts),
-            head,
+            barrier_ts: header.ts.min(header.raw_ts),
+            header,
             owner,
             last_file: None,
             entries: Vec::new(),
-            bytes: 0,
+            buffered_bytes: 0,
             raw_checkpoints: BTreeMap::new(),
-            backlog: Backlog::default(),
+            backlog: TenantBacklog::default(),
             idle_ticks_left: 0,
-            trouble: None,
+            tenant_error: None,
         };
         for (space, watch) in watches {
             recorder.on_checkpoint(space, &watch, 0);
-            recorder.follow(space, Box::new(watch));
+            recorder.schedule_next_event(space, Box::new(watch));
         }
         recorder
     }
 
     /// Returns whether the segment ends.
-    fn handle(&mut self, input: Input, pace: Pace) -> Result<bool> {
+    fn handle(&mut self, input: Input, pace: FlushPolicy) -> Result<bool> {
         match input {
             Input::Tick => {
-                self.tick_after(pace.interval);
+                self.schedule_tick(pace.interval);
                 self.idle_ticks_left = self.idle_ticks_left.saturating_sub(1);
                 return Ok(self.idle_ticks_left == 0 || !self.entries.is_empty());
             }
             Input::Event(space, watch, event) => {
                 self.on_event(space, &watch, event?);
-                self.follow(space, watch);
+                self.schedule_next_event(space, watch);
             }
-            Input::Listed(listed) => {
-                self.list_after(LIST_INTERVAL);
-                if let Some((ts, listed)) = self.unless_failed(listed) {
-                    let entries = self.backlog.on_list(&mut self.head, ts, listed);
+            Input::TenantsListed(listed) => {
+                self.schedule_tenant_listing(LIST_INTERVAL);
+                if let Some((ts, listed)) = self.ok_or_record_error(listed) {
+                    let entries = self.backlog.on_list(&mut self.header, ts, listed);
                     self.on_tenants(entries);
                 }
             }
-            Input::Read(id, read) => {
-                let read = self.unless_failed(read);
-                let entry = self.backlog.on_read(&mut self.head, id, read);
+            Input::TenantRead(id, read) => {
+                let read = self.ok_or_record_error(read);
+                let entry = self.backlog.on_read(&mut self.header, id, read);
                 self.on_tenants(entry);
             }
         }
-        Ok(self.bytes >= pace.segment_bytes)
+        Ok(self.buffered_bytes >= pace.segment_bytes)
     }
 
     fn on_event(&mut self, space: Space, watch: &Watch, event: Event) {
@@ -199,7 +203,7 @@ impl<'a> Recorder<'a> {
                 (ts.get(), Some((start, end, ts.get())), Vec::new())
             }
             Event::Reload { ts, start, end, pairs } => {
-                (ts.get(), Some((start, end, self.head.ts)), pairs)
+                (ts.get(), Some((start, end, self.header.ts)), pairs)
             }
         };
         let record = |Change { key, value, expires_at }| Record {
@@ -209,9 +213,10 @@ impl<'a> Recorder<'a> {
             commit_ts: ts,
             expires_at: expires_at.unwrap_or(0),
         };
-        self.push(Entry {
+        self.push(SegmentEntry {
             space: space.into(),
-            erased: erased.map(|(start, end, known_ts)| Erased { start, end, ts, known_ts }.into()),
+            erased: erased
+                .map(|(start, end, known_ts)| DeletedRange { start, end, ts, known_ts }.into()),
             records: changes.into_iter().map(record).collect(),
             tenant: None,
         });
@@ -220,37 +225,39 @@ impl<'a> Recorder<'a> {
     fn on_checkpoint(&mut self, space: Space, watch: &Watch, ts: u64) {
         if is_raw(space) {
             self.raw_checkpoints.insert(space, ts);
-            self.head.tokens.extend(watch.token().map(|token| (space.into(), token)));
+            self.header.tokens.extend(watch.token().map(|token| (space.into(), token)));
         } else {
-            self.head.ts = self.head.ts.max(ts);
+            self.header.ts = self.header.ts.max(ts);
         }
     }
 
     fn on_tenants(&mut self, entries: impl IntoIterator<Item = TenantEntry>) {
         for entry in entries {
-            self.push(Entry { tenant: Some(entry.into()), ..Entry::default() });
+            self.push(SegmentEntry { tenant: Some(entry.into()), ..SegmentEntry::default() });
         }
-        while let Some(request) = self.backlog.next_request(&self.head) {
-            let read = tenants::read(self.cluster, self.repository, request);
-            self.inputs.push(Box::pin(async move { Input::Read(request.tenant_id, read.await) }));
+        while let Some(request) = self.backlog.next_request(&self.header) {
+            let read = tenants::read_changes(self.cluster, self.repository, request);
+            self.inputs
+                .push(Box::pin(async move { Input::TenantRead(request.tenant_id, read.await) }));
         }
     }
 
-    fn unless_failed<T>(&mut self, result: Result<T>) -> Option<T> {
-        result.map_err(|error| self.trouble = Some(error)).ok()
+    fn ok_or_record_error<T>(&mut self, result: Result<T>) -> Option<T> {
+        result.map_err(|error| self.tenant_error = Some(error)).ok()
     }
 
-    fn push(&mut self, entry: Entry) {
-        self.bytes += entry.bytes();
-        self.head.newest_ts = self.head.newest_ts.max(entry.newest_ts());
+    fn push(&mut self, entry: SegmentEntry) {
+        self.buffered_bytes += entry.memory_bytes();
+        self.header.newest_ts = self.header.newest_ts.max(entry.newest_ts());
         self.entries.push(entry);
     }
 
     /// No input is read meanwhile, so a slow repository costs no memory.
-    async fn store(&mut self) -> Result<()> {
-        let (cluster, head) = (self.cluster, &mut self.head);
+    async fn flush_segment(&mut self) -> Result<()> {
+        let (cluster, head) = (self.cluster, &mut self.header);
         // Asked last, so that it lists every keyspace that has changes in the segment.
-        head.cluster = About { settings: serde_json::Value::Null, ..cluster.about().await? };
+        head.cluster =
+            ClusterMetadata { settings: serde_json::Value::Null, ..cluster.metadata().await? };
         let now = cluster.client().timestamp().await?.get();
         // After all else was read, so that a cluster which knows the stamp has the whole segment.
         head.stamp = Some(self.owner.stamp_segment(head.number, head.origin()).await?);
@@ -261,29 +268,29 @@ impl<'a> Recorder<'a> {
         let ts = head.ts.min(head.raw_ts);
         planted!(
             BarrierBeforeSegment,
-            cluster.set_barrier(BARRIER.into(), ts, BARRIER_LIFE).await?
+            cluster.set_barrier(LOG_BARRIER.into(), ts, BARRIER_TTL).await?
         );
         self.repository.check_predecessor(head, self.last_file).await?;
-        self.repository.append(head, std::mem::take(&mut self.entries)).await?;
+        self.repository.append_segment(head, std::mem::take(&mut self.entries)).await?;
         self.last_file = self.repository.check_appended(head.number).await?;
         // The checkpoint of the last changes comes with the next segment, which therefore must not wait.
-        let was_idle = std::mem::take(&mut self.bytes) == 0;
+        let was_idle = std::mem::take(&mut self.buffered_bytes) == 0;
         self.idle_ticks_left = if was_idle { idle_intervals(head) } else { 0 };
         if std::mem::replace(&mut self.barrier_ts, ts) < ts {
             // If collection has passed it, a watch fails as soon as it needs old versions.
-            cluster.set_barrier(BARRIER.into(), ts, BARRIER_LIFE).await?;
+            cluster.set_barrier(LOG_BARRIER.into(), ts, BARRIER_TTL).await?;
         }
         Ok(())
     }
 
-    fn follow(&self, space: Space, mut watch: Box<Watch>) {
+    fn schedule_next_event(&self, space: Space, mut watch: Box<Watch>) {
         self.inputs.push(Box::pin(async move {
             let event = watch.next().await;
             Input::Event(space, watch, event)
         }));
     }
 
-    fn tick_after(&self, time: Duration) {
+    fn schedule_tick(&self, time: Duration) {
         let clock = self.cluster.client().transport();
         let due = clock.now() + time;
         self.inputs.push(Box::pin(async move {
@@ -292,20 +299,20 @@ impl<'a> Recorder<'a> {
         }));
     }
 
-    fn list_after(&self, time: Duration) {
+    fn schedule_tenant_listing(&self, time: Duration) {
         let (cluster, client) = (self.cluster, self.cluster.client());
         let list = async move {
             client.transport().sleep(time).await;
             Ok((client.timestamp().await?.get(), reported_revisions(cluster).await?))
         };
-        self.inputs.push(Box::pin(async { Input::Listed(list.await) }));
+        self.inputs.push(Box::pin(async { Input::TenantsListed(list.await) }));
     }
 }
 
 /// Opens a watch of each space: after a segment, or from now.
 async fn watch_all(
     cluster: &dyn Cluster,
-    after: Option<&Head>,
+    after: Option<&SegmentHeader>,
 ) -> skerry_client::Result<Vec<(Space, Watch)>> {
     let (client, mut watches) = (cluster.client(), Vec::new());
     for &space in spaces(client.keyspace().is_some()) {

@@ -13,30 +13,30 @@ use serde::{Deserialize, Serialize};
 use skerry_proto::backuppb::{Record, Space};
 use skerry_proto::region::KeyBounds;
 
-use super::segment::{Entry, Erased, Head, TenantEntry};
+use super::segment::{DeletedRange, SegmentEntry, SegmentHeader, TenantEntry};
 use crate::error::{Error, Result};
 use crate::manifest::{Manifest, is_raw};
-use crate::meter::Meter;
+use crate::meter::ProgressMeter;
 use crate::repository::{Repository, size_of_record};
 
 /// The usual memory for the versions of one pass.
-pub const MEMORY_BYTES: usize = 256 << 20;
+pub const REPLAY_MEMORY_BYTES: usize = 256 << 20;
 /// What a version takes besides its key and value, in a map whose nodes are half full.
-const VERSION_BYTES: usize = 320;
+const VERSION_OVERHEAD_BYTES: usize = 320;
 /// A step has at most this many new segments, and ends when they take this part of the memory.
 const STEP_SEGMENTS_MAX: u64 = 256;
-const STEP_SHARE: usize = 4;
+const STEP_MEMORY_DIVISOR: usize = 4;
 
-pub enum Write {
+pub enum ReplayWrite {
     /// Puts and deletes, of distinct keys in order.
     Records(Space, Vec<Record>),
-    Erase(Space, Erased),
+    DeleteRange(Space, DeletedRange),
     Tenant(TenantEntry),
 }
 
 /// How far a copy has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Position {
+pub struct LogPosition {
     /// Its transactional keys are as of this timestamp.
     pub ts: u64,
     /// The first segment that may have a later commit.
@@ -49,7 +49,7 @@ pub struct Position {
 /// The way from one moment to a later one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replay {
-    pub from: Position,
+    pub from: LogPosition,
     /// The moment of transactional keys, and the last segment to read.
     pub ts: u64,
     pub last: u64,
@@ -59,17 +59,21 @@ pub struct Replay {
 }
 
 #[derive(Debug, Default)]
-pub struct Replayed {
-    pub position: Position,
+pub struct ReplayOutput {
+    pub position: LogPosition,
     /// The ranges that are unknown at the moment. They were erased.
-    pub gaps: Vec<Erased>,
+    pub gaps: Vec<DeletedRange>,
 }
 
-impl Position {
+impl LogPosition {
     /// Returns the way to the end of the log, or of a part of it, unless no segment follows.
-    pub async fn next(self, repository: &Repository, memory: usize) -> Result<Option<Replay>> {
+    pub async fn next_replay(
+        self,
+        repository: &Repository,
+        memory: usize,
+    ) -> Result<Option<Replay>> {
         let (mut ts, mut last, mut closed_ts, mut bytes) = (self.ts, self.last, self.closed_ts, 0);
-        while last - self.last < STEP_SEGMENTS_MAX && bytes <= memory / STEP_SHARE {
+        while last - self.last < STEP_SEGMENTS_MAX && bytes <= memory / STEP_MEMORY_DIVISOR {
             let read = repository.segment(last + 1).await.and_then(|segment| {
                 let Some(segment) = segment else { return Ok(None) };
                 repository.check_follows(&segment.0, Some(closed_ts)).map(|()| Some(segment))
@@ -80,7 +84,7 @@ impl Position {
                 // The segments before an error are still of use. The next call meets it again.
                 Ok(None) | Err(_) => break,
             };
-            bytes += entries.iter().map(Entry::bytes).sum::<usize>();
+            bytes += entries.iter().map(SegmentEntry::memory_bytes).sum::<usize>();
             (ts, last, closed_ts) = (ts.max(head.ts), head.number, head.closed_ts);
         }
         let replay = Replay { from: self, ts, last, raw_last: last, etcd_last: last };
@@ -90,8 +94,8 @@ impl Position {
     /// Fails if the log does not go on from here only because segments are lost. It costs two listings.
     pub async fn check_end(self, repository: &Repository) -> Result<()> {
         match repository.last_segment().await? {
-            last if last < self.last => Err(repository.missing(self.last)),
-            last if last > self.last => repository.log_head(self.last + 1).await.map(drop),
+            last if last < self.last => Err(repository.missing_segment_error(self.last)),
+            last if last > self.last => repository.segment_header(self.last + 1).await.map(drop),
             _ => Ok(()),
         }
     }
@@ -99,14 +103,18 @@ impl Position {
 
 impl Replay {
     /// Like [`Replay::find`], but fails if the log is of another history than the backup.
-    pub(crate) async fn after(
+    pub(crate) async fn from_backup(
         repository: &Repository,
         backup: &Manifest,
         at: Option<u64>,
     ) -> Result<Option<Replay>> {
         let Some(replay) = Replay::find(repository, backup.ts, at).await? else { return Ok(None) };
         for number in [replay.from.first, replay.last] {
-            repository.log_head(number).await?.origin().check_same_history(&backup.origin())?;
+            repository
+                .segment_header(number)
+                .await?
+                .origin()
+                .check_same_history(&backup.origin())?;
         }
         Ok(Some(replay))
     }
@@ -122,13 +130,14 @@ impl Replay {
             return Ok(None);
         }
 
-        let is_in_run = |head: &Head| head.since <= backup_ts;
+        let is_in_run = |head: &SegmentHeader| head.since <= backup_ts;
         let [_, first] = repository.search_log(|head| head.newest_ts > backup_ts).await?;
         let Some(first) = first.filter(is_in_run) else { return Ok(None) };
         if first.opened_ts > backup_ts {
-            return Err(repository.missing(first.number - 1));
+            return Err(repository.missing_segment_error(first.number - 1));
         }
-        let is_later = |it: &Head| !is_in_run(it) || at.is_some_and(|at| it.closed_ts > at);
+        let is_later =
+            |it: &SegmentHeader| !is_in_run(it) || at.is_some_and(|at| it.closed_ts > at);
         let [before, _] = repository.search_log(is_later).await?;
         let last = match at {
             None => before.clone(),
@@ -137,7 +146,7 @@ impl Replay {
         let Some(last) = last.filter(is_in_run) else { return Ok(None) };
         let (first, closed_ts) = (first.number, first.opened_ts);
         Ok(Some(Replay {
-            from: Position { ts: backup_ts, first, last: first - 1, closed_ts },
+            from: LogPosition { ts: backup_ts, first, last: first - 1, closed_ts },
             ts: at.unwrap_or(last.ts).max(backup_ts),
             last: last.number,
             // The first changes may be older than the backup. Only the later ones make up for that.
@@ -147,7 +156,7 @@ impl Replay {
     }
 
     /// Returns the number of steps that [`Replay::run`] adds to its meter.
-    pub fn segments(&self) -> usize {
+    pub fn segment_count(&self) -> usize {
         self.last.saturating_sub(self.from.last) as usize
     }
 
@@ -155,22 +164,29 @@ impl Replay {
     pub async fn run(
         &self,
         repository: &Repository,
-        memory: usize,
-        meter: &Meter<'_>,
-        mut write: impl AsyncFnMut(Write) -> Result<()>,
-    ) -> Result<Replayed> {
-        let mut replayed = Replayed { position: self.from, gaps: Vec::new() };
+        memory_limit: usize,
+        meter: &ProgressMeter<'_>,
+        mut write: impl AsyncFnMut(ReplayWrite) -> Result<()>,
+    ) -> Result<ReplayOutput> {
+        let mut replayed = ReplayOutput { position: self.from, gaps: Vec::new() };
         while replayed.position.last < self.last {
             let from = replayed.position;
-            let head = self.step(from, repository, memory, meter, &mut write).await?;
+            let head = self.step(from, repository, memory_limit, meter, &mut write).await?;
             let (ts, last) = (head.ts.min(self.ts).max(from.ts), head.number);
-            replayed.position = Position { ts, last, closed_ts: head.closed_ts, ..from };
+            replayed.position = LogPosition { ts, last, closed_ts: head.closed_ts, ..from };
             let mut start = (ts > from.ts).then(Bytes::new);
             while let Some(key) = start {
-                let mut pass = Pass { from, ts, start: key, memory, ..Pass::default() };
+                let mut pass =
+                    ReplayPass { from, ts, start: key, memory_limit, ..ReplayPass::default() };
                 replayed.position.first = pass.collect(repository, last).await?;
                 // At a checkpoint all ranges are known.
-                pass.erase(repository, ts < head.ts, &mut replayed.gaps, &mut write).await?;
+                pass.apply_range_deletions(
+                    repository,
+                    ts < head.ts,
+                    &mut replayed.gaps,
+                    &mut write,
+                )
+                .await?;
                 start = pass.end;
                 write_all(Space::Transactional, pass.versions, &mut write).await?;
             }
@@ -191,16 +207,16 @@ impl Replay {
     /// Passes on the raw changes and those of tenants in the next segments. Returns the head of the last.
     async fn step(
         &self,
-        from: Position,
+        from: LogPosition,
         repository: &Repository,
         memory: usize,
-        meter: &Meter<'_>,
-        write: &mut impl AsyncFnMut(Write) -> Result<()>,
-    ) -> Result<Head> {
+        meter: &ProgressMeter<'_>,
+        write: &mut impl AsyncFnMut(ReplayWrite) -> Result<()>,
+    ) -> Result<SegmentHeader> {
         let mut segments = repository.segments(from.last + 1..=self.last);
-        let mut last = Head { closed_ts: from.closed_ts, ..Head::default() };
+        let mut last = SegmentHeader { closed_ts: from.closed_ts, ..SegmentHeader::default() };
         let (mut raw, mut bytes) = (BTreeMap::<Space, Versions>::new(), 0);
-        while bytes <= memory / STEP_SHARE
+        while bytes <= memory / STEP_MEMORY_DIVISOR
             && let Some((head, entries)) = segments.try_next().await?
         {
             repository.check_follows(&head, Some(last.closed_ts))?;
@@ -209,16 +225,16 @@ impl Replay {
             }
             for entry in entries {
                 let space = entry.space();
-                bytes += entry.bytes();
+                bytes += entry.memory_bytes();
                 if let Some(entry) = entry.tenant.filter(|_| head.number <= self.etcd_last) {
-                    write(Write::Tenant(*entry)).await?;
+                    write(ReplayWrite::Tenant(*entry)).await?;
                 } else if is_raw(space) && head.number <= self.raw_last {
                     let versions = raw.entry(space).or_default();
                     if let Some(erased) = entry.erased {
-                        remove(versions, &erased, u64::MAX);
-                        write(Write::Erase(space, *erased)).await?;
+                        remove_range(versions, &erased, u64::MAX);
+                        write(ReplayWrite::DeleteRange(space, *erased)).await?;
                     }
-                    let records = entry.records.into_iter().map(detached);
+                    let records = entry.records.into_iter().map(deep_copy);
                     versions.extend(records.map(|it| (it.key.clone(), (it, false))));
                 }
             }
@@ -237,19 +253,19 @@ type Versions = BTreeMap<Bytes, (Record, bool)>;
 
 /// Finds the changes of transactional keys after `from` up to `ts`, for as many keys from `start` on as fit.
 #[derive(Default)]
-struct Pass {
-    from: Position,
+struct ReplayPass {
+    from: LogPosition,
     ts: u64,
     start: Bytes,
     end: Option<Bytes>,
-    memory: usize,
+    memory_limit: usize,
     bytes: usize,
     versions: Versions,
     /// The segments that erase ranges.
-    erasing: Vec<u64>,
+    deletion_segments: Vec<u64>,
 }
 
-impl Pass {
+impl ReplayPass {
     /// Returns the first segment with a later change.
     async fn collect(&mut self, repository: &Repository, last: u64) -> Result<u64> {
         let (mut segments, mut first) = (repository.segments(self.from.first..=last), last + 1);
@@ -259,9 +275,9 @@ impl Pass {
                 first = first.min(head.number);
             }
             if entries.iter().any(|entry| entry.erased.is_some()) {
-                self.erasing.push(head.number);
+                self.deletion_segments.push(head.number);
             }
-            for Entry { records, erased, .. } in entries {
+            for SegmentEntry { records, erased, .. } in entries {
                 records.into_iter().for_each(|record| self.add(record, erased.is_some()));
             }
         }
@@ -277,39 +293,39 @@ impl Pass {
         if !is_wanted {
             return;
         }
-        let (record, size) = (detached(record), |it: &Record| size_of_record(it) as usize);
-        self.bytes += size(&record) + VERSION_BYTES;
+        let (record, size) = (deep_copy(record), |it: &Record| size_of_record(it) as usize);
+        self.bytes += size(&record) + VERSION_OVERHEAD_BYTES;
         if let Some((old, _)) = self.versions.insert(record.key.clone(), (record, is_reloaded)) {
-            self.bytes -= size(&old) + VERSION_BYTES;
+            self.bytes -= size(&old) + VERSION_OVERHEAD_BYTES;
         }
-        while self.bytes > self.memory
+        while self.bytes > self.memory_limit
             && self.versions.len() > 1
             && let Some((key, (dropped, _))) = self.versions.pop_last()
         {
-            self.bytes -= size(&dropped) + VERSION_BYTES;
+            self.bytes -= size(&dropped) + VERSION_OVERHEAD_BYTES;
             self.end = Some(key);
         }
     }
 
     /// Drops the versions that were erased. The first pass also erases the ranges in the copy.
-    async fn erase(
+    async fn apply_range_deletions(
         &mut self,
         repository: &Repository,
         may_have_gaps: bool,
-        gaps: &mut Vec<Erased>,
-        write: &mut impl AsyncFnMut(Write) -> Result<()>,
+        gaps: &mut Vec<DeletedRange>,
+        write: &mut impl AsyncFnMut(ReplayWrite) -> Result<()>,
     ) -> Result<()> {
-        for number in &self.erasing {
-            let entries = repository.needed_segment(*number).await?.1.into_iter();
+        for number in &self.deletion_segments {
+            let entries = repository.require_segment(*number).await?.1.into_iter();
             for erased in entries.filter(|it| !is_raw(it.space())).filter_map(|it| it.erased) {
                 let is_gap = may_have_gaps && erased.known_ts < self.ts && self.ts < erased.ts;
                 if !is_gap && (erased.ts <= self.from.ts || self.ts < erased.ts) {
                     continue;
                 }
-                remove(&mut self.versions, &erased, erased.ts);
+                remove_range(&mut self.versions, &erased, erased.ts);
                 if self.start.is_empty() {
                     gaps.extend(is_gap.then(|| (*erased).clone()));
-                    write(Write::Erase(Space::Transactional, *erased)).await?;
+                    write(ReplayWrite::DeleteRange(Space::Transactional, *erased)).await?;
                 }
             }
         }
@@ -318,7 +334,7 @@ impl Pass {
 }
 
 /// Removes the versions of a range up to `ts`.
-fn remove(versions: &mut Versions, Erased { start, end, .. }: &Erased, ts: u64) {
+fn remove_range(versions: &mut Versions, DeletedRange { start, end, .. }: &DeletedRange, ts: u64) {
     if KeyBounds::new(start, end).is_empty() {
         return;
     }
@@ -328,7 +344,7 @@ fn remove(versions: &mut Versions, Erased { start, end, .. }: &Erased, ts: u64) 
 }
 
 /// A slice of a segment would keep all of it in memory.
-fn detached(record: Record) -> Record {
+fn deep_copy(record: Record) -> Record {
     let [key, value] = [&record.key, &record.value].map(|it| Bytes::copy_from_slice(it));
     Record { key, value, ..record }
 }
@@ -336,7 +352,8 @@ fn detached(record: Record) -> Record {
 async fn write_all(
     space: Space,
     versions: Versions,
-    write: &mut impl AsyncFnMut(Write) -> Result<()>,
+    write: &mut impl AsyncFnMut(ReplayWrite) -> Result<()>,
 ) -> Result<()> {
-    write(Write::Records(space, versions.into_values().map(|(record, _)| record).collect())).await
+    write(ReplayWrite::Records(space, versions.into_values().map(|(record, _)| record).collect()))
+        .await
 }

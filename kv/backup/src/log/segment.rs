@@ -10,24 +10,24 @@ use skerry_proto::codec::encode_bytes;
 use skerry_proto::etcdpb::Load;
 use skerry_proto::types::Ts;
 use skerry_scheduler::state::backup::LogStatus;
-use skerry_scheduler::state::history::Stamp;
+use skerry_scheduler::state::history::HistoryStamp;
 
 use crate::error::Result;
-use crate::etcd::parts_of;
+use crate::etcd::parse_parts;
 use crate::history::Origin;
-use crate::manifest::{About, File, Gap};
+use crate::manifest::{ClusterMetadata, DataFile, Gap};
 
 /// A segment with a higher number is refused.
 pub(super) const FORMAT: u32 = 1;
 
 /// It repeats what has not changed, so that any segment can be the oldest.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Head {
+pub struct SegmentHeader {
     /// Segments are numbered from 1, without gaps.
     pub number: u64,
     pub cluster_id: u64,
     /// Its place in the history of that cluster. Version 0.1.0 writes none.
-    pub stamp: Option<Stamp>,
+    pub stamp: Option<HistoryStamp>,
     /// The timestamp at which its run began.
     pub since: u64,
     /// The `closed_ts` of the segment before, or `since`.
@@ -43,14 +43,14 @@ pub struct Head {
     /// Where the watch of each raw space resumes.
     pub tokens: BTreeMap<i32, String>,
     /// By id.
-    pub tenants: BTreeMap<u32, Tenant>,
+    pub tenants: BTreeMap<u32, TenantProgress>,
     /// Without the settings.
-    pub cluster: About,
+    pub cluster: ClusterMetadata,
 }
 
 /// A tenant of etcd's API, and how far the log has it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Tenant {
+pub struct TenantProgress {
     pub name: String,
     pub settings: serde_json::Value,
     /// 0 until it has been read.
@@ -58,7 +58,7 @@ pub struct Tenant {
     pub fingerprint: u64,
 }
 
-impl Head {
+impl SegmentHeader {
     /// Returns the timestamp up to which the log has all changes.
     pub fn checkpoint(&self) -> u64 {
         self.ts.min(self.raw_ts).min(self.etcd_ts)
@@ -70,7 +70,7 @@ impl Head {
     }
 
     /// Whether a tenant that was created before `ts` is known to be deleted.
-    pub(crate) fn has_outlived_tenant(&self, id: u32, ts: u64) -> bool {
+    pub(crate) fn is_tenant_deleted(&self, id: u32, ts: u64) -> bool {
         self.etcd_ts > ts && !self.tenants.contains_key(&id)
     }
 
@@ -84,7 +84,7 @@ impl Head {
     }
 
     /// Notes that a log, or a standby, has reached this segment.
-    pub(crate) fn note_in(&self, status: &mut LogStatus) {
+    pub(crate) fn update_status(&self, status: &mut LogStatus) {
         // While timestamps are ahead of the clock, the time of a checkpoint that has stopped would seem to move.
         if status.ts != self.checkpoint() {
             status.ts = self.checkpoint();
@@ -97,48 +97,48 @@ impl Head {
 }
 
 #[derive(Message)]
-pub(super) struct Stored {
+pub(super) struct StoredSegment {
     #[prost(uint32, tag = 1)]
     pub(super) format: u32,
-    /// A [`Head`], as JSON.
+    /// A [`SegmentHeader`], as JSON.
     #[prost(string, tag = 2)]
     pub(super) head: String,
     /// In the order in which they were received.
     #[prost(message, repeated, tag = 3)]
-    pub(super) entries: Vec<Entry>,
+    pub(super) entries: Vec<SegmentEntry>,
 }
 
 /// Changes of keys, a range deletion, a reload (which is both), or a change of a tenant.
 #[derive(Clone, Message)]
-pub(crate) struct Entry {
+pub(crate) struct SegmentEntry {
     #[prost(enumeration = "Space", tag = 1)]
     pub(crate) space: i32,
     #[prost(message, optional, boxed, tag = 2)]
-    pub(crate) erased: Option<Box<Erased>>,
+    pub(crate) erased: Option<Box<DeletedRange>>,
     #[prost(message, repeated, tag = 3)]
     pub(crate) records: Vec<Record>,
     #[prost(message, optional, boxed, tag = 4)]
     pub(crate) tenant: Option<Box<TenantEntry>>,
 }
 
-impl Entry {
+impl SegmentEntry {
     pub(super) fn newest_ts(&self) -> u64 {
         let commits = self.records.iter().map(|record| record.commit_ts);
         commits.chain(self.erased.as_ref().map(|it| it.ts)).fold(0, u64::max)
     }
 
     /// Estimates its memory.
-    pub(super) fn bytes(&self) -> usize {
-        size_of::<Entry>() + size_of_val(&self.records[..]) + self.encoded_len()
+    pub(super) fn memory_bytes(&self) -> usize {
+        size_of::<SegmentEntry>() + size_of_val(&self.records[..]) + self.encoded_len()
     }
 }
 
 /// Returns the data files that the entries of a segment name.
-pub(crate) fn files_of(entries: &[Entry]) -> Result<Vec<File>> {
+pub(crate) fn referenced_files(entries: &[SegmentEntry]) -> Result<Vec<DataFile>> {
     let mut files = Vec::new();
     for tenant in entries.iter().filter_map(|entry| entry.tenant.as_ref()) {
         if let Some(TenantChange::Export(json)) = &tenant.change {
-            files.extend(parts_of(json)?.into_iter().map(|part| part.file));
+            files.extend(parse_parts(json)?.into_iter().map(|part| part.file));
         }
     }
     Ok(files)
@@ -146,7 +146,7 @@ pub(crate) fn files_of(entries: &[Entry]) -> Result<Vec<File>> {
 
 /// A range that has lost all its keys.
 #[derive(Clone, PartialEq, Message)]
-pub struct Erased {
+pub struct DeletedRange {
     #[prost(bytes = "vec", tag = 1)]
     pub start: Vec<u8>,
     /// Empty for no end.
@@ -159,7 +159,7 @@ pub struct Erased {
     pub known_ts: u64,
 }
 
-impl Erased {
+impl DeletedRange {
     /// Returns the time in which these transactional keys are unknown.
     pub fn gap(&self) -> Gap {
         let boundary = |key: &[u8]| if key.is_empty() { Vec::new() } else { encode_bytes(key) };

@@ -22,69 +22,70 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use skerry_proto::etcdpb::ChangesRequest;
 
-use super::files::margin;
-use super::segment::{Head, Tenant, TenantChange, TenantEntry};
+use super::files::retention_margin;
+use super::segment::{SegmentHeader, TenantChange, TenantEntry, TenantProgress};
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
-use crate::etcd::{EtcdExporter, Reported};
+use crate::etcd::{EtcdExporter, ReportedTenant};
 use crate::manifest::EtcdTenant;
-use crate::meter::Meter;
+use crate::meter::ProgressMeter;
 use crate::repository::Repository;
 
 /// The tenants that are read at once. Each holds a few megabytes.
-const READS_MAX: usize = 16;
+const CONCURRENT_READS_MAX: usize = 16;
 
 /// Decides which tenants the recorder reads.
 #[derive(Default)]
-pub(super) struct Backlog {
+pub(super) struct TenantBacklog {
     /// The timestamp of the last listing.
     listed_ts: u64,
     /// The tenants that may have changes, each with the timestamp up to which it has none.
-    behind: BTreeMap<u32, u64>,
+    lagging: BTreeMap<u32, u64>,
     queue: VecDeque<u32>,
     /// Those that are queued, or being read.
-    taken: BTreeSet<u32>,
+    scheduled: BTreeSet<u32>,
 }
 
 /// The result of steps 2 and 3.
-pub(super) struct Read {
+pub(super) struct TenantRead {
     change: TenantChange,
     revision: i64,
     fingerprint: u64,
     has_more: bool,
 }
 
-impl Backlog {
+impl TenantBacklog {
     /// Takes a listing that began after `ts`. Returns the entries for deleted and new tenants.
     pub(super) fn on_list(
         &mut self,
-        head: &mut Head,
+        head: &mut SegmentHeader,
         ts: u64,
-        listed: Vec<Reported>,
+        listed: Vec<ReportedTenant>,
     ) -> Vec<TenantEntry> {
         let ids = BTreeSet::from_iter(listed.iter().map(|(tenant, _)| tenant.id));
         let gone = head.tenants.extract_if(.., |id, _| !ids.contains(id));
-        let mut entries = Vec::from_iter(gone.map(|(id, Tenant { name, .. })| TenantEntry {
-            id,
-            name,
-            change: Some(TenantChange::Deleted(())),
-            ..TenantEntry::default()
-        }));
-        self.behind.retain(|id, _| ids.contains(id));
+        let mut entries =
+            Vec::from_iter(gone.map(|(id, TenantProgress { name, .. })| TenantEntry {
+                id,
+                name,
+                change: Some(TenantChange::Deleted(())),
+                ..TenantEntry::default()
+            }));
+        self.lagging.retain(|id, _| ids.contains(id));
         for (EtcdTenant { id, name, settings, .. }, reported) in listed {
             let tenant = head.tenants.entry(id).or_insert_with(|| {
                 // In the order of the ids, so that a standby can give the same ones.
                 entries.push(TenantEntry { id, name: name.clone(), ..TenantEntry::default() });
-                Tenant { name, ..Tenant::default() }
+                TenantProgress { name, ..TenantProgress::default() }
             });
             tenant.settings = settings;
             if reported == Some(tenant.revision) {
-                self.behind.remove(&id);
+                self.lagging.remove(&id);
                 continue;
             }
-            self.behind.entry(id).or_insert(self.listed_ts.max(head.etcd_ts));
+            self.lagging.entry(id).or_insert(self.listed_ts.max(head.etcd_ts));
             // A new leader of the schedulers has no reports yet, which is no reason to wake all tenants.
-            if reported.is_some() && self.taken.insert(id) {
+            if reported.is_some() && self.scheduled.insert(id) {
                 self.queue.push_back(id);
             }
         }
@@ -92,13 +93,15 @@ impl Backlog {
         entries
     }
 
-    pub(super) fn next_request(&mut self, head: &Head) -> Option<ChangesRequest> {
-        while self.taken.len() - self.queue.len() < READS_MAX {
+    pub(super) fn next_request(&mut self, head: &SegmentHeader) -> Option<ChangesRequest> {
+        while self.scheduled.len() - self.queue.len() < CONCURRENT_READS_MAX {
             let tenant_id = self.queue.pop_front()?;
-            if let Some(&Tenant { revision, fingerprint, .. }) = head.tenants.get(&tenant_id) {
+            if let Some(&TenantProgress { revision, fingerprint, .. }) =
+                head.tenants.get(&tenant_id)
+            {
                 return Some(ChangesRequest { tenant_id, revision: revision.max(1), fingerprint });
             }
-            self.taken.remove(&tenant_id);
+            self.scheduled.remove(&tenant_id);
         }
         None
     }
@@ -106,18 +109,18 @@ impl Backlog {
     /// After a failure, the next listing queues the tenant again.
     pub(super) fn on_read(
         &mut self,
-        head: &mut Head,
+        head: &mut SegmentHeader,
         id: u32,
-        read: Option<Read>,
+        read: Option<TenantRead>,
     ) -> Option<TenantEntry> {
-        self.taken.remove(&id);
-        let Read { change, revision, fingerprint, has_more } = read?;
+        self.scheduled.remove(&id);
+        let TenantRead { change, revision, fingerprint, has_more } = read?;
         let tenant = head.tenants.get_mut(&id)?;
         if has_more {
-            self.taken.insert(id);
+            self.scheduled.insert(id);
             self.queue.push_back(id);
         } else {
-            self.behind.remove(&id);
+            self.lagging.remove(&id);
         }
         let (name, previous) = (tenant.name.clone(), tenant.revision);
         (tenant.revision, tenant.fingerprint) = (revision, fingerprint);
@@ -126,19 +129,19 @@ impl Backlog {
     }
 
     pub(super) fn checkpoint(&self) -> u64 {
-        self.behind.values().copied().fold(self.listed_ts, u64::min)
+        self.lagging.values().copied().fold(self.listed_ts, u64::min)
     }
 }
 
 /// Steps 2 and 3.
-pub(super) async fn read(
+pub(super) async fn read_changes(
     cluster: &dyn Cluster,
     repository: &Repository,
     request: ChangesRequest,
-) -> Result<Read> {
+) -> Result<TenantRead> {
     let response = cluster.etcd_changes(request).await?;
     if !response.needs_export {
-        return Ok(Read {
+        return Ok(TenantRead {
             change: TenantChange::Revisions(response.load.unwrap_or_default()),
             revision: response.revision,
             fingerprint: response.fingerprint,
@@ -146,13 +149,13 @@ pub(super) async fn read(
         });
     }
     // Expiry goes by the timestamp in a file's name. These files must stay for as long as the segment after the export.
-    let ts = cluster.client().timestamp().await?.get().saturating_add(3 * margin());
-    let exporter = EtcdExporter { cluster, repository, meter: &Meter::silent(), ts };
+    let ts = cluster.client().timestamp().await?.get().saturating_add(3 * retention_margin());
+    let exporter = EtcdExporter { cluster, repository, meter: &ProgressMeter::silent(), ts };
     let id = request.tenant_id;
     let tenant = exporter.run(&EtcdTenant { id, ..EtcdTenant::default() }).await?;
     let tenant = tenant.ok_or_else(|| Error::Refused(format!("etcd tenant {id} is gone")))?;
     let change = TenantChange::Export(serde_json::json!(tenant.parts).to_string().into());
-    Ok(Read { change, revision: tenant.revision, fingerprint: 0, has_more: true })
+    Ok(TenantRead { change, revision: tenant.revision, fingerprint: 0, has_more: true })
 }
 
 /// Selects the entries that continue the tenants of a backup, each of which was read at a moment of its own.

@@ -9,35 +9,42 @@ use skerry_proto::etcdpb::Load;
 use skerry_proto::etcdserverpb::KeyValue;
 use skerry_proto::region::KeyBounds;
 
-use super::files::{margin, path_of};
-use super::segment::Entry;
-use super::tenants::Backlog;
+use super::files::{retention_margin, segment_path};
+use super::segment::SegmentEntry;
+use super::tenants::TenantBacklog;
 use super::*;
 use crate::manifest::EtcdTenant;
-use crate::{Meter, Repository, Result};
+use crate::{ProgressMeter, Repository, Result};
 
 /// Segment 2 is open from 20 to 30, and has the checkpoint 28.
-fn head(number: u64) -> Head {
+fn head(number: u64) -> SegmentHeader {
     let (opened_ts, closed_ts, ts) = (10 * number, 10 * number + 10, 10 * number + 8);
-    let times = Head { opened_ts, closed_ts, newest_ts: closed_ts, ts, ..Head::default() };
-    Head { number, since: 10, raw_ts: ts, ..times }
+    let times = SegmentHeader {
+        opened_ts,
+        closed_ts,
+        newest_ts: closed_ts,
+        ts,
+        ..SegmentHeader::default()
+    };
+    SegmentHeader { number, since: 10, raw_ts: ts, ..times }
 }
 
 /// An empty value is a delete, and the timestamp 0 makes the key raw.
-fn put(key: &'static str, commit_ts: u64, value: &'static str) -> Entry {
+fn put(key: &'static str, commit_ts: u64, value: &'static str) -> SegmentEntry {
     let (key, value, is_delete) = (key.into(), value.into(), value.is_empty());
     let records = vec![Record { key, value, commit_ts, is_delete, expires_at: 0 }];
     let space = if commit_ts == 0 { Space::Raw } else { Space::Transactional };
-    Entry { space: space.into(), records, ..Entry::default() }
+    SegmentEntry { space: space.into(), records, ..SegmentEntry::default() }
 }
 
-fn reload(start: &str, end: &str, known_ts: u64, pair: Entry) -> Entry {
-    let erased = Erased { start: start.into(), end: end.into(), ts: pair.newest_ts(), known_ts };
-    Entry { erased: Some(erased.into()), ..pair }
+fn reload(start: &str, end: &str, known_ts: u64, pair: SegmentEntry) -> SegmentEntry {
+    let erased =
+        DeletedRange { start: start.into(), end: end.into(), ts: pair.newest_ts(), known_ts };
+    SegmentEntry { erased: Some(erased.into()), ..pair }
 }
 
 fn example() -> Repository {
-    let deletion = Entry { records: vec![], ..reload("b", "d", 24, put("", 24, "")) };
+    let deletion = SegmentEntry { records: vec![], ..reload("b", "d", 24, put("", 24, "")) };
     let segments = [
         vec![put("a", 19, "2"), put("a", 15, "1"), put("x", 11, "old"), put("r", 0, "1")],
         vec![put("c", 25, "2"), deletion, put("b", 24, "1"), put("a", 15, "1"), put("s", 0, "1")],
@@ -46,7 +53,7 @@ fn example() -> Repository {
     ];
     let repository = Repository::in_memory();
     for (number, entries) in (1..).zip(segments) {
-        block_on(repository.append(&head(number), entries)).unwrap();
+        block_on(repository.append_segment(&head(number), entries)).unwrap();
     }
     repository
 }
@@ -55,19 +62,19 @@ fn example() -> Repository {
 struct Mirror(BTreeMap<(Space, Bytes), Bytes>);
 
 impl Mirror {
-    fn apply(&mut self, at: &Repository, replay: Replay, memory: usize) -> Result<Replayed> {
-        block_on(replay.run(at, memory, &Meter::silent(), async |write| {
+    fn apply(&mut self, at: &Repository, replay: Replay, memory: usize) -> Result<ReplayOutput> {
+        block_on(replay.run(at, memory, &ProgressMeter::silent(), async |write| {
             match write {
-                Write::Records(space, records) => {
+                ReplayWrite::Records(space, records) => {
                     assert!(memory > 0 || space == Space::Raw || records.len() <= 1);
                     self.0.extend(records.into_iter().map(|it| ((space, it.key), it.value)));
                     self.0.retain(|_, value| !value.is_empty());
                 }
-                Write::Erase(space, Erased { start, end, .. }) => {
+                ReplayWrite::DeleteRange(space, DeletedRange { start, end, .. }) => {
                     let range = KeyBounds::new(&start, &end);
                     self.0.retain(|key, _| key.0 != space || !range.contains(&key.1));
                 }
-                Write::Tenant(_) => {}
+                ReplayWrite::Tenant(_) => {}
             }
             Ok(())
         }))
@@ -98,7 +105,7 @@ fn every_moment_is_replayed_in_any_memory_and_twice() {
     ];
     let repository = example();
     for (at, expected, gaps) in moments {
-        for memory in [0, 700, MEMORY_BYTES] {
+        for memory in [0, 700, REPLAY_MEMORY_BYTES] {
             let (replay, mut mirror) = (find(&repository, 12, at).unwrap(), Mirror::default());
             for _ in 0..2 {
                 let found = mirror.apply(&repository, replay, memory).unwrap().gaps.len();
@@ -114,38 +121,42 @@ fn every_moment_is_replayed_in_any_memory_and_twice() {
 fn no_replay_passes_a_lost_or_foreign_segment() {
     let cases = [
         (None, "003 is corrupted: it is missing", 1),
-        (Some(Head { opened_ts: 29, ..head(3) }), "does not follow", 1),
-        (Some(Head { opened_ts: 33, since: 33, ..head(3) }), "lacks the changes before", 0),
+        (Some(SegmentHeader { opened_ts: 29, ..head(3) }), "does not follow", 1),
+        (
+            Some(SegmentHeader { opened_ts: 33, since: 33, ..head(3) }),
+            "lacks the changes before",
+            0,
+        ),
     ];
     for (third, words, corrupted) in cases {
         let (at, mut mirror) = (&example(), Mirror::default());
         let whole = find(at, 12, None).unwrap();
-        assert!(block_on(at.append(&head(3), vec![])).is_err(), "its number is taken");
-        block_on(at.delete(&path_of(3))).unwrap();
-        third.iter().for_each(|head| block_on(at.append(head, vec![])).unwrap());
+        assert!(block_on(at.append_segment(&head(3), vec![])).is_err(), "its number is taken");
+        block_on(at.delete(&segment_path(3))).unwrap();
+        third.iter().for_each(|head| block_on(at.append_segment(head, vec![])).unwrap());
 
-        let step = block_on(whole.from.next(at, MEMORY_BYTES)).unwrap().unwrap();
+        let step = block_on(whole.from.next_replay(at, REPLAY_MEMORY_BYTES)).unwrap().unwrap();
         let position = mirror.apply(at, step, 0).unwrap().position;
         assert_eq!(mirror.text(), "a2 c2 r1 s1");
-        let end = block_on(position.next(at, 0)).and(block_on(position.check_end(at)));
+        let end = block_on(position.next_replay(at, 0)).and(block_on(position.check_end(at)));
         for error in [end.unwrap_err(), mirror.apply(at, whole, 0).unwrap_err()] {
             assert!(error.to_string().contains(words), "{error}");
         }
         let mut errors = Vec::new();
-        block_on(at.verify_log(12, &[], &mut errors, &Meter::silent())).unwrap();
+        block_on(at.verify_log(12, &[], &mut errors, &ProgressMeter::silent())).unwrap();
         assert_eq!(errors.len(), corrupted);
     }
 }
 
 #[test]
 fn no_segment_follows_one_that_is_gone_or_replaced() {
-    let foreign = Head { closed_ts: 49, ..head(4) };
+    let foreign = SegmentHeader { closed_ts: 49, ..head(4) };
     for (fourth, may_follow) in [(Some(head(4)), true), (Some(foreign), false), (None, false)] {
         let repository = example();
         let file = block_on(repository.check_appended(4)).unwrap();
-        block_on(repository.delete(&path_of(4))).unwrap();
+        block_on(repository.delete(&segment_path(4))).unwrap();
         if let Some(fourth) = fourth {
-            block_on(repository.append(&fourth, vec![])).unwrap();
+            block_on(repository.append_segment(&fourth, vec![])).unwrap();
         }
         assert_eq!(block_on(repository.check_predecessor(&head(5), file)).is_ok(), may_follow);
     }
@@ -159,8 +170,8 @@ fn no_replay_leads_to_a_moment_before_its_backup() {
 #[test]
 fn no_run_begins_among_expired_segments() {
     let repository = example();
-    block_on(repository.delete(&path_of(1))).unwrap();
-    let first_of_run = |number| Head { number, ..Head::default() };
+    block_on(repository.delete(&segment_path(1))).unwrap();
+    let first_of_run = |number| SegmentHeader { number, ..SegmentHeader::default() };
     assert!(block_on(repository.check_predecessor(&first_of_run(1), None)).is_err());
     assert!(block_on(repository.check_predecessor(&first_of_run(5), None)).is_ok());
 }
@@ -168,7 +179,7 @@ fn no_run_begins_among_expired_segments() {
 #[test]
 fn a_segment_is_taken_back_only_from_an_empty_location() {
     for (repository, stays) in [(example(), true), (Repository::in_memory(), false)] {
-        block_on(repository.append(&head(6), vec![])).unwrap();
+        block_on(repository.append_segment(&head(6), vec![])).unwrap();
         assert_eq!(block_on(repository.check_appended(6)).is_ok(), stays);
         assert_eq!(block_on(repository.has_segment(6)).unwrap(), stays);
     }
@@ -178,7 +189,7 @@ fn a_segment_is_taken_back_only_from_an_empty_location() {
 fn a_lost_segment_ends_the_period_that_the_log_restores() {
     let repository = example();
     assert_eq!(block_on(repository.log_periods(&[12, 42])).unwrap(), [[12, 48]]);
-    block_on(repository.delete(&path_of(3))).unwrap();
+    block_on(repository.delete(&segment_path(3))).unwrap();
     assert_eq!(block_on(repository.log_periods(&[12, 42])).unwrap(), [[12, 28], [42, 48]]);
 }
 
@@ -187,20 +198,23 @@ fn the_segments_of_a_year_are_found_and_expire() {
     let (at, year) = (Repository::in_memory(), 10_512_000);
     // A scheduler that was frozen for long has written the first.
     for number in [7].into_iter().chain(year - 5..year + 5) {
-        block_on(at.append(&head(number), vec![])).unwrap();
+        block_on(at.append_segment(&head(number), vec![])).unwrap();
     }
     let replay = find(&at, 10 * year - 15, None).unwrap();
     assert_eq!((replay.from.first, replay.last), (year - 2, year + 4));
     assert!(block_on(Replay::find(&at, 5 * year, None)).is_err());
-    let expired = [10 * year, 10 * year + margin(), u64::MAX].map(|ts| block_on(at.expire_log(ts)));
+    let expired =
+        [10 * year, 10 * year + retention_margin(), u64::MAX].map(|ts| block_on(at.expire_log(ts)));
     assert_eq!(expired.map(Result::unwrap), [0, 5, 5]);
     assert_eq!(block_on(at.last_segment()).unwrap(), year + 4);
 }
 
 #[test]
 fn only_tenants_that_report_a_change_are_read() {
-    let (mut backlog, mut head) = (Backlog::default(), Head::default());
-    head.tenants.extend((0..40).map(|id| (id, Tenant { revision: 5, ..Tenant::default() })));
+    let (mut backlog, mut head) = (TenantBacklog::default(), SegmentHeader::default());
+    head.tenants.extend(
+        (0..40).map(|id| (id, TenantProgress { revision: 5, ..TenantProgress::default() })),
+    );
     let mut list = |ts, reported| {
         let all = (0..40).map(|id| (EtcdTenant { id, ..EtcdTenant::default() }, reported));
         backlog.on_list(&mut head, ts, all.collect());

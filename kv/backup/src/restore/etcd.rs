@@ -8,19 +8,20 @@ use skerry_proto::etcdpb::Load;
 use skerry_proto::metapb::DiskUsage;
 use skerry_proto::pdpb::StoreStats;
 use skerry_raftstore::engine::format;
-use skerry_scheduler::api::etcd::EtcdTenantShape;
+use skerry_scheduler::api::etcd::EtcdTenantInfo;
 use skerry_scheduler::cluster::etcd_tenants::NewEtcdTenant;
 
-use super::choose::with_log_advice;
-use super::request::{Destination, Restored, TenantSelection};
+use super::request::{Destination, RestoreReport, TenantSelection};
+use super::source::with_log_advice;
 use crate::cluster::{Admin, sleep};
 use crate::error::{Error, Result};
 use crate::etcd::{
-    is_unused_default, living_tenants, load_parts, open_tenant, parts_of, read_part, settings_of,
+    finish_tenant_load, is_unused_default, live_tenants, load_parts, parse_parts, parse_settings,
+    read_part,
 };
-use crate::log::{MEMORY_BYTES, Replay, TenantChange, TenantFilter, Write};
+use crate::log::{REPLAY_MEMORY_BYTES, Replay, ReplayWrite, TenantChange, TenantFilter};
 use crate::manifest::{EtcdTenant, Manifest};
-use crate::meter::Meter;
+use crate::meter::ProgressMeter;
 use crate::moment::Moment;
 use crate::repository::Repository;
 
@@ -40,10 +41,10 @@ pub(super) struct EtcdRestore {
     /// Version 0.1.0 accepts only certificates with a tenant's own id.
     has_old_stores: bool,
     /// The tenant that is replaced.
-    replaced: Option<EtcdTenantShape>,
+    replaced: Option<EtcdTenantInfo>,
     log: Option<(Replay, TenantFilter)>,
     /// The ids of the tenants that an interrupted restore has left in the cluster.
-    unfinished: Vec<u32>,
+    unfinished_ids: Vec<u32>,
     /// Describes what the backup could not read.
     pub(super) unread: Vec<String>,
 }
@@ -59,7 +60,7 @@ impl EtcdRestore {
         // Only the log has tenants between backups, and the later backup may have the mistake that is to be undone.
         let mut earlier = None;
         if moment.ts < moment.manifest.ts {
-            earlier = repository.newest_whole(moment.manifest.number - 1).await?;
+            earlier = repository.newest_intact_manifest(moment.manifest.number - 1).await?;
         }
         let manifest = earlier.as_ref().unwrap_or(moment.manifest);
         manifest.origin().check_same_history(&moment.manifest.origin())?;
@@ -115,7 +116,7 @@ impl EtcdRestore {
         selection: Option<&TenantSelection>,
     ) -> Result<()> {
         let replay = Replay { ts: replay.from.ts, last: replay.etcd_last, raw_last: 0, ..replay };
-        let head = repository.log_head(replay.last).await?;
+        let head = repository.segment_header(replay.last).await?;
         let listed = &head.tenants;
         if listed.is_empty() && self.tenants.is_empty() {
             return Ok(());
@@ -125,22 +126,22 @@ impl EtcdRestore {
             TenantFilter::new(&self.tenants, selection.and_then(|selection| selection.revision));
         self.log = Some((replay, filter.clone()));
         let check = async |write| {
-            if let Write::Tenant(entry) = write
+            if let ReplayWrite::Tenant(entry) = write
                 && selection.is_none_or(|selection| selection.name == entry.name)
                 && let Some(TenantChange::Export(json)) =
                     filter.admit(entry).and_then(|entry| entry.change)
             {
-                for part in parts_of(&json)? {
+                for part in parse_parts(&json)? {
                     read_part(repository, &part).await?;
                 }
             }
             Ok(())
         };
-        replay.run(repository, MEMORY_BYTES, &Meter::silent(), check).await?;
+        replay.run(repository, REPLAY_MEMORY_BYTES, &ProgressMeter::silent(), check).await?;
 
         // The log has no deletion for a tenant that lived only between two of its listings.
         let backup_end_ts = backup.origin().ts;
-        filter.tenants.retain(|_, (id, _)| !head.has_outlived_tenant(*id, backup_end_ts));
+        filter.tenants.retain(|_, (id, _)| !head.is_tenant_deleted(*id, backup_end_ts));
 
         let mut in_backup: BTreeMap<u32, EtcdTenant> =
             self.tenants.drain(..).map(|tenant| (tenant.id, tenant)).collect();
@@ -174,14 +175,14 @@ impl EtcdRestore {
         self.has_old_stores =
             stores.iter().any(|store| store.split_size > 0 && store.region_size_max == 0);
 
-        for found in living_tenants(cluster).await? {
+        for found in live_tenants(cluster).await? {
             let name = &found.name;
-            if self.has(name) && self.may_replace {
+            if self.has_tenant(name) && self.may_replace {
                 self.check_replacement(name, cluster.id(), &stores)?;
                 self.replaced = Some(found);
                 continue;
             }
-            if !self.has(name) || is_unused_default(cluster, &found).await? {
+            if !self.has_tenant(name) || is_unused_default(cluster, &found).await? {
                 continue;
             }
             if cluster.is_tenant_loading(found.id).await? {
@@ -190,7 +191,7 @@ impl EtcdRestore {
                         "an earlier restore or import of the etcd tenant {name} has not ended; add --restart"
                     )));
                 }
-                self.unfinished.push(found.id);
+                self.unfinished_ids.push(found.id);
             } else if destination.resume || destination.overwrite {
                 self.tenants.retain(|tenant| tenant.name != *name);
                 left_out.push(format!("the etcd tenant {name}, which exists already"));
@@ -226,14 +227,14 @@ impl EtcdRestore {
     pub(super) async fn check_files(
         &mut self,
         repository: &Repository,
-        meter: &Meter<'_>,
+        meter: &ProgressMeter<'_>,
     ) -> Result<Vec<String>> {
-        meter.begin("checking etcd tenants", self.parts());
+        meter.begin_stage("checking etcd tenants", self.part_count());
         let mut corrupted = Vec::new();
         'tenants: for tenant in std::mem::take(&mut self.tenants) {
             for part in &tenant.parts {
                 match read_part(repository, part).await {
-                    Ok(_) => meter.count(part.file.bytes),
+                    Ok(_) => meter.add_bytes(part.file.bytes),
                     Err(error @ Error::Corrupted { .. }) => {
                         corrupted.push(format!("the etcd tenant {}, because {error}", tenant.name));
                         continue 'tenants;
@@ -251,15 +252,15 @@ impl EtcdRestore {
         &self,
         cluster: &dyn Admin,
         repository: &Repository,
-        restored: &mut Restored,
-        meter: &Meter<'_>,
+        restored: &mut RestoreReport,
+        meter: &ProgressMeter<'_>,
     ) -> Result<()> {
         if self.tenants.is_empty() {
             return Ok(());
         }
         self.free_names(cluster).await?;
 
-        meter.begin("writing etcd tenants", self.parts());
+        meter.begin_stage("writing etcd tenants", self.part_count());
         let mut new_ids = BTreeMap::new();
         for tenant in &self.tenants {
             let new = self.new_tenant(cluster, tenant)?;
@@ -274,13 +275,13 @@ impl EtcdRestore {
             }
             // At once, so that a restore which resumes need not write it again.
             if self.log.is_none() {
-                self.open(cluster, tenant, id, restored).await?;
+                self.finish_load(cluster, tenant, id, restored).await?;
             }
         }
 
         let Some((replay, mut filter)) = self.log.clone() else { return Ok(()) };
         let write = async |write| {
-            if let Write::Tenant(entry) = write
+            if let ReplayWrite::Tenant(entry) = write
                 && let Some(entry) = filter.admit(entry)
                 && let Some((id, change)) = new_ids.get(&entry.id).zip(entry.change)
             {
@@ -288,11 +289,11 @@ impl EtcdRestore {
             }
             Ok(())
         };
-        meter.begin("replaying etcd tenants", replay.segments());
-        replay.run(repository, MEMORY_BYTES, meter, write).await?;
+        meter.begin_stage("replaying etcd tenants", replay.segment_count());
+        replay.run(repository, REPLAY_MEMORY_BYTES, meter, write).await?;
 
         for tenant in &self.tenants {
-            self.open(cluster, tenant, new_ids[&tenant.id], restored).await?;
+            self.finish_load(cluster, tenant, new_ids[&tenant.id], restored).await?;
         }
         Ok(())
     }
@@ -302,7 +303,7 @@ impl EtcdRestore {
         // A rollback undoes writes, and not what the operator has configured since.
         let mut settings = match &self.replaced {
             Some(replaced) => replaced.settings,
-            None => settings_of(&tenant.settings)?,
+            None => parse_settings(&tenant.settings)?,
         };
 
         if self.has_old_stores {
@@ -323,9 +324,11 @@ impl EtcdRestore {
     /// Deletes the replaced tenant, and those that hold a name and no data of a client. Each is asked again, because
     /// reading the backup may have taken hours. An unfinished one may be of another backup, so it is not continued.
     async fn free_names(&self, cluster: &dyn Admin) -> Result<()> {
-        for found in living_tenants(cluster).await?.iter().filter(|found| self.has(&found.name)) {
-            let is_unfinished =
-                self.unfinished.contains(&found.id) && cluster.is_tenant_loading(found.id).await?;
+        for found in
+            live_tenants(cluster).await?.iter().filter(|found| self.has_tenant(&found.name))
+        {
+            let is_unfinished = self.unfinished_ids.contains(&found.id)
+                && cluster.is_tenant_loading(found.id).await?;
             let is_replaced =
                 self.replaced.as_ref().is_some_and(|replaced| replaced.id == found.id);
             if is_replaced || is_unfinished || is_unused_default(cluster, found).await? {
@@ -336,7 +339,10 @@ impl EtcdRestore {
         // A name is free only once the data is gone. After the wait, the scheduler's refusal says so.
         for _ in 0..DELETION_WAIT_SECONDS {
             let tenants = cluster.etcd_tenants().await?;
-            if !tenants.iter().any(|found| found.state == "deleting" && self.has(&found.name)) {
+            if !tenants
+                .iter()
+                .any(|found| found.state == "deleting" && self.has_tenant(&found.name))
+            {
                 break;
             }
             sleep(cluster, Duration::from_secs(1)).await;
@@ -344,14 +350,14 @@ impl EtcdRestore {
         Ok(())
     }
 
-    async fn open(
+    async fn finish_load(
         &self,
         cluster: &dyn Admin,
         tenant: &EtcdTenant,
         id: u32,
-        restored: &mut Restored,
+        restored: &mut RestoreReport,
     ) -> Result<()> {
-        open_tenant(cluster, id, tenant.revision).await?;
+        finish_tenant_load(cluster, id, tenant.revision).await?;
         restored.pairs +=
             if self.log.is_some() { cluster.count_tenant_keys(id).await? } else { tenant.keys };
 
@@ -363,11 +369,11 @@ impl EtcdRestore {
         Ok(())
     }
 
-    fn has(&self, name: &str) -> bool {
+    fn has_tenant(&self, name: &str) -> bool {
         self.tenants.iter().any(|tenant| tenant.name == name)
     }
 
-    fn parts(&self) -> usize {
+    fn part_count(&self) -> usize {
         self.tenants.iter().map(|tenant| tenant.parts.len()).sum()
     }
 }
@@ -385,7 +391,14 @@ async fn load_change(
         }
         TenantChange::Export(json) => {
             cluster.load_tenant(tenant_id, Load { clear: true, ..Load::default() }).await?;
-            load_parts(cluster, repository, tenant_id, &parts_of(&json)?, &Meter::silent()).await
+            load_parts(
+                cluster,
+                repository,
+                tenant_id,
+                &parse_parts(&json)?,
+                &ProgressMeter::silent(),
+            )
+            .await
         }
         TenantChange::Revisions(_) | TenantChange::Deleted(()) => Ok(()),
     }

@@ -20,30 +20,34 @@ use skerry_client::Client;
 use skerry_proto::backuppb::{Record, Space};
 use skerry_proto::region::KeyBounds;
 
+use crate::cursor::RECORD_OVERHEAD_BYTES;
 use crate::error::{Error, Result};
-use crate::jobs::{Job, JobTarget, PieceJob, Workers, in_turns};
-use crate::log::Write;
-use crate::manifest::{About, Gap, Manifest, Piece};
-use crate::meter::Meter;
+use crate::jobs::{Job, JobTarget, PieceJob, StoreWorkers, interleave_by};
+use crate::log::ReplayWrite;
+use crate::manifest::{ClusterMetadata, Gap, Manifest, Piece};
+use crate::meter::ProgressMeter;
 use crate::moment::Moment;
-use crate::pages::RECORD_BYTES;
-use crate::range::{Keys, Keyspace, boundaries, id_of, keyspace_of, split_key};
+use crate::range::{
+    KeySelection, Keyspace, boundaries, keyspace_from_id, keyspace_to_id, split_keyspace_prefix,
+};
 use crate::repository::Repository;
-use crate::target::{Checkpoint, Pair, REGION_BYTES, Scheduler, Target, batch_bytes, split_near};
+use crate::target::{
+    Checkpoint, Pair, REGION_BYTES, RestoreHooks, Target, batch_bytes, split_near,
+};
 
 /// The regions of steps 2 and 3. Empty ones would be merged again if all were split off at the start.
-const REGIONS_TOGETHER: usize = 32;
+const REGIONS_PER_ROUND: usize = 32;
 /// The keyspaces to which the changes of the log are written at once.
-const KEYSPACES_TOGETHER: usize = 8;
+const KEYSPACE_CONCURRENCY: usize = 8;
 /// A store has neither the memory nor the time for a larger piece.
 const JOB_BYTES_MAX: u64 = 32 << 20;
 
 /// The part of a moment that is to be restored.
-pub(crate) struct Restore<'a> {
+pub(crate) struct PieceRestore<'a> {
     moment: &'a Moment<'a>,
     /// `None` for all.
     keyspaces: Option<&'a [Keyspace]>,
-    keys: &'a Keys,
+    keys: &'a KeySelection,
     /// In the order of writing.
     steps: Vec<Step<'a>>,
     /// No checkpoint passes the first corrupted piece, so that a later run lists it again, or writes it.
@@ -56,12 +60,12 @@ struct Step<'a> {
     region: usize,
     starts_region: bool,
     /// Empty unless it was checked, is whole, and has selected pairs.
-    found: Vec<Found>,
+    summaries: Vec<BatchSummary>,
 }
 
 /// Some of the selected pairs of a piece, all in one keyspace.
 #[derive(Serialize, Deserialize)]
-struct Found {
+struct BatchSummary {
     keyspace: Option<u32>,
     first_key: Vec<u8>,
     key_bytes_max: usize,
@@ -72,14 +76,14 @@ pub(crate) type Targets<'a> = BTreeMap<Keyspace, Target<'a>>;
 
 /// What a restore would write to one keyspace.
 #[derive(Debug, Default)]
-pub(crate) struct Contents {
+pub(crate) struct KeyspaceSummary {
     pub(crate) spaces: BTreeSet<Space>,
     /// The longest key, and the largest key with its value.
     pub(crate) key_bytes_max: usize,
     pub(crate) pair_bytes_max: usize,
 }
 
-impl Contents {
+impl KeyspaceSummary {
     pub(crate) fn add(&mut self, space: Space, key_bytes: usize, pair_bytes: usize) {
         self.spaces.insert(space);
         self.key_bytes_max = self.key_bytes_max.max(key_bytes);
@@ -88,34 +92,34 @@ impl Contents {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Checked<'a> {
-    pub(crate) contents: BTreeMap<Keyspace, Contents>,
+pub(crate) struct CheckReport<'a> {
+    pub(crate) contents: BTreeMap<Keyspace, KeyspaceSummary>,
     /// These pieces will be left out.
     pub(crate) corrupted: Vec<(&'a Piece, Error)>,
 }
 
-impl<'a> Restore<'a> {
+impl<'a> PieceRestore<'a> {
     /// Selects `keys` of `keyspaces`, or with `None` of all.
     pub(crate) fn new(
         moment: &'a Moment<'a>,
         keyspaces: Option<&'a [Keyspace]>,
-        keys: &'a Keys,
-    ) -> Restore<'a> {
+        keys: &'a KeySelection,
+    ) -> PieceRestore<'a> {
         let none =
-            Restore { moment, keyspaces, keys, steps: Vec::new(), first_corrupted: u64::MAX };
+            PieceRestore { moment, keyspaces, keys, steps: Vec::new(), first_corrupted: u64::MAX };
         let is_needed =
-            |it: &&Piece| it.files().next().is_some() && none.touches(it.space, it.bounds());
-        Restore { steps: steps_of(moment.pieces.iter().copied().filter(is_needed)), ..none }
+            |it: &&Piece| it.files().next().is_some() && none.overlaps(it.space, it.bounds());
+        PieceRestore { steps: plan_steps(moment.pieces.iter().copied().filter(is_needed)), ..none }
     }
 
     /// Returns the gaps in the selected keys at `ts`.
     pub(crate) fn gaps_at(&self, ts: u64) -> impl Iterator<Item = &'a Gap> {
         let all = self.moment.manifest.gaps.iter();
-        all.filter(move |gap| gap.contains(ts) && self.touches(Space::Transactional, gap.bounds()))
+        all.filter(move |gap| gap.contains(ts) && self.overlaps(Space::Transactional, gap.bounds()))
     }
 
     /// Returns the nearest timestamps before and after the moment at which the selected keys have no gap.
-    pub(crate) fn nearest(&self) -> [u64; 2] {
+    pub(crate) fn nearest_restorable_ts(&self) -> [u64; 2] {
         let (mut earlier, mut later) = (self.moment.ts, self.moment.ts);
         while let Some(ts) = self.gaps_at(earlier).map(|gap| gap.after).min() {
             earlier = ts;
@@ -126,18 +130,18 @@ impl<'a> Restore<'a> {
         [earlier, later]
     }
 
-    /// Step 1, for the pieces after a checkpoint. [`Restore::run`] writes only those that have passed it.
+    /// Step 1, for the pieces after a checkpoint. [`PieceRestore::tracker`] writes only those that have passed it.
     pub(crate) async fn check(
         &mut self,
         from: Checkpoint,
-        workers: &Workers,
-        meter: &Meter<'_>,
-    ) -> Result<Checked<'a>> {
+        workers: &StoreWorkers,
+        meter: &ProgressMeter<'_>,
+    ) -> Result<CheckReport<'a>> {
         let places = from.done as usize..self.steps.len();
-        meter.begin("checking files", places.len());
+        meter.begin_stage("checking files", places.len());
         let check = async |place: usize| {
             let piece = self.steps[place].piece;
-            let by_store = match workers.any(place).filter(|_| fits_a_job(piece)) {
+            let by_store = match workers.round_robin_store(place).filter(|_| fits_in_job(piece)) {
                 Some(store) => workers.run(store, || self.job(piece, Vec::new()), meter).await,
                 None => None,
             };
@@ -145,7 +149,7 @@ impl<'a> Restore<'a> {
                 Some(found) => Ok(found),
                 None => self.check_piece(piece).await,
             };
-            meter.count(piece.files().map(|file| file.stored_bytes).sum());
+            meter.add_bytes(piece.files().map(|file| file.stored_bytes).sum());
             meter.step();
             match found {
                 Ok(_) | Err(Error::Corrupted { .. }) => Ok((place, found)),
@@ -154,21 +158,22 @@ impl<'a> Restore<'a> {
         };
         let results: Vec<_> = stream::iter(places)
             .map(&check)
-            .buffer_unordered(workers.parallel())
+            .buffer_unordered(workers.concurrency())
             .try_collect()
             .await?;
-        let mut checked = Checked::default();
+        let mut checked = CheckReport::default();
         for (place, found) in results {
             let step = &mut self.steps[place];
             match found {
-                Ok(found) => step.found = found,
+                Ok(found) => step.summaries = found,
                 Err(error) => {
                     checked.corrupted.push((step.piece, error));
                     self.first_corrupted = self.first_corrupted.min(place as u64);
                 }
             }
-            for found in &step.found {
-                let contents = checked.contents.entry(keyspace_of(found.keyspace)).or_default();
+            for found in &step.summaries {
+                let contents =
+                    checked.contents.entry(keyspace_from_id(found.keyspace)).or_default();
                 contents.add(step.piece.space, found.key_bytes_max, found.pair_bytes_max);
             }
         }
@@ -180,37 +185,37 @@ impl<'a> Restore<'a> {
     pub(crate) fn run<'run>(
         &'run self,
         targets: &'run Targets<'_>,
-        scheduler: &'run dyn Scheduler,
+        scheduler: &'run dyn RestoreHooks,
         mut reached: Checkpoint,
-        workers: &'run Workers,
-        meter: &'run Meter<'_>,
+        workers: &'run StoreWorkers,
+        meter: &'run ProgressMeter<'_>,
     ) -> LocalBoxFuture<'run, Result<u64>> {
         Box::pin(async move {
             let steps = self.steps.get(reached.done as usize..).unwrap_or_default();
-            meter.begin("writing keys", steps.len());
+            meter.begin_stage("writing keys", steps.len());
             for round in steps.chunk_by(|one, other| one.round() == other.round()) {
                 let starts = round.iter().filter(|step| step.starts_region);
                 split_near(scheduler, starts.filter_map(|step| step.boundary(targets))).await;
                 let has_failed = Cell::new(false);
                 let mut writes = stream::iter(round.iter().take_while(|_| !has_failed.get()))
                     .map(|step| self.write(step, targets, workers, meter))
-                    .buffered(workers.parallel());
+                    .buffered(workers.concurrency());
                 while let Some(pairs) = writes.next().await {
                     let Ok(pairs) = pairs else {
                         // A job that is still running could overwrite what the next command writes.
                         has_failed.set(true);
                         writes.count().await;
-                        workers.settle().await;
+                        workers.wait_for_lost_jobs().await;
                         return pairs;
                     };
                     reached = Checkpoint { done: reached.done + 1, pairs: reached.pairs + pairs };
                     meter.step();
                     if reached.done <= self.first_corrupted {
-                        scheduler.save(reached);
+                        scheduler.save_checkpoint(reached);
                     }
                 }
             }
-            workers.settle().await;
+            workers.wait_for_lost_jobs().await;
             Ok(reached.pairs)
         })
     }
@@ -219,21 +224,21 @@ impl<'a> Restore<'a> {
         &self,
         step: &Step<'_>,
         targets: &Targets<'_>,
-        workers: &Workers,
-        meter: &Meter<'_>,
+        workers: &StoreWorkers,
+        meter: &ProgressMeter<'_>,
     ) -> Result<u64> {
         let Some(boundary) = step.boundary(targets) else { return Ok(0) };
-        let target_of = |found: &Found| {
-            let target = targets.get(&keyspace_of(found.keyspace))?;
+        let target_of = |found: &BatchSummary| {
+            let target = targets.get(&keyspace_from_id(found.keyspace))?;
             Some(JobTarget {
                 from: found.keyspace,
-                into: id_of(target.client.keyspace()),
+                into: keyspace_to_id(target.client.keyspace()),
                 now_seconds: (target.now_seconds)(),
                 batch_bytes_max: batch_bytes(meter),
             })
         };
-        let job = || self.job(step.piece, step.found.iter().filter_map(target_of).collect());
-        if fits_a_job(step.piece)
+        let job = || self.job(step.piece, step.summaries.iter().filter_map(target_of).collect());
+        if fits_in_job(step.piece)
             && let Some(store) = workers.leader_at(&boundary).await
             && let Some(pairs) = workers.run(store, job, meter).await
         {
@@ -253,25 +258,25 @@ impl<'a> Restore<'a> {
         // One keyspace is enough to show that keys have prefixes.
         let keyspaces =
             cluster.keyspaces.iter().take(1).map(|(name, id)| (name.clone(), *id)).collect();
-        let cluster = About { keyspaces, ..About::default() };
+        let cluster = ClusterMetadata { keyspaces, ..ClusterMetadata::default() };
         Job::ReadPiece(Box::new(PieceJob {
             manifest: Manifest { number, ts, since, gaps, cluster, ..Manifest::default() },
             piece: piece.clone(),
             ts: self.moment.ts,
-            keyspaces: self.keyspaces.map(|all| all.iter().copied().map(id_of).collect()),
+            keyspaces: self.keyspaces.map(|all| all.iter().copied().map(keyspace_to_id).collect()),
             keys: self.keys.clone(),
             targets,
         }))
     }
 
-    async fn check_piece(&self, piece: &Piece) -> Result<Vec<Found>> {
+    async fn check_piece(&self, piece: &Piece) -> Result<Vec<BatchSummary>> {
         let all = RefCell::new(Vec::new());
         let note = async |keyspace, pairs: Vec<Pair>| {
             let key_bytes = |pair: &Pair| {
                 pair.key.len() + self.keys.new_prefix.len() - self.keys.old_prefix.len()
             };
-            all.borrow_mut().push(Found {
-                keyspace: id_of(keyspace),
+            all.borrow_mut().push(BatchSummary {
+                keyspace: keyspace_to_id(keyspace),
                 first_key: pairs[0].key.clone(),
                 key_bytes_max: pairs.iter().map(key_bytes).fold(0, usize::max),
                 pair_bytes_max: pairs
@@ -289,7 +294,7 @@ impl<'a> Restore<'a> {
         &self,
         piece: &Piece,
         targets: &Targets<'_>,
-        meter: &Meter<'_>,
+        meter: &ProgressMeter<'_>,
     ) -> Result<u64> {
         let written = Cell::new(0);
         let write = async |keyspace, pairs| {
@@ -307,7 +312,7 @@ impl<'a> Restore<'a> {
         take: impl AsyncFn(Keyspace, Vec<Pair>) -> Result<()>,
     ) -> Result<()> {
         let take = async |records| {
-            for (keyspace, mut pairs) in self.by_keyspace(piece, records) {
+            for (keyspace, mut pairs) in self.group_by_keyspace(piece, records) {
                 pairs.retain(|pair| self.keys.contains(&pair.key));
                 if !pairs.is_empty() && self.keyspaces.is_none_or(|all| all.contains(&keyspace)) {
                     take(keyspace, pairs).await?;
@@ -318,7 +323,7 @@ impl<'a> Restore<'a> {
         self.moment.read(piece, take).await
     }
 
-    fn touches(&self, space: Space, range: KeyBounds<'_>) -> bool {
+    fn overlaps(&self, space: Space, range: KeyBounds<'_>) -> bool {
         let touches = |keyspace: &Keyspace| {
             let [start, end] = boundaries(space, *keyspace, self.keys);
             range.overlaps(&KeyBounds::new(&start, &end))
@@ -326,10 +331,14 @@ impl<'a> Restore<'a> {
         self.keyspaces.is_none_or(|all| all.iter().any(touches))
     }
 
-    fn by_keyspace(&self, piece: &Piece, records: Vec<Record>) -> BTreeMap<Keyspace, Vec<Pair>> {
+    fn group_by_keyspace(
+        &self,
+        piece: &Piece,
+        records: Vec<Record>,
+    ) -> BTreeMap<Keyspace, Vec<Pair>> {
         let mut pairs: BTreeMap<Keyspace, Vec<Pair>> = BTreeMap::new();
         for Record { key, value, expires_at, .. } in records {
-            let (keyspace, key) = split_key(&key, self.moment.manifest.has_keyspaces());
+            let (keyspace, key) = split_keyspace_prefix(&key, self.moment.manifest.has_keyspaces());
             let pair = Pair { space: piece.space, key: key.to_vec(), value, expires_at };
             pairs.entry(keyspace).or_default().push(pair);
         }
@@ -339,19 +348,19 @@ impl<'a> Restore<'a> {
 
 impl Step<'_> {
     fn round(&self) -> usize {
-        self.region / REGIONS_TOGETHER
+        self.region / REGIONS_PER_ROUND
     }
 
     /// Returns where its first pair is written, if any is.
     fn boundary(&self, targets: &Targets<'_>) -> Option<Bytes> {
-        let boundary = |found: &Found| {
+        let boundary = |found: &BatchSummary| {
             Some(
                 targets
-                    .get(&keyspace_of(found.keyspace))?
+                    .get(&keyspace_from_id(found.keyspace))?
                     .boundary(self.piece.space, &found.first_key),
             )
         };
-        self.found.iter().filter_map(boundary).min()
+        self.summaries.iter().filter_map(boundary).min()
     }
 }
 
@@ -361,12 +370,13 @@ impl PieceJob {
         arrived: Duration,
         client: &Client,
         repository: &Repository,
-        meter: &Meter<'_>,
+        meter: &ProgressMeter<'_>,
     ) -> Result<serde_json::Value> {
         let moment =
             Moment { repository, manifest: &self.manifest, ts: self.ts, pieces: Vec::new() };
-        let keyspaces = self.keyspaces.map(|all| Vec::from_iter(all.into_iter().map(keyspace_of)));
-        let restore = Restore::new(&moment, keyspaces.as_deref(), &self.keys);
+        let keyspaces =
+            self.keyspaces.map(|all| Vec::from_iter(all.into_iter().map(keyspace_from_id)));
+        let restore = PieceRestore::new(&moment, keyspaces.as_deref(), &self.keys);
         if self.targets.is_empty() {
             return Ok(serde_json::json!(restore.check_piece(&self.piece).await?));
         }
@@ -375,9 +385,9 @@ impl PieceJob {
             let now_seconds =
                 Rc::new(move || now_seconds + (clock.transport().now() - arrived).as_secs());
             let target =
-                Target::new(&client.in_keyspace(keyspace_of(into)), &self.keys, now_seconds);
+                Target::new(&client.in_keyspace(keyspace_from_id(into)), &self.keys, now_seconds);
             target.batch_bytes_max.set(batch_bytes_max);
-            (keyspace_of(from), target)
+            (keyspace_from_id(from), target)
         };
         let targets = self.targets.into_iter().map(target).collect();
         Ok(restore.write_piece(&self.piece, &targets, meter).await?.into())
@@ -385,78 +395,79 @@ impl PieceJob {
 }
 
 /// Applies a write of the log to the keyspaces that have a target. Returns the number of keys that it has written.
-pub(crate) fn apply<'a>(
-    write: Write,
+pub(crate) fn apply_write<'a>(
+    write: ReplayWrite,
     targets: &'a Targets<'_>,
-    meter: &'a Meter<'_>,
+    meter: &'a ProgressMeter<'_>,
 ) -> LocalBoxFuture<'a, Result<u64>> {
     Box::pin(async move {
         let (has_keyspaces, mut count) = (!targets.contains_key(&None), 0);
         match write {
-            Write::Records(space, records) => {
+            ReplayWrite::Records(space, records) => {
                 let mut all = BTreeMap::<Keyspace, Vec<Record>>::new();
                 for record in records {
-                    let (keyspace, key) = split_key(&record.key, has_keyspaces);
+                    let (keyspace, key) = split_keyspace_prefix(&record.key, has_keyspaces);
                     if targets.get(&keyspace).is_some_and(|target| target.keys.contains(key)) {
                         let key = record.key.slice_ref(key);
                         all.entry(keyspace).or_default().push(Record { key, ..record });
                         count += 1;
                     }
                 }
-                let writes = stream::iter(all)
-                    .map(|(keyspace, records)| targets[&keyspace].change(space, records, meter));
+                let writes = stream::iter(all).map(|(keyspace, records)| {
+                    targets[&keyspace].apply_changes(space, records, meter)
+                });
                 // All end first, so that none overwrites what a further attempt writes.
-                let results: Vec<_> = writes.buffer_unordered(KEYSPACES_TOGETHER).collect().await;
+                let results: Vec<_> = writes.buffer_unordered(KEYSPACE_CONCURRENCY).collect().await;
                 results.into_iter().collect::<Result<()>>()?;
             }
-            Write::Erase(space, erased) => {
+            ReplayWrite::DeleteRange(space, erased) => {
                 let range = KeyBounds::new(&erased.start, &erased.end);
                 for (keyspace, target) in targets {
-                    if let Some(keys) = target.keys.within(space, *keyspace, range) {
-                        target.erase(space, &keys).await?;
+                    if let Some(keys) = target.keys.intersect(space, *keyspace, range) {
+                        target.delete_range(space, &keys).await?;
                     }
                 }
             }
-            Write::Tenant(_) => {}
+            ReplayWrite::Tenant(_) => {}
         }
         Ok(count)
     })
 }
 
 /// Divides pieces among regions, and orders them for writing. Checkpoints of other releases count in this order too.
-fn steps_of<'a>(pieces: impl Iterator<Item = &'a Piece>) -> Vec<Step<'a>> {
+fn plan_steps<'a>(pieces: impl Iterator<Item = &'a Piece>) -> Vec<Step<'a>> {
     let (mut region, mut bytes) = (0, 0);
     let step = |piece| {
         let starts_region = bytes >= REGION_BYTES;
         if starts_region {
             (region, bytes) = (region + 1, 0);
         }
-        bytes += bytes_of(piece);
-        Step { piece, region, starts_region, found: Vec::new() }
+        bytes += piece_bytes(piece);
+        Step { piece, region, starts_region, summaries: Vec::new() }
     };
-    let mut steps = in_turns(pieces.map(step).collect(), |step| step.region);
+    let mut steps = interleave_by(pieces.map(step).collect(), |step| step.region);
     steps.sort_by_key(Step::round);
     steps
 }
 
-fn bytes_of(piece: &Piece) -> u64 {
+fn piece_bytes(piece: &Piece) -> u64 {
     piece.files().map(|file| file.bytes).sum()
 }
 
-fn fits_a_job(piece: &Piece) -> bool {
-    bytes_of(piece) + RECORD_BYTES * piece.pairs <= JOB_BYTES_MAX
+fn fits_in_job(piece: &Piece) -> bool {
+    piece_bytes(piece) + RECORD_OVERHEAD_BYTES * piece.pairs <= JOB_BYTES_MAX
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::manifest::File;
+    use crate::manifest::DataFile;
 
     #[test]
     fn a_piece_is_too_large_for_a_job_by_its_bytes_or_by_its_pairs() {
         let fits = |bytes, pairs| {
-            let layers = vec![vec![File { name: String::new(), bytes, stored_bytes: 0 }]];
-            fits_a_job(&Piece { pairs, layers, ..Piece::default() })
+            let layers = vec![vec![DataFile { name: String::new(), bytes, stored_bytes: 0 }]];
+            fits_in_job(&Piece { pairs, layers, ..Piece::default() })
         };
         assert!(fits(8 << 20, 1_000) && !fits(33 << 20, 1) && !fits(8 << 20, 1_000_000));
     }
@@ -464,13 +475,13 @@ mod tests {
     /// With another order, a restore would skip the wrong pieces when it resumes after an upgrade.
     #[test]
     fn the_order_of_writing_never_changes() {
-        let layers = vec![vec![File { name: String::new(), bytes: 32 << 20, stored_bytes: 0 }]];
+        let layers = vec![vec![DataFile { name: String::new(), bytes: 32 << 20, stored_bytes: 0 }]];
         let pieces = Vec::from_iter((0..68).map(|pairs| Piece {
             pairs,
             layers: layers.clone(),
             ..Piece::default()
         }));
         let expected = (0..64).step_by(2).chain((1..64).step_by(2)).chain([64, 66, 65, 67]);
-        assert!(steps_of(pieces.iter()).iter().map(|step| step.piece.pairs).eq(expected));
+        assert!(plan_steps(pieces.iter()).iter().map(|step| step.piece.pairs).eq(expected));
     }
 }

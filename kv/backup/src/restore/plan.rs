@@ -4,36 +4,36 @@ use std::collections::BTreeMap;
 
 use skerry_proto::backuppb::Space;
 
-use super::choose::{Source, choose, with_log_advice};
 use super::etcd::EtcdRestore;
 use super::log::LogRestore;
-use super::pieces::{Checked, Contents, Restore, Targets};
+use super::pieces::{CheckReport, KeyspaceSummary, PieceRestore, Targets};
 use super::prepare::{
-    check_fit, is_empty, keyspace_client, refuse_if_standby, restore_keyspace, restore_settings,
-    succeed,
+    become_successor, check_size_limits, is_cluster_empty, keyspace_client, refuse_if_standby,
+    restore_keyspace, restore_settings,
 };
-use super::request::{Destination, Request, Restored};
-use super::run::{Run, Saved};
-use crate::cluster::{Admin, Call, wall_clock};
+use super::request::{Destination, RestoreReport, RestoreRequest};
+use super::source::{RestoreSource, select_source, with_log_advice};
+use super::tracker::{RestoreProgress, RestoreTracker};
+use crate::cluster::{Admin, CallFuture, wall_clock};
 use crate::error::{Error, Result};
-use crate::jobs::Workers;
-use crate::log::Erased;
-use crate::manifest::{About, Gap, KeyspaceSettings, Manifest, is_raw};
-use crate::meter::Meter;
+use crate::jobs::StoreWorkers;
+use crate::log::DeletedRange;
+use crate::manifest::{ClusterMetadata, Gap, KeyspaceSettings, Manifest, is_raw};
+use crate::meter::ProgressMeter;
 use crate::moment::Moment;
-use crate::range::{Keyspace, describe};
+use crate::range::{Keyspace, describe_range};
 use crate::repository::Repository;
 use crate::target::Target;
-use crate::text::{some_of, time_of};
+use crate::text::{format_ts, join_truncated};
 
 /// Writes what `request` selects from `repository` to `cluster`.
 pub fn restore<'a>(
     cluster: &'a dyn Admin,
     repository: &'a Repository,
-    workers: &'a Workers,
-    request: &'a Request,
-    meter: &'a Meter<'_>,
-) -> Call<'a, Restored> {
+    workers: &'a StoreWorkers,
+    request: &'a RestoreRequest,
+    meter: &'a ProgressMeter<'_>,
+) -> CallFuture<'a, RestoreReport> {
     Box::pin(async move {
         refuse_if_standby(cluster).await?;
         let mut source_name = repository.canonical_location().to_string();
@@ -43,53 +43,61 @@ pub fn restore<'a>(
                 tenant.new_name.as_ref().unwrap_or(&tenant.name)
             );
         }
-        let run = Run::find(cluster, &source_name, &request.destination).await?;
-        let source = choose(repository, request, run.resumed).await?;
+        let tracker = RestoreTracker::find(cluster, &source_name, &request.destination).await?;
+        let source = select_source(repository, request, tracker.resumed).await?;
         let moment = Moment::new(repository, &source.manifest, source.backup_ts)?;
 
-        let plan = Plan { cluster, workers, request, meter, run, source: &source, moment: &moment };
-        let mut restored = plan.describe().await?;
+        let plan = RestorePlan {
+            cluster,
+            workers,
+            request,
+            meter,
+            tracker,
+            source: &source,
+            moment: &moment,
+        };
+        let mut restored = plan.initial_report().await?;
         if request.tenant.is_some() {
             Box::pin(plan.restore_tenant(&mut restored)).await?;
         } else {
             Box::pin(plan.restore_keys(&mut restored)).await?;
         }
-        plan.run.end().await?;
+        plan.tracker.finish().await?;
         Ok(restored)
     })
 }
 
 /// The name of a keyspace in the backup, and of the one that it is written to.
 #[derive(Clone, Copy)]
-struct Names<'a> {
+struct KeyspaceNames<'a> {
     old: Option<&'a str>,
     new: Option<&'a str>,
 }
 
-struct Plan<'a> {
+struct RestorePlan<'a> {
     cluster: &'a dyn Admin,
-    workers: &'a Workers,
-    request: &'a Request,
-    meter: &'a Meter<'a>,
-    run: Run<'a>,
-    source: &'a Source,
+    workers: &'a StoreWorkers,
+    request: &'a RestoreRequest,
+    meter: &'a ProgressMeter<'a>,
+    tracker: RestoreTracker<'a>,
+    source: &'a RestoreSource,
     moment: &'a Moment<'a>,
 }
 
-impl<'a> Plan<'a> {
+impl<'a> RestorePlan<'a> {
     /// Returns the report of a restore that has written nothing yet.
-    async fn describe(&self) -> Result<Restored> {
-        let Source { ref manifest, backup_ts, replay } = *self.source;
+    async fn initial_report(&self) -> Result<RestoreReport> {
+        let RestoreSource { ref manifest, backup_ts, replay } = *self.source;
         let repository = self.moment.repository;
         let is_between_backups = backup_ts < manifest.ts;
 
         let mut pieces = manifest.pieces.iter().chain(&manifest.retired);
         let raw_ts = match replay {
             Some(replay) if replay.raw_last > 0 => {
-                Some(repository.log_head(replay.raw_last).await?.raw_ts)
+                Some(repository.segment_header(replay.raw_last).await?.raw_ts)
             }
             None if !pieces.any(|piece| is_raw(piece.space) && piece.pairs > 0) => None,
-            None if is_between_backups => Some(manifest.earliest()),
+            None if is_between_backups => Some(manifest.earliest_ts()),
             _ => Some(manifest.ts),
         };
 
@@ -101,43 +109,43 @@ impl<'a> Plan<'a> {
             ));
         }
 
-        Ok(Restored {
+        Ok(RestoreReport {
             backup: manifest.number,
             backup_ts,
             ts: self.source.ts(),
             raw_ts,
             raw_backup: manifest.number - u64::from(is_between_backups),
             notes,
-            ..Restored::default()
+            ..RestoreReport::default()
         })
     }
 
-    async fn restore_tenant(&self, restored: &mut Restored) -> Result<()> {
+    async fn restore_tenant(&self, restored: &mut RestoreReport) -> Result<()> {
         let etcd = self.check_tenants(restored).await?;
         self.begin(false).await?;
         let written = self
-            .run
-            .during(etcd.run(self.cluster, self.moment.repository, restored, self.meter))
+            .tracker
+            .track(etcd.run(self.cluster, self.moment.repository, restored, self.meter))
             .await;
-        written.map_err(|error| self.run.interrupted(error, "--restart"))
+        written.map_err(|error| self.tracker.with_resume_advice(error, "--restart"))
     }
 
-    async fn restore_keys(&self, restored: &mut Restored) -> Result<()> {
-        let Plan { cluster, workers, meter, moment, .. } = *self;
+    async fn restore_keys(&self, restored: &mut RestoreReport) -> Result<()> {
+        let RestorePlan { cluster, workers, meter, moment, .. } = *self;
         let Moment { repository, manifest, .. } = *moment;
         let destination = &self.request.destination;
         let names = target_names(manifest, destination, cluster.client().keyspace().is_some())?;
         let keyspaces: Vec<Keyspace> = names.keys().copied().collect();
 
         // Read everything once without writing.
-        let mut pieces = Restore::new(
+        let mut pieces = PieceRestore::new(
             moment,
-            (!destination.takes_all()).then_some(&keyspaces),
+            (!destination.selects_all()).then_some(&keyspaces),
             &destination.keys,
         );
         let gaps: Vec<Gap> = pieces.gaps_at(moment.ts).cloned().collect();
-        restored.left_out.extend(self.skipped_gaps(&gaps, pieces.nearest())?);
-        let mut checked = pieces.check(self.run.checkpoint(), workers, meter).await?;
+        restored.skipped.extend(self.skip_gaps(&gaps, pieces.nearest_restorable_ts())?);
+        let mut checked = pieces.check(self.tracker.checkpoint(), workers, meter).await?;
         let log = (self.source.replay).map(|replay| LogRestore {
             repository,
             replay,
@@ -145,22 +153,24 @@ impl<'a> Plan<'a> {
             keys: &destination.keys,
         });
         if let Some(log) = &log {
-            let gaps = log.check(&mut checked.contents, destination.takes_all(), meter).await;
-            restored
-                .left_out
-                .extend(self.skipped_log_gaps(&with_log_advice(repository, gaps).await?)?);
+            let gaps = log.check(&mut checked.contents, destination.selects_all(), meter).await;
+            restored.skipped.extend(self.skip_log_gaps(&with_log_advice(repository, gaps).await?)?);
         }
 
         let existing = cluster.keyspaces().await?;
         let mut targets = self.check_readable(&checked, &existing, restored)?;
         let etcd = self.check_tenants(restored).await?;
-        self.check_places(&names, &targets, &checked.contents, &existing).await?;
+        self.check_destinations(&names, &targets, &checked.contents, &existing).await?;
         let is_successor = self.is_successor().await?;
 
         // Up to here, nothing has changed.
         if is_successor {
-            succeed(cluster, self.source.ts().max(manifest.ts), manifest.cluster.clock_lead_ms)
-                .await?;
+            become_successor(
+                cluster,
+                self.source.ts().max(manifest.ts),
+                manifest.cluster.clock_lead_ms,
+            )
+            .await?;
         }
         targets.extend(
             self.create_keyspaces(&names, &existing, is_successor, &mut restored.notes).await?,
@@ -169,8 +179,9 @@ impl<'a> Plan<'a> {
 
         let write = async {
             etcd.run(cluster, repository, restored, meter).await?;
-            restored.pairs +=
-                pieces.run(&targets, &self.run, self.run.checkpoint(), workers, meter).await?;
+            restored.pairs += pieces
+                .run(&targets, &self.tracker, self.tracker.checkpoint(), workers, meter)
+                .await?;
             if let Some(log) = &log {
                 restored.changes = Some(log.run(&targets, &checked.contents, meter).await?);
             }
@@ -188,46 +199,49 @@ impl<'a> Plan<'a> {
         } else {
             format!("--overwrite --at {}", moment.ts)
         };
-        self.run.during(write).await.map_err(|error| self.run.interrupted(error, &again))
+        self.tracker
+            .track(write)
+            .await
+            .map_err(|error| self.tracker.with_resume_advice(error, &again))
     }
 
     /// A cluster that is in use keeps its own history, whatever is restored into it.
     async fn is_successor(&self) -> Result<bool> {
-        if let Some(saved) = self.run.resumed {
+        if let Some(saved) = self.tracker.resumed {
             return Ok(saved.is_successor);
         }
         let is_of_other_cluster = self.cluster.id() != self.source.manifest.cluster_id;
-        Ok(self.request.destination.takes_all()
+        Ok(self.request.destination.selects_all()
             && is_of_other_cluster
-            && is_empty(self.cluster).await?)
+            && is_cluster_empty(self.cluster).await?)
     }
 
     async fn begin(&self, is_successor: bool) -> Result<()> {
-        let Source { ref manifest, backup_ts, replay } = *self.source;
-        let saved = Saved {
+        let RestoreSource { ref manifest, backup_ts, replay } = *self.source;
+        let saved = RestoreProgress {
             moment: Some((manifest.number, backup_ts)),
             backup_ts: Some(manifest.ts),
             replay,
             was_empty: !self.request.destination.overwrite,
             is_successor,
-            ..Saved::default()
+            ..RestoreProgress::default()
         };
-        self.run.begin(saved).await
+        self.tracker.begin(saved).await
     }
 
     /// Returns the etcd tenants that are selected and can be restored.
-    async fn check_tenants(&self, restored: &mut Restored) -> Result<EtcdRestore> {
-        let Request { destination, tenant, .. } = self.request;
-        if !destination.takes_all() || destination.into_keyspace.is_some() {
+    async fn check_tenants(&self, restored: &mut RestoreReport) -> Result<EtcdRestore> {
+        let RestoreRequest { destination, tenant, .. } = self.request;
+        if !destination.selects_all() || destination.into_keyspace.is_some() {
             return Ok(EtcdRestore::default());
         }
 
         let mut etcd =
             EtcdRestore::select(self.moment, self.source.replay, tenant.as_ref()).await?;
-        restored.left_out.append(&mut etcd.unread);
-        restored.left_out.extend(etcd.check_names(self.cluster, destination).await?);
+        restored.skipped.append(&mut etcd.unread);
+        restored.skipped.extend(etcd.check_names(self.cluster, destination).await?);
         let corrupted = etcd.check_files(self.moment.repository, self.meter).await?;
-        restored.left_out.extend(self.skipped(corrupted)?);
+        restored.skipped.extend(self.skip_corrupted(corrupted)?);
         Ok(etcd)
     }
 
@@ -237,16 +251,18 @@ impl<'a> Plan<'a> {
     /// keyspace here has it or gets it.
     fn check_readable(
         &self,
-        checked: &Checked<'_>,
-        existing: &About,
-        restored: &mut Restored,
+        checked: &CheckReport<'_>,
+        existing: &ClusterMetadata,
+        restored: &mut RestoreReport,
     ) -> Result<Targets<'a>> {
         let about = &self.source.manifest.cluster;
         let destination = &self.request.destination;
         let mut problems = Vec::new();
         for (piece, error) in &checked.corrupted {
-            problems
-                .push(format!("{}, because {error}", describe(piece.space, piece.bounds(), about)));
+            problems.push(format!(
+                "{}, because {error}",
+                describe_range(piece.space, piece.bounds(), about)
+            ));
         }
 
         let created =
@@ -270,20 +286,20 @@ impl<'a> Plan<'a> {
             }
         }
 
-        restored.left_out.extend(self.skipped(problems)?);
+        restored.skipped.extend(self.skip_corrupted(problems)?);
         Ok(targets)
     }
 
     /// Checks that the keys fit, and that their places are empty.
-    async fn check_places(
+    async fn check_destinations(
         &self,
-        names: &BTreeMap<Keyspace, Names<'_>>,
+        names: &BTreeMap<Keyspace, KeyspaceNames<'_>>,
         unnamed: &Targets<'_>,
-        contents: &BTreeMap<Keyspace, Contents>,
-        existing: &About,
+        contents: &BTreeMap<Keyspace, KeyspaceSummary>,
+        existing: &ClusterMetadata,
     ) -> Result<()> {
         let destination = &self.request.destination;
-        check_fit(self.cluster, contents).await?;
+        check_size_limits(self.cluster, contents).await?;
         if destination.overwrite || destination.resume {
             return Ok(());
         }
@@ -308,8 +324,8 @@ impl<'a> Plan<'a> {
     /// Returns a target for each keyspace whose keys are to be written.
     async fn create_keyspaces(
         &self,
-        names: &BTreeMap<Keyspace, Names<'_>>,
-        existing: &About,
+        names: &BTreeMap<Keyspace, KeyspaceNames<'_>>,
+        existing: &ClusterMetadata,
         is_successor: bool,
         notes: &mut Vec<String>,
     ) -> Result<Targets<'a>> {
@@ -348,31 +364,32 @@ impl<'a> Plan<'a> {
         Ok(targets)
     }
 
-    fn skipped_log_gaps(&self, erased: &[Erased]) -> Result<Vec<String>> {
+    fn skip_log_gaps(&self, erased: &[DeletedRange]) -> Result<Vec<String>> {
         let earlier = erased.iter().map(|range| range.known_ts).min().unwrap_or_default();
         let later = erased.iter().map(|range| range.ts).max().unwrap_or_default();
-        let gaps: Vec<Gap> = erased.iter().map(Erased::gap).collect();
-        self.skipped_gaps(&gaps, [earlier, later])
+        let gaps: Vec<Gap> = erased.iter().map(DeletedRange::gap).collect();
+        self.skip_gaps(&gaps, [earlier, later])
     }
 
     /// Fails unless the keys that are unknown at the moment may be left out.
-    fn skipped_gaps(&self, gaps: &[Gap], nearest: [u64; 2]) -> Result<Vec<String>> {
+    fn skip_gaps(&self, gaps: &[Gap], nearest: [u64; 2]) -> Result<Vec<String>> {
         let deleted = gaps.iter().map(|gap| {
-            let keys = describe(Space::Transactional, gap.bounds(), &self.source.manifest.cluster);
-            format!("{keys}, which a range deletion may have removed by {}", time_of(gap.before))
+            let keys =
+                describe_range(Space::Transactional, gap.bounds(), &self.source.manifest.cluster);
+            format!("{keys}, which a range deletion may have removed by {}", format_ts(gap.before))
         });
         if !gaps.is_empty() && !self.request.skip_deleted {
-            let [earlier, later] = nearest.map(|ts| format!("--at {ts} ({})", time_of(ts)));
+            let [earlier, later] = nearest.map(|ts| format!("--at {ts} ({})", format_ts(ts)));
             return Err(Error::Refused(format!(
                 "at that moment no backup has {}. The nearest moments are {earlier} and {later}; or add --skip-deleted",
-                some_of(deleted)
+                join_truncated(deleted)
             )));
         }
         Ok(deleted.collect())
     }
 
     /// Fails unless what is corrupted may be left out.
-    fn skipped(&self, corrupted: Vec<String>) -> Result<Vec<String>> {
+    fn skip_corrupted(&self, corrupted: Vec<String>) -> Result<Vec<String>> {
         if !corrupted.is_empty() && !self.request.skip_corrupted {
             let advice = match self.request.tenant {
                 Some(_) => "--backup chooses another backup",
@@ -380,7 +397,7 @@ impl<'a> Plan<'a> {
             };
             return Err(Error::Refused(format!(
                 "cannot restore {}. Nothing was written; {advice}",
-                some_of(corrupted)
+                join_truncated(corrupted)
             )));
         }
         Ok(corrupted)
@@ -392,7 +409,7 @@ fn target_names<'a>(
     manifest: &'a Manifest,
     destination: &'a Destination,
     target_has_keyspaces: bool,
-) -> Result<BTreeMap<Keyspace, Names<'a>>> {
+) -> Result<BTreeMap<Keyspace, KeyspaceNames<'a>>> {
     let into = destination.into_keyspace.as_deref();
     if let Some(name) = into.filter(|_| !target_has_keyspaces) {
         return Err(Error::Refused(format!("this cluster has API V1, and so no keyspace {name}")));
@@ -414,7 +431,9 @@ fn target_names<'a>(
         ));
     }
 
-    let names_of =
-        |old: Option<&'a str>| Names { old, new: into.or(old.filter(|_| target_has_keyspaces)) };
+    let names_of = |old: Option<&'a str>| KeyspaceNames {
+        old,
+        new: into.or(old.filter(|_| target_has_keyspaces)),
+    };
     Ok(sources.into_iter().map(|(keyspace, old)| (keyspace, names_of(old))).collect())
 }

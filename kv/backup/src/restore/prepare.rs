@@ -10,17 +10,17 @@ use skerry_raftstore::engine::format;
 use skerry_scheduler::cluster::backups::{BackupChange, STANDBY_REFUSAL};
 use skerry_scheduler::state::backup::OnlineSettings;
 
-use super::pieces::Contents;
+use super::pieces::KeyspaceSummary;
 use crate::cluster::{Admin, KeyspaceChange, wall_clock};
 use crate::error::{Error, Result};
-use crate::etcd::{is_unused_default, living_tenants};
+use crate::etcd::{is_unused_default, live_tenants};
 use crate::manifest::KeyspaceSettings;
-use crate::range::{Keys, Keyspace, PREFIX_BYTES, keyspace_of};
+use crate::range::{KEYSPACE_PREFIX_BYTES, KeySelection, Keyspace, keyspace_from_id};
 use crate::target::Target;
-use crate::text::some_of;
+use crate::text::join_truncated;
 
 /// A scheduler's timestamps lead its clock by up to a window, which is 3 seconds by default.
-const LEAD_MS_MAX: u64 = 5_000;
+const TSO_LEAD_MS_MAX: u64 = 5_000;
 
 /// Fails for a standby, which would refuse the command only later and less clearly.
 pub async fn refuse_if_standby(cluster: &dyn Admin) -> Result<()> {
@@ -31,8 +31,8 @@ pub async fn refuse_if_standby(cluster: &dyn Admin) -> Result<()> {
 }
 
 /// Whether the cluster has no key, and no etcd tenant that is in use.
-pub(crate) async fn is_empty(cluster: &dyn Admin) -> Result<bool> {
-    let all = Keys::default();
+pub(crate) async fn is_cluster_empty(cluster: &dyn Admin) -> Result<bool> {
+    let all = KeySelection::default();
     for (keyspace, _) in cluster.keyspaces().await?.all_keyspaces() {
         let target =
             Target::new(&cluster.client().in_keyspace(keyspace), &all, wall_clock(cluster));
@@ -44,7 +44,7 @@ pub(crate) async fn is_empty(cluster: &dyn Admin) -> Result<bool> {
         }
     }
 
-    for tenant in living_tenants(cluster).await? {
+    for tenant in live_tenants(cluster).await? {
         if !is_unused_default(cluster, &tenant).await? {
             return Ok(false);
         }
@@ -53,9 +53,9 @@ pub(crate) async fn is_empty(cluster: &dyn Admin) -> Result<bool> {
 }
 
 /// Checks that no store has a limit that these keys exceed.
-pub(crate) async fn check_fit(
+pub(crate) async fn check_size_limits(
     cluster: &dyn Admin,
-    contents: &BTreeMap<Keyspace, Contents>,
+    contents: &BTreeMap<Keyspace, KeyspaceSummary>,
 ) -> Result<()> {
     let has_keyspaces = cluster.client().keyspace().is_some();
     let mut spaces = contents.values().flat_map(|contents| &contents.spaces);
@@ -65,7 +65,7 @@ pub(crate) async fn check_fit(
         ));
     }
 
-    let prefix_bytes = if has_keyspaces { PREFIX_BYTES } else { 0 };
+    let prefix_bytes = if has_keyspaces { KEYSPACE_PREFIX_BYTES } else { 0 };
     let key_bytes =
         contents.values().map(|contents| contents.key_bytes_max).fold(0, usize::max) + prefix_bytes;
     let pair_bytes = contents.values().map(|contents| contents.pair_bytes_max).fold(0, usize::max)
@@ -100,7 +100,7 @@ pub async fn keyspace_client(cluster: &dyn Admin, name: Option<&str>) -> Result<
         cluster.change_keyspace(name, KeyspaceChange::Create(BTreeMap::new())).await?;
         ids = cluster.keyspaces().await?.keyspaces;
     }
-    let id = keyspace_of(ids.remove(name))
+    let id = keyspace_from_id(ids.remove(name))
         .ok_or_else(|| Error::Refused(format!("there is no keyspace {name}")))?;
     Ok(client.in_keyspace(Some(id)))
 }
@@ -117,7 +117,7 @@ pub(crate) async fn restore_keyspace(
     let KeyspaceSettings { state, config } = wanted.clone();
     let Some(found) = found else {
         cluster.change_keyspace(name, KeyspaceChange::Create(config)).await?;
-        change_state(cluster, name, KeyspaceSettings::STATES[0], &state).await?;
+        change_keyspace_state(cluster, name, KeyspaceSettings::STATES[0], &state).await?;
         return Ok(None);
     };
 
@@ -130,7 +130,7 @@ pub(crate) async fn restore_keyspace(
 }
 
 /// Takes a keyspace through all states on the way.
-pub(crate) async fn change_state(
+pub(crate) async fn change_keyspace_state(
     cluster: &dyn Admin,
     name: &str,
     from: &str,
@@ -152,8 +152,12 @@ pub(crate) async fn change_state(
 
 /// Makes a cluster the successor of the one that was backed up: its timestamps go on above all that clients of the old
 /// one can have seen, even after the backup. Their watches must reload, since they may have seen writes that are lost.
-pub(crate) async fn succeed(cluster: &dyn Admin, ts: u64, clock_lead_ms: u64) -> Result<()> {
-    let old_clock_ms = (cluster.clock().wall_ms() + LEAD_MS_MAX).saturating_add(clock_lead_ms);
+pub(crate) async fn become_successor(
+    cluster: &dyn Admin,
+    ts: u64,
+    clock_lead_ms: u64,
+) -> Result<()> {
+    let old_clock_ms = (cluster.clock().wall_ms() + TSO_LEAD_MS_MAX).saturating_add(clock_lead_ms);
     if old_clock_ms > Ts::PHYSICAL_MS_MAX {
         return Err(Error::refused(
             "the clock of this cluster or of the backup is beyond all timestamps",
@@ -190,6 +194,6 @@ pub(crate) async fn restore_settings(
     let of_stores = settings.stores.iter().map(|(name, value)| format!("{name} {value}"));
     Ok(Some(format!(
         "Without --with-settings, these online settings of the old cluster were not applied: {}.",
-        some_of(of_scheduler.chain(of_stores))
+        join_truncated(of_scheduler.chain(of_stores))
     )))
 }

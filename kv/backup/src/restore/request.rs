@@ -1,11 +1,11 @@
 //! What a restore is asked to do, and what it has done.
 
-use crate::range::Keys;
+use crate::range::KeySelection;
 
 /// The default restores the newest moment of all data.
 #[derive(Clone, Debug, Default)]
-pub struct Request {
-    pub at: Option<At>,
+pub struct RestoreRequest {
+    pub at: Option<RestorePoint>,
     /// The number of a backup, which is then restored without the log.
     pub backup: Option<u64>,
     pub destination: Destination,
@@ -21,7 +21,7 @@ pub struct Request {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum At {
+pub enum RestorePoint {
     Timestamp(u64),
     /// The first timestamp of a millisecond.
     Time(u64),
@@ -31,7 +31,7 @@ pub enum At {
 #[derive(Clone, Debug, Default)]
 pub struct Destination {
     pub keyspace: Option<String>,
-    pub keys: Keys,
+    pub keys: KeySelection,
     pub into_keyspace: Option<String>,
     /// Writes even if there are keys already.
     pub overwrite: bool,
@@ -51,7 +51,7 @@ pub struct TenantSelection {
 }
 
 #[derive(Debug, Default)]
-pub struct Restored {
+pub struct RestoreReport {
     /// The number of the backup, and the timestamp at which it was read.
     pub backup: u64,
     pub backup_ts: u64,
@@ -64,22 +64,22 @@ pub struct Restored {
     pub pairs: u64,
     /// The puts and deletes from the log, if that was used.
     pub changes: Option<u64>,
-    pub left_out: Vec<String>,
+    pub skipped: Vec<String>,
     pub notes: Vec<String>,
     /// The etcd tenants that have got another id, for which their certificates are not valid.
     pub renumbered_tenants: Vec<String>,
 }
 
-impl At {
+impl RestorePoint {
     pub(super) fn ts(self) -> u64 {
-        let (At::Timestamp(ts) | At::Time(ts)) = self;
+        let (RestorePoint::Timestamp(ts) | RestorePoint::Time(ts)) = self;
         ts
     }
 }
 
 impl Destination {
     /// Whether all keys of all keyspaces are taken as they are.
-    pub(super) fn takes_all(&self) -> bool {
-        self.keyspace.is_none() && self.keys == Keys::default()
+    pub(super) fn selects_all(&self) -> bool {
+        self.keyspace.is_none() && self.keys == KeySelection::default()
     }
 }

@@ -4,17 +4,17 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use skerry_raftstore::engine::format;
-use skerry_scheduler::state::backup::{BackupState, LogStatus, Standby};
+use skerry_scheduler::state::backup::{BackupState, LogStatus, StandbyRecord};
 
-use super::progress::{Progress, Reached, Stage};
-use super::step::Start;
-use super::writer::{NOT_EMPTY, Writer, check_nothing_is_lost, is_same_location};
-use crate::cluster::{Admin, Call, sleep, until};
+use super::progress::{AppliedState, Stage, StandbyProgress};
+use super::step::StartPoint;
+use super::writer::{NOT_EMPTY_MESSAGE, StandbyWriter, check_no_data_loss, is_same_location};
+use crate::cluster::{Admin, CallFuture, run_until, sleep};
 use crate::error::{Error, Result};
-use crate::meter::Meter;
+use crate::meter::ProgressMeter;
 use crate::repository::Repository;
-use crate::restore::prepare::is_empty;
-use crate::service::Open;
+use crate::restore::prepare::is_cluster_empty;
+use crate::service::OpenRepository;
 
 /// How often it asks for the next segment, and after how many times in vain it looks whether that is lost.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -36,20 +36,20 @@ pub struct FollowOptions {
 }
 
 /// What the operator should hear while the command runs.
-pub enum Notice<'a> {
+pub enum FollowEvent<'a> {
     Following,
     /// A new error, after which it tries again.
-    Waiting(&'a Error),
+    Retrying(&'a Error),
 }
 
 /// Runs until another command takes over. It waits out every failure that may pass, and returns any other.
 pub fn follow<'a>(
     cluster: &'a dyn Admin,
-    open: Open<'a>,
+    open: OpenRepository<'a>,
     options: &'a FollowOptions,
-    meter: &'a Meter<'_>,
-    notify: &'a dyn Fn(Notice<'_>),
-) -> Call<'a, ()> {
+    meter: &'a ProgressMeter<'_>,
+    notify: &'a dyn Fn(FollowEvent<'_>),
+) -> CallFuture<'a, ()> {
     Box::pin(async move {
         let open = || open(&options.url, options.key_file.as_deref());
         let state = cluster.backup_state().await?;
@@ -60,7 +60,7 @@ pub fn follow<'a>(
             }
             Some(_) => resume(cluster, open(), options).await?,
         };
-        notify(Notice::Following);
+        notify(FollowEvent::Following);
 
         let mut repository = None;
         let mut idle_polls = 0;
@@ -75,7 +75,7 @@ pub fn follow<'a>(
                 poll(&mut writer, repository, idle_polls, meter).await
             };
             let outcome = match round.await {
-                Err(error) => note_error(&mut writer, error, notify).await.map(|()| false),
+                Err(error) => record_error(&mut writer, error, notify).await.map(|()| false),
                 outcome => outcome,
             };
             match outcome {
@@ -84,7 +84,7 @@ pub fn follow<'a>(
                     idle_polls += 1;
                     sleep(cluster, POLL_INTERVAL).await;
                 }
-                Err(Error::Deposed) => return Ok(()),
+                Err(Error::WriterReplaced) => return Ok(()),
                 Err(error) => return Err(error),
             }
         }
@@ -97,15 +97,15 @@ async fn begin(
     repository: &Repository,
     state: &BackupState,
     options: &FollowOptions,
-) -> Result<Writer> {
+) -> Result<StandbyWriter> {
     if cluster.format() < format::LOG {
         return Err(Error::refused(
             "a cluster cannot become a standby before `skerry ctl upgrade finish`",
         ));
     }
-    let start = Start::find(cluster, repository).await?;
-    if !is_empty(cluster).await? {
-        return Err(Error::refused(NOT_EMPTY));
+    let start = StartPoint::find(cluster, repository).await?;
+    if !is_cluster_empty(cluster).await? {
+        return Err(Error::refused(NOT_EMPTY_MESSAGE));
     }
     if state.schedule.is_some() {
         return Err(Error::refused(
@@ -118,57 +118,58 @@ async fn begin(
         reached_ms: cluster.clock().wall_ms(),
         ..LogStatus::default()
     };
-    let progress = Progress {
+    let progress = StandbyProgress {
         stage: Stage::Claimed,
         key_file: options.key_file.clone(),
-        reached: Reached::at_backup(&start.manifest, start.replay.from),
+        reached: AppliedState::from_backup(&start.manifest, start.replay.from),
         pending: None,
         marker: None,
         has_closed_location: false,
     };
-    let choose = |found: Option<&Standby>| match found {
+    let choose = |found: Option<&StandbyRecord>| match found {
         None => Ok((log.clone(), progress.clone())),
         Some(_) => Err(Error::refused("another command has begun to follow")),
     };
-    Writer::take_over(cluster, &choose).await
+    StandbyWriter::take_over(cluster, &choose).await
 }
 
 async fn resume(
     cluster: &dyn Admin,
     opened: Result<Repository>,
     options: &FollowOptions,
-) -> Result<Writer> {
+) -> Result<StandbyWriter> {
     // A command with the wrong key must not take over from one that works. An outage is waited out later.
-    let probe = async { opened?.last_whole_head().await };
-    if let Some(Err(error @ Error::Refused(_))) = until(sleep(cluster, PROBE_TIMEOUT), probe).await
+    let probe = async { opened?.last_intact_header().await };
+    if let Some(Err(error @ Error::Refused(_))) =
+        run_until(sleep(cluster, PROBE_TIMEOUT), probe).await
     {
         return Err(error);
     }
 
-    let choose = |found: Option<&Standby>| {
-        let (log, progress) = unless_promoted(found)?;
+    let choose = |found: Option<&StandbyRecord>| {
+        let (log, progress) = check_not_promoted(found)?;
         if !is_same_location(&log.url, &options.url) {
             return Err(Error::Refused(format!(
                 "this cluster is a standby of {}; --restart moves it to another location",
                 log.url
             )));
         }
-        Ok((log, Progress { key_file: options.key_file.clone(), ..progress }))
+        Ok((log, StandbyProgress { key_file: options.key_file.clone(), ..progress }))
     };
-    Writer::take_over(cluster, &choose).await
+    StandbyWriter::take_over(cluster, &choose).await
 }
 
 async fn restart(
     cluster: &dyn Admin,
     repository: &Repository,
     options: &FollowOptions,
-    meter: &Meter<'_>,
-) -> Result<Writer> {
-    let start = Start::find(cluster, repository).await?;
-    let choose = |found: Option<&Standby>| {
-        let (log, progress) = unless_promoted(found)?;
+    meter: &ProgressMeter<'_>,
+) -> Result<StandbyWriter> {
+    let start = StartPoint::find(cluster, repository).await?;
+    let choose = |found: Option<&StandbyRecord>| {
+        let (log, progress) = check_not_promoted(found)?;
         if !options.force {
-            check_nothing_is_lost(&log, &progress, &start, &options.url).map_err(|error| {
+            check_no_data_loss(&log, &progress, &start, &options.url).map_err(|error| {
                 error.with_advice(
                     "Nothing was erased, because the standby may be the last copy of its data. `skerry ctl backup \
                      promote --as-is` opens it; --restart --force discards it",
@@ -177,7 +178,7 @@ async fn restart(
         }
         Ok((log, progress))
     };
-    let mut writer = Writer::take_over(cluster, &choose).await?;
+    let mut writer = StandbyWriter::take_over(cluster, &choose).await?;
 
     match writer.finish_step(meter).await {
         // Data that the standby has lost is about to be replaced anyway.
@@ -197,10 +198,10 @@ async fn restart(
     }
 }
 
-fn unless_promoted(found: Option<&Standby>) -> Result<(LogStatus, Progress)> {
+fn check_not_promoted(found: Option<&StandbyRecord>) -> Result<(LogStatus, StandbyProgress)> {
     let standby =
         found.ok_or_else(|| Error::refused("another command has promoted this cluster"))?;
-    let progress = Progress::of(standby)?;
+    let progress = StandbyProgress::from_record(standby)?;
     if progress.stage == Stage::Opening {
         return Err(Error::refused(
             "this cluster is being promoted; repeat `skerry ctl backup promote`",
@@ -211,10 +212,10 @@ fn unless_promoted(found: Option<&Standby>) -> Result<(LogStatus, Progress)> {
 
 /// Returns whether there was anything to do.
 async fn poll(
-    writer: &mut Writer,
+    writer: &mut StandbyWriter,
     repository: &Repository,
     idle_polls: u32,
-    meter: &Meter<'_>,
+    meter: &ProgressMeter<'_>,
 ) -> Result<bool> {
     if writer.advance(repository, meter).await? {
         return Ok(true);
@@ -234,7 +235,11 @@ async fn poll(
 }
 
 /// Saves an error for `health`. Fails if trying again would not help.
-async fn note_error(writer: &mut Writer, error: Error, notify: &dyn Fn(Notice<'_>)) -> Result<()> {
+async fn record_error(
+    writer: &mut StandbyWriter,
+    error: Error,
+    notify: &dyn Fn(FollowEvent<'_>),
+) -> Result<()> {
     // A missing or corrupted file is not final: a gateway that fails gives the same responses.
     let is_final = matches!(error, Error::Refused(_) | Error::MixedHistories { .. });
     let needs_advice = is_final || matches!(error, Error::Corrupted { .. });
@@ -248,14 +253,14 @@ async fn note_error(writer: &mut Writer, error: Error, notify: &dyn Fn(Notice<'_
     };
 
     let previous = writer.log.error.replace(error.to_string());
-    if let Err(Error::Deposed) = writer.save(writer.progress.stage).await {
-        return Err(Error::Deposed);
+    if let Err(Error::WriterReplaced) = writer.save(writer.progress.stage).await {
+        return Err(Error::WriterReplaced);
     }
     if is_final {
         return Err(error);
     }
     if previous != writer.log.error {
-        notify(Notice::Waiting(&error));
+        notify(FollowEvent::Retrying(&error));
     }
     Ok(())
 }

@@ -13,13 +13,13 @@ use skerry_proto::codec::encode_bytes;
 
 use crate::cluster::Admin;
 use crate::error::{Error, Result};
-use crate::range::Keys;
-use crate::repository::decompressed;
+use crate::range::KeySelection;
+use crate::repository::decompress;
 
 /// The size of a chunk, unless the stores take less.
 const CHUNK_BYTES_MAX: u64 = 512 << 10;
 /// Chunks that are written or read at once.
-const PARALLEL: usize = 8;
+const CHUNK_CONCURRENCY: usize = 8;
 /// A longer journal is deleted as a range. One range deletion for each step would slow the stores' reads.
 const CHUNKS_DELETED_BY_KEY_MAX: u64 = 1_000;
 
@@ -34,19 +34,19 @@ pub(super) struct Journal {
 }
 
 /// The keys in which one cluster keeps its journals.
-pub(super) struct JournalSpace {
+pub(super) struct JournalStore {
     client: Client,
     cluster_id: u64,
 }
 
-impl JournalSpace {
-    pub(super) fn of(cluster: &dyn Admin) -> JournalSpace {
+impl JournalStore {
+    pub(super) fn new(cluster: &dyn Admin) -> JournalStore {
         let options = Options { repeat_raw_writes: true, ..cluster.client().options() };
-        JournalSpace { client: cluster.client().with_options(options), cluster_id: cluster.id() }
+        JournalStore { client: cluster.client().with_options(options), cluster_id: cluster.id() }
     }
 
     /// Returns the parts of a range of raw keys that lie before and after all journals.
-    pub(super) fn outside(&self, keys: &Keys) -> Vec<Keys> {
+    pub(super) fn exclude_journal_range(&self, keys: &KeySelection) -> Vec<KeySelection> {
         let start = self.key([0; 3]);
         let end = self.key([u64::MAX; 3]);
         let ends_after = |key: &Vec<u8>| keys.end.is_empty() || keys.end > *key;
@@ -54,10 +54,10 @@ impl JournalSpace {
         let mut parts = Vec::new();
         if keys.start < start {
             let end = if ends_after(&start) { start } else { keys.end.clone() };
-            parts.push(Keys { end, ..keys.clone() });
+            parts.push(KeySelection { end, ..keys.clone() });
         }
         if ends_after(&end) {
-            parts.push(Keys { start: end.max(keys.start.clone()), ..keys.clone() });
+            parts.push(KeySelection { start: end.max(keys.start.clone()), ..keys.clone() });
         }
         parts
     }
@@ -115,7 +115,7 @@ impl JournalSpace {
 }
 
 pub(super) struct JournalWriter {
-    space: JournalSpace,
+    space: JournalStore,
     journal: Journal,
     chunk_bytes: usize,
     buffer: BytesMut,
@@ -126,7 +126,7 @@ impl JournalWriter {
         let limits = cluster.stores().await?.into_iter().map(|store| store.entry_size_max / 2);
         let chunk_bytes = limits.filter(|limit| *limit > 0).fold(CHUNK_BYTES_MAX, u64::min);
         Ok(JournalWriter {
-            space: JournalSpace::of(cluster),
+            space: JournalStore::new(cluster),
             journal: Journal { version, nonce: cluster.random(), chunks: 0 },
             chunk_bytes: chunk_bytes as usize,
             buffer: BytesMut::new(),
@@ -137,7 +137,7 @@ impl JournalWriter {
         let compressed = lz4_flex::block::compress_prepend_size(frame);
         self.buffer.put_u64(compressed.len() as u64);
         self.buffer.put_slice(&compressed);
-        if self.buffer.len() >= PARALLEL * self.chunk_bytes {
+        if self.buffer.len() >= CHUNK_CONCURRENCY * self.chunk_bytes {
             self.flush().await?;
         }
         Ok(())
@@ -154,14 +154,14 @@ impl JournalWriter {
         let puts = numbered.map(|(number, chunk)| {
             self.space.client.put(self.space.chunk_key(self.journal, number), chunk)
         });
-        stream::iter(puts).buffer_unordered(PARALLEL).try_collect::<()>().await?;
+        stream::iter(puts).buffer_unordered(CHUNK_CONCURRENCY).try_collect::<()>().await?;
         self.journal.chunks += buffer.len().div_ceil(self.chunk_bytes) as u64;
         Ok(())
     }
 }
 
 pub(super) struct JournalReader {
-    space: JournalSpace,
+    space: JournalStore,
     journal: Journal,
     next_chunk: u64,
     buffer: BytesMut,
@@ -170,7 +170,7 @@ pub(super) struct JournalReader {
 impl JournalReader {
     pub(super) fn new(cluster: &dyn Admin, journal: Journal) -> JournalReader {
         JournalReader {
-            space: JournalSpace::of(cluster),
+            space: JournalStore::new(cluster),
             journal,
             next_chunk: 0,
             buffer: BytesMut::new(),
@@ -183,29 +183,31 @@ impl JournalReader {
         }
         let length = self.take(size_of::<u64>()).await?.get_u64();
         let compressed = self.take(length as usize).await?;
-        Ok(Some(decompressed(&compressed).map_err(corrupted)?.into()))
+        Ok(Some(decompress(&compressed).map_err(corruption_error)?.into()))
     }
 
     async fn take(&mut self, bytes: usize) -> Result<BytesMut> {
         while self.buffer.len() < bytes {
-            let numbers =
-                self.next_chunk..self.journal.chunks.min(self.next_chunk + PARALLEL as u64);
+            let numbers = self.next_chunk
+                ..self.journal.chunks.min(self.next_chunk + CHUNK_CONCURRENCY as u64);
             if numbers.is_empty() {
-                return Err(corrupted("it ends within a frame"));
+                return Err(corruption_error("it ends within a frame"));
             }
             self.next_chunk = numbers.end;
 
             let gets = numbers
                 .map(|number| self.space.client.get(self.space.chunk_key(self.journal, number)));
-            let chunks: Vec<_> = stream::iter(gets).buffered(PARALLEL).try_collect().await?;
+            let chunks: Vec<_> =
+                stream::iter(gets).buffered(CHUNK_CONCURRENCY).try_collect().await?;
             for chunk in chunks {
-                self.buffer.put_slice(&chunk.ok_or_else(|| corrupted("a chunk is missing"))?);
+                self.buffer
+                    .put_slice(&chunk.ok_or_else(|| corruption_error("a chunk is missing"))?);
             }
         }
         Ok(self.buffer.split_to(bytes))
     }
 }
 
-pub(super) fn corrupted(reason: impl ToString) -> Error {
+pub(super) fn corruption_error(reason: impl ToString) -> Error {
     Error::Corrupted { file: "the journal of the standby".to_string(), reason: reason.to_string() }
 }

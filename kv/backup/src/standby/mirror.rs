@@ -7,29 +7,33 @@ use serde::{Deserialize, Serialize};
 use skerry_proto::backuppb::Space;
 use skerry_proto::etcdpb::Load;
 use skerry_proto::region::KeyBounds;
-use skerry_scheduler::api::etcd::EtcdTenantShape;
+use skerry_scheduler::api::etcd::EtcdTenantInfo;
 use skerry_scheduler::cluster::etcd_tenants::{EtcdSettings, NewEtcdTenant};
 
-use super::journal::{JournalReader, JournalSpace, corrupted};
-use super::progress::{Reached, Step};
+use super::journal::{JournalReader, JournalStore, corruption_error};
+use super::progress::{AppliedState, PendingStep};
 use crate::cluster::{Admin, KeyspaceChange, wall_clock};
 use crate::error::Result;
-use crate::etcd::{living_tenants, load_parts, settings_of};
-use crate::log::{Entry, TenantChange, TenantEntry, Write};
-use crate::manifest::{About, KeyspaceSettings, Manifest, spaces};
-use crate::meter::Meter;
+use crate::etcd::{live_tenants, load_parts, parse_settings};
+use crate::log::{ReplayWrite, SegmentEntry, TenantChange, TenantEntry};
+use crate::manifest::{ClusterMetadata, KeyspaceSettings, Manifest, spaces};
+use crate::meter::ProgressMeter;
 use crate::moment::Moment;
-use crate::range::{Keys, keyspace_of};
+use crate::range::{KeySelection, keyspace_from_id};
 use crate::repository::Repository;
-use crate::restore::Run;
-use crate::restore::pieces::{Restore, Targets, apply};
-use crate::restore::prepare::{change_state, check_fit, restore_keyspace};
+use crate::restore::RestoreTracker;
+use crate::restore::pieces::{PieceRestore, Targets, apply_write};
+use crate::restore::prepare::{change_keyspace_state, check_size_limits, restore_keyspace};
 use crate::target::Target;
 
-static ALL: Keys =
-    Keys { start: Vec::new(), end: Vec::new(), old_prefix: Vec::new(), new_prefix: Vec::new() };
+static ALL_KEYS: KeySelection = KeySelection {
+    start: Vec::new(),
+    end: Vec::new(),
+    old_prefix: Vec::new(),
+    new_prefix: Vec::new(),
+};
 
-/// The first frame of a journal. Each further one is an [`Entry`], in which all changes of tenants are loads.
+/// The first frame of a journal. Each further one is an [`SegmentEntry`], in which all changes of tenants are loads.
 #[derive(Serialize, Deserialize)]
 pub(super) struct StepHeader {
     /// For a restart: all data is erased first, and only the tenants of these names keep their ids and certificates.
@@ -48,15 +52,15 @@ pub(super) fn unused_name(id: u32) -> String {
 pub(super) struct Mirror<'a> {
     cluster: &'a dyn Admin,
     /// The standby's keyspaces, and its tenants by name. Their ids may differ from those of the originals.
-    own: About,
-    tenants: BTreeMap<String, EtcdTenantShape>,
+    metadata: ClusterMetadata,
+    tenants: BTreeMap<String, EtcdTenantInfo>,
 }
 
 impl<'a> Mirror<'a> {
     pub(super) async fn open(cluster: &'a dyn Admin) -> Result<Mirror<'a>> {
-        let listed = living_tenants(cluster).await?;
+        let listed = live_tenants(cluster).await?;
         let tenants = listed.into_iter().map(|tenant| (tenant.name.clone(), tenant)).collect();
-        Ok(Mirror { cluster, own: cluster.about().await?, tenants })
+        Ok(Mirror { cluster, metadata: cluster.metadata().await?, tenants })
     }
 
     /// Writes the first backup. The standby has nothing to lose yet, so this needs no journal.
@@ -64,49 +68,49 @@ impl<'a> Mirror<'a> {
         &mut self,
         repository: &Repository,
         manifest: &Manifest,
-        reached: &mut Reached,
-        meter: &Meter<'_>,
+        reached: &mut AppliedState,
+        meter: &ProgressMeter<'_>,
     ) -> Result<()> {
         let cluster = self.cluster;
-        let run = Run::of_standby(cluster, repository.location()).await?;
+        let run = RestoreTracker::for_standby(cluster, repository.location()).await?;
         let workers = cluster.workers(repository).await?;
         let moment = Moment::new(repository, manifest, manifest.ts)?;
-        let mut pieces = Restore::new(&moment, None, &ALL);
+        let mut pieces = PieceRestore::new(&moment, None, &ALL_KEYS);
 
         let mut checked = pieces.check(run.checkpoint(), &workers, meter).await?;
         if let Some((_, error)) = checked.corrupted.pop() {
             return Err(error);
         }
-        check_fit(cluster, &checked.contents).await?;
+        check_size_limits(cluster, &checked.contents).await?;
 
-        let About { keyspaces, keyspace_settings, .. } = &manifest.cluster;
+        let ClusterMetadata { keyspaces, keyspace_settings, .. } = &manifest.cluster;
         self.update_keyspaces(keyspace_settings, keyspaces).await?;
 
         // A record of version 0.1.0 lists no keyspaces.
         reached.keyspaces.clone_from(keyspaces);
-        reached.note_written(checked.contents.into_keys());
-        let targets = self.targets(&reached.own_ids(&self.own));
-        run.during(pieces.run(&targets, &run, run.checkpoint(), &workers, meter)).await?;
+        reached.record_written_keyspaces(checked.contents.into_keys());
+        let targets = self.targets(&reached.keyspace_id_map(&self.metadata));
+        run.track(pieces.run(&targets, &run, run.checkpoint(), &workers, meter)).await?;
 
-        meter.begin("writing etcd tenants", 0);
+        meter.begin_stage("writing etcd tenants", 0);
         for tenant in &manifest.etcd_tenants {
-            let id = self.tenant_id(&tenant.name, tenant.id).await?;
-            self.configure_tenant(&tenant.name, settings_of(&tenant.settings)?).await?;
+            let id = self.ensure_tenant(&tenant.name, tenant.id).await?;
+            self.configure_tenant(&tenant.name, parse_settings(&tenant.settings)?).await?;
             load_parts(cluster, repository, id, &tenant.parts, meter).await?;
         }
-        run.end().await
+        run.finish().await
     }
 
     /// Applies the journal of a step. This needs only the standby itself.
     pub(super) async fn apply(
         &mut self,
-        before: &Reached,
-        step: &Step,
-        meter: &Meter<'_>,
+        before: &AppliedState,
+        step: &PendingStep,
+        meter: &ProgressMeter<'_>,
     ) -> Result<()> {
         let mut journal = JournalReader::new(self.cluster, step.journal);
         let header = journal.next_frame().await?.unwrap_or_default();
-        let header: StepHeader = serde_json::from_slice(&header).map_err(corrupted)?;
+        let header: StepHeader = serde_json::from_slice(&header).map_err(corruption_error)?;
 
         if let Some(kept_tenants) = &header.erases_all_but {
             let unnamed_ids = &before.unnamed_ids | &step.reached.unnamed_ids;
@@ -117,16 +121,17 @@ impl<'a> Mirror<'a> {
         }
         self.update_keyspaces(&header.keyspaces, &step.reached.keyspaces).await?;
 
-        let targets = self.targets(&step.reached.own_ids(&self.own));
+        let targets = self.targets(&step.reached.keyspace_id_map(&self.metadata));
         while let Some(frame) = journal.next_frame().await? {
-            let entry = Entry::decode(frame).map_err(corrupted)?;
+            let entry = SegmentEntry::decode(frame).map_err(corruption_error)?;
             let space = entry.space();
             if let Some(tenant) = entry.tenant {
                 self.change_tenant(*tenant).await?;
             } else if let Some(erased) = entry.erased {
-                self.erase(&targets, space, KeyBounds::new(&erased.start, &erased.end)).await?;
+                self.delete_range(&targets, space, KeyBounds::new(&erased.start, &erased.end))
+                    .await?;
             } else {
-                apply(Write::Records(space, entry.records), &targets, meter).await?;
+                apply_write(ReplayWrite::Records(space, entry.records), &targets, meter).await?;
             }
         }
 
@@ -152,27 +157,32 @@ impl<'a> Mirror<'a> {
             }
         }
 
-        let ids = self.own.keyspaces.values().chain(unnamed_ids);
+        let ids = self.metadata.keyspaces.values().chain(unnamed_ids);
         let targets = self.targets(&ids.map(|id| (*id, *id)).collect());
-        for space in spaces(!self.own.keyspaces.is_empty()) {
-            self.erase(&targets, *space, KeyBounds::ALL).await?;
+        for space in spaces(!self.metadata.keyspaces.is_empty()) {
+            self.delete_range(&targets, *space, KeyBounds::ALL).await?;
         }
         Ok(())
     }
 
     /// Deletes a range of the original's keys, but not the journal.
-    async fn erase(&self, targets: &Targets<'_>, space: Space, range: KeyBounds<'_>) -> Result<()> {
+    async fn delete_range(
+        &self,
+        targets: &Targets<'_>,
+        space: Space,
+        range: KeyBounds<'_>,
+    ) -> Result<()> {
         for (keyspace, target) in targets {
-            let Some(keys) = ALL.within(space, *keyspace, range) else { continue };
+            let Some(keys) = ALL_KEYS.intersect(space, *keyspace, range) else { continue };
             let has_journal =
                 space == Space::Raw && target.client.keyspace() == self.cluster.client().keyspace();
             let parts = if has_journal {
-                JournalSpace::of(self.cluster).outside(&keys)
+                JournalStore::new(self.cluster).exclude_journal_range(&keys)
             } else {
                 vec![keys]
             };
             for part in parts {
-                target.erase(space, &part).await?;
+                target.delete_range(space, &part).await?;
             }
         }
         Ok(())
@@ -180,13 +190,13 @@ impl<'a> Mirror<'a> {
 
     async fn rename_keyspace(&mut self, id: u32, new_name: &str) -> Result<()> {
         let old_name =
-            self.own.keyspaces.iter().find(|(_, own_id)| **own_id == id).map(|(name, _)| name);
+            self.metadata.keyspaces.iter().find(|(_, own_id)| **own_id == id).map(|(name, _)| name);
         let Some(old_name) = old_name.filter(|old_name| *old_name != new_name) else {
             return Ok(());
         };
 
         // If the original still has the keyspace that holds the name, it gets its own new one in this step too.
-        if let Some(holder) = self.own.keyspaces.get(new_name) {
+        if let Some(holder) = self.metadata.keyspaces.get(new_name) {
             self.cluster
                 .change_keyspace(new_name, KeyspaceChange::Rename(unused_name(*holder)))
                 .await?;
@@ -194,7 +204,7 @@ impl<'a> Mirror<'a> {
         self.cluster
             .change_keyspace(old_name, KeyspaceChange::Rename(new_name.to_string()))
             .await?;
-        self.own = self.cluster.keyspaces().await?;
+        self.metadata = self.cluster.keyspaces().await?;
         Ok(())
     }
 
@@ -205,20 +215,20 @@ impl<'a> Mirror<'a> {
         ids: &BTreeMap<String, u32>,
     ) -> Result<()> {
         let mut changed: Vec<_> = wanted.iter().collect();
-        changed.retain(|(name, wanted)| self.own.keyspace_settings.get(*name) != Some(wanted));
+        changed.retain(|(name, wanted)| self.metadata.keyspace_settings.get(*name) != Some(wanted));
         changed.sort_by_key(|(name, _)| ids.get(*name));
 
         for (name, wanted) in &changed {
             self.update_keyspace(name, wanted).await?;
         }
         if !changed.is_empty() {
-            self.own = self.cluster.keyspaces().await?;
+            self.metadata = self.cluster.keyspaces().await?;
         }
         Ok(())
     }
 
     async fn update_keyspace(&self, name: &str, wanted: &KeyspaceSettings) -> Result<()> {
-        let Some(found) = self.own.keyspace_settings.get(name) else {
+        let Some(found) = self.metadata.keyspace_settings.get(name) else {
             return restore_keyspace(self.cluster, name, wanted, None, true).await.map(drop);
         };
 
@@ -231,7 +241,7 @@ impl<'a> Mirror<'a> {
             let config = keys.map(|key| (key.clone(), wanted.config.get(key).cloned())).collect();
             self.cluster.change_keyspace(name, KeyspaceChange::Configure(config)).await?;
         }
-        change_state(self.cluster, name, &found.state, &wanted.state).await
+        change_keyspace_state(self.cluster, name, &found.state, &wanted.state).await
     }
 
     /// Returns a target for each of the original's keyspaces, given the standby's id for each.
@@ -239,23 +249,23 @@ impl<'a> Mirror<'a> {
         let target = |keyspace| {
             Target::new(
                 &self.cluster.client().in_keyspace(keyspace),
-                &ALL,
+                &ALL_KEYS,
                 wall_clock(self.cluster),
             )
         };
-        if self.own.keyspaces.is_empty() {
+        if self.metadata.keyspaces.is_empty() {
             return Targets::from([(None, target(None))]);
         }
 
         let mut targets = Targets::new();
         for (id, own_id) in own_ids {
-            targets.insert(keyspace_of(Some(*id)), target(keyspace_of(Some(*own_id))));
+            targets.insert(keyspace_from_id(Some(*id)), target(keyspace_from_id(Some(*own_id))));
         }
         targets
     }
 
     /// Returns the id of a tenant, which is created if need be.
-    async fn tenant_id(&mut self, name: &str, preferred_id: u32) -> Result<u32> {
+    async fn ensure_tenant(&mut self, name: &str, preferred_id: u32) -> Result<u32> {
         if !self.tenants.contains_key(name) {
             let settings = EtcdSettings::default();
             let new =
@@ -281,7 +291,7 @@ impl<'a> Mirror<'a> {
             return Ok(());
         }
 
-        let id = self.tenant_id(&name, id).await?;
+        let id = self.ensure_tenant(&name, id).await?;
         if let Some(TenantChange::Revisions(load)) = change {
             self.cluster.load_tenant(id, load).await?;
         }

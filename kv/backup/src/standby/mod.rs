@@ -32,5 +32,5 @@ mod promote;
 mod step;
 mod writer;
 
-pub use self::follow::{FollowOptions, Notice, follow};
-pub use self::promote::{PromoteOptions, Promoted, promote};
+pub use self::follow::{FollowEvent, FollowOptions, follow};
+pub use self::promote::{PromoteOptions, PromoteReport, promote};

@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
-use skerry_scheduler::state::backup::{LogStatus, OnlineSettings, Standby};
+use skerry_scheduler::state::backup::{LogStatus, OnlineSettings, StandbyRecord};
 
 use super::journal::Journal;
 use crate::error::{Error, Result};
 use crate::history::Origin;
-use crate::log::{Head, Position};
-use crate::manifest::{About, Manifest};
+use crate::log::{LogPosition, SegmentHeader};
+use crate::manifest::{ClusterMetadata, Manifest};
 use crate::range::Keyspace;
-use crate::text::some_of;
+use crate::text::join_truncated;
 
 /// Keeps a client that makes up keyspace ids from inflating the scheduler's record.
 const UNNAMED_IDS_MAX: usize = 1_000;
@@ -34,13 +34,13 @@ pub(super) enum Stage {
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Progress {
+pub(super) struct StandbyProgress {
     pub(super) stage: Stage,
     pub(super) key_file: Option<PathBuf>,
     #[serde(flatten)]
-    pub(super) reached: Reached,
+    pub(super) reached: AppliedState,
     /// The step that is being applied.
-    pub(super) pending: Option<Step>,
+    pub(super) pending: Option<PendingStep>,
     /// Missing until a step is finished, and after a loss of data.
     pub(super) marker: Option<Marker>,
     /// Whether a promotion has closed the location.
@@ -59,21 +59,21 @@ pub(super) struct Marker {
 
 /// A step whose changes are all in a journal, and the state after it.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Step {
+pub(super) struct PendingStep {
     pub(super) journal: Journal,
-    pub(super) reached: Reached,
+    pub(super) reached: AppliedState,
     pub(super) log: LogStatus,
 }
 
 /// A state of the other cluster.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(super) struct Reached {
+pub(super) struct AppliedState {
     /// The number and the timestamp of the backup that the standby began with.
     pub(super) backup: (u64, u64),
     /// When that backup had read its last tenant.
     #[serde(default)]
     pub(super) backup_end_ts: u64,
-    pub(super) position: Position,
+    pub(super) position: LogPosition,
     /// Of the last backup or segment. Version 0.1.0 records none.
     pub(super) origin: Option<Origin>,
     pub(super) clock_lead_ms: u64,
@@ -94,21 +94,21 @@ pub(super) struct Reached {
     pub(super) settings: OnlineSettings,
 }
 
-impl Progress {
-    pub(super) fn of(standby: &Standby) -> Result<Progress> {
+impl StandbyProgress {
+    pub(super) fn from_record(standby: &StandbyRecord) -> Result<StandbyProgress> {
         // Without a record the data may be in the middle of a step, so only a restart makes it whole.
         if !standby.has_progress() {
-            return Ok(Progress {
+            return Ok(StandbyProgress {
                 stage: Stage::Erasing,
                 key_file: None,
-                reached: Reached::default(),
+                reached: AppliedState::default(),
                 pending: None,
                 marker: None,
                 has_closed_location: false,
             });
         }
 
-        Progress::deserialize(&standby.progress).map_err(|error| Error::Corrupted {
+        StandbyProgress::deserialize(&standby.progress).map_err(|error| Error::Corrupted {
             file: "the scheduler's record of the standby".to_string(),
             reason: error.to_string(),
         })
@@ -120,11 +120,11 @@ impl Progress {
     }
 }
 
-impl Reached {
+impl AppliedState {
     /// Returns the state of a backup, which the log continues at `position`.
-    pub(super) fn at_backup(manifest: &Manifest, position: Position) -> Reached {
+    pub(super) fn from_backup(manifest: &Manifest, position: LogPosition) -> AppliedState {
         let tenants = &manifest.etcd_tenants;
-        let mut reached = Reached {
+        let mut reached = AppliedState {
             backup: (manifest.number, manifest.ts),
             backup_end_ts: manifest.origin().ts,
             position,
@@ -133,17 +133,17 @@ impl Reached {
                 .iter()
                 .map(|tenant| (tenant.name.clone(), (tenant.id, tenant.revision)))
                 .collect(),
-            ..Reached::default()
+            ..AppliedState::default()
         };
-        reached.note_cluster(manifest.origin(), &manifest.cluster);
+        reached.update_metadata(manifest.origin(), &manifest.cluster);
         reached
     }
 
     /// Advances to the end of the segment `head`.
-    pub(super) fn advance(&mut self, position: Position, head: &Head) {
+    pub(super) fn advance(&mut self, position: LogPosition, head: &SegmentHeader) {
         assert!(position.ts >= self.position.ts, "a step goes back in time");
         self.position = position;
-        self.note_cluster(head.origin(), &head.cluster);
+        self.update_metadata(head.origin(), &head.cluster);
 
         // The log may not have heard yet of a tenant that the backup has.
         self.tenants_ahead.retain(|_, (id, revision)| {
@@ -158,7 +158,7 @@ impl Reached {
     }
 
     /// Notes the keyspaces to which keys are about to be written.
-    pub(super) fn note_written(&mut self, keyspaces: impl Iterator<Item = Keyspace>) {
+    pub(super) fn record_written_keyspaces(&mut self, keyspaces: impl Iterator<Item = Keyspace>) {
         let named: BTreeSet<u32> = self.keyspaces.values().copied().collect();
         for id in keyspaces.flatten().map(|id| id.get()) {
             if !named.contains(&id) && self.unnamed_ids.len() < UNNAMED_IDS_MAX {
@@ -169,7 +169,7 @@ impl Reached {
 
     /// Returns the standby's keyspace id for each id of the other cluster. As in a restore, keys without a keyspace
     /// keep their id if it is still free.
-    pub(super) fn own_ids(&self, own: &About) -> BTreeMap<u32, u32> {
+    pub(super) fn keyspace_id_map(&self, own: &ClusterMetadata) -> BTreeMap<u32, u32> {
         let last_taken = own.keyspaces.values().copied().max().unwrap_or(0);
         let unnamed = self.unnamed_ids.range(last_taken + 1..);
         let mut own_ids: BTreeMap<u32, u32> = unnamed.map(|id| (*id, *id)).collect();
@@ -181,8 +181,8 @@ impl Reached {
     }
 
     /// Returns a note for the operator if the standby lacks keys that had no keyspace.
-    pub(super) fn note_on_unnamed_ids(&self, own: &About) -> Option<String> {
-        let own_ids = self.own_ids(own);
+    pub(super) fn unnamed_ids_warning(&self, own: &ClusterMetadata) -> Option<String> {
+        let own_ids = self.keyspace_id_map(own);
         let displaced = self.unnamed_ids.iter().filter(|id| own_ids.get(id) != Some(id));
         let mut missing: Vec<String> = displaced.map(u32::to_string).collect();
         if self.unnamed_ids.len() == UNNAMED_IDS_MAX {
@@ -193,12 +193,12 @@ impl Reached {
             format!(
                 "Clients wrote to keyspace ids that the other cluster had not created. Such keys are missing here \
                  for these ids: {}.",
-                some_of(missing)
+                join_truncated(missing)
             )
         })
     }
 
-    fn note_cluster(&mut self, origin: Origin, about: &About) {
+    fn update_metadata(&mut self, origin: Origin, about: &ClusterMetadata) {
         self.origin = Some(Origin { name: "the data of this standby".to_string(), ..origin });
         self.clock_lead_ms = about.clock_lead_ms;
         self.settings = about.online_settings.clone();

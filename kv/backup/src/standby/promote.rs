@@ -9,22 +9,22 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use skerry_proto::types::Ts;
-use skerry_scheduler::state::backup::Standby;
+use skerry_scheduler::state::backup::StandbyRecord;
 
-use super::journal::JournalSpace;
-use super::progress::{Progress, Stage};
-use super::writer::Writer;
-use crate::cluster::{Admin, Call, sleep, until};
+use super::journal::JournalStore;
+use super::progress::{Stage, StandbyProgress};
+use super::writer::StandbyWriter;
+use crate::cluster::{Admin, CallFuture, run_until, sleep};
 use crate::error::{Error, Result};
-use crate::etcd::{living_tenants, open_tenant};
+use crate::etcd::{finish_tenant_load, live_tenants};
 use crate::history::Promotion;
-use crate::log::Pace;
-use crate::meter::Meter;
+use crate::log::FlushPolicy;
+use crate::meter::ProgressMeter;
 use crate::planted::planted;
 use crate::repository::Repository;
-use crate::restore::prepare::{restore_settings, succeed};
-use crate::service::Open;
-use crate::text::time_of;
+use crate::restore::prepare::{become_successor, restore_settings};
+use crate::service::OpenRepository;
+use crate::text::format_ts;
 
 /// A location that needs longer for a few small requests counts as gone. Its own client would retry for minutes.
 const LOCATION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -49,7 +49,7 @@ pub struct PromoteOptions {
 }
 
 #[derive(Debug)]
-pub struct Promoted {
+pub struct PromoteReport {
     /// The moment of the transactional keys.
     pub ts: u64,
     /// The cluster has all changes up to this timestamp. `None` if it was forced open with a part of its data.
@@ -64,14 +64,14 @@ pub struct Promoted {
 
 pub fn promote<'a>(
     cluster: &'a dyn Admin,
-    open: Open<'a>,
+    open: OpenRepository<'a>,
     options: &'a PromoteOptions,
-    meter: &'a Meter<'_>,
-) -> Call<'a, Promoted> {
+    meter: &'a ProgressMeter<'_>,
+) -> CallFuture<'a, PromoteReport> {
     Box::pin(async move {
-        let choose = |found: Option<&Standby>| {
+        let choose = |found: Option<&StandbyRecord>| {
             let standby = found.ok_or_else(|| Error::refused("this cluster is no standby"))?;
-            let progress = Progress::of(standby)?;
+            let progress = StandbyProgress::from_record(standby)?;
             if options.as_is && !options.force && !progress.is_complete() {
                 return Err(Error::refused(
                     "the standby has no complete copy, and may have half a transaction. It needs its location to \
@@ -90,7 +90,7 @@ pub fn promote<'a>(
             repository = check_location(cluster, opened, options, meter).await?;
         }
 
-        let mut writer = Writer::take_over(cluster, &choose).await?;
+        let mut writer = StandbyWriter::take_over(cluster, &choose).await?;
         if writer.progress.stage != Stage::Opening {
             let caught_up =
                 Box::pin(catch_up(&mut writer, repository.as_ref(), options, meter)).await;
@@ -109,22 +109,21 @@ async fn check_location(
     cluster: &dyn Admin,
     opened: Result<Repository>,
     options: &PromoteOptions,
-    meter: &Meter<'_>,
+    meter: &ProgressMeter<'_>,
 ) -> Result<Option<Repository>> {
     let observed = async {
         let repository = opened?;
-        let promotion = in_time(cluster, &repository, repository.promotion()).await?;
+        let promotion = with_timeout(cluster, &repository, repository.promotion()).await?;
         let rival = match promotion {
             _ if options.force || options.detach => None,
-            Some(promotion) => {
-                (promotion.new_cluster_id != cluster.id()).then(|| already_promoted(&repository))
-            }
-            None if in_time(cluster, &repository, repository.is_log_abandoned()).await? => {
-                Some(abandoned(&repository))
+            Some(promotion) => (promotion.new_cluster_id != cluster.id())
+                .then(|| already_promoted_error(&repository)),
+            None if with_timeout(cluster, &repository, repository.is_log_abandoned()).await? => {
+                Some(abandoned_log_error(&repository))
             }
             None => is_log_growing(cluster, &repository, meter)
                 .await?
-                .then(|| still_writing(&repository)),
+                .then(|| still_writing_error(&repository)),
         };
         Ok::<_, Error>((repository, rival))
     };
@@ -132,7 +131,7 @@ async fn check_location(
         Ok((_, Some(rival))) => Err(rival),
         Ok((repository, None)) => Ok(Some(repository)),
         Err(_) if options.as_is => Ok(None),
-        Err(error) => Err(without_the_rest(error)),
+        Err(error) => Err(with_as_is_advice(error)),
     }
 }
 
@@ -140,17 +139,19 @@ async fn check_location(
 async fn is_log_growing(
     cluster: &dyn Admin,
     repository: &Repository,
-    meter: &Meter<'_>,
+    meter: &ProgressMeter<'_>,
 ) -> Result<bool> {
-    let last = in_time(cluster, repository, repository.last_segment()).await?;
+    let last = with_timeout(cluster, repository, repository.last_segment()).await?;
     // A head that cannot be read, as without the key, must not hide a live cluster.
-    let head = in_time(cluster, repository, repository.log_head(last)).await.unwrap_or_default();
-    let seconds = (Pace::default().pause_after(&head) + SEGMENT_WRITE_TIME).as_secs();
+    let head = with_timeout(cluster, repository, repository.segment_header(last))
+        .await
+        .unwrap_or_default();
+    let seconds = (FlushPolicy::default().max_delay_after(&head) + SEGMENT_WRITE_TIME).as_secs();
 
-    meter.begin("checking that the other cluster has stopped", seconds as usize);
+    meter.begin_stage("checking that the other cluster has stopped", seconds as usize);
     for _ in 0..seconds {
         sleep(cluster, Duration::from_secs(1)).await;
-        if in_time(cluster, repository, repository.has_segment(last + 1)).await? {
+        if with_timeout(cluster, repository, repository.has_segment(last + 1)).await? {
             return Ok(true);
         }
         meter.step();
@@ -160,10 +161,10 @@ async fn is_log_growing(
 
 /// Steps 2 and 3.
 async fn catch_up(
-    writer: &mut Writer,
+    writer: &mut StandbyWriter,
     repository: Option<&Repository>,
     options: &PromoteOptions,
-    meter: &Meter<'_>,
+    meter: &ProgressMeter<'_>,
 ) -> Result<()> {
     planted!(
         JournalIgnored,
@@ -183,7 +184,7 @@ async fn catch_up(
     if let Some(repository) = repository {
         // First, because the other cluster must not be stopped for a promotion that then fails.
         if !options.as_is {
-            apply_rest(writer, repository, meter).await.map_err(without_the_rest)?;
+            apply_remaining_log(writer, repository, meter).await.map_err(with_as_is_advice)?;
         }
         if !options.detach {
             close_location(writer, repository, options).await?;
@@ -198,36 +199,40 @@ async fn catch_up(
     writer.save(Stage::Opening).await
 }
 
-async fn apply_rest(writer: &mut Writer, repository: &Repository, meter: &Meter<'_>) -> Result<()> {
+async fn apply_remaining_log(
+    writer: &mut StandbyWriter,
+    repository: &Repository,
+    meter: &ProgressMeter<'_>,
+) -> Result<()> {
     // A failing gateway makes the next segment look as if it were not written yet, so the end is found first.
     let last = repository.last_segment().await?;
     let applied = writer.progress.reached.position.last;
     if last < applied.max(1) {
-        return Err(repository.missing(applied.max(1)));
+        return Err(repository.missing_segment_error(applied.max(1)));
     }
     while writer.advance(repository, meter).await? {}
 
     let position = writer.progress.reached.position;
     position.check_end(repository).await?;
     if position.last < last || writer.progress.stage != Stage::AtCheckpoint {
-        return Err(repository.missing(position.last + 1));
+        return Err(repository.missing_segment_error(position.last + 1));
     }
 
     let reached_ms = Ts::from(position.closed_ts.max(position.ts)).physical_ms();
-    let newest = repository.newest_whole(u64::MAX).await?.unwrap_or_default();
+    let newest = repository.newest_intact_manifest(u64::MAX).await?.unwrap_or_default();
     if Ts::from(newest.ts).physical_ms() > reached_ms + BACKUP_LEAD_MS_MAX {
         return Err(Error::Refused(format!(
             "the log ends at {}, but backup {} is of {}; a restore into a new cluster would lose less",
-            time_of(position.ts),
+            format_ts(position.ts),
             newest.number,
-            time_of(newest.ts)
+            format_ts(newest.ts)
         )));
     }
     Ok(())
 }
 
 async fn close_location(
-    writer: &mut Writer,
+    writer: &mut StandbyWriter,
     repository: &Repository,
     options: &PromoteOptions,
 ) -> Result<()> {
@@ -238,9 +243,9 @@ async fn close_location(
     let cluster = &*writer.cluster;
     let record = async {
         // The location may have been emptied, or given to a cluster that this one does not replace.
-        let owner = match repository.whole_owner().await? {
+        let owner = match repository.intact_owner().await? {
             Some(owner) => owner,
-            None => repository.find(None).await?.origin(),
+            None => repository.require_manifest(None).await?.origin(),
         };
         if let Some(origin) = &writer.progress.reached.origin {
             owner.check_same_history(origin)?;
@@ -253,8 +258,8 @@ async fn close_location(
             .await
     };
 
-    writer.progress.has_closed_location = match in_time(cluster, repository, record).await {
-        Ok(false) if !options.force => return Err(already_promoted(repository)),
+    writer.progress.has_closed_location = match with_timeout(cluster, repository, record).await {
+        Ok(false) if !options.force => return Err(already_promoted_error(repository)),
         Ok(_) => true,
         Err(_) if options.as_is => false,
         Err(error) => {
@@ -265,27 +270,30 @@ async fn close_location(
 }
 
 /// Step 4.
-async fn open_to_clients(writer: &Writer, options: &PromoteOptions) -> Result<Promoted> {
+async fn open_to_clients(
+    writer: &StandbyWriter,
+    options: &PromoteOptions,
+) -> Result<PromoteReport> {
     let cluster = &*writer.cluster;
     let reached = &writer.progress.reached;
     let position = reached.position;
 
-    JournalSpace::of(cluster).delete_before(u64::MAX).await?;
-    succeed(cluster, position.closed_ts.max(position.ts), reached.clock_lead_ms).await?;
-    for tenant in living_tenants(cluster).await? {
+    JournalStore::new(cluster).delete_before(u64::MAX).await?;
+    become_successor(cluster, position.closed_ts.max(position.ts), reached.clock_lead_ms).await?;
+    for tenant in live_tenants(cluster).await? {
         if !reached.unread.contains(&tenant.name) {
-            open_tenant(cluster, tenant.id, reached.revision).await?;
+            finish_tenant_load(cluster, tenant.id, reached.revision).await?;
         }
     }
     let settings_note = restore_settings(cluster, &reached.settings, options.with_settings).await?;
     let keyspaces_note = if reached.unnamed_ids.is_empty() {
         None
     } else {
-        reached.note_on_unnamed_ids(&cluster.keyspaces().await?)
+        reached.unnamed_ids_warning(&cluster.keyspaces().await?)
     };
-    writer.resign().await?;
+    writer.end_standby().await?;
 
-    Ok(Promoted {
+    Ok(PromoteReport {
         ts: position.ts,
         checkpoint: (writer.log.ts > 0).then_some(writer.log.ts),
         segment: position.last,
@@ -295,24 +303,24 @@ async fn open_to_clients(writer: &Writer, options: &PromoteOptions) -> Result<Pr
     })
 }
 
-async fn in_time<T>(
+async fn with_timeout<T>(
     cluster: &dyn Admin,
     repository: &Repository,
     call: impl Future<Output = Result<T>>,
 ) -> Result<T> {
-    let result = until(sleep(cluster, LOCATION_TIMEOUT), call).await;
+    let result = run_until(sleep(cluster, LOCATION_TIMEOUT), call).await;
     result.unwrap_or_else(|| {
         Err(Error::Storage(format!("{} does not respond", repository.location())))
     })
 }
 
-fn without_the_rest(error: Error) -> Error {
+fn with_as_is_advice(error: Error) -> Error {
     error.with_advice(
         "--as-is opens the standby at its last complete step, without the rest of the log",
     )
 }
 
-fn still_writing(repository: &Repository) -> Error {
+fn still_writing_error(repository: &Repository) -> Error {
     Error::Refused(format!(
         "the other cluster is still writing to {}. Stop it first. Or add --force, which makes it read-only and loses \
          its last writes; or --detach, which opens this standby as a copy and leaves the other cluster alone",
@@ -320,7 +328,7 @@ fn still_writing(repository: &Repository) -> Error {
     ))
 }
 
-fn abandoned(repository: &Repository) -> Error {
+fn abandoned_log_error(repository: &Repository) -> Error {
     Error::Refused(format!(
         "the other cluster was given a new schedule, which writes no log to {}. It may be running, and have newer \
          backups elsewhere. If it is stopped and this standby is the best copy, add --force",
@@ -328,7 +336,7 @@ fn abandoned(repository: &Repository) -> Error {
     ))
 }
 
-fn already_promoted(repository: &Repository) -> Error {
+fn already_promoted_error(repository: &Repository) -> Error {
     Error::Refused(format!(
         "another standby of {} was promoted already; --detach opens this one as a copy",
         repository.location()

@@ -11,19 +11,22 @@ use skerry_scheduler::state::backup::LogStatus;
 
 use super::journal::JournalWriter;
 use super::mirror::{StepHeader, unused_name};
-use super::progress::{Reached, Step};
+use super::progress::{AppliedState, PendingStep};
 use crate::cluster::{Admin, sleep};
 use crate::error::{Error, Result};
-use crate::etcd::{parts_of, read_part, settings_of};
-use crate::log::{Entry, Head, MEMORY_BYTES, Replay, TenantChange, TenantEntry, Write};
-use crate::manifest::{About, EtcdPart, KeyspaceSettings, Manifest};
-use crate::meter::Meter;
+use crate::etcd::{parse_parts, parse_settings, read_part};
+use crate::log::{
+    REPLAY_MEMORY_BYTES, Replay, ReplayWrite, SegmentEntry, SegmentHeader, TenantChange,
+    TenantEntry,
+};
+use crate::manifest::{ClusterMetadata, EtcdPart, KeyspaceSettings, Manifest};
+use crate::meter::ProgressMeter;
 use crate::moment::Moment;
 use crate::planted::planted;
-use crate::range::{Keyspace, split_key};
+use crate::range::{Keyspace, split_keyspace_prefix};
 use crate::repository::{Repository, size_of_record};
-use crate::restore::pieces::Contents;
-use crate::restore::prepare::check_fit;
+use crate::restore::pieces::KeyspaceSummary;
+use crate::restore::prepare::check_size_limits;
 
 /// A frame of records ends at this size. It is written as a few large batches.
 const FRAME_BYTES: u64 = 24 << 20;
@@ -32,16 +35,16 @@ const LOG_WAIT_SECONDS: u32 = 60;
 const FIRST_SEGMENT_WAIT_SECONDS: u32 = 15;
 
 /// A backup, and the log from there to its end.
-pub(super) struct Start {
+pub(super) struct StartPoint {
     pub(super) manifest: Manifest,
     pub(super) replay: Replay,
     /// Of the replay's last segment.
-    pub(super) head: Head,
+    pub(super) header: SegmentHeader,
 }
 
-impl Start {
+impl StartPoint {
     /// Waits until the log has passed the newest backup, which may have ended a moment ago.
-    pub(super) async fn find(cluster: &dyn Admin, repository: &Repository) -> Result<Start> {
+    pub(super) async fn find(cluster: &dyn Admin, repository: &Repository) -> Result<StartPoint> {
         let mut manifest = newest_with_all_tenants(repository).await?;
         if cluster.id() == manifest.cluster_id {
             return Err(Error::refused("a cluster cannot become a standby of itself"));
@@ -53,7 +56,7 @@ impl Start {
         }
 
         for second in 0..LOG_WAIT_SECONDS {
-            match repository.last_whole_head().await? {
+            match repository.last_intact_header().await? {
                 None if second >= FIRST_SEGMENT_WAIT_SECONDS => break,
                 None => {}
                 // The log has begun anew, and a backup follows.
@@ -61,10 +64,10 @@ impl Start {
                     manifest = newest_with_all_tenants(repository).await?
                 }
                 Some(_) => {
-                    let replay = Replay::after(repository, &manifest, None).await?;
+                    let replay = Replay::from_backup(repository, &manifest, None).await?;
                     if let Some(replay) = replay.filter(|replay| replay.raw_last > 0) {
-                        let head = repository.log_head(replay.last).await?;
-                        return Ok(Start { manifest, replay, head });
+                        let header = repository.segment_header(replay.last).await?;
+                        return Ok(StartPoint { manifest, replay, header });
                     }
                 }
             }
@@ -79,29 +82,30 @@ impl Start {
 }
 
 async fn newest_with_all_tenants(repository: &Repository) -> Result<Manifest> {
-    let mut manifest = repository.find(None).await?;
+    let mut manifest = repository.require_manifest(None).await?;
     if let Some(number) = manifest.last_with_all_tenants {
-        manifest = repository.find(Some(number)).await?;
+        manifest = repository.require_manifest(Some(number)).await?;
     }
     manifest.check_has_all_tenants()?;
-    repository.check_is_of_owner(&manifest.origin()).await?;
+    repository.check_matches_owner(&manifest.origin()).await?;
     Ok(manifest)
 }
 
 /// Returns the next segments after `reached` with the head of the last, unless there are none yet.
 pub(super) async fn next_segments(
     repository: &Repository,
-    reached: &Reached,
-) -> Result<Option<(Replay, Head)>> {
-    let Some(mut replay) = reached.position.next(repository, MEMORY_BYTES).await? else {
+    reached: &AppliedState,
+) -> Result<Option<(Replay, SegmentHeader)>> {
+    let Some(mut replay) = reached.position.next_replay(repository, REPLAY_MEMORY_BYTES).await?
+    else {
         return Ok(None);
     };
-    let mut head = repository.log_head(replay.last).await?;
+    let mut head = repository.segment_header(replay.last).await?;
 
     // The first raw changes may be older than the backup. Only the later ones make up for that.
     let (_, backup_ts) = reached.backup;
     while head.raw_ts < backup_ts {
-        head = repository.log_head(head.number + 1).await?;
+        head = repository.segment_header(head.number + 1).await?;
         let last = head.number;
         replay =
             Replay { ts: replay.ts.max(head.ts), last, raw_last: last, etcd_last: last, ..replay };
@@ -116,11 +120,11 @@ pub(super) async fn next_segments(
 pub(super) struct StepReader<'a> {
     cluster: &'a dyn Admin,
     repository: &'a Repository,
-    meter: &'a Meter<'a>,
+    meter: &'a ProgressMeter<'a>,
     journal: JournalWriter,
     /// The state that the journal leads to so far.
-    reached: Reached,
-    contents: BTreeMap<Keyspace, Contents>,
+    applied: AppliedState,
+    contents: BTreeMap<Keyspace, KeyspaceSummary>,
 }
 
 impl<'a> StepReader<'a> {
@@ -128,33 +132,37 @@ impl<'a> StepReader<'a> {
     pub(super) async fn new(
         cluster: &'a dyn Admin,
         repository: &'a Repository,
-        meter: &'a Meter<'a>,
+        meter: &'a ProgressMeter<'a>,
         version: u64,
-        reached: Reached,
+        applied: AppliedState,
     ) -> Result<StepReader<'a>> {
         let journal = JournalWriter::begin(cluster, version).await?;
-        Ok(StepReader { cluster, repository, meter, journal, reached, contents: BTreeMap::new() })
+        Ok(StepReader { cluster, repository, meter, journal, applied, contents: BTreeMap::new() })
     }
 
     pub(super) async fn read_segments(
         mut self,
         replay: Replay,
-        head: &Head,
+        head: &SegmentHeader,
         log: LogStatus,
-    ) -> Result<Step> {
+    ) -> Result<PendingStep> {
         self.add_header(head, None).await?;
         self.finish(replay, head, log).await
     }
 
     /// Reads the step that replaces all data of the standby.
-    pub(super) async fn read_restart(mut self, start: &Start, log: LogStatus) -> Result<Step> {
+    pub(super) async fn read_restart(
+        mut self,
+        start: &StartPoint,
+        log: LogStatus,
+    ) -> Result<PendingStep> {
         let manifest = &start.manifest;
         let kept_tenants = manifest.etcd_tenants.iter().map(|tenant| tenant.name.clone()).collect();
-        self.add_header(&start.head, Some(kept_tenants)).await?;
-        self.reached = Reached::at_backup(manifest, start.replay.from);
+        self.add_header(&start.header, Some(kept_tenants)).await?;
+        self.applied = AppliedState::from_backup(manifest, start.replay.from);
 
         let moment = Moment::new(self.repository, manifest, manifest.ts)?;
-        self.meter.begin("copying the backup", moment.pieces.len());
+        self.meter.begin_stage("copying the backup", moment.pieces.len());
         for piece in &moment.pieces {
             moment
                 .read(piece, async |records| self.add_records(piece.space, records).await)
@@ -164,18 +172,22 @@ impl<'a> StepReader<'a> {
         for tenant in &manifest.etcd_tenants {
             let entry =
                 TenantEntry { id: tenant.id, name: tenant.name.clone(), ..TenantEntry::default() };
-            self.add_whole_tenant(&entry, &tenant.parts).await?;
+            self.add_tenant_export(&entry, &tenant.parts).await?;
         }
 
-        self.meter.begin("copying the log", start.replay.segments());
-        self.finish(start.replay, &start.head, log).await
+        self.meter.begin_stage("copying the log", start.replay.segment_count());
+        self.finish(start.replay, &start.header, log).await
     }
 
-    async fn add_header(&mut self, head: &Head, erases_all_but: Option<Vec<String>>) -> Result<()> {
+    async fn add_header(
+        &mut self,
+        head: &SegmentHeader,
+        erases_all_but: Option<Vec<String>>,
+    ) -> Result<()> {
         let renamed = self.renamed_keyspaces(&head.cluster, erases_all_but.is_some()).await?;
         let mut tenants = BTreeMap::new();
         for tenant in head.tenants.values() {
-            tenants.insert(tenant.name.clone(), settings_of(&tenant.settings)?);
+            tenants.insert(tenant.name.clone(), parse_settings(&tenant.settings)?);
         }
         let header = StepHeader {
             erases_all_but,
@@ -189,19 +201,19 @@ impl<'a> StepReader<'a> {
     /// Returns the new names of the standby's keyspaces, by their own ids.
     async fn renamed_keyspaces(
         &self,
-        original: &About,
+        original: &ClusterMetadata,
         is_restart: bool,
     ) -> Result<BTreeMap<u32, String>> {
         let own = self.cluster.keyspaces().await?;
         let new_names: BTreeMap<&u32, &String> =
             original.keyspaces.iter().map(|(name, id)| (id, name)).collect();
-        let is_archived = |about: &About, name| {
+        let is_archived = |about: &ClusterMetadata, name| {
             about.keyspace_settings.get(name).map(KeyspaceSettings::is_archived)
         };
 
         let mut renamed = BTreeMap::new();
         for (name, own_id) in &own.keyspaces {
-            let original_id = self.reached.keyspaces.get(name);
+            let original_id = self.applied.keyspaces.get(name);
             let new_name = original_id.and_then(|id| new_names.get(id).copied()).unwrap_or(name);
 
             // After a restart from another history, a keyspace may be in use again. This one can never be enabled.
@@ -218,25 +230,31 @@ impl<'a> StepReader<'a> {
     }
 
     /// Adds the changes of the log, and completes the journal.
-    async fn finish(mut self, replay: Replay, head: &Head, mut log: LogStatus) -> Result<Step> {
+    async fn finish(
+        mut self,
+        replay: Replay,
+        head: &SegmentHeader,
+        mut log: LogStatus,
+    ) -> Result<PendingStep> {
         let StepReader { repository, meter, .. } = self;
         let add = async |write| match write {
-            Write::Records(space, records) => self.add_records(space, records).await,
-            Write::Erase(space, erased) => {
-                self.add(Entry {
+            ReplayWrite::Records(space, records) => self.add_records(space, records).await,
+            ReplayWrite::DeleteRange(space, erased) => {
+                self.add(SegmentEntry {
                     space: space.into(),
                     erased: Some(erased.into()),
-                    ..Entry::default()
+                    ..SegmentEntry::default()
                 })
                 .await
             }
-            Write::Tenant(entry) => self.add_tenant_change(entry).await,
+            ReplayWrite::Tenant(entry) => self.add_tenant_change(entry).await,
         };
-        let position = replay.run(repository, MEMORY_BYTES, meter, add).await?.position;
+        let position = replay.run(repository, REPLAY_MEMORY_BYTES, meter, add).await?.position;
         self.delete_unlisted_tenants(head).await?;
 
         // The segments are read several times, and the recorder writes a lost one anew.
-        if position.closed_ts != head.closed_ts || repository.log_head(head.number).await? != *head
+        if position.closed_ts != head.closed_ts
+            || repository.segment_header(head.number).await? != *head
         {
             return Err(Error::Storage(format!(
                 "segment {} has changed while it was read",
@@ -245,23 +263,23 @@ impl<'a> StepReader<'a> {
         }
         // A step that the stores refuse could never be finished.
         if !self.contents.is_empty() {
-            check_fit(self.cluster, &self.contents).await?;
+            check_size_limits(self.cluster, &self.contents).await?;
         }
 
-        self.reached.advance(position, head);
-        self.reached.note_written(self.contents.into_keys());
-        head.note_in(&mut log);
-        Ok(Step { journal: self.journal.finish().await?, reached: self.reached, log })
+        self.applied.advance(position, head);
+        self.applied.record_written_keyspaces(self.contents.into_keys());
+        head.update_status(&mut log);
+        Ok(PendingStep { journal: self.journal.finish().await?, reached: self.applied, log })
     }
 
     async fn add_records(&mut self, space: Space, records: Vec<Record>) -> Result<()> {
         let has_keyspaces = self.cluster.client().keyspace().is_some();
         let mut records = records.into_iter().peekable();
         while records.peek().is_some() {
-            let mut frame = Entry { space: space.into(), ..Entry::default() };
+            let mut frame = SegmentEntry { space: space.into(), ..SegmentEntry::default() };
             let mut bytes = 0;
             while let Some(record) = records.next_if(|_| bytes < FRAME_BYTES) {
-                let (keyspace, key) = split_key(&record.key, has_keyspaces);
+                let (keyspace, key) = split_keyspace_prefix(&record.key, has_keyspaces);
                 self.contents.entry(keyspace).or_default().add(
                     space,
                     key.len(),
@@ -271,14 +289,14 @@ impl<'a> StepReader<'a> {
                 frame.records.push(record);
             }
             self.add(frame).await?;
-            self.meter.count(bytes);
+            self.meter.add_bytes(bytes);
         }
         Ok(())
     }
 
     async fn add_tenant_change(&mut self, mut entry: TenantEntry) -> Result<()> {
         // The backup may have another tenant of this name. Ids only rise.
-        match self.reached.tenants_ahead.get(&entry.name) {
+        match self.applied.tenants_ahead.get(&entry.name) {
             Some((id, _)) if entry.id < *id => {
                 planted!(TenantIdIgnored, self.add_tenant(&entry, entry.change.clone()).await?);
                 return Ok(());
@@ -289,18 +307,18 @@ impl<'a> StepReader<'a> {
 
         let change = entry.change.take();
         if let Some(TenantChange::Export(_) | TenantChange::Deleted(())) = change {
-            self.reached.tenants_ahead.remove(&entry.name);
+            self.applied.tenants_ahead.remove(&entry.name);
         }
 
         match change {
             Some(TenantChange::Export(json)) => {
-                self.add_whole_tenant(&TenantEntry { previous: 0, ..entry }, &parts_of(&json)?)
+                self.add_tenant_export(&TenantEntry { previous: 0, ..entry }, &parse_parts(&json)?)
                     .await
             }
             Some(TenantChange::Revisions(mut load)) => {
                 // An older change would mix two revisions, until the log has caught up with the backup.
                 let (_, known) =
-                    self.reached.tenants_ahead.get(&entry.name).copied().unwrap_or_default();
+                    self.applied.tenants_ahead.get(&entry.name).copied().unwrap_or_default();
                 load.changes.retain(|change| change.mod_revision > known);
                 let change = (!load.changes.is_empty()).then_some(TenantChange::Revisions(load));
                 self.add_tenant(&entry, change).await
@@ -310,9 +328,9 @@ impl<'a> StepReader<'a> {
     }
 
     /// The log has no deletion for a tenant that lived only between two of its listings, but a backup may have read it.
-    async fn delete_unlisted_tenants(&mut self, head: &Head) -> Result<()> {
-        for (name, (id, _)) in self.reached.tenants_ahead.clone() {
-            if head.has_outlived_tenant(id, self.reached.backup_end_ts) {
+    async fn delete_unlisted_tenants(&mut self, head: &SegmentHeader) -> Result<()> {
+        for (name, (id, _)) in self.applied.tenants_ahead.clone() {
+            if head.is_tenant_deleted(id, self.applied.backup_end_ts) {
                 self.delete_tenant_of_backup(&name).await?;
             }
         }
@@ -320,12 +338,12 @@ impl<'a> StepReader<'a> {
     }
 
     async fn delete_tenant_of_backup(&mut self, name: &str) -> Result<()> {
-        self.reached.tenants_ahead.remove(name);
+        self.applied.tenants_ahead.remove(name);
         let tenant = TenantEntry { name: name.to_string(), ..TenantEntry::default() };
         self.add_tenant(&tenant, Some(TenantChange::Deleted(()))).await
     }
 
-    async fn add_whole_tenant(&mut self, tenant: &TenantEntry, parts: &[EtcdPart]) -> Result<()> {
+    async fn add_tenant_export(&mut self, tenant: &TenantEntry, parts: &[EtcdPart]) -> Result<()> {
         let clear = Load { clear: true, ..Load::default() };
         self.add_tenant(tenant, Some(TenantChange::Revisions(clear))).await?;
         for part in parts {
@@ -341,10 +359,10 @@ impl<'a> StepReader<'a> {
         change: Option<TenantChange>,
     ) -> Result<()> {
         let tenant = TenantEntry { change, ..tenant.clone() };
-        self.add(Entry { tenant: Some(tenant.into()), ..Entry::default() }).await
+        self.add(SegmentEntry { tenant: Some(tenant.into()), ..SegmentEntry::default() }).await
     }
 
-    async fn add(&mut self, entry: Entry) -> Result<()> {
+    async fn add(&mut self, entry: SegmentEntry) -> Result<()> {
         self.journal.append(&entry.encode_to_vec()).await
     }
 }

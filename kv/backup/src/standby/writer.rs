@@ -4,63 +4,74 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use serde_json::json;
-use skerry_base::size::size;
+use skerry_base::size::format_size;
 use skerry_proto::backuppb::cut_request::Step as CutStep;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_scheduler::cluster::backups::BackupChange;
-use skerry_scheduler::state::backup::{LogStatus, STANDBY_RESTORE, Standby};
+use skerry_scheduler::state::backup::{LogStatus, STANDBY_RESTORE, StandbyRecord};
 
-use super::journal::JournalSpace;
+use super::journal::JournalStore;
 use super::mirror::Mirror;
-use super::progress::{Marker, Progress, Stage, Step};
-use super::step::{Start, StepReader, next_segments};
-use crate::cluster::{Admin, sleep, until};
+use super::progress::{Marker, PendingStep, Stage, StandbyProgress};
+use super::step::{StartPoint, StepReader, next_segments};
+use crate::cluster::{Admin, run_until, sleep};
 use crate::error::{Error, Result};
-use crate::etcd::living_tenants;
-use crate::meter::Meter;
+use crate::etcd::live_tenants;
+use crate::meter::ProgressMeter;
 use crate::planted::planted;
 use crate::repository::Repository;
-use crate::restore::prepare::is_empty;
-use crate::text::time_of;
+use crate::restore::prepare::is_cluster_empty;
+use crate::text::format_ts;
 
 /// How long a store has to hear of the writer, and how often it is asked.
 const STORE_TIMEOUT: Duration = Duration::from_secs(15);
 const STORE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// For the estimate of a restart's disk space.
-const USUAL_REPLICAS: usize = 3;
+const DEFAULT_REPLICAS: usize = 3;
 
-pub(super) const NOT_EMPTY: &str =
+pub(super) const NOT_EMPTY_MESSAGE: &str =
     "a cluster cannot become a standby while it has keys or etcd tenants";
 
 /// Returns the state for a new writer to go on from, given the standby's record if the cluster is one.
-type Choose<'a> = &'a dyn Fn(Option<&Standby>) -> Result<(LogStatus, Progress)>;
+type InitialStateFn<'a> =
+    &'a dyn Fn(Option<&StandbyRecord>) -> Result<(LogStatus, StandbyProgress)>;
 
-pub(super) struct Writer {
+pub(super) struct StandbyWriter {
     /// Its requests name this writer.
     pub(super) cluster: Box<dyn Admin>,
     id: u64,
     version: u64,
     pub(super) log: LogStatus,
-    pub(super) progress: Progress,
+    pub(super) progress: StandbyProgress,
     /// Whether the scheduler has acknowledged `progress`. Until it has, the writer must not act on it.
     is_saved: bool,
     /// Whether chunks of a journal may be left from a step that has failed.
-    has_leftovers: bool,
+    has_stale_journals: bool,
 }
 
-impl Writer {
-    pub(super) async fn take_over(cluster: &dyn Admin, choose: Choose<'_>) -> Result<Writer> {
+impl StandbyWriter {
+    pub(super) async fn take_over(
+        cluster: &dyn Admin,
+        choose: InitialStateFn<'_>,
+    ) -> Result<StandbyWriter> {
         loop {
             let found = cluster.backup_state().await?.standby;
             let (log, progress) = choose(found.as_ref())?;
             let id = cluster.random().max(1);
             let version = found.as_ref().map_or(0, |standby| standby.version) + 1;
             let cluster = cluster.as_standby_writer(id);
-            let writer =
-                Writer { cluster, id, version, log, progress, is_saved: true, has_leftovers: true };
+            let writer = StandbyWriter {
+                cluster,
+                id,
+                version,
+                log,
+                progress,
+                is_saved: true,
+                has_stale_journals: true,
+            };
 
             let previous = found.map(|standby| (standby.writer, standby.version));
-            let change = BackupChange::TakeOverStandby { previous, standby: writer.record() };
+            let change = BackupChange::TakeOverStandby { previous, standby: writer.to_record() };
             if writer.cluster.change_backups(change).await? {
                 wait_for_stores(&*writer.cluster).await?;
                 return Ok(writer);
@@ -69,12 +80,12 @@ impl Writer {
     }
 
     /// Makes the cluster an ordinary one.
-    pub(super) async fn resign(&self) -> Result<()> {
+    pub(super) async fn end_standby(&self) -> Result<()> {
         self.cluster
             .change_backups(BackupChange::EndRestore { name: STANDBY_RESTORE.into() })
             .await?;
         if !self.cluster.change_backups(BackupChange::EndStandby { writer: self.id }).await? {
-            return Err(Error::Deposed);
+            return Err(Error::WriterReplaced);
         }
         // The cluster is open even if this fails.
         let _ = wait_for_stores(&*self.cluster.as_standby_writer(0)).await;
@@ -84,7 +95,7 @@ impl Writer {
     pub(super) async fn check_is_writer(&self) -> Result<()> {
         match self.cluster.backup_state().await?.standby {
             Some(standby) if standby.writer == self.id => Ok(()),
-            _ => Err(Error::Deposed),
+            _ => Err(Error::WriterReplaced),
         }
     }
 
@@ -92,8 +103,8 @@ impl Writer {
         self.progress.stage = stage;
         self.version += 1;
         self.is_saved = false;
-        if !self.cluster.change_backups(BackupChange::SaveStandby(self.record())).await? {
-            return Err(Error::Deposed);
+        if !self.cluster.change_backups(BackupChange::SaveStandby(self.to_record())).await? {
+            return Err(Error::WriterReplaced);
         }
         self.is_saved = true;
         Ok(())
@@ -103,7 +114,7 @@ impl Writer {
     pub(super) async fn advance(
         &mut self,
         repository: &Repository,
-        meter: &Meter<'_>,
+        meter: &ProgressMeter<'_>,
     ) -> Result<bool> {
         self.finish_step(meter).await?;
         match self.progress.stage {
@@ -113,9 +124,9 @@ impl Writer {
                 return Box::pin(self.follow_log(repository, meter)).await;
             }
             Stage::Erasing => {
-                let start = Start::find(&*self.cluster, repository).await?;
+                let start = StartPoint::find(&*self.cluster, repository).await?;
                 // Even incomplete data may be the last copy of some writes.
-                check_nothing_is_lost(&self.log, &self.progress, &start, &self.log.url)?;
+                check_no_data_loss(&self.log, &self.progress, &start, &self.log.url)?;
                 Box::pin(self.restart(repository, &start, self.log.url.clone(), meter)).await?;
             }
             Stage::Opening => return Ok(false),
@@ -124,7 +135,7 @@ impl Writer {
     }
 
     /// Applies the step whose journal is committed, if there is one. Fails if the standby has lost data.
-    pub(super) async fn finish_step(&mut self, meter: &Meter<'_>) -> Result<()> {
+    pub(super) async fn finish_step(&mut self, meter: &ProgressMeter<'_>) -> Result<()> {
         if !self.is_saved {
             self.save(self.progress.stage).await?;
         }
@@ -133,7 +144,7 @@ impl Writer {
 
         let mut mirror = Mirror::open(&*self.cluster).await?;
         match Box::pin(mirror.apply(&self.progress.reached, &step, meter)).await {
-            Err(Error::Corrupted { .. }) => return self.note_lost_data().await,
+            Err(Error::Corrupted { .. }) => return self.record_data_loss().await,
             applied => applied?,
         }
 
@@ -143,7 +154,7 @@ impl Writer {
         self.log = step.log;
         self.save(Stage::AtCheckpoint).await?;
 
-        let space = JournalSpace::of(&*self.cluster);
+        let space = JournalStore::new(&*self.cluster);
         if let Some(marker) = old_marker {
             space.delete_marker(marker.id).await?;
         }
@@ -154,7 +165,7 @@ impl Writer {
     async fn renew_marker(&mut self) -> Result<Option<Marker>> {
         let last_range_deletion_ts = self.cluster.backup_state().await?.last_range_deletion_ts;
         let id = self.cluster.random();
-        JournalSpace::of(&*self.cluster).put_marker(id).await?;
+        JournalStore::new(&*self.cluster).put_marker(id).await?;
 
         // After the new one is written, so that no moment is covered by neither.
         self.check_marker().await?;
@@ -163,16 +174,16 @@ impl Writer {
 
     async fn check_marker(&mut self) -> Result<()> {
         let Some(marker) = self.progress.marker else { return Ok(()) };
-        let has_marker = JournalSpace::of(&*self.cluster).has_marker(marker.id).await?;
+        let has_marker = JournalStore::new(&*self.cluster).has_marker(marker.id).await?;
         let state = self.cluster.backup_state().await?;
         if !has_marker || state.last_range_deletion_ts != marker.last_range_deletion_ts {
-            return self.note_lost_data().await;
+            return self.record_data_loss().await;
         }
         Ok(())
     }
 
     /// Makes the next step a restart, and fails.
-    async fn note_lost_data(&mut self) -> Result<()> {
+    async fn record_data_loss(&mut self) -> Result<()> {
         self.progress.pending = None;
         self.progress.marker = None;
         self.save(Stage::Erasing).await?;
@@ -186,28 +197,32 @@ impl Writer {
     pub(super) async fn restart(
         &mut self,
         repository: &Repository,
-        start: &Start,
+        start: &StartPoint,
         url: String,
-        meter: &Meter<'_>,
+        meter: &ProgressMeter<'_>,
     ) -> Result<()> {
         planted!(
             EraseBeforeVerify,
             Mirror::open(&*self.cluster).await?.erase_all(&[], &Default::default()).await?
         );
-        self.delete_leftovers().await?;
+        self.delete_stale_journals().await?;
         self.check_space(start).await?;
 
         let reader = self.step_reader(repository, meter).await?;
         let step = reader.read_restart(start, LogStatus { url, ..LogStatus::default() }).await?;
-        meter.begin("replacing the old data", 0);
+        meter.begin_stage("replacing the old data", 0);
         self.commit_step(step, Stage::Erasing, meter).await
     }
 
-    async fn follow_log(&mut self, repository: &Repository, meter: &Meter<'_>) -> Result<bool> {
+    async fn follow_log(
+        &mut self,
+        repository: &Repository,
+        meter: &ProgressMeter<'_>,
+    ) -> Result<bool> {
         let Some((replay, head)) = next_segments(repository, &self.progress.reached).await? else {
             return Ok(false);
         };
-        self.delete_leftovers().await?;
+        self.delete_stale_journals().await?;
 
         // Steps never end, so they are no progress to show.
         let meter = meter.without_reports();
@@ -220,7 +235,7 @@ impl Writer {
     async fn step_reader<'a>(
         &'a self,
         repository: &'a Repository,
-        meter: &'a Meter<'a>,
+        meter: &'a ProgressMeter<'a>,
     ) -> Result<StepReader<'a>> {
         StepReader::new(
             &*self.cluster,
@@ -232,23 +247,28 @@ impl Writer {
         .await
     }
 
-    async fn commit_step(&mut self, step: Step, stage: Stage, meter: &Meter<'_>) -> Result<()> {
+    async fn commit_step(
+        &mut self,
+        step: PendingStep,
+        stage: Stage,
+        meter: &ProgressMeter<'_>,
+    ) -> Result<()> {
         self.log.url = step.log.url.clone();
         self.progress.pending = Some(step);
         self.save(stage).await?;
         self.finish_step(meter).await?;
-        self.has_leftovers = false;
+        self.has_stale_journals = false;
         Ok(())
     }
 
     /// Called before a journal is begun, which is a leftover itself until its step has succeeded.
-    async fn delete_leftovers(&mut self) -> Result<()> {
+    async fn delete_stale_journals(&mut self) -> Result<()> {
         assert!(
             self.is_saved && self.progress.pending.is_none(),
             "a committed journal would be deleted"
         );
-        if std::mem::replace(&mut self.has_leftovers, true) {
-            JournalSpace::of(&*self.cluster).delete_before(self.version).await?;
+        if std::mem::replace(&mut self.has_stale_journals, true) {
+            JournalStore::new(&*self.cluster).delete_before(self.version).await?;
         }
         Ok(())
     }
@@ -256,11 +276,11 @@ impl Writer {
     /// A client may have written between the first check and the moment in which the stores heard of the writer.
     async fn confirm_empty(&mut self) -> Result<()> {
         let cluster = &*self.cluster;
-        if !is_empty(cluster).await? {
-            self.resign().await?;
-            return Err(Error::refused(NOT_EMPTY));
+        if !is_cluster_empty(cluster).await? {
+            self.end_standby().await?;
+            return Err(Error::refused(NOT_EMPTY_MESSAGE));
         }
-        for unused in living_tenants(cluster).await? {
+        for unused in live_tenants(cluster).await? {
             cluster.delete_tenant(&unused.name).await?;
         }
         cluster.change_backups(BackupChange::EndRestore { name: STANDBY_RESTORE.into() }).await?;
@@ -270,7 +290,7 @@ impl Writer {
     async fn restore_first_backup(
         &mut self,
         repository: &Repository,
-        meter: &Meter<'_>,
+        meter: &ProgressMeter<'_>,
     ) -> Result<()> {
         // Not in the stage before, in which the next command would take the marker for the key of a client.
         if self.progress.marker.is_none() {
@@ -281,7 +301,7 @@ impl Writer {
         let (number, ts) = self.progress.reached.backup;
         // The number of a lost backup is taken again.
         let manifest = repository.manifest(number).await?.filter(|manifest| manifest.ts == ts);
-        let manifest = manifest.ok_or_else(|| repository.missing_manifest(number))?;
+        let manifest = manifest.ok_or_else(|| repository.missing_manifest_error(number))?;
         if let Some(origin) = &self.progress.reached.origin {
             manifest.origin().check_same_history(origin)?;
         }
@@ -297,25 +317,25 @@ impl Writer {
     }
 
     /// The journal and the new data lie beside the old for a while. A disk that fills up would stop the step halfway.
-    async fn check_space(&self, start: &Start) -> Result<()> {
+    async fn check_space(&self, start: &StartPoint) -> Result<()> {
         let stores = self.cluster.stores().await?;
         let backup_bytes: u64 = start.manifest.files().map(|file| file.stored_bytes).sum();
-        let needed = 2 * backup_bytes * stores.len().min(USUAL_REPLICAS) as u64;
+        let needed = 2 * backup_bytes * stores.len().min(DEFAULT_REPLICAS) as u64;
         let available = stores.iter().map(|store| store.available).fold(0, u64::saturating_add);
 
         let have_all_reported = stores.iter().all(|store| store.capacity > 0);
         if have_all_reported && available < needed {
             return Err(Error::Refused(format!(
                 "a restart needs {} of free space, and the stores have {}; add stores, or follow with a new cluster",
-                size(needed),
-                size(available)
+                format_size(needed),
+                format_size(available)
             )));
         }
         Ok(())
     }
 
-    fn record(&self) -> Standby {
-        Standby {
+    fn to_record(&self) -> StandbyRecord {
+        StandbyRecord {
             writer: self.id,
             version: self.version,
             log: self.log.clone(),
@@ -325,15 +345,15 @@ impl Writer {
 }
 
 /// Fails if the standby has data that a restart from `start` would not bring back.
-pub(super) fn check_nothing_is_lost(
+pub(super) fn check_no_data_loss(
     log: &LogStatus,
-    progress: &Progress,
-    start: &Start,
+    progress: &StandbyProgress,
+    start: &StartPoint,
     url: &str,
 ) -> Result<()> {
     let reached = progress.pending.as_ref().map_or(&progress.reached, |step| &step.reached);
     match &reached.origin {
-        Some(origin) => start.head.origin().check_same_history(origin)?,
+        Some(origin) => start.header.origin().check_same_history(origin)?,
         None if !is_same_location(&log.url, url) => {
             return Err(Error::Refused(format!("this cluster is a standby of {}", log.url)));
         }
@@ -342,7 +362,7 @@ pub(super) fn check_nothing_is_lost(
 
     // Stamps are compared only over their last timelines. Within one location, its owner has compared the rest.
     let own_stamp = reached.origin.as_ref().and_then(|origin| origin.stamp.as_ref());
-    let stamps = start.head.stamp.as_ref().zip(own_stamp);
+    let stamps = start.header.stamp.as_ref().zip(own_stamp);
     let is_proven = stamps.is_some_and(|(new, own)| new.contains(own));
     let has_fewer_stamps = stamps.is_some_and(|(new, own)| new.sequence < own.sequence);
     if !is_same_location(&log.url, url) && !is_proven {
@@ -354,11 +374,11 @@ pub(super) fn check_nothing_is_lost(
 
     if has_fewer_stamps
         || start.replay.ts < reached.position.ts
-        || start.head.closed_ts < reached.position.closed_ts
+        || start.header.closed_ts < reached.position.closed_ts
     {
         return Err(Error::Refused(format!(
             "{url} ends at {}, and this standby has later changes",
-            time_of(start.replay.ts)
+            format_ts(start.replay.ts)
         )));
     }
     Ok(())
@@ -372,13 +392,16 @@ pub(super) fn is_same_location(one: &str, other: &str) -> bool {
 async fn wait_for_stores(cluster: &dyn Admin) -> Result<()> {
     let wait = async |store_id| {
         // There is no such cut, so this changes nothing.
-        let probe = || cluster.client().step_cut(StoreId::new(store_id), 1, CutStep::Release);
+        let probe = || cluster.client().send_cut_step(StoreId::new(store_id), 1, CutStep::Release);
         while let Err(skerry_client::Error::Invalid(_)) = probe().await {
             sleep(cluster, STORE_POLL_INTERVAL).await;
         }
     };
     let stores = cluster.stores().await?;
-    until(sleep(cluster, STORE_TIMEOUT), join_all(stores.iter().map(|store| wait(store.store_id))))
-        .await;
+    run_until(
+        sleep(cluster, STORE_TIMEOUT),
+        join_all(stores.iter().map(|store| wait(store.store_id))),
+    )
+    .await;
     Ok(())
 }

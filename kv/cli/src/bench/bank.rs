@@ -18,10 +18,10 @@ use skerry_client::{CommitMode, Options, Transaction};
 use skerry_proto::types::Ts;
 
 use super::keys::{Rng, key_at};
-use crate::cluster::Cluster;
 use crate::error::{Error, Result};
+use crate::load_client::LoadClient;
 
-const FIRST_BALANCE: u64 = 1_000;
+const INITIAL_BALANCE: u64 = 1_000;
 /// Largest amount of a transfer.
 const AMOUNT_MAX: u64 = 10;
 
@@ -33,12 +33,12 @@ pub struct Bank {
     /// Audits so far.
     audits: AtomicU64,
     /// Describes the first failed audit.
-    broken: OnceLock<String>,
+    violation: OnceLock<String>,
 }
 
 impl Bank {
     /// Rejects fewer than two accounts, before anything is started.
-    pub(super) fn check(accounts: u64) -> Result<()> {
+    pub(super) fn check_account_count(accounts: u64) -> Result<()> {
         match accounts < 2 {
             false => Ok(()),
             true => Err(Error(format!(
@@ -48,19 +48,19 @@ impl Bank {
     }
 
     /// Opens the accounts, or sums the existing ones.
-    pub(super) async fn open(cluster: &Cluster, accounts: u64, is_new: bool) -> Result<Bank> {
-        let (audits, broken) = (AtomicU64::new(0), OnceLock::new());
-        let mut bank = Bank { accounts, total: accounts * FIRST_BALANCE, audits, broken };
+    pub(super) async fn open(cluster: &LoadClient, accounts: u64, is_new: bool) -> Result<Bank> {
+        let (audits, violation) = (AtomicU64::new(0), OnceLock::new());
+        let mut bank = Bank { accounts, total: accounts * INITIAL_BALANCE, audits, violation };
         match is_new {
-            true => bank.fill(cluster).await?,
+            true => bank.create_accounts(cluster).await?,
             false => bank.total = bank.sum(cluster).await?.1,
         }
         eprintln!("bank: {accounts} accounts hold {}", bank.total);
         Ok(bank)
     }
 
-    async fn fill(&self, cluster: &Cluster) -> Result<()> {
-        let open = |account: Bytes| (account.into(), FIRST_BALANCE.to_string().into());
+    async fn create_accounts(&self, cluster: &LoadClient) -> Result<()> {
+        let open = |account: Bytes| (account.into(), INITIAL_BALANCE.to_string().into());
         cluster.write(self.keys().into_iter().map(open).collect()).await
     }
 
@@ -73,11 +73,11 @@ impl Bank {
     }
 
     /// Moves some money from one account to another.
-    pub(super) async fn transfer(&self, cluster: &Cluster, rng: &mut Rng) -> Result<()> {
-        let from = rng.draw() % self.accounts;
-        let to = (from + 1 + rng.draw() % (self.accounts - 1)) % self.accounts;
+    pub(super) async fn transfer(&self, cluster: &LoadClient, rng: &mut Rng) -> Result<()> {
+        let from = rng.next_u64() % self.accounts;
+        let to = (from + 1 + rng.next_u64() % (self.accounts - 1)) % self.accounts;
         let (from, to) = (self.key(from), self.key(to));
-        let wanted = 1 + rng.draw() % AMOUNT_MAX;
+        let wanted = 1 + rng.next_u64() % AMOUNT_MAX;
         let client =
             cluster.with_options(Options { commit: CommitMode::TwoPhase, ..cluster.options() });
         let transfer = async move |txn: &mut Transaction| {
@@ -90,69 +90,69 @@ impl Bank {
     }
 
     /// Checks the sum of all accounts at one timestamp.
-    pub(super) async fn audit(&self, cluster: &Cluster) -> Result<()> {
+    pub(super) async fn audit(&self, cluster: &LoadClient) -> Result<()> {
         let (at, sum) = self.sum(cluster).await?;
-        self.judge(at, sum);
+        self.record_audit(at, sum);
         Ok(())
     }
 
     /// Runs the final audit. Being unable to read the accounts counts as a failure.
-    pub(super) async fn close(&self, cluster: &Cluster) {
+    pub(super) async fn final_audit(&self, cluster: &LoadClient) {
         if let Err(error) = self.audit(cluster).await {
             let reason = format!("the accounts cannot be summed at the end: {error}");
-            let _ = self.broken.set(reason);
+            let _ = self.violation.set(reason);
         }
     }
 
-    async fn sum(&self, cluster: &Cluster) -> Result<(Ts, u64)> {
+    async fn sum(&self, cluster: &LoadClient) -> Result<(Ts, u64)> {
         let txn = cluster.begin().await?;
         Ok((txn.start_ts(), balances(&txn, self.keys()).await?.iter().sum()))
     }
 
-    fn judge(&self, at: Ts, sum: u64) {
+    fn record_audit(&self, at: Ts, sum: u64) {
         self.audits.fetch_add(1, Ordering::Relaxed);
         if sum != self.total {
             // Only the first failure is kept.
-            let _ = self.broken.set(format!(
+            let _ = self.violation.set(format!(
                 "the {} accounts hold {sum} at timestamp {at}, and not {}",
                 self.accounts, self.total
             ));
         }
     }
 
-    pub(super) fn is_broken(&self) -> bool {
-        self.broken.get().is_some()
+    pub(super) fn has_violation(&self) -> bool {
+        self.violation.get().is_some()
     }
 
-    pub(super) fn verdict(&self) -> Verdict {
-        Verdict {
+    pub(super) fn report(&self) -> AuditReport {
+        AuditReport {
             accounts: self.accounts,
             total: self.total,
-            sums: self.audits.load(Ordering::Relaxed),
-            broken: self.broken.get().cloned(),
+            audits: self.audits.load(Ordering::Relaxed),
+            violation: self.violation.get().cloned(),
         }
     }
 }
 
 /// The result of the audits.
 #[derive(Clone, Debug)]
-pub(super) struct Verdict {
+pub(super) struct AuditReport {
     accounts: u64,
     total: u64,
-    sums: u64,
-    broken: Option<String>,
+    audits: u64,
+    violation: Option<String>,
 }
 
-impl Verdict {
+impl AuditReport {
     /// Fails if money was lost or created.
     pub(super) fn check(&self) -> Result<()> {
-        self.broken.as_ref().map_or(Ok(()), |reason| Err(Error(format!("bank: {reason}"))))
+        self.violation.as_ref().map_or(Ok(()), |reason| Err(Error(format!("bank: {reason}"))))
     }
 
     pub(super) fn summary(&self) -> String {
-        let Verdict { accounts, total, sums, broken } = self;
-        match broken {
-            None => format!("bank: {accounts} accounts held {total} in each of {sums} sums"),
+        let AuditReport { accounts, total, audits, violation } = self;
+        match violation {
+            None => format!("bank: {accounts} accounts held {total} in each of {audits} sums"),
             Some(reason) => format!("bank: {reason}"),
         }
     }
@@ -161,8 +161,8 @@ impl Verdict {
         json!({
             "accounts": self.accounts,
             "total": self.total,
-            "sums": self.sums,
-            "broken": self.broken,
+            "sums": self.audits,
+            "broken": self.violation,
         })
     }
 }
@@ -186,20 +186,20 @@ mod tests {
     use super::*;
 
     fn bank() -> Bank {
-        Bank { accounts: 4, total: 4_000, audits: AtomicU64::new(0), broken: OnceLock::new() }
+        Bank { accounts: 4, total: 4_000, audits: AtomicU64::new(0), violation: OnceLock::new() }
     }
 
     #[test]
     fn a_sum_that_is_another_is_told_and_the_first_of_them() {
         let bank = bank();
-        bank.judge(Ts::from(5), 4_000);
-        assert!(!bank.is_broken() && bank.verdict().check().is_ok());
-        bank.judge(Ts::from(6), 3_990);
-        bank.judge(Ts::from(7), 4_000);
-        bank.judge(Ts::from(8), 4_010);
-        let message = bank.verdict().check().expect_err("money is lost").to_string();
+        bank.record_audit(Ts::from(5), 4_000);
+        assert!(!bank.has_violation() && bank.report().check().is_ok());
+        bank.record_audit(Ts::from(6), 3_990);
+        bank.record_audit(Ts::from(7), 4_000);
+        bank.record_audit(Ts::from(8), 4_010);
+        let message = bank.report().check().expect_err("money is lost").to_string();
         assert!(message.contains("hold 3990") && message.contains("not 4000"), "{message}");
-        assert_eq!(bank.verdict().json()["sums"], 4);
+        assert_eq!(bank.report().json()["sums"], 4);
     }
 
     #[test]
@@ -211,8 +211,9 @@ mod tests {
 
     #[test]
     fn one_account_is_no_bank() {
-        let refused = Bank::check(1).expect_err("a transfer needs two accounts").to_string();
+        let refused =
+            Bank::check_account_count(1).expect_err("a transfer needs two accounts").to_string();
         assert!(refused.contains("--accounts 1 are too few"), "{refused}");
-        assert!(Bank::check(2).is_ok());
+        assert!(Bank::check_account_count(2).is_ok());
     }
 }

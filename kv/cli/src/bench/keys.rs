@@ -63,16 +63,16 @@ impl Zipfian {
 
 /// Chooses among existing keys.
 #[derive(Clone, Debug)]
-pub(super) struct Chooser {
+pub(super) struct KeyChooser {
     distribution: Distribution,
     zipfian: Option<Zipfian>,
 }
 
-impl Chooser {
+impl KeyChooser {
     /// `keys` is the initial key count.
-    pub(super) fn new(distribution: Distribution, keys: u64) -> Chooser {
+    pub(super) fn new(distribution: Distribution, keys: u64) -> KeyChooser {
         let is_skewed = distribution != Distribution::Uniform;
-        Chooser { distribution, zipfian: is_skewed.then(|| Zipfian::new(keys)) }
+        KeyChooser { distribution, zipfian: is_skewed.then(|| Zipfian::new(keys)) }
     }
 
     /// Returns a key number below `keys`, the current key count.
@@ -81,7 +81,7 @@ impl Chooser {
             (Distribution::Latest, Some(zipfian)) => keys - 1 - zipfian.rank(rng).min(keys - 1),
             // Use the initial count: otherwise every insert would map the ranks to different keys.
             (Distribution::Zipfian, Some(zipfian)) => splitmix64(zipfian.rank(rng)) % zipfian.count,
-            _ => rng.draw() % keys,
+            _ => rng.next_u64() % keys,
         }
     }
 }
@@ -106,7 +106,7 @@ pub fn key_at(place: f64) -> Vec<u8> {
 }
 
 /// Whether `key` has the form of a benchmark key.
-pub(super) fn is_key(key: &[u8]) -> bool {
+pub(super) fn is_bench_key(key: &[u8]) -> bool {
     let digits = key.strip_prefix(KEY_PREFIX.as_bytes()).unwrap_or_default();
     digits.len() >= DIGITS_MIN && digits.iter().all(|it| matches!(it, b'0'..=b'9' | b'a'..=b'f'))
 }
@@ -115,7 +115,7 @@ pub(super) fn is_key(key: &[u8]) -> bool {
 pub fn value_bytes(rng: &mut Rng, length: usize) -> Vec<u8> {
     let mut value = Vec::with_capacity(length + 7);
     while value.len() < length {
-        value.extend_from_slice(&rng.draw().to_le_bytes());
+        value.extend_from_slice(&rng.next_u64().to_le_bytes());
     }
     value.truncate(length);
     value
@@ -127,7 +127,7 @@ mod tests {
 
     /// How often each of 100 keys is chosen in 100,000 draws.
     fn counts(distribution: Distribution) -> Vec<u32> {
-        let (chooser, mut rng) = (Chooser::new(distribution, 100), Rng::new(7));
+        let (chooser, mut rng) = (KeyChooser::new(distribution, 100), Rng::new(7));
         let mut counts = vec![0; 100];
         for _ in 0..100_000 {
             counts[chooser.choose(&mut rng, 100) as usize] += 1;
@@ -172,9 +172,15 @@ mod tests {
         assert_eq!(key_bytes(1, 0).len(), 21);
         assert_ne!(key_bytes(1, 32), key_bytes(2, 32));
         assert!(key_bytes(1, 256).starts_with(&key_bytes(1, 21)));
-        assert!(is_key(&key_bytes(1, 21)) && is_key(&key_bytes(7, 50)) && is_key(&key_at(0.3)));
         assert!(
-            !is_key(b"bench") && !is_key(b"benched") && !is_key(b"benchmark-of-all-that-there-is")
+            is_bench_key(&key_bytes(1, 21))
+                && is_bench_key(&key_bytes(7, 50))
+                && is_bench_key(&key_at(0.3))
+        );
+        assert!(
+            !is_bench_key(b"bench")
+                && !is_bench_key(b"benched")
+                && !is_bench_key(b"benchmark-of-all-that-there-is")
         );
         assert_ne!(key_bytes(1, 256)[200..], key_bytes(2, 256)[200..]);
         assert_eq!(value_bytes(&mut Rng::new(1), 13).len(), 13);

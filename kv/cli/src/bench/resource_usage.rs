@@ -3,41 +3,41 @@
 use serde_json::{Value, json};
 use skerry_server::metrics::{cpu_seconds, resident_bytes_of, written_bytes};
 
-use crate::http::page;
+use crate::http::get_body;
 
 /// The resources that a set of processes has used since they started.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct ResourceUsage {
     /// CPU seconds.
-    pub cpu: f64,
+    pub cpu_seconds: f64,
     /// Bytes written to disk.
-    pub written: u64,
+    pub written_bytes: u64,
     /// Bytes in memory now.
-    pub resident: u64,
+    pub resident_bytes: u64,
 }
 
 impl ResourceUsage {
     /// Sums over the given process ids.
-    pub(super) fn of(processes: &[u32]) -> ResourceUsage {
+    pub(super) fn from_pids(processes: &[u32]) -> ResourceUsage {
         processes.iter().fold(ResourceUsage::default(), |sum, process| ResourceUsage {
-            cpu: sum.cpu + cpu_seconds(Some(*process)),
-            written: sum.written + written_bytes(*process).unwrap_or(0),
-            resident: sum.resident + resident_bytes_of(*process).unwrap_or(0),
+            cpu_seconds: sum.cpu_seconds + cpu_seconds(Some(*process)),
+            written_bytes: sum.written_bytes + written_bytes(*process).unwrap_or(0),
+            resident_bytes: sum.resident_bytes + resident_bytes_of(*process).unwrap_or(0),
         })
     }
 
     /// Returns the usage since `before`. Memory is the current value, not a difference.
     pub fn since(&self, before: &ResourceUsage) -> ResourceUsage {
         ResourceUsage {
-            cpu: self.cpu - before.cpu,
-            written: self.written.saturating_sub(before.written),
-            resident: self.resident,
+            cpu_seconds: self.cpu_seconds - before.cpu_seconds,
+            written_bytes: self.written_bytes.saturating_sub(before.written_bytes),
+            resident_bytes: self.resident_bytes,
         }
     }
 
     pub(super) fn json(&self) -> Value {
         json!({
-            "cpu_seconds": self.cpu, "written_bytes": self.written, "resident_bytes": self.resident,
+            "cpu_seconds": self.cpu_seconds, "written_bytes": self.written_bytes, "resident_bytes": self.resident_bytes,
         })
     }
 }
@@ -47,13 +47,14 @@ impl ResourceUsage {
 pub(super) async fn raft_log_bytes(addresses: &[String]) -> Option<u64> {
     let mut sum = 0;
     for address in addresses {
-        sum += counter(&page(address, "/metrics").await.ok()?, "skerry_raft_log_bytes_total")?;
+        sum +=
+            sum_counter(&get_body(address, "/metrics").await.ok()?, "skerry_raft_log_bytes_total")?;
     }
     (!addresses.is_empty()).then_some(sum)
 }
 
 /// The sum of a counter over its labels.
-fn counter(page: &str, name: &str) -> Option<u64> {
+fn sum_counter(page: &str, name: &str) -> Option<u64> {
     let values = page.lines().filter_map(|line| {
         let rest = line.strip_prefix(name)?;
         // Another counter may begin with the same name.
@@ -70,19 +71,19 @@ mod tests {
     fn a_counter_is_the_sum_of_its_labels_and_of_no_other_counter() {
         let page =
             "# HELP a_total x\na_total{kind=\"x\"} 3\na_total{kind=\"y\"} 4\na_total_more 9\n";
-        assert_eq!(counter(page, "a_total"), Some(7));
-        assert_eq!(counter("a_total 1e3\n", "a_total"), Some(1_000));
-        assert_eq!(counter(page, "b_total"), None);
+        assert_eq!(sum_counter(page, "a_total"), Some(7));
+        assert_eq!(sum_counter("a_total 1e3\n", "a_total"), Some(1_000));
+        assert_eq!(sum_counter(page, "b_total"), None);
     }
 
     #[test]
     fn this_process_has_memory_and_what_it_took_is_a_difference() {
-        let now = ResourceUsage::of(&[std::process::id()]);
-        assert!(now.resident > 1 << 20, "{now:?}");
+        let now = ResourceUsage::from_pids(&[std::process::id()]);
+        assert!(now.resident_bytes > 1 << 20, "{now:?}");
         assert_eq!(
             now.since(&now),
-            ResourceUsage { resident: now.resident, ..ResourceUsage::default() }
+            ResourceUsage { resident_bytes: now.resident_bytes, ..ResourceUsage::default() }
         );
-        assert_eq!(ResourceUsage::of(&[]), ResourceUsage::default());
+        assert_eq!(ResourceUsage::from_pids(&[]), ResourceUsage::default());
     }
 }

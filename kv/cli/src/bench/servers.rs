@@ -2,7 +2,7 @@
 //! with. Their command lines are in [`commands`].
 //!
 //! 1. [`Servers::start`] starts every process under a `Supervisor`.
-//! 2. [`Servers::ready`] waits until clients can be served.
+//! 2. [`Servers::wait_until_ready`] waits until clients can be served.
 //! 3. A scenario may [`Servers::kill`] and [`Servers::restart`] one of them.
 //! 4. Dropping [`Servers`] kills the processes and removes the directory.
 //!
@@ -26,9 +26,9 @@ use crate::supervisor::{Supervisor, free_ports};
 pub mod commands;
 
 /// Polling interval while waiting for readiness.
-const PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long servers may take until they serve.
-const START_TIME_MAX: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// High enough to list all regions.
 const REGIONS_MAX: i32 = 1 << 20;
 
@@ -42,9 +42,9 @@ impl Servers {
     /// Starts all servers without waiting for them to be ready.
     pub fn start(spec: &ServerSpec) -> Result<Servers> {
         let mut supervisor = Supervisor::new(&spec.scratch, "skerry-bench-", spec.has_tls)?;
-        let servers = commands::calls(spec, supervisor.directory())?;
+        let servers = commands::server_commands(spec, supervisor.directory())?;
         for call in &servers {
-            supervisor.start(&call.name, &call.program, &call.words)?;
+            supervisor.start(&call.name, &call.program, &call.args)?;
         }
         Ok(Servers { spec: spec.clone(), servers, supervisor })
     }
@@ -66,23 +66,23 @@ impl Servers {
 
     /// Where the server of this name serves clients.
     pub fn address(&self, name: &str) -> Result<String> {
-        Ok(self.servers[self.place(name)?].address.clone())
+        Ok(self.servers[self.index_of(name)?].address.clone())
     }
 
     /// The total resource usage of the running servers.
     pub fn resource_usage(&self) -> ResourceUsage {
         let running =
             self.servers.iter().filter_map(|server| self.supervisor.process_id(&server.name));
-        ResourceUsage::of(&running.collect::<Vec<_>>())
+        ResourceUsage::from_pids(&running.collect::<Vec<_>>())
     }
 
     pub fn resource_usage_of(&self, name: &str) -> Result<ResourceUsage> {
-        self.place(name)?;
-        Ok(ResourceUsage::of(self.supervisor.process_id(name).as_slice()))
+        self.index_of(name)?;
+        Ok(ResourceUsage::from_pids(self.supervisor.process_id(name).as_slice()))
     }
 
     pub fn status_addresses(&self) -> Vec<String> {
-        self.servers.iter().flat_map(|server| server.statuses.clone()).collect()
+        self.servers.iter().flat_map(|server| server.status_addresses.clone()).collect()
     }
 
     pub fn directory(&self) -> &Path {
@@ -90,12 +90,12 @@ impl Servers {
     }
 
     /// Fails if a server has exited unexpectedly.
-    pub fn expect_running(&mut self) -> Result<()> {
+    pub fn check_running(&mut self) -> Result<()> {
         self.first_unready().map(drop)
     }
 
     /// Waits until all servers are ready and every region has its replicas and a leader.
-    pub async fn ready(&mut self) -> Result<()> {
+    pub async fn wait_until_ready(&mut self) -> Result<()> {
         let clock = SystemClock;
         let began = clock.monotonic();
         loop {
@@ -104,33 +104,33 @@ impl Servers {
                 Some(name) => Some(format!("{name} is not ready")),
             };
             let Some(missing) = missing else { return Ok(()) };
-            if clock.monotonic() - began > START_TIME_MAX {
-                let seconds = START_TIME_MAX.as_secs();
+            if clock.monotonic() - began > START_TIMEOUT {
+                let seconds = START_TIMEOUT.as_secs();
                 return Err(Error(format!("after {seconds} s {missing}")));
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Kills a server with SIGKILL.
     pub fn kill(&mut self, name: &str) -> Result<()> {
-        self.place(name)?;
+        self.index_of(name)?;
         self.supervisor.kill(name);
         Ok(())
     }
 
     /// Restarts a killed server on its data, without waiting for it to be ready.
     pub fn restart(&mut self, name: &str) -> Result<()> {
-        let call = &self.servers[self.place(name)?];
-        self.supervisor.start(name, &call.program, &call.words)
+        let call = &self.servers[self.index_of(name)?];
+        self.supervisor.start(name, &call.program, &call.args)
     }
 
     /// Starts another Skerry store and returns its name.
     pub fn add_store(&mut self) -> Result<String> {
         let scheduler = self.address(commands::SCHEDULER)?;
         let number = self.stores().len() as u16 + 1;
-        let ports = free_ports(commands::PORTS, 2, |port| self.holds(port))?;
-        let call = commands::store(
+        let ports = free_ports(commands::PORTS, 2, |port| self.uses_port(port))?;
+        let call = commands::store_command(
             &self.spec,
             number,
             &scheduler,
@@ -138,22 +138,22 @@ impl Servers {
             ports + 1,
             self.supervisor.directory(),
         )?;
-        self.supervisor.start(&call.name, &call.program, &call.words)?;
+        self.supervisor.start(&call.name, &call.program, &call.args)?;
         let name = call.name.clone();
         self.servers.push(call);
         Ok(name)
     }
 
     /// Whether `port` is assigned to a server, which may not be listening yet.
-    fn holds(&self, port: u16) -> bool {
+    fn uses_port(&self, port: u16) -> bool {
         let end = format!(":{port}");
         self.servers.iter().any(|server| {
-            let statuses = server.statuses.iter();
+            let statuses = server.status_addresses.iter();
             statuses.chain([&server.address]).any(|address| address.ends_with(&end))
         })
     }
 
-    fn place(&self, name: &str) -> Result<usize> {
+    fn index_of(&self, name: &str) -> Result<usize> {
         let place = self.servers.iter().position(|server| server.name == name);
         place.ok_or_else(|| Error(format!("no server {name} was started")))
     }
@@ -161,7 +161,7 @@ impl Servers {
     /// Returns the first server that has not printed its ready line. Fails if a server has exited.
     fn first_unready(&mut self) -> Result<Option<String>> {
         for ServerCommand { name, ready_line, .. } in &self.servers {
-            self.supervisor.check(name)?;
+            self.supervisor.check_running(name)?;
             let is_silent = |line| !self.supervisor.output(name, "stdout").contains(line);
             if self.supervisor.process_id(name).is_some() && ready_line.is_some_and(is_silent) {
                 return Ok(Some(name.clone()));
@@ -190,7 +190,7 @@ impl Servers {
 /// Checks that every region has a leader and `replicas` caught-up replicas.
 pub async fn check_replicated(scheduler: &[String], replicas: usize) -> Result<()> {
     let scheduler = SchedulerClient::connect_with(scheduler, dialer()).await?;
-    let regions = scheduler.regions(b"", REGIONS_MAX).await?;
+    let regions = scheduler.scan_regions(b"", REGIONS_MAX).await?;
     let is_led = |it: &&skerry_proto::pdpb::Region| it.leader.is_some_and(|peer| peer.id != 0);
     let has_all = |it: &&skerry_proto::pdpb::Region| {
         let peers = it.region.as_ref().map_or(0, |region| region.peers.len());
@@ -206,7 +206,7 @@ pub async fn check_replicated(scheduler: &[String], replicas: usize) -> Result<(
     }
 }
 
-pub fn read(path: &Path) -> Result<String> {
+pub fn read_file(path: &Path) -> Result<String> {
     std::fs::read_to_string(path)
         .map_err(|error| Error(format!("{} cannot be read: {error}", path.display())))
 }
@@ -223,12 +223,12 @@ pub async fn start(spec: &ServerSpec, signals: &mut StopSignals) -> Result<Serve
         System::Other(other) => eprintln!("starting {}, {addresses}", other.name()),
     }
     tokio::select! {
-        ready = servers.ready() => ready?,
-        () = signals.next() => return Err(interrupted_early()),
+        ready = servers.wait_until_ready() => ready?,
+        () = signals.next() => return Err(interrupted_error()),
     }
     Ok(servers)
 }
 
-pub(super) fn interrupted_early() -> Error {
+pub(super) fn interrupted_error() -> Error {
     Error("interrupted before it began".to_string())
 }

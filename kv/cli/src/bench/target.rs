@@ -9,8 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::servers::commands::ServerCommand;
-use crate::cluster::{Api, Cluster};
 use crate::error::{Error, Result};
+use crate::load_client::{LoadClient, RpcMode};
 
 /// The system under test.
 #[derive(Clone, Copy, Debug, Default)]
@@ -52,23 +52,23 @@ pub trait OtherClient: Send + Sync {
     /// Reads many keys with one request. Returns how many exist.
     async fn get_many(&self, keys: Vec<Vec<u8>>) -> Result<usize>;
     /// Retries so far.
-    fn repeated(&self) -> u64;
+    fn retries(&self) -> u64;
 }
 
 #[derive(Clone, Copy, Debug)]
 pub struct ClientOptions {
-    pub api: Api,
+    pub api: RpcMode,
     /// Connections to each server that all clients share.
     pub connections: usize,
     /// How long an operation is retried.
-    pub patience: Duration,
+    pub timeout: Duration,
     /// Spreads Skerry's gets over all replicas.
     pub replica_read: bool,
 }
 
 /// A system with its clients.
 pub enum Target {
-    Skerry(Box<Cluster>),
+    Skerry(Box<LoadClient>),
     Other(Box<dyn OtherClient>),
 }
 
@@ -80,16 +80,16 @@ impl Target {
     ) -> Result<Target> {
         match system {
             System::Skerry => {
-                let ClientOptions { api, connections, patience, replica_read } = options;
-                let cluster = Cluster::connect(addresses, api, connections, patience).await?;
-                Ok(Target::Skerry(Box::new(cluster.reading_anywhere(replica_read))))
+                let ClientOptions { api, connections, timeout, replica_read } = options;
+                let cluster = LoadClient::connect(addresses, api, connections, timeout).await?;
+                Ok(Target::Skerry(Box::new(cluster.with_replica_reads(replica_read))))
             }
             System::Other(other) => Ok(Target::Other(other.connect(addresses, options)?)),
         }
     }
 
     /// Returns the Skerry client, or an error if the target is another system.
-    pub fn own(&self) -> Result<&Cluster> {
+    pub fn as_skerry(&self) -> Result<&LoadClient> {
         match self {
             Target::Skerry(cluster) => Ok(cluster),
             _ => Err(Error("this is measured on Skerry alone".to_string())),
@@ -134,17 +134,17 @@ impl Target {
     }
 
     /// Retries so far.
-    pub(super) fn repeated(&self) -> u64 {
+    pub(super) fn retries(&self) -> u64 {
         match self {
             Target::Skerry(cluster) => cluster.retries(),
-            Target::Other(client) => client.repeated(),
+            Target::Other(client) => client.retries(),
         }
     }
 
     /// The number of independently written shards.
-    pub(super) fn regions(&self) -> usize {
+    pub(super) fn region_count(&self) -> usize {
         match self {
-            Target::Skerry(cluster) => cluster.regions().count(),
+            Target::Skerry(cluster) => cluster.region_cache().count(),
             Target::Other(_) => 1,
         }
     }

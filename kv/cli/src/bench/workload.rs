@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 
-use super::keys::{Chooser, Distribution, Rng};
+use super::keys::{Distribution, KeyChooser, Rng};
 
 /// A mix of operations. The `Ycsb` variants follow YCSB's core workloads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -49,9 +49,9 @@ pub(super) enum Operation {
     Scan,
     ReadModifyWrite,
     /// A transaction that writes the key and its neighbour.
-    WriteTogether,
+    TxnOneRegion,
     /// A transaction that writes the key and one in another region.
-    WriteApart,
+    TxnTwoRegions,
     /// The raw puts that stand for its prewrites and commits.
     FourPuts,
     /// Money moves between two accounts.
@@ -69,7 +69,7 @@ impl Workload {
     }
 
     /// Whether keys must be loaded first.
-    pub(super) fn reads(self) -> bool {
+    pub(super) fn needs_preload(self) -> bool {
         self != Workload::Put && !self.is_transactional()
     }
 
@@ -83,17 +83,17 @@ impl Workload {
         matches!(self, Workload::TxnTwoRegions | Workload::FourPuts)
     }
 
-    fn scans(self) -> bool {
+    fn has_scans(self) -> bool {
         matches!(self, Workload::Scan | Workload::YcsbE)
     }
 
     /// Whether `--batch-size` applies. Scans and transactions choose their own keys.
-    pub(super) fn takes_batches(self) -> bool {
-        !self.scans() && !self.is_transactional()
+    pub(super) fn supports_batches(self) -> bool {
+        !self.has_scans() && !self.is_transactional()
     }
 
     /// Pairs written per operation, without batches; 0 if not every operation writes.
-    pub(super) fn writes(self) -> u64 {
+    pub(super) fn writes_per_operation(self) -> u64 {
         match self {
             Workload::Put => 1,
             Workload::TxnOneRegion | Workload::TxnTwoRegions => 2,
@@ -104,8 +104,8 @@ impl Workload {
 
     fn mix(self, reads: u64) -> Mix {
         use Operation::{
-            Audit, FourPuts, Get, Insert, Put, ReadModifyWrite, Scan, Transfer, WriteApart,
-            WriteTogether,
+            Audit, FourPuts, Get, Insert, Put, ReadModifyWrite, Scan, Transfer, TxnOneRegion,
+            TxnTwoRegions,
         };
         match self {
             Workload::Put => [(100, Put), (0, Put)],
@@ -117,8 +117,8 @@ impl Workload {
             Workload::YcsbD => [(95, Get), (5, Insert)],
             Workload::YcsbE => [(95, Scan), (5, Insert)],
             Workload::YcsbF => [(50, Get), (50, ReadModifyWrite)],
-            Workload::TxnOneRegion => [(100, WriteTogether), (0, WriteTogether)],
-            Workload::TxnTwoRegions => [(100, WriteApart), (0, WriteApart)],
+            Workload::TxnOneRegion => [(100, TxnOneRegion), (0, TxnOneRegion)],
+            Workload::TxnTwoRegions => [(100, TxnTwoRegions), (0, TxnTwoRegions)],
             Workload::FourPuts => [(100, FourPuts), (0, FourPuts)],
             Workload::Bank => [(99, Transfer), (1, Audit)],
         }
@@ -137,31 +137,31 @@ impl Workload {
 
 /// Generates operations. Shared by all clients of a run.
 #[derive(Debug)]
-pub(super) struct Plan {
+pub(super) struct OperationGenerator {
     mix: Mix,
-    chooser: Chooser,
+    chooser: KeyChooser,
     /// The current key count.
     keys: AtomicU64,
 }
 
-impl Plan {
+impl OperationGenerator {
     /// `distribution` overrides the workload's default.
     pub(super) fn new(
         workload: Workload,
         keys: u64,
         reads: u64,
         distribution: Option<Distribution>,
-    ) -> Plan {
+    ) -> OperationGenerator {
         let own = workload.distribution();
         let distribution = distribution.or(own).unwrap_or(Distribution::Uniform);
-        let chooser = Chooser::new(distribution, keys);
-        Plan { mix: workload.mix(reads), chooser, keys: AtomicU64::new(keys) }
+        let chooser = KeyChooser::new(distribution, keys);
+        OperationGenerator { mix: workload.mix(reads), chooser, keys: AtomicU64::new(keys) }
     }
 
     /// Returns the next operation and its key number.
     pub(super) fn next(&self, rng: &mut Rng) -> (Operation, u64) {
         let [(part, often), (_, seldom)] = self.mix;
-        let operation = if rng.draw() % 100 < part { often } else { seldom };
+        let operation = if rng.next_u64() % 100 < part { often } else { seldom };
         (operation, self.key(operation, rng))
     }
 
@@ -174,7 +174,7 @@ impl Plan {
     }
 
     /// Returns `count` distinct key numbers, including `first`.
-    pub(super) fn keys_with(
+    pub(super) fn batch_keys(
         &self,
         operation: Operation,
         first: u64,
@@ -195,7 +195,7 @@ impl Plan {
 }
 
 /// Maximum pairs per request while loading.
-const LOAD_BATCH: u64 = 256;
+const LOAD_BATCH_MAX: u64 = 256;
 /// Maximum keys per request. etcd is configured to accept as many.
 pub const BATCH_SIZE_MAX: u64 = 1_024;
 /// Maximum key and value bytes per batch request: below the limit of every measured system.
@@ -210,10 +210,10 @@ pub struct RunParams {
     pub key_size: usize,
     pub value_size: usize,
     pub distribution: Option<Distribution>,
-    pub reads: u64,
+    pub read_percent: u64,
     pub scan_length: u32,
     pub warm_up: Duration,
-    pub time: Duration,
+    pub duration: Duration,
     pub operations: Option<u64>,
     pub rate: Option<u64>,
     pub seed: u64,
@@ -229,7 +229,7 @@ impl RunParams {
 
     /// Pairs per request while loading.
     pub(super) fn load_batch(&self) -> u64 {
-        (REQUEST_BYTES_MAX / self.pair_bytes()).clamp(1, LOAD_BATCH)
+        (REQUEST_BYTES_MAX / self.pair_bytes()).clamp(1, LOAD_BATCH_MAX)
     }
 }
 
@@ -238,7 +238,7 @@ mod tests {
     use super::*;
 
     fn share(workload: Workload, operation: Operation) -> f64 {
-        let (plan, mut rng) = (Plan::new(workload, 1_000, 80, None), Rng::new(1));
+        let (plan, mut rng) = (OperationGenerator::new(workload, 1_000, 80, None), Rng::new(1));
         let hits = (0..10_000).filter(|_| plan.next(&mut rng).0 == operation).count();
         hits as f64 / 10_000.0
     }
@@ -263,7 +263,7 @@ mod tests {
 
     /// Draws 10,000 operations over 1,000 keys. Returns the hottest key's count and its number.
     fn favourite(workload: Workload, asked: Option<Distribution>) -> (usize, u64) {
-        let (plan, mut rng) = (Plan::new(workload, 1_000, 50, asked), Rng::new(3));
+        let (plan, mut rng) = (OperationGenerator::new(workload, 1_000, 50, asked), Rng::new(3));
         let mut counts = std::collections::BTreeMap::<u64, usize>::new();
         (0..10_000).for_each(|_| *counts.entry(plan.next(&mut rng).1).or_default() += 1);
         let most = counts.into_iter().max_by_key(|(_, count)| *count).expect("there are keys");
@@ -287,20 +287,20 @@ mod tests {
     #[test]
     fn keys_of_one_operation_differ_even_if_it_wants_all_there_are() {
         for workload in [Workload::Get, Workload::YcsbA, Workload::YcsbD] {
-            let (plan, mut rng) = (Plan::new(workload, 10, 50, None), Rng::new(1));
-            let mut keys = plan.keys_with(Operation::Get, 7, 10, &mut rng);
+            let (plan, mut rng) = (OperationGenerator::new(workload, 10, 50, None), Rng::new(1));
+            let mut keys = plan.batch_keys(Operation::Get, 7, 10, &mut rng);
             keys.sort_unstable();
             assert_eq!(keys, (0..10).collect::<Vec<_>>(), "{workload:?}");
         }
-        let (plan, mut rng) = (Plan::new(Workload::YcsbD, 10, 0, None), Rng::new(1));
+        let (plan, mut rng) = (OperationGenerator::new(Workload::YcsbD, 10, 0, None), Rng::new(1));
         let first = plan.key(Operation::Insert, &mut rng);
-        let keys = plan.keys_with(Operation::Insert, first, 3, &mut rng);
+        let keys = plan.batch_keys(Operation::Insert, first, 3, &mut rng);
         assert_eq!(keys, [10, 11, 12], "inserts take keys that were never there");
     }
 
     #[test]
     fn an_insert_takes_a_key_that_was_never_there() {
-        let (plan, mut rng) = (Plan::new(Workload::YcsbD, 10, 0, None), Rng::new(1));
+        let (plan, mut rng) = (OperationGenerator::new(Workload::YcsbD, 10, 0, None), Rng::new(1));
         let next = (0..1_000).map(|_| plan.next(&mut rng));
         let inserted: Vec<u64> = next
             .filter(|(operation, _)| *operation == Operation::Insert)

@@ -2,14 +2,14 @@
 
 use clap::Subcommand;
 use skerry_scheduler::api::paths;
-use skerry_scheduler::api::requests::{NewBalancer, Pause};
-use skerry_scheduler::api::shapes::Diagnosis;
+use skerry_scheduler::api::requests::{NewBalancer, PauseRequest};
+use skerry_scheduler::api::responses::BalancerDiagnosis;
 
-use super::answer::{Answer, passed_through, titled};
 use super::members;
-use super::named::StoreName;
+use super::output::{CommandOutput, output_from_json, text_row};
+use super::store_name::StoreName;
 use crate::error::Result;
-use crate::http::{Http, WithJson};
+use crate::http::{HttpClient, WithJson};
 use crate::text::table;
 
 #[derive(Debug, Subcommand)]
@@ -47,7 +47,7 @@ pub(super) enum Command {
     Explain,
 }
 
-pub(super) async fn run(command: Command, http: &Http) -> Result<Answer> {
+pub(super) async fn run(command: Command, http: &HttpClient) -> Result<CommandOutput> {
     match command {
         Command::Members { command } => members::run(command, http).await,
         Command::List => list(http).await,
@@ -57,26 +57,31 @@ pub(super) async fn run(command: Command, http: &Http) -> Result<Answer> {
                 None => None,
             };
             let body = NewBalancer { name, store_id };
-            Ok(passed_through(http.post(paths::BALANCERS, &body).await?))
+            Ok(output_from_json(http.post(paths::BALANCERS, &body).await?))
         }
         Command::Remove { name, store } => {
             let store = match store {
                 Some(store) => format!("-{}", store.id(http).await?),
                 None => String::new(),
             };
-            Ok(passed_through(http.delete(&paths::with(paths::BALANCER, name + &store)).await?))
+            Ok(output_from_json(
+                http.delete(&paths::with_parameter(paths::BALANCER, name + &store)).await?,
+            ))
         }
         Command::Pause { name, seconds } => {
-            let body = Pause { delay: seconds };
-            Ok(passed_through(http.post(&paths::with(paths::BALANCER, name), &body).await?))
+            let body = PauseRequest { delay: seconds };
+            Ok(output_from_json(
+                http.post(&paths::with_parameter(paths::BALANCER, name), &body).await?,
+            ))
         }
         Command::Explain => explain(http).await,
     }
 }
 
-async fn list(http: &Http) -> Result<Answer> {
-    let WithJson::<Vec<Diagnosis>> { shape: found, json } = http.get(paths::DIAGNOSES).await?;
-    let mut rows = vec![titled(&["name", "status", "pauses for", "stores", "last decision"])];
+async fn list(http: &HttpClient) -> Result<CommandOutput> {
+    let WithJson::<Vec<BalancerDiagnosis>> { shape: found, json } =
+        http.get(paths::BALANCER_DIAGNOSTICS).await?;
+    let mut rows = vec![text_row(&["name", "status", "pauses for", "stores", "last decision"])];
     for found in &found {
         let stores: Vec<String> = found.stores.iter().map(u64::to_string).collect();
         let pause = match found.paused_seconds {
@@ -86,11 +91,12 @@ async fn list(http: &Http) -> Result<Answer> {
         let (name, status) = (found.name.clone(), found.status.clone());
         rows.push(vec![name, status, pause, stores.join(","), found.summary.clone()]);
     }
-    Ok(Answer { text: table(&rows), json })
+    Ok(CommandOutput { text: table(&rows), json })
 }
 
-async fn explain(http: &Http) -> Result<Answer> {
-    let WithJson::<Vec<Diagnosis>> { shape: found, json } = http.get(paths::DIAGNOSES).await?;
+async fn explain(http: &HttpClient) -> Result<CommandOutput> {
+    let WithJson::<Vec<BalancerDiagnosis>> { shape: found, json } =
+        http.get(paths::BALANCER_DIAGNOSTICS).await?;
     let mut text = String::new();
     for found in &found {
         let summary = match found.summary.clone() {
@@ -102,5 +108,5 @@ async fn explain(http: &Http) -> Result<Answer> {
             text += &format!("  {reason}\n");
         }
     }
-    Ok(Answer { text, json })
+    Ok(CommandOutput { text, json })
 }

@@ -2,11 +2,11 @@
 
 use clap::Subcommand;
 use serde_json::json;
-use skerry_scheduler::api::{calendar, paths};
+use skerry_scheduler::api::{format_rfc3339, paths};
 
-use super::answer::Answer;
+use super::output::CommandOutput;
 use crate::error::Result;
-use crate::http::{Http, decoded};
+use crate::http::{HttpClient, decode_json};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -17,9 +17,9 @@ pub(super) enum Command {
     Confirm,
 }
 
-pub(super) async fn run(command: Command, http: &Http) -> Result<Answer> {
+pub(super) async fn run(command: Command, http: &HttpClient) -> Result<CommandOutput> {
     let Command::Confirm = command;
-    let now_ms: u64 = decoded(http.post(paths::CLOCK_CONFIRM, &json!({})).await?)?;
-    let text = format!("the cluster's time is {}\n", calendar(now_ms));
-    Ok(Answer { text, json: json!({ "now_ms": now_ms }) })
+    let now_ms: u64 = decode_json(http.post(paths::CLOCK_CONFIRM, &json!({})).await?)?;
+    let text = format!("the cluster's time is {}\n", format_rfc3339(now_ms));
+    Ok(CommandOutput { text, json: json!({ "now_ms": now_ms }) })
 }

@@ -21,14 +21,14 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 use skerry_base::time::{Clock, SystemClock};
 use skerry_scheduler::api::paths::{self, PREFIX};
-use skerry_server::config::address::plain;
+use skerry_server::config::address::normalize_address;
 use skerry_server::server::diagnostics::{Diagnostics, version};
 
-use self::redact::{Texts, redact};
-use super::answer::Answer;
+use self::redact::{Sensitivity, redact};
+use super::output::CommandOutput;
 use crate::error::{Error, Result};
-use crate::http::{Http, address, decoded, good_page};
-use skerry_scheduler::api::shapes::StoresShape;
+use crate::http::{HttpClient, decode_json, get_ok_body, member_address};
+use skerry_scheduler::api::responses::StoreList;
 
 mod redact;
 
@@ -36,7 +36,7 @@ mod redact;
 const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The files of the folder `cluster`, and their paths.
-const OF_CLUSTER: [(&str, &str, &str); 15] = [
+const CLUSTER_FILES: [(&str, &str, &str); 15] = [
     ("health", PREFIX, paths::VERDICT),
     ("events", PREFIX, paths::EVENTS),
     ("status", PREFIX, paths::STATUS),
@@ -50,11 +50,11 @@ const OF_CLUSTER: [(&str, &str, &str); 15] = [
     ("rules", PREFIX, paths::RULES),
     ("quotas", PREFIX, paths::QUOTAS),
     ("gc", PREFIX, paths::GC_STATUS),
-    ("overview", "", paths::PAGE_OVERVIEW),
-    ("activity", "", paths::PAGE_ACTIVITY),
+    ("overview", "", paths::WEB_UI_OVERVIEW),
+    ("activity", "", paths::WEB_UI_ACTIVITY),
 ];
 /// Those that have sentences, which may quote keys.
-const WITH_TEXTS: [&str; 4] = ["health", "gc", "overview", "events"];
+const FILES_WITH_MESSAGES: [&str; 4] = ["health", "gc", "overview", "events"];
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -65,23 +65,27 @@ pub(super) struct Arguments {
     status_addr: Vec<String>,
 }
 
-pub(super) async fn run(arguments: Arguments, given: &[String], http: &Http) -> Result<Answer> {
+pub(super) async fn run(
+    arguments: Arguments,
+    given: &[String],
+    http: &HttpClient,
+) -> Result<CommandOutput> {
     let now = Duration::from_millis(SystemClock.wall_ms());
     let time = humantime::format_rfc3339_seconds(UNIX_EPOCH + now).to_string();
     let name = format!("skerry-diagnose-{}", time.replace([':', '-'], ""));
     let path = arguments.file.unwrap_or_else(|| format!("{name}.tar.gz").into());
 
-    let cluster = OF_CLUSTER.map(async |(name, prefix, path)| {
-        (name, in_time(http.of_page::<Value>(&format!("{prefix}{path}"))).await)
+    let cluster = CLUSTER_FILES.map(async |(name, prefix, path)| {
+        (name, with_timeout(http.get_unprefixed::<Value>(&format!("{prefix}{path}"))).await)
     });
     let (cluster, processes) =
-        tokio::join!(join_all(cluster), processes(given, &arguments.status_addr, http));
+        tokio::join!(join_all(cluster), fetch_processes(given, &arguments.status_addr, http));
     let cluster = BTreeMap::from_iter(cluster);
-    let texts = texts(&cluster, &processes);
+    let texts = text_sensitivity(&cluster, &processes);
     let mut archive = Archive::default();
     processes.into_iter().for_each(|process| archive.add_process(process, texts));
     for (name, json) in cluster {
-        let texts = if WITH_TEXTS.contains(&name) { texts } else { Texts::Harmless };
+        let texts = if FILES_WITH_MESSAGES.contains(&name) { texts } else { Sensitivity::Harmless };
         archive.add_json(format!("cluster/{name}.json"), json, texts);
     }
     let missing = archive.missing();
@@ -91,7 +95,7 @@ pub(super) async fn run(arguments: Arguments, given: &[String], http: &Http) -> 
             "no process responds ({first}); name stores with --status-addr"
         )));
     }
-    archive.add_json("ctl-version.json".into(), Ok(version()), Texts::Harmless);
+    archive.add_json("ctl-version.json".into(), Ok(version()), Sensitivity::Harmless);
     archive.add("missing.txt".into(), Ok(missing.iter().map(|it| format!("{it}\n")).collect()));
     let written = File::create_new(&path).and_then(|file| archive.write(file, &name, now));
     written.map_err(|error| Error(format!("cannot write {}: {error}", path.display())))?;
@@ -99,41 +103,46 @@ pub(super) async fn run(arguments: Arguments, given: &[String], http: &Http) -> 
     let (file, count) = (path.display().to_string(), archive.files.len());
     let mut text = format!("wrote {file}: {count} files, without keys, values or secrets\n");
     text.extend(missing.iter().map(|line| format!("missing: {line}\n")));
-    if texts == Texts::Unredacted {
+    if texts == Sensitivity::Unredacted {
         text += "Messages are left out: a process has log.redact = false, or the leader could not be asked.\n";
     }
-    Ok(Answer { text, json: json!({ "file": file, "files": count, "missing": missing }) })
+    Ok(CommandOutput { text, json: json!({ "file": file, "files": count, "missing": missing }) })
 }
 
 /// Decides for the whole archive, because the errors of one process appear in the texts of others.
-fn texts(cluster: &BTreeMap<&str, Result<Value>>, processes: &[Process]) -> Texts {
+fn text_sensitivity(
+    cluster: &BTreeMap<&str, Result<Value>>,
+    processes: &[ProcessReport],
+) -> Sensitivity {
     // The scheduler also knows of stores that cannot be asked.
     let mut stores =
         cluster["store-settings"].iter().filter_map(|it| it["stores"].as_array()).flatten();
     if stores.any(|store| store["file"]["log.redact"] == "false") {
-        return Texts::Unredacted;
+        return Sensitivity::Unredacted;
     }
     let leader = &cluster["leader"];
     let known =
         || processes.iter().filter_map(|it| Some((&it.address, it.diagnostics.as_ref().ok()?)));
-    let urls =
-        leader.as_ref().ok().and_then(|it| decoded::<Vec<String>>(it["client_urls"].clone()).ok());
-    let knows_leader = urls.is_none_or(|urls| known().any(|(at, _)| *at == address(&urls)));
+    let urls = leader
+        .as_ref()
+        .ok()
+        .and_then(|it| decode_json::<Vec<String>>(it["client_urls"].clone()).ok());
+    let knows_leader = urls.is_none_or(|urls| known().any(|(at, _)| *at == member_address(&urls)));
     if knows_leader && known().all(|(_, it)| it.redacts) {
-        Texts::Redacted
+        Sensitivity::Redacted
     } else {
-        Texts::Unredacted
+        Sensitivity::Unredacted
     }
 }
 
-async fn in_time<T, E: Into<Error>>(
+async fn with_timeout<T, E: Into<Error>>(
     request: impl Future<Output = std::result::Result<T, E>>,
 ) -> Result<T> {
     let late = |_| Error(format!("no response in {} s", TIMEOUT.as_secs()));
     tokio::time::timeout(TIMEOUT, request).await.map_err(late)?.map_err(Into::into)
 }
 
-struct Process {
+struct ProcessReport {
     address: String,
     diagnostics: Result<Diagnostics>,
     metrics: Result<String>,
@@ -141,28 +150,33 @@ struct Process {
     status: Option<Result<Value>>,
 }
 
-impl Process {
-    async fn ask(address: String, is_store: bool) -> Process {
-        let text = async |path| in_time(good_page(&address, path)).await;
+impl ProcessReport {
+    async fn fetch(address: String, is_store: bool) -> ProcessReport {
+        let text = async |path| with_timeout(get_ok_body(&address, path)).await;
         let json = async |path| Result::<Value>::Ok(text(path).await?.parse()?);
         let status = async { if is_store { Some(json("/status").await) } else { None } };
         let (diagnostics, metrics, status) =
             tokio::join!(json(paths::DIAGNOSTICS), text("/metrics"), status);
-        Process {
+        ProcessReport {
             address,
-            diagnostics: diagnostics.and_then(|json| Ok(decoded(json)?)),
+            diagnostics: diagnostics.and_then(|json| Ok(decode_json(json)?)),
             metrics,
             status,
         }
     }
 }
 
-async fn processes(schedulers: &[String], stores: &[String], http: &Http) -> Vec<Process> {
-    let asked = join_all(schedulers.iter().map(|it| Process::ask(plain(it), false)));
+async fn fetch_processes(
+    schedulers: &[String],
+    stores: &[String],
+    http: &HttpClient,
+) -> Vec<ProcessReport> {
+    let asked =
+        join_all(schedulers.iter().map(|it| ProcessReport::fetch(normalize_address(it), false)));
     // For a scheduler that refuses `/diagnostics` to this certificate, or is too old to have it.
-    let listed = in_time(http.get::<StoresShape>(paths::STORES));
+    let listed = with_timeout(http.get::<StoreList>(paths::STORES));
     let (mut all, listed) = tokio::join!(asked, listed);
-    let mut others = BTreeSet::from_iter(stores.iter().map(|it| (plain(it), true)));
+    let mut others = BTreeSet::from_iter(stores.iter().map(|it| (normalize_address(it), true)));
     others.extend(
         listed.unwrap_or_default().stores.into_iter().map(|it| (it.store.status_address, true)),
     );
@@ -171,7 +185,9 @@ async fn processes(schedulers: &[String], stores: &[String], http: &Http) -> Vec
         others.extend(found.stores.iter().map(|it| (it.clone(), true)));
     }
     others.retain(|(address, _)| all.iter().all(|it| it.address != *address));
-    all.extend(join_all(others.into_iter().map(|(at, is_store)| Process::ask(at, is_store))).await);
+    all.extend(
+        join_all(others.into_iter().map(|(at, is_store)| ProcessReport::fetch(at, is_store))).await,
+    );
     all
 }
 
@@ -193,20 +209,22 @@ impl Archive {
         }
     }
 
-    fn add_json(&mut self, path: String, json: Result<Value>, texts: Texts) {
+    fn add_json(&mut self, path: String, json: Result<Value>, texts: Sensitivity) {
         self.add(path, json.map(|json| format!("{:#}\n", redact(json, texts))));
     }
 
-    fn add_process(&mut self, process: Process, texts: Texts) {
-        let Process { address, diagnostics, metrics, status } = process;
+    fn add_process(&mut self, process: ProcessReport, texts: Sensitivity) {
+        let ProcessReport { address, diagnostics, metrics, status } = process;
         let kind = if status.is_some() { "store" } else { "scheduler" };
         let address = address.replace(|it: char| !it.is_ascii_alphanumeric() && it != '.', "-");
         let path = |name| format!("{kind}-{address}/{name}");
         self.add(path("metrics.txt"), metrics);
-        status.into_iter().for_each(|it| self.add_json(path("status.json"), it, Texts::Harmless));
+        status
+            .into_iter()
+            .for_each(|it| self.add_json(path("status.json"), it, Sensitivity::Harmless));
         let log = diagnostics.map(|Diagnostics { version, config, log, .. }| {
-            self.add_json(path("version.json"), Ok(version), Texts::Harmless);
-            self.add_json(path("config.json"), Ok(config), Texts::Harmless);
+            self.add_json(path("version.json"), Ok(version), Sensitivity::Harmless);
+            self.add_json(path("config.json"), Ok(config), Sensitivity::Harmless);
             log.into_iter().map(|line| format!("{}\n", redact(line, texts))).collect()
         });
         self.add(path("log.jsonl"), log);

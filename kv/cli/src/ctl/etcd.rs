@@ -9,21 +9,21 @@ use clap::{Args, Subcommand};
 use humantime::{format_duration, parse_duration};
 use serde_json::json;
 use skerry_base::config::ByteSize;
-use skerry_base::size::size;
+use skerry_base::size::format_size;
 use skerry_client::grpc::SchedulerClient;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::pdpb;
-use skerry_scheduler::api::etcd::EtcdTenantShape;
+use skerry_scheduler::api::etcd::EtcdTenantInfo;
 use skerry_scheduler::api::paths;
 use skerry_scheduler::cluster::etcd_tenants::{EtcdSettings, NewEtcdTenant};
-use skerry_security::authority::Folder;
+use skerry_security::authority::CertDirectory;
 
 use self::clients::Certificate;
-use super::answer::{Answer, titled};
 use super::confirm::confirm;
-use crate::cert::DAYS;
+use super::output::{CommandOutput, text_row};
+use crate::cert::DEFAULT_VALIDITY_DAYS;
 use crate::error::{Error, Result};
-use crate::http::{Http, decoded, http_client};
+use crate::http::{HttpClient, decode_json, http_client};
 use crate::security::dialer;
 use crate::text::parse_tenant_name;
 use crate::text::table;
@@ -36,35 +36,35 @@ mod import;
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
     /// Create a tenant, which its clients take for an etcd cluster, and print how to reach it
-    Create(Settings),
+    Create(TenantFlags),
     /// List the tenants, with their sizes and settings
     List,
     /// Print again how to reach a tenant
-    Show(Name),
+    Show(TenantName),
     /// Limit what a tenant stores, history included; beyond that it can still read, delete and compact
     Quota {
         #[command(flatten)]
-        tenant: Name,
+        tenant: TenantName,
         /// At most 32GiB
         size: ByteSize,
     },
     /// Change a tenant's settings
-    Set(Settings),
+    Set(TenantFlags),
     /// Renew the certificate of a tenant's clients, or issue a further one
     Cert {
         #[command(flatten)]
-        tenant: Name,
+        tenant: TenantName,
         /// Names a further certificate, which can be revoked alone
         #[arg(long, value_name = "NAME", value_parser = parse_tenant_name)]
         holder: Option<String>,
         /// How long it is valid
-        #[arg(long, default_value_t = DAYS, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=3_650))]
+        #[arg(long, default_value_t = DEFAULT_VALIDITY_DAYS, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=3_650))]
         days: u64,
     },
     /// Delete a tenant with all its keys; its certificates open no later tenant, unless that is restored from it
     Delete {
         #[command(flatten)]
-        tenant: Name,
+        tenant: TenantName,
         /// Do not ask for confirmation on a terminal
         #[arg(long)]
         yes: bool,
@@ -72,23 +72,23 @@ pub(super) enum Command {
     /// Create a tenant as a copy of a running etcd, with its leases
     Import {
         #[command(flatten)]
-        settings: Settings,
+        settings: TenantFlags,
         #[command(flatten)]
         source: import::Arguments,
     },
 }
 
 #[derive(Debug, Args)]
-pub(super) struct Name {
+pub(super) struct TenantName {
     /// The tenant: lowercase letters, digits and hyphens
     #[arg(value_parser = parse_tenant_name)]
     name: String,
 }
 
 #[derive(Debug, Args)]
-pub(super) struct Settings {
+pub(super) struct TenantFlags {
     #[command(flatten)]
-    tenant: Name,
+    tenant: TenantName,
     /// What it may store, history included: at first 8GiB, at most 32GiB
     #[arg(long, value_name = "SIZE")]
     quota: Option<ByteSize>,
@@ -103,10 +103,10 @@ fn parse_ms(text: &str) -> std::result::Result<u64, humantime::DurationError> {
     Ok(parse_duration(text)?.as_millis().try_into().unwrap_or(u64::MAX))
 }
 
-impl TryFrom<Settings> for NewEtcdTenant {
+impl TryFrom<TenantFlags> for NewEtcdTenant {
     type Error = Error;
 
-    fn try_from(given: Settings) -> Result<NewEtcdTenant> {
+    fn try_from(given: TenantFlags) -> Result<NewEtcdTenant> {
         let settings = EtcdSettings {
             quota_bytes: given.quota.map(|size| size.bytes()),
             progress_notify_interval_ms: given.watch_progress_notify_interval,
@@ -121,17 +121,17 @@ pub(super) async fn run(
     schedulers: &[String],
     certs: Option<&Path>,
     is_json: bool,
-) -> Result<Answer> {
+) -> Result<CommandOutput> {
     let scheduler = SchedulerClient::connect_with(schedulers, dialer()).await?;
     let (admin, folder) = (
         &EtcdAdmin::new(Arc::new(scheduler), http_client(schedulers.to_vec())),
-        certs.map(Folder::at),
+        certs.map(CertDirectory::new),
     );
-    let certificate = |tenant: &_, holder| Some(Certificate::of(folder.clone()?, tenant, holder));
-    let created = async |tenant: EtcdTenantShape, text: String| {
+    let certificate = |tenant: &_, holder| Some(Certificate::new(folder.clone()?, tenant, holder));
+    let created = async |tenant: EtcdTenantInfo, text: String| {
         let certificate = certificate(&tenant, None);
         // The authority may be another program, or on another machine.
-        let note = certificate.as_ref().and_then(|it| it.issue(DAYS).err());
+        let note = certificate.as_ref().and_then(|it| it.issue(DEFAULT_VALIDITY_DAYS).err());
         let text = text + &note.map_or(String::new(), |reason| format!("WARNING: {reason}\n"));
         clients::describe(admin, &tenant, certificate, text).await
     };
@@ -150,19 +150,20 @@ pub(super) async fn run(
         }
         Command::List => {
             let all = admin.list().await?;
-            Ok(Answer { text: listed(&all), json: json!(all) })
+            Ok(CommandOutput { text: format_tenants(&all), json: json!(all) })
         }
-        Command::Show(Name { name }) => {
+        Command::Show(TenantName { name }) => {
             let tenant = admin.get(&name).await?;
-            clients::describe(admin, &tenant, certificate(&tenant, None), listed([&tenant])).await
+            clients::describe(admin, &tenant, certificate(&tenant, None), format_tenants([&tenant]))
+                .await
         }
         Command::Quota { tenant, size } => {
             let settings = EtcdSettings { quota_bytes: Some(size.bytes()), ..Default::default() };
-            change(admin, &tenant.name, settings).await
+            update_settings(admin, &tenant.name, settings).await
         }
         Command::Set(settings) => {
             let NewEtcdTenant { name, settings, .. } = settings.try_into()?;
-            change(admin, &name, settings).await
+            update_settings(admin, &name, settings).await
         }
         Command::Cert { tenant, holder, days } => {
             let tenant = admin.get(&tenant.name).await?;
@@ -172,14 +173,14 @@ pub(super) async fn run(
             let text = format!("Issued a certificate for {days} days. Earlier ones stay valid.\n");
             clients::describe(admin, &tenant, certificate, text).await
         }
-        Command::Delete { tenant: Name { name }, yes } => {
+        Command::Delete { tenant: TenantName { name }, yes } => {
             if !yes {
                 confirm(&format!("Delete the etcd tenant {name} with all its keys?"))?;
             }
             let tenant = admin.delete(&name).await?;
             let rest =
                 if tenant.state == "deleted" { "" } else { " Its data is still to be removed." };
-            Ok(Answer {
+            Ok(CommandOutput {
                 text: format!("Deleted the etcd tenant {name}.{rest}\n"),
                 json: json!(tenant),
             })
@@ -190,22 +191,26 @@ pub(super) async fn run(
 /// Returns the names of the tenants among `regions`, if the caller may read them.
 pub(super) async fn names_by_region(
     regions: &[pdpb::Region],
-    http: &Http,
+    http: &HttpClient,
 ) -> BTreeMap<u64, String> {
-    if regions.iter().flat_map(|it| &it.region).all(|it| TenantId::of_region(it).is_none()) {
+    if regions.iter().flat_map(|it| &it.region).all(|it| TenantId::from_region(it).is_none()) {
         return BTreeMap::new();
     }
-    let tenants: Vec<EtcdTenantShape> = http.get(paths::ETCD_TENANTS).await.unwrap_or_default();
+    let tenants: Vec<EtcdTenantInfo> = http.get(paths::ETCD_TENANTS).await.unwrap_or_default();
     tenants.into_iter().filter_map(|it| Some((it.region_id?, it.name))).collect()
 }
 
-async fn change(admin: &EtcdAdmin, name: &str, settings: EtcdSettings) -> Result<Answer> {
-    let json = admin.http.post(&paths::with(paths::ETCD_TENANT, name), &settings).await?;
-    Ok(Answer { text: listed([&decoded(json.clone())?]), json })
+async fn update_settings(
+    admin: &EtcdAdmin,
+    name: &str,
+    settings: EtcdSettings,
+) -> Result<CommandOutput> {
+    let json = admin.http.post(&paths::with_parameter(paths::ETCD_TENANT, name), &settings).await?;
+    Ok(CommandOutput { text: format_tenants([&decode_json(json.clone())?]), json })
 }
 
-fn listed<'a>(tenants: impl IntoIterator<Item = &'a EtcdTenantShape>) -> String {
-    let mut rows = vec![titled(&[
+fn format_tenants<'a>(tenants: impl IntoIterator<Item = &'a EtcdTenantInfo>) -> String {
+    let mut rows = vec![text_row(&[
         "tenant", "state", "stored", "quota", "revision", "history", "region", "leader",
     ])];
     for it in tenants {
@@ -217,8 +222,8 @@ fn listed<'a>(tenants: impl IntoIterator<Item = &'a EtcdTenantShape>) -> String 
         let cells = [
             Some(it.name.clone()),
             Some(it.state.clone()),
-            it.stored_bytes.map(size),
-            it.settings.quota_bytes.map(size),
+            it.stored_bytes.map(format_size),
+            it.settings.quota_bytes.map(format_size),
             it.revision.map(|revision| revision.to_string()),
             Some(history),
             it.region_id.map(|id| id.to_string()),

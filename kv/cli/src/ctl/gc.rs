@@ -4,11 +4,11 @@ use clap::Subcommand;
 use skerry_proto::types::Ts;
 use skerry_scheduler::api::paths;
 use skerry_scheduler::api::requests::NewBarrier;
-use skerry_scheduler::api::shapes::{GcRound, GcShape};
+use skerry_scheduler::api::responses::{GcRoundInfo, GcStatusResponse};
 
-use super::answer::{Answer, passed_through, titled};
+use super::output::{CommandOutput, output_from_json, text_row};
 use crate::error::Result;
-use crate::http::{Http, WithJson};
+use crate::http::{HttpClient, WithJson};
 use crate::text::table;
 
 #[derive(Debug, Subcommand)]
@@ -19,11 +19,11 @@ pub(super) enum Command {
     Run,
     /// Protect old versions from collection
     #[command(subcommand)]
-    Barrier(Barrier),
+    Barrier(BarrierCommand),
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum Barrier {
+pub(super) enum BarrierCommand {
     /// Keep everything from a timestamp on, for a backup or a long read
     Set {
         /// A name for the barrier
@@ -41,45 +41,47 @@ pub(super) enum Barrier {
     },
 }
 
-pub(super) async fn run(command: Command, http: &Http) -> Result<Answer> {
+pub(super) async fn run(command: Command, http: &HttpClient) -> Result<CommandOutput> {
     match command {
         Command::Status => status(http).await,
-        Command::Run => Ok(passed_through(http.post(paths::GC_RUN, &()).await?)),
-        Command::Barrier(Barrier::Set { name, ts, ttl }) => {
+        Command::Run => Ok(output_from_json(http.post(paths::GC_RUN, &()).await?)),
+        Command::Barrier(BarrierCommand::Set { name, ts, ttl }) => {
             let body = NewBarrier { ts, ttl_seconds: ttl };
-            Ok(passed_through(http.post(&paths::with(paths::GC_BARRIER, name), &body).await?))
+            Ok(output_from_json(
+                http.post(&paths::with_parameter(paths::GC_BARRIER, name), &body).await?,
+            ))
         }
-        Command::Barrier(Barrier::Delete { name }) => {
-            Ok(passed_through(http.delete(&paths::with(paths::GC_BARRIER, name)).await?))
-        }
+        Command::Barrier(BarrierCommand::Delete { name }) => Ok(output_from_json(
+            http.delete(&paths::with_parameter(paths::GC_BARRIER, name)).await?,
+        )),
     }
 }
 
 /// Formats a timestamp with its physical time.
-fn moment(ts: u64) -> String {
+fn format_timestamp(ts: u64) -> String {
     match ts {
         0 => "none".to_string(),
         ts => format!("{ts} ({} ms since 1970)", Ts::from(ts).physical_ms()),
     }
 }
 
-async fn status(http: &Http) -> Result<Answer> {
-    let WithJson::<GcShape> { shape: found, json } = http.get(paths::GC_STATUS).await?;
+async fn status(http: &HttpClient) -> Result<CommandOutput> {
+    let WithJson::<GcStatusResponse> { shape: found, json } = http.get(paths::GC_STATUS).await?;
     let seconds = |ms: u64| format!("{} s", ms / 1_000);
     let last = match found.last_round {
         None => "none since the scheduler was started".to_string(),
-        Some(GcRound { safe_point, took_ms, ended_seconds_ago: ago }) => {
-            format!("up to {}, ended {ago} s ago, took {took_ms} ms", moment(safe_point))
+        Some(GcRoundInfo { safe_point, took_ms, ended_seconds_ago: ago }) => {
+            format!("up to {}, ended {ago} s ago, took {took_ms} ms", format_timestamp(safe_point))
         }
     };
     let held = found.held_back_by.filter(|it| !it.is_empty()).unwrap_or("nothing".to_string());
     let mut rows = vec![
-        titled(&["what", "is"]),
+        text_row(&["what", "is"]),
         vec!["phase".to_string(), found.phase.clone()],
-        vec!["this round".to_string(), moment(found.round_safe_point)],
+        vec!["this round".to_string(), format_timestamp(found.round_safe_point)],
         vec!["last round".to_string(), last],
-        vec!["txn safe point".to_string(), moment(found.txn_safe_point)],
-        vec!["gc safe point".to_string(), moment(found.gc_safe_point)],
+        vec!["txn safe point".to_string(), format_timestamp(found.txn_safe_point)],
+        vec!["gc safe point".to_string(), format_timestamp(found.gc_safe_point)],
         vec!["life time".to_string(), seconds(found.life_time_ms)],
         vec!["interval".to_string(), seconds(found.interval_ms)],
         vec!["held back by".to_string(), held],
@@ -90,11 +92,11 @@ async fn status(http: &Http) -> Result<Answer> {
             None => "for ever".to_string(),
         };
         let name = format!("barrier {}", barrier.name);
-        rows.push(vec![name, format!("at {}, {left}", moment(barrier.ts))]);
+        rows.push(vec![name, format!("at {}, {left}", format_timestamp(barrier.ts))]);
     }
     let heading =
         ["store", "regions", "left", "records dropped", "last report, ms ago", "in its way"];
-    let mut stores = vec![titled(&heading)];
+    let mut stores = vec![text_row(&heading)];
     for store in &found.stores {
         let numbers = [
             store.store_id,
@@ -105,5 +107,5 @@ async fn status(http: &Http) -> Result<Answer> {
         ];
         stores.push(numbers.iter().map(u64::to_string).chain([store.obstacle.clone()]).collect());
     }
-    Ok(Answer { text: format!("{}\n{}", table(&rows), table(&stores)), json })
+    Ok(CommandOutput { text: format!("{}\n{}", table(&rows), table(&stores)), json })
 }

@@ -9,69 +9,71 @@ use std::time::Duration;
 use clap::Subcommand;
 use serde_json::{Map, Value, json};
 use skerry_base::time::{Clock, SystemClock};
-use skerry_scheduler::api::shapes::{
-    LagShape, MemberHealth, RecoveryPointShape, RegionsShape, StoreIdentity, StoreShape,
-    StoresShape, VerdictShape,
+use skerry_scheduler::api::responses::{
+    HealthResponse, LagInfo, MemberHealth, RecoveryPointInfo, RegionList, StoreInfo, StoreList,
+    StoreMetadata,
 };
-use skerry_scheduler::api::{calendar, paths};
+use skerry_scheduler::api::{format_rfc3339, paths};
 use skerry_scheduler::cluster::alarms;
-use skerry_scheduler::health::{Finding, Level};
-use skerry_security::validity::{DAY_S, Renewal, describe_time_left};
+use skerry_scheduler::health::{Finding, FindingLevel};
+use skerry_security::validity::{DAY_S, RenewalStatus, describe_time_left};
 
-use super::answer::{Answer, titled};
-use super::answering::{addresses_of, not_responding, silent};
-use super::behind::behind;
+use super::lag::lag_by_store;
+use super::output::{CommandOutput, text_row};
+use super::probe::{describe_unreachable, to_store_meta, unreachable_stores};
 use crate::error::{Error, Result};
-use crate::http::{Http, WithJson, decoded};
+use crate::http::{HttpClient, WithJson, decode_json};
 use crate::security::dialer;
 use crate::text::table;
 
 /// The names of the scheduler's region checks.
-const FAULTS: [&str; 3] = ["miss-peer", "down-peer", "pending-peer"];
+const REGION_CHECKS: [&str; 3] = ["miss-peer", "down-peer", "pending-peer"];
 
 #[derive(Debug, Subcommand)]
-pub(super) enum Alarm {
+pub(super) enum AlarmCommand {
     /// Show the alarms
     List,
     /// Remove all alarms, once you have dealt with them
     Disarm,
 }
 
-pub(super) async fn alarm(command: Alarm, http: &Http) -> Result<Answer> {
+pub(super) async fn run_alarm(command: AlarmCommand, http: &HttpClient) -> Result<CommandOutput> {
     let (json, verb) = match command {
-        Alarm::List => (http.get(paths::ALARMS).await?, "there are"),
-        Alarm::Disarm => (http.delete(paths::ALARMS).await?, "disarmed"),
+        AlarmCommand::List => (http.get(paths::ALARMS).await?, "there are"),
+        AlarmCommand::Disarm => (http.delete(paths::ALARMS).await?, "disarmed"),
     };
-    let alarms: Vec<alarms::Alarm> = decoded(json.clone())?;
+    let alarms: Vec<alarms::Alarm> = decode_json(json.clone())?;
     let advice =
         String::from_iter(alarms.iter().map(|it| format!("\n{}. {}\n", it.title, it.advice)));
     let text = format!("{verb} {} alarms\n{advice}", alarms.len());
-    Ok(Answer { text, json })
+    Ok(CommandOutput { text, json })
 }
 
 /// Returns the report, with an error if the cluster is unhealthy.
-pub(super) async fn health(http: &Http) -> Result<(Answer, Result<()>)> {
+pub(super) async fn health(http: &HttpClient) -> Result<(CommandOutput, Result<()>)> {
     let members: WithJson<Vec<MemberHealth>> = http.get(paths::HEALTH).await?;
     // Before the first store has joined, the list is an error, and the verdict says why.
     let listed =
-        http.get::<StoresShape<WithJson<StoreShape>>>(paths::STORES).await.ok().map(|it| it.stores);
+        http.get::<StoreList<WithJson<StoreInfo>>>(paths::STORES).await.ok().map(|it| it.stores);
     let stores = Vec::from_iter(listed.iter().flatten().map(|it| &it.shape.store));
-    let known = Vec::from_iter(stores.iter().copied().map(addresses_of));
-    let (silent, behind) = (silent(&known).await, behind(&known).await);
-    let verdict: VerdictShape<WithJson<Finding>> = http.get(paths::VERDICT).await?;
+    let known = Vec::from_iter(stores.iter().copied().map(to_store_meta));
+    let (silent, behind) = (unreachable_stores(&known).await, lag_by_store(&known).await);
+    let verdict: HealthResponse<WithJson<Finding>> = http.get(paths::VERDICT).await?;
     let findings = Vec::from_iter(verdict.findings.iter().map(|it| &it.shape));
     let mut counts = BTreeMap::from([("no-leader", verdict.leaderless_regions)]);
-    for fault in FAULTS.into_iter().filter(|_| !known.is_empty()) {
-        let faulty: RegionsShape = http.get(&paths::with(paths::REGIONS_CHECK, fault)).await?;
+    for fault in REGION_CHECKS.into_iter().filter(|_| !known.is_empty()) {
+        let faulty: RegionList =
+            http.get(&paths::with_parameter(paths::REGIONS_CHECK, fault)).await?;
         counts.insert(fault, faulty.count);
     }
 
     let (mut problems, mut warnings) =
-        (titles(&findings, Level::Fault), titles(&findings, Level::Warning));
+        (titles(&findings, FindingLevel::Fault), titles(&findings, FindingLevel::Warning));
     let unreached =
         Vec::from_iter(silent.iter().copied().filter(|id| !verdict.silent_stores.contains(id)));
     problems.extend(
-        (!unreached.is_empty()).then(|| format!("{} to this client", not_responding(unreached))),
+        (!unreached.is_empty())
+            .then(|| format!("{} to this client", describe_unreachable(unreached))),
     );
     let seconds_left = certificate_seconds_left(&verdict, &mut warnings);
     let days_left =
@@ -84,17 +86,17 @@ pub(super) async fn health(http: &Http) -> Result<(Answer, Result<()>)> {
         ),
     };
     let first = [first].into_iter().chain(warnings.clone()).collect::<Vec<_>>().join("; ");
-    let mut rows = rows(&members.shape, &stores, &counts, &silent);
+    let mut rows = status_rows(&members.shape, &stores, &counts, &silent);
     // An unreachable store is expected to lag, and its lag cannot be measured.
     for (store, behind) in behind.iter().filter(|(store, _)| !silent.contains(store)) {
-        rows.push(titled(&["behind", &format!("store {store}"), &behind.sentence()]));
+        rows.push(text_row(&["behind", &format!("store {store}"), &behind.describe()]));
     }
     for (holder, seconds) in &seconds_left {
-        rows.push(titled(&["certificate", holder, &describe_time_left(*seconds)]));
+        rows.push(text_row(&["certificate", holder, &describe_time_left(*seconds)]));
     }
     rows.extend(verdict.recovery_point.as_ref().map(recovery_point_row));
     rows.extend(verdict.standby.as_ref().map(standby_row));
-    let behind = behind.iter().map(|(store, behind)| (store.to_string(), behind.in_json()));
+    let behind = behind.iter().map(|(store, behind)| (store.to_string(), behind.to_json()));
     let json = json!({
         "healthy": problems.is_empty(), "problems": problems, "warnings": warnings, "findings": verdict.findings,
         "schedulers": members, "stores": listed, "silent_stores": silent, "regions": counts,
@@ -102,13 +104,13 @@ pub(super) async fn health(http: &Http) -> Result<(Answer, Result<()>)> {
         "certificate_seconds_left": seconds_left,
         "recovery_point": verdict.recovery_point, "standby": verdict.standby,
     });
-    let advice = String::from_iter(findings.into_iter().map(advice));
-    Ok((Answer { text: format!("{first}\n{}{advice}", table(&rows)), json }, result))
+    let advice = String::from_iter(findings.into_iter().map(format_advice));
+    Ok((CommandOutput { text: format!("{first}\n{}{advice}", table(&rows)), json }, result))
 }
 
 /// Returns the time left of each certificate, by holder. Adds a warning if this client's must be renewed.
 fn certificate_seconds_left<F>(
-    verdict: &VerdictShape<F>,
+    verdict: &HealthResponse<F>,
     warnings: &mut Vec<String>,
 ) -> BTreeMap<String, u64> {
     let mut seconds_left = verdict.certificate_seconds_left.clone();
@@ -120,7 +122,7 @@ fn certificate_seconds_left<F>(
     if let Some(validity) = dialer().validity() {
         let now_s = SystemClock.wall_ms() / 1_000;
         let seconds = validity.own.seconds_left(now_s);
-        if validity.own.renewal(now_s) != Renewal::NotDue {
+        if validity.own.renewal(now_s) != RenewalStatus::NotDue {
             warnings.push(format!(
                 "the certificate of this client has {}",
                 describe_time_left(seconds)
@@ -132,7 +134,7 @@ fn certificate_seconds_left<F>(
 }
 
 /// Returns the titles of one level as parts of a sentence.
-fn titles(findings: &[&Finding], level: Level) -> Vec<String> {
+fn titles(findings: &[&Finding], level: FindingLevel) -> Vec<String> {
     let lowered = |mut title: String| {
         title.get_mut(..1).into_iter().for_each(str::make_ascii_lowercase);
         title
@@ -140,18 +142,18 @@ fn titles(findings: &[&Finding], level: Level) -> Vec<String> {
     findings.iter().filter(|it| it.level == level).map(|it| lowered(it.title.clone())).collect()
 }
 
-fn advice(Finding { title, advice, command, .. }: &Finding) -> String {
+fn format_advice(Finding { title, advice, command, .. }: &Finding) -> String {
     let command = command.as_ref().map(|it| format!("  {}: skerry ctl {}\n", it.purpose, it.words));
     format!("\n{title}. {advice}\n{}", command.unwrap_or_default())
 }
 
-fn rows(
+fn status_rows(
     members: &[MemberHealth],
-    stores: &[&StoreIdentity],
+    stores: &[&StoreMetadata],
     counts: &BTreeMap<&str, usize>,
     silent: &BTreeSet<u64>,
 ) -> Vec<Vec<String>> {
-    let mut rows = vec![titled(&["what", "name", "state"])];
+    let mut rows = vec![text_row(&["what", "name", "state"])];
     for member in members {
         let state = if member.health { "Up" } else { "Down" };
         rows.push(vec!["scheduler".to_string(), member.name.clone(), state.to_string()]);
@@ -165,14 +167,14 @@ fn rows(
         rows.push(vec!["store".to_string(), name, state]);
     }
     let counts =
-        counts.iter().map(|(fault, count)| titled(&["regions", fault, &count.to_string()]));
+        counts.iter().map(|(fault, count)| text_row(&["regions", fault, &count.to_string()]));
     rows.extend(counts);
     rows
 }
 
-fn recovery_point_row(point: &RecoveryPointShape) -> Vec<String> {
+fn recovery_point_row(point: &RecoveryPointInfo) -> Vec<String> {
     let found = match point.time_ms.zip(point.age_seconds) {
-        Some((time_ms, age)) => format!("{}, {} old", calendar(time_ms), duration_text(age)),
+        Some((time_ms, age)) => format!("{}, {} old", format_rfc3339(time_ms), duration_text(age)),
         None => "nothing can be restored".to_string(),
     };
     let state = match point.checked_seconds_ago {
@@ -182,7 +184,7 @@ fn recovery_point_row(point: &RecoveryPointShape) -> Vec<String> {
     vec!["recovery point".to_string(), point.url.clone(), state]
 }
 
-fn standby_row(standby: &LagShape) -> Vec<String> {
+fn standby_row(standby: &LagInfo) -> Vec<String> {
     let state = match standby.lag_seconds {
         Some(seconds) => format!("{} behind", duration_text(seconds)),
         None => "the first restore has not ended".to_string(),
@@ -200,7 +202,7 @@ mod tests {
 
     #[test]
     fn an_unknown_recovery_point_differs_from_a_missing_one() {
-        let mut point = RecoveryPointShape::default();
+        let mut point = RecoveryPointInfo::default();
         assert_eq!(recovery_point_row(&point)[2], "not checked yet");
 
         point.checked_seconds_ago = Some(3);

@@ -3,13 +3,13 @@
 use clap::Subcommand;
 use serde_json::json;
 use skerry_scheduler::api::paths;
-use skerry_scheduler::api::requests::{NewName, NewState};
-use skerry_scheduler::api::shapes::KeyspacesShape;
+use skerry_scheduler::api::requests::{KeyspaceStateRequest, RenameKeyspaceRequest};
+use skerry_scheduler::api::responses::KeyspaceList;
 use skerry_scheduler::state::keyspace::check_name;
 
-use super::answer::{Answer, passed_through, titled};
+use super::output::{CommandOutput, output_from_json, text_row};
 use crate::error::Result;
-use crate::http::Http;
+use crate::http::HttpClient;
 use crate::text::table;
 
 #[derive(Debug, Subcommand)]
@@ -33,18 +33,24 @@ pub(super) enum Command {
     },
 }
 
-pub(super) async fn run(command: Command, http: &Http) -> Result<Answer> {
+pub(super) async fn run(command: Command, http: &HttpClient) -> Result<CommandOutput> {
     match command {
-        Command::List => Ok(list(http.of_keyspaces(paths::KEYSPACES).await?)),
+        Command::List => Ok(list(http.get_v2(paths::KEYSPACES).await?)),
         Command::Rename { name, new_name } => {
-            let path = paths::with(paths::KEYSPACE_NAME, &name);
-            http.change_keyspace("PUT", &path, &NewName { name: new_name.clone() }).await?;
-            Ok(passed_through(format!("keyspace {name} is now called {new_name}").into()))
+            let path = paths::with_parameter(paths::KEYSPACE_NAME, &name);
+            http.change_keyspace("PUT", &path, &RenameKeyspaceRequest { name: new_name.clone() })
+                .await?;
+            Ok(output_from_json(format!("keyspace {name} is now called {new_name}").into()))
         }
         Command::Enable { name } => {
-            let path = paths::with(paths::KEYSPACE_STATE, &name);
-            http.change_keyspace("PUT", &path, &NewState { state: "ENABLED".to_string() }).await?;
-            Ok(passed_through(format!("keyspace {name} is enabled").into()))
+            let path = paths::with_parameter(paths::KEYSPACE_STATE, &name);
+            http.change_keyspace(
+                "PUT",
+                &path,
+                &KeyspaceStateRequest { state: "ENABLED".to_string() },
+            )
+            .await?;
+            Ok(output_from_json(format!("keyspace {name} is enabled").into()))
         }
     }
 }
@@ -54,12 +60,12 @@ fn parse_name(name: &str) -> std::result::Result<String, String> {
     Ok(name.to_string())
 }
 
-fn list(listed: KeyspacesShape) -> Answer {
+fn list(listed: KeyspaceList) -> CommandOutput {
     let json = json!(listed.keyspaces);
-    let mut rows = vec![titled(&["id", "name", "state"])];
+    let mut rows = vec![text_row(&["id", "name", "state"])];
     for keyspace in listed.keyspaces {
         let id = keyspace.id.unwrap_or_default();
         rows.push(vec![id.to_string(), keyspace.name, keyspace.state.to_lowercase()]);
     }
-    Answer { text: table(&rows), json }
+    CommandOutput { text: table(&rows), json }
 }

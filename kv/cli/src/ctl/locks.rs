@@ -13,11 +13,11 @@ use skerry_client::{Client, KeyspaceId, Ts};
 use skerry_proto::codec::{keyspace_of, next_prefix};
 use skerry_proto::kvrpcpb::{LockInfo, Op};
 
-use super::answer::{Answer, titled};
+use super::output::{CommandOutput, text_row};
 use super::pairs::REGIONS_MAX;
 use crate::error::{Error, Result};
 use crate::security::dialer;
-use crate::text::{escape, escape_briefly, in_json, table, unescape};
+use crate::text::{bytes_to_json, escape, escape_truncated, table, unescape};
 
 /// How long `ctl health` searches for the key of a lock.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -45,17 +45,17 @@ pub(super) struct Arguments {
 }
 
 /// The locks that have the same start timestamp and primary key.
-struct Transaction {
+struct TransactionLocks {
     first_key: Vec<u8>,
     locks: u64,
     pessimistic_locks: u64,
 }
 
 /// By start timestamp, and then by primary key.
-type Transactions = BTreeMap<u64, BTreeMap<Vec<u8>, Transaction>>;
+type Transactions = BTreeMap<u64, BTreeMap<Vec<u8>, TransactionLocks>>;
 
 /// The locks between two keys, which have their keyspace prefixes.
-struct Locks {
+struct LockScanner {
     client: Client,
     start: Bytes,
     end: Bytes,
@@ -65,8 +65,8 @@ pub(super) async fn run(
     arguments: Arguments,
     client: &Client,
     schedulers: &[String],
-) -> Result<Answer> {
-    let mut locks = Locks { client: client.clone(), start: Bytes::new(), end: Bytes::new() };
+) -> Result<CommandOutput> {
+    let mut locks = LockScanner { client: client.clone(), start: Bytes::new(), end: Bytes::new() };
     if let Some(name) = &arguments.keyspace {
         if client.keyspace().is_none() {
             return Err(Error("only a cluster of API version 2 has keyspaces".into()));
@@ -79,8 +79,8 @@ pub(super) async fn run(
     }
     if arguments.keyspace.is_some() || arguments.prefix.is_some() {
         let prefix = unescape(arguments.prefix.as_deref().unwrap_or_default());
-        locks.start = locks.client.txn_keys().wire(&prefix);
-        locks.end = locks.client.txn_keys().wire_end(&next_prefix(&prefix));
+        locks.start = locks.client.txn_codec().to_wire(&prefix);
+        locks.end = locks.client.txn_codec().to_wire_end(&next_prefix(&prefix));
     }
 
     match arguments.abort {
@@ -91,7 +91,7 @@ pub(super) async fn run(
 
 /// Adds the key of the oldest lock to a health report that warns of one, if this client may read it. The scheduler
 /// does not know the key.
-pub(super) async fn add_to_health(report: &mut Answer, schedulers: &[String]) {
+pub(super) async fn add_to_health(report: &mut CommandOutput, schedulers: &[String]) {
     let mut findings = report.json["findings"].as_array().into_iter().flatten();
     let finding = findings.find(|finding| finding["check"] == "locks");
     let Some(region_id) = finding.and_then(|finding| finding["regions"][0].as_u64()) else {
@@ -104,28 +104,31 @@ pub(super) async fn add_to_health(report: &mut Answer, schedulers: &[String]) {
             "\nThe oldest lock is on the key \"{}\", of transaction {start_ts}.\n",
             escape(&key)
         );
-        report.json["oldest_lock"] = json!({ "start_ts": start_ts, "key": in_json(&key) });
+        report.json["oldest_lock"] = json!({ "start_ts": start_ts, "key": bytes_to_json(&key) });
     }
 }
 
 /// Returns the start timestamp and the key of a region's oldest lock that changes data.
 async fn oldest_in_region(region_id: u64, schedulers: &[String]) -> Result<Option<(u64, Vec<u8>)>> {
     let scheduler = Arc::new(SchedulerClient::connect_with(schedulers, dialer()).await?);
-    let mut regions =
-        scheduler.regions(b"", REGIONS_MAX).await?.into_iter().filter_map(|found| found.region);
+    let mut regions = scheduler
+        .scan_regions(b"", REGIONS_MAX)
+        .await?
+        .into_iter()
+        .filter_map(|found| found.region);
     let Some(region) = regions.find(|region| region.id == region_id) else { return Ok(None) };
 
-    let client = Client::over_grpc(scheduler, GrpcOptions::CALLS).await?;
-    let start = client.txn_keys().first_key_from(&region.start_key);
-    let end = client.txn_keys().first_key_from(&region.end_key);
-    let locks = Locks { client, start, end };
+    let client = Client::from_scheduler(scheduler, GrpcOptions::UNARY).await?;
+    let start = client.txn_codec().first_key_from(&region.start_key);
+    let end = client.txn_codec().first_key_from(&region.end_key);
+    let locks = LockScanner { client, start, end };
     let oldest = locks.oldest(1, |lock| matches!(lock.lock_type(), Op::Put | Op::Del)).await?;
     Ok(oldest.first_key_value().and_then(|(start_ts, by_primary)| {
         Some((*start_ts, locks.user_key(&by_primary.values().next()?.first_key)))
     }))
 }
 
-impl Locks {
+impl LockScanner {
     /// Reads all locks, and keeps the `wanted` ones of the `limit` lowest start timestamps.
     async fn oldest(
         &self,
@@ -138,8 +141,11 @@ impl Locks {
             let (page, rest) = self.client.scan_locks(start, self.end.clone()).await?;
             for lock in page.into_iter().filter(&wanted) {
                 let by_primary = transactions.entry(lock.lock_version).or_default();
-                let new =
-                    || Transaction { first_key: lock.key.to_vec(), locks: 0, pessimistic_locks: 0 };
+                let new = || TransactionLocks {
+                    first_key: lock.key.to_vec(),
+                    locks: 0,
+                    pessimistic_locks: 0,
+                };
                 let transaction = by_primary.entry(lock.primary_lock.to_vec()).or_insert_with(new);
                 transaction.locks += 1;
                 transaction.pessimistic_locks += u64::from(lock.lock_type() == Op::PessimisticLock);
@@ -152,7 +158,7 @@ impl Locks {
         Ok(transactions)
     }
 
-    async fn list(&self, after: Option<u64>, limit: usize) -> Result<Answer> {
+    async fn list(&self, after: Option<u64>, limit: usize) -> Result<CommandOutput> {
         // One more shows whether there is a next page.
         let mut transactions =
             self.oldest(limit + 1, |lock| Some(lock.lock_version) > after).await?;
@@ -163,7 +169,7 @@ impl Locks {
         }
 
         let now_ms = self.client.timestamp().await?.physical_ms();
-        let mut rows = vec![titled(&[
+        let mut rows = vec![text_row(&[
             "start ts",
             "age",
             "locks",
@@ -185,8 +191,8 @@ impl Locks {
                     transaction.locks.to_string(),
                     transaction.pessimistic_locks.to_string(),
                     keyspace_id.map_or_else(|| "-".to_string(), |id| id.to_string()),
-                    escape_briefly(&first_key),
-                    escape_briefly(&primary),
+                    escape_truncated(&first_key),
+                    escape_truncated(&primary),
                 ]);
                 listed.push(json!({
                     "start_ts": start_ts,
@@ -194,8 +200,8 @@ impl Locks {
                     "locks": transaction.locks,
                     "pessimistic_locks": transaction.pessimistic_locks,
                     "keyspace_id": keyspace_id,
-                    "first_key": in_json(&first_key),
-                    "primary_key": in_json(&primary),
+                    "first_key": bytes_to_json(&first_key),
+                    "primary_key": bytes_to_json(&primary),
                 }));
             }
         }
@@ -203,10 +209,13 @@ impl Locks {
         let mut text =
             if listed.is_empty() { "there are no locks\n".to_string() } else { table(&rows) };
         text.extend(next_after.map(|ts| format!("There are more: add --after {ts}\n")));
-        Ok(Answer { text, json: json!({ "transactions": listed, "next_after": next_after }) })
+        Ok(CommandOutput {
+            text,
+            json: json!({ "transactions": listed, "next_after": next_after }),
+        })
     }
 
-    async fn abort(&self, start_ts: u64, primary: Option<Vec<u8>>) -> Result<Answer> {
+    async fn abort(&self, start_ts: u64, primary: Option<Vec<u8>>) -> Result<CommandOutput> {
         let is_named = |lock: &LockInfo| {
             lock.lock_version == start_ts
                 && primary.as_ref().is_none_or(|key| *key == self.user_key(&lock.primary_lock))
@@ -245,7 +254,7 @@ impl Locks {
             }
             None => "is rolled back".to_string(),
         };
-        Ok(Answer {
+        Ok(CommandOutput {
             text: format!("transaction {start_ts} {outcome}; resolved {count} locks\n"),
             json: json!({ "start_ts": start_ts, "commit_ts": commit_ts, "resolved_locks": count }),
         })
@@ -256,6 +265,6 @@ impl Locks {
     }
 
     fn user_key(&self, wire_key: &[u8]) -> Vec<u8> {
-        self.client.in_keyspace(self.keyspace(wire_key)).txn_keys().user(wire_key)
+        self.client.in_keyspace(self.keyspace(wire_key)).txn_codec().to_user(wire_key)
     }
 }

@@ -2,12 +2,12 @@
 
 use clap::Subcommand;
 use skerry_scheduler::api::paths;
-use skerry_scheduler::api::requests::Priority;
-use skerry_scheduler::api::shapes::MemberHealth;
+use skerry_scheduler::api::requests::PriorityRequest;
+use skerry_scheduler::api::responses::MemberHealth;
 
-use super::answer::{Answer, passed_through, titled};
+use super::output::{CommandOutput, output_from_json, text_row};
 use crate::error::Result;
-use crate::http::{Http, WithJson, address};
+use crate::http::{HttpClient, WithJson, member_address};
 use crate::text::table;
 
 #[derive(Debug, Subcommand)]
@@ -32,35 +32,40 @@ pub(super) enum Command {
     },
 }
 
-pub(super) async fn run(command: Option<Command>, http: &Http) -> Result<Answer> {
+pub(super) async fn run(command: Option<Command>, http: &HttpClient) -> Result<CommandOutput> {
     let Some(command) = command else { return list(http).await };
     let answer = match command {
         Command::Transfer { member: None } => http.post(paths::LEADER_RESIGN, &()).await,
         Command::Transfer { member: Some(name) } => {
-            http.post(&paths::with(paths::LEADER_TRANSFER, name), &()).await
+            http.post(&paths::with_parameter(paths::LEADER_TRANSFER, name), &()).await
         }
-        Command::Remove { member } => http.delete(&paths::with(paths::MEMBER, member)).await,
+        Command::Remove { member } => {
+            http.delete(&paths::with_parameter(paths::MEMBER, member)).await
+        }
         Command::Priority { member, priority } => {
-            http.post(&paths::with(paths::MEMBER, member), &Priority { leader_priority: priority })
-                .await
+            http.post(
+                &paths::with_parameter(paths::MEMBER, member),
+                &PriorityRequest { leader_priority: priority },
+            )
+            .await
         }
     };
-    Ok(passed_through(answer?))
+    Ok(output_from_json(answer?))
 }
 
-async fn list(http: &Http) -> Result<Answer> {
+async fn list(http: &HttpClient) -> Result<CommandOutput> {
     let WithJson::<Vec<MemberHealth>> { shape: members, json } = http.get(paths::HEALTH).await?;
-    let mut rows = vec![titled(&["id", "name", "address", "role", "priority", "state"])];
+    let mut rows = vec![text_row(&["id", "name", "address", "role", "priority", "state"])];
     for member in members {
         let state = if member.health { "healthy" } else { "not responding or lagging" };
         rows.push(vec![
             member.member_id.to_string(),
             member.name,
-            address(&member.client_urls),
+            member_address(&member.client_urls),
             member.role,
             member.leader_priority.to_string(),
             state.to_string(),
         ]);
     }
-    Ok(Answer { text: table(&rows), json })
+    Ok(CommandOutput { text: table(&rows), json })
 }

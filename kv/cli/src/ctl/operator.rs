@@ -1,17 +1,17 @@
 //! `skerry ctl operator`: lists, adds, cancels and explains operators.
 
 use clap::{Subcommand, ValueEnum};
-use skerry_base::hex::hexadecimal;
+use skerry_base::hex::to_hex;
 use skerry_scheduler::api::paths;
 use skerry_scheduler::api::requests::OperatorRequest;
-use skerry_scheduler::api::shapes::{Explanation, OperatorShape};
+use skerry_scheduler::api::responses::{Explanation, OperatorInfo};
 use skerry_server::scheduler_client::SchedulerClient;
 
-use super::answer::{Answer, passed_through, titled};
-use super::named::StoreName;
+use super::output::{CommandOutput, output_from_json, text_row};
 use super::region_keys;
+use super::store_name::StoreName;
 use crate::error::Result;
-use crate::http::{Http, WithJson};
+use crate::http::{HttpClient, WithJson};
 use crate::security::dialer;
 use crate::text::table;
 
@@ -87,7 +87,7 @@ pub(super) enum NewOperator {
         region: u64,
         /// How to find the split key; default: usekey with --key, otherwise approximate
         #[arg(long, value_enum)]
-        policy: Option<Policy>,
+        policy: Option<SplitPolicy>,
         /// A key to split at, as an application writes it; may be repeated
         #[arg(long, value_name = "KEY")]
         key: Vec<String>,
@@ -110,7 +110,7 @@ pub(super) enum NewOperator {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-pub(super) enum Policy {
+pub(super) enum SplitPolicy {
     /// Read all keys
     Scan,
     /// Estimate
@@ -120,7 +120,7 @@ pub(super) enum Policy {
 }
 
 impl NewOperator {
-    async fn request(self, http: &Http, schedulers: &[String]) -> Result<OperatorRequest> {
+    async fn request(self, http: &HttpClient, schedulers: &[String]) -> Result<OperatorRequest> {
         let id = async |store: StoreName| store.id(http).await.map(Some);
         let named = |name: &str| OperatorRequest { name: name.into(), ..Default::default() };
         let of = |name, region| OperatorRequest { region_id: Some(region), ..named(name) };
@@ -150,11 +150,12 @@ impl NewOperator {
                 request
             }
             NewOperator::SplitRegion { region, policy, key, raw } => {
-                let usual = if key.is_empty() { Policy::Approximate } else { Policy::Usekey };
+                let usual =
+                    if key.is_empty() { SplitPolicy::Approximate } else { SplitPolicy::Usekey };
                 let policy = match policy.unwrap_or(usual) {
-                    Policy::Scan => "scan",
-                    Policy::Approximate => "approximate",
-                    Policy::Usekey => "usekey",
+                    SplitPolicy::Scan => "scan",
+                    SplitPolicy::Approximate => "approximate",
+                    SplitPolicy::Usekey => "usekey",
                 };
                 let keys = split_keys(schedulers, region, &key, raw).await?;
                 OperatorRequest { policy: Some(policy.into()), keys, ..of("split-region", region) }
@@ -182,32 +183,36 @@ async fn split_keys(
 
     let scheduler = SchedulerClient::connect_with(schedulers, dialer()).await?;
     let form = region_keys::form_in_region(&scheduler, region, is_raw).await?;
-    Ok(keys.iter().map(|key| hexadecimal(&region_keys::boundary(form, key))).collect())
+    Ok(keys.iter().map(|key| to_hex(&region_keys::boundary(form, key))).collect())
 }
 
-pub(super) async fn run(command: Command, http: &Http, schedulers: &[String]) -> Result<Answer> {
+pub(super) async fn run(
+    command: Command,
+    http: &HttpClient,
+    schedulers: &[String],
+) -> Result<CommandOutput> {
     match command {
         Command::List => list(http).await,
         Command::Add(operator) => {
             let body = operator.request(http, schedulers).await?;
-            Ok(passed_through(http.post(paths::OPERATORS, &body).await?))
+            Ok(output_from_json(http.post(paths::OPERATORS, &body).await?))
         }
-        Command::Cancel { region } => {
-            Ok(passed_through(http.delete(&paths::with(paths::OPERATOR, region)).await?))
-        }
+        Command::Cancel { region } => Ok(output_from_json(
+            http.delete(&paths::with_parameter(paths::OPERATOR, region)).await?,
+        )),
         Command::Explain { region } => {
             let WithJson::<Explanation> { shape: found, json } =
-                http.get(&paths::with(paths::OPERATOR_EXPLAIN, region)).await?;
+                http.get(&paths::with_parameter(paths::OPERATOR_EXPLAIN, region)).await?;
             let lines = found.lines.into_iter().map(|line| line + "\n");
-            Ok(Answer { text: lines.collect(), json })
+            Ok(CommandOutput { text: lines.collect(), json })
         }
     }
 }
 
-async fn list(http: &Http) -> Result<Answer> {
-    let WithJson::<Vec<OperatorShape>> { shape: found, json } =
+async fn list(http: &HttpClient) -> Result<CommandOutput> {
+    let WithJson::<Vec<OperatorInfo>> { shape: found, json } =
         http.get(&format!("{}?object=true", paths::OPERATORS)).await?;
-    let mut rows = vec![titled(&["region", "what", "kind", "seconds", "done", "steps"])];
+    let mut rows = vec![text_row(&["region", "what", "kind", "seconds", "done", "steps"])];
     for found in &found {
         rows.push(vec![
             found.region_id.to_string(),
@@ -218,5 +223,5 @@ async fn list(http: &Http) -> Result<Answer> {
             found.steps.join(", "),
         ]);
     }
-    Ok(Answer { text: table(&rows), json })
+    Ok(CommandOutput { text: table(&rows), json })
 }

@@ -10,14 +10,14 @@ use serde_json::json;
 use skerry_client::grpc::{GrpcOptions, SchedulerClient};
 use skerry_client::{Client, Options, Pair, Scan};
 
-use super::answer::Answer;
-use super::answering::{missing_for_a_leader, not_responding, silent};
+use super::output::CommandOutput;
+use super::probe::{describe_unreachable, stores_blocking_quorum, unreachable_stores};
 use crate::error::{Error, Result};
 use crate::security::dialer;
-use crate::text::{escape, in_json, unescape};
+use crate::text::{bytes_to_json, escape, unescape};
 
 /// Keys that a scan prints by default.
-const PAIRS: usize = 20;
+const DEFAULT_SCAN_LIMIT: usize = 20;
 /// Longer than an election takes.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// A leader that has lost its majority never responds.
@@ -26,8 +26,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Runs a command. If it times out, names the stores whose absence may be the reason.
 pub(super) async fn with_client(
     schedulers: &[String],
-    command: impl AsyncFnOnce(&Client) -> Result<Answer>,
-) -> Result<Answer> {
+    command: impl AsyncFnOnce(&Client) -> Result<CommandOutput>,
+) -> Result<CommandOutput> {
     let scheduler = Arc::new(SchedulerClient::connect_with(schedulers, dialer()).await?);
     let options = Options {
         timeout: TIMEOUT,
@@ -35,10 +35,12 @@ pub(super) async fn with_client(
         repeat_raw_writes: true,
         ..Options::default()
     };
-    let client =
-        Client::over_grpc(Arc::clone(&scheduler), GrpcOptions::CALLS).await?.with_options(options);
+    let client = Client::from_scheduler(Arc::clone(&scheduler), GrpcOptions::UNARY)
+        .await?
+        .with_options(options);
     match command(&client).await {
-        Err(error) if client.retries() > 0 => match lost_majority(&scheduler, &client).await {
+        Err(error) if client.retries() > 0 => match describe_lost_quorum(&scheduler, &client).await
+        {
             Some(reason) => Err(Error(format!("{reason} ({error})"))),
             None => Err(error),
         },
@@ -47,12 +49,12 @@ pub(super) async fn with_client(
 }
 
 /// Describes a region that the client has used and that cannot elect a leader.
-async fn lost_majority(scheduler: &SchedulerClient, client: &Client) -> Option<String> {
-    let silent = silent(&scheduler.stores().await.ok()?).await;
-    scheduler.regions(b"", REGIONS_MAX).await.ok()?.into_iter().find_map(|found| {
-        let region = client.regions().find(&found.region?.start_key)?.region;
-        let missing = Some(missing_for_a_leader(&region, &silent)).filter(|it| !it.is_empty())?;
-        Some(format!("region {} has no leader: {}", region.id, not_responding(missing)))
+async fn describe_lost_quorum(scheduler: &SchedulerClient, client: &Client) -> Option<String> {
+    let silent = unreachable_stores(&scheduler.stores().await.ok()?).await;
+    scheduler.scan_regions(b"", REGIONS_MAX).await.ok()?.into_iter().find_map(|found| {
+        let region = client.region_cache().find(&found.region?.start_key)?.region;
+        let missing = Some(stores_blocking_quorum(&region, &silent)).filter(|it| !it.is_empty())?;
+        Some(format!("region {} has no leader: {}", region.id, describe_unreachable(missing)))
     })
 }
 
@@ -81,7 +83,7 @@ impl ScanArguments {
     pub(super) async fn run<'a>(
         self,
         stream: impl FnOnce(&Scan) -> BoxStream<'a, skerry_client::Result<Pair>>,
-    ) -> Result<Answer> {
+    ) -> Result<CommandOutput> {
         let start = self.start.unwrap_or_default();
         if start.ends_with('*') {
             eprintln!(
@@ -96,39 +98,48 @@ impl ScanArguments {
             ),
         };
         // One pair more than is printed shows whether the list is cut short.
-        let limit = Some(self.limit.unwrap_or(PAIRS + 1)).filter(|limit| *limit > 0);
+        let limit = Some(self.limit.unwrap_or(DEFAULT_SCAN_LIMIT + 1)).filter(|limit| *limit > 0);
         let mut pairs: Vec<Pair> =
             stream(&Scan { limit, reverse: self.reverse, ..range }).try_collect().await?;
-        if self.limit.is_none() && pairs.len() > PAIRS {
-            pairs.truncate(PAIRS);
-            eprintln!("skerry: only {PAIRS} keys; --limit COUNT prints more, and --limit 0 all");
+        if self.limit.is_none() && pairs.len() > DEFAULT_SCAN_LIMIT {
+            pairs.truncate(DEFAULT_SCAN_LIMIT);
+            eprintln!(
+                "skerry: only {DEFAULT_SCAN_LIMIT} keys; --limit COUNT prints more, and --limit 0 all"
+            );
         }
-        Ok(listed(&pairs))
+        Ok(format_pairs(&pairs))
     }
 }
 
-pub(super) fn unescaped(keys: &[String]) -> Vec<Vec<u8>> {
+pub(super) fn unescape_all(keys: &[String]) -> Vec<Vec<u8>> {
     keys.iter().map(|key| unescape(key)).collect()
 }
 
 /// Formats the result of a `get`: the value of a single key, or the pairs of several in the order asked for.
-pub(super) fn values(keys: &[String], found: &BTreeMap<Vec<u8>, Vec<u8>>) -> Result<Answer> {
+pub(super) fn format_values(
+    keys: &[String],
+    found: &BTreeMap<Vec<u8>, Vec<u8>>,
+) -> Result<CommandOutput> {
     let pair = |key| found.get(&key).map(|value| (key, value.clone()));
-    match &unescaped(keys).into_iter().filter_map(pair).collect::<Vec<_>>()[..] {
+    match &unescape_all(keys).into_iter().filter_map(pair).collect::<Vec<_>>()[..] {
         [] => Err(not_found()),
-        [(_, value)] if keys.len() == 1 => Ok(Answer {
+        [(_, value)] if keys.len() == 1 => Ok(CommandOutput {
             text: format!("{}\n", escape(value)),
-            json: json!({ "value": in_json(value) }),
+            json: json!({ "value": bytes_to_json(value) }),
         }),
-        pairs => Ok(listed(pairs)),
+        pairs => Ok(format_pairs(pairs)),
     }
 }
 
 /// Formats one pair per line, as `raw load` reads them.
-pub(super) fn listed(pairs: &[Pair]) -> Answer {
+pub(super) fn format_pairs(pairs: &[Pair]) -> CommandOutput {
     let line = |(key, value): &Pair| format!("{}\t{}\n", escape(key), escape(value));
-    let object = |(key, value): &Pair| json!({ "key": in_json(key), "value": in_json(value) });
-    Answer { text: pairs.iter().map(line).collect(), json: pairs.iter().map(object).collect() }
+    let object =
+        |(key, value): &Pair| json!({ "key": bytes_to_json(key), "value": bytes_to_json(value) });
+    CommandOutput {
+        text: pairs.iter().map(line).collect(),
+        json: pairs.iter().map(object).collect(),
+    }
 }
 
 pub(super) fn not_found() -> Error {
@@ -136,7 +147,7 @@ pub(super) fn not_found() -> Error {
 }
 
 /// Adds `hint` if `others` finds a key of the other kind. A hint is not worth a long wait for a lock.
-pub(super) async fn not_found_but(
+pub(super) async fn not_found_with_hint(
     others: impl Future<Output = skerry_client::Result<BTreeMap<Vec<u8>, Vec<u8>>>>,
     hint: &str,
 ) -> Error {
@@ -146,8 +157,8 @@ pub(super) async fn not_found_but(
     }
 }
 
-pub(super) fn done() -> Answer {
-    Answer { text: "ok\n".to_string(), json: json!({ "ok": true }) }
+pub(super) fn ok_output() -> CommandOutput {
+    CommandOutput { text: "ok\n".to_string(), json: json!({ "ok": true }) }
 }
 
 /// Maximum number of regions listed.

@@ -2,14 +2,14 @@
 
 use clap::Subcommand;
 use skerry_base::config::ByteSize;
-use skerry_base::size::size;
+use skerry_base::size::format_size;
 use skerry_scheduler::api::paths;
-use skerry_scheduler::api::requests::Quota;
-use skerry_scheduler::cluster::quotas::TenantUsage;
+use skerry_scheduler::api::requests::QuotaRequest;
+use skerry_scheduler::cluster::quotas::QuotaUsage;
 
-use super::answer::{Answer, passed_through, titled};
+use super::output::{CommandOutput, output_from_json, text_row};
 use crate::error::Result;
-use crate::http::{Http, WithJson};
+use crate::http::{HttpClient, WithJson};
 use crate::text::table;
 
 #[derive(Debug, Subcommand)]
@@ -30,25 +30,27 @@ pub(super) enum Command {
     },
 }
 
-pub(super) async fn run(command: Command, http: &Http) -> Result<Answer> {
+pub(super) async fn run(command: Command, http: &HttpClient) -> Result<CommandOutput> {
     let (tenant, bytes) = match command {
         Command::List => return Ok(list(http.get(paths::QUOTAS).await?)),
         Command::Set { tenant, size } => (tenant, Some(size.bytes())),
         Command::Unset { tenant } => (tenant, None),
     };
-    Ok(passed_through(http.post(paths::QUOTAS, &Quota { tenant, quota_bytes: bytes }).await?))
+    Ok(output_from_json(
+        http.post(paths::QUOTAS, &QuotaRequest { tenant, quota_bytes: bytes }).await?,
+    ))
 }
 
-fn list(WithJson { shape: tenants, json }: WithJson<Vec<TenantUsage>>) -> Answer {
-    let mut rows = vec![titled(&["tenant", "stored", "quota", "values"])];
+fn list(WithJson { shape: tenants, json }: WithJson<Vec<QuotaUsage>>) -> CommandOutput {
+    let mut rows = vec![text_row(&["tenant", "stored", "quota", "values"])];
     for it in &tenants {
         let (stored, quota) = (it.stored_bytes, it.quota_bytes);
         let is_refused = it.percent() >= Some(100) || it.raised_alarm.is_some();
         let values = if is_refused { "refused" } else { "accepted" };
         rows.push(vec![
             it.tenant.clone(),
-            size(stored),
-            quota.map_or("none".to_string(), size),
+            format_size(stored),
+            quota.map_or("none".to_string(), format_size),
             values.to_string(),
         ]);
     }
@@ -57,5 +59,5 @@ fn list(WithJson { shape: tenants, json }: WithJson<Vec<TenantUsage>>) -> Answer
     } else {
         "There are no keyspaces, limited clients or etcd tenants.\n".to_string()
     };
-    Answer { text, json }
+    CommandOutput { text, json }
 }

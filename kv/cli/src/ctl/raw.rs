@@ -10,13 +10,16 @@ use serde_json::{Value, json};
 use skerry_client::{Client, Scan, Swapped};
 use skerry_scheduler::config::durations::parse_duration;
 
-use super::answer::Answer;
-use super::pairs::{ScanArguments, done, listed, not_found, not_found_but, unescaped, values};
+use super::output::CommandOutput;
+use super::pairs::{
+    ScanArguments, format_pairs, format_values, not_found, not_found_with_hint, ok_output,
+    unescape_all,
+};
 use crate::error::{Error, Result};
 use crate::text::{escape, unescape};
 
 /// Deleting a prefix costs the same for any number of keys, but counting them does not.
-const COUNTED_MAX: usize = 100_000;
+const COUNTED_KEYS_MAX: usize = 100_000;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -45,7 +48,7 @@ pub(super) enum Command {
         #[arg(long, value_name = "FILE", conflicts_with = "value")]
         file: Option<String>,
         /// Remove it after so many seconds, or after a time such as 10m or 1h30m
-        #[arg(long, default_value_t = 0, value_name = "SECONDS", value_parser = seconds)]
+        #[arg(long, default_value_t = 0, value_name = "SECONDS", value_parser = parse_seconds)]
         ttl: u64,
     },
     /// Set KEY to VALUE if it has the value that --old names; without --old, if KEY is not there yet
@@ -60,7 +63,7 @@ pub(super) enum Command {
         #[arg(long, allow_negative_numbers = true, value_name = "VALUE")]
         old: Option<String>,
         /// Remove it after so many seconds, or never with 0; without this, the key keeps its expiry
-        #[arg(long, value_name = "SECONDS", value_parser = seconds)]
+        #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
         ttl: Option<u64>,
     },
     /// Set many keys, each on a line as `scan` prints it: KEY, a tab, VALUE
@@ -89,31 +92,31 @@ pub(super) enum Command {
     Scan(ScanArguments),
 }
 
-pub(super) async fn run(command: Command, client: &Client) -> Result<Answer> {
+pub(super) async fn run(command: Command, client: &Client) -> Result<CommandOutput> {
     match command {
         Command::Get { keys, prefix: true, .. } => {
-            let pairs = client.stream(&Scan::prefix(unescape(only(&keys, "--prefix")?)));
-            Ok(listed(&pairs.try_collect::<Vec<_>>().await?))
+            let pairs = client.stream(&Scan::prefix(unescape(single_key(&keys, "--prefix")?)));
+            Ok(format_pairs(&pairs.try_collect::<Vec<_>>().await?))
         }
         Command::Get { keys, bytes: true, .. } => print_bytes(
-            &client.get(unescape(only(&keys, "--bytes")?)).await?.ok_or_else(not_found)?,
+            &client.get(unescape(single_key(&keys, "--bytes")?)).await?.ok_or_else(not_found)?,
         ),
         Command::Get { keys, .. } => {
-            let found = client.get_many(unescaped(&keys)).await?;
+            let found = client.get_many(unescape_all(&keys)).await?;
             if found.is_empty() {
-                let others = async { client.begin().await?.get_many(unescaped(&keys)).await };
+                let others = async { client.begin().await?.get_many(unescape_all(&keys)).await };
                 let hint = "a transactional key of that name exists: use `txn get`";
-                return Err(not_found_but(others, hint).await);
+                return Err(not_found_with_hint(others, hint).await);
             }
-            values(&keys, &found)
+            format_values(&keys, &found)
         }
         Command::Put { key, value, file, ttl } => {
             let value = match file {
-                Some(file) => content(&file)?,
+                Some(file) => read_input(&file)?,
                 None => unescape(&value.unwrap_or_default()),
             };
             client.put_with_ttl(unescape(&key), value, ttl).await?;
-            Ok(done())
+            Ok(ok_output())
         }
         Command::Cas { key, value, old, ttl } => {
             let (old, new) = (old.as_deref().map(unescape), unescape(&value));
@@ -125,52 +128,56 @@ pub(super) async fn run(command: Command, client: &Client) -> Result<Answer> {
                 }
             };
             match swapped {
-                Swapped::Yes => Ok(done()),
+                Swapped::Yes => Ok(ok_output()),
                 Swapped::No(None) => Err(Error("not set: the key does not exist".to_string())),
                 Swapped::No(Some(found)) => {
                     Err(Error(format!("not set: it has the value {}", escape(&found))))
                 }
             }
         }
-        Command::Load { file } => load(client, &content(&file)?).await,
+        Command::Load { file } => load(client, &read_input(&file)?).await,
         Command::Ttl { key } => {
             let ttl = client.ttl(unescape(&key)).await?.ok_or_else(not_found)?;
             if ttl == 0 {
                 eprintln!("skerry: it never expires");
             }
-            Ok(Answer { text: format!("{ttl}\n"), json: json!({ "ttl": ttl }) })
+            Ok(CommandOutput { text: format!("{ttl}\n"), json: json!({ "ttl": ttl }) })
         }
         Command::Delete { keys, prefix: false } => {
-            client.delete_many(unescaped(&keys)).await?;
-            Ok(done())
+            client.delete_many(unescape_all(&keys)).await?;
+            Ok(ok_output())
         }
         Command::Delete { keys, prefix: true } => {
-            delete_prefix(client, only(&keys, "--prefix")?).await
+            delete_prefix(client, single_key(&keys, "--prefix")?).await
         }
         Command::Scan(arguments) => arguments.run(|scan| client.stream(scan)).await,
     }
 }
 
-async fn delete_prefix(client: &Client, prefix: &str) -> Result<Answer> {
+async fn delete_prefix(client: &Client, prefix: &str) -> Result<CommandOutput> {
     if prefix.is_empty() {
         return Err(Error("an empty prefix would remove every key".to_string()));
     }
-    let scan = Scan { keys_only: true, limit: Some(COUNTED_MAX), ..Scan::prefix(unescape(prefix)) };
+    let scan =
+        Scan { keys_only: true, limit: Some(COUNTED_KEYS_MAX), ..Scan::prefix(unescape(prefix)) };
     let keys = client.stream(&scan).try_fold(0, async |count, _| Ok(count + 1)).await?;
     let regions = client.delete_range(&scan.start, &scan.end).await?;
-    let or_more = if keys == COUNTED_MAX { " or more" } else { "" };
+    let or_more = if keys == COUNTED_KEYS_MAX { " or more" } else { "" };
     let text = format!("removed all keys that begin with {prefix}: {keys}{or_more}\n");
-    Ok(Answer { text, json: json!({ "ok": true, "regions": regions, "keys_counted": keys }) })
+    Ok(CommandOutput {
+        text,
+        json: json!({ "ok": true, "regions": regions, "keys_counted": keys }),
+    })
 }
 
-fn print_bytes(value: &[u8]) -> Result<Answer> {
+fn print_bytes(value: &[u8]) -> Result<CommandOutput> {
     let mut output = std::io::stdout().lock();
     let written = output.write_all(value).and_then(|()| output.flush());
     written.map_err(|error| Error(format!("the value cannot be printed: {error}")))?;
-    Ok(Answer { text: String::new(), json: Value::Null })
+    Ok(CommandOutput { text: String::new(), json: Value::Null })
 }
 
-fn only<'a>(keys: &'a [String], flag: &str) -> Result<&'a str> {
+fn single_key<'a>(keys: &'a [String], flag: &str) -> Result<&'a str> {
     match keys {
         [key] => Ok(key),
         _ => Err(Error(format!("{flag} takes one KEY"))),
@@ -178,13 +185,13 @@ fn only<'a>(keys: &'a [String], flag: &str) -> Result<&'a str> {
 }
 
 /// Parses seconds, or a time with units. Rounds up, because 0 would mean forever.
-fn seconds(text: &str) -> std::result::Result<u64, &'static str> {
+fn parse_seconds(text: &str) -> std::result::Result<u64, &'static str> {
     let with_units = || parse_duration(text)?.as_nanos().div_ceil(1_000_000_000).try_into().ok();
     text.parse().ok().or_else(with_units).ok_or("give seconds, or a time such as 10m or 1h30m")
 }
 
 /// Reads a file, or the standard input for `-`.
-fn content(file: &str) -> Result<Vec<u8>> {
+fn read_input(file: &str) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let read = match file {
         "-" => std::io::stdin().read_to_end(&mut bytes).map(|_| bytes),
@@ -195,11 +202,14 @@ fn content(file: &str) -> Result<Vec<u8>> {
 
 /// Puts the pairs in `lines`. For a duplicate key, the last value wins. A line is what `scan` prints: the key, a tab,
 /// the value. A load that fails may have written some of the keys, and can be repeated.
-async fn load(client: &Client, lines: &[u8]) -> Result<Answer> {
+async fn load(client: &Client, lines: &[u8]) -> Result<CommandOutput> {
     let pairs = parse(lines)?;
     let count = pairs.len();
     client.put_many(pairs).await?;
-    Ok(Answer { text: format!("{count} keys\n"), json: json!({ "ok": true, "pairs": count }) })
+    Ok(CommandOutput {
+        text: format!("{count} keys\n"),
+        json: json!({ "ok": true, "pairs": count }),
+    })
 }
 
 fn parse(lines: &[u8]) -> Result<BTreeMap<Vec<u8>, Bytes>> {

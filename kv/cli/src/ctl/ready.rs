@@ -17,17 +17,17 @@ use skerry_client::grpc::{GrpcOptions, SchedulerClient};
 use skerry_proto::pdpb;
 use skerry_storage::storage::ApiVersion;
 
-use super::answer::Answer;
+use super::output::CommandOutput;
 use super::pairs::REGIONS_MAX;
 use crate::error::{Error, Result};
 use crate::security::dialer;
 
 /// Delay between attempts.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// A health check must not hang.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The key that is read. It need not exist.
-const KEY: &[u8] = b"ready";
+const PROBE_KEY: &[u8] = b"ready";
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -39,18 +39,18 @@ pub(super) struct Arguments {
     replicas: usize,
 }
 
-pub(super) async fn run(arguments: Arguments, addresses: &[String]) -> Result<Answer> {
+pub(super) async fn run(arguments: Arguments, addresses: &[String]) -> Result<CommandOutput> {
     let patience = Duration::from_secs(arguments.wait.into());
     let end = SystemClock.monotonic() + patience;
     loop {
-        let attempt = attempt(addresses, arguments.replicas);
+        let attempt = check_ready(addresses, arguments.replicas);
         let failure = match tokio::time::timeout(ATTEMPT_TIMEOUT, attempt).await {
             Ok(Ok((regions, replicas))) => {
                 let each =
                     if replicas == 1 { "1 replica" } else { &format!("{replicas} replicas") };
                 let text = format!("ready: {regions} regions have a leader and at least {each}\n");
                 let json = json!({ "ready": true, "regions": regions, "replicas": replicas });
-                return Ok(Answer { text, json });
+                return Ok(CommandOutput { text, json });
             }
             Ok(Err(failure)) => failure.to_string(),
             Err(_) => format!("no answer within {ATTEMPT_TIMEOUT:?}"),
@@ -58,16 +58,16 @@ pub(super) async fn run(arguments: Arguments, addresses: &[String]) -> Result<An
         if SystemClock.monotonic() >= end {
             return Err(Error(format!("not ready: {failure}")));
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
 /// Returns the region count and the lowest replica count, if the cluster is ready.
-async fn attempt(addresses: &[String], replicas_wanted: usize) -> Result<(usize, usize)> {
+async fn check_ready(addresses: &[String], replicas_wanted: usize) -> Result<(usize, usize)> {
     let scheduler = SchedulerClient::connect_with(addresses, dialer()).await?;
-    let regions = scheduler.regions(b"", REGIONS_MAX).await?;
+    let regions = scheduler.scan_regions(b"", REGIONS_MAX).await?;
     // A new cluster splits into its initial regions just after bootstrap.
-    let (count, fewest) = (regions.len(), ApiVersion::V1.region_count());
+    let (count, fewest) = (regions.len(), ApiVersion::V1.initial_region_count());
     if count < fewest {
         return Err(Error(format!("{count} of {fewest} regions exist")));
     }
@@ -75,18 +75,18 @@ async fn attempt(addresses: &[String], replicas_wanted: usize) -> Result<(usize,
     if leaderless > 0 {
         return Err(Error(format!("{leaderless} of {count} regions have no leader")));
     }
-    let replicas = regions.iter().map(replicas).min().unwrap_or(0);
+    let replicas = regions.iter().map(healthy_replica_count).min().unwrap_or(0);
     if replicas < replicas_wanted {
         let reason = format!("a region has {replicas} of {replicas_wanted} replicas");
         return Err(Error(reason));
     }
-    let client = Client::over_grpc(scheduler.into(), GrpcOptions::CALLS).await?;
-    client.with_deadline(ATTEMPT_TIMEOUT / 2).get(KEY).await?;
+    let client = Client::from_scheduler(scheduler.into(), GrpcOptions::UNARY).await?;
+    client.with_deadline(ATTEMPT_TIMEOUT / 2).get(PROBE_KEY).await?;
     Ok((count, replicas))
 }
 
 /// Counts the replicas that are neither down nor pending.
-fn replicas(found: &pdpb::Region) -> usize {
+fn healthy_replica_count(found: &pdpb::Region) -> usize {
     // A replica that has been down for long is in both lists.
     let down = found.down_peers.iter().filter_map(|down| down.peer.as_ref());
     let unwell: BTreeSet<u64> = down.chain(&found.pending_peers).map(|peer| peer.id).collect();
@@ -116,6 +116,6 @@ mod tests {
             pending_peers: vec![peer(3)],
             ..Default::default()
         };
-        assert_eq!(replicas(&found), 2);
+        assert_eq!(healthy_replica_count(&found), 2);
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::{Value, json};
-use skerry_client::grpc::{describe, endpoint};
+use skerry_client::grpc::{describe_status, endpoint};
 use skerry_proto::boundary::KeyFormatter;
 use skerry_proto::metapb::Region;
 use skerry_proto::repairpb::repair_client::RepairClient;
@@ -14,24 +14,24 @@ use skerry_proto::repairpb::{Inventory, Order, RebuildRequest, Receiver};
 use skerry_proto::types::StoreId;
 use skerry_raftstore::engine::KeyRange;
 use skerry_scheduler::api::paths;
-use skerry_scheduler::api::shapes::StoreShape;
-use skerry_scheduler::recovery::majority::{Plan, Survey, Survivor};
+use skerry_scheduler::api::responses::StoreInfo;
+use skerry_scheduler::recovery::majority::{RecoveryPlan, RecoveryPlanner, Survivor};
 use skerry_server::scheduler_client::SchedulerClient;
 
-use super::answer::{Answer, titled};
+use super::output::{CommandOutput, text_row};
 use super::region_keys;
 use crate::error::{Error, Result};
-use crate::http::Http;
+use crate::http::HttpClient;
 use crate::text::table;
 
 /// Between two surveys: long enough for a leader without a majority to notice, and for the others to elect one.
-const SURVEY_PAUSE: Duration = Duration::from_secs(2);
+const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
 const SURVEYS_MAX: usize = 60;
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Keeps a request below the size limit of a store.
 const ORDERS_PER_CALL: usize = 64;
 
-const CAUTION: &str = "Writes that only the lost stores had are gone, even if they were acknowledged. A transaction \
+const DATA_LOSS_WARNING: &str = "Writes that only the lost stores had are gone, even if they were acknowledged. A transaction \
     across several regions may be left half committed: check the data, or restore a backup.";
 
 #[derive(Debug, Args)]
@@ -48,34 +48,34 @@ pub(super) struct Arguments {
 }
 
 /// The stores that are left.
-struct Stores<'a> {
+struct SurvivingStores<'a> {
     scheduler: &'a SchedulerClient,
     clients: BTreeMap<StoreId, (Receiver, RepairClient)>,
 }
 
 pub(super) async fn run(
     arguments: Arguments,
-    http: &Http,
+    http: &HttpClient,
     scheduler: &SchedulerClient,
-) -> Result<Answer> {
+) -> Result<CommandOutput> {
     let Arguments { lost, empty, yes } = arguments;
     for id in &lost {
-        http.get::<StoreShape>(&paths::with(paths::STORE, id)).await?;
+        http.get::<StoreInfo>(&paths::with_parameter(paths::STORE, id)).await?;
     }
-    let mut stores = Stores::connect(scheduler, &lost).await?;
-    let known = scheduler.regions(b"", i32::MAX).await?;
+    let mut stores = SurvivingStores::connect(scheduler, &lost).await?;
+    let known = scheduler.scan_regions(b"", i32::MAX).await?;
     let known: Vec<Region> = known.into_iter().filter_map(|found| found.region).collect();
-    let plan = Survey::new(&stores.settled().await?).plan();
-    let mut answer = described(&plan, &known, empty, region_keys::formatter(scheduler).await?);
+    let plan = RecoveryPlanner::new(&stores.survey_until_stable().await?).plan();
+    let mut answer = describe_plan(&plan, &known, empty, region_keys::formatter(scheduler).await?);
     if !yes {
         answer.text += "Nothing was changed. With --yes this is done, and the lost stores are refused for ever.\n";
         return Ok(answer);
     }
     for id in &lost {
-        http.post(&paths::with(paths::STORE_LOST, id), &()).await?;
+        http.post(&paths::with_parameter(paths::STORE_LOST, id), &()).await?;
     }
     let version = known.iter().map(|region| region.epoch().version).max().unwrap_or(0);
-    let holes = stores.carry_out(empty, version).await?;
+    let holes = stores.execute_plan(empty, version).await?;
     if holes > 0 {
         return Err(Error(format!(
             "{}{holes} ranges have no replica and stay unavailable; see --empty",
@@ -86,13 +86,16 @@ pub(super) async fn run(
     Ok(answer)
 }
 
-impl Stores<'_> {
-    async fn connect<'a>(scheduler: &'a SchedulerClient, lost: &[u64]) -> Result<Stores<'a>> {
+impl SurvivingStores<'_> {
+    async fn connect<'a>(
+        scheduler: &'a SchedulerClient,
+        lost: &[u64],
+    ) -> Result<SurvivingStores<'a>> {
         let (cluster_id, mut clients) = (scheduler.cluster_id().await?, BTreeMap::new());
         for store in scheduler.stores().await?.into_iter().filter(|store| !lost.contains(&store.id))
         {
             let client = RepairClient::new(
-                scheduler.dialer().lazy(&endpoint(&store.address)?.timeout(CALL_TIMEOUT)),
+                scheduler.dialer().connect_lazy(&endpoint(&store.address)?.timeout(CALL_TIMEOUT)),
             );
             let receiver = Receiver { cluster_id, store_id: store.id };
             clients.insert(
@@ -102,7 +105,7 @@ impl Stores<'_> {
         }
         match clients.is_empty() {
             true => Err(Error("no store is left; restore a backup into a new cluster".to_string())),
-            false => Ok(Stores { scheduler, clients }),
+            false => Ok(SurvivingStores { scheduler, clients }),
         }
     }
 
@@ -110,7 +113,7 @@ impl Stores<'_> {
         let mut inventories = Vec::new();
         for (receiver, client) in self.clients.values_mut() {
             let listed = client.list_replicas(*receiver).await.map_err(|status| {
-                let (id, reason) = (receiver.store_id, describe(&status));
+                let (id, reason) = (receiver.store_id, describe_status(&status));
                 Error(format!("store {id} does not list its replicas ({reason}); start it, or add it to --lost"))
             })?;
             inventories.push(listed.into_inner());
@@ -119,13 +122,13 @@ impl Stores<'_> {
     }
 
     /// Surveys the stores until the plan is the same twice in a row, and waits for nothing.
-    async fn settled(&mut self) -> Result<Vec<Inventory>> {
-        let mut before = Survey::new(&self.survey().await?).plan();
+    async fn survey_until_stable(&mut self) -> Result<Vec<Inventory>> {
+        let mut before = RecoveryPlanner::new(&self.survey().await?).plan();
         for _ in 0..SURVEYS_MAX {
-            tokio::time::sleep(SURVEY_PAUSE).await;
+            tokio::time::sleep(SURVEY_INTERVAL).await;
             let inventories = self.survey().await?;
-            let plan = Survey::new(&inventories).plan();
-            if plan == before && plan.restless.is_empty() {
+            let plan = RecoveryPlanner::new(&inventories).plan();
+            if plan == before && plan.unstable_regions.is_empty() {
                 return Ok(inventories);
             }
             before = plan;
@@ -137,11 +140,11 @@ impl Stores<'_> {
     }
 
     /// Returns how many holes are left.
-    async fn carry_out(&mut self, fills_holes: bool, known_version: u64) -> Result<usize> {
+    async fn execute_plan(&mut self, fills_holes: bool, known_version: u64) -> Result<usize> {
         let mut waiting = Vec::new();
         for _ in 0..SURVEYS_MAX {
-            let inventories = self.settled().await?;
-            let survey = Survey::new(&inventories);
+            let inventories = self.survey_until_stable().await?;
+            let survey = RecoveryPlanner::new(&inventories);
             let plan = survey.plan();
             waiting = survey.leaderless();
             if plan.is_done(fills_holes) && waiting.is_empty() {
@@ -173,7 +176,7 @@ impl Stores<'_> {
                     .rebuild(RebuildRequest { receiver: Some(*receiver), orders: orders.to_vec() })
                     .await;
                 sent.map_err(|status| {
-                    Error(format!("store {} has failed: {}", store.get(), describe(&status)))
+                    Error(format!("store {} has failed: {}", store.get(), describe_status(&status)))
                 })?;
             }
         }
@@ -182,7 +185,12 @@ impl Stores<'_> {
 }
 
 /// Says for each range what happens to it, and what may be lost. `known` are the scheduler's regions.
-fn described(plan: &Plan, known: &[Region], fills_holes: bool, formatter: KeyFormatter) -> Answer {
+fn describe_plan(
+    plan: &RecoveryPlan,
+    known: &[Region],
+    fills_holes: bool,
+    formatter: KeyFormatter,
+) -> CommandOutput {
     let key = |key: &[u8], open: &str| {
         if key.is_empty() { open.to_string() } else { formatter.boundary(key) }
     };
@@ -192,28 +200,34 @@ fn described(plan: &Plan, known: &[Region], fills_holes: bool, formatter: KeyFor
     let heading = ["region", "start", "end", "rebuilt from", "may be lost"];
     let mut fates = Vec::new();
     for survivor in &plan.survivors {
-        fates.extend(survivor.provides.iter().map(|range| (range, fate(survivor, known))));
+        fates.extend(
+            survivor
+                .provided_ranges
+                .iter()
+                .map(|range| (range, describe_survivor(survivor, known))),
+        );
     }
     let nothing = if fills_holes { "nothing: it is made empty" } else { "nothing: see --empty" };
     let fate = || ("none".to_string(), nothing.to_string(), "everything".to_string());
     fates.extend(plan.holes.iter().map(|(hole, _)| (hole, fate())));
     fates.sort_by_key(|(range, _)| &range.start);
-    let mut rows = vec![titled(&heading)];
+    let mut rows = vec![text_row(&heading)];
     rows.extend(fates.into_iter().map(|(range, fate)| row(range, fate)));
     let object = |row: &Vec<String>| {
         Value::from_iter(heading.iter().map(|it| it.replace(' ', "_")).zip(row.clone()))
     };
     let json = json!({ "ranges": rows[1..].iter().map(object).collect::<Value>() });
     match rows.len() {
-        1 => {
-            Answer { text: "Every region has a majority without these stores.\n".to_string(), json }
-        }
-        _ => Answer { text: format!("{}{CAUTION}\n", table(&rows)), json },
+        1 => CommandOutput {
+            text: "Every region has a majority without these stores.\n".to_string(),
+            json,
+        },
+        _ => CommandOutput { text: format!("{}{DATA_LOSS_WARNING}\n", table(&rows)), json },
     }
 }
 
 /// Returns the region, the source and the possible loss of the ranges that a replica provides.
-fn fate(survivor: &Survivor, known: &[Region]) -> (String, String, String) {
+fn describe_survivor(survivor: &Survivor, known: &[Region]) -> (String, String, String) {
     let (replica, region) =
         (&survivor.replica, survivor.replica.region.clone().unwrap_or_default());
     let source = match replica.last_index.saturating_sub(replica.applied_index) {

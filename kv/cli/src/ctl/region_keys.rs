@@ -1,7 +1,7 @@
 //! Converts between the keys that people type and read, and region boundaries. Used by `region`, `operator` and
 //! `recover`.
 
-use skerry_client::keys::KeyForm;
+use skerry_client::keys::KeyCodec;
 use skerry_proto::boundary::KeyFormatter;
 use skerry_proto::codec::{self, KeyMode};
 use skerry_proto::types::KeyspaceId;
@@ -9,11 +9,11 @@ use skerry_scheduler::state::keyspace::{DEFAULT_NAME, VERSION_LABEL};
 use skerry_server::scheduler_client::SchedulerClient;
 
 use crate::error::{Error, Result};
-use crate::text::{escape_briefly, unescape};
+use crate::text::{escape_truncated, unescape};
 
 /// Returns a formatter for the columns of a table.
 pub(super) async fn formatter(scheduler: &SchedulerClient) -> Result<KeyFormatter> {
-    Ok(KeyFormatter { has_keyspaces: has_keyspaces(scheduler).await?, escape: escape_briefly })
+    Ok(KeyFormatter { has_keyspaces: has_keyspaces(scheduler).await?, escape: escape_truncated })
 }
 
 /// Returns the form of the keys in the keyspace with this name, by default in `DEFAULT`.
@@ -21,7 +21,7 @@ pub(super) async fn form_in_keyspace(
     scheduler: &SchedulerClient,
     name: Option<&str>,
     is_raw: bool,
-) -> Result<KeyForm> {
+) -> Result<KeyCodec> {
     if !has_keyspaces(scheduler).await? {
         if name.is_some() {
             return Err(Error("--keyspace needs a cluster of API version 2".to_string()));
@@ -39,7 +39,7 @@ pub(super) async fn form_in_region(
     scheduler: &SchedulerClient,
     region_id: u64,
     is_raw: bool,
-) -> Result<KeyForm> {
+) -> Result<KeyCodec> {
     if !has_keyspaces(scheduler).await? {
         return Ok(form(None, is_raw));
     }
@@ -55,12 +55,12 @@ pub(super) async fn form_in_region(
 }
 
 /// Converts a key from the command line to the form in which it is compared with region boundaries.
-pub(super) fn boundary(form: KeyForm, text: &str) -> Vec<u8> {
-    form.boundary(&form.wire(&unescape(text))).into_owned()
+pub(super) fn boundary(form: KeyCodec, text: &str) -> Vec<u8> {
+    form.to_boundary(&form.to_wire(&unescape(text))).into_owned()
 }
 
-fn form(keyspace: Option<KeyspaceId>, is_raw: bool) -> KeyForm {
-    KeyForm::new(if is_raw { KeyMode::Raw } else { KeyMode::Transactional }, keyspace)
+fn form(keyspace: Option<KeyspaceId>, is_raw: bool) -> KeyCodec {
+    KeyCodec::new(if is_raw { KeyMode::Raw } else { KeyMode::Transactional }, keyspace)
 }
 
 async fn has_keyspaces(scheduler: &SchedulerClient) -> Result<bool> {

@@ -5,17 +5,17 @@ use bytes::Bytes;
 use clap::{Args, Subcommand};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use skerry_base::hex::hexadecimal;
-use skerry_client::keys::KeyForm;
+use skerry_base::hex::to_hex;
+use skerry_client::keys::KeyCodec;
 use skerry_proto::boundary::SHORT_KEY_BYTES;
 use skerry_proto::codec::encode_bytes;
 use skerry_scheduler::api::paths;
 use skerry_server::scheduler_client::SchedulerClient;
 
-use super::answer::{Answer, passed_through};
+use super::output::{CommandOutput, output_from_json};
 use super::region_keys;
 use crate::error::{Error, Result};
-use crate::http::{Http, WithJson};
+use crate::http::{HttpClient, WithJson};
 use crate::text::{escape, table, unescape};
 
 /// The group of the rule that every cluster starts with.
@@ -147,9 +147,9 @@ impl Constraint {
 
 pub(super) async fn run(
     command: Command,
-    http: &Http,
+    http: &HttpClient,
     scheduler: &SchedulerClient,
-) -> Result<Answer> {
+) -> Result<CommandOutput> {
     match command {
         Command::List => list(http, scheduler).await,
         Command::Set(rule) => set(*rule, http, scheduler).await,
@@ -157,7 +157,7 @@ pub(super) async fn run(
     }
 }
 
-async fn list(http: &Http, scheduler: &SchedulerClient) -> Result<Answer> {
+async fn list(http: &HttpClient, scheduler: &SchedulerClient) -> Result<CommandOutput> {
     let WithJson::<Vec<ListedRule>> { shape: rules, json } = http.get(paths::RULES).await?;
     let formatter = region_keys::formatter(scheduler).await?;
     let bound = |key: &[u8], open: &str| {
@@ -180,10 +180,14 @@ async fn list(http: &Http, scheduler: &SchedulerClient) -> Result<Answer> {
             labels.join(" "),
         ]);
     }
-    Ok(Answer { text: table(&rows), json })
+    Ok(CommandOutput { text: table(&rows), json })
 }
 
-async fn set(rule: NewRule, http: &Http, scheduler: &SchedulerClient) -> Result<Answer> {
+async fn set(
+    rule: NewRule,
+    http: &HttpClient,
+    scheduler: &SchedulerClient,
+) -> Result<CommandOutput> {
     let constraints: Vec<Constraint> =
         rule.label.iter().map(|text| Constraint::parse(text)).collect();
     let mut body = json!({
@@ -202,15 +206,15 @@ async fn set(rule: NewRule, http: &Http, scheduler: &SchedulerClient) -> Result<
     if rule.start.is_some() || rule.end.is_some() || rule.keyspace.is_some() || rule.raw {
         let form =
             region_keys::form_in_keyspace(scheduler, rule.keyspace.as_deref(), rule.raw).await?;
-        let start = form.wire(&unescape(&rule.start.unwrap_or_default()));
-        let end = form.wire_end(&unescape(&rule.end.unwrap_or_default()));
+        let start = form.to_wire(&unescape(&rule.start.unwrap_or_default()));
+        let end = form.to_wire_end(&unescape(&rule.end.unwrap_or_default()));
         body["start_key"] = encode_bound(form, &start)?.into();
         body["end_key"] = encode_bound(form, &end)?.into();
     }
-    Ok(passed_through(http.post(paths::RULES, &[body]).await?))
+    Ok(output_from_json(http.post(paths::RULES, &[body]).await?))
 }
 
-async fn delete(Name { id, group }: Name, http: &Http) -> Result<Answer> {
+async fn delete(Name { id, group }: Name, http: &HttpClient) -> Result<CommandOutput> {
     // PD's API reports success for an unknown rule, which would hide a typing error.
     let rules: Vec<ListedRule> = http.get(paths::RULES).await?;
     if !rules.iter().any(|rule| rule.group_id == group && rule.id == id) {
@@ -220,22 +224,22 @@ async fn delete(Name { id, group }: Name, http: &Http) -> Result<Answer> {
     }
 
     let batch = json!([{ "action": "del", "group_id": group, "id": id }]);
-    Ok(passed_through(http.post(paths::RULES_BATCH, &batch).await?))
+    Ok(output_from_json(http.post(paths::RULES_BATCH, &batch).await?))
 }
 
 /// Converts one end of a range, with its keyspace prefix, to the form that PD's API takes.
-fn encode_bound(form: KeyForm, key: &[u8]) -> Result<String> {
+fn encode_bound(form: KeyCodec, key: &[u8]) -> Result<String> {
     if key.is_empty() {
         return Ok(String::new());
     }
 
     // Raw keys of API version 1 are compared with boundaries as they are, and a long one is far from its encoding.
     let encoded = encode_bytes(key);
-    if key.len() > SHORT_KEY_BYTES && *form.boundary(key) != *encoded {
+    if key.len() > SHORT_KEY_BYTES && *form.to_boundary(key) != *encoded {
         return Err(Error(format!(
             "a rule cannot start or end at the raw key \"{}\": with API version 1, use at most {SHORT_KEY_BYTES} bytes",
             escape(key)
         )));
     }
-    Ok(hexadecimal(&encoded))
+    Ok(to_hex(&encoded))
 }

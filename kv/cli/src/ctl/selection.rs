@@ -1,15 +1,15 @@
 //! The flags by which `ctl backup restore`, `ctl import` and `ctl export` select keys, and say where they go.
 
 use clap::Args;
-use skerry_backup::range::Keys;
+use skerry_backup::range::KeySelection;
 use skerry_backup::restore;
 use skerry_proto::codec::next_prefix;
 
-use super::gauge::MIB;
+use super::progress_display::MIB;
 use crate::text::unescape;
 
 #[derive(Debug, Args)]
-pub(super) struct Selection {
+pub(super) struct SelectionFlags {
     /// Only this keyspace
     #[arg(long, value_name = "NAME")]
     pub(super) keyspace: Option<String>,
@@ -28,7 +28,7 @@ pub(super) struct Selection {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct Destination {
+pub(super) struct DestinationFlags {
     /// Write to this keyspace, and create it if need be
     #[arg(long, value_name = "NAME")]
     pub(super) into_keyspace: Option<String>,
@@ -46,19 +46,21 @@ pub(super) struct Destination {
     pub(super) restart: bool,
 }
 
-impl Selection {
-    pub(super) fn keys(&self) -> Keys {
+impl SelectionFlags {
+    pub(super) fn keys(&self) -> KeySelection {
         let (start, end) = match self.prefix.as_deref().map(unescape) {
             Some(prefix) => (prefix.clone(), next_prefix(&prefix)),
-            None => (bytes(self.start.as_deref()), bytes(self.end.as_deref())),
+            None => {
+                (unescape_or_empty(self.start.as_deref()), unescape_or_empty(self.end.as_deref()))
+            }
         };
-        Keys { start, end, ..Keys::default() }
+        KeySelection { start, end, ..KeySelection::default() }
     }
 
-    pub(super) fn to(&self, destination: &Destination) -> restore::Destination {
+    pub(super) fn to_destination(&self, destination: &DestinationFlags) -> restore::Destination {
         restore::Destination {
             keyspace: self.keyspace.clone(),
-            keys: self.keys_into(destination),
+            keys: self.keys_with_new_prefix(destination),
             into_keyspace: destination.into_keyspace.clone(),
             overwrite: destination.overwrite,
             resume: destination.resume,
@@ -66,11 +68,15 @@ impl Selection {
         }
     }
 
-    fn keys_into(&self, destination: &Destination) -> Keys {
+    fn keys_with_new_prefix(&self, destination: &DestinationFlags) -> KeySelection {
         let Some(new_prefix) = destination.into_prefix.as_deref().map(unescape) else {
             return self.keys();
         };
-        Keys { old_prefix: bytes(self.prefix.as_deref()), new_prefix, ..self.keys() }
+        KeySelection {
+            old_prefix: unescape_or_empty(self.prefix.as_deref()),
+            new_prefix,
+            ..self.keys()
+        }
     }
 
     pub(super) fn bytes_per_second(&self) -> u64 {
@@ -78,6 +84,6 @@ impl Selection {
     }
 }
 
-fn bytes(key: Option<&str>) -> Vec<u8> {
+fn unescape_or_empty(key: Option<&str>) -> Vec<u8> {
     key.map(unescape).unwrap_or_default()
 }

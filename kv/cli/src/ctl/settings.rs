@@ -3,13 +3,13 @@
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value};
 use skerry_scheduler::api::paths;
-use skerry_scheduler::api::shapes::ConfigShape;
-use skerry_scheduler::config::names::{self, Pair};
+use skerry_scheduler::api::responses::ConfigResponse;
+use skerry_scheduler::config::names::{self, SettingAlias};
 
-use super::answer::{Answer, passed_through, shown, titled};
-use super::named::StoreName;
+use super::output::{CommandOutput, format_value, output_from_json, text_row};
+use super::store_name::StoreName;
 use crate::error::{Error, Result};
-use crate::http::{Http, WithJson};
+use crate::http::{HttpClient, WithJson};
 use crate::text::table;
 
 mod stores;
@@ -48,12 +48,15 @@ enum Command {
     },
 }
 
-pub(super) async fn run(Arguments { store, command }: Arguments, http: &Http) -> Result<Answer> {
+pub(super) async fn run(
+    Arguments { store, command }: Arguments,
+    http: &HttpClient,
+) -> Result<CommandOutput> {
     let store = match store {
         Some(store) => Some(store.id(http).await?),
         None => None,
     };
-    let of_stores = |name: &str| match stores::key(name)? {
+    let of_stores = |name: &str| match stores::resolve_key(name)? {
         None if store.is_some() => {
             Err(Error(format!("{name} is not a setting of stores; leave out --store")))
         }
@@ -63,13 +66,15 @@ pub(super) async fn run(Arguments { store, command }: Arguments, http: &Http) ->
         Command::Show => show(store, http).await,
         Command::Get { key } => match of_stores(&key)? {
             Some(key) => stores::get(&key, store, http).await,
-            None => Ok(passed_through(setting(&http.get(paths::CONFIG).await?, &key)?)),
+            None => Ok(output_from_json(find_setting(&http.get(paths::CONFIG).await?, &key)?)),
         },
         Command::Set { key, value } => match of_stores(&key)? {
             Some(key) => stores::change([(key, Some(value))].into(), store, http).await,
             None => {
                 let value = serde_json::from_str(&value).unwrap_or(Value::String(value));
-                Ok(passed_through(http.post(paths::CONFIG, &Map::from_iter([(key, value)])).await?))
+                Ok(output_from_json(
+                    http.post(paths::CONFIG, &Map::from_iter([(key, value)])).await?,
+                ))
             }
         },
         Command::Unset { keys } => {
@@ -88,16 +93,16 @@ pub(super) async fn run(Arguments { store, command }: Arguments, http: &Http) ->
     }
 }
 
-async fn show(store: Option<u64>, http: &Http) -> Result<Answer> {
-    let mut rows = vec![titled(&["group", "key", "value", "the file says"])];
-    let WithJson::<ConfigShape> { shape: found, mut json } = match store {
+async fn show(store: Option<u64>, http: &HttpClient) -> Result<CommandOutput> {
+    let mut rows = vec![text_row(&["group", "key", "value", "the file says"])];
+    let WithJson::<ConfigResponse> { shape: found, mut json } = match store {
         None => http.get(paths::CONFIG).await?,
         Some(_) => WithJson::default(),
     };
     for (group, settings) in [("replication", &found.replication), ("schedule", &found.schedule)] {
         for (key, value) in settings {
-            let file = found.file.get(key).map(shown_or_nothing).unwrap_or_default();
-            rows.push(vec![group.to_string(), key.clone(), shown(value), file]);
+            let file = found.file.get(key).map(format_setting).unwrap_or_default();
+            rows.push(vec![group.to_string(), key.clone(), format_value(value), file]);
         }
     }
     let notes = match stores::show(&mut rows, store, http).await {
@@ -109,39 +114,38 @@ async fn show(store: Option<u64>, http: &Http) -> Result<Answer> {
         Err(error) if store.is_none() => format!("The settings of stores are missing: {error}\n"),
         Err(error) => return Err(error),
     };
-    Ok(Answer { text: table(&rows) + &notes, json })
+    Ok(CommandOutput { text: table(&rows) + &notes, json })
 }
 
-async fn unset(keys: Vec<String>, http: &Http) -> Result<Answer> {
+async fn unset(keys: Vec<String>, http: &HttpClient) -> Result<CommandOutput> {
     let back: Map<_, _> = keys.iter().map(|key| (key.clone(), Value::Null)).collect();
     http.post(paths::CONFIG, &back).await?;
-    let found: ConfigShape = http.get(paths::CONFIG).await?;
+    let found: ConfigResponse = http.get(paths::CONFIG).await?;
     let (mut text, mut json) = (String::new(), Map::new());
     for key in keys {
-        let value = setting(&found, &key)?;
-        text +=
-            &format!("{key} is {} again, as the configuration says\n", shown_or_nothing(&value));
+        let value = find_setting(&found, &key)?;
+        text += &format!("{key} is {} again, as the configuration says\n", format_setting(&value));
         json.insert(key, value);
     }
-    Ok(Answer { text, json: json.into() })
+    Ok(CommandOutput { text, json: json.into() })
 }
 
 /// Formats a value, spelling an empty one as "nothing" so that it does not look absent.
-fn shown_or_nothing(value: &Value) -> String {
-    match shown(value) {
+fn format_setting(value: &Value) -> String {
+    match format_value(value) {
         empty if empty.is_empty() => "nothing".to_string(),
         value => value,
     }
 }
 
 /// Looks up a setting in the scheduler's response by its live name or its file name, in the unit of that name.
-fn setting(found: &ConfigShape, key: &str) -> Result<Value> {
+fn find_setting(found: &ConfigResponse, key: &str) -> Result<Value> {
     let refused = |reason: String| Error(reason);
     let short = key.rsplit_once('.').map_or(key, |(_, short)| short);
-    let pair = Pair::of_file(short);
-    let name = pair.map_or(short, |pair| pair.live);
+    let pair = SettingAlias::by_file_name(short);
+    let name = pair.map_or(short, |pair| pair.online);
     let value = found.replication.get(name).or_else(|| found.schedule.get(name));
-    let value = value.ok_or_else(|| refused(names::unknown(short)))?;
+    let value = value.ok_or_else(|| refused(names::unknown_setting_message(short)))?;
     match pair {
         None => Ok(value.clone()),
         Some(pair) => pair.to_file(value).map_err(|error| refused(error.to_string())),

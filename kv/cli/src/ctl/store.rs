@@ -7,15 +7,15 @@ use clap::Subcommand;
 use serde_json::{Map, Value, json};
 use skerry_proto::metapb::Store;
 use skerry_scheduler::api::paths;
-use skerry_scheduler::api::requests::{Limit, Weights};
-use skerry_scheduler::api::shapes::{LabelShape, StoreIdentity, StoreShape};
+use skerry_scheduler::api::requests::{StoreLimitRequest, WeightsRequest};
+use skerry_scheduler::api::responses::{LabelInfo, StoreInfo, StoreMetadata};
 
-use super::answer::{Answer, passed_through, titled};
-use super::answering;
-use super::named::StoreName;
+use super::output::{CommandOutput, output_from_json, text_row};
+use super::probe;
+use super::store_name::StoreName;
 use crate::error::{Error, Result};
-use crate::http::Http;
-use crate::progress::{Part, Progress};
+use crate::http::HttpClient;
+use crate::progress::{ProgressBar, ProgressCount};
 use crate::text::table;
 
 /// Polling interval while a store drains.
@@ -80,23 +80,30 @@ pub(super) enum Command {
     RemoveTombstones,
 }
 
-pub(super) async fn run(command: Command, http: &Http, is_json: bool) -> Result<Answer> {
+pub(super) async fn run(
+    command: Command,
+    http: &HttpClient,
+    is_json: bool,
+) -> Result<CommandOutput> {
     match command {
         Command::List => list(http).await,
         Command::Offline { name, no_wait, destroyed } => {
             let id = name.id(http).await?;
             let force = if destroyed { "?force=true" } else { "" };
-            let begun = http.delete(&(paths::with(paths::STORE, id) + force)).await?;
+            let begun = http.delete(&(paths::with_parameter(paths::STORE, id) + force)).await?;
             if no_wait {
-                return Ok(passed_through(begun));
+                return Ok(output_from_json(begun));
             }
-            follow(http, id, is_json).await
+            wait_for_drain(http, id, is_json).await
         }
         Command::CancelOffline { name } => {
             let id = name.id(http).await?;
-            Ok(passed_through(
-                http.post(&format!("{}?state=Up", paths::with(paths::STORE_STATE, id)), &())
-                    .await?,
+            Ok(output_from_json(
+                http.post(
+                    &format!("{}?state=Up", paths::with_parameter(paths::STORE_STATE, id)),
+                    &(),
+                )
+                .await?,
             ))
         }
         Command::Label { name, labels } => {
@@ -107,35 +114,43 @@ pub(super) async fn run(command: Command, http: &Http, is_json: bool) -> Result<
                 let (key, value) = label.split_once('=').ok_or_else(wrong)?;
                 body.insert(key.to_string(), value.into());
             }
-            Ok(passed_through(http.post(&paths::with(paths::STORE_LABEL, id), &body).await?))
+            Ok(output_from_json(
+                http.post(&paths::with_parameter(paths::STORE_LABEL, id), &body).await?,
+            ))
         }
         Command::Weight { name, leader, region } => {
             let id = name.id(http).await?;
-            let body = Weights { leader: Some(leader), region: Some(region) };
-            Ok(passed_through(http.post(&paths::with(paths::STORE_WEIGHT, id), &body).await?))
+            let body = WeightsRequest { leader: Some(leader), region: Some(region) };
+            Ok(output_from_json(
+                http.post(&paths::with_parameter(paths::STORE_WEIGHT, id), &body).await?,
+            ))
         }
         Command::Limit { name, rate, way } => {
             let id = name.id(http).await?;
-            let body = Limit { rate, way, labels: Default::default() };
-            Ok(passed_through(http.post(&paths::with(paths::STORE_LIMIT, id), &body).await?))
+            let body = StoreLimitRequest { rate, way, labels: Default::default() };
+            Ok(output_from_json(
+                http.post(&paths::with_parameter(paths::STORE_LIMIT, id), &body).await?,
+            ))
         }
-        Command::RemoveTombstones => Ok(passed_through(http.delete(paths::TOMBSTONES).await?)),
+        Command::RemoveTombstones => {
+            Ok(output_from_json(http.delete(paths::REMOVE_TOMBSTONES).await?))
+        }
     }
 }
 
-async fn list(http: &Http) -> Result<Answer> {
+async fn list(http: &HttpClient) -> Result<CommandOutput> {
     let stores = http.all_stores().await?;
     let heading = [
         "id", "address", "state", "version", "status", "regions", "leaders", "weights", "labels",
         "progress", "data",
     ];
-    let mut rows = vec![titled(&heading)];
+    let mut rows = vec![text_row(&heading)];
     let mut list = Vec::new();
-    let silent = silent_of(&stores).await;
-    for StoreShape { store, status } in &stores {
+    let silent = find_unreachable(&stores).await;
+    for StoreInfo { store, status } in &stores {
         let answers = !silent.contains(&store.id);
         let state = store.state_name.clone();
-        let labels: Vec<String> = store.labels.iter().map(one_label).collect();
+        let labels: Vec<String> = store.labels.iter().map(format_label).collect();
         let weights = format!("{}/{}", json!(status.leader_weight), json!(status.region_weight));
         rows.push(vec![
             store.id.to_string(),
@@ -159,52 +174,52 @@ async fn list(http: &Http) -> Result<Answer> {
             "labels": labels, "leaving": status.leaving, "data_dir": store.deploy_path,
         }));
     }
-    Ok(Answer { text: table(&rows), json: Value::from(list) })
+    Ok(CommandOutput { text: table(&rows), json: Value::from(list) })
 }
 
 /// Returns the unreachable stores. The scheduler reports a dead store as up for a while.
-async fn silent_of(stores: &[StoreShape]) -> BTreeSet<u64> {
+async fn find_unreachable(stores: &[StoreInfo]) -> BTreeSet<u64> {
     let members = stores.iter().filter(|found| found.store.state_name != "Tombstone");
-    let members: Vec<Store> = members.map(|found| answering::addresses_of(&found.store)).collect();
-    answering::silent(&members).await
+    let members: Vec<Store> = members.map(|found| probe::to_store_meta(&found.store)).collect();
+    probe::unreachable_stores(&members).await
 }
 
 /// Returns the store's Skerry version. The `version` field holds the TiKV version that it reports to clients.
-fn version(store: &StoreIdentity) -> String {
+fn version(store: &StoreMetadata) -> String {
     store.git_hash.strip_prefix("skerry-").map_or_else(|| store.version.clone(), String::from)
 }
 
-fn one_label(label: &LabelShape) -> String {
+fn format_label(label: &LabelInfo) -> String {
     format!("{}={}", label.key, label.value)
 }
 
 /// Shows progress until the store is drained or draining is cancelled.
-async fn follow(http: &Http, id: u64, is_json: bool) -> Result<Answer> {
-    let mut progress = Progress::new(is_json);
+async fn wait_for_drain(http: &HttpClient, id: u64, is_json: bool) -> Result<CommandOutput> {
+    let mut progress = ProgressBar::new(is_json);
     let (mut left_before, mut stalled_polls) = (u64::MAX, 0);
     loop {
-        let found: StoreShape = http.get(&paths::with(paths::STORE, id)).await?;
+        let found: StoreInfo = http.get(&paths::with_parameter(paths::STORE, id)).await?;
         let state = found.store.state_name.clone();
         if state != "Offline" {
-            let end = progress.ending();
+            let end = progress.line_terminator();
             let sentence = match &state[..] {
                 "Tombstone" => format!("{end}store {id} is empty and out of the cluster\n"),
                 _ => format!("{end}store {id} was taken back\n"),
             };
-            return Ok(Answer { text: sentence, json: json!({ "id": id, "state": state }) });
+            return Ok(CommandOutput { text: sentence, json: json!({ "id": id, "state": state }) });
         }
         let leaving = found.status.leaving.unwrap_or_default();
-        let (left, all) = (leaving.left as u64, leaving.at_first as u64);
+        let (left, total) = (leaving.left as u64, leaving.at_first as u64);
         stalled_polls = if left < left_before { 0 } else { stalled_polls + 1 };
         left_before = left;
         if stalled_polls == POLLS_BEFORE_HINT {
             eprintln!(
                 "{}skerry: nothing moves. Ctrl-C ends this command, not the emptying: `skerry ctl store cancel-offline {id}` \
                  takes the store back. If its disk is gone: `skerry ctl store offline {id} --destroyed`",
-                progress.ending()
+                progress.line_terminator()
             );
         }
-        let part = Part { done: all.saturating_sub(left), all };
+        let part = ProgressCount { done: total.saturating_sub(left), total };
         progress.show(part, &leaving.summary);
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -14,23 +14,23 @@ use ratatui::style::Stylize;
 use ratatui::text::{Line, Text};
 use ratatui::widgets::{Paragraph, Wrap};
 use serde_json::json;
-use skerry_scheduler::api::page::shapes::{Activity, Overview};
 use skerry_scheduler::api::paths;
+use skerry_scheduler::api::web_ui::responses::{ActivityResponse, Overview};
 use tokio::time::{sleep, timeout};
 
-use super::answer::Answer;
-use crate::demo::screen::{ends, failed};
+use super::output::CommandOutput;
+use crate::demo::screen::{is_quit_key, terminal_error};
 use crate::error::{Error, Result};
-use crate::http::{Http, WithJson};
+use crate::http::{HttpClient, WithJson};
 use crate::process::StopSignals;
 
 mod report;
 
-const REFRESH: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the last state stays on the screen while the scheduler does not answer.
-const PATIENCE: Duration = Duration::from_secs(5);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the keyboard and the size of the terminal are checked.
-const KEY_POLL: Duration = Duration::from_millis(50);
+const INPUT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -42,42 +42,50 @@ pub(super) struct Arguments {
     show_keys: bool,
 }
 
-pub(super) async fn run(arguments: Arguments, http: &Http, is_json: bool) -> Result<Answer> {
+pub(super) async fn run(
+    arguments: Arguments,
+    http: &HttpClient,
+    is_json: bool,
+) -> Result<CommandOutput> {
     let (overview, activity) = fetch(http, &arguments).await?;
     let report = report::report(&overview.shape, &activity.shape);
     let json = json!({ "overview": overview, "activity": activity });
     if arguments.plain || is_json || !stdout().is_terminal() {
-        return Ok(Answer { text: format!("{report}\n"), json });
+        return Ok(CommandOutput { text: format!("{report}\n"), json });
     }
-    let mut signals = StopSignals::catch()?;
-    let mut screen = Screen { terminal: ratatui::try_init().map_err(failed)?, report, scroll: 0 };
+    let mut signals = StopSignals::install()?;
+    let mut screen =
+        Screen { terminal: ratatui::try_init().map_err(terminal_error)?, report, scroll: 0 };
     screen.draw()?;
     loop {
         let next = async {
-            sleep(REFRESH).await;
+            sleep(REFRESH_INTERVAL).await;
             let late = || Err(Error("the scheduler is not responding".to_string()));
-            timeout(PATIENCE, fetch(http, &arguments)).await.unwrap_or_else(|_| late())
+            timeout(FETCH_TIMEOUT, fetch(http, &arguments)).await.unwrap_or_else(|_| late())
         };
         screen.report = tokio::select! {
             fetched = next => match fetched {
                 Ok((overview, activity)) => report::report(&overview.shape, &activity.shape),
                 Err(error) => format!("No contact with the cluster: {error}").red().bold().into(),
             },
-            quit = screen.until_quit() => break quit?,
+            quit = screen.handle_input() => break quit?,
             () = signals.next() => break,
         };
         screen.draw()?;
     }
-    Ok(Answer { text: String::new(), json })
+    Ok(CommandOutput { text: String::new(), json })
 }
 
 async fn fetch(
-    http: &Http,
+    http: &HttpClient,
     arguments: &Arguments,
-) -> Result<(WithJson<Overview>, WithJson<Activity>)> {
+) -> Result<(WithJson<Overview>, WithJson<ActivityResponse>)> {
     let query = if arguments.show_keys { "?keys=show" } else { "" };
-    let activity = format!("{}{query}", paths::PAGE_ACTIVITY);
-    Ok(tokio::try_join!(http.of_page(paths::PAGE_OVERVIEW), http.of_page(&activity))?)
+    let activity = format!("{}{query}", paths::WEB_UI_ACTIVITY);
+    Ok(tokio::try_join!(
+        http.get_unprefixed(paths::WEB_UI_OVERVIEW),
+        http.get_unprefixed(&activity)
+    )?)
 }
 
 struct Screen {
@@ -97,15 +105,15 @@ impl Screen {
             frame.render_widget(report.scroll((self.scroll, 0)), body);
             frame.render_widget(Line::from("q quits, up and down scroll").dim(), foot);
         });
-        drawn.map(drop).map_err(failed)
+        drawn.map(drop).map_err(terminal_error)
     }
 
     /// Handles keys and changes of size until a quit key is pressed.
-    async fn until_quit(&mut self) -> Result<()> {
+    async fn handle_input(&mut self) -> Result<()> {
         loop {
-            while event::poll(Duration::ZERO).map_err(failed)? {
-                match event::read().map_err(failed)? {
-                    Event::Key(key) if ends(key) => return Ok(()),
+            while event::poll(Duration::ZERO).map_err(terminal_error)? {
+                match event::read().map_err(terminal_error)? {
+                    Event::Key(key) if is_quit_key(key) => return Ok(()),
                     Event::Key(key) if key.code == KeyCode::Down => {
                         self.scroll = self.scroll.saturating_add(1);
                     }
@@ -116,7 +124,7 @@ impl Screen {
                 }
                 self.draw()?;
             }
-            sleep(KEY_POLL).await;
+            sleep(INPUT_POLL_INTERVAL).await;
         }
     }
 }

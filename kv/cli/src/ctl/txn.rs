@@ -3,9 +3,9 @@
 use clap::Subcommand;
 use skerry_client::Client;
 
-use super::answer::Answer;
 use super::locks;
-use super::pairs::{ScanArguments, done, not_found_but, unescaped, values};
+use super::output::CommandOutput;
+use super::pairs::{ScanArguments, format_values, not_found_with_hint, ok_output, unescape_all};
 use crate::error::{Error, Result};
 
 #[derive(Debug, Subcommand)]
@@ -43,32 +43,32 @@ pub(super) async fn run(
     command: Command,
     client: &Client,
     schedulers: &[String],
-) -> Result<Answer> {
+) -> Result<CommandOutput> {
     match command {
         Command::Get { keys } => {
-            let found = client.begin().await?.get_many(unescaped(&keys)).await?;
+            let found = client.begin().await?.get_many(unescape_all(&keys)).await?;
             if found.is_empty() {
                 let hint = "a raw key of that name exists: use `raw get`";
-                return Err(not_found_but(client.get_many(unescaped(&keys)), hint).await);
+                return Err(not_found_with_hint(client.get_many(unescape_all(&keys)), hint).await);
             }
-            values(&keys, &found)
+            format_values(&keys, &found)
         }
         Command::Put { ttl: Some(_), .. } => {
             Err(Error("only raw keys can expire; use `raw put` with --ttl".to_string()))
         }
         Command::Put { pairs, ttl: None } => {
-            let words = unescaped(&pairs);
+            let words = unescape_all(&pairs);
             let (pairs, []) = words.as_chunks() else {
                 return Err(Error("the last KEY has no VALUE".to_string()));
             };
             let pairs = pairs.iter().map(|[key, value]| (key, value.clone()));
             client.transaction(async |txn| txn.put_many(pairs.clone())).await?;
-            Ok(done())
+            Ok(ok_output())
         }
         Command::Delete { keys } => {
-            let keys = unescaped(&keys);
+            let keys = unescape_all(&keys);
             client.transaction(async |txn| keys.iter().try_for_each(|key| txn.delete(key))).await?;
-            Ok(done())
+            Ok(ok_output())
         }
         Command::Locks(arguments) => locks::run(arguments, client, schedulers).await,
         Command::Scan(arguments) => {

@@ -4,11 +4,11 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 use skerry_raftstore::engine::format;
 use skerry_scheduler::api::paths;
-use skerry_scheduler::api::shapes::{MemberHealth, UpgradeShape};
+use skerry_scheduler::api::responses::{MemberHealth, UpgradeStatus};
 
-use super::answer::{Answer, titled};
+use super::output::{CommandOutput, text_row};
 use crate::error::{Error, Result};
-use crate::http::{Http, WithJson, address, page};
+use crate::http::{HttpClient, WithJson, get_body, member_address};
 use crate::text::table;
 
 #[derive(Debug, Subcommand)]
@@ -21,7 +21,7 @@ pub(super) enum Command {
 
 /// The leader's view, and what each scheduler says of itself.
 struct Status {
-    cluster: UpgradeShape,
+    cluster: UpgradeStatus,
     processes: Vec<Process>,
 }
 
@@ -35,39 +35,39 @@ struct Process {
     format: Option<u32>,
 }
 
-pub(super) async fn run(command: Command, http: &Http) -> Result<Answer> {
+pub(super) async fn run(command: Command, http: &HttpClient) -> Result<CommandOutput> {
     let (status, json) = status(http).await?;
     let Command::Finish = command else {
-        return Ok(Answer {
-            text: format!("{}\n{}", verdict(&status), table(&rows(&status))),
+        return Ok(CommandOutput {
+            text: format!("{}\n{}", summary(&status), table(&rows(&status))),
             json,
         });
     };
     // The leader checks the stores, but does not know the programs of the other schedulers.
-    if let Some(behind) = behind(&status) {
+    if let Some(behind) = describe_outdated(&status) {
         return Err(Error(format!("the upgrade cannot be finished: {behind}")));
     }
     let format = http.post(paths::UPGRADE_FINISH, &()).await?;
-    Ok(Answer {
+    Ok(CommandOutput {
         text: format!("The cluster uses data format {format}.\n"),
         json: json!({ "format": format }),
     })
 }
 
-async fn status(http: &Http) -> Result<(Status, Value)> {
+async fn status(http: &HttpClient) -> Result<(Status, Value)> {
     let members: Vec<MemberHealth> = http.get(paths::HEALTH).await?;
     let older = |_| {
         Error(
             "the leading scheduler runs an older release; upgrade the schedulers first".to_string(),
         )
     };
-    let WithJson::<UpgradeShape> { shape: cluster, mut json } =
+    let WithJson::<UpgradeStatus> { shape: cluster, mut json } =
         http.get(paths::UPGRADE).await.map_err(older)?;
     let (mut schedulers, mut processes) = (Vec::new(), Vec::new());
     for MemberHealth { name, client_urls, .. } in members {
-        let address = address(&client_urls);
+        let address = member_address(&client_urls);
         let body =
-            tokio::time::timeout(super::answering::ANSWER_TIMEOUT, page(&address, paths::FORMAT))
+            tokio::time::timeout(super::probe::PROBE_TIMEOUT, get_body(&address, paths::FORMAT))
                 .await;
         // Programs of the first format answer with an error.
         let newest = body
@@ -95,7 +95,7 @@ async fn status(http: &Http) -> Result<(Status, Value)> {
 }
 
 /// Names the processes that are not known to read the leader's newest format.
-fn behind(status: &Status) -> Option<String> {
+fn describe_outdated(status: &Status) -> Option<String> {
     let behind =
         status.processes.iter().filter(|it| it.newest_format < Some(status.cluster.newest_format));
     let names: Vec<String> = behind.map(|it| format!("{} {}", it.kind, it.name)).collect();
@@ -104,9 +104,9 @@ fn behind(status: &Status) -> Option<String> {
     })
 }
 
-fn verdict(status: &Status) -> String {
+fn summary(status: &Status) -> String {
     let first = format!("The cluster uses data format {}", status.cluster.format);
-    match behind(status) {
+    match describe_outdated(status) {
         _ if status.cluster.format == status.cluster.newest_format => {
             format!("{first}. No upgrade is under way.")
         }
@@ -124,9 +124,9 @@ fn rows(status: &Status) -> Vec<Vec<String>> {
     let row = |it: &Process| {
         let reads = it.newest_format.map_or("not responding".into(), |format| format.to_string());
         let marked = it.format.map(|format| format.to_string()).unwrap_or_default();
-        titled(&[it.kind, &it.name, &it.address, &reads, &marked])
+        text_row(&[it.kind, &it.name, &it.address, &reads, &marked])
     };
-    [titled(&["what", "name", "address", "reads up to", "marked"])]
+    [text_row(&["what", "name", "address", "reads up to", "marked"])]
         .into_iter()
         .chain(status.processes.iter().map(row))
         .collect()

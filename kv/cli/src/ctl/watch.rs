@@ -8,13 +8,15 @@ use skerry_client::grpc::{GrpcOptions, SchedulerClient};
 use skerry_client::{Client, KeyspaceId, WatchOptions};
 use skerry_proto::keyspacepb::KeyspaceState;
 use skerry_scheduler::api::paths;
-use skerry_scheduler::api::shapes::GcShape;
-use skerry_server::http_api::messages::{Body, Item, Message, Messages};
+use skerry_scheduler::api::responses::GcStatusResponse;
+use skerry_server::http_api::watch_messages::{
+    WatchItem, WatchMessage, WatchMessageBody, WatchMessages,
+};
 
-use super::answer::{Answer, titled};
-use super::pairs::done;
+use super::output::{CommandOutput, text_row};
+use super::pairs::ok_output;
 use crate::error::{Error, Result};
-use crate::http::{Http, WithJson};
+use crate::http::{HttpClient, WithJson};
 use crate::text::{escape, table, unescape};
 
 #[derive(Debug, Args)]
@@ -44,7 +46,7 @@ pub(super) struct Arguments {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct Named {
+pub(super) struct WatchesArguments {
     /// Default: list
     #[command(subcommand)]
     command: Option<Command>,
@@ -79,14 +81,21 @@ pub(super) async fn run(
     arguments: Arguments,
     scheduler: SchedulerClient,
     is_json: bool,
-) -> Result<Answer> {
+) -> Result<CommandOutput> {
     let client = connect(scheduler.into(), arguments.keyspace.as_deref()).await?;
-    let mut messages = Messages::new(client.watch(arguments.options()).await?);
+    let mut messages = WatchMessages::new(client.watch(arguments.options()).await?);
     let mut left = arguments.limit.unwrap_or(u64::MAX);
     while left > 0 {
         let message = messages.next().await?;
-        left -= u64::from(!matches!(message.body, Body::Start | Body::Checkpoint));
-        let text = if is_json { serde_json::to_string(&message)? + "\n" } else { lines(&message) };
+        left -= u64::from(!matches!(
+            message.body,
+            WatchMessageBody::Start | WatchMessageBody::Checkpoint
+        ));
+        let text = if is_json {
+            serde_json::to_string(&message)? + "\n"
+        } else {
+            format_message(&message)
+        };
         match std::io::stdout().write_all(text.as_bytes()) {
             Err(error) if error.kind() == ErrorKind::BrokenPipe => break,
             written => written?,
@@ -96,7 +105,7 @@ pub(super) async fn run(
 }
 
 async fn connect(scheduler: Arc<SchedulerClient>, keyspace: Option<&str>) -> Result<Client> {
-    let client = Client::over_grpc(scheduler.clone(), GrpcOptions::CALLS).await?;
+    let client = Client::from_scheduler(scheduler.clone(), GrpcOptions::UNARY).await?;
     let Some(name) = keyspace else { return Ok(client) };
     if client.keyspace().is_none() {
         return Err(Error("only a cluster of API version 2 has keyspaces".into()));
@@ -110,36 +119,36 @@ async fn connect(scheduler: Arc<SchedulerClient>, keyspace: Option<&str>) -> Res
 }
 
 /// Returns a line for each change, with tabs between its timestamp, if it has one, a verb, and keys or values.
-fn lines(Message { body, ts, .. }: &Message) -> String {
+fn format_message(WatchMessage { body, ts, .. }: &WatchMessage) -> String {
     let line = |verb: &str, fields: &[&[u8]]| {
         let first = ts.iter().cloned().chain([verb.to_string()]);
         Vec::from_iter(first.chain(fields.iter().map(|it| escape(it)))).join("\t") + "\n"
     };
-    let change = |Item { key, value, .. }: &Item| match value {
+    let change = |WatchItem { key, value, .. }: &WatchItem| match value {
         Some(value) => line("put", &[&key.0, &value.0]),
         None => line("delete", &[&key.0]),
     };
     match body {
-        Body::Start | Body::Checkpoint => String::new(),
-        Body::Commit { changes } => changes.iter().map(change).collect(),
-        Body::DeleteRange { start, end } => line("delete_range", &[&start.0, &end.0]),
-        Body::Reload { start, end, pairs } => {
+        WatchMessageBody::Start | WatchMessageBody::Checkpoint => String::new(),
+        WatchMessageBody::Commit { changes } => changes.iter().map(change).collect(),
+        WatchMessageBody::DeleteRange { start, end } => line("delete_range", &[&start.0, &end.0]),
+        WatchMessageBody::Reload { start, end, pairs } => {
             line("reload", &[&start.0, &end.0]) + &String::from_iter(pairs.iter().map(change))
         }
     }
 }
 
-pub(super) async fn named(
-    named: Named,
-    http: &Http,
+pub(super) async fn run_watches(
+    named: WatchesArguments,
+    http: &HttpClient,
     scheduler: &SchedulerClient,
-) -> Result<Answer> {
+) -> Result<CommandOutput> {
     if let Some(Command::Remove { name }) = named.command {
         scheduler.set_watch_barrier(&name, None).await?;
-        return Ok(done());
+        return Ok(ok_output());
     }
-    let WithJson::<GcShape> { shape, mut json } = http.get(paths::GC_STATUS).await?;
-    let mut rows = vec![titled(&["name", "lag", "kept for"])];
+    let WithJson::<GcStatusResponse> { shape, mut json } = http.get(paths::GC_STATUS).await?;
+    let mut rows = vec![text_row(&["name", "lag", "kept for"])];
     for watch in shape.watches {
         rows.push(vec![
             watch.name,
@@ -147,5 +156,5 @@ pub(super) async fn named(
             format!("{} s", watch.seconds_left),
         ]);
     }
-    Ok(Answer { text: table(&rows), json: json["watches"].take() })
+    Ok(CommandOutput { text: table(&rows), json: json["watches"].take() })
 }

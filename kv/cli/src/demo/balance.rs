@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use skerry_base::time::splitmix64;
 
+use super::clients::ClientLoad;
+use super::cluster::REPLICAS;
 use super::cluster_view::{ClusterView, Region};
-use super::crowd::ClientLoad;
-use super::director::{Director, Stop};
-use super::stage::REPLICAS;
+use super::runner::{DemoRunner, StopReason};
 use crate::error::Error;
 
 /// Declares stores down much sooner than in production, and moves few replicas at a time so that they can be watched.
@@ -27,52 +27,60 @@ leader-schedule-limit = 2
 
 const REGIONS_PER_STORE: usize = 12;
 
-const LOAD: ClientLoad =
-    ClientLoad { clients: 4, keys: 200, value_size: 1 << 10, pause: Duration::from_millis(25) };
+const LOAD: ClientLoad = ClientLoad {
+    clients: 4,
+    keys: 200,
+    value_size: 1 << 10,
+    write_interval: Duration::from_millis(25),
+};
 
-pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String, Stop> {
+pub(super) async fn run(director: &mut DemoRunner, stores: u16) -> Result<String, StopReason> {
     let stores = usize::from(stores);
-    begin(director, stores, REGIONS_PER_STORE * stores).await?;
+    prepare_cluster(director, stores, REGIONS_PER_STORE * stores).await?;
     director.start_clients(LOAD).await?;
 
     let before = director.view().clone();
-    let newcomer = director.stage().add_store()?;
-    director.act(format!("a store joins at {newcomer}: replicas move to it until stores are even"));
-    let joined = |view: &ClusterView| view.up().count() == stores + 1;
+    let newcomer = director.cluster().add_store()?;
+    director.set_caption(format!(
+        "a store joins at {newcomer}: replicas move to it until stores are even"
+    ));
+    let joined = |view: &ClusterView| view.up_stores().count() == stores + 1;
     let filling = director
-        .until_quiet(|view| {
-            joined(view) && is_whole(view) && view.unevenness(ClusterView::replicas) <= 3
+        .run_until_quiet(|view| {
+            joined(view)
+                && is_fully_replicated(view)
+                && view.imbalance(ClusterView::replica_count) <= 3
         })
         .await?;
-    let moved = replicas_new(&before, director.view());
+    let moved = count_new_replicas(&before, director.view());
 
     let before = director.view().clone();
     let place = splitmix64(director.seed()) as usize % before.stores.len();
     let victim = before.stores[place].clone();
-    let held = before.replicas(victim.id);
-    director.act(format!(
+    let held = before.replica_count(victim.id);
+    director.set_caption(format!(
         "store {} is killed; after 4 s without a heartbeat its {held} replicas are rebuilt elsewhere",
         victim.id
     ));
-    director.stage().kill(&victim.address);
+    director.cluster().kill(&victim.address);
     let healing = director
-        .until_quiet(|view| {
-            let is_left = view.replicas(victim.id) > 0;
-            !is_left && view.up().count() == stores && is_whole(view)
+        .run_until_quiet(|view| {
+            let is_left = view.replica_count(victim.id) > 0;
+            !is_left && view.up_stores().count() == stores && is_fully_replicated(view)
         })
         .await?;
-    let renewed = replicas_new(&before, director.view());
+    let renewed = count_new_replicas(&before, director.view());
 
-    director.act("every key that was acknowledged is read back");
+    director.set_caption("every key that was acknowledged is read back");
     let check = director.stop_and_verify().await?;
-    director.until_quiet(is_whole).await?;
+    director.run_until_quiet(is_fully_replicated).await?;
     let regions = director.view().regions.len();
-    director.note("regions", regions);
-    director.note("moved_to_newcomer", moved);
-    director.note("filling_seconds", filling.as_secs_f64());
-    director.note("killed_store", victim.id);
-    director.note("held_by_killed", held);
-    director.note("healing_seconds", healing.as_secs_f64());
+    director.record_result("regions", regions);
+    director.record_result("moved_to_newcomer", moved);
+    director.record_result("filling_seconds", filling.as_secs_f64());
+    director.record_result("killed_store", victim.id);
+    director.record_result("held_by_killed", held);
+    director.record_result("healing_seconds", healing.as_secs_f64());
     Ok(format!(
         "A store joined: {moved} replicas of {regions} regions were moved in {:.1} s. Store {} was killed: \
          {renewed} replicas were rebuilt in {:.1} s, including the 4 s timeout. {} keys read back, lost: {}",
@@ -85,14 +93,17 @@ pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String,
 }
 
 /// Waits for the cluster to start, splits the keys into `regions` regions, and waits until they are balanced.
-pub(super) async fn begin(
-    director: &mut Director,
+pub(super) async fn prepare_cluster(
+    director: &mut DemoRunner,
     stores: usize,
     regions: usize,
-) -> Result<(), Stop> {
-    director.act(format!("a scheduler and {stores} stores start, with a region or two"));
-    director.until(|view, _| view.up().count() == stores && is_whole(view)).await?;
-    director.act(format!("the keys are split into {regions} regions, and these are spread"));
+) -> Result<(), StopReason> {
+    director.set_caption(format!("a scheduler and {stores} stores start, with a region or two"));
+    director
+        .run_until(|view, _| view.up_stores().count() == stores && is_fully_replicated(view))
+        .await?;
+    director
+        .set_caption(format!("the keys are split into {regions} regions, and these are spread"));
     // Client keys are hex digits, so split that range evenly.
     let cut = |number: usize| {
         let digits = format!("{:04x}", number * 0x1_0000 / regions);
@@ -101,25 +112,25 @@ pub(super) async fn begin(
     let cuts: Vec<String> = (1..regions).map(cut).collect();
     let done = director.split(cuts).await?;
     if done.shape.processed_percentage != 100 {
-        return Err(Stop::Failed(Error(format!("the region was not split: {}", done.json))));
+        return Err(StopReason::Failed(Error(format!("the region was not split: {}", done.json))));
     }
     director
-        .until_quiet(|view| {
+        .run_until_quiet(|view| {
             view.regions.len() >= regions
-                && is_whole(view)
-                && view.unevenness(ClusterView::replicas) <= 3
+                && is_fully_replicated(view)
+                && view.imbalance(ClusterView::replica_count) <= 3
         })
         .await?;
     Ok(())
 }
 
 /// Whether every region has all its replicas.
-pub(super) fn is_whole(view: &ClusterView) -> bool {
-    !view.regions.is_empty() && view.whole(REPLICAS) == view.regions.len()
+pub(super) fn is_fully_replicated(view: &ClusterView) -> bool {
+    !view.regions.is_empty() && view.healthy_region_count(REPLICAS) == view.regions.len()
 }
 
 /// Replicas on stores where their regions had none before.
-fn replicas_new(before: &ClusterView, after: &ClusterView) -> usize {
+fn count_new_replicas(before: &ClusterView, after: &ClusterView) -> usize {
     let known = |region: &Region, store: u64| {
         let former = before.regions.iter().find(|it| it.id == region.id);
         former.is_some_and(|former| former.replica(store).is_some())

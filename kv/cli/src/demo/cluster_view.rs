@@ -6,16 +6,17 @@
 use serde_json::{Value, json};
 use skerry_base::time::{Clock, SystemClock};
 use skerry_scheduler::api::paths;
-use skerry_scheduler::api::shapes::{
-    Diagnosis, EndedShape, OperatorShape, PeerShape, RegionShape, RegionsShape, StoreShape,
+use skerry_scheduler::api::responses::{
+    BalancerDiagnosis, FinishedOperatorInfo, OperatorInfo, PeerInfo, RegionInfo, RegionList,
+    StoreInfo,
 };
 
 use crate::error::Result;
-use crate::http::Http;
+use crate::http::HttpClient;
 
 /// How long finished operators are shown, and (below) how many at most.
-const ENDED_SECONDS: u64 = 20;
-const ENDED_MAX: usize = 32;
+const FINISHED_OPERATOR_SECONDS: u64 = 20;
+const FINISHED_OPERATORS_MAX: usize = 32;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct ClusterView {
@@ -26,7 +27,7 @@ pub(super) struct ClusterView {
     /// Running operators.
     pub(super) operators: Vec<Operator>,
     /// Finished operators, the newest first.
-    pub(super) ended: Vec<Operator>,
+    pub(super) finished_operators: Vec<Operator>,
     /// What each balancer decided last.
     pub(super) balancers: Vec<Balancer>,
 }
@@ -56,11 +57,11 @@ pub(super) struct Region {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Replica {
     pub(super) store: u64,
-    pub(super) kind: Kind,
+    pub(super) state: ReplicaState,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum ReplicaState {
     Leader,
     Follower,
     /// A non-voter, or a voter that does not have all data yet.
@@ -73,11 +74,11 @@ pub(super) enum Kind {
 pub(super) struct Operator {
     pub(super) region: u64,
     pub(super) name: String,
-    pub(super) why: String,
+    pub(super) reason: String,
     pub(super) steps: Vec<String>,
-    pub(super) done: usize,
+    pub(super) completed_steps: usize,
     /// The outcome, once finished.
-    pub(super) ending: Option<String>,
+    pub(super) outcome: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -85,28 +86,28 @@ pub(super) struct Balancer {
     pub(super) name: String,
     pub(super) summary: String,
     /// The first reason that blocked the balancer.
-    pub(super) obstacle: Option<String>,
+    pub(super) blocked_reason: Option<String>,
 }
 
 impl ClusterView {
-    pub(super) async fn poll(http: &Http) -> Result<ClusterView> {
+    pub(super) async fn poll(http: &HttpClient) -> Result<ClusterView> {
         let stores = http.all_stores().await?;
-        let regions: RegionsShape = http.get(paths::REGIONS).await?;
-        let operators: Vec<OperatorShape> =
+        let regions: RegionList = http.get(paths::REGIONS).await?;
+        let operators: Vec<OperatorInfo> =
             http.get(&format!("{}?object=true", paths::OPERATORS)).await?;
-        let since = (SystemClock.wall_ms() / 1_000).saturating_sub(ENDED_SECONDS);
-        let ended: Vec<EndedShape> =
+        let since = (SystemClock.wall_ms() / 1_000).saturating_sub(FINISHED_OPERATOR_SECONDS);
+        let ended: Vec<FinishedOperatorInfo> =
             http.get(&format!("{}?object=true&from={since}", paths::OPERATOR_RECORDS)).await?;
-        let balancers: Vec<Diagnosis> = http.get(paths::DIAGNOSES).await?;
+        let balancers: Vec<BalancerDiagnosis> = http.get(paths::BALANCER_DIAGNOSTICS).await?;
         let mut view = ClusterView {
-            stores: stores.into_iter().map(store).collect(),
-            regions: regions.regions.into_iter().map(region).collect(),
-            operators: operators.into_iter().map(operator).collect(),
-            ended: ended.into_iter().map(ended_operator).collect(),
-            balancers: balancers.into_iter().map(balancer).collect(),
+            stores: stores.into_iter().map(convert_store).collect(),
+            regions: regions.regions.into_iter().map(convert_region).collect(),
+            operators: operators.into_iter().map(convert_operator).collect(),
+            finished_operators: ended.into_iter().map(convert_finished_operator).collect(),
+            balancers: balancers.into_iter().map(convert_balancer).collect(),
         };
-        view.ended.reverse();
-        view.ended.truncate(ENDED_MAX);
+        view.finished_operators.reverse();
+        view.finished_operators.truncate(FINISHED_OPERATORS_MAX);
         view.mark_lost();
         Ok(view)
     }
@@ -117,39 +118,41 @@ impl ClusterView {
         let silent: Vec<u64> = self.stores.iter().filter(is_silent).map(|it| it.id).collect();
         for replica in self.regions.iter_mut().flat_map(|region| &mut region.replicas) {
             if silent.contains(&replica.store) {
-                replica.kind = Kind::Lost;
+                replica.state = ReplicaState::Lost;
             }
         }
     }
 
     /// Regions that a store leads.
-    pub(super) fn leaders(&self, store: u64) -> usize {
+    pub(super) fn leader_count(&self, store: u64) -> usize {
         self.regions.iter().filter(|region| region.leader == Some(store)).count()
     }
 
     /// Regions that have a replica on a store.
-    pub(super) fn replicas(&self, store: u64) -> usize {
+    pub(super) fn replica_count(&self, store: u64) -> usize {
         self.regions.iter().filter(|region| region.replica(store).is_some()).count()
     }
 
-    pub(super) fn up(&self) -> impl Iterator<Item = &Store> {
+    pub(super) fn up_stores(&self) -> impl Iterator<Item = &Store> {
         self.stores.iter().filter(|store| store.state == "Up")
     }
 
     /// Counts the regions that have a leader and exactly `replicas` replicas, all caught up.
-    pub(super) fn whole(&self, replicas: usize) -> usize {
-        let is_well = |replica: &Replica| matches!(replica.kind, Kind::Leader | Kind::Follower);
+    pub(super) fn healthy_region_count(&self, replicas: usize) -> usize {
+        let is_well = |replica: &Replica| {
+            matches!(replica.state, ReplicaState::Leader | ReplicaState::Follower)
+        };
         let is_whole = |region: &&Region| {
             region.replicas.len() == replicas
                 && region.replicas.iter().all(is_well)
-                && region.replicas.iter().any(|replica| replica.kind == Kind::Leader)
+                && region.replicas.iter().any(|replica| replica.state == ReplicaState::Leader)
         };
         self.regions.iter().filter(is_whole).count()
     }
 
     /// Returns the difference between the highest and lowest `count` among the stores that are up.
-    pub(super) fn unevenness(&self, count: impl Fn(&ClusterView, u64) -> usize) -> usize {
-        let counts: Vec<usize> = self.up().map(|store| count(self, store.id)).collect();
+    pub(super) fn imbalance(&self, count: impl Fn(&ClusterView, u64) -> usize) -> usize {
+        let counts: Vec<usize> = self.up_stores().map(|store| count(self, store.id)).collect();
         let most = counts.iter().max().copied().unwrap_or(0);
         most - counts.iter().min().copied().unwrap_or(0)
     }
@@ -158,7 +161,7 @@ impl ClusterView {
         let store = |store: &Store| {
             json!({
                 "id": store.id, "address": store.address, "state": store.state,
-                "leaders": self.leaders(store.id), "replicas": self.replicas(store.id),
+                "leaders": self.leader_count(store.id), "replicas": self.replica_count(store.id),
             })
         };
         let region = |region: &Region| {
@@ -183,28 +186,28 @@ impl Region {
 
 // ---- Parsing responses ------------------------------------------------------------------------------
 
-fn store(found: StoreShape) -> Store {
+fn convert_store(found: StoreInfo) -> Store {
     let store = found.store;
     Store { id: store.id, address: store.address, state: store.state_name }
 }
 
-fn region(found: RegionShape) -> Region {
+fn convert_region(found: RegionInfo) -> Region {
     let leader = found.leader_store();
     let is_down = |id| found.down_peers.iter().any(|down| down.peer.id == id);
     let is_pending = |id| found.pending_peers.iter().any(|peer| peer.id == id);
-    let replica = |peer: PeerShape| {
+    let replica = |peer: PeerInfo| {
         let (id, store) = (peer.id, peer.store_id);
         let has_vote = ["Voter", "IncomingVoter"].contains(&&peer.role_name[..]);
-        let kind = if leader == Some(store) {
-            Kind::Leader
+        let state = if leader == Some(store) {
+            ReplicaState::Leader
         } else if is_down(id) {
-            Kind::Lost
+            ReplicaState::Lost
         } else if is_pending(id) || !has_vote {
-            Kind::CatchingUp
+            ReplicaState::CatchingUp
         } else {
-            Kind::Follower
+            ReplicaState::Follower
         };
-        Replica { store, kind }
+        Replica { store, state }
     };
     let mut replicas: Vec<Replica> = found.peers.into_iter().map(replica).collect();
     replicas.sort_by_key(|replica| replica.store);
@@ -219,26 +222,26 @@ fn region(found: RegionShape) -> Region {
     }
 }
 
-fn operator(found: OperatorShape) -> Operator {
+fn convert_operator(found: OperatorInfo) -> Operator {
     Operator {
         region: found.region_id,
         name: found.desc,
-        why: found.why,
+        reason: found.why,
         steps: found.steps,
-        done: found.done,
-        ending: None,
+        completed_steps: found.done,
+        outcome: None,
     }
 }
 
-fn ended_operator(found: EndedShape) -> Operator {
-    Operator { ending: Some(found.ending), ..operator(found.operator) }
+fn convert_finished_operator(found: FinishedOperatorInfo) -> Operator {
+    Operator { outcome: Some(found.ending), ..convert_operator(found.operator) }
 }
 
-fn balancer(found: Diagnosis) -> Balancer {
+fn convert_balancer(found: BalancerDiagnosis) -> Balancer {
     let name = found.name;
     Balancer {
         name: name.trim_end_matches("-scheduler").to_string(),
         summary: found.summary,
-        obstacle: found.reasons.into_iter().next(),
+        blocked_reason: found.reasons.into_iter().next(),
     }
 }

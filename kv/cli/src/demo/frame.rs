@@ -19,8 +19,8 @@ use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, BorderType, Paragraph};
 
-use super::cluster_view::{ClusterView, Kind, Operator, Region, Store};
-use super::crowd::ClientStats;
+use super::clients::ClientStats;
+use super::cluster_view::{ClusterView, Operator, Region, ReplicaState, Store};
 
 /// Width of the store name column.
 const NAME_WIDTH: usize = 12;
@@ -30,7 +30,7 @@ const REGION_WIDTH_MAX: usize = 4;
 const COLOURS: [Color; 6] =
     [Color::Cyan, Color::Green, Color::Magenta, Color::Yellow, Color::Blue, Color::LightRed];
 /// Bar heights, from empty to full.
-const LEVELS: [&str; 9] = [" ", "▁", "▂", "▃", "▄", "▅", "▆", "▇", "█"];
+const SPARKLINE_LEVELS: [&str; 9] = [" ", "▁", "▂", "▃", "▄", "▅", "▆", "▇", "█"];
 
 /// One moment of a demo.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -38,12 +38,12 @@ pub(super) struct Scene {
     pub(super) title: String,
     pub(super) seed: u64,
     /// Time since the demo began.
-    pub(super) passed: Duration,
+    pub(super) elapsed: Duration,
     /// The caption of the current step.
-    pub(super) act: String,
+    pub(super) caption: String,
     pub(super) view: ClusterView,
     /// `None` until clients start.
-    pub(super) count: Option<ClientStats>,
+    pub(super) client_stats: Option<ClientStats>,
 }
 
 pub(super) fn draw(frame: &mut Frame, scene: &Scene) {
@@ -51,11 +51,11 @@ pub(super) fn draw(frame: &mut Frame, scene: &Scene) {
     let area = frame.area();
     let inner = usize::from(area.width.saturating_sub(2));
     let stores = rows(view.stores.len().max(1));
-    let clients = if scene.count.is_some() { 3 } else { 0 };
+    let clients = if scene.client_stats.is_some() { 3 } else { 0 };
     // Reserve four lines for the scheduler panel, however many regions there are.
     let taken = 3 + stores + 2 + clients + 6 + 1;
     let space = usize::from(area.height.saturating_sub(taken));
-    let bands = Bands::new(view, inner.saturating_sub(NAME_WIDTH), space);
+    let bands = RegionLayout::new(view, inner.saturating_sub(NAME_WIDTH), space);
     let [head, of_stores, of_regions, of_scheduler, of_clients, foot] = Layout::vertical([
         Constraint::Length(3),
         Constraint::Length(stores + 2),
@@ -70,9 +70,9 @@ pub(super) fn draw(frame: &mut Frame, scene: &Scene) {
     frame.render_widget(panel(bands.title(), bands.lines(view)), of_regions);
     let lines = scheduler_lines(view, usize::from(of_scheduler.height.saturating_sub(2)));
     frame.render_widget(panel("scheduler: what and why".to_string(), lines), of_scheduler);
-    if let Some(count) = &scene.count {
+    if let Some(count) = &scene.client_stats {
         frame.render_widget(
-            panel("clients".to_string(), vec![count_line(count, inner)]),
+            panel("clients".to_string(), vec![client_stats_line(count, inner)]),
             of_clients,
         );
     }
@@ -92,7 +92,7 @@ fn panel(title: String, lines: Vec<Line<'static>>) -> Paragraph<'static> {
 }
 
 fn heading(scene: &Scene) -> Paragraph<'static> {
-    let clock = format!(" seed {} · {} ", scene.seed, clock(scene.passed));
+    let clock = format!(" seed {} · {} ", scene.seed, format_elapsed(scene.elapsed));
     let block = Block::bordered()
         .border_type(BorderType::Rounded)
         .border_style(Style::new().fg(Color::Cyan))
@@ -102,7 +102,7 @@ fn heading(scene: &Scene) -> Paragraph<'static> {
         ))
         .title(Line::from(clock).right_aligned());
     let act = Style::new().add_modifier(Modifier::BOLD);
-    Paragraph::new(Line::from(vec![Span::from("▶ "), Span::styled(scene.act.clone(), act)]))
+    Paragraph::new(Line::from(vec![Span::from("▶ "), Span::styled(scene.caption.clone(), act)]))
         .block(block)
 }
 
@@ -111,7 +111,7 @@ fn legend() -> Line<'static> {
     Line::styled(" █ leads  ▒ follows  ░ is catching up  × is lost      q ends", dim)
 }
 
-fn clock(passed: Duration) -> String {
+fn format_elapsed(passed: Duration) -> String {
     format!("{:02}:{:02}", passed.as_secs() / 60, passed.as_secs() % 60)
 }
 
@@ -138,14 +138,15 @@ fn store_lines(view: &ClusterView, width: usize) -> Vec<Line<'static>> {
     let most = |count: fn(&ClusterView, u64) -> usize| {
         view.stores.iter().map(|store| count(view, store.id)).max().unwrap_or(0).max(1)
     };
-    let (leaders_most, replicas_most) = (most(ClusterView::leaders), most(ClusterView::replicas));
+    let (leaders_most, replicas_most) =
+        (most(ClusterView::leader_count), most(ClusterView::replica_count));
     // Leave room for the name, the state and two labelled counts.
     let bar_width = width.saturating_sub(NAME_WIDTH + 14 + 2 * 14) / 2;
     let line = |store: &Store| {
         let colour = colour(view, store.id);
-        let (leaders, replicas) = (view.leaders(store.id), view.replicas(store.id));
+        let (leaders, replicas) = (view.leader_count(store.id), view.replica_count(store.id));
         Line::from(vec![
-            name(view, store.id),
+            store_label(view, store.id),
             Span::styled("● ", state_style(&store.state)),
             Span::styled(format!("{:<12}", store.state), state_style(&store.state)),
             Span::from(format!(" leads {leaders:>3} ")),
@@ -157,7 +158,7 @@ fn store_lines(view: &ClusterView, width: usize) -> Vec<Line<'static>> {
     view.stores.iter().map(line).collect()
 }
 
-fn name(view: &ClusterView, store: u64) -> Span<'static> {
+fn store_label(view: &ClusterView, store: u64) -> Span<'static> {
     let text = format!(" store {store}");
     Span::styled(format!("{text:<NAME_WIDTH$}"), Style::new().fg(colour(view, store)))
 }
@@ -173,7 +174,7 @@ fn bar(count: usize, most: usize, width: usize) -> String {
 // ---- Regions ----------------------------------------------------------------------------------------
 
 /// The layout of the region panel: bands of `per_band` regions, each with one line per store.
-struct Bands {
+struct RegionLayout {
     regions: usize,
     stores: usize,
     region_width: usize,
@@ -181,16 +182,16 @@ struct Bands {
     bands: usize,
 }
 
-impl Bands {
+impl RegionLayout {
     /// For `width` columns and `height` lines.
-    fn new(view: &ClusterView, width: usize, height: usize) -> Bands {
+    fn new(view: &ClusterView, width: usize, height: usize) -> RegionLayout {
         let (regions, stores) = (view.regions.len(), view.stores.len());
         let region_width = (width / regions.max(1)).clamp(1, REGION_WIDTH_MAX);
         let per_band = (width / region_width).max(1);
         // A band has one line per store, and a blank line before the next band.
         let fitting = ((height + 1) / (stores + 1)).max(1);
         let bands = regions.div_ceil(per_band).clamp(1, fitting);
-        Bands { regions, stores, region_width, per_band, bands }
+        RegionLayout { regions, stores, region_width, per_band, bands }
     }
 
     fn height(&self) -> usize {
@@ -216,7 +217,7 @@ impl Bands {
             }
             for store in &view.stores {
                 let cells = band.iter().map(|region| self.cell(view, region, store.id));
-                let spans = std::iter::once(name(view, store.id)).chain(cells);
+                let spans = std::iter::once(store_label(view, store.id)).chain(cells);
                 lines.push(Line::from(spans.collect::<Vec<_>>()));
             }
         }
@@ -225,11 +226,11 @@ impl Bands {
 
     fn cell(&self, view: &ClusterView, region: &Region, store: u64) -> Span<'static> {
         let own = Style::new().fg(colour(view, store));
-        let (symbol, style) = match region.replica(store).map(|replica| replica.kind) {
-            Some(Kind::Leader) => ("█", own),
-            Some(Kind::Follower) => ("▒", own),
-            Some(Kind::CatchingUp) => ("░", Style::new().fg(Color::White)),
-            Some(Kind::Lost) => ("×", Style::new().fg(Color::Red)),
+        let (symbol, style) = match region.replica(store).map(|replica| replica.state) {
+            Some(ReplicaState::Leader) => ("█", own),
+            Some(ReplicaState::Follower) => ("▒", own),
+            Some(ReplicaState::CatchingUp) => ("░", Style::new().fg(Color::White)),
+            Some(ReplicaState::Lost) => ("×", Style::new().fg(Color::Red)),
             None => ("·", Style::new().fg(Color::DarkGray)),
         };
         // Leave a gap between regions if there is space.
@@ -257,12 +258,13 @@ fn scheduler_lines(view: &ClusterView, height: usize) -> Vec<Line<'static>> {
     }
     let dim = Style::new().fg(Color::DarkGray);
     for balancer in view.balancers.iter().filter(|it| !it.summary.is_empty()) {
-        let obstacle = balancer.obstacle.iter().map(|it| format!(" ({it})")).collect::<String>();
+        let obstacle =
+            balancer.blocked_reason.iter().map(|it| format!(" ({it})")).collect::<String>();
         let text = format!(" ○ {}: {}{obstacle}", balancer.name, balancer.summary);
         lines.push(Line::styled(text, dim));
     }
-    for operator in &view.ended {
-        let is_done = operator.ending.as_deref() == Some("done");
+    for operator in &view.finished_operators {
+        let is_done = operator.outcome.as_deref() == Some("done");
         let (mark, colour) = if is_done { ("✓", Color::Green) } else { ("✗", Color::Red) };
         lines.push(operator_line(mark, colour, operator));
     }
@@ -272,12 +274,12 @@ fn scheduler_lines(view: &ClusterView, height: usize) -> Vec<Line<'static>> {
 
 fn operator_line(mark: &'static str, colour: Color, operator: &Operator) -> Line<'static> {
     let all = operator.steps.len();
-    let now = match (&operator.ending, operator.steps.get(operator.done)) {
+    let now = match (&operator.outcome, operator.steps.get(operator.completed_steps)) {
         (Some(ending), _) => ending.clone(),
         (None, step) => format!(
             "{} ({} of {all} steps done)",
             step.map_or("ending", String::as_str),
-            operator.done
+            operator.completed_steps
         ),
     };
     Line::from(vec![
@@ -286,18 +288,18 @@ fn operator_line(mark: &'static str, colour: Color, operator: &Operator) -> Line
             format!("{} of region {}", operator.name, operator.region),
             Style::new().add_modifier(Modifier::BOLD),
         ),
-        Span::from(format!(", because {}: {now}", operator.why)),
+        Span::from(format!(", because {}: {now}", operator.reason)),
     ])
 }
 
 // ---- Clients ----------------------------------------------------------------------------------------
 
-fn count_line(count: &ClientStats, width: usize) -> Line<'static> {
+fn client_stats_line(count: &ClientStats, width: usize) -> Line<'static> {
     let rate = count.rates.last().copied().unwrap_or(0);
     let mut text = format!(
         " {} writes acknowledged, {rate}/s, longest wait {} ms",
         count.acknowledged,
-        count.longest.as_millis()
+        count.latency_max.as_millis()
     );
     if count.events > 0 {
         text += &format!(", {} events", count.events);
@@ -305,7 +307,7 @@ fn count_line(count: &ClientStats, width: usize) -> Line<'static> {
     if count.failed > 0 {
         text += &format!(", {} given up", count.failed);
     }
-    if let Some(check) = count.check {
+    if let Some(check) = count.verification {
         text += &format!(", {} keys read back, lost: {}", check.keys, check.lost);
     }
     text += "  ";
@@ -313,44 +315,44 @@ fn count_line(count: &ClientStats, width: usize) -> Line<'static> {
     let from = count.rates.len().saturating_sub(space);
     Line::from(vec![
         Span::from(text),
-        Span::styled(sparks(&count.rates[from..]), Style::new().fg(Color::Cyan)),
+        Span::styled(sparkline(&count.rates[from..]), Style::new().fg(Color::Cyan)),
     ])
 }
 
 /// Draws the rates as a sparkline.
-fn sparks(rates: &[u64]) -> String {
+fn sparkline(rates: &[u64]) -> String {
     let most = rates.iter().max().copied().unwrap_or(0).max(1);
-    let level = |rate: &u64| LEVELS[usize::try_from(rate * 8 / most).unwrap_or(8)];
+    let level = |rate: &u64| SPARKLINE_LEVELS[usize::try_from(rate * 8 / most).unwrap_or(8)];
     rates.iter().map(level).collect()
 }
 
 // ---- As text ----------------------------------------------------------------------------------------
 
 /// Renders the scene as one line, for plain output.
-pub(super) fn line(scene: &Scene) -> String {
+pub(super) fn status_line(scene: &Scene) -> String {
     let view = &scene.view;
     let store = |store: &Store| {
         let state = match &store.state[..] {
             "Up" => String::new(),
             state => format!(" {}", state.to_lowercase()),
         };
-        let (leaders, replicas) = (view.leaders(store.id), view.replicas(store.id));
+        let (leaders, replicas) = (view.leader_count(store.id), view.replica_count(store.id));
         format!("store {}{state} {leaders}/{replicas}", store.id)
     };
     let stores: Vec<String> = view.stores.iter().map(store).collect();
     let mut text = format!(
         "{:>5.1} s  {} {}, leaders/replicas: {}",
-        scene.passed.as_secs_f64(),
+        scene.elapsed.as_secs_f64(),
         view.regions.len(),
         if view.regions.len() == 1 { "region" } else { "regions" },
         stores.join(", ")
     );
     let first = view.operators.first();
     if let Some(first) = first {
-        let (count, name, why) = (view.operators.len(), &first.name, &first.why);
+        let (count, name, why) = (view.operators.len(), &first.name, &first.reason);
         text += &format!("; {count} under way: {name} of region {}, because {why}", first.region);
     }
-    if let Some(count) = &scene.count {
+    if let Some(count) = &scene.client_stats {
         let rate = count.rates.last().copied().unwrap_or(0);
         text += &format!("; {} writes, {rate}/s", count.acknowledged);
     }

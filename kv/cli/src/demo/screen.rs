@@ -11,7 +11,7 @@ use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyEventKind, Ke
 
 use super::frame::{self, Scene};
 use crate::error::{Error, Result};
-use crate::process::say;
+use crate::process::print_stdout;
 
 /// Minimum interval between status lines.
 const LINE_INTERVAL: Duration = Duration::from_millis(500);
@@ -19,15 +19,15 @@ const LINE_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) enum Screen {
     Terminal(Box<DefaultTerminal>),
     /// Prints a line whenever something has changed.
-    Lines(Lines),
+    Plain(PlainOutput),
 }
 
 /// The last output, kept to skip repeats.
 #[derive(Debug, Default)]
-pub(super) struct Lines {
+pub(super) struct PlainOutput {
     /// Set when stdout is reserved for JSON.
     uses_stderr: bool,
-    act: String,
+    caption: String,
     line: String,
     printed_at: Duration,
 }
@@ -36,17 +36,20 @@ impl Screen {
     /// Goes full-screen if stdout is a terminal, unless plain or JSON output was requested.
     pub(super) fn open(is_plain: bool, is_json: bool) -> Result<Screen> {
         if is_plain || is_json || !stdout().is_terminal() {
-            return Ok(Screen::Lines(Lines { uses_stderr: is_json, ..Lines::default() }));
+            return Ok(Screen::Plain(PlainOutput {
+                uses_stderr: is_json,
+                ..PlainOutput::default()
+            }));
         }
-        Ok(Screen::Terminal(Box::new(ratatui::try_init().map_err(failed)?)))
+        Ok(Screen::Terminal(Box::new(ratatui::try_init().map_err(terminal_error)?)))
     }
 
     pub(super) fn show(&mut self, scene: &Scene) -> Result<()> {
         match self {
             Screen::Terminal(terminal) => {
-                terminal.draw(|frame| frame::draw(frame, scene)).map(drop).map_err(failed)
+                terminal.draw(|frame| frame::draw(frame, scene)).map(drop).map_err(terminal_error)
             }
-            Screen::Lines(lines) => {
+            Screen::Plain(lines) => {
                 lines.show(scene);
                 Ok(())
             }
@@ -56,9 +59,9 @@ impl Screen {
     /// Whether a quit key was pressed. Never blocks.
     pub(super) fn quit_requested(&mut self) -> Result<bool> {
         let Screen::Terminal(_) = self else { return Ok(false) };
-        while event::poll(Duration::ZERO).map_err(failed)? {
-            if let Event::Key(key) = event::read().map_err(failed)?
-                && ends(key)
+        while event::poll(Duration::ZERO).map_err(terminal_error)? {
+            if let Event::Key(key) = event::read().map_err(terminal_error)?
+                && is_quit_key(key)
             {
                 return Ok(true);
             }
@@ -75,39 +78,39 @@ impl Drop for Screen {
     }
 }
 
-impl Lines {
+impl PlainOutput {
     fn show(&mut self, scene: &Scene) {
-        if self.act != scene.act {
-            self.act.clone_from(&scene.act);
-            self.say(&format!("{:>5.1} s  {}", scene.passed.as_secs_f64(), scene.act));
+        if self.caption != scene.caption {
+            self.caption.clone_from(&scene.caption);
+            self.print_line(&format!("{:>5.1} s  {}", scene.elapsed.as_secs_f64(), scene.caption));
         }
-        let line = frame::line(scene);
+        let line = frame::status_line(scene);
         // Compare without the leading time.
         let (_, news) = line.split_once(" s  ").unwrap_or(("", &line));
-        if news != self.line && scene.passed.saturating_sub(self.printed_at) >= LINE_INTERVAL {
-            self.say(&line);
+        if news != self.line && scene.elapsed.saturating_sub(self.printed_at) >= LINE_INTERVAL {
+            self.print_line(&line);
             self.line = news.to_string();
-            self.printed_at = scene.passed;
+            self.printed_at = scene.elapsed;
         }
     }
 
-    fn say(&self, line: &str) {
+    fn print_line(&self, line: &str) {
         match self.uses_stderr {
             true => eprintln!("{line}"),
-            false => say(&format!("{line}\n")),
+            false => print_stdout(&format!("{line}\n")),
         }
     }
 }
 
 /// In raw mode, Ctrl-C arrives as a key rather than a signal.
-pub(crate) fn ends(key: KeyEvent) -> bool {
+pub(crate) fn is_quit_key(key: KeyEvent) -> bool {
     let is_interrupt = key.modifiers.contains(KeyModifiers::CONTROL)
         && matches!(key.code, KeyCode::Char('c') | KeyCode::Char('d'));
     let is_word = matches!(key.code, KeyCode::Char('q') | KeyCode::Char('Q') | KeyCode::Esc);
     key.kind != KeyEventKind::Release && (is_interrupt || is_word)
 }
 
-pub(crate) fn failed(error: std::io::Error) -> Error {
+pub(crate) fn terminal_error(error: std::io::Error) -> Error {
     Error(format!("the terminal cannot be used: {error}"))
 }
 
@@ -117,7 +120,7 @@ mod tests {
 
     #[test]
     fn a_demo_ends_by_q_escape_or_interrupt() {
-        let key = |code, modifiers| ends(KeyEvent::new(code, modifiers));
+        let key = |code, modifiers| is_quit_key(KeyEvent::new(code, modifiers));
         assert!(key(KeyCode::Char('q'), KeyModifiers::NONE));
         assert!(key(KeyCode::Esc, KeyModifiers::NONE));
         assert!(key(KeyCode::Char('c'), KeyModifiers::CONTROL));

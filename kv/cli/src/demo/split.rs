@@ -7,10 +7,10 @@
 
 use std::time::Duration;
 
+use super::clients::ClientLoad;
+use super::cluster::REPLICAS;
 use super::cluster_view::ClusterView;
-use super::crowd::ClientLoad;
-use super::director::{Director, Stop};
-use super::stage::REPLICAS;
+use super::runner::{DemoRunner, StopReason};
 
 /// Regions split at a two-hundredth of their usual size.
 pub(super) const CONFIG: &str = r#"
@@ -27,51 +27,53 @@ const LOAD: ClientLoad = ClientLoad {
     clients: 8,
     keys: u64::MAX,
     value_size: 6 << 10,
-    pause: Duration::from_millis(12),
+    write_interval: Duration::from_millis(12),
 };
 
-pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String, Stop> {
+pub(super) async fn run(director: &mut DemoRunner, stores: u16) -> Result<String, StopReason> {
     let stores = usize::from(stores);
-    director.act(format!("a scheduler and {stores} stores start, with a region or two"));
+    director.set_caption(format!("a scheduler and {stores} stores start, with a region or two"));
     director
-        .until(|view, _| {
-            view.up().count() == stores
+        .run_until(|view, _| {
+            view.up_stores().count() == stores
                 && !view.regions.is_empty()
-                && view.whole(REPLICAS) == view.regions.len()
+                && view.healthy_region_count(REPLICAS) == view.regions.len()
         })
         .await?;
     let first = director.view().regions.len();
 
     let wanted = REGIONS_PER_STORE * stores;
-    director.act("clients write; a region that has grown beyond 448 KiB is split in two");
+    director.set_caption("clients write; a region that has grown beyond 448 KiB is split in two");
     director.start_clients(LOAD).await?;
-    let took = director.until(|view, _| view.regions.len() >= wanted).await?;
+    let took = director.run_until(|view, _| view.regions.len() >= wanted).await?;
 
-    director.act("every key that was acknowledged is read back");
+    director.set_caption("every key that was acknowledged is read back");
     let check = director.stop_and_verify().await?;
-    director.act("the writing has stopped; the scheduler spreads the regions");
-    director.until_quiet(|view| view.whole(REPLICAS) == view.regions.len()).await?;
+    director.set_caption("the writing has stopped; the scheduler spreads the regions");
+    director
+        .run_until_quiet(|view| view.healthy_region_count(REPLICAS) == view.regions.len())
+        .await?;
 
     let regions = director.view().regions.len();
-    director.note("regions_at_first", first);
-    director.note("regions", regions);
-    director.note("splitting_seconds", took.as_secs_f64());
+    director.record_result("regions_at_first", first);
+    director.record_result("regions", regions);
+    director.record_result("splitting_seconds", took.as_secs_f64());
     Ok(format!(
         "{first} regions became {regions} in {:.1} s of writing; leaders stand {} (stores lead {}). \
          {} keys read back, lost: {}",
         took.as_secs_f64(),
-        evenly(director.view()),
-        numbers(director.view()),
+        describe_balance(director.view()),
+        format_leader_counts(director.view()),
         check.keys,
         check.lost
     ))
 }
 
-fn evenly(view: &ClusterView) -> &'static str {
-    if view.unevenness(ClusterView::leaders) <= 2 { "evenly" } else { "unevenly" }
+fn describe_balance(view: &ClusterView) -> &'static str {
+    if view.imbalance(ClusterView::leader_count) <= 2 { "evenly" } else { "unevenly" }
 }
 
-fn numbers(view: &ClusterView) -> String {
-    let leaders = view.stores.iter().map(|store| view.leaders(store.id).to_string());
+fn format_leader_counts(view: &ClusterView) -> String {
+    let leaders = view.stores.iter().map(|store| view.leader_count(store.id).to_string());
     leaders.collect::<Vec<_>>().join(", ")
 }

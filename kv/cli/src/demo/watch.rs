@@ -23,19 +23,19 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tonic::transport::{Channel, Endpoint};
 
-use super::balance::is_whole;
+use super::balance::is_fully_replicated;
+use super::clients::ClientStats;
 use super::cluster_view::ClusterView;
-use super::crowd::ClientStats;
-use super::director::{Director, PATIENCE, Stop};
-use super::failover::{WRITING, milliseconds};
+use super::failover::{WRITE_DURATION, milliseconds};
+use super::runner::{DemoRunner, STEP_TIMEOUT, StopReason};
 use crate::error::Error;
 use crate::security;
 
 const KEY: &str = "/demo";
 const WATCHERS_PER_STORE: usize = 4;
 /// Between a client's calls.
-const PAUSE: Duration = Duration::from_millis(40);
-const SAMPLE: Duration = Duration::from_millis(250);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(40);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A revision, and the value that it has written.
 type Write = (i64, Bytes);
@@ -43,63 +43,68 @@ type Write = (i64, Bytes);
 struct Clients {
     /// To each store.
     channels: Vec<Channel>,
-    record: Mutex<Record>,
+    history: Mutex<WatchHistory>,
 }
 
 #[derive(Default)]
-struct Record {
+struct WatchHistory {
     stats: ClientStats,
     acknowledged: BTreeSet<Write>,
     /// By watcher.
     events: Vec<Vec<Write>>,
     resumed: usize,
     /// The longest time between two events of a watcher.
-    gap: Duration,
+    gap_max: Duration,
 }
 
-pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String, Stop> {
+pub(super) async fn run(director: &mut DemoRunner, stores: u16) -> Result<String, StopReason> {
     let stores = usize::from(stores);
     let watchers = WATCHERS_PER_STORE * stores;
-    let is_well = |view: &ClusterView| view.up().count() == stores && is_whole(view);
-    director.act(format!("a scheduler and {stores} stores start, with a region or two"));
-    director.until(|view, _| is_well(view)).await?;
+    let is_well =
+        |view: &ClusterView| view.up_stores().count() == stores && is_fully_replicated(view);
+    director.set_caption(format!("a scheduler and {stores} stores start, with a region or two"));
+    director.run_until(|view, _| is_well(view)).await?;
 
-    director.act(format!("{stores} clients write to an etcd tenant, and {watchers} watch it"));
-    let clients = Arc::new(Clients::new(director.stage().etcd_addresses(), watchers));
+    director
+        .set_caption(format!("{stores} clients write to an etcd tenant, and {watchers} watch it"));
+    let clients = Arc::new(Clients::new(director.cluster().etcd_addresses(), watchers));
     let mut writers = JoinSet::from_iter((0..stores).map(|it| clients.clone().write(it)));
     let _watchers = JoinSet::from_iter((0..watchers).map(|it| clients.clone().watch(it)));
-    clients.show(director, WRITING, 1, is_well).await?;
+    clients.run_until(director, WRITE_DURATION, 1, is_well).await?;
 
     let leader = clients.leader().await?;
     let victim = director.view().stores.iter().find(|store| store.id == leader);
     let address = victim.map(|store| store.address.clone()).unwrap_or_default();
-    director.act(format!(
+    director.set_caption(format!(
         "store {leader}, which leads the tenant, is killed; its watchers resume elsewhere"
     ));
-    director.stage().kill(&address);
+    director.cluster().kill(&address);
     // Each writer may have one write in flight. The next is a new leader's.
     let after = clients.revision() + stores as i64 + 1;
-    clients.show(director, WRITING, after, |view| view.up().count() < stores).await?;
+    clients
+        .run_until(director, WRITE_DURATION, after, |view| view.up_stores().count() < stores)
+        .await?;
 
-    director.act(format!("store {leader} is started again and catches up"));
-    director.stage().revive(&address)?;
-    clients.show(director, SAMPLE, after, is_well).await?;
-    director.act("the writing has stopped; each watcher's events are compared with the writes");
+    director.set_caption(format!("store {leader} is started again and catches up"));
+    director.cluster().start_server(&address)?;
+    clients.run_until(director, SAMPLE_INTERVAL, after, is_well).await?;
+    director
+        .set_caption("the writing has stopped; each watcher's events are compared with the writes");
     writers.shutdown().await;
-    clients.show(director, SAMPLE, clients.revision(), is_well).await?;
-    director.until_quiet(is_whole).await?;
+    clients.run_until(director, SAMPLE_INTERVAL, clients.revision(), is_well).await?;
+    director.run_until_quiet(is_fully_replicated).await?;
 
-    let record = clients.record();
+    let record = clients.history();
     let (writes, resumed, gap) =
-        (record.acknowledged.len(), record.resumed, milliseconds(record.gap));
-    let (events, (missed, repeated)) = (record.stats.events, record.faults());
-    director.note("killed_store", leader);
-    director.note("writes_acknowledged", writes);
-    director.note("events", events);
-    director.note("watches_resumed", resumed);
-    director.note("gap_ms", gap);
-    director.note("missed", missed);
-    director.note("repeated", repeated);
+        (record.acknowledged.len(), record.resumed, milliseconds(record.gap_max));
+    let (events, (missed, repeated)) = (record.stats.events, record.count_missed_and_repeated());
+    director.record_result("killed_store", leader);
+    director.record_result("writes_acknowledged", writes);
+    director.record_result("events", events);
+    director.record_result("watches_resumed", resumed);
+    director.record_result("gap_ms", gap);
+    director.record_result("missed", missed);
+    director.record_result("repeated", repeated);
     Ok(format!(
         "{watchers} watchers got {events} events for {writes} acknowledged writes. Store {leader} was killed, and \
          {resumed} watches resumed elsewhere; the longest pause was {gap} ms. Events missed: {missed}, repeated or out \
@@ -107,9 +112,9 @@ pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String,
     ))
 }
 
-impl Record {
+impl WatchHistory {
     /// Returns how many events were missed, and how many were not newer than the one before.
-    fn faults(&self) -> (usize, usize) {
+    fn count_missed_and_repeated(&self) -> (usize, usize) {
         self.events.iter().fold((0, 0), |(missed, repeated), events| {
             let got = BTreeSet::from_iter(events.iter().cloned());
             let old = events.windows(2).filter(|pair| pair[1].0 <= pair[0].0);
@@ -122,19 +127,19 @@ impl Clients {
     fn new(addresses: &[String], watchers: usize) -> Clients {
         let dial = |address| {
             let endpoint = Endpoint::from_shared(format!("http://{address}"));
-            security::dialer().lazy(&endpoint.expect("the stage has made the address"))
+            security::dialer().connect_lazy(&endpoint.expect("the stage has made the address"))
         };
-        let record = Record { events: vec![Vec::new(); watchers], ..Record::default() };
-        Clients { channels: addresses.iter().map(dial).collect(), record: Mutex::new(record) }
+        let record = WatchHistory { events: vec![Vec::new(); watchers], ..WatchHistory::default() };
+        Clients { channels: addresses.iter().map(dial).collect(), history: Mutex::new(record) }
     }
 
-    fn record(&self) -> MutexGuard<'_, Record> {
-        self.record.lock().expect("no holder panics")
+    fn history(&self) -> MutexGuard<'_, WatchHistory> {
+        self.history.lock().expect("no holder panics")
     }
 
     /// Returns the newest revision that was acknowledged.
     fn revision(&self) -> i64 {
-        self.record().acknowledged.last().map_or(0, |write| write.0)
+        self.history().acknowledged.last().map_or(0, |write| write.0)
     }
 
     async fn leader(&self) -> Result<u64, Error> {
@@ -142,33 +147,33 @@ impl Clients {
             let status =
                 MaintenanceClient::new(self.channels[0].clone()).status(StatusRequest {}).await;
             match status.map_err(|status| Error(status.to_string()))?.get_ref().leader {
-                0 => sleep(PAUSE).await,
+                0 => sleep(REQUEST_INTERVAL).await,
                 leader => return Ok(leader),
             }
         }
     }
 
     /// Displays the cluster and the clients for `time`, and on until `holds` and all watchers have reached `revision`.
-    async fn show(
+    async fn run_until(
         &self,
-        director: &mut Director,
+        director: &mut DemoRunner,
         time: Duration,
         revision: i64,
         holds: impl Fn(&ClusterView) -> bool,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), StopReason> {
         let began = SystemClock.monotonic();
         loop {
-            let (before, sampled_at) = (self.record().stats.acknowledged, SystemClock.monotonic());
-            director.pass(SAMPLE).await?;
-            let (mut record, now) = (self.record(), SystemClock.monotonic());
+            let (before, sampled_at) = (self.history().stats.acknowledged, SystemClock.monotonic());
+            director.run_for(SAMPLE_INTERVAL).await?;
+            let (mut record, now) = (self.history(), SystemClock.monotonic());
             let rate = (record.stats.acknowledged - before) * 1000 / milliseconds(now - sampled_at);
             record.stats.rates.push(rate);
-            director.show_count(record.stats.clone());
+            director.set_client_stats(record.stats.clone());
             let reached = record.events.iter().map(|it| it.last().map_or(0, |write| write.0)).min();
             if now >= began + time && reached >= Some(revision) && holds(director.view()) {
                 return Ok(());
-            } else if now > began + PATIENCE {
-                return Err(director.timed_out());
+            } else if now > began + STEP_TIMEOUT {
+                return Err(director.timeout_error());
             }
         }
     }
@@ -180,17 +185,18 @@ impl Clients {
                 (Bytes::from(format!("{writer}-{number}")), SystemClock.monotonic());
             let put = PutRequest { key: KEY.into(), value: value.clone(), ..PutRequest::default() };
             if let Ok(done) = KvClient::new(self.channels[store].clone()).put(put).await {
-                let mut record = self.record();
+                let mut record = self.history();
                 record
                     .acknowledged
                     .insert((done.get_ref().header.unwrap_or_default().revision, value));
                 record.stats.acknowledged += 1;
-                record.stats.longest = record.stats.longest.max(SystemClock.monotonic() - began);
+                record.stats.latency_max =
+                    record.stats.latency_max.max(SystemClock.monotonic() - began);
             } else {
-                self.record().stats.failed += 1;
+                self.history().stats.failed += 1;
                 store = (store + 1) % self.channels.len();
             }
-            sleep(PAUSE).await;
+            sleep(REQUEST_INTERVAL).await;
         }
     }
 
@@ -198,7 +204,7 @@ impl Clients {
         let mut last_at = None;
         for channel in self.channels.iter().cycle().skip(watcher) {
             self.watch_at(channel.clone(), watcher, &mut last_at).await;
-            sleep(PAUSE).await;
+            sleep(REQUEST_INTERVAL).await;
         }
     }
 
@@ -209,7 +215,7 @@ impl Clients {
         watcher: usize,
         last_at: &mut Option<Duration>,
     ) -> Option<()> {
-        let start_revision = self.record().events[watcher].last().map_or(1, |write| write.0 + 1);
+        let start_revision = self.history().events[watcher].last().map_or(1, |write| write.0 + 1);
         let create = WatchCreateRequest { key: KEY.into(), start_revision, ..Default::default() };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let responses =
@@ -217,13 +223,13 @@ impl Clients {
         let mut responses = responses.ok()?.into_inner();
         loop {
             let response = responses.message().await.ok()??;
-            let (mut record, now) = (self.record(), SystemClock.monotonic());
+            let (mut record, now) = (self.history(), SystemClock.monotonic());
             record.resumed += usize::from(response.created && last_at.is_some());
             for event in response.events {
                 let kv = Event::decode(event).ok()?.kv?;
                 record.events[watcher].push((kv.mod_revision, kv.value));
                 record.stats.events += 1;
-                record.gap = record.gap.max(now - last_at.replace(now).unwrap_or(now));
+                record.gap_max = record.gap_max.max(now - last_at.replace(now).unwrap_or(now));
             }
         }
     }
@@ -238,11 +244,11 @@ mod tests {
         let writes =
             |revisions: &[i64]| Vec::from_iter(revisions.iter().map(|it| (*it, Bytes::new())));
         let events = vec![writes(&[2, 3, 4]), writes(&[4]), writes(&[2, 2, 4, 3])];
-        let record = Record {
+        let record = WatchHistory {
             acknowledged: writes(&[2, 4]).into_iter().collect(),
             events,
-            ..Record::default()
+            ..WatchHistory::default()
         };
-        assert_eq!(record.faults(), (1, 2));
+        assert_eq!(record.count_missed_and_repeated(), (1, 2));
     }
 }

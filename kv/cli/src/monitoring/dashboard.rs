@@ -8,16 +8,16 @@ type Panel = (&'static str, &'static str, &'static [(&'static str, &'static str)
 /// The width of Grafana's grid.
 const COLUMNS: usize = 24;
 
-/// Single numbers at the top. Those of [`ALARMING`] are red unless they are 0.
+/// Single numbers at the top. Those of [`ALERT_PANELS`] are red unless they are 0.
 #[rustfmt::skip]
-const ALARMING: [Panel; 3] = [
+const ALERT_PANELS: [Panel; 3] = [
     ("Regions without a leader", "none", &[(r#"sum(skerry_scheduler_faulty_regions{job="$job",fault="no-leader"})"#, "")]),
     ("Stores not responding", "none", &[("sum(skerry_scheduler_store_heartbeat_age_seconds{} > bool 20)", "")]),
     ("Schedulers not responding", "none", &[("sum(1 - skerry_scheduler_member_up{})", "")]),
 ];
 
 #[rustfmt::skip]
-const NEUTRAL: [Panel; 3] = [
+const INFO_PANELS: [Panel; 3] = [
     ("Regions", "none", &[("sum(skerry_scheduler_regions{})", "")]),
     ("Data of all replicas", "bytes", &[("sum(skerry_scheduler_store_replica_bytes{})", "")]),
     ("Versions running", "none", &[("count(count by (version, commit) (skerry_build_info{}))", "")]),
@@ -91,8 +91,9 @@ const ROWS: [(&str, [Panel; 3]); 8] = [
 pub(super) fn dashboard() -> Value {
     let mut grid = Grid::default();
     let color = |color: &str, from: Option<u32>| json!({ "color": color, "value": from });
-    let alarming = ALARMING.map(|it| (it, json!([color("green", None), color("red", Some(1))])));
-    let neutral = NEUTRAL.map(|it| (it, json!([color("text", None)])));
+    let alarming =
+        ALERT_PANELS.map(|it| (it, json!([color("green", None), color("red", Some(1))])));
+    let neutral = INFO_PANELS.map(|it| (it, json!([color("text", None)])));
     for (number, steps) in alarming.into_iter().chain(neutral) {
         let mut number = panel("stat", number);
         number["fieldConfig"]["defaults"]["thresholds"] =
@@ -150,7 +151,7 @@ impl Grid {
 
 fn panel(kind: &str, (title, unit, queries): Panel) -> Value {
     let targets = queries.iter().zip('A'..).map(|((query, legend), id)| {
-        json!({ "refId": id, "expr": expanded(query), "legendFormat": legend, "datasource": datasource() })
+        json!({ "refId": id, "expr": expand_query(query), "legendFormat": legend, "datasource": datasource() })
     });
     json!({
         "type": kind,
@@ -162,7 +163,7 @@ fn panel(kind: &str, (title, unit, queries): Panel) -> Value {
 }
 
 /// Expands the abbreviations of the tables above.
-fn expanded(query: &str) -> String {
+fn expand_query(query: &str) -> String {
     let query = match query.contains('{') {
         true => query.to_string(),
         false => format!("histogram_quantile(0.99, rate({query}_bucket{{}}[]))"),

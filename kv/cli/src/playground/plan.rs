@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use skerry_base::config::ByteSize;
 use skerry_scheduler::config::SchedulerConfig;
-use skerry_security::authority::{Folder, NODE};
+use skerry_security::authority::{CertDirectory, NODE};
 use skerry_server::config::Config;
 use skerry_server::config::address::{host_of, is_address, is_loopback, port_of};
 use skerry_server::logging::LogLevel;
@@ -20,54 +20,59 @@ use skerry_storage::storage::ApiVersion;
 use crate::cert;
 use crate::error::{Error, Result};
 use crate::etcd_port::EtcdFlags;
-use crate::flags::{Common, checked, set, wanted_version};
+use crate::flags::{CommonFlags, apply_flag, requested_api_version, validate_config};
 
 /// Default number of stores in a new playground.
-const STORES: u16 = 3;
+const DEFAULT_STORES: u16 = 3;
 pub(super) const STORES_MAX: u16 = 9;
 
 pub(super) struct Plan {
     pub(super) schedulers: Vec<SchedulerConfig>,
     pub(super) stores: Vec<Config>,
     /// The API version that was asked for.
-    pub(super) wanted: Option<ApiVersion>,
+    pub(super) api_version: Option<ApiVersion>,
 }
 
 impl Plan {
     /// `data` overrides the configured data directory.
-    pub(super) fn of(arguments: &Arguments, data: Option<&Path>) -> Result<Plan> {
-        let (config, wanted) = configured(arguments)?;
+    pub(super) fn from_arguments(arguments: &Arguments, data: Option<&Path>) -> Result<Plan> {
+        let (config, api_version) = load_config(arguments)?;
         let data = data.unwrap_or(Path::new(&config.storage.data_dir));
         let schedulers =
-            count("schedulers", arguments.schedulers, data, scheduler_directory)?.unwrap_or(1);
+            resolve_count("schedulers", arguments.schedulers, data, scheduler_directory)?
+                .unwrap_or(1);
         let schedulers =
-            (0..schedulers).map(|number| Ok(shifted(config.clone(), number)?.scheduler));
-        let count = count("stores", arguments.stores, data, directory_name)?.unwrap_or(STORES);
+            (0..schedulers).map(|number| Ok(shift_ports(config.clone(), number)?.scheduler));
+        let count = resolve_count("stores", arguments.stores, data, store_directory)?
+            .unwrap_or(DEFAULT_STORES);
         let stores = (0..count).map(|number| store_config(&config, number));
         Ok(Plan {
             schedulers: schedulers.collect::<Result<_>>()?,
             stores: stores.collect::<Result<Vec<Config>>>()?,
-            wanted,
+            api_version,
         })
     }
 
     /// Issues certificates for the advertised hosts, under an authority that stays with the data, and uses them.
-    pub(super) fn use_own_certificates(&mut self, data: &Path) -> Result<Folder> {
-        let Config { server, scheduler, .. } = self.first();
-        let hosts = [server.advertised(), scheduler.advertised(), &server.advertised_status()];
-        let folder = cert::create(&data.join("certs"), &hosts, cert::DAYS)?;
-        self.stores.iter_mut().for_each(|store| store.security.use_folder(&folder, NODE.file));
+    pub(super) fn use_own_certificates(&mut self, data: &Path) -> Result<CertDirectory> {
+        let Config { server, scheduler, .. } = self.first_store();
+        let hosts =
+            [server.advertised(), scheduler.advertised_address(), &server.advertised_status()];
+        let folder = cert::create(&data.join("certs"), &hosts, cert::DEFAULT_VALIDITY_DAYS)?;
+        self.stores
+            .iter_mut()
+            .for_each(|store| store.security.use_cert_directory(&folder, NODE.file_stem));
         Ok(folder)
     }
 
     /// The configuration of the first store and the scheduler.
-    pub(super) fn first(&self) -> &Config {
+    pub(super) fn first_store(&self) -> &Config {
         &self.stores[0]
     }
 }
 
 /// The name of a store's directory; numbers begin with 1.
-pub(super) fn directory_name(number: usize) -> String {
+pub(super) fn store_directory(number: usize) -> String {
     format!("store-{number}")
 }
 
@@ -76,7 +81,7 @@ pub(super) fn scheduler_directory(number: usize) -> String {
 }
 
 /// Returns the number of stores or schedulers to start, if a flag or the data directory decides it.
-fn count(
+fn resolve_count(
     what: &str,
     asked: Option<u16>,
     data: &Path,
@@ -96,26 +101,26 @@ fn count(
 
 /// Derives a store's configuration from the first store's.
 fn store_config(first: &Config, number: u16) -> Result<Config> {
-    Ok(Config { scheduler: first.scheduler.clone(), ..shifted(first.clone(), number)? })
+    Ok(Config { scheduler: first.scheduler.clone(), ..shift_ports(first.clone(), number)? })
 }
 
 /// Defaults, overridden by the file, overridden by flags; and the API version, if one was asked for.
-fn configured(arguments: &Arguments) -> Result<(Config, Option<ApiVersion>)> {
+fn load_config(arguments: &Arguments) -> Result<(Config, Option<ApiVersion>)> {
     let mut loaded = arguments.common.load()?;
     if loaded.config.storage.memory_usage_limit.bytes() > 0 {
-        crate::flags::fit(&mut loaded);
+        crate::flags::size_for_machine(&mut loaded);
     }
-    let wanted = wanted_version(&mut loaded, arguments.api_version);
+    let wanted = requested_api_version(&mut loaded, arguments.api_version);
     let mut config = loaded.config;
-    if !loaded.given.contains("log.level") {
+    if !loaded.explicit_keys.contains("log.level") {
         // Keep the user's terminal quiet.
         config.log.level = LogLevel::Warn;
     }
-    if !loaded.given.contains("storage.disk-reserve-size") {
+    if !loaded.explicit_keys.contains("storage.disk-reserve-size") {
         // Otherwise every store would reserve space on the user's one disk.
         config.storage.disk_reserve_size = ByteSize(0);
     }
-    if !loaded.given.contains("storage.disk-free-min") {
+    if !loaded.explicit_keys.contains("storage.disk-free-min") {
         // Laptops and CI runners often have only a few GiB free, and a playground has little to compact.
         config.storage.disk_free_min = ByteSize::mib(512);
     }
@@ -125,15 +130,15 @@ fn configured(arguments: &Arguments) -> Result<(Config, Option<ApiVersion>)> {
         ("server.status-addr", &mut config.server.status_addr, &arguments.status_addr),
     ];
     for (key, address, flag) in addresses {
-        if arguments.any_port && !loaded.given.contains(key) {
+        if arguments.any_port && !loaded.explicit_keys.contains(key) {
             *address = format!("{}:0", host_of(address));
         }
         // Remote clients cannot reach loopback, so listen on all interfaces.
         let is_open = arguments.advertise_host.as_ref().is_some_and(|host| !is_loopback(host));
-        if is_open && !loaded.given.contains(key) {
+        if is_open && !loaded.explicit_keys.contains(key) {
             *address = format!("0.0.0.0:{}", port_of(address));
         }
-        set(address, flag.clone());
+        apply_flag(address, flag.clone());
     }
     if let Some(host) = &arguments.advertise_host {
         let host = advertised_host(host)?;
@@ -142,16 +147,16 @@ fn configured(arguments: &Arguments) -> Result<(Config, Option<ApiVersion>)> {
         config.server.advertise_addr = named(&config.server.addr);
     }
     let data_dir = arguments.data_dir.as_ref().map(|directory| directory.display().to_string());
-    set(&mut config.storage.data_dir, data_dir);
+    apply_flag(&mut config.storage.data_dir, data_dir);
     arguments.etcd.apply(&mut config.server);
-    let mut config = checked(config)?;
-    config.server.settle_etcd_addr();
-    let config = checked(shifted(config, arguments.port_offset)?)?;
+    let mut config = validate_config(config)?;
+    config.server.resolve_etcd_addr();
+    let config = validate_config(shift_ports(config, arguments.port_offset)?)?;
     Ok((config, wanted.and_then(ApiVersion::from_number)))
 }
 
 /// Moves all ports by `offset`.
-pub(super) fn shifted(mut config: Config, offset: u16) -> Result<Config> {
+pub(super) fn shift_ports(mut config: Config, offset: u16) -> Result<Config> {
     let Config { scheduler, server, .. } = &mut config;
     let addresses = [
         &mut scheduler.addr,
@@ -163,13 +168,13 @@ pub(super) fn shifted(mut config: Config, offset: u16) -> Result<Config> {
         &mut server.advertise_etcd_addr,
     ];
     for address in addresses.into_iter().filter(|address| is_address(address)) {
-        *address = shift(address, offset)?;
+        *address = shift_port(address, offset)?;
     }
     Ok(config)
 }
 
 /// Adds `offset` to the port. Port 0 stays 0.
-fn shift(address: &str, offset: u16) -> Result<String> {
+fn shift_port(address: &str, offset: u16) -> Result<String> {
     let port = match port_of(address) {
         0 => 0,
         port => port
@@ -182,7 +187,7 @@ fn shift(address: &str, offset: u16) -> Result<String> {
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
-    pub(super) common: Common,
+    pub(super) common: CommonFlags,
     /// How many stores; default 3, or as many as the data directory has. Each region has a replica on three of them,
     /// or on all if there are fewer
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=i64::from(STORES_MAX)))]
@@ -231,7 +236,7 @@ pub(crate) struct Arguments {
 const AUTO: &str = "auto";
 
 /// An address reserved for documentation. The route to it identifies the outbound interface.
-const ELSEWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
+const ROUTE_PROBE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
 
 /// Resolves the value of `--advertise-host`. A container does not know its address in advance, so its image passes
 /// `auto`.
@@ -239,7 +244,7 @@ fn advertised_host(argument: &str) -> Result<String> {
     if argument != AUTO {
         return Ok(argument.to_string());
     }
-    let own = own_address().map_err(|error| {
+    let own = outbound_address().map_err(|error| {
         Error(format!(
             "--advertise-host auto: this machine has no address that others reach ({error}); name a host"
         ))
@@ -248,9 +253,9 @@ fn advertised_host(argument: &str) -> Result<String> {
 }
 
 /// Returns the address of the outbound interface. Sends no packets.
-fn own_address() -> std::io::Result<IpAddr> {
+fn outbound_address() -> std::io::Result<IpAddr> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-    socket.connect(ELSEWHERE)?;
+    socket.connect(ROUTE_PROBE_ADDRESS)?;
     Ok(socket.local_addr()?.ip())
 }
 
@@ -268,19 +273,23 @@ mod tests {
 
     fn plan(words: &[&str], data: &Path) -> Result<Plan> {
         let words = std::iter::once("playground").chain(words.iter().copied());
-        Plan::of(&Line::try_parse_from(words).expect("a command line").arguments, Some(data))
+        Plan::from_arguments(
+            &Line::try_parse_from(words).expect("a command line").arguments,
+            Some(data),
+        )
     }
 
     fn addresses(words: &[&str]) -> Vec<String> {
         let plan = plan(words, Path::new("/nowhere")).expect("a plan");
-        let scheduler = plan.first().scheduler.addr.clone();
+        let scheduler = plan.first_store().scheduler.addr.clone();
         let stores = plan.stores.iter().map(|config| config.server.addr.clone());
         std::iter::once(scheduler).chain(stores).collect()
     }
 
     #[test]
     fn a_playground_asks_little_of_a_disk() {
-        let storage = plan(&[], Path::new("/nowhere")).expect("a plan").first().storage.clone();
+        let storage =
+            plan(&[], Path::new("/nowhere")).expect("a plan").first_store().storage.clone();
         assert_eq!(
             (storage.disk_free_min, storage.disk_reserve_size),
             (ByteSize::mib(512), ByteSize(0))
@@ -289,11 +298,11 @@ mod tests {
 
     #[test]
     fn one_offset_moves_every_port() {
-        let config = shifted(Config::default(), 100).expect("ports have space");
+        let config = shift_ports(Config::default(), 100).expect("ports have space");
         assert_eq!(config.scheduler.addr, "127.0.0.1:2479");
         assert_eq!(config.server.addr, "127.0.0.1:20260");
         assert_eq!(config.server.status_addr, "127.0.0.1:20280");
-        let beyond = shifted(Config::default(), 60_000).expect_err("20160 + 60000 is no port");
+        let beyond = shift_ports(Config::default(), 60_000).expect_err("20160 + 60000 is no port");
         assert!(beyond.to_string().contains("moved by 60000"), "{beyond}");
     }
 
@@ -331,7 +340,7 @@ mod tests {
         assert!(refused.contains("--advertise-host"), "{refused}");
         let words = [&every[..], &["--advertise-host", "tikv"]].concat();
         let plan = plan(&words, nowhere).expect("a plan");
-        assert_eq!(plan.first().scheduler.advertise_addr, "tikv:2379");
+        assert_eq!(plan.first_store().scheduler.advertise_addr, "tikv:2379");
         let advertised: Vec<&str> =
             plan.stores.iter().map(|store| store.server.advertised()).collect();
         assert_eq!(advertised, ["tikv:20160", "tikv:20161", "tikv:20162"]);
@@ -349,7 +358,7 @@ mod tests {
         let count = |words: &[&str]| plan(words, directory.path()).map(|plan| plan.stores.len());
         assert_eq!(count(&[]).expect("a new one"), 3);
         for number in 1..=5 {
-            let store = directory.path().join(directory_name(number));
+            let store = directory.path().join(store_directory(number));
             std::fs::create_dir(store).expect("a directory");
         }
         assert_eq!(count(&[]).expect("as many as there are"), 5);

@@ -6,11 +6,11 @@
 use std::path::Path;
 use std::time::Duration;
 
-use skerry_raftstore::engine::disk::Disk;
+use skerry_raftstore::engine::disk::DiskStats;
 use skerry_server::config::Config;
 use skerry_server::node::Node;
-use skerry_server::node::together::missing;
-use skerry_server::scheduler_client::{SchedulerClient, patiently};
+use skerry_server::node::multi_store::not_ready_reason;
+use skerry_server::scheduler_client::{SchedulerClient, retry_while_unreachable};
 use skerry_storage::storage::ApiVersion;
 use slog::Logger;
 
@@ -20,26 +20,26 @@ use crate::http::{http_client, missing_members};
 use crate::security::dialer;
 
 /// Polling interval.
-const PAUSE: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Polls between lines on stderr: one line every five seconds.
-const QUESTIONS_PER_LINE: u32 = 1_000;
+const POLLS_PER_MESSAGE: u32 = 1_000;
 
 /// Waits until every region has a leader and the configured number of replicas, and every scheduler has joined.
-pub(super) async fn until_ready(
+pub(super) async fn wait_until_ready(
     plan: &Plan,
     nodes: &[Node],
     data: &Path,
     logger: &Logger,
 ) -> Result<()> {
-    let config = plan.first();
+    let config = plan.first_store();
     let replicas = plan.stores.len().min(config.scheduler.replicas_max as usize);
-    let scheduler = SchedulerClient::with(&config.server.schedulers(), dialer())?;
-    let cluster_id = patiently(logger, || scheduler.cluster_id()).await?;
+    let scheduler = SchedulerClient::with_dialer(&config.server.schedulers(), dialer())?;
+    let cluster_id = retry_while_unreachable(logger, || scheduler.cluster_id()).await?;
     scheduler.expect_cluster(cluster_id);
     let version = ApiVersion::from_number(config.storage.api_version).unwrap_or_default();
     let mut questions = 0;
     loop {
-        let missing = match missing(&scheduler, nodes, version, replicas).await {
+        let missing = match not_ready_reason(&scheduler, nodes, version, replicas).await {
             None if plan.schedulers.len() > 1 => {
                 missing_members(&http_client(config.server.schedulers()), plan.schedulers.len())
                     .await
@@ -48,16 +48,19 @@ pub(super) async fn until_ready(
         };
         let Some(missing) = missing else { return Ok(()) };
         questions += 1;
-        if questions % QUESTIONS_PER_LINE == 0 {
-            eprintln!("skerry: waiting, {missing}{}", full_disk(data, config).unwrap_or_default());
+        if questions % POLLS_PER_MESSAGE == 0 {
+            eprintln!(
+                "skerry: waiting, {missing}{}",
+                full_disk_hint(data, config).unwrap_or_default()
+            );
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Returns a hint if the disk is nearly full.
-fn full_disk(data: &Path, config: &Config) -> Option<String> {
-    let free = Disk::of(data).ok()?.free;
+fn full_disk_hint(data: &Path, config: &Config) -> Option<String> {
+    let free = DiskStats::for_path(data).ok()?.free;
     (free < config.storage.disk_free_min.bytes()).then(|| {
         format!(
             "; the disk of {} is nearly full ({} MiB are free), and such a store is given no replicas: free disk space, or \

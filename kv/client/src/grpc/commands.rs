@@ -9,12 +9,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
-use super::stream::{Caller, Opening, Protocol};
+use super::stream::{OpenFuture, ResponseSender, StreamProtocol};
 use crate::message::{Response, with_headers};
 
-pub(super) struct Commands(pub(super) TikvClient, pub(super) MetadataMap);
+pub(super) struct BatchCommandsProtocol(pub(super) TikvClient, pub(super) MetadataMap);
 
-impl Protocol for Commands {
+impl StreamProtocol for BatchCommandsProtocol {
     type Request = request::Cmd;
     type Response = Response;
     type Outgoing = BatchCommandsRequest;
@@ -25,7 +25,7 @@ impl Protocol for Commands {
     fn open(
         &self,
         messages: ReceiverStream<BatchCommandsRequest>,
-    ) -> Opening<BatchCommandsResponse> {
+    ) -> OpenFuture<BatchCommandsResponse> {
         let (mut store, messages) = (self.0.clone(), with_headers(messages, &self.1));
         Box::pin(async move { store.batch_commands(messages).await })
     }
@@ -41,7 +41,10 @@ impl Protocol for Commands {
         message
     }
 
-    fn unpack(message: BatchCommandsResponse, callers: &mut BTreeMap<u64, Caller<Response>>) {
+    fn unpack(
+        message: BatchCommandsResponse,
+        callers: &mut BTreeMap<u64, ResponseSender<Response>>,
+    ) {
         for (id, response) in message.request_ids.into_iter().zip(message.responses) {
             let Some(caller) = callers.remove(&id) else { continue };
             let unknown = || Status::unimplemented("the store does not know this command");

@@ -20,9 +20,9 @@ use tokio::runtime::Handle;
 use tonic::Status;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
-use self::commands::Commands;
+use self::commands::BatchCommandsProtocol;
 use self::stream::SharedStream;
-use self::timestamps::Timestamps;
+use self::timestamps::TsoProtocol;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::message::{Request, Response};
@@ -37,7 +37,7 @@ mod timestamps;
 
 pub use self::endpoint::endpoint;
 pub use self::scheduler_client::SchedulerClient;
-pub use crate::status::describe;
+pub use crate::status::describe_status;
 
 /// How long to wait for the scheduler when there is an old address to fall back on.
 const ADDRESS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -53,7 +53,7 @@ pub struct GrpcOptions {
 
 impl GrpcOptions {
     /// One connection, and a call per request.
-    pub const CALLS: GrpcOptions = GrpcOptions { is_streamed: false, connections: 1 };
+    pub const UNARY: GrpcOptions = GrpcOptions { is_streamed: false, connections: 1 };
     /// One connection with one stream, which is cheaper under load.
     pub const STREAM: GrpcOptions = GrpcOptions { is_streamed: true, connections: 1 };
 }
@@ -66,14 +66,14 @@ impl Client {
 
     /// Like [`Client::connect`], with TLS if `dialer` has certificates.
     pub async fn connect_with(schedulers: &str, dialer: Dialer) -> Result<Client> {
-        let addresses = scheduler_client::addresses(schedulers);
+        let addresses = scheduler_client::parse_addresses(schedulers);
         let scheduler = SchedulerClient::connect_with(&addresses, dialer).await?;
-        Client::over_grpc(Arc::new(scheduler), GrpcOptions::STREAM).await
+        Client::from_scheduler(Arc::new(scheduler), GrpcOptions::STREAM).await
     }
 
     /// Connects to the cluster of `scheduler`. If it has API V2, the client works in the keyspace `DEFAULT`.
     #[doc(hidden)]
-    pub async fn over_grpc(
+    pub async fn from_scheduler(
         scheduler: Arc<SchedulerClient>,
         options: GrpcOptions,
     ) -> Result<Client> {
@@ -86,63 +86,63 @@ impl Client {
         let mut labels = stores.iter().flat_map(|store| &store.labels);
         let is_version_1 = labels.any(|label| label.key == VERSION_LABEL && label.value == "1");
         let keyspace = (region.start_key == start && !is_version_1).then_some(KeyspaceId::DEFAULT);
-        let transport = Grpc::new(scheduler, options);
+        let transport = GrpcTransport::new(scheduler, options);
         for store in stores {
             // An unusable address is reported when a request needs that store.
-            let _ = transport.add(store);
+            let _ = transport.add_store(store);
         }
         Ok(Client::new(Arc::new(transport), keyspace))
     }
 }
 
 /// The [`Transport`] over gRPC.
-pub struct Grpc {
+pub struct GrpcTransport {
     scheduler: Arc<SchedulerClient>,
-    timestamps: RwLock<Arc<SharedStream<Timestamps>>>,
+    timestamps: RwLock<Arc<SharedStream<TsoProtocol>>>,
     options: GrpcOptions,
     /// Sent with every call to a store.
     headers: MetadataMap,
-    stores: RwLock<BTreeMap<StoreId, Arc<Pool>>>,
+    stores: RwLock<BTreeMap<StoreId, Arc<ConnectionPool>>>,
     runtime: Handle,
-    created: Instant,
+    created_at: Instant,
 }
 
 /// The connections to one store.
-struct Pool {
+struct ConnectionPool {
     address: String,
     /// The [`Dialer::generation`] of the certificates in use.
     generation: u64,
-    connections: Vec<(TikvClient, Option<SharedStream<Commands>>)>,
+    connections: Vec<(TikvClient, Option<SharedStream<BatchCommandsProtocol>>)>,
     next: AtomicUsize,
     has_failed: AtomicBool,
 }
 
-impl Grpc {
+impl GrpcTransport {
     /// Creates the transport on the current runtime, without connecting.
     #[allow(clippy::disallowed_methods)] // This is the client's real clock; the simulator has another transport.
-    pub fn new(scheduler: Arc<SchedulerClient>, options: GrpcOptions) -> Grpc {
+    pub fn new(scheduler: Arc<SchedulerClient>, options: GrpcOptions) -> GrpcTransport {
         let timestamps =
-            RwLock::new(Arc::new(SharedStream::new(Timestamps(Arc::clone(&scheduler)))));
-        let (stores, runtime, created) = (RwLock::default(), Handle::current(), Instant::now());
-        Grpc {
+            RwLock::new(Arc::new(SharedStream::new(TsoProtocol(Arc::clone(&scheduler)))));
+        let (stores, runtime, created_at) = (RwLock::default(), Handle::current(), Instant::now());
+        GrpcTransport {
             scheduler,
             timestamps,
             options,
             headers: MetadataMap::new(),
             stores,
             runtime,
-            created,
+            created_at,
         }
     }
 
     /// Makes a node's transport call the stores with the rights of `identity`. Its dialer must be an impersonating one.
-    pub fn on_behalf_of(mut self, identity: AsciiMetadataValue) -> Grpc {
+    pub fn on_behalf_of(mut self, identity: AsciiMetadataValue) -> GrpcTransport {
         self.headers.insert(CALLER_HEADER, identity);
         self
     }
 
     /// Returns a connection to a store, for calls that are not about one region.
-    pub async fn store(&self, store: StoreId) -> Result<TikvClient> {
+    pub async fn store_client(&self, store: StoreId) -> Result<TikvClient> {
         Ok(self.pool(store).await?.connections[0].0.clone())
     }
 
@@ -151,32 +151,36 @@ impl Grpc {
         self.stores.write().expect("no holder panics").remove(&store);
     }
 
-    async fn pool(&self, store: StoreId) -> Result<Arc<Pool>> {
+    async fn pool(&self, store: StoreId) -> Result<Arc<ConnectionPool>> {
         let known = self.stores.read().expect("no holder panics").get(&store).cloned();
         match known {
             // Requests under way finish on the old connections.
             Some(pool) if pool.generation != self.scheduler.dialer().generation() => self
-                .add(Store { id: store.get(), address: pool.address.clone(), ..Store::default() }),
+                .add_store(Store {
+                    id: store.get(),
+                    address: pool.address.clone(),
+                    ..Store::default()
+                }),
             Some(pool) if !pool.has_failed.swap(false, Ordering::Relaxed) => Ok(pool),
             Some(pool) => {
                 match tokio::time::timeout(ADDRESS_TIMEOUT, Box::pin(self.scheduler.store(store)))
                     .await
                 {
-                    Ok(Ok(found)) => self.add(found),
+                    Ok(Ok(found)) => self.add_store(found),
                     _ => Ok(pool),
                 }
             }
-            None => self.add(Box::pin(self.scheduler.store(store)).await?),
+            None => self.add_store(Box::pin(self.scheduler.store(store)).await?),
         }
     }
 
     /// Returns the pool for a store, replacing it if the address or the certificates have changed.
-    fn add(&self, Store { id, address, .. }: Store) -> Result<Arc<Pool>> {
+    fn add_store(&self, Store { id, address, .. }: Store) -> Result<Arc<ConnectionPool>> {
         let mut stores = self.stores.write().expect("no holder panics");
         let dialer = self.scheduler.dialer();
         let generation = dialer.generation();
         let is_current =
-            |pool: &&Arc<Pool>| pool.address == address && pool.generation == generation;
+            |pool: &&Arc<ConnectionPool>| pool.address == address && pool.generation == generation;
         if let Some(pool) = stores.get(&StoreId::new(id)).filter(is_current) {
             return Ok(Arc::clone(pool));
         }
@@ -185,23 +189,22 @@ impl Grpc {
         // The tasks of a connection must outlive the runtime of the caller that happens to need it first.
         let _entered = self.runtime.enter();
         let connect = |_| {
-            let calls =
-                TikvClient::new(dialer.lazy(&endpoint)).max_decoding_message_size(usize::MAX);
-            let stream = self
-                .options
-                .is_streamed
-                .then(|| SharedStream::new(Commands(calls.clone(), self.headers.clone())));
+            let calls = TikvClient::new(dialer.connect_lazy(&endpoint))
+                .max_decoding_message_size(usize::MAX);
+            let stream = self.options.is_streamed.then(|| {
+                SharedStream::new(BatchCommandsProtocol(calls.clone(), self.headers.clone()))
+            });
             (calls, stream)
         };
         let connections = (0..self.options.connections.max(1)).map(connect).collect();
         let (next, has_failed) = (0.into(), false.into());
-        let pool = Arc::new(Pool { address, generation, connections, next, has_failed });
+        let pool = Arc::new(ConnectionPool { address, generation, connections, next, has_failed });
         stores.insert(StoreId::new(id), Arc::clone(&pool));
         Ok(pool)
     }
 }
 
-impl Pool {
+impl ConnectionPool {
     async fn send(&self, mut request: Request, headers: &MetadataMap) -> Result<Response, Status> {
         let turn = self.next.fetch_add(1, Ordering::Relaxed);
         let (calls, stream) = &self.connections[turn % self.connections.len()];
@@ -215,7 +218,7 @@ impl Pool {
     }
 
     /// Has the address looked up again if `result` puts it in doubt.
-    fn check(&self, result: &mut Result<Response, Status>) {
+    fn record_result(&self, result: &mut Result<Response, Status>) {
         let has_failed = match result {
             Ok(response) => {
                 response.region_error().as_ref().is_some_and(|it| it.store_not_match.is_some())
@@ -228,12 +231,12 @@ impl Pool {
     }
 }
 
-impl Transport for Grpc {
+impl Transport for GrpcTransport {
     fn send(&self, store: StoreId, request: Request) -> BoxFuture<'_, Result<Response>> {
         Box::pin(async move {
             let pool = self.pool(store).await?;
             let mut result = pool.send(request, &self.headers).await;
-            pool.check(&mut result);
+            pool.record_result(&mut result);
             result.map_err(|status| status_error(&status))
         })
     }
@@ -251,10 +254,10 @@ impl Transport for Grpc {
             let address = target.address.parse().expect("a URL has no control characters");
             headers.insert(FORWARDED_HOST_HEADER, address);
             let mut result = request.call(proxy.connections[0].0.clone(), &headers).await;
-            [proxy, target].iter().for_each(|pool| pool.check(&mut result));
+            [proxy, target].iter().for_each(|pool| pool.record_result(&mut result));
             result.map_err(|status| match status.message().contains(FORWARDED_HOST_HEADER) {
                 // The store has moved, or was removed.
-                true => Error::Busy(describe(&status)),
+                true => Error::Busy(describe_status(&status)),
                 false => status_error(&status),
             })
         })
@@ -277,7 +280,7 @@ impl Transport for Grpc {
     fn timestamp(&self) -> BoxFuture<'_, Result<Ts>> {
         Box::pin(async move {
             let stream = self.timestamps.read().expect("no holder panics").clone();
-            let streamed = self.scheduler.unless_stalled(stream.send(())).await;
+            let streamed = self.scheduler.with_stall_timeout(stream.send(())).await;
             if let Some(Ok(ts)) = streamed {
                 return Ok(ts);
             }
@@ -286,7 +289,7 @@ impl Transport for Grpc {
             let mut current = self.timestamps.write().expect("no holder panics");
             if streamed.is_none() && Arc::ptr_eq(&current, &stream) {
                 let _entered = self.runtime.enter();
-                *current = Arc::new(SharedStream::new(Timestamps(Arc::clone(&self.scheduler))));
+                *current = Arc::new(SharedStream::new(TsoProtocol(Arc::clone(&self.scheduler))));
             }
             Ok(ts)
         })
@@ -309,7 +312,7 @@ impl Transport for Grpc {
     }
 
     fn now(&self) -> Duration {
-        self.created.elapsed()
+        self.created_at.elapsed()
     }
 
     fn sleep(&self, time: Duration) -> BoxFuture<'_, ()> {

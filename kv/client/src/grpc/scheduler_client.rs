@@ -30,7 +30,7 @@ use tonic::{Code, Status};
 
 use super::endpoint::endpoint;
 use crate::error::{Error, Result};
-use crate::status::describe;
+use crate::status::describe_status;
 
 mod fence;
 mod leader;
@@ -42,7 +42,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Why a call to the scheduler failed.
 #[derive(Debug, thiserror::Error)]
-pub enum Failure {
+pub enum SchedulerError {
     /// No scheduler responded. The call may have been executed.
     #[error("the scheduler is not responding: {0}")]
     Unreachable(String),
@@ -51,33 +51,33 @@ pub enum Failure {
     Refused(pdpb::Error),
     /// The thing that was asked for does not exist.
     #[error("{0}")]
-    Gone(String),
+    NotFound(String),
     /// The scheduler belongs to another cluster.
     #[error("{0}")]
     WrongCluster(String),
     /// The caller's certificate lacks a role, or the port needs TLS.
     #[error("{0}")]
-    Denied(String),
+    PermissionDenied(String),
 }
 
-impl From<Failure> for Error {
-    fn from(failure: Failure) -> Error {
+impl From<SchedulerError> for Error {
+    fn from(failure: SchedulerError) -> Error {
         match failure {
-            Failure::WrongCluster(reason) => Error::Open(reason),
-            Failure::Denied(reason) => Error::Invalid(reason),
+            SchedulerError::WrongCluster(reason) => Error::Open(reason),
+            SchedulerError::PermissionDenied(reason) => Error::Invalid(reason),
             other => Error::Busy(other.to_string()),
         }
     }
 }
 
 /// The result of a call to the scheduler.
-pub type Outcome<T> = Result<T, Failure>;
+pub type SchedulerResult<T> = Result<T, SchedulerError>;
 
 /// The content of a response of any type.
-type AnyContent = Box<dyn std::any::Any + Send>;
+type AnyResponse = Box<dyn std::any::Any + Send>;
 
 /// A call to one scheduler.
-type Attempt<'a> = BoxFuture<'a, tonic::Result<(Option<pdpb::ResponseHeader>, AnyContent)>>;
+type Attempt<'a> = BoxFuture<'a, tonic::Result<(Option<pdpb::ResponseHeader>, AnyResponse)>>;
 
 /// A client of the scheduler.
 pub struct SchedulerClient {
@@ -124,7 +124,7 @@ macro_rules! call_own {
 }
 
 /// Splits a list of addresses at its commas, and drops `http://` and `https://`.
-pub fn addresses(list: &str) -> Vec<String> {
+pub fn parse_addresses(list: &str) -> Vec<String> {
     let plain = |address: &str| {
         let address = address.trim().trim_start_matches("http://").trim_start_matches("https://");
         address.trim_end_matches('/').to_string()
@@ -135,17 +135,18 @@ pub fn addresses(list: &str) -> Vec<String> {
 impl SchedulerClient {
     /// Creates a client of the schedulers at `addresses` (`HOST:PORT`), without connecting.
     pub fn new(addresses: &[String]) -> Result<SchedulerClient> {
-        SchedulerClient::with(addresses, Dialer::default())
+        SchedulerClient::with_dialer(addresses, Dialer::default())
     }
 
     /// Like [`SchedulerClient::new`], with TLS if `dialer` has certificates.
-    pub fn with(addresses: &[String], dialer: Dialer) -> Result<SchedulerClient> {
+    pub fn with_dialer(addresses: &[String], dialer: Dialer) -> Result<SchedulerClient> {
         if addresses.is_empty() {
             return Err(Error::Invalid("no address of a scheduler is given".to_string()));
         }
-        let connect = |address: &String| Ok((address.clone(), dialer.lazy(&endpoint(address)?)));
+        let connect =
+            |address: &String| Ok((address.clone(), dialer.connect_lazy(&endpoint(address)?)));
         let endpoints = addresses.iter().map(connect).collect::<Result<_>>()?;
-        Ok(SchedulerClient { dialer, ..SchedulerClient::over(endpoints) })
+        Ok(SchedulerClient { dialer, ..SchedulerClient::from_channels(endpoints) })
     }
 
     /// Returns the dialer for all servers of this cluster.
@@ -154,7 +155,7 @@ impl SchedulerClient {
     }
 
     /// Creates a client over existing channels, each with a name for error messages.
-    pub fn over(endpoints: Vec<(String, Channel)>) -> SchedulerClient {
+    pub fn from_channels(endpoints: Vec<(String, Channel)>) -> SchedulerClient {
         assert!(!endpoints.is_empty(), "a cluster has at least one scheduler");
         SchedulerClient {
             endpoints: RwLock::new(endpoints),
@@ -173,9 +174,9 @@ impl SchedulerClient {
 
     /// Like [`SchedulerClient::connect`], with TLS if `dialer` has certificates.
     pub async fn connect_with(addresses: &[String], dialer: Dialer) -> Result<SchedulerClient> {
-        let scheduler = SchedulerClient::with(addresses, dialer)?;
+        let scheduler = SchedulerClient::with_dialer(addresses, dialer)?;
         match scheduler.cluster_id().await {
-            Err(Failure::Unreachable(reason)) => {
+            Err(SchedulerError::Unreachable(reason)) => {
                 return Err(Error::Open(format!(
                     "no scheduler answers; is a cluster running? {reason}"
                 )));
@@ -186,7 +187,7 @@ impl SchedulerClient {
     }
 
     /// Reports the name of each call and its result (`ok`, `refused` or `unreachable`) to `observer`.
-    pub fn observed(
+    pub fn with_observer(
         self,
         observer: impl Fn(&'static str, &'static str) + Send + Sync + 'static,
     ) -> SchedulerClient {
@@ -215,17 +216,18 @@ impl SchedulerClient {
     }
 
     /// Returns the id of the scheduler's cluster, and learns the addresses of its members.
-    pub async fn cluster_id(&self) -> Outcome<u64> {
+    pub async fn cluster_id(&self) -> SchedulerResult<u64> {
         let pdpb::GetMembersResponse { header, members, .. } =
             call!(self.get_members(GetMembersRequest {}))?;
-        self.learn_members(&members);
+        self.add_members(&members);
         let cluster_id = header.map(|header| header.cluster_id).filter(|id| *id != 0);
-        cluster_id
-            .ok_or_else(|| Failure::Unreachable("it does not know its cluster yet".to_string()))
+        cluster_id.ok_or_else(|| {
+            SchedulerError::Unreachable("it does not know its cluster yet".to_string())
+        })
     }
 
     /// Returns a timestamp above all earlier ones.
-    pub async fn timestamp(&self) -> Outcome<Ts> {
+    pub async fn timestamp(&self) -> SchedulerResult<Ts> {
         let call = |channel| async move {
             let request = tokio_stream::once(pdpb::TsoRequest { header: self.header(), count: 1 });
             let response = PdClient::new(channel).tso(request).await?.get_mut().message().await?;
@@ -233,11 +235,11 @@ impl SchedulerClient {
             Ok((response.header.clone(), largest_timestamp(&response)))
         };
         let ts = self.exchange("tso", call).await?;
-        ts.ok_or_else(|| Failure::Gone("the scheduler issued no timestamp".to_string()))
+        ts.ok_or_else(|| SchedulerError::NotFound("the scheduler issued no timestamp".to_string()))
     }
 
     /// Returns the keyspace of this name.
-    pub async fn keyspace(&self, name: &str) -> Outcome<KeyspaceMeta> {
+    pub async fn keyspace(&self, name: &str) -> SchedulerResult<KeyspaceMeta> {
         let call = |channel| async move {
             let request = LoadKeyspaceRequest { header: self.header(), name: name.to_string() };
             let response = KeyspaceClient::new(channel).load_keyspace(request).await?.into_inner();
@@ -247,48 +249,61 @@ impl SchedulerClient {
     }
 
     /// Returns the region that contains `boundary`, and its leader.
-    pub async fn region(&self, boundary: &[u8]) -> Outcome<pdpb::GetRegionResponse> {
+    pub async fn region(&self, boundary: &[u8]) -> SchedulerResult<pdpb::GetRegionResponse> {
         call!(self.get_region(GetRegionRequest { region_key: Bytes::copy_from_slice(boundary) }))
     }
 
     /// Returns a region and its leader.
-    pub async fn region_by_id(&self, region_id: u64) -> Outcome<pdpb::GetRegionResponse> {
+    pub async fn region_by_id(&self, region_id: u64) -> SchedulerResult<pdpb::GetRegionResponse> {
         call!(self.get_region_by_id(GetRegionByIdRequest { region_id }))
     }
 
     /// Returns at most `limit` regions, starting with the one that contains `boundary`.
-    pub async fn regions(&self, boundary: &[u8], limit: i32) -> Outcome<Vec<pdpb::Region>> {
+    pub async fn scan_regions(
+        &self,
+        boundary: &[u8],
+        limit: i32,
+    ) -> SchedulerResult<Vec<pdpb::Region>> {
         let start_key = Bytes::copy_from_slice(boundary);
         Ok(call!(self.scan_regions(ScanRegionsRequest { start_key, limit, ..Default::default() }))?
             .regions)
     }
 
     /// Returns a store's address and state.
-    pub async fn store(&self, store_id: StoreId) -> Outcome<metapb::Store> {
+    pub async fn store(&self, store_id: StoreId) -> SchedulerResult<metapb::Store> {
         let found = self.store_and_stats(store_id).await?.store;
-        found.ok_or_else(|| Failure::Gone(format!("the scheduler does not know {store_id}")))
+        found.ok_or_else(|| {
+            SchedulerError::NotFound(format!("the scheduler does not know {store_id}"))
+        })
     }
 
     /// Returns a store with its last heartbeat.
-    pub async fn store_and_stats(&self, store_id: StoreId) -> Outcome<pdpb::GetStoreResponse> {
+    pub async fn store_and_stats(
+        &self,
+        store_id: StoreId,
+    ) -> SchedulerResult<pdpb::GetStoreResponse> {
         call!(self.get_store(GetStoreRequest { store_id: store_id.get() }))
     }
 
     /// Returns all stores that have not been removed.
-    pub async fn stores(&self) -> Outcome<Vec<metapb::Store>> {
+    pub async fn stores(&self) -> SchedulerResult<Vec<metapb::Store>> {
         Ok(call!(self.get_all_stores(GetAllStoresRequest { exclude_tombstone_stores: true }))?
             .stores)
     }
 
     /// Splits regions at these boundaries, and waits for about a second. Returns whether all are done.
-    pub async fn split_regions(&self, split_keys: Vec<Bytes>) -> Outcome<bool> {
+    pub async fn split_regions(&self, split_keys: Vec<Bytes>) -> SchedulerResult<bool> {
         Ok(call!(self.split_regions(SplitRegionsRequest { split_keys, retry_limit: 0 }))?
             .finished_percentage
             == 100)
     }
 
     /// Begins to spread regions over the stores, evenly within their group. Returns those that cannot move now.
-    pub async fn scatter_regions(&self, group: String, regions_id: Vec<u64>) -> Outcome<Vec<u64>> {
+    pub async fn scatter_regions(
+        &self,
+        group: String,
+        regions_id: Vec<u64>,
+    ) -> SchedulerResult<Vec<u64>> {
         Ok(call!(self.scatter_region(ScatterRegionRequest {
             group,
             regions_id,
@@ -299,13 +314,13 @@ impl SchedulerClient {
     }
 
     /// Whether an operator is running on a region. Fails if it has had none.
-    pub async fn has_operator(&self, region_id: u64) -> Outcome<bool> {
+    pub async fn has_operator(&self, region_id: u64) -> SchedulerResult<bool> {
         Ok(call!(self.get_operator(GetOperatorRequest { region_id }))?.status()
             == pdpb::OperatorStatus::Running)
     }
 
     /// Returns the timestamp below which old versions may be gone.
-    pub async fn gc_safe_point(&self) -> Outcome<u64> {
+    pub async fn gc_safe_point(&self) -> SchedulerResult<u64> {
         Ok(call!(self.get_gc_safe_point(GetGcSafePointRequest {}))?.safe_point)
     }
 
@@ -316,7 +331,7 @@ impl SchedulerClient {
         match call_own!(GcClient, "gc_", self.set_watch_barrier(request)) {
             Ok(Some(_)) => Ok(()),
             Ok(None) => Err(Error::Invalid("this scheduler has no named watches".to_string())),
-            Err(Failure::Refused(error)) => Err(Error::Invalid(error.message)),
+            Err(SchedulerError::Refused(error)) => Err(Error::Invalid(error.message)),
             Err(failure) => Err(failure.into()),
         }
     }
@@ -332,7 +347,7 @@ impl SchedulerClient {
     }
 
     /// Keeps all versions from `ts` on for `seconds`. Returns the lowest timestamp that is kept.
-    pub async fn set_barrier(&self, name: &str, ts: u64, seconds: i64) -> Outcome<u64> {
+    pub async fn set_barrier(&self, name: &str, ts: u64, seconds: i64) -> SchedulerResult<u64> {
         let response = call!(self.update_service_gc_safe_point(UpdateServiceGcSafePointRequest {
             service_id: name.to_string().into(),
             ttl: seconds,
@@ -346,7 +361,7 @@ impl SchedulerClient {
         &self,
         range: KeyBounds<'_>,
         after_ts: u64,
-    ) -> Outcome<Vec<gcpb::RangeDeletion>> {
+    ) -> SchedulerResult<Vec<gcpb::RangeDeletion>> {
         Ok(self.list_range_deletions(range, after_ts).await?.deletions)
     }
 
@@ -355,7 +370,7 @@ impl SchedulerClient {
         &self,
         range: KeyBounds<'_>,
         after_ts: u64,
-    ) -> Outcome<gcpb::ListRangeDeletionsResponse> {
+    ) -> SchedulerResult<gcpb::ListRangeDeletionsResponse> {
         let [start_key, end_key] = [range.start, range.end].map(Bytes::copy_from_slice);
         let request = &gcpb::ListRangeDeletionsRequest {
             header: self.header(),
@@ -371,12 +386,12 @@ impl SchedulerClient {
         &self,
         name: &'static str,
         call: impl Fn(Channel) -> F + Sync,
-    ) -> Outcome<T>
+    ) -> SchedulerResult<T>
     where
         T: Send + 'static,
         F: Future<Output = tonic::Result<(Option<pdpb::ResponseHeader>, T)>> + Send,
     {
-        let erase = |(header, content): (_, T)| (header, Box::new(content) as AnyContent);
+        let erase = |(header, content): (_, T)| (header, Box::new(content) as AnyResponse);
         let attempt = |channel| -> Attempt<'_> { Box::pin(call(channel).map_ok(erase)) };
         let content = self.exchange_any(name, &attempt).await?;
         Ok(*content.downcast().expect("`call` returns this type"))
@@ -387,30 +402,31 @@ impl SchedulerClient {
         &self,
         name: &'static str,
         call: &(dyn Fn(Channel) -> Attempt<'a> + Sync),
-    ) -> Outcome<AnyContent> {
+    ) -> SchedulerResult<AnyResponse> {
         let (first, mut reasons) = (self.current.load(Ordering::Relaxed), Vec::new());
         // A former member's address may belong to another cluster by now, so that is no reason to stop.
         let (count, mut stranger) = (self.endpoints().len(), None);
         // A leader that is found meanwhile gets one more attempt: its first may have come before its election.
-        let found =
-            std::iter::once_with(|| self.current()).filter(|leader| count > 1 && *leader != first);
+        let found = std::iter::once_with(|| self.current_index())
+            .filter(|leader| count > 1 && *leader != first);
         let mut may_be_ours = false;
         for index in (first..first + count).map(|index| index % count).chain(found) {
             let (address, channel) = &self.endpoints()[index].clone();
-            let on_cancel = MoveOn(&self.current, (index + 1) % count);
+            let on_cancel = FailoverOnDrop(&self.current, (index + 1) % count);
             let call = async {
                 tokio::select! {
                     biased;
                     result = call(channel.clone()) => result,
-                    () = self.until_bypassed(index) => Err(Status::unavailable("no answer, and another member leads")),
+                    () = self.wait_for_other_leader(index) => Err(Status::unavailable("no answer, and another member leads")),
                 }
             };
             let result = tokio::time::timeout(RESPONSE_TIMEOUT, call).await;
             std::mem::forget(on_cancel);
             let reason = match result {
-                Ok(Ok((header, response))) => match self.check(address, header.unwrap_or_default())
+                Ok(Ok((header, response))) => match self
+                    .check_header(address, header.unwrap_or_default())
                 {
-                    Err(Failure::WrongCluster(reason)) => stranger.insert(reason).clone(),
+                    Err(SchedulerError::WrongCluster(reason)) => stranger.insert(reason).clone(),
                     checked => {
                         // Unless the leader was found meanwhile.
                         let _ = self.current.compare_exchange(
@@ -427,17 +443,17 @@ impl SchedulerClient {
                     .insert(format!("the scheduler at {address} refuses: {}", status.message()))
                     .clone(),
                 Ok(Err(status)) if status.code() == Code::PermissionDenied => {
-                    return Err(Failure::Denied(describe(&status)));
+                    return Err(SchedulerError::PermissionDenied(describe_status(&status)));
                 }
                 // The message is too large, so repeating it would never end.
                 Ok(Err(status)) if status.code() == Code::OutOfRange => {
                     let r#type = pdpb::ErrorType::InvalidValue.into();
-                    return Err(Failure::Refused(pdpb::Error {
+                    return Err(SchedulerError::Refused(pdpb::Error {
                         r#type,
-                        message: describe(&status),
+                        message: describe_status(&status),
                     }));
                 }
-                Ok(Err(status)) => explain(status, channel.clone()).await,
+                Ok(Err(status)) => diagnose(status, channel.clone()).await,
                 Err(_) => format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs()),
             };
             may_be_ours |= stranger.as_ref() != Some(&reason);
@@ -445,23 +461,26 @@ impl SchedulerClient {
         }
         let stranger = stranger.filter(|_| !may_be_ours);
         (self.observer)(name, if stranger.is_some() { "refused" } else { "unreachable" });
-        Err(stranger.map_or(Failure::Unreachable(reasons.join("; ")), Failure::WrongCluster))
+        Err(stranger
+            .map_or(SchedulerError::Unreachable(reasons.join("; ")), SchedulerError::WrongCluster))
     }
 
     fn endpoints(&self) -> RwLockReadGuard<'_, Vec<(String, Channel)>> {
         self.endpoints.read().expect("no holder panics")
     }
 
-    fn check(&self, address: &str, header: pdpb::ResponseHeader) -> Outcome<()> {
+    fn check_header(&self, address: &str, header: pdpb::ResponseHeader) -> SchedulerResult<()> {
         let expected = self.cluster_id.load(Ordering::SeqCst);
         if expected != 0 && header.cluster_id != expected {
-            return Err(Failure::WrongCluster(format!(
+            return Err(SchedulerError::WrongCluster(format!(
                 "the scheduler at {address} serves cluster {}, not cluster {expected}",
                 header.cluster_id
             )));
         }
         match header.error {
-            Some(error) if error.r#type() != pdpb::ErrorType::Ok => Err(Failure::Refused(error)),
+            Some(error) if error.r#type() != pdpb::ErrorType::Ok => {
+                Err(SchedulerError::Refused(error))
+            }
             _ => Ok(()),
         }
     }
@@ -470,25 +489,29 @@ impl SchedulerClient {
 /// The calls that only stores make.
 impl SchedulerClient {
     /// Returns `count` ids that have never been used in the cluster.
-    pub async fn allocate_ids(&self, count: u32) -> Outcome<Vec<u64>> {
+    pub async fn allocate_ids(&self, count: u32) -> SchedulerResult<Vec<u64>> {
         let last = call!(self.alloc_id(AllocIdRequest { count }))?.id;
         match last.checked_sub(count.into()) {
             Some(before) => Ok((before + 1..=last).collect()),
-            None => {
-                Err(Failure::Unreachable(format!("it returned {last} as the last of {count} ids")))
-            }
+            None => Err(SchedulerError::Unreachable(format!(
+                "it returned {last} as the last of {count} ids"
+            ))),
         }
     }
 
     /// Returns whether the cluster has its first store and region.
-    pub async fn is_bootstrapped(&self) -> Outcome<bool> {
+    pub async fn is_bootstrapped(&self) -> SchedulerResult<bool> {
         Ok(call!(self.is_bootstrapped(IsBootstrappedRequest {}))?.bootstrapped)
     }
 
     /// Registers the cluster's first store and region. Returns `false` if the cluster was already bootstrapped.
-    pub async fn bootstrap(&self, store: metapb::Store, region: metapb::Region) -> Outcome<bool> {
+    pub async fn bootstrap(
+        &self,
+        store: metapb::Store,
+        region: metapb::Region,
+    ) -> SchedulerResult<bool> {
         match call!(self.bootstrap(BootstrapRequest { store: Some(store), region: Some(region) })) {
-            Err(Failure::Refused(error))
+            Err(SchedulerError::Refused(error))
                 if error.r#type() == pdpb::ErrorType::AlreadyBootstrapped =>
             {
                 Ok(false)
@@ -498,7 +521,7 @@ impl SchedulerClient {
     }
 
     /// Registers a store, or its new address.
-    pub async fn put_store(&self, store: metapb::Store) -> Outcome<()> {
+    pub async fn put_store(&self, store: metapb::Store) -> SchedulerResult<()> {
         let response = call!(self.put_store(PutStoreRequest { store: Some(store) }))?;
         self.fence.set(response.standby_writer, response.is_replaced);
         Ok(())
@@ -513,14 +536,14 @@ impl SchedulerClient {
     pub async fn store_heartbeat(
         &self,
         stats: pdpb::StoreStats,
-    ) -> Outcome<pdpb::StoreHeartbeatResponse> {
+    ) -> SchedulerResult<pdpb::StoreHeartbeatResponse> {
         let response = call!(self.store_heartbeat(StoreHeartbeatRequest { stats: Some(stats) }))?;
         self.fence.set(response.standby_writer, response.is_replaced);
         Ok(response)
     }
 
     /// Reports the lowest resolved timestamp of a store's replicas.
-    pub async fn report_resolved(&self, store_id: StoreId, ts: Ts) -> Outcome<()> {
+    pub async fn report_min_resolved_ts(&self, store_id: StoreId, ts: Ts) -> SchedulerResult<()> {
         let (store_id, min_resolved_ts) = (store_id.get(), ts.get());
         call!(self.report_min_resolved_ts(ReportMinResolvedTsRequest { store_id, min_resolved_ts }))
             .map(drop)
@@ -531,7 +554,7 @@ impl SchedulerClient {
         &self,
         region: metapb::Region,
         split_count: u32,
-    ) -> Outcome<Vec<pdpb::SplitId>> {
+    ) -> SchedulerResult<Vec<pdpb::SplitId>> {
         let region = Some(region);
         Ok(call!(self.ask_batch_split(AskBatchSplitRequest {
             region,
@@ -542,15 +565,15 @@ impl SchedulerClient {
     }
 
     /// Reports that a region has split into `regions`, in key order.
-    pub async fn report_split(&self, regions: Vec<metapb::Region>) -> Outcome<()> {
+    pub async fn report_split(&self, regions: Vec<metapb::Region>) -> SchedulerResult<()> {
         call!(self.report_batch_split(ReportBatchSplitRequest { regions })).map(drop)
     }
 
     /// Reports a store's progress in garbage collection. Returns its next task, or `None` from a PD, which has none.
-    pub async fn report_collection(
+    pub async fn report_gc(
         &self,
         request: &gcpb::ReportRequest,
-    ) -> Outcome<Option<gcpb::ReportResponse>> {
+    ) -> SchedulerResult<Option<gcpb::ReportResponse>> {
         call_own!(GcClient, "gc_", self.report(request))
     }
 
@@ -558,12 +581,12 @@ impl SchedulerClient {
     pub async fn sync_etcd_tenants(
         &self,
         request: &etcdpb::SyncRequest,
-    ) -> Outcome<Option<etcdpb::SyncResponse>> {
+    ) -> SchedulerResult<Option<etcdpb::SyncResponse>> {
         call_own!(TenantsClient, "etcd_", self.sync(request))
     }
 
     /// Announces that `range` is about to lose all its versions. Returns the timestamp.
-    pub async fn record_range_deletion(&self, range: KeyBounds<'_>) -> Outcome<Ts> {
+    pub async fn record_range_deletion(&self, range: KeyBounds<'_>) -> SchedulerResult<Ts> {
         let [start_key, end_key] = [range.start, range.end].map(Bytes::copy_from_slice);
         let request =
             &gcpb::RecordRangeDeletionRequest { header: self.header(), start_key, end_key };
@@ -574,9 +597,9 @@ impl SchedulerClient {
 
 /// Selects the next address if a call is cancelled. Callers with a short timeout would otherwise never get past a
 /// silent one.
-struct MoveOn<'a>(&'a AtomicUsize, usize);
+struct FailoverOnDrop<'a>(&'a AtomicUsize, usize);
 
-impl Drop for MoveOn<'_> {
+impl Drop for FailoverOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(self.1, Ordering::Relaxed);
     }
@@ -591,7 +614,7 @@ pub(super) fn largest_timestamp(response: &pdpb::TsoResponse) -> Option<Ts> {
 }
 
 /// Describes a failed call. People mix up ports, so it says what else listens there.
-async fn explain(status: Status, channel: Channel) -> String {
+async fn diagnose(status: Status, channel: Channel) -> String {
     let is_store = async {
         let request = HealthCheckRequest { service: "tikvpb.Tikv".to_string() };
         let mut client = HealthClient::new(channel);
@@ -602,6 +625,6 @@ async fn explain(status: Status, channel: Channel) -> String {
     } else if status.code() == Code::Internal && status.message().contains("compression flag") {
         "the server there is not a scheduler, perhaps a status page".to_string()
     } else {
-        describe(&status)
+        describe_status(&status)
     }
 }

@@ -10,19 +10,19 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Response, Status, Streaming};
 
-use crate::status::describe;
+use crate::status::describe_status;
 use crate::transport::BoxFuture;
 
 /// Requests that wait for the task. Further callers wait for capacity.
 const QUEUED_MAX: usize = 16_384;
 /// A message takes no more requests once it has this many, or this many bytes.
-const PACKED_MAX: usize = 256;
-const PACKED_BYTES: usize = 1 << 20;
+const BATCH_REQUESTS_MAX: usize = 256;
+const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Messages that wait for the network.
 const MESSAGES_MAX: usize = 2;
 
 /// The messages of one kind of stream. Requests are numbered consecutively.
-pub(super) trait Protocol: Send + Sync + 'static {
+pub(super) trait StreamProtocol: Send + Sync + 'static {
     type Request: Send;
     type Response: Send;
     type Outgoing: Send;
@@ -31,65 +31,72 @@ pub(super) trait Protocol: Send + Sync + 'static {
     /// Whether a message may be sent before the previous one has its response.
     const IS_PIPELINED: bool;
 
-    fn open(&self, messages: ReceiverStream<Self::Outgoing>) -> Opening<Self::Incoming>;
+    fn open(&self, messages: ReceiverStream<Self::Outgoing>) -> OpenFuture<Self::Incoming>;
 
     fn size(request: &Self::Request) -> usize;
 
     fn pack(&self, first_id: u64, requests: Vec<Self::Request>) -> Self::Outgoing;
 
     /// Hands each response to its caller.
-    fn unpack(message: Self::Incoming, callers: &mut BTreeMap<u64, Caller<Self::Response>>);
+    fn unpack(message: Self::Incoming, callers: &mut BTreeMap<u64, ResponseSender<Self::Response>>);
 }
 
-pub(super) type Opening<T> = BoxFuture<'static, Result<Response<Streaming<T>>, Status>>;
+pub(super) type OpenFuture<T> = BoxFuture<'static, Result<Response<Streaming<T>>, Status>>;
 
 /// Receives one response. Sending fails if the caller has given up, which is no error.
-pub(super) type Caller<T> = oneshot::Sender<Result<T, Status>>;
+pub(super) type ResponseSender<T> = oneshot::Sender<Result<T, Status>>;
 
-type Queued<P> = (<P as Protocol>::Request, Caller<<P as Protocol>::Response>);
+type QueuedRequest<P> =
+    (<P as StreamProtocol>::Request, ResponseSender<<P as StreamProtocol>::Response>);
 
-pub(super) struct SharedStream<P: Protocol>(mpsc::Sender<Queued<P>>);
+pub(super) struct SharedStream<P: StreamProtocol>(mpsc::Sender<QueuedRequest<P>>);
 
-impl<P: Protocol> SharedStream<P> {
+impl<P: StreamProtocol> SharedStream<P> {
     /// Starts the task, which ends when this is dropped.
     pub(super) fn new(protocol: P) -> SharedStream<P> {
         let (sender, queue) = mpsc::channel(QUEUED_MAX);
-        let task = Task { protocol, queue, held: None, callers: BTreeMap::new(), next_id: 1 };
+        let task = StreamTask {
+            protocol,
+            queue,
+            next_request: None,
+            callers: BTreeMap::new(),
+            next_id: 1,
+        };
         tokio::spawn(task.run());
         SharedStream(sender)
     }
 
     pub(super) async fn send(&self, request: P::Request) -> Result<P::Response, Status> {
         let (caller, response) = oneshot::channel();
-        self.0.send((request, caller)).await.map_err(|_| closed())?;
-        response.await.map_err(|_| closed())?
+        self.0.send((request, caller)).await.map_err(|_| closed_status())?;
+        response.await.map_err(|_| closed_status())?
     }
 }
 
-struct Task<P: Protocol> {
+struct StreamTask<P: StreamProtocol> {
     protocol: P,
-    queue: mpsc::Receiver<Queued<P>>,
+    queue: mpsc::Receiver<QueuedRequest<P>>,
     /// Taken from the queue and not sent yet.
-    held: Option<Queued<P>>,
+    next_request: Option<QueuedRequest<P>>,
     /// The callers of the requests in flight.
-    callers: BTreeMap<u64, Caller<P::Response>>,
+    callers: BTreeMap<u64, ResponseSender<P::Response>>,
     next_id: u64,
 }
 
-impl<P: Protocol> Task<P> {
+impl<P: StreamProtocol> StreamTask<P> {
     async fn run(mut self) {
         while let Some(first) = self.queue.recv().await {
             // Otherwise the requests for a dead machine would pile up: each would wait for a connection in turn.
             if first.1.is_closed() {
                 continue;
             }
-            self.held = Some(first);
+            self.next_request = Some(first);
             let Err(mut status) = self.serve_stream().await else { return };
             // Such a status would promise that nothing was executed, but it is about one message among many.
             if status.code() != Code::Unavailable {
-                status = Status::unknown(describe(&status));
+                status = Status::unknown(describe_status(&status));
             }
-            let held = self.held.take().map(|(_, caller)| caller);
+            let held = self.next_request.take().map(|(_, caller)| caller);
             for caller in std::mem::take(&mut self.callers).into_values().chain(held) {
                 let _ = caller.send(Err(status.clone()));
             }
@@ -100,13 +107,14 @@ impl<P: Protocol> Task<P> {
         let (outgoing, messages) = mpsc::channel(MESSAGES_MAX);
         let (mut opening, mut incoming) = (self.protocol.open(ReceiverStream::new(messages)), None);
         loop {
-            let may_send = self.held.is_some() && (P::IS_PIPELINED || self.callers.is_empty());
+            let may_send =
+                self.next_request.is_some() && (P::IS_PIPELINED || self.callers.is_empty());
             // A server may send its headers only with its first response, so sending does not wait for them.
             tokio::select! {
                 opened = &mut opening, if incoming.is_none() => incoming = Some(opened?.into_inner()),
-                message = next(&mut incoming) => P::unpack(message?, &mut self.callers),
-                queued = self.queue.recv(), if self.held.is_none() => match queued {
-                    Some(queued) => self.held = Some(queued),
+                message = next_message(&mut incoming) => P::unpack(message?, &mut self.callers),
+                queued = self.queue.recv(), if self.next_request.is_none() => match queued {
+                    Some(queued) => self.next_request = Some(queued),
                     None => return Ok(()),
                 },
                 // If the stream is closed, one of the first two branches learns why.
@@ -117,9 +125,10 @@ impl<P: Protocol> Task<P> {
 
     fn pack(&mut self) -> P::Outgoing {
         let (first_id, mut requests, mut bytes) = (self.next_id, Vec::new(), 0);
-        while requests.len() < PACKED_MAX
-            && bytes < PACKED_BYTES
-            && let Some((request, caller)) = self.held.take().or_else(|| self.queue.try_recv().ok())
+        while requests.len() < BATCH_REQUESTS_MAX
+            && bytes < BATCH_BYTES_MAX
+            && let Some((request, caller)) =
+                self.next_request.take().or_else(|| self.queue.try_recv().ok())
         {
             bytes += P::size(&request);
             requests.push(request);
@@ -130,11 +139,11 @@ impl<P: Protocol> Task<P> {
     }
 }
 
-async fn next<T>(incoming: &mut Option<Streaming<T>>) -> Result<T, Status> {
+async fn next_message<T>(incoming: &mut Option<Streaming<T>>) -> Result<T, Status> {
     let Some(incoming) = incoming else { return std::future::pending().await };
-    incoming.message().await?.ok_or_else(closed)
+    incoming.message().await?.ok_or_else(closed_status)
 }
 
-fn closed() -> Status {
+fn closed_status() -> Status {
     Status::unknown("the stream was closed")
 }

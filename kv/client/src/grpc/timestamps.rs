@@ -9,11 +9,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::scheduler_client::{SchedulerClient, largest_timestamp};
-use super::stream::{Caller, Opening, Protocol};
+use super::stream::{OpenFuture, ResponseSender, StreamProtocol};
 
-pub(super) struct Timestamps(pub(super) Arc<SchedulerClient>);
+pub(super) struct TsoProtocol(pub(super) Arc<SchedulerClient>);
 
-impl Protocol for Timestamps {
+impl StreamProtocol for TsoProtocol {
     type Request = ();
     type Response = Ts;
     type Outgoing = TsoRequest;
@@ -21,7 +21,7 @@ impl Protocol for Timestamps {
 
     const IS_PIPELINED: bool = false;
 
-    fn open(&self, messages: ReceiverStream<TsoRequest>) -> Opening<TsoResponse> {
+    fn open(&self, messages: ReceiverStream<TsoRequest>) -> OpenFuture<TsoResponse> {
         let mut scheduler = self.0.connection();
         Box::pin(async move { scheduler.tso(messages).await })
     }
@@ -34,7 +34,7 @@ impl Protocol for Timestamps {
         TsoRequest { header: self.0.header(), count: requests.len() as u32 }
     }
 
-    fn unpack(message: TsoResponse, callers: &mut BTreeMap<u64, Caller<Ts>>) {
+    fn unpack(message: TsoResponse, callers: &mut BTreeMap<u64, ResponseSender<Ts>>) {
         let largest =
             largest_timestamp(&message).filter(|_| message.count as usize == callers.len());
         for (caller, below) in std::mem::take(callers).into_values().rev().zip(0..) {
@@ -57,7 +57,7 @@ mod tests {
             let ((first, earlier), (second, later)) = (oneshot::channel(), oneshot::channel());
             let timestamp = Some(Timestamp { physical: 7, logical: 9, ..Default::default() });
             let message = TsoResponse { count, timestamp, ..Default::default() };
-            Timestamps::unpack(message, &mut [(1, first), (2, second)].into());
+            TsoProtocol::unpack(message, &mut [(1, first), (2, second)].into());
             let given = [earlier, later].map(|mut it| it.try_recv().unwrap().ok().map(Ts::logical));
             assert_eq!(given, expected);
         }

@@ -14,7 +14,7 @@ pub struct WatchOptions {
     pub end: Vec<u8>,
     /// Default: [`Start::Now`].
     pub from: Start,
-    /// See [`WatchOptions::named`].
+    /// See [`WatchOptions::barrier`].
     pub name: Option<String>,
     /// The memory for commits that wait for earlier ones. Beyond it, the newer half is dropped and read again later.
     /// A single transaction may exceed it. Default: 64 MiB.

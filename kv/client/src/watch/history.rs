@@ -1,6 +1,6 @@
 //! Follows the history of the cluster, so that a watch notices another cluster, a clone or a rollback.
 //!
-//! A watch is at a [`Point`], which its tokens name. The scheduler checks that point, and returns its current timeline
+//! A watch is at a [`TimelinePoint`], which its tokens name. The scheduler checks that point, and returns its current timeline
 //! with a limit. The watch goes on without asking until its timestamps reach that limit, or a store has restarted.
 //!
 //! **Invariant.** The point stays below the limit of its timeline, so a failover never looks like a rollback.
@@ -10,20 +10,20 @@ use skerry_proto::gcpb::CheckTimelineResponse;
 use skerry_proto::types::Ts;
 
 /// A scheduler without timelines is asked again after this time, because it may have been upgraded.
-const UNCHECKED_MS: u64 = 10_000;
+const RECHECK_INTERVAL_MS: u64 = 10_000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Point {
+pub(super) struct TimelinePoint {
     /// 0 if it is unknown. Such a point passes every check.
     pub(super) timeline: u64,
     pub(super) ts: Ts,
 }
 
-impl Point {
+impl TimelinePoint {
     /// Reads the token of a transactional watch: `TIMESTAMP-TIMELINE`, or a bare timestamp.
-    pub(super) fn from_token(text: &str) -> Option<Point> {
+    pub(super) fn from_token(text: &str) -> Option<TimelinePoint> {
         let (ts, timeline) = text.split_once('-').unwrap_or((text, "0"));
-        Some(Point { timeline: timeline.parse().ok()?, ts: ts.parse::<u64>().ok()?.into() })
+        Some(TimelinePoint { timeline: timeline.parse().ok()?, ts: ts.parse::<u64>().ok()?.into() })
     }
 
     pub(super) fn to_token(self) -> String {
@@ -35,67 +35,67 @@ impl Point {
 }
 
 #[derive(Default)]
-pub(super) struct History {
+pub(super) struct TimelineTracker {
     /// Moves only while the history is confirmed.
-    pub(super) point: Point,
+    pub(super) point: TimelinePoint,
     /// The newest timestamp that the watch has seen, on whichever timeline.
-    pub(super) newest: Ts,
-    limit: Ts,
+    pub(super) newest_ts: Ts,
+    ts_limit: Ts,
     /// Set if a store has restarted since the last check began, or that check has failed.
-    is_in_doubt: bool,
+    needs_check: bool,
     is_checking: bool,
-    is_ignored: bool,
+    is_disabled: bool,
 }
 
-impl History {
+impl TimelineTracker {
     /// Returns a history that is never checked, and adds nothing to tokens.
-    pub(super) fn ignored() -> History {
-        History { is_ignored: true, ..History::default() }
+    pub(super) fn disabled() -> TimelineTracker {
+        TimelineTracker { is_disabled: true, ..TimelineTracker::default() }
     }
 
     /// Whether all that the watch has seen is known to lie on one history.
     pub(super) fn is_confirmed(&self) -> bool {
-        self.is_ignored || !self.is_in_doubt && !self.is_checking && self.newest < self.limit
+        self.is_disabled || !self.needs_check && !self.is_checking && self.newest_ts < self.ts_limit
     }
 
     /// Requires a check even below the limit: a cluster that was rolled back may issue timestamps again.
-    pub(super) fn doubt(&mut self) {
-        self.is_in_doubt = true;
+    pub(super) fn invalidate(&mut self) {
+        self.needs_check = true;
     }
 
     pub(super) fn observe(&mut self, ts: Ts) {
-        self.newest = self.newest.max(ts);
+        self.newest_ts = self.newest_ts.max(ts);
         if self.is_confirmed() && self.point.timeline != 0 {
-            self.point.ts = self.newest;
+            self.point.ts = self.newest_ts;
         }
     }
 
     /// Returns the point to send to the scheduler, if a check is due.
-    pub(super) fn begin_check(&mut self) -> Option<Point> {
+    pub(super) fn begin_check(&mut self) -> Option<TimelinePoint> {
         if self.is_checking || self.is_confirmed() {
             return None;
         }
         self.is_checking = true;
-        self.is_in_doubt = false;
+        self.needs_check = false;
         Some(self.point)
     }
 
     pub(super) fn retry_check(&mut self) {
         self.is_checking = false;
-        self.doubt();
+        self.invalidate();
     }
 
     /// Goes on along the scheduler's timeline. A scheduler of version 0.1.0 has none.
-    pub(super) fn adopt(&mut self, current: Option<CheckTimelineResponse>) {
+    pub(super) fn finish_check(&mut self, current: Option<CheckTimelineResponse>) {
         self.is_checking = false;
         if let Some(current) = current {
             self.point.timeline = current.timeline;
-            self.limit = current.ts_limit.into();
+            self.ts_limit = current.ts_limit.into();
         } else {
-            self.point = Point::default();
-            self.limit = Ts::compose(self.newest.physical_ms() + UNCHECKED_MS, 0);
+            self.point = TimelinePoint::default();
+            self.ts_limit = Ts::compose(self.newest_ts.physical_ms() + RECHECK_INTERVAL_MS, 0);
         }
-        self.observe(self.newest);
+        self.observe(self.newest_ts);
     }
 }
 
@@ -103,8 +103,8 @@ impl History {
 mod tests {
     use super::*;
 
-    fn point(timeline: u64, ts: u64) -> Point {
-        Point { timeline, ts: ts.into() }
+    fn point(timeline: u64, ts: u64) -> TimelinePoint {
+        TimelinePoint { timeline, ts: ts.into() }
     }
 
     fn response(timeline: u64, ts_limit: u64) -> CheckTimelineResponse {
@@ -112,9 +112,9 @@ mod tests {
     }
 
     /// Returns a history at timestamp 50 of timeline 1, whose limit is 100.
-    fn confirmed() -> History {
-        let mut history = History::default();
-        history.adopt(Some(response(1, 100)));
+    fn confirmed() -> TimelineTracker {
+        let mut history = TimelineTracker::default();
+        history.finish_check(Some(response(1, 100)));
         history.observe(50.into());
         assert_eq!(history.begin_check(), None);
         history
@@ -126,7 +126,7 @@ mod tests {
         history.observe(100.into());
         assert_eq!(history.begin_check(), Some(point(1, 50)));
 
-        history.adopt(Some(response(2, 200)));
+        history.finish_check(Some(response(2, 200)));
         assert!(history.is_confirmed());
         assert_eq!(history.point, point(2, 100));
     }
@@ -134,37 +134,37 @@ mod tests {
     #[test]
     fn a_restart_of_a_store_needs_a_successful_check_that_began_after_it() {
         let mut history = confirmed();
-        history.doubt();
+        history.invalidate();
         history.observe(60.into());
         assert_eq!(history.begin_check(), Some(point(1, 50)));
 
         history.retry_check();
         assert_eq!(history.begin_check(), Some(point(1, 50)));
 
-        history.doubt();
-        history.adopt(Some(response(1, 100)));
+        history.invalidate();
+        history.finish_check(Some(response(1, 100)));
         assert!(!history.is_confirmed());
     }
 
     #[test]
     fn backups_and_old_schedulers_keep_the_old_tokens() {
         let mut downgraded = confirmed();
-        downgraded.adopt(None);
-        for mut history in [downgraded, History::ignored()] {
+        downgraded.finish_check(None);
+        for mut history in [downgraded, TimelineTracker::disabled()] {
             history.observe(500.into());
             assert_eq!(history.begin_check(), None);
-            assert_eq!(history.point, Point::default());
+            assert_eq!(history.point, TimelinePoint::default());
         }
     }
 
     #[test]
     fn a_token_is_a_timestamp_with_an_optional_timeline() {
         for (token, expected) in [("50", point(0, 50)), ("50-7", point(7, 50))] {
-            assert_eq!(Point::from_token(token), Some(expected));
+            assert_eq!(TimelinePoint::from_token(token), Some(expected));
             assert_eq!(expected.to_token(), token);
         }
         for malformed in ["", "50-", "-7", "50-7-1"] {
-            assert_eq!(Point::from_token(malformed), None);
+            assert_eq!(TimelinePoint::from_token(malformed), None);
         }
     }
 }

@@ -29,30 +29,30 @@ use skerry_proto::types::{StoreId, Ts};
 use skerry_proto::watchpb::log_request::Read;
 use skerry_proto::watchpb::{Cursor, PageRequest, PageResponse, RegionsResponse, Token};
 
+use self::barrier::WatchBarrier;
 pub use self::event::{Change, Event, Start, WatchOptions};
-use self::history::{History, Point};
-use self::named::Named;
-use self::order::Order;
-use self::requests::{Reply, Requests, Slot};
+use self::history::{TimelinePoint, TimelineTracker};
+use self::requests::{InFlightRequests, Reply, RequestSlot};
+use self::sorter::EventSorter;
 use self::spans::{Span, Spans};
-use self::subject::Subject;
+use self::subject::WatchSubject;
 use crate::backoff::Backoff;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::planted::planted;
 
+mod barrier;
 mod event;
 mod history;
-mod named;
-mod order;
 mod requests;
+mod sorter;
 mod spans;
 mod subject;
 #[cfg(test)]
 mod tests;
 
 /// A lock is resolved once it has held a span back for so long, and then at the same interval.
-const LOCK_PATIENCE_MS: u64 = 900;
+const LOCK_RESOLVE_DELAY_MS: u64 = 900;
 /// A backup's watch delays range deletions once they have kept it from a checkpoint for so long.
 const DELETION_TIMEOUT_MS: u64 = 15_000;
 /// No round is asked for a change that lies further in the future.
@@ -62,50 +62,54 @@ const READS_BYTES_MAX: usize = 64 << 10;
 /// The memory of a span and of its region's read state, with short keys.
 const SPAN_BYTES: usize = 400;
 
-type Reserve = Box<dyn FnMut(usize, usize) -> Result<()> + Send + Sync>;
+type ReserveMemory = Box<dyn FnMut(usize, usize) -> Result<()> + Send + Sync>;
 
 /// An open watch; see [`Client::watch`].
 pub struct Watch {
-    subject: Arc<Subject>,
+    subject: Arc<WatchSubject>,
     spans: Spans,
-    order: Order,
-    history: History,
-    requests: Requests,
+    sorter: EventSorter,
+    history: TimelineTracker,
+    requests: InFlightRequests,
     /// The ranges that are being read, and whether the result is still wanted.
-    reading: BTreeMap<Slot, (Vec<Cursor>, bool)>,
+    reads_in_flight: BTreeMap<RequestSlot, (Vec<Cursor>, bool)>,
     last_lookup: Option<Bytes>,
     /// 0 until it is known.
     cluster_id: u64,
     opened_at: Ts,
     /// Where a watch of transactional keys would go on.
-    resume: Option<Ts>,
-    scans: u64,
+    resume_ts: Option<Ts>,
+    scanned_pages: u64,
     failure: Option<Error>,
-    named: Option<Named>,
-    reserve: Reserve,
+    barrier: Option<WatchBarrier>,
+    reserve: ReserveMemory,
 }
 
 impl Client {
     /// Opens a watch. Fails with [`Error::TooOld`] if garbage collection has passed its start.
     pub async fn watch(&self, options: WatchOptions) -> Result<Watch> {
         let (subject, now) =
-            (Arc::new(Subject::new(options, self.keyspace())), self.timestamp().await?);
+            (Arc::new(WatchSubject::new(options, self.keyspace())), self.timestamp().await?);
         // A backup checks the history by its stamps, and version 0.1.0 may read its tokens.
-        let history = if subject.options.is_bulk { History::ignored() } else { History::default() };
+        let history = if subject.options.is_bulk {
+            TimelineTracker::disabled()
+        } else {
+            TimelineTracker::default()
+        };
         let mut watch = Watch {
             spans: Spans::new(subject.range.bounds()),
-            order: Order::new(subject.clone(), now),
+            sorter: EventSorter::new(subject.clone(), now),
             history,
-            requests: Requests::new(self.clone(), subject.clone()),
+            requests: InFlightRequests::new(self.clone(), subject.clone()),
             subject,
-            reading: BTreeMap::new(),
+            reads_in_flight: BTreeMap::new(),
             last_lookup: None,
             cluster_id: 0,
             opened_at: now,
-            resume: None,
-            scans: 0,
+            resume_ts: None,
+            scanned_pages: 0,
             failure: None,
-            named: None,
+            barrier: None,
             reserve: Box::new(|_, _| Ok(())),
         };
         // Boxed, so that the caller's future needs no space for it.
@@ -118,18 +122,18 @@ impl Watch {
     /// Waits for the next event. It outlasts any outage, up to the client's deadline. Dropping the future loses
     /// nothing. After an error the watch is over; open another from the last [`Watch::token`].
     pub async fn next(&mut self) -> Result<Event> {
-        self.named.iter_mut().for_each(Named::report);
+        self.barrier.iter_mut().for_each(WatchBarrier::report);
         loop {
-            if let Some((event, resume)) = self.order.events.pop_front() {
-                self.resume = resume;
-                if let (Some(named), Event::Checkpoint(ts)) = (&mut self.named, &event) {
+            if let Some((event, resume)) = self.sorter.events.pop_front() {
+                self.resume_ts = resume;
+                if let (Some(named), Event::Checkpoint(ts)) = (&mut self.barrier, &event) {
                     named.checkpoint = Some(*ts);
                 }
                 return Ok(event);
             }
             self.failure.clone().map_or(Ok(()), Err)?;
             self.step();
-            if self.order.events.is_empty() {
+            if self.sorter.events.is_empty() {
                 let received = self.receive().await;
                 self.failure = received.and_then(|()| self.reserve_memory()).err();
             }
@@ -139,8 +143,8 @@ impl Watch {
     /// Reserves the memory that the watch holds. Gives up waiting commits for as long as that fails.
     fn reserve_memory(&mut self) -> Result<()> {
         loop {
-            let reserved = (self.reserve)(self.order.bytes, SPAN_BYTES * self.spans.iter().len());
-            if reserved.is_ok() || !self.order.shrink() {
+            let reserved = (self.reserve)(self.sorter.bytes, SPAN_BYTES * self.spans.iter().len());
+            if reserved.is_ok() || !self.sorter.shrink() {
                 return reserved;
             }
         }
@@ -157,7 +161,7 @@ impl Watch {
     /// Has `reserve` called after each response, with the bytes that the watch holds for changes and for regions.
     /// After an error the watch tries to hold less, and ends if it cannot.
     #[doc(hidden)]
-    pub fn reserve_with(
+    pub fn set_memory_callback(
         &mut self,
         reserve: impl FnMut(usize, usize) -> Result<()> + Send + Sync + 'static,
     ) {
@@ -169,9 +173,9 @@ impl Watch {
     pub fn token(&self) -> Option<String> {
         let point = self.history.point;
         if !self.subject.options.is_raw() {
-            return self.resume.map(|ts| Point { ts, ..point }.to_token());
+            return self.resume_ts.map(|ts| TimelinePoint { ts, ..point }.to_token());
         }
-        self.order.events.is_empty().then(|| {
+        self.sorter.events.is_empty().then(|| {
             let cursor = |(start, span): (&Bytes, &Span)| {
                 Cursor::new(KeyBounds::new(start, b""), span.position)
             };
@@ -180,7 +184,7 @@ impl Watch {
             let token = Token {
                 cluster_id: self.cluster_id,
                 subject,
-                ts: self.order.delivered.get(),
+                ts: self.sorter.delivered_ts.get(),
                 cursors,
                 timeline: point.timeline,
                 timeline_ts: point.ts.get(),
@@ -191,12 +195,12 @@ impl Watch {
 
     /// Returns the timestamp of its snapshot, or after which its commits begin.
     pub fn start_ts(&self) -> Ts {
-        self.order.start_ts
+        self.sorter.start_ts
     }
 
     /// Returns how many pages of stored data it has read in place of the log.
-    pub fn scans(&self) -> u64 {
-        self.scans
+    pub fn scanned_pages(&self) -> u64 {
+        self.scanned_pages
     }
 
     async fn open(&mut self, client: &Client) -> Result<()> {
@@ -223,10 +227,10 @@ impl Watch {
                 .ok_or_else(|| invalid("this is no token of a watch of these keys"))?,
         };
 
-        self.order = Order::new(subject.clone(), start_ts);
+        self.sorter = EventSorter::new(subject.clone(), start_ts);
         match subject.options.from == Start::Snapshot && !is_raw {
-            true => self.order.plan_reload(start_ts, subject.range.bounds()),
-            false => self.resume = Some(start_ts),
+            true => self.sorter.plan_reload(start_ts, subject.range.bounds()),
+            false => self.resume_ts = Some(start_ts),
         }
 
         // First the history: the timestamp of a token from another one means nothing here, and is replaced.
@@ -235,7 +239,7 @@ impl Watch {
             self.check_history();
             self.receive().await?;
         }
-        let start_ts = self.order.start_ts;
+        let start_ts = self.sorter.start_ts;
         if start_ts > self.opened_at {
             let now = self.opened_at;
             return Err(Error::Invalid(format!(
@@ -244,13 +248,13 @@ impl Watch {
         }
 
         // This call, and not a later one, fails if the start is too old or the keys are forbidden.
-        self.order.begin_verifying(Ts::ZERO);
-        self.requests.deletions(start_ts);
-        while !self.requests.is_free(Slot::Deletions) {
+        self.sorter.begin_verifying(Ts::ZERO);
+        self.requests.list_deletions(start_ts);
+        while !self.requests.is_free(RequestSlot::Deletions) {
             self.receive().await?;
         }
         if let Some(name) = subject.options.name.clone() {
-            self.named = Some(Named::register(client, name, start_ts).await?);
+            self.barrier = Some(WatchBarrier::register(client, name, start_ts).await?);
         }
         Ok(())
     }
@@ -258,10 +262,10 @@ impl Watch {
     /// Takes the positions first and the timestamp afterwards, so that no region needs a scan.
     async fn seek_to_end(&mut self, client: &Client, backoff: &Backoff<'_>) -> Result<Ts> {
         while self.spans.iter().any(|(_, span)| self.confirmed_ts(span) < self.opened_at) {
-            self.ask_stores();
+            self.poll_stores();
             let late = || Error::Busy("a region of the range to watch is unavailable".to_string());
             client
-                .within(backoff.time_left(), async { Ok(self.receive().await) })
+                .run_with_timeout(backoff.time_left(), async { Ok(self.receive().await) })
                 .await
                 .map_err(|_| late())??;
         }
@@ -279,7 +283,7 @@ impl Watch {
 
     fn seek_to_token(&mut self, text: &str) -> Option<Ts> {
         if !self.subject.options.is_raw() {
-            self.history.point = Point::from_token(text)?;
+            self.history.point = TimelinePoint::from_token(text)?;
             return Some(self.history.point.ts);
         }
         let token = Token::decode(&URL_SAFE_NO_PAD.decode(text).ok()?[..]).ok()?;
@@ -293,39 +297,40 @@ impl Watch {
                 .update(KeyBounds::new(&cursor.start, b""), |span| span.position = cursor.position);
         }
         self.cluster_id = token.cluster_id;
-        self.history.point = Point { timeline: token.timeline, ts: token.timeline_ts.into() };
+        self.history.point =
+            TimelinePoint { timeline: token.timeline, ts: token.timeline_ts.into() };
         Some(token.ts.into())
     }
 
     /// Step 5.
     fn check_history(&mut self) {
         if let Some(point) = self.history.begin_check() {
-            self.requests.timeline(point, self.history.newest);
+            self.requests.check_timeline(point, self.history.newest_ts);
         }
     }
 
     /// Drops all that was learned from another history, and goes on with a snapshot at `now`.
-    fn start_over(&mut self, current: CheckTimelineResponse, now: Ts) {
-        self.requests = Requests::new(self.requests.client.clone(), self.subject.clone());
-        self.requests.client.regions().clear();
-        self.reading.clear();
+    fn restart_from_snapshot(&mut self, current: CheckTimelineResponse, now: Ts) {
+        self.requests = InFlightRequests::new(self.requests.client.clone(), self.subject.clone());
+        self.requests.client.region_cache().clear();
+        self.reads_in_flight.clear();
         self.cluster_id = 0;
         self.opened_at = now;
-        self.resume = None;
+        self.resume_ts = None;
 
-        self.history = History::default();
-        self.history.adopt(Some(current));
+        self.history = TimelineTracker::default();
+        self.history.finish_check(Some(current));
         self.history.observe(now);
 
         // Raw spans are reloaded because they have no position.
         self.spans = Spans::new(self.subject.range.bounds());
-        self.order = Order::new(self.subject.clone(), now);
+        self.sorter = EventSorter::new(self.subject.clone(), now);
         if !self.subject.options.is_raw() {
-            self.order.plan_reload(now, self.subject.range.bounds());
+            self.sorter.plan_reload(now, self.subject.range.bounds());
         }
 
         // This history may lack the barrier, which the snapshot needs.
-        if let Some(named) = &mut self.named {
+        if let Some(named) = &mut self.barrier {
             named.checkpoint = Some(now);
         }
     }
@@ -341,57 +346,65 @@ impl Watch {
     fn step(&mut self) {
         let frontier = self.spans.frontier();
         if self.history.is_confirmed() {
-            for range in self.order.advance(frontier) {
+            for range in self.sorter.advance(frontier) {
                 self.spans.update(range.bounds(), Span::rewind);
-                self.reading.values_mut().for_each(|(_, is_wanted)| *is_wanted = false);
+                self.reads_in_flight.values_mut().for_each(|(_, is_wanted)| *is_wanted = false);
             }
         }
         self.check_history();
-        if std::mem::take(&mut self.order.has_reread) && self.subject.options.is_bulk {
+        if std::mem::take(&mut self.sorter.has_reread) && self.subject.options.is_bulk {
             self.delay_deletions_if_stalled();
         }
         self.read_spans();
-        if self.order.has_doubts() {
-            self.order.begin_verifying(self.spans.frontier());
-            self.requests.deletions(self.order.delivered);
+        if self.sorter.needs_verification() {
+            self.sorter.begin_verifying(self.spans.frontier());
+            self.requests.list_deletions(self.sorter.delivered_ts);
         }
-        if let Some(Cursor { start, end, .. }) = self.order.reload.clone() {
-            let ts = self.order.delivered.get();
-            self.requests.page(Slot::Reload, PageRequest { start, end, ts, ..Default::default() });
+        if let Some(Cursor { start, end, .. }) = self.sorter.reload.clone() {
+            let ts = self.sorter.delivered_ts.get();
+            self.requests.read_page(
+                RequestSlot::Reload,
+                PageRequest { start, end, ts, ..Default::default() },
+            );
         }
-        self.ask_stores();
+        self.poll_stores();
     }
 
     /// There is no checkpoint for as long as each reload of a range meets its next deletion.
     fn delay_deletions_if_stalled(&mut self) {
-        let due_ms = self.order.checkpoint.max(self.opened_at).physical_ms() + DELETION_TIMEOUT_MS;
+        let due_ms = self.sorter.checkpoint.max(self.opened_at).physical_ms() + DELETION_TIMEOUT_MS;
         if self.spans.stores.values().any(|store| store.ts.physical_ms() > due_ms) {
             self.requests.delay_deletions(self.spans.stores.keys().copied().collect());
         }
     }
 
     /// Step 1.
-    fn ask_stores(&mut self) {
+    fn poll_stores(&mut self) {
         let newest = self.spans.stores.values().map(|store| store.ts).fold(self.opened_at, Ts::max);
         let limit = newest.get().saturating_add(Ts::compose(AHEAD_MS_MAX, 0).get());
-        let wanted = self.order.wanted(limit.into()).unwrap_or_default().max(self.opened_at);
+        let wanted =
+            self.sorter.newest_pending_ts(limit.into()).unwrap_or_default().max(self.opened_at);
         for (id, store) in &self.spans.stores {
-            self.requests.regions(
+            self.requests.poll_regions(
                 *id,
                 store,
                 if store.regions.is_empty() { self.opened_at } else { wanted },
             );
         }
-        if self.requests.is_free(Slot::Lookup) {
+        if self.requests.is_free(RequestSlot::Lookup) {
             // The spans without a leader take turns, since one may have none for long.
             let lost = || {
-                self.spans.unsettled().filter(|(_, span)| span.is_lost()).map(|(start, _)| start)
+                self.spans
+                    .unsettled()
+                    .filter(|(_, span)| span.is_leaderless())
+                    .map(|(start, _)| start)
             };
             let next = lost()
                 .find(|start| Some(*start) > self.last_lookup.as_ref())
                 .or_else(|| lost().next());
             if let Some(start) = next.cloned() {
-                self.requests.look_up(start.clone(), self.last_lookup.replace(start).is_none());
+                self.requests
+                    .look_up_region(start.clone(), self.last_lookup.replace(start).is_none());
             }
         }
     }
@@ -406,32 +419,34 @@ impl Watch {
             let Some((store, state)) = span.leader.clone() else { continue };
             let cursor = Cursor { start, end: span.end.clone(), position: span.position };
             let end = state.position.unwrap_or_default();
-            let after = span.resolved.0.max(self.order.delivered).max(self.order.skipped);
-            let is_old = |ts: Ts| ts.physical_ms() + LOCK_PATIENCE_MS <= confirmed.physical_ms();
+            let after = span.resolved.0.max(self.sorter.delivered_ts).max(self.sorter.skipped_ts);
+            let is_old =
+                |ts: Ts| ts.physical_ms() + LOCK_RESOLVE_DELAY_MS <= confirmed.physical_ms();
             let locks_slot = if self.subject.options.is_bulk {
-                Slot::RegionLocks(end.region_id)
+                RequestSlot::RegionLocks(end.region_id)
             } else {
-                Slot::Locks(store)
+                RequestSlot::Locks(store)
             };
             if state
                 .lock_ts
-                .is_some_and(|ts| is_old(span.resolved.0.max(span.locks_checked).max(ts.into())))
+                .is_some_and(|ts| is_old(span.resolved.0.max(span.locks_checked_ts).max(ts.into())))
                 && self.requests.is_free(locks_slot)
             {
-                span.locks_checked = confirmed;
-                self.requests.locks(locks_slot, cursor.clone(), confirmed);
+                span.locks_checked_ts = confirmed;
+                self.requests.resolve_locks(locks_slot, cursor.clone(), confirmed);
             }
             let is_unchanged = !self.subject.options.is_raw()
                 && state.newest_commit.is_some_and(|ts| ts <= after.get())
                 && end >= span.resolved.1;
             // A deposed leader may lack the entries of a token, so only a confirmed one is asked for them.
-            let needs_check = span.has_new_leader && !span.is_lost() && confirmed >= self.opened_at;
+            let needs_check =
+                span.has_new_leader && !span.is_leaderless() && confirmed >= self.opened_at;
             let needs_log = span
                 .position
                 .is_some_and(|position| position < end || position > end && needs_check);
             match span.position {
                 _ if span.is_reading => {}
-                Some(_) if needs_log && self.requests.is_free(Slot::Log(store)) => {
+                Some(_) if needs_log && self.requests.is_free(RequestSlot::Log(store)) => {
                     behind
                         .entry(store)
                         .or_default()
@@ -439,17 +454,19 @@ impl Watch {
                 }
                 None if is_unchanged => {
                     (span.position, span.resume_ts) = (Some(end), 0);
-                    self.order.doubt(None);
+                    self.sorter.mark_unverified(None);
                 }
-                None if state.ts_max.is_none() && self.requests.is_free(Slot::Scan(store)) => {
+                None if state.ts_max.is_none()
+                    && self.requests.is_free(RequestSlot::Scan(store)) =>
+                {
                     let (Cursor { start, end, .. }, resume_ts) = (cursor.clone(), span.resume_ts);
-                    let (after_ts, ts) = (Some(after.get()), self.order.ceiling.get());
+                    let (after_ts, ts) = (Some(after.get()), self.sorter.buffered_ts_max.get());
                     planted!(ScanEndsAtReadState, let ts = ts.min(confirmed.get()));
-                    self.requests.page(
-                        Slot::Scan(store),
+                    self.requests.read_page(
+                        RequestSlot::Scan(store),
                         PageRequest { start, end, after_ts, ts, resume_ts, ..Default::default() },
                     );
-                    self.mark_reading(Slot::Scan(store), vec![cursor]);
+                    self.mark_reading(RequestSlot::Scan(store), vec![cursor]);
                 }
                 _ => {}
             }
@@ -468,17 +485,17 @@ impl Watch {
         };
         let reads = Vec::from_iter(reads.into_iter().map(|(_, read)| read).take_while(fits));
         self.mark_reading(
-            Slot::Log(store),
+            RequestSlot::Log(store),
             reads.iter().filter_map(|it| it.cursor.clone()).collect(),
         );
-        self.requests.log(store, reads, self.order.delivered);
+        self.requests.read_log(store, reads, self.sorter.delivered_ts);
     }
 
-    fn mark_reading(&mut self, slot: Slot, spans: Vec<Cursor>) {
+    fn mark_reading(&mut self, slot: RequestSlot, spans: Vec<Cursor>) {
         for cursor in &spans {
             self.spans.get_mut(&cursor.start).expect("a span starts here").is_reading = true;
         }
-        self.reading.insert(slot, (spans, true));
+        self.reads_in_flight.insert(slot, (spans, true));
     }
 
     /// Waits for one response, and takes it in.
@@ -489,35 +506,35 @@ impl Watch {
             true => self.requests.next().await?,
             false => client
                 .clone()
-                .within(time_left, self.requests.next())
+                .run_with_timeout(time_left, self.requests.next())
                 .await
-                .map_err(Error::without_effect)?,
+                .map_err(Error::unknown_to_busy)?,
         };
-        let (ranges, is_wanted) = self.reading.remove(&slot).unwrap_or_default();
+        let (ranges, is_wanted) = self.reads_in_flight.remove(&slot).unwrap_or_default();
         match (slot, reply) {
             (_, Ok(Reply::Regions(store, since, response))) => {
                 self.receive_regions(store, since, response)?;
             }
-            (_, Ok(Reply::Timeline(current))) => self.history.adopt(current),
-            (_, Ok(Reply::Diverged(current, now))) => self.start_over(current, now),
-            (Slot::Reload, Ok(Reply::Page(page))) => {
-                self.scans += 1;
-                self.order.reloaded(page.cursor.unwrap_or_default(), page.changes);
+            (_, Ok(Reply::Timeline(current))) => self.history.finish_check(current),
+            (_, Ok(Reply::Diverged(current, now))) => self.restart_from_snapshot(current, now),
+            (RequestSlot::Reload, Ok(Reply::Page(page))) => {
+                self.scanned_pages += 1;
+                self.sorter.on_reload_page(page.cursor.unwrap_or_default(), page.changes);
             }
             (_, Ok(Reply::Log(_) | Reply::Page(_))) if !is_wanted => {}
             (_, Ok(Reply::Log(response))) => {
                 for batch in response.batches {
-                    batch.changes.into_iter().for_each(|change| self.order.add(change));
+                    batch.changes.into_iter().for_each(|change| self.sorter.add(change));
                     batch.cursors.iter().for_each(|cursor| self.move_to(cursor));
                 }
             }
-            (_, Ok(Reply::Page(page))) => self.scanned(page),
+            (_, Ok(Reply::Page(page))) => self.receive_page(page),
             (_, Ok(Reply::Resolved(cursor, ts))) => {
                 self.spans.update(cursor.bounds(), |span| {
-                    span.awaited = cursor.position.map(|at| (ts, at))
+                    span.pending = cursor.position.map(|at| (ts, at))
                 });
             }
-            (_, Ok(Reply::Deletions(response))) => self.order.end_verifying(Some(response))?,
+            (_, Ok(Reply::Deletions(response))) => self.sorter.end_verifying(Some(response))?,
             (_, Ok(Reply::Region(region))) => {
                 for peer in region.peers {
                     self.spans.stores.entry(peer.store()).or_default();
@@ -525,11 +542,15 @@ impl Watch {
             }
             (_, Ok(Reply::DelayEnded)) => {}
             // Another client's lock must not end this watch, whatever is wrong with it.
-            (Slot::Locks(_) | Slot::RegionLocks(_), Err(_)) => {}
-            (_, Err(error)) if !error.clone().without_effect().is_retryable() => return Err(error),
-            (Slot::Changes(store) | Slot::Round(store), Err(_)) => self.spans.fail(store),
-            (Slot::Deletions, Err(_)) => self.order.end_verifying(None)?,
-            (Slot::Timeline, Err(_)) => self.history.retry_check(),
+            (RequestSlot::Locks(_) | RequestSlot::RegionLocks(_), Err(_)) => {}
+            (_, Err(error)) if !error.clone().unknown_to_busy().is_retryable() => {
+                return Err(error);
+            }
+            (RequestSlot::Changes(store) | RequestSlot::Round(store), Err(_)) => {
+                self.spans.on_store_failure(store)
+            }
+            (RequestSlot::Deletions, Err(_)) => self.sorter.end_verifying(None)?,
+            (RequestSlot::Timeline, Err(_)) => self.history.retry_check(),
             (_, Err(_)) => {}
         }
         ranges
@@ -553,8 +574,8 @@ impl Watch {
 
         let ts = Ts::from(response.ts);
         if self.spans.receive(store, since, response) {
-            self.order.doubt(None);
-            self.history.doubt();
+            self.sorter.mark_unverified(None);
+            self.history.invalidate();
         }
         self.history.observe(ts);
         Ok(())
@@ -568,17 +589,17 @@ impl Watch {
         });
     }
 
-    fn scanned(&mut self, PageResponse { changes, cursor, resume_ts, .. }: PageResponse) {
+    fn receive_page(&mut self, PageResponse { changes, cursor, resume_ts, .. }: PageResponse) {
         let mut cursor = cursor.unwrap_or_default();
-        self.scans += 1;
+        self.scanned_pages += 1;
         self.move_to(&cursor);
         if self.subject.options.is_raw() {
-            return self.order.push_reload(Ts::ZERO, cursor.bounds(), changes);
+            return self.sorter.push_reload(Ts::ZERO, cursor.bounds(), changes);
         }
-        changes.into_iter().for_each(|change| self.order.add(change));
+        changes.into_iter().for_each(|change| self.sorter.add(change));
         if let Some(rest) = self.spans.get_mut(&cursor.end).filter(|_| resume_ts != 0) {
             (rest.resume_ts, cursor.end) = (resume_ts, rest.end.clone());
         }
-        self.order.doubt(Some(cursor));
+        self.sorter.mark_unverified(Some(cursor));
     }
 }

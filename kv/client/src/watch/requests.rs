@@ -1,5 +1,5 @@
 //! The requests of a watch. Each runs as a task of the transport: one that a busy consumer left unread would time out,
-//! and hold up the others on its connection. Dropping [`Requests`] ends them.
+//! and hold up the others on its connection. Dropping [`InFlightRequests`] ends them.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -11,7 +11,7 @@ use futures_channel::oneshot;
 use futures_util::future::{Either, select};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use skerry_proto::backuppb::cut_request::Step;
-use skerry_proto::etcd::RESERVED;
+use skerry_proto::etcd::RESERVED_RANGE;
 use skerry_proto::gcpb::CheckTimelineResponse;
 use skerry_proto::kvrpcpb::{ApiVersion, Context, KeyError};
 use skerry_proto::metapb::Region;
@@ -20,28 +20,28 @@ use skerry_proto::types::{StoreId, Ts};
 use skerry_proto::watchpb::log_request::Read;
 use skerry_proto::watchpb::*;
 
-use super::history::Point;
-use super::spans::Store;
-use super::subject::Subject;
-use crate::call::Target;
+use super::history::TimelinePoint;
+use super::spans::StoreState;
+use super::subject::WatchSubject;
+use crate::call::RegionTarget;
 use crate::client::{Client, Options};
 use crate::error::{Error, Result};
 use crate::planted::planted;
 use crate::range_locks::OnBlocking;
 
 /// The pause after a failure, and between two lookups.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The pause after a read that has not advanced, because its leader has just moved.
-const STALLED_PAUSE: Duration = Duration::from_millis(10);
+const STALLED_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// The longest that a store waits for a change.
 const WAIT_MAX: Duration = Duration::from_secs(2);
-const BULK_PAUSE: Duration = Duration::from_millis(500);
+const BULK_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// For how long a backup's watch delays range deletions, to reach a checkpoint.
 const DELETION_DELAY: Duration = Duration::from_secs(10);
 
 /// What a request is for. There is at most one of each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Slot {
+pub(super) enum RequestSlot {
     /// Waits for a change. It is never cancelled, so a round is asked for beside it.
     Changes(StoreId),
     Round(StoreId),
@@ -72,23 +72,28 @@ pub(super) enum Reply {
     DelayEnded,
 }
 
-pub(super) struct Requests {
+pub(super) struct InFlightRequests {
     pub(super) client: Client,
-    subject: Arc<Subject>,
-    slots: BTreeSet<Slot>,
-    running: FuturesUnordered<oneshot::Receiver<(Slot, Result<Reply>)>>,
+    subject: Arc<WatchSubject>,
+    slots: BTreeSet<RequestSlot>,
+    running: FuturesUnordered<oneshot::Receiver<(RequestSlot, Result<Reply>)>>,
 }
 
-impl Requests {
-    pub(super) fn new(client: Client, subject: Arc<Subject>) -> Requests {
-        Requests { client, subject, slots: BTreeSet::new(), running: FuturesUnordered::new() }
+impl InFlightRequests {
+    pub(super) fn new(client: Client, subject: Arc<WatchSubject>) -> InFlightRequests {
+        InFlightRequests {
+            client,
+            subject,
+            slots: BTreeSet::new(),
+            running: FuturesUnordered::new(),
+        }
     }
 
-    pub(super) fn is_free(&self, slot: Slot) -> bool {
+    pub(super) fn is_free(&self, slot: RequestSlot) -> bool {
         !self.slots.contains(&slot)
     }
 
-    pub(super) async fn next(&mut self) -> Result<(Slot, Result<Reply>)> {
+    pub(super) async fn next(&mut self) -> Result<(RequestSlot, Result<Reply>)> {
         let ended =
             self.running.next().await.expect("a watch always asks a store or the scheduler");
         let (slot, reply) =
@@ -98,7 +103,7 @@ impl Requests {
     }
 
     /// Does nothing if the slot is taken.
-    fn start<F>(&mut self, slot: Slot, work: impl FnOnce(Client) -> F)
+    fn start<F>(&mut self, slot: RequestSlot, work: impl FnOnce(Client) -> F)
     where
         F: Future<Output = Result<Reply>> + Send + 'static,
     {
@@ -113,7 +118,7 @@ impl Requests {
                 return;
             };
             if reply.is_err() {
-                client.transport().sleep(RETRY_PAUSE).await;
+                client.transport().sleep(RETRY_DELAY).await;
             }
             let _ = sender.send((slot, reply));
         }));
@@ -132,15 +137,15 @@ impl Requests {
     }
 
     /// Asks for a round if the store is below `wanted`, and otherwise waits for a change.
-    pub(super) fn regions(&mut self, id: StoreId, store: &Store, wanted: Ts) {
+    pub(super) fn poll_regions(&mut self, id: StoreId, store: &StoreState, wanted: Ts) {
         let (slot, wanted, pause) = match store.ts < wanted {
-            true => (Slot::Round(id), wanted, None),
+            true => (RequestSlot::Round(id), wanted, None),
             false if self.subject.options.is_bulk => {
-                (Slot::Changes(id), store.ts.next(), Some(BULK_PAUSE))
+                (RequestSlot::Changes(id), store.ts.next(), Some(BULK_POLL_INTERVAL))
             }
-            false => (Slot::Changes(id), Ts::ZERO, None),
+            false => (RequestSlot::Changes(id), Ts::ZERO, None),
         };
-        let ((context, subject), Store { session, sequence, .. }) = (self.header(), store);
+        let ((context, subject), StoreState { session, sequence, .. }) = (self.header(), store);
         let request = RegionsRequest {
             context,
             subject,
@@ -158,33 +163,33 @@ impl Requests {
                 request.sequence,
             );
             let mut response = client.call_store(id, request).await?;
-            check(&mut response.error).map(|()| Reply::Regions(id, since, response))
+            take_error(&mut response.error).map(|()| Reply::Regions(id, since, response))
         });
     }
 
-    pub(super) fn log(&mut self, store: StoreId, reads: Vec<Read>, after: Ts) {
+    pub(super) fn read_log(&mut self, store: StoreId, reads: Vec<Read>, after: Ts) {
         let ((context, subject), bytes_max) = (self.header(), self.response_bytes());
         let first = reads[0].cursor.clone();
         let request = LogRequest { context, subject, reads, after_ts: after.get(), bytes_max };
-        self.start(Slot::Log(store), move |client| async move {
+        self.start(RequestSlot::Log(store), move |client| async move {
             let mut response = client.call_store(store, request).await?;
             if response
                 .batches
                 .first()
                 .is_none_or(|it| it.cursors.is_empty() || it.cursors == first.as_slice())
             {
-                client.transport().sleep(STALLED_PAUSE).await;
+                client.transport().sleep(STALLED_RETRY_DELAY).await;
             }
-            check(&mut response.error).map(|()| Reply::Log(response))
+            take_error(&mut response.error).map(|()| Reply::Log(response))
         });
     }
 
-    pub(super) fn page(&mut self, slot: Slot, request: PageRequest) {
+    pub(super) fn read_page(&mut self, slot: RequestSlot, request: PageRequest) {
         let ((context, subject), bytes_max) = (self.header(), self.response_bytes());
         let request = PageRequest { context, subject, bytes_max, ..request };
         self.start(slot, move |client| async move {
             // The regions of etcd's tenants have no such keys, and need not wake.
-            let reserved = KeyBounds::new(&request.start, &request.end).clamp(&RESERVED);
+            let reserved = KeyBounds::new(&request.start, &request.end).clamp(&RESERVED_RANGE);
             if let Some(skipped) = reserved.filter(|it| it.start == request.start) {
                 return Ok(Reply::Page(PageResponse {
                     cursor: Some(Cursor::new(skipped, None)),
@@ -192,14 +197,19 @@ impl Requests {
                 }));
             }
             let mut response =
-                client.call(Target::At(&request.start), |_| request.clone()).await?.response;
-            check(&mut response.error).map(|()| Reply::Page(response))
+                client.call(RegionTarget::At(&request.start), |_| request.clone()).await?.response;
+            take_error(&mut response.error).map(|()| Reply::Page(response))
         });
     }
 
     /// Treats the locks in a range as a read at `ts` would: ends dead transactions, and pushes live ones above it.
     /// Only a backup's watch aborts those that cannot be pushed.
-    pub(super) fn locks(&mut self, slot: Slot, Cursor { start, end, .. }: Cursor, ts: Ts) {
+    pub(super) fn resolve_locks(
+        &mut self,
+        slot: RequestSlot,
+        Cursor { start, end, .. }: Cursor,
+        ts: Ts,
+    ) {
         planted!(OldLocksNotPushed, return);
         let (context, subject) = self.header();
         let request = LocksRequest { context, subject, start, end, ts: ts.get(), is_paged: true };
@@ -209,23 +219,24 @@ impl Requests {
             OnBlocking::StayBelow
         };
         self.start(slot, move |client| async move {
-            let (cursor, ts) = client.resolve_region(request, on_blocking).await?;
+            let (cursor, ts) = client.resolve_region_locks(request, on_blocking).await?;
             Ok(Reply::Resolved(cursor, ts))
         });
     }
 
-    pub(super) fn deletions(&mut self, after: Ts) {
+    pub(super) fn list_deletions(&mut self, after: Ts) {
         let ((context, subject), start) = (self.header(), self.subject.range.start.clone());
         let request = DeletionsRequest { context, subject, after_ts: after.get() };
-        self.start(Slot::Deletions, move |client| async move {
-            let mut response = client.call(Target::At(&start), |_| request.clone()).await?.response;
-            check(&mut response.error).map(|()| Reply::Deletions(response))
+        self.start(RequestSlot::Deletions, move |client| async move {
+            let mut response =
+                client.call(RegionTarget::At(&start), |_| request.clone()).await?.response;
+            take_error(&mut response.error).map(|()| Reply::Deletions(response))
         });
     }
 
     /// Has the scheduler check `point`. The watch needs a limit above `newest` to go on.
-    pub(super) fn timeline(&mut self, point: Point, newest: Ts) {
-        self.start(Slot::Timeline, move |client| async move {
+    pub(super) fn check_timeline(&mut self, point: TimelinePoint, newest: Ts) {
+        self.start(RequestSlot::Timeline, move |client| async move {
             let response = client.transport().check_timeline(point.timeline, point.ts).await?;
             let Some(response) = response else { return Ok(Reply::Timeline(None)) };
             if response.has_diverged {
@@ -234,32 +245,32 @@ impl Requests {
 
             // A scheduler from an old copy lags behind the stores until one has reported to it.
             if response.ts_limit <= newest.get() {
-                client.transport().sleep(RETRY_PAUSE).await;
+                client.transport().sleep(RETRY_DELAY).await;
             }
             Ok(Reply::Timeline(Some(response)))
         });
     }
 
     pub(super) fn delay_deletions(&mut self, stores: BTreeSet<StoreId>) {
-        self.start(Slot::DelayDeletions, move |client| async move {
+        self.start(RequestSlot::DelayDeletions, move |client| async move {
             let id = client.timestamp().await?.get();
-            client.broadcast_step(&stores, id, Step::DelayDeletions).await;
+            client.broadcast_cut_step(&stores, id, Step::DelayDeletions).await;
             client.transport().sleep(DELETION_DELAY).await;
-            client.broadcast_step(&stores, id, Step::Release).await;
+            client.broadcast_cut_step(&stores, id, Step::Release).await;
             Ok(Reply::DelayEnded)
         });
     }
 
-    pub(super) fn look_up(&mut self, boundary: Bytes, is_first: bool) {
-        self.start(Slot::Lookup, move |client| async move {
+    pub(super) fn look_up_region(&mut self, boundary: Bytes, is_first: bool) {
+        self.start(RequestSlot::Lookup, move |client| async move {
             if !is_first {
-                client.transport().sleep(RETRY_PAUSE).await;
+                client.transport().sleep(RETRY_DELAY).await;
             }
             client.look_up_region(&boundary).await.map(Reply::Region)
         });
     }
 }
 
-fn check(error: &mut Option<KeyError>) -> Result<()> {
+fn take_error(error: &mut Option<KeyError>) -> Result<()> {
     error.take().map_or(Ok(()), |error| Err(error.into()))
 }

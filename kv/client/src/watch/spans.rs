@@ -12,7 +12,7 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use skerry_proto::etcd::RESERVED;
+use skerry_proto::etcd::RESERVED_RANGE;
 use skerry_proto::region::{KeyBounds, is_before_end};
 use skerry_proto::types::{StoreId, Ts};
 use skerry_proto::watchpb::{Cursor, Position, RegionState, RegionsResponse};
@@ -24,7 +24,7 @@ pub(super) struct Spans {
     /// By start.
     all: BTreeMap<Bytes, Span>,
     unsettled: BTreeSet<Bytes>,
-    pub(super) stores: BTreeMap<StoreId, Store>,
+    pub(super) stores: BTreeMap<StoreId, StoreState>,
 }
 
 #[derive(Clone, Default)]
@@ -37,40 +37,40 @@ pub(super) struct Span {
     /// All changes up to this timestamp were received, and lie in the log up to this position.
     pub(super) resolved: (Ts, Position),
     /// The oldest read state that is not reached yet. A watch that always lags would never reach the newest.
-    pub(super) awaited: Option<(Ts, Position)>,
+    pub(super) pending: Option<(Ts, Position)>,
     pub(super) leader: Option<(StoreId, Arc<RegionState>)>,
     /// Whether its log or its data is being read.
     pub(super) is_reading: bool,
-    pub(super) locks_checked: Ts,
+    pub(super) locks_checked_ts: Ts,
     /// Set until a new leader is known to have the log up to `position`. A rollback may have removed those entries.
     pub(super) has_new_leader: bool,
 }
 
 /// The sum of one store's responses.
 #[derive(Default)]
-pub(super) struct Store {
+pub(super) struct StoreState {
     pub(super) session: u64,
     pub(super) sequence: u64,
     pub(super) ts: Ts,
     destructions: u64,
     pub(super) regions: BTreeMap<u64, Arc<RegionState>>,
     /// The number of spans that follow it.
-    settled: usize,
+    settled_spans: usize,
 }
 
 impl Span {
     /// Whether it has no leader that advances.
-    pub(super) fn is_lost(&self) -> bool {
+    pub(super) fn is_leaderless(&self) -> bool {
         self.leader.as_ref().is_none_or(|(_, state)| state.ts_max.is_some())
     }
 
     /// Forgets what was read.
     pub(super) fn rewind(&mut self) {
-        (self.position, self.resume_ts, self.resolved.0, self.awaited) = (None, 0, Ts::ZERO, None);
+        (self.position, self.resume_ts, self.resolved.0, self.pending) = (None, 0, Ts::ZERO, None);
     }
 
     /// Adopts what its position has reached. Returns whether it can settle.
-    fn learn(&mut self, store_ts: Ts) -> bool {
+    fn update_resolved(&mut self, store_ts: Ts) -> bool {
         let Some(((_, state), position)) = self.leader.as_ref().zip(self.position.as_mut()) else {
             return false;
         };
@@ -88,9 +88,9 @@ impl Span {
         }
         let limit = state.ts_max.into_iter().chain(state.lock_ts).min();
         let newest = (store_ts.min(limit.map_or(Ts::MAX, Ts::from)), end);
-        for (ts, at) in self.awaited.take().into_iter().chain([newest]) {
+        for (ts, at) in self.pending.take().into_iter().chain([newest]) {
             if at > *position {
-                self.awaited.get_or_insert((ts, at));
+                self.pending.get_or_insert((ts, at));
             } else if ts > self.resolved.0 {
                 self.resolved = (ts, at.max(self.resolved.1));
             }
@@ -101,7 +101,8 @@ impl Span {
 
 impl Spans {
     pub(super) fn new(range: KeyBounds<'_>) -> Spans {
-        let sides = [KeyBounds::new(b"", RESERVED.start), KeyBounds::new(RESERVED.end, b"")];
+        let sides =
+            [KeyBounds::new(b"", RESERVED_RANGE.start), KeyBounds::new(RESERVED_RANGE.end, b"")];
         let parts = sides.iter().filter_map(|side| Some(Cursor::new(side.clamp(&range)?, None)));
         let all = BTreeMap::from_iter(
             parts.map(|it| (it.start, Span { end: it.end, ..Span::default() })),
@@ -132,7 +133,7 @@ impl Spans {
             self.all.range::<[u8], _>((Included(range.start), Unbounded)).map(|(start, _)| start);
         let starts = Vec::from_iter(later.take_while(|it| is_before_end(it, range.end)).cloned());
         starts.iter().for_each(|start| change(self.unsettle(start)));
-        starts.iter().map(|start| &start[..]).chain([range.end]).for_each(|at| self.join_at(at));
+        starts.iter().map(|start| &start[..]).chain([range.end]).for_each(|at| self.merge_at(at));
     }
 
     fn before(&self, key: &[u8]) -> Option<(&Bytes, &Span)> {
@@ -151,7 +152,7 @@ impl Spans {
         self.all.insert(key, right);
     }
 
-    fn join_at(&mut self, key: &[u8]) {
+    fn merge_at(&mut self, key: &[u8]) {
         let Some(((start, left), right)) = self.before(key).zip(self.all.get(key)) else { return };
         let are_alike = left.position.is_some()
             && left.position == right.position
@@ -162,7 +163,7 @@ impl Spans {
             self.all.remove(&key);
             self.unsettled.remove(&key);
             let left = self.unsettle(&start);
-            (left.end, left.awaited) = (end, None);
+            (left.end, left.pending) = (end, None);
             left.resolved = (ts.min(left.resolved.0), at.max(left.resolved.1));
         }
     }
@@ -172,8 +173,8 @@ impl Spans {
         if self.unsettled.insert(start.clone()) {
             let store = span.leader.as_ref().and_then(|(store, _)| self.stores.get_mut(store));
             let store = store.expect("a settled span follows a store");
-            store.settled -= 1;
-            span.learn(store.ts);
+            store.settled_spans -= 1;
+            span.update_resolved(store.ts);
         }
         span
     }
@@ -185,18 +186,18 @@ impl Spans {
             let span = self.all.get_mut(start).expect("a span starts here");
             if let Some(store) =
                 span.leader.as_ref().and_then(|(store, _)| self.stores.get_mut(store))
-                && span.learn(store.ts)
+                && span.update_resolved(store.ts)
             {
-                store.settled += 1;
+                store.settled_spans += 1;
                 return false;
             }
-            planted!(FrontierIgnoresGap if lowest < Ts::MAX && span.is_lost(), return true);
+            planted!(FrontierIgnoresGap if lowest < Ts::MAX && span.is_leaderless(), return true);
             lowest = lowest.min(span.resolved.0);
             true
         });
         self.stores
             .values()
-            .filter(|store| store.settled > 0)
+            .filter(|store| store.settled_spans > 0)
             .map(|store| store.ts)
             .fold(lowest, Ts::min)
     }
@@ -218,7 +219,7 @@ impl Spans {
         let has_destroyed = (store.session, store.destructions) != (session, destructions);
         (store.session, store.sequence, store.destructions) = (session, sequence, destructions);
         removed.extend(store.regions.keys().take_while(|_| is_complete));
-        removed.into_iter().for_each(|region_id| self.remove(id, region_id));
+        removed.into_iter().for_each(|region_id| self.remove_region(id, region_id));
         for state in response.regions.into_iter().map(Arc::new) {
             for other in &state.stores {
                 self.stores.entry(StoreId::new(*other)).or_default();
@@ -243,7 +244,7 @@ impl Spans {
     }
 
     /// Keeps a region at the timestamp that its store has now.
-    fn remove(&mut self, id: StoreId, region_id: u64) {
+    fn remove_region(&mut self, id: StoreId, region_id: u64) {
         let store = self.stores.entry(id).or_default();
         let Some(state) = store.regions.remove(&region_id) else { return };
         let ts_max = Some(state.ts_max.unwrap_or(u64::MAX).min(store.ts.get()));
@@ -256,7 +257,7 @@ impl Spans {
     }
 
     /// Forgets what a store has said, and the store itself once it has no replica of the range.
-    pub(super) fn fail(&mut self, id: StoreId) {
+    pub(super) fn on_store_failure(&mut self, id: StoreId) {
         self.receive(id, 0, RegionsResponse { is_complete: true, ..Default::default() });
         let mut states = self.all.values().filter_map(|span| span.leader.as_ref());
         if !states.any(|(_, state)| state.stores.contains(&id.get())) {

@@ -80,7 +80,7 @@ fn a_position_beyond_the_log_of_a_new_leader_is_not_caught_up() {
 }
 
 /// Begins after 10, and has memory for four changes.
-fn order() -> Order {
+fn order() -> EventSorter {
     order_with(|_| {})
 }
 
@@ -88,20 +88,20 @@ fn range() -> Cursor {
     Cursor::new(KeyBounds::new(&encode_bytes(b"b"), &encode_bytes(b"d")), None)
 }
 
-fn verify(order: &mut Order, safe_point: u64, deleted_at: &[u64]) -> Result<()> {
+fn verify(order: &mut EventSorter, safe_point: u64, deleted_at: &[u64]) -> Result<()> {
     let deletions = deleted_at.iter().map(|ts| RangeDeletion::new(range().bounds(), *ts)).collect();
     order.begin_verifying(Ts::ZERO);
     order.end_verifying(Some(DeletionsResponse { deletions, safe_point, ..Default::default() }))
 }
 
-fn commit(order: &mut Order, keys: &str, ts: u64) {
+fn commit(order: &mut EventSorter, keys: &str, ts: u64) {
     keys.bytes().for_each(|key| {
         order.add(watchpb::Change { key: vec![key].into(), ts, ..Default::default() })
     });
 }
 
 /// An event from which no watch can resume has a question mark.
-fn events(order: &mut Order, frontier: u64) -> String {
+fn events(order: &mut EventSorter, frontier: u64) -> String {
     let rewound = order.advance(frontier.into()).into_iter().map(|_| "rewind".to_string());
     let show = |(event, resume): (Event, Option<Ts>)| {
         let (name, ts) = match event {
@@ -146,11 +146,11 @@ fn without_memory_the_newer_commits_are_read_again_but_the_oldest_stays_whole() 
 fn after_a_scan_there_is_no_checkpoint_before_the_deletions_that_it_may_have_met() {
     let mut order = order();
     commit(&mut order, "a", 20);
-    order.doubt(Some(range()));
+    order.mark_unverified(Some(range()));
     assert_eq!(events(&mut order, 25), "");
     verify(&mut order, 0, &[30]).unwrap();
     assert_eq!([25, 40].map(|ts| events(&mut order, ts)), ["a@20?", ""]);
-    order.reloaded(range(), Vec::new());
+    order.on_reload_page(range(), Vec::new());
     assert_eq!(events(&mut order, 40), "reload@30?", "the reload is a scan too");
     verify(&mut order, 30, &[]).unwrap();
     assert_eq!(events(&mut order, 40), "@40");
@@ -167,19 +167,19 @@ fn a_commit_below_a_checkpoint_reloads_its_key_unless_a_rollback_has_repeated_it
     assert_eq!((events(&mut order, 50).as_str(), order.reload.unwrap().start), ("", range().start));
 }
 
-fn order_with(change: impl FnOnce(&mut WatchOptions)) -> Order {
+fn order_with(change: impl FnOnce(&mut WatchOptions)) -> EventSorter {
     let mut options = WatchOptions { buffer_bytes_max: 600, ..WatchOptions::range("a", "z") };
     change(&mut options);
-    let mut order = Order::new(Arc::new(Subject::new(options, None)), 10.into());
+    let mut order = EventSorter::new(Arc::new(WatchSubject::new(options, None)), 10.into());
     verify(&mut order, 10, &[]).expect("the start is at the safe point");
     order
 }
 
 /// Delivers the planned reload as one page, which must have these bounds.
-fn reload(order: &mut Order, start: &[u8], end: &[u8]) {
+fn reload(order: &mut EventSorter, start: &[u8], end: &[u8]) {
     let range = order.reload.clone().unwrap();
     assert_eq!(range.bounds(), KeyBounds::new(&encode_bytes(start), &encode_bytes(end)));
-    order.reloaded(range, Vec::new());
+    order.on_reload_page(range, Vec::new());
     verify(order, 0, &[]).unwrap();
 }
 

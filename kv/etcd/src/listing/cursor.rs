@@ -1,7 +1,7 @@
 //! Reads the pairs of a counted [`Listing`] in the order of the response, within bounded memory. For `large`.
 //!
 //! The order of keys needs one scan. Any other order takes *passes*: each scans the range, and selects the next pairs
-//! that fit into a [`Window`].
+//! that fit into a [`SortWindow`].
 
 use std::collections::VecDeque;
 
@@ -9,29 +9,29 @@ use bytes::Bytes;
 
 use super::Listing;
 use super::query::Pair;
-use super::window::Window;
+use super::window::SortWindow;
 use crate::error::Result;
-use crate::reader::{Entry, Reader};
-use crate::rows::{CONTINUE, STOP, Visit};
+use crate::reader::{Entry, TenantReader};
+use crate::rows::{CONTINUE, STOP, VisitResult};
 use crate::scan::Scan;
 
-pub(crate) struct Cursor {
+pub(crate) struct ListingCursor {
     /// The number of pairs that were not visited yet.
-    left: usize,
+    remaining: usize,
     scan: Scan,
     window_bytes_max: usize,
     /// The selection of the pass in progress.
-    window: Option<Window>,
+    window: Option<SortWindow>,
     /// The pairs of the previous pass that were not visited yet, and its last one.
     sorted: VecDeque<Pair>,
     last: Option<Pair>,
 }
 
-impl Cursor {
-    pub(crate) fn new(listing: &Listing, window_bytes_max: usize) -> Cursor {
+impl ListingCursor {
+    pub(crate) fn new(listing: &Listing, window_bytes_max: usize) -> ListingCursor {
         let Listing { query, totals, .. } = listing;
-        Cursor {
-            left: totals.matching.min(query.limit()),
+        ListingCursor {
+            remaining: totals.matching.min(query.limit()),
             scan: Scan::new(query.range(), query.revision),
             window_bytes_max,
             window: None,
@@ -41,11 +41,11 @@ impl Cursor {
     }
 
     pub(crate) fn is_done(&self) -> bool {
-        self.left == 0
+        self.remaining == 0
     }
 
     /// Passes the pairs of one slice, and returns their encoded size.
-    pub(crate) fn measure(&mut self, listing: &Listing, reader: &Reader) -> Result<usize> {
+    pub(crate) fn measure(&mut self, listing: &Listing, reader: &TenantReader) -> Result<usize> {
         let mut bytes = 0;
         self.advance(listing, reader, |key, entry| {
             bytes += listing.query.encoded_bytes(key, &entry.version);
@@ -58,7 +58,7 @@ impl Cursor {
     pub(crate) fn encode(
         &mut self,
         listing: &Listing,
-        reader: &Reader,
+        reader: &TenantReader,
         tag: u32,
         out: &mut Vec<u8>,
     ) -> Result<()> {
@@ -78,8 +78,8 @@ impl Cursor {
     fn advance(
         &mut self,
         listing: &Listing,
-        reader: &Reader,
-        mut visit: impl FnMut(&[u8], &Entry) -> Visit,
+        reader: &TenantReader,
+        mut visit: impl FnMut(&[u8], &Entry) -> VisitResult,
     ) -> Result<()> {
         let query = &listing.query;
         if self.is_done() {
@@ -94,7 +94,7 @@ impl Cursor {
                 && visit(&pair.key, &pair.entry)?.is_continue()
             {
                 self.sorted.pop_front();
-                self.left -= 1;
+                self.remaining -= 1;
             }
             return Ok(());
         }
@@ -102,28 +102,28 @@ impl Cursor {
         if self.scan.is_done() {
             return Err(reader.rows.corrupted("a counted key is missing".into()));
         }
-        self.scan.advance(reader, &query.own, |key, candidate| {
-            if self.left == 0 {
+        self.scan.advance(reader, &query.own_writes, |key, candidate| {
+            if self.remaining == 0 {
                 return STOP;
             }
             let entry = candidate.entry()?.filter(|entry| query.passes_filters(&entry.version));
             let Some(entry) = entry else { return CONTINUE };
             let flow = visit(key, &entry)?;
-            self.left -= usize::from(flow.is_continue());
+            self.remaining -= usize::from(flow.is_continue());
             Ok(flow)
         })
     }
 
     /// Runs a slice of a pass. At its end, the selected pairs are in `sorted`.
-    fn select(&mut self, listing: &Listing, reader: &Reader) -> Result<()> {
+    fn select(&mut self, listing: &Listing, reader: &TenantReader) -> Result<()> {
         let query = &listing.query;
         let mut window = self.window.take().unwrap_or_else(|| self.begin_pass(listing));
 
-        self.scan.advance(reader, &query.own, |key, candidate| {
+        self.scan.advance(reader, &query.own_writes, |key, candidate| {
             let entry = candidate.entry()?.filter(|entry| query.passes_filters(&entry.version));
             let Some(entry) = entry else { return CONTINUE };
             let pair = query.pair(reader, key, entry)?;
-            if self.last.as_ref().is_none_or(|last| query.order(&pair, last).is_gt()) {
+            if self.last.as_ref().is_none_or(|last| query.compare(&pair, last).is_gt()) {
                 window.push(query, pair);
             }
             // Freeing a quarter keeps the number of sorts low.
@@ -144,7 +144,7 @@ impl Cursor {
         Ok(())
     }
 
-    fn begin_pass(&mut self, listing: &Listing) -> Window {
+    fn begin_pass(&mut self, listing: &Listing) -> SortWindow {
         let mut range = listing.query.range();
         // By descending key, the next pairs are those between the nearest checkpoint and the last pair.
         if listing.query.is_by_descending_key() {
@@ -159,6 +159,6 @@ impl Cursor {
 
         self.scan = Scan::new(range, listing.query.revision);
         self.sorted.shrink_to_fit();
-        Window::new(self.left)
+        SortWindow::new(self.remaining)
     }
 }

@@ -5,8 +5,8 @@ use bytes::Bytes;
 use prost::encoding::{WireType, encode_key, encode_varint, key_len};
 
 use crate::error::Result;
-use crate::reader::Reader;
-use crate::rows::{CONTINUE, STOP, Visit};
+use crate::reader::TenantReader;
+use crate::rows::{CONTINUE, STOP, VisitResult};
 
 /// The number of the field `keys`, which is the last of `LeaseTimeToLiveResponse`.
 const KEYS_TAG: u32 = 5;
@@ -23,7 +23,11 @@ impl LeaseKeys {
     }
 
     /// Passes the encoded size of each key of one slice to `add`. Returns whether the scan has ended.
-    pub(crate) fn measure(&mut self, reader: &Reader, mut add: impl FnMut(usize)) -> Result<bool> {
+    pub(crate) fn measure(
+        &mut self,
+        reader: &TenantReader,
+        mut add: impl FnMut(usize),
+    ) -> Result<bool> {
         self.advance(reader, |key| {
             add(encoded_bytes(key));
             CONTINUE
@@ -31,7 +35,7 @@ impl LeaseKeys {
     }
 
     /// Appends the keys of one slice, as far as they fit into the capacity of `out`. Returns whether none is left.
-    pub(crate) fn encode(&mut self, reader: &Reader, out: &mut Vec<u8>) -> Result<bool> {
+    pub(crate) fn encode(&mut self, reader: &TenantReader, out: &mut Vec<u8>) -> Result<bool> {
         self.advance(reader, |key| {
             if out.len() + encoded_bytes(key) > out.capacity() && !out.is_empty() {
                 return STOP;
@@ -44,11 +48,15 @@ impl LeaseKeys {
     }
 
     /// Visits keys until the slice is used up, but at least one. If `visit` stops, the next call visits that key again.
-    fn advance(&mut self, reader: &Reader, mut visit: impl FnMut(&[u8]) -> Visit) -> Result<bool> {
+    fn advance(
+        &mut self,
+        reader: &TenantReader,
+        mut visit: impl FnMut(&[u8]) -> VisitResult,
+    ) -> Result<bool> {
         let mut has_visited = false;
         let mut paused_at = None;
-        reader.attached(self.lease, &self.next_key, |key| {
-            if (has_visited && reader.rows.is_slice_used_up()) || visit(key)?.is_break() {
+        reader.scan_lease_keys(self.lease, &self.next_key, |key| {
+            if (has_visited && reader.rows.is_slice_exhausted()) || visit(key)?.is_break() {
                 paused_at = Some(Bytes::copy_from_slice(key));
                 return STOP;
             }

@@ -3,11 +3,11 @@
 //! 1. The first scan counts the keys, and adds up the encoded sizes of the pairs. Heads have the sizes of values, so at
 //!    the current revision it reads none.
 //! 2. The same scan collects the pairs for as long as they fit into memory. If all do, the response is built from them.
-//! 3. Otherwise a [`Cursor`] reads them again from the same view, while the response is sent.
+//! 3. Otherwise a [`ListingCursor`] reads them again from the same view, while the response is sent.
 //!
 //! **Invariant.** Both ways give the same bytes. Checked by `a_streamed_response_equals_the_built_one`.
 
-mod counts;
+mod count_cache;
 mod cursor;
 mod lease_keys;
 mod query;
@@ -19,29 +19,29 @@ use bytes::Bytes;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
-pub(crate) use self::counts::Counts;
-use self::counts::Page;
-pub(crate) use self::cursor::Cursor;
+pub(crate) use self::count_cache::CountCache;
+use self::count_cache::PageKey;
+pub(crate) use self::cursor::ListingCursor;
 pub(crate) use self::lease_keys::LeaseKeys;
-use self::query::Query;
+use self::query::RangeQuery;
 pub(crate) use self::query::{PAIR_BYTES, has_filters, needs_sorting};
-use self::window::Window;
+use self::window::SortWindow;
 use crate::error::Result;
-use crate::reader::Reader;
-use crate::rows::{CONTINUE, STOP, Version};
+use crate::reader::TenantReader;
+use crate::rows::{CONTINUE, KeyVersion, STOP};
 use crate::scan::{OwnWrites, Scan};
 
 /// The distance between two of [`Totals::checkpoints`] in memory of pairs, for each byte that the checkpoint takes.
 const CHECKPOINT_DISTANCE: usize = 32 << 10;
 
 pub(crate) struct Listing {
-    query: Query,
+    query: RangeQuery,
     scan: Scan,
     totals: Totals,
     /// `None` once the pairs have not fitted.
-    collected: Option<Window>,
+    collected: Option<SortWindow>,
     /// Set for a page of a paginated list.
-    page: Option<(Arc<Counts>, Page)>,
+    page: Option<(Arc<CountCache>, PageKey)>,
     /// The count that the previous page has left. With it, the scan ends at the limit.
     known_count: Option<i64>,
 }
@@ -66,7 +66,7 @@ struct Totals {
 }
 
 /// The state of a listing after a slice of its first scan.
-pub(crate) enum Progress {
+pub(crate) enum ListingProgress {
     /// The slice is used up.
     Paused,
     /// The pairs do not fit into memory.
@@ -76,20 +76,24 @@ pub(crate) enum Progress {
 }
 
 impl Listing {
-    /// A request without a revision also sees the writes in `own`.
-    pub(crate) fn new(reader: &Reader, request: RangeRequest, own: &OwnWrites) -> Result<Listing> {
-        let revision = reader.resolve(request.revision)?;
-        let mut query = Query { request, revision, own: OwnWrites::default() };
+    /// A request without a revision also sees the writes in `own_writes`.
+    pub(crate) fn new(
+        reader: &TenantReader,
+        request: RangeRequest,
+        own: &OwnWrites,
+    ) -> Result<Listing> {
+        let revision = reader.resolve_revision(request.revision)?;
+        let mut query = RangeQuery { request, revision, own_writes: OwnWrites::default() };
         let range = query.range();
         if query.request.revision <= 0 {
-            query.own = own.within(&range);
-            reader.rows.count_read(query.own.memory_bytes())?;
+            query.own_writes = own.within(&range);
+            reader.rows.count_read(query.own_writes.memory_bytes())?;
         }
 
         Ok(Listing {
             scan: Scan::new(range, revision),
             totals: Totals::default(),
-            collected: Some(Window::new(query.limit())),
+            collected: Some(SortWindow::new(query.limit())),
             query,
             page: None,
             known_count: None,
@@ -97,11 +101,11 @@ impl Listing {
     }
 
     /// Lets the pages of a list share one count. The listing must see only committed writes.
-    pub(crate) fn share_count(&mut self, counts: &Arc<Counts>, tenant: TenantId) {
+    pub(crate) fn use_count_cache(&mut self, counts: &Arc<CountCache>, tenant: TenantId) {
         let request = &self.query.request;
         let is_page = request.limit > 0 && !request.range_end.is_empty();
         if is_page && !needs_sorting(request) && !has_filters(request) {
-            let page = Page {
+            let page = PageKey {
                 tenant,
                 revision: self.query.revision,
                 key: request.key.to_vec(),
@@ -116,14 +120,14 @@ impl Listing {
     /// this much memory.
     pub(crate) fn build(
         &mut self,
-        reader: &Reader,
+        reader: &TenantReader,
         fits: &dyn Fn(usize) -> bool,
-    ) -> Result<Progress> {
+    ) -> Result<ListingProgress> {
         self.scan_slice(reader, fits)?;
         if self.collected.is_some() && !self.scan.is_done() {
-            return Ok(Progress::Paused);
+            return Ok(ListingProgress::Paused);
         }
-        let Some(mut window) = self.collected.take() else { return Ok(Progress::TooLarge) };
+        let Some(mut window) = self.collected.take() else { return Ok(ListingProgress::TooLarge) };
 
         let query = &self.query;
         window.trim(query, usize::MAX);
@@ -133,7 +137,7 @@ impl Listing {
                 memory_bytes += query.returned_value_bytes(&pair.entry.version);
             }
             if !fits(memory_bytes) {
-                return Ok(Progress::TooLarge);
+                return Ok(ListingProgress::TooLarge);
             }
         }
 
@@ -143,17 +147,17 @@ impl Listing {
         }
         // Last, because an attempt that fails is repeated, and then needs the count of this page again.
         self.save_count();
-        Ok(Progress::Built(RangeResponse { kvs, ..self.summary() }, memory_bytes))
+        Ok(ListingProgress::Built(RangeResponse { kvs, ..self.summary() }, memory_bytes))
     }
 
     /// Gives up building the response, and returns the memory that the listing still takes.
     pub(crate) fn defer(&mut self) -> usize {
         self.collected = None;
-        size_of::<Listing>() + size_of::<Cursor>() + self.query.own.memory_bytes()
+        size_of::<Listing>() + size_of::<ListingCursor>() + self.query.own_writes.memory_bytes()
     }
 
     /// Runs a slice of the first scan of a deferred listing. Returns whether the scan has ended.
-    pub(crate) fn count(&mut self, reader: &Reader) -> Result<bool> {
+    pub(crate) fn count(&mut self, reader: &TenantReader) -> Result<bool> {
         self.scan_slice(reader, &|_| false)?;
         if self.scan.is_done() {
             self.save_count();
@@ -161,12 +165,12 @@ impl Listing {
         Ok(self.scan.is_done())
     }
 
-    fn scan_slice(&mut self, reader: &Reader, fits: &dyn Fn(usize) -> bool) -> Result<()> {
+    fn scan_slice(&mut self, reader: &TenantReader, fits: &dyn Fn(usize) -> bool) -> Result<()> {
         let Listing { query, scan, totals, collected, known_count, .. } = self;
         let was_collecting = collected.is_some();
         let mut is_complete = false;
 
-        scan.advance(reader, &query.own, |key, candidate| {
+        scan.advance(reader, &query.own_writes, |key, candidate| {
             // The caller may have no use for the totals of a response that is too large.
             if was_collecting && collected.is_none() {
                 return STOP;
@@ -223,7 +227,7 @@ impl Listing {
         self.totals.pair_encoded_bytes_max
     }
 
-    /// Returns the memory of a [`Cursor`] with this limit on its window.
+    /// Returns the memory of a [`ListingCursor`] with this limit on its window.
     pub(crate) fn sort_bytes(&self, window_bytes_max: usize) -> usize {
         if !self.query.is_sorted() {
             return 0;
@@ -236,12 +240,12 @@ impl Listing {
 }
 
 impl Totals {
-    fn is_beyond_page(&self, query: &Query) -> bool {
+    fn is_beyond_page(&self, query: &RangeQuery) -> bool {
         self.matching > query.limit() && !query.is_sorted()
     }
 
     /// Counts a key that exists. Returns whether it may be in the response.
-    fn add(&mut self, query: &Query, key: &[u8], version: &Version) -> bool {
+    fn add(&mut self, query: &RangeQuery, key: &[u8], version: &KeyVersion) -> bool {
         self.count += 1;
         if !query.passes_filters(version) {
             return false;

@@ -9,18 +9,18 @@ use skerry_proto::etcdserverpb::{KeyValue, RangeRequest};
 use skerry_raftstore::engine::KeyRange;
 
 use crate::error::Result;
-use crate::reader::{Entry, Reader, key_range};
-use crate::rows::Version;
+use crate::reader::{Entry, TenantReader, key_range};
+use crate::rows::KeyVersion;
 use crate::scan::OwnWrites;
 
 /// The memory of a pair in a response, besides its key and its value.
 pub(crate) const PAIR_BYTES: usize = 256;
 
-pub(super) struct Query {
+pub(super) struct RangeQuery {
     pub(super) request: RangeRequest,
     /// The request's revision, or the current one.
     pub(super) revision: i64,
-    pub(super) own: OwnWrites,
+    pub(super) own_writes: OwnWrites,
 }
 
 #[derive(Clone)]
@@ -29,7 +29,7 @@ pub(super) struct Pair {
     pub(super) entry: Entry,
 }
 
-impl Query {
+impl RangeQuery {
     pub(super) fn range(&self) -> KeyRange {
         key_range(&self.request.key, &self.request.range_end)
     }
@@ -55,7 +55,7 @@ impl Query {
         self.is_by_value() || !(self.is_sorted() || self.request.keys_only)
     }
 
-    pub(super) fn passes_filters(&self, version: &Version) -> bool {
+    pub(super) fn passes_filters(&self, version: &KeyVersion) -> bool {
         let request = &self.request;
         let within = |revision, min, max| revision >= min && (max == 0 || revision <= max);
         within(version.position.revision, request.min_mod_revision, request.max_mod_revision)
@@ -66,8 +66,8 @@ impl Query {
             )
     }
 
-    /// Returns a pair that has all that [`Query::order`] needs.
-    pub(super) fn pair(&self, reader: &Reader, key: &[u8], mut entry: Entry) -> Result<Pair> {
+    /// Returns a pair that has all that [`RangeQuery::compare`] needs.
+    pub(super) fn pair(&self, reader: &TenantReader, key: &[u8], mut entry: Entry) -> Result<Pair> {
         // The value of the transaction's own put is in no row, so it could not be read later.
         let is_own = entry.version.position.revision > reader.state.revision;
         if self.is_by_value() {
@@ -79,8 +79,8 @@ impl Query {
     }
 
     /// The order of the response. Pairs that tie are in the order of their keys.
-    pub(super) fn order(&self, one: &Pair, other: &Pair) -> Ordering {
-        let by = |field: fn(&Version) -> i64| {
+    pub(super) fn compare(&self, one: &Pair, other: &Pair) -> Ordering {
+        let by = |field: fn(&KeyVersion) -> i64| {
             field(&one.entry.version).cmp(&field(&other.entry.version))
         };
         let ascending = match self.request.sort_target() {
@@ -98,23 +98,28 @@ impl Query {
     }
 
     /// Returns a pair as the response has it.
-    pub(super) fn key_value(&self, reader: &Reader, key: Bytes, entry: &Entry) -> Result<KeyValue> {
+    pub(super) fn key_value(
+        &self,
+        reader: &TenantReader,
+        key: Bytes,
+        entry: &Entry,
+    ) -> Result<KeyValue> {
         let value = if self.request.keys_only { Bytes::new() } else { reader.value(entry)? };
         Ok(KeyValue { key, value, ..self.metadata(&entry.version) })
     }
 
-    fn metadata(&self, version: &Version) -> KeyValue {
+    fn metadata(&self, version: &KeyVersion) -> KeyValue {
         // etcd serves these from its index, which has no leases.
         let lease = if self.request.keys_only && !self.is_by_value() { 0 } else { version.lease };
         KeyValue { lease, ..version.key_value(Bytes::new(), Bytes::new()) }
     }
 
-    pub(super) fn returned_value_bytes(&self, version: &Version) -> usize {
+    pub(super) fn returned_value_bytes(&self, version: &KeyVersion) -> usize {
         if self.request.keys_only { 0 } else { version.value_bytes as usize }
     }
 
-    /// Returns the exact size of [`Query::key_value`] as a field of a response, without reading the value.
-    pub(super) fn encoded_bytes(&self, key: &[u8], version: &Version) -> usize {
+    /// Returns the exact size of [`RangeQuery::key_value`] as a field of a response, without reading the value.
+    pub(super) fn encoded_bytes(&self, key: &[u8], version: &KeyVersion) -> usize {
         // The tags are below 16, and so take one byte. An empty key or value is left out.
         let field = |bytes| match bytes {
             0 => 0,
@@ -125,7 +130,7 @@ impl Query {
     }
 
     /// Returns the memory of a [`Pair`].
-    pub(super) fn memory_bytes(&self, key: &[u8], version: &Version) -> usize {
+    pub(super) fn memory_bytes(&self, key: &[u8], version: &KeyVersion) -> usize {
         PAIR_BYTES + key.len() + if self.holds_values() { version.value_bytes as usize } else { 0 }
     }
 }

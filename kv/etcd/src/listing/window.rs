@@ -1,9 +1,9 @@
 //! Selects the first pairs in a query's order from pairs that arrive in the order of their keys, for `listing`.
 
-use super::query::{Pair, Query};
+use super::query::{Pair, RangeQuery};
 
-pub(super) struct Window {
-    /// In the query's order only after [`Window::trim`].
+pub(super) struct SortWindow {
+    /// In the query's order only after [`SortWindow::trim`].
     pub(super) pairs: Vec<Pair>,
     pub(super) memory_bytes: usize,
     count_max: usize,
@@ -11,13 +11,13 @@ pub(super) struct Window {
     cutoff: Option<Pair>,
 }
 
-impl Window {
-    pub(super) fn new(count_max: usize) -> Window {
-        Window { pairs: Vec::new(), memory_bytes: 0, count_max, cutoff: None }
+impl SortWindow {
+    pub(super) fn new(count_max: usize) -> SortWindow {
+        SortWindow { pairs: Vec::new(), memory_bytes: 0, count_max, cutoff: None }
     }
 
-    pub(super) fn push(&mut self, query: &Query, pair: Pair) {
-        if self.cutoff.as_ref().is_some_and(|cutoff| query.order(&pair, cutoff).is_gt()) {
+    pub(super) fn push(&mut self, query: &RangeQuery, pair: Pair) {
+        if self.cutoff.as_ref().is_some_and(|cutoff| query.compare(&pair, cutoff).is_gt()) {
             return;
         }
 
@@ -29,9 +29,9 @@ impl Window {
     }
 
     /// Sorts the pairs, and drops those beyond the count or beyond `bytes_max`. The first one always stays.
-    pub(super) fn trim(&mut self, query: &Query, bytes_max: usize) {
+    pub(super) fn trim(&mut self, query: &RangeQuery, bytes_max: usize) {
         if query.is_sorted() {
-            self.pairs.sort_by(|one, other| query.order(one, other));
+            self.pairs.sort_by(|one, other| query.compare(one, other));
         }
 
         while self.pairs.len() > 1

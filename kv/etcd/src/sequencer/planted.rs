@@ -9,21 +9,23 @@ impl Sequencer {
         self.leadership.iter_mut().for_each(|leadership| leadership.term = term);
     }
 
-    pub(super) fn answer_failed_compares(&mut self, output: &Output) {
+    pub(super) fn answer_failed_compares(&mut self, output: &BatchOutput) {
         for (job, (response, revision)) in self.jobs.iter_mut().zip(&output.responses) {
-            if let Ok(Outcome::Built(Response::Txn(txn))) = response
+            if let Ok(Outcome::Buffered(Response::Txn(txn))) = response
                 && !txn.succeeded
                 && txn.responses.is_empty()
             {
                 let mut txn = txn.clone();
                 txn.header.get_or_insert_default().revision = *revision;
                 let reply = std::mem::replace(&mut job.reply, oneshot::channel().0);
-                let _ = reply.send(Ok(Outcome::Built(Response::Txn(txn))));
+                let _ = reply.send(Ok(Outcome::Buffered(Response::Txn(txn))));
             }
         }
     }
 }
 
 pub(super) async fn give_up(host: &Host, writing: impl Future<Output = Result<()>>) -> Result<()> {
-    host.until(host.runtime.now() + FAILURE_PAUSE, writing).await.ok_or(Error::TIMEOUT)?
+    host.timeout_at(host.runtime.now() + FAILURE_RETRY_DELAY, writing)
+        .await
+        .ok_or(Error::TIMEOUT)?
 }

@@ -24,9 +24,9 @@ use skerry_raftstore::message::RegionView;
 
 use crate::error::require;
 use crate::host::{
-    Allowance, Cluster, Config, Consistency, Lane, RaftStatus, Replicas, Runtime, lock,
+    Cluster, Config, Consistency, Lane, MemoryAllowance, RaftStatus, Replicas, Runtime, lock,
 };
-use crate::reader::Reader;
+use crate::reader::TenantReader;
 use crate::{Error, Etcd, Host, Request, Response, Result, TenantId};
 
 pub(crate) const TENANT: TenantId = TenantId(1);
@@ -82,7 +82,7 @@ pub(crate) struct Fixture {
     pool: RefCell<futures_executor::LocalPool>,
 }
 
-pub(crate) fn unlimited() -> Allowance {
+pub(crate) fn unlimited() -> MemoryAllowance {
     Arc::new(|_| true)
 }
 
@@ -121,8 +121,8 @@ impl Fixture {
         &self.store.engine
     }
 
-    pub(crate) fn reader(&self) -> Reader {
-        Reader::new(self.engine().view(), TENANT).unwrap()
+    pub(crate) fn reader(&self) -> TenantReader {
+        TenantReader::new(self.engine().view(), TENANT).unwrap()
     }
 
     pub(crate) fn execute(&self, request: Request) -> Result<Response> {
@@ -259,7 +259,12 @@ impl Cluster for Store {
         Some(Arc::new(lock(&self.world).record.clone()))
     }
 
-    fn forward(&self, _: TenantId, _: Request, _: Allowance) -> BoxFuture<'_, Result<Response>> {
+    fn forward(
+        &self,
+        _: TenantId,
+        _: Request,
+        _: MemoryAllowance,
+    ) -> BoxFuture<'_, Result<Response>> {
         ready(lock(&self.world).forwards.pop_front().unwrap_or(Err(Error::REFUSED))).boxed()
     }
 }

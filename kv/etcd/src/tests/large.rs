@@ -5,9 +5,9 @@ use skerry_raftstore::engine::{Durability, Engine as _};
 
 use super::*;
 use crate::Result;
-use crate::large::{LargeResponse, Outcome};
-use crate::listing::{Listing, Progress};
-use crate::rows::{Kind, Version};
+use crate::large_response::{LargeResponse, Outcome};
+use crate::listing::{Listing, ListingProgress};
+use crate::rows::{KeyVersion, RowKind};
 use crate::scan::OwnWrites;
 
 impl Fixture {
@@ -18,7 +18,7 @@ impl Fixture {
     fn large(&self, request: Request) -> LargeResponse {
         match self.outcome(request).unwrap() {
             Outcome::Large(response) => *response,
-            Outcome::Built(_) => panic!("the response is built"),
+            Outcome::Buffered(_) => panic!("the response is built"),
         }
     }
 
@@ -26,9 +26,9 @@ impl Fixture {
         let mut pieces = self.run(async { response.count().await?.measure().await })?;
         let mut message = Vec::new();
         while pieces.bytes_left() > 0 {
-            let reserved = pieces.piece_bytes();
+            let reserved = pieces.chunk_bytes();
             let piece;
-            (pieces, piece) = self.run(pieces.read())?;
+            (pieces, piece) = self.run(pieces.read_chunk())?;
             assert!(piece.capacity() <= reserved);
             message.extend(piece);
         }
@@ -38,7 +38,7 @@ impl Fixture {
     fn encode(&self, outcome: Outcome) -> Vec<u8> {
         match outcome {
             Outcome::Large(response) => self.join(*response).unwrap(),
-            Outcome::Built(response) => encode(response),
+            Outcome::Buffered(response) => encode(response),
         }
     }
 }
@@ -151,7 +151,7 @@ fn a_sort_by_descending_key_does_not_scan_the_whole_range_in_each_pass() {
 
     fixture.world().blocking_reads = 0;
     assert!(fixture.join(fixture.large(Request::Range(request))).unwrap() == expected);
-    let piece_count = expected.len() / fixture.etcd.host.config.piece_bytes();
+    let piece_count = expected.len() / fixture.etcd.host.config.chunk_bytes();
     let slice_count = fixture.world().blocking_reads - piece_count;
     assert!(slice_count < 2 * 200, "two scans should do, but it took {slice_count} slices");
 }
@@ -217,9 +217,9 @@ fn a_value_of_another_size_than_its_head_says_fails_the_response() {
     for value_bytes in [0, 2] {
         let fixture = Fixture::filled(100);
         let mut reader = fixture.reader();
-        let mut head: Version = reader.rows.get(Kind::Head, b"0050").unwrap().unwrap();
+        let mut head: KeyVersion = reader.rows.get(RowKind::Head, b"0050").unwrap().unwrap();
         head.value_bytes = value_bytes;
-        reader.rows.put(Kind::Head, b"0050", &head);
+        reader.rows.put(RowKind::Head, b"0050", &head);
         fixture.engine().write(reader.rows.into_batch(&reader.state), Durability::Synced).unwrap();
 
         let error = fixture.join(fixture.large(Request::Range(everything()))).unwrap_err();
@@ -258,8 +258,11 @@ fn a_read_may_take_much_longer_than_the_timeout_of_requests() {
     }
 
     // A leader ends such a read if it was forwarded, and the sender then relays the call.
-    let forwarded =
-        fixture.run(fixture.etcd.execute_here(TENANT, Request::Range(count.clone()), unlimited()));
+    let forwarded = fixture.run(fixture.etcd.execute_locally(
+        TENANT,
+        Request::Range(count.clone()),
+        unlimited(),
+    ));
     fixture.world().has_no_replica = true;
     fixture.world().forwards.push_back(forwarded);
     assert_eq!(fixture.outcome(Request::Range(count)).err(), Some(Error::NEEDS_RELAY));
@@ -270,7 +273,7 @@ fn count_at(fixture: &Fixture, revision: i64) -> (i64, usize) {
     let reader = fixture.reader();
     let request = RangeRequest { revision, limit: 1, ..everything() };
     let mut listing = Listing::new(&reader, request, &OwnWrites::default()).unwrap();
-    let Ok(Progress::Built(response, _)) = listing.build(&reader, &|_| true) else {
+    let Ok(ListingProgress::Built(response, _)) = listing.build(&reader, &|_| true) else {
         panic!("it has no limit on memory or rows")
     };
     (response.count, reader.rows.read_count.get())

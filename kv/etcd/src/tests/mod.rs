@@ -12,7 +12,7 @@ use skerry_raftstore::engine::KeyRange;
 
 use self::fixture::{Fixture, TENANT, put, unlimited};
 use crate::host::Config;
-use crate::rows::{CONTINUE, Position};
+use crate::rows::{CONTINUE, LogPosition};
 use crate::sequencer::QUEUE_MAX;
 use crate::validate::RangeSet;
 use crate::{Error, Request, Response};
@@ -62,7 +62,7 @@ impl Fixture {
             count += 1;
             CONTINUE
         };
-        self.reader().changes(Position::first_of(revision), visit).unwrap();
+        self.reader().scan_changes(LogPosition::revision_start(revision), visit).unwrap();
         count
     }
 }
@@ -149,8 +149,8 @@ fn a_long_lease_does_not_expire_while_its_keep_alive_waits_behind_a_batch() {
 #[test]
 fn a_new_leader_adds_at_most_the_checkpoint_interval_to_a_long_lease() {
     for (seconds, left_s) in [(Some(300), 920..=950), (Some(5), 899..=905), (None, 1_000..=1_000)] {
-        let lease_checkpoint = seconds.map(Duration::from_secs);
-        let fixture = Fixture::with(|config| Config { lease_checkpoint, ..config });
+        let lease_checkpoint_interval = seconds.map(Duration::from_secs);
+        let fixture = Fixture::with(|config| Config { lease_checkpoint_interval, ..config });
         fixture.execute(Request::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 1_000 })).unwrap();
         fixture.wait(Duration::from_secs(100));
         fixture.elect();
@@ -315,7 +315,7 @@ fn an_old_version_of_a_hot_key_takes_few_reads() {
             values.push(kv.value);
             CONTINUE
         };
-        reader.keys(&KeyRange::default(), revision, visit).unwrap();
+        reader.scan_keys(&KeyRange::default(), revision, visit).unwrap();
         assert!(values == [revision.to_string()] && reader.rows.read_count.get() < 270);
     }
 }
@@ -470,7 +470,8 @@ fn a_replaced_cluster_serves_only_reads() {
         Request::LeaseKeepAlive(LeaseKeepAliveRequest { id: 1 }),
         Request::LeaseRevoke(LeaseRevokeRequest { id: 1 }),
     ] {
-        let forwarded = fixture.run(fixture.etcd.execute_here(TENANT, write.clone(), unlimited()));
+        let forwarded =
+            fixture.run(fixture.etcd.execute_locally(TENANT, write.clone(), unlimited()));
         assert_eq!(forwarded.err(), Some(Error::REPLACED), "{write:?}");
         assert_eq!(fixture.execute(write).err(), Some(Error::REPLACED));
     }

@@ -12,7 +12,7 @@ use skerry_proto::etcdserverpb::*;
 use skerry_raftstore::engine::{ColumnFamily, Engine as _, KeyRange};
 
 use super::fixture::{Fixture, TENANT};
-use crate::rows::Position;
+use crate::rows::LogPosition;
 use crate::{Request, Response};
 
 /// The arguments of a command. Flags are written `name=1`.
@@ -195,7 +195,7 @@ impl Runner {
 
     fn events(&self, revision: i64) -> String {
         let (reader, mut lines) = (self.fixture.reader(), Vec::new());
-        let read = reader.changes(Position::first_of(revision), |change| {
+        let read = reader.scan_changes(LogPosition::revision_start(revision), |change| {
             let event = reader.event(&change, true)?;
             lines.push(format!(
                 "{:?} {} was {}",

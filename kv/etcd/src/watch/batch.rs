@@ -10,20 +10,20 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::WENT_BACK;
-use super::cache::Cache;
+use super::REVISION_REGRESSED;
+use super::cache::EventCache;
 use super::catch_up::LogIndex;
-use super::group::Wanted;
+use super::group::WatchSpec;
 use super::old_events::EventId;
 use super::output::{StreamMemory, field_len};
 use super::segment::Match;
 use crate::Result;
 use crate::host::Config;
-use crate::reader::{Change, Reader};
-use crate::rows::{Position, stop_if};
+use crate::reader::{Change, TenantReader};
+use crate::rows::{LogPosition, stop_if};
 
 /// A batch holds this fraction of `batch_bytes`.
-const HELD_DIVISOR: usize = 8;
+const BUFFER_DIVISOR: usize = 8;
 /// etcd sends a short backlog as one response, however large its values are, and the tests of its client expect that.
 /// So a response takes further revisions until it has this many events, or this many times `batch_bytes`.
 const BACKLOG_EVENTS: usize = 12;
@@ -38,13 +38,13 @@ const EVENT_BYTES: usize = 64;
 /// Counted for the other fields of a response, so that the reservation covers the encoded part.
 const HEADER_BYTES: usize = 64;
 /// This much needs no reservation: a store counts more for each call.
-pub(super) const FREE_BYTES: usize = 4 << 10;
+pub(super) const UNACCOUNTED_BYTES_MAX: usize = 4 << 10;
 
 /// Why a batch takes no more events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum BatchEnd {
     /// It holds, or has measured, the watcher's events up to `revision`.
-    Whole,
+    Complete,
     /// More events up to `revision` follow.
     Fragment,
     TooLarge,
@@ -53,37 +53,37 @@ pub(super) enum End {
 
 /// What a batch needs next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Step {
-    /// The segment at the start of `rows`, and then [`Batch::search`].
+pub(super) enum BatchStep {
+    /// The segment at the start of `rows`, and then [`EventBatch::search`].
     Search,
-    /// [`Batch::fill_from_log`].
+    /// [`EventBatch::fill_from_log`].
     Read,
-    /// [`Batch::reserve`], for its first event.
+    /// [`EventBatch::reserve`], for its first event.
     Reserve(usize),
-    Finish(End),
+    Finish(BatchEnd),
 }
 
 /// The events of a response that were measured, but are not held.
 #[derive(Clone, Copy)]
-pub(super) struct Rest {
-    pub(super) start: Position,
+pub(super) struct Remainder {
+    pub(super) start: LogPosition,
     /// Their encoded length.
     pub(super) bytes: usize,
 }
 
-pub(super) struct Batch {
-    wanted: Arc<Wanted>,
+pub(super) struct EventBatch {
+    spec: Arc<WatchSpec>,
     /// What is left to look at.
-    pub(super) rows: Range<Position>,
+    pub(super) rows: Range<LogPosition>,
     /// The last that it may include.
     pub(super) revision: i64,
     pub(super) events: Vec<Bytes>,
-    pub(super) rest: Option<Rest>,
+    pub(super) remainder: Option<Remainder>,
     /// Set if it continues a response. Then `revision` is fixed, and the batch may end at any event.
     pub(super) is_continuation: bool,
-    /// The watcher's unread events before `searched`, according to the index.
+    /// The watcher's unread events before `searched_to`, according to the index.
     matches: Vec<Match>,
-    searched: Position,
+    searched_to: LogPosition,
     /// All events that this turn has read from the log, for other watchers and for the next batch.
     pub(super) newly_read: Vec<(EventId, Bytes)>,
     /// The revision of the last event.
@@ -96,21 +96,21 @@ pub(super) struct Batch {
     reserved_bytes: usize,
 }
 
-impl Batch {
+impl EventBatch {
     pub(super) fn new(
-        wanted: Arc<Wanted>,
-        rows: Range<Position>,
+        spec: Arc<WatchSpec>,
+        rows: Range<LogPosition>,
         revision: i64,
         config: &Config,
         memory: Arc<dyn StreamMemory>,
-    ) -> Batch {
-        Batch {
-            wanted,
-            searched: rows.start,
+    ) -> EventBatch {
+        EventBatch {
+            spec,
+            searched_to: rows.start,
             rows,
             revision,
             events: Vec::new(),
-            rest: None,
+            remainder: None,
             is_continuation: false,
             matches: Vec::new(),
             newly_read: Vec::new(),
@@ -119,21 +119,21 @@ impl Batch {
             encoded_bytes: 0,
             batch_bytes: config.batch_bytes,
             memory,
-            reserved_bytes: FREE_BYTES,
+            reserved_bytes: UNACCOUNTED_BYTES_MAX,
         }
     }
 
     /// Goes on as far as it can without the disk.
-    pub(super) fn search(&mut self, cache: &Cache, index: &LogIndex) -> Step {
+    pub(super) fn search(&mut self, cache: &EventCache, index: &LogIndex) -> BatchStep {
         self.fill_from_cache(cache).unwrap_or_else(|| self.search_index(index))
     }
 
     /// Returns `None` if the rest must come from the log.
-    fn fill_from_cache(&mut self, cache: &Cache) -> Option<Step> {
+    fn fill_from_cache(&mut self, cache: &EventCache) -> Option<BatchStep> {
         let end = self.rows.end;
         let mut misses = 0;
         for event in cache.since(self.rows.start)?.take_while(|event| event.position < end) {
-            if !self.wanted.matches(&event.key, event.is_delete) {
+            if !self.spec.matches(&event.key, event.is_delete) {
                 misses += 1;
                 if misses > CACHE_MISSES_MAX {
                     return None;
@@ -143,7 +143,7 @@ impl Batch {
 
             self.rows.start = event.position;
             if event.position.revision > self.revision {
-                return Some(Step::Finish(End::Whole));
+                return Some(BatchStep::Finish(BatchEnd::Complete));
             }
             if let Some(step) = self.push(event.event(self.has_prev_kv())?) {
                 return Some(step);
@@ -152,12 +152,12 @@ impl Batch {
             misses = 0;
         }
         self.rows.start = end;
-        Some(Step::Finish(End::Whole))
+        Some(BatchStep::Finish(BatchEnd::Complete))
     }
 
     /// Passes over the rows that are no events of the watcher, and takes the events that other watchers have read.
-    fn search_index(&mut self, index: &LogIndex) -> Step {
-        let end = self.rows.end.min(Position::first_of(self.revision + 1));
+    fn search_index(&mut self, index: &LogIndex) -> BatchStep {
+        let end = self.rows.end.min(LogPosition::revision_start(self.revision + 1));
         while self.rows.start < end {
             let Some(segment) = index.segment_at(self.rows.start) else {
                 // The client gets whole revisions now, and need not wait for the scan.
@@ -165,21 +165,21 @@ impl Batch {
                     return self.end_here();
                 }
                 if self.rows.start.revision < index.removed_before {
-                    return Step::Finish(End::Compacted(index.compacted));
+                    return BatchStep::Finish(BatchEnd::Compacted(index.compacted));
                 }
-                return Step::Search;
+                return BatchStep::Search;
             };
-            (self.matches, self.searched) = segment.search(&self.wanted, self.rows.start..end);
+            (self.matches, self.searched_to) = segment.search(&self.spec, self.rows.start..end);
             match self.fill_from_old_events(index) {
-                Some(Step::Search) => {}
-                step => return step.unwrap_or(Step::Read),
+                Some(BatchStep::Search) => {}
+                step => return step.unwrap_or(BatchStep::Read),
             }
         }
-        Step::Finish(End::Whole)
+        BatchStep::Finish(BatchEnd::Complete)
     }
 
     /// Takes the matches that other watchers have read. Returns `None` if the next one must come from the log.
-    pub(super) fn fill_from_old_events(&mut self, index: &LogIndex) -> Option<Step> {
+    pub(super) fn fill_from_old_events(&mut self, index: &LogIndex) -> Option<BatchStep> {
         let mut matches = std::mem::take(&mut self.matches);
         for (number, found) in matches.iter().enumerate() {
             self.rows.start = found.position;
@@ -191,17 +191,17 @@ impl Batch {
                 return Some(step);
             }
         }
-        self.rows.start = self.searched;
-        Some(Step::Search)
+        self.rows.start = self.searched_to;
+        Some(BatchStep::Search)
     }
 
-    /// Reads the events that [`Batch::search`] has found, for one turn on a blocking thread.
-    pub(super) fn fill_from_log(&mut self, reader: &Reader) -> Result<Step> {
+    /// Reads the events that [`EventBatch::search`] has found, for one turn on a blocking thread.
+    pub(super) fn fill_from_log(&mut self, reader: &TenantReader) -> Result<BatchStep> {
         if reader.state.revision < self.revision {
-            return Err(WENT_BACK);
+            return Err(REVISION_REGRESSED);
         }
         if self.rows.start.revision < reader.state.removing {
-            return Ok(Step::Finish(End::Compacted(reader.state.compacted)));
+            return Ok(BatchStep::Finish(BatchEnd::Compacted(reader.state.compacted)));
         }
 
         let bytes_max = self.encoded_bytes + READ_BATCHES * self.batch_bytes;
@@ -212,7 +212,7 @@ impl Batch {
             if first == last {
                 early = self.push_change(reader, &reader.change_at(first)?, bytes_max)?;
             } else {
-                reader.changes(first, |change| {
+                reader.scan_changes(first, |change| {
                     early = self.push_change(reader, &change, bytes_max)?;
                     stop_if(early.is_some() || change.position >= last)
                 })?;
@@ -221,20 +221,20 @@ impl Batch {
                 return Ok(step);
             }
         }
-        self.rows.start = self.searched;
-        Ok(Step::Search)
+        self.rows.start = self.searched_to;
+        Ok(BatchStep::Search)
     }
 
-    /// Like [`Batch::push`]. It also ends the turn once the response has `bytes_max`.
+    /// Like [`EventBatch::push`]. It also ends the turn once the response has `bytes_max`.
     fn push_change(
         &mut self,
-        reader: &Reader,
+        reader: &TenantReader,
         change: &Change,
         bytes_max: usize,
-    ) -> Result<Option<Step>> {
+    ) -> Result<Option<BatchStep>> {
         self.rows.start = change.position;
         if self.encoded_bytes >= bytes_max {
-            return Ok(Some(Step::Search));
+            return Ok(Some(BatchStep::Search));
         }
         let id = self.event_id();
         let event = Bytes::from(reader.event(change, id.has_prev_kv)?.encode_to_vec());
@@ -250,31 +250,32 @@ impl Batch {
     /// Whether the event at the start of `rows` gets one. In etcd, those of the compacted revision have lost it, and
     /// Kubernetes relies on that to end a watch from before the compaction.
     fn has_prev_kv(&self) -> bool {
-        self.wanted.prev_kv && self.rows.start.revision > self.wanted.compacted
+        self.spec.prev_kv && self.rows.start.revision > self.spec.compacted
     }
 
     /// Holds or measures the event at the start of `rows`. Returns a step if it has done neither.
-    fn push(&mut self, event: Bytes) -> Option<Step> {
+    fn push(&mut self, event: Bytes) -> Option<BatchStep> {
         let length = field_len(&event);
         let memory_bytes =
             HEADER_BYTES + self.encoded_bytes + length + EVENT_BYTES * (self.count + 1);
-        if self.rest.is_none() && self.try_reserve(memory_bytes) {
+        if self.remainder.is_none() && self.try_reserve(memory_bytes) {
             self.events.push(event);
         } else if self.events.is_empty() {
-            return Some(Step::Reserve(memory_bytes));
+            return Some(BatchStep::Reserve(memory_bytes));
         } else if self.is_continuation {
-            return Some(Step::Finish(End::Fragment));
+            return Some(BatchStep::Finish(BatchEnd::Fragment));
         } else if self.may_end_here() && !self.is_short_backlog() {
             return Some(self.end_here());
-        } else if self.wanted.fragments {
+        } else if self.spec.allows_fragments {
             // The client joins the fragments in memory, so they must not go on for the whole log.
             let further = if self.is_short_backlog() { BACKLOG_EVENTS - self.count } else { 0 };
             self.revision = self.revision.min(self.rows.start.revision + further as i64);
-            return Some(Step::Finish(End::Fragment));
+            return Some(BatchStep::Finish(BatchEnd::Fragment));
         } else if self.encoded_bytes + length > RESPONSE_BYTES_MAX {
-            return Some(Step::Finish(End::TooLarge));
+            return Some(BatchStep::Finish(BatchEnd::TooLarge));
         } else {
-            self.rest.get_or_insert(Rest { start: self.rows.start, bytes: 0 }).bytes += length;
+            self.remainder.get_or_insert(Remainder { start: self.rows.start, bytes: 0 }).bytes +=
+                length;
         }
 
         self.newest_revision = self.rows.start.revision;
@@ -286,7 +287,7 @@ impl Batch {
     fn is_short_backlog(&self) -> bool {
         self.count < BACKLOG_EVENTS
             && self.encoded_bytes < BACKLOG_EVENTS * self.batch_bytes
-            && !self.memory.is_scarce()
+            && !self.memory.is_under_pressure()
     }
 
     /// Whether the response has only whole revisions if it ends before the start of `rows`.
@@ -294,22 +295,22 @@ impl Batch {
         !self.is_continuation && self.rows.start.revision > self.newest_revision
     }
 
-    fn end_here(&mut self) -> Step {
+    fn end_here(&mut self) -> BatchStep {
         self.revision = self.rows.start.revision - 1;
-        Step::Finish(End::Whole)
+        BatchStep::Finish(BatchEnd::Complete)
     }
 
     /// Returns whether the batch may hold `bytes` in all.
     fn try_reserve(&mut self, bytes: usize) -> bool {
         let is_first = self.events.is_empty();
-        let held_bytes_max = self.batch_bytes / HELD_DIVISOR;
+        let held_bytes_max = self.batch_bytes / BUFFER_DIVISOR;
         if !is_first && bytes > held_bytes_max {
             return false;
         }
         if bytes <= self.reserved_bytes {
             return true;
         }
-        if !is_first && self.memory.is_scarce() {
+        if !is_first && self.memory.is_under_pressure() {
             return false;
         }
 
@@ -322,7 +323,7 @@ impl Batch {
         is_reserved
     }
 
-    /// Waits for the memory that [`Step::Reserve`] names.
+    /// Waits for the memory that [`BatchStep::Reserve`] names.
     pub(super) async fn reserve(&mut self, bytes: usize) {
         self.memory.reserve_events(bytes).await;
         self.reserved_bytes = bytes;

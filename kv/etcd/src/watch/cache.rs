@@ -10,14 +10,14 @@ use skerry_proto::etcdserverpb::Event;
 
 use crate::Result;
 use crate::host::Config;
-use crate::reader::{Change, Reader};
-use crate::rows::Position;
+use crate::reader::{Change, TenantReader};
+use crate::rows::LogPosition;
 
 /// A tenant may hold this fraction of what is free, so something is always left for the next.
-const SHARE: usize = 4;
+const SHARE_DIVISOR: usize = 4;
 
-pub(super) struct Encoded {
-    pub(super) position: Position,
+pub(super) struct EncodedEvent {
+    pub(super) position: LogPosition,
     pub(super) key: Bytes,
     pub(super) is_delete: bool,
     event: Bytes,
@@ -25,10 +25,14 @@ pub(super) struct Encoded {
     prev_kv_offset: Option<usize>,
 }
 
-impl Encoded {
-    pub(super) fn new(reader: &Reader, change: &Change, with_prev_kv: bool) -> Result<Encoded> {
+impl EncodedEvent {
+    pub(super) fn new(
+        reader: &TenantReader,
+        change: &Change,
+        with_prev_kv: bool,
+    ) -> Result<EncodedEvent> {
         let event = reader.event(change, with_prev_kv)?;
-        Ok(Encoded {
+        Ok(EncodedEvent {
             position: change.position,
             // A slice would keep the whole row.
             key: Bytes::copy_from_slice(&change.kv.key),
@@ -48,39 +52,43 @@ impl Encoded {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        size_of::<Encoded>() + self.key.len() + self.event.len()
+        size_of::<EncodedEvent>() + self.key.len() + self.event.len()
     }
 }
 
 /// Has every event from its first one to the newest that the group knows.
-pub(super) struct Cache {
-    events: VecDeque<Encoded>,
+pub(super) struct EventCache {
+    events: VecDeque<EncodedEvent>,
     bytes: usize,
     store_bytes: Arc<AtomicUsize>,
     store_bytes_max: usize,
 }
 
-impl Cache {
-    pub(super) fn new(config: &Config, store_bytes: Arc<AtomicUsize>) -> Cache {
+impl EventCache {
+    pub(super) fn new(config: &Config, store_bytes: Arc<AtomicUsize>) -> EventCache {
         let store_bytes_max = config.watch_cache_bytes;
-        Cache { events: VecDeque::new(), bytes: 0, store_bytes, store_bytes_max }
+        EventCache { events: VecDeque::new(), bytes: 0, store_bytes, store_bytes_max }
     }
 
-    pub(super) fn start(&self) -> Option<Position> {
+    pub(super) fn start(&self) -> Option<LogPosition> {
         self.events.front().map(|event| event.position)
     }
 
     /// Returns the events from `position` on, if it has them all.
-    pub(super) fn since(&self, position: Position) -> Option<impl Iterator<Item = &Encoded>> {
+    pub(super) fn since(
+        &self,
+        position: LogPosition,
+    ) -> Option<impl Iterator<Item = &EncodedEvent>> {
         let first = self.events.partition_point(|event| event.position < position);
         (self.start()? <= position).then(|| self.events.range(first..))
     }
 
-    pub(super) fn push(&mut self, event: Encoded) {
+    pub(super) fn push(&mut self, event: EncodedEvent) {
         self.bytes += event.bytes();
         self.store_bytes.fetch_add(event.bytes(), Ordering::Relaxed);
         self.events.push_back(event);
-        while SHARE * self.bytes + self.store_bytes.load(Ordering::Relaxed) > self.store_bytes_max
+        while SHARE_DIVISOR * self.bytes + self.store_bytes.load(Ordering::Relaxed)
+            > self.store_bytes_max
             && let Some(oldest) = self.events.pop_front()
         {
             self.release(oldest.bytes());

@@ -3,7 +3,7 @@
 //! 1. A stream looks for a watcher's events in the [`LogIndex`]. If that lacks the position, the stream requests it.
 //! 2. The tenant's task ([`run`]) reads one [`Segment`] at a time, and wakes the streams whose positions it covers.
 //! 3. Each stream reads only the rows that are its events, and only when its client takes them. Other watchers
-//!    of the same keys then find them among the [`OldEvents`].
+//!    of the same keys then find them among the [`OldEventCache`].
 //!
 //! Segments stay for a while, so watchers share the scan even if they arrive one after another. If the index outgrows
 //! its memory, late watchers need a scan of their own. The lowest position is served first, so they catch up with the
@@ -23,13 +23,13 @@ use bytes::Bytes;
 use futures_channel::mpsc;
 use futures_util::StreamExt as _;
 
-use super::group::{Group, StreamId};
-use super::old_events::{EventId, OldEvents};
+use super::group::{StreamId, WatcherGroup};
+use super::old_events::{EventId, OldEventCache};
 use super::segment::Segment;
-use super::{NO_REPLICA, WENT_BACK, pause};
+use super::{NO_REPLICA, REVISION_REGRESSED, sleep_before_retry};
 use crate::host::{Config, Consistency, Host, Lane, lock};
-use crate::reader::Reader;
-use crate::rows::Position;
+use crate::reader::TenantReader;
+use crate::rows::LogPosition;
 use crate::{Error, Result, TenantId};
 
 /// The index is dropped once it has not grown for this long. Clients reconnect within less.
@@ -40,40 +40,40 @@ const OLDEST_REQUEST_INTERVAL: u64 = 4;
 /// The segments of one tenant's log that are in memory, and the requests for others.
 pub(super) struct LogIndex {
     /// By their first positions. They do not overlap.
-    segments: BTreeMap<Position, Segment>,
+    segments: BTreeMap<LogPosition, Segment>,
     /// The keys of `segments`, the oldest first.
-    eviction_order: VecDeque<Position>,
+    eviction_order: VecDeque<LogPosition>,
     bytes: usize,
     /// Shared with the indexes and caches of all tenants.
     store_bytes: Arc<AtomicUsize>,
     config: Config,
-    events: OldEvents,
+    events: OldEventCache,
     /// Compaction has removed the rows before this revision, so they cannot be indexed.
     pub(super) removed_before: i64,
     /// The tenant's compacted revision when `removed_before` was read.
     pub(super) compacted: i64,
-    requests: BTreeMap<StreamId, Request>,
+    requests: BTreeMap<StreamId, ScanRequest>,
     scan_count: u64,
     /// Rises when the index is cleared, which voids the reads in progress.
     pub(super) generation: u64,
     /// Wakes the task. Full means that it has a notice already.
-    notices: mpsc::Sender<()>,
+    wake_sender: mpsc::Sender<()>,
 }
 
-struct Request {
-    position: Position,
+struct ScanRequest {
+    position: LogPosition,
     /// The `scan_count` when it was made.
     since: u64,
 }
 
 /// The part of the log that the task reads next.
 struct Scan {
-    positions: Range<Position>,
+    positions: Range<LogPosition>,
     bytes_max: usize,
     generation: u64,
 }
 
-enum Scanned {
+enum ScanResult {
     Segment(Segment),
     Removed { before: i64, compacted: i64 },
 }
@@ -82,13 +82,13 @@ impl LogIndex {
     pub(super) fn new(
         config: Config,
         store_bytes: Arc<AtomicUsize>,
-        notices: mpsc::Sender<()>,
+        wake_sender: mpsc::Sender<()>,
     ) -> LogIndex {
         LogIndex {
             segments: BTreeMap::new(),
             eviction_order: VecDeque::new(),
             bytes: 0,
-            events: OldEvents::new(store_bytes.clone(), config.watch_cache_bytes),
+            events: OldEventCache::new(store_bytes.clone(), config.watch_cache_bytes),
             store_bytes,
             config,
             removed_before: 0,
@@ -96,11 +96,11 @@ impl LogIndex {
             requests: BTreeMap::new(),
             scan_count: 0,
             generation: 0,
-            notices,
+            wake_sender,
         }
     }
 
-    pub(super) fn segment_at(&self, position: Position) -> Option<&Segment> {
+    pub(super) fn segment_at(&self, position: LogPosition) -> Option<&Segment> {
         let (_, segment) = self.segments.range(..=position).next_back()?;
         segment.positions.contains(&position).then_some(segment)
     }
@@ -110,7 +110,7 @@ impl LogIndex {
     }
 
     /// Keeps events that a watcher has read for the others.
-    pub(super) fn share(&mut self, events: Vec<(EventId, Bytes)>, generation: u64) {
+    pub(super) fn cache_events(&mut self, events: Vec<(EventId, Bytes)>, generation: u64) {
         // Without a segment, no timer would remove them.
         if generation == self.generation && !self.segments.is_empty() {
             events.into_iter().for_each(|(id, event)| self.events.insert(id, event));
@@ -119,9 +119,9 @@ impl LogIndex {
 
     /// Asks for the missing segment at `position`, unless the stream has a request already. The stream is woken when
     /// its request is served.
-    pub(super) fn request(&mut self, stream: StreamId, position: Position) {
-        self.requests.entry(stream).or_insert(Request { position, since: self.scan_count });
-        let _full = self.notices.try_send(());
+    pub(super) fn request(&mut self, stream: StreamId, position: LogPosition) {
+        self.requests.entry(stream).or_insert(ScanRequest { position, since: self.scan_count });
+        let _full = self.wake_sender.try_send(());
     }
 
     pub(super) fn cancel_request(&mut self, stream: StreamId) {
@@ -138,11 +138,11 @@ impl LogIndex {
 
     /// Ends the task.
     pub(super) fn close(&mut self) {
-        self.notices.close_channel();
+        self.wake_sender.close_channel();
     }
 
     /// Chooses a request. No watcher needs rows from `log_end` on.
-    fn next_scan(&mut self, log_end: Position) -> Option<Scan> {
+    fn next_scan(&mut self, log_end: LogPosition) -> Option<Scan> {
         let requests = self.requests.values();
         let request = if self.scan_count.is_multiple_of(OLDEST_REQUEST_INTERVAL) {
             requests.min_by_key(|request| (request.since, request.position))?
@@ -160,14 +160,14 @@ impl LogIndex {
     }
 
     /// Takes in the result of a scan. Returns the streams whose requests it serves.
-    fn complete(&mut self, scanned: Scanned) -> Vec<StreamId> {
+    fn complete_scan(&mut self, scanned: ScanResult) -> Vec<StreamId> {
         let served = match scanned {
-            Scanned::Removed { before, compacted } => {
+            ScanResult::Removed { before, compacted } => {
                 self.removed_before = before;
                 self.compacted = compacted;
-                Position::default()..Position::first_of(before)
+                LogPosition::default()..LogPosition::revision_start(before)
             }
-            Scanned::Segment(segment) => {
+            ScanResult::Segment(segment) => {
                 // A tenant holds no more than it leaves free.
                 while self.bytes + 2 * segment.bytes > self.free_bytes() && self.evict_oldest() {}
                 let positions = segment.positions.clone();
@@ -206,14 +206,14 @@ impl LogIndex {
 pub(super) async fn run(
     host: Arc<Host>,
     tenant: TenantId,
-    group: Arc<Mutex<Group>>,
+    group: Arc<Mutex<WatcherGroup>>,
     mut notices: mpsc::Receiver<()>,
 ) {
     while notices.next().await.is_some() {
         loop {
             serve_requests(&host, tenant, &group).await;
             let expiry = host.runtime.now() + RETENTION;
-            if host.until(expiry, notices.next()).await.flatten().is_none() {
+            if host.timeout_at(expiry, notices.next()).await.flatten().is_none() {
                 break;
             }
         }
@@ -221,10 +221,10 @@ pub(super) async fn run(
     }
 }
 
-async fn serve_requests(host: &Host, tenant: TenantId, group: &Mutex<Group>) {
+async fn serve_requests(host: &Host, tenant: TenantId, group: &Mutex<WatcherGroup>) {
     let next_scan = || {
         let mut group = lock(group);
-        let log_end = group.next;
+        let log_end = group.next_position;
         group.log_index.next_scan(log_end)
     };
     while let Some(scan) = next_scan() {
@@ -233,33 +233,34 @@ async fn serve_requests(host: &Host, tenant: TenantId, group: &Mutex<Group>) {
             Ok(scanned) => {
                 let mut group = lock(group);
                 if group.log_index.generation == generation {
-                    let streams = group.log_index.complete(scanned);
+                    let streams = group.log_index.complete_scan(scanned);
                     let wakers = group.take_wakers(streams);
                     drop(group);
                     wakers.into_iter().for_each(Waker::wake);
                 }
             }
-            Err(error) if error == Error::REFUSED => pause(host).await,
+            Err(error) if error == Error::REFUSED => sleep_before_retry(host).await,
             Err(error) => lock(group).fail(&error),
         }
     }
 }
 
-async fn read(host: &Host, tenant: TenantId, scan: Scan) -> Result<Scanned> {
+async fn read(host: &Host, tenant: TenantId, scan: Scan) -> Result<ScanResult> {
     host.replicas.status(tenant).ok_or(NO_REPLICA)?;
     let view = host.replicas.view(tenant, Consistency::Serializable).await?;
     let reading = host.read_blocking(tenant, Lane::CatchUp, move || {
-        let reader = Reader::new(view.view, tenant)?;
+        let reader = TenantReader::new(view.view, tenant)?;
         reader.check_open(None)?;
         let state = &reader.state;
-        if scan.positions.is_empty() || scan.positions.end > Position::first_of(state.revision + 1)
+        if scan.positions.is_empty()
+            || scan.positions.end > LogPosition::revision_start(state.revision + 1)
         {
-            return Err(WENT_BACK);
+            return Err(REVISION_REGRESSED);
         }
         if scan.positions.start.revision < state.removing {
-            return Ok(Scanned::Removed { before: state.removing, compacted: state.compacted });
+            return Ok(ScanResult::Removed { before: state.removing, compacted: state.compacted });
         }
-        Segment::read(&reader, scan.positions, scan.bytes_max).map(Scanned::Segment)
+        Segment::read(&reader, scan.positions, scan.bytes_max).map(ScanResult::Segment)
     });
     reading.await
 }

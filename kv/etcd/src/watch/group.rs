@@ -1,4 +1,4 @@
-//! The watchers of one tenant on one store, and the part of the log that each has yet to get. `follow` extends these
+//! The watchers of one tenant on one store, and the part of the log that each has yet to get. `dispatch` extends these
 //! parts, and `stream` consumes them.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,89 +9,89 @@ use std::task::Waker;
 use skerry_proto::etcdserverpb::ResponseHeader;
 use skerry_raftstore::engine::KeyRange;
 
-use super::cache::{Cache, Encoded};
+use super::cache::{EncodedEvent, EventCache};
 use super::catch_up::LogIndex;
-use super::index::Index;
+use super::interval_tree::IntervalTree;
 use crate::Error;
-use crate::rows::Position;
+use crate::rows::LogPosition;
 
 pub(super) type StreamId = u64;
 /// With the id that the client sees.
 pub(super) type WatcherId = (StreamId, i64);
 
 /// What a watcher has asked for.
-pub(super) struct Wanted {
+pub(super) struct WatchSpec {
     pub(super) range: KeyRange,
-    pub(super) start: Position,
-    pub(super) puts: bool,
-    pub(super) deletes: bool,
+    pub(super) start: LogPosition,
+    pub(super) includes_puts: bool,
+    pub(super) includes_deletes: bool,
     pub(super) prev_kv: bool,
     /// The compacted revision when the watcher was created.
     pub(super) compacted: i64,
-    pub(super) fragments: bool,
-    pub(super) progress: bool,
+    pub(super) allows_fragments: bool,
+    pub(super) progress_notify: bool,
     /// Progress below this revision would make the client resume too early.
-    pub(super) progress_min: i64,
+    pub(super) progress_revision_min: i64,
 }
 
-impl Wanted {
+impl WatchSpec {
     pub(super) fn matches(&self, key: &[u8], is_delete: bool) -> bool {
         self.passes_filters(is_delete) && self.range.contains(key)
     }
 
     pub(super) fn passes_filters(&self, is_delete: bool) -> bool {
-        if is_delete { self.deletes } else { self.puts }
+        if is_delete { self.includes_deletes } else { self.includes_puts }
     }
 }
 
 pub(super) struct Watcher {
-    pub(super) wanted: Arc<Wanted>,
-    /// Covers each of its events before [`Group::next`] that it has not got.
-    pub(super) unsent: Option<Range<Position>>,
+    pub(super) spec: Arc<WatchSpec>,
+    /// Covers each of its events before [`WatcherGroup::next_position`] that it has not got.
+    pub(super) unsent: Option<Range<LogPosition>>,
     /// It has had no event in this interval of progress notifications.
-    pub(super) is_quiet: bool,
+    pub(super) is_idle: bool,
 }
 
-/// The part of a stream that `follow` uses too.
+/// The part of a stream that `dispatch` uses too.
 #[derive(Default)]
-pub(super) struct Shared {
+pub(super) struct StreamState {
     pub(super) waker: Option<Waker>,
     pub(super) error: Option<Error>,
     /// How many of its watchers have something unsent.
-    pub(super) unsynced: usize,
+    pub(super) unsynced_count: usize,
 }
 
-pub(super) struct Group {
+pub(super) struct WatcherGroup {
     /// The first row of the log that was not dispatched. It never goes back while there are watchers.
-    pub(super) next: Position,
+    pub(super) next_position: LogPosition,
     /// Without a revision.
     pub(super) header: ResponseHeader,
     /// Empty while all watchers are synced.
-    pub(super) cache: Cache,
+    pub(super) cache: EventCache,
     /// Finds the events that the cache lacks.
     pub(super) log_index: LogIndex,
-    /// The streams to wake when `next` has moved.
-    pub(super) waiting: BTreeSet<StreamId>,
-    streams: BTreeMap<StreamId, Shared>,
+    /// The streams to wake when `next_position` has moved.
+    pub(super) waiting_streams: BTreeSet<StreamId>,
+    streams: BTreeMap<StreamId, StreamState>,
     watchers: BTreeMap<WatcherId, Watcher>,
-    index: Index<WatcherId>,
+    index: IntervalTree<WatcherId>,
     /// The watchers with something unsent: the stream, the first unsent revision, and the id.
     unsynced: BTreeSet<(StreamId, i64, i64)>,
     watchers_with_prev_kv: usize,
     last_stream: StreamId,
 }
 
-impl Group {
-    pub(super) fn new(cache: Cache, log_index: LogIndex) -> Group {
-        Group {
-            next: Position::default(),
+impl WatcherGroup {
+    pub(super) fn new(cache: EventCache, log_index: LogIndex) -> WatcherGroup {
+        WatcherGroup {
+            next_position: LogPosition::default(),
             header: ResponseHeader::default(),
             cache,
             log_index,
-            waiting: BTreeSet::new(),
+            waiting_streams: BTreeSet::new(),
             streams: BTreeMap::new(),
             watchers: BTreeMap::new(),
-            index: Index::EMPTY,
+            index: IntervalTree::EMPTY,
             unsynced: BTreeSet::new(),
             watchers_with_prev_kv: 0,
             last_stream: 0,
@@ -104,7 +104,7 @@ impl Group {
 
     /// Returns the newest revision that is wholly dispatched.
     pub(super) fn revision(&self) -> i64 {
-        self.next.revision - 1
+        self.next_position.revision - 1
     }
 
     pub(super) fn needs_prev_kv(&self) -> bool {
@@ -113,11 +113,11 @@ impl Group {
 
     pub(super) fn add_stream(&mut self) -> StreamId {
         self.last_stream += 1;
-        self.streams.insert(self.last_stream, Shared::default());
+        self.streams.insert(self.last_stream, StreamState::default());
         self.last_stream
     }
 
-    pub(super) fn stream(&mut self, stream: StreamId) -> &mut Shared {
+    pub(super) fn stream(&mut self, stream: StreamId) -> &mut StreamState {
         self.streams.get_mut(&stream).expect("a stream is removed only when it is dropped")
     }
 
@@ -125,7 +125,7 @@ impl Group {
         let ids: Vec<_> = self.watchers_from((stream, i64::MIN)).map(|(id, _)| id).collect();
         ids.into_iter().for_each(|id| drop(self.remove((stream, id))));
         self.streams.remove(&stream);
-        self.waiting.remove(&stream);
+        self.waiting_streams.remove(&stream);
     }
 
     /// Ends all streams.
@@ -162,37 +162,37 @@ impl Group {
     }
 
     /// Adds a watcher. The replica has reached `revision`.
-    pub(super) fn add(&mut self, id: WatcherId, wanted: Wanted, revision: i64, random: u64) {
+    pub(super) fn add(&mut self, id: WatcherId, wanted: WatchSpec, revision: i64, random: u64) {
         if self.watchers.is_empty() {
-            // Without watchers, `follow` has not checked that the replica's log still has what was indexed.
+            // Without watchers, `dispatch` has not checked that the replica's log still has what was indexed.
             if revision < self.revision() {
                 self.log_index.clear();
             }
-            self.next = Position::first_of(revision + 1);
+            self.next_position = LogPosition::revision_start(revision + 1);
         }
         self.watchers_with_prev_kv += usize::from(wanted.prev_kv);
         self.index.insert(wanted.range.clone(), id, random);
-        self.watchers.insert(id, Watcher { wanted: wanted.into(), unsent: None, is_quiet: true });
-        self.extend(id, Position::default()..self.next);
+        self.watchers.insert(id, Watcher { spec: wanted.into(), unsent: None, is_idle: true });
+        self.extend_unsent(id, LogPosition::default()..self.next_position);
     }
 
-    pub(super) fn remove(&mut self, id: WatcherId) -> Option<Arc<Wanted>> {
-        self.consume(id, self.next, false);
-        let Watcher { wanted, .. } = self.watchers.remove(&id)?;
-        self.watchers_with_prev_kv -= usize::from(wanted.prev_kv);
-        self.index.remove(&wanted.range, id);
-        if self.stream(id.0).unsynced == 0 {
+    pub(super) fn remove(&mut self, id: WatcherId) -> Option<Arc<WatchSpec>> {
+        self.mark_sent(id, self.next_position, false);
+        let Watcher { spec, .. } = self.watchers.remove(&id)?;
+        self.watchers_with_prev_kv -= usize::from(spec.prev_kv);
+        self.index.remove(&spec.range, id);
+        if self.stream(id.0).unsynced_count == 0 {
             self.log_index.cancel_request(id.0);
         }
-        Some(wanted)
+        Some(spec)
     }
 
     /// Takes in the next event. Returns the number of its watchers.
-    pub(super) fn dispatch(&mut self, event: Encoded) -> usize {
+    pub(super) fn dispatch(&mut self, event: EncodedEvent) -> usize {
         let (mut ids, position) = (Vec::new(), event.position);
         self.index.find(&event.key, &mut |id| ids.push(id));
         for id in &ids {
-            self.extend(*id, position..position.successor());
+            self.extend_unsent(*id, position..position.successor());
         }
         if !self.unsynced.is_empty() {
             self.cache.push(event);
@@ -201,17 +201,17 @@ impl Group {
     }
 
     /// Passes over rows that compaction has removed. Any watcher may have had an event among them.
-    pub(super) fn skip_to(&mut self, position: Position) {
+    pub(super) fn skip_to(&mut self, position: LogPosition) {
         self.cache.clear();
         for id in Vec::from_iter(self.watchers.keys().copied()) {
-            self.extend(id, self.next..position);
+            self.extend_unsent(id, self.next_position..position);
         }
     }
 
-    /// Records that all rows before `next` are dispatched. Returns the wakers, to be used without the lock.
-    pub(super) fn advance(&mut self, next: Position) -> Vec<Waker> {
-        self.next = next;
-        let waiting = std::mem::take(&mut self.waiting);
+    /// Records that all rows before `next_position` are dispatched. Returns the wakers, to be used without the lock.
+    pub(super) fn advance(&mut self, next: LogPosition) -> Vec<Waker> {
+        self.next_position = next;
+        let waiting = std::mem::take(&mut self.waiting_streams);
         self.take_wakers(waiting)
     }
 
@@ -222,30 +222,30 @@ impl Group {
         streams.into_iter().filter_map(|stream| self.stream(stream).waker.take()).collect()
     }
 
-    fn extend(&mut self, id: WatcherId, rows: Range<Position>) {
+    fn extend_unsent(&mut self, id: WatcherId, rows: Range<LogPosition>) {
         let watcher = self.watchers.get_mut(&id).expect("the index has only watchers");
-        let start = rows.start.max(watcher.wanted.start);
+        let start = rows.start.max(watcher.spec.start);
         if let Some(unsent) = &mut watcher.unsent {
             unsent.end = rows.end;
         } else if start < rows.end {
             watcher.unsent = Some(start..rows.end);
             self.unsynced.insert((id.0, start.revision, id.1));
-            self.stream(id.0).unsynced += 1;
-            self.waiting.insert(id.0);
+            self.stream(id.0).unsynced_count += 1;
+            self.waiting_streams.insert(id.0);
         }
     }
 
-    /// Records that a watcher has got all its events before `next`.
-    pub(super) fn consume(&mut self, id: WatcherId, next: Position, had_events: bool) {
+    /// Records that a watcher has got all its events before `next_position`.
+    pub(super) fn mark_sent(&mut self, id: WatcherId, next: LogPosition, had_events: bool) {
         let Some(watcher) = self.watchers.get_mut(&id) else { return };
         let Some(unsent) = watcher.unsent.take() else { return };
-        watcher.is_quiet &= !had_events;
+        watcher.is_idle &= !had_events;
         self.unsynced.remove(&(id.0, unsent.start.revision, id.1));
         if next < unsent.end {
             watcher.unsent = Some(next..unsent.end);
             self.unsynced.insert((id.0, next.revision, id.1));
         } else {
-            self.stream(id.0).unsynced -= 1;
+            self.stream(id.0).unsynced_count -= 1;
         }
         if self.unsynced.is_empty() {
             self.cache.clear();

@@ -1,8 +1,8 @@
 //! Watches, served by any replica. A watcher is a cursor in the tenant's log, not a queue.
 //!
 //! 1. The store calls [`Watches::notify`] after a replica has applied something.
-//! 2. One task for each watched tenant (`follow`) reads the new rows of the log, and encodes each event once.
-//! 3. The tenant's `group` finds the event's watchers in an `index`. It notes which part of the log each has yet to
+//! 2. One task for each watched tenant (`dispatch`) reads the new rows of the log, and encodes each event once.
+//! 3. The tenant's `group` finds the event's watchers in an `interval_tree`. It notes which part of the log each has yet to
 //!    get, and keeps the event in a `cache` of bounded size.
 //! 4. A `stream` builds a response (`batch`) only when it is polled: from the cache, or else from the log itself.
 //! 5. Watchers that are behind the cache share one scan (`catch_up`), which finds the rows that each must read.
@@ -21,9 +21,9 @@
 mod batch;
 mod cache;
 mod catch_up;
-mod follow;
+mod dispatch;
 mod group;
-mod index;
+mod interval_tree;
 mod old_events;
 mod output;
 mod segment;
@@ -42,11 +42,11 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, try_unfold};
 use skerry_proto::etcdserverpb::{WatchRequest, WatchResponse};
 
-use self::cache::Cache;
+use self::cache::EventCache;
 use self::catch_up::LogIndex;
-use self::group::{Group, StreamId};
-pub use self::output::{Part, StreamMemory, Unlimited};
-use self::stream::Stream;
+use self::group::{StreamId, WatcherGroup};
+pub use self::output::{ResponsePart, StreamMemory, UnlimitedMemory};
+use self::stream::WatchStream;
 use crate::error::UNAVAILABLE;
 use crate::host::{Host, lock};
 use crate::{Error, Result, TenantId};
@@ -54,7 +54,8 @@ use crate::{Error, Result, TenantId};
 /// Clients resume their watches after these errors.
 const NO_REPLICA: Error =
     Error::new(UNAVAILABLE, "skerry: this store no longer has a replica of the etcd tenant");
-const WENT_BACK: Error = Error::new(UNAVAILABLE, "skerry: the replica's revision has gone back");
+const REVISION_REGRESSED: Error =
+    Error::new(UNAVAILABLE, "skerry: the replica's revision has gone back");
 const PART_COMPACTED: Error = Error::new(
     UNAVAILABLE,
     "skerry: compaction has overtaken a watch response that was being sent",
@@ -64,15 +65,15 @@ const PART_COMPACTED: Error = Error::new(
 pub struct Watches {
     host: Arc<Host>,
     /// Only tenants with a stream.
-    groups: Mutex<BTreeMap<TenantId, Watched>>,
+    groups: Mutex<BTreeMap<TenantId, WatchedTenant>>,
     cached_bytes: Arc<AtomicUsize>,
 }
 
-struct Watched {
-    group: Arc<Mutex<Group>>,
-    streams: usize,
+struct WatchedTenant {
+    group: Arc<Mutex<WatcherGroup>>,
+    stream_count: usize,
     /// Full means that the task has a notice already. Dropping it ends the task.
-    notices: mpsc::Sender<()>,
+    wake_sender: mpsc::Sender<()>,
 }
 
 impl Watches {
@@ -83,7 +84,7 @@ impl Watches {
     /// Call it after the tenant's replica has applied something or was removed. It does not block, on any thread.
     pub fn notify(&self, tenant: TenantId) {
         if let Some(watched) = lock(&self.groups).get_mut(&tenant) {
-            let _full = watched.notices.try_send(());
+            let _full = watched.wake_sender.try_send(());
         }
     }
 
@@ -93,8 +94,8 @@ impl Watches {
         tenant: TenantId,
         memory: Arc<dyn StreamMemory>,
         requests: BoxStream<'static, Result<WatchRequest>>,
-    ) -> BoxStream<'static, Result<Part>> {
-        let stream = Box::new(Stream::new(self.clone(), tenant, memory, requests));
+    ) -> BoxStream<'static, Result<ResponsePart>> {
+        let stream = Box::new(WatchStream::new(self.clone(), tenant, memory, requests));
         Box::pin(try_unfold(stream, |mut stream| async {
             Ok(Some((stream.next().await?, stream)))
         }))
@@ -115,30 +116,30 @@ impl Watches {
     }
 
     /// Returns how many watchers the tenant has on this store.
-    pub fn watchers(&self, tenant: TenantId) -> usize {
+    pub fn watcher_count(&self, tenant: TenantId) -> usize {
         let group = lock(&self.groups).get(&tenant).map(|watched| watched.group.clone());
         group.map_or(0, |group| lock(&group).len())
     }
 
-    fn join(&self, tenant: TenantId) -> (Arc<Mutex<Group>>, StreamId) {
+    fn register_stream(&self, tenant: TenantId) -> (Arc<Mutex<WatcherGroup>>, StreamId) {
         let mut groups = lock(&self.groups);
         let mut tasks: Vec<BoxFuture<'static, ()>> = Vec::new();
         let watched = groups.entry(tenant).or_insert_with(|| {
-            let (notices, noticed) = mpsc::channel(0);
+            let (wake_sender, noticed) = mpsc::channel(0);
             let (requests, requested) = mpsc::channel(0);
-            let cache = Cache::new(&self.host.config, self.cached_bytes.clone());
+            let cache = EventCache::new(&self.host.config, self.cached_bytes.clone());
             let log_index = LogIndex::new(self.host.config, self.cached_bytes.clone(), requests);
-            let group = Arc::new(Mutex::new(Group::new(cache, log_index)));
-            tasks.push(Box::pin(follow::run(self.host.clone(), tenant, group.clone(), noticed)));
+            let group = Arc::new(Mutex::new(WatcherGroup::new(cache, log_index)));
+            tasks.push(Box::pin(dispatch::run(self.host.clone(), tenant, group.clone(), noticed)));
             tasks.push(Box::pin(catch_up::run(
                 self.host.clone(),
                 tenant,
                 group.clone(),
                 requested,
             )));
-            Watched { group, streams: 0, notices }
+            WatchedTenant { group, stream_count: 0, wake_sender }
         });
-        watched.streams += 1;
+        watched.stream_count += 1;
         let group = watched.group.clone();
         // `notify` must not wait for a group.
         drop(groups);
@@ -147,11 +148,11 @@ impl Watches {
         (group, id)
     }
 
-    fn leave(&self, tenant: TenantId) {
+    fn unregister_stream(&self, tenant: TenantId) {
         let mut groups = lock(&self.groups);
         let watched = groups.get_mut(&tenant).expect("the stream has joined");
-        watched.streams -= 1;
-        if watched.streams == 0 {
+        watched.stream_count -= 1;
+        if watched.stream_count == 0 {
             let group = watched.group.clone();
             groups.remove(&tenant);
             drop(groups);
@@ -161,7 +162,7 @@ impl Watches {
 }
 
 /// Waits between attempts, while a replica installs a snapshot.
-fn pause(host: &Host) -> BoxFuture<'static, ()> {
+fn sleep_before_retry(host: &Host) -> BoxFuture<'static, ()> {
     host.runtime.sleep(host.config.election_timeout / 10)
 }
 

@@ -7,20 +7,20 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 
-use crate::rows::Position;
+use crate::rows::LogPosition;
 
 /// The memory of an event besides its bytes.
 const ENTRY_BYTES: usize = 160;
 /// A tenant may hold this fraction of what is free. Segments and new events matter more.
-const SHARE: usize = 4;
+const SHARE_DIVISOR: usize = 4;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct EventId {
-    pub(super) position: Position,
+    pub(super) position: LogPosition,
     pub(super) has_prev_kv: bool,
 }
 
-pub(super) struct OldEvents {
+pub(super) struct OldEventCache {
     events: BTreeMap<EventId, Bytes>,
     /// The keys of `events`, the oldest first.
     eviction_order: VecDeque<EventId>,
@@ -30,9 +30,9 @@ pub(super) struct OldEvents {
     store_bytes_max: usize,
 }
 
-impl OldEvents {
-    pub(super) fn new(store_bytes: Arc<AtomicUsize>, store_bytes_max: usize) -> OldEvents {
-        OldEvents {
+impl OldEventCache {
+    pub(super) fn new(store_bytes: Arc<AtomicUsize>, store_bytes_max: usize) -> OldEventCache {
+        OldEventCache {
             events: BTreeMap::new(),
             eviction_order: VecDeque::new(),
             bytes: 0,
@@ -63,7 +63,7 @@ impl OldEvents {
     }
 
     fn exceeds_share(&self) -> bool {
-        SHARE * self.bytes + self.store_bytes.load(Ordering::Relaxed) > self.store_bytes_max
+        SHARE_DIVISOR * self.bytes + self.store_bytes.load(Ordering::Relaxed) > self.store_bytes_max
     }
 
     /// Returns `false` if there is no event.

@@ -13,15 +13,15 @@ use crate::Result;
 /// `events` is the last field of a response, and the later parts have no other. So the encodings of the parts, one
 /// after another, are the encoding of the whole response.
 #[derive(Debug)]
-pub struct Part {
+pub struct ResponsePart {
     pub response: WatchResponse,
     /// The encoded length of the response's further parts. They follow at once.
     pub remaining_bytes: usize,
 }
 
-impl From<WatchResponse> for Part {
-    fn from(response: WatchResponse) -> Part {
-        Part { response, remaining_bytes: 0 }
+impl From<WatchResponse> for ResponsePart {
+    fn from(response: WatchResponse) -> ResponsePart {
+        ResponsePart { response, remaining_bytes: 0 }
     }
 }
 
@@ -32,7 +32,7 @@ pub(super) fn field_len(event: &Bytes) -> usize {
 
 /// Returns the next whole response.
 pub(super) async fn join_parts(
-    parts: &mut BoxStream<'static, Result<Part>>,
+    parts: &mut BoxStream<'static, Result<ResponsePart>>,
 ) -> Result<Option<WatchResponse>> {
     let Some(mut whole) = parts.try_next().await? else { return Ok(None) };
     while whole.remaining_bytes > 0 {
@@ -60,13 +60,13 @@ pub trait StreamMemory: Send + Sync {
     fn reserve_events(&self, bytes: usize) -> BoxFuture<'_, ()>;
 
     /// Whether parts should be as small as possible, because much of the memory for events is in use.
-    fn is_scarce(&self) -> bool;
+    fn is_under_pressure(&self) -> bool;
 }
 
 /// Memory without a limit, for tests and the simulator.
-pub struct Unlimited;
+pub struct UnlimitedMemory;
 
-impl StreamMemory for Unlimited {
+impl StreamMemory for UnlimitedMemory {
     fn try_reserve_watchers(&self, _: usize) -> bool {
         true
     }
@@ -79,7 +79,7 @@ impl StreamMemory for Unlimited {
         async {}.boxed()
     }
 
-    fn is_scarce(&self) -> bool {
+    fn is_under_pressure(&self) -> bool {
         false
     }
 }

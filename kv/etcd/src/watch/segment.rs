@@ -5,11 +5,11 @@ use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
 
-use super::group::Wanted;
+use super::group::WatchSpec;
 use crate::Result;
 use crate::planted::planted;
-use crate::reader::Reader;
-use crate::rows::{CONTINUE, LogKey, Position};
+use crate::reader::TenantReader;
+use crate::rows::{CONTINUE, LogKey, LogPosition};
 
 /// The memory of a key besides its bytes, and that of a segment besides its keys and rows.
 const KEY_BYTES: usize = size_of::<Bytes>() + 16;
@@ -21,14 +21,14 @@ const MATCHES_MAX: usize = 256;
 
 /// A row that is an event of a watcher.
 pub(super) struct Match {
-    pub(super) position: Position,
+    pub(super) position: LogPosition,
     /// Whether the row before it is one too, so that one scan reads both.
     pub(super) follows_match: bool,
 }
 
 pub(super) struct Segment {
     /// It has every row of the log within these positions.
-    pub(super) positions: Range<Position>,
+    pub(super) positions: Range<LogPosition>,
     /// The memory that it takes.
     pub(super) bytes: usize,
     /// Sorted and distinct.
@@ -38,7 +38,7 @@ pub(super) struct Segment {
 }
 
 struct Row {
-    position: Position,
+    position: LogPosition,
     /// An index into [`Segment::keys`].
     key: u32,
     is_delete: bool,
@@ -47,15 +47,15 @@ struct Row {
 impl Segment {
     /// Reads the log within `positions`, or as much of their beginning as takes about `bytes_max` of memory.
     pub(super) fn read(
-        reader: &Reader,
-        mut positions: Range<Position>,
+        reader: &TenantReader,
+        mut positions: Range<LogPosition>,
         bytes_max: usize,
     ) -> Result<Segment> {
         let mut rows = Vec::new();
         let mut row_keys = Vec::new();
         let mut bytes = 0;
         let mut value_bytes = 0;
-        reader.changed_keys(positions.start, |LogKey { version, key }| {
+        reader.scan_changed_keys(positions.start, |LogKey { version, key }| {
             let position = version.position;
             if position >= positions.end {
                 return Ok(ControlFlow::Break(()));
@@ -92,9 +92,9 @@ impl Segment {
     /// Returns the first events of a watcher within `positions`, and where the search goes on.
     pub(super) fn search(
         &self,
-        wanted: &Wanted,
-        positions: Range<Position>,
-    ) -> (Vec<Match>, Position) {
+        wanted: &WatchSpec,
+        positions: Range<LogPosition>,
+    ) -> (Vec<Match>, LogPosition) {
         let end = positions.end.min(self.positions.end);
         let first_key = self.keys.partition_point(|key| *key < wanted.range.start);
         let key_count = self.keys[first_key..].partition_point(|key| wanted.range.contains(key));

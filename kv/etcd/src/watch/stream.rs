@@ -14,14 +14,14 @@ use skerry_proto::etcdserverpb::watch_create_request::FilterType;
 use skerry_proto::etcdserverpb::watch_request::RequestUnion;
 use skerry_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
 
-use super::batch::{Batch, End, FREE_BYTES, RESPONSE_BYTES_MAX, Step};
-use super::group::{Group, StreamId, Wanted};
-use super::output::{Part, StreamMemory, field_len};
-use super::{NO_REPLICA, PART_COMPACTED, Watches, pause, yield_now};
+use super::batch::{BatchEnd, BatchStep, EventBatch, RESPONSE_BYTES_MAX, UNACCOUNTED_BYTES_MAX};
+use super::group::{StreamId, WatchSpec, WatcherGroup};
+use super::output::{ResponsePart, StreamMemory, field_len};
+use super::{NO_REPLICA, PART_COMPACTED, Watches, sleep_before_retry, yield_now};
 use crate::host::{Consistency, Lane, lock};
 use crate::planted::planted;
-use crate::reader::{Reader, key_range};
-use crate::rows::{Position, State};
+use crate::reader::{TenantReader, key_range};
+use crate::rows::{LogPosition, TenantState};
 use crate::{Error, Result, TenantId};
 
 /// The id in a response for no watcher, or for all.
@@ -33,18 +33,18 @@ const WATCHER_BYTES: usize = 640;
 /// Of all watchers of a stream.
 const WATCHERS_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { 64 << 20 };
 /// A stream remembers this many watchers that the store has canceled. Many clients never cancel those themselves.
-const ENDED_MAX: usize = 1024;
+const CANCELED_IDS_MAX: usize = 1024;
 /// As in etcd, each revision has a response of its own until a stream is this many responses behind.
-const BEHIND_MAX: i64 = 128;
+const LAG_RESPONSES_MAX: i64 = 128;
 /// The stream lets other tasks run after this many steps without a response.
-const STEPS_PER_TURN: usize = 256;
+const STEPS_PER_YIELD: usize = 256;
 const PROGRESS_INTERVAL_DEFAULT_MS: u64 = 600_000;
 const PROGRESS_INTERVAL_MIN_MS: u64 = 100;
 
-pub(super) struct Stream {
+pub(super) struct WatchStream {
     watches: Arc<Watches>,
     tenant: TenantId,
-    group: Arc<Mutex<Group>>,
+    group: Arc<Mutex<WatcherGroup>>,
     id: StreamId,
     memory: Arc<dyn StreamMemory>,
     requests: Fuse<BoxStream<'static, Result<WatchRequest>>>,
@@ -54,23 +54,23 @@ pub(super) struct Stream {
     watchers_bytes: usize,
     /// The ids of watchers that the store has canceled. As in etcd, the client's own cancel request gets a response
     /// too.
-    ended: VecDeque<i64>,
+    canceled_ids: VecDeque<i64>,
     /// Comes before all other work.
-    due: Option<Box<Work>>,
-    unfinished: Option<Unfinished>,
+    pending_work: Option<Box<Work>>,
+    unfinished: Option<PartialResponse>,
     /// The revision that will answer a progress request. Later events wait, so that all watchers meet there.
-    progress: Option<i64>,
+    progress_revision: Option<i64>,
     /// Runs once a watcher has asked for progress notifications.
-    timer: Option<BoxFuture<'static, ()>>,
+    progress_timer: Option<BoxFuture<'static, ()>>,
     /// After the timer, the next watcher to notify.
-    notifying: Option<i64>,
+    next_notify_id: Option<i64>,
     /// Requests, old events and new events come first in turn.
-    turn: u8,
+    poll_count: u8,
 }
 
 /// A response whose further fragments or parts are due. Clients take nothing else until its end.
 #[derive(Clone, Copy)]
-struct Unfinished {
+struct PartialResponse {
     watch_id: i64,
     revision: i64,
     /// The encoded length of its further parts. `None` for fragments, each of which is a message of its own.
@@ -79,20 +79,20 @@ struct Unfinished {
 
 enum Work {
     Request(Option<RequestUnion>),
-    Continue(i64, Box<Batch>, Step),
-    Respond(Part),
-    Nothing,
+    Continue(i64, Box<EventBatch>, BatchStep),
+    Respond(ResponsePart),
+    Idle,
 }
 
-impl Stream {
+impl WatchStream {
     pub(super) fn new(
         watches: Arc<Watches>,
         tenant: TenantId,
         memory: Arc<dyn StreamMemory>,
         requests: BoxStream<'static, Result<WatchRequest>>,
-    ) -> Stream {
-        let (group, id) = watches.join(tenant);
-        Stream {
+    ) -> WatchStream {
+        let (group, id) = watches.register_stream(tenant);
+        WatchStream {
             watches,
             tenant,
             group,
@@ -101,24 +101,24 @@ impl Stream {
             next_watch_id: 0,
             created_revision: 0,
             watchers_bytes: 0,
-            ended: VecDeque::new(),
-            due: None,
+            canceled_ids: VecDeque::new(),
+            pending_work: None,
             memory,
             unfinished: None,
-            progress: None,
-            timer: None,
-            notifying: None,
-            turn: 0,
+            progress_revision: None,
+            progress_timer: None,
+            next_notify_id: None,
+            poll_count: 0,
         }
     }
 
-    pub(super) async fn next(&mut self) -> Result<Part> {
-        let mut work = self.due.take().map_or(Work::Nothing, |work| *work);
+    pub(super) async fn next(&mut self) -> Result<ResponsePart> {
+        let mut work = self.pending_work.take().map_or(Work::Idle, |work| *work);
         loop {
-            for _ in 0..STEPS_PER_TURN {
+            for _ in 0..STEPS_PER_YIELD {
                 // Boxed, so that an idle stream needs no space for these steps.
                 work = match work {
-                    Work::Nothing => {
+                    Work::Idle => {
                         self.memory.try_reserve_events(0);
                         poll_fn(|task| self.poll_work(task)).await?
                     }
@@ -134,12 +134,12 @@ impl Stream {
     }
 
     fn poll_work(&mut self, task: &mut Context<'_>) -> Poll<Result<Work>> {
-        self.turn = self.turn.wrapping_add(1);
-        while self.timer.as_mut().is_some_and(|timer| timer.poll_unpin(task).is_ready()) {
-            self.notifying.get_or_insert(i64::MIN);
+        self.poll_count = self.poll_count.wrapping_add(1);
+        while self.progress_timer.as_mut().is_some_and(|timer| timer.poll_unpin(task).is_ready()) {
+            self.next_notify_id.get_or_insert(i64::MIN);
             self.start_timer();
         }
-        let is_requests_turn = self.turn.is_multiple_of(16) && self.unfinished.is_none();
+        let is_requests_turn = self.poll_count.is_multiple_of(16) && self.unfinished.is_none();
         if is_requests_turn && let Poll::Ready(work) = self.poll_request(task) {
             return Poll::Ready(work);
         }
@@ -148,13 +148,13 @@ impl Stream {
         if let Some(error) = group.stream(self.id).error.take() {
             return Poll::Ready(Err(error));
         }
-        if let Some(work) = self.choose(&mut group) {
+        if let Some(work) = self.next_work(&mut group) {
             return Poll::Ready(work);
         }
         let shared = group.stream(self.id);
         shared.waker = Some(task.waker().clone());
-        if shared.unsynced > 0 || self.progress.is_some() {
-            group.waiting.insert(self.id);
+        if shared.unsynced_count > 0 || self.progress_revision.is_some() {
+            group.waiting_streams.insert(self.id);
         }
         drop(group);
         self.poll_request(task)
@@ -168,46 +168,47 @@ impl Stream {
     }
 
     /// Returns the work for the next events or progress, if any are due.
-    fn choose(&mut self, group: &mut Group) -> Option<Result<Work>> {
-        if let Some(Unfinished { watch_id, revision, .. }) = self.unfinished {
+    fn next_work(&mut self, group: &mut WatcherGroup) -> Option<Result<Work>> {
+        if let Some(PartialResponse { watch_id, revision, .. }) = self.unfinished {
             return self.collect(group, watch_id, revision);
         }
-        let revision = group.revision().min(self.progress.unwrap_or(i64::MAX));
+        let revision = group.revision().min(self.progress_revision.unwrap_or(i64::MAX));
         if let Some(id) = self.next_to_notify(group, revision) {
-            return Some(Ok(Work::Respond(response(group, id, revision).into())));
+            return Some(Ok(Work::Respond(new_response(group, id, revision).into())));
         }
 
         let oldest = group.first_unsynced(self.id, 0..=revision);
-        planted!(ProgressOvertakesEvents if self.progress == Some(revision), let oldest = None);
+        planted!(ProgressOvertakesEvents if self.progress_revision == Some(revision), let oldest = None);
         if oldest.is_some() {
             // A watcher far in the past must not hold up the others, neither with its events nor while it awaits a
             // scan.
             let cache_start = group.cache.start();
             let cached = cache_start
                 .and_then(|start| group.first_unsynced(self.id, start.revision..=revision));
-            let order = if self.turn % 2 == 1 { [cached, oldest] } else { [oldest, cached] };
+            let order = if self.poll_count % 2 == 1 { [cached, oldest] } else { [oldest, cached] };
             return order.into_iter().flatten().find_map(|id| self.collect(group, id, revision));
         }
 
-        self.progress.take_if(|progress| *progress == revision)?;
+        self.progress_revision.take_if(|progress| *progress == revision)?;
         // As in etcd, there is no answer without a watcher, or while one starts in the future.
         let watchers = group.watchers_from((self.id, i64::MIN));
-        Some(Ok(match watchers.map(|(_, watcher)| watcher.wanted.progress_min).max() {
+        Some(Ok(match watchers.map(|(_, watcher)| watcher.spec.progress_revision_min).max() {
             Some(least) if least <= revision => {
-                Work::Respond(response(group, NO_ID, revision).into())
+                Work::Respond(new_response(group, NO_ID, revision).into())
             }
-            _ => Work::Nothing,
+            _ => Work::Idle,
         }))
     }
 
-    fn next_to_notify(&mut self, group: &mut Group, revision: i64) -> Option<i64> {
-        let mut watchers = group.watchers_from((self.id, self.notifying.take()?));
+    fn next_to_notify(&mut self, group: &mut WatcherGroup, revision: i64) -> Option<i64> {
+        let mut watchers = group.watchers_from((self.id, self.next_notify_id.take()?));
         let id = watchers.find_map(|(id, watcher)| {
-            let was_quiet = std::mem::replace(&mut watcher.is_quiet, true);
-            let is_synced = watcher.unsent.is_none() && watcher.wanted.progress_min <= revision;
-            (watcher.wanted.progress && was_quiet && is_synced).then_some(id)
+            let was_quiet = std::mem::replace(&mut watcher.is_idle, true);
+            let is_synced =
+                watcher.unsent.is_none() && watcher.spec.progress_revision_min <= revision;
+            (watcher.spec.progress_notify && was_quiet && is_synced).then_some(id)
         })?;
-        self.notifying = id.checked_add(1);
+        self.next_notify_id = id.checked_add(1);
         Some(id)
     }
 
@@ -221,17 +222,23 @@ impl Stream {
         };
         // Spreads out the streams that were opened together.
         let jitter_ms = host.runtime.random() % (interval_ms / 10);
-        self.timer = Some(host.runtime.sleep(Duration::from_millis(interval_ms + jitter_ms)));
+        self.progress_timer =
+            Some(host.runtime.sleep(Duration::from_millis(interval_ms + jitter_ms)));
     }
 
     /// Begins a response with events of an unsynced watcher, up to `revision` at most. Returns `None` if the watcher
     /// waits for a scan, and the stream is free for other work.
-    fn collect(&mut self, group: &mut Group, id: i64, revision: i64) -> Option<Result<Work>> {
-        let unsynced = group.stream(self.id).unsynced as i64;
+    fn collect(
+        &mut self,
+        group: &mut WatcherGroup,
+        id: i64,
+        revision: i64,
+    ) -> Option<Result<Work>> {
+        let unsynced = group.stream(self.id).unsynced_count as i64;
         let watcher = group.watcher((self.id, id)).expect("only this stream removes it");
         let rows = watcher.unsent.clone().expect("only this stream consumes them");
         let first = rows.start.revision;
-        let keeps_up = unsynced * (revision - first).min(BEHIND_MAX) < BEHIND_MAX
+        let keeps_up = unsynced * (revision - first).min(LAG_RESPONSES_MAX) < LAG_RESPONSES_MAX
             && group.cache.start().is_some_and(|start| start <= rows.start)
             && self.unfinished.is_none();
         let revision = if keeps_up { first } else { revision };
@@ -239,40 +246,45 @@ impl Stream {
         let start = rows.start;
         let config = &self.watches.host.config;
         let mut batch =
-            Batch::new(watcher.wanted.clone(), rows, revision, config, self.memory.clone());
+            EventBatch::new(watcher.spec.clone(), rows, revision, config, self.memory.clone());
         batch.is_continuation = self.unfinished.is_some();
         match batch.search(&group.cache, &group.log_index) {
-            Step::Finish(end) => Some(self.finish(group, id, batch, end)),
-            Step::Search if batch.events.is_empty() && !batch.is_continuation => {
+            BatchStep::Finish(end) => Some(self.finish(group, id, batch, end)),
+            BatchStep::Search if batch.events.is_empty() && !batch.is_continuation => {
                 if batch.rows.start == start {
                     group.log_index.request(self.id, start);
                     return None;
                 }
                 // The stream's other watchers use the same segments first, which the next scan may evict.
-                group.consume((self.id, id), batch.rows.start, false);
-                Some(Ok(Work::Nothing))
+                group.mark_sent((self.id, id), batch.rows.start, false);
+                Some(Ok(Work::Idle))
             }
             step => Some(Ok(Work::Continue(id, Box::new(batch), step))),
         }
     }
 
     /// Takes one step of a batch that could not be finished at once.
-    async fn advance(&mut self, id: i64, mut batch: Box<Batch>, step: Step) -> Result<Work> {
+    async fn advance(
+        &mut self,
+        id: i64,
+        mut batch: Box<EventBatch>,
+        step: BatchStep,
+    ) -> Result<Work> {
         match step {
-            Step::Finish(end) => {
-                planted!(WatcherRejoinsLate if end == End::Whole, let batch = {
+            BatchStep::Finish(end) => {
+                planted!(WatcherRejoinsLate if end == BatchEnd::Complete, let batch = {
                     let mut batch = batch;
-                    batch.rows.start = Position::first_of(batch.revision + 2);
+                    batch.rows.start = LogPosition::revision_start(batch.revision + 2);
                     batch
                 });
                 self.finish(&mut lock(&self.group.clone()), id, *batch, end)
             }
-            Step::Read => self.read(id, batch).await,
-            Step::Reserve(bytes) => {
+            BatchStep::Read => self.read(id, batch).await,
+            BatchStep::Reserve(bytes) => {
                 batch.reserve(bytes).await;
-                Ok(Work::Continue(id, batch, Step::Search))
+                Ok(Work::Continue(id, batch, BatchStep::Search))
             }
-            Step::Search => {
+            BatchStep::Search => {
                 let step = poll_fn(|task| self.poll_search(&mut batch, task)).await?;
                 Ok(Work::Continue(id, batch, step))
             }
@@ -280,13 +292,17 @@ impl Stream {
     }
 
     /// Waits until the index has the next rows of a batch.
-    fn poll_search(&mut self, batch: &mut Batch, task: &Context<'_>) -> Poll<Result<Step>> {
+    fn poll_search(
+        &mut self,
+        batch: &mut EventBatch,
+        task: &Context<'_>,
+    ) -> Poll<Result<BatchStep>> {
         let mut group = lock(&self.group);
         if let Some(error) = group.stream(self.id).error.take() {
             return Poll::Ready(Err(error));
         }
         let step = batch.search(&group.cache, &group.log_index);
-        if step != Step::Search {
+        if step != BatchStep::Search {
             return Poll::Ready(Ok(step));
         }
         group.log_index.request(self.id, batch.rows.start);
@@ -295,15 +311,15 @@ impl Stream {
     }
 
     /// Continues a batch from the log, for one turn on a blocking thread.
-    async fn read(&mut self, id: i64, mut batch: Box<Batch>) -> Result<Work> {
+    async fn read(&mut self, id: i64, mut batch: Box<EventBatch>) -> Result<Work> {
         let (host, tenant) = (&self.watches.host, self.tenant);
         let group = self.group.clone();
         let generation = lock(&group).log_index.generation;
         let view = match host.replicas.view(tenant, Consistency::Serializable).await {
             Err(error) if error == Error::REFUSED => {
                 // A snapshot may take minutes, so the batch gives up its memory and starts over.
-                pause(host).await;
-                return Ok(Work::Nothing);
+                sleep_before_retry(host).await;
+                return Ok(Work::Idle);
             }
             view => view?,
         };
@@ -314,73 +330,81 @@ impl Stream {
                 return Ok(Work::Continue(id, batch, step));
             }
 
-            let reader = Reader::new(view.view, tenant)?;
+            let reader = TenantReader::new(view.view, tenant)?;
             reader.check_open(None)?;
             let step = batch.fill_from_log(&reader)?;
-            lock(&group).log_index.share(std::mem::take(&mut batch.newly_read), generation);
+            lock(&group).log_index.cache_events(std::mem::take(&mut batch.newly_read), generation);
             Ok(Work::Continue(id, batch, step))
         });
         reading.await
     }
 
-    fn finish(&mut self, group: &mut Group, id: i64, batch: Batch, end: End) -> Result<Work> {
-        if let Some(Unfinished { remaining_bytes: Some(announced), .. }) = self.unfinished.take() {
+    fn finish(
+        &mut self,
+        group: &mut WatcherGroup,
+        id: i64,
+        batch: EventBatch,
+        end: BatchEnd,
+    ) -> Result<Work> {
+        if let Some(PartialResponse { remaining_bytes: Some(announced), .. }) =
+            self.unfinished.take()
+        {
             return self.finish_later_part(group, id, batch, end, announced);
         }
 
         let cancellation = match end {
-            End::Whole | End::Fragment => None,
-            End::Compacted(revision) => Some(compacted(group, id, revision)),
-            End::TooLarge => Some(too_large(group, id, batch.rows.start.revision)),
+            BatchEnd::Complete | BatchEnd::Fragment => None,
+            BatchEnd::Compacted(revision) => Some(compacted_response(group, id, revision)),
+            BatchEnd::TooLarge => Some(too_large_response(group, id, batch.rows.start.revision)),
         };
         if let Some(response) = cancellation {
             self.remove(group, id);
-            self.note_ended(id);
+            self.record_canceled(id);
             return Ok(Work::Respond(response.into()));
         }
 
-        let Batch { rows, revision, events, rest, .. } = batch;
-        group.consume(
+        let EventBatch { rows, revision, events, remainder, .. } = batch;
+        group.mark_sent(
             (self.id, id),
-            rest.map_or(rows.start, |rest| rest.start),
+            remainder.map_or(rows.start, |remainder| remainder.start),
             !events.is_empty(),
         );
         if events.is_empty() {
-            return Ok(Work::Nothing);
+            return Ok(Work::Idle);
         }
 
-        let fragment = end == End::Fragment;
-        let remaining_bytes = rest.map(|rest| rest.bytes);
-        if fragment || rest.is_some() {
-            self.unfinished = Some(Unfinished { watch_id: id, revision, remaining_bytes });
+        let fragment = end == BatchEnd::Fragment;
+        let remaining_bytes = remainder.map(|remainder| remainder.bytes);
+        if fragment || remainder.is_some() {
+            self.unfinished = Some(PartialResponse { watch_id: id, revision, remaining_bytes });
         }
-        let response = WatchResponse { events, fragment, ..response(group, id, revision) };
-        Ok(Work::Respond(Part { response, remaining_bytes: remaining_bytes.unwrap_or(0) }))
+        let response = WatchResponse { events, fragment, ..new_response(group, id, revision) };
+        Ok(Work::Respond(ResponsePart { response, remaining_bytes: remaining_bytes.unwrap_or(0) }))
     }
 
     /// Continues a response of which `announced` bytes are missing.
     fn finish_later_part(
         &mut self,
-        group: &mut Group,
+        group: &mut WatcherGroup,
         id: i64,
-        Batch { rows, revision, events, .. }: Batch,
-        end: End,
+        EventBatch { rows, revision, events, .. }: EventBatch,
+        end: BatchEnd,
         announced: usize,
     ) -> Result<Work> {
         // Compaction may have removed events, or their `prev_kv`, since they were measured. The message cannot be
         // completed then, and the client must drop it.
         let remaining_bytes = announced.checked_sub(events.iter().map(field_len).sum());
         match (end, remaining_bytes) {
-            (End::Whole, Some(0)) => {}
-            (End::Fragment, Some(1..)) => {
-                self.unfinished = Some(Unfinished { watch_id: id, revision, remaining_bytes });
+            (BatchEnd::Complete, Some(0)) => {}
+            (BatchEnd::Fragment, Some(1..)) => {
+                self.unfinished = Some(PartialResponse { watch_id: id, revision, remaining_bytes });
             }
             _ => return Err(PART_COMPACTED),
         }
 
-        group.consume((self.id, id), rows.start, true);
+        group.mark_sent((self.id, id), rows.start, true);
         let response = WatchResponse { events, ..WatchResponse::default() };
-        Ok(Work::Respond(Part { response, remaining_bytes: remaining_bytes.unwrap_or(0) }))
+        Ok(Work::Respond(ResponsePart { response, remaining_bytes: remaining_bytes.unwrap_or(0) }))
     }
 
     async fn handle(&mut self, request: Option<RequestUnion>) -> Result<Work> {
@@ -392,48 +416,48 @@ impl Stream {
                 let created = self.create(&mut lock(&group), &request, &state);
                 // The group's task ignores notices while there are no watchers.
                 self.watches.notify(self.tenant);
-                Work::Respond(Part::from(WatchResponse {
+                Work::Respond(ResponsePart::from(WatchResponse {
                     created: true,
                     canceled: created.is_err(),
                     cancel_reason: created.err().unwrap_or_default().into(),
-                    ..response(&lock(&group), created.unwrap_or(NO_ID), state.revision)
+                    ..new_response(&lock(&group), created.unwrap_or(NO_ID), state.revision)
                 }))
             }
             Some(RequestUnion::CancelRequest(request)) => {
                 let mut group = lock(&group);
                 let revision = group.revision().max(self.created_revision);
-                let response = response(&group, request.watch_id, revision);
-                let had_ended = self.ended.contains(&request.watch_id);
-                self.ended.retain(|id| *id != request.watch_id);
+                let response = new_response(&group, request.watch_id, revision);
+                let had_ended = self.canceled_ids.contains(&request.watch_id);
+                self.canceled_ids.retain(|id| *id != request.watch_id);
                 if self.remove(&mut group, request.watch_id) || had_ended {
                     Work::Respond(WatchResponse { canceled: true, ..response }.into())
                 } else {
-                    Work::Nothing
+                    Work::Idle
                 }
             }
             Some(RequestUnion::ProgressRequest(_)) if self.watchers_bytes > 0 => {
                 let state = self.recent_state().await?;
-                self.progress = Some(state.revision.max(lock(&group).revision()));
-                Work::Nothing
+                self.progress_revision = Some(state.revision.max(lock(&group).revision()));
+                Work::Idle
             }
-            Some(RequestUnion::ProgressRequest(_)) | None => Work::Nothing,
+            Some(RequestUnion::ProgressRequest(_)) | None => Work::Idle,
         })
     }
 
     /// Returns a state that includes every write which this store has acknowledged.
-    async fn recent_state(&mut self) -> Result<State> {
+    async fn recent_state(&mut self) -> Result<TenantState> {
         let (host, tenant) = (&self.watches.host, self.tenant);
         let view = loop {
             host.replicas.status(tenant).ok_or(NO_REPLICA)?;
             match host.recent_view(tenant).await {
-                Err(error) if error == Error::REFUSED => pause(host).await,
+                Err(error) if error == Error::REFUSED => sleep_before_retry(host).await,
                 view => break view?,
             }
         };
         let (header, record) = (host.header(tenant, 0, view.term), host.cluster.tenant(tenant));
         lock(&self.group).header = header;
         let reading = host.read(tenant, move || {
-            let reader = Reader::new(view.view.clone(), tenant)?;
+            let reader = TenantReader::new(view.view.clone(), tenant)?;
             reader.check_open(record.as_deref())?;
             Ok(reader.state.clone())
         });
@@ -443,12 +467,12 @@ impl Stream {
     /// Returns the id of the new watcher, or why there is none.
     fn create(
         &mut self,
-        group: &mut Group,
+        group: &mut WatcherGroup,
         request: &WatchCreateRequest,
-        state: &State,
+        state: &TenantState,
     ) -> std::result::Result<i64, &'static str> {
-        let (wanted, mut id) = (wanted(request, state), request.watch_id);
-        let bytes = self.watchers_bytes + memory_of(&wanted);
+        let (wanted, mut id) = (watch_spec(request, state), request.watch_id);
+        let bytes = self.watchers_bytes + watcher_bytes(&wanted);
         if request.start_revision < 0 {
             return Err("etcdserver: mvcc: required revision has been compacted");
         } else if wanted.range.is_empty() {
@@ -458,7 +482,7 @@ impl Stream {
         } else if group.len() >= WATCHERS_MAX {
             return Err("skerry: this etcd tenant has too many watchers on this store");
         } else if bytes > WATCHERS_BYTES_MAX
-            || bytes > FREE_BYTES && !self.memory.try_reserve_watchers(bytes)
+            || bytes > UNACCOUNTED_BYTES_MAX && !self.memory.try_reserve_watchers(bytes)
         {
             return Err(
                 "skerry: no memory for one more watcher: this client has used up its share",
@@ -472,79 +496,82 @@ impl Stream {
             self.next_watch_id = id + 1;
         }
         if wanted.start.revision < state.compacted {
-            self.due = Some(Box::new(Work::Respond(compacted(group, id, state.compacted).into())));
-            self.note_ended(id);
+            self.pending_work = Some(Box::new(Work::Respond(
+                compacted_response(group, id, state.compacted).into(),
+            )));
+            self.record_canceled(id);
             return Ok(id);
         }
-        if wanted.progress && self.timer.is_none() {
+        if wanted.progress_notify && self.progress_timer.is_none() {
             self.start_timer();
         }
-        self.progress = self.progress.map(|revision| revision.max(state.revision));
+        self.progress_revision =
+            self.progress_revision.map(|revision| revision.max(state.revision));
         self.watchers_bytes = bytes;
         group.add((self.id, id), wanted, state.revision, self.watches.host.runtime.random());
         Ok(id)
     }
 
-    fn note_ended(&mut self, id: i64) {
-        if self.ended.len() == ENDED_MAX {
-            self.ended.pop_front();
+    fn record_canceled(&mut self, id: i64) {
+        if self.canceled_ids.len() == CANCELED_IDS_MAX {
+            self.canceled_ids.pop_front();
         }
-        self.ended.push_back(id);
+        self.canceled_ids.push_back(id);
     }
 
     /// Returns whether there was such a watcher.
-    fn remove(&mut self, group: &mut Group, id: i64) -> bool {
+    fn remove(&mut self, group: &mut WatcherGroup, id: i64) -> bool {
         let Some(wanted) = group.remove((self.id, id)) else { return false };
-        self.watchers_bytes -= memory_of(&wanted);
+        self.watchers_bytes -= watcher_bytes(&wanted);
         self.memory.try_reserve_watchers(self.watchers_bytes);
         true
     }
 }
 
-impl Drop for Stream {
+impl Drop for WatchStream {
     fn drop(&mut self) {
         lock(&self.group).remove_stream(self.id);
-        self.watches.leave(self.tenant);
+        self.watches.unregister_stream(self.tenant);
     }
 }
 
-fn wanted(request: &WatchCreateRequest, state: &State) -> Wanted {
-    let &State { revision, compacted, .. } = state;
+fn watch_spec(request: &WatchCreateRequest, state: &TenantState) -> WatchSpec {
+    let &TenantState { revision, compacted, .. } = state;
     // Copies, because a slice would keep the connection's buffer.
     let key = Bytes::copy_from_slice(if request.key.is_empty() { &[0] } else { &request.key });
     let lacks = |filter: FilterType| !request.filters.contains(&filter.into());
     let start = if request.start_revision == 0 { revision + 1 } else { request.start_revision };
-    Wanted {
+    WatchSpec {
         range: key_range(&key, &Bytes::copy_from_slice(&request.range_end)),
-        start: Position::first_of(start),
-        puts: lacks(FilterType::Noput),
-        deletes: lacks(FilterType::Nodelete),
+        start: LogPosition::revision_start(start),
+        includes_puts: lacks(FilterType::Noput),
+        includes_deletes: lacks(FilterType::Nodelete),
         prev_kv: request.prev_kv,
         compacted,
-        fragments: request.fragment,
-        progress: request.progress_notify,
-        progress_min: request.start_revision.max(revision),
+        allows_fragments: request.fragment,
+        progress_notify: request.progress_notify,
+        progress_revision_min: request.start_revision.max(revision),
     }
 }
 
-fn memory_of(wanted: &Wanted) -> usize {
+fn watcher_bytes(wanted: &WatchSpec) -> usize {
     WATCHER_BYTES + wanted.range.start.len() + wanted.range.end.len()
 }
 
-fn response(group: &Group, watch_id: i64, revision: i64) -> WatchResponse {
+fn new_response(group: &WatcherGroup, watch_id: i64, revision: i64) -> WatchResponse {
     let header = Some(ResponseHeader { revision, ..group.header });
     WatchResponse { header, watch_id, ..WatchResponse::default() }
 }
 
 /// Its header has no revision, as in etcd.
-fn compacted(group: &Group, id: i64, compact_revision: i64) -> WatchResponse {
-    WatchResponse { canceled: true, compact_revision, ..response(group, id, 0) }
+fn compacted_response(group: &WatcherGroup, id: i64, compact_revision: i64) -> WatchResponse {
+    WatchResponse { canceled: true, compact_revision, ..new_response(group, id, 0) }
 }
 
 /// Its header has no revision either: the watcher may lack events from before `revision`.
-fn too_large(group: &Group, id: i64, revision: i64) -> WatchResponse {
+fn too_large_response(group: &WatcherGroup, id: i64, revision: i64) -> WatchResponse {
     let cancel_reason = format!(
         "skerry: the events of revision {revision} take over {RESPONSE_BYTES_MAX} bytes: watch with `fragment`"
     );
-    WatchResponse { canceled: true, cancel_reason, ..response(group, id, 0) }
+    WatchResponse { canceled: true, cancel_reason, ..new_response(group, id, 0) }
 }

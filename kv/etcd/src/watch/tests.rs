@@ -17,11 +17,13 @@ use skerry_proto::etcdserverpb::watch_request::RequestUnion;
 use skerry_proto::etcdserverpb::{WatchCreateRequest as Create, *};
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine as _, KeyRange, WriteBatch};
 
-use super::index::Index;
+use super::interval_tree::IntervalTree;
 use super::stream::WATCHERS_MAX;
-use super::{NO_REPLICA, PART_COMPACTED, StreamMemory, Unlimited, WENT_BACK, Watches};
+use super::{
+    NO_REPLICA, PART_COMPACTED, REVISION_REGRESSED, StreamMemory, UnlimitedMemory, Watches,
+};
 use crate::reader::key_range;
-use crate::rows::{CONTINUE, Position};
+use crate::rows::{CONTINUE, LogPosition};
 use crate::tests::fixture::{Fixture, TENANT, put};
 use crate::{Error, Host, Request, Result};
 
@@ -53,12 +55,12 @@ impl StreamMemory for Limited {
     fn reserve_events(&self, bytes: usize) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             while !self.try_reserve_events(bytes) {
-                super::pause(&self.host).await;
+                super::sleep_before_retry(&self.host).await;
             }
         })
     }
 
-    fn is_scarce(&self) -> bool {
+    fn is_under_pressure(&self) -> bool {
         !self.try_reserve_events(1 << 20)
     }
 }
@@ -78,7 +80,7 @@ impl Fixture {
     /// Returns the output of `future`, if that needs no time to pass.
     pub(crate) fn at_once<T>(&self, future: impl Future<Output = T>) -> Option<T> {
         let host = &self.etcd.host;
-        self.run(host.until(host.runtime.now() + Duration::from_micros(1), future))
+        self.run(host.timeout_at(host.runtime.now() + Duration::from_micros(1), future))
     }
 
     fn client(&self, watches: &Arc<Watches>) -> Client<'_> {
@@ -190,7 +192,7 @@ fn new_revisions_come_singly_and_old_ones_together_with_what_each_watcher_asked_
         ["0@6 created", "0@6 a=2(1) b=3 a-(2) b-(3)"]
     );
     fixture.wait(100 * SECOND);
-    assert_eq!((watches.watchers(TENANT), fixture.has_timers()), (3, false));
+    assert_eq!((watches.watcher_count(TENANT), fixture.has_timers()), (3, false));
     drop(client);
     assert!(watches.groups.lock().unwrap().is_empty());
 }
@@ -337,7 +339,7 @@ fn a_huge_response_is_read_as_it_is_sent_and_never_completed_wrongly() {
         let create = RequestUnion::CreateRequest(Create { prev_kv: true, ..all_from(202) });
         let requests = stream::iter([Ok(WatchRequest { request_union: Some(create) })]);
         let mut parts =
-            watches.open_in_parts(TENANT, Arc::new(Unlimited), requests.boxed()).skip(1);
+            watches.open_in_parts(TENANT, Arc::new(UnlimitedMemory), requests.boxed()).skip(1);
 
         let first = fixture.run(parts.next()).unwrap().unwrap();
         assert!(first.response.encoded_len() < 4_000 && first.remaining_bytes > 199 * 3_000);
@@ -391,7 +393,7 @@ fn streams_end_when_the_replica_cannot_continue_them() {
         fixture.engine().write(batch, Durability::Synced).unwrap();
     };
     for (change, error) in [
-        (erase, WENT_BACK),
+        (erase, REVISION_REGRESSED),
         (|fixture| fixture.world().has_no_replica = true, NO_REPLICA),
         (|fixture| fixture.world().record.is_deleted = true, Error::TENANT_DELETED),
     ] {
@@ -422,7 +424,7 @@ fn check(fixture: &Fixture, request: &Create, responses: &[WatchResponse]) {
     let start = if request.start_revision == 0 { created + 1 } else { request.start_revision };
     let (reader, range, mut log) =
         (fixture.reader(), key_range(&request.key, &request.range_end), Vec::new());
-    let visited = reader.changes(Position::first_of(start), |change| {
+    let visited = reader.scan_changes(LogPosition::revision_start(start), |change| {
         if range.contains(&change.kv.key) {
             log.push((
                 change.position.revision,
@@ -486,10 +488,10 @@ fn slow_and_fast_streams_get_every_event_once_and_progress_never_lies() {
 
 #[test]
 fn the_index_finds_what_a_scan_finds() {
-    let (mut random, mut index, mut all) = (Rng::new(1), Index::EMPTY, Vec::new());
+    let (mut random, mut index, mut all) = (Rng::new(1), IntervalTree::EMPTY, Vec::new());
     for id in 0..1_000 {
         let Create { key, range_end, .. } = random_keys(&mut random);
-        index.insert(key_range(&key, &range_end), id, random.draw());
+        index.insert(key_range(&key, &range_end), id, random.next_u64());
         all.push((key_range(&key, &range_end), id));
         if all.len() > 30 {
             let (range, id) = all.remove(random.index(30));

@@ -6,7 +6,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 /// Normalizes an address by stripping `http://`, `https://` and trailing slashes.
-pub fn plain(address: &str) -> String {
+pub fn normalize_address(address: &str) -> String {
     let address = address.trim();
     let bare = match address.split_once("://") {
         Some((scheme, rest)) if matches!(&*scheme.to_ascii_lowercase(), "http" | "https") => rest,
@@ -16,13 +16,13 @@ pub fn plain(address: &str) -> String {
 }
 
 /// Splits a comma-separated list into normalized addresses.
-pub fn listed(addresses: &str) -> Vec<String> {
-    addresses.split(',').map(plain).collect()
+pub fn split_addresses(addresses: &str) -> Vec<String> {
+    addresses.split(',').map(normalize_address).collect()
 }
 
 /// Normalizes the address of a scheduler. A host without a port gets the default port.
-pub fn of_scheduler(address: &str) -> String {
-    let address = plain(address);
+pub fn normalize_scheduler_address(address: &str) -> String {
+    let address = normalize_address(address);
     let is_host = address.ends_with(']') || !address.is_empty() && !address.contains(':');
     if is_host { address + ":2379" } else { address }
 }
@@ -46,7 +46,7 @@ pub fn port_of(address: &str) -> u16 {
 }
 
 /// Whether this is a wildcard address, which can be listened on but not connected to.
-pub fn is_every_interface(address: &str) -> bool {
+pub fn is_wildcard(address: &str) -> bool {
     let host = host_of(address).trim_start_matches('[').trim_end_matches(']');
     host.parse().is_ok_and(|host: IpAddr| host.is_unspecified())
 }
@@ -57,8 +57,8 @@ pub fn is_loopback(host: &str) -> bool {
 }
 
 /// Returns the address at which this process can reach its own listener.
-pub fn from_here(address: &str) -> String {
-    match is_every_interface(address) {
+pub fn local_dial_address(address: &str) -> String {
+    match is_wildcard(address) {
         true => format!("{}:{}", Ipv4Addr::LOCALHOST, port_of(address)),
         false => address.to_string(),
     }
@@ -71,12 +71,12 @@ mod tests {
     #[test]
     fn every_interface_has_many_names_and_is_reached_over_the_loopback() {
         for address in ["0.0.0.0:1", "[::]:1", "[0:0::0]:1"] {
-            assert!(is_every_interface(address), "{address}");
-            assert_eq!(from_here(address), "127.0.0.1:1");
+            assert!(is_wildcard(address), "{address}");
+            assert_eq!(local_dial_address(address), "127.0.0.1:1");
         }
         for address in ["127.0.0.1:1", "[::1]:1", "tikv:1", "0.0.0.0.example:1"] {
-            assert!(!is_every_interface(address), "{address}");
-            assert_eq!(from_here(address), address);
+            assert!(!is_wildcard(address), "{address}");
+            assert_eq!(local_dial_address(address), address);
         }
     }
 
@@ -84,8 +84,8 @@ mod tests {
     fn every_form_means_the_same_address() {
         let forms =
             ["pd:2379", " pd:2379 ", "http://pd:2379", "https://pd:2379/", "HTTP://pd:2379"];
-        assert_eq!(forms.map(plain), ["pd:2379"; 5]);
-        assert_eq!(listed("http://a:1/, b:2,[::1]:3"), ["a:1", "b:2", "[::1]:3"]);
+        assert_eq!(forms.map(normalize_address), ["pd:2379"; 5]);
+        assert_eq!(split_addresses("http://a:1/, b:2,[::1]:3"), ["a:1", "b:2", "[::1]:3"]);
     }
 
     #[test]
@@ -93,7 +93,7 @@ mod tests {
         assert!(is_address("[::1]:3"));
         assert!(!is_address("zürich:1"), "no header can carry it");
         for text in ["", "pd", ":1", "pd:", "pd:x", "pd:70000", "ftp://pd:1", "a:1,b:2", "a b:1"] {
-            assert!(!is_address(&plain(text)), "{text}");
+            assert!(!is_address(&normalize_address(text)), "{text}");
         }
     }
 

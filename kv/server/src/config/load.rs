@@ -14,12 +14,12 @@ use std::path::Path;
 use serde::Deserialize;
 use serde_json::Value;
 use skerry_scheduler::config::SchedulerConfig;
-use skerry_scheduler::config::names::PAIRS;
+use skerry_scheduler::config::names::ALIASES;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue, Deserializer, ValueDeserializer};
 
 use super::Config;
-use super::suggest::{known, suggestion};
+use super::suggest::{known_keys, suggestion};
 use crate::error::{Error, Result};
 
 /// Renamed keys, which files may still use: the section, the former name and the current one.
@@ -37,38 +37,38 @@ const FORMER_NAMES: [(&str, &str, &str); 9] = [
 
 /// A configuration and the keys that its file set.
 #[derive(Debug, Default)]
-pub struct Loaded {
+pub struct LoadedConfig {
     /// Defaults, overridden by the file.
     pub config: Config,
     /// The keys set in the file, as `section.key`. Needed because some defaults depend on the command.
-    pub given: BTreeSet<String>,
+    pub explicit_keys: BTreeSet<String>,
 }
 
 /// Reads `path`, or returns the defaults if it is `None`.
-pub fn read(path: Option<&Path>) -> Result<Loaded> {
-    let Some(path) = path else { return Ok(Loaded::default()) };
-    let (name, text) = text_of(path)?;
+pub fn read(path: Option<&Path>) -> Result<LoadedConfig> {
+    let Some(path) = path else { return Ok(LoadedConfig::default()) };
+    let (name, text) = read_file(path)?;
     let mut loaded = parse(&name, &text).map_err(|problems| Error::Startup(problems.join("; ")))?;
     let of_scheduler = |key: &String| Some(key.strip_prefix("scheduler.")?.to_string());
-    loaded.config.scheduler.given = loaded.given.iter().filter_map(of_scheduler).collect();
+    loaded.config.scheduler.given = loaded.explicit_keys.iter().filter_map(of_scheduler).collect();
     Ok(loaded)
 }
 
 /// Returns all problems in the file at `path`, each with its location.
 pub fn check(path: &Path) -> Result<Vec<String>> {
-    let (name, text) = text_of(path)?;
+    let (name, text) = read_file(path)?;
     Ok(problems(&name, &text))
 }
 
 /// Returns all problems in `text`, the contents of the file `name`.
 pub fn problems(name: &str, text: &str) -> Vec<String> {
-    let mut reader = Reader::new(name, text);
+    let mut reader = ConfigParser::new(name, text);
     let config = reader.read();
-    reader.note_values(&config);
+    reader.validate_values(&config);
     reader.problems()
 }
 
-fn text_of(path: &Path) -> Result<(String, String)> {
+fn read_file(path: &Path) -> Result<(String, String)> {
     let name = path.display().to_string();
     match std::fs::read_to_string(path) {
         Ok(text) => Ok((name, text)),
@@ -77,32 +77,32 @@ fn text_of(path: &Path) -> Result<(String, String)> {
 }
 
 /// Parses `text`, the contents of the file `name`. On failure, returns all its problems.
-pub fn parse(name: &str, text: &str) -> std::result::Result<Loaded, Vec<String>> {
-    let mut reader = Reader::new(name, text);
+pub fn parse(name: &str, text: &str) -> std::result::Result<LoadedConfig, Vec<String>> {
+    let mut reader = ConfigParser::new(name, text);
     let config = reader.read();
     if !reader.problems.is_empty() {
-        reader.note_values(&config);
+        reader.validate_values(&config);
         return Err(reader.problems());
     }
-    Ok(Loaded { config, given: reader.given.into_keys().collect() })
+    Ok(LoadedConfig { config, explicit_keys: reader.key_positions.into_keys().collect() })
 }
 
 /// Parser state for one file.
-struct Reader<'a> {
+struct ConfigParser<'a> {
     name: &'a str,
     text: &'a str,
     /// The keys set in the file, as `section.key`, with their positions.
-    given: BTreeMap<String, usize>,
+    key_positions: BTreeMap<String, usize>,
     /// Keys whose values could not be read.
-    unread: BTreeSet<String>,
+    invalid_keys: BTreeSet<String>,
     /// Each with its position, if it has one.
     problems: Vec<(Option<usize>, String)>,
 }
 
-impl<'a> Reader<'a> {
-    fn new(name: &'a str, text: &'a str) -> Reader<'a> {
-        let (given, unread) = (BTreeMap::new(), BTreeSet::new());
-        Reader { name, text, given, unread, problems: Vec::new() }
+impl<'a> ConfigParser<'a> {
+    fn new(name: &'a str, text: &'a str) -> ConfigParser<'a> {
+        let (key_positions, invalid_keys) = (BTreeMap::new(), BTreeSet::new());
+        ConfigParser { name, text, key_positions, invalid_keys, problems: Vec::new() }
     }
 
     /// Reads all valid settings. An invalid one keeps its default and is recorded as a problem.
@@ -115,14 +115,14 @@ impl<'a> Reader<'a> {
                 return Config::default();
             }
         };
-        let renamed = self.other_names(table.get_ref());
+        let renamed = self.resolve_aliases(table.get_ref());
         let mut table = table;
         for name in &renamed {
             name.apply(table.get_mut());
         }
         self.replace_former_names(table.get_mut());
-        self.take_keys("", table.get_mut());
-        self.values(table)
+        self.collect_keys("", table.get_mut());
+        self.deserialize_values(table)
     }
 
     /// Gives the keys in [`FORMER_NAMES`] their current names, keeping their source positions.
@@ -143,34 +143,34 @@ impl<'a> Reader<'a> {
     }
 
     /// Finds scheduler settings written under their `skerry ctl config` alias.
-    fn other_names(&mut self, table: &DeTable<'_>) -> Vec<Renamed> {
+    fn resolve_aliases(&mut self, table: &DeTable<'_>) -> Vec<AliasedSetting> {
         let section = table.get(SchedulerConfig::SECTION).and_then(|it| it.get_ref().as_table());
         let Some(section) = section else { return Vec::new() };
         let mut renamed = Vec::new();
-        for pair in &PAIRS {
-            let Some((key, value)) = section.get_key_value(pair.live) else { continue };
+        for pair in &ALIASES {
+            let Some((key, value)) = section.get_key_value(pair.online) else { continue };
             let at = key.span().start;
             let converted = match section.contains_key(pair.file) {
                 true => Err(format!("is an alias of {}; set only one of the two", pair.file)),
-                false => pair.to_file(&json(value)).map_err(|error| error.to_string()),
+                false => pair.to_file(&to_json(value)).map_err(|error| error.to_string()),
             };
             let text = match converted {
                 Ok(value) => Some(value.to_string()),
                 Err(reason) => {
-                    let reason = reason.trim_start_matches(pair.live).trim_start();
-                    self.problems.push((Some(at), format!("scheduler.{} {reason}", pair.live)));
-                    self.unread.insert(format!("scheduler.{}", pair.file));
+                    let reason = reason.trim_start_matches(pair.online).trim_start();
+                    self.problems.push((Some(at), format!("scheduler.{} {reason}", pair.online)));
+                    self.invalid_keys.insert(format!("scheduler.{}", pair.file));
                     None
                 }
             };
-            renamed.push(Renamed { live: pair.live, file: pair.file, text });
+            renamed.push(AliasedSetting { alias: pair.online, canonical_key: pair.file, text });
         }
         renamed
     }
 
     /// Records the keys of a table, recursively. Reports and removes unknown keys.
-    fn take_keys(&mut self, section: &str, table: &mut DeTable<'_>) {
-        let known = known();
+    fn collect_keys(&mut self, section: &str, table: &mut DeTable<'_>) {
+        let known = known_keys();
         let mut unknown = Vec::new();
         for (key, value) in table.iter_mut() {
             let position = key.span().start;
@@ -180,10 +180,10 @@ impl<'a> Reader<'a> {
             };
             let is_section = known.iter().any(|known| known.starts_with(&format!("{path}.")));
             match value.get_mut() {
-                DeValue::Table(inner) if is_section => self.take_keys(&path, inner),
+                DeValue::Table(inner) if is_section => self.collect_keys(&path, inner),
                 // A section that is not a table fails later, in deserialization.
                 _ if is_section || known.contains(&path) => {
-                    self.given.insert(path, position);
+                    self.key_positions.insert(path, position);
                 }
                 _ => {
                     let what = format!("unknown key {path}{}", suggestion(&path));
@@ -198,34 +198,34 @@ impl<'a> Reader<'a> {
     }
 
     /// Deserializes the table, removing values of the wrong type one at a time.
-    fn values(&mut self, mut table: Spanned<DeTable<'_>>) -> Config {
+    fn deserialize_values(&mut self, mut table: Spanned<DeTable<'_>>) -> Config {
         loop {
             let error = match Config::deserialize(Deserializer::from(table.clone())) {
-                Ok(config) => return config.with_plain_addresses(),
+                Ok(config) => return config.with_normalized_addresses(),
                 Err(error) => error,
             };
             let at = error.span().map_or(0, |span| span.start);
             // The error belongs to the last key that starts before it.
-            let before = self.given.iter().filter(|(_, start)| **start <= at);
+            let before = self.key_positions.iter().filter(|(_, start)| **start <= at);
             let key = before.max_by_key(|(_, start)| **start).map(|(key, _)| key.clone());
-            let Some(key) = key.filter(|key| take_out(table.get_mut(), key)) else {
+            let Some(key) = key.filter(|key| remove_key(table.get_mut(), key)) else {
                 self.problems.push((Some(at), one_line(error.message())));
                 return Config::default();
             };
             self.problems.push((Some(at), format!("{key}: {}", one_line(error.message()))));
-            self.given.remove(&key);
-            self.unread.insert(key);
+            self.key_positions.remove(&key);
+            self.invalid_keys.insert(key);
         }
     }
 
     /// Validates the values. Skips problems that involve a key whose value could not be read.
-    fn note_values(&mut self, config: &Config) {
+    fn validate_values(&mut self, config: &Config) {
         for problem in config.problems() {
             let keys = keys_in(&problem);
-            if keys.iter().any(|key| self.unread.contains(key)) {
+            if keys.iter().any(|key| self.invalid_keys.contains(key)) {
                 continue;
             }
-            let at = keys.iter().find_map(|key| self.given.get(key).copied());
+            let at = keys.iter().find_map(|key| self.key_positions.get(key).copied());
             self.problems.push((at, problem));
         }
     }
@@ -243,34 +243,34 @@ impl<'a> Reader<'a> {
 }
 
 /// A setting written under its alias.
-struct Renamed {
-    live: &'static str,
-    file: &'static str,
+struct AliasedSetting {
+    alias: &'static str,
+    canonical_key: &'static str,
     /// The converted value as TOML, or `None` if the conversion failed.
     text: Option<String>,
 }
 
-impl Renamed {
+impl AliasedSetting {
     /// Moves the setting to its canonical key, keeping its source position.
     fn apply<'t>(&'t self, table: &mut DeTable<'t>) {
         let section = table.get_mut(SchedulerConfig::SECTION).map(Spanned::get_mut);
         let Some(DeValue::Table(section)) = section else { return };
-        let Some((key, old)) = section.remove_entry(self.live) else { return };
+        let Some((key, old)) = section.remove_entry(self.alias) else { return };
         let new = self.text.as_deref().and_then(|text| DeValue::parse(text).ok());
         if let Some(new) = new {
-            let key = Spanned::new(key.span(), self.file.into());
+            let key = Spanned::new(key.span(), self.canonical_key.into());
             section.insert(key, Spanned::new(old.span(), new.into_inner()));
         }
     }
 }
 
 /// Converts a value to JSON, the form that the alias table takes.
-fn json(value: &Spanned<DeValue<'_>>) -> Value {
+fn to_json(value: &Spanned<DeValue<'_>>) -> Value {
     Value::deserialize(ValueDeserializer::from(value.clone())).unwrap_or_default()
 }
 
 /// Removes `section.key`, or a whole section. Returns whether it was present.
-fn take_out(table: &mut DeTable<'_>, path: &str) -> bool {
+fn remove_key(table: &mut DeTable<'_>, path: &str) -> bool {
     let Some((section, key)) = path.split_once('.') else { return table.remove(path).is_some() };
     match table.get_mut(section).map(Spanned::get_mut) {
         Some(DeValue::Table(section)) => section.remove(key).is_some(),

@@ -15,7 +15,7 @@
 
 use serde::{Deserialize, Serialize};
 use skerry_base::config::{ByteSize, Section};
-use skerry_etcd::host::request_bytes_within;
+use skerry_etcd::host::request_bytes_max_for_entry;
 use skerry_raftstore::config::{RaftConfig, RaftEngineConfig, RocksConfig};
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_security::SecurityConfig;
@@ -67,7 +67,7 @@ impl Config {
             ));
         }
         problems.extend(self.gc.problems());
-        problems.extend(self.relations());
+        problems.extend(self.cross_section_problems());
         problems.extend(self.rocksdb.problems());
         problems.extend(self.raft_engine.problems());
         problems.extend(self.raftstore.problems());
@@ -76,7 +76,7 @@ impl Config {
     }
 
     /// Normalizes all addresses.
-    pub fn with_plain_addresses(mut self) -> Config {
+    pub fn with_normalized_addresses(mut self) -> Config {
         let (server, scheduler) = (&mut self.server, &mut self.scheduler);
         let addresses = [
             &mut server.addr,
@@ -88,16 +88,19 @@ impl Config {
             &mut scheduler.advertise_addr,
         ];
         for address in addresses {
-            *address = address::plain(address);
+            *address = address::normalize_address(address);
         }
-        scheduler.join.iter_mut().for_each(|entry| *entry = address::of_scheduler(entry));
-        let schedulers = server.scheduler_addr.split(',').map(address::of_scheduler);
+        scheduler
+            .join
+            .iter_mut()
+            .for_each(|entry| *entry = address::normalize_scheduler_address(entry));
+        let schedulers = server.scheduler_addr.split(',').map(address::normalize_scheduler_address);
         server.scheduler_addr = Vec::from_iter(schedulers).join(",");
         self
     }
 
     /// Checks constraints that span sections.
-    fn relations(&self) -> Vec<String> {
+    fn cross_section_problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
         let (entry, request) = (self.storage.entry_size_max, self.server.request_size_max);
         if entry >= request {
@@ -109,7 +112,7 @@ impl Config {
         // The default follows smaller entries by itself.
         let etcd = self.server.etcd_request_size_max;
         if etcd != ServerConfig::default().etcd_request_size_max
-            && etcd.length() > request_bytes_within(entry.length())
+            && etcd.as_usize() > request_bytes_max_for_entry(entry.as_usize())
         {
             problems.push(format!(
                 "server.etcd-request-size-max is {etcd}; it must be at most three sixteenths of \

@@ -1,10 +1,10 @@
 //! The settings of a store that can change while it runs, by *overrides* of its file.
 //!
-//! 1. `skerry ctl config set` tries the change on each store's configuration, with [`Config::overridden`].
+//! 1. `skerry ctl config set` tries the change on each store's configuration, with [`Config::apply_overrides`].
 //! 2. The scheduler saves it ([`skerry_scheduler::cluster::overrides`]), and sends a store all its overrides in the
 //!    response to every heartbeat. So a store that was down, restarts or is new needs no other way.
 //! 3. The store calls the same function, hands the result to its components, and reports
-//!    (`kv/server/src/node/settings.rs`).
+//!    (`kv/server/src/node/online_config.rs`).
 //! 4. Each scheduler reads `log.level` from its own rows.
 //!
 //! **Invariant.** Whatever the overrides are, the result is valid and differs from the file only in online keys.
@@ -15,18 +15,18 @@
 use serde::Deserialize;
 use serde_json::{Value, json};
 use skerry_raftstore::config::RaftConfig;
-use skerry_scheduler::cluster::overrides::Values;
+use skerry_scheduler::cluster::overrides::SettingValues;
 
 use super::Config;
 
 pub const LOG_LEVEL: &str = "log.level";
 
 /// The sections whose values a store reports. `[security]` has keys of users.
-const SECTIONS: [&str; 7] =
+const STORE_SECTIONS: [&str; 7] =
     ["log", "server", "storage", "rocksdb", "raft-engine", "raftstore", "gc"];
 
 /// Besides [`RaftConfig::ONLINE`].
-const ONLINE: [&str; 17] = [
+const ONLINE_KEYS: [&str; 17] = [
     LOG_LEVEL,
     "server.slow-request-ms",
     "storage.lock-wait-ms",
@@ -50,15 +50,15 @@ const ONLINE: [&str; 17] = [
 pub fn is_online(key: &str) -> bool {
     match key.strip_prefix("raftstore.") {
         Some(name) => RaftConfig::ONLINE.iter().any(|field| field.replace('_', "-") == name),
-        None => ONLINE.contains(&key),
+        None => ONLINE_KEYS.contains(&key),
     }
 }
 
 impl Config {
     /// Returns the settings of a store.
-    pub fn values(&self) -> Values {
-        let (tree, mut values) = (json!(self), Values::new());
-        for section in SECTIONS {
+    pub fn values(&self) -> SettingValues {
+        let (tree, mut values) = (json!(self), SettingValues::new());
+        for section in STORE_SECTIONS {
             for (name, value) in tree[section].as_object().into_iter().flatten() {
                 let text = value.as_str().map_or_else(|| value.to_string(), str::to_string);
                 values.insert(format!("{section}.{name}"), text);
@@ -68,7 +68,7 @@ impl Config {
     }
 
     /// The reverse of [`Config::values`]. Checks only types, skips unknown keys, and resets the fields without a key.
-    pub fn with_values(&self, values: &Values) -> Result<Config, String> {
+    pub fn with_values(&self, values: &SettingValues) -> Result<Config, String> {
         let mut tree = json!(self);
         for (key, text) in values {
             if let Some(slot) = tree.pointer_mut(&format!("/{}", key.replace('.', "/"))) {
@@ -86,12 +86,13 @@ impl Config {
 
     /// Applies `overrides`, and returns the reason for each that is left out. Those of one section depend on each
     /// other, so they are taken together or not at all.
-    pub fn overridden(&self, overrides: &Values) -> (Config, Values) {
-        let (mut config, mut refused, known) = (self.clone(), Values::new(), self.problems());
+    pub fn apply_overrides(&self, overrides: &SettingValues) -> (Config, SettingValues) {
+        let (mut config, mut refused, known) =
+            (self.clone(), SettingValues::new(), self.problems());
         for key in overrides.keys().filter(|key| !is_online(key)) {
             refused.insert(key.clone(), format!("this release cannot change {key} while it runs"));
         }
-        for section in SECTIONS {
+        for section in STORE_SECTIONS {
             let mut values = overrides.clone();
             values.retain(|key, _| is_online(key) && key.split('.').next() == Some(section));
             let changed = config.with_values(&values).and_then(|changed| {

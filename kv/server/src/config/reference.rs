@@ -6,7 +6,7 @@ use std::fmt::Write;
 
 use skerry_base::config::{Section, Setting};
 use skerry_scheduler::config::SchedulerConfig;
-use skerry_scheduler::config::names::{PAIRS, Pair, live_name};
+use skerry_scheduler::config::names::{ALIASES, SettingAlias, to_online_name};
 use skerry_security::SecurityConfig;
 
 use super::Config;
@@ -15,7 +15,7 @@ use super::suggest::suggestion;
 
 /// Renders `docs/reference/configuration.md`.
 pub fn markdown() -> String {
-    let mut text = String::from(HEAD);
+    let mut text = String::from(INTRODUCTION);
     for section in Config::sections() {
         let Section { name, about, settings } = section;
         push(&mut text, format_args!("\n## `[{name}]`\n\n{about}\n\n"));
@@ -38,31 +38,31 @@ pub fn markdown() -> String {
             );
         }
     }
-    text.push_str(LIVE);
-    for Pair { file, live, .. } in &PAIRS {
-        push(&mut text, format_args!("| `{file}` | `{live}` | {} |\n", example(file)));
+    text.push_str(ONLINE_SECTION);
+    for SettingAlias { file, online: live, .. } in &ALIASES {
+        push(&mut text, format_args!("| `{file}` | `{live}` | {} |\n", alias_example(file)));
     }
     text
 }
 
 /// Describes `keys` for a terminal, or all keys if the list is empty. Each item is a key or its alias, with or without
 /// the section, or a whole section. An unknown key fails with a suggestion.
-pub fn explained(keys: &[String]) -> Result<String, String> {
+pub fn explain_keys(keys: &[String]) -> Result<String, String> {
     let sections = Config::sections();
     let settings = || sections.iter().flat_map(|section| &section.settings);
     let mut text = String::new();
     if keys.is_empty() {
-        settings().for_each(|setting| explain(&mut text, setting));
+        settings().for_each(|setting| explain_setting(&mut text, setting));
     }
     for key in keys {
         let (section, name) = key.rsplit_once('.').unwrap_or(("", key));
-        let name = Pair::of_live(name).map_or(name, |pair| pair.file);
+        let name = SettingAlias::by_online_name(name).map_or(name, |pair| pair.file);
         let is_meant = |setting: &&Setting| match section {
             "" => setting.name == name || setting.section == name,
             section => setting.name == name && setting.section == section,
         };
         let before = text.len();
-        settings().filter(is_meant).for_each(|setting| explain(&mut text, setting));
+        settings().filter(is_meant).for_each(|setting| explain_setting(&mut text, setting));
         if text.len() == before {
             return Err(format!("unknown key {key}{}", suggestion(key)));
         }
@@ -73,7 +73,7 @@ pub fn explained(keys: &[String]) -> Result<String, String> {
 /// Returns the name by which `skerry ctl config set` changes a setting, if it can.
 fn online_name(Setting { section, name, .. }: &Setting) -> Option<String> {
     match *section {
-        SchedulerConfig::SECTION => live_name(name).map(str::to_string),
+        SchedulerConfig::SECTION => to_online_name(name).map(str::to_string),
         _ => Some(format!("{section}.{name}")).filter(|key| is_online(key)),
     }
 }
@@ -81,10 +81,10 @@ fn online_name(Setting { section, name, .. }: &Setting) -> Option<String> {
 /// Whether a running process reads the setting from its file again.
 fn is_reloaded(setting: &Setting) -> bool {
     setting.section == SecurityConfig::SECTION
-        && SecurityConfig::RELOADED.contains(&setting.name.as_str())
+        && SecurityConfig::RELOADABLE_KEYS.contains(&setting.name.as_str())
 }
 
-fn explain(text: &mut String, setting: &Setting) {
+fn explain_setting(text: &mut String, setting: &Setting) {
     let Setting { section, name, default, description } = setting;
     push(text, format_args!("{section}.{name} = {default}\n"));
     let in_file = if is_reloaded(setting) {
@@ -97,19 +97,20 @@ fn explain(text: &mut String, setting: &Setting) {
         let other = if live.ends_with(name) { "" } else { " (its other name)" };
         format!("`skerry ctl config set {live} VALUE`{other} changes it while the cluster runs.")
     });
-    for line in wrapped(description).into_iter().chain([change]) {
+    for line in word_wrap(description).into_iter().chain([change]) {
         push(text, format_args!("    {line}\n"));
     }
 }
 
 /// The default of a key that has two names, in both forms.
-fn example(file: &str) -> String {
-    let (settings, pair) = (SchedulerConfig::reference().settings, Pair::of_file(file));
+fn alias_example(file: &str) -> String {
+    let (settings, pair) =
+        (SchedulerConfig::reference().settings, SettingAlias::by_file_name(file));
     let default =
         settings.iter().find(|setting| setting.name == file).map(|setting| &setting.default[..]);
     let value: serde_json::Value =
         default.and_then(|it| it.parse().ok()).expect("its default is a number");
-    let live = pair.map(|pair| pair.to_live(&value)).expect("it is in the table");
+    let live = pair.map(|pair| pair.to_online(&value)).expect("it is in the table");
     format!(
         "`{value}` is `{}`",
         live.expect("the default is allowed").to_string().trim_matches('"')
@@ -122,7 +123,7 @@ pub fn default_toml() -> String {
     for section in Config::sections() {
         push(&mut text, format_args!("\n# {}\n[{}]\n", section.about, section.name));
         for setting in section.settings {
-            for line in wrapped(setting.description) {
+            for line in word_wrap(setting.description) {
                 push(&mut text, format_args!("# {line}\n"));
             }
             push(&mut text, format_args!("{} = {}\n", setting.name, setting.default));
@@ -136,7 +137,7 @@ fn push(text: &mut String, arguments: std::fmt::Arguments<'_>) {
 }
 
 /// Word-wraps a description.
-fn wrapped(sentence: &str) -> Vec<String> {
+fn word_wrap(sentence: &str) -> Vec<String> {
     const COLUMNS: usize = 96;
     let mut lines = vec![String::new()];
     for word in sentence.split_whitespace() {
@@ -153,7 +154,7 @@ fn wrapped(sentence: &str) -> Vec<String> {
     lines
 }
 
-const HEAD: &str = "\
+const INTRODUCTION: &str = "\
 # Configuration
 
 Every key that a configuration file may have, with its default. This page is the output of
@@ -172,7 +173,7 @@ A name begins with its subject, and its unit follows: `-ms`, `-seconds`, `-ticks
 over from TiKV, PD or RocksDB keep their names and units, such as `memory-usage-limit` and `max-snapshot-count`.
 ";
 
-const LIVE: &str = "
+const ONLINE_SECTION: &str = "
 ## Changed while the cluster runs
 
 `skerry ctl config set NAME VALUE` changes a key that is marked *online*; one of stores

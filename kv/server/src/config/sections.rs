@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use skerry_base::config::{ByteSize, Check};
+use skerry_base::config::{ByteSize, SectionValidator};
 use skerry_scheduler::state::stores::{is_reserved_label, label_problem};
 use skerry_storage::raw::RawLimits;
 use skerry_storage::storage::Permits;
 use skerry_storage::txn::TxnLimits;
 
-use super::address::{host_of, is_address, is_every_interface, is_loopback, listed, port_of};
+use super::address::{host_of, is_address, is_loopback, is_wildcard, port_of, split_addresses};
 
 /// The values of `etcd-addr` that are no address.
 pub(crate) const AUTO: &str = "auto";
@@ -97,7 +97,7 @@ skerry_base::section! {
 impl ServerConfig {
     /// Returns the scheduler addresses.
     pub fn schedulers(&self) -> Vec<String> {
-        listed(&self.scheduler_addr)
+        split_addresses(&self.scheduler_addr)
     }
 
     /// Returns the address advertised to clients.
@@ -107,19 +107,19 @@ impl ServerConfig {
 
     /// Returns the advertised status address. Where the pages listen beside the store, they share its advertised host.
     pub fn advertised_status(&self) -> String {
-        self.advertised_beside(&self.status_addr)
+        self.derive_advertised_addr(&self.status_addr)
     }
 
     /// Returns the advertised address of etcd's API, unless that is off or not settled yet.
     pub fn advertised_etcd(&self) -> Option<String> {
         is_address(&self.etcd_addr).then(|| match self.advertise_etcd_addr.is_empty() {
-            true => self.advertised_beside(&self.etcd_addr),
+            true => self.derive_advertised_addr(&self.etcd_addr),
             false => self.advertise_etcd_addr.clone(),
         })
     }
 
     /// Replaces `auto` with an address. Next to an unusual port, a fixed one might be meant for another process.
-    pub fn settle_etcd_addr(&mut self) {
+    pub fn resolve_etcd_addr(&mut self) {
         if self.etcd_addr == AUTO {
             let port = match port_of(&self.addr) {
                 usual @ 20_160..20_180 => usual + 40,
@@ -129,10 +129,10 @@ impl ServerConfig {
         }
     }
 
-    fn advertised_beside(&self, address: &str) -> String {
+    fn derive_advertised_addr(&self, address: &str) -> String {
         let host = host_of(address);
         let is_beside = host == host_of(&self.addr) && !is_loopback(host);
-        match is_beside || is_every_interface(address) {
+        match is_beside || is_wildcard(address) {
             true => format!("{}:{}", host_of(self.advertised()), port_of(address)),
             false => address.to_string(),
         }
@@ -140,20 +140,20 @@ impl ServerConfig {
 
     /// Validates the section. Returns one sentence per problem.
     pub fn problems(&self) -> Vec<String> {
-        let mut check = Check::of(Self::SECTION);
-        address(&mut check, "addr", &self.addr);
-        address(&mut check, "status-addr", &self.status_addr);
+        let mut check = SectionValidator::new(Self::SECTION);
+        check_address(&mut check, "addr", &self.addr);
+        check_address(&mut check, "status-addr", &self.status_addr);
         if !self.advertise_addr.is_empty() {
-            address(&mut check, "advertise-addr", &self.advertise_addr);
+            check_address(&mut check, "advertise-addr", &self.advertise_addr);
         }
         if ![AUTO, OFF].contains(&self.etcd_addr.as_str()) {
-            address(&mut check, "etcd-addr", &self.etcd_addr);
+            check_address(&mut check, "etcd-addr", &self.etcd_addr);
         }
         if !self.advertise_etcd_addr.is_empty() {
-            address(&mut check, "advertise-etcd-addr", &self.advertise_etcd_addr);
+            check_address(&mut check, "advertise-etcd-addr", &self.advertise_etcd_addr);
         }
         for one in self.schedulers() {
-            address(&mut check, "scheduler-addr", &one);
+            check_address(&mut check, "scheduler-addr", &one);
             if one.ends_with(":0") {
                 let reason = "no scheduler answers on port 0; its Ready: line shows its port";
                 check.problems.push(format!("server.scheduler-addr is {one:?}: {reason}"));
@@ -169,7 +169,7 @@ impl ServerConfig {
             check.problems.push(format!("server.labels: {problem}"));
         }
         let advertised = self.advertised();
-        if is_every_interface(advertised) {
+        if is_wildcard(advertised) {
             check.problems.push(format!(
                 "server.advertise-addr: clients cannot connect to {advertised}; name the address by which they \
                  reach this machine (--advertise-addr, or for a playground --advertise-host)"
@@ -258,14 +258,17 @@ skerry_base::section! {
 impl StorageConfig {
     /// Limits on pending writes.
     pub fn write_permits(&self) -> Arc<Permits> {
-        Permits::for_writes(self.pending_writes_max as usize, self.pending_writes_size_max.length())
+        Permits::for_writes(
+            self.pending_writes_max as usize,
+            self.pending_writes_size_max.as_usize(),
+        )
     }
 
     /// Limits on raw requests.
     pub fn raw_limits(&self) -> RawLimits {
         RawLimits {
-            key_bytes_max: self.key_size_max.length(),
-            reply_bytes_max: self.response_size_max.length(),
+            key_bytes_max: self.key_size_max.as_usize(),
+            response_bytes_max: self.response_size_max.as_usize(),
             read_threads: self.read_threads as usize,
             pending_reads_max: self.pending_reads_max as usize,
         }
@@ -274,15 +277,15 @@ impl StorageConfig {
     /// Limits on transactional requests.
     pub fn txn_limits(&self) -> TxnLimits {
         TxnLimits {
-            key_bytes_max: self.key_size_max.length(),
-            reply_bytes_max: self.response_size_max.length(),
-            lock_wait: Duration::from_millis(self.lock_wait_ms.into()),
+            key_bytes_max: self.key_size_max.as_usize(),
+            response_bytes_max: self.response_size_max.as_usize(),
+            lock_wait_timeout: Duration::from_millis(self.lock_wait_ms.into()),
         }
     }
 
     /// Validates the section. Returns one sentence per problem.
     pub fn problems(&self) -> Vec<String> {
-        let mut check = Check::of(Self::SECTION);
+        let mut check = SectionValidator::new(Self::SECTION);
         if self.data_dir.is_empty() {
             check.problems.push("storage.data-dir is empty; name a directory".to_string());
         }
@@ -317,7 +320,7 @@ impl StorageConfig {
 }
 
 /// Requires `HOST:PORT`. Does not resolve the host, whose name may only exist later.
-fn address(check: &mut Check, name: &str, address: &str) {
+fn check_address(check: &mut SectionValidator, name: &str, address: &str) {
     if !is_address(address) {
         check.problems.push(format!(
             "server.{name} is {address:?}; write HOST:PORT, for example \"127.0.0.1:20160\""

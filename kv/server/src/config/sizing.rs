@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use skerry_base::config::ByteSize;
 
 use super::Config;
-use super::load::Loaded;
+use super::load::LoadedConfig;
 
 /// The smallest budget. Below it, single requests would not fit.
 pub(super) const BUDGET_MIN: ByteSize = ByteSize::mib(512);
@@ -20,9 +20,9 @@ const MIB: u64 = 1 << 20;
 /// About what one takes once it has filled its buffers.
 const ETCD_CONNECTION_BYTES: u64 = 32 << 10;
 
-impl Loaded {
+impl LoadedConfig {
     /// Sizes a store that has `memory` bytes and `cores` to itself.
-    pub fn fit(&mut self, memory: u64, cores: usize) {
+    pub fn size_for_machine(&mut self, memory: u64, cores: usize) {
         let limit = &mut self.config.storage.memory_usage_limit;
         if limit.bytes() == 0 {
             // The page cache needs the rest.
@@ -31,10 +31,10 @@ impl Loaded {
         let budget = limit.bytes().clamp(BUDGET_MIN.bytes(), 2 << 40);
         // Each thread needs memory too.
         let cores = (cores as u64).min(budget / (128 * MIB)).clamp(2, 128);
-        let sizing = Sizing { budget, cores, given: &self.given };
-        sizing.threads(&mut self.config);
-        sizing.engine(&mut self.config);
-        sizing.queues(&mut self.config);
+        let sizing = Sizing { budget, cores, explicit_keys: &self.explicit_keys };
+        sizing.size_threads(&mut self.config);
+        sizing.size_engine(&mut self.config);
+        sizing.size_queues(&mut self.config);
     }
 }
 
@@ -52,81 +52,92 @@ impl Config {
 struct Sizing<'a> {
     budget: u64,
     cores: u64,
-    given: &'a BTreeSet<String>,
+    explicit_keys: &'a BTreeSet<String>,
 }
 
 impl Sizing<'_> {
-    fn threads(&self, Config { storage, rocksdb, raft_engine, gc, .. }: &mut Config) {
+    fn size_threads(&self, Config { storage, rocksdb, raft_engine, gc, .. }: &mut Config) {
         let Sizing { budget, cores, .. } = *self;
-        self.count("storage.read-threads", &mut storage.read_threads, (cores / 2).max(2));
-        self.count(
+        self.set_count("storage.read-threads", &mut storage.read_threads, (cores / 2).max(2));
+        self.set_count(
             "rocksdb.background-jobs-max",
             &mut rocksdb.background_jobs_max,
             (cores / 2).max(2),
         );
-        self.count(
+        self.set_count(
             "raft-engine.recovery-threads",
             &mut raft_engine.recovery_threads,
             cores.min(16),
         );
-        self.count(
+        self.set_count(
             "rocksdb.open-files-max",
             &mut rocksdb.open_files_max,
             (budget / MIB * 4).min(1_000_000),
         );
-        self.size("gc.io-bytes-per-second", &mut gc.io_bytes_per_second, 32 * MIB * cores.min(8));
+        self.set_size(
+            "gc.io-bytes-per-second",
+            &mut gc.io_bytes_per_second,
+            32 * MIB * cores.min(8),
+        );
     }
 
-    fn engine(&self, Config { rocksdb, .. }: &mut Config) {
+    fn size_engine(&self, Config { rocksdb, .. }: &mut Config) {
         let Sizing { budget, cores, .. } = *self;
-        self.size(
+        self.set_size(
             "rocksdb.block-cache-size",
             &mut rocksdb.block_cache_size,
             budget.saturating_sub(320 * MIB) / 8 * 3,
         );
         let (buffers, logs) = ("rocksdb.write-buffers-total-size", "rocksdb.wal-total-size-max");
         let most = self
-            .bound(buffers, rocksdb.write_buffers_total_size)
-            .min(self.bound(logs, rocksdb.wal_total_size_max));
+            .explicit_limit(buffers, rocksdb.write_buffers_total_size)
+            .min(self.explicit_limit(logs, rocksdb.wal_total_size_max));
         let usual = (budget / 32).min(8 * MIB * cores.clamp(4, 16));
-        let buffer =
-            self.size("rocksdb.write-buffer-size", &mut rocksdb.write_buffer_size, usual.min(most));
-        self.size(buffers, &mut rocksdb.write_buffers_total_size, (4 * usual).max(buffer));
-        self.size(logs, &mut rocksdb.wal_total_size_max, (8 * usual).max(buffer));
-        let most = self.bound("rocksdb.level-base-size", rocksdb.level_base_size);
-        let file = self.size(
+        let buffer = self.set_size(
+            "rocksdb.write-buffer-size",
+            &mut rocksdb.write_buffer_size,
+            usual.min(most),
+        );
+        self.set_size(buffers, &mut rocksdb.write_buffers_total_size, (4 * usual).max(buffer));
+        self.set_size(logs, &mut rocksdb.wal_total_size_max, (8 * usual).max(buffer));
+        let most = self.explicit_limit("rocksdb.level-base-size", rocksdb.level_base_size);
+        let file = self.set_size(
             "rocksdb.target-file-size",
             &mut rocksdb.target_file_size,
             (usual / 2).min(most),
         );
-        self.size("rocksdb.level-base-size", &mut rocksdb.level_base_size, (4 * usual).max(file));
+        self.set_size(
+            "rocksdb.level-base-size",
+            &mut rocksdb.level_base_size,
+            (4 * usual).max(file),
+        );
     }
 
-    fn queues(&self, Config { server, security, storage, raftstore, .. }: &mut Config) {
+    fn size_queues(&self, Config { server, security, storage, raftstore, .. }: &mut Config) {
         let Sizing { budget, cores, .. } = *self;
         let (entry, in_flight) =
             (storage.entry_size_max.bytes(), (budget / 16).min(64 * MIB * cores.max(4)));
-        let request = self.size(
+        let request = self.set_size(
             "server.request-size-max",
             &mut server.request_size_max,
             in_flight.max(entry.saturating_mul(2)).min(64 * MIB),
         );
-        self.size(
+        self.set_size(
             "server.requests-in-flight-size-max",
             &mut server.requests_in_flight_size_max,
             in_flight.max(request),
         );
-        self.size(
+        self.set_size(
             "storage.response-size-max",
             &mut storage.response_size_max,
             (in_flight / 2).min(64 * MIB),
         );
-        self.size(
+        self.set_size(
             "storage.pending-writes-size-max",
             &mut storage.pending_writes_size_max,
             (budget / 32).min(16 * MIB * cores.max(4)).max(entry),
         );
-        self.count(
+        self.set_count(
             "security.etcd-connections-max",
             &mut security.etcd_connections_max,
             (budget / 16 / ETCD_CONNECTION_BYTES).min(65_536),
@@ -136,14 +147,18 @@ impl Sizing<'_> {
         let queue = (budget / 64 / raftstore.workers as u64)
             .min(64 * MIB)
             .max(raftstore.message_size_max.bytes());
-        self.size(
+        self.set_size(
             "raftstore.messages-waiting-size-max",
             &mut raftstore.messages_waiting_size_max,
             queue.max(entry.saturating_mul(2)),
         );
-        self.size("raftstore.log-waiting-size-max", &mut raftstore.log_waiting_size_max, queue);
-        self.size("raftstore.apply-waiting-size-max", &mut raftstore.apply_waiting_size_max, queue);
-        self.size(
+        self.set_size("raftstore.log-waiting-size-max", &mut raftstore.log_waiting_size_max, queue);
+        self.set_size(
+            "raftstore.apply-waiting-size-max",
+            &mut raftstore.apply_waiting_size_max,
+            queue,
+        );
+        self.set_size(
             "raftstore.entry-caches-size-max",
             &mut raftstore.entry_caches_size_max,
             (budget / 32).min(16 * MIB * cores.max(4)),
@@ -151,22 +166,22 @@ impl Sizing<'_> {
     }
 
     /// Sets a size unless the file has. Returns the one in effect.
-    fn size(&self, key: &str, setting: &mut ByteSize, bytes: u64) -> u64 {
-        if !self.given.contains(key) {
+    fn set_size(&self, key: &str, setting: &mut ByteSize, bytes: u64) -> u64 {
+        if !self.explicit_keys.contains(key) {
             *setting = ByteSize(bytes.div_ceil(MIB).saturating_mul(MIB));
         }
         setting.bytes()
     }
 
-    fn count(&self, key: &str, setting: &mut u32, count: u64) {
-        if !self.given.contains(key) {
+    fn set_count(&self, key: &str, setting: &mut u32, count: u64) {
+        if !self.explicit_keys.contains(key) {
             *setting = count as u32;
         }
     }
 
     /// Returns the limit for a size that must not exceed `setting`, if the file has fixed that.
-    fn bound(&self, key: &str, setting: ByteSize) -> u64 {
-        if self.given.contains(key) { setting.bytes() / MIB * MIB } else { u64::MAX }
+    fn explicit_limit(&self, key: &str, setting: ByteSize) -> u64 {
+        if self.explicit_keys.contains(key) { setting.bytes() / MIB * MIB } else { u64::MAX }
     }
 }
 
@@ -176,7 +191,7 @@ mod tests {
 
     fn fitted(text: &str, memory_mib: u64, cores: usize) -> Config {
         let mut loaded = crate::config::load::parse("test", text).unwrap();
-        loaded.fit(memory_mib * MIB, cores);
+        loaded.size_for_machine(memory_mib * MIB, cores);
         assert_eq!(loaded.config.problems(), [""; 0], "{text}, {memory_mib} MiB, {cores} cores");
         loaded.config
     }

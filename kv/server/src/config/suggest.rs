@@ -1,12 +1,12 @@
 //! Suggests the closest known key for an unknown one.
 
-use skerry_base::config::spelling::{edits, edits_max};
-use skerry_scheduler::config::names::{PAIRS, live_name};
+use skerry_base::config::spelling::{edit_distance_max, edits};
+use skerry_scheduler::config::names::{ALIASES, to_online_name};
 
 use super::Config;
 
 /// Every key of every section, as `section.key`.
-pub(super) fn known() -> Vec<String> {
+pub(super) fn known_keys() -> Vec<String> {
     let sections = Config::sections();
     let keys = sections.iter().flat_map(|section| {
         section.settings.iter().map(|setting| format!("{}.{}", section.name, setting.name))
@@ -17,10 +17,10 @@ pub(super) fn known() -> Vec<String> {
 /// `; did you mean ...?` for a key that resembles an existing one, or the section it was probably meant for.
 pub(super) fn suggestion(key: &str) -> String {
     let (section, name) = key.rsplit_once('.').unwrap_or(("", key));
-    let mut candidates = known();
-    candidates.extend(PAIRS.iter().map(|pair| format!("scheduler.{}", pair.live)));
+    let mut candidates = known_keys();
+    candidates.extend(ALIASES.iter().map(|pair| format!("scheduler.{}", pair.online)));
     let is_key = |known: &String| known.ends_with(&format!(".{name}"));
-    if live_name(name).is_some() && !candidates.iter().any(is_key) {
+    if to_online_name(name).is_some() && !candidates.iter().any(is_key) {
         return format!("; `skerry ctl config set {name} VALUE` sets it while the cluster runs");
     }
     let mut nearest: Option<(usize, String)> = None;
@@ -44,7 +44,7 @@ pub(super) fn suggestion(key: &str) -> String {
         }
     }
     match nearest {
-        Some((distance, candidate)) if distance <= edits_max(name) => {
+        Some((distance, candidate)) if distance <= edit_distance_max(name) => {
             format!("; did you mean {candidate}?")
         }
         _ => "; `skerry config reference` lists all keys".to_string(),

@@ -53,7 +53,7 @@ impl goldenscript::Runner for Runner {
         }
         let (defaults, settings) = (settings(&Config::default()), settings(&loaded.config));
         let changed = settings.difference(&defaults).map(|setting| format!("{setting}\n"));
-        let given: Vec<String> = loaded.given.into_iter().collect();
+        let given: Vec<String> = loaded.explicit_keys.into_iter().collect();
         Ok(format!("given: {}\n{}", given.join(", "), changed.collect::<String>()))
     }
 }
@@ -61,7 +61,7 @@ impl goldenscript::Runner for Runner {
 fn overridden(lines: &[String]) -> String {
     let pairs = lines.iter().map(|line| line.split_once(' ').expect("a key and a value"));
     let overrides = pairs.map(|(key, value)| (key.into(), value.into())).collect();
-    let (config, refused) = Config::default().overridden(&overrides);
+    let (config, refused) = Config::default().apply_overrides(&overrides);
     let changed = &settings(&config) - &settings(&Config::default());
     let refused = refused.iter().map(|(key, reason)| format!("refused {key}: {reason}"));
     changed.into_iter().chain(refused).map(|line| line + "\n").collect()
@@ -132,7 +132,11 @@ fn the_default_file_reads_as_the_defaults() {
     let loaded =
         load::parse("default.toml", &reference::default_toml()).expect("it is well formed");
     assert_eq!(loaded.config, Config::default());
-    assert_eq!(loaded.given.len(), settings(&Config::default()).len(), "every key stands in it");
+    assert_eq!(
+        loaded.explicit_keys.len(),
+        settings(&Config::default()).len(),
+        "every key stands in it"
+    );
 }
 
 /// Like the golden scripts, the reference is regenerated when UPDATE_GOLDENFILES is 1.

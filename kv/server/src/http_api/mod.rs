@@ -3,12 +3,12 @@
 //!
 //! 1. The port has checked the caller's role, and refused foreign web sites.
 //! 2. The body is read within the caller's share of memory. All further steps run on other threads than timestamps do.
-//! 3. `request` and `plan` parse it. `callers` returns a client that calls the stores with the caller's identity.
+//! 3. `request` and `txn_plan` parse it. `client_pool` returns a client that calls the stores with the caller's identity.
 //! 4. `operations` runs it. The size of a value is not known before it is read, so memory is reserved for a small one
 //!    and the stores are told that limit. If they refuse, the request starts over with more.
 //! 5. The `reply` keeps its memory until it is sent.
 //!
-//! A `watch` takes the place of steps 4 and 5, and sends [`messages`] until its caller goes.
+//! A `watch` takes the place of steps 4 and 5, and sends [`watch_messages`] until its caller goes.
 //!
 //! A read ends when its caller goes. A write runs to its end, so that it leaves no locks behind.
 //!
@@ -19,15 +19,15 @@
 //!
 //! What it does not do: transactions or snapshots that span requests; CORS.
 
-mod callers;
-pub mod messages;
+mod client_pool;
 mod operations;
-mod plan;
 mod reply;
 mod request;
 #[cfg(test)]
 mod tests;
+mod txn_plan;
 mod watch;
+pub mod watch_messages;
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -44,16 +44,16 @@ use skerry_base::config::ByteSize;
 use skerry_base::metrics::render;
 use skerry_base::time::{Clock as _, SystemClock, cores};
 use skerry_scheduler::config::SchedulerConfig;
-use skerry_security::admission::{Admission, Admitted, Budget};
+use skerry_security::admission::{Admission, AdmittedCall, Budget};
 use skerry_security::{Peer, Security};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use self::callers::Callers;
+use self::client_pool::ClientPool;
 use self::reply::{Refusal, Reply, Result};
-use self::request::{Request, Route};
-use self::watch::{Reader, Watches};
+use self::request::{ParsedRequest, Route};
+use self::watch::{Subscriber, WatchService};
 
 const BODY_BYTES_MAX: usize = 4 << 20;
 /// A stream keeps the buffer of its largest message, outside any budget. So larger requests are calls of their own.
@@ -61,15 +61,15 @@ const STREAMED_BYTES_MAX: usize = 128 << 10;
 /// What a request may read in its first attempt and in the following ones. A scan starts with a page.
 const READ_LIMITS: [usize; 5] = [8 << 10, 128 << 10, operations::PAGE_BYTES, 4 << 20, 16 << 20];
 /// The memory for each byte that is read or written: in a message, as a value, and twice as JSON.
-const COPIES: usize = 4;
-const COPIES_WITHOUT_JSON: usize = 2;
+const MEMORY_FACTOR: usize = 4;
+const MEMORY_FACTOR_WITHOUT_JSON: usize = 2;
 const BUCKETS_S: [f64; 9] = [0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0];
 
 /// See the module docs.
 pub(crate) struct HttpApi {
     admission: Arc<Admission>,
-    callers: Arc<Callers>,
-    watches: Watches,
+    client_pool: Arc<ClientPool>,
+    watches: WatchService,
     /// Started by the first request.
     runtime: OnceLock<Runtime>,
     durations: HistogramVec,
@@ -90,9 +90,9 @@ impl HttpApi {
         let durations =
             HistogramVec::new(options.buckets(BUCKETS_S.into()), &["operation", "code"]);
         HttpApi {
-            admission: Admission::new(BODY_BYTES_MAX, budget.length(), "the memory for HTTP"),
-            callers: Arc::new(Callers::new(config, security)),
-            watches: Watches { budget: Budget::new(budget.length() / 2), stopping },
+            admission: Admission::new(BODY_BYTES_MAX, budget.as_usize(), "the memory for HTTP"),
+            client_pool: Arc::new(ClientPool::new(config, security)),
+            watches: WatchService { budget: Budget::new(budget.as_usize() / 2), stopping },
             runtime: OnceLock::new(),
             durations: durations.expect("the names are well formed"),
         }
@@ -120,7 +120,7 @@ impl HttpApi {
 
     async fn handle(&self, request: axum::extract::Request) -> Response {
         let began = SystemClock.monotonic();
-        let route = Route::of(request.method(), request.uri().path());
+        let route = Route::parse(request.method(), request.uri().path());
         let operation = route.as_ref().map_or("none", Route::name);
         let is_head = request.method() == Method::HEAD;
         let refuse = match route {
@@ -145,20 +145,20 @@ impl HttpApi {
     async fn admit(&self, route: Result<Route>, request: axum::extract::Request) -> Result<Reply> {
         let (mut head, body) = request.into_parts();
         let peer = head.extensions.remove::<Peer>().expect("the acceptor names every peer");
-        let call = self.admission.open(peer.client(), &head.uri, &head.headers)?;
+        let call = self.admission.admit(peer.admission_client(), &head.uri, &head.headers)?;
         let body = call.read_body(&head.headers, tonic::body::Body::new(body)).await?;
         let route = match route? {
-            Route::Description => return Ok(Reply::json(include_str!("openapi.json"))),
+            Route::OpenApi => return Ok(Reply::json(include_str!("openapi.json"))),
             route => route,
         };
-        let (callers, watches) = (self.callers.clone(), self.watches.clone());
+        let (callers, watches) = (self.client_pool.clone(), self.watches.clone());
         let (mut sender, reply) = oneshot::channel();
         self.runtime()?.spawn(async move {
             // Boxed, so that spawning does not copy it several times.
             let work = pin!(Box::pin(serve(&callers, &watches, &peer, &call, route, &head, body)));
             tokio::select! {
                 biased;
-                reply = call.time().run(work) => drop(sender.send(reply)),
+                reply = call.time_slices().run(work) => drop(sender.send(reply)),
                 () = sender.closed(), if head.method.is_safe() => {}
             }
         });
@@ -184,21 +184,25 @@ impl Drop for HttpApi {
 
 /// Steps 3 to 5.
 async fn serve(
-    callers: &Arc<Callers>,
-    watches: &Watches,
+    callers: &Arc<ClientPool>,
+    watches: &WatchService,
     peer: &Peer,
-    call: &Arc<Admitted>,
+    call: &Arc<AdmittedCall>,
     route: Route,
     head: &Parts,
     body: Bytes,
 ) -> Result<Reply> {
-    let Request { keyspace, timeout: time, mut operation, watch } = Request::parse(route, head)?;
+    let ParsedRequest { keyspace, timeout: time, mut operation, watch } =
+        ParsedRequest::parse(route, head)?;
     let deadline = SystemClock.monotonic() + time;
     let left = || deadline.saturating_sub(SystemClock.monotonic());
-    let tree_bytes = if route == Route::Transaction { plan::tree_bytes(&body)? } else { 0 };
-    let _decoded = in_time(left(), call.reserve_decoded(COPIES * body.len() + tree_bytes)).await?;
+    let tree_bytes =
+        if route == Route::Transaction { txn_plan::json_tree_bytes(&body)? } else { 0 };
+    let _decoded =
+        reserve_with_timeout(left(), call.reserve_decoded(MEMORY_FACTOR * body.len() + tree_bytes))
+            .await?;
     let body_bytes = body.len();
-    operation.take_body(body)?;
+    operation.set_body(body)?;
 
     let clients = timeout(left(), callers.clients(peer, keyspace.as_deref())).await;
     let [on_streams, by_calls] = clients
@@ -208,36 +212,41 @@ async fn serve(
         return Err(peer.refuse_keys().into());
     }
     if let Some(options) = watch {
-        let reader =
-            Reader { callers: callers.clone(), peer: peer.clone(), call: call.clone(), keyspace };
+        let reader = Subscriber {
+            client_pool: callers.clone(),
+            peer: peer.clone(),
+            call: call.clone(),
+            keyspace,
+        };
         let opened = timeout(left(), Box::pin(watches.open(reader, &by_calls, options))).await;
         return opened.map_err(|_| Refusal::unavailable("the watch has not opened in time"))?;
     }
 
     let mut memory = call.response_memory();
     let least = if matches!(route, Route::Scan(_)) { operations::PAGE_BYTES } else { 0 };
-    let copies = if matches!(route, Route::Get(_)) { COPIES_WITHOUT_JSON } else { COPIES };
+    let copies =
+        if matches!(route, Route::Get(_)) { MEMORY_FACTOR_WITHOUT_JSON } else { MEMORY_FACTOR };
     for limit in READ_LIMITS.into_iter().filter(|limit| *limit >= least) {
-        memory = in_time(left(), memory.resized(copies * limit)).await?;
+        memory = reserve_with_timeout(left(), memory.resize(copies * limit)).await?;
         let client =
             if limit.max(body_bytes) > STREAMED_BYTES_MAX { &by_calls } else { &on_streams };
         match operation.run(&client.with_deadline(left()), limit).await {
-            Err(Refusal::ReadsTooMuch) => {}
+            Err(Refusal::ReadLimitExceeded) => {}
             reply => {
                 let mut reply = reply?;
                 if !reply.body.is_empty() {
                     let _shrunk = memory.try_resize(reply.body.len());
-                    reply.body = call.outgoing(reply.body, memory);
+                    reply.body = call.track_outgoing(reply.body, memory);
                 }
                 return Ok(reply);
             }
         }
     }
-    Err(Refusal::ReadsTooMuch)
+    Err(Refusal::ReadLimitExceeded)
 }
 
 /// Waits for a reservation.
-async fn in_time<T>(time: Duration, memory: impl Future<Output = T>) -> Result<T> {
+async fn reserve_with_timeout<T>(time: Duration, memory: impl Future<Output = T>) -> Result<T> {
     let sentence = "this client's other requests and unread responses fill its share of memory";
     timeout(time, memory).await.map_err(|_| Refusal::new(StatusCode::TOO_MANY_REQUESTS, sentence))
 }

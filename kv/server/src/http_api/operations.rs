@@ -11,15 +11,15 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, StreamExt as _};
 use ring::digest::{SHA256, digest};
 use serde::Serialize;
-use skerry_base::hex::hexadecimal;
-use skerry_client::keys::KeyForm;
+use skerry_base::hex::to_hex;
+use skerry_client::keys::KeyCodec;
 use skerry_client::{Client, Pair, Scan, Swapped, Transaction};
 use skerry_proto::codec::KeyMode::{self, Raw, Transactional};
-use skerry_security::Scope;
+use skerry_security::KeyScope;
 use skerry_storage::storage::account::PAIR_BYTES;
 
-use super::plan::Plan;
-use super::reply::{Data, Refusal, Reply, Result};
+use super::reply::{JsonBytes, Refusal, Reply, Result};
+use super::txn_plan::TxnPlan;
 
 /// A page of a scan is no larger, unless it has a single pair.
 pub(super) const PAGE_BYTES: usize = 1 << 20;
@@ -30,31 +30,32 @@ pub(super) enum Operation {
     Get(KeyMode, Get),
     Write(KeyMode, Write),
     Scan(KeyMode, Scan),
-    Transaction(Arc<Plan>),
+    Transaction(Arc<TxnPlan>),
 }
 
 impl Operation {
-    pub(super) fn take_body(&mut self, body: Bytes) -> Result<()> {
+    pub(super) fn set_body(&mut self, body: Bytes) -> Result<()> {
         match self {
             Operation::Write(_, Write { value: Some(value), .. }) => *value = body,
-            Operation::Transaction(plan) => *plan = Arc::new(Plan::parse(&body)?),
+            Operation::Transaction(plan) => *plan = Arc::new(TxnPlan::parse(&body)?),
             _ if body.is_empty() => {}
             _ => return Err(Refusal::malformed("only PUT and POST take a body")),
         }
         Ok(())
     }
 
-    pub(super) fn is_within(&self, scope: &Scope, client: &Client) -> bool {
-        let form = |mode: &KeyMode| KeyForm::new(*mode, client.keyspace());
+    pub(super) fn is_within(&self, scope: &KeyScope, client: &Client) -> bool {
+        let form = |mode: &KeyMode| KeyCodec::new(*mode, client.keyspace());
         match self {
             Operation::Get(mode, Get { key, .. }) | Operation::Write(mode, Write { key, .. }) => {
-                scope.has_key(&form(mode).wire(key))
+                scope.contains_key(&form(mode).to_wire(key))
             }
-            Operation::Scan(mode, scan) => {
-                scope.has_range(&form(mode).wire(&scan.start), &form(mode).wire_end(&scan.end))
-            }
+            Operation::Scan(mode, scan) => scope.contains_range(
+                &form(mode).to_wire(&scan.start),
+                &form(mode).to_wire_end(&scan.end),
+            ),
             Operation::Transaction(plan) => {
-                plan.keys().all(|key| scope.has_key(&client.txn_keys().wire(key)))
+                plan.keys().all(|key| scope.contains_key(&client.txn_codec().to_wire(key)))
             }
         }
     }
@@ -65,12 +66,12 @@ impl Operation {
         // Boxed, so that a raw put needs no space for a transaction.
         let attempt: BoxFuture<'_, _> = match self {
             Operation::Get(mode, get) => get.run(client, *mode).boxed(),
-            Operation::Write(Raw, write) => write.raw(client).boxed(),
+            Operation::Write(Raw, write) => write.run_raw(client).boxed(),
             Operation::Write(Transactional, write) => {
                 let write = write.clone();
-                client.transaction(async move |txn| write.within(txn).await).boxed()
+                client.transaction(async move |txn| write.run_in_txn(txn).await).boxed()
             }
-            Operation::Scan(mode, scan) => page(client, *mode, scan).boxed(),
+            Operation::Scan(mode, scan) => scan_page(client, *mode, scan).boxed(),
             Operation::Transaction(plan) => {
                 let plan = plan.clone();
                 client.transaction(async move |txn| plan.run(txn, limit).await).boxed()
@@ -121,7 +122,7 @@ impl Preconditions {
 }
 
 /// Our own tags need no quotes, because a shell easily removes them.
-pub(super) fn is_tag(text: &str) -> bool {
+pub(super) fn is_entity_tag(text: &str) -> bool {
     let text = text.strip_prefix("W/").unwrap_or(text);
     match text.strip_prefix('"').and_then(|it| it.strip_suffix('"')) {
         Some(tag) => tag.bytes().all(|it| it.is_ascii_graphic() && it != b'"'),
@@ -163,9 +164,9 @@ impl Get {
         };
         if self.with_ttl {
             let left_s = client.ttl(&self.key).await?.ok_or_else(missing)?;
-            reply = reply.with(HeaderName::from_static("skerry-ttl"), &left_s.to_string());
+            reply = reply.with_header(HeaderName::from_static("skerry-ttl"), &left_s.to_string());
         }
-        Ok(reply.with(header::ETAG, &tag))
+        Ok(reply.with_header(header::ETAG, &tag))
     }
 }
 
@@ -180,19 +181,19 @@ pub(super) struct Write {
 }
 
 impl Write {
-    async fn raw(&self, client: &Client) -> Result<Reply> {
+    async fn run_raw(&self, client: &Client) -> Result<Reply> {
         match &self.value {
-            _ if !self.conditions.is_empty() => Box::pin(self.swap(client)).await?,
+            _ if !self.conditions.is_empty() => Box::pin(self.compare_and_swap(client)).await?,
             Some(value) => {
                 client.put_with_ttl(&self.key, value.to_vec(), self.ttl_s.unwrap_or(0)).await?
             }
             None => Box::pin(client.delete_many([self.key.clone()])).await?,
         }
-        Ok(self.done())
+        Ok(self.success_reply())
     }
 
     /// Stores compare values, not tags. So this swaps exactly the value that has passed the conditions.
-    async fn swap(&self, client: &Client) -> Result<()> {
+    async fn compare_and_swap(&self, client: &Client) -> Result<()> {
         let mut swapped = Swapped::No(client.get(&self.key).await?);
         while let Swapped::No(found) = swapped {
             self.conditions.check(found.as_deref())?;
@@ -206,7 +207,7 @@ impl Write {
         Ok(())
     }
 
-    async fn within(&self, txn: &mut Transaction) -> Result<Reply> {
+    async fn run_in_txn(&self, txn: &mut Transaction) -> Result<Reply> {
         if !self.conditions.is_empty() {
             self.conditions.check(txn.get(&self.key).await?.as_deref())?;
         }
@@ -214,55 +215,61 @@ impl Write {
             Some(value) => txn.put(&self.key, value.to_vec())?,
             None => txn.delete(&self.key)?,
         }
-        Ok(self.done())
+        Ok(self.success_reply())
     }
 
-    fn done(&self) -> Reply {
+    fn success_reply(&self) -> Reply {
         let reply = Reply::empty(StatusCode::NO_CONTENT);
         let Some(value) = &self.value else { return reply };
-        reply.with(header::ETAG, &entity_tag(value))
+        reply.with_header(header::ETAG, &entity_tag(value))
     }
 }
 
 #[derive(Serialize)]
-struct Page {
-    items: Vec<Item>,
+struct ScanPage {
+    items: Vec<ScanItem>,
     #[serde(skip_serializing_if = "Option::is_none")]
     cursor: Option<String>,
 }
 
 #[derive(Serialize)]
-struct Item {
-    key: Data,
+struct ScanItem {
+    key: JsonBytes,
     #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<Data>,
+    value: Option<JsonBytes>,
 }
 
-async fn page(client: &Client, mode: KeyMode, scan: &Scan) -> Result<Reply> {
+async fn scan_page(client: &Client, mode: KeyMode, scan: &Scan) -> Result<Reply> {
     // One more pair shows whether there is another page.
     let longer = Scan { limit: scan.limit.map(|limit| limit + 1), ..scan.clone() };
     match mode {
-        Raw => fill(client.stream(&longer), scan).await,
-        Transactional => fill(client.begin().await?.stream(&longer), scan).await,
+        Raw => fill_page(client.stream(&longer), scan).await,
+        Transactional => fill_page(client.begin().await?.stream(&longer), scan).await,
     }
 }
 
-async fn fill(mut pairs: BoxStream<'_, skerry_client::Result<Pair>>, scan: &Scan) -> Result<Reply> {
+async fn fill_page(
+    mut pairs: BoxStream<'_, skerry_client::Result<Pair>>,
+    scan: &Scan,
+) -> Result<Reply> {
     let (mut items, mut bytes) = (Vec::new(), 0);
     let has_more = loop {
         let (key, value) = match pairs.next().await.map(|pair| pair.map_err(Refusal::from)) {
             None => break false,
-            Some(Err(Refusal::ReadsTooMuch)) if !items.is_empty() => break true,
+            Some(Err(Refusal::ReadLimitExceeded)) if !items.is_empty() => break true,
             Some(pair) => pair?,
         };
         bytes += PAIR_BYTES + key.len() + value.len();
         if Some(items.len()) == scan.limit || bytes > PAGE_BYTES && !items.is_empty() {
             break true;
         }
-        items.push(Item { key: Data(key), value: (!scan.keys_only).then_some(Data(value)) });
+        items.push(ScanItem {
+            key: JsonBytes(key),
+            value: (!scan.keys_only).then_some(JsonBytes(value)),
+        });
     };
     // The end of the next page in a reverse scan, and otherwise its start. So it is never empty.
-    let boundary = |last: &Item| hexadecimal(&last.key.0) + if scan.reverse { "" } else { "00" };
+    let boundary = |last: &ScanItem| to_hex(&last.key.0) + if scan.reverse { "" } else { "00" };
     let cursor = items.last().filter(|_| has_more).map(boundary);
-    Ok(Reply::of(&Page { items, cursor }))
+    Ok(Reply::serialize(&ScanPage { items, cursor }))
 }

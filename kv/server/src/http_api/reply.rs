@@ -13,7 +13,7 @@ use skerry_proto::REPLACED_REFUSAL;
 use tonic::{Code, Status};
 
 /// One client writes a value, and another's browser may open it with an admin's certificate.
-const INERT: [(&str, &str); 4] = [
+const SECURITY_HEADERS: [(&str, &str); 4] = [
     ("x-content-type-options", "nosniff"),
     ("content-security-policy", "default-src 'none'; sandbox"),
     ("cross-origin-resource-policy", "same-origin"),
@@ -27,11 +27,11 @@ pub(super) type Result<T> = std::result::Result<T, Refusal>;
 #[derive(Debug)]
 pub(super) enum Refusal {
     /// The attempt has reached its limit, and has written nothing.
-    ReadsTooMuch,
+    ReadLimitExceeded,
     /// The path has only these methods.
-    Method(&'static str),
+    MethodNotAllowed(&'static str),
     /// The same, for a method that the path of a key has.
-    Keyless(&'static str),
+    MissingKey(&'static str),
     Other(StatusCode, String),
 }
 
@@ -48,17 +48,17 @@ impl Refusal {
         Refusal::new(StatusCode::SERVICE_UNAVAILABLE, sentence)
     }
 
-    pub(super) fn explained(&self) -> (StatusCode, String) {
+    pub(super) fn status_and_message(&self) -> (StatusCode, String) {
         match self {
-            Refusal::ReadsTooMuch => {
+            Refusal::ReadLimitExceeded => {
                 let sentence =
                     "the request reads more than 16 MiB, or than storage.response-size-max";
                 (StatusCode::PAYLOAD_TOO_LARGE, sentence.into())
             }
-            Refusal::Method(allowed) => {
+            Refusal::MethodNotAllowed(allowed) => {
                 (StatusCode::METHOD_NOT_ALLOWED, format!("this path takes only {allowed}"))
             }
-            Refusal::Keyless(allowed) => (
+            Refusal::MissingKey(allowed) => (
                 StatusCode::METHOD_NOT_ALLOWED,
                 format!("this path takes only {allowed}; {KEY_HINT}"),
             ),
@@ -68,7 +68,7 @@ impl Refusal {
 }
 
 /// Quotes the beginning of a caller's text, for an error.
-pub(super) fn quoted(text: &str) -> String {
+pub(super) fn quote_truncated(text: &str) -> String {
     format!("'{}'", String::from_iter(text.chars().take(40)).escape_debug())
 }
 
@@ -77,7 +77,7 @@ impl From<Error> for Refusal {
         // TiKV's protocol has only words for some errors.
         let status = match &error {
             Error::Invalid(text) if text.contains("storage.response-size-max") => {
-                return Refusal::ReadsTooMuch;
+                return Refusal::ReadLimitExceeded;
             }
             Error::Invalid(text) if text.contains("over its quota") => {
                 StatusCode::INSUFFICIENT_STORAGE
@@ -124,29 +124,29 @@ impl Reply {
     }
 
     pub(super) fn value(value: Vec<u8>) -> Reply {
-        Reply::typed("application/octet-stream", value.into_boxed_slice().into())
+        Reply::with_content_type("application/octet-stream", value.into_boxed_slice().into())
     }
 
     pub(super) fn json(text: impl Into<Bytes>) -> Reply {
-        Reply::typed("application/json", text.into())
+        Reply::with_content_type("application/json", text.into())
     }
 
-    pub(super) fn of(content: &impl Serialize) -> Reply {
+    pub(super) fn serialize(content: &impl Serialize) -> Reply {
         let mut text = serde_json::to_vec(content).expect("it is plain data");
         text.push(b'\n');
         Reply::json(text.into_boxed_slice())
     }
 
-    pub(super) fn typed(content_type: &str, body: Bytes) -> Reply {
-        let reply = Reply::empty(StatusCode::OK).with(header::CONTENT_TYPE, content_type);
+    pub(super) fn with_content_type(content_type: &str, body: Bytes) -> Reply {
+        let reply = Reply::empty(StatusCode::OK).with_header(header::CONTENT_TYPE, content_type);
         let mut reply = Reply { body, ..reply };
-        for (name, value) in INERT {
+        for (name, value) in SECURITY_HEADERS {
             reply.headers.insert(name, HeaderValue::from_static(value));
         }
         reply
     }
 
-    pub(super) fn with(mut self, name: HeaderName, value: &str) -> Reply {
+    pub(super) fn with_header(mut self, name: HeaderName, value: &str) -> Reply {
         self.headers.insert(name, value.parse().expect("no caller chooses a header"));
         self
     }
@@ -154,11 +154,11 @@ impl Reply {
 
 impl From<Refusal> for Reply {
     fn from(refusal: Refusal) -> Reply {
-        let (status, sentence) = refusal.explained();
-        let reply = Reply { status, ..Reply::of(&json!({ "error": sentence })) };
+        let (status, sentence) = refusal.status_and_message();
+        let reply = Reply { status, ..Reply::serialize(&json!({ "error": sentence })) };
         match refusal {
-            Refusal::Method(allowed) | Refusal::Keyless(allowed) => {
-                reply.with(header::ALLOW, allowed)
+            Refusal::MethodNotAllowed(allowed) | Refusal::MissingKey(allowed) => {
+                reply.with_header(header::ALLOW, allowed)
             }
             _ => reply,
         }
@@ -174,9 +174,9 @@ impl From<Reply> for Response {
 }
 
 /// A key or value in JSON. It takes at most twice its length, where escaped control characters would take six times.
-pub struct Data(pub Vec<u8>);
+pub struct JsonBytes(pub Vec<u8>);
 
-impl Serialize for Data {
+impl Serialize for JsonBytes {
     fn serialize<S: Serializer>(&self, to: S) -> std::result::Result<S::Ok, S::Error> {
         let is_plain = |byte: &u8| *byte >= b' ' || b"\t\n\r".contains(byte);
         match std::str::from_utf8(&self.0) {

@@ -7,18 +7,18 @@ use std::time::Duration;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode};
 use bytes::Bytes;
-use skerry_base::hex::{digit, from_hexadecimal};
+use skerry_base::hex::{from_hex, hex_digit};
 use skerry_client::{Scan, Start, WatchOptions};
 use skerry_proto::codec::KeyMode::{self, Raw, Transactional};
 use skerry_proto::region::compare_ends;
 
-use super::operations::{Get, Operation, Preconditions, Write, is_tag};
-use super::reply::{KEY_HINT, Refusal, Result, quoted};
+use super::operations::{Get, Operation, Preconditions, Write, is_entity_tag};
+use super::reply::{KEY_HINT, Refusal, Result, quote_truncated};
 
-const TIMEOUT_S: u64 = 10;
+const DEFAULT_TIMEOUT_S: u64 = 10;
 /// Stores end every call after a minute.
 const TIMEOUT_S_MAX: u64 = 60;
-const LIMIT: u64 = 100;
+const DEFAULT_LIMIT: u64 = 100;
 const LIMIT_MAX: u64 = 1_000;
 /// More than any request takes.
 const PARAMETERS_MAX: usize = 16;
@@ -31,11 +31,11 @@ pub(super) enum Route {
     Scan(KeyMode),
     Watch(KeyMode),
     Transaction,
-    Description,
+    OpenApi,
 }
 
 impl Route {
-    pub(super) fn of(method: &Method, path: &str) -> Result<Route> {
+    pub(super) fn parse(method: &Method, path: &str) -> Result<Route> {
         let mut segments = path.split('/').skip(2);
         let (name, has_key) = (segments.next().unwrap_or_default(), segments.next().is_some());
         let mode = if name == "raw" { Raw } else { Transactional };
@@ -43,21 +43,21 @@ impl Route {
             ("raw" | "txn", true, "GET" | "HEAD") => Ok(Route::Get(mode)),
             ("raw" | "txn", true, "PUT") => Ok(Route::Put(mode)),
             ("raw" | "txn", true, "DELETE") => Ok(Route::Delete(mode)),
-            ("raw" | "txn", true, _) => Err(Refusal::Method("GET, HEAD, PUT, DELETE")),
+            ("raw" | "txn", true, _) => Err(Refusal::MethodNotAllowed("GET, HEAD, PUT, DELETE")),
             ("raw" | "txn", false, "GET" | "HEAD") => Ok(Route::Scan(mode)),
             ("txn", false, "POST") => Ok(Route::Transaction),
-            ("raw", false, "PUT" | "DELETE") => Err(Refusal::Keyless("GET, HEAD")),
-            ("txn", false, "PUT" | "DELETE") => Err(Refusal::Keyless("GET, HEAD, POST")),
-            ("txn", false, _) => Err(Refusal::Method("GET, HEAD, POST")),
+            ("raw", false, "PUT" | "DELETE") => Err(Refusal::MissingKey("GET, HEAD")),
+            ("txn", false, "PUT" | "DELETE") => Err(Refusal::MissingKey("GET, HEAD, POST")),
+            ("txn", false, _) => Err(Refusal::MethodNotAllowed("GET, HEAD, POST")),
             ("watch", _, "GET") if path == "/kv/watch/raw" => Ok(Route::Watch(Raw)),
             ("watch", _, "GET") if path == "/kv/watch/txn" => Ok(Route::Watch(Transactional)),
             ("watch", _, "GET") => Err(Refusal::new(
                 StatusCode::NOT_FOUND,
                 "watches are at /kv/watch/raw and /kv/watch/txn",
             )),
-            ("watch", _, _) => Err(Refusal::Method("GET")),
-            ("openapi.json", false, "GET" | "HEAD") => Ok(Route::Description),
-            ("raw" | "openapi.json", false, _) => Err(Refusal::Method("GET, HEAD")),
+            ("watch", _, _) => Err(Refusal::MethodNotAllowed("GET")),
+            ("openapi.json", false, "GET" | "HEAD") => Ok(Route::OpenApi),
+            ("raw" | "openapi.json", false, _) => Err(Refusal::MethodNotAllowed("GET, HEAD")),
             _ => {
                 let sentence =
                     "keys are at /kv/raw/KEY and /kv/txn/KEY, as /kv/openapi.json describes";
@@ -80,12 +80,12 @@ impl Route {
             Route::Scan(_) => "txn_scan",
             Route::Watch(_) => "txn_watch",
             Route::Transaction => "transaction",
-            Route::Description => "openapi",
+            Route::OpenApi => "openapi",
         }
     }
 }
 
-pub(super) struct Request {
+pub(super) struct ParsedRequest {
     pub(super) keyspace: Option<String>,
     pub(super) timeout: Duration,
     /// Still without the body.
@@ -94,12 +94,12 @@ pub(super) struct Request {
     pub(super) watch: Option<WatchOptions>,
 }
 
-impl Request {
-    pub(super) fn parse(route: Route, head: &Parts) -> Result<Request> {
+impl ParsedRequest {
+    pub(super) fn parse(route: Route, head: &Parts) -> Result<ParsedRequest> {
         let mut query = Query::parse(head.uri.query().unwrap_or_default())?;
         let conditions = Preconditions {
-            if_match: tags(&head.headers, "If-Match")?,
-            if_none_match: tags(&head.headers, "If-None-Match")?,
+            if_match: parse_entity_tags(&head.headers, "If-Match")?,
+            if_none_match: parse_entity_tags(&head.headers, "If-None-Match")?,
         };
         let mut watch = None;
         let operation = match route {
@@ -127,7 +127,7 @@ impl Request {
                     "If-Match and If-None-Match are only for a single key",
                 ));
             }
-            Route::Scan(_) if query.given.contains_key("key") => {
+            Route::Scan(_) if query.remaining.contains_key("key") => {
                 return Err(Refusal::malformed(format!("this path scans; {KEY_HINT}")));
             }
             Route::Scan(mode) => Operation::Scan(mode, query.scan()?),
@@ -135,21 +135,22 @@ impl Request {
                 let options = watch.insert(query.watch(mode, &head.headers));
                 Operation::Scan(mode, Scan::range(options.start.clone(), options.end.clone()))
             }
-            Route::Transaction | Route::Description => Operation::Transaction(Default::default()),
+            Route::Transaction | Route::OpenApi => Operation::Transaction(Default::default()),
         };
-        let timeout =
-            Duration::from_secs(query.number("timeout", 1..=TIMEOUT_S_MAX)?.unwrap_or(TIMEOUT_S));
+        let timeout = Duration::from_secs(
+            query.number("timeout", 1..=TIMEOUT_S_MAX)?.unwrap_or(DEFAULT_TIMEOUT_S),
+        );
         let keyspace = query.text("keyspace");
-        query.finish().map(|()| Request { keyspace, timeout, operation, watch })
+        query.finish().map(|()| ParsedRequest { keyspace, timeout, operation, watch })
     }
 }
 
 /// Returns the value of a header that lists entity tags. A mistyped `If-None-Match` would let every write pass.
-fn tags(headers: &HeaderMap, name: &str) -> Result<Option<String>> {
+fn parse_entity_tags(headers: &HeaderMap, name: &str) -> Result<Option<String>> {
     let lines =
         headers.get_all(name).iter().map(|line| line.to_str().unwrap_or_default().to_string());
     match lines.reduce(|list, line| list + "," + &line) {
-        Some(list) if !list.split(',').map(str::trim).all(|it| it == "*" || is_tag(it)) => {
+        Some(list) if !list.split(',').map(str::trim).all(|it| it == "*" || is_entity_tag(it)) => {
             Err(Refusal::malformed(format!("{name} must be *, or the ETag of a response")))
         }
         list => Ok(list),
@@ -157,50 +158,50 @@ fn tags(headers: &HeaderMap, name: &str) -> Result<Option<String>> {
 }
 
 /// Unlike the usual decoders, this refuses a stray `%`, which would otherwise name an unintended key.
-fn percent_decoded(text: &str) -> Result<Vec<u8>> {
+fn percent_decode(text: &str) -> Result<Vec<u8>> {
     let (mut bytes, mut decoded) = (text.bytes(), Vec::with_capacity(text.len()));
     while let Some(byte) = bytes.next() {
         let mut half = || {
             let stray = || Refusal::malformed("% needs two hexadecimal digits; % itself is %25");
-            bytes.next().and_then(digit).ok_or_else(stray)
+            bytes.next().and_then(hex_digit).ok_or_else(stray)
         };
         decoded.push(if byte == b'%' { half()? << 4 | half()? } else { byte });
     }
     Ok(decoded)
 }
 
-fn narrowed(one: Scan, other: Scan) -> Scan {
+fn intersect(one: Scan, other: Scan) -> Scan {
     let end = std::cmp::min_by(one.end, other.end, |one, other| compare_ends(one, other));
     Scan::range(one.start.max(other.start), end)
 }
 
 struct Query {
     /// The parameters that were not taken yet.
-    given: BTreeMap<String, Vec<u8>>,
+    remaining: BTreeMap<String, Vec<u8>>,
     /// The names that were asked for.
-    known: Vec<&'static str>,
+    known_names: Vec<&'static str>,
 }
 
 impl Query {
     fn parse(query: &str) -> Result<Query> {
-        let mut given = BTreeMap::new();
+        let mut remaining = BTreeMap::new();
         for pair in
             query.replace('+', " ").split('&').filter(|it| !it.is_empty()).take(PARAMETERS_MAX)
         {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            if given.insert(name.to_string(), percent_decoded(value)?).is_some() {
+            if remaining.insert(name.to_string(), percent_decode(value)?).is_some() {
                 return Err(Refusal::malformed(format!(
                     "the parameter {} is given twice",
-                    quoted(name)
+                    quote_truncated(name)
                 )));
             }
         }
-        Ok(Query { given, known: Vec::new() })
+        Ok(Query { remaining, known_names: Vec::new() })
     }
 
     fn bytes(&mut self, name: &'static str) -> Option<Vec<u8>> {
-        self.known.push(name);
-        self.given.remove(name)
+        self.known_names.push(name);
+        self.remaining.remove(name)
     }
 
     fn text(&mut self, name: &'static str) -> Option<String> {
@@ -224,7 +225,7 @@ impl Query {
     fn key(&mut self, path: &str) -> Result<Vec<u8>> {
         match path.splitn(4, '/').nth(3).unwrap_or_default() {
             "" => Ok(self.bytes("key").unwrap_or_default()),
-            key => percent_decoded(key),
+            key => percent_decode(key),
         }
     }
 
@@ -232,14 +233,14 @@ impl Query {
     fn range(&mut self) -> Scan {
         let [prefix, start, end] =
             ["prefix", "start", "end"].map(|it| self.bytes(it).unwrap_or_default());
-        narrowed(Scan::range(start, end), Scan::prefix(prefix))
+        intersect(Scan::range(start, end), Scan::prefix(prefix))
     }
 
     fn watch(&mut self, mode: KeyMode, headers: &HeaderMap) -> WatchOptions {
         let header =
             |name| Some(String::from_utf8_lossy(headers.get(name)?.as_bytes()).into_owned());
         let key = self.bytes("key").map(|key| Scan::range(key.clone(), [&key[..], &[0]].concat()));
-        let Scan { start, end, .. } = narrowed(self.range(), key.unwrap_or_default());
+        let Scan { start, end, .. } = intersect(self.range(), key.unwrap_or_default());
         // A browser that reconnects repeats its first URL.
         let from = header("last-event-id").filter(|id| !id.is_empty()).or(self.text("from"));
         let mut options =
@@ -252,9 +253,9 @@ impl Query {
     fn scan(&mut self) -> Result<Scan> {
         let range = self.range();
         let (reverse, keys_only) = (self.flag("reverse")?, self.flag("keys_only")?);
-        let limit = Some(self.number("limit", 1..=LIMIT_MAX)?.unwrap_or(LIMIT) as usize);
+        let limit = Some(self.number("limit", 1..=LIMIT_MAX)?.unwrap_or(DEFAULT_LIMIT) as usize);
         // A cursor is the boundary between two pages.
-        let rest = match self.text("cursor").map(|text| from_hexadecimal(&text)) {
+        let rest = match self.text("cursor").map(|text| from_hex(&text)) {
             None => Scan::default(),
             Some(None) => {
                 return Err(Refusal::malformed("the cursor is not one that a scan has returned"));
@@ -262,17 +263,17 @@ impl Query {
             Some(Some(boundary)) if reverse => Scan::range("", boundary),
             Some(Some(boundary)) => Scan::range(boundary, ""),
         };
-        Ok(Scan { limit, reverse, keys_only, ..narrowed(range, rest) })
+        Ok(Scan { limit, reverse, keys_only, ..intersect(range, rest) })
     }
 
     fn finish(self) -> Result<()> {
-        Err(Refusal::malformed(match self.given.keys().next().map(String::as_str) {
+        Err(Refusal::malformed(match self.remaining.keys().next().map(String::as_str) {
             None => return Ok(()),
             Some("ttl") => "only raw keys can expire, and only a put takes ttl".to_string(),
             Some(name) => format!(
                 "this request has no parameter {}, only {}",
-                quoted(name),
-                self.known.join(", ")
+                quote_truncated(name),
+                self.known_names.join(", ")
             ),
         }))
     }

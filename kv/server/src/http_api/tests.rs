@@ -17,7 +17,7 @@ async fn a_body_gets_408_if_it_does_not_arrive_and_429_if_there_is_no_memory_for
         stopping,
     );
     let put = async |_| {
-        let peer = Peer::named("skerry-client", &SecurityConfig::default()).unwrap();
+        let peer = Peer::from_name("skerry-client", &SecurityConfig::default()).unwrap();
         let body = Body::from_stream(stream::pending::<std::io::Result<Bytes>>());
         let request = hyper::Request::put("/kv/raw/k").extension(peer).body(body).unwrap();
         api.handle(request).await.status().as_u16()

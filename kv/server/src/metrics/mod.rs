@@ -1,7 +1,7 @@
 //! The `/metrics` page: one registry per process, and the few metrics this crate records itself.
 //!
 //! Counters live next to the code they count. Values kept by other components (engines, storage, the process) are read
-//! at scrape time by a [`Source`] registered at startup.
+//! at scrape time by a [`MetricsSource`] registered at startup.
 //!
 //! **Invariant.** No label value comes from a client, so cardinality is bounded. Checked by
 //! `a_client_cannot_create_a_label_value`.
@@ -13,10 +13,10 @@ use prometheus::core::Collector;
 use prometheus::{
     HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, Opts, Registry,
 };
-pub use skerry_base::metrics::Reading;
+pub use skerry_base::metrics::MetricSample;
 pub use skerry_base::metrics::process::{
-    cpu_seconds, resident_bytes, resident_bytes_of, start_time_seconds, started, thread_seconds,
-    written_bytes,
+    cpu_seconds, process_started_at, resident_bytes, resident_bytes_of, start_time_seconds,
+    thread_cpu_seconds, written_bytes,
 };
 use skerry_base::metrics::{process, render};
 use skerry_proto::kvrpcpb::KeyError;
@@ -25,24 +25,24 @@ mod hot_keys;
 pub(crate) mod requests;
 pub(crate) mod slow_score;
 
-use requests::{RequestLog, SlowLog};
+use requests::{RequestRecorder, SlowLog};
 
 /// Upper bounds of the duration buckets, in seconds: from an in-memory read to a stuck disk.
-const SECONDS: &[f64] = &[
+const DURATION_BUCKETS_S: &[f64] = &[
     0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5,
     1.0, 2.5, 10.0,
 ];
 
-type IsKind = fn(&KeyError) -> bool;
+type ConflictPredicate = fn(&KeyError) -> bool;
 
-const CONFLICTS: [(&str, IsKind); 3] = [
+const CONFLICT_KINDS: [(&str, ConflictPredicate); 3] = [
     ("deadlock", |error| error.deadlock.is_some()),
     ("write", |error| error.conflict.is_some()),
     ("locked", |error| error.locked.is_some()),
 ];
 
 /// Returns the readings that are currently available.
-pub type Source = Box<dyn Fn() -> Vec<Reading> + Send + Sync>;
+pub type MetricsSource = Box<dyn Fn() -> Vec<MetricSample> + Send + Sync>;
 
 /// The shared registry and this crate's own metrics.
 pub struct Metrics {
@@ -55,8 +55,8 @@ pub struct Metrics {
     conflicts: IntCounterVec,
     pub(crate) forwarded: IntCounterVec,
     pub gc_dropped: IntCounter,
-    pub requests: RequestLog,
-    sources: Mutex<Vec<Source>>,
+    pub requests: RequestRecorder,
+    sources: Mutex<Vec<MetricsSource>>,
 }
 
 impl Metrics {
@@ -93,15 +93,18 @@ impl Metrics {
             conflicts: IntCounterVec::new(conflicts, &["kind"]).expect(WELL_FORMED),
             forwarded: IntCounterVec::new(forwarded, &["result"]).expect(WELL_FORMED),
             gc_dropped: IntCounter::with_opts(dropped).expect(WELL_FORMED),
-            requests: RequestLog::new(&registry, slow_log),
+            requests: RequestRecorder::new(&registry, slow_log),
             registry,
             rpc_requests: IntCounterVec::new(rpc_requests, &["method", "code"]).expect(WELL_FORMED),
-            rpc_seconds: HistogramVec::new(rpc_seconds.buckets(SECONDS.to_vec()), &["method"])
-                .expect(WELL_FORMED),
+            rpc_seconds: HistogramVec::new(
+                rpc_seconds.buckets(DURATION_BUCKETS_S.to_vec()),
+                &["method"],
+            )
+            .expect(WELL_FORMED),
             scheduler_requests: IntCounterVec::new(scheduler_requests, &["kind", "result"])
                 .expect(WELL_FORMED),
             scheduler_connected: IntGauge::with_opts(connected).expect(WELL_FORMED),
-            sources: Mutex::new(vec![Box::new(process::readings)]),
+            sources: Mutex::new(vec![Box::new(process::process_samples)]),
         };
         metrics.register(metrics.rpc_requests.clone());
         metrics.register(metrics.rpc_seconds.clone());
@@ -114,7 +117,7 @@ impl Metrics {
         for result in ["ok", "refused", "failed"] {
             metrics.forwarded.with_label_values(&[result]);
         }
-        for (kind, _) in CONFLICTS {
+        for (kind, _) in CONFLICT_KINDS {
             metrics.conflicts.with_label_values(&[kind]);
         }
         Arc::new(metrics)
@@ -127,30 +130,32 @@ impl Metrics {
     }
 
     /// Adds numbers that are read at each scrape.
-    pub fn add_source(&self, source: Source) {
+    pub fn add_source(&self, source: MetricsSource) {
         self.sources.lock().unwrap_or_else(PoisonError::into_inner).push(source);
     }
 
     /// Drops all sources, because they may hold components that are about to close.
-    pub fn forget_sources(&self) {
+    pub fn clear_sources(&self) {
         self.sources.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 
     /// Counts a completed request. `method` must be a name the server knows, never raw client input.
-    pub fn rpc_answered(&self, method: &str, code: &str, duration: Duration) {
+    pub fn record_rpc(&self, method: &str, code: &str, duration: Duration) {
         self.rpc_requests.with_label_values(&[method, code]).inc();
         self.rpc_seconds.with_label_values(&[method]).observe(duration.as_secs_f64());
     }
 
     /// Counts a request if one of its `errors` is a conflict with another transaction.
     pub fn count_conflict(&self, errors: &[KeyError]) {
-        if let Some((kind, _)) = CONFLICTS.iter().find(|(_, is_kind)| errors.iter().any(is_kind)) {
+        if let Some((kind, _)) =
+            CONFLICT_KINDS.iter().find(|(_, is_kind)| errors.iter().any(is_kind))
+        {
             self.conflicts.with_label_values(&[kind]).inc();
         }
     }
 
     /// Counts one exchange with the scheduler.
-    pub fn scheduler_exchange(&self, kind: &'static str, result: &'static str) {
+    pub fn record_scheduler_call(&self, kind: &'static str, result: &'static str) {
         self.scheduler_requests.with_label_values(&[kind, result]).inc();
         self.scheduler_connected.set(i64::from(result != "unreachable"));
     }
@@ -172,16 +177,16 @@ mod tests {
     #[test]
     fn the_page_shows_counters_durations_and_foreign_numbers() {
         let metrics = Metrics::new(None);
-        metrics.rpc_answered("RawGet", "0", Duration::from_micros(700));
-        metrics.rpc_answered("RawGet", "0", Duration::from_micros(70));
-        metrics.scheduler_exchange("store_heartbeat", "ok");
+        metrics.record_rpc("RawGet", "0", Duration::from_micros(700));
+        metrics.record_rpc("RawGet", "0", Duration::from_micros(70));
+        metrics.record_scheduler_call("store_heartbeat", "ok");
         metrics.add_source(Box::new(|| {
             let of_family = |family: &str, value| {
-                Reading::new("skerry_engine_table_bytes", "Table files.", value)
-                    .with("family", family)
+                MetricSample::new("skerry_engine_table_bytes", "Table files.", value)
+                    .with_label("family", family)
             };
             vec![
-                Reading::new("skerry_storage_writes_total", "Writes.", 9),
+                MetricSample::new("skerry_storage_writes_total", "Writes.", 9),
                 of_family("lock", 5),
                 of_family("raw", 6),
             ]

@@ -29,9 +29,9 @@ use super::hot_keys::HotKeys;
 use crate::logging::Redacted;
 
 /// One request in this many is counted for hot keys.
-const SAMPLE: u64 = 16;
+const SAMPLE_ONE_IN: u64 = 16;
 /// A key that was sampled less often between two heartbeats may have been sampled by chance.
-const SAMPLED_MIN: u64 = 3;
+const HOT_KEY_SAMPLES_MIN: u64 = 3;
 /// The slow requests, and the hot keys, in one heartbeat.
 const REPORTED_MAX: usize = 10;
 /// Keys are cut to this length, in the log as in heartbeats.
@@ -44,7 +44,7 @@ pub enum Access {
 }
 
 /// What a request asked for.
-pub struct Subject {
+pub struct RequestInfo {
     pub method: &'static str,
     pub access: Access,
     pub region_id: u64,
@@ -65,29 +65,29 @@ impl SlowLog {
     }
 }
 
-pub struct RequestLog {
+pub struct RequestRecorder {
     /// Indexed by [`Access`].
-    seconds: [Histogram; 2],
+    durations: [Histogram; 2],
     lock_wait_seconds: Histogram,
     slow_log: Option<SlowLog>,
-    interval: Mutex<Interval>,
+    interval: Mutex<IntervalStats>,
 }
 
 /// The time since the last heartbeat.
 #[derive(Default)]
-struct Interval {
-    began: Duration,
-    /// The contents of [`RequestLog::seconds`] at that time.
-    counts: [Counts; 2],
+struct IntervalStats {
+    started_at: Duration,
+    /// The contents of [`RequestRecorder::durations`] at that time.
+    counts: [BucketCounts; 2],
     slowest: Vec<SlowRequest>,
     hot_keys: HotKeys,
 }
 
 /// The requests in each of [`BUCKETS`], and those above the last.
-type Counts = [u64; BUCKETS.len() + 1];
+type BucketCounts = [u64; BUCKETS.len() + 1];
 
-impl RequestLog {
-    pub(super) fn new(registry: &Registry, slow_log: Option<SlowLog>) -> RequestLog {
+impl RequestRecorder {
+    pub(super) fn new(registry: &Registry, slow_log: Option<SlowLog>) -> RequestRecorder {
         const WELL_FORMED: &str = "names and buckets are constants of this file";
         let options = |name, help| HistogramOpts::new(name, help).buckets(BUCKETS.to_vec());
         let seconds = options("skerry_request_seconds", "Time to serve a client's read or write.");
@@ -96,27 +96,27 @@ impl RequestLog {
         let lock_wait_seconds = Histogram::with_opts(waits).expect(WELL_FORMED);
         registry.register(Box::new(seconds.clone())).expect(WELL_FORMED);
         registry.register(Box::new(lock_wait_seconds.clone())).expect(WELL_FORMED);
-        RequestLog {
-            seconds: ["read", "write"].map(|access| seconds.with_label_values(&[access])),
+        RequestRecorder {
+            durations: ["read", "write"].map(|access| seconds.with_label_values(&[access])),
             lock_wait_seconds,
             slow_log,
-            interval: Mutex::new(Interval {
-                began: SystemClock.monotonic(),
-                ..Interval::default()
+            interval: Mutex::new(IntervalStats {
+                started_at: SystemClock.monotonic(),
+                ..IntervalStats::default()
             }),
         }
     }
 
-    /// Records a request that has ended, however it ended. `began` is on the monotonic clock.
-    pub fn record(&self, subject: &Subject, began: Duration, times: &StageTimes) {
-        let (total, lock_wait) = (times.total(), times.of(Stage::Lock));
-        self.seconds[subject.access as usize].observe(total.as_secs_f64());
+    /// Records a request that has ended, however it ended. `started_at` is on the monotonic clock.
+    pub fn record(&self, subject: &RequestInfo, began: Duration, times: &StageTimes) {
+        let (total, lock_wait) = (times.total(), times.get(Stage::Lock));
+        self.durations[subject.access as usize].observe(total.as_secs_f64());
         if !lock_wait.is_zero() {
             self.lock_wait_seconds.observe(lock_wait.as_secs_f64());
         }
         let key = &subject.key[..subject.key.len().min(KEY_BYTES_MAX)];
         // The clock serves as a source of chance that threads do not have to share.
-        if splitmix64(began.as_nanos() as u64).is_multiple_of(SAMPLE) && !key.is_empty() {
+        if splitmix64(began.as_nanos() as u64).is_multiple_of(SAMPLE_ONE_IN) && !key.is_empty() {
             self.interval().hot_keys.count(subject.region_id, key, subject.access);
         }
         if let Some(slow_log) = self.slow_log.as_ref().filter(|log| log.is_slow(total)) {
@@ -128,7 +128,7 @@ impl RequestLog {
         }
     }
 
-    pub fn set_slow_ms(&self, threshold_ms: u32) {
+    pub fn set_slow_threshold_ms(&self, threshold_ms: u32) {
         self.slow_log
             .iter()
             .for_each(|log| log.threshold_ms.store(threshold_ms, Ordering::Relaxed));
@@ -137,16 +137,23 @@ impl RequestLog {
     /// Returns the activity since the last call.
     pub fn take_activity(&self) -> Activity {
         let mut interval = self.interval();
-        let (began, counts) = (SystemClock.monotonic(), self.seconds.each_ref().map(counts));
-        let past =
-            std::mem::replace(&mut *interval, Interval { began, counts, ..Interval::default() });
+        let (started_at, counts) =
+            (SystemClock.monotonic(), self.durations.each_ref().map(bucket_counts));
+        let past = std::mem::replace(
+            &mut *interval,
+            IntervalStats { started_at, counts, ..IntervalStats::default() },
+        );
         drop(interval);
-        let [reads, writes] = [0, 1].map(|access| buckets(&past.counts[access], &counts[access]));
-        let estimate =
-            |key: HotKey| HotKey { reads: key.reads * SAMPLE, writes: key.writes * SAMPLE, ..key };
-        let hot_keys = past.hot_keys.hottest(SAMPLED_MIN).into_iter().take(REPORTED_MAX);
+        let [reads, writes] =
+            [0, 1].map(|access| bucket_deltas(&past.counts[access], &counts[access]));
+        let estimate = |key: HotKey| HotKey {
+            reads: key.reads * SAMPLE_ONE_IN,
+            writes: key.writes * SAMPLE_ONE_IN,
+            ..key
+        };
+        let hot_keys = past.hot_keys.hottest(HOT_KEY_SAMPLES_MIN).into_iter().take(REPORTED_MAX);
         Activity {
-            interval_ms: microseconds(began.saturating_sub(past.began)) / 1_000,
+            interval_ms: microseconds(started_at.saturating_sub(past.started_at)) / 1_000,
             reads,
             writes,
             slow: past.slowest,
@@ -154,21 +161,21 @@ impl RequestLog {
         }
     }
 
-    fn interval(&self) -> MutexGuard<'_, Interval> {
+    fn interval(&self) -> MutexGuard<'_, IntervalStats> {
         self.interval.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn log_slow(logger: &Logger, subject: &Subject, key: &[u8], times: &StageTimes) {
+fn log_slow(logger: &Logger, subject: &RequestInfo, key: &[u8], times: &StageTimes) {
     let ms = |time: Duration| (microseconds(time) / 100) as f64 / 10.0;
     // Pairs are printed from last to first.
     info!(logger, "slow request";
-        "other_ms" => ms(times.of(Stage::Other)),
-        "apply_ms" => ms(times.of(Stage::Apply)),
-        "log_ms" => ms(times.of(Stage::Log)),
-        "lock_ms" => ms(times.of(Stage::Lock)),
-        "latch_ms" => ms(times.of(Stage::Latch)),
-        "queue_ms" => ms(times.of(Stage::Queue)),
+        "other_ms" => ms(times.get(Stage::Other)),
+        "apply_ms" => ms(times.get(Stage::Apply)),
+        "log_ms" => ms(times.get(Stage::Log)),
+        "lock_ms" => ms(times.get(Stage::Lock)),
+        "latch_ms" => ms(times.get(Stage::Latch)),
+        "queue_ms" => ms(times.get(Stage::Queue)),
         "total_ms" => ms(times.total()),
         "key" => %Redacted(key),
         "region" => subject.region_id,
@@ -176,8 +183,8 @@ fn log_slow(logger: &Logger, subject: &Subject, key: &[u8], times: &StageTimes) 
     );
 }
 
-fn slow_request(subject: &Subject, key: &[u8], times: &StageTimes) -> SlowRequest {
-    let us = |stage| microseconds(times.of(stage));
+fn slow_request(subject: &RequestInfo, key: &[u8], times: &StageTimes) -> SlowRequest {
+    let us = |stage| microseconds(times.get(stage));
     SlowRequest {
         at_ms: SystemClock.wall_ms(),
         region_id: subject.region_id,
@@ -192,11 +199,11 @@ fn slow_request(subject: &Subject, key: &[u8], times: &StageTimes) -> SlowReques
     }
 }
 
-fn counts(histogram: &Histogram) -> Counts {
+fn bucket_counts(histogram: &Histogram) -> BucketCounts {
     let metric = histogram.metric();
     let histogram = metric.get_histogram();
     let cumulative = histogram.get_bucket().iter().map(|bucket| bucket.cumulative_count());
-    let (mut counts, mut below) = (Counts::default(), 0);
+    let (mut counts, mut below) = (BucketCounts::default(), 0);
     for (count, up_to) in counts.iter_mut().zip(cumulative.chain([histogram.get_sample_count()])) {
         *count = up_to - std::mem::replace(&mut below, up_to);
     }
@@ -204,7 +211,7 @@ fn counts(histogram: &Histogram) -> Counts {
 }
 
 /// Returns the buckets that have grown. The open one at the end is reported at its lower bound.
-fn buckets(before: &Counts, now: &Counts) -> Vec<Bucket> {
+fn bucket_deltas(before: &BucketCounts, now: &BucketCounts) -> Vec<Bucket> {
     let bound = |number: usize| (BUCKETS[number.min(BUCKETS.len() - 1)] * 1e6).round() as u64;
     let bucket = |number: usize| Bucket {
         from_us: number.checked_sub(1).map_or(0, bound),
@@ -222,17 +229,17 @@ fn microseconds(time: Duration) -> u64 {
 mod tests {
     use super::*;
 
-    fn log() -> RequestLog {
+    fn log() -> RequestRecorder {
         let logger = Logger::root(slog::Discard, slog::o!());
         let slow_log = SlowLog { threshold_ms: 300.into(), logger };
-        RequestLog::new(&Registry::new(), Some(slow_log))
+        RequestRecorder::new(&Registry::new(), Some(slow_log))
     }
 
-    fn record(log: &RequestLog, access: Access, key: &[u8], began_ns: u64, log_ms: u64) {
+    fn record(log: &RequestRecorder, access: Access, key: &[u8], began_ns: u64, log_ms: u64) {
         let key = Bytes::copy_from_slice(key);
         let mut times = StageTimes::default();
         times.add(Stage::Log, Duration::from_millis(log_ms));
-        let subject = Subject { method: "RawPut", access, region_id: 7, key };
+        let subject = RequestInfo { method: "RawPut", access, region_id: 7, key };
         log.record(&subject, Duration::from_nanos(began_ns), &times);
     }
 

@@ -20,11 +20,11 @@ pub(crate) fn slow_score(storage: &dyn Storage, store: Option<&StoreHandle>) -> 
     let ratio = |value: Duration, from: Duration, to: Duration| {
         value.saturating_sub(from).as_secs_f64() / (to - from).as_secs_f64()
     };
-    let waiting = permits.waiting() as f64 / permits.commands_max() as f64;
+    let waiting = permits.waiter_count() as f64 / permits.commands_max() as f64;
     let of_disk = store.map_or(0.0, |store| {
         let (least, most) = (Duration::from_millis(100), Duration::from_millis(500));
-        let syncs = ratio(store.sync_time(), least, most);
-        syncs.max(ratio(store.disk_silence(), most, Duration::from_secs(2)))
+        let syncs = ratio(store.sync_latency(), least, most);
+        syncs.max(ratio(store.disk_stall_duration(), most, Duration::from_secs(2)))
     });
     score(waiting.max(of_disk))
 }

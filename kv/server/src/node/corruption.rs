@@ -9,37 +9,37 @@ use skerry_proto::types::StoreId;
 use skerry_raftstore::engine::rocks::CorruptedTable;
 use skerry_raftstore::store::repair;
 
-use super::opened::Opened;
+use super::engines::StoreEngines;
 use crate::error::Result;
-use crate::tasks::scrub::OUTVOTED;
+use crate::tasks::scrub::OUTVOTED_PREFIX;
 
 /// Corruption that leaves the rest of the store intact.
 pub struct LocalCorruption {
     /// For operators.
-    pub what: String,
+    pub description: String,
     /// The regions whose replicas must be given up.
     pub regions: Vec<Region>,
     table: Option<CorruptedTable>,
 }
 
-impl Opened {
+impl StoreEngines {
     /// Finds the corruption that an error's `text` describes. Returns `None` if it concerns the whole store.
-    pub fn locate(&self, text: &str) -> Result<Option<LocalCorruption>> {
+    pub fn locate_corruption(&self, text: &str) -> Result<Option<LocalCorruption>> {
         let outvoted = text
-            .strip_prefix(OUTVOTED)
+            .strip_prefix(OUTVOTED_PREFIX)
             .and_then(|rest| rest.split(' ').next()?.parse::<u64>().ok());
         if let Some(id) = outvoted {
-            let regions = repair::concerned(&*self.engine, |region| region.id == id)?;
+            let regions = repair::affected_regions(&*self.engine, |region| region.id == id)?;
             return Ok(Some(LocalCorruption {
-                what: format!("{OUTVOTED}{id}"),
+                description: format!("{OUTVOTED_PREFIX}{id}"),
                 regions,
                 table: None,
             }));
         }
         let Some(table) = self.engine.corrupted_table(text)? else { return Ok(None) };
-        let regions = repair::concerned(&*self.engine, |region| table.touches(region))?;
+        let regions = repair::affected_regions(&*self.engine, |region| table.overlaps(region))?;
         Ok(Some(LocalCorruption {
-            what: format!("table {}", table.name()),
+            description: format!("table {}", table.name()),
             regions,
             table: Some(table),
         }))
@@ -51,9 +51,13 @@ impl Opened {
     }
 
     /// Deletes the corrupted replicas, which their regions must have removed.
-    pub fn give_up(&self, store_id: StoreId, corruption: &LocalCorruption) -> Result<()> {
+    pub fn discard_corrupted_replicas(
+        &self,
+        store_id: StoreId,
+        corruption: &LocalCorruption,
+    ) -> Result<()> {
         // The tombstones come first: without the table the replicas would have wrong data.
-        repair::give_up(&*self.engine, store_id, &corruption.regions)?;
+        repair::tombstone_replicas(&*self.engine, store_id, &corruption.regions)?;
         Ok(corruption.table.as_ref().map_or(Ok(()), |table| self.engine.drop_table(table))?)
     }
 }

@@ -1,7 +1,7 @@
 //! Finds the data of a process in its `data-dir`, and keeps it from starting an empty cluster beside old data.
 //!
 //! 1. A process keeps its data directly in that directory, or in a subdirectory, so that several can share it
-//!    ([`Layout`]). Existing data is found in either place, whether a flag or a file has named the directory.
+//!    ([`DirLayout`]). Existing data is found in either place, whether a flag or a file has named the directory.
 //! 2. A process without data looks for the data of others: below the directory, and around it. While there is any, it
 //!    may join the cluster of that data, but neither found a cluster nor join another ([`DataDir::check_cluster`]).
 //!    A cluster whose scheduler runs there has not been left behind, and does not count.
@@ -15,19 +15,19 @@ use std::collections::{BTreeSet, VecDeque};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use skerry_raftstore::engine::directory::{Contents, Kind, inspect, is_locked};
+use skerry_raftstore::engine::directory::{DirectoryInfo, DirectoryKind, inspect, is_locked};
 use skerry_security::Dialer;
 use slog::{Logger, warn};
 
 use crate::config::address::port_of;
 use crate::error::{Error, Result};
-use crate::scheduler_client::{SchedulerClient, patiently};
+use crate::scheduler_client::{SchedulerClient, retry_while_unreachable};
 
 /// The subdirectories of a node.
-pub const SCHEDULER: &str = "scheduler";
-pub const STORE: &str = "store";
-const FIRST_STORE: &str = "store-1";
-const SECOND_SCHEDULER: &str = "scheduler-2";
+pub const SCHEDULER_DIR: &str = "scheduler";
+pub const STORE_DIR: &str = "store";
+const FIRST_STORE_DIR: &str = "store-1";
+const SECOND_SCHEDULER_DIR: &str = "scheduler-2";
 const NODE_PREFIX: &str = "node-";
 /// A name such as `node-1` was chosen by a person, and does not show that its parent is a shared `data-dir`.
 const NODE_PORT_MIN: u16 = 1024;
@@ -39,7 +39,7 @@ const SEARCHED_DIRECTORIES_MAX: usize = 10_000;
 
 /// The kind of process that needs a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Process {
+pub enum ProcessKind {
     Store,
     Scheduler,
     /// A scheduler on this port, and a store.
@@ -52,34 +52,36 @@ pub enum Process {
 
 /// Where a process puts new data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Layout {
+pub enum DirLayout {
     /// In the directory itself, which was named for this one process.
     Direct,
     /// In a subdirectory, because other processes may read the same configuration file.
     Shared,
 }
 
-impl Process {
-    fn path(self, root: &Path, layout: Layout) -> PathBuf {
+impl ProcessKind {
+    fn path(self, root: &Path, layout: DirLayout) -> PathBuf {
         match (layout, self) {
-            (Layout::Direct, _) | (_, Process::Cluster) => root.to_path_buf(),
-            (Layout::Shared, Process::Store) => root.join(FIRST_STORE),
-            (Layout::Shared, Process::Scheduler) => root.join(SCHEDULER),
-            (Layout::Shared, Process::Node { port }) => root.join(format!("{NODE_PREFIX}{port}")),
+            (DirLayout::Direct, _) | (_, ProcessKind::Cluster) => root.to_path_buf(),
+            (DirLayout::Shared, ProcessKind::Store) => root.join(FIRST_STORE_DIR),
+            (DirLayout::Shared, ProcessKind::Scheduler) => root.join(SCHEDULER_DIR),
+            (DirLayout::Shared, ProcessKind::Node { port }) => {
+                root.join(format!("{NODE_PREFIX}{port}"))
+            }
         }
     }
 
     /// Whether the data in `path` was written by this kind of process. A lone `scheduler` subdirectory does not show
     /// that of a node or a playground, because `skerry scheduler` writes one too.
-    fn recognizes(self, path: &Path) -> bool {
+    fn owns_data_in(self, path: &Path) -> bool {
         let holds = |path: &Path, wanted| {
             inspect(path).is_some_and(|contents| contents.kind.is_none_or(|kind| kind == wanted))
         };
         match self {
-            Process::Store => holds(path, Kind::Store),
-            Process::Scheduler => holds(path, Kind::Scheduler),
-            Process::Node { .. } => holds(&path.join(STORE), Kind::Store),
-            Process::Cluster => holds(&path.join(FIRST_STORE), Kind::Store),
+            ProcessKind::Store => holds(path, DirectoryKind::Store),
+            ProcessKind::Scheduler => holds(path, DirectoryKind::Scheduler),
+            ProcessKind::Node { .. } => holds(&path.join(STORE_DIR), DirectoryKind::Store),
+            ProcessKind::Cluster => holds(&path.join(FIRST_STORE_DIR), DirectoryKind::Store),
         }
     }
 }
@@ -90,23 +92,28 @@ pub struct DataDir {
     /// The value of `data-dir`.
     root: PathBuf,
     path: PathBuf,
-    process: Process,
-    layout: Layout,
+    process: ProcessKind,
+    layout: DirLayout,
 }
 
 impl DataDir {
     /// Finds the data of `process` in `root`. `layout` decides only if there is none, or some in both places.
-    pub fn locate(root: &Path, process: Process, layout: Layout, logger: &Logger) -> DataDir {
+    pub fn locate(
+        root: &Path,
+        process: ProcessKind,
+        layout: DirLayout,
+        logger: &Logger,
+    ) -> DataDir {
         let other_layout = match layout {
-            Layout::Direct => Layout::Shared,
-            Layout::Shared => Layout::Direct,
+            DirLayout::Direct => DirLayout::Shared,
+            DirLayout::Shared => DirLayout::Direct,
         };
         let preferred = process.path(root, layout);
         let other = process.path(root, other_layout);
 
-        let path = if other == preferred || !process.recognizes(&other) {
+        let path = if other == preferred || !process.owns_data_in(&other) {
             preferred
-        } else if process.recognizes(&preferred) {
+        } else if process.owns_data_in(&preferred) {
             // Release 0.1.0 could create both. An upgrade must go on with the data that was in use.
             warn!(logger, "the data directory holds a second set of data, which this process does not use";
                 "used" => %preferred.display(), "unused" => %other.display());
@@ -122,7 +129,7 @@ impl DataDir {
     }
 
     /// Makes the checks that need no other process, before any file is created. `join` lists the schedulers to join,
-    /// which may include the one at `own_address`.
+    /// which may include the one at `outbound_address`.
     pub fn check_start(&self, join: &[String], own_address: &str) -> Result<()> {
         self.check_no_store_left_out(join)?;
         let founds_alone = join.iter().all(|address| address == own_address);
@@ -132,9 +139,9 @@ impl DataDir {
     /// Refuses a node whose shared `data-dir` directly holds the data of a running node. It must not fall back to its
     /// subdirectory: the running process may be its own predecessor, which is still shutting down.
     pub fn check_not_taken(&self) -> Result<()> {
-        let subdirectory = self.process.path(&self.root, Layout::Shared);
-        let is_in_root = self.layout == Layout::Shared && self.path != subdirectory;
-        if !is_in_root || !is_locked(&self.path.join(SCHEDULER)) {
+        let subdirectory = self.process.path(&self.root, DirLayout::Shared);
+        let is_in_root = self.layout == DirLayout::Shared && self.path != subdirectory;
+        if !is_in_root || !is_locked(&self.path.join(SCHEDULER_DIR)) {
             return Ok(());
         }
 
@@ -147,7 +154,7 @@ impl DataDir {
     }
 
     fn check_no_store_left_out(&self, join: &[String]) -> Result<()> {
-        match self.store_left_out(join) {
+        match self.find_orphaned_store(join) {
             Some(store) => Err(self.refusal(&store, "start an empty store")),
             None => Ok(()),
         }
@@ -164,8 +171,8 @@ impl DataDir {
         if self.check_cluster(None).is_ok() {
             return Ok(());
         }
-        let scheduler = SchedulerClient::with(schedulers, dialer)?;
-        let cluster_id = patiently(logger, || scheduler.cluster_id()).await?;
+        let scheduler = SchedulerClient::with_dialer(schedulers, dialer)?;
+        let cluster_id = retry_while_unreachable(logger, || scheduler.cluster_id()).await?;
         self.check_cluster(Some(cluster_id))
     }
 
@@ -185,11 +192,13 @@ impl DataDir {
             nearby.iter().filter_map(|(path, _)| path.parent()).collect();
         let running: Vec<u64> = parents
             .into_iter()
-            .flat_map(|parent| search(parent, 1))
-            .filter(|(path, contents)| contents.kind == Some(Kind::Scheduler) && is_locked(path))
+            .flat_map(|parent| find_data_dirs(parent, 1))
+            .filter(|(path, contents)| {
+                contents.kind == Some(DirectoryKind::Scheduler) && is_locked(path)
+            })
             .filter_map(|(_, contents)| contents.cluster_id)
             .collect();
-        let is_left_behind = |contents: &Contents| match contents.cluster_id {
+        let is_left_behind = |contents: &DirectoryInfo| match contents.cluster_id {
             Some(id) => !running.contains(&id),
             // The remains of a broken directory must not keep its replacement from joining.
             None => joined.is_none(),
@@ -205,30 +214,30 @@ impl DataDir {
     pub fn has_cluster(&self) -> bool {
         let is_used = |name| inspect(&self.path.join(name)).is_some();
         match self.process {
-            Process::Store | Process::Scheduler => inspect(&self.path).is_some(),
-            Process::Node { .. } => is_used(SCHEDULER),
-            Process::Cluster => is_used(SCHEDULER) || is_used(SECOND_SCHEDULER),
+            ProcessKind::Store | ProcessKind::Scheduler => inspect(&self.path).is_some(),
+            ProcessKind::Node { .. } => is_used(SCHEDULER_DIR),
+            ProcessKind::Cluster => is_used(SCHEDULER_DIR) || is_used(SECOND_SCHEDULER_DIR),
         }
     }
 
     /// Returns a stopped store that a new one would take the place of: that of another command in the same directory,
     /// or that of a node whose port is no longer in `join`.
-    fn store_left_out(&self, join: &[String]) -> Option<PathBuf> {
-        if self.process.recognizes(&self.path) {
+    fn find_orphaned_store(&self, join: &[String]) -> Option<PathBuf> {
+        if self.process.owns_data_in(&self.path) {
             return None;
         }
         let candidates = match self.process {
-            Process::Scheduler => Vec::new(),
-            Process::Cluster => vec![self.path.join(STORE)],
+            ProcessKind::Scheduler => Vec::new(),
+            ProcessKind::Cluster => vec![self.path.join(STORE_DIR)],
             // It replaces a lost store in a known cluster, unless the scheduler is that of a playground.
-            Process::Node { .. } if self.has_cluster() => vec![self.path.join(FIRST_STORE)],
-            Process::Store | Process::Node { .. } => {
+            ProcessKind::Node { .. } if self.has_cluster() => vec![self.path.join(FIRST_STORE_DIR)],
+            ProcessKind::Store | ProcessKind::Node { .. } => {
                 let is_unlisted = |port| join.iter().all(|address| port_of(address) != port);
                 let nodes = subdirectories(&self.root).into_iter();
                 nodes
                     .filter(|node| node_port(node).is_some_and(is_unlisted))
-                    .map(|node| node.join(STORE))
-                    .chain([self.root.join(STORE), self.root.join(FIRST_STORE)])
+                    .map(|node| node.join(STORE_DIR))
+                    .chain([self.root.join(STORE_DIR), self.root.join(FIRST_STORE_DIR)])
                     .collect()
             }
         };
@@ -236,40 +245,46 @@ impl DataDir {
     }
 
     /// Returns the used data directories that `data-dir` may have been meant to name.
-    fn nearby_data(&self) -> Vec<(PathBuf, Contents)> {
-        let mut found = search(&self.root, SEARCH_DEPTH);
+    fn nearby_data(&self) -> Vec<(PathBuf, DirectoryInfo)> {
+        let mut found = find_data_dirs(&self.root, SEARCH_DEPTH);
 
         let root = fs::canonicalize(&self.root).or_else(|_| std::path::absolute(&self.root));
         let root = root.unwrap_or_else(|_| self.root.clone());
         for ancestor in root.ancestors().skip(1) {
-            found.extend(search(ancestor, 0));
+            found.extend(find_data_dirs(ancestor, 0));
         }
 
         // The directory of a node or a playground has no manifest of its own, only its parts have.
         for ancestor in root.ancestors().skip(1).take(SEARCH_DEPTH) {
-            let has_store =
-                [STORE, FIRST_STORE].iter().any(|name| inspect(&ancestor.join(name)).is_some());
+            let has_store = [STORE_DIR, FIRST_STORE_DIR]
+                .iter()
+                .any(|name| inspect(&ancestor.join(name)).is_some());
             if has_store {
-                found.extend(search(&ancestor.join(SCHEDULER), 0));
+                found.extend(find_data_dirs(&ancestor.join(SCHEDULER_DIR), 0));
             }
 
             // The ancestor may also be the shared `data-dir` of nodes, on any ports.
             for node in subdirectories(ancestor) {
                 if node_port(&node).is_some_and(|port| port >= NODE_PORT_MIN) {
-                    found.extend(search(&node, 1));
+                    found.extend(find_data_dirs(&node, 1));
                 }
             }
         }
 
         // Siblings usually belong to other processes. They count only if this process would use them, given the parent.
-        let is_single = matches!(self.process, Process::Store | Process::Scheduler);
+        let is_single = matches!(self.process, ProcessKind::Store | ProcessKind::Scheduler);
         let layouts =
-            if is_single { vec![self.layout] } else { vec![Layout::Direct, Layout::Shared] };
+            if is_single { vec![self.layout] } else { vec![DirLayout::Direct, DirLayout::Shared] };
         for layout in layouts {
             let in_parent = root.parent().map(|parent| self.process.path(parent, layout));
-            if let Some(path) = in_parent.filter(|path| self.process.recognizes(path)) {
-                for part in [path.join(SCHEDULER), path.join(STORE), path.join(FIRST_STORE), path] {
-                    found.extend(search(&part, 0));
+            if let Some(path) = in_parent.filter(|path| self.process.owns_data_in(path)) {
+                for part in [
+                    path.join(SCHEDULER_DIR),
+                    path.join(STORE_DIR),
+                    path.join(FIRST_STORE_DIR),
+                    path,
+                ] {
+                    found.extend(find_data_dirs(&part, 0));
                 }
             }
         }
@@ -279,13 +294,13 @@ impl DataDir {
     fn refusal(&self, old: &Path, action: &str) -> Error {
         let path = self.path.display();
         let is_own_store = match self.process {
-            Process::Node { .. } => old == self.path.join(STORE),
-            Process::Cluster => old == self.path.join(FIRST_STORE),
-            Process::Store | Process::Scheduler => false,
+            ProcessKind::Node { .. } => old == self.path.join(STORE_DIR),
+            ProcessKind::Cluster => old == self.path.join(FIRST_STORE_DIR),
+            ProcessKind::Store | ProcessKind::Scheduler => false,
         };
         let advice = if is_own_store {
             format!(
-                "put {path}/{SCHEDULER} back, join a running scheduler of its cluster, or \
+                "put {path}/{SCHEDULER_DIR} back, join a running scheduler of its cluster, or \
                  rebuild one with `skerry scheduler --recover ADDRESSES`"
             )
         } else {
@@ -300,12 +315,12 @@ impl DataDir {
 }
 
 /// Checks the directory of a playground or an embedded database, which joins no other process.
-pub fn check_whole_cluster(root: &Path, logger: &Logger) -> Result<()> {
-    DataDir::locate(root, Process::Cluster, Layout::Direct, logger).check_start(&[], "")
+pub fn check_single_process_cluster(root: &Path, logger: &Logger) -> Result<()> {
+    DataDir::locate(root, ProcessKind::Cluster, DirLayout::Direct, logger).check_start(&[], "")
 }
 
 /// Returns the used data directories at `start`, and up to `depth` levels below it.
-fn search(start: &Path, depth: usize) -> Vec<(PathBuf, Contents)> {
+fn find_data_dirs(start: &Path, depth: usize) -> Vec<(PathBuf, DirectoryInfo)> {
     let mut found = Vec::new();
     let mut queue = VecDeque::from([(start.to_path_buf(), 0)]);
     for _ in 0..SEARCHED_DIRECTORIES_MAX {

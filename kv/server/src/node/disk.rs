@@ -9,7 +9,7 @@
 //! | almost none | *exhausted*: store no client writes until space is freed |
 //!
 //! 1. The disk is checked ten times a second if it could fill up soon, otherwise once a second.
-//! 2. The reserve ([`Reserve`]) is created, or recreated, when there is plenty of space.
+//! 2. The reserve ([`ReserveFile`]) is created, or recreated, when there is plenty of space.
 //! 3. A released reserve still counts as used: its space is for deletes and compactions, not for new data.
 //! 4. Whatever its state, ranges with much deleted or expired data are compacted ([`RocksEngine::compact_garbage`]).
 //! 5. A scheduler writes very little, but other processes can fill its disk. It keeps a reserve and logs warnings.
@@ -25,7 +25,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use skerry_base::time::{Clock, SystemClock};
 use skerry_proto::metapb::DiskUsage;
-use skerry_raftstore::engine::disk::{Disk, Reserve};
+use skerry_raftstore::engine::disk::{DiskStats, ReserveFile};
 use skerry_raftstore::engine::log::LogEngine;
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::shared::disk_space::AppendLimits;
@@ -37,90 +37,96 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use crate::config::{Config, StorageConfig};
 
 /// The check interval for a disk that could fill up soon.
-const SOON: Duration = Duration::from_millis(100);
+const FAST_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The check interval otherwise.
-const LATER: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Checks to skip after a reclaim step that found nothing.
 const IDLE_CHECKS: u32 = 5;
 /// Reclaim steps per log purge while the disk is full: about a second.
 const STEPS_PER_PURGE: u32 = 10;
 /// The search for garbage and its compactions take one part in this many of a thread's time.
-const COMPACTION_PART: u32 = 20;
+const COMPACTION_TIME_DIVISOR: u32 = 20;
 /// After a rest, they may use their part of this much time at once.
 const COMPACTION_BURST: Duration = Duration::from_secs(120);
 /// They get a second more for each time that they free this many bytes, up to half of the time.
-const BYTES_FOR_A_SECOND: f64 = (40 << 20) as f64;
+const FREED_BYTES_PER_EXTRA_SECOND: f64 = (40 << 20) as f64;
 /// At most 1/N of a disk is kept free.
-const FREE_PART: u64 = 5;
+const FREE_SPACE_DIVISOR: u64 = 5;
 /// At most 1/N of a disk is used for the reserve.
-const RESERVE_PART: u64 = 10;
+const RESERVE_DIVISOR: u64 = 10;
 /// The largest reserve that a scheduler needs.
-const SCHEDULER_RESERVE: u64 = 64 << 20;
+const SCHEDULER_RESERVE_BYTES_MAX: u64 = 64 << 20;
 
 /// Disk space limits, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Limits {
+pub(super) struct DiskLimits {
     /// Space that writes adding data must leave free; 0 disables the limit.
     free_min: u64,
     /// The size of the reserve; 0 for none.
     reserve: u64,
 }
 
-impl Limits {
-    pub(super) fn of_store(config: &StorageConfig) -> Limits {
+impl DiskLimits {
+    pub(super) fn for_store(config: &StorageConfig) -> DiskLimits {
         let (free_min, reserve) = (config.disk_free_min, config.disk_reserve_size);
-        Limits { free_min: free_min.bytes(), reserve: reserve.bytes() }
+        DiskLimits { free_min: free_min.bytes(), reserve: reserve.bytes() }
     }
 
-    pub(super) fn of_scheduler(config: &StorageConfig) -> Limits {
-        let limits = Limits::of_store(config);
-        Limits { reserve: limits.reserve.min(SCHEDULER_RESERVE), ..limits }
+    pub(super) fn for_scheduler(config: &StorageConfig) -> DiskLimits {
+        let limits = DiskLimits::for_store(config);
+        DiskLimits { reserve: limits.reserve.min(SCHEDULER_RESERVE_BYTES_MAX), ..limits }
     }
 
     /// Caps the limits for a disk of size `capacity`.
-    fn on(self, capacity: u64) -> Limits {
-        Limits {
-            free_min: self.free_min.min(capacity / FREE_PART),
-            reserve: self.reserve.min(capacity / RESERVE_PART),
+    fn cap_to_disk(self, capacity: u64) -> DiskLimits {
+        DiskLimits {
+            free_min: self.free_min.min(capacity / FREE_SPACE_DIVISOR),
+            reserve: self.reserve.min(capacity / RESERVE_DIVISOR),
         }
     }
 
     /// The threshold of [`DiskUsage::Short`].
-    fn short(self) -> u64 {
+    fn short_threshold(self) -> u64 {
         self.free_min + self.free_min / 2
     }
 
     /// The threshold of [`DiskUsage::Exhausted`]: the store itself needs the remaining space.
-    fn exhausted(self) -> u64 {
+    fn exhausted_threshold(self) -> u64 {
         (self.reserve / 4).max(self.free_min / 16)
     }
 
     /// Returns how much of the `free` bytes snapshots may take. They stop well before the disk is exhausted, which
     /// would also stop the deletes that free space.
     fn snapshot_bytes_max(self, free: u64) -> u64 {
-        if self.free_min == 0 { u64::MAX } else { free.saturating_sub(2 * self.exhausted()) }
+        if self.free_min == 0 {
+            u64::MAX
+        } else {
+            free.saturating_sub(2 * self.exhausted_threshold())
+        }
     }
 
-    /// Returns how much of the `free` bytes of a full disk entries may take, given the bytes `held` in the reserve.
+    /// Returns how much of the `free` bytes of a full disk entries may take, given the bytes `size` in the reserve.
     /// A backlog stops where snapshots do, and gets nothing of a released reserve.
     fn append_limits(self, free: u64, held: u64) -> AppendLimits {
         let spare = free.saturating_sub(self.reserve.saturating_sub(held));
         AppendLimits {
             general: self.snapshot_bytes_max(spare),
-            caught_up: free.saturating_sub(self.exhausted() / 2).min(self.exhausted()),
+            caught_up: free
+                .saturating_sub(self.exhausted_threshold() / 2)
+                .min(self.exhausted_threshold()),
         }
     }
 
-    /// Returns the new state, given the `free` bytes, the bytes `held` in the reserve and the previous state.
+    /// Returns the new state, given the `free` bytes, the bytes `size` in the reserve and the previous state.
     fn classify(self, free: u64, held: u64, before: DiskUsage) -> DiskUsage {
         if self.free_min == 0 {
             return DiskUsage::Enough;
         }
         let spare = free.saturating_sub(self.reserve.saturating_sub(held));
         let states = [
-            (DiskUsage::Exhausted, free, self.exhausted()),
+            (DiskUsage::Exhausted, free, self.exhausted_threshold()),
             (DiskUsage::Full, spare, self.free_min),
-            (DiskUsage::Short, spare, self.short()),
+            (DiskUsage::Short, spare, self.short_threshold()),
         ];
         let is_in = |(state, free, limit): &(DiskUsage, u64, u64)| {
             *free < limit + if before >= *state { limit / 8 } else { 0 }
@@ -130,22 +136,22 @@ impl Limits {
 }
 
 /// The engines from which a store can reclaim space.
-pub(super) struct Clearable {
+pub(super) struct SpaceReclaimer {
     pub(super) engine: Arc<RocksEngine>,
     pub(super) log: Arc<dyn LogEngine>,
 }
 
-impl Clearable {
+impl SpaceReclaimer {
     /// Compacts garbage until `stop`. A running step holds the engine, so it is finished first.
     async fn compact(&self, space: &DiskSpace, stop: impl Future<Output = ()>, logger: &Logger) {
         let (mut stop, mut pacing) =
-            (pin!(stop), CompactionPace { debt: Duration::ZERO, pause: LATER });
-        while tokio::time::timeout(pacing.pause, &mut stop).await.is_err() {
+            (pin!(stop), CompactionThrottle { debt: Duration::ZERO, delay: CHECK_INTERVAL });
+        while tokio::time::timeout(pacing.delay, &mut stop).await.is_err() {
             let (engine, began) = (Arc::clone(&self.engine), SystemClock.monotonic());
-            let is_full = space.own() >= DiskUsage::Full;
+            let is_full = space.local_usage() >= DiskUsage::Full;
             let step = move || {
                 // One that fails every time must not stop the other.
-                let (tables, blobs) = (engine.compact_garbage(), engine.collect_blobs(is_full));
+                let (tables, blobs) = (engine.compact_garbage(), engine.gc_blobs(is_full));
                 tables.and_then(|tables| Ok(tables + blobs?))
             };
             let Ok(step) = spawn_blocking(step).await else { return };
@@ -159,7 +165,7 @@ impl Clearable {
 
     /// Runs one blocking reclaim step. Returns whether there may be more to reclaim. Only some steps purge the log:
     /// after too many fruitless purges, the log engine rewrites the entries that pin its files.
-    fn clear(&self, step: u32, logger: &Logger) -> bool {
+    fn reclaim(&self, step: u32, logger: &Logger) -> bool {
         let purged =
             if step.is_multiple_of(STEPS_PER_PURGE) { self.log.purge() } else { Ok(Vec::new()) };
         // Only warn: a broken engine also fails its writes, which terminates the process.
@@ -174,44 +180,44 @@ impl Clearable {
 }
 
 /// Keeps compactions of garbage to their part of the time.
-struct CompactionPace {
+struct CompactionThrottle {
     debt: Duration,
     /// The time between the last step and the next.
-    pause: Duration,
+    delay: Duration,
 }
 
-impl CompactionPace {
+impl CompactionThrottle {
     fn after_step(&mut self, took: Duration, freed: u64, is_full: bool) {
-        let earned = Duration::from_secs_f64(freed as f64 / BYTES_FOR_A_SECOND);
-        self.debt = (self.debt + took * COMPACTION_PART)
-            .saturating_sub(self.pause + earned * COMPACTION_PART);
+        let earned = Duration::from_secs_f64(freed as f64 / FREED_BYTES_PER_EXTRA_SECOND);
+        self.debt = (self.debt + took * COMPACTION_TIME_DIVISOR)
+            .saturating_sub(self.delay + earned * COMPACTION_TIME_DIVISOR);
         if is_full {
             // Clients wait for the space, and the first steps may free none.
             self.debt = Duration::ZERO;
         }
-        self.pause = self.debt.saturating_sub(COMPACTION_BURST).max(took).max(LATER);
+        self.delay = self.debt.saturating_sub(COMPACTION_BURST).max(took).max(CHECK_INTERVAL);
     }
 }
 
 /// Schedules reclaim steps while the disk is full.
 #[derive(Default)]
-struct Pace {
+struct ReclaimSchedule {
     /// Steps taken so far.
     steps: u32,
     /// Disk checks left until the next step.
-    rest: u32,
+    checks_to_skip: u32,
 }
 
-impl Pace {
+impl ReclaimSchedule {
     /// Records a finished step. If it found nothing, pauses: clients must first delete more.
-    fn ended(&mut self, has_found: bool) {
-        self.rest = if has_found { 0 } else { IDLE_CHECKS + 1 };
+    fn on_step_finished(&mut self, has_found: bool) {
+        self.checks_to_skip = if has_found { 0 } else { IDLE_CHECKS + 1 };
     }
 
     /// Called after each disk check. Returns the number of the step to run now, if any.
-    fn next(&mut self, may_clear: bool) -> Option<u32> {
-        self.rest = self.rest.saturating_sub(1);
-        (may_clear && self.rest == 0).then(|| {
+    fn next_step(&mut self, may_clear: bool) -> Option<u32> {
+        self.checks_to_skip = self.checks_to_skip.saturating_sub(1);
+        (may_clear && self.checks_to_skip == 0).then(|| {
             self.steps = self.steps.wrapping_add(1);
             self.steps - 1
         })
@@ -221,8 +227,8 @@ impl Pace {
 /// Tracks the state of a disk and manages its reserve.
 pub(super) struct DiskMonitor {
     directory: PathBuf,
-    limits: Limits,
-    reserve: Reserve,
+    limits: DiskLimits,
+    reserve: ReserveFile,
     state: DiskUsage,
     snapshot_bytes_max: u64,
     append_limits: Option<AppendLimits>,
@@ -231,8 +237,8 @@ pub(super) struct DiskMonitor {
 
 impl DiskMonitor {
     /// Creates a monitor for the disk that holds `directory`.
-    pub(super) fn new(directory: &Path, limits: Limits, logger: Logger) -> DiskMonitor {
-        let (directory, reserve) = (directory.to_path_buf(), Reserve::of(directory));
+    pub(super) fn new(directory: &Path, limits: DiskLimits, logger: Logger) -> DiskMonitor {
+        let (directory, reserve) = (directory.to_path_buf(), ReserveFile::new(directory));
         DiskMonitor {
             directory,
             limits,
@@ -249,38 +255,39 @@ impl DiskMonitor {
         self,
         space: Arc<DiskSpace>,
         config: watch::Receiver<Config>,
-        clearable: Clearable,
+        clearable: SpaceReclaimer,
         stop: impl Future<Output = ()>,
     ) {
         let (clearable, stop, logger) = (Arc::new(clearable), stop.shared(), self.logger.clone());
         tokio::join!(
             clearable.compact(&space, stop.clone(), &logger),
-            self.watch(space.clone(), config, clearable.clone(), stop)
+            self.monitor(space.clone(), config, clearable.clone(), stop)
         );
     }
 
-    async fn watch(
+    async fn monitor(
         mut self,
         space: Arc<DiskSpace>,
         config: watch::Receiver<Config>,
-        clearable: Arc<Clearable>,
+        clearable: Arc<SpaceReclaimer>,
         stop: impl Future<Output = ()>,
     ) {
         let mut stop = pin!(stop);
-        let (mut step, mut pace): (Option<JoinHandle<bool>>, _) = (None, Pace::default());
+        let (mut step, mut pace): (Option<JoinHandle<bool>>, _) =
+            (None, ReclaimSchedule::default());
         loop {
-            self.limits = Limits::of_store(&config.borrow().storage);
+            self.limits = DiskLimits::for_store(&config.borrow().storage);
             let pause = self.check().await;
             space.set_append_limits(self.append_limits);
-            space.set_own(self.state);
+            space.set_local_usage(self.state);
             space.set_snapshot_bytes_max(self.snapshot_bytes_max);
             if let Some(ended) = step.take_if(|step| step.is_finished()) {
-                pace.ended(ended.await.unwrap_or(false));
+                pace.on_step_finished(ended.await.unwrap_or(false));
             }
             let may_clear = self.state >= DiskUsage::Full && step.is_none();
-            if let Some(number) = pace.next(may_clear) {
+            if let Some(number) = pace.next_step(may_clear) {
                 let (clearable, logger) = (Arc::clone(&clearable), self.logger.clone());
-                step = Some(spawn_blocking(move || clearable.clear(number, &logger)));
+                step = Some(spawn_blocking(move || clearable.reclaim(number, &logger)));
             }
             tokio::select! {
                 () = &mut stop => break,
@@ -304,27 +311,29 @@ impl DiskMonitor {
     /// Checks the disk once, and creates or releases the reserve. Returns the time until the next check.
     async fn check(&mut self) -> Duration {
         // If the disk cannot be queried, the failure will surface elsewhere.
-        let Ok(Disk { capacity, free }) = Disk::of(&self.directory) else { return LATER };
-        let (limits, held) = (self.limits.on(capacity), self.reserve.held());
-        self.enter(limits.classify(free, held, self.state), free);
+        let Ok(DiskStats { capacity, free }) = DiskStats::for_path(&self.directory) else {
+            return CHECK_INTERVAL;
+        };
+        let (limits, held) = (self.limits.cap_to_disk(capacity), self.reserve.size());
+        self.set_state(limits.classify(free, held, self.state), free);
         self.snapshot_bytes_max = limits.snapshot_bytes_max(free);
         self.append_limits = Some(limits.append_limits(free, held));
         let wanted = if free < held / 2 { 0 } else { limits.reserve };
         // Creating the reserve must not make the disk look nearly full to the scheduler.
         let has_space = free >= 2 * limits.free_min.max(limits.reserve) + limits.reserve;
         if held != wanted && (wanted == 0 || has_space) {
-            self.hold(wanted).await;
+            self.resize_reserve(wanted).await;
         }
         let is_close = free < 4 * limits.free_min.max(limits.reserve);
-        if is_close { SOON } else { LATER }
+        if is_close { FAST_CHECK_INTERVAL } else { CHECK_INTERVAL }
     }
 
     /// Creates a reserve of `bytes`, or releases it if `bytes` is 0.
-    async fn hold(&self, bytes: u64) {
+    async fn resize_reserve(&self, bytes: u64) {
         let reserve = self.reserve.clone();
         let change = move || match bytes {
-            0 => reserve.give_back(),
-            bytes => reserve.make(bytes),
+            0 => reserve.release(),
+            bytes => reserve.create(bytes),
         };
         let mebibytes = bytes >> 20;
         match spawn_blocking(change).await {
@@ -340,7 +349,7 @@ impl DiskMonitor {
         }
     }
 
-    fn enter(&mut self, state: DiskUsage, free: u64) {
+    fn set_state(&mut self, state: DiskUsage, free: u64) {
         if std::mem::replace(&mut self.state, state) == state {
             return;
         }
@@ -369,23 +378,23 @@ mod tests {
     #[test]
     fn a_long_compaction_is_followed_by_a_rest_unless_it_frees_much_or_the_disk_is_full() {
         let seconds = |freed, is_full| {
-            let mut pacing = CompactionPace { debt: Duration::ZERO, pause: LATER };
+            let mut pacing = CompactionThrottle { debt: Duration::ZERO, delay: CHECK_INTERVAL };
             pacing.after_step(Duration::from_secs(10), freed, is_full);
-            pacing.pause.as_secs()
+            pacing.delay.as_secs()
         };
         assert_eq!([seconds(0, false), seconds(1 << 30, false), seconds(0, true)], [79, 10, 10]);
     }
 
     #[test]
     fn large_disks_keep_what_is_configured_and_small_ones_a_part() {
-        let limits = Limits::of_store(&StorageConfig::default());
-        assert_eq!(limits.on(1_000 * GIB), Limits { free_min: 5 * GIB, reserve: GIB });
-        assert_eq!(limits.on(GIB), Limits { free_min: GIB / 5, reserve: GIB / 10 });
+        let limits = DiskLimits::for_store(&StorageConfig::default());
+        assert_eq!(limits.cap_to_disk(1_000 * GIB), DiskLimits { free_min: 5 * GIB, reserve: GIB });
+        assert_eq!(limits.cap_to_disk(GIB), DiskLimits { free_min: GIB / 5, reserve: GIB / 10 });
     }
 
     #[test]
     fn a_backlog_gets_neither_the_last_space_nor_a_released_reserve() {
-        let limits = Limits { free_min: 800, reserve: 160 };
+        let limits = DiskLimits { free_min: 800, reserve: 160 };
         assert_eq!(limits.append_limits(700, 160), AppendLimits { general: 600, caught_up: 50 });
         assert_eq!(limits.append_limits(239, 0), AppendLimits { general: 0, caught_up: 50 });
         assert_eq!(limits.append_limits(25, 0), AppendLimits { general: 0, caught_up: 0 });
@@ -393,7 +402,7 @@ mod tests {
 
     #[test]
     fn a_disk_that_fills_up_and_is_emptied_goes_through_all_states() {
-        let limits = Limits { free_min: 800, reserve: 160 };
+        let limits = DiskLimits { free_min: 800, reserve: 160 };
         let mut state = DiskUsage::Enough;
         let mut seen = Vec::new();
         // The reserve is released at 79 and restored at the end.
@@ -428,18 +437,18 @@ mod tests {
 
     #[test]
     fn a_full_disk_is_cleared_again_after_a_rest_if_nothing_was_found() {
-        let mut pace = Pace::default();
-        assert_eq!((pace.next(false), pace.next(true)), (None, Some(0)));
-        pace.ended(true);
-        assert_eq!(pace.next(true), Some(1));
-        pace.ended(false);
-        let rested = (0..2 * IDLE_CHECKS).position(|_| pace.next(true).is_some());
+        let mut pace = ReclaimSchedule::default();
+        assert_eq!((pace.next_step(false), pace.next_step(true)), (None, Some(0)));
+        pace.on_step_finished(true);
+        assert_eq!(pace.next_step(true), Some(1));
+        pace.on_step_finished(false);
+        let rested = (0..2 * IDLE_CHECKS).position(|_| pace.next_step(true).is_some());
         assert_eq!(rested, Some(IDLE_CHECKS as usize));
     }
 
     #[test]
     fn without_a_limit_nothing_is_refused() {
-        let limits = Limits { free_min: 0, reserve: 160 };
+        let limits = DiskLimits { free_min: 0, reserve: 160 };
         assert_eq!(limits.classify(0, 0, DiskUsage::Enough), DiskUsage::Enough);
     }
 
@@ -448,19 +457,19 @@ mod tests {
     async fn a_reserve_is_made_where_there_is_space_and_given_back_when_the_disk_is_nearly_full() {
         let directory = tempfile::tempdir().expect("a temporary directory can be made");
         let (limits, logger) = (
-            Limits { free_min: 1 << 20, reserve: 1 << 20 },
+            DiskLimits { free_min: 1 << 20, reserve: 1 << 20 },
             Logger::root(slog::Discard, slog::o!()),
         );
         let mut monitor = DiskMonitor::new(directory.path(), limits, logger);
         monitor.check().await;
-        assert_eq!((monitor.reserve.held(), monitor.state), (1 << 20, DiskUsage::Enough));
+        assert_eq!((monitor.reserve.size(), monitor.state), (1 << 20, DiskUsage::Enough));
         // A huge sparse reserve file makes the free space look small.
-        let free = Disk::of(directory.path()).expect("a disk").free;
+        let free = DiskStats::for_path(directory.path()).expect("a disk").free;
         let reserve = std::fs::File::create(directory.path().join("reserve")).expect("a file");
         reserve.set_len(3 * free).expect("it takes nothing");
         monitor.check().await;
-        assert_eq!(monitor.reserve.held(), 0);
+        assert_eq!(monitor.reserve.size(), 0);
         monitor.check().await;
-        assert_eq!(monitor.reserve.held(), 1 << 20, "there is space again");
+        assert_eq!(monitor.reserve.size(), 1 << 20, "there is space again");
     }
 }

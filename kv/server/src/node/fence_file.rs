@@ -19,11 +19,11 @@ use crate::scheduler_client::Fence;
 const FILE_NAME: &str = "fence";
 
 /// Stands in for a file that cannot be read: a standby whose writer is none of its clients.
-const CLOSED: Content =
-    Content { standby_writer: u64::MAX, is_replaced: true, over_quota: BTreeSet::new() };
+const FULLY_FENCED: FenceState =
+    FenceState { standby_writer: u64::MAX, is_replaced: true, over_quota: BTreeSet::new() };
 
 #[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Content {
+struct FenceState {
     standby_writer: u64,
     is_replaced: bool,
     #[serde(default)]
@@ -34,7 +34,7 @@ pub(super) struct FenceFile {
     path: PathBuf,
     fence: Arc<Fence>,
     quotas: Arc<Quotas>,
-    saved: Content,
+    saved: FenceState,
     logger: Logger,
 }
 
@@ -51,7 +51,7 @@ impl FenceFile {
         let saved = read(&path).unwrap_or_else(|error| {
             warn!(logger, "cannot read the fence file; refusing clients until a scheduler responds";
                 "error" => %error);
-            CLOSED
+            FULLY_FENCED
         });
 
         fence.set(saved.standby_writer, saved.is_replaced);
@@ -79,10 +79,10 @@ impl FenceFile {
     }
 
     fn save(&mut self) -> io::Result<()> {
-        let content = Content {
+        let content = FenceState {
             standby_writer: self.fence.standby_writer(),
             is_replaced: self.fence.is_replaced(),
-            over_quota: self.quotas.exceeded_tenants(),
+            over_quota: self.quotas.exceeded_scopes(),
         };
         if content != self.saved {
             let bytes = serde_json::to_vec(&content)?;
@@ -93,10 +93,10 @@ impl FenceFile {
     }
 }
 
-fn read(path: &Path) -> io::Result<Content> {
+fn read(path: &Path) -> io::Result<FenceState> {
     match std::fs::read(path) {
         Ok(bytes) => Ok(serde_json::from_slice(&bytes)?),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Content::default()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(FenceState::default()),
         Err(error) => Err(error),
     }
 }
@@ -104,10 +104,10 @@ fn read(path: &Path) -> io::Result<Content> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::silence;
+    use crate::fixtures::discard_logger;
 
     fn load(directory: &Path) -> FenceFile {
-        FenceFile::load(directory, &Arc::default(), &Arc::default(), &silence())
+        FenceFile::load(directory, &Arc::default(), &Arc::default(), &discard_logger())
     }
 
     fn after_restart(directory: &Path) -> (u64, bool) {
@@ -133,11 +133,12 @@ mod tests {
         let mut file = load(directory.path());
 
         for is_over in [true, false] {
-            let is_exceeded = [(skerry_proto::tenant::of_client("shop"), is_over)].into();
+            let is_exceeded = [(skerry_proto::quota_scope::for_client("shop"), is_over)].into();
             file.quotas.set(nodepb::Quotas { is_exceeded });
             file.save().unwrap();
 
-            let refusal = load(directory.path()).quotas.exceeded(b"key", &["shop".to_string()]);
+            let refusal =
+                load(directory.path()).quotas.exceeded_scope_kind(b"key", &["shop".to_string()]);
             assert_eq!(refusal.is_some(), is_over);
         }
     }

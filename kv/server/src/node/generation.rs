@@ -20,7 +20,7 @@ pub(super) struct Generation {
     path: PathBuf,
     /// The generation that is durable, and the newest watermark.
     state: Mutex<(u64, Watermark)>,
-    heard: Notify,
+    heartbeat_accepted: Notify,
 }
 
 impl Generation {
@@ -35,7 +35,7 @@ impl Generation {
             numbers.unwrap_or_default();
         let state =
             Mutex::new((generation, Watermark { incarnation, timestamp_limit_ms, id_bound }));
-        Arc::new(Generation { path, state, heard: Notify::new() })
+        Arc::new(Generation { path, state, heartbeat_accepted: Notify::new() })
     }
 
     pub(super) fn get(&self) -> (u64, Watermark) {
@@ -43,9 +43,9 @@ impl Generation {
     }
 
     /// Takes note of a heartbeat that the scheduler has accepted.
-    pub(super) fn hear(&self, watermark: Watermark) {
+    pub(super) fn on_heartbeat_accepted(&self, watermark: Watermark) {
         self.state().1 = watermark;
-        self.heard.notify_one();
+        self.heartbeat_accepted.notify_one();
     }
 
     /// Saves the next generation. On a full disk the old one stays.
@@ -61,7 +61,7 @@ impl Generation {
     /// Advances after heartbeats, which must not wait for the disk. Runs until the future is dropped.
     pub(super) async fn run(self: Arc<Self>) {
         loop {
-            self.heard.notified().await;
+            self.heartbeat_accepted.notified().await;
             self.advance();
             tokio::time::sleep(SAVE_INTERVAL_MIN).await;
         }

@@ -1,11 +1,11 @@
 //! A store's identity: its cluster id, store id and API version. [`super::membership`] obtains it once.
 
 use skerry_proto::types::StoreId;
-use skerry_raftstore::engine::directory::{DataDirectory, Identity};
+use skerry_raftstore::engine::directory::{DataDirectory, DirectoryIdentity};
 use skerry_storage::storage::ApiVersion;
 
 use crate::error::{Error, Result};
-use crate::scheduler_client::{Failure, SchedulerClient};
+use crate::scheduler_client::{SchedulerClient, SchedulerError};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StoreIdentity {
@@ -17,12 +17,12 @@ pub(super) struct StoreIdentity {
 
 /// Returns the identity saved by an earlier startup, if any. `wanted` is the API version the operator asked for; a
 /// mismatch fails before the scheduler is contacted.
-pub(super) async fn known(
+pub(super) async fn load_identity(
     directory: &DataDirectory,
     scheduler: &SchedulerClient,
     wanted: Option<ApiVersion>,
 ) -> Result<Option<StoreIdentity>> {
-    let Identity {
+    let DirectoryIdentity {
         cluster_id: Some(cluster_id),
         store_id: Some(store_id),
         api_version: Some(number),
@@ -32,14 +32,14 @@ pub(super) async fn known(
     };
     let api_version = wanted.map(ApiVersion::number);
     // The manifest already has an identity, so this only checks that the versions match.
-    directory.ensure_identity(Identity { api_version, ..Identity::default() })?;
+    directory.ensure_identity(DirectoryIdentity { api_version, ..DirectoryIdentity::default() })?;
     let api_version = ApiVersion::from_number(number).ok_or_else(|| {
         let reason = format!("API version {number} is not known to this skerry");
         let path = directory.path().to_path_buf();
         Error::Store(skerry_raftstore::Error::DirectoryMismatch { path, reason })
     })?;
     scheduler.expect_cluster(cluster_id);
-    if let Err(Failure::WrongCluster(_)) = scheduler.cluster_id().await {
+    if let Err(SchedulerError::WrongCluster(_)) = scheduler.cluster_id().await {
         // Ask again without an expectation, so that the error can name both clusters.
         scheduler.expect_cluster(0);
         check_cluster(directory, scheduler).await?;
@@ -52,10 +52,11 @@ pub(super) async fn known(
 async fn check_cluster(directory: &DataDirectory, scheduler: &SchedulerClient) -> Result<()> {
     match scheduler.cluster_id().await {
         Ok(cluster_id) => {
-            let found = Identity { cluster_id: Some(cluster_id), ..Identity::default() };
+            let found =
+                DirectoryIdentity { cluster_id: Some(cluster_id), ..DirectoryIdentity::default() };
             Ok(directory.ensure_identity(found)?)
         }
-        Err(Failure::Unreachable(_)) => Ok(()),
+        Err(SchedulerError::Unreachable(_)) => Ok(()),
         Err(failure) => Err(Error::from(failure)),
     }
 }

@@ -14,61 +14,61 @@ use skerry_client::{Client, Error, Result, Transport};
 use skerry_proto::gcpb::CheckTimelineResponse;
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::types::{StoreId, Ts};
-use skerry_storage::txn::Timestamps;
+use skerry_storage::txn::TimestampSource;
 use tokio::sync::watch;
 
-use crate::node::VIEWS_TIMEOUT;
+use crate::node::ENGINE_CLOSE_TIMEOUT;
 use crate::scheduler_client::SchedulerClient;
 use crate::server::kv_service::KvService;
 
 /// The running stores of an embedded database.
-pub struct Stores {
+pub struct LocalStores {
     pub services: BTreeMap<StoreId, KvService>,
     pub scheduler: Arc<SchedulerClient>,
-    pub timestamps: Arc<dyn Timestamps>,
-    /// See [`Transport::dead_before`].
+    pub timestamps: Arc<dyn TimestampSource>,
+    /// See [`Transport::txns_expired_before`].
     pub dead_before: Ts,
 }
 
-pub struct InProcess(watch::Sender<Option<Arc<Stores>>>);
+pub struct InProcessTransport(watch::Sender<Option<Arc<LocalStores>>>);
 
-impl InProcess {
+impl InProcessTransport {
     /// Returns the transport and a client over it.
-    pub fn open(stores: Stores) -> (Arc<InProcess>, Client) {
-        let transport = Arc::new(InProcess(watch::Sender::new(Some(Arc::new(stores)))));
+    pub fn open(stores: LocalStores) -> (Arc<InProcessTransport>, Client) {
+        let transport = Arc::new(InProcessTransport(watch::Sender::new(Some(Arc::new(stores)))));
         (Arc::clone(&transport), Client::new(transport, None))
     }
 
     /// Refuses new requests, and waits a while for those in progress.
     pub fn close(&self) {
         let Some(stores) = self.0.send_replace(None) else { return };
-        let deadline = self.now() + VIEWS_TIMEOUT;
+        let deadline = self.now() + ENGINE_CLOSE_TIMEOUT;
         while Arc::strong_count(&stores) > 1 && self.now() < deadline {
             block_on(self.sleep(Duration::from_millis(1)));
         }
     }
 
-    pub fn stores(&self) -> Result<Arc<Stores>> {
-        self.0.borrow().clone().ok_or_else(closed)
+    pub fn stores(&self) -> Result<Arc<LocalStores>> {
+        self.0.borrow().clone().ok_or_else(closed_error)
     }
 
-    async fn until_closed(&self) {
+    async fn wait_until_closed(&self) {
         let _ = self.0.subscribe().wait_for(Option::is_none).await;
     }
 }
 
-fn closed() -> Error {
+fn closed_error() -> Error {
     Error::Open("the database is closed".to_string())
 }
 
-impl Transport for InProcess {
+impl Transport for InProcessTransport {
     fn send(&self, store: StoreId, request: Request) -> BoxFuture<'_, Result<Response>> {
         Box::pin(async move {
             match self.stores()?.services.get(&store) {
                 // It waits for a change, and `close` must not wait with it.
                 Some(service) if matches!(request, Request::WatchRegions(_)) => tokio::select! {
                     response = request.serve(service) => response,
-                    () = self.until_closed() => Err(closed()),
+                    () = self.wait_until_closed() => Err(closed_error()),
                 },
                 Some(service) => request.serve(service).await,
                 None => Err(Error::Busy(format!("{store} does not run in this process"))),
@@ -90,7 +90,7 @@ impl Transport for InProcess {
     }
 
     fn timestamp(&self) -> BoxFuture<'_, Result<Ts>> {
-        Box::pin(async move { Ok(self.stores()?.timestamps.newest().await) })
+        Box::pin(async move { Ok(self.stores()?.timestamps.fetch_ts().await) })
     }
 
     fn set_watch_barrier<'a>(
@@ -121,7 +121,7 @@ impl Transport for InProcess {
         runtime().spawn(task);
     }
 
-    fn dead_before(&self) -> Ts {
+    fn txns_expired_before(&self) -> Ts {
         self.stores().map_or(Ts::ZERO, |stores| stores.dead_before)
     }
 }

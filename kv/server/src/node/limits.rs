@@ -18,7 +18,7 @@ const MACOS_OPEN_MAX: u64 = 10_240;
 
 /// Raises the soft limit to the hard limit, and returns the limit now in effect. On failure the old limit stays and
 /// caps the engine.
-pub fn raise_open_files() -> u64 {
+pub fn raise_open_files_limit() -> u64 {
     let limit = getrlimit(Resource::Nofile);
     // Only macOS has no hard limit. It refuses an unlimited soft one, and its default is 256.
     let current = limit.maximum.or(limit.current.map(|files| files.max(MACOS_OPEN_MAX)));
@@ -28,11 +28,11 @@ pub fn raise_open_files() -> u64 {
 }
 
 /// Returns the memory of the machine, or of this process's control group if that is less; 2 GiB if neither is known.
-pub fn memory() -> u64 {
-    memory_below(Path::new("/")).unwrap_or(2 << 30)
+pub fn memory_limit() -> u64 {
+    read_memory_limit(Path::new("/")).unwrap_or(2 << 30)
 }
 
-fn memory_below(root: &Path) -> Option<u64> {
+fn read_memory_limit(root: &Path) -> Option<u64> {
     let read = |path: &str| std::fs::read_to_string(root.join(path)).unwrap_or_default();
     // The first line is `MemTotal: N kB`.
     let machine =
@@ -56,13 +56,13 @@ fn memory_below(root: &Path) -> Option<u64> {
 }
 
 /// Disables transparent huge pages for this process and its children. Failure is ignored: it only costs memory.
-pub fn use_small_pages() {
+pub fn disable_huge_pages() {
     #[cfg(target_os = "linux")]
     let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
 
 /// Returns the engine's open file limit, given the process limit `allowed` and the configured limit `wanted`.
-pub fn engine_files(allowed: u64, wanted: u32) -> u32 {
+pub fn engine_open_files_max(allowed: u64, wanted: u32) -> u32 {
     let space = allowed.saturating_sub(RESERVED_FILES).max(ENGINE_FILES_MIN);
     wanted.min(u32::try_from(space).unwrap_or(u32::MAX))
 }
@@ -85,21 +85,21 @@ mod tests {
             let path = root.path().join(path);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, text).unwrap();
-            assert_eq!(memory_below(root.path()), expected);
+            assert_eq!(read_memory_limit(root.path()), expected);
         }
     }
 
     #[test]
     fn the_engine_stays_below_what_is_allowed() {
-        assert_eq!(engine_files(1_024, 10_000), 512);
-        assert_eq!(engine_files(1_000_000, 10_000), 10_000);
-        assert_eq!(engine_files(100, 10_000), 64);
-        assert_eq!(engine_files(u64::MAX, u32::MAX), u32::MAX);
+        assert_eq!(engine_open_files_max(1_024, 10_000), 512);
+        assert_eq!(engine_open_files_max(1_000_000, 10_000), 10_000);
+        assert_eq!(engine_open_files_max(100, 10_000), 64);
+        assert_eq!(engine_open_files_max(u64::MAX, u32::MAX), u32::MAX);
     }
 
     #[test]
     fn raising_the_limit_never_lowers_it() {
         let before = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-        assert!(raise_open_files() >= before);
+        assert!(raise_open_files_limit() >= before);
     }
 }

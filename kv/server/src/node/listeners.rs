@@ -36,10 +36,10 @@ impl Listeners {
         security: &Security,
     ) -> Result<Listeners> {
         let is_automatic = config.server.etcd_addr == AUTO;
-        config.server.settle_etcd_addr();
+        config.server.resolve_etcd_addr();
         let ServerConfig { addr, advertise_addr, status_addr, etcd_addr, .. } = &mut config.server;
         let store = server::listen(addr, flags.store).await?;
-        server::settle_port(advertise_addr, &store)?;
+        server::fill_in_port(advertise_addr, &store)?;
         let status = server::listen(status_addr, flags.status).await?;
 
         let mut etcd = None;
@@ -47,7 +47,7 @@ impl Listeners {
             etcd = bind_stable_etcd_port(addr).await;
         }
         match &etcd {
-            Some(listener) => server::settle_port(etcd_addr, listener)?,
+            Some(listener) => server::fill_in_port(etcd_addr, listener)?,
             None if etcd_addr == OFF => {}
             None => {
                 etcd = Some(server::listen(etcd_addr, "--etcd-addr, or set that to off").await?)

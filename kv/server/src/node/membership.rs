@@ -2,9 +2,9 @@
 //!
 //! The first startup runs these steps, each durable before the next. After a crash it repeats them:
 //!
-//! 1. [`establish`] obtains the cluster id, store id and API version and writes them to the manifest (a leaked id is
+//! 1. [`ensure_identity`] obtains the cluster id, store id and API version and writes them to the manifest (a leaked id is
 //!    harmless);
-//! 2. if the cluster has no region yet, [`found`] writes one and offers it to the scheduler (see
+//! 2. if the cluster has no region yet, [`bootstrap_cluster`] writes one and offers it to the scheduler (see
 //!    `raftstore/src/store/bootstrap.rs`). If another store's offer wins, this store withdraws its own and joins. The
 //!    scheduler assigns it replicas later.
 //!
@@ -17,7 +17,7 @@
 
 use skerry_proto::metapb;
 use skerry_proto::types::StoreId;
-use skerry_raftstore::engine::directory::{DataDirectory, Identity};
+use skerry_raftstore::engine::directory::{DataDirectory, DirectoryIdentity};
 use skerry_raftstore::engine::log::LogEngine;
 use skerry_raftstore::engine::{ColumnFamily, Engine, KeyRange, keys};
 use skerry_raftstore::store::bootstrap;
@@ -25,31 +25,31 @@ use skerry_scheduler::state::keyspace::VERSION_LABEL;
 use skerry_storage::storage::ApiVersion;
 use slog::{Logger, info};
 
-use super::identity::{StoreIdentity, known};
+use super::identity::{StoreIdentity, load_identity};
 use crate::error::{Error, Result};
-use crate::scheduler_client::{SchedulerClient, patiently};
+use crate::scheduler_client::{SchedulerClient, retry_while_unreachable};
 
 /// Loads the store's identity, or obtains it on the first startup (step 1). `wanted` is the API version the operator
 /// asked for, if any.
-pub(super) async fn establish(
+pub(super) async fn ensure_identity(
     directory: &DataDirectory,
     scheduler: &SchedulerClient,
     wanted: Option<ApiVersion>,
     logger: &Logger,
 ) -> Result<StoreIdentity> {
-    if let Some(identity) = known(directory, scheduler, wanted).await? {
+    if let Some(identity) = load_identity(directory, scheduler, wanted).await? {
         return Ok(identity);
     }
-    let cluster_id = patiently(logger, || scheduler.cluster_id()).await?;
+    let cluster_id = retry_while_unreachable(logger, || scheduler.cluster_id()).await?;
     scheduler.expect_cluster(cluster_id);
-    let begun = patiently(logger, || scheduler.is_bootstrapped()).await?;
+    let begun = retry_while_unreachable(logger, || scheduler.is_bootstrapped()).await?;
     let api_version = match begun {
-        true => version_of_cluster(scheduler, None, wanted, logger).await?,
+        true => cluster_api_version(scheduler, None, wanted, logger).await?,
         false => wanted.unwrap_or_default(),
     };
-    let ids = patiently(logger, || scheduler.allocate_ids(1)).await?;
+    let ids = retry_while_unreachable(logger, || scheduler.allocate_ids(1)).await?;
     let store_id = StoreId::new(ids[0]);
-    directory.ensure_identity(Identity {
+    directory.ensure_identity(DirectoryIdentity {
         cluster_id: Some(cluster_id),
         store_id: Some(store_id.get()),
         api_version: Some(api_version.number()),
@@ -59,13 +59,13 @@ pub(super) async fn establish(
 }
 
 /// Returns the API version of a bootstrapped cluster, from the labels of its other stores.
-async fn version_of_cluster(
+async fn cluster_api_version(
     scheduler: &SchedulerClient,
     own: Option<StoreId>,
     wanted: Option<ApiVersion>,
     logger: &Logger,
 ) -> Result<ApiVersion> {
-    let stores = patiently(logger, || scheduler.stores()).await?;
+    let stores = retry_while_unreachable(logger, || scheduler.stores()).await?;
     let mut version = None;
     for store in stores.iter().filter(|store| Some(store.id) != own.map(StoreId::get)) {
         let label = store.labels.iter().find(|label| label.key == VERSION_LABEL);
@@ -90,7 +90,7 @@ async fn version_of_cluster(
 }
 
 /// Ensures that the cluster has a first region (step 2). `store` is this store's registration record.
-pub(super) async fn found(
+pub(super) async fn bootstrap_cluster(
     identity: &StoreIdentity,
     engine: &dyn Engine,
     log: &dyn LogEngine,
@@ -102,46 +102,46 @@ pub(super) async fn found(
     if prepared.is_none() && has_regions(engine)? {
         return Ok(());
     }
-    let begun = patiently(logger, || scheduler.is_bootstrapped()).await?;
+    let begun = retry_while_unreachable(logger, || scheduler.is_bootstrapped()).await?;
     let region = match (prepared, begun) {
         (None, true) => {
             // Join. Check the version again: another store may have bootstrapped since this one chose its version.
             let wanted = Some(identity.api_version);
             let own = Some(identity.store_id);
-            return version_of_cluster(scheduler, own, wanted, logger).await.map(|_| ());
+            return cluster_api_version(scheduler, own, wanted, logger).await.map(|_| ());
         }
         (Some(region), _) => region,
         (None, false) => {
-            let ids = patiently(logger, || scheduler.allocate_ids(2)).await?;
+            let ids = retry_while_unreachable(logger, || scheduler.allocate_ids(2)).await?;
             let region = first_region(ids[0], ids[1], identity.store_id);
             bootstrap::prepare(engine, log, &region)?;
             region
         }
     };
     let offer = || scheduler.bootstrap(store.clone(), region.clone());
-    let taken = !begun && patiently(logger, offer).await?;
-    if taken || is_ours(&region, scheduler, logger).await? {
+    let taken = !begun && retry_while_unreachable(logger, offer).await?;
+    if taken || is_bootstrapped_with(&region, scheduler, logger).await? {
         info!(logger, "this store has founded the cluster"; "region" => region.id);
         return Ok(bootstrap::confirm(engine)?);
     }
     info!(logger, "another store has founded the cluster; joining it");
-    bootstrap::withdraw(engine, log, region.id)?;
+    bootstrap::clear_prepared(engine, log, region.id)?;
     let own = Some(identity.store_id);
-    version_of_cluster(scheduler, own, Some(identity.api_version), logger).await.map(|_| ())
+    cluster_api_version(scheduler, own, Some(identity.api_version), logger).await.map(|_| ())
 }
 
 /// Whether the cluster was bootstrapped with this store's region, which means that the response was lost.
-async fn is_ours(
+async fn is_bootstrapped_with(
     region: &metapb::Region,
     scheduler: &SchedulerClient,
     logger: &Logger,
 ) -> Result<bool> {
-    let known = patiently(logger, || scheduler.region_by_id(region.id)).await?;
+    let known = retry_while_unreachable(logger, || scheduler.region_by_id(region.id)).await?;
     Ok(known.region.is_some_and(|known| known.peers == region.peers))
 }
 
 pub(super) fn has_regions(engine: &dyn Engine) -> Result<bool> {
-    let (start, end) = keys::region_states();
+    let (start, end) = keys::region_state_range();
     let view = engine.view();
     let mut cursor = view.cursor(ColumnFamily::Raft, &KeyRange { start, end })?;
     Ok(cursor.seek_to_first()?)
@@ -162,7 +162,7 @@ mod tests {
     use skerry_raftstore::engine::memory::MemoryEngine;
 
     use super::*;
-    use crate::fixtures::{CLUSTER, StandIn, silence};
+    use crate::fixtures::{CLUSTER_ID, FakeScheduler, discard_logger};
 
     /// The registration record of a replicated store.
     fn store(id: u64) -> metapb::Store {
@@ -181,7 +181,7 @@ mod tests {
         let (own, other) =
             (first_region(2, 3, StoreId::new(1)), first_region(8, 9, StoreId::new(7)));
         let identity = StoreIdentity {
-            cluster_id: CLUSTER,
+            cluster_id: CLUSTER_ID,
             store_id: StoreId::new(1),
             api_version: ApiVersion::V1,
         };
@@ -194,9 +194,9 @@ mod tests {
         ];
         for (number, (before, loses_answer, has_founded)) in cases.into_iter().enumerate() {
             let (engine, log, scheduler) =
-                (MemoryEngine::new(), MemoryLog::new(), StandIn::default());
-            scheduler.knows().last_id = 100;
-            scheduler.knows().loses_answer = loses_answer;
+                (MemoryEngine::new(), MemoryLog::new(), FakeScheduler::default());
+            scheduler.state().last_id = 100;
+            scheduler.state().drops_bootstrap_response = loses_answer;
             let begun = match before {
                 Before::Nothing => None,
                 Before::Offered => Some((&own, store(1))),
@@ -204,20 +204,20 @@ mod tests {
             };
             if let Some((region, store)) = begun {
                 bootstrap::prepare(&engine, &log, &own).expect("memory does not fail");
-                let mut knows = scheduler.knows();
-                knows.has_begun = true;
+                let mut knows = scheduler.state();
+                knows.is_bootstrapped = true;
                 knows.regions.push((region.clone(), region.peers[0]));
                 knows.stores.insert(store.id, store);
             }
             let client = scheduler.client().await;
-            let logger = silence();
-            let founding = found(&identity, &engine, &log, &client, store(1), &logger);
+            let logger = discard_logger();
+            let founding = bootstrap_cluster(&identity, &engine, &log, &client, store(1), &logger);
             founding.await.expect("the scheduler answers");
             let is_here = has_regions(&engine).expect("memory does not fail");
             assert_eq!(is_here, has_founded, "case {number}");
             let offer = bootstrap::prepared(&engine, &log).expect("memory does not fail");
             assert!(offer.is_none(), "case {number}: it is decided");
-            assert_eq!(scheduler.knows().regions.len(), 1);
+            assert_eq!(scheduler.state().regions.len(), 1);
         }
     }
 }

@@ -14,14 +14,14 @@ use skerry_security::Dialer;
 use skerry_storage::storage::Quotas;
 
 use super::generation::Generation;
-use super::{Link, limits, oldest_lock};
-use crate::tasks::scrub::Inconsistent;
+use super::{Connectivity, limits, oldest_lock};
+use crate::tasks::scrub::InconsistentRegions;
 
 /// Tells the scheduler which nodes share a clock.
-pub(super) static PROCESS: LazyLock<u64> = LazyLock::new(entropy);
+pub(super) static PROCESS_ID: LazyLock<u64> = LazyLock::new(entropy);
 
 /// The kernel counts processor time in hundredths of a second, so a rate needs this long.
-const MEASURED_MS_MIN: u64 = 2_000;
+const CPU_SAMPLE_MS_MIN: u64 = 2_000;
 
 /// Returns the latest measurement of this process, which all its nodes share.
 pub(super) fn process_stats() -> ProcessStats {
@@ -30,17 +30,18 @@ pub(super) fn process_stats() -> ProcessStats {
     let mut last = LAST.lock().expect("no holder panics");
     let is_first = last.is_none();
     let (stats, used) = last.get_or_insert_default();
-    let uptime_ms = SystemClock.monotonic().saturating_sub(process::started()).as_millis() as u64;
+    let uptime_ms =
+        SystemClock.monotonic().saturating_sub(process::process_started_at()).as_millis() as u64;
     let passed_ms = uptime_ms.saturating_sub(stats.uptime_ms);
-    if is_first || passed_ms >= MEASURED_MS_MIN {
+    if is_first || passed_ms >= CPU_SAMPLE_MS_MIN {
         let before = std::mem::replace(used, process::cpu_seconds(None));
         *stats = ProcessStats {
             version: env!("CARGO_PKG_VERSION").into(),
             uptime_ms,
-            used_millicores: (1e6 * (*used - before)) as u64 / passed_ms.max(MEASURED_MS_MIN),
+            used_millicores: (1e6 * (*used - before)) as u64 / passed_ms.max(CPU_SAMPLE_MS_MIN),
             resident_bytes: process::resident_bytes().unwrap_or(0),
             cores: cores() as u64,
-            memory_bytes: limits::memory(),
+            memory_bytes: limits::memory_limit(),
         };
     }
     ProcessStats { uptime_ms, ..stats.clone() }
@@ -50,25 +51,27 @@ pub(super) fn process_stats() -> ProcessStats {
 pub(super) struct ReportSources {
     pub(super) clock: Arc<ClusterClock>,
     pub(super) generation: Arc<Generation>,
-    pub(super) inconsistent: Inconsistent,
+    pub(super) inconsistent_regions: InconsistentRegions,
     pub(super) quotas: Arc<Quotas>,
-    pub(super) oldest_lock: oldest_lock::Latest,
+    pub(super) oldest_lock: oldest_lock::SharedOldestLock,
     dialer: Dialer,
 }
 
 impl ReportSources {
-    pub(super) fn new(link: &Link, directory: &Path) -> ReportSources {
+    pub(super) fn new(link: &Connectivity, directory: &Path) -> ReportSources {
         let (clock, dialer) = match link {
-            Link::Ports(ports) => {
-                (ClusterClock::unknown(Arc::new(SystemClock)), ports.security.dialer())
+            Connectivity::Network(ports) => {
+                (ClusterClock::new_unset(Arc::new(SystemClock)), ports.security.dialer())
             }
             // There is no other clock to wait for.
-            Link::InProcess(_) => (ClusterClock::new(Arc::new(SystemClock)), Dialer::default()),
+            Connectivity::InProcess(_) => {
+                (ClusterClock::new(Arc::new(SystemClock)), Dialer::default())
+            }
         };
         ReportSources {
             clock: Arc::new(clock),
             generation: Generation::load(directory),
-            inconsistent: Inconsistent::default(),
+            inconsistent_regions: InconsistentRegions::default(),
             quotas: Arc::default(),
             oldest_lock: Arc::default(),
             dialer,
@@ -79,10 +82,10 @@ impl ReportSources {
         let (regions, (generation, watermark)) = (store.regions(), self.generation.get());
         let ids = || regions.iter().map(|region| region.id);
         let peer_ids = regions.iter().flat_map(|region| &region.peers).map(|peer| peer.id);
-        let led = regions.iter().filter(|region| store.led(region.region_id()).is_some());
-        let inconsistent = self.inconsistent.lock().expect("no holder panics");
+        let led = regions.iter().filter(|region| store.local_leader(region.region_id()).is_some());
+        let inconsistent = self.inconsistent_regions.lock().expect("no holder panics");
         StoreReport {
-            node: Some(node_report(*PROCESS, &self.clock, &self.dialer, Some(process_stats()))),
+            node: Some(node_report(*PROCESS_ID, &self.clock, &self.dialer, Some(process_stats()))),
             generation,
             watermark: Some(watermark),
             id_max: ids().chain(peer_ids).max().unwrap_or(0),
@@ -94,8 +97,11 @@ impl ReportSources {
     }
 
     /// Handles the response to a heartbeat that took `delay`.
-    pub(super) fn hear(&self, response: &StoreHeartbeatResponse, delay: Duration) {
-        response.watermark.into_iter().for_each(|watermark| self.generation.hear(watermark));
+    pub(super) fn on_heartbeat_response(&self, response: &StoreHeartbeatResponse, delay: Duration) {
+        response
+            .watermark
+            .into_iter()
+            .for_each(|watermark| self.generation.on_heartbeat_accepted(watermark));
         response.quotas.iter().for_each(|quotas| self.quotas.set(quotas.clone()));
         // A PD does not tell the time.
         let now_ms = response.now_ms.unwrap_or_else(|| self.clock.steady_ms());
@@ -119,7 +125,7 @@ mod tests {
         let sources = ReportSources {
             clock: Arc::new(ClusterClock::new(Arc::new(ManualClock::at(500_000)))),
             generation: Generation::load(directory.path()),
-            inconsistent: Inconsistent::default(),
+            inconsistent_regions: InconsistentRegions::default(),
             quotas: Arc::default(),
             oldest_lock: Arc::default(),
             dialer: Dialer::default(),
@@ -128,7 +134,7 @@ mod tests {
             [(400_000, 100, 500_000), (600_000, 100, 600_000), (400_000, 0, 400_000)]
         {
             let response = StoreHeartbeatResponse { now_ms: Some(told), ..Default::default() };
-            sources.hear(&response, Duration::from_secs(delay_s));
+            sources.on_heartbeat_response(&response, Duration::from_secs(delay_s));
             assert_eq!(sources.clock.wall_ms(), believed);
         }
     }

@@ -10,6 +10,6 @@ use crate::server;
 /// in errors.
 pub async fn bind(config: &mut SchedulerConfig, flag: &str) -> Result<TcpListener> {
     let bound = server::listen(&mut config.addr, flag).await?;
-    server::settle_port(&mut config.advertise_addr, &bound)?;
+    server::fill_in_port(&mut config.advertise_addr, &bound)?;
     Ok(bound)
 }

@@ -7,9 +7,9 @@ use skerry_security::admission::Admission;
 use skerry_storage::storage::Storage as _;
 use skerry_storage::storage::etcd::EtcdReplicas;
 
-use super::replicas::Replicas;
+use super::raftstore::RaftstoreRuntime;
 use super::stats::StoreStatsSource;
-use super::{Listeners, Node, leads, shutdown_signal};
+use super::{Listeners, Node, leader_check, shutdown_signal};
 use crate::config::Config;
 use crate::metrics::Metrics;
 use crate::server::deadlocks::{DeadlockService, IsDetector};
@@ -25,10 +25,11 @@ impl Node {
         stats_source: &Arc<StoreStatsSource>,
     ) {
         let deadlocks =
-            DeadlockService::new(is_detector(&self.replicas), self.stopping.subscribe())
+            DeadlockService::new(is_detector(&self.raftstore), self.stopping.subscribe())
                 .with_scopes(listeners.security.scopes());
-        let repair = RepairService::new(self.receiver(), self.replicas.handle(), self.scheduler());
-        let resolver = self.replicas.receiver.resolver.clone();
+        let repair =
+            RepairService::new(self.repair_identity(), self.raftstore.handle(), self.scheduler());
+        let resolver = self.raftstore.receiver.resolver.clone();
         let admission = server::admission(&config.server);
         let service = self.etcd.insert(self.start_etcd(config, admission.clone())).clone();
         let services = Services {
@@ -41,9 +42,9 @@ impl Node {
         };
         let server = config.server.clone();
         let (metrics, stop) = (Arc::clone(&self.metrics), shutdown_signal(&self.stopping));
-        let pages = pages(config, stats_source, &metrics, &listeners.security);
+        let pages = status_state(config, stats_source, &metrics, &listeners.security);
         let Listeners { store, status, etcd, security } = listeners;
-        self.etcd_port = etcd.map(|port| {
+        self.etcd_server = etcd.map(|port| {
             tokio::spawn(etcd::port::serve(port, security.clone(), service, config.clone()))
         });
         let pages = status::serve(status, pages, shutdown_signal(&self.stopping));
@@ -56,13 +57,13 @@ impl Node {
     }
 
     fn start_etcd(&self, config: &Config, admission: Arc<Admission>) -> Arc<EtcdService> {
-        let parts = etcd::Parts {
-            own: self.receiver(),
-            replicas: EtcdReplicas::new(self.replicas.storage.clone()),
+        let parts = etcd::EtcdServiceDeps {
+            identity: self.repair_identity(),
+            replicas: EtcdReplicas::new(self.raftstore.storage.clone()),
             scheduler: self.scheduler(),
-            resolver: self.replicas.receiver.resolver.clone(),
-            reporter: self.replicas.reporter.clone(),
-            reads: self.raw.read_pool().clone(),
+            resolver: self.raftstore.receiver.resolver.clone(),
+            reporter: self.raftstore.reporter.clone(),
+            read_pool: self.raw.read_pool().clone(),
             admission,
             metrics: self.metrics.clone(),
         };
@@ -71,25 +72,25 @@ impl Node {
 }
 
 /// Returns a predicate for whether this store is the deadlock detector, that is, leads the first region.
-fn is_detector(replicas: &Replicas) -> IsDetector {
-    let (storage, leads) = (replicas.storage.clone(), leads(replicas));
+fn is_detector(replicas: &RaftstoreRuntime) -> IsDetector {
+    let (storage, leads) = (replicas.storage.clone(), leader_check(replicas));
     Arc::new(move || {
         let first = storage.regions().into_iter().find(|region| region.start_key.is_empty());
         first.is_some_and(|region| leads(region.region_id()))
     })
 }
 
-fn pages(
+fn status_state(
     config: &Config,
     stats_source: &Arc<StoreStatsSource>,
     metrics: &Arc<Metrics>,
     security: &Security,
-) -> status::Pages {
+) -> status::StatusState {
     let stats_source = Arc::clone(stats_source);
-    status::Pages {
+    status::StatusState {
         metrics: Arc::clone(metrics),
         security: security.clone(),
-        config: stats_source.settings.watch(),
+        config: stats_source.settings.subscribe(),
         status: Arc::new(move || stats_source.status()),
         address: config.server.advertised_status(),
         allowed_hosts: config.scheduler.allowed_hosts.clone(),

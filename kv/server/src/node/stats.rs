@@ -11,7 +11,7 @@ use skerry_proto::nodepb::RawBoundaries;
 use skerry_proto::types::{KeyspaceId, Ts};
 use skerry_proto::{metapb, pdpb};
 use skerry_raftstore::engine::directory::DataDirectory;
-use skerry_raftstore::engine::disk::{Disk, Reserve};
+use skerry_raftstore::engine::disk::{DiskStats, ReserveFile};
 use skerry_raftstore::engine::format;
 use skerry_raftstore::engine::rocks::{FamilyStatistics, RocksEngine, Statistics};
 use skerry_raftstore::store::threads::StoreHandle;
@@ -21,13 +21,13 @@ use skerry_storage::txn::TxnStore;
 
 use super::PROTOCOL_VERSION;
 use super::identity::StoreIdentity;
-use super::replicas::Replicas;
+use super::online_config::OnlineConfig;
+use super::raftstore::RaftstoreRuntime;
 use super::report::ReportSources;
-use super::settings::Settings;
 use crate::config::{Config, ServerConfig};
 use crate::logging::{Escaped, Redacted};
 use crate::metrics::slow_score::slow_score;
-use crate::metrics::{self, Metrics, Reading};
+use crate::metrics::{self, MetricSample, Metrics};
 use crate::scheduler_client::heartbeats::StatsSource;
 use crate::scheduler_client::reporter::Reporter;
 
@@ -41,14 +41,14 @@ pub(super) struct StoreStatsSource {
     txn: Arc<TxnStore>,
     metrics: Arc<Metrics>,
     storage: Arc<dyn Storage>,
-    space: Arc<DiskSpace>,
+    disk_space: Arc<DiskSpace>,
     reporter: Arc<Reporter>,
     sources: ReportSources,
     config: ServerConfig,
     directory: PathBuf,
     /// Holds the manifest. Weak, because a late heartbeat must not keep the directory locked.
-    opened: Weak<DataDirectory>,
-    pub(super) settings: Arc<Settings>,
+    data_directory: Weak<DataDirectory>,
+    pub(super) settings: Arc<OnlineConfig>,
     entry_size_max: u64,
 }
 
@@ -56,7 +56,7 @@ impl StoreStatsSource {
     pub(super) fn new(
         identity: StoreIdentity,
         (engine, txn, metrics): (Arc<RocksEngine>, Arc<TxnStore>, Arc<Metrics>),
-        replicas: &Replicas,
+        replicas: &RaftstoreRuntime,
         config: &Config,
         directory: &Arc<DataDirectory>,
     ) -> Arc<StoreStatsSource> {
@@ -66,12 +66,12 @@ impl StoreStatsSource {
             txn,
             metrics,
             storage: replicas.storage.clone(),
-            space: replicas.space.clone(),
+            disk_space: replicas.disk_space.clone(),
             reporter: replicas.reporter.clone(),
             sources: replicas.sources.clone(),
             config: config.server.clone(),
             directory: directory.path().to_path_buf(),
-            opened: Arc::downgrade(directory),
+            data_directory: Arc::downgrade(directory),
             settings: replicas.settings.clone(),
             entry_size_max: config.storage.entry_size_max.bytes(),
         })
@@ -107,15 +107,15 @@ pub(super) fn store_record(
 }
 
 /// Lists the followers that lag far behind leaders on this store.
-fn behind_status(store: &StoreHandle) -> Value {
-    let list = store.behind().list().into_iter().map(|(region_id, peer_id, lag)| {
+fn lagging_replicas_status(store: &StoreHandle) -> Value {
+    let list = store.lag_tracker().list().into_iter().map(|(region_id, peer_id, lag)| {
         json!({
             "region": region_id.get(),
             "peer": peer_id.get(),
             "store": lag.store_id.get(),
             "bytes": lag.bytes,
             "needs_snapshot": lag.needs_snapshot,
-            "seconds_left": lag.remaining().map(|time| time.as_secs()),
+            "seconds_left": lag.catch_up_time().map(|time| time.as_secs()),
         })
     });
     list.collect()
@@ -138,12 +138,12 @@ impl StoreStatsSource {
 
     fn region_status(&self, region: &metapb::Region, store: Option<&StoreHandle>) -> Value {
         let peer = region.peer_on_store(self.identity.store_id).map_or(0, |peer| peer.id);
-        let led = store.and_then(|store| store.led(region.region_id()));
+        let led = store.and_then(|store| store.local_leader(region.region_id()));
         let peer_of = |peer: &metapb::Peer| json!({ "id": peer.id, "store_id": peer.store_id, "role": peer.role().as_str_name() });
         json!({
             "id": region.id,
-            "start_key": self.boundary(&region.start_key),
-            "end_key": self.boundary(&region.end_key),
+            "start_key": self.format_boundary(&region.start_key),
+            "end_key": self.format_boundary(&region.end_key),
             "version": region.epoch().version,
             "conf_version": region.epoch().conf_ver,
             "peer": peer,
@@ -154,7 +154,7 @@ impl StoreStatsSource {
     }
 
     /// The bounds of keyspaces hold nothing of users, and `skerry scheduler --recover` needs them.
-    fn boundary(&self, key: &[u8]) -> String {
+    fn format_boundary(&self, key: &[u8]) -> String {
         let prefix_bytes = keyspace_prefix(KeyMode::Raw, KeyspaceId::DEFAULT).len();
         let is_of_keyspace = self.identity.api_version == ApiVersion::V2
             && decode_bytes(key)
@@ -171,7 +171,7 @@ impl StoreStatsSource {
         let regions = self.storage.regions();
         let regions = regions.iter().map(|region| self.region_status(region, store.as_ref()));
         let stats = self.stats();
-        let uptime = SystemClock.monotonic().saturating_sub(metrics::started());
+        let uptime = SystemClock.monotonic().saturating_sub(metrics::process_started_at());
         let engine = self.engine.statistics().ok().map(|statistics| {
             let sum = |number: fn(&FamilyStatistics) -> u64| {
                 statistics.families.iter().map(number).sum::<u64>()
@@ -201,11 +201,11 @@ impl StoreStatsSource {
             "now_ms": self.sources.clock.wall_ms().max(self.sources.generation.get().1.timestamp_limit_ms),
             "newest_timestamp": self.txn.horizon().map(Ts::get),
             "gc_safe_point": self.txn.safe_points().enforced().get(),
-            "data_format": self.format(),
+            "data_format": self.data_format(),
             "is_standby": self.reporter.fence().standby_writer() != 0,
             "is_replaced": self.reporter.fence().is_replaced(),
             "regions": regions.collect::<Vec<_>>(),
-            "replicas_behind": store.as_ref().map(behind_status),
+            "replicas_behind": store.as_ref().map(lagging_replicas_status),
             "snapshots": store.map(|store| snapshots_status(&store)),
             "disk": {
                 "capacity": stats.capacity,
@@ -221,27 +221,27 @@ impl StoreStatsSource {
 
 impl StoreStatsSource {
     /// The format that the data directory is marked with.
-    fn format(&self) -> u32 {
-        self.opened.upgrade().map_or(0, |directory| directory.manifest().format)
+    fn data_format(&self) -> u32 {
+        self.data_directory.upgrade().map_or(0, |directory| directory.manifest().format)
     }
 
     /// Returns the statistics that do not depend on the time of the last report.
     fn stats(&self) -> pdpb::StoreStats {
-        let disk = Disk::of(&self.directory).unwrap_or_default();
+        let disk = DiskStats::for_path(&self.directory).unwrap_or_default();
         let regions = self.storage.regions();
         let used_size = self.engine.statistics().map_or(0, |statistics| {
             let bytes = |family: &FamilyStatistics| family.table_bytes + family.memtable_bytes;
             statistics.families.iter().map(bytes).sum()
         });
         let snapshots = self.store().map(|store| store.snapshots().counts()).unwrap_or_default();
-        let raft = self.settings.watch().borrow().raftstore.clone();
+        let raft = self.settings.subscribe().borrow().raftstore.clone();
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
         pdpb::StoreStats {
             store_id: self.identity.store_id.get(),
             start_time: u32::try_from(metrics::start_time_seconds()).unwrap_or(u32::MAX),
             capacity: disk.capacity,
             available: disk.free,
-            disk_usage: self.space.own().into(),
+            disk_usage: self.disk_space.local_usage().into(),
             used_size,
             used_memory: metrics::resident_bytes().unwrap_or(0),
             region_count: count(regions.len()),
@@ -249,12 +249,12 @@ impl StoreStatsSource {
             receiving_snap_count: count(snapshots.receiving),
             applying_snap_count: count(snapshots.applying),
             slow_score: u64::from(slow_score(self.storage.as_ref(), self.store().as_ref())),
-            format: self.format(),
+            format: self.data_format(),
             split_size: raft.split_size.bytes(),
             split_keys: raft.split_keys,
             region_size_max: raft.region_size_max.bytes(),
             raw_boundaries: RawBoundaries::from(raft.raw_boundaries).into(),
-            key_size_max: self.txn.keys().key_bytes_max as u64,
+            key_size_max: self.txn.key_codec().key_bytes_max as u64,
             entry_size_max: self.entry_size_max,
             ..Default::default()
         }
@@ -276,8 +276,8 @@ impl StatsSource for StoreStatsSource {
         })
     }
 
-    fn prompt_reports(&self, sleepers: bool) {
-        self.store().into_iter().for_each(|store| store.report(sleepers));
+    fn request_region_reports(&self, sleepers: bool) {
+        self.store().into_iter().for_each(|store| store.report_regions(sleepers));
     }
 
     fn registration(&self) -> metapb::Store {
@@ -295,74 +295,80 @@ impl StatsSource for StoreStatsSource {
         }
     }
 
-    fn accepted(&self, response: pdpb::StoreHeartbeatResponse, delay: Duration) {
-        self.sources.hear(&response, delay);
+    fn on_store_heartbeat_response(&self, response: pdpb::StoreHeartbeatResponse, delay: Duration) {
+        self.sources.on_heartbeat_response(&response, delay);
         if let Some(config) =
             response.overrides.and_then(|it| self.settings.update(it.values, &self.engine))
         {
-            self.metrics.requests.set_slow_ms(config.server.slow_request_ms);
-            self.txn.set_lock_wait(config.storage.txn_limits().lock_wait);
+            self.metrics.requests.set_slow_threshold_ms(config.server.slow_request_ms);
+            self.txn.set_lock_wait_timeout(config.storage.txn_limits().lock_wait_timeout);
             self.store().into_iter().for_each(|store| store.reconfigure(&config.raftstore));
         }
         let format = response.format;
-        if let Some(directory) = self.opened.upgrade().filter(|_| format > self.format()) {
+        if let Some(directory) =
+            self.data_directory.upgrade().filter(|_| format > self.data_format())
+        {
             // If this fails, the next heartbeat tries again. Until then the scheduler keeps the new format away.
             let _ = tokio::task::block_in_place(|| directory.raise_format(format));
         }
     }
 
-    fn take_news(&self) -> bool {
-        self.settings.take_news()
+    fn take_config_changed(&self) -> bool {
+        self.settings.take_changed()
     }
 
-    fn instructed(&self, answer: pdpb::RegionHeartbeatResponse) {
-        self.reporter.instructed(answer);
+    fn on_region_heartbeat_response(&self, answer: pdpb::RegionHeartbeatResponse) {
+        self.reporter.on_heartbeat_response(answer);
     }
 }
 
 impl StoreStatsSource {
     /// Adds the replicas, transactions, engine and disk to `/metrics`.
-    pub(super) fn export(&self, replicas: &Replicas) {
+    pub(super) fn register_metrics(&self, replicas: &RaftstoreRuntime) {
         let latencies = &replicas.handle().counters().latencies;
         for histogram in [&latencies.log_sync, &latencies.commit, &latencies.apply] {
             self.metrics.register(histogram.clone());
         }
-        let (engine, txn, space) = (self.engine.clone(), self.txn.clone(), self.space.clone());
+        let (engine, txn, space) = (self.engine.clone(), self.txn.clone(), self.disk_space.clone());
         let (store_id, directory) = (self.identity.store_id.get(), self.directory.clone());
-        let of_raft = replicas.source();
+        let of_raft = replicas.metrics_source();
         self.metrics.add_source(Box::new(move || {
-            let waiters = txn.waiting() as u64;
+            let waiters = txn.lock_waiter_count() as u64;
             let mut readings = vec![
-                Reading::new("skerry_store_id", "The id of this store.", store_id),
-                Reading::new("skerry_lock_waiters", "Requests that wait for a lock now.", waiters),
+                MetricSample::new("skerry_store_id", "The id of this store.", store_id),
+                MetricSample::new(
+                    "skerry_lock_waiters",
+                    "Requests that wait for a lock now.",
+                    waiters,
+                ),
             ];
             readings.extend(of_raft());
-            readings.extend(of_disk(&directory, &space));
+            readings.extend(disk_metrics(&directory, &space));
             // Skip errors: a broken engine also fails its writes, which terminates the process.
             if let Ok(statistics) = engine.statistics() {
-                readings.extend(of_engine(&statistics));
+                readings.extend(engine_metrics(&statistics));
             }
             readings
         }));
     }
 }
 
-fn of_disk(directory: &Path, space: &DiskSpace) -> Vec<Reading> {
-    let Disk { capacity, free } = Disk::of(directory).unwrap_or_default();
-    let state = i32::from(space.own()).unsigned_abs().into();
+fn disk_metrics(directory: &Path, space: &DiskSpace) -> Vec<MetricSample> {
+    let DiskStats { capacity, free } = DiskStats::for_path(directory).unwrap_or_default();
+    let state = i32::from(space.local_usage()).unsigned_abs().into();
     vec![
-        Reading::new("skerry_disk_capacity_bytes", "Size of the data disk.", capacity),
-        Reading::new("skerry_disk_free_bytes", "Free space on the data disk.", free),
-        Reading::new(
+        MetricSample::new("skerry_disk_capacity_bytes", "Size of the data disk.", capacity),
+        MetricSample::new("skerry_disk_free_bytes", "Free space on the data disk.", free),
+        MetricSample::new(
             "skerry_disk_reserve_bytes",
             "Reserved space, which is released when the disk is full.",
-            Reserve::of(directory).held(),
+            ReserveFile::new(directory).size(),
         ),
-        Reading::new("skerry_disk_space_state", DISK_SPACE_STATE, state),
-        Reading::new(
+        MetricSample::new("skerry_disk_space_state", DISK_SPACE_STATE, state),
+        MetricSample::new(
             "skerry_storage_disk_full_refusals_total",
             "Writes that were refused because this disk, or that of another replica, is full.",
-            space.refused(),
+            space.refused_writes(),
         ),
     ]
 }
@@ -370,42 +376,42 @@ fn of_disk(directory: &Path, space: &DiskSpace) -> Vec<Reading> {
 const DISK_SPACE_STATE: &str =
     "0 enough, 1 short, 2 full: nothing is added, 3 exhausted: nothing is written for clients.";
 
-fn of_engine(statistics: &Statistics) -> Vec<Reading> {
+fn engine_metrics(statistics: &Statistics) -> Vec<MetricSample> {
     let stopped = u64::from(statistics.write_stopped);
     let slowed = statistics.delayed_write_bytes_per_second;
     let mut readings = vec![
-        Reading::new(
+        MetricSample::new(
             "skerry_engine_block_cache_bytes",
             "Blocks of table files in memory.",
             statistics.block_cache_bytes,
         ),
-        Reading::new(
+        MetricSample::new(
             "skerry_engine_write_buffers_bytes",
             "Newest writes in memory, of all families.",
             statistics.write_buffers_bytes,
         ),
-        Reading::new("skerry_engine_views", "Views that are held now.", statistics.views),
-        Reading::new(
+        MetricSample::new("skerry_engine_views", "Views that are held now.", statistics.views),
+        MetricSample::new(
             "skerry_engine_running_flushes",
             "Write buffers being written out.",
             statistics.running_flushes,
         ),
-        Reading::new(
+        MetricSample::new(
             "skerry_engine_running_compactions",
             "Merges of table files under way.",
             statistics.running_compactions,
         ),
-        Reading::new(
+        MetricSample::new(
             "skerry_engine_background_errors_total",
             "Flushes and merges that failed.",
             statistics.background_errors,
         ),
-        Reading::new(
+        MetricSample::new(
             "skerry_engine_delayed_write_bytes_per_second",
             "Rate to which writers are slowed down; 0 when they are not.",
             slowed,
         ),
-        Reading::new("skerry_engine_write_stopped", "1 while writers are stopped.", stopped),
+        MetricSample::new("skerry_engine_write_stopped", "1 while writers are stopped.", stopped),
     ];
     type Number = fn(&FamilyStatistics) -> u64;
     let numbers: [(&str, &str, Number); 5] = [
@@ -423,7 +429,7 @@ fn of_engine(statistics: &Statistics) -> Vec<Reading> {
     ];
     for (name, help, number) in numbers {
         readings.extend(statistics.families.iter().map(|family| {
-            Reading::new(name, help, number(family)).with("family", family.family.name())
+            MetricSample::new(name, help, number(family)).with_label("family", family.family.name())
         }));
     }
     readings
@@ -439,38 +445,39 @@ mod tests {
     use tonic::transport::Endpoint;
 
     use super::*;
-    use crate::fixtures::{CLUSTER, silence, unreachable_scheduler};
-    use crate::node::{Link, Opened, VIEWS_TIMEOUT};
-    use crate::scheduler_client::timestamps::PatientTimestamps;
+    use crate::fixtures::{CLUSTER_ID, discard_logger, unreachable_scheduler};
+    use crate::node::{Connectivity, ENGINE_CLOSE_TIMEOUT, StoreEngines};
+    use crate::scheduler_client::timestamps::RetryingTimestamps;
 
     /// The scheduler uses these values to decide whether to send replicas and clients here.
     #[tokio::test]
     async fn what_a_store_tells_of_itself_is_so() {
         let home = tempfile::tempdir().expect("a temporary directory can be made");
         let (config, version) = (Config::default(), ApiVersion::V1);
-        let link = Link::InProcess(Endpoint::from_static("http://127.0.0.1:1").connect_lazy());
-        let opened =
-            Opened::open(&config, &link, home.path(), &silence()).expect("an empty directory");
+        let link =
+            Connectivity::InProcess(Endpoint::from_static("http://127.0.0.1:1").connect_lazy());
+        let opened = StoreEngines::open(&config, &link, home.path(), &discard_logger())
+            .expect("an empty directory");
         let engine = opened.engine.clone();
         let store_id = StoreId::new(1);
-        let identity = StoreIdentity { cluster_id: CLUSTER, store_id, api_version: version };
+        let identity = StoreIdentity { cluster_id: CLUSTER_ID, store_id, api_version: version };
         for region in two_regions(store_id) {
             bootstrap(&*engine, &*opened.log, &region).expect("it is written");
         }
         let stopping = tokio::sync::watch::channel(false).1;
-        let (replicas, _) = Replicas::start(
+        let (replicas, _) = RaftstoreRuntime::start(
             &opened,
             &identity,
             &unreachable_scheduler(),
             &config,
             stopping,
-            &silence(),
+            &discard_logger(),
         )
         .expect("it starts");
         let (clock, limits) = (Arc::new(SystemClock), config.storage.raw_limits());
         let raw = RawStore::new(replicas.storage.clone(), version, clock, limits);
         let (limits, reads) = (config.storage.txn_limits(), raw.read_pool().clone());
-        let timestamps = PatientTimestamps::new(unreachable_scheduler(), silence());
+        let timestamps = RetryingTimestamps::new(unreachable_scheduler(), discard_logger());
         let txn =
             Arc::new(TxnStore::new(replicas.storage.clone(), version, limits, timestamps, reads));
         let directory = Arc::new(opened.directory);
@@ -482,11 +489,11 @@ mod tests {
             &directory,
         );
 
-        replicas.space.set_own(DiskUsage::Full);
+        replicas.disk_space.set_local_usage(DiskUsage::Full);
         let stats = stats_source.store_stats();
         assert_eq!((stats.store_id, stats.region_count, stats.slow_score), (1, 2, 1));
         assert_eq!(stats.disk_usage(), DiskUsage::Full);
-        let disk = Disk::of(home.path()).expect("a disk");
+        let disk = DiskStats::for_path(home.path()).expect("a disk");
         assert!(stats.capacity.abs_diff(disk.capacity) < disk.capacity / 10);
         assert!((1..stats.capacity).contains(&stats.available), "{stats:?}");
         assert_eq!(stats_source.registration().id, 1);
@@ -494,6 +501,6 @@ mod tests {
         drop(stats_source);
         raw.stop();
         replicas.stop();
-        engine.close(VIEWS_TIMEOUT).expect("the engine is no longer in use");
+        engine.close(ENGINE_CLOSE_TIMEOUT).expect("the engine is no longer in use");
     }
 }

@@ -18,13 +18,13 @@ use skerry_proto::codec::{
 };
 use skerry_proto::metapb::Region;
 use skerry_proto::nodepb::{Share, Usage};
+use skerry_proto::quota_scope;
 use skerry_proto::region::{KeyBounds, is_before_end};
-use skerry_proto::tenant;
 use skerry_raftstore::Result;
 use skerry_raftstore::background::live_bytes;
 use skerry_raftstore::engine::keys::{self, DataSpace};
 use skerry_raftstore::engine::{ColumnFamily, Engine, KeyRange};
-use skerry_security::Scopes;
+use skerry_security::KeyScopes;
 use skerry_storage::storage::{ApiVersion, Quotas, Storage};
 use slog::{Logger, warn};
 use tokio::task::{block_in_place, yield_now};
@@ -32,18 +32,18 @@ use tokio::task::{block_in_place, yield_now};
 /// The least time between two looks at all tenants.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How many times as long as its work the meter rests. It rests longer for a tenant without a quota.
-const REST: u32 = 20;
-const REST_WITHOUT_QUOTA: u32 = 100;
+const IDLE_FACTOR: u32 = 20;
+const IDLE_FACTOR_WITHOUT_QUOTA: u32 = 100;
 /// Compactions drop expired pairs without any write.
-const AGE_MAX: Duration = Duration::from_secs(3_600);
+const MEASUREMENT_AGE_MAX: Duration = Duration::from_secs(3_600);
 
 /// A tenant's data keys. They do not overlap.
 type Ranges = Vec<(ColumnFamily, KeyRange)>;
 
-pub(super) struct Meter {
+pub(super) struct UsageMeter {
     engine: Arc<dyn Engine>,
     version: ApiVersion,
-    scopes: Scopes,
+    scopes: KeyScopes,
     measurements: BTreeMap<String, Measurement>,
 }
 
@@ -51,15 +51,19 @@ struct Measurement {
     share: Share,
     table_bytes: u64,
     /// A hash of the apply states of the tenant's regions, and whether it differed at the last look.
-    applied: u64,
+    apply_state_hash: u64,
     is_changing: bool,
-    at: Duration,
-    took: Duration,
+    measured_at: Duration,
+    duration: Duration,
 }
 
-impl Meter {
-    pub(super) fn new(engine: Arc<dyn Engine>, version: ApiVersion, scopes: Scopes) -> Meter {
-        Meter { engine, version, scopes, measurements: BTreeMap::new() }
+impl UsageMeter {
+    pub(super) fn new(
+        engine: Arc<dyn Engine>,
+        version: ApiVersion,
+        scopes: KeyScopes,
+    ) -> UsageMeter {
+        UsageMeter { engine, version, scopes, measurements: BTreeMap::new() }
     }
 
     /// Runs until the future is dropped.
@@ -75,12 +79,13 @@ impl Meter {
         }
         loop {
             let (began, regions) = (SystemClock.monotonic(), storage.regions());
-            let tenants = self.tenants(&regions);
+            let tenants = self.quota_scopes(&regions);
             self.measurements.retain(|name, _| tenants.contains_key(name));
-            let load = self.load();
+            let load = self.measurement_cost();
             let mut measuring = Duration::ZERO;
             for (name, ranges) in &tenants {
-                let rest = if quotas.has(name) { REST } else { REST_WITHOUT_QUOTA };
+                let rest =
+                    if quotas.has_quota(name) { IDLE_FACTOR } else { IDLE_FACTOR_WITHOUT_QUOTA };
                 match block_in_place(|| {
                     self.update(name, ranges, &regions, rest, load, &SystemClock)
                 }) {
@@ -97,23 +102,21 @@ impl Meter {
             quotas.set_usage(Usage { tenants: shares.collect() });
             let looking = SystemClock.monotonic() - began - measuring;
             // The upper limit is for a process that was suspended.
-            tokio::time::sleep((REST * looking).clamp(INTERVAL, 10 * INTERVAL)).await;
+            tokio::time::sleep((IDLE_FACTOR * looking).clamp(INTERVAL, 10 * INTERVAL)).await;
         }
     }
 
     /// Returns the number of tenants that change, and how long it takes to measure them all.
-    fn load(&self) -> (u32, Duration) {
+    fn measurement_cost(&self) -> (u32, Duration) {
         let changing = self.measurements.values().filter(|it| it.is_changing);
-        (changing.clone().count() as u32, changing.map(|it| it.took).sum())
+        (changing.clone().count() as u32, changing.map(|it| it.duration).sum())
     }
 
     /// Returns all limited clients, and the keyspaces that have one of `regions`.
-    fn tenants(&self, regions: &[Arc<Region>]) -> BTreeMap<String, Ranges> {
-        let clients = self
-            .scopes
-            .current()
-            .into_iter()
-            .map(|(name, scope)| (tenant::of_client(&name), self.ranges(&scope.ranges())));
+    fn quota_scopes(&self, regions: &[Arc<Region>]) -> BTreeMap<String, Ranges> {
+        let clients = self.scopes.current().into_iter().map(|(name, scope)| {
+            (quota_scope::for_client(&name), self.data_ranges(&scope.ranges()))
+        });
         let regions = regions.iter().filter(|_| self.version == ApiVersion::V2);
         let ids =
             regions.filter_map(|region| keyspace_of(&decode_bytes(&region.start_key).ok()?.0));
@@ -122,15 +125,15 @@ impl Meter {
                 [KeyMode::Raw, KeyMode::Transactional].map(|mode| keyspace_prefix(mode, id));
             let ends = starts.map(|start| next_prefix(&start));
             (
-                tenant::of_keyspace(id.get()),
-                self.ranges(&[0, 1].map(|it| KeyBounds::new(&starts[it], &ends[it]))),
+                quota_scope::for_keyspace(id.get()),
+                self.data_ranges(&[0, 1].map(|it| KeyBounds::new(&starts[it], &ends[it]))),
             )
         });
         clients.chain(keyspaces).collect()
     }
 
     /// Converts ranges of user keys.
-    fn ranges(&self, bounds: &[KeyBounds<'_>]) -> Ranges {
+    fn data_ranges(&self, bounds: &[KeyBounds<'_>]) -> Ranges {
         let mut ranges = Ranges::new();
         for family in ColumnFamily::DATA {
             let is_plain = family == ColumnFamily::Raw && self.version == ApiVersion::V1;
@@ -166,7 +169,7 @@ impl Meter {
         clock: &dyn Clock,
     ) -> Result<Duration> {
         let (engine, mut hasher) = (&*self.engine, DefaultHasher::new());
-        let own = ranges.iter().flat_map(|(_, range)| overlapping(regions, range));
+        let own = ranges.iter().flat_map(|(_, range)| overlapping_regions(regions, range));
         for id in BTreeSet::from_iter(own.map(|region| region.id)) {
             // A snapshot sets the apply state before its data is there, and the region's state afterwards.
             for key in [keys::apply_state(id), keys::region_state(id)] {
@@ -175,14 +178,18 @@ impl Meter {
         }
         engine.get(ColumnFamily::Raft, keys::RANGE_DESTROYED_AT)?.hash(&mut hasher);
         let tables = ranges.iter().map(|(family, range)| engine.table_size(*family, range));
-        let (applied, table_bytes, at) =
+        let (apply_state_hash, table_bytes, measured_at) =
             (hasher.finish(), tables.sum::<Result<u64>>()?, clock.monotonic());
         if let Some(last) = self.measurements.get_mut(name) {
-            last.is_changing = last.applied != applied;
+            last.is_changing = last.apply_state_hash != apply_state_hash;
             // A small tenant does not wait for large ones, nor a large one for many that cost nothing.
-            let round = (changing * last.took).min(all).max(last.took);
-            let wait = if last.is_changing { AGE_MAX.min(rest * round) } else { AGE_MAX };
-            if at < last.at + wait
+            let round = (changing * last.duration).min(all).max(last.duration);
+            let wait = if last.is_changing {
+                MEASUREMENT_AGE_MAX.min(rest * round)
+            } else {
+                MEASUREMENT_AGE_MAX
+            };
+            if measured_at < last.measured_at + wait
                 && table_bytes.abs_diff(last.table_bytes) <= last.table_bytes / 10
             {
                 return Ok(Duration::ZERO);
@@ -190,19 +197,30 @@ impl Meter {
         }
         let mut share = Share::default();
         for (family, range) in ranges {
-            add(&mut share, live_bytes(engine, *family, range)?, overlapping(regions, range));
+            add_usage(
+                &mut share,
+                live_bytes(engine, *family, range)?,
+                overlapping_regions(regions, range),
+            );
         }
-        let took = clock.monotonic() - at;
+        let duration = clock.monotonic() - measured_at;
         self.measurements.insert(
             name.to_string(),
-            Measurement { share, table_bytes, applied, is_changing: true, at, took },
+            Measurement {
+                share,
+                table_bytes,
+                apply_state_hash,
+                is_changing: true,
+                measured_at,
+                duration,
+            },
         );
-        Ok(took)
+        Ok(duration)
     }
 }
 
 /// Adds `bytes`, as if they were spread evenly over `regions`. Without any, they are about to be removed.
-fn add(share: &mut Share, bytes: u64, regions: &[Arc<Region>]) {
+fn add_usage(share: &mut Share, bytes: u64, regions: &[Arc<Region>]) {
     for region in regions.iter().filter(|_| bytes > 0) {
         let replicas = region.peers.len().max(1) as u64;
         let own = bytes / regions.len() as u64 / replicas;
@@ -214,7 +232,7 @@ fn add(share: &mut Share, bytes: u64, regions: &[Arc<Region>]) {
 }
 
 /// Returns the regions that have some of the data keys in `range`.
-fn overlapping<'a>(regions: &'a [Arc<Region>], range: &KeyRange) -> &'a [Arc<Region>] {
+fn overlapping_regions<'a>(regions: &'a [Arc<Region>], range: &KeyRange) -> &'a [Arc<Region>] {
     let [start, end] =
         [&range.start, &range.end].map(|key| keys::region_key(key).unwrap_or_default());
     let from = &regions[regions.partition_point(|region| !is_before_end(start, &region.end_key))..];
@@ -231,14 +249,14 @@ mod tests {
     use super::*;
 
     /// Writes a pair of `bytes`.
-    fn put(meter: &Meter, family: ColumnFamily, key: Bytes, bytes: usize) {
+    fn put(meter: &UsageMeter, family: ColumnFamily, key: Bytes, bytes: usize) {
         let mut batch = WriteBatch::new();
         batch.put(family, key.clone(), vec![0; bytes - key.len()]);
         meter.engine.write(batch, Durability::Buffered).unwrap();
     }
 
     /// Returns the usage of the keys from `b` to `e`. They are in region 1, which has two replicas.
-    fn usage(meter: &mut Meter, clock: &ManualClock) -> u64 {
+    fn usage(meter: &mut UsageMeter, clock: &ManualClock) -> u64 {
         let regions = [(1, "", "m", 2), (2, "m", "", 5)].map(|(id, start, end, replicas)| {
             let peers = (0..replicas)
                 .map(|store_id| skerry_proto::metapb::Peer { store_id, ..Default::default() })
@@ -251,19 +269,24 @@ mod tests {
                 ..Region::default()
             })
         });
-        let ranges = meter.ranges(&[KeyBounds::new(b"c", b"e"), KeyBounds::new(b"b", b"d")]);
+        let ranges = meter.data_ranges(&[KeyBounds::new(b"c", b"e"), KeyBounds::new(b"b", b"d")]);
         // Beside a hundred empty tenants.
-        meter.update("t", &ranges, &regions, REST, (101, meter.load().1), clock).unwrap();
+        meter
+            .update("t", &ranges, &regions, IDLE_FACTOR, (101, meter.measurement_cost().1), clock)
+            .unwrap();
         let last = meter.measurements.get_mut("t").unwrap();
-        last.took = Duration::from_secs(1);
+        last.duration = Duration::from_secs(1);
         assert_eq!(last.share.in_place_of[&1], last.share.bytes);
         last.share.bytes
     }
 
     #[test]
     fn each_own_pair_counts_once_and_is_measured_only_when_due() {
-        let meter =
-            &mut Meter::new(Arc::new(MemoryEngine::new()), ApiVersion::V1, Scopes::default());
+        let meter = &mut UsageMeter::new(
+            Arc::new(MemoryEngine::new()),
+            ApiVersion::V1,
+            KeyScopes::default(),
+        );
         let clock = ManualClock::at(0);
         for key in [b"a", b"b", b"c", b"d", b"e"] {
             DataSpace::RAW

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use skerry_etcd::host::Consistency;
-use skerry_etcd::reader::Reader;
+use skerry_etcd::reader::TenantReader;
 use skerry_etcd::{Error, Host, Result, TenantId};
 use skerry_proto::etcd::{DEFAULT_NAME, check_name};
 use skerry_proto::etcdpb::{Cursor, Report, SyncRequest, SyncResponse, Tenant, Usage};
@@ -26,9 +26,9 @@ use tonic::Code;
 use super::SchedulerClient;
 
 /// The pause between rounds: at least, usually, and in a cluster without tenants.
-const PAUSE_MIN: Duration = Duration::from_millis(20);
-const PAUSE: Duration = Duration::from_secs(1);
-const PAUSE_UNUSED: Duration = Duration::from_secs(60);
+const SYNC_INTERVAL_MIN: Duration = Duration::from_millis(20);
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
+const IDLE_SYNC_INTERVAL: Duration = Duration::from_secs(60);
 /// Covers an election among the schedulers.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Keeps a request far below the scheduler's limit on its size.
@@ -43,18 +43,18 @@ const NO_SCHEDULER: Error = Error::new(
 pub struct EtcdTenants {
     scheduler: Arc<SchedulerClient>,
     store_id: StoreId,
-    records: RwLock<Records>,
+    records: RwLock<TenantCache>,
     /// The tenants to report on.
-    touched: Mutex<BTreeSet<TenantId>>,
-    wants_default: AtomicBool,
-    wants_round: Notify,
-    rounds_begun: AtomicU64,
+    dirty: Mutex<BTreeSet<TenantId>>,
+    is_default_requested: AtomicBool,
+    sync_requested: Notify,
+    rounds_started: AtomicU64,
     /// The last round that the scheduler answered.
-    answered: watch::Sender<Round>,
+    last_round: watch::Sender<SyncRound>,
 }
 
 #[derive(Clone, Default)]
-struct Round {
+struct SyncRound {
     number: u64,
     is_complete: bool,
     default_refusal: String,
@@ -66,11 +66,11 @@ impl EtcdTenants {
             scheduler,
             store_id,
             records: RwLock::default(),
-            touched: Mutex::default(),
-            wants_default: AtomicBool::new(false),
-            wants_round: Notify::new(),
-            rounds_begun: AtomicU64::new(0),
-            answered: watch::Sender::default(),
+            dirty: Mutex::default(),
+            is_default_requested: AtomicBool::new(false),
+            sync_requested: Notify::new(),
+            rounds_started: AtomicU64::new(0),
+            last_round: watch::Sender::default(),
         })
     }
 
@@ -84,7 +84,7 @@ impl EtcdTenants {
         self.scheduler.fence().is_replaced()
     }
 
-    pub fn named(&self, name: &str) -> Option<Arc<Tenant>> {
+    pub fn get_by_name(&self, name: &str) -> Option<Arc<Tenant>> {
         self.records().by_name.get(name).cloned()
     }
 
@@ -95,17 +95,17 @@ impl EtcdTenants {
     }
 
     /// Returns the tenant that a certificate for this name and id opens: that tenant, or one restored in its place.
-    pub async fn find_certified(&self, name: &str, id: u32) -> Result<Arc<Tenant>> {
+    pub async fn find_by_certificate(&self, name: &str, id: u32) -> Result<Arc<Tenant>> {
         let is_certified =
             |tenant: &Arc<Tenant>| tenant.id == id || (id != 0 && tenant.certificate_id == id);
-        let found = self.look_up(|| self.named(name).filter(is_certified), false).await?;
+        let found = self.look_up(|| self.get_by_name(name).filter(is_certified), false).await?;
         found.ok_or(Error::TENANT_DELETED)
     }
 
     /// Like [`EtcdTenants::find`], but creates the default tenant.
-    pub async fn find_named(&self, name: &str) -> Result<Arc<Tenant>> {
+    pub async fn find_by_name(&self, name: &str) -> Result<Arc<Tenant>> {
         check_name(name).map_err(|reason| refusal(Code::NotFound, &reason))?;
-        self.look_up(|| self.named(name), name == DEFAULT_NAME).await?.ok_or_else(|| {
+        self.look_up(|| self.get_by_name(name), name == DEFAULT_NAME).await?.ok_or_else(|| {
             let advice = format!("`skerry ctl etcd create {name}` creates it");
             refusal(Code::NotFound, &format!("there is no etcd tenant {name}; {advice}"))
         })
@@ -121,8 +121,8 @@ impl EtcdTenants {
         }
         let ask = async {
             loop {
-                self.wants_default.fetch_or(is_default, Ordering::SeqCst);
-                let round = timeout(PAUSE, self.next_round()).await.unwrap_or_default();
+                self.is_default_requested.fetch_or(is_default, Ordering::SeqCst);
+                let round = timeout(SYNC_INTERVAL, self.next_round()).await.unwrap_or_default();
                 match cached() {
                     None if is_default && !round.default_refusal.is_empty() => {
                         return Err(refusal(Code::FailedPrecondition, &round.default_refusal));
@@ -136,19 +136,19 @@ impl EtcdTenants {
     }
 
     /// Waits for a round that begins after the call: an earlier one may lack a tenant that was just created.
-    async fn next_round(&self) -> Round {
+    async fn next_round(&self) -> SyncRound {
         let (begun, mut rounds) =
-            (self.rounds_begun.load(Ordering::SeqCst), self.answered.subscribe());
-        self.wants_round.notify_one();
+            (self.rounds_started.load(Ordering::SeqCst), self.last_round.subscribe());
+        self.sync_requested.notify_one();
         rounds.wait_for(|it| it.number > begun).await.expect("this has the sender").clone()
     }
 
     /// Call it when a tenant's replica has applied a write, or its role has changed. It does not block.
-    pub fn touch(&self, id: TenantId) {
-        let is_new = self.touched().insert(id);
+    pub fn mark_dirty(&self, id: TenantId) {
+        let is_new = self.dirty().insert(id);
         // A leader waits for the record of a new tenant, and an operator for the end of a deletion.
         if is_new && self.get(id).is_none_or(|tenant| tenant.is_deleted) {
-            self.wants_round.notify_one();
+            self.sync_requested.notify_one();
         }
     }
 
@@ -162,16 +162,16 @@ impl EtcdTenants {
     ) {
         let mut cursor = None;
         loop {
-            let number = self.rounds_begun.fetch_add(1, Ordering::SeqCst) + 1;
-            if let Some(response) = self.exchange(&host, cursor).await {
+            let number = self.rounds_started.fetch_add(1, Ordering::SeqCst) + 1;
+            if let Some(response) = self.sync(&host, cursor).await {
                 cursor = response.cursor;
                 self.install(&response).into_iter().for_each(&changed);
                 // A new leader of the schedulers has no reports.
                 if response.has_all {
-                    local().into_iter().for_each(|id| self.touch(id));
+                    local().into_iter().for_each(|id| self.mark_dirty(id));
                 }
                 let SyncResponse { is_complete, default_refusal, .. } = response;
-                self.answered.send_replace(Round { number, is_complete, default_refusal });
+                self.last_round.send_replace(SyncRound { number, is_complete, default_refusal });
             } else if cursor.is_none() {
                 // In every round, because replicas start one by one.
                 let mut own = SyncResponse::default();
@@ -184,16 +184,16 @@ impl EtcdTenants {
                 self.install(&own).into_iter().for_each(&changed);
             }
             let is_unused = self.records().by_id.is_empty() && local().is_empty();
-            sleep(PAUSE_MIN).await;
-            let pause = if is_unused { PAUSE_UNUSED } else { PAUSE };
-            let _ = timeout(pause, self.wants_round.notified()).await;
+            sleep(SYNC_INTERVAL_MIN).await;
+            let pause = if is_unused { IDLE_SYNC_INTERVAL } else { SYNC_INTERVAL };
+            let _ = timeout(pause, self.sync_requested.notified()).await;
         }
     }
 
-    async fn exchange(&self, host: &Host, cursor: Option<Cursor>) -> Option<SyncResponse> {
-        let (touched, mut reports) = (std::mem::take(&mut *self.touched()), Vec::new());
+    async fn sync(&self, host: &Host, cursor: Option<Cursor>) -> Option<SyncResponse> {
+        let (touched, mut reports) = (std::mem::take(&mut *self.dirty()), Vec::new());
         for id in touched {
-            if !host.leads(id) {
+            if !host.is_leader(id) {
                 continue;
             }
             if reports.len() < REPORTS_MAX
@@ -201,7 +201,7 @@ impl EtcdTenants {
             {
                 reports.push(report);
             } else {
-                self.touched().insert(id);
+                self.dirty().insert(id);
             }
         }
         let request = SyncRequest {
@@ -209,13 +209,13 @@ impl EtcdTenants {
             store_id: self.store_id.get(),
             cursor,
             reports,
-            wants_default: self.wants_default.swap(false, Ordering::SeqCst),
+            wants_default: self.is_default_requested.swap(false, Ordering::SeqCst),
         };
         // The heartbeat task logs scheduler outages.
         let response = self.scheduler.sync_etcd_tenants(&request).await.ok().flatten();
         match &response {
-            Some(it) => self.touched().extend(it.report_again.iter().copied().map(TenantId)),
-            None => self.touched().extend(request.reports.iter().map(|it| TenantId(it.tenant_id))),
+            Some(it) => self.dirty().extend(it.report_again.iter().copied().map(TenantId)),
+            None => self.dirty().extend(request.reports.iter().map(|it| TenantId(it.tenant_id))),
         }
         response
     }
@@ -225,7 +225,7 @@ impl EtcdTenants {
         let view = host.replicas.view(id, Consistency::Serializable).await?.view;
         let known = self.get(id);
         let read = move || {
-            let reader = Reader::new(view.clone(), id)?;
+            let reader = TenantReader::new(view.clone(), id)?;
             let usage = Usage {
                 bytes: reader.state.bytes,
                 revision: reader.state.revision,
@@ -234,7 +234,7 @@ impl EtcdTenants {
                 is_loading: reader.check_open(known.as_deref()) == Err(Error::TENANT_LOADING),
                 is_deleted: reader.state.is_deleted,
             };
-            let record = reader.record()?.or_else(|| known.as_deref().cloned());
+            let record = reader.tenant_record()?.or_else(|| known.as_deref().cloned());
             Ok(Report { tenant_id: id.0, record, usage: Some(usage) })
         };
         host.read(id, read).await
@@ -243,16 +243,16 @@ impl EtcdTenants {
     fn install(&self, response: &SyncResponse) -> Vec<TenantId> {
         let changed = self.records.write().expect("no holder panics").install(response);
         let ids = response.tenants.iter().map(|it| it.id).chain(response.gone.iter().copied());
-        self.touched().extend(ids.map(TenantId));
+        self.dirty().extend(ids.map(TenantId));
         changed
     }
 
-    fn records(&self) -> RwLockReadGuard<'_, Records> {
+    fn records(&self) -> RwLockReadGuard<'_, TenantCache> {
         self.records.read().expect("no holder panics")
     }
 
-    fn touched(&self) -> MutexGuard<'_, BTreeSet<TenantId>> {
-        self.touched.lock().expect("no holder panics")
+    fn dirty(&self) -> MutexGuard<'_, BTreeSet<TenantId>> {
+        self.dirty.lock().expect("no holder panics")
     }
 }
 
@@ -261,7 +261,7 @@ fn refusal(code: Code, reason: &str) -> Error {
 }
 
 #[derive(Default)]
-struct Records {
+struct TenantCache {
     by_id: BTreeMap<TenantId, Arc<Tenant>>,
     /// Without those that are being deleted.
     by_name: BTreeMap<String, Arc<Tenant>>,
@@ -269,7 +269,7 @@ struct Records {
     unconfirmed: BTreeSet<TenantId>,
 }
 
-impl Records {
+impl TenantCache {
     /// Returns the tenants that have changed.
     fn install(&mut self, response: &SyncResponse) -> Vec<TenantId> {
         if response.has_all {
@@ -312,7 +312,7 @@ mod tests {
 
     #[test]
     fn a_record_is_dropped_only_by_a_scheduler_that_knows_all_tenants() {
-        let mut records = Records::default();
+        let mut records = TenantCache::default();
         let mut install = |tenants: &[(u32, &str)], has_all, is_complete| {
             let tenant =
                 |&(id, name): &(u32, &str)| Tenant { id, name: name.into(), ..Tenant::default() };

@@ -23,39 +23,44 @@ use slog::{Logger, error, info, warn};
 use tokio::sync::mpsc;
 
 use crate::scheduler_client::{
-    Failure, Outcome, RegionHeartbeats, SchedulerClient, check_old_copy,
+    RegionHeartbeatStream, SchedulerClient, SchedulerError, SchedulerResult, check_old_copy,
 };
 
 /// The pause before a stream that has ended is reopened. Clients may be waiting to learn of new leaders.
-const REOPEN_PAUSE: Duration = Duration::from_millis(50);
+const REOPEN_DELAY: Duration = Duration::from_millis(50);
 /// After this many in a row, it waits for the next heartbeat instead.
-const SHORT_STREAMS_MAX: u32 = 20;
+const STREAM_FAILURES_MAX: u32 = 20;
 /// The pause between attempts while no scheduler answers.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Supplies the contents of heartbeats.
 pub(crate) trait StatsSource: Send + Sync {
     /// Capacity, use and load of the store.
     fn store_stats(&self) -> pdpb::StoreStats;
     /// Prompts the leaders to report. Sleeping ones are needed only on a new stream, whose scheduler may not know them.
-    fn prompt_reports(&self, sleepers: bool);
+    fn request_region_reports(&self, sleepers: bool);
     fn registration(&self) -> metapb::Store;
     /// Saves the schedulers' addresses for the next start.
     fn save_schedulers(&self, _addresses: String) {}
     /// Takes note of the response to a store heartbeat, which took `delay`.
-    fn accepted(&self, _response: pdpb::StoreHeartbeatResponse, _delay: Duration) {}
+    fn on_store_heartbeat_response(
+        &self,
+        _response: pdpb::StoreHeartbeatResponse,
+        _delay: Duration,
+    ) {
+    }
     /// Whether the next heartbeat should follow at once, because an operator waits for it.
-    fn take_news(&self) -> bool {
+    fn take_config_changed(&self) -> bool {
         false
     }
 
     /// Handles the scheduler's response to a region heartbeat.
-    fn instructed(&self, answer: pdpb::RegionHeartbeatResponse);
+    fn on_region_heartbeat_response(&self, answer: pdpb::RegionHeartbeatResponse);
 }
 
 /// Heartbeat intervals.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Intervals {
+pub(crate) struct HeartbeatIntervals {
     pub store: Duration,
     /// For regions that have not changed.
     pub region: Duration,
@@ -63,7 +68,7 @@ pub(crate) struct Intervals {
 
 /// The result of a heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum BeatResult {
+enum HeartbeatResult {
     Accepted,
     Unreachable,
     /// The scheduler serves another cluster or another store, or has tombstoned this store.
@@ -74,41 +79,41 @@ enum BeatResult {
 pub(crate) struct Heartbeats {
     scheduler: Arc<SchedulerClient>,
     stats_source: Arc<dyn StatsSource>,
-    intervals: Intervals,
+    intervals: HeartbeatIntervals,
     logger: Logger,
     /// Reports from replicas. May be closed.
     reports: mpsc::Receiver<pdpb::RegionHeartbeatRequest>,
     /// Open while the scheduler answers.
-    stream: Option<RegionHeartbeats>,
+    stream: Option<RegionHeartbeatStream>,
     /// Time until the next periodic region report.
-    until_regions: Duration,
+    region_report_countdown: Duration,
     /// The result of the last heartbeat, so that only changes are logged.
-    standing: BeatResult,
+    last_result: HeartbeatResult,
     saved_schedulers: String,
     /// Streams in a row that ended before the next heartbeat.
-    short_streams: u32,
+    stream_failures: u32,
 }
 
 impl Heartbeats {
     pub(crate) fn new(
         scheduler: Arc<SchedulerClient>,
         stats_source: Arc<dyn StatsSource>,
-        intervals: Intervals,
+        intervals: HeartbeatIntervals,
         reports: mpsc::Receiver<pdpb::RegionHeartbeatRequest>,
         logger: Logger,
     ) -> Heartbeats {
-        let until_regions = Duration::ZERO;
+        let region_report_countdown = Duration::ZERO;
         Heartbeats {
             saved_schedulers: String::new(),
-            short_streams: 0,
+            stream_failures: 0,
             scheduler,
             stats_source,
             intervals,
             logger,
             reports,
             stream: None,
-            until_regions,
-            standing: BeatResult::Accepted,
+            region_report_countdown,
+            last_result: HeartbeatResult::Accepted,
         }
     }
 
@@ -117,23 +122,24 @@ impl Heartbeats {
         let mut ticks = tokio::time::interval(self.intervals.store);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            let closed = OptionFuture::from(self.stream.as_mut().map(RegionHeartbeats::closed));
+            let closed =
+                OptionFuture::from(self.stream.as_mut().map(RegionHeartbeatStream::closed));
             tokio::select! {
                 Some(()) = closed => {
                     self.stream = None;
-                    ticks.reset_after(self.reopen_pause());
+                    ticks.reset_after(self.next_reopen_delay());
                 }
                 _ = ticks.tick() => {
                     let result = self.tick().await;
-                    self.note(result);
+                    self.record_result(result);
                     // If the leader is out of reach, a tick takes so long that the next one is always due.
                     for _ in 0..self.reports.len() {
                         let Ok(report) = self.reports.try_recv() else { break };
                         self.forward(report);
                     }
-                    if self.standing == BeatResult::Unreachable {
-                        ticks.reset_after(RETRY_PAUSE.min(self.intervals.store));
-                    } else if self.stats_source.take_news() {
+                    if self.last_result == HeartbeatResult::Unreachable {
+                        ticks.reset_after(RETRY_DELAY.min(self.intervals.store));
+                    } else if self.stats_source.take_config_changed() {
                         ticks.reset_immediately();
                     }
                 }
@@ -143,32 +149,32 @@ impl Heartbeats {
     }
 
     /// Counts a stream that has ended, and returns the pause before the next.
-    fn reopen_pause(&mut self) -> Duration {
-        self.short_streams += 1;
-        if self.short_streams == SHORT_STREAMS_MAX {
+    fn next_reopen_delay(&mut self) -> Duration {
+        self.stream_failures += 1;
+        if self.stream_failures == STREAM_FAILURES_MAX {
             warn!(self.logger, "region reports are refused; can this store reach every scheduler?");
         }
-        if self.short_streams < SHORT_STREAMS_MAX { REOPEN_PAUSE } else { self.intervals.store }
+        if self.stream_failures < STREAM_FAILURES_MAX { REOPEN_DELAY } else { self.intervals.store }
     }
 
     /// Forwards a replica's report. Drops it if the stream is missing or full: the replica reports again.
     fn forward(&self, mut report: pdpb::RegionHeartbeatRequest) {
         report.header = self.scheduler.header();
         if let Some(stream) = &self.stream {
-            stream.offer(report);
+            stream.try_send(report);
         }
     }
 
     /// Sends one heartbeat. After an outage, first registers the store and reports all regions.
-    async fn tick(&mut self) -> Outcome<()> {
+    async fn tick(&mut self) -> SchedulerResult<()> {
         // A frozen leader does not close its streams, and members come and go.
-        self.scheduler.follow_leader().await;
+        self.scheduler.update_leader().await;
         let addresses = self.scheduler.addresses();
         if std::mem::replace(&mut self.saved_schedulers, addresses.clone()) != addresses {
             self.stats_source.save_schedulers(addresses);
         }
         if self.stream.is_some() {
-            self.short_streams = 0;
+            self.stream_failures = 0;
         }
         let mut needs_stream = !self.has_stream();
         if needs_stream {
@@ -179,52 +185,53 @@ impl Heartbeats {
         if needs_stream {
             let store_id = self.stats_source.registration().id;
             let stats_source = self.stats_source.clone();
-            let instructed = move |answer| stats_source.instructed(answer);
-            self.stream = Some(RegionHeartbeats::open(&self.scheduler, store_id, instructed));
-            self.stats_source.prompt_reports(true);
-            self.until_regions = self.intervals.region;
-        } else if self.until_regions.is_zero() {
-            self.stats_source.prompt_reports(false);
-            self.until_regions = self.intervals.region;
+            let instructed = move |answer| stats_source.on_region_heartbeat_response(answer);
+            self.stream = Some(RegionHeartbeatStream::open(&self.scheduler, store_id, instructed));
+            self.stats_source.request_region_reports(true);
+            self.region_report_countdown = self.intervals.region;
+        } else if self.region_report_countdown.is_zero() {
+            self.stats_source.request_region_reports(false);
+            self.region_report_countdown = self.intervals.region;
         }
-        self.until_regions = self.until_regions.saturating_sub(self.intervals.store);
+        self.region_report_countdown =
+            self.region_report_countdown.saturating_sub(self.intervals.store);
         let (stats, sent) = (self.stats_source.store_stats(), SystemClock.monotonic());
         let response = self.scheduler.store_heartbeat(stats).await?;
-        self.stats_source.accepted(response, SystemClock.monotonic() - sent);
+        self.stats_source.on_store_heartbeat_response(response, SystemClock.monotonic() - sent);
         Ok(())
     }
 
     /// Whether a stream is open at the member that calls go to.
     fn has_stream(&self) -> bool {
-        let current = self.scheduler.current();
-        self.stream.as_ref().is_some_and(|it| !it.is_closed() && it.opened_at == current)
+        let current = self.scheduler.current_index();
+        self.stream.as_ref().is_some_and(|it| !it.is_closed() && it.address_index == current)
     }
 
     /// Records a heartbeat's result, and drops the stream on failure. Logs only changes, since an outage may last days.
-    fn note(&mut self, result: Outcome<()>) {
+    fn record_result(&mut self, result: SchedulerResult<()>) {
         if let Some(Err(corruption)) = result.as_ref().err().map(check_old_copy) {
             raise_alarm(&corruption);
             fatal(&corruption.to_string());
         }
         let standing = match &result {
-            Ok(()) => BeatResult::Accepted,
-            Err(Failure::Unreachable(_)) => BeatResult::Unreachable,
+            Ok(()) => HeartbeatResult::Accepted,
+            Err(SchedulerError::Unreachable(_)) => HeartbeatResult::Unreachable,
             Err(
-                Failure::Refused(_)
-                | Failure::Gone(_)
-                | Failure::WrongCluster(_)
-                | Failure::Denied(_),
-            ) => BeatResult::Refused,
+                SchedulerError::Refused(_)
+                | SchedulerError::NotFound(_)
+                | SchedulerError::WrongCluster(_)
+                | SchedulerError::PermissionDenied(_),
+            ) => HeartbeatResult::Refused,
         };
-        if standing != BeatResult::Accepted {
+        if standing != HeartbeatResult::Accepted {
             self.stream = None;
         }
-        if std::mem::replace(&mut self.standing, standing) == standing {
+        if std::mem::replace(&mut self.last_result, standing) == standing {
             return;
         }
         match result {
             Ok(()) => info!(self.logger, "the scheduler is responding again"),
-            Err(Failure::Unreachable(reason)) => {
+            Err(SchedulerError::Unreachable(reason)) => {
                 warn!(self.logger, "the scheduler is not responding; serving without it";
                     "reason" => reason);
             }

@@ -10,7 +10,9 @@
 
 use std::time::Duration;
 
-pub use skerry_client::grpc::scheduler_client::{Failure, Fence, Outcome, SchedulerClient};
+pub use skerry_client::grpc::scheduler_client::{
+    Fence, SchedulerClient, SchedulerError, SchedulerResult,
+};
 use skerry_proto::grpc::STORE_HEADER;
 use skerry_proto::pdpb::{self, ErrorType};
 use slog::Logger;
@@ -29,27 +31,30 @@ pub(crate) mod timestamps;
 pub const GENERATION_FILE: &str = "generation";
 
 /// The pause between attempts doubles from the first value to the second.
-const PAUSE_MIN: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 const ATTEMPTS_PER_WARNING: u32 = 5;
 /// Region heartbeats that may wait for the stream. Further ones are dropped.
-const HEARTBEATS_WAITING_MAX: usize = 16_384;
+const QUEUED_HEARTBEATS_MAX: usize = 16_384;
 
-impl From<Failure> for Error {
-    fn from(failure: Failure) -> Error {
+impl From<SchedulerError> for Error {
+    fn from(failure: SchedulerError) -> Error {
         Error::Startup(failure.to_string())
     }
 }
 
 /// Repeats `call` for as long as the scheduler is unreachable, and logs that it is waiting.
-pub async fn patiently<T, F>(logger: &Logger, call: impl Fn() -> F) -> Outcome<T>
+pub async fn retry_while_unreachable<T, F>(
+    logger: &Logger,
+    call: impl Fn() -> F,
+) -> SchedulerResult<T>
 where
-    F: Future<Output = Outcome<T>>,
+    F: Future<Output = SchedulerResult<T>>,
 {
-    let (mut pause, mut attempts) = (PAUSE_MIN, 0);
+    let (mut pause, mut attempts) = (RETRY_DELAY_MIN, 0);
     loop {
         let reason = match call().await {
-            Err(Failure::Unreachable(reason)) => reason,
+            Err(SchedulerError::Unreachable(reason)) => reason,
             answered => return answered,
         };
         attempts += 1;
@@ -57,14 +62,14 @@ where
             slog::warn!(logger, "waiting for the scheduler"; "reason" => reason);
         }
         tokio::time::sleep(pause).await;
-        pause = (2 * pause).min(PAUSE_MAX);
+        pause = (2 * pause).min(RETRY_DELAY_MAX);
     }
 }
 
 /// Fails with corruption if the scheduler has refused this store's directory as an old copy.
-pub fn check_old_copy(failure: &Failure) -> skerry_raftstore::Result<()> {
+pub fn check_old_copy(failure: &SchedulerError) -> skerry_raftstore::Result<()> {
     match failure {
-        Failure::Refused(error) if error.r#type() == ErrorType::DataCompacted => {
+        SchedulerError::Refused(error) if error.r#type() == ErrorType::DataCompacted => {
             Err(skerry_raftstore::Error::Corrupted {
                 what: "the data directory".to_string(),
                 reason: format!(
@@ -79,21 +84,21 @@ pub fn check_old_copy(failure: &Failure) -> skerry_raftstore::Result<()> {
 }
 
 /// An open stream for heartbeats of regions.
-pub struct RegionHeartbeats {
-    /// The [`SchedulerClient::current`] address when it was opened.
-    pub opened_at: usize,
+pub struct RegionHeartbeatStream {
+    /// The [`SchedulerClient::current_index`] address when it was opened.
+    pub address_index: usize,
     sender: mpsc::Sender<pdpb::RegionHeartbeatRequest>,
     stream: tokio::task::JoinHandle<std::result::Result<(), Status>>,
 }
 
-impl RegionHeartbeats {
+impl RegionHeartbeatStream {
     /// Opens the stream. `instructed` is called with each of the scheduler's responses.
     pub fn open(
         scheduler: &SchedulerClient,
         store_id: u64,
         instructed: impl Fn(pdpb::RegionHeartbeatResponse) + Send + 'static,
-    ) -> RegionHeartbeats {
-        let (sender, receiver) = mpsc::channel(HEARTBEATS_WAITING_MAX);
+    ) -> RegionHeartbeatStream {
+        let (sender, receiver) = mpsc::channel(QUEUED_HEARTBEATS_MAX);
         let mut request = tonic::Request::new(ReceiverStream::new(receiver));
         request.metadata_mut().insert(STORE_HEADER, store_id.into());
         let mut client = scheduler.connection();
@@ -105,11 +110,11 @@ impl RegionHeartbeats {
             }
             Ok(())
         });
-        RegionHeartbeats { opened_at: scheduler.current(), sender, stream }
+        RegionHeartbeatStream { address_index: scheduler.current_index(), sender, stream }
     }
 
     /// Sends a heartbeat unless the queue is full.
-    pub fn offer(&self, heartbeat: pdpb::RegionHeartbeatRequest) {
+    pub fn try_send(&self, heartbeat: pdpb::RegionHeartbeatRequest) {
         // The region's next report replaces a dropped one.
         let _ = self.sender.try_send(heartbeat);
     }
@@ -124,7 +129,7 @@ impl RegionHeartbeats {
     }
 }
 
-impl Drop for RegionHeartbeats {
+impl Drop for RegionHeartbeatStream {
     fn drop(&mut self) {
         self.stream.abort();
     }

@@ -28,10 +28,10 @@ use skerry_proto::metapb;
 use skerry_proto::pdpb::{self, RegionHeartbeatRequest};
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::{PeerId, RegionId};
-use skerry_raftstore::message::effects::{OrphanedPeer, RegionReport, SplitAsk};
-use skerry_raftstore::message::outside;
-use skerry_raftstore::message::reply::Replies;
-use skerry_raftstore::region::size::{FlowTally, RegionSize};
+use skerry_raftstore::message::effects::{AskSplit, OrphanedPeer, RegionReport};
+use skerry_raftstore::message::external;
+use skerry_raftstore::message::reply::ReplyTracker;
+use skerry_raftstore::region::size::{FlowCounter, RegionSize};
 use skerry_raftstore::store::threads::{StoreHandle, WeakStoreHandle};
 use skerry_scheduler::recovery::majority::has_live_majority;
 use slog::{Logger, info};
@@ -40,13 +40,13 @@ use tokio::sync::mpsc;
 
 use crate::scheduler_client::{Fence, SchedulerClient};
 
-mod orders;
+mod admin_commands;
 
 /// The most regions that the keys of a vanished region are looked for in.
 const SUCCESSORS_MAX: i32 = 1_024;
 
 /// Capacity of the report queue.
-const REPORTS_WAITING_MAX: usize = 16_384;
+const QUEUED_REPORTS_MAX: usize = 16_384;
 
 /// Shared by the store, which reports, and the heartbeat stream, which delivers instructions.
 pub struct Reporter {
@@ -56,12 +56,12 @@ pub struct Reporter {
     settings: ReporterSettings,
     reports: mpsc::Sender<RegionHeartbeatRequest>,
     /// Regions with a request for split ids in flight.
-    asking: Mutex<BTreeSet<RegionId>>,
+    pending_splits: Mutex<BTreeSet<RegionId>>,
     /// Write and read traffic of the regions led here, since the last store heartbeat.
-    written: FlowTally,
-    read: FlowTally,
-    counted: IntervalStart,
-    replies: Arc<Replies>,
+    written: FlowCounter,
+    read: FlowCounter,
+    interval_start: IntervalStart,
+    replies: Arc<ReplyTracker>,
     runtime: Handle,
     logger: Logger,
 }
@@ -69,7 +69,7 @@ pub struct Reporter {
 #[derive(Clone, Debug)]
 pub struct ReporterSettings {
     /// The boundaries that every cluster of this API version must have, in ascending order.
-    pub fixed_cuts: Vec<Bytes>,
+    pub fixed_boundaries: Vec<Bytes>,
     /// Whether the right part of a split keeps the region id.
     pub right_derive: bool,
     /// Length of a tick of raftstore.
@@ -125,17 +125,17 @@ impl Reporter {
         settings: ReporterSettings,
         logger: Logger,
     ) -> (Arc<Reporter>, mpsc::Receiver<RegionHeartbeatRequest>) {
-        let (reports, heartbeats) = mpsc::channel(REPORTS_WAITING_MAX);
+        let (reports, heartbeats) = mpsc::channel(QUEUED_REPORTS_MAX);
         let reporter = Reporter {
             scheduler,
             store: OnceLock::new(),
             settings,
             reports,
-            asking: Mutex::default(),
-            written: FlowTally::default(),
-            read: FlowTally::default(),
-            counted: IntervalStart::now(&SystemClock),
-            replies: Replies::new(),
+            pending_splits: Mutex::default(),
+            written: FlowCounter::default(),
+            read: FlowCounter::default(),
+            interval_start: IntervalStart::now(&SystemClock),
+            replies: ReplyTracker::new(),
             runtime: Handle::current(),
             logger,
         };
@@ -143,7 +143,7 @@ impl Reporter {
     }
 
     /// Sets the store that receives commands.
-    pub fn serve(&self, store: &StoreHandle) {
+    pub fn attach_store(&self, store: &StoreHandle) {
         assert!(self.store.set(store.downgrade()).is_ok(), "a reporter serves one store");
     }
 
@@ -153,7 +153,7 @@ impl Reporter {
         StoreFlow {
             written: self.written.take(),
             read: self.read.take() + of_followers.unwrap_or_default(),
-            interval: to_unix_interval(&self.counted.take(&SystemClock), &SystemClock),
+            interval: to_unix_interval(&self.interval_start.take(&SystemClock), &SystemClock),
         }
     }
 
@@ -168,17 +168,17 @@ impl Reporter {
     }
 
     /// Returns the fixed boundaries inside `region`.
-    fn cuts_missing(&self, region: &metapb::Region) -> Vec<Bytes> {
+    fn missing_boundaries(&self, region: &metapb::Region) -> Vec<Bytes> {
         let inside = |cut: &&Bytes| **cut > region.start_key && region.contains_key(cut);
-        self.settings.fixed_cuts.iter().filter(inside).cloned().collect()
+        self.settings.fixed_boundaries.iter().filter(inside).cloned().collect()
     }
 
     /// Asks the scheduler whether each isolated replica is still a member of its region. Stops if a call fails; the
     /// remaining replicas ask again in a few minutes.
-    async fn find_members(&self, orphaned: Vec<OrphanedPeer>) {
+    async fn check_orphaned_peers(&self, orphaned: Vec<OrphanedPeer>) {
         let Ok(stores) = self.scheduler.stores().await else { return };
         for replica in orphaned {
-            let Ok(verdict) = self.judge(&replica, &stores).await else { return };
+            let Ok(verdict) = self.tombstone_message(&replica, &stores).await else { return };
             if let (Some(store), Some(verdict)) = (self.store(), verdict) {
                 info!(self.logger, "the scheduler does not count a replica any more";
                     "region" => replica.region_id.get(), "peer" => replica.peer.id);
@@ -188,66 +188,68 @@ impl Reporter {
     }
 
     /// Returns the tombstone message for a replica that no region needs any more.
-    async fn judge(
+    async fn tombstone_message(
         &self,
         replica: &OrphanedPeer,
         stores: &[metapb::Store],
-    ) -> skerry_client::grpc::scheduler_client::Outcome<Option<RaftMessage>> {
+    ) -> skerry_client::grpc::scheduler_client::SchedulerResult<Option<RaftMessage>> {
         Ok(match self.scheduler.region_by_id(replica.region_id.get()).await?.region {
-            Some(region) => replica.verdict(&region).filter(|_| has_live_majority(&region, stores)),
-            None => self.find_successors(replica, stores).await,
+            Some(region) => {
+                replica.tombstone_if_removed(&region).filter(|_| has_live_majority(&region, stores))
+            }
+            None => self.tombstone_message_by_range(replica, stores).await,
         })
     }
 
     /// Returns the tombstone message for a replica whose region has given its keys to others.
-    async fn find_successors(
+    async fn tombstone_message_by_range(
         &self,
         replica: &OrphanedPeer,
         stores: &[metapb::Store],
     ) -> Option<RaftMessage> {
         let mut here = self.store()?.regions().into_iter();
         let own = here.find(|region| region.region_id() == replica.region_id)?;
-        let known = self.scheduler.regions(&own.start_key, SUCCESSORS_MAX).await.ok()?;
+        let known = self.scheduler.scan_regions(&own.start_key, SUCCESSORS_MAX).await.ok()?;
         let known: Vec<metapb::Region> = known
             .into_iter()
             .filter_map(|found| found.region)
             .filter(|it| has_live_majority(it, stores))
             .collect();
-        replica.verdict_by_range(&own, &known)
+        replica.tombstone_if_superseded(&own, &known)
     }
 }
 
 /// Adapts a shared [`Reporter`] to raftstore's scheduler interface.
-pub(crate) struct ReportTo(pub Arc<Reporter>);
+pub(crate) struct ReporterSink(pub Arc<Reporter>);
 
-impl outside::ReportSink for ReportTo {
+impl external::ReportSink for ReporterSink {
     fn report(&self, reports: Vec<RegionReport>) {
         for report in reports {
-            let keys = self.0.cuts_missing(&report.region);
+            let keys = self.0.missing_boundaries(&report.region);
             if !keys.is_empty() {
                 let (region, peer) = (Arc::new(report.region.clone()), report.leader);
-                self.0.ask(SplitAsk { region, peer, keys });
+                self.0.spawn_split(AskSplit { region, peer, keys });
             }
-            self.0.written.count(report.written.keys, report.written.bytes);
-            self.0.read.count(report.read.keys, report.read.bytes);
+            self.0.written.record(report.written.keys, report.written.bytes);
+            self.0.read.record(report.read.keys, report.read.bytes);
             // If the queue is full, the leader will report again.
             let _ =
-                self.0.reports.try_send(heartbeat_of(report, self.0.settings.tick, &SystemClock));
+                self.0.reports.try_send(to_heartbeat(report, self.0.settings.tick, &SystemClock));
         }
     }
 
-    fn ask_splits(&self, asks: Vec<SplitAsk>) {
-        asks.into_iter().for_each(|ask| self.0.ask(ask));
+    fn request_splits(&self, asks: Vec<AskSplit>) {
+        asks.into_iter().for_each(|ask| self.0.spawn_split(ask));
     }
 
-    fn ask_members(&self, orphaned: Vec<OrphanedPeer>) {
+    fn validate_peers(&self, orphaned: Vec<OrphanedPeer>) {
         let reporter = self.0.clone();
-        self.0.runtime.spawn(async move { reporter.find_members(orphaned).await });
+        self.0.runtime.spawn(async move { reporter.check_orphaned_peers(orphaned).await });
     }
 }
 
 /// Converts a report to its wire form. The header is added when it is sent.
-fn heartbeat_of(report: RegionReport, tick: Duration, clock: &dyn Clock) -> RegionHeartbeatRequest {
+fn to_heartbeat(report: RegionReport, tick: Duration, clock: &dyn Clock) -> RegionHeartbeatRequest {
     let RegionReport { region, leader, term, pending, down, size, written, read, interval } =
         report;
     let peer = |id: PeerId| region.peer_by_id(id).copied();
@@ -264,7 +266,7 @@ fn heartbeat_of(report: RegionReport, tick: Duration, clock: &dyn Clock) -> Regi
         // 0 would mean that the size is not known yet.
         approximate_size: size.map_or(0, |it| it.region_size.bytes.max(1)),
         approximate_keys: size.map_or(0, |it| it.region_size.keys),
-        is_size_bound: size.is_some_and(|it| it.is_bound),
+        is_size_bound: size.is_some_and(|it| it.is_upper_bound),
         bytes_written: written.bytes,
         keys_written: written.keys,
         bytes_read: read.bytes,

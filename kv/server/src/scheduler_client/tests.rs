@@ -3,24 +3,26 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::*;
-use crate::fixtures::{CLUSTER, StandIn, StoppedTime, client_of, port, silence};
+use crate::fixtures::{
+    CLUSTER_ID, FakeScheduler, PausedTime, bind_free_port, discard_logger, new_scheduler_client,
+};
 
 #[tokio::test]
 async fn if_one_address_does_not_answer_the_next_is_asked_and_first_from_then_on() {
-    let (first, second) = (StandIn::default(), StandIn::default());
+    let (first, second) = (FakeScheduler::default(), FakeScheduler::default());
     let addresses = ["127.0.0.1:1".to_string(), first.serve().await, second.serve().await];
-    let client = client_of(&addresses);
+    let client = new_scheduler_client(&addresses);
     let ask = async || client.is_bootstrapped().await.expect("one of them answers");
-    let asked = || [&first, &second].map(|scheduler| scheduler.count("is_bootstrapped"));
+    let asked = || [&first, &second].map(|scheduler| scheduler.call_count("is_bootstrapped"));
     ask().await;
     assert_eq!(asked(), [1, 0]);
-    first.knows().is_away = true;
+    first.state().is_unavailable = true;
     ask().await;
     assert_eq!(asked(), [2, 1]);
     ask().await;
     assert_eq!(asked(), [2, 2]);
-    first.knows().is_away = false;
-    second.knows().is_away = true;
+    first.state().is_unavailable = false;
+    second.state().is_unavailable = true;
     ask().await;
     assert_eq!(asked(), [3, 3], "behind the last comes the first");
 }
@@ -28,8 +30,8 @@ async fn if_one_address_does_not_answer_the_next_is_asked_and_first_from_then_on
 /// Using an id twice would create two replicas with the same id.
 #[tokio::test]
 async fn of_new_ids_all_are_taken_that_were_given_and_no_other() {
-    let scheduler = StandIn::default();
-    scheduler.knows().last_id = 20;
+    let scheduler = FakeScheduler::default();
+    scheduler.state().last_id = 20;
     let client = scheduler.client().await;
     assert_eq!(client.allocate_ids(3).await.expect("three"), [21, 22, 23]);
     assert_eq!(client.allocate_ids(1).await.expect("one"), [24]);
@@ -37,24 +39,24 @@ async fn of_new_ids_all_are_taken_that_were_given_and_no_other() {
 
 #[tokio::test]
 async fn an_answer_counts_if_it_is_of_the_own_cluster() {
-    let client = StandIn::default().client().await;
-    client.expect_cluster(CLUSTER + 1);
+    let client = FakeScheduler::default().client().await;
+    client.expect_cluster(CLUSTER_ID + 1);
     let answer = client.allocate_ids(1).await;
-    assert!(matches!(answer, Err(Failure::WrongCluster(_))), "{answer:?}");
-    client.expect_cluster(CLUSTER);
+    assert!(matches!(answer, Err(SchedulerError::WrongCluster(_))), "{answer:?}");
+    client.expect_cluster(CLUSTER_ID);
     client.allocate_ids(1).await.expect("this one is ours");
 }
 
 #[tokio::test]
 async fn a_scheduler_that_is_silent_is_not_waited_for() {
-    let (_silent, address) = port().await;
-    let client = client_of(&[address]);
-    let time = StoppedTime::now();
+    let (_silent, address) = bind_free_port().await;
+    let client = new_scheduler_client(&[address]);
+    let time = PausedTime::new();
     tokio::select! {
         answer = client.is_bootstrapped() => {
-            assert!(matches!(answer, Err(Failure::Unreachable(_))), "{answer:?}");
+            assert!(matches!(answer, Err(SchedulerError::Unreachable(_))), "{answer:?}");
         }
-        () = time.pass(Duration::from_secs(8)) => panic!("the caller has other work"),
+        () = time.advance(Duration::from_secs(8)) => panic!("the caller has other work"),
     }
 }
 
@@ -63,10 +65,10 @@ async fn a_waiting_caller_retries_every_few_seconds_however_long_the_scheduler_i
     let asked = AtomicU32::new(0);
     let call = || async {
         asked.fetch_add(1, Ordering::Relaxed);
-        Err::<(), _>(Failure::Unreachable("it is away".to_string()))
+        Err::<(), _>(SchedulerError::Unreachable("it is away".to_string()))
     };
-    let logger = silence();
-    let waits = patiently(&logger, call);
+    let logger = discard_logger();
+    let waits = retry_while_unreachable(&logger, call);
     let answered = tokio::time::timeout(Duration::from_secs(600), waits).await;
     assert!(answered.is_err(), "the scheduler is unreachable");
     let asked = asked.into_inner();

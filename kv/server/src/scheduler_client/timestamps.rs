@@ -11,26 +11,26 @@ use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::Ts;
 use skerry_storage::txn::commands::delete_range::DeletionLog;
-use skerry_storage::txn::{Timestamps, TxnStore};
+use skerry_storage::txn::{TimestampSource, TxnStore};
 use slog::{Logger, warn};
 
-use crate::scheduler_client::{SchedulerClient, patiently};
+use crate::scheduler_client::{SchedulerClient, retry_while_unreachable};
 
 /// The pause after a rejection or an empty response.
-const REFUSED_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// How often the scheduler's time is polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A timestamp source that retries forever. Callers enforce their own deadlines.
-pub(crate) struct PatientTimestamps {
+pub(crate) struct RetryingTimestamps {
     scheduler: Arc<SchedulerClient>,
     logger: Logger,
 }
 
-impl PatientTimestamps {
-    pub(crate) fn new(scheduler: Arc<SchedulerClient>, logger: Logger) -> Arc<PatientTimestamps> {
-        Arc::new(PatientTimestamps { scheduler, logger })
+impl RetryingTimestamps {
+    pub(crate) fn new(scheduler: Arc<SchedulerClient>, logger: Logger) -> Arc<RetryingTimestamps> {
+        Arc::new(RetryingTimestamps { scheduler, logger })
     }
 
     pub(crate) fn scheduler(&self) -> Arc<SchedulerClient> {
@@ -38,31 +38,34 @@ impl PatientTimestamps {
     }
 }
 
-impl Timestamps for PatientTimestamps {
-    fn newest(&self) -> Pin<Box<dyn Future<Output = Ts> + Send + '_>> {
+impl TimestampSource for RetryingTimestamps {
+    fn fetch_ts(&self) -> Pin<Box<dyn Future<Output = Ts> + Send + '_>> {
         Box::pin(async {
             loop {
-                let asked = patiently(&self.logger, || self.scheduler.timestamp());
+                let asked = retry_while_unreachable(&self.logger, || self.scheduler.timestamp());
                 let reason = match asked.await {
                     Ok(newest) => return newest,
                     Err(failure) => failure.to_string(),
                 };
                 // For example, a scheduler of another cluster. A different one may respond next time.
                 warn!(self.logger, "the scheduler refuses timestamps; retrying"; "reason" => reason);
-                tokio::time::sleep(REFUSED_PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         })
     }
 
-    fn passed(&self) -> Duration {
+    fn monotonic(&self) -> Duration {
         SystemClock.monotonic()
     }
 }
 
-impl DeletionLog for PatientTimestamps {
+impl DeletionLog for RetryingTimestamps {
     fn record<'a>(&'a self, range: KeyBounds<'a>) -> BoxFuture<'a, skerry_storage::Result<Ts>> {
         Box::pin(async move {
-            Ok(patiently(&self.logger, || self.scheduler.record_range_deletion(range)).await?)
+            Ok(retry_while_unreachable(&self.logger, || {
+                self.scheduler.record_range_deletion(range)
+            })
+            .await?)
         })
     }
 
@@ -73,7 +76,7 @@ impl DeletionLog for PatientTimestamps {
     ) -> BoxFuture<'a, skerry_storage::Result<(Vec<RangeDeletion>, Ts)>> {
         Box::pin(async move {
             let list = || self.scheduler.list_range_deletions(range, after.get());
-            let listed = patiently(&self.logger, list).await?;
+            let listed = retry_while_unreachable(&self.logger, list).await?;
             Ok((listed.deletions, listed.safe_point.into()))
         })
     }
@@ -81,9 +84,9 @@ impl DeletionLog for PatientTimestamps {
 
 /// Keeps a store close to the scheduler's time, so that it can judge locally whether a timestamp could have been
 /// issued, even before any read. Runs until the future is dropped.
-pub(crate) async fn keep_time(store: Arc<TxnStore>) {
+pub(crate) async fn poll_timestamps(store: Arc<TxnStore>) {
     loop {
-        store.fresh_ts().await;
+        store.fetch_ts().await;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -101,22 +104,22 @@ mod tests {
     use tonic::{Request, Response, Status, Streaming};
 
     use super::*;
-    use crate::fixtures::{StoppedTime, port};
+    use crate::fixtures::{PausedTime, bind_free_port};
 
     /// A scheduler that first rejects, then sends an empty response, then a timestamp.
     #[derive(Default)]
-    struct Reluctant {
-        asked: AtomicU32,
+    struct FlakyScheduler {
+        calls: AtomicU32,
     }
 
     #[tonic::async_trait]
-    impl Pd for Reluctant {
+    impl Pd for FlakyScheduler {
         async fn tso(
             &self,
             _: Request<Streaming<TsoRequest>>,
         ) -> Result<Response<BoxStream<TsoResponse>>, Status> {
             let header = Some(ResponseHeader::default());
-            let timestamp = match self.asked.fetch_add(1, Ordering::SeqCst) {
+            let timestamp = match self.calls.fetch_add(1, Ordering::SeqCst) {
                 0 => return Err(Status::failed_precondition("of another cluster")),
                 1 => None,
                 _ => Some(Timestamp { physical: 7, logical: 3, suffix_bits: 0 }),
@@ -128,15 +131,15 @@ mod tests {
 
     #[tokio::test]
     async fn a_scheduler_that_refuses_is_asked_until_it_does_not() {
-        let (listener, address) = port().await;
-        let service = Server::builder().add_service(PdServer::new(Reluctant::default()));
+        let (listener, address) = bind_free_port().await;
+        let service = Server::builder().add_service(PdServer::new(FlakyScheduler::default()));
         tokio::spawn(service.serve_with_incoming(TcpIncoming::from(listener)));
         let scheduler = SchedulerClient::new(&[address]).expect("an address");
-        let timestamps = PatientTimestamps::new(Arc::new(scheduler), Logger::root(Discard, o!()));
-        let time = StoppedTime::now();
+        let timestamps = RetryingTimestamps::new(Arc::new(scheduler), Logger::root(Discard, o!()));
+        let time = PausedTime::new();
         tokio::select! {
-            newest = timestamps.newest() => assert_eq!(newest, Ts::compose(7, 3)),
-            () = time.pass(Duration::from_secs(6)) => panic!("transactions wait for this"),
+            newest = timestamps.fetch_ts() => assert_eq!(newest, Ts::compose(7, 3)),
+            () = time.advance(Duration::from_secs(6)) => panic!("transactions wait for this"),
         }
     }
 }

@@ -11,7 +11,7 @@ use skerry_proto::deadlock::deadlock_server::Deadlock;
 use skerry_proto::deadlock::{
     DeadlockRequest, DeadlockResponse, WaitForEntriesRequest, WaitForEntriesResponse,
 };
-use skerry_security::Scopes;
+use skerry_security::KeyScopes;
 use skerry_storage::txn::deadlock::Detector;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
@@ -19,7 +19,7 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
 /// Deadlock responses queued per stream.
-const ANSWERS_MAX: usize = 1_024;
+const QUEUED_RESPONSES_MAX: usize = 1_024;
 
 /// Whether this store is the detector now.
 pub(crate) type IsDetector = Arc<dyn Fn() -> bool + Send + Sync>;
@@ -41,7 +41,7 @@ impl DeadlockService {
     }
 
     /// Keeps the waits at the keys of limited clients apart.
-    pub fn with_scopes(self, scopes: Scopes) -> DeadlockService {
+    pub fn with_scopes(self, scopes: KeyScopes) -> DeadlockService {
         DeadlockService { detector: Arc::new(Mutex::new(Detector::new(scopes))), ..self }
     }
 
@@ -56,8 +56,8 @@ impl DeadlockService {
     }
 
     /// Handles one message and returns its response, if any.
-    fn take(&self, request: DeadlockRequest) -> Result<Option<DeadlockResponse>, Status> {
-        Ok(self.detector()?.take(request, SystemClock.monotonic()))
+    fn handle_request(&self, request: DeadlockRequest) -> Result<Option<DeadlockResponse>, Status> {
+        Ok(self.detector()?.handle_request(request, SystemClock.monotonic()))
     }
 }
 
@@ -79,7 +79,7 @@ impl Deadlock for DeadlockService {
         drop(self.detector()?);
         let (service, mut requests) = (self.clone(), request.into_inner());
         let mut stopping = self.stopping.clone();
-        let (answers, outgoing) = mpsc::channel(ANSWERS_MAX);
+        let (answers, outgoing) = mpsc::channel(QUEUED_RESPONSES_MAX);
         tokio::spawn(async move {
             loop {
                 let request = tokio::select! {
@@ -88,7 +88,7 @@ impl Deadlock for DeadlockService {
                     _ = stopping.wait_for(|stopping| *stopping) => return,
                 };
                 let Ok(Some(request)) = request else { return };
-                let answer = match service.take(request) {
+                let answer = match service.handle_request(request) {
                     Ok(None) => continue,
                     Ok(Some(answer)) => Ok(answer),
                     Err(status) => Err(status),
@@ -117,11 +117,11 @@ mod tests {
     use tonic::transport::server::TcpIncoming;
 
     use super::*;
-    use crate::fixtures::port;
+    use crate::fixtures::bind_free_port;
 
     /// Serves a store that is the detector while `leads` is true. Returns a client and the stop signal.
     async fn served(leads: &Arc<AtomicBool>) -> (DeadlockClient, watch::Sender<bool>) {
-        let (listener, address) = port().await;
+        let (listener, address) = bind_free_port().await;
         let (stop, stopping) = watch::channel(false);
         let leads = Arc::clone(leads);
         let is_detector = Arc::new(move || leads.load(Ordering::Relaxed));

@@ -20,13 +20,13 @@ pub struct Diagnostics {
 }
 
 impl Diagnostics {
-    pub(crate) fn with(config: Value) -> Diagnostics {
+    pub(crate) fn new(config: Value) -> Diagnostics {
         let redacts = Redaction::current() != Redaction::Shown;
         Diagnostics {
             version: version(),
             config,
             redacts,
-            log: logging::recent(),
+            log: logging::recent_lines(),
             ..Diagnostics::default()
         }
     }

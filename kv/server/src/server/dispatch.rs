@@ -1,7 +1,7 @@
 //! Takes a call from its connection to its handler, and the response back.
 //!
 //! 1. The caller's role is checked, and [`Admission`] reads the request. Calls between nodes go straight to the router.
-//! 2. The handler runs within the memory of its tenant (`attempts`). The most frequent ones, the *hot calls*, get their
+//! 2. The handler runs within the memory of its tenant (`memory_retry`). The most frequent ones, the *hot calls*, get their
 //!    message where it has arrived, past tonic's router, layers and codec. So does `BatchCommands`.
 //! 3. The response keeps its memory until it is sent.
 //!
@@ -22,7 +22,7 @@ use skerry_base::time::{Clock as _, SystemClock};
 use skerry_proto::etcd::is_etcd_call;
 use skerry_proto::shape::Shape;
 use skerry_proto::tikvpb::tikv_server::Tikv as _;
-use skerry_security::admission::{Admission, Admitted, Received, Requests};
+use skerry_security::admission::{Admission, AdmittedCall, ReceivedMessage, RequestReader};
 use skerry_security::{Peer, Security};
 use tonic::Status;
 use tonic::body::Body;
@@ -30,11 +30,11 @@ use tonic::metadata::MetadataMap;
 use tower::ServiceExt as _;
 use tower::util::BoxCloneSyncService;
 
-use super::attempts;
 use super::encoding::Encoding;
 use super::etcd::EtcdService;
 use super::forwarding::{self, Forwarder, Upstreams};
 use super::kv_service::{KvService, batch};
+use super::memory_retry;
 use crate::config::ResponseCompression;
 use crate::metrics::Metrics;
 
@@ -44,11 +44,11 @@ const WATCH_PREFIX: &str = "/tikvpb.Tikv/Watch";
 static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 /// The gRPC status code for an unknown method or service.
 const UNIMPLEMENTED: &str = "12";
-const NO_IMPORT: &str =
+const IMPORT_UNSUPPORTED: &str =
     "import_sstpb.ImportSST is not served: load with batch puts, or with `skerry ctl import`";
 
 /// An admitted call, and its unread messages.
-type Call = (Arc<Admitted>, Requests);
+type Call = (Arc<AdmittedCall>, RequestReader);
 
 /// Generates [`HotCall`] from rows of: method, handler.
 macro_rules! hot_calls {
@@ -58,8 +58,8 @@ macro_rules! hot_calls {
 
         #[test]
         fn no_hot_call_is_audited() {
-            use skerry_security::table::{Access, of_call};
-            $(assert_ne!(of_call(concat!("/tikvpb.Tikv/", stringify!($method))), Some(Access::Admin));)*
+            use skerry_security::access_table::{Access, required_for_rpc};
+            $(assert_ne!(required_for_rpc(concat!("/tikvpb.Tikv/", stringify!($method))), Some(Access::Admin));)*
         }
 
         impl HotCall {
@@ -103,7 +103,7 @@ hot_calls! {
     KvCommit kv_commit;
 }
 
-pub(super) struct Dispatch {
+pub(super) struct Dispatcher {
     pub(super) security: Security,
     pub(super) forwarder: Forwarder,
     pub(super) admission: Arc<Admission>,
@@ -115,7 +115,7 @@ pub(super) struct Dispatch {
     pub(super) metrics: Arc<Metrics>,
 }
 
-impl Dispatch {
+impl Dispatcher {
     /// Serves a call, and counts it. A stream that fails after its headers counts as a success.
     pub(super) async fn serve(
         &self,
@@ -124,7 +124,7 @@ impl Dispatch {
         request: Request<Body>,
     ) -> Response<Body> {
         let (began, (mut head, body)) = (SystemClock.monotonic(), request.into_parts());
-        let caller = match self.security.caller(peer, &mut head.headers) {
+        let caller = match self.security.impersonated_caller(peer, &mut head.headers) {
             Ok(caller) => caller,
             Err(status) => return status.into_http(),
         };
@@ -148,26 +148,26 @@ impl Dispatch {
                 }
             }
             None if head.uri.path().starts_with("/import_sstpb.") => {
-                Status::unimplemented(NO_IMPORT).into_http()
+                Status::unimplemented(IMPORT_UNSUPPORTED).into_http()
             }
             None => self.route(peer, &head, body).await,
         };
         let code =
             response.headers().get("grpc-status").map_or("0", |code| code.to_str().unwrap_or("2"));
         // Clients must not create label values.
-        let is_known = code != UNIMPLEMENTED && Shape::of(head.uri.path()).is_some();
+        let is_known = code != UNIMPLEMENTED && Shape::for_method(head.uri.path()).is_some();
         let method = head.uri.path().rsplit('/').next().filter(|_| is_known).unwrap_or("other");
-        self.metrics.rpc_answered(method, code, SystemClock.monotonic().saturating_sub(began));
+        self.metrics.record_rpc(method, code, SystemClock.monotonic().saturating_sub(began));
         response
     }
 
     fn admit(&self, peer: &Peer, shape: Shape, head: &Parts, body: Body) -> Result<Call, Status> {
         peer.check_command(head.uri.path())?;
-        let call = self.admission.open(peer.client(), &head.uri, &head.headers)?;
+        let call = self.admission.admit(peer.admission_client(), &head.uri, &head.headers)?;
         if head.uri.path().starts_with(WATCH_PREFIX) {
             call.mark_as_watch();
         }
-        let requests = Requests::new(&call, shape, &head.headers, body);
+        let requests = RequestReader::new(&call, shape, &head.headers, body);
         Ok((call, requests))
     }
 
@@ -200,36 +200,37 @@ impl Dispatch {
         head: &Parts,
         (call, requests): Call,
     ) -> Result<Response<Body>, Status> {
-        let encoding = Encoding::of(self.compression, &head.headers);
+        let encoding = Encoding::negotiate(self.compression, &head.headers);
         if head.uri.path() == BATCH_COMMANDS {
             let frames = batch::serve(
-                self.service.for_stream_of(peer),
+                self.service.for_peer(peer),
                 call.clone(),
-                Box::pin(requests.all()),
+                Box::pin(requests.into_stream()),
             );
-            let encoded = frames
-                .map_ok(move |(frame, memory)| call.outgoing(encoding.encode(&frame), memory));
+            let encoded = frames.map_ok(move |(frame, memory)| {
+                call.track_outgoing(encoding.encode(&frame), memory)
+            });
             return Ok(encoding.response(encoded));
         }
         if requests.is_stream() {
             return Err(Status::unimplemented("a store has no such stream"));
         }
         let serving = pin!(async {
-            let message = requests.only().await?;
+            let message = requests.read_unary().await?;
             let attempt = || self.attempt(peer, head, &message, encoding);
             let (memory, bytes_max) = (call.response_memory(), self.service.reply_bytes_max());
             let (response, memory) =
-                attempts::run(memory, bytes_max, message.decoded_bytes, attempt).await;
-            Ok(call.clone().respond(response?, memory))
+                memory_retry::run(memory, bytes_max, message.decoded_bytes, attempt).await;
+            Ok(call.clone().track_response(response?, memory))
         });
-        call.time().run(serving).await
+        call.time_slices().run(serving).await
     }
 
     async fn attempt(
         &self,
         peer: &Peer,
         head: &Parts,
-        message: &Received,
+        message: &ReceivedMessage,
         encoding: Encoding,
     ) -> Result<Response<Body>, Status> {
         let Some(call) = HotCall::of(head.uri.path()) else {

@@ -12,7 +12,7 @@ use flate2::write::GzEncoder;
 use futures_util::{Stream, StreamExt as _};
 use hyper::body::Frame;
 use prost::Message;
-use skerry_security::admission::HEADER_BYTES;
+use skerry_security::admission::GRPC_HEADER_BYTES;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::metadata::GRPC_CONTENT_TYPE;
@@ -28,7 +28,7 @@ pub(super) struct Encoding {
 impl Encoding {
     pub(super) const PLAIN: Encoding = Encoding { is_gzip: false };
 
-    pub(super) fn of(wanted: ResponseCompression, request: &HeaderMap) -> Encoding {
+    pub(super) fn negotiate(wanted: ResponseCompression, request: &HeaderMap) -> Encoding {
         let accepted = || request.get("grpc-accept-encoding")?.to_str().ok();
         let has_gzip = |names: &str| names.split(',').any(|name| name.trim() == "gzip");
         Encoding {
@@ -38,23 +38,24 @@ impl Encoding {
 
     /// Encodes a message with its gRPC header.
     pub(super) fn encode(self, message: &impl Message) -> Bytes {
-        let mut bytes = Vec::with_capacity(HEADER_BYTES + message.encoded_len());
-        bytes.resize(HEADER_BYTES, 0);
+        let mut bytes = Vec::with_capacity(GRPC_HEADER_BYTES + message.encoded_len());
+        bytes.resize(GRPC_HEADER_BYTES, 0);
         message.encode_raw(&mut bytes);
         self.finish(bytes)
     }
 
     fn finish(self, mut bytes: Vec<u8>) -> Bytes {
         if self.is_gzip {
-            let mut packer = GzEncoder::new(vec![1; HEADER_BYTES], flate2::Compression::default());
+            let mut packer =
+                GzEncoder::new(vec![1; GRPC_HEADER_BYTES], flate2::Compression::default());
             bytes = packer
-                .write_all(&bytes[HEADER_BYTES..])
+                .write_all(&bytes[GRPC_HEADER_BYTES..])
                 .and_then(|()| packer.finish())
                 .expect("a vector has space");
         }
-        let length = u32::try_from(bytes.len() - HEADER_BYTES)
+        let length = u32::try_from(bytes.len() - GRPC_HEADER_BYTES)
             .expect("storage.response-size-max is at most 1 GiB");
-        bytes[1..HEADER_BYTES].copy_from_slice(&length.to_be_bytes());
+        bytes[1..GRPC_HEADER_BYTES].copy_from_slice(&length.to_be_bytes());
         bytes.into()
     }
 
@@ -76,13 +77,13 @@ impl Encoding {
 pub(super) fn body(
     bytes: impl Stream<Item = Result<Bytes, Status>> + Send + Unpin + 'static,
 ) -> Body {
-    Body::new(Messages(Some(bytes)))
+    Body::new(GrpcBody(Some(bytes)))
 }
 
 /// `None` after the status.
-struct Messages<S>(Option<S>);
+struct GrpcBody<S>(Option<S>);
 
-impl<S: Stream<Item = Result<Bytes, Status>> + Unpin> hyper::body::Body for Messages<S> {
+impl<S: Stream<Item = Result<Bytes, Status>> + Unpin> hyper::body::Body for GrpcBody<S> {
     type Data = Bytes;
     type Error = Status;
 

@@ -31,7 +31,7 @@ use hyper::body::Body as _;
 use skerry_base::time::{Clock as _, SystemClock};
 use skerry_client::grpc::endpoint;
 use skerry_proto::grpc::FORWARDED_HOST_HEADER;
-use skerry_security::admission::{Admitted, Requests, Reservation};
+use skerry_security::admission::{AdmittedCall, RequestReader, Reservation};
 use skerry_security::{CALLER_HEADER, Dialer, Peer};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
@@ -41,14 +41,14 @@ use tonic::{Code, Status};
 use tower::ServiceExt as _;
 
 use super::encoding;
-use crate::transport::resolver::Resolver;
+use crate::transport::resolver::AddressResolver;
 
 /// No other header of the client goes on.
-const KEPT_HEADERS: [&str; 4] = ["content-type", "te", "grpc-timeout", "grpc-accept-encoding"];
+const FORWARDED_HEADERS: [&str; 4] = ["content-type", "te", "grpc-timeout", "grpc-accept-encoding"];
 /// What a target may send ahead of a client's reading. A connection reserves twice that, for its buffers.
 const WINDOW_BYTES: u32 = 128 << 10;
 /// While calls are forwarded, the scheduler is asked for its stores this often.
-const LIST_INTERVAL: Duration = Duration::from_secs(1);
+const STORE_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the address that a call is to be forwarded to.
 pub(super) fn target(head: &Parts) -> Option<&HeaderValue> {
@@ -62,7 +62,7 @@ pub(super) struct Upstreams(Mutex<BTreeMap<String, (Channel, Reservation)>>);
 
 /// See the module docs.
 pub(super) struct Forwarder {
-    pub(super) resolver: Arc<Resolver>,
+    pub(super) resolver: Arc<AddressResolver>,
     pub(super) dialer: Dialer,
     pub(super) stopping: watch::Receiver<bool>,
     pub(super) stores: Arc<Mutex<StoreList>>,
@@ -72,11 +72,11 @@ pub(super) struct Forwarder {
 pub(super) struct StoreList {
     /// `None` unless the scheduler has answered the last request.
     addresses: Option<Vec<String>>,
-    next_request: Duration,
+    next_refresh: Duration,
 }
 
 /// Why this store has stopped reading a stream. The client learns it after the target's last response.
-type Interruption = Arc<OnceLock<Status>>;
+type AbortReason = Arc<OnceLock<Status>>;
 
 impl Forwarder {
     /// Returns the channel to `target`, or why the call may not go there.
@@ -84,7 +84,7 @@ impl Forwarder {
         &self,
         target: &HeaderValue,
         peer: &Peer,
-        call: &Admitted,
+        call: &AdmittedCall,
         upstreams: &Upstreams,
     ) -> Result<Channel, Status> {
         if peer.is_impersonated() {
@@ -105,7 +105,8 @@ impl Forwarder {
         }
         let memory = call.reserve(2 * WINDOW_BYTES as usize, "a connection to another store")?;
         let endpoint = endpoint(address).map_err(|_| no_store())?;
-        let channel = self.dialer.lazy(&endpoint.initial_connection_window_size(WINDOW_BYTES));
+        let channel =
+            self.dialer.connect_lazy(&endpoint.initial_connection_window_size(WINDOW_BYTES));
         upstreams.insert(address.to_string(), (channel.clone(), memory));
         Ok(channel)
     }
@@ -114,7 +115,7 @@ impl Forwarder {
     async fn is_store(&self, address: &str) -> bool {
         let is_known = || match &locked(&self.stores).addresses {
             Some(addresses) => addresses.iter().any(|it| it == address),
-            None => self.resolver.knows(address),
+            None => self.resolver.has_address(address),
         };
         if let Some(update) = self.update_stores().filter(|_| !is_known()) {
             // It fails only when the runtime stops.
@@ -125,11 +126,11 @@ impl Forwarder {
 
     fn update_stores(&self) -> Option<tokio::task::JoinHandle<()>> {
         let (mut list, now) = (locked(&self.stores), SystemClock.monotonic());
-        (now >= list.next_request).then(|| {
-            list.next_request = now + LIST_INTERVAL;
+        (now >= list.next_refresh).then(|| {
+            list.next_refresh = now + STORE_REFRESH_INTERVAL;
             let (resolver, stores) = (self.resolver.clone(), self.stores.clone());
             tokio::spawn(async move {
-                let addresses = resolver.ask_all().await;
+                let addresses = resolver.fetch_all().await;
                 locked(&stores).addresses = addresses;
             })
         })
@@ -140,37 +141,43 @@ impl Forwarder {
         &self,
         channel: Channel,
         peer: &Peer,
-        call: Arc<Admitted>,
+        call: Arc<AdmittedCall>,
         head: &Parts,
-        requests: Requests,
+        requests: RequestReader,
     ) -> Result<Response<Body>, Status> {
-        let interruption = Interruption::default();
+        let interruption = AbortReason::default();
         let body = match requests.is_stream() {
             true => self.stream(call.clone(), requests, interruption.clone()),
-            false => call.time().run(pin!(requests.only())).await?.body(),
+            false => call.time_slices().run(pin!(requests.read_unary())).await?.body(),
         };
         let mut request =
             Request::post(head.uri.path()).header(CALLER_HEADER, peer.identity().as_bytes());
-        for name in KEPT_HEADERS {
+        for name in FORWARDED_HEADERS {
             if let Some(value) = head.headers.get(name) {
                 request = request.header(name, value);
             }
         }
         let request = request.body(body).expect("its parts are those of a request");
-        let response = channel.oneshot(request).await.map_err(|error| lost(&error))?;
+        let response =
+            channel.oneshot(request).await.map_err(|error| transport_error_status(&error))?;
         let response = response.map(|body| match body.is_end_stream() {
             true => Body::empty(),
-            false => encoding::body(Box::pin(pieces(body, interruption))),
+            false => encoding::body(Box::pin(response_chunks(body, interruption))),
         });
-        Ok(call.clone().respond(response, call.response_memory()))
+        Ok(call.clone().track_response(response, call.response_memory()))
     }
 
     /// Returns the body with a stream's messages. It always ends well, so that the target answers all that it has got.
-    fn stream(&self, call: Arc<Admitted>, requests: Requests, interruption: Interruption) -> Body {
+    fn stream(
+        &self,
+        call: Arc<AdmittedCall>,
+        requests: RequestReader,
+        interruption: AbortReason,
+    ) -> Body {
         let ((sender, messages), mut stopping) = (mpsc::channel(1), self.stopping.clone());
         tokio::spawn(async move {
             let copy = pin!(async {
-                let mut requests = pin!(requests.all());
+                let mut requests = pin!(requests.into_stream());
                 while let Some(message) = requests.next().await {
                     // If the target has gone, `closed` ends this task.
                     let _ = sender.send(stream::iter(message?.framed())).await;
@@ -178,7 +185,7 @@ impl Forwarder {
                 Ok(())
             });
             let ended = tokio::select! {
-                ended = call.time().run(copy) => ended,
+                ended = call.time_slices().run(copy) => ended,
                 () = sender.closed() => Ok(()),
                 _ = stopping.wait_for(|it| *it) => Err(Status::unavailable("the store is stopping")),
             };
@@ -191,7 +198,10 @@ impl Forwarder {
 }
 
 /// Returns the bytes of the target's responses, and then the call's status unless it is OK.
-fn pieces(mut body: Body, interruption: Interruption) -> impl Stream<Item = Result<Bytes, Status>> {
+fn response_chunks(
+    mut body: Body,
+    interruption: AbortReason,
+) -> impl Stream<Item = Result<Bytes, Status>> {
     stream::poll_fn(move |task| {
         std::pin::Pin::new(&mut body).poll_frame(task).map(|frame| {
             let status = match frame.map(|frame| frame.map(|it| it.into_data())) {
@@ -199,7 +209,7 @@ fn pieces(mut body: Body, interruption: Interruption) -> impl Stream<Item = Resu
                 Some(Ok(Err(last))) => last.trailers_ref().and_then(Status::from_header_map),
                 Some(Err(_)) | None => None,
             };
-            match status.unwrap_or_else(unknown) {
+            match status.unwrap_or_else(unknown_outcome) {
                 status if status.code() == Code::Ok => interruption.get().cloned().map(Err),
                 status => Some(Err(status)),
             }
@@ -208,14 +218,14 @@ fn pieces(mut body: Body, interruption: Interruption) -> impl Stream<Item = Resu
 }
 
 /// Only a call that found no connection has certainly had no effect.
-fn lost(error: &(dyn Error + 'static)) -> Status {
+fn transport_error_status(error: &(dyn Error + 'static)) -> Status {
     let mut causes = std::iter::successors(Some(error), |error| (*error).source());
-    causes.find(|cause| cause.is::<tonic::ConnectError>()).map_or_else(unknown, |cause| {
+    causes.find(|cause| cause.is::<tonic::ConnectError>()).map_or_else(unknown_outcome, |cause| {
         Status::unavailable(format!("cannot forward the call: {cause}"))
     })
 }
 
-fn unknown() -> Status {
+fn unknown_outcome() -> Status {
     Status::unknown("the outcome is unknown: the call was forwarded, and its response is missing")
 }
 

@@ -27,8 +27,8 @@ use skerry_proto::tikvpb::tikv_server::Tikv;
 use skerry_proto::watchpb;
 use skerry_security::Peer;
 use skerry_storage::error::Error;
-use skerry_storage::raw::put::spread_ttls;
-use skerry_storage::raw::{CompareAndSwap, Ordering, Put, RawStore, Scan, Swap};
+use skerry_storage::raw::put::expand_ttls;
+use skerry_storage::raw::{CompareAndSwap, Put, RawStore, Scan, Swap, WriteOrdering};
 use skerry_storage::txn::TxnStore;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -37,32 +37,32 @@ use crate::transport::receiver::RaftReceiver;
 mod backup;
 pub(super) mod batch;
 mod call;
+mod client_request;
 mod commands;
 mod destroy_range;
 mod isolation;
-mod past_waits;
+mod lock_wait_history;
 mod scope;
 mod store;
-mod subjects;
 mod txn;
 mod txn_wire;
 mod watch;
 
 pub use backup::BackupWorker;
 pub use call::Timer;
-use call::{Call, CallSetup, finish};
-use store::StoreCalls;
+use call::{Call, CallEnv, finish};
 pub use store::StoreContext;
-use txn::TxnCalls;
+use store::StoreHandler;
+use txn::TxnHandler;
 
 /// Serves client calls. Cheap to clone.
 #[derive(Clone)]
 pub struct KvService {
     raw: Arc<RawStore>,
-    txn: TxnCalls,
+    txn: TxnHandler,
     /// Calls about the store itself.
-    home: Arc<StoreCalls>,
-    setup: CallSetup,
+    store: Arc<StoreHandler>,
+    setup: CallEnv,
     /// In the copy that serves one `BatchCommands` stream: its client, if that has a certificate.
     caller: Option<Peer>,
 }
@@ -70,32 +70,38 @@ pub struct KvService {
 impl KvService {
     /// Serves raw calls from `raw`, transactional calls from `txn`, and the rest from `store`.
     pub fn new(raw: Arc<RawStore>, txn: Arc<TxnStore>, store: StoreContext) -> KvService {
-        let home = Arc::new(StoreCalls::new(store, Arc::clone(&txn)));
+        let home = Arc::new(StoreHandler::new(store, Arc::clone(&txn)));
         let setup = home.setup.clone();
-        KvService { raw, txn: TxnCalls::new(txn, setup.clone()), home, setup, caller: None }
+        KvService {
+            raw,
+            txn: TxnHandler::new(txn, setup.clone()),
+            store: home,
+            setup,
+            caller: None,
+        }
     }
 
     /// Returns the regions that have a replica on this store.
     pub(crate) fn regions(&self) -> Vec<Arc<Region>> {
-        self.home.storage.regions()
+        self.store.storage.regions()
     }
 
     /// Returns the safe point below which this store refuses reads.
     pub fn safe_point(&self) -> skerry_proto::types::Ts {
-        self.home.txn.safe_points().enforced()
+        self.store.txn.safe_points().enforced()
     }
 
     /// Returns the copy that serves a `BatchCommands` stream of `peer`.
-    pub(super) fn for_stream_of(&self, peer: &Peer) -> KvService {
-        KvService { caller: peer.is_certified().then(|| peer.clone()), ..self.clone() }
+    pub(super) fn for_peer(&self, peer: &Peer) -> KvService {
+        KvService { caller: peer.has_certificate().then(|| peer.clone()), ..self.clone() }
     }
 
     pub(super) fn reply_bytes_max(&self) -> usize {
-        self.home.txn.reply_bytes_max()
+        self.store.txn.response_bytes_max()
     }
 
-    pub(super) fn receiver(&self) -> Result<&RaftReceiver, Status> {
-        let receiver = self.home.receiver.as_ref();
+    pub(super) fn raft_receiver(&self) -> Result<&RaftReceiver, Status> {
+        let receiver = self.store.receiver.as_ref();
         receiver.ok_or_else(|| Status::unimplemented("this service receives no raft messages"))
     }
 }
@@ -105,7 +111,7 @@ type Reply<T> = Result<Response<T>, Status>;
 #[tonic::async_trait]
 impl Tikv for KvService {
     async fn snapshot(&self, request: Request<Streaming<SnapshotChunk>>) -> Reply<Done> {
-        self.receiver()?.snapshot(request).await
+        self.raft_receiver()?.snapshot(request).await
     }
 
     async fn raw_get(&self, request: Request<RawGetRequest>) -> Reply<RawGetResponse> {
@@ -139,7 +145,7 @@ impl Tikv for KvService {
         let RawPutRequest { key, value, cf, ttl, for_cas, .. } = request;
         let bytes = key.len() + value.len();
         let puts = vec![Put { key, value, ttl_seconds: ttl }];
-        let ordering = Ordering::from_wire(for_cas);
+        let ordering = WriteOrdering::from_wire(for_cas);
         let write = |permit| self.raw.put(&call.context, &cf, puts, ordering, permit);
         finish(
             call.write_raw(&self.raw, bytes, write).await,
@@ -155,9 +161,9 @@ impl Tikv for KvService {
         let (call, request) = Call::open(&self.setup, request)?;
         let RawBatchPutRequest { pairs, cf, ttl, ttls, for_cas, .. } = request;
         let bytes = pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
-        let ordering = Ordering::from_wire(for_cas);
+        let ordering = WriteOrdering::from_wire(for_cas);
         let write = async |permit| {
-            let ttls = spread_ttls(&ttls, ttl, pairs.len())?;
+            let ttls = expand_ttls(&ttls, ttl, pairs.len())?;
             let puts = pairs.into_iter().zip(ttls).map(|(pair, ttl_seconds)| Put {
                 key: pair.key,
                 value: pair.value,
@@ -175,7 +181,7 @@ impl Tikv for KvService {
     async fn raw_delete(&self, request: Request<RawDeleteRequest>) -> Reply<RawDeleteResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
         let RawDeleteRequest { key, cf, for_cas, .. } = request;
-        let (bytes, ordering) = (key.len(), Ordering::from_wire(for_cas));
+        let (bytes, ordering) = (key.len(), WriteOrdering::from_wire(for_cas));
         let write = |permit| self.raw.delete(&call.context, &cf, vec![key], ordering, permit);
         finish(
             call.write_raw(&self.raw, bytes, write).await,
@@ -190,7 +196,8 @@ impl Tikv for KvService {
     ) -> Reply<RawBatchDeleteResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
         let RawBatchDeleteRequest { keys, cf, for_cas, .. } = request;
-        let (bytes, ordering) = (keys.iter().map(Bytes::len).sum(), Ordering::from_wire(for_cas));
+        let (bytes, ordering) =
+            (keys.iter().map(Bytes::len).sum(), WriteOrdering::from_wire(for_cas));
         let write = |permit| self.raw.delete(&call.context, &cf, keys, ordering, permit);
         finish(
             call.write_raw(&self.raw, bytes, write).await,
@@ -217,7 +224,7 @@ impl Tikv for KvService {
     ) -> Reply<RawBatchScanResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
         let scan = Scan {
-            ranges: plain_ranges(request.ranges),
+            ranges: to_key_pairs(request.ranges),
             limit: request.each_limit,
             key_only: request.key_only,
             reverse: request.reverse,
@@ -293,7 +300,7 @@ impl Tikv for KvService {
         request: Request<RawChecksumRequest>,
     ) -> Reply<RawChecksumResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
-        let ranges = plain_ranges(request.ranges);
+        let ranges = to_key_pairs(request.ranges);
         let sum = call.read(self.raw.checksum(&call.context, request.algorithm, ranges)).await;
         finish(
             sum,
@@ -428,7 +435,7 @@ impl Tikv for KvService {
         &self,
         request: Request<UnsafeDestroyRangeRequest>,
     ) -> Reply<UnsafeDestroyRangeResponse> {
-        self.home.unsafe_destroy_range(request, &self.raw).await
+        self.store.unsafe_destroy_range(request, &self.raw).await
     }
 
     async fn export(&self, request: Request<ExportRequest>) -> Reply<ExportResponse> {
@@ -482,39 +489,39 @@ impl Tikv for KvService {
         &self,
         request: Request<SplitRegionRequest>,
     ) -> Reply<SplitRegionResponse> {
-        self.home.split_region(request).await
+        self.store.split_region(request).await
     }
 
     async fn read_index(&self, request: Request<ReadIndexRequest>) -> Reply<ReadIndexResponse> {
-        self.home.read_index(request).await
+        self.store.read_index(request).await
     }
 
     async fn get_store_safe_ts(
         &self,
         request: Request<StoreSafeTsRequest>,
     ) -> Reply<StoreSafeTsResponse> {
-        self.home.get_store_safe_ts(request.into_inner())
+        self.store.get_store_safe_ts(request.into_inner())
     }
 
     async fn check_leader(
         &self,
         request: Request<CheckLeaderRequest>,
     ) -> Reply<CheckLeaderResponse> {
-        self.home.check_leader(request.into_inner())
+        self.store.check_leader(request.into_inner())
     }
 
     async fn get_health_feedback(
         &self,
         _: Request<GetHealthFeedbackRequest>,
     ) -> Reply<GetHealthFeedbackResponse> {
-        self.home.get_health_feedback()
+        self.store.get_health_feedback()
     }
 
     async fn get_lock_wait_info(
         &self,
         _: Request<GetLockWaitInfoRequest>,
     ) -> Reply<GetLockWaitInfoResponse> {
-        self.home.get_lock_wait_info()
+        self.store.get_lock_wait_info()
     }
 
     async fn get_lock_wait_history(
@@ -525,7 +532,7 @@ impl Tikv for KvService {
     }
 }
 
-fn plain_ranges(ranges: Vec<KeyRange>) -> Vec<(Bytes, Bytes)> {
+fn to_key_pairs(ranges: Vec<KeyRange>) -> Vec<(Bytes, Bytes)> {
     ranges.into_iter().map(|range| (range.start_key, range.end_key)).collect()
 }
 
@@ -536,7 +543,7 @@ fn finish_pairs<R>(
     result: skerry_storage::Result<Vec<KvPair>>,
     form: impl Fn(Option<errorpb::Error>, Vec<KvPair>) -> R,
 ) -> Reply<R> {
-    if let Err(error @ Error::ReplyTooLarge { bytes_max }) = &result {
+    if let Err(error @ Error::ResponseTooLarge { bytes_max }) = &result {
         let entry_size = *bytes_max as u64;
         let kind = errorpb::RaftEntryTooLarge { entry_size, ..Default::default() };
         let message = error.to_string();

@@ -2,7 +2,7 @@
 //!
 //! 1. [`listen`] binds a port before any data is touched, so a port conflict only costs an error message.
 //! 2. [`serve`] runs the gRPC service on an [`HttpServer`]. `dispatch` checks a call's role, has its memory
-//!    reserved ([`Admission`]), and hands it to [`kv_service`] (handlers). [`Probe`] reports liveness and shutdown, and
+//!    reserved ([`Admission`]), and hands it to [`kv_service`] (handlers). [`HealthService`] reports liveness and shutdown, and
 //!    [`deadlocks`] receives the lock waits of all stores. [`repair`] compares and rebuilds replicas. Raft connections
 //!    on the same port go to [`crate::transport::receiver`], and calls for other stores to `forwarding`.
 //! 3. [`status`] serves `/metrics`, `/status` and `/config` over HTTP on its own port, and [`probes`] has another.
@@ -24,7 +24,7 @@ use skerry_proto::etcdpb::etcd_server::EtcdServer;
 use skerry_proto::health::health_server::HealthServer;
 use skerry_proto::repairpb::repair_server::RepairServer;
 use skerry_proto::tikvpb::tikv_server::TikvServer;
-use skerry_scheduler::server::health::Probe;
+use skerry_scheduler::server::health::HealthService;
 use skerry_security::admission::Admission;
 use skerry_security::{Connection, HttpServer, Security};
 use tokio::net::TcpListener;
@@ -38,9 +38,8 @@ use crate::config::{ResponseCompression, ServerConfig};
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
 use crate::transport::receiver::divert_raft_connections;
-use crate::transport::resolver::Resolver;
+use crate::transport::resolver::AddressResolver;
 
-mod attempts;
 pub(crate) mod deadlocks;
 pub mod diagnostics;
 mod dispatch;
@@ -48,19 +47,20 @@ mod encoding;
 pub(crate) mod etcd;
 mod forwarding;
 pub mod kv_service;
+mod memory_retry;
 pub mod probes;
 pub(crate) mod repair;
 pub(crate) mod status;
 
 use deadlocks::DeadlockService;
-use dispatch::Dispatch;
-use etcd::{EtcdService, Exports, Forwarded};
+use dispatch::Dispatcher;
+use etcd::{EtcdService, ExportService, ForwardService};
 use forwarding::{Forwarder, Upstreams};
 use kv_service::KvService;
 use repair::RepairService;
 
 /// The size limit of a lock wait report: a key plus the client's tag.
-const WAIT_BYTES_MAX: usize = 128 << 10;
+const DEADLOCK_REQUEST_BYTES_MAX: usize = 128 << 10;
 
 /// With a smaller budget, a few hundred small calls would be refused.
 const BUDGET_BYTES_MIN: usize = 16 << 20;
@@ -68,7 +68,7 @@ const BUDGET_BYTES_MIN: usize = 16 << 20;
 /// The minimum size limit for messages from other stores, whatever the limit for clients.
 const REPLICATION_BYTES_MIN: usize = 64 << 20;
 /// The allowance for overhead around the largest entry in such a message.
-const REPLICATION_BYTES_MORE: usize = 8 << 20;
+const REPLICATION_OVERHEAD_BYTES: usize = 8 << 20;
 
 /// Binds `address`, and replaces port 0 in it with the assigned port. `flag` ends the error message: it is the flag
 /// that sets the address, optionally followed by advice.
@@ -81,12 +81,12 @@ pub async fn listen(address: &mut String, flag: &str) -> Result<TcpListener> {
         };
         Error::Startup(format!("cannot listen on {address}: {reason}; choose another with {flag}"))
     })?;
-    settle_port(address, &bound)?;
+    fill_in_port(address, &bound)?;
     Ok(bound)
 }
 
 /// Replaces port 0 in `address` with the port of `bound`.
-pub fn settle_port(address: &mut String, bound: &TcpListener) -> Result<()> {
+pub fn fill_in_port(address: &mut String, bound: &TcpListener) -> Result<()> {
     if let Some(host) = address.strip_suffix(":0") {
         let local = bound.local_addr();
         let local = local
@@ -102,15 +102,15 @@ pub struct Services {
     pub deadlocks: DeadlockService,
     pub repair: RepairService,
     /// Knows the stores that calls may be forwarded to.
-    pub resolver: Arc<Resolver>,
+    pub resolver: Arc<AddressResolver>,
     pub admission: Arc<Admission>,
     pub etcd: Option<Arc<EtcdService>>,
 }
 
 /// Returns the memory that the store's port and its etcd port share.
 pub fn admission(config: &ServerConfig) -> Arc<Admission> {
-    let budget = config.requests_in_flight_size_max.length().max(BUDGET_BYTES_MIN);
-    Admission::new(config.request_size_max.length(), budget, "server.requests-in-flight-size-max")
+    let budget = config.requests_in_flight_size_max.as_usize().max(BUDGET_BYTES_MIN);
+    Admission::new(config.request_size_max.as_usize(), budget, "server.requests-in-flight-size-max")
 }
 
 /// Serves clients on `listener` until `stop` resolves, then drains pending requests within the configured timeout.
@@ -123,10 +123,10 @@ pub async fn serve(
     stop: impl Future<Output = ()> + Send,
 ) {
     let Services { store: service, deadlocks, repair, resolver, admission, etcd } = services;
-    let request_size_max = config.request_size_max.length();
+    let request_size_max = config.request_size_max.as_usize();
     // A log entry is smaller than the request size limit.
-    let between_stores = request_size_max.max(REPLICATION_BYTES_MIN) + REPLICATION_BYTES_MORE;
-    let receiver = service.receiver().ok().cloned();
+    let between_stores = request_size_max.max(REPLICATION_BYTES_MIN) + REPLICATION_OVERHEAD_BYTES;
+    let receiver = service.raft_receiver().ok().cloned();
     let incoming = divert_raft_connections(security.accept(listener), between_stores, move || {
         receiver.clone()
     });
@@ -140,21 +140,23 @@ pub async fn serve(
     }
     let (stopping, stopped) = tokio::sync::watch::channel(false);
     let mut routes = Routes::new(store)
-        .add_service(HealthServer::new(Probe::new(&["tikvpb.Tikv"], stopped)))
-        .add_service(DeadlockServer::new(deadlocks).max_decoding_message_size(WAIT_BYTES_MAX))
+        .add_service(HealthServer::new(HealthService::new(&["tikvpb.Tikv"], stopped)))
+        .add_service(
+            DeadlockServer::new(deadlocks).max_decoding_message_size(DEADLOCK_REQUEST_BYTES_MAX),
+        )
         .add_service(RepairServer::new(repair));
     if let Some(etcd) = etcd.clone() {
-        routes = routes.add_service(BackupServer::new(Exports::new(etcd.clone())));
+        routes = routes.add_service(BackupServer::new(ExportService::new(etcd.clone())));
         routes = routes.add_service(
-            EtcdServer::new(Forwarded(etcd)).max_decoding_message_size(between_stores),
+            EtcdServer::new(ForwardService(etcd)).max_decoding_message_size(between_stores),
         );
     }
-    let router = BoxCloneSyncService::new(security.guard().layer(routes.prepare()));
+    let router = BoxCloneSyncService::new(security.auth_layer().layer(routes.prepare()));
     let security = security.clone();
     let (dialer, stores) = (security.impersonating_dialer(), Arc::default());
     let forwarder = Forwarder { resolver, dialer, stores, stopping: stopping.subscribe() };
     let dispatch =
-        Dispatch { security, forwarder, admission, service, etcd, router, compression, metrics };
+        Dispatcher { security, forwarder, admission, service, etcd, router, compression, metrics };
     let dispatch = Arc::new(dispatch);
 
     let handler_for = |connection: &Connection| {

@@ -14,18 +14,18 @@ use crate::scheduler_client::SchedulerClient;
 use crate::tasks::scrub::hash;
 
 pub struct RepairService {
-    own: Receiver,
+    identity: Receiver,
     store: StoreHandle,
     scheduler: Arc<SchedulerClient>,
 }
 
 impl RepairService {
     pub fn new(
-        own: Receiver,
+        identity: Receiver,
         store: StoreHandle,
         scheduler: Arc<SchedulerClient>,
     ) -> RepairService {
-        RepairService { own, store, scheduler }
+        RepairService { identity, store, scheduler }
     }
 
     /// Runs `work`, which blocks on the disk, if the request is meant for this store.
@@ -34,8 +34,8 @@ impl RepairService {
         receiver: Option<Receiver>,
         work: impl FnOnce(&StoreHandle) -> skerry_raftstore::Result<T> + Send + 'static,
     ) -> tonic::Result<Response<T>> {
-        if receiver != Some(self.own) {
-            let Receiver { cluster_id, store_id } = self.own;
+        if receiver != Some(self.identity) {
+            let Receiver { cluster_id, store_id } = self.identity;
             return Err(Status::failed_precondition(format!(
                 "this is store {store_id} of cluster {cluster_id}"
             )));
@@ -59,7 +59,7 @@ impl Repair for RepairService {
         let request = request.into_inner();
         let receiver = request.receiver;
         let hash = move |store: &StoreHandle| {
-            Ok(hash::digest(&*store.stored(), &request)?.unwrap_or_default())
+            Ok(hash::digest(&*store.stored_replicas(), &request)?.unwrap_or_default())
         };
         self.run(receiver, hash).await
     }
@@ -77,7 +77,7 @@ impl Repair for RepairService {
     ) -> tonic::Result<Response<RebuildResponse>> {
         let RebuildRequest { receiver, orders } = request.into_inner();
         // The new regions may lack commits that watches and backups have seen, as after a range deletion.
-        for order in orders.iter().filter(|_| receiver == Some(self.own)) {
+        for order in orders.iter().filter(|_| receiver == Some(self.identity)) {
             let regions = match &order.kind {
                 Some(Kind::Replace(replacement)) => &replacement.successors[..],
                 Some(Kind::Create(region)) => std::slice::from_ref(region),

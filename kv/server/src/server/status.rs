@@ -13,7 +13,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use serde_json::{Value, json};
 use skerry_scheduler::api::paths;
-use skerry_scheduler::server::refusing_foreign_sites;
+use skerry_scheduler::server::with_cross_site_guard;
 use skerry_security::{HttpServer, Security};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -26,7 +26,7 @@ use crate::metrics::Metrics;
 
 /// The contents of the pages.
 #[derive(Clone)]
-pub(crate) struct Pages {
+pub(crate) struct StatusState {
     /// For `/metrics`.
     pub metrics: Arc<Metrics>,
     /// Guards the port, and adds to `/metrics`.
@@ -41,19 +41,19 @@ pub(crate) struct Pages {
     pub allowed_hosts: Vec<String>,
 }
 
-impl Pages {
+impl StatusState {
     /// Returns the configuration with the roles that were last reloaded.
     fn effective_config(&self) -> Config {
         let mut config = self.config.borrow().clone();
         config.security =
-            config.security.with_roles_of(Arc::unwrap_or_clone(self.security.current_config()));
+            config.security.with_roles_from(Arc::unwrap_or_clone(self.security.current_config()));
         config
     }
 }
 
 /// Returns the effective configuration, plus the TiKV keys that clients and a real PD read: the split settings, the
 /// engine type and TTL support.
-pub(crate) fn config_page(config: &Config) -> Value {
+pub(crate) fn config_json(config: &Config) -> Value {
     let mut page = serde_json::to_value(config).expect("a configuration is plain data");
     let raftstore = &config.raftstore;
     page["coprocessor"] = json!({
@@ -73,44 +73,44 @@ pub(crate) fn config_page(config: &Config) -> Value {
 /// Serves the pages on `listener` until `stop` is ready.
 pub(crate) async fn serve(
     listener: TcpListener,
-    pages: Pages,
+    pages: StatusState,
     stop: impl Future<Output = ()> + Send + 'static,
 ) {
     let security = pages.security.clone();
-    let service = security.guard().layer(Routes::from(router(pages)));
+    let service = security.auth_layer().layer(Routes::from(router(pages)));
     HttpServer::default().serve(security.accept(listener), service, stop).await;
 }
 
-fn router(pages: Pages) -> Router {
+fn router(pages: StatusState) -> Router {
     let router = Router::new()
         .route("/metrics", get(metrics))
         .route("/status", get(status))
         .route("/config", get(config))
         .route(paths::DIAGNOSTICS, get(diagnostics))
-        .fallback(nothing)
+        .fallback(not_found)
         .with_state(pages.clone());
-    refusing_foreign_sites(router, &pages.address, &pages.allowed_hosts)
+    with_cross_site_guard(router, &pages.address, &pages.allowed_hosts)
 }
 
-async fn metrics(State(pages): State<Pages>) -> Response {
+async fn metrics(State(pages): State<StatusState>) -> Response {
     let kind = (header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8");
     ([kind], pages.metrics.render() + &pages.security.metrics()).into_response()
 }
 
-async fn status(State(pages): State<Pages>) -> Json<Value> {
+async fn status(State(pages): State<StatusState>) -> Json<Value> {
     Json((pages.status)())
 }
 
-async fn config(State(pages): State<Pages>) -> Json<Value> {
-    Json(config_page(&pages.effective_config()))
+async fn config(State(pages): State<StatusState>) -> Json<Value> {
+    Json(config_json(&pages.effective_config()))
 }
 
-async fn diagnostics(State(pages): State<Pages>) -> Json<Diagnostics> {
-    let config = config_page(&pages.effective_config());
-    Json(Diagnostics::with(config))
+async fn diagnostics(State(pages): State<StatusState>) -> Json<Diagnostics> {
+    let config = config_json(&pages.effective_config());
+    Json(Diagnostics::new(config))
 }
 
-async fn nothing() -> Response {
+async fn not_found() -> Response {
     let answer = json!({ "error": "no such page; try /metrics, /status and /config" });
     (StatusCode::NOT_FOUND, Json(answer)).into_response()
 }

@@ -13,11 +13,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skerry_base::time::{Clock, SystemClock};
-use skerry_client::grpc::describe;
+use skerry_client::grpc::describe_status;
 use skerry_proto::deadlock::DeadlockRequest;
 use skerry_proto::deadlock::deadlock_client::DeadlockClient;
 use skerry_storage::txn::deadlock_reporter::{
-    DeadlockReporter, DetectorTransport, Pause, ReportedWaits,
+    DeadlockReporter, DetectorTransport, ReportedWaits, SleepFuture,
 };
 use slog::{Logger, debug};
 use tokio::sync::mpsc;
@@ -25,12 +25,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Endpoint;
 
 use crate::scheduler_client::SchedulerClient;
-use crate::transport::resolver::Resolver;
+use crate::transport::resolver::AddressResolver;
 
 /// Capacity of the message queue.
 const QUEUED_MAX: usize = 4_096;
 /// The pause after a stream breaks.
-const PAUSE: Duration = Duration::from_millis(200);
+const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The keep-alive interval and timeout. Short, so that reports do not go to a dead machine for minutes.
 const KEEP_ALIVE: Duration = Duration::from_millis(500);
@@ -39,8 +39,14 @@ const KEEP_ALIVE: Duration = Duration::from_millis(500);
 pub(crate) fn start(scheduler: Arc<SchedulerClient>, logger: Logger) -> DeadlockReporter {
     let (queue, waiting) = mpsc::channel(QUEUED_MAX);
     let telling = DeadlockReporter::new(Arc::new(DetectorQueue { queue }));
-    let resolver = Resolver::new(scheduler.clone());
-    let task = StreamTask { scheduler, resolver, waiting, watched: telling.watched(), logger };
+    let resolver = AddressResolver::new(scheduler.clone());
+    let task = StreamTask {
+        scheduler,
+        resolver,
+        queue: waiting,
+        reported_waits: telling.reported_waits(),
+        logger,
+    };
     tokio::spawn(task.run());
     telling
 }
@@ -56,7 +62,7 @@ impl DetectorTransport for DetectorQueue {
         let _ = self.queue.try_send(message);
     }
 
-    fn pause(&self, span: Duration) -> Pause {
+    fn sleep(&self, span: Duration) -> SleepFuture {
         Box::pin(tokio::time::sleep(span))
     }
 
@@ -68,20 +74,20 @@ impl DetectorTransport for DetectorQueue {
 /// The task that owns the stream.
 struct StreamTask {
     scheduler: Arc<SchedulerClient>,
-    resolver: Resolver,
-    waiting: mpsc::Receiver<DeadlockRequest>,
-    watched: Arc<ReportedWaits>,
+    resolver: AddressResolver,
+    queue: mpsc::Receiver<DeadlockRequest>,
+    reported_waits: Arc<ReportedWaits>,
     logger: Logger,
 }
 
 impl StreamTask {
     /// Runs until the queue closes.
     async fn run(mut self) {
-        while let Some(first) = self.waiting.recv().await {
+        while let Some(first) = self.queue.recv().await {
             if let Err(reason) = self.stream(first).await {
                 debug!(self.logger, "no connection to the deadlock detector"; "reason" => reason);
-                tokio::time::sleep(PAUSE).await;
-                while self.waiting.try_recv().is_ok() {}
+                tokio::time::sleep(RECONNECT_DELAY).await;
+                while self.queue.try_recv().is_ok() {}
             }
         }
     }
@@ -92,14 +98,14 @@ impl StreamTask {
         let (requests, outgoing) = mpsc::channel(QUEUED_MAX);
         let _ = requests.try_send(first);
         let answers = client.detect(ReceiverStream::new(outgoing)).await;
-        let mut answers = answers.map_err(|status| describe(&status))?.into_inner();
+        let mut answers = answers.map_err(|status| describe_status(&status))?.into_inner();
         loop {
             tokio::select! {
-                answer = answers.message() => match answer.map_err(|status| describe(&status))? {
+                answer = answers.message() => match answer.map_err(|status| describe_status(&status))? {
                     None => return Err("the detector has closed it".to_string()),
-                    Some(answer) => self.watched.on_deadlock(&answer),
+                    Some(answer) => self.reported_waits.on_deadlock(&answer),
                 },
-                request = self.waiting.recv() => match request {
+                request = self.queue.recv() => match request {
                     None => return Ok(()),
                     // If the stream is full, drop the message: waits are reported again.
                     Some(request) => drop(requests.try_send(request)),
@@ -112,7 +118,7 @@ impl StreamTask {
         let found = self.scheduler.region(b"").await.map_err(|failure| failure.to_string())?;
         let leader = found.leader.ok_or("the first region has no leader")?.store();
         // Refresh the address, in case the store has moved.
-        self.resolver.doubt(leader);
+        self.resolver.invalidate(leader);
         let address = self.resolver.address(leader).await.map_err(|failure| failure.to_string())?;
         let endpoint = Endpoint::from_shared(format!("http://{address}"));
         let endpoint = endpoint.map_err(|error| error.to_string())?;
@@ -121,7 +127,7 @@ impl StreamTask {
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)
             .tcp_nodelay(true);
-        let channel = self.scheduler.dialer().channel(&endpoint).await;
+        let channel = self.scheduler.dialer().connect(&endpoint).await;
         Ok(DeadlockClient::new(channel.map_err(|error| error.to_string())?))
     }
 }

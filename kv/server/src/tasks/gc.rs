@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus::IntCounter;
-use skerry_base::rate::RateLimit;
+use skerry_base::rate::RateLimiter;
 use skerry_base::time::{Clock, SystemClock};
 use skerry_client::locks::TxnStatusClient;
 use skerry_proto::gcpb::{ReportRequest, ReportResponse};
@@ -25,39 +25,39 @@ use skerry_storage::txn::TxnStore;
 use slog::{Logger, debug, info};
 use tokio::sync::{Notify, watch};
 
-use super::changed;
+use super::setting_changed;
 use crate::config::Config;
-use crate::scheduler_client::{Outcome, SchedulerClient};
+use crate::scheduler_client::{SchedulerClient, SchedulerResult};
 
 /// The report interval while there is progress to report or the scheduler is unreachable.
-const SOON: Duration = Duration::from_millis(100);
+const FAST_REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause between passes over the regions. A new pass picks up failed work and leadership changes.
-const PASS_PAUSE: Duration = Duration::from_millis(500);
+const PASS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Whether this store leads a region.
-pub(crate) type Leads = Box<dyn Fn(RegionId) -> bool + Send + Sync>;
+pub(crate) type LeaderCheck = Box<dyn Fn(RegionId) -> bool + Send + Sync>;
 
 /// The garbage collection task.
-pub(crate) struct Collector {
+pub(crate) struct GcTask {
     scheduler: Arc<SchedulerClient>,
-    part: GcWorker,
+    worker: GcWorker,
     config: watch::Receiver<Config>,
-    rate: RateLimit,
+    rate: RateLimiter,
     /// Notified when there is progress to report.
-    news: Arc<Notify>,
+    progress_made: Arc<Notify>,
     /// Notified when there is new work.
-    orders: Notify,
+    work_available: Notify,
     dropped: IntCounter,
     logger: Logger,
 }
 
-/// The dependencies of a [`Collector`].
-pub(crate) struct CollectorParts {
+/// The dependencies of a [`GcTask`].
+pub(crate) struct GcTaskDeps {
     pub scheduler: Arc<SchedulerClient>,
     pub store_id: StoreId,
     pub txn: Arc<TxnStore>,
     pub storage: Arc<dyn Storage>,
-    pub leads: Leads,
+    pub is_leader: LeaderCheck,
     /// Looks up the status of transactions at their primary keys.
     pub client: Arc<dyn TxnStatusClient>,
     pub config: watch::Receiver<Config>,
@@ -66,14 +66,14 @@ pub(crate) struct CollectorParts {
     pub logger: Logger,
 }
 
-impl Collector {
-    pub(crate) fn new(parts: CollectorParts) -> Collector {
-        let CollectorParts {
+impl GcTask {
+    pub(crate) fn new(parts: GcTaskDeps) -> GcTask {
+        let GcTaskDeps {
             scheduler,
             store_id,
             txn,
             storage,
-            leads,
+            is_leader,
             client,
             config,
             dropped,
@@ -81,11 +81,11 @@ impl Collector {
         } = parts;
         let led = move || {
             let mut regions = storage.regions();
-            regions.retain(|region| leads(region.region_id()));
+            regions.retain(|region| is_leader(region.region_id()));
             regions
         };
-        let news = Arc::new(Notify::new());
-        let notifier = Arc::clone(&news);
+        let progress_made = Arc::new(Notify::new());
+        let notifier = Arc::clone(&progress_made);
         let means = GcDeps {
             store_id,
             txn,
@@ -93,13 +93,13 @@ impl Collector {
             client,
             on_progress: Box::new(move || notifier.notify_one()),
         };
-        Collector {
+        GcTask {
             scheduler,
-            part: GcWorker::new(means),
+            worker: GcWorker::new(means),
             config,
-            rate: RateLimit::new(0),
-            news,
-            orders: Notify::new(),
+            rate: RateLimiter::new(0),
+            progress_made,
+            work_available: Notify::new(),
             dropped,
             logger,
         }
@@ -107,35 +107,40 @@ impl Collector {
 
     /// Runs until the future is dropped.
     pub(crate) async fn run(self) {
-        tokio::join!(self.ask(), self.work());
+        tokio::join!(self.report_loop(), self.collect_loop());
     }
 
-    async fn ask(&self) {
+    async fn report_loop(&self) {
         loop {
-            let request = ReportRequest { header: self.scheduler.header(), ..self.part.report() };
+            let request =
+                ReportRequest { header: self.scheduler.header(), ..self.worker.build_report() };
             let asked_at = SystemClock.monotonic();
             let poll_ms = self.config.borrow().gc.poll_interval_ms;
-            let pause = match self.exchange(&request, asked_at).await {
-                Ok(()) if self.part.enforced() == request.enforced => {
+            let pause = match self.send_report(&request, asked_at).await {
+                Ok(()) if self.worker.enforced_safe_point() == request.enforced => {
                     Duration::from_millis(poll_ms)
                 }
-                Ok(()) => SOON,
+                Ok(()) => FAST_REPORT_INTERVAL,
                 Err(failure) => {
                     debug!(self.logger, "could not poll the scheduler for GC work"; "reason" => %failure);
-                    self.part.on_report_lost();
-                    SOON
+                    self.worker.on_report_lost();
+                    FAST_REPORT_INTERVAL
                 }
             };
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
-                () = changed(&self.config, |it| it.gc.poll_interval_ms, poll_ms) => {}
-                () = self.news.notified() => tokio::time::sleep(SOON.min(pause)).await,
+                () = setting_changed(&self.config, |it| it.gc.poll_interval_ms, poll_ms) => {}
+                () = self.progress_made.notified() => tokio::time::sleep(FAST_REPORT_INTERVAL.min(pause)).await,
             }
         }
     }
 
-    async fn exchange(&self, request: &ReportRequest, asked_at: Duration) -> Outcome<()> {
-        let (order, lease) = match self.scheduler.report_collection(request).await? {
+    async fn send_report(
+        &self,
+        request: &ReportRequest,
+        asked_at: Duration,
+    ) -> SchedulerResult<()> {
+        let (order, lease) = match self.scheduler.report_gc(request).await? {
             Some(order) => (order.clone(), Some(Duration::from_millis(order.lease_ms))),
             None => {
                 let safe_point = self.scheduler.gc_safe_point().await?;
@@ -143,34 +148,35 @@ impl Collector {
                 (ReportResponse { safe_point, collect_to, ..Default::default() }, None)
             }
         };
-        if self.part.on_response(order, asked_at, lease) {
-            self.orders.notify_one();
+        if self.worker.on_response(order, asked_at, lease) {
+            self.work_available.notify_one();
         }
         Ok(())
     }
 
-    async fn work(&self) {
+    async fn collect_loop(&self) {
         loop {
             let pace = |bytes| {
                 let rate = self.config.borrow().gc.io_bytes_per_second;
-                self.rate.set(rate.bytes());
+                self.rate.set_rate(rate.bytes());
                 let pause = self.rate.take(SystemClock.monotonic(), bytes);
                 // Even a sleep of no time lasts until the timer's next millisecond.
                 async move {
                     if !pause.is_zero() {
-                        let changed = changed(&self.config, |it| it.gc.io_bytes_per_second, rate);
+                        let changed =
+                            setting_changed(&self.config, |it| it.gc.io_bytes_per_second, rate);
                         let _ = tokio::time::timeout(pause, changed).await;
                     }
                 }
             };
-            let dropped = self.part.pass(pace).await;
+            let dropped = self.worker.run_pass(pace).await;
             if dropped > 0 {
                 self.dropped.inc_by(dropped);
                 info!(self.logger, "old versions are dropped"; "records" => dropped);
             }
             tokio::select! {
-                () = tokio::time::sleep(PASS_PAUSE) => {}
-                () = self.orders.notified() => {}
+                () = tokio::time::sleep(PASS_INTERVAL) => {}
+                () = self.work_available.notified() => {}
             }
         }
     }

@@ -3,13 +3,13 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | `gc` | runs garbage collection |
-//! | `resolved` | advances resolved timestamps |
+//! | `resolved_ts` | advances resolved timestamps |
 //! | `deadlocks` | reports lock waits to the cluster's deadlock detector |
 //! | `scrub` | reads all data once in a while, and compares it with the other replicas |
 
 pub(crate) mod deadlocks;
 pub(crate) mod gc;
-pub(crate) mod resolved;
+pub(crate) mod resolved_ts;
 pub mod scrub;
 
 use std::future::pending;
@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use crate::config::Config;
 
 /// Resolves when `setting` differs from `old`.
-async fn changed<T: PartialEq>(
+async fn setting_changed<T: PartialEq>(
     config: &watch::Receiver<Config>,
     setting: fn(&Config) -> T,
     old: T,
@@ -40,7 +40,7 @@ async fn with_interval<F: Future>(
         let interval = setting(&config.borrow());
         tokio::select! {
             _ = task(interval), if !interval.is_zero() => return,
-            () = changed(config, setting, interval) => {}
+            () = setting_changed(config, setting, interval) => {}
         }
     }
 }

@@ -15,52 +15,57 @@ use slog::{info, warn};
 use tokio::io::{AsyncBufRead, BufReader};
 use tokio::time::timeout;
 
-use super::queue::Queue;
-use super::{CONNECT_TIMEOUT, Shared};
-use crate::transport::framing::{self, Answer, KEEP_ALIVE};
+use super::queue::SendQueue;
+use super::{CONNECT_TIMEOUT, TransportState};
+use crate::transport::framing::{self, Ack, KEEP_ALIVE};
 
 /// The initial reconnect backoff. It doubles each time.
-const PAUSE_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// The maximum backoff.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 pub(super) struct ConnectionTask {
-    shared: Arc<Shared>,
+    shared: Arc<TransportState>,
     store_id: StoreId,
-    queue: Arc<Queue>,
+    queue: Arc<SendQueue>,
     /// The backoff before the next attempt.
-    pause: Duration,
+    backoff: Duration,
     /// The other store has said that it stops, so failures to reconnect are expected.
-    has_stopped: bool,
+    is_remote_stopping: bool,
 }
 
 impl ConnectionTask {
-    pub(super) fn new(shared: Arc<Shared>, store_id: StoreId, queue: Arc<Queue>) -> Self {
-        ConnectionTask { shared, store_id, queue, pause: PAUSE_MIN, has_stopped: false }
+    pub(super) fn new(
+        shared: Arc<TransportState>,
+        store_id: StoreId,
+        queue: Arc<SendQueue>,
+    ) -> Self {
+        ConnectionTask { shared, store_id, queue, backoff: BACKOFF_MIN, is_remote_stopping: false }
     }
 
     /// Runs until it is aborted.
     pub(super) async fn run(mut self) {
         loop {
-            self.queue.has_messages().await;
-            let Err(reason) = self.carry().await;
-            self.shared.resolver.doubt(self.store_id);
+            self.queue.wait_for_messages().await;
+            let Err(reason) = self.connect_and_send().await;
+            self.shared.resolver.invalidate(self.store_id);
             self.log_failure(&reason);
             let dropping = async {
                 loop {
                     self.shared.report_lost(self.queue.clear().make_contiguous());
-                    self.queue.has_messages().await;
+                    self.queue.wait_for_messages().await;
                 }
             };
-            let _: Result<(), _> = timeout(self.pause, dropping).await;
-            self.pause = (2 * self.pause).min(PAUSE_MAX);
+            let _: Result<(), _> = timeout(self.backoff, dropping).await;
+            self.backoff = (2 * self.backoff).min(BACKOFF_MAX);
         }
     }
 
     fn log_failure(&self, reason: &str) {
-        let (logger, name) = (&self.shared.logger, self.shared.resolver.name(self.store_id));
-        let next_try_ms = u64::try_from(self.pause.as_millis()).expect("at most a second");
-        if self.has_stopped || self.shared.is_ending.load(Ordering::Relaxed) {
+        let (logger, name) =
+            (&self.shared.logger, self.shared.resolver.display_name(self.store_id));
+        let next_try_ms = u64::try_from(self.backoff.as_millis()).expect("at most a second");
+        if self.is_remote_stopping || self.shared.is_shutting_down.load(Ordering::Relaxed) {
             info!(logger, "cannot reach {} after a stop", name; "reason" => reason);
         } else {
             warn!(logger, "cannot reach {}", name; "reason" => reason, "next_try_ms" => next_try_ms);
@@ -68,53 +73,53 @@ impl ConnectionTask {
     }
 
     /// Connects, and carries messages until the connection breaks. Returns the reason.
-    async fn carry(&mut self) -> Result<Infallible, String> {
+    async fn connect_and_send(&mut self) -> Result<Infallible, String> {
         let address = self.shared.address(self.store_id).await?;
-        let Shared { dialer, cluster_id, sender, .. } = &*self.shared;
+        let TransportState { dialer, cluster_id, sender, .. } = &*self.shared;
         let opening = framing::open(dialer, &address, *cluster_id, sender);
         let (connection, answer) = match timeout(CONNECT_TIMEOUT, opening).await {
             Ok(opened) => opened.map_err(|error| format!("{address}: {error}"))?,
             Err(_) => return Err(format!("{address} is not responding")),
         };
-        self.check(answer)?;
+        self.check_ack(answer)?;
         info!(
             self.shared.logger,
             "raft connection to {} is open",
-            self.shared.resolver.name(self.store_id)
+            self.shared.resolver.display_name(self.store_id)
         );
-        self.has_stopped = false;
+        self.is_remote_stopping = false;
         let ((answers, socket), queue) = (tokio::io::split(connection), self.queue.clone());
         tokio::select! {
             biased;
             never = queue.write_to(socket) => never,
-            broken = self.listen(BufReader::new(answers)) => broken,
+            broken = self.read_acks(BufReader::new(answers)) => broken,
         }
     }
 
     /// Reads a connection's answers until one ends it, or none comes.
-    async fn listen(
+    async fn read_acks(
         &mut self,
         mut answers: impl AsyncBufRead + Unpin,
     ) -> Result<Infallible, String> {
         loop {
-            let mut next = pin!(Answer::read(&mut answers));
+            let mut next = pin!(Ack::read(&mut answers));
             let mut answer = timeout(KEEP_ALIVE, &mut next).await;
             if answer.is_err() {
                 self.queue.ping();
                 answer = timeout(KEEP_ALIVE, &mut next).await;
             }
-            self.check(answer.map_err(|_| "it is not responding")?)?;
+            self.check_ack(answer.map_err(|_| "it is not responding")?)?;
             // Only now: a store at a stale address accepts the handshake, and refuses the first message.
-            self.pause = PAUSE_MIN;
+            self.backoff = BACKOFF_MIN;
         }
     }
 
-    fn check(&mut self, answer: Option<Answer>) -> Result<(), String> {
-        self.has_stopped |= answer == Some(Answer::Stopping);
+    fn check_ack(&mut self, answer: Option<Ack>) -> Result<(), String> {
+        self.is_remote_stopping |= answer == Some(Ack::Stopping);
         match answer {
-            Some(Answer::Ok) => Ok(()),
-            Some(Answer::Stopping) => Err("it is stopping".to_string()),
-            Some(Answer::Refused(reason)) => Err(reason),
+            Some(Ack::Ok) => Ok(()),
+            Some(Ack::Stopping) => Err("it is stopping".to_string()),
+            Some(Ack::Refused(reason)) => Err(reason),
             None => Err("the connection is broken".to_string()),
         }
     }

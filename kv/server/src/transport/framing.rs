@@ -28,40 +28,40 @@ use tokio::io::{
 
 /// The first line of a sender.
 pub(super) const PREFACE: &str = "skerry raft messages v1";
-/// The least time between two [`Answer::Ok`].
-pub(crate) const ANSWER_INTERVAL: Duration = Duration::from_secs(1);
+/// The least time between two [`Ack::Ok`].
+pub(crate) const ACK_INTERVAL: Duration = Duration::from_secs(1);
 /// After this long without an answer a sender sends an empty batch. After twice as long it gives up the connection.
 pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(2);
 
 const HEADER_BYTES: usize = 8;
 /// The limit for a line of text.
-const TEXT_BYTES_MAX: u64 = 1 << 10;
+const LINE_BYTES_MAX: u64 = 1 << 10;
 /// The receiver's buffer grows in steps of this size at least.
 const READ_BYTES: usize = 64 << 10;
 
 /// What a receiver says.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Answer {
+pub(crate) enum Ack {
     Ok,
     Stopping,
     Refused(String),
 }
 
-impl Answer {
-    pub(super) fn text(&self) -> String {
+impl Ack {
+    pub(super) fn encode(&self) -> String {
         match self {
-            Answer::Ok => "ok\n".to_string(),
-            Answer::Stopping => "stopping\n".to_string(),
-            Answer::Refused(reason) => format!("refused: {reason}\n"),
+            Ack::Ok => "ok\n".to_string(),
+            Ack::Stopping => "stopping\n".to_string(),
+            Ack::Refused(reason) => format!("refused: {reason}\n"),
         }
     }
 
     /// Returns `None` if the connection ends or has anything else.
-    pub(crate) async fn read(from: &mut (impl AsyncBufRead + Unpin)) -> Option<Answer> {
-        match read_text(from).await?.as_str() {
-            "ok" => Some(Answer::Ok),
-            "stopping" => Some(Answer::Stopping),
-            text => text.strip_prefix("refused: ").map(|it| Answer::Refused(it.to_string())),
+    pub(crate) async fn read(from: &mut (impl AsyncBufRead + Unpin)) -> Option<Ack> {
+        match read_line(from).await?.as_str() {
+            "ok" => Some(Ack::Ok),
+            "stopping" => Some(Ack::Stopping),
+            text => text.strip_prefix("refused: ").map(|it| Ack::Refused(it.to_string())),
         }
     }
 }
@@ -73,18 +73,18 @@ pub(crate) async fn open(
     address: &str,
     cluster_id: u64,
     sender: &str,
-) -> std::io::Result<(BufReader<Connection>, Option<Answer>)> {
-    let mut connection = BufReader::new(dialer.raft(address).await?);
+) -> std::io::Result<(BufReader<Connection>, Option<Ack>)> {
+    let mut connection = BufReader::new(dialer.connect_raft(address).await?);
     connection.write_all(format!("{PREFACE}\n{cluster_id} {sender}\n").as_bytes()).await?;
     connection.flush().await?;
-    let answer = Answer::read(&mut connection).await;
+    let answer = Ack::read(&mut connection).await;
     Ok((connection, answer))
 }
 
 /// Reads a line of text, and returns it without its end.
-pub(super) async fn read_text(from: &mut (impl AsyncBufRead + Unpin)) -> Option<String> {
+pub(super) async fn read_line(from: &mut (impl AsyncBufRead + Unpin)) -> Option<String> {
     let mut text = String::new();
-    from.take(TEXT_BYTES_MAX).read_line(&mut text).await.ok()?;
+    from.take(LINE_BYTES_MAX).read_line(&mut text).await.ok()?;
     (text.pop() == Some('\n')).then_some(text)
 }
 

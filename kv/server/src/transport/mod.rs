@@ -3,7 +3,7 @@
 //!
 //! For each store there is a `queue`, and a task that keeps a `connection` open. An actor offers all of a round's
 //! messages for a store at once, and they leave as one batch; a slower connection gets larger batches. A full queue
-//! drops the excess, counts it ([`RaftTransport::unsent`]) and reports it: raft resends what matters, and sends less to
+//! drops the excess, counts it ([`RaftTransport::dropped_messages`]) and reports it: raft resends what matters, and sends less to
 //! unreachable peers.
 //!
 //! Every batch carries this store's disk space state (see [`skerry_storage::storage::disk_space`]).
@@ -21,11 +21,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use skerry_client::grpc::describe;
+use skerry_client::grpc::describe_status;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::types::{PeerId, RegionId, StoreId};
-use skerry_raftstore::message::outside::Transport;
+use skerry_raftstore::message::external::Transport;
 use skerry_raftstore::snapshot::is_snapshot;
 use skerry_raftstore::store::threads::{StoreHandle, WeakStoreHandle};
 use skerry_security::Dialer;
@@ -38,8 +38,8 @@ use tonic::{Request, Status};
 
 use self::connection::ConnectionTask;
 use self::framing::KEEP_ALIVE;
-use self::queue::Queue;
-use self::resolver::Resolver;
+use self::queue::SendQueue;
+use self::resolver::AddressResolver;
 
 mod connection;
 pub mod framing;
@@ -58,55 +58,55 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The sending side of the raft transport.
 pub struct RaftTransport {
-    shared: Arc<Shared>,
+    shared: Arc<TransportState>,
     /// The queue and the task for each store.
-    connections: Mutex<BTreeMap<StoreId, (Arc<Queue>, AbortHandle)>>,
+    connections: Mutex<BTreeMap<StoreId, (Arc<SendQueue>, AbortHandle)>>,
     runtime: Handle,
 }
 
 /// State shared by connections and snapshot transfers.
-pub(super) struct Shared {
+pub(super) struct TransportState {
     cluster_id: u64,
     /// This store's id and address, as in [`SENDER_HEADER`].
     sender: String,
-    pub(super) resolver: Arc<Resolver>,
+    pub(super) resolver: Arc<AddressResolver>,
     dialer: Dialer,
     /// This store's disk space.
-    space: Arc<DiskSpace>,
+    disk_space: Arc<DiskSpace>,
     /// Set when the store runs. Weak, because the store holds its transport.
     store: OnceLock<WeakStoreHandle>,
     /// Called for each replica that a message did not reach.
-    unreachable: OnceLock<Unreachable>,
+    unreachable: OnceLock<UnreachableCallback>,
     /// Messages that were dropped.
-    unsent: AtomicU64,
+    dropped_messages: AtomicU64,
     /// Whether this store or the others are shutting down, so that broken connections are expected.
-    is_ending: AtomicBool,
+    is_shutting_down: AtomicBool,
     pub(super) logger: Logger,
 }
 
-type Unreachable = Box<dyn Fn(RegionId, PeerId) + Send + Sync>;
+type UnreachableCallback = Box<dyn Fn(RegionId, PeerId) + Send + Sync>;
 
 impl RaftTransport {
     /// Creates a transport whose tasks run on the current runtime. `address` is this store's own address.
     pub fn new(
         cluster_id: u64,
         (store_id, address): (StoreId, &str),
-        resolver: Arc<Resolver>,
+        resolver: Arc<AddressResolver>,
         dialer: Dialer,
-        space: Arc<DiskSpace>,
+        disk_space: Arc<DiskSpace>,
         logger: Logger,
     ) -> Arc<RaftTransport> {
         let sender = format!("{} {address}", store_id.get());
-        let shared = Shared {
+        let shared = TransportState {
             cluster_id,
             sender,
             resolver,
             dialer,
-            space,
+            disk_space,
             store: OnceLock::new(),
             unreachable: OnceLock::new(),
-            unsent: AtomicU64::new(0),
-            is_ending: AtomicBool::new(false),
+            dropped_messages: AtomicU64::new(0),
+            is_shutting_down: AtomicBool::new(false),
             logger,
         };
         Arc::new(RaftTransport {
@@ -118,36 +118,36 @@ impl RaftTransport {
 
     /// How many messages were dropped because a queue was full or a store unreachable. Excludes messages lost after
     /// they were written to a connection.
-    pub fn unsent(&self) -> u64 {
-        self.shared.unsent.load(Ordering::Relaxed)
+    pub fn dropped_messages(&self) -> u64 {
+        self.shared.dropped_messages.load(Ordering::Relaxed)
     }
 
     /// Stops warning about broken connections, because this store or the others are shutting down.
     pub fn expect_shutdown(&self) {
-        self.shared.is_ending.store(true, Ordering::Relaxed);
+        self.shared.is_shutting_down.store(true, Ordering::Relaxed);
     }
 
     /// Whether [`RaftTransport::expect_shutdown`] was called.
     pub fn expects_shutdown(&self) -> bool {
-        self.shared.is_ending.load(Ordering::Relaxed)
+        self.shared.is_shutting_down.load(Ordering::Relaxed)
     }
 
     /// Sets the store that is notified of undelivered messages.
-    pub fn serve(&self, store: &StoreHandle) {
+    pub fn attach_store(&self, store: &StoreHandle) {
         let store = store.downgrade();
         let notified = store.clone();
         let is_first = self.shared.store.set(store).is_ok();
         assert!(is_first, "a transport serves one store");
-        self.shared.on_unreachable(Box::new(move |region_id, to_peer| {
+        self.shared.set_unreachable_callback(Box::new(move |region_id, to_peer| {
             if let Some(store) = notified.upgrade() {
-                store.unreachable(region_id, to_peer);
+                store.report_unreachable(region_id, to_peer);
             }
         }));
     }
 
-    fn queue(&self, store_id: StoreId) -> Arc<Queue> {
+    fn queue(&self, store_id: StoreId) -> Arc<SendQueue> {
         let open = || {
-            let queue = Arc::new(Queue::new(self.shared.space.clone()));
+            let queue = Arc::new(SendQueue::new(self.shared.disk_space.clone()));
             let task = ConnectionTask::new(self.shared.clone(), store_id, queue.clone());
             (queue, self.runtime.spawn(task.run()).abort_handle())
         };
@@ -173,26 +173,27 @@ impl Transport for RaftTransport {
             }
             of_stores.entry(message.to_peer.unwrap_or_default().store()).or_default().push(message);
         }
-        let offered =
-            of_stores.into_iter().map(|(store_id, of_store)| self.queue(store_id).offer(of_store));
+        let offered = of_stores
+            .into_iter()
+            .map(|(store_id, of_store)| self.queue(store_id).enqueue(of_store));
         let lost: Vec<RaftMessage> = offered.flatten().collect();
         self.shared.report_lost(&lost);
     }
 }
 
-impl Shared {
+impl TransportState {
     /// The store that sends, while it runs.
     pub(super) fn store(&self) -> Option<StoreHandle> {
         self.store.get()?.upgrade()
     }
 
-    fn on_unreachable(&self, unreachable: Unreachable) {
+    fn set_unreachable_callback(&self, unreachable: UnreachableCallback) {
         assert!(self.unreachable.set(unreachable).is_ok(), "the callback is set only once");
     }
 
     /// Counts dropped messages, and reports each unreachable replica to the store once.
     fn report_lost(&self, messages: &[RaftMessage]) {
-        self.unsent.fetch_add(messages.len() as u64, Ordering::Relaxed);
+        self.dropped_messages.fetch_add(messages.len() as u64, Ordering::Relaxed);
         let receiver =
             |message: &RaftMessage| (message.region_id, message.to_peer.map_or(0, |peer| peer.id));
         let Some(unreachable) = self.unreachable.get() else { return };
@@ -220,11 +221,11 @@ impl Shared {
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)
             .keep_alive_while_idle(true);
-        match self.dialer.channel(&endpoint).await {
+        match self.dialer.connect(&endpoint).await {
             Ok(channel) => Ok(TikvClient::new(channel)),
             Err(error) => {
-                self.resolver.doubt(store_id);
-                Err(format!("{address}: {}", describe(&Status::from_error(error.into()))))
+                self.resolver.invalidate(store_id);
+                Err(format!("{address}: {}", describe_status(&Status::from_error(error.into()))))
             }
         }
     }

@@ -29,40 +29,40 @@ pub(super) const BATCH_MESSAGES_MAX: usize = 1_024;
 /// A batch exceeds this only if it holds a single message.
 pub(super) const BATCH_BYTES_MAX: usize = 4 << 20;
 /// A connection keeps a buffer of up to this size between batches.
-const KEPT_BYTES_MAX: usize = 1 << 20;
+const RETAINED_BUFFER_BYTES_MAX: usize = 1 << 20;
 
-pub(super) struct Queue {
+pub(super) struct SendQueue {
     state: Mutex<State>,
     /// Signals messages while no connection is open.
     arrived: Notify,
 }
 
 struct State {
-    waiting: Waiting,
-    connection: Option<RaftConnection>,
+    pending: PendingMessages,
+    connection: Option<ConnectionWriter>,
 }
 
-struct Waiting {
+struct PendingMessages {
     messages: VecDeque<RaftMessage>,
     bytes: usize,
     /// This store's disk space, which every batch reports.
-    space: Arc<DiskSpace>,
+    disk_space: Arc<DiskSpace>,
 }
 
 /// The writing half of a raft connection.
-struct RaftConnection {
+struct ConnectionWriter {
     socket: Pin<Box<dyn AsyncWrite + Send>>,
     /// The batch that is being written, and how much of it the socket has taken.
     frame: Vec<u8>,
     written: usize,
     /// Wakes the connection's task when the socket has space again.
-    task: Waker,
+    waker: Waker,
 }
 
-impl Queue {
-    pub(super) fn new(space: Arc<DiskSpace>) -> Queue {
-        let waiting = Waiting { messages: VecDeque::new(), bytes: 0, space };
-        Queue { state: Mutex::new(State { waiting, connection: None }), arrived: Notify::new() }
+impl SendQueue {
+    pub(super) fn new(disk_space: Arc<DiskSpace>) -> SendQueue {
+        let pending = PendingMessages { messages: VecDeque::new(), bytes: 0, disk_space };
+        SendQueue { state: Mutex::new(State { pending, connection: None }), arrived: Notify::new() }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -70,9 +70,9 @@ impl Queue {
     }
 
     /// Accepts the messages that fit, and returns the rest.
-    pub(super) fn offer(&self, messages: Vec<RaftMessage>) -> Vec<RaftMessage> {
+    pub(super) fn enqueue(&self, messages: Vec<RaftMessage>) -> Vec<RaftMessage> {
         let mut state = self.lock();
-        let refused = messages.into_iter().filter_map(|it| state.waiting.push(it).err()).collect();
+        let refused = messages.into_iter().filter_map(|it| state.pending.push(it).err()).collect();
         match state.connection {
             Some(_) => state.write(),
             None => self.arrived.notify_one(),
@@ -81,36 +81,36 @@ impl Queue {
     }
 
     /// Resolves when a message is queued. Only for a queue without a connection.
-    pub(super) async fn has_messages(&self) {
-        while self.lock().waiting.messages.is_empty() {
+    pub(super) async fn wait_for_messages(&self) {
+        while self.lock().pending.messages.is_empty() {
             self.arrived.notified().await;
         }
     }
 
     #[cfg(test)]
     pub(super) fn take_batch(&self) -> BatchRaftMessage {
-        self.lock().waiting.take_batch()
+        self.lock().pending.take_batch()
     }
 
     /// Closes the connection, if there is one, and takes all messages.
     pub(super) fn clear(&self) -> VecDeque<RaftMessage> {
         let mut state = self.lock();
-        (state.connection, state.waiting.bytes) = (None, 0);
-        std::mem::take(&mut state.waiting.messages)
+        (state.connection, state.pending.bytes) = (None, 0);
+        std::mem::take(&mut state.pending.messages)
     }
 
-    /// Writes all messages to `socket` from now on, until [`Queue::clear`]. Never resolves: the caller learns of a
+    /// Writes all messages to `socket` from now on, until [`SendQueue::clear`]. Never resolves: the caller learns of a
     /// broken connection from its reading half, which also has the reason.
     pub(super) async fn write_to<Never>(&self, socket: impl AsyncWrite + Send + 'static) -> Never {
-        let (socket, task) = (Box::pin(socket), Waker::noop().clone());
+        let (socket, waker) = (Box::pin(socket), Waker::noop().clone());
         self.lock().connection =
-            Some(RaftConnection { socket, frame: Vec::new(), written: 0, task });
+            Some(ConnectionWriter { socket, frame: Vec::new(), written: 0, waker });
         poll_fn(|context| {
             let mut state = self.lock();
             state
                 .connection
                 .iter_mut()
-                .for_each(|connection| connection.task.clone_from(context.waker()));
+                .for_each(|connection| connection.waker.clone_from(context.waker()));
             state.write();
             Poll::Pending
         })
@@ -132,18 +132,18 @@ impl Queue {
 impl State {
     /// Writes until the queue is empty or the socket is full.
     fn write(&mut self) {
-        let State { waiting, connection: Some(connection) } = self else { return };
-        while matches!(connection.poll_frame(), Poll::Ready(Ok(()))) && !waiting.messages.is_empty()
+        let State { pending, connection: Some(connection) } = self else { return };
+        while matches!(connection.poll_frame(), Poll::Ready(Ok(()))) && !pending.messages.is_empty()
         {
-            framing::encode(&waiting.take_batch(), &mut connection.frame);
+            framing::encode(&pending.take_batch(), &mut connection.frame);
         }
     }
 }
 
-impl RaftConnection {
+impl ConnectionWriter {
     /// Writes the rest of the current frame.
     fn poll_frame(&mut self) -> Poll<io::Result<()>> {
-        let context = &mut Context::from_waker(&self.task);
+        let context = &mut Context::from_waker(&self.waker);
         while self.written < self.frame.len() {
             match ready!(self.socket.as_mut().poll_write(context, &self.frame[self.written..]))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
@@ -151,14 +151,14 @@ impl RaftConnection {
             }
         }
         self.frame.clear();
-        self.frame.shrink_to(KEPT_BYTES_MAX);
+        self.frame.shrink_to(RETAINED_BUFFER_BYTES_MAX);
         self.written = 0;
         // TLS has a buffer of its own.
         self.socket.as_mut().poll_flush(context)
     }
 }
 
-impl Waiting {
+impl PendingMessages {
     #[allow(clippy::result_large_err, reason = "the message is handed back, not propagated")]
     fn push(&mut self, message: RaftMessage) -> Result<(), RaftMessage> {
         if self.messages.len() >= MESSAGES_MAX || self.bytes > BYTES_MAX {
@@ -181,6 +181,6 @@ impl Waiting {
         }
         self.bytes -= bytes;
         let msgs = self.messages.drain(..count).collect();
-        BatchRaftMessage { msgs, disk_usage: self.space.own().into() }
+        BatchRaftMessage { msgs, disk_usage: self.disk_space.local_usage().into() }
     }
 }

@@ -24,7 +24,7 @@ use tonic::{Request, Response, Status, Streaming};
 pub(crate) use self::connections::divert_raft_connections;
 use skerry_storage::storage::DiskSpace;
 
-use super::resolver::Resolver;
+use super::resolver::AddressResolver;
 use super::snapshots;
 use crate::config::address::is_address;
 use crate::transport::{CLUSTER_HEADER, SENDER_HEADER};
@@ -37,9 +37,9 @@ pub struct RaftReceiver {
     cluster_id: u64,
     store_id: StoreId,
     store: StoreHandle,
-    pub(crate) resolver: Arc<Resolver>,
+    pub(crate) resolver: Arc<AddressResolver>,
     /// Disk space of this store and the others.
-    space: Arc<DiskSpace>,
+    disk_space: Arc<DiskSpace>,
     /// True when this store stops.
     stopping: watch::Receiver<bool>,
     logger: Logger,
@@ -52,13 +52,22 @@ impl RaftReceiver {
         cluster_id: u64,
         store_id: StoreId,
         store: StoreHandle,
-        resolver: Arc<Resolver>,
-        space: Arc<DiskSpace>,
+        resolver: Arc<AddressResolver>,
+        disk_space: Arc<DiskSpace>,
         stopping: watch::Receiver<bool>,
         logger: Logger,
     ) -> RaftReceiver {
         let misdirected = Arc::default();
-        RaftReceiver { cluster_id, store_id, store, resolver, space, stopping, logger, misdirected }
+        RaftReceiver {
+            cluster_id,
+            store_id,
+            store,
+            resolver,
+            disk_space,
+            stopping,
+            logger,
+            misdirected,
+        }
     }
 
     /// How many messages were for another store.
@@ -76,7 +85,7 @@ impl RaftReceiver {
             return Err(format!("this is {}", self.store_id));
         }
         if let Some(sender) = batch.msgs.first().and_then(|message| message.from_peer) {
-            self.space.on_report(sender.store(), batch.disk_usage());
+            self.disk_space.on_report(sender.store(), batch.disk_usage());
         }
         self.store.receive(batch.msgs);
         Ok(())
@@ -88,7 +97,7 @@ impl RaftReceiver {
         request: Request<Streaming<SnapshotChunk>>,
     ) -> Result<Response<Done>, Status> {
         self.check_headers(request.metadata())?;
-        if self.space.own() == DiskUsage::Exhausted {
+        if self.disk_space.local_usage() == DiskUsage::Exhausted {
             return Err(Status::resource_exhausted("there is no space for a snapshot"));
         }
         let mut stopping = self.stopping.clone();
@@ -115,7 +124,7 @@ impl RaftReceiver {
                     && let Ok(store_id) = store_id.parse()
                     && is_address(address)
                 {
-                    self.resolver.learn(StoreId::new(store_id), address);
+                    self.resolver.set_address(StoreId::new(store_id), address);
                 }
                 return Ok(());
             }

@@ -19,13 +19,13 @@ use skerry_proto::types::StoreId;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch, keys};
 use tokio::runtime::Handle;
 
-use crate::scheduler_client::{Failure, Outcome, SchedulerClient};
+use crate::scheduler_client::{SchedulerClient, SchedulerError, SchedulerResult};
 
 /// Timeout for the scheduler when there is an old address to fall back on.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Shared by all components that connect to stores.
-pub struct Resolver {
+pub struct AddressResolver {
     /// `None` if addresses are only learned.
     scheduler: Option<Arc<SchedulerClient>>,
     cache: Arc<AddressCache>,
@@ -35,70 +35,70 @@ pub struct Resolver {
 #[derive(Default)]
 struct AddressCache {
     /// Never held across a remote call.
-    known: Mutex<BTreeMap<StoreId, Known>>,
+    entries: Mutex<BTreeMap<StoreId, CachedAddress>>,
     /// Where addresses are persisted, if anywhere.
     engine: Option<Arc<dyn Engine>>,
     /// Serializes writes, so that the latest change is written last.
-    writing: Mutex<()>,
+    write_lock: Mutex<()>,
 }
 
 #[derive(Clone)]
-struct Known {
+struct CachedAddress {
     address: String,
-    is_doubted: bool,
+    is_stale: bool,
 }
 
-impl Resolver {
+impl AddressResolver {
     /// Creates a resolver with an empty in-memory cache.
-    pub fn new(scheduler: Arc<SchedulerClient>) -> Resolver {
-        Resolver { scheduler: Some(scheduler), cache: Arc::default() }
+    pub fn new(scheduler: Arc<SchedulerClient>) -> AddressResolver {
+        AddressResolver { scheduler: Some(scheduler), cache: Arc::default() }
     }
 
     /// Creates a resolver that loads its cache from `engine` and persists it there.
-    pub fn kept(
+    pub fn persistent(
         scheduler: Option<Arc<SchedulerClient>>,
         engine: Arc<dyn Engine>,
-    ) -> skerry_raftstore::Result<Resolver> {
-        let known = Mutex::new(read(&*engine)?);
-        let cache = AddressCache { known, engine: Some(engine), writing: Mutex::default() };
-        Ok(Resolver { scheduler, cache: Arc::new(cache) })
+    ) -> skerry_raftstore::Result<AddressResolver> {
+        let entries = Mutex::new(load_addresses(&*engine)?);
+        let cache = AddressCache { entries, engine: Some(engine), write_lock: Mutex::default() };
+        Ok(AddressResolver { scheduler, cache: Arc::new(cache) })
     }
 
     /// Returns `store 3` or `scheduler 3`, for logs. Only the schedulers' own group has no scheduler to ask.
-    pub(super) fn name(&self, id: StoreId) -> String {
+    pub(super) fn display_name(&self, id: StoreId) -> String {
         let kind = if self.scheduler.is_some() { "store" } else { "scheduler" };
         format!("{kind} {}", id.get())
     }
 
-    pub async fn address(&self, store_id: StoreId) -> Outcome<String> {
-        let old = self.cache.known().get(&store_id).cloned();
+    pub async fn address(&self, store_id: StoreId) -> SchedulerResult<String> {
+        let old = self.cache.entries().get(&store_id).cloned();
         let Some(old) = old else {
-            return self.ask(store_id).await;
+            return self.fetch(store_id).await;
         };
-        if !old.is_doubted {
+        if !old.is_stale {
             return Ok(old.address);
         }
-        match tokio::time::timeout(ANSWER_TIMEOUT, self.ask(store_id)).await {
-            Ok(Err(Failure::Unreachable(_))) | Err(_) => Ok(old.address),
+        match tokio::time::timeout(REFRESH_TIMEOUT, self.fetch(store_id)).await {
+            Ok(Err(SchedulerError::Unreachable(_))) | Err(_) => Ok(old.address),
             Ok(answered) => answered,
         }
     }
 
-    async fn ask(&self, store_id: StoreId) -> Outcome<String> {
-        let unknown = || Failure::Unreachable("its address is not known yet".to_string());
+    async fn fetch(&self, store_id: StoreId) -> SchedulerResult<String> {
+        let unknown = || SchedulerError::Unreachable("its address is not known yet".to_string());
         let store = self.scheduler.as_ref().ok_or_else(unknown)?.store(store_id).await?;
         if store.node_state() == NodeState::Removed || store.address.is_empty() {
-            if self.cache.known().remove(&store_id).is_some() {
+            if self.cache.entries().remove(&store_id).is_some() {
                 self.persist(store_id);
             }
-            return Err(Failure::Gone(format!("{store_id} has left the cluster")));
+            return Err(SchedulerError::NotFound(format!("{store_id} has left the cluster")));
         }
-        self.learn(store_id, &store.address);
+        self.set_address(store_id, &store.address);
         Ok(store.address)
     }
 
     /// Returns the addresses of all stores that have not left, if the scheduler responds.
-    pub(crate) async fn ask_all(&self) -> Option<Vec<String>> {
+    pub(crate) async fn fetch_all(&self) -> Option<Vec<String>> {
         let mut stores = self.scheduler.as_ref()?.stores().await.ok()?;
         stores.retain(|store| store.node_state() != NodeState::Removed);
         Some(stores.into_iter().map(|store| store.address).collect())
@@ -106,25 +106,25 @@ impl Resolver {
 
     /// Returns the stores whose addresses are known.
     pub(crate) fn stores(&self) -> Vec<StoreId> {
-        self.cache.known().keys().copied().collect()
+        self.cache.entries().keys().copied().collect()
     }
 
     /// Whether a store was last known to be at `address`.
-    pub(crate) fn knows(&self, address: &str) -> bool {
-        self.cache.known().values().any(|known| known.address == address)
+    pub(crate) fn has_address(&self, address: &str) -> bool {
+        self.cache.entries().values().any(|known| known.address == address)
     }
 
     /// Marks the address for refresh: it was unreachable, or another store responded there.
-    pub fn doubt(&self, store_id: StoreId) {
-        if let Some(known) = self.cache.known().get_mut(&store_id) {
-            known.is_doubted = true;
+    pub fn invalidate(&self, store_id: StoreId) {
+        if let Some(known) = self.cache.entries().get_mut(&store_id) {
+            known.is_stale = true;
         }
     }
 
     /// Records an address reported by the scheduler or by the store itself.
-    pub fn learn(&self, store_id: StoreId, address: &str) {
-        let new = Known { address: address.to_string(), is_doubted: false };
-        let old = self.cache.known().insert(store_id, new);
+    pub fn set_address(&self, store_id: StoreId, address: &str) {
+        let new = CachedAddress { address: address.to_string(), is_stale: false };
+        let old = self.cache.entries().insert(store_id, new);
         if old.is_none_or(|old| old.address != address) {
             self.persist(store_id);
         }
@@ -140,15 +140,15 @@ impl Resolver {
 }
 
 impl AddressCache {
-    fn known(&self) -> MutexGuard<'_, BTreeMap<StoreId, Known>> {
-        self.known.lock().expect("nothing panics while it holds this lock")
+    fn entries(&self) -> MutexGuard<'_, BTreeMap<StoreId, CachedAddress>> {
+        self.entries.lock().expect("nothing panics while it holds this lock")
     }
 
     fn write(&self, store_id: StoreId) {
         let Some(engine) = &self.engine else { return };
-        let _turn = self.writing.lock().expect("nothing panics while it holds this lock");
+        let _turn = self.write_lock.lock().expect("nothing panics while it holds this lock");
         let (mut batch, key) = (WriteBatch::new(), keys::store_address(store_id.get()));
-        match self.known().get(&store_id) {
+        match self.entries().get(&store_id) {
             Some(known) => batch.put(ColumnFamily::Raft, key, known.address.clone()),
             None => batch.delete(ColumnFamily::Raft, key),
         }
@@ -157,15 +157,19 @@ impl AddressCache {
     }
 }
 
-fn read(engine: &dyn Engine) -> skerry_raftstore::Result<BTreeMap<StoreId, Known>> {
-    let (start, end) = keys::store_addresses();
+fn load_addresses(
+    engine: &dyn Engine,
+) -> skerry_raftstore::Result<BTreeMap<StoreId, CachedAddress>> {
+    let (start, end) = keys::store_address_range();
     let view = engine.view();
     let mut cursor = view.cursor(ColumnFamily::Raft, &KeyRange { start, end })?;
     let (mut known, mut standing) = (BTreeMap::new(), cursor.seek_to_first()?);
     while standing {
         let address = String::from_utf8_lossy(cursor.value()).into_owned();
-        let store_id = keys::store_of_address(cursor.key()).map(StoreId::new);
-        known.extend(store_id.map(|store_id| (store_id, Known { address, is_doubted: false })));
+        let store_id = keys::decode_store_address_key(cursor.key()).map(StoreId::new);
+        known.extend(
+            store_id.map(|store_id| (store_id, CachedAddress { address, is_stale: false })),
+        );
         standing = cursor.next()?;
     }
     Ok(known)
@@ -177,13 +181,17 @@ mod tests {
     use skerry_raftstore::engine::memory::MemoryEngine;
 
     use super::*;
-    use crate::fixtures::{StandIn, StoppedTime, client_of, port, unreachable_scheduler, until};
+    use crate::fixtures::{
+        FakeScheduler, PausedTime, bind_free_port, new_scheduler_client, unreachable_scheduler,
+        wait_until,
+    };
 
     const STORE: StoreId = StoreId::new(8);
 
     /// A resolver whose scheduler is unreachable.
-    fn resolver(engine: &Arc<dyn Engine>) -> Resolver {
-        Resolver::kept(Some(unreachable_scheduler()), Arc::clone(engine)).expect("memory is read")
+    fn resolver(engine: &Arc<dyn Engine>) -> AddressResolver {
+        AddressResolver::persistent(Some(unreachable_scheduler()), Arc::clone(engine))
+            .expect("memory is read")
     }
 
     /// Regression test: a broken connection was never restored while the scheduler was down.
@@ -191,11 +199,11 @@ mod tests {
     async fn a_doubted_address_is_used_on_while_the_scheduler_is_away_and_outlives_a_start() {
         let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
         let first = resolver(&engine);
-        assert!(matches!(first.address(STORE).await, Err(Failure::Unreachable(_))));
-        first.learn(STORE, "a:1");
-        first.doubt(STORE);
+        assert!(matches!(first.address(STORE).await, Err(SchedulerError::Unreachable(_))));
+        first.set_address(STORE, "a:1");
+        first.invalidate(STORE);
         assert_eq!(first.address(STORE).await.expect("it is known"), "a:1");
-        first.learn(STORE, "b:2");
+        first.set_address(STORE, "b:2");
         assert_eq!(first.address(STORE).await.expect("it has said so"), "b:2");
         // It is written in the background.
         while resolver(&engine).address(STORE).await.ok().as_deref() != Some("b:2") {
@@ -206,32 +214,33 @@ mod tests {
     /// Another store may get its address.
     #[tokio::test]
     async fn a_store_that_has_left_is_forgotten_for_good() {
-        let (scheduler, engine) = (StandIn::default(), Arc::new(MemoryEngine::new()));
-        let resolver =
-            Resolver::kept(Some(scheduler.client().await), engine.clone()).expect("memory");
-        resolver.learn(STORE, "a:1");
-        until("it is kept", || read(&*engine).expect("memory").contains_key(&STORE)).await;
+        let (scheduler, engine) = (FakeScheduler::default(), Arc::new(MemoryEngine::new()));
+        let resolver = AddressResolver::persistent(Some(scheduler.client().await), engine.clone())
+            .expect("memory");
+        resolver.set_address(STORE, "a:1");
+        wait_until("it is kept", || load_addresses(&*engine).expect("memory").contains_key(&STORE))
+            .await;
         let node_state = NodeState::Removed.into();
         let left = Store { id: 8, address: "a:1".to_string(), node_state, ..Default::default() };
-        scheduler.knows().stores.insert(8, left);
+        scheduler.state().stores.insert(8, left);
         assert_eq!(resolver.address(STORE).await.expect("the address is not in doubt"), "a:1");
-        resolver.doubt(STORE);
-        assert!(matches!(resolver.address(STORE).await, Err(Failure::Gone(_))));
-        until("it is not kept", || read(&*engine).expect("memory").is_empty()).await;
-        scheduler.knows().is_away = true;
-        assert!(matches!(resolver.address(STORE).await, Err(Failure::Unreachable(_))));
+        resolver.invalidate(STORE);
+        assert!(matches!(resolver.address(STORE).await, Err(SchedulerError::NotFound(_))));
+        wait_until("it is not kept", || load_addresses(&*engine).expect("memory").is_empty()).await;
+        scheduler.state().is_unavailable = true;
+        assert!(matches!(resolver.address(STORE).await, Err(SchedulerError::Unreachable(_))));
     }
 
     #[tokio::test]
     async fn a_scheduler_that_hangs_does_not_block_a_resolver_with_an_old_address() {
-        let (_silent, scheduler) = port().await;
-        let resolver = Resolver::new(client_of(&[scheduler]));
-        resolver.learn(STORE, "a:1");
-        resolver.doubt(STORE);
-        let time = StoppedTime::now();
+        let (_silent, scheduler) = bind_free_port().await;
+        let resolver = AddressResolver::new(new_scheduler_client(&[scheduler]));
+        resolver.set_address(STORE, "a:1");
+        resolver.invalidate(STORE);
+        let time = PausedTime::new();
         tokio::select! {
             address = resolver.address(STORE) => assert_eq!(address.expect("it was there"), "a:1"),
-            () = time.pass(Duration::from_secs(2)) => panic!("raft waits for this"),
+            () = time.advance(Duration::from_secs(2)) => panic!("raft waits for this"),
         }
     }
 }

@@ -24,11 +24,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use skerry_client::grpc::describe;
+use skerry_client::grpc::describe_status;
 use skerry_proto::raft_serverpb::{Done, RaftMessage, SnapshotChunk};
 use skerry_proto::types::{PeerId, RegionId, StoreId};
-use skerry_raftstore::snapshot::{self, Activity, Incoming, Outgoing};
-use skerry_raftstore::store::Offer;
+use skerry_raftstore::snapshot::{self, Activity, SnapshotReader, SnapshotWriter};
+use skerry_raftstore::store::SnapshotPrecheck;
 use skerry_raftstore::store::threads::StoreHandle;
 use slog::{Logger, info, warn};
 use tokio::sync::mpsc;
@@ -37,10 +37,10 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status, Streaming};
 
-use crate::transport::Shared;
+use crate::transport::TransportState;
 
 /// Chunks that may wait between disk and network, on either side.
-const CHUNKS_WAITING_MAX: usize = 2;
+const QUEUED_CHUNKS_MAX: usize = 2;
 
 /// A transfer fails after this long without progress. The response to the last chunk waits for all files to sync.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -48,16 +48,16 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 const STALLED: &str = "the snapshot has stalled for a minute";
 
 /// Sends the snapshot in `message`, and reports the result to raft.
-pub(super) async fn send(shared: Arc<Shared>, message: RaftMessage) {
+pub(super) async fn send(shared: Arc<TransportState>, message: RaftMessage) {
     let Some(store) = shared.store() else { return };
     let (region_id, to) = (RegionId::new(message.region_id), message.to_peer.unwrap_or_default());
-    let report = |arrived| store.snapshot_sent(region_id, PeerId::new(to.id), arrived);
+    let report = |arrived| store.report_snapshot_sent(region_id, PeerId::new(to.id), arrived);
     send_and_report(&shared, &store, message, report).await;
 }
 
 /// Sends the snapshot, and always calls `report` with whether it arrived.
 pub(super) async fn send_and_report(
-    shared: &Shared,
+    shared: &TransportState,
     store: &StoreHandle,
     message: RaftMessage,
     report: impl FnOnce(bool),
@@ -69,7 +69,7 @@ pub(super) async fn send_and_report(
             "region" => region_id, "store" => to.store_id),
         Err(reason) => {
             // The address may now belong to another store.
-            shared.resolver.doubt(to.store());
+            shared.resolver.invalidate(to.store());
             warn!(shared.logger, "a snapshot was not sent; raft will try again";
                 "region" => region_id, "store" => to.store_id, "reason" => reason);
         }
@@ -78,58 +78,58 @@ pub(super) async fn send_and_report(
 }
 
 async fn try_send(
-    shared: &Shared,
+    shared: &TransportState,
     store: &StoreHandle,
     message: RaftMessage,
 ) -> Result<(), String> {
-    let (id, _) = snapshot::of_message(&message).ok_or("the message lists no files")?;
+    let (id, _) = snapshot::from_message(&message).ok_or("the message lists no files")?;
     let manager = store.snapshots();
-    let registration = manager.begin(id, Activity::Sending).map_err(|busy| busy.to_string())?;
+    let registration = manager.register(id, Activity::Sending).map_err(|busy| busy.to_string())?;
     let outgoing = {
         let directory = manager.directory().to_path_buf();
-        let opened = spawn_blocking(move || Outgoing::open(&directory, id)).await;
+        let opened = spawn_blocking(move || SnapshotReader::open(&directory, id)).await;
         opened.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?
     };
     let mut client = shared.connect(message.to_peer.unwrap_or_default().store()).await?;
-    let (chunks, stream) = mpsc::channel(CHUNKS_WAITING_MAX);
+    let (chunks, stream) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let first = SnapshotChunk { message: Some(message), data: Bytes::new() };
     let moved = Arc::new(AtomicU64::new(0));
     let reading = spawn_blocking({
         let (store, moved) = (store.clone(), Arc::clone(&moved));
-        move || read(outgoing, first, &store, &chunks, &moved)
+        move || read_chunks(outgoing, first, &store, &chunks, &moved)
     });
     let answer = tokio::select! {
         answer = client.snapshot(shared.request(ReceiverStream::new(stream))) => answer,
-        () = stalled(&moved) => Err(Status::deadline_exceeded(STALLED)),
+        () = wait_for_stall(&moved) => Err(Status::deadline_exceeded(STALLED)),
     };
     let read = reading.await.map_err(|error| error.to_string())?;
     drop(registration);
     // Report a read error first: it explains why the stream ended early.
     read?;
-    answer.map(|_| ()).map_err(|status| describe(&status))
+    answer.map(|_| ()).map_err(|status| describe_status(&status))
 }
 
 /// Resolves when `moved` has not changed for [`STALL_TIMEOUT`].
-async fn stalled(moved: &AtomicU64) {
-    let mut seen = Seen::default();
-    while seen.has_moved(moved.load(Ordering::Relaxed)) {
+async fn wait_for_stall(moved: &AtomicU64) {
+    let mut seen = LastProgress::default();
+    while seen.has_advanced(moved.load(Ordering::Relaxed)) {
         tokio::time::sleep(STALL_TIMEOUT).await;
     }
 }
 
 /// A transfer's progress at the last check.
 #[derive(Default)]
-struct Seen(Option<u64>);
+struct LastProgress(Option<u64>);
 
-impl Seen {
-    fn has_moved(&mut self, to: u64) -> bool {
+impl LastProgress {
+    fn has_advanced(&mut self, to: u64) -> bool {
         self.0.replace(to) != Some(to)
     }
 }
 
 /// Reads the files into the stream, counting sent chunks in `moved`. Returns `Ok` early if the stream closes.
-fn read(
-    mut outgoing: Outgoing,
+fn read_chunks(
+    mut outgoing: SnapshotReader,
     first: SnapshotChunk,
     store: &StoreHandle,
     chunks: &mpsc::Sender<SnapshotChunk>,
@@ -145,7 +145,11 @@ fn read(
         moved.fetch_add(1, Ordering::Relaxed);
         let data = outgoing.next_chunk().map_err(|error| error.to_string())?;
         let size = data.as_ref().map_or(0, Bytes::len);
-        if !store.pause(rates.transfer(&rates.sending, size as u64, is_low_priority)) {
+        if !store.sleep_unless_stopped(rates.take_for_transfer(
+            &rates.sending,
+            size as u64,
+            is_low_priority,
+        )) {
             return Err("the store stops".to_string());
         }
         next = data.map(|data| SnapshotChunk { message: None, data });
@@ -168,30 +172,30 @@ pub(super) async fn receive(
     if message.to_peer.unwrap_or_default().store() != store_id {
         return invalid("the snapshot is for another store");
     }
-    let Some((id, data)) = snapshot::of_message(&message) else {
+    let Some((id, data)) = snapshot::from_message(&message) else {
         return invalid("the message carries no snapshot");
     };
-    let offer = store.judge_snapshot(&message);
+    let offer = store.precheck_snapshot(&message);
     match offer.map_err(|error| Status::internal(error.to_string()))? {
-        Offer::Wanted => {}
-        Offer::AlreadyApplied => {
+        SnapshotPrecheck::Needed => {}
+        SnapshotPrecheck::AlreadyApplied => {
             store.receive([message]);
             return Ok(Response::new(Done {}));
         }
-        Offer::StaleTerm => {
+        SnapshotPrecheck::StaleTerm => {
             return Err(Status::failed_precondition("the replica knows a newer leader"));
         }
     }
     check_space(store, data.file_size)?;
     let manager = store.snapshots();
-    let registration = manager.begin(id, Activity::Receiving);
+    let registration = manager.register(id, Activity::Receiving);
     let registration = registration.map_err(|busy| Status::resource_exhausted(busy.to_string()))?;
-    let (chunks, arriving) = mpsc::channel(CHUNKS_WAITING_MAX);
+    let (chunks, arriving) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let writing = spawn_blocking({
         let (directory, store) = (manager.directory().to_path_buf(), store.clone());
         move || {
-            let incoming = Incoming::begin(&directory, id, &data)?;
-            write(incoming, &store, arriving, message.is_low_priority)?;
+            let incoming = SnapshotWriter::begin(&directory, id, &data)?;
+            write_chunks(incoming, &store, arriving, message.is_low_priority)?;
             // The writer holds the registration: the sender may disconnect at any time, and another may connect.
             Ok::<_, skerry_raftstore::Error>(registration)
         }
@@ -229,8 +233,8 @@ fn check_space(store: &StoreHandle, bytes: u64) -> Result<(), Status> {
     Ok(())
 }
 
-fn write(
-    mut incoming: Incoming,
+fn write_chunks(
+    mut incoming: SnapshotWriter,
     store: &StoreHandle,
     mut arriving: mpsc::Receiver<Bytes>,
     is_low_priority: bool,
@@ -239,7 +243,11 @@ fn write(
     while !incoming.is_complete()
         && let Some(bytes) = arriving.blocking_recv()
     {
-        if !store.pause(rates.transfer(&rates.receiving, bytes.len() as u64, is_low_priority)) {
+        if !store.sleep_unless_stopped(rates.take_for_transfer(
+            &rates.receiving,
+            bytes.len() as u64,
+            is_low_priority,
+        )) {
             // The incomplete files are removed.
             break;
         }

@@ -12,10 +12,11 @@ use self::connections::Receiver;
 use super::queue::{BATCH_BYTES_MAX, BATCH_MESSAGES_MAX};
 use super::*;
 use crate::fixtures::{
-    CLUSTER, StandIn, StoppedTime, empty_store, port, silence, unreachable_scheduler, until,
+    CLUSTER_ID, FakeScheduler, PausedTime, bind_free_port, discard_logger, empty_store,
+    unreachable_scheduler, wait_until,
 };
 use crate::scheduler_client::SchedulerClient;
-use crate::transport::framing::Answer;
+use crate::transport::framing::Ack;
 
 mod connections;
 
@@ -33,16 +34,16 @@ fn transport() -> (Arc<RaftTransport>, Losses) {
 /// Like `transport`, but resolves addresses through `scheduler`.
 fn transport_by(scheduler: Arc<SchedulerClient>) -> (Arc<RaftTransport>, Losses) {
     let transport = RaftTransport::new(
-        CLUSTER,
+        CLUSTER_ID,
         (StoreId::new(1), "a:1"),
-        Arc::new(Resolver::new(scheduler)),
+        Arc::new(AddressResolver::new(scheduler)),
         Dialer::default(),
         DiskSpace::new(StoreId::new(1)),
-        silence(),
+        discard_logger(),
     );
     let losses = Losses::default();
     let unreachable = Arc::clone(&losses);
-    transport.shared.on_unreachable(Box::new(move |region_id, peer_id| {
+    transport.shared.set_unreachable_callback(Box::new(move |region_id, peer_id| {
         let mut losses = unreachable.lock().expect("no holder panics");
         losses.push((region_id.get(), peer_id.get()));
     }));
@@ -64,15 +65,19 @@ fn taken(losses: &Losses) -> Vec<(u64, u64)> {
 async fn a_full_connection_drops_exactly_what_does_not_fit_and_tells_raft_of_each_replica_once() {
     let (transport, losses) = transport();
     transport.send(messages(queue::MESSAGES_MAX - 1, 1, 2, 0));
-    assert_eq!((transport.unsent(), taken(&losses)), (0, vec![]), "there is space for one more");
+    assert_eq!(
+        (transport.dropped_messages(), taken(&losses)),
+        (0, vec![]),
+        "there is space for one more"
+    );
     // Of these five the first fits.
     transport.send([messages(3, 1, 2, 0), messages(2, 4, 2, 0)].concat());
-    assert_eq!((transport.unsent(), taken(&losses)), (4, vec![(1, 20), (4, 20)]));
+    assert_eq!((transport.dropped_messages(), taken(&losses)), (4, vec![(1, 20), (4, 20)]));
     transport.send(messages(9, 1, 2, 0));
-    assert_eq!((transport.unsent(), taken(&losses)), (13, vec![(1, 20)]));
+    assert_eq!((transport.dropped_messages(), taken(&losses)), (13, vec![(1, 20)]));
     // Each store has its own queue.
     transport.send(messages(5, 1, 3, 0));
-    assert_eq!((transport.unsent(), taken(&losses)), (13, vec![]));
+    assert_eq!((transport.dropped_messages(), taken(&losses)), (13, vec![]));
 }
 
 #[tokio::test]
@@ -81,12 +86,16 @@ async fn a_connection_is_full_by_bytes_too_and_has_space_again_for_what_is_taken
     let large = 1 << 20;
     let fit = queue::BYTES_MAX / large + 1;
     transport.send(messages(fit + 3, 1, 2, large));
-    assert_eq!((transport.unsent(), taken(&losses)), (3, vec![(1, 20)]), "one goes beyond");
+    assert_eq!(
+        (transport.dropped_messages(), taken(&losses)),
+        (3, vec![(1, 20)]),
+        "one goes beyond"
+    );
     transport.send(messages(2, 1, 2, 0));
-    assert_eq!(transport.unsent(), 5, "nothing fits any more");
+    assert_eq!(transport.dropped_messages(), 5, "nothing fits any more");
 
-    let queue = Queue::new(DiskSpace::new(OTHER));
-    let refused = |count| queue.offer(messages(count, 1, 2, large)).len();
+    let queue = SendQueue::new(DiskSpace::new(OTHER));
+    let refused = |count| queue.enqueue(messages(count, 1, 2, large)).len();
     assert_eq!(refused(fit + 1), 1);
     assert_eq!(queue.clear().len(), fit);
     assert_eq!(refused(fit + 1), 1, "what was refused holds no space either");
@@ -108,8 +117,8 @@ async fn raft_is_told_of_a_snapshot_that_was_not_sent() {
 #[test]
 fn a_batch_holds_so_many_messages_and_so_many_bytes_but_always_one() {
     let cut = |messages: Vec<RaftMessage>| {
-        let queue = Queue::new(DiskSpace::new(OTHER));
-        assert_eq!(queue.offer(messages).len(), 0);
+        let queue = SendQueue::new(DiskSpace::new(OTHER));
+        assert_eq!(queue.enqueue(messages).len(), 0);
         let lengths = std::iter::repeat_with(|| queue.take_batch().msgs.len());
         lengths.take_while(|length| *length > 0).collect::<Vec<_>>()
     };
@@ -126,7 +135,7 @@ fn listen(listener: TcpListener) -> mpsc::Receiver<BatchRaftMessage> {
     let (received, batches) = mpsc::channel(1_000);
     tokio::spawn(async move {
         loop {
-            let mut connection = Receiver::accept(&listener, Answer::Ok).await;
+            let mut connection = Receiver::accept(&listener, Ack::Ok).await;
             loop {
                 let batch = connection.batch().await;
                 if batch.msgs.iter().any(|message| message.region_id == GOODBYE) {
@@ -146,10 +155,10 @@ fn listen(listener: TcpListener) -> mpsc::Receiver<BatchRaftMessage> {
 #[tokio::test]
 async fn messages_arrive_in_their_order_with_the_name_of_their_sender_and_the_space_on_its_disk() {
     let (transport, _) = transport();
-    let (listener, address) = port().await;
+    let (listener, address) = bind_free_port().await;
     let mut received = listen(listener);
-    transport.shared.resolver.learn(OTHER, &address);
-    transport.shared.space.set_own(DiskUsage::Full);
+    transport.shared.resolver.set_address(OTHER, &address);
+    transport.shared.disk_space.set_local_usage(DiskUsage::Full);
     let sent: Vec<u64> = (1_000..1_000 + 2 * BATCH_MESSAGES_MAX as u64).collect();
     sent.iter().for_each(|region| transport.send(messages(1, *region, 2, 0)));
     let mut arrived = Vec::new();
@@ -165,29 +174,29 @@ async fn messages_arrive_in_their_order_with_the_name_of_their_sender_and_the_sp
 #[tokio::test]
 async fn raft_is_told_of_a_store_that_is_away_and_reaches_it_soon_after_it_is_back() {
     let (transport, losses) = transport();
-    transport.shared.resolver.learn(OTHER, "127.0.0.1:1");
-    let time = StoppedTime::now();
+    transport.shared.resolver.set_address(OTHER, "127.0.0.1:1");
+    let time = PausedTime::new();
     transport.send(messages(3, 1, 2, 0));
-    until("the connection fails", || transport.unsent() == 3).await;
+    wait_until("the connection fails", || transport.dropped_messages() == 3).await;
     transport.send(messages(2, 4, 2, 0));
-    until("nothing waits for the next attempt", || transport.unsent() == 5).await;
+    wait_until("nothing waits for the next attempt", || transport.dropped_messages() == 5).await;
     assert_eq!(taken(&losses), [(1, 20), (4, 20)]);
     for _ in 0..40 {
         transport.send(messages(1, 1, 2, 0));
-        time.pass(Duration::from_millis(200)).await;
+        time.advance(Duration::from_millis(200)).await;
     }
-    until("none of them waits", || transport.unsent() == 45).await;
+    wait_until("none of them waits", || transport.dropped_messages() == 45).await;
     assert!(taken(&losses).len() > 20, "it is told all the time");
 
-    let (listener, address) = port().await;
+    let (listener, address) = bind_free_port().await;
     let mut received = listen(listener);
-    transport.shared.resolver.learn(OTHER, &address);
+    transport.shared.resolver.set_address(OTHER, &address);
     // Counts the sends, ten per second, until one arrives.
     let mut tries_until_received = async || {
         while received.try_recv().is_ok() {}
         for tries in 1..100 {
             transport.send(messages(1, 1, 2, 0));
-            time.pass(Duration::from_millis(100)).await;
+            time.advance(Duration::from_millis(100)).await;
             if received.try_recv().is_ok() {
                 return tries;
             }
@@ -198,7 +207,7 @@ async fn raft_is_told_of_a_store_that_is_away_and_reaches_it_soon_after_it_is_ba
     assert!(tries <= 12, "{tries}: it had been away for long");
     assert!(tries_until_received().await <= 2, "the connection is open");
     transport.send(messages(1, GOODBYE, 2, 0));
-    time.pass(Duration::from_millis(20)).await;
+    time.advance(Duration::from_millis(20)).await;
     let tries = tries_until_received().await;
     assert!(tries <= 5, "{tries}: it had been there until now");
 }
@@ -207,15 +216,15 @@ async fn raft_is_told_of_a_store_that_is_away_and_reaches_it_soon_after_it_is_ba
 #[tokio::test]
 async fn a_store_that_vanishes_without_a_word_is_looked_for_again_within_seconds() {
     let (transport, _) = transport();
-    let (listener, address) = port().await;
-    transport.shared.resolver.learn(OTHER, &address);
+    let (listener, address) = bind_free_port().await;
+    transport.shared.resolver.set_address(OTHER, &address);
     transport.send(messages(1, 1, 2, 0));
     let _silent = listener.accept().await.expect("it comes");
-    let time = StoppedTime::now();
-    time.pass(Duration::from_secs(6)).await;
+    let time = PausedTime::new();
+    time.advance(Duration::from_secs(6)).await;
     transport.send(messages(1, 1, 2, 0));
-    time.pass(Duration::from_millis(100)).await;
-    until("it comes again", || listener.accept().now_or_never().is_some()).await;
+    time.advance(Duration::from_millis(100)).await;
+    wait_until("it comes again", || listener.accept().now_or_never().is_some()).await;
 }
 
 /// A dead machine does not refuse connections, so connecting hangs.
@@ -228,34 +237,34 @@ async fn messages_wait_for_no_machine_that_is_gone() {
     let listener = socket.listen(0).expect("it listens");
     let address = listener.local_addr().expect("it is bound");
     let _only = TcpStream::connect(address).await.expect("there is space for one");
-    transport.shared.resolver.learn(OTHER, &address.to_string());
-    let time = StoppedTime::now();
+    transport.shared.resolver.set_address(OTHER, &address.to_string());
+    let time = PausedTime::new();
     transport.send(messages(3, 1, 2, 0));
-    time.pass(Duration::from_millis(500)).await;
-    assert_eq!(transport.unsent(), 0, "it may come");
-    time.pass(Duration::from_secs(4)).await;
-    assert_eq!((transport.unsent(), taken(&losses)), (3, vec![(1, 20)]));
+    time.advance(Duration::from_millis(500)).await;
+    assert_eq!(transport.dropped_messages(), 0, "it may come");
+    time.advance(Duration::from_secs(4)).await;
+    assert_eq!((transport.dropped_messages(), taken(&losses)), (3, vec![(1, 20)]));
 }
 
 /// Stores have changed their ports, and another one answers where this one was.
 #[tokio::test]
 async fn a_connection_that_leads_to_the_wrong_store_is_led_to_the_right_one() {
-    let scheduler = StandIn::default();
+    let scheduler = FakeScheduler::default();
     let (transport, _) = transport_by(scheduler.client().await);
-    let (listener, before) = port().await;
+    let (listener, before) = bind_free_port().await;
     tokio::spawn(async move {
         loop {
-            let mut stranger = Receiver::accept(&listener, Answer::Ok).await;
+            let mut stranger = Receiver::accept(&listener, Ack::Ok).await;
             stranger.batch().await;
             stranger.socket.write_all(b"refused: this is store 3\n").await.expect("it is open");
         }
     });
-    transport.shared.resolver.learn(OTHER, &before);
-    let (listener, address) = port().await;
+    transport.shared.resolver.set_address(OTHER, &before);
+    let (listener, address) = bind_free_port().await;
     let mut received = listen(listener);
     let store = metapb::Store { id: OTHER.get(), address, ..Default::default() };
-    scheduler.knows().stores.insert(store.id, store);
-    until("the right one hears it", || {
+    scheduler.state().stores.insert(store.id, store);
+    wait_until("the right one hears it", || {
         transport.send(messages(1, 1, 2, 0));
         received.try_recv().is_ok()
     })

@@ -8,7 +8,7 @@ const NOW_MS: u64 = 1_700_000_000_000;
 const DAY_MS: u64 = 86_400_000;
 
 fn open_and_close(settings: &Settings, wall_ms: u64) -> Result<()> {
-    let mut plan = Plan::of(settings, Logger::root(Discard, o!()))?;
+    let mut plan = ClusterSpec::from_settings(settings, Logger::root(Discard, o!()))?;
     plan.clock = Arc::new(ManualClock::at(wall_ms));
     Db::start(plan, None)?.close()
 }

@@ -17,7 +17,8 @@ const LIFE_MS: u64 = 10 * MINUTE_MS;
 /// A database by this clock, whose collector reads and writes so many bytes a second; 0 is no limit.
 fn open_by(home: &TempDir, clock: &ManualClock, io_bytes_per_second: u64) -> Db {
     let settings = Settings { gc_life_time_ms: LIFE_MS, ..Settings::at(home.path().join("db")) };
-    let mut plan = Plan::of(&settings, Logger::root(Discard, o!())).expect("valid settings");
+    let mut plan =
+        ClusterSpec::from_settings(&settings, Logger::root(Discard, o!())).expect("valid settings");
     plan.stores[0].scheduler.gc_interval_ms = MINUTE_MS;
     plan.stores[0].gc =
         GcConfig { poll_interval_ms: 2, io_bytes_per_second: ByteSize(io_bytes_per_second) };

@@ -1,8 +1,8 @@
 //! Removes a region's old versions in small steps, at a pace set by the caller.
 //!
-//! 1. A scan on the read pool finds some keys with garbage ([`CollectRegion`]).
+//! 1. A scan on the read pool finds some keys with garbage ([`GcRegion`]).
 //! 2. A command removes that garbage under the keys' latches and through raft, like any other write. It is repeated
-//!    until none is left ([`CollectGarbage`](crate::txn::commands::garbage::CollectGarbage)).
+//!    until none is left ([`GcKeys`](crate::txn::commands::garbage::CollectGarbage)).
 //! 3. After each step the caller gets the number of bytes read or written, and may pause.
 //!
 //! A split or leader change ends the run with an error. No work is lost: the current leader removes the rest.
@@ -14,7 +14,7 @@ use skerry_proto::types::Ts;
 use crate::planted::planted;
 use crate::storage::RequestContext;
 use crate::txn::TxnStore;
-use crate::txn::commands::garbage::CollectRegion;
+use crate::txn::commands::gc::GcRegion;
 use crate::txn::error::Result;
 
 /// Permit size for one command.
@@ -38,12 +38,12 @@ where
         "collecting up to {safe_point} would break reads at {enforced}"
     );
     planted!(CollectAboveSafePoint, let safe_point = safe_point.max(store.max_ts()));
-    let mut steps = CollectRegion::new(safe_point);
+    let mut steps = GcRegion::new(safe_point);
     loop {
         let (advanced, command) = store.next_step(context, steps).await?;
         steps = advanced;
         pace(steps.take_bytes(), 0).await;
-        let Some(mut command) = command else { return Ok(steps.next_garbage) };
+        let Some(mut command) = command else { return Ok(steps.next_garbage_ts) };
         if command.keys.is_empty() {
             continue;
         }
@@ -54,7 +54,7 @@ where
             if collected.resume_at.is_none() {
                 break;
             }
-            command.from = collected.resume_at;
+            command.resume_at = collected.resume_at;
         }
     }
 }

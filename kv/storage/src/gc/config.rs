@@ -1,6 +1,6 @@
 //! `[gc]`: garbage collection settings of a store. The life time of old versions is set in `[scheduler]`.
 
-use skerry_base::config::{ByteSize, Check};
+use skerry_base::config::{ByteSize, SectionValidator};
 
 skerry_base::section! {
     /// A store's part in collecting old versions of transactional data. The scheduler decides when to collect and what
@@ -17,7 +17,7 @@ impl GcConfig {
     /// Returns one sentence for each invalid value.
     pub fn problems(&self) -> Vec<String> {
         // A store trusts a safe point for five minutes, which must span many polls.
-        let mut check = Check::of(Self::SECTION);
+        let mut check = SectionValidator::new(Self::SECTION);
         check.within("poll-interval-ms", self.poll_interval_ms, 50..=15_000);
         check.problems
     }

@@ -4,7 +4,7 @@
 //! over the region finds them all:
 //!
 //! 1. A pessimistic lock holds no data, and is removed.
-//! 2. Any other lock follows the outcome at its own primary key ([`Resolver`]). A transaction that is still running is
+//! 2. Any other lock follows the outcome at its own primary key ([`LockResolver`]). A transaction that is still running is
 //!    treated as timed out, and ended now.
 //! 3. If the status cannot be fetched, the lock stays and the error is returned. The worker tries again later.
 
@@ -16,7 +16,7 @@ use crate::error::{Error, Refusal};
 use crate::mvcc::Lock;
 use crate::storage::RequestContext;
 use crate::txn::commands::scan_lock::ScanLock;
-use crate::txn::resolver::Resolver;
+use crate::txn::resolver::LockResolver;
 use crate::txn::{ReadCommand, Result, TxnStore};
 
 /// Resolves all locks of transactions that began at or below `up_to`, in the region of `context`.
@@ -30,7 +30,7 @@ pub(crate) async fn resolve_region(
     if has_no_locks(store, context, up_to).await? {
         return Ok(());
     }
-    let mut resolver = Resolver::new(store, client).expiring_all();
+    let mut resolver = LockResolver::new(store, client).with_forced_expiry();
     resolver.resolve_region(context, move |lock: &Lock| lock.start_ts <= up_to).await?;
     let Some(reason) = resolver.failure() else { return Ok(()) };
     Err(Error::Refused(Refusal::Admin(format!("locks cannot be resolved: {reason}"))).into())
@@ -41,12 +41,14 @@ pub(crate) async fn resolve_region(
 /// It may have lost its leadership, and lack a lock. But if its resolved timestamp has reached `up_to`, that lock
 /// commits above it, where no record is collected.
 async fn has_no_locks(store: &TxnStore, context: &RequestContext, up_to: Ts) -> Result<bool> {
-    let (Some(resolved), context) = (store.resolved().cloned(), *context) else { return Ok(false) };
+    let (Some(resolved), context) = (store.resolved_ts().cloned(), *context) else {
+        return Ok(false);
+    };
     let search = move || match resolved.view_at(&context, up_to)? {
         Some(view) => {
             Ok(ScanLock::new(up_to, Bytes::new(), Bytes::new(), 1).run(&view)?.is_empty())
         }
         None => Ok(false),
     };
-    store.on_read_pool(search).await
+    store.run_on_read_pool(search).await
 }

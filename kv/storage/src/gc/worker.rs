@@ -1,8 +1,8 @@
 //! One store's share of a GC round.
 //!
-//! 1. [`GcWorker::report`] builds the report for the scheduler, and [`GcWorker::on_response`] takes its orders. If a
+//! 1. [`GcWorker::build_report`] builds the report for the scheduler, and [`GcWorker::on_response`] takes its orders. If a
 //!    report may have been lost, the regions are checked for locks again ([`GcWorker::on_report_lost`]).
-//! 2. [`GcWorker::pass`] visits the regions that the store leads, at the caller's pace: first for locks
+//! 2. [`GcWorker::run_pass`] visits the regions that the store leads, at the caller's pace: first for locks
 //!    ([`super::resolve`]), then for old versions ([`super::collect`]). A region that fails (a split, an election, an
 //!    unreachable store) is retried in the next pass, and the error is reported.
 //! 3. Regions take turns across rounds, so each is collected however slow a round is. One that has applied nothing
@@ -33,10 +33,10 @@ use crate::txn::TxnStore;
 
 /// After this long, regions are checked and reported as free of locks again: a new scheduler leader may have missed the
 /// first reports.
-const REPORT_AGAIN: Duration = Duration::from_secs(60);
+const REPORT_RESEND_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The regions that are collected at once, so that their writes share syncs.
-const REGIONS_AT_ONCE: usize = 4;
+const CONCURRENT_REGIONS_MAX: usize = 4;
 /// Regions that are no longer led here keep their turns, in case they return, up to this many.
 const FORMER_REGIONS_MAX: usize = 65_536;
 
@@ -60,42 +60,42 @@ pub struct GcWorker {
 }
 
 /// The safe point reached, by region id and version. After a split, a region counts as new.
-type ByRegion = BTreeMap<(u64, u64), u64>;
+type SafePointByRegion = BTreeMap<(u64, u64), u64>;
 
 /// What a store remembers about a region from round to round.
 #[derive(Clone, Copy, Default)]
-struct Visit {
+struct RegionGcState {
     /// The lowest goes first.
-    turn: u64,
+    visit_order: u64,
     /// The applied index before its last complete search, and the safe point below which that has left no garbage.
-    clean: Option<(u64, Ts)>,
+    last_clean_scan: Option<(u64, Ts)>,
 }
 
 #[derive(Default)]
 struct Progress {
     /// By region id.
-    visits: BTreeMap<u64, Visit>,
-    turns: u64,
+    region_states: BTreeMap<u64, RegionGcState>,
+    visit_count: u64,
     /// The scheduler's latest response.
-    order: ReportResponse,
+    task: ReportResponse,
     /// When `resolved` was last cleared.
     cleared_at: Duration,
     /// How far each region's locks are resolved.
-    resolved: ByRegion,
+    resolved: SafePointByRegion,
     /// Ranges that are free of locks up to `resolving_to` and not yet reported.
-    free: Vec<KeyRange>,
+    lock_free_ranges: Vec<KeyRange>,
     resolving_to: u64,
     /// The safe point for which resolving was attempted in all regions, successfully or not.
-    tried: u64,
+    resolve_attempted_to: u64,
     /// How far each region is collected.
-    collected: ByRegion,
+    collected: SafePointByRegion,
     collecting_to: u64,
     /// How many regions there are to collect, and how many of them are not done yet.
     regions: u64,
     regions_left: u64,
     records_dropped: u64,
     /// The last error of the latest pass; empty if it had none.
-    obstacle: String,
+    last_error: String,
 }
 
 impl GcWorker {
@@ -104,24 +104,24 @@ impl GcWorker {
     }
 
     /// Builds the next report. The caller fills in the header.
-    pub fn report(&self) -> ReportRequest {
+    pub fn build_report(&self) -> ReportRequest {
         let mut progress = self.progress();
         ReportRequest {
             header: None,
             store_id: self.deps.store_id.get(),
-            enforced: self.enforced(),
+            enforced: self.enforced_safe_point(),
             resolved_to: progress.resolving_to,
-            free_of_locks: std::mem::take(&mut progress.free),
+            free_of_locks: std::mem::take(&mut progress.lock_free_ranges),
             collecting_to: progress.collecting_to,
             regions: progress.regions,
             regions_left: progress.regions_left,
             records_dropped: progress.records_dropped,
-            obstacle: progress.obstacle.clone(),
+            obstacle: progress.last_error.clone(),
         }
     }
 
     /// Returns the enforced safe point: no transaction that began at or below it can still add a lock on this store.
-    pub fn enforced(&self) -> u64 {
+    pub fn enforced_safe_point(&self) -> u64 {
         self.deps.txn.safe_points().enforced().get()
     }
 
@@ -134,21 +134,21 @@ impl GcWorker {
         lease: Option<Duration>,
     ) -> bool {
         self.deps.txn.safe_points().update(Ts::from(order.safe_point), asked_at, lease);
-        self.deps.txn.safe_points().raise_collectable(Ts::from(order.collect_to));
+        self.deps.txn.safe_points().raise_gc_safe_point(Ts::from(order.collect_to));
         let mut progress = self.progress();
-        if progress.order.resolve_to != order.resolve_to {
+        if progress.task.resolve_to != order.resolve_to {
             // Progress counts for one order only. A restarted scheduler may order the same safe point again later,
             // and then needs every range reported again.
             progress.resolved.clear();
-            (progress.resolving_to, progress.free) = (order.resolve_to, Vec::new());
-            (progress.tried, progress.cleared_at) = (0, asked_at);
-        } else if asked_at > progress.cleared_at + REPORT_AGAIN {
+            (progress.resolving_to, progress.lock_free_ranges) = (order.resolve_to, Vec::new());
+            (progress.resolve_attempted_to, progress.cleared_at) = (0, asked_at);
+        } else if asked_at > progress.cleared_at + REPORT_RESEND_INTERVAL {
             progress.resolved.clear();
             progress.cleared_at = asked_at;
         }
-        let is_new = progress.order.resolve_to != order.resolve_to
-            || progress.order.collect_to != order.collect_to;
-        progress.order = order;
+        let is_new = progress.task.resolve_to != order.resolve_to
+            || progress.task.collect_to != order.collect_to;
+        progress.task = order;
         is_new
     }
 
@@ -156,25 +156,25 @@ impl GcWorker {
     pub fn on_report_lost(&self) {
         let mut progress = self.progress();
         progress.resolved.clear();
-        progress.tried = 0;
+        progress.resolve_attempted_to = 0;
     }
 
     /// Carries out the current order, trying each region once. Returns the number of records removed. Awaits `pace`
     /// with the bytes read or written while collecting.
-    pub async fn pass<P, F>(&self, pace: P) -> u64
+    pub async fn run_pass<P, F>(&self, pace: P) -> u64
     where
         P: Fn(u64) -> F,
         F: Future<Output = ()>,
     {
-        let order = self.progress().order.clone();
-        let (enforced, mut obstacle, mut dropped) = (self.enforced(), String::new(), 0);
+        let order = self.progress().task.clone();
+        let (enforced, mut obstacle, mut dropped) = (self.enforced_safe_point(), String::new(), 0);
         if order.resolve_to > 0 && order.resolve_to <= enforced {
             self.resolve(order.resolve_to, &mut obstacle).await;
         }
         if order.collect_to > 0 && order.collect_to <= enforced {
             dropped = self.collect(order.collect_to, &mut obstacle, pace).await;
         }
-        self.progress().obstacle = obstacle;
+        self.progress().last_error = obstacle;
         dropped
     }
 
@@ -187,7 +187,7 @@ impl GcWorker {
                 continue;
             }
             let context = self.context(&region);
-            let result = match TenantId::of_region(&region) {
+            let result = match TenantId::from_region(&region) {
                 Some(_) => Ok(()),
                 None => resolve_region(txn, &context, Ts::from(up_to), &**client).await,
             };
@@ -198,14 +198,14 @@ impl GcWorker {
                     if progress.resolving_to == up_to {
                         let (start_key, end_key) =
                             (region.start_key.clone(), region.end_key.clone());
-                        progress.free.push(KeyRange { start_key, end_key });
+                        progress.lock_free_ranges.push(KeyRange { start_key, end_key });
                         (self.deps.on_progress)();
                     }
                 }
                 Err(error) => *obstacle = format!("locks of region {}: {error}", region.id),
             }
         }
-        self.progress().tried = up_to;
+        self.progress().resolve_attempted_to = up_to;
     }
 
     /// Collects the remaining regions. Stops early if a new order to resolve locks arrives.
@@ -215,17 +215,19 @@ impl GcWorker {
         F: Future<Output = ()>,
     {
         let before = self.progress().records_dropped;
-        let queue = Mutex::new(self.uncollected(up_to).into_iter());
+        let queue = Mutex::new(self.pending_regions(up_to).into_iter());
         let next = || queue.lock().expect("nothing panics while it holds this lock").next();
         let work = |_| async {
             let mut failure = None;
             while let Some(region) = next() {
-                let result = self.visit(&region, Ts::from(up_to), &pace).await;
+                let result = self.collect_if_needed(&region, Ts::from(up_to), &pace).await;
                 let mut progress = self.progress();
-                progress.turns += 1;
-                let visit =
-                    Visit { turn: progress.turns, clean: result.as_ref().ok().copied().flatten() };
-                progress.visits.insert(region.id, visit);
+                progress.visit_count += 1;
+                let visit = RegionGcState {
+                    visit_order: progress.visit_count,
+                    last_clean_scan: result.as_ref().ok().copied().flatten(),
+                };
+                progress.region_states.insert(region.id, visit);
                 match result {
                     Ok(_) => {
                         progress.collected.insert(id_and_version(&region), up_to);
@@ -238,35 +240,36 @@ impl GcWorker {
                         failure = Some(format!("garbage of region {}: {error}", region.id))
                     }
                 }
-                if progress.order.resolve_to > progress.tried {
+                if progress.task.resolve_to > progress.resolve_attempted_to {
                     break;
                 }
             }
             failure
         };
         if let Some(failure) =
-            join_all((0..REGIONS_AT_ONCE).map(work)).await.into_iter().flatten().next()
+            join_all((0..CONCURRENT_REGIONS_MAX).map(work)).await.into_iter().flatten().next()
         {
             *obstacle = failure;
         }
         self.progress().records_dropped - before
     }
 
-    /// Collects a region, unless it is known to have no garbage. Returns its new [`Visit::clean`].
-    async fn visit<F: Future<Output = ()>>(
+    /// Collects a region, unless it is known to have no garbage. Returns its new [`RegionGcState::last_clean_scan`].
+    async fn collect_if_needed<F: Future<Output = ()>>(
         &self,
         region: &metapb::Region,
         up_to: Ts,
         pace: impl Fn(u64) -> F,
     ) -> crate::txn::Result<Option<(u64, Ts)>> {
         let (txn, id) = (&self.deps.txn, region.region_id());
-        let applied = match txn.resolved().map(|it| it.replicas().clone()) {
+        let applied = match txn.resolved_ts().map(|it| it.replicas().clone()) {
             Some(stored) => {
-                txn.on_read_pool(move || Ok(stored.replica(id)?.map(|it| it.applied_index))).await?
+                txn.run_on_read_pool(move || Ok(stored.replica(id)?.map(|it| it.applied_index)))
+                    .await?
             }
             None => None,
         };
-        let clean = self.progress().visits[&region.id].clean;
+        let clean = self.progress().region_states[&region.id].last_clean_scan;
         if let Some((index, next_garbage)) = clean {
             planted!(LaterGarbageOverlooked, let next_garbage = Ts::MAX);
             planted!(WriteAfterSearchOverlooked, let applied = Some(index));
@@ -283,7 +286,7 @@ impl GcWorker {
     }
 
     /// Returns the regions still to be collected in the order of their turns, and updates the progress counters.
-    fn uncollected(&self, up_to: u64) -> Vec<Arc<metapb::Region>> {
+    fn pending_regions(&self, up_to: u64) -> Vec<Arc<metapb::Region>> {
         let mut led = (self.deps.led_regions)();
         let present: BTreeSet<(u64, u64)> =
             led.iter().map(|region| id_and_version(region)).collect();
@@ -292,18 +295,20 @@ impl GcWorker {
         progress.collected.retain(|region_key, _| present.contains(region_key));
         progress.resolved.retain(|region_key, _| present.contains(region_key));
         led.retain(|region| progress.collected.get(&id_and_version(region)) != Some(&up_to));
-        led.retain(|region| TenantId::of_region(region).is_none());
-        if progress.visits.len() > present.len() + FORMER_REGIONS_MAX {
+        led.retain(|region| TenantId::from_region(region).is_none());
+        if progress.region_states.len() > present.len() + FORMER_REGIONS_MAX {
             progress
-                .visits
+                .region_states
                 .retain(|id, _| present.range((*id, 0)..=(*id, u64::MAX)).next().is_some());
         }
         // A new region goes last. After a start all are new, and their order must not be the same each time.
-        let new = Visit { turn: progress.turns, clean: None };
+        let new = RegionGcState { visit_order: progress.visit_count, last_clean_scan: None };
         led.iter().for_each(|region| {
-            progress.visits.entry(region.id).or_insert(new);
+            progress.region_states.entry(region.id).or_insert(new);
         });
-        led.sort_by_key(|region| (progress.visits[&region.id].turn, splitmix64(region.id ^ up_to)));
+        led.sort_by_key(|region| {
+            (progress.region_states[&region.id].visit_order, splitmix64(region.id ^ up_to))
+        });
         let before = (progress.collecting_to, progress.regions_left);
         progress.regions = present.len() as u64;
         (progress.collecting_to, progress.regions_left) = (up_to, led.len() as u64);
@@ -315,7 +320,7 @@ impl GcWorker {
 
     fn context(&self, region: &metapb::Region) -> RequestContext {
         let GcDeps { store_id, txn, .. } = &self.deps;
-        RequestContext::inside(region, *store_id, txn.keys().version)
+        RequestContext::for_local_leader(region, *store_id, txn.key_codec().version)
     }
 
     fn progress(&self) -> MutexGuard<'_, Progress> {

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 
-use super::{Key, Lock, Reader, WriteRecord};
+use super::{Key, Lock, MvccReader, WriteRecord};
 use crate::error::Result;
 use crate::planted::planted;
 
@@ -27,7 +27,7 @@ pub const SHORT_VALUE_BYTES_MAX: usize = 255;
 
 /// A lock that a command removes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Released {
+pub struct ReleasedLock {
     pub key: Key,
     /// The transaction that held the lock.
     pub start_ts: Ts,
@@ -40,10 +40,10 @@ pub struct Released {
 pub struct Changes {
     batch: WriteBatch,
     /// The locks that the batch removes. Other transactions may be waiting for them.
-    released: Vec<Released>,
+    released: Vec<ReleasedLock>,
     /// The shared locks that were put, or deleted (`None`), by transaction. Each entry is written once, at the end:
     /// rewriting it for every holder that leaves could exceed the size of a log entry.
-    shared: BTreeMap<Key, BTreeMap<Ts, Option<Lock>>>,
+    shared_locks: BTreeMap<Key, BTreeMap<Ts, Option<Lock>>>,
 }
 
 impl Changes {
@@ -53,20 +53,27 @@ impl Changes {
 
     /// Returns changes that involve no shared lock.
     pub fn into_batch(self) -> WriteBatch {
-        assert!(self.shared.is_empty(), "shared locks must be merged with the stored ones");
+        assert!(self.shared_locks.is_empty(), "shared locks must be merged with the stored ones");
         self.batch
     }
 
     /// Returns the batch and the locks that it removes. `stored` supplies the other holders of shared locks.
-    pub(super) fn finish(mut self, stored: &Reader<'_>) -> Result<(WriteBatch, Vec<Released>)> {
-        for (key, mut changed) in self.shared {
+    pub(super) fn finish(
+        mut self,
+        stored: &MvccReader<'_>,
+    ) -> Result<(WriteBatch, Vec<ReleasedLock>)> {
+        for (key, mut changed) in self.shared_locks {
             for lock in stored.locks(&key)? {
                 changed.entry(lock.start_ts).or_insert(Some(lock));
             }
             let holders: Vec<Lock> = changed.into_values().flatten().collect();
             match holders.split_first() {
                 Some((first, others)) => {
-                    self.batch.put(ColumnFamily::Lock, key.to_bytes(), first.encode_with(others));
+                    self.batch.put(
+                        ColumnFamily::Lock,
+                        key.to_bytes(),
+                        first.encode_with_holders(others),
+                    );
                 }
                 None => self.batch.delete(ColumnFamily::Lock, key.to_bytes()),
             }
@@ -75,7 +82,7 @@ impl Changes {
     }
 
     /// The number of engine operations.
-    pub fn count(&self) -> usize {
+    pub fn operation_count(&self) -> usize {
         self.batch.operations().len()
     }
 
@@ -87,7 +94,10 @@ impl Changes {
     /// Sets or replaces one transaction's lock on `key`.
     pub fn put_lock(&mut self, key: &Key, lock: &Lock) {
         if lock.is_shared {
-            self.shared.entry(key.clone()).or_default().insert(lock.start_ts, Some(lock.clone()));
+            self.shared_locks
+                .entry(key.clone())
+                .or_default()
+                .insert(lock.start_ts, Some(lock.clone()));
         } else {
             self.batch.put(ColumnFamily::Lock, key.to_bytes(), lock.encode());
         }
@@ -102,9 +112,9 @@ impl Changes {
     pub fn delete_committed_lock(&mut self, key: &Key, lock: &Lock, commit_ts: Ts) {
         let Lock { start_ts, is_shared, .. } = *lock;
         planted!(SharersForgotten, let is_shared = false);
-        self.released.push(Released { key: key.clone(), start_ts, commit_ts });
+        self.released.push(ReleasedLock { key: key.clone(), start_ts, commit_ts });
         if is_shared {
-            self.shared.entry(key.clone()).or_default().insert(start_ts, None);
+            self.shared_locks.entry(key.clone()).or_default().insert(start_ts, None);
         } else {
             self.batch.delete(ColumnFamily::Lock, key.to_bytes());
         }
@@ -114,17 +124,17 @@ impl Changes {
     pub fn put_record(&mut self, key: &Key, ts: Ts, record: &WriteRecord) {
         planted!(RollbackForgotten if record.kind == super::RecordKind::Rollback, return);
         planted!(RollbackUnprotected if record.protected, let record = &WriteRecord::rollback(ts, false));
-        self.batch.put(ColumnFamily::Write, key.at(ts), record.encode());
+        self.batch.put(ColumnFamily::Write, key.with_ts(ts), record.encode());
     }
 
     /// Deletes the record of `key` at `ts`.
     pub fn delete_record(&mut self, key: &Key, ts: Ts) {
-        self.batch.delete(ColumnFamily::Write, key.at(ts));
+        self.batch.delete(ColumnFamily::Write, key.with_ts(ts));
     }
 
     /// Returns a short `value`, for the caller to inline in a lock or record. Stores a long one at `start_ts` and
     /// returns `None`.
-    pub fn place_value(&mut self, key: &Key, start_ts: Ts, value: Bytes) -> Option<Bytes> {
+    pub fn inline_or_put_value(&mut self, key: &Key, start_ts: Ts, value: Bytes) -> Option<Bytes> {
         if value.len() <= SHORT_VALUE_BYTES_MAX {
             return Some(value);
         }
@@ -134,11 +144,11 @@ impl Changes {
 
     /// Stores a long value.
     pub fn put_value(&mut self, key: &Key, start_ts: Ts, value: Bytes) {
-        self.batch.put(ColumnFamily::Default, key.at(start_ts), value);
+        self.batch.put(ColumnFamily::Default, key.with_ts(start_ts), value);
     }
 
     /// Deletes a long value.
     pub fn delete_value(&mut self, key: &Key, start_ts: Ts) {
-        self.batch.delete(ColumnFamily::Default, key.at(start_ts));
+        self.batch.delete(ColumnFamily::Default, key.with_ts(start_ts));
     }
 }

@@ -11,7 +11,7 @@ use std::marker::PhantomData;
 use std::ops::DerefMut;
 
 use skerry_raftstore::engine::Cursor;
-use skerry_raftstore::region::size::FlowTally;
+use skerry_raftstore::region::size::FlowCounter;
 
 use crate::error::Result;
 
@@ -40,8 +40,8 @@ impl Statistics {
     }
 
     /// Adds this read to the region's read flow, which is reported to the scheduler.
-    pub fn note(&self, reads: &FlowTally) {
-        reads.count(self.processed_versions, self.processed_bytes);
+    pub fn record_read_flow(&self, reads: &FlowCounter) {
+        reads.record(self.processed_versions, self.processed_bytes);
     }
 }
 
@@ -74,7 +74,7 @@ impl<C: DerefMut<Target: Cursor>> SteppingCursor<'_, C> {
         let ahead = self.key().is_some_and(|key| key <= target);
         for _ in 0..if ahead { STEPS_BEFORE_SEEK } else { 0 } {
             match self.key() {
-                Some(key) if key < target => self.forward()?,
+                Some(key) if key < target => self.step_forward()?,
                 _ => return Ok(self.valid),
             };
         }
@@ -91,7 +91,7 @@ impl<C: DerefMut<Target: Cursor>> SteppingCursor<'_, C> {
         let behind = self.key().is_some_and(|key| key >= target);
         for _ in 0..if behind { STEPS_BEFORE_SEEK } else { 0 } {
             match self.key() {
-                Some(key) if key > target => self.back()?,
+                Some(key) if key > target => self.step_back()?,
                 _ => return Ok(self.valid),
             };
         }
@@ -118,7 +118,7 @@ impl<C: DerefMut<Target: Cursor>> SteppingCursor<'_, C> {
     }
 
     /// Moves to the next key. Does nothing if unpositioned.
-    pub(crate) fn forward(&mut self) -> Result<bool> {
+    pub(crate) fn step_forward(&mut self) -> Result<bool> {
         if self.valid {
             self.statistics.steps += 1;
             self.valid = self.inner.next()?;
@@ -127,7 +127,7 @@ impl<C: DerefMut<Target: Cursor>> SteppingCursor<'_, C> {
     }
 
     /// Moves to the previous key. Does nothing if unpositioned.
-    pub(crate) fn back(&mut self) -> Result<bool> {
+    pub(crate) fn step_back(&mut self) -> Result<bool> {
         if self.valid {
             self.statistics.steps += 1;
             self.valid = self.inner.previous()?;
@@ -170,7 +170,7 @@ mod tests {
                         cursor.seek_for_previous(&target).unwrap(),
                         expected.seek_for_previous(&target).unwrap(),
                     ),
-                    _ => (cursor.forward().unwrap(), match cursor.key() {
+                    _ => (cursor.step_forward().unwrap(), match cursor.key() {
                         Some(key) => expected.seek(key).unwrap(),
                         None => false,
                     }),

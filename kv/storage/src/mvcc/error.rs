@@ -17,7 +17,7 @@ use skerry_proto::types::Ts;
 
 pub use kvrpcpb::write_conflict::Reason;
 
-use super::{Key, Lock, LockKind, State, WriteRecord};
+use super::{Key, Lock, LockKind, TxnKeyState, WriteRecord};
 use crate::storage::account;
 
 /// The result of everything in [`crate::txn`] that can fail.
@@ -71,7 +71,7 @@ pub enum Error {
 
     /// A transaction requested a pessimistic lock after it was committed or rolled back.
     #[error("the transaction that began at {start_ts} is over at key \"{}\"", Redacted(.key))]
-    TxnIsOver { key: Bytes, start_ts: Ts },
+    TxnAlreadyEnded { key: Bytes, start_ts: Ts },
 
     /// The transaction's lock is not of the kind that the command expects.
     #[error("the lock on key \"{}\" of {start_ts} is of another kind: {found:?}", Redacted(.key))]
@@ -79,7 +79,7 @@ pub enum Error {
 
     /// A shared lock cannot become exclusive while it has other holders.
     #[error("key \"{}\" is shared with other transactions: its lock cannot become exclusive", Redacted(.key))]
-    StillShared { key: Bytes },
+    LockStillShared { key: Bytes },
 
     /// The transaction is older than the safe point, so versions that it needs may be gone.
     #[error(
@@ -96,7 +96,7 @@ pub enum Error {
         "the scheduler has not issued timestamp {ts}; its newest is {newest}: take timestamps from the scheduler \
          of this cluster"
     )]
-    NotGiven {
+    TsNotIssued {
         /// The timestamp in the request.
         ts: Ts,
         /// The scheduler's latest timestamp.
@@ -185,13 +185,13 @@ impl Error {
 
     /// Like [`Error::locked`], for one or more `locks`. The request waits for the first.
     pub fn locked_by(key: &Key, locks: &[Lock]) -> Error {
-        let lock = Box::new(locks[0].clone().abridged());
+        let lock = Box::new(locks[0].clone().without_large_secondaries());
         let shared = if lock.is_shared { locks.to_vec() } else { Vec::new() };
-        Error::about(key, |key| Error::Locked { key, lock, shared })
+        Error::with_user_key(key, |key| Error::Locked { key, lock, shared })
     }
 
     /// Charges the request for keeping this error in a list. Returns the size of the keys that its locks name.
-    pub(crate) fn charge(&self) -> Result<usize> {
+    pub(crate) fn charge_memory(&self) -> Result<usize> {
         let Error::Locked { lock, shared, .. } = self else { return Ok(0) };
         account::charge(account::LOCK_BYTES + shared.len() * 2 * size_of::<Lock>())?;
         Ok(lock.key_bytes())
@@ -199,7 +199,7 @@ impl Error {
 
     /// Returns the error for a transaction that wants `lock`, and has met the `newest` record of `key`, at `ts`.
     pub fn conflict(key: &Key, lock: &Lock, ts: Ts, newest: &WriteRecord, reason: Reason) -> Error {
-        Error::about(key, |key| {
+        Error::with_user_key(key, |key| {
             Error::WriteConflict(Box::new(WriteConflict {
                 key,
                 start_ts: lock.start_ts,
@@ -212,25 +212,28 @@ impl Error {
     }
 
     /// Returns the error for a `newest` record that the transaction, in `state`, has not seen.
-    pub(super) fn unseen_record(
+    pub(super) fn newer_record_conflict(
         key: &Key,
         lock: &Lock,
-        state: &State,
+        state: &TxnKeyState,
         ts: Ts,
         newest: &WriteRecord,
     ) -> Error {
         let reason = match state {
             _ if lock.is_pessimistic() => Reason::PessimisticRetry,
-            State::RolledBack => Reason::SelfRolledBack,
+            TxnKeyState::RolledBack => Reason::SelfRolledBack,
             _ => Reason::Optimistic,
         };
         Error::conflict(key, lock, ts, newest, reason)
     }
 
     /// Returns the error for a lock that comes after its transaction's record. For a prewrite, that is a conflict.
-    pub(super) fn txn_is_over(key: &Key, lock: &Lock, ts: Ts, newest: &WriteRecord) -> Error {
+    pub(super) fn txn_already_ended(key: &Key, lock: &Lock, ts: Ts, newest: &WriteRecord) -> Error {
         match lock.is_pessimistic() {
-            true => Error::about(key, |key| Error::TxnIsOver { key, start_ts: lock.start_ts }),
+            true => Error::with_user_key(key, |key| Error::TxnAlreadyEnded {
+                key,
+                start_ts: lock.start_ts,
+            }),
             false => Error::conflict(key, lock, ts, newest, Reason::SelfRolledBack),
         }
     }
@@ -239,7 +242,7 @@ impl Error {
         Error::Invalid(format!("a commit at {commit_ts} is not after the start at {start_ts}"))
     }
 
-    pub(super) fn timestamp_taken(key: &Key, commit_ts: Ts, other: &WriteRecord) -> Error {
+    pub(super) fn commit_ts_collision(key: &Key, commit_ts: Ts, other: &WriteRecord) -> Error {
         let other = other.start_ts;
         Error::Invalid(format!(
             "{key:?} was committed at {commit_ts} by the transaction that began at {other}"
@@ -248,11 +251,16 @@ impl Error {
 
     pub(super) fn commit_ts_expired(key: &Key, lock: &Lock, commit_ts: Ts) -> Error {
         let Lock { start_ts, min_commit_ts, .. } = *lock;
-        Error::about(key, |key| Error::CommitTsExpired { key, start_ts, commit_ts, min_commit_ts })
+        Error::with_user_key(key, |key| Error::CommitTsExpired {
+            key,
+            start_ts,
+            commit_ts,
+            min_commit_ts,
+        })
     }
 
     /// Builds an error from the user key of `key`.
-    fn about(key: &Key, build: impl FnOnce(Bytes) -> Error) -> Error {
+    fn with_user_key(key: &Key, build: impl FnOnce(Bytes) -> Error) -> Error {
         key.user_key().map_or_else(Error::from, build)
     }
 
@@ -304,11 +312,11 @@ impl Error {
                 wire.abort = format!("PessimisticLockNotFound: {text}");
             }
             Error::Committed { .. }
-            | Error::TxnIsOver { .. }
+            | Error::TxnAlreadyEnded { .. }
             | Error::TooOld { .. }
-            | Error::NotGiven { .. }
+            | Error::TsNotIssued { .. }
             | Error::LockKindMismatch { .. }
-            | Error::StillShared { .. }
+            | Error::LockStillShared { .. }
             | Error::Invalid(_) => wire.abort = text,
             Error::Other(error) => return Err(error),
         }
@@ -427,7 +435,7 @@ mod tests {
             secondaries: vec![Bytes::from_static(b"s")],
             ..Lock::new(LockKind::Delete, Bytes::from_static(b"p"), Ts::from(11), 3_000)
         };
-        let wire = Error::locked(&Key::of(b"k"), &lock).to_wire().unwrap();
+        let wire = Error::locked(&Key::from_user_key(b"k"), &lock).to_wire().unwrap();
         let expected = kvrpcpb::LockInfo {
             primary_lock: Bytes::from_static(b"p"),
             lock_version: 11,

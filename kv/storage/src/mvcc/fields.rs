@@ -18,65 +18,69 @@ use skerry_proto::types::Ts;
 use crate::error::Result;
 
 /// First byte of every lock and record.
-pub(super) const FORMAT: u8 = 1;
+pub(super) const FORMAT_VERSION: u8 = 1;
 
 /// Decodes the fields of a lock or record in order.
-pub(super) struct Fields<'a> {
+pub(super) struct FieldDecoder<'a> {
     what: &'static str,
-    rest: &'a [u8],
+    remaining: &'a [u8],
 }
 
-impl<'a> Fields<'a> {
+impl<'a> FieldDecoder<'a> {
     /// Checks the format byte and starts decoding. `what` names the input in errors.
-    pub(super) fn of(what: &'static str, bytes: &'a [u8]) -> Result<Fields<'a>> {
-        let mut fields = Fields { what, rest: bytes };
-        match fields.byte()? {
-            FORMAT => Ok(fields),
+    pub(super) fn new(what: &'static str, bytes: &'a [u8]) -> Result<FieldDecoder<'a>> {
+        let mut fields = FieldDecoder { what, remaining: bytes };
+        match fields.read_u8()? {
+            FORMAT_VERSION => Ok(fields),
             other => Err(fields.corrupted(&format!("format {other} is not known"))),
         }
     }
 
     /// Whether all input is consumed.
     pub(super) fn is_empty(&self) -> bool {
-        self.rest.is_empty()
+        self.remaining.is_empty()
     }
 
-    pub(super) fn byte(&mut self) -> Result<u8> {
+    pub(super) fn read_u8(&mut self) -> Result<u8> {
         let (first, rest) =
-            self.rest.split_first().ok_or_else(|| self.corrupted("it is cut off"))?;
-        self.rest = rest;
+            self.remaining.split_first().ok_or_else(|| self.corrupted("it is cut off"))?;
+        self.remaining = rest;
         Ok(*first)
     }
 
-    pub(super) fn number(&mut self) -> Result<u64> {
-        let (first, rest) =
-            self.rest.split_first_chunk::<8>().ok_or_else(|| self.corrupted("it is cut off"))?;
-        self.rest = rest;
+    pub(super) fn read_u64(&mut self) -> Result<u64> {
+        let (first, rest) = self
+            .remaining
+            .split_first_chunk::<8>()
+            .ok_or_else(|| self.corrupted("it is cut off"))?;
+        self.remaining = rest;
         Ok(u64::from_be_bytes(*first))
     }
 
-    pub(super) fn ts(&mut self) -> Result<Ts> {
-        self.number().map(Ts::from)
+    pub(super) fn read_ts(&mut self) -> Result<Ts> {
+        self.read_u64().map(Ts::from)
     }
 
     /// Reads a length-prefixed byte string.
-    pub(super) fn bytes(&mut self) -> Result<&'a [u8]> {
-        let (length, rest) =
-            self.rest.split_first_chunk::<4>().ok_or_else(|| self.corrupted("it is cut off"))?;
+    pub(super) fn read_bytes(&mut self) -> Result<&'a [u8]> {
+        let (length, rest) = self
+            .remaining
+            .split_first_chunk::<4>()
+            .ok_or_else(|| self.corrupted("it is cut off"))?;
         let length = u32::from_be_bytes(*length) as usize;
         let (bytes, rest) =
             rest.split_at_checked(length).ok_or_else(|| self.corrupted("it is cut off"))?;
-        self.rest = rest;
+        self.remaining = rest;
         Ok(bytes)
     }
 
-    /// Like [`Fields::bytes`], but returns a copy.
-    pub(super) fn owned(&mut self) -> Result<Bytes> {
-        self.bytes().map(Bytes::copy_from_slice)
+    /// Like [`FieldDecoder::read_bytes`], but returns a copy.
+    pub(super) fn read_owned_bytes(&mut self) -> Result<Bytes> {
+        self.read_bytes().map(Bytes::copy_from_slice)
     }
 
     /// Returns the error for an unknown kind or tag.
-    pub(super) fn unknown(&self, of: &str, letter: u8) -> crate::Error {
+    pub(super) fn unknown_tag_error(&self, of: &str, letter: u8) -> crate::Error {
         self.corrupted(&format!("{of} '{}' is not known", letter.escape_ascii()))
     }
 
@@ -87,7 +91,7 @@ impl<'a> Fields<'a> {
 }
 
 /// Appends a number.
-pub(super) fn put_number(target: &mut Vec<u8>, number: u64) {
+pub(super) fn put_u64(target: &mut Vec<u8>, number: u64) {
     target.put_u64(number);
 }
 

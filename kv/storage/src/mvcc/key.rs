@@ -26,12 +26,12 @@ pub struct Key(Bytes);
 
 impl Key {
     /// Encodes a user key.
-    pub fn of(user: &[u8]) -> Key {
+    pub fn from_user_key(user: &[u8]) -> Key {
         Key(keys::data_key(&codec::encode_bytes(user)))
     }
 
     /// Wraps a key of the `lock` family, or a version's key without its timestamp.
-    pub fn from_engine(bytes: &[u8]) -> Key {
+    pub fn from_encoded(bytes: &[u8]) -> Key {
         Key(Bytes::copy_from_slice(bytes))
     }
 
@@ -56,7 +56,7 @@ impl Key {
     }
 
     /// Returns the engine key of the version at `ts`.
-    pub fn at(&self, ts: Ts) -> Bytes {
+    pub fn with_ts(&self, ts: Ts) -> Bytes {
         let mut bytes = Vec::with_capacity(self.0.len() + TS_BYTES);
         bytes.extend_from_slice(&self.0);
         bytes.extend_from_slice(&codec::encode_u64_descending(ts.get()));
@@ -64,8 +64,8 @@ impl Key {
     }
 
     /// Returns the range that covers all versions of this key.
-    pub fn versions(&self) -> KeyRange {
-        KeyRange { start: self.at(Ts::MAX), end: self.versions_end() }
+    pub fn versions_range(&self) -> KeyRange {
+        KeyRange { start: self.with_ts(Ts::MAX), end: self.versions_end() }
     }
 
     /// Returns the smallest engine key after all versions of this key, and before those of the next.
@@ -78,7 +78,7 @@ impl Key {
     }
 
     /// Returns the timestamp of `version`, if it belongs to this key.
-    pub fn ts_of(&self, version: &[u8]) -> Option<Ts> {
+    pub fn version_ts(&self, version: &[u8]) -> Option<Ts> {
         let suffix = version.strip_prefix(&self.0[..])?;
         let bytes: [u8; TS_BYTES] = suffix.try_into().ok()?;
         Some(Ts::from(!u64::from_be_bytes(bytes)))
@@ -117,11 +117,11 @@ mod tests {
 
     #[test]
     fn a_key_comes_back_and_corruption_is_named() {
-        let key = Key::of(b"x\0\0\0account");
+        let key = Key::from_user_key(b"x\0\0\0account");
         assert_eq!(&key.user_key().unwrap()[..], b"x\0\0\0account");
-        let refused = |bytes: &[u8]| Key::from_engine(bytes).user_key().unwrap_err().to_string();
+        let refused = |bytes: &[u8]| Key::from_encoded(bytes).user_key().unwrap_err().to_string();
         assert!(refused(b"\x01\x01").contains("no data prefix"));
-        assert!(refused(&key.at(Ts::from(3))).contains("it has trailing bytes"));
+        assert!(refused(&key.with_ts(Ts::from(3))).contains("it has trailing bytes"));
         assert!(split_version(b"short").is_err());
     }
 
@@ -130,14 +130,14 @@ mod tests {
         fn versions_of_a_key_stand_together_newest_first(
             a in vec(0..3_u8, 0..12), b in vec(0..3_u8, 0..12), x in any::<u64>(), y in any::<u64>(),
         ) {
-            let (one, other) = (Key::of(&a), Key::of(&b));
+            let (one, other) = (Key::from_user_key(&a), Key::from_user_key(&b));
             let (x, y) = (Ts::from(x), Ts::from(y));
-            prop_assert_eq!(one.at(x).cmp(&other.at(y)), a.cmp(&b).then(y.cmp(&x)));
-            prop_assert_eq!(one.versions().contains(&other.at(y)), a == b);
-            prop_assert_eq!(one.ts_of(&other.at(y)), (a == b).then_some(y));
-            let version = one.at(x);
+            prop_assert_eq!(one.with_ts(x).cmp(&other.with_ts(y)), a.cmp(&b).then(y.cmp(&x)));
+            prop_assert_eq!(one.versions_range().contains(&other.with_ts(y)), a == b);
+            prop_assert_eq!(one.version_ts(&other.with_ts(y)), (a == b).then_some(y));
+            let version = one.with_ts(x);
             prop_assert_eq!(split_version(&version).unwrap(), (one.as_bytes(), x));
-            prop_assert!(one.as_bytes() < &one.at(Ts::MAX)[..]);
+            prop_assert!(one.as_bytes() < &one.with_ts(Ts::MAX)[..]);
         }
     }
 }

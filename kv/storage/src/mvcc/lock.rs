@@ -17,12 +17,12 @@
 use bytes::Bytes;
 use skerry_proto::types::Ts;
 
-use super::fields::{self, Fields};
+use super::fields::{self, FieldDecoder};
 use super::{Lock, LockKind};
 use crate::error::Result;
 
 impl LockKind {
-    const fn letter(self) -> u8 {
+    const fn to_tag(self) -> u8 {
         match self {
             LockKind::Put => b'P',
             LockKind::Delete => b'D',
@@ -31,9 +31,9 @@ impl LockKind {
         }
     }
 
-    fn of_letter(letter: u8) -> Option<LockKind> {
+    fn from_tag(letter: u8) -> Option<LockKind> {
         let all = [LockKind::Put, LockKind::Delete, LockKind::Lock, LockKind::Pessimistic];
-        all.into_iter().find(|kind| kind.letter() == letter)
+        all.into_iter().find(|kind| kind.to_tag() == letter)
     }
 }
 
@@ -68,7 +68,7 @@ impl Lock {
     /// Drops a long list of secondary keys, for a lock that is reported but not written back. Clients take the list
     /// from CheckTxnStatus, because the lock that they have met is rarely the primary one.
     #[must_use]
-    pub fn abridged(mut self) -> Lock {
+    pub fn without_large_secondaries(mut self) -> Lock {
         if Lock::secondaries_bytes(&self.secondaries) > Lock::BYTES_MAX {
             self.secondaries = Vec::new();
         }
@@ -93,22 +93,22 @@ impl Lock {
 
     /// Encodes the entry of a key that has only this lock.
     pub fn encode(&self) -> Bytes {
-        self.encode_with(&[])
+        self.encode_with_holders(&[])
     }
 
     /// Encodes the entry of a key that has this lock and `others`.
-    pub(super) fn encode_with(&self, others: &[Lock]) -> Bytes {
+    pub(super) fn encode_with_holders(&self, others: &[Lock]) -> Bytes {
         assert!(self.is_shared || others.is_empty(), "only a shared lock has other holders");
         assert!(!self.one_phase, "a lock of a one-phase commit is never written");
         let mut bytes = Vec::with_capacity(64 + self.primary.len());
-        bytes.extend_from_slice(&[fields::FORMAT, self.kind.letter()]);
+        bytes.extend_from_slice(&[fields::FORMAT_VERSION, self.kind.to_tag()]);
         fields::put_ts(&mut bytes, self.start_ts);
-        fields::put_number(&mut bytes, self.ttl_ms);
-        fields::put_number(&mut bytes, self.txn_size);
+        fields::put_u64(&mut bytes, self.ttl_ms);
+        fields::put_u64(&mut bytes, self.txn_size);
         fields::put_bytes(&mut bytes, &self.primary);
         if self.use_async_commit {
             bytes.push(b'a');
-            fields::put_number(&mut bytes, self.secondaries.len() as u64);
+            fields::put_u64(&mut bytes, self.secondaries.len() as u64);
             for key in &self.secondaries {
                 fields::put_bytes(&mut bytes, key);
             }
@@ -123,11 +123,11 @@ impl Lock {
         }
         if self.generation != 0 {
             bytes.push(b'g');
-            fields::put_number(&mut bytes, self.generation);
+            fields::put_u64(&mut bytes, self.generation);
         }
         if self.is_shared {
             bytes.push(b's');
-            fields::put_number(&mut bytes, others.len() as u64);
+            fields::put_u64(&mut bytes, others.len() as u64);
             for other in others {
                 // The one tag marks them all as shared.
                 let other = Lock { is_shared: false, ..other.clone() };
@@ -153,7 +153,7 @@ impl Lock {
     }
 
     /// Like [`Lock::decode_all`], but [abridged](Lock::abridged).
-    pub fn decode_abridged(bytes: &[u8]) -> Result<Vec<Lock>> {
+    pub fn decode_all_without_large_secondaries(bytes: &[u8]) -> Result<Vec<Lock>> {
         Lock::decode_entry(bytes, Lock::BYTES_MAX)
     }
 
@@ -171,19 +171,21 @@ impl Lock {
         list_bytes_max: usize,
         mut others: Option<&mut Vec<Lock>>,
     ) -> Result<Lock> {
-        let mut fields = Fields::of("a lock", bytes)?;
-        let letter = fields.byte()?;
-        let kind = LockKind::of_letter(letter).ok_or_else(|| fields.unknown("kind", letter))?;
-        let (start_ts, ttl_ms, txn_size) = (fields.ts()?, fields.number()?, fields.number()?);
-        let mut lock = Lock::new(kind, fields.owned()?, start_ts, ttl_ms);
+        let mut fields = FieldDecoder::new("a lock", bytes)?;
+        let letter = fields.read_u8()?;
+        let kind =
+            LockKind::from_tag(letter).ok_or_else(|| fields.unknown_tag_error("kind", letter))?;
+        let (start_ts, ttl_ms, txn_size) =
+            (fields.read_ts()?, fields.read_u64()?, fields.read_u64()?);
+        let mut lock = Lock::new(kind, fields.read_owned_bytes()?, start_ts, ttl_ms);
         lock.txn_size = txn_size;
         while !fields.is_empty() {
-            match fields.byte()? {
+            match fields.read_u8()? {
                 b'a' => {
                     lock.use_async_commit = true;
                     let mut list_bytes = 0;
-                    for _ in 0..fields.number()? {
-                        let key = fields.bytes()?;
+                    for _ in 0..fields.read_u64()? {
+                        let key = fields.read_bytes()?;
                         list_bytes += size_of::<Bytes>() + key.len();
                         match list_bytes <= list_bytes_max {
                             true => lock.secondaries.push(Bytes::copy_from_slice(key)),
@@ -191,22 +193,23 @@ impl Lock {
                         }
                     }
                 }
-                b'c' => lock.min_commit_ts = fields.ts()?,
-                b'f' => lock.for_update_ts = fields.ts()?,
-                b'g' => lock.generation = fields.number()?,
+                b'c' => lock.min_commit_ts = fields.read_ts()?,
+                b'f' => lock.for_update_ts = fields.read_ts()?,
+                b'g' => lock.generation = fields.read_u64()?,
                 b's' => {
                     lock.is_shared = true;
-                    for _ in 0..fields.number()? {
-                        let others =
-                            others.as_mut().ok_or_else(|| fields.unknown("field", b's'))?;
+                    for _ in 0..fields.read_u64()? {
+                        let others = others
+                            .as_mut()
+                            .ok_or_else(|| fields.unknown_tag_error("field", b's'))?;
                         others.push(Lock {
                             is_shared: true,
-                            ..Lock::decode_with(fields.bytes()?, list_bytes_max, None)?
+                            ..Lock::decode_with(fields.read_bytes()?, list_bytes_max, None)?
                         });
                     }
                 }
-                b'v' => lock.short_value = Some(fields.owned()?),
-                other => return Err(fields.unknown("field", other)),
+                b'v' => lock.short_value = Some(fields.read_owned_bytes()?),
+                other => return Err(fields.unknown_tag_error("field", other)),
             }
         }
         Ok(lock)
@@ -295,7 +298,7 @@ mod tests {
         let other = |ts| [vec![0, 0, 0, 31], stored(ts)].concat();
         let bytes = [stored(7), vec![b's'], number(2).to_vec(), other(9), other(5)].concat();
         assert_eq!(Lock::decode_all(&bytes).unwrap(), [5, 7, 9].map(holder));
-        assert_eq!(holder(7).encode_with(&[holder(9), holder(5)]), bytes);
+        assert_eq!(holder(7).encode_with_holders(&[holder(9), holder(5)]), bytes);
     }
 
     #[test]

@@ -41,7 +41,7 @@
 //!
 //! # What is stored
 //!
-//! Three maps hold everything. [`Reader`] gets their entries and [`Changes`] puts and deletes them; neither decides
+//! Three maps hold everything. [`MvccReader`] gets their entries and [`Changes`] puts and deletes them; neither decides
 //! anything.
 //!
 //! | map     | from                          | to                                                        |
@@ -98,7 +98,7 @@
 //!
 //! # Committing and rolling back
 //!
-//! At each key a transaction is in one of five [`State`]s. Requests arrive late or twice, so [`Mvcc::commit`] and
+//! At each key a transaction is in one of five [`TxnKeyState`]s. Requests arrive late or twice, so [`Mvcc::commit`] and
 //! [`Mvcc::roll_back`] are defined for all of them:
 //!
 //! | ending   | its state  | after a commit at 50 | after a rollback |
@@ -116,7 +116,7 @@
 //! # Rollback records
 //!
 //! A rollback is recorded at its transaction's start timestamp, so that a delayed request finds it. Such records would
-//! pile up on a contended key, so each replaces the one just before it, unless that is *protected* ([`Retention`]).
+//! pile up on a contended key, so each replaces the one just before it, unless that is *protected* ([`RollbackRetention`]).
 //! Here T55 has prewritten the key, and others are rolled back:
 //!
 //! | step on one key  | record at 50 | record at 60          | record at 70 | why                      |
@@ -184,14 +184,14 @@ use bytes::Bytes;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::WriteBatch;
 
-pub use self::changes::{Changes, Released, SHORT_VALUE_BYTES_MAX};
+pub use self::changes::{Changes, ReleasedLock, SHORT_VALUE_BYTES_MAX};
 pub use self::cursor::Statistics;
 use self::error::{Error, Result};
 pub use self::key::Key;
-pub use self::reader::Reader;
+pub use self::reader::MvccReader;
 pub use self::record::RecordRef;
 pub use self::rules::{Isolation, LockCheck, ReadRules};
-pub use self::scan::{Found, Scanner};
+pub use self::scan::{ScanItem, Scanner};
 
 /// A transaction's claim on a key, from its reservation or prewrite until its commit or rollback.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -259,7 +259,7 @@ pub enum RecordKind {
 
 /// How far a transaction has come at one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum State {
+pub enum TxnKeyState {
     /// It has neither a lock nor a record there.
     Absent,
     Reserved(Box<Lock>),
@@ -271,7 +271,7 @@ pub enum State {
 
 /// How long a rollback record stays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Retention {
+pub enum RollbackRetention {
     /// Until another rollback is recorded directly above it.
     Replaceable,
     /// Until garbage collection. For a client that will end the transaction's other keys by this outcome.
@@ -288,18 +288,18 @@ pub struct Version {
 /// Runs the operations of one request.
 pub struct Mvcc<'view> {
     /// Gets locks, records and values as they were before the request.
-    pub reader: Reader<'view>,
+    pub reader: MvccReader<'view>,
     /// Collects the request's writes. They are discarded if it fails.
     pub changes: Changes,
 }
 
 impl<'view> Mvcc<'view> {
-    pub fn new(reader: Reader<'view>) -> Mvcc<'view> {
+    pub fn new(reader: MvccReader<'view>) -> Mvcc<'view> {
         Mvcc { reader, changes: Changes::new() }
     }
 
     /// Returns the batch to be written, and the locks that it removes: other transactions may be waiting for them.
-    pub fn finish(self) -> Result<(WriteBatch, Vec<Released>)> {
+    pub fn finish(self) -> Result<(WriteBatch, Vec<ReleasedLock>)> {
         Ok(self.changes.finish(&self.reader)?)
     }
 
@@ -324,24 +324,26 @@ impl<'view> Mvcc<'view> {
     }
 
     /// Returns the state of transaction `start_ts` at `key`.
-    pub fn state(&mut self, key: &Key, start_ts: Ts) -> Result<State> {
-        Ok(match self.reader.lock_of(key, start_ts)? {
-            Some(lock) if lock.is_pessimistic() => State::Reserved(Box::new(lock)),
-            Some(lock) => State::Prewritten(Box::new(lock)),
+    pub fn state(&mut self, key: &Key, start_ts: Ts) -> Result<TxnKeyState> {
+        Ok(match self.reader.txn_lock(key, start_ts)? {
+            Some(lock) if lock.is_pessimistic() => TxnKeyState::Reserved(Box::new(lock)),
+            Some(lock) => TxnKeyState::Prewritten(Box::new(lock)),
             None => self.recorded_state(key, start_ts)?,
         })
     }
 
     /// Like [`Mvcc::state`], but ignores locks.
-    pub fn recorded_state(&mut self, key: &Key, start_ts: Ts) -> Result<State> {
+    pub fn recorded_state(&mut self, key: &Key, start_ts: Ts) -> Result<TxnKeyState> {
         // A commit lies above its start, and a rollback exactly at it, so the search can stop there.
         let found = self.reader.newest_record_where(key, Ts::MAX, |ts, record| {
             record.start_ts == start_ts || ts <= start_ts
         })?;
         Ok(match found {
-            Some((ts, record)) if ts == start_ts && record.has_rollback() => State::RolledBack,
-            Some((ts, record)) if record.start_ts == start_ts => State::Committed(ts),
-            _ => State::Absent,
+            Some((ts, record)) if ts == start_ts && record.has_rollback() => {
+                TxnKeyState::RolledBack
+            }
+            Some((ts, record)) if record.start_ts == start_ts => TxnKeyState::Committed(ts),
+            _ => TxnKeyState::Absent,
         })
     }
 
@@ -356,16 +358,16 @@ impl<'view> Mvcc<'view> {
         let Some((ts, newest)) = self.reader.newest_record(key, Ts::MAX)? else { return Ok(()) };
         // The transaction cannot have a record below its start, so that usual case needs no search.
         let state = match ts < wanted.start_ts {
-            true => State::Absent,
+            true => TxnKeyState::Absent,
             false => self.recorded_state(key, wanted.start_ts)?,
         };
         // Invariant 3. A rollback counts too, because it may have replaced this transaction's own.
         if ts > wanted.seen_ts() {
-            return Err(Error::unseen_record(key, wanted, &state, ts, &newest));
+            return Err(Error::newer_record_conflict(key, wanted, &state, ts, &newest));
         }
         // Invariant 4: the request was delayed past the end of its transaction.
-        if state != State::Absent {
-            return Err(Error::txn_is_over(key, wanted, ts, &newest));
+        if state != TxnKeyState::Absent {
+            return Err(Error::txn_already_ended(key, wanted, ts, &newest));
         }
         Ok(())
     }
@@ -401,11 +403,11 @@ impl<'view> Mvcc<'view> {
         }
         match self.state(key, start_ts)? {
             // Invariant 2: reads below `min_commit_ts` have passed this lock. The client takes a newer timestamp.
-            State::Prewritten(lock) if commit_ts < lock.min_commit_ts => {
+            TxnKeyState::Prewritten(lock) if commit_ts < lock.min_commit_ts => {
                 return Err(Error::commit_ts_expired(key, &lock, commit_ts));
             }
             // A long value stays where it is: the record finds it by `start_ts`, as the lock did.
-            State::Prewritten(lock) => {
+            TxnKeyState::Prewritten(lock) => {
                 let mut record =
                     WriteRecord::new(lock.record_kind(), start_ts, lock.short_value.clone());
                 if lock.use_async_commit {
@@ -415,11 +417,11 @@ impl<'view> Mvcc<'view> {
                 self.changes.delete_committed_lock(key, &lock, commit_ts);
             }
             // A transaction prewrites all its keys before it commits, so it will not write this one.
-            State::Reserved(lock) => self.changes.delete_lock(key, &lock),
+            TxnKeyState::Reserved(lock) => self.changes.delete_lock(key, &lock),
             // The request is a repeat.
-            State::Committed(_) => {}
+            TxnKeyState::Committed(_) => {}
             // The transaction never prewrote the key, or (invariant 4) was rolled back.
-            State::Absent | State::RolledBack => {
+            TxnKeyState::Absent | TxnKeyState::RolledBack => {
                 return Err(Error::TxnLockNotFound { key: key.user_key()?, start_ts });
             }
         }
@@ -431,32 +433,42 @@ impl<'view> Mvcc<'view> {
         match self.reader.record_at(key, commit_ts)? {
             None => Ok(false),
             Some(other) if other.kind == RecordKind::Rollback => Ok(true),
-            Some(other) => Err(Error::timestamp_taken(key, commit_ts, &other)),
+            Some(other) => Err(Error::commit_ts_collision(key, commit_ts, &other)),
         }
     }
 
     /// Rolls back transaction `start_ts` at `key`, so that it cannot commit there.
-    pub fn roll_back(&mut self, key: &Key, start_ts: Ts, mut retention: Retention) -> Result<()> {
+    pub fn roll_back(
+        &mut self,
+        key: &Key,
+        start_ts: Ts,
+        mut retention: RollbackRetention,
+    ) -> Result<()> {
         // Invariant 4.
-        if let State::Committed(commit_ts) = self.recorded_state(key, start_ts)? {
+        if let TxnKeyState::Committed(commit_ts) = self.recorded_state(key, start_ts)? {
             return Err(Error::Committed { key: key.user_key()?, start_ts, commit_ts });
         }
-        if let Some(lock) = self.reader.lock_of(key, start_ts)? {
+        if let Some(lock) = self.reader.txn_lock(key, start_ts)? {
             self.changes.delete_lock(key, &lock);
             if lock.has_long_value() {
                 self.changes.delete_value(key, start_ts);
             }
             // The primary key decides for the whole transaction.
             if key.user_key()? == lock.primary {
-                retention = Retention::Protected;
+                retention = RollbackRetention::Protected;
             }
         }
         // The record is needed even if there was no lock: the prewrite may still be on its way.
         self.record_rollback(key, start_ts, retention)
     }
 
-    fn record_rollback(&mut self, key: &Key, start_ts: Ts, retention: Retention) -> Result<()> {
-        let rollback = WriteRecord::rollback(start_ts, retention == Retention::Protected);
+    fn record_rollback(
+        &mut self,
+        key: &Key,
+        start_ts: Ts,
+        retention: RollbackRetention,
+    ) -> Result<()> {
+        let rollback = WriteRecord::rollback(start_ts, retention == RollbackRetention::Protected);
         // What to write depends on the record at `start_ts`, or else the one before.
         match self.reader.newest_record(key, start_ts)? {
             // A repeat, which can only add protection.

@@ -7,7 +7,7 @@ use std::ops::DerefMut;
 
 use bytes::Bytes;
 use skerry_proto::types::Ts;
-use skerry_raftstore::engine::empty_ranges::{SkippingCursor, Subject};
+use skerry_raftstore::engine::empty_ranges::{ScanTarget, SkippingCursor};
 use skerry_raftstore::engine::{ColumnFamily, Cursor, KeyRange, View};
 
 use super::cursor::{STEPS_BEFORE_SEEK, Statistics, SteppingCursor};
@@ -20,22 +20,22 @@ use crate::storage::account;
 const UNCHARGED_BYTES_MAX: usize = 512;
 
 /// Point reads on one view.
-pub struct Reader<'view> {
+pub struct MvccReader<'view> {
     view: &'view dyn View,
     /// The cursor over the records of the key that was read last.
-    writes: Option<(Key, SteppingCursor<'view>)>,
+    write_cursor: Option<(Key, SteppingCursor<'view>)>,
     processed: Statistics,
 }
 
-impl<'view> Reader<'view> {
-    pub fn new(view: &'view dyn View) -> Reader<'view> {
-        Reader { view, writes: None, processed: Statistics::default() }
+impl<'view> MvccReader<'view> {
+    pub fn new(view: &'view dyn View) -> MvccReader<'view> {
+        MvccReader { view, write_cursor: None, processed: Statistics::default() }
     }
 
     /// Returns the cost so far.
     pub fn statistics(&self) -> Statistics {
         let mut total = self.processed;
-        if let Some((_, writes)) = &self.writes {
+        if let Some((_, writes)) = &self.write_cursor {
             total.add(writes.statistics);
         }
         total
@@ -46,10 +46,10 @@ impl<'view> Reader<'view> {
         self.read_locks(key, Lock::decode_all, usize::MAX)
     }
 
-    /// Like [`Reader::locks`], but [abridged](Lock::abridged) and charged as such. Resolving reads hundreds of locks at
+    /// Like [`MvccReader::locks`], but [abridged](Lock::abridged) and charged as such. Resolving reads hundreds of locks at
     /// once, and must not fail for their size.
-    pub fn abridged_locks(&self, key: &Key) -> Result<Vec<Lock>> {
-        self.read_locks(key, Lock::decode_abridged, Lock::BYTES_MAX)
+    pub fn locks_without_large_secondaries(&self, key: &Key) -> Result<Vec<Lock>> {
+        self.read_locks(key, Lock::decode_all_without_large_secondaries, Lock::BYTES_MAX)
     }
 
     fn read_locks(
@@ -70,7 +70,7 @@ impl<'view> Reader<'view> {
     }
 
     /// Returns the lock that transaction `start_ts` has on `key`.
-    pub fn lock_of(&self, key: &Key, start_ts: Ts) -> Result<Option<Lock>> {
+    pub fn txn_lock(&self, key: &Key, start_ts: Ts) -> Result<Option<Lock>> {
         Ok(self.own_and_other_locks(key, start_ts)?.0)
     }
 
@@ -85,16 +85,16 @@ impl<'view> Reader<'view> {
         Ok((own.map(|place| locks.remove(place)), locks))
     }
 
-    /// Returns the newest record of `key` at or below `ts` that `is_wanted`, with its timestamp.
+    /// Returns the newest record of `key` at or below `ts` that `is_requested`, with its timestamp.
     pub(super) fn newest_record_where(
         &mut self,
         key: &Key,
         ts: Ts,
         is_wanted: impl Fn(Ts, &RecordRef<'_>) -> bool,
     ) -> Result<Option<(Ts, WriteRecord)>> {
-        let writes = self.writes(key)?;
-        writes.seek(&key.at(ts))?;
-        find_from(writes, key, is_wanted)
+        let writes = self.write_cursor(key)?;
+        writes.seek(&key.with_ts(ts))?;
+        seek_record_where(writes, key, is_wanted)
     }
 
     /// Returns the newest record of `key` at or below `ts`, with its timestamp.
@@ -104,15 +104,15 @@ impl<'view> Reader<'view> {
 
     /// Returns the record of `key` at exactly `ts`.
     pub fn record_at(&self, key: &Key, ts: Ts) -> Result<Option<WriteRecord>> {
-        let bytes = self.view.get(ColumnFamily::Write, &key.at(ts))?;
+        let bytes = self.view.get(ColumnFamily::Write, &key.with_ts(ts))?;
         bytes.map(|bytes| RecordRef::decode(&bytes).map(RecordRef::to_owned)).transpose()
     }
 
     /// Returns the newest put or delete of `key` at or below `ts`.
     pub fn newest_change(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, WriteRecord)>> {
-        let (view, writes) = (self.view, self.writes(key)?);
-        writes.seek(&key.at(ts))?;
-        change_from(view, writes, key)
+        let (view, writes) = (self.view, self.write_cursor(key)?);
+        writes.seek(&key.with_ts(ts))?;
+        seek_change_skipping(view, writes, key)
     }
 
     /// Returns the put that a read at `ts` sees, or `None` if the key has no value then.
@@ -125,7 +125,7 @@ impl<'view> Reader<'view> {
         assert_eq!(write.kind, RecordKind::Put, "only puts have values");
         let value = match write.short_value {
             Some(value) => value,
-            None => long_value(self.view, key, write.start_ts)?,
+            None => load_long_value(self.view, key, write.start_ts)?,
         };
         self.processed.processed_versions += 1;
         self.processed.processed_bytes += (key.as_bytes().len() + value.len()) as u64;
@@ -133,99 +133,99 @@ impl<'view> Reader<'view> {
     }
 
     /// Returns the value that the owner of `lock` has prewritten, if any.
-    pub fn value_under(&mut self, key: &Key, lock: Lock) -> Result<Option<Bytes>> {
+    pub fn load_prewritten_value(&mut self, key: &Key, lock: Lock) -> Result<Option<Bytes>> {
         self.processed.processed_versions += 1;
-        value_of_lock(self.view, key, lock)
+        load_lock_value(self.view, key, lock)
     }
 
-    fn writes(&mut self, key: &Key) -> Result<&mut SteppingCursor<'view>> {
-        if let Some((_, other)) = self.writes.take_if(|(of, _)| of != key) {
+    fn write_cursor(&mut self, key: &Key) -> Result<&mut SteppingCursor<'view>> {
+        if let Some((_, other)) = self.write_cursor.take_if(|(of, _)| of != key) {
             self.processed.add(other.statistics);
         }
-        if self.writes.is_none() {
-            let cursor = self.view.cursor_of_versions(ColumnFamily::Write, &key.versions())?;
-            self.writes = Some((key.clone(), SteppingCursor::new(cursor)));
+        if self.write_cursor.is_none() {
+            let cursor = self.view.version_cursor(ColumnFamily::Write, &key.versions_range())?;
+            self.write_cursor = Some((key.clone(), SteppingCursor::new(cursor)));
         }
-        Ok(&mut self.writes.as_mut().expect("it was made above").1)
+        Ok(&mut self.write_cursor.as_mut().expect("it was made above").1)
     }
 }
 
 /// Returns the record under the cursor, if it belongs to `key`.
-pub(super) fn record_of<'a>(
+pub(super) fn current_record<'a>(
     writes: &'a SteppingCursor<'_, impl DerefMut<Target: Cursor>>,
     key: &Key,
 ) -> Result<Option<(Ts, RecordRef<'a>)>> {
     let Some((version, value)) = writes.pair() else { return Ok(None) };
-    let Some(ts) = key.ts_of(version) else { return Ok(None) };
+    let Some(ts) = key.version_ts(version) else { return Ok(None) };
     Ok(Some((ts, RecordRef::decode(value)?)))
 }
 
 /// Returns the first put or delete of `key` at or after the cursor.
-pub(crate) fn seek_data_from(
+pub(crate) fn seek_change(
     writes: &mut SteppingCursor<'_>,
     key: &Key,
 ) -> Result<Option<(Ts, WriteRecord)>> {
-    find_from(writes, key, |_, record| record.kind.changes_data())
+    seek_record_where(writes, key, |_, record| record.kind.changes_data())
 }
 
-/// Like [`seek_data_from`], but leaves the cursor anywhere in the key. A key that is often locked and seldom changed
+/// Like [`seek_change`], but leaves the cursor anywhere in the key. A key that is often locked and seldom changed
 /// has a long row of other records above its value, which is skipped from the third read on.
-pub(super) fn change_from(
+pub(super) fn seek_change_skipping(
     view: &dyn View,
     writes: &mut SteppingCursor<'_, impl DerefMut<Target: Cursor>>,
     key: &Key,
 ) -> Result<Option<(Ts, WriteRecord)>> {
     for _ in 0..STEPS_BEFORE_SEEK {
-        match record_of(writes, key)? {
-            Some((_, record)) if !record.kind.changes_data() => writes.forward()?,
+        match current_record(writes, key)? {
+            Some((_, record)) if !record.kind.changes_data() => writes.step_forward()?,
             found => return Ok(found.map(|(ts, record)| (ts, record.to_owned()))),
         };
     }
-    let Some((ts, _)) = record_of(writes, key)? else { return Ok(None) };
-    let older = KeyRange { start: key.at(ts), end: key.versions_end() };
-    let mut cursor = SkippingCursor::new(view, Subject::Changes, &older, u64::MAX, false);
-    let mut is_valid = cursor.begin()?;
+    let Some((ts, _)) = current_record(writes, key)? else { return Ok(None) };
+    let older = KeyRange { start: key.with_ts(ts), end: key.versions_end() };
+    let mut cursor = SkippingCursor::new(view, ScanTarget::Changes, &older, u64::MAX, false);
+    let mut is_valid = cursor.seek_to_start()?;
     while is_valid {
         let record = RecordRef::decode(cursor.value())?;
         if record.kind.changes_data() {
             let found = (split_version(cursor.key())?.1, record.to_owned());
-            cursor.live();
+            cursor.mark_live();
             return Ok(Some(found));
         }
-        cursor.dead(0);
+        cursor.mark_dead(0);
         writes.statistics.steps += 1;
         is_valid = cursor.advance()?;
     }
     Ok(None)
 }
 
-fn find_from(
+fn seek_record_where(
     writes: &mut SteppingCursor<'_>,
     key: &Key,
     is_wanted: impl Fn(Ts, &RecordRef<'_>) -> bool,
 ) -> Result<Option<(Ts, WriteRecord)>> {
-    while let Some((ts, write)) = record_of(writes, key)? {
+    while let Some((ts, write)) = current_record(writes, key)? {
         if is_wanted(ts, &write) {
             return Ok(Some((ts, write.to_owned())));
         }
-        writes.forward()?;
+        writes.step_forward()?;
     }
     Ok(None)
 }
 
 /// Loads a value that is too long to be inlined.
-pub(crate) fn long_value(view: &dyn View, key: &Key, start_ts: Ts) -> Result<Bytes> {
-    view.get(ColumnFamily::Default, &key.at(start_ts))?.ok_or_else(|| {
+pub(crate) fn load_long_value(view: &dyn View, key: &Key, start_ts: Ts) -> Result<Bytes> {
+    view.get(ColumnFamily::Default, &key.with_ts(start_ts))?.ok_or_else(|| {
         let what = format!("the value of {key:?} written at {start_ts}");
         skerry_raftstore::Error::Corrupted { what, reason: "it is not there".to_string() }.into()
     })
 }
 
 /// Returns the value that the owner of `lock` has prewritten, if any.
-pub(super) fn value_of_lock(view: &dyn View, key: &Key, lock: Lock) -> Result<Option<Bytes>> {
+pub(super) fn load_lock_value(view: &dyn View, key: &Key, lock: Lock) -> Result<Option<Bytes>> {
     match (lock.kind, lock.short_value) {
         (LockKind::Put, Some(value)) => Ok(Some(value)),
-        (LockKind::Put, None) => long_value(view, key, lock.start_ts).map(Some),
+        (LockKind::Put, None) => load_long_value(view, key, lock.start_ts).map(Some),
         _ => Ok(None),
     }
 }

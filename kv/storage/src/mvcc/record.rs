@@ -10,12 +10,12 @@
 use bytes::Bytes;
 use skerry_proto::types::Ts;
 
-use super::fields::{self, Fields};
+use super::fields::{self, FieldDecoder};
 use super::{RecordKind, WriteRecord};
 use crate::error::Result;
 
 impl RecordKind {
-    const fn letter(self) -> u8 {
+    const fn to_tag(self) -> u8 {
         match self {
             RecordKind::Put => b'P',
             RecordKind::Delete => b'D',
@@ -24,9 +24,9 @@ impl RecordKind {
         }
     }
 
-    fn of_letter(letter: u8) -> Option<RecordKind> {
+    fn from_tag(letter: u8) -> Option<RecordKind> {
         let all = [RecordKind::Put, RecordKind::Delete, RecordKind::Lock, RecordKind::Rollback];
-        all.into_iter().find(|kind| kind.letter() == letter)
+        all.into_iter().find(|kind| kind.to_tag() == letter)
     }
 }
 
@@ -34,7 +34,7 @@ impl WriteRecord {
     pub fn encode(&self) -> Bytes {
         let value_bytes = self.short_value.as_ref().map_or(0, Bytes::len);
         let mut bytes = Vec::with_capacity(17 + value_bytes);
-        bytes.extend_from_slice(&[fields::FORMAT, self.kind.letter()]);
+        bytes.extend_from_slice(&[fields::FORMAT_VERSION, self.kind.to_tag()]);
         fields::put_ts(&mut bytes, self.start_ts);
         if self.overlapped_rollback {
             bytes.push(b'o');
@@ -62,19 +62,20 @@ pub struct RecordRef<'a> {
 
 impl<'a> RecordRef<'a> {
     pub fn decode(bytes: &'a [u8]) -> Result<RecordRef<'a>> {
-        let mut fields = Fields::of("a commit record", bytes)?;
-        let letter = fields.byte()?;
-        let kind = RecordKind::of_letter(letter).ok_or_else(|| fields.unknown("kind", letter))?;
-        let start_ts = fields.ts()?;
+        let mut fields = FieldDecoder::new("a commit record", bytes)?;
+        let letter = fields.read_u8()?;
+        let kind =
+            RecordKind::from_tag(letter).ok_or_else(|| fields.unknown_tag_error("kind", letter))?;
+        let start_ts = fields.read_ts()?;
         let (overlapped_rollback, protected) = (false, false);
         let mut write =
             RecordRef { kind, start_ts, short_value: None, overlapped_rollback, protected };
         while !fields.is_empty() {
-            match fields.byte()? {
+            match fields.read_u8()? {
                 b'o' => write.overlapped_rollback = true,
                 b'p' => write.protected = true,
-                b'v' => write.short_value = Some(fields.bytes()?),
-                other => return Err(fields.unknown("field", other)),
+                b'v' => write.short_value = Some(fields.read_bytes()?),
+                other => return Err(fields.unknown_tag_error("field", other)),
             }
         }
         Ok(write)

@@ -24,19 +24,19 @@ pub struct ReadRules {
     pub ts: Ts,
     pub isolation: Isolation,
     /// Start timestamps of transactions whose locks can be ignored: they are rolled back, or commit above `ts`.
-    pub resolved: BTreeSet<Ts>,
+    pub resolved_locks: BTreeSet<Ts>,
     /// Start timestamps of transactions that are known to have committed at or below `ts`.
-    pub committed: BTreeSet<Ts>,
+    pub committed_locks: BTreeSet<Ts>,
     /// Set if the store will check these two lists after the read.
-    pub passed: Option<PassedLocks>,
+    pub bypassed_locks: Option<BypassedLocks>,
 }
 
 /// The locks that a read has passed on its client's word: one for each start timestamp and primary key. Clones share
 /// them, and only clones are equal.
 #[derive(Clone, Debug, Default)]
-pub struct PassedLocks(Arc<Mutex<BTreeMap<(Ts, Bytes), Lock>>>);
+pub struct BypassedLocks(Arc<Mutex<BTreeMap<(Ts, Bytes), Lock>>>);
 
-impl PassedLocks {
+impl BypassedLocks {
     fn add(&self, lock: &Lock) {
         let bare = Lock::new(lock.kind, lock.primary.clone(), lock.start_ts, lock.ttl_ms);
         let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -49,13 +49,13 @@ impl PassedLocks {
     }
 }
 
-impl PartialEq for PassedLocks {
-    fn eq(&self, other: &PassedLocks) -> bool {
+impl PartialEq for BypassedLocks {
+    fn eq(&self, other: &BypassedLocks) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 }
 
-impl Eq for PassedLocks {}
+impl Eq for BypassedLocks {}
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Isolation {
@@ -70,11 +70,11 @@ pub enum Isolation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LockCheck {
     /// Ignore the lock and read the records.
-    Pass,
+    Ignore,
     /// The key cannot be read until the outcome of the lock's transaction is known.
     Blocked,
     /// The transaction has committed, so the lock holds the newest version.
-    SeeThrough,
+    ReadThrough,
 }
 
 impl ReadRules {
@@ -86,19 +86,19 @@ impl ReadRules {
     /// Decides whether `lock` blocks the read.
     pub fn check_lock(&self, key: &Key, lock: &Lock) -> Result<LockCheck> {
         if !lock.blocks_read_at(self.ts) || self.isolation == Isolation::ReadCommitted {
-            return Ok(LockCheck::Pass);
+            return Ok(LockCheck::Ignore);
         }
-        let is_resolved = self.resolved.contains(&lock.start_ts);
-        if is_resolved || self.committed.contains(&lock.start_ts) {
-            if let Some(passed) = &self.passed {
+        let is_resolved = self.resolved_locks.contains(&lock.start_ts);
+        if is_resolved || self.committed_locks.contains(&lock.start_ts) {
+            if let Some(passed) = &self.bypassed_locks {
                 passed.add(lock);
             }
-            return Ok(if is_resolved { LockCheck::Pass } else { LockCheck::SeeThrough });
+            return Ok(if is_resolved { LockCheck::Ignore } else { LockCheck::ReadThrough });
         }
         // While its primary key is locked, a two-phase transaction has not committed. (One-phase locks are in memory.)
         let in_two_phases = !lock.use_async_commit && !lock.one_phase;
         if self.ts == Ts::MAX && in_two_phases && lock.primary == key.user_key()? {
-            return Ok(LockCheck::Pass);
+            return Ok(LockCheck::Ignore);
         }
         Ok(LockCheck::Blocked)
     }
@@ -106,16 +106,20 @@ impl ReadRules {
 
 impl Mvcc<'_> {
     /// Like [`Mvcc::get`], with the exceptions of `rules`. A value that is taken from a lock has commit timestamp 0.
-    pub fn get_by(&mut self, key: &Key, rules: &ReadRules) -> error::Result<Option<Version>> {
+    pub fn get_with_rules(
+        &mut self,
+        key: &Key,
+        rules: &ReadRules,
+    ) -> error::Result<Option<Version>> {
         let lock = match self.get(key, rules.ts) {
             Err(Error::Locked { lock, .. }) => lock,
             result => return result,
         };
         match rules.check_lock(key, &lock)? {
-            LockCheck::Pass => self.get_committed(key, rules.ts),
+            LockCheck::Ignore => self.get_committed(key, rules.ts),
             LockCheck::Blocked => Err(Error::locked(key, &lock)),
-            LockCheck::SeeThrough => {
-                let value = self.reader.value_under(key, *lock)?;
+            LockCheck::ReadThrough => {
+                let value = self.reader.load_prewritten_value(key, *lock)?;
                 Ok(value.map(|value| Version { value, commit_ts: Ts::ZERO }))
             }
         }

@@ -16,21 +16,21 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use skerry_proto::types::Ts;
-use skerry_raftstore::engine::empty_ranges::{SkippingCursor, Subject};
+use skerry_raftstore::engine::empty_ranges::{ScanTarget, SkippingCursor};
 use skerry_raftstore::engine::{ColumnFamily, Cursor, KeyRange, View};
 
 use super::cursor::{STEPS_BEFORE_SEEK, Statistics, SteppingCursor};
 use super::key::split_version;
-use super::reader::{change_from, long_value, record_of, value_of_lock};
+use super::reader::{current_record, load_lock_value, load_long_value, seek_change_skipping};
 use super::{Key, Lock, LockCheck, ReadRules, RecordKind, Version, WriteRecord};
 use crate::error::Result;
 
 /// The most keys in a batch.
-const BATCH_KEYS: usize = 256;
+const BATCH_KEYS_MAX: usize = 256;
 
 /// One item of a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum ScanItem {
     /// A key and the value that the read sees.
     Value(Key, Version),
     /// A key and the lock that blocks reading it.
@@ -38,10 +38,10 @@ pub enum Found {
 }
 
 /// A key that a scan has passed, and its item.
-pub(crate) type Step = (Key, Option<Found>);
+pub(crate) type ScannedKey = (Key, Option<ScanItem>);
 
 /// A put or delete, with its commit timestamp.
-type Change = Option<(Ts, WriteRecord)>;
+type VisibleRecord = Option<(Ts, WriteRecord)>;
 
 /// A scan in either direction.
 pub struct Scanner<'view> {
@@ -51,10 +51,10 @@ pub struct Scanner<'view> {
     key_only: bool,
     writes: SteppingCursor<'view, Box<SkippingCursor<'view>>>,
     /// The last key whose records were read. The cursor leaves it only if another key is needed.
-    last: Option<Key>,
+    last_key: Option<Key>,
     /// The keys after the current batch; `None` at the end.
-    rest: Option<KeyRange>,
-    batch: VecDeque<(Key, Change)>,
+    remaining: Option<KeyRange>,
+    batch: VecDeque<(Key, VisibleRecord)>,
     /// On the batch's next lock, if it has one.
     locks: Option<SkippingCursor<'view>>,
     processed: Statistics,
@@ -71,7 +71,7 @@ impl<'view> Scanner<'view> {
     ) -> Scanner<'view> {
         let writes = SkippingCursor::new(
             view,
-            Subject::Keys(ColumnFamily::Write),
+            ScanTarget::Keys(ColumnFamily::Write),
             range,
             rules.ts.get(),
             reverse,
@@ -82,8 +82,8 @@ impl<'view> Scanner<'view> {
             reverse,
             key_only,
             writes: SteppingCursor::new(Box::new(writes)),
-            last: None,
-            rest: Some(range.clone()),
+            last_key: None,
+            remaining: Some(range.clone()),
             batch: VecDeque::new(),
             locks: None,
             processed: Statistics::default(),
@@ -91,7 +91,7 @@ impl<'view> Scanner<'view> {
     }
 
     /// Returns the next item, or `None` at the end of the range. `wanted` is as for [`Scanner::step`].
-    pub fn find_next(&mut self, wanted: usize) -> Result<Option<Found>> {
+    pub fn next_item(&mut self, wanted: usize) -> Result<Option<ScanItem>> {
         while let Some((_, found)) = self.step(wanted)? {
             if found.is_some() {
                 return Ok(found);
@@ -102,7 +102,7 @@ impl<'view> Scanner<'view> {
 
     /// Returns the next key with its item, if it has one, or `None` at the end of the range. Reads ahead by at most
     /// `wanted` values.
-    pub fn step(&mut self, wanted: usize) -> Result<Option<Step>> {
+    pub fn step(&mut self, wanted: usize) -> Result<Option<ScannedKey>> {
         if self.batch.is_empty() && self.locks.is_none() {
             self.read_batch(wanted)?;
         }
@@ -112,7 +112,7 @@ impl<'view> Scanner<'view> {
                 let change =
                     if has_records { self.batch.pop_front().and_then(|it| it.1) } else { None };
                 match self.rules.check_lock(&key, &lock)? {
-                    LockCheck::Pass => (key, change),
+                    LockCheck::Ignore => (key, change),
                     check => return Ok(Some((key.clone(), self.item_for_lock(key, check, lock)?))),
                 }
             }
@@ -133,22 +133,25 @@ impl<'view> Scanner<'view> {
 
     /// Steps 1 and 2.
     fn read_batch(&mut self, mut wanted: usize) -> Result<()> {
-        let Some(mut covered) = self.rest.take() else { return Ok(()) };
+        let Some(mut covered) = self.remaining.take() else { return Ok(()) };
         while let Some(key) = self.next_key()? {
-            let (change, dead_from) =
-                if self.reverse { self.read_upward(&key)? } else { self.read_downward(&key)? };
+            let (change, dead_from) = if self.reverse {
+                self.read_from_oldest(&key)?
+            } else {
+                self.read_from_newest(&key)?
+            };
             let has_value = change.as_ref().is_some_and(|(_, it)| it.kind == RecordKind::Put);
             wanted = wanted.saturating_sub(has_value.into());
             match dead_from.filter(|_| !has_value) {
-                Some(ts) => self.writes.inner.dead(ts.get()),
-                None => self.writes.inner.live_at(key.as_bytes()),
+                Some(ts) => self.writes.inner.mark_dead(ts.get()),
+                None => self.writes.inner.mark_live_at(key.as_bytes()),
             }
             self.batch.push_back((key.clone(), change));
-            let key = self.last.insert(key);
-            if wanted == 0 || self.batch.len() == BATCH_KEYS {
+            let key = self.last_key.insert(key);
+            if wanted == 0 || self.batch.len() == BATCH_KEYS_MAX {
                 // The scan may end here.
                 self.writes.inner.pause_after(key.as_bytes());
-                let rest = self.rest.insert(covered.clone());
+                let rest = self.remaining.insert(covered.clone());
                 match self.reverse {
                     false => (covered.end, rest.start) = (key.versions_end(), key.versions_end()),
                     true => (covered.start, rest.end) = (key.to_bytes(), key.to_bytes()),
@@ -158,19 +161,19 @@ impl<'view> Scanner<'view> {
         }
         let mut locks = SkippingCursor::new(
             self.view,
-            Subject::Keys(ColumnFamily::Lock),
+            ScanTarget::Keys(ColumnFamily::Lock),
             &covered,
             0,
             self.reverse,
         );
         self.processed.seeks += 1;
-        self.locks = locks.begin()?.then_some(locks);
+        self.locks = locks.seek_to_start()?.then_some(locks);
         Ok(())
     }
 
     /// Moves the record cursor to the next key, past the remaining versions of the last one.
     fn next_key(&mut self) -> Result<Option<Key>> {
-        match (&self.last, self.reverse) {
+        match (&self.last_key, self.reverse) {
             (None, false) => self.writes.seek_to_first()?,
             (None, true) => self.writes.seek_to_last()?,
             (Some(last), false) => self.writes.seek(&last.versions_end())?,
@@ -178,31 +181,31 @@ impl<'view> Scanner<'view> {
             (Some(last), true) => self.writes.seek_for_previous(last.as_bytes())?,
         };
         let Some(version) = self.writes.key() else {
-            self.writes.inner.exhausted();
+            self.writes.inner.mark_exhausted();
             return Ok(None);
         };
-        Ok(Some(Key::from_engine(split_version(version)?.0)))
+        Ok(Some(Key::from_encoded(split_version(version)?.0)))
     }
 
     /// Returns the visible change of `key`, starting on its newest version. Also returns a timestamp from which on all
     /// reads see the same, unless the key has records above the read.
-    fn read_downward(&mut self, key: &Key) -> Result<(Change, Option<Ts>)> {
+    fn read_from_newest(&mut self, key: &Key) -> Result<(VisibleRecord, Option<Ts>)> {
         let newest = self
             .writes
             .key()
-            .and_then(|version| key.ts_of(version))
+            .and_then(|version| key.version_ts(version))
             .filter(|ts| *ts <= self.rules.ts);
         if newest.is_none() {
-            self.writes.seek(&key.at(self.rules.ts))?;
+            self.writes.seek(&key.with_ts(self.rules.ts))?;
         }
-        Ok((change_from(self.view, &mut self.writes, key)?, newest))
+        Ok((seek_change_skipping(self.view, &mut self.writes, key)?, newest))
     }
 
-    /// Like `read_downward`, starting on the oldest version.
-    fn read_upward(&mut self, key: &Key) -> Result<(Change, Option<Ts>)> {
+    /// Like `read_from_newest`, starting on the oldest version.
+    fn read_from_oldest(&mut self, key: &Key) -> Result<(VisibleRecord, Option<Ts>)> {
         let (mut change, mut newest) = (None, None);
         for _ in 0..STEPS_BEFORE_SEEK {
-            let Some((ts, record)) = record_of(&self.writes, key)? else {
+            let Some((ts, record)) = current_record(&self.writes, key)? else {
                 return Ok((change, newest));
             };
             if ts > self.rules.ts {
@@ -212,10 +215,10 @@ impl<'view> Scanner<'view> {
                 change = Some((ts, record.to_owned()));
             }
             newest = Some(ts);
-            self.writes.back()?;
+            self.writes.step_back()?;
         }
-        self.writes.seek(&key.at(Ts::MAX))?;
-        self.read_downward(key)
+        self.writes.seek(&key.with_ts(Ts::MAX))?;
+        self.read_from_newest(key)
     }
 
     /// Takes the next lock, unless a key of the batch comes before it.
@@ -227,8 +230,8 @@ impl<'view> Scanner<'view> {
         if self.batch.front().is_some_and(|(written, _)| comes_first(written.as_bytes())) {
             return Ok(None);
         }
-        let found = (Key::from_engine(locks.key()), Lock::decode(locks.value())?);
-        locks.live();
+        let found = (Key::from_encoded(locks.key()), Lock::decode(locks.value())?);
+        locks.mark_live();
         self.processed.steps += 1;
         if !locks.advance()? {
             self.locks = None;
@@ -237,14 +240,19 @@ impl<'view> Scanner<'view> {
     }
 
     /// Returns the item for a lock that cannot be ignored, or `None` for a committed delete.
-    fn item_for_lock(&mut self, key: Key, check: LockCheck, lock: Lock) -> Result<Option<Found>> {
+    fn item_for_lock(
+        &mut self,
+        key: Key,
+        check: LockCheck,
+        lock: Lock,
+    ) -> Result<Option<ScanItem>> {
         if check == LockCheck::Blocked {
-            return Ok(Some(Found::Locked(key, lock)));
+            return Ok(Some(ScanItem::Locked(key, lock)));
         }
         self.processed.processed_versions += 1;
-        let value = value_of_lock(self.view, &key, lock)?;
+        let value = load_lock_value(self.view, &key, lock)?;
         let value = value.map(|value| if self.key_only { Bytes::new() } else { value });
-        Ok(value.map(|value| Found::Value(key, Version { value, commit_ts: Ts::ZERO })))
+        Ok(value.map(|value| ScanItem::Value(key, Version { value, commit_ts: Ts::ZERO })))
     }
 
     /// Returns the item for the newest visible record, or `None` if that is missing or a delete.
@@ -252,7 +260,7 @@ impl<'view> Scanner<'view> {
         &mut self,
         key: Key,
         record: Option<(Ts, WriteRecord)>,
-    ) -> Result<Option<Found>> {
+    ) -> Result<Option<ScanItem>> {
         let Some((commit_ts, write)) = record else { return Ok(None) };
         self.processed.processed_versions += 1;
         if write.kind == RecordKind::Delete {
@@ -261,9 +269,9 @@ impl<'view> Scanner<'view> {
         let value = match write.short_value {
             _ if self.key_only => Bytes::new(),
             Some(value) => value,
-            None => long_value(self.view, &key, write.start_ts)?,
+            None => load_long_value(self.view, &key, write.start_ts)?,
         };
         self.processed.processed_bytes += (key.as_bytes().len() + value.len()) as u64;
-        Ok(Some(Found::Value(key, Version { value, commit_ts })))
+        Ok(Some(ScanItem::Value(key, Version { value, commit_ts })))
     }
 }

@@ -116,8 +116,9 @@ impl Runner {
     }
 
     fn record(&self, key: &str, commit: u64, kind: RecordKind, start: u64, value: Option<Bytes>) {
-        let (key, mut changes) = (Key::of(key.as_bytes()), Changes::new());
-        let short = value.and_then(|value| changes.place_value(&key, Ts::from(start), value));
+        let (key, mut changes) = (Key::from_user_key(key.as_bytes()), Changes::new());
+        let short =
+            value.and_then(|value| changes.inline_or_put_value(&key, Ts::from(start), value));
         changes.put_record(&key, Ts::from(commit), &WriteRecord::new(kind, Ts::from(start), short));
         self.write(changes);
     }
@@ -135,16 +136,16 @@ impl Runner {
         let mut lock = Lock::new(kind, primary, Ts::from(start), 3_000);
         lock.short_value =
             (kind == LockKind::Put).then(|| Bytes::copy_from_slice(value.as_bytes()));
-        (Key::of(key.as_bytes()), lock)
+        (Key::from_user_key(key.as_bytes()), lock)
     }
 
     fn get(&self, keys: &[String], rules: &ReadRules, cost: bool) -> Result<String> {
         let view = self.engine.view();
-        let keys: Vec<Key> = keys.iter().map(|key| Key::of(key.as_bytes())).collect();
-        let mut mvcc = Mvcc::new(Reader::new(&*view));
+        let keys: Vec<Key> = keys.iter().map(|key| Key::from_user_key(key.as_bytes())).collect();
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view));
         let mut output = String::new();
         for key in &keys {
-            let answer = match mvcc.get_by(key, rules) {
+            let answer = match mvcc.get_with_rules(key, rules) {
                 Ok(Some(version)) => show_version(&version),
                 Ok(None) => "nothing".to_string(),
                 Err(Error::Locked { lock, .. }) => format!("locked: {}", show_lock(&lock)),
@@ -198,9 +199,9 @@ impl goldenscript::Runner for Runner {
             }
             Command::Rollback { key, start, protected } => {
                 let (key, start, mut changes) =
-                    (Key::of(key.as_bytes()), Ts::from(*start), Changes::new());
+                    (Key::from_user_key(key.as_bytes()), Ts::from(*start), Changes::new());
                 let view = self.engine.view();
-                let write = match Reader::new(&*view).record_at(&key, start)? {
+                let write = match MvccReader::new(&*view).record_at(&key, start)? {
                     Some(write) => WriteRecord { overlapped_rollback: true, ..write },
                     None => WriteRecord::rollback(start, *protected),
                 };
@@ -237,8 +238,8 @@ impl Runner {
                 };
                 let rules = ReadRules {
                     isolation,
-                    resolved: resolved.map(Ts::from).into_iter().collect(),
-                    committed: committed.map(Ts::from).into_iter().collect(),
+                    resolved_locks: resolved.map(Ts::from).into_iter().collect(),
+                    committed_locks: committed.map(Ts::from).into_iter().collect(),
                     ..rules(*at)
                 };
                 self.get(keys, &rules, *cost)?
@@ -246,7 +247,7 @@ impl Runner {
             Command::Scan { range, at, reverse, key_only, limit, committed, cost } => {
                 let (from, to) = range.split_once("..").ok_or("a range is from..to")?;
                 let rules = ReadRules {
-                    committed: committed.map(Ts::from).into_iter().collect(),
+                    committed_locks: committed.map(Ts::from).into_iter().collect(),
                     ..rules(*at)
                 };
                 let (view, range) = (self.engine.view(), range_of(from, to));
@@ -255,10 +256,10 @@ impl Runner {
                 let mut output = String::new();
                 for found in &found {
                     match found {
-                        Found::Value(key, version) => {
+                        ScanItem::Value(key, version) => {
                             writeln!(output, "{key:?} {}", show_version(version))?;
                         }
-                        Found::Locked(key, lock) => {
+                        ScanItem::Locked(key, lock) => {
                             writeln!(output, "{key:?} locked: {}", show_lock(lock))?;
                         }
                     }
@@ -269,14 +270,14 @@ impl Runner {
                 output
             }
             Command::Record { key, start } => {
-                let (view, key) = (self.engine.view(), Key::of(key.as_bytes()));
-                let (reader, start_ts) = (Reader::new(&*view), Ts::from(*start));
-                match Mvcc::new(Reader::new(&*view)).recorded_state(&key, start_ts).unwrap() {
-                    State::Committed(commit_ts) => {
+                let (view, key) = (self.engine.view(), Key::from_user_key(key.as_bytes()));
+                let (reader, start_ts) = (MvccReader::new(&*view), Ts::from(*start));
+                match Mvcc::new(MvccReader::new(&*view)).recorded_state(&key, start_ts).unwrap() {
+                    TxnKeyState::Committed(commit_ts) => {
                         let kind = reader.record_at(&key, commit_ts)?.expect("it was found").kind;
                         format!("committed at {} ({kind:?})", commit_ts.get())
                     }
-                    State::RolledBack => "rolled back".to_string(),
+                    TxnKeyState::RolledBack => "rolled back".to_string(),
                     _ => match reader.record_at(&key, start_ts)? {
                         Some(write) => format!("nothing; at that time stands: {}", cell(&write)),
                         None => "nothing".to_string(),
@@ -296,11 +297,11 @@ fn scan(
     reverse: bool,
     key_only: bool,
     limit: usize,
-) -> Result<(Vec<Found>, Statistics)> {
+) -> Result<(Vec<ScanItem>, Statistics)> {
     let mut found = Vec::new();
     let mut scan = Scanner::new(view, range, rules, reverse, key_only);
     while found.len() < limit
-        && let Some(next) = scan.find_next(limit - found.len())?
+        && let Some(next) = scan.next_item(limit - found.len())?
     {
         found.push(next);
     }
@@ -323,13 +324,13 @@ impl View for Filtered {
         self.0.cursor(family, range)
     }
 
-    fn cursor_of_versions(
+    fn version_cursor(
         &self,
         family: ColumnFamily,
         range: &KeyRange,
     ) -> skerry_raftstore::Result<Box<dyn Cursor + '_>> {
         let (key, _) = key::split_version(&range.start).expect("it begins with a version");
-        let end = Key::from_engine(key).versions_end();
+        let end = Key::from_encoded(key).versions_end();
         self.0.cursor(family, &KeyRange { start: range.start.clone(), end })
     }
 }
@@ -341,9 +342,9 @@ fn a_reader_of_several_keys_sees_the_versions_of_all() {
         runner.record(key, 10, RecordKind::Put, 5, Some(Bytes::from_static(b"v")));
     }
     let view = Filtered(runner.engine.view());
-    let keys = ["c", "a", "b"].map(|key| Key::of(key.as_bytes()));
+    let keys = ["c", "a", "b"].map(|key| Key::from_user_key(key.as_bytes()));
     for read_together in [&keys[..], &keys[1..2]] {
-        let mut mvcc = Mvcc::new(Reader::new(&view));
+        let mut mvcc = Mvcc::new(MvccReader::new(&view));
         for key in read_together {
             let found = mvcc.get(key, Ts::from(20)).expect("memory can be read");
             assert!(found.is_some(), "{key:?} of {read_together:?}");
@@ -354,20 +355,22 @@ fn a_reader_of_several_keys_sees_the_versions_of_all() {
 #[test]
 fn a_reader_that_knows_of_a_commit_sees_a_long_value_through_its_lock() {
     let runner = Runner::default();
-    let (key, start_ts, mut changes) = (Key::of(b"k"), Ts::from(5), Changes::new());
+    let (key, start_ts, mut changes) = (Key::from_user_key(b"k"), Ts::from(5), Changes::new());
     let value = Bytes::from(vec![7; SHORT_VALUE_BYTES_MAX + 1]);
-    let short_value = changes.place_value(&key, start_ts, value.clone());
+    let short_value = changes.inline_or_put_value(&key, start_ts, value.clone());
     let lock = Lock::new(LockKind::Put, Bytes::from_static(b"elsewhere"), start_ts, 0);
     changes.put_lock(&key, &Lock { short_value, ..lock });
     runner.write(changes);
-    let rules = ReadRules { committed: [start_ts].into(), ..ReadRules::at(Ts::from(20)) };
+    let rules = ReadRules { committed_locks: [start_ts].into(), ..ReadRules::at(Ts::from(20)) };
     let (view, version) = (runner.engine.view(), Version { value, commit_ts: Ts::ZERO });
-    let read = Mvcc::new(Reader::new(&*view)).get_by(&key, &rules).expect("memory can be read");
+    let read = Mvcc::new(MvccReader::new(&*view))
+        .get_with_rules(&key, &rules)
+        .expect("memory can be read");
     assert_eq!(read, Some(version.clone()));
     for reverse in [false, true] {
         let (found, _) = scan(&*view, &range_of("", ""), rules.clone(), reverse, false, 9)
             .expect("memory can be read");
-        assert_eq!(found, [Found::Value(key.clone(), version.clone())]);
+        assert_eq!(found, [ScanItem::Value(key.clone(), version.clone())]);
     }
 }
 

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use skerry_proto::kvrpcpb::ChecksumAlgorithm;
 
 use super::RawStore;
-use super::key::KeyForm;
-use super::walk::Walk;
+use super::key::RawKeyCodec;
+use super::range_scanner::RangeScanner;
 use crate::error::{Error, Result};
 use crate::storage::read_pool::ReadJob;
 use crate::storage::{RegionView, RequestContext};
@@ -35,18 +35,18 @@ impl RawStore {
         algorithm: i32,
         ranges: Vec<(Bytes, Bytes)>,
     ) -> Result<Checksum> {
-        let keys = self.admit(context, "")?;
+        let codec = self.check_request(context, "")?;
         if ChecksumAlgorithm::try_from(algorithm) != Ok(ChecksumAlgorithm::Crc64Xor) {
             return Err(Error::UnknownAlgorithm(algorithm));
         }
         let now_seconds = self.now_seconds();
         let view = self.storage.async_snapshot(context).await?;
-        let mut walks = VecDeque::with_capacity(ranges.len());
+        let mut scanners = VecDeque::with_capacity(ranges.len());
         for (start, end) in &ranges {
-            walks.extend(Walk::over(&view, keys, start, end, false)?);
+            scanners.extend(RangeScanner::new(&view, codec, start, end, false)?);
         }
         let sum = Checksum::default();
-        self.reads.run(ChecksumJob { view, walks, keys, now_seconds, sum }).await
+        self.read_pool.run(ChecksumJob { view, scanners, codec, now_seconds, sum }).await
     }
 }
 
@@ -64,8 +64,8 @@ impl Checksum {
 struct ChecksumJob {
     view: RegionView,
     /// The unfinished ranges. The first is in progress.
-    walks: VecDeque<Walk>,
-    keys: KeyForm,
+    scanners: VecDeque<RangeScanner>,
+    codec: RawKeyCodec,
     now_seconds: u64,
     sum: Checksum,
 }
@@ -73,16 +73,16 @@ struct ChecksumJob {
 impl ReadJob for ChecksumJob {
     type Output = Checksum;
 
-    fn slice(&mut self) -> Result<Option<Checksum>> {
-        let Some(walk) = self.walks.front_mut() else { return Ok(Some(self.sum)) };
-        let finished = walk.slice(&self.view, self.now_seconds, |key, user| {
-            self.sum.add(&self.keys.client_key(key)?, user);
+    fn run_slice(&mut self) -> Result<Option<Checksum>> {
+        let Some(walk) = self.scanners.front_mut() else { return Ok(Some(self.sum)) };
+        let finished = walk.scan_slice(&self.view, self.now_seconds, |key, user| {
+            self.sum.add(&self.codec.decode_key(key)?, user);
             Ok(ControlFlow::Continue(()))
         })?;
         if finished {
-            self.walks.pop_front();
+            self.scanners.pop_front();
         }
-        Ok(self.walks.is_empty().then_some(self.sum))
+        Ok(self.scanners.is_empty().then_some(self.sum))
     }
 }
 

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 
 use super::RawStore;
-use super::value::{StoredValue, check_time};
+use super::value::{StoredValue, check_time_known};
 use crate::error::Result;
 use crate::storage::{Permit, RequestContext, check_not_reserved};
 
@@ -43,7 +43,7 @@ pub enum Swap {
 
 /// The result of a compare-and-swap.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Swapped {
+pub struct SwapResult {
     /// Whether the value matched and was swapped.
     pub succeeded: bool,
     /// The value found, whether or not it matched.
@@ -58,8 +58,8 @@ impl RawStore {
         family: &str,
         request: CompareAndSwap,
         permit: Permit,
-    ) -> Result<Swapped> {
-        let key = self.admit(context, family)?.point(&request.key)?;
+    ) -> Result<SwapResult> {
+        let key = self.check_request(context, family)?.encode_key(&request.key)?;
         let latch = self.latches.acquire([key.clone()]).await;
         let view = self.storage.async_snapshot(context).await?;
         let term = Some(view.term);
@@ -68,16 +68,16 @@ impl RawStore {
         let value = stored.map(StoredValue::decode).transpose()?;
         let live = value.map_or(Ok(None), |value| value.live_at(now_seconds))?;
         let expiry = live.as_ref().and_then(|value| value.expiry);
-        let previous = live.map(|value| value.user);
+        let previous = live.map(|value| value.user_value);
         if previous != request.expected {
-            return Ok(Swapped { succeeded: false, previous });
+            return Ok(SwapResult { succeeded: false, previous });
         }
 
         let new = match request.swap {
             Swap::Put { value, ttl_seconds } => {
                 Some(StoredValue::new(value, ttl_seconds, now_seconds))
             }
-            Swap::PutKeepingTtl { value } => Some(StoredValue { user: value, expiry }),
+            Swap::PutKeepingTtl { value } => Some(StoredValue { user_value: value, expiry }),
             Swap::Delete => None,
         };
         let mut batch = WriteBatch::new();
@@ -86,13 +86,13 @@ impl RawStore {
                 permit.check_quota()?;
                 check_not_reserved(&key)?;
                 self.storage.check_disk_space(context)?;
-                check_time(value.expiry.is_some(), now_seconds)?;
+                check_time_known(value.expiry.is_some(), now_seconds)?;
                 batch.put(ColumnFamily::Raw, key, value.encode());
             }
             None => batch.delete(ColumnFamily::Raw, key),
         }
         let context = RequestContext { term, ..*context };
-        self.storage.async_write(&context, batch, permit.holding(latch)).await?;
-        Ok(Swapped { succeeded: true, previous })
+        self.storage.async_write(&context, batch, permit.with_guard(latch)).await?;
+        Ok(SwapResult { succeeded: true, previous })
     }
 }

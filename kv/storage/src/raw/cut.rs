@@ -19,7 +19,7 @@
 //! Checked by `a_region_is_pinned_if_it_has_stayed_or_was_not_written` and
 //! `the_raw_pairs_of_all_regions_are_of_one_moment`.
 //!
-//! A backup that dies cannot block clients: a write that has waited for [`HOLD_MAX`] abandons the cut, and views that
+//! A backup that dies cannot block clients: a write that has waited for [`HOLD_TIMEOUT`] abandons the cut, and views that
 //! are no longer read are dropped.
 //!
 //! A backup that range deletions keep interrupting can also delay those ([`RawStore::delay_deletions`]).
@@ -48,19 +48,19 @@ use crate::planted::planted;
 use crate::storage::{RegionView, RequestContext};
 
 /// The longest that a write waits for a cut.
-pub const HOLD_MAX: Duration = Duration::from_millis(500);
+pub const HOLD_TIMEOUT: Duration = Duration::from_millis(500);
 /// A cut is dropped after this time without use. Its views keep deleted files on the disk.
-pub const IDLE_MAX: Duration = Duration::from_secs(60);
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Range deletions go on this long after a backup last asked to delay them.
 const DELETION_DELAY: Duration = Duration::from_secs(30);
 /// How long one step waits for regions to confirm their leadership, while no write is held.
-const CONFIRM_PATIENCE: Duration = Duration::from_secs(1);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 /// A further cut displaces the oldest.
 const CUTS_MAX: usize = 4;
 /// A further delay of range deletions displaces the one that ends first.
 const DELETION_DELAYS_MAX: usize = 64;
 /// Regions that confirm their leadership concurrently.
-const VIEWS_TOGETHER: usize = 256;
+const CONCURRENT_VIEWS_MAX: usize = 256;
 
 /// The cuts of one store, by id.
 #[derive(Default)]
@@ -68,36 +68,36 @@ pub struct Cuts {
     /// Whether any cut holds writes. Lets all other writes skip the mutex.
     is_holding: AtomicBool,
     cuts: Mutex<BTreeMap<u64, Cut>>,
-    /// Has a further reference for each result of [`Cuts::exclude`].
+    /// Has a further reference for each result of [`Cuts::try_block_cuts`].
     exclusions: Arc<()>,
     /// By id: until when range deletions wait, on the monotonic clock.
     deletion_delays: Mutex<BTreeMap<u64, Duration>>,
 }
 
 struct Cut {
-    stage: Stage,
+    stage: CutStage,
     /// On the monotonic clock.
     used_at: Duration,
 }
 
-enum Stage {
+enum CutStage {
     Prepared,
     /// Dropping the senders wakes the waiting writes.
-    Holding(Held, Vec<oneshot::Sender<()>>),
-    Pinned(Pinned),
+    Holding(HoldState, Vec<oneshot::Sender<()>>),
+    Pinned(PinnedViews),
 }
 
 /// The store at step 2.
 #[derive(Clone)]
-struct Held {
+struct HoldState {
     /// The terms and versions of its leaders, by region id.
     terms: BTreeMap<u64, (Term, u64)>,
     /// That of the change log.
     sequence: u64,
-    at: Duration,
+    started_at: Duration,
 }
 
-struct Pinned {
+struct PinnedViews {
     /// By region id.
     unconfirmed: BTreeMap<u64, RegionView>,
     /// By start key. They do not overlap.
@@ -107,7 +107,7 @@ struct Pinned {
     held_for: Duration,
 }
 
-impl Pinned {
+impl PinnedViews {
     fn view_at(&self, boundary: &[u8]) -> Option<&RegionView> {
         let (_, view) = self.views.range::<[u8], _>((Unbounded, Included(boundary))).next_back()?;
         view.region.contains_key(boundary).then_some(view)
@@ -144,13 +144,13 @@ impl Pinned {
 
 impl Cuts {
     /// Returns what a raw write that has just arrived must wait for, if anything.
-    pub fn held(&self) -> Option<impl Future<Output = ()> + use<>> {
+    pub fn wait_for_release(&self) -> Option<impl Future<Output = ()> + use<>> {
         if !self.is_holding.load(Ordering::SeqCst) {
             return None;
         }
         let mut releases = Vec::new();
         for cut in self.lock().values_mut() {
-            if let Stage::Holding(_, waiting) = &mut cut.stage {
+            if let CutStage::Holding(_, waiting) = &mut cut.stage {
                 let (sender, release) = oneshot::channel();
                 waiting.push(sender);
                 releases.push(release);
@@ -161,19 +161,19 @@ impl Cuts {
 
     /// Gives up the cuts that hold writes. A write calls this before it goes on without their release.
     pub fn abandon_holds(&self) {
-        self.change(|cuts| cuts.retain(|_, cut| !matches!(cut.stage, Stage::Holding(..))));
+        self.update(|cuts| cuts.retain(|_, cut| !matches!(cut.stage, CutStage::Holding(..))));
     }
 
     pub fn release(&self, id: u64) {
-        self.change(|cuts| drop(cuts.remove(&id)));
+        self.update(|cuts| drop(cuts.remove(&id)));
         self.deletion_delays().remove(&id);
     }
 
     /// If there is no cut, lets none get its views until the result is dropped. A pinned cut takes no newer ones.
-    pub fn exclude(&self) -> Option<impl Send + use<>> {
-        self.change(|cuts| {
+    pub fn try_block_cuts(&self) -> Option<impl Send + use<>> {
+        self.update(|cuts| {
             for cut in cuts.values_mut() {
-                if let Stage::Pinned(pinned) = &mut cut.stage {
+                if let CutStage::Pinned(pinned) = &mut cut.stage {
                     pinned.sequence = None;
                 }
             }
@@ -182,7 +182,7 @@ impl Cuts {
     }
 
     pub fn release_all(&self) {
-        self.change(BTreeMap::clear);
+        self.update(BTreeMap::clear);
         self.deletion_delays().clear();
     }
 
@@ -202,10 +202,10 @@ impl Cuts {
     }
 
     /// Changes the cuts, and keeps `is_holding` true to them.
-    fn change<T>(&self, change: impl FnOnce(&mut BTreeMap<u64, Cut>) -> T) -> T {
+    fn update<T>(&self, change: impl FnOnce(&mut BTreeMap<u64, Cut>) -> T) -> T {
         let mut cuts = self.lock();
         let result = change(&mut cuts);
-        let is_holding = cuts.values().any(|cut| matches!(cut.stage, Stage::Holding(..)));
+        let is_holding = cuts.values().any(|cut| matches!(cut.stage, CutStage::Holding(..)));
         self.is_holding.store(is_holding, Ordering::SeqCst);
         result
     }
@@ -222,9 +222,9 @@ impl RawStore {
 
     /// Step 1. Returns the regions that this store believes it leads.
     pub fn prepare_cut(&self, id: u64) -> Vec<Arc<Region>> {
-        self.storage.changes().enable();
-        let cut = Cut { stage: Stage::Prepared, used_at: self.clock.monotonic() };
-        self.cuts.change(|cuts| {
+        self.storage.change_log().enable();
+        let cut = Cut { stage: CutStage::Prepared, used_at: self.clock.monotonic() };
+        self.cuts.update(|cuts| {
             cuts.insert(id, cut);
             if cuts.len() > CUTS_MAX {
                 cuts.pop_first();
@@ -236,7 +236,7 @@ impl RawStore {
     /// Step 2.
     pub fn hold_for_cut(&self, id: u64) -> Result<()> {
         if Arc::strong_count(&self.cuts.exclusions) > 1 {
-            return Err(Error::NoCut);
+            return Err(Error::CutNotFound);
         }
         let terms = self
             .storage
@@ -244,10 +244,14 @@ impl RawStore {
             .into_iter()
             .map(|it| (it.view.region.id, term_and_version(&it.view)))
             .collect();
-        let held =
-            Held { terms, sequence: self.storage.changes().sequence(), at: self.clock.monotonic() };
+        let held = HoldState {
+            terms,
+            sequence: self.storage.change_log().sequence(),
+            started_at: self.clock.monotonic(),
+        };
         self.with_cut(id, |stage| {
-            matches!(stage, Stage::Prepared).then(|| *stage = Stage::Holding(held, Vec::new()))
+            matches!(stage, CutStage::Prepared)
+                .then(|| *stage = CutStage::Holding(held, Vec::new()))
         })
     }
 
@@ -258,12 +262,12 @@ impl RawStore {
         store_id: StoreId,
         sleep: impl Fn(Duration) -> F,
     ) -> Result<(Vec<Arc<Region>>, Duration)> {
-        self.end_hold(id, store_id, sleep(HOLD_MAX / 2)).await?;
-        let (mut missing, changes) = (self.led_regions(), self.storage.changes());
+        self.end_hold(id, store_id, sleep(HOLD_TIMEOUT / 2)).await?;
+        let (mut missing, changes) = (self.led_regions(), self.storage.change_log());
         self.with_pinned(id, |pinned| missing.retain(|region| !pinned.covers(region)))?;
         // A region that is being written goes first: if its leader moves before it is confirmed, the cut fails.
         missing.sort_by_cached_key(|region| Reverse(changes.raw_sequence(region.region_id())));
-        let mut reads = pin!(self.views_as_leader(store_id, missing, sleep(CONFIRM_PATIENCE)));
+        let mut reads = pin!(self.views_as_leader(store_id, missing, sleep(CONFIRM_TIMEOUT)));
         while let Some(read) = reads.next().await {
             let raw_sequence = changes.raw_sequence(read.region.region_id());
             self.with_pinned(id, |pinned| pinned.confirm(read, raw_sequence))?;
@@ -281,28 +285,28 @@ impl RawStore {
         patience: impl Future<Output = ()>,
     ) -> Result<()> {
         let held = self.with_cut(id, |stage| match stage {
-            Stage::Holding(held, _) => Some(held.clone()),
+            CutStage::Holding(held, _) => Some(held.clone()),
             _ => None,
         });
-        let Ok(Held { terms, sequence, at }) = held else { return Ok(()) };
+        let Ok(HoldState { terms, sequence, started_at }) = held else { return Ok(()) };
         let (mut views, mut behind) = (Vec::new(), Vec::new());
         for UnconfirmedView { view, is_behind } in self.storage.unconfirmed_views() {
             // An etcd tenant is behind during each of its writes, and has no raw pairs.
-            let is_behind = is_behind && TenantId::of_region(&view.region).is_none();
+            let is_behind = is_behind && TenantId::from_region(&view.region).is_none();
             if is_behind { behind.push(view.region) } else { views.push(view) }
         }
         views.extend(self.views_as_leader(store_id, behind, patience).collect::<Vec<_>>().await);
         // In another term or version, another store may have led some keys in between, and taken writes.
         views.retain(|view| terms.get(&view.region.id) == Some(&term_and_version(view)));
-        let pinned = Pinned {
+        let pinned = PinnedViews {
             unconfirmed: views.into_iter().map(|view| (view.region.id, view)).collect(),
             views: BTreeMap::new(),
             sequence: Some(sequence),
-            held_for: self.clock.monotonic().saturating_sub(at),
+            held_for: self.clock.monotonic().saturating_sub(started_at),
         };
         // The views count only if no write has abandoned the cut meanwhile.
         self.with_cut(id, |stage| {
-            matches!(stage, Stage::Holding(..)).then(|| *stage = Stage::Pinned(pinned))
+            matches!(stage, CutStage::Holding(..)).then(|| *stage = CutStage::Pinned(pinned))
         })
     }
 
@@ -320,37 +324,38 @@ impl RawStore {
     }
 
     /// Marks the cut as still in use.
-    pub fn keep_cut(&self, id: u64) -> Result<()> {
+    pub fn keep_cut_alive(&self, id: u64) -> Result<()> {
         self.with_cut(id, |_| Some(()))
     }
 
-    /// Drops the cuts that were not used for [`IDLE_MAX`].
+    /// Drops the cuts that were not used for [`IDLE_TIMEOUT`].
     pub fn release_idle_cuts(&self) {
         let now = self.clock.monotonic();
-        self.cuts.change(|cuts| cuts.retain(|_, cut| now.saturating_sub(cut.used_at) < IDLE_MAX));
+        self.cuts
+            .update(|cuts| cuts.retain(|_, cut| now.saturating_sub(cut.used_at) < IDLE_TIMEOUT));
     }
 
     /// Returns the cut's view of the region that contains `boundary`.
     pub(super) fn pinned_view(&self, id: u64, boundary: &[u8]) -> Result<RegionView> {
-        self.with_pinned(id, |pinned| pinned.view_at(boundary).cloned())?.ok_or(Error::NoCut)
+        self.with_pinned(id, |pinned| pinned.view_at(boundary).cloned())?.ok_or(Error::CutNotFound)
     }
 
-    fn with_pinned<T>(&self, id: u64, step: impl FnOnce(&mut Pinned) -> T) -> Result<T> {
+    fn with_pinned<T>(&self, id: u64, step: impl FnOnce(&mut PinnedViews) -> T) -> Result<T> {
         self.with_cut(id, |stage| match stage {
-            Stage::Pinned(pinned) => Some(step(pinned)),
+            CutStage::Pinned(pinned) => Some(step(pinned)),
             _ => None,
         })
     }
 
     /// Runs `step` on a cut. It returns `None` if the cut is at another stage.
-    fn with_cut<T>(&self, id: u64, step: impl FnOnce(&mut Stage) -> Option<T>) -> Result<T> {
+    fn with_cut<T>(&self, id: u64, step: impl FnOnce(&mut CutStage) -> Option<T>) -> Result<T> {
         let now = self.clock.monotonic();
-        let done = self.cuts.change(|cuts| {
+        let done = self.cuts.update(|cuts| {
             let cut = cuts.get_mut(&id)?;
             cut.used_at = now;
             step(&mut cut.stage)
         });
-        done.ok_or(Error::NoCut)
+        done.ok_or(Error::CutNotFound)
     }
 
     /// A leader that has lost its majority never gets its view, hence `patience`.
@@ -360,10 +365,12 @@ impl RawStore {
         regions: Vec<Arc<Region>>,
         patience: impl Future<Output = ()>,
     ) -> impl Stream<Item = RegionView> {
-        let contexts: Vec<RequestContext> =
-            regions.iter().map(|it| RequestContext::inside(it, store_id, self.version())).collect();
+        let contexts: Vec<RequestContext> = regions
+            .iter()
+            .map(|it| RequestContext::for_local_leader(it, store_id, self.api_version()))
+            .collect();
         let views = stream::iter(contexts).map(|context| self.storage.async_snapshot(&context));
-        let views = views.buffer_unordered(VIEWS_TOGETHER).take_until(patience);
+        let views = views.buffer_unordered(CONCURRENT_VIEWS_MAX).take_until(patience);
         views.flat_map(stream::iter)
     }
 }
@@ -404,8 +411,8 @@ mod tests {
         }
     }
 
-    fn pinned(sequence: Option<u64>) -> Pinned {
-        Pinned {
+    fn pinned(sequence: Option<u64>) -> PinnedViews {
+        PinnedViews {
             unconfirmed: [(0, view(["", ""], 1, 1))].into(),
             views: BTreeMap::new(),
             sequence,

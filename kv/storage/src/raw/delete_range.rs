@@ -5,7 +5,7 @@ use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 use super::RawStore;
 use crate::error::Refusal;
 use crate::error::{Error, Result};
-use crate::storage::{Permit, RequestContext, clamp};
+use crate::storage::{Permit, RequestContext, clamp_to_region};
 
 impl RawStore {
     /// Removes the part of the range that is inside the region. The range must start there. An end beyond the region is
@@ -17,15 +17,15 @@ impl RawStore {
         (start, end): (&[u8], &[u8]),
         permit: Permit,
     ) -> Result<()> {
-        let form = self.admit(context, family)?;
-        let range = form.range(start, end)?;
+        let form = self.check_request(context, family)?;
+        let range = form.encode_range(start, end)?;
         let view = self.storage.async_snapshot(context).await?;
         if range.bounds().is_empty() {
             return Ok(());
         }
         let begins_inside = view.region.contains_key(&range.start);
         let Some(inside) =
-            clamp(&view.region, form.space, &range.bounds()).filter(|_| begins_inside)
+            clamp_to_region(&view.region, form.space, &range.bounds()).filter(|_| begins_inside)
         else {
             return Err(Error::Refused(Refusal::KeyNotInRegion {
                 key: range.start,

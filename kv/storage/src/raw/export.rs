@@ -11,12 +11,12 @@ use skerry_raftstore::engine::keys::{DataSpace, region_key};
 use skerry_raftstore::engine::{ColumnFamily, KeyRange};
 use skerry_raftstore::shared::changes::ChangeLog;
 
-use super::key::KeyForm;
+use super::key::RawKeyCodec;
 use super::{RawStore, value};
 use crate::error::Result;
 use crate::storage::RegionView;
-use crate::storage::incremental::Incremental;
-use crate::storage::page::{Page, sum_of};
+use crate::storage::export_page::{ExportPage, pair_checksum};
+use crate::storage::incremental::IncrementalExport;
 use crate::storage::read_pool::ReadJob;
 
 impl RawStore {
@@ -28,9 +28,15 @@ impl RawStore {
             Space::Raw | Space::Transactional => DataSpace::Main,
         };
         let view = self.pinned_view(request.cut, &request.start)?;
-        let (keys, now_seconds) = (KeyForm { space, ..self.keys }, self.now_seconds());
-        self.reads
-            .run(ExportJob { changes: self.storage.changes(), view, keys, now_seconds, request })
+        let (codec, now_seconds) = (RawKeyCodec { space, ..self.codec }, self.now_seconds());
+        self.read_pool
+            .run(ExportJob {
+                changes: self.storage.change_log(),
+                view,
+                codec,
+                now_seconds,
+                request,
+            })
             .await
     }
 }
@@ -38,7 +44,7 @@ impl RawStore {
 struct ExportJob {
     changes: Arc<ChangeLog>,
     view: RegionView,
-    keys: KeyForm,
+    codec: RawKeyCodec,
     now_seconds: u64,
     request: ExportRequest,
 }
@@ -46,38 +52,39 @@ struct ExportJob {
 impl ReadJob for ExportJob {
     type Output = ExportResponse;
 
-    fn slice(&mut self) -> Result<Option<ExportResponse>> {
-        let mut page = Page::default();
+    fn run_slice(&mut self) -> Result<Option<ExportResponse>> {
+        let mut page = ExportPage::default();
         let wanted = KeyBounds::new(&self.request.start, &self.request.end);
         let Some(inside) = self.view.region.bounds().clamp(&wanted) else {
-            return Ok(Some(page.end_at(self.request.end.clone())));
+            return Ok(Some(page.into_response(self.request.end.clone())));
         };
         let ExportRequest { start, spans, sum_only, .. } = &self.request;
-        let incremental = Incremental::new(
+        let incremental = IncrementalExport::new(
             &self.changes,
             &self.view,
             ColumnFamily::Raw,
-            self.keys.space,
+            self.codec.space,
             self.now_seconds,
         )?;
-        if let Some(skipped) = incremental.skip(start, spans) {
+        if let Some(skipped) = incremental.skip_unchanged(start, spans) {
             return Ok(Some(skipped));
         }
         let changed = spans.first().and_then(|span| incremental.changed_keys(start, span));
         let (has_all_changes, mut changed) = (changed.is_some(), changed.unwrap_or_default());
         let mut position = incremental.position.unwrap_or_default();
-        let (start, end) = self.keys.space.range(inside.start, inside.end);
-        let mut cursor = self.view.view.cursor_once(ColumnFamily::Raw, &KeyRange { start, end })?;
+        let (start, end) = self.codec.space.range(inside.start, inside.end);
+        let mut cursor =
+            self.view.view.uncached_cursor(ColumnFamily::Raw, &KeyRange { start, end })?;
         let mut is_valid = cursor.seek_to_first()?;
         while is_valid && !page.is_full() {
             let (key, stored) = (cursor.key(), cursor.value());
             page.count_read(key.len() + stored.len());
             let (value, expiry) = value::split(stored)?;
             if self.is_live(expiry, &mut position)? {
-                page.sum += sum_of(key, stored);
+                page.sum += pair_checksum(key, stored);
                 if changed.remove(key) || !sum_only {
                     page.records.push(Record {
-                        key: self.keys.client_key(key)?,
+                        key: self.codec.decode_key(key)?,
                         value: Bytes::copy_from_slice(value),
                         expires_at: expiry.unwrap_or(0),
                         ..Record::default()
@@ -89,7 +96,7 @@ impl ReadJob for ExportJob {
         // The changed keys that the cursor has passed without finding them are gone.
         for key in changed.iter().take_while(|key| !is_valid || &key[..] < cursor.key()) {
             page.records.push(Record {
-                key: self.keys.client_key(key)?,
+                key: self.codec.decode_key(key)?,
                 is_delete: true,
                 ..Record::default()
             });
@@ -103,7 +110,7 @@ impl ReadJob for ExportJob {
         Ok(Some(ExportResponse {
             position,
             has_all_changes,
-            ..page.end_at(Bytes::copy_from_slice(next))
+            ..page.into_response(Bytes::copy_from_slice(next))
         }))
     }
 }

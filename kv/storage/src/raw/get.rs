@@ -7,8 +7,8 @@ use skerry_raftstore::engine::ColumnFamily;
 use super::value::StoredValue;
 use super::{INLINE_KEYS_MAX, RawStore};
 use crate::error::Result;
-use crate::storage::account::{self, ReplySize};
-use crate::storage::read_pool::{ReadJob, SLICE_BYTES, SLICE_KEYS, cached};
+use crate::storage::account::{self, ResponseSize};
+use crate::storage::read_pool::{ReadJob, SLICE_BYTES, SLICE_KEYS, try_read_cached};
 use crate::storage::{RegionView, RequestContext, check_key, read_key};
 
 /// The size of a reply pair in addition to its key and value.
@@ -22,7 +22,7 @@ impl RawStore {
         family: &str,
         key: &[u8],
     ) -> Result<Option<Bytes>> {
-        Ok(self.get_live(context, family, key).await?.map(|(value, _)| value.user))
+        Ok(self.get_live(context, family, key).await?.map(|(value, _)| value.user_value))
     }
 
     /// Returns the pairs that exist, all from one view. They are in request order, which clients rely on.
@@ -32,30 +32,33 @@ impl RawStore {
         family: &str,
         keys: Vec<Bytes>,
     ) -> Result<Vec<KvPair>> {
-        let form = self.admit(context, family)?;
+        let form = self.check_request(context, family)?;
         let now_seconds = self.now_seconds();
         let view = self.storage.async_snapshot(context).await?;
         let mut data_keys = Vec::with_capacity(keys.len());
         for key in &keys {
-            let data_key = form.point(key)?;
+            let data_key = form.encode_key(key)?;
             check_key(&view.region, &data_key)?;
             data_keys.push(data_key);
         }
         let large = keys.len() > INLINE_KEYS_MAX;
         let pairs = Vec::with_capacity(keys.len());
         let keys = keys.into_iter().zip(data_keys).collect::<Vec<_>>().into_iter();
-        let reply = BoundedPairs { pairs, size: ReplySize::new(self.limits.reply_bytes_max) };
-        let job = BatchGet { view, keys, now_seconds, reply };
+        let response =
+            BoundedPairs { pairs, size: ResponseSize::new(self.limits.response_bytes_max) };
+        let job = BatchGetJob { view, keys, now_seconds, response };
         match large {
-            true => self.reads.run(job).await,
+            true => self.read_pool.run(job).await,
             // A few keys can still have large values.
-            false => self.reads.run_short_first(move || job.clone()).await,
+            false => self.read_pool.run_short_first(move || job.clone()).await,
         }
     }
 
     /// Reads one data key, and charges its value.
     pub(super) async fn read_stored(&self, view: RegionView, key: Bytes) -> Result<Option<Bytes>> {
-        self.reads.run_short(move || charged(read_key(&view, ColumnFamily::Raw, &key)?)).await?
+        self.read_pool
+            .run_short(move || charge_value(read_key(&view, ColumnFamily::Raw, &key)?))
+            .await?
     }
 
     /// Returns the unexpired value of `key`, and the time in seconds at which its expiry was checked.
@@ -65,11 +68,12 @@ impl RawStore {
         family: &str,
         key: &[u8],
     ) -> Result<Option<(StoredValue, u64)>> {
-        let key = self.admit(context, family)?.point(key)?;
-        let stored = match cached(|| self.storage.try_get(context, ColumnFamily::Raw, &key)) {
-            Some(Some(stored)) => charged(stored?)?,
-            _ => self.read_stored(self.storage.async_snapshot(context).await?, key).await?,
-        };
+        let key = self.check_request(context, family)?.encode_key(key)?;
+        let stored =
+            match try_read_cached(|| self.storage.try_get(context, ColumnFamily::Raw, &key)) {
+                Some(Some(stored)) => charge_value(stored?)?,
+                _ => self.read_stored(self.storage.async_snapshot(context).await?, key).await?,
+            };
         let value = stored.map(StoredValue::decode).transpose()?;
         let now_seconds = self.now_seconds();
         Ok(value
@@ -91,7 +95,7 @@ impl RawStore {
     }
 }
 
-fn charged(value: Option<Bytes>) -> Result<Option<Bytes>> {
+fn charge_value(value: Option<Bytes>) -> Result<Option<Bytes>> {
     account::charge(value.as_ref().map_or(0, Bytes::len)).map(|()| value)
 }
 
@@ -99,7 +103,7 @@ fn charged(value: Option<Bytes>) -> Result<Option<Bytes>> {
 #[derive(Clone)]
 pub(super) struct BoundedPairs {
     pub(super) pairs: Vec<KvPair>,
-    pub(super) size: ReplySize,
+    pub(super) size: ResponseSize,
 }
 
 impl BoundedPairs {
@@ -112,18 +116,18 @@ impl BoundedPairs {
 }
 
 #[derive(Clone)]
-struct BatchGet {
+struct BatchGetJob {
     view: RegionView,
     /// The keys left to read, each as client key and data key.
     keys: std::vec::IntoIter<(Bytes, Bytes)>,
     now_seconds: u64,
-    reply: BoundedPairs,
+    response: BoundedPairs,
 }
 
-impl ReadJob for BatchGet {
+impl ReadJob for BatchGetJob {
     type Output = Vec<KvPair>;
 
-    fn slice(&mut self) -> Result<Option<Vec<KvPair>>> {
+    fn run_slice(&mut self) -> Result<Option<Vec<KvPair>>> {
         let (mut count, mut bytes) = (0, 0);
         for (key, data_key) in self.keys.by_ref().take(SLICE_KEYS) {
             let stored = self.view.view.get(ColumnFamily::Raw, &data_key)?;
@@ -131,14 +135,14 @@ impl ReadJob for BatchGet {
             bytes += (data_key.len() + stored.as_ref().map_or(0, Bytes::len)) as u64;
             let value = stored.map(StoredValue::decode).transpose()?;
             if let Some(value) = value.map_or(Ok(None), |value| value.live_at(self.now_seconds))? {
-                self.reply.push(key, value.user)?;
+                self.response.push(key, value.user_value)?;
             }
             if bytes >= SLICE_BYTES as u64 {
                 break;
             }
         }
-        self.view.reads.count(count, bytes);
+        self.view.reads.record(count, bytes);
         let finished = self.keys.as_slice().is_empty();
-        Ok(finished.then(|| std::mem::take(&mut self.reply.pairs)))
+        Ok(finished.then(|| std::mem::take(&mut self.response.pairs)))
     }
 }

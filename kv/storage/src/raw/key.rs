@@ -27,7 +27,7 @@ const PREFIX_BYTES: usize = 4;
 
 /// Validates and encodes keys for the cluster's API version.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct KeyForm {
+pub(crate) struct RawKeyCodec {
     /// Fixed at bootstrap.
     pub version: ApiVersion,
     /// The longest key accepted, as sent by the client.
@@ -51,23 +51,25 @@ impl RawRange {
     }
 }
 
-impl KeyForm {
+impl RawKeyCodec {
     /// Selects the data space for a request's column family. In API V1 each of TiKV's three families holds its own
     /// pairs; V2 has only one.
-    pub(crate) fn in_family(self, family: &str) -> Result<KeyForm> {
+    pub(crate) fn with_column_family(self, family: &str) -> Result<RawKeyCodec> {
         let space = match (family, self.version) {
             ("" | "default", _) => DataSpace::Main,
             ("lock", ApiVersion::V1) => DataSpace::RawLock,
             ("write", ApiVersion::V1) => DataSpace::RawWrite,
             (other, _) => {
-                return Err(Error::UnknownFamily { family: other.chars().take(32).collect() });
+                return Err(Error::UnknownColumnFamily {
+                    family: other.chars().take(32).collect(),
+                });
             }
         };
-        Ok(KeyForm { space, ..self })
+        Ok(RawKeyCodec { space, ..self })
     }
 
     /// Validates a point key and returns its data key.
-    pub(crate) fn point(&self, key: &[u8]) -> Result<Bytes> {
+    pub(crate) fn encode_key(&self, key: &[u8]) -> Result<Bytes> {
         let (bytes, bytes_max) = (key.len(), self.key_bytes_max);
         if bytes > bytes_max {
             return Err(Error::KeyTooLong { bytes, bytes_max });
@@ -75,7 +77,9 @@ impl KeyForm {
         match self.version {
             ApiVersion::V1 => Ok(self.space.key(key)),
             ApiVersion::V2 => match keyspace_of(key) {
-                None => Err(Error::KeyMode { kind: "raw", mode: 'r', start: prefix_text(key) }),
+                None => {
+                    Err(Error::InvalidKeyMode { kind: "raw", mode: 'r', start: format_prefix(key) })
+                }
                 Some(_) => Ok(self.space.key(&codec::encode_bytes(key))),
             },
         }
@@ -83,12 +87,13 @@ impl KeyForm {
 
     /// Validates and encodes `start..end`. The bounds have no length limit: a client that resumes after a key of
     /// maximum length starts at a longer one.
-    pub(crate) fn range(&self, start: &[u8], end: &[u8]) -> Result<RawRange> {
+    pub(crate) fn encode_range(&self, start: &[u8], end: &[u8]) -> Result<RawRange> {
         if self.version == ApiVersion::V1 {
             let (start, end) = (Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
             return Ok(RawRange { start, end });
         }
-        let refuse = || Error::RangeMode { start: prefix_text(start), end: prefix_text(end) };
+        let refuse =
+            || Error::InvalidRangeMode { start: format_prefix(start), end: format_prefix(end) };
         let keyspace = keyspace_of(start).ok_or_else(refuse)?;
         if keyspace_of(end) != Some(keyspace) && end != upper_bound(keyspace) {
             return Err(refuse());
@@ -98,7 +103,7 @@ impl KeyForm {
     }
 
     /// Decodes a data key into the client's key.
-    pub(crate) fn client_key(&self, data_key: &[u8]) -> Result<Bytes> {
+    pub(crate) fn decode_key(&self, data_key: &[u8]) -> Result<Bytes> {
         let corrupted = |reason: String| skerry_raftstore::Error::Corrupted {
             what: "a raw key".to_string(),
             reason,
@@ -129,7 +134,7 @@ fn upper_bound(keyspace: [u8; PREFIX_BYTES]) -> [u8; PREFIX_BYTES] {
 }
 
 /// Formats a key's first bytes for an error message. In a key that lacks its prefix, they are user data.
-fn prefix_text(key: &[u8]) -> String {
+fn format_prefix(key: &[u8]) -> String {
     match &key[..key.len().min(PREFIX_BYTES)] {
         [] => "nothing".to_string(),
         prefix => format!("\"{}\"", Redacted(prefix)),
@@ -142,25 +147,25 @@ mod tests {
 
     use super::*;
 
-    const V1: KeyForm =
-        KeyForm { version: ApiVersion::V1, key_bytes_max: 16, space: DataSpace::Main };
-    const V2: KeyForm =
-        KeyForm { version: ApiVersion::V2, key_bytes_max: 16, space: DataSpace::Main };
+    const V1: RawKeyCodec =
+        RawKeyCodec { version: ApiVersion::V1, key_bytes_max: 16, space: DataSpace::Main };
+    const V2: RawKeyCodec =
+        RawKeyCodec { version: ApiVersion::V2, key_bytes_max: 16, space: DataSpace::Main };
 
     #[test]
     fn keys_come_back_from_the_engine() {
         for (form, key) in [(V1, &b"\0a"[..]), (V2, b"r\0\0\0a"), (V2, b"r\xff\xff\xff12345678")] {
-            assert_eq!(form.client_key(&form.point(key).unwrap()).unwrap(), key);
+            assert_eq!(form.decode_key(&form.encode_key(key).unwrap()).unwrap(), key);
         }
-        assert!(V2.client_key(b"zplain").is_err());
-        assert!(V1.client_key(b"\x01\x01").is_err());
+        assert!(V2.decode_key(b"zplain").is_err());
+        assert!(V1.decode_key(b"\x01\x01").is_err());
     }
 
     #[test]
     fn points_are_refused_for_what_they_are() {
-        let refused = |form: KeyForm, key: &[u8]| form.point(key).unwrap_err().to_string();
-        assert!(V1.point(b"").is_ok() && V2.point(b"r\0\0\0").is_ok());
-        assert!(matches!(V2.point(b""), Err(Error::KeyMode { .. })));
+        let refused = |form: RawKeyCodec, key: &[u8]| form.encode_key(key).unwrap_err().to_string();
+        assert!(V1.encode_key(b"").is_ok() && V2.encode_key(b"r\0\0\0").is_ok());
+        assert!(matches!(V2.encode_key(b""), Err(Error::InvalidKeyMode { .. })));
         assert!(refused(V2, b"x\0\0\0a").contains(r#"starts with "x\x00\x00\x00""#));
         assert!(refused(V2, b"r\0").contains("three bytes of keyspace id"));
         assert!(refused(V1, &[7; 17]).contains("17 bytes is over the limit of 16"));
@@ -168,9 +173,9 @@ mod tests {
 
     #[test]
     fn ranges_stay_in_their_keyspace() {
-        assert!(V2.range(b"r\0\0\0", b"r\0\0\x01").is_ok());
-        assert!(V2.range(b"r\0\0\0b", b"r\0\0\0a").is_ok(), "inverted is empty, not wrong");
-        assert!(V2.range(b"r\xff\xff\xff", b"s\0\0\0").is_ok());
+        assert!(V2.encode_range(b"r\0\0\0", b"r\0\0\x01").is_ok());
+        assert!(V2.encode_range(b"r\0\0\0b", b"r\0\0\0a").is_ok(), "inverted is empty, not wrong");
+        assert!(V2.encode_range(b"r\xff\xff\xff", b"s\0\0\0").is_ok());
         for (start, end) in [
             (&b"r\0\0\0"[..], &b""[..]),
             (b"", b"r\0\0\0"),
@@ -179,15 +184,18 @@ mod tests {
             (b"r\0\0\0", b"s"),
             (b"x\0\0\0", b"x\0\0\x01"),
         ] {
-            assert!(matches!(V2.range(start, end), Err(Error::RangeMode { .. })), "{start:?}");
+            assert!(
+                matches!(V2.encode_range(start, end), Err(Error::InvalidRangeMode { .. })),
+                "{start:?}"
+            );
         }
-        assert!(V1.range(b"", b"").is_ok());
-        assert!(V1.range(&[7; 17], b"").is_ok(), "the key behind the longest one");
+        assert!(V1.encode_range(b"", b"").is_ok());
+        assert!(V1.encode_range(&[7; 17], b"").is_ok(), "the key behind the longest one");
     }
 
     #[test]
     fn each_version_names_the_other() {
-        let text = |form: KeyForm, wire: i32| form.version.check(wire).unwrap_err().to_string();
+        let text = |form: RawKeyCodec, wire: i32| form.version.check(wire).unwrap_err().to_string();
         assert!(V1.version.check(0).is_ok() && V1.version.check(1).is_ok());
         assert!(V2.version.check(2).is_ok());
         let text_2 = text(V2, 0);
@@ -203,7 +211,7 @@ mod tests {
             for form in [V1, V2] {
                 let prefix = if form.version == ApiVersion::V2 { "r\0\0\0" } else { "" };
                 let [a, b] = [&a, &b].map(|key| format!("{prefix}{key}").into_bytes());
-                let (one, other) = (form.point(&a).unwrap(), form.point(&b).unwrap());
+                let (one, other) = (form.encode_key(&a).unwrap(), form.encode_key(&b).unwrap());
                 prop_assert_eq!(one.cmp(&other), a.cmp(&b));
             }
         }

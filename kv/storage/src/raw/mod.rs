@@ -3,7 +3,7 @@
 //!
 //! # How a request is served
 //!
-//! 1. `RawStore::admit` rejects the wrong API version and unknown column families.
+//! 1. `RawStore::check_request` rejects the wrong API version and unknown column families.
 //! 2. [`key`] validates every key and turns it into a data key. The storage then checks region, epoch and leadership
 //!    ([`crate::storage`]).
 //! 3. **Reads** ([`get`], [`scan`], [`checksum`]) decode values ([`value`]) and skip those that had expired
@@ -54,15 +54,15 @@ pub(crate) mod export;
 pub(crate) mod get;
 pub(crate) mod key;
 pub mod put;
+mod range_scanner;
 pub(crate) mod scan;
 pub mod value;
-mod walk;
 
 pub use checksum::Checksum;
-pub use compare_and_swap::{CompareAndSwap, Swap, Swapped};
+pub use compare_and_swap::{CompareAndSwap, Swap, SwapResult};
 use cut::Cuts;
-use key::KeyForm;
-pub use put::{Ordering, Put};
+use key::RawKeyCodec;
+pub use put::{Put, WriteOrdering};
 pub use scan::Scan;
 
 /// The most keys to read on the caller's thread. More would delay that thread's other requests.
@@ -74,7 +74,7 @@ pub struct RawLimits {
     /// The longest key, including any mode and keyspace prefix.
     pub key_bytes_max: usize,
     /// The largest reply, which is built in memory. A request that exceeds it fails.
-    pub reply_bytes_max: usize,
+    pub response_bytes_max: usize,
     /// Threads for scans, checksums and large batches.
     pub read_threads: usize,
     /// The most reads in the pool at once; further ones wait.
@@ -85,7 +85,7 @@ impl Default for RawLimits {
     fn default() -> RawLimits {
         RawLimits {
             key_bytes_max: 8 << 10,
-            reply_bytes_max: 64 << 20,
+            response_bytes_max: 64 << 20,
             read_threads: 2,
             pending_reads_max: 1_024,
         }
@@ -95,11 +95,11 @@ impl Default for RawLimits {
 /// Serves raw requests over a [`Storage`].
 pub struct RawStore {
     storage: Arc<dyn Storage>,
-    keys: KeyForm,
+    codec: RawKeyCodec,
     clock: Arc<dyn Clock>,
     limits: RawLimits,
     latches: Arc<Latches>,
-    reads: Arc<ReadPool>,
+    read_pool: Arc<ReadPool>,
     cuts: Cuts,
 }
 
@@ -113,7 +113,7 @@ impl RawStore {
     ) -> RawStore {
         RawStore {
             storage,
-            keys: KeyForm {
+            codec: RawKeyCodec {
                 version,
                 key_bytes_max: limits.key_bytes_max,
                 space: DataSpace::default(),
@@ -121,7 +121,7 @@ impl RawStore {
             clock,
             limits,
             latches: Latches::new(),
-            reads: ReadPool::start(limits.read_threads, limits.pending_reads_max),
+            read_pool: ReadPool::start(limits.read_threads, limits.pending_reads_max),
             cuts: Cuts::default(),
         }
     }
@@ -133,24 +133,24 @@ impl RawStore {
 
     /// The read pool, which other components may share. Stopped by [`RawStore::stop`].
     pub fn read_pool(&self) -> &Arc<ReadPool> {
-        &self.reads
+        &self.read_pool
     }
 
     /// The version that requests must have.
-    pub fn version(&self) -> ApiVersion {
-        self.keys.version
+    pub fn api_version(&self) -> ApiVersion {
+        self.codec.version
     }
 
     /// Finishes the accepted large reads and stops the read pool. The storage's owner stops the storage afterwards.
     pub fn stop(&self) {
-        self.reads.stop();
+        self.read_pool.stop();
         self.cuts.release_all();
     }
 
     /// Checks the API version and column family, and returns the encoder for the request's keys.
-    fn admit(&self, context: &RequestContext, family: &str) -> Result<KeyForm> {
-        self.keys.version.check(context.api_version)?;
-        self.keys.in_family(family)
+    fn check_request(&self, context: &RequestContext, family: &str) -> Result<RawKeyCodec> {
+        self.codec.version.check(context.api_version)?;
+        self.codec.with_column_family(family)
     }
 
     /// The second against which expiry is measured.

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 
 use super::RawStore;
-use super::value::{StoredValue, check_time};
+use super::value::{StoredValue, check_time_known};
 use crate::error::{Error, Result};
 use crate::storage::{Permit, RequestContext, check_not_reserved};
 
@@ -21,16 +21,16 @@ pub struct Put {
 
 /// Whether a write takes latches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ordering {
+pub enum WriteOrdering {
     /// No latches: the last write to a key wins.
     Plain,
     /// Serialized with every compare-and-swap on its keys (`for_cas` on the wire).
     ForCas,
 }
 
-impl Ordering {
-    pub fn from_wire(for_cas: bool) -> Ordering {
-        if for_cas { Ordering::ForCas } else { Ordering::Plain }
+impl WriteOrdering {
+    pub fn from_wire(for_cas: bool) -> WriteOrdering {
+        if for_cas { WriteOrdering::ForCas } else { WriteOrdering::Plain }
     }
 }
 
@@ -41,19 +41,19 @@ impl RawStore {
         context: &RequestContext,
         family: &str,
         puts: Vec<Put>,
-        ordering: Ordering,
+        ordering: WriteOrdering,
         permit: Permit,
     ) -> Result<()> {
-        let form = self.admit(context, family)?;
+        let form = self.check_request(context, family)?;
         permit.check_quota()?;
         self.storage.check_disk_space(context)?;
         let now_seconds = self.now_seconds();
         let mut batch = WriteBatch::new();
         let mut keys = Vec::with_capacity(puts.len());
         for put in puts {
-            let key = form.point(&put.key)?;
+            let key = form.encode_key(&put.key)?;
             check_not_reserved(&key)?;
-            check_time(put.ttl_seconds > 0, now_seconds)?;
+            check_time_known(put.ttl_seconds > 0, now_seconds)?;
             let value = StoredValue::new(put.value, put.ttl_seconds, now_seconds).encode();
             keys.push(key.clone());
             batch.put(ColumnFamily::Raw, key, value);
@@ -67,14 +67,14 @@ impl RawStore {
         context: &RequestContext,
         family: &str,
         keys: Vec<Bytes>,
-        ordering: Ordering,
+        ordering: WriteOrdering,
         permit: Permit,
     ) -> Result<()> {
-        let form = self.admit(context, family)?;
+        let form = self.check_request(context, family)?;
         let mut batch = WriteBatch::new();
         let mut data_keys = Vec::with_capacity(keys.len());
         for key in keys {
-            let key = form.point(&key)?;
+            let key = form.encode_key(&key)?;
             data_keys.push(key.clone());
             batch.delete(ColumnFamily::Raw, key);
         }
@@ -86,12 +86,12 @@ impl RawStore {
         context: &RequestContext,
         batch: WriteBatch,
         keys: Vec<Bytes>,
-        ordering: Ordering,
+        ordering: WriteOrdering,
         permit: Permit,
     ) -> Result<()> {
         let permit = match ordering {
-            Ordering::Plain => permit,
-            Ordering::ForCas => permit.holding(self.latches.acquire(keys).await),
+            WriteOrdering::Plain => permit,
+            WriteOrdering::ForCas => permit.with_guard(self.latches.acquire(keys).await),
         };
         self.storage.async_write(context, batch, permit).await
     }
@@ -99,12 +99,12 @@ impl RawStore {
 
 /// Returns one TTL per pair of a RawBatchPut. `ttls` holds one for each pair, one for all, or none. In the last case
 /// `ttl`, which old clients send, applies to all.
-pub fn spread_ttls(ttls: &[u64], ttl: u64, pairs: usize) -> Result<Vec<u64>> {
+pub fn expand_ttls(ttls: &[u64], ttl: u64, pairs: usize) -> Result<Vec<u64>> {
     match ttls {
         each if each.len() == pairs => Ok(each.to_vec()),
         [] => Ok(vec![ttl; pairs]),
         [all] => Ok(vec![*all; pairs]),
-        other => Err(Error::TtlCount { ttls: other.len(), pairs }),
+        other => Err(Error::TtlCountMismatch { ttls: other.len(), pairs }),
     }
 }
 
@@ -114,13 +114,13 @@ mod tests {
 
     #[test]
     fn ttls_come_for_none_for_all_or_for_each() {
-        assert_eq!(spread_ttls(&[], 7, 2).unwrap(), [7, 7]);
-        assert_eq!(spread_ttls(&[5], 7, 2).unwrap(), [5, 5]);
-        assert_eq!(spread_ttls(&[5, 6], 7, 2).unwrap(), [5, 6]);
-        assert_eq!(spread_ttls(&[5], 7, 1).unwrap(), [5]);
-        assert!(spread_ttls(&[5], 7, 0).unwrap().is_empty());
-        let refused = spread_ttls(&[5, 6, 7], 0, 2).unwrap_err().to_string();
+        assert_eq!(expand_ttls(&[], 7, 2).unwrap(), [7, 7]);
+        assert_eq!(expand_ttls(&[5], 7, 2).unwrap(), [5, 5]);
+        assert_eq!(expand_ttls(&[5, 6], 7, 2).unwrap(), [5, 6]);
+        assert_eq!(expand_ttls(&[5], 7, 1).unwrap(), [5]);
+        assert!(expand_ttls(&[5], 7, 0).unwrap().is_empty());
+        let refused = expand_ttls(&[5, 6, 7], 0, 2).unwrap_err().to_string();
         assert!(refused.starts_with("3 TTLs for 2 keys"), "{refused}");
-        assert!(spread_ttls(&[5, 6], 0, 3).is_err());
+        assert!(expand_ttls(&[5, 6], 0, 3).is_err());
     }
 }

@@ -13,10 +13,10 @@ use skerry_proto::kvrpcpb::KvPair;
 
 use super::RawStore;
 use super::get::BoundedPairs;
-use super::key::KeyForm;
-use super::walk::Walk;
+use super::key::RawKeyCodec;
+use super::range_scanner::RangeScanner;
 use crate::error::Result;
-use crate::storage::account::ReplySize;
+use crate::storage::account::ResponseSize;
 use crate::storage::read_pool::ReadJob;
 use crate::storage::{RegionView, RequestContext};
 
@@ -35,7 +35,7 @@ pub struct Scan {
 
 impl Scan {
     /// Returns the effective end of the range at index `at`.
-    fn end_of(&self, at: usize) -> &[u8] {
+    fn range_end(&self, at: usize) -> &[u8] {
         let (start, end) = &self.ranges[at];
         let Some((next, _)) = self.ranges.get(at + 1).filter(|_| end.is_empty()) else {
             return end;
@@ -57,30 +57,36 @@ impl RawStore {
         family: &str,
         scan: Scan,
     ) -> Result<Vec<KvPair>> {
-        let keys = self.admit(context, family)?;
+        let codec = self.check_request(context, family)?;
         let now_seconds = self.now_seconds();
         let view = self.storage.async_snapshot(context).await?;
-        let mut walks = VecDeque::with_capacity(scan.ranges.len());
+        let mut scanners = VecDeque::with_capacity(scan.ranges.len());
         for (at, (start, _)) in scan.ranges.iter().enumerate() {
-            walks.extend(Walk::over(&view, keys, start, scan.end_of(at), scan.reverse)?);
+            scanners.extend(RangeScanner::new(
+                &view,
+                codec,
+                start,
+                scan.range_end(at),
+                scan.reverse,
+            )?);
         }
-        if walks.is_empty() || scan.limit == 0 {
+        if scanners.is_empty() || scan.limit == 0 {
             return Ok(Vec::new());
         }
-        let size = ReplySize::new(self.limits.reply_bytes_max);
+        let size = ResponseSize::new(self.limits.response_bytes_max);
         let job = ScanJob {
             view,
-            walks,
-            keys,
+            scanners,
+            codec,
             now_seconds,
             limit: scan.limit,
             key_only: scan.key_only,
             taken: 0,
-            reply: BoundedPairs { pairs: Vec::new(), size },
+            response: BoundedPairs { pairs: Vec::new(), size },
         };
-        match job.walks.len() {
-            1 => self.reads.run_short_first(move || job.clone()).await,
-            _ => self.reads.run(job).await,
+        match job.scanners.len() {
+            1 => self.read_pool.run_short_first(move || job.clone()).await,
+            _ => self.read_pool.run(job).await,
         }
     }
 }
@@ -89,34 +95,34 @@ impl RawStore {
 struct ScanJob {
     view: RegionView,
     /// The unfinished ranges. The first is in progress.
-    walks: VecDeque<Walk>,
-    keys: KeyForm,
+    scanners: VecDeque<RangeScanner>,
+    codec: RawKeyCodec,
     now_seconds: u64,
     limit: u32,
     key_only: bool,
     /// Pairs taken from the current range.
     taken: u32,
-    reply: BoundedPairs,
+    response: BoundedPairs,
 }
 
 impl ReadJob for ScanJob {
     type Output = Vec<KvPair>;
 
-    fn slice(&mut self) -> Result<Option<Vec<KvPair>>> {
-        let Some(walk) = self.walks.front_mut() else {
-            return Ok(Some(mem::take(&mut self.reply.pairs)));
+    fn run_slice(&mut self) -> Result<Option<Vec<KvPair>>> {
+        let Some(walk) = self.scanners.front_mut() else {
+            return Ok(Some(mem::take(&mut self.response.pairs)));
         };
-        let finished = walk.slice(&self.view, self.now_seconds, |key, user| {
+        let finished = walk.scan_slice(&self.view, self.now_seconds, |key, user| {
             let value = if self.key_only { Bytes::new() } else { Bytes::copy_from_slice(user) };
-            self.reply.push(self.keys.client_key(key)?, value)?;
+            self.response.push(self.codec.decode_key(key)?, value)?;
             self.taken += 1;
             let enough = self.taken == self.limit;
             Ok(if enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
         })?;
         if finished {
-            self.walks.pop_front();
+            self.scanners.pop_front();
             self.taken = 0;
         }
-        Ok(self.walks.is_empty().then(|| mem::take(&mut self.reply.pairs)))
+        Ok(self.scanners.is_empty().then(|| mem::take(&mut self.response.pairs)))
     }
 }

@@ -126,7 +126,7 @@ impl World {
         let mut valid = cursor.seek_to_first().expect("readable");
         let mut output = String::new();
         while valid {
-            let wire = self.raw.keys.client_key(cursor.key()).expect("a raw key");
+            let wire = self.raw.codec.decode_key(cursor.key()).expect("a raw key");
             let (user, expiry) = value::split(cursor.value()).expect("a raw value");
             let key = self.user_key(&wire).escape_ascii();
             write!(output, "{key}={}", user.escape_ascii()).expect("strings take everything");
@@ -247,7 +247,8 @@ struct Runner {
 impl Runner {
     fn new(version: ApiVersion) -> Runner {
         // Small limits, so that scripts can reach them.
-        let limits = RawLimits { key_bytes_max: 24, reply_bytes_max: 600, ..RawLimits::default() };
+        let limits =
+            RawLimits { key_bytes_max: 24, response_bytes_max: 600, ..RawLimits::default() };
         Runner { world: World::new(version, limits), client: Client::default() }
     }
 
@@ -310,13 +311,13 @@ impl Runner {
                 };
                 let puts = pairs.iter().map(put).collect();
                 let permit = self.world.permit();
-                block_on(raw.put(&context, family, puts, Ordering::Plain, permit))?;
+                block_on(raw.put(&context, family, puts, WriteOrdering::Plain, permit))?;
                 "done".to_string()
             }
             Command::Delete { keys, region } => {
                 let context = self.context(&keys[0], *region);
                 let (keys, permit) = (self.keys(keys), self.world.permit());
-                block_on(raw.delete(&context, family, keys, Ordering::ForCas, permit))?;
+                block_on(raw.delete(&context, family, keys, WriteOrdering::ForCas, permit))?;
                 "done".to_string()
             }
             Command::Scan { ranges, limit, reverse, key_only, region } => {
@@ -455,7 +456,7 @@ fn a_batch_of_a_hundred_thousand_keys_is_answered_in_the_order_of_the_request() 
     // Every second key is there.
     let mut batch = WriteBatch::new();
     for number in (0..KEYS).step_by(2) {
-        let key = world.raw.keys.point(&world.key(&format!("{number:06}"))).expect("a key");
+        let key = world.raw.codec.encode_key(&world.key(&format!("{number:06}"))).expect("a key");
         let value = value::StoredValue::new(Bytes::from(number.to_string()), 0, 0).encode();
         batch.put(ColumnFamily::Raw, key, value);
     }
@@ -481,7 +482,7 @@ fn scan_of_many(
     let world = World::new(version, RawLimits::default());
     let mut batch = WriteBatch::new();
     for number in 0..PAIRS {
-        let key = world.raw.keys.point(&world.key(&format!("{number:05}"))).expect("a key");
+        let key = world.raw.codec.encode_key(&world.key(&format!("{number:05}"))).expect("a key");
         let value = value::StoredValue::new(Bytes::new(), u64::from(expired(number)), 900);
         batch.put(ColumnFamily::Raw, key, value.encode());
     }
@@ -521,12 +522,13 @@ fn values_of_a_megabyte_and_empty_ones_come_back() {
     let megabyte = Bytes::from(vec![7; 1 << 20]);
     for value in [megabyte, Bytes::new()] {
         let put = Put { key: "k".into(), value: value.clone(), ttl_seconds: 0 };
-        block_on(world.raw.put(&context, "", vec![put], Ordering::Plain, world.permit()))
+        block_on(world.raw.put(&context, "", vec![put], WriteOrdering::Plain, world.permit()))
             .expect("written");
         assert_eq!(block_on(world.raw.get(&context, "", b"k")).expect("read"), Some(value));
     }
     let put = Put { key: "k".into(), value: vec![7; 9 << 20].into(), ttl_seconds: 0 };
-    let refused = block_on(world.raw.put(&context, "", vec![put], Ordering::Plain, world.permit()));
+    let refused =
+        block_on(world.raw.put(&context, "", vec![put], WriteOrdering::Plain, world.permit()));
     assert!(matches!(refused, Err(crate::Error::Refused(Refusal::EntryTooLarge { .. }))));
 }
 
@@ -536,7 +538,7 @@ fn whatever_is_read_through_a_view_is_counted() {
     let context = world.context(1);
     let puts =
         ["a", "b", "c"].map(|key| Put { key: key.into(), value: "value".into(), ttl_seconds: 0 });
-    block_on(world.raw.put(&context, "", puts.to_vec(), Ordering::Plain, world.permit()))
+    block_on(world.raw.put(&context, "", puts.to_vec(), WriteOrdering::Plain, world.permit()))
         .expect("written");
     let reads = block_on(world.storage.async_snapshot(&context)).expect("the region is here").reads;
     reads.take();
@@ -572,7 +574,7 @@ fn on_a_full_disk_pairs_are_refused_and_deletes_and_reads_are_not() {
     let context = world.context(1);
     let put = |key: &str| {
         let put = Put { key: key.to_string().into(), value: "new".into(), ttl_seconds: 0 };
-        block_on(world.raw.put(&context, "", vec![put], Ordering::Plain, world.permit()))
+        block_on(world.raw.put(&context, "", vec![put], WriteOrdering::Plain, world.permit()))
     };
     let swap = |expected: &'static str, swap| {
         let expected = Some(Bytes::from_static(expected.as_bytes()));
@@ -581,8 +583,8 @@ fn on_a_full_disk_pairs_are_refused_and_deletes_and_reads_are_not() {
     };
     put("a").expect("there is space");
     put("b").expect("there is space");
-    let space = &world.storage.space;
-    space.set_own(metapb::DiskUsage::Full);
+    let space = &world.storage.disk_space;
+    space.set_local_usage(metapb::DiskUsage::Full);
     let refused = put("c").expect_err("there is none");
     let WireError::Region(wire) = refused.into_wire() else {
         panic!("clients repeat region errors")
@@ -594,13 +596,13 @@ fn on_a_full_disk_pairs_are_refused_and_deletes_and_reads_are_not() {
     assert!(swap("new", Swap::Delete).expect("that frees space").succeeded);
     let delete = |key: &str| {
         let keys = vec![key.to_string().into()];
-        block_on(world.raw.delete(&context, "", keys, Ordering::Plain, world.permit()))
+        block_on(world.raw.delete(&context, "", keys, WriteOrdering::Plain, world.permit()))
     };
     delete("b").expect("that frees space");
     assert_eq!(block_on(world.raw.get(&context, "", b"b")).expect("a read"), None);
-    space.set_own(metapb::DiskUsage::Exhausted);
+    space.set_local_usage(metapb::DiskUsage::Exhausted);
     assert!(matches!(delete("b"), Err(crate::Error::DiskFull { .. })));
-    space.set_own(metapb::DiskUsage::Short);
+    space.set_local_usage(metapb::DiskUsage::Short);
     put("c").expect("there is space again");
 }
 

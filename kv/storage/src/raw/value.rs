@@ -27,22 +27,22 @@ const HAS_EXPIRY: u8 = 1;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredValue {
     /// The user's value.
-    pub user: Bytes,
+    pub user_value: Bytes,
     /// In seconds since 1970; `None` if the value never expires.
     pub expiry: Option<u64>,
 }
 
 impl StoredValue {
     /// Creates a value that expires `ttl_seconds` after `now_seconds`, saturating. A TTL of 0 never expires.
-    pub fn new(user: Bytes, ttl_seconds: u64, now_seconds: u64) -> StoredValue {
+    pub fn new(user_value: Bytes, ttl_seconds: u64, now_seconds: u64) -> StoredValue {
         let expiry = (ttl_seconds > 0).then(|| now_seconds.saturating_add(ttl_seconds));
-        StoredValue { user, expiry }
+        StoredValue { user_value, expiry }
     }
 
     /// Encodes the value, with one allocation.
     pub fn encode(&self) -> Bytes {
-        let mut bytes = Vec::with_capacity(self.user.len() + SUFFIX_BYTES);
-        bytes.extend_from_slice(&self.user);
+        let mut bytes = Vec::with_capacity(self.user_value.len() + SUFFIX_BYTES);
+        bytes.extend_from_slice(&self.user_value);
         bytes.extend_from_slice(&self.expiry.unwrap_or(0).to_be_bytes());
         bytes.push(if self.expiry.is_some() { HAS_EXPIRY } else { 0 });
         bytes.into()
@@ -51,8 +51,8 @@ impl StoredValue {
     /// Reads what [`StoredValue::encode`] wrote, without copying the user's part.
     pub fn decode(stored: Bytes) -> Result<StoredValue> {
         let expiry = split(&stored)?.1;
-        let user = stored.slice(..stored.len() - SUFFIX_BYTES);
-        Ok(StoredValue { user, expiry })
+        let user_value = stored.slice(..stored.len() - SUFFIX_BYTES);
+        Ok(StoredValue { user_value, expiry })
     }
 
     /// Returns the value unless it has expired at `now_seconds`.
@@ -96,12 +96,12 @@ pub fn expiry_of(stored: &[u8]) -> Option<u64> {
 
 /// Whether a pair with this expiry is still visible.
 pub fn is_live(expiry: Option<u64>, now_seconds: u64) -> Result<bool> {
-    check_time(expiry.is_some(), now_seconds)?;
+    check_time_known(expiry.is_some(), now_seconds)?;
     Ok(expiry.is_none_or(|expiry| expiry > now_seconds))
 }
 
 /// Refuses to handle an expiry on a store that does not know the time yet. Its machine's clock may be years off.
-pub fn check_time(has_expiry: bool, now_seconds: u64) -> Result<()> {
+pub fn check_time_known(has_expiry: bool, now_seconds: u64) -> Result<()> {
     match has_expiry && now_seconds == 0 {
         true => Err(Error::Refused(Refusal::Busy(
             "a key with a TTL needs the cluster's time, which this store does not know yet; see `skerry ctl health`",

@@ -9,7 +9,7 @@
 //!  before     raw data      between       transactions      after
 //! ```
 //!
-//! The boundaries at `enc(r000001)` and, with V1, at [`V1_LAST_CUT`] are not for balancing. A scanning client moves
+//! The boundaries at `enc(r000001)` and, with V1, at [`V1_LAST_SPLIT_KEY`] are not for balancing. A scanning client moves
 //! from region to region until a boundary reaches the end of its range. If the raw data ended in an unbounded region,
 //! the client would restart at the empty key, and return pairs twice or never stop. A V1 scan *without* an end has no
 //! such boundary, and its behaviour is up to the client.
@@ -79,9 +79,9 @@ impl ApiVersion {
     }
 
     /// Returns the boundaries that every cluster has, in ascending order.
-    pub fn boundaries(self) -> Vec<Bytes> {
+    pub fn initial_split_keys(self) -> Vec<Bytes> {
         match self {
-            ApiVersion::V1 => vec![codec::encode_bytes(&codec::V1_LAST_CUT).into()],
+            ApiVersion::V1 => vec![codec::encode_bytes(&codec::V1_LAST_SPLIT_KEY).into()],
             ApiVersion::V2 => {
                 let bounds = |mode| codec::keyspace_bounds(mode, KeyspaceId::DEFAULT);
                 let (raw, transactional) = (bounds(KeyMode::Raw), bounds(KeyMode::Transactional));
@@ -92,8 +92,8 @@ impl ApiVersion {
     }
 
     /// How many regions an empty cluster has.
-    pub fn region_count(self) -> usize {
-        self.boundaries().len() + 1
+    pub fn initial_region_count(self) -> usize {
+        self.initial_split_keys().len() + 1
     }
 }
 
@@ -118,12 +118,12 @@ mod tests {
     use super::*;
 
     fn region_of(version: ApiVersion, key: &[u8]) -> usize {
-        version.boundaries().partition_point(|boundary| &boundary[..] <= key)
+        version.initial_split_keys().partition_point(|boundary| &boundary[..] <= key)
     }
 
     #[test]
     fn raw_data_and_transactions_have_a_region_each_in_version_2() {
-        assert!(ApiVersion::V2.boundaries().is_sorted());
+        assert!(ApiVersion::V2.initial_split_keys().is_sorted());
         assert_eq!(region_of(ApiVersion::V2, &codec::encode_bytes(b"r\0\0\0user key")), 1);
         assert_eq!(region_of(ApiVersion::V2, &codec::encode_bytes(b"x\0\0\0user key")), 3);
     }
@@ -131,8 +131,8 @@ mod tests {
     #[test]
     fn version_1_has_a_boundary_above_every_key_in_use_that_all_clients_can_decode() {
         assert_eq!(region_of(ApiVersion::V1, &[0xFF; 7]), 0);
-        let boundaries = ApiVersion::V1.boundaries();
+        let boundaries = ApiVersion::V1.initial_split_keys();
         let (decoded, rest) = codec::decode_bytes(&boundaries[0]).expect("a whole boundary");
-        assert_eq!((&decoded[..], rest), (&codec::V1_LAST_CUT[..], &b""[..]));
+        assert_eq!((&decoded[..], rest), (&codec::V1_LAST_SPLIT_KEY[..], &b""[..]));
     }
 }

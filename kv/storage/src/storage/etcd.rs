@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 
 use futures_util::future::BoxFuture;
 use skerry_etcd::host::{Consistency, RaftStatus, Replicas};
-use skerry_etcd::reader::Reader;
+use skerry_etcd::reader::TenantReader;
 use skerry_etcd::{Error as EtcdError, Result, TenantId};
 use skerry_proto::metapb::Region;
 use skerry_proto::types::Term;
@@ -21,13 +21,13 @@ pub struct EtcdReplicas {
 impl EtcdReplicas {
     pub fn new(storage: Arc<ReplicatedStorage>) -> Arc<EtcdReplicas> {
         storage.store.tenants().allow_merges(|view, tenant| {
-            Reader::new(view, tenant).is_ok_and(|reader| reader.state.is_deleted)
+            TenantReader::new(view, tenant).is_ok_and(|reader| reader.state.is_deleted)
         });
         Arc::new(EtcdReplicas { storage })
     }
 
     /// Sets the store's one observer, and notifies it of the replicas that are here already.
-    pub fn observe(&self, observer: Weak<dyn Observer>) {
+    pub fn set_observer(&self, observer: Weak<dyn Observer>) {
         self.storage.store.tenants().observe(observer);
     }
 
@@ -50,7 +50,7 @@ impl EtcdReplicas {
     }
 
     fn context(&self, region: &Region) -> RequestContext {
-        RequestContext { store_id: self.storage.store_id, ..RequestContext::of(region) }
+        RequestContext { store_id: self.storage.store_id, ..RequestContext::for_region(region) }
     }
 }
 
@@ -77,7 +77,7 @@ impl Replicas for EtcdReplicas {
             let context = RequestContext { replica_read, ..self.context(&replica.region) };
             let view = self.storage.async_snapshot(&context).await.or(Err(EtcdError::REFUSED))?;
             // Keeps the region awake.
-            view.reads.count(1, 0);
+            view.reads.record(1, 0);
             Ok(view)
         })
     }

@@ -5,13 +5,13 @@
 
 use std::collections::BTreeMap;
 
-use super::account::Tenant;
+use super::account::ResourceGroup;
 
 /// Background work gets one turn for this many of each busy tenant.
-const BACKGROUND_COST: u128 = 4;
+const BACKGROUND_COST_FACTOR: u128 = 4;
 
 /// A tenant, and whether the items are the later slices of long work.
-pub type Flow = (Tenant, bool);
+pub type Flow = (ResourceGroup, bool);
 
 /// An item's finish time, and its number.
 pub type Ticket = (u128, u64);
@@ -21,13 +21,13 @@ pub struct FairQueue<T> {
     items: BTreeMap<Ticket, (Flow, T)>,
     /// The flows with items: how many, and the latest finish time.
     flows: BTreeMap<Flow, (usize, u128)>,
-    now: u128,
-    pushed: u64,
+    virtual_time: u128,
+    push_count: u64,
 }
 
 impl<T> Default for FairQueue<T> {
     fn default() -> Self {
-        FairQueue { items: BTreeMap::new(), flows: BTreeMap::new(), now: 0, pushed: 0 }
+        FairQueue { items: BTreeMap::new(), flows: BTreeMap::new(), virtual_time: 0, push_count: 0 }
     }
 }
 
@@ -41,27 +41,28 @@ impl<T> FairQueue<T> {
     }
 
     /// Returns the number of items of `tenant`.
-    pub fn len_of(&self, tenant: Tenant) -> usize {
+    pub fn group_len(&self, tenant: ResourceGroup) -> usize {
         self.flows.range((tenant, false)..=(tenant, true)).map(|(_, (count, _))| count).sum()
     }
 
     pub fn push(&mut self, flow: Flow, cost: usize, item: T) -> Ticket {
-        let (count, finish) = self.flows.entry(flow).or_insert((0, self.now));
+        let (count, finish) = self.flows.entry(flow).or_insert((0, self.virtual_time));
         *count += 1;
-        *finish += cost as u128 * if flow.0 == Tenant::Background { BACKGROUND_COST } else { 1 };
-        self.pushed += 1;
-        let ticket = (*finish, self.pushed);
+        *finish += cost as u128
+            * if flow.0 == ResourceGroup::Background { BACKGROUND_COST_FACTOR } else { 1 };
+        self.push_count += 1;
+        let ticket = (*finish, self.push_count);
         self.items.insert(ticket, (flow, item));
         ticket
     }
 
-    pub fn first(&self) -> Option<&T> {
+    pub fn peek(&self) -> Option<&T> {
         self.items.first_key_value().map(|(_, (_, item))| item)
     }
 
     pub fn pop(&mut self) -> Option<T> {
         let ticket = *self.items.first_key_value()?.0;
-        self.now = ticket.0;
+        self.virtual_time = ticket.0;
         self.remove(ticket)
     }
 
@@ -90,9 +91,9 @@ mod tests {
             }
             String::from_iter((0..turns).filter_map(|_| queue.pop()))
         };
-        assert_eq!(serve(Tenant::Keyspace(1), 1, 'a', 4), "aaaa");
-        assert_eq!(serve(Tenant::Background, 1, '-', 10), "aaaa-aaaa-");
-        assert_eq!(serve(Tenant::Keyspace(2), 2, 'b', 14), "aabaa-baabaa-b");
+        assert_eq!(serve(ResourceGroup::Keyspace(1), 1, 'a', 4), "aaaa");
+        assert_eq!(serve(ResourceGroup::Background, 1, '-', 10), "aaaa-aaaa-");
+        assert_eq!(serve(ResourceGroup::Keyspace(2), 2, 'b', 14), "aabaa-baabaa-b");
         while queue.pop().is_some() {}
         assert!(queue.flows.is_empty());
     }

@@ -16,7 +16,7 @@ use skerry_raftstore::engine::{ColumnFamily, KeyRange};
 use skerry_raftstore::shared::changes::ChangeLog;
 
 use crate::storage::RegionView;
-use crate::storage::destroyed::destroyed_at;
+use crate::storage::destroyed_ranges::last_destroyed_at;
 
 /// A destruction is noted before it begins. For this long, a view with the note may still have the destroyed keys.
 const DESTRUCTION_SECONDS_MAX: u64 = 3_600;
@@ -26,7 +26,7 @@ const PAGE_SECONDS_MAX: u64 = 60;
 const SPANS_MAX: usize = 64;
 
 /// One view, as a backup reads it.
-pub(crate) struct Incremental<'a> {
+pub(crate) struct IncrementalExport<'a> {
     log: &'a ChangeLog,
     view: &'a RegionView,
     family: ColumnFamily,
@@ -35,7 +35,7 @@ pub(crate) struct Incremental<'a> {
     pub(crate) position: Option<Position>,
 }
 
-impl<'a> Incremental<'a> {
+impl<'a> IncrementalExport<'a> {
     /// `now_seconds` matters only for raw pairs.
     pub(crate) fn new(
         log: &'a ChangeLog,
@@ -43,12 +43,19 @@ impl<'a> Incremental<'a> {
         family: ColumnFamily,
         space: DataSpace,
         now_seconds: u64,
-    ) -> Result<Incremental<'a>> {
-        Ok(Incremental { log, view, family, space, now_seconds, position: position_of(log, view)? })
+    ) -> Result<IncrementalExport<'a>> {
+        Ok(IncrementalExport {
+            log,
+            view,
+            family,
+            space,
+            now_seconds,
+            position: view_position(log, view)?,
+        })
     }
 
     /// Returns the page that skips the unchanged ones among the first `spans`, if there are any.
-    pub(crate) fn skip(&self, start: &Bytes, spans: &[Span]) -> Option<ExportResponse> {
+    pub(crate) fn skip_unchanged(&self, start: &Bytes, spans: &[Span]) -> Option<ExportResponse> {
         let mut page =
             ExportResponse { next: start.clone(), position: self.position, ..Default::default() };
         for span in spans.iter().take(SPANS_MAX) {
@@ -65,7 +72,7 @@ impl<'a> Incremental<'a> {
     /// Returns the data keys that have changed in a span from `start` on, if all of them are known.
     pub(crate) fn changed_keys(&self, start: &[u8], span: &Span) -> Option<BTreeSet<Bytes>> {
         let then = span.position.filter(|then| {
-            self.position.is_some_and(|now| follows(&now, then, self.now_seconds))
+            self.position.is_some_and(|now| is_continuation(&now, then, self.now_seconds))
         })?;
         let inside = self
             .view
@@ -84,18 +91,18 @@ impl<'a> Incremental<'a> {
 }
 
 /// Whether only log entries lie between two positions.
-fn follows(now: &Position, then: &Position, now_seconds: u64) -> bool {
+fn is_continuation(now: &Position, then: &Position, now_seconds: u64) -> bool {
     now.source == then.source
         && now.applied_index >= then.applied_index
         && then.last_expiry <= now_seconds
         && (then.next_expiry == 0 || now_seconds + PAGE_SECONDS_MAX < then.next_expiry)
 }
 
-fn position_of(
+fn view_position(
     log: &ChangeLog,
     RegionView { view, region, .. }: &RegionView,
 ) -> Result<Option<Position>> {
-    let destroyed_at = destroyed_at(&**view)?;
+    let destroyed_at = last_destroyed_at(&**view)?;
     if destroyed_at
         .is_some_and(|at| now_seconds(&SystemClock).abs_diff(at) < DESTRUCTION_SECONDS_MAX)
     {
@@ -104,7 +111,7 @@ fn position_of(
     let state = view
         .get(ColumnFamily::Raft, &keys::apply_state(region.id))?
         .and_then(|it| RaftApplyState::decode(it).ok());
-    Ok(log.id_of(region.region_id()).zip(state).map(|(id, state)| {
+    Ok(log.log_id(region.region_id()).zip(state).map(|(id, state)| {
         let parts = [region.id, region.epoch().version, destroyed_at.unwrap_or(0)];
         let source = parts.into_iter().fold(id, |source, part| splitmix64(source ^ part));
         Position { source, applied_index: state.applied_index, ..Position::default() }
@@ -119,10 +126,10 @@ mod tests {
     fn another_source_an_older_view_and_expiry_are_changes() {
         let then = Position { source: 1, applied_index: 7, last_expiry: 100, next_expiry: 1_000 };
         assert_eq!(
-            [99, 100, 939, 940].map(|seconds| follows(&then, &then, seconds)),
+            [99, 100, 939, 940].map(|seconds| is_continuation(&then, &then, seconds)),
             [false, true, true, false]
         );
-        assert!(!follows(&Position { source: 2, ..then }, &then, 100));
-        assert!(!follows(&Position { applied_index: 6, ..then }, &then, 100));
+        assert!(!is_continuation(&Position { source: 2, ..then }, &then, 100));
+        assert!(!is_continuation(&Position { applied_index: 6, ..then }, &then, 100));
     }
 }

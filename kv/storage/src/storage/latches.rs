@@ -25,10 +25,10 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use skerry_raftstore::engine::KeyRange;
 
-use super::stages::{Stage, waiting_in};
+use super::stages::{Stage, wait_in_stage};
 
 /// The key of the queue shared by range requests. No data key is empty.
-const RANGES: Bytes = Bytes::new();
+const RANGE_QUEUE_KEY: Bytes = Bytes::new();
 
 /// A latch table. A store has one for raw requests and one for transactions, whose keys are disjoint.
 #[derive(Default)]
@@ -53,9 +53,9 @@ struct Queues {
 
 struct Waiter {
     /// The number of queues in which this request is not first.
-    behind: usize,
+    blocked_queues: usize,
     /// Fires when the request is first in all its queues.
-    first: oneshot::Sender<()>,
+    granted: oneshot::Sender<()>,
 }
 
 impl Latches {
@@ -67,18 +67,18 @@ impl Latches {
     /// once.
     pub async fn acquire(self: &Arc<Self>, keys: impl IntoIterator<Item = Bytes>) -> Latch {
         let keys: BTreeSet<Bytes> = keys.into_iter().collect();
-        held(self.enqueue(Wanted::Keys(keys))).await
+        wait_until_granted(self.enqueue(LatchTarget::Keys(keys))).await
     }
 
     /// Latches all keys in `range`, including keys that have no queue yet.
     pub async fn acquire_range(self: &Arc<Self>, range: KeyRange) -> Latch {
-        let _first = Box::new(self.acquire([RANGES]).await);
-        held(self.enqueue(Wanted::Range { range, _first })).await
+        let _range_queue_latch = Box::new(self.acquire([RANGE_QUEUE_KEY]).await);
+        wait_until_granted(self.enqueue(LatchTarget::Range { range, _range_queue_latch })).await
     }
 
     /// Whether any range is latched or waited for.
     pub fn has_ranges(&self) -> bool {
-        self.lock().by_key.contains_key(&RANGES)
+        self.lock().by_key.contains_key(&RANGE_QUEUE_KEY)
     }
 
     /// How many keys are latched or waited for.
@@ -87,37 +87,39 @@ impl Latches {
     }
 
     /// Joins all queues atomically. If a receiver is returned, the latch is held only once it fires.
-    fn enqueue(self: &Arc<Self>, wanted: Wanted) -> (Latch, Option<oneshot::Receiver<()>>) {
+    fn enqueue(self: &Arc<Self>, target: LatchTarget) -> (Latch, Option<oneshot::Receiver<()>>) {
         let mut queues = self.lock();
         let ticket = queues.next_ticket;
         queues.next_ticket += 1;
-        let behind = match &wanted {
-            Wanted::Keys(keys) => keys.iter().filter(|key| queues.join(ticket, key)).count(),
-            Wanted::Range { range, .. } => {
+        let blocked_queues = match &target {
+            LatchTarget::Keys(keys) => keys.iter().filter(|key| queues.join(ticket, key)).count(),
+            LatchTarget::Range { range, .. } => {
                 let keys = queues.keys_in(range);
-                let behind = keys.iter().filter(|key| queues.join(ticket, key)).count();
+                let blocked_queues = keys.iter().filter(|key| queues.join(ticket, key)).count();
                 assert!(
                     queues.range.replace((ticket, range.clone())).is_none(),
                     "ranges wait for each other"
                 );
-                behind
+                blocked_queues
             }
         };
-        let receiver = (behind > 0).then(|| {
-            let (first, receiver) = oneshot::channel();
-            queues.waiting.insert(ticket, Waiter { behind, first });
+        let receiver = (blocked_queues > 0).then(|| {
+            let (granted, receiver) = oneshot::channel();
+            queues.waiting.insert(ticket, Waiter { blocked_queues, granted });
             receiver
         });
         drop(queues);
-        (Latch { latches: self.clone(), ticket, wanted }, receiver)
+        (Latch { latches: self.clone(), ticket, target }, receiver)
     }
 
-    fn release(&self, ticket: u64, wanted: &Wanted) {
+    fn release(&self, ticket: u64, wanted: &LatchTarget) {
         let mut queues = self.lock();
         queues.waiting.remove(&ticket);
         let woken: Vec<_> = match wanted {
-            Wanted::Keys(keys) => keys.iter().filter_map(|key| queues.leave(ticket, key)).collect(),
-            Wanted::Range { range, .. } => {
+            LatchTarget::Keys(keys) => {
+                keys.iter().filter_map(|key| queues.leave(ticket, key)).collect()
+            }
+            LatchTarget::Range { range, .. } => {
                 queues.range = None;
                 let keys = queues.keys_in(range);
                 keys.iter().filter_map(|key| queues.leave(ticket, key)).collect()
@@ -139,8 +141,11 @@ impl Queues {
     /// Appends `ticket` to the queue of `key`. Returns whether another request is ahead of it.
     fn join(&mut self, ticket: u64, key: &Bytes) -> bool {
         // A new queue starts with the range request that covers its key.
-        let covering =
-            self.range.iter().filter(|(_, range)| is_in(range, key)).map(|(ticket, _)| *ticket);
+        let covering = self
+            .range
+            .iter()
+            .filter(|(_, range)| range_covers(range, key))
+            .map(|(ticket, _)| *ticket);
         let queue = self.by_key.entry(key.clone()).or_insert_with(|| covering.collect());
         queue.push_back(ticket);
         queue.len() > 1
@@ -152,7 +157,7 @@ impl Queues {
             .by_key
             .range(range.start.clone()..)
             .map(|(key, _)| key)
-            .filter(|key| **key != RANGES);
+            .filter(|key| **key != RANGE_QUEUE_KEY);
         from.take_while(|key| range.contains(key)).cloned().collect()
     }
 
@@ -170,46 +175,46 @@ impl Queues {
             return None;
         }
         let waiter = self.waiting.get_mut(&next).expect("it was not the first of this queue");
-        waiter.behind -= 1;
-        if waiter.behind > 0 {
+        waiter.blocked_queues -= 1;
+        if waiter.blocked_queues > 0 {
             return None;
         }
-        self.waiting.remove(&next).map(|waiter| waiter.first)
+        self.waiting.remove(&next).map(|waiter| waiter.granted)
     }
 }
 
-async fn held((latch, first): (Latch, Option<oneshot::Receiver<()>>)) -> Latch {
+async fn wait_until_granted((latch, first): (Latch, Option<oneshot::Receiver<()>>)) -> Latch {
     if let Some(first) = first {
-        waiting_in(Stage::Latch, first)
+        wait_in_stage(Stage::Latch, first)
             .await
             .expect("a waiter is only removed with its latch, which is held here");
     }
     latch
 }
 
-fn is_in(range: &KeyRange, key: &Bytes) -> bool {
-    *key != RANGES && range.contains(key)
+fn range_covers(range: &KeyRange, key: &Bytes) -> bool {
+    *key != RANGE_QUEUE_KEY && range.contains(key)
 }
 
 /// A request's latches, or its place in their queues. Released on drop.
 pub struct Latch {
     latches: Arc<Latches>,
     ticket: u64,
-    wanted: Wanted,
+    target: LatchTarget,
 }
 
-enum Wanted {
+enum LatchTarget {
     Keys(BTreeSet<Bytes>),
-    /// With the latch of [`RANGES`], which is released last.
+    /// With the latch of [`RANGE_QUEUE_KEY`], which is released last.
     Range {
         range: KeyRange,
-        _first: Box<Latch>,
+        _range_queue_latch: Box<Latch>,
     },
 }
 
 impl Drop for Latch {
     fn drop(&mut self) {
-        self.latches.release(self.ticket, &self.wanted);
+        self.latches.release(self.ticket, &self.target);
     }
 }
 

@@ -6,7 +6,7 @@ use crossbeam_channel::{Receiver, Sender};
 use skerry_proto::metapb::DiskUsage;
 use skerry_proto::types::{StoreId, Term};
 use skerry_raftstore::engine::{Durability, Engine, Operation};
-use skerry_raftstore::region::size::FlowTally;
+use skerry_raftstore::region::size::FlowCounter;
 
 use super::*;
 
@@ -16,7 +16,7 @@ const ENTRY_BYTES_MAX: usize = 8 << 20;
 
 /// Returns the regions of an empty cluster of API V1: 2 and 4, with peers 3 and 5.
 pub fn two_regions(store_id: StoreId) -> Vec<metapb::Region> {
-    let boundary = ApiVersion::V1.boundaries().remove(0);
+    let boundary = ApiVersion::V1.initial_split_keys().remove(0);
     let region = |id, start_key, end_key| metapb::Region {
         id,
         start_key,
@@ -31,22 +31,22 @@ pub struct LocalStorage {
     engine: Arc<dyn Engine>,
     regions: Vec<Arc<metapb::Region>>,
     permits: Arc<Permits>,
-    pub space: Arc<DiskSpace>,
-    written: Arc<AtomicU64>,
-    reads: Arc<FlowTally>,
+    pub disk_space: Arc<DiskSpace>,
+    write_count: Arc<AtomicU64>,
+    reads: Arc<FlowCounter>,
     /// `None` if writes happen at once.
-    queue: Option<Sender<Write>>,
+    queue: Option<Sender<PendingWrite>>,
 }
 
-type Write = Box<dyn FnOnce() + Send>;
+type PendingWrite = Box<dyn FnOnce() + Send>;
 
 /// The writes that are held back.
-pub struct Writer(Receiver<Write>);
+pub struct ManualWriter(Receiver<PendingWrite>);
 
-impl Writer {
+impl ManualWriter {
     /// Performs all waiting writes. Returns whether there were any.
     pub fn flush(&mut self) -> bool {
-        let writes: Vec<Write> = self.0.try_iter().collect();
+        let writes: Vec<PendingWrite> = self.0.try_iter().collect();
         let any = !writes.is_empty();
         writes.into_iter().for_each(|write| write());
         any
@@ -61,36 +61,36 @@ impl Writer {
 impl LocalStorage {
     /// Creates a storage that writes at once. Each region has one peer, all on the same store.
     pub fn new(engine: Arc<dyn Engine>, regions: Vec<metapb::Region>) -> LocalStorage {
-        let space = DiskSpace::new(regions[0].peers[0].store());
+        let disk_space = DiskSpace::new(regions[0].peers[0].store());
         let regions = regions.into_iter().map(Arc::new).collect();
         LocalStorage {
             engine,
             regions,
             permits: Permits::new(4_096, 64 << 20),
-            space,
-            written: Arc::default(),
+            disk_space,
+            write_count: Arc::default(),
             reads: Arc::default(),
             queue: None,
         }
     }
 
     /// Creates a storage in which up to `writes_max` writes wait for the returned writer.
-    pub fn by_hand(
+    pub fn with_manual_writer(
         engine: Arc<dyn Engine>,
         regions: Vec<metapb::Region>,
         writes_max: usize,
-    ) -> (Arc<LocalStorage>, Writer) {
+    ) -> (Arc<LocalStorage>, ManualWriter) {
         let (queue, writes) = crossbeam_channel::bounded(writes_max);
         let (permits, queue) = (Permits::for_writes(writes_max, 64 << 20), Some(queue));
         (
             Arc::new(LocalStorage { permits, queue, ..LocalStorage::new(engine, regions) }),
-            Writer(writes),
+            ManualWriter(writes),
         )
     }
 
     /// The number of writes so far.
-    pub fn written(&self) -> u64 {
-        self.written.load(Ordering::Relaxed)
+    pub fn write_count(&self) -> u64 {
+        self.write_count.load(Ordering::Relaxed)
     }
 
     /// Checks `context` in the order in which a store does.
@@ -98,9 +98,9 @@ impl LocalStorage {
         check_store(context, self.regions[0].peers[0].store())?;
         let region = self.regions.iter().find(|region| region.region_id() == context.region_id);
         let region = region.ok_or(Refusal::RegionNotFound(context.region_id))?;
-        let (asked, present) = (context.peer_id, region.peers[0].peer_id());
-        if asked != present {
-            Err(Refusal::PeerMismatch { asked, present }.into())
+        let (requested, actual) = (context.peer_id, region.peers[0].peer_id());
+        if requested != actual {
+            Err(Refusal::PeerMismatch { requested, actual }.into())
         } else if context.epoch.version != region.epoch().version {
             Err(Refusal::EpochNotMatch(vec![region.clone()]).into())
         } else if context.term.is_some_and(|term| term != TERM) {
@@ -112,12 +112,12 @@ impl LocalStorage {
 
     fn check_write(&self, context: &RequestContext, batch: &WriteBatch) -> Result<()> {
         let region = self.region(context)?;
-        self.space.admit(DiskUsage::Exhausted, || Some(region.clone()))?;
+        self.disk_space.admit(DiskUsage::Exhausted, || Some(region.clone()))?;
         for operation in batch.operations() {
             match operation {
                 Operation::Put(_, key, _) | Operation::Delete(_, key) => check_key(region, key)?,
                 Operation::DeleteRange(_, range) => {
-                    let space = DataSpace::of(&range.start).expect("user data has a space");
+                    let space = DataSpace::from_key(&range.start).expect("user data has a space");
                     let (start, end) = space.range(&region.start_key, &region.end_key);
                     let is_inside =
                         range.start >= start && !range.end.is_empty() && range.end <= end;
@@ -139,12 +139,12 @@ impl Storage for LocalStorage {
     }
 
     fn check_disk_space(&self, context: &RequestContext) -> Result<()> {
-        Ok(self.space.admit(DiskUsage::Full, || self.region(context).ok().cloned())?)
+        Ok(self.disk_space.admit(DiskUsage::Full, || self.region(context).ok().cloned())?)
     }
 
-    fn async_snapshot(&self, context: &RequestContext) -> Answer<RegionView> {
+    fn async_snapshot(&self, context: &RequestContext) -> StorageFuture<RegionView> {
         let (view, reads) = (self.engine.view(), self.reads.clone());
-        Answer::ready(self.region(context).cloned().map(|region| RegionView {
+        StorageFuture::ready(self.region(context).cloned().map(|region| RegionView {
             view,
             region,
             term: TERM,
@@ -157,14 +157,14 @@ impl Storage for LocalStorage {
         context: &RequestContext,
         batch: WriteBatch,
         permit: Permit,
-    ) -> Answer<()> {
+    ) -> StorageFuture<()> {
         permit.mark_submitted();
         if let Err(error) = self.check_write(context, &batch) {
-            return Answer::ready(Err(error));
+            return StorageFuture::ready(Err(error));
         }
         let ((reply, answer), engine, written) =
-            (Answer::channel(), self.engine.clone(), self.written.clone());
-        let write: Write = Box::new(move || {
+            (StorageFuture::channel(), self.engine.clone(), self.write_count.clone());
+        let write: PendingWrite = Box::new(move || {
             engine.write(batch, Durability::Synced).expect("memory does not fail");
             written.fetch_add(1, Ordering::Relaxed);
             drop(permit);
@@ -174,7 +174,7 @@ impl Storage for LocalStorage {
             write();
             return answer;
         };
-        queue.try_send(write).map_or(Answer::ready(Err(crate::Error::Stopping)), |()| answer)
+        queue.try_send(write).map_or(StorageFuture::ready(Err(crate::Error::Stopping)), |()| answer)
     }
 
     fn unconfirmed_views(&self) -> Vec<UnconfirmedView> {

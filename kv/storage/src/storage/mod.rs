@@ -20,7 +20,7 @@
 //! 2. **A batch is atomic** and belongs to one region. If any key is outside the region, nothing is written.
 //! 3. **Exactly one answer** for every call: *done* (`Ok`), *unknown* ([`crate::Error::Unknown`]) or *certainly not
 //!    done* (any other error).
-//! 4. **Dropping an [`Answer`]** does not cancel an accepted write. Its [`Permit`], and the latches that the permit
+//! 4. **Dropping an [`StorageFuture`]** does not cancel an accepted write. Its [`Permit`], and the latches that the permit
 //!    holds, stay taken until the write finishes.
 //! 5. **A write computed from a view** carries the view's term in its context, and is rejected if leadership has
 //!    changed since.
@@ -46,19 +46,19 @@ use skerry_raftstore::shared::local_reader::UnconfirmedView;
 use crate::error::{Error, Refusal, Result};
 
 pub mod account;
-pub mod answer;
 mod api_version;
-pub mod caught_up;
-pub mod destroyed;
+pub mod destroyed_ranges;
 pub mod etcd;
+pub(crate) mod export_page;
 pub mod fair_queue;
+pub mod future;
 pub mod incremental;
 pub mod latches;
 pub mod local;
-pub(crate) mod page;
 pub mod permits;
 pub mod quotas;
 pub mod read_pool;
+pub mod replica_lag;
 pub mod replicated;
 pub mod stages;
 #[cfg(test)]
@@ -66,15 +66,15 @@ pub(crate) mod tests;
 
 pub use skerry_raftstore::message::{RegionView, RequestContext};
 
-pub use answer::Answer;
 pub use api_version::ApiVersion;
+pub use future::StorageFuture;
 pub use latches::{Latch, Latches};
 pub use permits::{Permit, Permits};
 pub use quotas::Quotas;
 pub use read_pool::ReadPool;
 pub use replicated::ReplicatedStorage;
 pub use skerry_raftstore::shared::disk_space::DiskSpace;
-pub use stages::Submitted;
+pub use stages::SubmitFlag;
 
 /// See the contract above. Shared by all threads; no call blocks on anything but the engine's own
 /// reads.
@@ -99,11 +99,11 @@ pub trait Storage: Send + Sync {
     }
 
     /// A consistent view of the region at a moment after the call began.
-    fn async_snapshot(&self, context: &RequestContext) -> Answer<RegionView>;
+    fn async_snapshot(&self, context: &RequestContext) -> StorageFuture<RegionView>;
 
     /// Returns a view for a transactional read at `ts`. This replica serves it if the context allows that and the
     /// storage can guarantee that the view misses no commit at or below `ts`. Otherwise only the leader can.
-    fn async_snapshot_at(&self, context: &RequestContext, _ts: Ts) -> Answer<RegionView> {
+    fn async_snapshot_at(&self, context: &RequestContext, _ts: Ts) -> StorageFuture<RegionView> {
         self.async_snapshot(&RequestContext { replica_read: false, ..*context })
     }
 
@@ -114,7 +114,7 @@ pub trait Storage: Send + Sync {
         context: &RequestContext,
         batch: WriteBatch,
         permit: Permit,
-    ) -> Answer<()>;
+    ) -> StorageFuture<()>;
 
     /// The regions on this store, by start key.
     fn regions(&self) -> Vec<Arc<metapb::Region>>;
@@ -125,16 +125,16 @@ pub trait Storage: Send + Sync {
     }
 
     /// Returns the recently written keys. An empty log knows nothing.
-    fn changes(&self) -> Arc<ChangeLog> {
+    fn change_log(&self) -> Arc<ChangeLog> {
         Arc::default()
     }
 }
 
 /// Refuses a request that was meant for another store.
-pub fn check_store(context: &RequestContext, present: StoreId) -> Result<()> {
+pub fn check_store(context: &RequestContext, actual: StoreId) -> Result<()> {
     match context.store_id {
-        asked if asked == present => Ok(()),
-        asked => Err(Refusal::StoreMismatch { asked, present }.into()),
+        requested if requested == actual => Ok(()),
+        requested => Err(Refusal::StoreMismatch { requested, actual }.into()),
     }
 }
 
@@ -170,12 +170,12 @@ pub(crate) fn read_key(
 ) -> Result<Option<Bytes>> {
     check_key(&view.region, key)?;
     let value = view.view.get(family, key)?;
-    view.reads.count(1, (key.len() + value.as_ref().map_or(0, Bytes::len)) as u64);
+    view.reads.record(1, (key.len() + value.as_ref().map_or(0, Bytes::len)) as u64);
     Ok(value)
 }
 
 /// The part of `bounds` that lies in `region`, as data keys of `space`; `None` if there is no such part.
-pub fn clamp(
+pub fn clamp_to_region(
     region: &metapb::Region,
     space: DataSpace,
     bounds: &KeyBounds<'_>,

@@ -18,24 +18,24 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures_channel::oneshot;
 use futures_util::FutureExt as _;
-use skerry_raftstore::message::Written;
+use skerry_raftstore::message::WriteReceipt;
 
 use super::account;
 use super::fair_queue::{FairQueue, Ticket};
-use super::stages::{Stage, Submitted, waiting_in};
+use super::stages::{Stage, SubmitFlag, wait_in_stage};
 
 /// A write of this size is large.
-const LARGE_BYTES: usize = 32 << 10;
+const LARGE_WRITE_BYTES: usize = 32 << 10;
 /// Large writes get this part of all bytes, and a part of that beside small writes.
-const LARGE_PART: usize = 8;
-const BESIDE_SMALL_PART: usize = 8;
+const LARGE_WRITE_SHARE_DIVISOR: usize = 8;
+const CONTENDED_LARGE_WRITE_WEIGHT: usize = 8;
 
 /// The semaphore and its wait queue.
 pub struct Permits {
     commands_max: usize,
     bytes_max: usize,
     /// The share of large writes, if they have one.
-    large: Option<Arc<Permits>>,
+    large_write_permits: Option<Arc<Permits>>,
     /// Never held across a send, an await or a write.
     state: Mutex<State>,
 }
@@ -46,7 +46,7 @@ struct State {
     bytes_free: usize,
     queue: FairQueue<Waiter>,
     /// After this many further bytes of large writes, the last small one is forgotten.
-    small_within: usize,
+    contended_bytes_left: usize,
 }
 
 struct Waiter {
@@ -57,27 +57,31 @@ struct Waiter {
 impl Permits {
     /// Allows `commands_max` concurrent requests, with `bytes_max` bytes in total.
     pub fn new(commands_max: usize, bytes_max: usize) -> Arc<Permits> {
-        Permits::with(commands_max, bytes_max, None)
+        Permits::with_large_write_permits(commands_max, bytes_max, None)
     }
 
     /// Like [`Permits::new`], with step 4.
     pub fn for_writes(commands_max: usize, bytes_max: usize) -> Arc<Permits> {
-        Permits::with(
+        Permits::with_large_write_permits(
             commands_max,
             bytes_max,
-            Some(Permits::new(commands_max, bytes_max.div_ceil(LARGE_PART))),
+            Some(Permits::new(commands_max, bytes_max.div_ceil(LARGE_WRITE_SHARE_DIVISOR))),
         )
     }
 
-    fn with(commands_max: usize, bytes_max: usize, large: Option<Arc<Permits>>) -> Arc<Permits> {
+    fn with_large_write_permits(
+        commands_max: usize,
+        bytes_max: usize,
+        large_write_permits: Option<Arc<Permits>>,
+    ) -> Arc<Permits> {
         assert!(commands_max > 0 && bytes_max > 0, "a store without capacity would wait for ever");
         let state = State {
             commands_free: commands_max,
             bytes_free: bytes_max,
             queue: FairQueue::default(),
-            small_within: 0,
+            contended_bytes_left: 0,
         };
-        Arc::new(Permits { commands_max, bytes_max, large, state: Mutex::new(state) })
+        Arc::new(Permits { commands_max, bytes_max, large_write_permits, state: Mutex::new(state) })
     }
 
     /// The maximum number of permits, and so the capacity that the downstream queue needs.
@@ -86,19 +90,21 @@ impl Permits {
     }
 
     /// The number of waiting requests.
-    pub fn waiting(&self) -> usize {
+    pub fn waiter_count(&self) -> usize {
         self.lock().queue.len()
     }
 
     /// Whether a request waits, if only in step 4.
     pub fn has_waiters(&self) -> bool {
-        self.waiting() > 0 || self.large.as_ref().is_some_and(|large| large.has_waiters())
+        self.waiter_count() > 0
+            || self.large_write_permits.as_ref().is_some_and(|large| large.has_waiters())
     }
 
     /// Step 4. Returns `None` at once unless the write is large.
-    pub async fn acquire_share(&self, bytes: usize) -> Option<Permit> {
-        let large = self.large.as_ref().filter(|_| bytes >= LARGE_BYTES)?;
-        let weight = if self.lock().small_within > 0 { BESIDE_SMALL_PART } else { 1 };
+    pub async fn acquire_large_write_share(&self, bytes: usize) -> Option<Permit> {
+        let large = self.large_write_permits.as_ref().filter(|_| bytes >= LARGE_WRITE_BYTES)?;
+        let weight =
+            if self.lock().contended_bytes_left > 0 { CONTENDED_LARGE_WRITE_WEIGHT } else { 1 };
         Some(large.acquire(bytes.saturating_mul(weight)).await)
     }
 
@@ -108,23 +114,24 @@ impl Permits {
         let guard;
         let granted = {
             let mut state = self.lock();
-            state.small_within = match bytes < LARGE_BYTES {
+            state.contended_bytes_left = match bytes < LARGE_WRITE_BYTES {
                 true => self.bytes_max,
-                false => state.small_within.saturating_sub(bytes),
+                false => state.contended_bytes_left.saturating_sub(bytes),
             };
-            if state.queue.is_empty() && state.take(bytes) {
+            if state.queue.is_empty() && state.try_take(bytes) {
                 return self.permit(bytes);
             }
             let (sender, granted) = oneshot::channel();
             // A request costs its share of both limits.
             let cost = bytes + self.bytes_max / self.commands_max;
             let waiter = Waiter { bytes, granted: sender };
-            guard = WaitGuard(self, state.queue.push((account::tenant(), false), cost, waiter));
+            guard =
+                WaitGuard(self, state.queue.push((account::resource_group(), false), cost, waiter));
             // It may be the first now.
-            self.advance(state);
+            self.grant_waiters(state);
             granted
         };
-        let permit = waiting_in(Stage::Queue, granted).await;
+        let permit = wait_in_stage(Stage::Queue, granted).await;
         drop(guard);
         permit.expect("the queue lives as long as these permits, which this wait borrows")
     }
@@ -135,15 +142,15 @@ impl Permits {
         state.commands_free += 1;
         state.bytes_free += bytes;
         assert!(state.commands_free <= self.commands_max && state.bytes_free <= self.bytes_max);
-        self.advance(state);
+        self.grant_waiters(state);
     }
 
     /// Grants permits from the head of the queue until a waiter does not fit.
-    fn advance(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
+    fn grant_waiters(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
         let mut granted = Vec::new();
-        while let Some(first) = state.queue.first() {
+        while let Some(first) = state.queue.peek() {
             let bytes = first.bytes;
-            if !state.take(bytes) {
+            if !state.try_take(bytes) {
                 break;
             }
             granted.extend(state.queue.pop().map(|waiter| (waiter.granted, bytes)));
@@ -156,7 +163,7 @@ impl Permits {
     }
 
     fn permit(self: &Arc<Self>, bytes: usize) -> Permit {
-        Permit { permits: self.clone(), bytes, kept: None, submitted: None, exceeded_quota: None }
+        Permit { permits: self.clone(), bytes, guards: None, submitted: None, exceeded_quota: None }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -171,12 +178,12 @@ impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
         let mut state = self.0.lock();
         state.queue.remove(self.1);
-        self.0.advance(state);
+        self.0.grant_waiters(state);
     }
 }
 
 impl State {
-    fn take(&mut self, bytes: usize) -> bool {
+    fn try_take(&mut self, bytes: usize) -> bool {
         let fits = self.commands_free > 0 && self.bytes_free >= bytes;
         if fits {
             self.commands_free -= 1;
@@ -190,10 +197,10 @@ impl State {
 pub struct Permit {
     permits: Arc<Permits>,
     bytes: usize,
-    /// Guards attached by [`Permit::holding`].
-    kept: Option<Box<dyn Send>>,
+    /// Guards attached by [`Permit::with_guard`].
+    guards: Option<Box<dyn Send>>,
     /// The flag to set when the write is submitted.
-    submitted: Option<Submitted>,
+    submitted: Option<SubmitFlag>,
     exceeded_quota: Option<&'static str>,
 }
 
@@ -201,27 +208,27 @@ impl Permit {
     /// Holds `guard` for as long as the permit. This keeps a write's latches until the write finishes, even if the
     /// caller is gone. If the caller's future held them, a client disconnect would let the next compare-and-swap miss a
     /// write still in flight.
-    pub fn holding(mut self, guard: impl Send + 'static) -> Permit {
-        let before = self.kept.take();
-        self.kept = Some(Box::new((before, guard)));
+    pub fn with_guard(mut self, guard: impl Send + 'static) -> Permit {
+        let before = self.guards.take();
+        self.guards = Some(Box::new((before, guard)));
         self
     }
 
     /// Awaits `wait`. Unless it is ready at once, releases the permit meanwhile and reacquires it afterwards.
     pub async fn release_while<T>(self, wait: impl Future<Output = T>) -> (Permit, T) {
-        assert!(self.kept.is_none(), "what a write keeps is not given up for a wait");
+        assert!(self.guards.is_none(), "what a write keeps is not given up for a wait");
         let mut wait = pin!(wait);
         if let Some(output) = wait.as_mut().now_or_never() {
             return (self, output);
         }
-        let successor = self.successor();
+        let successor = self.acquire_next();
         drop(self);
         let output = wait.await;
         (successor.await, output)
     }
 
     /// Returns a future that acquires a permit like this one, for the next write of the same request.
-    pub fn successor(&self) -> impl Future<Output = Permit> + use<> {
+    pub fn acquire_next(&self) -> impl Future<Output = Permit> + use<> {
         let permits = self.permits.clone();
         let bytes = self.bytes;
         let submitted = self.submitted.clone();
@@ -234,7 +241,7 @@ impl Permit {
         }
     }
 
-    /// Records the result of [`super::Quotas::exceeded`].
+    /// Records the result of [`super::Quotas::exceeded_scope_kind`].
     pub fn with_exceeded_quota(mut self, of: Option<&'static str>) -> Permit {
         self.exceeded_quota = of;
         self
@@ -246,23 +253,23 @@ impl Permit {
     }
 
     /// Sets `flag` when the write is submitted.
-    pub fn notify_on_submit(mut self, flag: &Submitted) -> Permit {
+    pub fn notify_on_submit(mut self, flag: &SubmitFlag) -> Permit {
         self.submitted = Some(flag.clone());
         self
     }
 
     /// Records that the write may take effect from now on. A storage calls this before accepting the write.
     pub fn mark_submitted(&self) {
-        self.submitted.iter().for_each(Submitted::set);
+        self.submitted.iter().for_each(SubmitFlag::set);
     }
 
     /// Records that the write is done, for the slow log.
-    pub fn mark_written(&self, written: Written) {
+    pub fn mark_written(&self, written: WriteReceipt) {
         self.submitted.iter().for_each(|flag| flag.set_written(written));
     }
 
     /// Whether this permit came from `permits`.
-    pub fn is_of(&self, permits: &Arc<Permits>) -> bool {
+    pub fn belongs_to(&self, permits: &Arc<Permits>) -> bool {
         Arc::ptr_eq(&self.permits, permits)
     }
 }
@@ -270,7 +277,7 @@ impl Permit {
 impl Drop for Permit {
     fn drop(&mut self) {
         // Drop the guards first: the next request may need them too.
-        self.kept = None;
+        self.guards = None;
         self.permits.release(self.bytes);
     }
 }
@@ -297,9 +304,13 @@ mod tests {
 
     #[test]
     fn large_writes_leave_room_for_small_ones_and_more_once_those_arrive() {
-        let permits = Permits::for_writes(1_000, 128 * LARGE_BYTES);
-        let large =
-            async || (permits.acquire_share(LARGE_BYTES).await, permits.acquire(LARGE_BYTES).await);
+        let permits = Permits::for_writes(1_000, 128 * LARGE_WRITE_BYTES);
+        let large = async || {
+            (
+                permits.acquire_large_write_share(LARGE_WRITE_BYTES).await,
+                permits.acquire(LARGE_WRITE_BYTES).await,
+            )
+        };
         let all_large = || Vec::from_iter(std::iter::from_fn(|| large().now_or_never()));
         let held = all_large();
         assert_eq!(held.len(), 16);
@@ -329,8 +340,8 @@ mod tests {
         let permits = Permits::new(10, 100);
         let _held = poll(pin!(permits.acquire(60))).expect("there is capacity");
         let mut large = pin!(permits.acquire(80));
-        assert!(account::as_tenant(1, 0, || poll(large.as_mut())).is_none());
-        let small = || account::as_tenant(2, 0, || poll(pin!(permits.acquire(1))));
+        assert!(account::with_keyspace_account(1, 0, || poll(large.as_mut())).is_none());
+        let small = || account::with_keyspace_account(2, 0, || poll(pin!(permits.acquire(1))));
         assert_eq!(
             (0..100).map_while(|_| small()).count(),
             8,
@@ -359,9 +370,9 @@ mod tests {
         {
             let mut impatient = pin!(permits.acquire(1));
             assert!(poll(impatient.as_mut()).is_none());
-            assert_eq!(permits.waiting(), 1);
+            assert_eq!(permits.waiter_count(), 1);
         }
-        assert_eq!(permits.waiting(), 0);
+        assert_eq!(permits.waiter_count(), 0);
         let mut patient = pin!(permits.acquire(1));
         assert!(poll(patient.as_mut()).is_none());
         drop(held);
@@ -385,7 +396,7 @@ mod tests {
     #[test]
     fn a_holder_that_waits_for_something_else_releases_its_capacity_and_stays_watched() {
         let permits = Permits::new(1, 10);
-        let submitted = Submitted::default();
+        let submitted = SubmitFlag::default();
         let permit = poll(pin!(permits.acquire(10)))
             .expect("there is capacity")
             .notify_on_submit(&submitted);
@@ -403,9 +414,9 @@ mod tests {
         assert_eq!(received, Ok("news"));
         assert!(poll(pin!(permits.acquire(1))).is_none(), "as much as before");
 
-        assert!(!submitted.is_true());
+        assert!(!submitted.is_set());
         permit.mark_submitted();
-        assert!(submitted.is_true());
+        assert!(submitted.is_set());
     }
 
     #[test]
@@ -413,7 +424,7 @@ mod tests {
         let permits = Permits::new(1, 1);
         let (first, second) = (Arc::new(()), Arc::new(()));
         let permit = poll(pin!(permits.acquire(1))).expect("there is capacity");
-        let permit = permit.holding(first.clone()).holding(second.clone());
+        let permit = permit.with_guard(first.clone()).with_guard(second.clone());
         assert_eq!((Arc::strong_count(&first), Arc::strong_count(&second)), (2, 2));
         drop(permit);
         assert_eq!((Arc::strong_count(&first), Arc::strong_count(&second)), (1, 1));

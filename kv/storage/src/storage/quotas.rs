@@ -14,13 +14,13 @@ use std::collections::BTreeSet;
 use std::sync::{Mutex, RwLock};
 
 use skerry_proto::codec::keyspace_of;
-use skerry_proto::{nodepb, tenant};
+use skerry_proto::{nodepb, quota_scope};
 
 /// See the module docs.
 #[derive(Default)]
 pub struct Quotas {
     usage: Mutex<Option<nodepb::Usage>>,
-    known: RwLock<nodepb::Quotas>,
+    status: RwLock<nodepb::Quotas>,
 }
 
 impl Quotas {
@@ -34,32 +34,32 @@ impl Quotas {
 
     /// Records what the scheduler says.
     pub fn set(&self, quotas: nodepb::Quotas) {
-        *self.known.write().expect("no holder panics") = quotas;
+        *self.status.write().expect("no holder panics") = quotas;
     }
 
     /// Returns the tenants that are over their quotas.
-    pub fn exceeded_tenants(&self) -> BTreeSet<String> {
-        let known = self.known.read().expect("no holder panics");
+    pub fn exceeded_scopes(&self) -> BTreeSet<String> {
+        let known = self.status.read().expect("no holder panics");
         let exceeded = known.is_exceeded.iter().filter(|(_, is_exceeded)| **is_exceeded);
         exceeded.map(|(tenant, _)| tenant.clone()).collect()
     }
 
-    /// Whether `tenant` has a quota.
-    pub fn has(&self, tenant: &str) -> bool {
-        self.known.read().expect("no holder panics").is_exceeded.contains_key(tenant)
+    /// Whether `quota_scope` has a quota.
+    pub fn has_quota(&self, tenant: &str) -> bool {
+        self.status.read().expect("no holder panics").is_exceeded.contains_key(tenant)
     }
 
     /// Says whose quota forbids a value at the user key `key`, from a caller with these names as a limited client.
     /// One key stands for its request, because a region is in one keyspace.
-    pub fn exceeded(&self, key: &[u8], names: &[String]) -> Option<&'static str> {
-        let known = &self.known.read().expect("no holder panics").is_exceeded;
+    pub fn exceeded_scope_kind(&self, key: &[u8], names: &[String]) -> Option<&'static str> {
+        let known = &self.status.read().expect("no holder panics").is_exceeded;
         let is_over = |tenant: String| known.get(&tenant) == Some(&true);
         if known.is_empty() {
             None
-        } else if keyspace_of(key).is_some_and(|id| is_over(tenant::of_keyspace(id.get()))) {
+        } else if keyspace_of(key).is_some_and(|id| is_over(quota_scope::for_keyspace(id.get()))) {
             Some("keyspace")
         } else {
-            names.iter().any(|name| is_over(tenant::of_client(name))).then_some("client")
+            names.iter().any(|name| is_over(quota_scope::for_client(name))).then_some("client")
         }
     }
 }

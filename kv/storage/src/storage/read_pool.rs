@@ -2,7 +2,7 @@
 //!
 //! | a read that is | runs on |
 //! | --- | --- |
-//! | short, with all its blocks in memory | the caller's thread ([`cached`]) |
+//! | short, with all its blocks in memory | the caller's thread ([`try_read_cached`]) |
 //! | short, and needs the disk | one of many threads, which mostly wait |
 //! | long: the rest of a scan, a checksum, a large batch | one of few threads, which mostly compute |
 //!
@@ -11,7 +11,7 @@
 //! a scan of ten by only a slice. A read whose caller is gone (deadline, closed connection) stops at its next slice.
 //!
 //! No queue overflows: long reads wait for a [`Permit`], but for the first few of each tenant, and admission bounds
-//! the short ones. A simulator can call [`ReadPool::turn`] in place of the threads.
+//! the short ones. A simulator can call [`ReadPool::run_next_slice`] in place of the threads.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
@@ -19,11 +19,11 @@ use std::thread::JoinHandle;
 use skerry_base::time;
 use skerry_raftstore::engine::cache_only;
 
-use super::account::{self, Account, Tenant};
-use super::answer::{Answer, Sender};
+use super::account::{self, RequestAccount, ResourceGroup};
 use super::fair_queue::FairQueue;
+use super::future::{ResultSender, StorageFuture};
 use super::permits::{Permit, Permits};
-use super::stages::{Stage, waiting_in};
+use super::stages::{Stage, wait_in_stage};
 use crate::error::{Error, Result};
 
 /// A slice ends after this many keys that are looked up, or pairs that are scanned, or bytes. Deleted and expired pairs
@@ -35,88 +35,88 @@ pub(crate) const SLICE_BYTES: usize = 1 << 20;
 pub(crate) const FIRST_SLICE_PAIRS: usize = 256;
 
 /// Threads for short reads, for each thread for long ones, and at most. A network disk needs that many reads at once.
-const DISK_THREADS_EACH: usize = 32;
+const DISK_THREADS_PER_READ_THREAD: usize = 32;
 const DISK_THREADS_MAX: usize = 256;
 
 /// The reads that a tenant may queue without a permit. The long reads of another can hold all permits for minutes.
-const TENANT_JOBS_MIN: usize = 4;
+const GROUP_JOBS_MIN: usize = 4;
 
 /// A read in slices.
 pub trait ReadJob: Send + 'static {
     type Output: Send + 'static;
 
     /// Runs the next bounded slice. Returns `None` while work remains. Not called again after a result.
-    fn slice(&mut self) -> Result<Option<Self::Output>>;
+    fn run_slice(&mut self) -> Result<Option<Self::Output>>;
 }
 
 /// A read job whose slices are the calls of a function.
-pub struct Slices<F>(pub F);
+pub struct FnReadJob<F>(pub F);
 
-impl<F, T> ReadJob for Slices<F>
+impl<F, T> ReadJob for FnReadJob<F>
 where
     F: FnMut() -> Option<T> + Send + 'static,
     T: Send + 'static,
 {
     type Output = T;
 
-    fn slice(&mut self) -> Result<Option<T>> {
+    fn run_slice(&mut self) -> Result<Option<T>> {
         Ok((self.0)())
     }
 }
 
 /// Runs `read` on this thread. Returns `None`, and takes back its charges, if it needs the disk.
-pub fn cached<T>(read: impl FnOnce() -> T) -> Option<T> {
-    account::unless_discarded(|| cache_only::run(read))
+pub fn try_read_cached<T>(read: impl FnOnce() -> T) -> Option<T> {
+    account::refund_if_none(|| cache_only::run(read))
 }
 
 /// The owner must call [`ReadPool::stop`].
 pub struct ReadPool {
     permits: Arc<Permits>,
-    long: Arc<Shared>,
-    short: Arc<Shared>,
+    long: Arc<WorkerPool>,
+    short: Arc<WorkerPool>,
 }
 
 /// A queue and its threads, which are started when they are needed.
-struct Shared {
+struct WorkerPool {
     name: &'static str,
     threads_max: usize,
     /// Guards the queue and the flag; no slice runs under it.
     queue: Mutex<Queue>,
     /// Signals one thread per new job, and all threads when the pool stops.
-    arrived: Condvar,
+    job_available: Condvar,
 }
 
 #[derive(Default)]
 struct Queue {
-    jobs: FairQueue<(Tenant, Box<dyn Task>)>,
+    jobs: FairQueue<(ResourceGroup, Box<dyn Task>)>,
     /// Once set, new jobs are rejected and queued ones finish.
     stopping: bool,
     threads: Vec<JoinHandle<()>>,
     /// The threads that wait for a job.
-    idle: usize,
+    idle_threads: usize,
 }
 
 /// A type-erased job with its reply.
 trait Task: Send {
     /// Runs one slice. Returns the task if work remains.
-    fn turn(self: Box<Self>) -> Option<Box<dyn Task>>;
+    fn run_slice(self: Box<Self>) -> Option<Box<dyn Task>>;
 }
 
-struct Running<J: ReadJob> {
+struct JobTask<J: ReadJob> {
     job: J,
-    reply: Sender<J::Output>,
-    account: Option<Account>,
+    reply: ResultSender<J::Output>,
+    account: Option<RequestAccount>,
     _permit: Option<Permit>,
 }
 
-impl<J: ReadJob> Task for Running<J> {
-    fn turn(mut self: Box<Self>) -> Option<Box<dyn Task>> {
+impl<J: ReadJob> Task for JobTask<J> {
+    fn run_slice(mut self: Box<Self>) -> Option<Box<dyn Task>> {
         if self.reply.is_canceled() {
             return None;
         }
         let sliced = match &self.account {
-            Some(account) => account.enter(|| self.job.slice()),
-            None => self.job.slice(),
+            Some(account) => account.enter(|| self.job.run_slice()),
+            None => self.job.run_slice(),
         };
         let Some(result) = sliced.transpose() else { return Some(self) };
         let _ = self.reply.send(result);
@@ -125,44 +125,47 @@ impl<J: ReadJob> Task for Running<J> {
 }
 
 /// A job without a reply. Its function returns whether work remains.
-struct Detached<F>(F);
+struct DetachedTask<F>(F);
 
-impl<F: FnMut() -> bool + Send + 'static> Task for Detached<F> {
-    fn turn(mut self: Box<Self>) -> Option<Box<dyn Task>> {
+impl<F: FnMut() -> bool + Send + 'static> Task for DetachedTask<F> {
+    fn run_slice(mut self: Box<Self>) -> Option<Box<dyn Task>> {
         if (self.0)() { Some(self) } else { None }
     }
 }
 
 impl ReadPool {
-    /// Starts a pool that holds at most `jobs_max` reads. If `threads` is 0, the caller must call [`ReadPool::turn`].
+    /// Starts a pool that holds at most `jobs_max` reads. If `threads` is 0, the caller must call [`ReadPool::run_next_slice`].
     pub fn start(threads: usize, jobs_max: usize) -> Arc<ReadPool> {
         let shared = |name, threads_max| {
-            Arc::new(Shared {
+            Arc::new(WorkerPool {
                 name,
                 threads_max,
                 queue: Mutex::new(Queue::default()),
-                arrived: Condvar::new(),
+                job_available: Condvar::new(),
             })
         };
         Arc::new(ReadPool {
             permits: Permits::new(jobs_max, jobs_max),
             long: shared("read", threads),
-            short: shared("read-disk", (threads * DISK_THREADS_EACH).min(DISK_THREADS_MAX)),
+            short: shared(
+                "read-disk",
+                (threads * DISK_THREADS_PER_READ_THREAD).min(DISK_THREADS_MAX),
+            ),
         })
     }
 
     /// Whether a client's read waits for a thread.
     pub fn has_waiting_clients(&self) -> bool {
         let queue = self.long.lock();
-        queue.jobs.len() > queue.jobs.len_of(Tenant::Background)
+        queue.jobs.len() > queue.jobs.group_len(ResourceGroup::Background)
     }
 
     /// Runs a long read to completion.
     pub async fn run<J: ReadJob>(&self, job: J) -> Result<J::Output> {
-        let is_free = Account::current().is_some()
-            && self.long.lock().jobs.len_of(account::tenant()) < TENANT_JOBS_MIN;
+        let is_free = RequestAccount::current().is_some()
+            && self.long.lock().jobs.group_len(account::resource_group()) < GROUP_JOBS_MIN;
         let permit = if is_free { None } else { Some(self.permits.acquire(1).await) };
-        waiting_in(Stage::Other, self.long.submit(job, permit)).await
+        wait_in_stage(Stage::Other, self.long.submit(job, permit)).await
     }
 
     /// Runs a short read: on this thread, and again on another if it needs the disk.
@@ -170,7 +173,7 @@ impl ReadPool {
         &self,
         read: impl Fn() -> T + Send + 'static,
     ) -> Result<T> {
-        match cached(&read) {
+        match try_read_cached(&read) {
             Some(result) => Ok(result),
             None => self.run_uncached(read).await,
         }
@@ -182,9 +185,9 @@ impl ReadPool {
         read: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T> {
         let mut read = Some(read);
-        waiting_in(
+        wait_in_stage(
             Stage::Other,
-            self.short.submit(Slices(move || read.take().map(|read| read())), None),
+            self.short.submit(FnReadJob(move || read.take().map(|read| read())), None),
         )
         .await
     }
@@ -196,7 +199,7 @@ impl ReadPool {
     ) -> Result<J::Output> {
         let first = move || {
             let mut job = new();
-            (job.slice(), job)
+            (job.run_slice(), job)
         };
         let (output, job) = self.run_short(first).await?;
         match output? {
@@ -205,16 +208,16 @@ impl ReadPool {
         }
     }
 
-    /// Calls `slice` in the tenant's turns on the threads for short reads, until it returns `false`.
-    pub fn spawn(&self, tenant: Tenant, slice: impl FnMut() -> bool + Send + 'static) {
-        self.short.push(tenant, Box::new(Detached(slice)));
+    /// Calls `run_slice` in the tenant's turns on the threads for short reads, until it returns `false`.
+    pub fn spawn(&self, tenant: ResourceGroup, slice: impl FnMut() -> bool + Send + 'static) {
+        self.short.push(tenant, Box::new(DetachedTask(slice)));
     }
 
     /// Runs one slice of the first queued read. Returns `false` if there is none.
-    pub fn turn(&self) -> bool {
+    pub fn run_next_slice(&self) -> bool {
         [&self.short, &self.long].into_iter().any(|shared| {
             let task = shared.lock().jobs.pop();
-            task.map(|task| shared.turn(task)).is_some()
+            task.map(|task| shared.run_slice(task)).is_some()
         })
     }
 
@@ -225,37 +228,41 @@ impl ReadPool {
             queue.stopping = true;
             let threads = std::mem::take(&mut queue.threads);
             drop(queue);
-            shared.arrived.notify_all();
+            shared.job_available.notify_all();
             for thread in threads {
                 // A panic in the thread would already have terminated the process.
                 let _ = thread.join();
             }
         }
-        while self.turn() {}
+        while self.run_next_slice() {}
     }
 }
 
-impl Shared {
-    fn submit<J: ReadJob>(self: &Arc<Self>, job: J, permit: Option<Permit>) -> Answer<J::Output> {
+impl WorkerPool {
+    fn submit<J: ReadJob>(
+        self: &Arc<Self>,
+        job: J,
+        permit: Option<Permit>,
+    ) -> StorageFuture<J::Output> {
         let (tenant, account, (reply, answer)) =
-            (account::tenant(), Account::current(), Answer::channel());
-        let task = Box::new(Running { job, reply, account, _permit: permit });
-        if self.push(tenant, task) { answer } else { Answer::ready(Err(Error::Stopping)) }
+            (account::resource_group(), RequestAccount::current(), StorageFuture::channel());
+        let task = Box::new(JobTask { job, reply, account, _permit: permit });
+        if self.push(tenant, task) { answer } else { StorageFuture::ready(Err(Error::Stopping)) }
     }
 
     /// Returns `false` if the pool has stopped.
-    fn push(self: &Arc<Self>, tenant: Tenant, task: Box<dyn Task>) -> bool {
+    fn push(self: &Arc<Self>, tenant: ResourceGroup, task: Box<dyn Task>) -> bool {
         let mut queue = self.lock();
         if queue.stopping {
             return false;
         }
         queue.jobs.push((tenant, false), 1, (tenant, task));
-        if queue.jobs.len() > queue.idle && queue.threads.len() < self.threads_max {
+        if queue.jobs.len() > queue.idle_threads && queue.threads.len() < self.threads_max {
             let (name, shared) = (format!("{}-{}", self.name, queue.threads.len()), self.clone());
             queue.threads.push(time::spawn(&name, move || shared.run()));
         }
         drop(queue);
-        self.arrived.notify_one();
+        self.job_available.notify_one();
         true
     }
 
@@ -270,19 +277,19 @@ impl Shared {
                 if queue.stopping {
                     return;
                 }
-                queue.idle += 1;
-                queue = self.arrived.wait(queue).unwrap_or_else(PoisonError::into_inner);
-                queue.idle -= 1;
+                queue.idle_threads += 1;
+                queue = self.job_available.wait(queue).unwrap_or_else(PoisonError::into_inner);
+                queue.idle_threads -= 1;
             };
             drop(queue);
-            self.turn(task);
+            self.run_slice(task);
         }
     }
 
-    fn turn(&self, (tenant, task): (Tenant, Box<dyn Task>)) {
-        if let Some(task) = task.turn() {
+    fn run_slice(&self, (tenant, task): (ResourceGroup, Box<dyn Task>)) {
+        if let Some(task) = task.run_slice() {
             self.lock().jobs.push((tenant, true), 1, (tenant, task));
-            self.arrived.notify_one();
+            self.job_available.notify_one();
         }
     }
 
@@ -310,7 +317,7 @@ mod tests {
     impl ReadJob for LoggedJob {
         type Output = &'static str;
 
-        fn slice(&mut self) -> Result<Option<&'static str>> {
+        fn run_slice(&mut self) -> Result<Option<&'static str>> {
             self.log.lock().unwrap().push(self.name);
             self.slices -= 1;
             Ok((self.slices == 0).then_some(self.name))
@@ -319,9 +326,11 @@ mod tests {
 
     #[test]
     fn an_attempt_that_needs_the_disk_is_not_charged() {
-        account::as_tenant(1, 1_000, || {
-            assert!(cached(|| (account::charge(900), cache_only::miss())).is_none());
-            assert!(cached(|| account::charge(900)).unwrap().is_ok());
+        account::with_keyspace_account(1, 1_000, || {
+            assert!(
+                try_read_cached(|| (account::charge(900), cache_only::record_miss())).is_none()
+            );
+            assert!(try_read_cached(|| account::charge(900)).unwrap().is_ok());
             assert!(account::charge(900).is_err());
         });
     }
@@ -339,10 +348,10 @@ mod tests {
         assert!(short.as_mut().poll(&mut context).is_pending());
         assert!(gone.as_mut().poll(&mut context).is_pending());
         for _ in 0..4 {
-            assert!(pool.turn());
+            assert!(pool.run_next_slice());
         }
         drop(gone);
-        while pool.turn() {}
+        while pool.run_next_slice() {}
         assert_eq!(*log.lock().unwrap(), ["long", "short", "long", "gone", "long"]);
         assert!(matches!(long.as_mut().poll(&mut context), Poll::Ready(Ok("long"))));
         assert!(matches!(short.as_mut().poll(&mut context), Poll::Ready(Ok("short"))));
@@ -355,13 +364,13 @@ mod tests {
             let begin = |tenant, name, slices| {
                 let mut read = Box::pin(pool.run(LoggedJob { name, slices, log: log.clone() }));
                 let poll = || read.as_mut().poll(&mut Context::from_waker(Waker::noop()));
-                assert!(account::as_tenant(tenant, 0, poll).is_pending());
+                assert!(account::with_keyspace_account(tenant, 0, poll).is_pending());
                 read
             };
             let _long = Vec::from_iter((0..20).map(|_| begin(1, "long", 1_000)));
-            assert!((0..100).all(|_| pool.turn()));
+            assert!((0..100).all(|_| pool.run_next_slice()));
             let _short = begin(tenant, "short", 1);
-            assert!(pool.turn() && pool.turn());
+            assert!(pool.run_next_slice() && pool.run_next_slice());
             assert!(log.lock().unwrap().contains(&"short"), "of tenant {tenant}");
         }
     }
@@ -376,9 +385,12 @@ mod tests {
         let mut other = pin!(pool.run(logged_job("other")));
         assert!(one.as_mut().poll(&mut context).is_pending());
         assert!(other.as_mut().poll(&mut context).is_pending());
-        assert!(pool.turn() && !pool.turn(), "each holds a view, and space that it keeps");
+        assert!(
+            pool.run_next_slice() && !pool.run_next_slice(),
+            "each holds a view, and space that it keeps"
+        );
         assert!(other.as_mut().poll(&mut context).is_pending());
-        assert!(pool.turn(), "now there is capacity");
+        assert!(pool.run_next_slice(), "now there is capacity");
         assert!(matches!(other.as_mut().poll(&mut context), Poll::Ready(Ok("other"))));
     }
 

@@ -25,14 +25,14 @@ use bytes::Bytes;
 use skerry_proto::metapb::{self, DiskUsage};
 use skerry_proto::types::{StoreId, Ts};
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
-use skerry_raftstore::message::reply::{Outcome, Replies};
+use skerry_raftstore::message::reply::{Outcome, ReplyTracker};
 use skerry_raftstore::message::{Command, CommandKind, Consistency};
 use skerry_raftstore::shared::changes::ChangeLog;
 use skerry_raftstore::shared::local_reader::{LocalReader, UnconfirmedView};
 use skerry_raftstore::store::threads::StoreHandle;
 
 use super::permits::{Permit, Permits};
-use super::{Answer, DiskSpace, RegionView, RequestContext, Storage, check_store};
+use super::{DiskSpace, RegionView, RequestContext, Storage, StorageFuture, check_store};
 use crate::error::{Error, Refusal, Result};
 use crate::txn::commands::delete_range::step::is_deletion_step;
 
@@ -42,8 +42,8 @@ pub struct ReplicatedStorage {
     pub(super) store: StoreHandle,
     reader: LocalReader,
     permits: Arc<Permits>,
-    space: Arc<DiskSpace>,
-    replies: Arc<Replies>,
+    disk_space: Arc<DiskSpace>,
+    replies: Arc<ReplyTracker>,
 }
 
 impl ReplicatedStorage {
@@ -52,24 +52,29 @@ impl ReplicatedStorage {
         store_id: StoreId,
         store: StoreHandle,
         permits: Arc<Permits>,
-        space: Arc<DiskSpace>,
+        disk_space: Arc<DiskSpace>,
     ) -> Arc<ReplicatedStorage> {
-        let (reader, replies) = (store.reader(), Replies::new());
-        Arc::new(ReplicatedStorage { store_id, store, reader, permits, space, replies })
+        let (reader, replies) = (store.reader(), ReplyTracker::new());
+        Arc::new(ReplicatedStorage { store_id, store, reader, permits, disk_space, replies })
     }
 
     /// How many answers were dropped; 0 in a healthy store.
-    pub fn unanswered(&self) -> u64 {
+    pub fn dropped_replies(&self) -> u64 {
         self.replies.dropped()
     }
 
     /// Requests a view from the region's worker.
-    fn ask(&self, context: RequestContext, consistency: Consistency) -> Answer<RegionView> {
-        let (reply, answer) = Answer::channel();
+    fn request_view(
+        &self,
+        context: RequestContext,
+        consistency: Consistency,
+    ) -> StorageFuture<RegionView> {
+        let (reply, answer) = StorageFuture::channel();
         let reply = self.replies.reply(move |outcome| {
-            let _ = reply.send(result_of(outcome));
+            let _ = reply.send(outcome_to_result(outcome));
         });
-        self.store.command(Command { context, kind: CommandKind::Read { consistency, reply } });
+        self.store
+            .send_command(Command { context, kind: CommandKind::Read { consistency, reply } });
         answer
     }
 }
@@ -81,7 +86,7 @@ impl Storage for ReplicatedStorage {
 
     fn check_disk_space(&self, context: &RequestContext) -> Result<()> {
         check_store(context, self.store_id)?;
-        Ok(self.space.admit(DiskUsage::Full, || self.reader.region(context.region_id))?)
+        Ok(self.disk_space.admit(DiskUsage::Full, || self.reader.region(context.region_id))?)
     }
 
     fn try_get(
@@ -101,30 +106,30 @@ impl Storage for ReplicatedStorage {
         )
     }
 
-    fn async_snapshot(&self, context: &RequestContext) -> Answer<RegionView> {
+    fn async_snapshot(&self, context: &RequestContext) -> StorageFuture<RegionView> {
         if let Err(error) = check_store(context, self.store_id) {
-            return Answer::ready(Err(error));
+            return StorageFuture::ready(Err(error));
         }
         if !context.replica_read
             && let Some(read) = self.reader.read(context)
         {
-            return Answer::ready(read.map_err(Error::from));
+            return StorageFuture::ready(read.map_err(Error::from));
         }
-        self.ask(*context, consistency(context))
+        self.request_view(*context, consistency(context))
     }
 
-    fn async_snapshot_at(&self, context: &RequestContext, ts: Ts) -> Answer<RegionView> {
+    fn async_snapshot_at(&self, context: &RequestContext, ts: Ts) -> StorageFuture<RegionView> {
         // A read of the latest version (`Ts::MAX`) needs the leader.
         if !context.replica_read || ts == Ts::MAX {
             return self.async_snapshot(&RequestContext { replica_read: false, ..*context });
         }
         if let Err(error) = check_store(context, self.store_id) {
-            return Answer::ready(Err(error));
+            return StorageFuture::ready(Err(error));
         }
         if let Some(read) = self.reader.read(context) {
-            return Answer::ready(read.map_err(Error::from));
+            return StorageFuture::ready(read.map_err(Error::from));
         }
-        self.ask(*context, Consistency::ReplicaAt(ts.get()))
+        self.request_view(*context, Consistency::ReplicaAt(ts.get()))
     }
 
     fn async_write(
@@ -132,29 +137,29 @@ impl Storage for ReplicatedStorage {
         context: &RequestContext,
         batch: WriteBatch,
         permit: Permit,
-    ) -> Answer<()> {
-        assert!(permit.is_of(&self.permits), "the permit belongs to another storage");
+    ) -> StorageFuture<()> {
+        assert!(permit.belongs_to(&self.permits), "the permit belongs to another storage");
         permit.mark_submitted();
         let region = || self.reader.region(context.region_id);
         let admit = || {
             if is_deletion_step(&batch) {
-                self.space.admit_range_deletion(batch.byte_size(), region())
+                self.disk_space.admit_range_deletion(batch.byte_size(), region())
             } else {
-                self.space.admit(DiskUsage::Exhausted, region)
+                self.disk_space.admit(DiskUsage::Exhausted, region)
             }
         };
         let admitted = check_store(context, self.store_id).and_then(|()| Ok(admit()?));
         if let Err(error) = admitted {
-            return Answer::ready(Err(error));
+            return StorageFuture::ready(Err(error));
         }
-        let (context, (reply, answer)) = (*context, Answer::channel());
+        let (context, (reply, answer)) = (*context, StorageFuture::channel());
         let reply = self.replies.reply(move |outcome| {
-            let result = result_of(outcome).map(|written| permit.mark_written(written));
+            let result = outcome_to_result(outcome).map(|written| permit.mark_written(written));
             // Release the permit's guards first, so that the client cannot run into its own in-memory locks.
             drop(permit);
             let _ = reply.send(result);
         });
-        self.store.command(Command { context, kind: CommandKind::Write { batch, reply } });
+        self.store.send_command(Command { context, kind: CommandKind::Write { batch, reply } });
         answer
     }
 
@@ -162,7 +167,7 @@ impl Storage for ReplicatedStorage {
         self.reader.unconfirmed_views()
     }
 
-    fn changes(&self) -> Arc<ChangeLog> {
+    fn change_log(&self) -> Arc<ChangeLog> {
         self.reader.changes().clone()
     }
 
@@ -187,11 +192,11 @@ fn consistency(context: &RequestContext) -> Consistency {
 }
 
 /// Converts a raftstore outcome to this crate's result.
-pub fn result_of<T>(outcome: Outcome<T>) -> Result<T> {
+pub fn outcome_to_result<T>(outcome: Outcome<T>) -> Result<T> {
     match outcome {
         Outcome::Done(value) => Ok(value),
         Outcome::Refused(Refusal::DiskFull { full, silent }) => {
-            Err(Error::DiskFull { stores: full, silent })
+            Err(Error::DiskFull { stores: full, unresponsive: silent })
         }
         Outcome::Refused(refusal) => Err(Error::from(refusal)),
         Outcome::Unknown(reason) => Err(Error::Unknown(reason.to_string())),

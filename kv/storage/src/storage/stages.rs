@@ -1,8 +1,8 @@
 //! Measures where a request waits, for the slow log.
 //!
 //! 1. A future that has to wait names its [`Stage`] in a thread-local note, just before it returns `Pending`
-//!    ([`waiting_in`]).
-//! 2. The server polls the whole request through [`Timeline::measure`], which takes the note and starts a [`Span`].
+//!    ([`wait_in_stage`]).
+//! 2. The server polls the whole request through [`StageTimer::measure`], which takes the note and starts a [`Span`].
 //! 3. The next poll ends the span, and so does dropping the request.
 //!
 //! So no function in between passes a stopwatch along, and a request that never waits reads no clock here.
@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use skerry_base::time::{Clock, SystemClock};
-use skerry_raftstore::message::Written;
+use skerry_raftstore::message::WriteReceipt;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
@@ -35,20 +35,20 @@ pub enum Stage {
     Other,
 }
 
-thread_local!(static NOTE: Cell<Option<Stage>> = const { Cell::new(None) });
+thread_local!(static PENDING_STAGE: Cell<Option<Stage>> = const { Cell::new(None) });
 
 /// Names the stage of a future that is about to return `Pending`. The outermost future has the last word.
-pub fn note(stage: Stage) {
-    NOTE.set(Some(stage));
+pub fn set_pending_stage(stage: Stage) {
+    PENDING_STAGE.set(Some(stage));
 }
 
 /// Awaits `wait`, and attributes the time to `stage`.
-pub async fn waiting_in<T>(stage: Stage, wait: impl Future<Output = T>) -> T {
+pub async fn wait_in_stage<T>(stage: Stage, wait: impl Future<Output = T>) -> T {
     let mut wait = pin!(wait);
     poll_fn(|task| {
         let poll = wait.as_mut().poll(task);
         if poll.is_pending() {
-            note(stage);
+            set_pending_stage(stage);
         }
         poll
     })
@@ -60,7 +60,7 @@ pub async fn waiting_in<T>(stage: Stage, wait: impl Future<Output = T>) -> T {
 pub struct StageTimes([Duration; 6]);
 
 impl StageTimes {
-    pub fn of(&self, stage: Stage) -> Duration {
+    pub fn get(&self, stage: Stage) -> Duration {
         self.0[stage as usize]
     }
 
@@ -74,7 +74,7 @@ impl StageTimes {
 
     /// Moves up to `time` from [`Stage::Log`] to `stage`.
     fn move_from_log(&mut self, stage: Stage, time: Duration) {
-        let time = time.min(self.of(Stage::Log));
+        let time = time.min(self.get(Stage::Log));
         self.0[Stage::Log as usize] -= time;
         self.add(stage, time);
     }
@@ -82,49 +82,49 @@ impl StageTimes {
 
 /// Whether a write has been submitted to the storage. Until then it has certainly not happened.
 #[derive(Clone, Debug, Default)]
-pub struct Submitted(Arc<Submission>);
+pub struct SubmitFlag(Arc<Submission>);
 
 #[derive(Debug, Default)]
 struct Submission {
     /// On the monotonic clock.
     at: OnceLock<Duration>,
-    written: OnceLock<Written>,
+    written: OnceLock<WriteReceipt>,
 }
 
-impl Submitted {
+impl SubmitFlag {
     pub fn set(&self) {
         self.0.at.get_or_init(|| SystemClock.monotonic());
     }
 
     /// Whether the write may have happened.
-    pub fn is_true(&self) -> bool {
+    pub fn is_set(&self) -> bool {
         self.0.at.get().is_some()
     }
 
-    pub fn set_written(&self, written: Written) {
+    pub fn set_written(&self, written: WriteReceipt) {
         self.0.written.get_or_init(|| written);
     }
 
     /// If the write is done, returns when it was submitted and what raftstore reported.
-    pub fn written(&self) -> Option<(Duration, &Written)> {
+    pub fn written(&self) -> Option<(Duration, &WriteReceipt)> {
         self.0.at.get().copied().zip(self.0.written.get())
     }
 }
 
 /// The stopwatch of one request.
-pub struct Timeline<C> {
+pub struct StageTimer<C> {
     clock: C,
-    began: Duration,
+    started_at: Duration,
     waited: Mutex<StageTimes>,
 }
 
-impl<C: Clock> Timeline<C> {
-    pub fn start(clock: C) -> Timeline<C> {
-        Timeline { began: clock.monotonic(), clock, waited: Mutex::default() }
+impl<C: Clock> StageTimer<C> {
+    pub fn start(clock: C) -> StageTimer<C> {
+        StageTimer { started_at: clock.monotonic(), clock, waited: Mutex::default() }
     }
 
-    pub fn began(&self) -> Duration {
-        self.began
+    pub fn started_at(&self) -> Duration {
+        self.started_at
     }
 
     /// Runs `work`, and records each of its waits.
@@ -132,21 +132,21 @@ impl<C: Clock> Timeline<C> {
         let mut span = None;
         poll_fn(move |task| {
             drop(span.take());
-            NOTE.set(None);
+            PENDING_STAGE.set(None);
             let poll = work.as_mut().poll(task);
-            span = NOTE.take().filter(|_| poll.is_pending()).map(|stage| self.span(stage));
+            span = PENDING_STAGE.take().filter(|_| poll.is_pending()).map(|stage| self.span(stage));
             poll
         })
     }
 
     /// Attributes the time until the span is dropped to `stage`.
     pub fn span(&self, stage: Stage) -> Span<'_, C> {
-        Span { timeline: self, stage, since: self.clock.monotonic() }
+        Span { timer: self, stage, since: self.clock.monotonic() }
     }
 
     /// Divides the wait for a write that has just returned. Until now all of it counted as [`Stage::Log`], because only
     /// raftstore knows when the write was proposed and committed.
-    pub fn divide_write(&self, submitted_at: Duration, written: &Written) {
+    pub fn split_write_time(&self, submitted_at: Duration, written: &WriteReceipt) {
         let mut waited = self.waited();
         waited.move_from_log(Stage::Queue, written.proposed_at.saturating_sub(submitted_at));
         let applying = self.clock.monotonic().saturating_sub(written.committed_at);
@@ -156,7 +156,7 @@ impl<C: Clock> Timeline<C> {
     /// Returns the times so far. They add up to the request's age.
     pub fn times(&self) -> StageTimes {
         let mut times = *self.waited();
-        let age = self.clock.monotonic().saturating_sub(self.began);
+        let age = self.clock.monotonic().saturating_sub(self.started_at);
         times.add(Stage::Other, age.saturating_sub(times.total()));
         times
     }
@@ -168,15 +168,15 @@ impl<C: Clock> Timeline<C> {
 
 /// A wait in progress.
 pub struct Span<'a, C: Clock> {
-    timeline: &'a Timeline<C>,
+    timer: &'a StageTimer<C>,
     stage: Stage,
     since: Duration,
 }
 
 impl<C: Clock> Drop for Span<'_, C> {
     fn drop(&mut self) {
-        let waited = self.timeline.clock.monotonic().saturating_sub(self.since);
-        self.timeline.waited().add(self.stage, waited);
+        let waited = self.timer.clock.monotonic().saturating_sub(self.since);
+        self.timer.waited().add(self.stage, waited);
     }
 }
 
@@ -188,9 +188,9 @@ mod tests {
     use skerry_proto::types::Term;
 
     use super::*;
-    use crate::storage::{Answer, Latches, Permits};
+    use crate::storage::{Latches, Permits, StorageFuture};
 
-    fn milliseconds(timeline: &Timeline<ManualClock>) -> [u128; 6] {
+    fn milliseconds(timeline: &StageTimer<ManualClock>) -> [u128; 6] {
         timeline.times().0.map(|time| time.as_millis())
     }
 
@@ -199,14 +199,14 @@ mod tests {
         let (clock, permits, latches) = (ManualClock::at(0), Permits::new(1, 1), Latches::new());
         let permit = permits.acquire(1).now_or_never();
         let latch = latches.acquire([Bytes::from("k")]).now_or_never();
-        let (reply, answer) = Answer::<()>::channel();
+        let (reply, answer) = StorageFuture::<()>::channel();
         let request = pin!(async {
             let _permit = permits.acquire(1).await;
             let _latch = latches.acquire([Bytes::from("k")]).await;
             clock.advance_ms(1);
             answer.await
         });
-        let timeline = Timeline::start(clock.clone());
+        let timeline = StageTimer::start(clock.clone());
         let mut request = pin!(timeline.measure(request));
         let mut waits = |time| {
             assert!(request.as_mut().now_or_never().is_none());
@@ -224,18 +224,18 @@ mod tests {
         // Submitted at 321, proposed 5 later, and committed 600 before the end.
         let [submitted_at, proposed_at, committed_at] =
             [321, 326, 3_721].map(Duration::from_millis);
-        let written = Written { index: 1, term: Term::new(1), proposed_at, committed_at };
-        timeline.divide_write(submitted_at, &written);
+        let written = WriteReceipt { index: 1, term: Term::new(1), proposed_at, committed_at };
+        timeline.split_write_time(submitted_at, &written);
         assert_eq!(milliseconds(&timeline), [25, 300, 0, 3_395, 600, 1]);
     }
 
     #[test]
     fn a_cancelled_request_shows_where_it_was_stuck_and_the_outer_stage_wins() {
         let clock = ManualClock::at(0);
-        let timeline = Timeline::start(clock.clone());
-        let (_reply, answer) = Answer::<()>::channel();
+        let timeline = StageTimer::start(clock.clone());
+        let (_reply, answer) = StorageFuture::<()>::channel();
         {
-            let request = pin!(waiting_in(Stage::Lock, answer));
+            let request = pin!(wait_in_stage(Stage::Lock, answer));
             let request = pin!(timeline.measure(request));
             assert!(request.now_or_never().is_none());
             clock.advance_ms(7);
@@ -247,8 +247,8 @@ mod tests {
     #[test]
     fn a_note_from_another_poll_is_ignored() {
         let clock = ManualClock::at(0);
-        let timeline = Timeline::start(clock.clone());
-        note(Stage::Lock);
+        let timeline = StageTimer::start(clock.clone());
+        set_pending_stage(Stage::Lock);
         {
             let request = pin!(std::future::pending::<()>());
             let request = pin!(timeline.measure(request));

@@ -10,7 +10,7 @@ pub(crate) mod deposed;
 #[test]
 fn ranges_are_clamped_to_a_region_and_keys_are_checked() {
     let region = Arc::new(metapb::Region { start_key: "m".into(), ..Default::default() });
-    let clamped = |bounds| clamp(&region, DataSpace::Main, &bounds);
+    let clamped = |bounds| clamp_to_region(&region, DataSpace::Main, &bounds);
     assert_eq!(clamped(KeyBounds::ALL), Some(KeyRange::new(&b"zm"[..], &b"{"[..])));
     assert_eq!(clamped(KeyBounds::new(b"a", b"m")), None);
     assert!(check_key(&region, b"zm").is_ok() && check_key(&region, b"zl").is_err());

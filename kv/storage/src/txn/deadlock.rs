@@ -5,7 +5,7 @@
 //!
 //! 1. A wait is an edge from a transaction at a key to the key's holder. An edge that would close a cycle is not added.
 //!    The cycle is sent back instead, and the waiting request fails with it.
-//! 2. Waits are reported repeatedly while they last. An edge not refreshed for [`EDGE_LIFE`] expires: its store has
+//! 2. Waits are reported repeatedly while they last. An edge not refreshed for [`EDGE_TTL`] expires: its store has
 //!    died, or reports to another detector.
 //! 3. When a lock changes hands, the edges of the remaining waiters change. That can close a cycle too, so a changed
 //!    edge is checked like a new one. An unchanged edge is not checked again.
@@ -25,14 +25,14 @@ use skerry_proto::deadlock::{
     DeadlockRequest, DeadlockRequestType, DeadlockResponse, WaitForEntry,
 };
 use skerry_proto::types::Ts;
-use skerry_security::Scopes;
+use skerry_security::KeyScopes;
 
 pub use super::error::WaitEdge;
 use super::error::key_hash;
 use crate::planted::planted;
 
 /// An edge expires if it is not reported again within this time.
-pub const EDGE_LIFE: Duration = Duration::from_secs(3);
+pub const EDGE_TTL: Duration = Duration::from_secs(3);
 
 /// Further edges are ignored, and their waits end by timeout. But the keys of each limited client, and the other keys,
 /// can always have an equal share of this number.
@@ -43,7 +43,7 @@ const EDGES_MAX: usize = 20_000;
 pub struct Detector {
     /// By waiter and key. A transaction may wait for many keys.
     edges: BTreeMap<(Ts, Bytes), ReportedEdge>,
-    scopes: Scopes,
+    scopes: KeyScopes,
 }
 
 #[derive(Debug)]
@@ -56,12 +56,16 @@ struct ReportedEdge {
 }
 
 impl Detector {
-    pub fn new(scopes: Scopes) -> Detector {
+    pub fn new(scopes: KeyScopes) -> Detector {
         Detector { edges: BTreeMap::new(), scopes }
     }
 
     /// Handles a store's request. Returns a response only if a wait closes a cycle.
-    pub fn take(&mut self, request: DeadlockRequest, now: Duration) -> Option<DeadlockResponse> {
+    pub fn handle_request(
+        &mut self,
+        request: DeadlockRequest,
+        now: Duration,
+    ) -> Option<DeadlockResponse> {
         let kind = request.tp();
         let entry = request.entry?;
         let waiter = Ts::from(entry.txn);
@@ -69,8 +73,8 @@ impl Detector {
             DeadlockRequestType::CleanUpWaitFor => self.clean_up_wait(waiter, &entry.key),
             DeadlockRequestType::CleanUp => self.clean_up(waiter),
             DeadlockRequestType::Detect => {
-                let back = self.detect(WaitEdge::of(&entry), now)?;
-                return Some(response(entry, &back));
+                let back = self.detect(WaitEdge::from_wire(&entry), now)?;
+                return Some(deadlock_response(entry, &back));
             }
         }
         None
@@ -79,17 +83,18 @@ impl Detector {
     /// Adds an edge. If it would close a cycle, returns the path from its holder back to its waiter instead.
     pub fn detect(&mut self, edge: WaitEdge, now: Duration) -> Option<Vec<WaitEdge>> {
         let place = (edge.waiter, edge.key.clone());
-        planted!(DetectorEdgeForgotten, let edge = self.live(&place, now).map_or(edge, |known| known.edge.clone()));
-        let is_known = self.live(&place, now).is_some_and(|known| known.edge.holder == edge.holder);
-        let clients = self.scopes.clients_of(&edge.key);
+        planted!(DetectorEdgeForgotten, let edge = self.live_edge(&place, now).map_or(edge, |known| known.edge.clone()));
+        let is_known =
+            self.live_edge(&place, now).is_some_and(|known| known.edge.holder == edge.holder);
+        let clients = self.scopes.clients_for_key(&edge.key);
         if !is_known {
             // A former holder of the key does not matter any more.
             self.edges.remove(&place);
-            if let Some(back) = self.path(edge.holder, edge.waiter, &clients, now) {
+            if let Some(back) = self.find_path(edge.holder, edge.waiter, &clients, now) {
                 return Some(back);
             }
             if self.edges.len() >= EDGES_MAX {
-                self.forget_old(now);
+                self.remove_expired(now);
             }
             let own = self.edges.values().filter(|known| known.clients == clients);
             if self.edges.len() >= EDGES_MAX && own.count() >= EDGES_MAX / (1 + self.scopes.count())
@@ -116,22 +121,28 @@ impl Detector {
     }
 
     /// Removes expired edges.
-    fn forget_old(&mut self, now: Duration) {
+    fn remove_expired(&mut self, now: Duration) {
         self.edges.retain(|_, known| is_live(known, now));
     }
 
     /// Returns all live edges, with their wait times as of `now`.
     pub fn entries(&self, now: Duration) -> Vec<WaitForEntry> {
         let live = self.edges.values().filter(|known| is_live(known, now));
-        live.map(|known| aged(known, now).to_wire()).collect()
+        live.map(|known| edge_with_wait_time(known, now).to_wire()).collect()
     }
 
-    fn live(&self, place: &(Ts, Bytes), now: Duration) -> Option<&ReportedEdge> {
+    fn live_edge(&self, place: &(Ts, Bytes), now: Duration) -> Option<&ReportedEdge> {
         self.edges.get(place).filter(|known| is_live(known, now))
     }
 
     /// Returns the shortest path from one transaction to another, over keys of these `clients`.
-    fn path(&self, from: Ts, to: Ts, clients: &[usize], now: Duration) -> Option<Vec<WaitEdge>> {
+    fn find_path(
+        &self,
+        from: Ts,
+        to: Ts,
+        clients: &[usize],
+        now: Duration,
+    ) -> Option<Vec<WaitEdge>> {
         // Breadth-first search, recording the edge by which each transaction was reached.
         let mut reached: BTreeMap<Ts, &ReportedEdge> = BTreeMap::new();
         let mut next = VecDeque::from([from]);
@@ -148,16 +159,16 @@ impl Detector {
                 }
             }
         }
-        let mut edges = VecDeque::from([aged(reached.get(&to)?, now)]);
+        let mut edges = VecDeque::from([edge_with_wait_time(reached.get(&to)?, now)]);
         while edges[0].waiter != from {
-            edges.push_front(aged(reached[&edges[0].waiter], now));
+            edges.push_front(edge_with_wait_time(reached[&edges[0].waiter], now));
         }
         Some(edges.into())
     }
 }
 
 impl WaitEdge {
-    fn of(entry: &WaitForEntry) -> WaitEdge {
+    fn from_wire(entry: &WaitForEntry) -> WaitEdge {
         WaitEdge {
             waiter: Ts::from(entry.txn),
             holder: Ts::from(entry.wait_for_txn),
@@ -169,7 +180,7 @@ impl WaitEdge {
 }
 
 /// Builds the response for an edge that closes a cycle. `back` is the rest of the cycle.
-fn response(refused: WaitForEntry, back: &[WaitEdge]) -> DeadlockResponse {
+fn deadlock_response(refused: WaitForEntry, back: &[WaitEdge]) -> DeadlockResponse {
     let last = back.last().map_or_else(|| refused.key.clone(), |edge| edge.key.clone());
     DeadlockResponse {
         entry: Some(refused),
@@ -180,11 +191,11 @@ fn response(refused: WaitForEntry, back: &[WaitEdge]) -> DeadlockResponse {
 }
 
 fn is_live(known: &ReportedEdge, now: Duration) -> bool {
-    now.saturating_sub(known.reported_at) < EDGE_LIFE
+    now.saturating_sub(known.reported_at) < EDGE_TTL
 }
 
 /// Returns the edge with its wait time as of `now`.
-fn aged(known: &ReportedEdge, now: Duration) -> WaitEdge {
+fn edge_with_wait_time(known: &ReportedEdge, now: Duration) -> WaitEdge {
     let since = now.saturating_sub(known.reported_at).as_millis();
     let since = u64::try_from(since).unwrap_or(u64::MAX);
     // Saturate: the reported time comes from another store and could be anything.
@@ -237,7 +248,7 @@ mod tests {
         let mut detector = Detector::default();
         let mut ask = |tp: DeadlockRequestType, edge: WaitEdge| {
             let entry = Some(edge.to_wire());
-            detector.take(DeadlockRequest { tp: tp.into(), entry }, at(0))
+            detector.handle_request(DeadlockRequest { tp: tp.into(), entry }, at(0))
         };
         assert_eq!(ask(DeadlockRequestType::Detect, edge(1, 2, "b")), None);
         let refused = edge(2, 1, "a");
@@ -251,7 +262,11 @@ mod tests {
         assert_eq!(ask(DeadlockRequestType::CleanUpWaitFor, edge(1, 0, "b")), None);
         assert_eq!(ask(DeadlockRequestType::Detect, refused), None, "1 does not wait any more");
         assert_eq!(ask(DeadlockRequestType::CleanUp, edge(2, 0, "")), None);
-        assert_eq!(detector.take(DeadlockRequest::default(), at(0)), None, "it says nothing");
+        assert_eq!(
+            detector.handle_request(DeadlockRequest::default(), at(0)),
+            None,
+            "it says nothing"
+        );
         assert!(detector.entries(at(0)).is_empty());
     }
 
@@ -262,7 +277,7 @@ mod tests {
         detector.detect(edge(2, 3, "c"), at(0));
         detector.detect(edge(2, 3, "c"), at(2_000));
         assert_eq!(detector.detect(edge(3, 1, "a"), at(3_000)), None, "1 waits no longer");
-        detector.forget_old(at(3_000));
+        detector.remove_expired(at(3_000));
         assert_eq!(detector.edges.len(), 2);
         // The expired edge is reported again, and closes the cycle.
         assert_eq!(chain(detector.detect(edge(1, 2, "b"), at(3_100))), [(2, 3), (3, 1)]);
@@ -285,7 +300,7 @@ mod tests {
     #[test]
     fn waits_at_the_keys_of_a_limited_client_neither_close_nor_hide_the_cycles_of_others() {
         let limit = skerry_security::LimitedClient { start: "x".into(), ..Default::default() };
-        let mut detector = Detector::new(Scopes::of(&[limit]));
+        let mut detector = Detector::new(KeyScopes::new(&[limit]));
         detector.detect(edge(1, 2, "a"), at(0));
         assert_eq!(detector.detect(edge(2, 1, "x"), at(0)), None, "it would see the key a");
         assert_eq!(detector.detect(edge(1, 2, "b"), at(0)), None, "the way back is forged");

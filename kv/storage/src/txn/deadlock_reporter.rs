@@ -28,7 +28,7 @@ use skerry_proto::deadlock::{
 use skerry_proto::types::Ts;
 
 use super::error::key_hash;
-use super::lock_waits::{DeadlockWatcher, Edge, Waiting, Watch};
+use super::lock_waits::{DeadlockFuture, DeadlockWatcher, LockWaitEdge, WaitInfo};
 use crate::mvcc::Key;
 
 /// Short enough that an edge does not expire when one report is lost.
@@ -40,20 +40,20 @@ pub trait DetectorTransport: Send + Sync {
     fn send(&self, message: DeadlockRequest);
 
     /// Returns a future that completes after `span`.
-    fn pause(&self, span: Duration) -> Pause;
+    fn sleep(&self, span: Duration) -> SleepFuture;
 
     /// Returns monotonic time.
     fn now(&self) -> Duration;
 }
 
-/// See [`DetectorTransport::pause`].
-pub type Pause = Pin<Box<dyn Future<Output = ()> + Send>>;
+/// See [`DetectorTransport::sleep`].
+pub type SleepFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Reports local lock waits to the cluster's deadlock detector. Cheap to clone.
 #[derive(Clone)]
 pub struct DeadlockReporter {
     transport: Arc<dyn DetectorTransport>,
-    watched: Arc<ReportedWaits>,
+    reported_waits: Arc<ReportedWaits>,
 }
 
 /// The reported waits that have not ended yet.
@@ -78,7 +78,7 @@ impl ReportedWaits {
     }
 
     /// The number of reported waits.
-    pub fn waiting(&self) -> usize {
+    pub fn waiter_count(&self) -> usize {
         self.lock().values().map(Vec::len).sum()
     }
 
@@ -107,17 +107,17 @@ impl ReportedWaits {
 }
 
 impl DeadlockReporter {
-    /// The transport must deliver the detector's responses to [`DeadlockReporter::watched`].
+    /// The transport must deliver the detector's responses to [`DeadlockReporter::reported_waits`].
     pub fn new(transport: Arc<dyn DetectorTransport>) -> DeadlockReporter {
-        DeadlockReporter { transport, watched: Arc::default() }
+        DeadlockReporter { transport, reported_waits: Arc::default() }
     }
 
-    pub fn watched(&self) -> Arc<ReportedWaits> {
-        Arc::clone(&self.watched)
+    pub fn reported_waits(&self) -> Arc<ReportedWaits> {
+        Arc::clone(&self.reported_waits)
     }
 
     /// Reports a wait repeatedly. Returns only on a deadlock, with the cycle.
-    async fn until_deadlock(&self, waiting: Waiting) -> Vec<Edge> {
+    async fn report_until_deadlock(&self, waiting: WaitInfo) -> Vec<LockWaitEdge> {
         let Ok(key) = waiting.key.user_key() else { return pending().await };
         let began = self.transport.now();
         let entry = WaitForEntry {
@@ -128,7 +128,8 @@ impl DeadlockReporter {
             resource_group_tag: waiting.tag.clone(),
             wait_time: 0,
         };
-        let mut report = ReportGuard { reporter: self, answer: self.watched.begin(&entry), entry };
+        let mut report =
+            ReportGuard { reporter: self, response: self.reported_waits.begin(&entry), entry };
         loop {
             if let Some(holder) = waiting.holder() {
                 report.entry.wait_for_txn = holder.get();
@@ -136,14 +137,14 @@ impl DeadlockReporter {
                 report.entry.wait_time = u64::try_from(waited).unwrap_or(u64::MAX);
                 self.send(DeadlockRequestType::Detect, report.entry.clone());
             }
-            let mut pause = self.transport.pause(REPORT_INTERVAL);
-            let ended = poll_fn(|task| match Pin::new(&mut report.answer).poll(task) {
+            let mut pause = self.transport.sleep(REPORT_INTERVAL);
+            let ended = poll_fn(|task| match Pin::new(&mut report.response).poll(task) {
                 Poll::Ready(answer) => Poll::Ready(Some(answer)),
                 Poll::Pending => pause.as_mut().poll(task).map(|()| None),
             });
             match ended.await {
                 None => {}
-                Some(Ok(answer)) => return cycle(&answer),
+                Some(Ok(answer)) => return cycle_from_response(&answer),
                 Some(Err(_gone)) => return pending().await,
             }
         }
@@ -155,9 +156,9 @@ impl DeadlockReporter {
 }
 
 impl DeadlockWatcher for DeadlockReporter {
-    fn watch(&self, waiting: Waiting) -> Watch {
+    fn watch(&self, waiting: WaitInfo) -> DeadlockFuture {
         let reporter = self.clone();
-        Box::pin(async move { reporter.until_deadlock(waiting).await })
+        Box::pin(async move { reporter.report_until_deadlock(waiting).await })
     }
 }
 
@@ -165,25 +166,25 @@ impl DeadlockWatcher for DeadlockReporter {
 struct ReportGuard<'a> {
     reporter: &'a DeadlockReporter,
     entry: WaitForEntry,
-    answer: oneshot::Receiver<DeadlockResponse>,
+    response: oneshot::Receiver<DeadlockResponse>,
 }
 
 impl Drop for ReportGuard<'_> {
     fn drop(&mut self) {
-        self.answer.close();
+        self.response.close();
         // Keep the edge if a duplicate of the request is still waiting.
-        if self.reporter.watched.end(&self.entry) {
+        if self.reporter.reported_waits.end(&self.entry) {
             self.reporter.send(DeadlockRequestType::CleanUpWaitFor, self.entry.clone());
         }
     }
 }
 
 /// Returns the edges of the cycle in order, starting with the one that closed it.
-fn cycle(answer: &DeadlockResponse) -> Vec<Edge> {
-    let edge = |entry: &WaitForEntry| Edge {
+fn cycle_from_response(answer: &DeadlockResponse) -> Vec<LockWaitEdge> {
+    let edge = |entry: &WaitForEntry| LockWaitEdge {
         waiter: Ts::from(entry.txn),
         holder: Ts::from(entry.wait_for_txn),
-        key: Key::of(&entry.key),
+        key: Key::from_user_key(&entry.key),
         tag: entry.resource_group_tag.clone(),
         waited_ms: entry.wait_time,
     };
@@ -196,9 +197,9 @@ mod tests {
 
     use super::*;
     use crate::txn::deadlock::Detector;
-    use crate::txn::lock_waits::{LockWait, LockWaits, Turn};
+    use crate::txn::lock_waits::{LockTurn, LockWait, LockWaits};
 
-    type Ending = Pin<Box<dyn Future<Output = Result<Turn, Vec<Edge>>>>>;
+    type Ending = Pin<Box<dyn Future<Output = Result<LockTurn, Vec<LockWaitEdge>>>>>;
 
     /// Records sent messages, and has a manual clock.
     #[derive(Default)]
@@ -230,7 +231,7 @@ mod tests {
             self.0.messages.lock().unwrap().push(message);
         }
 
-        fn pause(&self, span: Duration) -> Pause {
+        fn sleep(&self, span: Duration) -> SleepFuture {
             let memory = Arc::clone(&self.0);
             let end = self.now() + span;
             Box::pin(poll_fn(move |_| match *memory.now.lock().unwrap() >= end {
@@ -252,13 +253,13 @@ mod tests {
 
     /// Transaction 20 waits for a key held by 10.
     fn wait(waits: &Arc<LockWaits>, reporter: &DeadlockReporter) -> Ending {
-        let (key, waiter, tag) = (Key::of(b"k"), Ts::from(20), Bytes::new());
-        let joined: Result<LockWait, _> = waits.join(&key, Ts::from(10), waiter, &tag);
+        let (key, waiter, tag) = (Key::from_user_key(b"k"), Ts::from(20), Bytes::new());
+        let joined: Result<LockWait, _> = waits.enqueue(&key, Ts::from(10), waiter, &tag);
         let Ok(wait) = joined else { panic!("there is no cycle here") };
-        Box::pin(wait.watched(reporter, waiter, &key, &tag).turn_or_deadlock())
+        Box::pin(wait.with_deadlock_watcher(reporter, waiter, &key, &tag).turn_or_deadlock())
     }
 
-    fn poll(ending: &mut Ending) -> Option<Result<Turn, Vec<Edge>>> {
+    fn poll(ending: &mut Ending) -> Option<Result<LockTurn, Vec<LockWaitEdge>>> {
         match ending.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(ended) => Some(ended),
             Poll::Pending => None,
@@ -279,11 +280,11 @@ mod tests {
         memory.pass(1);
         assert!(poll(&mut waiting).is_none());
         assert_eq!(memory.messages(), [(DETECT, 20, 10, 500)]);
-        waits.wake(&Key::of(b"k"));
+        waits.wake(&Key::from_user_key(b"k"));
         assert!(matches!(poll(&mut waiting), Some(Ok(_))));
         drop(waiting);
         assert_eq!(memory.messages(), [(OVER, 20, 10, 500)]);
-        assert_eq!(reporter.watched().waiting(), 0, "nothing is left of it");
+        assert_eq!(reporter.reported_waits().waiter_count(), 0, "nothing is left of it");
     }
 
     #[test]
@@ -293,7 +294,7 @@ mod tests {
         assert!(poll(&mut first).is_none() && poll(&mut second).is_none());
         assert_eq!(memory.messages().len(), 2);
         drop(first);
-        assert_eq!((memory.messages(), reporter.watched().waiting()), (Vec::new(), 1));
+        assert_eq!((memory.messages(), reporter.reported_waits().waiter_count()), (Vec::new(), 1));
         drop(second);
         assert_eq!(memory.messages(), [(OVER, 20, 10, 0)]);
     }
@@ -305,15 +306,18 @@ mod tests {
         assert!(poll(&mut waiting).is_none());
         let mut detector = Detector::default();
         let back = WaitForEntry { txn: 10, wait_for_txn: 20, ..WaitForEntry::default() };
-        detector.take(DeadlockRequest { tp: DETECT.into(), entry: Some(back) }, Duration::ZERO);
+        detector.handle_request(
+            DeadlockRequest { tp: DETECT.into(), entry: Some(back) },
+            Duration::ZERO,
+        );
         let message = memory.messages.lock().unwrap().remove(0);
-        let answer = detector.take(message, Duration::ZERO).expect("a cycle");
-        reporter.watched().on_deadlock(&answer);
+        let answer = detector.handle_request(message, Duration::ZERO).expect("a cycle");
+        reporter.reported_waits().on_deadlock(&answer);
         let Some(Err(cycle)) = poll(&mut waiting) else { panic!("it would wait for ever") };
         let report: Vec<_> =
             cycle.iter().map(|edge| (edge.waiter.get(), edge.holder.get())).collect();
         assert_eq!(report, [(20, 10), (10, 20)]);
         assert_eq!(memory.messages(), [(OVER, 20, 10, 0)]);
-        assert_eq!(reporter.watched().waiting(), 0);
+        assert_eq!(reporter.reported_waits().waiter_count(), 0);
     }
 }

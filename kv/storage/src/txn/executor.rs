@@ -2,11 +2,11 @@
 //!
 //! Reads raise the store's `max_ts` to their timestamp, except stale reads and those of the newest version. Async and
 //! one-phase commits commit above it, and *publish* their locks in memory while they are being written
-//! ([`Concurrency`]).
+//! ([`ConcurrencyManager`]).
 //!
 //! # A read
 //!
-//! 1. Reject a timestamp that the scheduler cannot have issued ([`Horizon`]). Raise `max_ts` and check the published
+//! 1. Reject a timestamp that the scheduler cannot have issued ([`TsHorizon`]). Raise `max_ts` and check the published
 //!    locks, so that no commit slips in below the read.
 //! 2. Take a view, then check that garbage collection cannot have removed the versions it needs ([`SafePoints`]).
 //! 3. Read: cached keys on the caller's thread, everything else on the [read pool](crate::storage::read_pool).
@@ -21,9 +21,9 @@
 //!    issued. Any wait for the scheduler, in this or a later step, releases the permit to other writes.
 //! 2. Take the keys' latches ([`Latches`]), first come, first served, so that commands on a key run one at a time.
 //! 3. Raise `max_ts` if the command reads, take a view, and compute the batch. Three checks apply:
-//!    * A command that may lock must have started above the safe point. It gets an [`Admission`] for that.
+//!    * A command that may lock must have started above the safe point. It gets an [`LockAdmission`] for that.
 //!    * A command that may choose a commit timestamp needs a `max_ts` that covers the reads served by earlier leaders
-//!      ([`super::timestamps::freshness`]).
+//!      ([`super::timestamps::max_ts_sync`]).
 //!    * New values are rejected while a disk is nearly full ([`crate::storage::disk_space`]).
 //! 4. Write the batch with the view's term, so that it is rejected if the leader has changed in between. The latches,
 //!    published locks and admission are held until the write completes, even if the caller is cancelled. Then wake the
@@ -37,7 +37,7 @@
 //! gets a [`LockWait`], decides how long to wait, and retries when its turn comes ([`super::lock_waits`]).
 //!
 //! **Invariant.** From a command's view to the end of its write, no other command changes its keys. Latches ensure this
-//! on one store, and the view's term across a change of leader. Asserted in `Concurrency::publish`. Checked by
+//! on one store, and the view's term across a change of leader. Asserted in `ConcurrencyManager::publish`. Checked by
 //! `of_two_that_race_for_a_key_the_second_finds_the_lock_of_the_first` and
 //! `what_was_decided_in_a_former_term_is_written_in_none`.
 //!
@@ -55,28 +55,32 @@ use skerry_proto::kvrpcpb::MvccInfo;
 use skerry_proto::types::{StoreId, Term, Ts};
 use skerry_raftstore::engine::WriteBatch;
 use skerry_raftstore::store::stored::StoredReplicas;
-use skerry_security::Scopes;
+use skerry_security::KeyScopes;
 
-use super::contention::Contention;
+use super::contention::ContentionManager;
 use super::error::{Error, Result};
-use super::form::TxnKeys;
-use super::lock_waits::{DeadlockWatcher, Edge, LockWait, LockWaits, Turn, deadlock};
+use super::key_codec::TxnKeyCodec;
+use super::lock_waits::{
+    DeadlockWatcher, LockTurn, LockWait, LockWaitEdge, LockWaits, deadlock_error,
+};
 use super::resolved::ResolvedTs;
-use super::timestamps::concurrency::{Concurrency, Published};
-use super::timestamps::freshness::{Freshness, LeaderTerm};
-use super::timestamps::horizon::{Horizon, Timestamps};
-use super::{Effect, ReadCommand, Released, Steps, WriteCommand};
+use super::timestamps::concurrency::{ConcurrencyManager, MemoryLockGuard};
+use super::timestamps::horizon::{TimestampSource, TsHorizon};
+use super::timestamps::max_ts_sync::{LeaderTerm, MaxTsSync};
+use super::{ReadCommand, RegionCommand, ReleasedLock, WriteCommand, WriteEffect};
 use crate::mvcc::{Isolation, Key};
 use crate::planted::planted;
-use crate::storage::read_pool::{ReadJob, Slices, cached};
+use crate::storage::read_pool::{FnReadJob, ReadJob, try_read_cached};
 use crate::storage::{
     ApiVersion, Latch, Latches, Permit, Permits, ReadPool, RegionView, RequestContext, Storage,
     account, check_not_reserved,
 };
 use crate::txn::commands::delete_range::DeletionLog;
-use crate::txn::commands::history;
-use crate::txn::commands::pessimistic_lock::{KeyLocked, PessimisticLock, PessimisticLocked};
-use crate::txn::{Admission, SafePoints};
+use crate::txn::commands::mvcc_info;
+use crate::txn::commands::pessimistic_lock::{
+    KeyLockResult, PessimisticLock, PessimisticLockResult,
+};
+use crate::txn::{LockAdmission, SafePoints};
 
 mod limited_clients;
 mod range_deletions;
@@ -90,29 +94,29 @@ const INLINE_KEYS_MAX: usize = 256;
 /// Serves transactions over a [`Storage`].
 pub struct TxnStore {
     storage: Arc<dyn Storage>,
-    keys: TxnKeys,
-    reply_bytes_max: usize,
-    lock_wait_ms: AtomicU64,
+    key_codec: TxnKeyCodec,
+    response_bytes_max: usize,
+    lock_wait_timeout_ms: AtomicU64,
     latches: Arc<Latches>,
     /// Held by range deletions, from before they get their timestamp until they are applied.
-    deletions: Arc<Latches>,
+    deletion_latches: Arc<Latches>,
     prewrite_fences: range_deletions::PrewriteFences,
     deletion_log: Option<Arc<dyn DeletionLog>>,
-    concurrency: Arc<Concurrency>,
-    horizon: Horizon,
-    freshness: Freshness,
+    concurrency: Arc<ConcurrencyManager>,
+    horizon: TsHorizon,
+    max_ts_sync: MaxTsSync,
     waits: Arc<LockWaits>,
-    contention: Arc<Contention>,
+    contention: Arc<ContentionManager>,
     safe_points: Arc<SafePoints>,
     /// Detects deadlocks that span several stores. `None` if there are no other stores.
-    watcher: Option<Arc<dyn DeadlockWatcher>>,
-    resolved: Option<Arc<ResolvedTs>>,
+    deadlock_watcher: Option<Arc<dyn DeadlockWatcher>>,
+    resolved_ts: Option<Arc<ResolvedTs>>,
     /// Reaches the primary keys of locks. Not set in a store without ports, whose only client is our own.
     pub(super) status_client: OnceLock<Arc<dyn TxnStatusClient>>,
     /// A resolver holds one of these while it decides an async commit.
     pub(super) async_commits: [futures_util::lock::Mutex<()>; super::resolver::ASYNC_COMMITS_MAX],
-    limited_clients: OnceLock<Scopes>,
-    pub(super) reads: Arc<ReadPool>,
+    limited_clients: OnceLock<KeyScopes>,
+    pub(super) read_pool: Arc<ReadPool>,
 }
 
 /// Per-request limits.
@@ -120,16 +124,16 @@ pub struct TxnStore {
 pub struct TxnLimits {
     /// The longest key, including any mode and keyspace prefix.
     pub key_bytes_max: usize,
-    pub reply_bytes_max: usize,
+    pub response_bytes_max: usize,
     /// The longest wait for a lock. After that the client gets the lock as an error, checks whether its owner is alive,
     /// and retries at the region's current leader.
-    pub lock_wait: Duration,
+    pub lock_wait_timeout: Duration,
 }
 
 /// The outcome of one attempt at a lock request.
 pub enum LockOutcome {
     /// One result per key, in request order.
-    Done(Vec<KeyLocked>),
+    Done(Vec<KeyLockResult>),
     /// Blocked by another transaction's lock.
     Wait {
         /// The request's place in the wait queue.
@@ -140,35 +144,35 @@ pub enum LockOutcome {
 }
 
 impl TxnStore {
-    /// Serves clients of API `version`. The caller owns `reads` and must stop it.
+    /// Serves clients of API `version`. The caller owns `read_pool` and must stop it.
     pub fn new(
         storage: Arc<dyn Storage>,
         version: ApiVersion,
         limits: TxnLimits,
-        timestamps: Arc<dyn Timestamps>,
+        timestamps: Arc<dyn TimestampSource>,
         reads: Arc<ReadPool>,
     ) -> TxnStore {
         TxnStore {
             storage,
-            keys: TxnKeys { version, key_bytes_max: limits.key_bytes_max },
-            reply_bytes_max: limits.reply_bytes_max,
-            lock_wait_ms: AtomicU64::new(limits.lock_wait.as_millis() as u64),
+            key_codec: TxnKeyCodec { version, key_bytes_max: limits.key_bytes_max },
+            response_bytes_max: limits.response_bytes_max,
+            lock_wait_timeout_ms: AtomicU64::new(limits.lock_wait_timeout.as_millis() as u64),
             latches: Latches::new(),
-            deletions: Latches::new(),
+            deletion_latches: Latches::new(),
             prewrite_fences: Default::default(),
             deletion_log: None,
-            concurrency: Concurrency::new(),
-            contention: Contention::new(timestamps.clone()),
-            horizon: Horizon::new(timestamps),
-            freshness: Freshness::default(),
+            concurrency: ConcurrencyManager::new(),
+            contention: ContentionManager::new(timestamps.clone()),
+            horizon: TsHorizon::new(timestamps),
+            max_ts_sync: MaxTsSync::default(),
             waits: LockWaits::new(),
-            safe_points: SafePoints::none(),
-            watcher: None,
-            resolved: None,
+            safe_points: SafePoints::disabled(),
+            deadlock_watcher: None,
+            resolved_ts: None,
             status_client: OnceLock::new(),
             async_commits: Default::default(),
             limited_clients: OnceLock::new(),
-            reads,
+            read_pool: reads,
         }
     }
 
@@ -179,7 +183,7 @@ impl TxnStore {
 
     /// Enables detection of deadlocks that span several stores.
     pub fn with_deadlock_watcher(self, watcher: Arc<dyn DeadlockWatcher>) -> TxnStore {
-        TxnStore { watcher: Some(watcher), ..self }
+        TxnStore { deadlock_watcher: Some(watcher), ..self }
     }
 
     /// Tracks resolved timestamps for `replicas`.
@@ -188,27 +192,27 @@ impl TxnStore {
         store_id: StoreId,
         replicas: Arc<dyn StoredReplicas>,
     ) -> TxnStore {
-        let resolved = Some(ResolvedTs::new(store_id, replicas, self.concurrency.clone()));
-        TxnStore { resolved, ..self }
+        let resolved_ts = Some(ResolvedTs::new(store_id, replicas, self.concurrency.clone()));
+        TxnStore { resolved_ts, ..self }
     }
 
     /// Returns the resolved timestamps, if they are tracked.
-    pub fn resolved(&self) -> Option<&Arc<ResolvedTs>> {
-        self.resolved.as_ref()
+    pub fn resolved_ts(&self) -> Option<&Arc<ResolvedTs>> {
+        self.resolved_ts.as_ref()
     }
 
     /// Fetches a new timestamp from the scheduler.
-    pub async fn fresh_ts(&self) -> Ts {
-        self.horizon.newest().await
+    pub async fn fetch_ts(&self) -> Ts {
+        self.horizon.fetch_ts().await
     }
 
     /// Returns an upper bound on all timestamps issued so far, or `None` until the scheduler has responded once.
     pub fn horizon(&self) -> Option<Ts> {
-        self.horizon.reach()
+        self.horizon.upper_bound()
     }
 
     pub fn read_pool(&self) -> &ReadPool {
-        &self.reads
+        &self.read_pool
     }
 
     pub fn safe_points(&self) -> &SafePoints {
@@ -216,21 +220,21 @@ impl TxnStore {
     }
 
     /// Returns the validator for client keys.
-    pub fn keys(&self) -> TxnKeys {
-        self.keys
+    pub fn key_codec(&self) -> TxnKeyCodec {
+        self.key_codec
     }
 
-    pub fn reply_bytes_max(&self) -> usize {
-        self.reply_bytes_max
+    pub fn response_bytes_max(&self) -> usize {
+        self.response_bytes_max
     }
 
     /// The longest time a lock request may wait.
-    pub fn lock_wait(&self) -> Duration {
-        Duration::from_millis(self.lock_wait_ms.load(Ordering::Relaxed))
+    pub fn lock_wait_timeout(&self) -> Duration {
+        Duration::from_millis(self.lock_wait_timeout_ms.load(Ordering::Relaxed))
     }
 
-    pub fn set_lock_wait(&self, time: Duration) {
-        self.lock_wait_ms.store(time.as_millis() as u64, Ordering::Relaxed);
+    pub fn set_lock_wait_timeout(&self, time: Duration) {
+        self.lock_wait_timeout_ms.store(time.as_millis() as u64, Ordering::Relaxed);
     }
 
     /// The permits that limit writes in flight.
@@ -244,20 +248,20 @@ impl TxnStore {
     }
 
     /// The number of waiting lock requests.
-    pub fn waiting(&self) -> usize {
-        self.waits.waiting()
+    pub fn lock_waiter_count(&self) -> usize {
+        self.waits.waiter_count()
     }
 
-    pub fn contention(&self) -> &Contention {
+    pub fn contention(&self) -> &ContentionManager {
         &self.contention
     }
 
-    pub fn concurrency(&self) -> &Arc<Concurrency> {
+    pub fn concurrency(&self) -> &Arc<ConcurrencyManager> {
         &self.concurrency
     }
 
     /// Returns this store's wait-for graph.
-    pub fn lock_waits(&self) -> Vec<Edge> {
+    pub fn wait_for_edges(&self) -> Vec<LockWaitEdge> {
         self.waits.edges()
     }
 
@@ -266,9 +270,9 @@ impl TxnStore {
         &self,
         context: &RequestContext,
         mut command: C,
-    ) -> Result<C::Answer> {
-        let view = self.view_for(context, &mut command).await?;
-        self.reads.run_short(move || command.run(&view)).await?
+    ) -> Result<C::Output> {
+        let view = self.view_for_read(context, &mut command).await?;
+        self.read_pool.run_short(move || command.run(&view)).await?
     }
 
     /// Runs a read whose first slice is short, and often the only one.
@@ -276,9 +280,11 @@ impl TxnStore {
         &self,
         context: &RequestContext,
         mut command: C,
-    ) -> Result<C::Answer> {
-        let view = self.view_for(context, &mut command).await?;
-        self.reads.run_short_first(move || job(command.clone().in_slices(view.clone()))).await?
+    ) -> Result<C::Output> {
+        let view = self.view_for_read(context, &mut command).await?;
+        self.read_pool
+            .run_short_first(move || read_job(command.clone().into_sliced(view.clone())))
+            .await?
     }
 
     /// Runs a long read on the read pool.
@@ -286,33 +292,33 @@ impl TxnStore {
         &self,
         context: &RequestContext,
         mut command: C,
-    ) -> Result<C::Answer> {
-        let view = self.view_for(context, &mut command).await?;
-        self.reads.run(job(command.in_slices(view))).await?
+    ) -> Result<C::Output> {
+        let view = self.view_for_read(context, &mut command).await?;
+        self.read_pool.run(read_job(command.into_sliced(view))).await?
     }
 
     /// Runs `read` on the read pool, so that it does not block the caller's thread.
-    pub async fn on_read_pool<T: Send + 'static>(
+    pub async fn run_on_read_pool<T: Send + 'static>(
         &self,
         mut read: impl FnMut() -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        self.reads.run(job(move || read().map(Some))).await?
+        self.read_pool.run(read_job(move || read().map(Some))).await?
     }
 
     /// Returns everything stored about a key.
-    pub async fn history(&self, context: &RequestContext, key: &Key) -> Result<MvccInfo> {
+    pub async fn mvcc_by_key(&self, context: &RequestContext, key: &Key) -> Result<MvccInfo> {
         let (view, key) = (self.view(context).await?, key.clone());
-        self.on_read_pool(move || history::of_key(&view, &key)).await
+        self.run_on_read_pool(move || mvcc_info::by_key(&view, &key)).await
     }
 
     /// Returns everything stored about the first key in the region that the transaction touched.
-    pub async fn history_of(
+    pub async fn mvcc_by_start_ts(
         &self,
         context: &RequestContext,
         start_ts: Ts,
     ) -> Result<Option<(Key, MvccInfo)>> {
         let view = self.view(context).await?;
-        self.on_read_pool(move || history::of_transaction(&view, start_ts)).await
+        self.run_on_read_pool(move || mvcc_info::by_start_ts(&view, start_ts)).await
     }
 
     /// Runs a write.
@@ -321,9 +327,9 @@ impl TxnStore {
         context: &RequestContext,
         command: &C,
         permit: Permit,
-    ) -> Result<C::Answer> {
-        let decided = self.decide(context, command, permit).await?;
-        self.finish(context, decided).await
+    ) -> Result<C::Output> {
+        let decided = self.prepare_write(context, command, permit).await?;
+        self.finish_write(context, decided).await
     }
 
     /// Runs a lock request until it succeeds or has to wait. `turn` is set when retrying after a wait.
@@ -331,7 +337,7 @@ impl TxnStore {
         &self,
         context: &RequestContext,
         command: &PessimisticLock,
-        turn: Option<Turn>,
+        turn: Option<LockTurn>,
         permit: Permit,
     ) -> Result<LockOutcome> {
         self.lock_tagged(context, command, &Bytes::new(), turn, permit).await
@@ -343,19 +349,19 @@ impl TxnStore {
         context: &RequestContext,
         command: &PessimisticLock,
         tag: &Bytes,
-        turn: Option<Turn>,
+        turn: Option<LockTurn>,
         permit: Permit,
     ) -> Result<LockOutcome> {
         // A new request for a shared lock queues behind waiting writers, or it could starve them.
         let in_order = match turn {
             Some(_) => Cow::Borrowed(command),
-            None => command.behind_writers(&self.waits),
+            None => command.queued_behind_writers(&self.waits),
         };
-        let decided = self.decide(context, &*in_order, permit).await?;
-        let Decided { effect, term, keys, latch, admission, permit } = decided;
-        let Effect { batch, answer, published, released } = effect;
-        let (key, locks) = match answer {
-            PessimisticLocked::Done(answer) => {
+        let decided = self.prepare_write(context, &*in_order, permit).await?;
+        let PreparedWrite { effect, term, keys, latch, admission, permit } = decided;
+        let WriteEffect { batch, output, memory_locks, released_locks } = effect;
+        let (key, locks) = match output {
+            PessimisticLockResult::Done(output) => {
                 // As in TiKV, a request that has waited gets a conflict, and its client reruns the statement at a new
                 // timestamp. The batch is discarded, and the turn passes to the next waiter. A client that sets `force`
                 // wants the lock despite the conflict.
@@ -364,9 +370,9 @@ impl TxnStore {
                 {
                     return Err(command.retry_error(key, turn.released_by())?);
                 }
-                let effect = Effect { batch, answer, published, released };
-                let decided = Decided { effect, term, keys, latch, admission, permit };
-                let results = self.finish(context, decided).await?;
+                let effect = WriteEffect { batch, output, memory_locks, released_locks };
+                let decided = PreparedWrite { effect, term, keys, latch, admission, permit };
+                let results = self.finish_write(context, decided).await?;
                 // Dropping the turn wakes the next waiter. That is pointless if the key is now locked exclusively.
                 let is_taken = !command.lock_only_if_exists && !command.is_shared();
                 if let Some(turn) = turn.filter(|_| is_taken) {
@@ -374,23 +380,23 @@ impl TxnStore {
                 }
                 return Ok(LockOutcome::Done(results));
             }
-            PessimisticLocked::Wait { key, locks } if command.no_wait => {
+            PessimisticLockResult::Wait { key, locks } if command.no_wait => {
                 return Err(Error::locked_by(&key, &locks));
             }
-            PessimisticLocked::Wait { key, locks } => (key, locks),
+            PessimisticLockResult::Wait { key, locks } => (key, locks),
         };
         // Join the queue while holding the latch. Unlocking needs the latch too, so no wake-up can be missed.
         let (waiter, holder) = (command.start_ts, locks[0].start_ts);
-        let wait = match self.waits.join(&key, holder, waiter, tag) {
+        let wait = match self.waits.enqueue(&key, holder, waiter, tag) {
             Ok(wait) => wait,
-            Err(cycle) => return Err(deadlock(&cycle)),
+            Err(cycle) => return Err(deadlock_error(&cycle)),
         };
         if command.is_shared() {
             wait.mark_shared();
         }
-        // `join` sees only this store's waits. Other cycles are left to the cluster's detector.
-        let wait = match &self.watcher {
-            Some(watcher) => wait.watched(&**watcher, waiter, &key, tag),
+        // `enqueue` sees only this store's waits. Other cycles are left to the cluster's detector.
+        let wait = match &self.deadlock_watcher {
+            Some(watcher) => wait.with_deadlock_watcher(&**watcher, waiter, &key, tag),
             None => wait,
         };
         drop(latch);
@@ -402,16 +408,20 @@ impl TxnStore {
     }
 
     /// Runs a region-wide command in small steps, each with its own permit.
-    pub async fn walk<S: Steps>(&self, context: &RequestContext, mut steps: S) -> Result<()> {
+    pub async fn run_region_command<S: RegionCommand>(
+        &self,
+        context: &RequestContext,
+        mut steps: S,
+    ) -> Result<()> {
         loop {
             // This view is taken without latches and only selects keys. The command takes its own.
             let view = self.view(context).await?;
             let search = move || {
                 let mut steps = steps.clone();
-                (steps.next(&view), steps)
+                (steps.next_command(&view), steps)
             };
             let command;
-            (command, steps) = self.reads.run_short(search).await?;
+            (command, steps) = self.read_pool.run_short(search).await?;
             let Some(command) = command? else { return Ok(()) };
             if command.keys().is_empty() {
                 // The search reached its limit without finding a relevant key.
@@ -419,12 +429,12 @@ impl TxnStore {
             }
             let permit = self.permits().acquire(STEP_BYTES).await;
             self.write(context, &command, permit).await?;
-            account::next_step();
+            account::reset_charges();
         }
     }
 
     /// Searches for the next step of a region-wide command, on the read pool.
-    pub async fn next_step<S: Steps>(
+    pub async fn next_step<S: RegionCommand>(
         &self,
         context: &RequestContext,
         steps: S,
@@ -433,19 +443,19 @@ impl TxnStore {
         let mut steps = Some(steps);
         let look = move || {
             let mut steps = steps.take().expect("the job runs only once");
-            let command = steps.next(&view)?;
+            let command = steps.next_command(&view)?;
             Ok((steps, command))
         };
-        self.on_read_pool(look).await
+        self.run_on_read_pool(look).await
     }
 
     /// Steps 1 to 3 of a write: takes the latches and computes the command's effect.
-    async fn decide<C: WriteCommand>(
+    async fn prepare_write<C: WriteCommand>(
         &self,
         context: &RequestContext,
         command: &C,
         mut permit: Permit,
-    ) -> Result<Decided<C::Answer>> {
+    ) -> Result<PreparedWrite<C::Output>> {
         loop {
             // Wait for the scheduler while holding nothing: a latch or permit would block other writes, and a view
             // would pin old versions.
@@ -455,7 +465,7 @@ impl TxnStore {
             permit = reacquired;
             // Latch before taking the view, so that the view includes every earlier write to these keys.
             let keys = command.keys();
-            if command.locks_for().is_some() {
+            if command.locking_start_ts().is_some() {
                 keys.iter().try_for_each(|key| check_not_reserved(key.as_bytes()))?;
             }
             let latch = self.latches.acquire(keys.iter().map(Key::to_bytes)).await;
@@ -463,7 +473,7 @@ impl TxnStore {
             command.prepare(&self.concurrency);
             let view = self.view(context).await?;
             // Garbage collection waits for the admission to be dropped, so its lock scan cannot miss this write.
-            let admission = match command.locks_for() {
+            let admission = match command.locking_start_ts() {
                 None => None,
                 Some(start_ts) => match self.safe_points.admit_lock(start_ts)? {
                     // The safe point lease has just expired. Start over, and wait for its renewal.
@@ -473,67 +483,78 @@ impl TxnStore {
             };
             // An earlier leader may have served reads above our `max_ts`, and we must not commit below them. Catching
             // up means waiting for the scheduler, so release everything and start over.
-            let leader_term = LeaderTerm::of(&view);
-            if command.needs_fresh_max_ts() && !self.is_fresh(leader_term) {
+            let leader_term = LeaderTerm::from_view(&view);
+            if command.needs_synced_max_ts() && !self.is_max_ts_synced(leader_term) {
                 drop((latch, view, admission));
-                (permit, ()) = permit.release_while(self.refresh_max_ts(leader_term)).await;
+                (permit, ()) = permit.release_while(self.sync_max_ts(leader_term)).await;
                 continue;
             }
             let term = view.term;
-            let (effect, latch) = self.run(command, keys.len(), view, latch).await?;
+            let (effect, latch) = self.compute_effect(command, keys.len(), view, latch).await?;
             // Check disk space last: a retry of a completed command writes nothing, and must succeed again.
             if command.adds_data() && !effect.batch.is_empty() {
                 permit.check_quota()?;
                 self.storage.check_disk_space(context)?;
             }
-            return Ok(Decided { effect, term, keys, latch, admission, permit });
+            return Ok(PreparedWrite { effect, term, keys, latch, admission, permit });
         }
     }
 
     /// Computes a command's effect, on another thread if that would block this one.
-    async fn run<C: WriteCommand>(
+    async fn compute_effect<C: WriteCommand>(
         &self,
         command: &C,
         keys: usize,
         view: RegionView,
         latch: Latch,
-    ) -> Result<(Effect<C::Answer>, Latch)> {
+    ) -> Result<(WriteEffect<C::Output>, Latch)> {
         if keys <= INLINE_KEYS_MAX
-            && let Some(effect) = cached(|| command.run(&view, &self.concurrency))
+            && let Some(effect) = try_read_cached(|| command.run(&view, &self.concurrency))
         {
             return Ok((effect?, latch));
         }
         // The latch goes along: it must outlive the published locks, even if the caller is cancelled.
         let (command, concurrency) = (command.clone(), self.concurrency.clone());
-        Box::pin(self.reads.run_uncached(move || Ok((command.run(&view, &concurrency)?, latch))))
-            .await?
+        Box::pin(
+            self.read_pool.run_uncached(move || Ok((command.run(&view, &concurrency)?, latch))),
+        )
+        .await?
     }
 
     /// Step 1 of a write: the checks that may have to wait for the scheduler.
     async fn wait_for_scheduler<C: WriteCommand>(&self, command: &C) -> Result<()> {
-        if command.locks_for().is_some() {
+        if command.locking_start_ts().is_some() {
             self.safe_points.wait_for_lease().await;
         }
-        self.horizon.admit_commit(command.highest_commit_ts()).await?;
+        self.horizon.check_commit(command.highest_commit_ts()).await?;
         self.check_issued(command.highest_ts()).await
     }
 
     async fn check_issued(&self, ts: Ts) -> Result<()> {
         planted!(HorizonForgotten, return Ok(()));
-        self.horizon.admit(ts).await
+        self.horizon.check(ts).await
     }
 
     /// Raises `max_ts` above all reads served before `leader_term`. That term has already begun, so a timestamp fetched
     /// now is newer than all of them.
-    async fn refresh_max_ts(&self, leader_term: LeaderTerm) {
-        self.concurrency.raise_max_ts(self.horizon.newest().await);
-        self.freshness.mark_fresh(leader_term);
+    async fn sync_max_ts(&self, leader_term: LeaderTerm) {
+        self.concurrency.raise_max_ts(self.horizon.fetch_ts().await);
+        self.max_ts_sync.mark_synced(leader_term);
     }
 
     /// Step 4 of a write: writes the batch, then releases everything the command holds.
-    async fn finish<A>(&self, context: &RequestContext, decided: Decided<A>) -> Result<A> {
-        let Decided { effect, term, keys, latch, admission, permit } = decided;
-        let Effect { batch, answer, published, released } = effect;
+    async fn finish_write<A>(
+        &self,
+        context: &RequestContext,
+        decided: PreparedWrite<A>,
+    ) -> Result<A> {
+        let PreparedWrite { effect, term, keys, latch, admission, permit } = decided;
+        let WriteEffect {
+            batch,
+            output: answer,
+            memory_locks: published,
+            released_locks: released,
+        } = effect;
         let wake = WakeOnDrop { waits: Arc::clone(&self.waits), released };
         let latch = Some(latch);
         planted!(LatchReleasedEarly if published.is_none(), let latch = latch.and(None));
@@ -547,7 +568,7 @@ impl TxnStore {
         if !batch.is_empty() {
             self.prewrite_fences.check(&batch)?;
             // The storage holds the permit until the write ends, even if this future is dropped. So it gets the guards.
-            self.write_batch(context, batch, term, permit.holding(guards)).await?;
+            self.write_batch(context, batch, term, permit.with_guard(guards)).await?;
         }
         Ok(answer)
     }
@@ -569,71 +590,72 @@ impl TxnStore {
         Ok(self.storage.async_write(&context, batch, permit).await?)
     }
 
-    fn is_fresh(&self, leader_term: LeaderTerm) -> bool {
+    fn is_max_ts_synced(&self, leader_term: LeaderTerm) -> bool {
         planted!(MaxTsNotFresh, return true);
-        self.freshness.is_fresh(leader_term)
+        self.max_ts_sync.is_synced(leader_term)
     }
 
     /// Steps 1 and 2 of a read: returns a view with every version that the read may need.
-    async fn view_for<C: ReadCommand>(
+    async fn view_for_read<C: ReadCommand>(
         &self,
         context: &RequestContext,
         command: &mut C,
     ) -> Result<RegionView> {
         // A made-up timestamp would push `max_ts`, and later commits with it, into the future. `Ts::MAX` just means
         // "newest" and raises nothing.
-        if command.raises_to() != Ts::MAX {
-            self.check_issued(command.raises_to()).await?;
+        if command.required_max_ts() != Ts::MAX {
+            self.check_issued(command.required_max_ts()).await?;
         }
         // Nothing can still commit at or below a resolved timestamp, so such a read skips the checks below.
-        if let Some(view) = self.resolved_view(context, command).await? {
+        if let Some(view) = self.stale_read_view(context, command).await? {
             return Ok(view);
         }
         // A range deletion in flight may have a timestamp below this read.
-        if self.deletions.has_ranges()
-            && let Some(range) = command.scans()
+        if self.deletion_latches.has_ranges()
+            && let Some(range) = command.scan_range()
         {
-            drop(self.deletions.acquire_range(range).await);
+            drop(self.deletion_latches.acquire_range(range).await);
         }
         // Check memory before taking the view. A lock moves from memory to the engine, so the other order could miss it
         // in both.
         command.prepare(&self.concurrency)?;
-        let ts = command.reads_at();
+        let ts = command.read_ts();
         loop {
             // Without a lease, our safe point may be out of date.
             if ts.is_some() {
                 self.safe_points.wait_for_lease().await;
             }
-            let view = match command.replica_rules().map(|rules| rules.ts) {
+            let view = match command.replica_read_rules().map(|rules| rules.ts) {
                 // This may be a follower, so pass `ts` on: the leader must raise its own `max_ts`.
                 Some(ts) => {
-                    self.keys.version.check(context.api_version)?;
+                    self.key_codec.version.check(context.api_version)?;
                     self.storage.async_snapshot_at(context, ts).await?
                 }
                 None => self.view(context).await?,
             };
             // Check after taking the view, or garbage collection could run between the two. Retry if the lease has
             // expired meanwhile.
-            if ts.map_or(Ok(true), |ts| self.safe_points.admits_read(ts))? {
+            if ts.map_or(Ok(true), |ts| self.safe_points.check_read(ts))? {
                 return Ok(view);
             }
         }
     }
 
     /// Returns a local view for a stale read at a resolved timestamp, or `None` if the read must go through the leader.
-    async fn resolved_view<C: ReadCommand>(
+    async fn stale_read_view<C: ReadCommand>(
         &self,
         context: &RequestContext,
         command: &mut C,
     ) -> Result<Option<RegionView>> {
-        let resolved = self.resolved.as_ref().filter(|_| context.stale_read);
-        let Some((resolved, rules)) = resolved.zip(command.replica_rules()) else {
+        let resolved = self.resolved_ts.as_ref().filter(|_| context.stale_read);
+        let Some((resolved, rules)) = resolved.zip(command.replica_read_rules()) else {
             return Ok(None);
         };
-        self.keys.version.check(context.api_version)?;
+        self.key_codec.version.check(context.api_version)?;
         let (resolved, context, ts) = (resolved.clone(), *context, rules.ts);
-        let view = Box::pin(self.reads.run_short(move || resolved.view_at(&context, ts))).await??;
-        if view.is_none() || !self.safe_points.admits_read(rules.ts)? {
+        let view =
+            Box::pin(self.read_pool.run_short(move || resolved.view_at(&context, ts))).await??;
+        if view.is_none() || !self.safe_points.check_read(rules.ts)? {
             return Ok(None);
         }
         // Ignore locks: they all commit above the read, and checking their status would need a leader.
@@ -642,7 +664,7 @@ impl TxnStore {
     }
 
     pub async fn view(&self, context: &RequestContext) -> Result<RegionView> {
-        self.keys.version.check(context.api_version)?;
+        self.key_codec.version.check(context.api_version)?;
         // Only the leader's latches and in-memory locks are meaningful, whatever the client allows.
         let context = RequestContext { replica_read: false, ..*context };
         Ok(self.storage.async_snapshot(&context).await?)
@@ -650,29 +672,29 @@ impl TxnStore {
 }
 
 /// A command whose effect is computed but not yet written.
-struct Decided<A> {
-    effect: Effect<A>,
+struct PreparedWrite<A> {
+    effect: WriteEffect<A>,
     term: Term,
     keys: Vec<Key>,
     latch: Latch,
-    admission: Option<Admission>,
+    admission: Option<LockAdmission>,
     permit: Permit,
 }
 
 /// Held until a write completes. Fields drop in order: the published locks must be gone before the next latch holder
 /// publishes its own, and waiters are woken last.
 struct WriteGuards {
-    _published: Option<Published>,
+    _published: Option<MemoryLockGuard>,
     _latch: Option<Latch>,
-    _admission: Option<Admission>,
+    _admission: Option<LockAdmission>,
     _wake: WakeOnDrop,
-    _write: Option<super::contention::Write>,
+    _write: Option<super::contention::WriteGuard>,
 }
 
 /// On drop, wakes the requests waiting for the released locks. If the write failed, they find the locks again.
 struct WakeOnDrop {
     waits: Arc<LockWaits>,
-    released: Vec<Released>,
+    released: Vec<ReleasedLock>,
 }
 
 impl Drop for WakeOnDrop {
@@ -684,10 +706,10 @@ impl Drop for WakeOnDrop {
 }
 
 /// Returns a read job that calls `slice` until it fails or has an answer.
-fn job<T: Send + 'static>(
+fn read_job<T: Send + 'static>(
     mut slice: impl FnMut() -> Result<Option<T>> + Send + 'static,
 ) -> impl ReadJob<Output = Result<T>> {
-    Slices(move || slice().transpose())
+    FnReadJob(move || slice().transpose())
 }
 
 #[cfg(test)]

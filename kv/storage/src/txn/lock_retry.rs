@@ -13,16 +13,16 @@ use std::task::Poll;
 
 use super::error::Error;
 use super::executor::LockOutcome;
-use super::lock_waits::{Turn, deadlock};
-use crate::txn::commands::pessimistic_lock::KeyLocked;
+use super::lock_waits::{LockTurn, deadlock_error};
+use crate::txn::commands::pessimistic_lock::KeyLockResult;
 
 /// Calls `ask`, with the turn from the previous wait, until it succeeds or `timeout` completes. Before each wait, calls
 /// `waits` with the blocking lock, and holds the returned guard until that wait ends.
-pub async fn until_locked<E, F, G>(
-    mut ask: impl FnMut(Option<Turn>) -> F,
+pub async fn retry_until_locked<E, F, G>(
+    mut ask: impl FnMut(Option<LockTurn>) -> F,
     timeout: impl Future<Output = ()>,
     mut waits: impl FnMut(&Error) -> G,
-) -> Result<Vec<KeyLocked>, E>
+) -> Result<Vec<KeyLockResult>, E>
 where
     E: From<Error>,
     F: Future<Output = Result<LockOutcome, E>>,
@@ -42,7 +42,7 @@ where
         });
         match ended.await {
             Some(Ok(next)) => turn = Some(next),
-            Some(Err(cycle)) => return Err(deadlock(&cycle).into()),
+            Some(Err(cycle)) => return Err(deadlock_error(&cycle).into()),
             None => return Err(locked.into()),
         }
     }
@@ -63,14 +63,14 @@ mod tests {
 
     /// Runs a request that needs two waits to lock `a`. With `is_free`, each wait ends at once.
     fn asked(timeout: impl Future<Output = ()>, is_free: bool) -> (Result<usize, Error>, usize) {
-        let (waits, key, waited) = (LockWaits::new(), Key::of(b"a"), Cell::new(0));
+        let (waits, key, waited) = (LockWaits::new(), Key::from_user_key(b"a"), Cell::new(0));
         let lock = Lock::new(LockKind::Put, Bytes::from("a"), Ts::from(10), 1_000);
-        let ask = |turn: Option<Turn>| {
+        let ask = |turn: Option<LockTurn>| {
             assert_eq!(turn.is_some(), waited.get() > 0, "it asks again with its turn");
             let locking = match waited.get() {
                 2 => LockOutcome::Done(Vec::new()),
                 _ => {
-                    let joined = waits.join(&key, Ts::from(10), Ts::from(20), &Bytes::new());
+                    let joined = waits.enqueue(&key, Ts::from(10), Ts::from(20), &Bytes::new());
                     let Ok(wait) = joined else { panic!("there is no cycle") };
                     LockOutcome::Wait { wait, locked: Error::locked(&key, &lock) }
                 }
@@ -83,8 +83,8 @@ mod tests {
                 waits.wake(&key);
             }
         };
-        let outcome = block_on(until_locked(ask, timeout, begins));
-        assert_eq!(waits.waiting(), 0, "it has left its queue");
+        let outcome = block_on(retry_until_locked(ask, timeout, begins));
+        assert_eq!(waits.waiter_count(), 0, "it has left its queue");
         (outcome.map(|results| results.len()), waited.get())
     }
 

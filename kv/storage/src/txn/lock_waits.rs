@@ -1,8 +1,8 @@
 //! Wait queues for pessimistic lock requests that are blocked by another transaction's lock.
 //!
-//! 1. A blocked request joins the key's queue ([`LockWaits::join`]) while it still holds the key's latch. Removing the
+//! 1. A blocked request joins the key's queue ([`LockWaits::enqueue`]) while it still holds the key's latch. Removing the
 //!    lock needs the latch too, so the wake-up cannot be missed.
-//! 2. When the lock is released, the *oldest* transaction in the queue gets the [`Turn`] and retries its request, with
+//! 2. When the lock is released, the *oldest* transaction in the queue gets the [`LockTurn`] and retries its request, with
 //!    all checks. The others keep waiting.
 //! 3. If it gets the lock, or another transaction got there first, the queue waits for the new holder. Otherwise (a
 //!    conflict, an error, a disconnected client) the turn is dropped, which passes it to the next waiter.
@@ -35,7 +35,7 @@ use std::task::Poll;
 use bytes::Bytes;
 use futures_channel::oneshot;
 use skerry_proto::types::Ts;
-use skerry_security::Scopes;
+use skerry_security::KeyScopes;
 
 use super::error::{self, Error, WaitEdge};
 use crate::mvcc::Key;
@@ -48,17 +48,17 @@ pub struct LockWaits {
     queues: Mutex<WaitQueues>,
 }
 
-/// **Invariant.** No queue is empty, and `places` lists exactly the waiters in the queues.
+/// **Invariant.** No queue is empty, and `waits` lists exactly the waiters in the queues.
 #[derive(Default)]
 struct WaitQueues {
     /// Numbers the waits; never used twice.
     next_ticket: u64,
     by_key: BTreeMap<Key, WaitQueue>,
     /// The key and tag of each wait, by transaction and ticket. A transaction may wait for many keys.
-    places: BTreeMap<(Ts, u64), (Key, Bytes)>,
+    waits: BTreeMap<(Ts, u64), (Key, Bytes)>,
     /// The waits that ask for a shared lock.
-    sharing: BTreeSet<(Ts, u64)>,
-    scopes: Scopes,
+    shared_waits: BTreeSet<(Ts, u64)>,
+    scopes: KeyScopes,
 }
 
 struct WaitQueue {
@@ -67,12 +67,12 @@ struct WaitQueue {
     /// The limited clients that may use the key.
     clients: Vec<usize>,
     /// By age: start timestamp, then ticket.
-    waiters: BTreeMap<(Ts, u64), oneshot::Sender<Turn>>,
+    waiters: BTreeMap<(Ts, u64), oneshot::Sender<LockTurn>>,
 }
 
 /// An edge of the wait-for graph.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Edge {
+pub struct LockWaitEdge {
     pub waiter: Ts,
     pub holder: Ts,
     pub key: Key,
@@ -82,21 +82,21 @@ pub struct Edge {
     pub waited_ms: u64,
 }
 
-impl Edge {
+impl LockWaitEdge {
     /// Converts the wait to its wire form, for diagnostics.
     pub fn to_wire(&self) -> error::Result<skerry_proto::deadlock::WaitForEntry> {
         Ok(self.with_user_key()?.to_wire())
     }
 
     fn with_user_key(&self) -> error::Result<WaitEdge> {
-        let Edge { waiter, holder, waited_ms, .. } = *self;
+        let LockWaitEdge { waiter, holder, waited_ms, .. } = *self;
         Ok(WaitEdge { waiter, holder, key: self.key.user_key()?, tag: self.tag.clone(), waited_ms })
     }
 }
 
 /// Returns the error for a deadlock. `cycle` must not be empty.
-pub(super) fn deadlock(cycle: &[Edge]) -> Error {
-    let edges = cycle.iter().map(Edge::with_user_key).collect::<error::Result<_>>();
+pub(super) fn deadlock_error(cycle: &[LockWaitEdge]) -> Error {
+    let edges = cycle.iter().map(LockWaitEdge::with_user_key).collect::<error::Result<_>>();
     edges.map_or_else(|error| error, Error::Deadlock)
 }
 
@@ -106,51 +106,51 @@ impl LockWaits {
     }
 
     /// Names the limited clients. Call it before the first wait.
-    pub fn set_scopes(&self, scopes: Scopes) {
+    pub fn set_scopes(&self, scopes: KeyScopes) {
         self.lock().scopes = scopes;
     }
 
     /// Queues `waiter` for `key`, which `holder` has locked. If that would close a cycle, returns the cycle instead,
     /// starting with this edge. The caller must hold the key's latch.
-    pub fn join(
+    pub fn enqueue(
         self: &Arc<Self>,
         key: &Key,
         holder: Ts,
         waiter: Ts,
         tag: &Bytes,
-    ) -> std::result::Result<LockWait, Vec<Edge>> {
+    ) -> std::result::Result<LockWait, Vec<LockWaitEdge>> {
         let mut queues = self.lock();
         if let Some(queue) = queues.by_key.get_mut(key) {
             queue.holder = holder;
         }
-        let clients = queues.scopes.clients_of(&key.user_key().unwrap_or_default());
-        if let Some(mut back) = queues.path(holder, waiter, &clients) {
+        let clients = queues.scopes.clients_for_key(&key.user_key().unwrap_or_default());
+        if let Some(mut back) = queues.find_path(holder, waiter, &clients) {
             back.insert(
                 0,
-                Edge { waiter, holder, key: key.clone(), tag: tag.clone(), waited_ms: 0 },
+                LockWaitEdge { waiter, holder, key: key.clone(), tag: tag.clone(), waited_ms: 0 },
             );
             return Err(back);
         }
-        let place = (waiter, queues.next_ticket);
+        let id = (waiter, queues.next_ticket);
         queues.next_ticket += 1;
         let (sender, turn) = oneshot::channel();
         let queue = queues.by_key.entry(key.clone());
         let queue =
             queue.or_insert_with(|| WaitQueue { holder, clients, waiters: BTreeMap::new() });
-        queue.waiters.insert(place, sender);
-        queues.places.insert(place, (key.clone(), tag.clone()));
+        queue.waiters.insert(id, sender);
+        queues.waits.insert(id, (key.clone(), tag.clone()));
         drop(queues);
-        Ok(LockWait { turn, watch: None, _place: Place { waits: self.clone(), place } })
+        Ok(LockWait { turn, deadlock: None, _guard: QueueGuard { waits: self.clone(), id } })
     }
 
     /// Gives the oldest waiter its turn. Called when the lock on `key` is released.
     pub fn wake(self: &Arc<Self>, key: &Key) {
         let holder = self.holder(key);
-        self.hand_on(key, holder.unwrap_or(Ts::ZERO));
+        self.wake_next(key, holder.unwrap_or(Ts::ZERO));
     }
 
     /// Like `wake`, given the transaction that released the lock.
-    fn hand_on(self: &Arc<Self>, key: &Key, released_by: Ts) {
+    fn wake_next(self: &Arc<Self>, key: &Key, released_by: Ts) {
         let mut queues = self.lock();
         let oldest = queues.by_key.get(key).and_then(|queue| queue.waiters.keys().next().copied());
         let sender = oldest.and_then(|place| queues.leave(place));
@@ -161,20 +161,20 @@ impl LockWaits {
         }
         drop(queues);
         if let Some(sender) = sender {
-            let turn = Turn { waits: self.clone(), key: Some(key.clone()), released_by };
+            let turn = LockTurn { waits: self.clone(), key: Some(key.clone()), released_by };
             // If the waiter has just left, the turn comes back in the error, and dropping it passes it on.
             let _ = sender.send(turn);
         }
     }
 
     /// Returns the current wait-for edges, oldest waiter first.
-    pub fn edges(&self) -> Vec<Edge> {
+    pub fn edges(&self) -> Vec<LockWaitEdge> {
         let queues = self.lock();
         let edge = |(&(waiter, _), (key, tag)): (&(Ts, u64), &(Key, Bytes))| {
             let holder = queues.by_key[key].holder;
-            Edge { waiter, holder, key: key.clone(), tag: tag.clone(), waited_ms: 0 }
+            LockWaitEdge { waiter, holder, key: key.clone(), tag: tag.clone(), waited_ms: 0 }
         };
-        queues.places.iter().map(edge).collect()
+        queues.waits.iter().map(edge).collect()
     }
 
     /// Returns the holder of `key`, or `None` if no request waits for it.
@@ -183,15 +183,15 @@ impl LockWaits {
     }
 
     /// Whether any request is waiting for an exclusive lock on `key`.
-    pub fn has_writer(&self, key: &Key) -> bool {
+    pub fn has_exclusive_waiter(&self, key: &Key) -> bool {
         let queues = self.lock();
         let mut places = queues.by_key.get(key).into_iter().flat_map(|queue| queue.waiters.keys());
-        places.any(|place| !queues.sharing.contains(place))
+        places.any(|place| !queues.shared_waits.contains(place))
     }
 
     /// The number of waiting requests.
-    pub fn waiting(&self) -> usize {
-        self.lock().places.len()
+    pub fn waiter_count(&self) -> usize {
+        self.lock().waits.len()
     }
 
     fn lock(&self) -> MutexGuard<'_, WaitQueues> {
@@ -201,8 +201,8 @@ impl LockWaits {
 
 impl WaitQueues {
     /// Removes a waiter from its queue.
-    fn leave(&mut self, place: (Ts, u64)) -> Option<oneshot::Sender<Turn>> {
-        let (key, _) = self.places.remove(&place)?;
+    fn leave(&mut self, place: (Ts, u64)) -> Option<oneshot::Sender<LockTurn>> {
+        let (key, _) = self.waits.remove(&place)?;
         let queue = self.by_key.get_mut(&key).expect("a registered waiter is in its queue");
         let sender = queue.waiters.remove(&place);
         if queue.waiters.is_empty() {
@@ -212,12 +212,12 @@ impl WaitQueues {
     }
 
     /// Returns the shortest path of wait-for edges from one transaction to another, over keys of these `clients`.
-    fn path(&self, from: Ts, to: Ts, clients: &[usize]) -> Option<Vec<Edge>> {
+    fn find_path(&self, from: Ts, to: Ts, clients: &[usize]) -> Option<Vec<LockWaitEdge>> {
         // Breadth-first search, recording the edge by which each transaction was reached.
-        let mut reached: BTreeMap<Ts, Edge> = BTreeMap::new();
+        let mut reached: BTreeMap<Ts, LockWaitEdge> = BTreeMap::new();
         let mut next = VecDeque::from([from]);
         while let Some(waiter) = next.pop_front() {
-            for (_place, (key, tag)) in self.places.range((waiter, 0)..=(waiter, u64::MAX)) {
+            for (_place, (key, tag)) in self.waits.range((waiter, 0)..=(waiter, u64::MAX)) {
                 let queue = &self.by_key[key];
                 planted!(DeadlockEdgeForgotten if queue.waiters.keys().next() != Some(_place), continue);
                 let holder = queue.holder;
@@ -225,7 +225,7 @@ impl WaitQueues {
                     continue;
                 }
                 let (key, tag) = (key.clone(), tag.clone());
-                reached.insert(holder, Edge { waiter, holder, key, tag, waited_ms: 0 });
+                reached.insert(holder, LockWaitEdge { waiter, holder, key, tag, waited_ms: 0 });
                 next.push_back(holder);
             }
         }
@@ -239,17 +239,17 @@ impl WaitQueues {
 
 /// Detects deadlocks that a single store cannot see.
 pub trait DeadlockWatcher: Send + Sync {
-    /// Returns a future that completes only on a deadlock, with the cycle ordered as in [`LockWaits::join`]. It is
+    /// Returns a future that completes only on a deadlock, with the cycle ordered as in [`LockWaits::enqueue`]. It is
     /// dropped when the wait ends.
-    fn watch(&self, waiting: Waiting) -> Watch;
+    fn watch(&self, waiting: WaitInfo) -> DeadlockFuture;
 }
 
 /// See [`DeadlockWatcher::watch`].
-pub type Watch = Pin<Box<dyn Future<Output = Vec<Edge>> + Send>>;
+pub type DeadlockFuture = Pin<Box<dyn Future<Output = Vec<LockWaitEdge>> + Send>>;
 
 /// Describes a wait to a [`DeadlockWatcher`].
 #[derive(Clone)]
-pub struct Waiting {
+pub struct WaitInfo {
     pub waiter: Ts,
     pub key: Key,
     /// The client's tag for the request.
@@ -257,7 +257,7 @@ pub struct Waiting {
     waits: Arc<LockWaits>,
 }
 
-impl Waiting {
+impl WaitInfo {
     /// Returns the key's current holder, or `None` if its queue is gone.
     pub fn holder(&self) -> Option<Ts> {
         self.waits.holder(&self.key)
@@ -266,38 +266,38 @@ impl Waiting {
 
 /// A place in a key's wait queue, given up on drop.
 pub struct LockWait {
-    turn: oneshot::Receiver<Turn>,
-    watch: Option<Watch>,
-    _place: Place,
+    turn: oneshot::Receiver<LockTurn>,
+    deadlock: Option<DeadlockFuture>,
+    _guard: QueueGuard,
 }
 
 impl LockWait {
     /// Marks this as a wait for a shared lock, which does not hold back other shared requests.
     pub fn mark_shared(&self) {
-        self._place.waits.lock().sharing.insert(self._place.place);
+        self._guard.waits.lock().shared_waits.insert(self._guard.id);
     }
 
     /// Has `watcher` check this wait for deadlocks.
-    pub fn watched(
+    pub fn with_deadlock_watcher(
         self,
         watcher: &dyn DeadlockWatcher,
         waiter: Ts,
         key: &Key,
         tag: &Bytes,
     ) -> LockWait {
-        let waits = self._place.waits.clone();
-        let waiting = Waiting { waiter, key: key.clone(), tag: tag.clone(), waits };
-        LockWait { watch: Some(watcher.watch(waiting)), ..self }
+        let waits = self._guard.waits.clone();
+        let waiting = WaitInfo { waiter, key: key.clone(), tag: tag.clone(), waits };
+        LockWait { deadlock: Some(watcher.watch(waiting)), ..self }
     }
 
     /// Waits for the turn, or returns the cycle if the wait is deadlocked.
-    pub async fn turn_or_deadlock(mut self) -> std::result::Result<Turn, Vec<Edge>> {
+    pub async fn turn_or_deadlock(mut self) -> std::result::Result<LockTurn, Vec<LockWaitEdge>> {
         poll_fn(|task| {
             // Poll the turn first: if it has come, any reported cycle is already broken.
             if let Poll::Ready(turn) = Pin::new(&mut self.turn).poll(task) {
-                return Poll::Ready(Ok(turn.expect(LEAVES)));
+                return Poll::Ready(Ok(turn.expect(WAITER_INVARIANT)));
             }
-            match self.watch.as_mut().map(|watch| watch.as_mut().poll(task)) {
+            match self.deadlock.as_mut().map(|watch| watch.as_mut().poll(task)) {
                 Some(Poll::Ready(cycle)) => Poll::Ready(Err(cycle)),
                 _ => Poll::Pending,
             }
@@ -306,28 +306,28 @@ impl LockWait {
     }
 
     /// Waits for the turn.
-    pub async fn turn(self) -> Turn {
-        self.turn.await.expect(LEAVES)
+    pub async fn turn(self) -> LockTurn {
+        self.turn.await.expect(WAITER_INVARIANT)
     }
 }
 
-const LEAVES: &str = "a waiter leaves its queue only on its turn or when this is dropped";
+const WAITER_INVARIANT: &str = "a waiter leaves its queue only on its turn or when this is dropped";
 
-struct Place {
+struct QueueGuard {
     waits: Arc<LockWaits>,
-    place: (Ts, u64),
+    id: (Ts, u64),
 }
 
-impl Drop for Place {
+impl Drop for QueueGuard {
     fn drop(&mut self) {
         let mut queues = self.waits.lock();
-        queues.sharing.remove(&self.place);
-        queues.leave(self.place);
+        queues.shared_waits.remove(&self.id);
+        queues.leave(self.id);
     }
 }
 
 /// The right to request a key's lock next. Dropping it wakes the next waiter.
-pub struct Turn {
+pub struct LockTurn {
     waits: Arc<LockWaits>,
     /// `None` if there is nothing to pass on.
     key: Option<Key>,
@@ -335,7 +335,7 @@ pub struct Turn {
     released_by: Ts,
 }
 
-impl Turn {
+impl LockTurn {
     /// Consumes the turn without passing it on, because `holder` has locked the key. The queue now waits for `holder`,
     /// except for duplicate requests of `holder` itself, which are woken.
     pub fn end_with_holder(mut self, holder: Ts) {
@@ -350,7 +350,7 @@ impl Turn {
         for sender in senders {
             // No key: the lock is held, so this turn must not be passed on.
             let (waits, released_by) = (self.waits.clone(), self.released_by);
-            let _ = sender.send(Turn { waits, key: None, released_by });
+            let _ = sender.send(LockTurn { waits, key: None, released_by });
         }
     }
 
@@ -364,10 +364,10 @@ impl Turn {
     }
 }
 
-impl Drop for Turn {
+impl Drop for LockTurn {
     fn drop(&mut self) {
         if let Some(key) = self.key.take() {
-            self.waits.hand_on(&key, self.released_by);
+            self.waits.wake_next(&key, self.released_by);
         }
     }
 }
@@ -379,19 +379,19 @@ mod tests {
 
     use super::*;
 
-    type Going = Pin<Box<dyn Future<Output = Turn>>>;
+    type Going = Pin<Box<dyn Future<Output = LockTurn>>>;
 
     fn key(user: &str) -> Key {
-        Key::of(user.as_bytes())
+        Key::from_user_key(user.as_bytes())
     }
 
     fn wait(waits: &Arc<LockWaits>, user: &str, holder: u64, waiter: u64) -> Going {
-        let joined = waits.join(&key(user), Ts::from(holder), Ts::from(waiter), &Bytes::new());
+        let joined = waits.enqueue(&key(user), Ts::from(holder), Ts::from(waiter), &Bytes::new());
         let Ok(wait) = joined else { panic!("{waiter} closes a cycle") };
         Box::pin(wait.turn())
     }
 
-    fn poll(waiting: &mut Going) -> Option<Turn> {
+    fn poll(waiting: &mut Going) -> Option<LockTurn> {
         match pin!(waiting).poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(turn) => Some(turn),
             Poll::Pending => None,
@@ -411,7 +411,7 @@ mod tests {
         assert!(poll(&mut young).is_none());
         drop(turn);
         poll(&mut young).expect("the older one met a conflict").end_with_holder(Ts::from(30));
-        assert_eq!(waits.waiting(), 0);
+        assert_eq!(waits.waiter_count(), 0);
     }
 
     #[test]
@@ -431,7 +431,7 @@ mod tests {
         let _first = wait(&waits, "b", 2, 1);
         let second = wait(&waits, "c", 3, 2);
         let tag = Bytes::from("statement");
-        let Err(cycle) = waits.join(&key("a"), Ts::from(1), Ts::from(3), &tag) else {
+        let Err(cycle) = waits.enqueue(&key("a"), Ts::from(1), Ts::from(3), &tag) else {
             panic!("3 waits for 1 waits for 2 waits for 3");
         };
         let edges: Vec<_> = cycle
@@ -442,16 +442,16 @@ mod tests {
         assert_eq!(cycle[0].tag, tag);
         drop(second);
         assert!(
-            waits.join(&key("a"), Ts::from(1), Ts::from(3), &tag).is_ok(),
+            waits.enqueue(&key("a"), Ts::from(1), Ts::from(3), &tag).is_ok(),
             "the cycle is broken"
         );
     }
 
     /// Always reports the given cycle.
-    struct Found(Vec<Edge>);
+    struct Found(Vec<LockWaitEdge>);
 
     impl DeadlockWatcher for Found {
-        fn watch(&self, waiting: Waiting) -> Watch {
+        fn watch(&self, waiting: WaitInfo) -> DeadlockFuture {
             assert_eq!(waiting.holder(), Some(Ts::from(10)));
             let cycle = self.0.clone();
             Box::pin(async { cycle })
@@ -462,15 +462,21 @@ mod tests {
     fn a_wait_ends_with_a_cycle_that_others_have_found() {
         let waits = LockWaits::new();
         let (waiter, tag) = (Ts::from(20), Bytes::new());
-        let joined = waits.join(&key("k"), Ts::from(10), waiter, &tag);
+        let joined = waits.enqueue(&key("k"), Ts::from(10), waiter, &tag);
         let Ok(wait) = joined else { panic!("there is no cycle here") };
-        let edge =
-            Edge { waiter, holder: Ts::from(10), key: key("k"), tag: tag.clone(), waited_ms: 7 };
-        let watched = wait.watched(&Found(vec![edge.clone()]), waiter, &key("k"), &tag);
+        let edge = LockWaitEdge {
+            waiter,
+            holder: Ts::from(10),
+            key: key("k"),
+            tag: tag.clone(),
+            waited_ms: 7,
+        };
+        let watched =
+            wait.with_deadlock_watcher(&Found(vec![edge.clone()]), waiter, &key("k"), &tag);
         let ended = pin!(watched.turn_or_deadlock()).poll(&mut Context::from_waker(Waker::noop()));
         let Poll::Ready(Err(cycle)) = ended else { panic!("it waits for itself") };
         assert_eq!(cycle, [edge]);
-        assert_eq!(waits.waiting(), 0, "it has left its queue");
+        assert_eq!(waits.waiter_count(), 0, "it has left its queue");
     }
 
     #[test]
@@ -479,7 +485,7 @@ mod tests {
         let (mut old, _young) = (wait(&waits, "k", 10, 20), wait(&waits, "k", 10, 30));
         waits.wake(&key("k"));
         poll(&mut old).expect("its turn").end_with_holder(Ts::from(20));
-        let cycle = waits.join(&key("other"), Ts::from(30), Ts::from(20), &Bytes::new());
+        let cycle = waits.enqueue(&key("other"), Ts::from(30), Ts::from(20), &Bytes::new());
         assert!(cycle.is_err(), "30 waits for 20 now");
     }
 
@@ -489,7 +495,7 @@ mod tests {
         let waits = LockWaits::new();
         let _old = wait(&waits, "k", 10, 20);
         let _young = wait(&waits, "k", 15, 30);
-        let cycle = waits.join(&key("other"), Ts::from(20), Ts::from(15), &Bytes::new());
+        let cycle = waits.enqueue(&key("other"), Ts::from(20), Ts::from(15), &Bytes::new());
         assert!(cycle.is_err(), "20 waits for 15 now");
         assert!(waits.edges().iter().all(|edge| edge.holder == Ts::from(15)));
     }
@@ -501,8 +507,8 @@ mod tests {
         waits.wake(&key("k"));
         let turn = poll(&mut next).expect("its turn");
         // Before the woken waiter takes the lock, the old holder requests a key of the remaining waiter.
-        assert!(waits.join(&key("m"), Ts::from(30), Ts::from(10), &Bytes::new()).is_ok());
-        let cycle = waits.join(&key("n"), Ts::from(30), Ts::from(20), &Bytes::new());
+        assert!(waits.enqueue(&key("m"), Ts::from(30), Ts::from(10), &Bytes::new()).is_ok());
+        let cycle = waits.enqueue(&key("n"), Ts::from(30), Ts::from(20), &Bytes::new());
         assert!(cycle.is_err(), "30 waits for 20, which has the turn");
         turn.end_with_holder(Ts::from(20));
     }
@@ -516,6 +522,6 @@ mod tests {
         poll(&mut first).expect("its turn").end_with_holder(Ts::from(20));
         drop(poll(&mut again).expect("it has the lock"));
         assert!(poll(&mut other).is_none(), "the lock is there");
-        assert_eq!(waits.waiting(), 1);
+        assert_eq!(waits.waiter_count(), 1);
     }
 }

@@ -10,12 +10,12 @@
 //! The [`executor`] runs the [`commands`] through three traits:
 //!
 //! 1. Reads ([`ReadCommand`]): reject a timestamp that was never issued ([`timestamps`]); `prepare` with the store's
-//!    [`Concurrency`]; take a view; reject a read below the safe point ([`crate::txn::SafePoints`]); `run`.
+//!    [`ConcurrencyManager`]; take a view; reject a read below the safe point ([`crate::txn::SafePoints`]); `run`.
 //! 2. Writes ([`WriteCommand`]): check timestamps likewise; latch the `keys`; `prepare`; take a view; get a safe point
 //!    admission if the command may lock; refresh `max_ts` and start over if necessary; `run`; check disk space if it
-//!    adds data; write [`Effect::batch`] with the view's term; drop [`Effect::published`], the latches and the
-//!    admission; wake the waiters for [`Effect::released`]; return the answer.
-//! 3. Region-wide commands ([`Steps`]): take a view without latches, get the `next` command, run it as above, and
+//!    adds data; write [`WriteEffect::batch`] with the view's term; drop [`WriteEffect::memory_locks`], the latches and the
+//!    admission; wake the waiters for [`WriteEffect::released_locks`]; return the answer.
+//! 3. Region-wide commands ([`RegionCommand`]): take a view without latches, get the `next_command` command, run it as above, and
 //!    repeat until there is none.
 //!
 //! **Invariant.** A command bases its decision only on keys whose latches it holds. So nothing it relies on changes
@@ -37,15 +37,15 @@ use skerry_raftstore::engine::keys::{DataSpace, data_range};
 use skerry_raftstore::engine::{KeyRange, WriteBatch};
 
 use crate::mvcc::{Key, Mvcc, ReadRules};
-pub use crate::mvcc::{Released, error};
-use crate::storage::{RegionView, check_key, clamp};
+pub use crate::mvcc::{ReleasedLock, error};
+use crate::storage::{RegionView, check_key, clamp_to_region};
 
 pub mod commands;
 pub mod contention;
 pub mod deadlock;
 pub mod deadlock_reporter;
 pub(crate) mod executor;
-pub mod form;
+pub mod key_codec;
 pub mod lock_retry;
 pub mod lock_waits;
 pub mod resolved;
@@ -55,45 +55,45 @@ pub mod timestamps;
 pub use error::{Error, Result};
 
 pub use executor::{LockOutcome, TxnLimits, TxnStore};
-pub use timestamps::concurrency::{Concurrency, Published};
-pub use timestamps::horizon::Timestamps;
-pub use timestamps::safe_points::{Admission, SafePoints};
+pub use timestamps::concurrency::{ConcurrencyManager, MemoryLockGuard};
+pub use timestamps::horizon::TimestampSource;
+pub use timestamps::safe_points::{LockAdmission, SafePoints};
 
 /// A command that writes nothing.
 pub trait ReadCommand: Send + 'static {
-    type Answer: Send + 'static;
+    type Output: Send + 'static;
 
     /// The timestamp at which the command reads data, if any. It must not be below the safe point.
-    fn reads_at(&self) -> Option<Ts> {
+    fn read_ts(&self) -> Option<Ts> {
         None
     }
 
     /// The data keys that the command scans. It waits for the range deletions in flight there.
-    fn scans(&self) -> Option<KeyRange> {
+    fn scan_range(&self) -> Option<KeyRange> {
         None
     }
 
     /// The timestamp to raise `max_ts` to, so that no change the command has missed can commit at or below it.
-    fn raises_to(&self) -> Ts;
+    fn required_max_ts(&self) -> Ts;
 
     /// Called after `max_ts` is raised.
-    fn check_memory_locks(&mut self, concurrency: &Concurrency) -> Result<()>;
+    fn check_memory_locks(&mut self, concurrency: &ConcurrencyManager) -> Result<()>;
 
     /// Raises `max_ts` and checks the in-memory locks. Must be called before the view is taken.
-    fn prepare(&mut self, concurrency: &Concurrency) -> Result<()> {
-        concurrency.raise_max_ts(self.raises_to());
+    fn prepare(&mut self, concurrency: &ConcurrencyManager) -> Result<()> {
+        concurrency.raise_max_ts(self.required_max_ts());
         self.check_memory_locks(concurrency)
     }
 
     /// Returns the read rules if any replica may serve the command, or `None` if only the leader may.
-    fn replica_rules(&mut self) -> Option<&mut ReadRules> {
+    fn replica_read_rules(&mut self) -> Option<&mut ReadRules> {
         None
     }
 
-    fn run(&self, view: &RegionView) -> Result<Self::Answer>;
+    fn run(&self, view: &RegionView) -> Result<Self::Output>;
 
     /// Like `run`, for the read pool: each call does a slice of the work, and the last one returns the answer.
-    fn in_slices(self, view: RegionView) -> impl FnMut() -> Result<Option<Self::Answer>> + Send
+    fn into_sliced(self, view: RegionView) -> impl FnMut() -> Result<Option<Self::Output>> + Send
     where
         Self: Sized,
     {
@@ -103,7 +103,7 @@ pub trait ReadCommand: Send + 'static {
 
 /// A command that may write. A clone goes to the read pool if it needs the disk.
 pub trait WriteCommand: Clone + Send + 'static {
-    type Answer: Send + 'static;
+    type Output: Send + 'static;
 
     /// For logs and metrics.
     fn name(&self) -> &'static str;
@@ -114,14 +114,14 @@ pub trait WriteCommand: Clone + Send + 'static {
 
     /// The transaction for which the command may create locks or versions. It must have started above the safe point,
     /// or the records of its conflicts and of its own outcome may be gone.
-    fn locks_for(&self) -> Option<Ts> {
+    fn locking_start_ts(&self) -> Option<Ts> {
         None
     }
 
     /// The highest timestamp in the request that must have come from the scheduler. A lock or record far in the future
     /// would be invisible to readers, yet block writers.
     fn highest_ts(&self) -> Ts {
-        self.raises_to().max(self.locks_for().unwrap_or(Ts::ZERO))
+        self.required_max_ts().max(self.locking_start_ts().unwrap_or(Ts::ZERO))
     }
 
     /// The highest commit timestamp that the request names, or 0.
@@ -137,95 +137,100 @@ pub trait WriteCommand: Clone + Send + 'static {
 
     /// Whether the command may choose a commit timestamp. If so, `max_ts` must have been refreshed in this term and
     /// region version, to cover the reads served by earlier leaders.
-    fn needs_fresh_max_ts(&self) -> bool {
+    fn needs_synced_max_ts(&self) -> bool {
         false
     }
 
     /// The timestamp to raise `max_ts` to, if the command reads something that must stay true. Otherwise 0.
-    fn raises_to(&self) -> Ts {
+    fn required_max_ts(&self) -> Ts {
         Ts::ZERO
     }
 
     /// Raises `max_ts`. Must be called before the view is taken.
-    fn prepare(&self, concurrency: &Concurrency) {
-        concurrency.raise_max_ts(self.raises_to());
+    fn prepare(&self, concurrency: &ConcurrencyManager) {
+        concurrency.raise_max_ts(self.required_max_ts());
     }
 
     /// Computes the command's effect. All keys are known to be in the region.
-    fn decide(
+    fn process(
         &self,
         view: &RegionView,
-        concurrency: &Arc<Concurrency>,
-    ) -> Result<Effect<Self::Answer>>;
+        concurrency: &Arc<ConcurrencyManager>,
+    ) -> Result<WriteEffect<Self::Output>>;
 
-    /// Rejects keys outside the region, then calls `decide`.
+    /// Rejects keys outside the region, then calls `process`.
     fn run(
         &self,
         view: &RegionView,
-        concurrency: &Arc<Concurrency>,
-    ) -> Result<Effect<Self::Answer>> {
+        concurrency: &Arc<ConcurrencyManager>,
+    ) -> Result<WriteEffect<Self::Output>> {
         for key in self.keys() {
             check_key(&view.region, key.as_bytes())?;
         }
-        self.decide(view, concurrency)
+        self.process(view, concurrency)
     }
 }
 
 /// A region-wide command, split into a series of commands for a few keys each. The search runs without latches and only
 /// selects keys; each command rechecks them.
-pub trait Steps: Clone + Send + 'static {
+pub trait RegionCommand: Clone + Send + 'static {
     type Command: WriteCommand;
 
     /// Returns the next command, or `None` when done.
-    fn next(&mut self, view: &RegionView) -> Result<Option<Self::Command>>;
+    fn next_command(&mut self, view: &RegionView) -> Result<Option<Self::Command>>;
 }
 
 /// The result of a write command, for the executor to carry out.
 #[derive(Debug)]
-pub struct Effect<A> {
+pub struct WriteEffect<A> {
     /// To be written with the view's term. Nothing needs to be written if it is empty.
     pub batch: WriteBatch,
     /// Returned once the batch is durable.
-    pub answer: A,
+    pub output: A,
     /// Locks that are in memory until the batch is durable.
-    pub published: Option<Published>,
+    pub memory_locks: Option<MemoryLockGuard>,
     /// Locks that the batch removes. Their waiters are woken once it is durable.
-    pub released: Vec<Released>,
+    pub released_locks: Vec<ReleasedLock>,
 }
 
-impl<A> Effect<A> {
+impl<A> WriteEffect<A> {
     /// An effect that writes nothing.
-    pub fn answer(answer: A) -> Effect<A> {
-        Effect { batch: WriteBatch::new(), answer, published: None, released: Vec::new() }
+    pub fn output(output: A) -> WriteEffect<A> {
+        WriteEffect {
+            batch: WriteBatch::new(),
+            output,
+            memory_locks: None,
+            released_locks: Vec::new(),
+        }
     }
 
     /// An effect that writes the changes of `mvcc`.
-    pub fn of(mvcc: Mvcc<'_>, answer: A) -> Result<Effect<A>> {
-        let (batch, released) = mvcc.finish()?;
-        Ok(Effect { batch, answer, published: None, released })
+    pub fn from_mvcc(mvcc: Mvcc<'_>, output: A) -> Result<WriteEffect<A>> {
+        let (batch, released_locks) = mvcc.finish()?;
+        Ok(WriteEffect { batch, output, memory_locks: None, released_locks })
     }
 }
 
 /// Converts a range of user keys to data keys. An empty `end` is unbounded.
-pub(crate) fn range_of(start: &[u8], end: &[u8]) -> KeyRange {
+pub(crate) fn encode_range(start: &[u8], end: &[u8]) -> KeyRange {
     let (start, end) = (encode_bound(start), encode_bound(end));
     let (start, end) = data_range(&start, &end);
     KeyRange { start, end }
 }
 
-/// Like [`range_of`], clamped to the region.
-pub(crate) fn range_in(view: &RegionView, start: &[u8], end: &[u8]) -> Option<KeyRange> {
+/// Like [`encode_range`], clamped to the region.
+pub(crate) fn range_in_region(view: &RegionView, start: &[u8], end: &[u8]) -> Option<KeyRange> {
     let (start, end) = (encode_bound(start), encode_bound(end));
-    clamp(&view.region, DataSpace::Main, &KeyBounds::new(&start, &end))
+    clamp_to_region(&view.region, DataSpace::Main, &KeyBounds::new(&start, &end))
 }
 
 /// Refuses a range that starts outside the region. Clients route an empty start either as the empty key or as the very
 /// first boundary, and raw keys can put a boundary between the two.
-pub(crate) fn check_start(view: &RegionView, start: &[u8]) -> crate::Result<()> {
+pub(crate) fn check_range_start(view: &RegionView, start: &[u8]) -> crate::Result<()> {
     if start.is_empty() && view.region.start_key.is_empty() {
         return Ok(());
     }
-    check_key(&view.region, Key::of(start).as_bytes())
+    check_key(&view.region, Key::from_user_key(start).as_bytes())
 }
 
 pub(crate) fn encode_bound(user: &[u8]) -> Vec<u8> {

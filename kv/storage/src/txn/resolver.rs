@@ -5,12 +5,12 @@
 //!
 //! Clients do not know that. One that has met a forged lock applies its outcome to all locks of that start timestamp,
 //! by ResolveLock or by the lists in a read's context. So in a cluster with limited clients, such requests only select
-//! locks, and a [`Resolver`] decides. Garbage collection always uses one, and so do the requests whose outcomes some
-//! clients get wrong (`kv/server/src/server/kv_service/txn/outcomes.rs`).
+//! locks, and a [`LockResolver`] decides. Garbage collection always uses one, and so do the requests whose outcomes some
+//! clients get wrong (`kv/server/src/server/kv_service/txn/lock_resolution.rs`).
 //!
 //! 1. Find the wanted locks, a few at a time and without latches.
 //! 2. Look up the status of each transaction ([`txn_status`]), which ends it if it has expired.
-//! 3. Resolve the locks of those that have ended ([`ResolveChecked`]). The others stay.
+//! 3. Resolve the locks of those that have ended ([`ResolveCheckedLocks`]). The others stay.
 //!
 //! **Invariant.** Whatever commands were accepted, an expired lock can be resolved if the keys that it names have
 //! leaders. Checked by `no_commands_leave_a_lock_that_cannot_be_resolved`.
@@ -28,10 +28,10 @@ use super::TxnStore;
 use super::error::{Error, Result, lock_info};
 use super::executor::STEP_BYTES;
 use crate::error::Refusal;
-use crate::mvcc::{Key, Lock, ReadRules, Reader};
+use crate::mvcc::{Key, Lock, MvccReader, ReadRules};
 use crate::planted::planted;
 use crate::storage::{RegionView, RequestContext, check_key};
-use crate::txn::commands::resolve_lock::{LOCKS_IN_A_COMMAND, LockSearch, ResolveChecked};
+use crate::txn::commands::resolve_lock::{COMMAND_LOCKS_MAX, LockSearch, ResolveCheckedLocks};
 
 /// Give up after this many failed status checks, because each may last a whole timeout.
 const FAILED_LOOKUPS_MAX: usize = 8;
@@ -40,12 +40,12 @@ const FAILED_LOOKUPS_MAX: usize = 8;
 pub const ASYNC_COMMITS_MAX: usize = 8;
 
 /// Selects locks, possibly on the read pool.
-pub trait Wanted: Fn(&Lock) -> bool + Clone + Send + 'static {}
+pub trait LockFilter: Fn(&Lock) -> bool + Clone + Send + 'static {}
 
-impl<F: Fn(&Lock) -> bool + Clone + Send + 'static> Wanted for F {}
+impl<F: Fn(&Lock) -> bool + Clone + Send + 'static> LockFilter for F {}
 
 /// Serves one request, or the garbage collection of one region.
-pub struct Resolver<'a> {
+pub struct LockResolver<'a> {
     store: &'a TxnStore,
     client: &'a dyn TxnStatusClient,
     /// The time against which TTLs are checked. Fetched when it is first needed.
@@ -61,20 +61,20 @@ impl TxnStore {
     }
 
     /// Returns a resolver for one request, if the store has a status client.
-    pub fn resolver(&self) -> Option<Resolver<'_>> {
-        self.status_client.get().map(|client| Resolver::new(self, &**client))
+    pub fn resolver(&self) -> Option<LockResolver<'_>> {
+        self.status_client.get().map(|client| LockResolver::new(self, &**client))
     }
 }
 
-impl<'a> Resolver<'a> {
+impl<'a> LockResolver<'a> {
     /// Creates a resolver that leaves live transactions alone.
-    pub fn new(store: &'a TxnStore, client: &'a dyn TxnStatusClient) -> Resolver<'a> {
-        Resolver { store, client, now: None, failures: BTreeMap::new() }
+    pub fn new(store: &'a TxnStore, client: &'a dyn TxnStatusClient) -> LockResolver<'a> {
+        LockResolver { store, client, now: None, failures: BTreeMap::new() }
     }
 
     /// Treats every lock as expired.
-    pub fn expiring_all(self) -> Resolver<'a> {
-        Resolver { now: Some(Ts::MAX), ..self }
+    pub fn with_forced_expiry(self) -> LockResolver<'a> {
+        LockResolver { now: Some(Ts::MAX), ..self }
     }
 
     /// Returns the reason if a lock has stayed because its status is unknown.
@@ -86,26 +86,28 @@ impl<'a> Resolver<'a> {
     pub async fn resolve_region(
         &mut self,
         context: &RequestContext,
-        wanted: impl Wanted,
+        wanted: impl LockFilter,
     ) -> Result<()> {
-        self.resolve_found(context, LockSearch::default(), wanted).await
+        self.search_and_resolve(context, LockSearch::default(), wanted).await
     }
 
     /// Resolves the `wanted` locks that `search` finds.
-    pub(crate) async fn resolve_found(
+    pub(crate) async fn search_and_resolve(
         &mut self,
         context: &RequestContext,
         mut search: LockSearch,
-        wanted: impl Wanted,
+        wanted: impl LockFilter,
     ) -> Result<()> {
         while self.failures.len() < FAILED_LOOKUPS_MAX {
             let (view, wanted) = (self.store.view(context).await?, wanted.clone());
             let find = move || -> Result<_> {
                 let mut search = search.clone();
                 let Some(keys) = search.next_keys(&view, &wanted)? else { return Ok(None) };
-                Ok(Some((search, locks_on(&view, &keys, &wanted)?)))
+                Ok(Some((search, load_locks(&view, &keys, &wanted)?)))
             };
-            let Some((advanced, locks)) = self.store.reads.run_short(find).await?? else { break };
+            let Some((advanced, locks)) = self.store.read_pool.run_short(find).await?? else {
+                break;
+            };
             search = advanced;
             self.resolve(context, locks).await?;
         }
@@ -117,20 +119,20 @@ impl<'a> Resolver<'a> {
         &mut self,
         context: &RequestContext,
         keys: &[Key],
-        wanted: impl Wanted,
+        wanted: impl LockFilter,
     ) -> Result<()> {
-        for keys in keys.chunks(LOCKS_IN_A_COMMAND) {
+        for keys in keys.chunks(COMMAND_LOCKS_MAX) {
             let (view, keys, wanted) =
                 (self.store.view(context).await?, keys.to_vec(), wanted.clone());
             let locks =
-                self.store.reads.run_short(move || locks_on(&view, &keys, &wanted)).await??;
+                self.store.read_pool.run_short(move || load_locks(&view, &keys, &wanted)).await??;
             self.resolve(context, locks).await?;
         }
         Ok(())
     }
 
     /// Whether a read by `rules` was right to pass `lock` on its client's word.
-    pub async fn confirms(&mut self, rules: &ReadRules, lock: &Lock) -> bool {
+    pub async fn verify_bypass(&mut self, rules: &ReadRules, lock: &Lock) -> bool {
         let is_visible = match self.status(lock, rules.ts).await {
             TxnStatus::Alive => return false,
             TxnStatus::Pushed => false,
@@ -140,7 +142,7 @@ impl<'a> Resolver<'a> {
             }
             TxnStatus::Ended(commit_ts) => commit_ts != Ts::ZERO && commit_ts <= rules.ts,
         };
-        is_visible != rules.resolved.contains(&lock.start_ts)
+        is_visible != rules.resolved_locks.contains(&lock.start_ts)
     }
 
     /// Rolls back the transaction of `lock` at its primary key, even an async commit. Fails if it has committed there.
@@ -180,18 +182,18 @@ impl<'a> Resolver<'a> {
                 ended.push((key, lock, commit_ts));
             }
         }
-        crate::storage::account::next_step();
+        crate::storage::account::reset_charges();
         match self.write(context, &ended).await {
             // The keys are very long, or their shared locks are rewritten for many other holders.
             Err(Error::Other(error))
                 if matches!(
                     *error,
                     crate::Error::Refused(Refusal::EntryTooLarge { .. })
-                        | crate::Error::ReplyTooLarge { .. }
+                        | crate::Error::ResponseTooLarge { .. }
                 ) =>
             {
                 for one in ended.chunks(1) {
-                    crate::storage::account::next_step();
+                    crate::storage::account::reset_charges();
                     self.write(context, one).await?;
                 }
                 Ok(())
@@ -205,7 +207,7 @@ impl<'a> Resolver<'a> {
         planted!(ResolveUnasked, return TxnStatus::Ended(Ts::ZERO));
         let now = match self.now {
             Some(now) => now,
-            None => *self.now.insert(self.store.fresh_ts().await),
+            None => *self.now.insert(self.store.fetch_ts().await),
         };
         // It holds no data, so it goes whatever the outcome is.
         if lock.is_pessimistic() && now == Ts::MAX {
@@ -237,7 +239,7 @@ impl<'a> Resolver<'a> {
             return Ok(());
         }
         let permit = self.store.permits().acquire(STEP_BYTES).await;
-        self.store.write(context, &ResolveChecked { locks: locks.to_vec() }, permit).await
+        self.store.write(context, &ResolveCheckedLocks { locks: locks.to_vec() }, permit).await
     }
 }
 
@@ -248,7 +250,7 @@ pub fn primary_unreachable() -> Error {
 }
 
 /// Returns the `wanted` locks on `keys`, without their lists of secondary keys, which may be huge.
-fn locks_on(
+fn load_locks(
     view: &RegionView,
     keys: &[Key],
     wanted: impl Fn(&Lock) -> bool,
@@ -256,7 +258,11 @@ fn locks_on(
     let mut found = Vec::new();
     for key in BTreeSet::from_iter(keys) {
         check_key(&view.region, key.as_bytes())?;
-        for lock in Reader::new(&*view.view).abridged_locks(key)?.into_iter().filter(&wanted) {
+        for lock in MvccReader::new(&*view.view)
+            .locks_without_large_secondaries(key)?
+            .into_iter()
+            .filter(&wanted)
+        {
             found.push((key.clone(), Lock { secondaries: Vec::new(), ..lock }));
         }
     }

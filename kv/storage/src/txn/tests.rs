@@ -18,20 +18,20 @@ use self::language::Command;
 use super::*;
 use crate::mvcc::tests::drawing::{draw, number, show_lock, show_locks, text};
 use crate::mvcc::{Isolation, ReadRules, Version};
-use crate::txn::commands::check_secondary_locks::{CheckSecondaryLocks, SecondaryLocks};
+use crate::txn::commands::check_secondary_locks::{CheckSecondaryLocks, SecondaryLocksStatus};
 use crate::txn::commands::check_txn_status::{CheckTxnStatus, TxnStatus};
 use crate::txn::commands::commit::Commit;
 use crate::txn::commands::delete_range::DeleteRange;
-use crate::txn::commands::delete_range::step::Planner;
-use crate::txn::commands::garbage::CollectRegion;
+use crate::txn::commands::delete_range::step::DeletionPlanner;
+use crate::txn::commands::gc::GcRegion;
 use crate::txn::commands::get::{BatchGet, Get};
-use crate::txn::commands::heartbeat::HeartBeat;
-use crate::txn::commands::history;
-use crate::txn::commands::pessimistic_lock::{LockMode, PessimisticLock, PessimisticLocked};
+use crate::txn::commands::heartbeat::TxnHeartBeat;
+use crate::txn::commands::mvcc_info;
+use crate::txn::commands::pessimistic_lock::{LockMode, PessimisticLock, PessimisticLockResult};
 use crate::txn::commands::pessimistic_rollback::{PessimisticRollback, PessimisticRollbackRegion};
 use crate::txn::commands::pipelined::BufferBatchGet;
-use crate::txn::commands::prewrite::{Change, CommitMode, Mutation, Prewrite, Prewritten};
-use crate::txn::commands::resolve_lock::{ResolveLite, ResolveRegion};
+use crate::txn::commands::prewrite::{CommitMode, Mutation, MutationOp, Prewrite, PrewriteResult};
+use crate::txn::commands::resolve_lock::{ResolveLockLite, ResolveRegion};
 use crate::txn::commands::rollback::{Cleanup, Rollback};
 use crate::txn::commands::scan::Scan;
 use crate::txn::commands::scan_lock::ScanLock;
@@ -47,10 +47,10 @@ mod requests;
 /// A store with one region, as an executor sees it.
 struct World {
     engine: MemoryEngine,
-    concurrency: Arc<Concurrency>,
+    concurrency: Arc<ConcurrencyManager>,
     region: Arc<metapb::Region>,
     /// A write in flight: its locks are in memory, but it is not in the engine yet.
-    under_way: Option<(WriteBatch, Option<Published>)>,
+    under_way: Option<(WriteBatch, Option<MemoryLockGuard>)>,
 }
 
 impl World {
@@ -62,7 +62,7 @@ impl World {
         };
         World {
             engine: MemoryEngine::new(),
-            concurrency: Concurrency::new(),
+            concurrency: ConcurrencyManager::new(),
             region: Arc::new(region),
             under_way: None,
         }
@@ -73,13 +73,13 @@ impl World {
         RegionView { view, region, term: Term::new(6), reads: Arc::default() }
     }
 
-    fn read<C: ReadCommand>(&self, mut command: C) -> Result<C::Answer> {
+    fn read<C: ReadCommand>(&self, mut command: C) -> Result<C::Output> {
         command.prepare(&self.concurrency)?;
         command.run(&self.view())
     }
 
     /// Computes a command's effect without applying it.
-    fn decide<C: WriteCommand>(&self, command: &C) -> Result<Effect<C::Answer>> {
+    fn decide<C: WriteCommand>(&self, command: &C) -> Result<WriteEffect<C::Output>> {
         command.prepare(&self.concurrency);
         command.run(&self.view(), &self.concurrency)
     }
@@ -91,22 +91,23 @@ impl World {
     fn delete_range(&mut self, command: &DeleteRange) -> Result<()> {
         let view = self.view();
         if let Some(range) = command.range(&view)? {
-            let planner = Planner { view: &*view.view, collectable: Ts::ZERO, bytes_max: 1 << 20 };
-            self.apply(planner.step(&Key::of(&command.start), range)?.batch);
+            let planner =
+                DeletionPlanner { view: &*view.view, gc_safe_point: Ts::ZERO, bytes_max: 1 << 20 };
+            self.apply(planner.plan_step(&Key::from_user_key(&command.start), range)?.batch);
         }
         Ok(())
     }
 
-    fn write<C: WriteCommand>(&self, command: &C) -> Result<(C::Answer, Vec<Released>)> {
+    fn write<C: WriteCommand>(&self, command: &C) -> Result<(C::Output, Vec<ReleasedLock>)> {
         let effect = self.decide(command)?;
         self.apply(effect.batch);
-        Ok((effect.answer, effect.released))
+        Ok((effect.output, effect.released_locks))
     }
 
     /// Runs a region-wide command to completion. Returns the number of steps.
-    fn walk<S: Steps>(&self, mut steps: S) -> Result<usize> {
+    fn walk<S: RegionCommand>(&self, mut steps: S) -> Result<usize> {
         let mut count = 0;
-        while let Some(command) = steps.next(&self.view())? {
+        while let Some(command) = steps.next_command(&self.view())? {
             self.write(&command)?;
             count += 1;
         }
@@ -115,7 +116,7 @@ impl World {
 }
 
 fn key(user: &str) -> Key {
-    Key::of(user.as_bytes())
+    Key::from_user_key(user.as_bytes())
 }
 
 fn keys(users: &[String]) -> Vec<Key> {
@@ -140,12 +141,12 @@ fn mutation(text: &str, check: &str, expected: &str) -> Mutation {
     let (what, user, rest) = (word(), word(), word());
     let value = Bytes::copy_from_slice(rest.as_bytes());
     let change = match what {
-        "put" => Change::Put(value),
-        "insert" => Change::Insert(value),
-        "delete" => Change::Delete,
-        "lock" => Change::Lock,
-        "share" => Change::SharedLock,
-        "check" => Change::CheckNotExists,
+        "put" => MutationOp::Put(value),
+        "insert" => MutationOp::Insert(value),
+        "delete" => MutationOp::Delete,
+        "lock" => MutationOp::Lock,
+        "share" => MutationOp::SharedLock,
+        "check" => MutationOp::CheckNotExists,
         other => panic!("no mutation is called {other}"),
     };
     let assertion = match words.next() {
@@ -153,13 +154,18 @@ fn mutation(text: &str, check: &str, expected: &str) -> Mutation {
         Some("exists") => Assertion::Exist,
         Some(_) => Assertion::NotExist,
     };
-    let pessimistic = match check {
+    let pessimistic_action = match check {
         "" => PessimisticAction::SkipPessimisticCheck,
         "lock" => PessimisticAction::DoPessimisticCheck,
         _ => PessimisticAction::DoConstraintCheck,
     };
     let expected_for_update_ts = (!expected.is_empty()).then(|| ts(expected));
-    Mutation { assertion, pessimistic, expected_for_update_ts, ..Mutation::new(key(user), change) }
+    Mutation {
+        assertion,
+        pessimistic_action,
+        expected_for_update_ts,
+        ..Mutation::new(key(user), change)
+    }
 }
 
 /// A command's output or error.
@@ -169,11 +175,11 @@ impl World {
     fn run_write<C: WriteCommand>(
         &self,
         command: &C,
-        show: impl Fn(C::Answer) -> String,
+        show: impl Fn(C::Output) -> String,
     ) -> ScriptResult {
         let (answer, released) = self.write(command)?;
         let mut output = show(answer);
-        for Released { key, commit_ts, .. } in released {
+        for ReleasedLock { key, commit_ts, .. } in released {
             let how = if commit_ts == Ts::ZERO { "unlocked" } else { "committed" };
             write!(output, "; {key:?} {how}").expect("strings take everything");
         }
@@ -210,13 +216,13 @@ impl World {
             Command::Secondaries { start, keys: users } => {
                 let command = CheckSecondaryLocks { keys: keys(users), start_ts: ts(start) };
                 self.run_write(&command, |answer| match answer {
-                    SecondaryLocks::Locked(locks) => {
+                    SecondaryLocksStatus::Locked(locks) => {
                         let locks =
                             locks.iter().map(|(key, lock)| format!("{key:?} {}", show_lock(lock)));
                         format!("all locked: {}", locks.collect::<Vec<_>>().join(", "))
                     }
-                    SecondaryLocks::Committed(at) => format!("committed at {}", number(at)),
-                    SecondaryLocks::RolledBack => "rolled back".to_string(),
+                    SecondaryLocksStatus::Committed(at) => format!("committed at {}", number(at)),
+                    SecondaryLocksStatus::RolledBack => "rolled back".to_string(),
                 })
             }
             Command::ResolveAll { start, commit } => {
@@ -225,13 +231,13 @@ impl World {
             }
             Command::Resolve { start, keys: users, commit } => {
                 let (start_ts, commit_ts) = (ts(start), ts(commit));
-                let command = ResolveLite { keys: keys(users), start_ts, commit_ts };
+                let command = ResolveLockLite { keys: keys(users), start_ts, commit_ts };
                 self.run_write(&command, |()| "done".to_string())
             }
             Command::HeartBeat { start, key: user, ttl, min } => {
                 let (start_ts, min_commit_ts) = (ts(start), ts(min));
                 let command =
-                    HeartBeat { primary: key(user), start_ts, ttl_ms: *ttl, min_commit_ts };
+                    TxnHeartBeat { primary: key(user), start_ts, ttl_ms: *ttl, min_commit_ts };
                 self.run_write(&command, |ttl| format!("lives {ttl} ms"))
             }
             Command::UnlockAll { start, update } => {
@@ -258,7 +264,7 @@ impl World {
                 let command = BufferBatchGet {
                     keys: keys(users),
                     start_ts: ts(start),
-                    reply_bytes_max: 1_000,
+                    response_bytes_max: 1_000,
                 };
                 let line = |(key, value): (Key, Option<Bytes>)| {
                     format!("{key:?} {}\n", value.map_or("deleted".to_string(), |it| text(&it)))
@@ -266,15 +272,15 @@ impl World {
                 Ok(self.read(command)?.into_iter().map(line).collect())
             }
             Command::Gc(safe_point) => {
-                let (mut steps, mut records) = (CollectRegion::new(ts(safe_point)), 0);
-                while let Some(mut command) = steps.next(&self.view())? {
+                let (mut steps, mut records) = (GcRegion::new(ts(safe_point)), 0);
+                while let Some(mut command) = steps.next_command(&self.view())? {
                     loop {
                         let (collected, _) = self.write(&command)?;
                         records += collected.records;
                         if collected.resume_at.is_none() {
                             break;
                         }
-                        command.from = collected.resume_at;
+                        command.resume_at = collected.resume_at;
                     }
                 }
                 Ok(format!("{records} records"))
@@ -285,13 +291,13 @@ impl World {
                 Ok(String::new())
             }
             Command::History(user) => {
-                let info = history::of_key(&self.view(), &key(user))?;
+                let info = mvcc_info::by_key(&self.view(), &key(user))?;
                 let lock = if info.lock.is_some() { "a lock" } else { "no lock" };
                 let (writes, values) = (info.writes.len(), info.values.len());
                 Ok(format!("{lock}, {writes} records, {values} long values"))
             }
             Command::HistoryOf(start) => {
-                let found = history::of_transaction(&self.view(), ts(start))?;
+                let found = mvcc_info::by_start_ts(&self.view(), ts(start))?;
                 Ok(found.map_or("nothing".to_string(), |(key, _)| format!("{key:?}")))
             }
             Command::MaxTs => Ok(number(self.concurrency.max_ts())),
@@ -323,10 +329,10 @@ impl World {
         let mutations: Vec<Mutation> =
             mutations.iter().map(|text| mutation(text, check, expected)).collect();
         let first = mutations.first().map(|first| first.key.user_key()).transpose()?;
-        let way = match secondaries {
+        let commit_mode = match secondaries {
             _ if *one_phase => CommitMode::OnePhase,
             _ if *flush > 0 => CommitMode::Pipelined { generation: *flush },
-            None => CommitMode::TwoPhases,
+            None => CommitMode::TwoPhase,
             Some(users) => CommitMode::Async(
                 users
                     .split_whitespace()
@@ -344,12 +350,12 @@ impl World {
             min_commit_ts: ts(min),
             max_commit_ts: ts(max),
             assertion_level: if *strict { AssertionLevel::Strict } else { AssertionLevel::Fast },
-            way,
+            commit_mode,
         };
         let effect = self.decide(&command)?;
-        let output = show_prewritten(&effect.answer);
+        let output = show_prewritten(&effect.output);
         if *slow {
-            self.under_way = Some((effect.batch, effect.published));
+            self.under_way = Some((effect.batch, effect.memory_locks));
         } else {
             self.apply(effect.batch);
         }
@@ -423,10 +429,10 @@ impl World {
             mode: if *shared { LockMode::SHARED } else { LockMode::Exclusive },
         };
         self.run_write(&command, |answer| match answer {
-            PessimisticLocked::Wait { key, locks } => {
+            PessimisticLockResult::Wait { key, locks } => {
                 format!("waits for {key:?}: {}", show_locks(&locks))
             }
-            PessimisticLocked::Done(results) => {
+            PessimisticLockResult::Done(results) => {
                 let mut output = "locked".to_string();
                 for result in results {
                     match (result.exists, result.value) {
@@ -456,16 +462,16 @@ impl World {
                     let found = self.read(Get { key: key(user), rules })?.version;
                     return Ok(found.map_or("nothing".to_string(), |found| show(&found)));
                 }
-                let (keys, reply_bytes_max) = (keys(users), 1_000);
-                Ok(show_all(self.read(BatchGet { keys, rules, reply_bytes_max })?.found))
+                let (keys, response_bytes_max) = (keys(users), 1_000);
+                Ok(show_all(self.read(BatchGet { keys, rules, response_bytes_max })?.entries))
             }
             Command::Scan { range, at: when, limit, reverse, sample } => {
                 let (start, end) = ends(range);
                 let mut scan = Scan::new(start, end, limit.unwrap_or(100), at(when));
                 scan.reverse = *reverse;
                 scan.sample_step = *sample;
-                scan.reply_bytes_max = 1_000;
-                Ok(show_all(self.read(scan)?.found))
+                scan.response_bytes_max = 1_000;
+                Ok(show_all(self.read(scan)?.entries))
             }
             Command::ScanLock { range, max, limit } => {
                 let (start, end) = ends(range);
@@ -479,18 +485,18 @@ impl World {
     }
 }
 
-fn show_prewritten(answer: &Prewritten) -> String {
+fn show_prewritten(answer: &PrewriteResult) -> String {
     match answer {
-        Prewritten::Locked(errors) => {
+        PrewriteResult::Locked(errors) => {
             errors.iter().map(|error| format!("error: {error}")).collect::<Vec<_>>().join("\n")
         }
-        Prewritten::Done { one_phase_commit_ts: at, .. } if *at != Ts::ZERO => {
+        PrewriteResult::Done { one_phase_commit_ts: at, .. } if *at != Ts::ZERO => {
             format!("committed at {}", number(*at))
         }
-        Prewritten::Done { min_commit_ts: at, .. } if *at != Ts::ZERO => {
+        PrewriteResult::Done { min_commit_ts: at, .. } if *at != Ts::ZERO => {
             format!("locked, commits at or above {}", number(*at))
         }
-        Prewritten::Done { .. } => "locked".to_string(),
+        PrewriteResult::Done { .. } => "locked".to_string(),
     }
 }
 

@@ -14,10 +14,10 @@ use skerry_raftstore::engine::ColumnFamily;
 use skerry_raftstore::engine::keys::region_key;
 use skerry_raftstore::store::stored::StoredReplica;
 
-use super::Keys;
+use super::WatchRange;
 use crate::mvcc::{Key, Lock};
 use crate::txn::error::lock_info;
-use crate::txn::resolved::below;
+use crate::txn::resolved::resolved_ts_limit;
 use crate::txn::{Error, Result};
 
 /// Up to this size, the list has every lock.
@@ -30,12 +30,12 @@ pub(super) const SCANNED_MAX: usize = if cfg!(test) { 10_000 } else { 1 << 18 };
 
 pub fn read(
     replica: &StoredReplica,
-    keys: &Keys,
+    keys: &WatchRange,
     request: &LocksRequest,
     in_memory: &[(Key, Arc<Lock>)],
 ) -> Result<LocksResponse> {
     let (view, region) = (&replica.view.view, &replica.view.region);
-    let bounds = keys.inside(region, &request.start, &request.end)?;
+    let bounds = keys.clamp(region, &request.start, &request.end)?;
     if keys.space != Space::Transactional {
         return Err(Error::Invalid("raw keys have no locks".to_string()));
     }
@@ -46,18 +46,18 @@ pub fn read(
 
     let (range, wanted) = (keys.data_range(bounds), Ts::from(request.ts));
     let in_memory = in_memory.iter().filter(|(key, _)| range.contains(key.as_bytes()));
-    let mut ts = in_memory.filter_map(|(_, lock)| below(lock)).fold(wanted, Ts::min);
+    let mut ts = in_memory.filter_map(|(_, lock)| resolved_ts_limit(lock)).fold(wanted, Ts::min);
     let (mut locks, mut listed, mut bytes) = (Vec::new(), BTreeSet::new(), 0);
     let mut stored = view.cursor(ColumnFamily::Lock, &range)?;
     let (mut is_valid, mut scanned) = (stored.seek_to_first()?, 0);
     while is_valid && scanned < SCANNED_MAX && (!request.is_paged || bytes < PAGE_BYTES) {
         let lock = Lock::decode(stored.value())?;
-        if let Some(limit) = below(&lock).filter(|limit| *limit < wanted) {
+        if let Some(limit) = resolved_ts_limit(&lock).filter(|limit| *limit < wanted) {
             let transaction = (lock.start_ts, lock.primary.clone());
             let is_listed = listed.contains(&transaction);
             if bytes < if is_listed { PAGE_BYTES } else { LISTED_BYTES_MAX } {
                 bytes += LOCK_BYTES + stored.key().len() + lock.key_bytes();
-                locks.push(lock_info(&Key::from_engine(stored.key()).user_key()?, &lock));
+                locks.push(lock_info(&Key::from_encoded(stored.key()).user_key()?, &lock));
                 listed.insert(transaction);
             } else if !is_listed {
                 ts = ts.min(limit);

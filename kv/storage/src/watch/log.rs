@@ -14,14 +14,14 @@ use skerry_proto::watchpb::log_request::Read;
 use skerry_proto::watchpb::log_response::Batch;
 use skerry_proto::watchpb::{Change, Cursor, LogRequest, LogResponse, Position};
 use skerry_raftstore::engine::{ColumnFamily, Engine, KeyRange, Operation};
-use skerry_raftstore::shared::replica_table::{Transition, space_of};
+use skerry_raftstore::shared::replica_table::{RegionTransition, space_of};
 use skerry_raftstore::store::stored::StoredReplicas;
 
-use super::{ITEM_BYTES, Keys, READ_BYTES_MAX, Size, boundary, commit_change};
+use super::{ITEM_BYTES, READ_BYTES_MAX, ResponseBudget, WatchRange, commit_change, to_boundary};
 use crate::mvcc::Key;
 use crate::mvcc::RecordRef;
 use crate::mvcc::key::split_version;
-use crate::txn::commands::delete_range::deletion_in;
+use crate::txn::commands::delete_range::parse_range_deletion;
 use crate::txn::{Error, Result};
 
 /// How many entries before a commit are searched for its value, if a range deletion has removed that.
@@ -30,34 +30,40 @@ const SEARCHED_ENTRIES_MAX: u64 = 256;
 pub fn read(
     replicas: &dyn StoredReplicas,
     engine: &dyn Engine,
-    keys: &Keys,
+    keys: &WatchRange,
     request: &LogRequest,
 ) -> Result<LogResponse> {
-    let (after, values) = (request.after_ts.into(), BTreeMap::new());
-    let mut reader =
-        Reader { replicas, engine, keys, after, values, size: Size::new(request.bytes_max) };
+    let (after_ts, values) = (request.after_ts.into(), BTreeMap::new());
+    let mut reader = LogReader {
+        replicas,
+        engine,
+        keys,
+        after_ts,
+        values,
+        size: ResponseBudget::new(request.bytes_max),
+    };
     let mut batches = Vec::new();
     for read in &request.reads {
         if reader.size.is_full() {
             break;
         }
-        batches.push(reader.batch(read)?);
+        batches.push(reader.read_batch(read)?);
     }
     Ok(LogResponse { batches, ..Default::default() })
 }
 
-struct Reader<'a> {
+struct LogReader<'a> {
     replicas: &'a dyn StoredReplicas,
     engine: &'a dyn Engine,
-    keys: &'a Keys,
-    after: Ts,
+    keys: &'a WatchRange,
+    after_ts: Ts,
     /// The long values in the entries read so far.
     values: BTreeMap<Bytes, Bytes>,
-    size: Size,
+    size: ResponseBudget,
 }
 
-impl Reader<'_> {
-    fn batch(&mut self, read: &Read) -> Result<Batch> {
+impl LogReader<'_> {
+    fn read_batch(&mut self, read: &Read) -> Result<Batch> {
         let cursor = read.cursor.as_ref();
         let (range, mut position) = cursor
             .and_then(|it| it.bounds().clamp(&self.keys.bounds()).zip(it.position))
@@ -66,11 +72,11 @@ impl Reader<'_> {
             })?;
         // A pipelined transaction can replace a value, and another read may begin after that entry.
         self.values.clear();
-        let (mut changes, end) = (Vec::new(), self.end_of(position));
+        let (mut changes, end) = (Vec::new(), self.readable_end(position));
         let written = end.as_ref().map(|end| end.written[self.keys.space as usize]);
         let mut is_lost = end.is_none();
         while !is_lost && Some(position.index) < written && !self.size.is_full() {
-            is_lost = !self.entry(&mut position, range, &mut changes)?;
+            is_lost = !self.read_entry(&mut position, range, &mut changes)?;
         }
         let cursors = match end.filter(|_| Some(position.index) >= written) {
             Some(end) => {
@@ -82,17 +88,17 @@ impl Reader<'_> {
                 // If the leader has moved, the new one may have the entries.
                 let role =
                     self.replicas.table().get(RegionId::new(read.region_id)).and_then(|it| it.1);
-                let is_lost = is_lost && role.is_some_and(|role| role.leads);
+                let is_lost = is_lost && role.is_some_and(|role| role.is_leader);
                 vec![Cursor::new(range, (!is_lost).then_some(position))]
             }
         };
-        self.size.sent +=
+        self.size.sent_bytes +=
             cursors.iter().map(|it| ITEM_BYTES + it.start.len() + it.end.len()).sum::<usize>();
         Ok(Batch { changes, cursors })
     }
 
     /// Returns how far a position's version can be read, and where its keys then go on.
-    fn end_of(&self, position: Position) -> Option<Transition> {
+    fn readable_end(&self, position: Position) -> Option<RegionTransition> {
         let table = self.replicas.table();
         let applied = table.get(RegionId::new(position.region_id)).map(|(applied, _)| applied);
         if let Some(it) =
@@ -106,7 +112,7 @@ impl Reader<'_> {
                 it.region.bounds(),
                 Some(Position::new(&it.region, it.index).max(position)),
             );
-            return Some(Transition { written: it.written, successors: [end].into() });
+            return Some(RegionTransition { written: it.written, successors: [end].into() });
         }
         // The replica may have been replaced since, and only applied entries are certain to be committed.
         let readable = applied.map_or(0, |it| it.index).max(position.index);
@@ -114,7 +120,7 @@ impl Reader<'_> {
     }
 
     /// Reads the next entry, or a part of it. Returns `false` if the entry or one of its values is gone.
-    fn entry(
+    fn read_entry(
         &mut self,
         position: &mut Position,
         range: KeyBounds<'_>,
@@ -122,12 +128,12 @@ impl Reader<'_> {
     ) -> Result<bool> {
         let next = Position { index: position.index + 1, offset: 0, ..*position };
         let Some(operations) = self.replicas.operations(&next)? else { return Ok(false) };
-        self.note(&operations);
+        self.cache_long_values(&operations);
         let inside = self.keys.data_range(range);
         for (offset, operation) in operations.iter().enumerate().skip(position.offset as usize) {
             // One entry can commit gigabytes of values.
             position.offset = offset as u64;
-            if self.size.sent >= self.size.sent_max {
+            if self.size.sent_bytes >= self.size.sent_bytes_max {
                 return Ok(true);
             }
             let change = match operation {
@@ -136,10 +142,12 @@ impl Reader<'_> {
                     if inside.contains(version) =>
                 {
                     let ((key, ts), record) = (split_version(version)?, RecordRef::decode(record)?);
-                    let key = Key::from_engine(key);
+                    let key = Key::from_encoded(key);
                     match commit_change(&key, ts, &record)? {
-                        Some((change, true)) if ts > self.after => {
-                            let Some(value) = self.value(&key.at(record.start_ts), next)? else {
+                        Some((change, true)) if ts > self.after_ts => {
+                            let Some(value) =
+                                self.load_value(&key.with_ts(record.start_ts), next)?
+                            else {
                                 return Ok(false);
                             };
                             Some(Change { value, ..change })
@@ -154,33 +162,33 @@ impl Reader<'_> {
                     Some(self.keys.raw_change(key, None)?)
                 }
                 Operation::DeleteRange(ColumnFamily::Raw, deleted) => {
-                    deletion(deleted, range, Ts::ZERO)
+                    delete_range_change(deleted, range, Ts::ZERO)
                 }
                 // The client orders it by its timestamp, and so needs it only once.
-                _ => deletion_in(&operations[offset..])
-                    .and_then(|(it, ts)| deletion(it, self.keys.bounds(), ts)),
+                _ => parse_range_deletion(&operations[offset..])
+                    .and_then(|(it, ts)| delete_range_change(it, self.keys.bounds(), ts)),
             };
-            changes.extend(change.map(|it| self.size.send(it)));
+            changes.extend(change.map(|it| self.size.count_sent(it)));
         }
         *position = next;
         Ok(true)
     }
 
-    fn note(&mut self, operations: &[Operation]) {
-        self.size.read += ITEM_BYTES * (1 + operations.len());
+    fn cache_long_values(&mut self, operations: &[Operation]) {
+        self.size.read_bytes += ITEM_BYTES * (1 + operations.len());
         for operation in operations {
             let Operation::Put(family, key, value) = operation else { continue };
-            self.size.read += key.len() + value.len();
+            self.size.read_bytes += key.len() + value.len();
             let is_wanted =
                 *family == ColumnFamily::Default && self.keys.space == Space::Transactional;
-            if is_wanted && self.keys.bounds().contains(boundary(key)) {
+            if is_wanted && self.keys.bounds().contains(to_boundary(key)) {
                 self.values.insert(key.clone(), value.clone());
             }
         }
     }
 
     /// Returns the long value of a commit in the entry at `position`.
-    fn value(&mut self, key: &Bytes, position: Position) -> Result<Option<Bytes>> {
+    fn load_value(&mut self, key: &Bytes, position: Position) -> Result<Option<Bytes>> {
         if let Some(value) = self.values.get(key) {
             return Ok(Some(value.clone()));
         }
@@ -197,11 +205,11 @@ impl Reader<'_> {
                     Operation::Put(ColumnFamily::Default, found, value) if found == key => {
                         return Ok(Some(value.clone()));
                     }
-                    Operation::Put(_, _, value) => self.size.read += ITEM_BYTES + value.len(),
+                    Operation::Put(_, _, value) => self.size.read_bytes += ITEM_BYTES + value.len(),
                     _ => {}
                 }
             }
-            if self.size.read > 4 * READ_BYTES_MAX {
+            if self.size.read_bytes > 4 * READ_BYTES_MAX {
                 break;
             }
         }
@@ -209,8 +217,9 @@ impl Reader<'_> {
     }
 }
 
-fn deletion(deleted: &KeyRange, within: KeyBounds<'_>, ts: Ts) -> Option<Change> {
-    let range = KeyBounds::new(boundary(&deleted.start), boundary(&deleted.end)).clamp(&within)?;
+fn delete_range_change(deleted: &KeyRange, within: KeyBounds<'_>, ts: Ts) -> Option<Change> {
+    let range =
+        KeyBounds::new(to_boundary(&deleted.start), to_boundary(&deleted.end)).clamp(&within)?;
     let [key, value] = [range.start, range.end].map(Bytes::copy_from_slice);
     Some(Change { kind: Kind::DeleteRange.into(), key, value, ts: ts.get(), ..Change::default() })
 }

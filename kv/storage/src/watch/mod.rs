@@ -27,11 +27,11 @@ use skerry_raftstore::engine::keys::{DataSpace, region_key};
 
 use crate::mvcc::RecordRef;
 use crate::mvcc::{Key, RecordKind};
-use crate::raw::key::KeyForm;
+use crate::raw::key::RawKeyCodec;
 use crate::raw::value::StoredValue;
 use crate::storage::ApiVersion;
 use crate::txn::commands::delete_range::DeletionLog;
-use crate::txn::form::TxnKeys;
+use crate::txn::key_codec::TxnKeyCodec;
 use crate::txn::{Error, Result, encode_bound};
 
 pub mod locks;
@@ -45,41 +45,45 @@ const READ_BYTES_MAX: usize = 8 << 20;
 const ITEM_BYTES: usize = 128;
 
 /// The size of a response so far. It exceeds a limit by one item at most.
-struct Size {
-    sent: usize,
-    sent_max: usize,
-    read: usize,
+struct ResponseBudget {
+    sent_bytes: usize,
+    sent_bytes_max: usize,
+    read_bytes: usize,
 }
 
-impl Size {
-    fn new(bytes_max: u64) -> Size {
-        Size { sent: 0, sent_max: bytes_max.clamp(1, SENT_BYTES_MAX as u64) as usize, read: 0 }
+impl ResponseBudget {
+    fn new(bytes_max: u64) -> ResponseBudget {
+        ResponseBudget {
+            sent_bytes: 0,
+            sent_bytes_max: bytes_max.clamp(1, SENT_BYTES_MAX as u64) as usize,
+            read_bytes: 0,
+        }
     }
 
-    fn send(&mut self, change: Change) -> Change {
-        self.sent += ITEM_BYTES + change.key.len() + change.value.len();
+    fn count_sent(&mut self, change: Change) -> Change {
+        self.sent_bytes += ITEM_BYTES + change.key.len() + change.value.len();
         change
     }
 
     fn count_read(&mut self, bytes: usize) {
-        self.read += ITEM_BYTES + bytes;
+        self.read_bytes += ITEM_BYTES + bytes;
     }
 
     fn is_full(&self) -> bool {
-        self.sent >= self.sent_max || self.read >= READ_BYTES_MAX
+        self.sent_bytes >= self.sent_bytes_max || self.read_bytes >= READ_BYTES_MAX
     }
 }
 
 /// The subject of a watch.
-pub struct Keys {
+pub struct WatchRange {
     pub space: Space,
-    form: KeyForm,
+    codec: RawKeyCodec,
     /// As region boundaries.
     range: KeyRange,
 }
 
-impl Keys {
-    pub fn new(subject: Subject, keys: TxnKeys) -> Result<Keys> {
+impl WatchRange {
+    pub fn new(subject: Subject, keys: TxnKeyCodec) -> Result<WatchRange> {
         // The bound just after a key has a zero byte more.
         for bound in [&subject.start_key, &subject.end_key] {
             keys.check_size(bound.strip_suffix(&[0]).unwrap_or(bound))?;
@@ -89,20 +93,20 @@ impl Keys {
             Space::RawWrite => DataSpace::RawWrite,
             Space::Raw | Space::Transactional => DataSpace::Main,
         };
-        let form = KeyForm { version: keys.version, key_bytes_max: keys.key_bytes_max, space };
-        let mut keys = Keys {
+        let codec = RawKeyCodec { version: keys.version, key_bytes_max: keys.key_bytes_max, space };
+        let mut keys = WatchRange {
             space: subject.space(),
-            form,
+            codec,
             range: KeyRange::new(subject.start_key, subject.end_key),
         };
-        if keys.are_encoded() {
-            keys.range = encoded(&keys.range);
+        if keys.is_encoded() {
+            keys.range = encode_bounds(&keys.range);
         }
         Ok(keys)
     }
 
-    fn are_encoded(&self) -> bool {
-        self.space == Space::Transactional || self.form.version == ApiVersion::V2
+    fn is_encoded(&self) -> bool {
+        self.space == Space::Transactional || self.codec.version == ApiVersion::V2
     }
 
     pub fn bounds(&self) -> KeyBounds<'_> {
@@ -110,12 +114,12 @@ impl Keys {
     }
 
     pub fn data_range(&self, bounds: KeyBounds<'_>) -> KeyRange {
-        let (start, end) = self.form.space.range(bounds.start, bounds.end);
+        let (start, end) = self.codec.space.range(bounds.start, bounds.end);
         KeyRange { start, end }
     }
 
     /// Returns the part of a request's range that lies in the subject and in `region`.
-    fn inside<'a>(
+    fn clamp<'a>(
         &'a self,
         region: &'a Region,
         start: &'a [u8],
@@ -131,11 +135,11 @@ impl Keys {
 
     /// `stored` is `None` for a delete.
     fn raw_change(&self, data_key: &[u8], stored: Option<Bytes>) -> Result<Change> {
-        let key = self.form.client_key(data_key)?;
+        let key = self.codec.decode_key(data_key)?;
         Ok(match stored.map(StoredValue::decode).transpose()? {
             Some(it) => Change {
                 key,
-                value: it.user,
+                value: it.user_value,
                 expires_at: it.expiry.unwrap_or(0),
                 ..Change::default()
             },
@@ -144,13 +148,17 @@ impl Keys {
     }
 
     /// The scheduler's records name transactional keys. UnsafeDestroyRange also removes the raw keys of those names.
-    pub async fn deletions(&self, log: &dyn DeletionLog, after: Ts) -> Result<DeletionsResponse> {
-        let range = if self.are_encoded() { self.range.clone() } else { encoded(&self.range) };
+    pub async fn list_deletions(
+        &self,
+        log: &dyn DeletionLog,
+        after: Ts,
+    ) -> Result<DeletionsResponse> {
+        let range = if self.is_encoded() { self.range.clone() } else { encode_bounds(&self.range) };
         let (mut deletions, safe_point) =
             log.list(KeyBounds::new(&range.start, &range.end), after).await?;
-        let form = skerry_client::keys::KeyForm::new(KeyMode::Transactional, None);
+        let form = skerry_client::keys::KeyCodec::new(KeyMode::Transactional, None);
         for RangeDeletion { start_key, end_key, .. } in
-            deletions.iter_mut().filter(|_| !self.are_encoded())
+            deletions.iter_mut().filter(|_| !self.is_encoded())
         {
             (*start_key, *end_key) = (form.first_key_from(start_key), form.first_key_from(end_key));
         }
@@ -158,11 +166,11 @@ impl Keys {
     }
 }
 
-fn encoded(range: &KeyRange) -> KeyRange {
+fn encode_bounds(range: &KeyRange) -> KeyRange {
     KeyRange::new(encode_bound(&range.start), encode_bound(&range.end))
 }
 
-fn boundary(data_key: &[u8]) -> &[u8] {
+fn to_boundary(data_key: &[u8]) -> &[u8] {
     region_key(data_key).unwrap_or_default()
 }
 

@@ -9,11 +9,11 @@ use skerry_proto::watchpb::{Cursor, PageRequest, PageResponse, Position};
 use skerry_raftstore::engine::{ColumnFamily, KeyRange, View};
 use skerry_raftstore::store::stored::StoredReplica;
 
-use super::{Keys, Size, boundary, commit_change};
+use super::{ResponseBudget, WatchRange, commit_change, to_boundary};
 use crate::mvcc::RecordRef;
 use crate::mvcc::cursor::SteppingCursor;
 use crate::mvcc::key::split_version;
-use crate::mvcc::reader::{long_value, seek_data_from};
+use crate::mvcc::reader::{load_long_value, seek_change};
 use crate::mvcc::{Key, RecordKind};
 use crate::planted::planted;
 use crate::raw::value;
@@ -21,47 +21,47 @@ use crate::txn::Result;
 
 pub fn read(
     replica: &StoredReplica,
-    keys: &Keys,
+    keys: &WatchRange,
     request: &PageRequest,
     now_seconds: u64,
 ) -> Result<PageResponse> {
     let (view, region) = (&*replica.view.view, &replica.view.region);
-    let bounds = keys.inside(region, &request.start, &request.end)?;
-    let (range, size) = (keys.data_range(bounds), Size::new(request.bytes_max));
-    let mut reader = Reader { view, size, response: PageResponse::default() };
+    let bounds = keys.clamp(region, &request.start, &request.end)?;
+    let (range, size) = (keys.data_range(bounds), ResponseBudget::new(request.bytes_max));
+    let mut reader = PageReader { view, size, response: PageResponse::default() };
     let next = match keys.space {
-        Space::Transactional => reader.versions(&range, request)?,
-        _ => reader.raw_pairs(&range, keys, now_seconds)?,
+        Space::Transactional => reader.read_versions(&range, request)?,
+        _ => reader.read_raw_pairs(&range, keys, now_seconds)?,
     };
-    let bounds = KeyBounds::new(bounds.start, next.as_deref().map_or(bounds.end, boundary));
+    let bounds = KeyBounds::new(bounds.start, next.as_deref().map_or(bounds.end, to_boundary));
     let position = Position::new(region, replica.applied_index);
     planted!(EntryAfterPageSkipped, let position = Position { index: position.index + 1, ..position });
     let cursor = Cursor::new(bounds, Some(position));
     Ok(PageResponse { cursor: Some(cursor), ..reader.response })
 }
 
-struct Reader<'a> {
+struct PageReader<'a> {
     view: &'a dyn View,
-    size: Size,
+    size: ResponseBudget,
     response: PageResponse,
 }
 
-impl Reader<'_> {
+impl PageReader<'_> {
     /// Returns the data key at which the page is full.
-    fn raw_pairs(
+    fn read_raw_pairs(
         &mut self,
         range: &KeyRange,
-        keys: &Keys,
+        keys: &WatchRange,
         now_seconds: u64,
     ) -> Result<Option<Bytes>> {
-        let mut cursor = self.view.cursor_once(ColumnFamily::Raw, range)?;
+        let mut cursor = self.view.uncached_cursor(ColumnFamily::Raw, range)?;
         let mut is_valid = cursor.seek_to_first()?;
         while is_valid && !self.size.is_full() {
             let (key, stored) = (cursor.key(), cursor.value());
             self.size.count_read(key.len() + stored.len());
             if value::is_live(value::split(stored)?.1, now_seconds)? {
                 let change = keys.raw_change(key, Some(Bytes::copy_from_slice(stored)))?;
-                self.response.changes.push(self.size.send(change));
+                self.response.changes.push(self.size.count_sent(change));
             }
             is_valid = cursor.next()?;
         }
@@ -69,12 +69,13 @@ impl Reader<'_> {
     }
 
     /// Likewise.
-    fn versions(&mut self, range: &KeyRange, request: &PageRequest) -> Result<Option<Bytes>> {
-        let mut records = SteppingCursor::new(self.view.cursor_once(ColumnFamily::Write, range)?);
+    fn read_versions(&mut self, range: &KeyRange, request: &PageRequest) -> Result<Option<Bytes>> {
+        let mut records =
+            SteppingCursor::new(self.view.uncached_cursor(ColumnFamily::Write, range)?);
         records.seek_to_first()?;
         while let Some(version) = records.key() {
             let (key, newest) = split_version(version)?;
-            let (key, ts) = (Key::from_engine(key), Ts::from(request.ts));
+            let (key, ts) = (Key::from_encoded(key), Ts::from(request.ts));
             if self.size.is_full() {
                 return Ok(Some(key.to_bytes()));
             }
@@ -82,15 +83,15 @@ impl Reader<'_> {
             let resume = if key.as_bytes() == range.start { request.resume_ts } else { 0 };
             match request.after_ts.map(|after| Ts::from(after.max(resume))) {
                 Some(after) if newest > after && ts > after => {
-                    self.history(&key, after, ts)?;
+                    self.read_key_history(&key, after, ts)?;
                     if self.response.resume_ts != 0 {
                         return Ok(Some(key.to_bytes()));
                     }
                 }
                 Some(_) => {}
                 None => {
-                    records.seek(&key.at(ts))?;
-                    if let Some((ts, record)) = seek_data_from(&mut records, &key)?
+                    records.seek(&key.with_ts(ts))?;
+                    if let Some((ts, record)) = seek_change(&mut records, &key)?
                         && record.kind == RecordKind::Put
                     {
                         self.add(&key, ts, &record.encode())?;
@@ -103,9 +104,9 @@ impl Reader<'_> {
     }
 
     /// Adds the versions of a key, the oldest first: the next page then also has those that are committed meanwhile.
-    fn history(&mut self, key: &Key, after: Ts, up_to: Ts) -> Result<()> {
-        let range = KeyRange::new(key.at(up_to), key.at(after));
-        let mut cursor = self.view.cursor_once(ColumnFamily::Write, &range)?;
+    fn read_key_history(&mut self, key: &Key, after: Ts, up_to: Ts) -> Result<()> {
+        let range = KeyRange::new(key.with_ts(up_to), key.with_ts(after));
+        let mut cursor = self.view.uncached_cursor(ColumnFamily::Write, &range)?;
         let mut is_valid = cursor.seek_to_last()?;
         while is_valid {
             let ts = split_version(cursor.key())?.1;
@@ -124,9 +125,9 @@ impl Reader<'_> {
         let record = RecordRef::decode(record)?;
         let Some((mut change, is_long)) = commit_change(key, ts, &record)? else { return Ok(()) };
         if is_long {
-            change.value = long_value(self.view, key, record.start_ts)?;
+            change.value = load_long_value(self.view, key, record.start_ts)?;
         }
-        self.response.changes.push(self.size.send(change));
+        self.response.changes.push(self.size.count_sent(change));
         Ok(())
     }
 }

@@ -11,18 +11,19 @@ use skerry_raftstore::store::stored::{StoredReplica, StoredReplicas};
 use super::*;
 use crate::fixtures::FakeReplicas;
 use crate::mvcc::{Changes, Lock, LockKind, WriteRecord};
-use crate::txn::commands::delete_range::put_timestamp;
-use crate::txn::range_of;
+use crate::txn::commands::delete_range::append_deletion_ts;
+use crate::txn::encode_range;
 
 const BEGINNING: Position = Position { version: 0, index: 10, offset: 0, region_id: 9 };
 
 /// A leader of all keys, of which `b..d` are watched.
-struct Store(Arc<FakeReplicas>, Keys);
+struct Store(Arc<FakeReplicas>, WatchRange);
 
 impl Store {
     fn new() -> Store {
         let subject = Subject { space: 0, start_key: "b".into(), end_key: "d".into() };
-        let keys = Keys::new(subject, TxnKeys { version: ApiVersion::V1, key_bytes_max: 100 });
+        let keys =
+            WatchRange::new(subject, TxnKeyCodec { version: ApiVersion::V1, key_bytes_max: 100 });
         Store(
             FakeReplicas::new(&Region { id: 9, ..Region::default() }, true),
             keys.expect("they are short"),
@@ -31,7 +32,7 @@ impl Store {
 
     fn apply(&self, keys: &str, change: impl Fn(&mut Changes, &Key)) {
         let mut changes = Changes::new();
-        keys.split(' ').for_each(|key| change(&mut changes, &Key::of(key.as_bytes())));
+        keys.split(' ').for_each(|key| change(&mut changes, &Key::from_user_key(key.as_bytes())));
         self.0.apply(9, changes.into_batch());
     }
 
@@ -134,11 +135,11 @@ fn a_page_may_end_within_a_key_and_the_next_has_what_was_committed_meanwhile() {
 #[test]
 fn a_deleted_value_is_taken_from_the_log_and_only_a_leader_gives_a_position_up() {
     let store = Store::new();
-    let range = range_of(b"a", b"c");
+    let range = encode_range(b"a", b"c");
     store.commit("b", 20);
     let mut batch = WriteBatch::new();
     batch.delete_range(ColumnFamily::Default, range.clone());
-    put_timestamp(&mut batch, &range, &Key::of(b"a"), 30.into());
+    append_deletion_ts(&mut batch, &range, &Key::from_user_key(b"a"), 30.into());
     store.0.apply(9, batch);
     let prewritten = Position { index: 11, ..BEGINNING };
     assert_eq!(store.log(prewritten, u64::MAX).0, "bv20 bc30");
@@ -152,8 +153,8 @@ fn a_deleted_value_is_taken_from_the_log_and_only_a_leader_gives_a_position_up()
 fn the_next_write_of_an_entry_is_not_taken_for_the_timestamp_of_a_deletion() {
     let store = Store::new();
     let mut batch = WriteBatch::new();
-    batch.delete_range(ColumnFamily::Default, range_of(b"b", b"c"));
-    batch.delete(ColumnFamily::Lock, Key::of(b"b").to_bytes());
+    batch.delete_range(ColumnFamily::Default, encode_range(b"b", b"c"));
+    batch.delete(ColumnFamily::Lock, Key::from_user_key(b"b").to_bytes());
     store.0.apply(9, batch);
     assert_eq!(store.log(BEGINNING, u64::MAX).0, "bc0");
 }
@@ -167,7 +168,7 @@ fn every_transaction_is_listed_or_holds_the_timestamp_back() {
     assert!(listed.contains(&10) && listed.contains(&1_000) && listed.len() < 5_000);
     assert_eq!(listed.last(), Some(&(ts - 1)));
     let lock = Lock::new(LockKind::Put, "b".into(), 7.into(), 0);
-    assert_eq!(store.locks(&[(Key::of(b"b"), lock.into())]).1, 7);
+    assert_eq!(store.locks(&[(Key::from_user_key(b"b"), lock.into())]).1, 7);
 }
 
 #[test]

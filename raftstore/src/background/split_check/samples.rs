@@ -19,8 +19,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::outline::Outline;
-use super::{Map, region_size_of};
+use super::distribution::SizeDistribution;
+use super::{FamilyRange, pair_size};
 use crate::Result;
 use crate::engine::{Cursor, Engine, KeyRange, View};
 use crate::region::size::{RegionSize, scale};
@@ -38,52 +38,52 @@ const STEPS_MAX: u32 = 64;
 /// One step in this many probes existing keys instead of the midpoint.
 const STEPS_BETWEEN_KEYS: u32 = 16;
 /// How many bytes after the common prefix are used to compute a midpoint.
-const DIGITS: usize = 16;
+const MIDPOINT_BYTES: usize = 16;
 
 /// Estimates the outline of a map that has `table_bytes` in table files.
-pub(super) fn outline(
+pub(super) fn estimate_distribution(
     engine: &dyn Engine,
     view: &dyn View,
-    map: &Map,
+    map: &FamilyRange,
     table_bytes: u64,
-) -> Result<Outline> {
-    let mut outline = Outline::default();
-    let places = Bisector::new(engine, view, map, table_bytes)?.places()?;
+) -> Result<SizeDistribution> {
+    let mut outline = SizeDistribution::default();
+    let places = Bisector::new(engine, view, map, table_bytes)?.part_boundaries()?;
     let sampled = (0..places.len() - 1).step_by(SAMPLED_PARTS);
     for parts in sampled.map(|first| &places[first..places.len().min(first + SAMPLED_PARTS + 1)]) {
-        add(&mut outline, engine, view, map, parts)?;
+        add_sampled_parts(&mut outline, engine, view, map, parts)?;
     }
     Ok(outline)
 }
 
-/// Adds the parts between `places`, estimated from one sample.
-fn add(
-    outline: &mut Outline,
+/// Adds the parts between `part_boundaries`, estimated from one sample.
+fn add_sampled_parts(
+    outline: &mut SizeDistribution,
     engine: &dyn Engine,
     view: &dyn View,
-    map: &Map,
-    places: &[Place],
+    map: &FamilyRange,
+    places: &[KeyOffset],
 ) -> Result<()> {
     let range =
         KeyRange { start: places[0].key.clone(), end: places[places.len() - 1].key.clone() };
-    let mut cursor = view.cursor_once(map.family, &range)?;
+    let mut cursor = view.uncached_cursor(map.family, &range)?;
     let (mut sample, mut is_valid) = (RegionSize::default(), cursor.seek_to_first()?);
     while is_valid && (sample.bytes < SAMPLE_BYTES || sample.keys < SAMPLE_PAIRS) {
-        sample += region_size_of(map.family, cursor.as_ref());
+        sample += pair_size(map.family, cursor.as_ref());
         is_valid = cursor.next()?;
     }
     assert!(!is_valid || cursor.key() < &range.end[..], "a sample extends past its parts");
     let end = if is_valid { Bytes::copy_from_slice(cursor.key()) } else { range.end };
     let sampled = KeyRange { start: range.start, end };
     let table_bytes = engine.table_size(map.family, &sampled)?;
-    let stored = sample.bytes.saturating_sub(engine.buffered_size(map.family, &sampled)?);
+    let stored = sample.bytes.saturating_sub(engine.memtable_size(map.family, &sampled)?);
     for part in places.windows(2) {
         let range = KeyRange { start: part[0].key.clone(), end: part[1].key.clone() };
-        let part_bytes = part[1].before.saturating_sub(part[0].before);
+        let part_bytes = part[1].bytes_before.saturating_sub(part[0].bytes_before);
         // If none of the sample is in table files, almost none of its parts is.
         let stored =
             if table_bytes == 0 { part_bytes } else { scale(stored, part_bytes, table_bytes) };
-        let bytes = stored + engine.buffered_size(map.family, &range)?;
+        let bytes = stored + engine.memtable_size(map.family, &range)?;
         outline.add(&range.start, sample.with_bytes(bytes));
     }
     Ok(())
@@ -91,20 +91,20 @@ fn add(
 
 /// A position in a map.
 #[derive(Clone)]
-struct Place {
+struct KeyOffset {
     /// A data key, which may not exist.
     key: Bytes,
     /// Table file bytes before the key.
-    before: u64,
+    bytes_before: u64,
 }
 
 /// Finds the key at a given offset into a map's table file bytes.
 struct Bisector<'a> {
     engine: &'a dyn Engine,
-    map: &'a Map,
+    map: &'a FamilyRange,
     cursor: Box<dyn Cursor + 'a>,
     /// Known offsets: those of the map's ends and of all keys probed so far.
-    known: BTreeMap<Bytes, u64>,
+    known_offsets: BTreeMap<Bytes, u64>,
     table_bytes: u64,
 }
 
@@ -112,13 +112,13 @@ impl<'a> Bisector<'a> {
     fn new(
         engine: &'a dyn Engine,
         view: &'a dyn View,
-        map: &'a Map,
+        map: &'a FamilyRange,
         table_bytes: u64,
     ) -> Result<Bisector<'a>> {
-        let cursor = view.cursor_once(map.family, &map.range)?;
+        let cursor = view.uncached_cursor(map.family, &map.range)?;
         let ends = [(map.range.start.clone(), 0), (map.range.end.clone(), table_bytes)];
         let mut bisector =
-            Bisector { engine, map, cursor, known: BTreeMap::from(ends), table_bytes };
+            Bisector { engine, map, cursor, known_offsets: BTreeMap::from(ends), table_bytes };
         // A map's keys are often clustered far from both ends of its range.
         let [start, end] = [&map.range.start, &map.range.end].map(Bytes::clone);
         bisector.probe_keys_between(&start, &end)?;
@@ -126,54 +126,55 @@ impl<'a> Bisector<'a> {
     }
 
     /// Returns the boundaries of the parts, including both ends of the map.
-    fn places(mut self) -> Result<Vec<Place>> {
-        let mut places = vec![Place { key: self.map.range.start.clone(), before: 0 }];
+    fn part_boundaries(mut self) -> Result<Vec<KeyOffset>> {
+        let mut places = vec![KeyOffset { key: self.map.range.start.clone(), bytes_before: 0 }];
         for part in 1..PARTS {
             let last = places[places.len() - 1].key.clone();
-            let place = self.place(self.table_bytes / PARTS * part, &last)?;
+            let place = self.find_offset(self.table_bytes / PARTS * part, &last)?;
             if place.key > last && place.key < self.map.range.end {
                 places.push(place);
             }
         }
-        places.push(Place { key: self.map.range.end.clone(), before: self.table_bytes });
+        places.push(KeyOffset { key: self.map.range.end.clone(), bytes_before: self.table_bytes });
         Ok(places)
     }
 
     /// Finds a position at or after `last` with about `wanted` table file bytes before it.
-    fn place(&mut self, wanted: u64, last: &Bytes) -> Result<Place> {
+    fn find_offset(&mut self, wanted: u64, last: &Bytes) -> Result<KeyOffset> {
         let tolerance = self.table_bytes / PARTS / 8;
         for step in 1..=STEPS_MAX {
-            let [low, high] = self.known_around(wanted, last);
-            if wanted.abs_diff(low.before) <= tolerance {
+            let [low, high] = self.bracket(wanted, last);
+            if wanted.abs_diff(low.bytes_before) <= tolerance {
                 return Ok(low);
             }
-            if high.before.abs_diff(wanted) <= tolerance {
+            if high.bytes_before.abs_diff(wanted) <= tolerance {
                 return Ok(high);
             }
-            match between(&low.key, &high.key) {
+            match midpoint(&low.key, &high.key) {
                 Some(key) if step % STEPS_BETWEEN_KEYS != 0 => self.probe(key)?,
                 _ if self.probe_keys_between(&low.key, &high.key)? => {}
                 _ => break,
             }
         }
-        let [_, high] = self.known_around(wanted, last);
+        let [_, high] = self.bracket(wanted, last);
         Ok(high)
     }
 
     /// Returns the two adjacent known positions that bracket offset `wanted`, searching from `last`.
-    fn known_around(&self, wanted: u64, last: &Bytes) -> [Place; 2] {
+    fn bracket(&self, wanted: u64, last: &Bytes) -> [KeyOffset; 2] {
         const ENDS: &str = "the ends of the map are known";
-        let place = |(key, before): (&Bytes, &u64)| Place { key: key.clone(), before: *before };
-        let mut from = self.known.range(last.clone()..);
+        let place =
+            |(key, before): (&Bytes, &u64)| KeyOffset { key: key.clone(), bytes_before: *before };
+        let mut from = self.known_offsets.range(last.clone()..);
         let behind = from.find(|(_, before)| **before > wanted).expect(ENDS);
-        let front = self.known.range(..behind.0.clone()).next_back().expect(ENDS);
+        let front = self.known_offsets.range(..behind.0.clone()).next_back().expect(ENDS);
         [place(front), place(behind)]
     }
 
     fn probe(&mut self, key: Bytes) -> Result<()> {
         let range = KeyRange { start: self.map.range.start.clone(), end: key.clone() };
         let before = self.engine.table_size(self.map.family, &range)?;
-        self.known.insert(key, before);
+        self.known_offsets.insert(key, before);
         Ok(())
     }
 
@@ -203,11 +204,11 @@ impl<'a> Bisector<'a> {
 
 /// Returns the midpoint of two keys, or `None` if they are too close. Treats the bytes after their common prefix as a
 /// number.
-pub(super) fn between(low: &[u8], high: &[u8]) -> Option<Bytes> {
+pub(super) fn midpoint(low: &[u8], high: &[u8]) -> Option<Bytes> {
     let shared = low.iter().zip(high).take_while(|(low, high)| low == high).count();
     let number = |key: &[u8]| {
-        let mut digits = [0; DIGITS];
-        let tail = &key[shared..key.len().min(shared + DIGITS)];
+        let mut digits = [0; MIDPOINT_BYTES];
+        let tail = &key[shared..key.len().min(shared + MIDPOINT_BYTES)];
         digits[..tail.len()].copy_from_slice(tail);
         u128::from_be_bytes(digits)
     };

@@ -27,7 +27,7 @@ struct Case {
     /// The engine's directory, if it is RocksDB.
     _home: Option<TempDir>,
     config: RaftConfig,
-    counters: Counters,
+    counters: StoreCounters,
     region: metapb::Region,
 }
 
@@ -38,7 +38,7 @@ impl Case {
             split_size: ByteSize::mib(16),
             ..RaftConfig::default()
         };
-        let (counters, region) = (Counters::default(), metapb::Region::default());
+        let (counters, region) = (StoreCounters::default(), metapb::Region::default());
         Case { engine, _home: home, config, counters, region }
     }
 
@@ -55,8 +55,8 @@ impl Case {
     }
 
     /// Runs a split check with no previous estimate.
-    fn run(&self) -> (Vec<Bytes>, Estimate) {
-        self.check().run(Estimate::default()).expect("a look")
+    fn run(&self) -> (Vec<Bytes>, SizeEstimate) {
+        self.check().run(SizeEstimate::default()).expect("a look")
     }
 
     fn scans(&self) -> u64 {
@@ -75,8 +75,8 @@ impl Case {
         let ends = keys.iter().cloned().chain(std::iter::once(Bytes::new()));
         let part = |(start, end): (Bytes, Bytes)| {
             let (start, end) = DataSpace::Main.range(&start, &end);
-            let map = Map { family, range: KeyRange { start, end } };
-            Outline::count(view.as_ref(), &map).expect("a walk").total()
+            let map = FamilyRange { family, range: KeyRange { start, end } };
+            SizeDistribution::from_scan(view.as_ref(), &map).expect("a walk").total()
         };
         starts.zip(ends).map(part).collect()
     }
@@ -182,7 +182,7 @@ fn a_large_region_is_cut_into_equal_parts_and_not_read_for_it() {
             assert_within(size.region_size.bytes, whole.bytes, 5, shape);
             assert_within(size.region_size.keys, whole.keys, 5, shape);
             assert_eq!((case.scans(), case.samples()), (0, 1), "{shape}");
-            assert!(size.is_bound);
+            assert!(size.is_upper_bound);
         }
     }
 }
@@ -242,7 +242,7 @@ fn versions_that_were_overwritten_and_not_merged_away_yet_do_not_make_a_region_l
         }
     };
     let case = rocks(&config, |engine| fill(engine, 0..20 << 10, strewn), again);
-    let whole = case.check().maps().next().expect("the first map").range;
+    let whole = case.check().family_ranges().next().expect("the first map").range;
     assert!(case.engine.table_size(FAMILY, &whole).expect("a size") > 55 * MIB);
     let (keys, size) = case.run();
     assert_eq!((keys.len(), case.scans()), (0, 0), "20 MiB of 24: {size:?}");
@@ -259,7 +259,7 @@ fn what_was_removed_and_compressed_does_not_count_as_it_lies_in_the_files() {
         write(engine, FAMILY, pairs);
     };
     let remove = |engine: &RocksEngine| {
-        engine.settle(FAMILY);
+        engine.compact_fully(FAMILY);
         let mut batch = WriteBatch::new();
         let ends = [0, 50 << 10].map(|number| version(&ordered(number), 1));
         batch.delete_range(FAMILY, KeyRange::new(ends[0].clone(), ends[1].clone()));
@@ -277,7 +277,7 @@ fn what_was_removed_and_compressed_does_not_count_as_it_lies_in_the_files() {
 fn half_of_a_large_region_is_found_without_reading_it() {
     let filled = |engine: &dyn Engine| fill(engine, 0..20 << 10, crowded);
     for case in Case::each(filled, |engine| engine.flush(FAMILY)) {
-        let (keys, _) = case.check().halve().expect("a look");
+        let (keys, _) = case.check().find_middle_key().expect("a look");
         assert_eq!((keys.len(), case.scans()), (1, 0));
         assert_equal_parts(&case, &keys, |part| part.bytes, "halves");
     }
@@ -334,7 +334,9 @@ fn raw_keys_that_look_like_versions_of_one_key_get_one_region() {
 #[test]
 fn a_small_region_is_halved_at_a_raw_key_only_if_it_has_such_a_boundary() {
     let above = codec::encode_bytes(b"session/");
-    let halve = |start: &[u8]| with_sessions(20, start, &above).check().halve().expect("a look").0;
+    let halve = |start: &[u8]| {
+        with_sessions(20, start, &above).check().find_middle_key().expect("a look").0
+    };
     assert_eq!(halve(b""), [""; 0]);
     assert_eq!(halve(b"session/0000"), ["session/0010"]);
 }
@@ -351,11 +353,11 @@ fn a_large_region_with_too_many_records_is_cut_by_their_number() {
         case.config.region_size_max = ByteSize::gib(1);
         (case.config.region_keys_max, case.config.split_keys) = (60_000, 25_000);
         let (keys, size) = case.run();
-        assert_within(size.region_size.records, 100_000, 5, "records");
+        assert_within(size.region_size.commit_records, 100_000, 5, "records");
         assert!((2..=3).contains(&keys.len()), "{} keys", keys.len());
         let share = 100_000 / (keys.len() as u64 + 1);
         for part in case.parts(WRITE, &keys) {
-            assert_within(part.records, share, 25, "records of a part");
+            assert_within(part.commit_records, share, 25, "records of a part");
         }
         assert_eq!(case.scans(), 0);
     }
@@ -363,15 +365,16 @@ fn a_large_region_with_too_many_records_is_cut_by_their_number() {
 
 #[test]
 fn a_map_with_many_small_pairs_in_front_of_a_few_large_ones_has_marks_between_the_large() {
-    let mut outline = Outline::default();
+    let mut outline = SizeDistribution::default();
     let bytes = |number: u64| if number < 100_000 { 20 } else { 100_000 };
     for number in 0..100_100 {
-        outline.add(&u64::to_be_bytes(number), RegionSize::of_pair(FAMILY, bytes(number)));
+        outline.add(&u64::to_be_bytes(number), RegionSize::from_pair(FAMILY, bytes(number)));
     }
     assert_eq!(outline.total().bytes, 100_000 * 20 + 100 * 100_000);
-    let marks = outline.marks();
+    let marks = outline.points();
     assert!(marks.len() <= 1024, "{} marks", marks.len());
-    let gap = |pair: &[outline::Mark]| pair[1].before.bytes - pair[0].before.bytes;
+    let gap =
+        |pair: &[distribution::SizePoint]| pair[1].size_before.bytes - pair[0].size_before.bytes;
     let widest = marks.windows(2).map(gap).max().expect("marks");
     assert!(widest <= 130_000, "{widest} bytes without a mark");
 }
@@ -385,7 +388,7 @@ proptest! {
     ) {
         let [one, other] = [low, high].map(|tail| [&shared[..], &tail].concat());
         let (low, high) = (one.clone().min(other.clone()), one.max(other));
-        if let Some(key) = samples::between(&low, &high) {
+        if let Some(key) = samples::midpoint(&low, &high) {
             prop_assert!(low < key && key < high, "{low:?} {key:?} {high:?}");
         } else {
             prop_assert!(high.len() > 16 || high.starts_with(&low) || low == high, "{low:?} {high:?}");

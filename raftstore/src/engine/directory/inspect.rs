@@ -3,29 +3,34 @@
 use std::fs::{self, File, TryLockError};
 use std::path::Path;
 
-use super::{Kind, LOCK, MANIFEST, Manifest, owner_of};
+use super::{DirectoryKind, LOCK, MANIFEST, Manifest, owner_of};
 
 /// What a used directory holds. A field is `None` if the files that record it are missing or unreadable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Contents {
-    pub kind: Option<Kind>,
+pub struct DirectoryInfo {
+    pub kind: Option<DirectoryKind>,
     pub cluster_id: Option<u64>,
 }
 
 /// Returns `None` unless `path` is a data directory that has been part of a cluster, or the remains of one.
-pub fn inspect(path: &Path) -> Option<Contents> {
+pub fn inspect(path: &Path) -> Option<DirectoryInfo> {
     let file = path.join(MANIFEST);
     let manifest = fs::read(&file).ok().and_then(|bytes| Manifest::decode(&bytes, &file).ok());
     if let Some(Manifest { kind, identity, .. }) = manifest {
         // Without a cluster id, the first start has not finished, and nothing was acknowledged.
-        return identity.cluster_id.map(|id| Contents { kind: Some(kind), cluster_id: Some(id) });
+        return identity
+            .cluster_id
+            .map(|id| DirectoryInfo { kind: Some(kind), cluster_id: Some(id) });
     }
     if let Some((cluster_id, _)) = owner_of(path) {
-        return Some(Contents { kind: Some(Kind::Store), cluster_id: Some(cluster_id) });
+        return Some(DirectoryInfo {
+            kind: Some(DirectoryKind::Store),
+            cluster_id: Some(cluster_id),
+        });
     }
 
     let has_engine = path.join(LOCK).exists() && path.join("data/CURRENT").exists();
-    (file.exists() || has_engine).then_some(Contents { kind: None, cluster_id: None })
+    (file.exists() || has_engine).then_some(DirectoryInfo { kind: None, cluster_id: None })
 }
 
 /// Whether a process has the directory open. The test holds the lock for a moment, so it must not be used to poll.

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Identity, Kind, LogKind, Mode};
+use super::{DirectoryIdentity, DirectoryKind, LogEngineKind, ReplicationMode};
 use crate::engine::format;
 use crate::{Error, Result};
 
@@ -21,21 +21,21 @@ pub struct Manifest {
     /// The newest format that the directory may hold ([`crate::engine::format`]).
     pub format: u32,
     /// What kind of process owns the directory.
-    pub kind: Kind,
-    pub mode: Mode,
-    pub log: LogKind,
-    pub identity: Identity,
+    pub kind: DirectoryKind,
+    pub mode: ReplicationMode,
+    pub log: LogEngineKind,
+    pub identity: DirectoryIdentity,
 }
 
 /// The lines of the file, in order. Ids are decimal strings: TOML's integers end at 2^63.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
-struct Lines {
+struct ManifestFile {
     format_version: u32,
-    kind: Kind,
-    mode: Mode,
-    data_engine: DataKind,
-    log_engine: LogKind,
+    kind: DirectoryKind,
+    mode: ReplicationMode,
+    data_engine: DataEngineKind,
+    log_engine: LogEngineKind,
     #[serde(skip_serializing_if = "Option::is_none")]
     cluster_id: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -47,17 +47,17 @@ struct Lines {
 /// Every data engine ever supported.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-enum DataKind {
+enum DataEngineKind {
     Rocksdb,
 }
 
 impl Manifest {
     pub(super) fn encode(&self) -> Vec<u8> {
-        let lines = Lines {
+        let lines = ManifestFile {
             format_version: self.format,
             kind: self.kind,
             mode: self.mode,
-            data_engine: DataKind::Rocksdb,
+            data_engine: DataEngineKind::Rocksdb,
             log_engine: self.log,
             cluster_id: self.identity.cluster_id.map(|id| id.to_string()),
             store_id: self.identity.store_id.map(|id| id.to_string()),
@@ -85,19 +85,19 @@ impl Manifest {
         if !is_intact {
             return Err(corrupted("it was cut short or changed after it was written"));
         }
-        let lines: Lines =
-            toml::from_str(guarded).map_err(|error| unknown(path, error.message()))?;
+        let lines: ManifestFile = toml::from_str(guarded)
+            .map_err(|error| unknown_contents_error(path, error.message()))?;
         let id = |text: Option<String>| match text.map(|digits| digits.parse()) {
             Some(Err(_)) => Err(corrupted("an id in it is not a number")),
             Some(Ok(id)) => Ok(Some(id)),
             None => Ok(None),
         };
-        let identity = Identity {
+        let identity = DirectoryIdentity {
             cluster_id: id(lines.cluster_id)?,
             store_id: id(lines.store_id)?,
             api_version: lines.api_version,
         };
-        let Lines { format_version: format, kind, mode, log_engine: log, .. } = lines;
+        let ManifestFile { format_version: format, kind, mode, log_engine: log, .. } = lines;
         Ok(Manifest { format, kind, mode, log, identity })
     }
 }
@@ -125,7 +125,7 @@ fn check_version(text: &str, path: &Path) -> Result<()> {
 }
 
 /// The error for an intact file with unknown contents, which a newer version must have written.
-fn unknown(path: &Path, message: &str) -> Error {
+fn unknown_contents_error(path: &Path, message: &str) -> Error {
     Error::DirectoryMismatch {
         path: directory_of(path),
         reason: format!(
@@ -154,9 +154,13 @@ mod tests {
     }
 
     fn full() -> Manifest {
-        let identity =
-            Identity { cluster_id: Some(u64::MAX), store_id: Some(4), api_version: Some(2) };
-        let (kind, mode, log) = (Kind::Store, Mode::Replicated, LogKind::RaftEngine);
+        let identity = DirectoryIdentity {
+            cluster_id: Some(u64::MAX),
+            store_id: Some(4),
+            api_version: Some(2),
+        };
+        let (kind, mode, log) =
+            (DirectoryKind::Store, ReplicationMode::Replicated, LogEngineKind::RaftEngine);
         Manifest { format: format::FIRST, kind, mode, log, identity }
     }
 

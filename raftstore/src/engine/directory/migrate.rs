@@ -13,7 +13,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::{DataDirectory, Identity, LogKind, MANIFEST, failed, files};
+use super::{DataDirectory, DirectoryIdentity, LogEngineKind, MANIFEST, files, io_error};
 use crate::config::{RaftEngineConfig, RocksConfig};
 use crate::engine::Durability;
 use crate::engine::log::raft_engine::RaftEngineLog;
@@ -25,31 +25,31 @@ use crate::{Error, Result};
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// The configuration of both engines.
-pub(super) struct Opener<'a> {
+pub(super) struct LogOpener<'a> {
     pub(super) raft_engine: &'a RaftEngineConfig,
     pub(super) rocks: &'a RocksConfig,
 }
 
-impl Opener<'_> {
+impl LogOpener<'_> {
     pub(super) fn open(
         &self,
         directory: &DataDirectory,
-        kind: LogKind,
+        kind: LogEngineKind,
     ) -> Result<Arc<dyn LogEngine>> {
         let path = directory.log_path(kind);
         let raft = directory.path().join("raft");
-        files::create_directory(&raft).map_err(|error| failed(&raft, error))?;
+        files::create_directory(&raft).map_err(|error| io_error(&raft, error))?;
         Ok(match kind {
-            LogKind::RaftEngine => Arc::new(RaftEngineLog::open(&path, self.raft_engine)?),
-            LogKind::Rocksdb => Arc::new(RocksLog::open(&path, self.rocks)?),
-            LogKind::None => unreachable!("only directories of replicated stores have a log"),
+            LogEngineKind::RaftEngine => Arc::new(RaftEngineLog::open(&path, self.raft_engine)?),
+            LogEngineKind::Rocksdb => Arc::new(RocksLog::open(&path, self.rocks)?),
+            LogEngineKind::None => unreachable!("only directories of replicated stores have a log"),
         })
     }
 }
 
 /// The points between the steps of a migration. Tests crash at each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Boundary {
+pub(super) enum MigrationStage {
     /// One batch of entries is in the new log.
     BatchWritten,
     /// The new log is complete and synced.
@@ -63,42 +63,44 @@ pub(super) enum Boundary {
 }
 
 /// Called at each boundary. An error aborts the migration there.
-pub(super) type AtBoundary<'a> = &'a mut dyn FnMut(Boundary) -> Result<()>;
+pub(super) type StageHook<'a> = &'a mut dyn FnMut(MigrationStage) -> Result<()>;
 
 /// Opens the log in the configured engine.
 pub(super) fn open(
     directory: &DataDirectory,
-    opener: &Opener<'_>,
-    at: AtBoundary<'_>,
+    opener: &LogOpener<'_>,
+    at: StageHook<'_>,
 ) -> Result<Arc<dyn LogEngine>> {
     let current = directory.manifest().log;
-    let wanted = LogKind::wanted(opener.raft_engine);
+    let wanted = LogEngineKind::from_config(opener.raft_engine);
     let other = match current {
-        LogKind::RaftEngine => LogKind::Rocksdb,
-        LogKind::Rocksdb => LogKind::RaftEngine,
-        LogKind::None => panic!("{} belongs to a store without a log", directory.path().display()),
+        LogEngineKind::RaftEngine => LogEngineKind::Rocksdb,
+        LogEngineKind::Rocksdb => LogEngineKind::RaftEngine,
+        LogEngineKind::None => {
+            panic!("{} belongs to a store without a log", directory.path().display())
+        }
     };
     remove(&directory.log_path(other))?;
-    check_presence(directory, current)?;
+    check_log_exists(directory, current)?;
     if wanted != current {
-        move_log(directory, opener, wanted, at)?;
+        migrate_log(directory, opener, wanted, at)?;
     }
     opener.open(directory, wanted)
 }
 
 fn remove(path: &Path) -> Result<()> {
-    files::remove_directory(path).map_err(|error| failed(path, error))
+    files::remove_directory(path).map_err(|error| io_error(path, error))
 }
 
 /// A store that has joined a cluster must have a log. Without it, the store could vote twice in one term.
-fn check_presence(directory: &DataDirectory, kind: LogKind) -> Result<()> {
+fn check_log_exists(directory: &DataDirectory, kind: LogEngineKind) -> Result<()> {
     let path = directory.log_path(kind);
     let is_empty = match std::fs::read_dir(&path) {
         Ok(mut entries) => entries.next().is_none(),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => true,
-        Err(error) => return Err(failed(&path, error)),
+        Err(error) => return Err(io_error(&path, error)),
     };
-    if directory.manifest().identity == Identity::default() || !is_empty {
+    if directory.manifest().identity == DirectoryIdentity::default() || !is_empty {
         return Ok(());
     }
     Err(Error::Corrupted {
@@ -110,11 +112,11 @@ fn check_presence(directory: &DataDirectory, kind: LogKind) -> Result<()> {
     })
 }
 
-fn move_log(
+fn migrate_log(
     directory: &DataDirectory,
-    opener: &Opener<'_>,
-    wanted: LogKind,
-    at: AtBoundary<'_>,
+    opener: &LogOpener<'_>,
+    wanted: LogEngineKind,
+    at: StageHook<'_>,
 ) -> Result<()> {
     let mut manifest = directory.manifest();
     let old_path = directory.log_path(manifest.log);
@@ -124,28 +126,28 @@ fn move_log(
         copy_region(&*old, &*new, region, at)?;
     }
     new.write(Vec::new(), Durability::Synced)?;
-    at(Boundary::Copied)?;
+    at(MigrationStage::Copied)?;
     verify(&*old, &*new)?;
-    at(Boundary::Verified)?;
+    at(MigrationStage::Verified)?;
     drop(new);
     drop(old);
     manifest.log = wanted;
     directory.replace_manifest(manifest)?;
-    at(Boundary::Switched)?;
+    at(MigrationStage::Switched)?;
     remove(&old_path)?;
-    at(Boundary::Removed)
+    at(MigrationStage::Removed)
 }
 
 fn copy_region(
     old: &dyn LogEngine,
     new: &dyn LogEngine,
     region: u64,
-    at: AtBoundary<'_>,
+    at: StageHook<'_>,
 ) -> Result<()> {
     if let Some(state) = old.state(region)? {
         let batch = vec![LogOperation::State(region, state)];
         new.write(batch, Durability::Buffered)?;
-        at(Boundary::BatchWritten)?;
+        at(MigrationStage::BatchWritten)?;
     }
     let Some(bounds) = old.bounds(region)? else { return Ok(()) };
     let mut next = bounds.first;
@@ -154,7 +156,7 @@ fn copy_region(
         next += entries.len() as u64;
         let batch = vec![LogOperation::Append(region, entries)];
         new.write(batch, Durability::Buffered)?;
-        at(Boundary::BatchWritten)?;
+        at(MigrationStage::BatchWritten)?;
     }
     Ok(())
 }

@@ -17,32 +17,34 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use super::{Identity, failed, files, mismatch};
+use super::{DirectoryIdentity, files, io_error, mismatch};
 use crate::Result;
 
-const OWNER: &str = "skerry-owner";
-const COPY: &str = "skerry-owner-copy";
+const OWNER_FILE: &str = "skerry-owner";
+const OWNER_COPY_FILE: &str = "skerry-owner-copy";
 
 /// The subdirectories that could be mixed up between stores.
-const PARTS: [&str; 2] = ["data", "raft"];
+const SUBDIRECTORIES: [&str; 2] = ["data", "raft"];
 
 /// Writes the owner file and its copy into each subdirectory that exists.
-pub(super) fn write(directory: &Path, identity: &Identity) -> Result<()> {
-    let Some(line) = line(identity) else { return Ok(()) };
-    for part in PARTS.map(|part| directory.join(part)).iter().filter(|part| part.exists()) {
-        for file in [OWNER, COPY].map(|name| part.join(name)) {
-            files::replace_file(&file, line.as_bytes()).map_err(|error| failed(&file, error))?;
+pub(super) fn write(directory: &Path, identity: &DirectoryIdentity) -> Result<()> {
+    let Some(line) = owner_line(identity) else { return Ok(()) };
+    for part in SUBDIRECTORIES.map(|part| directory.join(part)).iter().filter(|part| part.exists())
+    {
+        for file in [OWNER_FILE, OWNER_COPY_FILE].map(|name| part.join(name)) {
+            files::replace_file(&file, line.as_bytes()).map_err(|error| io_error(&file, error))?;
         }
     }
     Ok(())
 }
 
 /// Refuses another store's subdirectories, and replaces owner files that are missing or corrupted.
-pub(super) fn check(directory: &Path, identity: &Identity) -> Result<()> {
-    let Some(line) = line(identity) else { return Ok(()) };
+pub(super) fn check(directory: &Path, identity: &DirectoryIdentity) -> Result<()> {
+    let Some(line) = owner_line(identity) else { return Ok(()) };
     let mut is_whole = true;
-    for part in PARTS.map(|part| directory.join(part)).iter().filter(|part| part.exists()) {
-        let files = [OWNER, COPY].map(|name| part.join(name));
+    for part in SUBDIRECTORIES.map(|part| directory.join(part)).iter().filter(|part| part.exists())
+    {
+        let files = [OWNER_FILE, OWNER_COPY_FILE].map(|name| part.join(name));
         let found = [read(&files[0])?, read(&files[1])?];
         let is_right = |bytes: &Option<Vec<u8>>| bytes.as_deref() == Some(line.as_bytes());
         let has_witness = found.iter().any(is_right);
@@ -65,7 +67,7 @@ pub(super) fn check(directory: &Path, identity: &Identity) -> Result<()> {
     if is_whole { Ok(()) } else { write(directory, identity) }
 }
 
-/// Whether `found` is a corrupted form of `line`. `has_witness` says that the other file beside it is right.
+/// Whether `found` is a corrupted form of `owner_line`. `has_witness` says that the other file beside it is right.
 fn is_corrupted(found: &[u8], line: &str, has_witness: bool) -> bool {
     let differences = found.iter().zip(line.as_bytes()).filter(|(a, b)| a != b).count();
     let is_close = found.len() == line.len() && differences == 1;
@@ -79,14 +81,14 @@ fn read(file: &Path) -> Result<Option<Vec<u8>>> {
     match fs::read(file) {
         Ok(bytes) => Ok(Some(bytes)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(failed(file, error)),
+        Err(error) => Err(io_error(file, error)),
     }
 }
 
 /// Returns the cluster id and store id that the subdirectories agree on. Works even if the manifest is corrupted.
 pub fn owner_of(directory: &Path) -> Option<(u64, u64)> {
-    let read = |part: &&str| parse(&fs::read(directory.join(part).join(OWNER)).ok()?);
-    let mut named = PARTS.iter().filter_map(read);
+    let read = |part: &&str| parse(&fs::read(directory.join(part).join(OWNER_FILE)).ok()?);
+    let mut named = SUBDIRECTORIES.iter().filter_map(read);
     named.next().filter(|first| named.all(|other| other == *first))
 }
 
@@ -97,7 +99,7 @@ fn parse(line: &[u8]) -> Option<(u64, u64)> {
 }
 
 /// The file's contents, or `None` until the store has an id.
-fn line(identity: &Identity) -> Option<String> {
+fn owner_line(identity: &DirectoryIdentity) -> Option<String> {
     let (cluster, store) = identity.cluster_id.zip(identity.store_id)?;
     Some(format!("store {store} of cluster {cluster}\n"))
 }

@@ -4,25 +4,27 @@ use bytes::Bytes;
 use raft::eraftpb::Entry;
 use skerry_proto::raft_serverpb::RaftLocalState;
 
-use super::migrate::Boundary;
+use super::migrate::MigrationStage;
 use super::*;
 use crate::engine::Durability;
 use crate::engine::log::LogOperation;
 
-const STORE: Purpose = Purpose { kind: Kind::Store, ..Purpose::SCHEDULER };
-const FULL: Identity = Identity { cluster_id: Some(71), store_id: Some(4), api_version: Some(1) };
+const STORE: DirectoryPurpose =
+    DirectoryPurpose { kind: DirectoryKind::Store, ..DirectoryPurpose::SCHEDULER };
+const FULL: DirectoryIdentity =
+    DirectoryIdentity { cluster_id: Some(71), store_id: Some(4), api_version: Some(1) };
 
 fn with_log(enable: bool) -> RaftEngineConfig {
     RaftEngineConfig { enable, ..RaftEngineConfig::default() }
 }
 
-fn refusal(path: &Path, purpose: Purpose) -> String {
+fn refusal(path: &Path, purpose: DirectoryPurpose) -> String {
     let text = DataDirectory::open(path, purpose).expect_err("refused").to_string();
     text.replace(&path.display().to_string(), "DIR")
 }
 
 /// A used directory: it has an identity and the file by which RocksDB is recognised.
-fn used(path: &Path, purpose: Purpose) {
+fn used(path: &Path, purpose: DirectoryPurpose) {
     let directory = DataDirectory::open(path, purpose).expect("opens");
     fs::write(directory.data_path().join("CURRENT"), "MANIFEST-000001\n").expect("write");
     directory.ensure_identity(FULL).expect("the first identity");
@@ -34,39 +36,40 @@ fn a_directory_is_created_with_all_above_it_and_remembers_what_it_is() {
     let path = root.path().join("deep/data");
     let directory = DataDirectory::open(&path, STORE).expect("opens");
     assert!(directory.data_path().is_dir());
-    assert_eq!(directory.manifest().identity, Identity::default());
+    assert_eq!(directory.manifest().identity, DirectoryIdentity::default());
     drop(directory);
     used(&path, STORE);
     let directory = DataDirectory::open(&path, STORE).expect("opens again");
     assert_eq!(directory.manifest().identity, FULL);
-    assert_eq!(directory.manifest().log, LogKind::None);
+    assert_eq!(directory.manifest().log, LogEngineKind::None);
 }
 
 #[test]
 fn only_one_has_a_directory_open() {
     let root = tempfile::tempdir().expect("a directory");
-    let first = DataDirectory::open(root.path(), Purpose::SCHEDULER).expect("opens");
-    let second = DataDirectory::open(root.path(), Purpose::SCHEDULER).expect_err("locked");
+    let first = DataDirectory::open(root.path(), DirectoryPurpose::SCHEDULER).expect("opens");
+    let second = DataDirectory::open(root.path(), DirectoryPurpose::SCHEDULER).expect_err("locked");
     assert!(matches!(&second, Error::DirectoryLocked(path) if path == root.path()), "{second}");
     drop(first);
-    DataDirectory::open(root.path(), Purpose::SCHEDULER).expect("free again");
+    DataDirectory::open(root.path(), DirectoryPurpose::SCHEDULER).expect("free again");
 }
 
 #[test]
 fn a_start_without_space_gets_the_reserve_and_any_other_leaves_it() {
     let root = tempfile::tempdir().expect("a directory");
-    let open = || drop(DataDirectory::open(root.path(), Purpose::SCHEDULER).expect("opens"));
+    let open =
+        || drop(DataDirectory::open(root.path(), DirectoryPurpose::SCHEDULER).expect("opens"));
     open();
-    let reserve = Reserve::of(root.path());
-    reserve.make(1 << 20).expect("there is space");
+    let reserve = ReserveFile::new(root.path());
+    reserve.create(1 << 20).expect("there is space");
     open();
-    assert_eq!(reserve.held(), 1 << 20);
+    assert_eq!(reserve.size(), 1 << 20);
     // Larger than the free space, which is possible because the file is sparse.
-    let free = Disk::of(root.path()).expect("a disk").free;
+    let free = DiskStats::for_path(root.path()).expect("a disk").free;
     let file = File::create(root.path().join("reserve")).expect("a file");
     file.set_len(2 * free).expect("a file may have holes");
     open();
-    assert_eq!(reserve.held(), 0);
+    assert_eq!(reserve.size(), 0);
 }
 
 #[test]
@@ -75,19 +78,20 @@ fn what_cannot_be_used_is_refused_with_the_reason_of_the_system() {
     let file = root.path().join("file");
     fs::write(&file, "").expect("write");
     for path in [file.clone(), file.join("below")] {
-        let refused = DataDirectory::open(&path, Purpose::SCHEDULER).expect_err("no directory");
+        let refused =
+            DataDirectory::open(&path, DirectoryPurpose::SCHEDULER).expect_err("no directory");
         assert!(matches!(refused, Error::DirectoryUnusable { .. }), "{refused}");
     }
     fs::create_dir(root.path().join(LOCK)).expect("create");
-    let refused = refusal(root.path(), Purpose::SCHEDULER);
+    let refused = refusal(root.path(), DirectoryPurpose::SCHEDULER);
     assert!(refused.starts_with("cannot use DIR/LOCK: "), "{refused}");
 }
 
 #[test]
 fn a_directory_of_something_else_is_refused_by_what_it_is() {
     let root = tempfile::tempdir().expect("a directory");
-    let replicated = Purpose::replicated_store(&with_log(true));
-    let directories = [("scheduler", Purpose::SCHEDULER), ("replicated", replicated)];
+    let replicated = DirectoryPurpose::replicated_store(&with_log(true));
+    let directories = [("scheduler", DirectoryPurpose::SCHEDULER), ("replicated", replicated)];
     for (name, purpose) in directories {
         DataDirectory::open(&root.path().join(name), purpose).expect("opens");
     }
@@ -97,7 +101,7 @@ fn a_directory_of_something_else_is_refused_by_what_it_is() {
         "DIR cannot be opened: it belongs to a scheduler, not to a store; choose another --data-dir"
     );
     assert_eq!(
-        refused("replicated", Purpose::SCHEDULER),
+        refused("replicated", DirectoryPurpose::SCHEDULER),
         "DIR cannot be opened: it belongs to a store, not to a scheduler; choose another --data-dir"
     );
 }
@@ -106,9 +110,13 @@ fn a_directory_of_something_else_is_refused_by_what_it_is() {
 fn an_identity_is_learned_in_parts_and_never_changes() {
     let root = tempfile::tempdir().expect("a directory");
     let directory = DataDirectory::open(root.path(), STORE).expect("opens");
-    let cluster = Identity { cluster_id: Some(71), ..Identity::default() };
+    let cluster = DirectoryIdentity { cluster_id: Some(71), ..DirectoryIdentity::default() };
     directory.ensure_identity(cluster).expect("the cluster");
-    let store = Identity { store_id: Some(4), api_version: Some(1), ..Identity::default() };
+    let store = DirectoryIdentity {
+        store_id: Some(4),
+        api_version: Some(1),
+        ..DirectoryIdentity::default()
+    };
     directory.ensure_identity(store).expect("the rest");
     directory.ensure_identity(FULL).expect("the same again");
     assert_eq!(directory.manifest().identity, FULL);
@@ -118,16 +126,16 @@ fn an_identity_is_learned_in_parts_and_never_changes() {
         text.replace(&root.path().display().to_string(), "DIR")
     };
     assert_eq!(
-        refused(Identity { cluster_id: Some(72), ..FULL }),
+        refused(DirectoryIdentity { cluster_id: Some(72), ..FULL }),
         "DIR cannot be opened: it belongs to cluster 71, the scheduler says 72; start the scheduler of \
          that cluster, or choose another --data-dir"
     );
     assert_eq!(
-        refused(Identity { store_id: Some(5), ..FULL }),
+        refused(DirectoryIdentity { store_id: Some(5), ..FULL }),
         "DIR cannot be opened: it belongs to store 4, not to store 5; choose another --data-dir"
     );
     assert_eq!(
-        refused(Identity { api_version: Some(2), ..FULL }),
+        refused(DirectoryIdentity { api_version: Some(2), ..FULL }),
         "DIR cannot be opened: it was bootstrapped with API version 1 and that cannot change to 2; start \
          with --api-version 1, or choose another --data-dir"
     );
@@ -184,7 +192,7 @@ fn a_corrupted_manifest_is_refused_and_left_alone() {
 /// Opens the directory of a replicated store and its log, with raft-engine or RocksDB.
 fn open_log(path: &Path, raft_engine: bool) -> Result<(DataDirectory, Arc<dyn LogEngine>)> {
     let config = with_log(raft_engine);
-    let directory = DataDirectory::open(path, Purpose::replicated_store(&config))?;
+    let directory = DataDirectory::open(path, DirectoryPurpose::replicated_store(&config))?;
     let log = directory.open_log(&config, &RocksConfig::small())?;
     Ok((directory, log))
 }
@@ -230,7 +238,8 @@ fn a_changed_log_engine_moves_the_log_there_and_back() {
     let (directory, log) = open_log(root.path(), true).expect("opens");
     fill(&*log);
     drop((log, directory));
-    for (raft_engine, kind) in [(false, LogKind::Rocksdb), (true, LogKind::RaftEngine)] {
+    for (raft_engine, kind) in [(false, LogEngineKind::Rocksdb), (true, LogEngineKind::RaftEngine)]
+    {
         let (directory, log) = open_log(root.path(), raft_engine).expect("moves");
         assert_eq!(directory.manifest().log, kind);
         assert_filled(&*log);
@@ -242,7 +251,7 @@ fn a_changed_log_engine_moves_the_log_there_and_back() {
 
 #[test]
 fn a_move_of_the_log_that_is_interrupted_anywhere_loses_nothing() {
-    use Boundary::{BatchWritten, Copied, Removed, Switched, Verified};
+    use MigrationStage::{BatchWritten, Copied, Removed, Switched, Verified};
 
     let (mut moment, mut seen) = (0, Vec::new());
     loop {
@@ -251,7 +260,7 @@ fn a_move_of_the_log_that_is_interrupted_anywhere_loses_nothing() {
         fill(&*log);
         drop(log);
         let (config, rocks) = (with_log(false), RocksConfig::small());
-        let opener = migrate::Opener { raft_engine: &config, rocks: &rocks };
+        let opener = migrate::LogOpener { raft_engine: &config, rocks: &rocks };
         let mut passed = 0;
         let crashed = migrate::open(&directory, &opener, &mut |boundary| {
             if passed == moment {
@@ -303,13 +312,13 @@ fn a_used_store_never_starts_without_its_log() {
 #[test]
 fn a_part_of_another_stores_directory_is_refused() {
     let root = tempfile::tempdir().expect("a directory");
-    let purpose = Purpose::replicated_store(&with_log(true));
+    let purpose = DirectoryPurpose::replicated_store(&with_log(true));
     let (own, other) = (root.path().join("own"), root.path().join("other"));
     for (path, store_id) in [(&own, 4), (&other, 5)] {
         let directory = DataDirectory::open(path, purpose).expect("opens");
         fs::write(directory.data_path().join("CURRENT"), "MANIFEST-000001\n").expect("write");
         fs::create_dir(path.join("raft")).expect("the log's place");
-        let identity = Identity { store_id: Some(store_id), ..FULL };
+        let identity = DirectoryIdentity { store_id: Some(store_id), ..FULL };
         directory.ensure_identity(identity).expect("the first identity");
     }
     for part in ["data", "raft"] {
@@ -343,7 +352,7 @@ fn a_part_of_another_stores_directory_is_refused() {
 /// link to itself stands for missing permissions, which do not stop root.
 #[test]
 fn files_that_cannot_be_looked_at_are_not_corrupted() {
-    let purpose = Purpose::replicated_store(&with_log(true));
+    let purpose = DirectoryPurpose::replicated_store(&with_log(true));
     for name in ["data/CURRENT", "raft/raft-engine"] {
         let root = tempfile::tempdir().expect("a directory");
         used(root.path(), purpose);
@@ -361,6 +370,6 @@ fn files_that_cannot_be_looked_at_are_not_corrupted() {
 fn a_store_refuses_a_directory_without_a_raft_log() {
     let root = tempfile::tempdir().expect("a temporary directory can be made");
     used(root.path(), STORE);
-    let refused = refusal(root.path(), Purpose::replicated_store(&with_log(true)));
+    let refused = refusal(root.path(), DirectoryPurpose::replicated_store(&with_log(true)));
     assert!(refused.contains("it has no raft log"), "{refused}");
 }

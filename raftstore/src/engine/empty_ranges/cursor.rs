@@ -1,6 +1,6 @@
 //! The cursor through which scans use the [cache of empty ranges](super), and add to it.
 
-use super::Subject;
+use super::ScanTarget;
 use crate::Result;
 use crate::engine::{ColumnFamily, Cursor, KeyRange, View};
 
@@ -9,11 +9,11 @@ const STEPS_PER_PART: u64 = 16;
 
 /// Leaves out the ranges that are known to be empty.
 ///
-/// Its user starts at one end of the range, and calls [`SkippingCursor::live`] or [`SkippingCursor::dead`] for *every*
+/// Its user starts at one end of the range, and calls [`SkippingCursor::mark_live`] or [`SkippingCursor::mark_dead`] for *every*
 /// key that it meets, in order. The keys between two live ones are then reported as empty.
 pub struct SkippingCursor<'view> {
     view: &'view dyn View,
-    subject: Subject,
+    target: ScanTarget,
     reverse: bool,
     /// The ranges to read, ascending. Each gets its own engine cursor, whose bounds keep it from the tombstones beyond.
     parts: Vec<KeyRange>,
@@ -22,7 +22,7 @@ pub struct SkippingCursor<'view> {
     skipped_from: u64,
     range: KeyRange,
     /// The bound after the last live key.
-    since_key: Vec<u8>,
+    dead_run_start: Vec<u8>,
     /// The cost since that key, and when the last of the keys in between has died.
     steps: u64,
     died_at: u64,
@@ -34,23 +34,24 @@ impl<'view> SkippingCursor<'view> {
     /// Creates a cursor for a read at `time`. At time 0 it leaves out no pair.
     pub fn new(
         view: &'view dyn View,
-        subject: Subject,
+        target: ScanTarget,
         range: &KeyRange,
         time: u64,
         reverse: bool,
     ) -> SkippingCursor<'view> {
-        let known = view.empty_ranges().and_then(|it| it.to_read(subject, range, time, reverse));
+        let known =
+            view.empty_ranges().and_then(|it| it.ranges_to_read(target, range, time, reverse));
         let (parts, skipped_from) = known.unwrap_or_else(|| (vec![range.clone()], 0));
-        let since_key = if reverse { range.end_or_last() } else { &range.start }.to_vec();
+        let dead_run_start = if reverse { range.end_or_max() } else { &range.start }.to_vec();
         SkippingCursor {
             view,
-            subject,
+            target,
             reverse,
             parts,
             current: None,
             skipped_from,
             range: range.clone(),
-            since_key,
+            dead_run_start,
             steps: 0,
             died_at: 0,
             tombstones: 0,
@@ -58,11 +59,11 @@ impl<'view> SkippingCursor<'view> {
     }
 
     /// Moves to the first key in the scan's direction.
-    pub fn begin(&mut self) -> Result<bool> {
+    pub fn seek_to_start(&mut self) -> Result<bool> {
         let moved = if self.reverse { self.seek_to_last() } else { self.seek_to_first() };
         moved.inspect(|is_valid| {
             if !is_valid {
-                self.exhausted()
+                self.mark_exhausted()
             }
         })
     }
@@ -72,31 +73,31 @@ impl<'view> SkippingCursor<'view> {
         let moved = if self.reverse { self.previous() } else { self.next() };
         moved.inspect(|is_valid| {
             if !is_valid {
-                self.exhausted()
+                self.mark_exhausted()
             }
         })
     }
 
     /// Notes a key that no read at `time` or later needs.
-    pub fn dead(&mut self, time: u64) {
+    pub fn mark_dead(&mut self, time: u64) {
         self.steps += 1;
         self.died_at = self.died_at.max(time).max(1);
     }
 
     /// Notes that a later read may need the current key.
-    pub fn live(&mut self) {
+    pub fn mark_live(&mut self) {
         let current = self.current.take().expect("the cursor is on a key");
-        self.live_at(self.subject.unit(current.1.key()));
+        self.mark_live_at(self.target.group_prefix(current.1.key()));
         self.current = Some(current);
     }
 
-    /// Like [`SkippingCursor::live`], for a key that the cursor may have left. It has no timestamp.
-    pub fn live_at(&mut self, key: &[u8]) {
+    /// Like [`SkippingCursor::mark_live`], for a key that the cursor may have left. It has no timestamp.
+    pub fn mark_live_at(&mut self, key: &[u8]) {
         self.report_up_to(key, self.reverse);
-        self.since_key.clear();
-        self.since_key.extend_from_slice(key);
+        self.dead_run_start.clear();
+        self.dead_run_start.extend_from_slice(key);
         if !self.reverse {
-            self.since_key.extend_from_slice(self.subject.end_suffix());
+            self.dead_run_start.extend_from_slice(self.target.end_suffix());
         }
         (self.steps, self.died_at) = (0, 0);
     }
@@ -106,10 +107,10 @@ impl<'view> SkippingCursor<'view> {
         self.report_up_to(key, !self.reverse);
     }
 
-    /// Notes that a seek has passed the last key. `begin` and `advance` do so themselves.
-    pub fn exhausted(&self) {
+    /// Notes that a seek has passed the last key. `seek_to_start` and `advance` do so themselves.
+    pub fn mark_exhausted(&self) {
         self.report_up_to(
-            if self.reverse { &self.range.start } else { self.range.end_or_last() },
+            if self.reverse { &self.range.start } else { self.range.end_or_max() },
             false,
         );
     }
@@ -120,10 +121,13 @@ impl<'view> SkippingCursor<'view> {
             && let Some(ranges) = self.view.empty_ranges()
             && self.steps > ranges.cache.steps_min
         {
-            let bound = [key, if to_its_end { self.subject.end_suffix() } else { &[] }].concat();
-            let (start, end) =
-                if self.reverse { (&bound, &self.since_key) } else { (&self.since_key, &bound) };
-            ranges.report(self.subject, start, end, self.died_at.max(self.skipped_from));
+            let bound = [key, if to_its_end { self.target.end_suffix() } else { &[] }].concat();
+            let (start, end) = if self.reverse {
+                (&bound, &self.dead_run_start)
+            } else {
+                (&self.dead_run_start, &bound)
+            };
+            ranges.report(self.target, start, end, self.died_at.max(self.skipped_from));
         }
     }
 
@@ -139,9 +143,9 @@ impl<'view> SkippingCursor<'view> {
             let cursor = match &mut self.current {
                 Some((open, cursor)) if *open == at => cursor,
                 current => {
-                    let cursor = match self.subject {
-                        Subject::Keys(family) => self.view.cursor(family, part)?,
-                        Subject::Changes => self.view.cursor(ColumnFamily::Write, part)?,
+                    let cursor = match self.target {
+                        ScanTarget::Keys(family) => self.view.cursor(family, part)?,
+                        ScanTarget::Changes => self.view.cursor(ColumnFamily::Write, part)?,
                     };
                     self.steps += if current.is_some() { STEPS_PER_PART } else { 0 };
                     &mut current.insert((at, cursor)).1
@@ -171,7 +175,7 @@ impl<'view> SkippingCursor<'view> {
 
 impl Cursor for SkippingCursor<'_> {
     fn seek(&mut self, key: &[u8]) -> Result<bool> {
-        let first = self.parts.partition_point(|part| part.end_or_last() <= key);
+        let first = self.parts.partition_point(|part| part.end_or_max() <= key);
         self.move_from(first, false, |cursor| cursor.seek(key))
     }
 

@@ -14,7 +14,7 @@
 //!
 //! **Invariants.**
 //!
-//! 1. No write after number [`Entry::since`] has put a key into the entry's range.
+//! 1. No write after number [`Entry::sequence`] has put a key into the entry's range.
 //! 2. A range of keys in family `write` has all versions of a key, or none. Deleting versions cannot revive a key,
 //!    because garbage collection removes a delete record last.
 //!
@@ -39,44 +39,46 @@ mod cursor;
 #[cfg(test)]
 mod tests;
 
-/// Memory for the entries of one [`Subject`]: several thousand.
+/// Memory for the entries of one [`ScanTarget`]: several thousand.
 const BYTES_MAX: usize = 1 << 20;
 /// After this many cuts a range only shrinks, so that puts cannot fill the cache with its parts. It keeps its start,
 /// where a queue has its consumed items.
-const CUTS_MAX: u8 = 3;
+const SPLITS_MAX: u8 = 3;
 /// The most ranges that one cursor skips. A longer scan opens new cursors.
 const SKIPS_MAX: usize = 32;
 /// The parts of an entry differ in age by at most this factor. A view that lags loses that many times its lag.
 const AGE_RATIO: u64 = 8;
 /// The time of an entry that is not confirmed.
-const WATCHED: u64 = u64::MAX;
+const UNCONFIRMED: u64 = u64::MAX;
 
 /// What a scan looks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Subject {
+pub enum ScanTarget {
     /// The live keys of a family.
     Keys(ColumnFamily),
     /// Those versions of one key in family `write` that change its value.
     Changes,
 }
 
-impl Subject {
+impl ScanTarget {
     fn index(self) -> usize {
         match self {
-            Subject::Keys(family) => family as usize,
-            Subject::Changes => ColumnFamily::ALL.len(),
+            ScanTarget::Keys(family) => family as usize,
+            ScanTarget::Changes => ColumnFamily::ALL.len(),
         }
     }
 
-    fn all_in(family: ColumnFamily) -> impl Iterator<Item = Subject> {
-        std::iter::once(Subject::Keys(family))
-            .chain((family == ColumnFamily::Write).then_some(Subject::Changes))
+    fn for_family(family: ColumnFamily) -> impl Iterator<Item = ScanTarget> {
+        std::iter::once(ScanTarget::Keys(family))
+            .chain((family == ColumnFamily::Write).then_some(ScanTarget::Changes))
     }
 
     /// Returns the start of the keys that live and die with `key`.
-    fn unit(self, key: &[u8]) -> &[u8] {
+    fn group_prefix(self, key: &[u8]) -> &[u8] {
         match self {
-            Subject::Keys(ColumnFamily::Write) => &key[..key.len().saturating_sub(TIMESTAMP_BYTES)],
+            ScanTarget::Keys(ColumnFamily::Write) => {
+                &key[..key.len().saturating_sub(TIMESTAMP_BYTES)]
+            }
             _ => key,
         }
     }
@@ -84,7 +86,7 @@ impl Subject {
     /// Returns the suffix that turns that start into their end.
     fn end_suffix(self) -> &'static [u8] {
         match self {
-            Subject::Keys(ColumnFamily::Write) => b"\xFF\xFF\xFF\xFF\xFF\xFF\xFF\xFF\0",
+            ScanTarget::Keys(ColumnFamily::Write) => b"\xFF\xFF\xFF\xFF\xFF\xFF\xFF\xFF\0",
             _ => &[0],
         }
     }
@@ -92,11 +94,11 @@ impl Subject {
 
 /// The cache of one engine.
 #[derive(Default)]
-pub struct EmptyRanges {
+pub struct EmptyRangeCache {
     /// A range is worth an entry if passing it has taken more steps than this.
     steps_min: u64,
     /// All writes up to this number have ended.
-    ended: AtomicU64,
+    completed_sequence: AtomicU64,
     /// Never held across a read or write of the engine.
     state: Mutex<State>,
 }
@@ -104,9 +106,9 @@ pub struct EmptyRanges {
 #[derive(Default)]
 struct State {
     /// The number of the latest write.
-    begun: u64,
+    last_sequence: u64,
     /// The writes in progress, ascending.
-    running: VecDeque<u64>,
+    in_flight: VecDeque<u64>,
     /// By subject: disjoint, in key order.
     entries: [Vec<Entry>; ColumnFamily::ALL.len() + 1],
 }
@@ -116,56 +118,60 @@ struct Entry {
     start: Bytes,
     end: Bytes,
     /// It says nothing about a view that may lack a write up to this number.
-    since: u64,
-    /// The lowest `since` of the entries that were merged into this one.
-    oldest: u64,
+    sequence: u64,
+    /// The lowest `sequence` of the entries that were merged into this one.
+    oldest_sequence: u64,
     /// Reads at this time or later find nothing here.
-    time: u64,
-    cuts: u8,
+    empty_from: u64,
+    splits: u8,
     /// The latest write when a scan last met it, for eviction.
-    used: u64,
+    last_used: u64,
 }
 
 /// The cache as one view may use it.
-pub struct ViewRanges {
-    cache: Arc<EmptyRanges>,
+pub struct EmptyRangeView {
+    cache: Arc<EmptyRangeCache>,
     /// The view has all writes up to this number.
-    has_writes: u64,
+    visible_sequence: u64,
 }
 
 /// Marks a write as in progress until it is dropped.
-pub(super) struct Writing<'a>(&'a EmptyRanges, u64);
+pub(super) struct WriteGuard<'a>(&'a EmptyRangeCache, u64);
 
-impl EmptyRanges {
-    pub(super) fn new(steps_min: u64) -> Arc<EmptyRanges> {
-        Arc::new(EmptyRanges { steps_min, ..EmptyRanges::default() })
+impl EmptyRangeCache {
+    pub(super) fn new(steps_min: u64) -> Arc<EmptyRangeCache> {
+        Arc::new(EmptyRangeCache { steps_min, ..EmptyRangeCache::default() })
     }
 
     /// Must be called before the view is taken.
-    pub(super) fn for_view(self: &Arc<Self>) -> ViewRanges {
-        ViewRanges { cache: self.clone(), has_writes: self.ended.load(Ordering::SeqCst) }
+    pub(super) fn for_view(self: &Arc<Self>) -> EmptyRangeView {
+        EmptyRangeView {
+            cache: self.clone(),
+            visible_sequence: self.completed_sequence.load(Ordering::SeqCst),
+        }
     }
 
     /// Step 2.
-    pub(super) fn begin_write(&self, batch: &WriteBatch) -> Writing<'_> {
+    pub(super) fn begin_write(&self, batch: &WriteBatch) -> WriteGuard<'_> {
         let mut state = self.lock();
         for operation in batch.operations() {
             let Operation::Put(family, key, _) = operation else { continue };
             planted!(PutInEmptyRange, continue);
-            Subject::all_in(*family).for_each(|it| cut(&mut state.entries[it.index()], it, key));
+            ScanTarget::for_family(*family)
+                .for_each(|it| exclude_key(&mut state.entries[it.index()], it, key));
         }
-        Writing(self, state.begin())
+        WriteGuard(self, state.begin())
     }
 
-    pub(super) fn begin_ingest(&self, family: ColumnFamily, ranges: &[KeyRange]) -> Writing<'_> {
+    pub(super) fn begin_ingest(&self, family: ColumnFamily, ranges: &[KeyRange]) -> WriteGuard<'_> {
         let mut state = self.lock();
-        for subject in Subject::all_in(family) {
+        for subject in ScanTarget::for_family(family) {
             let entries = &mut state.entries[subject.index()];
             for range in ranges {
-                entries.drain(overlapping(entries, &range.start, range.end_or_last()));
+                entries.drain(overlapping(entries, &range.start, range.end_or_max()));
             }
         }
-        Writing(self, state.begin())
+        WriteGuard(self, state.begin())
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -175,43 +181,46 @@ impl EmptyRanges {
 
 impl State {
     fn begin(&mut self) -> u64 {
-        self.begun += 1;
-        self.running.push_back(self.begun);
-        self.begun
+        self.last_sequence += 1;
+        self.in_flight.push_back(self.last_sequence);
+        self.last_sequence
     }
 }
 
-impl Drop for Writing<'_> {
+impl Drop for WriteGuard<'_> {
     fn drop(&mut self) {
         let mut state = self.0.lock();
-        state.running.retain(|number| *number != self.1);
-        let ended = state.running.front().map_or(state.begun, |oldest| oldest - 1);
-        self.0.ended.store(ended, Ordering::SeqCst);
+        state.in_flight.retain(|number| *number != self.1);
+        let ended = state.in_flight.front().map_or(state.last_sequence, |oldest| oldest - 1);
+        self.0.completed_sequence.store(ended, Ordering::SeqCst);
     }
 }
 
-impl ViewRanges {
-    /// Step 4. Returns the parts of `range` that a scan at `time` has to read, ascending, and the time from which on
+impl EmptyRangeView {
+    /// Step 4. Returns the parts of `range` that a scan at `empty_from` has to read, ascending, and the time from which on
     /// the rest is empty. Returns `None` if it can skip nothing.
-    fn to_read(
+    fn ranges_to_read(
         &self,
-        subject: Subject,
+        subject: ScanTarget,
         range: &KeyRange,
         time: u64,
         reverse: bool,
     ) -> Option<(Vec<KeyRange>, u64)> {
         planted!(EmptyRangeAtAnyTime if time > 0, let time = u64::MAX);
-        let State { begun, entries, .. } = &mut *self.cache.lock();
+        let State { last_sequence, entries, .. } = &mut *self.cache.lock();
         let entries = &mut entries[subject.index()];
-        let inside = overlapping(entries, &range.start, range.end_or_last());
-        let mut usable = entries[inside]
-            .iter_mut()
-            .filter(|it| it.since <= self.has_writes && it.time <= time && it.time != WATCHED);
+        let inside = overlapping(entries, &range.start, range.end_or_max());
+        let mut usable = entries[inside].iter_mut().filter(|it| {
+            it.sequence <= self.visible_sequence
+                && it.empty_from <= time
+                && it.empty_from != UNCONFIRMED
+        });
         let (mut rest, mut parts, mut empty_from) = (range.clone(), Vec::new(), None);
         while parts.len() < SKIPS_MAX
             && let Some(entry) = if reverse { usable.next_back() } else { usable.next() }
         {
-            (entry.used, empty_from) = (*begun, empty_from.max(Some(entry.time)));
+            (entry.last_used, empty_from) =
+                (*last_sequence, empty_from.max(Some(entry.empty_from)));
             let below = KeyRange { start: rest.start, end: entry.start.clone() };
             let above = KeyRange { start: entry.end.clone(), end: rest.end };
             let passed;
@@ -226,8 +235,8 @@ impl ViewRanges {
         Some((parts, empty_from))
     }
 
-    /// Steps 1, 3 and 5: in this view, reads at `time` or later find nothing in `start..end`.
-    fn report(&self, subject: Subject, start: &[u8], end: &[u8], time: u64) {
+    /// Steps 1, 3 and 5: in this view, reads at `empty_from` or later find nothing in `start..end`.
+    fn report(&self, subject: ScanTarget, start: &[u8], end: &[u8], empty_from: u64) {
         // As the end of a part to read, an empty key would mean no bound.
         let start = start.max(&[0]);
         if start >= end {
@@ -235,15 +244,15 @@ impl ViewRanges {
         }
         let (start, end) = (Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
         let mut state = self.cache.lock();
-        let (now, entries) = (state.begun, &mut state.entries[subject.index()]);
-        let new = |start, end, time| Entry {
+        let (now, entries) = (state.last_sequence, &mut state.entries[subject.index()]);
+        let new = |start, end, empty_from| Entry {
             start,
             end,
-            since: now,
-            oldest: now,
-            time,
-            cuts: 0,
-            used: now,
+            sequence: now,
+            oldest_sequence: now,
+            empty_from,
+            splits: 0,
+            last_used: now,
         };
         let inside = overlapping(entries, &start, &end);
         let (mut parts, mut covered) = (Vec::new(), start.clone());
@@ -251,40 +260,43 @@ impl ViewRanges {
             parts.push(new(
                 std::mem::replace(&mut covered, old.end.clone()),
                 old.start.clone(),
-                WATCHED,
+                UNCONFIRMED,
             ));
-            if old.since <= self.has_writes && time < old.time {
+            if old.sequence <= self.visible_sequence && empty_from < old.empty_from {
                 parts.push(Entry { end: start.clone(), ..old.clone() });
                 parts.push(new(
                     (&start).max(&old.start).clone(),
                     (&end).min(&old.end).clone(),
-                    time,
+                    empty_from,
                 ));
                 parts.push(Entry { start: end.clone(), ..old });
             } else {
                 parts.push(old);
             }
         }
-        parts.push(new(covered, end, WATCHED));
+        parts.push(new(covered, end, UNCONFIRMED));
         entries.splice(inside, parts.into_iter().filter(|it| it.start < it.end));
-        entries.dedup_by(|right, left| left.absorb(right, now));
+        entries.dedup_by(|right, left| left.try_merge(right, now));
         evict(entries);
     }
 }
 
 impl Entry {
     /// Step 5. Returns whether `right` has become a part of this entry.
-    fn absorb(&mut self, right: &Entry, now: u64) -> bool {
-        let kind = |it: &Entry| (it.time == 0, it.time == WATCHED);
-        let (older, newer) = (self.oldest.min(right.oldest), self.since.max(right.since));
+    fn try_merge(&mut self, right: &Entry, now: u64) -> bool {
+        let kind = |it: &Entry| (it.empty_from == 0, it.empty_from == UNCONFIRMED);
+        let (older, newer) =
+            (self.oldest_sequence.min(right.oldest_sequence), self.sequence.max(right.sequence));
         if now - older > AGE_RATIO * (now - newer)
             || kind(self) != kind(right)
             || self.end != right.start
         {
             return false;
         }
-        (self.end, self.since, self.time) = (right.end.clone(), newer, self.time.max(right.time));
-        (self.oldest, self.cuts, self.used) = (older, 0, self.used.max(right.used));
+        (self.end, self.sequence, self.empty_from) =
+            (right.end.clone(), newer, self.empty_from.max(right.empty_from));
+        (self.oldest_sequence, self.splits, self.last_used) =
+            (older, 0, self.last_used.max(right.last_used));
         true
     }
 }
@@ -295,15 +307,15 @@ fn overlapping(entries: &[Entry], start: &[u8], end: &[u8]) -> std::ops::Range<u
 }
 
 /// Takes `key` out of the entry that holds it, if any.
-fn cut(entries: &mut Vec<Entry>, subject: Subject, key: &[u8]) {
+fn exclude_key(entries: &mut Vec<Entry>, subject: ScanTarget, key: &[u8]) {
     let at = entries.partition_point(|it| it.end <= key);
     let Some(old) = entries.get(at).filter(|it| it.start <= key) else { return };
-    let (unit, cuts) = (subject.unit(key), old.cuts.saturating_add(1));
+    let (unit, splits) = (subject.group_prefix(key), old.splits.saturating_add(1));
     let parts = [
-        Entry { end: Bytes::copy_from_slice(unit), cuts, ..old.clone() },
-        Entry { start: [unit, subject.end_suffix()].concat().into(), cuts, ..old.clone() },
+        Entry { end: Bytes::copy_from_slice(unit), splits, ..old.clone() },
+        Entry { start: [unit, subject.end_suffix()].concat().into(), splits, ..old.clone() },
     ];
-    let kept = parts.into_iter().take(if cuts <= CUTS_MAX { 2 } else { 1 });
+    let kept = parts.into_iter().take(if splits <= SPLITS_MAX { 2 } else { 1 });
     entries.splice(at..=at, kept.filter(|it| it.start < it.end));
 }
 
@@ -311,7 +323,7 @@ fn cut(entries: &mut Vec<Entry>, subject: Subject, key: &[u8]) {
 fn evict(entries: &mut Vec<Entry>) {
     let bytes = |it: &Entry| size_of::<Entry>() + it.start.len() + it.end.len();
     if entries.iter().map(bytes).sum::<usize>() > BYTES_MAX {
-        entries.sort_by_key(|it| it.used);
+        entries.sort_by_key(|it| it.last_used);
         entries.drain(..entries.len().div_ceil(4));
         entries.sort_by(|one, other| one.start.cmp(&other.start));
     }

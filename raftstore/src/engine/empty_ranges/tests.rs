@@ -9,7 +9,7 @@ use crate::engine::{Cursor, Durability, Engine, View};
 const RAW: ColumnFamily = ColumnFamily::Raw;
 
 /// An engine whose writes begin and end when the test says so.
-struct Viewed(Arc<dyn View>, Option<ViewRanges>);
+struct Viewed(Arc<dyn View>, Option<EmptyRangeView>);
 
 impl View for Viewed {
     fn get(&self, family: ColumnFamily, key: &[u8]) -> crate::Result<Option<Bytes>> {
@@ -24,7 +24,7 @@ impl View for Viewed {
         self.0.cursor(family, range)
     }
 
-    fn empty_ranges(&self) -> Option<&ViewRanges> {
+    fn empty_ranges(&self) -> Option<&EmptyRangeView> {
         self.1.as_ref()
     }
 }
@@ -44,15 +44,15 @@ fn change(number: u16, dies_at: Option<u8>) -> WriteBatch {
 
 /// Returns the live keys, and how many dead ones were read.
 fn scan(view: &dyn View, range: &KeyRange, time: u8, reverse: bool) -> (Vec<Vec<u8>>, usize) {
-    let mut cursor = SkippingCursor::new(view, Subject::Keys(RAW), range, time.into(), reverse);
-    let (mut is_valid, mut live, mut dead) = (cursor.begin().unwrap(), Vec::new(), 0);
+    let mut cursor = SkippingCursor::new(view, ScanTarget::Keys(RAW), range, time.into(), reverse);
+    let (mut is_valid, mut live, mut dead) = (cursor.seek_to_start().unwrap(), Vec::new(), 0);
     while is_valid {
         if cursor.value()[0] <= time {
             dead += 1;
-            cursor.dead(cursor.value()[0].into());
+            cursor.mark_dead(cursor.value()[0].into());
         } else {
             live.push(cursor.key().to_vec());
-            cursor.live();
+            cursor.mark_live();
         }
         is_valid = cursor.advance().unwrap();
     }
@@ -64,7 +64,7 @@ proptest! {
     fn a_skipping_scan_finds_what_a_plain_one_does(
         steps in prop::collection::vec((0..16_u8, 0..12_u16, 0..6_u8, any::<usize>()), 300),
     ) {
-        let (engine, cache) = (MemoryEngine::new(), EmptyRanges::new(0));
+        let (engine, cache) = (MemoryEngine::new(), EmptyRangeCache::new(0));
         let view = || Viewed(engine.view(), Some(cache.for_view()));
         let (mut views, mut writes) = (vec![view()], Vec::new());
         for (action, number, time, pick) in steps {
@@ -120,10 +120,10 @@ fn puts_into_an_emptied_queue_leave_few_entries_and_the_one_for_its_consumed_ite
 
 #[test]
 fn the_cache_has_a_limit() {
-    let cache = EmptyRanges::new(0);
+    let cache = EmptyRangeCache::new(0);
     for number in 0..200 {
         let start = key(number).repeat(8 << 10);
-        cache.for_view().report(Subject::Keys(RAW), &start, &key(number + 1), 0);
+        cache.for_view().report(ScanTarget::Keys(RAW), &start, &key(number + 1), 0);
     }
     assert!(cache.lock().entries[RAW as usize].len() <= 64);
 }

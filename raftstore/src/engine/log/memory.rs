@@ -10,8 +10,8 @@ use protobuf::Message;
 use raft::eraftpb::Entry;
 use skerry_proto::raft_serverpb::RaftLocalState;
 
-use super::outlook::PendingBounds;
-use super::{LogBounds, LogEngine, LogOperation, outside};
+use super::pending_bounds::PendingBounds;
+use super::{LogBounds, LogEngine, LogOperation, out_of_bounds_error};
 use crate::Result;
 use crate::engine::Durability;
 
@@ -21,25 +21,25 @@ pub struct MemoryLog {
     content: Mutex<Content>,
 }
 
-/// **Invariant.** `present` is `durable` with all of `unsynced` applied.
+/// **Invariant.** `visible` is `durable` with all of `unsynced` applied.
 #[derive(Debug, Default)]
 struct Content {
     /// What readers see.
-    present: BTreeMap<u64, Region>,
+    visible: BTreeMap<u64, RegionLog>,
     /// The state that survives any crash.
-    durable: BTreeMap<u64, Region>,
+    durable: BTreeMap<u64, RegionLog>,
     /// The batches since the last sync, oldest first.
     unsynced: Vec<Vec<LogOperation>>,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Region {
+struct RegionLog {
     /// By index; consecutive.
     entries: BTreeMap<u64, Entry>,
     state: Option<RaftLocalState>,
 }
 
-impl Region {
+impl RegionLog {
     fn bounds(&self) -> Option<LogBounds> {
         let (first, _) = self.entries.first_key_value()?;
         let (last, _) = self.entries.last_key_value()?;
@@ -70,7 +70,7 @@ impl MemoryLog {
         for batch in &batches {
             apply(&mut content.durable, batch);
         }
-        content.present = content.durable.clone();
+        content.visible = content.durable.clone();
     }
 
     fn content(&self) -> MutexGuard<'_, Content> {
@@ -78,16 +78,16 @@ impl MemoryLog {
         self.content.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn with_region<T>(&self, region: u64, read: impl FnOnce(&Region) -> T) -> Option<T> {
-        self.content().present.get(&region).map(read)
+    fn with_region<T>(&self, region: u64, read: impl FnOnce(&RegionLog) -> T) -> Option<T> {
+        self.content().visible.get(&region).map(read)
     }
 }
 
 impl LogEngine for MemoryLog {
     fn write(&self, batch: Vec<LogOperation>, durability: Durability) -> Result<u64> {
         let mut content = self.content();
-        let current = |region| content.present.get(&region).and_then(Region::bounds);
-        let mut outlook = PendingBounds::from(&current);
+        let current = |region| content.visible.get(&region).and_then(RegionLog::bounds);
+        let mut outlook = PendingBounds::new(&current);
         let mut bytes = 0;
         for operation in &batch {
             match operation {
@@ -101,7 +101,7 @@ impl LogEngine for MemoryLog {
                 LogOperation::State(..) => bytes += size_of::<RaftLocalState>() as u64,
             }
         }
-        apply(&mut content.present, &batch);
+        apply(&mut content.visible, &batch);
         content.unsynced.push(batch);
         if durability == Durability::Synced {
             for batch in std::mem::take(&mut content.unsynced) {
@@ -116,7 +116,7 @@ impl LogEngine for MemoryLog {
     }
 
     fn bounds(&self, region: u64) -> Result<Option<LogBounds>> {
-        Ok(self.with_region(region, Region::bounds).flatten())
+        Ok(self.with_region(region, RegionLog::bounds).flatten())
     }
 
     fn entry(&self, region: u64, index: u64) -> Result<Option<Entry>> {
@@ -128,10 +128,10 @@ impl LogEngine for MemoryLog {
             return Ok(Vec::new());
         }
         let content = self.content();
-        let bounds = content.present.get(&region).and_then(Region::bounds);
+        let bounds = content.visible.get(&region).and_then(RegionLog::bounds);
         let is_inside = bounds.is_some_and(|bounds| low >= bounds.first && high <= bounds.last + 1);
         if !is_inside {
-            return Err(outside(region, low, high, bounds));
+            return Err(out_of_bounds_error(region, low, high, bounds));
         }
         let mut bytes = 0;
         let fits = |entry: &&Entry| {
@@ -139,7 +139,7 @@ impl LogEngine for MemoryLog {
             bytes += entry.compute_size() as usize;
             is_first || bytes <= bytes_max
         };
-        let region = &content.present[&region];
+        let region = &content.visible[&region];
         Ok(region
             .entries
             .range(low..high)
@@ -151,8 +151,9 @@ impl LogEngine for MemoryLog {
 
     fn regions(&self) -> Result<Vec<u64>> {
         let content = self.content();
-        let has_anything = |region: &Region| region.state.is_some() || !region.entries.is_empty();
-        let regions = content.present.iter().filter(|(_, region)| has_anything(region));
+        let has_anything =
+            |region: &RegionLog| region.state.is_some() || !region.entries.is_empty();
+        let regions = content.visible.iter().filter(|(_, region)| has_anything(region));
         Ok(regions.map(|(id, _)| *id).collect())
     }
 
@@ -162,7 +163,7 @@ impl LogEngine for MemoryLog {
 }
 
 /// Applies a validated batch.
-fn apply(regions: &mut BTreeMap<u64, Region>, batch: &[LogOperation]) {
+fn apply(regions: &mut BTreeMap<u64, RegionLog>, batch: &[LogOperation]) {
     for operation in batch {
         match operation {
             LogOperation::Append(region, entries) => {

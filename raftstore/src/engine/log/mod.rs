@@ -26,7 +26,7 @@ use super::Durability;
 use crate::{Error, Result};
 
 pub mod memory;
-mod outlook;
+mod pending_bounds;
 pub mod raft_engine;
 pub mod rocks;
 #[cfg(test)]
@@ -82,7 +82,7 @@ pub trait LogEngine: Send + Sync {
 
 /// The error of [`LogEngine::entries`] for a range that is not fully present. Either the caller asked for compacted
 /// entries, or acknowledged entries were lost.
-fn outside(region: u64, low: u64, high: u64, bounds: Option<LogBounds>) -> Error {
+fn out_of_bounds_error(region: u64, low: u64, high: u64, bounds: Option<LogBounds>) -> Error {
     let present = match bounds {
         Some(LogBounds { first, last }) => format!("{first}..={last}"),
         None => "none".to_string(),

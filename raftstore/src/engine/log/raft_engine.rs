@@ -5,7 +5,7 @@
 //! 1. **Durability** comes only from a synced write. The crate's `sync` is a no-op, and so is a synced empty write. A
 //!    synced empty batch therefore writes a few bytes.
 //! 2. **Misuse**: the crate panics halfway through a batch on gaps and on entries in the compacted range. Every batch
-//!    is validated first (`super::outlook`).
+//!    is validated first (`super::pending_bounds`).
 //! 3. **Compaction** is only a record, which may be purged while rewritten copies of the entries survive. Those would
 //!    reappear. So every region also stores its oldest index as a value, which is never lost, and compaction is
 //!    repeated at startup.
@@ -29,8 +29,8 @@ use raft::eraftpb::Entry;
 use raft_engine::{Command, Config, MessageExt, ReadableSize, RecoveryMode};
 use skerry_proto::raft_serverpb::RaftLocalState;
 
-use super::outlook::PendingBounds;
-use super::{LogBounds, LogEngine, LogOperation, outside};
+use super::pending_bounds::PendingBounds;
+use super::{LogBounds, LogEngine, LogOperation, out_of_bounds_error};
 use crate::config::RaftEngineConfig;
 use crate::engine::Durability;
 use crate::{Error, Result};
@@ -38,9 +38,9 @@ use crate::{Error, Result};
 mod log_files;
 
 /// Key of the raft state among a region's values.
-const STATE: &[u8] = b"state";
+const STATE_KEY: &[u8] = b"state";
 /// Key of the index of the oldest entry (8 bytes, big-endian).
-const OLDEST: &[u8] = b"oldest";
+const FIRST_INDEX_KEY: &[u8] = b"oldest";
 /// A region that does not exist, for writes that are only there to be synced.
 const NO_REGION: u64 = 0;
 
@@ -63,7 +63,7 @@ pub struct RaftEngineLog {
     writer: Mutex<Option<raft_engine::LogBatch>>,
     directory: PathBuf,
     /// Dropped after the engine, when its files are closed.
-    _clean_stop: CleanStop,
+    _clean_stop: CleanStopGuard,
 }
 
 impl RaftEngineLog {
@@ -73,40 +73,43 @@ impl RaftEngineLog {
             log_files::create(directory, |staging| open_engine(staging, config).map(drop))?;
         }
         log_files::check(directory)?;
-        log_files::forget_clean_stop(directory)?;
+        log_files::remove_clean_stop(directory)?;
         let engine = open_engine(directory, config)?;
         let log = RaftEngineLog {
             engine,
             writer: Mutex::default(),
             directory: directory.to_path_buf(),
-            _clean_stop: CleanStop { directory: directory.to_path_buf() },
+            _clean_stop: CleanStopGuard { directory: directory.to_path_buf() },
         };
-        log.compact_again()?;
+        log.redo_compactions()?;
         Ok(log)
     }
 
     /// Deletes compacted entries that reappeared during recovery.
-    fn compact_again(&self) -> Result<()> {
+    fn redo_compactions(&self) -> Result<()> {
         let mut batch = raft_engine::LogBatch::default();
         for region in self.engine.raft_groups() {
-            let oldest = self.engine.get(region, OLDEST).and_then(|bytes| bytes.try_into().ok());
+            let oldest =
+                self.engine.get(region, FIRST_INDEX_KEY).and_then(|bytes| bytes.try_into().ok());
             let index = oldest.map_or(0, u64::from_be_bytes);
             if self.engine.first_index(region).is_some_and(|first| first < index) {
                 batch.add_command(region, Command::Compact { index });
             }
         }
         let written = self.engine.write(&mut batch, false);
-        written.map(drop).map_err(|error| failed("opening the raft log", &self.directory, error))
+        written
+            .map(drop)
+            .map_err(|error| engine_error("opening the raft log", &self.directory, error))
     }
 
-    fn current(&self, region: u64) -> Option<LogBounds> {
+    fn current_bounds(&self, region: u64) -> Option<LogBounds> {
         let first = self.engine.first_index(region)?;
         let last = self.engine.last_index(region)?;
         Some(LogBounds { first, last })
     }
 
-    /// Records an operation in `outlook` and adds it to the crate's batch.
-    fn translate(
+    /// Records an operation in `pending_bounds` and adds it to the crate's batch.
+    fn add_to_batch(
         operation: &LogOperation,
         outlook: &mut PendingBounds<'_>,
         target: &mut raft_engine::LogBatch,
@@ -116,19 +119,23 @@ impl RaftEngineLog {
                 let was_empty = outlook.bounds(*region).is_none();
                 outlook.append(*region, entries);
                 if let Some(first) = entries.first().filter(|_| was_empty) {
-                    target.put(*region, OLDEST.to_vec(), first.index.to_be_bytes().to_vec())?;
+                    target.put(
+                        *region,
+                        FIRST_INDEX_KEY.to_vec(),
+                        first.index.to_be_bytes().to_vec(),
+                    )?;
                 }
                 target.add_entries::<EntryFormat>(*region, entries)
             }
             LogOperation::State(region, state) => {
-                target.put(*region, STATE.to_vec(), state.encode_to_vec())
+                target.put(*region, STATE_KEY.to_vec(), state.encode_to_vec())
             }
             LogOperation::CompactTo(region, index) => {
                 if outlook.compact(*region, *index).is_empty() {
                     return Ok(());
                 }
                 target.add_command(*region, Command::Compact { index: *index });
-                target.put(*region, OLDEST.to_vec(), index.to_be_bytes().to_vec())
+                target.put(*region, FIRST_INDEX_KEY.to_vec(), index.to_be_bytes().to_vec())
             }
             LogOperation::Clean(region) => {
                 outlook.clean(*region);
@@ -138,9 +145,9 @@ impl RaftEngineLog {
         }
     }
 
-    /// Calls `read`, retrying once: a purge may move an entry and remove its file between the index lookup and the
+    /// Calls `read_with_retry`, retrying once: a purge may move an entry and remove its file between the index lookup and the
     /// read.
-    fn read<T>(
+    fn read_with_retry<T>(
         &self,
         read: impl Fn() -> raft_engine::Result<T>,
     ) -> std::result::Result<T, raft_engine::Error> {
@@ -153,16 +160,16 @@ impl LogEngine for RaftEngineLog {
         // Poisoning is harmless: a writer panics only during validation, before any change, or in a failed sync, which
         // terminates the process.
         let mut spare = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
-        let current = |region| self.current(region);
-        let mut outlook = PendingBounds::from(&current);
+        let current = |region| self.current_bounds(region);
+        let mut outlook = PendingBounds::new(&current);
         let mut target = spare.take().unwrap_or_default();
-        let failed = |error| failed("writing the raft log", &self.directory, error);
+        let failed = |error| engine_error("writing the raft log", &self.directory, error);
         for operation in &batch {
-            RaftEngineLog::translate(operation, &mut outlook, &mut target).map_err(failed)?;
+            RaftEngineLog::add_to_batch(operation, &mut outlook, &mut target).map_err(failed)?;
         }
         let synced = durability == Durability::Synced;
         if synced && target.is_empty() {
-            target.delete(NO_REGION, STATE.to_vec());
+            target.delete(NO_REGION, STATE_KEY.to_vec());
         }
         let bytes = self.engine.write(&mut target, synced).map_err(failed)?;
         *spare = Some(target);
@@ -170,17 +177,17 @@ impl LogEngine for RaftEngineLog {
     }
 
     fn state(&self, region: u64) -> Result<Option<RaftLocalState>> {
-        let Some(bytes) = self.engine.get(region, STATE) else { return Ok(None) };
+        let Some(bytes) = self.engine.get(region, STATE_KEY) else { return Ok(None) };
         let decoded = RaftLocalState::decode(&bytes[..]);
         decoded.map(Some).map_err(|error| corrupted(region, &format!("its state: {error}")))
     }
 
     fn bounds(&self, region: u64) -> Result<Option<LogBounds>> {
-        Ok(self.current(region))
+        Ok(self.current_bounds(region))
     }
 
     fn entry(&self, region: u64, index: u64) -> Result<Option<Entry>> {
-        let entry = self.read(|| self.engine.get_entry::<EntryFormat>(region, index));
+        let entry = self.read_with_retry(|| self.engine.get_entry::<EntryFormat>(region, index));
         entry.map_err(|error| corrupted(region, &format!("entry {index}: {error}")))
     }
 
@@ -188,11 +195,11 @@ impl LogEngine for RaftEngineLog {
         if low >= high {
             return Ok(Vec::new());
         }
-        let bounds = self.current(region);
+        let bounds = self.current_bounds(region);
         if !bounds.is_some_and(|bounds| low >= bounds.first && high <= bounds.last + 1) {
-            return Err(outside(region, low, high, bounds));
+            return Err(out_of_bounds_error(region, low, high, bounds));
         }
-        let fetched = self.read(|| {
+        let fetched = self.read_with_retry(|| {
             let mut entries = Vec::new();
             let engine = &self.engine;
             engine
@@ -205,7 +212,7 @@ impl LogEngine for RaftEngineLog {
     fn regions(&self) -> Result<Vec<u64>> {
         // The crate also lists regions that have neither entries nor state.
         let has_anything = |region: &u64| {
-            self.current(*region).is_some() || self.engine.get(*region, STATE).is_some()
+            self.current_bounds(*region).is_some() || self.engine.get(*region, STATE_KEY).is_some()
         };
         let mut regions = self.engine.raft_groups();
         regions.retain(has_anything);
@@ -216,18 +223,18 @@ impl LogEngine for RaftEngineLog {
     fn purge(&self) -> Result<Vec<u64>> {
         let purged = self.engine.purge_expired_files();
         let mut regions =
-            purged.map_err(|error| failed("purging the raft log", &self.directory, error))?;
+            purged.map_err(|error| engine_error("purging the raft log", &self.directory, error))?;
         regions.sort_unstable();
         Ok(regions)
     }
 }
 
 /// Writes the clean-stop record when the log is dropped normally.
-struct CleanStop {
+struct CleanStopGuard {
     directory: PathBuf,
 }
 
-impl Drop for CleanStop {
+impl Drop for CleanStopGuard {
     fn drop(&mut self) {
         // Without a record the next start treats this as a crash, which is right after a panic and does no
         // harm if writing it failed.
@@ -254,8 +261,8 @@ fn open_engine(directory: &Path, config: &RaftEngineConfig) -> Result<raft_engin
         ..Config::default()
     };
     raft_engine::Engine::open(options).map_err(|error| {
-        let at_fault = log_files::all(directory).ok().and_then(|files| first_unreadable(&files));
-        failed("opening the raft log", at_fault.as_deref().unwrap_or(directory), error)
+        let at_fault = log_files::list(directory).ok().and_then(|files| first_unreadable(&files));
+        engine_error("opening the raft log", at_fault.as_deref().unwrap_or(directory), error)
     })
 }
 
@@ -269,7 +276,7 @@ fn first_unreadable(files: &[PathBuf]) -> Option<PathBuf> {
 }
 
 /// Classifies an error from the crate as a full disk, corruption or an engine failure.
-fn failed(operation: &'static str, path: &Path, error: raft_engine::Error) -> Error {
+fn engine_error(operation: &'static str, path: &Path, error: raft_engine::Error) -> Error {
     use raft_engine::Error as Crate;
     let reason = error.to_string();
     // The crate reports a full disk with this text, and drops the OS error.

@@ -21,8 +21,8 @@ use raft::eraftpb::Entry;
 use rocksdb::{DB, DBCompressionType, DBRecoveryMode, Options, ReadOptions, WriteOptions};
 use skerry_proto::raft_serverpb::RaftLocalState;
 
-use super::outlook::PendingBounds;
-use super::{LogBounds, LogEngine, LogOperation, outside};
+use super::pending_bounds::PendingBounds;
+use super::{LogBounds, LogEngine, LogOperation, out_of_bounds_error};
 use crate::config::RocksConfig;
 use crate::engine::{Durability, files, torn_manifest, torn_wal};
 use crate::{Error, Result};
@@ -47,7 +47,9 @@ impl RocksLog {
         let mut options = options(config);
         if !directory.exists() {
             options.create_if_missing(true);
-            files::make_directory(directory, |staging| open_database(&options, staging).map(drop))?;
+            files::create_directory_atomically(directory, |staging| {
+                open_database(&options, staging).map(drop)
+            })?;
         }
         // Creation is atomic, so an existing directory without files has lost them, and must not start empty.
         options.create_if_missing(false);
@@ -63,24 +65,24 @@ impl RocksLog {
         Ok(log)
     }
 
-    fn current(&self, region: u64) -> Option<LogBounds> {
+    fn current_bounds(&self, region: u64) -> Option<LogBounds> {
         self.bounds.read().unwrap_or_else(PoisonError::into_inner).get(&region).copied()
     }
 
     /// Looks for the first and the last entry of a region on disk.
     fn find_bounds(&self, region: u64) -> Result<Option<LogBounds>> {
-        let mut iterator = self.database.raw_iterator_opt(within(region));
+        let mut iterator = self.database.raw_iterator_opt(region_read_options(region));
         let index = |key: Option<&[u8]>| key.and_then(index_of);
         iterator.seek(entry_key(region, 0));
         let first = index(iterator.key());
         iterator.seek_for_prev(entry_key(region, u64::MAX));
         let last = index(iterator.key());
-        iterator.status().map_err(|error| self.failed("reading the raft log", error))?;
+        iterator.status().map_err(|error| self.engine_error("reading the raft log", error))?;
         Ok(first.zip(last).map(|(first, last)| LogBounds { first, last }))
     }
 
-    /// Records an operation in `outlook` and adds it to the RocksDB batch.
-    fn translate(
+    /// Records an operation in `pending_bounds` and adds it to the RocksDB batch.
+    fn add_to_batch(
         operation: &LogOperation,
         outlook: &mut PendingBounds<'_>,
         target: &mut rocksdb::WriteBatch,
@@ -116,7 +118,7 @@ impl RocksLog {
         Ok(())
     }
 
-    fn failed(&self, operation: &'static str, error: rocksdb::Error) -> Error {
+    fn engine_error(&self, operation: &'static str, error: rocksdb::Error) -> Error {
         Error::engine(operation, self.database.path(), error)
     }
 }
@@ -125,18 +127,18 @@ impl LogEngine for RocksLog {
     fn write(&self, batch: Vec<LogOperation>, durability: Durability) -> Result<u64> {
         // A writer panics only while it checks its batch, before it changes anything.
         let _writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
-        let current = |region| self.current(region);
-        let mut outlook = PendingBounds::from(&current);
+        let current = |region| self.current_bounds(region);
+        let mut outlook = PendingBounds::new(&current);
         let mut target = rocksdb::WriteBatch::default();
         for operation in &batch {
-            RocksLog::translate(operation, &mut outlook, &mut target)?;
+            RocksLog::add_to_batch(operation, &mut outlook, &mut target)?;
         }
         let bytes = target.size_in_bytes() as u64;
         let mut options = WriteOptions::default();
         options.set_sync(durability == Durability::Synced);
         self.database
             .write_opt(target, &options)
-            .map_err(|error| self.failed("writing the raft log", error))?;
+            .map_err(|error| self.engine_error("writing the raft log", error))?;
         let mut bounds = self.bounds.write().unwrap_or_else(PoisonError::into_inner);
         for (region, changed) in outlook.into_changed() {
             match changed {
@@ -149,19 +151,19 @@ impl LogEngine for RocksLog {
 
     fn state(&self, region: u64) -> Result<Option<RaftLocalState>> {
         let value = self.database.get_pinned(state_key(region));
-        let value = value.map_err(|error| self.failed("reading a raft state", error))?;
+        let value = value.map_err(|error| self.engine_error("reading a raft state", error))?;
         let Some(value) = value else { return Ok(None) };
         let decoded = RaftLocalState::decode(&value[..]);
         decoded.map(Some).map_err(|error| corrupted(region, &format!("its state: {error}")))
     }
 
     fn bounds(&self, region: u64) -> Result<Option<LogBounds>> {
-        Ok(self.current(region))
+        Ok(self.current_bounds(region))
     }
 
     fn entry(&self, region: u64, index: u64) -> Result<Option<Entry>> {
         let value = self.database.get_pinned(entry_key(region, index));
-        let value = value.map_err(|error| self.failed("reading a raft entry", error))?;
+        let value = value.map_err(|error| self.engine_error("reading a raft entry", error))?;
         value.map(|value| decode_entry(region, index, &value)).transpose()
     }
 
@@ -169,17 +171,19 @@ impl LogEngine for RocksLog {
         if low >= high {
             return Ok(Vec::new());
         }
-        let bounds = self.current(region);
+        let bounds = self.current_bounds(region);
         if !bounds.is_some_and(|bounds| low >= bounds.first && high <= bounds.last + 1) {
-            return Err(outside(region, low, high, bounds));
+            return Err(out_of_bounds_error(region, low, high, bounds));
         }
         let mut entries = Vec::new();
         let mut bytes = 0;
-        let mut iterator = self.database.raw_iterator_opt(within(region));
+        let mut iterator = self.database.raw_iterator_opt(region_read_options(region));
         iterator.seek(entry_key(region, low));
         for index in low..high {
             let Some((key, value)) = iterator.item() else {
-                iterator.status().map_err(|error| self.failed("reading raft entries", error))?;
+                iterator
+                    .status()
+                    .map_err(|error| self.engine_error("reading raft entries", error))?;
                 return Err(corrupted(region, &format!("entry {index} is missing")));
             };
             if index_of(key) != Some(index) {
@@ -205,7 +209,7 @@ impl LogEngine for RocksLog {
             regions.push(region);
             iterator.seek(region_end(region));
         }
-        iterator.status().map_err(|error| self.failed("listing the raft log", error))?;
+        iterator.status().map_err(|error| self.engine_error("listing the raft log", error))?;
         Ok(regions)
     }
 
@@ -226,8 +230,8 @@ impl Drop for RocksLog {
 }
 
 fn open_database(options: &Options, directory: &Path) -> Result<DB> {
-    torn_manifest::drop_torn_end(directory)?;
-    torn_wal::drop_holes(directory)?;
+    torn_manifest::truncate_torn_tail(directory)?;
+    torn_wal::truncate_at_first_hole(directory)?;
     DB::open(options, directory).map_err(|error| {
         let reason = error.to_string();
         let what = directory.display().to_string();
@@ -243,7 +247,7 @@ fn options(config: &RocksConfig) -> Options {
     // As in the data engine: recover up to the first torn record, and fail if a synced WAL is missing or short.
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     options.set_track_and_verify_wals_in_manifest(true);
-    options.set_write_buffer_size(config.write_buffer_size.length());
+    options.set_write_buffer_size(config.write_buffer_size.as_usize());
     options.set_max_background_jobs(i32::try_from(config.background_jobs_max).unwrap_or(i32::MAX));
     options.set_target_file_size_base(config.target_file_size.bytes());
     options.set_max_bytes_for_level_base(config.level_base_size.bytes());
@@ -259,7 +263,7 @@ fn options(config: &RocksConfig) -> Options {
 }
 
 /// Read options bounded to one region's entries.
-fn within(region: u64) -> ReadOptions {
+fn region_read_options(region: u64) -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_iterate_lower_bound(entry_key(region, 0));
     options.set_iterate_upper_bound(region_end(region));

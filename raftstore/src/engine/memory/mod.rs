@@ -21,7 +21,7 @@ use bytes::Bytes;
 
 use self::ordered_map::{OrderedMap, Position};
 use self::table_file::{MemoryTableWriter, Table};
-use super::empty_ranges::{EmptyRanges, ViewRanges};
+use super::empty_ranges::{EmptyRangeCache, EmptyRangeView};
 use super::{
     ColumnFamily, Cursor, Durability, Engine, KeyRange, Operation, TableWriter, View, WriteBatch,
 };
@@ -39,7 +39,7 @@ const UNSYNCED_BYTES_MAX: usize = 64 << 20;
 pub struct MemoryEngine {
     state: RwLock<State>,
     /// Takes even a single dead key, so that small simulations use it.
-    empty_ranges: Arc<EmptyRanges>,
+    empty_ranges: Arc<EmptyRangeCache>,
 }
 
 #[derive(Default)]
@@ -51,13 +51,13 @@ struct State {
     unsynced: Vec<WriteBatch>,
     unsynced_bytes: usize,
     #[cfg(test)]
-    pretense: Option<Pretense>,
+    simulated: Option<SimulatedCondition>,
 }
 
 /// A condition that only a real engine reaches.
 #[cfg(test)]
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Pretense {
+pub(crate) enum SimulatedCondition {
     BehindWithCompaction,
     LargerThanAnyDisk,
 }
@@ -77,12 +77,12 @@ impl MemoryEngine {
         for family in ColumnFamily::ALL {
             families.ingest(family, Table::read(&checkpoint_file(directory, family))?);
         }
-        Ok(MemoryEngine::holding(families))
+        Ok(MemoryEngine::from_families(families))
     }
 
     /// How many batches a crash could lose.
     pub fn unsynced_batches(&self) -> usize {
-        self.read().unsynced.len()
+        self.read_lock().unsynced.len()
     }
 
     /// Returns the engine as it would be after a power loss that kept the first `surviving` unsynced batches. A torn
@@ -91,36 +91,36 @@ impl MemoryEngine {
     /// A range destroyed since the last sync may partly reappear. As in RocksDB, whole chunks are dropped at once and
     /// durably, and the rest by a batch that can be lost.
     pub fn crash(&self, surviving: usize) -> MemoryEngine {
-        let state = self.read();
+        let state = self.read_lock();
         let batches = state.unsynced.len();
         assert!(surviving <= batches, "{surviving} of {batches} unsynced batches cannot survive");
         let mut families = state.durable.clone();
         for batch in &state.unsynced[..surviving] {
             families.apply(batch);
         }
-        MemoryEngine::holding(families)
+        MemoryEngine::from_families(families)
     }
 
     /// Returns the engine as it would be after a kill and restart, which loses no writes.
     pub fn reopen(&self) -> MemoryEngine {
-        MemoryEngine::holding(self.read().newest.clone())
+        MemoryEngine::from_families(self.read_lock().newest.clone())
     }
 
     #[cfg(test)]
-    pub(crate) fn pretend(&self, pretense: Option<Pretense>) {
-        self.state.write().unwrap().pretense = pretense;
+    pub(crate) fn simulate(&self, pretense: Option<SimulatedCondition>) {
+        self.state.write().unwrap().simulated = pretense;
     }
 
-    fn holding(families: Families) -> MemoryEngine {
+    fn from_families(families: Families) -> MemoryEngine {
         let state = State { newest: families.clone(), durable: families, ..State::default() };
         MemoryEngine { state: RwLock::new(state), empty_ranges: Arc::default() }
     }
 
-    fn read(&self) -> RwLockReadGuard<'_, State> {
+    fn read_lock(&self) -> RwLockReadGuard<'_, State> {
         self.state.read().expect("nothing panics while it holds this lock")
     }
 
-    fn modify(&self) -> RwLockWriteGuard<'_, State> {
+    fn write_lock(&self) -> RwLockWriteGuard<'_, State> {
         self.state.write().expect("nothing panics while it holds this lock")
     }
 }
@@ -134,25 +134,25 @@ impl State {
 }
 
 impl Families {
-    fn of(&self, family: ColumnFamily) -> &OrderedMap {
+    fn family(&self, family: ColumnFamily) -> &OrderedMap {
         &self.0[family as usize]
     }
 
-    fn of_mut(&mut self, family: ColumnFamily) -> &mut OrderedMap {
+    fn family_mut(&mut self, family: ColumnFamily) -> &mut OrderedMap {
         &mut self.0[family as usize]
     }
 
     fn get(&self, family: ColumnFamily, key: &[u8]) -> Option<Bytes> {
-        self.of(family).get(key).cloned()
+        self.family(family).get(key).cloned()
     }
 
     fn apply(&mut self, batch: &WriteBatch) {
         for operation in batch.operations() {
             match operation {
                 Operation::Put(family, key, value) => {
-                    self.of_mut(*family).insert(key.clone(), value.clone());
+                    self.family_mut(*family).insert(key.clone(), value.clone());
                 }
-                Operation::Delete(family, key) => self.of_mut(*family).remove(key),
+                Operation::Delete(family, key) => self.family_mut(*family).remove(key),
                 Operation::DeleteRange(family, range) => self.delete_range(*family, range),
             }
         }
@@ -160,14 +160,14 @@ impl Families {
 
     fn delete_range(&mut self, family: ColumnFamily, range: &KeyRange) {
         let (start, end) = self.bounds(family, range);
-        self.of_mut(family).remove_range(start, end);
+        self.family_mut(family).remove_range(start, end);
     }
 
     fn ingest(&mut self, family: ColumnFamily, table: Table) {
         if let Some(range) = &table.deleted {
             self.delete_range(family, range);
         }
-        let map = self.of_mut(family);
+        let map = self.family_mut(family);
         for (key, value) in table.pairs {
             map.insert(key, value);
         }
@@ -176,7 +176,7 @@ impl Families {
     /// Returns the positions of the first pair in `range` and the first pair after it. If the range holds no pairs,
     /// `end <= start`.
     fn bounds(&self, family: ColumnFamily, range: &KeyRange) -> (Position, Position) {
-        let map = self.of(family);
+        let map = self.family(family);
         let end = if range.end.is_empty() { map.end() } else { map.at_or_after(&range.end) };
         (map.at_or_after(&range.start), end)
     }
@@ -184,17 +184,17 @@ impl Families {
 
 impl Engine for MemoryEngine {
     fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
-        Ok(self.read().newest.get(family, key))
+        Ok(self.read_lock().newest.get(family, key))
     }
 
     fn view(&self) -> Arc<dyn View> {
         let empty_ranges = self.empty_ranges.for_view();
-        Arc::new(MemoryView { families: self.read().newest.clone(), empty_ranges })
+        Arc::new(MemoryView { families: self.read_lock().newest.clone(), empty_ranges })
     }
 
     fn write(&self, batch: WriteBatch, durability: Durability) -> Result<()> {
         let _writing = self.empty_ranges.begin_write(&batch);
-        let mut state = self.modify();
+        let mut state = self.write_lock();
         state.newest.apply(&batch);
         if durability == Durability::Synced {
             state.sync();
@@ -212,9 +212,9 @@ impl Engine for MemoryEngine {
         let mut batch = WriteBatch::new();
         batch.delete_range(family, range.clone());
         let _writing = self.empty_ranges.begin_write(&batch);
-        let mut state = self.modify();
+        let mut state = self.write_lock();
         let (start, end) = state.durable.bounds(family, range);
-        state.durable.of_mut(family).remove_whole_chunks(start, end);
+        state.durable.family_mut(family).remove_whole_chunks(start, end);
         state.newest.apply(&batch);
         state.unsynced.push(batch);
         Ok(())
@@ -228,7 +228,7 @@ impl Engine for MemoryEngine {
         let _writing = self.empty_ranges.begin_ingest(family, &[KeyRange::default()]);
         // All are read before the first is added: a corrupted one leaves the engine as it was.
         let tables = tables.iter().map(|path| Table::read(path)).collect::<Result<Vec<_>>>()?;
-        let mut state = self.modify();
+        let mut state = self.write_lock();
         for table in tables {
             state.newest.ingest(family, table);
         }
@@ -239,30 +239,30 @@ impl Engine for MemoryEngine {
     /// There are no files, so all pairs count here, at their actual size.
     #[cfg(test)]
     fn is_behind_with_compaction(&self, _: ColumnFamily) -> Result<bool> {
-        Ok(self.read().pretense == Some(Pretense::BehindWithCompaction))
+        Ok(self.read_lock().simulated == Some(SimulatedCondition::BehindWithCompaction))
     }
 
     fn table_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
         #[cfg(test)]
-        if self.read().pretense == Some(Pretense::LargerThanAnyDisk) {
+        if self.read_lock().simulated == Some(SimulatedCondition::LargerThanAnyDisk) {
             return Ok(1 << 50);
         }
-        let families = self.read().newest.clone();
+        let families = self.read_lock().newest.clone();
         let (start, end) = families.bounds(family, range);
-        let pairs = families.of(family).range(start, end);
+        let pairs = families.family(family).range(start, end);
         Ok(pairs.map(|(key, value)| (key.len() + value.len()) as u64).sum())
     }
 
-    fn buffered_size(&self, _: ColumnFamily, _: &KeyRange) -> Result<u64> {
+    fn memtable_size(&self, _: ColumnFamily, _: &KeyRange) -> Result<u64> {
         Ok(0)
     }
 
     fn checkpoint(&self, path: &Path) -> Result<()> {
-        let families = self.read().newest.clone();
+        let families = self.read_lock().newest.clone();
         std::fs::create_dir(path).map_err(|error| Error::engine("checkpoint", path, error))?;
         for family in ColumnFamily::ALL {
             let mut writer = MemoryTableWriter::create(&checkpoint_file(path, family))?;
-            let map = families.of(family);
+            let map = families.family(family);
             for (key, value) in map.range(Position::default(), map.end()) {
                 writer.put(key, value)?;
             }
@@ -279,12 +279,12 @@ fn checkpoint_file(directory: &Path, family: ColumnFamily) -> PathBuf {
 
 /// The state of one moment.
 struct MemoryView {
-    empty_ranges: ViewRanges,
+    empty_ranges: EmptyRangeView,
     families: Families,
 }
 
 impl View for MemoryView {
-    fn empty_ranges(&self) -> Option<&ViewRanges> {
+    fn empty_ranges(&self) -> Option<&EmptyRangeView> {
         Some(&self.empty_ranges)
     }
 
@@ -294,7 +294,7 @@ impl View for MemoryView {
 
     fn cursor(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Cursor + '_>> {
         let (start, end) = self.families.bounds(family, range);
-        Ok(Box::new(MemoryCursor { map: self.families.of(family), start, end, current: None }))
+        Ok(Box::new(MemoryCursor { map: self.families.family(family), start, end, current: None }))
     }
 }
 

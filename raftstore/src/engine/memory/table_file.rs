@@ -42,7 +42,7 @@ pub(super) struct MemoryTableWriter {
 
 impl MemoryTableWriter {
     pub(super) fn create(path: &Path) -> Result<MemoryTableWriter> {
-        let file = File::create(path).map_err(|error| failed(path, error))?;
+        let file = File::create(path).map_err(|error| table_error(path, error))?;
         let mut writer = MemoryTableWriter {
             path: path.to_path_buf(),
             file: BufWriter::new(file),
@@ -59,14 +59,16 @@ impl MemoryTableWriter {
     pub(super) fn close(mut self) -> Result<u64> {
         let crc = self.hasher.clone().finalize();
         self.append(&crc.to_be_bytes())?;
-        let file = self.file.into_inner().map_err(|error| failed(&self.path, error.error()))?;
-        file.sync_all().map_err(|error| failed(&self.path, error))?;
+        let file =
+            self.file.into_inner().map_err(|error| table_error(&self.path, error.error()))?;
+        file.sync_all().map_err(|error| table_error(&self.path, error))?;
         Ok(self.size)
     }
 
     fn record(&mut self, kind: u8, first: &[u8], second: &[u8]) -> Result<()> {
         let length = |part: &[u8]| {
-            let length = u32::try_from(part.len()).map_err(|_| failed(&self.path, "part too long"));
+            let length =
+                u32::try_from(part.len()).map_err(|_| table_error(&self.path, "part too long"));
             length.map(u32::to_le_bytes)
         };
         let (first_length, second_length) = (length(first)?, length(second)?);
@@ -81,20 +83,20 @@ impl MemoryTableWriter {
     fn append(&mut self, bytes: &[u8]) -> Result<()> {
         self.hasher.update(bytes);
         self.size += bytes.len() as u64;
-        self.file.write_all(bytes).map_err(|error| failed(&self.path, error))
+        self.file.write_all(bytes).map_err(|error| table_error(&self.path, error))
     }
 }
 
 impl TableWriter for MemoryTableWriter {
     fn delete_range(&mut self, range: &KeyRange) -> Result<()> {
         assert!(self.records == 0, "a table removes at most one range, before its first pair");
-        self.record(DELETE_RANGE, &range.start, range.end_or_last())
+        self.record(DELETE_RANGE, &range.start, range.end_or_max())
     }
 
     fn put(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
         assert!(!key.starts_with(KEYS_END), "key {key:?} is above the end of all keys");
         if self.last_key.as_deref().is_some_and(|last| key <= last) {
-            return Err(failed(&self.path, "keys of a table must ascend"));
+            return Err(table_error(&self.path, "keys of a table must ascend"));
         }
         let last = self.last_key.get_or_insert_default();
         last.clear();
@@ -104,7 +106,7 @@ impl TableWriter for MemoryTableWriter {
 
     fn finish(self: Box<Self>) -> Result<u64> {
         if self.records == 0 {
-            return Err(failed(&self.path, "a table must not be empty"));
+            return Err(table_error(&self.path, "a table must not be empty"));
         }
         self.close()
     }
@@ -122,7 +124,7 @@ pub(super) struct Table {
 impl Table {
     /// Reads and checks a file; keys and values share its one buffer.
     pub(super) fn read(path: &Path) -> Result<Table> {
-        let bytes = std::fs::read(path).map_err(|error| failed(path, error))?;
+        let bytes = std::fs::read(path).map_err(|error| table_error(path, error))?;
         Table::decode(bytes.into()).map_err(|reason| Error::Corrupted {
             what: path.display().to_string(),
             reason: reason.to_string(),
@@ -157,7 +159,7 @@ impl Table {
     }
 }
 
-fn failed(path: &Path, error: impl std::fmt::Display) -> Error {
+fn table_error(path: &Path, error: impl std::fmt::Display) -> Error {
     Error::engine("a table file", path, error)
 }
 

@@ -2,14 +2,14 @@
 //!
 //! RocksDB neither knows the size of the blobs in a key range, nor frees them without further writes. So:
 //!
-//! 1. For each large value, the column family [`SIZES`] has the same key with padding: a fixed part of the value's
+//! 1. For each large value, the column family [`SIZES_FAMILY`] has the same key with padding: a fixed part of the value's
 //!    length. RocksDB's size of a range there, multiplied, is the size of the range's blobs.
 //! 2. Deletes add up the bytes of the blobs that they hit. Once these are many, a *pass* compacts all tables of the
 //!    family in steps. That drops the references, and so tells RocksDB of the garbage.
 //! 3. Only while a quarter of all bytes is such garbage is RocksDB's blob garbage collection on, and passes repeat.
 //!    Each compaction then moves the live values out of the oldest blob files.
 //!
-//! **Invariant.** No read depends on [`SIZES`]: a wrong entry only makes an estimate wrong. Checked by
+//! **Invariant.** No read depends on [`SIZES_FAMILY`]: a wrong entry only makes an estimate wrong. Checked by
 //! `wrong_sizes_change_no_read`.
 //!
 //! What it does not do: raw values stay in the tables, because the filter for expiry would read every blob in every
@@ -25,8 +25,8 @@ use rocksdb::ColumnFamily as Handle;
 use rocksdb::properties::LIVE_SST_FILES_SIZE;
 
 use super::RocksEngine;
-use super::statistics::{LIVE_BLOB_FILES_SIZE, number};
-use super::view::handle;
+use super::statistics::{LIVE_BLOB_FILES_SIZE, int_property};
+use super::view::family_handle;
 use crate::engine::{ColumnFamily, Engine, KEYS_END, KeyRange, Operation, WriteBatch};
 use crate::planted::planted;
 use crate::{Error, Result};
@@ -34,25 +34,25 @@ use crate::{Error, Result};
 /// Its keys have a timestamp, so a short value does not replace a long one.
 pub(super) const FAMILY: ColumnFamily = ColumnFamily::Default;
 /// Exists from the first start with blob files on. Once it is complete, [`KEYS_END`] has the count of step 2.
-pub(super) const SIZES: &str = "blob-sizes";
+pub(super) const SIZES_FAMILY: &str = "blob-sizes";
 pub(super) const BLOB_BYTES_MIN: usize = 32 << 10;
 /// The bytes of a value for one byte of padding.
 pub(super) const SCALE: usize = 128;
 /// Garbage is collected when it is one part in this many; and the same on a full disk.
-const GARBAGE_PART: u64 = 4;
-const GARBAGE_PART_WHEN_FULL: u64 = 32;
+const GARBAGE_DIVISOR: u64 = 4;
+const GARBAGE_DIVISOR_WHEN_FULL: u64 = 32;
 /// The size of the writes that record existing values.
 const BATCH_BYTES: usize = 1 << 20;
 
 #[derive(Default)]
-pub(super) struct Blobs {
+pub(super) struct BlobState {
     /// The bytes that were deleted and that no finished pass has seen.
-    deleted: AtomicU64,
-    collection: Mutex<Collection>,
+    deleted_bytes: AtomicU64,
+    gc: Mutex<BlobGc>,
 }
 
 #[derive(Default)]
-struct Collection {
+struct BlobGc {
     /// The share of the blob files, oldest first, that compactions empty.
     age_cutoff: f64,
     /// Where the running pass goes on, and the deleted bytes when it began.
@@ -60,20 +60,22 @@ struct Collection {
 }
 
 impl RocksEngine {
-    /// Returns [`SIZES`] if `family` may have blobs.
+    /// Returns [`SIZES_FAMILY`] if `family` may have blobs.
     pub(super) fn blob_sizes(&self, family: ColumnFamily) -> Option<&Handle> {
-        (family == FAMILY).then(|| self.database.cf_handle(SIZES)).flatten()
+        (family == FAMILY).then(|| self.database.cf_handle(SIZES_FAMILY)).flatten()
     }
 
     /// Loads the count. The first start reads all values, because compactions will turn the old ones into blobs too.
     pub(super) fn open_blobs(&self) -> Result<()> {
         let Some(sizes) = self.blob_sizes(FAMILY) else { return Ok(()) };
-        let stored =
-            self.database.get_cf(sizes, KEYS_END).map_err(|error| self.failed("get", error))?;
+        let stored = self
+            .database
+            .get_cf(sizes, KEYS_END)
+            .map_err(|error| self.engine_error("get", error))?;
         planted!(DeletedBlobsForgotten if stored.is_some(), return Ok(()));
         match stored.as_ref().and_then(|bytes| bytes.first_chunk()) {
-            Some(count) => self.blobs.deleted.store(u64::from_be_bytes(*count), Relaxed),
-            None => self.record_blobs_in(FAMILY, &KeyRange::default())?,
+            Some(count) => self.blobs.deleted_bytes.store(u64::from_be_bytes(*count), Relaxed),
+            None => self.record_range_blobs(FAMILY, &KeyRange::default())?,
         }
         Ok(())
     }
@@ -85,7 +87,7 @@ impl RocksEngine {
     }
 
     /// Steps 1 and 2 for `batch`. The changes go into `target`, to be written with it.
-    pub(super) fn record_blobs_of(
+    pub(super) fn record_batch_blobs(
         &self,
         batch: &WriteBatch,
         target: &mut rocksdb::WriteBatch,
@@ -103,14 +105,14 @@ impl RocksEngine {
                     let found = self
                         .database
                         .get_pinned_cf(sizes, key)
-                        .map_err(|error| self.failed("get", error))?;
+                        .map_err(|error| self.engine_error("get", error))?;
                     if found.is_some() || added.contains(key) {
                         target.delete_cf(sizes, key);
                         deleted += found.map_or(0, |padding| (SCALE * padding.len()) as u64);
                     }
                 }
                 Operation::DeleteRange(FAMILY, range) if !range.is_empty() => {
-                    target.delete_range_cf(sizes, &range.start[..], range.end_or_last());
+                    target.delete_range_cf(sizes, &range.start[..], range.end_or_max());
                     deleted += self.blob_size(FAMILY, range)?;
                 }
                 _ => {}
@@ -123,20 +125,20 @@ impl RocksEngine {
     }
 
     /// Steps 1 and 2 for a range whose values came in no batch. Durable.
-    pub(super) fn record_blobs_in(&self, family: ColumnFamily, range: &KeyRange) -> Result<()> {
+    pub(super) fn record_range_blobs(&self, family: ColumnFamily, range: &KeyRange) -> Result<()> {
         let Some(sizes) = self.blob_sizes(family) else { return Ok(()) };
         let (mut batch, replaced) =
             (rocksdb::WriteBatch::default(), self.blob_size(family, range)?);
         if replaced > 0 {
-            batch.delete_range_cf(sizes, &range.start[..], range.end_or_last());
+            batch.delete_range_cf(sizes, &range.start[..], range.end_or_max());
         }
         let write = |batch| {
             self.database
                 .write_opt(batch, &self.synced)
-                .map_err(|error| self.failed("write", error))
+                .map_err(|error| self.engine_error("write", error))
         };
         let view = self.view();
-        let mut cursor = view.cursor_once(family, range)?;
+        let mut cursor = view.uncached_cursor(family, range)?;
         let mut is_valid = cursor.seek_to_first()?;
         while is_valid {
             if cursor.value().len() >= BLOB_BYTES_MIN {
@@ -155,20 +157,19 @@ impl RocksEngine {
         target.put_cf(
             sizes,
             KEYS_END,
-            (self.blobs.deleted.fetch_add(bytes, Relaxed) + bytes).to_be_bytes(),
+            (self.blobs.deleted_bytes.fetch_add(bytes, Relaxed) + bytes).to_be_bytes(),
         );
     }
 
     /// Runs one step of a pass if one is due, blocking until it is done. Returns the bytes that it has freed.
-    pub fn collect_blobs(&self, is_disk_full: bool) -> Result<u64> {
+    pub fn gc_blobs(&self, is_disk_full: bool) -> Result<u64> {
         let Some(sizes) = self.blob_sizes(FAMILY) else { return Ok(0) };
-        let mut collection =
-            self.blobs.collection.lock().expect("nothing panics while it holds this lock");
-        let property = |name: &str| number(&self.database, FAMILY, name);
+        let mut collection = self.blobs.gc.lock().expect("nothing panics while it holds this lock");
+        let property = |name: &str| int_property(&self.database, FAMILY, name);
         let (tables, blobs) =
             (property(LIVE_SST_FILES_SIZE.as_str())?, property(LIVE_BLOB_FILES_SIZE)?);
         let garbage = property("rocksdb.live-blob-file-garbage-size")?;
-        let part = if is_disk_full { GARBAGE_PART_WHEN_FULL } else { GARBAGE_PART };
+        let part = if is_disk_full { GARBAGE_DIVISOR_WHEN_FULL } else { GARBAGE_DIVISOR };
 
         // A pass rewrites all tables, so it moves as many bytes of blobs too. Those need as much free space.
         let live = blobs.saturating_sub(garbage);
@@ -177,34 +178,34 @@ impl RocksEngine {
         planted!(LiveBlobsNeverMoved, let has_garbage = false);
         let age_cutoff =
             if has_garbage { age_cutoff_for(self.database.path(), moved)? } else { 0.0 };
-        let values = handle(&self.database, FAMILY);
+        let values = family_handle(&self.database, FAMILY);
         if age_cutoff != collection.age_cutoff {
             let option = ("blob_garbage_collection_age_cutoff", &*age_cutoff.to_string());
             self.database
                 .set_options_cf(values, &[option])
-                .map_err(|error| self.failed("an option", error))?;
+                .map_err(|error| self.engine_error("an option", error))?;
             collection.age_cutoff = age_cutoff;
         }
 
         // Without moves, a pass costs only the tables. So it is due long before the deleted blobs are worth moves.
-        let deleted = self.blobs.deleted.load(Relaxed);
+        let deleted = self.blobs.deleted_bytes.load(Relaxed);
         let is_due = has_garbage || deleted > (tables + blobs / 4) / part;
         let Some((start, seen)) =
             collection.pass.take().or(is_due.then(|| (Bytes::new(), deleted)))
         else {
             return Ok(0);
         };
-        let range = self.spans.few_from(FAMILY, start);
-        self.compact(values, &range.start, range.end_or_last());
+        let range = self.spans.compaction_range_from(FAMILY, start);
+        self.compact(values, &range.start, range.end_or_max());
         if seen > 0 {
-            self.compact(sizes, &range.start, range.end_or_last());
+            self.compact(sizes, &range.start, range.end_or_max());
         }
         if range.end.is_empty() {
-            let left = self.blobs.deleted.fetch_sub(seen, Relaxed) - seen;
+            let left = self.blobs.deleted_bytes.fetch_sub(seen, Relaxed) - seen;
             // A compaction returns no error. If it has met corruption, the next write fails.
-            self.database
-                .put_cf(sizes, KEYS_END, left.to_be_bytes())
-                .map_err(|error| self.corruption.judge("write", self.database.path(), error))?;
+            self.database.put_cf(sizes, KEYS_END, left.to_be_bytes()).map_err(|error| {
+                self.corruption_policy.handle_error("write", self.database.path(), error)
+            })?;
         } else {
             collection.pass = Some((range.end, seen));
         }

@@ -22,21 +22,21 @@ use rocksdb::properties::LIVE_SST_FILES_SIZE;
 use rocksdb::{ErrorKind, ReadOptions};
 
 use super::RocksEngine;
-use super::statistics::number;
-use super::view::{handle, tombstones_skipped};
+use super::statistics::int_property;
+use super::view::{family_handle, tombstones_skipped};
 use crate::Result;
 use crate::engine::{ColumnFamily, KeyRange, Operation, WriteBatch};
 
 /// The other two are small, and written so often that RocksDB keeps them compact.
 const FAMILIES: [ColumnFamily; 3] = [ColumnFamily::Default, ColumnFamily::Write, ColumnFamily::Raw];
 /// The share of garbage at which a span is compacted.
-const GARBAGE_MIN: f64 = 0.2;
+const GARBAGE_RATIO_MIN: f64 = 0.2;
 /// A span is sampled again when one in this many of its bytes or pairs has changed.
-const CHANGE: u64 = 16;
+const RESAMPLE_DIVISOR: u64 = 16;
 /// The spans of a family that one step looks at.
 const SPANS_PER_STEP: usize = 64;
 /// This many spans are about as large as the first level.
-const SPANS_TOGETHER: usize = 4;
+const SPANS_PER_COMPACTION: usize = 4;
 /// A span is halved this many times for its samples.
 const HALVINGS: u32 = 3;
 /// Limits of one sample.
@@ -55,7 +55,7 @@ pub(super) struct Spans(Mutex<BTreeMap<ColumnFamily, BTreeMap<Bytes, Span>>>);
 struct Span {
     /// The size of the family when the span was last looked at, and the number of that look.
     family_bytes: u64,
-    turn: u64,
+    last_check: u64,
     /// Its size and its estimated pairs when it was sampled.
     bytes: u64,
     pairs: u64,
@@ -63,23 +63,23 @@ struct Span {
     deletes: u64,
     deletes_seen: u64,
     /// The second from which on it is worth a compaction.
-    due: Option<u64>,
+    due_at: Option<u64>,
 }
 
 impl Span {
     /// A few deletes may have freed most of the bytes. They are worth a sample once no more follow.
-    fn has_come_to_rest(&self) -> bool {
+    fn have_deletes_stopped(&self) -> bool {
         self.deletes > 0 && self.deletes == self.deletes_seen
     }
 
     fn has_many_deletes(&self) -> bool {
-        self.deletes > self.pairs / CHANGE
+        self.deletes > self.pairs / RESAMPLE_DIVISOR
     }
 }
 
 /// The samples of a span.
 #[derive(Default)]
-struct Estimate {
+struct GarbageEstimate {
     pairs: u64,
     /// Bytes by the second in which they become garbage; 0 for those that are deleted.
     garbage: BTreeMap<u64, f64>,
@@ -97,7 +97,7 @@ impl Spans {
                 Operation::Put(..) => continue,
                 Operation::Delete(family, key) => (family, key, &key[..], 1),
                 Operation::DeleteRange(family, range) => {
-                    (family, &range.start, range.end_or_last(), u64::MAX)
+                    (family, &range.start, range.end_or_max(), u64::MAX)
                 }
             };
             let Some(spans) = families.get_mut(family) else { continue };
@@ -111,14 +111,14 @@ impl Spans {
     }
 
     /// Returns a range from `start` on whose tables make one compaction.
-    pub(super) fn few_from(&self, family: ColumnFamily, start: Bytes) -> KeyRange {
-        let end = self.with(family, |spans| {
-            spans.range(start.clone()..).nth(SPANS_TOGETHER).map(|it| it.0.clone())
+    pub(super) fn compaction_range_from(&self, family: ColumnFamily, start: Bytes) -> KeyRange {
+        let end = self.with_family(family, |spans| {
+            spans.range(start.clone()..).nth(SPANS_PER_COMPACTION).map(|it| it.0.clone())
         });
         KeyRange { start, end: end.unwrap_or_default() }
     }
 
-    fn with<T>(
+    fn with_family<T>(
         &self,
         family: ColumnFamily,
         work: impl FnOnce(&mut BTreeMap<Bytes, Span>) -> T,
@@ -145,7 +145,11 @@ impl RocksEngine {
             self.check_spans(family)?;
             if let Some(range) = self.take_due(family) {
                 let before = self.size_without_blobs(family, &range);
-                self.compact(handle(&self.database, family), &range.start, range.end_or_last());
+                self.compact(
+                    family_handle(&self.database, family),
+                    &range.start,
+                    range.end_or_max(),
+                );
                 freed += before.saturating_sub(self.size_without_blobs(family, &range));
             }
         }
@@ -153,20 +157,20 @@ impl RocksEngine {
     }
 
     fn size_without_blobs(&self, family: ColumnFamily, range: &KeyRange) -> u64 {
-        self.size_in_tables(handle(&self.database, family), range)
+        self.size_in_tables(family_handle(&self.database, family), range)
     }
 
     /// Step 2, for the spans that have waited longest. Those with many deletes get up to half of the places.
     fn check_spans(&self, family: ColumnFamily) -> Result<()> {
-        let family_bytes = number(&self.database, family, LIVE_SST_FILES_SIZE)?;
+        let family_bytes = int_property(&self.database, family, LIVE_SST_FILES_SIZE)?;
         let (mut deleted, mut others, mut turn) = (Vec::new(), Vec::new(), 0);
-        self.spans.with(family, |spans| {
+        self.spans.with_family(family, |spans| {
             for (start, span) in spans {
-                turn = turn.max(span.turn + 1);
+                turn = turn.max(span.last_check + 1);
                 if span.has_many_deletes() {
-                    deleted.push((span.turn, start.clone()));
+                    deleted.push((span.last_check, start.clone()));
                 } else if span.family_bytes != family_bytes || span.deletes > 0 {
-                    others.push((span.turn, start.clone()));
+                    others.push((span.last_check, start.clone()));
                 }
             }
         });
@@ -187,12 +191,13 @@ impl RocksEngine {
         family: ColumnFamily,
         start: Bytes,
         family_bytes: u64,
-        turn: u64,
+        last_check: u64,
     ) -> Result<Vec<Bytes>> {
-        let (old, end) = self.spans.with(family, |spans| {
+        let (old, end) = self.spans.with_family(family, |spans| {
             let span = spans.get_mut(&start).expect("only its own check removes a span");
             let old = *span;
-            (span.family_bytes, span.turn, span.deletes_seen) = (family_bytes, turn, span.deletes);
+            (span.family_bytes, span.last_check, span.deletes_seen) =
+                (family_bytes, last_check, span.deletes);
             (old, end_of(spans, &start))
         });
         let range = KeyRange { start: start.clone(), end };
@@ -202,35 +207,40 @@ impl RocksEngine {
             && let Some(halves) = self.halve(family, &range, bytes)
         {
             let starts = halves.map(|half| half.start);
-            self.spans
-                .with(family, |spans| spans.extend(starts.clone().map(|it| (it, Span::default()))));
+            self.spans.with_family(family, |spans| {
+                spans.extend(starts.clone().map(|it| (it, Span::default())))
+            });
             return Ok(starts.into());
         }
-        if bytes < file / CHANGE {
+        if bytes < file / RESAMPLE_DIVISOR {
             // Too small for a compaction of its own. It joins the span before it, which is looked at again.
-            self.spans.with(family, |spans| match spans.range_mut(..start.clone()).next_back() {
-                Some((_, before)) => {
-                    before.family_bytes = 0;
-                    spans.remove(&start)
+            self.spans.with_family(family, |spans| {
+                match spans.range_mut(..start.clone()).next_back() {
+                    Some((_, before)) => {
+                        before.family_bytes = 0;
+                        spans.remove(&start)
+                    }
+                    None => {
+                        spans.insert(start, Span { family_bytes, last_check, ..Span::default() })
+                    }
                 }
-                None => spans.insert(start, Span { family_bytes, turn, ..Span::default() }),
             });
         } else if old.has_many_deletes()
-            || old.has_come_to_rest()
-            || bytes.abs_diff(old.bytes) > old.bytes / CHANGE
+            || old.have_deletes_stopped()
+            || bytes.abs_diff(old.bytes) > old.bytes / RESAMPLE_DIVISOR
         {
             // Deletes that arrive during the sampling count for the next one.
-            let fresh = Span { family_bytes, turn, bytes, ..Span::default() };
-            self.spans.with(family, |spans| spans.insert(start.clone(), fresh));
-            let mut estimate = Estimate::default();
+            let fresh = Span { family_bytes, last_check, bytes, ..Span::default() };
+            self.spans.with_family(family, |spans| spans.insert(start.clone(), fresh));
+            let mut estimate = GarbageEstimate::default();
             self.estimate(family, &range, HALVINGS, &mut estimate)?;
-            let mut missing = GARBAGE_MIN * bytes as f64;
+            let mut missing = GARBAGE_RATIO_MIN * bytes as f64;
             let due = estimate.garbage.into_iter().find_map(|(second, bytes)| {
                 missing -= bytes;
                 (missing <= 0.0).then_some(second)
             });
-            self.spans.with(family, |spans| {
-                spans.entry(start).and_modify(|it| (it.pairs, it.due) = (estimate.pairs, due));
+            self.spans.with_family(family, |spans| {
+                spans.entry(start).and_modify(|it| (it.pairs, it.due_at) = (estimate.pairs, due));
             });
         }
         Ok(Vec::new())
@@ -243,12 +253,12 @@ impl RocksEngine {
             .config
             .merge_size_max
             .map_or(2 * self.config.level_base_size.bytes(), |it| it.bytes());
-        self.spans.with(family, |spans| {
+        self.spans.with_family(family, |spans| {
             let (mut run, mut largest) = (None::<(u64, &Bytes, &Bytes)>, None);
             for (start, span) in spans.iter() {
                 let (bytes, first, _) =
                     run.filter(|(bytes, ..)| *bytes < bytes_max).unwrap_or((0, start, start));
-                run = span.due.is_some_and(|due| due <= now).then_some((
+                run = span.due_at.is_some_and(|due| due <= now).then_some((
                     bytes + span.bytes,
                     first,
                     start,
@@ -256,7 +266,7 @@ impl RocksEngine {
                 largest = largest.max(run);
             }
             let (first, last) = largest.map(|(_, first, last)| (first.clone(), last.clone()))?;
-            spans.range_mut::<Bytes, _>(&first..=&last).for_each(|(_, span)| span.due = None);
+            spans.range_mut::<Bytes, _>(&first..=&last).for_each(|(_, span)| span.due_at = None);
             Some(KeyRange { start: first, end: end_of(spans, &last) })
         })
     }
@@ -272,7 +282,7 @@ impl RocksEngine {
             let mut byte = 0_u8;
             for bit in (0..8).rev() {
                 let end = [&bound[..], &[byte | 1 << bit]].concat();
-                if &end[..] < range.end_or_last() {
+                if &end[..] < range.end_or_max() {
                     let size =
                         self.size_without_blobs(family, &KeyRange::new(range.start.clone(), end));
                     if size <= bytes / 2 {
@@ -301,7 +311,7 @@ impl RocksEngine {
         family: ColumnFamily,
         range: &KeyRange,
         halvings: u32,
-        estimate: &mut Estimate,
+        estimate: &mut GarbageEstimate,
     ) -> Result<()> {
         let bytes = self.size_without_blobs(family, range);
         if halvings > 0
@@ -320,14 +330,15 @@ impl RocksEngine {
         family: ColumnFamily,
         range: &KeyRange,
         bytes: u64,
-        estimate: &mut Estimate,
+        estimate: &mut GarbageEstimate,
     ) -> Result<()> {
         let mut options = ReadOptions::default();
         options.fill_cache(false);
         options.set_total_order_seek(true);
         options.set_max_skippable_internal_keys(SAMPLE_SKIPS);
-        options.set_iterate_upper_bound(range.end_or_last());
-        let mut pairs = self.database.raw_iterator_cf_opt(handle(&self.database, family), options);
+        options.set_iterate_upper_bound(range.end_or_max());
+        let mut pairs =
+            self.database.raw_iterator_cf_opt(family_handle(&self.database, family), options);
         let expiry = self.raw_expiry.as_ref().filter(|_| family == ColumnFamily::Raw);
         // The first block counts for this range, even if its last value lies before it.
         pairs.seek_for_prev(&range.start);
@@ -344,7 +355,11 @@ impl RocksEngine {
         }
         let live_share = match pairs.status() {
             Err(error) if error.kind() != ErrorKind::Incomplete => {
-                return Err(self.corruption.judge("sampling", self.database.path(), error));
+                return Err(self.corruption_policy.handle_error(
+                    "sampling",
+                    self.database.path(),
+                    error,
+                ));
             }
             // Too many tombstones in a row, or nothing else.
             Err(_) => 0.0,

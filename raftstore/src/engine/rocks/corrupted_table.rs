@@ -6,7 +6,7 @@
 use skerry_proto::metapb::Region;
 
 use super::RocksEngine;
-use super::view::handle;
+use super::view::family_handle;
 use crate::engine::ColumnFamily;
 use crate::engine::keys::DataSpace;
 use crate::{Error, Result};
@@ -28,7 +28,7 @@ impl CorruptedTable {
     }
 
     /// Whether dropping the table may change the region's data.
-    pub fn touches(&self, region: &Region) -> bool {
+    pub fn overlaps(&self, region: &Region) -> bool {
         DataSpace::ALL.into_iter().any(|space| {
             let (start, end) = space.range(&region.start_key, &region.end_key);
             start <= self.last && end > self.first
@@ -39,7 +39,7 @@ impl CorruptedTable {
 impl RocksEngine {
     /// Returns the table whose path occurs in an error's `text`, if it can be dropped.
     pub fn corrupted_table(&self, text: &str) -> Result<Option<CorruptedTable>> {
-        let files = self.database.live_files().map_err(|error| self.failed("list", error))?;
+        let files = self.database.live_files().map_err(|error| self.engine_error("list", error))?;
         let directory = self.database.path().display().to_string();
         let named =
             files.into_iter().find(|file| text.contains(&format!("{directory}{}", file.name)));
@@ -55,7 +55,7 @@ impl RocksEngine {
 
     /// Whether an error's `text` names a table of this engine that it no longer has.
     pub fn has_dropped(&self, text: &str) -> Result<bool> {
-        let files = self.database.live_files().map_err(|error| self.failed("list", error))?;
+        let files = self.database.live_files().map_err(|error| self.engine_error("list", error))?;
         let directory = format!("{}/", self.database.path().display());
         let is_table = |rest: &str| {
             rest.trim_start_matches(|it: char| it.is_ascii_digit()).starts_with(".sst")
@@ -66,10 +66,10 @@ impl RocksEngine {
 
     /// Older values of the table's keys may show again, so all regions that it touches must have been given up.
     pub fn drop_table(&self, table: &CorruptedTable) -> Result<()> {
-        let handle = handle(&self.database, table.family);
+        let handle = family_handle(&self.database, table.family);
         let dropped = self.database.delete_file_in_range_cf(handle, &table.first, &table.last);
-        dropped.map_err(|error| self.failed("dropping a table", error))?;
-        let files = self.database.live_files().map_err(|error| self.failed("list", error))?;
+        dropped.map_err(|error| self.engine_error("dropping a table", error))?;
+        let files = self.database.live_files().map_err(|error| self.engine_error("list", error))?;
         match files.iter().any(|file| file.name.ends_with(&table.name)) {
             // A compaction is reading it, and is bound to fail.
             true => Err(Error::Corrupted {

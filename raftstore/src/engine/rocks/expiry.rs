@@ -36,17 +36,17 @@ impl fmt::Debug for RawExpiry {
 }
 
 /// Creates one filter per compaction.
-pub(super) struct ExpiryFilters {
+pub(super) struct ExpiryFilterFactory {
     expiry: RawExpiry,
 }
 
-impl ExpiryFilters {
-    pub(super) fn new(expiry: RawExpiry) -> ExpiryFilters {
-        ExpiryFilters { expiry }
+impl ExpiryFilterFactory {
+    pub(super) fn new(expiry: RawExpiry) -> ExpiryFilterFactory {
+        ExpiryFilterFactory { expiry }
     }
 }
 
-impl CompactionFilterFactory for ExpiryFilters {
+impl CompactionFilterFactory for ExpiryFilterFactory {
     type Filter = ExpiryFilter;
 
     fn create(&mut self, _: CompactionFilterContext) -> ExpiryFilter {

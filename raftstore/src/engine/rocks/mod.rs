@@ -35,14 +35,14 @@ use rocksdb::{
 pub use self::corrupted_table::CorruptedTable;
 pub use self::expiry::RawExpiry;
 pub use self::statistics::{FamilyStatistics, Statistics};
-use self::view::{OpenViews, RocksView, WhenCorrupted, get, handle};
-use super::empty_ranges::EmptyRanges;
+use self::view::{CorruptionPolicy, OpenViews, RocksView, family_handle, get};
+use super::empty_ranges::EmptyRangeCache;
 use super::{
     ColumnFamily, Durability, Engine, KeyRange, Operation, TableWriter, View, WriteBatch,
     torn_manifest, torn_wal,
 };
 use crate::config::RocksConfig;
-use crate::engine::disk::Disk;
+use crate::engine::disk::DiskStats;
 use crate::planted::planted;
 use crate::{Error, Result};
 
@@ -68,16 +68,16 @@ const EMPTY_RANGE_STEPS_MIN: u64 = 64;
 pub struct RocksEngine {
     database: Arc<DB>,
     config: RocksConfig,
-    shared: options::Shared,
+    shared: options::SharedMemory,
     open_views: Arc<OpenViews>,
-    empty_ranges: Arc<EmptyRanges>,
+    empty_ranges: Arc<EmptyRangeCache>,
     spans: compaction_check::Spans,
-    blobs: blobs::Blobs,
+    blobs: blobs::BlobState,
     raw_expiry: Option<RawExpiry>,
-    read: view::GetOptions,
+    get_options: view::GetOptions,
     buffered: WriteOptions,
     synced: WriteOptions,
-    corruption: WhenCorrupted,
+    corruption_policy: CorruptionPolicy,
 }
 
 impl RocksEngine {
@@ -91,26 +91,27 @@ impl RocksEngine {
     ) -> Result<RocksEngine> {
         config.validate()?;
         std::fs::create_dir_all(directory).map_err(|error| Error::directory(directory, error))?;
-        let disk = Disk::of(directory).map_err(|error| Error::directory(directory, error))?;
-        let config = &config.clone().fitting(disk.capacity);
+        let disk =
+            DiskStats::for_path(directory).map_err(|error| Error::directory(directory, error))?;
+        let config = &config.clone().scaled_for_disk(disk.capacity);
         let fresh = is_fresh(directory)?;
-        torn_manifest::drop_torn_end(directory)?;
-        torn_wal::drop_holes(directory)?;
-        let shared = options::Shared::new(config);
+        torn_manifest::truncate_torn_tail(directory)?;
+        torn_wal::truncate_at_first_hole(directory)?;
+        let shared = options::SharedMemory::new(config);
         let database_options = options::database(config, &shared, fresh);
         let existing =
             if fresh { Vec::new() } else { existing_families(directory, &database_options)? };
         let has_blobs =
-            config.enable_blob_files || existing.iter().any(|name| name == blobs::SIZES);
+            config.enable_blob_files || existing.iter().any(|name| name == blobs::SIZES_FAMILY);
         let sizes = has_blobs.then(|| {
-            ColumnFamilyDescriptor::new(blobs::SIZES, options::blob_sizes(config, &shared))
+            ColumnFamilyDescriptor::new(blobs::SIZES_FAMILY, options::blob_sizes(config, &shared))
         });
         let families = ColumnFamily::ALL.into_iter().map(|family| {
             let options = options::family(config, family, Some(&shared), raw_expiry.as_ref());
             ColumnFamilyDescriptor::new(family.name(), options)
         });
         let database = DB::open_cf_descriptors(&database_options, directory, families.chain(sizes))
-            .map_err(|error| open_failed(directory, &error))?;
+            .map_err(|error| open_error(directory, &error))?;
         let mut synced = WriteOptions::default();
         synced.set_sync(true);
         let engine = RocksEngine {
@@ -118,22 +119,22 @@ impl RocksEngine {
             config: config.clone(),
             shared,
             open_views: Arc::default(),
-            empty_ranges: EmptyRanges::new(EMPTY_RANGE_STEPS_MIN),
+            empty_ranges: EmptyRangeCache::new(EMPTY_RANGE_STEPS_MIN),
             spans: compaction_check::Spans::new(),
-            blobs: blobs::Blobs::default(),
+            blobs: blobs::BlobState::default(),
             raw_expiry,
-            read: view::GetOptions::default(),
+            get_options: view::GetOptions::default(),
             buffered: WriteOptions::default(),
             synced,
-            corruption: WhenCorrupted::ReturnError,
+            corruption_policy: CorruptionPolicy::ReturnError,
         };
         engine.open_blobs()?;
         Ok(engine)
     }
 
     /// Makes reading a corrupted block terminate the process. For stores whose data is replicated.
-    pub fn ending_when_corrupted(self) -> RocksEngine {
-        RocksEngine { corruption: WhenCorrupted::Terminate, ..self }
+    pub fn with_exit_on_corruption(self) -> RocksEngine {
+        RocksEngine { corruption_policy: CorruptionPolicy::Terminate, ..self }
     }
 
     /// Shuts down cleanly: waits for all views to be dropped, syncs, flushes so that the next start has no WAL to
@@ -144,10 +145,10 @@ impl RocksEngine {
             .wait_until_empty(timeout)
             .map_err(|reason| Error::Engine { operation: "closing the data engine", reason })?;
         self.sync()?;
-        let handles = ColumnFamily::ALL.map(|family| handle(&self.database, family));
+        let handles = ColumnFamily::ALL.map(|family| family_handle(&self.database, family));
         let handles = Vec::from_iter(handles.into_iter().chain(self.blob_sizes(blobs::FAMILY)));
         let flushed = self.database.flush_cfs_opt(&handles, &FlushOptions::default());
-        flushed.map_err(|error| self.failed("flush", error))?;
+        flushed.map_err(|error| self.engine_error("flush", error))?;
         self.database.cancel_all_background_work(true);
         Ok(())
     }
@@ -155,15 +156,17 @@ impl RocksEngine {
     /// Takes the sizes of the block cache and the write buffers, and the limits that stall writers. Blocks on the disk.
     pub fn reconfigure(&self, config: &RocksConfig) -> Result<()> {
         let directory = self.database.path();
-        let disk = Disk::of(directory).map_err(|error| Error::directory(directory, error))?;
-        let config = config.clone().fitting(disk.capacity);
-        self.shared.block_cache.clone().set_capacity(config.block_cache_size.length());
-        self.shared.write_buffers.set_buffer_size(config.write_buffers_total_size.length());
+        let disk =
+            DiskStats::for_path(directory).map_err(|error| Error::directory(directory, error))?;
+        let config = config.clone().scaled_for_disk(disk.capacity);
+        self.shared.block_cache.clone().set_capacity(config.block_cache_size.as_usize());
+        self.shared.write_buffers.set_buffer_size(config.write_buffers_total_size.as_usize());
         ColumnFamily::ALL.into_iter().try_for_each(|family| {
             let options = options::online(&config, family);
             let options = options.each_ref().map(|(name, value)| (*name, value.as_str()));
-            let changed = self.database.set_options_cf(handle(&self.database, family), &options);
-            changed.map_err(|error| self.failed("changing options", error))
+            let changed =
+                self.database.set_options_cf(family_handle(&self.database, family), &options);
+            changed.map_err(|error| self.engine_error("changing options", error))
         })
     }
 
@@ -175,20 +178,20 @@ impl RocksEngine {
     /// Flushes a family's memtables to level 0.
     #[cfg(test)]
     pub(crate) fn flush(&self, family: ColumnFamily) {
-        self.database.flush_cf(handle(&self.database, family)).expect("flush");
+        self.database.flush_cf(family_handle(&self.database, family)).expect("flush");
     }
 
     /// Compacts a whole family into the last level.
     #[cfg(test)]
-    pub(crate) fn settle(&self, family: ColumnFamily) {
-        let (handle, all) = (handle(&self.database, family), None::<&[u8]>);
+    pub(crate) fn compact_fully(&self, family: ColumnFamily) {
+        let (handle, all) = (family_handle(&self.database, family), None::<&[u8]>);
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
         self.database.compact_range_cf_opt(handle, all, all, &options);
     }
 
     fn sync(&self) -> Result<()> {
-        self.database.flush_wal(true).map_err(|error| self.failed("sync", error))
+        self.database.flush_wal(true).map_err(|error| self.engine_error("sync", error))
     }
 
     fn write_batch(&self, batch: &WriteBatch, options: &WriteOptions) -> Result<()> {
@@ -197,22 +200,24 @@ impl RocksEngine {
         for operation in batch.operations() {
             match operation {
                 Operation::Put(family, key, value) => {
-                    target.put_cf(handle(&self.database, *family), key, value);
+                    target.put_cf(family_handle(&self.database, *family), key, value);
                 }
                 Operation::Delete(family, key) => {
-                    target.delete_cf(handle(&self.database, *family), key);
+                    target.delete_cf(family_handle(&self.database, *family), key);
                 }
                 Operation::DeleteRange(family, range) if !range.is_empty() => {
-                    let (start, end) = (&range.start[..], range.end_or_last());
-                    target.delete_range_cf(handle(&self.database, *family), start, end);
+                    let (start, end) = (&range.start[..], range.end_or_max());
+                    target.delete_range_cf(family_handle(&self.database, *family), start, end);
                 }
                 // RocksDB refuses a reversed range.
                 Operation::DeleteRange(..) => {}
             }
         }
-        self.record_blobs_of(batch, &mut target)?;
+        self.record_batch_blobs(batch, &mut target)?;
         let _writing = self.empty_ranges.begin_write(batch);
-        self.database.write_opt(target, options).map_err(|error| self.failed("write", error))?;
+        self.database
+            .write_opt(target, options)
+            .map_err(|error| self.engine_error("write", error))?;
         self.spans.count_deletes(batch);
         Ok(())
     }
@@ -223,7 +228,7 @@ impl RocksEngine {
         if range.is_empty() {
             return 0;
         }
-        let ranges = [Range::new(&range.start, range.end_or_last())];
+        let ranges = [Range::new(&range.start, range.end_or_max())];
         let sizes = self.database.get_approximate_sizes_cf(family, &ranges);
         sizes.iter().sum()
     }
@@ -237,7 +242,7 @@ impl RocksEngine {
         options.set_read_tier(ReadTier::Memtable);
         options.set_total_order_seek(true);
         options.set_iterate_lower_bound(&range.start[..]);
-        options.set_iterate_upper_bound(range.end_or_last());
+        options.set_iterate_upper_bound(range.end_or_max());
         let mut iterator = self.database.raw_iterator_cf_opt(family, options);
         let mut size = 0;
         iterator.seek_to_first();
@@ -245,7 +250,7 @@ impl RocksEngine {
             size += (key.len() + value.len()) as u64;
             iterator.next();
         }
-        iterator.status().map_err(|error| self.failed("buffered size", error))?;
+        iterator.status().map_err(|error| self.engine_error("buffered size", error))?;
         Ok(size)
     }
 
@@ -258,14 +263,20 @@ impl RocksEngine {
         self.database.compact_range_cf_opt(family, Some(first), Some(last), &options);
     }
 
-    fn failed(&self, operation: &'static str, error: rocksdb::Error) -> Error {
+    fn engine_error(&self, operation: &'static str, error: rocksdb::Error) -> Error {
         Error::engine(operation, self.database.path(), error)
     }
 }
 
 impl Engine for RocksEngine {
     fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
-        get(&self.database, family, key, self.read.at(None), self.corruption)
+        get(
+            &self.database,
+            family,
+            key,
+            self.get_options.for_snapshot(None),
+            self.corruption_policy,
+        )
     }
 
     fn view(&self) -> Arc<dyn View> {
@@ -273,7 +284,7 @@ impl Engine for RocksEngine {
             self.database.clone(),
             self.open_views.clone(),
             self.empty_ranges.for_view(),
-            self.corruption,
+            self.corruption_policy,
         ))
     }
 
@@ -291,15 +302,15 @@ impl Engine for RocksEngine {
         if range.is_empty() {
             return Ok(());
         }
-        let last = key_below(range.end_or_last());
+        let last = key_below(range.end_or_max());
         // RocksDB would not count the blobs of a dropped table as garbage.
         let has_blobs = self.blob_sizes(family).is_some();
         planted!(TableWithBlobsDropped, let has_blobs = false);
         if range.start[..] <= last[..] && !has_blobs {
-            let handle = handle(&self.database, family);
+            let handle = family_handle(&self.database, family);
             let dropped =
                 self.database.delete_file_in_range_cf(handle, &range.start[..], &last[..]);
-            dropped.map_err(|error| self.failed("dropping files of a range", error))?;
+            dropped.map_err(|error| self.engine_error("dropping files of a range", error))?;
         }
         // Cover the rest: files that extend beyond the range, level 0 and memtables. This must come after dropping
         // files, because the tombstone must outlive everything it hides.
@@ -330,13 +341,16 @@ impl Engine for RocksEngine {
         let _writing = self.empty_ranges.begin_ingest(family, ranges);
         table::ingest(&self.database, family, tables)?;
         planted!(IngestedBlobsNotSized, return Ok(()));
-        ranges.iter().try_for_each(|range| self.record_blobs_in(family, range))
+        ranges.iter().try_for_each(|range| self.record_range_blobs(family, range))
     }
 
     fn is_behind_with_compaction(&self, family: ColumnFamily) -> Result<bool> {
         let number = |name: &PropName| {
-            let value = self.database.property_int_value_cf(handle(&self.database, family), name);
-            value.map(Option::unwrap_or_default).map_err(|error| self.failed("a property", error))
+            let value =
+                self.database.property_int_value_cf(family_handle(&self.database, family), name);
+            value
+                .map(Option::unwrap_or_default)
+                .map_err(|error| self.engine_error("a property", error))
         };
         // With fewer than four files, no compaction of level 0 would ever come.
         let files_max = (self.config.level0_slowdown_files / 2).max(4);
@@ -346,18 +360,18 @@ impl Engine for RocksEngine {
     }
 
     fn table_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
-        Ok(self.size_in_tables(handle(&self.database, family), range)
+        Ok(self.size_in_tables(family_handle(&self.database, family), range)
             + self.blob_size(family, range)?)
     }
 
-    fn buffered_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
-        self.size_in_memtables(handle(&self.database, family), range)
+    fn memtable_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
+        self.size_in_memtables(family_handle(&self.database, family), range)
     }
 
     fn checkpoint(&self, path: &Path) -> Result<()> {
         let checkpoint = Checkpoint::new(&self.database);
         let written = checkpoint.and_then(|checkpoint| checkpoint.create_checkpoint(path));
-        written.map_err(|error| self.failed("checkpoint", error))
+        written.map_err(|error| self.engine_error("checkpoint", error))
     }
 }
 
@@ -400,9 +414,9 @@ fn is_fresh(directory: &Path) -> Result<bool> {
 
 /// Fails for a family that this version does not know, which would be left out of every write and every view.
 fn existing_families(directory: &Path, options: &Options) -> Result<Vec<String>> {
-    let names = DB::list_cf(options, directory).map_err(|error| open_failed(directory, &error))?;
+    let names = DB::list_cf(options, directory).map_err(|error| open_error(directory, &error))?;
     let known = |name: &String| {
-        name == blobs::SIZES || ColumnFamily::ALL.iter().any(|family| family.name() == name)
+        name == blobs::SIZES_FAMILY || ColumnFamily::ALL.iter().any(|family| family.name() == name)
     };
     match names.iter().find(|name| !known(name)) {
         None => Ok(names),
@@ -417,7 +431,7 @@ fn existing_families(directory: &Path, options: &Options) -> Result<Vec<String>>
 }
 
 /// Classifies a failure to open `directory`: locked, unusable, corrupted or other.
-fn open_failed(directory: &Path, error: &rocksdb::Error) -> Error {
+fn open_error(directory: &Path, error: &rocksdb::Error) -> Error {
     let reason = error.to_string();
     let mentions = |part: &str| reason.contains(part);
     if mentions("lock file") || mentions("lock hold by current process") {

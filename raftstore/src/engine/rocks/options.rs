@@ -7,7 +7,7 @@ use rocksdb::{
 use skerry_base::config::ByteSize;
 
 use super::blobs;
-use super::expiry::{ExpiryFilters, RawExpiry};
+use super::expiry::{ExpiryFilterFactory, RawExpiry};
 use crate::config::{Compression, RocksConfig};
 use crate::engine::{ColumnFamily, TIMESTAMP_BYTES};
 
@@ -23,22 +23,22 @@ const MANIFEST_BYTES_MAX: usize = 16 << 20;
 const ARENA_BLOCK_BYTES_MAX: u64 = 256 << 10;
 
 /// Files of family `raw` are compacted at least this often, to drop expired pairs even in ranges without writes.
-const RAW_REWRITE_SECONDS: u64 = 7 * 24 * 3600;
+const RAW_PERIODIC_COMPACTION_SECONDS: u64 = 7 * 24 * 3600;
 
 /// Memory limits shared by all column families.
-pub(super) struct Shared {
+pub(super) struct SharedMemory {
     pub(super) block_cache: Cache,
     pub(super) write_buffers: WriteBufferManager,
 }
 
-impl Shared {
-    pub(super) fn new(config: &RocksConfig) -> Shared {
-        Shared {
-            block_cache: Cache::new_lru_cache(config.block_cache_size.length()),
+impl SharedMemory {
+    pub(super) fn new(config: &RocksConfig) -> SharedMemory {
+        SharedMemory {
+            block_cache: Cache::new_lru_cache(config.block_cache_size.as_usize()),
             // Without stalls: near the limit it flushes early, and the ordinary limits slow writers
             // down.
             write_buffers: WriteBufferManager::new_write_buffer_manager(
-                config.write_buffers_total_size.length(),
+                config.write_buffers_total_size.as_usize(),
                 false,
             ),
         }
@@ -49,10 +49,10 @@ impl Shared {
 const RANGE_TOMBSTONES_MAX: &str = "memtable_max_range_deletions=128";
 /// The share of a memtable used for its bloom filter: 30 bits per key with a short value. It is allocated up front and
 /// held even while idle.
-const BUFFER_FILTER_RATIO: f64 = 0.02;
+const MEMTABLE_BLOOM_RATIO: f64 = 0.02;
 
 /// Options of the database as a whole.
-pub(super) fn database(config: &RocksConfig, shared: &Shared, create: bool) -> Options {
+pub(super) fn database(config: &RocksConfig, shared: &SharedMemory, create: bool) -> Options {
     let mut options = Options::default();
     options.create_if_missing(create);
     options.create_missing_column_families(true);
@@ -105,7 +105,7 @@ pub(super) fn online(config: &RocksConfig, family: ColumnFamily) -> [(&'static s
 pub(super) fn family(
     config: &RocksConfig,
     family: ColumnFamily,
-    shared: Option<&Shared>,
+    shared: Option<&SharedMemory>,
     raw_expiry: Option<&RawExpiry>,
 ) -> Options {
     let online = online(config, family).map(|(name, value)| format!("{name}={value};")).concat();
@@ -130,12 +130,12 @@ pub(super) fn family(
                 user_key,
                 domain,
             ));
-            options.set_memtable_prefix_bloom_ratio(BUFFER_FILTER_RATIO);
+            options.set_memtable_prefix_bloom_ratio(MEMTABLE_BLOOM_RATIO);
         }
         // Every reader and every writer looks for a lock, and hardly ever finds one.
         ColumnFamily::Lock => {
             options.set_memtable_whole_key_filtering(true);
-            options.set_memtable_prefix_bloom_ratio(BUFFER_FILTER_RATIO);
+            options.set_memtable_prefix_bloom_ratio(MEMTABLE_BLOOM_RATIO);
         }
         _ => {}
     }
@@ -143,14 +143,14 @@ pub(super) fn family(
         set_blob_files(&mut options, config, shared);
     }
     if let (ColumnFamily::Raw, Some(expiry)) = (family, raw_expiry) {
-        options.set_compaction_filter_factory(ExpiryFilters::new(expiry.clone()));
-        options.set_periodic_compaction_seconds(RAW_REWRITE_SECONDS);
+        options.set_compaction_filter_factory(ExpiryFilterFactory::new(expiry.clone()));
+        options.set_periodic_compaction_seconds(RAW_PERIODIC_COMPACTION_SECONDS);
     }
     options
 }
 
 /// Not for ingested tables, which hold their values themselves until a compaction moves them.
-fn set_blob_files(options: &mut Options, config: &RocksConfig, shared: &Shared) {
+fn set_blob_files(options: &mut Options, config: &RocksConfig, shared: &SharedMemory) {
     options.set_enable_blob_files(config.enable_blob_files);
     options.set_min_blob_size(blobs::BLOB_BYTES_MIN as u64);
     options.set_blob_file_size(2 * config.write_buffer_size.bytes());
@@ -161,8 +161,8 @@ fn set_blob_files(options: &mut Options, config: &RocksConfig, shared: &Shared) 
     options.set_blob_gc_age_cutoff(0.0);
 }
 
-/// Options of [`blobs::SIZES`]. Each entry is an uncompressed block, so that the size of a range is exact.
-pub(super) fn blob_sizes(config: &RocksConfig, shared: &Shared) -> Options {
+/// Options of [`blobs::SIZES_FAMILY`]. Each entry is an uncompressed block, so that the size of a range is exact.
+pub(super) fn blob_sizes(config: &RocksConfig, shared: &SharedMemory) -> Options {
     let config = RocksConfig {
         block_size: ByteSize((blobs::BLOB_BYTES_MIN / blobs::SCALE) as u64),
         compression_per_level: config.compression_per_level.map(|_| Compression::None),
@@ -181,11 +181,15 @@ fn user_key(key: &[u8]) -> &[u8] {
 }
 
 /// Table file options.
-fn table(config: &RocksConfig, family: ColumnFamily, shared: Option<&Shared>) -> BlockBasedOptions {
+fn table(
+    config: &RocksConfig,
+    family: ColumnFamily,
+    shared: Option<&SharedMemory>,
+) -> BlockBasedOptions {
     let mut table = BlockBasedOptions::default();
     // Family `write` filters by prefix, so it need not add every version as well.
     table.set_whole_key_filtering(family != ColumnFamily::Write);
-    table.set_block_size(config.block_size.length());
+    table.set_block_size(config.block_size.as_usize());
     if config.bloom_filter_bits > 0 {
         table.set_bloom_filter(f64::from(config.bloom_filter_bits), false);
     }

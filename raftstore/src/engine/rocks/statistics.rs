@@ -7,8 +7,8 @@ use rocksdb::properties::{
 };
 use rocksdb::{CStrLike, DB};
 
-use super::options::Shared;
-use super::view::handle;
+use super::options::SharedMemory;
+use super::view::family_handle;
 use crate::engine::ColumnFamily;
 use crate::{Error, Result};
 
@@ -48,9 +48,9 @@ pub struct FamilyStatistics {
     pub estimated_keys: u64,
 }
 
-pub(super) fn collect(database: &DB, shared: &Shared, views: usize) -> Result<Statistics> {
-    let families = ColumnFamily::ALL.into_iter().map(|family| of_family(database, family));
-    let whole = |name: &PropName| number(database, ColumnFamily::Default, name);
+pub(super) fn collect(database: &DB, shared: &SharedMemory, views: usize) -> Result<Statistics> {
+    let families = ColumnFamily::ALL.into_iter().map(|family| family_statistics(database, family));
+    let whole = |name: &PropName| int_property(database, ColumnFamily::Default, name);
     Ok(Statistics {
         families: families.collect::<Result<_>>()?,
         block_cache_bytes: shared.block_cache.get_usage() as u64,
@@ -64,9 +64,9 @@ pub(super) fn collect(database: &DB, shared: &Shared, views: usize) -> Result<St
     })
 }
 
-fn of_family(database: &DB, family: ColumnFamily) -> Result<FamilyStatistics> {
-    let blob_bytes = number(database, family, LIVE_BLOB_FILES_SIZE)?;
-    let number = |name: &PropName| number(database, family, name);
+fn family_statistics(database: &DB, family: ColumnFamily) -> Result<FamilyStatistics> {
+    let blob_bytes = int_property(database, family, LIVE_BLOB_FILES_SIZE)?;
+    let number = |name: &PropName| int_property(database, family, name);
     Ok(FamilyStatistics {
         family,
         memtable_bytes: number(CUR_SIZE_ALL_MEM_TABLES)?,
@@ -77,8 +77,12 @@ fn of_family(database: &DB, family: ColumnFamily) -> Result<FamilyStatistics> {
     })
 }
 
-pub(super) fn number(database: &DB, family: ColumnFamily, name: impl CStrLike) -> Result<u64> {
-    let value = database.property_int_value_cf(handle(database, family), name);
+pub(super) fn int_property(
+    database: &DB,
+    family: ColumnFamily,
+    name: impl CStrLike,
+) -> Result<u64> {
+    let value = database.property_int_value_cf(family_handle(database, family), name);
     let value = value.map_err(|error| Error::engine("a property", database.path(), error))?;
     Ok(value.unwrap_or(0))
 }

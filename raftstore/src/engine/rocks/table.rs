@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use rocksdb::{DB, IngestExternalFileOptions, Options, SstFileWriter};
 use self_cell::self_cell;
 
-use super::view::handle;
+use super::view::family_handle;
 use crate::engine::{ColumnFamily, KEYS_END, KeyRange, TableWriter};
 use crate::{Error, Result};
 
@@ -24,7 +24,7 @@ pub(super) struct RocksTableWriter {
     /// For error messages.
     path: PathBuf,
     /// Whether something was written.
-    begun: bool,
+    has_written: bool,
 }
 
 impl RocksTableWriter {
@@ -34,38 +34,38 @@ impl RocksTableWriter {
             writer.open(path)?;
             Ok(writer)
         });
-        let writer = opened.map_err(|error: rocksdb::Error| failed(path, error))?;
-        Ok(RocksTableWriter { writer, path: path.to_path_buf(), begun: false })
+        let writer = opened.map_err(|error: rocksdb::Error| table_error(path, error))?;
+        Ok(RocksTableWriter { writer, path: path.to_path_buf(), has_written: false })
     }
 
     /// Runs one operation on the writer.
-    fn with(
+    fn with_writer(
         &mut self,
         write: impl FnOnce(&mut SstFileWriter<'_>) -> std::result::Result<(), rocksdb::Error>,
     ) -> Result<()> {
-        self.begun = true;
+        self.has_written = true;
         let result = self.writer.with_dependent_mut(|_, writer| write(writer));
-        result.map_err(|error| failed(&self.path, error))
+        result.map_err(|error| table_error(&self.path, error))
     }
 }
 
 impl TableWriter for RocksTableWriter {
     fn delete_range(&mut self, range: &KeyRange) -> Result<()> {
-        assert!(!self.begun, "a table removes at most one range, before its first pair");
-        self.with(|writer| writer.delete_range(&range.start[..], range.end_or_last()))
+        assert!(!self.has_written, "a table removes at most one range, before its first pair");
+        self.with_writer(|writer| writer.delete_range(&range.start[..], range.end_or_max()))
     }
 
     fn put(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
         assert!(!key.starts_with(KEYS_END), "key {key:?} is above the end of all keys");
-        self.with(|writer| writer.put(key, value))
+        self.with_writer(|writer| writer.put(key, value))
     }
 
     fn finish(mut self: Box<Self>) -> Result<u64> {
         // RocksDB cannot make an empty file, so no engine does.
-        if !self.begun {
-            return Err(failed(&self.path, "a table must not be empty"));
+        if !self.has_written {
+            return Err(table_error(&self.path, "a table must not be empty"));
         }
-        self.with(|writer| writer.finish())?;
+        self.with_writer(|writer| writer.finish())?;
         Ok(self.writer.borrow_dependent().file_size())
     }
 }
@@ -73,42 +73,43 @@ impl TableWriter for RocksTableWriter {
 /// Atomically adds table files to a family. The caller must sync the WAL first, or earlier writes could be lost while
 /// the tables survive.
 pub(super) fn ingest(database: &DB, family: ColumnFamily, tables: &[PathBuf]) -> Result<()> {
-    let links: Vec<Link> = tables.iter().map(|table| Link::to(table)).collect::<Result<_>>()?;
+    let links: Vec<HardLink> =
+        tables.iter().map(|table| HardLink::create(table)).collect::<Result<_>>()?;
     let paths: Vec<&Path> = links.iter().map(|link| link.path.as_path()).collect();
     let mut options = IngestExternalFileOptions::default();
     // RocksDB moves our links, which costs nothing, and the originals stay.
     options.set_move_files(true);
-    let handle = handle(database, family);
+    let handle = family_handle(database, family);
     let ingested = database.ingest_external_file_cf_opts(handle, &options, paths);
     ingested.map_err(|error| Error::engine("ingest", database.path(), error))
 }
 
 /// A hard link to a table file, for RocksDB to consume. Removed on drop if it still exists.
-struct Link {
+struct HardLink {
     path: PathBuf,
 }
 
-impl Link {
-    fn to(table: &Path) -> Result<Link> {
+impl HardLink {
+    fn create(table: &Path) -> Result<HardLink> {
         let mut path = table.as_os_str().to_owned();
         path.push(".ingest");
-        let link = Link { path: path.into() };
+        let link = HardLink { path: path.into() };
         // A crash may have left one.
         let _ = std::fs::remove_file(&link.path);
         let linked = std::fs::hard_link(table, &link.path);
         // Not every file system has links.
         let made = linked.or_else(|_| std::fs::copy(table, &link.path).map(|_| ()));
-        made.map_err(|error| failed(table, error))?;
+        made.map_err(|error| table_error(table, error))?;
         Ok(link)
     }
 }
 
-impl Drop for Link {
+impl Drop for HardLink {
     fn drop(&mut self) {
         let _ = std::fs::remove_file(&self.path);
     }
 }
 
-fn failed(path: &Path, error: impl std::fmt::Display) -> Error {
+fn table_error(path: &Path, error: impl std::fmt::Display) -> Error {
     Error::engine("a table file", path, error)
 }

@@ -5,7 +5,7 @@ use std::fs;
 
 use proptest::prelude::*;
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
-use skerry_base::time::{ManualClock, last_words};
+use skerry_base::time::{ManualClock, stderr_of_fatal_test};
 use tempfile::TempDir;
 
 use super::*;
@@ -27,7 +27,7 @@ fn holding(keys: &[&'static str]) -> (TempDir, RocksEngine) {
     let home = tempfile::tempdir().expect("temporary directory");
     let engine = open(home.path()).expect("open");
     keys.iter().for_each(|key| put(&engine, FAMILY, key, "value"));
-    engine.settle(FAMILY);
+    engine.compact_fully(FAMILY);
     (home, engine)
 }
 
@@ -95,7 +95,7 @@ fn keys_just_below_the_end_go_with_the_range() {
     let close = [b"c", &[0xFF; 20][..]].concat();
     batch.put(FAMILY, close.clone(), "above what files are dropped by");
     engine.write(batch, Durability::Buffered).expect("write");
-    engine.settle(FAMILY);
+    engine.compact_fully(FAMILY);
     engine.destroy_range(FAMILY, &KeyRange::new("c", "d")).expect("destroy");
     assert_eq!(engine.get(FAMILY, &close).expect("get"), None);
     assert!(!has(&engine, "c") && !has(&engine, "cz"));
@@ -218,7 +218,7 @@ fn reading_a_corrupted_block_is_an_error() {
 /// Runs `read` on a corrupted engine that is configured as for a replicated store.
 fn read_corrupted(read: impl FnOnce(&RocksEngine)) {
     let (_home, engine) = corrupted();
-    read(&engine.ending_when_corrupted());
+    read(&engine.with_exit_on_corruption());
 }
 
 #[test]
@@ -247,7 +247,7 @@ fn walks_over_what_is_corrupted() {
 #[test]
 fn a_store_that_others_can_replace_ends_when_it_reads_what_is_corrupted() {
     for read in ["gets_what", "views_what", "walks_over_what", "blobs::collects_what"] {
-        let said = last_words(&format!("engine::rocks::tests::{read}_is_corrupted"));
+        let said = stderr_of_fatal_test(&format!("engine::rocks::tests::{read}_is_corrupted"));
         assert!(said.contains("let the cluster replace this store by a new one"), "{said}");
     }
 }
@@ -338,8 +338,8 @@ fn expired_raw_pairs_leave_when_files_are_merged_and_no_others() {
     }
     put(&engine, FAMILY, "past", "99");
     put(&engine, ColumnFamily::Raw, "w", "99");
-    engine.settle(ColumnFamily::Raw);
-    engine.settle(FAMILY);
+    engine.compact_fully(ColumnFamily::Raw);
+    engine.compact_fully(FAMILY);
     assert_eq!(raw(&engine, "past"), None);
     assert_eq!(raw(&engine, "now"), Some("100".into()), "a reader may still show this second");
     assert_eq!(raw(&engine, "later"), Some("101".into()));
@@ -347,7 +347,7 @@ fn expired_raw_pairs_leave_when_files_are_merged_and_no_others() {
     assert!(has(&engine, "past"), "other families do not expire");
     assert!(raw(&engine, "w").is_some(), "nor do the rows of an etcd tenant");
     clock.advance_ms(1_000);
-    engine.settle(ColumnFamily::Raw);
+    engine.compact_fully(ColumnFamily::Raw);
     assert_eq!(raw(&engine, "now"), None);
     assert_eq!(raw(&engine, "later"), Some("101".into()));
 }
@@ -357,17 +357,17 @@ fn an_expired_value_does_not_bring_back_the_one_it_replaced() {
     let clock = ManualClock::at(100_000);
     let (_home, engine) = expiring(&clock);
     put(&engine, ColumnFamily::Raw, "key", "900");
-    engine.settle(ColumnFamily::Raw);
+    engine.compact_fully(ColumnFamily::Raw);
     put(&engine, ColumnFamily::Raw, "key", "200");
     clock.advance_ms(200_000);
-    engine.settle(ColumnFamily::Raw);
+    engine.compact_fully(ColumnFamily::Raw);
     assert_eq!(raw(&engine, "key"), None);
 }
 
 #[test]
 fn compaction_is_behind_at_half_the_files_that_slow_down_writes() {
     let (_home, engine) = holding(&[]);
-    let family = handle(&engine.database, FAMILY);
+    let family = family_handle(&engine.database, FAMILY);
     engine.database.set_options_cf(family, &[("disable_auto_compactions", "true")]).unwrap();
     let files = (1..=20).find(|_| {
         put(&engine, FAMILY, "key", "value");
@@ -475,7 +475,7 @@ fn holding_versions() -> (TempDir, RocksEngine) {
     let home = tempfile::tempdir().expect("temporary directory");
     let engine = open(home.path()).expect("open");
     put_versions(&engine, &[("apple", 1), ("apple", 2), ("pear", 1), ("peach", 7)]);
-    engine.settle(ColumnFamily::Write);
+    engine.compact_fully(ColumnFamily::Write);
     put_versions(&engine, &[("apple", 3), ("cherry", 1), ("peach", 9)]);
     (home, engine)
 }
@@ -487,7 +487,7 @@ fn filters_hide_no_version_and_no_other_key() {
     let mut seen = 0;
     for key in ["apple", "banana", "cherry", "pea", "peach", "pear", "p", "zucchini"] {
         let range = versions(key);
-        let filtered = walk(view.cursor_of_versions(ColumnFamily::Write, &range).expect("cursor"));
+        let filtered = walk(view.version_cursor(ColumnFamily::Write, &range).expect("cursor"));
         let searched = walk(view.cursor(ColumnFamily::Write, &range).expect("cursor"));
         assert_eq!(filtered, searched, "{key}");
         seen += filtered.len();
@@ -519,7 +519,7 @@ fn refusals_of_filters<'a>(find: impl Fn() -> Box<dyn Cursor + 'a>) -> [u64; 2] 
 fn a_key_without_versions_is_not_searched_for() {
     let (_home, engine) = holding_versions();
     let (view, family, range) = (engine.view(), ColumnFamily::Write, versions("banana"));
-    let asked = || view.cursor_of_versions(family, &range).expect("cursor");
+    let asked = || view.version_cursor(family, &range).expect("cursor");
     assert_eq!(refusals_of_filters(asked), [1, 1], "one buffer, one file");
     let not_asked = || view.cursor(family, &range).expect("cursor");
     assert_eq!(refusals_of_filters(not_asked), [0, 0]);
@@ -548,14 +548,14 @@ fn what_lies_in_buffers_and_what_lies_in_files_is_told_apart() {
     let sizes = |range| {
         let [tables, buffers] = [
             engine.table_size(FAMILY, range).expect("size"),
-            engine.buffered_size(FAMILY, range).expect("size"),
+            engine.memtable_size(FAMILY, range).expect("size"),
         ];
         assert_eq!(engine.approximate_size(FAMILY, range).expect("size"), tables + buffers);
         (tables, buffers)
     };
     assert_eq!(sizes(&all), (0, 20_000 * 107));
     assert_eq!(sizes(&half), (0, 10_000 * 107));
-    engine.settle(FAMILY);
+    engine.compact_fully(FAMILY);
     let [(whole, _), (part, _)] = [&all, &half].map(sizes);
     assert!(part.abs_diff(whole / 2) < whole / 10, "half of {whole} is {part}");
     assert_eq!(sizes(&all).1 + sizes(&half).1, 0);
@@ -566,11 +566,11 @@ fn what_lies_in_buffers_and_what_lies_in_files_is_told_apart() {
 #[test]
 fn a_walk_that_is_made_once_leaves_the_cache_to_others() {
     let (_home, engine) = holding_much();
-    engine.settle(FAMILY);
+    engine.compact_fully(FAMILY);
     let (view, all) = (engine.view(), KeyRange::new("k", "l"));
     let cached = || engine.statistics().expect("statistics").block_cache_bytes;
     let before = cached();
-    let once = walk(view.cursor_once(FAMILY, &all).expect("cursor"));
+    let once = walk(view.uncached_cursor(FAMILY, &all).expect("cursor"));
     assert!(cached() < before + (200 << 10), "indexes at most");
     let again = walk(view.cursor(FAMILY, &all).expect("cursor"));
     assert!(cached() > before + (1 << 20), "two megabytes of pairs");
@@ -580,7 +580,7 @@ fn a_walk_that_is_made_once_leaves_the_cache_to_others() {
 #[test]
 fn what_deletions_have_left_is_given_back_step_by_step() {
     let (home, engine) = holding_much();
-    engine.settle(FAMILY);
+    engine.compact_fully(FAMILY);
     let bytes = || {
         let size = |path: &PathBuf| fs::metadata(path).map_or(0, |found| found.len());
         files(home.path(), ".sst").iter().map(size).sum::<u64>()

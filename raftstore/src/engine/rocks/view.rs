@@ -18,7 +18,7 @@ use self_cell::self_cell;
 use skerry_base::time::fatal;
 
 use crate::corruption::raise_alarm;
-use crate::engine::empty_ranges::ViewRanges;
+use crate::engine::empty_ranges::EmptyRangeView;
 use crate::engine::{ColumnFamily, Cursor, KeyRange, View, cache_only};
 use crate::{Error, Result};
 
@@ -38,7 +38,7 @@ pub(super) fn tombstones_skipped() -> u64 {
 /// Returns the options for a read on this thread.
 fn read_options() -> ReadOptions {
     let mut options = ReadOptions::default();
-    if cache_only::is_on() {
+    if cache_only::is_enabled() {
         options.set_read_tier(ReadTier::BlockCache);
         options.set_max_skippable_internal_keys(CACHE_ONLY_SKIPS_MAX);
     }
@@ -51,8 +51,8 @@ pub(super) struct GetOptions([OnceLock<ReadOptions>; 2]);
 
 impl GetOptions {
     /// `snapshot` must be the same in all calls.
-    pub(super) fn at(&self, snapshot: Option<&Snapshot<'_>>) -> &ReadOptions {
-        self.0[usize::from(cache_only::is_on())].get_or_init(|| {
+    pub(super) fn for_snapshot(&self, snapshot: Option<&Snapshot<'_>>) -> &ReadOptions {
+        self.0[usize::from(cache_only::is_enabled())].get_or_init(|| {
             let mut options = read_options();
             snapshot.into_iter().for_each(|snapshot| options.set_snapshot(snapshot));
             options
@@ -60,31 +60,31 @@ impl GetOptions {
     }
 }
 
-pub(super) fn handle(database: &DB, family: ColumnFamily) -> &Handle {
+pub(super) fn family_handle(database: &DB, family: ColumnFamily) -> &Handle {
     database.cf_handle(family.name()).expect("every family was opened with the database")
 }
 
 /// What a read does when a block fails its checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum WhenCorrupted {
+pub(super) enum CorruptionPolicy {
     /// Return an error. Other keys stay readable.
     ReturnError,
     /// Terminate the process. Other replicas have the data, but clients won't ask them while this store leads.
     Terminate,
 }
 
-impl WhenCorrupted {
-    pub(super) fn judge(
+impl CorruptionPolicy {
+    pub(super) fn handle_error(
         self,
         operation: &'static str,
         path: &Path,
         error: rocksdb::Error,
     ) -> Error {
-        if error.kind() == ErrorKind::Incomplete && cache_only::is_on() {
-            return cache_only::miss();
+        if error.kind() == ErrorKind::Incomplete && cache_only::is_enabled() {
+            return cache_only::record_miss();
         }
         let error = Error::engine(operation, path, error);
-        if self == WhenCorrupted::Terminate && matches!(error, Error::Corrupted { .. }) {
+        if self == CorruptionPolicy::Terminate && matches!(error, Error::Corrupted { .. }) {
             raise_alarm(&error);
             fatal(&format!("{error}; let the cluster replace this store by a new one"));
         }
@@ -98,10 +98,10 @@ pub(super) fn get(
     family: ColumnFamily,
     key: &[u8],
     options: &ReadOptions,
-    corruption: WhenCorrupted,
+    corruption: CorruptionPolicy,
 ) -> Result<Option<Bytes>> {
-    let value = database.get_pinned_cf_opt(handle(database, family), key, options);
-    let value = value.map_err(|error| corruption.judge("get", database.path(), error))?;
+    let value = database.get_pinned_cf_opt(family_handle(database, family), key, options);
+    let value = value.map_err(|error| corruption.handle_error("get", database.path(), error))?;
     Ok(value.map(|value| Bytes::copy_from_slice(&value)))
 }
 
@@ -124,12 +124,12 @@ self_cell!(
 /// The state of one moment (contract, 5).
 pub(super) struct RocksView {
     pinned: Pinned,
-    empty_ranges: ViewRanges,
+    empty_ranges: EmptyRangeView,
     /// The registry to leave on drop.
     open_views: Arc<OpenViews>,
     /// This view's id in the registry.
-    ticket: u64,
-    corruption: WhenCorrupted,
+    view_id: u64,
+    corruption: CorruptionPolicy,
 }
 
 impl RocksView {
@@ -137,73 +137,83 @@ impl RocksView {
     pub(super) fn new(
         database: Arc<DB>,
         open_views: Arc<OpenViews>,
-        empty_ranges: ViewRanges,
-        corruption: WhenCorrupted,
+        empty_ranges: EmptyRangeView,
+        corruption: CorruptionPolicy,
     ) -> RocksView {
-        let ticket = open_views.enter();
+        let view_id = open_views.register();
         let pinned = Pinned::new(database, |database| Moment {
             snapshot: database.snapshot(),
             options: GetOptions::default(),
         });
-        RocksView { pinned, empty_ranges, open_views, ticket, corruption }
+        RocksView { pinned, empty_ranges, open_views, view_id, corruption }
     }
 }
 
 impl Drop for RocksView {
     fn drop(&mut self) {
-        self.open_views.leave(self.ticket);
+        self.open_views.unregister(self.view_id);
     }
 }
 
 impl View for RocksView {
     fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
         let Moment { snapshot, options } = self.pinned.borrow_dependent();
-        get(self.pinned.borrow_owner(), family, key, options.at(Some(snapshot)), self.corruption)
+        get(
+            self.pinned.borrow_owner(),
+            family,
+            key,
+            options.for_snapshot(Some(snapshot)),
+            self.corruption,
+        )
     }
 
-    fn empty_ranges(&self) -> Option<&ViewRanges> {
+    fn empty_ranges(&self) -> Option<&EmptyRangeView> {
         Some(&self.empty_ranges)
     }
 
     fn cursor(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Cursor + '_>> {
-        Ok(self.cursor_for(Walk::Anywhere, family, range))
+        Ok(self.cursor_for(CursorMode::TotalOrder, family, range))
     }
 
-    fn cursor_of_versions(
+    fn version_cursor(
         &self,
         family: ColumnFamily,
         range: &KeyRange,
     ) -> Result<Box<dyn Cursor + '_>> {
-        Ok(self.cursor_for(Walk::AtOneKey, family, range))
+        Ok(self.cursor_for(CursorMode::Prefix, family, range))
     }
 
-    fn cursor_once(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Cursor + '_>> {
-        Ok(self.cursor_for(Walk::Once, family, range))
+    fn uncached_cursor(
+        &self,
+        family: ColumnFamily,
+        range: &KeyRange,
+    ) -> Result<Box<dyn Cursor + '_>> {
+        Ok(self.cursor_for(CursorMode::Uncached, family, range))
     }
 }
 
 /// What a cursor is for.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Walk {
+enum CursorMode {
     /// A general scan across keys.
-    Anywhere,
+    TotalOrder,
     /// Reads the versions of one key, using the prefix bloom filters (`options::user_key`).
-    AtOneKey,
+    Prefix,
     /// A one-off scan that does not fill the block cache.
-    Once,
+    Uncached,
 }
 
 impl RocksView {
     fn cursor_for(
         &self,
-        walk: Walk,
+        walk: CursorMode,
         family: ColumnFamily,
         range: &KeyRange,
     ) -> Box<dyn Cursor + '_> {
         let database: &DB = self.pinned.borrow_owner();
         let mut options = read_options();
-        options.set_total_order_seek(walk != Walk::AtOneKey);
-        options.fill_cache(walk != Walk::Once);
+        options.set_total_order_seek(walk != CursorMode::Prefix);
+        options.fill_cache(walk != CursorMode::Uncached);
         // RocksDB does not accept reversed bounds.
         let end = if range.is_empty() { &range.start } else { &range.end };
         options.set_iterate_lower_bound(&range.start[..]);
@@ -211,7 +221,7 @@ impl RocksView {
             options.set_iterate_upper_bound(&end[..]);
         }
         let snapshot = &self.pinned.borrow_dependent().snapshot;
-        let iterator = snapshot.raw_iterator_cf_opt(handle(database, family), options);
+        let iterator = snapshot.raw_iterator_cf_opt(family_handle(database, family), options);
         Box::new(RocksCursor { iterator, path: database.path(), corruption: self.corruption })
     }
 }
@@ -222,7 +232,7 @@ struct RocksCursor<'a> {
     iterator: DBRawIterator<'a>,
     /// For error messages.
     path: &'a Path,
-    corruption: WhenCorrupted,
+    corruption: CorruptionPolicy,
 }
 
 impl RocksCursor<'_> {
@@ -232,7 +242,9 @@ impl RocksCursor<'_> {
             return Ok(true);
         }
         let status = self.iterator.status();
-        status.map(|()| false).map_err(|error| self.corruption.judge("scan", self.path, error))
+        status
+            .map(|()| false)
+            .map_err(|error| self.corruption.handle_error("scan", self.path, error))
     }
 
     /// The binding would silently ignore a move of an invalid iterator.
@@ -291,14 +303,14 @@ impl Cursor for RocksCursor<'_> {
 /// far more briefly than RocksDB's own mutex for the snapshot.
 #[derive(Default)]
 pub(super) struct OpenViews {
-    tickets: Mutex<Tickets>,
+    registry: Mutex<ViewRegistry>,
     empty: Condvar,
 }
 
 #[derive(Default)]
-struct Tickets {
+struct ViewRegistry {
     /// The last ticket given out.
-    last: u64,
+    last_id: u64,
     /// The thread that took each open view. Storing its handle avoids copying its name.
     held: BTreeMap<u64, Thread>,
     /// A notification is a system call even without a waiter.
@@ -314,7 +326,7 @@ impl OpenViews {
     /// Waits until no view is held. After `timeout`, returns an error naming the threads that took the remaining ones.
     pub(super) fn wait_until_empty(&self, timeout: Duration) -> std::result::Result<(), String> {
         self.lock().is_awaited = true;
-        let held = |tickets: &mut Tickets| !tickets.held.is_empty();
+        let held = |tickets: &mut ViewRegistry| !tickets.held.is_empty();
         let waited = self.empty.wait_timeout_while(self.lock(), timeout, held);
         let (tickets, _) = waited.expect("nothing panics while it holds this lock");
         if tickets.held.is_empty() {
@@ -329,16 +341,16 @@ impl OpenViews {
         Err(format!("views are still held after {timeout:?}: {}", names.join(", ")))
     }
 
-    fn enter(&self) -> u64 {
+    fn register(&self) -> u64 {
         let thread = std::thread::current();
         let mut tickets = self.lock();
-        tickets.last += 1;
-        let ticket = tickets.last;
+        tickets.last_id += 1;
+        let ticket = tickets.last_id;
         tickets.held.insert(ticket, thread);
         ticket
     }
 
-    fn leave(&self, ticket: u64) {
+    fn unregister(&self, ticket: u64) {
         let mut tickets = self.lock();
         tickets.held.remove(&ticket);
         if tickets.is_awaited && tickets.held.is_empty() {
@@ -346,7 +358,7 @@ impl OpenViews {
         }
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Tickets> {
-        self.tickets.lock().expect("nothing panics while it holds this lock")
+    fn lock(&self) -> std::sync::MutexGuard<'_, ViewRegistry> {
+        self.registry.lock().expect("nothing panics while it holds this lock")
     }
 }

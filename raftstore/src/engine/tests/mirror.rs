@@ -90,7 +90,7 @@ impl Mirror {
             900..925 => self.ingest(choices),
             925..940 => self.destroy(choices.family(), &choices.range()),
             940..960 => self.rocks.rocks().flush(choices.family()),
-            960..970 => self.rocks.rocks().settle(choices.family()),
+            960..970 => self.rocks.rocks().compact_fully(choices.family()),
             970..973 => self.kill(),
             _ => self.compare_all(),
         }

@@ -123,7 +123,7 @@ impl Machine for RocksMachine {
     }
 
     fn settle(&self) {
-        ColumnFamily::ALL.iter().for_each(|family| self.rocks().settle(*family));
+        ColumnFamily::ALL.iter().for_each(|family| self.rocks().compact_fully(*family));
     }
 }
 

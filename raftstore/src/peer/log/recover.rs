@@ -60,7 +60,7 @@ impl ReplicaLog {
             last_index,
             last_term: truncated.term,
             durable: last_index,
-            appending: VecDeque::new(),
+            pending_appends: VecDeque::new(),
             cache,
         };
         log.last_term = log.look_up_term(last_index)?;

@@ -45,13 +45,13 @@ fn a_snapshot_from_which_a_follower_could_not_go_on_is_ordered_anew() {
         assert!(storage.outgoing.start_build());
         assert_eq!(taken(&storage), None, "it is being built");
         assert!(!storage.outgoing.start_build(), "and is not ordered twice");
-        storage.outgoing.built(built);
+        storage.outgoing.on_built(built);
         assert_eq!(taken(&storage), expected);
     }
     // The log was truncated after the snapshot was built.
     assert_eq!(taken(&storage), None);
     assert!(storage.outgoing.start_build());
-    storage.outgoing.built(snapshot(15, &[]));
+    storage.outgoing.on_built(snapshot(15, &[]));
     storage.truncate(RaftTruncatedState { index: 16, term: 6 });
     assert_eq!(taken(&storage), None);
 }

@@ -24,10 +24,10 @@ fn what_is_applied_after_a_view_was_taken_does_not_make_it_newer() {
     let applied = delegate.applied();
     // The view would be taken here; then 8 is applied, before the check.
     delegate.set_applied(8);
-    assert!(!delegate.holds(now, applied), "the view lacks what the follower may have shown");
-    assert!(delegate.holds(now, delegate.applied()));
+    assert!(!delegate.can_serve(now, applied), "the view lacks what the follower may have shown");
+    assert!(delegate.can_serve(now, delegate.applied()));
     delegate.invalidate();
-    assert!(!delegate.holds(now, delegate.applied()));
+    assert!(!delegate.can_serve(now, delegate.applied()));
 }
 
 /// A region up to `m`, led from here in term 6 with a one-second lease.
@@ -89,8 +89,8 @@ impl Engine for Interrupted {
         self.engine.table_size(family, range)
     }
 
-    fn buffered_size(&self, family: ColumnFamily, range: &KeyRange) -> EngineResult<u64> {
-        self.engine.buffered_size(family, range)
+    fn memtable_size(&self, family: ColumnFamily, range: &KeyRange) -> EngineResult<u64> {
+        self.engine.memtable_size(family, range)
     }
 
     fn checkpoint(&self, path: &Path) -> EngineResult<()> {
@@ -99,7 +99,7 @@ impl Engine for Interrupted {
 }
 
 /// An event between the read and the lease check.
-type Meanwhile = fn(&Registry, &ManualClock);
+type Meanwhile = fn(&ReadDelegates, &ManualClock);
 
 /// Returns whether a value and a view are still served if `meanwhile` happens during the read.
 fn is_served(meanwhile: Meanwhile) -> [bool; 2] {
@@ -108,7 +108,7 @@ fn is_served(meanwhile: Meanwhile) -> [bool; 2] {
         |reader| reader.read(&context()).is_some(),
     ];
     read.map(|read| {
-        let (registry, clock) = (Arc::new(Registry::default()), ManualClock::default());
+        let (registry, clock) = (Arc::new(ReadDelegates::default()), ManualClock::default());
         registry.set(delegate());
         let (of_store, time) = (registry.clone(), clock.clone());
         let meanwhile = Box::new(move || meanwhile(&of_store, &time));
@@ -140,7 +140,7 @@ fn a_thread_that_sleeps_after_it_has_read_serves_nothing_that_may_be_old() {
 
 #[test]
 fn a_read_for_the_region_as_it_was_or_for_another_replica_is_refused() {
-    let (registry, engine) = (Arc::new(Registry::default()), Arc::new(MemoryEngine::new()));
+    let (registry, engine) = (Arc::new(ReadDelegates::default()), Arc::new(MemoryEngine::new()));
     registry.set(delegate());
     let reader = LocalReader::new(registry, engine, Arc::new(ManualClock::default()));
     let refusal = |context: RequestContext, key: &[u8]| {

@@ -100,7 +100,10 @@ fn a_region_that_was_cut_or_has_gone_gives_its_range_away() {
     assert_eq!(meta.peer(RegionId::new(1)), Some(PeerId::new(11)));
     meta.accept_snapshot(region(1, 5, KEYS));
     meta.remove(RegionId::new(1), PeerId::new(11));
-    assert_eq!((meta.peer(RegionId::new(1)), meta.has_accepted(RegionId::new(1))), (None, false));
+    assert_eq!(
+        (meta.peer(RegionId::new(1)), meta.has_accepted_snapshot(RegionId::new(1))),
+        (None, false)
+    );
     meta.set_region(region(3, 5, KEYS), PeerId::new(30));
     assert_eq!(meta.gaps(&KeyRange::default()), []);
 }

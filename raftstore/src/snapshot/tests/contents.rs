@@ -95,7 +95,7 @@ fn a_large_region_travels_in_chunks_and_its_progress_is_told() {
             "{told:?}"
         );
 
-        let mut outgoing = Outgoing::open(&directory, ID).expect("open");
+        let mut outgoing = SnapshotReader::open(&directory, ID).expect("open");
         assert_eq!(*outgoing.data(), data);
         let (mut stream, mut longest) = (Vec::new(), 0);
         while let Some(chunk) = outgoing.next_chunk().expect("chunk") {
@@ -105,7 +105,7 @@ fn a_large_region_travels_in_chunks_and_its_progress_is_told() {
         assert_eq!(longest, CHUNK_BYTES_MAX);
         assert_eq!(stream.len() as u64, data.file_size);
         // Chunk boundaries are arbitrary, and chunks may span files.
-        let mut incoming = Incoming::begin(&receiver.snapshots(), ID, &data).expect("begin");
+        let mut incoming = SnapshotWriter::begin(&receiver.snapshots(), ID, &data).expect("begin");
         stream.chunks(300_007).for_each(|piece| incoming.write(piece).expect("write"));
         incoming.finish().expect("finish");
         receiver.install(&region).expect("install");
@@ -125,7 +125,7 @@ fn a_complete_snapshot_is_used_again_on_both_sides() {
         let again = build(&directory, ID, &*view, &range, sender.engine(), &mut limit);
         assert_eq!(again.expect("build"), data);
         receiver.receive(&sender, &data).expect("receive");
-        let mut incoming = Incoming::begin(&receiver.snapshots(), ID, &data).expect("begin");
+        let mut incoming = SnapshotWriter::begin(&receiver.snapshots(), ID, &data).expect("begin");
         assert!(incoming.is_complete());
         incoming.write(b"what a sender sends that was not told in time").expect("ignored");
         drop(incoming);
@@ -135,7 +135,7 @@ fn a_complete_snapshot_is_used_again_on_both_sides() {
         // A snapshot with the same name but another range is not reused.
         let wider = sender.build(&region("c", "m")).expect("build");
         assert_ne!(wider, data);
-        let incoming = Incoming::begin(&receiver.snapshots(), ID, &wider).expect("begin");
+        let incoming = SnapshotWriter::begin(&receiver.snapshots(), ID, &wider).expect("begin");
         assert!(!incoming.is_complete());
     }
 }

@@ -4,7 +4,7 @@ use super::*;
 
 /// Builds with one such row in each table.
 fn build_in_steps(sender: &Store) -> RaftSnapshotData {
-    let (mut build, view, region) = (Build::new(1), sender.engine.view(), region("d", "m"));
+    let (mut build, view, region) = (SnapshotBuild::new(1), sender.engine.view(), region("d", "m"));
     let step = |_| {
         build.step(&sender.snapshots(), ID, &*view, &region, sender.engine(), &mut |_| {}).unwrap()
     };
@@ -48,6 +48,7 @@ fn a_snapshot_that_would_fill_the_disk_is_refused_at_its_first_byte() {
     let mut data = build_in_steps(&store);
     data.file_size += 1 << 60;
     data.meta.as_mut().unwrap().cf_files[0].size += 1 << 60;
-    let error = Incoming::begin(&store.snapshots(), ID, &data).unwrap().write(b"x").unwrap_err();
+    let error =
+        SnapshotWriter::begin(&store.snapshots(), ID, &data).unwrap().write(b"x").unwrap_err();
     assert!(error.to_string().contains("MiB of disk space"), "{error}");
 }

@@ -12,7 +12,7 @@ fn pair(kind: Kind) -> (Store, Store, RaftSnapshotData) {
 }
 
 fn stream(store: &Store) -> Vec<u8> {
-    let mut outgoing = Outgoing::open(&store.snapshots(), ID).expect("open");
+    let mut outgoing = SnapshotReader::open(&store.snapshots(), ID).expect("open");
     let mut stream = Vec::new();
     while let Some(chunk) = outgoing.next_chunk().expect("chunk") {
         stream.extend_from_slice(&chunk);
@@ -22,7 +22,7 @@ fn stream(store: &Store) -> Vec<u8> {
 
 /// Sends these bytes as the whole stream.
 fn receive(store: &Store, data: &RaftSnapshotData, stream: &[u8]) -> Result<()> {
-    let mut incoming = Incoming::begin(&store.snapshots(), ID, data)?;
+    let mut incoming = SnapshotWriter::begin(&store.snapshots(), ID, data)?;
     stream.chunks(1_000).try_for_each(|chunk| incoming.write(chunk))?;
     incoming.finish()
 }
@@ -98,7 +98,7 @@ fn a_bit_that_flipped_at_the_sender_stops_the_stream_and_is_built_anew() {
         // The receiver detects the corruption too, and receives the snapshot again.
         for name in complete_names("rev") {
             flip(&receiver.snapshots().join(&name), 20);
-            let incoming = Incoming::begin(&receiver.snapshots(), ID, &data).expect("begin");
+            let incoming = SnapshotWriter::begin(&receiver.snapshots(), ID, &data).expect("begin");
             assert!(!incoming.is_complete(), "{name}");
             drop(incoming);
             receiver.receive(&sender, &data).expect("receive");
@@ -152,7 +152,8 @@ fn a_snapshot_of_another_format_region_or_range_is_refused() {
         "snapshot 7_6_120 is refused: it has format version 3, but this build supports 2"
     );
     let other = SnapshotId { region_id: 8, ..ID };
-    let refusal = Incoming::begin(&receiver.snapshots(), other, &data).expect_err("another region");
+    let refusal =
+        SnapshotWriter::begin(&receiver.snapshots(), other, &data).expect_err("another region");
     assert!(refusal.to_string().contains("it is for region Some(7) instead of 8"), "{refusal}");
     receiver.receive(&sender, &data).expect("receive");
     let error = receiver.install(&region("d", "n")).expect_err("another range").to_string();

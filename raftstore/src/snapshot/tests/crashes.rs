@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::snapshot::disk::power;
-use crate::snapshot::format::Stored;
+use crate::snapshot::format::StoredSnapshot;
 
 /// Runs `attempt`, cutting power after `steps` steps. Returns whether it was interrupted.
 fn stop_after(steps: u64, attempt: impl FnOnce() -> Result<()>) -> bool {
@@ -56,7 +56,7 @@ fn a_removal_that_was_stopped_anywhere_leaves_nothing_that_is_taken_for_complete
         sender.build(&region).expect("build");
         assert_eq!(sender.names(), complete_names("gen"), "what was left is no hindrance");
         stopped = stop_after(steps, || format::remove(&sender.snapshots(), Side::Sender, ID));
-        let found = Stored::find(&sender.snapshots(), Side::Sender, ID).expect("find");
+        let found = StoredSnapshot::find(&sender.snapshots(), Side::Sender, ID).expect("find");
         assert_eq!(found.is_some(), steps == 0, "the list goes first");
         steps += 1;
     }
@@ -118,7 +118,8 @@ fn a_list_that_outlived_its_tables_is_not_believed() {
                 harm(&receiver.snapshots().join(&received)).expect("harm");
                 let error = receiver.install(&region).expect_err("harmed").to_string();
                 assert!(error.contains(&received), "{error} should name {received}");
-                let incoming = Incoming::begin(&receiver.snapshots(), ID, &data).expect("begin");
+                let incoming =
+                    SnapshotWriter::begin(&receiver.snapshots(), ID, &data).expect("begin");
                 assert!(!incoming.is_complete(), "{received}");
             }
         }
@@ -171,8 +172,8 @@ impl Engine for Stopping<'_> {
         self.engine.table_size(family, range)
     }
 
-    fn buffered_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
-        self.engine.buffered_size(family, range)
+    fn memtable_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
+        self.engine.memtable_size(family, range)
     }
 
     fn checkpoint(&self, path: &Path) -> Result<()> {

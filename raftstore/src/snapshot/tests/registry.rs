@@ -2,7 +2,8 @@
 
 use super::*;
 
-const LIMITS: Limits = Limits { generating: 1, sending: 2, receiving: 2, applying: 1 };
+const LIMITS: ActivityLimits =
+    ActivityLimits { generating: 1, sending: 2, receiving: 2, applying: 1 };
 
 fn manager() -> (TempDir, Arc<SnapManager>) {
     let home = tempfile::tempdir().expect("temporary directory");
@@ -32,29 +33,30 @@ fn names(manager: &SnapManager) -> Vec<String> {
 fn as_many_as_may_be_are_at_it_and_the_next_one_waits_until_one_ends() {
     let (_home, manager) = manager();
     for activity in Activity::ALL {
-        let limit = LIMITS.of(activity) as u64;
-        let mut active: Vec<Registration> =
-            (0..limit).map(|region| manager.begin(id(region), activity).expect("space")).collect();
-        let refusal = manager.begin(id(99), activity).expect_err("full");
+        let limit = LIMITS.for_activity(activity) as u64;
+        let mut active: Vec<ActivityGuard> = (0..limit)
+            .map(|region| manager.register(id(region), activity).expect("space"))
+            .collect();
+        let refusal = manager.register(id(99), activity).expect_err("full");
         assert_eq!(refusal, Busy::Limit(limit as usize, activity));
         let ended = active.pop().expect("at least one");
         assert_eq!((ended.id(), ended.activity()), (id(limit - 1), activity));
         drop(ended);
-        drop(manager.begin(id(99), activity).expect("space again"));
+        drop(manager.register(id(99), activity).expect("space again"));
     }
-    assert_eq!(manager.counts(), Counts::default());
+    assert_eq!(manager.counts(), ActivityCounts::default());
 }
 
 #[test]
 fn counts_and_list_say_what_goes_on() {
     let (_home, manager) = manager();
     let _active = [
-        manager.begin(id(9), Activity::Receiving).expect("begin"),
-        manager.begin(id(7), Activity::Sending).expect("begin"),
-        manager.begin(id(7), Activity::Generating).expect("begin"),
-        manager.begin(id(7), Activity::Sending).expect("to another store"),
+        manager.register(id(9), Activity::Receiving).expect("begin"),
+        manager.register(id(7), Activity::Sending).expect("begin"),
+        manager.register(id(7), Activity::Generating).expect("begin"),
+        manager.register(id(7), Activity::Sending).expect("to another store"),
     ];
-    let counts = Counts { generating: 1, sending: 2, receiving: 1, applying: 0 };
+    let counts = ActivityCounts { generating: 1, sending: 2, receiving: 1, applying: 0 };
     assert_eq!(manager.counts(), counts);
     let list: Vec<String> =
         manager.list().iter().map(|(id, activity)| format!("{id} {activity}")).collect();
@@ -67,15 +69,15 @@ fn counts_and_list_say_what_goes_on() {
 fn a_region_does_a_thing_once_at_a_time() {
     let (_home, manager) = manager();
     let newer = SnapshotId { index: 121, ..ID };
-    let receiving = manager.begin(ID, Activity::Receiving).expect("begin");
-    let refusal = manager.begin(newer, Activity::Receiving).expect_err("one at a time");
+    let receiving = manager.register(ID, Activity::Receiving).expect("begin");
+    let refusal = manager.register(newer, Activity::Receiving).expect_err("one at a time");
     assert_eq!(refusal, Busy::Region(ID, Activity::Receiving));
     assert_eq!(refusal.to_string(), "snapshot 7_6_120 of the region is receiving");
     drop(receiving);
-    let _applying = manager.begin(ID, Activity::Applying).expect("begin");
-    let refusal = manager.begin(ID, Activity::Receiving).expect_err("it is being read");
+    let _applying = manager.register(ID, Activity::Applying).expect("begin");
+    let refusal = manager.register(ID, Activity::Receiving).expect_err("it is being read");
     assert_eq!(refusal, Busy::Region(ID, Activity::Applying));
-    let _newer = manager.begin(newer, Activity::Receiving).expect("other files");
+    let _newer = manager.register(newer, Activity::Receiving).expect("other files");
 }
 
 #[test]
@@ -95,19 +97,19 @@ fn unneeded_files_are_collected_and_foreign_files_are_left_alone() {
         ],
     );
     assert_eq!(manager.total_bytes().expect("size"), 7 * 5);
-    let sending = manager.begin(id(2), Activity::Sending).expect("begin");
+    let sending = manager.register(id(2), Activity::Sending).expect("begin");
     let needed = |id: &SnapshotId, side: Side| id.region_id == 4 && side == Side::Receiver;
-    let removed = manager.collect(&needed).expect("collect");
+    let removed = manager.gc(&needed).expect("collect");
     let expected = [(id(1), Side::Sender), (id(2), Side::Receiver), (id(3), Side::Sender)];
     assert_eq!(removed, expected);
     let left = ["gen_2_6_120.meta", "gen_2_6_120_raw.sst", "notes.txt", "rev_4_6_120.meta"];
     assert_eq!(names(&manager), left);
     drop(sending);
-    assert_eq!(manager.collect(&needed).expect("collect"), [(id(2), Side::Sender)]);
-    assert_eq!(manager.collect(&needed).expect("collect"), []);
+    assert_eq!(manager.gc(&needed).expect("collect"), [(id(2), Side::Sender)]);
+    assert_eq!(manager.gc(&needed).expect("collect"), []);
     // A new process knows of no activity of the former one.
     let again = SnapManager::open(manager.directory(), LIMITS).expect("open");
-    again.collect(&|_, _| false).expect("collect");
+    again.gc(&|_, _| false).expect("collect");
     assert_eq!(names(&again), ["notes.txt"]);
     assert_eq!(again.total_bytes().expect("size"), 0);
 }
@@ -123,50 +125,52 @@ fn nothing_begins_with_files_that_are_just_being_removed() {
         let is_marked = asked.borrow().contains(&question);
         asked.borrow_mut().push(question);
         if is_marked && id.region_id == 7 && side == Side::Sender {
-            let refusal = manager.begin(*id, Activity::Sending).expect_err("it is being removed");
+            let refusal =
+                manager.register(*id, Activity::Sending).expect_err("it is being removed");
             assert_eq!(refusal, Busy::Collecting(*id));
             let refusal =
-                manager.begin(*id, Activity::Applying).expect_err("so are those received");
+                manager.register(*id, Activity::Applying).expect_err("so are those received");
             assert_eq!(refusal, Busy::Collecting(*id));
-            assert!(!manager.has(*id, side), "it does not stay");
+            assert!(!manager.contains(*id, side), "it does not stay");
         }
         // It became needed after the first call.
         is_marked && id.region_id == 8
     };
-    let removed = manager.collect(&needed).expect("collect");
+    let removed = manager.gc(&needed).expect("collect");
     assert_eq!(removed, [(ID, Side::Sender), (ID, Side::Receiver)]);
     assert_eq!(names(&manager), ["gen_8_6_120.meta"]);
-    assert!(manager.has(id(8), Side::Sender) && !manager.has(ID, Side::Sender));
+    assert!(manager.contains(id(8), Side::Sender) && !manager.contains(ID, Side::Sender));
     assert_eq!(manager.stored().expect("list"), BTreeSet::from([(id(8), Side::Sender)]));
     assert_eq!(asked.borrow().len(), 6);
-    drop(manager.begin(ID, Activity::Sending).expect("the marks are gone"));
+    drop(manager.register(ID, Activity::Sending).expect("the marks are gone"));
 }
 
 #[test]
 fn a_snapshot_that_is_worked_on_survives_a_collection_in_every_activity() {
     for kind in KINDS {
         let (sender, receiver) = (Store::holding(kind, &neighbourhood("new")), Store::new(kind));
-        let limits = Limits { generating: 1, sending: 1, receiving: 1, applying: 1 };
+        let limits = ActivityLimits { generating: 1, sending: 1, receiving: 1, applying: 1 };
         let at_sender = SnapManager::open(&sender.snapshots(), limits).expect("open");
         let at_receiver = SnapManager::open(&receiver.snapshots(), limits).expect("open");
         let collect = || {
-            at_sender.collect(&|_, _| false).expect("collect");
-            at_receiver.collect(&|_, _| false).expect("collect");
+            at_sender.gc(&|_, _| false).expect("collect");
+            at_receiver.gc(&|_, _| false).expect("collect");
         };
-        let generating = at_sender.begin(ID, Activity::Generating).expect("begin");
+        let generating = at_sender.register(ID, Activity::Generating).expect("begin");
         let data = sender.build(&region("d", "m")).expect("build");
-        let sending = at_sender.begin(ID, Activity::Sending).expect("begin");
+        let sending = at_sender.register(ID, Activity::Sending).expect("begin");
         drop(generating);
-        let receiving = at_receiver.begin(ID, Activity::Receiving).expect("begin");
-        let mut outgoing = Outgoing::open(at_sender.directory(), ID).expect("open");
-        let mut incoming = Incoming::begin(at_receiver.directory(), ID, &data).expect("begin");
+        let receiving = at_receiver.register(ID, Activity::Receiving).expect("begin");
+        let mut outgoing = SnapshotReader::open(at_sender.directory(), ID).expect("open");
+        let mut incoming =
+            SnapshotWriter::begin(at_receiver.directory(), ID, &data).expect("begin");
         while let Some(chunk) = outgoing.next_chunk().expect("chunk") {
             incoming.write(&chunk).expect("write");
             collect();
         }
         incoming.finish().expect("finish");
         drop(sending);
-        let applying = at_receiver.begin(ID, Activity::Applying).expect("begin");
+        let applying = at_receiver.register(ID, Activity::Applying).expect("begin");
         drop(receiving);
         collect();
         assert_eq!(sender.names(), BTreeSet::new());

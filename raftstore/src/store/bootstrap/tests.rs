@@ -102,8 +102,8 @@ impl Engine for Machine {
         self.engine.table_size(family, range)
     }
 
-    fn buffered_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
-        self.engine.buffered_size(family, range)
+    fn memtable_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
+        self.engine.memtable_size(family, range)
     }
 
     fn checkpoint(&self, path: &Path) -> Result<()> {
@@ -194,9 +194,9 @@ fn a_crash_at_any_write_of_the_withdrawal_is_made_good_by_withdrawing_again() {
     loop {
         let mut machine = Machine::new();
         machine.prepare(&region(7)).expect("it writes");
-        let died = machine.dies_after(boundaries, |machine| withdraw(machine, machine, 7));
+        let died = machine.dies_after(boundaries, |machine| clear_prepared(machine, machine, 7));
         if let Some(found) = machine.prepared() {
-            withdraw(&machine, &machine, found.id).expect("it writes");
+            clear_prepared(&machine, &machine, found.id).expect("it writes");
         }
         assert_eq!((machine.prepared(), machine.has_region(7)), (None, false));
         assert_eq!(machine.logs(), [0; 0], "after {boundaries} writes");

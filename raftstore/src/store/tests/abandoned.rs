@@ -64,8 +64,8 @@ fn a_replica_that_knows_only_stores_that_are_gone_hears_it_from_the_scheduler() 
     let orphaned = cluster.machine(3).store.take_orphaned();
     let [replica] = orphaned[..] else { panic!("{orphaned:?}") };
     let former = metapb::Region { peers: vec![peer(13, 3)], ..metapb::Region::clone(&region) };
-    assert_eq!(replica.verdict(&former), None, "it is a member");
-    let verdict = replica.verdict(&region).expect("it is none");
+    assert_eq!(replica.tombstone_if_removed(&former), None, "it is a member");
+    let verdict = replica.tombstone_if_removed(&region).expect("it is none");
     cluster.machine(3).store.receive(verdict);
     cluster.run(10);
     assert_eq!(cluster.replicas(3), Vec::<String>::new());
@@ -99,7 +99,7 @@ fn the_schedulers_verdict_by_range_ends_one_replica_and_not_its_region() {
     let successor = metapb::Region { id: 7, region_epoch, ..metapb::Region::default() };
     let orphan = OrphanedPeer { region_id: RegionId::new(1), peer: peer(10 + stale, stale) };
     let verdict =
-        orphan.verdict_by_range(&status.region, &[successor]).expect("all keys are taken");
+        orphan.tombstone_if_superseded(&status.region, &[successor]).expect("all keys are taken");
     cluster.machine(stale).store.receive(verdict);
     cluster.run(60);
     let counts = [1, 2, 3].map(|store| cluster.replicas(store).len());

@@ -10,9 +10,9 @@ impl Cluster {
     /// Runs a store until it is idle, and delivers its messages. Returns its raft workers' number of turns.
     fn worker_turns(&mut self, store_id: u64) -> usize {
         let (store, mut turns) = (&mut self.machine(store_id).store, 0);
-        while let Some(actor) = (0..store.actors()).find(|actor| store.has_work(*actor)) {
-            turns += usize::from(matches!(store.locate(actor), Actor::Worker(_)));
-            store.turn(actor).expect("nothing fails");
+        while let Some(actor) = (0..store.actor_count()).find(|actor| store.has_work(*actor)) {
+            turns += usize::from(matches!(store.actor_at(actor), Actor::Worker(_)));
+            store.run_actor(actor).expect("nothing fails");
         }
         store.take_sent().into_iter().for_each(|message| self.deliver(message));
         turns
@@ -60,7 +60,7 @@ fn a_follower_acknowledges_only_after_its_sync_and_then_applies_what_was_committ
     let _answers = ["a", "b"].map(|key| (cluster.begin_put(1, key, "1"), cluster.settle()));
     let is_from_slow = |it: &RaftMessage| it.from_peer.is_some_and(|from| from.store_id == slow);
     assert!(!cluster.overheard.iter().any(is_from_slow));
-    assert_eq!(cluster.machine(slow).store.inspect()[0].commit, before.commit + 1);
+    assert_eq!(cluster.machine(slow).store.peer_statuses()[0].commit, before.commit + 1);
     cluster.hanging = None;
     cluster.settle();
     assert!(cluster.overheard.iter().any(is_from_slow));

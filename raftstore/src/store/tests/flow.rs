@@ -36,7 +36,7 @@ fn a_leader_reports_what_was_written_and_read_since_its_last_report() {
     assert_eq!(value.expect("memory is read").as_deref(), Some(&b"value"[..]));
     // Only the reader knows how much it read from a view.
     let view = reader.read(&context).expect("it has a lease").expect("it leads");
-    view.reads.count(2, 100);
+    view.reads.record(2, 100);
 
     let (written, read) = reported(&mut cluster, leader);
     assert_eq!(written.keys, 1);
@@ -69,7 +69,7 @@ fn what_followers_serve_of_reads_counts_for_their_store_and_not_for_the_region()
         let (context, (reply, answers)) = (cluster.context(1), cluster.reply::<RegionView>());
         let kind = CommandKind::Read { consistency: Consistency::Replica, reply };
         cluster.send(heir, context, kind);
-        done(cluster.wait(&answers)).reads.count(2, 100);
+        done(cluster.wait(&answers)).reads.record(2, 100);
     };
     let of_followers = |cluster: &mut Cluster| {
         let read = cluster.machine(heir).store.environment().follower_reads.take();

@@ -17,7 +17,7 @@ impl Cluster {
     }
 
     fn set_disk(&mut self, store: u64, usage: DiskUsage) {
-        self.machines[&store].store.handle().disk_space().set_own(usage);
+        self.machines[&store].store.handle().disk_space().set_local_usage(usage);
         self.run(5);
     }
 
@@ -31,7 +31,7 @@ impl Cluster {
         done(outcome);
     }
 
-    fn try_delete_key(&mut self, region_id: u64, key: &str) -> Outcome<Written> {
+    fn try_delete_key(&mut self, region_id: u64, key: &str) -> Outcome<WriteReceipt> {
         let mut batch = WriteBatch::new();
         batch.delete(RAW, data_key(key.as_bytes()));
         let (reply, answers) = self.reply();
@@ -81,12 +81,12 @@ fn a_short_pause_across_a_change_of_leader_costs_no_snapshot() {
 fn a_sleeping_leader_leaves_a_full_disk_for_good_and_its_region_sleeps_again() {
     let mut cluster = Cluster::led_by_first(3, 3);
     cluster.run(60);
-    assert!(cluster.leader(1).1.is_asleep);
+    assert!(cluster.leader(1).1.is_hibernating);
 
     cluster.set_disk(1, Full);
     assert_ne!(cluster.leader(1).0, 1);
     cluster.run(60);
-    assert!(cluster.leader(1).1.is_asleep);
+    assert!(cluster.leader(1).1.is_hibernating);
 
     let back = TransferLeaderRequest { peer: Some(peer(11, 1)), ..Default::default() };
     let outcome = cluster.admin(1, admin_request::Command::TransferLeader(back));

@@ -4,7 +4,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::*;
-use crate::message::outside::ReadGuard;
+use crate::message::external::ReadGuard;
 
 /// Records its calls and returns a preset result.
 #[derive(Default)]
@@ -108,7 +108,7 @@ fn a_read_that_comes_to_a_new_leader_at_once_is_answered_with_its_first_entry() 
     for store in [old, heir, third].into_iter().cycle() {
         let machine = cluster.machine(store);
         turn_all(&mut machine.store).expect("nothing fails");
-        if store == heir && machine.store.inspect().iter().any(|status| status.is_leader) {
+        if store == heir && machine.store.peer_statuses().iter().any(|status| status.is_leader) {
             break;
         }
         machine.store.take_sent().into_iter().for_each(|message| cluster.deliver(message));

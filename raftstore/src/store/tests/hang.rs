@@ -28,7 +28,7 @@ impl Cluster {
     /// Stalls the matching actor of this store.
     pub(super) fn hang(&mut self, store_id: u64, is_meant: impl Fn(Actor) -> bool) {
         let store = &self.machines[&store_id].store;
-        let actor = (0..store.actors()).find(|actor| is_meant(store.locate(*actor)));
+        let actor = (0..store.actor_count()).find(|actor| is_meant(store.actor_at(*actor)));
         self.hanging = Some((store_id, actor.expect("there is one")));
     }
 
@@ -49,8 +49,8 @@ impl Cluster {
     }
 
     /// Writes more than any credit allows for.
-    pub(super) fn overload(&mut self) -> Vec<Receiver<Outcome<Written>>> {
-        let value = "v".repeat(LIMIT.length() / 4);
+    pub(super) fn overload(&mut self) -> Vec<Receiver<Outcome<WriteReceipt>>> {
+        let value = "v".repeat(LIMIT.as_usize() / 4);
         let mut answers = Vec::new();
         for number in 0..20 {
             answers.push(self.begin_put(1, &format!("k{number}"), &value));
@@ -122,11 +122,11 @@ fn a_data_engine_that_stalls_does_not_hold_up_the_log() {
     cluster.change(1, &[(ConfChangeType::AddLearnerNode, peer(14, 4))]);
     cluster.run(20);
     let store = &cluster.machines[&4].store;
-    assert!(store.inspect()[0].is_installing, "it waits for the data engine");
+    assert!(store.peer_statuses()[0].is_installing, "it waits for the data engine");
     assert_eq!(store.handle.router.log.take_now(1).len(), 0);
     cluster.hanging = None;
     cluster.run(20);
-    assert!(!cluster.machines[&4].store.inspect()[0].is_installing);
+    assert!(!cluster.machines[&4].store.peer_statuses()[0].is_installing);
 }
 
 /// Found by simulator seed 22: stores that joined a region while it was awake exchanged no liveness heartbeats, so
@@ -207,13 +207,13 @@ fn a_read_at_a_follower_is_forgotten_after_a_while() {
 impl Cluster {
     /// Records as many slow syncs on a store as occur between two ticks under load.
     fn was_slow(&self, store: u64) {
-        let disk = &self.machines[&store].store.environment().disk;
-        (0..8).for_each(|_| disk.note_sync(Duration::from_millis(500)));
+        let disk = &self.machines[&store].store.environment().disk_health;
+        (0..8).for_each(|_| disk.record_sync(Duration::from_millis(500)));
     }
 
     /// How often a store has handed a leadership over because of its disk.
     fn evicted(&self, store: u64) -> u64 {
-        self.machines[&store].store.handle().counters().evicted.load(Ordering::Relaxed)
+        self.machines[&store].store.handle().counters().leaders_evicted.load(Ordering::Relaxed)
     }
 
     /// The leader of region 1 and both followers.

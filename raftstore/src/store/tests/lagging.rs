@@ -3,7 +3,7 @@
 use skerry_base::config::ByteSize;
 
 use super::*;
-use crate::shared::behind::FAR;
+use crate::shared::lag::LAG_BYTES_MIN;
 
 const MESSAGE: ByteSize = ByteSize::kib(16);
 const VALUE: ByteSize = ByteSize::kib(4);
@@ -21,7 +21,7 @@ impl Cluster {
         let leaders: Vec<u64> = keys.iter().map(|(region, _)| self.leader(*region).0).collect();
         let away = (1..=3).find(|store| !leaders.contains(store)).expect("one store has no leader");
         self.machine(away).is_cut_off = true;
-        let value = "v".repeat(VALUE.length());
+        let value = "v".repeat(VALUE.as_usize());
         for number in 0..100 {
             for (region_id, prefix) in keys {
                 done(self.put(*region_id, &format!("{prefix}{number}"), &value));
@@ -34,7 +34,7 @@ impl Cluster {
 
     /// The stores that the first region's leader has recorded as far behind.
     fn lagging_stores(&self) -> Vec<u64> {
-        let lags = self.machines[&self.leader(1).0].store.environment().behind.list();
+        let lags = self.machines[&self.leader(1).0].store.environment().lag_tracker.list();
         lags.iter().map(|(.., lag)| lag.store_id.get()).collect()
     }
 }
@@ -50,8 +50,8 @@ fn what_a_follower_lacks_comes_in_messages_of_the_usual_length() {
     assert!(cluster.value_on(away, "k99").is_some(), "it has caught up");
     let longest = cluster.overheard.iter().map(|message| message.message.len()).max();
     let longest = longest.expect("it was sent what it lacked");
-    assert!(longest > VALUE.length(), "it came by the log: {longest} bytes");
-    assert!(longest < MESSAGE.length() + VALUE.length(), "{longest} bytes in one message");
+    assert!(longest > VALUE.as_usize(), "it came by the log: {longest} bytes");
+    assert!(longest < MESSAGE.as_usize() + VALUE.as_usize(), "{longest} bytes in one message");
 }
 
 /// Regression: raft read all of a follower's missing entries at once, for every region the two stores shared.
@@ -75,7 +75,7 @@ fn old_entries_go_to_followers_in_portions_and_no_region_is_forgotten() {
     for last in ["x99", "a99"] {
         assert!(cluster.value_on(away, last).is_some(), "{last}");
     }
-    let most = catch_up_size_max.length() + 2 * MESSAGE.length();
+    let most = catch_up_size_max.as_usize() + 2 * MESSAGE.as_usize();
     assert!(cluster.longest_burst < most, "{} bytes at once", cluster.longest_burst);
 }
 
@@ -84,7 +84,7 @@ fn with_a_recorded_lag() -> (Cluster, u64) {
     let mut cluster = Cluster::led(3, 3);
     let away = cluster.leader(1).0 % 3 + 1;
     cluster.machine(away).is_cut_off = true;
-    done(cluster.put(1, "k", &"v".repeat(FAR as usize)));
+    done(cluster.put(1, "k", &"v".repeat(LAG_BYTES_MIN as usize)));
     for _ in 0..config().log_gc_ticks {
         if cluster.lagging_stores() == [away] {
             break;

@@ -62,13 +62,13 @@ impl LogEngine for SlowLog {
 }
 
 /// A store's environment, but with such a log.
-fn on_slow_log() -> (Environment, Arc<SlowLog>) {
+fn on_slow_log() -> (StoreContext, Arc<SlowLog>) {
     let cluster = Cluster::new(1, 1);
     let (log, clock) = (MemoryLog::new(), cluster.clock.clone());
     let (purges, is_full) = (AtomicU64::new(0), AtomicBool::new(false));
     let log = Arc::new(SlowLog { log, clock, purges, is_full });
     let environment = cluster.machines[&1].store.environment().clone();
-    (Environment { log: log.clone(), ..environment }, log)
+    (StoreContext { log: log.clone(), ..environment }, log)
 }
 
 /// One entry of a region.
@@ -83,13 +83,13 @@ fn a_batch_is_synced_if_any_of_its_tasks_must_be() {
     let (environment, log) = on_slow_log();
     let write = |tasks| {
         let mut effects = Effects::default();
-        log_writer::round(&environment, tasks, &mut effects).expect("memory does not fail");
+        log_writer::handle_batch(&environment, tasks, &mut effects).expect("memory does not fail");
         assert!(!effects.persisted.is_empty());
     };
     write(vec![task(1, false)]);
-    assert_eq!(environment.disk.sync_time(), Duration::ZERO, "nothing was synced");
+    assert_eq!(environment.disk_health.sync_latency(), Duration::ZERO, "nothing was synced");
     write(vec![task(2, false), task(3, true), task(4, false)]);
-    assert!(environment.disk.sync_time() > Duration::ZERO);
+    assert!(environment.disk_health.sync_latency() > Duration::ZERO);
     write(vec![task(5, false)]);
     log.log.crash(0);
     assert_eq!(log.regions().expect("it reads"), [1, 2, 3, 4]);
@@ -100,7 +100,8 @@ fn a_batch_is_synced_if_any_of_its_tasks_must_be() {
 fn entries_that_cannot_be_written_are_an_error() {
     let (environment, log) = on_slow_log();
     log.is_full.store(true, Ordering::Relaxed);
-    let failed = log_writer::round(&environment, vec![task(1, true)], &mut Effects::default());
+    let failed =
+        log_writer::handle_batch(&environment, vec![task(1, true)], &mut Effects::default());
     failed.expect_err("the disk is full");
 }
 
@@ -108,18 +109,18 @@ fn entries_that_cannot_be_written_are_an_error() {
 #[test]
 fn files_of_the_log_are_freed_again_and_again_and_regions_that_hold_them_are_asked_to_cut() {
     let (environment, log) = on_slow_log();
-    let mut background = Background::new(&environment);
+    let mut background = BackgroundWorker::new(&environment);
     let config = Arc::new(RaftConfig { log_purge_ticks: 200, ..config() });
-    let rounds = 10 * config.log_purge_ticks / background::TICKS;
+    let rounds = 10 * config.log_purge_ticks / background::TICK_INTERVAL;
     let mut effects = Effects::default();
-    background.round(vec![BackgroundTask::Reconfigure(config)], &mut effects).unwrap();
+    background.handle_batch(vec![BackgroundTask::Reconfigure(config)], &mut effects).unwrap();
     for _ in 0..rounds {
         let tick = vec![BackgroundTask::Tick];
-        background.round(tick, &mut effects).expect("memory does not fail");
+        background.handle_batch(tick, &mut effects).expect("memory does not fail");
     }
     assert_eq!(log.purges.load(Ordering::Relaxed), 10);
     let asked = effects.workers.iter().filter_map(|message| match message {
-        WorkerMessage::CutLog { region_id } => Some(region_id.get()),
+        WorkerMessage::ForceCompactLog { region_id } => Some(region_id.get()),
         _ => None,
     });
     assert_eq!(asked.collect::<Vec<_>>(), [1; 10]);
@@ -133,7 +134,7 @@ fn what_is_cut_from_a_log_goes_from_every_disk() {
     cluster.cut_log(1);
     cluster.run(10);
     for (store, machine) in &cluster.machines {
-        let truncated = machine.store.inspect()[0].truncated;
+        let truncated = machine.store.peer_statuses()[0].truncated;
         assert!(truncated > 20, "store {store} has cut nothing");
         let bounds = machine.log.bounds(1).expect("in memory").expect("the last entry stays");
         assert_eq!(bounds.first, truncated + 1, "on store {store}");
@@ -148,10 +149,10 @@ fn a_watched_store_keeps_recent_entries_within_the_limits() {
         RaftConfig { log_gc_ticks: 2, log_gc_threshold: 5, log_gc_count_max: 50, ..config() },
     );
     cluster.run(30);
-    let stored = cluster.machine(1).store.handle().stored();
+    let stored = cluster.machine(1).store.handle().stored_replicas();
     let mut kept_after = |ms, twenties, is_watched: bool| {
         cluster.clock.advance_ms(ms);
-        is_watched.then(|| stored.note_watch());
+        is_watched.then(|| stored.mark_watched());
         (0..twenties).for_each(|_| cluster.put_twenty("k"));
         done(cluster.put(1, "k", "v"));
         cluster.run(6);

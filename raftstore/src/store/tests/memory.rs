@@ -72,7 +72,7 @@ fn a_region_that_holds_old_files_of_the_log_gives_them_up_for_a_store_that_is_aw
     for _ in 0..2 {
         // First, truncate the entries that all replicas have.
         let store = &mut cluster.machine(leader).store;
-        store.handle.router.workers[0].push([WorkerMessage::CutLog { region_id }]);
+        store.handle.router.workers[0].push([WorkerMessage::ForceCompactLog { region_id }]);
         cluster.run(2);
     }
     let (_, status) = cluster.leader(1);
@@ -94,7 +94,7 @@ fn followers_that_keep_up_get_no_snapshot_however_fast_the_log_grows() {
     cluster.run(config().log_gc_ticks as usize + 1);
     let (_, status) = cluster.leader(1);
     assert!(status.truncated > 30, "what all have goes: {status:?}");
-    let matched = cluster.machines[&follower].store.inspect()[0].applied;
+    let matched = cluster.machines[&follower].store.peer_statuses()[0].applied;
     assert!(status.truncated <= matched, "what one lacks stays: {status:?}, {matched}");
     drop(answers);
 }

@@ -47,7 +47,7 @@ fn a_store_ends_if_a_new_leader_contradicts_a_committed_entry() {
         let follower = if cluster.leader(1).0 == 1 { 2 } else { 1 };
         let (envelope, mut append) = heartbeat_to(&cluster, follower);
         let store = &mut cluster.machine(follower).store;
-        let own = store.inspect().remove(0);
+        let own = store.peer_statuses().remove(0);
         append.set_msg_type(MessageType::MsgAppend);
         [append.term, append.log_term] = [sender, entry].map(|it| own.term.wrapping_add_signed(it));
         append.index = own.commit;
@@ -78,7 +78,7 @@ fn an_old_leader_that_claims_more_is_not_believed() {
 fn turn_workers(store: &mut Store) {
     for worker in 0..store.workers.len() {
         while store.has_work(worker) {
-            store.turn(worker).expect("nothing fails");
+            store.run_actor(worker).expect("nothing fails");
         }
     }
 }
@@ -104,7 +104,7 @@ fn an_invitation_to_lead_waits_until_what_is_under_way_has_ended() {
     turn_workers(store);
     store.receive(RaftMessage { message, ..envelope });
     turn_workers(store);
-    let now = &store.inspect()[0];
+    let now = &store.peer_statuses()[0];
     assert_eq!((now.is_leader, now.term), (false, status.term), "its log is not durable");
     cluster.settle();
     let (leads, now) = cluster.leader(1);
@@ -125,6 +125,6 @@ fn a_refusal_that_comes_late_does_not_make_a_follower_forget_its_leader() {
     let store = &mut cluster.machine(follower).store;
     store.receive(RaftMessage { message, from_peer: Some(peer(10 + other, other)), ..envelope });
     turn_workers(store);
-    let now = &store.inspect()[0];
+    let now = &store.peer_statuses()[0];
     assert_eq!((now.term, now.leader), (status.term, status.peer.id));
 }

@@ -5,15 +5,15 @@ use std::sync::atomic::Ordering;
 use skerry_proto::raft_serverpb::ExtraMessage;
 
 use super::*;
-use crate::store::neighbours::Neighbours;
+use crate::store::liveness::LivenessTracker;
 
 const OTHER: StoreId = StoreId::new(2);
 
 /// The neighbours of a worker on store 1 that shares a region with store 2.
-fn neighbours() -> (Neighbours, Environment, metapb::Region) {
+fn neighbours() -> (LivenessTracker, StoreContext, metapb::Region) {
     let environment = Cluster::new(1, 1).machines[&1].store.environment().clone();
     let region = metapb::Region { peers: vec![peer(11, 1), peer(12, 2)], ..Default::default() };
-    let mut neighbours = Neighbours::new(&environment, 0);
+    let mut neighbours = LivenessTracker::new(&environment, 0);
     neighbours.track(&region);
     (neighbours, environment, region)
 }
@@ -27,21 +27,24 @@ fn says(incarnation: u64, election_ms: u64) -> ExtraMessage {
 fn a_store_that_was_silent_before_is_missed_again_when_a_replica_relies_on_it() {
     let (mut neighbours, _, region) = neighbours();
     let missed_after =
-        |neighbours: &mut Neighbours| (1..100).find(|_| neighbours.tick().contains(&OTHER));
+        |neighbours: &mut LivenessTracker| (1..100).find(|_| neighbours.tick().contains(&OTHER));
     let patience = missed_after(&mut neighbours);
     assert!(patience.is_some_and(|ticks| ticks > config().election_ticks), "{patience:?}");
     assert_eq!(missed_after(&mut neighbours), None, "it is told once");
-    neighbours.rely_on(&region, |store| store == OTHER);
+    neighbours.reset_timeouts(&region, |store| store == OTHER);
     assert_eq!(missed_after(&mut neighbours), patience);
-    neighbours.alive(OTHER, &says(1, 0));
-    assert_eq!((neighbours.silence(OTHER), missed_after(&mut neighbours)), (0, patience));
-    assert!(neighbours.silence(OTHER) > 0);
+    neighbours.record_heartbeat(OTHER, &says(1, 0));
+    assert_eq!(
+        (neighbours.ticks_since_message(OTHER), missed_after(&mut neighbours)),
+        (0, patience)
+    );
+    assert!(neighbours.ticks_since_message(OTHER) > 0);
 }
 
 #[test]
 fn a_store_that_was_started_anew_is_told_from_what_it_said_in_a_former_life() {
     let (mut neighbours, ..) = neighbours();
-    let is_new = [3, 3, 4, 3, 4, 5].map(|life| neighbours.alive(OTHER, &says(life, 0)));
+    let is_new = [3, 3, 4, 3, 4, 5].map(|life| neighbours.record_heartbeat(OTHER, &says(life, 0)));
     assert_eq!(is_new, [false, false, true, false, false, true]);
 }
 
@@ -51,8 +54,8 @@ fn a_store_that_seeks_election_after_another_time_is_counted_once() {
     let (mut neighbours, environment, _) = neighbours();
     let own = environment.config.election_ms();
     let counts = [own, own + 100, own + 100, 0, own - 100].map(|election_ms| {
-        neighbours.alive(OTHER, &says(1, election_ms));
-        environment.counters.unlike_neighbours.load(Ordering::Relaxed)
+        neighbours.record_heartbeat(OTHER, &says(1, election_ms));
+        environment.counters.election_timeout_mismatches.load(Ordering::Relaxed)
     });
     assert_eq!(counts, [0, 1, 1, 1, 2]);
 }

@@ -35,22 +35,27 @@ fn a_snapshot_that_a_replica_does_not_need_is_judged_before_its_bytes_come() {
     let (leader, status) = cluster.leader(1);
     let follower = leader % 3 + 1;
     let machine = cluster.machine(follower);
-    let replica = machine.store.inspect().pop().expect("one replica");
+    let replica = machine.store.peer_statuses().pop().expect("one replica");
     let (term, applied) = (replica.term, replica.applied);
     let judged = |machine: &Machine, to, term, index| {
         let offered = offer(status.peer, to, term, index);
-        offered::judge(machine.store.environment(), &offered).expect("it reads")
+        snapshot_precheck::precheck(machine.store.environment(), &offered).expect("it reads")
     };
     let own = replica.peer;
-    assert_eq!(judged(machine, own, term, applied + 9), Offer::Wanted);
-    assert_eq!(judged(machine, own, term, applied), Offer::AlreadyApplied);
-    assert_eq!(judged(machine, own, term - 1, applied + 9), Offer::StaleTerm);
+    assert_eq!(judged(machine, own, term, applied + 9), SnapshotPrecheck::Needed);
+    assert_eq!(judged(machine, own, term, applied), SnapshotPrecheck::AlreadyApplied);
+    assert_eq!(judged(machine, own, term - 1, applied + 9), SnapshotPrecheck::StaleTerm);
     let newer = peer(99, follower);
-    assert_eq!(judged(machine, newer, term, applied), Offer::Wanted, "another replica is meant");
+    assert_eq!(
+        judged(machine, newer, term, applied),
+        SnapshotPrecheck::Needed,
+        "another replica is meant"
+    );
 
     // The replica reports its position to the leader at once, although no files arrived.
     machine.store.receive(offer(status.peer, own, term, applied));
-    (0..machine.store.actors()).for_each(|actor| machine.store.turn(actor).expect("it works"));
+    (0..machine.store.actor_count())
+        .for_each(|actor| machine.store.run_actor(actor).expect("it works"));
     let sent = machine.store.take_sent();
     let answers = sent.iter().map(|sent| Message::parse_from_bytes(&sent.message).expect("raft's"));
     let mut acks = answers.filter(|it| it.get_msg_type() == MessageType::MsgAppendResponse);

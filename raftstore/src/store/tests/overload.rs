@@ -12,7 +12,7 @@ impl Cluster {
         region_id: u64,
         key: &str,
         value: &str,
-    ) -> Receiver<Outcome<Written>> {
+    ) -> Receiver<Outcome<WriteReceipt>> {
         let (context, store) = (self.context(region_id), self.leader(region_id).0);
         let mut batch = WriteBatch::new();
         batch.put(RAW, data_key(key.as_bytes()), value.to_string());
@@ -32,7 +32,7 @@ fn a_write_that_no_leader_decides_about_is_unknown_after_a_while_and_answered_on
     cluster.run(1);
     let early = config().unknown_after_ticks as usize - 10;
     cluster.run(early);
-    assert!(!cluster.machine(leader).store.inspect()[0].is_leader, "it has lost its quorum");
+    assert!(!cluster.machine(leader).store.peer_statuses()[0].is_leader, "it has lost its quorum");
     assert!(answers.try_recv().is_err(), "a new leader may decide yet");
     cluster.run(20);
     let told = answers.try_recv();
@@ -56,13 +56,14 @@ fn a_write_that_its_leader_still_works_on_is_waited_for() {
         cluster.clock.advance_ms(100);
         let machine = cluster.machine(leader);
         machine.store.tick();
-        (0..machine.store.actors()).for_each(|actor| machine.store.turn(actor).expect("it works"));
+        (0..machine.store.actor_count())
+            .for_each(|actor| machine.store.run_actor(actor).expect("it works"));
         // Otherwise check-quorum would end its leadership.
         let beats = machine.store.take_sent();
         let answers = beats.iter().filter_map(answer_to_beat).collect::<Vec<_>>();
         answers.into_iter().for_each(|answer| cluster.machine(leader).store.receive(answer));
     }
-    assert!(cluster.machine(leader).store.inspect()[0].is_leader);
+    assert!(cluster.machine(leader).store.peer_statuses()[0].is_leader);
     assert!(answers.try_recv().is_err(), "its leader can still decide");
 }
 
@@ -95,7 +96,7 @@ const ENTRY: u64 = VALUE.0 + 1_024;
 
 /// The region and size of each entry queued for the log writer, in order.
 pub(super) fn about_to_append(store: &Store) -> Vec<(u64, u64)> {
-    store.handle.router.log.look(|tasks| {
+    store.handle.router.log.inspect(|tasks| {
         let appends = tasks.flat_map(|task| &task.operations).filter_map(|operation| {
             let LogOperation::Append(region_id, entries) = operation else { return None };
             Some(entries.iter().map(|entry| (*region_id, entry.data.len() as u64)))
@@ -121,14 +122,15 @@ fn most_that_waits(
     cluster.run(2);
     let (mut most, mut answers) = (0, Vec::new());
     for number in 0..64 {
-        let value = "v".repeat(VALUE.length());
+        let value = "v".repeat(VALUE.as_usize());
         answers.push(cluster.begin_put(1, &format!("k{number}"), &value));
         let store = &mut cluster.machine(1).store;
         // While the log is slow a write does not wake the worker, but a tick does.
         store.tick();
-        let turning: Vec<_> = (0..store.actors()).filter(|actor| !is_slow(store, *actor)).collect();
+        let turning: Vec<_> =
+            (0..store.actor_count()).filter(|actor| !is_slow(store, *actor)).collect();
         while let Some(actor) = turning.iter().find(|actor| store.has_work(**actor)) {
-            store.turn(*actor).expect("it works");
+            store.run_actor(*actor).expect("it works");
         }
         most = most.max(waiting(store));
     }
@@ -142,7 +144,7 @@ fn most_that_waits(
 
 #[test]
 fn a_slow_log_holds_no_more_in_memory_than_the_credit_of_a_worker() {
-    let is_log_writer = |store: &Store, actor| matches!(store.locate(actor), Actor::LogWriter);
+    let is_log_writer = |store: &Store, actor| matches!(store.actor_at(actor), Actor::LogWriter);
     let most = most_that_waits(is_log_writer, |store| {
         about_to_append(store).into_iter().map(|(_, bytes)| bytes).sum()
     });
@@ -151,14 +153,14 @@ fn a_slow_log_holds_no_more_in_memory_than_the_credit_of_a_worker() {
 
 #[test]
 fn a_slow_data_engine_holds_no_more_in_memory_than_the_credit_of_a_worker() {
-    let is_applier = |store: &Store, actor| matches!(store.locate(actor), Actor::Applier(_));
+    let is_applier = |store: &Store, actor| matches!(store.actor_at(actor), Actor::Applier(_));
     let most = most_that_waits(is_applier, |store| {
         let bytes_of = |message: &ApplyMessage| match message {
             ApplyMessage::Apply(task) => task.entries.iter().map(|it| it.data.len() as u64).sum(),
             _ => 0,
         };
         let appliers = store.handle.router.appliers.iter();
-        appliers.map(|queue| queue.look(|waiting| waiting.map(bytes_of).sum::<u64>())).sum()
+        appliers.map(|queue| queue.inspect(|waiting| waiting.map(bytes_of).sum::<u64>())).sum()
     });
     assert!((LIMIT.0..LIMIT.0 + ENTRY).contains(&most), "{most} of 4 MiB");
 }

@@ -7,7 +7,7 @@ use skerry_base::config::ByteSize;
 
 use super::overload::about_to_append;
 use super::*;
-use crate::message::{PeerSerial, SnapshotOrder};
+use crate::message::{PeerSerial, SnapshotBuildTask};
 use crate::snapshot::Side;
 
 /// The regions, from left to right.
@@ -41,18 +41,18 @@ fn regions_that_wait_for_credit_get_it_in_turn_however_busy_each_is() {
         }
         let store = &mut cluster.machine(1).store;
         // Every region has work before the worker runs. Then the slow log writer drains its queue, and so on.
-        let worker =
-            (0..store.actors()).find(|actor| matches!(store.locate(*actor), Actor::Worker(_)));
-        store.turn(worker.expect("there is one")).expect("it works");
+        let worker = (0..store.actor_count())
+            .find(|actor| matches!(store.actor_at(*actor), Actor::Worker(_)));
+        store.run_actor(worker.expect("there is one")).expect("it works");
         let entries = about_to_append(store).into_iter();
         let mut taken: Vec<u64> = entries.map(|(region_id, _)| region_id).collect();
         taken.dedup();
         assert_eq!(taken.len(), 1, "there is credit for one: {taken:?}");
         appended.extend(taken);
         let others: Vec<usize> =
-            (0..store.actors()).filter(|actor| Some(*actor) != worker).collect();
+            (0..store.actor_count()).filter(|actor| Some(*actor) != worker).collect();
         while let Some(actor) = others.iter().find(|actor| store.has_work(**actor)) {
-            store.turn(*actor).expect("it works");
+            store.run_actor(*actor).expect("it works");
         }
     }
     let mut in_turn = REGIONS;
@@ -66,9 +66,9 @@ fn regions_that_wait_for_credit_get_it_in_turn_however_busy_each_is() {
 }
 
 /// A request for a snapshot of region 1.
-fn order(cluster: &mut Cluster) -> SnapshotOrder {
+fn order(cluster: &mut Cluster) -> SnapshotBuildTask {
     let (_, leader) = cluster.leader(1);
-    SnapshotOrder {
+    SnapshotBuildTask {
         merge: None,
         newest_commit: None,
         progress: None,
@@ -91,9 +91,13 @@ fn a_split_check_does_not_wait_for_a_snapshot_that_is_built() {
     };
     cluster.hang(1, |actor| matches!(actor, Actor::Builder));
     let router = cluster.machine(1).store.handle.router.clone();
-    router.dispatch(Effects { builds: vec![order], background: vec![check], ..Effects::default() });
+    router.dispatch(Effects {
+        snapshot_builds: vec![order],
+        background: vec![check],
+        ..Effects::default()
+    });
     cluster.settle();
-    assert_eq!((router.builds.drain().len(), router.background.drain().len()), (1, 0));
+    assert_eq!((router.snapshot_builds.drain().len(), router.background.drain().len()), (1, 0));
 }
 
 /// Builds a snapshot of region 1 and returns the total pause. The clock advances only during pauses.
@@ -148,9 +152,10 @@ fn as_many_snapshots_are_under_way_in_each_part_of_their_way_as_the_settings_say
     });
     let snapshots = cluster.machine(1).store.handle().snapshots();
     let begun = Activity::ALL.map(|activity| {
-        let begin =
-            |region_id| snapshots.begin(SnapshotId { region_id, term: 6, index: 6 }, activity).ok();
-        (1..100).map_while(begin).collect::<Vec<Registration>>().len()
+        let begin = |region_id| {
+            snapshots.register(SnapshotId { region_id, term: 6, index: 6 }, activity).ok()
+        };
+        (1..100).map_while(begin).collect::<Vec<ActivityGuard>>().len()
     });
     assert_eq!(begun, [1, 2, 3, 4]);
 }

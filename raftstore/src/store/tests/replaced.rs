@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::engine::log::LogEngine;
-use crate::message::{Applied, PeerSerial, Persisted};
+use crate::message::{ApplyResult, PeerSerial, Persisted};
 
 /// Asserts that every commit index handed to an apply worker is already in the log. Apply may outrun the log writer,
 /// and recovery expects the log to reach the recorded index.
@@ -15,7 +15,7 @@ pub(super) fn assert_promises_are_kept(machine: &Machine) {
         assert_eq!((task.commit_index, term), promised, "the log has another entry still");
     };
     let appliers = &machine.store.handle.router.appliers;
-    appliers.iter().for_each(|queue| queue.look(|waiting| waiting.for_each(assert_task)));
+    appliers.iter().for_each(|queue| queue.inspect(|waiting| waiting.for_each(assert_task)));
 }
 
 #[test]
@@ -67,13 +67,13 @@ fn a_vote_that_overtakes_entries_does_not_commit_those_that_they_overwrite() {
     cluster.machine(old).is_cut_off = false;
     cluster.run(10);
     let (new, leader) = cluster.leader(1);
-    assert_eq!(cluster.machine(old).store.inspect()[0].commit, leader.commit);
+    assert_eq!(cluster.machine(old).store.peer_statuses()[0].commit, leader.commit);
     let stored = cluster.machine(old).log.entry(1, leader.commit).expect("in memory");
     assert!(stored.expect("it has the lost entry").term < leader.term);
     // Then it votes in the next election, and loses power.
     cluster.hand_over(1, others[0] + others[1] - new);
     cluster.run(2);
-    assert!(cluster.machine(old).store.inspect()[0].term > leader.term);
+    assert!(cluster.machine(old).store.peer_statuses()[0].term > leader.term);
     cluster.restart(old);
     cluster.hanging = None;
     cluster.run(20);
@@ -103,7 +103,7 @@ fn a_proposal_that_a_snapshot_has_overtaken_is_unknown() {
     cluster.cut_log(1);
     let cut = cluster.leader(1).1.truncated;
     cluster.machine(old).is_cut_off = false;
-    while cluster.machine(old).store.inspect()[0].truncated < cut {
+    while cluster.machine(old).store.peer_statuses()[0].truncated < cut {
         cluster.run(1);
     }
     assert_eq!(cluster.value_on(old, "a").as_deref(), Some("1"), "a snapshot has brought it");
@@ -123,14 +123,14 @@ fn an_answer_for_a_former_replica_is_not_taken_for_the_present_ones() {
     let (region_id, serial) = (RegionId::new(1), PeerSerial(99));
     let store = &mut cluster.machine(1).store;
     let worker = store.environment().worker_of(region_id);
-    store.turn(worker).expect("its entry is on its way to the disk");
+    store.run_actor(worker).expect("its entry is on its way to the disk");
     let persisted = Persisted { region_id, serial, number: 1_000 };
     store.handle.router.workers[0].push([WorkerMessage::Persisted(vec![persisted])]);
-    let applied = Applied::nothing(region_id, serial);
+    let applied = ApplyResult::empty(region_id, serial);
     store.handle.router.workers[0].push([WorkerMessage::Applied(vec![applied])]);
     store.handle.router.workers[0].push([WorkerMessage::SnapshotInstalled { region_id, serial }]);
-    store.turn(worker).expect("it works");
-    let now = store.inspect().remove(0);
+    store.run_actor(worker).expect("it works");
+    let now = store.peer_statuses().remove(0);
     assert_eq!((now.commit, now.applied), (before.commit, before.applied));
     cluster.settle();
     done(answers.try_recv().expect("now it is durable"));

@@ -19,7 +19,11 @@ impl Cluster {
     /// The stores whose replica of region 1 sleeps.
     fn sleepers(&self) -> Vec<u64> {
         let sleeps = |machine: &Machine| {
-            machine.store.inspect().iter().any(|status| status.region.id == 1 && status.is_asleep)
+            machine
+                .store
+                .peer_statuses()
+                .iter()
+                .any(|status| status.region.id == 1 && status.is_hibernating)
         };
         self.machines.iter().filter(|(_, it)| sleeps(it)).map(|(store, _)| *store).collect()
     }
@@ -27,7 +31,7 @@ impl Cluster {
     /// Each store's metric of sleeping replicas.
     fn counted_asleep(&self) -> Vec<u64> {
         let counters = self.machines.values().map(|it| &it.store.environment().counters);
-        counters.map(|counters| counters.replicas_asleep.load(Ordering::Relaxed)).collect()
+        counters.map(|counters| counters.replicas_hibernating.load(Ordering::Relaxed)).collect()
     }
 
     /// Counts the region messages and the store liveness heartbeats sent during `ticks`.
@@ -130,7 +134,7 @@ fn a_leader_wakes_when_a_member_falls_silent_and_reports_it() {
     cluster.cut_off(lost, true);
     cluster.run(40);
     assert!(!cluster.sleepers().contains(&leader));
-    let report = WorkerMessage::Report { sleepers: false };
+    let report = WorkerMessage::Report { include_hibernating: false };
     cluster.machine(leader).store.take_reports();
     cluster.machine(leader).store.handle.router.workers[0].push([report]);
     cluster.run(1);
@@ -148,7 +152,7 @@ fn a_store_that_restarts_learns_the_leader_at_once() {
     let started = 1 + leader % 3;
     cluster.restart(started);
     cluster.run(6);
-    let statuses = cluster.machine(started).store.inspect();
+    let statuses = cluster.machine(started).store.peer_statuses();
     assert_eq!((statuses[0].leader, statuses[0].term), (before.peer.id, before.term));
 }
 
@@ -157,7 +161,11 @@ fn one_that_is_woken_alone_lets_its_leader_wake() {
     let mut cluster = Cluster::asleep();
     let (leader, before) = cluster.leader(1);
     let alone = 1 + leader % 3;
-    cluster.machine(alone).store.handle().unreachable(RegionId::new(1), PeerId::new(10 + leader));
+    cluster
+        .machine(alone)
+        .store
+        .handle()
+        .report_unreachable(RegionId::new(1), PeerId::new(10 + leader));
     cluster.run(3);
     assert!(!cluster.sleepers().contains(&alone));
     cluster.run(4);
@@ -216,8 +224,8 @@ fn a_new_scheduler_gets_reports_of_sleeping_regions_and_the_same_one_only_of_awa
     let mut cluster = Cluster::asleep();
     let leader = cluster.leader(1).0;
     cluster.machine(leader).store.take_reports();
-    for (sleepers, reports) in [(false, 0), (true, 1)] {
-        let order = WorkerMessage::Report { sleepers };
+    for (include_hibernating, reports) in [(false, 0), (true, 1)] {
+        let order = WorkerMessage::Report { include_hibernating };
         cluster.machine(leader).store.handle.router.workers[0].push([order]);
         cluster.settle();
         assert_eq!(cluster.machine(leader).store.take_reports().len(), reports);
@@ -257,7 +265,7 @@ fn a_store_is_silent_while_one_of_its_workers_hangs() {
     cluster.hanging = Some((former, worker));
     let led_by = |cluster: &Cluster| {
         let others = cluster.machines.iter().filter(|(store, _)| **store != former);
-        let mut statuses = others.flat_map(|(_, machine)| machine.store.inspect());
+        let mut statuses = others.flat_map(|(_, machine)| machine.store.peer_statuses());
         statuses.any(|status| status.region.id == 1 && status.is_leader)
     };
     let ticks = (0..100).find(|_| {
@@ -291,7 +299,7 @@ fn a_log_that_shall_be_cut_wakes_no_follower() {
     let mut cluster = Cluster::asleep();
     let leader = cluster.leader(1).0;
     let mut order = |store: u64| {
-        let message = WorkerMessage::CutLog { region_id: RegionId::new(1) };
+        let message = WorkerMessage::ForceCompactLog { region_id: RegionId::new(1) };
         cluster.machine(store).store.handle.router.workers[0].push([message]);
         cluster.settle();
         cluster.sleepers()

@@ -16,7 +16,7 @@ fn a_snapshot_that_cannot_be_built_now_is_asked_for_again_and_one_that_cannot_be
     assert_eq!(cluster.snapshots(leader), Vec::<String>::new(), "too many are being built");
     drop(generating);
     cluster.run(100);
-    let [waiting] = &cluster.machines[&4].store.inspect()[..] else { panic!("one replica") };
+    let [waiting] = &cluster.machines[&4].store.peer_statuses()[..] else { panic!("one replica") };
     assert!(waiting.is_installing, "too many are being installed");
     assert_eq!(cluster.snapshots(4).len(), 1, "what is accepted is kept, for however long");
     drop(applying);
@@ -89,7 +89,7 @@ fn a_snapshot_that_was_refused_is_sent_again_a_few_times_and_only_then_built_ane
             // Advance the index, so that a rebuilt snapshot can be recognised.
             done(cluster.put(1, "more", "v"));
             cluster.run(1);
-            let sent = cluster.overheard.iter().filter_map(crate::snapshot::of_message);
+            let sent = cluster.overheard.iter().filter_map(crate::snapshot::from_message);
             files.extend(sent.map(|(id, _)| id));
         }
         assert_eq!((cluster.refusals, files.len()), (0, built), "{files:?}");
@@ -108,7 +108,7 @@ fn a_snapshot_that_is_no_longer_needed_does_not_hold_the_log() {
     }
     cluster.cut_log(1);
     // The follower reappears, then disconnects again before its snapshot is built.
-    let background = cluster.machine(leader).store.actors() - 1;
+    let background = cluster.machine(leader).store.actor_count() - 1;
     cluster.hanging = Some((leader, background));
     cluster.machine(away).is_cut_off = false;
     cluster.run(3);

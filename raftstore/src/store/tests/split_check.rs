@@ -25,7 +25,7 @@ impl Cluster {
 
     fn fill(&mut self, keys: std::ops::Range<u64>, value: ByteSize) {
         for number in keys {
-            done(self.put(1, &format!("k{number:06}"), &"v".repeat(value.length())));
+            done(self.put(1, &format!("k{number:06}"), &"v".repeat(value.as_usize())));
         }
         self.settle();
     }
@@ -44,7 +44,7 @@ impl Cluster {
     }
 
     fn split_asks(&mut self) -> usize {
-        self.machine(1).store.take_split_asks().len()
+        self.machine(1).store.take_split_requests().len()
     }
 }
 
@@ -106,7 +106,7 @@ fn a_region_with_too_many_commit_records_is_found_by_their_number_and_cut_into_p
     assert_eq!(cluster.split_asks(), 0);
     assert!((1..3).contains(&cluster.scans()), "{}", cluster.scans());
     cluster.commit(550..1_000);
-    let asks = cluster.machine(1).store.take_split_asks();
+    let asks = cluster.machine(1).store.take_split_requests();
     let keys = &asks.last().expect("more than six hundred").keys;
     let cuts: Vec<Bytes> = [333, 666].map(record_key).map(|key| encode(&key)).into();
     assert_eq!(keys, &cuts, "a thousand make three parts of three hundred and more");
@@ -133,7 +133,7 @@ fn parts_that_are_still_too_large_are_cut_without_another_write() {
     cluster.commit(0..250);
     let mut wanted = BTreeMap::new();
     for round in 1.. {
-        for ask in cluster.machine(1).store.take_split_asks() {
+        for ask in cluster.machine(1).store.take_split_requests() {
             wanted.insert(ask.region.id, ask.keys);
         }
         let Some((region, keys)) = wanted.pop_first() else { break };
@@ -142,7 +142,7 @@ fn parts_that_are_still_too_large_are_cut_without_another_write() {
         cluster.settle();
     }
     let records: Vec<Bytes> = (0..250).map(record_key).map(|key| encode(&key)).collect();
-    for replica in cluster.machine(1).store.inspect() {
+    for replica in cluster.machine(1).store.peer_statuses() {
         let held = records.iter().filter(|key| replica.region.contains_key(key)).count();
         assert!(held <= 10, "{held} in {}", replica.region);
     }

@@ -31,7 +31,7 @@ fn near(rng: &mut Rng, number: u64) -> u64 {
     match rng.below(40) {
         0 => 0,
         1 => u64::MAX - rng.below(3),
-        2 => rng.draw() >> rng.below(64),
+        2 => rng.next_u64() >> rng.below(64),
         step => number.saturating_add(step % 8).saturating_sub(4),
     }
 }
@@ -55,7 +55,7 @@ impl Heard {
     /// The same message with entries that a leader could have made.
     fn with_true_content(&self, rng: &mut Rng, mut message: Message) -> Message {
         for entry in &mut message.entries {
-            let known = rng.pick(&self.entries).unwrap();
+            let known = rng.choose(&self.entries).unwrap();
             let (index, term) = (entry.index, entry.term);
             // A read context is not entry content.
             let data = std::mem::take(&mut entry.data);
@@ -78,17 +78,17 @@ fn invent(rng: &mut Rng, heard: &Heard, from: u64, replica: &PeerStatus) -> Mess
     let mut message = Message { from, to: replica.peer.id, ..Default::default() };
     message.set_msg_type(kind.unwrap_or(MessageType::MsgAppend));
     message.term = near(rng, replica.term);
-    message.index = near(rng, replica.last);
+    message.index = near(rng, replica.last_index);
     message.log_term = near(rng, replica.term);
     message.commit = near(rng, replica.commit);
     message.commit_term = near(rng, replica.term);
-    message.reject_hint = near(rng, replica.last);
+    message.reject_hint = near(rng, replica.last_index);
     message.reject = rng.one_in(2);
     if rng.one_in(8) {
-        message.request_snapshot = near(rng, replica.last);
+        message.request_snapshot = near(rng, replica.last_index);
     }
     let first = match rng.one_in(4) {
-        true => near(rng, replica.last),
+        true => near(rng, replica.last_index),
         false => message.index.wrapping_add(1),
     };
     for number in 0..rng.below(4) {
@@ -110,7 +110,7 @@ fn invent(rng: &mut Rng, heard: &Heard, from: u64, replica: &PeerStatus) -> Mess
         });
         let mut snapshot = snapshots.last().map(|mut it| it.take_snapshot()).unwrap_or_default();
         let metadata = snapshot.mut_metadata();
-        (metadata.index, metadata.term) = (near(rng, replica.last), near(rng, replica.term));
+        (metadata.index, metadata.term) = (near(rng, replica.last_index), near(rng, replica.term));
         message.set_snapshot(snapshot);
     }
     message.context = vec![3; usize::try_from(rng.below(40)).expect("small")].into();
@@ -140,9 +140,9 @@ fn corrupt(rng: &mut Rng, heard: &Heard, encoded: &[u8]) -> Vec<u8> {
 
 /// One message for a replica.
 fn make(rng: &mut Rng, heard: &Heard, replica: &PeerStatus) -> RaftMessage {
-    let mut envelope = rng.pick(&heard.messages).unwrap();
+    let mut envelope = rng.choose(&heard.messages).unwrap();
     envelope.to_peer = Some(replica.peer);
-    let from = rng.pick(&replica.region.peers).unwrap();
+    let from = rng.choose(&replica.region.peers).unwrap();
     envelope.from_peer = Some(from);
     envelope.message = match rng.below(4) {
         0 => envelope.message,
@@ -200,7 +200,7 @@ fn stops(envelope: &RaftMessage, replica: &PeerStatus, log: &MemoryLog) -> bool 
     // A replica that knows no leader takes any member that sends heartbeats in its term for one.
     let is_member = replica.region.peers.iter().any(|peer| peer.id == message.from);
     message.get_msg_type() == MessageType::MsgHeartbeat
-        && message.commit > replica.last
+        && message.commit > replica.last_index
         && message.term == replica.term
         && (message.from == replica.leader || replica.leader == raft::INVALID_ID && is_member)
 }
@@ -218,8 +218,8 @@ fn run(seed: u64) -> (u64, u64) {
     let (mut last_seen, mut stops_seen) = (None, 0);
     for number in 0..MESSAGES {
         let machine = cluster.machine(target);
-        let all = machine.store.inspect();
-        let present = all.iter().find(|it| it.region.id == FUZZED && it.last > 0).cloned();
+        let all = machine.store.peer_statuses();
+        let present = all.iter().find(|it| it.region.id == FUZZED && it.last_index > 0).cloned();
         let replica = present.or(last_seen.take()).expect("it began with one");
         let envelope = make(&mut rng, &heard, &replica);
         last_seen = Some(replica);
@@ -232,8 +232,10 @@ fn run(seed: u64) -> (u64, u64) {
         }
         machine.store.receive(envelope);
         // Whether the next message is fatal depends on the state after this one.
-        while let Some(actor) = (0..machine.store.actors()).find(|it| machine.store.has_work(*it)) {
-            machine.store.turn(actor).expect("nothing fails");
+        while let Some(actor) =
+            (0..machine.store.actor_count()).find(|it| machine.store.has_work(*it))
+        {
+            machine.store.run_actor(actor).expect("nothing fails");
         }
         if number % 8 == 0 {
             cluster.run(1);

@@ -21,7 +21,7 @@ fn begins(store: &mut Store, heard: RaftMessage) -> bool {
     let region_id = heard.region_id;
     store.receive(heard);
     turn_all(store).expect("nothing fails");
-    store.inspect().iter().any(|replica| replica.region.id == region_id)
+    store.peer_statuses().iter().any(|replica| replica.region.id == region_id)
 }
 
 /// An empty replica would answer other messages wrongly.
@@ -87,7 +87,7 @@ fn a_replica_that_begins_right_after_its_store_gives_no_vote_for_a_while() {
         let store = &mut cluster.machine(1).store;
         let asked = message(region_id, peer(98, 1), MessageType::MsgRequestVote, 6);
         assert!(begins(store, asked));
-        let replicas = store.inspect();
+        let replicas = store.peer_statuses();
         replicas.iter().find(|replica| replica.region.id == region_id).expect("it began").vote
     };
     assert_eq!(vote_in(&mut cluster, 101), 0);
@@ -117,7 +117,8 @@ fn no_configuration_is_named_to_a_replica_that_it_does_not_have() {
     cluster.run(40);
     let machine = cluster.machine(leader);
     machine.store.receive(message);
-    (0..machine.store.actors()).for_each(|actor| machine.store.turn(actor).expect("it works"));
+    (0..machine.store.actor_count())
+        .for_each(|actor| machine.store.run_actor(actor).expect("it works"));
     let sent = machine.store.take_sent();
     let answer = sent.iter().find(|message| message.to_peer == Some(stranger)).expect("an answer");
     assert_eq!(answer.region_epoch.map(|epoch| epoch.conf_ver), Some(0));

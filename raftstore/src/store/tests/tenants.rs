@@ -139,7 +139,7 @@ fn an_idle_tenant_sleeps_and_has_no_leader_on_a_store_that_is_cut_off() {
         cluster.run(40);
         assert_eq!(rows(cluster.handle(store)), Some(0));
         cluster.settle();
-        assert!(cluster.machines[&store].store.inspect().iter().all(|it| it.is_asleep));
+        assert!(cluster.machines[&store].store.peer_statuses().iter().all(|it| it.is_hibernating));
         // Long enough for sleepers to check their membership.
         cluster.run(260);
         assert_eq!(notices.take(), [format!("leader {leader}")]);
@@ -200,7 +200,7 @@ fn a_follower_does_not_serve_a_tenant_while_its_disk_is_full() {
     for (usage, is_served) in [(metapb::DiskUsage::Full, false), (metapb::DiskUsage::Short, true)] {
         // Long enough for the region to hibernate.
         cluster.run(60);
-        cluster.handle(follower).disk_space().set_own(usage);
+        cluster.handle(follower).disk_space().set_local_usage(usage);
         cluster.run(2);
         assert_eq!(cluster.published(follower).is_some(), is_served);
     }
@@ -237,7 +237,7 @@ fn only_a_follower_that_lags_far_refuses_a_read() {
 fn a_tenant_reports_its_size_and_is_neither_scanned_nor_split() {
     let (mut cluster, leader) = Cluster::with_tenant();
     (0..2).for_each(|_| cluster.put_rows(0..40));
-    cluster.handle(leader).halve(cluster.leader(REGION).1.region);
+    cluster.handle(leader).split_in_half(cluster.leader(REGION).1.region);
     cluster.run(40);
     let store = &mut cluster.machine(leader).store;
     let report = store.take_reports().into_iter().rfind(|it| it.region.id == REGION).unwrap();

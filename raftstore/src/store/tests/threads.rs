@@ -5,7 +5,7 @@ use std::time::Duration;
 use skerry_base::time::spawn;
 
 use super::*;
-use crate::message::outside::{ReportSink, Transport};
+use crate::message::external::{ReportSink, Transport};
 
 /// A stub for the network and the scheduler.
 struct Alone;
@@ -16,7 +16,7 @@ impl Transport for Alone {
 
 impl ReportSink for Alone {
     fn report(&self, _: Vec<RegionReport>) {}
-    fn ask_splits(&self, _: Vec<SplitAsk>) {}
+    fn request_splits(&self, _: Vec<AskSplit>) {}
 }
 
 /// Regression: a rate-limited snapshot transfer delayed shutdown, and outlived the runtime it waited on.
@@ -26,8 +26,11 @@ fn a_rate_limited_transfer_stops_waiting_when_the_store_stops() {
     let running = cluster.machines.remove(&1).expect("it is there").store;
     let running = running.run(Arc::new(Alone), Arc::new(Alone));
     let (handle, short) = (running.handle(), Duration::from_millis(1));
-    assert!(handle.pause(Duration::ZERO) && handle.pause(short), "it does not stop");
-    let paused = spawn("paused", move || handle.pause(Duration::from_secs(3_600)));
+    assert!(
+        handle.sleep_unless_stopped(Duration::ZERO) && handle.sleep_unless_stopped(short),
+        "it does not stop"
+    );
+    let paused = spawn("paused", move || handle.sleep_unless_stopped(Duration::from_secs(3_600)));
     running.stop();
     assert!(!paused.join().expect("it does not panic"));
 }
@@ -56,14 +59,16 @@ fn a_raft_worker_goes_on_while_one_of_its_threads_hangs_in_an_inline_turn() {
     // Whether a round is an inline turn depends on whether the apply worker is idle yet.
     let release = (0..1_000).find_map(|_| {
         let ((began, begun), (release, released)) = (sync_channel(1), sync_channel::<()>(0));
-        let reply = cluster.replies.reply(move |_: Outcome<Written>| {
+        let reply = cluster.replies.reply(move |_: Outcome<WriteReceipt>| {
             let name = std::thread::current().name().map(String::from);
             began.send(name.unwrap_or_default()).expect("the test waits");
             let _ = released.recv();
         });
         let mut batch = WriteBatch::new();
         batch.put(RAW, data_key(b"a"), "1");
-        running.handle().command(Command { context, kind: CommandKind::Write { batch, reply } });
+        running
+            .handle()
+            .send_command(Command { context, kind: CommandKind::Write { batch, reply } });
         let thread: String = begun.recv_timeout(patience).expect("it is applied");
         thread.starts_with("raft-").then_some(release)
     });
@@ -71,7 +76,7 @@ fn a_raft_worker_goes_on_while_one_of_its_threads_hangs_in_an_inline_turn() {
     let (reply, answers) = cluster.reply::<RegionView>();
     let context = RequestContext { peer_id: PeerId::new(99), ..context };
     let kind = CommandKind::Read { consistency: Consistency::Leader, reply };
-    running.handle().command(Command { context, kind });
+    running.handle().send_command(Command { context, kind });
     let answer = answers.recv_timeout(patience);
     assert!(matches!(answer, Ok(Outcome::Refused(Refusal::PeerMismatch { .. }))), "{answer:?}");
     drop(release);

@@ -7,8 +7,8 @@ impl Cluster {
     pub(super) fn applier_of(&self, store: u64, region_id: u64) -> usize {
         let store = &self.machines[&store].store;
         let owner = store.environment().apply_worker_of(RegionId::new(region_id));
-        let is_owner = |actor: &usize| matches!(store.locate(*actor), Actor::Applier(number) if number == owner);
-        (0..store.actors()).find(is_owner).expect("every region has one")
+        let is_owner = |actor: &usize| matches!(store.actor_at(*actor), Actor::Applier(number) if number == owner);
+        (0..store.actor_count()).find(is_owner).expect("every region has one")
     }
 
     /// Cuts these stores off, and no others.
@@ -43,7 +43,7 @@ fn a_voter_that_crashed_before_it_had_applied_a_swap_does_not_lead_without_the_n
     done(cluster.put(1, "k", "acknowledged"));
     cluster.cut_off_only(&[leader, 4]);
     cluster.run(80);
-    let status = cluster.machines[&behind].store.inspect().remove(0);
+    let status = cluster.machines[&behind].store.peer_statuses().remove(0);
     assert!(!status.is_leader, "two voters of three have the write, and it leads: {status:?}");
 
     cluster.cut_off_only(&[]);

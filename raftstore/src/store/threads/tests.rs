@@ -6,7 +6,7 @@ use std::sync::mpsc::sync_channel;
 
 use crossbeam_channel::bounded;
 use skerry_base::config::ByteSize;
-use skerry_base::time::{ManualClock, last_words};
+use skerry_base::time::{ManualClock, stderr_of_fatal_test};
 use skerry_proto::metapb;
 use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage};
 use skerry_proto::types::{PeerId, RegionId, StoreId};
@@ -19,14 +19,15 @@ use crate::engine::log::memory::MemoryLog;
 use crate::engine::memory::MemoryEngine;
 use crate::engine::{KeyRange, WriteBatch};
 use crate::message::credits::Credit;
-use crate::message::effects::{OrphanedPeer, RegionReport, SplitAsk};
-use crate::message::reply::{Outcome, Refusal, Replies};
+use crate::message::effects::{AskSplit, OrphanedPeer, RegionReport};
+use crate::message::reply::{Outcome, Refusal, ReplyTracker};
 use crate::message::{
-    Applied, ApplyMessage, ApplyTask, BackgroundTask, Command, CommandKind, LogTask, PeerSerial,
-    Persisted, Proposal, RequestContext, StoreMessage, Waiters, WorkerMessage, Written,
+    ApplyMessage, ApplyResult, ApplyTask, BackgroundTask, Command, CommandKind, LogTask,
+    PeerSerial, Persisted, Proposal, RequestContext, StoreMessage, Waiters, WorkerMessage,
+    WriteReceipt,
 };
 use crate::region::size::RegionSize;
-use crate::store::StoreParts;
+use crate::store::StoreOptions;
 use crate::{Error, apply, background};
 
 /// The number of raft workers, and of apply workers.
@@ -55,11 +56,11 @@ impl ReportSink for Outside {
         self.note("reports");
     }
 
-    fn ask_splits(&self, _: Vec<SplitAsk>) {
+    fn request_splits(&self, _: Vec<AskSplit>) {
         self.note("splits");
     }
 
-    fn ask_members(&self, _: Vec<OrphanedPeer>) {
+    fn validate_peers(&self, _: Vec<OrphanedPeer>) {
         self.note("members");
     }
 }
@@ -75,7 +76,7 @@ fn router(outside: &Arc<Outside>) -> Arc<Router> {
         messages_waiting_size_max: CAPACITY,
         ..RaftConfig::default()
     };
-    let parts = StoreParts {
+    let parts = StoreOptions {
         store_id: StoreId::new(1),
         engine: Arc::new(MemoryEngine::new()),
         log: Arc::new(MemoryLog::new()),
@@ -102,13 +103,13 @@ fn regions(router: &Router) -> [RegionId; WORKERS] {
 #[test]
 fn a_tick_that_waits_swallows_the_next_one_and_one_that_was_taken_does_not() {
     let router = router(&Arc::default());
-    let tick = || (0..2 * background::TICKS).for_each(|_| router.tick());
-    router.workers[0].push([WorkerMessage::Report { sleepers: false }]);
+    let tick = || (0..2 * background::TICK_INTERVAL).for_each(|_| router.tick());
+    router.workers[0].push([WorkerMessage::Report { include_hibernating: false }]);
     tick();
     assert_eq!(router.take_for_worker(0, &mut None).expect("it is open").len(), 1, "the report");
     tick();
     let tasks = router.background.drain();
-    router.taken_by_background(&tasks);
+    router.clear_background_tick(&tasks);
     assert_eq!(tasks.len(), 1);
     for number in 0..WORKERS {
         let taken = router.take_for_worker(number, &mut None).expect("it is open");
@@ -136,13 +137,13 @@ fn what_an_actor_wants_reaches_all_that_shall_do_it() {
         read: RegionSize::default(),
         interval: Duration::ZERO..Duration::ZERO,
     };
-    let applied = |region_id: &RegionId| Applied::nothing(*region_id, serial);
-    let rouse = |region_id: &RegionId| WorkerMessage::Rouse { region_id: *region_id };
+    let applied = |region_id: &RegionId| ApplyResult::empty(*region_id, serial);
+    let rouse = |region_id: &RegionId| WorkerMessage::Wake { region_id: *region_id };
     let snapshot = |region_id: &RegionId| ApplyMessage::Snapshot { region_id: *region_id, serial };
     router.dispatch(Effects {
         send: vec![RaftMessage::default()],
         reports: vec![report],
-        split_asks: vec![SplitAsk { region: Arc::default(), peer, keys: Vec::new() }],
+        split_requests: vec![AskSplit { region: Arc::default(), peer, keys: Vec::new() }],
         orphaned: vec![OrphanedPeer { region_id: regions[0], peer }],
         store: vec![StoreMessage::Unpark(regions[0])],
         background: vec![BackgroundTask::CleanRange { range: KeyRange::default() }],
@@ -156,7 +157,7 @@ fn what_an_actor_wants_reaches_all_that_shall_do_it() {
     assert_eq!((router.store.drain().len(), router.background.drain().len()), (1, 1));
     for (queue, region) in router.workers.iter().zip(regions) {
         let waiting = queue.drain();
-        let [WorkerMessage::Applied(applied), WorkerMessage::Rouse { region_id }] = &waiting[..]
+        let [WorkerMessage::Applied(applied), WorkerMessage::Wake { region_id }] = &waiting[..]
         else {
             panic!("{waiting:?}")
         };
@@ -203,13 +204,13 @@ fn every_task_of_the_log_is_expected_back_once() {
 fn fails_to_write() {
     let reason = "the disk is gone".to_string();
     let failed = |_: &mut Effects| Err(Error::Engine { operation: "a write", reason });
-    router(&Arc::default()).perform(failed);
+    router(&Arc::default()).run_turn(failed);
 }
 
 /// Later work would depend on a write that never happened.
 #[test]
 fn an_actor_that_fails_ends_the_process() {
-    let said = last_words("store::threads::tests::fails_to_write");
+    let said = stderr_of_fatal_test("store::threads::tests::fails_to_write");
     assert!(said.contains("skerry: fatal: a write failed: the disk is gone"), "{said}");
 }
 
@@ -222,14 +223,14 @@ fn what_others_send_finds_limited_capacity_and_the_rest_is_counted() {
     let message =
         RaftMessage { region_id: region_id.get(), message: content, ..RaftMessage::default() };
     let dropped = || router.environment.counters.messages_dropped.load(Ordering::Relaxed);
-    let most = CAPACITY.length() / 1_000;
+    let most = CAPACITY.as_usize() / 1_000;
     handle.receive(vec![message.clone(); 100]);
     let waiting = router.workers[0].drain().len();
     assert!((most / 2..=most).contains(&waiting), "{waiting} of 100");
     assert_eq!(dropped(), 100 - waiting as u64);
 
     // Likewise for messages to unknown regions. Internal messages are always accepted.
-    let unknown = (0..100).map(|_| StoreMessage::Unknown(Box::new(message.clone())));
+    let unknown = (0..100).map(|_| StoreMessage::UnknownRegion(Box::new(message.clone())));
     let store = unknown.chain([StoreMessage::Unpark(region_id)]).collect();
     router.dispatch(Effects { store, ..Effects::default() });
     let mut left = router.store.drain();
@@ -243,10 +244,10 @@ fn what_is_told_from_outside_reaches_the_worker_that_owns_the_region_or_all() {
     let handle = StoreHandle { router: router.clone() };
     let (regions, to) = (regions(&router), PeerId::new(7));
     for region_id in regions {
-        handle.snapshot_sent(region_id, to, false);
-        handle.unreachable(region_id, to);
+        handle.report_snapshot_sent(region_id, to, false);
+        handle.report_unreachable(region_id, to);
     }
-    handle.report(true);
+    handle.report_regions(true);
     let liveness = ExtraMessage {
         r#type: ExtraMessageType::MsgStoreAlive.into(),
         incarnation: 3,
@@ -261,10 +262,10 @@ fn what_is_told_from_outside_reaches_the_worker_that_owns_the_region_or_all() {
     for (queue, region) in router.workers.iter().zip(regions) {
         let told = queue.drain();
         let [
-            WorkerMessage::SnapshotSent { region_id: sent, to_peer, arrived: false },
+            WorkerMessage::SnapshotSent { region_id: sent, to_peer, delivered: false },
             WorkerMessage::Unreachable { region_id: lost, .. },
-            WorkerMessage::Report { sleepers: true },
-            WorkerMessage::Alive { store_id, liveness },
+            WorkerMessage::Report { include_hibernating: true },
+            WorkerMessage::StoreLiveness { store_id, liveness },
         ] = &told[..]
         else {
             panic!("{told:?}")
@@ -272,7 +273,7 @@ fn what_is_told_from_outside_reaches_the_worker_that_owns_the_region_or_all() {
         assert_eq!((*sent, *lost, *to_peer), (region, region, to));
         assert_eq!((store_id.get(), liveness.incarnation), (2, 3));
     }
-    handle.halve(Arc::default());
+    handle.split_in_half(Arc::default());
     let asked = router.background.drain();
     assert!(matches!(asked[..], [BackgroundTask::CheckSplit { halve: true, .. }]), "{asked:?}");
 }
@@ -281,8 +282,8 @@ fn what_is_told_from_outside_reaches_the_worker_that_owns_the_region_or_all() {
 fn a_store_that_stops_answers_what_still_waits_for_its_actors() {
     let router = router(&Arc::default());
     let [region_id, _] = regions(&router);
-    let replies = Replies::new();
-    let (told, answers) = sync_channel::<(&str, Outcome<Written>)>(3);
+    let replies = ReplyTracker::new();
+    let (told, answers) = sync_channel::<(&str, Outcome<WriteReceipt>)>(3);
     let reply = |name: &'static str| {
         let told = told.clone();
         replies.reply(move |outcome| told.send((name, outcome)).expect("there is capacity"))
@@ -309,9 +310,9 @@ fn a_store_that_stops_answers_what_still_waits_for_its_actors() {
     };
     router.appliers[0].push([ApplyMessage::Apply(Box::new(task))]);
     let handle = StoreHandle { router: router.clone() };
-    handle.command(write("waiting"));
+    handle.send_command(write("waiting"));
     router.workers[0].push((0..MESSAGES_WAITING_MAX).map(|_| WorkerMessage::Tick));
-    handle.command(write("too late"));
+    handle.send_command(write("too late"));
     let (name, outcome) = answers.try_recv().expect("a full queue refuses at once");
     assert!(matches!((name, outcome), ("too late", Outcome::Refused(Refusal::Busy(_)))));
 

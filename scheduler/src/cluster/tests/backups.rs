@@ -3,20 +3,21 @@
 use super::fixture::{Fixture, at};
 use crate::cluster::backups::BackupChange;
 use crate::state::backup::{
-    LogStatus, RecoveryWindow, Replaced, RestoreRecord, STANDBY_RESTORE, Schedule, Standby, Status,
+    BackupSchedule, BackupStatus, LogStatus, RecoveryWindow, ReplacedRecord, RestoreRecord,
+    STANDBY_RESTORE, StandbyRecord,
 };
 
 fn set_schedule(url: &str) -> BackupChange {
-    BackupChange::SetSchedule(Schedule {
+    BackupChange::SetSchedule(BackupSchedule {
         url: url.into(),
         interval_seconds: 60,
         has_log: true,
-        ..Schedule::default()
+        ..BackupSchedule::default()
     })
 }
 
-fn standby(writer: u64, version: u64) -> Standby {
-    Standby { writer, version, ..Standby::default() }
+fn standby(writer: u64, version: u64) -> StandbyRecord {
+    StandbyRecord { writer, version, ..StandbyRecord::default() }
 }
 
 fn save_restore(name: &str) -> BackupChange {
@@ -35,13 +36,13 @@ fn only_reports_about_the_scheduled_location_are_saved() {
 
     for (url, is_applied) in [("old", false), ("new", true)] {
         for change in [
-            BackupChange::SaveStatus(Status { url: url.into(), ..Status::default() }),
+            BackupChange::SaveStatus(BackupStatus { url: url.into(), ..BackupStatus::default() }),
             BackupChange::SaveLog(LogStatus { url: url.into(), ..LogStatus::default() }),
             BackupChange::SaveWindow(RecoveryWindow {
                 url: url.into(),
                 ..RecoveryWindow::default()
             }),
-            BackupChange::MarkReplaced(Replaced { url: url.into(), by_cluster_id: 8 }),
+            BackupChange::MarkReplaced(ReplacedRecord { url: url.into(), by_cluster_id: 8 }),
         ] {
             assert_eq!(fixture.change(change.clone()), is_applied, "{change:?}");
         }
@@ -61,7 +62,7 @@ fn allowing_writes_ends_only_the_schedule_of_the_promoted_location() {
         fixture.change(set_schedule("promoted"));
         assert!(!fixture.change(BackupChange::AllowWrites));
 
-        fixture.change(BackupChange::MarkReplaced(Replaced {
+        fixture.change(BackupChange::MarkReplaced(ReplacedRecord {
             url: "promoted".into(),
             by_cluster_id: 8,
         }));
@@ -107,7 +108,7 @@ fn an_interrupted_restore_is_an_alarm_until_it_ends_or_is_disarmed() {
     assert_eq!(alarms.len(), 1);
     assert_eq!(alarms[0].title, "The restore of backup 3 from /backups was interrupted");
 
-    assert_eq!(fixture.decide(|cluster| Ok(cluster.disarm(at(30)))).unwrap(), alarms);
+    assert_eq!(fixture.decide(|cluster| Ok(cluster.disarm_alarms(at(30)))).unwrap(), alarms);
     assert!(fixture.cluster.alarms(at(30)).is_empty());
     assert!(fixture.cluster.backup_state().restores.contains_key("a"), "it can be resumed");
 

@@ -1,7 +1,7 @@
 //! Tests of the cluster's garbage collection decisions, on an engine that can lose power.
 
 use super::*;
-use crate::gc::{Barrier, BarrierName, Phase, Report};
+use crate::gc::{Barrier, BarrierName, GcPhase, GcReport};
 use skerry_proto::types::Ts;
 
 const DAY_SECONDS: u64 = 24 * 3_600;
@@ -23,11 +23,11 @@ impl World {
 
     /// Persists and installs a decision, like the server.
     fn make_true<T>(&mut self, decision: Result<Decision<T>>) -> T {
-        let Decision { answer, changes } = decision.expect("this is allowed");
+        let Decision { response, changes } = decision.expect("this is allowed");
         self.0.storage().write(&changes, Durability::Synced).expect("memory takes it");
         let now = self.0.now();
         self.0.cluster.install(changes, now);
-        answer
+        response
     }
 
     fn decide<T>(&mut self, event: impl FnOnce(&mut Cluster, Moment) -> Result<Decision<T>>) -> T {
@@ -56,14 +56,14 @@ impl World {
 
     fn tick(&mut self) {
         let now = self.0.now();
-        let is_due = self.0.cluster.collection_is_due(now);
-        let drawn = Ts::compose(now.wall_ms.max(self.0.cluster.timestamps_ms), 0);
+        let is_due = self.0.cluster.is_gc_due(now);
+        let drawn = Ts::compose(now.wall_ms.max(self.0.cluster.timestamp_limit_ms), 0);
         let drawn = is_due.then_some(drawn);
-        self.decide(|cluster, now| cluster.collection_tick(drawn, now));
+        self.decide(|cluster, now| cluster.tick_gc(drawn, now));
     }
 
-    fn report(&mut self, store: u64, report: Report) {
-        self.decide(|cluster, now| cluster.collection_report(StoreId::new(store), report, now));
+    fn report(&mut self, store: u64, report: GcReport) {
+        self.decide(|cluster, now| cluster.record_gc_report(StoreId::new(store), report, now));
     }
 
     /// Both stores execute orders until there are none.
@@ -72,12 +72,12 @@ impl World {
             let order = self.order();
             let free = vec![(Bytes::new(), Bytes::new())];
             for store in [1, 2] {
-                let report = Report {
+                let report = GcReport {
                     enforced: order.safe_point,
                     resolved_to: order.resolve_to,
-                    free: free.clone(),
+                    resolved_ranges: free.clone(),
                     collecting_to: order.collect_to,
-                    ..Report::default()
+                    ..GcReport::default()
                 };
                 self.report(store, report);
             }
@@ -85,12 +85,12 @@ impl World {
         }
     }
 
-    fn order(&self) -> crate::gc::Order {
-        self.0.cluster.collection_order().expect("there is a cluster")
+    fn order(&self) -> crate::gc::GcInstruction {
+        self.0.cluster.gc_instruction().expect("there is a cluster")
     }
 
     fn marks(&self) -> (u64, u64) {
-        let marks = self.0.cluster.marks().expect("there is a cluster");
+        let marks = self.0.cluster.safe_points().expect("there is a cluster");
         (marks.txn(), marks.gc())
     }
 
@@ -118,7 +118,10 @@ fn a_round_goes_to_ten_minutes_ago_and_survives_a_loss_of_power() {
     assert_eq!(world.marks(), (safe_point, safe_point));
     assert_eq!(world.order().collect_to, safe_point);
     let look = world.0.cluster.gc_status(world.0.now()).expect("there is a cluster");
-    assert_eq!((look.phase, look.last.expect("it ended").safe_point), (Phase::Idle, safe_point));
+    assert_eq!(
+        (look.phase, look.last_round.expect("it ended").safe_point),
+        (GcPhase::Idle, safe_point)
+    );
     world.pass(599);
     assert_eq!(world.marks().0, safe_point);
     world.pass(1);
@@ -129,14 +132,14 @@ fn a_round_goes_to_ten_minutes_ago_and_survives_a_loss_of_power() {
 fn a_barrier_holds_it_back_until_it_falls() {
     let mut world = World::new();
     let needed = world.ten_minutes_ago() + 5;
-    let backup = BarrierName::of("backup");
+    let backup = BarrierName::new("backup");
     world.decide(|cluster, now| cluster.set_barrier(backup.clone(), needed, 1_000, now));
     world.pass(700);
     world.collect();
     assert_eq!(world.marks(), (needed, needed));
     let obstacle = |world: &World| {
         let look = world.0.cluster.gc_status(world.0.now()).expect("there is a cluster");
-        look.obstacle
+        look.blocked_by
     };
     assert!(obstacle(&world).expect("it is held back").contains("backup"));
     let raised = world.decide(|cluster, now| cluster.raise_safe_point(None, needed + 7, now));
@@ -149,8 +152,8 @@ fn a_barrier_holds_it_back_until_it_falls() {
     world.collect();
     assert_eq!(world.marks().1, world.ten_minutes_ago());
     assert_eq!(obstacle(&world), None);
-    let marks = world.0.cluster.marks().expect("there is a cluster");
-    assert_eq!(marks.expired(u64::MAX).count(), 0, "its row is gone");
+    let marks = world.0.cluster.safe_points().expect("there is a cluster");
+    assert_eq!(marks.expired_barriers(u64::MAX).count(), 0, "its row is gone");
 }
 
 /// As JuiceFS does it: every hour, up to three hours back.
@@ -188,7 +191,7 @@ fn a_client_that_drives_keeps_what_it_has_not_asked_to_collect() {
         }
         world.pass(3_600);
         let look = world.0.cluster.gc_status(world.0.now()).expect("there is a cluster");
-        assert!(look.obstacle.expect("it is held back").contains("a client"), "people see why");
+        assert!(look.blocked_by.expect("it is held back").contains("a client"), "people see why");
         let target = three_hours_ago(&world);
         assert_eq!(ask(&mut world, target), target, "three hours have passed");
         world.tick();
@@ -204,7 +207,7 @@ fn a_client_that_drives_keeps_what_it_has_not_asked_to_collect() {
 fn what_may_be_gone_cannot_be_kept_any_more() {
     let mut world = World::new();
     world.decide(|cluster, now| cluster.raise_safe_point(None, 50, now));
-    let late = BarrierName::of("late");
+    let late = BarrierName::new("late");
     assert!(
         world.refused(|cluster, now| cluster.set_barrier(late.clone(), 49, 10, now)).contains("50")
     );
@@ -254,10 +257,10 @@ fn a_service_may_need_everything_from_the_safe_point_on() {
 fn a_store_that_was_removed_keeps_no_round_waiting() {
     let mut world = World::new();
     let gone = Store { state: metapb::StoreState::Tombstone.into(), ..new_store(2, None, None) };
-    world.decide(|_, _| Ok(Decision { answer: (), changes: vec![Change::Store(gone)] }));
+    world.decide(|_, _| Ok(Decision { response: (), changes: vec![Change::Store(gone)] }));
     world.decide(|cluster, now| cluster.raise_safe_point(None, 50, now));
     world.tick();
-    world.report(1, Report { enforced: 50, ..Report::default() });
+    world.report(1, GcReport { enforced: 50, ..GcReport::default() });
     world.tick();
     assert_eq!(world.order().resolve_to, 50);
 }
@@ -270,7 +273,7 @@ fn a_clock_that_was_set_back_puts_no_round_off() {
     world.collect();
     let ahead_ms = world.0.now().wall_ms + 3_600_000;
     world.decide(|_, _| {
-        Ok(Decision { answer: (), changes: vec![Change::TimestampLimit(ahead_ms)] })
+        Ok(Decision { response: (), changes: vec![Change::TimestampLimit(ahead_ms)] })
     });
     world.pass(1);
     assert_eq!(world.marks().0, Ts::compose(ahead_ms - 600_000, 0).get());
@@ -284,7 +287,7 @@ fn a_clock_that_was_set_back_refuses_no_safe_point_that_has_come() {
     let until = |ms| Ts::compose(ms, 0).get();
     world.refused(|cluster, now| cluster.raise_safe_point(None, until(limit_ms), now));
     world.decide(|_, _| {
-        Ok(Decision { answer: (), changes: vec![Change::TimestampLimit(limit_ms)] })
+        Ok(Decision { response: (), changes: vec![Change::TimestampLimit(limit_ms)] })
     });
     world.refused(|cluster, now| cluster.raise_safe_point(None, until(limit_ms + 1), now));
     world.decide(|cluster, now| cluster.raise_safe_point(None, until(limit_ms), now));
@@ -295,7 +298,7 @@ fn a_clock_that_was_set_back_refuses_no_safe_point_that_has_come() {
 #[test]
 fn the_newer_calls_keep_the_gc_safe_point_below_the_other() {
     let mut world = World::new();
-    world.decide(|cluster, now| cluster.set_barrier(BarrierName::of("b"), 60, i64::MAX, now));
+    world.decide(|cluster, now| cluster.set_barrier(BarrierName::new("b"), 60, i64::MAX, now));
     for far in [u64::MAX, Ts::compose(world.0.now().wall_ms + 61_000, 0).get()] {
         let refusals = [
             world.refused(|cluster, now| cluster.advance_txn_safe_point(None, far, now)),
@@ -308,7 +311,7 @@ fn the_newer_calls_keep_the_gc_safe_point_below_the_other() {
     }
     let advance = world.decide(|cluster, now| cluster.advance_txn_safe_point(None, 90, now));
     assert_eq!((advance.old, advance.new), (0, 60));
-    assert_eq!(advance.blocker, Some((BarrierName::of("b"), 60)));
+    assert_eq!(advance.blocker, Some((BarrierName::new("b"), 60)));
     let present = world.decide(|cluster, now| cluster.advance_txn_safe_point(None, 59, now));
     assert_eq!((present.old, present.new), (60, 60), "clients would not understand a refusal");
     assert!(world.refused(|cluster, _| cluster.advance_gc_safe_point(None, 61)).contains("60"));
@@ -324,7 +327,7 @@ fn a_cluster_without_a_life_time_collects_on_request() {
     world.0.cluster.gc_schedule.life_time = Duration::ZERO;
     world.pass(100_000);
     assert_eq!(world.marks(), (0, 0));
-    world.0.cluster.want_collection().expect("there is a cluster");
+    world.0.cluster.request_gc().expect("there is a cluster");
     world.pass(0);
     world.collect();
     let asked_at = Ts::compose(world.0.now().wall_ms, 0).get();

@@ -1,8 +1,8 @@
 //! Checks that every operator name and every rejection reason appears in some golden script.
 
-use crate::schedule::balance::Name;
-use crate::schedule::filter::Reason;
-use crate::schedule::operator::limits::Way;
+use crate::schedule::balance::BalancerName;
+use crate::schedule::filter::FilterReason;
+use crate::schedule::operator::limits::StoreLimitKind;
 
 /// The operator names of checkers.
 const CHECKS: [&str; 21] = [
@@ -42,31 +42,31 @@ fn scripts() -> String {
 }
 
 /// The fixed part of a reason's text. The exhaustive match forces new reasons to be added here.
-fn words(reason: &Reason) -> &'static str {
+fn words(reason: &FilterReason) -> &'static str {
     match reason {
-        Reason::Gone => "is not part of the cluster",
-        Reason::Offline => "is being emptied",
-        Reason::Down => "is down",
-        Reason::Disconnected => "is not responding",
-        Reason::Busy => "is busy",
-        Reason::Slow(_) => "is slow (score",
-        Reason::Stopping => "is stopping",
-        Reason::Full => "has a disk that is nearly full",
-        Reason::LowSpace(_) => "would have its disk above",
-        Reason::HasReplica => "has a replica already",
-        Reason::Labels => "lacks the labels that",
-        Reason::Role => "is not where the rules want",
-        Reason::Isolation(_) => "is in zone",
-        Reason::WorseLocation => "is too close to another replica",
-        Reason::Pending(_) => "waits for the data of",
-        Reason::Kept => "reserves its next slot for",
-        Reason::Fails(_) => "did not take the data of its last",
-        Reason::Snapshots(_) => "snapshots",
-        Reason::Limit(Way::Add, _) => "takes no more than",
-        Reason::Limit(Way::Remove, _) => "gives no more than",
-        Reason::EvictsLeaders => "must not lead",
-        Reason::NoVote => "has a replica without a vote",
-        Reason::Unwell => "has a replica that lags or is not responding",
+        FilterReason::Removed => "is not part of the cluster",
+        FilterReason::Offline => "is being emptied",
+        FilterReason::Down => "is down",
+        FilterReason::Disconnected => "is not responding",
+        FilterReason::Busy => "is busy",
+        FilterReason::Slow(_) => "is slow (score",
+        FilterReason::Stopping => "is stopping",
+        FilterReason::DiskFull => "has a disk that is nearly full",
+        FilterReason::LowSpace(_) => "would have its disk above",
+        FilterReason::HasReplica => "has a replica already",
+        FilterReason::LabelMismatch => "lacks the labels that",
+        FilterReason::RoleMismatch => "is not where the rules want",
+        FilterReason::Isolation(_) => "is in zone",
+        FilterReason::WorseLocation => "is too close to another replica",
+        FilterReason::PendingPeers(_) => "waits for the data of",
+        FilterReason::SlotReserved => "reserves its next slot for",
+        FilterReason::SnapshotFailures(_) => "did not take the data of its last",
+        FilterReason::SnapshotLimit(_) => "snapshots",
+        FilterReason::StoreLimit(StoreLimitKind::Add, _) => "takes no more than",
+        FilterReason::StoreLimit(StoreLimitKind::Remove, _) => "gives no more than",
+        FilterReason::EvictsLeaders => "must not lead",
+        FilterReason::NotVoter => "has a replica without a vote",
+        FilterReason::Unhealthy => "has a replica that lags or is not responding",
     }
 }
 
@@ -74,29 +74,29 @@ fn words(reason: &Reason) -> &'static str {
 fn every_reason_why_a_store_is_not_chosen_is_in_a_script() {
     let scripts = scripts();
     let all = [
-        Reason::Gone,
-        Reason::Offline,
-        Reason::Down,
-        Reason::Disconnected,
-        Reason::Busy,
-        Reason::Slow(90),
-        Reason::Stopping,
-        Reason::Full,
-        Reason::LowSpace(85),
-        Reason::HasReplica,
-        Reason::Labels,
-        Reason::Role,
-        Reason::Isolation("zone a".to_string()),
-        Reason::WorseLocation,
-        Reason::Pending(3),
-        Reason::Kept,
-        Reason::Fails(3),
-        Reason::Snapshots(3),
-        Reason::Limit(Way::Add, 3),
-        Reason::Limit(Way::Remove, 3),
-        Reason::EvictsLeaders,
-        Reason::NoVote,
-        Reason::Unwell,
+        FilterReason::Removed,
+        FilterReason::Offline,
+        FilterReason::Down,
+        FilterReason::Disconnected,
+        FilterReason::Busy,
+        FilterReason::Slow(90),
+        FilterReason::Stopping,
+        FilterReason::DiskFull,
+        FilterReason::LowSpace(85),
+        FilterReason::HasReplica,
+        FilterReason::LabelMismatch,
+        FilterReason::RoleMismatch,
+        FilterReason::Isolation("zone a".to_string()),
+        FilterReason::WorseLocation,
+        FilterReason::PendingPeers(3),
+        FilterReason::SlotReserved,
+        FilterReason::SnapshotFailures(3),
+        FilterReason::SnapshotLimit(3),
+        FilterReason::StoreLimit(StoreLimitKind::Add, 3),
+        FilterReason::StoreLimit(StoreLimitKind::Remove, 3),
+        FilterReason::EvictsLeaders,
+        FilterReason::NotVoter,
+        FilterReason::Unhealthy,
     ];
     for reason in all {
         assert!(reason.to_string().contains(words(&reason)), "{reason}");
@@ -107,7 +107,7 @@ fn every_reason_why_a_store_is_not_chosen_is_in_a_script() {
 #[test]
 fn every_checker_and_every_balancer_is_in_a_script() {
     let scripts = scripts();
-    let balancers = Name::ALL.map(Name::text);
+    let balancers = BalancerName::ALL.map(BalancerName::as_str);
     for name in CHECKS.iter().chain(&balancers).chain(&FOR_LOAD) {
         let does =
             scripts.contains(&format!("{name} of r")) || scripts.contains(&format!("x {name}: "));

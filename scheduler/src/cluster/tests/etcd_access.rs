@@ -7,7 +7,7 @@ use skerry_proto::etcdserverpb::{
 
 use super::fixture::{Fixture, at};
 use crate::persist::Change;
-use crate::state::backup::{LogStatus, RestoreRecord, Schedule, Standby, Status};
+use crate::state::backup::{BackupSchedule, BackupStatus, LogStatus, RestoreRecord, StandbyRecord};
 use crate::state::records::Record;
 
 fn range(key: &str, end: &'static str) -> RangeRequest {
@@ -95,10 +95,10 @@ fn foreign_keys_of_the_first_release_can_be_read_and_deleted() {
 fn an_old_ctl_reads_the_records_of_backups() {
     let mut fixture = Fixture::new();
     for record in [
-        Record::BackupSchedule(Some(Schedule::default())),
-        Record::BackupStatus(Status::default()),
+        Record::BackupSchedule(Some(BackupSchedule::default())),
+        Record::BackupStatus(BackupStatus::default()),
         Record::BackupLog(Some(LogStatus::default())),
-        Record::Standby(Some(Standby::default())),
+        Record::Standby(Some(StandbyRecord::default())),
         Record::Restore("ab12".into(), Some(RestoreRecord::default())),
     ] {
         let (name, value) = record.encode();

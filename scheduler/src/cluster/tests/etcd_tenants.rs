@@ -7,7 +7,7 @@ use super::model::Truth;
 use super::world::World;
 use super::*;
 use crate::cluster::control::AdminRequest;
-use crate::cluster::etcd_tenants::{NOT_SPLIT, NewEtcdTenant, TENANTS_MAX};
+use crate::cluster::etcd_tenants::{NewEtcdTenant, TENANT_SPLIT_REFUSAL, TENANTS_MAX};
 
 /// Returns three stores with one region, which have not been upgraded.
 fn old_world() -> World {
@@ -50,7 +50,7 @@ impl World {
         let usage = Some(Usage { is_deleted, ..Usage::default() });
         let report = Report { tenant_id: tenant.id, record: Some(tenant.clone()), usage };
         let of_other = self.cluster.report_etcd_tenants(StoreId::new(9), vec![report.clone()]);
-        assert_eq!(of_other, Decision { answer: vec![tenant.id], changes: vec![] });
+        assert_eq!(of_other, Decision { response: vec![tenant.id], changes: vec![] });
         let decision = self.cluster.report_etcd_tenants(leader.store(), vec![report]);
         self.take(Ok(decision)).unwrap();
     }
@@ -100,9 +100,12 @@ fn a_tenant_is_neither_split_nor_merged_until_its_data_is_gone() {
     let (mut world, tenants) = world_with(&["a", "b", "c", "d"]);
     let (id, now) = (world.cluster.etcd_region(TenantId(2)).unwrap().id(), world.now());
     let halve = AdminRequest::Split { policy: CheckPolicy::Approximate, keys: vec![] };
-    assert_eq!(world.cluster.add_operator(id, &halve, now).unwrap_err().to_string(), NOT_SPLIT);
+    assert_eq!(
+        world.cluster.add_operator(id, &halve, now).unwrap_err().to_string(),
+        TENANT_SPLIT_REFUSAL
+    );
     let unused = [TenantId(77).start_key().to_vec().into()];
-    assert_eq!(world.cluster.split_at(&unused, now).unwrap_err().to_string(), NOT_SPLIT);
+    assert_eq!(world.cluster.split_at(&unused, now).unwrap_err().to_string(), TENANT_SPLIT_REFUSAL);
     world.take(world.cluster.delete_etcd_tenant("a")).unwrap();
     world.hours(2);
     assert_eq!(world.tenants_with_regions(), [1, 2, 3, 4]);
@@ -123,7 +126,7 @@ fn tenants_spread_over_the_stores() {
     world.upgrade(&[4, 5, 6]).unwrap();
     (0..90).for_each(|number| drop(world.create(&format!("t{number}"), "").unwrap()));
     world.hours(1);
-    for held in (1..=6).map(|id| world.cluster.regions.on(StoreId::new(id))) {
+    for held in (1..=6).map(|id| world.cluster.regions.store_totals(StoreId::new(id))) {
         let counts = (held.replicas.len(), held.leaders.len());
         assert!(matches!(counts, (40..=52, 11..=19)), "{counts:?}");
     }

@@ -4,7 +4,7 @@ use skerry_proto::nodepb::{StoreReport, Watermark};
 
 use super::world::World;
 use super::*;
-use crate::schedule::balance::Name;
+use crate::schedule::balance::BalancerName;
 
 fn cluster() -> (Cluster, Moment) {
     let mut world = World::new();
@@ -16,16 +16,18 @@ fn cluster() -> (Cluster, Moment) {
 #[test]
 fn a_balancer_can_be_paused_for_ever() {
     let (mut cluster, now) = cluster();
-    cluster.pause_balancer(Name::BalanceLeader, Duration::from_secs(u64::MAX), now).unwrap();
-    assert!(cluster.save_temporary(now).changes.is_empty());
+    cluster
+        .pause_balancer(BalancerName::BalanceLeader, Duration::from_secs(u64::MAX), now)
+        .unwrap();
+    assert!(cluster.save_temporary_settings(now).changes.is_empty());
 }
 
 #[test]
 fn impossible_ids_and_times_are_not_believed() {
     let (cluster, _) = cluster();
     let watermark = Some(Watermark { timestamp_limit_ms: u64::MAX, ..Default::default() });
-    assert!(!cluster.is_old_copy(&StoreReport { watermark, ..Default::default() }));
-    assert!(!cluster.is_old_copy(&StoreReport { id_max: u64::MAX, ..Default::default() }));
+    assert!(!cluster.is_stale_copy(&StoreReport { watermark, ..Default::default() }));
+    assert!(!cluster.is_stale_copy(&StoreReport { id_max: u64::MAX, ..Default::default() }));
     cluster.gc_status(Moment::now(&ManualClock::at(1 << 50))).unwrap();
 }
 
@@ -66,5 +68,8 @@ fn a_peer_id_that_changes_its_store_is_tallied_there() {
     let moved = parse_region("r9 c9v9 [,) p1@s2");
     cluster.report_split(vec![moved.clone()], now).unwrap();
     cluster.region_heartbeat(report(moved), now).unwrap();
-    assert_eq!([1, 2].map(|id| cluster.regions.on(StoreId::new(id)).leaders.len()), [0, 1]);
+    assert_eq!(
+        [1, 2].map(|id| cluster.regions.store_totals(StoreId::new(id)).leaders.len()),
+        [0, 1]
+    );
 }

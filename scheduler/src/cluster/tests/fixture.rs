@@ -61,7 +61,7 @@ impl Fixture {
     ) -> Result<T> {
         let decision = event(&mut self.cluster)?;
         self.install(decision.changes);
-        Ok(decision.answer)
+        Ok(decision.response)
     }
 
     /// Returns whether the change was applied.

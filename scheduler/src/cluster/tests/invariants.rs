@@ -1,13 +1,13 @@
 //! Checks the invariants of module headers that no golden script shows.
 
-use skerry_proto::codec::{V1_LAST_CUT, encode_bytes};
+use skerry_proto::codec::{V1_LAST_SPLIT_KEY, encode_bytes};
 
 use super::rules::parse_edit;
 use super::world::World;
 use super::*;
 use crate::schedule::checkers::merge;
-use crate::schedule::location::{Crowding, Topology, broken_isolation};
-use crate::schedule::rules::{Book, Fit, Replica};
+use crate::schedule::location::{Crowding, Topology, isolation_violation};
+use crate::schedule::rules::{FitReplica, RegionFit, RuleConfig};
 use crate::state::keyspace::VERSION_LABEL;
 
 fn three_stores() -> World {
@@ -16,9 +16,9 @@ fn three_stores() -> World {
     world
 }
 
-fn book(edits: &[(&str, &str)]) -> Book {
+fn book(edits: &[(&str, &str)]) -> RuleConfig {
     let edits = edits.iter().map(|(name, text)| parse_edit(name, text));
-    Book::default().edited(edits.collect()).expect("each rule is valid")
+    RuleConfig::default().with_edits(edits.collect()).expect("each rule is valid")
 }
 
 #[test]
@@ -36,7 +36,7 @@ fn no_store_reads_less_than_the_format_of_the_cluster() {
 #[test]
 fn no_merge_crosses_a_boundary_of_the_api_version_or_a_keyspace() {
     let cases: [(&str, &[u8], bool); 4] = [
-        ("1", &V1_LAST_CUT, true),
+        ("1", &V1_LAST_SPLIT_KEY, true),
         ("1", b"x\0\0\x07", false),
         ("2", b"x\0\0\x07", true),
         ("2", b"x\0\0\x07a", false),
@@ -46,11 +46,12 @@ fn no_merge_crosses_a_boundary_of_the_api_version_or_a_keyspace() {
         let labels = vec![StoreLabel { key: VERSION_LABEL.into(), value: version.into() }];
         world.register(Store { labels, ..new_store(1, None, None) }).unwrap();
         let [mut left, mut right] = ["r1 c1v1 [,) p3@s1", "r2 c1v1 [,) p4@s1"]
-            .map(|it| RegionRecord::silent(parse_region(it)));
+            .map(|it| RegionRecord::without_leader(parse_region(it)));
         left.region.end_key = encode_bytes(key).into();
         right.region.start_key = left.region.end_key.clone();
         // Neither has a leader, but the boundary is checked first.
-        let obstacle = merge::task(&world.cluster.view(world.now()), &left, &right).unwrap_err();
+        let obstacle =
+            merge::build_task(&world.cluster.view(world.now()), &left, &right).unwrap_err();
         assert_eq!(obstacle.contains("across a boundary"), is_fixed, "{key:?}: {obstacle}");
     }
 }
@@ -62,8 +63,8 @@ fn without_location_labels_no_store_is_closer_than_another() {
     let stores = Vec::from_iter(world.cluster.stores.iter());
     let places = Topology { labels: &[], isolation_level: "" };
     for store in &stores {
-        assert_eq!(Crowding::of(store, &stores, places), Crowding::of(store, &[], places));
-        assert_eq!(broken_isolation(store, &stores, places), None);
+        assert_eq!(Crowding::new(store, &stores, places), Crowding::new(store, &[], places));
+        assert_eq!(isolation_violation(store, &stores, places), None);
     }
 }
 
@@ -72,9 +73,9 @@ fn a_fit_does_not_depend_on_the_order_of_its_replicas() {
     let (world, book) = (three_stores(), book(&[("pd/more", "1 follower")]));
     let stores = Vec::from_iter(world.cluster.stores.iter());
     let served = |order: [usize; 3]| {
-        let replicas = order.map(|it| Replica { store: stores[it], votes: true });
-        let fit = Fit::new(book.rules().collect(), replicas.to_vec());
-        Vec::from_iter(fit.served().map(|(_, stores)| stores[0].id()))
+        let replicas = order.map(|it| FitReplica { store: stores[it], is_voter: true });
+        let fit = RegionFit::new(book.rules().collect(), replicas.to_vec());
+        Vec::from_iter(fit.assignments().map(|(_, stores)| stores[0].id()))
     };
     for order in [[0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
         assert_eq!(served(order), served([0, 1, 2]));

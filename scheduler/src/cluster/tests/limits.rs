@@ -14,12 +14,12 @@ use skerry_proto::types::{RegionId, StoreId};
 use super::fixture::{Fixture, STORE_IDS, at, store};
 use crate::cluster::alarms::{ALARMS_MAX, Alarm};
 use crate::cluster::backups::BackupChange;
-use crate::cluster::collection::BARRIERS_MAX;
 use crate::cluster::control::AdminRequest;
+use crate::cluster::gc::BARRIERS_MAX;
 use crate::cluster::{KeyspaceSource, limits};
 use crate::gc::{Barrier, BarrierName};
 use crate::persist::Change;
-use crate::schedule::rules::{Edit, Rule};
+use crate::schedule::rules::{Rule, RuleEdit};
 use crate::state::keyspace::VERSION_LABEL;
 use crate::state::member_list::MemberList;
 use skerry_proto::memberpb::HelloMessage;
@@ -36,10 +36,10 @@ fn barriers_are_limited_and_clients_leave_room_for_backups() {
     assert!(!set_service(&mut fixture, &"x".repeat(257), 60));
 
     let barrier = Barrier { ts: 5, expires_ms: None };
-    let names = (0..BARRIERS_MAX).map(|number| BarrierName::of(&number.to_string()));
+    let names = (0..BARRIERS_MAX).map(|number| BarrierName::new(&number.to_string()));
     fixture.install(names.map(|name| Change::Barrier(name, barrier)).collect());
     assert!(!set_service(&mut fixture, "new", 60));
-    for name in [BarrierName::global("new"), BarrierName::within(Some(0), "backup-1")] {
+    for name in [BarrierName::global("new"), BarrierName::scoped(Some(0), "backup-1")] {
         assert!(fixture.cluster.set_barrier(name, 5, 60, at(0)).is_err());
     }
     for name in ["0", "backup-1", "scheduled-backup-log"] {
@@ -136,10 +136,10 @@ fn a_record_from_before_the_limits_can_shrink_but_not_grow() {
 #[test]
 fn listing_all_keyspaces_does_not_multiply_the_barriers() {
     let mut fixture = with_keyspaces(4, KeyspaceState::Enabled, 0);
-    for name in [BarrierName::global("all"), BarrierName::within(Some(2), "own")] {
+    for name in [BarrierName::global("all"), BarrierName::scoped(Some(2), "own")] {
         fixture.decide(|cluster| cluster.set_barrier(name, 5, 60, at(0))).unwrap();
     }
-    let all = fixture.cluster.all_marks().unwrap();
+    let all = fixture.cluster.all_safe_points().unwrap();
     let counts = all.iter().map(|(_, marks)| marks.barriers(0).count());
     assert_eq!(Vec::from_iter(counts), [2, 0, 0, 1, 0]);
 }
@@ -167,7 +167,7 @@ fn stores_and_their_labels_are_limited() {
 fn rules_are_limited_in_size() {
     let cluster = Fixture::new().cluster;
     let rule = Rule { group_id: "g".into(), id: "r".into(), count: 1, ..Rule::default() };
-    let put = |rule, times| cluster.edit_rules(vec![Edit::Put(rule); times]);
+    let put = |rule, times| cluster.edit_rules(vec![RuleEdit::Put(rule); times]);
     assert!(put(rule.clone(), 1).is_ok());
     assert_refused(put(Rule { id: "r".repeat(257), ..rule.clone() }, 1), "id of a rule");
     assert_refused(put(Rule { group_id: "g".repeat(257), ..rule.clone() }, 1), "id of a rule");
@@ -184,7 +184,10 @@ fn settings_operators_quotas_and_restores_are_limited_in_size() {
     let settings = Map::from_iter([("location-labels".to_string(), json!([long]))]);
     assert_refused(cluster.change_settings(&settings), "change of settings");
     let minute = Duration::from_secs(60);
-    assert_refused(cluster.change_settings_for(&settings, minute, at(0)), "change of settings");
+    assert_refused(
+        cluster.change_settings_temporarily(&settings, minute, at(0)),
+        "change of settings",
+    );
 
     let split =
         AdminRequest::Split { policy: CheckPolicy::Usekey, keys: vec![long.clone().into()] };

@@ -4,7 +4,7 @@ use skerry_raftstore::engine::format;
 
 use super::world::World;
 use super::*;
-use crate::cluster::corruption::{CorruptedReplica, Request};
+use crate::cluster::corruption::{CorruptedReplica, ReleaseRequest};
 
 impl World {
     /// Gives the range of `source` to `target`, which reports.
@@ -42,11 +42,11 @@ impl World {
                 self.regions.get(&RegionId::new(id)).and_then(|it| it.report.region.clone());
             // Any other id stands for the child of a split that has not been reported yet.
             let child = || parse_region(&format!("r{id} c9v9 [,) p9@{store:?}"));
-            vec![CorruptedReplica::of(&known.unwrap_or_else(child), store)]
+            vec![CorruptedReplica::new(&known.unwrap_or_else(child), store)]
         };
         let (cluster_id, what) = (self.cluster.id.get(), "a table".to_string());
-        let request = Request { cluster_id, address, what, replicas: region.map(replica) };
-        let decision = self.cluster.release(store, &request, self.now());
+        let request = ReleaseRequest { cluster_id, address, what, replicas: region.map(replica) };
+        let decision = self.cluster.release_corrupted_replicas(store, &request, self.now());
         let answer = self.take(decision)?;
         let shown = self.cluster.corruptions(self.now()).map(|it| format!("health: {it}\n"));
         Ok(format!("{answer:?}\n{}", String::from_iter(shown)))

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use skerry_proto::pdpb::RegionHeartbeatRequest;
 
-use crate::schedule::operator::{Order, Step, ordered};
+use crate::schedule::operator::{Step, StepCommand, sorted_peers};
 
 /// A region's state at its leader.
 #[derive(Clone)]
@@ -15,17 +15,17 @@ pub(super) struct Truth {
 }
 
 /// Executes an order. Returns false if that is not possible.
-pub(super) fn apply(truth: &mut Truth, order: &Order) -> bool {
+pub(super) fn apply(truth: &mut Truth, order: &StepCommand) -> bool {
     let region = truth.report.region.as_mut().expect("it has one");
     let (kind, changes) = match order {
-        Order::Change(change) => (false, std::slice::from_ref(change)),
-        Order::ChangeJointly(changes) => (true, &changes[..]),
-        Order::Transfer(heir) => {
+        StepCommand::ChangePeer(change) => (false, std::slice::from_ref(change)),
+        StepCommand::ChangePeerV2(changes) => (true, &changes[..]),
+        StepCommand::TransferLeader(heir) => {
             truth.report.leader = region.peers.iter().find(|peer| peer.id == heir.id).copied();
             truth.report.term += 1;
             return true;
         }
-        Order::Split { .. } | Order::Merge(_) => return false,
+        StepCommand::Split { .. } | StepCommand::Merge(_) => return false,
     };
     let step = match (kind, changes) {
         (true, []) => Step::LeaveJoint,
@@ -40,13 +40,13 @@ pub(super) fn apply(truth: &mut Truth, order: &Order) -> bool {
                     truth.empty.insert(peer.id);
                     Step::AddLearner(peer)
                 }
-                "AddNode" => Step::Promote(peer),
-                _ => Step::Remove(peer),
+                "AddNode" => Step::PromoteLearner(peer),
+                _ => Step::RemovePeer(peer),
             }
         }
         _ => unreachable!("no step is like that"),
     };
-    region.peers = step.applied(&ordered(&region.peers));
+    region.peers = step.apply_to(&sorted_peers(&region.peers));
     region.region_epoch.as_mut().expect("it has one").conf_ver += 1;
     note_pending(truth);
     true

@@ -11,7 +11,7 @@ use super::fixture::{Fixture, STORE_IDS, at, store};
 use crate::cluster::backups::BackupChange;
 use crate::cluster::ownership::{OwnerCheck, OwnerVerdict, StampedObject};
 use crate::persist::Change;
-use crate::state::backup::Schedule;
+use crate::state::backup::BackupSchedule;
 
 const GENERATION: u64 = 50;
 /// When all objects are written.
@@ -146,7 +146,8 @@ fn a_rolled_back_scheduler_recalls_only_the_stamps_that_its_stores_have_lived_th
 
         let watermark = Some(Watermark { timestamp_limit_ms, ..Watermark::default() });
         let report = StoreReport { watermark, ..StoreReport::default() };
-        let alarm = old_copy.decide(|cluster| cluster.catch_up_with(StoreId::new(1), &report));
+        let alarm =
+            old_copy.decide(|cluster| cluster.recover_from_stale_copy(StoreId::new(1), &report));
         assert!(alarm.unwrap().is_some());
 
         for _ in 0..2 {
@@ -158,7 +159,7 @@ fn a_rolled_back_scheduler_recalls_only_the_stamps_that_its_stores_have_lived_th
 #[test]
 fn a_copy_of_the_first_release_is_noticed_although_it_has_never_stamped() {
     let mut fixture = Fixture::new();
-    let schedule = Schedule { interval_seconds: 1, ..Schedule::default() };
+    let schedule = BackupSchedule { interval_seconds: 1, ..BackupSchedule::default() };
     assert!(fixture.change(BackupChange::SetSchedule(schedule)));
     for id in STORE_IDS {
         let copy = Store { deploy_path: "/copy".into(), ..store(id) };

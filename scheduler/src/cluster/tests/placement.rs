@@ -13,8 +13,8 @@ use super::rules::parse_edit;
 use super::world::{Traffic, World};
 use super::*;
 use crate::cluster::control::AdminRequest;
-use crate::schedule::balance::Name;
-use crate::schedule::operator::limits::Way;
+use crate::schedule::balance::BalancerName;
+use crate::schedule::operator::limits::StoreLimitKind;
 
 /// Script commands.
 #[derive(goldenscript::Command)]
@@ -301,7 +301,7 @@ impl World {
             }
             Command::Kill { store } => {
                 self.silent.insert(*store);
-                self.cluster.count_stream(StoreId::new(*store), -1);
+                self.cluster.adjust_stream_count(StoreId::new(*store), -1);
             }
             Command::Speak(stores) => {
                 stores.iter().for_each(|id| {
@@ -452,17 +452,18 @@ impl World {
             }
         }
         assert_eq!(self.tenths - before, seconds * 10);
-        let ended = self.cluster.ended_operators().expect("bootstrapped");
-        let ended: Vec<_> = ended.take_while(|it| it.at.monotonic > since.monotonic).collect();
+        let ended = self.cluster.finished_operators().expect("bootstrapped");
+        let ended: Vec<_> =
+            ended.take_while(|it| it.finished_at.monotonic > since.monotonic).collect();
         if ended.len() <= 6 {
-            let line = |it: &&crate::schedule::operator::Ended| {
-                format!("{}: {}\n", it.operator, it.ending)
+            let line = |it: &&crate::schedule::operator::FinishedOperator| {
+                format!("{}: {}\n", it.operator, it.status)
             };
             return ended.iter().rev().map(line).collect();
         }
         let mut counts: BTreeMap<String, usize> = BTreeMap::new();
         for it in ended {
-            *counts.entry(format!("{}: {}", it.operator.name, it.ending)).or_default() += 1;
+            *counts.entry(format!("{}: {}", it.operator.name, it.status)).or_default() += 1;
         }
         counts.into_iter().map(|(name, count)| format!("{count} x {name}\n")).collect()
     }
@@ -482,14 +483,14 @@ impl World {
                 Ok(String::new())
             }
             Command::Balancer { what, name, store, seconds } => {
-                let name = Name::parse(name).map_err(|error| error.to_string())?;
+                let name = BalancerName::parse(name).map_err(|error| error.to_string())?;
                 let store = store.map(StoreId::new);
                 let decision = match &what[..] {
                     "on" => cluster.add_balancer(name, store),
                     "off" => cluster.remove_balancer(name, store),
                     _ => {
                         let done = cluster.pause_balancer(name, Duration::from_secs(*seconds), now);
-                        done.map(|()| Decision { answer: (), changes: vec![] })
+                        done.map(|()| Decision { response: (), changes: vec![] })
                     }
                 };
                 self.take(decision)?;
@@ -500,7 +501,7 @@ impl World {
                     serde_json::from_str(value).unwrap_or_else(|_| Value::String(value.clone()));
                 let change = Map::from_iter([(name.clone(), value)]);
                 if let Some(time) = seconds.map(Duration::from_secs) {
-                    let done = cluster.change_settings_for(&change, time, now);
+                    let done = cluster.change_settings_temporarily(&change, time, now);
                     return done.map(|()| String::new()).map_err(|error| error.to_string().into());
                 }
                 let decision = cluster.change_settings(&change);
@@ -512,7 +513,7 @@ impl World {
                 Ok(self.take(decision)?.map(|warning| warning + "\n").unwrap_or_default())
             }
             Command::Restore { store } => {
-                let decision = cluster.restore_store(StoreId::new(*store));
+                let decision = cluster.cancel_store_removal(StoreId::new(*store));
                 self.take(decision)?;
                 Ok(String::new())
             }
@@ -538,8 +539,8 @@ impl World {
             }
             Command::Limit { store, add, remove } => {
                 let (way, rate) = match (add, remove) {
-                    (Some(rate), _) => (Way::Add, *rate),
-                    (None, rate) => (Way::Remove, rate.expect("one of both")),
+                    (Some(rate), _) => (StoreLimitKind::Add, *rate),
+                    (None, rate) => (StoreLimitKind::Remove, rate.expect("one of both")),
                 };
                 cluster.set_limit(StoreId::new(*store), &[way], rate)
             }
@@ -566,8 +567,8 @@ impl World {
         let lines: Vec<String> = match command {
             Command::Counts => {
                 let line = |record: &StoreRecord| {
-                    let tally = cluster.regions.on(record.id());
-                    let state = record.liveness(now, cluster.patience());
+                    let tally = cluster.regions.store_totals(record.id());
+                    let state = record.liveness(now, cluster.store_timeouts());
                     let (regions, leaders) = (tally.replicas.len(), tally.leaders.len());
                     format!("{:?} {state}: {regions} regions, {leaders} leaders", record.id())
                 };
@@ -585,8 +586,8 @@ impl World {
                 cluster.operators().expect("bootstrapped").map(ToString::to_string).collect()
             }
             Command::Ended { count } => {
-                let ended = cluster.ended_operators().expect("bootstrapped").take(*count);
-                ended.map(|ended| format!("{}: {}", ended.operator, ended.ending)).collect()
+                let ended = cluster.finished_operators().expect("bootstrapped").take(*count);
+                ended.map(|ended| format!("{}: {}", ended.operator, ended.status)).collect()
             }
             Command::Used => {
                 let disk = self.disk.expect("the disks were described");
@@ -600,14 +601,15 @@ impl World {
             Command::Balancers => {
                 let statuses = cluster.balancers(now).expect("bootstrapped");
                 let line = |it: crate::schedule::balance::BalancerStatus| {
-                    let pause = it.pauses_for.map(|it| format!(", pauses for {} s", it.as_secs()));
-                    let (name, stores) = (it.spec.name.text(), it.spec.stores);
+                    let pause =
+                        it.pause_remaining.map(|it| format!(", pauses for {} s", it.as_secs()));
+                    let (name, stores) = (it.spec.name.as_str(), it.spec.stores);
                     format!("{name} {stores:?}{}", pause.unwrap_or_default())
                 };
                 statuses.into_iter().map(line).collect()
             }
             Command::Leaving { store } => {
-                let leaving = cluster.leaving(StoreId::new(*store), now);
+                let leaving = cluster.drain_progress(StoreId::new(*store), now);
                 let leaving = leaving.map_err(|error| error.to_string())?;
                 vec![leaving.map_or("not leaving".to_string(), |leaving| leaving.to_string())]
             }
@@ -640,7 +642,7 @@ fn parse_wish(text: &str) -> AdminRequest {
 
 fn print_several(several: &crate::cluster::scatter::BatchOutcome) -> String {
     let failed = several.failed.iter().map(|(id, reason)| format!("{id}: {reason}\n"));
-    format!("{}% {:?}\n{}", several.percentage(), several.well, failed.collect::<String>())
+    format!("{}% {:?}\n{}", several.percentage(), several.succeeded, failed.collect::<String>())
 }
 
 fn scripts() -> Vec<std::path::PathBuf> {
@@ -665,9 +667,9 @@ fn restlessness(world: &mut World) -> Vec<String> {
     let since = world.now();
     world.hours(1);
     let running = world.cluster.operators().expect("bootstrapped").map(ToString::to_string);
-    let ended = world.cluster.ended_operators().expect("bootstrapped");
-    let ended = ended.take_while(|it| it.at.monotonic > since.monotonic);
-    running.chain(ended.map(|it| format!("{}: {}", it.operator, it.ending))).collect()
+    let ended = world.cluster.finished_operators().expect("bootstrapped");
+    let ended = ended.take_while(|it| it.finished_at.monotonic > since.monotonic);
+    running.chain(ended.map(|it| format!("{}: {}", it.operator, it.status))).collect()
 }
 
 /// Each script produces its recorded output, and leaves a cluster that settles.

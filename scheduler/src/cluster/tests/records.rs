@@ -9,8 +9,8 @@ use skerry_raftstore::engine::memory::MemoryEngine;
 
 use crate::Result;
 use crate::persist::{Change, Storage};
-use crate::state::backup::{RecoveryWindow, Replaced};
-use crate::state::history::{Ownership, StoreSite, Timeline};
+use crate::state::backup::{RecoveryWindow, ReplacedRecord};
+use crate::state::history::{Ownership, StoreLocation, Timeline};
 use crate::state::records::Record;
 
 /// The name and value of each kind of record that version 0.1.0 has.
@@ -83,12 +83,12 @@ fn rows_of_the_first_release_load_as_records_and_keep_every_field() {
 
 #[test]
 fn every_record_is_read_back_as_it_was_written() {
-    let site = StoreSite { host: "a".into(), data_dir: "/data".into(), generation: 4 };
+    let site = StoreLocation { host: "a".into(), data_dir: "/data".into(), generation: 4 };
     let mut records = vec![
         Record::Timelines(vec![Timeline { id: u64::MAX, first_sequence: 1, end_ms: Some(9) }]),
         Record::Ownership(Ownership { stores: [(1, site)].into(), ..Ownership::default() }),
         Record::RecoveryWindow(Some(RecoveryWindow { checked_ms: 5, ..RecoveryWindow::default() })),
-        Record::Replaced(Some(Replaced { url: "/b".into(), by_cluster_id: 8 })),
+        Record::Replaced(Some(ReplacedRecord { url: "/b".into(), by_cluster_id: 8 })),
     ];
     records.extend(OLD_ROWS.map(|(name, json)| load_old(name, json).unwrap()));
 
@@ -100,7 +100,7 @@ fn every_record_is_read_back_as_it_was_written() {
 
 #[test]
 fn a_removed_record_leaves_no_row() {
-    let replaced = Replaced { url: "/b".into(), by_cluster_id: 8 };
+    let replaced = ReplacedRecord { url: "/b".into(), by_cluster_id: 8 };
     let changes = [Some(replaced), None].map(Record::Replaced).map(Change::Record);
     assert!(reload(&changes).unwrap().is_empty());
 }

@@ -2,25 +2,25 @@
 
 use proptest::prelude::*;
 use serde_json::json;
-use skerry_base::hex::hexadecimal;
+use skerry_base::hex::to_hex;
 use skerry_proto::codec::encode_bytes;
 
 use super::world::World;
 use super::*;
-use crate::schedule::checkers::{Verdict, rule};
-use crate::schedule::operator::{Plan, Task};
-use crate::schedule::rules::{Edit, Replica, Role, Rule};
+use crate::schedule::checkers::{CheckResult, rule};
+use crate::schedule::operator::{OperatorTask, Plan};
+use crate::schedule::rules::{FitReplica, Role, Rule, RuleEdit};
 
 /// `app/near` and `2 voter zone=a,b disk!=hdd from:k to:m apart:zone isolated:zone index:1 override`, or `delete`.
-pub(super) fn parse_edit(name: &str, text: &str) -> Edit {
+pub(super) fn parse_edit(name: &str, text: &str) -> RuleEdit {
     let (group, id) = name.split_once('/').expect("a group and an id");
     let words: Vec<&str> = text.split_whitespace().collect();
     let [count, role, rest @ ..] = &words[..] else {
         assert_eq!(text, "delete");
-        return Edit::Delete { group: group.into(), id: id.into(), is_prefix: false };
+        return RuleEdit::Delete { group: group.into(), id: id.into(), is_prefix: false };
     };
     let number = |text: &str| text.parse::<u32>().expect("a number");
-    let boundary = |key: &str| hexadecimal(&encode_bytes(key.as_bytes())).into();
+    let boundary = |key: &str| to_hex(&encode_bytes(key.as_bytes())).into();
     let mut rule = json!({ "group_id": group, "id": id, "role": role, "count": number(count) });
     let mut constraints = Vec::new();
     for word in rest {
@@ -41,7 +41,7 @@ pub(super) fn parse_edit(name: &str, text: &str) -> Edit {
         }
     }
     rule["label_constraints"] = constraints.into();
-    Edit::Put(serde_json::from_value(rule).expect("a rule"))
+    RuleEdit::Put(serde_json::from_value(rule).expect("a rule"))
 }
 
 impl World {
@@ -88,19 +88,19 @@ fn seven_stores(regions: u64) -> World {
 
 fn set_rules(world: &mut World, texts: &[String]) {
     let edits = texts.iter().enumerate().map(|(id, text)| parse_edit(&format!("g/{id}"), text));
-    let decision = world.cluster.edit_rules([Edit::Clear].into_iter().chain(edits).collect());
+    let decision = world.cluster.edit_rules([RuleEdit::Clear].into_iter().chain(edits).collect());
     world.take(decision).expect("these rules are allowed");
 }
 
 /// Whether a region breaks rules that could be obeyed. It is compared with them without the help of a fit.
 fn is_misplaced(world: &World, record: &RegionRecord) -> bool {
-    let rules = world.cluster.rules.book().rules();
+    let rules = world.cluster.rules.config().rules();
     let slots: Vec<&Rule> = rules.flat_map(|it| vec![it; it.count as usize]).collect();
     let admits =
-        |rule: &Rule, id| rule.admits(world.cluster.store(StoreId::new(id)).expect("known"));
+        |rule: &Rule, id| rule.matches_store(world.cluster.store(StoreId::new(id)).expect("known"));
     let serves = |rule: &Rule, id| {
         let votes = record.voters().any(|peer| peer.store_id == id);
-        let leads = record.is_led_from(StoreId::new(id));
+        let leads = record.has_leader_on(StoreId::new(id));
         let has_role = match rule.role {
             Role::Leader => leads,
             Role::Voter => votes,
@@ -130,20 +130,25 @@ fn assert_never_stuck(texts: &[String]) {
         record.region.peers = (1..=7).filter_map(peer).collect();
         let Some(leader) = record.voters().next().copied() else { continue };
         record.leader = Some(leader);
-        let Verdict::Do(Plan { name, task: Task::Reach(goal), .. }) = rule::check(&view, &record)
+        let CheckResult::Schedule(Plan { name, task: OperatorTask::Placement(goal), .. }) =
+            rule::check(&view, &record)
         else {
             assert!(!is_misplaced(&world, &record), "{} is stuck", record.region);
             continue;
         };
         let needed = record.voters().count().min(view.rules.voters_at(b""));
         assert!(goal.voters.len() >= needed, "{} loses a vote: {goal:?}", record.region);
-        if name == "change-role-by-rule" && goal.new_replicas(&record) > 0 {
+        if name == "change-role-by-rule" && goal.new_replica_count(&record) > 0 {
             let before = view.fit(&record).expect("it has rules");
             let after = goal.voters.iter().chain(&goal.learners).fold(before.clone(), |fit, id| {
                 let store = view.stores.get(*id).expect("known");
-                fit.with(Replica { store, votes: goal.voters.contains(id) })
+                fit.with_replica(FitReplica { store, is_voter: goal.voters.contains(id) })
             });
-            assert!(after.assigned() > before.assigned(), "{}: {goal:?}", record.region);
+            assert!(
+                after.assigned_count() > before.assigned_count(),
+                "{}: {goal:?}",
+                record.region
+            );
         }
     }
 }

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::model::{Truth, apply, note_pending};
 use super::*;
-use crate::schedule::balance::Name;
-use crate::schedule::operator::Order;
+use crate::schedule::balance::BalancerName;
+use crate::schedule::operator::StepCommand;
 
 /// A region's client traffic per second.
 #[derive(Clone, Copy)]
@@ -62,11 +62,11 @@ impl World {
         &mut self,
         decision: Result<Decision<T>>,
     ) -> std::result::Result<T, Box<dyn StdError>> {
-        let Decision { answer, changes } = decision.map_err(|error| error.to_string())?;
+        let Decision { response, changes } = decision.map_err(|error| error.to_string())?;
         Storage::new(Arc::clone(&self.engine) as Arc<_>).write(&changes, Durability::Synced)?;
         let now = self.now();
         self.cluster.install(changes, now);
-        Ok(answer)
+        Ok(response)
     }
 
     pub(super) fn register(&mut self, store: Store) -> std::result::Result<(), Box<dyn StdError>> {
@@ -153,7 +153,7 @@ impl World {
     pub(super) fn tell(&mut self, id: RegionId, store: StoreId) -> Option<Instruction> {
         let now = self.now();
         let decision =
-            self.cluster.wants_step(id, now).then(|| self.cluster.next_step(id, store, now));
+            self.cluster.needs_step(id, now).then(|| self.cluster.next_step(id, store, now));
         self.take(decision?).expect("no refusal")
     }
 
@@ -176,14 +176,14 @@ impl World {
     pub(super) fn carry_out(&mut self, mut instruction: Instruction) {
         loop {
             let id = instruction.region_id;
-            if let Order::Split { keys, .. } = &instruction.order {
+            if let StepCommand::Split { keys, .. } = &instruction.command {
                 return self.split(id, keys.clone());
             }
-            if let Order::Merge(target) = &instruction.order {
+            if let StepCommand::Merge(target) = &instruction.command {
                 return self.merge(id, target.region_id());
             }
             let truth = self.regions.get_mut(&id).expect("it is told about a region that there is");
-            if !apply(truth, &instruction.order) {
+            if !apply(truth, &instruction.command) {
                 return;
             }
             match self.report(id) {
@@ -205,7 +205,7 @@ impl World {
 
     /// Advances by `count` hours in coarse steps. Disables the balancers that never settle.
     pub(super) fn hours(&mut self, count: u64) {
-        for name in [Name::ShuffleLeader, Name::ShuffleRegion] {
+        for name in [BalancerName::ShuffleLeader, BalancerName::ShuffleRegion] {
             let decision = self.cluster.remove_balancer(name, None);
             let _ = self.take(decision);
         }

@@ -9,9 +9,9 @@ use skerry_raftstore::engine::format;
 use super::rules::parse_edit;
 use super::world::World;
 use super::*;
-use crate::health::{Facts, Survey};
+use crate::health::{HealthInputs, RegionClassifier};
 use crate::persist::Change;
-use crate::schedule::balance::Name;
+use crate::schedule::balance::BalancerName;
 use crate::schedule::checkers::merge;
 
 /// The zones of stores 1 to 7. Pairing stores by their order would mix the zones.
@@ -22,7 +22,7 @@ const REGIONS: u64 = 8;
 const RULES: [Option<&str>; 3] =
     [None, Some("3 voter zone apart:zone index:1 override"), Some("3 voter zone index:1 override")];
 
-/// Returns a cluster without balancers, whose regions are all on the stores `on`.
+/// Returns a cluster without balancers, whose regions are all on the stores `store_totals`.
 fn cluster(on: &str, rule: Option<&str>) -> World {
     let mut world = World::new();
     world.begin(ZONES.len() as u64, REGIONS, on, 96, [false; 2]).unwrap();
@@ -31,7 +31,7 @@ fn cluster(on: &str, rule: Option<&str>) -> World {
     world.set("max-store-down-time-ms", json!(60_000));
 
     for name in ["balance-region", "balance-leader"] {
-        let decision = world.cluster.remove_balancer(Name::parse(name).unwrap(), None);
+        let decision = world.cluster.remove_balancer(BalancerName::parse(name).unwrap(), None);
         world.take(decision).unwrap();
     }
     if let Some(rule) = rule {
@@ -58,7 +58,7 @@ impl World {
     }
 
     fn replicas_on(&self, store: u64) -> u64 {
-        self.cluster.regions.on(StoreId::new(store)).replicas.len() as u64
+        self.cluster.regions.store_totals(StoreId::new(store)).replicas.len() as u64
     }
 
     /// Reports region 100 with other replicas. The first one leads.
@@ -100,12 +100,11 @@ impl World {
     /// Returns the titles of the check `zones`, with a scheduler beside each of these stores.
     fn warnings(&self, schedulers: &[u64]) -> Vec<String> {
         let regions = self.cluster.regions.scan(KeyBounds::ALL, usize::MAX);
-        let survey = Survey::new(&self.cluster, self.now()).unwrap();
-        let mut facts = Facts::of(&self.cluster, survey.judge(regions), self.now());
-        facts.stores_beside_schedulers =
-            schedulers.iter().map(|id| vec![StoreId::new(*id)]).collect();
+        let survey = RegionClassifier::new(&self.cluster, self.now()).unwrap();
+        let mut facts = HealthInputs::new(&self.cluster, survey.classify_all(regions), self.now());
+        facts.colocated_stores = schedulers.iter().map(|id| vec![StoreId::new(*id)]).collect();
 
-        let findings = facts.verdict().findings.into_iter();
+        let findings = facts.evaluate().findings.into_iter();
         findings.filter(|finding| finding.check == "zones").map(|finding| finding.title).collect()
     }
 }
@@ -220,7 +219,7 @@ fn balancers_keep_the_zones() {
     for rule in RULES {
         for name in ["balance-region", "shuffle-region"] {
             let mut world = cluster("1 2 3", rule);
-            let decision = world.cluster.add_balancer(Name::parse(name).unwrap(), None);
+            let decision = world.cluster.add_balancer(BalancerName::parse(name).unwrap(), None);
             world.take(decision).unwrap();
             world.run_spread(60);
             assert!((4..=7).any(|store| world.replicas_on(store) > 0), "{name}");
@@ -239,8 +238,8 @@ fn a_region_is_not_merged_into_one_that_is_spread_worse() {
 
         let view = world.cluster.view(world.now());
         let region = |id| view.regions.get(RegionId::new(id)).unwrap();
-        assert!(merge::task(&view, region(100), region(101)).is_ok());
-        assert!(merge::task(&view, region(101), region(100)).is_err());
+        assert!(merge::build_task(&view, region(100), region(101)).is_ok());
+        assert!(merge::build_task(&view, region(101), region(100)).is_err());
     }
 }
 

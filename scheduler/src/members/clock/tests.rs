@@ -10,12 +10,12 @@ const RIGHT: u64 = SAVED + 60_000;
 const BEHIND: u64 = RIGHT - YEAR;
 const AHEAD: u64 = RIGHT + YEAR;
 
-const DISPUTED: Option<Dispute> = Some(Dispute::BehindSavedTime { saved_ms: SAVED });
+const DISPUTED: Option<ClockConflict> = Some(ClockConflict::BehindSavedTime { saved_ms: SAVED });
 
 fn leader(wall_ms: u64) -> (ManualClock, Arc<MajorityClock>) {
     let machine = ManualClock::at(wall_ms);
     let clock = MajorityClock::new(Arc::new(machine.clone()), "a:1", 1);
-    clock.begin_to_lead(SAVED);
+    clock.on_become_leader(SAVED);
     (machine, clock)
 }
 
@@ -46,7 +46,7 @@ fn clocks_behind_the_saved_time_are_disputed_until_they_are_set_or_confirmed() {
             let (machine, clock) = leader(BEHIND);
             hear(&clock, "b:1", started(BEHIND));
             hear(&clock, "c:1", started(third));
-            assert_eq!((clock.wall_ms(), clock.dispute()), (SAVED, DISPUTED));
+            assert_eq!((clock.wall_ms(), clock.conflict()), (SAVED, DISPUTED));
             assert_eq!(clock.own_report(&Dialer::default()).cluster_ms, 0);
 
             if is_confirmed {
@@ -56,7 +56,7 @@ fn clocks_behind_the_saved_time_are_disputed_until_they_are_set_or_confirmed() {
                 hear(&clock, "b:1", NodeReport { wall_ms: RIGHT, ..started(BEHIND) });
             }
             let expected = if is_confirmed { BEHIND } else { RIGHT };
-            assert_eq!((clock.wall_ms(), clock.dispute()), (expected, None));
+            assert_eq!((clock.wall_ms(), clock.conflict()), (expected, None));
         }
     }
 }
@@ -67,7 +67,7 @@ fn a_clock_that_is_ahead_does_not_win_because_the_other_is_behind() {
     hear(&clock, "b:1", started(BEHIND));
     machine.advance_ms(5_000);
     clock.settle(&["b:1", "c:1"], SAVED);
-    assert_eq!((clock.wall_ms(), clock.dispute()), (SAVED, Some(Dispute::NoMajority)));
+    assert_eq!((clock.wall_ms(), clock.conflict()), (SAVED, Some(ClockConflict::NoMajority)));
 }
 
 #[test]
@@ -75,7 +75,7 @@ fn a_single_machine_that_starts_behind_is_disputed() {
     let (_, clock) = leader(BEHIND);
     clock.on_report("a:2", started(BEHIND));
     clock.settle(&["a:2"], SAVED);
-    assert_eq!((clock.wall_ms(), clock.dispute()), (SAVED, DISPUTED));
+    assert_eq!((clock.wall_ms(), clock.conflict()), (SAVED, DISPUTED));
 }
 
 #[test]
@@ -157,7 +157,7 @@ fn a_former_leader_takes_over_the_time_that_was_confirmed_meanwhile() {
         node,
         ..HelloMessage::default()
     });
-    clock.begin_to_lead(BEHIND);
+    clock.on_become_leader(BEHIND);
     clock.settle(&["b:1"], BEHIND);
     assert_eq!(clock.wall_ms(), BEHIND);
 }

@@ -93,8 +93,8 @@ impl Stores {
     }
 
     fn plan(&self, fills_holes: bool) -> Outcome<String> {
-        let (plan, mut text) = (Survey::new(&self.0).plan(), String::new());
-        for id in &plan.restless {
+        let (plan, mut text) = (RecoveryPlanner::new(&self.0).plan(), String::new());
+        for id in &plan.unstable_regions {
             writeln!(text, "waits for {id}")?;
         }
         let keys = |region: &Region| region.bounds().to_string();

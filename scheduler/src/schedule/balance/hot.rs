@@ -7,7 +7,7 @@
 //! 4. *Split* a region if another store could take half its load, but not all.
 //!
 //! The last three cost a copy or cannot be undone, so they are only for regions that stay hot
-//! ([`ClusterView::stays_hot`]).
+//! ([`ClusterView::is_persistently_hot`]).
 //!
 //! **Invariants.**
 //!
@@ -21,18 +21,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skerry_base::size::size;
+use skerry_base::size::format_size;
 use skerry_proto::pdpb::CheckPolicy;
 use skerry_proto::types::{RegionId, StoreId};
 
-use super::leader::hand_over;
-use super::region::move_one;
-use super::{Report, is_at_rest, stores_up};
-use crate::schedule::checkers::replica::is_steady;
+use super::leader::transfer_plan;
+use super::region::plan_move;
+use super::{BalancerReport, is_schedulable, stores_up};
+use crate::schedule::checkers::replica::is_stable;
 use crate::schedule::cluster_view::ClusterView;
-use crate::schedule::filter::{leader_target, replica_place};
-use crate::schedule::operator::{Kind, Plan, Priority, Step, Task};
-use crate::schedule::rules::Fit;
+use crate::schedule::filter::{check_leader_target, check_placement};
+use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, Priority, Step};
+use crate::schedule::rules::RegionFit;
 use crate::state::moment::Moment;
 use crate::state::region_tree::{HOT_RATE, RegionRecord};
 
@@ -40,47 +40,47 @@ use crate::state::region_tree::{HOT_RATE, RegionRecord};
 const TOLERANCE_PERCENT: i64 = 25;
 
 /// The number of busiest regions considered.
-const LOOKED_AT: usize = 32;
+const CANDIDATES_MAX: usize = 32;
 
 /// Smaller regions are not split: sizes are known in whole MiB.
 const SPLIT_MIB_MIN: u64 = 2;
 
 /// Requested splits, with the region's MiB and the time. A region that has not shrunk since either cannot be split, or
 /// grows at its end, where the load stays. Another split would not help.
-pub(super) type Splits = BTreeMap<RegionId, (u64, Moment)>;
+pub(super) type RecentSplits = BTreeMap<RegionId, (u64, Moment)>;
 
 /// A split is remembered this long, and then for as long as its region stays hot.
-const SPLIT_MEMORY: Duration = Duration::from_secs(3_600);
+const SPLIT_RETENTION: Duration = Duration::from_secs(3_600);
 
 /// One kind of load on the stores.
-struct Loads {
+struct StoreLoads {
     /// The lowest first.
     stores: Vec<(i64, StoreId)>,
     /// The highest, and its store.
-    most: i64,
-    busy: StoreId,
+    highest_load: i64,
+    busiest_store: StoreId,
     tolerance: i64,
 }
 
-impl Loads {
-    fn of(stores: &[StoreId], load: impl Fn(StoreId) -> i64) -> Option<Loads> {
+impl StoreLoads {
+    fn new(stores: &[StoreId], load: impl Fn(StoreId) -> i64) -> Option<StoreLoads> {
         let mut stores: Vec<_> = stores.iter().map(|id| (load(*id), *id)).collect();
         stores.sort_unstable();
-        let (most, busy) = *stores.last()?;
+        let (highest_load, busiest_store) = *stores.last()?;
         let mean = stores.iter().map(|(load, _)| load).sum::<i64>() / stores.len() as i64;
         let tolerance = (mean * TOLERANCE_PERCENT / 100).max(HOT_RATE as i64);
-        Some(Loads { stores, most, busy, tolerance })
+        Some(StoreLoads { stores, highest_load, busiest_store, tolerance })
     }
 
-    fn is_even(&self) -> bool {
-        self.most - self.stores[0].0 <= self.tolerance
+    fn is_balanced(&self) -> bool {
+        self.highest_load - self.stores[0].0 <= self.tolerance
     }
 
     /// The stores that can take `rate` from the busiest store without overtaking it. For a lasting load, it is enough
     /// that the maximum of the two falls by the tolerance.
-    fn takers(&self, rate: u64, lasts: bool) -> impl Iterator<Item = StoreId> {
+    fn targets(&self, rate: u64, lasts: bool) -> impl Iterator<Item = StoreId> {
         let rate = i64::try_from(rate).unwrap_or(i64::MAX);
-        let limit = self.most - if lasts { rate.min(self.tolerance) } else { rate };
+        let limit = self.highest_load - if lasts { rate.min(self.tolerance) } else { rate };
         let able =
             self.stores.iter().take_while(move |(load, _)| load.saturating_add(rate) <= limit);
         able.map(|(_, store)| *store)
@@ -89,37 +89,38 @@ impl Loads {
 
 pub(super) fn plan(
     view: &ClusterView<'_>,
-    splits: &mut Splits,
-    report: &mut Report,
+    splits: &mut RecentSplits,
+    report: &mut BalancerReport,
 ) -> Option<Plan> {
     splits.retain(|id, (_, asked)| {
-        view.now.since(*asked) < SPLIT_MEMORY
-            || view.regions.get(*id).is_some_and(|it| view.stays_hot(it))
+        view.now.since(*asked) < SPLIT_RETENTION
+            || view.regions.get(*id).is_some_and(|it| view.is_persistently_hot(it))
     });
     let mut stores = stores_up(view);
-    stores.retain(|id| !view.no_leaders.contains(id));
-    let Some(led) = Loads::of(&stores, |id| view.rate_score(id)) else {
+    stores.retain(|id| !view.evicted_stores.contains(id));
+    let Some(led) = StoreLoads::new(&stores, |id| view.load_score(id)) else {
         report.summary = "no store may lead".to_string();
         return None;
     };
-    let busy = led.busy;
+    let busy = led.busiest_store;
     let [most, difference, tolerance] =
-        [led.most, led.most - led.stores[0].0, led.tolerance].map(|it| size(it.unsigned_abs()));
-    if led.is_even() {
+        [led.highest_load, led.highest_load - led.stores[0].0, led.tolerance]
+            .map(|it| format_size(it.unsigned_abs()));
+    if led.is_balanced() {
         report.summary = format!(
             "nothing to move: recent loads differ by {difference}/s, and moves start above {tolerance}/s"
         );
         // Leaders can be balanced while the writes to followers are not.
-        return move_written(view, &stores, report);
+        return balance_writes(view, &stores, report);
     }
     report.summary =
         format!("{busy} has a recent load of {most}/s, and none of it can go elsewhere");
-    let hot = || busiest(view, &view.regions.on(busy).hot);
-    let lasting = || hot().filter(|record| view.stays_hot(record));
+    let hot = || hottest_regions(view, &view.regions.store_totals(busy).hot_leaders);
+    let lasting = || hot().filter(|record| view.is_persistently_hot(record));
     // The cheapest remedy first: a transfer copies nothing.
     hot()
-        .find_map(|record| transfer(view, record, &led, report))
-        .or_else(|| move_written(view, &stores, report))
+        .find_map(|record| transfer_leader(view, record, &led, report))
+        .or_else(|| balance_writes(view, &stores, report))
         .or_else(|| lasting().find_map(|record| move_leader(view, record, &led, report)))
         .or_else(|| lasting().find_map(|record| split(view, record, &led, splits, report)))
 }
@@ -136,62 +137,75 @@ pub(super) fn keeps_writes_even(
 }
 
 /// The busiest regions that have neither an operator nor a cooldown.
-fn busiest<'a>(
+fn hottest_regions<'a>(
     view: &'a ClusterView<'_>,
     rates: &'a BTreeSet<(u64, RegionId)>,
 ) -> impl Iterator<Item = &'a RegionRecord> {
-    let records = rates.iter().rev().take(LOOKED_AT).filter_map(|(_, id)| view.regions.get(*id));
-    records.map(|record| &**record).filter(|record| is_at_rest(view, record))
+    let records =
+        rates.iter().rev().take(CANDIDATES_MAX).filter_map(|(_, id)| view.regions.get(*id));
+    records.map(|record| &**record).filter(|record| is_schedulable(view, record))
 }
 
-fn transfer(
+fn transfer_leader(
     view: &ClusterView<'_>,
     record: &RegionRecord,
-    led: &Loads,
-    report: &mut Report,
+    led: &StoreLoads,
+    report: &mut BalancerReport,
 ) -> Option<Plan> {
     let (id, rate) = (record.id(), record.rate());
-    for store in led.takers(rate, view.stays_hot(record)) {
+    for store in led.targets(rate, view.is_persistently_hot(record)) {
         let Some(heir) = record.region.peer_on_store(store) else { continue };
-        if !is_steady(view, record) {
-            report.note(|| format!("{id} has a replica that is not keeping up"));
-        } else if let Err(reason) = leader_target(view, record, heir) {
-            report.note(|| format!("{id} cannot be led from {store}: it {reason}"));
+        if !is_stable(view, record) {
+            report.add_reason(|| format!("{id} has a replica that is not keeping up"));
+        } else if let Err(reason) = check_leader_target(view, record, heir) {
+            report.add_reason(|| format!("{id} cannot be led from {store}: it {reason}"));
         } else {
-            let [rate, load] = [rate, view.rate_score(store).unsigned_abs()].map(size);
+            let [rate, load] = [rate, view.load_score(store).unsigned_abs()].map(format_size);
             report.summary =
                 format!("hands {id} with a load of {rate}/s to {store}, which has {load}/s");
-            return Some(hand_over(record, heir, "balance-hot-region", Kind::HotRegion));
+            return Some(transfer_plan(
+                record,
+                heir,
+                "balance-hot-region",
+                OperatorKind::HotRegion,
+            ));
         }
     }
     None
 }
 
-fn move_written(view: &ClusterView<'_>, stores: &[StoreId], report: &mut Report) -> Option<Plan> {
-    let writes = Loads::of(stores, |id| view.write_score(id)).filter(|it| !it.is_even())?;
-    let hot = busiest(view, &view.regions.on(writes.busy).written);
-    hot.filter(|record| view.stays_hot(record)).find_map(|record| {
-        let takers: Vec<StoreId> = writes.takers(record.write_rate(), true).collect();
-        let (to, goal) = move_one(view, record, writes.busy, &takers, report)?;
-        report.summary = format!("moves {} from {} to {to}", record.id(), writes.busy);
-        Some(for_load(record, "move-hot-replica", Task::Reach(goal)))
+fn balance_writes(
+    view: &ClusterView<'_>,
+    stores: &[StoreId],
+    report: &mut BalancerReport,
+) -> Option<Plan> {
+    let writes =
+        StoreLoads::new(stores, |id| view.write_score(id)).filter(|it| !it.is_balanced())?;
+    let hot =
+        hottest_regions(view, &view.regions.store_totals(writes.busiest_store).write_hot_replicas);
+    hot.filter(|record| view.is_persistently_hot(record)).find_map(|record| {
+        let takers: Vec<StoreId> = writes.targets(record.write_rate(), true).collect();
+        let (to, goal) = plan_move(view, record, writes.busiest_store, &takers, report)?;
+        report.summary = format!("moves {} from {} to {to}", record.id(), writes.busiest_store);
+        Some(hot_region_plan(record, "move-hot-replica", OperatorTask::Placement(goal)))
     })
 }
 
 fn move_leader(
     view: &ClusterView<'_>,
     record: &RegionRecord,
-    led: &Loads,
-    report: &mut Report,
+    led: &StoreLoads,
+    report: &mut BalancerReport,
 ) -> Option<Plan> {
     let is_able = |to: &StoreId| {
-        could_take_over(view, record, led.busy, *to)
-            && keeps_writes_even(view, record, led.busy, *to)
+        could_take_over(view, record, led.busiest_store, *to)
+            && keeps_writes_even(view, record, led.busiest_store, *to)
     };
-    let takers: Vec<StoreId> = led.takers(record.rate(), true).filter(is_able).collect();
-    let (to, goal) = move_one(view, record, led.busy, &takers, report)?;
-    report.summary = format!("moves {} and its leader from {} to {to}", record.id(), led.busy);
-    Some(for_load(record, "move-hot-leader", Task::Reach(goal.led_from(to))))
+    let takers: Vec<StoreId> = led.targets(record.rate(), true).filter(is_able).collect();
+    let (to, goal) = plan_move(view, record, led.busiest_store, &takers, report)?;
+    report.summary =
+        format!("moves {} and its leader from {} to {to}", record.id(), led.busiest_store);
+    Some(hot_region_plan(record, "move-hot-leader", OperatorTask::Placement(goal.with_leader(to))))
 }
 
 /// Whether `to` may take over both the leader's replica and leadership.
@@ -202,42 +216,52 @@ fn could_take_over(
     to: StoreId,
 ) -> bool {
     let Some(store) = view.stores.get(to) else { return false };
-    let has_claim = |fit: Fit<'_>| fit.moved(from, store).claim(to) >= fit.claim(from);
-    replica_place(view, record, store, Some(from)).is_ok() && view.fit(record).is_none_or(has_claim)
+    let has_claim = |fit: RegionFit<'_>| {
+        fit.with_move(from, store).leader_preference(to) >= fit.leader_preference(from)
+    };
+    check_placement(view, record, store, Some(from)).is_ok()
+        && view.fit(record).is_none_or(has_claim)
 }
 
 fn split(
     view: &ClusterView<'_>,
     record: &RegionRecord,
-    led: &Loads,
-    splits: &mut Splits,
-    report: &mut Report,
+    led: &StoreLoads,
+    splits: &mut RecentSplits,
+    report: &mut BalancerReport,
 ) -> Option<Plan> {
     let (id, rate) = (record.id(), record.rate());
     let could_lead = |to: StoreId| match record.region.peer_on_store(to) {
-        Some(peer) => leader_target(view, record, peer).is_ok(),
-        None => could_take_over(view, record, led.busy, to),
+        Some(peer) => check_leader_target(view, record, peer).is_ok(),
+        None => could_take_over(view, record, led.busiest_store, to),
     };
-    let has_taker = |rate| led.takers(rate, true).any(could_lead);
+    let has_taker = |rate| led.targets(rate, true).any(could_lead);
     // If a store could take the whole load, a move will do. If none could take half, a split gains nothing.
     let helps = has_taker(rate / 2) && !has_taker(rate) && !record.is_etcd_tenant();
-    if record.size_mib < SPLIT_MIB_MIN || !helps || !is_steady(view, record) {
+    if record.size_mib < SPLIT_MIB_MIN || !helps || !is_stable(view, record) {
         return None;
     }
     if view.is_indivisible(record) {
-        report.note(|| format!("{id} has no split key that transactional clients can decode"));
+        report
+            .add_reason(|| format!("{id} has no split key that transactional clients can decode"));
         return None;
     }
     if splits.get(&id).is_some_and(|(size_mib, _)| record.size_mib >= *size_mib) {
-        report.note(|| format!("{id} was to be split, and has not become smaller"));
+        report.add_reason(|| format!("{id} was to be split, and has not become smaller"));
         return None;
     }
     splits.insert(id, (record.size_mib, view.now));
-    report.summary = format!("splits {id}, which has a load of {}/s", size(rate));
+    report.summary = format!("splits {id}, which has a load of {}/s", format_size(rate));
     let step = Step::Split { policy: CheckPolicy::Approximate, keys: Vec::new() };
-    Some(for_load(record, "split-hot-region", Task::Do(step)))
+    Some(hot_region_plan(record, "split-hot-region", OperatorTask::Step(step)))
 }
 
-fn for_load(record: &RegionRecord, name: &'static str, task: Task) -> Plan {
-    Plan { region: record.id(), name, kind: Kind::HotRegion, priority: Priority::Balance, task }
+fn hot_region_plan(record: &RegionRecord, name: &'static str, task: OperatorTask) -> Plan {
+    Plan {
+        region: record.id(),
+        name,
+        kind: OperatorKind::HotRegion,
+        priority: Priority::Balance,
+        task,
+    }
 }

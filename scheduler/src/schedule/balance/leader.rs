@@ -16,31 +16,31 @@ use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{RegionId, StoreId};
 
 use super::{
-    BALANCED_SOON, BUSY_RATE, Hysteresis, Report, TRIES, by_score, is_at_rest, mean, spread,
-    stores_up,
+    BALANCED_SOON_MESSAGE, BUSY_RATE, BalancerReport, Hysteresis, SAMPLES_PER_STORE,
+    describe_distribution, is_schedulable, mean, sort_by_score, stores_up,
 };
-use crate::schedule::checkers::replica::is_steady;
+use crate::schedule::checkers::replica::is_stable;
 use crate::schedule::cluster_view::ClusterView;
-use crate::schedule::filter::leader_target;
-use crate::schedule::operator::{Kind, Plan, Priority, Step, Task};
+use crate::schedule::filter::check_leader_target;
+use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, Priority, Step};
 use crate::state::region_tree::RegionRecord;
 
 /// Balancing starts only at a difference of more than this many leaders.
 const LEADERS_MIN: f64 = 2.0;
 
 /// Balancing stops at this fraction of the tolerance.
-const REST: f64 = 0.2;
+const STOP_RATIO: f64 = 0.2;
 
 pub(super) fn plan(
     view: &ClusterView<'_>,
     granted: &BTreeSet<StoreId>,
     hysteresis: &mut Hysteresis,
     rng: &mut Rng,
-    report: &mut Report,
+    report: &mut BalancerReport,
 ) -> Option<Plan> {
     let mut stores = stores_up(view);
-    stores.retain(|id| !granted.contains(id) && !view.no_leaders.contains(id));
-    let scored = by_score(&stores, |id| view.leader_score(id, 0));
+    stores.retain(|id| !granted.contains(id) && !view.evicted_stores.contains(id));
+    let scored = sort_by_score(&stores, |id| view.leader_score(id, 0));
     let (Some(most), Some(fewest)) = (scored.first(), scored.last()) else {
         report.summary = "no store may lead".to_string();
         return None;
@@ -48,31 +48,34 @@ pub(super) fn plan(
     let tolerance = mean(&scored) * f64::from(view.settings.balance_tolerance_percent) / 100.0;
     let begins_above = tolerance.max(LEADERS_MIN);
     // At a difference of one leader, a transfer would only swap the two stores.
-    if !hysteresis.is_worth(most.1 - fewest.1, begins_above, (tolerance * REST).max(1.0)) {
-        report.summary = balanced(view, &scored, begins_above);
+    if !hysteresis.should_move(most.1 - fewest.1, begins_above, (tolerance * STOP_RATIO).max(1.0)) {
+        report.summary = balanced_summary(view, &scored, begins_above);
         return None;
     }
-    let (led, follows) = (view.regions.on(most.0), view.regions.on(fewest.0));
-    for _ in 0..TRIES {
-        let Some(record) = pick(view, led.leaders.pick(rng.draw()), report) else { continue };
-        if let Some(plan) = best_heir(view, record, &stores, report) {
+    let (led, follows) = (view.regions.store_totals(most.0), view.regions.store_totals(fewest.0));
+    for _ in 0..SAMPLES_PER_STORE {
+        let Some(record) = transferable_region(view, led.leaders.pick(rng.next_u64()), report)
+        else {
+            continue;
+        };
+        if let Some(plan) = plan_best_transfer(view, record, &stores, report) {
             return Some(plan);
         }
     }
     // The top store's regions may have no voter on a store with fewer leaders, so search from the other end.
-    for _ in 0..TRIES {
-        let picked = follows.replicas.pick(rng.draw());
-        let Some(record) = pick(view, picked, report) else { continue };
-        if let Some(plan) = best_heir(view, record, &[fewest.0], report) {
+    for _ in 0..SAMPLES_PER_STORE {
+        let picked = follows.replicas.pick(rng.next_u64());
+        let Some(record) = transferable_region(view, picked, report) else { continue };
+        if let Some(plan) = plan_best_transfer(view, record, &[fewest.0], report) {
             return Some(plan);
         }
     }
     // Rules may pin the leaders of both of these stores while others are still uneven.
-    let has_rules = !view.rules.is_plain(KeyBounds::ALL);
+    let has_rules = !view.rules.has_only_default_rule(KeyBounds::ALL);
     for (store, _) in scored.iter().skip(1).filter(|_| has_rules) {
-        let picked = view.regions.on(*store).leaders.pick(rng.draw());
-        let Some(record) = pick(view, picked, report) else { continue };
-        if let Some(plan) = best_heir(view, record, &stores, report) {
+        let picked = view.regions.store_totals(*store).leaders.pick(rng.next_u64());
+        let Some(record) = transferable_region(view, picked, report) else { continue };
+        if let Some(plan) = plan_best_transfer(view, record, &stores, report) {
             return Some(plan);
         }
     }
@@ -80,11 +83,15 @@ pub(super) fn plan(
     None
 }
 
-fn balanced(view: &ClusterView<'_>, scored: &[(StoreId, f64)], begins_above: f64) -> String {
-    let count = |id| view.regions.on(id).leaders.len();
-    let leaders = spread(scored, "leader", count);
-    if scored.iter().any(|(id, _)| view.operators.effect_on(*id).leaders != 0) {
-        BALANCED_SOON.to_string()
+fn balanced_summary(
+    view: &ClusterView<'_>,
+    scored: &[(StoreId, f64)],
+    begins_above: f64,
+) -> String {
+    let count = |id| view.regions.store_totals(id).leaders.len();
+    let leaders = describe_distribution(scored, "leader", count);
+    if scored.iter().any(|(id, _)| view.operators.influence_on(*id).leaders != 0) {
+        BALANCED_SOON_MESSAGE.to_string()
     } else if scored.iter().any(|(id, score)| *score != count(*id) as f64) {
         format!("balanced by weight: {leaders}")
     } else {
@@ -93,25 +100,25 @@ fn balanced(view: &ClusterView<'_>, scored: &[(StoreId, f64)], begins_above: f64
 }
 
 /// Returns the region if its leadership may be transferred.
-fn pick<'a>(
+fn transferable_region<'a>(
     view: &ClusterView<'a>,
     id: Option<RegionId>,
-    report: &mut Report,
+    report: &mut BalancerReport,
 ) -> Option<&'a RegionRecord> {
-    let record = view.regions.get(id?).filter(|record| is_at_rest(view, record))?;
-    if !is_steady(view, record) {
-        report.note(|| format!("{} has a replica that is not keeping up", record.id()));
+    let record = view.regions.get(id?).filter(|record| is_schedulable(view, record))?;
+    if !is_stable(view, record) {
+        report.add_reason(|| format!("{} has a replica that is not keeping up", record.id()));
         return None;
     }
     Some(record)
 }
 
-/// Plans a transfer to the voter with the lowest leader score among `stores`, if that improves the balance.
-fn best_heir(
+/// Plans a transfer to the voter with the lowest leader score among `evict_grant`, if that improves the balance.
+fn plan_best_transfer(
     view: &ClusterView<'_>,
     record: &RegionRecord,
     stores: &[StoreId],
-    report: &mut Report,
+    report: &mut BalancerReport,
 ) -> Option<Plan> {
     let source = record.leader?.store();
     if !view.is_up(source) {
@@ -128,7 +135,7 @@ fn best_heir(
     let mut heirs: Vec<&Peer> = record.voters().filter(improves).collect();
     let score = |peer: &Peer| view.leader_score(peer.store(), 0);
     heirs.sort_by(|a, b| score(a).total_cmp(&score(b)).then(a.id.cmp(&b.id)));
-    heirs.into_iter().find_map(|heir| offer(view, record, heir, "balance-leader", report))
+    heirs.into_iter().find_map(|heir| try_transfer(view, record, heir, "balance-leader", report))
 }
 
 /// Whether the transfer does not widen the gap in load between the two stores. Always true unless the region is busy.
@@ -139,33 +146,33 @@ fn keeps_load_even(
     to: StoreId,
 ) -> bool {
     let rate = i64::try_from(record.rate()).unwrap_or(i64::MAX);
-    record.rate() < BUSY_RATE || view.rate_score(to).saturating_add(rate) <= view.rate_score(from)
+    record.rate() < BUSY_RATE || view.load_score(to).saturating_add(rate) <= view.load_score(from)
 }
 
 /// Plans a transfer to `heir` if it may lead; otherwise notes the reason in `report`.
-pub(super) fn offer(
+pub(super) fn try_transfer(
     view: &ClusterView<'_>,
     record: &RegionRecord,
     heir: &Peer,
     name: &'static str,
-    report: &mut Report,
+    report: &mut BalancerReport,
 ) -> Option<Plan> {
     let (id, to) = (record.id(), heir.store());
-    if let Err(reason) = leader_target(view, record, heir) {
-        report.note(|| format!("{id} cannot be led from {to}: it {reason}"));
+    if let Err(reason) = check_leader_target(view, record, heir) {
+        report.add_reason(|| format!("{id} cannot be led from {to}: it {reason}"));
         return None;
     }
     report.summary = format!("hands {id} from {} to {to}", record.leader?.store());
-    Some(hand_over(record, heir, name, Kind::Leader))
+    Some(transfer_plan(record, heir, name, OperatorKind::Leader))
 }
 
 /// A leadership transfer at balancing priority.
-pub(super) fn hand_over(
+pub(super) fn transfer_plan(
     record: &RegionRecord,
     heir: &Peer,
     name: &'static str,
-    kind: Kind,
+    kind: OperatorKind,
 ) -> Plan {
-    let task = Task::Do(Step::Transfer(*heir));
+    let task = OperatorTask::Step(Step::TransferLeader(*heir));
     Plan { region: record.id(), name, kind, priority: Priority::Balance, task }
 }

@@ -29,22 +29,22 @@ use serde::{Deserialize, Serialize};
 use skerry_base::random::Rng;
 use skerry_proto::types::{RegionId, StoreId};
 
-use crate::schedule::checkers::replica::{is_steady, is_whole};
+use crate::schedule::checkers::replica::{is_fully_replicated, is_stable};
 use crate::schedule::cluster_view::ClusterView;
-use crate::schedule::operator::{Kind, Plan, Task};
+use crate::schedule::operator::{OperatorKind, OperatorTask, Plan};
 use crate::state::moment::Moment;
 use crate::state::region_tree::{HOT_RATE, RegionRecord};
 use crate::{Error, Result};
 
+mod evict_grant;
 mod hot;
 mod leader;
 mod region;
 mod shuffle;
 mod slow;
-mod stores;
 
 /// Regions sampled per store.
-const TRIES: usize = 10;
+const SAMPLES_PER_STORE: usize = 10;
 
 /// Bytes per second at which a region counts as busy. Well below [`HOT_RATE`], so that a region whose rate hovers
 /// around that value is not moved back and forth.
@@ -56,7 +56,7 @@ const REASONS_MAX: usize = 16;
 /// The available balancers. See the table in the module docs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Name {
+pub enum BalancerName {
     BalanceLeader,
     BalanceRegion,
     BalanceHotRegion,
@@ -67,60 +67,60 @@ pub enum Name {
     ShuffleRegion,
 }
 
-impl Name {
-    pub(crate) const ALL: [Name; 8] = [
-        Name::BalanceLeader,
-        Name::BalanceRegion,
-        Name::BalanceHotRegion,
-        Name::EvictSlowStore,
-        Name::EvictLeader,
-        Name::GrantLeader,
-        Name::ShuffleLeader,
-        Name::ShuffleRegion,
+impl BalancerName {
+    pub(crate) const ALL: [BalancerName; 8] = [
+        BalancerName::BalanceLeader,
+        BalancerName::BalanceRegion,
+        BalancerName::BalanceHotRegion,
+        BalancerName::EvictSlowStore,
+        BalancerName::EvictLeader,
+        BalancerName::GrantLeader,
+        BalancerName::ShuffleLeader,
+        BalancerName::ShuffleRegion,
     ];
 
     /// The name in the API and on disk.
-    pub fn text(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
-            Name::BalanceLeader => "balance-leader",
-            Name::BalanceRegion => "balance-region",
-            Name::BalanceHotRegion => "balance-hot-region",
-            Name::EvictSlowStore => "evict-slow-store",
-            Name::EvictLeader => "evict-leader",
-            Name::GrantLeader => "grant-leader",
-            Name::ShuffleLeader => "shuffle-leader",
-            Name::ShuffleRegion => "shuffle-region",
+            BalancerName::BalanceLeader => "balance-leader",
+            BalancerName::BalanceRegion => "balance-region",
+            BalancerName::BalanceHotRegion => "balance-hot-region",
+            BalancerName::EvictSlowStore => "evict-slow-store",
+            BalancerName::EvictLeader => "evict-leader",
+            BalancerName::GrantLeader => "grant-leader",
+            BalancerName::ShuffleLeader => "shuffle-leader",
+            BalancerName::ShuffleRegion => "shuffle-region",
         }
     }
 
     /// Parses a name, with or without PD's `-scheduler` suffix.
-    pub fn parse(text: &str) -> Result<Name> {
+    pub fn parse(text: &str) -> Result<BalancerName> {
         let short = text.strip_suffix("-scheduler").unwrap_or(text);
-        let known = Name::ALL.into_iter().find(|name| name.text() == short);
+        let known = BalancerName::ALL.into_iter().find(|name| name.as_str() == short);
         known.ok_or_else(|| {
-            let all = Name::ALL.map(Name::text).join(", ");
+            let all = BalancerName::ALL.map(BalancerName::as_str).join(", ");
             Error::InvalidValue(format!("no balancer is called {text:?}; there are {all}"))
         })
     }
 
     /// Whether the balancer takes a list of stores.
     pub fn has_stores(self) -> bool {
-        matches!(self, Name::EvictLeader | Name::GrantLeader)
+        matches!(self, BalancerName::EvictLeader | BalancerName::GrantLeader)
     }
 
-    fn kind(self) -> Kind {
+    fn kind(self) -> OperatorKind {
         match self {
-            Name::BalanceRegion | Name::ShuffleRegion => Kind::Region,
-            Name::BalanceHotRegion => Kind::HotRegion,
-            _ => Kind::Leader,
+            BalancerName::BalanceRegion | BalancerName::ShuffleRegion => OperatorKind::Region,
+            BalancerName::BalanceHotRegion => OperatorKind::HotRegion,
+            _ => OperatorKind::Leader,
         }
     }
 }
 
 /// An enabled balancer. Durable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Spec {
-    pub name: Name,
+pub struct BalancerSpec {
+    pub name: BalancerName,
     /// The stores it applies to, if it takes any.
     #[serde(default)]
     pub stores: BTreeSet<u64>,
@@ -128,19 +128,19 @@ pub struct Spec {
 
 /// A balancer's latest decision and its reasons.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Report {
+pub struct BalancerReport {
     pub at: Moment,
     pub summary: String,
     /// The obstacles, one sentence per region and store.
     pub reasons: Vec<String>,
 }
 
-impl Report {
-    fn of(now: Moment, summary: impl Into<String>) -> Report {
-        Report { at: now, summary: summary.into(), reasons: Vec::new() }
+impl BalancerReport {
+    fn new(now: Moment, summary: impl Into<String>) -> BalancerReport {
+        BalancerReport { at: now, summary: summary.into(), reasons: Vec::new() }
     }
 
-    fn note(&mut self, reason: impl FnOnce() -> String) {
+    fn add_reason(&mut self, reason: impl FnOnce() -> String) {
         if self.reasons.len() < REASONS_MAX {
             let reason = reason();
             if !self.reasons.contains(&reason) {
@@ -159,14 +159,14 @@ pub struct Hysteresis {
 
 impl Hysteresis {
     /// Whether a difference is worth moving something. `begins_above` is larger than `ends_at`.
-    fn is_worth(&mut self, difference: f64, begins_above: f64, ends_at: f64) -> bool {
+    fn should_move(&mut self, difference: f64, begins_above: f64, ends_at: f64) -> bool {
         let threshold = if self.is_moving { ends_at } else { begins_above };
         self.is_moving = difference > threshold;
         self.is_moving
     }
 
     /// Returns to the starting threshold, after no move was possible.
-    fn rest(&mut self) {
+    fn reset(&mut self) {
         self.is_moving = false;
     }
 }
@@ -174,58 +174,58 @@ impl Hysteresis {
 /// A balancer and its state.
 #[derive(Debug)]
 struct Balancer {
-    spec: Spec,
+    spec: BalancerSpec,
     paused_until: Option<Moment>,
     hysteresis: Hysteresis,
-    report: Report,
+    report: BalancerReport,
 }
 
 /// A balancer's status, for display.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BalancerStatus {
-    pub spec: Spec,
+    pub spec: BalancerSpec,
     /// The remaining pause.
-    pub pauses_for: Option<Duration>,
+    pub pause_remaining: Option<Duration>,
     /// The latest decision.
-    pub report: Report,
+    pub report: BalancerReport,
 }
 
 /// All enabled balancers.
 #[derive(Debug)]
 pub struct Balancers {
-    on: Vec<Balancer>,
+    enabled: Vec<Balancer>,
     rng: Rng,
     slow_store: slow::SlowStore,
-    splits: hot::Splits,
+    splits: hot::RecentSplits,
     /// Stores whose leaders are being evicted.
-    no_leaders: BTreeSet<StoreId>,
+    evicted_stores: BTreeSet<StoreId>,
 }
 
 impl Balancers {
     /// Enables the default balancers.
     pub fn new(seed: u64) -> Balancers {
         let on = [
-            Name::BalanceLeader,
-            Name::BalanceRegion,
-            Name::BalanceHotRegion,
-            Name::EvictSlowStore,
+            BalancerName::BalanceLeader,
+            BalancerName::BalanceRegion,
+            BalancerName::BalanceHotRegion,
+            BalancerName::EvictSlowStore,
         ];
-        let specs = on.map(|name| Spec { name, stores: BTreeSet::new() });
+        let specs = on.map(|name| BalancerSpec { name, stores: BTreeSet::new() });
         let mut balancers = Balancers {
-            on: Vec::new(),
+            enabled: Vec::new(),
             rng: Rng::keyed(seed),
             slow_store: slow::SlowStore::default(),
-            splits: hot::Splits::default(),
-            no_leaders: BTreeSet::new(),
+            splits: hot::RecentSplits::default(),
+            evicted_stores: BTreeSet::new(),
         };
         balancers.install(specs.to_vec());
         balancers
     }
 
     /// Enables exactly these balancers. Those already enabled keep their state.
-    pub fn install(&mut self, specs: Vec<Spec>) {
-        let mut before = std::mem::take(&mut self.on);
-        let balancer = |spec: Spec| {
+    pub fn install(&mut self, specs: Vec<BalancerSpec>) {
+        let mut before = std::mem::take(&mut self.enabled);
+        let balancer = |spec: BalancerSpec| {
             let known = before.iter().position(|balancer| balancer.spec.name == spec.name);
             match known {
                 Some(place) => Balancer { spec, ..before.swap_remove(place) },
@@ -233,134 +233,139 @@ impl Balancers {
                     spec,
                     paused_until: None,
                     hysteresis: Hysteresis::default(),
-                    report: Report::default(),
+                    report: BalancerReport::default(),
                 },
             }
         };
-        self.on = specs.into_iter().map(balancer).collect();
-        if self.specs_of(Name::EvictSlowStore).next().is_none() {
+        self.enabled = specs.into_iter().map(balancer).collect();
+        if self.specs_of(BalancerName::EvictSlowStore).next().is_none() {
             self.slow_store = slow::SlowStore::default();
         }
-        self.note_evictions();
+        self.update_evicted_stores();
     }
 
-    fn note_evictions(&mut self) {
-        let wanted = self.specs_of(Name::EvictLeader).flat_map(|spec| &spec.stores);
+    fn update_evicted_stores(&mut self) {
+        let wanted = self.specs_of(BalancerName::EvictLeader).flat_map(|spec| &spec.stores);
         let wanted = wanted.copied().map(StoreId::new);
-        self.no_leaders = wanted.chain(self.slow_store.store()).collect();
+        self.evicted_stores = wanted.chain(self.slow_store.store()).collect();
     }
 
-    pub fn specs(&self) -> Vec<Spec> {
-        self.on.iter().map(|balancer| balancer.spec.clone()).collect()
+    pub fn specs(&self) -> Vec<BalancerSpec> {
+        self.enabled.iter().map(|balancer| balancer.spec.clone()).collect()
     }
 
     /// Stores whose leaders are being evicted.
-    pub fn no_leaders(&self) -> &BTreeSet<StoreId> {
-        &self.no_leaders
+    pub fn evicted_stores(&self) -> &BTreeSet<StoreId> {
+        &self.evicted_stores
     }
 
     /// Pauses a balancer, or resumes it with `None`. Returns false if it is not enabled.
-    pub fn pause(&mut self, name: Name, until: Option<Moment>) -> bool {
-        let found = self.on.iter_mut().find(|balancer| balancer.spec.name == name);
+    pub fn pause(&mut self, name: BalancerName, until: Option<Moment>) -> bool {
+        let found = self.enabled.iter_mut().find(|balancer| balancer.spec.name == name);
         found.map(|balancer| balancer.paused_until = until).is_some()
     }
 
     pub fn statuses(&self, now: Moment) -> Vec<BalancerStatus> {
         let standing = |balancer: &Balancer| BalancerStatus {
             spec: balancer.spec.clone(),
-            pauses_for: balancer
+            pause_remaining: balancer
                 .paused_until
                 .map(|until| until.since(now))
                 .filter(|left| !left.is_zero()),
             report: balancer.report.clone(),
         };
-        self.on.iter().map(standing).collect()
+        self.enabled.iter().map(standing).collect()
     }
 
     pub fn len(&self) -> usize {
-        self.on.len()
+        self.enabled.len()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.on.is_empty()
+        self.enabled.is_empty()
     }
 
     /// Returns the next plan of the balancer at index `place`, if any.
-    pub fn next(&mut self, place: usize, view: &ClusterView<'_>) -> Option<Plan> {
+    pub fn next_plan(&mut self, place: usize, view: &ClusterView<'_>) -> Option<Plan> {
         let now = view.now;
         let granted: BTreeSet<StoreId> = self
-            .specs_of(Name::GrantLeader)
+            .specs_of(BalancerName::GrantLeader)
             .flat_map(|spec| &spec.stores)
             .copied()
             .map(StoreId::new)
             .collect();
-        let balancer = self.on.get_mut(place)?;
+        let balancer = self.enabled.get_mut(place)?;
         if balancer.paused_until.is_some_and(|until| !until.since(now).is_zero()) {
-            balancer.report = Report::of(now, "paused");
+            balancer.report = BalancerReport::new(now, "paused");
             return None;
         }
         balancer.paused_until = None;
         let name = balancer.spec.name;
-        let (running, limit) = (view.operators.count(name.kind()), limit(name.kind(), view));
+        let (running, limit) =
+            (view.operators.count(name.kind()), operator_limit(name.kind(), view));
         if running >= limit {
             let kind = name.kind().name();
             let summary =
                 format!("{running} operators of kind {kind} are running, which is the limit");
-            balancer.report = Report::of(now, summary);
+            balancer.report = BalancerReport::new(now, summary);
             return None;
         }
-        let mut report = Report::of(now, "");
+        let mut report = BalancerReport::new(now, "");
         let (hysteresis, rng, slow_store) =
             (&mut balancer.hysteresis, &mut self.rng, &mut self.slow_store);
         let slow_before = slow_store.store();
         let stores: Vec<StoreId> = balancer.spec.stores.iter().copied().map(StoreId::new).collect();
         let plan = match name {
-            Name::BalanceLeader => leader::plan(view, &granted, hysteresis, rng, &mut report),
-            Name::BalanceRegion => region::plan(view, hysteresis, rng, &mut report),
-            Name::BalanceHotRegion => hot::plan(view, &mut self.splits, &mut report),
-            Name::EvictSlowStore => slow::plan(view, slow_store, rng, &mut report),
-            Name::EvictLeader => stores::evict(view, &stores, "evict-leader", rng, &mut report),
-            Name::GrantLeader => stores::grant(view, &stores, rng, &mut report),
-            Name::ShuffleLeader => shuffle::leader(view, rng, &mut report),
-            Name::ShuffleRegion => shuffle::region(view, rng, &mut report),
+            BalancerName::BalanceLeader => {
+                leader::plan(view, &granted, hysteresis, rng, &mut report)
+            }
+            BalancerName::BalanceRegion => region::plan(view, hysteresis, rng, &mut report),
+            BalancerName::BalanceHotRegion => hot::plan(view, &mut self.splits, &mut report),
+            BalancerName::EvictSlowStore => slow::plan(view, slow_store, rng, &mut report),
+            BalancerName::EvictLeader => {
+                evict_grant::evict(view, &stores, "evict-leader", rng, &mut report)
+            }
+            BalancerName::GrantLeader => evict_grant::grant(view, &stores, rng, &mut report),
+            BalancerName::ShuffleLeader => shuffle::leader(view, rng, &mut report),
+            BalancerName::ShuffleRegion => shuffle::region(view, rng, &mut report),
         };
         balancer.report = report;
         if self.slow_store.store() != slow_before {
-            self.note_evictions();
+            self.update_evicted_stores();
         }
         plan.inspect(|plan| assert_may_balance(name, view, plan))
     }
 
-    fn specs_of(&self, name: Name) -> impl Iterator<Item = &Spec> {
-        self.on.iter().map(|balancer| &balancer.spec).filter(move |spec| spec.name == name)
+    fn specs_of(&self, name: BalancerName) -> impl Iterator<Item = &BalancerSpec> {
+        self.enabled.iter().map(|balancer| &balancer.spec).filter(move |spec| spec.name == name)
     }
 }
 
 /// The balancer has checked these conditions on the same view, so no report can make them fail.
-fn assert_may_balance(name: Name, view: &ClusterView<'_>, plan: &Plan) {
+fn assert_may_balance(name: BalancerName, view: &ClusterView<'_>, plan: &Plan) {
     let region = plan.region;
-    assert!(is_free(view, region), "{name:?} has chosen {region}, which has an operator");
+    assert!(has_no_operator(view, region), "{name:?} has chosen {region}, which has an operator");
     let is_healthy = view.regions.get(region).is_some_and(|record| match &plan.task {
-        Task::Reach(goal) => {
+        OperatorTask::Placement(goal) => {
             let mut stores = record.region.peers.iter().map(|peer| peer.store());
             let leaves = stores.find(|it| !goal.voters.contains(it) && !goal.learners.contains(it));
-            is_whole(view, record, leaves)
+            is_fully_replicated(view, record, leaves)
         }
-        _ => name.has_stores() || name == Name::EvictSlowStore || is_steady(view, record),
+        _ => name.has_stores() || name == BalancerName::EvictSlowStore || is_stable(view, record),
     });
     assert!(is_healthy, "{name:?} has chosen {region}, which is unhealthy");
 }
 
 /// How many operators of a kind may run.
-pub fn limit(kind: Kind, view: &ClusterView<'_>) -> usize {
+pub fn operator_limit(kind: OperatorKind, view: &ClusterView<'_>) -> usize {
     let settings = view.settings;
     let limit = match kind {
-        Kind::Leader => settings.leader_schedule_limit,
-        Kind::Region => settings.region_schedule_limit,
-        Kind::Replica | Kind::Split => settings.replica_schedule_limit,
-        Kind::HotRegion => settings.hot_region_schedule_limit,
-        Kind::Merge => settings.merge_schedule_limit,
-        Kind::Admin => u32::MAX,
+        OperatorKind::Leader => settings.leader_schedule_limit,
+        OperatorKind::Region => settings.region_schedule_limit,
+        OperatorKind::Replica | OperatorKind::Split => settings.replica_schedule_limit,
+        OperatorKind::HotRegion => settings.hot_region_schedule_limit,
+        OperatorKind::Merge => settings.merge_schedule_limit,
+        OperatorKind::Admin => u32::MAX,
     };
     usize::try_from(limit).unwrap_or(usize::MAX)
 }
@@ -372,7 +377,11 @@ fn stores_up(view: &ClusterView<'_>) -> Vec<StoreId> {
 }
 
 /// Describes what the stores have, as `ctl store list` counts it: `8 to 10 leaders on each of 3 stores`.
-fn spread(scored: &[(StoreId, f64)], noun: &str, count: impl Fn(StoreId) -> usize) -> String {
+fn describe_distribution(
+    scored: &[(StoreId, f64)],
+    noun: &str,
+    count: impl Fn(StoreId) -> usize,
+) -> String {
     let counts = || scored.iter().map(|(id, _)| count(*id));
     let counts = match (counts().min().unwrap_or(0), counts().max().unwrap_or(0)) {
         (1, 1) => format!("1 {noun}"),
@@ -386,10 +395,10 @@ fn spread(scored: &[(StoreId, f64)], noun: &str, count: impl Fn(StoreId) -> usiz
 }
 
 /// Scores count running operators as done, so the stores do not look balanced yet.
-const BALANCED_SOON: &str = "balanced once the running operators have finished";
+const BALANCED_SOON_MESSAGE: &str = "balanced once the running operators have finished";
 
 /// Stores by score, the highest first.
-fn by_score(stores: &[StoreId], score: impl Fn(StoreId) -> f64) -> Vec<(StoreId, f64)> {
+fn sort_by_score(stores: &[StoreId], score: impl Fn(StoreId) -> f64) -> Vec<(StoreId, f64)> {
     let mut scored: Vec<(StoreId, f64)> = stores.iter().map(|id| (*id, score(*id))).collect();
     scored.sort_by(|a, b| b.1.total_cmp(&a.1).then(a.0.cmp(&b.0)));
     scored
@@ -400,13 +409,13 @@ fn mean(scored: &[(StoreId, f64)]) -> f64 {
 }
 
 /// Whether no operator involves the region.
-fn is_free(view: &ClusterView<'_>, id: RegionId) -> bool {
+fn has_no_operator(view: &ClusterView<'_>, id: RegionId) -> bool {
     !view.operators.is_busy(id)
 }
 
 /// Whether the region has no operator and, if busy, no recent leader move by a balancer. Each move stalls its clients.
-fn is_at_rest(view: &ClusterView<'_>, record: &RegionRecord) -> bool {
+fn is_schedulable(view: &ClusterView<'_>, record: &RegionRecord) -> bool {
     let id = record.id();
     let is_busy = record.rate() >= BUSY_RATE;
-    is_free(view, id) && !(is_busy && view.operators.has_just_moved(id))
+    has_no_operator(view, id) && !(is_busy && view.operators.has_recently_moved(id))
 }

@@ -19,40 +19,45 @@ use skerry_base::random::Rng;
 use skerry_proto::types::{RegionId, StoreId};
 
 use super::hot::keeps_writes_even;
-use super::{BALANCED_SOON, Hysteresis, Report, TRIES, by_score, is_free, mean, spread, stores_up};
-use crate::schedule::checkers::replica::{heirs, is_whole};
+use super::{
+    BALANCED_SOON_MESSAGE, BalancerReport, Hysteresis, SAMPLES_PER_STORE, describe_distribution,
+    has_no_operator, mean, sort_by_score, stores_up,
+};
+use crate::schedule::checkers::replica::{is_fully_replicated, transferee_candidates};
 use crate::schedule::cluster_view::ClusterView;
-use crate::schedule::filter::{crowds, replica_source, replica_target, snapshot_sender};
-use crate::schedule::operator::{Goal, Kind, Plan, Priority, Task};
+use crate::schedule::filter::{
+    check_replica_source, check_replica_target, check_snapshot_sender, reduces_isolation,
+};
+use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, Priority, TargetPlacement};
 use crate::state::region_tree::RegionRecord;
 
 /// Balancing starts only at a difference of more than this many average regions.
 const REGIONS_MIN: f64 = 3.0;
 
 /// Balancing stops at this fraction of the tolerance.
-const REST: f64 = 0.2;
+const STOP_RATIO: f64 = 0.2;
 
 pub(super) fn plan(
     view: &ClusterView<'_>,
     hysteresis: &mut Hysteresis,
     rng: &mut Rng,
-    report: &mut Report,
+    report: &mut BalancerReport,
 ) -> Option<Plan> {
     let stores = stores_up(view);
     let scores = Scores { view, average_mib: average_mib(view, &stores) };
-    let scored = by_score(&stores, |id| scores.with(id, 0, 0.0));
+    let scored = sort_by_score(&stores, |id| scores.estimate(id, 0, 0.0));
     let (Some(fullest), Some(emptiest)) = (scored.first(), scored.last()) else {
         report.summary = "no store is up".to_string();
         return None;
     };
     let tolerance = mean(&scored) * f64::from(view.settings.balance_tolerance_percent) / 100.0;
-    let usual = usual_weight(view, &scored);
+    let usual = average_weight(view, &scored);
     let begins_above = tolerance.max(REGIONS_MIN * usual);
-    let difference = scores.least(fullest.0, 0) - scores.most(emptiest.0, 0);
-    if !hysteresis.is_worth(difference, begins_above, tolerance * REST) {
+    let difference = scores.lower_bound(fullest.0, 0) - scores.upper_bound(emptiest.0, 0);
+    if !hysteresis.should_move(difference, begins_above, tolerance * STOP_RATIO) {
         report.summary = match fullest.1 - emptiest.1 > begins_above {
             true => "waits until leaders have measured more regions".to_string(),
-            false => balanced(view, &scored, fullest.1 - emptiest.1, begins_above),
+            false => balanced_summary(view, &scored, fullest.1 - emptiest.1, begins_above),
         };
         return None;
     }
@@ -62,28 +67,36 @@ pub(super) fn plan(
         let targets: Vec<StoreId> =
             scored[place + 1..].iter().rev().map(|(target, _)| *target).collect();
         // The sources are sorted, so none of the remaining ones is worth a move either.
-        if score - emptiest.1 <= tolerance * REST {
+        if score - emptiest.1 <= tolerance * STOP_RATIO {
             break;
         }
         for id in candidates(view, *source, average_mib, rng) {
             let Some(record) = view.regions.get(id) else { continue };
             if record.size_mib == 0 {
-                report.note(|| format!("{id} has not been measured yet"));
+                report.add_reason(|| format!("{id} has not been measured yet"));
                 is_possible = true;
                 continue;
             }
             let size = i64::try_from(record.weight().max(average_mib)).unwrap_or(i64::MAX);
             // Compare the scores after the move: if the target overtook the source, the replica would be moved back.
-            let after = scores.least(*source, -size);
+            let after = scores.lower_bound(*source, -size);
             let improves = |target: &&StoreId| {
-                after > scores.most(**target, size) && keeps_load(view, record, *source, **target)
+                after > scores.upper_bound(**target, size)
+                    && preserves_hot_balance(view, record, *source, **target)
             };
             let better: Vec<StoreId> = targets.iter().filter(improves).copied().collect();
             is_possible |= !better.is_empty();
-            if let Some((_, goal)) = move_one(view, record, *source, &better, report) {
+            if let Some((_, goal)) = plan_move(view, record, *source, &better, report) {
                 report.summary = format!("moves {id} off {source}");
-                let (name, kind, priority) = ("balance-region", Kind::Region, Priority::Balance);
-                return Some(Plan { region: id, name, kind, priority, task: Task::Reach(goal) });
+                let (name, kind, priority) =
+                    ("balance-region", OperatorKind::Region, Priority::Balance);
+                return Some(Plan {
+                    region: id,
+                    name,
+                    kind,
+                    priority,
+                    task: OperatorTask::Placement(goal),
+                });
             }
         }
     }
@@ -91,23 +104,25 @@ pub(super) fn plan(
     if is_possible {
         report.summary = "no useful move is possible now".to_string();
     } else {
-        hysteresis.rest();
+        hysteresis.reset();
         report.summary = "as balanced as moves can make it".to_string();
     }
     None
 }
 
 /// A score has no unit, so differences are given as shares of the highest.
-fn balanced(
+fn balanced_summary(
     view: &ClusterView<'_>,
     scored: &[(StoreId, f64)],
     difference: f64,
     begins_above: f64,
 ) -> String {
-    let (replicas, highest) =
-        (spread(scored, "replica", |id| view.regions.replicas_on(id)), scored[0].1);
-    if scored.iter().any(|(id, _)| view.operators.effect_on(*id).size_mib != 0) {
-        BALANCED_SOON.to_string()
+    let (replicas, highest) = (
+        describe_distribution(scored, "replica", |id| view.regions.replica_count(id)),
+        scored[0].1,
+    );
+    if scored.iter().any(|(id, _)| view.operators.influence_on(*id).size_mib != 0) {
+        BALANCED_SOON_MESSAGE.to_string()
     } else if begins_above >= highest {
         format!("too few regions to balance: {replicas}")
     } else {
@@ -119,21 +134,26 @@ fn balanced(
 }
 
 /// Whether the move preserves the work of the hot region balancer. See the module docs.
-fn keeps_load(view: &ClusterView<'_>, record: &RegionRecord, from: StoreId, to: StoreId) -> bool {
-    !view.stays_hot(record)
-        || (!record.is_led_from(from) && keeps_writes_even(view, record, from, to))
+fn preserves_hot_balance(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    from: StoreId,
+    to: StoreId,
+) -> bool {
+    !view.is_persistently_hot(record)
+        || (!record.has_leader_on(from) && keeps_writes_even(view, record, from, to))
 }
 
 /// The average weight of a replica, in terms of scores.
-fn usual_weight(view: &ClusterView<'_>, scored: &[(StoreId, f64)]) -> f64 {
-    let count: usize = scored.iter().map(|(id, _)| view.regions.replicas_on(*id)).sum();
+fn average_weight(view: &ClusterView<'_>, scored: &[(StoreId, f64)]) -> f64 {
+    let count: usize = scored.iter().map(|(id, _)| view.regions.replica_count(*id)).sum();
     scored.iter().map(|(_, score)| score).sum::<f64>() / count.max(1) as f64
 }
 
 /// The average size of the replicas whose size is known.
 fn average_mib(view: &ClusterView<'_>, stores: &[StoreId]) -> u64 {
-    let tallies = || stores.iter().map(|id| view.regions.on(*id));
-    let count: u64 = tallies().map(|it| it.replicas.len() as u64 - it.unknown_sizes()).sum();
+    let tallies = || stores.iter().map(|id| view.regions.store_totals(*id));
+    let count: u64 = tallies().map(|it| it.replicas.len() as u64 - it.unmeasured_count()).sum();
     (tallies().map(|it| it.reported_mib).sum::<u64>() / count.max(1)).max(1)
 }
 
@@ -144,17 +164,17 @@ struct Scores<'a> {
 }
 
 impl Scores<'_> {
-    fn least(&self, id: StoreId, more_mib: i64) -> f64 {
-        self.with(id, more_mib, -1.0)
+    fn lower_bound(&self, id: StoreId, more_mib: i64) -> f64 {
+        self.estimate(id, more_mib, -1.0)
     }
 
-    fn most(&self, id: StoreId, more_mib: i64) -> f64 {
-        self.with(id, more_mib, 1.0)
+    fn upper_bound(&self, id: StoreId, more_mib: i64) -> f64 {
+        self.estimate(id, more_mib, 1.0)
     }
 
     /// Each guess errs by about its own size, and the errors of n guesses add up to √n times that.
-    fn with(&self, id: StoreId, more_mib: i64, errors: f64) -> f64 {
-        let unknown = self.view.regions.on(id).unknown_sizes() as f64;
+    fn estimate(&self, id: StoreId, more_mib: i64, errors: f64) -> f64 {
+        let unknown = self.view.regions.store_totals(id).unmeasured_count() as f64;
         let guess = (unknown + errors * unknown.sqrt()) * self.average_mib as f64;
         // The region score already has 1 MiB for each.
         self.view.region_score(id, more_mib.saturating_add((guess - unknown) as i64))
@@ -168,58 +188,63 @@ fn candidates(
     average_mib: u64,
     rng: &mut Rng,
 ) -> Vec<RegionId> {
-    let tally = view.regions.on(source);
-    let pending = tally.pending.iter().copied().take(TRIES);
-    let picks: Vec<RegionId> = (0..TRIES).filter_map(|_| tally.replicas.pick(rng.draw())).collect();
+    let tally = view.regions.store_totals(source);
+    let pending = tally.pending.iter().copied().take(SAMPLES_PER_STORE);
+    let picks: Vec<RegionId> =
+        (0..SAMPLES_PER_STORE).filter_map(|_| tally.replicas.pick(rng.next_u64())).collect();
     let is_led_here =
-        |id: &RegionId| view.regions.get(*id).is_some_and(|record| record.is_led_from(source));
+        |id: &RegionId| view.regions.get(*id).is_some_and(|record| record.has_leader_on(source));
     let (led, following): (Vec<RegionId>, Vec<RegionId>) = picks.into_iter().partition(is_led_here);
     let all = pending.chain(following).chain(led);
-    let mut free: Vec<RegionId> = all.filter(|id| is_free(view, *id)).collect();
+    let mut free: Vec<RegionId> = all.filter(|id| has_no_operator(view, *id)).collect();
     free.sort_by_key(|id| view.regions.get(*id).is_some_and(|it| it.weight() < average_mib / 4));
     free
 }
 
 /// Plans a move of the replica on `source` to the first eligible store of `targets`. Returns that store and the goal.
-pub(super) fn move_one(
+pub(super) fn plan_move(
     view: &ClusterView<'_>,
     record: &RegionRecord,
     source: StoreId,
     targets: &[StoreId],
-    report: &mut Report,
-) -> Option<(StoreId, Goal)> {
+    report: &mut BalancerReport,
+) -> Option<(StoreId, TargetPlacement)> {
     let id = record.id();
-    if !is_whole(view, record, Some(source)) {
-        report.note(|| format!("{id} is not whole"));
+    if !is_fully_replicated(view, record, Some(source)) {
+        report.add_reason(|| format!("{id} is not whole"));
         return None;
     }
     let leader = record.leader?.store();
     // The leader sends the snapshot, whichever replica moves.
-    let checks = [replica_source(view, record, source), snapshot_sender(view, record, leader)];
+    let checks =
+        [check_replica_source(view, record, source), check_snapshot_sender(view, record, leader)];
     for (store, check) in [source, leader].into_iter().zip(checks) {
         if let Err(reason) = check {
-            report.note(|| format!("{id} cannot move: {store} {reason}"));
+            report.add_reason(|| format!("{id} cannot move: {store} {reason}"));
             return None;
         }
     }
     let own = view.stores.get(source)?;
-    let heirs = heirs(view, record);
+    let heirs = transferee_candidates(view, record);
     // Under a rule for the leader, the new replica may be the only one to take over.
-    let must_lead = !view.is_plain(record) && heirs == [source] && leader == source;
+    let must_lead = !view.has_only_default_rule(record) && heirs == [source] && leader == source;
     let target = targets.iter().copied().find(|target| {
         let Some(store) = view.stores.get(*target) else { return false };
-        if let Err(reason) = replica_target(view, record, store, Some(source)) {
-            report.note(|| format!("{id} cannot move to {target}: it {reason}"));
+        if let Err(reason) = check_replica_target(view, record, store, Some(source)) {
+            report.add_reason(|| format!("{id} cannot move to {target}: it {reason}"));
             return false;
         }
-        if must_lead && view.no_leaders.contains(target) {
+        if must_lead && view.evicted_stores.contains(target) {
             return false;
         }
-        let is_worse = crowds(view, record, own, store);
+        let is_worse = reduces_isolation(view, record, own, store);
         if is_worse {
-            report.note(|| format!("{id} would be less isolated on {target}"));
+            report.add_reason(|| format!("{id} would be less isolated on {target}"));
         }
         !is_worse
     })?;
-    Some((target, Goal::unchanged(record).moved(source, target).with_heirs(heirs)))
+    Some((
+        target,
+        TargetPlacement::from_region(record).with_move(source, target).with_transferees(heirs),
+    ))
 }

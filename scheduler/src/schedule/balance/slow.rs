@@ -2,11 +2,11 @@
 //! has been healthy for a while. A write always waits for the leader's disk, but only for the faster half of the
 //! followers.
 //!
-//! 1. Stores report a score in their heartbeats: 1 is healthy, [`SLOW`] and above is slow, 100 is the worst.
+//! 1. Stores report a score in their heartbeats: 1 is healthy, [`SLOW_SCORE_MIN`] and above is slow, 100 is the worst.
 //! 2. The slowest store is chosen, unless most stores are slow. Then the cause is load rather than a disk, and eviction
 //!    would only crowd leaders onto the remaining stores.
-//! 3. Its leaders are evicted, as with `evict-leader`, until its score has stayed at or below [`WELL`] for
-//!    [`RECOVERY`]. Then `balance-leader` brings leaders back.
+//! 3. Its leaders are evicted, as with `evict-leader`, until its score has stayed at or below [`HEALTHY_SCORE_MAX`] for
+//!    [`RECOVERY_PERIOD`]. Then `balance-leader` brings leaders back.
 //!
 //! **Invariant.** At most one store is evicted at a time. Other slow stores keep their leaders, but get no new ones
 //! ([`crate::schedule::filter`]). Checked by `balance_slow_store`.
@@ -16,24 +16,24 @@ use std::time::Duration;
 use skerry_base::random::Rng;
 use skerry_proto::types::StoreId;
 
-use super::{Report, stores, stores_up};
+use super::{BalancerReport, evict_grant, stores_up};
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::operator::Plan;
 use crate::state::moment::Moment;
-use crate::state::stores::{Liveness, SLOW};
+use crate::state::stores::{Liveness, SLOW_SCORE_MIN};
 
 /// The highest score that counts as healthy.
-const WELL: u64 = 10;
+const HEALTHY_SCORE_MAX: u64 = 10;
 
 /// How long a store must stay healthy before it leads again: even a failing disk has good minutes.
-const RECOVERY: Duration = Duration::from_secs(600);
+const RECOVERY_PERIOD: Duration = Duration::from_secs(600);
 
 /// The slow store that is being evicted, if any.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SlowStore {
     store: Option<StoreId>,
     /// When it became healthy again.
-    well_since: Option<Moment>,
+    healthy_since: Option<Moment>,
 }
 
 impl SlowStore {
@@ -42,20 +42,21 @@ impl SlowStore {
     }
 
     /// Picks a slow store, or releases the current one if it has recovered or is gone.
-    fn look(&mut self, view: &ClusterView<'_>) {
+    fn update(&mut self, view: &ClusterView<'_>) {
         let Some(store) = self.store else {
             self.store = slowest(view);
-            self.well_since = None;
+            self.healthy_since = None;
             return;
         };
         let score = view.slow_score(store);
         let is_there = matches!(view.liveness(store), Liveness::Up | Liveness::Disconnected);
         // One bad score restarts the wait. A store that is not up has only a stale score.
-        self.well_since = match score <= WELL && view.is_up(store) {
-            true => self.well_since.or(Some(view.now)),
+        self.healthy_since = match score <= HEALTHY_SCORE_MAX && view.is_up(store) {
+            true => self.healthy_since.or(Some(view.now)),
             false => None,
         };
-        let has_recovered = self.well_since.is_some_and(|since| view.now.since(since) >= RECOVERY);
+        let has_recovered =
+            self.healthy_since.is_some_and(|since| view.now.since(since) >= RECOVERY_PERIOD);
         // A store that is down or leaving must not keep another slow one from being evicted.
         if has_recovered || !is_there {
             *self = SlowStore::default();
@@ -67,7 +68,7 @@ impl SlowStore {
 fn slowest(view: &ClusterView<'_>) -> Option<StoreId> {
     let all = stores_up(view);
     let slow: Vec<StoreId> =
-        all.iter().copied().filter(|id| view.slow_score(*id) >= SLOW).collect();
+        all.iter().copied().filter(|id| view.slow_score(*id) >= SLOW_SCORE_MIN).collect();
     let worst = slow.iter().copied().max_by_key(|id| (view.slow_score(*id), *id));
     worst.filter(|_| slow.len() * 2 <= all.len() && all.len() > 1)
 }
@@ -76,23 +77,25 @@ pub(super) fn plan(
     view: &ClusterView<'_>,
     slow_store: &mut SlowStore,
     rng: &mut Rng,
-    report: &mut Report,
+    report: &mut BalancerReport,
 ) -> Option<Plan> {
-    slow_store.look(view);
+    slow_store.update(view);
     let Some(store) = slow_store.store else {
         let all = stores_up(view);
-        report.summary = match all.iter().filter(|id| view.slow_score(**id) >= SLOW).count() {
-            0 => "no store is slow".to_string(),
-            slow => format!("{slow} of {} stores are slow; none is being evicted", all.len()),
-        };
+        report.summary =
+            match all.iter().filter(|id| view.slow_score(**id) >= SLOW_SCORE_MIN).count() {
+                0 => "no store is slow".to_string(),
+                slow => format!("{slow} of {} stores are slow; none is being evicted", all.len()),
+            };
         return None;
     };
-    let plan = stores::evict(view, &[store], "evict-slow-store", rng, report);
+    let plan = evict_grant::evict(view, &[store], "evict-slow-store", rng, report);
     if plan.is_none() {
-        let (score, left) = (view.slow_score(store), view.regions.on(store).leaders.len());
-        report.summary = match slow_store.well_since {
+        let (score, left) =
+            (view.slow_score(store), view.regions.store_totals(store).leaders.len());
+        report.summary = match slow_store.healthy_since {
             Some(since) => {
-                let (well, wanted) = (view.now.since(since).as_secs(), RECOVERY.as_secs());
+                let (well, wanted) = (view.now.since(since).as_secs(), RECOVERY_PERIOD.as_secs());
                 format!(
                     "{store} has been healthy for {well} s of {wanted} and leads {left} regions"
                 )

@@ -5,57 +5,57 @@
 //! splits it at encoded keys. Raw keys with one long prefix cannot be split like that, so their regions are joined only
 //! if the setting is `remove`.
 
-use skerry_proto::boundary::{self, Form};
+use skerry_proto::boundary::{self, BoundaryForm};
 use skerry_proto::nodepb::RawBoundaries;
 use skerry_proto::region::KeyBounds;
 
-use super::Verdict;
-use super::merge::{self, Obstacle};
-use crate::schedule::balance::limit;
+use super::CheckResult;
+use super::merge::{self, BlockReason};
+use crate::schedule::balance::operator_limit;
 use crate::schedule::cluster_view::ClusterView;
-use crate::schedule::operator::{Kind, Plan, Priority};
+use crate::schedule::operator::{OperatorKind, Plan, Priority};
 use crate::state::region_tree::RegionRecord;
 
 /// Two regions with fewer bytes together do not come from the split of a hot region.
 const TINY_BYTES: u64 = 1 << 20;
 
 /// Whether a boundary harms transactional clients, and `policy` does not accept that.
-pub(crate) fn is_unwanted(key: &[u8], policy: RawBoundaries) -> bool {
+pub(crate) fn violates_policy(key: &[u8], policy: RawBoundaries) -> bool {
     boundary::check(key, KeyBounds::ALL, policy).is_err()
 }
 
-pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
+pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
     if view.is_heartbeat {
-        return Verdict::Well;
+        return CheckResult::Healthy;
     }
 
     // The source's replicas may have to move, so the smaller region is the source.
     let rank = |region: &RegionRecord| (region.size_mib, region.id());
-    let targets = neighbours_to_join(view, record).filter(|target| rank(record) < rank(target));
+    let targets = merge_candidates(view, record).filter(|target| rank(record) < rank(target));
     let mut plans = targets.filter_map(|target| plan(view, record, target).ok());
-    plans.next().map_or(Verdict::Well, Verdict::Do)
+    plans.next().map_or(CheckResult::Healthy, CheckResult::Schedule)
 }
 
 /// Returns the reason why an unwanted boundary of a region is not being removed.
 pub(crate) fn explain(view: &ClusterView<'_>, record: &RegionRecord) -> Option<String> {
     let obstacle =
-        neighbours_to_join(view, record).find_map(|target| plan(view, record, target).err())?;
+        merge_candidates(view, record).find_map(|target| plan(view, record, target).err())?;
     Some(format!("transactional clients cannot decode a boundary, which stays for now: {obstacle}"))
 }
 
 /// Returns the neighbours that lie across an unwanted boundary.
-fn neighbours_to_join<'a>(
+fn merge_candidates<'a>(
     view: &ClusterView<'a>,
     record: &RegionRecord,
 ) -> impl Iterator<Item = &'a RegionRecord> {
     let should_go = |key: &[u8]| {
         // Nearly every boundary is encoded, and the policy costs a pass over all stores.
-        if Form::of(key) == Form::Encoded {
+        if BoundaryForm::classify(key) == BoundaryForm::Encoded {
             return false;
         }
         // A store without the setting would make the boundary again.
         let policy = view.raw_boundaries();
-        policy != RawBoundaries::Unreported && is_unwanted(key, policy)
+        policy != RawBoundaries::Unreported && violates_policy(key, policy)
     };
 
     let KeyBounds { start, end } = record.region.bounds();
@@ -68,25 +68,25 @@ fn plan(
     view: &ClusterView<'_>,
     source: &RegionRecord,
     target: &RegionRecord,
-) -> Result<Plan, Obstacle> {
-    if view.operators.count(Kind::Merge) >= limit(Kind::Merge, view) {
+) -> Result<Plan, BlockReason> {
+    if view.operators.count(OperatorKind::Merge) >= operator_limit(OperatorKind::Merge, view) {
         return Err("merge-schedule-limit is reached".to_string());
     }
-    if view.operators.is_busy(source.id()) || view.operators.has_just_failed_to_merge(source.id()) {
+    if view.operators.is_busy(source.id()) || view.operators.has_recent_merge_failure(source.id()) {
         return Err(format!("{} is part of an operator, or has just failed to merge", source.id()));
     }
     if view.raw_boundaries() != RawBoundaries::Remove {
         check_sizes(view, source, target)?;
     }
 
-    let task = merge::task(view, source, target)?;
+    let task = merge::build_task(view, source, target)?;
     if !merge::may_move_now(view, source, target) {
         return Err(format!("the stores of {} take no replica just now", target.id()));
     }
     Ok(Plan {
         region: source.id(),
         name: "remove-boundary",
-        kind: Kind::Merge,
+        kind: OperatorKind::Merge,
         priority: Priority::Balance,
         task,
     })
@@ -97,7 +97,7 @@ fn check_sizes(
     view: &ClusterView<'_>,
     source: &RegionRecord,
     target: &RegionRecord,
-) -> Result<(), Obstacle> {
+) -> Result<(), BlockReason> {
     let (Some(source_bytes), Some(target_bytes)) = (source.size_bound, target.size_bound) else {
         return Err("the regions have not been measured yet".to_string());
     };
@@ -106,13 +106,14 @@ fn check_sizes(
     ranges.sort_by_key(|range| range.start);
     let [left, right] = ranges;
 
-    let fits = if boundary::is_beside_raw_boundary(left.end, KeyBounds::new(left.start, right.end))
-    {
-        bytes < TINY_BYTES && merge::fit_together(view, source, target).is_ok()
-    } else {
-        let mut stores = target.region.peers.iter().filter_map(|peer| merge::stats_of(view, peer));
-        stores.all(|stats| bytes / 2 <= stats.region_size_max)
-    };
+    let fits =
+        if boundary::is_adjacent_to_raw_boundary(left.end, KeyBounds::new(left.start, right.end)) {
+            bytes < TINY_BYTES && merge::check_merged_size(view, source, target).is_ok()
+        } else {
+            let mut stores =
+                target.region.peers.iter().filter_map(|peer| merge::store_stats(view, peer));
+            stores.all(|stats| bytes / 2 <= stats.region_size_max)
+        };
     if fits || source_bytes == 0 || target_bytes == 0 {
         return Ok(());
     }

@@ -6,15 +6,15 @@ use skerry_proto::metapb::Region;
 use skerry_proto::pdpb::CheckPolicy;
 use skerry_raftstore::region::is_joint;
 
-use super::Verdict;
+use super::CheckResult;
 use crate::schedule::cluster_view::ClusterView;
-use crate::schedule::operator::{Kind, Plan, Priority, Step, Task};
+use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, Priority, Step};
 use crate::state::region_tree::RegionRecord;
 
 /// Tenants of one split; the last part is split again if there are more.
 const TENANTS_MAX: usize = 64;
 
-pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
+pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
     let region = &record.region;
     let tenants = view.etcd_tenants.ids_from(TenantId::first_from(&region.start_key));
     let bounds = tenants.take(TENANTS_MAX).flat_map(|id| [id.start_key(), id.end_key()]);
@@ -23,19 +23,19 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
     let mut keys = Vec::from_iter(inside.map(|key| Bytes::copy_from_slice(&key)));
     keys.dedup();
     if keys.is_empty() || is_joint(region) {
-        return Verdict::Well;
+        return CheckResult::Healthy;
     }
-    Verdict::Do(Plan {
+    CheckResult::Schedule(Plan {
         region: record.id(),
         name: "split-for-etcd",
-        kind: Kind::Split,
+        kind: OperatorKind::Split,
         priority: Priority::Repair,
-        task: Task::Do(Step::Split { policy: CheckPolicy::Usekey, keys }),
+        task: OperatorTask::Step(Step::Split { policy: CheckPolicy::Usekey, keys }),
     })
 }
 
 /// Whether no merge may remove the start of `right`.
-pub(super) fn needs_start(view: &ClusterView<'_>, right: &Region) -> bool {
+pub(super) fn is_start_key_pinned(view: &ClusterView<'_>, right: &Region) -> bool {
     let (tenants, next) = (view.etcd_tenants, TenantId::first_from(&right.start_key));
     let mut neighbours = [next.0 - 1, next.0].into_iter();
     is_reserved(&right.start_key)

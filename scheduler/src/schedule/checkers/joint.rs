@@ -3,22 +3,22 @@
 
 use skerry_raftstore::region::is_joint;
 
-use super::Verdict;
+use super::CheckResult;
 use crate::planted::planted;
 use crate::schedule::cluster_view::ClusterView;
-use crate::schedule::operator::{Kind, Plan, Priority, Step, Task};
+use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, Priority, Step};
 use crate::state::region_tree::RegionRecord;
 
-pub(crate) fn check(_: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
-    planted!(JointNeverLeft, return Verdict::Well);
+pub(crate) fn check(_: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
+    planted!(JointNeverLeft, return CheckResult::Healthy);
     if !is_joint(&record.region) {
-        return Verdict::Well;
+        return CheckResult::Healthy;
     }
-    Verdict::Do(Plan {
+    CheckResult::Schedule(Plan {
         region: record.id(),
         name: "leave-joint",
-        kind: Kind::Replica,
+        kind: OperatorKind::Replica,
         priority: Priority::Repair,
-        task: Task::Do(Step::LeaveJoint),
+        task: OperatorTask::Step(Step::LeaveJoint),
     })
 }

@@ -11,41 +11,45 @@
 
 use skerry_proto::metapb::Peer;
 
-use super::Verdict;
+use super::CheckResult;
 use super::replica::has_best_location;
 use crate::planted::planted;
 use crate::schedule::cluster_view::ClusterView;
-use crate::schedule::operator::{Goal, Kind, Plan, Priority, Step, Task};
+use crate::schedule::operator::{
+    OperatorKind, OperatorTask, Plan, Priority, Step, TargetPlacement,
+};
 use crate::state::region_tree::RegionRecord;
 
 /// The name of the operator that abandons a learner.
-pub(crate) const GIVE_UP: &str = "remove-starved-learner";
+pub(crate) const REMOVE_STARVED_LEARNER: &str = "remove-starved-learner";
 
-pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
+pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
     let learners = || record.region.peers.iter().filter(|peer| peer.is_learner());
     let plan = |name, task| {
-        let (kind, priority) = (Kind::Replica, Priority::Repair);
-        Verdict::Do(Plan { region: record.id(), name, kind, priority, task })
+        let (kind, priority) = (OperatorKind::Replica, Priority::Repair);
+        CheckResult::Schedule(Plan { region: record.id(), name, kind, priority, task })
     };
-    let ready = learners().find(|peer| record.is_well(peer) && view.is_up(peer.store()));
+    let ready = learners().find(|peer| record.is_peer_healthy(peer) && view.is_up(peer.store()));
     planted!(LearnerPromotedUnseen, let ready = learners().find(|peer| view.is_up(peer.store())));
-    let lacks_voters = record.voters().count() < view.replicas_max && view.is_plain(record);
+    let lacks_voters =
+        record.voters().count() < view.replicas_max && view.has_only_default_rule(record);
     if let Some(ready) = ready.filter(|peer| lacks_voters && has_best_location(view, record, peer))
     {
-        return plan("promote-learner", Task::Do(Step::Promote(*ready)));
+        return plan("promote-learner", OperatorTask::Step(Step::PromoteLearner(*ready)));
     }
     // For a learner the leader's report alone is enough: no quorum depends on it.
     let is_hopeless = |peer: &&Peer| {
-        view.must_leave(record, peer) || record.silence_of(peer) > view.patience.down
+        view.must_leave(record, peer) || record.down_time(peer) > view.store_timeouts.down
     };
     if let Some(hopeless) = learners().find(is_hopeless) {
-        let goal = Goal::unchanged(record).without(hopeless.store());
-        return plan("remove-lost-learner", Task::Reach(goal));
+        let goal = TargetPlacement::from_region(record).without(hopeless.store());
+        return plan("remove-lost-learner", OperatorTask::Placement(goal));
     }
-    let is_starved = |peer: &&Peer| view.is_starved(record, peer) && !view.is_kept(record, peer);
+    let is_starved =
+        |peer: &&Peer| view.is_starved(record, peer) && !view.is_manual_learner(record, peer);
     if let Some(starved) = learners().find(is_starved) {
-        let goal = Goal::unchanged(record).without(starved.store());
-        return plan(GIVE_UP, Task::Reach(goal));
+        let goal = TargetPlacement::from_region(record).without(starved.store());
+        return plan(REMOVE_STARVED_LEARNER, OperatorTask::Placement(goal));
     }
-    Verdict::Well
+    CheckResult::Healthy
 }

@@ -17,37 +17,42 @@
 
 use std::time::Duration;
 
-use skerry_proto::codec::{KeyMode, V1_LAST_CUT, decode_bytes, is_decodable, keyspace_prefix};
+use skerry_proto::codec::{
+    KeyMode, V1_LAST_SPLIT_KEY, decode_bytes, is_decodable, keyspace_prefix,
+};
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::pdpb::StoreStats;
 use skerry_proto::types::KeyspaceId;
 use skerry_raftstore::engine::format;
 use skerry_raftstore::region::{is_joint, precedes};
 
-use super::Verdict;
-use super::replica::heirs;
+use super::CheckResult;
+use super::replica::transferee_candidates;
 use crate::planted::planted;
-use crate::schedule::balance::limit;
+use crate::schedule::balance::operator_limit;
 use crate::schedule::cluster_view::ClusterView;
-use crate::schedule::filter::{replica_place_among, snapshot_sender, takes_replica_now};
-use crate::schedule::operator::{Goal, Kind, Operator, Plan, Priority, Step, Task};
+use crate::schedule::filter::{check_placement_among, check_snapshot_sender, check_target_load};
+use crate::schedule::operator::{
+    Operator, OperatorKind, OperatorTask, Plan, Priority, Step, TargetPlacement,
+};
 use crate::schedule::spread::crowding;
 use crate::state::keyspace::VERSION_LABEL;
 use crate::state::region_tree::RegionRecord;
 
 /// Why a merge does not start.
-pub(super) type Obstacle = String;
+pub(super) type BlockReason = String;
 
-pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
+pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
     // A merge that has to wait is no problem, so it never counts as stuck.
-    let has_slot = view.operators.count(Kind::Merge) < limit(Kind::Merge, view);
+    let has_slot =
+        view.operators.count(OperatorKind::Merge) < operator_limit(OperatorKind::Merge, view);
     let is_wanted = has_slot && !view.is_heartbeat && is_small(view, record);
-    match is_wanted.then(|| choose(view, record)) {
+    match is_wanted.then(|| choose_target(view, record)) {
         Some(Ok(task)) => {
-            let (name, kind, priority) = ("merge-region", Kind::Merge, Priority::Balance);
-            Verdict::Do(Plan { region: record.id(), name, kind, priority, task })
+            let (name, kind, priority) = ("merge-region", OperatorKind::Merge, Priority::Balance);
+            CheckResult::Schedule(Plan { region: record.id(), name, kind, priority, task })
         }
-        _ => Verdict::Well,
+        _ => CheckResult::Healthy,
     }
 }
 
@@ -56,7 +61,7 @@ pub(crate) fn explain(view: &ClusterView<'_>, record: &RegionRecord) -> Option<S
     if !is_small(view, record) || view.operators.is_busy(record.id()) {
         return None;
     }
-    choose(view, record).err().map(|obstacle| format!("small, but not merged: {obstacle}"))
+    choose_target(view, record).err().map(|obstacle| format!("small, but not merged: {obstacle}"))
 }
 
 fn is_small(view: &ClusterView<'_>, record: &RegionRecord) -> bool {
@@ -68,8 +73,11 @@ fn is_small(view: &ClusterView<'_>, record: &RegionRecord) -> bool {
 }
 
 /// Returns the merge into the smaller of the neighbours that qualify.
-fn choose(view: &ClusterView<'_>, source: &RegionRecord) -> Result<Task, Obstacle> {
-    is_at_rest(view, source)?;
+fn choose_target(
+    view: &ClusterView<'_>,
+    source: &RegionRecord,
+) -> Result<OperatorTask, BlockReason> {
+    check_mergeable(view, source)?;
     let Region { start_key, end_key, .. } = &source.region;
     // An empty end key is unbounded. As a key it would find the first region.
     let right = view.regions.by_key(end_key).filter(|_| !end_key.is_empty());
@@ -78,10 +86,10 @@ fn choose(view: &ClusterView<'_>, source: &RegionRecord) -> Result<Task, Obstacl
     neighbours.sort_by_key(|record| record.size_bound.unwrap_or(u64::MAX));
     let mut obstacles = Vec::new();
     for target in neighbours {
-        let fits = is_at_rest(view, target)
-            .and_then(|()| keep_raw_boundaries_apart(&source.region, &target.region))
-            .and_then(|()| fit_together(view, source, target));
-        match fits.and_then(|()| task(view, source, target)) {
+        let fits = check_mergeable(view, target)
+            .and_then(|()| check_raw_boundaries(&source.region, &target.region))
+            .and_then(|()| check_merged_size(view, source, target));
+        match fits.and_then(|()| build_task(view, source, target)) {
             Ok(task) if may_move_now(view, source, target) => return Ok(task),
             Ok(_) => {
                 obstacles.push(format!("the stores of {} take no replica just now", target.id()))
@@ -92,14 +100,14 @@ fn choose(view: &ClusterView<'_>, source: &RegionRecord) -> Result<Task, Obstacl
     Err(if obstacles.is_empty() { "it has no neighbour".to_string() } else { obstacles.join("; ") })
 }
 
-fn is_at_rest(view: &ClusterView<'_>, record: &RegionRecord) -> Result<(), Obstacle> {
+fn check_mergeable(view: &ClusterView<'_>, record: &RegionRecord) -> Result<(), BlockReason> {
     let (id, interval) =
         (record.id(), Duration::from_millis(view.settings.split_merge_interval_ms));
     let reason = match record.size_bound {
         _ if view.now.since(record.split_at) < interval => "is younger than split-merge-interval",
         _ if view.operators.is_busy(id) => "is part of another operator",
-        _ if view.operators.has_just_failed_to_merge(id) => "has just failed to merge",
-        _ if !record.hot_for().is_zero() => "is hot",
+        _ if view.operators.has_recent_merge_failure(id) => "has just failed to merge",
+        _ if !record.hot_duration().is_zero() => "is hot",
         None => "has not been measured yet",
         Some(_) => return Ok(()),
     };
@@ -108,7 +116,7 @@ fn is_at_rest(view: &ClusterView<'_>, record: &RegionRecord) -> Result<(), Obsta
 
 /// Stores split on both sides of raw keys before they split at them (`raftstore/src/background/split_check.rs`). Those
 /// boundaries go only after the raw ones between them.
-fn keep_raw_boundaries_apart(source: &Region, target: &Region) -> Result<(), Obstacle> {
+fn check_raw_boundaries(source: &Region, target: &Region) -> Result<(), BlockReason> {
     let (left, right) = if precedes(source, target) { (source, target) } else { (target, source) };
     match [&left.start_key, &left.end_key, &right.end_key].map(|it| is_decodable(it)) {
         [false, true, _] | [_, true, false] => {
@@ -119,17 +127,17 @@ fn keep_raw_boundaries_apart(source: &Region, target: &Region) -> Result<(), Obs
 }
 
 /// Checks that neither the stores nor the scheduler would split the merged region.
-pub(super) fn fit_together(
+pub(super) fn check_merged_size(
     view: &ClusterView<'_>,
     source: &RegionRecord,
     target: &RegionRecord,
-) -> Result<(), Obstacle> {
+) -> Result<(), BlockReason> {
     let bytes = [source, target].iter().filter_map(|it| it.size_bound).fold(0, u64::saturating_add);
     let keys = source.keys.saturating_add(target.keys);
     let exceeds = |amount: u64, limit: u64| limit > 0 && amount >= limit;
     let would_split =
         |it: &StoreStats| exceeds(bytes, it.split_size) || exceeds(keys, it.split_keys);
-    let mut stores = target.region.peers.iter().filter_map(|peer| stats_of(view, peer));
+    let mut stores = target.region.peers.iter().filter_map(|peer| store_stats(view, peer));
     match stores.any(would_split) || exceeds(bytes >> 20, view.settings.split_size_mib) {
         true => Err(format!("together with {} it would be split again", target.id())),
         false => Ok(()),
@@ -142,22 +150,22 @@ pub(super) fn may_move_now(
     source: &RegionRecord,
     target: &RegionRecord,
 ) -> bool {
-    let sends = |leader: Peer| snapshot_sender(view, source, leader.store()).is_ok();
+    let sends = |leader: Peer| check_snapshot_sender(view, source, leader.store()).is_ok();
     let mut missing =
         target.region.peers.iter().filter(|it| source.region.peer_on_store(it.store()).is_none());
     missing.all(|peer| {
         let store = view.stores.get(peer.store());
         source.leader.is_some_and(sends)
-            && store.is_some_and(|it| takes_replica_now(view, source, it).is_ok())
+            && store.is_some_and(|it| check_target_load(view, source, it).is_ok())
     })
 }
 
 /// Returns the merge of `source` into `target`, if that is safe. Sizes and ages do not matter here.
-pub(crate) fn task(
+pub(crate) fn build_task(
     view: &ClusterView<'_>,
     source: &RegionRecord,
     target: &RegionRecord,
-) -> Result<Task, Obstacle> {
+) -> Result<OperatorTask, BlockReason> {
     check_boundary(view, &source.region, &target.region)?;
     for record in [source, target] {
         check_health(view, record)?;
@@ -166,7 +174,7 @@ pub(crate) fn task(
         return Err(format!("{} is part of another operator", target.id()));
     }
     let spread_of = |record: &RegionRecord| {
-        let by_rules = view.fit(record).map(|fit| fit.closeness());
+        let by_rules = view.fit(record).map(|fit| fit.crowding());
         (by_rules, crowding(view, record, record.voters().map(Peer::store)))
     };
     if spread_of(target) > spread_of(source) {
@@ -182,24 +190,29 @@ pub(crate) fn task(
     {
         let store = view.stores.get(peer.store()).expect("it is up");
         let others = || view.peer_stores(target, Some(peer.store()));
-        let placed = replica_place_among(view, source, store, None, others);
+        let placed = check_placement_among(view, source, store, None, others);
         placed.map_err(|reason| format!("{} {reason}", peer.store()))?;
     }
-    let goal = Goal::unchanged(target).with_heirs(heirs(view, source));
-    Ok(Task::Merge(goal, target.region.clone()))
+    let goal =
+        TargetPlacement::from_region(target).with_transferees(transferee_candidates(view, source));
+    Ok(OperatorTask::Merge(goal, target.region.clone()))
 }
 
 fn check_boundary(
     view: &ClusterView<'_>,
     source: &Region,
     target: &Region,
-) -> Result<(), Obstacle> {
+) -> Result<(), BlockReason> {
     let (left, right) = if precedes(source, target) { (source, target) } else { (target, source) };
-    let rules = |region: &Region| view.rules.at(&region.start_key).collect::<Vec<_>>();
+    let rules = |region: &Region| view.rules.for_key(&region.start_key).collect::<Vec<_>>();
     let reason = match () {
         () if !precedes(left, right) => "is not a neighbour",
-        () if is_fixed(view, &left.end_key) => "lies across a boundary that clients rely on",
-        () if super::etcd::needs_start(view, right) => "lies across a boundary of etcd's tenants",
+        () if is_fixed_boundary(view, &left.end_key) => {
+            "lies across a boundary that clients rely on"
+        }
+        () if super::etcd::is_start_key_pinned(view, right) => {
+            "lies across a boundary of etcd's tenants"
+        }
         () if rules(left) != rules(right) => "has other placement rules",
         () => return Ok(()),
     };
@@ -207,19 +220,19 @@ fn check_boundary(
 }
 
 /// Whether a boundary belongs to the API version or to a keyspace.
-fn is_fixed(view: &ClusterView<'_>, boundary: &[u8]) -> bool {
+fn is_fixed_boundary(view: &ClusterView<'_>, boundary: &[u8]) -> bool {
     let Ok((key, [])) = decode_bytes(boundary) else { return false };
     match view.stores.iter().any(|store| store.label(VERSION_LABEL) == Some("2")) {
         true => key.len() <= keyspace_prefix(KeyMode::Raw, KeyspaceId::DEFAULT).len(),
-        false => key == V1_LAST_CUT,
+        false => key == V1_LAST_SPLIT_KEY,
     }
 }
 
-fn check_health(view: &ClusterView<'_>, record: &RegionRecord) -> Result<(), Obstacle> {
+fn check_health(view: &ClusterView<'_>, record: &RegionRecord) -> Result<(), BlockReason> {
     let peers = || record.region.peers.iter();
     let is_marked =
-        |peer: &Peer| stats_of(view, peer).is_some_and(|it| it.format >= format::MERGES);
-    let is_well = |peer: &Peer| view.is_up(peer.store()) && record.is_well(peer);
+        |peer: &Peer| store_stats(view, peer).is_some_and(|it| it.format >= format::MERGES);
+    let is_well = |peer: &Peer| view.is_up(peer.store()) && record.is_peer_healthy(peer);
     let formats = (view.format >= format::MERGES, peers().all(is_marked));
     planted!(FormatIgnored, let formats = (true, true));
     let id = record.id();
@@ -237,7 +250,7 @@ fn check_health(view: &ClusterView<'_>, record: &RegionRecord) -> Result<(), Obs
     }
 }
 
-pub(super) fn stats_of<'a>(view: &ClusterView<'a>, peer: &Peer) -> Option<&'a StoreStats> {
+pub(super) fn store_stats<'a>(view: &ClusterView<'a>, peer: &Peer) -> Option<&'a StoreStats> {
     Some(&view.stores.get(peer.store())?.heartbeat.as_ref()?.stats)
 }
 
@@ -249,7 +262,7 @@ pub(crate) fn cancel_reason(
 ) -> Option<String> {
     let target = operator.merge_target()?;
     let is_unchanged = view.regions.get(target.region_id()).is_some_and(|it| it.region == *target);
-    match (operator.versions_passed(source), operator.step()) {
+    match (operator.version_delta(source), operator.current_step()) {
         (0, _) if is_unchanged => None,
         (0, _) => Some(format!("{} has changed", target.region_id())),
         // The source is frozen, and the stores settle the rest among themselves.

@@ -18,9 +18,9 @@
 use std::fmt;
 
 use crate::schedule::cluster_view::ClusterView;
-use crate::schedule::filter::{Reason, Refusal};
-use crate::schedule::operator::{Kind, Plan};
-use crate::schedule::waiting::Slot;
+use crate::schedule::filter::{FilterReason, StoreRefusal};
+use crate::schedule::operator::{OperatorKind, Plan};
+use crate::schedule::repair_queue::Slot;
 use crate::state::region_tree::RegionRecord;
 
 pub(crate) mod boundary;
@@ -35,68 +35,68 @@ pub(crate) mod split;
 /// A checker's result.
 #[derive(Clone, Debug, PartialEq)]
 #[allow(clippy::large_enum_variant, reason = "a verdict is returned and matched, never stored")]
-pub(crate) enum Verdict {
+pub(crate) enum CheckResult {
     /// Nothing is wrong.
-    Well,
+    Healthy,
     /// This plan should start.
-    Do(Plan),
+    Schedule(Plan),
     /// Something is wrong, and nothing can be done about it now.
-    Stuck(Blocked),
+    Blocked(BlockedRepair),
 }
 
 /// A blocked repair, and the reasons.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Blocked {
+pub struct BlockedRepair {
     /// A description of the intended action.
-    pub wish: String,
+    pub action: String,
     /// The stores that were rejected.
-    pub refusals: Vec<Refusal>,
+    pub refusals: Vec<StoreRefusal>,
     /// Whether the limit on concurrent repairs blocks it.
-    pub is_crowded_out: bool,
+    pub is_at_repair_limit: bool,
 }
 
-impl Blocked {
+impl BlockedRepair {
     /// An action for which no store is eligible.
-    pub fn new(wish: impl Into<String>, refusals: Vec<Refusal>) -> Blocked {
-        Blocked { wish: wish.into(), refusals, is_crowded_out: false }
+    pub fn new(wish: impl Into<String>, refusals: Vec<StoreRefusal>) -> BlockedRepair {
+        BlockedRepair { action: wish.into(), refusals, is_at_repair_limit: false }
     }
 
     /// A plan blocked by the limit on concurrent operators.
-    pub fn crowded_out(plan: &Plan, running: usize) -> Blocked {
-        let wish = format!("{}, when fewer than {running} operators run", plan.name);
-        let is_crowded_out = plan.kind == Kind::Replica;
-        Blocked { wish, refusals: Vec::new(), is_crowded_out }
+    pub fn by_operator_limit(plan: &Plan, running: usize) -> BlockedRepair {
+        let action = format!("{}, when fewer than {running} operators run", plan.name);
+        let is_at_repair_limit = plan.kind == OperatorKind::Replica;
+        BlockedRepair { action, refusals: Vec::new(), is_at_repair_limit }
     }
 
     /// An action blocked by one store.
-    pub fn because(
+    pub fn by_store(
         wish: impl Into<String>,
         store: skerry_proto::types::StoreId,
-        reason: Reason,
-    ) -> Blocked {
-        Blocked::new(wish, vec![Refusal { store, reason }])
+        reason: FilterReason,
+    ) -> BlockedRepair {
+        BlockedRepair::new(wish, vec![StoreRefusal { store, reason }])
     }
 }
 
-impl Blocked {
+impl BlockedRepair {
     /// Returns a summary if every candidate store lacks disk space.
-    fn lack(&self) -> Option<String> {
-        let could_serve = |refusal: &&Refusal| {
+    fn disk_shortage(&self) -> Option<String> {
+        let could_serve = |refusal: &&StoreRefusal| {
             let never = [
-                Reason::HasReplica,
-                Reason::Labels,
-                Reason::Offline,
-                Reason::Down,
-                Reason::Gone,
-                Reason::WorseLocation,
+                FilterReason::HasReplica,
+                FilterReason::LabelMismatch,
+                FilterReason::Offline,
+                FilterReason::Down,
+                FilterReason::Removed,
+                FilterReason::WorseLocation,
             ];
             !never.contains(&refusal.reason)
         };
         let mut others = self.refusals.iter().filter(could_serve).peekable();
         others.peek()?;
         let percent = others.try_fold(0, |most, refusal| match refusal.reason {
-            Reason::LowSpace(percent) => Some(most.max(percent)),
-            Reason::Full => Some(most),
+            FilterReason::LowSpace(percent) => Some(most.max(percent)),
+            FilterReason::DiskFull => Some(most),
             _ => None,
         })?;
         Some(match percent {
@@ -108,23 +108,24 @@ impl Blocked {
     }
 
     /// The slots that the repair is waiting for. Empty unless it is throttled.
-    pub fn slots(&self, record: &RegionRecord) -> Vec<Slot> {
-        let slot = |refusal: &Refusal| match record.is_led_from(refusal.store) {
+    pub fn awaited_slots(&self, record: &RegionRecord) -> Vec<Slot> {
+        let slot = |refusal: &StoreRefusal| match record.has_leader_on(refusal.store) {
             true => Slot::Sender(refusal.store),
             false => Slot::Receiver(refusal.store),
         };
-        let turns = self.refusals.iter().filter(|refusal| refusal.reason.is_turn());
-        let repair = self.is_crowded_out.then_some(Slot::Repair);
+        let turns = self.refusals.iter().filter(|refusal| refusal.reason.is_throttled());
+        let repair = self.is_at_repair_limit.then_some(Slot::Repair);
         turns.map(slot).chain(repair).collect()
     }
 
     /// Why it cannot be done.
     pub fn reason(&self) -> String {
-        if self.is_crowded_out {
+        if self.is_at_repair_limit {
             return "other regions go first".to_string();
         }
-        let refusals = self.refusals.iter().map(Refusal::to_string).collect::<Vec<_>>().join(", ");
-        match self.lack() {
+        let refusals =
+            self.refusals.iter().map(StoreRefusal::to_string).collect::<Vec<_>>().join(", ");
+        match self.disk_shortage() {
             Some(lack) => format!("{lack} ({refusals})"),
             None if refusals.is_empty() => "no store is left for it".to_string(),
             None => refusals,
@@ -133,23 +134,23 @@ impl Blocked {
 }
 
 /// `replace peer 3 on store 1 (its store is down): store 2 has a replica already, store 4 is down`.
-impl fmt::Display for Blocked {
+impl fmt::Display for BlockedRepair {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}: {}", self.wish, self.reason())
+        write!(formatter, "{}: {}", self.action, self.reason())
     }
 }
 
 /// Runs the checkers on a region.
-pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
+pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
     let at_any_time = [joint::check, learner::check];
-    let placement = if view.is_plain(record) { replica::check } else { rule::check };
+    let placement = if view.has_only_default_rule(record) { replica::check } else { rule::check };
     let when_prepared = [placement, etcd::check, split::check];
     let later = when_prepared.iter().filter(|_| view.is_prepared);
-    match first_to_do(at_any_time.iter().chain(later).map(|checker| checker(view, record))) {
-        Verdict::Well if view.is_prepared => check_merges(view, record),
+    match first_actionable(at_any_time.iter().chain(later).map(|checker| checker(view, record))) {
+        CheckResult::Healthy if view.is_prepared => check_merges(view, record),
         // A cluster with fewer stores than `max-replicas` may stay so for good, and still needs merges.
-        stuck @ Verdict::Stuck(_) if view.is_prepared && lacks_only_stores(view, record) => {
-            first_to_do([stuck, check_merges(view, record)].into_iter())
+        stuck @ CheckResult::Blocked(_) if view.is_prepared && lacks_only_stores(view, record) => {
+            first_actionable([stuck, check_merges(view, record)].into_iter())
         }
         verdict => verdict,
     }
@@ -162,20 +163,20 @@ fn lacks_only_stores(view: &ClusterView<'_>, record: &RegionRecord) -> bool {
         && stores.all(|store| record.region.peer_on_store(store.id()).is_some())
 }
 
-fn check_merges(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
-    first_to_do([boundary::check, merge::check].iter().map(|checker| checker(view, record)))
+fn check_merges(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
+    first_actionable([boundary::check, merge::check].iter().map(|checker| checker(view, record)))
 }
 
 /// The first verdict with a plan, or else the first that is stuck.
-fn first_to_do(verdicts: impl Iterator<Item = Verdict>) -> Verdict {
-    let mut stuck = Verdict::Well;
+fn first_actionable(verdicts: impl Iterator<Item = CheckResult>) -> CheckResult {
+    let mut stuck = CheckResult::Healthy;
     for verdict in verdicts {
         match verdict {
-            Verdict::Well => {}
-            verdict @ Verdict::Do(_) => return verdict,
+            CheckResult::Healthy => {}
+            verdict @ CheckResult::Schedule(_) => return verdict,
             // Keep looking: a repair that is stuck must not hold up one that is possible.
-            verdict @ Verdict::Stuck(_) if stuck == Verdict::Well => stuck = verdict,
-            Verdict::Stuck(_) => {}
+            verdict @ CheckResult::Blocked(_) if stuck == CheckResult::Healthy => stuck = verdict,
+            CheckResult::Blocked(_) => {}
         }
     }
     stuck

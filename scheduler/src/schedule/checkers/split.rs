@@ -3,25 +3,28 @@
 
 use skerry_proto::pdpb::CheckPolicy;
 
-use super::Verdict;
+use super::CheckResult;
 use crate::schedule::cluster_view::ClusterView;
-use crate::schedule::operator::{Kind, Plan, Priority, Step, Task};
+use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, Priority, Step};
 use crate::state::region_tree::RegionRecord;
 
-pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
+pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
     let limit = view.settings.split_size_mib;
     if limit == 0
         || record.size_mib < limit
         || record.is_etcd_tenant()
         || view.is_indivisible(record)
     {
-        return Verdict::Well;
+        return CheckResult::Healthy;
     }
-    Verdict::Do(Plan {
+    CheckResult::Schedule(Plan {
         region: record.id(),
         name: "split-by-size",
-        kind: Kind::Split,
+        kind: OperatorKind::Split,
         priority: Priority::Repair,
-        task: Task::Do(Step::Split { policy: CheckPolicy::Approximate, keys: Vec::new() }),
+        task: OperatorTask::Step(Step::Split {
+            policy: CheckPolicy::Approximate,
+            keys: Vec::new(),
+        }),
     })
 }

@@ -19,7 +19,7 @@ use crate::state::region_tree::RegionRecord;
 
 /// The desired placement of a region's replicas.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Goal {
+pub struct TargetPlacement {
     /// Stores with a voter.
     pub voters: Vec<StoreId>,
     /// Stores with a learner.
@@ -27,36 +27,40 @@ pub struct Goal {
     /// The leader's store; `None` for any.
     pub leader: Option<StoreId>,
     /// Stores that may take over leadership if the leader's replica moves, best first.
-    pub heirs: Vec<StoreId>,
+    pub transferees: Vec<StoreId>,
     /// Which new voter replaces which old one, in order. Voters that are not named here are paired in any order.
-    pub swaps: Vec<Swap>,
+    pub swaps: Vec<VoterSwap>,
 }
 
 /// The move of one voter between two stores.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Swap {
+pub struct VoterSwap {
     pub from: StoreId,
     pub to: StoreId,
 }
 
-impl Goal {
+impl TargetPlacement {
     /// The region's current placement.
-    pub fn unchanged(record: &RegionRecord) -> Goal {
+    pub fn from_region(record: &RegionRecord) -> TargetPlacement {
         let (learners, voters): (Vec<&Peer>, Vec<&Peer>) =
             record.region.peers.iter().partition(|peer| peer.is_learner());
         let stores = |peers: Vec<&Peer>| peers.into_iter().map(Peer::store).collect();
-        Goal { voters: stores(voters), learners: stores(learners), ..Goal::default() }
+        TargetPlacement {
+            voters: stores(voters),
+            learners: stores(learners),
+            ..TargetPlacement::default()
+        }
     }
 
     /// Adds a voter, promoting the store's learner if it has one.
-    pub fn with_voter(mut self, store: StoreId) -> Goal {
+    pub fn with_voter(mut self, store: StoreId) -> TargetPlacement {
         self.learners.retain(|learner| *learner != store);
         self.voters.push(store);
         self
     }
 
     /// Sets the store's replica to a voter or a learner.
-    pub fn with(self, store: StoreId, votes: bool) -> Goal {
+    pub fn with_replica(self, store: StoreId, votes: bool) -> TargetPlacement {
         let mut goal = self.without(store);
         match votes {
             true => goal.voters.push(store),
@@ -66,27 +70,27 @@ impl Goal {
     }
 
     /// Moves a replica, keeping its role.
-    pub fn moved(self, from: StoreId, to: StoreId) -> Goal {
+    pub fn with_move(self, from: StoreId, to: StoreId) -> TargetPlacement {
         let votes = !self.learners.contains(&from);
-        self.without(from).with(to, votes)
+        self.without(from).with_replica(to, votes)
     }
 
-    pub fn without(mut self, store: StoreId) -> Goal {
+    pub fn without(mut self, store: StoreId) -> TargetPlacement {
         self.voters.retain(|voter| *voter != store);
         self.learners.retain(|learner| *learner != store);
         self
     }
 
-    pub fn with_heirs(self, heirs: Vec<StoreId>) -> Goal {
-        Goal { heirs, ..self }
+    pub fn with_transferees(self, transferees: Vec<StoreId>) -> TargetPlacement {
+        TargetPlacement { transferees, ..self }
     }
 
-    pub fn led_from(self, store: StoreId) -> Goal {
-        Goal { leader: Some(store), ..self }
+    pub fn with_leader(self, store: StoreId) -> TargetPlacement {
+        TargetPlacement { leader: Some(store), ..self }
     }
 
     /// How many new replicas it needs.
-    pub fn new_replicas(&self, record: &RegionRecord) -> usize {
+    pub fn new_replica_count(&self, record: &RegionRecord) -> usize {
         let is_new = |store: &&StoreId| record.region.peer_on_store(**store).is_none();
         self.voters.iter().chain(&self.learners).filter(is_new).count()
     }
@@ -94,9 +98,9 @@ impl Goal {
 
 /// Builds the steps, taking the ids of new replicas from `ids`. The region must have a leader and not be in a joint
 /// configuration. Returns `None` if the goal is unreachable.
-pub(crate) fn steps(
+pub(crate) fn build_steps(
     record: &RegionRecord,
-    goal: &Goal,
+    goal: &TargetPlacement,
     ids: impl Iterator<Item = u64>,
 ) -> Option<Vec<Step>> {
     let leader = record.leader?;
@@ -107,7 +111,7 @@ pub(crate) fn steps(
 }
 
 struct Builder<'a> {
-    goal: &'a Goal,
+    goal: &'a TargetPlacement,
     /// After the steps so far.
     peers: Vec<Peer>,
     leader: Peer,
@@ -119,27 +123,27 @@ impl Builder<'_> {
         let goal = self.goal;
         // Additions come before removals, so that the number of voters does not dip on the way.
         for store in goal.swaps.iter().map(|swap| &swap.to).chain(&goal.voters) {
-            match self.on(*store) {
-                Some(peer) if peer.is_learner() => self.give_vote(peer),
+            match self.peer_on_store(*store) {
+                Some(peer) if peer.is_learner() => self.promote(peer),
                 Some(_) => {}
                 None => {
                     let learner = self.add_learner(*store, ids.next()?);
-                    self.give_vote(learner);
+                    self.promote(learner);
                 }
             }
         }
         for store in &goal.learners {
-            if self.on(*store).is_none() {
+            if self.peer_on_store(*store).is_none() {
                 self.add_learner(*store, ids.next()?);
             }
         }
         // These voters had no new one to be swapped with.
-        while let Some(leaving) = self.leaving() {
+        while let Some(leaving) = self.next_voter_to_remove() {
             if leaving.id == self.leader.id {
-                let heir = self.heir()?;
-                self.transfer(heir);
+                let heir = self.transferee()?;
+                self.transfer_leader(heir);
             }
-            self.push(Step::Remove(leaving));
+            self.push(Step::RemovePeer(leaving));
         }
         let unwanted = |peer: &&Peer| {
             peer.is_learner()
@@ -147,12 +151,12 @@ impl Builder<'_> {
                 && !goal.voters.contains(&peer.store())
         };
         while let Some(learner) = self.peers.iter().find(unwanted).copied() {
-            self.push(Step::Remove(learner));
+            self.push(Step::RemovePeer(learner));
         }
         // Last, because the wanted leader may be one of the new voters.
-        let wanted = goal.leader.and_then(|store| self.on(store));
+        let wanted = goal.leader.and_then(|store| self.peer_on_store(store));
         if let Some(leader) = wanted.filter(|wanted| wanted.id != self.leader.id) {
-            self.transfer(leader);
+            self.transfer_leader(leader);
         }
         Some(())
     }
@@ -164,44 +168,49 @@ impl Builder<'_> {
     }
 
     /// Promotes a learner, swapping it with a leaving voter if there is one.
-    fn give_vote(&mut self, learner: Peer) {
+    fn promote(&mut self, learner: Peer) {
         let swap = self.goal.swaps.iter().find(|swap| swap.to == learner.store());
-        let paired = swap.and_then(|swap| self.on(swap.from));
-        let Some(leaving) = paired.or_else(|| self.leaving()) else {
-            return self.push(Step::Promote(learner));
+        let paired = swap.and_then(|swap| self.peer_on_store(swap.from));
+        let Some(leaving) = paired.or_else(|| self.next_voter_to_remove()) else {
+            return self.push(Step::PromoteLearner(learner));
         };
         if leaving.id == self.leader.id {
             // No other voter can lead. Promote now, and remove the leader later, once the new voter can take over.
-            let Some(heir) = self.heir() else { return self.push(Step::Promote(learner)) };
-            self.transfer(heir);
+            let Some(heir) = self.transferee() else {
+                return self.push(Step::PromoteLearner(learner));
+            };
+            self.transfer_leader(heir);
         }
         self.push(Step::EnterJoint { promote: learner, demote: leaving });
         self.push(Step::LeaveJoint);
         let demoted = Peer { role: PeerRole::Learner.into(), ..leaving };
         if !self.goal.learners.contains(&demoted.store()) {
-            self.push(Step::Remove(demoted));
+            self.push(Step::RemovePeer(demoted));
         }
     }
 
     /// The next voter to remove. The leader comes last.
-    fn leaving(&self) -> Option<Peer> {
+    fn next_voter_to_remove(&self) -> Option<Peer> {
         let voters = self.peers.iter().filter(|peer| !peer.is_learner());
         let leaving = voters.filter(|peer| !self.goal.voters.contains(&peer.store()));
         leaving.min_by_key(|peer| peer.id == self.leader.id).copied()
     }
 
     /// A voter that stays and may lead.
-    fn heir(&self) -> Option<Peer> {
+    fn transferee(&self) -> Option<Peer> {
         let stays = |store: &&StoreId| {
-            self.goal.voters.contains(store) && self.on(**store).is_some_and(|it| !it.is_learner())
+            self.goal.voters.contains(store)
+                && self.peer_on_store(**store).is_some_and(|it| !it.is_learner())
         };
-        let wanted = self.goal.leader.as_slice().iter().chain(&self.goal.heirs);
-        let known = wanted.filter(stays).find_map(|store| self.on(*store));
+        let wanted = self.goal.leader.as_slice().iter().chain(&self.goal.transferees);
+        let known = wanted.filter(stays).find_map(|store| self.peer_on_store(*store));
         // Fall back to a voter promoted by these steps, which is known to have the data.
         let new = || {
             let is_new = |peer: &&Peer| {
                 self.steps.iter().any(|step| match step {
-                    Step::Promote(new) | Step::EnterJoint { promote: new, .. } => new.id == peer.id,
+                    Step::PromoteLearner(new) | Step::EnterJoint { promote: new, .. } => {
+                        new.id == peer.id
+                    }
                     _ => false,
                 })
             };
@@ -210,17 +219,17 @@ impl Builder<'_> {
         known.or_else(new)
     }
 
-    fn transfer(&mut self, heir: Peer) {
+    fn transfer_leader(&mut self, heir: Peer) {
         self.leader = heir;
-        self.push(Step::Transfer(heir));
+        self.push(Step::TransferLeader(heir));
     }
 
     fn push(&mut self, step: Step) {
-        self.peers = step.applied(&self.peers);
+        self.peers = step.apply_to(&self.peers);
         self.steps.push(step);
     }
 
-    fn on(&self, store: StoreId) -> Option<Peer> {
+    fn peer_on_store(&self, store: StoreId) -> Option<Peer> {
         self.peers.iter().find(|peer| peer.store() == store).copied()
     }
 }

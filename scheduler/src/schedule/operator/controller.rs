@@ -8,8 +8,10 @@ use std::time::Duration;
 use skerry_proto::metapb::Region;
 use skerry_proto::types::{RegionId, StoreId};
 
-use super::build::steps;
-use super::{Effect, Ending, Kind, Operator, Plan, Priority, Progress, Step, Task};
+use super::build::build_steps;
+use super::{
+    EndStatus, Operator, OperatorKind, OperatorTask, Plan, Priority, Progress, Step, StoreInfluence,
+};
 use crate::planted::planted;
 use crate::state::moment::Moment;
 use crate::state::region_tree::{RegionRecord, RegionTree};
@@ -20,32 +22,32 @@ mod planted;
 const HISTORY_MAX: usize = 1_000;
 
 /// The cooldown after a balancer has moved a region's leadership, and after a merge has failed.
-const REST: Duration = Duration::from_secs(60);
+const COOLDOWN: Duration = Duration::from_secs(60);
 
 /// An instruction that has had no effect for this long is resent, without waiting for a heartbeat.
 const RESEND_AFTER: Duration = Duration::from_secs(2);
 
 /// A finished operator.
 #[derive(Clone, Debug)]
-pub struct Ended {
+pub struct FinishedOperator {
     pub operator: Operator,
-    pub ending: Ending,
-    pub at: Moment,
+    pub status: EndStatus,
+    pub finished_at: Moment,
 }
 
 /// All running and recently finished operators.
 #[derive(Debug, Default)]
-pub struct Operators {
+pub struct OperatorController {
     by_region: BTreeMap<RegionId, Operator>,
-    counts: BTreeMap<Kind, usize>,
-    effects: BTreeMap<StoreId, Effect>,
+    counts: BTreeMap<OperatorKind, usize>,
+    influence: BTreeMap<StoreId, StoreInfluence>,
     /// The newest last.
-    history: VecDeque<Ended>,
+    history: VecDeque<FinishedOperator>,
     /// The number of finished operators, by kind and success.
-    totals: BTreeMap<(Kind, bool), u64>,
+    totals: BTreeMap<(OperatorKind, bool), u64>,
     /// Leadership moves by balancers in the last minute: counted per region, and queued oldest first.
-    moved: BTreeMap<RegionId, usize>,
-    moves: VecDeque<(Moment, RegionId)>,
+    recent_move_counts: BTreeMap<RegionId, usize>,
+    recent_moves: VecDeque<(Moment, RegionId)>,
     /// The regions that others are being merged into.
     merge_targets: BTreeSet<RegionId>,
     /// When the merge of a region has failed, for the last minute.
@@ -54,7 +56,7 @@ pub struct Operators {
     queued_steps: BTreeMap<StoreId, BTreeSet<RegionId>>,
 }
 
-impl Operators {
+impl OperatorController {
     pub fn get(&self, region: RegionId) -> Option<&Operator> {
         self.by_region.get(&region)
     }
@@ -65,28 +67,28 @@ impl Operators {
     }
 
     /// The number of running operators of a kind.
-    pub fn count(&self, kind: Kind) -> usize {
+    pub fn count(&self, kind: OperatorKind) -> usize {
         self.counts.get(&kind).copied().unwrap_or(0)
     }
 
     /// The outstanding effect of all running operators on a store.
-    pub fn effect_on(&self, store: StoreId) -> Effect {
-        self.effects.get(&store).copied().unwrap_or_default()
+    pub fn influence_on(&self, store: StoreId) -> StoreInfluence {
+        self.influence.get(&store).copied().unwrap_or_default()
     }
 
     /// Finished operators, newest first.
-    pub fn history(&self) -> impl Iterator<Item = &Ended> {
+    pub fn history(&self) -> impl Iterator<Item = &FinishedOperator> {
         self.history.iter().rev()
     }
 
-    /// The number of operators of a kind that succeeded (`done`) or failed.
-    pub fn ended(&self, kind: Kind, done: bool) -> u64 {
+    /// The number of operators of a kind that succeeded (`steps_done`) or failed.
+    pub fn finished_count(&self, kind: OperatorKind, done: bool) -> u64 {
         self.totals.get(&(kind, done)).copied().unwrap_or(0)
     }
 
     /// Whether the leadership of a region was moved for balance a moment ago.
-    pub fn has_just_moved(&self, region: RegionId) -> bool {
-        self.moved.contains_key(&region)
+    pub fn has_recently_moved(&self, region: RegionId) -> bool {
+        self.recent_move_counts.contains_key(&region)
     }
 
     /// Whether the region has an operator, or another is being merged into it.
@@ -94,12 +96,12 @@ impl Operators {
         self.by_region.contains_key(&region) || self.merge_targets.contains(&region)
     }
 
-    pub fn has_just_failed_to_merge(&self, region: RegionId) -> bool {
+    pub fn has_recent_merge_failure(&self, region: RegionId) -> bool {
         self.failed_merges.contains_key(&region)
     }
 
     /// Whether the region has no operator of this priority or higher.
-    pub fn has_capacity(&self, region: RegionId, priority: Priority) -> bool {
+    pub fn can_start(&self, region: RegionId, priority: Priority) -> bool {
         self.by_region.get(&region).is_none_or(|running| running.priority < priority)
     }
 
@@ -113,26 +115,26 @@ impl Operators {
         now: Moment,
     ) -> Option<&Operator> {
         let region = plan.region;
-        if !self.has_capacity(region, plan.priority) {
+        if !self.can_start(region, plan.priority) {
             return None;
         }
         let steps = match &plan.task {
-            Task::Do(step) => vec![step.clone()],
-            Task::Reach(goal) => steps(record, goal, ids)?,
-            Task::Merge(goal, target) => {
-                [steps(record, goal, ids)?, vec![Step::Merge(target.clone())]].concat()
+            OperatorTask::Step(step) => vec![step.clone()],
+            OperatorTask::Placement(goal) => build_steps(record, goal, ids)?,
+            OperatorTask::Merge(goal, target) => {
+                [build_steps(record, goal, ids)?, vec![Step::Merge(target.clone())]].concat()
             }
         };
         if steps.is_empty() {
             return None;
         }
         // Only now, so that a plan without steps does not end the running operator.
-        self.end(region, Ending::Replaced, now);
+        self.finish(region, EndStatus::Replaced, now);
         assert!(!self.by_region.contains_key(&region), "{region} would have two operators");
         let operator = Operator::new(plan, steps, record, now);
         *self.counts.entry(operator.kind).or_default() += 1;
         self.merge_targets.extend(operator.merge_target().map(Region::region_id));
-        self.count_effects(&operator.effects, 1);
+        self.add_influence(&operator.influence, 1);
         // Push the first step: the next heartbeat of an idle region may be a minute away.
         if let Some(leader) = record.leader {
             self.queue_step(region, leader.store());
@@ -141,97 +143,100 @@ impl Operators {
     }
 
     /// Advances or ends the region's operator after a heartbeat.
-    pub fn on_report(&mut self, record: &RegionRecord, now: Moment) {
+    pub fn on_heartbeat(&mut self, record: &RegionRecord, now: Moment) {
         let Some(mut operator) = self.by_region.remove(&record.id()) else { return };
         // The report may show a part of the effect, which would then count twice in the stores' scores.
-        self.count_effects(&operator.effects, -1);
-        let progress = operator.progress(record, now);
-        self.count_effects(&operator.effects, 1);
+        self.add_influence(&operator.influence, -1);
+        let progress = operator.advance(record, now);
+        self.add_influence(&operator.influence, 1);
         let region = operator.region;
         self.by_region.insert(region, operator);
-        if let Progress::Over(ending) = progress {
-            self.end(region, ending, now);
+        if let Progress::Finished(ending) = progress {
+            self.finish(region, ending, now);
         }
     }
 
     /// Ends operators that have timed out or lost their region, and queues resends of ineffective instructions.
     pub fn tick(&mut self, regions: &RegionTree, now: Moment) {
-        self.forget_moves(now);
-        self.failed_merges.retain(|_, at| now.since(*at) < REST);
+        self.expire_moves(now);
+        self.failed_merges.retain(|_, at| now.since(*at) < COOLDOWN);
         let mut over = Vec::new();
         for (id, operator) in &self.by_region {
             let Some(record) = regions.get(*id) else {
-                over.push((*id, Ending::Cancelled("the region is gone".to_string())));
+                over.push((*id, EndStatus::Cancelled("the region is gone".to_string())));
                 continue;
             };
-            if let Progress::Over(ending) = operator.lateness(record.size_mib, now) {
+            if let Progress::Finished(ending) = operator.check_timeout(record.size_mib, now) {
                 over.push((*id, ending));
                 continue;
             }
             let is_stale =
                 operator.sent_at.is_none_or(|sent_at| now.since(sent_at) >= RESEND_AFTER);
-            let wants = is_stale && operator.order(record).is_some();
+            let wants = is_stale && operator.command(record).is_some();
             if let Some(leader) = record.leader.filter(|_| wants) {
                 self.queued_steps.entry(leader.store()).or_default().insert(*id);
             }
         }
         for (region, ending) in over {
-            self.end(region, ending, now);
+            self.finish(region, ending, now);
         }
     }
 
-    fn forget_moves(&mut self, now: Moment) {
-        while let Some((at, region)) = self.moves.front().copied() {
-            if now.since(at) < REST {
+    fn expire_moves(&mut self, now: Moment) {
+        while let Some((at, region)) = self.recent_moves.front().copied() {
+            if now.since(at) < COOLDOWN {
                 return;
             }
-            self.moves.pop_front();
-            let count = self.moved.get_mut(&region).expect("it was counted when it moved");
+            self.recent_moves.pop_front();
+            let count =
+                self.recent_move_counts.get_mut(&region).expect("it was counted when it moved");
             *count -= 1;
             if *count == 0 {
-                self.moved.remove(&region);
+                self.recent_move_counts.remove(&region);
             }
         }
     }
 
     /// Handles another region taking over this one's keys. A split looks like that if the new part reports first.
-    pub fn displaced(&mut self, region: RegionId, by: RegionId, now: Moment) {
+    pub fn on_region_replaced(&mut self, region: RegionId, by: RegionId, now: Moment) {
         let Some(operator) = self.by_region.get_mut(&region) else { return };
         let ending = match operator.steps[..] {
             [Step::Split { .. }] => {
-                operator.done = 1;
-                Ending::Done
+                operator.steps_done = 1;
+                EndStatus::Done
             }
             [.., Step::Merge(ref target)] if target.region_id() == by => {
-                operator.done = operator.steps.len();
-                Ending::Done
+                operator.steps_done = operator.steps.len();
+                EndStatus::Done
             }
-            _ => Ending::Cancelled(format!("the region is gone: {by} has its range")),
+            _ => EndStatus::Cancelled(format!("the region is gone: {by} has its range")),
         };
-        self.end(region, ending, now);
+        self.finish(region, ending, now);
     }
 
     /// Ends the operator of a region, if it has one.
-    pub fn end(&mut self, region: RegionId, ending: Ending, now: Moment) -> bool {
+    pub fn finish(&mut self, region: RegionId, status: EndStatus, now: Moment) -> bool {
         let Some(operator) = self.by_region.remove(&region) else { return false };
-        self.count_effects(&operator.effects, -1);
+        self.add_influence(&operator.influence, -1);
         *self.counts.get_mut(&operator.kind).expect("it was counted when it started") -= 1;
-        *self.totals.entry((operator.kind, ending == Ending::Done)).or_default() += 1;
-        if ending == Ending::Done && matches!(operator.kind, Kind::Leader | Kind::HotRegion) {
-            *self.moved.entry(region).or_default() += 1;
-            self.moves.push_back((now, region));
+        *self.totals.entry((operator.kind, status == EndStatus::Done)).or_default() += 1;
+        if status == EndStatus::Done
+            && matches!(operator.kind, OperatorKind::Leader | OperatorKind::HotRegion)
+        {
+            *self.recent_move_counts.entry(region).or_default() += 1;
+            self.recent_moves.push_back((now, region));
         }
         if let Some(target) = operator.merge_target() {
             self.merge_targets.remove(&target.region_id());
             // Only the last step may have stalled the region's clients.
-            if ending != Ending::Done && operator.done + 1 == operator.steps.len() {
+            if status != EndStatus::Done && operator.steps_done + 1 == operator.steps.len() {
                 self.failed_merges.insert(region, now);
             }
         }
         if self.history.len() == HISTORY_MAX {
             self.history.pop_front();
         }
-        let mut ended = Ended { operator, ending, at: now };
+        let mut ended = FinishedOperator { operator, status, finished_at: now };
         planted!(CancelledGoesOn, planted::resume_if_cancelled(self, region, &ended));
         // The history shows only the number of split keys, which can take a megabyte in each operator.
         for step in &mut ended.operator.steps {
@@ -273,19 +278,19 @@ impl Operators {
         taken
     }
 
-    fn count_effects(&mut self, effects: &[(StoreId, Effect)], one: i64) {
+    fn add_influence(&mut self, effects: &[(StoreId, StoreInfluence)], one: i64) {
         for (store, effect) in effects {
-            let sum = self.effects.entry(*store).or_default();
+            let sum = self.influence.entry(*store).or_default();
             sum.regions += one * effect.regions;
             sum.size_mib += one * effect.size_mib;
-            sum.coming_mib += one * effect.coming_mib;
+            sum.incoming_mib += one * effect.incoming_mib;
             sum.leaders += one * effect.leaders;
             sum.rate += one * effect.rate;
             sum.write_rate += one * effect.write_rate;
-            sum.arriving += one * effect.arriving;
+            sum.incoming_replicas += one * effect.incoming_replicas;
             sum.sending_snapshots += one * effect.sending_snapshots;
-            if *sum == Effect::default() {
-                self.effects.remove(store);
+            if *sum == StoreInfluence::default() {
+                self.influence.remove(store);
             }
         }
     }

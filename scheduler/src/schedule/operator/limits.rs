@@ -11,59 +11,74 @@ use skerry_proto::types::StoreId;
 use crate::state::moment::Moment;
 
 /// The size at which a replica costs a whole token.
-const USUAL_SIZE_MIB: u64 = 20;
+const FULL_COST_MIB: u64 = 20;
 
 /// Smaller replicas are charged as this size.
-const SMALLEST_MIB: u64 = 2;
+const CHARGED_MIB_MIN: u64 = 2;
 
 /// Fixed-point units per token.
-const TOKEN: u64 = 1_000;
+const UNITS_PER_TOKEN: u64 = 1_000;
 
 /// Whether a limit applies to adding or to removing replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Way {
+pub enum StoreLimitKind {
     Add,
     Remove,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Bucket {
-    parts: u64,
-    at: Moment,
+    units: u64,
+    updated_at: Moment,
 }
 
 /// All buckets. A missing bucket counts as full.
 #[derive(Debug, Default)]
 pub struct StoreLimits {
-    buckets: BTreeMap<(StoreId, Way), Bucket>,
+    buckets: BTreeMap<(StoreId, StoreLimitKind), Bucket>,
 }
 
 impl StoreLimits {
     /// Whether a replica of this size may be added or removed now, at `rate` per minute.
-    pub fn allows(&self, store: StoreId, way: Way, size_mib: u64, rate: u32, now: Moment) -> bool {
-        self.parts(store, way, rate, now) >= cost(size_mib).min(capacity(rate))
+    pub fn allows(
+        &self,
+        store: StoreId,
+        way: StoreLimitKind,
+        size_mib: u64,
+        rate: u32,
+        now: Moment,
+    ) -> bool {
+        self.available_units(store, way, rate, now) >= cost(size_mib).min(capacity(rate))
     }
 
     /// Charges for a replica. The bucket never goes below zero.
-    pub fn take(&mut self, store: StoreId, way: Way, size_mib: u64, rate: u32, now: Moment) {
-        let parts = self.parts(store, way, rate, now).saturating_sub(cost(size_mib));
-        self.buckets.insert((store, way), Bucket { parts, at: now });
+    pub fn take(
+        &mut self,
+        store: StoreId,
+        way: StoreLimitKind,
+        size_mib: u64,
+        rate: u32,
+        now: Moment,
+    ) {
+        let units = self.available_units(store, way, rate, now).saturating_sub(cost(size_mib));
+        self.buckets.insert((store, way), Bucket { units, updated_at: now });
     }
 
-    fn parts(&self, store: StoreId, way: Way, rate: u32, now: Moment) -> u64 {
+    fn available_units(&self, store: StoreId, way: StoreLimitKind, rate: u32, now: Moment) -> u64 {
         let Some(bucket) = self.buckets.get(&(store, way)) else { return capacity(rate) };
-        let elapsed_ms = u64::try_from(now.since(bucket.at).as_millis()).unwrap_or(u64::MAX);
-        let gained = elapsed_ms.saturating_mul(u64::from(rate) * TOKEN) / 60_000;
-        bucket.parts.saturating_add(gained).min(capacity(rate))
+        let elapsed_ms =
+            u64::try_from(now.since(bucket.updated_at).as_millis()).unwrap_or(u64::MAX);
+        let gained = elapsed_ms.saturating_mul(u64::from(rate) * UNITS_PER_TOKEN) / 60_000;
+        bucket.units.saturating_add(gained).min(capacity(rate))
     }
 }
 
 fn cost(size_mib: u64) -> u64 {
-    TOKEN * size_mib.clamp(SMALLEST_MIB, USUAL_SIZE_MIB) / USUAL_SIZE_MIB
+    UNITS_PER_TOKEN * size_mib.clamp(CHARGED_MIB_MIN, FULL_COST_MIB) / FULL_COST_MIB
 }
 
 fn capacity(rate: u32) -> u64 {
-    (u64::from(rate) * TOKEN / 2).max(TOKEN)
+    (u64::from(rate) * UNITS_PER_TOKEN / 2).max(UNITS_PER_TOKEN)
 }
 
 #[cfg(test)]
@@ -81,8 +96,8 @@ mod tests {
     /// Adds replicas until the limit is reached, and returns their number.
     fn begun(limits: &mut StoreLimits, size_mib: u64, now: Moment) -> usize {
         let mut count = 0;
-        while limits.allows(STORE, Way::Add, size_mib, 10, now) {
-            limits.take(STORE, Way::Add, size_mib, 10, now);
+        while limits.allows(STORE, StoreLimitKind::Add, size_mib, 10, now) {
+            limits.take(STORE, StoreLimitKind::Add, size_mib, 10, now);
             count += 1;
         }
         count
@@ -96,8 +111,11 @@ mod tests {
         assert_eq!(begun(&mut limits, 96, at(6)), 1);
         assert_eq!(begun(&mut limits, 96, at(18)), 2);
         assert_eq!(begun(&mut limits, 96, at(500)), 5, "rest does not add up for ever");
-        assert!(limits.allows(STORE, Way::Remove, 96, 10, at(500)), "each way has its own");
-        assert!(limits.allows(StoreId::new(5), Way::Add, 96, 10, at(500)));
+        assert!(
+            limits.allows(STORE, StoreLimitKind::Remove, 96, 10, at(500)),
+            "each way has its own"
+        );
+        assert!(limits.allows(StoreId::new(5), StoreLimitKind::Add, 96, 10, at(500)));
     }
 
     #[test]

@@ -2,16 +2,16 @@
 //!
 //! # The life of an operator
 //!
-//! 1. A checker, a balancer or a user makes a [`Plan`] from the region's current state. [`Operators::start`] turns it
+//! 1. A checker, a balancer or a user makes a [`Plan`] from the region's current state. [`OperatorController::start`] turns it
 //!    into an operator, unless the region has one of at least equal priority.
 //! 2. The current step is sent to the leader immediately, and again with every heartbeat: stores do not remember
 //!    instructions, and messages may be lost.
-//! 3. Only heartbeats show progress (`Operator::progress`). A step is done when the region has exactly the expected
+//! 3. Only heartbeats show progress (`Operator::advance`). A step is done when the region has exactly the expected
 //!    peers. Any other change of peers came from elsewhere, and cancels the operator. A learner that has fallen behind
 //!    again is not promoted until it catches up.
 //! 4. The operator ends as done, timed out, cancelled with a reason, or replaced, and moves to the history.
 //!
-//! Store scores count a running operator as if it had finished ([`Effect`]). Otherwise concurrent decisions would all
+//! Store scores count a running operator as if it had finished ([`StoreInfluence`]). Otherwise concurrent decisions would all
 //! choose the same store.
 //!
 //! **Invariants.**
@@ -37,9 +37,9 @@ mod controller;
 pub(crate) mod limits;
 mod step;
 
-pub use self::build::{Goal, Swap};
-pub use self::controller::{Ended, Operators};
-pub use self::step::{Order, Step, ordered};
+pub use self::build::{TargetPlacement, VoterSwap};
+pub use self::controller::{FinishedOperator, OperatorController};
+pub use self::step::{Step, StepCommand, sorted_peers};
 
 /// How long a leader may take to execute and report a step. This normally takes milliseconds; the instruction is resent
 /// meanwhile.
@@ -59,7 +59,7 @@ pub fn catch_up_timeout(size_mib: u64) -> Duration {
 
 /// What an operator is for. Each kind has a limit of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub enum OperatorKind {
     /// Requested manually.
     Admin,
     /// A region has too few, too many or badly placed replicas.
@@ -76,17 +76,17 @@ pub enum Kind {
     Merge,
 }
 
-impl Kind {
+impl OperatorKind {
     /// The name used in the APIs.
     pub fn name(self) -> &'static str {
         match self {
-            Kind::Admin => "admin",
-            Kind::Replica => "replica",
-            Kind::Region => "region",
-            Kind::Leader => "leader",
-            Kind::HotRegion => "hot-region",
-            Kind::Split => "split",
-            Kind::Merge => "merge",
+            OperatorKind::Admin => "admin",
+            OperatorKind::Replica => "replica",
+            OperatorKind::Region => "region",
+            OperatorKind::Leader => "leader",
+            OperatorKind::HotRegion => "hot-region",
+            OperatorKind::Split => "split",
+            OperatorKind::Merge => "merge",
         }
     }
 }
@@ -109,25 +109,25 @@ pub struct Plan {
     /// Identifies the origin and purpose, such as `balance-leader`.
     pub name: &'static str,
     /// Selects the concurrency limit.
-    pub kind: Kind,
+    pub kind: OperatorKind,
     pub priority: Priority,
-    pub task: Task,
+    pub task: OperatorTask,
 }
 
 /// The content of a plan.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Task {
+pub enum OperatorTask {
     /// Reach this placement.
-    Reach(Goal),
+    Placement(TargetPlacement),
     /// Run one step that needs no new replica.
-    Do(Step),
+    Step(Step),
     /// Reach this placement, which is that of a neighbour, and then merge into that.
-    Merge(Goal, Region),
+    Merge(TargetPlacement, Region),
 }
 
 /// How an operator ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ending {
+pub enum EndStatus {
     /// All steps are done.
     Done,
     /// A step took too long.
@@ -138,33 +138,33 @@ pub enum Ending {
     Replaced,
 }
 
-impl fmt::Display for Ending {
+impl fmt::Display for EndStatus {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Ending::Done => formatter.write_str("done"),
-            Ending::TimedOut(step) => write!(formatter, "timed out: {step}"),
-            Ending::Cancelled(reason) => write!(formatter, "cancelled: {reason}"),
-            Ending::Replaced => formatter.write_str("replaced by a more important one"),
+            EndStatus::Done => formatter.write_str("done"),
+            EndStatus::TimedOut(step) => write!(formatter, "timed out: {step}"),
+            EndStatus::Cancelled(reason) => write!(formatter, "cancelled: {reason}"),
+            EndStatus::Replaced => formatter.write_str("replaced by a more important one"),
         }
     }
 }
 
 /// The changes that operators will make to a store, beyond those that heartbeats already show.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Effect {
+pub struct StoreInfluence {
     /// Replicas.
     pub regions: i64,
     /// MiB of replicas.
     pub size_mib: i64,
     /// MiB of incoming replicas only, since removals free disk space with a delay.
-    pub coming_mib: i64,
+    pub incoming_mib: i64,
     pub leaders: i64,
     /// Bytes a second of the regions led.
     pub rate: i64,
     /// Bytes a second that are written to hot replicas.
     pub write_rate: i64,
     /// Replicas that are on their way here and have no data yet.
-    pub arriving: i64,
+    pub incoming_replicas: i64,
     /// New replicas that get their snapshot from this store.
     pub sending_snapshots: i64,
 }
@@ -175,14 +175,14 @@ pub struct Operator {
     pub region: RegionId,
     /// See [`Plan::name`].
     pub name: &'static str,
-    pub kind: Kind,
+    pub kind: OperatorKind,
     pub priority: Priority,
     pub steps: Vec<Step>,
     /// The number of completed steps.
-    pub done: usize,
-    pub created: Moment,
+    pub steps_done: usize,
+    pub created_at: Moment,
     /// When its current step began, or was seen to be accepted.
-    step_since: Moment,
+    step_started_at: Moment,
     /// Whether the current step is only waiting for a replica to catch up.
     is_waiting: bool,
     /// When an instruction was last sent.
@@ -192,24 +192,24 @@ pub struct Operator {
     /// The region's `conf_ver` before the current step.
     conf_ver: u64,
     /// Peers at the end.
-    peers_at_end: Vec<Peer>,
+    final_peers: Vec<Peer>,
     /// The region's epoch version when the operator began.
     version: u64,
     /// The outstanding effect on each store.
-    effects: Vec<(StoreId, Effect)>,
+    influence: Vec<(StoreId, StoreInfluence)>,
 }
 
 /// An operator's state after a heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Progress {
     Running,
-    Over(Ending),
+    Finished(EndStatus),
 }
 
 impl Operator {
     fn new(plan: Plan, steps: Vec<Step>, record: &RegionRecord, now: Moment) -> Operator {
-        let peers = ordered(&record.region.peers);
-        let peers_at_end = steps.iter().fold(peers.clone(), |peers, step| step.applied(&peers));
+        let peers = sorted_peers(&record.region.peers);
+        let final_peers = steps.iter().fold(peers.clone(), |peers, step| step.apply_to(&peers));
         let Plan { region, name, kind, priority, .. } = plan;
         let mut operator = Operator {
             region,
@@ -217,54 +217,54 @@ impl Operator {
             kind,
             priority,
             steps,
-            done: 0,
-            created: now,
-            step_since: now,
+            steps_done: 0,
+            created_at: now,
+            step_started_at: now,
             is_waiting: false,
             sent_at: None,
             peers,
             conf_ver: record.region.epoch().conf_ver,
-            peers_at_end,
+            final_peers,
             version: record.region.epoch().version,
-            effects: Vec::new(),
+            influence: Vec::new(),
         };
-        operator.effects = operator.effects_beyond(record);
+        operator.influence = operator.remaining_influence(record);
         operator
     }
 
     /// The current step; `None` if all are done.
-    pub fn step(&self) -> Option<&Step> {
-        self.steps.get(self.done)
+    pub fn current_step(&self) -> Option<&Step> {
+        self.steps.get(self.steps_done)
     }
 
     /// The replicas that the operator has yet to remove.
-    pub fn leaving(&self) -> impl Iterator<Item = &Peer> {
-        let stays = |peer: &Peer| self.peers_at_end.iter().any(|it| it.id == peer.id);
+    pub fn peers_to_remove(&self) -> impl Iterator<Item = &Peer> {
+        let stays = |peer: &Peer| self.final_peers.iter().any(|it| it.id == peer.id);
         self.peers.iter().filter(move |peer| !stays(peer))
     }
 
     /// The outstanding effect on each store.
-    pub fn effects(&self) -> impl Iterator<Item = (StoreId, Effect)> {
-        self.effects.iter().copied()
+    pub fn influence(&self) -> impl Iterator<Item = (StoreId, StoreInfluence)> {
+        self.influence.iter().copied()
     }
 
     /// The order for the leader, unless the current step is only waiting.
-    pub fn order(&self, record: &RegionRecord) -> Option<Order> {
-        let step = self.step().filter(|step| !self.is_waiting_for(step, record))?;
+    pub fn command(&self, record: &RegionRecord) -> Option<StepCommand> {
+        let step = self.current_step().filter(|step| !self.is_waiting_for(step, record))?;
         // The source has accepted the merge, and the stores finish it without further orders.
-        let is_frozen = matches!(step, Step::Merge(_)) && self.versions_passed(record) > 0;
+        let is_frozen = matches!(step, Step::Merge(_)) && self.version_delta(record) > 0;
         // A report of a split may show a foreign change before a heartbeat cancels the operator.
-        (!is_frozen && !self.sees_foreign_change(step, record)).then(|| step.order())
+        (!is_frozen && !self.has_external_change(step, record)).then(|| step.command())
     }
 
     /// Whether the region's peers are neither those from before `step` nor those from after it.
-    fn sees_foreign_change(&self, step: &Step, record: &RegionRecord) -> bool {
+    fn has_external_change(&self, step: &Step, record: &RegionRecord) -> bool {
         planted!(ForeignChangeIgnored, return false);
-        let current = ordered(&record.region.peers);
+        let current = sorted_peers(&record.region.peers);
         // Equal peers are not enough: a deposed scheduler may have removed the learner that the step added.
         let is_untouched = record.region.epoch().conf_ver == self.conf_ver;
         planted!(LearnerAddedTwice, let is_untouched = true);
-        !(is_untouched && current == self.peers) && current != step.applied(&self.peers)
+        !(is_untouched && current == self.peers) && current != step.apply_to(&self.peers)
     }
 
     /// The neighbour that the operator merges its region into.
@@ -273,7 +273,7 @@ impl Operator {
     }
 
     /// By how much the region's version has risen since the operator began. A freeze adds one, and a thaw another.
-    pub fn versions_passed(&self, record: &RegionRecord) -> u64 {
+    pub fn version_delta(&self, record: &RegionRecord) -> u64 {
         record.region.epoch().version.saturating_sub(self.version)
     }
 
@@ -285,64 +285,64 @@ impl Operator {
     }
 
     /// Advances past the steps that `record` shows as done, then checks for conflicts and timeouts.
-    fn progress(&mut self, record: &RegionRecord, now: Moment) -> Progress {
+    fn advance(&mut self, record: &RegionRecord, now: Moment) -> Progress {
         // One report may complete several steps.
-        while let Some(step) = self.steps.get(self.done) {
+        while let Some(step) = self.steps.get(self.steps_done) {
             let is_done = step.is_done(record, &self.peers, self.version);
             planted!(PromoteBeforeData if self.is_waiting_for(step, record), let is_done = true);
             if !is_done {
                 break;
             }
-            self.peers = step.applied(&self.peers);
+            self.peers = step.apply_to(&self.peers);
             self.conf_ver = record.region.epoch().conf_ver;
-            self.done += 1;
-            self.step_since = now;
+            self.steps_done += 1;
+            self.step_started_at = now;
             self.is_waiting = false;
         }
-        self.effects = self.effects_beyond(record);
-        let Some(step) = self.steps.get(self.done) else {
+        self.influence = self.remaining_influence(record);
+        let Some(step) = self.steps.get(self.steps_done) else {
             planted!(DoneStays, return Progress::Running);
-            return Progress::Over(Ending::Done);
+            return Progress::Finished(EndStatus::Done);
         };
         // The leader has done its part. From here the longer timeout for the snapshot counts.
         if !self.is_waiting && self.is_waiting_for(step, record) {
             self.is_waiting = true;
-            self.step_since = now;
+            self.step_started_at = now;
         }
-        if self.sees_foreign_change(step, record) {
+        if self.has_external_change(step, record) {
             let reason = format!("the peers were changed outside this operator: {}", record.region);
-            return Progress::Over(Ending::Cancelled(reason));
+            return Progress::Finished(EndStatus::Cancelled(reason));
         }
         // The steps assume another leader, and a leader is never demoted or removed.
         let leads = |peer: &Peer| record.leader.is_some_and(|leader| leader.id == peer.id);
-        if step.loses_vote().is_some_and(leads) {
+        if step.outgoing_voter().is_some_and(leads) {
             let reason = format!("the replica being removed has become leader: {}", record.region);
-            return Progress::Over(Ending::Cancelled(reason));
+            return Progress::Finished(EndStatus::Cancelled(reason));
         }
-        self.lateness(record.size_mib, now)
+        self.check_timeout(record.size_mib, now)
     }
 
     /// Whether the current step has taken too long.
-    fn lateness(&self, size_mib: u64, now: Moment) -> Progress {
-        let Some(step) = self.step() else { return Progress::Running };
+    fn check_timeout(&self, size_mib: u64, now: Moment) -> Progress {
+        let Some(step) = self.current_step() else { return Progress::Running };
         let patience = match self.is_waiting {
             true => catch_up_timeout(size_mib),
             false => STEP_TIMEOUT,
         };
-        if now.since(self.step_since) <= patience {
+        if now.since(self.step_started_at) <= patience {
             return Progress::Running;
         }
-        Progress::Over(Ending::TimedOut(step.to_string()))
+        Progress::Finished(EndStatus::TimedOut(step.to_string()))
     }
 
     /// Computes each store's difference between `record` and the operator's final state.
-    fn effects_beyond(&self, record: &RegionRecord) -> Vec<(StoreId, Effect)> {
-        let mut effects: Vec<(StoreId, Effect)> = Vec::new();
-        let mut add = |store: StoreId, change: &dyn Fn(&mut Effect)| {
+    fn remaining_influence(&self, record: &RegionRecord) -> Vec<(StoreId, StoreInfluence)> {
+        let mut effects: Vec<(StoreId, StoreInfluence)> = Vec::new();
+        let mut add = |store: StoreId, change: &dyn Fn(&mut StoreInfluence)| {
             let known = effects.iter().position(|(known, _)| *known == store);
             let place = known.unwrap_or(effects.len());
             if known.is_none() {
-                effects.push((store, Effect::default()));
+                effects.push((store, StoreInfluence::default()));
             }
             change(&mut effects[place].1);
         };
@@ -351,21 +351,21 @@ impl Operator {
         let write_rate = i64::try_from(record.write_rate()).unwrap_or(i64::MAX);
         let is_in = |peers: &[Peer], store| peers.iter().any(|peer| peer.store() == store);
         // Stores that gain or lose a replica.
-        for peer in self.peers_at_end.iter().filter(|it| !is_in(&record.region.peers, it.store())) {
+        for peer in self.final_peers.iter().filter(|it| !is_in(&record.region.peers, it.store())) {
             add(peer.store(), &|effect| {
-                (effect.regions, effect.size_mib, effect.coming_mib) = (1, size, size);
+                (effect.regions, effect.size_mib, effect.incoming_mib) = (1, size, size);
                 effect.write_rate = write_rate;
             });
         }
-        for peer in record.region.peers.iter().filter(|it| !is_in(&self.peers_at_end, it.store())) {
+        for peer in record.region.peers.iter().filter(|it| !is_in(&self.final_peers, it.store())) {
             add(peer.store(), &|effect| {
                 (effect.regions, effect.size_mib, effect.write_rate) = (-1, -size, -write_rate);
             });
         }
         // Only the last remaining transfer decides which store ends up leading.
-        let left = &self.steps[self.done..];
+        let left = &self.steps[self.steps_done..];
         let heir = left.iter().rev().find_map(|step| match step {
-            Step::Transfer(heir) => Some(heir.store()),
+            Step::TransferLeader(heir) => Some(heir.store()),
             _ => None,
         });
         if let (Some(heir), Some(leader)) = (heir, record.leader) {
@@ -379,7 +379,7 @@ impl Operator {
         // Snapshots that have yet to be sent.
         for step in left {
             if let Step::AddLearner(learner) = step {
-                add(learner.store(), &|effect| effect.arriving += 1);
+                add(learner.store(), &|effect| effect.incoming_replicas += 1);
                 if let Some(leader) = record.leader {
                     add(leader.store(), &|effect| effect.sending_snapshots += 1);
                 }
@@ -394,7 +394,12 @@ impl fmt::Display for Operator {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let steps: Vec<String> = self.steps.iter().map(Step::to_string).collect();
         let (name, region, all) = (self.name, self.region, self.steps.len());
-        write!(formatter, "{name} of {region}: {} ({} of {all} done)", steps.join(", "), self.done)
+        write!(
+            formatter,
+            "{name} of {region}: {} ({} of {all} done)",
+            steps.join(", "),
+            self.steps_done
+        )
     }
 }
 

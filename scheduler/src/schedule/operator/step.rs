@@ -1,6 +1,6 @@
 //! One step of an operator: the order sent to the leader, and how a heartbeat shows that it is done.
 //!
-//! A step computes the region's resulting peers ([`Step::applied`]). The whole list is compared, so that a change from
+//! A step computes the region's resulting peers ([`Step::apply_to`]). The whole list is compared, so that a change from
 //! elsewhere is never mistaken for this step.
 
 use std::fmt;
@@ -18,10 +18,10 @@ pub enum Step {
     /// Add a learner, and wait until it has the data.
     AddLearner(Peer),
     /// Promote a learner to voter.
-    Promote(Peer),
-    Remove(Peer),
+    PromoteLearner(Peer),
+    RemovePeer(Peer),
     /// Transfer leadership to this peer.
-    Transfer(Peer),
+    TransferLeader(Peer),
     /// Exchange one voter for another in one go, through a joint configuration.
     EnterJoint {
         /// The learner that gets a vote.
@@ -44,13 +44,13 @@ pub enum Step {
 
 /// A step in the terms of the wire protocol.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Order {
+pub enum StepCommand {
     /// One change of the peers.
-    Change(ChangePeer),
+    ChangePeer(ChangePeer),
     /// Enter a joint configuration with these changes, or leave it if there are none.
-    ChangeJointly(Vec<ChangePeer>),
+    ChangePeerV2(Vec<ChangePeer>),
     /// Hand leadership to this peer.
-    Transfer(Peer),
+    TransferLeader(Peer),
     /// Give the region's range to this neighbour.
     Merge(Region),
     /// Split the region.
@@ -63,8 +63,8 @@ pub enum Order {
 }
 
 impl Step {
-    /// Applies the step to `peers`. The result is sorted by id, like [`ordered`].
-    pub fn applied(&self, peers: &[Peer]) -> Vec<Peer> {
+    /// Applies the step to `peers`. The result is sorted by id, like [`sorted_peers`].
+    pub fn apply_to(&self, peers: &[Peer]) -> Vec<Peer> {
         let mut after = peers.to_vec();
         let set = |after: &mut Vec<Peer>, changed: &Peer, role: PeerRole| {
             let found = after.iter_mut().filter(|peer| peer.id == changed.id);
@@ -72,8 +72,8 @@ impl Step {
         };
         match self {
             Step::AddLearner(learner) => after.push(*learner),
-            Step::Promote(learner) => set(&mut after, learner, PeerRole::Voter),
-            Step::Remove(leaving) => after.retain(|peer| peer.id != leaving.id),
+            Step::PromoteLearner(learner) => set(&mut after, learner, PeerRole::Voter),
+            Step::RemovePeer(leaving) => after.retain(|peer| peer.id != leaving.id),
             Step::EnterJoint { promote, demote } => {
                 set(&mut after, promote, PeerRole::IncomingVoter);
                 set(&mut after, demote, PeerRole::DemotingVoter);
@@ -83,20 +83,20 @@ impl Step {
                 PeerRole::DemotingVoter => peer.set_role(PeerRole::Learner),
                 PeerRole::Voter | PeerRole::Learner => {}
             }),
-            Step::Transfer(_) | Step::Split { .. } | Step::Merge(_) => {}
+            Step::TransferLeader(_) | Step::Split { .. } | Step::Merge(_) => {}
         }
-        ordered(&after)
+        sorted_peers(&after)
     }
 
     /// Whether `record` shows the step as done, given the `peers` and epoch `version` before it.
     pub fn is_done(&self, record: &RegionRecord, peers: &[Peer], version: u64) -> bool {
-        if ordered(&record.region.peers) != self.applied(peers) {
+        if sorted_peers(&record.region.peers) != self.apply_to(peers) {
             return false;
         }
         match self {
             // Promoting a replica without data could block writes for a long time.
-            Step::AddLearner(learner) => record.is_well(learner),
-            Step::Transfer(heir) => record.leader.is_some_and(|leader| leader.id == heir.id),
+            Step::AddLearner(learner) => record.is_peer_healthy(learner),
+            Step::TransferLeader(heir) => record.leader.is_some_and(|leader| leader.id == heir.id),
             Step::Split { .. } => record.region.epoch().version > version,
             Step::Merge(_) => false,
             _ => true,
@@ -108,42 +108,48 @@ impl Step {
     pub fn is_waiting(&self, record: &RegionRecord) -> bool {
         match self {
             Step::AddLearner(learner) => record.region.peer_by_id(learner.peer_id()).is_some(),
-            Step::Promote(learner) | Step::EnterJoint { promote: learner, .. } => {
-                !record.is_well(learner)
+            Step::PromoteLearner(learner) | Step::EnterJoint { promote: learner, .. } => {
+                !record.is_peer_healthy(learner)
             }
             _ => false,
         }
     }
 
     /// The voter that loses its vote by this step; it must not be the leader then.
-    pub fn loses_vote(&self) -> Option<&Peer> {
+    pub fn outgoing_voter(&self) -> Option<&Peer> {
         match self {
-            Step::Remove(peer) | Step::EnterJoint { demote: peer, .. } => Some(peer),
+            Step::RemovePeer(peer) | Step::EnterJoint { demote: peer, .. } => Some(peer),
             _ => None,
         }
     }
 
     /// The order to send to the leader.
-    pub fn order(&self) -> Order {
+    pub fn command(&self) -> StepCommand {
         let add = ConfChangeType::AddLearnerNode;
         match self {
-            Step::AddLearner(peer) => Order::Change(change(add, *peer)),
-            Step::Promote(peer) => Order::Change(change(ConfChangeType::AddNode, *peer)),
-            Step::Remove(peer) => Order::Change(change(ConfChangeType::RemoveNode, *peer)),
-            Step::EnterJoint { promote, demote } => Order::ChangeJointly(vec![
-                change(ConfChangeType::AddNode, *promote),
-                change(add, *demote),
+            Step::AddLearner(peer) => StepCommand::ChangePeer(change_peer(add, *peer)),
+            Step::PromoteLearner(peer) => {
+                StepCommand::ChangePeer(change_peer(ConfChangeType::AddNode, *peer))
+            }
+            Step::RemovePeer(peer) => {
+                StepCommand::ChangePeer(change_peer(ConfChangeType::RemoveNode, *peer))
+            }
+            Step::EnterJoint { promote, demote } => StepCommand::ChangePeerV2(vec![
+                change_peer(ConfChangeType::AddNode, *promote),
+                change_peer(add, *demote),
             ]),
-            Step::LeaveJoint => Order::ChangeJointly(Vec::new()),
-            Step::Transfer(heir) => Order::Transfer(*heir),
-            Step::Merge(target) => Order::Merge(target.clone()),
-            Step::Split { policy, keys } => Order::Split { policy: *policy, keys: keys.clone() },
+            Step::LeaveJoint => StepCommand::ChangePeerV2(Vec::new()),
+            Step::TransferLeader(heir) => StepCommand::TransferLeader(*heir),
+            Step::Merge(target) => StepCommand::Merge(target.clone()),
+            Step::Split { policy, keys } => {
+                StepCommand::Split { policy: *policy, keys: keys.clone() }
+            }
         }
     }
 }
 
 /// Builds a change whose peer carries its new role.
-fn change(kind: ConfChangeType, peer: Peer) -> ChangePeer {
+fn change_peer(kind: ConfChangeType, peer: Peer) -> ChangePeer {
     let role = match kind {
         ConfChangeType::AddNode => PeerRole::Voter,
         ConfChangeType::AddLearnerNode => PeerRole::Learner,
@@ -154,7 +160,7 @@ fn change(kind: ConfChangeType, peer: Peer) -> ChangePeer {
 }
 
 /// Peers by id: reports may list the same peers in any order.
-pub fn ordered(peers: &[Peer]) -> Vec<Peer> {
+pub fn sorted_peers(peers: &[Peer]) -> Vec<Peer> {
     let mut peers = peers.to_vec();
     peers.sort_by_key(|peer| peer.id);
     peers
@@ -163,12 +169,17 @@ pub fn ordered(peers: &[Peer]) -> Vec<Peer> {
 impl fmt::Display for Step {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Step::AddLearner(peer) => write!(formatter, "add learner {}", name(peer)),
-            Step::Promote(peer) => write!(formatter, "promote {}", name(peer)),
-            Step::Remove(peer) => write!(formatter, "remove {}", name(peer)),
-            Step::Transfer(peer) => write!(formatter, "transfer leader to {}", peer.store()),
+            Step::AddLearner(peer) => write!(formatter, "add learner {}", describe_peer(peer)),
+            Step::PromoteLearner(peer) => write!(formatter, "promote {}", describe_peer(peer)),
+            Step::RemovePeer(peer) => write!(formatter, "remove {}", describe_peer(peer)),
+            Step::TransferLeader(peer) => write!(formatter, "transfer leader to {}", peer.store()),
             Step::EnterJoint { promote, demote } => {
-                write!(formatter, "exchange {} for {}", name(demote), name(promote))
+                write!(
+                    formatter,
+                    "exchange {} for {}",
+                    describe_peer(demote),
+                    describe_peer(promote)
+                )
             }
             Step::LeaveJoint => formatter.write_str("leave joint"),
             Step::Split { policy: CheckPolicy::Usekey, keys } => {
@@ -180,34 +191,36 @@ impl fmt::Display for Step {
     }
 }
 
-impl fmt::Display for Order {
+impl fmt::Display for StepCommand {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let one = |change: &ChangePeer| {
             let peer = change.peer.unwrap_or_default();
             format!("{} {peer}", change.change_type().as_str_name())
         };
         match self {
-            Order::Change(change) => formatter.write_str(&one(change)),
-            Order::ChangeJointly(changes) if changes.is_empty() => {
+            StepCommand::ChangePeer(change) => formatter.write_str(&one(change)),
+            StepCommand::ChangePeerV2(changes) if changes.is_empty() => {
                 formatter.write_str("leave joint")
             }
-            Order::ChangeJointly(changes) => {
+            StepCommand::ChangePeerV2(changes) => {
                 let changes: Vec<String> = changes.iter().map(one).collect();
                 write!(formatter, "enter joint {}", changes.join(", "))
             }
-            Order::Transfer(heir) => write!(formatter, "transfer leader to {}", heir.store()),
-            Order::Split { policy: CheckPolicy::Usekey, keys } => {
+            StepCommand::TransferLeader(heir) => {
+                write!(formatter, "transfer leader to {}", heir.store())
+            }
+            StepCommand::Split { policy: CheckPolicy::Usekey, keys } => {
                 let keys: Vec<String> =
                     keys.iter().map(|key| KeyFormatter::redacted(false).boundary(key)).collect();
                 write!(formatter, "split at {}", keys.join(" "))
             }
-            Order::Merge(target) => write!(formatter, "merge into {}", target.region_id()),
-            Order::Split { .. } => formatter.write_str("split"),
+            StepCommand::Merge(target) => write!(formatter, "merge into {}", target.region_id()),
+            StepCommand::Split { .. } => formatter.write_str("split"),
         }
     }
 }
 
 /// A peer without its role, which the step changes.
-fn name(peer: &Peer) -> String {
+fn describe_peer(peer: &Peer) -> String {
     format!("{} on {}", peer.peer_id(), peer.store())
 }

@@ -3,14 +3,14 @@
 use proptest::prelude::*;
 use skerry_proto::metapb::{PeerRole, Region};
 
-use super::build::{Goal, steps};
+use super::build::{TargetPlacement, build_steps};
 use super::*;
 
 /// A region with replicas on some of six stores, led by one of its voters.
 fn records() -> impl Strategy<Value = RegionRecord> {
     let role = prop::sample::select(vec![PeerRole::Voter, PeerRole::Voter, PeerRole::Learner]);
     prop::collection::vec((1..=6_u64, role), 1..=5).prop_map(|drawn| {
-        let mut record = RegionRecord::silent(Region { id: 2, ..Region::default() });
+        let mut record = RegionRecord::without_leader(Region { id: 2, ..Region::default() });
         for (id, (store_id, role)) in (10..).zip(drawn) {
             let peer = Peer { id, store_id, role: role.into() };
             if record.region.peer_on_store(peer.store()).is_none() {
@@ -24,11 +24,11 @@ fn records() -> impl Strategy<Value = RegionRecord> {
 }
 
 /// Voters on some of the stores; every current voter may lead.
-fn goals() -> impl Strategy<Value = Goal> {
-    prop::collection::btree_set(1..=6_u64, 1..=5).prop_map(|stores| Goal {
+fn goals() -> impl Strategy<Value = TargetPlacement> {
+    prop::collection::btree_set(1..=6_u64, 1..=5).prop_map(|stores| TargetPlacement {
         voters: stores.into_iter().map(StoreId::new).collect(),
-        heirs: (1..=6).map(StoreId::new).collect(),
-        ..Goal::default()
+        transferees: (1..=6).map(StoreId::new).collect(),
+        ..TargetPlacement::default()
     })
 }
 
@@ -41,14 +41,15 @@ fn voters(peers: &[Peer]) -> usize {
 #[test]
 fn a_learner_is_ordered_only_at_the_conf_ver_at_which_its_step_began() {
     let peers = vec![Peer { id: 3, store_id: 1, ..Peer::default() }];
-    let mut record = RegionRecord::silent(Region { id: 2, peers, ..Region::default() });
+    let mut record = RegionRecord::without_leader(Region { id: 2, peers, ..Region::default() });
     let step = Step::AddLearner(Peer { id: 4, store_id: 2, role: PeerRole::Learner.into() });
-    let (kind, priority, task) = (Kind::Admin, Priority::Admin, Task::Do(step.clone()));
+    let (kind, priority, task) =
+        (OperatorKind::Admin, Priority::Admin, OperatorTask::Step(step.clone()));
     let plan = Plan { region: record.id(), name: "add", kind, priority, task };
     let operator = Operator::new(plan, vec![step.clone()], &record, Moment::default());
-    assert_eq!(operator.order(&record), Some(step.order()));
+    assert_eq!(operator.command(&record), Some(step.command()));
     record.region.region_epoch.get_or_insert_default().conf_ver += 2;
-    assert_eq!(operator.order(&record), None);
+    assert_eq!(operator.command(&record), None);
 }
 
 proptest! {
@@ -57,15 +58,15 @@ proptest! {
         record in records(),
         goal in goals(),
     ) {
-        let made = steps(&record, &goal, 100..).expect("there is always a voter to hand over to");
+        let made = build_steps(&record, &goal, 100..).expect("there is always a voter to hand over to");
         let least = voters(&record.region.peers).min(goal.voters.len());
-        let (mut peers, mut leader) = (ordered(&record.region.peers), record.leader.expect("led"));
+        let (mut peers, mut leader) = (sorted_peers(&record.region.peers), record.leader.expect("led"));
         let mut is_joint = false;
         for step in &made {
-            if let Some(leaving) = step.loses_vote() {
+            if let Some(leaving) = step.outgoing_voter() {
                 prop_assert_ne!(leaving.id, leader.id, "{:?}", made);
             }
-            if let Step::Transfer(heir) = step {
+            if let Step::TransferLeader(heir) = step {
                 let heir = peers.iter().find(|peer| peer.id == heir.id).expect("a peer");
                 prop_assert_eq!(heir.role(), PeerRole::Voter);
                 leader = *heir;
@@ -73,7 +74,7 @@ proptest! {
             // A joint configuration is left before anything else.
             prop_assert!(!is_joint || *step == Step::LeaveJoint);
             is_joint = matches!(step, Step::EnterJoint { .. });
-            let after = step.applied(&peers);
+            let after = step.apply_to(&peers);
             prop_assert!(voters(&after) >= least, "{:?}", made);
             peers = after;
         }
@@ -88,37 +89,37 @@ proptest! {
         record in records(),
         goal in goals(),
     ) {
-        let made = steps(&record, &goal, 100..).expect("there is always a voter to hand over to");
+        let made = build_steps(&record, &goal, 100..).expect("there is always a voter to hand over to");
         prop_assume!(!made.is_empty());
         let plan = Plan {
             region: record.id(),
             name: "test",
-            kind: Kind::Region,
+            kind: OperatorKind::Region,
             priority: Priority::Balance,
-            task: Task::Reach(goal),
+            task: OperatorTask::Placement(goal),
         };
         let now = Moment::default();
-        let mut operators = Operators::default();
+        let mut operators = OperatorController::default();
         operators.start(plan, 100.., &record, now).expect("there are steps");
         let mut record = record;
         for (place, step) in made.iter().enumerate() {
             let running = operators.get(record.id()).expect("it is not over");
-            prop_assert_eq!((running.done, running.step()), (place, Some(step)));
+            prop_assert_eq!((running.steps_done, running.current_step()), (place, Some(step)));
             // Nothing has changed, so the same step is sent again.
-            operators.on_report(&record, now);
-            prop_assert_eq!(operators.get(record.id()).expect("it goes on").done, place);
-            record.region.peers = step.applied(&record.region.peers);
-            if let Step::Transfer(heir) = step {
+            operators.on_heartbeat(&record, now);
+            prop_assert_eq!(operators.get(record.id()).expect("it goes on").steps_done, place);
+            record.region.peers = step.apply_to(&record.region.peers);
+            if let Step::TransferLeader(heir) = step {
                 record.leader = Some(*heir);
             }
-            operators.on_report(&record, now);
+            operators.on_heartbeat(&record, now);
         }
         let ended = operators.history().next().expect("it is over");
-        prop_assert_eq!(&ended.ending, &Ending::Done);
+        prop_assert_eq!(&ended.status, &EndStatus::Done);
         // Nothing is counted any more.
         for store in (1..=6).map(StoreId::new) {
-            prop_assert_eq!(operators.effect_on(store), Effect::default());
+            prop_assert_eq!(operators.influence_on(store), StoreInfluence::default());
         }
-        prop_assert_eq!(operators.count(Kind::Region), 0);
+        prop_assert_eq!(operators.count(OperatorKind::Region), 0);
     }
 }

@@ -13,27 +13,27 @@
 use skerry_proto::types::StoreId;
 
 use super::{Role, Rule};
-use crate::schedule::location::{Crowding, Topology, broken_isolation};
+use crate::schedule::location::{Crowding, Topology, isolation_violation};
 use crate::state::stores::StoreRecord;
 
 /// An existing or hypothetical replica.
 #[derive(Clone, Copy, Debug)]
-pub struct Replica<'a> {
+pub struct FitReplica<'a> {
     pub store: &'a StoreRecord,
     /// Whether it is a voter.
-    pub votes: bool,
+    pub is_voter: bool,
 }
 
-impl Replica<'_> {
+impl FitReplica<'_> {
     /// Whether it can take a slot of this rule.
-    pub fn suits(&self, rule: &Rule) -> bool {
-        self.votes == rule.votes() && rule.admits(self.store)
+    pub fn matches(&self, rule: &Rule) -> bool {
+        self.is_voter == rule.is_voting() && rule.matches_store(self.store)
     }
 }
 
 /// How much the rules want a replica to lead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Claim {
+pub enum LeaderPreference {
     /// It should not.
     None,
     /// It may.
@@ -44,80 +44,84 @@ pub enum Claim {
 
 /// A matching of replicas to rules. See the module docs.
 #[derive(Clone, Debug)]
-pub struct Fit<'a> {
+pub struct RegionFit<'a> {
     rules: Vec<&'a Rule>,
     /// By store id.
-    replicas: Vec<Replica<'a>>,
+    replicas: Vec<FitReplica<'a>>,
     /// For each replica, the position of the rule that it serves.
     slots: Vec<Option<usize>>,
 }
 
-impl<'a> Fit<'a> {
+impl<'a> RegionFit<'a> {
     /// Assigns the replicas.
-    pub fn new(rules: Vec<&'a Rule>, mut replicas: Vec<Replica<'a>>) -> Fit<'a> {
+    pub fn new(rules: Vec<&'a Rule>, mut replicas: Vec<FitReplica<'a>>) -> RegionFit<'a> {
         // The matching depends on the order, which must not be the accidental one of the region's peers.
         replicas.sort_by_key(|replica| replica.store.id());
-        let mut fit = Fit { slots: vec![None; replicas.len()], rules, replicas };
+        let mut fit = RegionFit { slots: vec![None; replicas.len()], rules, replicas };
         fit.assign_others(None);
         fit
     }
 
     /// The fit with one more replica, or with another role for the one on that store.
-    pub fn with(&self, replica: Replica<'a>) -> Fit<'a> {
-        Fit::new(self.rules.clone(), self.others(replica.store.id()).chain([replica]).collect())
+    pub fn with_replica(&self, replica: FitReplica<'a>) -> RegionFit<'a> {
+        RegionFit::new(
+            self.rules.clone(),
+            self.replicas_except(replica.store.id()).chain([replica]).collect(),
+        )
     }
 
     /// The fit without the replica on a store.
-    pub fn without(&self, store: StoreId) -> Fit<'a> {
-        Fit::new(self.rules.clone(), self.others(store).collect())
+    pub fn without(&self, store: StoreId) -> RegionFit<'a> {
+        RegionFit::new(self.rules.clone(), self.replicas_except(store).collect())
     }
 
     /// The fit after a replica has moved to a store that has none.
-    pub fn moved(&self, from: StoreId, to: &'a StoreRecord) -> Fit<'a> {
-        let replica = Replica { store: to, votes: self.on(from).is_none_or(|it| it.votes) };
-        Fit::new(self.rules.clone(), self.others(from).chain([replica]).collect())
+    pub fn with_move(&self, from: StoreId, to: &'a StoreRecord) -> RegionFit<'a> {
+        let replica =
+            FitReplica { store: to, is_voter: self.replica_on(from).is_none_or(|it| it.is_voter) };
+        RegionFit::new(self.rules.clone(), self.replicas_except(from).chain([replica]).collect())
     }
 
     /// All replicas, assigned or not.
-    pub fn replicas(&self) -> &[Replica<'a>] {
+    pub fn replicas(&self) -> &[FitReplica<'a>] {
         &self.replicas
     }
 
     /// The replica on a store.
-    pub fn on(&self, store: StoreId) -> Option<Replica<'a>> {
+    pub fn replica_on(&self, store: StoreId) -> Option<FitReplica<'a>> {
         self.replicas.iter().find(|replica| replica.store.id() == store).copied()
     }
 
     /// Each rule with the stores that serve it.
-    pub fn served(&self) -> impl Iterator<Item = (&'a Rule, Vec<&'a StoreRecord>)> {
+    pub fn assignments(&self) -> impl Iterator<Item = (&'a Rule, Vec<&'a StoreRecord>)> {
         let stores = |rule| self.assigned_to(rule).map(|it| self.replicas[it].store).collect();
         self.rules.iter().enumerate().map(move |(position, rule)| (*rule, stores(position)))
     }
 
     /// How many slots are taken.
-    pub fn assigned(&self) -> usize {
+    pub fn assigned_count(&self) -> usize {
         self.slots.iter().flatten().count()
     }
 
     /// How many slots are taken by voters.
-    pub fn assigned_voters(&self) -> usize {
-        self.slots.iter().flatten().filter(|rule| self.rules[**rule].votes()).count()
+    pub fn assigned_voter_count(&self) -> usize {
+        self.slots.iter().flatten().filter(|rule| self.rules[**rule].is_voting()).count()
     }
 
     /// The rules that have a free slot.
-    pub fn lacking(&self) -> impl Iterator<Item = &'a Rule> {
+    pub fn unsatisfied_rules(&self) -> impl Iterator<Item = &'a Rule> {
         (0..self.rules.len()).filter(|rule| self.has_capacity(*rule)).map(|rule| self.rules[rule])
     }
 
     /// The rules through which a new replica would fill a free slot: those with a free slot, and those with a replica
     /// that could switch to such a rule.
-    pub fn open(&self) -> Vec<&'a Rule> {
-        let mut open: Vec<&Rule> = self.lacking().collect();
+    pub fn fillable_rules(&self) -> Vec<&'a Rule> {
+        let mut open: Vec<&Rule> = self.unsatisfied_rules().collect();
         let mut next = 0;
         while let Some(wanting) = open.get(next).copied() {
             for (replica, slot) in self.replicas.iter().zip(&self.slots) {
                 let own = slot.map(|rule| self.rules[rule]);
-                open.extend(own.filter(|own| replica.suits(wanting) && !open.contains(own)));
+                open.extend(own.filter(|own| replica.matches(wanting) && !open.contains(own)));
             }
             next += 1;
         }
@@ -125,11 +129,11 @@ impl<'a> Fit<'a> {
     }
 
     /// The replicas that violate their rule's isolation level, each with the shared location.
-    pub fn breaches(&self) -> Vec<(StoreId, String)> {
+    pub fn violations(&self) -> Vec<(StoreId, String)> {
         let mut breaches = Vec::new();
-        for (rule, stores) in self.served() {
+        for (rule, stores) in self.assignments() {
             for (position, store) in stores.iter().enumerate() {
-                let place = broken_isolation(store, &stores[..position], Topology::from(rule));
+                let place = isolation_violation(store, &stores[..position], Topology::from(rule));
                 breaches.extend(place.map(|place| (store.id(), place)));
             }
         }
@@ -137,64 +141,65 @@ impl<'a> Fit<'a> {
     }
 
     /// Returns the shared location if the replica on `new` has added a violation compared with `before`.
-    pub fn new_breach(&self, before: &Fit<'_>, new: &StoreRecord) -> Option<String> {
-        let (_, any) = self.breaches().into_iter().nth(before.breaches().len())?;
-        let own = self.served().find(|(_, stores)| stores.iter().any(|it| it.id() == new.id()));
-        own.and_then(|(rule, stores)| broken_isolation(new, &stores, rule.into())).or(Some(any))
+    pub fn new_violation(&self, before: &RegionFit<'_>, new: &StoreRecord) -> Option<String> {
+        let (_, any) = self.violations().into_iter().nth(before.violations().len())?;
+        let own =
+            self.assignments().find(|(_, stores)| stores.iter().any(|it| it.id() == new.id()));
+        own.and_then(|(rule, stores)| isolation_violation(new, &stores, rule.into())).or(Some(any))
     }
 
     /// How close together the replicas stand: breaches, then the crowding rule by rule. Less is better.
-    pub fn closeness(&self) -> (usize, Vec<Crowding>) {
-        let each = self.served().map(|(rule, stores)| Crowding::among(&stores, rule.into()));
-        (self.breaches().len(), each.collect())
+    pub fn crowding(&self) -> (usize, Vec<Crowding>) {
+        let each = self.assignments().map(|(rule, stores)| Crowding::total(&stores, rule.into()));
+        (self.violations().len(), each.collect())
     }
 
     /// Whether it is no worse than `other`, in slots and in closeness.
-    pub fn is_as_good_as(&self, other: &Fit<'_>) -> bool {
-        self.assigned() >= other.assigned() && self.closeness() <= other.closeness()
+    pub fn is_as_good_as(&self, other: &RegionFit<'_>) -> bool {
+        self.assigned_count() >= other.assigned_count() && self.crowding() <= other.crowding()
     }
 
     /// The best role that the replica on a store can have without leaving another slot free.
-    pub fn claim(&self, store: StoreId) -> Claim {
+    pub fn leader_preference(&self, store: StoreId) -> LeaderPreference {
         let Some(replica) = self.replicas.iter().position(|it| it.store.id() == store) else {
-            return Claim::None;
+            return LeaderPreference::None;
         };
         // The present matching is one of several. Pin the replica to the rule, and see whether as many slots are
         // filled.
         let can_take = |rule: &usize| {
-            let mut other = Fit { slots: vec![None; self.slots.len()], ..self.clone() };
+            let mut other = RegionFit { slots: vec![None; self.slots.len()], ..self.clone() };
             other.slots[replica] = Some(*rule);
             other.assign_others(Some(replica));
-            other.assigned() == self.assigned()
+            other.assigned_count() == self.assigned_count()
         };
         let suited =
-            (0..self.rules.len()).filter(|it| self.replicas[replica].suits(self.rules[*it]));
+            (0..self.rules.len()).filter(|it| self.replicas[replica].matches(self.rules[*it]));
         let claims = suited.filter(can_take).map(|rule| match self.rules[rule].role {
-            Role::Leader => Claim::Leader,
-            Role::Voter => Claim::Voter,
-            Role::Follower | Role::Learner => Claim::None,
+            Role::Leader => LeaderPreference::Leader,
+            Role::Voter => LeaderPreference::Voter,
+            Role::Follower | Role::Learner => LeaderPreference::None,
         });
-        claims.max().unwrap_or(Claim::None)
+        claims.max().unwrap_or(LeaderPreference::None)
     }
 
     /// Assigns all replicas but the one that is `fixed` in its slot.
     fn assign_others(&mut self, fixed: Option<usize>) {
         for replica in (0..self.replicas.len()).filter(|replica| Some(*replica) != fixed) {
-            self.slot(replica, fixed, &mut vec![false; self.rules.len()]);
+            self.find_slot(replica, fixed, &mut vec![false; self.rules.len()]);
         }
     }
 
     /// Finds a slot for a replica, if necessary by moving another replica to a rule not yet `tried` (an augmenting
     /// path).
-    fn slot(&mut self, replica: usize, fixed: Option<usize>, tried: &mut [bool]) -> bool {
+    fn find_slot(&mut self, replica: usize, fixed: Option<usize>, tried: &mut [bool]) -> bool {
         for rule in 0..self.rules.len() {
-            if tried[rule] || !self.replicas[replica].suits(self.rules[rule]) {
+            if tried[rule] || !self.replicas[replica].matches(self.rules[rule]) {
                 continue;
             }
             tried[rule] = true;
             let mut others = (0..self.slots.len()).filter(|other| Some(*other) != fixed);
             if self.has_capacity(rule)
-                || others.any(|it| self.slots[it] == Some(rule) && self.slot(it, fixed, tried))
+                || others.any(|it| self.slots[it] == Some(rule) && self.find_slot(it, fixed, tried))
             {
                 self.slots[replica] = Some(rule);
                 return true;
@@ -211,7 +216,7 @@ impl<'a> Fit<'a> {
         (0..self.slots.len()).filter(move |replica| self.slots[*replica] == Some(rule))
     }
 
-    fn others(&self, but: StoreId) -> impl Iterator<Item = Replica<'a>> {
+    fn replicas_except(&self, but: StoreId) -> impl Iterator<Item = FitReplica<'a>> {
         self.replicas.iter().filter(move |replica| replica.store.id() != but).copied()
     }
 }

@@ -1,12 +1,12 @@
 //! Placement rules set the number and roles of a key range's replicas, and the labels that their stores must have.
 //! Format and precedence follow PD.
 //!
-//! 1. A [`Rule`] belongs to a group; a group with its rules is a [`Bundle`]. All bundles form the [`Book`], which is
+//! 1. A [`Rule`] belongs to a group; a group with its rules is a [`GroupBundle`]. All bundles form the [`RuleConfig`], which is
 //!    edited by users and persisted.
 //! 2. [`Rules`] is the book prepared for look-ups: the keys are divided into spans in which the same rules apply. Rules
 //!    are ordered by index and id of their group, then by their own. They add up, unless one overrides those before it
 //!    in its group, or a group overrides the groups before it.
-//! 3. A [`Fit`] says which replica of a region serves which rule. [`crate::schedule::checkers::rule`] repairs a bad
+//! 3. A [`RegionFit`] says which replica of a region serves which rule. [`crate::schedule::checkers::rule`] repairs a bad
 //!    fit, and [`crate::schedule::filter`] keeps balancers from making a fit worse.
 //!
 //! The rule `pd/default` is there from the start. Its count, location labels and isolation level *are* the settings
@@ -21,19 +21,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use skerry_base::hex::hexadecimal;
+use skerry_base::hex::to_hex;
 use skerry_proto::region::{KeyBounds, is_before_end};
 
-use crate::config::settings::Settings;
+use crate::config::settings::ScheduleSettings;
 use crate::{Error, Result};
 
-mod book;
+mod config;
 mod fit;
 mod rule;
 
-pub use self::book::Edit;
-pub(crate) use self::book::{Book, Bundle};
-pub(crate) use self::fit::{Claim, Fit, Replica};
+pub use self::config::RuleEdit;
+pub(crate) use self::config::{GroupBundle, RuleConfig};
+pub(crate) use self::fit::{FitReplica, LeaderPreference, RegionFit};
 pub(crate) use self::rule::{Role, Rule};
 
 /// Limits the number of rules, since all are written as one row and indexed under the cluster's mutex.
@@ -53,7 +53,7 @@ struct Span {
 /// The rules, indexed by key range.
 #[derive(Clone, Debug)]
 pub struct Rules {
-    book: Book,
+    config: RuleConfig,
     ordered: Vec<Rule>,
     /// The first one starts at the empty key.
     spans: Vec<Span>,
@@ -61,15 +61,15 @@ pub struct Rules {
 
 impl Default for Rules {
     fn default() -> Rules {
-        Rules::new(Book::default()).expect("the default rule covers all keys")
+        Rules::new(RuleConfig::default()).expect("the default rule covers all keys")
     }
 }
 
 impl Rules {
     /// Indexes a book. Fails if it breaks the invariant or a limit.
-    pub fn new(book: Book) -> Result<Rules> {
-        let ordered: Vec<Rule> = book.rules().cloned().collect();
-        if ordered.len().max(book.bundles().len()) > RULES_MAX {
+    pub fn new(config: RuleConfig) -> Result<Rules> {
+        let ordered: Vec<Rule> = config.rules().cloned().collect();
+        if ordered.len().max(config.bundles().len()) > RULES_MAX {
             return Err(Error::InvalidValue(format!("more than {RULES_MAX} rules or groups")));
         }
         // The empty key is always an edge, so that keys before the first rule are checked too.
@@ -80,26 +80,27 @@ impl Rules {
                 edges.entry(rule.end_key.clone()).or_default().push(position);
             }
         }
-        let overriding = book.bundles().iter().filter(|bundle| bundle.group_override);
+        let overriding = config.bundles().iter().filter(|bundle| bundle.group_override);
         let overriding: BTreeSet<&str> = overriding.map(|bundle| &bundle.group_id[..]).collect();
         let (mut covering, mut spans) = (BTreeSet::new(), Vec::<Span>::new());
         for (start, positions) in edges {
             // A rule appears at its start and at its end, so toggling it tracks the rules that cover this key.
             covering = &covering ^ &BTreeSet::from_iter(positions);
-            let applied = applied(&ordered, &covering, &overriding).map_err(|problem| {
-                Error::InvalidValue(format!("keys from {:?} on {problem}", hexadecimal(&start)))
-            })?;
+            let applied =
+                resolve_overrides(&ordered, &covering, &overriding).map_err(|problem| {
+                    Error::InvalidValue(format!("keys from {:?} on {problem}", to_hex(&start)))
+                })?;
             // Regions are split where a span begins, so neighbours with the same rules must be one span.
             if spans.last().is_none_or(|last| last.applied != applied) {
                 spans.push(Span { start, applied });
             }
         }
-        Ok(Rules { book, ordered, spans })
+        Ok(Rules { config, ordered, spans })
     }
 
     /// Brings the default rule in line with the settings.
-    pub fn follow(&mut self, replicas_max: u32, settings: &Settings) {
-        let copies = self.ordered.iter_mut().chain(self.book.rules_mut());
+    pub fn sync_default_rule(&mut self, replicas_max: u32, settings: &ScheduleSettings) {
+        let copies = self.ordered.iter_mut().chain(self.config.rules_mut());
         for rule in copies.filter(|rule| rule.is_default()) {
             rule.count = replicas_max;
             rule.location_labels.clone_from(&settings.location_labels);
@@ -108,17 +109,17 @@ impl Rules {
     }
 
     /// All groups and rules.
-    pub fn book(&self) -> &Book {
-        &self.book
+    pub fn config(&self) -> &RuleConfig {
+        &self.config
     }
 
     /// The rules that apply to a key, in their order.
-    pub fn at(&self, key: &[u8]) -> impl Iterator<Item = &Rule> + use<'_> {
+    pub fn for_key(&self, key: &[u8]) -> impl Iterator<Item = &Rule> + use<'_> {
         self.spans[self.span_of(key)].applied.iter().map(|position| &self.ordered[*position])
     }
 
     /// The rules that apply to at least one key.
-    pub fn applying(&self) -> impl Iterator<Item = &Rule> {
+    pub fn effective(&self) -> impl Iterator<Item = &Rule> {
         let positions: BTreeSet<&usize> = self.spans.iter().flat_map(|it| &it.applied).collect();
         positions.into_iter().map(|position| &self.ordered[*position])
     }
@@ -130,19 +131,19 @@ impl Rules {
     }
 
     /// Whether only the default rule, without constraints, applies to a range.
-    pub fn is_plain(&self, range: KeyBounds<'_>) -> bool {
+    pub fn has_only_default_rule(&self, range: KeyBounds<'_>) -> bool {
         let is_plain = |rule: &Rule| rule.is_default() && rule.label_constraints.is_empty();
-        self.at(range.start).all(is_plain) && self.boundaries(range).next().is_none()
+        self.for_key(range.start).all(is_plain) && self.boundaries(range).next().is_none()
     }
 
     /// How many replicas the region that starts at a key should have, learners included.
     pub fn replicas_at(&self, key: &[u8]) -> usize {
-        self.at(key).map(|rule| rule.count as usize).sum()
+        self.for_key(key).map(|rule| rule.count as usize).sum()
     }
 
     /// How many of them vote.
     pub fn voters_at(&self, key: &[u8]) -> usize {
-        self.at(key).filter(|rule| rule.votes()).map(|rule| rule.count as usize).sum()
+        self.for_key(key).filter(|rule| rule.is_voting()).map(|rule| rule.count as usize).sum()
     }
 
     fn span_of(&self, key: &[u8]) -> usize {
@@ -151,7 +152,7 @@ impl Rules {
 }
 
 /// Returns the `covering` rules that are not overridden, or an error if they are invalid together.
-fn applied(
+fn resolve_overrides(
     ordered: &[Rule],
     covering: &BTreeSet<usize>,
     overriding_groups: &BTreeSet<&str>,

@@ -4,7 +4,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
-use skerry_base::hex::hexadecimal;
+use skerry_base::hex::to_hex;
 use skerry_proto::codec::{decode_bytes, encode_bytes};
 use skerry_proto::region::KeyBounds;
 
@@ -12,7 +12,7 @@ use crate::schedule::location::Topology;
 use crate::state::stores::StoreRecord;
 
 /// Group and id of the rule that mirrors the settings.
-pub(super) const DEFAULT: (&str, &str) = ("pd", "default");
+pub(super) const DEFAULT_RULE_ID: (&str, &str) = ("pd", "default");
 
 /// The role of a rule's replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,7 +32,7 @@ pub enum Role {
 /// The comparison of a label constraint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-enum Test {
+enum ConstraintOp {
     In,
     /// Also matches a store without the label.
     NotIn,
@@ -42,22 +42,22 @@ enum Test {
 
 /// A condition on one label of a store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Constraint {
+pub struct LabelConstraint {
     key: String,
-    op: Test,
-    #[serde(default, deserialize_with = "list", skip_serializing_if = "is_unset")]
+    op: ConstraintOp,
+    #[serde(default, deserialize_with = "null_as_empty", skip_serializing_if = "is_unset")]
     values: Vec<String>,
 }
 
-impl Constraint {
-    fn holds_for(&self, store: &StoreRecord) -> bool {
+impl LabelConstraint {
+    fn matches(&self, store: &StoreRecord) -> bool {
         let value = store.label(&self.key);
         let is_listed = self.values.iter().any(|listed| Some(&listed[..]) == value);
         match self.op {
-            Test::In => is_listed,
-            Test::NotIn => !is_listed,
-            Test::Exists => value.is_some(),
-            Test::NotExists => value.is_none(),
+            ConstraintOp::In => is_listed,
+            ConstraintOp::NotIn => !is_listed,
+            ConstraintOp::Exists => value.is_some(),
+            ConstraintOp::NotExists => value.is_none(),
         }
     }
 }
@@ -86,10 +86,10 @@ pub struct Rule {
     pub is_witness: bool,
     pub count: u32,
     /// Conditions that the replicas' stores must meet.
-    #[serde(deserialize_with = "list", skip_serializing_if = "is_unset")]
-    pub label_constraints: Vec<Constraint>,
+    #[serde(deserialize_with = "null_as_empty", skip_serializing_if = "is_unset")]
+    pub label_constraints: Vec<LabelConstraint>,
     /// Labels by which its replicas are kept apart, from the largest unit to the smallest.
-    #[serde(deserialize_with = "list", skip_serializing_if = "is_unset")]
+    #[serde(deserialize_with = "null_as_empty", skip_serializing_if = "is_unset")]
     pub location_labels: Vec<String>,
     /// The label whose value no two of its replicas may share.
     #[serde(skip_serializing_if = "is_unset")]
@@ -99,11 +99,11 @@ pub struct Rule {
 impl Rule {
     /// Whether this is the rule that mirrors the settings.
     pub fn is_default(&self) -> bool {
-        (&self.group_id[..], &self.id[..]) == DEFAULT
+        (&self.group_id[..], &self.id[..]) == DEFAULT_RULE_ID
     }
 
     /// Whether its replicas vote.
-    pub fn votes(&self) -> bool {
+    pub fn is_voting(&self) -> bool {
         self.role != Role::Learner
     }
 
@@ -112,8 +112,8 @@ impl Rule {
     }
 
     /// Whether a store has the labels for one of its replicas.
-    pub fn admits(&self, store: &StoreRecord) -> bool {
-        self.label_constraints.iter().all(|constraint| constraint.holds_for(store))
+    pub fn matches_store(&self, store: &StoreRecord) -> bool {
+        self.label_constraints.iter().all(|constraint| constraint.matches(store))
     }
 
     /// Returns the reason if the rule is invalid, worded to follow its name.
@@ -155,7 +155,7 @@ impl fmt::Display for Rule {
 fn key_problem(key: &[u8]) -> Option<String> {
     let is_boundary = key.is_empty() || decode_bytes(key).is_ok_and(|(_, rest)| rest.is_empty());
     (!is_boundary).then(|| {
-        let (plain, encoded) = (hexadecimal(key), hexadecimal(&encode_bytes(key)));
+        let (plain, encoded) = (to_hex(key), to_hex(&encode_bytes(key)));
         format!("has the key {plain}, which is not encoded: as a region boundary it is {encoded}")
     })
 }
@@ -165,7 +165,7 @@ fn is_unset<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 /// Programs in Go write null for an empty list.
-pub(super) fn list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+pub(super) fn null_as_empty<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     from: D,
 ) -> Result<Vec<T>, D::Error> {
     Ok(Option::deserialize(from)?.unwrap_or_default())

@@ -91,8 +91,8 @@ impl Engine for HeldEngine {
         self.memory.table_size(family, range)
     }
 
-    fn buffered_size(&self, family: ColumnFamily, range: &KeyRange) -> EngineResult<u64> {
-        self.memory.buffered_size(family, range)
+    fn memtable_size(&self, family: ColumnFamily, range: &KeyRange) -> EngineResult<u64> {
+        self.memory.memtable_size(family, range)
     }
 
     fn checkpoint(&self, path: &Path) -> EngineResult<()> {
@@ -124,7 +124,7 @@ impl Inside {
             config,
             id,
             rows,
-            crate::server::Home::Single(storage),
+            crate::server::StorageBackend::Single(storage),
             Arc::new(clock.clone()),
             logger,
         );
@@ -147,12 +147,12 @@ impl Inside {
     /// Saves the limit of timestamps when it is time, as the server does.
     fn keep_window(&self) {
         let leader_state = Arc::clone(&self.leader_state);
-        tokio::spawn(async move { leader_state.keep_window().await });
+        tokio::spawn(async move { leader_state.renew_limit_periodically().await });
     }
 
     fn draw(&self) -> JoinHandle<Vec<Ts>> {
         let leader_state = Arc::clone(&self.leader_state);
-        tokio::spawn(async move { leader_state.timestamps(&[1]).await.expect("it leads") })
+        tokio::spawn(async move { leader_state.allocate_timestamps(&[1]).await.expect("it leads") })
     }
 }
 
@@ -174,12 +174,12 @@ async fn nothing_is_told_or_seen_before_a_loss_of_power_would_leave_it() {
     inside.engine.is_written_to().await;
     rest().await;
     assert!(!raised.is_finished());
-    let seen = || inside.leader_state.cluster().safe_point().expect("there is a cluster");
+    let seen = || inside.leader_state.cluster().gc_safe_point().expect("there is a cluster");
     assert_eq!(seen(), 0, "a client that asked now would be told what may be lost");
     drop(disk);
     assert_eq!(within_patience(raised).await.expect("no panic").expect("it may rise"), 50);
     assert_eq!(seen(), 50);
-    assert!(inside.on_disk().contains(&Change::SafePoint(50)));
+    assert!(inside.on_disk().contains(&Change::GcSafePoint(50)));
 }
 
 #[tokio::test]

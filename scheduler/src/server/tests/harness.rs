@@ -19,7 +19,7 @@ use tonic::Streaming;
 
 use crate::config::SchedulerConfig;
 use crate::leader_state::LeaderState;
-use crate::server::{Gateway, Scheduler, advertised};
+use crate::server::{Gateway, Scheduler, advertised_address};
 
 /// The timeout that keeps tests from hanging.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -66,7 +66,7 @@ impl Served {
         let (stop, stopped) = oneshot::channel();
         let gateway = Gateway::new(
             leader_state.config.clone(),
-            advertised(&leader_state.config, &listener).expect("bound"),
+            advertised_address(&leader_state.config, &listener).expect("bound"),
             Default::default(),
         );
         let incoming = skerry_security::Security::default().accept(listener);
@@ -131,7 +131,7 @@ impl Served {
     pub(super) fn run_for_seconds(&self, seconds: u64) {
         for _ in 0..seconds {
             self.clock.advance_ms(1_000);
-            self.leader_state.cluster().wake(self.leader_state.now());
+            self.leader_state.cluster().detect_pause(self.leader_state.now());
         }
     }
 

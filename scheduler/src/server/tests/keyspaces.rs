@@ -55,9 +55,8 @@ async fn hold(served: &Served, id: u32, barrier_ts: u64) -> bool {
 
 /// The txn safe points of the cluster and of each keyspace, after a tick.
 async fn txn_safe_points(served: &Served) -> Vec<u64> {
-    let tick = served
-        .leader_state
-        .decide(|it, now| it.collection_tick(Some(Ts::compose(now.wall_ms, 0)), now));
+    let tick =
+        served.leader_state.decide(|it, now| it.tick_gc(Some(Ts::compose(now.wall_ms, 0)), now));
     tick.await.expect("a tick");
     let request = GetAllKeyspacesGcStatesRequest { header: served.header(), ..Default::default() };
     let answer = served.client().await.get_all_keyspaces_gc_states(request).await;

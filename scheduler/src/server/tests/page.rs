@@ -98,7 +98,7 @@ async fn a_history_needs_a_known_span_and_a_number_for_its_store() {
 async fn clients_do_not_see_the_events_among_their_etcd_keys() {
     let served = with_two_regions().await;
     let log = serde_json::from_str(r#"{"events":[{"text":"about a tenant"}]}"#).expect("a log");
-    let save = Decision::saving(Record::Events(log));
+    let save = Decision::from_record(Record::Events(log));
     served.leader_state.decide(|_, _| Ok(save)).await.expect("it leads");
     assert_eq!(get(&served, "/pd/api/v1/events").await[0]["text"], "about a tenant");
 

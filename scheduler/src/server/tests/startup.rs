@@ -28,8 +28,12 @@ async fn ids_wait_for_the_stores_and_collection_for_a_time_that_has_not_jumped()
         (served.leader_state.config.clone(), served.engine.clone(), served.clock.clone());
     served.stop().await;
     let clock = MajorityClock::new(Arc::new(machine.clone()), "10.0.0.1:1", 1);
-    let scheduler =
-        Scheduler::open_with_votes(config, engine, clock.clone(), Logger::root(Discard, o!()));
+    let scheduler = Scheduler::open_with_majority_clock(
+        config,
+        engine,
+        clock.clone(),
+        Logger::root(Discard, o!()),
+    );
     let leader_state = scheduler.expect("it opens").leader_state;
 
     assert!(timeout(Duration::from_millis(20), leader_state.wait_for_stores()).await.is_err());
@@ -37,13 +41,13 @@ async fn ids_wait_for_the_stores_and_collection_for_a_time_that_has_not_jumped()
     machine.advance_ms(2_000);
     leader_state.wait_for_stores().await;
 
-    assert!(!leader_state.may_collect(), "no other clock is known");
+    assert!(!leader_state.may_run_gc(), "no other clock is known");
     let own = clock.own_report(&Default::default());
     let ahead = NodeReport { process: 2, steady_ms: own.steady_ms + 86_400_000, ..own };
     clock.on_report(&store.address, ahead.clone());
-    assert!(leader_state.may_collect(), "the earlier of two clocks is safe");
+    assert!(leader_state.may_run_gc(), "the earlier of two clocks is safe");
     clock.on_report("10.0.0.3:1", ahead);
-    assert!(!leader_state.may_collect(), "the versions of the last minutes look a day old");
+    assert!(!leader_state.may_run_gc(), "the versions of the last minutes look a day old");
     machine.advance_ms(leader_state.config.gc_life_time_ms);
-    assert!(leader_state.may_collect());
+    assert!(leader_state.may_run_gc());
 }

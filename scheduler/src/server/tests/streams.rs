@@ -282,7 +282,7 @@ async fn a_disk_of_the_scheduler_that_hangs_holds_up_no_report() {
     let join = PutStoreRequest { header: served.header(), store: Some(store(4)) };
     served.client().await.put_store(join).await.expect("PutStore");
     served.store_beat(1).await;
-    let disk = served.leader_state.hang().await;
+    let disk = served.leader_state.block_decisions().await;
     served.store_beat(4).await;
     let (beats, mut answers) = served.heartbeats().await;
     for version in 3..6 {

@@ -16,7 +16,7 @@ const WEIGHT_MAX: u64 = 1 << 40;
 /// The shortest time over which a rate is measured: reports come in bunches when something changes.
 const RATE_MS_MIN: u64 = 1_000;
 /// The heartbeat interval of a region that is awake and unchanged.
-const USUAL_MS: u64 = 60_000;
+const HEARTBEAT_INTERVAL_MS: u64 = 60_000;
 
 /// Load of a region over one interval, or in a second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -39,7 +39,7 @@ impl Flow {
         read.saturating_add(self.write_weight()).min(WEIGHT_MAX)
     }
 
-    fn combined(self, other: Flow, combine: impl Fn(u64, u64) -> u64) -> Flow {
+    fn zip_with(self, other: Flow, combine: impl Fn(u64, u64) -> u64) -> Flow {
         Flow {
             bytes_written: combine(self.bytes_written, other.bytes_written),
             bytes_read: combine(self.bytes_read, other.bytes_read),
@@ -54,8 +54,8 @@ pub(super) struct Load {
     /// When the last heartbeat came; none before the first.
     reported_at: Option<Moment>,
     /// The flow and the time accumulated since the last measurement.
-    counted: Flow,
-    milliseconds: u64,
+    accumulated: Flow,
+    accumulated_ms: u64,
     /// A per-second moving average, in which the newest measurement has half the weight.
     pub(super) rates: Flow,
     /// For how long every measurement has been hot. The rates would not do: they stay high long after a burst.
@@ -65,7 +65,12 @@ pub(super) struct Load {
 impl Load {
     /// Adds a heartbeat's flow over its reported `interval`. Without an interval, uses the time since the previous
     /// heartbeat; a lost or late heartbeat then distorts the rate.
-    pub(super) fn and(self, flow: Flow, interval: Option<Duration>, now: Moment) -> Load {
+    pub(super) fn with_heartbeat(
+        self,
+        flow: Flow,
+        interval: Option<Duration>,
+        now: Moment,
+    ) -> Load {
         let reported_at = Some(now);
         let passed = match (interval, self.reported_at) {
             (Some(interval), _) => interval,
@@ -74,21 +79,22 @@ impl Load {
             (None, None) => return Load { reported_at, ..self },
         };
         let passed = u64::try_from(passed.as_millis()).unwrap_or(u64::MAX);
-        let milliseconds = self.milliseconds.saturating_add(passed);
-        let counted = self.counted.combined(flow, u64::saturating_add);
-        if milliseconds < RATE_MS_MIN {
-            return Load { reported_at, counted, milliseconds, ..self };
+        let accumulated_ms = self.accumulated_ms.saturating_add(passed);
+        let accumulated = self.accumulated.zip_with(flow, u64::saturating_add);
+        if accumulated_ms < RATE_MS_MIN {
+            return Load { reported_at, accumulated, accumulated_ms, ..self };
         }
-        let per_second = |count: u64| count.saturating_mul(1_000) / milliseconds;
+        let per_second = |count: u64| count.saturating_mul(1_000) / accumulated_ms;
         // A hibernating region reports less often, so decay the old rate once per usual interval.
-        let halvings = (milliseconds / USUAL_MS).clamp(1, u64::from(u64::BITS));
-        let rates = self.rates.combined(counted, |rate, count| {
+        let halvings = (accumulated_ms / HEARTBEAT_INTERVAL_MS).clamp(1, u64::from(u64::BITS));
+        let rates = self.rates.zip_with(accumulated, |rate, count| {
             (0..halvings).fold(rate, |rate, _| rate.midpoint(per_second(count)))
         });
         // A hot region stays hot down to half the rate. A long interval is capped: it may hold only a final burst.
         let threshold = if self.hot_ms > 0 { HOT_RATE / 2 } else { HOT_RATE };
-        let is_hot = per_second(counted.weight()) >= threshold;
-        let hot_ms = if is_hot { self.hot_ms + milliseconds.min(USUAL_MS) } else { 0 };
+        let is_hot = per_second(accumulated.weight()) >= threshold;
+        let hot_ms =
+            if is_hot { self.hot_ms + accumulated_ms.min(HEARTBEAT_INTERVAL_MS) } else { 0 };
         Load { reported_at, rates, hot_ms, ..Load::default() }
     }
 

@@ -8,21 +8,21 @@ use skerry_proto::types::Ts;
 
 use crate::in_any_order;
 use crate::kv::mvcc::{Key, Lock, LockKind, ReadRules};
-use crate::kv::txn::timestamps::concurrency::Concurrency;
+use crate::kv::txn::timestamps::concurrency::ConcurrencyManager;
 use crate::raftstore::engine::KeyRange;
 use crate::raftstore::engine::keys::data_range;
-use crate::raftstore::message::outside::ReadGuard;
+use crate::raftstore::message::external::ReadGuard;
 
 fn lock(user: &[u8], start: u64) -> (Key, Lock) {
     let primary = Bytes::copy_from_slice(user);
     let lock = Lock::new(LockKind::Put, primary, Ts::from(start), 0);
-    (Key::of(user), Lock { use_async_commit: true, ..lock })
+    (Key::from_user_key(user), Lock { use_async_commit: true, ..lock })
 }
 
 /// `admits` is a read's check before it takes its view. It returns false if a lock blocks the read.
-fn no_read_misses_a_commit_below_it(admits: fn(&Concurrency, Ts) -> bool) {
+fn no_read_misses_a_commit_below_it(admits: fn(&ConcurrencyManager, Ts) -> bool) {
     in_any_order(move || {
-        let (concurrency, written) = (Concurrency::new(), AtomicBool::new(false));
+        let (concurrency, written) = (ConcurrencyManager::new(), AtomicBool::new(false));
         let read_at = Ts::from(20);
         thread::scope(|scope| {
             let missed =
@@ -50,7 +50,7 @@ fn no_read_misses_a_commit_below_it(admits: fn(&Concurrency, Ts) -> bool) {
 fn a_read_of_a_key_meets_the_lock_or_lies_below_the_commit() {
     no_read_misses_a_commit_below_it(|concurrency, ts| {
         concurrency.raise_max_ts(ts);
-        concurrency.check_key(&Key::of(b"b"), &ReadRules::at(ts)).is_ok()
+        concurrency.check_key(&Key::from_user_key(b"b"), &ReadRules::at(ts)).is_ok()
     });
 }
 

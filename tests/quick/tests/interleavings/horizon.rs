@@ -9,7 +9,7 @@ use shuttle::sync::atomic::{AtomicU64, Ordering};
 use shuttle::thread;
 use skerry_proto::types::Ts;
 
-use crate::kv::txn::timestamps::horizon::{Horizon, Timestamps};
+use crate::kv::txn::timestamps::horizon::{TimestampSource, TsHorizon};
 use crate::{impatiently, in_any_order};
 
 /// The last timestamp that the scheduler has given.
@@ -22,8 +22,8 @@ impl Scheduler {
     }
 }
 
-impl Timestamps for Scheduler {
-    fn newest(&self) -> Pin<Box<dyn Future<Output = Ts> + Send + '_>> {
+impl TimestampSource for Scheduler {
+    fn fetch_ts(&self) -> Pin<Box<dyn Future<Output = Ts> + Send + '_>> {
         Box::pin(async {
             let newest = self.give();
             yield_now().await;
@@ -31,7 +31,7 @@ impl Timestamps for Scheduler {
         })
     }
 
-    fn passed(&self) -> Duration {
+    fn monotonic(&self) -> Duration {
         Duration::ZERO
     }
 }
@@ -40,17 +40,17 @@ impl Timestamps for Scheduler {
 fn a_shared_answer_is_above_all_that_was_given_before_it_was_asked_for() {
     in_any_order(|| {
         let scheduler = Arc::new(Scheduler::default());
-        let horizon = Horizon::new(scheduler.clone());
+        let horizon = TsHorizon::new(scheduler.clone());
         thread::scope(|scope| {
             for _ in 0..3 {
                 scope.spawn(|| {
                     let before = scheduler.give();
-                    let newest = block_on(horizon.newest());
+                    let newest = block_on(horizon.fetch_ts());
                     assert!(newest > before, "{newest:?} is not above {before:?}");
                 });
             }
             // This caller may be cancelled while its request is in flight.
-            impatiently(horizon.newest());
+            impatiently(horizon.fetch_ts());
         });
     });
 }

@@ -34,7 +34,7 @@ fn a_message_that_can_wait_does_not_wait_for_what_has_come_already() {
         inbox.expect(1);
         thread::scope(|scope| {
             scope.spawn(|| inbox.push_expected("entries are written", 1));
-            scope.spawn(|| inbox.push_as("a split is applied", Urgency::Deferrable));
+            scope.spawn(|| inbox.push_with_urgency("a split is applied", Urgency::Deferrable));
             scope.spawn(|| {
                 inbox.offer("a proposal", 1, Urgency::Deferrable).expect("there is capacity")
             });
@@ -74,8 +74,8 @@ fn a_result_that_arrives_during_the_turn_in_which_it_becomes_wanted_is_taken() {
         inbox.push(["a read"]);
         inbox.take(&mut hold, 9).expect("it is open");
         thread::scope(|scope| {
-            scope.spawn(|| inbox.push_as("entries are applied", Urgency::DeferredResult));
-            inbox.want_deferred_results(true);
+            scope.spawn(|| inbox.push_with_urgency("entries are applied", Urgency::DeferredResult));
+            inbox.set_wants_deferred_results(true);
             assert_eq!(inbox.take(&mut hold, 9), Some(vec!["entries are applied"]));
         });
     });
@@ -96,7 +96,7 @@ fn two_threads_of_one_actor_take_turns_and_an_inline_turn_leaves_no_message_behi
                 drop(seen);
                 // As around an inline turn.
                 drop(hold);
-                hold = inbox.try_hold();
+                hold = inbox.try_acquire();
             }
         };
         thread::scope(|scope| {

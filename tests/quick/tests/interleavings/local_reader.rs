@@ -17,7 +17,7 @@ use crate::raftstore::engine::{
     ColumnFamily, Cursor, Durability, Engine, KeyRange, TableWriter, View, WriteBatch,
 };
 use crate::raftstore::message::RequestContext;
-use crate::raftstore::shared::local_reader::{LocalReader, ReadDelegate, Registry};
+use crate::raftstore::shared::local_reader::{LocalReader, ReadDelegate, ReadDelegates};
 use crate::time::ManualClock;
 
 const REGION: RegionId = RegionId::new(1);
@@ -26,7 +26,7 @@ const LEASE_MS: u64 = 10;
 
 /// A store that leads a region with one key.
 struct Leader {
-    registry: Arc<Registry>,
+    registry: Arc<ReadDelegates>,
     delegate: Arc<ReadDelegate>,
     engine: Arc<Single>,
     clock: ManualClock,
@@ -36,7 +36,7 @@ struct Leader {
 impl Leader {
     /// `value` was written at the index of that number.
     fn with(value: u64) -> Leader {
-        let (registry, engine) = (Arc::new(Registry::default()), Arc::new(Single::default()));
+        let (registry, engine) = (Arc::new(ReadDelegates::default()), Arc::new(Single::default()));
         engine.0.store(value, Ordering::SeqCst);
         let (clock, delegate) = (ManualClock::default(), delegate());
         delegate.set_applied(value);
@@ -112,7 +112,7 @@ fn a_leader_serves_nothing_older_than_a_follower_that_was_told_to_read() {
 }
 
 /// After `change` all or part of the range belongs to another replica, and this one's copy may be destroyed.
-fn nothing_is_served_after(change: fn(&Registry)) {
+fn nothing_is_served_after(change: fn(&ReadDelegates)) {
     in_any_order(move || {
         let leader = Leader::with(7);
         thread::scope(|scope| {
@@ -182,7 +182,7 @@ impl Engine for Single {
         unreachable!("{UNUSED}")
     }
 
-    fn buffered_size(&self, _: ColumnFamily, _: &KeyRange) -> Result<u64> {
+    fn memtable_size(&self, _: ColumnFamily, _: &KeyRange) -> Result<u64> {
         unreachable!("{UNUSED}")
     }
 

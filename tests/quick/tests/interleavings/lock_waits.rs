@@ -9,7 +9,7 @@ use shuttle::thread;
 use skerry_proto::types::Ts;
 
 use crate::kv::mvcc::Key;
-use crate::kv::txn::lock_waits::{Edge, LockWait, LockWaits, Turn};
+use crate::kv::txn::lock_waits::{LockTurn, LockWait, LockWaitEdge, LockWaits};
 use crate::{impatiently, in_any_order};
 
 /// A key and its lock holder. The mutex stands in for the latch.
@@ -20,7 +20,7 @@ struct Locked {
 
 impl Locked {
     fn new(user: &[u8]) -> Locked {
-        Locked { key: Key::of(user), holder: Mutex::new(None) }
+        Locked { key: Key::from_user_key(user), holder: Mutex::new(None) }
     }
 
     /// Runs one request as the executor does. Returns `None` if it got the lock.
@@ -28,11 +28,11 @@ impl Locked {
         &self,
         waits: &Arc<LockWaits>,
         asks: Ts,
-        turn: Option<Turn>,
-    ) -> Result<Option<LockWait>, Vec<Edge>> {
+        turn: Option<LockTurn>,
+    ) -> Result<Option<LockWait>, Vec<LockWaitEdge>> {
         let mut latched = self.holder.lock().expect("no holder panics");
         let wait = match *latched {
-            Some(holder) => Some(waits.join(&self.key, holder, asks, &Bytes::new())?),
+            Some(holder) => Some(waits.enqueue(&self.key, holder, asks, &Bytes::new())?),
             None => None,
         };
         let holder = *latched.get_or_insert(asks);
@@ -44,7 +44,7 @@ impl Locked {
     }
 
     /// Retries until it has the lock, or returns the deadlock cycle.
-    fn lock(&self, waits: &Arc<LockWaits>, asks: Ts) -> Result<(), Vec<Edge>> {
+    fn lock(&self, waits: &Arc<LockWaits>, asks: Ts) -> Result<(), Vec<LockWaitEdge>> {
         let mut turn = None;
         while let Some(wait) = self.ask(waits, asks, turn.take())? {
             turn = Some(block_on(wait.turn()));
@@ -77,7 +77,7 @@ fn every_transaction_that_waits_gets_its_turn() {
                 Err(cycle) => panic!("there is no cycle: {cycle:?}"),
             }
         });
-        assert_eq!(waits.waiting(), 0);
+        assert_eq!(waits.waiter_count(), 0);
     });
 }
 
@@ -97,6 +97,6 @@ fn two_transactions_that_wait_for_each_other_are_told() {
                 });
             }
         });
-        assert_eq!(waits.waiting(), 0);
+        assert_eq!(waits.waiter_count(), 0);
     });
 }

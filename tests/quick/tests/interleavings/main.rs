@@ -100,8 +100,8 @@ mod kv {
         pub mod read_pool {
             production!("kv/storage/src/storage/read_pool.rs");
         }
-        pub mod answer {
-            production!("kv/storage/src/storage/answer.rs");
+        pub mod future {
+            production!("kv/storage/src/storage/future.rs");
         }
     }
 

@@ -13,7 +13,7 @@ struct Slices(usize);
 impl ReadJob for Slices {
     type Output = ();
 
-    fn slice(&mut self) -> Result<Option<()>> {
+    fn run_slice(&mut self) -> Result<Option<()>> {
         self.0 -= 1;
         Ok((self.0 == 0).then_some(()))
     }

@@ -32,7 +32,7 @@ fn a_read_is_served_only_from_a_view_that_was_complete() {
             for _ in 0..2 {
                 scope.spawn(|| {
                     let view = is_complete.load(Ordering::SeqCst);
-                    let admitted = points.admits_read(Ts::from(40));
+                    let admitted = points.check_read(Ts::from(40));
                     assert!(view || !matches!(admitted, Ok(true)), "versions are missing");
                 });
             }
@@ -43,7 +43,7 @@ fn a_read_is_served_only_from_a_view_that_was_complete() {
 #[test]
 fn below_a_safe_point_that_is_kept_no_lock_is_written_and_no_version_is_missed() {
     in_any_order(|| {
-        let points = SafePoints::none();
+        let points = SafePoints::disabled();
         let is_kept = AtomicBool::new(false);
         thread::scope(|scope| {
             scope.spawn(|| {
@@ -54,7 +54,7 @@ fn below_a_safe_point_that_is_kept_no_lock_is_written_and_no_version_is_missed()
             });
             scope.spawn(|| {
                 let has_all = !is_kept.load(Ordering::SeqCst);
-                let admitted = points.admits_read(Ts::from(40));
+                let admitted = points.check_read(Ts::from(40));
                 assert!(has_all || !matches!(admitted, Ok(true)), "versions are missing");
             });
             scope.spawn(|| points.update(Ts::from(60), Duration::ZERO, LEASE));

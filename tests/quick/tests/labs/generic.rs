@@ -19,7 +19,7 @@ use skerry_proto::eraftpb::ConfChangeType;
 use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::planted::Planted;
 use skerry_sim::Summary;
-use skerry_sim::lab::inspect::SOON;
+use skerry_sim::lab::inspect::WAIT_TIMEOUT;
 use skerry_sim::lab::{Lab, Setup, run};
 use skerry_sim::trace::{MILLISECOND, Moment, SECOND};
 
@@ -83,7 +83,7 @@ impl Generic {
     }
 
     fn setup(&self) -> Setup {
-        let mut setup = Setup::of(5);
+        let mut setup = Setup::new(5);
         setup.shared_clients = self.clients;
         setup.planted = self.planted;
         if self.log_max > 0 {
@@ -105,15 +105,15 @@ impl Generic {
     }
 
     async fn script(self, lab: Lab) {
-        lab.pause(2 * self.setup().election_timeout()).await;
-        lab.set_busy(true);
+        lab.sleep(2 * self.setup().election_timeout()).await;
+        lab.set_clients_active(true);
         let clients: Vec<Rc<Appender>> =
             (0..self.clients).map(|number| Rc::new(Appender::new(number))).collect();
         for _ in 0..self.rounds {
             self.round(&lab, &clients).await;
         }
         if self.split {
-            lab.until("the first region was cut", SOON, |lab| {
+            lab.wait_until("the first region was cut", WAIT_TIMEOUT, |lab| {
                 lab.regions().first().is_some_and(|first| !first.end_key.is_empty())
             })
             .await;
@@ -127,7 +127,7 @@ impl Generic {
             lab.clone().spawn(async move { client.work(&lab, &work).await })
         });
         let at_work = at_work.collect();
-        lab.pause(300 * MILLISECOND).await;
+        lab.sleep(300 * MILLISECOND).await;
         let danger = Phase::default();
         let mut dangers = Vec::new();
         let election_timeout = self.setup().election_timeout();
@@ -140,20 +140,20 @@ impl Generic {
             let (own, danger) = (lab.clone(), danger.clone());
             dangers.push(lab.spawn(async move { crash_stores(&own, &danger).await }));
         }
-        lab.pause(100 * MILLISECOND).await;
+        lab.sleep(100 * MILLISECOND).await;
         if self.conf_change {
             let (own, danger) = (lab.clone(), danger.clone());
             dangers.push(lab.spawn(async move { change_members(&own, &danger).await }));
         }
-        lab.pause(ROUND).await;
+        lab.sleep(ROUND).await;
         danger.end();
         lab.join_all(dangers).await;
-        lab.reunite();
+        lab.heal_partition();
         lab.make_reliable();
-        lab.pause(election_timeout).await;
+        lab.sleep(election_timeout).await;
         if self.crash {
             lab.stores().for_each(|store| lab.power_off(store));
-            lab.pause(500 * MILLISECOND).await;
+            lab.sleep(500 * MILLISECOND).await;
             lab.stores().for_each(|store| lab.power_on(store));
         }
         work.end();
@@ -167,7 +167,7 @@ impl Generic {
         if self.log_max > 0 {
             let bound = 2 * self.log_max;
             let what = format!("no log is longer than {bound}");
-            lab.until(&what, SOON, |lab| lab.longest_log() <= bound).await;
+            lab.wait_until(&what, WAIT_TIMEOUT, |lab| lab.longest_log() <= bound).await;
         }
     }
 
@@ -175,30 +175,30 @@ impl Generic {
     async fn spoil_network(self, lab: &Lab, danger: &Phase, election_timeout: Moment) {
         while danger.goes_on() {
             if self.partitions {
-                let side: Vec<usize> = lab.stores().filter(|_| lab.coin()).collect();
-                lab.separate(&side);
+                let side: Vec<usize> = lab.stores().filter(|_| lab.random_bool()).collect();
+                lab.partition(&side);
             }
             if self.unreliable {
                 lab.make_unreliable();
             }
-            lab.pause(election_timeout + lab.between(0, 200) * MILLISECOND).await;
+            lab.sleep(election_timeout + lab.random_between(0, 200) * MILLISECOND).await;
         }
     }
 
     /// Checks that the selected faults and changes really happened.
     fn check_enough(&self, summary: &Summary) {
-        let Summary { seed, simulated, steps, faults, checked, counts, .. } = summary;
+        let Summary { seed, simulated_time, steps, faults, linearizability, counts, .. } = summary;
         let count = |name: &str| counts.get(name).copied().unwrap_or(0);
         println!(
             "seed {seed}: {} s, {steps} events, {} puts, {} scans, {} shared operations on {} keys \
              ({} of unknown outcome), {faults} faults, {} elections, {} truncations, {} snapshots, \
              {} conf changes, {} splits",
-            simulated / SECOND,
+            simulated_time / SECOND,
             count("lab: put"),
             count("lab: scan"),
-            checked.done,
-            checked.keys,
-            checked.unknown,
+            linearizability.done,
+            linearizability.keys,
+            linearizability.unknown,
             count("election"),
             count("truncation"),
             count("snapshot install"),
@@ -219,7 +219,11 @@ impl Generic {
             let seen = count(name);
             assert!(seen >= least, "seed {seed}: {name} happened {seen} times, not {least}");
         }
-        assert!(checked.done >= 20 * self.rounds, "{} shared operations", checked.done);
+        assert!(
+            linearizability.done >= 20 * self.rounds,
+            "{} shared operations",
+            linearizability.done
+        );
     }
 }
 
@@ -260,7 +264,7 @@ impl Appender {
 
     async fn work(&self, lab: &Lab, work: &Phase) {
         while work.goes_on() {
-            if lab.coin() {
+            if lab.random_bool() {
                 let position = self.length.get();
                 lab.put(self.key(position), self.value(position)).await;
                 self.length.set(position + 1);
@@ -268,7 +272,7 @@ impl Appender {
             } else {
                 self.finds_all(lab).await;
             }
-            lab.pause(lab.between(1, 20) * MILLISECOND).await;
+            lab.sleep(lab.random_between(1, 20) * MILLISECOND).await;
         }
     }
 
@@ -296,13 +300,13 @@ impl Appender {
 /// Single stores lose power in the middle of a write, and come back by themselves.
 async fn crash_stores(lab: &Lab, danger: &Phase) {
     while danger.goes_on() {
-        let stores: Vec<usize> = lab.stores().filter(|store| lab.is_on(*store)).collect();
+        let stores: Vec<usize> = lab.stores().filter(|store| lab.is_running(*store)).collect();
         if stores.len() == lab.stores().count()
             && let Some(store) = lab.pick(&stores)
         {
-            lab.power_off_at_write(store, lab.between(0, 30));
+            lab.power_off_at_write(store, lab.random_between(0, 30));
         }
-        lab.pause(lab.between(500, 1_500) * MILLISECOND).await;
+        lab.sleep(lab.random_between(500, 1_500) * MILLISECOND).await;
     }
 }
 
@@ -323,7 +327,7 @@ async fn change_members(lab: &Lab, danger: &Phase) {
                 (Some((ConfChangeType::RemoveNode, peer)), Some((_, status)))
                     if status.peer.id == peer.id =>
                 {
-                    lab.hand_over(&status).await;
+                    lab.transfer_leader_away(&status).await;
                 }
                 (Some((kind, peer)), Some(_)) => {
                     lab.change_peer(region.id, kind, peer).await;
@@ -331,6 +335,6 @@ async fn change_members(lab: &Lab, danger: &Phase) {
                 _ => {}
             }
         }
-        lab.pause(lab.between(0, 200) * MILLISECOND).await;
+        lab.sleep(lab.random_between(0, 200) * MILLISECOND).await;
     }
 }

@@ -21,7 +21,7 @@ use skerry_proto::raft_cmdpb::{
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::{PeerId, RegionId, StoreId};
 use skerry_raftstore::config::{RaftConfig, RaftEngineConfig};
-use skerry_raftstore::engine::directory::{DataDirectory, Identity, Purpose};
+use skerry_raftstore::engine::directory::{DataDirectory, DirectoryIdentity, DirectoryPurpose};
 use skerry_raftstore::engine::keys::{apply_state, data_key, region_state};
 use skerry_raftstore::engine::log::LogEngine;
 use skerry_raftstore::engine::log::memory::MemoryLog;
@@ -29,9 +29,9 @@ use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::{ColumnFamily, Engine, KeyRange, WriteBatch};
 use skerry_raftstore::message::reply::Refusal;
 use skerry_raftstore::message::{Consistency, RequestContext};
-use skerry_raftstore::store::bootstrap::{bootstrap, withdraw};
-use skerry_raftstore::store::{Store, StoreParts};
-use skerry_sim::lab::inspect::SOON;
+use skerry_raftstore::store::bootstrap::{bootstrap, clear_prepared};
+use skerry_raftstore::store::{Store, StoreOptions};
+use skerry_sim::lab::inspect::WAIT_TIMEOUT;
 use skerry_sim::lab::{Lab, Setup, run};
 use skerry_sim::script::{ScriptCommand, ScriptRequest, ScriptResponse};
 use skerry_sim::trace::MILLISECOND;
@@ -70,14 +70,17 @@ fn test_bootstrap_store() {
         assert!(engine.get(ColumnFamily::Raft, &key).expect("memory is read").is_some());
     }
     assert!(log.state(first.id).expect("memory is read").is_some());
-    withdraw(&engine, &log, first.id).expect("memory is written");
+    clear_prepared(&engine, &log, first.id).expect("memory is written");
     assert_eq!((states(&engine), log.regions().expect("memory is read")), (0, vec![]));
 
     let home = tempfile::tempdir().expect("a temporary directory can be made");
-    let purpose = Purpose::replicated_store(&RaftEngineConfig::default());
+    let purpose = DirectoryPurpose::replicated_store(&RaftEngineConfig::default());
     let directory = DataDirectory::open(home.path(), purpose).expect("an empty directory");
-    let identity =
-        |store| Identity { cluster_id: Some(1), store_id: Some(store), ..Identity::default() };
+    let identity = |store| DirectoryIdentity {
+        cluster_id: Some(1),
+        store_id: Some(store),
+        ..DirectoryIdentity::default()
+    };
     directory.ensure_identity(identity(1)).expect("no store owns it yet");
     directory.ensure_identity(identity(2)).expect_err("it belongs to store 1");
 }
@@ -121,7 +124,7 @@ const NOWHERE: u64 = 99;
 /// splits, and neither for compaction and leader transfer.
 #[test]
 fn test_check_region_epoch() {
-    run(&Setup::of(3), async |lab| {
+    run(&Setup::new(3), async |lab| {
         lab.put("k", "v").await;
         lab.must_split("m").await;
         let region = lab.region_of(b"a").await;
@@ -160,13 +163,13 @@ fn test_check_region_epoch() {
         }
         // The membership change passed the epoch check and was applied. Undo it, since that store does not exist.
         let learner = Peer { store_id: NOWHERE, ..learner };
-        lab.until("the change is carried out", SOON, |lab| {
+        lab.wait_until("the change is carried out", WAIT_TIMEOUT, |lab| {
             lab.leader_of(region.id).is_some_and(|(_, status)| status.region.peers.len() == 4)
         })
         .await;
         while lab.region_of(b"a").await.peers.len() == 4 {
             lab.change_peer(region.id, ConfChangeType::RemoveNode, learner).await;
-            lab.pause(50 * MILLISECOND).await;
+            lab.sleep(50 * MILLISECOND).await;
         }
     });
 }
@@ -184,7 +187,7 @@ async fn is_refused(lab: &Lab, region: &Region, epoch: RegionEpoch, wish: Script
     loop {
         let (leader, _) = lab.leader_of(region.id).expect("nothing disturbs the leader");
         let store = lab.store_id(leader);
-        match lab.ask(ScriptRequest { store, context, wish: wish.clone() }).await {
+        match lab.request(ScriptRequest { store, context, command: wish.clone() }).await {
             Some(ScriptResponse::Refused(Refusal::EpochNotMatch(regions))) => {
                 assert!(regions.iter().any(|shown| shown.id == region.id), "{regions:?}");
                 return true;
@@ -198,7 +201,7 @@ async fn is_refused(lab: &Lab, region: &Region, epoch: RegionEpoch, wish: Script
 /// Delivers a message to an empty store, and returns how many replicas it has then.
 fn hears(message: &Message) -> usize {
     let snapshots = tempfile::tempdir().expect("a temporary directory can be made");
-    let mut store = Store::open(StoreParts {
+    let mut store = Store::open(StoreOptions {
         store_id: StoreId::new(2),
         engine: Arc::new(MemoryEngine::new()),
         log: Arc::new(MemoryLog::new()),
@@ -218,10 +221,10 @@ fn hears(message: &Message) -> usize {
         region_epoch: Some(RegionEpoch { conf_ver: 2, version: 1 }),
         ..RaftMessage::default()
     });
-    while let Some(actor) = (0..store.actors()).find(|actor| store.has_work(*actor)) {
-        store.turn(actor).expect("memory does not fail");
+    while let Some(actor) = (0..store.actor_count()).find(|actor| store.has_work(*actor)) {
+        store.run_actor(actor).expect("memory does not fail");
     }
-    store.inspect().len()
+    store.peer_statuses().len()
 }
 
 /// Only a vote request and a leader's first heartbeat create a replica.
@@ -256,7 +259,7 @@ fn test_is_initial_msg() {
 /// A region is split between keys, never between the versions of one key.
 #[test]
 fn test_split_check() {
-    let mut setup = Setup::of(1);
+    let mut setup = Setup::new(1);
     setup.config = RaftConfig {
         region_size_max: ByteSize(100),
         split_size: ByteSize(50),
@@ -270,8 +273,8 @@ fn test_split_check() {
             key.extend_from_slice(&(!10_u64).to_be_bytes());
             batch.put(ColumnFamily::Write, data_key(&key), Bytes::from("abcd"));
         }
-        lab.ask_until_done(b"k", ScriptCommand::Write(batch)).await;
-        lab.until("the region was cut", SOON, |lab| lab.regions().len() == 2).await;
+        lab.request_with_retry(b"k", ScriptCommand::Write(batch)).await;
+        lab.wait_until("the region was cut", WAIT_TIMEOUT, |lab| lab.regions().len() == 2).await;
         let regions = lab.regions();
         // At 22 bytes a pair, the midpoint falls within the third key.
         assert_eq!(regions[1].start_key, encode_bytes(b"k3"));
@@ -285,7 +288,7 @@ fn test_different_db_path() {
     let home = tempfile::tempdir().expect("a temporary directory can be made");
     let open = |store: u64| -> (DataDirectory, [PathBuf; 3]) {
         let path = home.path().join(format!("store-{store}"));
-        let purpose = Purpose::replicated_store(&RaftEngineConfig::default());
+        let purpose = DirectoryPurpose::replicated_store(&RaftEngineConfig::default());
         let directory = DataDirectory::open(&path, purpose).expect("an empty directory");
         let paths = [directory.path().to_path_buf(), directory.data_path(), path.join("log")];
         (directory, paths)
@@ -296,7 +299,7 @@ fn test_different_db_path() {
 
     // A second store in the same place is refused while the first runs.
     let taken = home.path().join("store-1");
-    let purpose = Purpose::replicated_store(&RaftEngineConfig::default());
+    let purpose = DirectoryPurpose::replicated_store(&RaftEngineConfig::default());
     assert!(DataDirectory::open(&taken, purpose).is_err());
 }
 
@@ -328,11 +331,11 @@ fn test_raftstore_err_to_pb_error() {
     let current = told.epoch_not_match.expect("the epoch's own field").current_regions;
     assert_eq!(current, [Region::clone(&region)]);
     assert!(wire(Refusal::StaleCommand).stale_command.is_some());
-    let (asked, present) = (PeerId::new(1), PeerId::new(2));
-    let told = wire(Refusal::PeerMismatch { asked, present }).mismatch_peer_id;
+    let (requested, actual) = (PeerId::new(1), PeerId::new(2));
+    let told = wire(Refusal::PeerMismatch { requested, actual }).mismatch_peer_id;
     assert_eq!(told.map(|it| (it.request_peer_id, it.store_peer_id)), Some((1, 2)));
-    let (asked, present) = (StoreId::new(3), StoreId::new(4));
-    let told = wire(Refusal::StoreMismatch { asked, present }).store_not_match;
+    let (requested, actual) = (StoreId::new(3), StoreId::new(4));
+    let told = wire(Refusal::StoreMismatch { requested, actual }).store_not_match;
     assert_eq!(told.map(|it| (it.request_store_id, it.actual_store_id)), Some((3, 4)));
     let told = wire(Refusal::EntryTooLarge { region_id, bytes: 10, bytes_max: 9 });
     assert_eq!(told.raft_entry_too_large.map(|it| (it.region_id, it.entry_size)), Some((7, 10)));

@@ -20,9 +20,9 @@ use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
 use skerry_raftstore::snapshot::{
-    Activity, CHUNK_BYTES_MAX, Limits, Side, SnapManager, SnapshotId, build, copy, install,
+    Activity, ActivityLimits, CHUNK_BYTES_MAX, Side, SnapManager, SnapshotId, build, copy, install,
 };
-use skerry_sim::lab::inspect::SOON;
+use skerry_sim::lab::inspect::WAIT_TIMEOUT;
 use skerry_sim::lab::{Setup, run};
 
 use super::kv::region;
@@ -128,13 +128,14 @@ fn test_peer_storage_clear_meta() {
         assert_eq!(log.state(REGION).expect("a log is read"), None);
         assert_eq!(log.bounds(REGION).expect("a log is read"), None);
     });
-    run(&Setup::of(3), async |lab| {
+    run(&Setup::new(3), async |lab| {
         let region = lab.region_of(b"").await.id;
         lab.put("k", "v").await;
         lab.must_have(2, "k", "v").await;
         lab.must_remove_peer(region, 2).await;
-        lab.must_lack(2, "k").await;
-        lab.until("the log is gone", SOON, |lab| lab.log_of(2, region).is_none()).await;
+        lab.must_not_have(2, "k").await;
+        lab.wait_until("the log is gone", WAIT_TIMEOUT, |lab| lab.log_bounds(2, region).is_none())
+            .await;
         let has = |key: Bytes| {
             lab.engine(2).get(ColumnFamily::Raft, &key).expect("memory is read").is_some()
         };
@@ -246,13 +247,13 @@ fn test_snap_file() {
         batch.put(ColumnFamily::Default, data_key(b"c"), "other");
         target.write(batch, Durability::Synced).expect("an engine is written");
 
-        let limits = Limits { generating: 1, sending: 1, receiving: 1, applying: 1 };
+        let limits = ActivityLimits { generating: 1, sending: 1, receiving: 1, applying: 1 };
         let manager = |name: &str| {
             SnapManager::open(&home.path().join(name), limits).expect("a directory can be made")
         };
         let (sender, receiver) = (manager("from"), manager("to"));
         let region = region("b", "c");
-        let generating = sender.begin(ID, Activity::Generating).expect("nothing else is done");
+        let generating = sender.register(ID, Activity::Generating).expect("nothing else is done");
         let data = build(sender.directory(), ID, &*source.view(), &region, &*source, &mut |_| {});
         let data = data.expect("the directory is writable");
         drop(generating);
@@ -269,7 +270,7 @@ fn test_snap_file() {
         assert_eq!(beside.as_deref(), Some(&b"other"[..]));
 
         for (manager, side) in [(&sender, Side::Sender), (&receiver, Side::Receiver)] {
-            let removed = manager.collect(&|_, _| false).expect("a directory is writable");
+            let removed = manager.gc(&|_, _| false).expect("a directory is writable");
             assert_eq!((removed, total(manager)), (vec![(ID, side)], 0));
         }
     }

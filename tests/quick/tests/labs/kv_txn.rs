@@ -28,7 +28,7 @@ fn test_acquire_latches() {
 }
 
 fn encoded(key: &[u8], ts: u64) -> Bytes {
-    Key::of(key).at(Ts::from(ts))
+    Key::from_user_key(key).with_ts(Ts::from(ts))
 }
 
 #[test]
@@ -50,7 +50,7 @@ fn test_decode_key() {
         for ts in [0, 70_000, u64::MAX] {
             let version = encoded(key, ts);
             let (found, at) = split_version(&version).unwrap();
-            assert_eq!((&Key::from_engine(found).user_key().unwrap()[..], at.get()), (key, ts));
+            assert_eq!((&Key::from_encoded(found).user_key().unwrap()[..], at.get()), (key, ts));
         }
     }
 }

@@ -55,7 +55,7 @@ use skerry_storage::raw::{RawLimits, RawStore};
 use skerry_storage::storage::{
     ApiVersion, DiskSpace, Permits, RegionView, ReplicatedStorage, RequestContext, Storage,
 };
-use skerry_storage::txn::{Timestamps, TxnLimits, TxnStore};
+use skerry_storage::txn::{TimestampSource, TxnLimits, TxnStore};
 use skerry_tests::local_cluster::single_store;
 use tonic::{Code, Request};
 
@@ -64,12 +64,12 @@ const LAB_TESTS: &str = include_str!("../../../lab-tests.tsv");
 /// The labs of the raw service choose no timestamps.
 struct NoScheduler;
 
-impl Timestamps for NoScheduler {
-    fn newest(&self) -> Pin<Box<dyn Future<Output = Ts> + Send + '_>> {
+impl TimestampSource for NoScheduler {
+    fn fetch_ts(&self) -> Pin<Box<dyn Future<Output = Ts> + Send + '_>> {
         Box::pin(std::future::pending())
     }
 
-    fn passed(&self) -> Duration {
+    fn monotonic(&self) -> Duration {
         Duration::ZERO
     }
 }
@@ -100,13 +100,13 @@ impl Lab {
         let raw = RawStore::new(shared, ApiVersion::V1, clock, RawLimits::default());
         let limits = TxnLimits {
             key_bytes_max: 1_000,
-            reply_bytes_max: 1 << 20,
-            lock_wait: Duration::from_secs(60),
+            response_bytes_max: 1 << 20,
+            lock_wait_timeout: Duration::from_secs(60),
         };
         let (shared, reads) = (storage.clone(), Arc::clone(raw.read_pool()));
         let version = ApiVersion::V1;
         let txn = TxnStore::new(shared, version, limits, Arc::new(NoScheduler), reads);
-        let bare = StoreContext::bare(StoreId::new(1), Arc::clone(&engine), storage.clone());
+        let bare = StoreContext::standalone(StoreId::new(1), Arc::clone(&engine), storage.clone());
         let service = KvService::new(Arc::new(raw), Arc::new(txn), bare);
         Lab { engine, storage, running, service, context }
     }
@@ -123,7 +123,7 @@ impl Lab {
     fn read(&self, key: &[u8]) -> Option<Bytes> {
         let stored = self.engine.get(ColumnFamily::Raw, &keys::data_key(key));
         let stored = stored.expect("an engine reads")?;
-        Some(StoredValue::decode(stored).expect("a stored value has its form").user)
+        Some(StoredValue::decode(stored).expect("a stored value has its form").user_value)
     }
 
     async fn raw_get(&self, key: &[u8], cf: &str) -> RawGetResponse {

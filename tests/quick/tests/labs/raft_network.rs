@@ -4,7 +4,7 @@
 //!    unstable state to storage, as a store does with a ready.
 //! 2. A [`Network`] steps a member, persists it and collects its messages, in the order of sending, until no messages
 //!    are left.
-//! 3. Faults such as [`Network::cut`] affect the members' messages, never those that a test sends itself.
+//! 3. Faults such as [`Network::partition`] affect the members' messages, never those that a test sends itself.
 //!
 //! No time passes by itself: a test ticks. Nothing here is random but the crate's election timeouts.
 

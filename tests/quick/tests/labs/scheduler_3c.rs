@@ -36,9 +36,9 @@ pub(crate) fn carry_out<T>(
     now: Moment,
     decide: impl FnOnce(&mut Cluster) -> Result<Decision<T>>,
 ) -> T {
-    let Decision { answer, changes } = decide(cluster).expect("the request is sound");
+    let Decision { response, changes } = decide(cluster).expect("the request is sound");
     cluster.install(changes, now);
-    answer
+    response
 }
 
 /// A store registers.
@@ -153,7 +153,7 @@ impl Known {
     }
 
     fn check_store(&self, store: StoreId) {
-        let held = self.cluster.holdings(store).expect("bootstrapped");
+        let held = self.cluster.store_totals(store).expect("bootstrapped");
         let is_here = |report: &&RegionHeartbeatRequest| of(report).peer_on_store(store).is_some();
         let here: Vec<_> = self.reports.iter().filter(is_here).collect();
         let ids = |reports: &mut dyn Iterator<Item = &&RegionHeartbeatRequest>| {
@@ -185,7 +185,7 @@ impl Known {
     }
 
     fn pending_on(&self, store: u64) -> usize {
-        self.cluster.holdings(StoreId::new(store)).expect("bootstrapped").pending.len()
+        self.cluster.store_totals(StoreId::new(store)).expect("bootstrapped").pending.len()
     }
 }
 
@@ -298,7 +298,7 @@ fn test_region_change_approximate_size_3c() {
 fn test_region_counts_3c() {
     let known = Known::new();
     for store in 1..=3 {
-        let held = known.cluster.holdings(StoreId::new(store)).expect("bootstrapped");
+        let held = known.cluster.store_totals(StoreId::new(store)).expect("bootstrapped");
         assert_eq!((held.replicas.len(), held.leaders.len()), (3, 1));
     }
 }
@@ -323,7 +323,7 @@ fn test_region_get_stores_3c() {
         for store in stores {
             known.cluster.store(store).expect("the store is registered");
             let peer = record.region.peer_on_store(store).expect("it is listed there");
-            assert_eq!(record.is_led_from(store), Some(peer.id) == report.leader.map(|it| it.id));
+            assert_eq!(record.has_leader_on(store), Some(peer.id) == report.leader.map(|it| it.id));
         }
     }
 }
@@ -336,7 +336,7 @@ fn test_region_get_stores_info_3c() {
         known.accepts(place, |report| report.approximate_size = size * MIB);
     }
     for store in (1..=3).map(StoreId::new) {
-        let held = known.cluster.holdings(store).expect("bootstrapped");
+        let held = known.cluster.store_totals(store).expect("bootstrapped");
         assert_eq!((held.replicas.len(), held.leaders.len(), held.size_mib), (3, 1, 60));
         let led = held.leaders.iter().map(|id| known.by_id(id.get()).expect("known").size_mib);
         assert_eq!(led.sum::<u64>(), 10 * store.get());

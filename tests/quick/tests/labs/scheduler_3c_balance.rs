@@ -16,8 +16,8 @@ use skerry_proto::metapb::{self, Peer};
 use skerry_proto::pdpb::{RegionHeartbeatRequest, StoreStats};
 use skerry_proto::types::{RegionId, StoreId};
 use skerry_scheduler::cluster::Cluster;
-use skerry_scheduler::schedule::balance::Name;
-use skerry_scheduler::schedule::operator::{Kind, Operator, Step, ordered};
+use skerry_scheduler::schedule::balance::BalancerName;
+use skerry_scheduler::schedule::operator::{Operator, OperatorKind, Step, sorted_peers};
 use skerry_scheduler::state::moment::Moment;
 
 use crate::scheduler_3c::{CLUSTER, NOW, carry_out, cluster_of, region, register, report};
@@ -40,7 +40,7 @@ struct Balanced {
 impl Balanced {
     fn new(replicas: u32) -> Balanced {
         let mut cluster = cluster_of(1);
-        for balancer in [Name::BalanceLeader, Name::BalanceHotRegion] {
+        for balancer in [BalancerName::BalanceLeader, BalancerName::BalanceHotRegion] {
             carry_out(&mut cluster, NOW, |cluster| cluster.remove_balancer(balancer, None));
         }
         let settings = json!({ "replica-schedule-limit": 0, "region-schedule-limit": 1 });
@@ -54,7 +54,7 @@ impl Balanced {
 
     fn set_replicas(&mut self, replicas: u32) {
         let settings = metapb::Cluster { id: CLUSTER.get(), max_peer_count: replicas };
-        carry_out(&mut self.cluster, self.now, |cluster| cluster.put_settings(Some(settings)));
+        carry_out(&mut self.cluster, self.now, |cluster| cluster.put_meta(Some(settings)));
     }
 
     /// Gives a store ballast worth `count` usual regions, as `pieces` regions of whole MiB.
@@ -101,10 +101,10 @@ impl Balanced {
     /// Stores stay silent until they count as down.
     fn take_down(&mut self, stores: &[u64]) {
         self.silent.extend(stores);
-        let end = self.now.monotonic + self.cluster.patience().down + Duration::from_secs(1);
+        let end = self.now.monotonic + self.cluster.store_timeouts().down + Duration::from_secs(1);
         while self.now.monotonic < end {
             self.now.monotonic += Duration::from_secs(1);
-            self.cluster.wake(self.now);
+            self.cluster.detect_pause(self.now);
         }
     }
 
@@ -130,26 +130,28 @@ impl Balanced {
     /// Expects a move of a region's replica, and that its leader hands over first if it is the one that moves.
     fn moves(&mut self, id: u64, from: u64, to: u64) {
         let operator = self.begun().expect("the stores are uneven");
-        assert_eq!((operator.name, operator.kind), ("balance-region", Kind::Region));
+        assert_eq!((operator.name, operator.kind), ("balance-region", OperatorKind::Region));
         assert_eq!(operator.region, RegionId::new(id));
         let record = self.cluster.region_by_id(operator.region).expect("bootstrapped");
         let record = record.expect("it was chosen just now");
 
-        let before = ordered(&record.region.peers);
+        let before = sorted_peers(&record.region.peers);
         let stores = |peers: &[Peer]| peers.iter().map(|peer| peer.store_id).collect();
         let mut wanted: BTreeSet<u64> = stores(&before);
         assert!(wanted.remove(&from) && wanted.insert(to), "{operator}");
-        let after = operator.steps.iter().fold(before, |peers, step| step.applied(&peers));
+        let after = operator.steps.iter().fold(before, |peers, step| step.apply_to(&peers));
         assert_eq!(stores(&after), wanted, "{operator}");
         assert!(after.iter().all(|peer| !peer.is_learner()), "{operator}");
 
         let adds = |step: &Step| matches!(step, Step::AddLearner(new) if new.store_id == to);
         assert!(operator.steps.first().is_some_and(adds), "{operator}");
-        let removes = |step: &Step| matches!(step, Step::Remove(old) if old.store_id == from);
+        let removes = |step: &Step| matches!(step, Step::RemovePeer(old) if old.store_id == from);
         assert!(operator.steps.last().is_some_and(removes), "{operator}");
-        let hands_over = operator.steps.iter().position(|step| matches!(step, Step::Transfer(_)));
-        let gives_vote_away = operator.steps.iter().position(|step| step.loses_vote().is_some());
-        match record.is_led_from(StoreId::new(from)) {
+        let hands_over =
+            operator.steps.iter().position(|step| matches!(step, Step::TransferLeader(_)));
+        let gives_vote_away =
+            operator.steps.iter().position(|step| step.outgoing_voter().is_some());
+        match record.has_leader_on(StoreId::new(from)) {
             true => assert!(hands_over.is_some() && hands_over < gives_vote_away, "{operator}"),
             false => assert_eq!(hands_over, None, "{operator}"),
         }

@@ -58,11 +58,11 @@ fn test_persist_partition_unreliable_2b() {
 
 #[test]
 fn test_one_partition_2b() {
-    run(&Setup::of(5), async |lab| {
+    run(&Setup::new(5), async |lab| {
         let region = lab.region_of(b"").await;
         lab.must_transfer_leader(region.id, 1).await;
         // The leader is with the majority.
-        lab.separate(&[1, 2, 3]);
+        lab.partition(&[1, 2, 3]);
         lab.put("k1", "v1").await;
         assert_eq!(lab.get(b"k1").await.as_deref(), Some(&b"v1"[..]));
         for store in [2, 3] {
@@ -71,14 +71,14 @@ fn test_one_partition_2b() {
         for store in [4, 5] {
             assert_eq!(lab.value_on(store, "k1"), None, "store {store} was cut off");
         }
-        lab.reunite();
+        lab.heal_partition();
         for store in [4, 5] {
             lab.must_have(store, "k1", "v1").await;
         }
 
         // The leader is with the minority.
         lab.must_transfer_leader(region.id, 1).await;
-        lab.separate(&[1, 2]);
+        lab.partition(&[1, 2]);
         assert_eq!(lab.get(b"k1").await.as_deref(), Some(&b"v1"[..]));
         lab.put("k1", "changed").await;
         assert_eq!(lab.get(b"k1").await.as_deref(), Some(&b"changed"[..]));
@@ -87,7 +87,7 @@ fn test_one_partition_2b() {
         for store in [1, 2] {
             assert_eq!(lab.value_on(store, "k1").as_deref(), Some(&b"v1"[..]), "store {store}");
         }
-        lab.reunite();
+        lab.heal_partition();
         lab.put("k2", "v2").await;
         lab.must_have(1, "k2", "v2").await;
         lab.must_have(1, "k1", "changed").await;
@@ -99,7 +99,7 @@ fn test_one_partition_2b() {
 fn a_lab_is_the_same_twice() {
     let faults = Generic { unreliable: true, crash: true, partitions: true, ..Generic::default() };
     let lab = Generic { clients: 3, rounds: 1, ..faults };
-    let traces = || lab.run().iter().map(|summary| summary.trace).collect::<Vec<_>>();
+    let traces = || lab.run().iter().map(|summary| summary.trace_hash).collect::<Vec<_>>();
     assert_eq!(traces(), traces());
 }
 

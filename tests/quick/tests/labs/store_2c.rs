@@ -3,7 +3,7 @@
 use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::engine::ColumnFamily;
 use skerry_raftstore::planted::Planted;
-use skerry_sim::lab::inspect::SOON;
+use skerry_sim::lab::inspect::WAIT_TIMEOUT;
 use skerry_sim::lab::{Lab, Setup, run};
 use skerry_sim::trace::MILLISECOND;
 
@@ -23,12 +23,13 @@ const LOCK: ColumnFamily = ColumnFamily::Lock;
 async fn must_be(lab: &Lab, store: usize, key: &str, value: Option<&str>) {
     let what = format!("store {store} has {key}={value:?}");
     let value = value.map(str::as_bytes);
-    lab.until(&what, SOON, |lab| lab.value_in(store, LOCK, key).as_deref() == value).await;
+    lab.wait_until(&what, WAIT_TIMEOUT, |lab| lab.value_in(store, LOCK, key).as_deref() == value)
+        .await;
 }
 
 #[test]
 fn test_one_snapshot_2c() {
-    let mut setup = Setup::of(3);
+    let mut setup = Setup::new(3);
     setup.config = RaftConfig { log_gc_threshold: 10, log_gc_count_max: 10, ..setup.config };
     let summaries = run(&setup, async |lab| {
         let region = lab.region_of(b"").await.id;
@@ -42,24 +43,24 @@ fn test_one_snapshot_2c() {
             let (_, truncated) = lab.applied_and_truncated(store, region).expect("it is here");
             assert_eq!(truncated, 5, "nothing is cut yet on store {store}");
         }
-        lab.separate(&[1]);
+        lab.partition(&[1]);
         for number in 100..115 {
             lab.put_in(LOCK, format!("k{number}"), format!("v{number}")).await;
         }
         lab.delete_in(LOCK, "k2").await;
-        lab.pause(500 * MILLISECOND).await;
+        lab.sleep(500 * MILLISECOND).await;
         assert_eq!(lab.value_in(1, LOCK, "k100"), None, "store 1 is cut off");
         let (_, before) = lab.applied_and_truncated(1, region).expect("it is here");
-        lab.until("the others have cut what store 1 misses", SOON, |lab| {
+        lab.wait_until("the others have cut what store 1 misses", WAIT_TIMEOUT, |lab| {
             let truncated = |store| lab.applied_and_truncated(store, region).expect("it is here").1;
             [2, 3].into_iter().all(|store| truncated(store) > before + 10)
         })
         .await;
-        lab.reunite();
+        lab.heal_partition();
         must_be(&lab, 1, "k1", Some("v1")).await;
         must_be(&lab, 1, "k100", Some("v100")).await;
         must_be(&lab, 1, "k2", None).await;
-        lab.until("the snapshot is taken in", SOON, |lab| {
+        lab.wait_until("the snapshot is taken in", WAIT_TIMEOUT, |lab| {
             lab.status(1, region).is_some_and(|status| !status.is_installing)
         })
         .await;
@@ -71,7 +72,7 @@ fn test_one_snapshot_2c() {
         }
         lab.put_in(LOCK, "k3", "v3").await;
         must_be(&lab, 1, "k3", Some("v3")).await;
-        lab.until("logs are short", SOON, |lab| lab.longest_log() <= 20).await;
+        lab.wait_until("logs are short", WAIT_TIMEOUT, |lab| lab.longest_log() <= 20).await;
     });
     for summary in summaries {
         assert!(summary.counts["snapshot install"] >= 1, "{:?}", summary.counts);

@@ -13,7 +13,7 @@ use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 use skerry_raftstore::message::reply::Refusal;
 use skerry_raftstore::message::{Consistency, RequestContext};
 use skerry_raftstore::planted::Planted;
-use skerry_sim::lab::inspect::SOON;
+use skerry_sim::lab::inspect::WAIT_TIMEOUT;
 use skerry_sim::lab::{Lab, Setup, run};
 use skerry_sim::script::{ScriptCommand, ScriptRequest, ScriptResponse};
 use skerry_sim::trace::{MILLISECOND, SECOND};
@@ -32,7 +32,7 @@ fn split() -> Generic {
 
 #[test]
 fn test_transfer_leader_3b() {
-    run(&Setup::of(5), async |lab| {
+    run(&Setup::new(5), async |lab| {
         let region = lab.region_of(b"").await.id;
         for store in 1..=5 {
             let began = lab.now();
@@ -44,21 +44,21 @@ fn test_transfer_leader_3b() {
 
 #[test]
 fn test_basic_conf_change_3b() {
-    run(&Setup::of(5), async |lab| {
+    run(&Setup::new(5), async |lab| {
         let region = lab.region_of(b"").await.id;
         lab.must_transfer_leader(region, 1).await;
         for store in 2..=5 {
             lab.must_remove_peer(region, store).await;
         }
         lab.put("k1", "v1").await;
-        lab.must_lack(2, "k1").await;
+        lab.must_not_have(2, "k1").await;
 
         let first = lab.must_add_peer(region, 2).await;
         lab.put("k2", "v2").await;
         lab.must_have(2, "k1", "v1").await;
         lab.must_have(2, "k2", "v2").await;
         assert!(lab.region_of(b"").await.epoch().conf_ver > 1);
-        lab.must_lack(5, "k1").await;
+        lab.must_not_have(5, "k1").await;
 
         lab.must_add_peer(region, 3).await;
         lab.must_remove_peer(region, 2).await;
@@ -66,8 +66,8 @@ fn test_basic_conf_change_3b() {
         for (key, value) in [("k1", "v1"), ("k2", "v2"), ("k3", "v3")] {
             lab.must_have(3, key, value).await;
         }
-        lab.must_lack(2, "k1").await;
-        lab.must_lack(2, "k2").await;
+        lab.must_not_have(2, "k1").await;
+        lab.must_not_have(2, "k2").await;
 
         let second = lab.must_add_peer(region, 2).await;
         assert!(second.id > first.id, "{second} comes after {first}");
@@ -81,8 +81,8 @@ fn test_basic_conf_change_3b() {
         lab.put("k4", "v4").await;
         lab.must_have(2, "k1", "v1").await;
         lab.must_have(2, "k4", "v4").await;
-        lab.must_lack(3, "k1").await;
-        lab.must_lack(3, "k4").await;
+        lab.must_not_have(3, "k1").await;
+        lab.must_not_have(3, "k4").await;
     });
 }
 
@@ -98,13 +98,13 @@ async fn leader_refuses_to_leave(lab: &Lab, region: u64, store: usize) {
 
 #[test]
 fn test_conf_change_remove_leader_3b() {
-    run(&Setup::of(5), async |lab| {
+    run(&Setup::new(5), async |lab| {
         let region = lab.region_of(b"").await.id;
         leader_refuses_to_leave(&lab, region, 1).await;
         lab.must_remove_peer(region, 1).await;
         lab.put("k0", "v0").await;
         lab.must_have(2, "k0", "v0").await;
-        lab.must_lack(1, "k0").await;
+        lab.must_not_have(1, "k0").await;
 
         lab.must_add_peer(region, 1).await;
         lab.must_transfer_leader(region, 1).await;
@@ -119,20 +119,20 @@ fn test_conf_change_remove_leader_3b() {
         lab.must_remove_peer(region, 1).await;
         lab.put("k2", "v2").await;
         lab.must_have(5, "k2", "v2").await;
-        lab.must_lack(1, "k2").await;
+        lab.must_not_have(1, "k2").await;
 
         lab.must_add_peer(region, 1).await;
         lab.put("k3", "v3").await;
         for (key, value) in [("k1", "v1"), ("k2", "v2"), ("k3", "v3")] {
             lab.must_have(1, key, value).await;
         }
-        lab.must_lack(3, "k3").await;
+        lab.must_not_have(3, "k3").await;
     });
 }
 
 #[test]
 fn test_one_split_3b() {
-    let mut setup = Setup::of(5);
+    let mut setup = Setup::new(5);
     setup.config = RaftConfig {
         region_size_max: ByteSize(800),
         split_size: ByteSize(500),
@@ -144,13 +144,13 @@ fn test_one_split_3b() {
         lab.put("k2", "v2").await;
         let whole = lab.region_of(b"k1").await;
         assert_eq!(whole.id, lab.region_of(b"k2").await.id);
-        lab.separate(&[5]);
+        lab.partition(&[5]);
         for number in 100..200 {
             lab.put(format!("k{number}"), format!("v{number}")).await;
         }
-        lab.pause(200 * MILLISECOND).await;
-        lab.reunite();
-        lab.until("the region was cut", SOON, |lab| lab.regions().len() == 2).await;
+        lab.sleep(200 * MILLISECOND).await;
+        lab.heal_partition();
+        lab.wait_until("the region was cut", WAIT_TIMEOUT, |lab| lab.regions().len() == 2).await;
 
         let (left, right) = (lab.region_of(b"k1").await, lab.region_of(b"k2").await);
         assert_ne!(left.id, right.id);
@@ -158,20 +158,21 @@ fn test_one_split_3b() {
         assert_eq!(left.end_key, right.start_key);
         assert!(left.epoch().version > whole.epoch().version);
 
-        let context = RequestContext::of(&left);
+        let context = RequestContext::for_region(&left);
         let (leader, _) = lab.leader_of(left.id).expect("it was led just now");
         let store = lab.store_id(leader);
         let mut batch = WriteBatch::new();
         batch.put(ColumnFamily::Raw, data_key(b"k2"), Bytes::from("elsewhere"));
-        let told =
-            lab.ask(ScriptRequest { store, context, wish: ScriptCommand::Write(batch) }).await;
+        let told = lab
+            .request(ScriptRequest { store, context, command: ScriptCommand::Write(batch) })
+            .await;
         let Some(ScriptResponse::Refused(Refusal::KeyNotInRegion { region, .. })) = told else {
             panic!("a region took another's key: {told:?}")
         };
         assert_eq!(region.id, left.id);
         // A view carries its region, against which reads of other keys are refused.
-        let wish = ScriptCommand::Read(Consistency::Leader);
-        let told = lab.ask(ScriptRequest { store, context, wish }).await;
+        let command = ScriptCommand::Read(Consistency::Leader);
+        let told = lab.request(ScriptRequest { store, context, command }).await;
         let Some(ScriptResponse::View(view)) = told else { panic!("no view of {left}: {told:?}") };
         assert!(view.region.contains_key(b"k1") && !view.region.contains_key(b"k2"));
 

@@ -15,8 +15,8 @@ use skerry_raftstore::engine::keys::data_key;
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 use skerry_raftstore::message::reply::{Outcome, Reply};
 use skerry_raftstore::message::{Command, CommandKind, Consistency, RegionView, RequestContext};
-use skerry_sim::checker::{Action, Checked, Ending, History};
-use skerry_tests::local_cluster::{Layout, LocalCluster};
+use skerry_sim::checker::{Action, CheckStats, History, OperationResult};
+use skerry_tests::local_cluster::{LocalCluster, LocalClusterOptions};
 use skerry_tests::wait;
 
 /// Keys that the clients share.
@@ -32,7 +32,7 @@ fn config() -> RaftConfig {
 /// Runs a test with three stores and one region.
 fn with_cluster(config: RaftConfig, scenario: impl FnOnce(&LocalCluster)) {
     let home = tempfile::tempdir().expect("a temporary directory can be made");
-    let layout = Layout { stores: 3, regions: 1, raft_engine: true, config };
+    let layout = LocalClusterOptions { stores: 3, regions: 1, raft_engine: true, config };
     let cluster = LocalCluster::start(home.path(), &layout);
     scenario(&cluster);
     cluster.stop();
@@ -64,7 +64,7 @@ impl Clients<'_> {
             };
             let id = begin(&mut self.history.lock().expect("no client panics"));
             let ending = wait::until("an operation ends", || self.attempt(&key, &action));
-            if ending != Ending::Unknown {
+            if ending != OperationResult::Unknown {
                 let mut history = self.history.lock().expect("no client panics");
                 history.end(id, ending, self.now());
             }
@@ -72,7 +72,7 @@ impl Clients<'_> {
     }
 
     /// Asks the leader once. Returns `None` if it refuses.
-    fn attempt(&self, key: &Bytes, action: &Action) -> Option<Ending> {
+    fn attempt(&self, key: &Bytes, action: &Action) -> Option<OperationResult> {
         let (region, store) = self.cluster.look_up(key)?;
         let context = context_of(&region);
         let family = ColumnFamily::Raw;
@@ -83,14 +83,14 @@ impl Clients<'_> {
             _ => return self.read(context, store, key),
         }
         match self.ask(context, store, |reply| CommandKind::Write { batch, reply }) {
-            Outcome::Done(_) => Some(Ending::Written),
+            Outcome::Done(_) => Some(OperationResult::Written),
             Outcome::Refused(_) => None,
-            Outcome::Unknown(_) => Some(Ending::Unknown),
+            Outcome::Unknown(_) => Some(OperationResult::Unknown),
         }
     }
 
     /// By the leader's lease if it holds, else through its queue.
-    fn read(&self, context: RequestContext, store: u64, key: &Bytes) -> Option<Ending> {
+    fn read(&self, context: RequestContext, store: u64, key: &Bytes) -> Option<OperationResult> {
         let view = match self.cluster.store(store).reader().read(&context) {
             Some(view) => view.ok()?,
             None => {
@@ -102,7 +102,7 @@ impl Clients<'_> {
         };
         let RegionView { view, region, .. } = view;
         let found = || view.get(ColumnFamily::Raw, &data_key(key)).expect("an engine is read");
-        region.contains_key(key).then(|| Ending::Found(found()))
+        region.contains_key(key).then(|| OperationResult::Found(found()))
     }
 
     fn ask<T: Send + 'static>(
@@ -132,12 +132,12 @@ fn ask<T: Send + 'static>(
         // The caller is still waiting.
         let _ = sender.send(outcome);
     });
-    cluster.store(store).command(Command { context, kind: kind(reply) });
+    cluster.store(store).send_command(Command { context, kind: kind(reply) });
     answers.recv().expect("a reply answers before it is gone")
 }
 
 /// Runs `count` concurrent clients and checks that their history is linearizable.
-fn work_together(cluster: &LocalCluster, count: u64) -> Checked {
+fn work_together(cluster: &LocalCluster, count: u64) -> CheckStats {
     let clients = Clients { cluster, history: Mutex::default(), stamp: AtomicU64::new(0) };
     std::thread::scope(|scope| {
         for client in 0..count {

@@ -12,12 +12,12 @@ use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, Operation};
 use skerry_storage::mvcc::{Changes, Key, Lock, LockKind, RecordKind, RecordRef, WriteRecord, key};
 use skerry_storage::storage::RegionView;
-use skerry_storage::txn::{Concurrency, Error, ReadCommand, WriteCommand};
+use skerry_storage::txn::{ConcurrencyManager, Error, ReadCommand, WriteCommand};
 
 /// A store with one region.
 pub(crate) struct TxnLab {
     pub(crate) engine: MemoryEngine,
-    concurrency: Arc<Concurrency>,
+    concurrency: Arc<ConcurrencyManager>,
 }
 
 /// The contents of the three families, in order.
@@ -30,7 +30,7 @@ pub(crate) struct Contents {
 
 impl TxnLab {
     pub(crate) fn new() -> TxnLab {
-        TxnLab { engine: MemoryEngine::new(), concurrency: Concurrency::new() }
+        TxnLab { engine: MemoryEngine::new(), concurrency: ConcurrencyManager::new() }
     }
 
     pub(crate) fn view(&self) -> RegionView {
@@ -43,7 +43,7 @@ impl TxnLab {
     }
 
     /// Runs a write command and applies its batch. Checks that it asked for a latch on every key that it writes.
-    pub(crate) fn write<C: WriteCommand>(&self, command: &C) -> Result<C::Answer, Error> {
+    pub(crate) fn write<C: WriteCommand>(&self, command: &C) -> Result<C::Output, Error> {
         command.prepare(&self.concurrency);
         let effect = command.run(&self.view(), &self.concurrency)?;
         let latched: Vec<Bytes> = command.keys().iter().map(Key::to_bytes).collect();
@@ -56,11 +56,11 @@ impl TxnLab {
             assert!(is_latched, "{} writes {written:?} without its latch", command.name());
         }
         self.engine.write(effect.batch, Durability::Buffered).expect("memory takes it");
-        Ok(effect.answer)
+        Ok(effect.output)
     }
 
     /// Runs a command that reads.
-    pub(crate) fn read<C: ReadCommand>(&self, mut command: C) -> Result<C::Answer, Error> {
+    pub(crate) fn read<C: ReadCommand>(&self, mut command: C) -> Result<C::Output, Error> {
         command.prepare(&self.concurrency)?;
         command.run(&self.view())
     }
@@ -73,7 +73,7 @@ impl TxnLab {
     /// A value that was committed: written by the transaction of `start`.
     pub(crate) fn committed(&self, user: &[u8], value: &'static [u8], start: u64, commit: u64) {
         let mut changes = Changes::new();
-        changes.put_record(&Key::of(user), Ts::from(commit), &put(start, value));
+        changes.put_record(&Key::from_user_key(user), Ts::from(commit), &put(start, value));
         self.set(changes);
     }
 
@@ -81,7 +81,7 @@ impl TxnLab {
     pub(crate) fn record(&self, user: &[u8], kind: RecordKind, start: u64, commit: u64) {
         let mut changes = Changes::new();
         changes.put_record(
-            &Key::of(user),
+            &Key::from_user_key(user),
             Ts::from(commit),
             &WriteRecord::new(kind, Ts::from(start), None),
         );
@@ -91,7 +91,7 @@ impl TxnLab {
     /// A lock with a value.
     pub(crate) fn locked(&self, user: &[u8], value: &'static [u8], start: u64) {
         let mut changes = Changes::new();
-        changes.put_lock(&Key::of(user), &lock(start, value));
+        changes.put_lock(&Key::from_user_key(user), &lock(start, value));
         self.set(changes);
     }
 

@@ -1,10 +1,10 @@
-//! Project 4A: locks, records and values of single keys, written by `Changes` and read by `Reader`.
+//! Project 4A: locks, records and values of single keys, written by `Changes` and read by `MvccReader`.
 
 use bytes::Bytes;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, Operation};
 use skerry_storage::mvcc::{
-    Changes, Key, Lock, Mvcc, Reader, RecordKind, State, Version, WriteRecord,
+    Changes, Key, Lock, Mvcc, MvccReader, RecordKind, TxnKeyState, Version, WriteRecord,
 };
 
 use crate::txn::{TxnLab, lock, put};
@@ -17,33 +17,33 @@ fn operations(changes: Changes) -> Vec<Operation> {
 
 /// The value that a read at `ts` sees.
 fn value_at(lab: &TxnLab, user: &[u8], ts: u64) -> Option<Bytes> {
-    let (view, key) = (lab.view(), Key::of(user));
-    let mut mvcc = Mvcc::new(Reader::new(&*view.view));
+    let (view, key) = (lab.view(), Key::from_user_key(user));
+    let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
     let found = mvcc.get(&key, Ts::from(ts)).expect("memory is read");
     found.map(|Version { value, .. }| value)
 }
 
 /// Looks up the record of the transaction of `start`.
-fn record_of(lab: &TxnLab, start: u64) -> State {
-    let (view, key) = (lab.view(), Key::of(KEY));
-    Mvcc::new(Reader::new(&*view.view)).state(&key, Ts::from(start)).expect("memory is read")
+fn record_of(lab: &TxnLab, start: u64) -> TxnKeyState {
+    let (view, key) = (lab.view(), Key::from_user_key(KEY));
+    Mvcc::new(MvccReader::new(&*view.view)).state(&key, Ts::from(start)).expect("memory is read")
 }
 
 fn newest(lab: &TxnLab, user: &[u8]) -> Option<(u64, WriteRecord)> {
-    let (view, key) = (lab.view(), Key::of(user));
-    let mut reader = Reader::new(&*view.view);
+    let (view, key) = (lab.view(), Key::from_user_key(user));
+    let mut reader = MvccReader::new(&*view.view);
     let found = reader.newest_record(&key, Ts::MAX).expect("memory is read");
     found.map(|(ts, write)| (ts.get(), write))
 }
 
 fn read_lock(lab: &TxnLab, user: &[u8]) -> Option<Lock> {
-    let (view, key) = (lab.view(), Key::of(user));
-    Reader::new(&*view.view).locks(&key).expect("memory is read").pop()
+    let (view, key) = (lab.view(), Key::from_user_key(user));
+    MvccReader::new(&*view.view).locks(&key).expect("memory is read").pop()
 }
 
 #[test]
 fn test_put_lock_4a() {
-    let (key, mut changes) = (Key::of(KEY), Changes::new());
+    let (key, mut changes) = (Key::from_user_key(KEY), Changes::new());
     changes.put_lock(&key, &lock(42, b"v"));
     let expected = Operation::Put(ColumnFamily::Lock, key.to_bytes(), lock(42, b"v").encode());
     assert_eq!(operations(changes), [expected]);
@@ -51,9 +51,9 @@ fn test_put_lock_4a() {
 
 #[test]
 fn test_put_write_4a() {
-    let (key, mut changes) = (Key::of(KEY), Changes::new());
+    let (key, mut changes) = (Key::from_user_key(KEY), Changes::new());
     changes.put_record(&key, Ts::from(455), &put(454, b"v"));
-    let at = key.at(Ts::from(455));
+    let at = key.with_ts(Ts::from(455));
     assert_eq!(
         operations(changes),
         [Operation::Put(ColumnFamily::Write, at, put(454, b"v").encode())]
@@ -63,14 +63,14 @@ fn test_put_write_4a() {
 /// A long value; a short one goes into lock and record.
 #[test]
 fn test_put_value_4a() {
-    let (key, mut changes) = (Key::of(KEY), Changes::new());
+    let (key, mut changes) = (Key::from_user_key(KEY), Changes::new());
     let long = Bytes::from(vec![1; 256]);
     assert_eq!(
-        changes.place_value(&key, Ts::from(453), Bytes::from_static(b"v")),
+        changes.inline_or_put_value(&key, Ts::from(453), Bytes::from_static(b"v")),
         Some("v".into())
     );
-    assert_eq!(changes.place_value(&key, Ts::from(453), long.clone()), None);
-    let at = key.at(Ts::from(453));
+    assert_eq!(changes.inline_or_put_value(&key, Ts::from(453), long.clone()), None);
+    let at = key.with_ts(Ts::from(453));
     assert_eq!(operations(changes), [Operation::Put(ColumnFamily::Default, at, long)]);
 }
 
@@ -84,16 +84,16 @@ fn test_get_lock_4a() {
 
 #[test]
 fn test_delete_lock_4a() {
-    let (key, mut changes) = (Key::of(KEY), Changes::new());
+    let (key, mut changes) = (Key::from_user_key(KEY), Changes::new());
     changes.delete_lock(&key, &lock(42, b"v"));
     assert_eq!(operations(changes), [Operation::Delete(ColumnFamily::Lock, key.to_bytes())]);
 }
 
 #[test]
 fn test_delete_value_4a() {
-    let (key, mut changes) = (Key::of(KEY), Changes::new());
+    let (key, mut changes) = (Key::from_user_key(KEY), Changes::new());
     changes.delete_value(&key, Ts::from(63));
-    let at = key.at(Ts::from(63));
+    let at = key.with_ts(Ts::from(63));
     assert_eq!(operations(changes), [Operation::Delete(ColumnFamily::Default, at)]);
 }
 
@@ -153,10 +153,10 @@ fn test_get_value_not_deleted_4a() {
 #[test]
 fn test_current_write_4a() {
     let lab = two_versions();
-    let committed = |ts| State::Committed(Ts::from(ts));
+    let committed = |ts| TxnKeyState::Committed(Ts::from(ts));
     assert_eq!(record_of(&lab, 50), committed(52));
     assert_eq!(record_of(&lab, 40), committed(42));
-    assert_eq!(record_of(&lab, 41), State::Absent);
+    assert_eq!(record_of(&lab, 41), TxnKeyState::Absent);
 }
 
 #[test]

@@ -7,13 +7,15 @@ use skerry_storage::mvcc::{Key, ReadRules, RecordKind};
 use skerry_storage::txn::Error;
 use skerry_storage::txn::commands::commit::Commit;
 use skerry_storage::txn::commands::get::Get;
-use skerry_storage::txn::commands::prewrite::{Change, CommitMode, Mutation, Prewrite, Prewritten};
+use skerry_storage::txn::commands::prewrite::{
+    CommitMode, Mutation, MutationOp, Prewrite, PrewriteResult,
+};
 
 use crate::txn::{Contents, TxnLab, lock, put};
 
 fn get(lab: &TxnLab, user: &[u8], ts: u64) -> Result<Option<Bytes>, Error> {
     let rules = ReadRules::at(Ts::from(ts));
-    let gotten = lab.read(Get { key: Key::of(user), rules })?;
+    let gotten = lab.read(Get { key: Key::from_user_key(user), rules })?;
     Ok(gotten.version.map(|version| version.value))
 }
 
@@ -21,8 +23,10 @@ fn value(lab: &TxnLab, user: &[u8], ts: u64) -> Option<Bytes> {
     get(lab, user, ts).expect("no lock is in the way")
 }
 
-fn prewrite(start: u64, changes: &[(&[u8], Change)]) -> Prewrite {
-    let mutation = |(user, change): &(&[u8], Change)| Mutation::new(Key::of(user), change.clone());
+fn prewrite(start: u64, changes: &[(&[u8], MutationOp)]) -> Prewrite {
+    let mutation = |(user, change): &(&[u8], MutationOp)| {
+        Mutation::new(Key::from_user_key(user), change.clone())
+    };
     Prewrite {
         mutations: changes.iter().map(mutation).collect(),
         primary: Bytes::from_static(&[1]),
@@ -33,21 +37,21 @@ fn prewrite(start: u64, changes: &[(&[u8], Change)]) -> Prewrite {
         min_commit_ts: Ts::ZERO,
         max_commit_ts: Ts::ZERO,
         assertion_level: AssertionLevel::Off,
-        way: CommitMode::TwoPhases,
+        commit_mode: CommitMode::TwoPhase,
     }
 }
 
-fn put_of(value: &'static [u8]) -> Change {
-    Change::Put(Bytes::from_static(value))
+fn put_of(value: &'static [u8]) -> MutationOp {
+    MutationOp::Put(Bytes::from_static(value))
 }
 
 fn commit(lab: &TxnLab, start: u64, commit: u64, users: &[&[u8]]) -> Result<Ts, Error> {
-    let keys = users.iter().map(|user| Key::of(user)).collect();
+    let keys = users.iter().map(|user| Key::from_user_key(user)).collect();
     lab.write(&Commit { keys, start_ts: Ts::from(start), commit_ts: Ts::from(commit) })
 }
 
-fn is_done(answer: Result<Prewritten, Error>) -> bool {
-    matches!(answer, Ok(Prewritten::Done { .. }))
+fn is_done(answer: Result<PrewriteResult, Error>) -> bool {
+    matches!(answer, Ok(PrewriteResult::Done { .. }))
 }
 
 fn one_lock() -> Contents {
@@ -148,7 +152,7 @@ fn test_prewrite_locked_4b() {
     let lab = TxnLab::new();
     assert!(is_done(lab.write(&prewrite(100, &[(&[3], put_of(&[42]))]))));
     match lab.write(&prewrite(101, &[(&[3], put_of(&[53]))])) {
-        Ok(Prewritten::Locked(errors)) => assert_eq!(errors.len(), 1),
+        Ok(PrewriteResult::Locked(errors)) => assert_eq!(errors.len(), 1),
         other => panic!("the key is locked: {other:?}"),
     }
     assert_eq!(lab.contents(), one_lock());
@@ -199,7 +203,7 @@ fn test_prewrite_multiple_4b() {
         (&[3], put_of(&[42])),
         (&[4], put_of(&[43])),
         (&[5], put_of(&[44])),
-        (&[4], Change::Delete),
+        (&[4], MutationOp::Delete),
         (&[4], put_of(&[1, 3, 5])),
         (&[255], put_of(&[45])),
     ];

@@ -8,12 +8,12 @@ use skerry_storage::txn::commands::check_txn_status::{CheckTxnStatus, TxnStatus}
 use skerry_storage::txn::commands::resolve_lock::ResolveRegion;
 use skerry_storage::txn::commands::rollback::Rollback;
 use skerry_storage::txn::commands::scan::Scan;
-use skerry_storage::txn::{Error, Steps};
+use skerry_storage::txn::{Error, RegionCommand};
 
 use crate::txn::{Contents, TxnLab, lock, put};
 
 fn roll_back(lab: &TxnLab, start: u64, users: &[u8]) -> Result<(), Error> {
-    let keys = users.iter().map(|user| Key::of(&[*user])).collect();
+    let keys = users.iter().map(|user| Key::from_user_key(&[*user])).collect();
     lab.write(&Rollback { keys, start_ts: Ts::from(start) })
 }
 
@@ -88,7 +88,7 @@ const START: u64 = 5 << 40;
 
 fn status(lab: &TxnLab, start: u64, current: u64) -> TxnStatus {
     let command = CheckTxnStatus {
-        primary: Key::of(&[3]),
+        primary: Key::from_user_key(&[3]),
         start_ts: Ts::from(start),
         caller_start_ts: Ts::ZERO,
         current_ts: Ts::from(current),
@@ -104,7 +104,7 @@ fn status(lab: &TxnLab, start: u64, current: u64) -> TxnStatus {
 fn lock_for(lab: &TxnLab, ttl_ms: u64) {
     let mut changes = skerry_storage::mvcc::Changes::new();
     let lock = skerry_storage::mvcc::Lock { ttl_ms, ..lock(START, &[42]) };
-    changes.put_lock(&Key::of(&[3]), &lock);
+    changes.put_lock(&Key::from_user_key(&[3]), &lock);
     lab.set(changes);
 }
 
@@ -161,7 +161,7 @@ fn test_check_txn_status_no_lock_no_write_4c() {
 /// Resolves the locks of the transaction of `start` in the whole region.
 fn resolve(lab: &TxnLab, start: u64, commit: u64) {
     let mut steps = ResolveRegion::new([(Ts::from(start), Ts::from(commit))].into());
-    while let Some(command) = steps.next(&lab.view()).expect("memory is read") {
+    while let Some(command) = steps.next_command(&lab.view()).expect("memory is read") {
         lab.write(&command).expect("what is left can be resolved");
     }
 }
@@ -226,7 +226,7 @@ fn test_resolve_rollback_written_4c() {
 fn scan(lab: &TxnLab, start: &[u8], limit: usize, ts: u64) -> Vec<(Bytes, Bytes)> {
     let start = Bytes::copy_from_slice(start);
     let command = Scan::new(start, Bytes::new(), limit, ReadRules::at(Ts::from(ts)));
-    let found = lab.read(command).expect("no lock is in the way").found;
+    let found = lab.read(command).expect("no lock is in the way").entries;
     let pair = |(key, version): (Key, Result<skerry_storage::mvcc::Version, Error>)| {
         let value = version.expect("no lock is in the way").value;
         (key.user_key().expect("a key has its form"), value)

@@ -12,22 +12,22 @@ use skerry_tests::{number_from_environment, text_from_environment};
 /// The seeds of each kind in `make test`.
 const QUICK_SEEDS: u64 = 1;
 /// The seeds of each kind in `make verify`, besides those that once failed.
-const GATE_SEEDS: u64 = 3;
+const VERIFY_SEEDS: u64 = 3;
 /// `make nightly` runs this many times the usual number of seeds.
-const NIGHTLY_TIMES: u64 = 15;
+const NIGHTLY_MULTIPLIER: u64 = 15;
 
-pub(crate) struct Kind {
+pub(crate) struct SeedKind {
     /// As in `KIND=`.
     pub(crate) name: &'static str,
     pub(crate) settings: fn(u64) -> Settings,
     /// How many seeds `make test-all` runs.
-    pub(crate) usual: u64,
+    pub(crate) seed_count: u64,
     /// Seeds that once failed. They run in `make verify`, and whenever the usual number does.
-    pub(crate) kept: &'static [u64],
+    pub(crate) regression_seeds: &'static [u64],
     /// Whether a run did too little to mean anything. One in a hundred may be that unlucky.
-    pub(crate) is_thin: fn(&Summary) -> bool,
+    pub(crate) has_low_coverage: fn(&Summary) -> bool,
     /// What must happen across the usual number of seeds.
-    pub(crate) events: &'static [&'static str],
+    pub(crate) required_events: &'static [&'static str],
 }
 
 /// Runs a seed. Returns what it found, be it by a check of the simulator or by an assertion of a store.
@@ -40,21 +40,21 @@ pub(crate) fn run(settings: Settings) -> Result<Summary, String> {
     }
 }
 
-impl Kind {
+impl SeedKind {
     /// Runs the seeds that the environment asks for. Across the usual number, each event of `minimums` must happen at
     /// least that often.
-    pub(crate) fn hold(&self, minimums: &[(&str, u64)]) {
+    pub(crate) fn run_and_check(&self, minimums: &[(&str, u64)]) {
         if let Some(seed) = number_from_environment("SEED") {
-            let told = run(Settings { tells: true, ..(self.settings)(seed) });
+            let told = run(Settings { prints_trace: true, ..(self.settings)(seed) });
             return println!("{:#?}", told.unwrap_or_else(|failure| panic!("{failure}")));
         }
         let first = number_from_environment("FIRST_SEED").unwrap_or(1);
         let tier = text_from_environment("TIER");
         let default = match tier.as_deref() {
             None | Some("test") => QUICK_SEEDS,
-            Some("verify") => GATE_SEEDS,
-            Some("nightly") => NIGHTLY_TIMES * self.usual,
-            Some(_) => self.usual,
+            Some("verify") => VERIFY_SEEDS,
+            Some("nightly") => NIGHTLY_MULTIPLIER * self.seed_count,
+            Some(_) => self.seed_count,
         };
         let count = number_from_environment("SEEDS").unwrap_or(default);
         let summaries = self.run_all(first..first + count);
@@ -62,8 +62,8 @@ impl Kind {
         if count > QUICK_SEEDS {
             let again = self.run_all([first].into_iter()).remove(&first).expect("it has run");
             assert_eq!(
-                (again.trace, &again.counts),
-                (summaries[&first].trace, &summaries[&first].counts)
+                (again.trace_hash, &again.counts),
+                (summaries[&first].trace_hash, &summaries[&first].counts)
             );
         }
 
@@ -72,22 +72,25 @@ impl Kind {
             *counts.entry(name).or_default() += count;
         }
         counts.iter().for_each(|(name, count)| println!("{count:9} {name}"));
-        let seconds: u64 = summaries.values().map(|summary| summary.simulated / SECOND).sum();
+        let seconds: u64 = summaries.values().map(|summary| summary.simulated_time / SECOND).sum();
         println!(
             "{count} {} seeds from {first} on hold, in {seconds} simulated seconds",
             self.name
         );
-        let thin = summaries.values().filter(|summary| (self.is_thin)(summary));
+        let thin = summaries.values().filter(|summary| (self.has_low_coverage)(summary));
         let thin: Vec<u64> = thin.map(|summary| summary.seed).collect();
         assert!(thin.len() as u64 <= count / 100, "these seeds did too little: {thin:?}");
-        if count >= self.usual {
-            let wanted = self.events.iter().map(|name| (*name, 1)).chain(minimums.iter().copied());
+        if count >= self.seed_count {
+            let wanted =
+                self.required_events.iter().map(|name| (*name, 1)).chain(minimums.iter().copied());
             let is_rare = |(name, minimum): &(&str, u64)| counts.get(name).unwrap_or(&0) < minimum;
             let rare: Vec<_> = wanted.filter(is_rare).collect();
             assert!(rare.is_empty(), "in {count} seeds, these happened less often: {rare:?}");
         }
-        if count >= self.usual || tier.as_deref() == Some("verify") {
-            self.run_all(self.kept.iter().copied().filter(|seed| !summaries.contains_key(seed)));
+        if count >= self.seed_count || tier.as_deref() == Some("verify") {
+            self.run_all(
+                self.regression_seeds.iter().copied().filter(|seed| !summaries.contains_key(seed)),
+            );
         }
     }
 

@@ -8,9 +8,9 @@
 
 use skerry_base::time::splitmix64;
 use skerry_sim::trace::SECOND;
-use skerry_sim::{Settings, Summary, lasting};
+use skerry_sim::{Settings, Summary, long_faults};
 
-use self::kind::Kind;
+use self::kind::SeedKind;
 
 mod kind;
 mod planted;
@@ -18,21 +18,23 @@ mod watches;
 
 /// Whether a run with single keys was short, or had few faults or acknowledged operations.
 fn has_less_than(operations: usize, summary: &Summary) -> bool {
-    summary.simulated < 60 * SECOND || summary.checked.done < operations || summary.faults < 5
+    summary.simulated_time < 60 * SECOND
+        || summary.linearizability.done < operations
+        || summary.faults < 5
 }
 
 fn transactional(seed: u64) -> Settings {
-    Settings { transactions: true, dangerous: 45 * SECOND, ..Settings::of_seed(seed) }
+    Settings { transactions: true, fault_duration: 45 * SECOND, ..Settings::from_seed(seed) }
 }
 
-const RAFT: Kind = Kind {
+const RAFT: SeedKind = SeedKind {
     name: "raft",
-    settings: Settings::of_seed,
-    usual: 50,
+    settings: Settings::from_seed,
+    seed_count: 50,
     // A leader whose disk hung kept handing over to a replica that it had removed.
-    kept: &[374],
-    is_thin: |summary| has_less_than(1_000, summary),
-    events: &[
+    regression_seeds: &[374],
+    has_low_coverage: |summary| has_less_than(1_000, summary),
+    required_events: &[
         "split",
         "conf change",
         "snapshot install",
@@ -82,18 +84,18 @@ const RAFT: Kind = Kind {
 /// Replicas agree, and every history has an order, under all faults.
 #[test]
 fn raft_seeds_hold() {
-    RAFT.hold(&[]);
+    RAFT.run_and_check(&[]);
 }
 
-const GOVERNED: Kind = Kind {
+const GOVERNED: SeedKind = SeedKind {
     name: "governed",
-    settings: |seed| Settings { governed: true, ..Settings::of_seed(seed) },
-    usual: 15,
+    settings: |seed| Settings { scheduler_driven: true, ..Settings::from_seed(seed) },
+    seed_count: 15,
     // A removed, uninitialised replica whose only known peer was removed too: it must ask the scheduler.
-    kept: &[17_987_424_590_177],
+    regression_seeds: &[17_987_424_590_177],
     // Stores are away for longer than in other kinds.
-    is_thin: |summary| has_less_than(300, summary),
-    events: &[
+    has_low_coverage: |summary| has_less_than(300, summary),
+    required_events: &[
         "step by a deposed scheduler",
         "fault: scheduler crash",
         "fault: store loss",
@@ -117,26 +119,26 @@ const GOVERNED: Kind = Kind {
 /// The scheduler decides where replicas are, while it, stores and the network fail.
 #[test]
 fn governed_seeds_hold() {
-    GOVERNED.hold(&[]);
+    GOVERNED.run_and_check(&[]);
 }
 
-const ZONES: Kind = Kind {
+const ZONES: SeedKind = SeedKind {
     name: "zones",
     settings: |seed| Settings {
-        governed: true,
+        scheduler_driven: true,
         zones: true,
         merges: seed.is_multiple_of(5),
         full_disks: seed % 4 == 3,
         stores: 6,
         clients: 4,
-        ..Settings::of_seed(seed)
+        ..Settings::from_seed(seed)
     },
-    usual: 15,
+    seed_count: 15,
     // 7,900,032: a rule replaced a voter of a region that had too few.
     // 7,900,230: a region was merged into one that lacked a voter.
-    kept: &[7_900_032, 7_900_230],
-    is_thin: |summary| has_less_than(300, summary),
-    events: &[
+    regression_seeds: &[7_900_032, 7_900_230],
+    has_low_coverage: |summary| has_less_than(300, summary),
+    required_events: &[
         "fault: zone loss",
         "fault: store loss",
         "store leaves",
@@ -149,20 +151,20 @@ const ZONES: Kind = Kind {
 /// Voters stay as far apart as the zones allow, and every region survives the loss of a zone during a drain.
 #[test]
 fn zones_seeds_hold() {
-    ZONES.hold(&[]);
+    ZONES.run_and_check(&[]);
 }
 
-const TRANSACTIONAL: Kind = Kind {
+const TRANSACTIONAL: SeedKind = SeedKind {
     name: "transactional",
     settings: transactional,
-    usual: 60,
+    seed_count: 60,
     // A snapshot for a replica that a split had just replaced.
     // 49,153: a reported lock wait ended before the checker saw it.
     // 2,000,000 and 2,000,002 use the empty key.
     // The last: a lock changed hands twice before the checker saw the wait that was reported in between.
-    kept: &[49_153, 439, 2_000_000, 2_000_002, 17_986_606_300_146],
-    is_thin: |summary| summary.isolated.committed < 25 || summary.faults < 10,
-    events: &[
+    regression_seeds: &[49_153, 439, 2_000_000, 2_000_002, 17_986_606_300_146],
+    has_low_coverage: |summary| summary.isolation.committed < 25 || summary.faults < 10,
+    required_events: &[
         "txn: flushed again",
         "txn: met a lock of several holders",
         "txn: stale read at a follower",
@@ -223,16 +225,16 @@ const TRANSACTIONAL: Kind = Kind {
 /// Clients commit over several regions while stores, scheduler, network and they themselves fail.
 #[test]
 fn transactional_seeds_hold() {
-    TRANSACTIONAL.hold(&[]);
+    TRANSACTIONAL.run_and_check(&[]);
 }
 
-const HOSTILE: Kind = Kind {
+const HOSTILE: SeedKind = SeedKind {
     name: "hostile",
     settings: |seed| Settings { hostile: true, ..transactional(seed) },
-    usual: 10,
-    kept: &[],
-    is_thin: |_| false,
-    events: &[
+    seed_count: 10,
+    regression_seeds: &[],
+    has_low_coverage: |_| false,
+    required_events: &[
         "hostile: lock forged",
         "hostile: commit forged",
         "hostile: key read by another client",
@@ -246,16 +248,16 @@ const HOSTILE: Kind = Kind {
 /// Transactions keep all their guarantees beside a limited client that uses their timestamps.
 #[test]
 fn hostile_seeds_hold() {
-    HOSTILE.hold(&[]);
+    HOSTILE.run_and_check(&[]);
 }
 
-const BACKUP: Kind = Kind {
+const BACKUP: SeedKind = SeedKind {
     name: "backup",
     settings: |seed| Settings { backups: true, ..transactional(seed) },
-    usual: 20,
-    kept: &[],
-    is_thin: |_| false,
-    events: &[
+    seed_count: 20,
+    regression_seeds: &[],
+    has_low_coverage: |_| false,
+    required_events: &[
         "backup: incremental",
         "backup: full again",
         "backup: resumed",
@@ -281,14 +283,18 @@ const BACKUP: Kind = Kind {
 /// Backups under the same faults hold exactly what was committed, at every moment that they claim to hold.
 #[test]
 fn backup_seeds_hold() {
-    BACKUP.hold(&[("backup: moment restored", 100)]);
+    BACKUP.run_and_check(&[("backup: moment restored", 100)]);
 }
 
-const DISASTER: Kind = Kind {
+const DISASTER: SeedKind = SeedKind {
     name: "disaster",
-    settings: |seed| Settings { disaster: true, dangerous: 90 * SECOND, ..Settings::of_seed(seed) },
-    usual: 100,
-    kept: &[
+    settings: |seed| Settings {
+        disaster: true,
+        fault_duration: 90 * SECOND,
+        ..Settings::from_seed(seed)
+    },
+    seed_count: 100,
+    regression_seeds: &[
         60,    // A standby deleted an etcd tenant that had taken the name of another.
         160,   // The reported recovery point expired while inspections hung.
         303,   // After a 404, `--at` restored a later moment.
@@ -298,10 +304,10 @@ const DISASTER: Kind = Kind {
         2_853, // A restore resumed over a segment that was lost and written anew, and ended short of its timestamp.
         9_265, // The checker compared a restore while a transaction was still open.
     ],
-    is_thin: |summary| {
+    has_low_coverage: |summary| {
         !summary.counts.contains_key("restore: recovery point") || summary.faults < 10
     },
-    events: &[
+    required_events: &[
         "fault: clone at another path",
         "fault: clone at the same path",
         "fault: clone starts first",
@@ -349,23 +355,27 @@ const DISASTER: Kind = Kind {
 /// Restores and standbys hold a state of one history, whatever happens to the clusters, commands and locations.
 #[test]
 fn disaster_seeds_hold() {
-    DISASTER
-        .hold(&[("restore: recovery point", 200), ("standby: promoted without the location", 500)]);
+    DISASTER.run_and_check(&[
+        ("restore: recovery point", 200),
+        ("standby: promoted without the location", 500),
+    ]);
 }
 
-const WATCH: Kind = Kind {
+const WATCH: SeedKind = SeedKind {
     name: "watch",
     settings: |seed| Settings {
         watches: true,
         merges: !seed.is_multiple_of(5),
         clients: 11,
-        dangerous: 30 * SECOND,
+        fault_duration: 30 * SECOND,
         ..transactional(seed)
     },
-    usual: 12,
-    kept: &[],
-    is_thin: |summary| summary.counts.get("watch: checkpoint").is_none_or(|count| *count < 50),
-    events: &[
+    seed_count: 12,
+    regression_seeds: &[],
+    has_low_coverage: |summary| {
+        summary.counts.get("watch: checkpoint").is_none_or(|count| *count < 50)
+    },
+    required_events: &[
         "watch: from now",
         "watch: from a snapshot",
         "watch: from a timestamp",
@@ -400,22 +410,24 @@ const WATCH: Kind = Kind {
 /// Watches deliver exactly the changes of their ranges under the same faults, and through restarts of their consumers.
 #[test]
 fn watch_seeds_hold() {
-    WATCH.hold(&[("watch: commit", 1_000), ("watch: raw changes", 500)]);
+    WATCH.run_and_check(&[("watch: commit", 1_000), ("watch: raw changes", 500)]);
 }
 
-const ETCD: Kind = Kind {
+const ETCD: SeedKind = SeedKind {
     name: "etcd",
     settings: |seed| Settings {
         etcd: true,
         merges: true,
         clients: 1,
-        dangerous: 30 * SECOND,
-        ..Settings::of_seed(seed)
+        fault_duration: 30 * SECOND,
+        ..Settings::from_seed(seed)
     },
-    usual: 8,
-    kept: &[],
-    is_thin: |summary| summary.counts.get("etcd: revision").is_none_or(|count| *count < 100),
-    events: &[
+    seed_count: 8,
+    regression_seeds: &[],
+    has_low_coverage: |summary| {
+        summary.counts.get("etcd: revision").is_none_or(|count| *count < 100)
+    },
+    required_events: &[
         "etcd: forwarded",
         "etcd: forwarded without a replica",
         "etcd: write of unknown outcome was done",
@@ -445,22 +457,22 @@ const ETCD: Kind = Kind {
 /// etcd's tenants give the responses and the events of one etcd each, on every store and under all faults.
 #[test]
 fn etcd_seeds_hold() {
-    ETCD.hold(&[]);
+    ETCD.run_and_check(&[]);
 }
 
-const MERGE: Kind = Kind {
+const MERGE: SeedKind = SeedKind {
     name: "merge",
     settings: |seed| match seed % 4 {
-        0 => Settings { merges: true, governed: true, ..Settings::of_seed(seed) },
+        0 => Settings { merges: true, scheduler_driven: true, ..Settings::from_seed(seed) },
         1 => Settings { merges: true, ..transactional(seed) },
-        _ => Settings { merges: true, ..Settings::of_seed(seed) },
+        _ => Settings { merges: true, ..Settings::from_seed(seed) },
     },
-    usual: 32,
+    seed_count: 32,
     // False alarms: a hang that a restart had ended, and replicas that were absorbed or counted right after a restart.
     // Then: after a restart, a target applied its absorb before the source had started; a false alarm when a merge
     // lowered the share of reported regions; a region lost its majority to learners that were added twice; a store
     // became a tombstone by an outdated heartbeat; a late heartbeat brought a merged region back.
-    kept: &[
+    regression_seeds: &[
         64,
         427,
         1_227_256,
@@ -470,8 +482,8 @@ const MERGE: Kind = Kind {
         17_987_424_590_004,
         17_987_424_590_292,
     ],
-    is_thin: |_| false,
-    events: &[
+    has_low_coverage: |_| false,
+    required_events: &[
         "merge",
         "merge by snapshot",
         "thaw",
@@ -487,21 +499,27 @@ const MERGE: Kind = Kind {
 /// Regions are merged under all faults, with stores that fail just when they have said that they are ready.
 #[test]
 fn merge_seeds_hold() {
-    MERGE.hold(&[]);
+    MERGE.run_and_check(&[]);
 }
 
-const RECOVERY: Kind = Kind {
+const RECOVERY: SeedKind = SeedKind {
     name: "recovery",
     settings: |seed| {
         // The loss comes at any moment of splits, merges and moves.
         let dangerous = 8 * SECOND + splitmix64(seed) % (17 * SECOND);
-        Settings { recovers: true, merges: true, stores: 6, dangerous, ..Settings::of_seed(seed) }
+        Settings {
+            majority_loss: true,
+            merges: true,
+            stores: 6,
+            fault_duration: dangerous,
+            ..Settings::from_seed(seed)
+        }
     },
-    usual: 60,
+    seed_count: 60,
     // The last replica of some keys was destroyed, because the scheduler knew a newer region on lost stores.
-    kept: &[1_227_436],
-    is_thin: |_| false,
-    events: &[
+    regression_seeds: &[1_227_436],
+    has_low_coverage: |_| false,
+    required_events: &[
         "recovery: replica becomes a region",
         "recovery: replica dropped",
         "recovery: empty region",
@@ -514,16 +532,16 @@ const RECOVERY: Kind = Kind {
 /// After the loss of a majority every key is served again, with the newest data that was left, in one history.
 #[test]
 fn recovery_seeds_hold() {
-    RECOVERY.hold(&[]);
+    RECOVERY.run_and_check(&[]);
 }
 
-const MEMBER: Kind = Kind {
+const MEMBER: SeedKind = SeedKind {
     name: "member",
-    settings: |seed| Settings { members: true, ..Settings::of_seed(seed) },
-    usual: 200,
-    kept: &[],
-    is_thin: |_| false,
-    events: &[
+    settings: |seed| Settings { members: true, ..Settings::from_seed(seed) },
+    seed_count: 200,
+    regression_seeds: &[],
+    has_low_coverage: |_| false,
+    required_events: &[
         "failover",
         "same leader again",
         "last leader known",
@@ -544,21 +562,21 @@ const MEMBER: Kind = Kind {
 /// No timestamp or id is issued twice or out of order, and no setting or barrier is lost, over thousands of failovers.
 #[test]
 fn member_seeds_hold() {
-    MEMBER.hold(&[("failover", 2_000)]);
+    MEMBER.run_and_check(&[("failover", 2_000)]);
 }
 
-const LASTING: Kind = Kind {
+const LASTING: SeedKind = SeedKind {
     name: "lasting",
     settings: |seed| Settings {
-        lasting: true,
-        dangerous: lasting::dangerous(seed),
-        ..Settings::of_seed(seed)
+        long_fault: true,
+        fault_duration: long_faults::fault_duration(seed),
+        ..Settings::from_seed(seed)
     },
-    usual: 12,
+    seed_count: 12,
     // A false alarm: a store went away while a region had two voters.
-    kept: &[1_227_160],
-    is_thin: |summary| summary.checked.done < 1_000,
-    events: &[
+    regression_seeds: &[1_227_160],
+    has_low_coverage: |summary| summary.linearizability.done < 1_000,
+    required_events: &[
         "lasting: store away",
         "lasting: disk hangs",
         "lasting: connection broken",
@@ -572,24 +590,28 @@ const LASTING: Kind = Kind {
 /// During one long fault, unaffected requests are served and nothing grows without bound.
 #[test]
 fn lasting_seeds_hold() {
-    LASTING.hold(&[]);
+    LASTING.run_and_check(&[]);
 }
 
-const FULL_DISK: Kind = Kind {
+const FULL_DISK: SeedKind = SeedKind {
     name: "full-disk",
     settings: |seed| {
         let settings = match seed % 5 {
-            1 | 2 => Settings { lasting: true, dangerous: 90 * SECOND, ..Settings::of_seed(seed) },
-            3 => Settings { merges: true, ..Settings::of_seed(seed) },
-            4 => Settings { merges: true, governed: true, ..Settings::of_seed(seed) },
+            1 | 2 => Settings {
+                long_fault: true,
+                fault_duration: 90 * SECOND,
+                ..Settings::from_seed(seed)
+            },
+            3 => Settings { merges: true, ..Settings::from_seed(seed) },
+            4 => Settings { merges: true, scheduler_driven: true, ..Settings::from_seed(seed) },
             _ => (ETCD.settings)(seed),
         };
         Settings { full_disks: true, ..settings }
     },
-    usual: 20,
-    kept: &[],
-    is_thin: |_| false,
-    events: &[
+    seed_count: 20,
+    regression_seeds: &[],
+    has_low_coverage: |_| false,
+    required_events: &[
         "lasting: disk full",
         "lasting: disk exhausted",
         "write refused for full disks",
@@ -600,21 +622,21 @@ const FULL_DISK: Kind = Kind {
 /// A minority of full disks never stops writes, and their stores catch up once they have space.
 #[test]
 fn full_disk_seeds_hold() {
-    FULL_DISK.hold(&[]);
+    FULL_DISK.run_and_check(&[]);
 }
 
 #[test]
 fn a_seed_is_a_run() {
     let run = |seed| {
-        let short = Settings { dangerous: 20 * SECOND, ..Settings::of_seed(seed) };
+        let short = Settings { fault_duration: 20 * SECOND, ..Settings::from_seed(seed) };
         skerry_sim::run(short).unwrap_or_else(|failure| panic!("{failure}"))
     };
     let mut traces = Vec::new();
     for seed in 1_001..1_006 {
         let (first, second) = (run(seed), run(seed));
-        assert_eq!(first.trace, second.trace, "seed {seed} is not the same twice");
+        assert_eq!(first.trace_hash, second.trace_hash, "seed {seed} is not the same twice");
         assert_eq!((first.steps, first.counts), (second.steps, second.counts));
-        traces.push(first.trace);
+        traces.push(first.trace_hash);
     }
     traces.sort_unstable();
     traces.dedup();

@@ -39,7 +39,7 @@ impl Bug {
     fn planted_in(self, settings: Settings) -> Settings {
         match self {
             Store(bug) => Settings { planted: Some(bug), ..settings },
-            Scheduler(bug) => Settings { planted_above: Some(bug), ..settings },
+            Scheduler(bug) => Settings { planted_scheduler: Some(bug), ..settings },
             Backup(bug) => Settings { planted_backup: Some(bug), ..settings },
             Client(bug) => Settings { planted_client: Some(bug), ..settings },
             Etcd(bug) => Settings { planted_etcd: Some(bug), ..settings },

@@ -44,7 +44,7 @@ impl Watched {
 
 /// Runs a script between two rounds of writes. Neither watch may scan.
 fn without_scan(script: impl AsyncFn(&Lab, &mut Watched)) {
-    without_scan_in(Setup::of(3), script);
+    without_scan_in(Setup::new(3), script);
 }
 
 fn without_scan_in(setup: Setup, script: impl AsyncFn(&Lab, &mut Watched)) {
@@ -61,7 +61,7 @@ fn without_scan_in(setup: Setup, script: impl AsyncFn(&Lab, &mut Watched)) {
         script(&lab, &mut watched).await;
         watched.write("after").await;
         watched.must_deliver(KEYS.len()).await;
-        assert_eq!(watched.watches.each_ref().map(Watch::scans), [0, 0]);
+        assert_eq!(watched.watches.each_ref().map(Watch::scanned_pages), [0, 0]);
     });
 }
 
@@ -101,21 +101,24 @@ fn a_merge_of_idle_regions_causes_no_scan() {
 #[test]
 fn checkpoints_wake_no_region() {
     // A sleeping replica wakes by itself after some report intervals. The test must end before.
-    let mut setup = Setup::of(3);
+    let mut setup = Setup::new(3);
     setup.config.report_ticks = 200;
 
     without_scan_in(setup, async |lab, watched| {
         let sleeps = |region_id| {
-            lab.stores().all(|store| lab.status(store, region_id).is_some_and(|it| it.is_asleep))
+            lab.stores()
+                .all(|store| lab.status(store, region_id).is_some_and(|it| it.is_hibernating))
         };
         // A heartbeat that was overtaken wakes a follower at once, so the first sleep may not last.
-        lab.pause(10 * SECOND).await;
-        lab.until("all sleep", 10 * SECOND, |lab| lab.regions().iter().all(|it| sleeps(it.id)))
-            .await;
-        let wakings = lab.count_of("waking");
+        lab.sleep(10 * SECOND).await;
+        lab.wait_until("all sleep", 10 * SECOND, |lab| {
+            lab.regions().iter().all(|it| sleeps(it.id))
+        })
+        .await;
+        let wakings = lab.event_count("waking");
         for _ in 0..3 {
             watched.must_deliver(0).await;
         }
-        assert_eq!(lab.count_of("waking"), wakings);
+        assert_eq!(lab.event_count("waking"), wakings);
     });
 }

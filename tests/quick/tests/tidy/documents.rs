@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::{files, hold, root};
+use super::{assert_no_violations, files, root};
 
 const MAP: &str = "docs/from_tinykv_and_tikv.md";
 
@@ -24,7 +24,10 @@ fn documents_name_only_what_exists() {
             broken.push(format!("{} has {titles} titles", document.path));
         }
     }
-    hold("a path in backticks in a document exists, and a document has one title", broken);
+    assert_no_violations(
+        "a path in backticks in a document exists, and a document has one title",
+        broken,
+    );
 }
 
 /// Paths from the root of the repository, as documents write them: they begin with one of its folders.
@@ -75,7 +78,7 @@ fn links_between_documents_lead_somewhere() {
             }
         }
     }
-    hold("a link in a document leads to a file", broken);
+    assert_no_violations("a link in a document leads to a file", broken);
 }
 
 #[test]
@@ -84,7 +87,7 @@ fn every_page_is_on_the_site() {
     let is_missing = |page: &str| page != "SUMMARY.md" && !summary.contains(&format!("]({page})"));
     let paths = files(".md").into_iter().map(|document| document.path);
     let missing = paths.filter(|path| path.strip_prefix("docs/").is_some_and(is_missing));
-    hold("a page is listed in docs/SUMMARY.md", missing.collect());
+    assert_no_violations("a page is listed in docs/SUMMARY.md", missing.collect());
 }
 
 #[test]
@@ -97,7 +100,7 @@ fn items_are_defined_where_documents_say() {
             }
         }
     }
-    hold("an item is defined in the file that a document names with it", broken);
+    assert_no_violations("an item is defined in the file that a document names with it", broken);
 }
 
 #[test]
@@ -111,7 +114,7 @@ fn the_parts_of_tinykv_are_in_files_of_their_names() {
     let parts =
         ["Router", "RaftWorker", "StoreWorker", "SnapManager", "PeerStorage", "SchedulerClient"];
     let missing = parts.into_iter().filter(|part| !is_found(part));
-    hold(
+    assert_no_violations(
         &format!("{MAP} shows these in files of their names"),
         missing.map(String::from).collect(),
     );

@@ -3,20 +3,20 @@
 //! An invariant begins at `**Invariant` or `# Invariants`, and includes the lists that follow. It ends with
 //! "Asserted in `function`." or "Checked by `test`." Both may name several, and a test may be given by its file.
 
-use super::{Source, files, functions, hold};
+use super::{SourceFile, assert_no_violations, files, functions};
 
 const ASSERTED: &str = "Asserted in ";
 const CHECKED: &str = "Checked by ";
 
 #[test]
 fn every_invariant_names_its_check() {
-    hold(
+    assert_no_violations(
         "an invariant ends with \"Asserted in `function`.\" or \"Checked by `test`.\"",
         flaws(&files("")),
     );
 }
 
-fn flaws(all: &[Source]) -> Vec<String> {
+fn flaws(all: &[SourceFile]) -> Vec<String> {
     let mut broken = Vec::new();
     for file in all.iter().filter(|file| is_product(file)) {
         for text in invariants(&file.text) {
@@ -26,7 +26,7 @@ fn flaws(all: &[Source]) -> Vec<String> {
             }
             for sentence in sentences.into_iter().filter(|it| is_check(it)) {
                 for name in sentence.split('`').skip(1).step_by(2) {
-                    let exists = |other: &Source| match sentence.starts_with(ASSERTED) {
+                    let exists = |other: &SourceFile| match sentence.starts_with(ASSERTED) {
                         true => has_assertion(other, name, file),
                         false => has_test(other, name),
                     };
@@ -40,7 +40,7 @@ fn flaws(all: &[Source]) -> Vec<String> {
     broken
 }
 
-fn is_product(file: &Source) -> bool {
+fn is_product(file: &SourceFile) -> bool {
     file.path.ends_with(".rs") && file.path.contains("/src/") && !file.is_test()
 }
 
@@ -70,7 +70,7 @@ fn invariants(text: &str) -> Vec<String> {
 }
 
 /// Whether `file` has a function `name` that asserts. Without its type or module, it must be in the crate of `header`.
-fn has_assertion(file: &Source, name: &str, header: &Source) -> bool {
+fn has_assertion(file: &SourceFile, name: &str, header: &SourceFile) -> bool {
     let mut parts = name.rsplit("::");
     let name = parts.next().unwrap_or(name);
     let is_meant = match parts.next() {
@@ -82,7 +82,7 @@ fn has_assertion(file: &Source, name: &str, header: &Source) -> bool {
     }
     functions(file.code()).iter().filter(|it| it.1 == name).any(|&(first, _, length)| {
         let mut body =
-            file.statements().filter(|(line, _)| (first + 1..first + length).contains(line));
+            file.code_lines().filter(|(line, _)| (first + 1..first + length).contains(line));
         body.any(|(_, text)| {
             text.replace("debug_assert", "").contains("assert") || text.contains("panic!")
         })
@@ -90,7 +90,7 @@ fn has_assertion(file: &Source, name: &str, header: &Source) -> bool {
 }
 
 /// Whether `file` is the script or test file `name`, or has a test of that name.
-fn has_test(file: &Source, name: &str) -> bool {
+fn has_test(file: &SourceFile, name: &str) -> bool {
     if file.path == name || file.path.ends_with(&format!("/{name}")) {
         return !is_product(file);
     }
@@ -118,8 +118,8 @@ fn an_invariant_without_a_check_is_found() {
         ("**Invariant.** A. Checked by `strict` and `missing`.", 2),
     ] {
         let text = format!("//! {}\n{code}", header.replace('\n', "\n//! "));
-        let script = Source { path: "kv/src/scripts/golden".to_string(), text: String::new() };
-        let found = flaws(&[Source { path: "kv/src/a.rs".to_string(), text }, script]);
+        let script = SourceFile { path: "kv/src/scripts/golden".to_string(), text: String::new() };
+        let found = flaws(&[SourceFile { path: "kv/src/a.rs".to_string(), text }, script]);
         assert_eq!(found.len(), count, "{header}: {found:?}");
     }
 }

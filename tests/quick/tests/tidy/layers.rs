@@ -3,17 +3,20 @@
 
 use std::collections::BTreeMap;
 
-use super::{Source, hold, rust_files};
+use super::{SourceFile, assert_no_violations, rust_files};
 
 #[test]
 fn modules_keep_to_the_layers_of_their_crate() {
     let files = rust_files();
     let libraries = files.iter().filter(|it| it.path.ends_with("/src/lib.rs") && !it.is_test());
     let broken = libraries.flat_map(|library| violations(library, &files));
-    hold("a module uses only those before it in the table of its lib.rs", broken.collect());
+    assert_no_violations(
+        "a module uses only those before it in the table of its lib.rs",
+        broken.collect(),
+    );
 }
 
-fn violations(library: &Source, files: &[Source]) -> Vec<String> {
+fn violations(library: &SourceFile, files: &[SourceFile]) -> Vec<String> {
     let folder = library.path.trim_end_matches("lib.rs");
     let layers = layers(library);
     // An item that the root exports again belongs to the module that defines it.
@@ -35,7 +38,7 @@ fn violations(library: &Source, files: &[Source]) -> Vec<String> {
             }
             continue;
         };
-        let code = String::from_iter(file.statements().flat_map(|(_, line)| [line, "\n"]));
+        let code = String::from_iter(file.code_lines().flat_map(|(_, line)| [line, "\n"]));
         let code = code.replace(&"super::".repeat(path.len()), "crate::");
         for used in root_names(&code).into_iter().filter_map(|name| homes.get(name)) {
             if *used != path[0] && layers[used] >= *own {
@@ -47,7 +50,7 @@ fn violations(library: &Source, files: &[Source]) -> Vec<String> {
 }
 
 /// Returns the row of each module in the table.
-fn layers(library: &Source) -> BTreeMap<&str, usize> {
+fn layers(library: &SourceFile) -> BTreeMap<&str, usize> {
     let table = library.text.lines().skip_while(|line| !line.contains("| module |"));
     let cells = table.map_while(|line| line.split('|').nth(1)).enumerate();
     cells
@@ -81,7 +84,7 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
 #[test]
 fn a_use_of_a_higher_layer_is_found_however_it_is_spelled() {
     let source =
-        |path: &str, text: &str| Source { path: format!("a/src/{path}"), text: text.into() };
+        |path: &str, text: &str| SourceFile { path: format!("a/src/{path}"), text: text.into() };
     let library = source(
         "lib.rs",
         "//! | module |\n//! | `low`, `beside` |\n//! | `high` |\nmod low; mod beside; mod high;\npub use high::Item;",

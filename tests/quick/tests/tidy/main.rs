@@ -22,12 +22,12 @@ const FUNCTION_LINES_MAX: usize = 70;
 const COLUMNS_MAX: usize = 120;
 
 /// A tracked or new file of the repository, relative to its root, with its text.
-struct Source {
+struct SourceFile {
     path: String,
     text: String,
 }
 
-impl Source {
+impl SourceFile {
     fn is_test(&self) -> bool {
         ["tests/", "benches/"].iter().any(|folder| self.path.starts_with(folder))
             || self.path.contains("/tests/")
@@ -48,7 +48,7 @@ mod tests {",
     }
 
     /// Code without comment lines, for rules about what is named.
-    fn statements(&self) -> impl Iterator<Item = (usize, &str)> {
+    fn code_lines(&self) -> impl Iterator<Item = (usize, &str)> {
         let lines = self.code().lines().enumerate().map(|(index, line)| (index + 1, line));
         lines.filter(|(_, line)| !line.trim_start().starts_with("//"))
     }
@@ -59,7 +59,7 @@ fn root() -> PathBuf {
 }
 
 /// Lists the files that git tracks or would track: none without git, or outside a checkout.
-fn known_to_git() -> Vec<String> {
+fn git_files() -> Vec<String> {
     let listed = Command::new("git")
         .args(["ls-files", "--cached", "--others", "--exclude-standard"])
         .current_dir(root())
@@ -69,7 +69,7 @@ fn known_to_git() -> Vec<String> {
 }
 
 /// Lists the files below `folder`, which is empty or ends in a slash, without the folders that `.gitignore` names.
-fn on_disk(folder: &str) -> Vec<String> {
+fn files_on_disk(folder: &str) -> Vec<String> {
     let ignored: Vec<_> = include_str!("../../../../.gitignore").lines().chain([".git/"]).collect();
     let mut paths = Vec::new();
     for entry in fs::read_dir(root().join(folder)).expect("a readable folder").flatten() {
@@ -80,55 +80,57 @@ fn on_disk(folder: &str) -> Vec<String> {
         }
         let patterns = [format!("{name}/"), format!("/{folder}{name}/")];
         if !patterns.iter().any(|pattern| ignored.contains(&pattern.as_str())) {
-            paths.extend(on_disk(&format!("{folder}{name}/")));
+            paths.extend(files_on_disk(&format!("{folder}{name}/")));
         }
     }
     paths
 }
 
 /// Every file of the project with this ending.
-fn files(ending: &str) -> Vec<Source> {
+fn files(ending: &str) -> Vec<SourceFile> {
     // `make test` must pass in a source archive too. Git comes first, because it knows a developer's own ignore rules.
-    let mut listed = known_to_git();
+    let mut listed = git_files();
     if listed.is_empty() {
-        listed = on_disk("");
+        listed = files_on_disk("");
     }
     let mut sources = Vec::new();
     for path in listed.into_iter().filter(|path| path.ends_with(ending)) {
         // A file deleted but not yet committed is listed and not there.
         if let Ok(text) = fs::read_to_string(root().join(&path)) {
-            sources.push(Source { path, text });
+            sources.push(SourceFile { path, text });
         }
     }
     assert!(!sources.is_empty(), "no {ending} file was found");
     sources
 }
 
-fn rust_files() -> Vec<Source> {
+fn rust_files() -> Vec<SourceFile> {
     files(".rs")
 }
 
 /// Fails with all `broken` places at once.
-fn hold(rule: &str, broken: Vec<String>) {
+fn assert_no_violations(rule: &str, broken: Vec<String>) {
     assert!(broken.is_empty(), "{rule}:\n  {}", broken.join("\n  "));
 }
 
 #[test]
 fn the_same_files_are_found_without_git() {
-    let found = BTreeSet::from_iter(on_disk(""));
-    let missed = known_to_git()
-        .into_iter()
-        .filter(|path| root().join(path).is_file() && !found.contains(path));
-    hold("a file that git knows is found on disk", missed.collect());
+    let found = BTreeSet::from_iter(files_on_disk(""));
+    let missed =
+        git_files().into_iter().filter(|path| root().join(path).is_file() && !found.contains(path));
+    assert_no_violations("a file that git knows is found on disk", missed.collect());
     let made =
         found.into_iter().filter(|path| path.starts_with("target/") || path.starts_with(".git/"));
-    hold("what cargo and git made is left out", made.collect());
+    assert_no_violations("what cargo and git made is left out", made.collect());
 }
 
 #[test]
 fn every_file_says_what_it_is() {
     let without = rust_files().into_iter().filter(|file| !file.text.starts_with("//!"));
-    hold("a Rust file starts with a //! header", without.map(|file| file.path).collect());
+    assert_no_violations(
+        "a Rust file starts with a //! header",
+        without.map(|file| file.path).collect(),
+    );
 }
 
 #[test]
@@ -140,7 +142,10 @@ fn files_hold_one_concept() {
             broken.push(format!("{} has {lines} lines", file.path));
         }
     }
-    hold(&format!("a file has at most {FILE_LINES_MAX} lines without its tests"), broken);
+    assert_no_violations(
+        &format!("a file has at most {FILE_LINES_MAX} lines without its tests"),
+        broken,
+    );
 }
 
 #[test]
@@ -153,7 +158,7 @@ fn functions_fit_on_a_screen() {
             }
         }
     }
-    hold(&format!("a function has at most {FUNCTION_LINES_MAX} lines"), broken);
+    assert_no_violations(&format!("a function has at most {FUNCTION_LINES_MAX} lines"), broken);
 }
 
 /// (line, name, length) of each function: from its `fn` to the closing brace at the same indent, which is
@@ -198,7 +203,7 @@ fn lines_are_readable() {
             }
         }
     }
-    hold(&format!("a line has at most {COLUMNS_MAX} columns"), broken);
+    assert_no_violations(&format!("a line has at most {COLUMNS_MAX} columns"), broken);
 }
 
 #[test]
@@ -214,7 +219,7 @@ fn nothing_is_left_for_later_in_code() {
             }
         }
     }
-    hold("what is not built is in README's \"not yet\", not in a comment", broken);
+    assert_no_violations("what is not built is in README's \"not yet\", not in a comment", broken);
 }
 
 #[test]
@@ -252,11 +257,11 @@ fn every_file_is_reached_by_a_mod() {
             broken.push(file.path.clone());
         }
     }
-    hold("every Rust file belongs to a crate", broken);
+    assert_no_violations("every Rust file belongs to a crate", broken);
 }
 
 /// Folders that may speak to the network.
-const EDGE: [&str; 19] = [
+const NETWORK_PATHS: [&str; 19] = [
     "proto/src/grpc.rs",
     "security/",
     "kv/server/src/server/",
@@ -282,10 +287,12 @@ const EDGE: [&str; 19] = [
 fn only_the_edge_knows_the_wire() {
     let mut broken = Vec::new();
     for file in rust_files() {
-        if EDGE.iter().any(|edge| file.path.starts_with(edge)) || file.path.contains("/tests/") {
+        if NETWORK_PATHS.iter().any(|edge| file.path.starts_with(edge))
+            || file.path.contains("/tests/")
+        {
             continue;
         }
-        for (line, text) in file.statements() {
+        for (line, text) in file.code_lines() {
             for library in ["tokio", "tonic", "axum", "tower", "hyper"] {
                 if text.contains(&format!("{library}::")) {
                     // The generated code of proto, and the assembly that hands listeners and queues over.
@@ -300,7 +307,7 @@ fn only_the_edge_knows_the_wire() {
             }
         }
     }
-    hold("tokio, tonic and axum stay at the edge", broken);
+    assert_no_violations("tokio, tonic and axum stay at the edge", broken);
 }
 
 #[test]
@@ -318,7 +325,7 @@ fn every_dependency_has_its_reason() {
         .collect();
     assert!(names.len() > 10, "the table of dependencies was not understood: {names:?}");
     let missing = names.iter().filter(|name| !reasons.contains(&format!("| `{name}` |")));
-    hold(
+    assert_no_violations(
         "each dependency has a line in docs/decisions/dependencies.md",
         missing.map(|name| name.to_string()).collect(),
     );
@@ -331,7 +338,7 @@ fn every_dependency_has_its_reason() {
                     .any(|use_| file.text.contains(use_))
         })
     });
-    hold(
+    assert_no_violations(
         "each dependency of the workspace is used by a member",
         unused.map(|name| name.to_string()).collect(),
     );
@@ -348,7 +355,10 @@ fn actions_are_pinned_by_hash() {
             }
         }
     }
-    hold("a workflow names another's action by its commit, because a tag can be moved", broken);
+    assert_no_violations(
+        "a workflow names another's action by its commit, because a tag can be moved",
+        broken,
+    );
 }
 
 #[test]
@@ -367,7 +377,7 @@ fn the_fetched_rocksdb_is_the_one_whose_headers_are_compiled() {
 #[test]
 fn every_golden_script_is_reached_by_a_test() {
     let sources = rust_files();
-    let listed: Vec<Source> = files("");
+    let listed: Vec<SourceFile> = files("");
     let mut broken = Vec::new();
     let scripts = listed.iter().filter(|file| file.path.contains("/scripts/"));
     let folders: BTreeSet<&Path> =
@@ -381,7 +391,7 @@ fn every_golden_script_is_reached_by_a_test() {
             broken.push(folder.to_string());
         }
     }
-    hold("a golden script is run by a test", broken);
+    assert_no_violations("a golden script is run by a test", broken);
 }
 
 #[test]
@@ -392,7 +402,7 @@ fn every_planted_bug_is_looked_for() {
             .concat();
     let mut broken = Vec::new();
     for file in rust_files().iter().filter(|file| !file.is_test()) {
-        for ((line, text), (_, next)) in file.statements().zip(file.statements().skip(1)) {
+        for ((line, text), (_, next)) in file.code_lines().zip(file.code_lines().skip(1)) {
             let text = [text.trim(), next.trim()].join(" ");
             let site = text.strip_prefix("planted!(").map(str::trim_start);
             let bug = site.and_then(|rest| rest.split([' ', ',']).next());
@@ -401,13 +411,16 @@ fn every_planted_bug_is_looked_for() {
             }
         }
     }
-    hold("a planted bug has a row in tests/quick/tests/simulation/planted.rs", broken);
+    assert_no_violations(
+        "a planted bug has a row in tests/quick/tests/simulation/planted.rs",
+        broken,
+    );
 }
 
 #[test]
 fn the_rules_themselves_can_fail() {
     let text = "\n#[cfg(test)]\nmod tests;\nfn checked() {}".to_string();
-    assert!(Source { path: "kv/src/a.rs".to_string(), text }.code().contains("checked"));
+    assert!(SourceFile { path: "kv/src/a.rs".to_string(), text }.code().contains("checked"));
     let long = format!("fn scenario() {{\n{}}}\n", "    work();\n".repeat(FUNCTION_LINES_MAX));
     assert_eq!(functions(&long), vec![(1, "scenario".to_string(), FUNCTION_LINES_MAX + 2)]);
     assert_eq!(function_name("    pub(crate) async fn go<T>("), Some("go"));

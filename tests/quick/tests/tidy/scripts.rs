@@ -2,7 +2,7 @@
 //!
 //! The rule knows the usual mistakes by their spelling. The job `macos` of the workflow `verify` finds the others.
 
-use super::{Source, files, hold};
+use super::{SourceFile, assert_no_violations, files};
 
 /// Syntax of bash 4 and make 4, and options that only GNU's tools have.
 #[rustfmt::skip]
@@ -41,7 +41,7 @@ fn is_portable(line: &str) -> bool {
     !needs_linux || line.contains("# Linux only")
 }
 
-fn mistakes(Source { path, text }: &Source) -> Vec<String> {
+fn mistakes(SourceFile { path, text }: &SourceFile) -> Vec<String> {
     let is_shell = text.lines().next().is_some_and(|it| it.starts_with("#!") && it.ends_with("sh"));
     let is_for_linux = path.starts_with("packaging/") || text.contains("\n# Linux only");
     if is_for_linux || !(is_shell || path == "Makefile") {
@@ -58,7 +58,7 @@ fn mistakes(Source { path, text }: &Source) -> Vec<String> {
 
 #[test]
 fn scripts_need_only_what_macos_has() {
-    hold(
+    assert_no_violations(
         "a script runs on macOS, unless it or the line has the comment `# Linux only`",
         files("").iter().flat_map(mistakes).collect(),
     );
@@ -67,7 +67,7 @@ fn scripts_need_only_what_macos_has() {
 #[test]
 fn each_kind_of_mistake_is_found() {
     let count = |body: &str| {
-        mistakes(&Source { path: "a".into(), text: format!("#!/bin/bash\n{body}\n") }).len()
+        mistakes(&SourceFile { path: "a".into(), text: format!("#!/bin/bash\n{body}\n") }).len()
     };
     for body in ["a |& b", "a=$(realpath -m b)", "cp --parents a b", "echo \"${a[@]}\""] {
         assert_eq!(count(body), 1, "{body}");

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use super::{hold, root, rust_files};
+use super::{assert_no_violations, root, rust_files};
 
 /// Returns the patterns of a profile's filter, such as `gc::a_round` for `test(gc::a_round)`.
 fn patterns(profile: &str) -> Vec<String> {
@@ -34,7 +34,10 @@ fn every_test_is_in_a_tier() {
             }
         }
     }
-    hold("an ignored test is nightly, or in the profile `slow` of .config/nextest.toml", broken);
+    assert_no_violations(
+        "an ignored test is nightly, or in the profile `slow` of .config/nextest.toml",
+        broken,
+    );
 }
 
 #[test]
@@ -49,7 +52,7 @@ fn the_tiers_name_only_tests_that_exist() {
 
     let all = ["gate", "slow", "faults"].into_iter().flat_map(patterns);
     let missing = all.filter(|pattern| !exists(pattern));
-    hold("a test in .config/nextest.toml exists", missing.collect());
+    assert_no_violations("a test in .config/nextest.toml exists", missing.collect());
 }
 
 #[test]
@@ -61,7 +64,7 @@ fn the_gate_covers_every_subject() {
     let missing = subjects
         .map(|subject| format!("{subject}::"))
         .filter(|prefix| !gate.iter().any(|pattern| pattern.starts_with(prefix)));
-    hold(
+    assert_no_violations(
         "the profile `gate` of .config/nextest.toml has a test of each subject",
         missing.collect(),
     );

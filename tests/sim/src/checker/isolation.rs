@@ -50,7 +50,7 @@ pub struct Transaction {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Read {
     pub key: Bytes,
-    pub at: Ts,
+    pub read_ts: Ts,
     pub found: Option<Bytes>,
 }
 
@@ -60,12 +60,12 @@ pub struct Write {
     /// `None` for a delete.
     pub value: Option<Bytes>,
     /// No other transaction may commit the key in between: the start timestamp, or that of the pessimistic lock.
-    pub since: Ts,
+    pub held_since: Ts,
 }
 
 /// Statistics of a check, so that a test can assert that it covered enough.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Checked {
+pub struct CheckStats {
     /// Transactions that were committed.
     pub committed: usize,
     /// Those that were not.
@@ -79,11 +79,11 @@ pub enum Violation {
     /// A commit is not after its start.
     CommitBeforeStart(Box<Transaction>),
     /// Two transactions committed a key at one timestamp.
-    SameMoment(Bytes, Ts),
+    DuplicateCommitTs(Bytes, Ts),
     /// A transaction read a value that was never committed.
     DirtyRead(Box<Transaction>, Box<Read>),
     /// A transaction did not read the newest version, whose commit timestamp is given.
-    OtherVersion(Box<Transaction>, Box<Read>, Option<Ts>),
+    WrongVersion(Box<Transaction>, Box<Read>, Option<Ts>),
     /// The first transaction committed a key while the second held it.
     LostUpdate(Bytes, Box<Transaction>, Box<Transaction>),
     /// The second transaction began after the first had ended, but with a timestamp below its commit.
@@ -94,15 +94,15 @@ pub enum Violation {
 struct Version<'a> {
     value: &'a Option<Bytes>,
     since: Ts,
-    by: &'a Transaction,
+    writer: &'a Transaction,
 }
 
 /// The versions of a key by their commit timestamps.
 type Versions<'a> = BTreeMap<Ts, Version<'a>>;
 
 /// Checks all rules. Keys begin absent.
-pub fn check(history: &[Transaction]) -> Result<Checked, Violation> {
-    let mut checked = Checked::default();
+pub fn check(history: &[Transaction]) -> Result<CheckStats, Violation> {
+    let mut checked = CheckStats::default();
     let mut keys: BTreeMap<&Bytes, Versions<'_>> = BTreeMap::new();
     for transaction in history {
         let Some(commit_ts) = transaction.commit_ts else {
@@ -113,34 +113,34 @@ pub fn check(history: &[Transaction]) -> Result<Checked, Violation> {
         if commit_ts <= transaction.start_ts {
             return Err(Violation::CommitBeforeStart(transaction.into()));
         }
-        for Write { key, value, since } in &transaction.writes {
-            let version = Version { value, since: *since, by: transaction };
+        for Write { key, value, held_since } in &transaction.writes {
+            let version = Version { value, since: *held_since, writer: transaction };
             if keys.entry(key).or_default().insert(commit_ts, version).is_some() {
-                return Err(Violation::SameMoment(key.clone(), commit_ts));
+                return Err(Violation::DuplicateCommitTs(key.clone(), commit_ts));
             }
         }
     }
     for (key, versions) in &keys {
-        no_writers_overlap(key, versions)?;
+        check_no_overlapping_writers(key, versions)?;
     }
     let none = Versions::new();
     for transaction in history {
         for read in &transaction.reads {
             checked.reads += 1;
-            is_newest(keys.get(&read.key).unwrap_or(&none), transaction, read)?;
+            check_read_is_newest(keys.get(&read.key).unwrap_or(&none), transaction, read)?;
         }
     }
-    time_is_respected(history)?;
+    check_real_time_order(history)?;
     Ok(checked)
 }
 
-fn no_writers_overlap(key: &Bytes, versions: &Versions<'_>) -> Result<(), Violation> {
+fn check_no_overlapping_writers(key: &Bytes, versions: &Versions<'_>) -> Result<(), Violation> {
     let mut before: Option<(&Ts, &Version<'_>)> = None;
     for (commit_ts, version) in versions {
         if let Some((earlier, first)) = before
             && *earlier > version.since
         {
-            let (first, second) = (first.by.clone(), version.by.clone());
+            let (first, second) = (first.writer.clone(), version.writer.clone());
             return Err(Violation::LostUpdate(key.clone(), first.into(), second.into()));
         }
         before = Some((commit_ts, version));
@@ -148,12 +148,12 @@ fn no_writers_overlap(key: &Bytes, versions: &Versions<'_>) -> Result<(), Violat
     Ok(())
 }
 
-fn is_newest(
+fn check_read_is_newest(
     versions: &Versions<'_>,
     transaction: &Transaction,
     read: &Read,
 ) -> Result<(), Violation> {
-    let newest = versions.range(..=read.at).next_back();
+    let newest = versions.range(..=read.read_ts).next_back();
     let value = newest.and_then(|(_, version)| version.value.as_ref());
     if value == read.found.as_ref() {
         return Ok(());
@@ -164,11 +164,11 @@ fn is_newest(
         return Err(Violation::DirtyRead(transaction.into(), Box::new(read.clone())));
     }
     let newest = newest.map(|(commit_ts, _)| *commit_ts);
-    Err(Violation::OtherVersion(transaction.into(), Box::new(read.clone()), newest))
+    Err(Violation::WrongVersion(transaction.into(), Box::new(read.clone()), newest))
 }
 
 /// Checks that each start timestamp is at or above the commits of all transactions that had already ended.
-fn time_is_respected(history: &[Transaction]) -> Result<(), Violation> {
+fn check_real_time_order(history: &[Transaction]) -> Result<(), Violation> {
     let mut by_end: Vec<&Transaction> = history
         .iter()
         .filter(|transaction| transaction.ended != u64::MAX && transaction.commit_ts.is_some())
@@ -206,13 +206,13 @@ impl fmt::Display for Violation {
             Violation::CommitBeforeStart(it) => {
                 write!(formatter, "it commits before it begins: {it}")
             }
-            Violation::SameMoment(key, ts) => {
-                write!(formatter, "two commit {} at {ts}", shown(Some(key)))
+            Violation::DuplicateCommitTs(key, ts) => {
+                write!(formatter, "two commit {} at {ts}", format_value(Some(key)))
             }
             Violation::DirtyRead(it, read) => {
                 write!(formatter, "dirty read: {read} was never committed\n  {it}")
             }
-            Violation::OtherVersion(it, read, newest) => {
+            Violation::WrongVersion(it, read, newest) => {
                 write!(formatter, "not a snapshot: {read}, the newest there is ")?;
                 match newest {
                     None => formatter.write_str("none")?,
@@ -221,7 +221,11 @@ impl fmt::Display for Violation {
                 write!(formatter, "\n  {it}")
             }
             Violation::LostUpdate(key, first, second) => {
-                write!(formatter, "lost update of {}\n  {first}\n  {second}", shown(Some(key)))
+                write!(
+                    formatter,
+                    "lost update of {}\n  {first}\n  {second}",
+                    format_value(Some(key))
+                )
             }
             Violation::StaleSnapshot(first, second) => {
                 write!(formatter, "stale snapshot\n  {first}\n  {second}")
@@ -241,9 +245,9 @@ impl fmt::Display for Transaction {
         for read in &self.reads {
             write!(formatter, " reads {read};")?;
         }
-        for Write { key, value, since } in &self.writes {
-            let (key, value) = (shown(Some(key)), shown(value.as_ref()));
-            write!(formatter, " writes {key} = {value}, its own since {since};")?;
+        for Write { key, value, held_since } in &self.writes {
+            let (key, value) = (format_value(Some(key)), format_value(value.as_ref()));
+            write!(formatter, " writes {key} = {value}, its own since {held_since};")?;
         }
         Ok(())
     }
@@ -251,13 +255,13 @@ impl fmt::Display for Transaction {
 
 impl fmt::Display for Read {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (key, found) = (shown(Some(&self.key)), shown(self.found.as_ref()));
-        write!(formatter, "{key} at {} -> {found}", self.at)
+        let (key, found) = (format_value(Some(&self.key)), format_value(self.found.as_ref()));
+        write!(formatter, "{key} at {} -> {found}", self.read_ts)
     }
 }
 
 /// Formats a key or value, shortened if it is long.
-fn shown(value: Option<&Bytes>) -> String {
+fn format_value(value: Option<&Bytes>) -> String {
     let Some(value) = value else { return "nothing".to_string() };
     let (part, rest) = value.split_at(value.len().min(40));
     let more = if rest.is_empty() { "" } else { "..." };

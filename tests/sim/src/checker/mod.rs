@@ -41,7 +41,7 @@ pub enum Action {
 
 /// How an operation ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ending {
+pub enum OperationResult {
     /// A write happened.
     Written,
     /// A read, or a compare-and-set, found this. The latter swapped if it is what was expected.
@@ -61,7 +61,7 @@ pub struct Operation {
     pub began: u64,
     /// When it ended; without meaning if the ending is unknown.
     pub ended: u64,
-    pub ending: Ending,
+    pub result: OperationResult,
 }
 
 /// Names an operation of a [`History`] until it ends.
@@ -76,7 +76,7 @@ pub struct History {
 
 /// Statistics of a check, so that a test can assert that it covered enough.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Checked {
+pub struct CheckStats {
     /// Keys with at least one operation.
     pub keys: usize,
     /// Operations that were done.
@@ -98,18 +98,23 @@ pub struct Violation {
 impl History {
     /// Notes that an operation begins. Until it is ended its outcome is unknown.
     pub fn begin(&mut self, client: usize, key: Bytes, action: Action, now: u64) -> OperationId {
-        let operation =
-            Operation { client, action, began: now, ended: u64::MAX, ending: Ending::Unknown };
+        let operation = Operation {
+            client,
+            action,
+            began: now,
+            ended: u64::MAX,
+            result: OperationResult::Unknown,
+        };
         self.operations.push((key, operation));
         OperationId(self.operations.len() - 1)
     }
 
     /// Records an operation's outcome.
-    pub fn end(&mut self, id: OperationId, ending: Ending, now: u64) {
+    pub fn end(&mut self, id: OperationId, ending: OperationResult, now: u64) {
         let (_, operation) = &mut self.operations[id.0];
-        assert_eq!(operation.ending, Ending::Unknown, "{operation} ends a second time");
+        assert_eq!(operation.result, OperationResult::Unknown, "{operation} ends a second time");
         assert!(now >= operation.began, "{operation} ends before it began");
-        operation.ending = ending;
+        operation.result = ending;
         operation.ended = now;
     }
 
@@ -128,15 +133,15 @@ impl History {
     }
 
     /// Checks that each key's history is linearizable. All keys begin absent.
-    pub fn check(&self) -> Result<Checked, Violation> {
+    pub fn check(&self) -> Result<CheckStats, Violation> {
         let mut by_key: BTreeMap<&Bytes, Vec<&Operation>> = BTreeMap::new();
-        let mut checked = Checked::default();
+        let mut checked = CheckStats::default();
         for (key, operation) in &self.operations {
             by_key.entry(key).or_default().push(operation);
-            match operation.ending {
-                Ending::Refused => checked.refused += 1,
-                Ending::Unknown => checked.unknown += 1,
-                Ending::Written | Ending::Found(_) => checked.done += 1,
+            match operation.result {
+                OperationResult::Refused => checked.refused += 1,
+                OperationResult::Unknown => checked.unknown += 1,
+                OperationResult::Written | OperationResult::Found(_) => checked.done += 1,
             }
         }
         checked.keys = by_key.len();
@@ -150,16 +155,16 @@ impl History {
 
 impl Operation {
     fn is_done(&self) -> bool {
-        matches!(self.ending, Ending::Written | Ending::Found(_))
+        matches!(self.result, OperationResult::Written | OperationResult::Found(_))
     }
 
     /// Returns the key's value after the operation, if it writes. An unknown outcome counts as done.
-    fn writes(&self) -> Option<Option<&Bytes>> {
-        match (&self.action, &self.ending) {
+    fn written_value(&self) -> Option<Option<&Bytes>> {
+        match (&self.action, &self.result) {
             (Action::Get, _) => None,
             (Action::Put(value), _) => Some(Some(value)),
             (Action::Delete, _) => Some(None),
-            (Action::CompareAndSet { expected, new }, Ending::Found(found)) => {
+            (Action::CompareAndSet { expected, new }, OperationResult::Found(found)) => {
                 (expected == found).then_some(Some(new))
             }
             (Action::CompareAndSet { new, .. }, _) => Some(Some(new)),
@@ -167,9 +172,9 @@ impl Operation {
     }
 
     /// Returns the value that the key must have before the operation, if that matters.
-    fn needs(&self) -> Option<Option<&Bytes>> {
-        match (&self.action, &self.ending) {
-            (_, Ending::Found(found)) => Some(found.as_ref()),
+    fn required_value(&self) -> Option<Option<&Bytes>> {
+        match (&self.action, &self.result) {
+            (_, OperationResult::Found(found)) => Some(found.as_ref()),
             (Action::CompareAndSet { expected, .. }, _) => Some(expected.as_ref()),
             _ => None,
         }
@@ -186,30 +191,32 @@ impl fmt::Display for Operation {
         write!(formatter, "client {}: ", self.client)?;
         match &self.action {
             Action::Get => formatter.write_str("get")?,
-            Action::Put(value) => write!(formatter, "put {}", shown(Some(value)))?,
+            Action::Put(value) => write!(formatter, "put {}", format_value(Some(value)))?,
             Action::Delete => formatter.write_str("delete")?,
             Action::CompareAndSet { expected, new } => {
-                let (expected, new) = (shown(expected.as_ref()), shown(Some(new)));
+                let (expected, new) = (format_value(expected.as_ref()), format_value(Some(new)));
                 write!(formatter, "set {expected} to {new}")?;
             }
         }
-        match &self.ending {
-            Ending::Written => Ok(()),
-            Ending::Found(found) => write!(formatter, " -> {}", shown(found.as_ref())),
-            Ending::Refused => formatter.write_str(" -> refused"),
-            Ending::Unknown => formatter.write_str(" -> unknown"),
+        match &self.result {
+            OperationResult::Written => Ok(()),
+            OperationResult::Found(found) => {
+                write!(formatter, " -> {}", format_value(found.as_ref()))
+            }
+            OperationResult::Refused => formatter.write_str(" -> refused"),
+            OperationResult::Unknown => formatter.write_str(" -> unknown"),
         }
     }
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let key = shown(Some(&self.key));
+        let key = format_value(Some(&self.key));
         write!(formatter, "the history of key {key} has no order\n{}", self.explanation)
     }
 }
 
 /// Formats a value for a message.
-fn shown(value: Option<&Bytes>) -> String {
+fn format_value(value: Option<&Bytes>) -> String {
     value.map_or("nothing".to_string(), |value| format!("\"{}\"", value.escape_ascii()))
 }

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::{Ending, Operation, shown};
+use super::{Operation, OperationResult, format_value};
 
 /// How many operations of the longest order a failure shows.
 const EXPLANATION_LINES: usize = 8;
@@ -38,12 +38,12 @@ struct Position {
     /// All steps below this one are ordered.
     base: usize,
     /// A bit set of the ordered steps from `base` on, without trailing zeros.
-    beyond: Vec<u64>,
+    ordered: Vec<u64>,
     /// A bit set of the ordered steps of unknown outcome, without trailing zeros.
-    used: Vec<u64>,
+    ordered_unknown: Vec<u64>,
     value: Value,
     /// The last step was of unknown outcome: the next one must need what it wrote.
-    is_owed: bool,
+    must_observe_value: bool,
 }
 
 struct Search<'a> {
@@ -55,40 +55,40 @@ struct Search<'a> {
 
 /// Which step of a [`Search`].
 #[derive(Clone, Copy)]
-enum Which {
+enum StepId {
     Done(usize),
     Unknown(usize),
 }
 
 /// A position to backtrack to, with its untried choices.
-struct Fork {
+struct ChoicePoint {
     position: Position,
-    choices: Vec<Which>,
+    choices: Vec<StepId>,
     /// How long the order was.
     length: usize,
 }
 
 /// The longest order found, for the failure message.
-struct Longest {
+struct LongestOrder {
     length: usize,
     /// Its last steps.
-    end: Vec<Which>,
+    end: Vec<StepId>,
     position: Position,
 }
 
-impl Longest {
-    fn of(order: &[Which], position: Position) -> Longest {
+impl LongestOrder {
+    fn new(order: &[StepId], position: Position) -> LongestOrder {
         let end = order[order.len().saturating_sub(EXPLANATION_LINES)..].to_vec();
-        Longest { length: order.len(), end, position }
+        LongestOrder { length: order.len(), end, position }
     }
 }
 
 /// Succeeds if there is an order, and otherwise returns an explanation.
 pub(super) fn find_order(operations: &[&Operation]) -> Result<(), String> {
-    let search = Search::over(operations);
+    let search = Search::new(operations);
     let mut seen = BTreeSet::new();
-    let mut order: Vec<Which> = Vec::new();
-    let mut longest = Longest::of(&order, Position::start());
+    let mut order: Vec<StepId> = Vec::new();
+    let mut longest = LongestOrder::new(&order, Position::start());
     let mut forks = Vec::new();
     let mut position = Position::start();
     loop {
@@ -97,24 +97,27 @@ pub(super) fn find_order(operations: &[&Operation]) -> Result<(), String> {
             return Ok(());
         }
         if order.len() > longest.length {
-            longest = Longest::of(&order, position.clone());
+            longest = LongestOrder::new(&order, position.clone());
         }
         // A position that was visited before is a dead end (observation 1).
         let choices = match seen.insert(position.clone()) {
             true => search.choices(&position),
             false => Vec::new(),
         };
-        forks.push(Fork { position, choices, length: order.len() });
+        forks.push(ChoicePoint { position, choices, length: order.len() });
         let Some((next, which)) = next_choice(&mut forks, &mut order) else {
             return Err(search.explanation(&longest));
         };
-        position = search.after(next, which);
+        position = search.apply(next, which);
         order.push(which);
     }
 }
 
 /// Backtracks to the latest untried choice, and returns it with its position.
-fn next_choice(forks: &mut Vec<Fork>, order: &mut Vec<Which>) -> Option<(Position, Which)> {
+fn next_choice(
+    forks: &mut Vec<ChoicePoint>,
+    order: &mut Vec<StepId>,
+) -> Option<(Position, StepId)> {
     while let Some(fork) = forks.last_mut() {
         if let Some(which) = fork.choices.pop() {
             order.truncate(fork.length);
@@ -126,7 +129,7 @@ fn next_choice(forks: &mut Vec<Fork>, order: &mut Vec<Which>) -> Option<(Positio
 }
 
 impl<'a> Search<'a> {
-    fn over(operations: &[&'a Operation]) -> Search<'a> {
+    fn new(operations: &[&'a Operation]) -> Search<'a> {
         let mut numbers: BTreeMap<Option<&Bytes>, Value> = BTreeMap::from([(None, 0)]);
         let mut number = |value: Option<&'a Bytes>| {
             let next = Value::try_from(numbers.len()).expect("fewer values than operations");
@@ -138,13 +141,13 @@ impl<'a> Search<'a> {
                 operation,
                 began: operation.began,
                 ended: operation.ended,
-                needs: operation.needs().map(&mut number),
-                writes: operation.writes().map(&mut number),
+                needs: operation.required_value().map(&mut number),
+                writes: operation.written_value().map(&mut number),
             };
-            match operation.ending {
-                Ending::Written | Ending::Found(_) => search.done.push(step),
-                Ending::Unknown if step.writes.is_some() => search.unknown.push(step),
-                Ending::Unknown | Ending::Refused => {}
+            match operation.result {
+                OperationResult::Written | OperationResult::Found(_) => search.done.push(step),
+                OperationResult::Unknown if step.writes.is_some() => search.unknown.push(step),
+                OperationResult::Unknown | OperationResult::Refused => {}
             }
         }
         search.done.sort_by_key(|step| step.began);
@@ -167,7 +170,7 @@ impl<'a> Search<'a> {
     }
 
     /// Returns the done steps that may be next, and the earliest end of any unordered step, by which they had begun.
-    fn callable(&self, position: &Position) -> (Vec<usize>, u64) {
+    fn candidates(&self, position: &Position) -> (Vec<usize>, u64) {
         let mut callable = Vec::new();
         let mut deadline = u64::MAX;
         for (index, step) in self.done.iter().enumerate().skip(position.base) {
@@ -184,9 +187,9 @@ impl<'a> Search<'a> {
     }
 
     /// Observation 2.
-    fn take_all_reads(&self, position: &mut Position, order: &mut Vec<Which>) {
+    fn take_all_reads(&self, position: &mut Position, order: &mut Vec<StepId>) {
         loop {
-            let (callable, _) = self.callable(position);
+            let (callable, _) = self.candidates(position);
             let fits = |index: &usize| {
                 let step = &self.done[*index];
                 step.writes.is_none_or(|value| step.needs == Some(value))
@@ -198,21 +201,21 @@ impl<'a> Search<'a> {
             }
             for index in reads {
                 position.order_done(index);
-                position.is_owed = false;
-                order.push(Which::Done(index));
+                position.must_observe_value = false;
+                order.push(StepId::Done(index));
             }
             position.advance(self.done.len());
         }
     }
 
     /// Steps that change the key and may be next; the most promising last.
-    fn choices(&self, position: &Position) -> Vec<Which> {
-        let (callable, deadline) = self.callable(position);
+    fn choices(&self, position: &Position) -> Vec<StepId> {
+        let (callable, deadline) = self.candidates(position);
         let fits = |step: &Step<'_>| {
             step.writes.is_some()
                 && match step.needs {
                     Some(needed) => needed == position.value,
-                    None => !position.is_owed,
+                    None => !position.must_observe_value,
                 }
         };
         let mut choices = Vec::new();
@@ -223,38 +226,38 @@ impl<'a> Search<'a> {
             let is_free = has_begun && is_change && !position.is_used(index);
             // `tried` admits only the first of identical operations (observation 4).
             if is_free && fits(step) && tried.insert((step.needs, step.writes)) {
-                choices.push(Which::Unknown(index));
+                choices.push(StepId::Unknown(index));
             }
         }
         let done = callable.into_iter().filter(|index| fits(&self.done[*index]));
-        choices.extend(done.map(Which::Done).rev());
+        choices.extend(done.map(StepId::Done).rev());
         choices
     }
 
-    fn step(&self, which: Which) -> &Step<'a> {
+    fn step(&self, which: StepId) -> &Step<'a> {
         match which {
-            Which::Done(index) => &self.done[index],
-            Which::Unknown(index) => &self.unknown[index],
+            StepId::Done(index) => &self.done[index],
+            StepId::Unknown(index) => &self.unknown[index],
         }
     }
 
-    fn after(&self, mut position: Position, which: Which) -> Position {
+    fn apply(&self, mut position: Position, which: StepId) -> Position {
         if let Some(value) = self.step(which).writes {
             position.value = value;
         }
-        position.is_owed = matches!(which, Which::Unknown(_));
+        position.must_observe_value = matches!(which, StepId::Unknown(_));
         match which {
-            Which::Done(index) => {
+            StepId::Done(index) => {
                 position.order_done(index);
                 position.advance(self.done.len());
             }
-            Which::Unknown(index) => set(&mut position.used, index),
+            StepId::Unknown(index) => set(&mut position.ordered_unknown, index),
         }
         position
     }
 
     /// Describes the end of the longest order and the steps that cannot follow it.
-    fn explanation(&self, longest: &Longest) -> String {
+    fn explanation(&self, longest: &LongestOrder) -> String {
         let position = &longest.position;
         let mut lines = Vec::new();
         let hidden = longest.length - longest.end.len();
@@ -267,10 +270,13 @@ impl<'a> Search<'a> {
         let steps = self.done.iter().chain(&self.unknown);
         let holder = steps
             .filter(|step| step.writes == Some(position.value))
-            .find_map(|step| step.operation.writes())
+            .find_map(|step| step.operation.written_value())
             .flatten();
-        lines.push(format!("then the key holds {}, and none of these can be next:", shown(holder)));
-        let (callable, _) = self.callable(position);
+        lines.push(format!(
+            "then the key holds {}, and none of these can be next:",
+            format_value(holder)
+        ));
+        let (callable, _) = self.candidates(position);
         for index in callable {
             let step = &self.done[index];
             let written = |other: &Step<'_>| other.writes.is_some() && other.writes == step.needs;
@@ -286,32 +292,38 @@ impl<'a> Search<'a> {
 impl Position {
     /// Nothing is ordered and the key is absent.
     fn start() -> Position {
-        Position { base: 0, beyond: Vec::new(), used: Vec::new(), value: 0, is_owed: false }
+        Position {
+            base: 0,
+            ordered: Vec::new(),
+            ordered_unknown: Vec::new(),
+            value: 0,
+            must_observe_value: false,
+        }
     }
 
     fn is_ordered(&self, index: usize) -> bool {
-        index < self.base || contains(&self.beyond, index - self.base)
+        index < self.base || contains(&self.ordered, index - self.base)
     }
 
     fn is_used(&self, index: usize) -> bool {
-        contains(&self.used, index)
+        contains(&self.ordered_unknown, index)
     }
 
     fn order_done(&mut self, index: usize) {
-        set(&mut self.beyond, index - self.base);
+        set(&mut self.ordered, index - self.base);
     }
 
     /// Moves the base past the leading ordered steps, whole words at a time, so that equal positions compare equal.
     fn advance(&mut self, steps: usize) {
-        while self.beyond.first() == Some(&u64::MAX) {
-            self.beyond.remove(0);
+        while self.ordered.first() == Some(&u64::MAX) {
+            self.ordered.remove(0);
             self.base += 64;
         }
         let rest = steps - self.base;
-        let is_complete = rest < 64 && self.beyond.first() == Some(&((1 << rest) - 1));
+        let is_complete = rest < 64 && self.ordered.first() == Some(&((1 << rest) - 1));
         if rest == 0 || is_complete {
             self.base = steps;
-            self.beyond.clear();
+            self.ordered.clear();
         }
     }
 }

@@ -12,22 +12,22 @@ fn put(value: &str) -> Action {
     Action::Put(bytes(value))
 }
 
-fn found(value: &str) -> Ending {
-    Ending::Found(Some(bytes(value)))
+fn found(value: &str) -> OperationResult {
+    OperationResult::Found(Some(bytes(value)))
 }
 
-const NOTHING: Ending = Ending::Found(None);
+const NOTHING: OperationResult = OperationResult::Found(None);
 
 fn set(expected: Option<&str>, new: &str) -> Action {
     Action::CompareAndSet { expected: expected.map(bytes), new: bytes(new) }
 }
 
 /// A history of one key out of (began, ended, action, ending); every operation has a client of its own.
-fn history(operations: &[(u64, u64, Action, Ending)]) -> History {
+fn history(operations: &[(u64, u64, Action, OperationResult)]) -> History {
     let mut history = History::default();
     for (client, (began, ended, action, ending)) in operations.iter().enumerate() {
         let id = history.begin(client, bytes("k"), action.clone(), *began);
-        if *ending != Ending::Unknown {
+        if *ending != OperationResult::Unknown {
             history.end(id, ending.clone(), *ended);
         }
     }
@@ -35,17 +35,17 @@ fn history(operations: &[(u64, u64, Action, Ending)]) -> History {
 }
 
 #[track_caller]
-fn good(operations: &[(u64, u64, Action, Ending)]) {
+fn good(operations: &[(u64, u64, Action, OperationResult)]) {
     history(operations).check().unwrap_or_else(|violation| panic!("{violation}"));
 }
 
 #[track_caller]
-fn bad(operations: &[(u64, u64, Action, Ending)], explanation: &str) {
+fn bad(operations: &[(u64, u64, Action, OperationResult)], explanation: &str) {
     let violation = history(operations).check().expect_err("a bad history");
     assert_eq!(violation.explanation.trim(), explanation.trim());
 }
 
-const WRITTEN: Ending = Ending::Written;
+const WRITTEN: OperationResult = OperationResult::Written;
 
 #[test]
 fn one_after_the_other() {
@@ -123,7 +123,7 @@ then the key holds "a", and none of these can be next:
 #[test]
 fn an_unknown_write_may_show_late_or_never() {
     let beginning = [
-        (1, 0, put("late"), Ending::Unknown),
+        (1, 0, put("late"), OperationResult::Unknown),
         (3, 4, put("a"), WRITTEN),
         (5, 6, put("b"), WRITTEN),
     ];
@@ -146,7 +146,7 @@ then the key holds "b", and none of these can be next:
   9..10 client 4: get -> "late""#;
     bad(
         &[
-            (1, 0, put("late"), Ending::Unknown),
+            (1, 0, put("late"), OperationResult::Unknown),
             (3, 4, put("a"), WRITTEN),
             (5, 6, Action::Get, found("late")),
             (7, 8, put("b"), WRITTEN),
@@ -161,16 +161,22 @@ fn an_unknown_write_does_not_happen_before_it_began() {
     let explanation = r#"
 then the key holds nothing, and none of these can be next:
   1..2 client 0: get -> "early""#;
-    bad(&[(1, 2, Action::Get, found("early")), (3, 0, put("early"), Ending::Unknown)], explanation);
+    bad(
+        &[(1, 2, Action::Get, found("early")), (3, 0, put("early"), OperationResult::Unknown)],
+        explanation,
+    );
 }
 
 #[test]
 fn a_refused_write_leaves_no_trace() {
-    good(&[(1, 2, put("no"), Ending::Refused), (3, 4, Action::Get, NOTHING)]);
+    good(&[(1, 2, put("no"), OperationResult::Refused), (3, 4, Action::Get, NOTHING)]);
     let explanation = r#"
 then the key holds nothing, and none of these can be next:
   3..4 client 1: get -> "no", which no client wrote"#;
-    bad(&[(1, 2, put("no"), Ending::Refused), (3, 4, Action::Get, found("no"))], explanation);
+    bad(
+        &[(1, 2, put("no"), OperationResult::Refused), (3, 4, Action::Get, found("no"))],
+        explanation,
+    );
 }
 
 #[test]
@@ -226,15 +232,15 @@ then the key holds "a", and none of these can be next:
 #[test]
 fn unknown_operations_may_build_on_each_other() {
     good(&[
-        (1, 0, put("a"), Ending::Unknown),
-        (2, 0, set(Some("a"), "b"), Ending::Unknown),
-        (3, 0, set(Some("b"), "c"), Ending::Unknown),
+        (1, 0, put("a"), OperationResult::Unknown),
+        (2, 0, set(Some("a"), "b"), OperationResult::Unknown),
+        (3, 0, set(Some("b"), "c"), OperationResult::Unknown),
         (4, 5, Action::Get, found("c")),
     ]);
     // Without the middle one there is no way.
     let violation = history(&[
-        (1, 0, put("a"), Ending::Unknown),
-        (3, 0, set(Some("b"), "c"), Ending::Unknown),
+        (1, 0, put("a"), OperationResult::Unknown),
+        (3, 0, set(Some("b"), "c"), OperationResult::Unknown),
         (4, 5, Action::Get, found("c")),
     ]);
     assert!(violation.check().is_err());
@@ -246,15 +252,15 @@ fn keys_do_not_disturb_each_other() {
     for (began, key) in ["k", "l"].into_iter().enumerate() {
         let began = began as u64;
         let id = history.begin(0, bytes(key), put(key), began);
-        history.end(id, Ending::Written, began + 10);
+        history.end(id, OperationResult::Written, began + 10);
         let id = history.begin(1, bytes(key), Action::Get, began + 11);
         history.end(id, found(key), began + 12);
     }
     let refused = history.begin(2, bytes("m"), put("x"), 30);
-    history.end(refused, Ending::Refused, 31);
+    history.end(refused, OperationResult::Refused, 31);
     history.begin(3, bytes("m"), put("y"), 30);
     let checked = history.check().expect("both keys are fine");
-    assert_eq!(checked, Checked { keys: 3, done: 4, unknown: 1, refused: 1 });
+    assert_eq!(checked, CheckStats { keys: 3, done: 4, unknown: 1, refused: 1 });
 }
 
 /// Eight clients at once on one key, a tenth of the outcomes unknown: the order is found without trying
@@ -290,8 +296,8 @@ fn long_history(operations: usize) -> History {
         };
         let id = history.begin(client, bytes("k"), action.clone(), moment);
         let ending = match action {
-            Action::Get => Ending::Found(value.clone()),
-            _ => Ending::Written,
+            Action::Get => OperationResult::Found(value.clone()),
+            _ => OperationResult::Written,
         };
         if !is_lost {
             match action {
@@ -313,18 +319,18 @@ fn long_history(operations: usize) -> History {
 
 /// Tries every order of every choice of the operations that may have happened.
 fn has_order(operations: &[&Operation], value: Option<&Bytes>) -> bool {
-    if operations.iter().all(|operation| operation.ending == Ending::Unknown) {
+    if operations.iter().all(|operation| operation.result == OperationResult::Unknown) {
         return true;
     }
     operations.iter().enumerate().any(|(index, operation)| {
         let others: Vec<_> =
             operations.iter().enumerate().filter(|(at, _)| *at != index).map(|(_, o)| *o).collect();
         let must_wait = others.iter().any(|other| other.is_done() && other.ended < operation.began);
-        let fits = operation.needs().is_none_or(|needed| needed == value);
-        let after = operation.writes().unwrap_or(value);
+        let fits = operation.required_value().is_none_or(|needed| needed == value);
+        let after = operation.written_value().unwrap_or(value);
         // Besides happening now, an operation of unknown outcome may never happen.
         (!must_wait && fits && has_order(&others, after))
-            || (operation.ending == Ending::Unknown && has_order(&others, value))
+            || (operation.result == OperationResult::Unknown && has_order(&others, value))
     })
 }
 
@@ -338,14 +344,14 @@ fn any_operation() -> impl Strategy<Value = Operation> {
     ];
     let times = (0..12_u64, 1..6_u64);
     (action, times, value(), 0..10).prop_map(|(action, (began, length), seen, luck)| {
-        let ending = match &action {
-            _ if luck < 2 => Ending::Unknown,
-            _ if luck < 3 => Ending::Refused,
-            Action::Get | Action::CompareAndSet { .. } => Ending::Found(seen.map(bytes)),
-            Action::Put(_) | Action::Delete => Ending::Written,
+        let result = match &action {
+            _ if luck < 2 => OperationResult::Unknown,
+            _ if luck < 3 => OperationResult::Refused,
+            Action::Get | Action::CompareAndSet { .. } => OperationResult::Found(seen.map(bytes)),
+            Action::Put(_) | Action::Delete => OperationResult::Written,
         };
-        let ended = if ending == Ending::Unknown { u64::MAX } else { began + length };
-        Operation { client: 0, action, began, ended, ending }
+        let ended = if result == OperationResult::Unknown { u64::MAX } else { began + length };
+        Operation { client: 0, action, began, ended, result }
     })
 }
 
@@ -358,7 +364,7 @@ proptest! {
     ) {
         let possible: Vec<&Operation> = operations
             .iter()
-            .filter(|operation| operation.ending != Ending::Refused)
+            .filter(|operation| operation.result != OperationResult::Refused)
             .collect();
         let expected = has_order(&possible, None);
         let all: Vec<&Operation> = operations.iter().collect();

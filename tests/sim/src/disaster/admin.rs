@@ -7,9 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{self, LocalBoxStream, StreamExt as _, TryStreamExt as _};
-use skerry_backup::cluster::{Admin, Call, Cluster, KeyspaceChange};
-use skerry_backup::jobs::Workers;
-use skerry_backup::manifest::{About, KeyspaceSettings};
+use skerry_backup::cluster::{Admin, CallFuture, Cluster, KeyspaceChange};
+use skerry_backup::jobs::StoreWorkers;
+use skerry_backup::manifest::{ClusterMetadata, KeyspaceSettings};
 use skerry_backup::{Error, Repository, Result};
 use skerry_base::time::Clock;
 use skerry_client::Client;
@@ -19,7 +19,7 @@ use skerry_proto::keyspacepb::KeyspaceState;
 use skerry_proto::pdpb::StoreStats;
 use skerry_proto::region::KeyBounds;
 use skerry_raftstore::engine::format;
-use skerry_scheduler::api::etcd::EtcdTenantShape;
+use skerry_scheduler::api::etcd::EtcdTenantInfo;
 use skerry_scheduler::cluster::KeyspaceSource;
 use skerry_scheduler::cluster::backups::BackupChange;
 use skerry_scheduler::cluster::etcd_tenants::{EtcdSettings, NewEtcdTenant};
@@ -27,13 +27,14 @@ use skerry_scheduler::cluster::ownership::{OwnerCheck, OwnerVerdict};
 use skerry_scheduler::state::backup::BackupState;
 
 use super::lock;
-use super::network::{Network, down, latency};
+use super::network::{SiteTransport, cluster_down_error, latency};
 use super::runtime::{
-    VirtualClock, between, count, deliver, is_unlucky, percent, tell, unique_number,
+    VirtualClock, between, count_event, deliver, percent, should_inject_fault, trace_event,
+    unique_number,
 };
-use super::scheduler::reading;
+use super::scheduler::current_moment;
 use super::site::Site;
-use super::store::stats;
+use super::store::store_stats;
 use crate::trace::{Moment, SECOND};
 
 /// The longest time for which an admin call is on its way.
@@ -41,19 +42,22 @@ pub(super) const DELAY_MAX: Moment = 2 * SECOND;
 
 type Handler<T> = Rc<dyn Fn(&Site) -> Result<T>>;
 
-pub(super) struct Connection {
+pub(super) struct AdminConnection {
     site: Arc<Site>,
     client: Client,
     standby_writer: u64,
 }
 
-impl Connection {
-    pub(super) fn to(site: &Arc<Site>) -> Connection {
-        let client = Client::new(Arc::new(Network(site.clone())), site.default_keyspace());
-        Connection { site: site.clone(), client, standby_writer: 0 }
+impl AdminConnection {
+    pub(super) fn new(site: &Arc<Site>) -> AdminConnection {
+        let client = Client::new(Arc::new(SiteTransport(site.clone())), site.default_keyspace());
+        AdminConnection { site: site.clone(), client, standby_writer: 0 }
     }
 
-    fn call<T: 'static>(&self, handler: impl Fn(&Site) -> Result<T> + 'static) -> Call<'_, T> {
+    fn call<T: 'static>(
+        &self,
+        handler: impl Fn(&Site) -> Result<T> + 'static,
+    ) -> CallFuture<'_, T> {
         Box::pin(self.exchange(Rc::new(handler), true))
     }
 
@@ -61,7 +65,7 @@ impl Connection {
     fn call_as_writer<T: 'static>(
         &self,
         handler: impl Fn(&Site) -> Result<T> + 'static,
-    ) -> Call<'_, T> {
+    ) -> CallFuture<'_, T> {
         let writer = self.standby_writer;
         let guarded = move |site: &Site| {
             lock(&site.scheduler).cluster.check_standby_writer(writer).map_err(refused)?;
@@ -71,18 +75,20 @@ impl Connection {
     }
 
     async fn exchange<T: 'static>(&self, handler: Handler<T>, may_repeat: bool) -> Result<T> {
-        let has_fault = || !self.site.is_reliable && is_unlucky(10);
+        let has_fault = || !self.site.is_reliable && should_inject_fault(10);
         loop {
             let site = self.site.clone();
             let handler = handler.clone();
-            let serve = move || if site.is_running() { handler(&site) } else { Err(down().into()) };
+            let serve = move || {
+                if site.is_running() { handler(&site) } else { Err(cluster_down_error().into()) }
+            };
             let delay = if has_fault() { between(1, DELAY_MAX) } else { latency() };
             let response = deliver(delay, Box::new(serve)).await;
             if !has_fault() {
                 return response;
             }
 
-            count(&self.site.name, "fault: response to an admin call lost");
+            count_event(&self.site.name, "fault: response to an admin call lost");
             if !may_repeat || percent(30) {
                 return Err(
                     skerry_client::Error::Unknown("the response was lost".to_string()).into()
@@ -92,7 +98,7 @@ impl Connection {
     }
 }
 
-impl Cluster for Connection {
+impl Cluster for AdminConnection {
     fn client(&self) -> &Client {
         &self.client
     }
@@ -105,23 +111,23 @@ impl Cluster for Connection {
         unique_number()
     }
 
-    fn check_owner(&self, check: OwnerCheck) -> Call<'_, OwnerVerdict> {
+    fn check_owner(&self, check: OwnerCheck) -> CallFuture<'_, OwnerVerdict> {
         self.call(move |site| {
             let verdict = lock(&site.scheduler).decide(|cluster| cluster.check_owner(&check));
             match verdict {
-                Ok(OwnerVerdict::Diverged) => count(&site.name, "owner: diverged"),
-                Ok(OwnerVerdict::Moved) => count(&site.name, "owner: moved"),
+                Ok(OwnerVerdict::Diverged) => count_event(&site.name, "owner: diverged"),
+                Ok(OwnerVerdict::Moved) => count_event(&site.name, "owner: moved"),
                 _ => {}
             }
             verdict.map_err(refused)
         })
     }
 
-    fn set_barrier(&self, name: String, ts: u64, time: Duration) -> Call<'_, bool> {
+    fn set_barrier(&self, name: String, ts: u64, time: Duration) -> CallFuture<'_, bool> {
         let seconds = time.as_secs() as i64;
         self.call(move |site| {
             let lowest = lock(&site.scheduler).decide(|cluster| {
-                cluster.update_service_safe_point(None, &name, seconds, ts, reading())
+                cluster.update_service_safe_point(None, &name, seconds, ts, current_moment())
             });
             Ok(lowest.map_err(refused)?.ts <= ts)
         })
@@ -131,20 +137,20 @@ impl Cluster for Connection {
         &'a self,
         range: KeyBounds<'a>,
         ts: u64,
-    ) -> Call<'a, Vec<RangeDeletion>> {
+    ) -> CallFuture<'a, Vec<RangeDeletion>> {
         let after = RangeDeletion::new(range, ts);
         self.call(move |site| Ok(site.range_deletions(after.bounds(), ts)))
     }
 
-    fn about(&self) -> Call<'_, About> {
-        self.call(|site| Ok(about(site)))
+    fn metadata(&self) -> CallFuture<'_, ClusterMetadata> {
+        self.call(|site| Ok(cluster_info(site)))
     }
 
-    fn etcd_tenants(&self) -> Call<'_, Vec<EtcdTenantShape>> {
+    fn etcd_tenants(&self) -> CallFuture<'_, Vec<EtcdTenantInfo>> {
         self.call(|site| Ok(lock(&site.tenants).list()))
     }
 
-    fn etcd_changes(&self, request: ChangesRequest) -> Call<'_, ChangesResponse> {
+    fn etcd_changes(&self, request: ChangesRequest) -> CallFuture<'_, ChangesResponse> {
         self.call(move |site| Ok(lock(&site.tenants).by_id(request.tenant_id)?.changes(request)))
     }
 
@@ -161,7 +167,7 @@ impl Cluster for Connection {
     }
 }
 
-impl Admin for Connection {
+impl Admin for AdminConnection {
     fn clock(&self) -> Arc<dyn Clock> {
         Arc::new(VirtualClock)
     }
@@ -176,28 +182,28 @@ impl Admin for Connection {
 
     fn as_standby_writer(&self, standby_writer: u64) -> Box<dyn Admin> {
         let client = self.client.as_standby_writer(standby_writer);
-        Box::new(Connection { site: self.site.clone(), client, standby_writer })
+        Box::new(AdminConnection { site: self.site.clone(), client, standby_writer })
     }
 
-    fn backup_state(&self) -> Call<'_, BackupState> {
+    fn backup_state(&self) -> CallFuture<'_, BackupState> {
         self.call(|site| Ok(site.backup_state()))
     }
 
-    fn change_backups(&self, change: BackupChange) -> Call<'_, bool> {
+    fn change_backups(&self, change: BackupChange) -> CallFuture<'_, bool> {
         self.call(move |site| {
-            tell(&site.name, format_args!("{change:?}"));
+            trace_event(&site.name, format_args!("{change:?}"));
             lock(&site.scheduler)
-                .decide(|cluster| cluster.change_backups(change.clone(), reading()))
+                .decide(|cluster| cluster.change_backups(change.clone(), current_moment()))
                 .map_err(refused)
         })
     }
 
-    fn stores(&self) -> Call<'_, Vec<StoreStats>> {
-        self.call(|_| Ok(vec![stats()]))
+    fn stores(&self) -> CallFuture<'_, Vec<StoreStats>> {
+        self.call(|_| Ok(vec![store_stats()]))
     }
 
-    fn workers<'a>(&'a self, _: &'a Repository) -> Call<'a, Workers> {
-        Box::pin(async { Ok(Workers::default()) })
+    fn workers<'a>(&'a self, _: &'a Repository) -> CallFuture<'a, StoreWorkers> {
+        Box::pin(async { Ok(StoreWorkers::default()) })
     }
 
     /// The regions of a site never change.
@@ -205,30 +211,30 @@ impl Admin for Connection {
         Box::pin(async {})
     }
 
-    fn raise_timestamps(&self, ts: u64) -> Call<'_, ()> {
+    fn raise_timestamps(&self, ts: u64) -> CallFuture<'_, ()> {
         self.call(move |site| {
             lock(&site.scheduler).raise_timestamps(ts.into());
             Ok(())
         })
     }
 
-    fn record_deletion_of_all_keys(&self) -> Call<'_, ()> {
+    fn record_deletion_of_all_keys(&self) -> CallFuture<'_, ()> {
         self.call(|site| {
             site.record_range_deletion(KeyBounds::ALL);
             Ok(())
         })
     }
 
-    fn keyspaces(&self) -> Call<'_, About> {
-        self.about()
+    fn keyspaces(&self) -> CallFuture<'_, ClusterMetadata> {
+        self.metadata()
     }
 
-    fn change_keyspace<'a>(&'a self, name: &'a str, change: KeyspaceChange) -> Call<'a, ()> {
+    fn change_keyspace<'a>(&'a self, name: &'a str, change: KeyspaceChange) -> CallFuture<'a, ()> {
         let name = name.to_string();
         self.call_as_writer(move |site| {
             let changed = lock(&site.scheduler).decide(|cluster| match change.clone() {
                 KeyspaceChange::Create(config) => {
-                    cluster.create_keyspace(&name, config, KeyspaceSource::Backup, reading())
+                    cluster.create_keyspace(&name, config, KeyspaceSource::Backup, current_moment())
                 }
                 KeyspaceChange::Configure(config) => {
                     cluster.configure_keyspace(&name, config, KeyspaceSource::Backup)
@@ -237,18 +243,18 @@ impl Admin for Connection {
                 KeyspaceChange::SetState(state) => {
                     let state =
                         KeyspaceState::from_str_name(state).expect("backups know the states");
-                    cluster.set_keyspace_state(&name, state, reading())
+                    cluster.set_keyspace_state(&name, state, current_moment())
                 }
             });
             changed.map(drop).map_err(refused)
         })
     }
 
-    fn create_tenant(&self, new: NewEtcdTenant) -> Call<'_, EtcdTenantShape> {
-        self.call_as_writer(move |site| Ok(lock(&site.tenants).create(&new).shape(&new.name)))
+    fn create_tenant(&self, new: NewEtcdTenant) -> CallFuture<'_, EtcdTenantInfo> {
+        self.call_as_writer(move |site| Ok(lock(&site.tenants).create(&new).info(&new.name)))
     }
 
-    fn configure_tenant<'a>(&'a self, name: &'a str, settings: EtcdSettings) -> Call<'a, ()> {
+    fn configure_tenant<'a>(&'a self, name: &'a str, settings: EtcdSettings) -> CallFuture<'a, ()> {
         let name = name.to_string();
         self.call_as_writer(move |site| {
             lock(&site.tenants)
@@ -259,7 +265,7 @@ impl Admin for Connection {
         })
     }
 
-    fn delete_tenant<'a>(&'a self, name: &'a str) -> Call<'a, ()> {
+    fn delete_tenant<'a>(&'a self, name: &'a str) -> CallFuture<'a, ()> {
         let name = name.to_string();
         self.call_as_writer(move |site| {
             lock(&site.tenants).by_name.remove(&name);
@@ -267,24 +273,27 @@ impl Admin for Connection {
         })
     }
 
-    fn is_tenant_loading(&self, tenant_id: u32) -> Call<'_, bool> {
+    fn is_tenant_loading(&self, tenant_id: u32) -> CallFuture<'_, bool> {
         self.call(move |site| Ok(lock(&site.tenants).by_id(tenant_id)?.is_loading))
     }
 
-    fn count_tenant_keys(&self, tenant_id: u32) -> Call<'_, u64> {
+    fn count_tenant_keys(&self, tenant_id: u32) -> CallFuture<'_, u64> {
         self.call(move |site| Ok(lock(&site.tenants).by_id(tenant_id)?.keys.len() as u64))
     }
 
-    fn load_tenant(&self, tenant_id: u32, load: Load) -> Call<'_, ()> {
+    fn load_tenant(&self, tenant_id: u32, load: Load) -> CallFuture<'_, ()> {
         self.call_as_writer(move |site| lock(&site.tenants).by_id(tenant_id)?.load(&load))
     }
 }
 
-pub(super) fn about(site: &Site) -> About {
-    let clock_lead_ms = site.timestamp().physical_ms().saturating_sub(reading().wall_ms);
+pub(super) fn cluster_info(site: &Site) -> ClusterMetadata {
+    let clock_lead_ms = site.timestamp().physical_ms().saturating_sub(current_moment().wall_ms);
     let cluster = &lock(&site.scheduler).cluster;
-    let mut about =
-        About { clock_lead_ms, online_settings: cluster.online_settings(), ..About::default() };
+    let mut about = ClusterMetadata {
+        clock_lead_ms,
+        online_settings: cluster.online_settings(),
+        ..ClusterMetadata::default()
+    };
     if site.default_keyspace().is_none() {
         return about;
     }

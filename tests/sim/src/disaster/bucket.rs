@@ -20,7 +20,8 @@ use skerry_backup::Repository;
 use super::history::Lineage;
 use super::lock;
 use super::runtime::{
-    between, check, count, deliver, is_unlucky, now, percent, pick, sleep, tell, unique_number,
+    between, check, count_event, deliver, now, percent, pick, should_inject_fault, sleep,
+    trace_event, unique_number,
 };
 use crate::clocks::true_ms;
 use crate::invariants::LOCATION_HAS_ONE_HISTORY;
@@ -48,7 +49,7 @@ struct Object {
 }
 
 #[derive(Default)]
-pub(super) struct State {
+pub(super) struct BucketState {
     objects: BTreeMap<Path, Object>,
     /// With its end.
     pub(super) outage: Option<(Outage, Moment)>,
@@ -61,7 +62,7 @@ pub(super) struct State {
 #[derive(Clone, Default)]
 pub(super) struct Bucket {
     pub(super) url: String,
-    pub(super) state: Arc<Mutex<State>>,
+    pub(super) state: Arc<Mutex<BucketState>>,
     /// The cluster whose schedule uses this connection.
     writer: Option<Lineage>,
     /// Whether it responds at once, and without faults.
@@ -79,7 +80,8 @@ impl Bucket {
 
     /// Returns a copy of the present objects that has no faults.
     pub(super) fn reliable_copy(&self) -> Repository {
-        let state = State { objects: lock(&self.state).objects.clone(), ..State::default() };
+        let state =
+            BucketState { objects: lock(&self.state).objects.clone(), ..BucketState::default() };
         Bucket { state: Arc::new(Mutex::new(state)), is_reliable: true, ..self.clone() }.open(None)
     }
 
@@ -98,27 +100,27 @@ impl Bucket {
         let old = state.objects.remove(&path).expect("it was listed");
         state.damaged_at = Some(now());
         if percent(50) {
-            return count(path.as_ref(), "fault: object lost");
+            return count_event(path.as_ref(), "fault: object lost");
         }
-        count(path.as_ref(), "fault: object overwritten");
+        count_event(path.as_ref(), "fault: object overwritten");
         state.objects.insert(path, Object::new(vec![0; old.content.len()].into(), None));
     }
 
     /// Waits for a request to arrive. Returns whether it can see the objects.
-    async fn arrive(&self) -> Result<bool> {
+    async fn simulate_request(&self) -> Result<bool> {
         if self.is_reliable {
             return Ok(true);
         }
         sleep(latency()).await;
         let outage = lock(&self.state).outage.filter(|(_, end)| now() < *end);
         match outage {
-            Some((Outage::Fails, _)) => return Err(failure()),
+            Some((Outage::Fails, _)) => return Err(unavailable_error()),
             Some((Outage::NotFound, _)) => return Ok(false),
             Some((Outage::Hangs, end)) => sleep(end - now() + latency()).await,
-            None if is_unlucky(1) => return Err(failure()),
+            None if should_inject_fault(1) => return Err(unavailable_error()),
             // An outage at a random time would seldom begin between two requests of one command.
-            None if is_unlucky(2) => {
-                count(&self.url, "fault: location responds 404 for a moment");
+            None if should_inject_fault(2) => {
+                count_event(&self.url, "fault: location responds 404 for a moment");
                 lock(&self.state).outage = Some((Outage::NotFound, now() + between(1, SECOND / 2)));
                 return Ok(false);
             }
@@ -139,7 +141,7 @@ impl Bucket {
         }
 
         let writer = self.writer.as_ref().map(|lineage| lineage.branch);
-        tell(&self.url, format_args!("{path} is written by {writer:?}"));
+        trace_event(&self.url, format_args!("{path} is written by {writer:?}"));
         if let Some(lineage) = &self.writer {
             self.check_extends_own_history(&path, lineage);
         }
@@ -158,7 +160,7 @@ impl Bucket {
         });
 
         for series in SERIES {
-            let Some(newest) = self.listing(&series.into()).pop() else { continue };
+            let Some(newest) = self.list_objects(&series.into()).pop() else { continue };
             let object = lock(&self.state).objects[&newest.location].clone();
             let Some(writer) = object.writer.filter(|writer| *writer != lineage.branch) else {
                 continue;
@@ -170,20 +172,20 @@ impl Bucket {
             let copy = self.reliable_copy();
             let read_ts = async {
                 if series == "log" {
-                    return Ok(copy.log_head(copy.last_segment().await?).await?.closed_ts);
+                    return Ok(copy.segment_header(copy.last_segment().await?).await?.closed_ts);
                 }
-                copy.find(None).await.map(|manifest| manifest.ts)
+                copy.require_manifest(None).await.map(|manifest| manifest.ts)
             };
             let ts =
                 read_ts.now_or_never().expect("the copy never waits").expect("the object is whole");
             check(lineage.contains(writer, ts), LOCATION_HAS_ONE_HISTORY, || {
                 format!("{lineage:?} adds {path} to {} of branch {writer} at {ts}", newest.location)
             });
-            count(&self.url, "owner: location inherited by a copy");
+            count_event(&self.url, "owner: location inherited by a copy");
         }
     }
 
-    fn listing(&self, folder: &Path) -> Vec<ObjectMeta> {
+    fn list_objects(&self, folder: &Path) -> Vec<ObjectMeta> {
         let state = lock(&self.state);
         let inside = state
             .objects
@@ -193,18 +195,18 @@ impl Bucket {
     }
 
     async fn request_listing(self, folder: Option<Path>) -> Result<Vec<ObjectMeta>> {
-        let is_visible = self.arrive().await?;
-        Ok(if is_visible { self.listing(&folder.unwrap_or_default()) } else { Vec::new() })
+        let is_visible = self.simulate_request().await?;
+        Ok(if is_visible { self.list_objects(&folder.unwrap_or_default()) } else { Vec::new() })
     }
 
     async fn request_deletion(self, path: Path) -> Result<Path> {
-        if !self.arrive().await? {
+        if !self.simulate_request().await? {
             return Err(not_found(&path));
         }
         if lock(&self.state).objects.remove(&path).is_some() {
-            tell(&self.url, format_args!("{path} is deleted"));
+            trace_event(&self.url, format_args!("{path} is deleted"));
             if path.as_ref().starts_with("backups") {
-                count(&self.url, "owner: backup expired");
+                count_event(&self.url, "owner: backup expired");
             }
         }
         Ok(path)
@@ -237,7 +239,7 @@ impl ObjectStore for Bucket {
         payload: PutPayload,
         options: PutOptions,
     ) -> Result<PutResult> {
-        if !self.arrive().await? {
+        if !self.simulate_request().await? {
             return Err(not_found(path));
         }
         let bucket = self.clone();
@@ -246,15 +248,15 @@ impl ObjectStore for Bucket {
             deliver(latency(), Box::new(move || bucket.write(path, payload.into(), &options.mode)));
         written.await?;
 
-        if is_unlucky(10) {
-            count(&self.url, "fault: response to a put lost");
-            return Err(failure());
+        if should_inject_fault(10) {
+            count_event(&self.url, "fault: response to a put lost");
+            return Err(unavailable_error());
         }
         Ok(PutResult { e_tag: None, version: None, extensions: Default::default() })
     }
 
     async fn get_opts(&self, path: &Path, _: GetOptions) -> Result<GetResult> {
-        let is_visible = self.arrive().await?;
+        let is_visible = self.simulate_request().await?;
         let object = lock(&self.state).objects.get(path).filter(|_| is_visible).cloned();
         let object = object.ok_or_else(|| not_found(path))?;
         Ok(GetResult {
@@ -314,10 +316,10 @@ impl fmt::Debug for Bucket {
 }
 
 fn latency() -> Moment {
-    between(MILLISECOND, if is_unlucky(5) { 2 * SECOND } else { 30 * MILLISECOND })
+    between(MILLISECOND, if should_inject_fault(5) { 2 * SECOND } else { 30 * MILLISECOND })
 }
 
-fn failure() -> Error {
+fn unavailable_error() -> Error {
     Error::Generic { store: "simulated", source: "503".into() }
 }
 

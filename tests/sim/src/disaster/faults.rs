@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::bucket::{OUTAGE_MAX, Outage};
-use super::runtime::{between, count, now, percent, pick, sleep};
+use super::runtime::{between, count_event, now, percent, pick, sleep};
 use super::site::Site;
 use super::{World, lock, set_schedule};
 use crate::trace::{MILLISECOND, SECOND};
@@ -18,7 +18,7 @@ enum Fault {
     Damage,
     Rollback,
     Clone,
-    Stranger,
+    UnrelatedCluster,
 }
 
 pub(super) async fn inject(world: &World, standby: &Arc<Site>) {
@@ -29,7 +29,7 @@ pub(super) async fn inject(world: &World, standby: &Arc<Site>) {
         (Fault::Damage, 35),
         (Fault::Rollback, 30),
         (Fault::Clone, 40),
-        (Fault::Stranger, 25),
+        (Fault::UnrelatedCluster, 25),
     ] {
         if percent(chance) {
             faults.push(fault);
@@ -41,30 +41,30 @@ pub(super) async fn inject(world: &World, standby: &Arc<Site>) {
         let primary = world.primary();
         match pick(&faults) {
             Fault::Restart => {
-                count(&primary.name, "fault: restart");
+                count_event(&primary.name, "fault: restart");
                 world.stop_source(&primary);
-                pause().await;
+                random_delay().await;
                 world.start_source(&primary);
             }
             Fault::Failover => {
-                count(&primary.name, "fault: two scheduler leaders overlap");
+                count_event(&primary.name, "fault: two scheduler leaders overlap");
                 primary.reload_scheduler();
                 let _deposed = world.start_service(&primary);
-                pause().await;
+                random_delay().await;
             }
             Fault::StandbyRestart => {
-                count(&standby.name, "fault: restart of the standby");
+                count_event(&standby.name, "fault: restart of the standby");
                 standby.stop();
-                pause().await;
+                random_delay().await;
                 standby.start();
             }
             Fault::Outage => begin_outage(world),
             Fault::Damage => world.location().damage(),
             Fault::Rollback => roll_back(world).await,
             Fault::Clone => start_clone(world).await,
-            Fault::Stranger => {
+            Fault::UnrelatedCluster => {
                 let stranger = Arc::new(Site::new("stranger", world.api_version));
-                count(&stranger.name, "fault: second cluster in the location");
+                count_event(&stranger.name, "fault: second cluster in the location");
                 start_rival(world, &stranger);
                 set_schedule(&stranger, &world.location()).await;
             }
@@ -77,7 +77,7 @@ pub(super) async fn inject(world: &World, standby: &Arc<Site>) {
 }
 
 /// Often shorter than the time between two segments.
-async fn pause() {
+async fn random_delay() {
     sleep(between(MILLISECOND, pick(&[SECOND, 10 * SECOND]))).await;
 }
 
@@ -88,7 +88,7 @@ fn begin_outage(world: &World) {
         (Outage::NotFound, "fault: location responds 404"),
     ]);
     let bucket = world.location();
-    count(&bucket.url, event);
+    count_event(&bucket.url, event);
     lock(&bucket.state).outage =
         Some((outage, now() + between(MILLISECOND, pick(&[SECOND, OUTAGE_MAX]))));
 }
@@ -96,9 +96,9 @@ fn begin_outage(world: &World) {
 async fn roll_back(world: &World) {
     let primary = world.primary();
     let snapshot = Arc::new(primary.copy("rollback"));
-    pause().await;
+    random_delay().await;
 
-    count(&snapshot.name, "fault: rollback");
+    count_event(&snapshot.name, "fault: rollback");
     world.has_forked.set(true);
     world.stop_source(&primary);
     world.start_source(&snapshot);
@@ -109,22 +109,22 @@ async fn start_clone(world: &World) {
     let primary = world.primary();
     let mut clone = primary.copy("clone");
     if percent(50) {
-        count(&clone.name, "fault: clone at another path");
+        count_event(&clone.name, "fault: clone at another path");
         clone.deploy_path = "/clone".to_string();
     } else {
-        count(&clone.name, "fault: clone at the same path");
+        count_event(&clone.name, "fault: clone at the same path");
         world.has_forked.set(true);
     }
 
     let clone = Arc::new(clone);
     if percent(50) {
-        count(&clone.name, "fault: clone starts first");
+        count_event(&clone.name, "fault: clone starts first");
         world.stop_source(&primary);
         start_rival(world, &clone);
-        pause().await;
+        random_delay().await;
         world.start_source(&primary);
     } else {
-        pause().await;
+        random_delay().await;
         start_rival(world, &clone);
     }
 }

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skerry_client::keys::KeyForm;
+use skerry_client::keys::KeyCodec;
 use skerry_raftstore::engine::View;
-use skerry_storage::mvcc::{Key, Mvcc, Reader};
+use skerry_storage::mvcc::{Key, Mvcc, MvccReader};
 
 pub(super) const ACCOUNTS: [&str; 4] = ["account1", "account2", "account3", "account4"];
 /// The transactional keys that are deleted by range.
@@ -30,14 +30,14 @@ impl Lineage {
 
 /// All data of a cluster.
 #[derive(Debug, Default)]
-pub(super) struct Contents {
+pub(super) struct ClusterContents {
     pub(super) transactional: BTreeMap<String, String>,
     pub(super) registers: BTreeMap<String, String>,
 }
 
 /// What a restore or a promotion promises.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Promise {
+pub(super) struct RestoreGuarantee {
     /// The exact moment of the transactional keys.
     pub(super) ts: u64,
     /// Raw keys, and tenants, are no older than these.
@@ -46,7 +46,7 @@ pub(super) struct Promise {
 }
 
 #[derive(Clone)]
-struct Write {
+struct RegisterWrite {
     value: Option<String>,
     /// `None` while the outcome is unknown.
     acknowledged_ts: Option<u64>,
@@ -57,14 +57,14 @@ pub(super) struct History {
     pub(super) lineage: Lineage,
     /// The timestamp of each range deletion, and the engine just before it.
     pub(super) deletions: Vec<(u64, Arc<dyn View>)>,
-    registers: BTreeMap<String, Vec<Write>>,
+    registers: BTreeMap<String, Vec<RegisterWrite>>,
 }
 
 impl History {
     pub(super) fn begin_write(&mut self, register: &str, value: Option<String>) {
-        let absent = || vec![Write { value: None, acknowledged_ts: Some(0) }];
+        let absent = || vec![RegisterWrite { value: None, acknowledged_ts: Some(0) }];
         let writes = self.registers.entry(register.to_string()).or_insert_with(absent);
-        writes.push(Write { value, acknowledged_ts: None });
+        writes.push(RegisterWrite { value, acknowledged_ts: None });
     }
 
     pub(super) fn acknowledge(&mut self, register: &str, ts: u64) {
@@ -73,25 +73,27 @@ impl History {
     }
 
     /// Returns why `found` is not a state of this history, if it is not. `present` is a view of the cluster's engine.
-    pub(super) fn difference(
+    pub(super) fn find_mismatch(
         &self,
         present: &dyn View,
-        form: &KeyForm,
-        found: &Contents,
-        promise: Promise,
+        form: &KeyCodec,
+        found: &ClusterContents,
+        promise: RestoreGuarantee,
     ) -> Option<String> {
         let next_deletion = self.deletions.iter().find(|(ts, _)| promise.ts < *ts);
         let with_documents = next_deletion.map_or(present, |(_, view)| &**view);
         let mut expected = BTreeMap::new();
         for (keys, view) in [(ACCOUNTS, present), (DOCUMENTS, with_documents)] {
             for key in keys {
-                let stored = Key::of(&form.wire(key.as_bytes()));
-                let version = match Mvcc::new(Reader::new(view)).get(&stored, promise.ts.into()) {
+                let stored = Key::from_user_key(&form.to_wire(key.as_bytes()));
+                let version = match Mvcc::new(MvccReader::new(view)).get(&stored, promise.ts.into())
+                {
                     Ok(version) => version,
                     // The outcome of the transaction is unknown.
                     Err(error) => return Some(error.to_string()),
                 };
-                expected.extend(version.map(|version| (key.to_string(), text(&version.value))));
+                expected
+                    .extend(version.map(|version| (key.to_string(), escape_bytes(&version.value))));
             }
         }
         if found.transactional != expected {
@@ -106,7 +108,7 @@ impl History {
             let checkpoint =
                 if name.starts_with("tenant") { promise.etcd_ts } else { promise.raw_ts };
             let is_promised =
-                |write: &Write| write.acknowledged_ts.is_some_and(|ts| ts <= checkpoint);
+                |write: &RegisterWrite| write.acknowledged_ts.is_some_and(|ts| ts <= checkpoint);
             let allowed = &writes[writes.iter().rposition(is_promised).unwrap_or(0)..];
             if allowed.iter().all(|write| write.value.as_ref() != found.registers.get(name)) {
                 return Some(format!("its {name} was {:?} or later", allowed[0].value));
@@ -117,13 +119,13 @@ impl History {
 }
 
 /// Whether a lock keeps a transactional key from being read at `ts`.
-pub(super) fn has_lock_at(view: &dyn View, form: &KeyForm, ts: u64) -> bool {
+pub(super) fn has_lock_at(view: &dyn View, form: &KeyCodec, ts: u64) -> bool {
     ACCOUNTS.iter().chain(&DOCUMENTS).any(|key| {
-        let stored = Key::of(&form.wire(key.as_bytes()));
-        Mvcc::new(Reader::new(view)).get(&stored, ts.into()).is_err()
+        let stored = Key::from_user_key(&form.to_wire(key.as_bytes()));
+        Mvcc::new(MvccReader::new(view)).get(&stored, ts.into()).is_err()
     })
 }
 
-pub(super) fn text(bytes: &[u8]) -> String {
+pub(super) fn escape_bytes(bytes: &[u8]) -> String {
     bytes.escape_ascii().to_string()
 }

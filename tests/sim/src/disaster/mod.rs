@@ -22,13 +22,15 @@ use futures_util::future::join4;
 use skerry_backup::service;
 use skerry_raftstore::engine::Engine as _;
 use skerry_scheduler::health::backups::DETECTION_TIME;
-use skerry_scheduler::state::backup::Schedule;
+use skerry_scheduler::state::backup::BackupSchedule;
 use skerry_storage::storage::ApiVersion;
 
-use self::admin::Connection;
+use self::admin::AdminConnection;
 use self::bucket::Bucket;
-use self::history::{ACCOUNTS, Promise, has_lock_at};
-use self::runtime::{Process, check, count, now, percent, pick, set_faults, sleep, tell};
+use self::history::{ACCOUNTS, RestoreGuarantee, has_lock_at};
+use self::runtime::{
+    Process, check, count_event, now, percent, pick, set_faults_enabled, sleep, trace_event,
+};
 use self::site::Site;
 use self::standby::Standby;
 use crate::invariants::{BACKUPS_HEAL, COPY_HAS_ONE_HISTORY};
@@ -70,7 +72,7 @@ struct World {
 }
 
 pub(super) fn run(settings: &Settings) -> Result<Summary, Failure> {
-    runtime::run(settings, Box::pin(scenario(settings.dangerous)))
+    runtime::run(settings, Box::pin(scenario(settings.fault_duration)))
 }
 
 async fn scenario(faults_end: Moment) {
@@ -90,13 +92,13 @@ async fn scenario(faults_end: Moment) {
     if percent(15) {
         let bucket = world.new_bucket();
         lock(&bucket.state).ignores_conditions = true;
-        count(&bucket.url, "fault: conditional writes ignored");
+        count_event(&bucket.url, "fault: conditional writes ignored");
         set_schedule(&world.primary(), &bucket).await;
     }
     set_schedule(&world.primary(), &world.new_bucket()).await;
 
     let standby = Standby::new(&world);
-    set_faults(true);
+    set_faults_enabled(true);
     join4(
         Box::pin(faults::inject(&world, &standby.site)),
         Box::pin(standby.operate()),
@@ -104,7 +106,7 @@ async fn scenario(faults_end: Moment) {
         Box::pin(restores::audit_repeatedly(&world)),
     )
     .await;
-    set_faults(false);
+    set_faults_enabled(false);
 
     Box::pin(world.heal()).await;
     let _follower = Box::pin(standby.catch_up()).await;
@@ -147,7 +149,7 @@ impl World {
 
     /// Returns the service of the previous leader.
     fn start_service(&self, site: &Arc<Site>) -> Option<Process> {
-        let connection = Connection::to(site);
+        let connection = AdminConnection::new(site);
         let lineage = lock(&site.history).lineage.clone();
         let buckets = self.buckets.clone();
         let process = Process::start(Box::pin(async move {
@@ -182,12 +184,12 @@ impl World {
             primary.health_faults().is_empty()
                 && primary.backup_state().recovery_point().is_some_and(|point| point.ts > ts)
         };
-        let has_lost_location = || self.has_forked.get() && primary.refusal().is_some();
+        let has_lost_location = || self.has_forked.get() && primary.location_refusal().is_some();
 
         wait_until(HEALED_WITHIN, &|| is_healthy() && now() > detected_at || has_lost_location())
             .await;
         if has_lost_location() {
-            count(&primary.name, "owner: new location");
+            count_event(&primary.name, "owner: new location");
             set_schedule(&primary, &self.new_bucket()).await;
             wait_until(HEALED_WITHIN, &is_healthy).await;
         }
@@ -196,7 +198,7 @@ impl World {
     }
 
     /// Checks that a restored or promoted cluster holds a state of one source.
-    async fn check_copy(&self, copy: &Arc<Site>, promise: Promise) {
+    async fn check_copy(&self, copy: &Arc<Site>, promise: RestoreGuarantee) {
         let name = &copy.name;
         let read = Box::pin(workload::read_all(copy)).await;
         check(read.is_ok(), COPY_HAS_ONE_HISTORY, || format!("{name} serves no clients: {read:?}"));
@@ -210,7 +212,7 @@ impl World {
         });
 
         let difference_to = |source: &Arc<Site>| {
-            let difference = lock(&source.history).difference(
+            let difference = lock(&source.history).find_mismatch(
                 &*source.engine.view(),
                 &source.txn_keys(),
                 &found,
@@ -238,16 +240,16 @@ impl World {
 async fn set_schedule(site: &Arc<Site>, bucket: &Bucket) {
     // With the longest interval, only an inspection can notice damage.
     let interval_seconds = pick(&[15, 40, 3_600]);
-    let schedule = Schedule {
+    let schedule = BackupSchedule {
         url: bucket.url.clone(),
         interval_seconds,
         keep_seconds: percent(60).then_some(2 * interval_seconds),
         bytes_per_second: 1 << 30,
         has_log: true,
-        ..Schedule::default()
+        ..BackupSchedule::default()
     };
-    let result = service::set_schedule(&Connection::to(site), schedule).await;
-    tell(&site.name, format_args!("backup every: {result:?}"));
+    let result = service::set_schedule(&AdminConnection::new(site), schedule).await;
+    trace_event(&site.name, format_args!("backup every: {result:?}"));
 }
 
 /// Returns whether the condition came true in time.

@@ -13,22 +13,22 @@ use skerry_proto::types::{StoreId, Ts};
 use tokio::sync::oneshot;
 
 use super::lock;
-use super::runtime::{VirtualClock, between, is_unlucky, sleep, spawn, unique_number};
+use super::runtime::{VirtualClock, between, should_inject_fault, sleep, spawn, unique_number};
 use super::site::Site;
 use crate::trace::{MILLISECOND, Moment};
 
-pub(super) struct Network(pub(super) Arc<Site>);
+pub(super) struct SiteTransport(pub(super) Arc<Site>);
 
-impl Network {
-    async fn reach(&self) -> Result<&Site> {
+impl SiteTransport {
+    async fn connect(&self) -> Result<&Site> {
         sleep(latency()).await;
-        if self.0.is_running() { Ok(&self.0) } else { Err(down()) }
+        if self.0.is_running() { Ok(&self.0) } else { Err(cluster_down_error()) }
     }
 
     /// The request is a task of the site, so it outlives its client.
     fn submit(&self, request: Request) -> Result<oneshot::Receiver<Result<Response>>> {
         let running = lock(&self.0.running);
-        let running = running.as_ref().ok_or_else(down)?;
+        let running = running.as_ref().ok_or_else(cluster_down_error)?;
         let store = running.store.clone();
         let (sender, receiver) = oneshot::channel();
         running.process.spawn(Box::pin(async move {
@@ -39,11 +39,11 @@ impl Network {
     }
 }
 
-impl Transport for Network {
+impl Transport for SiteTransport {
     fn send(&self, _: StoreId, request: Request) -> BoxFuture<'_, Result<Response>> {
         Box::pin(async move {
             match self.submit(request)?.await {
-                Ok(response) if self.0.is_reliable || !is_unlucky(5) => response,
+                Ok(response) if self.0.is_reliable || !should_inject_fault(5) => response,
                 _ => Err(Error::Unknown("the connection broke".to_string())),
             }
         })
@@ -52,14 +52,14 @@ impl Transport for Network {
     fn region<'a>(&'a self, boundary: &'a [u8]) -> BoxFuture<'a, Result<(Region, Option<Peer>)>> {
         Box::pin(async move {
             let region =
-                self.reach().await?.regions.iter().find(|region| region.contains_key(boundary));
+                self.connect().await?.regions.iter().find(|region| region.contains_key(boundary));
             let region = region.expect("the regions cover all keys");
             Ok((region.clone(), Some(region.peers[0])))
         })
     }
 
     fn timestamp(&self) -> BoxFuture<'_, Result<Ts>> {
-        Box::pin(async { Ok(self.reach().await?.timestamp()) })
+        Box::pin(async { Ok(self.connect().await?.timestamp()) })
     }
 
     fn check_timeline(
@@ -69,10 +69,10 @@ impl Transport for Network {
     ) -> BoxFuture<'_, Result<Option<CheckTimelineResponse>>> {
         Box::pin(async move {
             let point = CheckTimelineRequest { header: None, timeline, ts: ts.get() };
-            let mut scheduler = lock(&self.reach().await?.scheduler);
+            let mut scheduler = lock(&self.connect().await?.scheduler);
             let decision = scheduler.cluster.check_timeline(&point, unique_number());
             scheduler.save(decision.changes);
-            Ok(Some(decision.answer))
+            Ok(Some(decision.response))
         })
     }
 
@@ -93,6 +93,6 @@ pub(super) fn latency() -> Moment {
     between(MILLISECOND / 10, 10 * MILLISECOND)
 }
 
-pub(super) fn down() -> Error {
+pub(super) fn cluster_down_error() -> Error {
     Error::Busy("the cluster is down".to_string())
 }

@@ -3,14 +3,16 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use skerry_backup::Meter;
+use skerry_backup::ProgressMeter;
 use skerry_backup::cluster::Cluster as _;
-use skerry_backup::standby::{PromoteOptions, Promoted, promote};
+use skerry_backup::standby::{PromoteOptions, PromoteReport, promote};
 
-use super::admin::{Connection, DELAY_MAX};
+use super::admin::{AdminConnection, DELAY_MAX};
 use super::bucket::Outage;
-use super::history::Promise;
-use super::runtime::{between, check, count, crash_after, now, pick, set_faults, sleep, tell};
+use super::history::RestoreGuarantee;
+use super::runtime::{
+    between, check, count_event, crash_after, now, pick, set_faults_enabled, sleep, trace_event,
+};
 use super::site::Site;
 use super::{World, lock, wait_until};
 use crate::invariants::{ONE_PRIMARY, STANDBY_STAYS_WHOLE};
@@ -23,7 +25,7 @@ const POLLS_MAX: u64 = 120;
 const REPLACED_WITHIN: Moment = 15 * SECOND;
 
 #[derive(Clone, Copy, PartialEq)]
-enum Case {
+enum PromotionCase {
     PrimaryLost,
     LocationLostToo,
     Forced,
@@ -34,21 +36,21 @@ pub(super) async fn promote_and_check(world: &World, standby: &Arc<Site>) {
     sleep(between(1, 4 * SECOND)).await;
     let primary = world.primary();
     let (case, event) = pick(&[
-        (Case::PrimaryLost, "promotion: primary lost"),
-        (Case::LocationLostToo, "promotion: location lost too"),
-        (Case::Forced, "promotion: forced"),
-        (Case::Detached, "promotion: detached"),
+        (PromotionCase::PrimaryLost, "promotion: primary lost"),
+        (PromotionCase::LocationLostToo, "promotion: location lost too"),
+        (PromotionCase::Forced, "promotion: forced"),
+        (PromotionCase::Detached, "promotion: detached"),
     ]);
-    count(&standby.name, event);
+    count_event(&standby.name, event);
     let options = PromoteOptions {
-        as_is: case == Case::LocationLostToo,
-        force: case == Case::Forced,
-        detach: case == Case::Detached,
+        as_is: case == PromotionCase::LocationLostToo,
+        force: case == PromotionCase::Forced,
+        detach: case == PromotionCase::Detached,
         ..PromoteOptions::default()
     };
 
     if options.force || options.detach {
-        let plain = attempt(world, standby, &PromoteOptions::default(), u64::MAX).await;
+        let plain = try_promote(world, standby, &PromoteOptions::default(), u64::MAX).await;
         check(plain.is_err(), ONE_PRIMARY, || {
             "a standby is promoted beside a live primary".to_string()
         });
@@ -62,7 +64,7 @@ pub(super) async fn promote_and_check(world: &World, standby: &Arc<Site>) {
         lock(&world.location().state).outage = Some((outage, now() + 3_600 * SECOND));
         promised = standby.backup_state().standby.map(|standby| standby.log);
     }
-    if let Some(promoted) = repeat_until_open(world, standby, &options).await {
+    if let Some(promoted) = promote_with_retries(world, standby, &options).await {
         let promised_ts = promised.map(|log| log.ts);
         check(promoted.checkpoint >= promised_ts, STANDBY_STAYS_WHOLE, || {
             format!("the log had reached {promised_ts:?}: {promoted:?}")
@@ -70,7 +72,7 @@ pub(super) async fn promote_and_check(world: &World, standby: &Arc<Site>) {
         check_promoted(world, standby, &promoted).await;
     }
 
-    if case == Case::PrimaryLost {
+    if case == PromotionCase::PrimaryLost {
         world.start_source(&primary);
     }
     if primary.is_running() {
@@ -79,39 +81,41 @@ pub(super) async fn promote_and_check(world: &World, standby: &Arc<Site>) {
 }
 
 /// Returns `None` if the command has opened the cluster, but has died before its report.
-async fn repeat_until_open(
+async fn promote_with_retries(
     world: &World,
     standby: &Arc<Site>,
     options: &PromoteOptions,
-) -> Option<Promoted> {
+) -> Option<PromoteReport> {
     for _ in 0..FAULTY_ATTEMPTS {
-        set_faults(true);
-        let result = attempt(world, standby, options, between(1, POLLS_MAX)).await;
-        set_faults(false);
+        set_faults_enabled(true);
+        let result = try_promote(world, standby, options, between(1, POLLS_MAX)).await;
+        set_faults_enabled(false);
         sleep(DELAY_MAX).await;
         if result.is_ok() || standby.backup_state().standby.is_none() {
             return result.ok();
         }
     }
 
-    let result = attempt(world, standby, options, u64::MAX).await;
+    let result = try_promote(world, standby, options, u64::MAX).await;
     check(result.is_ok(), STANDBY_STAYS_WHOLE, || format!("{result:?}"));
     result.ok()
 }
 
-async fn attempt(
+async fn try_promote(
     world: &World,
     standby: &Arc<Site>,
     options: &PromoteOptions,
     polls: u64,
-) -> skerry_backup::Result<Promoted> {
+) -> skerry_backup::Result<PromoteReport> {
     let open = |url: &str, _: Option<&Path>| Ok(world.bucket(url).open(None));
-    let result =
-        crash_after(polls, promote(&Connection::to(standby), &open, options, &Meter::silent()))
-            .await;
-    tell(&standby.name, format_args!("promote: {result:?}"));
+    let result = crash_after(
+        polls,
+        promote(&AdminConnection::new(standby), &open, options, &ProgressMeter::silent()),
+    )
+    .await;
+    trace_event(&standby.name, format_args!("promote: {result:?}"));
     result.unwrap_or_else(|| {
-        count(&standby.name, "fault: promotion crashes");
+        count_event(&standby.name, "fault: promotion crashes");
         Err(skerry_client::Error::Unknown("the command has crashed".to_string()).into())
     })
 }
@@ -122,7 +126,7 @@ async fn check_old_primary(primary: &Arc<Site>, must_be_replaced: bool) {
 
     // The store hears of it with its next heartbeat.
     sleep(2 * SECOND).await;
-    let written = Connection::to(primary).client().put("late", "write").await;
+    let written = AdminConnection::new(primary).client().put("late", "write").await;
     check(
         is_replaced == must_be_replaced && written.is_err() == must_be_replaced,
         ONE_PRIMARY,
@@ -134,11 +138,14 @@ async fn check_old_primary(primary: &Arc<Site>, must_be_replaced: bool) {
     );
 }
 
-pub(super) async fn check_promoted(world: &World, site: &Arc<Site>, promoted: &Promoted) {
-    tell(&site.name, format_args!("{promoted:?}"));
+pub(super) async fn check_promoted(world: &World, site: &Arc<Site>, promoted: &PromoteReport) {
+    trace_event(&site.name, format_args!("{promoted:?}"));
     check(promoted.checkpoint.is_some(), STANDBY_STAYS_WHOLE, || format!("{promoted:?}"));
     let checkpoint = promoted.checkpoint.unwrap_or(0);
     world
-        .check_copy(site, Promise { ts: promoted.ts, raw_ts: checkpoint, etcd_ts: checkpoint })
+        .check_copy(
+            site,
+            RestoreGuarantee { ts: promoted.ts, raw_ts: checkpoint, etcd_ts: checkpoint },
+        )
         .await;
 }

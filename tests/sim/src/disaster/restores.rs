@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use skerry_backup::jobs::Workers;
-use skerry_backup::restore::{At, Request, Restored, restore};
-use skerry_backup::{Meter, Repository};
+use skerry_backup::jobs::StoreWorkers;
+use skerry_backup::restore::{RestorePoint, RestoreReport, RestoreRequest, restore};
+use skerry_backup::{ProgressMeter, Repository};
 use skerry_proto::types::Ts;
 
-use super::admin::{Connection, DELAY_MAX};
-use super::history::Promise;
-use super::runtime::{between, check, count, crash_after, now, percent, sleep, tell};
+use super::admin::{AdminConnection, DELAY_MAX};
+use super::history::RestoreGuarantee;
+use super::runtime::{between, check, count_event, crash_after, now, percent, sleep, trace_event};
 use super::site::Site;
 use super::{DETECTED_WITHIN, World, lock};
 use crate::clocks::true_ms;
@@ -33,26 +33,29 @@ pub(super) async fn restore_repeatedly(world: &World) {
 async fn restore_with_crashes(world: &World, target: &Arc<Site>) {
     let bucket = world.location();
     let at_ts = percent(40).then(|| Ts::compose(true_ms(between(now() / 2, now())), 0).get());
-    let mut request =
-        Request { at: at_ts.map(At::Timestamp), skip_log: percent(15), ..Request::default() };
-    let workers = Workers::default();
-    let meter = Meter::silent();
+    let mut request = RestoreRequest {
+        at: at_ts.map(RestorePoint::Timestamp),
+        skip_log: percent(15),
+        ..RestoreRequest::default()
+    };
+    let workers = StoreWorkers::default();
+    let meter = ProgressMeter::silent();
 
     for _ in 0..ATTEMPTS_MAX {
         request.destination.resume = !target.backup_state().restores.is_empty();
-        let connection = Connection::to(target);
+        let connection = AdminConnection::new(target);
         let repository = bucket.open(None);
         let command = restore(&connection, &repository, &workers, &request, &meter);
         match crash_after(between(1, POLLS_MAX), command).await {
-            None => count(&target.name, "fault: restore crashes"),
-            Some(Err(error)) => tell(&target.name, format_args!("restore: {error}")),
+            None => count_event(&target.name, "fault: restore crashes"),
+            Some(Err(error)) => trace_event(&target.name, format_args!("restore: {error}")),
             Some(Ok(restored)) => {
                 let event = if request.destination.resume {
                     "restore: resumed"
                 } else {
                     "restore: uninterrupted"
                 };
-                count(&target.name, event);
+                count_event(&target.name, event);
                 return check_restored(world, target, &bucket.reliable_copy(), at_ts, &restored)
                     .await;
             }
@@ -68,7 +71,7 @@ async fn restore_with_crashes(world: &World, target: &Arc<Site>) {
 pub(super) async fn audit_repeatedly(world: &World) {
     while now() < world.faults_end {
         sleep(between(SECOND, 30 * SECOND)).await;
-        let refusal = world.primary().refusal();
+        let refusal = world.primary().location_refusal();
         check(world.has_forked.get() || refusal.is_none(), OWNER_STAYS, || format!("{refusal:?}"));
         for site in world.running_sources() {
             audit(world, &site).await;
@@ -88,19 +91,20 @@ pub(super) async fn audit(world: &World, site: &Site) {
 
     let target = Arc::new(Site { is_reliable: true, ..Site::new("audit", world.api_version) });
     target.start();
-    let request = Request { at: Some(At::Timestamp(point.ts)), ..Request::default() };
+    let request =
+        RestoreRequest { at: Some(RestorePoint::Timestamp(point.ts)), ..RestoreRequest::default() };
     let objects = bucket.reliable_copy();
     match restore(
-        &Connection::to(&target),
+        &AdminConnection::new(&target),
         &objects,
-        &Workers::default(),
+        &StoreWorkers::default(),
         &request,
-        &Meter::silent(),
+        &ProgressMeter::silent(),
     )
     .await
     {
         Ok(restored) => {
-            count(&site.name, "restore: recovery point");
+            count_event(&site.name, "restore: recovery point");
             check_restored(world, &target, &objects, Some(point.ts), &restored).await;
         }
         Err(error) => check(is_excused, RECOVERY_POINT_RESTORES, || {
@@ -115,16 +119,16 @@ async fn check_restored(
     target: &Arc<Site>,
     objects: &Repository,
     at_ts: Option<u64>,
-    restored: &Restored,
+    restored: &RestoreReport,
 ) {
-    tell(&target.name, format_args!("{restored:?}"));
+    trace_event(&target.name, format_args!("{restored:?}"));
     check(at_ts.is_none_or(|ts| ts == restored.ts), COPY_HAS_ONE_HISTORY, || {
         format!("{at_ts:?} was asked for: {restored:?}")
     });
 
     // Between two backups, raw keys and tenants are those of the earlier one.
     let backup_ts = if restored.raw_backup == restored.backup { restored.backup_ts } else { 0 };
-    let mut promise = Promise {
+    let mut promise = RestoreGuarantee {
         ts: restored.ts,
         raw_ts: restored.raw_ts.unwrap_or(backup_ts),
         etcd_ts: backup_ts,

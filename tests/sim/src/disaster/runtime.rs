@@ -16,7 +16,7 @@ use skerry_base::random::Rng;
 use skerry_base::time::Clock;
 
 use crate::clocks::true_ms;
-use crate::invariants::{Broken, hold};
+use crate::invariants::{InvariantViolation, ensure};
 use crate::trace::{Moment, Trace};
 use crate::{Failure, Settings, Summary};
 
@@ -36,7 +36,7 @@ struct Runtime {
     rng: Option<Rng>,
     trace: Trace,
     has_faults: bool,
-    outcome: Option<Result<(), Broken>>,
+    outcome: Option<Result<(), InvariantViolation>>,
 }
 
 struct Task {
@@ -112,9 +112,9 @@ fn spawn_in(process: u64, future: LocalBoxFuture<'static, ()>) {
 }
 
 /// Drops all tasks at the end of a run, also after a panic.
-struct Cleanup;
+struct CleanupGuard;
 
-impl Drop for Cleanup {
+impl Drop for CleanupGuard {
     fn drop(&mut self) {
         while let Some(task) = RUNTIME.with_borrow_mut(|runtime| runtime.tasks.pop_first()) {
             drop(task);
@@ -129,8 +129,8 @@ pub(super) fn run(
 ) -> Result<Summary, Failure> {
     let seed = settings.seed;
     let rng = Some(Rng::for_purpose(seed, "disaster"));
-    RUNTIME.set(Runtime { rng, trace: Trace::new(settings.tells), ..Runtime::default() });
-    let _cleanup = Cleanup;
+    RUNTIME.set(Runtime { rng, trace: Trace::new(settings.prints_trace), ..Runtime::default() });
+    let _cleanup = CleanupGuard;
     spawn(Box::pin(async {
         main.await;
         finish(Ok(()));
@@ -144,19 +144,19 @@ pub(super) fn run(
             break outcome;
         }
     };
-    outcome.map_err(|broken| Failure { seed, at: now(), what: broken.to_string() })?;
+    outcome.map_err(|broken| Failure { seed, at: now(), message: broken.to_string() })?;
 
     let trace = RUNTIME.with_borrow_mut(|runtime| std::mem::take(&mut runtime.trace));
     let faults = trace.counts().iter().filter(|(name, _)| name.starts_with("fault"));
     Ok(Summary {
         seed,
-        simulated: now(),
+        simulated_time: now(),
         steps,
-        trace: trace.value(),
+        trace_hash: trace.hash(),
         faults: faults.map(|(_, count)| count).sum(),
         counts: trace.counts().clone(),
-        checked: Default::default(),
-        isolated: Default::default(),
+        linearizability: Default::default(),
+        isolation: Default::default(),
     })
 }
 
@@ -174,7 +174,7 @@ fn step() {
     let taken = RUNTIME.with_borrow_mut(|runtime| {
         let task = runtime.tasks.get_mut(&id)?;
         runtime.current_process = task.process;
-        runtime.trace.mix(runtime.now, 0, id);
+        runtime.trace.hash_event(runtime.now, 0, id);
         Some((task.future.take()?, task.waker.clone()))
     });
     let Some((mut future, waker)) = taken else { return };
@@ -187,7 +187,7 @@ fn step() {
     });
 }
 
-fn finish(outcome: Result<(), Broken>) {
+fn finish(outcome: Result<(), InvariantViolation>) {
     RUNTIME.with_borrow_mut(|runtime| {
         runtime.outcome.get_or_insert(outcome);
     });
@@ -195,7 +195,7 @@ fn finish(outcome: Result<(), Broken>) {
 
 /// Unless the condition holds, the run fails as soon as the caller waits.
 pub(super) fn check(holds: bool, invariant: &'static str, evidence: impl FnOnce() -> String) {
-    if let Err(broken) = hold(holds, invariant, evidence) {
+    if let Err(broken) = ensure(holds, invariant, evidence) {
         finish(Err(broken));
     }
 }
@@ -287,21 +287,21 @@ pub(super) fn pick<T: Clone>(choices: &[T]) -> T {
 }
 
 /// Turns the faults of single requests on or off.
-pub(super) fn set_faults(has_faults: bool) {
+pub(super) fn set_faults_enabled(has_faults: bool) {
     RUNTIME.with_borrow_mut(|runtime| runtime.has_faults = has_faults);
 }
 
 /// Draws whether a request meets a fault.
-pub(super) fn is_unlucky(per_thousand: u64) -> bool {
+pub(super) fn should_inject_fault(per_thousand: u64) -> bool {
     RUNTIME.with_borrow(|runtime| runtime.has_faults) && between(1, 1_000) <= per_thousand
 }
 
 /// Counts an event, and adds it to the trace.
-pub(super) fn count(component: &str, event: &'static str) {
+pub(super) fn count_event(component: &str, event: &'static str) {
     RUNTIME.with_borrow_mut(|runtime| runtime.trace.count(event));
-    tell(component, format_args!("{event}"));
+    trace_event(component, format_args!("{event}"));
 }
 
-pub(super) fn tell(component: &str, event: std::fmt::Arguments<'_>) {
-    RUNTIME.with_borrow(|runtime| runtime.trace.tell(runtime.now, component, || event.to_string()));
+pub(super) fn trace_event(component: &str, event: std::fmt::Arguments<'_>) {
+    RUNTIME.with_borrow(|runtime| runtime.trace.log(runtime.now, component, || event.to_string()));
 }

@@ -24,8 +24,9 @@ impl Scheduler {
     pub(super) fn load(cluster_id: u64, engine: Arc<MemoryEngine>) -> Scheduler {
         let config = SchedulerConfig::default();
         let rows = Storage::new(engine.clone()).load().expect("memory is read");
-        let oracle = Oracle::restore(timestamp_limit(&rows), config.tso_window_ms, reading());
-        let cluster = Cluster::restore(ClusterId::new(cluster_id), &config, rows, reading());
+        let oracle =
+            Oracle::restore(timestamp_limit(&rows), config.tso_window_ms, current_moment());
+        let cluster = Cluster::restore(ClusterId::new(cluster_id), &config, rows, current_moment());
         Scheduler { cluster, engine, oracle }
     }
 
@@ -34,36 +35,37 @@ impl Scheduler {
         &mut self,
         decide: impl FnOnce(&mut Cluster) -> Result<Decision<T>>,
     ) -> Result<T> {
-        let Decision { answer, changes } = decide(&mut self.cluster)?;
+        let Decision { response, changes } = decide(&mut self.cluster)?;
         self.save(changes);
-        Ok(answer)
+        Ok(response)
     }
 
     pub(super) fn save(&mut self, changes: Vec<Change>) {
         Storage::new(self.engine.clone())
             .write(&changes, Durability::Synced)
             .expect("memory takes everything");
-        self.cluster.install(changes, reading());
+        self.cluster.install(changes, current_moment());
     }
 
     pub(super) fn timestamp(&mut self) -> Ts {
         loop {
-            if let Allocation::Granted(ts) = self.oracle.allocate(1, reading()) {
+            if let Allocation::Granted(ts) = self.oracle.allocate(1, current_moment()) {
                 return ts;
             }
-            let limit = self.oracle.wanted_limit(reading()).expect("no run uses up a millisecond");
+            let limit =
+                self.oracle.next_limit(current_moment()).expect("no run uses up a millisecond");
             self.save(self.cluster.end_earlier_timelines().changes);
             self.save(vec![Change::TimestampLimit(limit)]);
-            self.oracle.saved(limit);
+            self.oracle.on_limit_saved(limit);
         }
     }
 
     pub(super) fn raise_timestamps(&mut self, ts: Ts) {
-        self.oracle.raise_above(ts, reading());
+        self.oracle.raise_above(ts, current_moment());
         self.timestamp();
     }
 }
 
-pub(super) fn reading() -> Moment {
+pub(super) fn current_moment() -> Moment {
     Moment::now(&VirtualClock)
 }

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use skerry_client::keys::KeyForm;
+use skerry_client::keys::KeyCodec;
 use skerry_proto::codec::{KeyMode, encode_bytes};
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::metapb::{self, Peer, Region, RegionEpoch, StoreLabel};
@@ -14,7 +14,7 @@ use skerry_raftstore::engine::log::{LogEngine as _, LogOperation};
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::{Durability, format};
 use skerry_raftstore::store::bootstrap::bootstrap;
-use skerry_scheduler::health::{Finding, Level, backups};
+use skerry_scheduler::health::{Finding, FindingLevel, backups};
 use skerry_scheduler::state::backup::BackupState;
 use skerry_scheduler::state::keyspace::VERSION_LABEL;
 use skerry_storage::storage::ApiVersion;
@@ -22,7 +22,7 @@ use skerry_storage::storage::ApiVersion;
 use super::history::{ACCOUNTS, History};
 use super::lock;
 use super::runtime::{Process, unique_number};
-use super::scheduler::{Scheduler, reading};
+use super::scheduler::{Scheduler, current_moment};
 use super::store::{RunningStore, STORE_ID};
 use super::tenants::Tenants;
 
@@ -40,10 +40,10 @@ pub(super) struct Site {
     pub(super) scheduler: Mutex<Scheduler>,
     pub(super) tenants: Mutex<Tenants>,
     pub(super) history: Mutex<History>,
-    pub(super) running: Mutex<Option<Running>>,
+    pub(super) running: Mutex<Option<RunningSite>>,
 }
 
-pub(super) struct Running {
+pub(super) struct RunningSite {
     /// Has all tasks that end with the site.
     pub(super) process: Process,
     pub(super) store: Arc<RunningStore>,
@@ -70,7 +70,7 @@ impl Site {
         };
 
         // The bank spans two regions, so that some transfers leave locks.
-        let middle = Bytes::from(encode_bytes(&site.txn_keys().wire(ACCOUNTS[2].as_bytes())));
+        let middle = Bytes::from(encode_bytes(&site.txn_keys().to_wire(ACCOUNTS[2].as_bytes())));
         site.regions =
             vec![region(2, Bytes::new(), middle.clone()), region(4, middle, Bytes::new())];
         for region in &site.regions {
@@ -79,7 +79,9 @@ impl Site {
 
         let first = region(2, Bytes::new(), Bytes::new());
         lock(&site.scheduler)
-            .decide(|cluster| cluster.bootstrap(Some(site.store_record()), Some(first), reading()))
+            .decide(|cluster| {
+                cluster.bootstrap(Some(site.store_record()), Some(first), current_moment())
+            })
             .expect("the cluster is new");
         site
     }
@@ -108,12 +110,12 @@ impl Site {
         self.stop();
         self.reload_scheduler();
         lock(&self.scheduler)
-            .decide(|cluster| cluster.put_store(Some(self.store_record()), reading()))
+            .decide(|cluster| cluster.put_store(Some(self.store_record()), current_moment()))
             .expect("the store is of this cluster");
 
         let store = Arc::new(RunningStore::open(self));
         let process = Process::start(Box::pin(store.clone().run_background_tasks(self.clone())));
-        *lock(&self.running) = Some(Running { process, store });
+        *lock(&self.running) = Some(RunningSite { process, store });
     }
 
     pub(super) fn stop(&self) {
@@ -141,15 +143,15 @@ impl Site {
 
     /// Returns the faults that `health` reports about backups.
     pub(super) fn health_faults(&self) -> Vec<Finding> {
-        let leading_since_ms = lock(&self.scheduler).cluster.began().wall_ms;
+        let leading_since_ms = lock(&self.scheduler).cluster.started_at().wall_ms;
         let mut findings =
-            backups::findings(&self.backup_state(), leading_since_ms, reading().wall_ms);
-        findings.retain(|finding| finding.level == Level::Fault);
+            backups::findings(&self.backup_state(), leading_since_ms, current_moment().wall_ms);
+        findings.retain(|finding| finding.level == FindingLevel::Fault);
         findings
     }
 
     /// Returns why the cluster may not write to the location of its schedule.
-    pub(super) fn refusal(&self) -> Option<String> {
+    pub(super) fn location_refusal(&self) -> Option<String> {
         self.backup_state().window?.refusal
     }
 
@@ -174,8 +176,8 @@ impl Site {
         (self.api_version == ApiVersion::V2).then_some(KeyspaceId::DEFAULT)
     }
 
-    pub(super) fn txn_keys(&self) -> KeyForm {
-        KeyForm::new(KeyMode::Transactional, self.default_keyspace())
+    pub(super) fn txn_keys(&self) -> KeyCodec {
+        KeyCodec::new(KeyMode::Transactional, self.default_keyspace())
     }
 
     fn store_record(&self) -> metapb::Store {

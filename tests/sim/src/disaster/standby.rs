@@ -7,11 +7,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use skerry_backup::standby::{FollowOptions, PromoteOptions, follow, promote};
-use skerry_backup::{Error, Meter};
+use skerry_backup::{Error, ProgressMeter};
 
-use super::admin::{Connection, DELAY_MAX};
+use super::admin::{AdminConnection, DELAY_MAX};
 use super::promotion::check_promoted;
-use super::runtime::{Process, between, check, count, crash_after, now, percent, sleep, tell};
+use super::runtime::{
+    Process, between, check, count_event, crash_after, now, percent, sleep, trace_event,
+};
 use super::site::Site;
 use super::{World, lock, wait_until};
 use crate::invariants::{STANDBY_CATCHES_UP, STANDBY_STAYS_WHOLE};
@@ -81,7 +83,7 @@ impl<'a> Standby<'a> {
             wait_until(CAUGHT_UP_WITHIN, &|| has_caught_up() || follower.has_ended.get()).await;
             self.audit().await;
             if has_caught_up() {
-                count(&self.site.name, event);
+                count_event(&self.site.name, event);
                 return Some(follower);
             }
         }
@@ -97,21 +99,21 @@ impl<'a> Standby<'a> {
         let end_flag = has_ended.clone();
 
         let command = async move {
-            tell(&site.name, format_args!("{options:?}"));
-            let connection = Connection::to(&site);
+            trace_event(&site.name, format_args!("{options:?}"));
+            let connection = AdminConnection::new(&site);
             let open = |_: &str, _: Option<&Path>| Ok(bucket.open(None));
             match crash_after(
                 polls,
-                follow(&connection, &open, &options, &Meter::silent(), &|_| {}),
+                follow(&connection, &open, &options, &ProgressMeter::silent(), &|_| {}),
             )
             .await
             {
-                None => count(&site.name, "fault: follower crashes"),
-                Some(Ok(())) => count(&site.name, "standby: follower deposed"),
+                None => count_event(&site.name, "fault: follower crashes"),
+                Some(Ok(())) => count_event(&site.name, "standby: follower deposed"),
                 Some(Err(error)) => {
-                    tell(&site.name, format_args!("follow: {error}"));
+                    trace_event(&site.name, format_args!("follow: {error}"));
                     if options.restart && matches!(error.cause(), Error::Corrupted { .. }) {
-                        count(&site.name, "standby: restart meets damage");
+                        count_event(&site.name, "standby: restart meets damage");
                     }
                 }
             }
@@ -124,8 +126,8 @@ impl<'a> Standby<'a> {
         let copy = Arc::new(Site { is_reliable: true, ..self.site.copy("copy of the standby") });
         let record = copy.backup_state().standby.unwrap_or_default();
         match record.progress["stage"].as_str() {
-            Some("Replaying") => count(&copy.name, "standby: promoted within a step"),
-            Some("Erasing") => count(&copy.name, "standby: promoted within a restart"),
+            Some("Replaying") => count_event(&copy.name, "standby: promoted within a step"),
+            Some("Erasing") => count_event(&copy.name, "standby: promoted within a restart"),
             _ => {}
         }
 
@@ -133,9 +135,10 @@ impl<'a> Standby<'a> {
         let gone = |url: &str, _: Option<&Path>| Err(Error::Storage(format!("{url} is gone")));
         let options = PromoteOptions { as_is: true, ..PromoteOptions::default() };
         let reached_ts = self.reached_ts.get();
-        match promote(&Connection::to(&copy), &gone, &options, &Meter::silent()).await {
+        match promote(&AdminConnection::new(&copy), &gone, &options, &ProgressMeter::silent()).await
+        {
             Ok(promoted) => {
-                count(&copy.name, "standby: promoted without the location");
+                count_event(&copy.name, "standby: promoted without the location");
                 check(Some(promoted.ts) >= reached_ts, STANDBY_STAYS_WHOLE, || {
                     format!("it had reached {reached_ts:?}: {promoted:?}")
                 });

@@ -13,16 +13,16 @@ use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::engine::{Engine as _, format};
-use skerry_raftstore::store::{Store, StoreParts};
+use skerry_raftstore::store::{Store, StoreOptions};
 use skerry_server::server::kv_service::{KvService, StoreContext};
 use skerry_storage::raw::{RawLimits, RawStore};
 use skerry_storage::storage::{DiskSpace, Permits, ReadPool, ReplicatedStorage};
 use skerry_storage::txn::commands::delete_range::DeletionLog;
-use skerry_storage::txn::{SafePoints, Timestamps, TxnLimits, TxnStore};
+use skerry_storage::txn::{SafePoints, TimestampSource, TxnLimits, TxnStore};
 
 use super::lock;
 use super::runtime::{VirtualClock, between, sleep, timeout, unique_number};
-use super::scheduler::reading;
+use super::scheduler::current_moment;
 use super::site::Site;
 use crate::disk::snapshot_directory;
 use crate::trace::{MILLISECOND, Moment, SECOND};
@@ -49,7 +49,7 @@ impl RunningStore {
         let store_id = StoreId::new(STORE_ID);
         let clock = Arc::new(VirtualClock);
         let snapshots = snapshot_directory();
-        let parts = StoreParts {
+        let parts = StoreOptions {
             store_id,
             engine: site.engine.clone(),
             log: site.log.clone(),
@@ -78,18 +78,21 @@ impl RunningStore {
         let reads = raw.read_pool().clone();
 
         let link = Arc::new(SchedulerLink(Arc::downgrade(site)));
-        let limits =
-            TxnLimits { key_bytes_max: 100, reply_bytes_max: 1 << 20, lock_wait: TIMER_MAX };
+        let limits = TxnLimits {
+            key_bytes_max: 100,
+            response_bytes_max: 1 << 20,
+            lock_wait_timeout: TIMER_MAX,
+        };
         let txn =
             TxnStore::new(storage.clone(), site.api_version, limits, link.clone(), reads.clone())
-                .with_safe_points(SafePoints::none())
-                .with_resolved_ts(store_id, raft.handle().stored())
+                .with_safe_points(SafePoints::disabled())
+                .with_resolved_ts(store_id, raft.handle().stored_replicas())
                 .with_deletion_log(link);
         let txn = Arc::new(txn);
 
         let context = StoreContext {
             timer: Some(Arc::new(timer)),
-            ..StoreContext::bare(store_id, site.engine.clone(), storage)
+            ..StoreContext::standalone(store_id, site.engine.clone(), storage)
         };
         let fence = context.fence.clone();
         let service = KvService::new(Arc::new(raw), txn.clone(), context);
@@ -113,9 +116,9 @@ impl RunningStore {
     fn run_actors(&self) {
         let mut raft = lock(&self.raft);
         loop {
-            if let Some(actor) = (0..raft.actors()).find(|actor| raft.has_work(*actor)) {
-                raft.turn(actor).expect("the disk does not fail");
-            } else if !self.reads.turn() {
+            if let Some(actor) = (0..raft.actor_count()).find(|actor| raft.has_work(*actor)) {
+                raft.run_actor(actor).expect("the disk does not fail");
+            } else if !self.reads.run_next_slice() {
                 return;
             }
         }
@@ -138,21 +141,21 @@ impl RunningStore {
 
     fn send_heartbeat(&self, site: &Site) {
         let cluster = &mut lock(&site.scheduler).cluster;
-        cluster.store_heartbeat(stats(), reading()).expect("the store has registered");
+        cluster.store_heartbeat(store_stats(), current_moment()).expect("the store has registered");
         self.fence.set(cluster.standby_writer(), cluster.is_replaced());
     }
 
     async fn resolve_timestamps(&self, site: &Site) {
-        let resolved = self.txn.resolved().expect("it was made with them");
+        let resolved = self.txn.resolved_ts().expect("it was made with them");
         loop {
-            resolved.finish(resolved.begin(site.timestamp()).expect("memory is read"));
-            timeout(SECOND, Box::pin(resolved.demand())).await;
+            resolved.finish_round(resolved.begin_round(site.timestamp()).expect("memory is read"));
+            timeout(SECOND, Box::pin(resolved.wait_for_demand())).await;
             sleep(between(MILLISECOND, 500 * MILLISECOND)).await;
         }
     }
 }
 
-pub(super) fn stats() -> StoreStats {
+pub(super) fn store_stats() -> StoreStats {
     StoreStats {
         store_id: STORE_ID,
         format: format::NEWEST,
@@ -177,12 +180,12 @@ impl SchedulerLink {
     }
 }
 
-impl Timestamps for SchedulerLink {
-    fn newest(&self) -> BoxFuture<'_, Ts> {
+impl TimestampSource for SchedulerLink {
+    fn fetch_ts(&self) -> BoxFuture<'_, Ts> {
         Box::pin(async { self.site().timestamp() })
     }
 
-    fn passed(&self) -> Duration {
+    fn monotonic(&self) -> Duration {
         VirtualClock.monotonic()
     }
 }

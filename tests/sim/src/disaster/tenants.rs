@@ -7,10 +7,10 @@ use prost::Message as _;
 use skerry_backup::{Error, Result};
 use skerry_proto::etcdpb::{ChangesRequest, ChangesResponse, ExportResponse, Load};
 use skerry_proto::etcdserverpb::KeyValue;
-use skerry_scheduler::api::etcd::EtcdTenantShape;
+use skerry_scheduler::api::etcd::EtcdTenantInfo;
 use skerry_scheduler::cluster::etcd_tenants::{EtcdSettings, NewEtcdTenant};
 
-use super::history::text;
+use super::history::escape_bytes;
 
 #[derive(Clone, Default)]
 pub(super) struct Tenants {
@@ -30,9 +30,9 @@ pub(super) struct Tenant {
 }
 
 impl Tenants {
-    pub(super) fn list(&self) -> Vec<EtcdTenantShape> {
+    pub(super) fn list(&self) -> Vec<EtcdTenantInfo> {
         let mut shapes: Vec<_> =
-            self.by_name.iter().map(|(name, tenant)| tenant.shape(name)).collect();
+            self.by_name.iter().map(|(name, tenant)| tenant.info(name)).collect();
         shapes.sort_by_key(|shape| shape.id);
         shapes
     }
@@ -58,21 +58,23 @@ impl Tenants {
 }
 
 impl Tenant {
-    pub(super) fn shape(&self, name: &str) -> EtcdTenantShape {
-        EtcdTenantShape {
+    pub(super) fn info(&self, name: &str) -> EtcdTenantInfo {
+        EtcdTenantInfo {
             name: name.to_string(),
             id: self.id,
             state: if self.is_loading { "loading" } else { "serving" }.to_string(),
             revision: Some(self.revision),
             settings: self.settings,
-            ..EtcdTenantShape::default()
+            ..EtcdTenantInfo::default()
         }
     }
 
     /// Returns all that a client can read, or `None` if the tenant is closed.
     pub(super) fn contents(&self) -> Option<String> {
-        let pairs =
-            self.keys.values().map(|pair| format!("{}={} ", text(&pair.key), text(&pair.value)));
+        let pairs = self
+            .keys
+            .values()
+            .map(|pair| format!("{}={} ", escape_bytes(&pair.key), escape_bytes(&pair.value)));
         (!self.is_loading).then(|| pairs.collect())
     }
 

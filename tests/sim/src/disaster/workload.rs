@@ -9,10 +9,10 @@ use skerry_proto::kvrpcpb::{self, Context, DeleteRangeRequest};
 use skerry_proto::tikvpb::tikv_server::Tikv as _;
 use skerry_scheduler::cluster::etcd_tenants::NewEtcdTenant;
 
-use super::admin::{Connection, about};
-use super::history::{ACCOUNTS, Contents, DOCUMENTS, text};
+use super::admin::{AdminConnection, cluster_info};
+use super::history::{ACCOUNTS, ClusterContents, DOCUMENTS, escape_bytes};
 use super::lock;
-use super::runtime::{between, count, now, percent, pick, sleep, tell, unique_number};
+use super::runtime::{between, count_event, now, percent, pick, sleep, trace_event, unique_number};
 use super::site::Site;
 use crate::trace::{MILLISECOND, Moment, SECOND};
 
@@ -21,7 +21,7 @@ const RAW_KEYS: [&str; 5] = ["raw1", "raw2", "raw3", "raw4", "raw5"];
 const PAIRS_MAX: usize = 1_000;
 
 pub(super) async fn run(site: Arc<Site>, busy_until: Moment) {
-    let connection = Connection::to(&site);
+    let connection = AdminConnection::new(&site);
     let client = connection.client();
     loop {
         let pause_max = if now() < busy_until { SECOND } else { 4 * SECOND };
@@ -46,7 +46,7 @@ async fn transfer(client: &Client) -> Result<()> {
     let mut txn = client.begin().await?;
     for change in [-amount, amount] {
         let account = pick(&ACCOUNTS);
-        let old = txn.get(account).await?.map_or(0, |value| balance(&text(&value)));
+        let old = txn.get(account).await?.map_or(0, |value| balance(&escape_bytes(&value)));
         txn.put(account, format!("{} {}", old + change, unique_number()))?;
     }
     txn.commit().await
@@ -83,8 +83,8 @@ async fn delete_documents(site: &Site) {
     };
     let request = DeleteRangeRequest {
         context: Some(context),
-        start_key: site.txn_keys().wire(pick(&DOCUMENTS).as_bytes()),
-        end_key: site.txn_keys().wire(b"document9"),
+        start_key: site.txn_keys().to_wire(pick(&DOCUMENTS).as_bytes()),
+        end_key: site.txn_keys().to_wire(b"document9"),
         ..DeleteRangeRequest::default()
     };
 
@@ -92,7 +92,7 @@ async fn delete_documents(site: &Site) {
         lock(&site.running).as_ref().expect("the workload ends with its site").store.clone();
     let response = store.drive(store.service.kv_delete_range(tonic::Request::new(request))).await;
     if response.is_ok_and(|response| response.into_inner() == Default::default()) {
-        count(&site.name, "workload: range deleted");
+        count_event(&site.name, "workload: range deleted");
     }
 }
 
@@ -103,7 +103,7 @@ async fn write_raw(site: &Site, client: &Client) -> Result<()> {
     let is_range = value.is_none() && percent(30);
     let keys = if is_range { &RAW_KEYS[first..] } else { &RAW_KEYS[first..=first] };
 
-    tell(&site.name, format_args!("{keyspace}/{keys:?} = {value:?}"));
+    trace_event(&site.name, format_args!("{keyspace}/{keys:?} = {value:?}"));
     for key in keys {
         lock(&site.history).begin_write(&format!("{keyspace}/{key}"), value.clone());
     }
@@ -141,7 +141,7 @@ fn write_tenant(site: &Site) {
     }
 
     let contents = tenants.by_name.get(name).and_then(|tenant| tenant.contents());
-    tell(&site.name, format_args!("{name} = {contents:?}"));
+    trace_event(&site.name, format_args!("{name} = {contents:?}"));
     let mut history = lock(&site.history);
     history.begin_write(name, contents);
     history.acknowledge(name, site.timestamp().get());
@@ -152,7 +152,7 @@ fn value_or_delete() -> Option<String> {
 }
 
 fn clients_by_keyspace(site: &Site, client: &Client) -> Vec<(String, Client)> {
-    let about = about(site);
+    let about = cluster_info(site);
     let keyspaces = about.all_keyspaces().into_iter();
     keyspaces
         .map(|(id, name)| (name.unwrap_or_default().to_string(), client.in_keyspace(id)))
@@ -160,15 +160,17 @@ fn clients_by_keyspace(site: &Site, client: &Client) -> Vec<(String, Client)> {
 }
 
 /// Reads all data as an ordinary client.
-pub(super) async fn read_all(site: &Arc<Site>) -> Result<Contents> {
-    let connection = Connection::to(site);
-    let mut contents = Contents::default();
+pub(super) async fn read_all(site: &Arc<Site>) -> Result<ClusterContents> {
+    let connection = AdminConnection::new(site);
+    let mut contents = ClusterContents::default();
     for (keyspace, client) in clients_by_keyspace(site, connection.client()) {
         for (key, value) in client.begin().await?.scan("", "", PAIRS_MAX).await? {
-            contents.transactional.insert(text(&key), text(&value));
+            contents.transactional.insert(escape_bytes(&key), escape_bytes(&value));
         }
         for (key, value) in client.scan("", "", PAIRS_MAX).await? {
-            contents.registers.insert(format!("{keyspace}/{}", text(&key)), text(&value));
+            contents
+                .registers
+                .insert(format!("{keyspace}/{}", escape_bytes(&key)), escape_bytes(&value));
         }
     }
     for (name, tenant) in &lock(&site.tenants).by_name {

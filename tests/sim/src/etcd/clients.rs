@@ -9,29 +9,29 @@ use std::time::Duration;
 use futures_util::TryStreamExt as _;
 use prost::Message;
 use skerry_base::random::Rng;
-use skerry_etcd::host::Allowance;
-use skerry_etcd::large::{LargeResponse, Outcome};
+use skerry_etcd::host::MemoryAllowance;
+use skerry_etcd::large_response::{LargeResponse, Outcome};
 use skerry_etcd::{Error, Request, Response, TenantId};
 use skerry_proto::etcdserverpb::RangeResponse;
 
 use super::history::History;
-use super::requests::Draw;
+use super::requests::RequestGenerator;
 use super::server::{Effect, Service};
-use crate::invariants::Broken;
+use crate::invariants::InvariantViolation;
 use crate::trace::{MILLISECOND, Moment, SECOND};
 
 /// Most pauses end at a multiple of this, so that requests meet although there are few.
-const PERIOD: Moment = 250 * MILLISECOND;
+const ALIGNMENT_PERIOD: Moment = 250 * MILLISECOND;
 
 /// What the world and all clients share.
-pub(crate) struct Shared {
+pub(crate) struct SharedState {
     pub(super) histories: [RefCell<History>; 3],
     pub(super) now: Cell<Moment>,
     /// Whether clients send requests.
-    pub(super) is_busy: Cell<bool>,
+    pub(super) has_active_clients: Cell<bool>,
 }
 
-impl Shared {
+impl SharedState {
     pub(super) fn history(&self, tenant: TenantId) -> RefMut<'_, History> {
         self.histories[tenant.0 as usize - 1].borrow_mut()
     }
@@ -41,11 +41,11 @@ pub(super) struct Client {
     pub(super) node: usize,
     pub(super) tenant: TenantId,
     pub(super) service: Arc<Service>,
-    pub(super) shared: Rc<Shared>,
+    pub(super) shared: Rc<SharedState>,
     pub(super) rng: Rng,
 }
 
-pub(super) fn allowance(bytes_max: usize) -> Allowance {
+pub(super) fn allowance(bytes_max: usize) -> MemoryAllowance {
     Arc::new(move |bytes| bytes <= bytes_max)
 }
 
@@ -54,50 +54,58 @@ impl Client {
         self.shared.history(self.tenant)
     }
 
-    pub(super) fn draw<T>(&mut self, draw: impl FnOnce(&mut Draw) -> T) -> T {
-        draw(&mut Draw { rng: &mut self.rng, history: &self.shared.history(self.tenant) })
+    pub(super) fn generate<T>(&mut self, draw: impl FnOnce(&mut RequestGenerator) -> T) -> T {
+        draw(&mut RequestGenerator {
+            rng: &mut self.rng,
+            history: &self.shared.history(self.tenant),
+        })
     }
 
-    pub(super) async fn pause(&mut self, span_max: Moment) {
-        self.service.link.pause(self.rng.below(span_max)).await;
+    pub(super) async fn sleep_up_to(&mut self, span_max: Moment) {
+        self.service.host.sleep_for(self.rng.below(span_max)).await;
     }
 
     /// Returns `None` if `future` takes longer than `span`.
-    pub(super) async fn within<T>(
+    pub(super) async fn with_timeout<T>(
         &self,
         span: Moment,
         future: impl Future<Output = T>,
     ) -> Option<T> {
         let host = &self.service.etcd.host;
-        host.until(host.runtime.now() + Duration::from_micros(span), future).await
+        host.timeout_at(host.runtime.now() + Duration::from_micros(span), future).await
     }
 
-    pub(super) fn tell(&self, event: impl FnOnce() -> String) {
-        if self.service.link.tells {
-            self.service.link.push(Effect::Trace(format!("{}: {}", self.tenant, event())));
+    pub(super) fn trace(&self, event: impl FnOnce() -> String) {
+        if self.service.host.prints_trace {
+            self.service.host.push(Effect::Trace(format!("{}: {}", self.tenant, event())));
         }
     }
 
-    pub(super) async fn send_requests(mut self) -> Result<(), Broken> {
-        while self.shared.is_busy.get() {
+    pub(super) async fn send_requests(mut self) -> Result<(), InvariantViolation> {
+        while self.shared.has_active_clients.get() {
             if self.rng.percent(3) {
                 self.stream_range().await?;
             } else {
-                let request = self.draw(|draw| draw.request());
+                let request = self.generate(|draw| draw.request());
                 self.call(request).await?;
             }
             match self.rng.below(10) {
-                0..4 => self.service.link.pause(PERIOD - self.shared.now.get() % PERIOD).await,
-                4 => self.pause(PERIOD).await,
+                0..4 => {
+                    self.service
+                        .host
+                        .sleep_for(ALIGNMENT_PERIOD - self.shared.now.get() % ALIGNMENT_PERIOD)
+                        .await
+                }
+                4 => self.sleep_up_to(ALIGNMENT_PERIOD).await,
                 _ => {}
             }
         }
         Ok(())
     }
 
-    pub(super) async fn call(&mut self, request: Request) -> Result<(), Broken> {
-        let number = self.history().begin(request.clone(), self.shared.now.get());
-        self.tell(|| format!("call {number} is {request:?}"));
+    pub(super) async fn call(&mut self, request: Request) -> Result<(), InvariantViolation> {
+        let number = self.history().begin_call(request.clone(), self.shared.now.get());
+        self.trace(|| format!("call {number} is {request:?}"));
         let is_read = matches!(
             request,
             Request::Range(_) | Request::LeaseTimeToLive(_) | Request::LeaseLeases(_)
@@ -111,26 +119,26 @@ impl Client {
         let is_short = self.rng.percent(3);
         let allowance = allowance(if is_short { 500 } else { usize::MAX });
         let executing = self.execute(request, allowance);
-        let result = self.within(patience, executing).await.unwrap_or(Err(Error::TIMEOUT));
-        self.tell(|| format!("call {number} gives {result:?}"));
+        let result = self.with_timeout(patience, executing).await.unwrap_or(Err(Error::TIMEOUT));
+        self.trace(|| format!("call {number} gives {result:?}"));
         let mut history = self.history();
         if let Ok(Response::Put(_)) = result {
-            history.put_at.insert(self.node, self.shared.now.get());
+            history.last_put_at.insert(self.node, self.shared.now.get());
         }
         match result {
             Err(error) if error == Error::TIMEOUT && !is_read => {}
             Err(error)
                 if error == Error::TIMEOUT || error == Error::RESPONSE_TOO_LARGE && is_short =>
             {
-                history.cancel(number);
+                history.cancel_call(number);
             }
-            result => history.end(number, result)?,
+            result => history.end_call(number, result)?,
         }
         Ok(())
     }
 
     /// Executes a request as the etcd port does, except that it builds a response which the port would relay.
-    async fn execute(&self, request: Request, memory: Allowance) -> Result<Response, Error> {
+    async fn execute(&self, request: Request, memory: MemoryAllowance) -> Result<Response, Error> {
         let etcd = &self.service.etcd;
         let decode: fn(&[u8]) -> _ = match request {
             Request::Range(_) => |bytes| Message::decode(bytes).map(Response::Range),
@@ -141,10 +149,10 @@ impl Client {
 
         let kept = allowance(usize::MAX);
         match etcd.execute_streaming(self.tenant, request.clone(), memory.clone(), kept).await {
-            Ok(Outcome::Built(response)) => Ok(response),
+            Ok(Outcome::Buffered(response)) => Ok(response),
             Ok(Outcome::Large(response)) => {
-                self.history().counts.extend(["etcd: response in pieces"]);
-                decode(&join_pieces(*response).await?).or(Err(Error::CORRUPT))
+                self.history().trace_events.extend(["etcd: response in pieces"]);
+                decode(&join_chunks(*response).await?).or(Err(Error::CORRUPT))
             }
             Err(error) if error == Error::NEEDS_RELAY => {
                 etcd.execute(self.tenant, request, memory).await
@@ -154,34 +162,38 @@ impl Client {
     }
 
     /// The chunks of a RangeStream together must be the response of a Range.
-    async fn stream_range(&mut self) -> Result<(), Broken> {
-        let range = self.draw(|draw| draw.plain_range());
-        let number = self.history().begin(Request::Range(range.clone()), self.shared.now.get());
-        let (etcd, revision) = (self.service.etcd.clone(), self.history().stage().state.revision);
+    async fn stream_range(&mut self) -> Result<(), InvariantViolation> {
+        let range = self.generate(|draw| draw.plain_range());
+        let number =
+            self.history().begin_call(Request::Range(range.clone()), self.shared.now.get());
+        let (etcd, revision) =
+            (self.service.etcd.clone(), self.history().last_applied().state.revision);
         let chunks = etcd.range_stream(self.tenant, range, || allowance(1_000));
         let joining = chunks.try_fold(RangeResponse::default(), async |before, chunk| {
-            self.history().counts.extend(chunk.header.is_none().then_some("etcd: range in chunks"));
+            self.history()
+                .trace_events
+                .extend(chunk.header.is_none().then_some("etcd: range in chunks"));
             Ok(RangeResponse { kvs: [before.kvs, chunk.kvs].concat(), ..chunk })
         });
-        let result = self.within(SECOND, joining).await.unwrap_or(Err(Error::TIMEOUT));
+        let result = self.with_timeout(SECOND, joining).await.unwrap_or(Err(Error::TIMEOUT));
         let mut history = self.history();
-        let is_overtaken = history.stage().state.compacted > revision;
+        let is_overtaken = history.last_applied().state.compacted > revision;
         match result {
             Err(error) if error == Error::TIMEOUT || error == Error::COMPACTED && is_overtaken => {
-                history.cancel(number)
+                history.cancel_call(number)
             }
-            result => history.end(number, result.map(Response::Range))?,
+            result => history.end_call(number, result.map(Response::Range))?,
         }
         Ok(())
     }
 }
 
-async fn join_pieces(response: LargeResponse) -> Result<Vec<u8>, Error> {
+async fn join_chunks(response: LargeResponse) -> Result<Vec<u8>, Error> {
     let mut pieces = response.count().await?.measure().await?;
     let mut message = Vec::new();
     while pieces.bytes_left() > 0 {
         let piece;
-        (pieces, piece) = pieces.read().await?;
+        (pieces, piece) = pieces.read_chunk().await?;
         message.extend(piece);
     }
     Ok(message)

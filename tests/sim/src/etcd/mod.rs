@@ -10,7 +10,7 @@
 //!    work come late. This module polls it, and carries its forwarded requests, which may be lost either way.
 //! 2. `clients` and `watchers` send random `requests`. One tenant has a small quota, the others compact by themselves.
 //! 3. `history` checks every batch and every response at once, against a `model` of etcd.
-//! 4. `trouble` adds faults that aim at tenants, and checks that in the end nothing is left to do, or left over.
+//! 4. `faults` adds faults that aim at tenants, and checks that in the end nothing is left to do, or left over.
 //!
 //! What it does not do: it has no port, so a store without a replica relays no watch. The tenants' records never
 //! change, and no tenant is loaded or deleted.
@@ -23,60 +23,60 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use skerry_base::random::Rng;
 use skerry_etcd::host::{Config, Replicas as _};
-use skerry_etcd::reader::Reader;
+use skerry_etcd::reader::TenantReader;
 use skerry_etcd::{Error, Request, Response, TenantId};
 use skerry_proto::etcd::QUOTA_BYTES_DEFAULT;
 use skerry_proto::etcdpb::Tenant;
 use skerry_proto::metapb::{DiskUsage, Peer, Region};
 use skerry_raftstore::config::RaftConfig;
 
-use self::clients::{Client, Shared};
+use self::clients::{Client, SharedState};
 use self::history::History;
-use self::server::{Effect, Forwarded, Reply, Server};
-use crate::invariants::{Broken, TENANT_STAYS_WHOLE, apply_state, hold};
+use self::server::{Effect, ForwardedRequest, Reply, Server};
+use crate::invariants::{InvariantViolation, TENANT_STAYS_WHOLE, apply_state, ensure};
 use crate::queue::Event;
 use crate::trace::{MILLISECOND, Moment};
 use crate::world::World;
 
 mod clients;
+mod faults;
 mod history;
 mod model;
 mod requests;
 pub(crate) mod server;
-mod trouble;
 mod watchers;
 
 const TENANTS: [TenantId; 3] = [TenantId(1), TenantId(2), TenantId(3)];
 /// The percentage of forwarded requests, and of responses, whose connection breaks although the link is good.
-const BREAKS: u64 = 1;
+const DISCONNECT_PERCENT: u64 = 1;
 /// How long it may take a store to notice that.
-const NOTICED_MAX: Moment = 300 * MILLISECOND;
+const DISCONNECT_DELAY_MAX: Moment = 300 * MILLISECOND;
 
 pub(crate) enum EtcdEvent {
     Poll {
         node: usize,
-        life: u64,
+        incarnation: u64,
     },
     /// A timer or a response reaches the task that waits for it, if that still lives.
-    Reach {
+    Deliver {
         node: usize,
         deliver: Box<dyn FnOnce()>,
     },
-    Arrive {
+    ForwardedRequest {
         from: usize,
         node: usize,
-        forwarded: Box<Forwarded>,
+        forwarded: Box<ForwardedRequest>,
     },
-    HandOver {
+    TransferLeader {
         region: u64,
-        heir: Peer,
+        transferee: Peer,
     },
     /// A request that changes nothing reaches a sequencer at the end of its hang.
     Probe {
         node: usize,
         tenant: TenantId,
     },
-    Disturb,
+    InjectFault,
 }
 
 impl std::fmt::Debug for EtcdEvent {
@@ -86,7 +86,7 @@ impl std::fmt::Debug for EtcdEvent {
 }
 
 pub(crate) struct Tenants {
-    shared: Rc<Shared>,
+    shared: Rc<SharedState>,
     config: Config,
     /// As they were created.
     regions: BTreeMap<TenantId, Arc<Region>>,
@@ -110,18 +110,19 @@ impl Tenants {
             watch_cache_bytes: 19_200 << (seed % 3),
             sort_bytes: 300 << (seed % 3),
             slice_rows: 4 << (seed % 4),
-            long_lease: Duration::from_secs(requests::LONG_TTL_S as u64),
+            long_lease_ttl_min: Duration::from_secs(requests::LONG_TTL_SECONDS as u64),
             removal_delay: Duration::from_millis(rng.below(300)),
             ..Config::new(1 << 20, Duration::from_millis(raft.election_ms()))
         };
         let histories = records.map(|record| History::new(record.into()).into());
-        let shared = Rc::new(Shared { histories, now: 0.into(), is_busy: true.into() });
+        let shared =
+            Rc::new(SharedState { histories, now: 0.into(), has_active_clients: true.into() });
         Tenants { shared, config, regions: BTreeMap::new() }
     }
 }
 
 impl World {
-    fn etcd_shared(&self) -> Rc<Shared> {
+    fn etcd_shared(&self) -> Rc<SharedState> {
         self.tenants.as_ref().expect("only runs with tenants get here").shared.clone()
     }
 
@@ -131,7 +132,13 @@ impl World {
 
     fn etcd_client(&mut self, node: usize, tenant: TenantId) -> Client {
         let service = self.etcd_server(node).service.clone();
-        Client { node, tenant, service, shared: self.etcd_shared(), rng: Rng::new(self.rng.draw()) }
+        Client {
+            node,
+            tenant,
+            service,
+            shared: self.etcd_shared(),
+            rng: Rng::new(self.rng.next_u64()),
+        }
     }
 
     /// Has a new client send one request, if the store runs.
@@ -143,15 +150,15 @@ impl World {
         }
     }
 
-    pub(crate) fn plan_etcd_event(&mut self, after: Moment, event: EtcdEvent) {
-        self.queue.plan(self.now + after, Event::Etcd(Box::new(event)));
+    pub(crate) fn schedule_etcd_event(&mut self, after: Moment, event: EtcdEvent) {
+        self.queue.schedule(self.now + after, Event::Etcd(Box::new(event)));
     }
 
     /// Gives a store that has just started its server and its clients.
     pub(crate) fn start_etcd(&mut self, node: usize) {
         let Some(Tenants { shared, config, .. }) = &self.tenants else { return };
         let records = TENANTS.map(|tenant| shared.history(tenant).record.clone()).into();
-        let rng = Rng::new(self.rng.draw());
+        let rng = Rng::new(self.rng.next_u64());
         self.nodes[node].etcd =
             Some(Server::new(&self.nodes[node], *config, records, rng, &self.settings));
         for tenant in TENANTS {
@@ -162,21 +169,23 @@ impl World {
         }
     }
 
-    pub(crate) fn etcd_happens(&mut self, event: EtcdEvent) -> Result<(), Broken> {
+    pub(crate) fn handle_etcd_event(&mut self, event: EtcdEvent) -> Result<(), InvariantViolation> {
         match event {
-            EtcdEvent::Poll { node, life } => return self.poll_etcd(node, life),
-            EtcdEvent::Reach { node, deliver } => {
+            EtcdEvent::Poll { node, incarnation } => return self.poll_etcd(node, incarnation),
+            EtcdEvent::Deliver { node, deliver } => {
                 deliver();
                 self.wake_etcd(node);
             }
-            EtcdEvent::Arrive { from, node, forwarded } => {
+            EtcdEvent::ForwardedRequest { from, node, forwarded } => {
                 self.serve_forwarded(from, node, *forwarded)
             }
-            EtcdEvent::HandOver { region, heir } => self.hand_over(region, heir),
+            EtcdEvent::TransferLeader { region, transferee } => {
+                self.transfer_region_leader(region, transferee)
+            }
             EtcdEvent::Probe { node, tenant } => {
                 self.call_etcd(node, tenant, Request::LeaseLeases(Default::default()))
             }
-            EtcdEvent::Disturb => self.disturb_tenants(),
+            EtcdEvent::InjectFault => self.inject_tenant_fault(),
         }
         Ok(())
     }
@@ -184,15 +193,15 @@ impl World {
     /// Schedules a poll if a task is runnable.
     pub(crate) fn wake_etcd(&mut self, node: usize) {
         let Some(server) = &mut self.nodes[node].etcd else { return };
-        if server.has_woken() && !std::mem::replace(&mut server.is_due, true) {
-            let (after, life) = (self.rng.between(10, 200), self.nodes[node].life);
-            self.plan_etcd_event(after, EtcdEvent::Poll { node, life });
+        if server.has_runnable_tasks() && !std::mem::replace(&mut server.is_poll_scheduled, true) {
+            let (after, incarnation) = (self.rng.between(10, 200), self.nodes[node].incarnation);
+            self.schedule_etcd_event(after, EtcdEvent::Poll { node, incarnation });
         }
     }
 
-    fn poll_etcd(&mut self, node: usize, life: u64) -> Result<(), Broken> {
-        if let Some(until) = self.sleeps(node) {
-            self.plan_etcd_event(until - self.now, EtcdEvent::Poll { node, life });
+    fn poll_etcd(&mut self, node: usize, incarnation: u64) -> Result<(), InvariantViolation> {
+        if let Some(until) = self.paused_until(node) {
+            self.schedule_etcd_event(until - self.now, EtcdEvent::Poll { node, incarnation });
             return Ok(());
         }
         let (shared, polled) = (self.etcd_shared(), &mut self.nodes[node]);
@@ -201,45 +210,53 @@ impl World {
         } else {
             polled.disk().is_full()
         };
-        polled.move_clock(self.now);
+        polled.advance_clock(self.now);
         shared.now.set(self.now);
-        let Some(server) = polled.etcd.as_mut().filter(|_| polled.life == life) else {
+        let Some(server) = polled.etcd.as_mut().filter(|_| polled.incarnation == incarnation)
+        else {
             return Ok(());
         };
-        server.is_due = false;
-        server.space.set_own(if is_full { DiskUsage::Full } else { DiskUsage::Enough });
-        if is_full || server.space.is_any_other_full() {
-            shared.histories.iter().for_each(|history| history.borrow_mut().full_at = self.now);
+        server.is_poll_scheduled = false;
+        server.disk_space.set_local_usage(if is_full {
+            DiskUsage::Full
+        } else {
+            DiskUsage::Enough
+        });
+        if is_full || server.disk_space.is_any_other_full() {
+            shared
+                .histories
+                .iter()
+                .for_each(|history| history.borrow_mut().disk_full_at = self.now);
         }
-        let (effects, verdict) = server.poll(self.is_dangerous);
+        let (effects, verdict) = server.poll(self.is_fault_phase);
         for effect in effects {
             match effect {
                 Effect::Spawn(task) => self.etcd_server(node).spawn(task.map(Ok)),
                 Effect::Sleep(span, timer) => {
                     let deliver = Box::new(move || drop(timer));
-                    self.plan_etcd_event(span, EtcdEvent::Reach { node, deliver });
+                    self.schedule_etcd_event(span, EtcdEvent::Deliver { node, deliver });
                 }
-                Effect::Forward(forwarded) => self.forward(node, forwarded),
-                Effect::Respond(to, reply, result) => match self.transit(node, to) {
-                    Some(way) => self.reply(to, way, reply, *result),
+                Effect::Forward(forwarded) => self.forward_etcd_request(node, forwarded),
+                Effect::Respond(to, reply, result) => match self.forwarding_delay(node, to) {
+                    Some(way) => self.schedule_etcd_reply(to, way, reply, *result),
                     None => self.break_connection(to, reply),
                 },
                 Effect::Hang(tenant, span) => {
                     self.move_leader_and_back(tenant, span);
-                    self.plan_etcd_event(span - MILLISECOND, EtcdEvent::Probe { node, tenant });
+                    self.schedule_etcd_event(span - MILLISECOND, EtcdEvent::Probe { node, tenant });
                 }
-                Effect::Trace(line) => self.trace.tell(self.now, self.nodes[node].id, || line),
+                Effect::Trace(line) => self.trace.log(self.now, self.nodes[node].id, || line),
             }
         }
         verdict?;
-        self.after(node)
+        self.after_store_event(node)
     }
 
     /// Reads what a store has written for its tenants.
-    pub(crate) fn check_tenants(&mut self, number: usize) -> Result<(), Broken> {
+    pub(crate) fn check_tenants(&mut self, number: usize) -> Result<(), InvariantViolation> {
         let Some(Tenants { shared, regions, .. }) = &mut self.tenants else { return Ok(()) };
         let node = &mut self.nodes[number];
-        let (_, writes) = node.disk().written();
+        let (_, writes) = node.disk().write_digest();
         if node
             .etcd
             .as_mut()
@@ -248,18 +265,18 @@ impl World {
             return Ok(());
         }
         let view = node.disk().engine().view();
-        for region in self.invariants.shown(number).map(|status| &status.region) {
+        for region in self.invariants.statuses(number).map(|status| &status.region) {
             let has_changed = |first: &Arc<Region>| {
                 first.id == region.id && first.epoch().version < region.epoch().version
             };
-            hold(!regions.values().any(has_changed), TENANT_STAYS_WHOLE, || region.to_string())?;
-            let Some(tenant) = TenantId::of_region(region) else { continue };
+            ensure(!regions.values().any(has_changed), TENANT_STAYS_WHOLE, || region.to_string())?;
+            let Some(tenant) = TenantId::from_region(region) else { continue };
             regions.entry(tenant).or_insert_with(|| region.clone());
-            let reader = Reader::new(view.clone(), tenant).expect("memory is read");
+            let reader = TenantReader::new(view.clone(), tenant).expect("memory is read");
             let applied_index = apply_state(&*view, region.id).applied_index;
             let observed = shared.history(tenant).observe(&reader, applied_index, self.now);
-            observed.map_err(|broken| Broken {
-                what: format!("{tenant}: {}", broken.what),
+            observed.map_err(|broken| InvariantViolation {
+                details: format!("{tenant}: {}", broken.details),
                 ..broken
             })?;
         }
@@ -269,53 +286,55 @@ impl World {
     // ---- Forwarding ---------------------------------------------------------------------------------
 
     /// Sends a request to the leader that the store's replica knows, or else the scheduler.
-    fn forward(&mut self, from: usize, forwarded: Box<Forwarded>) {
-        let status = self.etcd_server(from).service.link.status(forwarded.tenant);
+    fn forward_etcd_request(&mut self, from: usize, forwarded: Box<ForwardedRequest>) {
+        let status = self.etcd_server(from).service.host.status(forwarded.tenant);
         let reported = || Some(self.scheduler.look_up(&forwarded.tenant.start_key())?.1?.store());
         let leader =
             status.and_then(|it| it.leader).or_else(reported).and_then(|it| self.node_of(it.get()));
         let is_connected =
             |node: &usize| self.nodes[*node].store.is_some() && self.network.is_open(from, *node);
         let Some(node) = leader.filter(is_connected) else {
-            return self.reply(from, 0, forwarded.reply, Err(Error::REFUSED));
+            return self.schedule_etcd_reply(from, 0, forwarded.reply, Err(Error::REFUSED));
         };
         self.trace.count(if status.is_some() {
             "etcd: forwarded"
         } else {
             "etcd: forwarded without a replica"
         });
-        match self.transit(from, node) {
-            Some(way) => self.plan_etcd_event(way, EtcdEvent::Arrive { from, node, forwarded }),
+        match self.forwarding_delay(from, node) {
+            Some(way) => {
+                self.schedule_etcd_event(way, EtcdEvent::ForwardedRequest { from, node, forwarded })
+            }
             None => self.break_connection(from, forwarded.reply),
         }
     }
 
-    fn serve_forwarded(&mut self, from: usize, node: usize, forwarded: Forwarded) {
-        let Forwarded { tenant, request, allowance, reply } = forwarded;
+    fn serve_forwarded(&mut self, from: usize, node: usize, forwarded: ForwardedRequest) {
+        let ForwardedRequest { tenant, request, allowance, reply } = forwarded;
         let Some(server) = &self.nodes[node].etcd else {
             return self.break_connection(from, reply);
         };
         let service = server.service.clone();
         server.spawn(async move {
-            let result = service.etcd.execute_here(tenant, request, allowance).await;
-            service.link.push(Effect::Respond(from, reply, result.into()));
+            let result = service.etcd.execute_locally(tenant, request, allowance).await;
+            service.host.push(Effect::Respond(from, reply, result.into()));
             Ok(())
         });
         self.wake_etcd(node);
     }
 
     /// Returns how long a message takes, unless it is lost. A connection delivers nothing twice.
-    fn transit(&mut self, from: usize, to: usize) -> Option<Moment> {
+    fn forwarding_delay(&mut self, from: usize, to: usize) -> Option<Moment> {
         let [way, _] = self.network.send(from, to, 200, self.now);
-        way.filter(|_| !(self.is_dangerous && self.rng.percent(BREAKS)))
+        way.filter(|_| !(self.is_fault_phase && self.rng.percent(DISCONNECT_PERCENT)))
     }
 
     fn break_connection(&mut self, node: usize, reply: Reply) {
-        let after = self.rng.below(NOTICED_MAX);
-        self.reply(node, after, reply, Err(Error::TIMEOUT));
+        let after = self.rng.below(DISCONNECT_DELAY_MAX);
+        self.schedule_etcd_reply(node, after, reply, Err(Error::TIMEOUT));
     }
 
-    fn reply(
+    fn schedule_etcd_reply(
         &mut self,
         node: usize,
         after: Moment,
@@ -323,6 +342,6 @@ impl World {
         result: skerry_etcd::Result<Response>,
     ) {
         let deliver = Box::new(move || drop(reply.send(result)));
-        self.plan_etcd_event(after, EtcdEvent::Reach { node, deliver });
+        self.schedule_etcd_event(after, EtcdEvent::Deliver { node, deliver });
     }
 }

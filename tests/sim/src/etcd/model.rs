@@ -21,7 +21,7 @@ pub(super) struct Revision {
 
 impl Revision {
     /// Returns the pair that `kv` replaces.
-    pub(super) fn change(&mut self, kv: KeyValue) -> Option<KeyValue> {
+    pub(super) fn apply(&mut self, kv: KeyValue) -> Option<KeyValue> {
         self.changes.push(kv.clone());
         match kv.version {
             0 => self.keys.remove(&kv.key),
@@ -35,10 +35,10 @@ impl Revision {
     }
 
     fn select(&self, start: &[u8], end: &[u8]) -> Vec<KeyValue> {
-        self.keys.values().filter(|kv| contains(start, end, &kv.key)).cloned().collect()
+        self.keys.values().filter(|kv| range_contains(start, end, &kv.key)).cloned().collect()
     }
 
-    pub(super) fn attached(&self, lease: i64) -> Vec<Bytes> {
+    pub(super) fn keys_with_lease(&self, lease: i64) -> Vec<Bytes> {
         self.keys.values().filter(|kv| kv.lease == lease).map(|kv| kv.key.clone()).collect()
     }
 
@@ -66,7 +66,7 @@ impl Revision {
     }
 }
 
-pub(super) fn contains(start: &[u8], end: &[u8], key: &[u8]) -> bool {
+pub(super) fn range_contains(start: &[u8], end: &[u8], key: &[u8]) -> bool {
     match end {
         [] => key == start,
         [0] => key >= start,
@@ -76,10 +76,10 @@ pub(super) fn contains(start: &[u8], end: &[u8], key: &[u8]) -> bool {
 
 /// A condition for a request's success. Leases and compactions take no revision, so the caller decides about them.
 #[derive(Debug)]
-pub(super) enum Need {
-    Lease(i64),
+pub(super) enum Precondition {
+    LeaseExists(i64),
     /// This revision is not compacted.
-    History(i64),
+    NotCompacted(i64),
     Impossible(Error),
 }
 
@@ -88,7 +88,7 @@ pub(super) enum Need {
 pub(super) struct Outcome {
     pub(super) response: Response,
     pub(super) changes: Vec<KeyValue>,
-    pub(super) needs: Vec<Need>,
+    pub(super) preconditions: Vec<Precondition>,
 }
 
 /// Evaluates a request after the last of `past`, which is indexed by revision. Returns `None` for a request that does
@@ -96,7 +96,8 @@ pub(super) struct Outcome {
 pub(super) fn evaluate(past: &[Revision], request: &Request) -> Option<Outcome> {
     let before = past.last()?;
     let revision = past.len() as i64 - 1;
-    let mut it = Evaluation { past, before, revision, after: before.next(), needs: Vec::new() };
+    let mut it =
+        Evaluation { past, before, revision, after: before.next(), preconditions: Vec::new() };
     let response = match request {
         Request::Range(range) => Response::Range(it.range(range)),
         Request::Put(put) => Response::Put(it.put(put)),
@@ -106,18 +107,18 @@ pub(super) fn evaluate(past: &[Revision], request: &Request) -> Option<Outcome> 
             Response::Txn(TxnResponse { header: it.header(), ..response })
         }
         Request::LeaseRevoke(revoke) => {
-            it.needs.push(Need::Lease(revoke.id));
-            before.attached(revoke.id).into_iter().for_each(|key| it.delete(key));
+            it.preconditions.push(Precondition::LeaseExists(revoke.id));
+            before.keys_with_lease(revoke.id).into_iter().for_each(|key| it.delete(key));
             Response::LeaseRevoke(LeaseRevokeResponse { header: it.header() })
         }
         Request::Compact(compact) => {
-            it.need_revision(compact.revision);
-            it.needs.push(Need::History(compact.revision - 1));
+            it.require_revision(compact.revision);
+            it.preconditions.push(Precondition::NotCompacted(compact.revision - 1));
             Response::Compact(CompactionResponse { header: it.header() })
         }
         _ => return None,
     };
-    Some(Outcome { response, changes: it.after.changes, needs: it.needs })
+    Some(Outcome { response, changes: it.after.changes, preconditions: it.preconditions })
 }
 
 struct Evaluation<'a> {
@@ -126,7 +127,7 @@ struct Evaluation<'a> {
     /// That of `before`.
     revision: i64,
     after: Revision,
-    needs: Vec<Need>,
+    preconditions: Vec<Precondition>,
 }
 
 impl Evaluation<'_> {
@@ -135,10 +136,10 @@ impl Evaluation<'_> {
         Some(ResponseHeader { revision, ..ResponseHeader::default() })
     }
 
-    fn need_revision(&mut self, revision: i64) {
-        self.needs.push(match revision > self.revision {
-            true => Need::Impossible(Error::FUTURE_REVISION),
-            false => Need::History(revision),
+    fn require_revision(&mut self, revision: i64) {
+        self.preconditions.push(match revision > self.revision {
+            true => Precondition::Impossible(Error::FUTURE_REVISION),
+            false => Precondition::NotCompacted(revision),
         });
     }
 
@@ -146,7 +147,7 @@ impl Evaluation<'_> {
         let source = match request.revision {
             0 => &self.after,
             revision => {
-                self.need_revision(revision);
+                self.require_revision(revision);
                 &self.past[revision.min(self.revision) as usize]
             }
         };
@@ -160,8 +161,8 @@ impl Evaluation<'_> {
                 && within(created, request.min_create_revision, request.max_create_revision)
         });
         kvs.sort_by(|a, b| match request.sort_order() {
-            SortOrder::Descend => order(request.sort_target(), b, a),
-            _ => order(request.sort_target(), a, b),
+            SortOrder::Descend => compare_by(request.sort_target(), b, a),
+            _ => compare_by(request.sort_target(), a, b),
         });
         let more = (1..kvs.len() as i64).contains(&request.limit);
         if more {
@@ -178,15 +179,15 @@ impl Evaluation<'_> {
 
     fn put(&mut self, request: &PutRequest) -> PutResponse {
         if request.lease != 0 {
-            self.needs.push(Need::Lease(request.lease));
+            self.preconditions.push(Precondition::LeaseExists(request.lease));
         }
         let old = self.after.keys.get(&request.key).cloned();
         if (request.ignore_value || request.ignore_lease) && old.is_none() {
-            self.needs.push(Need::Impossible(Error::KEY_NOT_FOUND));
+            self.preconditions.push(Precondition::Impossible(Error::KEY_NOT_FOUND));
         }
         let revision = self.revision + 1;
         let old = old.unwrap_or(KeyValue { create_revision: revision, ..KeyValue::default() });
-        let prev_kv = self.after.change(KeyValue {
+        let prev_kv = self.after.apply(KeyValue {
             key: request.key.clone(),
             create_revision: old.create_revision,
             mod_revision: revision,
@@ -198,7 +199,7 @@ impl Evaluation<'_> {
     }
 
     fn delete(&mut self, key: Bytes) {
-        self.after.change(KeyValue { key, mod_revision: self.revision + 1, ..KeyValue::default() });
+        self.after.apply(KeyValue { key, mod_revision: self.revision + 1, ..KeyValue::default() });
     }
 
     fn delete_range(&mut self, request: &DeleteRangeRequest) -> DeleteRangeResponse {
@@ -224,7 +225,7 @@ impl Evaluation<'_> {
     }
 }
 
-fn order(target: SortTarget, a: &KeyValue, b: &KeyValue) -> Ordering {
+fn compare_by(target: SortTarget, a: &KeyValue, b: &KeyValue) -> Ordering {
     match target {
         SortTarget::Key => a.key.cmp(&b.key),
         SortTarget::Version => a.version.cmp(&b.version),

@@ -15,19 +15,19 @@ const KEYS: [&[u8]; 12] =
     [b"\0", b"a", b"a\0", b"a/1", b"a/2", b"b", b"c", b"d", b"e", b"f", b"\xff", b"\xff\xff"];
 /// With more, each would be kept alive too seldom.
 const LEASES_MAX: usize = 4;
-pub(super) const LONG_TTL_S: i64 = 3;
+pub(super) const LONG_TTL_SECONDS: i64 = 3;
 
 /// Every other lease is a long one.
-pub(super) fn ttl_s(lease: i64) -> i64 {
-    LONG_TTL_S - lease.rem_euclid(2)
+pub(super) fn lease_ttl_seconds(lease: i64) -> i64 {
+    LONG_TTL_SECONDS - lease.rem_euclid(2)
 }
 
-pub(super) struct Draw<'a> {
+pub(super) struct RequestGenerator<'a> {
     pub(super) rng: &'a mut Rng,
     pub(super) history: &'a History,
 }
 
-impl Draw<'_> {
+impl RequestGenerator<'_> {
     pub(super) fn request(&mut self) -> Request {
         let (id, key) = (self.lease(), self.key());
         let has_retention =
@@ -50,11 +50,11 @@ impl Draw<'_> {
                     physical: self.rng.percent(10),
                 })
             }
-            55..61 if self.history.stage().leases.len() < LEASES_MAX => {
+            55..61 if self.history.last_applied().leases.len() < LEASES_MAX => {
                 let id = (-2..i64::MAX)
-                    .find(|id| *id != 0 && self.history.is_free(*id))
+                    .find(|id| *id != 0 && self.history.is_lease_id_free(*id))
                     .expect("few are taken");
-                Request::LeaseGrant(LeaseGrantRequest { id, ttl: ttl_s(id) })
+                Request::LeaseGrant(LeaseGrantRequest { id, ttl: lease_ttl_seconds(id) })
             }
             61 if id != 0 => Request::LeaseRevoke(LeaseRevokeRequest { id }),
             62..72 if id != 0 => Request::LeaseKeepAlive(LeaseKeepAliveRequest { id }),
@@ -68,12 +68,12 @@ impl Draw<'_> {
 
     /// A range that RangeStream serves too.
     pub(super) fn plain_range(&mut self) -> RangeRequest {
-        let (key, range_end) = self.span(&KEYS);
+        let (key, range_end) = self.key_range(&KEYS);
         RangeRequest {
             key,
             range_end,
             limit: self.sometimes(30, |it| it.rng.between(1, 5) as i64),
-            revision: self.sometimes(30, Draw::revision),
+            revision: self.sometimes(30, RequestGenerator::revision),
             keys_only: self.rng.percent(10),
             count_only: self.rng.percent(10),
             ..RangeRequest::default()
@@ -81,11 +81,11 @@ impl Draw<'_> {
     }
 
     pub(super) fn watch(&mut self) -> WatchCreateRequest {
-        let (key, range_end) = self.span(&KEYS);
+        let (key, range_end) = self.key_range(&KEYS);
         WatchCreateRequest {
             key,
             range_end,
-            start_revision: self.sometimes(70, Draw::revision),
+            start_revision: self.sometimes(70, RequestGenerator::revision),
             progress_notify: self.rng.percent(50),
             filters: self.sometimes(20, |it| vec![it.rng.below(2) as i32]),
             prev_kv: self.rng.percent(50),
@@ -110,8 +110,8 @@ impl Draw<'_> {
     fn put(&mut self, key: Bytes) -> PutRequest {
         let (ignore_value, ignore_lease) = (self.rng.percent(5), self.rng.percent(5));
         let value =
-            if ignore_value { String::new() } else { format!("{:x}", self.rng.draw() >> 24) };
-        let lease = if ignore_lease { 0 } else { self.sometimes(50, Draw::lease) };
+            if ignore_value { String::new() } else { format!("{:x}", self.rng.next_u64() >> 24) };
+        let lease = if ignore_lease { 0 } else { self.sometimes(50, RequestGenerator::lease) };
         PutRequest {
             key,
             value: value.into(),
@@ -123,7 +123,7 @@ impl Draw<'_> {
     }
 
     fn delete(&mut self, keys: &[&'static [u8]]) -> DeleteRangeRequest {
-        let (key, range_end) = self.span(keys);
+        let (key, range_end) = self.key_range(keys);
         // etcd overlooks a put within a delete that has no end. A key may then change twice in a revision.
         let key = if range_end[..] == [0] { self.key() } else { key };
         DeleteRangeRequest { key, range_end, prev_kv: self.rng.percent(50) }
@@ -159,7 +159,7 @@ impl Draw<'_> {
         };
         let ((key, range_end), result) = match self.rng.percent(50) {
             true => ((kv.key, Bytes::new()), 0),
-            false => (self.span(&KEYS), self.rng.below(4) as i32),
+            false => (self.key_range(&KEYS), self.rng.below(4) as i32),
         };
         Compare { result, target: target.into(), key, target_union: Some(operand), range_end }
     }
@@ -180,7 +180,7 @@ impl Draw<'_> {
     }
 
     /// Returns `key` and `range_end`.
-    fn span(&mut self, keys: &[&'static [u8]]) -> (Bytes, Bytes) {
+    fn key_range(&mut self, keys: &[&'static [u8]]) -> (Bytes, Bytes) {
         let (one, other) = (self.rng.index(keys.len()), self.rng.index(keys.len()));
         let (start, end): (usize, &'static [u8]) = match self.rng.below(4) {
             0 => (one.min(other), b"\0"),
@@ -191,7 +191,7 @@ impl Draw<'_> {
     }
 
     fn revision(&mut self) -> i64 {
-        let state = &self.history.stage().state;
+        let state = &self.history.last_applied().state;
         let (oldest, newest) = (state.compacted.max(1), state.revision);
         match self.rng.below(10) {
             0 => (oldest - 1).max(1),
@@ -204,7 +204,9 @@ impl Draw<'_> {
 
     /// A lease that exists, or 0.
     fn lease(&mut self) -> i64 {
-        self.rng.pick(&Vec::from_iter(self.history.stage().leases.iter().copied())).unwrap_or(0)
+        self.rng
+            .choose(&Vec::from_iter(self.history.last_applied().leases.iter().copied()))
+            .unwrap_or(0)
     }
 
     fn sometimes<T: Default>(&mut self, percent: u64, draw: impl FnOnce(&mut Self) -> T) -> T {

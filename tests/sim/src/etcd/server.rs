@@ -13,7 +13,7 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use skerry_base::random::Rng;
 use skerry_base::time::Clock;
 use skerry_etcd::host::{
-    Allowance, Cluster, Config, Consistency, Lane, RaftStatus, Replicas, Runtime,
+    Cluster, Config, Consistency, Lane, MemoryAllowance, RaftStatus, Replicas, Runtime,
 };
 use skerry_etcd::watch::Watches;
 use skerry_etcd::{Error, Etcd, Host, Request, Response, Result, TenantId};
@@ -27,30 +27,30 @@ use skerry_storage::storage::{DiskSpace, Permits, ReplicatedStorage};
 use tokio::sync::oneshot;
 
 use crate::Settings;
-use crate::invariants::Broken;
+use crate::invariants::InvariantViolation;
 use crate::node::Node;
 use crate::trace::{MILLISECOND, Moment};
-use crate::transactions::server::{Cold, Woken};
+use crate::transactions::server::{ColdCacheView, WakeFlag};
 
 /// Fewer than there are tenants, so that a batch sometimes waits for its permit.
 const WRITES_MAX: usize = 2;
 /// At one in this many of a leader's steps, its task hangs while the leadership moves away and back.
-const HANGS: u64 = 120;
+const HANG_ONE_IN: u64 = 120;
 
 pub(super) type Reply = oneshot::Sender<Result<Response>>;
-type Verdict = std::result::Result<(), Broken>;
+type CheckResult = std::result::Result<(), InvariantViolation>;
 
-pub(crate) struct Forwarded {
+pub(crate) struct ForwardedRequest {
     pub(super) tenant: TenantId,
     pub(super) request: Request,
-    pub(super) allowance: Allowance,
+    pub(super) allowance: MemoryAllowance,
     pub(super) reply: Reply,
 }
 
 pub(super) enum Effect {
     Spawn(BoxFuture<'static, ()>),
     Sleep(Moment, oneshot::Sender<()>),
-    Forward(Box<Forwarded>),
+    Forward(Box<ForwardedRequest>),
     /// To the store with this number.
     Respond(usize, Reply, Box<Result<Response>>),
     Hang(TenantId, Moment),
@@ -59,10 +59,10 @@ pub(super) enum Effect {
 
 pub(crate) struct Server {
     pub(super) service: Arc<Service>,
-    pub(super) space: Arc<DiskSpace>,
-    tasks: FuturesUnordered<LocalBoxFuture<'static, Verdict>>,
+    pub(super) disk_space: Arc<DiskSpace>,
+    tasks: FuturesUnordered<LocalBoxFuture<'static, CheckResult>>,
     /// Whether a poll is scheduled.
-    pub(super) is_due: bool,
+    pub(super) is_poll_scheduled: bool,
     /// The number of disk writes when the tenants were last read.
     pub(super) observed_writes: u64,
 }
@@ -70,21 +70,21 @@ pub(crate) struct Server {
 pub(super) struct Service {
     pub(super) etcd: Arc<Etcd>,
     pub(super) watches: Arc<Watches>,
-    pub(super) link: Arc<Link>,
+    pub(super) host: Arc<SimHost>,
 }
 
 /// All three parts of a [`Host`].
-pub(super) struct Link {
+pub(super) struct SimHost {
     replicas: Arc<EtcdReplicas>,
     records: Vec<Arc<Tenant>>,
     clock: Arc<dyn Clock>,
     rng: Mutex<Rng>,
     effects: Mutex<Vec<Effect>>,
-    woken: Arc<Woken>,
-    is_dangerous: AtomicBool,
+    woken: Arc<WakeFlag>,
+    is_fault_phase: AtomicBool,
     /// Whether the next task that gets a leader's view hangs with it.
-    pub(super) hangs_next: AtomicBool,
-    pub(super) tells: bool,
+    pub(super) hangs_on_next_view: AtomicBool,
+    pub(super) prints_trace: bool,
 }
 
 impl Server {
@@ -99,24 +99,24 @@ impl Server {
         let store = node.store.as_ref().expect("it has started").handle().clone();
         let permits = Permits::new(WRITES_MAX, 1 << 20);
         // In other runs a full disk only refuses requests, and the replicas do not know of it.
-        let space =
+        let disk_space =
             if settings.full_disks { store.disk_space().clone() } else { DiskSpace::new(node.id) };
-        let tells = settings.tells;
-        let link = Arc::new(Link {
+        let prints_trace = settings.prints_trace;
+        let link = Arc::new(SimHost {
             replicas: EtcdReplicas::new(ReplicatedStorage::new(
                 node.id,
                 store,
                 permits,
-                space.clone(),
+                disk_space.clone(),
             )),
             records,
             clock: node.clock.clone(),
             rng: Mutex::new(rng),
             effects: Mutex::default(),
-            woken: Arc::new(Woken(true.into())),
-            is_dangerous: false.into(),
-            hangs_next: false.into(),
-            tells,
+            woken: Arc::new(WakeFlag(true.into())),
+            is_fault_phase: false.into(),
+            hangs_on_next_view: false.into(),
+            prints_trace,
         });
         let host = Arc::new(Host {
             store_id: node.id,
@@ -126,25 +126,34 @@ impl Server {
             runtime: link.clone(),
             acknowledged: Default::default(),
         });
-        let service =
-            Arc::new(Service { etcd: Etcd::new(host.clone()), watches: Watches::new(host), link });
-        service.link.replicas.observe(Arc::<Service>::downgrade(&service));
-        Server { service, space, tasks: FuturesUnordered::new(), is_due: false, observed_writes: 0 }
+        let service = Arc::new(Service {
+            etcd: Etcd::new(host.clone()),
+            watches: Watches::new(host),
+            host: link,
+        });
+        service.host.replicas.set_observer(Arc::<Service>::downgrade(&service));
+        Server {
+            service,
+            disk_space,
+            tasks: FuturesUnordered::new(),
+            is_poll_scheduled: false,
+            observed_writes: 0,
+        }
     }
 
-    pub(super) fn spawn(&self, task: impl Future<Output = Verdict> + 'static) {
+    pub(super) fn spawn(&self, task: impl Future<Output = CheckResult> + 'static) {
         self.tasks.push(task.boxed_local());
-        self.service.link.woken.wake_by_ref();
+        self.service.host.woken.wake_by_ref();
     }
 
-    pub(super) fn has_woken(&self) -> bool {
-        self.service.link.woken.0.load(Relaxed) || !self.service.link.effects().is_empty()
+    pub(super) fn has_runnable_tasks(&self) -> bool {
+        self.service.host.woken.0.load(Relaxed) || !self.service.host.effects().is_empty()
     }
 
     /// Polls the tasks that were woken.
-    pub(super) fn poll(&mut self, is_dangerous: bool) -> (Vec<Effect>, Verdict) {
-        let link = &self.service.link;
-        link.is_dangerous.store(is_dangerous, Relaxed);
+    pub(super) fn poll(&mut self, is_dangerous: bool) -> (Vec<Effect>, CheckResult) {
+        let link = &self.service.host;
+        link.is_fault_phase.store(is_dangerous, Relaxed);
         link.woken.0.store(false, Relaxed);
         let (waker, mut verdict) = (Waker::from(link.woken.clone()), Ok(()));
         while let Poll::Ready(Some(ended)) =
@@ -159,7 +168,7 @@ impl Server {
 impl Drop for Server {
     /// A task that was not yet started holds the link that holds it, and would keep the store's disk in use.
     fn drop(&mut self) {
-        self.service.link.effects().clear();
+        self.service.host.effects().clear();
     }
 }
 
@@ -178,7 +187,7 @@ impl Observer for Service {
     }
 }
 
-impl Link {
+impl SimHost {
     fn effects(&self) -> MutexGuard<'_, Vec<Effect>> {
         self.effects.lock().expect("no holder panics")
     }
@@ -187,7 +196,7 @@ impl Link {
         self.effects().push(effect);
     }
 
-    pub(super) fn pause(&self, span: Moment) -> BoxFuture<'static, ()> {
+    pub(super) fn sleep_for(&self, span: Moment) -> BoxFuture<'static, ()> {
         let (sender, receiver) = oneshot::channel();
         self.push(Effect::Sleep(span, sender));
         receiver.map(drop).boxed()
@@ -196,20 +205,23 @@ impl Link {
     async fn hang(&self, tenant: TenantId) {
         let span = 50 * MILLISECOND + self.random() % (400 * MILLISECOND);
         self.push(Effect::Hang(tenant, span));
-        self.pause(span).await;
+        self.sleep_for(span).await;
     }
 
     /// Sometimes holds a task up, as a busy thread would.
-    async fn delay(&self, tenant: TenantId, may_hang: bool) {
-        if may_hang && self.is_dangerous.load(Relaxed) && self.random().is_multiple_of(HANGS) {
+    async fn maybe_delay(&self, tenant: TenantId, may_hang: bool) {
+        if may_hang
+            && self.is_fault_phase.load(Relaxed)
+            && self.random().is_multiple_of(HANG_ONE_IN)
+        {
             self.hang(tenant).await;
         } else if self.random().is_multiple_of(10) {
-            self.pause(self.random() % (10 * MILLISECOND)).await;
+            self.sleep_for(self.random() % (10 * MILLISECOND)).await;
         }
     }
 }
 
-impl Replicas for Link {
+impl Replicas for SimHost {
     fn status(&self, tenant: TenantId) -> Option<RaftStatus> {
         self.replicas.status(tenant)
     }
@@ -220,15 +232,17 @@ impl Replicas for Link {
         consistency: Consistency,
     ) -> BoxFuture<'_, Result<RegionView>> {
         Box::pin(async move {
-            self.delay(tenant, consistency == Consistency::Leader).await;
+            self.maybe_delay(tenant, consistency == Consistency::Leader).await;
             let mut view = self.replicas.view(tenant, consistency).await?;
-            if consistency == Consistency::Leader && self.hangs_next.swap(false, Relaxed) {
+            if consistency == Consistency::Leader && self.hangs_on_next_view.swap(false, Relaxed) {
                 self.hang(tenant).await;
             }
-            self.delay(tenant, consistency == Consistency::Leader).await;
+            self.maybe_delay(tenant, consistency == Consistency::Leader).await;
             if self.random().is_multiple_of(5) {
-                view.view =
-                    Arc::new(Cold { view: view.view, hits_left: (self.random() % 12).into() });
+                view.view = Arc::new(ColdCacheView {
+                    view: view.view,
+                    hits_left: (self.random() % 12).into(),
+                });
             }
             Ok(view)
         })
@@ -248,7 +262,7 @@ impl Replicas for Link {
     }
 }
 
-impl Cluster for Link {
+impl Cluster for SimHost {
     fn is_replaced(&self) -> bool {
         false
     }
@@ -261,25 +275,30 @@ impl Cluster for Link {
         &self,
         tenant: TenantId,
         request: Request,
-        allowance: Allowance,
+        allowance: MemoryAllowance,
     ) -> BoxFuture<'_, Result<Response>> {
         let (reply, response) = oneshot::channel();
-        self.push(Effect::Forward(Box::new(Forwarded { tenant, request, allowance, reply })));
+        self.push(Effect::Forward(Box::new(ForwardedRequest {
+            tenant,
+            request,
+            allowance,
+            reply,
+        })));
         response.map(|response| response.unwrap_or(Err(Error::TIMEOUT))).boxed()
     }
 }
 
-impl Runtime for Link {
+impl Runtime for SimHost {
     fn now(&self) -> Duration {
         self.clock.monotonic()
     }
 
     fn random(&self) -> u64 {
-        self.rng.lock().expect("no holder panics").draw()
+        self.rng.lock().expect("no holder panics").next_u64()
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        self.pause(duration.as_micros() as Moment)
+        self.sleep_for(duration.as_micros() as Moment)
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
@@ -287,6 +306,6 @@ impl Runtime for Link {
     }
 
     fn spawn_blocking(&self, _: TenantId, _: Lane, work: Box<dyn FnOnce() + Send>) {
-        self.spawn(self.pause(self.random() % (5 * MILLISECOND)).map(|()| work()).boxed());
+        self.spawn(self.sleep_for(self.random() % (5 * MILLISECOND)).map(|()| work()).boxed());
     }
 }

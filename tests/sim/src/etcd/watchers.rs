@@ -6,7 +6,7 @@
 
 use futures_util::StreamExt as _;
 use prost::Message as _;
-use skerry_etcd::watch::Unlimited;
+use skerry_etcd::watch::UnlimitedMemory;
 use skerry_proto::etcdserverpb::event::EventType;
 use skerry_proto::etcdserverpb::watch_create_request::FilterType;
 use skerry_proto::etcdserverpb::watch_request::RequestUnion;
@@ -16,8 +16,8 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::clients::Client;
 use super::history::History;
-use super::model::{Revision, contains};
-use crate::invariants::{Broken, WATCH_IS_WHOLE, hold};
+use super::model::{Revision, range_contains};
+use crate::invariants::{InvariantViolation, WATCH_IS_COMPLETE, ensure};
 use crate::trace::{MILLISECOND, SECOND};
 
 /// Of one stream.
@@ -27,7 +27,7 @@ const WATCHERS_MAX: usize = 4;
 pub(super) struct Watcher {
     request: WatchCreateRequest,
     /// The first revision that it has not got, once it is created.
-    next: Option<i64>,
+    next_revision: Option<i64>,
     /// The events of a response that is not complete.
     fragments: Vec<Event>,
     is_canceled: bool,
@@ -37,13 +37,13 @@ pub(super) struct Watcher {
 
 impl Watcher {
     /// Returns the events that it has yet to get.
-    fn expected(&self, revisions: &[Revision]) -> Vec<Event> {
+    fn expected_events(&self, revisions: &[Revision]) -> Vec<Event> {
         let (request, mut events) = (&self.request, Vec::new());
-        for pair in revisions.windows(2).skip(self.next.unwrap_or(1) as usize - 1) {
+        for pair in revisions.windows(2).skip(self.next_revision.unwrap_or(1) as usize - 1) {
             for kv in pair[1]
                 .changes
                 .iter()
-                .filter(|kv| contains(&request.key, &request.range_end, &kv.key))
+                .filter(|kv| range_contains(&request.key, &request.range_end, &kv.key))
             {
                 let (kind, filter) = match kv.version {
                     0 => (EventType::Delete, FilterType::Nodelete),
@@ -62,8 +62,8 @@ impl Watcher {
         events
     }
 
-    pub(super) fn has_all(&self, revisions: &[Revision]) -> bool {
-        self.next.is_some() && self.expected(revisions).is_empty()
+    pub(super) fn is_caught_up(&self, revisions: &[Revision]) -> bool {
+        self.next_revision.is_some() && self.expected_events(revisions).is_empty()
     }
 
     /// Returns the name of the event, or `None` if the response is wrong. `revisions` end at its header.
@@ -74,8 +74,8 @@ impl Watcher {
         compacted: i64,
     ) -> Option<&'static str> {
         let after = revisions.len() as i64;
-        let Some(next) = self.next else {
-            self.next = Some(if self.request.start_revision == 0 {
+        let Some(next) = self.next_revision else {
+            self.next_revision = Some(if self.request.start_revision == 0 {
                 after
             } else {
                 self.request.start_revision
@@ -99,14 +99,14 @@ impl Watcher {
         if response.fragment {
             return self.request.fragment.then_some("etcd: fragment");
         }
-        let mut expected = self.expected(revisions);
+        let mut expected = self.expected_events(revisions);
         // Compaction takes what the events of its own revision have replaced.
         for (expected, got) in expected.iter_mut().zip(&self.fragments) {
             let revision = got.kv.as_ref()?.mod_revision;
             expected.prev_kv.take_if(|_| got.prev_kv.is_none() && revision <= compacted);
         }
         (next <= after && expected == self.fragments).then(|| {
-            (self.next, self.fragments) = (Some(after), Vec::new());
+            (self.next_revision, self.fragments) = (Some(after), Vec::new());
             match response.watch_id {
                 -1 => "etcd: progress on request",
                 _ if expected.is_empty() => "etcd: progress",
@@ -117,23 +117,25 @@ impl Watcher {
 }
 
 impl History {
-    fn receive(&mut self, node: usize, response: &WatchResponse) -> Result<(), Broken> {
-        let (id, compacted) = (response.watch_id, self.stage().state.compacted);
+    fn receive(&mut self, node: usize, response: &WatchResponse) -> Result<(), InvariantViolation> {
+        let (id, compacted) = (response.watch_id, self.last_applied().state.compacted);
         let revisions =
             self.revisions.get(..=response.header.unwrap_or_default().revision as usize);
         let is_known = revisions.is_some() && (id == -1 || self.watchers.contains_key(&(node, id)));
-        hold(is_known, WATCH_IS_WHOLE, || format!("no such watcher or revision: {response:?}"))?;
+        ensure(is_known, WATCH_IS_COMPLETE, || {
+            format!("no such watcher or revision: {response:?}")
+        })?;
         for ((_, own), watcher) in self.watchers.range_mut((node, 0)..(node + 1, 0)) {
-            if *own == id || id == -1 && watcher.next.is_some() && !watcher.is_compacted {
+            if *own == id || id == -1 && watcher.next_revision.is_some() && !watcher.is_compacted {
                 let revisions = revisions.unwrap_or_default();
                 let event = watcher.receive(response, revisions, compacted);
-                hold(event.is_some(), WATCH_IS_WHOLE, || {
+                ensure(event.is_some(), WATCH_IS_COMPLETE, || {
                     format!(
                         "{watcher:?}\ngets {response:?},\nnot {:?}",
-                        watcher.expected(revisions)
+                        watcher.expected_events(revisions)
                     )
                 })?;
-                self.counts.extend(event);
+                self.trace_events.extend(event);
             }
         }
         let awaits_cancel =
@@ -147,50 +149,52 @@ impl History {
 
 impl Client {
     /// The last stream stays open to the end of the run.
-    pub(super) async fn watch(mut self) -> Result<(), Broken> {
+    pub(super) async fn watch(mut self) -> Result<(), InvariantViolation> {
         loop {
             self.history().watchers.retain(|(node, _), _| *node != self.node);
-            self.pause(SECOND / 2).await;
-            if !self.shared.is_busy.get() {
+            self.sleep_up_to(SECOND / 2).await;
+            if !self.shared.has_active_clients.get() {
                 return Ok(());
             }
             self.run_stream().await?;
         }
     }
 
-    async fn run_stream(&mut self) -> Result<(), Broken> {
+    async fn run_stream(&mut self) -> Result<(), InvariantViolation> {
         let (sender, requests) = mpsc::channel(WATCHERS_MAX);
         let mut responses = self.service.watches.open(
             self.tenant,
-            std::sync::Arc::new(Unlimited),
+            std::sync::Arc::new(UnlimitedMemory),
             ReceiverStream::new(requests).boxed(),
         );
         for id in 1.. {
-            let is_busy = self.shared.is_busy.get();
+            let is_busy = self.shared.has_active_clients.get();
             match self.rng.below(200) {
                 _ if !is_busy => {}
                 0 => break,
-                1 => self.pause(3 * SECOND).await,
-                2..12 => self.pause(200 * MILLISECOND).await,
+                1 => self.sleep_up_to(3 * SECOND).await,
+                2..12 => self.sleep_up_to(200 * MILLISECOND).await,
                 12..70 if sender.capacity() > 0 => {
                     let request = WatchRequest { request_union: Some(self.watch_request(id)) };
-                    self.tell(|| format!("sends {request:?}"));
+                    self.trace(|| format!("sends {request:?}"));
                     sender.try_send(Ok(request)).expect("there is room");
                 }
                 _ => {}
             }
             // In the end no timer polls the stream, which would hide a lost wake-up.
             let patience = if is_busy { 200 * MILLISECOND } else { 3_600 * SECOND };
-            let Some(result) = self.within(patience, responses.next()).await else { continue };
-            self.tell(|| format!("gets {result:?}"));
+            let Some(result) = self.with_timeout(patience, responses.next()).await else {
+                continue;
+            };
+            self.trace(|| format!("gets {result:?}"));
             match result {
                 Some(Ok(response)) => self.history().receive(self.node, &response)?,
                 // After any other end, etcd's clients would not resume.
                 Some(Err(error)) if error.code == tonic::Code::Unavailable as i32 => break,
                 end => {
-                    return Err(Broken {
-                        invariant: WATCH_IS_WHOLE,
-                        what: format!("it ends with {end:?}"),
+                    return Err(InvariantViolation {
+                        invariant: WATCH_IS_COMPLETE,
+                        details: format!("it ends with {end:?}"),
                     });
                 }
             }
@@ -199,7 +203,7 @@ impl Client {
     }
 
     fn watch_request(&mut self, watch_id: i64) -> RequestUnion {
-        let mut request = self.draw(|draw| draw.watch());
+        let mut request = self.generate(|draw| draw.watch());
         let watchers = &mut self.shared.history(self.tenant).watchers;
         let mut own = Vec::from_iter(watchers.range_mut((self.node, 0)..(self.node + 1, 0)));
         if !own.is_empty() && self.rng.percent(40) {
@@ -210,11 +214,11 @@ impl Client {
             return RequestUnion::CancelRequest(WatchCancelRequest { watch_id: *watch_id });
         }
         // Resumes a watcher of any store, whose replica may be ahead of this one.
-        if let Some(other) = self.rng.pick(&Vec::from_iter(watchers.values()))
+        if let Some(other) = self.rng.choose(&Vec::from_iter(watchers.values()))
             && self.rng.percent(30)
         {
             request = WatchCreateRequest {
-                start_revision: other.next.unwrap_or(0),
+                start_revision: other.next_revision.unwrap_or(0),
                 ..other.request.clone()
             };
         }

@@ -1,9 +1,9 @@
 //! Invariants of deadlock detection, checked against a global view of the lock waits on all stores.
 //!
-//! 1. Every 100 ms [`Cycles::look`] gets all waits with their current lock holders, and tracks how long each has been
+//! 1. Every 100 ms [`DeadlockInvariants::check_waits`] gets all waits with their current lock holders, and tracks how long each has been
 //!    unchanged. A cycle whose waits are all `CYCLE_AGE_MAX` old should have been broken: every wait is reported
 //!    twice a second, and the last report closes the cycle.
-//! 2. A cycle that the detector reports must consist of waits that existed ([`Cycles::named`]).
+//! 2. A cycle that the detector reports must consist of waits that existed ([`DeadlockInvariants::check_reported_cycle`]).
 //!
 //! # Which waits count
 //!
@@ -25,10 +25,10 @@ use bytes::Bytes;
 use skerry_proto::deadlock::{DeadlockResponse, WaitForEntry};
 use skerry_proto::types::Ts;
 use skerry_storage::mvcc::Key;
-use skerry_storage::txn::deadlock::EDGE_LIFE;
-use skerry_storage::txn::lock_waits::Edge;
+use skerry_storage::txn::deadlock::EDGE_TTL;
+use skerry_storage::txn::lock_waits::LockWaitEdge;
 
-use super::{Broken, CYCLES_BREAK, NAMED_TRULY, hold};
+use super::{CYCLES_BREAK, InvariantViolation, NO_FALSE_DEADLOCK, ensure};
 use crate::trace::{Moment, SECOND};
 
 /// How long a cycle may last.
@@ -36,7 +36,7 @@ const CYCLE_AGE_MAX: Moment = SECOND;
 
 /// How long ago a wait in a reported cycle may have ended. In the worst case its end was never reported, its last
 /// report arrived two seconds late, and the detector's clock is slow.
-const NAMED_AFTER_MAX: Moment = EDGE_LIFE.as_micros() as Moment * 21 / 20 + 2 * SECOND;
+const REPORTED_WAIT_AGE_MAX: Moment = EDGE_TTL.as_micros() as Moment * 21 / 20 + 2 * SECOND;
 
 /// The detector's store number, that store's life, and the term in which it leads.
 pub type DetectorId = (usize, u64, u64);
@@ -49,7 +49,7 @@ pub struct LeaderTerm(pub u64, pub u64);
 #[derive(Clone, Debug)]
 pub struct ActiveWait {
     /// The store, its life, and the number of the wait there.
-    pub wait: (usize, u64, u64),
+    pub id: (usize, u64, u64),
     /// The transaction that waits.
     pub waiter: Ts,
     pub key: Key,
@@ -61,84 +61,85 @@ pub struct ActiveWait {
 
 /// A value and the time of its last change.
 #[derive(Clone, Copy, Debug, Default)]
-struct Since<T> {
-    is: T,
+struct Tracked<T> {
+    value: T,
     since: Moment,
 }
 
-impl<T: PartialEq> Since<T> {
-    fn becomes(&mut self, is: T, now: Moment) {
-        if self.is != is {
-            *self = Since { is, since: now };
+impl<T: PartialEq> Tracked<T> {
+    fn update(&mut self, value: T, now: Moment) {
+        if self.value != value {
+            *self = Tracked { value, since: now };
         }
     }
 }
 
 /// The tracked state of a wait.
-struct Known {
-    holder: Since<Ts>,
+struct TrackedWait {
+    holder: Tracked<Ts>,
     /// The term in which the wait began; `None` if the store has not led in that term throughout.
     leader_term: Option<LeaderTerm>,
 }
 
 #[derive(Default)]
-pub struct Cycles {
-    host: Since<Option<DetectorId>>,
+pub struct DeadlockInvariants {
+    detector: Tracked<Option<DetectorId>>,
     /// By store number: the store's life and the number of its connection to the detector.
-    conns: Vec<Since<Option<(u64, u64)>>>,
-    waits: BTreeMap<(usize, u64, u64), Known>,
+    connections: Vec<Tracked<Option<(u64, u64)>>>,
+    waits: BTreeMap<(usize, u64, u64), TrackedWait>,
     /// When each edge (waiter, key, holder) was last seen.
     seen: BTreeMap<(Ts, Bytes, Ts), Moment>,
 }
 
-impl Cycles {
+impl DeadlockInvariants {
     /// Checks that no cycle among the current waits is too old. `conns` has each store's life and the number of its
     /// connection to the detector, if store and connection are healthy.
-    pub fn look(
+    pub fn check_waits(
         &mut self,
         now: Moment,
         host: Option<DetectorId>,
         conns: Vec<Option<(u64, u64)>>,
         standing: Vec<ActiveWait>,
-    ) -> Result<(), Broken> {
-        self.host.becomes(host, now);
-        self.conns.resize(conns.len(), Since::default());
-        for (known, conn) in self.conns.iter_mut().zip(conns) {
-            known.becomes(conn, now);
+    ) -> Result<(), InvariantViolation> {
+        self.detector.update(host, now);
+        self.connections.resize(conns.len(), Tracked::default());
+        for (known, conn) in self.connections.iter_mut().zip(conns) {
+            known.update(conn, now);
         }
-        let waits: BTreeSet<_> = standing.iter().map(|standing| standing.wait).collect();
-        self.waits.retain(|wait, _| waits.contains(wait));
-        for ActiveWait { wait, holder, leader_term, .. } in &standing {
-            let holder = Since { is: *holder, since: now };
-            let fresh = Known { holder, leader_term: *leader_term };
-            let known = self.waits.entry(*wait).or_insert(fresh);
-            known.holder.becomes(holder.is, now);
+        let waits: BTreeSet<_> = standing.iter().map(|standing| standing.id).collect();
+        self.waits.retain(|id, _| waits.contains(id));
+        for ActiveWait { id, holder, leader_term, .. } in &standing {
+            let holder = Tracked { value: *holder, since: now };
+            let fresh = TrackedWait { holder, leader_term: *leader_term };
+            let known = self.waits.entry(*id).or_insert(fresh);
+            known.holder.update(holder.value, now);
             known.leader_term = known.leader_term.filter(|before| Some(*before) == *leader_term);
         }
-        self.seen.retain(|_, seen| now - *seen <= NAMED_AFTER_MAX);
+        self.seen.retain(|_, seen| now - *seen <= REPORTED_WAIT_AGE_MAX);
         let long = |standing: &&ActiveWait| {
-            self.stands_since(standing).is_some_and(|since| now - since >= CYCLE_AGE_MAX)
+            self.counted_since(standing).is_some_and(|since| now - since >= CYCLE_AGE_MAX)
         };
         let long: Vec<&ActiveWait> = standing.iter().filter(long).collect();
-        let cycle = cycle_among(&long);
-        hold(cycle.is_none(), CYCLES_BREAK, || {
+        let cycle = find_cycle(&long);
+        ensure(cycle.is_none(), CYCLES_BREAK, || {
             let cycle = cycle.into_iter().flatten();
-            let edges = cycle.map(|ActiveWait { wait, waiter, key, holder, .. }| {
-                format!("{waiter} waits for {holder} at {key:?}, store {}", wait.0 + 1)
+            let edges = cycle.map(|ActiveWait { id, waiter, key, holder, .. }| {
+                format!("{waiter} waits for {holder} at {key:?}, store {}", id.0 + 1)
             });
             edges.collect::<Vec<_>>().join("; ")
         })
     }
 
     /// Returns since when a wait counts, or `None` if it does not.
-    fn stands_since(&self, standing: &ActiveWait) -> Option<Moment> {
-        let (conn, known) = (&self.conns[standing.wait.0], &self.waits[&standing.wait]);
-        let counts = self.host.is.is_some() && conn.is.is_some() && known.leader_term.is_some();
-        counts.then(|| self.host.since.max(conn.since).max(known.holder.since))
+    fn counted_since(&self, standing: &ActiveWait) -> Option<Moment> {
+        let (conn, known) = (&self.connections[standing.id.0], &self.waits[&standing.id]);
+        let counts =
+            self.detector.value.is_some() && conn.value.is_some() && known.leader_term.is_some();
+        counts.then(|| self.detector.since.max(conn.since).max(known.holder.since))
     }
 
     /// Records that these waits exist now.
-    pub fn saw(&mut self, edges: &[Edge], now: Moment) {
+    pub fn record_edges(&mut self, edges: &[LockWaitEdge], now: Moment) {
         for edge in edges {
             let key = edge.key.user_key().expect("clients form their keys themselves");
             self.seen.insert((edge.waiter, key, edge.holder), now);
@@ -146,22 +147,26 @@ impl Cycles {
     }
 
     /// Checks a cycle that the detector reports.
-    pub fn named(&self, answer: &DeadlockResponse, now: Moment) -> Result<(), Broken> {
+    pub fn check_reported_cycle(
+        &self,
+        answer: &DeadlockResponse,
+        now: Moment,
+    ) -> Result<(), InvariantViolation> {
         let edges: Vec<&WaitForEntry> = answer.entry.iter().chain(&answer.wait_chain).collect();
         let next = edges.iter().cycle().skip(1);
         let is_closed = edges.iter().zip(next).all(|(edge, next)| edge.wait_for_txn == next.txn);
         let was_there = |edge: &&WaitForEntry| {
             let (waiter, holder) = (Ts::from(edge.txn), Ts::from(edge.wait_for_txn));
             let seen = self.seen.get(&(waiter, edge.key.clone(), holder));
-            seen.is_some_and(|seen| now - seen <= NAMED_AFTER_MAX)
+            seen.is_some_and(|seen| now - seen <= REPORTED_WAIT_AGE_MAX)
         };
         let is_true = edges.len() >= 2 && is_closed && edges.iter().all(was_there);
-        hold(is_true, NAMED_TRULY, || format!("{answer:?}"))
+        ensure(is_true, NO_FALSE_DEADLOCK, || format!("{answer:?}"))
     }
 }
 
 /// Returns a cycle among the waits, if there is one.
-fn cycle_among<'a>(waits: &[&'a ActiveWait]) -> Option<Vec<&'a ActiveWait>> {
+fn find_cycle<'a>(waits: &[&'a ActiveWait]) -> Option<Vec<&'a ActiveWait>> {
     waits.iter().find_map(|first| {
         let mut reached = BTreeSet::from([first.holder]);
         let mut ways: Vec<Vec<&'a ActiveWait>> = vec![vec![*first]];
@@ -190,9 +195,9 @@ mod tests {
 
     fn wait(store: usize, waiter: u64, holder: u64) -> ActiveWait {
         ActiveWait {
-            wait: (store, 1, waiter),
+            id: (store, 1, waiter),
             waiter: Ts::from(waiter),
-            key: Key::of(&[b'a' + holder as u8]),
+            key: Key::from_user_key(&[b'a' + holder as u8]),
             holder: Ts::from(holder),
             leader_term: Some(LEADER_TERM),
         }
@@ -211,11 +216,11 @@ mod tests {
     fn found(
         mut at: impl FnMut(Moment) -> (Option<DetectorId>, Vec<Option<(u64, u64)>>, Vec<ActiveWait>),
     ) -> Option<u64> {
-        let mut cycles = Cycles::default();
+        let mut cycles = DeadlockInvariants::default();
         (1..40).find(|tenth| {
             let now = tenth * 100 * MILLISECOND;
             let (host, conns, standing) = at(*tenth);
-            cycles.look(now, host, conns, standing).is_err()
+            cycles.check_waits(now, host, conns, standing).is_err()
         })
     }
 
@@ -258,26 +263,26 @@ mod tests {
             key: key.into(),
             ..WaitForEntry::default()
         };
-        let edge = |waiter: u64, holder: u64, key: &str| Edge {
+        let edge = |waiter: u64, holder: u64, key: &str| LockWaitEdge {
             waiter: Ts::from(waiter),
             holder: Ts::from(holder),
-            key: Key::of(key.as_bytes()),
+            key: Key::from_user_key(key.as_bytes()),
             tag: Bytes::new(),
             waited_ms: 0,
         };
-        let mut cycles = Cycles::default();
-        cycles.saw(&[edge(1, 2, "b"), edge(2, 1, "a"), edge(3, 1, "a")], SECOND);
+        let mut cycles = DeadlockInvariants::default();
+        cycles.record_edges(&[edge(1, 2, "b"), edge(2, 1, "a"), edge(3, 1, "a")], SECOND);
         let named = |refused, back: &[WaitForEntry]| DeadlockResponse {
             entry: Some(refused),
             wait_chain: back.to_vec(),
             ..DeadlockResponse::default()
         };
         let whole = named(entry(2, 1, "a"), &[entry(1, 2, "b")]);
-        assert!(cycles.named(&whole, 2 * SECOND).is_ok());
-        assert!(cycles.named(&whole, 9 * SECOND).is_err(), "that was long ago");
+        assert!(cycles.check_reported_cycle(&whole, 2 * SECOND).is_ok());
+        assert!(cycles.check_reported_cycle(&whole, 9 * SECOND).is_err(), "that was long ago");
         let open = named(entry(3, 1, "a"), &[entry(1, 2, "b")]);
-        assert!(cycles.named(&open, SECOND).is_err());
+        assert!(cycles.check_reported_cycle(&open, SECOND).is_err());
         let made_up = named(entry(2, 1, "c"), &[entry(1, 2, "b")]);
-        assert!(cycles.named(&made_up, SECOND).is_err());
+        assert!(cycles.check_reported_cycle(&made_up, SECOND).is_err());
     }
 }

@@ -2,18 +2,18 @@
 //!
 //! # How
 //!
-//! 1. After each actor turn [`Invariants::turned`] compares every replica of that store with its previous state, and
+//! 1. After each actor turn [`Invariants::check_store`] compares every replica of that store with its previous state, and
 //!    checks those that changed (`replicas`).
-//! 2. Every message that a store sends goes through [`Invariants::sent`]: votes and acknowledged entries must be
-//!    durable (`promises`).
-//! 3. Periodically [`Invariants::sweep`] checks all disks (`disks`), and `sleepers` checks hibernating replicas.
+//! 2. Every message that a store sends goes through [`Invariants::check_sent_message`]: votes and acknowledged entries must be
+//!    durable (`messages`).
+//! 3. Periodically [`Invariants::check_disks`] checks all disks (`disks`), and `hibernation` checks hibernating replicas.
 //! 4. In governed runs, [`scheduler`] checks the scheduler's reports, decisions and instructions.
 //! 5. In runs with transactions, [`records`] checks their writes, reads and outcomes, and [`cycles`] their deadlocks.
 //!
 //! A failure message begins with one of [`NAMES`]. This module remembers facts that *any* store has ever shown, even
 //! after that store has lost them with its power.
 //!
-//! What it does not do: it never looks inside an actor, only at `Store::inspect`, disks, messages and responses.
+//! What it does not do: it never looks inside an actor, only at `Store::peer_statuses`, disks, messages and responses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,28 +26,28 @@ use super::trace::{Moment, Trace};
 
 pub mod cycles;
 mod disks;
-mod promises;
+mod hibernation;
+mod messages;
 pub mod records;
 mod replicas;
 pub mod scheduler;
-mod sleepers;
 pub(crate) mod zones;
 
-pub(super) use self::disks::{apply_state, regions_of};
-pub(super) use self::replicas::describe;
+pub(super) use self::disks::{apply_state, region_digests};
+pub(super) use self::replicas::describe_replica;
 
 /// A violated invariant.
 #[derive(Clone, Debug)]
-pub struct Broken {
+pub struct InvariantViolation {
     /// Which of [`NAMES`].
     pub invariant: &'static str,
     /// The evidence.
-    pub what: String,
+    pub details: String,
 }
 
-impl std::fmt::Display for Broken {
+impl std::fmt::Display for InvariantViolation {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(formatter, "{}: {}", self.invariant, self.what)
+        write!(formatter, "{}: {}", self.invariant, self.details)
     }
 }
 
@@ -76,51 +76,51 @@ invariants! {
     LEADER_COMPLETE = "a leader's log has every entry that was applied before its term";
     SAME_ENTRIES = "an applied entry is the same on all replicas";
     COMMIT_QUORUM = "what a leader says is committed is durable on a majority";
-    ONE_SHAPE = "an epoch names one range and one set of peers";
+    ONE_REGION_PER_EPOCH = "an epoch names one range and one set of peers";
     ONE_LEASE = "no two replicas hold a lease over the same key";
-    LEASE_SHUTS_OUT = "no replica becomes leader while another's lease is valid";
+    LEASE_BLOCKS_ELECTION = "no replica becomes leader while another's lease is valid";
     SAME_DATA = "replicas at the same applied index have the same data";
-    SLEEPERS_AGREE = "a leader falls asleep when all have what it has";
-    SLEEPERS_NOTICE = "a replica wakes when a store it depends on is silent";
+    HIBERNATES_WHEN_CAUGHT_UP = "a leader falls asleep when all have what it has";
+    WAKES_ON_SILENCE = "a replica wakes when a store it depends on is silent";
     HANGING_LEADS_NOTHING = "a store whose disk hangs leads nothing that another could lead";
     // Stores and their regions.
     NO_OVERLAP = "regions of a store do not overlap";
-    PEER_HAS_ONE_PLACE = "a peer id belongs to one region on one store";
-    STORE_ONCE = "a region has at most one peer on a store";
+    UNIQUE_PEER_ID = "a peer id belongs to one region on one store";
+    ONE_PEER_PER_STORE = "a region has at most one peer on a store";
     TOMBSTONE_STAYS = "a destroyed replica never rises";
     TOMBSTONE_DURABLE = "a destroyed replica's tombstone is durable";
-    BIRTH_DURABLE = "a region's birth is durable before it does anything";
-    ANSWERED = "every request is answered";
+    CREATION_DURABLE = "a region's birth is durable before it does anything";
+    NO_DROPPED_REPLY = "every request is answered";
     FORMAT_KNOWN = "a store holds nothing that its program cannot read";
     // After a lost majority.
     BEST_SURVIVES = "a rebuilt region has the newest data that a store had left";
     // Disks.
     LOG_HAS_NO_GAP = "a log begins where it was cut and reaches what is applied";
-    CUT_IS_DURABLE = "a log is truncated only up to the durable applied index";
+    TRUNCATION_IS_SAFE = "a log is truncated only up to the durable applied index";
     APPLIED_IS_LOGGED = "what is applied is in the log or in a snapshot";
     // Promises.
     VOTE_DURABLE = "a vote is sent after it is durable";
     APPEND_DURABLE = "entries are acknowledged after they are durable";
     CHANGE_KNOWN = "a replica with a membership change knows the previous one is committed";
-    OWN_NAME = "a store speaks only for its own replicas";
-    ANSWER_IS_TRUE = "a write is acknowledged where it was applied";
-    REPORT_IS_TRUE = "a replica that reports a region leads it";
+    SENDER_IS_LOCAL = "a store speaks only for its own replicas";
+    ACK_MATCHES_LOG = "a write is acknowledged where it was applied";
+    REPORTER_IS_LEADER = "a replica that reports a region leads it";
     // The scheduler, where it governs.
     EPOCH_KNOWN_GROWS = "the scheduler's view of a region never gets older";
     TERM_KNOWN_GROWS = "the leader that the scheduler knows of is never an older one";
-    ID_ONCE = "the scheduler gives an id once";
+    UNIQUE_IDS = "the scheduler gives an id once";
     ADDED_ONCE = "a peer is added to its region once";
-    BALANCE_KNOWS = "stores are compared when most regions have reported";
+    BALANCE_AFTER_REPORTS = "stores are compared when most regions have reported";
     ONE_OPERATOR = "a region has one operator at a time";
     VOTERS_STAY = "the scheduler removes no voter that is needed";
     VOTES_HAVE_DATA = "a replica gets a vote when it has the data";
     VOTERS_STAY_APART = "no operator spreads a region worse than the zones allow";
     ZONE_LOSS_SURVIVED = "every region serves while one zone is lost";
-    EMPTY_WHEN_BURIED = "a store is buried when no vote is left on it";
-    STAMPS_GROW = "timestamps grow over every restart";
+    TOMBSTONE_STORE_IS_EMPTY = "a store is buried when no vote is left on it";
+    TIMESTAMPS_GROW = "timestamps grow over every restart";
     OLD_COPY_NOTICED = "a scheduler raises an alarm on an old copy of its disk, and only then";
     // A group of schedulers.
-    FOUNDED_ONCE = "a cluster is founded once";
+    BOOTSTRAPPED_ONCE = "a cluster is founded once";
     STATE_KEPT = "a scheduler's answer includes all earlier answers";
     LEADER_INSTRUCTS = "a deposed scheduler instructs no region";
     TIME_IS_SANE = "one wrong clock does not move the cluster's time";
@@ -137,33 +137,33 @@ invariants! {
     // Transactions, where there are any.
     COMMIT_AFTER_START = "a commit lies after the start of its transaction";
     ONE_COMMIT = "a timestamp of a key belongs to one transaction";
-    ONE_MOMENT = "a transaction commits all its keys at one timestamp";
-    ONE_END = "a transaction is not both committed and rolled back at a key";
+    ONE_COMMIT_TS = "a transaction commits all its keys at one timestamp";
+    ONE_OUTCOME = "a transaction is not both committed and rolled back at a key";
     ALL_OR_NOTHING = "a transaction that commits one key is rolled back at none";
     PRIMARY_FIRST = "without a shortcut the primary key is committed first";
-    PROMISE_KEPT = "no commit lies below what its lock has promised";
+    MIN_COMMIT_TS_RESPECTED = "no commit lies below what its lock has promised";
     LOCK_IS_OPEN = "a lock's transaction has not ended at that key";
     SHARED_STAYS = "a key is not written while a transaction shares it";
     VALUE_IS_THERE = "the record of a long value has its value";
-    READ_STAYS = "nothing is committed at or below a timestamp that was read";
-    READ_IS_WHOLE = "a read shows the newest commit up to its timestamp";
-    SEEN_STAYS = "what a read at or above the safe point sees stays";
-    TOLD_STAYS = "a transaction's reported outcome never changes";
+    NO_COMMIT_BELOW_READ = "nothing is committed at or below a timestamp that was read";
+    READ_SEES_NEWEST = "a read shows the newest commit up to its timestamp";
+    GC_KEEPS_VISIBLE_VERSIONS = "what a read at or above the safe point sees stays";
+    OUTCOME_IS_FINAL = "a transaction's reported outcome never changes";
     MAX_TS_GROWS = "max_ts never falls in a life of a store";
     NO_CYCLE = "lock waits on one store form no cycle";
     CYCLES_BREAK = "a cycle of waits is broken within a second";
-    NAMED_TRULY = "a deadlock is a cycle of waits that were there";
-    SNAPSHOTS = "every transaction sees a snapshot, and no update is lost";
-    CLIENTS_CONTENT = "what clients of transactions see makes sense";
-    RESTORED_TRULY = "a backup has deleted keys as they were, or names a gap";
+    NO_FALSE_DEADLOCK = "a deadlock is a cycle of waits that were there";
+    SNAPSHOT_ISOLATION = "every transaction sees a snapshot, and no update is lost";
+    CLIENT_RESULTS_VALID = "what clients of transactions see makes sense";
+    RESTORE_IS_CORRECT = "a backup has deleted keys as they were, or names a gap";
     CHECKPOINT_IS_TRUE = "a checkpoint follows exactly the commits at or below it";
     MIRROR_IS_TRUE = "a mirror that is built from a watch equals the stores";
     // etcd's tenants, where there are any.
-    AS_ETCD = "a response is what etcd would give at its revision";
+    MATCHES_ETCD = "a response is what etcd would give at its revision";
     REAL_TIME = "a response's revision was the newest at some time during its call";
     REVISIONS_DENSE = "every revision has a change";
     ONE_REVISION = "each revision is a request of its own, or the end of a lease";
-    WATCH_IS_WHOLE = "a watcher has exactly its events up to the revision of a response";
+    WATCH_IS_COMPLETE = "a watcher has exactly its events up to the revision of a response";
     LEASE_LASTS = "no lease expires early";
     KEYS_END_WITH_LEASE = "no key outlives its lease";
     HISTORY_KEPT = "a tenant is compacted only on request, or beyond its retention";
@@ -171,51 +171,51 @@ invariants! {
     TENANT_STAYS_WHOLE = "a tenant's region is neither split nor merged";
     NO_ROW_LEFT = "a compacted tenant has no needless row, and knows its size";
     // During a long-lasting fault, and after everything has healed.
-    SERVED_SOON = "a client unaffected by a fault is served within two seconds";
+    LATENCY_BOUNDED = "a client unaffected by a fault is served within two seconds";
     FULL_MINORITY_STOPS_NOTHING = "a minority of full disks never stops writes";
     FULL_STORE_LAGS = "a full store leads nothing, and an exhausted one is sent no entries";
     CACHES_BOUNDED = "entries in memory stay within their budget";
     LOGS_BOUNDED = "a log is truncated even while a store is down";
-    AT_REST = "a cluster at rest is at rest";
+    IDLE_CLUSTER_IS_QUIET = "a cluster at rest is at rest";
     // Any time.
     HEALTH_IS_TRUE = "a cluster that stays healthy serves every key, and can restore its backup";
     STORE_LIVES = "a store does not stop while its disk works";
 }
 
 /// Fails with `invariant` unless `condition`.
-pub(super) fn hold(
+pub(super) fn ensure(
     condition: bool,
     invariant: &'static str,
     what: impl FnOnce() -> String,
-) -> Result<(), Broken> {
+) -> Result<(), InvariantViolation> {
     match condition {
         true => Ok(()),
-        false => Err(Broken { invariant, what: what() }),
+        false => Err(InvariantViolation { invariant, details: what() }),
     }
 }
 
 /// Fails if a turn returned an error, which stops the store.
-pub(super) fn hold_store_alive(
+pub(super) fn ensure_store_alive(
     node: &Node,
     outcome: skerry_raftstore::Result<()>,
-) -> Result<(), Broken> {
+) -> Result<(), InvariantViolation> {
     let error = outcome.err();
-    hold(error.is_none(), STORE_LIVES, || format!("{} stops: {error:?}", node.id))
+    ensure(error.is_none(), STORE_LIVES, || format!("{} stops: {error:?}", node.id))
 }
 
 /// The fingerprint of a log entry, for comparing replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct EntryMark {
+struct EntryFingerprint {
     term: u64,
     digest: u64,
     /// The term of the replica that applied it first: it was committed in that term at the latest. The entry's
     /// own term may be older, and leaders in between need not have it.
-    applied_in: u64,
+    applied_in_term: u64,
 }
 
-impl EntryMark {
+impl EntryFingerprint {
     /// Whether both marks are of the same entry.
-    fn is_same(&self, other: &EntryMark) -> bool {
+    fn is_same(&self, other: &EntryFingerprint) -> bool {
         (self.term, self.digest) == (other.term, other.digest)
     }
 }
@@ -223,99 +223,101 @@ impl EntryMark {
 #[derive(Default)]
 pub struct Invariants {
     /// The last status of each replica, by store and region. Cleared when the store stops.
-    shown: Vec<BTreeMap<u64, PeerStatus>>,
+    statuses: Vec<BTreeMap<u64, PeerStatus>>,
     /// The leader's peer id, by region and term.
     leaders: BTreeMap<(u64, u64), u64>,
     /// Every entry that was applied somewhere, by region and index.
-    applied: BTreeMap<u64, BTreeMap<u64, EntryMark>>,
+    applied: BTreeMap<u64, BTreeMap<u64, EntryFingerprint>>,
     /// The region that an epoch (version, conf_ver) names.
-    shapes: BTreeMap<(u64, u64, u64), Arc<Region>>,
+    regions_by_epoch: BTreeMap<(u64, u64, u64), Arc<Region>>,
     /// Where a peer id was seen: region and store.
-    places: BTreeMap<u64, (u64, usize)>,
+    peer_locations: BTreeMap<u64, (u64, usize)>,
     /// Peers that were destroyed, by the number of their store.
     destroyed: BTreeSet<(usize, u64)>,
     /// Digest of a region's data at an applied index and epoch.
-    data: BTreeMap<(u64, u64), u64>,
+    data_digests: BTreeMap<(u64, u64), u64>,
     /// The entries, by region and index, that a replica has ingested. A crash may leave one ahead of the applied index.
     ingested: BTreeSet<(u64, u64)>,
     /// Since when a replica has been asleep, by store number, store life and region.
-    asleep: BTreeMap<(usize, u64, u64), Moment>,
+    hibernating_since: BTreeMap<(usize, u64, u64), Moment>,
     /// Since when each store has had unapplied entries.
-    unfinished: Vec<Option<Moment>>,
+    unapplied_since: Vec<Option<Moment>>,
     /// When a store last heard from another, by the receiver's number and the sender's id.
-    heard: BTreeMap<(usize, u64), Moment>,
+    last_heard: BTreeMap<(usize, u64), Moment>,
 }
 
 impl Invariants {
     pub fn new(stores: usize) -> Invariants {
-        let (shown, unfinished) = (vec![BTreeMap::new(); stores], vec![None; stores]);
-        Invariants { shown, unfinished, ..Invariants::default() }
+        let (statuses, unapplied_since) = (vec![BTreeMap::new(); stores], vec![None; stores]);
+        Invariants { statuses, unapplied_since, ..Invariants::default() }
     }
 
     /// Adds a store.
-    pub fn join(&mut self) {
-        self.shown.push(BTreeMap::new());
-        self.unfinished.push(None);
+    pub fn add_store(&mut self) {
+        self.statuses.push(BTreeMap::new());
+        self.unapplied_since.push(None);
     }
 
     /// Returns the last status of each replica on a store.
-    pub fn shown(&self, number: usize) -> impl Iterator<Item = &PeerStatus> {
-        self.shown[number].values()
+    pub fn statuses(&self, number: usize) -> impl Iterator<Item = &PeerStatus> {
+        self.statuses[number].values()
     }
 
     /// Returns since when a store has had unapplied entries.
-    pub fn unfinished_since(&self, number: usize) -> Option<Moment> {
-        self.unfinished[number]
+    pub fn unapplied_since(&self, number: usize) -> Option<Moment> {
+        self.unapplied_since[number]
     }
 
     /// Forgets a stopped store's replicas, so that their state after the restart is not compared with the old one.
-    pub fn stopped(&mut self, number: usize) {
-        self.shown[number].clear();
-        self.unfinished[number] = None;
+    pub fn on_store_stopped(&mut self, number: usize) {
+        self.statuses[number].clear();
+        self.unapplied_since[number] = None;
     }
 
     /// Checks the replicas of a store that have changed since the last call.
-    pub fn turned(
+    pub fn check_store(
         &mut self,
         nodes: &[Node],
         number: usize,
         now: Moment,
         trace: &mut Trace,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), InvariantViolation> {
         let node = &nodes[number];
         let Some(store) = &node.store else { return Ok(()) };
         let dropped = node.replies.dropped();
-        hold(dropped == 0, ANSWERED, || format!("{} dropped {dropped} replies", node.id))?;
-        let shows = store.inspect();
-        let is_unfinished = shows.iter().any(|status| status.last > status.applied);
-        let since = self.unfinished[number].unwrap_or(now);
-        self.unfinished[number] = is_unfinished.then_some(since);
+        ensure(dropped == 0, NO_DROPPED_REPLY, || {
+            format!("{} dropped {dropped} replies", node.id)
+        })?;
+        let shows = store.peer_statuses();
+        let is_unfinished = shows.iter().any(|status| status.last_index > status.applied);
+        let since = self.unapplied_since[number].unwrap_or(now);
+        self.unapplied_since[number] = is_unfinished.then_some(since);
         let regions: BTreeSet<u64> = shows.iter().map(|status| status.region.id).collect();
         let gone: Vec<u64> =
-            self.shown[number].keys().filter(|id| !regions.contains(id)).copied().collect();
+            self.statuses[number].keys().filter(|id| !regions.contains(id)).copied().collect();
         for region_id in gone {
-            let before = self.shown[number].remove(&region_id).expect("a key of the map");
-            self.replica_is_gone(node, &before)?;
+            let before = self.statuses[number].remove(&region_id).expect("a key of the map");
+            self.check_destroyed_replica(node, &before)?;
             trace.count("destroy");
-            trace.tell(now, node.id, || format!("{} is destroyed", before.region));
+            trace.log(now, node.id, || format!("{} is destroyed", before.region));
         }
         let mut has_new_range = false;
         for status in shows {
-            let before = self.shown[number].get(&status.region.id);
+            let before = self.statuses[number].get(&status.region.id);
             if before == Some(&status) {
                 continue;
             }
             has_new_range |= before.is_none_or(|before| before.region != status.region);
             let before = before.cloned();
-            self.replica_changed(nodes, number, now, before.as_ref(), &status)?;
+            self.check_replica(nodes, number, now, before.as_ref(), &status)?;
             replicas::count_events(trace, now, node, before.as_ref(), &status);
-            self.shown[number].insert(status.region.id, status);
+            self.statuses[number].insert(status.region.id, status);
         }
-        if has_new_range { self.ranges_are_apart(node) } else { Ok(()) }
+        if has_new_range { self.check_no_overlap(node) } else { Ok(()) }
     }
 
-    fn ranges_are_apart(&self, node: &Node) -> Result<(), Broken> {
-        let shown = &self.shown[node.number];
+    fn check_no_overlap(&self, node: &Node) -> Result<(), InvariantViolation> {
+        let shown = &self.statuses[node.number];
         // A source lives on for a moment after its target has taken the range, or has begun to install it.
         let is_absorbed = |status: &PeerStatus| {
             let Some(target) = status.merge.as_ref().and_then(|step| step.target()) else {
@@ -333,8 +335,12 @@ impl Invariants {
         regions.sort_by(|a, b| a.region.start_key.cmp(&b.region.start_key));
         for pair in regions.windows(2) {
             let overlaps = pair[0].region.bounds().overlaps(&pair[1].region.bounds());
-            hold(!overlaps, NO_OVERLAP, || {
-                format!("{} and {}", describe(node, pair[0]), describe(node, pair[1]))
+            ensure(!overlaps, NO_OVERLAP, || {
+                format!(
+                    "{} and {}",
+                    describe_replica(node, pair[0]),
+                    describe_replica(node, pair[1])
+                )
             })?;
         }
         Ok(())

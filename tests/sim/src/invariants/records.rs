@@ -1,11 +1,11 @@
 //! Transaction invariants, checked against the stores' responses and their writes to the data engines.
 //!
-//! 1. Every write of a lock or a record is checked once it is applied on any store ([`Records::written`]). Applied
+//! 1. Every write of a lock or a record is checked once it is applied on any store ([`TxnInvariants::check_writes`]). Applied
 //!    writes are final, so they show which keys each transaction committed and when, and where it was rolled back.
-//! 2. Served reads are remembered ([`Records::read`]): a later commit must not fall below them.
-//! 3. Reported transaction outcomes are remembered too ([`Records::reported`]).
-//! 4. A dropped version must not be visible to any read at or above the safe point ([`Records::collected_to`]).
-//! 5. A new wait must not close a cycle ([`Records::waits`]), and `max_ts` never decreases while a store runs.
+//! 2. Served reads are remembered ([`TxnInvariants::check_read`]): a later commit must not fall below them.
+//! 3. Reported transaction outcomes are remembered too ([`TxnInvariants::check_reported_outcome`]).
+//! 4. A dropped version must not be visible to any read at or above the safe point ([`TxnInvariants::set_safe_point`]).
+//! 5. A new wait must not close a cycle ([`TxnInvariants::check_no_wait_cycle`]), and `max_ts` never decreases while a store runs.
 //!
 //! What it does not do: it does not check in-memory state, or the clients' history ([`crate::checker::isolation`]
 //! does).
@@ -18,19 +18,22 @@ use skerry_proto::types::Ts;
 use skerry_raftstore::engine::keys::region_key;
 use skerry_raftstore::engine::{ColumnFamily, Operation, View};
 use skerry_storage::mvcc::key::split_version;
-use skerry_storage::mvcc::{Key, Lock, LockKind, Mvcc, Reader, RecordKind, RecordRef, State};
+use skerry_storage::mvcc::{
+    Key, Lock, LockKind, Mvcc, MvccReader, RecordKind, RecordRef, TxnKeyState,
+};
 
 use super::{
-    ALL_OR_NOTHING, Broken, COMMIT_AFTER_START, LOCK_IS_OPEN, MAX_TS_GROWS, NO_CYCLE, ONE_COMMIT,
-    ONE_END, ONE_MOMENT, PRIMARY_FIRST, PROMISE_KEPT, READ_IS_WHOLE, READ_STAYS, SEEN_STAYS,
-    SHARED_STAYS, TOLD_STAYS, VALUE_IS_THERE, hold,
+    ALL_OR_NOTHING, COMMIT_AFTER_START, GC_KEEPS_VISIBLE_VERSIONS, InvariantViolation,
+    LOCK_IS_OPEN, MAX_TS_GROWS, MIN_COMMIT_TS_RESPECTED, NO_COMMIT_BELOW_READ, NO_CYCLE,
+    ONE_COMMIT, ONE_COMMIT_TS, ONE_OUTCOME, OUTCOME_IS_FINAL, PRIMARY_FIRST, READ_SEES_NEWEST,
+    SHARED_STAYS, VALUE_IS_THERE, ensure,
 };
-use crate::transactions::server::Wait;
+use crate::transactions::server::LockWait;
 use crate::transactions::{deletions, hostile};
 
-pub struct Records {
-    keys: BTreeMap<Key, OfKey>,
-    transactions: BTreeMap<Ts, OfTransaction>,
+pub struct TxnInvariants {
+    keys: BTreeMap<Key, KeyHistory>,
+    transactions: BTreeMap<Ts, TxnHistory>,
     /// Versions that no read at or above it needs may be gone, and with them the outcomes of older transactions.
     safe_point: Ts,
     /// The life of each store, and what its `max_ts` was.
@@ -39,7 +42,7 @@ pub struct Records {
 
 /// What is known of a key.
 #[derive(Default)]
-struct OfKey {
+struct KeyHistory {
     /// By commit timestamp: the start timestamp and the kind of write.
     commits: BTreeMap<Ts, (Ts, RecordKind)>,
     /// At which timestamps it was read.
@@ -48,31 +51,31 @@ struct OfKey {
 
 /// What is known of a transaction.
 #[derive(Default)]
-struct OfTransaction {
+struct TxnHistory {
     /// Taken from its locks.
     primary: Option<Key>,
     /// Whether it uses async commit, where the primary key need not be committed first.
-    has_shortcut: bool,
+    is_async_commit: bool,
     commit_ts: Option<Ts>,
     committed: BTreeSet<Key>,
     rolled_back: BTreeSet<Key>,
     /// The `min_commit_ts` of each of its locks.
-    promised: BTreeMap<Key, Ts>,
+    min_commit_ts: BTreeMap<Key, Ts>,
     /// Keys on which it has a shared lock, with the `for_update_ts` of each.
     shared: BTreeMap<Key, Ts>,
     /// The outcome that a store has reported: the commit timestamp, or 0 for a rollback.
     reported: Option<Ts>,
 }
 
-impl Records {
-    pub fn new(stores: usize) -> Records {
+impl TxnInvariants {
+    pub fn new(stores: usize) -> TxnInvariants {
         let max_ts = vec![(0, Ts::ZERO); stores];
         let (keys, transactions) = (BTreeMap::new(), BTreeMap::new());
-        Records { keys, transactions, safe_point: Ts::ZERO, max_ts }
+        TxnInvariants { keys, transactions, safe_point: Ts::ZERO, max_ts }
     }
 
     /// When a transaction was committed, if it was.
-    pub fn commit_of(&self, start_ts: Ts) -> Option<Ts> {
+    pub fn commit_ts(&self, start_ts: Ts) -> Option<Ts> {
         self.transactions.get(&start_ts)?.commit_ts
     }
 
@@ -84,12 +87,16 @@ impl Records {
     }
 
     /// Records a new safe point.
-    pub fn collected_to(&mut self, safe_point: Ts) {
+    pub fn set_safe_point(&mut self, safe_point: Ts) {
         self.safe_point = safe_point;
     }
 
     /// Checks operations that a store has applied, in order. `view` shows the state after them.
-    pub fn written(&mut self, view: &dyn View, operations: &[Operation]) -> Result<(), Broken> {
+    pub fn check_writes(
+        &mut self,
+        view: &dyn View,
+        operations: &[Operation],
+    ) -> Result<(), InvariantViolation> {
         for operation in operations {
             match operation {
                 // The hostile client breaks every rule at its own keys, under the timestamps of others.
@@ -97,17 +104,17 @@ impl Records {
                     if hostile::owns_key(&key_of(key)) => {}
                 Operation::Put(ColumnFamily::Lock, key, value) => {
                     for lock in Lock::decode_all(value).expect("a store encoded it") {
-                        self.locked(view, key_of(key), &lock)?;
+                        self.check_lock(view, key_of(key), &lock)?;
                     }
                 }
                 Operation::Put(ColumnFamily::Write, version, value) => {
                     let (key, ts) = split_version(version).expect("a store formed it");
                     let record = RecordRef::decode(value).expect("a store encoded it");
-                    self.recorded(view, key_of(key), ts, record)?;
+                    self.check_write_record(view, key_of(key), ts, record)?;
                 }
                 Operation::Delete(ColumnFamily::Write, version) => {
                     let (key, ts) = split_version(version).expect("a store formed it");
-                    self.dropped(&key_of(key), ts)?;
+                    self.check_dropped_record(&key_of(key), ts)?;
                 }
                 _ => {}
             }
@@ -115,71 +122,78 @@ impl Records {
         Ok(())
     }
 
-    fn locked(&mut self, view: &dyn View, key: Key, lock: &Lock) -> Result<(), Broken> {
-        let reader = Reader::new(view);
-        if reader.lock_of(&key, lock.start_ts).expect("memory is read").is_some() {
+    fn check_lock(
+        &mut self,
+        view: &dyn View,
+        key: Key,
+        lock: &Lock,
+    ) -> Result<(), InvariantViolation> {
+        let reader = MvccReader::new(view);
+        if reader.txn_lock(&key, lock.start_ts).expect("memory is read").is_some() {
             let record =
                 Mvcc::new(reader).recorded_state(&key, lock.start_ts).expect("memory is read");
-            hold(record == State::Absent, LOCK_IS_OPEN, || {
+            ensure(record == TxnKeyState::Absent, LOCK_IS_OPEN, || {
                 format!("{key:?} is locked by {}, which is {record:?} there", lock.start_ts)
             })?;
         }
         if lock.kind != LockKind::Pessimistic {
             let known = self.transactions.entry(lock.start_ts).or_default();
-            known.primary = Some(Key::of(&lock.primary));
-            known.has_shortcut |= lock.use_async_commit;
+            known.primary = Some(Key::from_user_key(&lock.primary));
+            known.is_async_commit |= lock.use_async_commit;
             known.shared.extend(lock.is_shared.then(|| (key.clone(), lock.for_update_ts)));
-            let promised = known.promised.entry(key).or_default();
+            let promised = known.min_commit_ts.entry(key).or_default();
             *promised = lock.min_commit_ts.max(*promised);
         }
         Ok(())
     }
 
-    fn recorded(
+    fn check_write_record(
         &mut self,
         view: &dyn View,
         key: Key,
         ts: Ts,
         record: RecordRef<'_>,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), InvariantViolation> {
         if record.kind == RecordKind::Rollback {
-            return self.rolled_back(key, record.start_ts);
+            return self.check_rollback(key, record.start_ts);
         }
         if record.overlapped_rollback {
-            self.rolled_back(key.clone(), ts)?;
+            self.check_rollback(key.clone(), ts)?;
         }
         let start_ts = record.start_ts;
-        hold(ts > start_ts, COMMIT_AFTER_START, || format!("{start_ts} at {ts} on {key:?}"))?;
+        ensure(ts > start_ts, COMMIT_AFTER_START, || format!("{start_ts} at {ts} on {key:?}"))?;
         let of_key = self.keys.entry(key.clone()).or_default();
         // Every replica applies the same commit, so only its first appearance is checked in full.
         if let Some((other, _)) = of_key.commits.get(&ts) {
-            return hold(*other == start_ts, ONE_COMMIT, || {
+            return ensure(*other == start_ts, ONE_COMMIT, || {
                 format!("{key:?} at {ts}: {other} and {start_ts}")
             });
         }
         of_key.commits.insert(ts, (start_ts, record.kind));
         if record.kind.changes_data() {
             let read = of_key.reads.range(ts..).next();
-            hold(read.is_none(), READ_STAYS, || {
+            ensure(read.is_none(), NO_COMMIT_BELOW_READ, || {
                 format!("{start_ts} commits {key:?} at {ts}, which was read at {read:?}")
             })?;
         }
         // It may have been dropped since.
-        let stands = view.get(ColumnFamily::Write, &key.at(ts)).expect("memory is read").is_some();
+        let stands =
+            view.get(ColumnFamily::Write, &key.with_ts(ts)).expect("memory is read").is_some();
         if stands && record.kind == RecordKind::Put && record.short_value.is_none() {
-            let value = view.get(ColumnFamily::Default, &key.at(start_ts)).expect("memory is read");
-            hold(value.is_some(), VALUE_IS_THERE, || format!("{key:?} of {start_ts}"))?;
+            let value =
+                view.get(ColumnFamily::Default, &key.with_ts(start_ts)).expect("memory is read");
+            ensure(value.is_some(), VALUE_IS_THERE, || format!("{key:?} of {start_ts}"))?;
         }
-        self.committed(key, start_ts, ts)
+        self.check_commit(key, start_ts, ts)
     }
 
     /// Checks a dropped record. A commit may be dropped only if no read at or above the safe point sees it.
-    fn dropped(&self, key: &Key, ts: Ts) -> Result<(), Broken> {
+    fn check_dropped_record(&self, key: &Key, ts: Ts) -> Result<(), InvariantViolation> {
         // Range deletions remove these key by key, and have a model of their own.
         if deletions::KEYS
             .iter()
-            .chain(&deletions::INSIDE)
-            .any(|user| *key == Key::of(user.as_bytes()))
+            .chain(&deletions::KEYS_INSIDE_RANGE)
+            .any(|user| *key == Key::from_user_key(user.as_bytes()))
         {
             return Ok(());
         }
@@ -191,37 +205,39 @@ impl Records {
             RecordKind::Put => seen.is_some_and(|seen| ts < seen),
             _ => ts <= self.safe_point,
         };
-        hold(may_go, SEEN_STAYS, || {
+        ensure(may_go, GC_KEEPS_VISIBLE_VERSIONS, || {
             format!("{key:?} at {ts}, a {kind:?}; the safe point is {}", self.safe_point)
         })
     }
 
-    fn committed(&mut self, key: Key, start_ts: Ts, ts: Ts) -> Result<(), Broken> {
+    fn check_commit(&mut self, key: Key, start_ts: Ts, ts: Ts) -> Result<(), InvariantViolation> {
         let known = self.transactions.entry(start_ts).or_default();
         let commit_ts = *known.commit_ts.get_or_insert(ts);
-        hold(commit_ts == ts, ONE_MOMENT, || {
+        ensure(commit_ts == ts, ONE_COMMIT_TS, || {
             format!("{start_ts} at {commit_ts}, and {key:?} at {ts}")
         })?;
-        hold(!known.rolled_back.contains(&key), ONE_END, || format!("{start_ts} at {key:?}"))?;
-        hold(known.rolled_back.is_empty(), ALL_OR_NOTHING, || {
+        ensure(!known.rolled_back.contains(&key), ONE_OUTCOME, || {
+            format!("{start_ts} at {key:?}")
+        })?;
+        ensure(known.rolled_back.is_empty(), ALL_OR_NOTHING, || {
             format!("{start_ts} commits {key:?}, and is rolled back at {:?}", known.rolled_back)
         })?;
         let is_as_reported = known.reported.is_none_or(|reported| reported == ts);
-        hold(is_as_reported, TOLD_STAYS, || {
+        ensure(is_as_reported, OUTCOME_IS_FINAL, || {
             format!("{start_ts} commits {key:?} at {ts}; reported was {:?}", known.reported)
         })?;
-        let promised = known.promised.get(&key).copied().unwrap_or_default();
-        hold(ts >= promised, PROMISE_KEPT, || {
+        let promised = known.min_commit_ts.get(&key).copied().unwrap_or_default();
+        ensure(ts >= promised, MIN_COMMIT_TS_RESPECTED, || {
             format!("{start_ts} commits {key:?} at {ts}, not before {promised} was promised")
         })?;
-        let primary = known.primary.clone().filter(|_| !known.has_shortcut);
+        let primary = known.primary.clone().filter(|_| !known.is_async_commit);
         let is_in_order =
             primary.is_none_or(|primary| primary == key || known.committed.contains(&primary));
-        hold(is_in_order, PRIMARY_FIRST, || format!("{start_ts} commits {key:?}"))?;
+        ensure(is_in_order, PRIMARY_FIRST, || format!("{start_ts} commits {key:?}"))?;
         if let Some(seen) = known.shared.get(&key) {
             let mut meanwhile = self.keys[&key].commits.range(seen.next()..ts);
             let written = meanwhile.find(|(_, (_, kind))| kind.changes_data());
-            hold(written.is_none(), SHARED_STAYS, || {
+            ensure(written.is_none(), SHARED_STAYS, || {
                 format!("{key:?} of {start_ts}: {written:?}")
             })?;
         }
@@ -229,14 +245,14 @@ impl Records {
         Ok(())
     }
 
-    fn rolled_back(&mut self, key: Key, start_ts: Ts) -> Result<(), Broken> {
+    fn check_rollback(&mut self, key: Key, start_ts: Ts) -> Result<(), InvariantViolation> {
         if start_ts <= self.safe_point {
             // A late request about a transaction whose records may have been collected.
             return Ok(());
         }
         let known = self.transactions.entry(start_ts).or_default();
-        hold(!known.committed.contains(&key), ONE_END, || format!("{start_ts} at {key:?}"))?;
-        hold(known.committed.is_empty(), ALL_OR_NOTHING, || {
+        ensure(!known.committed.contains(&key), ONE_OUTCOME, || format!("{start_ts} at {key:?}"))?;
+        ensure(known.committed.is_empty(), ALL_OR_NOTHING, || {
             format!("{start_ts} is rolled back at {key:?}, and commits {:?}", known.committed)
         })?;
         known.rolled_back.insert(key);
@@ -244,7 +260,12 @@ impl Records {
     }
 
     /// Checks and records a read. `found` is the commit timestamp of the version that it returned.
-    pub fn read(&mut self, key: &Key, at: Ts, found: Option<Ts>) -> Result<(), Broken> {
+    pub fn check_read(
+        &mut self,
+        key: &Key,
+        at: Ts,
+        found: Option<Ts>,
+    ) -> Result<(), InvariantViolation> {
         if at == Ts::MAX || found == Some(Ts::ZERO) {
             return Ok(());
         }
@@ -254,7 +275,7 @@ impl Records {
         let expected = newest
             .filter(|(_, (_, kind))| *kind == RecordKind::Put)
             .map(|(commit_ts, _)| *commit_ts);
-        hold(found == expected, READ_IS_WHOLE, || {
+        ensure(found == expected, READ_SEES_NEWEST, || {
             format!("{key:?} at {at} shows {found:?} and not {expected:?}")
         })?;
         of_key.reads.insert(at);
@@ -262,34 +283,43 @@ impl Records {
     }
 
     /// Checks and records a transaction's reported outcome. A `commit_ts` of 0 means rolled back.
-    pub fn reported(&mut self, start_ts: Ts, commit_ts: Ts) -> Result<(), Broken> {
+    pub fn check_reported_outcome(
+        &mut self,
+        start_ts: Ts,
+        commit_ts: Ts,
+    ) -> Result<(), InvariantViolation> {
         if start_ts <= self.safe_point {
             return Ok(());
         }
         let known = self.transactions.entry(start_ts).or_default();
         let before = *known.reported.get_or_insert(commit_ts);
         let is_true = before == commit_ts && known.commit_ts.is_none_or(|it| it == commit_ts);
-        hold(is_true, TOLD_STAYS, || {
+        ensure(is_true, OUTCOME_IS_FINAL, || {
             let recorded = known.commit_ts;
             format!("of {start_ts} {commit_ts} is reported; before {before}, recorded {recorded:?}")
         })
     }
 
     /// Checks that a store's `max_ts` has not decreased since it started.
-    pub fn showed(&mut self, store: usize, life: u64, max_ts: Ts) -> Result<(), Broken> {
+    pub fn check_max_ts(
+        &mut self,
+        store: usize,
+        life: u64,
+        max_ts: Ts,
+    ) -> Result<(), InvariantViolation> {
         let (known, before) = std::mem::replace(&mut self.max_ts[store], (life, max_ts));
         let has_grown = known != life || before <= max_ts;
-        hold(has_grown, MAX_TS_GROWS, || format!("from {before} to {max_ts}"))
+        ensure(has_grown, MAX_TS_GROWS, || format!("from {before} to {max_ts}"))
     }
 
-    /// Checks that a `new` wait closes no cycle among a store's `waits`. Only waits for locks still held count.
-    pub fn waits(
+    /// Checks that a `new` wait closes no cycle among a store's `check_no_wait_cycle`. Only waits for locks still held count.
+    pub fn check_no_wait_cycle(
         holder_of: impl Fn(&Key) -> Option<Ts>,
-        new: &Wait,
-        waits: &[Wait],
-    ) -> Result<(), Broken> {
-        let stands = |wait: &&Wait| holder_of(&wait.key) == Some(wait.holder);
-        let waits: Vec<&Wait> = waits.iter().filter(stands).collect();
+        new: &LockWait,
+        waits: &[LockWait],
+    ) -> Result<(), InvariantViolation> {
+        let stands = |wait: &&LockWait| holder_of(&wait.key) == Some(wait.holder);
+        let waits: Vec<&LockWait> = waits.iter().filter(stands).collect();
         let mut reached = BTreeSet::from([new.holder]);
         let mut next = vec![new.holder];
         while let Some(waiter) = next.pop() {
@@ -300,7 +330,7 @@ impl Records {
             }
         }
         let is_cycle = waits.contains(&new) && reached.contains(&new.waiter);
-        hold(!is_cycle, NO_CYCLE, || format!("{new:?} among {waits:?}"))
+        ensure(!is_cycle, NO_CYCLE, || format!("{new:?} among {waits:?}"))
     }
 }
 
@@ -308,5 +338,5 @@ impl Records {
 fn key_of(bytes: &[u8]) -> Key {
     let encoded = region_key(bytes).expect("these families hold data");
     let (user, _) = decode_bytes(encoded).expect("a store encoded it");
-    Key::of(&Bytes::from(user))
+    Key::from_user_key(&Bytes::from(user))
 }

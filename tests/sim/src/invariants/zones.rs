@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 
 use skerry_proto::metapb::{DiskUsage, Peer, PeerRole};
 use skerry_scheduler::cluster::Cluster;
-use skerry_scheduler::schedule::operator::{Kind, Operator};
+use skerry_scheduler::schedule::operator::{Operator, OperatorKind};
 use skerry_scheduler::state::region_tree::RegionRecord;
 use skerry_scheduler::state::stores::{Liveness, StoreRecord};
 
-use super::{Broken, VOTERS_STAY_APART, hold};
+use super::{InvariantViolation, VOTERS_STAY_APART, ensure};
 
 pub(crate) const LABEL: &str = "zone";
 
@@ -27,17 +27,20 @@ pub(super) fn check(
     cluster: &Cluster,
     record: &RegionRecord,
     operator: &Operator,
-) -> Result<(), Broken> {
+) -> Result<(), InvariantViolation> {
     let before = &record.region.peers;
     let evidence = || format!("{operator}, for {}", record.region);
-    let is_optional = matches!(operator.kind, Kind::Region | Kind::HotRegion | Kind::Merge);
+    let is_optional = matches!(
+        operator.kind,
+        OperatorKind::Region | OperatorKind::HotRegion | OperatorKind::Merge
+    );
 
     // An optional move never gives up a zone, not even between its steps.
     let mut peers = before.clone();
     for step in &operator.steps {
-        peers = step.applied(&peers);
+        peers = step.apply_to(&peers);
         let needed = zones_of(cluster, before).len().min(voters(&peers).count());
-        hold(
+        ensure(
             !is_optional || zones_of(cluster, &peers).len() >= needed,
             VOTERS_STAY_APART,
             evidence,
@@ -55,7 +58,7 @@ pub(super) fn check(
         store.label(LABEL).is_some_and(|zone| !taken.contains(zone))
             && is_usable(cluster, record, operator, store)
     });
-    hold(better.is_none(), VOTERS_STAY_APART, || {
+    ensure(better.is_none(), VOTERS_STAY_APART, || {
         format!("{}, although there is {}", evidence(), better.expect("it was found").id())
     })
 }
@@ -67,13 +70,13 @@ fn is_usable(
     operator: &Operator,
     store: &StoreRecord,
 ) -> bool {
-    let liveness = store.liveness(operator.created, cluster.patience());
+    let liveness = store.liveness(operator.created_at, cluster.store_timeouts());
     let replica = record.region.peer_on_store(store.id());
     matches!(liveness, Liveness::Up | Liveness::Disconnected)
-        && replica.is_none_or(|peer| peer.is_learner() && record.is_well(peer))
+        && replica.is_none_or(|peer| peer.is_learner() && record.is_peer_healthy(peer))
         && store
             .heartbeat
             .as_ref()
             .is_none_or(|heartbeat| heartbeat.stats.disk_usage() == DiskUsage::Enough)
-        && store.intake.failures == 0
+        && store.arrivals.failures == 0
 }

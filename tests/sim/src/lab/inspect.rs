@@ -16,7 +16,7 @@ use crate::script::value_in;
 use crate::trace::{Moment, SECOND};
 
 /// The timeout for conditions that must eventually hold.
-pub const SOON: Moment = 10 * SECOND;
+pub const WAIT_TIMEOUT: Moment = 10 * SECOND;
 
 impl Lab {
     /// The data engine of a store.
@@ -37,21 +37,21 @@ impl Lab {
     /// Fails unless a store has a value soon.
     pub async fn must_have(&self, store: usize, key: &str, value: &str) {
         let what = format!("store {store} has {key}={value}");
-        self.until(&what, SOON, |lab| {
+        self.wait_until(&what, WAIT_TIMEOUT, |lab| {
             lab.value_on(store, key).as_deref() == Some(value.as_bytes())
         })
         .await;
     }
 
     /// Fails unless a store soon has nothing under a key.
-    pub async fn must_lack(&self, store: usize, key: &str) {
+    pub async fn must_not_have(&self, store: usize, key: &str) {
         let what = format!("store {store} has no {key}");
-        self.until(&what, SOON, |lab| lab.value_on(store, key).is_none()).await;
+        self.wait_until(&what, WAIT_TIMEOUT, |lab| lab.value_on(store, key).is_none()).await;
     }
 
     /// Returns the status of a store's replica of a region.
     pub fn status(&self, store: usize, region_id: u64) -> Option<PeerStatus> {
-        self.world().shown(store - 1).find(|status| status.region.id == region_id).cloned()
+        self.world().statuses(store - 1).find(|status| status.region.id == region_id).cloned()
     }
 
     /// The replica that leads a region in the newest term, and its store.
@@ -68,7 +68,7 @@ impl Lab {
     /// The region of a key as its leader in the newest term shows it, once there is one.
     pub async fn region_of(&self, key: &[u8]) -> Arc<Region> {
         let mut found = None;
-        self.until("a region is led", SOON, |lab| {
+        self.wait_until("a region is led", WAIT_TIMEOUT, |lab| {
             found = lab.led_region(key);
             found.is_some()
         })
@@ -92,13 +92,13 @@ impl Lab {
     }
 
     /// First and last entry that a store's log has of a region, if it has any.
-    pub fn log_of(&self, store: usize, region_id: u64) -> Option<LogBounds> {
-        self.world().log(store - 1).bounds(region_id).expect("memory is read")
+    pub fn log_bounds(&self, store: usize, region_id: u64) -> Option<LogBounds> {
+        self.world().raft_log(store - 1).bounds(region_id).expect("memory is read")
     }
 
     /// How many applied entries the longest log of any store has.
     pub fn longest_log(&self) -> u64 {
-        let shown = |store: usize| self.world().shown(store - 1).cloned().collect::<Vec<_>>();
+        let shown = |store: usize| self.world().statuses(store - 1).cloned().collect::<Vec<_>>();
         let length = |(store, status): (usize, PeerStatus)| {
             let (applied, truncated) = self.applied_and_truncated(store, status.region.id)?;
             Some(applied - truncated)

@@ -13,19 +13,19 @@ use skerry_raftstore::message::RequestContext;
 use skerry_raftstore::peer::PeerStatus;
 
 use super::Lab;
-use super::inspect::SOON;
-use crate::scheduler::{freeze, one};
+use super::inspect::WAIT_TIMEOUT;
+use crate::scheduler::{freeze_command, single_peer_change};
 use crate::script::{ScriptCommand, ScriptRequest, ScriptResponse};
 use crate::trace::{MILLISECOND, SECOND};
 
 impl Lab {
     /// Makes a store lead a region.
     pub async fn must_transfer_leader(&self, region_id: u64, store: usize) {
-        let end = self.now() + SOON;
+        let end = self.now() + WAIT_TIMEOUT;
         while self.leader_of(region_id).is_none_or(|(leader, _)| leader != store) {
             assert!(self.now() < end, "store {store} does not lead\n{}", self.describe_cluster());
             self.transfer_leader(region_id, store).await;
-            self.pause(200 * MILLISECOND).await;
+            self.sleep(200 * MILLISECOND).await;
         }
     }
 
@@ -34,13 +34,13 @@ impl Lab {
         let (_, status) = self.leader_of(region_id)?;
         let peer = status.region.peer_on_store(self.store_id(store)).copied();
         let request = TransferLeaderRequest { peer, peers: Vec::new() };
-        self.administer(region_id, Command::TransferLeader(request)).await
+        self.send_admin_command(region_id, Command::TransferLeader(request)).await
     }
 
     /// Adds a voter on a store and returns it.
     pub async fn must_add_peer(&self, region_id: u64, store: usize) -> Peer {
         let learner = self.new_learner(store);
-        let patience = 3 * SOON;
+        let patience = 3 * WAIT_TIMEOUT;
         let end = self.now() + patience;
         loop {
             let role = self.role_of(region_id, learner);
@@ -51,7 +51,7 @@ impl Lab {
             };
             assert!(self.now() < end, "{learner} does not vote\n{}", self.describe_cluster());
             self.change_peer(region_id, kind, learner).await;
-            self.pause(50 * MILLISECOND).await;
+            self.sleep(50 * MILLISECOND).await;
         }
     }
 
@@ -63,31 +63,33 @@ impl Lab {
 
     /// Removes a store's replica, transferring its leadership first if necessary.
     pub async fn must_remove_peer(&self, region_id: u64, store: usize) {
-        let end = self.now() + 3 * SOON;
+        let end = self.now() + 3 * WAIT_TIMEOUT;
         while let Some(peer) = self.peer_on(region_id, store).await {
             assert!(self.now() < end, "{peer} stays\n{}", self.describe_cluster());
             match self.leader_of(region_id) {
-                Some((leader, status)) if leader == store => self.hand_over(&status).await,
+                Some((leader, status)) if leader == store => {
+                    self.transfer_leader_away(&status).await
+                }
                 _ => {
                     self.change_peer(region_id, ConfChangeType::RemoveNode, peer).await;
                 }
             }
-            self.pause(50 * MILLISECOND).await;
+            self.sleep(50 * MILLISECOND).await;
         }
     }
 
     /// A leader hands over to any other voter.
-    pub async fn hand_over(&self, leader: &PeerStatus) {
+    pub async fn transfer_leader_away(&self, leader: &PeerStatus) {
         let is_heir = |peer: &&Peer| peer.id != leader.peer.id && !peer.is_learner();
         let heirs: Vec<Peer> = leader.region.peers.iter().filter(is_heir).copied().collect();
         if let Some(heir) = self.pick(&heirs) {
-            self.transfer_leader(leader.region.id, self.number_of(heir.store_id)).await;
+            self.transfer_leader(leader.region.id, self.store_number(heir.store_id)).await;
         }
     }
 
     /// Splits the region that contains `key` at that key.
     pub async fn must_split(&self, key: &'static str) {
-        let end = self.now() + SOON;
+        let end = self.now() + WAIT_TIMEOUT;
         loop {
             let region = self.region_of(key.as_bytes()).await;
             if region.start_key == key.as_bytes() {
@@ -96,15 +98,15 @@ impl Lab {
             assert!(self.now() < end, "no cut at {key}\n{}", self.describe_cluster());
             let command = self.world.borrow_mut().split_command(&region, Bytes::from(key));
             if let Some(command) = command {
-                self.administer(region.id, command).await;
+                self.send_admin_command(region.id, command).await;
             }
-            self.pause(100 * MILLISECOND).await;
+            self.sleep(100 * MILLISECOND).await;
         }
     }
 
     /// Merges the region that contains `source` into its neighbour, which contains `target`.
     pub async fn must_merge(&self, source: &str, target: &str) {
-        let end = self.now() + SOON;
+        let end = self.now() + WAIT_TIMEOUT;
         loop {
             let source = self.region_of(source.as_bytes()).await;
             let target = self.region_of(target.as_bytes()).await;
@@ -112,24 +114,24 @@ impl Lab {
                 return;
             }
             assert!(self.now() < end, "{source} stays\n{}", self.describe_cluster());
-            self.administer(source.id, freeze((*target).clone())).await;
-            self.pause(100 * MILLISECOND).await;
+            self.send_admin_command(source.id, freeze_command((*target).clone())).await;
+            self.sleep(100 * MILLISECOND).await;
         }
     }
 
     /// Promotes all remaining learners.
     pub async fn promote_learners(&self) {
         // The learners of a region without a leader would be missed.
-        self.until("all keys are led", 3 * SOON, Lab::leads_all_keys).await;
-        let end = self.now() + 3 * SOON;
+        self.wait_until("all keys are led", 3 * WAIT_TIMEOUT, Lab::all_keys_have_leader).await;
+        let end = self.now() + 3 * WAIT_TIMEOUT;
         while let Some((region_id, learner)) = self.any_learner() {
             assert!(self.now() < end, "{learner} stays a learner\n{}", self.describe_cluster());
             self.change_peer(region_id, ConfChangeType::AddNode, learner).await;
-            self.pause(50 * MILLISECOND).await;
+            self.sleep(50 * MILLISECOND).await;
         }
     }
 
-    fn leads_all_keys(&self) -> bool {
+    fn all_keys_have_leader(&self) -> bool {
         let mut reached = Some(Bytes::new());
         for region in self.regions() {
             if reached.as_ref() == Some(&region.start_key) {
@@ -153,13 +155,18 @@ impl Lab {
         kind: ConfChangeType,
         peer: Peer,
     ) -> Option<ScriptResponse> {
-        self.administer(region_id, Command::ChangePeerV2(one(kind, peer))).await
+        self.send_admin_command(region_id, Command::ChangePeerV2(single_peer_change(kind, peer)))
+            .await
     }
 
     /// Asks the leader of a region once, with the epoch that it shows.
-    pub async fn administer(&self, region_id: u64, command: Command) -> Option<ScriptResponse> {
+    pub async fn send_admin_command(
+        &self,
+        region_id: u64,
+        command: Command,
+    ) -> Option<ScriptResponse> {
         let Some((leader, status)) = self.leader_of(region_id) else {
-            self.pause(SECOND / 10).await;
+            self.sleep(SECOND / 10).await;
             return None;
         };
         let context = RequestContext {
@@ -168,12 +175,15 @@ impl Lab {
             ..RequestContext::default()
         };
         let store = self.store_id(leader);
-        self.ask(ScriptRequest { store, context, wish: ScriptCommand::Admin(command) }).await
+        self.request(ScriptRequest { store, context, command: ScriptCommand::Admin(command) }).await
     }
 
     /// The replica that a region has on a store, once the region is led.
     pub async fn peer_on(&self, region_id: u64, store: usize) -> Option<Peer> {
-        self.until("a region is led", 3 * SOON, |lab| lab.leader_of(region_id).is_some()).await;
+        self.wait_until("a region is led", 3 * WAIT_TIMEOUT, |lab| {
+            lab.leader_of(region_id).is_some()
+        })
+        .await;
         let (_, status) = self.leader_of(region_id).expect("looked at just now");
         status.region.peer_on_store(self.store_id(store)).copied()
     }

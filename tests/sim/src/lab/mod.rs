@@ -14,7 +14,7 @@
 //! # Where it differs from the course's harness
 //!
 //! * A crash is a crash: [`Lab::power_off`] loses unsynced writes; the course stops a store cleanly.
-//! * [`Lab::separate`] and [`Lab::make_unreliable`] replace the previous setting; the course's filters add up.
+//! * [`Lab::partition`] and [`Lab::make_unreliable`] replace the previous setting; the course's filters add up.
 //! * Messages are also delayed, duplicated and reordered; snapshots are also slow, corrupted and lost.
 //! * Clients that share keys run alongside those that own their keys.
 //! * Deadlines are in virtual time, so a slow machine fails no test.
@@ -46,7 +46,7 @@ const TICK_MS: u64 = 50;
 pub struct Setup {
     /// How many stores, each with a replica.
     pub stores: usize,
-    /// How many clients share keys; they begin with [`Lab::set_busy`].
+    /// How many clients share keys; they begin with [`Lab::set_clients_active`].
     pub shared_clients: usize,
     /// Whether stores serve [`Lab::client`] instead.
     pub has_client: bool,
@@ -58,7 +58,7 @@ pub struct Setup {
 
 impl Setup {
     /// A setup with no shared clients and the course's tick length.
-    pub fn of(stores: usize) -> Setup {
+    pub fn new(stores: usize) -> Setup {
         let config = RaftConfig {
             tick_ms: TICK_MS,
             log_gc_ticks: 4,
@@ -106,22 +106,22 @@ fn run_seed(setup: &Setup, seed: u64, script: impl AsyncFn(Lab)) -> Summary {
     let settings = Settings {
         stores: setup.stores,
         clients: setup.shared_clients,
-        dangerous: 0,
+        fault_duration: 0,
         transactions: setup.has_client,
-        tells: number_from_environment("LAB_TELLS").is_some(),
+        prints_trace: number_from_environment("LAB_TELLS").is_some(),
         planted: setup.planted,
-        ..Settings::of_seed(seed)
+        ..Settings::from_seed(seed)
     };
     let _planted = settings.plant();
-    let world = must(World::scripted(settings, setup.config.clone()));
+    let world = unwrap_or_report(World::scripted(settings, setup.config.clone()));
     let lab = Lab { world: Rc::new(RefCell::new(world)), tasks: tasks::Tasks::default() };
-    lab.drive(script(lab.clone()));
+    lab.block_on(script(lab.clone()));
     let mut world = lab.world.borrow_mut();
-    must(world.finish())
+    unwrap_or_report(world.finish())
 }
 
 /// On failure, panics with the command that replays it.
-fn must<T>(outcome: Result<T, Failure>) -> T {
+fn unwrap_or_report<T>(outcome: Result<T, Failure>) -> T {
     outcome.unwrap_or_else(|failure| {
         let seed = failure.seed;
         let replay = format!("LAB_TELLS=1 LAB_SEED={seed} make test FILTER=<this test>");
@@ -141,23 +141,23 @@ impl Lab {
     }
 
     /// A number from `low` to `high`, both included, that the seed decides.
-    pub fn between(&self, low: u64, high: u64) -> u64 {
+    pub fn random_between(&self, low: u64, high: u64) -> u64 {
         self.world.borrow_mut().rng().between(low, high)
     }
 
     /// True half of the time.
-    pub fn coin(&self) -> bool {
+    pub fn random_bool(&self) -> bool {
         self.world.borrow_mut().rng().percent(50)
     }
 
     /// Picks a random element.
     pub fn pick<T: Clone>(&self, things: &[T]) -> Option<T> {
-        self.world.borrow_mut().rng().pick(things)
+        self.world.borrow_mut().rng().choose(things)
     }
 
     /// A line of the trace.
-    pub fn tell(&self, what: impl FnOnce() -> String) {
-        self.world.borrow().tell(what);
+    pub fn log(&self, what: impl FnOnce() -> String) {
+        self.world.borrow().log_event(what);
     }
 
     /// Starts the shipped client. A script may call this once.
@@ -166,21 +166,21 @@ impl Lab {
     }
 
     /// Starts or stops the clients that share keys.
-    pub fn set_busy(&self, is_busy: bool) {
-        self.world.borrow_mut().set_busy(is_busy);
+    pub fn set_clients_active(&self, is_busy: bool) {
+        self.world.borrow_mut().set_clients_active(is_busy);
     }
 
     /// Partitions these stores from all others. Replaces the previous partition.
-    pub fn separate(&self, side: &[usize]) {
+    pub fn partition(&self, side: &[usize]) {
         let mut world = self.world.borrow_mut();
         let is_left: Vec<bool> = (1..=world.stores()).map(|store| side.contains(&store)).collect();
         world.count("fault: partition");
-        world.network().separate(&is_left);
+        world.network().partition_in_two(&is_left);
     }
 
     /// Heals the partition.
-    pub fn reunite(&self) {
-        self.world.borrow_mut().network().heal();
+    pub fn heal_partition(&self) {
+        self.world.borrow_mut().network().heal_partition();
     }
 
     /// From now on messages are dropped, duplicated, delayed and reordered.
@@ -192,7 +192,7 @@ impl Lab {
 
     /// From now on every message arrives.
     pub fn make_reliable(&self) {
-        self.world.borrow_mut().network().repair();
+        self.world.borrow_mut().network().restore_quality();
     }
 
     /// Cuts a store's power. It may lose unsynced writes.
@@ -204,7 +204,7 @@ impl Lab {
 
     /// Restarts a store from its disk.
     pub fn power_on(&self, store: usize) {
-        must(self.world.borrow_mut().power_on(store - 1));
+        unwrap_or_report(self.world.borrow_mut().power_on(store - 1));
     }
 
     /// Makes a store lose power in mid-turn, after `writes` more writes. It restarts by itself.
@@ -220,13 +220,13 @@ impl Lab {
     }
 
     /// The number of a store.
-    pub fn number_of(&self, store: u64) -> usize {
-        self.world.borrow().number_of(StoreId::new(store)) + 1
+    pub fn store_number(&self, store: u64) -> usize {
+        self.world.borrow().store_number(StoreId::new(store)) + 1
     }
 
     /// Whether a store runs.
-    pub fn is_on(&self, store: usize) -> bool {
-        self.world.borrow().is_on(store - 1)
+    pub fn is_running(&self, store: usize) -> bool {
+        self.world.borrow().is_running(store - 1)
     }
 
     /// Counts something that a script did.
@@ -235,8 +235,8 @@ impl Lab {
     }
 
     /// How often something has happened so far.
-    pub fn count_of(&self, what: &str) -> u64 {
-        self.world.borrow().count_of(what)
+    pub fn event_count(&self, what: &str) -> u64 {
+        self.world.borrow().event_count(what)
     }
 
     fn world(&self) -> Ref<'_, World> {

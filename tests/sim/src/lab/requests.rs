@@ -16,10 +16,10 @@ use crate::script::{ScriptCommand, ScriptRequest, ScriptResponse};
 use crate::trace::{MILLISECOND, Moment, SECOND};
 
 /// How long a client waits for one answer.
-const PATIENCE: Moment = SECOND;
+const REQUEST_TIMEOUT: Moment = SECOND;
 
 /// How long a client retries before the test fails. Long enough to outlast partitions and crashes.
-const PERSISTENCE: Moment = 60 * SECOND;
+const RETRY_TIMEOUT: Moment = 60 * SECOND;
 
 /// The family that [`Lab::put`] and its like use.
 const FAMILY: ColumnFamily = ColumnFamily::Raw;
@@ -43,7 +43,7 @@ impl Lab {
         let key = key.into();
         let mut batch = WriteBatch::new();
         batch.put(family, data_key(&key), value);
-        self.ask_until_done(&key, ScriptCommand::Write(batch)).await;
+        self.request_with_retry(&key, ScriptCommand::Write(batch)).await;
     }
 
     /// Removes a key.
@@ -56,7 +56,7 @@ impl Lab {
         let key = key.into();
         let mut batch = WriteBatch::new();
         batch.delete(family, data_key(&key));
-        self.ask_until_done(&key, ScriptCommand::Write(batch)).await;
+        self.request_with_retry(&key, ScriptCommand::Write(batch)).await;
     }
 
     /// Reads a key, through the leader of its region.
@@ -76,7 +76,7 @@ impl Lab {
         let mut next = Bytes::copy_from_slice(start);
         loop {
             // Every replica must give the same answer.
-            let from = if self.coin() { Consistency::Leader } else { Consistency::Replica };
+            let from = if self.random_bool() { Consistency::Leader } else { Consistency::Replica };
             let view = self.view(&next, from).await;
             let region_end = &view.region.end_key;
             if region_end == end || is_before_end(end, region_end) {
@@ -90,27 +90,29 @@ impl Lab {
 
     /// A view of the region of a key.
     pub async fn view(&self, key: &[u8], consistency: Consistency) -> RegionView {
-        match self.ask_until_done(key, ScriptCommand::Read(consistency)).await {
+        match self.request_with_retry(key, ScriptCommand::Read(consistency)).await {
             ScriptResponse::View(view) => view,
             other => panic!("a read was answered by {other:?}"),
         }
     }
 
     /// Sends a command to the region of a key, retrying until it succeeds.
-    pub async fn ask_until_done(&self, key: &[u8], wish: ScriptCommand) -> ScriptResponse {
-        let end = self.now() + PERSISTENCE;
+    pub async fn request_with_retry(&self, key: &[u8], wish: ScriptCommand) -> ScriptResponse {
+        let end = self.now() + RETRY_TIMEOUT;
         let mut route = None;
         let mut last = String::from("no request was sent");
         while self.now() < end {
             let known: Option<Route> = route.take().or_else(|| self.world().look_up(key));
             let answer = match known {
-                Some(known) => self.ask_route(&known, wish.clone()).await.map(|told| (known, told)),
+                Some(known) => {
+                    self.request_via_route(&known, wish.clone()).await.map(|told| (known, told))
+                }
                 None => None,
             };
             match answer {
                 Some((known, ScriptResponse::Refused(refusal))) => {
                     last = refusal.to_string();
-                    route = after(known, refusal, key);
+                    route = route_from_refusal(known, refusal, key);
                 }
                 Some((_, ScriptResponse::Unknown)) => last = "the outcome is unknown".to_string(),
                 Some((_, ScriptResponse::View(view))) if !view.region.contains_key(key) => {
@@ -119,39 +121,39 @@ impl Lab {
                 Some((_, told)) => return told,
                 None => last = "no answer".to_string(),
             }
-            self.pause(self.between(5, 50) * MILLISECOND).await;
+            self.sleep(self.random_between(5, 50) * MILLISECOND).await;
         }
         let key = key.escape_ascii();
         panic!(
             "not done in {} s: {wish:?} of {key}: {last}\n{}",
-            PERSISTENCE / SECOND,
+            RETRY_TIMEOUT / SECOND,
             self.describe_cluster()
         );
     }
 
     /// Sends to the route's leader, or to any replica if the leader is unknown or not needed.
-    async fn ask_route(
+    async fn request_via_route(
         &self,
         (region, leader): &Route,
-        wish: ScriptCommand,
+        command: ScriptCommand,
     ) -> Option<ScriptResponse> {
-        let is_for_any_replica = matches!(wish, ScriptCommand::Read(Consistency::Replica));
+        let is_for_any_replica = matches!(command, ScriptCommand::Read(Consistency::Replica));
         let leader = leader.filter(|_| !is_for_any_replica);
         let peer = leader.or_else(|| self.pick(&region.peers))?;
-        let context = RequestContext::of(region);
-        self.ask(ScriptRequest { store: peer.store(), context, wish }).await
+        let context = RequestContext::for_region(region);
+        self.request(ScriptRequest { store: peer.store(), context, command }).await
     }
 
     /// Sends one request. Returns `None` on a timeout.
-    pub async fn ask(&self, scripted: ScriptRequest) -> Option<ScriptResponse> {
-        let ticket = self.world.borrow_mut().ask_store(scripted);
-        let end = self.now() + PATIENCE;
+    pub async fn request(&self, scripted: ScriptRequest) -> Option<ScriptResponse> {
+        let ticket = self.world.borrow_mut().send_script_request(scripted);
+        let end = self.now() + REQUEST_TIMEOUT;
         loop {
-            let told = self.world.borrow_mut().take_answer(ticket);
+            let told = self.world.borrow_mut().take_script_response(ticket);
             if told.is_some() || self.now() >= end {
                 return told;
             }
-            self.pause(MILLISECOND).await;
+            self.sleep(MILLISECOND).await;
         }
     }
 }
@@ -160,7 +162,7 @@ impl Lab {
 type Route = (Region, Option<Peer>);
 
 /// Returns the route that a refusal suggests, or `None` to ask the scheduler.
-fn after((region, _): Route, refusal: Refusal, key: &[u8]) -> Option<Route> {
+fn route_from_refusal((region, _): Route, refusal: Refusal, key: &[u8]) -> Option<Route> {
     match refusal {
         Refusal::NotLeader { leader: Some(leader), .. } => Some((region, Some(leader))),
         Refusal::EpochNotMatch(regions) => {

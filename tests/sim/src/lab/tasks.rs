@@ -7,17 +7,17 @@ use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-use super::{Lab, must};
+use super::{Lab, unwrap_or_report};
 use crate::trace::{MILLISECOND, Moment};
 
 /// The time between two polls.
 const STEP: Moment = MILLISECOND;
 
-type Running = Pin<Box<dyn Future<Output = ()>>>;
+type BoxedTask = Pin<Box<dyn Future<Output = ()>>>;
 
 /// Tasks beside the script, in the order in which they began.
 #[derive(Clone, Default)]
-pub(super) struct Tasks(Rc<RefCell<Vec<Running>>>);
+pub(super) struct Tasks(Rc<RefCell<Vec<BoxedTask>>>);
 
 /// The join handle of a spawned task.
 pub struct Task<T>(Rc<RefCell<Option<T>>>);
@@ -56,7 +56,7 @@ impl Lab {
     }
 
     /// Does nothing for a while.
-    pub async fn pause(&self, span: Moment) {
+    pub async fn sleep(&self, span: Moment) {
         let end = self.now() + span;
         while self.now() < end {
             step().await;
@@ -64,7 +64,12 @@ impl Lab {
     }
 
     /// Waits until `is_so` holds. Panics, mentioning `what`, if that takes longer than `patience`.
-    pub async fn until(&self, what: &str, patience: Moment, mut is_so: impl FnMut(&Lab) -> bool) {
+    pub async fn wait_until(
+        &self,
+        what: &str,
+        patience: Moment,
+        mut is_so: impl FnMut(&Lab) -> bool,
+    ) {
         let end = self.now() + patience;
         while !is_so(self) {
             assert!(
@@ -78,7 +83,7 @@ impl Lab {
     }
 
     /// Runs the world and all tasks until the script has finished.
-    pub(super) fn drive<T>(&self, script: impl Future<Output = T>) -> T {
+    pub(super) fn block_on<T>(&self, script: impl Future<Output = T>) -> T {
         let mut script = pin!(script);
         let mut context = Context::from_waker(Waker::noop());
         loop {
@@ -92,7 +97,7 @@ impl Lab {
             running.append(&mut tasks);
             *tasks = running;
             drop(tasks);
-            must(self.world.borrow_mut().pass(STEP));
+            unwrap_or_report(self.world.borrow_mut().run_for(STEP));
         }
     }
 }

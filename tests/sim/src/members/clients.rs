@@ -25,7 +25,8 @@ use skerry_scheduler::state::moment::Moment as Reading;
 
 use crate::clocks::check_time;
 use crate::invariants::{
-    BALANCE_KNOWS, Broken, ID_ONCE, LEADER_INSTRUCTS, STATE_KEPT, VOTES_HAVE_DATA, hold,
+    BALANCE_AFTER_REPORTS, InvariantViolation, LEADER_INSTRUCTS, STATE_KEPT, UNIQUE_IDS,
+    VOTES_HAVE_DATA, ensure,
 };
 use crate::trace::{Moment, Trace};
 
@@ -42,7 +43,7 @@ enum Counter {
 }
 
 /// Everything that has been answered, shared by the whole run.
-pub(super) struct Ledger {
+pub(super) struct GroupChecker {
     pub(super) now: Arc<AtomicU64>,
     pub(super) trace: RefCell<Trace>,
     /// When the last timestamp was returned.
@@ -54,7 +55,7 @@ pub(super) struct Ledger {
     leader: Cell<u64>,
     /// The highest term in which a leader state was opened.
     term: Cell<u64>,
-    broken: RefCell<Option<Broken>>,
+    violation: RefCell<Option<InvariantViolation>>,
 }
 
 fn region() -> Region {
@@ -63,20 +64,20 @@ fn region() -> Region {
 }
 
 /// The rows of the single scheduler that becomes the group.
-pub(super) fn first_rows() -> Vec<Change> {
+pub(super) fn initial_rows() -> Vec<Change> {
     vec![
         Change::ClusterId(ClusterId::new(7)),
         Change::Cluster(metapb::Cluster { id: 7, max_peer_count: 1 }),
         Change::Store(metapb::Store { id: 1, ..Default::default() }),
         Change::Region(region()),
-        Change::Barrier(BarrierName::of(BARRIER), Barrier { ts: 1, expires_ms: None }),
+        Change::Barrier(BarrierName::new(BARRIER), Barrier { ts: 1, expires_ms: None }),
     ]
 }
 
 /// Begins a random request now. It is served when the returned future is polled.
 pub(super) fn request(
     leader_state: Arc<LeaderState>,
-    ledger: Rc<Ledger>,
+    ledger: Rc<GroupChecker>,
     rng: &mut Rng,
 ) -> impl Future<Output = ()> + use<> {
     let others = [Counter::Id, Counter::Setting, Counter::Barrier, Counter::SafePoint];
@@ -98,7 +99,7 @@ pub(super) fn request(
             .entry(counter)
             .and_modify(|it| *it = value.max(*it))
             .or_insert(value);
-        ledger.trace.borrow_mut().mix(ledger.time(), counter as u64, value);
+        ledger.trace.borrow_mut().hash_event(ledger.time(), counter as u64, value);
         if counter == Counter::SafePoint {
             ledger.check(
                 value <= read(&leader_state.cluster(), Counter::Barrier),
@@ -106,7 +107,11 @@ pub(super) fn request(
                 || "the safe point has passed the barrier".to_string(),
             );
         } else if counter == Counter::Timestamp {
-            ledger.keep(check_time(Ts::from(value), leader_state.now().wall_ms, ledger.time()));
+            ledger.record_result(check_time(
+                Ts::from(value),
+                leader_state.now().wall_ms,
+                ledger.time(),
+            ));
             ledger.served_at.set(ledger.time());
             ledger.trace.borrow_mut().count("timestamp");
         }
@@ -116,7 +121,7 @@ pub(super) fn request(
 /// Begins to respond to a region's heartbeat now, as a heartbeat stream does.
 pub(super) fn instruct(
     leader_state: Arc<LeaderState>,
-    ledger: Rc<Ledger>,
+    ledger: Rc<GroupChecker>,
 ) -> impl Future<Output = ()> + use<> {
     let (own, newest) = (term_of(&leader_state), ledger.term.get());
     async move {
@@ -141,9 +146,9 @@ async fn serve(
     is_read: bool,
 ) -> skerry_scheduler::Result<u64> {
     if counter == Counter::Timestamp {
-        return Ok(leader_state.timestamps(&[1]).await?[0].get());
+        return Ok(leader_state.allocate_timestamps(&[1]).await?[0].get());
     }
-    leader_state.confirm().await?;
+    leader_state.confirm_leadership().await?;
     if is_read {
         return Ok(read(&leader_state.cluster(), counter));
     }
@@ -152,10 +157,10 @@ async fn serve(
 
 fn read(cluster: &Cluster, counter: Counter) -> u64 {
     if counter == Counter::Setting {
-        return cluster.schedule().current().store_limit.into();
+        return cluster.schedule_settings().current().store_limit.into();
     }
-    let marks = cluster.marks().expect("the first rows are kept");
-    marks.barrier(&BarrierName::of(BARRIER), 0).expect("the barrier is kept").ts
+    let marks = cluster.safe_points().expect("the first rows are kept");
+    marks.barrier(&BarrierName::new(BARRIER), 0).expect("the barrier is kept").ts
 }
 
 fn advance(
@@ -176,14 +181,24 @@ fn advance(
         Counter::SafePoint => return cluster.raise_safe_point(None, 1_000_000, now),
         Counter::Id | Counter::Timestamp => return cluster.allocate_ids(1),
     };
-    Ok(Decision { answer: next, changes })
+    Ok(Decision { response: next, changes })
 }
 
-impl Ledger {
-    pub(super) fn new(tells: bool) -> Rc<Ledger> {
-        let (now, served_at, highest, taken, leader, term, broken) = Default::default();
+impl GroupChecker {
+    pub(super) fn new(tells: bool) -> Rc<GroupChecker> {
+        let (now, served_at, highest, taken, leader, term, violation) = Default::default();
         let (trace, members) = (RefCell::new(Trace::new(tells)), RefCell::new([1].into()));
-        Rc::new(Ledger { now, trace, served_at, highest, taken, members, leader, term, broken })
+        Rc::new(GroupChecker {
+            now,
+            trace,
+            served_at,
+            highest,
+            taken,
+            members,
+            leader,
+            term,
+            violation,
+        })
     }
 
     pub(super) fn time(&self) -> Moment {
@@ -194,33 +209,33 @@ impl Ledger {
         self.now.store(now, Ordering::Relaxed);
     }
 
-    pub(super) fn event(&self, name: &'static str, subject: impl std::fmt::Display) {
+    pub(super) fn record_event(&self, name: &'static str, subject: impl std::fmt::Display) {
         self.trace.borrow_mut().count(name);
-        self.trace.borrow().tell(self.time(), subject, || name.to_string());
+        self.trace.borrow().log(self.time(), subject, || name.to_string());
     }
 
     /// Takes the first violation, if any.
-    pub(super) fn verdict(&self) -> Result<(), Broken> {
-        self.broken.take().map_or(Ok(()), Err)
+    pub(super) fn take_violation(&self) -> Result<(), InvariantViolation> {
+        self.violation.take().map_or(Ok(()), Err)
     }
 
-    pub(super) fn joined(&self, member: u64) -> Result<(), Broken> {
-        self.event("member joins", format_args!("m{member}"));
-        hold(self.members.borrow_mut().insert(member), ID_ONCE, || format!("member {member}"))
+    pub(super) fn on_member_joined(&self, member: u64) -> Result<(), InvariantViolation> {
+        self.record_event("member joins", format_args!("m{member}"));
+        ensure(self.members.borrow_mut().insert(member), UNIQUE_IDS, || format!("member {member}"))
     }
 
     /// Checks a new leader state, and lets the store report to it.
-    pub(super) fn opened(&self, leader_state: &LeaderState) {
+    pub(super) fn on_leader_state_opened(&self, leader_state: &LeaderState) {
         let member = leader_state.group().expect("it is a member").0.member_id;
         self.term.set(self.term.get().max(term_of(leader_state)));
         let is_failover = ![0, member].contains(&self.leader.replace(member));
-        self.event(
+        self.record_event(
             if is_failover { "failover" } else { "same leader again" },
             format_args!("m{member}"),
         );
         let mut cluster = leader_state.cluster();
         let record = cluster.region_by_key(b"").ok().flatten().expect("the first rows are kept");
-        self.check(record.leader.is_none(), BALANCE_KNOWS, || {
+        self.check(record.leader.is_none(), BALANCE_AFTER_REPORTS, || {
             "a region counts as reported".to_string()
         });
         if record.likely_leader().is_some() {
@@ -235,11 +250,11 @@ impl Ledger {
     }
 
     /// Checks a step of the member list before raftstore, which would also refuse an early vote.
-    pub(super) fn stepping(&self, report: &RegionReport, step: &Command) {
+    pub(super) fn check_member_step(&self, report: &RegionReport, step: &Command) {
         let Command::ChangePeerV2(request) = step else {
-            return self.event("transfer by the member list", &report.region);
+            return self.record_event("transfer by the member list", &report.region);
         };
-        self.event("change of members", &report.region);
+        self.record_event("change of members", &report.region);
         for peer in request
             .changes
             .iter()
@@ -253,12 +268,12 @@ impl Ledger {
     }
 
     fn check(&self, condition: bool, invariant: &'static str, what: impl FnOnce() -> String) {
-        self.keep(hold(condition, invariant, what));
+        self.record_result(ensure(condition, invariant, what));
     }
 
-    fn keep(&self, outcome: Result<(), Broken>) {
+    fn record_result(&self, outcome: Result<(), InvariantViolation>) {
         if let Err(broken) = outcome {
-            self.broken.borrow_mut().get_or_insert(broken);
+            self.violation.borrow_mut().get_or_insert(broken);
         }
     }
 }

@@ -2,40 +2,40 @@
 
 use skerry_proto::types::StoreId;
 
-use super::machine::Stage;
-use super::{MACHINES, Members, STEP};
-use crate::network::Shape;
+use super::machine::MachineState;
+use super::{GroupWorld, MACHINES, STEP};
+use crate::network::PartitionKind;
 use crate::node::Node;
 use crate::trace::{MILLISECOND, Moment, SECOND};
 
 /// The mean time between faults.
-const BETWEEN: Moment = SECOND;
+const MEAN_FAULT_INTERVAL: Moment = SECOND;
 /// Only this machine's clock is ever wrong: a majority of wrong clocks cannot be outvoted.
-const BAD_CLOCK: usize = 1;
+const BAD_CLOCK_MACHINE: usize = 1;
 
-impl Members {
+impl GroupWorld {
     pub(super) fn inject_fault(&mut self) {
-        if (self.now..self.now + STEP).contains(&self.network_until) {
-            self.network.heal();
-            self.network.repair();
+        if (self.now..self.now + STEP).contains(&self.network_heals_at) {
+            self.network.heal_partition();
+            self.network.restore_quality();
         }
-        if self.rng.below(BETWEEN) >= STEP {
+        if self.rng.below(MEAN_FAULT_INTERVAL) >= STEP {
             return;
         }
         let any = self.rng.index(MACHINES);
         let victim = self.leader().filter(|_| self.rng.percent(70)).unwrap_or(any);
         let until = self.now + self.rng.between(100 * MILLISECOND, 3 * SECOND);
         let name = match self.rng.below(10) {
-            _ if !self.machines[victim].is_awake() => None,
-            0..5 => self.hit_machine(victim, until),
-            5..7 => Some(self.hit_network(victim, until)),
-            _ => self.operate(victim),
+            _ if !self.machines[victim].is_active() => None,
+            0..5 => self.inject_machine_fault(victim, until),
+            5..7 => Some(self.inject_network_fault(victim, until)),
+            _ => self.run_operator_command(victim),
         };
-        name.into_iter().for_each(|name| self.ledger.event(name, victim));
+        name.into_iter().for_each(|name| self.checker.record_event(name, victim));
     }
 
-    fn hit_machine(&mut self, victim: usize, until: Moment) -> Option<&'static str> {
-        let is_whole = self.is_whole();
+    fn inject_machine_fault(&mut self, victim: usize, until: Moment) -> Option<&'static str> {
+        let is_whole = self.is_healthy();
         let (machine, rng) = (&mut self.machines[victim], &mut self.rng);
         Some(match rng.below(12) {
             0..3 => {
@@ -47,8 +47,8 @@ impl Members {
                 "fault: pause"
             }
             5..7 if machine.group().is_some() => {
-                let actor = rng.index(machine.node.stalled.len());
-                machine.node.stalled[actor] = until + SECOND;
+                let actor = rng.index(machine.node.stalled_until.len());
+                machine.node.stalled_until[actor] = until + SECOND;
                 "fault: stall"
             }
             7 => {
@@ -57,12 +57,15 @@ impl Members {
                 "fault: leader state stalls"
             }
             8 => {
-                let running = self.machines.iter_mut().filter(|machine| machine.is_awake());
+                let running = self.machines.iter_mut().filter(|machine| machine.is_active());
                 running.for_each(|machine| machine.lose_power(until, rng));
                 "fault: blackout"
             }
             9 if is_whole => {
-                self.ledger.event(self.machines[BAD_CLOCK].wall.leap(rng), BAD_CLOCK);
+                self.checker.record_event(
+                    self.machines[BAD_CLOCK_MACHINE].wall_clock.jump(rng),
+                    BAD_CLOCK_MACHINE,
+                );
                 "fault: clock leap"
             }
             10.. if is_whole => {
@@ -74,35 +77,40 @@ impl Members {
         })
     }
 
-    fn hit_network(&mut self, victim: usize, until: Moment) -> &'static str {
-        self.network_until = until;
+    fn inject_network_fault(&mut self, victim: usize, until: Moment) -> &'static str {
+        self.network_heals_at = until;
         match self.rng.below(4) {
-            0 => self.network.spoil(),
-            1 => self.network.cut(Shape::ALL[self.rng.index(Shape::ALL.len())]),
-            _ => self
-                .network
-                .separate(&std::array::from_fn::<_, MACHINES, _>(|number| number == victim)),
+            0 => self.network.degrade(),
+            1 => {
+                self.network.partition(PartitionKind::ALL[self.rng.index(PartitionKind::ALL.len())])
+            }
+            _ => self.network.partition_in_two(&std::array::from_fn::<_, MACHINES, _>(|number| {
+                number == victim
+            })),
         }
         "fault: network"
     }
 
     /// Transfers leadership, changes a priority, or removes the leader of more than three.
-    fn operate(&mut self, leader: usize) -> Option<&'static str> {
+    fn run_operator_command(&mut self, leader: usize) -> Option<&'static str> {
         let (leader_state, group) =
             (self.machines[leader].leader_state()?, self.machines[leader].group()?.clone());
         let (report, member_list) = (group.report()?, leader_state.cluster().member_list().clone());
         if self.rng.percent(60) {
-            let transfer = member_list.transfer(&report, |_| true)?;
-            self.machines[leader].spawn(async move { drop(group.change(&report, transfer).await) });
+            let transfer = member_list.plan_leader_transfer(&report, |_| true)?;
+            self.machines[leader]
+                .spawn(async move { drop(group.propose_admin(&report, transfer).await) });
             return Some("operator: transfer");
         }
-        let removes = self.is_whole()
+        let removes = self.is_healthy()
             && report.region.peers.iter().filter(|peer| !peer.is_learner()).count() > 3;
         self.machines[leader].spawn(async move {
             let edited = leader_state.edit_member_list(|member_list, report| {
                 match removes && member_list.members.len() > 3 {
                     true => member_list.remove(group.member_id, report),
-                    false => member_list.member(group.member_id).map(|member| member.priority -= 1),
+                    false => {
+                        member_list.member_mut(group.member_id).map(|member| member.priority -= 1)
+                    }
                 }
             });
             let _ = edited.await;
@@ -111,12 +119,12 @@ impl Members {
     }
 
     pub(super) fn heal(&mut self) {
-        self.network.heal();
-        self.network.repair();
+        self.network.heal_partition();
+        self.network.restore_quality();
         for machine in &mut self.machines {
             (machine.node.paused_until, machine.tasks_stalled_until) = (0, 0);
-            machine.node.stalled.fill(0);
-            if let Stage::Down { until } = &mut machine.stage
+            machine.node.stalled_until.fill(0);
+            if let MachineState::Down { until } = &mut machine.state
                 && *until != Moment::MAX
             {
                 *until = self.now;

@@ -18,77 +18,79 @@ use skerry_raftstore::engine::Durability;
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::leader_state::LeaderState;
 use skerry_scheduler::members::clock::MajorityClock;
-use skerry_scheduler::members::founding::Known;
+use skerry_scheduler::members::discovery::KnownSchedulers;
 use skerry_scheduler::members::group::LastReport;
-use skerry_scheduler::members::{Group, identity};
+use skerry_scheduler::members::{SchedulerGroup, identity};
 use skerry_scheduler::persist::Storage;
 
-use super::clients::{Ledger, first_rows};
+use super::clients::{GroupChecker, initial_rows};
 use crate::clocks::WallClock;
-use crate::invariants::{Broken, hold_store_alive};
+use crate::invariants::{InvariantViolation, ensure_store_alive};
 use crate::node::Node;
 use crate::trace::{MILLISECOND, Moment};
 
-pub(super) enum Stage {
+pub(super) enum MachineState {
     Down { until: Moment },
     Empty,
     Single,
-    Member(Group, LastReport),
+    Member(SchedulerGroup, LastReport),
 }
 
 /// The response to a request to join.
 #[derive(Default)]
-pub(super) struct Offer {
+pub(super) struct JoinResponse {
     pub(super) is_open: Cell<bool>,
     pub(super) identity: Cell<Option<MemberIdentity>>,
 }
 
-type Slot = Rc<RefCell<Option<Arc<LeaderState>>>>;
+type LeaderStateSlot = Rc<RefCell<Option<Arc<LeaderState>>>>;
 
 pub(super) struct Machine {
     pub(super) node: Node,
-    pub(super) stage: Stage,
-    pub(super) known: Known,
-    pub(super) offer: Rc<Offer>,
-    pub(super) wall: Arc<WallClock>,
+    pub(super) state: MachineState,
+    pub(super) known: KnownSchedulers,
+    pub(super) join_response: Rc<JoinResponse>,
+    pub(super) wall_clock: Arc<WallClock>,
     /// Until when the leader state's tasks do not run, although raft does.
     pub(super) tasks_stalled_until: Moment,
     clock: Arc<MajorityClock>,
     process: u64,
-    leader_state: Slot,
+    leader_state: LeaderStateSlot,
     tasks: Vec<Pin<Box<dyn Future<Output = ()>>>>,
     next_tick: Moment,
-    ledger: Rc<Ledger>,
+    checker: Rc<GroupChecker>,
 }
 
 impl Machine {
-    pub(super) fn new(number: usize, starts: Moment, ledger: Rc<Ledger>) -> Machine {
+    pub(super) fn new(number: usize, starts: Moment, checker: Rc<GroupChecker>) -> Machine {
         // Too close to be outvoted, but a successor's clock may be behind the last timestamp.
-        let wall = Arc::new(WallClock::new(ledger.now.clone(), number as u64 * 450));
-        let (known, offer, leader_state, tasks) = Default::default();
-        let (node, stage) = (Node::new(number, StoreId::default()), Stage::Down { until: starts });
+        let wall_clock = Arc::new(WallClock::new(checker.now.clone(), number as u64 * 450));
+        let (known, join_response, leader_state, tasks) = Default::default();
+        let (node, state) =
+            (Node::new(number, StoreId::default()), MachineState::Down { until: starts });
         Machine {
             node,
-            stage,
+            state,
             known,
-            offer,
-            clock: MajorityClock::new(wall.clone(), &number.to_string(), 0),
-            wall,
+            join_response,
+            clock: MajorityClock::new(wall_clock.clone(), &number.to_string(), 0),
+            wall_clock,
             tasks_stalled_until: 0,
             process: 0,
             leader_state,
             tasks,
             next_tick: 0,
-            ledger,
+            checker,
         }
     }
 
-    pub(super) fn is_awake(&self) -> bool {
-        !matches!(self.stage, Stage::Down { .. }) && self.node.paused_until <= self.ledger.time()
+    pub(super) fn is_active(&self) -> bool {
+        !matches!(self.state, MachineState::Down { .. })
+            && self.node.paused_until <= self.checker.time()
     }
 
-    pub(super) fn group(&self) -> Option<&Group> {
-        if let Stage::Member(group, _) = &self.stage { Some(group) } else { None }
+    pub(super) fn group(&self) -> Option<&SchedulerGroup> {
+        if let MachineState::Member(group, _) = &self.state { Some(group) } else { None }
     }
 
     pub(super) fn region(&self) -> Option<Arc<Region>> {
@@ -108,46 +110,46 @@ impl Machine {
         HelloMessage {
             process: self.process,
             address: self.node.number.to_string(),
-            identity: (!matches!(self.stage, Stage::Empty))
+            identity: (!matches!(self.state, MachineState::Empty))
                 .then(|| MemberIdentity { member_id, ..MemberIdentity::default() }),
-            known: self.known.first_hand(),
-            leads: matches!(self.stage, Stage::Single) || self.leader_state().is_some(),
-            wall_ms: self.wall.wall_ms(),
+            known: self.known.direct_addresses(),
+            leads: matches!(self.state, MachineState::Single) || self.leader_state().is_some(),
+            wall_ms: self.wall_clock.wall_ms(),
             node: Some(self.clock.own_report(&Default::default())),
             ..HelloMessage::default()
         }
     }
 
-    pub(super) fn heard(&mut self, hello: &HelloMessage) {
+    pub(super) fn on_hello(&mut self, hello: &HelloMessage) {
         self.known.learn(hello);
         if hello.identity.is_some() && self.group().is_some() {
             self.clock.on_hello(hello);
         }
     }
 
-    pub(super) fn found(&mut self) {
+    pub(super) fn bootstrap(&mut self) {
         Storage::new(self.node.disk().engine())
-            .write(&first_rows(), Durability::Synced)
+            .write(&initial_rows(), Durability::Synced)
             .expect("the disk works");
-        self.stage = Stage::Single;
+        self.state = MachineState::Single;
     }
 
     /// Converts a single scheduler, and often loses power at one of the three writes.
     pub(super) fn become_group(&mut self, rng: &mut Rng) {
         let disk = self.node.disk();
-        disk.pull_plug_after(rng.between(1, 5));
+        disk.fail_after_writes(rng.between(1, 5));
         if identity::become_group(&*disk.engine(), &*disk.log(), &self.hello()).is_err() {
-            self.ledger.event("fault: power loss in the conversion", self.node.number);
+            self.checker.record_event("fault: power loss in the conversion", self.node.number);
         }
-        self.lose_power(self.ledger.time(), rng);
+        self.lose_power(self.checker.time(), rng);
     }
 
     pub(super) fn lose_power(&mut self, until: Moment, rng: &mut Rng) {
-        self.offer.is_open.set(false);
-        (self.tasks, self.leader_state, self.offer) = Default::default();
+        self.join_response.is_open.set(false);
+        (self.tasks, self.leader_state, self.join_response) = Default::default();
         // Stopping answers the pending writes. They hold their leader state, which holds the store.
         self.node.store.take().into_iter().for_each(|store| store.stop());
-        self.stage = Stage::Down { until };
+        self.state = MachineState::Down { until };
         self.node.lose_power(rng);
     }
 
@@ -156,33 +158,34 @@ impl Machine {
         &mut self,
         config: &RaftConfig,
         rng: &mut Rng,
-    ) -> Result<Vec<RaftMessage>, Broken> {
-        let now = self.ledger.time();
-        match (&self.stage, self.offer.identity.take()) {
-            (Stage::Down { until }, _) if *until <= now => self.start(config, rng),
-            (Stage::Empty, Some(identity)) => {
-                self.ledger.joined(identity.member_id)?;
+    ) -> Result<Vec<RaftMessage>, InvariantViolation> {
+        let now = self.checker.time();
+        match (&self.state, self.join_response.identity.take()) {
+            (MachineState::Down { until }, _) if *until <= now => self.start(config, rng),
+            (MachineState::Empty, Some(identity)) => {
+                self.checker.on_member_joined(identity.member_id)?;
                 identity::save(&*self.node.disk().engine(), identity).expect("the disk works");
                 self.start(config, rng);
             }
             _ => {}
         }
-        if !self.node.is_awake(now) {
+        if !self.node.is_active(now) {
             // Only strict timestamps promise to survive a clock that stops with its machine.
             if !config.lease_reads {
                 self.node.skip_clock(now);
             }
             return Ok(Vec::new());
         }
-        self.node.move_clock(now);
+        self.node.advance_clock(now);
         if self.tasks_stalled_until <= now {
             self.tasks.retain_mut(|task| {
                 task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending()
             });
         }
-        let turned = self.turn_actors(config, rng);
-        hold_store_alive(&self.node, turned)?;
-        let (Some(store), Stage::Member(_, last)) = (&mut self.node.store, &self.stage) else {
+        let turned = self.run_actors(config, rng);
+        ensure_store_alive(&self.node, turned)?;
+        let (Some(store), MachineState::Member(_, last)) = (&mut self.node.store, &self.state)
+        else {
             unreachable!("it is awake")
         };
         if let Some(report) = store.take_reports().pop() {
@@ -191,53 +194,60 @@ impl Machine {
         Ok(store.take_sent())
     }
 
-    fn turn_actors(&mut self, config: &RaftConfig, rng: &mut Rng) -> skerry_raftstore::Result<()> {
-        let (now, tick) = (self.ledger.time(), self.node.tick_length(config.tick_ms));
+    fn run_actors(&mut self, config: &RaftConfig, rng: &mut Rng) -> skerry_raftstore::Result<()> {
+        let (now, tick) = (self.checker.time(), self.node.tick_length(config.tick_ms));
         let store = self.node.store.as_mut().expect("it is awake");
         if self.next_tick <= now {
             self.next_tick = now + tick;
             store.tick();
         }
-        for actor in 0..store.actors() {
-            if store.has_work(actor) && self.node.stalled[actor] <= now && rng.percent(80) {
-                store.turn(actor)?;
+        for actor in 0..store.actor_count() {
+            if store.has_work(actor) && self.node.stalled_until[actor] <= now && rng.percent(80) {
+                store.run_actor(actor)?;
             }
         }
         Ok(())
     }
 
     fn start(&mut self, config: &RaftConfig, rng: &mut Rng) {
-        (self.process, self.clock) =
-            (rng.draw(), MajorityClock::new(self.wall.clone(), &self.node.number.to_string(), 0));
-        if self.wall.is_wrong() {
-            self.ledger.event("clock: wrong from the start", self.node.number);
+        (self.process, self.clock) = (
+            rng.next_u64(),
+            MajorityClock::new(self.wall_clock.clone(), &self.node.number.to_string(), 0),
+        );
+        if self.wall_clock.is_wrong() {
+            self.checker.record_event("clock: wrong from the start", self.node.number);
         }
-        self.known = Known::new(["0", "1", "2"].map(String::from));
+        self.known = KnownSchedulers::new(["0", "1", "2"].map(String::from));
         let engine = self.node.disk().engine();
         let identity = identity::read(&*engine).expect("memory is read");
-        self.offer.is_open.set(identity.is_none());
+        self.join_response.is_open.set(identity.is_none());
         let Some(MemberIdentity { member_id, .. }) = identity else {
             let is_empty = Storage::new(engine).load().expect("the rows are whole").is_empty();
-            self.stage = if is_empty { Stage::Empty } else { Stage::Single };
+            self.state = if is_empty { MachineState::Empty } else { MachineState::Single };
             return;
         };
         self.node.id = StoreId::new(member_id);
-        assert!(self.node.start(config, rng.draw(), self.ledger.time(), rng));
+        assert!(self.node.start(config, rng.next_u64(), self.checker.time(), rng));
         let (store, last) =
             (self.node.store.as_ref().expect("it has started"), LastReport::default());
-        let group = Group::new(member_id, store.handle().clone(), last.clone());
-        self.spawn(lead(
+        let group = SchedulerGroup::new(member_id, store.handle().clone(), last.clone());
+        self.spawn(run_leader_loop(
             group.clone(),
             self.clock.clone(),
             self.leader_state.clone(),
-            self.ledger.clone(),
+            self.checker.clone(),
         ));
-        self.stage = Stage::Member(group, last);
+        self.state = MachineState::Member(group, last);
     }
 }
 
 /// Opens a leader state whenever raft allows it, and does its periodic work.
-async fn lead(group: Group, clock: Arc<MajorityClock>, slot: Slot, ledger: Rc<Ledger>) {
+async fn run_leader_loop(
+    group: SchedulerGroup,
+    clock: Arc<MajorityClock>,
+    slot: LeaderStateSlot,
+    ledger: Rc<GroupChecker>,
+) {
     let config = SchedulerConfig { id_batch: 5, ..SchedulerConfig::default() };
     let logger = slog::Logger::root(slog::Discard, slog::o!());
     let pause = |time: Moment| {
@@ -249,17 +259,17 @@ async fn lead(group: Group, clock: Arc<MajorityClock>, slot: Slot, ledger: Rc<Le
         let Ok(leader_state) = LeaderState::open(&group, &config, &clock, &logger).await else {
             continue;
         };
-        ledger.opened(&leader_state);
+        ledger.on_leader_state_opened(&leader_state);
         slot.replace(Some(leader_state.clone()));
         loop {
             pause(100 * MILLISECOND).await;
-            if leader_state.is_over() {
+            if leader_state.has_ended() {
                 break;
             }
             let _ = (leader_state.renew_limit().await, leader_state.save_regions().await);
             if let Some((report, step)) = leader_state.next_group_step(|_| false) {
-                ledger.stepping(&report, &step);
-                let _ = group.change(&report, step).await;
+                ledger.check_member_step(&report, &step);
+                let _ = group.propose_admin(&report, step).await;
             }
         }
         slot.replace(None);

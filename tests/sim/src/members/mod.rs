@@ -18,14 +18,14 @@ use skerry_proto::memberpb::HelloMessage;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::snapshot::is_snapshot;
-use skerry_scheduler::members::founding::Verdict;
+use skerry_scheduler::members::discovery::DiscoveryDecision;
 use skerry_scheduler::members::group::{REGION, raft_config};
 
-use self::clients::Ledger;
-use self::machine::{Machine, Stage};
-use super::invariants::{Broken, FOUNDED_ONCE, GROUP_HEALS, hold};
+use self::clients::GroupChecker;
+use self::machine::{Machine, MachineState};
+use super::invariants::{BOOTSTRAPPED_ONCE, GROUP_HEALS, InvariantViolation, ensure};
 use super::network::Network;
-use super::snapshots::{Transfer, carry};
+use super::snapshots::{TransferResult, transfer_snapshot};
 use super::trace::{MILLISECOND, Moment, SECOND};
 use super::{Failure, Settings, Summary};
 
@@ -37,25 +37,25 @@ const STEP: Moment = 2 * MILLISECOND;
 const MACHINES: usize = 5;
 
 /// After healing, timestamps must flow within the first time, and the group must be whole within the second.
-const SERVED_WITHIN: Moment = 4 * SECOND;
-const WHOLE_WITHIN: Moment = 10 * SECOND;
+const SERVING_TIMEOUT: Moment = 4 * SECOND;
+const RECOVERY_TIMEOUT: Moment = 10 * SECOND;
 
-struct Members {
+struct GroupWorld {
     now: Moment,
     machines: Vec<Machine>,
     config: RaftConfig,
     network: Network,
     /// When the network is healed next.
-    network_until: Moment,
+    network_heals_at: Moment,
     /// Raft messages by arrival time, with their senders.
     in_flight: BTreeMap<Moment, Vec<(usize, RaftMessage)>>,
-    is_founded: bool,
-    ledger: Rc<Ledger>,
+    is_bootstrapped: bool,
+    checker: Rc<GroupChecker>,
     rng: Rng,
 }
 
 pub(super) fn run(settings: &Settings) -> Result<Summary, Failure> {
-    let (seed, ledger) = (settings.seed, Ledger::new(settings.tells));
+    let (seed, checker) = (settings.seed, GroupChecker::new(settings.prints_trace));
     let mut rng = Rng::for_purpose(seed, "members");
     let machine = |number| {
         let starts = match number {
@@ -63,7 +63,7 @@ pub(super) fn run(settings: &Settings) -> Result<Summary, Failure> {
             _ if seed.is_multiple_of(2) => rng.between(15 * SECOND, 25 * SECOND),
             _ => Moment::MAX,
         };
-        Machine::new(number, starts, ledger.clone())
+        Machine::new(number, starts, checker.clone())
     };
     let machines = (0..MACHINES).map(machine).collect();
     // A short log, so that members that were away need snapshots.
@@ -73,83 +73,85 @@ pub(super) fn run(settings: &Settings) -> Result<Summary, Failure> {
         ..raft_config(seed.is_multiple_of(3))
     };
     let (network, in_flight) = (Network::new(MACHINES, seed), BTreeMap::new());
-    let mut world = Members {
+    let mut world = GroupWorld {
         now: 0,
         machines,
         config,
         network,
-        network_until: 0,
+        network_heals_at: 0,
         in_flight,
-        is_founded: false,
-        ledger,
+        is_bootstrapped: false,
+        checker,
         rng,
     };
-    world.live(settings.dangerous).map_err(|broken| Failure {
+    world.run_phases(settings.fault_duration).map_err(|broken| Failure {
         seed,
         at: world.now,
-        what: broken.to_string(),
+        message: broken.to_string(),
     })?;
-    let trace = world.ledger.trace.borrow();
+    let trace = world.checker.trace.borrow();
     let faults = trace
         .counts()
         .iter()
         .filter(|(name, _)| name.starts_with("fault"))
         .map(|(_, count)| count)
         .sum();
-    let (checked, isolated) = Default::default();
+    let (linearizability, isolation) = Default::default();
     Ok(Summary {
         seed,
-        simulated: world.now,
+        simulated_time: world.now,
         steps: world.now / STEP,
-        trace: trace.value(),
+        trace_hash: trace.hash(),
         faults,
         counts: trace.counts().clone(),
-        checked,
-        isolated,
+        linearizability,
+        isolation,
     })
 }
 
-impl Members {
-    fn live(&mut self, dangerous: Moment) -> Result<(), Broken> {
+impl GroupWorld {
+    fn run_phases(&mut self, dangerous: Moment) -> Result<(), InvariantViolation> {
         while self.now < dangerous {
             self.inject_fault();
             self.step()?;
         }
         self.heal();
-        while self.now < dangerous + WHOLE_WITHIN {
+        while self.now < dangerous + RECOVERY_TIMEOUT {
             self.step()?;
-            let silence = self.now - self.ledger.served_at.get().max(dangerous);
-            hold(silence < SERVED_WITHIN, GROUP_HEALS, || "there are no timestamps".to_string())?;
+            let silence = self.now - self.checker.served_at.get().max(dangerous);
+            ensure(silence < SERVING_TIMEOUT, GROUP_HEALS, || {
+                "there are no timestamps".to_string()
+            })?;
         }
-        let is_empty = |machine: &Machine| matches!(machine.stage, Stage::Empty);
+        let is_empty = |machine: &Machine| matches!(machine.state, MachineState::Empty);
         let report = self.leader().and_then(|leader| self.machines[leader].group()?.report());
-        hold(self.is_whole() && !self.machines.iter().any(is_empty), GROUP_HEALS, || {
+        ensure(self.is_healthy() && !self.machines.iter().any(is_empty), GROUP_HEALS, || {
             format!("{report:?}")
         })
     }
 
-    fn step(&mut self) -> Result<(), Broken> {
+    fn step(&mut self) -> Result<(), InvariantViolation> {
         self.now += STEP;
-        self.ledger.set_time(self.now);
+        self.checker.set_time(self.now);
         self.deliver();
         for number in 0..MACHINES {
             for message in self.machines[number].step(&self.config, &mut self.rng)? {
                 self.send(number, message);
             }
-            if self.machines[number].is_awake() && self.rng.percent(1) {
+            if self.machines[number].is_active() && self.rng.percent(1) {
                 self.probe(number)?;
             }
             if let Some(leader_state) = self.machines[number].leader_state()
                 && self.rng.percent(10)
             {
-                let (machine, ledger) = (&mut self.machines[number], self.ledger.clone());
+                let (machine, ledger) = (&mut self.machines[number], self.checker.clone());
                 match self.rng.percent(15) {
                     true => machine.spawn(clients::instruct(leader_state, ledger)),
                     false => machine.spawn(clients::request(leader_state, ledger, &mut self.rng)),
                 }
             }
         }
-        self.ledger.verdict()
+        self.checker.take_violation()
     }
 
     fn machine_of(&self, member: u64) -> Option<usize> {
@@ -165,7 +167,7 @@ impl Members {
     }
 
     /// Whether there are at least three voters, and all members run with the same, final configuration.
-    fn is_whole(&self) -> bool {
+    fn is_healthy(&self) -> bool {
         let Some(leader_state) =
             self.leader().and_then(|leader| self.machines[leader].leader_state())
         else {
@@ -202,11 +204,11 @@ impl Members {
                 let disk = |number: usize| self.machines[number].node.disk();
                 to = to.filter(|to| {
                     self.network.is_open(from, *to)
-                        && carry(disk(from), disk(*to), &message, false, &mut self.rng)
-                            == Transfer::Arrived
+                        && transfer_snapshot(disk(from), disk(*to), &message, false, &mut self.rng)
+                            == TransferResult::Arrived
                 });
                 if let Some(sender) = &self.machines[from].node.store {
-                    sender.handle().snapshot_sent(REGION, peer.peer_id(), to.is_some());
+                    sender.handle().report_snapshot_sent(REGION, peer.peer_id(), to.is_some());
                 }
             }
             if let Some(store) = to.and_then(|to| self.machines[to].node.store.as_mut()) {
@@ -216,33 +218,35 @@ impl Members {
     }
 
     /// One round of discovery from a machine to all that it reaches.
-    fn probe(&mut self, from: usize) -> Result<(), Broken> {
+    fn probe(&mut self, from: usize) -> Result<(), InvariantViolation> {
         let (own, mut answers) = (self.machines[from].hello(), BTreeMap::new());
         for to in (0..MACHINES).filter(|to| *to != from) {
-            if self.machines[to].is_awake()
+            if self.machines[to].is_active()
                 && self.network.is_open(from, to)
                 && self.network.is_open(to, from)
             {
-                self.machines[to].heard(&own);
+                self.machines[to].on_hello(&own);
                 let answer = self.machines[to].hello();
-                self.machines[from].heard(&answer);
+                self.machines[from].on_hello(&answer);
                 answers.insert(answer.address.clone(), answer);
             }
         }
-        if !matches!(self.machines[from].stage, Stage::Empty) {
+        if !matches!(self.machines[from].state, MachineState::Empty) {
             return Ok(());
         }
-        match self.machines[from].known.verdict(&own, &answers) {
-            Verdict::Found => {
-                hold(!std::mem::replace(&mut self.is_founded, true), FOUNDED_ONCE, || {
-                    format!("again by machine {from}")
-                })?;
-                self.machines[from].found();
+        match self.machines[from].known.decide(&own, &answers) {
+            DiscoveryDecision::Bootstrap => {
+                ensure(
+                    !std::mem::replace(&mut self.is_bootstrapped, true),
+                    BOOTSTRAPPED_ONCE,
+                    || format!("again by machine {from}"),
+                )?;
+                self.machines[from].bootstrap();
             }
-            Verdict::Join(leader) => {
+            DiscoveryDecision::Join(leader) => {
                 self.join(from, own, leader.parse().expect("an address is a number"))
             }
-            Verdict::Wait(_) => {}
+            DiscoveryDecision::Wait(_) => {}
         }
         Ok(())
     }
@@ -251,11 +255,11 @@ impl Members {
         let Some(leader_state) = self.machines[leader].leader_state() else {
             return self.machines[leader].become_group(&mut self.rng);
         };
-        let (offer, is_lost) = (self.machines[from].offer.clone(), self.rng.percent(20));
+        let (offer, is_lost) = (self.machines[from].join_response.clone(), self.rng.percent(20));
         self.machines[leader].spawn(async move {
             // The leader calls back first. A machine that has restarted has dropped its end.
             if offer.is_open.get()
-                && let Ok(identity) = leader_state.admit(&newcomer).await
+                && let Ok(identity) = leader_state.admit_member(&newcomer).await
                 && !is_lost
             {
                 offer.identity.set(Some(identity));

@@ -13,19 +13,24 @@ impl Scheduler {
     /// Ticks the deposed scheduler and returns its steps. Its first write fails, which ends it.
     pub(super) fn tick_deposed(&mut self, now: Moment) -> Option<Vec<Step>> {
         let (mut cluster, until) = self.deposed.take().filter(|(_, until)| now < *until)?;
-        unwritten(cluster.tick(reading(now)))?;
+        response_if_read_only(cluster.tick(clock_reading(now)))?;
         let mut steps = Vec::new();
         for record in cluster.scan(KeyBounds::ALL, usize::MAX >> 1).ok()? {
             let Some(leader) = record.leader else { continue };
-            let instruction =
-                unwritten(cluster.next_step(record.id(), leader.store(), reading(now)))?;
-            steps.extend(instruction.and_then(|instruction| step_of(&record, instruction)));
+            let instruction = response_if_read_only(cluster.next_step(
+                record.id(),
+                leader.store(),
+                clock_reading(now),
+            ))?;
+            steps.extend(
+                instruction.and_then(|instruction| step_from_instruction(&record, instruction)),
+            );
         }
         self.deposed = Some((cluster, until));
         Some(steps)
     }
 }
 
-fn unwritten<T>(decision: skerry_scheduler::Result<Decision<T>>) -> Option<T> {
-    decision.ok().filter(|decision| decision.changes.is_empty()).map(|decision| decision.answer)
+fn response_if_read_only<T>(decision: skerry_scheduler::Result<Decision<T>>) -> Option<T> {
+    decision.ok().filter(|decision| decision.changes.is_empty()).map(|decision| decision.response)
 }

@@ -13,16 +13,16 @@ use crate::world::World;
 const BEGINS_AT: Moment = 8 * SECOND;
 
 /// The percentage of scheduler ticks in which a store changes its program.
-const RESTARTS: u64 = 15;
+const RESTART_PERCENT: u64 = 15;
 
 /// The percentage of upgraded stores that go back when it is their turn again.
-const WAYS_BACK: u64 = 15;
+const DOWNGRADE_PERCENT: u64 = 15;
 
 impl Scheduler {
     /// Registers a store whose program reads up to `newest_format`.
     pub(super) fn register(&mut self, store: StoreId, newest_format: u32, now: Moment) {
         let record = metapb::Store { newest_format, ..store_record(store.get()) };
-        match self.cluster.put_store(Some(record), reading(now)) {
+        match self.cluster.put_store(Some(record), clock_reading(now)) {
             Ok(Decision { changes, .. }) => self.install(changes),
             Err(error) => {
                 assert!(matches!(error, skerry_scheduler::Error::StoreTombstone(_)), "{error}")
@@ -41,18 +41,18 @@ impl World {
             return self.scheduler.install(changes);
         }
         let node = self.rng.index(self.nodes.len());
-        if !self.rng.percent(RESTARTS) || !self.nodes[node].is_awake(self.now) {
+        if !self.rng.percent(RESTART_PERCENT) || !self.nodes[node].is_active(self.now) {
             return;
         }
         let (newest, event) = match self.nodes[node].formats.0 {
             format::FIRST => (format::NEWEST, "upgrade: store upgraded"),
-            _ if self.rng.percent(WAYS_BACK) => (format::FIRST, "upgrade: store goes back"),
+            _ if self.rng.percent(DOWNGRADE_PERCENT) => (format::FIRST, "upgrade: store goes back"),
             _ => return,
         };
         self.trace.count(event);
         self.nodes[node].formats.0 = newest;
         self.scheduler.register(self.nodes[node].id, newest, self.now);
-        self.troubled_at = self.now + 100 * MILLISECOND;
-        self.kill_until(node, self.troubled_at);
+        self.last_fault_at = self.now + 100 * MILLISECOND;
+        self.kill_until(node, self.last_fault_at);
     }
 }

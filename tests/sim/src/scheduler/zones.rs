@@ -7,11 +7,11 @@
 
 use serde_json::{Map, Value, json};
 use skerry_proto::metapb::{StoreLabel, StoreState};
-use skerry_scheduler::schedule::Edit;
+use skerry_scheduler::schedule::RuleEdit;
 
 use super::*;
 use crate::invariants::zones::{LABEL, zones_of};
-use crate::invariants::{Broken, ZONE_LOSS_SURVIVED, hold};
+use crate::invariants::{InvariantViolation, ZONE_LOSS_SURVIVED, ensure};
 use crate::trace::SECOND;
 use crate::world::World;
 
@@ -37,13 +37,13 @@ const REGION_BYTES: u64 = 20 << 20;
 const BEGINS_AT: Moment = 5 * SECOND;
 
 /// Losses of a zone per thousand ticks.
-const LOSSES: u64 = 5;
+const ZONE_LOSS_PER_MILLE: u64 = 5;
 
 /// How long spreading may take. An operator that has no effect times out after a minute.
-const SPREAD_MAX: Moment = 240 * SECOND;
+const SPREAD_TIMEOUT: Moment = 240 * SECOND;
 
 /// How long regions may take to serve again after the loss of a zone.
-const FAILOVER_MAX: Moment = 30 * SECOND;
+const FAILOVER_TIMEOUT: Moment = 30 * SECOND;
 
 impl Scheduler {
     pub(super) fn set_zone(&mut self, store: StoreId, zone: &str) {
@@ -55,7 +55,7 @@ impl Scheduler {
         self.cluster.store(store).expect("it has registered").label(LABEL).expect("it has a zone")
     }
 
-    fn set(&mut self, name: &str, value: Value) {
+    fn change_setting(&mut self, name: &str, value: Value) {
         let setting = Map::from_iter([(name.to_string(), value)]);
         let Decision { changes, .. } = self.cluster.change_settings(&setting).expect("it is valid");
         // Even an empty write would sync the region records that a crash should lose.
@@ -70,11 +70,11 @@ impl Scheduler {
             let peers = &record.region.peers;
             has_three_voters(&record.region)
                 && record.leader.is_some()
-                && peers.iter().all(|peer| record.is_well(peer))
+                && peers.iter().all(|peer| record.is_peer_healthy(peer))
                 && zones_of(&self.cluster, peers).len() == REPLICAS
         };
-        self.running() == 0
-            && self.still_leaves(now).is_none()
+        self.running_operators() == 0
+            && self.pending_drain(now).is_none()
             && self.regions().iter().all(is_spread)
     }
 
@@ -101,12 +101,12 @@ impl World {
     /// Labels the stores, and tells the scheduler to keep replicas apart.
     pub(super) fn assign_zones(&mut self) {
         let scheduler = &mut self.scheduler;
-        let layout = self.rng.pick(&LAYOUTS).expect("there are several");
+        let layout = self.rng.choose(&LAYOUTS).expect("there are several");
         for (store, zone) in scheduler.stores.clone().into_iter().zip(layout.iter().cycle()) {
             scheduler.set_zone(store, zone);
         }
-        scheduler.set("location-labels", json!([LABEL]));
-        scheduler.set("max-snapshot-count", json!(self.rng.between(1, 3)));
+        scheduler.change_setting("location-labels", json!([LABEL]));
+        scheduler.change_setting("max-snapshot-count", json!(self.rng.between(1, 3)));
         scheduler.region_size_min = REGION_BYTES;
 
         if self.rng.percent(30) {
@@ -114,20 +114,22 @@ impl World {
                 "group_id": "pd", "id": "zones", "index": 1, "override": true, "role": "voter", "count": REPLICAS,
                 "location_labels": [LABEL], "label_constraints": [{ "key": LABEL, "op": "exists" }],
             });
-            let edit = Edit::Put(serde_json::from_value(rule).expect("it is a rule"));
+            let edit = RuleEdit::Put(serde_json::from_value(rule).expect("it is a rule"));
             scheduler.decide(|cluster| cluster.edit_rules(vec![edit]));
             self.trace.count("zones: placement rule");
         }
     }
 
     /// Step 1. Runs at each tick, because an old copy of the scheduler's disk may lack the limit.
-    pub(super) fn disturb_zones(&mut self) {
+    pub(super) fn inject_zone_faults(&mut self) {
         if self.now < BEGINS_AT {
             return;
         }
-        self.scheduler.set("store-limit", json!(TIGHT_LIMIT));
+        self.scheduler.change_setting("store-limit", json!(TIGHT_LIMIT));
 
-        if self.rng.below(1_000) < LOSSES && self.nodes.iter().all(|node| node.is_awake(self.now)) {
+        if self.rng.below(1_000) < ZONE_LOSS_PER_MILLE
+            && self.nodes.iter().all(|node| node.is_active(self.now))
+        {
             let store = self.nodes[self.rng.index(self.nodes.len())].id;
             let end = self.now + self.rng.between(2 * SECOND, 12 * SECOND);
             for node in self.nodes_in_zone_of(store) {
@@ -138,41 +140,41 @@ impl World {
     }
 
     /// Steps 2 and 3.
-    pub(crate) fn must_survive_zone_loss(&mut self) -> Result<(), Broken> {
-        self.scheduler.set("store-limit", json!(LOOSE_LIMIT));
+    pub(crate) fn must_survive_zone_loss(&mut self) -> Result<(), InvariantViolation> {
+        self.scheduler.change_setting("store-limit", json!(LOOSE_LIMIT));
         // Faults that `heal` has ended still have starts queued, which would bring the lost zone back.
         self.run_until(self.now + 15 * SECOND)?;
         self.must_spread()?;
 
         let (drained, lost) = self.scheduler.pick_drained_and_lost();
-        self.trace.tell(self.now, "operator", || format!("has {drained} emptied"));
-        self.scheduler.set("store-limit", json!(TIGHT_LIMIT));
+        self.trace.log(self.now, "operator", || format!("has {drained} emptied"));
+        self.scheduler.change_setting("store-limit", json!(TIGHT_LIMIT));
         self.scheduler.drain(drained, self.now);
         let pause = self.rng.below(5 * SECOND);
         self.run_until(self.now + pause)?;
 
-        if self.scheduler.still_leaves(self.now).is_some() {
+        if self.scheduler.pending_drain(self.now).is_some() {
             self.trace.count("zones: lost during a drain");
         }
         for node in self.nodes_in_zone_of(lost) {
             self.lose_power_now(node);
         }
         let lost_at = self.now;
-        self.troubled_at = lost_at;
-        let serves =
-            self.run_until_true(FAILOVER_MAX, |world| world.health.has_served_all_since(lost_at))?;
-        hold(serves, ZONE_LOSS_SURVIVED, || self.describe_cluster())?;
+        self.last_fault_at = lost_at;
+        let serves = self
+            .run_until_true(FAILOVER_TIMEOUT, |world| world.health.has_served_all_since(lost_at))?;
+        ensure(serves, ZONE_LOSS_SURVIVED, || self.describe_cluster())?;
         self.must_progress()?;
 
-        self.scheduler.set("store-limit", json!(LOOSE_LIMIT));
+        self.scheduler.change_setting("store-limit", json!(LOOSE_LIMIT));
         self.heal()?;
         self.must_spread()
     }
 
-    fn must_spread(&mut self) -> Result<(), Broken> {
+    fn must_spread(&mut self) -> Result<(), InvariantViolation> {
         let is_spread =
-            self.run_until_true(SPREAD_MAX, |world| world.scheduler.is_spread(world.now))?;
-        hold(is_spread, "liveness", || {
+            self.run_until_true(SPREAD_TIMEOUT, |world| world.scheduler.is_spread(world.now))?;
+        ensure(is_spread, "liveness", || {
             format!("regions are not spread over the zones\n{}", self.describe_cluster())
         })
     }
@@ -182,7 +184,7 @@ impl World {
         &mut self,
         timeout: Moment,
         condition: impl Fn(&World) -> bool,
-    ) -> Result<bool, Broken> {
+    ) -> Result<bool, InvariantViolation> {
         let end = self.now + timeout;
         while !condition(self) && self.now < end {
             self.run_until(self.now + SECOND / 2)?;

@@ -10,39 +10,41 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{Either, select};
-use skerry_backup::log::{Erased, Head, Pace, Position, Replay, Write, record};
+use skerry_backup::log::{
+    DeletedRange, FlushPolicy, LogPosition, Replay, ReplayWrite, SegmentHeader, record,
+};
 use skerry_backup::manifest::is_raw;
-use skerry_backup::{Error, Meter, Repository, Result};
+use skerry_backup::{Error, ProgressMeter, Repository, Result};
 use skerry_proto::backuppb::Space;
 use skerry_proto::region::KeyBounds;
 
-use super::backups::{Simulated, add_to_history, check};
+use super::backups::{SimBackupCluster, add_to_history, check_restored_pairs};
 use super::client::App;
 use super::raw_pairs;
-use super::workloads::Profile;
+use super::workloads::WorkloadProfile;
 use crate::checker::isolation::Read;
 use crate::trace::SECOND;
 
 type Pairs = BTreeMap<Bytes, Bytes>;
 
 #[derive(Default)]
-pub(super) struct Model {
+pub(super) struct BackupLogModel {
     /// Whether this run has a log.
-    pub(super) is_on: bool,
+    pub(super) is_enabled: bool,
     /// The timestamp and the pairs of the newest backup.
     pub(super) backup: Option<(u64, Pairs)>,
     /// With the timestamp of the backup that it began with.
-    standby: Option<(u64, Position, Pairs)>,
+    standby: Option<(u64, LogPosition, Pairs)>,
     /// Timestamps, each with a simulated time before it.
     times: BTreeMap<u64, u64>,
 }
 
-pub(super) async fn record_for_a_while(app: &mut App, profile: &Profile) {
-    let (cluster, link) = (Simulated::of(app), app.link.clone());
+pub(super) async fn record_for_a_while(app: &mut App, profile: &WorkloadProfile) {
+    let (cluster, link) = (SimBackupCluster::new(app), app.link.clone());
     let interval = Duration::from_millis(app.rng.between(200, 900));
-    let pace = Pace { interval, segment_bytes: app.rng.between(1_000, 20_000) as usize };
-    let end = link.outbox.pause(app.rng.between(SECOND, 6 * SECOND));
-    let report = async |head: &Head, _| {
+    let pace = FlushPolicy { interval, segment_bytes: app.rng.between(1_000, 20_000) as usize };
+    let end = link.outbox.sleep(app.rng.between(SECOND, 6 * SECOND));
+    let report = async |head: &SegmentHeader, _| {
         link.trace(format!("segment {} reaches {}", head.number, head.ts));
         if head.number > 1 && head.opened_ts == head.since {
             link.count("log: begun anew");
@@ -50,7 +52,7 @@ pub(super) async fn record_for_a_while(app: &mut App, profile: &Profile) {
         match restore_and_follow(app, profile, &cluster.repository, head).await {
             Ok(reads) => {
                 let (time, ts) = (link.shared.time.get(), add_to_history(app, reads).await);
-                link.shared.log.borrow_mut().times.insert(ts.get(), time);
+                link.shared.backup_log.borrow_mut().times.insert(ts.get(), time);
             }
             Err(error) => link.report_violation(format!("the log cannot be replayed: {error}")),
         }
@@ -69,13 +71,13 @@ pub(super) async fn record_for_a_while(app: &mut App, profile: &Profile) {
 
 async fn restore_and_follow(
     app: &mut App,
-    profile: &Profile,
+    profile: &WorkloadProfile,
     repository: &Repository,
-    head: &Head,
+    head: &SegmentHeader,
 ) -> Result<Vec<Read>> {
     let (shared, mut reads) = (app.link.shared.clone(), Vec::new());
-    let mut standby = shared.log.borrow_mut().standby.take().filter(|it| it.0 >= head.since);
-    let backup = shared.log.borrow().backup.clone();
+    let mut standby = shared.backup_log.borrow_mut().standby.take().filter(|it| it.0 >= head.since);
+    let backup = shared.backup_log.borrow().backup.clone();
     if let Some((ts, mut pairs)) = backup.filter(|it| (head.since..head.ts).contains(&it.0))
         && (standby.is_none() || app.rng.percent(20))
     {
@@ -89,55 +91,58 @@ async fn restore_and_follow(
     if let Some((backup_ts, position, pairs)) = &mut standby
         && position.last < head.number
         && app.rng.percent(70)
-        && let Some(replay) = position.next(repository, usize::MAX).await?
+        && let Some(replay) = position.next_replay(repository, usize::MAX).await?
     {
         let reached = apply(app, profile, repository, replay, pairs, &mut reads).await?;
         // Otherwise it is killed before it records its position.
         if app.rng.percent(80) {
             *position = reached;
         }
-        let time = shared.log.borrow().times.range(..=head.raw_ts).next_back().map(|it| *it.1);
+        let time =
+            shared.backup_log.borrow().times.range(..=head.raw_ts).next_back().map(|it| *it.1);
         if let Some(time) = time.filter(|_| *backup_ts <= head.raw_ts && head.number <= replay.last)
         {
-            raw_pairs::check_acknowledged(app, time, &raw_pairs::among(pairs.clone()));
+            raw_pairs::check_acknowledged(app, time, &raw_pairs::filter_raw(pairs.clone()));
         }
         app.link.count("log: standby checked");
     }
-    shared.log.borrow_mut().standby = standby;
+    shared.backup_log.borrow_mut().standby = standby;
     Ok(reads)
 }
 
 async fn apply(
     app: &mut App,
-    profile: &Profile,
+    profile: &WorkloadProfile,
     repository: &Repository,
     replay: Replay,
     pairs: &mut Pairs,
     reads: &mut Vec<Read>,
-) -> Result<Position> {
+) -> Result<LogPosition> {
     let memory = app.rng.between(3_000, 30_000) as usize;
     let write = async |write| {
         match write {
-            Write::Records(_, records) => {
+            ReplayWrite::Records(_, records) => {
                 for record in records {
                     pairs.remove(&record.key);
                     pairs.extend((!record.is_delete).then_some((record.key, record.value)));
                 }
             }
-            Write::Erase(
+            ReplayWrite::DeleteRange(
                 space @ (Space::Raw | Space::Transactional),
-                Erased { start, end, .. },
+                DeletedRange { start, end, .. },
             ) => {
                 let range = KeyBounds::new(&start, &end);
-                pairs.retain(|key, _| raw_pairs::has(key) != is_raw(space) || !range.contains(key));
+                pairs.retain(|key, _| {
+                    raw_pairs::is_raw_key(key) != is_raw(space) || !range.contains(key)
+                });
                 app.link.count(if is_raw(space) { "log: raw reload" } else { "log: range erased" });
             }
-            Write::Erase(..) | Write::Tenant(_) => {}
+            ReplayWrite::DeleteRange(..) | ReplayWrite::Tenant(_) => {}
         }
         Ok(())
     };
-    let replayed = replay.run(repository, memory, &Meter::silent(), write).await?;
-    let gaps = Vec::from_iter(replayed.gaps.iter().map(Erased::gap));
-    reads.extend(check(app, profile, replay.ts.into(), &gaps, pairs));
+    let replayed = replay.run(repository, memory, &ProgressMeter::silent(), write).await?;
+    let gaps = Vec::from_iter(replayed.gaps.iter().map(DeletedRange::gap));
+    reads.extend(check_restored_pairs(app, profile, replay.ts.into(), &gaps, pairs));
     Ok(replayed.position)
 }

@@ -17,13 +17,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::LocalBoxStream;
-use skerry_backup::cluster::{Call, Cluster};
-use skerry_backup::create::{Created, Options, create};
+use skerry_backup::cluster::{CallFuture, Cluster};
+use skerry_backup::create::{BackupOptions, BackupReport, create};
 use skerry_backup::expire::expire;
-use skerry_backup::jobs::Workers;
-use skerry_backup::log::BARRIER;
-use skerry_backup::manifest::{About, Gap, is_raw};
-use skerry_backup::{Error, Manifest, Meter, Moment, Repository, Result};
+use skerry_backup::jobs::StoreWorkers;
+use skerry_backup::log::LOG_BARRIER;
+use skerry_backup::manifest::{ClusterMetadata, Gap, is_raw};
+use skerry_backup::{Error, Manifest, Moment, ProgressMeter, Repository, Result};
 use skerry_base::time::splitmix64;
 use skerry_proto::backuppb::Record;
 use skerry_proto::codec::encode_bytes;
@@ -31,15 +31,15 @@ use skerry_proto::etcdpb::{ChangesRequest, ChangesResponse, ExportRequest, Expor
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::Ts;
-use skerry_scheduler::api::etcd::EtcdTenantShape;
+use skerry_scheduler::api::etcd::EtcdTenantInfo;
 use skerry_scheduler::cluster::ownership::{OwnerCheck, OwnerVerdict};
-use skerry_scheduler::state::backup::Status;
+use skerry_scheduler::state::backup::BackupStatus;
 use tokio::sync::oneshot;
 
 use super::client::App;
 use super::mailbox::{Effect, Slot};
-use super::transport::Link;
-use super::workloads::{BALANCE, Profile, amount};
+use super::transport::ClientLink;
+use super::workloads::{INITIAL_BALANCE, WorkloadProfile, decode_balance};
 use super::{deletions, raw_pairs};
 use crate::checker::isolation::{Read, Transaction};
 use crate::clocks::true_ms;
@@ -50,25 +50,29 @@ const BARRIER_SECONDS_MAX: u64 = 4;
 /// Short enough for the client to go on with its transactions after a while.
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// The percentage of backups before which a file is lost.
-const LOSSES: u64 = 25;
+const FILE_LOSS_PERCENT: u64 = 25;
 /// Few backups succeed under faults. So one that does is followed by others, up to this number and time.
 const SERIES_MAX: (usize, u64) = (4, 3 * SECOND);
 
-pub(super) struct Simulated {
+pub(super) struct SimBackupCluster {
     client: skerry_client::Client,
-    link: Rc<Link>,
+    link: Rc<ClientLink>,
     pub(super) repository: Repository,
 }
 
-impl Simulated {
-    pub(super) fn of(app: &App) -> Simulated {
+impl SimBackupCluster {
+    pub(super) fn new(app: &App) -> SimBackupCluster {
         let options = skerry_client::Options { timeout: TIMEOUT, ..app.client.options() };
         let repository = app.link.shared.repository.get_or_init(Repository::in_memory).clone();
-        Simulated { client: app.client.with_options(options), link: app.link.clone(), repository }
+        SimBackupCluster {
+            client: app.client.with_options(options),
+            link: app.link.clone(),
+            repository,
+        }
     }
 }
 
-impl Cluster for Simulated {
+impl Cluster for SimBackupCluster {
     fn client(&self) -> &skerry_client::Client {
         &self.client
     }
@@ -81,10 +85,10 @@ impl Cluster for Simulated {
         splitmix64(self.link.shared.time.get())
     }
 
-    fn check_owner(&self, check: OwnerCheck) -> Call<'_, OwnerVerdict> {
+    fn check_owner(&self, check: OwnerCheck) -> CallFuture<'_, OwnerVerdict> {
         let (reply, answer) = oneshot::channel();
         self.link.outbox.push(Effect::CheckOwner(check, reply));
-        Box::pin(async { answer.await.ok().flatten().ok_or_else(away) })
+        Box::pin(async { answer.await.ok().flatten().ok_or_else(scheduler_down_error) })
     }
 
     fn set_barrier(
@@ -95,15 +99,15 @@ impl Cluster for Simulated {
     ) -> LocalBoxFuture<'_, Result<bool>> {
         let (slot, seconds) = (Slot::new(), time.as_secs().min(BARRIER_SECONDS_MAX) as i64);
         Box::pin(async move {
-            if name == BARRIER {
+            if name == LOG_BARRIER {
                 let [last, _] = self.repository.search_log(|_| false).await?;
                 if last.is_some_and(|last| last.ts < ts) {
                     self.link.report_violation(format!("the barrier at {ts} has passed the log"));
                 }
             }
-            let name = if name == BARRIER { BARRIER } else { "backup" };
-            self.link.outbox.push(Effect::Barrier(name, ts.into(), seconds, slot.clone()));
-            slot.take().await.ok_or_else(away)
+            let name = if name == LOG_BARRIER { LOG_BARRIER } else { "backup" };
+            self.link.outbox.push(Effect::SetBarrier(name, ts.into(), seconds, slot.clone()));
+            slot.take().await.ok_or_else(scheduler_down_error)
         })
     }
 
@@ -113,19 +117,19 @@ impl Cluster for Simulated {
         ts: u64,
     ) -> LocalBoxFuture<'a, Result<Vec<RangeDeletion>>> {
         let (reply, answer) = oneshot::channel();
-        self.link.outbox.push(Effect::Deletions(RangeDeletion::new(range, ts), reply));
-        Box::pin(async { answer.await.ok().flatten().ok_or_else(away) })
+        self.link.outbox.push(Effect::ListDeletions(RangeDeletion::new(range, ts), reply));
+        Box::pin(async { answer.await.ok().flatten().ok_or_else(scheduler_down_error) })
     }
 
-    fn about(&self) -> LocalBoxFuture<'_, Result<About>> {
-        Box::pin(async { Ok(About::default()) })
+    fn metadata(&self) -> LocalBoxFuture<'_, Result<ClusterMetadata>> {
+        Box::pin(async { Ok(ClusterMetadata::default()) })
     }
 
-    fn etcd_tenants(&self) -> Call<'_, Vec<EtcdTenantShape>> {
+    fn etcd_tenants(&self) -> CallFuture<'_, Vec<EtcdTenantInfo>> {
         Box::pin(async { Ok(Vec::new()) })
     }
 
-    fn etcd_changes(&self, _: ChangesRequest) -> Call<'_, ChangesResponse> {
+    fn etcd_changes(&self, _: ChangesRequest) -> CallFuture<'_, ChangesResponse> {
         unreachable!("no tenant is listed")
     }
 
@@ -134,16 +138,19 @@ impl Cluster for Simulated {
     }
 }
 
-fn away() -> Error {
+fn scheduler_down_error() -> Error {
     skerry_client::Error::Busy("the scheduler is away".to_string()).into()
 }
 
 /// Makes a series of backups, with range deletions in between.
-pub(super) async fn back_up(app: &mut App, profile: &Profile) {
+pub(super) async fn back_up(app: &mut App, profile: &WorkloadProfile) {
     let shared = app.link.shared.clone();
     let end = shared.time.get() + SERIES_MAX.1;
     for _ in 0..SERIES_MAX.0 {
-        if !back_up_once(app, profile).await || !shared.is_busy.get() || shared.time.get() > end {
+        if !back_up_once(app, profile).await
+            || !shared.has_active_clients.get()
+            || shared.time.get() > end
+        {
             return;
         }
         deletions::write_and_delete(app).await;
@@ -151,37 +158,43 @@ pub(super) async fn back_up(app: &mut App, profile: &Profile) {
 }
 
 /// Tries to make one backup, and checks it. Returns whether it was completed.
-async fn back_up_once(app: &mut App, profile: &Profile) -> bool {
-    let cluster = Simulated::of(app);
+async fn back_up_once(app: &mut App, profile: &WorkloadProfile) -> bool {
+    let cluster = SimBackupCluster::new(app);
     let repository = cluster.repository.clone();
     let next_within = Duration::from_secs(app.rng.below(BARRIER_SECONDS_MAX + 1));
     let checked = async {
-        let options = Options { next_within, ..Options::default() };
-        if app.rng.percent(LOSSES) {
+        let options = BackupOptions { next_within, ..BackupOptions::default() };
+        if app.rng.percent(FILE_LOSS_PERCENT) {
             lose_file(app, &repository).await?;
         }
         let began = app.link.shared.time.get();
-        let created =
-            create(&cluster, &repository, &Workers::default(), options, &Meter::silent()).await;
-        note_attempt(app, &repository, created.as_ref().err()).await;
+        let created = create(
+            &cluster,
+            &repository,
+            &StoreWorkers::default(),
+            options,
+            &ProgressMeter::silent(),
+        )
+        .await;
+        record_attempt(app, &repository, created.as_ref().err()).await;
         let created = created?;
-        count(app, &created);
+        count_backup_events(app, &created);
         let manifest = created.manifest;
         check_raw(app, began, &repository, &manifest).await?;
-        if app.rng.percent(20) && expire(&repository, manifest.earliest(), 1).await?.files > 0 {
+        if app.rng.percent(20) && expire(&repository, manifest.earliest_ts(), 1).await?.files > 0 {
             app.link.count("backup: expired");
         }
         let mut reads = Vec::new();
-        for ts in moments(app, &repository, &manifest).await? {
+        for ts in choose_restore_points(app, &repository, &manifest).await? {
             let moment = Moment::new(&repository, &manifest, ts)?;
             let (gaps, pairs) = (Vec::from_iter(moment.gaps().cloned()), pairs_at(&moment).await?);
-            reads.extend(check(app, profile, ts.into(), &gaps, &pairs));
+            reads.extend(check_restored_pairs(app, profile, ts.into(), &gaps, &pairs));
             app.link.count("backup: moment restored");
             if ts == manifest.ts {
                 if let Some(gap) = gaps.first() {
                     app.link.report_violation(format!("a backup has {gap:?} at its own timestamp"));
                 }
-                app.link.shared.log.borrow_mut().backup = Some((ts, pairs));
+                app.link.shared.backup_log.borrow_mut().backup = Some((ts, pairs));
             }
         }
         add_to_history(app, reads).await;
@@ -201,7 +214,7 @@ async fn back_up_once(app: &mut App, profile: &Profile) -> bool {
 
 /// Returns their timestamp, which no transaction that writes can have.
 pub(super) async fn add_to_history(app: &App, reads: Vec<Read>) -> Ts {
-    let (start_ts, client, ended) = (app.link.outbox.stamp().await, app.number, u64::MAX);
+    let (start_ts, client, ended) = (app.link.outbox.timestamp().await, app.number, u64::MAX);
     let restore =
         Transaction { client, began: 0, ended, start_ts, reads, writes: vec![], commit_ts: None };
     app.link.shared.history.borrow_mut().push(restore);
@@ -216,7 +229,7 @@ async fn check_raw(
     manifest: &Manifest,
 ) -> Result<()> {
     let raw_at = async |manifest: &Manifest, ts| {
-        pairs_at(&Moment::new(repository, manifest, ts)?).await.map(raw_pairs::among)
+        pairs_at(&Moment::new(repository, manifest, ts)?).await.map(raw_pairs::filter_raw)
     };
     raw_pairs::check(app, began, &raw_at(manifest, manifest.ts).await?);
     if let Some((since, previous)) =
@@ -229,26 +242,27 @@ async fn check_raw(
 }
 
 async fn lose_file(app: &mut App, repository: &Repository) -> Result<()> {
-    let newest = repository.newest().await?;
+    let newest = repository.newest_manifest().await?;
     let files = Vec::from_iter(newest.iter().flat_map(Manifest::files));
-    let Some(file) = app.rng.pick(&files) else { return Ok(()) };
+    let Some(file) = app.rng.choose(&files) else { return Ok(()) };
     app.link.trace(format!("the file {} is lost", file.name));
     repository.delete_data_file(&file.name).await
 }
 
 /// Records an attempt for the verdict on health, as a schedule does, and whether the newest backup can be restored.
-async fn note_attempt(app: &App, repository: &Repository, error: Option<&Error>) {
+async fn record_attempt(app: &App, repository: &Repository, error: Option<&Error>) {
     let restore = async {
-        let Some(newest) = repository.newest().await? else { return Ok(()) };
+        let Some(newest) = repository.newest_manifest().await? else { return Ok(()) };
         pairs_at(&Moment::new(repository, &newest, newest.ts)?).await.map(drop)
     };
     let corruption = restore.await.err().map(|error| error.to_string());
     let (now_ms, error) = (true_ms(app.link.shared.time.get()), error.map(Error::to_string));
-    let status = Status { began_ms: now_ms, ended_ms: now_ms, error, ..Status::default() };
+    let status =
+        BackupStatus { began_ms: now_ms, ended_ms: now_ms, error, ..BackupStatus::default() };
     app.link.shared.last_backup.replace(Some((status, corruption)));
 }
 
-fn count(app: &App, Created { manifest, is_resumed, .. }: &Created) {
+fn count_backup_events(app: &App, BackupReport { manifest, is_resumed, .. }: &BackupReport) {
     let events = [
         ("backup: incremental", manifest.since.is_some()),
         ("backup: full again", manifest.since.is_none() && manifest.number > 1),
@@ -268,11 +282,15 @@ fn count(app: &App, Created { manifest, is_resumed, .. }: &Created) {
 }
 
 /// Chooses both ends of the backup's time, a random moment, and both sides of a few commits and deletions.
-async fn moments(app: &mut App, repository: &Repository, manifest: &Manifest) -> Result<Vec<u64>> {
-    let (first, last) = (manifest.earliest(), manifest.ts);
+async fn choose_restore_points(
+    app: &mut App,
+    repository: &Repository,
+    manifest: &Manifest,
+) -> Result<Vec<u64>> {
+    let (first, last) = (manifest.earliest_ts(), manifest.ts);
     let mut commits = Vec::new();
     for file in manifest.files() {
-        commits.extend(repository.read(file).await?.iter().map(|record| record.commit_ts));
+        commits.extend(repository.read_records(file).await?.iter().map(|record| record.commit_ts));
     }
     commits.retain(|commit_ts| *commit_ts > first);
     app.rng.shuffle(&mut commits);
@@ -302,10 +320,10 @@ async fn pairs_at(moment: &Moment<'_>) -> Result<BTreeMap<Bytes, Bytes>> {
 }
 
 /// Checks the sum of the bank. Returns what was found of the workloads' keys, but for those in gaps.
-pub(super) fn check(
+pub(super) fn check_restored_pairs(
     app: &App,
-    profile: &Profile,
-    at: Ts,
+    profile: &WorkloadProfile,
+    read_ts: Ts,
     gaps: &[Gap],
     pairs: &BTreeMap<Bytes, Bytes>,
 ) -> Vec<Read> {
@@ -314,13 +332,13 @@ pub(super) fn check(
         app.link.count("backup: moment with a gap");
     }
     let balances = profile.accounts.iter().filter_map(|key| pairs.get(key));
-    let balances: Vec<u64> = balances.map(|value| amount(value)).collect();
+    let balances: Vec<u64> = balances.map(|value| decode_balance(value)).collect();
     let is_open = !balances.is_empty() && profile.accounts.iter().all(is_known);
-    if is_open && balances.iter().sum::<u64>() != BALANCE * profile.accounts.len() as u64 {
-        app.link.report_violation(format!("a backup has the balances {balances:?} at {at}"));
+    if is_open && balances.iter().sum::<u64>() != INITIAL_BALANCE * profile.accounts.len() as u64 {
+        app.link.report_violation(format!("a backup has the balances {balances:?} at {read_ts}"));
     }
-    let read = |key: Bytes| Read { found: pairs.get(&key).cloned(), key, at };
+    let read = |key: Bytes| Read { found: pairs.get(&key).cloned(), key, read_ts };
     let deleted = deletions::KEYS.into_iter().map(Bytes::from).filter(is_known);
-    app.link.shared.deletions.borrow_mut().restored.extend(deleted.map(read));
+    app.link.shared.deletions.borrow_mut().restored_reads.extend(deleted.map(read));
     profile.keys().into_iter().filter(is_known).map(read).collect()
 }

@@ -15,66 +15,66 @@ use skerry_base::random::Rng;
 use skerry_client::{Error, Options, Result, Scan, Transaction};
 use skerry_proto::kvrpcpb::BatchRollbackRequest;
 use skerry_proto::types::Ts;
-use skerry_scheduler::state::backup::Status;
+use skerry_scheduler::state::backup::BackupStatus;
 use tokio_stream::StreamExt;
 
-use super::deletions::Model;
+use super::deletions::DeletionModel;
 use super::dialect::Dialect;
 use super::mailbox::{Effect, Rpc, Slot};
 use super::raw_pairs::RawWrite;
-use super::server::{Message, context_of};
-use super::transport::Link;
+use super::server::{Message, request_context};
+use super::transport::ClientLink;
 use crate::checker::isolation::{self, Read, Write};
 use crate::trace::Moment;
 
 /// State shared by all clients of a run.
 #[derive(Default)]
-pub(super) struct Shared {
+pub(super) struct SharedState {
     /// Everything they did.
     pub(super) history: RefCell<Vec<isolation::Transaction>>,
     /// Transactions whose clients died while running them.
-    pub(super) dead: RefCell<BTreeSet<Ts>>,
+    pub(super) abandoned_txns: RefCell<BTreeSet<Ts>>,
     /// The history's logical clock.
-    pub(super) now: Cell<u64>,
+    pub(super) logical_time: Cell<u64>,
     /// The simulated time.
     pub(super) time: Cell<Moment>,
     /// Whether its client reported each transaction as committed. Unknown outcomes are left out.
-    pub(super) reported: RefCell<BTreeMap<Ts, bool>>,
+    pub(super) reported_outcomes: RefCell<BTreeMap<Ts, bool>>,
     /// Transactions that have asked for a one-phase commit.
-    pub(super) one_phase: RefCell<BTreeSet<Ts>>,
+    pub(super) one_phase_txns: RefCell<BTreeSet<Ts>>,
     /// Whether faults are injected. Range deletions count as such, because they make a backup start over.
-    pub(super) is_dangerous: Cell<bool>,
+    pub(super) is_fault_phase: Cell<bool>,
     /// Whether new transactions begin.
-    pub(super) is_busy: Cell<bool>,
+    pub(super) has_active_clients: Cell<bool>,
     /// Versions below it may be gone.
     pub(super) safe_point: Cell<Ts>,
     /// The highest one that was asked for.
-    pub(super) wanted_safe_point: Cell<Ts>,
+    pub(super) requested_safe_point: Cell<Ts>,
     /// The last timestamp that a client or a store has got.
     pub(super) newest_ts: Cell<Ts>,
     /// The backups so far. They outlive the client that makes them.
     pub(super) repository: OnceCell<Repository>,
     /// The outcome of the last attempt at a backup, and the corruption that the newest backup had then.
-    pub(super) last_backup: RefCell<Option<(Status, Option<String>)>>,
-    pub(super) log: RefCell<super::backup_log::Model>,
-    pub(super) deletions: RefCell<Model>,
+    pub(super) last_backup: RefCell<Option<(BackupStatus, Option<String>)>>,
+    pub(super) backup_log: RefCell<super::backup_log::BackupLogModel>,
+    pub(super) deletions: RefCell<DeletionModel>,
     pub(super) raw_writes: RefCell<Vec<RawWrite>>,
-    pub(super) watches: RefCell<super::watches::Model>,
+    pub(super) watches: RefCell<super::watches::WatchModel>,
     /// The first violation that a client has seen.
-    pub(super) wrong: RefCell<Option<String>>,
+    pub(super) violation: RefCell<Option<String>>,
 }
 
 /// What the world knows of a client, across its restarts.
 #[derive(Default)]
-pub(super) struct Progress {
+pub(super) struct ClientProgress {
     /// The start timestamp of the running transaction; 0 between transactions.
-    pub(super) current: Cell<Ts>,
+    pub(super) current_start_ts: Cell<Ts>,
     /// The number of transactions with a known outcome.
-    pub(super) ended: Cell<u64>,
+    pub(super) finished_txns: Cell<u64>,
     /// How often the last client has read everything.
-    pub(super) closings: Cell<u64>,
+    pub(super) final_reads: Cell<u64>,
     /// A counter that makes values unique.
-    pub(super) values: Cell<u64>,
+    pub(super) value_counter: Cell<u64>,
 }
 
 /// One life of a client.
@@ -82,16 +82,16 @@ pub(super) struct App {
     pub(super) number: usize,
     pub(super) rng: Rng,
     pub(super) client: skerry_client::Client,
-    pub(super) link: Rc<Link>,
-    pub(super) progress: Rc<Progress>,
+    pub(super) link: Rc<ClientLink>,
+    pub(super) progress: Rc<ClientProgress>,
 }
 
 /// A transaction that records itself in the history.
 pub(super) struct Txn {
     inner: Transaction,
-    link: Rc<Link>,
+    link: Rc<ClientLink>,
     /// Its index in the history.
-    place: usize,
+    history_index: usize,
     writes: BTreeMap<Bytes, Option<Bytes>>,
     /// Whether it locks the keys that it reads in order to write them.
     pub(super) is_pessimistic: bool,
@@ -100,10 +100,10 @@ pub(super) struct Txn {
 impl App {
     pub(super) async fn begin(&mut self, options: Options, dialect: Dialect) -> Result<Txn> {
         let shared = &self.link.shared;
-        let began = shared.now.get();
+        let began = shared.logical_time.get();
         let inner = self.client.with_options(options).begin().await?;
         let start_ts = inner.start_ts();
-        self.progress.current.set(start_ts);
+        self.progress.current_start_ts.set(start_ts);
         self.link.dialect.replace(Dialect { start_ts, ..dialect });
         let mut history = shared.history.borrow_mut();
         history.push(isolation::Transaction {
@@ -115,13 +115,13 @@ impl App {
             writes: Vec::new(),
             commit_ts: None,
         });
-        let (link, place) = (self.link.clone(), history.len() - 1);
-        Ok(Txn { inner, link, place, writes: BTreeMap::new(), is_pessimistic: false })
+        let (link, history_index) = (self.link.clone(), history.len() - 1);
+        Ok(Txn { inner, link, history_index, writes: BTreeMap::new(), is_pessimistic: false })
     }
 
     /// Commits `txn` if its `work` has succeeded and written something, and otherwise rolls it back.
-    pub(super) async fn end(&mut self, txn: Txn, work: Result<()>) -> Result<()> {
-        let (link, start_ts, place) = (&self.link, txn.start_ts(), txn.place);
+    pub(super) async fn finish(&mut self, txn: Txn, work: Result<()>) -> Result<()> {
+        let (link, start_ts, place) = (&self.link, txn.start_ts(), txn.history_index);
         let commits = work.is_ok() && !txn.writes.is_empty();
         let written: Vec<Bytes> = txn.writes.keys().cloned().collect();
         let result = match commits {
@@ -134,7 +134,7 @@ impl App {
         link.trace(format!("{start_ts} ends: {result:?}"));
         match &result {
             Ok(()) if commits => {
-                link.shared.history.borrow_mut()[place].ended = link.shared.now.get();
+                link.shared.history.borrow_mut()[place].ended = link.shared.logical_time.get();
                 link.count("txn: committed");
             }
             Ok(()) => {}
@@ -149,20 +149,22 @@ impl App {
             written.into_iter().for_each(|key| self.roll_back(start_ts, key));
         }
         if !matches!(result, Err(Error::Unknown(_))) {
-            link.shared.reported.borrow_mut().insert(start_ts, commits && result.is_ok());
-            self.progress.ended.update(|ended| ended + 1);
+            link.shared.reported_outcomes.borrow_mut().insert(start_ts, commits && result.is_ok());
+            self.progress.finished_txns.update(|ended| ended + 1);
         }
-        self.progress.current.set(Ts::ZERO);
+        self.progress.current_start_ts.set(Ts::ZERO);
         result
     }
 
     /// Sends a rollback of one key along the cached route, and does not wait for the response.
     fn roll_back(&self, start_ts: Ts, key: Bytes) {
-        let Some(route) = self.client.regions().find(&self.client.txn_keys().boundary(&key)) else {
+        let Some(route) =
+            self.client.region_cache().find(&self.client.txn_codec().to_boundary(&key))
+        else {
             return;
         };
         let request = BatchRollbackRequest {
-            context: Some(context_of(&route.region, route.peer)),
+            context: Some(request_context(&route.region, route.peer)),
             keys: vec![key],
             start_version: start_ts.get(),
         };
@@ -171,12 +173,12 @@ impl App {
     }
 
     /// Sleeps for up to `span_max`.
-    pub(super) async fn pause(&mut self, span_max: Moment) {
-        self.link.outbox.pause(self.rng.below(span_max)).await;
+    pub(super) async fn sleep_up_to(&mut self, span_max: Moment) {
+        self.link.outbox.sleep(self.rng.below(span_max)).await;
     }
 }
 
-impl Link {
+impl ClientLink {
     pub(super) fn count(&self, event: &'static str) {
         self.outbox.push(Effect::Count(event));
     }
@@ -188,7 +190,7 @@ impl Link {
 
     /// Fails the run. Only the first violation is kept.
     pub(super) fn report_violation(&self, violation: String) {
-        self.shared.wrong.borrow_mut().get_or_insert(violation);
+        self.shared.violation.borrow_mut().get_or_insert(violation);
     }
 }
 
@@ -240,26 +242,26 @@ impl Txn {
     }
 
     /// Makes the commit fail if another transaction has written `key`, without changing it.
-    pub(super) fn hold(&mut self, key: &Bytes) {
+    pub(super) fn lock_on_commit(&mut self, key: &Bytes) {
         self.inner.delete(key).expect("the key is not empty");
-        self.link.dialect.borrow_mut().held = Some(key.clone());
+        self.link.dialect.borrow_mut().lock_only_key = Some(key.clone());
     }
 
-    fn record_read(&self, key: &Bytes, at: Ts, found: Option<Vec<u8>>) -> Option<Bytes> {
+    fn record_read(&self, key: &Bytes, read_ts: Ts, found: Option<Vec<u8>>) -> Option<Bytes> {
         let found = found.map(Bytes::from);
-        let read = Read { key: key.clone(), at, found: found.clone() };
-        self.link.shared.history.borrow_mut()[self.place].reads.push(read);
+        let read = Read { key: key.clone(), read_ts, found: found.clone() };
+        self.link.shared.history.borrow_mut()[self.history_index].reads.push(read);
         found
     }
 
     async fn commit(self) -> Result<()> {
         let write = |(key, value)| Write {
-            since: self.link.dialect.borrow().unchanged_since(&key),
+            held_since: self.link.dialect.borrow().unchanged_since(&key),
             key,
             value,
         };
         let writes = self.writes.into_iter().map(write).collect();
-        self.link.shared.history.borrow_mut()[self.place].writes = writes;
+        self.link.shared.history.borrow_mut()[self.history_index].writes = writes;
         self.inner.commit().await
     }
 }

@@ -21,33 +21,33 @@ use skerry_storage::mvcc::Key;
 
 use super::client::App;
 use super::mailbox::{Effect, Slot};
-use super::server::{Message, context_of};
-use super::watches::send;
+use super::server::{Message, request_context};
+use super::watches::send_to_leader;
 use crate::checker::isolation::Read;
-use crate::invariants::records::Records;
-use crate::invariants::{Broken, RESTORED_TRULY, TOLD_STAYS, hold};
+use crate::invariants::records::TxnInvariants;
+use crate::invariants::{InvariantViolation, OUTCOME_IS_FINAL, RESTORE_IS_CORRECT, ensure};
 use crate::trace::MILLISECOND;
 
 /// A deletion reaches from one of them to the end of its letter, or of its region.
 pub(crate) const KEYS: [&str; 5] = ["c/r1", "c/r2", "c/r3", "p/r1", "p/r2"];
 
 /// The keys of the transactions that cross the bound of a deleted range.
-pub(crate) const INSIDE: [&str; 2] = ["c/rx", "p/rx"];
-const OUTSIDE: [&str; 4] = ["b/n", "c/s", "j/n", "t/n"];
+pub(crate) const KEYS_INSIDE_RANGE: [&str; 2] = ["c/rx", "p/rx"];
+const KEYS_OUTSIDE_RANGE: [&str; 4] = ["b/n", "c/s", "j/n", "t/n"];
 
 /// The most requests in a row, and the percentage of them that are deletions.
 const REQUESTS_MAX: u64 = 6;
-const DELETIONS: u64 = 35;
+const DELETION_PERCENT: u64 = 35;
 
 #[derive(Default)]
-pub(super) struct Model {
+pub(super) struct DeletionModel {
     writes: Vec<Write>,
-    /// The acknowledged writes of [`OUTSIDE`], with their start timestamps.
-    outside: Vec<(&'static str, Ts)>,
+    /// The acknowledged writes of [`KEYS_OUTSIDE_RANGE`], with their start timestamps.
+    writes_outside_range: Vec<(&'static str, Ts)>,
     /// The deletions that stores have asked the scheduler to record. Each may have taken place.
     pub(super) announced: Vec<RangeDeletion>,
     /// The keys as backups have them.
-    pub(super) restored: Vec<Read>,
+    pub(super) restored_reads: Vec<Read>,
 }
 
 #[derive(Debug)]
@@ -57,49 +57,53 @@ struct Write {
     start_ts: Ts,
     is_acknowledged: bool,
     /// The timestamp from which on it is certainly deleted.
-    gone_at: Ts,
+    deleted_at: Ts,
 }
 
-impl Model {
+impl DeletionModel {
     /// Checks the invariants, once all outcomes are known.
-    pub(super) fn check(&self, records: &Records) -> Result<(), Broken> {
-        for (key, start_ts) in &self.outside {
-            let changes = records.changes_of(&Key::of(key.as_bytes()));
+    pub(super) fn check(&self, records: &TxnInvariants) -> Result<(), InvariantViolation> {
+        for (key, start_ts) in &self.writes_outside_range {
+            let changes = records.changes_of(&Key::from_user_key(key.as_bytes()));
             let is_committed = changes.iter().any(|(_, writer)| writer == start_ts);
-            hold(is_committed, TOLD_STAYS, || {
+            ensure(is_committed, OUTCOME_IS_FINAL, || {
                 format!("{start_ts} has lost {key} beside a deleted range")
             })?;
         }
-        self.restored.iter().try_for_each(|read| self.check_read(read, records, RESTORED_TRULY))
+        self.restored_reads
+            .iter()
+            .try_for_each(|read| self.check_read(read, records, RESTORE_IS_CORRECT))
     }
 
     pub(super) fn check_read(
         &self,
         read: &Read,
-        records: &Records,
+        records: &TxnInvariants,
         invariant: &'static str,
-    ) -> Result<(), Broken> {
-        let Read { key, at, found } = read;
+    ) -> Result<(), InvariantViolation> {
+        let Read { key, read_ts, found } = read;
         let writes = self.writes.iter().filter(|write| *key == write.key);
-        let commits = writes.filter_map(|it| Some((records.commit_of(it.start_ts)?, it)));
-        let newest = commits.filter(|(ts, _)| ts <= at).max_by_key(|(ts, _)| *ts);
+        let commits = writes.filter_map(|it| Some((records.commit_ts(it.start_ts)?, it)));
+        let newest = commits.filter(|(ts, _)| ts <= read_ts).max_by_key(|(ts, _)| *ts);
         let is_true = match (newest, found) {
             (None, _) => found.is_none(),
             (Some((_, write)), Some(found)) => {
-                *found == value(write.start_ts) && *at < write.gone_at
+                *found == value(write.start_ts) && *read_ts < write.deleted_at
             }
             (Some((commit_ts, _)), None) => self.announced.iter().any(|it| {
-                (commit_ts.get()..=at.get()).contains(&it.ts)
+                (commit_ts.get()..=read_ts.get()).contains(&it.ts)
                     && it.bounds().contains(&encode_bytes(key))
             }),
         };
-        hold(is_true, invariant, || format!("{key:?} at {at} is {found:?}, after {newest:?}"))
+        ensure(is_true, invariant, || {
+            format!("{key:?} at {read_ts} is {found:?}, after {newest:?}")
+        })
     }
 }
 
-/// Whether only [`delete_under_transaction`] writes this key.
+/// Whether only [`delete_during_transaction`] writes this key.
 pub(super) fn owns(user: &[u8]) -> bool {
-    INSIDE.iter().chain(&OUTSIDE).any(|key| key.as_bytes() == user)
+    KEYS_INSIDE_RANGE.iter().chain(&KEYS_OUTSIDE_RANGE).any(|key| key.as_bytes() == user)
 }
 
 /// Some are long, and so are stored apart from their records.
@@ -111,31 +115,31 @@ pub(super) fn value(start_ts: Ts) -> Bytes {
 /// Sends a few writes and deletions.
 pub(super) async fn write_and_delete(app: &mut App) {
     for _ in 0..app.rng.between(1, REQUESTS_MAX) {
-        let (key, slot) = (app.rng.pick(&KEYS).expect("there are several"), Slot::new());
-        app.link.outbox.push(Effect::LookUp(encode_bytes(key.as_bytes()), slot.clone()));
+        let (key, slot) = (app.rng.choose(&KEYS).expect("there are several"), Slot::new());
+        app.link.outbox.push(Effect::LookUpRegion(encode_bytes(key.as_bytes()), slot.clone()));
         let Some((region, Some(leader))) = slot.take().await else { return };
-        match app.rng.percent(DELETIONS) {
-            true => delete(app, key, context_of(&region, leader), &region).await,
-            false => write(app, key, context_of(&region, leader)).await,
+        match app.rng.percent(DELETION_PERCENT) {
+            true => delete(app, key, request_context(&region, leader), &region).await,
+            false => write(app, key, request_context(&region, leader)).await,
         }
-        app.pause(40 * MILLISECOND).await;
+        app.sleep_up_to(40 * MILLISECOND).await;
     }
 }
 
 /// Writes a key, and deletes its range so much later that a watch has a checkpoint in between.
-pub(super) async fn delete_much_later(app: &App, key: &'static str) {
+pub(super) async fn write_then_delete_later(app: &App, key: &'static str) {
     let slot = Slot::new();
-    app.link.outbox.push(Effect::LookUp(encode_bytes(key.as_bytes()), slot.clone()));
+    app.link.outbox.push(Effect::LookUpRegion(encode_bytes(key.as_bytes()), slot.clone()));
     let Some((region, Some(leader))) = slot.take().await else { return };
-    write(app, key, context_of(&region, leader)).await;
-    app.link.outbox.pause(6_000 * MILLISECOND).await;
-    delete(app, key, context_of(&region, leader), &region).await;
+    write(app, key, request_context(&region, leader)).await;
+    app.link.outbox.sleep(6_000 * MILLISECOND).await;
+    delete(app, key, request_context(&region, leader), &region).await;
 }
 
 /// Deletes one of the two keys of a transaction, while that commits or just afterwards.
-pub(super) async fn delete_under_transaction(app: &mut App) {
-    let inside = app.rng.pick(&INSIDE).expect("there are several");
-    let outside = app.rng.pick(&OUTSIDE).expect("there are several");
+pub(super) async fn delete_during_transaction(app: &mut App) {
+    let inside = app.rng.choose(&KEYS_INSIDE_RANGE).expect("there are several");
+    let outside = app.rng.choose(&KEYS_OUTSIDE_RANGE).expect("there are several");
     let mut keys = [inside, outside];
     app.rng.shuffle(&mut keys);
     let is_async = app.rng.percent(50);
@@ -144,16 +148,16 @@ pub(super) async fn delete_under_transaction(app: &mut App) {
 
     let commit = async {
         if let Some(start_ts) = commit_leaving_locks(app, keys, is_async).await {
-            app.link.shared.deletions.borrow_mut().outside.push((outside, start_ts));
+            app.link.shared.deletions.borrow_mut().writes_outside_range.push((outside, start_ts));
             app.link.count("backup: commit across a deleted range");
         }
     };
     let deletion = async {
-        app.link.outbox.pause(delay).await;
+        app.link.outbox.sleep(delay).await;
         let slot = Slot::new();
-        app.link.outbox.push(Effect::LookUp(encode_bytes(inside.as_bytes()), slot.clone()));
+        app.link.outbox.push(Effect::LookUpRegion(encode_bytes(inside.as_bytes()), slot.clone()));
         if let Some((region, Some(leader))) = slot.take().await {
-            delete(app, inside, context_of(&region, leader), &region).await;
+            delete(app, inside, request_context(&region, leader), &region).await;
         }
     };
     if is_racing {
@@ -167,7 +171,7 @@ pub(super) async fn delete_under_transaction(app: &mut App) {
 /// Runs a transaction up to the point at which clients acknowledge it. Returns its start timestamp if it got there.
 async fn commit_leaving_locks(app: &App, keys: [&'static str; 2], is_async: bool) -> Option<Ts> {
     let [primary, secondary] = keys;
-    let start_ts = app.link.outbox.stamp().await;
+    let start_ts = app.link.outbox.timestamp().await;
     for key in keys {
         let put = Mutation { key: key.into(), value: value(start_ts), ..Mutation::default() };
         let request = PrewriteRequest {
@@ -179,7 +183,7 @@ async fn commit_leaving_locks(app: &App, keys: [&'static str; 2], is_async: bool
             secondaries: vec![secondary.into()],
             ..PrewriteRequest::default()
         };
-        match send(app, encode_bytes(key.as_bytes()), |_| request).await? {
+        match send_to_leader(app, encode_bytes(key.as_bytes()), |_| request).await? {
             Response::Prewrite(response)
                 if response.region_error.is_none() && response.errors.is_empty() => {}
             _ => return None,
@@ -192,17 +196,17 @@ async fn commit_leaving_locks(app: &App, keys: [&'static str; 2], is_async: bool
     let request = CommitRequest {
         keys: vec![primary.into()],
         start_version: start_ts.get(),
-        commit_version: app.link.outbox.stamp().await.get(),
+        commit_version: app.link.outbox.timestamp().await.get(),
         ..CommitRequest::default()
     };
-    match send(app, encode_bytes(primary.as_bytes()), |_| request).await? {
+    match send_to_leader(app, encode_bytes(primary.as_bytes()), |_| request).await? {
         Response::Commit(response) if response.commit_version != 0 => Some(start_ts),
         _ => None,
     }
 }
 
 async fn write(app: &App, key: &'static str, context: Context) {
-    let (model, start_ts) = (&app.link.shared.deletions, app.link.outbox.stamp().await);
+    let (model, start_ts) = (&app.link.shared.deletions, app.link.outbox.timestamp().await);
     let request = PrewriteRequest {
         context: Some(context),
         mutations: vec![Mutation {
@@ -220,7 +224,7 @@ async fn write(app: &App, key: &'static str, context: Context) {
         key,
         start_ts,
         is_acknowledged: false,
-        gone_at: Ts::MAX,
+        deleted_at: Ts::MAX,
     });
     let response = app.link.outbox.send(Message::Plain(request.into())).await;
     model.borrow_mut().writes[place].is_acknowledged =
@@ -249,6 +253,6 @@ async fn delete(app: &App, start: &'static str, context: Context, region: &Regio
     for (write, _) in
         earlier.filter(|(it, was_acknowledged)| *was_acknowledged && is_inside(it.key))
     {
-        write.gone_at = write.gone_at.min(ts);
+        write.deleted_at = write.deleted_at.min(ts);
     }
 }

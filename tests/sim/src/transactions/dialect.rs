@@ -34,31 +34,31 @@ pub(super) struct Dialect {
     /// After a conflict, also rolls back the keys that it has not locked. Those records replace older rollbacks.
     pub(super) rolls_back_all: bool,
     /// Prewrites by flushes, as a pipelined transaction does.
-    pub(super) flushes: bool,
+    pub(super) is_pipelined: bool,
     /// Reads single keys by Get instead of BatchGet.
-    pub(super) gets_singly: bool,
+    pub(super) uses_point_get: bool,
     /// Resolves all locks of a transaction in the region, instead of naming keys. Its rollbacks do not show that
     /// they come from the shipped client. So the stores check both at the primary key.
     pub(super) resolves_regions: bool,
     /// Reads through the locks of committed transactions, instead of resolving them.
-    pub(super) reads_through: bool,
+    pub(super) reads_through_locks: bool,
     /// Reads at a timestamp this far in the future.
     pub(super) reads_ahead_ms: u64,
     /// Keys that the next lock request takes too.
-    pub(super) also_lock: Vec<Bytes>,
+    pub(super) extra_lock_keys: Vec<Bytes>,
     /// A key whose lock is shared with other transactions.
-    pub(super) shared: Option<Bytes>,
+    pub(super) shared_lock_key: Option<Bytes>,
     /// A key that is prewritten without a change.
-    pub(super) held: Option<Bytes>,
+    pub(super) lock_only_key: Option<Bytes>,
 
     /// The timestamp of the latest statement or lock; 0 without one.
     pub(super) for_update_ts: Ts,
     /// The timestamp as of which each key was locked.
     pub(super) locked_at: BTreeMap<Bytes, Ts>,
     /// The transactions whose locks a prewrite has met with no time to live. They are rolled back without waiting.
-    pub(super) doomed: Vec<u64>,
+    pub(super) zero_ttl_txns: Vec<u64>,
     /// The transactions that reads see through.
-    pub(super) committed: Vec<u64>,
+    pub(super) committed_txns: Vec<u64>,
 }
 
 impl Dialect {
@@ -66,7 +66,7 @@ impl Dialect {
     pub(super) fn random(rng: &mut Rng) -> Dialect {
         let retries_locks = !rng.percent(30);
         Dialect {
-            ttl_ms: rng.pick(&[30, 200, 1_000, 2_500]),
+            ttl_ms: rng.choose(&[30, 200, 1_000, 2_500]),
             commit_within_ms: rng.percent(20).then(|| rng.below(80)),
             skips_one_phase: rng.percent(40),
             wait_ms: Some(rng.between(20, 600)),
@@ -75,9 +75,9 @@ impl Dialect {
             skips_lock_ts: retries_locks && !rng.percent(50),
             skips_constraints: true,
             rolls_back_all: true,
-            gets_singly: rng.percent(70),
+            uses_point_get: rng.percent(70),
             resolves_regions: rng.percent(25),
-            reads_through: rng.percent(25),
+            reads_through_locks: rng.percent(25),
             ..Dialect::default()
         }
     }
@@ -92,27 +92,28 @@ impl Dialect {
     }
 
     /// Rewrites a request. Returns `false` if it is not sent, and counts as successful.
-    pub(super) fn rewrite(&mut self, request: &mut Request) -> bool {
+    pub(super) fn rewrite_request(&mut self, request: &mut Request) -> bool {
         match request {
             Request::BatchGet(get) => {
                 get.version += Ts::compose(self.reads_ahead_ms, 0).get();
                 // For the invariants. A value that is read through a lock has no commit timestamp.
-                get.need_commit_ts = self.committed.is_empty();
-                request.context().committed_locks = self.committed.clone();
+                get.need_commit_ts = self.committed_txns.is_empty();
+                request.context().committed_locks = self.committed_txns.clone();
             }
-            Request::Scan(_) => request.context().committed_locks = self.committed.clone(),
+            Request::Scan(_) => request.context().committed_locks = self.committed_txns.clone(),
             Request::Lock(lock) => self.rewrite_lock(lock),
             Request::Prewrite(prewrite) => self.rewrite_prewrite(prewrite),
             Request::Status(status) => {
-                status.rollback_if_not_exist |= self.doomed.contains(&status.lock_ts);
+                status.rollback_if_not_exist |= self.zero_ttl_txns.contains(&status.lock_ts);
             }
             Request::Rollback(_) if self.resolves_regions => {
                 request.context().request_source.clear()
             }
             Request::Resolve(resolve) => {
                 // A read needs no resolution now. A write would, so only the first is left out.
-                if self.committed.contains(&resolve.start_version) && self.reads_through {
-                    self.reads_through = false;
+                if self.committed_txns.contains(&resolve.start_version) && self.reads_through_locks
+                {
+                    self.reads_through_locks = false;
                     return false;
                 }
                 if self.resolves_regions {
@@ -131,10 +132,10 @@ impl Dialect {
         request.lock_ttl = self.ttl_ms.unwrap_or(request.lock_ttl);
         request.wait_timeout = self.wait_ms.map_or(request.wait_timeout, |wait| wait as i64);
         let own = &mut request.mutations[0];
-        if self.shared.as_ref() == Some(&own.key) {
+        if self.shared_lock_key.as_ref() == Some(&own.key) {
             own.op = Op::SharedPessimisticLock.into();
         }
-        let (own, others) = (own.clone(), std::mem::take(&mut self.also_lock));
+        let (own, others) = (own.clone(), std::mem::take(&mut self.extra_lock_keys));
         if self.retries_locks {
             request.wake_up_mode = PessimisticLockWakeUpMode::WakeUpModeNormal.into();
             // The client takes the last value for its own. If the keys are in several regions, it retries without them.
@@ -170,28 +171,28 @@ impl Dialect {
                 }
                 _ => {}
             }
-            if key == self.shared.as_ref() {
+            if key == self.shared_lock_key.as_ref() {
                 mutation.op = Op::SharedLock.into();
-            } else if key == self.held.as_ref() {
+            } else if key == self.lock_only_key.as_ref() {
                 mutation.op = Op::Lock.into();
             }
         }
     }
 
     /// Returns the event that a rewritten request counts as, if the form that it has got is rare.
-    pub(super) fn rare_form(&self, request: &Request) -> Option<&'static str> {
+    pub(super) fn coverage_event(&self, request: &Request) -> Option<&'static str> {
         let is_read = matches!(request, Request::BatchGet(_) | Request::Scan(_));
         match request {
-            Request::Status(status) if self.doomed.contains(&status.lock_ts) => {
+            Request::Status(status) if self.zero_ttl_txns.contains(&status.lock_ts) => {
                 Some("txn: lock without time to live checked")
             }
-            _ => (is_read && !self.committed.is_empty())
+            _ => (is_read && !self.committed_txns.is_empty())
                 .then_some("txn: read names a committed lock"),
         }
     }
 
     /// Learns from the response to a rewritten request, and gives it the form that the client expects.
-    pub(super) fn translate(&mut self, request: &Request, response: &mut Response) {
+    pub(super) fn rewrite_response(&mut self, request: &Request, response: &mut Response) {
         match (request, response) {
             (Request::Lock(request), Response::Lock(response))
                 if response.region_error.is_none() && response.errors.is_empty() =>
@@ -211,13 +212,14 @@ impl Dialect {
             }
             (_, Response::Prewrite(response)) if self.skips_constraints => {
                 let locks = response.errors.iter().flat_map(|error| &error.locked);
-                self.doomed.extend(locks.filter(|it| it.lock_ttl == 0).map(|it| it.lock_version));
+                self.zero_ttl_txns
+                    .extend(locks.filter(|it| it.lock_ttl == 0).map(|it| it.lock_version));
             }
             (Request::Status(request), Response::Status(response))
-                if self.reads_through
+                if self.reads_through_locks
                     && (1..=request.caller_start_ts).contains(&response.commit_version) =>
             {
-                self.committed.push(request.lock_ts);
+                self.committed_txns.push(request.lock_ts);
             }
             _ => {}
         }
@@ -225,13 +227,13 @@ impl Dialect {
 }
 
 /// Returns the Get that stands for a BatchGet of one key.
-pub(super) fn single_get(request: &BatchGetRequest) -> GetRequest {
+pub(super) fn to_get_request(request: &BatchGetRequest) -> GetRequest {
     let BatchGetRequest { context, keys, version, need_commit_ts } = request.clone();
     GetRequest { context, key: keys[0].clone(), version, need_commit_ts }
 }
 
 /// Returns the response of that BatchGet.
-pub(super) fn as_batch(key: Bytes, response: GetResponse) -> BatchGetResponse {
+pub(super) fn to_batch_get_response(key: Bytes, response: GetResponse) -> BatchGetResponse {
     let GetResponse { region_error, error, value, not_found, commit_ts, .. } = response;
     let is_found = !not_found && region_error.is_none() && error.is_none();
     let pairs = is_found.then(|| KvPair { key, value, commit_ts, ..Default::default() });
@@ -244,7 +246,7 @@ pub(super) fn as_batch(key: Bytes, response: GetResponse) -> BatchGetResponse {
 }
 
 /// Returns a flush that stands for a prewrite. The first generation has drafts, which no read may ever see.
-pub(super) fn flush(request: &PrewriteRequest, generation: u64) -> FlushRequest {
+pub(super) fn to_flush_request(request: &PrewriteRequest, generation: u64) -> FlushRequest {
     let mut mutations = request.mutations.clone();
     for mutation in mutations.iter_mut().filter(|it| generation == 1 && it.op() != Op::Lock) {
         (mutation.op, mutation.value) = (Op::Put.into(), format!("0 draft {:300}", "").into());

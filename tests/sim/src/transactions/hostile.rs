@@ -2,7 +2,7 @@
 //!
 //! 1. It locks, waits, commits and rolls back under the start timestamps of their latest transactions, with primary and
 //!    secondary keys that fit nothing. It resolves whole regions, and reads a little in the future.
-//! 2. The others have no limits. They read its keys now and then ([`visit`]), and so learn false outcomes.
+//! 2. The others have no limits. They read its keys now and then ([`maybe_read_key`]), and so learn false outcomes.
 //!
 //! **Invariant.** Outside its keys all other invariants hold, garbage collection ends, and no deadlock mixes its keys
 //! with others.
@@ -14,13 +14,13 @@ use skerry_proto::codec::encode_bytes;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::tikvpb::tikv_server::Tikv;
 use skerry_proto::types::Ts;
-use skerry_security::{LimitedClient, Peer, Scopes, SecurityConfig};
+use skerry_security::{KeyScopes, LimitedClient, Peer, SecurityConfig};
 use skerry_server::server::kv_service::KvService;
 use skerry_storage::mvcc::Key;
 
 use super::client::{App, Txn};
 use super::mailbox::{Effect, Slot};
-use super::server::{Message, context_of};
+use super::server::{Message, request_context};
 use crate::trace::MILLISECOND;
 
 const NAME: &str = "hostile";
@@ -29,10 +29,10 @@ const KEYS: [&str; 6] = ["a/h", "d/h", "h/h", "l/h", "p/h", "t/h"];
 /// The number of recent transactions whose start timestamps it uses.
 const VICTIMS: usize = 8;
 /// The attacks that run at the same time, and the requests of each.
-const ATTACKS: usize = 3;
-const REQUESTS: usize = 5;
+const CONCURRENT_ATTACKS: usize = 3;
+const REQUESTS_PER_ATTACK: usize = 5;
 /// The percentage of honest transactions that first read one of its keys.
-const VISITS: u64 = 40;
+const VISIT_PERCENT: u64 = 40;
 
 fn limits() -> Vec<LimitedClient> {
     let limit = |key: &str| LimitedClient {
@@ -44,8 +44,8 @@ fn limits() -> Vec<LimitedClient> {
     KEYS.map(limit).into()
 }
 
-pub(super) fn scopes() -> Scopes {
-    Scopes::of(&limits())
+pub(super) fn scopes() -> KeyScopes {
+    KeyScopes::new(&limits())
 }
 
 pub(super) fn owns(user: &[u8]) -> bool {
@@ -57,7 +57,7 @@ pub(crate) fn owns_key(key: &Key) -> bool {
 }
 
 /// Whether an honest request asks about the hostile client's keys, so that its response promises nothing.
-pub(super) fn is_subject_of(request: &Request) -> bool {
+pub(super) fn touches_hostile_keys(request: &Request) -> bool {
     match request {
         Request::BatchGet(request) => owns(&request.keys[0]),
         Request::Secondaries(request) => request.keys.iter().any(|key| owns(key)),
@@ -67,22 +67,23 @@ pub(super) fn is_subject_of(request: &Request) -> bool {
 }
 
 /// Step 2.
-pub(super) async fn visit(app: &mut App, txn: &Txn) {
-    if app.rng.percent(VISITS) && txn.get_unrecorded(&any_key(&mut app.rng)).await.is_ok() {
+pub(super) async fn maybe_read_key(app: &mut App, txn: &Txn) {
+    if app.rng.percent(VISIT_PERCENT) && txn.get_unrecorded(&random_key(&mut app.rng)).await.is_ok()
+    {
         app.link.count("hostile: key read by another client");
     }
 }
 
 /// The hostile client's main loop.
-pub(super) async fn live(mut app: App) {
-    let rngs = [(); ATTACKS].map(|()| Rng::for_purpose(app.rng.draw(), NAME));
+pub(super) async fn run(mut app: App) {
+    let rngs = [(); CONCURRENT_ATTACKS].map(|()| Rng::for_purpose(app.rng.next_u64(), NAME));
     let app = &app;
     let attacks = rngs.map(|mut rng| async move {
         loop {
-            app.link.outbox.pause(rng.between(MILLISECOND, 100 * MILLISECOND)).await;
-            if app.link.shared.is_busy.get() {
+            app.link.outbox.sleep(rng.between(MILLISECOND, 100 * MILLISECOND)).await;
+            if app.link.shared.has_active_clients.get() {
                 attack(app, &mut rng).await;
-                app.progress.ended.update(|ended| ended + 1);
+                app.progress.finished_txns.update(|ended| ended + 1);
             }
         }
     });
@@ -95,15 +96,16 @@ async fn attack(app: &App, rng: &mut Rng) {
     let victims = Vec::from_iter(
         link.shared.history.borrow().iter().rev().take(VICTIMS).map(|it| it.start_ts),
     );
-    let Some(start_ts) = rng.pick(&victims) else { return };
-    let keys = [any_key(rng), any_key(rng)];
-    for _ in 0..REQUESTS {
+    let Some(start_ts) = rng.choose(&victims) else { return };
+    let keys = [random_key(rng), random_key(rng)];
+    for _ in 0..REQUESTS_PER_ATTACK {
         let (key, slot) = (keys[rng.index(2)].clone(), Slot::new());
-        link.outbox.push(Effect::LookUp(encode_bytes(&key), slot.clone()));
+        link.outbox.push(Effect::LookUpRegion(encode_bytes(&key), slot.clone()));
         let Some((region, Some(leader))) = slot.take().await else { return };
         let primary = keys[usize::from(rng.percent(20))].clone();
-        let mut request = forge(rng, key, primary, start_ts.get(), link.outbox.stamp().await);
-        *request.context() = context_of(&region, leader);
+        let mut request =
+            forge_request(rng, key, primary, start_ts.get(), link.outbox.timestamp().await);
+        *request.context() = request_context(&region, leader);
         match link.outbox.send(Message::Hostile(request)).await {
             Ok(Response::Prewrite(it)) if it.region_error.is_none() && it.errors.is_empty() => {
                 link.count("hostile: lock forged")
@@ -122,10 +124,16 @@ async fn attack(app: &App, rng: &mut Rng) {
     }
 }
 
-fn forge(rng: &mut Rng, key: Bytes, primary_lock: Bytes, start_version: u64, now: Ts) -> Request {
+fn forge_request(
+    rng: &mut Rng,
+    key: Bytes,
+    primary_lock: Bytes,
+    start_version: u64,
+    now: Ts,
+) -> Request {
     let ahead = now.get() + Ts::compose(rng.below(950), 0).get();
-    let ts = rng.pick(&[0, start_version + 1, now.get(), ahead]).expect("there are several");
-    let lock_ttl = rng.pick(&[0, 100, 1_000]).expect("there are several");
+    let ts = rng.choose(&[0, start_version + 1, now.get(), ahead]).expect("there are several");
+    let lock_ttl = rng.choose(&[0, 100, 1_000]).expect("there are several");
     let mutations =
         |op: Op| vec![Mutation { op: op.into(), key: key.clone(), ..Default::default() }];
     match rng.below(10) {
@@ -136,7 +144,7 @@ fn forge(rng: &mut Rng, key: Bytes, primary_lock: Bytes, start_version: u64, now
             lock_ttl,
             min_commit_ts: ts,
             use_async_commit: rng.percent(30),
-            secondaries: vec![any_key(rng)],
+            secondaries: vec![random_key(rng)],
             ..Default::default()
         }),
         4 => Request::from(PessimisticLockRequest {
@@ -165,7 +173,7 @@ fn forge(rng: &mut Rng, key: Bytes, primary_lock: Bytes, start_version: u64, now
     }
 }
 
-fn any_key(rng: &mut Rng) -> Bytes {
+fn random_key(rng: &mut Rng) -> Bytes {
     KEYS[rng.index(KEYS.len())].into()
 }
 
@@ -177,7 +185,7 @@ pub(super) async fn serve(request: Request, service: &KvService) -> tonic::Resul
             match request {
                 $(Request::$name(request) => {
                     let mut request = tonic::Request::new(*request);
-                    request.extensions_mut().insert(Peer::named(NAME, &config).expect("it has a role"));
+                    request.extensions_mut().insert(Peer::from_name(NAME, &config).expect("it has a role"));
                     Ok(Response::$name(service.$method(request).await?.into_inner().into()))
                 })*
                 other => panic!("the hostile client sends no {}", other.name()),

@@ -61,16 +61,16 @@ pub(crate) struct Rpc {
 /// An action that a client asks the world to perform.
 pub(super) enum Effect {
     /// Sleep.
-    Pause(Moment, Slot<()>),
+    Sleep(Moment, Slot<()>),
     /// Get a timestamp.
-    Stamp(Slot<Ts>),
+    GetTimestamp(Slot<Ts>),
     /// Look up the region and leader of a key, encoded like a region boundary.
-    LookUp(Vec<u8>, Slot<Option<(Region, Option<Peer>)>>),
+    LookUpRegion(Vec<u8>, Slot<Option<(Region, Option<Peer>)>>),
     /// Keep versions from a timestamp on for some seconds. Yields whether they are kept, unless the scheduler is away.
-    Barrier(&'static str, Ts, i64, Slot<Option<bool>>),
+    SetBarrier(&'static str, Ts, i64, Slot<Option<bool>>),
     /// List the deletions in a range and above a timestamp, unless the scheduler is away.
     /// A slot would not do: a backup polls its pieces only when they are woken.
-    Deletions(RangeDeletion, oneshot::Sender<Option<Vec<RangeDeletion>>>),
+    ListDeletions(RangeDeletion, oneshot::Sender<Option<Vec<RangeDeletion>>>),
     /// Ask whether the cluster owns a backup location, unless the scheduler is away.
     CheckOwner(OwnerCheck, oneshot::Sender<Option<OwnerVerdict>>),
     /// Send a request.
@@ -95,16 +95,16 @@ impl Outbox {
     }
 
     /// Does nothing for a while.
-    pub(super) async fn pause(&self, span: Moment) {
+    pub(super) async fn sleep(&self, span: Moment) {
         let slot = Slot::new();
-        self.push(Effect::Pause(span, slot.clone()));
+        self.push(Effect::Sleep(span, slot.clone()));
         slot.take().await;
     }
 
     /// A new timestamp.
-    pub(super) async fn stamp(&self) -> Ts {
+    pub(super) async fn timestamp(&self) -> Ts {
         let slot = Slot::new();
-        self.push(Effect::Stamp(slot.clone()));
+        self.push(Effect::GetTimestamp(slot.clone()));
         slot.take().await
     }
 

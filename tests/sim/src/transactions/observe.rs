@@ -9,17 +9,17 @@ use skerry_proto::types::Ts;
 use skerry_storage::mvcc::Key;
 
 use super::server::{Message, Observation};
-use super::transport::Link;
+use super::transport::ClientLink;
 use super::{deletions, hostile, watches};
 
 /// Returns what a store's response promises, whether or not it will reach its client.
-pub(super) fn promises(request: &Request, response: &mut Response) -> Vec<Observation> {
-    if response.region_error().is_some() || hostile::is_subject_of(request) {
+pub(super) fn observations(request: &Request, response: &mut Response) -> Vec<Observation> {
+    if response.region_error().is_some() || hostile::touches_hostile_keys(request) {
         return Vec::new();
     }
     let (start_ts, commit_ts) = match (request, &*response) {
         (Request::BatchGet(request), Response::BatchGet(response)) => {
-            return reads(request, response);
+            return read_observations(request, response);
         }
         (Request::Prewrite(request), Response::Prewrite(it)) if it.one_pc_commit_ts != 0 => {
             (request.start_version, it.one_pc_commit_ts)
@@ -32,17 +32,21 @@ pub(super) fn promises(request: &Request, response: &mut Response) -> Vec<Observ
         }
         _ => return Vec::new(),
     };
-    vec![Observation::Ended(start_ts.into(), commit_ts.into())]
+    vec![Observation::TxnFinished(start_ts.into(), commit_ts.into())]
 }
 
-fn reads(request: &BatchGetRequest, response: &BatchGetResponse) -> Vec<Observation> {
+fn read_observations(request: &BatchGetRequest, response: &BatchGetResponse) -> Vec<Observation> {
     let is_blocked = response.pairs.iter().any(|pair| pair.error.is_some());
     if !request.need_commit_ts || response.error.is_some() || is_blocked {
         return Vec::new();
     }
     let read = |key: &bytes::Bytes| {
         let found = response.pairs.iter().find(|pair| pair.key == key);
-        Observation::Read(Key::of(key), request.version.into(), found.map(|it| it.commit_ts.into()))
+        Observation::Read(
+            Key::from_user_key(key),
+            request.version.into(),
+            found.map(|it| it.commit_ts.into()),
+        )
     };
     request.keys.iter().map(read).collect()
 }
@@ -56,7 +60,7 @@ fn has_ended(status: &CheckTxnStatusResponse) -> bool {
     status.error.is_none() && status.lock_info.is_none() && is_final
 }
 
-impl Link {
+impl ClientLink {
     /// Counts and checks a response that has reached the client.
     pub(super) fn inspect(&self, request: &Request, response: &mut Response) {
         if let Some(error) = response.region_error() {
@@ -69,7 +73,7 @@ impl Link {
             {
                 self.report_violation(format!("{request:?} fails: {}", error.message));
             }
-            return self.count(redirect(request, error));
+            return self.count(region_error_event(request, error));
         }
         match (request, &*response) {
             (Request::Lock(request), Response::Lock(response)) => {
@@ -99,23 +103,23 @@ impl Link {
                     (true, 0) => "txn: async commit found rolled back",
                     (true, _) => "txn: async commit found committed",
                 });
-                if self.shared.dead.borrow().contains(&request.start_version.into()) {
+                if self.shared.abandoned_txns.borrow().contains(&request.start_version.into()) {
                     self.count("txn: async commit of a dead client checked");
                 }
             }
             (Request::Resolve(request), Response::Resolve(it)) => {
                 let start_ts = Ts::from(request.start_version);
                 match &it.error {
-                    Some(error) if !self.may_be_forgotten(start_ts) => {
+                    Some(error) if !self.may_be_garbage_collected(start_ts) => {
                         self.report_violation(format!("{request:?} fails: {error:?}"));
                     }
-                    None if self.shared.dead.borrow().contains(&start_ts) => {
+                    None if self.shared.abandoned_txns.borrow().contains(&start_ts) => {
                         self.count("txn: lock of a dead client resolved");
                     }
                     _ => {}
                 }
             }
-            _ => watches::rare_paths(request, response).for_each(|path| self.count(path)),
+            _ => watches::coverage_events(request, response).for_each(|path| self.count(path)),
         }
     }
 
@@ -134,13 +138,13 @@ impl Link {
         let later = BatchRollbackRequest {
             context: request.context.clone(),
             keys: vec![request.primary_key.clone()],
-            start_version: self.outbox.stamp().await.get(),
+            start_version: self.outbox.timestamp().await.get(),
         };
         let _ = self.outbox.send(Message::Plain(later.into())).await;
         let again = CheckTxnStatusRequest { rollback_if_not_exist: false, ..request.clone() };
         if let Ok(Response::Status(status)) = self.outbox.send(Message::Plain(again.into())).await
             && status.error.is_some_and(|error| error.txn_not_found.is_some())
-            && !self.may_be_forgotten(request.lock_ts.into())
+            && !self.may_be_garbage_collected(request.lock_ts.into())
         {
             self.report_violation(format!("the rollback of {} is gone", Ts::from(request.lock_ts)));
         }
@@ -154,7 +158,7 @@ impl Link {
         let is_committed = entry.commit_ts.is_some() || entry.ended != u64::MAX;
         match &response.error {
             None => entry.commit_ts = Some(request.commit_version.into()),
-            Some(error) if is_committed && !self.may_be_forgotten(start_ts) => {
+            Some(error) if is_committed && !self.may_be_garbage_collected(start_ts) => {
                 self.report_violation(format!("{start_ts} is committed, but a key says {error:?}"));
             }
             Some(error) if error.commit_ts_expired.is_some() => {
@@ -184,7 +188,7 @@ impl Link {
     }
 
     /// Whether a transaction's records may have been collected, so that responses about it cannot be checked.
-    fn may_be_forgotten(&self, start_ts: Ts) -> bool {
+    fn may_be_garbage_collected(&self, start_ts: Ts) -> bool {
         start_ts <= self.shared.safe_point.get()
     }
 }
@@ -205,7 +209,7 @@ fn is_cycle_of(request: &PessimisticLockRequest, deadlock: &Deadlock) -> bool {
 }
 
 /// Names the event behind a region error.
-fn redirect(request: &Request, error: &errorpb::Error) -> &'static str {
+fn region_error_event(request: &Request, error: &errorpb::Error) -> &'static str {
     let is_committing = matches!(request, Request::Prewrite(_) | Request::Commit(_));
     match error {
         _ if error.not_leader.is_some() && is_committing => "txn: leader changed in mid-commit",

@@ -12,7 +12,7 @@ use skerry_proto::kvrpcpb::RawPutRequest;
 
 use super::client::App;
 use super::mailbox::{Effect, Slot};
-use super::server::{Message, context_of};
+use super::server::{Message, request_context};
 
 /// They are encoded like transactional keys, because a region may split at one.
 const KEYS: [&str; 6] = ["a/raw1", "a/raw2", "a/raw3", "m/raw", "z/raw1", "z/raw2"];
@@ -22,27 +22,29 @@ const WRITES_MAX: u64 = 8;
 /// Its value is its place among all writes.
 pub(super) struct RawWrite {
     key: Bytes,
-    began: u64,
+    started_at: u64,
     /// `u64::MAX` for never.
-    acknowledged: u64,
+    acknowledged_at: u64,
 }
 
 /// Sends a few puts, each once.
 pub(super) async fn write(app: &mut App) {
     let shared = app.link.shared.clone();
     for _ in 0..app.rng.between(1, WRITES_MAX) {
-        let (key, slot) =
-            (encode_bytes(app.rng.pick(&KEYS).expect("there are several").as_bytes()), Slot::new());
-        app.link.outbox.push(Effect::LookUp(key.clone(), slot.clone()));
+        let (key, slot) = (
+            encode_bytes(app.rng.choose(&KEYS).expect("there are several").as_bytes()),
+            Slot::new(),
+        );
+        app.link.outbox.push(Effect::LookUpRegion(key.clone(), slot.clone()));
         let Some((region, Some(leader))) = slot.take().await else { return };
         let (key, place) = (Bytes::from(key), shared.raw_writes.borrow().len());
         shared.raw_writes.borrow_mut().push(RawWrite {
             key: key.clone(),
-            began: shared.time.get(),
-            acknowledged: u64::MAX,
+            started_at: shared.time.get(),
+            acknowledged_at: u64::MAX,
         });
         let request = RawPutRequest {
-            context: Some(context_of(&region, leader)),
+            context: Some(request_context(&region, leader)),
             key,
             value: place.to_string().into(),
             ..Default::default()
@@ -51,28 +53,29 @@ pub(super) async fn write(app: &mut App) {
         if !matches!(response, Ok(Response::RawPut(it)) if *it == Default::default()) {
             return;
         }
-        shared.raw_writes.borrow_mut()[place].acknowledged = shared.time.get();
+        shared.raw_writes.borrow_mut()[place].acknowledged_at = shared.time.get();
     }
 }
 
 /// Returns the raw ones among a moment's pairs.
-pub(super) fn among(mut pairs: BTreeMap<Bytes, Bytes>) -> BTreeMap<Bytes, Bytes> {
-    pairs.retain(|key, _| has(key));
+pub(super) fn filter_raw(mut pairs: BTreeMap<Bytes, Bytes>) -> BTreeMap<Bytes, Bytes> {
+    pairs.retain(|key, _| is_raw_key(key));
     pairs
 }
 
-pub(super) fn has(key: &[u8]) -> bool {
+pub(super) fn is_raw_key(key: &[u8]) -> bool {
     KEYS.iter().any(|it| encode_bytes(it.as_bytes()) == key)
 }
 
-/// Checks the invariant for the raw pairs of a backup that `began` then.
+/// Checks the invariant for the raw pairs of a backup that `started_at` then.
 pub(super) fn check(app: &App, began: u64, pairs: &BTreeMap<Bytes, Bytes>) {
     let writes = app.link.shared.raw_writes.borrow();
-    let earliest = pairs.values().map(|value| writes[place_of(value)].began).fold(began, u64::max);
+    let earliest =
+        pairs.values().map(|value| writes[write_index(value)].started_at).fold(began, u64::max);
     check_acknowledged(app, earliest, pairs);
 }
 
-fn place_of(value: &Bytes) -> usize {
+fn write_index(value: &Bytes) -> usize {
     String::from_utf8_lossy(value).parse().expect("it is a place")
 }
 
@@ -80,10 +83,12 @@ fn place_of(value: &Bytes) -> usize {
 pub(super) fn check_acknowledged(app: &App, earliest: u64, pairs: &BTreeMap<Bytes, Bytes>) {
     let writes = app.link.shared.raw_writes.borrow();
     let is_missing = |write: &RawWrite| {
-        pairs.get(&write.key).is_none_or(|found| writes[place_of(found)].acknowledged < write.began)
+        pairs
+            .get(&write.key)
+            .is_none_or(|found| writes[write_index(found)].acknowledged_at < write.started_at)
     };
     if let Some(place) =
-        writes.iter().position(|write| write.acknowledged < earliest && is_missing(write))
+        writes.iter().position(|write| write.acknowledged_at < earliest && is_missing(write))
     {
         app.link.report_violation(format!("a backup lacks raw write {place}, and has {pairs:?}"));
     }

@@ -34,7 +34,7 @@ use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::region::KeyBounds;
 use skerry_proto::tikvpb::tikv_server::Tikv;
 use skerry_proto::types::{StoreId, Ts};
-use skerry_raftstore::engine::empty_ranges::ViewRanges;
+use skerry_raftstore::engine::empty_ranges::EmptyRangeView;
 use skerry_raftstore::engine::{
     ColumnFamily, Cursor, Engine, KeyRange, View, WriteBatch, cache_only,
 };
@@ -43,23 +43,23 @@ use skerry_raftstore::shared::local_reader::UnconfirmedView;
 use skerry_raftstore::store::Store;
 use skerry_server::server::kv_service::{KvService, StoreContext, Timer};
 use skerry_storage::gc::worker::{GcDeps, GcWorker};
-use skerry_storage::mvcc::{Key, Reader};
+use skerry_storage::mvcc::{Key, MvccReader};
 use skerry_storage::raw::{RawLimits, RawStore};
-use skerry_storage::storage::answer::Sender;
+use skerry_storage::storage::future::ResultSender;
 use skerry_storage::storage::{
-    Answer, ApiVersion, DiskSpace, Permit, Permits, ReadPool, RegionView, ReplicatedStorage,
-    RequestContext, Storage,
+    ApiVersion, DiskSpace, Permit, Permits, ReadPool, RegionView, ReplicatedStorage,
+    RequestContext, Storage, StorageFuture,
 };
 use skerry_storage::txn::commands::delete_range::DeletionLog;
-use skerry_storage::txn::lock_waits::Edge;
+use skerry_storage::txn::lock_waits::LockWaitEdge;
 use skerry_storage::txn::resolved::ResolvedTs;
-use skerry_storage::txn::{SafePoints, Timestamps, TxnLimits, TxnStore};
+use skerry_storage::txn::{SafePoints, TimestampSource, TxnLimits, TxnStore};
 use tokio::sync::oneshot;
 
-use super::deadlocks::{Deadlocks, Outgoing};
-use super::garbage::{Question, Questions};
+use super::deadlocks::{DeadlockState, DetectorOutput};
+use super::gc::{StatusQuery, StatusQueryQueue};
 use super::mailbox::{Delivery, Slot};
-use super::rounds::Rounds;
+use super::resolved_ts::ResolvedTsRounds;
 use super::{dialect, hostile, observe};
 use crate::Settings;
 use crate::trace::{MILLISECOND, Moment, SECOND};
@@ -71,13 +71,13 @@ const WRITES_MAX: usize = 8;
 pub(super) const VIEW_DELAY_MAX: Moment = 3 * MILLISECOND;
 
 /// The pause between two steps of garbage collection.
-const BREATH: Moment = MILLISECOND / 2;
+const GC_STEP_DELAY: Moment = MILLISECOND / 2;
 
 /// A task's future. It yields the closure that delivers its result.
 pub(super) type TaskFuture = Pin<Box<dyn Future<Output = Delivery>>>;
 
 /// Timers that the service has set, and that the world does not know yet.
-type Sleeps = Arc<Mutex<Vec<(Moment, oneshot::Sender<()>)>>>;
+type PendingTimers = Arc<Mutex<Vec<(Moment, oneshot::Sender<()>)>>>;
 
 /// A request to a store. The last two come from a [dialect](super::dialect).
 #[derive(Clone)]
@@ -111,7 +111,7 @@ impl Message {
     }
 
     /// How long it may wait for locks or changes, in addition to the usual timeouts.
-    pub(super) fn waits(&self) -> Moment {
+    pub(super) fn extra_timeout(&self) -> Moment {
         match self {
             Message::Plain(Request::Lock(request)) => request.wait_timeout as Moment * MILLISECOND,
             Message::Plain(Request::WatchRegions(it)) if it.wanted_ts == 0 => SECOND,
@@ -121,62 +121,62 @@ impl Message {
 }
 
 /// Addresses a request to a replica.
-pub(super) fn context_of(region: &Region, peer: Peer) -> kvrpcpb::Context {
+pub(super) fn request_context(region: &Region, peer: Peer) -> kvrpcpb::Context {
     let (region_id, region_epoch) = (region.id, region.region_epoch);
     kvrpcpb::Context { region_id, region_epoch, peer: Some(peer), ..Default::default() }
 }
 
 pub struct Server {
     service: KvService,
-    sleeps: Sleeps,
+    sleeps: PendingTimers,
     store: Arc<TxnStore>,
     storage: Arc<ReplicatedStorage>,
-    gate: Arc<Gate>,
-    stamps: Arc<Stamps>,
-    questions: Arc<Questions>,
-    reads: Arc<ReadPool>,
+    delayed_storage: Arc<DelayedStorage>,
+    timestamps: Arc<TimestampQueue>,
+    status_queries: Arc<StatusQueryQueue>,
+    read_pool: Arc<ReadPool>,
     /// Its part in finding deadlocks over several stores.
-    pub(super) deadlocks: Deadlocks,
-    pub(super) rounds: Rounds,
+    pub(super) deadlocks: DeadlockState,
+    pub(super) rounds: ResolvedTsRounds,
     /// The GC worker, the regions that this store leads, and whether a GC pass is running.
-    part: Rc<GcWorker>,
-    led: Arc<Mutex<Vec<Arc<Region>>>>,
-    is_working: Rc<Cell<bool>>,
+    gc_worker: Rc<GcWorker>,
+    led_regions: Arc<Mutex<Vec<Arc<Region>>>>,
+    is_gc_running: Rc<Cell<bool>>,
     tasks: BTreeMap<u64, Task>,
     /// Numbers the tasks; never used twice.
     next_task: u64,
-    side: Rc<RefCell<SideChannel>>,
+    side_channel: Rc<RefCell<SideChannel>>,
     /// The lock waits as of the last poll, by a number that is never used twice.
-    waits: BTreeMap<u64, Wait>,
+    lock_waits: BTreeMap<u64, LockWait>,
     next_wait: u64,
     /// Whether a poll is scheduled.
-    pub(super) is_due: bool,
-    /// No task runs until `hangs_until`, except that before `drowsy_until` only those that wait for a view are blocked.
+    pub(super) is_poll_scheduled: bool,
+    /// No task runs until `hangs_until`, except that before `delays_views_until` only those that wait for a view are blocked.
     pub(super) hangs_until: Moment,
-    pub(super) drowsy_until: Moment,
+    pub(super) delays_views_until: Moment,
 }
 
 struct Task {
-    going: TaskFuture,
-    woken: Arc<Woken>,
-    client: Client,
+    future: TaskFuture,
+    woken: Arc<WakeFlag>,
+    client: TaskOwner,
 }
 
 /// The number and life of the client that a task serves; `None` for internal tasks.
-pub(super) type Client = Option<(usize, u64)>;
+pub(super) type TaskOwner = Option<(usize, u64)>;
 
 /// The tasks' side channel to the world: timers and observations.
 #[derive(Default)]
 pub(super) struct SideChannel {
-    pub(super) pauses: Vec<(Moment, Slot<()>)>,
-    pub(super) observed: Vec<Observation>,
+    pub(super) timers: Vec<(Moment, Slot<()>)>,
+    pub(super) observations: Vec<Observation>,
     /// Whether this poll has delivered a view that a hang had held.
     hang_has_ended: bool,
 }
 
 /// A lock request that waits.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wait {
+pub struct LockWait {
     /// The transaction that waits.
     pub waiter: Ts,
     pub key: Key,
@@ -193,19 +193,19 @@ pub(super) enum Observation {
     /// That read was served by a follower alone.
     ReadAtFollower,
     /// A transaction's start and commit timestamps. The latter is 0 for a rollback.
-    Ended(Ts, Ts),
+    TxnFinished(Ts, Ts),
     /// A request began to wait for a lock.
-    Waits(Wait),
+    LockWait(LockWait),
 }
 
 /// The output of a poll.
-pub(super) struct Polled {
-    pub(super) ended: Vec<(Client, Delivery)>,
-    pub(super) pauses: Vec<(Moment, Slot<()>)>,
-    pub(super) observed: Vec<Observation>,
-    pub(super) stamps: Vec<StampRequest>,
-    pub(super) questions: Vec<Question>,
-    pub(super) outgoing: Outgoing,
+pub(super) struct PollOutput {
+    pub(super) finished: Vec<(TaskOwner, Delivery)>,
+    pub(super) timers: Vec<(Moment, Slot<()>)>,
+    pub(super) observations: Vec<Observation>,
+    pub(super) timestamp_requests: Vec<TimestampRequest>,
+    pub(super) status_queries: Vec<StatusQuery>,
+    pub(super) outgoing: DetectorOutput,
 }
 
 impl Server {
@@ -220,28 +220,35 @@ impl Server {
         let permits = Permits::new(WRITES_MAX, 1 << 20);
         let storage =
             ReplicatedStorage::new(id, store.handle().clone(), permits, DiskSpace::new(id));
-        let gate = Arc::new(Gate { inner: storage.clone(), held: Mutex::default() });
-        let stamps = Arc::new(Stamps { clock: clock.clone(), asked: Mutex::default() });
+        let delayed_storage =
+            Arc::new(DelayedStorage { inner: storage.clone(), held: Mutex::default() });
+        let timestamps =
+            Arc::new(TimestampQueue { clock: clock.clone(), pending: Mutex::default() });
         let limits =
             RawLimits { read_threads: 0, pending_reads_max: WRITES_MAX, ..RawLimits::default() };
-        let raw = RawStore::new(gate.clone(), ApiVersion::V1, clock.clone(), limits);
-        let reads = raw.read_pool().clone();
+        let raw = RawStore::new(delayed_storage.clone(), ApiVersion::V1, clock.clone(), limits);
+        let read_pool = raw.read_pool().clone();
         let limits = TxnLimits {
             key_bytes_max: 100,
-            reply_bytes_max: 1 << 20,
-            lock_wait: Duration::from_secs(60),
+            response_bytes_max: 1 << 20,
+            lock_wait_timeout: Duration::from_secs(60),
         };
-        let executor =
-            TxnStore::new(gate.clone(), ApiVersion::V1, limits, stamps.clone(), reads.clone());
+        let executor = TxnStore::new(
+            delayed_storage.clone(),
+            ApiVersion::V1,
+            limits,
+            timestamps.clone(),
+            read_pool.clone(),
+        );
         let scopes = if settings.hostile { hostile::scopes() } else { Default::default() };
-        let (deadlocks, reporter) = Deadlocks::new(clock.clone(), scopes.clone());
+        let (deadlocks, reporter) = DeadlockState::new(clock.clone(), scopes.clone());
         let executor = executor
             .with_safe_points(SafePoints::new(clock.clone()))
-            .with_resolved_ts(id, store.handle().stored())
-            .with_deletion_log(stamps.clone())
+            .with_resolved_ts(id, store.handle().stored_replicas())
+            .with_deletion_log(timestamps.clone())
             .with_deadlock_watcher(Arc::new(reporter));
-        let (store, questions) = (Arc::new(executor), Questions::new());
-        store.set_status_client(questions.clone());
+        let (store, status_queries) = (Arc::new(executor), StatusQueryQueue::new());
+        store.set_status_client(status_queries.clone());
         store.set_limited_clients(scopes);
         let led: Arc<Mutex<Vec<Arc<Region>>>> = Arc::default();
         let looked_at = led.clone();
@@ -249,33 +256,33 @@ impl Server {
             store_id: id,
             txn: store.clone(),
             led_regions: Box::new(move || looked_at.lock().expect("no holder panics").clone()),
-            client: questions.clone(),
+            client: status_queries.clone(),
             // No notification is needed: the store reports often.
             on_progress: Box::new(|| {}),
         });
-        let (service, sleeps) = service(id, raw, &store, engine, gate.clone());
+        let (service, sleeps) = build_service(id, raw, &store, engine, delayed_storage.clone());
         Server {
             service,
             sleeps,
             store,
             storage,
-            gate,
-            stamps,
-            questions,
-            reads,
+            delayed_storage,
+            timestamps,
+            status_queries,
+            read_pool,
             deadlocks,
-            rounds: Rounds::default(),
-            part: Rc::new(part),
-            led,
-            is_working: Rc::default(),
+            rounds: ResolvedTsRounds::default(),
+            gc_worker: Rc::new(part),
+            led_regions: led,
+            is_gc_running: Rc::default(),
             tasks: BTreeMap::new(),
             next_task: 0,
-            side: Rc::default(),
-            waits: BTreeMap::new(),
+            side_channel: Rc::default(),
+            lock_waits: BTreeMap::new(),
             next_wait: 0,
-            is_due: false,
+            is_poll_scheduled: false,
             hangs_until: 0,
-            drowsy_until: 0,
+            delays_views_until: 0,
         }
     }
 
@@ -284,7 +291,7 @@ impl Server {
         &self,
         message: Message,
     ) -> impl Future<Output = skerry_client::Result<Response>> + use<> {
-        let (service, side) = (self.service.clone(), self.side.clone());
+        let (service, side) = (self.service.clone(), self.side_channel.clone());
         let lost = |status: tonic::Status| skerry_client::Error::Unknown(status.to_string());
         async move {
             let (request, mut response) = match message {
@@ -293,9 +300,10 @@ impl Server {
                     return hostile::serve(request, &service).await.map_err(lost);
                 }
                 Message::Get(request) => {
-                    let get = tonic::Request::new(dialect::single_get(&request));
+                    let get = tonic::Request::new(dialect::to_get_request(&request));
                     let response = service.kv_get(get).await.map_err(lost)?.into_inner();
-                    let response = dialect::as_batch(request.keys[0].clone(), response);
+                    let response =
+                        dialect::to_batch_get_response(request.keys[0].clone(), response);
                     (Request::BatchGet(request), Response::BatchGet(response.into()))
                 }
                 Message::Flush(request) => {
@@ -306,7 +314,7 @@ impl Server {
                     return Ok(Response::Prewrite(response.into()));
                 }
             };
-            side.borrow_mut().observed.extend(observe::promises(&request, &mut response));
+            side.borrow_mut().observations.extend(observe::observations(&request, &mut response));
             Ok(response)
         }
     }
@@ -316,36 +324,36 @@ impl Server {
     }
 
     pub(super) fn resolved(&self) -> &ResolvedTs {
-        self.store.resolved().expect("it was made with them")
+        self.store.resolved_ts().expect("it was made with them")
     }
 
-    pub(super) fn side(&self) -> Rc<RefCell<SideChannel>> {
-        self.side.clone()
+    pub(super) fn side_channel(&self) -> Rc<RefCell<SideChannel>> {
+        self.side_channel.clone()
     }
 
-    pub(super) fn part(&self) -> &GcWorker {
-        &self.part
+    pub(super) fn gc_worker(&self) -> &GcWorker {
+        &self.gc_worker
     }
 
     /// Updates the regions that this store leads, and starts a GC pass unless one is running.
-    pub(super) fn work(&mut self, led: Vec<Arc<Region>>) {
-        *self.led.lock().expect("no holder panics") = led;
-        if self.is_working.replace(true) {
+    pub(super) fn start_gc_pass(&mut self, led: Vec<Arc<Region>>) {
+        *self.led_regions.lock().expect("no holder panics") = led;
+        if self.is_gc_running.replace(true) {
             return;
         }
         let (part, side, is_working) =
-            (self.part.clone(), self.side.clone(), self.is_working.clone());
+            (self.gc_worker.clone(), self.side_channel.clone(), self.is_gc_running.clone());
         let task = async move {
-            part.pass(|_| pause(&side, BREATH)).await;
+            part.run_pass(|_| sleep(&side, GC_STEP_DELAY)).await;
             is_working.set(false);
             Box::new(|| {}) as Delivery
         };
-        self.begin(None, Box::pin(task));
+        self.spawn(None, Box::pin(task));
     }
 
     /// Requests that were dropped without an answer.
     pub(super) fn unanswered(&self) -> u64 {
-        self.storage.unanswered()
+        self.storage.dropped_replies()
     }
 
     /// The highest read timestamp so far.
@@ -354,188 +362,206 @@ impl Server {
     }
 
     /// All lock requests that wait here, by their numbers.
-    pub(super) fn waits(&self) -> &BTreeMap<u64, Wait> {
-        &self.waits
+    pub(super) fn lock_waits(&self) -> &BTreeMap<u64, LockWait> {
+        &self.lock_waits
     }
 
     /// Brings `waits` up to date with the executor's queues. A wait keeps the holder with which it began. That may not
     /// be the present one: a delayed view can be from before a change of leader.
     fn track_waits(&mut self) {
-        let follows_hang = std::mem::take(&mut self.side.borrow_mut().hang_has_ended);
-        let mut edges = self.store.lock_waits();
+        let follows_hang = std::mem::take(&mut self.side_channel.borrow_mut().hang_has_ended);
+        let mut edges = self.store.wait_for_edges();
         edges.retain(|edge| !hostile::owns_key(&edge.key));
-        let is_same = |wait: &Wait, edge: &Edge| wait.waiter == edge.waiter && wait.key == edge.key;
-        self.waits.retain(|_, wait| edges.iter().any(|edge| is_same(wait, edge)));
+        let is_same = |wait: &LockWait, edge: &LockWaitEdge| {
+            wait.waiter == edge.waiter && wait.key == edge.key
+        };
+        self.lock_waits.retain(|_, wait| edges.iter().any(|edge| is_same(wait, edge)));
         for edge in edges {
-            if !self.waits.values().any(|wait| is_same(wait, &edge)) {
-                let wait =
-                    Wait { waiter: edge.waiter, key: edge.key, holder: edge.holder, follows_hang };
-                self.side.borrow_mut().observed.push(Observation::Waits(wait.clone()));
+            if !self.lock_waits.values().any(|wait| is_same(wait, &edge)) {
+                let wait = LockWait {
+                    waiter: edge.waiter,
+                    key: edge.key,
+                    holder: edge.holder,
+                    follows_hang,
+                };
+                self.side_channel
+                    .borrow_mut()
+                    .observations
+                    .push(Observation::LockWait(wait.clone()));
                 self.next_wait += 1;
-                self.waits.insert(self.next_wait, wait);
+                self.lock_waits.insert(self.next_wait, wait);
             }
         }
     }
 
     /// Spawns a task and returns its number.
-    pub(super) fn begin(&mut self, client: Client, going: TaskFuture) -> u64 {
+    pub(super) fn spawn(&mut self, client: TaskOwner, future: TaskFuture) -> u64 {
         self.next_task += 1;
-        let woken = Arc::new(Woken(AtomicBool::new(true)));
-        self.tasks.insert(self.next_task, Task { going, woken, client });
+        let woken = Arc::new(WakeFlag(AtomicBool::new(true)));
+        self.tasks.insert(self.next_task, Task { future, woken, client });
         self.next_task
     }
 
     /// Drops a task that has not ended by its deadline.
-    pub(super) fn abandon(&mut self, task: u64) {
+    pub(super) fn cancel(&mut self, task: u64) {
         self.tasks.remove(&task);
         self.track_waits();
     }
 
     /// Whether a poll has work to do.
-    pub(super) fn has_woken(&self) -> bool {
+    pub(super) fn has_runnable_tasks(&self) -> bool {
         let is_woken = |task: &Task| task.woken.0.load(Ordering::Relaxed);
-        !self.gate.lock().is_empty()
+        !self.delayed_storage.lock().is_empty()
             || self.deadlocks.has_messages()
             || self.tasks.values().any(is_woken)
     }
 
     /// Returns the earliest time at which tasks can run.
-    pub(super) fn stands_until(&self, now: Moment) -> Moment {
-        if now < self.drowsy_until { now } else { now.max(self.hangs_until) }
+    pub(super) fn blocked_until(&self, now: Moment) -> Moment {
+        if now < self.delays_views_until { now } else { now.max(self.hangs_until) }
     }
 
     /// Polls tasks until all are blocked. `gap` draws how long a view is delayed.
-    pub(super) fn poll(&mut self, mut gap: impl FnMut() -> Moment) -> Polled {
-        let mut ended = Vec::new();
+    pub(super) fn poll(&mut self, mut gap: impl FnMut() -> Moment) -> PollOutput {
+        let mut finished = Vec::new();
         loop {
-            let held = std::mem::take(&mut *self.gate.lock());
+            let held = std::mem::take(&mut *self.delayed_storage.lock());
             for (answer, reply) in held {
-                self.hold_back(answer, reply, gap());
+                self.delay_view(answer, reply, gap());
             }
             let sleeps = std::mem::take(&mut *self.sleeps.lock().expect("no holder panics"));
             for (span, sender) in sleeps {
-                let side = self.side.clone();
+                let side = self.side_channel.clone();
                 let task = async move {
-                    pause(&side, span).await;
+                    sleep(&side, span).await;
                     let _ = sender.send(());
                     Box::new(|| {}) as Delivery
                 };
-                self.begin(None, Box::pin(task));
+                self.spawn(None, Box::pin(task));
             }
             let woken = |task: &Task| task.woken.0.swap(false, Ordering::Relaxed);
             let numbers: Vec<u64> =
                 self.tasks.iter().filter(|(_, task)| woken(task)).map(|(id, _)| *id).collect();
-            if numbers.is_empty() && !self.reads.turn() {
+            if numbers.is_empty() && !self.read_pool.run_next_slice() {
                 break;
             }
             for number in numbers {
                 let Some(task) = self.tasks.get_mut(&number) else { continue };
                 let waker = Waker::from(task.woken.clone());
-                let poll = task.going.as_mut().poll(&mut Context::from_waker(&waker));
+                let poll = task.future.as_mut().poll(&mut Context::from_waker(&waker));
                 if let Poll::Ready(delivery) = poll {
-                    ended.extend(self.tasks.remove(&number).map(|task| (task.client, delivery)));
+                    finished.extend(self.tasks.remove(&number).map(|task| (task.client, delivery)));
                 }
             }
         }
         self.track_waits();
-        let (pauses, observed) = {
-            let mut side = self.side.borrow_mut();
-            (std::mem::take(&mut side.pauses), std::mem::take(&mut side.observed))
+        let (timers, observations) = {
+            let mut side = self.side_channel.borrow_mut();
+            (std::mem::take(&mut side.timers), std::mem::take(&mut side.observations))
         };
-        let stamps = std::mem::take(&mut *self.stamps.lock());
-        let (questions, outgoing) = (self.questions.take(), self.deadlocks.take());
-        Polled { ended, pauses, observed, stamps, questions, outgoing }
+        let timestamp_requests = std::mem::take(&mut *self.timestamps.lock());
+        let (status_queries, outgoing) =
+            (self.status_queries.take(), self.deadlocks.take_outgoing());
+        PollOutput { finished, timers, observations, timestamp_requests, status_queries, outgoing }
     }
 
     /// Fires a timer. Its task resumes at the next poll.
-    pub(super) fn fire(&mut self, timer: Slot<()>) {
+    pub(super) fn fire_timer(&mut self, timer: Slot<()>) {
         timer.fill(());
         // Slots have no wakers, so wake every task.
         self.tasks.values().for_each(|task| task.woken.0.store(true, Ordering::Relaxed));
     }
 
     /// Delivers a view after a delay of `gap`.
-    fn hold_back(&mut self, answer: Answer<RegionView>, reply: Sender<RegionView>, gap: Moment) {
-        let side = self.side.clone();
+    fn delay_view(
+        &mut self,
+        answer: StorageFuture<RegionView>,
+        reply: ResultSender<RegionView>,
+        gap: Moment,
+    ) {
+        let side = self.side_channel.clone();
         let task = async move {
             let mut view = answer.await;
             if let Ok(RegionView { view, .. }) = &mut view
                 && gap % 2 == 1
             {
-                *view =
-                    Arc::new(Cold { view: view.clone(), hits_left: AtomicU64::new(gap / 2 % 6) });
+                *view = Arc::new(ColdCacheView {
+                    view: view.clone(),
+                    hits_left: AtomicU64::new(gap / 2 % 6),
+                });
             }
             if gap > 0 {
-                pause(&side, gap).await;
+                sleep(&side, gap).await;
                 side.borrow_mut().hang_has_ended |= gap > VIEW_DELAY_MAX;
             }
             let _ = reply.send(view);
             Box::new(|| {}) as Delivery
         };
-        self.begin(None, Box::pin(task));
+        self.spawn(None, Box::pin(task));
     }
 }
 
 /// Creates the store's gRPC handlers, on simulated time.
-fn service(
+fn build_service(
     id: StoreId,
     raw: RawStore,
     txn: &Arc<TxnStore>,
     engine: Arc<dyn Engine>,
-    storage: Arc<Gate>,
-) -> (KvService, Sleeps) {
-    let sleeps = Sleeps::default();
+    storage: Arc<DelayedStorage>,
+) -> (KvService, PendingTimers) {
+    let sleeps = PendingTimers::default();
     let queue = sleeps.clone();
     let timer: Timer = Arc::new(move |time| {
         let (span, (sender, receiver)) = (time.as_micros() as Moment, oneshot::channel());
         // The world drops a task at its own deadline, so a later timer could never fire.
-        if span >= super::DEADLINE {
+        if span >= super::REQUEST_TIMEOUT {
             return Box::pin(std::future::pending());
         }
         queue.lock().expect("no holder panics").push((span, sender));
         Box::pin(async { receiver.await.expect("timers die only with their store") })
     });
-    let context = StoreContext { timer: Some(timer), ..StoreContext::bare(id, engine, storage) };
+    let context =
+        StoreContext { timer: Some(timer), ..StoreContext::standalone(id, engine, storage) };
     (KvService::new(Arc::new(raw), txn.clone(), context), sleeps)
 }
 
 /// Returns the transaction that holds the lock on a key.
-pub(super) fn holder_of(view: &dyn View, key: &Key) -> Option<Ts> {
-    Reader::new(view).locks(key).expect("memory is read").first().map(|lock| lock.start_ts)
+pub(super) fn lock_holder(view: &dyn View, key: &Key) -> Option<Ts> {
+    MvccReader::new(view).locks(key).expect("memory is read").first().map(|lock| lock.start_ts)
 }
 
 /// Does nothing for a while.
-async fn pause(side: &Rc<RefCell<SideChannel>>, span: Moment) {
+async fn sleep(side: &Rc<RefCell<SideChannel>>, span: Moment) {
     let slot = Slot::new();
-    side.borrow_mut().pauses.push((span, slot.clone()));
+    side.borrow_mut().timers.push((span, slot.clone()));
     slot.take().await;
 }
 
 /// A waker that marks its task as runnable.
-pub(crate) struct Woken(pub(crate) AtomicBool);
+pub(crate) struct WakeFlag(pub(crate) AtomicBool);
 
-impl Wake for Woken {
+impl Wake for WakeFlag {
     fn wake(self: Arc<Self>) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
 /// A view of which only the first few reads are cached, so that commands start over at any point.
-pub(crate) struct Cold {
+pub(crate) struct ColdCacheView {
     pub(crate) view: Arc<dyn View>,
     pub(crate) hits_left: AtomicU64,
 }
 
-impl Cold {
+impl ColdCacheView {
     fn read(&self) -> skerry_raftstore::Result<&dyn View> {
-        match cache_only::is_on() && self.hits_left.fetch_sub(1, Ordering::Relaxed) == 0 {
-            true => Err(cache_only::miss()),
+        match cache_only::is_enabled() && self.hits_left.fetch_sub(1, Ordering::Relaxed) == 0 {
+            true => Err(cache_only::record_miss()),
             false => Ok(&*self.view),
         }
     }
 }
 
-impl View for Cold {
+impl View for ColdCacheView {
     fn get(&self, family: ColumnFamily, key: &[u8]) -> skerry_raftstore::Result<Option<Bytes>> {
         self.read()?.get(family, key)
     }
@@ -548,33 +574,33 @@ impl View for Cold {
         self.read()?.cursor(family, range)
     }
 
-    fn empty_ranges(&self) -> Option<&ViewRanges> {
+    fn empty_ranges(&self) -> Option<&EmptyRangeView> {
         self.view.empty_ranges()
     }
 }
 
 /// A pending view and the reply to forward it to.
-type HeldView = (Answer<RegionView>, Sender<RegionView>);
+type HeldView = (StorageFuture<RegionView>, ResultSender<RegionView>);
 
 /// Storage whose views come a little after they were taken.
-struct Gate {
+struct DelayedStorage {
     inner: Arc<ReplicatedStorage>,
     held: Mutex<Vec<HeldView>>,
 }
 
-impl Gate {
+impl DelayedStorage {
     fn lock(&self) -> std::sync::MutexGuard<'_, Vec<HeldView>> {
         self.held.lock().expect("no holder panics")
     }
 }
 
-impl Storage for Gate {
+impl Storage for DelayedStorage {
     fn permits(&self) -> &Arc<Permits> {
         self.inner.permits()
     }
 
-    fn async_snapshot(&self, context: &RequestContext) -> Answer<RegionView> {
-        let (reply, answer) = Answer::channel();
+    fn async_snapshot(&self, context: &RequestContext) -> StorageFuture<RegionView> {
+        let (reply, answer) = StorageFuture::channel();
         self.lock().push((self.inner.async_snapshot(context), reply));
         answer
     }
@@ -584,7 +610,7 @@ impl Storage for Gate {
         context: &RequestContext,
         batch: WriteBatch,
         permit: Permit,
-    ) -> Answer<()> {
+    ) -> StorageFuture<()> {
         self.inner.async_write(context, batch, permit)
     }
 
@@ -592,8 +618,8 @@ impl Storage for Gate {
         self.inner.unconfirmed_views()
     }
 
-    fn changes(&self) -> Arc<ChangeLog> {
-        self.inner.changes()
+    fn change_log(&self) -> Arc<ChangeLog> {
+        self.inner.change_log()
     }
 
     fn regions(&self) -> Vec<Arc<Region>> {
@@ -601,30 +627,30 @@ impl Storage for Gate {
     }
 }
 
-pub(crate) enum StampRequest {
-    Plain(Sender<Ts>),
+pub(crate) enum TimestampRequest {
+    Plain(ResultSender<Ts>),
     /// Records a deletion under the timestamp.
-    Record(RangeDeletion, Sender<Ts>),
+    RecordDeletion(RangeDeletion, ResultSender<Ts>),
     /// Asks instead for the deletions after this one, and for the safe point.
-    List(RangeDeletion, Sender<(Vec<RangeDeletion>, Ts)>),
+    ListDeletions(RangeDeletion, ResultSender<(Vec<RangeDeletion>, Ts)>),
 }
 
 /// Timestamps that the executor has asked the scheduler for.
-struct Stamps {
+struct TimestampQueue {
     clock: Arc<dyn Clock>,
-    asked: Mutex<Vec<StampRequest>>,
+    pending: Mutex<Vec<TimestampRequest>>,
 }
 
-impl Stamps {
-    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<StampRequest>> {
-        self.asked.lock().expect("no holder panics")
+impl TimestampQueue {
+    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<TimestampRequest>> {
+        self.pending.lock().expect("no holder panics")
     }
 
-    fn ask<T: Send + Unpin + 'static>(
+    fn request<T: Send + Unpin + 'static>(
         &self,
-        request: impl FnOnce(Sender<T>) -> StampRequest,
+        request: impl FnOnce(ResultSender<T>) -> TimestampRequest,
     ) -> BoxFuture<'static, T> {
-        let (reply, answer) = Answer::channel();
+        let (reply, answer) = StorageFuture::channel();
         self.lock().push(request(reply));
         Box::pin(async {
             match answer.await {
@@ -635,9 +661,11 @@ impl Stamps {
     }
 }
 
-impl DeletionLog for Stamps {
+impl DeletionLog for TimestampQueue {
     fn record<'a>(&'a self, range: KeyBounds<'a>) -> BoxFuture<'a, skerry_storage::Result<Ts>> {
-        self.ask(|reply| StampRequest::Record(RangeDeletion::new(range, 0), reply)).map(Ok).boxed()
+        self.request(|reply| TimestampRequest::RecordDeletion(RangeDeletion::new(range, 0), reply))
+            .map(Ok)
+            .boxed()
     }
 
     fn list<'a>(
@@ -646,16 +674,16 @@ impl DeletionLog for Stamps {
         after: Ts,
     ) -> BoxFuture<'a, skerry_storage::Result<(Vec<RangeDeletion>, Ts)>> {
         let after = RangeDeletion::new(range, after.get());
-        self.ask(|reply| StampRequest::List(after, reply)).map(Ok).boxed()
+        self.request(|reply| TimestampRequest::ListDeletions(after, reply)).map(Ok).boxed()
     }
 }
 
-impl Timestamps for Stamps {
-    fn newest(&self) -> BoxFuture<'_, Ts> {
-        self.ask(StampRequest::Plain)
+impl TimestampSource for TimestampQueue {
+    fn fetch_ts(&self) -> BoxFuture<'_, Ts> {
+        self.request(TimestampRequest::Plain)
     }
 
-    fn passed(&self) -> Duration {
+    fn monotonic(&self) -> Duration {
         self.clock.monotonic()
     }
 }

@@ -16,11 +16,12 @@ use crate::world::World;
 impl World {
     pub(super) fn read_stale(&mut self, node: usize) {
         let (keys, store_id) = (self.txns().profile.keys(), self.nodes[node].id);
-        let keys: Vec<Key> = keys.iter().map(|key| Key::of(key)).collect();
+        let keys: Vec<Key> = keys.iter().map(|key| Key::from_user_key(key)).collect();
         let server = self.nodes[node].server.as_mut().expect("the caller has looked");
-        for status in self.invariants.shown(node) {
-            let ts = server.resolved().of_region(&status.region);
-            let context = RequestContext::inside(&status.region, store_id, ApiVersion::V1);
+        for status in self.invariants.statuses(node) {
+            let ts = server.resolved().for_region(&status.region);
+            let context =
+                RequestContext::for_local_leader(&status.region, store_id, ApiVersion::V1);
             let context = RequestContext { replica_read: true, stale_read: true, ..context };
             let is_inside = |key: &&Key| {
                 region_key(key.as_bytes()).is_some_and(|key| status.region.contains_key(key))
@@ -39,12 +40,12 @@ impl World {
 }
 
 fn begin_read(server: &mut Server, context: RequestContext, get: Get, is_leader: bool) {
-    let (store, side) = (server.store(), server.side());
+    let (store, side) = (server.store(), server.side_channel());
     let read = async move {
         match store.read(&context, get.clone()).await {
             Ok(gotten) => {
                 let found = gotten.version.map(|version| version.commit_ts);
-                let observed = &mut side.borrow_mut().observed;
+                let observed = &mut side.borrow_mut().observations;
                 observed.push(Observation::Read(get.key, get.rules.ts, found));
                 observed.extend((!is_leader).then_some(Observation::ReadAtFollower));
             }
@@ -54,5 +55,5 @@ fn begin_read(server: &mut Server, context: RequestContext, get: Get, is_leader:
         }
         Box::new(|| {}) as Delivery
     };
-    server.begin(None, Box::pin(read));
+    server.spawn(None, Box::pin(read));
 }

@@ -1,148 +1,177 @@
 //! Drives the executors of the simulated stores: delivers requests, polls tasks and forwards their output.
 
 use super::mailbox::{Delivery, Rpc};
-use super::server::{Observation, Polled, VIEW_DELAY_MAX};
-use super::{DEADLINE, TxnEvent};
-use crate::handling::ANSWERS_LOST;
-use crate::invariants::records::Records;
-use crate::invariants::{ANSWERED, Broken, hold};
+use super::server::{Observation, PollOutput, VIEW_DELAY_MAX};
+use super::{REQUEST_TIMEOUT, TxnEvent};
+use crate::invariants::records::TxnInvariants;
+use crate::invariants::{InvariantViolation, NO_DROPPED_REPLY, ensure};
+use crate::store_events::RESPONSE_LOSS_PER_MILLE;
 use crate::trace::MILLISECOND;
 use crate::world::World;
 
 impl World {
-    pub(super) fn arrive(
+    pub(super) fn deliver_txn_request(
         &mut self,
         client: usize,
-        life: u64,
+        incarnation: u64,
         mut rpc: Box<Rpc>,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), InvariantViolation> {
         let Some(node) = self.node_of(rpc.message.context().peer.unwrap_or_default().store_id)
         else {
             return Ok(());
         };
-        if let Some(until) = self.sleeps(node) {
-            self.plan_txn_event(until, TxnEvent::Arrive { client, life, rpc });
+        if let Some(until) = self.paused_until(node) {
+            self.schedule_txn_event(until, TxnEvent::Request { client, incarnation, rpc });
             return Ok(());
         }
-        self.trace.mix(self.now, 6, client as u64);
-        let node_life = self.nodes[node].life;
+        self.trace.hash_event(self.now, 6, client as u64);
+        let node_life = self.nodes[node].incarnation;
         let Some(server) = &mut self.nodes[node].server else { return Ok(()) };
         let Rpc { message, response } = *rpc;
-        let (waits, serving) = (message.waits(), server.serve(message));
+        let (waits, serving) = (message.extra_timeout(), server.serve(message));
         let going = async move {
             let served = serving.await;
             Box::new(move || response.fill(served)) as Delivery
         };
-        let task = server.begin(Some((client, life)), Box::pin(going));
-        let deadline = TxnEvent::Deadline { node, life: node_life, task };
-        self.plan_txn_event(self.now + DEADLINE + waits, deadline);
+        let task = server.spawn(Some((client, incarnation)), Box::pin(going));
+        let deadline = TxnEvent::Deadline { node, incarnation: node_life, task };
+        self.schedule_txn_event(self.now + REQUEST_TIMEOUT + waits, deadline);
         self.wake_executor(node);
         Ok(())
     }
 
     /// Schedules a poll if a task is runnable, and a round if one is due.
     pub(crate) fn wake_executor(&mut self, node: usize) {
-        self.plan_round_if_due(node);
-        let (now, life) = (self.now, self.nodes[node].life);
+        self.schedule_round_if_due(node);
+        let (now, incarnation) = (self.now, self.nodes[node].incarnation);
         let Some(server) = &mut self.nodes[node].server else { return };
-        if server.is_due || !server.has_woken() {
+        if server.is_poll_scheduled || !server.has_runnable_tasks() {
             return;
         }
-        server.is_due = true;
-        let at = server.stands_until(now) + self.rng.between(10, 200);
-        self.plan_txn_event(at, TxnEvent::Poll { node, life });
+        server.is_poll_scheduled = true;
+        let at = server.blocked_until(now) + self.rng.between(10, 200);
+        self.schedule_txn_event(at, TxnEvent::Poll { node, incarnation });
     }
 
-    pub(super) fn poll(&mut self, node: usize, life: u64) -> Result<(), Broken> {
-        let (sleeps, now) = (self.sleeps(node), self.now);
-        self.nodes[node].move_clock(now);
-        let Some(server) = self.server_of(node, life) else { return Ok(()) };
-        let stands = server.stands_until(now);
+    pub(super) fn poll_executor(
+        &mut self,
+        node: usize,
+        incarnation: u64,
+    ) -> Result<(), InvariantViolation> {
+        let (sleeps, now) = (self.paused_until(node), self.now);
+        self.nodes[node].advance_clock(now);
+        let Some(server) = self.txn_server(node, incarnation) else { return Ok(()) };
+        let stands = server.blocked_until(now);
         if let Some(until) = sleeps.or((stands > now).then_some(stands)) {
-            self.plan_txn_event(until, TxnEvent::Poll { node, life });
+            self.schedule_txn_event(until, TxnEvent::Poll { node, incarnation });
             return Ok(());
         }
-        server.is_due = false;
+        server.is_poll_scheduled = false;
         let server = self.nodes[node].server.as_mut().expect("looked at above");
         let txns = self.transactions.as_mut().expect("an executor is for transactions");
         let rng = &mut txns.rng;
-        let hangs = if now < server.drowsy_until { server.hangs_until - now } else { 0 };
+        let hangs = if now < server.delays_views_until { server.hangs_until - now } else { 0 };
         let polled = server.poll(|| match rng.below(10) {
             _ if hangs > 0 => hangs,
             0..6 => 0,
             6..9 => rng.below(300),
             _ => rng.below(VIEW_DELAY_MAX),
         });
-        self.carry_polled(node, life, polled)?;
-        self.after(node)
+        self.handle_poll_output(node, incarnation, polled)?;
+        self.after_store_event(node)
     }
 
-    fn carry_polled(&mut self, node: usize, life: u64, polled: Polled) -> Result<(), Broken> {
-        let Polled { ended, pauses, observed, stamps, questions, outgoing } = polled;
-        for (span, timer) in pauses {
-            self.plan_txn_event(self.now + span, TxnEvent::TimerFires { node, life, timer });
+    fn handle_poll_output(
+        &mut self,
+        node: usize,
+        incarnation: u64,
+        polled: PollOutput,
+    ) -> Result<(), InvariantViolation> {
+        let PollOutput {
+            finished,
+            timers,
+            observations,
+            timestamp_requests,
+            status_queries,
+            outgoing,
+        } = polled;
+        for (span, timer) in timers {
+            self.schedule_txn_event(
+                self.now + span,
+                TxnEvent::TimerFires { node, incarnation, timer },
+            );
         }
-        for request in stamps {
+        for request in timestamp_requests {
             self.trace.count("txn: fresh timestamp for a store");
             let at = self.now + self.rng.between(100, 5 * MILLISECOND);
-            self.plan_txn_event(at, TxnEvent::StampStore(request));
+            self.schedule_txn_event(at, TxnEvent::StoreTimestamp(request));
         }
-        for question in questions {
-            self.carry_question(question);
+        for question in status_queries {
+            self.route_status_query(question);
         }
-        for observation in observed {
+        for observation in observations {
             self.check_observation(node, observation)?;
         }
         let now = self.now;
-        self.txns().cycles.saw(&outgoing.edges, now);
-        self.note_waits(node);
-        self.send_outgoing(node, outgoing);
-        for (client, delivery) in ended {
-            let Some((client, life)) = client else {
+        self.txns().cycles.record_edges(&outgoing.edges, now);
+        self.record_lock_waits(node);
+        self.send_detector_output(node, outgoing);
+        for (client, delivery) in finished {
+            let Some((client, incarnation)) = client else {
                 delivery();
                 (0..self.nodes.len()).for_each(|node| self.wake_executor(node));
                 continue;
             };
-            self.trace.mix(self.now, 7, client as u64);
-            if self.rng.below(1_000) >= ANSWERS_LOST {
-                self.answer_client(client, life, delivery);
+            self.trace.hash_event(self.now, 7, client as u64);
+            if self.rng.below(1_000) >= RESPONSE_LOSS_PER_MILLE {
+                self.schedule_client_delivery(client, incarnation, delivery);
             }
         }
         let server = self.nodes[node].server.as_ref().expect("it was polled");
         let (unanswered, max_ts) = (server.unanswered(), server.max_ts());
-        hold(unanswered == 0, ANSWERED, || format!("{unanswered} requests of transactions"))?;
+        ensure(unanswered == 0, NO_DROPPED_REPLY, || {
+            format!("{unanswered} requests of transactions")
+        })?;
         let txns = self.txns();
-        txns.records.showed(node, life, max_ts)
+        txns.records.check_max_ts(node, incarnation, max_ts)
     }
 
-    fn check_observation(&mut self, node: usize, observation: Observation) -> Result<(), Broken> {
+    fn check_observation(
+        &mut self,
+        node: usize,
+        observation: Observation,
+    ) -> Result<(), InvariantViolation> {
         match observation {
-            Observation::Read(key, at, found) => self.txns().records.read(&key, at, found),
+            Observation::Read(key, at, found) => self.txns().records.check_read(&key, at, found),
             Observation::ReadAtFollower => {
                 self.trace.count("txn: stale read at a follower");
                 Ok(())
             }
-            Observation::Ended(start_ts, commit_ts) => {
-                self.txns().records.reported(start_ts, commit_ts)
+            Observation::TxnFinished(start_ts, commit_ts) => {
+                self.txns().records.check_reported_outcome(start_ts, commit_ts)
             }
-            Observation::Waits(wait) => {
+            Observation::LockWait(wait) => {
                 self.trace.count("txn: waited for a lock");
                 let server = self.nodes[node].server.as_ref().expect("it was polled");
                 let view = self.nodes[node].disk().engine().view();
-                let waits: Vec<_> = server.waits().values().cloned().collect();
-                Records::waits(|key| super::server::holder_of(&*view, key), &wait, &waits)
+                let waits: Vec<_> = server.lock_waits().values().cloned().collect();
+                TxnInvariants::check_no_wait_cycle(
+                    |key| super::server::lock_holder(&*view, key),
+                    &wait,
+                    &waits,
+                )
             }
         }
     }
 
     /// Checks a store's recent data engine writes against the invariants.
-    pub(crate) fn check_records(&mut self, node: usize) -> Result<(), Broken> {
+    pub(crate) fn check_records(&mut self, node: usize) -> Result<(), InvariantViolation> {
         let Some(transactions) = &mut self.transactions else { return Ok(()) };
         let disk = self.nodes[node].disk();
-        let written = disk.take_noted();
+        let written = disk.take_recorded();
         if written.is_empty() {
             return Ok(());
         }
-        transactions.records.written(&*disk.engine().view(), &written)
+        transactions.records.check_writes(&*disk.engine().view(), &written)
     }
 }

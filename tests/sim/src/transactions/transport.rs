@@ -23,18 +23,18 @@ use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::types::{StoreId, Ts};
 use tokio::sync::oneshot;
 
-use super::client::Shared;
+use super::client::SharedState;
 use super::dialect::{self, Dialect};
 use super::mailbox::{Effect, Outbox, Slot};
-use super::server::{Message, Woken};
+use super::server::{Message, WakeFlag};
 use crate::trace::Moment;
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
 
 /// The part of a transport that is not `Send`: a client's connection to the world.
-pub(super) struct Link {
+pub(super) struct ClientLink {
     pub(super) outbox: Outbox,
-    pub(super) shared: Rc<Shared>,
+    pub(super) shared: Rc<SharedState>,
     /// That of the running transaction.
     pub(super) dialect: RefCell<Dialect>,
 }
@@ -45,14 +45,14 @@ pub(super) struct SimTransport(Mutex<State>);
 #[derive(Default)]
 struct State {
     now: Moment,
-    jobs: Vec<Box<dyn FnOnce(Rc<Link>) -> Task + Send>>,
+    jobs: Vec<Box<dyn FnOnce(Rc<ClientLink>) -> Task + Send>>,
 }
 
 impl SimTransport {
     /// Runs `main` and the transport's jobs, forever.
-    pub(super) async fn drive(&self, main: Task, link: Rc<Link>) {
+    pub(super) async fn drive(&self, main: Task, link: Rc<ClientLink>) {
         let mut tasks = vec![main];
-        let woken = Arc::new(Woken(AtomicBool::new(false)));
+        let woken = Arc::new(WakeFlag(AtomicBool::new(false)));
         let waker = Waker::from(woken.clone());
         let poll_all = poll_fn(|_| {
             let context = &mut Context::from_waker(&waker);
@@ -71,10 +71,10 @@ impl SimTransport {
 
     fn run<T: Send + 'static>(
         &self,
-        job: impl AsyncFnOnce(&Link) -> T + Send + 'static,
+        job: impl AsyncFnOnce(&ClientLink) -> T + Send + 'static,
     ) -> BoxFuture<'static, T> {
         let (mut sender, receiver) = oneshot::channel();
-        let task = |link: Rc<Link>| -> Task {
+        let task = |link: Rc<ClientLink>| -> Task {
             Box::pin(async move {
                 // A job that the client has given up on must not change the dialect of a later transaction.
                 let output = match select(pin!(sender.closed()), pin!(job(&link))).await {
@@ -102,13 +102,13 @@ impl Transport for SimTransport {
         let boundary = boundary.to_vec();
         self.run(async move |link| {
             let slot = Slot::new();
-            link.outbox.push(Effect::LookUp(boundary, slot.clone()));
+            link.outbox.push(Effect::LookUpRegion(boundary, slot.clone()));
             slot.take().await.ok_or(Error::Busy("no region is known".to_string()))
         })
     }
 
     fn timestamp(&self) -> BoxFuture<'_, Result<Ts>> {
-        self.run(async |link| Ok(link.outbox.stamp().await))
+        self.run(async |link| Ok(link.outbox.timestamp().await))
     }
 
     fn now(&self) -> Duration {
@@ -116,7 +116,7 @@ impl Transport for SimTransport {
     }
 
     fn sleep(&self, time: Duration) -> BoxFuture<'_, ()> {
-        self.run(async move |link| link.outbox.pause(time.as_micros() as Moment).await)
+        self.run(async move |link| link.outbox.sleep(time.as_micros() as Moment).await)
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
@@ -124,24 +124,24 @@ impl Transport for SimTransport {
     }
 }
 
-impl Link {
+impl ClientLink {
     /// Sends a request in the dialect of the running transaction.
     async fn exchange(&self, mut request: Request) -> Result<Response> {
-        if !self.dialect.borrow_mut().rewrite(&mut request) {
+        if !self.dialect.borrow_mut().rewrite_request(&mut request) {
             return Ok(Response::Resolve(Box::default()));
         }
         self.count(request.name());
-        let rare_form = self.dialect.borrow().rare_form(&request);
+        let rare_form = self.dialect.borrow().coverage_event(&request);
         rare_form.into_iter().for_each(|event| self.count(event));
         if let Request::Prewrite(prewrite) = &request
             && prewrite.try_one_pc
         {
-            self.shared.one_phase.borrow_mut().insert(prewrite.start_version.into());
+            self.shared.one_phase_txns.borrow_mut().insert(prewrite.start_version.into());
         }
-        let Dialect { flushes, gets_singly, .. } = *self.dialect.borrow();
+        let Dialect { is_pipelined, uses_point_get, .. } = *self.dialect.borrow();
         let mut response = match &request {
-            Request::Prewrite(prewrite) if flushes => self.flush(prewrite).await?,
-            Request::BatchGet(get) if gets_singly && get.keys.len() == 1 => {
+            Request::Prewrite(prewrite) if is_pipelined => self.flush(prewrite).await?,
+            Request::BatchGet(get) if uses_point_get && get.keys.len() == 1 => {
                 self.outbox.send(Message::Get(get.clone())).await?
             }
             _ => self.outbox.send(Message::Plain(request.clone())).await?,
@@ -150,7 +150,7 @@ impl Link {
         if let (Request::Status(request), Response::Status(status)) = (&request, &response) {
             self.probe_rollback(request, status).await;
         }
-        self.dialect.borrow_mut().translate(&request, &mut response);
+        self.dialect.borrow_mut().rewrite_response(&request, &mut response);
         Ok(response)
     }
 
@@ -158,7 +158,7 @@ impl Link {
     async fn flush(&self, prewrite: &PrewriteRequest) -> Result<Response> {
         let repeats = splitmix64(prewrite.start_version).is_multiple_of(3);
         for generation in [1, 2].into_iter().chain(repeats.then_some(1)) {
-            let flush = Box::new(dialect::flush(prewrite, generation));
+            let flush = Box::new(dialect::to_flush_request(prewrite, generation));
             match self.outbox.send(Message::Flush(flush)).await? {
                 Response::Prewrite(it) if it.region_error.is_none() && it.errors.is_empty() => {}
                 refused => return Ok(refused),

@@ -31,24 +31,24 @@ use crate::clients::KEYS;
 use crate::trace::{MILLISECOND, Moment, SECOND};
 
 /// The initial balance of every account.
-pub(super) const BALANCE: u64 = 100;
+pub(super) const INITIAL_BALANCE: u64 = 100;
 
 /// Entries of the index.
-const ENTRIES: u64 = 2;
+const INDEX_ENTRIES: u64 = 2;
 
 /// The number of *strings*: keys reserved for knots and shared locks.
-const STRINGS: u64 = 3;
+const LOCK_KEYS: u64 = 3;
 
 /// The percentage of transactions that read at a future timestamp.
-const PROPHETS: u64 = 1;
+const FUTURE_READ_PERCENT: u64 = 1;
 
 /// The percentage of transactions that run exactly as the client ships, without a dialect.
-const NATIVE: u64 = 25;
+const NO_DIALECT_PERCENT: u64 = 25;
 
 /// The percentage of its transactions before which the client that makes backups makes one.
-const BACKUPS: u64 = 30;
+const BACKUP_PERCENT: u64 = 30;
 /// The same for a second client that records the log.
-const SECOND_RECORDER: u64 = 10;
+const SECOND_RECORDER_PERCENT: u64 = 10;
 
 /// The lock wait timeout of knots. Long enough that only deadlock detection breaks a cycle within a second.
 const LONG_WAIT_MS: (u64, u64) = (2_000, 3_900);
@@ -61,29 +61,29 @@ const EMPTY_KEY_SEEDS_FROM: u64 = 2_000_000;
 
 /// The keys and the workload mix of one run.
 #[derive(Clone, Debug)]
-pub(super) struct Profile {
+pub(super) struct WorkloadProfile {
     pub(super) accounts: Vec<Bytes>,
     pub(super) lists: Vec<Bytes>,
-    entries: Vec<Bytes>,
-    strings: Vec<Bytes>,
+    index_entries: Vec<Bytes>,
+    lock_keys: Vec<Bytes>,
     /// The percentage of transactions that are knots.
-    knotted: u64,
+    deadlock_percent: u64,
     /// The percentage of transactions that write an index entry.
-    indexed: u64,
+    index_percent: u64,
     /// The longest pause between two transactions.
     pause_max: Moment,
     /// The percentage of pessimistic transactions.
-    pessimistic: u64,
+    pessimistic_percent: u64,
     /// Whether the run uses pipelining, shared locks and stale reads.
-    pub(super) is_modern: bool,
+    pub(super) has_extended_features: bool,
 }
 
-impl Profile {
-    pub(super) fn of_seed(seed: u64) -> Profile {
+impl WorkloadProfile {
+    pub(super) fn from_seed(seed: u64) -> WorkloadProfile {
         let mut rng = Rng::for_purpose(seed, "errands");
         let accounts = rng.between(3, 6);
         let lists = rng.between(2, 8);
-        let all = accounts + lists + ENTRIES + STRINGS;
+        let all = accounts + lists + INDEX_ENTRIES + LOCK_KEYS;
         let step = KEYS / all;
         let mut keys: Vec<Bytes> =
             (0..all).map(|number| crate::clients::key(number * step)).collect();
@@ -92,146 +92,156 @@ impl Profile {
         }
         rng.shuffle(&mut keys);
         let mut lists = keys.split_off(accounts as usize);
-        let strings = lists.split_off(lists.len() - STRINGS as usize);
-        let entries = lists.split_off(lists.len() - ENTRIES as usize);
-        Profile {
+        let lock_keys = lists.split_off(lists.len() - LOCK_KEYS as usize);
+        let index_entries = lists.split_off(lists.len() - INDEX_ENTRIES as usize);
+        WorkloadProfile {
             accounts: keys,
             lists,
-            entries,
-            strings,
-            is_modern: seed.is_multiple_of(3),
-            knotted: rng.pick(&[3, 10, 30]).expect("there are several"),
-            indexed: rng.pick(&[5, 20, 50]).expect("there are several"),
-            pause_max: rng.pick(&[5, 40, 120]).expect("there are several") * MILLISECOND,
-            pessimistic: rng.pick(&[20, 50, 80]).expect("there are several"),
+            index_entries,
+            lock_keys,
+            has_extended_features: seed.is_multiple_of(3),
+            deadlock_percent: rng.choose(&[3, 10, 30]).expect("there are several"),
+            index_percent: rng.choose(&[5, 20, 50]).expect("there are several"),
+            pause_max: rng.choose(&[5, 40, 120]).expect("there are several") * MILLISECOND,
+            pessimistic_percent: rng.choose(&[20, 50, 80]).expect("there are several"),
         }
     }
 
     pub(super) fn keys(&self) -> Vec<Bytes> {
-        let all = self.accounts.iter().chain(&self.lists).chain(&self.entries);
-        all.chain(&self.strings).cloned().collect()
+        let all = self.accounts.iter().chain(&self.lists).chain(&self.index_entries);
+        all.chain(&self.lock_keys).cloned().collect()
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Workload {
-    Open,
+    OpenAccounts,
     Transfer,
     Audit,
     Scan,
     Append,
     BlindWrite,
-    Skew,
+    WriteSkew,
     Removal,
     Drain,
     Index,
-    Prophecy,
-    Knot,
-    Share,
+    FutureRead,
+    Deadlock,
+    SharedLock,
 }
 
 /// Returns the random number generator for one life of a client.
-pub(super) fn rng_of(seed: u64, number: usize, life: u64) -> Rng {
+pub(super) fn client_rng(seed: u64, number: usize, life: u64) -> Rng {
     Rng::for_purpose(splitmix64(seed ^ life << 32) ^ number as u64, "transactions")
 }
 
 /// A client's main loop: runs one transaction after another while the run is busy.
-pub(super) async fn live(mut app: App, profile: Profile, has_backups: bool, has_hostile: bool) {
+pub(super) async fn run_client(
+    mut app: App,
+    profile: WorkloadProfile,
+    has_backups: bool,
+    has_hostile: bool,
+) {
     let mut repeats_knot = false;
     loop {
-        app.link.outbox.pause(app.rng.between(MILLISECOND, profile.pause_max)).await;
-        if has_backups && app.link.shared.is_busy.get() {
-            let has_log = app.link.shared.log.borrow().is_on;
+        app.link.outbox.sleep(app.rng.between(MILLISECOND, profile.pause_max)).await;
+        if has_backups && app.link.shared.has_active_clients.get() {
+            let has_log = app.link.shared.backup_log.borrow().is_enabled;
             match app.number {
-                0 if app.rng.percent(BACKUPS) => super::backups::back_up(&mut app, &profile).await,
-                1 if app.link.shared.is_dangerous.get() => {
-                    super::deletions::write_and_delete(&mut app).await;
-                    super::deletions::delete_under_transaction(&mut app).await;
+                0 if app.rng.percent(BACKUP_PERCENT) => {
+                    super::backups::back_up(&mut app, &profile).await
                 }
-                2 | 3 if has_log && (app.number == 2 || app.rng.percent(SECOND_RECORDER)) => {
+                1 if app.link.shared.is_fault_phase.get() => {
+                    super::deletions::write_and_delete(&mut app).await;
+                    super::deletions::delete_during_transaction(&mut app).await;
+                }
+                2 | 3
+                    if has_log && (app.number == 2 || app.rng.percent(SECOND_RECORDER_PERCENT)) =>
+                {
                     super::backup_log::record_for_a_while(&mut app, &profile).await
                 }
                 2.. => super::raw_pairs::write(&mut app).await,
                 _ => {}
             }
         }
-        if !app.link.shared.is_busy.get() {
+        if !app.link.shared.has_active_clients.get() {
             continue;
         }
-        let workload = if repeats_knot { Workload::Knot } else { choose(&mut app.rng, &profile) };
+        let workload =
+            if repeats_knot { Workload::Deadlock } else { choose_workload(&mut app.rng, &profile) };
         let Ok(mut txn) = begin(&mut app, &profile, workload).await else { continue };
         if has_hostile {
-            super::hostile::visit(&mut app, &txn).await;
+            super::hostile::maybe_read_key(&mut app, &txn).await;
         }
-        let work = run(&mut app, &profile, workload, &mut txn).await;
-        let result = app.end(txn, work).await;
+        let work = run_workload(&mut app, &profile, workload, &mut txn).await;
+        let result = app.finish(txn, work).await;
         // Retry a refused knot, such as a deadlock victim.
-        repeats_knot = workload == Workload::Knot
+        repeats_knot = workload == Workload::Deadlock
             && matches!(result, Err(Error::Conflict(_) | Error::TooOld(_)));
     }
 }
 
 /// The last client: resolves all leftover locks by locking each key itself, and then reads everything.
-pub(super) async fn close(mut app: App, profile: Profile) {
+pub(super) async fn run_final_client(mut app: App, profile: WorkloadProfile) {
     for key in profile.keys() {
-        while !attempt(&mut app, async |txn| txn.lock(&key).await.map(drop)).await {}
+        while !try_transaction(&mut app, async |txn| txn.lock(&key).await.map(drop)).await {}
     }
-    while !attempt(&mut app, async |txn| txn.scan(&profile.keys(), false).await).await {}
-    app.progress.closings.update(|count| count + 1);
+    while !try_transaction(&mut app, async |txn| txn.scan(&profile.keys(), false).await).await {}
+    app.progress.final_reads.update(|count| count + 1);
 }
 
 /// Runs a transaction without a dialect. Returns whether it succeeded.
-async fn attempt(app: &mut App, work: impl AsyncFnOnce(&mut Txn) -> Result<()>) -> bool {
+async fn try_transaction(app: &mut App, work: impl AsyncFnOnce(&mut Txn) -> Result<()>) -> bool {
     let Ok(mut txn) = app.begin(Options::default(), Dialect::default()).await else { return false };
     let work = work(&mut txn).await;
-    app.end(txn, work).await.is_ok()
+    app.finish(txn, work).await.is_ok()
 }
 
-fn choose(rng: &mut Rng, profile: &Profile) -> Workload {
+fn choose_workload(rng: &mut Rng, profile: &WorkloadProfile) -> Workload {
     match rng.below(100) {
-        _ if rng.percent(profile.knotted) => Workload::Knot,
-        _ if profile.is_modern && rng.percent(25) => Workload::Share,
-        _ if rng.percent(profile.indexed) => Workload::Index,
-        _ if rng.percent(PROPHETS) => Workload::Prophecy,
+        _ if rng.percent(profile.deadlock_percent) => Workload::Deadlock,
+        _ if profile.has_extended_features && rng.percent(25) => Workload::SharedLock,
+        _ if rng.percent(profile.index_percent) => Workload::Index,
+        _ if rng.percent(FUTURE_READ_PERCENT) => Workload::FutureRead,
         // Some client has to open the bank; trying again does no harm.
-        0..5 => Workload::Open,
+        0..5 => Workload::OpenAccounts,
         5..35 => Workload::Transfer,
         35..46 => Workload::Audit,
         46..50 => Workload::Scan,
         50..65 => Workload::Append,
         65..85 => Workload::BlindWrite,
-        85..95 => Workload::Skew,
+        85..95 => Workload::WriteSkew,
         95..98 => Workload::Removal,
         _ => Workload::Drain,
     }
 }
 
 /// Begins a transaction with random options and a random dialect.
-async fn begin(app: &mut App, profile: &Profile, workload: Workload) -> Result<Txn> {
+async fn begin(app: &mut App, profile: &WorkloadProfile, workload: Workload) -> Result<Txn> {
     let rng = &mut app.rng;
-    let is_pessimistic =
-        matches!(workload, Workload::Knot | Workload::Share) || rng.percent(profile.pessimistic);
+    let is_pessimistic = matches!(workload, Workload::Deadlock | Workload::SharedLock)
+        || rng.percent(profile.pessimistic_percent);
     let modes = [CommitMode::TwoPhase, CommitMode::OnePhase, CommitMode::Async];
     let mut options = Options {
-        commit: rng.pick(&modes).expect("there are several"),
+        commit: rng.choose(&modes).expect("there are several"),
         timeout: Duration::from_secs(5),
         ..Options::default()
     };
     let mut dialect = Dialect::default();
-    if !rng.percent(NATIVE) {
+    if !rng.percent(NO_DIALECT_PERCENT) {
         dialect = Dialect::random(rng);
         // Without a new timestamp before the prewrite, only the stores keep a commit above earlier reads.
         options.causal_consistency = true;
-        dialect.flushes = profile.is_modern && !is_pessimistic && rng.percent(50);
+        dialect.is_pipelined = profile.has_extended_features && !is_pessimistic && rng.percent(50);
     }
-    if dialect.flushes {
+    if dialect.is_pipelined {
         options.commit = CommitMode::TwoPhase;
     }
-    if workload == Workload::Knot {
+    if workload == Workload::Deadlock {
         dialect.wait_ms = Some(rng.between(LONG_WAIT_MS.0, LONG_WAIT_MS.1));
     } else if rng.percent(30) {
         // Short timeouts make the client give up while its requests are still on their way.
-        options.timeout = Duration::from_millis(rng.pick(&[150, 800]).expect("there are two"));
+        options.timeout = Duration::from_millis(rng.choose(&[150, 800]).expect("there are two"));
         options.attempt_timeout = Duration::from_millis(rng.between(100, 1_500));
     }
     let mut txn = app.begin(options, dialect).await?;
@@ -241,38 +251,43 @@ async fn begin(app: &mut App, profile: &Profile, workload: Workload) -> Result<T
     Ok(txn)
 }
 
-async fn run(app: &mut App, profile: &Profile, workload: Workload, txn: &mut Txn) -> Result<()> {
+async fn run_workload(
+    app: &mut App,
+    profile: &WorkloadProfile,
+    workload: Workload,
+    txn: &mut Txn,
+) -> Result<()> {
     match workload {
         Workload::Audit => return audit(app, profile, txn).await,
         Workload::Scan => return txn.scan(&profile.keys(), app.rng.percent(50)).await,
         Workload::Drain => return drain(app, profile, txn).await,
-        Workload::Prophecy => return prophesy(app, profile, txn).await,
-        Workload::Open => open(app, profile, txn).await?,
+        Workload::FutureRead => return read_in_future(app, profile, txn).await,
+        Workload::OpenAccounts => open_accounts(app, profile, txn).await?,
         Workload::Transfer => transfer(app, profile, txn).await?,
         Workload::Append => append(app, profile, txn).await?,
         Workload::BlindWrite => {
-            let keys = app.some(&profile.lists, 3);
+            let keys = app.pick_keys(&profile.lists, 3);
             if txn.is_pessimistic {
                 // The others are written without a lock, as entries of an index are.
                 txn.lock(&keys[0]).await?;
             }
-            keys.iter().for_each(|key| txn.put(key, app.value("")));
+            keys.iter().for_each(|key| txn.put(key, app.unique_value("")));
         }
-        Workload::Skew => skew(app, profile, txn).await?,
+        Workload::WriteSkew => write_skew(app, profile, txn).await?,
         Workload::Removal => {
-            let keys = app.some(&profile.lists, 1);
-            if app.see(txn, &keys).await?[0].is_some() {
+            let keys = app.pick_keys(&profile.lists, 1);
+            if app.read_for_write(txn, &keys).await?[0].is_some() {
                 txn.delete(&keys[0]);
             }
         }
-        Workload::Index => index(app, profile, txn).await?,
-        Workload::Knot => knot(app, profile, txn).await?,
-        Workload::Share => share(app, profile, txn).await?,
+        Workload::Index => write_with_index(app, profile, txn).await?,
+        Workload::Deadlock => provoke_deadlock(app, profile, txn).await?,
+        Workload::SharedLock => write_with_shared_lock(app, profile, txn).await?,
     }
     if app.rng.percent(10) {
         // Now and then long enough for a heartbeat.
         let span_max = if app.rng.percent(20) { 2 * SECOND } else { SECOND / 2 };
-        app.pause(span_max).await;
+        app.sleep_up_to(span_max).await;
     }
     if app.rng.percent(40) {
         app.begin_statement().await;
@@ -280,39 +295,40 @@ async fn run(app: &mut App, profile: &Profile, workload: Workload, txn: &mut Txn
     Ok(())
 }
 
-async fn open(app: &mut App, profile: &Profile, txn: &mut Txn) -> Result<()> {
-    if app.see(txn, &profile.accounts).await?.iter().all(Option::is_none) {
-        profile.accounts.iter().for_each(|key| txn.put(key, app.balance(BALANCE)));
+async fn open_accounts(app: &mut App, profile: &WorkloadProfile, txn: &mut Txn) -> Result<()> {
+    if app.read_for_write(txn, &profile.accounts).await?.iter().all(Option::is_none) {
+        profile.accounts.iter().for_each(|key| txn.put(key, app.encode_balance(INITIAL_BALANCE)));
     }
     Ok(())
 }
 
-async fn transfer(app: &mut App, profile: &Profile, txn: &mut Txn) -> Result<()> {
+async fn transfer(app: &mut App, profile: &WorkloadProfile, txn: &mut Txn) -> Result<()> {
     let keys = app.shuffled(&profile.accounts, 2);
-    let found = app.see(txn, &keys).await?;
+    let found = app.read_for_write(txn, &keys).await?;
     let [Some(from), Some(to)] = &found[..] else { return Ok(()) };
-    let (from, to) = (amount(from), amount(to));
+    let (from, to) = (decode_balance(from), decode_balance(to));
     let moved = app.rng.below(20).min(from);
-    txn.put(&keys[0], app.balance(from - moved));
-    txn.put(&keys[1], app.balance(to + moved));
+    txn.put(&keys[0], app.encode_balance(from - moved));
+    txn.put(&keys[1], app.encode_balance(to + moved));
     Ok(())
 }
 
 /// Checks that the total of all accounts has not changed since the bank opened.
-async fn audit(app: &mut App, profile: &Profile, txn: &Txn) -> Result<()> {
+async fn audit(app: &mut App, profile: &WorkloadProfile, txn: &Txn) -> Result<()> {
     let keys = app.shuffled(&profile.accounts, usize::MAX);
     let mut found = Vec::new();
     for key in &keys {
         found.extend(txn.get(key).await?);
     }
-    let (open, total) = (found.len(), found.iter().map(|value| amount(value)).sum::<u64>());
-    if (open, total) != (0, 0) && (open, total) != (keys.len(), BALANCE * keys.len() as u64) {
+    let (open, total) = (found.len(), found.iter().map(|value| decode_balance(value)).sum::<u64>());
+    if (open, total) != (0, 0) && (open, total) != (keys.len(), INITIAL_BALANCE * keys.len() as u64)
+    {
         let start_ts = txn.start_ts();
         app.link
             .report_violation(format!("at {start_ts} {open} accounts of {keys:?} have {total}"));
     }
     if app.rng.percent(40) {
-        app.pause(3 * SECOND).await;
+        app.sleep_up_to(3 * SECOND).await;
         txn.get(&keys[0]).await?;
         app.link.count("txn: snapshot read again later");
     }
@@ -320,24 +336,24 @@ async fn audit(app: &mut App, profile: &Profile, txn: &Txn) -> Result<()> {
 }
 
 /// Empties the lists as a queue's consumer would. Its scans teach the stores to skip them, which `old` must not do.
-async fn drain(app: &mut App, profile: &Profile, old: &Txn) -> Result<()> {
+async fn drain(app: &mut App, profile: &WorkloadProfile, old: &Txn) -> Result<()> {
     let (keys, reverse) = (profile.keys(), app.rng.percent(50));
     let remove = async |txn: &mut Txn| {
         profile.lists.iter().for_each(|key| txn.delete(key));
         Ok(())
     };
-    if attempt(app, remove).await {
+    if try_transaction(app, remove).await {
         for _ in 0..2 {
-            attempt(app, async |txn| txn.scan(&keys, reverse).await).await;
+            try_transaction(app, async |txn| txn.scan(&keys, reverse).await).await;
         }
     }
     old.scan(&keys, app.rng.percent(50)).await
 }
 
 /// Reads at a future timestamp. If a store allowed it, later commits would fall below that read, or be invisible.
-async fn prophesy(app: &mut App, profile: &Profile, txn: &Txn) -> Result<()> {
+async fn read_in_future(app: &mut App, profile: &WorkloadProfile, txn: &Txn) -> Result<()> {
     app.link.dialect.borrow_mut().reads_ahead_ms = app.rng.between(60_000, 600_000);
-    match txn.get_unrecorded(&app.some(&profile.lists, 1)[0]).await {
+    match txn.get_unrecorded(&app.pick_keys(&profile.lists, 1)[0]).await {
         Err(Error::Invalid(reason)) if reason.contains("has not issued") => {
             app.link.count("txn: read at a future timestamp refused");
             Ok(())
@@ -346,70 +362,74 @@ async fn prophesy(app: &mut App, profile: &Profile, txn: &Txn) -> Result<()> {
     }
 }
 
-async fn append(app: &mut App, profile: &Profile, txn: &mut Txn) -> Result<()> {
-    let keys = app.some(&profile.lists, 2);
-    let found = app.see(txn, &keys).await?;
+async fn append(app: &mut App, profile: &WorkloadProfile, txn: &mut Txn) -> Result<()> {
+    let keys = app.pick_keys(&profile.lists, 2);
+    let found = app.read_for_write(txn, &keys).await?;
     for (key, before) in keys.iter().zip(found) {
         let before = before.filter(|before| before.len() < LIST_BYTES_MAX).unwrap_or_default();
-        txn.put(key, app.value(std::str::from_utf8(&before).expect("clients write text")));
+        txn.put(key, app.unique_value(std::str::from_utf8(&before).expect("clients write text")));
     }
     // A statement may write keys that it has not locked.
     if txn.is_pessimistic && app.rng.percent(40) {
-        txn.put(&app.some(&profile.lists, 1)[0], app.value(""));
+        txn.put(&app.pick_keys(&profile.lists, 1)[0], app.unique_value(""));
     }
     Ok(())
 }
 
-async fn skew(app: &mut App, profile: &Profile, txn: &mut Txn) -> Result<()> {
+async fn write_skew(app: &mut App, profile: &WorkloadProfile, txn: &mut Txn) -> Result<()> {
     let keys = app.shuffled(&profile.lists, 2);
     for key in &keys {
         txn.get(key).await?;
     }
     if app.rng.percent(50) {
-        txn.hold(&keys[1]);
+        txn.lock_on_commit(&keys[1]);
     }
-    txn.put(&keys[0], app.value(""));
+    txn.put(&keys[0], app.unique_value(""));
     Ok(())
 }
 
 /// Writes a contended row and an index entry for it. The entry is written as of now, without a lock of its own.
-async fn index(app: &mut App, profile: &Profile, txn: &mut Txn) -> Result<()> {
+async fn write_with_index(app: &mut App, profile: &WorkloadProfile, txn: &mut Txn) -> Result<()> {
     let row = &profile.lists[..1];
-    app.see(txn, row).await?;
+    app.read_for_write(txn, row).await?;
     if app.rng.percent(50) {
-        app.pause(SECOND / 2).await;
+        app.sleep_up_to(SECOND / 2).await;
     }
     app.begin_statement().await;
-    txn.put(&row[0], app.value(""));
-    txn.put(&app.some(&profile.entries, 1)[0], app.value(""));
+    txn.put(&row[0], app.unique_value(""));
+    txn.put(&app.pick_keys(&profile.index_entries, 1)[0], app.unique_value(""));
     Ok(())
 }
 
 /// Slowly locks keys of several regions in random order, so that clients deadlock.
-async fn knot(app: &mut App, profile: &Profile, txn: &mut Txn) -> Result<()> {
-    let count = app.rng.between(2, STRINGS) as usize;
-    for key in app.shuffled(&profile.strings, count) {
+async fn provoke_deadlock(app: &mut App, profile: &WorkloadProfile, txn: &mut Txn) -> Result<()> {
+    let count = app.rng.between(2, LOCK_KEYS) as usize;
+    for key in app.shuffled(&profile.lock_keys, count) {
         txn.lock(&key).await?;
-        app.pause(300 * MILLISECOND).await;
-        txn.put(&key, app.value(""));
+        app.sleep_up_to(300 * MILLISECOND).await;
+        txn.put(&key, app.unique_value(""));
     }
     Ok(())
 }
 
 /// Writes a list while holding a shared lock on a string, as a foreign key check does.
-async fn share(app: &mut App, profile: &Profile, txn: &mut Txn) -> Result<()> {
-    let (row, parent) = (app.some(&profile.lists, 1).remove(0), &profile.strings[0]);
-    app.link.dialect.borrow_mut().shared = Some(parent.clone());
+async fn write_with_shared_lock(
+    app: &mut App,
+    profile: &WorkloadProfile,
+    txn: &mut Txn,
+) -> Result<()> {
+    let (row, parent) = (app.pick_keys(&profile.lists, 1).remove(0), &profile.lock_keys[0]);
+    app.link.dialect.borrow_mut().shared_lock_key = Some(parent.clone());
     txn.lock(&row).await?;
     txn.lock(parent).await?;
-    app.pause(200 * MILLISECOND).await;
-    txn.put(&row, app.value(""));
+    app.sleep_up_to(200 * MILLISECOND).await;
+    txn.put(&row, app.unique_value(""));
     Ok(())
 }
 
 impl App {
     /// Returns one to `most` of the keys.
-    fn some(&mut self, keys: &[Bytes], most: u64) -> Vec<Bytes> {
+    fn pick_keys(&mut self, keys: &[Bytes], most: u64) -> Vec<Bytes> {
         let count = self.rng.between(1, most) as usize;
         self.shuffled(keys, count)
     }
@@ -424,9 +444,13 @@ impl App {
 
     /// Returns the values of keys that are about to be written. An optimistic transaction reads them; a pessimistic one
     /// locks them, sometimes all in its first request.
-    async fn see(&mut self, txn: &mut Txn, keys: &[Bytes]) -> Result<Vec<Option<Bytes>>> {
+    async fn read_for_write(
+        &mut self,
+        txn: &mut Txn,
+        keys: &[Bytes],
+    ) -> Result<Vec<Option<Bytes>>> {
         if txn.is_pessimistic && self.rng.percent(30) {
-            self.link.dialect.borrow_mut().also_lock = keys[1..].to_vec();
+            self.link.dialect.borrow_mut().extra_lock_keys = keys[1..].to_vec();
         }
         let mut found = Vec::new();
         for key in keys {
@@ -446,30 +470,30 @@ impl App {
             dialect.skips_constraints && !dialect.locked_at.is_empty()
         };
         if has_statements {
-            let now = self.link.outbox.stamp().await;
+            let now = self.link.outbox.timestamp().await;
             self.link.dialect.borrow_mut().for_update_ts = now;
         }
     }
 
     /// Returns a unique value: `before` plus a new entry.
-    fn value(&mut self, before: &str) -> Bytes {
-        format!("{before}{}", self.mark()).into()
+    fn unique_value(&mut self, before: &str) -> Bytes {
+        format!("{before}{}", self.unique_tag()).into()
     }
 
     /// Encodes a balance as a unique value. Some are long.
-    fn balance(&mut self, amount: u64) -> Bytes {
+    fn encode_balance(&mut self, amount: u64) -> Bytes {
         let width = if self.rng.percent(10) { 300 } else { 0 };
-        format!("{amount} {:width$}", self.mark()).into()
+        format!("{amount} {:width$}", self.unique_tag()).into()
     }
 
-    fn mark(&self) -> String {
-        self.progress.values.update(|count| count + 1);
-        format!("c{}-{} ", self.number, self.progress.values.get())
+    fn unique_tag(&self) -> String {
+        self.progress.value_counter.update(|count| count + 1);
+        format!("c{}-{} ", self.number, self.progress.value_counter.get())
     }
 }
 
 /// Decodes a balance.
-pub(super) fn amount(value: &[u8]) -> u64 {
+pub(super) fn decode_balance(value: &[u8]) -> u64 {
     let text = std::str::from_utf8(value).expect("clients write text");
     let digits = text.split(' ').next().expect("there is a first part");
     digits.parse().expect("it is a number")

@@ -3,7 +3,7 @@
 use skerry_client::grpc::SchedulerClient;
 use skerry_proto::codec::decode_bytes;
 use skerry_tests::client::{self, http};
-use skerry_tests::s3::{BUCKET, S3};
+use skerry_tests::s3::{BUCKET, FakeS3};
 use skerry_tests::wait::until;
 
 use super::*;
@@ -16,7 +16,7 @@ fn ingested_tables(process: &Process) -> u64 {
 
 /// Runs a command slowly, and kills it once it has saved some progress.
 fn interrupt(at: SocketAddr, words: &str) {
-    let process = command(at, &format!("{words} --rate 1")).start_until("");
+    let process = command(at, &format!("{words} --rate 1")).start_until_logged("");
     until("it has a checkpoint", || {
         let state: Value = serde_json::from_str(&http(at, "GET", "/pd/api/v1/backup").1).ok()?;
         let has_progress = |restore: &Value| restore["checkpoint"]["done"].as_u64() > Some(0);
@@ -27,7 +27,7 @@ fn interrupt(at: SocketAddr, words: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_and_an_import_split_regions_and_ingest_tables() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let ((_source, from), folder) = (cluster(&ground, "source"), place(&ground, "backups"));
     let client = connect(from).await;
     fill_raw(&client, 20_000).await;
@@ -46,7 +46,7 @@ async fn a_restore_and_an_import_split_regions_and_ingest_tables() {
         assert_eq!(regions(), before + 1, "{name}");
         // Regression: it was split at a raw key, and TiKV's transactional clients failed in both parts.
         let scheduler = SchedulerClient::connect(&[to.to_string()]).await.unwrap();
-        for region in scheduler.regions(b"", 100).await.unwrap() {
+        for region in scheduler.scan_regions(b"", 100).await.unwrap() {
             let start = region.region.unwrap().start_key;
             assert!(start.is_empty() || decode_bytes(&start).is_ok(), "{name}: {start:?}");
         }
@@ -59,10 +59,10 @@ async fn a_restore_and_an_import_split_regions_and_ingest_tables() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_with_small_entries_gets_small_batches() {
-    let ground = Ground::new();
-    let config = ground.file("small.toml", "[storage]\nentry-size-max = \"1MiB\"\n");
+    let ground = TestEnv::new();
+    let config = ground.write_file("small.toml", "[storage]\nentry-size-max = \"1MiB\"\n");
     let ((_source, from), (_target, to)) =
-        (cluster(&ground, "source"), started(ground.playground().with("--config", config)));
+        (cluster(&ground, "source"), started(ground.playground().flag("--config", config)));
     fill(&connect(from).await, 2_000).await;
     fill_raw(&connect(from).await, 500).await;
     for (kind, pairs) in [("txn", 2_000), ("raw", 500)] {
@@ -72,11 +72,13 @@ async fn a_cluster_with_small_entries_gets_small_batches() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_resumes_with_its_backup_and_an_import_with_its_source() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let ((_source, from), (_target, to), folder) =
         (cluster(&ground, "source"), cluster(&ground, "target"), place(&ground, "backups"));
     let keys = Vec::from_iter((1..20).map(|number| format!("key-{:05}", 200 * number)));
-    client::cut(from, &Vec::from_iter(keys.iter().map(String::as_str))).await.expect("the splits");
+    client::split_at_keys(from, &Vec::from_iter(keys.iter().map(String::as_str)))
+        .await
+        .expect("the splits");
     fill_raw(&connect(from).await, 4_000).await;
     run(from, &format!("backup create {folder} --rate 0"));
     let (mut expected, restore) =
@@ -116,9 +118,9 @@ async fn a_restore_resumes_with_its_backup_and_an_import_with_its_source() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stores_move_the_files_of_an_object_store_and_keep_no_secret() {
     const SECRET: &str = "a-secret-of-this-job";
-    let (ground, s3) = (Ground::new(), S3::start());
+    let (ground, s3) = (TestEnv::new(), FakeS3::start());
     let launch =
-        |name| ground.playground().with("--api-version", "2").with("--data-dir", ground.path(name));
+        |name| ground.playground().flag("--api-version", "2").flag("--data-dir", ground.path(name));
     let (process, at) = started(launch("data").environment([("NO_PROXY", "127.0.0.1")]));
     let key = place(&ground, "key");
     run(at, &format!("backup keygen {key}"));
@@ -147,7 +149,7 @@ async fn stores_move_the_files_of_an_object_store_and_keep_no_secret() {
     assert_eq!(found.expect("grep runs").code(), Some(1));
 
     // This store's requests lead to another server.
-    let elsewhere = S3::start();
+    let elsewhere = FakeS3::start();
     let [(_, proxy), ..] = elsewhere.environment();
     let (_process, at) =
         started(launch("misled").environment([("HTTP_PROXY", &*proxy), ("NO_PROXY", "none")]));
@@ -162,7 +164,7 @@ async fn stores_move_the_files_of_an_object_store_and_keep_no_secret() {
 /// A store holds a few files in memory, where a pair takes far more than its bytes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tiny_pairs_fill_a_file_by_their_number() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let ((_source, at), folder) = (cluster(&ground, "source"), place(&ground, "backups"));
     connect(at)
         .await

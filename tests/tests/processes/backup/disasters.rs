@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use skerry_tests::client::{http, http_with_body};
 use skerry_tests::corruption::copy_directory;
-use skerry_tests::etcd::Etcd;
+use skerry_tests::etcd::EtcdTestClient;
 use skerry_tests::wait::{until, until_within};
 
 use super::log::{follow, now, reach};
@@ -20,7 +20,7 @@ fn segment_with_all_writes(at: SocketAddr) -> u64 {
 
 #[test]
 fn a_lost_segment_is_reported_and_a_new_backup_closes_the_gap() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let folder = place(&ground, "backups");
     let (_source, from) = cluster(&ground, "source");
     run(from, &format!("backup every 1h {folder} --log"));
@@ -44,7 +44,7 @@ fn a_lost_segment_is_reported_and_a_new_backup_closes_the_gap() {
 
 #[test]
 fn a_restart_erases_a_standby_only_for_a_verified_copy_that_is_as_new() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let folder = place(&ground, "backups");
     let (source, from) = cluster(&ground, "source");
     let (_standby, to) = cluster(&ground, "standby");
@@ -76,7 +76,7 @@ fn a_restart_erases_a_standby_only_for_a_verified_copy_that_is_as_new() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_that_is_killed_within_a_step_is_promoted_without_its_location() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let folder = place(&ground, "backups");
     let (source, from) = cluster(&ground, "source");
     let (_standby, to) = cluster(&ground, "standby");
@@ -107,7 +107,7 @@ async fn a_standby_that_is_killed_within_a_step_is_promoted_without_its_location
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_interrupted_restore_is_an_alarm_until_it_is_resumed() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let folder = place(&ground, "backups");
     let (_source, from) = cluster(&ground, "source");
     let (_target, to) = cluster(&ground, "target");
@@ -130,18 +130,18 @@ async fn an_interrupted_restore_is_an_alarm_until_it_is_resumed() {
 
 #[test]
 fn a_new_cluster_takes_over_quotas_and_settings_although_its_etcd_port_was_probed() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let folder = place(&ground, "backups");
     let start = |name| {
         started(
-            ground.playground().with("--api-version", "2").with("--data-dir", ground.path(name)),
+            ground.playground().flag("--api-version", "2").flag("--data-dir", ground.path(name)),
         )
     };
     let (source, from) = start("source");
     let (target, to) = start("target");
     let (standby, beside) = start("standby");
     for probed in [&target, &standby] {
-        assert_eq!(Etcd::at(probed.etcd_address()).get("k").unwrap(), None);
+        assert_eq!(EtcdTestClient::new(probed.etcd_address()).get("k").unwrap(), None);
     }
 
     assert_eq!(http_with_body(from, "POST", "/pd/api/v2/keyspaces", r#"{"name":"old"}"#).0, 200);
@@ -149,7 +149,7 @@ fn a_new_cluster_takes_over_quotas_and_settings_although_its_etcd_port_was_probe
     let _follower = follow(command(beside, &format!("backup restore {folder}")));
 
     // Only the log has these.
-    Etcd::at(source.etcd_address()).put("k", "v").unwrap();
+    EtcdTestClient::new(source.etcd_address()).put("k", "v").unwrap();
     run(from, "keyspace rename old shop");
     run(from, "quota set keyspace/shop 7GiB");
     run(from, "config set server.slow-request-ms 777");
@@ -163,7 +163,9 @@ fn a_new_cluster_takes_over_quotas_and_settings_although_its_etcd_port_was_probe
         run(beside, "backup promote --force").contains("not applied: server.slow-request-ms 777")
     );
     for (process, at) in [(&target, to), (&standby, beside)] {
-        let value = until("the tenant serves", || Etcd::at(process.etcd_address()).get("k").ok());
+        let value = until("the tenant serves", || {
+            EtcdTestClient::new(process.etcd_address()).get("k").ok()
+        });
         assert_eq!(value.as_deref(), Some("v"));
         let quotas = json(at, "quota list");
         let shop =
@@ -175,11 +177,11 @@ fn a_new_cluster_takes_over_quotas_and_settings_although_its_etcd_port_was_probe
 
 #[test]
 fn a_foreign_restore_leaves_the_history_of_a_cluster_in_use() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let own = place(&ground, "own");
     let foreign = place(&ground, "foreign");
     let (_other, other) = cluster(&ground, "other");
-    let (_main, main) = started(ground.playground().with("--api-version", "2"));
+    let (_main, main) = started(ground.playground().flag("--api-version", "2"));
     run(other, "txn put guest 1");
     run(other, &format!("backup create {foreign}"));
     run(main, &format!("backup create {own} --next-within 1h"));
@@ -197,32 +199,33 @@ fn a_foreign_restore_leaves_the_history_of_a_cluster_in_use() {
 
 #[test]
 fn a_tenant_is_backed_up_across_a_broken_link() {
-    let source = skerry_tests::cluster::Cluster::builder().separate(1, 3).proxies().start();
-    let ground = Ground::new();
+    let source =
+        skerry_tests::cluster::Cluster::builder().separate_processes(1, 3).proxies().start();
+    let ground = TestEnv::new();
     let folder = place(&ground, "backups");
-    source.until_replicated(3);
-    source.run("etcd create shop");
+    source.wait_until_replicated(3);
+    source.ctl_ok("etcd create shop");
     until("it serves", || {
-        Etcd::at(source.store(0).etcd_address()).tenant("shop").put("k", "v").ok()
+        EtcdTestClient::new(source.store(0).etcd_address()).tenant("shop").put("k", "v").ok()
     });
-    source.until_replicated(3);
+    source.wait_until_replicated(3);
     source.transfer_all_leaders(1);
-    source.cut_from_outside(1);
+    source.block_external_traffic(1);
 
-    source.run(&format!("backup every 1h {folder}"));
+    source.ctl_ok(&format!("backup every 1h {folder}"));
     let status = until_within(Duration::from_secs(120), "a backup ends", || {
-        Some(source.json("backup status")["status"].take()).filter(|status| !status.is_null())
+        Some(source.ctl_json("backup status")["status"].take()).filter(|status| !status.is_null())
     });
     assert_eq!(status["error"], Value::Null);
-    assert_eq!(source.json(&format!("backup describe {folder}"))["etcd_keys"], 1);
+    assert_eq!(source.ctl_json(&format!("backup describe {folder}"))["etcd_keys"], 1);
 }
 
 #[test]
 fn a_standby_whose_store_is_rolled_back_copies_all_again() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let folder = place(&ground, "backups");
     let (source, from) = cluster(&ground, "source");
-    let standby = skerry_tests::cluster::Cluster::builder().separate(1, 1).start();
+    let standby = skerry_tests::cluster::Cluster::builder().separate_processes(1, 1).start();
     let store = standby.store(0);
     let to = standby.address();
     run(from, &format!("backup every 1h {folder} --log"));
@@ -249,11 +252,11 @@ fn a_standby_whose_store_is_rolled_back_copies_all_again() {
 
 #[test]
 fn a_standby_follows_keyspaces_that_swap_their_names() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let folder = place(&ground, "backups");
     let start = |name| {
         started(
-            ground.playground().with("--api-version", "2").with("--data-dir", ground.path(name)),
+            ground.playground().flag("--api-version", "2").flag("--data-dir", ground.path(name)),
         )
     };
     let (_source, from) = start("source");
@@ -287,11 +290,11 @@ fn a_standby_follows_keyspaces_that_swap_their_names() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_copies_keys_without_a_keyspace_or_says_that_it_could_not() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let folder = place(&ground, "backups");
     let start = |name| {
         started(
-            ground.playground().with("--api-version", "2").with("--data-dir", ground.path(name)),
+            ground.playground().flag("--api-version", "2").flag("--data-dir", ground.path(name)),
         )
     };
     let (_source, from) = start("source");
@@ -322,37 +325,37 @@ async fn a_standby_copies_keys_without_a_keyspace_or_says_that_it_could_not() {
 #[test]
 fn a_tenant_without_a_leader_keeps_no_other_key_from_being_backed_up() {
     let mut source = skerry_tests::cluster::Cluster::builder()
-        .separate(1, 1)
+        .separate_processes(1, 1)
         .config("[scheduler]\nreplicas-max = 1\n")
         .start();
-    let folder = place(source.ground(), "backups");
+    let folder = place(source.env(), "backups");
     let at = source.address();
-    source.run("config set region-schedule-limit 0");
-    source.run("etcd create shop");
+    source.ctl_ok("config set region-schedule-limit 0");
+    source.ctl_ok("etcd create shop");
     source.add_store().start();
 
     let far = source.store_id(1);
-    let region = source.json("etcd show shop")["region_id"].take();
+    let region = source.ctl_json("etcd show shop")["region_id"].take();
     let operator = serde_json::json!({ "name": "transfer-region", "region_id": region, "to_store_ids": [far] });
     until("the move begins", || {
         (http_with_body(at, "POST", "/pd/api/v1/operators", &operator.to_string()).0 == 200)
             .then_some(())
     });
     until("it has moved", || {
-        (source.json("etcd show shop")["leader_store_id"] == far).then_some(())
+        (source.ctl_json("etcd show shop")["leader_store_id"] == far).then_some(())
     });
-    source.run(&format!("backup create {folder}"));
+    source.ctl_ok(&format!("backup create {folder}"));
 
     source.store(1).kill();
-    source.run("txn put a 1");
+    source.ctl_ok("txn put a 1");
     // This fails if the backup ends within ten seconds.
     source.ctl(&format!("backup every 1h {folder} --keep 1s"));
     until_within(Duration::from_secs(180), "the backup ends", || {
-        source.run("backup status").contains("these etcd tenants: shop").then_some(())
+        source.ctl_ok("backup status").contains("these etcd tenants: shop").then_some(())
     });
 
-    let newest = source.json(&format!("backup describe {folder}"));
+    let newest = source.ctl_json(&format!("backup describe {folder}"));
     assert_eq!(newest["transactional_pairs"], 1);
     assert_eq!(newest["etcd_tenants"][0]["name"], "shop", "it keeps the earlier copy");
-    source.run(&format!("backup verify {folder} 1"));
+    source.ctl_ok(&format!("backup verify {folder} 1"));
 }

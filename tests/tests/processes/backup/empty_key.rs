@@ -9,14 +9,14 @@ use super::*;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_empty_key_is_backed_up_restored_exported_and_imported() {
     for version in ["1", "2"] {
-        let ground = Ground::new();
-        let launch = |name| ground.playground().with("--data-dir", ground.path(name));
+        let ground = TestEnv::new();
+        let launch = |name| ground.playground().flag("--data-dir", ground.path(name));
         let [(_one, from), (_two, to), (_three, last)] = ["one", "two", "three"]
-            .map(|name| started(launch(name).with("--api-version", version)));
+            .map(|name| started(launch(name).flag("--api-version", version)));
         let (folder, file) = (place(&ground, "backups"), place(&ground, "pairs.jsonl"));
         for value in ["old", "new"] {
             for put in ["raw put", "txn put"] {
-                command(from, put).argument("").argument(value).run_to_end().assert_clean();
+                command(from, put).arg("").arg(value).run_to_end().assert_success();
             }
             run(from, &format!("backup create {folder}"));
         }
@@ -31,7 +31,7 @@ async fn the_empty_key_is_backed_up_restored_exported_and_imported() {
 /// The raw empty key is below the boundary `\0`, and the transactional one above it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scans_find_the_empty_key_beside_the_lowest_boundary() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let (_process, at) = cluster(&ground, "data");
     run(at, "config set raw-boundaries allow");
     let scheduler = SchedulerClient::connect(&[at.to_string()]).await.expect("a scheduler");

@@ -8,7 +8,7 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_costs_what_has_changed() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let ((source, from), (_target, to), folder) =
         (cluster(&ground, "source"), cluster(&ground, "target"), place(&ground, "backups"));
     let client = connect(from).await;
@@ -42,7 +42,7 @@ async fn a_backup_costs_what_has_changed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn expired_and_destroyed_pairs_leave_the_next_backup() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let ((process, at), folder) = (cluster(&ground, "data"), place(&ground, "backups"));
     let pairs = || {
         let made = json(at, &format!("backup create {folder}"));

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use skerry_backup::{Moment, Repository};
 use skerry_proto::backuppb::{Record, Space};
 use skerry_tests::client;
-use skerry_tests::s3::{BUCKET, S3};
+use skerry_tests::s3::{BUCKET, FakeS3};
 use skerry_tests::wait::until;
 use tikv_client::{Timestamp, TimestampExt as _, TransactionClient, TransactionOptions};
 use tokio::task::JoinHandle;
@@ -17,9 +17,9 @@ use super::*;
 const LETTERS: [char; 4] = ['a', 'h', 'p', 'w'];
 
 /// Starts three stores with four regions, whose leaders are spread over all of them.
-async fn spread(ground: &Ground) -> (Process, SocketAddr) {
+async fn spread(ground: &TestEnv) -> (Process, SocketAddr) {
     let (process, address) = started(ground.replicated_playground());
-    client::cut(address, &["g", "n", "t"]).await.expect("the splits");
+    client::split_at_keys(address, &["g", "n", "t"]).await.expect("the splits");
     for (number, index) in (0..4).zip([0, 1, 2, 0]) {
         until("a leader has moved", || {
             let region = &json(address, "region list")[number];
@@ -77,14 +77,14 @@ async fn snapshot(address: SocketAddr, ts: u64) -> Pairs {
 }
 
 /// Starts a cluster of one, three or five stores. The processes must be kept.
-fn cluster_of(ground: &Ground, stores: usize) -> (Vec<Process>, SocketAddr) {
+fn cluster_of(ground: &TestEnv, stores: usize) -> (Vec<Process>, SocketAddr) {
     let directory = |name: &str| ground.path(&format!("{name}-of-{stores}"));
     let (scheduler, address) =
-        started(ground.scheduler().with("--data-dir", directory("scheduler")));
-    let small = ground.file("small.toml", "[storage]\ndisk-reserve-size = \"0B\"\n");
+        started(ground.scheduler().flag("--data-dir", directory("scheduler")));
+    let small = ground.write_file("small.toml", "[storage]\ndisk-reserve-size = \"0B\"\n");
     let store = |number| {
-        let launch = ground.member(address, "").with("--config", &small);
-        launch.with("--data-dir", directory(&format!("store-{number}"))).start()
+        let launch = ground.named_server(address, "").flag("--config", &small);
+        launch.flag("--data-dir", directory(&format!("store-{number}"))).start()
     };
     let processes = (0..stores).map(store).chain([scheduler]).collect();
     run(address, &format!("ready --wait 60 --replicas {}", stores.min(3)));
@@ -93,13 +93,16 @@ fn cluster_of(ground: &Ground, stores: usize) -> (Vec<Process>, SocketAddr) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_under_load_is_restored_into_one_three_and_five_stores() {
-    let (ground, s3, stop) = (Ground::new(), S3::start(), Arc::new(AtomicBool::new(false)));
+    let (ground, s3, stop) = (TestEnv::new(), FakeS3::start(), Arc::new(AtomicBool::new(false)));
     let (_source, from) = spread(&ground).await;
     let client = connect(from).await;
     fill(&client, 2_000).await;
-    let ycsb = Launch::of("bench").argument("ycsb-a").with("--scheduler-addr", from.to_string());
-    let ycsb =
-        ycsb.with("--keys", "1000").with("--clients", "2").with("--seconds", "600").start_until("");
+    let ycsb = Launcher::new("bench").arg("ycsb-a").flag("--scheduler-addr", from.to_string());
+    let ycsb = ycsb
+        .flag("--keys", "1000")
+        .flag("--clients", "2")
+        .flag("--seconds", "600")
+        .start_until_logged("");
     let writer = client.clone();
     let transactions = repeat(&stop, move |number| {
         let (client, value) = (writer.clone(), number.to_string());
@@ -151,14 +154,14 @@ async fn a_backup_under_load_is_restored_into_one_three_and_five_stores() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_raw_pairs_of_all_regions_are_of_one_moment() {
-    let (ground, stop) = (Ground::new(), Arc::new(AtomicBool::new(false)));
+    let (ground, stop) = (TestEnv::new(), Arc::new(AtomicBool::new(false)));
     let (_source, address) = spread(&ground).await;
     let (writing, folder) = (chain(&connect(address).await, &stop), place(&ground, "backups"));
     let (mut pauses, mut lengths) = (Vec::new(), Vec::new());
     for _ in 0..30 {
         pauses.extend(json(address, &format!("backup create {folder}"))["raw_pause_ms"].as_f64());
         let repository = Repository::open(&folder).expect("it is there");
-        let manifest = repository.find(None).await.expect("a backup");
+        let manifest = repository.require_manifest(None).await.expect("a backup");
         let (moment, mut keys) =
             (Moment::new(&repository, &manifest, manifest.ts).expect("whole"), Vec::new());
         for piece in moment.pieces.iter().filter(|piece| piece.space == Space::Raw) {

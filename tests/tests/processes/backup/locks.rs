@@ -8,9 +8,9 @@ use bytes::Bytes;
 use skerry_client::{Event, Ts, WatchOptions};
 use skerry_proto::backuppb::Space;
 use skerry_proto::kvrpcpb::{ApiVersion, Mutation, PrewriteRequest};
-use skerry_tests::client::{Leader, cut, http};
+use skerry_tests::client::{RegionLeader, http, split_at_keys};
 use skerry_tests::cluster::Cluster;
-use skerry_tests::wait::{PATIENCE, until, until_async};
+use skerry_tests::wait::{WAIT_TIMEOUT, until, until_async};
 
 use super::range_deletions::delete;
 use super::{connect, contents, fill, place, raw_pairs, run, txn_pairs};
@@ -36,8 +36,8 @@ fn prewrite(key: &'static str, primary: &'static str, start_ts: u64) -> Prewrite
 async fn send(address: SocketAddr, request: PrewriteRequest) -> bool {
     let key = &request.mutations[0].key;
     until_async("a leader takes the prewrite", async || {
-        let Leader { mut store, context, .. } =
-            Leader::of(address, key, ApiVersion::V1).await.ok()?;
+        let RegionLeader { mut store, context, .. } =
+            RegionLeader::for_key(address, key, ApiVersion::V1).await.ok()?;
         let request = PrewriteRequest { context: Some(context), ..request.clone() };
         let response = store.kv_prewrite(request).await.ok()?.into_inner();
         assert!(response.errors.is_empty(), "{:?}", response.errors);
@@ -48,7 +48,7 @@ async fn send(address: SocketAddr, request: PrewriteRequest) -> bool {
 
 /// Leaves one live transaction of each kind. Only that of the key `pushed` can be pushed.
 async fn leave_locks(cluster: &Cluster) {
-    cut(cluster.address(), &["m"]).await.expect("a split");
+    split_at_keys(cluster.address(), &["m"]).await.expect("a split");
     let [stuck, orphan, pushed, complete] = [(); 4].map(|()| cluster.timestamp());
     for request in [
         prewrite("a-stuck", "z-stuck", stuck),
@@ -68,7 +68,7 @@ async fn leave_locks(cluster: &Cluster) {
 }
 
 fn locked_keys(cluster: &Cluster, flags: &str) -> Vec<String> {
-    let listed = cluster.json(format!("txn locks {flags}").trim());
+    let listed = cluster.ctl_json(format!("txn locks {flags}").trim());
     let transactions = listed["transactions"].as_array().expect("a list");
     transactions
         .iter()
@@ -77,9 +77,9 @@ fn locked_keys(cluster: &Cluster, flags: &str) -> Vec<String> {
 }
 
 fn back_up_and_restore(source: &Cluster, target: &Cluster) {
-    let folder = place(source.ground(), "backups");
-    source.run(&format!("backup create {folder}"));
-    target.run(&format!("backup restore {folder}"));
+    let folder = place(source.env(), "backups");
+    source.ctl_ok(&format!("backup create {folder}"));
+    target.ctl_ok(&format!("backup restore {folder}"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -99,7 +99,7 @@ async fn follow_log(
     time: Duration,
     before: impl Future<Output = ()>,
 ) -> Vec<Vec<u8>> {
-    let client = connect(address).await.with_deadline(2 * PATIENCE);
+    let client = connect(address).await.with_deadline(2 * WAIT_TIMEOUT);
     let options = WatchOptions::prefix("").bulk(Space::Transactional);
     let mut watch = client.watch(options).await.expect("it opens");
     before.await;
@@ -141,9 +141,9 @@ async fn an_operator_finds_and_aborts_an_old_lock() {
     assert_eq!(locked_keys(&cluster, "--limit 1"), ["secret"]);
     assert_eq!(locked_keys(&cluster, &format!("--after {old}")), ["a", "b"]);
 
-    assert!(cluster.run(&format!("txn locks --abort {old}")).contains("is rolled back"));
+    assert!(cluster.ctl_ok(&format!("txn locks --abort {old}")).contains("is rolled back"));
     cluster.ctl(&format!("txn locks --abort {now}")).assert_failed(&["--primary"]);
-    cluster.run(&format!("txn locks --abort {now} --primary a"));
+    cluster.ctl_ok(&format!("txn locks --abort {now} --primary a"));
     assert_eq!(locked_keys(&cluster, ""), ["b"]);
 }
 
@@ -160,7 +160,7 @@ async fn constant_range_deletions_stop_neither_a_backup_nor_the_log() {
         })
     });
 
-    run(address, &format!("backup create {}", place(cluster.ground(), "backups")));
+    run(address, &format!("backup create {}", place(cluster.env(), "backups")));
     follow_log(address, Duration::from_secs(3), async {}).await;
     for deleter in deleters {
         assert!(!deleter.is_finished(), "a deletion has failed");
@@ -193,7 +193,7 @@ async fn the_largest_pairs_restore_with_the_same_settings() {
     let keys = (0..1_000).map(|number| format!("b{number}")).chain(["a".repeat(8_000)]);
     let pairs = Vec::from_iter(keys.map(|key| (key, vec![1_u8])));
     client.transaction(async |txn| txn.put_many(pairs.clone())).await.expect("a commit");
-    cut(target.address(), &["b5"]).await.expect("a split");
+    split_at_keys(target.address(), &["b5"]).await.expect("a split");
 
     back_up_and_restore(&source, &target);
     let restored = connect(target.address()).await;

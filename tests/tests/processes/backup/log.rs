@@ -5,8 +5,8 @@ use skerry_proto::etcdserverpb::lease_client::LeaseClient;
 use skerry_proto::etcdserverpb::*;
 use skerry_tests::client::http_with_body;
 use skerry_tests::cluster::Cluster;
-use skerry_tests::etcd::{Etcd, block_on, everything};
-use skerry_tests::s3::S3;
+use skerry_tests::etcd::{EtcdTestClient, all_keys_request, block_on};
+use skerry_tests::s3::FakeS3;
 use skerry_tests::wait::until;
 
 use super::range_deletions::delete;
@@ -20,7 +20,7 @@ pub(super) fn now(at: SocketAddr) -> u64 {
 #[track_caller]
 pub(super) fn reach(at: SocketAddr, copy: &str, ts: u64) -> Value {
     until(copy, || {
-        skerry_tests::wait::let_pass(std::time::Duration::from_millis(300));
+        skerry_tests::wait::sleep_for(std::time::Duration::from_millis(300));
         let status: Value = serde_json::from_str(&ctl(at, "--json backup status").stdout).ok()?;
         let backup_ts = status["status"]["last_backup"][1].as_u64();
         let is_usable = backup_ts >= status["log"]["since"].as_u64();
@@ -29,8 +29,8 @@ pub(super) fn reach(at: SocketAddr, copy: &str, ts: u64) -> Value {
     })
 }
 
-pub(super) fn follow(launch: Launch) -> Process {
-    launch.argument("--follow").start_until("is a standby")
+pub(super) fn follow(launch: Launcher) -> Process {
+    launch.arg("--follow").start_until_logged("is a standby")
 }
 
 /// Returns the keys of a copy that had the key `lost` at `ts`, once its watch has caught up.
@@ -54,7 +54,7 @@ async fn keys_of_resumed_copy(at: SocketAddr, ts: u64) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_of_the_old_cluster_drops_lost_writes_after_a_restore_or_a_promotion() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let [(_source, from), (_restored, restored), (_standby, standby)] =
         ["source", "restored", "standby"].map(|name| cluster(&ground, name));
     let folder = place(&ground, "backups");
@@ -76,14 +76,14 @@ async fn a_watch_of_the_old_cluster_drops_lost_writes_after_a_restore_or_a_promo
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backups_go_on_while_the_scheduler_cannot_reach_a_store() {
-    let source = Cluster::builder().separate(1, 3).proxies().start();
-    let ground = Ground::new();
+    let source = Cluster::builder().separate_processes(1, 3).proxies().start();
+    let ground = TestEnv::new();
     let from = source.address();
     let (_target, to) = cluster(&ground, "target");
     source.transfer_leader("a", 1);
     run(from, "txn put a 1");
     run(from, "raw put b 2");
-    source.cut_from_outside(1);
+    source.block_external_traffic(1);
     let folder = place(&ground, "backups");
     run(from, &format!("backup every 1h {folder} --log"));
     reach(from, "log", 0);
@@ -95,7 +95,7 @@ async fn backups_go_on_while_the_scheduler_cannot_reach_a_store() {
 /// As if its file system were unmounted for a while.
 #[test]
 fn the_log_waits_for_its_folder_and_begins_anew_only_when_told() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let ((_source, from), (_target, to)) = (cluster(&ground, "source"), cluster(&ground, "target"));
     let (folder, away) = (place(&ground, "backups"), ground.path("away"));
     let every = format!("backup every 1h {folder} --log");
@@ -124,7 +124,7 @@ fn the_log_waits_for_its_folder_and_begins_anew_only_when_told() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_moment_is_restored_from_an_encrypted_log() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let ((source, from), (_target, to)) = (cluster(&ground, "source"), cluster(&ground, "target"));
     let (folder, key) = (place(&ground, "backups"), place(&ground, "key"));
     let backup = |at, words: &str| ctl(at, &format!("backup {words} {folder} --key-file {key}"));
@@ -132,7 +132,7 @@ async fn any_moment_is_restored_from_an_encrypted_log() {
     run(from, "txn put a/1 1 b/1 1");
     let client = connect(from).await;
     client.put_many([("q", "1"), ("r", "1"), ("s", "1")]).await.unwrap();
-    backup(from, "every 1h --log").assert_clean();
+    backup(from, "every 1h --log").assert_success();
     reach(from, "log", 0);
     run(from, "txn put a/1 secret-value");
     let first = now(from);
@@ -150,9 +150,9 @@ async fn any_moment_is_restored_from_an_encrypted_log() {
     let last = reach(from, "log", now(from))["segment"].as_u64().unwrap();
     source.kill();
 
-    backup(to, &format!("restore --at {first} --prefix a/ --into-prefix 1/")).assert_clean();
-    backup(to, &format!("restore --at {second} --prefix a/ --into-prefix 2/")).assert_clean();
-    backup(to, "restore --into-prefix 3/").assert_clean();
+    backup(to, &format!("restore --at {first} --prefix a/ --into-prefix 1/")).assert_success();
+    backup(to, &format!("restore --at {second} --prefix a/ --into-prefix 2/")).assert_success();
+    backup(to, "restore --into-prefix 3/").assert_success();
     let copy = connect(to).await;
     assert_eq!(contents(&copy).await, "1/1=secret-value 2/2=3 3/a/2=3 | 3/s=2");
     assert!((8_000..=9_000).contains(&copy.ttl("3/s").await.unwrap().unwrap()));
@@ -169,20 +169,20 @@ async fn any_moment_is_restored_from_an_encrypted_log() {
     for words in ["verify", "restore --into-prefix 4/"] {
         backup(to, words).assert_failed(&[&path(last - 1)]);
     }
-    backup(to, "restore --into-prefix 4/ --skip-log").assert_clean();
+    backup(to, "restore --into-prefix 4/ --skip-log").assert_success();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_follows_through_kills_and_is_promoted() {
-    let (ground, s3) = (Ground::new(), S3::start());
+    let (ground, s3) = (TestEnv::new(), FakeS3::start());
     let launch =
-        |name| ground.playground().with("--api-version", "2").with("--data-dir", ground.path(name));
+        |name| ground.playground().flag("--api-version", "2").flag("--data-dir", ground.path(name));
     let (source, from) = started(launch("source").environment(s3.environment()));
     let target = launch("standby");
     let (standby, to) = started(target.clone());
     let with_s3 = |at, words| command(at, words).environment(s3.environment());
     let restore = |at| with_s3(at, "backup restore s3://bucket/skerry");
-    let refused = |at, words| restore(at).argument("--follow").run_to_end().assert_failed(&[words]);
+    let refused = |at, words| restore(at).arg("--follow").run_to_end().assert_failed(&[words]);
     run(from, "txn put a 1 b 1");
     run(from, "backup every 1h s3://bucket/skerry --log");
     reach(from, "log", 0);
@@ -216,26 +216,26 @@ async fn a_standby_follows_through_kills_and_is_promoted() {
     let last_ts = now(from);
     source.kill();
 
-    with_s3(to, "backup promote").run_to_end().assert_clean();
+    with_s3(to, "backup promote").run_to_end().assert_success();
     assert_eq!(contents(&connect(to).await).await, "a=1 | ");
     assert_eq!(contents(&inside(to, 2).await).await, " | r=1");
     assert!(now(to) > last_ts);
     run(to, "txn put b 2");
     follower.signal(rustix::process::Signal::CONT);
-    follower.end().assert_clean();
+    follower.wait_for_exit().assert_success();
     assert_eq!(contents(&connect(to).await).await, "a=1 b=2 | ");
     let late = connect(to).await.as_standby_writer(7).put("r", "2").await;
     assert!(late.unwrap_err().to_string().contains("not the writer"));
     refused(to, "while it has keys");
     with_s3(to, "backup restore s3://bucket/skerry --keyspace shop --into-keyspace other")
         .run_to_end()
-        .assert_clean();
+        .assert_success();
     assert_eq!(contents(&inside(to, 1).await).await, " | r=1");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_replay_resumes_to_its_own_moment() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let ((_source, from), (_target, to)) = (cluster(&ground, "source"), cluster(&ground, "target"));
     let (folder, client) = (place(&ground, "backups"), connect(from).await);
     run(from, &format!("backup every 1h {folder} --log"));
@@ -243,7 +243,7 @@ async fn a_killed_replay_resumes_to_its_own_moment() {
     fill_raw(&client, 4_000).await;
     reach(from, "log", now(from));
     let (restore, expected) = (format!("backup restore {folder}"), raw_pairs(&client).await);
-    let slow = command(to, &format!("{restore} --rate 1")).start_until("");
+    let slow = command(to, &format!("{restore} --rate 1")).start_until_logged("");
     until("it writes", || ctl(to, "raw get key-00000").stdout.starts_with('0').then_some(()));
     slow.kill();
     run(from, "raw put later 1");
@@ -255,15 +255,15 @@ async fn a_killed_replay_resumes_to_its_own_moment() {
 /// With TLS, and with a standby whose clock is an hour behind the other's.
 #[test]
 fn a_half_restored_standby_opens_only_with_its_repository() {
-    let ground = Ground::new();
-    let Some(clock) = skerry_tests::wrong_clock::WrongClock::new(&ground) else { return };
-    clock.set_ahead(1);
+    let ground = TestEnv::new();
+    let Some(clock) = skerry_tests::skewed_clock::SkewedClock::new(&ground) else { return };
+    clock.set_offset_hours(1);
     let [certs, folder] = ["certs", "backups"].map(|name| place(&ground, name));
-    Launch::of("cert").with("--dir", &certs).argument("create").run_to_end().assert_clean();
+    Launcher::new("cert").flag("--dir", &certs).arg("create").run_to_end().assert_success();
     let launch =
-        |name| ground.playground().with("--certs", &certs).with("--data-dir", ground.path(name));
+        |name| ground.playground().flag("--certs", &certs).flag("--data-dir", ground.path(name));
     let [(source, from), (_standby, to)] =
-        [clock.given_to(launch("source")), launch("standby")].map(started);
+        [clock.apply_to(launch("source")), launch("standby")].map(started);
     let admin = |words: &str| format!("--certs {certs} {words}");
     let now = |at| json(at, &admin("tso"))["ts"].as_u64();
     run(from, &admin("txn put a 1"));
@@ -275,8 +275,8 @@ fn a_half_restored_standby_opens_only_with_its_repository() {
     // The follower waits for the backup's files.
     let rename = |old, new| std::fs::rename(ground.path(old), ground.path(new)).unwrap();
     rename("backups/data", "away");
-    let _follower =
-        command(to, &admin(&format!("backup restore {folder} --follow"))).start_until("is missing");
+    let _follower = command(to, &admin(&format!("backup restore {folder} --follow")))
+        .start_until_logged("is missing");
     source.kill();
     ctl(to, &admin("backup promote --as-is")).assert_failed(&["half a transaction"]);
     rename("away", "backups/data");
@@ -288,11 +288,11 @@ fn a_half_restored_standby_opens_only_with_its_repository() {
 #[test]
 fn the_log_outlives_its_scheduler_and_begins_anew_once_its_versions_are_gone() {
     let gc = "[scheduler]\ngc-life-time-ms = 5000\ngc-interval-ms = 1000\n[gc]\npoll-interval-ms = 200\n";
-    let source = Cluster::builder().separate(3, 1).config(gc).build();
+    let source = Cluster::builder().separate_processes(3, 1).config(gc).build();
     source.store(0).set_flag("--scheduler-addr", &source.endpoints());
     source.start();
-    let ground = source.ground();
-    source.ctl("ready --wait 60 --replicas 1").assert_clean();
+    let ground = source.env();
+    source.ctl("ready --wait 60 --replicas 1").assert_success();
     let (_standby, to) = cluster(ground, "standby");
     let folder = place(ground, "backups");
     let every = format!("backup every 1h {folder} --log");
@@ -319,8 +319,8 @@ fn the_log_outlives_its_scheduler_and_begins_anew_once_its_versions_are_gone() {
         (json(from, "gc status")["gc_safe_point"].as_u64() > Some(ts)).then_some(())
     });
     run(from, &every);
-    follower.end().assert_failed(&["lacks the changes", "--restart"]);
-    let follower = follow(restore.argument("--restart"));
+    follower.wait_for_exit().assert_failed(&["lacks the changes", "--restart"]);
+    let follower = follow(restore.arg("--restart"));
     reach(to, "standby", now(from));
     run(from, "backup stop");
     until("the barrier goes", || (!run(from, "gc status").contains("backup-log")).then_some(()));
@@ -339,12 +339,13 @@ fn the_log_outlives_its_scheduler_and_begins_anew_once_its_versions_are_gone() {
 
 #[test]
 fn etcd_tenants_are_restored_to_a_revision_and_kept_by_a_standby() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let (launch, folder) = (ground.playground(), place(&ground, "backups"));
     let ((source, from), (standby, to)) = (started(launch), cluster(&ground, "standby"));
-    let [shop, late] = ["shop", "late"].map(|name| Etcd::at(source.etcd_address()).tenant(name));
-    let kvs = |etcd: &Etcd| etcd.range(everything()).unwrap().kvs;
-    let leases = |etcd: &Etcd| LeaseClient::new(etcd.channel());
+    let [shop, late] =
+        ["shop", "late"].map(|name| EtcdTestClient::new(source.etcd_address()).tenant(name));
+    let kvs = |etcd: &EtcdTestClient| etcd.range(all_keys_request()).unwrap().kvs;
+    let leases = |etcd: &EtcdTestClient| LeaseClient::new(etcd.channel());
     run(from, "etcd create gone");
     run(from, "etcd create shop");
     shop.put("a", "1").unwrap();
@@ -375,7 +376,7 @@ fn etcd_tenants_are_restored_to_a_revision_and_kept_by_a_standby() {
         });
     }
     reach(to, "standby", now(from));
-    let copy = |name| Etcd::at(standby.etcd_address()).tenant(name);
+    let copy = |name| EtcdTestClient::new(standby.etcd_address()).tenant(name);
     assert!(copy("shop").get("a").is_err());
     let restore = |words: &str| ctl(to, &format!("backup restore {folder} --etcd-tenant {words}"));
     ctl(to, "etcd delete shop").assert_failed(&["is a standby"]);
@@ -395,8 +396,8 @@ fn etcd_tenants_are_restored_to_a_revision_and_kept_by_a_standby() {
     let first = &json(to, "etcd list")[0];
     assert!(first["id"] == 2 && first["quota_bytes"] == 1 << 30, "{first}");
 
-    restore(&format!("shop --revision {revision} --into-etcd-tenant then")).assert_clean();
-    restore("late --into-etcd-tenant again").assert_clean();
+    restore(&format!("shop --revision {revision} --into-etcd-tenant then")).assert_success();
+    restore("late --into-etcd-tenant again").assert_success();
     assert_eq!([kvs(&copy("then")), kvs(&copy("again"))], [then, kvs(&late)]);
     restore("shop --revision 99 --into-etcd-tenant never").assert_failed(&["lacks revision 99"]);
 }

@@ -8,10 +8,10 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flipped_byte_in_any_file_is_named_and_nothing_is_restored() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let ((_source, from), (_target, to)) = (cluster(&ground, "source"), cluster(&ground, "target"));
     let folder = place(&ground, "backups");
-    client::cut(from, &["m"]).await.expect("a split");
+    client::split_at_keys(from, &["m"]).await.expect("a split");
     fill(&connect(from).await, 200).await;
     run(from, "raw put key value");
     run(from, &format!("backup create {folder}"));
@@ -46,18 +46,18 @@ async fn a_flipped_byte_in_any_file_is_named_and_nothing_is_restored() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_backup_is_resumed_and_survives_a_killed_store() {
-    let source = Cluster::builder().separate(1, 3).start();
+    let source = Cluster::builder().separate_processes(1, 3).start();
     let from = source.address();
-    let folder = place(source.ground(), "backups");
+    let folder = place(source.env(), "backups");
     let letters = Vec::from_iter(('b'..='z').map(String::from));
-    client::cut(from, &Vec::from_iter(letters.iter().map(String::as_str)))
+    client::split_at_keys(from, &Vec::from_iter(letters.iter().map(String::as_str)))
         .await
         .expect("the splits");
     let client = connect(from).await;
     fill(&client, 8_000).await;
     let create = command(from, &format!("--json backup create {folder} --rate 1"));
-    let first = create.start_until("");
-    let unfinished = source.ground().path("backups/unfinished");
+    let first = create.start_until_logged("");
+    let unfinished = source.env().path("backups/unfinished");
     let has_files =
         || std::fs::read_to_string(&unfinished).ok().filter(|it| it.contains("stored_bytes"));
     until("it has saved its progress", has_files);
@@ -65,23 +65,23 @@ async fn a_killed_backup_is_resumed_and_survives_a_killed_store() {
     ctl(from, &format!("backup verify {folder}")).assert_failed(&["has no backup"]);
 
     run(from, "txn put a-fill-0 changed z-new 1");
-    let second = create.start_until("");
+    let second = create.start_until_logged("");
     let leader = source.leader();
     source.store(leader).kill();
-    assert_eq!(parsed(second.end())["resumed"], true);
+    assert_eq!(parsed(second.wait_for_exit())["resumed"], true);
     assert!(!unfinished.exists());
-    let (_target, to) = cluster(source.ground(), "target");
+    let (_target, to) = cluster(source.env(), "target");
     run(to, &format!("backup restore {folder}"));
     assert!(txn_pairs(&connect(to).await).await == txn_pairs(&client).await, "the pairs differ");
 }
 
 #[test]
 fn a_mistyped_setting_of_an_object_store_does_not_end_the_scheduler() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let keys = [("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b")];
     // The first is checked in advance; on the second, the store's client panics.
     for (endpoint, reason) in [("minio:9000", "must begin with"), ("http://a b", "failed")] {
-        let launch = ground.playground().with("--data-dir", ground.path(reason)).environment(keys);
+        let launch = ground.playground().flag("--data-dir", ground.path(reason)).environment(keys);
         let (mut process, at) = started(launch.environment([("AWS_ENDPOINT", endpoint)]));
         ctl(at, "backup every 1h s3://bucket");
         until("the failure is shown", || run(at, "backup status").contains(reason).then_some(()));
@@ -91,14 +91,14 @@ fn a_mistyped_setting_of_an_object_store_does_not_end_the_scheduler() {
 
 #[test]
 fn the_schedule_outlives_its_scheduler_expires_backups_and_reports_failures() {
-    let source = Cluster::builder().separate(3, 1).build();
+    let source = Cluster::builder().separate_processes(3, 1).build();
     source.store(0).set_flag("--scheduler-addr", &source.endpoints());
     source.start();
-    let ground = source.ground();
-    source.ctl("ready --wait 60 --replicas 1").assert_clean();
-    source.ctl("txn put a 1").assert_clean();
+    let ground = source.env();
+    source.ctl("ready --wait 60 --replicas 1").assert_success();
+    source.ctl("txn put a 1").assert_success();
     let folder = place(ground, "backups");
-    source.ctl(&format!("backup every 1s {folder} --keep 2s")).assert_clean();
+    source.ctl(&format!("backup every 1s {folder} --keep 2s")).assert_success();
     let last = || {
         let status: Value =
             serde_json::from_str(&source.ctl("--json backup status").stdout).ok()?;
@@ -107,13 +107,13 @@ fn the_schedule_outlives_its_scheduler_expires_backups_and_reports_failures() {
     let before = until("two backups are made", || last().filter(|number| *number >= 2));
     source.scheduler(source.scheduler_leader()).kill();
     until("the next leader goes on", || last().filter(|number| *number >= before + 4));
-    source.ctl("backup stop").assert_clean();
+    source.ctl("backup stop").assert_success();
     let listed = parsed(source.ctl(&format!("--json backup list {folder}")));
     assert!(listed[0]["number"].as_u64() > Some(1), "none has expired: {listed}");
     assert!(listed[0]["earliest_ts"].as_u64() < listed[0]["ts"].as_u64(), "none is incremental");
     assert!(source.ctl("backup status").stdout.contains("makes no backups"));
 
-    let blocked = ground.file("no-folder", "");
+    let blocked = ground.write_file("no-folder", "");
     let every = || source.ctl(&format!("backup every 1h {}", blocked.display()));
     until("it fails while `ctl` waits", || Some(every()).filter(|it| !it.status.success()))
         .assert_failed(&["the first backup failed", "cannot create"]);
@@ -124,5 +124,5 @@ fn the_schedule_outlives_its_scheduler_expires_backups_and_reports_failures() {
     assert!(health.contains("the backup to") && health.contains("cannot create"), "{health}");
     // The old failure does not count against the same command after a repair.
     std::fs::remove_file(&blocked).expect("it is ours");
-    every().assert_clean();
+    every().assert_success();
 }

@@ -2,14 +2,14 @@
 
 use skerry_proto::kvrpcpb::{ApiVersion, DeleteRangeRequest};
 use skerry_proto::types::Ts;
-use skerry_tests::client::{self, Leader};
+use skerry_tests::client::{self, RegionLeader};
 use skerry_tests::wait::until;
 
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wrong_delete_is_undone_from_the_moment_before_it() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let ((_process, at), folder) = (cluster(&ground, "data"), place(&ground, "backups"));
     let client = connect(at).await;
     run(at, "txn put user/alice 70 user/bob 30 other 1");
@@ -26,7 +26,7 @@ async fn a_wrong_delete_is_undone_from_the_moment_before_it() {
     let restored = restore(&format!("--at {before} --into-prefix then/"));
     assert!(restored.stdout.contains("Raw keys have no history"), "{restored:?}");
     let shown = first["time"].as_str().expect("a time");
-    restore(&format!("--at {shown} --into-prefix first/")).assert_clean();
+    restore(&format!("--at {shown} --into-prefix first/")).assert_success();
     assert_eq!(
         contents(&client).await,
         "first/alice=70 first/bob=30 other=1 then/alice=60 then/bob=40 | first/session=old then/session=old \
@@ -42,16 +42,16 @@ async fn a_wrong_delete_is_undone_from_the_moment_before_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deleted_range_does_not_return_and_collected_versions_cost_only_their_moments() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let quick =
         "[scheduler]\ngc-life-time-ms = 1000\ngc-interval-ms = 200\n[gc]\npoll-interval-ms = 100\n";
     let (_process, at) =
-        started(ground.playground().with("--config", ground.file("quick.toml", quick)));
+        started(ground.playground().flag("--config", ground.write_file("quick.toml", quick)));
     let folder = place(&ground, "backups");
     let create = |words: &str| json(at, &format!("backup create {folder}{words}"));
     run(at, "txn put a 1 b 2 c 3");
     let first = create(" --next-within 1h");
-    let mut leader = Leader::of(at, b"b", ApiVersion::V1).await.expect("a leader");
+    let mut leader = RegionLeader::for_key(at, b"b", ApiVersion::V1).await.expect("a leader");
     let (context, start_key, end_key) = (Some(leader.context.clone()), "b".into(), "c".into());
     let request = DeleteRangeRequest { context, start_key, end_key, ..Default::default() };
     leader.store.kv_delete_range(request).await.expect("it is deleted");
@@ -77,7 +77,7 @@ async fn a_deleted_range_does_not_return_and_collected_versions_cost_only_their_
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_successor_has_the_expiry_times_and_column_families_and_later_timestamps() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let ((_old, from), folder) = (cluster(&ground, "old"), place(&ground, "backups"));
     let old = connect(from).await;
     old.put_with_ttl("session", "s", 100_000).await.expect("a put");
@@ -92,7 +92,7 @@ async fn a_successor_has_the_expiry_times_and_column_families_and_later_timestam
     let seen = old.timestamp().await.expect("a timestamp");
     assert!(seen.physical_ms() > now_ms + 3_600_000, "its clock is an hour ahead");
 
-    let launch = ground.playground().with("--data-dir", ground.path("new"));
+    let launch = ground.playground().flag("--data-dir", ground.path("new"));
     let (process, to) = started(launch.clone());
     assert_eq!(json(to, &format!("backup restore {folder}"))["pairs"], 2);
     process.kill();
@@ -106,10 +106,10 @@ async fn a_successor_has_the_expiry_times_and_column_families_and_later_timestam
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keyspaces_are_restored_by_name_or_one_under_another() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let v2 = |name: &str| {
         started(
-            ground.playground().with("--api-version", "2").with("--data-dir", ground.path(name)),
+            ground.playground().flag("--api-version", "2").flag("--data-dir", ground.path(name)),
         )
     };
     let add = |address, name: &str| {

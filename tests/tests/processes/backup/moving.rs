@@ -7,7 +7,7 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pairs_move_between_clusters_and_through_a_file() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let [(_one, from), (_two, to), (_three, last)] =
         ["one", "two", "three"].map(|it| cluster(&ground, it));
     let source = connect(from).await;
@@ -22,7 +22,7 @@ async fn pairs_move_between_clusters_and_through_a_file() {
     assert_eq!(json(to, &format!("export {file}"))["pairs"], 2_503);
     ctl(to, &format!("export {file}")).assert_failed(&["already exists"]);
     let lines = std::fs::read_to_string(&file).expect("it is text");
-    let broken = ground.file("broken.jsonl", &format!("{lines}{{}}\n"));
+    let broken = ground.write_file("broken.jsonl", &format!("{lines}{{}}\n"));
     ctl(last, &format!("import {}", broken.display())).assert_failed(&["line 2504 of"]);
     run(last, &format!("import {file}"));
 
@@ -35,20 +35,20 @@ async fn pairs_move_between_clusters_and_through_a_file() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_import_notices_that_its_source_was_written_meanwhile() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let [(_one, from), (_two, to)] = ["one", "two"].map(|name| cluster(&ground, name));
     let pairs = (0..5_000).map(|number| (format!("key-{number:04}"), vec![7; 1_000]));
     connect(from).await.put_many(pairs).await.expect("a put");
-    let import =
-        command(to, &format!("import tikv://{from} --raw --no-ttl --rate 1")).start_until("");
+    let import = command(to, &format!("import tikv://{from} --raw --no-ttl --rate 1"))
+        .start_until_logged("");
     until("the first key is copied", || ctl(to, "raw get key-0000").status.success().then_some(()));
     run(from, "raw put key-0000 changed");
-    import.end().assert_failed(&["not equal to its source", "key-0000"]);
+    import.wait_for_exit().assert_failed(&["not equal to its source", "key-0000"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_names_the_tenants_and_column_families_that_it_leaves_out() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let [(_one, from), (_two, to)] = ["one", "two"].map(|name| cluster(&ground, name));
     let export = format!("export {}", place(&ground, "pairs.jsonl"));
     run(from, "etcd create shop");
@@ -69,8 +69,8 @@ async fn a_copy_names_the_tenants_and_column_families_that_it_leaves_out() {
 
 #[test]
 fn an_export_names_the_keyspaces_that_it_leaves_out() {
-    let ground = Ground::new();
-    let (_cluster, at) = started(ground.playground().with("--api-version", "2"));
+    let ground = TestEnv::new();
+    let (_cluster, at) = started(ground.playground().flag("--api-version", "2"));
     assert_eq!(http_with_body(at, "POST", "/pd/api/v2/keyspaces", r#"{"name": "shop"}"#).0, 200);
     run(at, "txn put a 1");
 

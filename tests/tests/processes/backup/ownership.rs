@@ -1,7 +1,7 @@
 //! One owner and one history for each location: rollbacks, clones, strangers and promotions.
 
 use skerry_tests::corruption::copy_directory;
-use skerry_tests::s3::S3;
+use skerry_tests::s3::FakeS3;
 use skerry_tests::wait::until;
 
 use super::log::{follow, now, reach};
@@ -9,9 +9,9 @@ use super::*;
 
 #[test]
 fn a_cluster_that_is_rolled_back_leaves_its_location_as_it_was() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let folder = place(&ground, "backups");
-    let launch = ground.playground().with("--data-dir", ground.path("source"));
+    let launch = ground.playground().flag("--data-dir", ground.path("source"));
     let (source, from) = started(launch.clone());
     run(from, "txn put alice 100 bob 100 carol 100");
     run(from, &format!("backup every 1h {folder} --log"));
@@ -43,12 +43,12 @@ fn a_cluster_that_is_rolled_back_leaves_its_location_as_it_was() {
 
 #[test]
 fn a_copy_of_a_cluster_writes_only_after_a_confirmation_and_then_alone() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let create = format!("backup create {}", place(&ground, "backups"));
     let (source, from) = cluster(&ground, "source");
     run(from, "txn put a 1");
     run(from, &create);
-    source.stop().assert_clean();
+    source.stop().assert_success();
     copy_directory(&ground.path("source"), &ground.path("copy"));
 
     let (copy, at) = cluster(&ground, "copy");
@@ -65,7 +65,7 @@ fn a_copy_of_a_cluster_writes_only_after_a_confirmation_and_then_alone() {
 
 #[test]
 fn a_location_has_one_owner_and_files_of_another_are_not_combined_with_its_own() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let (_one, one) = cluster(&ground, "one");
     let (_two, two) = cluster(&ground, "two");
     let folder = place(&ground, "backups");
@@ -90,8 +90,8 @@ fn a_location_has_one_owner_and_files_of_another_are_not_combined_with_its_own()
 
 #[test]
 fn an_object_store_that_ignores_conditional_writes_is_refused() {
-    let ground = Ground::new();
-    let s3 = S3::start();
+    let ground = TestEnv::new();
+    let s3 = FakeS3::start();
     s3.ignore_conditions();
     let (_source, from) = cluster(&ground, "source");
     let create = command(from, "backup create s3://bucket/skerry").environment(s3.environment());
@@ -100,7 +100,7 @@ fn an_object_store_that_ignores_conditional_writes_is_refused() {
 
 #[test]
 fn a_promotion_beside_a_live_cluster_needs_force_and_stops_its_writes() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let folder = place(&ground, "backups");
     let (_source, from) = cluster(&ground, "source");
     run(from, "txn put a 1");
@@ -134,7 +134,7 @@ fn a_promotion_beside_a_live_cluster_needs_force_and_stops_its_writes() {
 
 #[test]
 fn a_log_that_has_moved_elsewhere_is_not_taken_for_a_dead_cluster() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let folder = place(&ground, "old");
     let (_source, from) = cluster(&ground, "source");
     let (_standby, to) = cluster(&ground, "standby");

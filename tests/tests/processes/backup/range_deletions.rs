@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 
 use skerry_proto::kvrpcpb::{ApiVersion, DeleteRangeRequest, UnsafeDestroyRangeRequest};
-use skerry_tests::client::Leader;
-use skerry_tests::process::{Ground, ctl};
+use skerry_tests::client::RegionLeader;
+use skerry_tests::process::{TestEnv, ctl};
 use skerry_tests::wait::until;
 
 use super::{cluster, connect, contents, fill, json, parsed, place, run, started};
@@ -15,8 +15,8 @@ pub(super) async fn delete(
     end: &'static str,
     is_unsafe: bool,
 ) {
-    let Leader { mut store, context, .. } =
-        Leader::of(at, start.as_bytes(), ApiVersion::V1).await.expect("a leader");
+    let RegionLeader { mut store, context, .. } =
+        RegionLeader::for_key(at, start.as_bytes(), ApiVersion::V1).await.expect("a leader");
     let (context, start_key, end_key) = (Some(context), start.into(), end.into());
     if is_unsafe {
         let request = UnsafeDestroyRangeRequest { context, start_key, end_key };
@@ -37,7 +37,7 @@ pub(super) async fn delete(
 async fn only_the_range_and_the_moments_that_a_deletion_took_are_refused() {
     // If all deleted keys are newer than the first backup, the stores' data shows nothing.
     for (is_unsafe, old_keys) in [(false, "a/1 100 b 100"), (true, "b 100")] {
-        let ground = Ground::new();
+        let ground = TestEnv::new();
         let (launch, folder) = (ground.playground(), place(&ground, "backups"));
         let (process, at) = started(launch.clone());
         run(at, &format!("txn put {old_keys}"));
@@ -64,10 +64,10 @@ async fn only_the_range_and_the_moments_that_a_deletion_took_are_refused() {
             .next()
             .and_then(|it| it.split(' ').next())
             .expect("it is named");
-        restore(&before, "1:b --prefix b").assert_clean();
+        restore(&before, "1:b --prefix b").assert_success();
         assert!(restore(&before, "2: --skip-deleted").stdout.contains(range));
-        restore(nearest, "3:").assert_clean();
-        restore(&after, "4:").assert_clean();
+        restore(nearest, "3:").assert_success();
+        restore(&after, "4:").assert_success();
         assert_eq!(
             contents(&connect(to).await).await,
             "1:b=170 2:b=170 3:b=170 4:a/2=1 4:b=170 | "
@@ -77,7 +77,7 @@ async fn only_the_range_and_the_moments_that_a_deletion_took_are_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deletion_during_a_backup_moves_its_timestamp_and_fails_an_export() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let ((_process, at), file) = (cluster(&ground, "data"), place(&ground, "pairs"));
     fill(&connect(at).await, 26 * 400).await;
     let slowly = |words: String| {

@@ -3,9 +3,9 @@
 use serde_json::{Value, json};
 use skerry_proto::REPLACED_REFUSAL;
 use skerry_proto::kvrpcpb::RawPutRequest;
-use skerry_tests::client::{ApiVersion, Leader, http_with_body};
+use skerry_tests::client::{ApiVersion, RegionLeader, http_with_body};
 use skerry_tests::cluster::Cluster;
-use skerry_tests::etcd::{Etcd, block_on};
+use skerry_tests::etcd::{EtcdTestClient, block_on};
 use skerry_tests::wait::until;
 
 use super::log::{follow, now, reach};
@@ -30,9 +30,9 @@ fn rebuild_scheduler(cluster: &Cluster) {
 
 #[test]
 fn a_standby_stays_closed_when_its_scheduler_is_rebuilt() {
-    let standby = Cluster::builder().separate(1, 1).start();
-    let (_source, from) = super::cluster(standby.ground(), "source");
-    let folder = place(standby.ground(), "backups");
+    let standby = Cluster::builder().separate_processes(1, 1).start();
+    let (_source, from) = super::cluster(standby.env(), "source");
+    let folder = place(standby.env(), "backups");
     let follow_once = |flags: &str| {
         let _follower =
             follow(command(standby.address(), &format!("backup restore {folder}{flags}")));
@@ -49,19 +49,19 @@ fn a_standby_stays_closed_when_its_scheduler_is_rebuilt() {
     follow_once(" --restart --force");
 
     rebuild_scheduler(&standby);
-    standby.run("backup promote --as-is --force");
-    assert!(standby.run("txn get a").contains("later"));
+    standby.ctl_ok("backup promote --as-is --force");
+    assert!(standby.ctl_ok("txn get a").contains("later"));
 }
 
 #[test]
 fn a_replaced_cluster_refuses_writes_even_after_a_restart_without_a_scheduler() {
-    let cluster = Cluster::builder().separate(1, 1).start();
+    let cluster = Cluster::builder().separate_processes(1, 1).start();
     let store = cluster.store(0);
-    cluster.run("txn put a kept");
-    cluster.run("etcd create shop");
-    let shop = Etcd::at(store.etcd_address()).tenant("shop");
+    cluster.ctl_ok("txn put a kept");
+    cluster.ctl_ok("etcd create shop");
+    let shop = EtcdTestClient::new(store.etcd_address()).tenant("shop");
     until("the tenant serves", || shop.put("a", "kept").ok());
-    cluster.run(&format!("backup every 1h {}", place(cluster.ground(), "backups")));
+    cluster.ctl_ok(&format!("backup every 1h {}", place(cluster.env(), "backups")));
 
     let state = http_with_body(cluster.address(), "GET", "/pd/api/v1/backup", "").1;
     let state: Value = serde_json::from_str(&state).unwrap();
@@ -77,13 +77,13 @@ fn a_replaced_cluster_refuses_writes_even_after_a_restart_without_a_scheduler() 
     assert_eq!(shop.put("a", "0").unwrap_err().message(), REPLACED_REFUSAL);
     assert_eq!(http_with_body(cluster.address(), "PUT", "/kv/raw/a", "0").0, 403);
 
-    assert!(cluster.run("txn get a").contains("kept"));
+    assert!(cluster.ctl_ok("txn get a").contains("kept"));
     assert_eq!(shop.get("a").unwrap().as_deref(), Some("kept"));
-    cluster.run(&format!("backup create {}", place(cluster.ground(), "elsewhere")));
+    cluster.ctl_ok(&format!("backup create {}", place(cluster.env(), "elsewhere")));
 
     // A client with a cached route needs no scheduler.
     let mut leader =
-        block_on(Leader::of(cluster.address(), b"a", ApiVersion::V1)).expect("a leader");
+        block_on(RegionLeader::for_key(cluster.address(), b"a", ApiVersion::V1)).expect("a leader");
     let put = RawPutRequest {
         context: Some(leader.context.clone()),
         key: "a".into(),
@@ -104,6 +104,6 @@ fn a_replaced_cluster_refuses_writes_even_after_a_restart_without_a_scheduler() 
 
     change_backups(&cluster, &json!("allow_writes"));
     until("writes are accepted", || cluster.ctl("txn put a new").status.success().then_some(()));
-    let shop = Etcd::at(store.etcd_address()).tenant("shop");
+    let shop = EtcdTestClient::new(store.etcd_address()).tenant("shop");
     until("the tenant accepts writes", || shop.put("a", "new").ok());
 }

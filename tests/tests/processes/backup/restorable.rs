@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use serde_json::Value;
 use skerry_tests::client::{self, http, http_with_body};
-use skerry_tests::process::{Ground, ctl};
+use skerry_tests::process::{TestEnv, ctl};
 use skerry_tests::wait::until;
 
 use super::{cluster, connect, contents, json, place, run, started};
@@ -20,10 +20,10 @@ fn files_with(folder: &str, text: &str) -> Vec<PathBuf> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_file_is_skipped_by_a_restore_and_replaced_by_the_next_backup() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let ((_old, at), (_new, to), folder) =
         (cluster(&ground, "old"), cluster(&ground, "new"), place(&ground, "backups"));
-    client::cut(at, &["m"]).await.expect("it splits");
+    client::split_at_keys(at, &["m"]).await.expect("it splits");
     run(at, "txn put a first n second");
     run(at, &format!("backup create {folder}"));
     fs::remove_file(&files_with(&format!("{folder}/data"), "first")[0]).expect("it is there");
@@ -43,7 +43,7 @@ async fn a_lost_file_is_skipped_by_a_restore_and_replaced_by_the_next_backup() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn encrypted_backups_need_their_key() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let ((_process, at), folder) = (cluster(&ground, "data"), place(&ground, "backups"));
     let [(right, right_name), (wrong, wrong_name)] = ["right", "wrong"].map(|name| {
         let file = place(&ground, name);
@@ -73,10 +73,10 @@ async fn encrypted_backups_need_their_key() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keyspaces_return_as_they_were_and_a_refused_restore_changes_nothing() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let v2 = |name| {
         started(
-            ground.playground().with("--api-version", "2").with("--data-dir", ground.path(name)),
+            ground.playground().flag("--api-version", "2").flag("--data-dir", ground.path(name)),
         )
     };
     let ((_old, from), (_new, to), folder) = (v2("old"), v2("new"), place(&ground, "backups"));

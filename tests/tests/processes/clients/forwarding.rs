@@ -3,13 +3,13 @@
 use std::process::Command;
 
 use serde_json::Value;
-use skerry_client::grpc::{Grpc, GrpcOptions, SchedulerClient};
+use skerry_client::grpc::{GrpcOptions, GrpcTransport, SchedulerClient};
 use skerry_client::{Error, Transport as _};
 use skerry_proto::kvrpcpb::RawGetRequest;
 use skerry_tests::client::http;
-use skerry_tests::process::{Ground, Process, ctl};
+use skerry_tests::process::{Process, TestEnv, ctl};
 use skerry_tests::wait::{until, until_async};
-use skerry_tests::{go, not_tested, snippets};
+use skerry_tests::{go, report_skipped, snippets};
 
 use super::java;
 
@@ -21,11 +21,11 @@ fn forwarded(store: &Process) -> bool {
 
 /// Calls `client` with the addresses of the scheduler, and of the store that leads its keys.
 fn serve_around_the_leader(client: impl Fn(&str, &str)) {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let scheduler = ground.scheduler().start();
     let at = scheduler.addresses().scheduler;
-    let stores = ["a", "b", "c"].map(|name| ground.member(at, name).start());
-    ctl(at, "config set leader-schedule-limit 0").assert_clean();
+    let stores = ["a", "b", "c"].map(|name| ground.named_server(at, name).start());
+    ctl(at, "config set leader-schedule-limit 0").assert_success();
     let get = |path: &str| {
         serde_json::from_str::<Value>(&http(at, "GET", &format!("/pd/api/v1/{path}")).1).ok()
     };
@@ -50,34 +50,34 @@ fn java_is_served_without_the_leading_store() {
 
 #[test]
 fn go_is_served_without_the_leading_store() {
-    let program = match go::with_client() {
+    let program = match go::build_client() {
         Ok(program) => program,
-        Err(reason) => return not_tested("the Go client", &reason),
+        Err(reason) => return report_skipped("the Go client", &reason),
     };
     serve_around_the_leader(|scheduler, store| {
-        snippets::output(Command::new(&program).arg(scheduler).env("UNREACHABLE", store));
+        snippets::checked_output(Command::new(&program).arg(scheduler).env("UNREACHABLE", store));
     });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_follows_a_proxy_and_a_store_that_move_and_retries_if_the_store_is_removed() {
-    let ground = Ground::new();
-    let config = ground.file("one.toml", "[scheduler]\nreplicas-max = 1\n");
-    let scheduler = ground.scheduler().with("--config", config).start();
+    let ground = TestEnv::new();
+    let config = ground.write_file("one.toml", "[scheduler]\nreplicas-max = 1\n");
+    let scheduler = ground.scheduler().flag("--config", config).start();
     let at = scheduler.addresses().scheduler;
-    let running = ["a", "b"].map(|name| ground.member(at, name).start());
+    let running = ["a", "b"].map(|name| ground.named_server(at, name).start());
     let client = SchedulerClient::connect(&[at.to_string()]).await.expect("a scheduler");
-    let transport = Grpc::new(client.into(), GrpcOptions::CALLS);
+    let transport = GrpcTransport::new(client.into(), GrpcOptions::UNARY);
     let stores = Vec::from_iter(transport.stores().await.expect("a list"));
     let forward = || transport.forward(stores[0], stores[1], RawGetRequest::default().into());
     until_async("the store responds", async || forward().await.ok()).await;
 
     drop(running);
-    let _moved = ["a", "b"].map(|name| ground.member(at, name).start());
+    let _moved = ["a", "b"].map(|name| ground.named_server(at, name).start());
     until_async("both are found on their new ports", async || forward().await.ok()).await;
 
     // With any other error a node would give up its request, and keep the route that leads there.
-    ctl(at, &format!("store offline {}", stores[1].get())).assert_clean();
+    ctl(at, &format!("store offline {}", stores[1].get())).assert_success();
     let refusal = async || forward().await.err().filter(|it| it.to_string().contains("no store"));
     let error = until_async("the proxy refuses", refusal).await;
     assert!(matches!(error, Error::Busy(_)), "{error:?}");

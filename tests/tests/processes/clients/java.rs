@@ -3,11 +3,11 @@
 use std::path::Path;
 
 use skerry_tests::java::{self, Java};
-use skerry_tests::not_tested;
-use skerry_tests::process::Ground;
+use skerry_tests::process::TestEnv;
+use skerry_tests::report_skipped;
 
 pub(super) fn installed() -> Option<Java> {
-    java::with_client().map_err(|reason| not_tested("the Java client", &reason)).ok()
+    java::install_client().map_err(|reason| report_skipped("the Java client", &reason)).ok()
 }
 
 /// Runs `Session.java`, and returns the client's log.
@@ -23,8 +23,8 @@ pub(super) fn session(java: &Java, arguments: &[&str]) -> String {
 fn a_session_opens_without_a_retry() {
     let Some(java) = installed() else { return };
     for version in ["1", "2"] {
-        let ground = Ground::new();
-        let process = ground.playground().with("--api-version", version).start();
+        let ground = TestEnv::new();
+        let process = ground.playground().flag("--api-version", version).start();
         let log = session(&java, &[&process.addresses().scheduler.to_string(), version]);
         assert!(log.contains("warm up duration"), "{log}");
         assert!(!log.contains("Retry for") && !log.contains("warm up fails"), "{log}");

@@ -15,11 +15,11 @@ const KEYS: u32 = 10_000;
 const REGIONS_MIN: usize = 10;
 
 /// Three stores whose regions are small.
-async fn start(ground: &Ground) -> Cluster {
+async fn start(ground: &TestEnv) -> Cluster {
     let limits = "[scheduler]\nleader-schedule-limit = 0\n[raftstore]\nregion-keys-max = 10\nsplit-keys = 7\n\
                   split-check-size = \"1B\"\n";
-    let config_file = ground.file("small-regions.toml", limits);
-    let process = ground.replicated_playground().with("--config", config_file).start();
+    let config_file = ground.write_file("small-regions.toml", limits);
+    let process = ground.replicated_playground().flag("--config", config_file).start();
     let api_version = ApiVersion::V1;
     let client = RawClient::new_with_config(endpoints(&process), config(api_version)).await;
     Cluster { client: client.expect("a ready cluster is found"), api_version, process }
@@ -85,7 +85,7 @@ async fn assert_all(client: &TransactionClient, text: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_thousand_keys_change_at_once_while_their_regions_are_cut() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let cluster = start(&ground).await;
     let client = client(&cluster).await;
     put_all(&client, "first").await;
@@ -97,7 +97,7 @@ async fn ten_thousand_keys_change_at_once_while_their_regions_are_cut() {
     let found = now.batch_get((0..KEYS).step_by(7).map(name)).await.expect("a batch get");
     assert_eq!(found.count(), KEYS.div_ceil(7) as usize);
     println!("{} regions", region_count(&cluster));
-    cluster.process.stop().assert_clean();
+    cluster.process.stop().assert_success();
 }
 
 /// Adds one to each of three counters that lie in different regions; another client may be quicker.
@@ -123,7 +123,7 @@ async fn add_one_to_all(client: &TransactionClient, counters: [u32; 3]) -> tikv_
 async fn of_many_that_write_the_same_keys_of_many_regions_one_wins_each_time() {
     const CLIENTS: u32 = 4;
     const STEPS: u32 = 8;
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let cluster = start(&ground).await;
     let client = std::sync::Arc::new(client(&cluster).await);
     let mut txn = client.begin_optimistic().await.expect("a transaction");
@@ -140,7 +140,7 @@ async fn of_many_that_write_the_same_keys_of_many_regions_one_wins_each_time() {
                 for _ in 0..STEPS {
                     let watch = wait::Stopwatch::start();
                     while let Err(error) = add_one_to_all(&client, counters).await {
-                        assert!(watch.elapsed() < wait::PATIENCE, "it never wins: {error}");
+                        assert!(watch.elapsed() < wait::WAIT_TIMEOUT, "it never wins: {error}");
                     }
                 }
             })
@@ -154,13 +154,13 @@ async fn of_many_that_write_the_same_keys_of_many_regions_one_wins_each_time() {
         let found = now.get(name(counter)).await.expect("a get");
         assert_eq!(found, value(&(CLIENTS * STEPS).to_string()), "counter {counter}");
     }
-    cluster.process.stop().assert_clean();
+    cluster.process.stop().assert_success();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_vanishes_after_its_prewrite_blocks_others_no_longer_than_its_lock_lives() {
     const TTL: Duration = Duration::from_secs(2);
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let cluster = Cluster::start(&ground, ApiVersion::V1).await;
     let client = client(&cluster).await;
     let by_hand = cluster.by_hand().await;
@@ -186,19 +186,19 @@ async fn a_client_that_vanishes_after_its_prewrite_blocks_others_no_longer_than_
     .await;
     let blocked = locked.elapsed();
     assert!(blocked + Duration::from_millis(500) >= TTL, "its lock was not respected: {blocked:?}");
-    skerry_tests::measured(
+    skerry_tests::report_measurement(
         "time that an abandoned lock blocks",
         &blocked,
         &format!("its TTL: {TTL:?}"),
     );
     assert_eq!(snapshot(&client).await.get(key("victim")).await.expect("a get"), value("saved"));
-    cluster.process.stop().assert_clean();
+    cluster.process.stop().assert_success();
 }
 
 /// Raw pairs are not commit records: common clients read them backwards only within a region.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raw_pairs_are_not_cut_by_their_number() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let cluster = start(&ground).await;
     let before = region_count(&cluster);
     let pairs = (0..500).map(|number| KvPair::new(name(number), "v"));
@@ -206,5 +206,5 @@ async fn raw_pairs_are_not_cut_by_their_number() {
     let found = cluster.client.scan_reverse(name(0)..name(500), 500).await.expect("a scan");
     assert_eq!(found.len(), 500);
     assert_eq!(region_count(&cluster), before);
-    cluster.process.stop().assert_clean();
+    cluster.process.stop().assert_success();
 }

@@ -25,7 +25,8 @@ report-ticks = 10
 async fn until_raw_boundaries(address: &str, is_wanted: fn(usize) -> bool) {
     let scheduler = SchedulerClient::connect(&[address.into()]).await.expect("a scheduler");
     wait::until_async("the regions follow the data", async || {
-        let regions = scheduler.regions(b"", 100).await.ok()?.into_iter().flat_map(|it| it.region);
+        let regions =
+            scheduler.scan_regions(b"", 100).await.ok()?.into_iter().flat_map(|it| it.region);
         is_wanted(regions.filter(|it| !is_decodable(&it.start_key)).count()).then_some(())
     })
     .await;
@@ -57,27 +58,28 @@ async fn count_pairs(address: &str) -> (usize, usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raw_keys_with_one_prefix_are_split_restored_and_merged_beside_transactions() {
-    let ground = Ground::new();
-    let config = ground.file("small.toml", CONFIGURATION);
+    let ground = TestEnv::new();
+    let config = ground.write_file("small.toml", CONFIGURATION);
     let [source, copy] = ["source", "copy"].map(|name| {
-        ground.playground().with("--config", &config).with("--data-dir", ground.path(name)).start()
+        ground.playground().flag("--config", &config).flag("--data-dir", ground.path(name)).start()
     });
     let [from, to] = [&source, &copy].map(|it| it.addresses().scheduler);
     let lines = (0..PAIRS).map(|number| format!("session/{number}\t{number:01000}\n"));
-    let (pairs, backups) = (ground.file("pairs", &String::from_iter(lines)), ground.path("b"));
-    ctl(from, &format!("raw load {}", pairs.display())).assert_clean();
+    let (pairs, backups) =
+        (ground.write_file("pairs", &String::from_iter(lines)), ground.path("b"));
+    ctl(from, &format!("raw load {}", pairs.display())).assert_success();
     until_raw_boundaries(&from.to_string(), |count| count >= 5).await;
     use_neighbours(&from.to_string()).await;
 
-    ctl(from, &format!("backup create {}", backups.display())).assert_clean();
-    ctl(to, &format!("backup restore {}", backups.display())).assert_clean();
+    ctl(from, &format!("backup create {}", backups.display())).assert_success();
+    ctl(to, &format!("backup restore {}", backups.display())).assert_success();
     let address = to.to_string();
     until_raw_boundaries(&address, |count| count >= 5).await;
     assert_eq!(count_pairs(&address).await, (PAIRS, NEIGHBOURS.len()));
     use_neighbours(&address).await;
 
     let keys = Vec::from_iter((0..PAIRS).map(|number| format!("session/{number}")));
-    ctl(to, &format!("raw delete {}", keys.join(" "))).assert_clean();
+    ctl(to, &format!("raw delete {}", keys.join(" "))).assert_success();
     until_raw_boundaries(&address, |count| count == 0).await;
     let mut txn = use_neighbours(&address).await.begin_optimistic().await.expect("a transaction");
     let found = txn.scan_keys(key("a")..key("u"), 9).await.expect("a scan across them");

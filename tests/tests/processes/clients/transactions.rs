@@ -217,7 +217,7 @@ async fn a_counter_locked_by_many_clients_counts_every_step() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_dies_between_its_phases_blocks_others_no_longer_than_its_locks_live() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let cluster = Cluster::start(&ground, ApiVersion::V1).await;
     let client = client(&cluster).await;
     put_all(&client, TransactionOptions::new_optimistic(), &[("a", "old"), ("b", "old")]).await;
@@ -255,5 +255,5 @@ async fn a_client_that_dies_between_its_phases_blocks_others_no_longer_than_its_
     let options = TransactionOptions::new_optimistic().drop_check(CheckLevel::None);
     put_all(&client, options, &[("a", "new"), ("b", "new")]).await;
     assert_eq!(get(&client, "a").await, value("new"));
-    cluster.process.stop().assert_clean();
+    cluster.process.stop().assert_success();
 }

@@ -9,9 +9,9 @@ use skerry_proto::etcdpb::{ExportRequest, Load};
 use skerry_proto::etcdserverpb::lease_client::LeaseClient;
 use skerry_proto::etcdserverpb::*;
 use skerry_tests::client::http_with_body;
-use skerry_tests::etcd::{Etcd, block_on, everything, next};
-use skerry_tests::not_tested;
-use skerry_tests::process::{Ground, binary, ctl, free_port};
+use skerry_tests::etcd::{EtcdTestClient, all_keys_request, block_on, next_response};
+use skerry_tests::process::{TestEnv, binary, ctl, free_port};
+use skerry_tests::report_skipped;
 use skerry_tests::wait::until;
 use tonic::Code;
 
@@ -41,7 +41,7 @@ impl Drop for Running {
 }
 
 /// Writes `count` values of 100 kB, and a key with two versions and a lease. Returns all.
-fn fill(etcd: &Etcd, count: usize) -> RangeResponse {
+fn fill(etcd: &EtcdTestClient, count: usize) -> RangeResponse {
     for number in 0..count {
         etcd.put(&format!("key-{number}"), &format!("{number:04}").repeat(25_000))
             .expect("the tenant responds");
@@ -57,18 +57,18 @@ fn fill(etcd: &Etcd, count: usize) -> RangeResponse {
         ..Default::default()
     }))
     .expect("the tenant responds");
-    etcd.range(everything()).expect("the tenant responds")
+    etcd.range(all_keys_request()).expect("the tenant responds")
 }
 
 #[track_caller]
-fn assert_copy(copy: &Etcd, original: &RangeResponse) {
-    let found = copy.range(everything()).expect("the tenant responds");
+fn assert_copy(copy: &EtcdTestClient, original: &RangeResponse) {
+    let found = copy.range(all_keys_request()).expect("the tenant responds");
     assert!(found.kvs == original.kvs, "{} keys differ from {}", found.count, original.count);
     let (new, old) =
         (found.header.expect("the tenant responds"), original.header.expect("the tenant responds"));
     assert!(new.revision > old.revision + 1_000_000_000);
     assert_ne!(new.cluster_id, old.cluster_id);
-    let past = copy.range(RangeRequest { revision: old.revision, ..everything() });
+    let past = copy.range(RangeRequest { revision: old.revision, ..all_keys_request() });
     assert!(past.expect_err("the past is compacted").message().contains("compacted"));
     let request = LeaseTimeToLiveRequest { id: LEASE, keys: true };
     let lease = block_on(LeaseClient::new(copy.channel()).lease_time_to_live(request))
@@ -79,9 +79,10 @@ fn assert_copy(copy: &Etcd, original: &RangeResponse) {
 
 #[test]
 fn tenants_are_backed_up_by_their_changes_and_restored_with_their_cluster() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let old = ground.playground().start();
-    let (at, shop) = (old.addresses().scheduler, Etcd::at(old.etcd_address()).tenant("shop"));
+    let (at, shop) =
+        (old.addresses().scheduler, EtcdTestClient::new(old.etcd_address()).tenant("shop"));
     let [folder, key] = ["backups", "key"].map(|name| ground.path(name).display().to_string());
     let backup = |at: SocketAddr, words: &str| {
         json(at, &format!("backup {words} {folder} --key-file {key}"))
@@ -107,21 +108,24 @@ fn tenants_are_backed_up_by_their_changes_and_restored_with_their_cluster() {
     assert_eq!(backup(at, "verify")["files"], count);
 
     // Its stores take less at once than a part has.
-    let small = ground.file("small.toml", "[storage]\nentry-size-max = \"1MiB\"\n");
+    let small = ground.write_file("small.toml", "[storage]\nentry-size-max = \"1MiB\"\n");
     let new =
-        ground.playground().with("--data-dir", ground.path("new")).with("--config", small).start();
+        ground.playground().flag("--data-dir", ground.path("new")).flag("--config", small).start();
     let at = new.addresses().scheduler;
     assert_eq!(backup(at, "restore")["pairs"], 41);
     assert_eq!(listed(at), ["shop:2", "empty:3"]);
     assert_eq!(json(at, "etcd show shop")["quota_bytes"], 1 << 30);
-    assert_copy(&Etcd::at(new.etcd_address()).tenant("shop"), &shop.range(everything()).unwrap());
+    assert_copy(
+        &EtcdTestClient::new(new.etcd_address()).tenant("shop"),
+        &shop.range(all_keys_request()).unwrap(),
+    );
 }
 
 #[test]
 fn a_restore_overwrites_no_tenant_and_serves_no_half() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let cluster = ground.playground().start();
-    let (at, etcd) = (cluster.addresses().scheduler, Etcd::at(cluster.etcd_address()));
+    let (at, etcd) = (cluster.addresses().scheduler, EtcdTestClient::new(cluster.etcd_address()));
     let (original, folder) = (fill(&etcd, 60), ground.path("backups").display().to_string());
     json(at, &format!("backup every 1h {folder}"));
     until_shown(at, "backup status", "backup 1, taken");
@@ -140,7 +144,7 @@ fn a_restore_overwrites_no_tenant_and_serves_no_half() {
     ctl(at, &format!("{restore} --restart")).assert_failed(&["is missing", "Nothing was written"]);
     ctl(at, &format!("backup restore {folder} --etcd-tenant default --replace"))
         .assert_failed(&["is missing", "Nothing was written"]);
-    assert_eq!(etcd.range(everything()).unwrap().count, original.count);
+    assert_eq!(etcd.range(all_keys_request()).unwrap().count, original.count);
     let repaired = json(at, &format!("backup create {folder}"));
     assert_eq!(repaired["etcd_tenants"].as_array().unwrap().len(), 1);
     json(at, &format!("{restore} --restart"));
@@ -150,15 +154,15 @@ fn a_restore_overwrites_no_tenant_and_serves_no_half() {
     let revision = etcd.tenant("copy").put("a", "").unwrap();
     json(at, "etcd delete copy");
     json(at, &restore);
-    let seen = etcd.tenant("copy").range(RangeRequest { revision, ..everything() });
+    let seen = etcd.tenant("copy").range(RangeRequest { revision, ..all_keys_request() });
     assert!(seen.unwrap_err().message().contains("compacted"));
 }
 
 #[test]
 fn a_resumed_restore_keeps_the_whole_tenants_and_begins_the_others_again() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let cluster = ground.playground().start();
-    let (at, etcd) = (cluster.addresses().scheduler, Etcd::at(cluster.etcd_address()));
+    let (at, etcd) = (cluster.addresses().scheduler, EtcdTestClient::new(cluster.etcd_address()));
     json(at, "etcd create first");
     json(at, "etcd create second");
     let (original, folder) =
@@ -183,10 +187,11 @@ fn an_export_stays_at_its_revision_through_a_change_of_leader_and_a_compaction()
     // More than the stream's buffers hold.
     let original = fill(&etcd, 150);
     let leader = forwarding::leader(&cluster, &etcd);
-    let client = BackupClient::new(Etcd::at(cluster.store(leader).addresses().store).channel());
+    let client =
+        BackupClient::new(EtcdTestClient::new(cluster.store(leader).addresses().store).channel());
     let request = ExportRequest { tenant_id: 1, known: Vec::new() };
     let mut parts = block_on(client.max_decoding_message_size(usize::MAX).export(request)).unwrap();
-    let (mut response, mut kvs) = (next(parts.get_mut()).unwrap(), Vec::new());
+    let (mut response, mut kvs) = (next_response(parts.get_mut()).unwrap(), Vec::new());
     forwarding::move_leader(&cluster, leader);
     let all = DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: false };
     block_on(etcd.kv().delete_range(all)).unwrap();
@@ -194,14 +199,14 @@ fn an_export_stays_at_its_revision_through_a_change_of_leader_and_a_compaction()
     block_on(etcd.kv().compact(CompactionRequest { revision, physical: true })).unwrap();
     while response.revision == 0 {
         kvs.extend(Load::decode(response.part).unwrap().kvs);
-        response = next(parts.get_mut()).unwrap();
+        response = next_response(parts.get_mut()).unwrap();
     }
     assert!(kvs == original.kvs && response.revision == revision - 2);
 }
 
 #[test]
 fn a_real_etcd_is_imported_with_its_leases() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let (address, peers) = (format!("127.0.0.1:{}", free_port()), free_port());
     let flags = format!(
         "--data-dir={} --listen-client-urls=http://{address} --advertise-client-urls=http://{address} \
@@ -209,10 +214,10 @@ fn a_real_etcd_is_imported_with_its_leases() {
         ground.path("etcd").display()
     );
     let Ok(_etcd) = Running::start(&mut Command::new("etcd"), &flags) else {
-        return not_tested("an import from etcd", "etcd is not installed");
+        return report_skipped("an import from etcd", "etcd is not installed");
     };
-    let (cluster, source) = (ground.playground().start(), Etcd::at(&address));
-    let (at, ours) = (cluster.addresses().scheduler, Etcd::at(cluster.etcd_address()));
+    let (cluster, source) = (ground.playground().start(), EtcdTestClient::new(&address));
+    let (at, ours) = (cluster.addresses().scheduler, EtcdTestClient::new(cluster.etcd_address()));
     until("etcd serves", || source.get("a").ok());
     let original = fill(&source, 30);
     let import =
@@ -229,8 +234,8 @@ fn a_real_etcd_is_imported_with_its_leases() {
     });
     assert_ne!(report["missed_revisions"], 0);
     let revision = report["source_revision"].as_i64().unwrap();
-    let then = source.range(RangeRequest { revision, ..everything() }).unwrap();
-    assert!(ours.tenant("busy").range(everything()).unwrap().kvs == then.kvs);
+    let then = source.range(RangeRequest { revision, ..all_keys_request() }).unwrap();
+    assert!(ours.tenant("busy").range(all_keys_request()).unwrap().kvs == then.kvs);
 
     ctl(at, &format!("etcd import none 127.0.0.1:{}", free_port()))
         .assert_failed(&["cannot be read"]);

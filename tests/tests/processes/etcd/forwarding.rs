@@ -6,23 +6,23 @@ use skerry_proto::etcdserverpb::lease_client::LeaseClient;
 use skerry_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use skerry_proto::etcdserverpb::*;
 use skerry_tests::cluster::{Cluster, Instance};
-use skerry_tests::etcd::{Etcd, block_on, everything, next};
-use skerry_tests::measured;
+use skerry_tests::etcd::{EtcdTestClient, all_keys_request, block_on, next_response};
+use skerry_tests::report_measurement;
 use skerry_tests::wait::{Stopwatch, until};
 use tonic::Code;
 
 /// The number of the store without a replica.
 pub(super) const OUTSIDER: usize = 3;
 
-pub(super) fn client(store: &Instance) -> Etcd {
-    Etcd::at(store.etcd_address())
+pub(super) fn client(store: &Instance) -> EtcdTestClient {
+    EtcdTestClient::new(store.etcd_address())
 }
 
 fn id(store: &Instance) -> u64 {
     until("it serves", || client(store).status().ok()?.header).member_id
 }
 
-fn members(etcd: &Etcd) -> Option<Vec<Member>> {
+fn members(etcd: &EtcdTestClient) -> Option<Vec<Member>> {
     let request = MemberListRequest { linearizable: true };
     Some(
         block_on(ClusterClient::new(etcd.channel()).member_list(request))
@@ -42,7 +42,7 @@ pub(super) fn start_with(settings: &str) -> Cluster {
     let still = "[scheduler]\nleader-schedule-limit = 0\nregion-schedule-limit = 0\n\
                  [storage]\ndisk-reserve-size = 0\ndisk-free-min = 0\n";
     let mut cluster =
-        Cluster::builder().separate(1, 3).config(&format!("{still}{settings}")).start();
+        Cluster::builder().separate_processes(1, 3).config(&format!("{still}{settings}")).start();
     for store in cluster.stores() {
         until("the tenant has three members", || {
             members(&client(store)).filter(|it| it.len() == 3)
@@ -53,7 +53,7 @@ pub(super) fn start_with(settings: &str) -> Cluster {
 }
 
 /// Returns the number of the store that leads the tenant, according to `etcd`.
-pub(super) fn leader(cluster: &Cluster, etcd: &Etcd) -> usize {
+pub(super) fn leader(cluster: &Cluster, etcd: &EtcdTestClient) -> usize {
     until("there is a leader", || {
         let leader = etcd.status().ok()?.leader;
         cluster.stores().position(|store| id(store) == leader)
@@ -118,20 +118,20 @@ fn a_store_without_a_replica_serves_everything_also_without_schedulers() {
     // These are too large for the shared stream, and for the first two reservations.
     let (mut watch, large) = (etcd.watch("a").unwrap(), "x".repeat(300_000));
     assert_eq!([etcd.put("a", &large).unwrap(), etcd.put("b", "1").unwrap()], [2, 3]);
-    assert!(next(&mut watch).unwrap().events[0].len() > large.len());
-    let mut chunks = block_on(etcd.kv().range_stream(everything())).unwrap().into_inner();
-    assert_eq!(next(&mut chunks).unwrap().range_response.unwrap().count, 2);
+    assert!(next_response(&mut watch).unwrap().events[0].len() > large.len());
+    let mut chunks = block_on(etcd.kv().range_stream(all_keys_request())).unwrap().into_inner();
+    assert_eq!(next_response(&mut chunks).unwrap().range_response.unwrap().count, 2);
     let swap = PutRequest { key: "a".into(), prev_kv: true, ..Default::default() };
     let swapped = block_on(etcd.kv().put(swap)).unwrap().into_inner();
     assert!(swapped.prev_kv.unwrap().value == large && swapped.header.unwrap().revision == 4);
-    next(&mut watch).unwrap();
+    next_response(&mut watch).unwrap();
 
     let mut leases = LeaseClient::new(etcd.channel());
     block_on(leases.lease_grant(LeaseGrantRequest { ttl: 600, id: 7 })).unwrap();
     let requests = tokio_stream::iter((1..100).map(|id| LeaseKeepAliveRequest { id }));
     let mut renewals = block_on(leases.lease_keep_alive(requests)).unwrap().into_inner();
     for id in 1..100 {
-        let renewed = next(&mut renewals).unwrap();
+        let renewed = next_response(&mut renewals).unwrap();
         assert_eq!((renewed.id, renewed.ttl), (id, if id == 7 { 600 } else { 0 }));
     }
 
@@ -144,17 +144,17 @@ fn a_store_without_a_replica_serves_everything_also_without_schedulers() {
     );
     transfer(&cluster, from, to).unwrap();
     assert_eq!((etcd.put("a", "2").unwrap(), leader(&cluster, &etcd)), (5, to));
-    assert_eq!(next(&mut watch).unwrap().header.unwrap().revision, 5);
+    assert_eq!(next_response(&mut watch).unwrap().header.unwrap().revision, 5);
     assert_eq!(etcd.put("b", &"x".repeat(5 << 20)).unwrap(), 6);
 
     let mut watch = etcd.watch("a").unwrap();
     cluster.store(to).kill();
-    assert_eq!(next(&mut watch).unwrap_err().code(), Code::Unavailable);
+    assert_eq!(next_response(&mut watch).unwrap_err().code(), Code::Unavailable);
     assert_eq!(until("a new leader is found", || etcd.get("a").ok()?), "2");
     assert_eq!(listed(), Some(expected));
     let mut watch = etcd.watch("a").unwrap();
     cluster.store(OUTSIDER).stop();
-    assert_eq!(next(&mut watch).unwrap_err().message(), "etcdserver: server stopped");
+    assert_eq!(next_response(&mut watch).unwrap_err().message(), "etcdserver: server stopped");
 }
 
 #[test]
@@ -167,19 +167,19 @@ fn a_write_to_a_paused_leader_has_an_unknown_outcome_and_is_not_repeated() {
     pause(cluster.store(paused));
     let watch = Stopwatch::start();
     assert_eq!(etcd.put("a", "2").unwrap_err().message(), "etcdserver: request timed out");
-    measured(
+    report_measurement(
         "time until an etcd write to a paused leader fails",
         &watch.elapsed(),
         "goal: under 6 s",
     );
     assert_eq!(until("a new leader is found", || etcd.get("a").ok()?), "1");
-    assert_eq!(next(&mut relayed).unwrap_err().code(), Code::Unavailable);
+    assert_eq!(next_response(&mut relayed).unwrap_err().code(), Code::Unavailable);
     println!("the watch ended after {:?}", watch.elapsed());
 
     let last = cluster.store((paused + 1) % 3);
     let other = cluster.store((paused + 2) % 3);
     let mut watch = client(last).watch("a").unwrap();
     other.kill();
-    assert_eq!(next(&mut watch).unwrap_err().message(), "etcdserver: no leader");
+    assert_eq!(next_response(&mut watch).unwrap_err().message(), "etcdserver: no leader");
     assert_eq!(client(last).watch("a").unwrap_err().message(), "etcdserver: no leader");
 }

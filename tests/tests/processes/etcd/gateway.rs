@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 
 use serde_json::{Value, json};
 use skerry_tests::client::http;
-use skerry_tests::etcd::{Etcd, block_on};
-use skerry_tests::http::Http;
-use skerry_tests::process::{Ground, free_ports};
-use skerry_tests::wait::{PATIENCE, until};
+use skerry_tests::etcd::{EtcdTestClient, block_on};
+use skerry_tests::http::HttpConnection;
+use skerry_tests::process::{TestEnv, free_ports};
+use skerry_tests::wait::{WAIT_TIMEOUT, until};
 
 /// Pairs of lines: a path and the body, if any; the status, and a part of the response without its headers.
 const DIALOGUE: &str = r#"/version
@@ -106,13 +106,15 @@ const DIALOGUE: &str = r#"/version
 503 ALARM CORRUPT"#;
 
 fn in_time<T>(future: impl Future<Output = std::io::Result<T>>) -> T {
-    block_on(async { tokio::time::timeout(PATIENCE, future).await })
+    block_on(async { tokio::time::timeout(WAIT_TIMEOUT, future).await })
         .expect("in time")
         .expect("it serves")
 }
 
 fn ask(address: SocketAddr, head: &str, body: &str) -> (u16, String) {
-    let response = in_time(async { Http::plain(address).await.ask(head, body.as_bytes()).await });
+    let response = in_time(async {
+        HttpConnection::open_plaintext(address).await.request(head, body.as_bytes()).await
+    });
     let Ok(Value::Object(mut fields)) = serde_json::from_slice(&response.body) else {
         return (response.status, response.text());
     };
@@ -120,20 +122,20 @@ fn ask(address: SocketAddr, head: &str, body: &str) -> (u16, String) {
     (response.status, Value::Object(fields).to_string())
 }
 
-fn send(address: SocketAddr, head: &str, body: &str) -> Http {
-    let mut connection = block_on(Http::plain(address));
+fn send(address: SocketAddr, head: &str, body: &str) -> HttpConnection {
+    let mut connection = block_on(HttpConnection::open_plaintext(address));
     in_time(connection.send(head, body.as_bytes()));
     connection
 }
 
-fn stream(address: SocketAddr, head: &str, body: &str) -> Http {
+fn stream(address: SocketAddr, head: &str, body: &str) -> HttpConnection {
     let mut connection = send(address, head, body);
     assert_eq!(in_time(connection.receive_head()).status, 200);
     connection
 }
 
 /// Returns null at the end.
-fn line(stream: &mut Http) -> Value {
+fn line(stream: &mut HttpConnection) -> Value {
     let chunk = in_time(stream.receive_chunk());
     chunk
         .strip_suffix(b"\n")
@@ -142,10 +144,10 @@ fn line(stream: &mut Http) -> Value {
 
 #[test]
 fn json_has_the_forms_and_statuses_of_etcd_and_the_limits_of_grpc() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = ground.playground().start();
     let address = process.etcd_address();
-    until("the tenant serves", || Etcd::at(address).get("a").ok());
+    until("the tenant serves", || EtcdTestClient::new(address).get("a").ok());
     let large = |bytes| format!(r#"{{"key": "YQ==", "value": "{}"}}"#, "A".repeat(bytes));
     for (head, body, status, words) in [
         ("POST /v3/kv/put", large(2_200_000), 400, "etcdserver: request is too large"),
@@ -175,10 +177,10 @@ fn json_has_the_forms_and_statuses_of_etcd_and_the_limits_of_grpc() {
 
 #[test]
 fn a_stream_takes_requests_as_they_come_and_ends_with_its_error() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = ground.playground().start();
     let address = process.etcd_address();
-    until("the tenant serves", || Etcd::at(address).get("a").ok());
+    until("the tenant serves", || EtcdTestClient::new(address).get("a").ok());
     let create = r#"{"create_request": {"key": "YQ==", "prev_kv": true, "filters": ["NOPUT"]}}"#;
     let mut whole = stream(address, "POST /v3/watch", &create.repeat(2));
     assert_eq!(
@@ -210,22 +212,22 @@ fn a_stream_takes_requests_as_they_come_and_ends_with_its_error() {
     assert_eq!(json!(ids), json!(["7", "8", null]));
     assert_eq!(in_time(send(address, "POST /v3/watch", "{").receive_head()).status, 400);
 
-    process.stop().assert_clean();
+    process.stop().assert_success();
     let stopped = json!({"code": 14, "grpc_code": 14, "http_code": 503, "message": "etcdserver: server stopped"});
     assert_eq!(line(&mut whole)["error"], stopped);
 }
 
 #[test]
 fn a_waiter_that_hangs_up_leaves_the_queue_of_a_lock_also_at_a_store_without_a_replica() {
-    let ground = Ground::new();
-    let config =
-        ground.file("one.toml", "scheduler = { max-replicas = 1, region-schedule-limit = 0 }");
+    let ground = TestEnv::new();
+    let config = ground
+        .write_file("one.toml", "scheduler = { max-replicas = 1, region-schedule-limit = 0 }");
     let port = free_ports(2);
     let addresses = [port, port + 1].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-    let launch = ground.replicated_playground().with("--stores", "2").with("--config", config);
-    let _process = launch.with("--etcd-addr", addresses[0].to_string()).start();
+    let launch = ground.replicated_playground().flag("--stores", "2").flag("--config", config);
+    let _process = launch.flag("--etcd-addr", addresses[0].to_string()).start();
     for address in addresses {
-        let (etcd, lock) = (Etcd::at(address), "POST /v3/lock/lock");
+        let (etcd, lock) = (EtcdTestClient::new(address), "POST /v3/lock/lock");
         until("the tenant serves", || etcd.get("a").ok());
         let is_queued = |lease| etcd.get(&format!("l/{lease}")).unwrap().is_some();
         let [mut owner, leaving, mut next] = [7, 8, 9].map(|lease| {

@@ -8,8 +8,8 @@ use skerry_proto::etcdserverpb::response_op::Response as OpResponse;
 use skerry_proto::etcdserverpb::*;
 use skerry_tests::client::http;
 use skerry_tests::cluster::{Cluster, Instance};
-use skerry_tests::etcd::{Etcd, block_on, everything};
-use skerry_tests::http::Http;
+use skerry_tests::etcd::{EtcdTestClient, all_keys_request, block_on};
+use skerry_tests::http::HttpConnection;
 use skerry_tests::wait::until;
 use tonic::codec::CompressionEncoding;
 
@@ -26,7 +26,7 @@ fn value(number: usize) -> Bytes {
     vec![number as u8; VALUE_BYTES].into()
 }
 
-fn fill(etcd: &Etcd) {
+fn fill(etcd: &EtcdTestClient) {
     for number in 0..PAIRS {
         let put = PutRequest {
             key: format!("{number:03}").into(),
@@ -46,15 +46,15 @@ fn assert_values(pairs: &[KeyValue], numbers: impl Iterator<Item = usize>) {
     );
 }
 
-fn delete_everything(etcd: &Etcd) -> DeleteRangeResponse {
+fn delete_everything(etcd: &EtcdTestClient) -> DeleteRangeResponse {
     let request = DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: true };
     block_on(etcd.kv().delete_range(request)).expect("the tenant responds").into_inner()
 }
 
 /// Lists all keys through the JSON gateway, and leaves the body unread.
-fn begin_list(store: &Instance) -> Http {
+fn begin_list(store: &Instance) -> HttpConnection {
     block_on(async {
-        let mut connection = Http::plain(store.etcd_address()).await;
+        let mut connection = HttpConnection::open_plaintext(store.etcd_address()).await;
         connection
             .send("POST /v3/kv/range", br#"{"key": "AA==", "range_end": "AA=="}"#)
             .await
@@ -65,7 +65,7 @@ fn begin_list(store: &Instance) -> Http {
 }
 
 /// Returns the number of pairs in the list, or `None` if its body was aborted.
-fn finish_list(mut connection: Http) -> Option<usize> {
+fn finish_list(mut connection: HttpConnection) -> Option<usize> {
     let mut text = Vec::new();
     loop {
         let chunk = block_on(connection.receive_chunk()).ok()?;
@@ -90,7 +90,7 @@ fn move_replica(cluster: &Cluster, from: usize, to: usize) {
     let [from, to] = [from, to].map(|store| cluster.store_id(store));
     until("the tenant's replica has moved", || {
         let mut regions = cluster.regions().ok()?.into_iter().flat_map(|found| found.region);
-        let region = regions.find(|region| TenantId::of_region(region).is_some())?;
+        let region = regions.find(|region| TenantId::from_region(region).is_some())?;
         if region.peers.iter().all(|peer| peer.store_id != from) {
             return Some(());
         }
@@ -112,7 +112,7 @@ fn a_large_response_arrives_whole_from_any_store() {
             .kv()
             .send_compressed(CompressionEncoding::Gzip)
             .accept_compressed(CompressionEncoding::Gzip);
-        let listed = block_on(compressing.range(everything())).unwrap().into_inner();
+        let listed = block_on(compressing.range(all_keys_request())).unwrap().into_inner();
         assert_values(&listed.kvs, 0..PAIRS);
         assert_eq!(listed.header.unwrap().member_id, cluster.store_id(store));
 
@@ -120,7 +120,7 @@ fn a_large_response_arrives_whole_from_any_store() {
             sort_order: range_request::SortOrder::Descend.into(),
             sort_target: range_request::SortTarget::Mod.into(),
             limit: 50,
-            ..everything()
+            ..all_keys_request()
         };
         let put = PutRequest { key: "000".into(), value: value(0), ..Default::default() };
         let operations = [Op::RequestPut(put), Op::RequestRange(newest)];
@@ -139,8 +139,12 @@ fn a_large_response_arrives_whole_from_any_store() {
     let etcd = client(cluster.store(follower));
     let deleted = delete_everything(&etcd);
     assert_values(&deleted.prev_kvs, 0..PAIRS);
-    assert_eq!(etcd.range(RangeRequest { serializable: true, ..everything() }).unwrap().count, 0);
-    let past = RangeRequest { revision: deleted.header.unwrap().revision - 1, ..everything() };
+    assert_eq!(
+        etcd.range(RangeRequest { serializable: true, ..all_keys_request() }).unwrap().count,
+        0
+    );
+    let past =
+        RangeRequest { revision: deleted.header.unwrap().revision - 1, ..all_keys_request() };
     std::thread::scope(|scope| {
         for _ in 0..6 {
             scope.spawn(|| assert_values(&etcd.range(past.clone()).unwrap().kvs, 0..PAIRS));
@@ -159,7 +163,7 @@ fn an_unread_response_holds_up_no_other_and_outlasts_its_keys_and_its_replica() 
     let unread = Vec::from_iter(
         [leading, OUTSIDER].repeat(3).into_iter().map(|number| begin_list(cluster.store(number))),
     );
-    assert_values(&etcd.range(everything()).unwrap().kvs, 0..PAIRS);
+    assert_values(&etcd.range(all_keys_request()).unwrap().kvs, 0..PAIRS);
     until("each list holds a view", || (open_views(store) >= unread.len()).then_some(()));
     drop(unread);
     until("the views are released", || (open_views(store) == 0).then_some(()));

@@ -8,11 +8,11 @@ use skerry_proto::etcdpb::{Command, ExecuteRequest, LocateRequest, command};
 use skerry_proto::etcdserverpb::cluster_client::ClusterClient;
 use skerry_proto::etcdserverpb::*;
 use skerry_proto::health::health_client::HealthClient;
-use skerry_security::authority::{Authority, Folder, Subject};
+use skerry_security::authority::{Authority, CertDirectory, CertSubject};
 use skerry_tests::client::{http, http_with_body};
-use skerry_tests::etcd::{Etcd, block_on, everything, next};
-use skerry_tests::http::Http;
-use skerry_tests::process::{Ground, free_ports};
+use skerry_tests::etcd::{EtcdTestClient, all_keys_request, block_on, next_response};
+use skerry_tests::http::HttpConnection;
+use skerry_tests::process::{TestEnv, free_ports};
 use skerry_tests::wait::until;
 use tonic::transport::Endpoint;
 use tonic::{Code, Request};
@@ -30,14 +30,14 @@ fn with_header<T>(message: T, name: &'static str, value: &[u8]) -> Request<T> {
 
 #[test]
 fn a_certificate_reaches_only_its_tenant_on_any_store_and_port() {
-    let ground = Ground::new();
-    let folder = Folder::at(&ground.path("certs"));
+    let ground = TestEnv::new();
+    let folder = CertDirectory::new(&ground.path("certs"));
     let authority = Authority::open_or_create(&folder).unwrap();
     authority.issue_roles(&[], 1).unwrap();
     for (file, name) in
         [("shop", "etcd:shop:1"), ("stranger", "etcd:bank:1"), ("limited", "limited")]
     {
-        authority.issue(file, &Subject::client(name, 1)).unwrap();
+        authority.issue(file, &CertSubject::client(name, 1)).unwrap();
     }
     let dialer = |it| Dialer::with_files(folder.ca(), folder.cert(it), folder.key(it)).unwrap();
     // So one of the two stores forwards.
@@ -46,22 +46,23 @@ fn a_certificate_reaches_only_its_tenant_on_any_store_and_port() {
     let ports = free_ports(2);
     let ports = [ports, ports + 1].map(|port| format!("127.0.0.1:{port}"));
     let launch =
-        ground.replicated_playground().with("--stores", "2").with("--etcd-addr", &ports[0]);
+        ground.replicated_playground().flag("--stores", "2").flag("--etcd-addr", &ports[0]);
     let process = launch
-        .with("--certs", folder.path())
-        .with("--config", ground.file("tls.toml", config))
+        .flag("--certs", folder.path())
+        .flag("--config", ground.write_file("tls.toml", config))
         .start();
-    let mut api = block_on(Http::open(&dialer("admin"), process.addresses().scheduler)).unwrap();
+    let mut api =
+        block_on(HttpConnection::open(&dialer("admin"), process.addresses().scheduler)).unwrap();
     assert_eq!(
-        block_on(api.ask("POST /pd/api/v1/etcd", br#"{"name": "shop"}"#)).unwrap().status,
+        block_on(api.request("POST /pd/api/v1/etcd", br#"{"name": "shop"}"#)).unwrap().status,
         200
     );
     for port in &ports {
-        let at = |holder| Etcd::with(port, dialer(holder));
+        let at = |holder| EtcdTestClient::with_dialer(port, dialer(holder));
         let mut watch = at("shop").tenant("default").watch("owner").unwrap();
         at("client").put("owner", "default").unwrap();
         at("shop").put("owner", "shop").unwrap();
-        assert!(next(&mut watch).unwrap().events[0].ends_with(b"shop"));
+        assert!(next_response(&mut watch).unwrap().events[0].ends_with(b"shop"));
         for (holder, expected) in [
             ("shop", ["shop"; 2]),
             ("client", ["default"; 2]),
@@ -75,7 +76,7 @@ fn a_certificate_reaches_only_its_tenant_on_any_store_and_port() {
                 .map(|it| it.map_or_else(|status| format!("{:?}", status.code()), Option::unwrap));
             assert_eq!(got, expected, "{holder} at {port}");
         }
-        let posing = with_header(everything(), "skerry-etcd-tenant", b"2");
+        let posing = with_header(all_keys_request(), "skerry-etcd-tenant", b"2");
         assert_eq!(block_on(at("shop").kv().range(posing)).unwrap().get_ref().kvs[0].value, "shop");
     }
     check_main_port(process.addresses().store, dialer);
@@ -91,14 +92,15 @@ fn check_main_port(store: SocketAddr, dialer: impl Fn(&'static str) -> Dialer) {
         ("admin", None, denied),
         ("node", None, misdirected),
     ] {
-        let main = Etcd::with(store, dialer(holder));
+        let main = EtcdTestClient::with_dialer(store, dialer(holder));
         let mut stores = EtcdClient::new(main.channel());
-        let command = Some(Command { request: Some(command::Request::Range(everything())) });
+        let command = Some(Command { request: Some(command::Request::Range(all_keys_request())) });
         let errors = [
             block_on(stores.execute(ExecuteRequest { tenant_id: 1, command })).err(),
             block_on(stores.forward(tokio_stream::empty())).err(),
             block_on(stores.locate(LocateRequest { tenant_id: 1 })).err(),
-            block_on(main.kv().range(with_header(everything(), "skerry-etcd-tenant", b"1"))).err(),
+            block_on(main.kv().range(with_header(all_keys_request(), "skerry-etcd-tenant", b"1")))
+                .err(),
         ];
         assert_eq!(
             errors.map(|it| Some(it?.code())),
@@ -110,10 +112,10 @@ fn check_main_port(store: SocketAddr, dialer: impl Fn(&'static str) -> Dialer) {
 
 #[test]
 fn refusals_have_etcds_words_or_name_the_way() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = ground.playground().start();
     let (address, others) = (process.etcd_address(), process.addresses());
-    let etcd = Etcd::at(address);
+    let etcd = EtcdTestClient::new(address);
     let put = |bytes| {
         etcd.put("a", &"x".repeat(bytes)).map_err(|it| (it.code(), it.message().to_string()))
     };
@@ -125,18 +127,21 @@ fn refusals_have_etcds_words_or_name_the_way() {
     let too_long = "grpc: received message larger than max (2097160 vs. 2097152)";
     assert_eq!(put(2 << 20), Err((Code::ResourceExhausted, too_long.into())));
     let garbled =
-        block_on(etcd.kv().range(with_header(everything(), "client-api-version", b"\xff")));
+        block_on(etcd.kv().range(with_header(all_keys_request(), "client-api-version", b"\xff")));
     assert_eq!(garbled.unwrap_err().message(), "etcdserver: invalid client api version");
     let mut auth = auth_client::AuthClient::new(etcd.channel());
     let refusal = block_on(auth.authenticate(AuthenticateRequest::default())).unwrap_err();
     assert_eq!(refusal.message(), "etcdserver: authentication is not enabled");
     block_on(HealthClient::new(etcd.channel()).check(Request::new(Default::default()))).unwrap();
     let foreign = block_on(async {
-        Http::plain(address).await.ask("POST /v3/kv/put\nOrigin: http://evil", b"{}").await
+        HttpConnection::open_plaintext(address)
+            .await
+            .request("POST /v3/kv/put\nOrigin: http://evil", b"{}")
+            .await
     });
     assert_eq!(foreign.unwrap().status, 403);
 
-    for wrong in [others.scheduler, others.store].map(Etcd::at) {
+    for wrong in [others.scheduler, others.store].map(EtcdTestClient::new) {
         for refusal in
             [wrong.watch("a").unwrap_err(), wrong.put("a", &"x".repeat(70_000)).unwrap_err()]
         {
@@ -165,19 +170,20 @@ fn refusals_have_etcds_words_or_name_the_way() {
         assert!(metrics().contains(&format!("skerry_etcd_{line}\n")), "{line}");
     }
     http(others.scheduler, "DELETE", "/pd/api/v1/etcd/shop");
-    assert_eq!(next(&mut watch).unwrap_err().code(), Code::NotFound);
+    assert_eq!(next_response(&mut watch).unwrap_err().code(), Code::NotFound);
     assert!(!metrics().contains("shop"));
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }
 
 #[test]
 fn a_tenant_that_does_not_read_or_opens_many_streams_takes_only_its_share() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let small = "server = { request-size-max = '16MiB', requests-in-flight-size-max = '16MiB' }\n\
                  security.etcd-connections-max = 100";
-    let process = ground.playground().with("--config", ground.file("small.toml", small)).start();
+    let process =
+        ground.playground().flag("--config", ground.write_file("small.toml", small)).start();
     create(process.addresses().scheduler, "quiet");
-    let noisy = Etcd::at(process.etcd_address());
+    let noisy = EtcdTestClient::new(process.etcd_address());
     let (quiet, large) = (noisy.tenant("quiet"), "x".repeat(1 << 20));
     assert_eq!([&noisy, &quiet].map(|it| it.put("a", &large).unwrap()), [2, 2]);
 
@@ -192,7 +198,7 @@ fn a_tenant_that_does_not_read_or_opens_many_streams_takes_only_its_share() {
     for _ in 0..30 {
         let mut kv = kv_client::KvClient::new(slow.clone());
         unread.spawn_on(
-            async move { kv.range(everything()).await },
+            async move { kv.range(all_keys_request()).await },
             skerry_client::blocking::runtime(),
         );
     }

@@ -6,16 +6,16 @@ use skerry_proto::etcd::TenantId;
 use skerry_proto::kvrpcpb::*;
 use skerry_tests::client::RawClient;
 use skerry_tests::cluster::Cluster;
-use skerry_tests::etcd::{Etcd, block_on};
+use skerry_tests::etcd::{EtcdTestClient, block_on};
 
 #[test]
 fn no_request_of_tikvs_api_reaches_a_tenant() {
-    let cluster = Cluster::builder().separate(1, 1).start();
-    let etcd = Etcd::at(cluster.store(0).etcd_address());
+    let cluster = Cluster::builder().separate_processes(1, 1).start();
+    let etcd = EtcdTestClient::new(cluster.store(0).etcd_address());
     etcd.put("key", "value").unwrap();
     let mut regions = cluster.regions().unwrap().into_iter().filter_map(|it| it.region);
-    let region = regions.find(|it| TenantId::of_region(it).is_some()).unwrap();
-    let client = block_on(RawClient::leading(cluster.address(), &region.start_key)).unwrap();
+    let region = regions.find(|it| TenantId::from_region(it).is_some()).unwrap();
+    let client = block_on(RawClient::for_key(cluster.address(), &region.start_key)).unwrap();
     macro_rules! send {
         ($method:ident, $request:ident { $($field:ident: $value:expr),* }) => {{
             #[allow(clippy::needless_update)]

@@ -9,17 +9,17 @@ use skerry_client::grpc::SchedulerClient;
 use skerry_proto::etcdserverpb::lease_client::LeaseClient;
 use skerry_proto::etcdserverpb::*;
 use skerry_tests::client::http;
-use skerry_tests::etcd::{Etcd, block_on, everything};
-use skerry_tests::process::{Ground, Launch, ctl};
+use skerry_tests::etcd::{EtcdTestClient, all_keys_request, block_on};
+use skerry_tests::process::{Launcher, TestEnv, ctl};
+use skerry_tests::skewed_clock::SkewedClock;
 use skerry_tests::wait::until;
-use skerry_tests::wrong_clock::WrongClock;
 use tonic::Code;
 
 /// Runs a command that must succeed.
 #[track_caller]
 pub(super) fn json(scheduler: SocketAddr, words: &str) -> Value {
     let ended = ctl(scheduler, &format!("--json {words}"));
-    ended.assert_clean();
+    ended.assert_success();
     serde_json::from_str(&ended.stdout).expect("it prints JSON")
 }
 
@@ -36,15 +36,15 @@ pub(super) fn until_shown(scheduler: SocketAddr, words: &str, text: &str) {
 
 #[test]
 fn a_tenant_is_created_filled_enlarged_and_deleted() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let cluster = ground.replicated_playground().start();
     let (at, shop) =
-        (cluster.addresses().scheduler, Etcd::at(cluster.etcd_address()).tenant("shop"));
+        (cluster.addresses().scheduler, EtcdTestClient::new(cluster.etcd_address()).tenant("shop"));
     assert!(shop.get("a").unwrap_err().message().contains("there is no etcd tenant shop"));
     let created = json(at, "etcd create shop --quota 64KiB");
     let ports = created["endpoints"].as_array().unwrap().iter().map(|url| {
         let port = url.as_str().unwrap().strip_prefix("http://shop.localhost:").unwrap();
-        Etcd::at(format!("127.0.0.1:{port}")).tenant("shop")
+        EtcdTestClient::new(format!("127.0.0.1:{port}")).tenant("shop")
     });
     let put_at_each = || Vec::from_iter(ports.clone().map(|it| it.put("a", "1").unwrap()));
     assert_eq!(put_at_each(), [2, 3, 4]);
@@ -66,7 +66,7 @@ fn a_tenant_is_created_filled_enlarged_and_deleted() {
     until_shown(at, &format!("{without_unit} --auto-compaction-mode revision"), "9 revisions");
     until_shown(at, "events", "the newest is shop");
     for alarm in [AlarmType::Nospace, AlarmType::Corrupt] {
-        shop.raise(alarm).unwrap();
+        shop.raise_alarm(alarm).unwrap();
         until_shown(
             at,
             "health",
@@ -84,16 +84,16 @@ fn a_tenant_is_created_filled_enlarged_and_deleted() {
 
 #[test]
 fn a_wall_clock_that_jumps_moves_neither_leases_nor_compaction() {
-    let ground = Ground::new();
-    let Some(clock) = WrongClock::new(&ground) else { return };
+    let ground = TestEnv::new();
+    let Some(clock) = SkewedClock::new(&ground) else { return };
     let scheduler = ground.scheduler().start();
     let (at, server) = (
         scheduler.addresses().scheduler,
-        clock.given_to(ground.server(scheduler.addresses().scheduler)),
+        clock.apply_to(ground.server(scheduler.addresses().scheduler)),
     );
     let mut store = server.start();
     json(at, "etcd create default --auto-compaction-retention 1h");
-    let hold = |etcd: &Etcd, key: &'static str, ttl| {
+    let hold = |etcd: &EtcdTestClient, key: &'static str, ttl| {
         let granted = block_on(
             LeaseClient::new(etcd.channel()).lease_grant(LeaseGrantRequest { id: 0, ttl }),
         );
@@ -104,31 +104,33 @@ fn a_wall_clock_that_jumps_moves_neither_leases_nor_compaction() {
         };
         block_on(etcd.kv().put(put)).unwrap();
     };
-    hold(&Etcd::at(store.etcd_address()), "long", 3_600);
-    let oldest = RangeRequest { revision: 1, ..everything() };
+    hold(&EtcdTestClient::new(store.etcd_address()), "long", 3_600);
+    let oldest = RangeRequest { revision: 1, ..all_keys_request() };
     for (hours, restarts) in [(48, false), (96, true), (-48, false)] {
-        hold(&Etcd::at(store.etcd_address()), "short", 2);
-        clock.set_ahead(hours);
+        hold(&EtcdTestClient::new(store.etcd_address()), "short", 2);
+        clock.set_offset_hours(hours);
         if restarts {
             store.stop();
             store = server.start();
         }
-        let etcd = Etcd::at(store.etcd_address());
+        let etcd = EtcdTestClient::new(store.etcd_address());
         until("the short lease ends", || etcd.get("short").ok().filter(Option::is_none));
         assert!(etcd.get("long").unwrap().is_some() && etcd.range(oldest.clone()).is_ok());
     }
     json(at, "etcd set default --auto-compaction-retention 1s");
-    let error = until("it compacts", || Etcd::at(store.etcd_address()).range(oldest.clone()).err());
+    let error = until("it compacts", || {
+        EtcdTestClient::new(store.etcd_address()).range(oldest.clone()).err()
+    });
     assert!(error.message().contains("compacted"));
 }
 
 #[test]
 fn a_certificate_is_issued_revoked_alone_and_ends_with_its_tenant() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let certs = ground.path("certs");
-    let cert = |verb: &str| Launch::of("cert").with("--dir", &certs).argument(verb);
-    cert("create").run_to_end().assert_clean();
-    let cluster = ground.playground().with("--certs", &certs).with("--log-level", "info").start();
+    let cert = |verb: &str| Launcher::new("cert").flag("--dir", &certs).arg(verb);
+    cert("create").run_to_end().assert_success();
+    let cluster = ground.playground().flag("--certs", &certs).flag("--log-level", "info").start();
     let at = cluster.addresses().scheduler;
     let admin = |words: &str| json(at, &format!("--certs {} {words}", certs.display()));
     let dialer = |issued: &Value| {
@@ -136,12 +138,13 @@ fn a_certificate_is_issued_revoked_alone_and_ends_with_its_tenant() {
         Dialer::with_files(ca, cert, key).unwrap()
     };
     let issued = [admin("etcd create shop"), admin("etcd cert shop --holder till")];
-    let [first, till] = issued.each_ref().map(|it| Etcd::with(cluster.etcd_address(), dialer(it)));
+    let [first, till] =
+        issued.each_ref().map(|it| EtcdTestClient::with_dialer(cluster.etcd_address(), dialer(it)));
     assert_eq!([&first, &till].map(|it| it.put("a", "1").unwrap()), [2, 3]);
     let refused = block_on(SchedulerClient::connect_with(&[at.to_string()], dialer(&issued[0])));
     assert!(refused.err().unwrap().to_string().contains("lacks the role"));
 
-    cert("revoke").argument(issued[1]["cert"].as_str().unwrap()).run_to_end().assert_clean();
+    cert("revoke").arg(issued[1]["cert"].as_str().unwrap()).run_to_end().assert_success();
     until("it is revoked", || till.get("a").err());
     first.get("a").unwrap();
 
@@ -157,7 +160,8 @@ fn a_certificate_is_issued_revoked_alone_and_ends_with_its_tenant() {
 
     // An unrelated tenant of the same name has its own certificates, and keeps them when it is replaced.
     admin("etcd delete shop");
-    let later = Etcd::with(cluster.etcd_address(), dialer(&admin("etcd create shop")));
+    let later =
+        EtcdTestClient::with_dialer(cluster.etcd_address(), dialer(&admin("etcd create shop")));
     assert_eq!(first.get("a").unwrap_err().code(), Code::NotFound);
     admin(&replace);
     assert_eq!(first.get("a").unwrap_err().code(), Code::NotFound);
@@ -171,7 +175,7 @@ fn a_certificate_is_issued_revoked_alone_and_ends_with_its_tenant() {
 
 #[test]
 fn tenants_outlive_a_scheduler_that_is_down_put_back_or_lost() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let (launch, data, copy) = (ground.scheduler(), ground.path("scheduler"), ground.path("copy"));
     let (at, scheduler) = (launch.addresses().scheduler, launch.start());
     let server = ground.server(at);
@@ -183,14 +187,14 @@ fn tenants_outlive_a_scheduler_that_is_down_put_back_or_lost() {
     for words in ["create shop --quota 1MiB", "create last", "delete last", "delete old"] {
         json(at, &format!("etcd {words}"));
     }
-    Etcd::at(store.etcd_address()).tenant("shop").put("a", "1").unwrap();
+    EtcdTestClient::new(store.etcd_address()).tenant("shop").put("a", "1").unwrap();
 
     scheduler.stop();
     let etcd_address = store.etcd_address();
     store.stop();
     let store = server.start();
     assert_eq!(store.etcd_address(), etcd_address);
-    let shop = Etcd::at(store.etcd_address()).tenant("shop");
+    let shop = EtcdTestClient::new(store.etcd_address()).tenant("shop");
     assert_eq!(shop.put("a", "2").unwrap(), 3);
 
     std::fs::remove_dir_all(&data).unwrap();
@@ -202,7 +206,7 @@ fn tenants_outlive_a_scheduler_that_is_down_put_back_or_lost() {
 
     scheduler.stop();
     std::fs::remove_dir_all(&data).unwrap();
-    let _scheduler = launch.with("--recover", server.addresses().status.to_string()).start();
+    let _scheduler = launch.flag("--recover", server.addresses().status.to_string()).start();
     assert_eq!(listed(at), ["shop:2"]);
     assert_eq!(json(at, "etcd show shop")["quota_bytes"], 1 << 20);
     assert_eq!(json(at, "etcd create new")["id"], 5);

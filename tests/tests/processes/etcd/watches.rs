@@ -5,8 +5,8 @@ use skerry_proto::etcdserverpb::watch_client::WatchClient;
 use skerry_proto::etcdserverpb::watch_request::RequestUnion;
 use skerry_proto::etcdserverpb::*;
 use skerry_tests::cluster::{Cluster, Instance};
-use skerry_tests::etcd::{block_on, everything, next};
-use skerry_tests::http::Http;
+use skerry_tests::etcd::{all_keys_request, block_on, next_response};
+use skerry_tests::http::HttpConnection;
 use skerry_tests::wait::until;
 use tonic::Streaming;
 
@@ -19,7 +19,7 @@ fn start(keys: usize, value_bytes: usize) -> Cluster {
                   [security]\nwrite-timeout-ms = 600000\n\
                   [storage]\ndisk-reserve-size = 0\ndisk-free-min = 0\n\
                   [server]\nrequest-size-max = '16MiB'\nrequests-in-flight-size-max = '16MiB'";
-    let mut cluster = Cluster::builder().separate(1, 1).config(config).start();
+    let mut cluster = Cluster::builder().separate_processes(1, 1).config(config).start();
     let etcd = client(cluster.store(0));
     until("the tenant serves", || etcd.get("a").ok());
     for number in 0..keys {
@@ -45,16 +45,16 @@ fn watch_by_grpc(store: &Instance, start_revision: i64) -> Streaming<WatchRespon
     block_on(watches.watch(tokio_stream::once(request))).expect("the watch opens").into_inner()
 }
 
-fn watch_by_json(store: &Instance, start_revision: i64) -> Http {
+fn watch_by_json(store: &Instance, start_revision: i64) -> HttpConnection {
     let create = json!({"key": "aw==", "range_end": "bA==", "start_revision": start_revision, "prev_kv": true});
     let body = json!({ "create_request": create }).to_string();
-    let mut http = block_on(Http::plain(store.etcd_address()));
+    let mut http = block_on(HttpConnection::open_plaintext(store.etcd_address()));
     block_on(http.send("POST /v3/watch", body.as_bytes())).expect("the request is sent");
     http
 }
 
 /// Returns the number of events in the first response after `created`, and the number of its chunks.
-async fn first_json_response(mut http: Http) -> (usize, usize) {
+async fn first_json_response(mut http: HttpConnection) -> (usize, usize) {
     http.receive_head().await.expect("a response comes");
     http.receive_chunk().await.expect("the watch is created");
     let mut chunks: Vec<Vec<u8>> = Vec::new();
@@ -73,8 +73,8 @@ fn a_revision_beyond_the_memory_for_watches_arrives_as_one_response() {
 
     for store in cluster.stores() {
         let mut watch = watch_by_grpc(store, 202);
-        assert!(next(&mut watch).unwrap().created);
-        assert_eq!(next(&mut watch).unwrap().events.len(), 200);
+        assert!(next_response(&mut watch).unwrap().created);
+        assert_eq!(next_response(&mut watch).unwrap().events.len(), 200);
         assert_eq!(block_on(first_json_response(watch_by_json(store, 202))).0, 200);
     }
 
@@ -101,11 +101,11 @@ fn unread_watches_fail_no_list_and_starve_no_watcher() {
         until("a watcher gets all events", || {
             let mut watch = watch_by_grpc(store, revision);
             while revision < 42 {
-                revision += next(&mut watch).ok()?.events.len() as i64;
+                revision += next_response(&mut watch).ok()?.events.len() as i64;
             }
             Some(())
         });
-        let list = client(store).range(RangeRequest { limit: 16, ..everything() }).unwrap();
+        let list = client(store).range(RangeRequest { limit: 16, ..all_keys_request() }).unwrap();
         assert_eq!(list.kvs.len(), 16);
     }
 }

@@ -5,7 +5,7 @@ use skerry_proto::kvrpcpb::ApiVersion;
 use skerry_proto::types::Ts;
 use skerry_tests::client::RawClient;
 use skerry_tests::cluster::{Cluster, Instance};
-use skerry_tests::process::Launch;
+use skerry_tests::process::Launcher;
 use skerry_tests::wait::{until, until_async};
 
 use super::{QUICK, builder, start_paused, until_health};
@@ -13,12 +13,12 @@ use super::{QUICK, builder, start_paused, until_health};
 const YEAR: i64 = 365 * 24;
 
 fn start_with_clocks(stores: usize) -> Option<Cluster> {
-    builder(stores).wrong_clocks().try_build().map(start_paused)
+    builder(stores).skewed_clocks().try_build().map(start_paused)
 }
 
 #[track_caller]
 fn assert_about_an_hour(cluster: &Cluster, key: &str) {
-    let ttl = cluster.json(&format!("raw ttl {key}"));
+    let ttl = cluster.ctl_json(&format!("raw ttl {key}"));
     assert!(ttl["ttl"].as_u64().is_some_and(|it| (3_300..=3_603).contains(&it)), "{key}: {ttl}");
 }
 
@@ -29,9 +29,9 @@ fn one_wrong_clock_of_four_is_named_and_moves_neither_expiry_nor_timestamps() {
         let wrong = if is_scheduler { cluster.scheduler(0) } else { cluster.store(0) };
         let address = if is_scheduler { wrong.scheduler_address() } else { wrong.store_address() };
         let clock = wrong.clock();
-        cluster.run("raw cas lease first --ttl 3600");
+        cluster.ctl_ok("raw cas lease first --ttl 3600");
         for (hours, restarts) in [(3, false), (-3, false), (YEAR, true), (-YEAR, true)] {
-            clock.set_ahead(hours);
+            clock.set_offset_hours(hours);
             if restarts {
                 wrong.kill();
                 wrong.start();
@@ -42,7 +42,7 @@ fn one_wrong_clock_of_four_is_named_and_moves_neither_expiry_nor_timestamps() {
             );
             cluster.transfer_all_leaders(0);
             assert!(!cluster.ctl("raw cas lease second").status.success());
-            cluster.run("raw put session open --ttl 3600");
+            cluster.ctl_ok("raw put session open --ttl 3600");
             until_health(
                 cluster.address(),
                 false,
@@ -51,7 +51,7 @@ fn one_wrong_clock_of_four_is_named_and_moves_neither_expiry_nor_timestamps() {
             cluster.transfer_all_leaders(1);
             ["lease", "session"].iter().for_each(|key| assert_about_an_hour(&cluster, key));
         }
-        clock.set_ahead(0);
+        clock.set_offset_hours(0);
         until_health(cluster.address(), true, "healthy");
     }
 }
@@ -60,11 +60,11 @@ fn one_wrong_clock_of_four_is_named_and_moves_neither_expiry_nor_timestamps() {
 async fn a_store_that_starts_without_its_scheduler_serves_only_keys_without_expiry() {
     let Some(cluster) = start_with_clocks(1) else { return };
     let clock = cluster.store(0).clock();
-    cluster.run("raw put lease first --ttl 3600");
-    cluster.run("raw put lasting 1");
+    cluster.ctl_ok("raw put lease first --ttl 3600");
+    cluster.ctl_ok("raw put lasting 1");
     let client = RawClient::connect(cluster.address(), ApiVersion::V1).await.expect("a leader");
     cluster.instances().iter().for_each(Instance::kill);
-    clock.set_ahead(YEAR);
+    clock.set_offset_hours(YEAR);
     cluster.store(0).start();
     until_async("it serves", async || client.get("lasting").await.ok()?).await;
     for refused in [client.get("lease").await.map(drop), client.put_with_ttl("new", "1", 60).await]
@@ -75,7 +75,7 @@ async fn a_store_that_starts_without_its_scheduler_serves_only_keys_without_expi
     until_health(cluster.address(), false, "no majority shows which is right");
     assert!(client.get("lease").await.is_err());
     cluster.store(0).kill();
-    clock.set_ahead(0);
+    clock.set_offset_hours(0);
     cluster.store(0).start();
     assert_about_an_hour(&cluster, "lease");
 }
@@ -83,37 +83,39 @@ async fn a_store_that_starts_without_its_scheduler_serves_only_keys_without_expi
 #[test]
 fn a_schedule_outlives_any_clock_and_a_time_that_names_no_moment_is_refused() {
     let Some(cluster) = start_with_clocks(1) else { return };
-    let set_clocks =
-        |hours| cluster.instances().iter().for_each(|instance| instance.clock().set_ahead(hours));
-    let folder = cluster.ground().path("backups").display().to_string();
+    let set_clocks = |hours| {
+        cluster.instances().iter().for_each(|instance| instance.clock().set_offset_hours(hours))
+    };
+    let folder = cluster.env().path("backups").display().to_string();
     let two_more = |cluster: &Cluster| {
-        let list =
-            || cluster.json(&format!("backup list {folder}")).as_array().expect("a list").clone();
+        let list = || {
+            cluster.ctl_json(&format!("backup list {folder}")).as_array().expect("a list").clone()
+        };
         let before = list().len();
         let after =
             until("there are more backups", || Some(list()).filter(|it| it.len() > before + 1));
         assert_eq!(after[0]["number"], 1, "none is deleted");
         after[before + 1]["time"].as_str().expect("a time").to_string()
     };
-    cluster.run("txn put key 1");
-    cluster.run("raw put session open --ttl 3600");
-    cluster.run(&format!("backup create {folder}"));
-    cluster.run(&format!("backup every 1s {folder} --keep 7d"));
+    cluster.ctl_ok("txn put key 1");
+    cluster.ctl_ok("raw put session open --ttl 3600");
+    cluster.ctl_ok(&format!("backup create {folder}"));
+    cluster.ctl_ok(&format!("backup every 1s {folder} --keep 7d"));
     set_clocks(8 * 24);
     two_more(&cluster);
     let good_time = two_more(&cluster);
     until_health(cluster.address(), false, "the clock of");
     // Nor does the clock of `ctl` count.
     for words in ["expire --keep 7d", "restore --into-prefix copy/"] {
-        let launch = Launch::of("ctl")
-            .with("--scheduler-addr", cluster.address().to_string())
-            .argument("backup");
+        let launch = Launcher::new("ctl")
+            .flag("--scheduler-addr", cluster.address().to_string())
+            .arg("backup");
         cluster
             .store(0)
             .clock()
-            .given_to(words.split(' ').fold(launch, Launch::argument).argument(&folder))
+            .apply_to(words.split(' ').fold(launch, Launcher::arg).arg(&folder))
             .run_to_end()
-            .assert_clean();
+            .assert_success();
     }
     assert_about_an_hour(&cluster, "copy/session");
     // No node can know that all clocks are ahead from the start.
@@ -123,24 +125,24 @@ fn a_schedule_outlives_any_clock_and_a_time_that_names_no_moment_is_refused() {
         cluster.instances().iter().for_each(Instance::start);
         if hours == 0 {
             until_health(cluster.address(), false, "most clocks are behind");
-            cluster.run("clock confirm");
+            cluster.ctl_ok("clock confirm");
         }
         two_more(&cluster)
     });
     until_health(cluster.address(), true, "timestamps are ahead of the clock");
     let restore = |time| cluster.ctl(&format!("backup restore {folder} --at {time} --overwrite"));
     restore(wrong_time).assert_failed(&["ahead of its clock"]);
-    restore(good_time).assert_clean();
+    restore(good_time).assert_success();
 }
 
 #[test]
 fn the_wrong_clock_of_a_founder_does_not_become_the_time_of_its_cluster() {
     for hours in [YEAR, -YEAR] {
-        for builder in [Cluster::builder().separate(3, 0), builder(3)] {
-            let Some(cluster) = builder.wrong_clocks().try_build() else { return };
+        for builder in [Cluster::builder().separate_processes(3, 0), builder(3)] {
+            let Some(cluster) = builder.skewed_clocks().try_build() else { return };
             let founder =
                 cluster.schedulers().min_by_key(|member| member.scheduler_address().to_string());
-            founder.expect("there is a scheduler").clock().set_ahead(hours);
+            founder.expect("there is a scheduler").clock().set_offset_hours(hours);
             cluster.start();
 
             let time_ms = Ts::from(cluster.timestamp()).physical_ms();
@@ -152,9 +154,9 @@ fn the_wrong_clock_of_a_founder_does_not_become_the_time_of_its_cluster() {
 /// Starts nodes that have a key `expired`, and a key `lease` with an hour to live.
 fn start_nodes_with_keys(count: usize) -> Option<Cluster> {
     let cluster =
-        start_paused(Cluster::builder().nodes(count).config(QUICK).wrong_clocks().try_build()?);
-    cluster.run("raw cas lease first --ttl 3600");
-    cluster.run("raw put expired 1 --ttl 1");
+        start_paused(Cluster::builder().nodes(count).config(QUICK).skewed_clocks().try_build()?);
+    cluster.ctl_ok("raw cas lease first --ttl 3600");
+    cluster.ctl_ok("raw put expired 1 --ttl 1");
     until("the key expires", || (!cluster.ctl("raw get expired").status.success()).then_some(()));
     Some(cluster)
 }
@@ -172,7 +174,7 @@ fn a_majority_that_restarts_with_wrong_clocks_is_named_and_does_not_move_the_tim
     let (wrong, right) = cluster.instances().split_at(2);
     for (hours, way) in [(-YEAR, "behind"), (YEAR, "ahead")] {
         wrong.iter().for_each(Instance::kill);
-        wrong.iter().for_each(|node| node.clock().set_ahead(hours));
+        wrong.iter().for_each(|node| node.clock().set_offset_hours(hours));
         cluster.start();
 
         for node in wrong {
@@ -184,10 +186,10 @@ fn a_majority_that_restarts_with_wrong_clocks_is_named_and_does_not_move_the_tim
             assert!(!report.contains(&format!("{} is", right[0].store_address())), "{report}");
         }
         assert_expiry_is_right(&cluster);
-        cluster.run(&format!("raw put {way} 1 --ttl 3600"));
+        cluster.ctl_ok(&format!("raw put {way} 1 --ttl 3600"));
     }
 
-    wrong.iter().for_each(|node| node.clock().set_ahead(0));
+    wrong.iter().for_each(|node| node.clock().set_offset_hours(0));
     until_health(cluster.address(), true, "healthy");
     assert_expiry_is_right(&cluster);
     ["behind", "ahead"].iter().for_each(|key| assert_about_an_hour(&cluster, key));
@@ -199,12 +201,12 @@ async fn a_cluster_that_starts_behind_refuses_keys_with_a_ttl_until_its_clocks_a
         let Some(cluster) = start_nodes_with_keys(nodes) else { return };
         let wrong = &cluster.instances()[..behind];
         cluster.instances().iter().for_each(Instance::kill);
-        wrong.iter().for_each(|node| node.clock().set_ahead(-YEAR));
+        wrong.iter().for_each(|node| node.clock().set_offset_hours(-YEAR));
         cluster.start();
 
         let report = until_health(cluster.address(), false, "most clocks are behind");
         assert!(!report.contains("is ahead"), "{report}");
-        cluster.run("txn put key 1");
+        cluster.ctl_ok("txn put key 1");
         until_async("the store refuses the key", async || {
             let client = RawClient::connect(cluster.address(), ApiVersion::V1).await.ok()?;
             let error = client.get("lease").await.expect_err("the time is disputed");
@@ -212,7 +214,7 @@ async fn a_cluster_that_starts_behind_refuses_keys_with_a_ttl_until_its_clocks_a
         })
         .await;
 
-        wrong.iter().for_each(|node| node.clock().set_ahead(0));
+        wrong.iter().for_each(|node| node.clock().set_offset_hours(0));
         until_health(cluster.address(), true, "healthy");
         assert_expiry_is_right(&cluster);
     }

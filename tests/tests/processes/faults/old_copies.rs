@@ -39,7 +39,7 @@ fn an_old_scheduler_gives_no_id_or_timestamp_twice_and_raises_an_alarm() {
     let create = |name: &str| {
         http_with_body(at, "POST", "/pd/api/v2/keyspaces", &format!(r#"{{"name": "{name}"}}"#))
     };
-    let ids = || BTreeSet::from_iter(Placement::of(at).regions.iter().map(|region| region.id));
+    let ids = || BTreeSet::from_iter(Placement::fetch(at).regions.iter().map(|region| region.id));
     take_copy(cluster.scheduler(0));
     until_health(at, true, "healthy");
     assert_eq!(create("first").0, 200);
@@ -55,7 +55,7 @@ fn an_old_scheduler_gives_no_id_or_timestamp_twice_and_raises_an_alarm() {
     cluster.scheduler(0).kill();
     cluster.scheduler(0).start();
     assert!(until_health(at, false, "from an old copy").contains("skerry ctl alarm disarm"));
-    cluster.run("alarm disarm");
+    cluster.ctl_ok("alarm disarm");
     until_health(at, true, "healthy");
     assert!(create("second").1.contains(r#""id": 2"#));
     assert!(ids().difference(&old_ids).next() > old_ids.last());
@@ -66,21 +66,21 @@ fn an_old_store_is_replaced_before_it_votes() {
     let cluster = start_paused(builder(3).build());
     let id = cluster.store_id(1);
     take_copy(cluster.store(1));
-    cluster.run("raw put key new");
+    cluster.ctl_ok("raw put key new");
     kill_and_put_back(cluster.store(1));
     cluster.store(1).start();
     assert_ne!(cluster.store_id(1), id);
     until_health(cluster.address(), true, "an old copy");
     cluster.transfer_all_leaders(1);
-    assert_eq!(cluster.run("raw get key"), "new");
+    assert_eq!(cluster.ctl_ok("raw get key"), "new");
 }
 
 #[test]
 fn an_old_store_without_other_replicas_runs_only_when_told_to() {
     let cluster = start_paused(builder(1).build());
-    cluster.run("raw put key old");
+    cluster.ctl_ok("raw put key old");
     take_copy(cluster.store(0));
-    cluster.run("raw put key new");
+    cluster.ctl_ok("raw put key new");
     kill_and_put_back(cluster.store(0));
     for _ in 0..2 {
         let refused = cluster.store(0).launch().run_to_end();
@@ -89,7 +89,7 @@ fn an_old_store_without_other_replicas_runs_only_when_told_to() {
     until_health(cluster.address(), false, "an old copy");
     remove(&cluster.store(0).directory(), "generation");
     cluster.store(0).start();
-    assert_eq!(cluster.run("raw get key"), "old");
+    assert_eq!(cluster.ctl_ok("raw get key"), "old");
     until_health(cluster.address(), true, "healthy");
 }
 
@@ -98,10 +98,10 @@ fn the_only_copy_of_acknowledged_writes_is_kept_and_can_be_recovered() {
     let [good, copied, lagging] = [0, 1, 2];
     let cluster = start_paused(builder(3).build());
     cluster.transfer_all_leaders(good);
-    cluster.run("raw put key old");
+    cluster.ctl_ok("raw put key old");
     take_copy(cluster.store(copied));
     cluster.store(lagging).kill();
-    (0..5).for_each(|_| drop(cluster.run("raw put key new")));
+    (0..5).for_each(|_| drop(cluster.ctl_ok("raw put key new")));
     cluster.store(good).stop();
     kill_and_put_back(cluster.store(copied));
     // As if the copy were too recent for the scheduler to notice.
@@ -119,5 +119,5 @@ fn the_only_copy_of_acknowledged_writes_is_kept_and_can_be_recovered() {
     until("it is recovered", || {
         cluster.ctl(&format!("recover --lost {lost} --yes")).status.success().then_some(())
     });
-    assert_eq!(cluster.run("raw get key"), "new");
+    assert_eq!(cluster.ctl_ok("raw get key"), "new");
 }

@@ -15,7 +15,7 @@ fn a_rebuilt_scheduler_raises_an_alarm_and_its_keyspaces_can_be_renamed() {
     let at = cluster.address();
     assert_eq!(http_with_body(at, "POST", "/pd/api/v2/keyspaces", r#"{"name": "shop"}"#).0, 200);
     assert_eq!(http_with_body(at, "PUT", KEY_IN_SHOP, "kept").0, 204);
-    cluster.run(&format!("backup every 1h {}", cluster.ground().path("backups").display()));
+    cluster.ctl_ok(&format!("backup every 1h {}", cluster.env().path("backups").display()));
 
     let scheduler = cluster.scheduler(0);
     scheduler.wipe();
@@ -26,16 +26,16 @@ fn a_rebuilt_scheduler_raises_an_alarm_and_its_keyspaces_can_be_renamed() {
 
     cluster.ctl("keyspace rename recovered-1 DEFAULT").assert_failed(&["already"]);
     cluster.ctl("keyspace rename DEFAULT shop").assert_failed(&["cannot be renamed"]);
-    cluster.run("quota set keyspace/recovered-1 1GiB");
-    cluster.run("keyspace rename recovered-1 shop");
-    cluster.run("keyspace enable shop");
-    assert_eq!(cluster.json("keyspace list")[1]["name"], "shop");
-    assert_eq!(cluster.json("quota list")[0]["quota_bytes"], 1 << 30);
+    cluster.ctl_ok("quota set keyspace/recovered-1 1GiB");
+    cluster.ctl_ok("keyspace rename recovered-1 shop");
+    cluster.ctl_ok("keyspace enable shop");
+    assert_eq!(cluster.ctl_json("keyspace list")[1]["name"], "shop");
+    assert_eq!(cluster.ctl_json("quota list")[0]["quota_bytes"], 1 << 30);
     until("the key is back", || (http(at, "GET", KEY_IN_SHOP).1 == "kept").then_some(()));
 
     // Only a recent data format has tenants.
-    cluster.run("etcd create orders");
-    cluster.run(&format!("backup create {}", cluster.ground().path("new").display()));
-    cluster.run("alarm disarm");
+    cluster.ctl_ok("etcd create orders");
+    cluster.ctl_ok(&format!("backup create {}", cluster.env().path("new").display()));
+    cluster.ctl_ok("alarm disarm");
     until_health(at, true, "healthy");
 }

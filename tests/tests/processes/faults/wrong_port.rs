@@ -2,7 +2,7 @@
 
 use skerry_client::blocking::block_on;
 use skerry_proto::etcdserverpb::DeleteRangeRequest;
-use skerry_tests::etcd::{Etcd, everything};
+use skerry_tests::etcd::{EtcdTestClient, all_keys_request};
 
 use super::{builder, start_paused};
 
@@ -11,18 +11,18 @@ fn an_etcd_client_at_the_schedulers_port_is_refused_and_changes_nothing() {
     let cluster = builder(1).build();
     cluster.store(0).set_flag("--api-version", "2");
     let cluster = start_paused(cluster);
-    let location = cluster.ground().path("backups").display().to_string();
-    cluster.run(&format!("backup every 1h {location}"));
-    cluster.run("quota set keyspace/DEFAULT 7GiB");
-    cluster.run("config set server.slow-request-ms 777");
+    let location = cluster.env().path("backups").display().to_string();
+    cluster.ctl_ok(&format!("backup every 1h {location}"));
+    cluster.ctl_ok("quota set keyspace/DEFAULT 7GiB");
+    cluster.ctl_ok("config set server.slow-request-ms 777");
 
-    let etcd = Etcd::at(cluster.address());
+    let etcd = EtcdTestClient::new(cluster.address());
     let delete_all = DeleteRangeRequest { key: "/".into(), range_end: "0".into(), prev_kv: false };
     let refusals = [
         etcd.put("/config/a", "1").unwrap_err(),
         etcd.put("/skerry/backup/schedule", "null").unwrap_err(),
         etcd.get("/config/a").unwrap_err(),
-        etcd.range(everything()).unwrap_err(),
+        etcd.range(all_keys_request()).unwrap_err(),
         block_on(etcd.kv().delete_range(delete_all)).unwrap_err(),
     ];
     let advice = format!("etcd's API is at {}", cluster.store(0).etcd_address());
@@ -31,9 +31,9 @@ fn an_etcd_client_at_the_schedulers_port_is_refused_and_changes_nothing() {
     }
     assert_eq!(etcd.get("health").unwrap(), None);
 
-    assert!(cluster.run("backup status").contains(&location));
-    assert_eq!(cluster.json("quota list")[0]["quota_bytes"], 7_u64 << 30);
-    assert!(cluster.run("config show").contains("777"));
+    assert!(cluster.ctl_ok("backup status").contains(&location));
+    assert_eq!(cluster.ctl_json("quota list")[0]["quota_bytes"], 7_u64 << 30);
+    assert!(cluster.ctl_ok("config show").contains("777"));
 }
 
 #[test]
@@ -43,7 +43,7 @@ fn a_refusal_by_role_names_the_etcd_port() {
 
     for (holder, reason) in [("client", "lacks the role admin"), ("admin", "only the keys of TiKV")]
     {
-        let etcd = Etcd::with(cluster.address(), cluster.dialer(holder));
+        let etcd = EtcdTestClient::with_dialer(cluster.address(), cluster.dialer(holder));
         let refusal = etcd.put("/config/a", "1").unwrap_err();
         assert!(refusal.message().contains(reason), "{refusal}");
         assert!(refusal.message().contains(&advice), "{refusal}");

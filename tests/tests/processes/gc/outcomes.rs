@@ -40,15 +40,15 @@ struct Cluster {
     left: ByHand,
     right: ByHand,
     process: Process,
-    _ground: Ground,
+    _ground: TestEnv,
 }
 
 impl Cluster {
     async fn start() -> Cluster {
-        let ground = Ground::new();
+        let ground = TestEnv::new();
         let process = launch(&ground, BY_HAND).start();
         let (address, client) = (process.addresses().scheduler, transactions(&process).await);
-        cut(address, &["m"]).await.expect("two regions");
+        split_at_keys(address, &["m"]).await.expect("two regions");
         let (left, right) = (leader(address, "a").await, leader(address, "z").await);
         Cluster { client, left, right, process, _ground: ground }
     }
@@ -90,7 +90,7 @@ impl Cluster {
         let keys = after.scan_keys("a".to_string().., 100).await.expect("a scan");
         let keys = Vec::from_iter(keys.map(|key| String::from_utf8(key.into()).expect("text")));
         assert_eq!(keys, expected);
-        self.process.stop().assert_clean();
+        self.process.stop().assert_success();
     }
 }
 
@@ -146,11 +146,14 @@ async fn the_locks_of_a_region_end_as_their_primary_keys_do() {
 /// Leaves the lock of a committed transaction on a store that cannot reach the primary key, and checks that `resolve`
 /// commits it. That gets the scheduler's address and the start timestamp.
 async fn across_a_broken_link(resolve: impl AsyncFnOnce(SocketAddr, u64)) {
-    let cluster =
-        skerry_tests::cluster::Cluster::builder().separate(1, 3).config(BY_HAND).proxies().start();
+    let cluster = skerry_tests::cluster::Cluster::builder()
+        .separate_processes(1, 3)
+        .config(BY_HAND)
+        .proxies()
+        .start();
     let address = cluster.address();
-    cut(address, &["m"]).await.expect("two regions");
-    cluster.until_replicated(3);
+    split_at_keys(address, &["m"]).await.expect("two regions");
+    cluster.wait_until_replicated(3);
     cluster.transfer_leader("a", 0);
     cluster.transfer_leader("z", 1);
     let client = TransactionClient::new(vec![address.to_string()]).await.expect("a cluster");
@@ -159,7 +162,7 @@ async fn across_a_broken_link(resolve: impl AsyncFnOnce(SocketAddr, u64)) {
     left.prewrite("a", "z", start_version).await;
     right.prewrite("z", "z", start_version).await;
     right.commit("z", start_version, now(&client).await).await;
-    cluster.cut(0, 1);
+    cluster.block_link(0, 1);
     resolve(address, start_version).await;
     assert_eq!(leader(address, "a").await.locks(start_version).await, 0);
     assert_eq!(get(&client, "a", now(&client).await).await.as_deref(), Some("new"));

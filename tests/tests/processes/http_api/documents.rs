@@ -2,13 +2,13 @@
 
 use std::process::Command;
 
-use skerry_tests::process::Ground;
-use skerry_tests::snippets::{self, USUAL_SCHEDULER, output};
-use skerry_tests::{is_full_size, not_tested, python};
+use skerry_tests::process::TestEnv;
+use skerry_tests::snippets::{self, DOCUMENTED_SCHEDULER_ADDRESS, checked_output};
+use skerry_tests::{is_full_size, python, report_skipped};
 
 fn is_installed(program: &str) -> bool {
     let ran = Command::new(program).arg("--version").output();
-    ran.map_err(|error| not_tested(program, &error.to_string())).is_ok()
+    ran.map_err(|error| report_skipped(program, &error.to_string())).is_ok()
 }
 
 #[test]
@@ -17,30 +17,30 @@ fn the_curl_lines_print_what_the_page_says() {
     let steps = Vec::from_iter(session.split("\n$ ").skip(1));
     assert!(steps.len() > 10);
     for has_tls in [false, true].into_iter().filter(|_| is_installed("curl")) {
-        let ground = Ground::new();
+        let ground = TestEnv::new();
         let launch = ground.playground();
-        let cluster = if has_tls { launch.argument("--tls") } else { launch }.start();
+        let cluster = if has_tls { launch.arg("--tls") } else { launch }.start();
         for step in steps.iter().filter(|step| step.contains("certs/") == has_tls) {
             // A command goes on in indented lines.
             let step = step
                 .replace("\n ", " ")
-                .replace(USUAL_SCHEDULER, &cluster.addresses().scheduler.to_string());
+                .replace(DOCUMENTED_SCHEDULER_ADDRESS, &cluster.addresses().scheduler.to_string());
             let (command, expected) = step.split_once('\n').unwrap_or((&step, ""));
             let mut shell = Command::new("sh");
             shell.args(["-c", command]).env("no_proxy", "*").current_dir(ground.path("data"));
-            assert_eq!(output(&mut shell).trim(), expected.trim(), "{command}");
+            assert_eq!(checked_output(&mut shell).trim(), expected.trim(), "{command}");
         }
     }
 }
 
 #[test]
 fn schemathesis_finds_nothing() {
-    let interpreter = match python::with_schemathesis() {
+    let interpreter = match python::install_schemathesis() {
         Ok(interpreter) => interpreter,
-        Err(reason) => return not_tested("the OpenAPI description", &reason),
+        Err(reason) => return report_skipped("the OpenAPI description", &reason),
     };
-    let ground = Ground::new();
-    let cluster = ground.playground().with("--api-version", "2").start();
+    let ground = TestEnv::new();
+    let cluster = ground.playground().flag("--api-version", "2").start();
     let mut run = Command::new(interpreter);
     let config = concat!(env!("CARGO_MANIFEST_DIR"), "/python/schemathesis.toml");
     run.args(["-m", "schemathesis.cli", "--config-file", config, "run", "--checks=all"]);
@@ -50,6 +50,6 @@ fn schemathesis_finds_nothing() {
     if !is_full_size() {
         run.args(["--max-examples=5", "--generation-deterministic"]);
     }
-    println!("{}", output(run.env("no_proxy", "*").current_dir(ground.path(""))));
-    cluster.stop().assert_clean();
+    println!("{}", checked_output(run.env("no_proxy", "*").current_dir(ground.path(""))));
+    cluster.stop().assert_success();
 }

@@ -15,10 +15,10 @@ const ACCOUNTS: usize = 6;
 
 #[tokio::test]
 async fn the_status_tells_not_done_from_unknown() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let scheduler = ground.scheduler().start();
-    let mut http = Http::plain(scheduler.addresses().scheduler).await;
-    http.must(503, "PUT /kv/raw/early?timeout=1", "").await;
+    let mut http = HttpConnection::open_plaintext(scheduler.addresses().scheduler).await;
+    http.expect_status(503, "PUT /kv/raw/early?timeout=1", "").await;
     let launch = ground.server(scheduler.addresses().scheduler);
     let store = launch.start();
     // Returns the key of the first put that gets `status`.
@@ -27,7 +27,8 @@ async fn the_status_tells_not_done_from_unknown() {
         let put = async || {
             number += 1;
             let key = format!("/kv/{mode}/{number}");
-            (http.patiently(&format!("PUT {key}?timeout=1"), b"").await.status == status)
+            (http.request_with_long_timeout(&format!("PUT {key}?timeout=1"), b"").await.status
+                == status)
                 .then_some(key)
         };
         until_async(&format!("a put gets {status}"), put).await
@@ -36,25 +37,25 @@ async fn the_status_tells_not_done_from_unknown() {
     store.signal(Signal::STOP);
     put_until(504, "raw").await;
     put_until(504, "txn").await;
-    Http::plain(scheduler.addresses().scheduler)
+    HttpConnection::open_plaintext(scheduler.addresses().scheduler)
         .await
-        .must(503, "GET /kv/raw/k?timeout=1", "")
+        .expect_status(503, "GET /kv/raw/k?timeout=1", "")
         .await;
     store.kill();
     let refused = [put_until(503, "raw").await, put_until(503, "txn").await];
     let _store = launch.start();
     put_until(204, "raw").await;
     for key in refused {
-        http.must(404, &format!("GET {key}"), "").await;
+        http.expect_status(404, &format!("GET {key}"), "").await;
     }
 }
 
 /// Returns the status, which is 504 too if there is no response, and the body.
 async fn post(node: SocketAddr, body: Value) -> (u16, Value) {
-    let Ok(mut http) = Http::open(&Dialer::default(), node).await else {
+    let Ok(mut http) = HttpConnection::open(&Dialer::default(), node).await else {
         return (503, Value::Null);
     };
-    let response = http.ask("POST /kv/txn?timeout=2", body.to_string().as_bytes()).await;
+    let response = http.request("POST /kv/txn?timeout=2", body.to_string().as_bytes()).await;
     response.map_or((504, Value::Null), |it| (it.status, it.json()))
 }
 
@@ -90,7 +91,7 @@ async fn transfer(node: SocketAddr, rng: &mut Rng, receipt: &str) -> Option<bool
 async fn the_bank_holds_its_sum_while_nodes_are_killed() {
     let cluster = Cluster::builder().start();
     let addresses = [0, 1, 2].map(|node| cluster.scheduler(node).scheduler_address());
-    until_async("it splits", async || cut(addresses[0], &["2", "4"]).await.ok()).await;
+    until_async("it splits", async || split_at_keys(addresses[0], &["2", "4"]).await.ok()).await;
     let opening = json!({"if": [{"key": "0", "exists": false}], "then": Vec::from_iter((0..ACCOUNTS).map(|it| put(it, 100)))});
     until_async("the bank opens", async || {
         (post(addresses[0], opening.clone()).await.0 == 200).then_some(())
@@ -106,7 +107,7 @@ async fn the_bank_holds_its_sum_while_nodes_are_killed() {
             let outcome = transfer(addresses[node], &mut rng, &receipt).await;
             done[node].update(|count| count + u32::from(outcome == Some(true)));
             outcomes.push((receipt, outcome));
-            let_pass_async(std::time::Duration::from_millis(rng.below(30))).await;
+            sleep_for_async(std::time::Duration::from_millis(rng.below(30))).await;
         }
         outcomes
     };
@@ -120,7 +121,7 @@ async fn the_bank_holds_its_sum_while_nodes_are_killed() {
         for victim in (0..3).cycle().take(kills) {
             until_served(victim).await;
             // Otherwise the victim's teller would always be between two transfers.
-            let_pass_async(std::time::Duration::from_millis(rng.below(200))).await;
+            sleep_for_async(std::time::Duration::from_millis(rng.below(200))).await;
             cluster.scheduler(victim).kill();
             until_served((victim + 1) % 3).await;
             cluster.scheduler(victim).spawn();
@@ -132,7 +133,9 @@ async fn the_bank_holds_its_sum_while_nodes_are_killed() {
 
     until_async("the last audit is done", async || audit(addresses[0]).await).await;
     let receipts =
-        pages(&mut Http::plain(addresses[1]).await, "/kv/txn?prefix=receipt/").await.to_string();
+        pages(&mut HttpConnection::open_plaintext(addresses[1]).await, "/kv/txn?prefix=receipt/")
+            .await
+            .to_string();
     for (receipt, outcome) in &outcomes {
         assert_ne!(*outcome, Some(!receipts.contains(&format!("\"{receipt}\""))), "{receipt}");
     }

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use skerry_tests::process::target_directory;
-use skerry_tests::snippets::{self, blocks, output};
+use skerry_tests::snippets::{self, blocks, checked_output};
 use tempfile::TempDir;
 
 const CLIENT: &str = "docs/use/rust.md";
@@ -48,8 +48,8 @@ impl Project {
 
     /// Returns the names of all crates that a build compiles.
     fn crates(&self) -> BTreeSet<String> {
-        self.write("Cargo.lock", &snippets::read("Cargo.lock"));
-        let tree = output(&mut self.cargo("tree --offline --prefix none"));
+        self.write("Cargo.lock", &snippets::read_repository_file("Cargo.lock"));
+        let tree = checked_output(&mut self.cargo("tree --offline --prefix none"));
         tree.lines().filter_map(|line| line.split(' ').next()).map(String::from).collect()
     }
 
@@ -59,7 +59,7 @@ impl Project {
         let target = target_directory().join("other-projects");
         let mut build = self.cargo("build --config profile.dev.package.'*'.opt-level=0");
         build.envs([("CARGO_PROFILE_DEV_DEBUG", "false"), ("CARGO_INCREMENTAL", "0")]);
-        output(build.env("CARGO_TARGET_DIR", &target));
+        checked_output(build.env("CARGO_TARGET_DIR", &target));
         target.join("debug").join(&self.name)
     }
 }
@@ -93,5 +93,5 @@ fn the_library_runs_in_another_project() {
     let lines = &blocks(LIBRARY, "rust")[0];
     let code = format!("fn main() -> Result<(), Box<dyn std::error::Error>> {{ {lines} Ok(()) }}");
     // Without cargo's library path, so that the page's flags alone find RocksDB.
-    output(Command::new(project.build(&code)).env_clear().current_dir(&project.directory));
+    checked_output(Command::new(project.build(&code)).env_clear().current_dir(&project.directory));
 }

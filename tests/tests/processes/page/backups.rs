@@ -9,19 +9,20 @@ use super::{Page, browser};
 
 #[test]
 fn the_page_shows_the_recovery_point_that_health_reports() {
-    let cluster = Cluster::builder().separate(1, 1).start();
-    let Some(browser) = browser(cluster.ground()) else { return };
+    let cluster = Cluster::builder().separate_processes(1, 1).start();
+    let Some(browser) = browser(cluster.env()) else { return };
     let mut page = Page::open(browser, cluster.address());
     page.until_says("#backups", "No backups are scheduled");
     page.offers_valid_commands();
 
-    cluster.run(&format!("backup every 3h {}", cluster.ground().path("backups").display()));
+    cluster.ctl_ok(&format!("backup every 3h {}", cluster.env().path("backups").display()));
     let point = until("health has a recovery point", || {
         let point = page.ctl("health")["recovery_point"].clone();
         point["time_ms"].is_u64().then_some(point)
     });
-    let time =
-        page.browser.run(&format!("new Date({}).toTimeString().slice(0, 8)", point["time_ms"]));
+    let time = page
+        .browser
+        .evaluate(&format!("new Date({}).toTimeString().slice(0, 8)", point["time_ms"]));
     page.until_says("#backups", "Every3 h");
     page.until_says("#backups", time.as_str().expect("a time of day"));
     assert!(cluster.ctl("health").stdout.contains(" old (checked "));

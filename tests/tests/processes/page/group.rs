@@ -3,9 +3,9 @@
 use serde_json::json;
 use skerry_proto::etcdserverpb::AlarmType;
 use skerry_tests::cluster::Cluster;
-use skerry_tests::etcd::Etcd;
-use skerry_tests::process::{Ground, ctl};
-use skerry_tests::terminal::{ENTERS, LEAVES, Terminal};
+use skerry_tests::etcd::EtcdTestClient;
+use skerry_tests::process::{TestEnv, ctl};
+use skerry_tests::terminal::{ENTER_ALTERNATE_SCREEN, LEAVE_ALTERNATE_SCREEN, Terminal};
 use skerry_tests::wait::until;
 
 use super::{Page, browser, each};
@@ -16,8 +16,8 @@ const STILL: &str = "[scheduler]\nreplicas-max = 1\nregion-schedule-limit = 0\nl
 
 #[test]
 fn a_follower_shows_the_cluster_while_schedulers_die() {
-    let mut cluster = Cluster::builder().separate(3, 0).config(STILL).start();
-    let Some(browser) = browser(cluster.ground()) else { return };
+    let mut cluster = Cluster::builder().separate_processes(3, 0).config(STILL).start();
+    let Some(browser) = browser(cluster.env()) else { return };
     let leader = cluster.scheduler_leader();
     let (follower, third) = ((leader + 1) % 3, (leader + 2) % 3);
     let mut page = Page::open(browser, cluster.scheduler(follower).scheduler_address());
@@ -34,7 +34,7 @@ fn a_follower_shows_the_cluster_while_schedulers_die() {
     page.agrees_with_ctl();
     copies_a_line_by_keyboard_that_works(&mut page);
     for (size, words) in [("0", "Over its quota"), ("5GiB", "stored of 5")] {
-        ctl(page.scheduler, &format!("quota set keyspace/DEFAULT {size}")).assert_clean();
+        ctl(page.scheduler, &format!("quota set keyspace/DEFAULT {size}")).assert_success();
         page.until_says("#tenants", words);
     }
 
@@ -45,19 +45,19 @@ fn a_follower_shows_the_cluster_while_schedulers_die() {
     });
     let region = page.ctl("region list")[0]["id"].clone();
     second.freeze();
-    ctl(page.scheduler, &format!("operator add add-peer {region} {store}")).assert_clean();
+    ctl(page.scheduler, &format!("operator add add-peer {region} {store}")).assert_success();
     page.until_says("#operators .running", &format!("region {region}"));
     page.agrees("read.operators()", "operator list", |running| {
         each(running).map(|it| json!([it["desc"], region, "it was requested manually"])).collect()
     });
-    ctl(page.scheduler, &format!("operator cancel {region}")).assert_clean();
+    ctl(page.scheduler, &format!("operator cancel {region}")).assert_success();
     second.thaw();
 
-    shows_an_etcd_tenant(&mut page, &Etcd::at(second.etcd_address()));
+    shows_an_etcd_tenant(&mut page, &EtcdTestClient::new(second.etcd_address()));
 
     let start = format!("Store {store} started");
     page.until_says("#events", &start);
-    page.browser.until("read.texts('#machines .meter').length === 2 * 5");
+    page.browser.wait_until("read.texts('#machines .meter').length === 2 * 5");
     let before = page.ctl("events");
     cluster.scheduler(leader).kill();
     page.until_says("#findings", "is not responding or lagging");
@@ -71,34 +71,35 @@ fn a_follower_shows_the_cluster_while_schedulers_die() {
     page.until_says("#verdict", "No contact with the cluster");
     page.until_says("#totals", "is a majority of the schedulers running? Below is the state at");
     page.browser.open(&format!("http://{}/", page.scheduler));
-    page.browser.until("document.title.startsWith('No contact')");
+    page.browser.wait_until("document.title.startsWith('No contact')");
     cluster.scheduler(third).spawn();
-    page.browser.until("document.querySelectorAll('.store').length === 2");
+    page.browser.wait_until("document.querySelectorAll('.store').length === 2");
 }
 
 fn copies_a_line_by_keyboard_that_works(page: &mut Page) {
     let allow = json!({ "permissions": ["clipboardReadWrite", "clipboardSanitizedWrite"] });
     page.browser.call("Browser.grantPermissions", allow);
-    page.browser.run("document.querySelector('#balancers summary').focus()");
+    page.browser.evaluate("document.querySelector('#balancers summary').focus()");
     for key in ["Enter", "Tab", "Enter"] {
         page.browser.press(key);
     }
     page.until_says("#announcer", "Copied");
-    let line = page.browser.run("navigator.clipboard.readText()");
+    let line = page.browser.evaluate("navigator.clipboard.readText()");
     let start = format!("skerry ctl --scheduler-addr {} ", page.scheduler);
     let words = line.as_str().and_then(|line| line.strip_prefix(&start)).expect("a ctl line");
-    ctl(page.scheduler, words).assert_clean();
+    ctl(page.scheduler, words).assert_success();
     page.until_says("#balancers", "paused for");
     let kept = "document.activeElement.matches('#balancers details[open] button')";
-    assert_eq!(page.browser.run(kept), true, "an update keeps the focus and the open details");
+    assert_eq!(page.browser.evaluate(kept), true, "an update keeps the focus and the open details");
 }
 
 #[test]
 fn another_site_in_the_browser_gets_nothing() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let Some(mut browser) = browser(&ground) else { return };
-    let config = ground.file("hosts.toml", "[scheduler]\nallowed-hosts = [\"skerry.test\"]\n");
-    let playground = ground.playground().with("--config", config).start();
+    let config =
+        ground.write_file("hosts.toml", "[scheduler]\nallowed-hosts = [\"skerry.test\"]\n");
+    let playground = ground.playground().flag("--config", config).start();
     let scheduler = playground.addresses().scheduler;
     let port = scheduler.port();
 
@@ -106,10 +107,10 @@ fn another_site_in_the_browser_gets_nothing() {
     browser.open(&format!("http://evil.test:{port}/"));
     let posing = "{ headers: { 'User-Agent': 'curl/8', 'Accept-Language': '' }, referrerPolicy: 'no-referrer' }";
     let read = format!("fetch('/pd/api/v1/stores', {posing}).then((it) => it.status)");
-    assert_eq!(browser.run(&read), 403);
+    assert_eq!(browser.evaluate(&read), 403);
     let halt = r#"{ method: 'POST', mode: 'no-cors', body: '{"halt-scheduling":true}' }"#;
     for host in ["evil.test", "skerry.test", "127.0.0.1"] {
-        browser.run(&format!(
+        browser.evaluate(&format!(
             "fetch('http://{host}:{port}/pd/api/v1/config', {halt}).catch(() => {{}})"
         ));
     }
@@ -117,36 +118,41 @@ fn another_site_in_the_browser_gets_nothing() {
     assert!(!is_halted());
 
     browser.open(&format!("http://skerry.test:{port}/"));
-    browser.until("document.querySelector('.store')");
-    browser.run(&format!("fetch('/pd/api/v1/config', {halt})"));
+    browser.wait_until("document.querySelector('.store')");
+    browser.evaluate(&format!("fetch('/pd/api/v1/config', {halt})"));
     assert!(is_halted(), "the same request works from the scheduler's own origin");
 }
 
 #[test]
 fn top_follows_the_cluster_in_a_terminal_and_restores_it() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let playground = ground.playground().start();
     let scheduler = playground.addresses().scheduler;
     let words = ["ctl", "--scheduler-addr", &scheduler.to_string(), "top"];
     let mut terminal = Terminal::run(&words, 100, 30, &ground.path(""));
     // Only changed cells are drawn, so each awaited line differs in colour from the one before.
-    ctl(scheduler, "config set max-replicas 1").assert_clean();
-    terminal.until("All is well");
-    ctl(scheduler, "config set halt-scheduling true").assert_clean();
-    terminal.until("Scheduling is halted");
+    ctl(scheduler, "config set max-replicas 1").assert_success();
+    terminal.wait_for_output("All is well");
+    ctl(scheduler, "config set halt-scheduling true").assert_success();
+    terminal.wait_for_output("Scheduling is halted");
     playground.kill();
-    terminal.until("No contact with the cluster");
+    terminal.wait_for_output("No contact with the cluster");
     terminal.press(b"q");
-    let (status, shown) = terminal.end();
-    assert!(status.success() && shown.contains(ENTERS) && shown.contains(LEAVES), "{shown}");
+    let (status, shown) = terminal.wait_for_exit();
+    assert!(
+        status.success()
+            && shown.contains(ENTER_ALTERNATE_SCREEN)
+            && shown.contains(LEAVE_ALTERNATE_SCREEN),
+        "{shown}"
+    );
 }
 
-fn shows_an_etcd_tenant(page: &mut Page, etcd: &Etcd) {
-    ctl(page.scheduler, "etcd create default --quota 1KiB").assert_clean();
+fn shows_an_etcd_tenant(page: &mut Page, etcd: &EtcdTestClient) {
+    ctl(page.scheduler, "etcd create default --quota 1KiB").assert_success();
     page.until_says("#tenants", "etcd/default");
     etcd.put("a", &"x".repeat(2_000)).expect_err("it does not fit");
     page.until_says("#tenants", "Over its quota");
-    etcd.raise(AlarmType::Corrupt).expect("the tenant responds");
+    etcd.raise_alarm(AlarmType::Corrupt).expect("the tenant responds");
     page.until_says("#tenants", "Alarm CORRUPT");
-    ctl(page.scheduler, "etcd delete default").assert_clean();
+    ctl(page.scheduler, "etcd delete default").assert_success();
 }

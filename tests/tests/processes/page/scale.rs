@@ -16,8 +16,8 @@ use skerry_proto::pdpb::{
 use skerry_tests::browser::Browser;
 use skerry_tests::client::{cluster_id, http, scheduler};
 use skerry_tests::number_from_environment;
-use skerry_tests::process::{Ground, target_directory};
-use skerry_tests::wait::{Stopwatch, let_pass};
+use skerry_tests::process::{TestEnv, target_directory};
+use skerry_tests::wait::{Stopwatch, sleep_for};
 use tokio_stream::StreamExt;
 
 use super::{Page, browser, each};
@@ -107,15 +107,16 @@ fn measure(page: &mut Page, count: u64) {
     let browser = &mut page.browser;
     browser.call("Performance.enable", json!({}));
     let updates = "performance.getEntriesByName(new URL('page/regions', location).href).length";
-    browser.run("performance.clearResourceTimings()");
+    browser.evaluate("performance.clearResourceTimings()");
     let before = busy_ms(browser);
-    let_pass(Duration::from_secs(30));
-    let update = (busy_ms(browser) - before) / browser.run(updates).as_f64().expect("a number");
+    sleep_for(Duration::from_secs(30));
+    let update =
+        (busy_ms(browser) - before) / browser.evaluate(updates).as_f64().expect("a number");
 
     let before = busy_ms(browser);
     for key in ["+", "-"].repeat(10) {
         browser.press(key);
-        browser.run("new Promise(requestAnimationFrame)");
+        browser.evaluate("new Promise(requestAnimationFrame)");
     }
     let zoom = (busy_ms(browser) - before) / 20.0;
     println!("{count} regions: an update takes {update:.1} ms, a step of zoom {zoom:.1} ms");
@@ -123,7 +124,7 @@ fn measure(page: &mut Page, count: u64) {
         let (watch, (_, body)) = (Stopwatch::start(), http(page.scheduler, "GET", path));
         println!("  {path}: {} bytes in {:.1?}", body.len(), watch.elapsed());
     }
-    browser.photograph(
+    browser.screenshot(
         "body",
         "#key-space",
         &target_directory().join(format!("pictures/{count}.png")),
@@ -134,16 +135,17 @@ fn measure(page: &mut Page, count: u64) {
 fn one_of_very_many_regions_can_be_reached() {
     let wanted = number_from_environment("REGIONS");
     let count = wanted.unwrap_or(10_000);
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let Some(browser) = browser(&ground) else { return };
-    let process = ground.scheduler().with("--config", ground.file("still.toml", STILL)).start();
+    let process =
+        ground.scheduler().flag("--config", ground.write_file("still.toml", STILL)).start();
     let address = process.addresses().scheduler;
     tokio::runtime::Runtime::new().expect("a runtime").block_on(populate(address, count));
     let mut page = Page::open(browser, address);
-    page.browser.until(&format!("document.querySelector('#strip').ariaValueMax == {count}"));
+    page.browser.wait_until(&format!("document.querySelector('#strip').ariaValueMax == {count}"));
     page.until_says("#verdict", "All is well");
     page.until_says(".store h3", "Store 2 on 10.0.0.2");
-    page.browser.run("document.querySelector('#strip').focus()");
+    page.browser.evaluate("document.querySelector('#strip').focus()");
     if wanted.is_some() {
         measure(&mut page, count);
     }
@@ -152,12 +154,12 @@ fn one_of_very_many_regions_can_be_reached() {
         page.browser.press(key);
     }
     page.until_says("#region h3", &format!("Region {}", FIRST_ID + count - 2));
-    let position = page.browser.run(&format!("({count} - 1).toLocaleString('en')"));
+    let position = page.browser.evaluate(&format!("({count} - 1).toLocaleString('en')"));
     page.until_says("#strip-caption", &format!("{0} to {0} of", position.as_str().expect("text")));
     page.browser.click("#zoom-all");
     page.browser.click("#strip");
     let middle =
         format!("Math.abs(document.querySelector('#strip').ariaValueNow / {count} - 0.5) < 0.05");
-    page.browser.until(&middle);
+    page.browser.wait_until(&middle);
     assert_eq!(page.browser.errors, [""; 0]);
 }

@@ -4,26 +4,26 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::Command;
 
-use skerry_tests::not_tested;
-use skerry_tests::process::{Ground, Launch, Process, binary};
+use skerry_tests::process::{Launcher, Process, TestEnv, binary};
+use skerry_tests::report_skipped;
 
 use super::{Page, browser};
 
-fn cluster(ground: &Ground) -> Process {
+fn cluster(ground: &TestEnv) -> Process {
     let certs = ground.path("certs");
-    Launch::of("cert").argument("create").with("--dir", &certs).run_to_end().assert_clean();
-    ground.playground().with("--certs", certs).start()
+    Launcher::new("cert").arg("create").flag("--dir", &certs).run_to_end().assert_success();
+    ground.playground().flag("--certs", certs).start()
 }
 
 /// `ctl page` with only this role's certificate. The first scheduler in its list is dead.
-fn ctl_page(ground: &Ground, cluster: &Process, role: &str) -> Launch {
+fn ctl_page(ground: &TestEnv, cluster: &Process, role: &str) -> Launcher {
     let folder = ground.path(&format!("{role}'s clés"));
     std::fs::create_dir(&folder).expect("the directory is ours");
     for name in ["ca.crt".to_string(), format!("{role}.crt"), format!("{role}.key")] {
         std::fs::copy(ground.path("certs").join(&name), folder.join(name)).expect("it was made");
     }
     let schedulers = format!("127.0.0.1:1,{}", cluster.addresses().scheduler);
-    Launch::of("ctl").argument("page").with("--scheduler-addr", schedulers).with("--certs", folder)
+    Launcher::new("ctl").arg("page").flag("--scheduler-addr", schedulers).flag("--certs", folder)
 }
 
 fn url(proxy: &Process) -> &str {
@@ -31,7 +31,7 @@ fn url(proxy: &Process) -> &str {
 }
 
 #[track_caller]
-fn shell(ground: &Ground, script: &str) -> String {
+fn shell(ground: &TestEnv, script: &str) -> String {
     let ran = Command::new("sh").args(["-ec", script]).current_dir(ground.path("")).output();
     let ran = ran.expect("every system has sh");
     assert!(ran.status.success(), "{script}: {ran:?}");
@@ -40,19 +40,19 @@ fn shell(ground: &Ground, script: &str) -> String {
 
 #[test]
 fn a_browser_without_a_certificate_sees_the_page_through_ctl() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let Some(browser) = browser(&ground) else { return };
     let cluster = cluster(&ground);
     let [admin, metrics] =
         ["admin", "metrics"].map(|role| ctl_page(&ground, &cluster, role).start());
     let mut page = Page::open_at(browser, url(&admin), cluster.addresses().scheduler);
-    let line = page.browser.run("read.texts('#balancers .command code')[0]");
+    let line = page.browser.evaluate("read.texts('#balancers .command code')[0]");
     shell(
         &ground,
         &line.as_str().expect("a line").replacen("skerry", &format!("{:?}", binary()), 1),
     );
     page.until_says("#balancers", "paused for");
-    page.browser.run("read.choose('span', 'day')");
+    page.browser.evaluate("read.choose('span', 'day')");
     page.until_says("#activity", "The first point takes 5 min");
 
     let mut page = Page::open_at(page.browser, url(&metrics), page.scheduler);
@@ -65,7 +65,7 @@ fn a_browser_without_a_certificate_sees_the_page_through_ctl() {
 
 #[test]
 fn ctl_page_passes_on_only_reads_of_the_page_with_its_token() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let cluster = cluster(&ground);
     ctl_page(&ground, &cluster, "client").run_to_end().assert_failed(&["metrics"]);
     let launch = ctl_page(&ground, &cluster, "admin");
@@ -104,16 +104,16 @@ fn ctl_page_passes_on_only_reads_of_the_page_with_its_token() {
         );
     }
     let port = address.trim_start_matches("127.0.0.1:");
-    launch.with("--port", port).run_to_end().assert_failed(&["cannot listen", address]);
-    proxy.stop().assert_clean();
+    launch.flag("--port", port).run_to_end().assert_failed(&["cannot listen", address]);
+    proxy.stop().assert_success();
 }
 
 #[test]
 fn the_documented_line_makes_a_p12_that_opens_the_page() {
     if ["openssl", "curl"].iter().any(|it| Command::new(it).arg("--help").output().is_err()) {
-        return not_tested("the .p12 file", "openssl or curl is not installed");
+        return report_skipped("the .p12 file", "openssl or curl is not installed");
     }
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let cluster = cluster(&ground);
     let text = include_str!("../../../../docs/operate/page.md");
     let line = text.lines().find(|line| line.starts_with("    openssl ")).expect("it is there");

@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::Value;
-use skerry_tests::process::{Ground, binary, free_port, free_ports, target_directory};
+use skerry_tests::process::{TestEnv, binary, free_port, free_ports, target_directory};
 use skerry_tests::text_from_environment;
-use skerry_tests::wait::{let_pass, until};
+use skerry_tests::wait::{sleep_for, until};
 
 use super::{Page, browser, each};
 
@@ -26,7 +26,7 @@ const QUICK: &str = "[scheduler]\nstore-disconnected-ms = 10000\n\
 
 /// One shell, in which the tour's background jobs live. Dropping it kills them.
 struct Reader<'a> {
-    ground: &'a Ground,
+    ground: &'a TestEnv,
     shell: Child,
     scheduler: SocketAddr,
     /// The blocks of commands that are still to be typed.
@@ -34,9 +34,9 @@ struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    fn new(ground: &'a Ground) -> Reader<'a> {
+    fn new(ground: &'a TestEnv) -> Reader<'a> {
         let scheduler = SocketAddr::from(([127, 0, 0, 1], free_port()));
-        let config = format!("--config '{}'", ground.file("quick.toml", QUICK).display());
+        let config = format!("--config '{}'", ground.write_file("quick.toml", QUICK).display());
         let (store, status, program) = (free_ports(3), free_ports(3), binary());
         let stand_in = format!(
             "#!/bin/sh\ncase $1 in\n\
@@ -47,7 +47,7 @@ impl<'a> Reader<'a> {
             program.display()
         );
         std::fs::create_dir_all(ground.path("target/debug")).expect("a directory can be made");
-        let stand_in = ground.file("target/debug/skerry", &stand_in);
+        let stand_in = ground.write_file("target/debug/skerry", &stand_in);
         std::fs::set_permissions(stand_in, PermissionsExt::from_mode(0o755)).expect("it is ours");
         let shell = Command::new("bash")
             .current_dir(ground.path(""))
@@ -107,23 +107,23 @@ impl Page {
         if !takes_pictures() {
             return;
         }
-        self.browser.run("document.activeElement.blur()");
+        self.browser.evaluate("document.activeElement.blur()");
         for (width, scheme) in
             [390, 800, 1_280].into_iter().flat_map(|it| [(it, "light"), (it, "dark")])
         {
             self.browser.resize(width, 1.0, scheme);
             let file = target_directory().join(format!("pictures/{name}-{width}-{scheme}.png"));
-            self.browser.photograph("body", "body", &file);
+            self.browser.screenshot("body", "body", &file);
         }
         self.browser.resize(1_280, 1.5, "light");
-        self.browser.photograph(from, to, &docs().join(format!("pictures/{name}.webp")));
+        self.browser.screenshot(from, to, &docs().join(format!("pictures/{name}.webp")));
         self.browser.resize(1_280, 1.0, "light");
     }
 }
 
 #[test]
 fn each_step_of_the_tour_shows_on_the_page() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let Some(browser) = browser(&ground) else { return };
     let mut reader = Reader::new(&ground);
     reader.types("playground");
@@ -148,7 +148,7 @@ fn each_step_of_the_tour_shows_on_the_page() {
 fn split(reader: &mut Reader<'_>, page: &mut Page) {
     reader.types("split-region");
     page.until_says("#totals", "3 regions");
-    page.browser.run("document.querySelector('#strip').focus()");
+    page.browser.evaluate("document.querySelector('#strip').focus()");
     page.browser.press("Home");
     page.until_says("#region", "Rangehidden");
     page.browser.click("#show-keys");
@@ -166,14 +166,14 @@ fn load(reader: &mut Reader<'_>, page: &mut Page) {
 
 fn balance(reader: &mut Reader<'_>, page: &mut Page) {
     reader.types("skerry server");
-    page.browser.until("read.stores()[3]?.[4] > 0");
+    page.browser.wait_until("read.stores()[3]?.[4] > 0");
     page.until_says("#operators", "unevenly spread");
     page.until_says("#hot-keys td", "hidden");
     page.until_says("#slow-requests td", "hidden");
-    page.browser.until("/^[1-9]/.test(read.text('#activity b'))");
+    page.browser.wait_until("/^[1-9]/.test(read.text('#activity b'))");
     if takes_pictures() {
         // Some history for the charts.
-        let_pass(Duration::from_secs(150));
+        sleep_for(Duration::from_secs(150));
     }
     page.picture("cluster", "body", "#activity");
     page.picture("why", "#operators", "#operators");
@@ -186,7 +186,7 @@ fn balance(reader: &mut Reader<'_>, page: &mut Page) {
     // Around these widths, the longer numbers stop fitting.
     let numbered = [700, 900, 1_000, 1_100, 1_600].map(|width| {
         page.browser.resize(width, 1.0, "light");
-        page.browser.run("read.numbered() / document.querySelector('#strip').ariaValueMax")
+        page.browser.evaluate("read.numbered() / document.querySelector('#strip').ariaValueMax")
     });
     assert!(
         numbered.iter().all(|share| *share == 0 || *share == 1) && numbered[4] == 1,
@@ -198,13 +198,13 @@ fn balance(reader: &mut Reader<'_>, page: &mut Page) {
 fn one_store(page: &mut Page) {
     let store = page.ctl("store list")[3]["id"].clone();
     // The playground is one process, and the new store another.
-    page.browser.until("read.texts('#machines tbody tr').length === 2");
+    page.browser.wait_until("read.texts('#machines tbody tr').length === 2");
     page.until_says("#machines", &format!("Store {store}{}", env!("CARGO_PKG_VERSION")));
-    page.browser.until(
+    page.browser.wait_until(
         r"/\n(?!0\.00)[\d.]+ of \d+ cores?\n[\d.]+ [MG]iB of/.test(read.text('#machines td'))",
     );
-    page.browser.run(&format!("read.choose('store', {store})"));
-    page.browser.until("/replicas [1-9]/.test(read.text('#activity'))");
+    page.browser.evaluate(&format!("read.choose('store', {store})"));
+    page.browser.wait_until("/replicas [1-9]/.test(read.text('#activity'))");
     page.picture("store", "#activity", "#machines");
     page.is_accessible(1_280, "light");
 }
@@ -213,19 +213,20 @@ fn kill(reader: &mut Reader<'_>, page: &mut Page) {
     let store = page.ctl("store list")[3]["id"].clone();
     reader.types("kill -9");
     page.until_says("#findings", &format!("Store {store} is not responding"));
-    page.browser.until("/lacks? a replica/.test(read.text('#findings')) && !/no leader/.test(read.text('#findings'))");
+    page.browser.wait_until("/lacks? a replica/.test(read.text('#findings')) && !/no leader/.test(read.text('#findings'))");
     page.agrees_with_ctl();
 
     page.until_says("#events", &format!("Store {store} is not responding"));
     page.until_says("#machines", "Not responding");
-    assert_eq!(page.browser.run("read.texts('#activity b').every((it) => it === '–')"), true);
-    page.browser
-        .until(&format!("!read.text('#operators .running').includes('leader to store {store}.')"));
+    assert_eq!(page.browser.evaluate("read.texts('#activity b').every((it) => it === '–')"), true);
+    page.browser.wait_until(&format!(
+        "!read.text('#operators .running').includes('leader to store {store}.')"
+    ));
 
     // The link leads to the region, whose explanation is that of `ctl`, apart from the seconds that pass.
-    page.browser.run("document.querySelector('.finding [data-region]').click()");
+    page.browser.evaluate("document.querySelector('.finding [data-region]').click()");
     page.until_says("#region", "replaced after 10m");
-    let region = page.browser.run("Number(read.text('#region h3').split(' ')[1])");
+    let region = page.browser.evaluate("Number(read.text('#region h3').split(' ')[1])");
     let script = r"read.texts('#region .explanation li').map((it) => it.replace(/\d/g, ''))";
     page.agrees(script, &format!("operator explain {region}"), |explained| {
         let lines = each(&explained["lines"]).filter_map(Value::as_str);
@@ -233,10 +234,11 @@ fn kill(reader: &mut Reader<'_>, page: &mut Page) {
     });
     page.offers_valid_commands();
     page.picture("failure", "body", "#key-space");
-    page.browser.run("document.querySelectorAll('details').forEach((it) => (it.open = true))");
+    page.browser.evaluate("document.querySelectorAll('details').forEach((it) => (it.open = true))");
     page.is_accessible(320, "dark");
     page.is_accessible(800, "light");
-    page.browser.run("document.querySelectorAll('details').forEach((it) => (it.open = false))");
+    page.browser
+        .evaluate("document.querySelectorAll('details').forEach((it) => (it.open = false))");
 
     reader.types("max-store-down-time");
     page.until_says("#findings", "Its replicas were rebuilt on other stores");
@@ -247,7 +249,7 @@ fn kill(reader: &mut Reader<'_>, page: &mut Page) {
     page.until_says("#events", "Setting max-store-down-time was changed");
     // The charts were those of the removed store.
     page.browser
-        .until("read.texts('.chart').length === 4 && !document.querySelector('select').value");
+        .wait_until("read.texts('.chart').length === 4 && !document.querySelector('select').value");
     page.agrees_with_ctl();
 }
 

@@ -1,6 +1,6 @@
 //! Certificates, the authority and the mode change under load, and no call fails.
 
-use skerry_security::authority::Subject;
+use skerry_security::authority::CertSubject;
 use skerry_tests::cluster::{Cluster, Instance};
 use skerry_tests::workload::Workload;
 
@@ -40,8 +40,8 @@ const QUICK: &str = "[server]\nstore-heartbeat-interval-ms = 200\nregion-heartbe
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tls_is_turned_on_and_off_again_by_rolling_restarts() {
     let cluster = Cluster::builder().start();
-    let certs = Certs::create(cluster.ground(), "certs");
-    let plain: Vec<Launch> = cluster.stores().map(Instance::launch).collect();
+    let certs = Certs::create(cluster.env(), "certs");
+    let plain: Vec<Launcher> = cluster.stores().map(Instance::launch).collect();
     let scheduler = cluster.address();
     let mut load = start_repeating_load(scheduler, Dialer::default()).await;
     // Each mode, and whether the clients use TLS while the nodes change to it.
@@ -56,7 +56,7 @@ async fn tls_is_turned_on_and_off_again_by_rolling_restarts() {
         }
         for (node, launch) in cluster.stores().zip(&plain) {
             node.stop();
-            let secured = certs.secure(launch.clone(), QUICK).with("--tls-mode", mode);
+            let secured = certs.secure(launch.clone(), QUICK).flag("--tls-mode", mode);
             node.set_launch(if mode.is_empty() { launch.clone() } else { secured });
             node.start();
             let admin = if has_tls { certs.dialer("admin") } else { Dialer::default() };
@@ -83,8 +83,8 @@ fn install(path: std::path::PathBuf, sources: &[std::path::PathBuf]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fifty_rotations_and_a_new_authority_fail_no_call() {
     let cluster = Cluster::builder().tls().config(QUICK).start();
-    let certs = Certs::open(cluster.ground(), "certs");
-    let next = Certs::create(cluster.ground(), "next");
+    let certs = Certs::open(cluster.env(), "certs");
+    let next = Certs::create(cluster.env(), "next");
     let scheduler = cluster.address();
     let client = certs.dialer("client");
     let load = start_load(scheduler, connect(scheduler, client.clone()).await);
@@ -94,7 +94,7 @@ async fn fifty_rotations_and_a_new_authority_fail_no_call() {
             .map(Instance::addresses)
             .flat_map(|it| [it.scheduler, it.store, it.status]);
         let (watcher, least) =
-            (certs.dialer("metrics"), Subject::client("", days_min - 1).valid_s.end);
+            (certs.dialer("metrics"), CertSubject::client("", days_min - 1).valid_s.end);
         for port in ports {
             let is_new = async || {
                 watcher.server_expiry_s(&port.to_string()).await.filter(|end| *end > least)
@@ -155,23 +155,23 @@ const RELOADS: &str = "skerry_certificate_reloads_total{result=\"ok\"}";
 
 #[test]
 fn earlier_hosts_stay_in_the_certificate_and_a_node_refuses_one_without_its_own() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let certs = Certs::create(&ground, "certs");
     let create = |words: &str| {
-        let launch = Launch::of("cert").argument("create").with("--dir", certs.folder.path());
-        words.split(' ').fold(launch, Launch::argument).run_to_end().stdout
+        let launch = Launcher::new("cert").arg("create").flag("--dir", certs.folder.path());
+        words.split(' ').fold(launch, Launcher::arg).run_to_end().stdout
     };
     create("127.0.0.2 db1");
     assert!(create("db4").contains("127.0.0.2, db1, db4."));
     let launch = ground.scheduler();
     let address = format!("127.0.0.2:{}", launch.addresses().scheduler.port());
-    let launch = certs.secure(launch, QUICK).with("--addr", &address);
+    let launch = certs.secure(launch, QUICK).flag("--addr", &address);
     let scheduler = launch.start();
     create("--remove 127.0.0.2");
-    let health = Launch::of("ctl")
-        .with("--scheduler-addr", address)
-        .with("--certs", certs.folder.path())
-        .argument("health");
+    let health = Launcher::new("ctl")
+        .flag("--scheduler-addr", address)
+        .flag("--certs", certs.folder.path())
+        .arg("health");
     let reason = "does not name this node's host 127.0.0.2";
     skerry_tests::wait::until("it says why it keeps the old files", || {
         health.run_to_end().stdout.contains(reason).then_some(())
@@ -182,28 +182,27 @@ fn earlier_hosts_stay_in_the_certificate_and_a_node_refuses_one_without_its_own(
 
 #[test]
 fn a_machine_is_revoked_alone_and_with_its_earlier_keys() {
-    let ground = Ground::new();
-    let folder = Folder::at(&ground.path("certs"));
-    let cert = || Launch::of("cert").with("--dir", folder.path());
-    let create = |hosts: &str| {
-        hosts.split(' ').fold(cert().argument("create"), Launch::argument).run_to_end()
-    };
-    create("db1+10.0.0.1 db2 *.pods.example").assert_clean();
+    let ground = TestEnv::new();
+    let folder = CertDirectory::new(&ground.path("certs"));
+    let cert = || Launcher::new("cert").flag("--dir", folder.path());
+    let create =
+        |hosts: &str| hosts.split(' ').fold(cert().arg("create"), Launcher::arg).run_to_end();
+    create("db1+10.0.0.1 db2 *.pods.example").assert_success();
     let (db1, db2) = (folder.machine("db1"), folder.machine("db2"));
     let stolen = [db2.cert("node"), db2.key("node")]
         .map(|path| (std::fs::read(&path).expect("a file"), path));
-    create("db3").assert_clean();
+    create("db3").assert_success();
     assert_eq!(db1.hosts().expect("a file"), ["db1", "10.0.0.1", "localhost", "127.0.0.1", "::1"]);
     assert_eq!(folder.machines().len(), 3);
     assert!(!create("--remove db2").stdout.contains("db2"));
-    cert().argument("revoke").argument(db2.cert("node")).run_to_end().assert_clean();
+    cert().arg("revoke").arg(db2.cert("node")).run_to_end().assert_success();
 
     // A server checks its own certificate as it checks those of others.
-    let server = |certs: &Folder, host: &str| {
+    let server = |certs: &CertDirectory, host: &str| {
         ground
             .scheduler()
-            .with("--certs", certs.path())
-            .with("--advertise-addr", format!("{host}:1"))
+            .flag("--certs", certs.path())
+            .flag("--advertise-addr", format!("{host}:1"))
     };
     server(&db2, "db2").run_to_end().assert_refused(&["revoked"]);
     for (bytes, path) in stolen {
@@ -213,7 +212,7 @@ fn a_machine_is_revoked_alone_and_with_its_earlier_keys() {
     server(&db1, "db3").run_to_end().assert_refused(&["does not name"]);
     server(&db1, "10.0.0.1").start().kill();
     server(&folder, "a.pods.example").start().kill();
-    create("db2").assert_clean();
+    create("db2").assert_success();
     server(&db2, "db2").start().kill();
     for host in ["..", "a/b", "db1+"] {
         create(host).assert_refused(&["is not a host name"]);
@@ -222,20 +221,20 @@ fn a_machine_is_revoked_alone_and_with_its_earlier_keys() {
 
 #[test]
 fn a_revoked_machine_logs_why_it_is_cut_off_and_is_not_renewed() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let certs = Certs::create(&ground, "certs");
-    let create = || Launch::of("cert").argument("create").with("--dir", certs.folder.path());
-    create().argument("db4").run_to_end().assert_clean();
+    let create = || Launcher::new("cert").arg("create").flag("--dir", certs.folder.path());
+    create().arg("db4").run_to_end().assert_success();
     let (scheduler, own) =
         (certs.secure(ground.scheduler(), QUICK).start(), certs.folder.machine("db4"));
-    let store = ground.server(scheduler.addresses().scheduler).with("--certs", own.path()).start();
+    let store = ground.server(scheduler.addresses().scheduler).flag("--certs", own.path()).start();
     certs.authority.revoke(&own.cert("node")).expect("a new list");
     let says_why =
         |line: &str| line.contains("refuses this node's") && line.contains("it is revoked");
     skerry_tests::wait::until("it says why", || store.stderr().lines().any(says_why).then_some(()));
 
-    for (launch, is_revoked) in [(create(), true), (create().argument("db4"), false)] {
-        launch.run_to_end().assert_clean();
-        assert_eq!(certs.authority.has_revoked(&own.cert("node")).expect("a list"), is_revoked);
+    for (launch, is_revoked) in [(create(), true), (create().arg("db4"), false)] {
+        launch.run_to_end().assert_success();
+        assert_eq!(certs.authority.is_revoked(&own.cert("node")).expect("a list"), is_revoked);
     }
 }

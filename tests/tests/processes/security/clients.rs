@@ -3,17 +3,17 @@
 use std::process::Command;
 
 use skerry_kv::embedded::Db;
-use skerry_security::authority::{ADMIN, DAY_S, Subject};
+use skerry_security::authority::{ADMIN, CertSubject, DAY_S};
 use skerry_tests::process::{Process, binary};
-use skerry_tests::{go, not_tested, python};
+use skerry_tests::{go, python, report_skipped};
 use tikv_client::{Config, RawClient, TransactionClient};
 
 use super::*;
 
-fn playground(ground: &Ground) -> (Process, Folder) {
+fn playground(ground: &TestEnv) -> (Process, CertDirectory) {
     (
-        ground.replicated_playground().argument("--tls").start(),
-        Folder::at(&ground.path("data/certs")),
+        ground.replicated_playground().arg("--tls").start(),
+        CertDirectory::new(&ground.path("data/certs")),
     )
 }
 
@@ -27,7 +27,7 @@ fn output(command: &mut Command) -> String {
 
 #[test]
 fn the_lines_of_a_playground_work_and_a_missing_flag_is_explained() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let (mut process, folder) = playground(&ground);
     let shell = |line: &str| output(Command::new("sh").args(["-c", line]));
     assert!(process.ready_line().contains("status https://"));
@@ -55,9 +55,9 @@ fn the_lines_of_a_playground_work_and_a_missing_flag_is_explained() {
     shell(&format!("{program} bench put get --operations 100 --keys 100"));
 
     // Three days are little only at the end of a long lifetime.
-    let mut aged = Subject::client(ADMIN.name, 3);
+    let mut aged = CertSubject::client(ADMIN.common_name, 3);
     aged.valid_s.start -= 362 * DAY_S;
-    Authority::open(&folder).unwrap().issue(ADMIN.file, &aged).unwrap();
+    Authority::open(&folder).unwrap().issue(ADMIN.file_stem, &aged).unwrap();
     assert!(shell(&format!("{program} ctl health")).starts_with("healthy; the certificate of"));
     for words in ["store list", "health", "tso", "raw get k"] {
         let plain = skerry_tests::process::ctl(scheduler, words);
@@ -69,21 +69,21 @@ fn the_lines_of_a_playground_work_and_a_missing_flag_is_explained() {
         Dialer::with_folder(folder.path()).expect("a folder"),
     );
     assert_eq!(db.expect("a cluster").get("hello"), Ok(Some(b"world".to_vec())));
-    process.stop().assert_clean();
+    process.stop().assert_success();
 }
 
 #[test]
 fn a_benchmark_starts_its_own_servers_with_tls() {
-    let _ground = Ground::new();
+    let _ground = TestEnv::new();
     let words = "bench put --tls --separate --operations 100 --keys 100".split(' ');
     output(Command::new(binary()).args(words));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_rust_client_needs_only_the_role_client() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let (process, folder) = playground(&ground);
-    let config = Config::default().with_timeout(PATIENCE);
+    let config = Config::default().with_timeout(WAIT_TIMEOUT);
     let config = config.with_security(folder.ca(), folder.cert("client"), folder.key("client"));
     let endpoints = vec![process.addresses().scheduler.to_string()];
     let raw =
@@ -98,11 +98,11 @@ async fn the_rust_client_needs_only_the_role_client() {
 
 #[test]
 fn the_go_client_needs_an_admin_only_to_collect_garbage() {
-    let program = match go::with_client() {
+    let program = match go::build_client() {
         Ok(program) => program,
-        Err(reason) => return not_tested("the Go client", &reason),
+        Err(reason) => return report_skipped("the Go client", &reason),
     };
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let (process, folder) = playground(&ground);
     let files = [
         ("CA_PATH", folder.ca()),
@@ -122,11 +122,11 @@ fn the_go_client_needs_an_admin_only_to_collect_garbage() {
 /// The package `tikv-client` has no setting for TLS.
 #[test]
 fn python_reads_pages_through_tls_and_its_client_works_while_plain_is_allowed() {
-    let interpreter = match python::with_client() {
+    let interpreter = match python::install_client() {
         Ok(interpreter) => interpreter,
-        Err(reason) => return not_tested("the Python client", &reason),
+        Err(reason) => return report_skipped("the Python client", &reason),
     };
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let certs = Certs::create(&ground, "certs");
     let process = certs.secure(ground.playground(), "[security]\nmode = 'prefer'\n").start();
     let scheduler = process.addresses().scheduler;

@@ -33,11 +33,11 @@ fn assert_has(text: &str, all: &[&str]) {
     all.iter().for_each(|words| assert!(text.contains(words), "no {words} in {text:.2000}"));
 }
 
-fn plant(certs: &Certs, at: SocketAddr, ground: &Ground) {
+fn plant(certs: &Certs, at: SocketAddr, ground: &TestEnv) {
     let place = ground.path("canary-place");
     let schedule = format!("backup every 1s {}", place.display());
     for words in ["raw put canary-key canary-value", "txn put canary-key canary-value", &schedule] {
-        certs.ctl(at, words).assert_clean();
+        certs.ctl(at, words).assert_success();
     }
     let rule = r#"{"group_id": "g", "id": "planted", "role": "voter", "count": 1,
         "start_key": "63616e6172790000fd", "end_key": "63616e6172797a00fe"}"#;
@@ -57,7 +57,7 @@ fn plant(certs: &Certs, at: SocketAddr, ground: &Ground) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_archive_for_a_bug_report_has_no_canary() {
     for redact in ["true", "'marker'", "false"] {
-        let ground = Ground::new();
+        let ground = TestEnv::new();
         let certs = Certs::create(&ground, "certs");
         let config = format!(
             "log = {{ level = 'debug', redact = {redact} }}\nserver.slow-request-ms = 1\n\
@@ -68,7 +68,7 @@ async fn an_archive_for_a_bug_report_has_no_canary() {
         let (at, file) =
             (process.addresses().scheduler, ground.path("report.tgz").display().to_string());
         plant(&certs, at, &ground);
-        certs.ctl(at, "config set block-cache-size 77MiB").assert_clean();
+        certs.ctl(at, "config set block-cache-size 77MiB").assert_success();
         for (port, path) in [
             (at, "/diagnostics/canary"),
             (at, "/diagnostics"),
@@ -107,8 +107,8 @@ async fn an_archive_for_a_bug_report_has_no_canary() {
 
 #[test]
 fn an_archive_has_what_is_left_of_a_cluster() {
-    let cluster = Cluster::builder().separate(3, 2).start();
-    let ground = cluster.ground();
+    let cluster = Cluster::builder().separate_processes(3, 2).start();
+    let ground = cluster.env();
     let at = cluster.address();
     let [store, dead] = [cluster.store(0), cluster.store(1)];
     let (status, dead_status) = (store.addresses().status, dead.addresses().status);
@@ -132,17 +132,19 @@ fn an_archive_has_what_is_left_of_a_cluster() {
 
     cluster.scheduler(0).kill();
     ctl(at, &format!("diagnose {second}")).assert_failed(&["--status-addr"]);
-    ctl(at, &format!("diagnose {second} --status-addr {status}")).assert_clean();
+    ctl(at, &format!("diagnose {second} --status-addr {status}")).assert_success();
     assert_has(&unpacked(&second), &["store serves", "skerry_raft_leaders"]);
 }
 
 #[test]
 fn a_dead_store_that_showed_keys_may_have_left_them_in_the_texts_of_others() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let scheduler = ground.scheduler().start();
     let (at, file) = (scheduler.addresses().scheduler, ground.path("1.tgz").display().to_string());
-    let store =
-        ground.server(at).with("--config", ground.file("store.toml", "log.redact = false")).start();
+    let store = ground
+        .server(at)
+        .flag("--config", ground.write_file("store.toml", "log.redact = false"))
+        .start();
     until("it has reported", || (ctl(at, "config get log.redact").stdout == "false").then_some(()));
     store.kill();
     assert_has(&ctl(at, &format!("diagnose {file}")).stdout, &["Messages are left out"]);

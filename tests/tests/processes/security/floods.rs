@@ -30,10 +30,10 @@ async fn from_elsewhere(address: SocketAddr) -> TcpStream {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_connections_and_half_handshakes_are_bounded_and_harm_no_other_client() {
     let limit = number_from_environment("SKERRY_FLOOD").unwrap_or(200);
-    if skerry_server::node::limits::raise_open_files() < (2 * limit).max(4_096) {
-        return skerry_tests::not_tested("floods of connections", "too few files may be open");
+    if skerry_server::node::limits::raise_open_files_limit() < (2 * limit).max(4_096) {
+        return skerry_tests::report_skipped("floods of connections", "too few files may be open");
     }
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let certs = Certs::create(&ground, "certs");
     let config = format!(
         "[server]\nkeepalive-interval-seconds = 600\n[security]\nhandshake-timeout-ms = 600000\n\
@@ -70,7 +70,8 @@ async fn idle_connections_and_half_handshakes_are_bounded_and_harm_no_other_clie
 
     let mut idle = Vec::new();
     for _ in 0..limit + limit / 10 {
-        let mut connection = client.http(&store.to_string()).await.expect("the handshake works");
+        let mut connection =
+            client.connect_http(&store.to_string()).await.expect("the handshake works");
         if connection.write_all(OPENING).await.is_ok() && connection.read_u8().await.is_ok() {
             idle.push(connection);
         }

@@ -7,7 +7,7 @@ use skerry_proto::tikvpb::batch_commands_request::{self, request::Cmd};
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use skerry_security::CALLER_HEADER;
-use skerry_security::authority::Subject;
+use skerry_security::authority::CertSubject;
 use skerry_tests::process::Process;
 use tonic::{Request, Streaming};
 
@@ -23,16 +23,16 @@ struct Cluster {
 }
 
 impl Cluster {
-    async fn start(ground: &Ground) -> Cluster {
+    async fn start(ground: &TestEnv) -> Cluster {
         let certs = Certs::create(ground, "certs");
-        certs.authority.issue("shop", &Subject::client("shop", 1)).expect("a certificate");
+        certs.authority.issue("shop", &CertSubject::client("shop", 1)).expect("a certificate");
         let config = "server = { request-size-max = '9MiB', requests-in-flight-size-max = '16MiB' }\n\
             scheduler = { leader-schedule-limit = 0, region-schedule-limit = 0, replica-schedule-limit = 0 }\n\
             security = { reload-interval-ms = 100, limited-clients = [{ name = 'shop', start = 's', end = 't' }] }";
         let scheduler = certs.secure(ground.scheduler(), config).start();
         let at = scheduler.addresses().scheduler;
         let [target, proxy] =
-            ["a", "b"].map(|it| certs.secure(ground.member(at, it), config).start());
+            ["a", "b"].map(|it| certs.secure(ground.named_server(at, it), config).start());
         let client = SchedulerClient::connect_with(&[at.to_string()], certs.dialer("admin")).await;
         let client = client.expect("a scheduler");
         let context = until_async("the first region is split", async || {
@@ -81,7 +81,7 @@ fn assert_fails<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, words
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_are_forwarded_once_and_only_to_stores() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let cluster = Cluster::start(&ground).await;
     let (mut client, put) = (cluster.client("client"), || cluster.put("k", 1));
     let here = client.raw_put(to("", put())).await.expect("a response").into_inner();
@@ -115,7 +115,7 @@ async fn calls_are_forwarded_once_and_only_to_stores() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_forwarded_call_has_the_rights_of_its_client_until_that_is_revoked() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let cluster = Cluster::start(&ground).await;
     let (mut shop, put) = (cluster.client("shop"), |key| cluster.forwarded(cluster.put(key, 1)));
     assert_eq!(shop.raw_put(put("s")).await.expect("a put").into_inner(), Default::default());
@@ -142,13 +142,13 @@ async fn a_forwarded_call_has_the_rights_of_its_client_until_that_is_revoked() {
     let mut open = cluster.stream("shop", cluster.put("t", 1)).await;
     assert!(format!("{:?}", open.message().await).contains("limited to other keys"));
     cluster.certs.authority.revoke(&cluster.certs.folder.cert("shop")).expect("a new list");
-    let ended = tokio::time::timeout(PATIENCE, open.message()).await.expect("the stream ends");
+    let ended = tokio::time::timeout(WAIT_TIMEOUT, open.message()).await.expect("the stream ends");
     assert!(ended.is_err() && shop.raw_put(put("s")).await.is_err());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forwarding_keeps_to_the_limits_and_ends_with_the_store() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let cluster = Cluster::start(&ground).await;
     let mut large = cluster.stream("client", cluster.put("k", 10 << 20)).await;
     assert_fails(large.message().await, Code::OutOfRange, "request-size-max");
@@ -167,6 +167,6 @@ async fn forwarding_keeps_to_the_limits_and_ends_with_the_store() {
     })
     .await;
 
-    cluster.proxy.ask_to_stop();
+    cluster.proxy.request_stop();
     assert_fails(of_another.message().await, Code::Unavailable, "stopping");
 }

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use serde_json::json;
-use skerry_tests::http::Http;
+use skerry_tests::http::HttpConnection;
 use skerry_tests::process::Process;
 
 use super::roles::issue;
 use super::*;
 
 /// Starts a cluster in which the limited clients `a` and `b` may use the keys below `a/`.
-fn start(ground: &Ground, mode: &str) -> (Certs, Process) {
+fn start(ground: &TestEnv, mode: &str) -> (Certs, Process) {
     let certs = Certs::create(ground, "certs");
     let config = format!(
         "server.store-heartbeat-interval-ms = 300\n[security]\nmode = '{mode}'\nwrite-timeout-ms = 600000\n\
@@ -24,20 +24,21 @@ fn start(ground: &Ground, mode: &str) -> (Certs, Process) {
 #[tokio::test]
 async fn roles_ranges_and_quotas_hold_over_http() {
     for mode in ["require", "accept"] {
-        let ground = Ground::new();
+        let ground = TestEnv::new();
         let (certs, process) = start(&ground, mode);
         let scheduler = process.addresses().scheduler;
-        let open = async |name| Http::open(&certs.dialer(name), scheduler).await.unwrap();
+        let open = async |name| HttpConnection::open(&certs.dialer(name), scheduler).await.unwrap();
         let (mut a, mut b) = (open("a").await, open("b").await);
-        open("metrics").await.must(403, "GET /kv/raw/a/k", "").await;
-        a.must(403, "GET /kv/raw/b\nSkerry-Caller: 127.0.0.1:0 cn=62", "").await;
+        open("metrics").await.expect_status(403, "GET /kv/raw/a/k", "").await;
+        a.expect_status(403, "GET /kv/raw/b\nSkerry-Caller: 127.0.0.1:0 cn=62", "").await;
         for kind in ["raw", "txn"] {
-            b.must(204, &format!("PUT /kv/{kind}/b"), "foreign").await;
-            a.must(204, &format!("PUT /kv/{kind}/a/k"), vec![b'v'; 300_000]).await;
-            a.must(200, &format!("GET /kv/{kind}?prefix=a/&reverse=true"), "").await;
+            b.expect_status(204, &format!("PUT /kv/{kind}/b"), "foreign").await;
+            a.expect_status(204, &format!("PUT /kv/{kind}/a/k"), vec![b'v'; 300_000]).await;
+            a.expect_status(200, &format!("GET /kv/{kind}?prefix=a/&reverse=true"), "").await;
             for request in ["GET @/b", "PUT @/", "DELETE @/?key=b", "GET @", "GET @?start=a/&end=c"]
             {
-                let refused = a.must(403, &request.replace('@', &format!("/kv/{kind}")), "").await;
+                let refused =
+                    a.expect_status(403, &request.replace('@', &format!("/kv/{kind}")), "").await;
                 assert!(refused.text().contains("limited to other keys"));
             }
         }
@@ -47,7 +48,7 @@ async fn roles_ranges_and_quotas_hold_over_http() {
             json!({"then": get}),
             json!({"else": get}),
         ] {
-            a.must(403, "POST /kv/txn", body.to_string()).await;
+            a.expect_status(403, "POST /kv/txn", body.to_string()).await;
         }
 
         // Only a store enforces a quota, and both callers write the same key: so it knows which one calls.
@@ -57,23 +58,23 @@ async fn roles_ranges_and_quotas_hold_over_http() {
         until_async("the tenant is known", set).await;
         for put in ["PUT /kv/raw/a/more", "PUT /kv/txn/a/more", "PUT /kv/raw/a/more\nIf-Match: *"] {
             until_async("the store knows", async || {
-                (a.patiently(put, b"v").await.status == 507).then_some(())
+                (a.request_with_long_timeout(put, b"v").await.status == 507).then_some(())
             })
             .await;
-            b.must(204, put, "v").await;
+            b.expect_status(204, put, "v").await;
         }
-        a.must(204, "DELETE /kv/raw/a/k", "").await;
+        a.expect_status(204, "DELETE /kv/raw/a/k", "").await;
     }
 }
 
 #[tokio::test]
 async fn a_caller_that_neither_sends_nor_reads_holds_up_no_other_and_no_timestamp() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let (certs, process) = start(&ground, "require");
     let scheduler = process.addresses().scheduler;
-    let open = async |name| Http::open(&certs.dialer(name), scheduler).await.unwrap();
+    let open = async |name| HttpConnection::open(&certs.dialer(name), scheduler).await.unwrap();
     let (value, mut stalled) = (vec![0; 4 << 20], Vec::new());
-    open("a").await.must(204, "PUT /kv/txn/a/k", &value).await;
+    open("a").await.expect_status(204, "PUT /kv/txn/a/k", &value).await;
 
     // Responses that are too large for the buffers of a socket.
     let gets = json!({"then": vec![json!({"op": "get", "key": "a/k"}); 2]}).to_string();
@@ -91,17 +92,19 @@ async fn a_caller_that_neither_sends_nor_reads_holds_up_no_other_and_no_timestam
         http.send("PUT /kv/raw/a/k\nContent-Length: 4194304", b"").await.unwrap();
         stalled.push(http);
     }
-    let put = async |name| open(name).await.must(204, "PUT /kv/raw/a/k", &value[..300_000]).await;
+    let put = async |name| {
+        open(name).await.expect_status(204, "PUT /kv/raw/a/k", &value[..300_000]).await
+    };
     until_async("a body waits", async || {
         tokio::time::timeout(Duration::from_secs(1), put("a")).await.err()
     })
     .await;
 
     put("b").await;
-    assert!(open("b").await.must(200, "GET /kv/txn/a/k", "").await.body == value);
-    open("a").await.must(204, "PUT /kv/raw/a/small", "v").await;
+    assert!(open("b").await.expect_status(200, "GET /kv/txn/a/k", "").await.body == value);
+    open("a").await.expect_status(204, "PUT /kv/raw/a/small", "v").await;
     connect(scheduler, certs.dialer("a")).await.timestamp().await.unwrap();
     drop(stalled);
     put("a").await;
-    open("a").await.must(200, "POST /kv/txn", gets).await;
+    open("a").await.expect_status(200, "POST /kv/txn", gets).await;
 }

@@ -5,7 +5,7 @@ use skerry_proto::backuppb::{ExportRequest, Space};
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::types::Ts;
-use skerry_tests::client::Leader;
+use skerry_tests::client::RegionLeader;
 use skerry_tests::process::Process;
 
 use super::roles::issue;
@@ -31,7 +31,7 @@ struct Cluster {
     unlimited: Caller,
     client: Client,
     _process: Process,
-    _ground: Ground,
+    _ground: TestEnv,
 }
 
 #[derive(Clone)]
@@ -42,7 +42,7 @@ struct Caller {
 
 impl Cluster {
     async fn start(limits: &str) -> Cluster {
-        let ground = Ground::new();
+        let ground = TestEnv::new();
         let certs = Certs::create(&ground, "certs");
         let dialers = [issue(&certs, "a"), issue(&certs, "b"), certs.dialer("client")];
         let config = format!(
@@ -52,7 +52,8 @@ impl Cluster {
         let (scheduler, store) = (process.addresses().scheduler, process.addresses().store);
         let client = connect(scheduler, certs.dialer("client")).await;
         client.put("ready", "").await.expect("the region has a leader");
-        let context = Leader::of(scheduler, b"a", ApiVersion::V1).await.expect("a leader").context;
+        let context =
+            RegionLeader::for_key(scheduler, b"a", ApiVersion::V1).await.expect("a leader").context;
         let [a, b, unlimited] = dialers.map(|dialer| Caller {
             store: TikvClient::new(channel(&dialer, store)),
             context: context.clone(),

@@ -19,24 +19,24 @@ fn found_in(text: &str) -> Vec<&str> {
 }
 
 /// Runs a cluster through writes, splits, snapshots, errors and a crash. Returns its logs, error texts and pages.
-async fn everything_said(ground: &Ground, redact: &str) -> String {
+async fn everything_said(ground: &TestEnv, redact: &str) -> String {
     let certs = Certs::create(ground, "certs");
     let config = format!(
         "[log]\nlevel = 'debug'\nredact = {redact}\n[scheduler]\nleader-schedule-limit = 0\n\
          [security]\nmode = 'prefer'\nlimited-clients = [{{ name = 'a', start = 'canary' }}]\n"
     );
     let launch = certs.secure(ground.replicated_playground(), &config);
-    let v2 = launch.clone().with("--api-version", "2").with("--stores", "1");
-    let v2 = v2.with("--data-dir", ground.path(&format!("{redact}-v2"))).start();
+    let v2 = launch.clone().flag("--api-version", "2").flag("--stores", "1");
+    let v2 = v2.flag("--data-dir", ground.path(&format!("{redact}-v2"))).start();
     let mut of_v2 = Provoker::at(v2.addresses().scheduler, b"r\0\0\0a", ApiVersion::V2).await;
     of_v2.without_keyspace().await;
     of_v2.texts.push(v2.stop().stderr);
 
-    let launch = launch.with("--data-dir", ground.path(redact));
-    let (first, mut said) = (launch.clone().with("--stores", "1").start(), Vec::new());
+    let launch = launch.flag("--data-dir", ground.path(redact));
+    let (first, mut said) = (launch.clone().flag("--stores", "1").start(), Vec::new());
     let skerry_tests::process::Addresses { scheduler, status, .. } = first.addresses();
     for words in ["raw put canary-key canary-value", "txn put canary-key canary-value"] {
-        ctl(scheduler, words).assert_clean();
+        ctl(scheduler, words).assert_success();
     }
     let hex = r#"{"split_keys": ["63616e617279"]}"#;
     assert_eq!(client::http_with_body(scheduler, "POST", "/pd/api/v1/regions/split", hex).0, 200);
@@ -47,8 +47,8 @@ async fn everything_said(ground: &Ground, redact: &str) -> String {
     first.kill();
 
     // Two more stores get their replicas by snapshots.
-    let second = launch.with("--stores", "3").start();
-    ctl(scheduler, "raw put canary-key canary-again").assert_clean();
+    let second = launch.flag("--stores", "3").start();
+    ctl(scheduler, "raw put canary-key canary-again").assert_success();
     said.extend(["/status", "/config", "/metrics"].map(|path| client::http(status, "GET", path).1));
     said.push(second.stop().stderr);
     said.join("\n")
@@ -56,7 +56,7 @@ async fn everything_said(ground: &Ground, redact: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn canaries_are_found_only_when_asked_for_and_then_between_markers() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let hidden = everything_said(&ground, "true").await;
     println!("{} lines were searched", hidden.lines().count());
     assert!(

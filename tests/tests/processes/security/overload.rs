@@ -15,11 +15,11 @@ use skerry_proto::pdpb::{self, pd_client::PdClient};
 use skerry_proto::shape::Shape;
 use skerry_proto::tikvpb::batch_commands_request::{Request, request::Cmd};
 use skerry_proto::tikvpb::{BatchCommandsEmptyRequest, BatchCommandsRequest};
-use skerry_security::table::{Access, of_call};
-use skerry_tests::client::{self, Leader};
+use skerry_security::access_table::{Access, required_for_rpc};
+use skerry_tests::client::{self, RegionLeader};
 use skerry_tests::cluster::Cluster;
 use skerry_tests::process::Process;
-use skerry_tests::wait::let_pass_async;
+use skerry_tests::wait::sleep_for_async;
 use tokio_stream::StreamExt as _;
 use tonic::body::Body;
 
@@ -29,26 +29,29 @@ const MIB: usize = 1 << 20;
 
 /// A scheduler and a store without TLS, so that each connection is a tenant. The key `big` has 4 MiB, in both APIs.
 struct Site {
-    leader: Leader,
+    leader: RegionLeader,
     friend: Client,
     store: Process,
     scheduler: Process,
-    _ground: Ground,
+    _ground: TestEnv,
 }
 
 impl Site {
     async fn start(config: &str) -> Site {
-        let ground = Ground::new();
+        let ground = TestEnv::new();
         let scheduler = ground.scheduler().start();
         let address = scheduler.addresses().scheduler;
-        let store =
-            ground.server(address).with("--config", ground.file("store.toml", config)).start();
+        let store = ground
+            .server(address)
+            .flag("--config", ground.write_file("store.toml", config))
+            .start();
         let friend = connect(address, Dialer::default()).await;
         friend.put("big", vec![7; 4 * MIB]).await.expect("a put");
         let mut txn = friend.begin().await.expect("a timestamp");
         txn.put("big", vec![7; 4 * MIB]).expect("a put");
         txn.commit().await.expect("a commit");
-        let leader = Leader::of(address, b"big", ApiVersion::V1).await.expect("it has served");
+        let leader =
+            RegionLeader::for_key(address, b"big", ApiVersion::V1).await.expect("it has served");
         Site { leader, friend, store, scheduler, _ground: ground }
     }
 
@@ -257,12 +260,12 @@ async fn connections_whose_requests_wait_unread_are_closed_beyond_a_budget() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unread_responses_do_not_cut_a_scheduler_from_its_leader() {
-    let mut cluster = Cluster::builder().separate(1, 0).start();
-    let config = cluster.ground().file("follower.toml", "security.write-timeout-ms = 600000");
+    let mut cluster = Cluster::builder().separate_processes(1, 0).start();
+    let config = cluster.env().write_file("follower.toml", "security.write-timeout-ms = 600000");
     let follower = cluster.add_scheduler();
     follower.set_flag("--config", &config.to_string_lossy());
     follower.start();
-    cluster.until_schedulers_healthy();
+    cluster.wait_until_schedulers_healthy();
     let mut friend = KvClient::new(client::channel(cluster.scheduler(1).scheduler_address()));
     let put = etcdserverpb::PutRequest {
         key: "/tidb/k".into(),
@@ -290,7 +293,7 @@ async fn unread_responses_do_not_cut_a_scheduler_from_its_leader() {
             friend.range(range.clone()).await.expect("a friend's read");
         }
     };
-    tokio::time::timeout(PATIENCE, all).await.expect("the friend is served");
+    tokio::time::timeout(WAIT_TIMEOUT, all).await.expect("the friend is served");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -301,7 +304,8 @@ async fn a_range_with_huge_bounds_is_not_destroyed_and_blocks_no_write() {
         let request =
             UnsafeDestroyRangeRequest { start_key: "a".into(), end_key, ..Default::default() };
         let mut store = site.leader.store.clone();
-        let response = tokio::time::timeout(PATIENCE, store.unsafe_destroy_range(request)).await;
+        let response =
+            tokio::time::timeout(WAIT_TIMEOUT, store.unsafe_destroy_range(request)).await;
         let response = format!("{:?}", response.expect("it ends"));
         assert!(response.contains("the limit"), "{response:.300}");
     }
@@ -345,7 +349,7 @@ async fn a_client_cannot_split_or_scatter_without_end() {
         format!("{:?}", scheduler.split_and_scatter_regions(scatter).await)
             .contains("the name of a group")
     );
-    let now = Leader::of(address, b"big", ApiVersion::V1).await.expect("a leader");
+    let now = RegionLeader::for_key(address, b"big", ApiVersion::V1).await.expect("a leader");
     assert_eq!(now.context.region_epoch, site.leader.context.region_epoch, "nothing was split");
 }
 
@@ -434,10 +438,9 @@ async fn the_worst_requests_of_every_call_take_bounded_memory() {
     );
     let only = skerry_tests::text_from_environment("CALL").unwrap_or_default();
     let mut beyond = Vec::new();
-    for (path, method) in methods
-        .filter(|(path, _)| path.contains(&only))
-        .filter(|(path, _)| !matches!(of_call(path), None | Some(Access::Node | Access::Admin)))
-    {
+    for (path, method) in methods.filter(|(path, _)| path.contains(&only)).filter(|(path, _)| {
+        !matches!(required_for_rpc(path), None | Some(Access::Node | Access::Admin))
+    }) {
         let (site, is_store) = (Site::start("").await, path.starts_with("/tikvpb"));
         let scheduler = site.scheduler.addresses().scheduler;
         let cluster_id = client::cluster_id(&mut PdClient::new(client::channel(scheduler)))
@@ -450,7 +453,7 @@ async fn the_worst_requests_of_every_call_take_bounded_memory() {
                 pdpb::RequestHeader { cluster_id, ..Default::default() }.encode_to_vec(),
             ),
         };
-        let shape = Shape::of(&path).expect("it is a call");
+        let shape = Shape::for_method(&path).expect("it is a call");
         for request in
             worst_requests(messages[method.input_type()], shape, &first, site.ts().await, is_store)
         {
@@ -464,7 +467,7 @@ async fn the_worst_requests_of_every_call_take_bounded_memory() {
             };
             tokio::select! {
                 () = all => {}
-                () = let_pass_async(patience) => {}
+                () = sleep_for_async(patience) => {}
             }
             site.friend
                 .put("friend", "served")

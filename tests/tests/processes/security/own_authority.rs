@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use skerry_tests::process::ctl;
-use skerry_tests::snippets::output;
+use skerry_tests::snippets::checked_output;
 use skerry_tests::wait::until;
 
 use super::*;
@@ -17,13 +17,13 @@ const NODE: &str =
     "extendedKeyUsage=serverAuth,clientAuth\nsubjectAltName=IP:127.0.0.1,DNS:a.db.example";
 const ROLES: &str = "node-names = ['*.db.example']\nadmin-names = ['spiffe://example/ops/*']";
 
-fn shell(ground: &Ground, script: &str) -> String {
-    output(Command::new("sh").args(["-ec", script]).current_dir(ground.path("")))
+fn shell(ground: &TestEnv, script: &str) -> String {
+    checked_output(Command::new("sh").args(["-ec", script]).current_dir(ground.path("")))
 }
 
 /// Writes `NAME.key`, and `NAME.crt` for one day. A root is its own issuer.
-fn issue(ground: &Ground, name: &str, issuer: &str, key: &str, extensions: &str) {
-    ground.file("extensions", extensions);
+fn issue(ground: &TestEnv, name: &str, issuer: &str, key: &str, extensions: &str) {
+    ground.write_file("extensions", extensions);
     let extensions = if extensions.is_empty() { "" } else { "-extfile extensions" };
     let signer = if name == issuer {
         format!("-signkey {name}.key")
@@ -39,8 +39,8 @@ fn issue(ground: &Ground, name: &str, issuer: &str, key: &str, extensions: &str)
 }
 
 /// Makes the authorities `root`, `issuing` below it, and `p521`. The bundle `ca.crt` has both roots.
-fn authorities() -> Ground {
-    let ground = Ground::new();
+fn authorities() -> TestEnv {
+    let ground = TestEnv::new();
     issue(&ground, "root", "root", RSA, AUTHORITY);
     issue(&ground, "issuing", "root", P256, AUTHORITY);
     issue(&ground, "p521", "p521", P521, AUTHORITY);
@@ -48,11 +48,11 @@ fn authorities() -> Ground {
     ground
 }
 
-fn files(ground: &Ground, name: &str) -> [PathBuf; 3] {
+fn files(ground: &TestEnv, name: &str) -> [PathBuf; 3] {
     ["ca.crt", &format!("{name}.crt"), &format!("{name}.key")].map(|file| ground.path(file))
 }
 
-fn flags(ground: &Ground, name: &str) -> String {
+fn flags(ground: &TestEnv, name: &str) -> String {
     let [ca, cert, key] = files(ground, name);
     format!("--cacert {} --cert {} --key {}", ca.display(), cert.display(), key.display())
 }
@@ -68,11 +68,11 @@ fn short_lived_certificates_are_healthy_and_roles_change_without_a_restart() {
         let text = format!(
             "[scheduler]\nreplicas-max = 1\n[security]\nreload-interval-ms = 50\n{ROLES}\n{more}"
         );
-        std::fs::rename(ground.file("new.toml", &text), ground.path("skerry.toml")).unwrap();
+        std::fs::rename(ground.write_file("new.toml", &text), ground.path("skerry.toml")).unwrap();
     };
     configure("");
-    let launch = ground.playground().with("--certs", ground.path(""));
-    let cluster = launch.with("--config", ground.path("skerry.toml")).start();
+    let launch = ground.playground().flag("--certs", ground.path(""));
+    let cluster = launch.flag("--config", ground.path("skerry.toml")).start();
     let scheduler = cluster.addresses().scheduler;
     let ctl_as = |name, words: &str| ctl(scheduler, &format!("{words} {}", flags(&ground, name)));
 
@@ -80,7 +80,7 @@ fn short_lived_certificates_are_healthy_and_roles_change_without_a_restart() {
         Some(ctl_as("alice", "health").stdout).filter(|text| text.starts_with("healthy\n"))
     });
     assert!(health.contains("hours left"), "{health}");
-    ctl(scheduler, &format!("--certs {} tso", ground.path("").display())).assert_clean();
+    ctl(scheduler, &format!("--certs {} tso", ground.path("").display())).assert_success();
     ctl_as("shop", "tso").assert_failed(&["no role"]);
 
     // The HTTP API calls the store on the client's behalf, over a stream that outlives the client's connection.
@@ -103,7 +103,7 @@ fn short_lived_certificates_are_healthy_and_roles_change_without_a_restart() {
     until("health reports the file", || {
         ctl_as("alice", "health").stdout.contains("is not a valid pattern").then_some(())
     });
-    ctl_as("shop", "txn put a 1").assert_clean();
+    ctl_as("shop", "txn put a 1").assert_success();
 }
 
 #[test]
@@ -112,24 +112,24 @@ fn health_names_a_node_that_refuses_a_new_store() {
     issue(&ground, "old", "root", P256, NODE);
     issue(&ground, "new", "root", P256, NODE);
     let both = "[security]\nnode-names = ['old', 'new']";
-    let start = |launch: Launch, name, config| {
-        launch.words(&flags(&ground, name)).with("--config", config).start()
+    let start = |launch: Launcher, name, config| {
+        launch.args(&flags(&ground, name)).flag("--config", config).start()
     };
-    let scheduler = start(ground.scheduler(), "old", ground.file("both.toml", both));
+    let scheduler = start(ground.scheduler(), "old", ground.write_file("both.toml", both));
     let address = scheduler.addresses().scheduler;
     let admin = |words: &str| ctl(address, &format!("{words} {}", flags(&ground, "old")));
     let _old = start(
-        ground.member(address, "one"),
+        ground.named_server(address, "one"),
         "old",
-        ground.file("late.toml", "[security]\nnode-names = ['old']"),
+        ground.write_file("late.toml", "[security]\nnode-names = ['old']"),
     );
-    let _new = start(ground.member(address, "two"), "new", ground.path("both.toml"));
+    let _new = start(ground.named_server(address, "two"), "new", ground.path("both.toml"));
 
     until("health says why", || {
         admin("health").stdout.contains("a certificate is refused between").then_some(())
     });
-    ground.file("late.toml", both);
-    admin("ready --wait 60 --replicas 2").assert_clean();
+    ground.write_file("late.toml", both);
+    admin("ready --wait 60 --replicas 2").assert_success();
 }
 
 #[test]
@@ -164,17 +164,16 @@ fn a_start_and_config_check_explain_an_unusable_certificate() {
     let config_of = |name: &str| {
         let [ca, cert, key] = files(&ground, name);
         let paths = format!("ca-path = {ca:?}\ncert-path = {cert:?}\nkey-path = {key:?}");
-        ground.file(
+        ground.write_file(
             "skerry.toml",
             &format!("[scheduler]\njoin = ['127.0.0.1']\n[security]\n{ROLES}\n{paths}"),
         )
     };
-    let check =
-        |name| Launch::of("config").argument("check").argument(config_of(name)).run_to_end();
+    let check = |name| Launcher::new("config").arg("check").arg(config_of(name)).run_to_end();
     for (name, .., words) in cases {
         ground
             .scheduler()
-            .with("--config", config_of(name))
+            .flag("--config", config_of(name))
             .run_to_end()
             .assert_refused(&[name, words]);
         let checked = check(name);
@@ -182,17 +181,17 @@ fn a_start_and_config_check_explain_an_unusable_certificate() {
         assert!(checked.stdout.contains(words), "{checked:?}");
     }
     issue(&ground, "good", "root", P256, NODE);
-    check("good").assert_clean();
+    check("good").assert_success();
 }
 
 #[test]
 fn config_check_reports_a_new_directory_on_an_open_port() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let text = format!(
         "[scheduler]\njoin = ['192.0.2.1']\n[storage]\ndata-dir = {:?}",
         ground.path("data")
     );
-    let check = Launch::of("config").argument("check").argument(ground.file("skerry.toml", &text));
+    let check = Launcher::new("config").arg("check").arg(ground.write_file("skerry.toml", &text));
     assert!(check.run_to_end().stdout.contains("without TLS"));
-    check.argument("--insecure").run_to_end().assert_clean();
+    check.arg("--insecure").run_to_end().assert_success();
 }

@@ -47,15 +47,15 @@ async fn until_stores(scheduler: SocketAddr, tenant: &str, kib: u64) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn beyond_its_quota_a_tenant_reads_and_deletes_and_others_write() {
     for (version, stores, tenant) in [("1", "3", "client/a"), ("2", "1", "keyspace/shop")] {
-        let ground = Ground::new();
+        let ground = TestEnv::new();
         let certs = Certs::create(&ground, "certs");
         let config = "server.store-heartbeat-interval-ms = 300\nscheduler.leader-schedule-limit = 0\n\
             [security]\nmode = 'accept'\n\
             limited-clients = [{ name = 'a', start = 'a/', end = 'a0' }, { name = 'b', start = 'a/', end = 'c' }]";
         let launch = certs
             .secure(ground.replicated_playground(), config)
-            .with("--api-version", version)
-            .with("--stores", stores);
+            .flag("--api-version", version)
+            .flag("--stores", stores);
         let dialers = ["a", "b"]
             .map(|name| if version == "1" { issue(&certs, name) } else { Dialer::default() });
         let keyspace = KeyspaceId::try_from(1).ok().filter(|_| version == "2");
@@ -76,7 +76,7 @@ async fn beyond_its_quota_a_tenant_reads_and_deletes_and_others_write() {
         until_stores(scheduler, tenant, 2_048).await;
 
         ctl(scheduler, "quota set client/typo 1MiB").assert_failed(&["no tenant", "quota list"]);
-        ctl(scheduler, &format!("quota set {tenant} 1500KiB")).assert_clean();
+        ctl(scheduler, &format!("quota set {tenant} 1500KiB")).assert_success();
         until_refused(&client, true).await;
         assert!(is_refused(client.update("a/raw", "swapped").await));
         assert_eq!(client.get("a/raw").await.expect("a get"), Some(value()));
@@ -89,14 +89,14 @@ async fn beyond_its_quota_a_tenant_reads_and_deletes_and_others_write() {
 
         client.delete_range("a/r", "a/s").await.expect("a delete");
         until_refused(&client, false).await;
-        ctl(scheduler, &format!("quota set {tenant} 500KiB")).assert_clean();
+        ctl(scheduler, &format!("quota set {tenant} 500KiB")).assert_success();
         drop((client, other));
         process.stop();
         let process = launch.start();
         let scheduler = process.addresses().scheduler;
         let client = connect(scheduler, dialers[0].clone()).await.in_keyspace(keyspace);
         until_refused(&client, true).await;
-        ctl(scheduler, &format!("quota unset {tenant}")).assert_clean();
+        ctl(scheduler, &format!("quota unset {tenant}")).assert_success();
         until_refused(&client, false).await;
     }
 }

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use skerry_security::authority::{DAY_S, Subject};
+use skerry_security::authority::{CertSubject, DAY_S};
 use tokio::net::TcpStream;
 
 use super::*;
@@ -31,7 +31,7 @@ impl Port {
         match peer {
             Peer::Dialing(dialer) if self.request == RAFT_CONNECTION => {
                 let mut answer = Vec::new();
-                if let Ok(mut line) = dialer.raft(&self.address.to_string()).await {
+                if let Ok(mut line) = dialer.connect_raft(&self.address.to_string()).await {
                     // A refused handshake fails either call.
                     let _ =
                         line.write_all(RAFT_CONNECTION.as_bytes()).await.and(line.flush().await);
@@ -74,28 +74,28 @@ fn hello_of_tls_1_1() -> Vec<u8> {
 }
 
 /// Returns each peer with the reason under which it must be counted.
-fn bad_peers(ground: &Ground, certs: &Certs) -> Vec<(&'static str, Peer)> {
-    let node = Subject::client("skerry-node", 1);
-    let with = |file, subject: Subject| {
+fn bad_peers(ground: &TestEnv, certs: &Certs) -> Vec<(&'static str, Peer)> {
+    let node = CertSubject::client("skerry-node", 1);
+    let with = |file, subject: CertSubject| {
         certs.authority.issue(file, &subject).expect("it is issued");
         Peer::Dialing(certs.dialer(file))
     };
     let revoked = with("revoked", node.clone());
-    let revoke = Launch::of("cert").argument("revoke").argument(certs.folder.cert("revoked"));
-    revoke.with("--dir", certs.folder.path()).run_to_end().assert_clean();
+    let revoke = Launcher::new("cert").arg("revoke").arg(certs.folder.cert("revoked"));
+    revoke.flag("--dir", certs.folder.path()).run_to_end().assert_success();
     let other = Certs::create(ground, "other").folder;
     let foreign = Dialer::with_files(certs.folder.ca(), other.cert("node"), other.key("node"));
     let (start, end) = (node.valid_s.start, node.valid_s.end);
-    let server = Subject { is_client: false, hosts: vec!["localhost".into()], ..node.clone() };
+    let server = CertSubject { is_client: false, hosts: vec!["localhost".into()], ..node.clone() };
     vec![
         ("plain", Peer::Dialing(Dialer::default())),
         ("no-certificate", Peer::WithoutCertificate),
         ("authority", Peer::Dialing(foreign.expect("its files"))),
-        ("expired", with("old", Subject { valid_s: start - DAY_S..start, ..node.clone() })),
-        ("not-yet-valid", with("early", Subject { valid_s: end..end + DAY_S, ..node.clone() })),
+        ("expired", with("old", CertSubject { valid_s: start - DAY_S..start, ..node.clone() })),
+        ("not-yet-valid", with("early", CertSubject { valid_s: end..end + DAY_S, ..node.clone() })),
         ("usage", with("server", server)),
-        ("name", with("stranger", Subject::client("stranger", 1))),
-        ("name", with("similar", Subject::client("not-skerry-node", 1))),
+        ("name", with("stranger", CertSubject::client("stranger", 1))),
+        ("name", with("similar", CertSubject::client("not-skerry-node", 1))),
         ("revoked", revoked),
         ("protocol", Peer::Sending(hello_of_tls_1_1())),
         ("role", Peer::Dialing(certs.dialer("client"))),
@@ -105,7 +105,7 @@ fn bad_peers(ground: &Ground, certs: &Certs) -> Vec<(&'static str, Peer)> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn twelve_bad_peers_are_refused_and_counted_at_eight_ports() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let certs = Certs::create(&ground, "certs");
     let peers = bad_peers(&ground, &certs);
     let config = "[security]\nhandshake-timeout-ms = 3000\n";
@@ -148,7 +148,7 @@ async fn twelve_bad_peers_are_refused_and_counted_at_eight_ports() {
     assert_eq!(cases, 96);
     for process in processes {
         let ended = process.stop();
-        ended.assert_clean();
+        ended.assert_success();
         assert!(ended.stderr.contains("the certificate \"stranger\" has no role"), "{ended:#?}");
     }
 }

@@ -12,10 +12,10 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_role_gets_its_own_at_every_member_and_admins_are_logged() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let certs = Certs::create(&ground, "certs");
     let first = format!("127.0.0.1:{}", skerry_tests::process::free_ports(3));
-    let launch = ground.playground().with("--schedulers", "3").with("--scheduler-addr", &first);
+    let launch = ground.playground().flag("--schedulers", "3").flag("--scheduler-addr", &first);
     let process = certs.secure(launch, "[log]\nlevel = 'info'\n").start();
     let first: SocketAddr = first.parse().expect("an address");
     let members = [0, 1, 2].map(|number| SocketAddr::new(first.ip(), first.port() + number));
@@ -42,7 +42,7 @@ async fn each_role_gets_its_own_at_every_member_and_admins_are_logged() {
         let node = certs.dialer("node");
         assert_eq!(call(&node, member, "/pdpb.PD/New").await, Some(Code::Unimplemented));
         assert!(refusals(&node, member, "path").await > 0);
-        certs.ctl(member, "config set max-replicas 5").assert_clean();
+        certs.ctl(member, "config set max-replicas 5").assert_success();
     }
     let log = process.stop().stderr;
     let audit = log
@@ -76,9 +76,8 @@ const LIMITS: &str = "[security]\nlimited-clients = [\
     { name = 'neighbour', keyspace = 1 }]\n";
 
 pub(super) fn issue(certs: &Certs, name: &str) -> Dialer {
-    let issue =
-        Launch::of("cert").argument("issue").argument(name).with("--dir", certs.folder.path());
-    issue.run_to_end().assert_clean();
+    let issue = Launcher::new("cert").arg("issue").arg(name).flag("--dir", certs.folder.path());
+    issue.run_to_end().assert_success();
     certs.dialer(name)
 }
 
@@ -96,7 +95,7 @@ fn assert_outside<T: std::fmt::Debug>(result: Result<T, Error>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_limited_client_stays_in_its_range_in_calls_and_in_streams() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let certs = Certs::create(&ground, "certs");
     let (shop, process) =
         (issue(&certs, "shop"), certs.secure(ground.playground(), LIMITS).start());
@@ -104,8 +103,8 @@ async fn a_limited_client_stays_in_its_range_in_calls_and_in_streams() {
     let scheduler =
         Arc::new(SchedulerClient::connect_with(&scheduler, shop.clone()).await.expect("a cluster"));
     let reversed = |prefix| Scan { reverse: true, ..Scan::prefix(prefix) };
-    for transport in [GrpcOptions::CALLS, GrpcOptions::STREAM] {
-        let client = Client::over_grpc(scheduler.clone(), transport).await.expect("a cluster");
+    for transport in [GrpcOptions::UNARY, GrpcOptions::STREAM] {
+        let client = Client::from_scheduler(scheduler.clone(), transport).await.expect("a cluster");
         client.put("shop/a", "1").await.expect("its own key");
         for key in ["shop", "shop0", "bank/a"] {
             assert_outside(client.put(key, "1").await);
@@ -157,13 +156,17 @@ async fn a_limited_client_stays_in_its_range_in_calls_and_in_streams() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_limited_client_ends_no_transaction_at_a_foreign_primary_key() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let certs = Certs::create(&ground, "certs");
     let shop = issue(&certs, "shop");
     let process = certs.secure(ground.playground(), &format!("{LIMITS}mode = 'accept'\n")).start();
-    let leader =
-        skerry_tests::client::Leader::of(process.addresses().scheduler, b"a", ApiVersion::V1).await;
-    let skerry_tests::client::Leader { mut store, context, .. } = leader.expect("a leader");
+    let leader = skerry_tests::client::RegionLeader::for_key(
+        process.addresses().scheduler,
+        b"a",
+        ApiVersion::V1,
+    )
+    .await;
+    let skerry_tests::client::RegionLeader { mut store, context, .. } = leader.expect("a leader");
     let (context, start_version) = (Some(context), 5);
     let mutations = ["bank/a", "shop/a"].map(|key| Mutation {
         key: key.into(),
@@ -193,10 +196,10 @@ async fn a_limited_client_ends_no_transaction_at_a_foreign_primary_key() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_of_one_keyspace_has_all_of_it_and_nothing_of_the_next() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let certs = Certs::create(&ground, "certs");
     let (tenant, neighbour) = (issue(&certs, "tenant"), issue(&certs, "neighbour"));
-    let process = certs.secure(ground.playground().with("--api-version", "2"), LIMITS).start();
+    let process = certs.secure(ground.playground().flag("--api-version", "2"), LIMITS).start();
     let scheduler = process.addresses().scheduler;
     start_load(scheduler, connect(scheduler, tenant.clone()).await).finish();
     assert_eq!(

@@ -1,14 +1,14 @@
 //! A watch is no way round roles, ranges, revocations and shares.
 
 use skerry_client::{Error, WatchOptions};
-use skerry_tests::http::Http;
+use skerry_tests::http::HttpConnection;
 use skerry_tests::process::Process;
 
 use super::roles::issue;
 use super::*;
 
 /// Starts a cluster with the least memory, in which the client `a` may use the keys below `a/`.
-fn start(ground: &Ground, write_timeout_ms: u32) -> (Certs, Process, SocketAddr) {
+fn start(ground: &TestEnv, write_timeout_ms: u32) -> (Certs, Process, SocketAddr) {
     let certs = Certs::create(ground, "certs");
     let config = format!(
         "storage.memory-usage-limit = '512MiB'\n[security]\nreload-interval-ms = 20\n\
@@ -21,9 +21,9 @@ fn start(ground: &Ground, write_timeout_ms: u32) -> (Certs, Process, SocketAddr)
 
 #[tokio::test]
 async fn a_limited_client_watches_only_its_keys_without_a_name_until_it_is_revoked() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let (certs, _process, at) = start(&ground, 60_000);
-    let open = async |name| Http::open(&certs.dialer(name), at).await.unwrap();
+    let open = async |name| HttpConnection::open(&certs.dialer(name), at).await.unwrap();
     let (a, all) =
         (connect(at, certs.dialer("a")).await, connect(at, certs.dialer("client")).await);
     let (named, wider) = (WatchOptions::prefix("a/").named("n"), WatchOptions::prefix("a"));
@@ -33,13 +33,16 @@ async fn a_limited_client_watches_only_its_keys_without_a_name_until_it_is_revok
         assert!(matches!(refused, Err(Error::Invalid(_))), "{refused:?}");
     }
     assert!(matches!(a.remove_watch("n").await, Err(Error::Invalid(_))));
-    open("a").await.must(403, "GET /kv/watch/txn?prefix=a/\nSkerry-Watch-Name: n", "").await;
-    open("metrics").await.must(403, "GET /kv/watch/txn?prefix=a/", "").await;
+    open("a")
+        .await
+        .expect_status(403, "GET /kv/watch/txn?prefix=a/\nSkerry-Watch-Name: n", "")
+        .await;
+    open("metrics").await.expect_status(403, "GET /kv/watch/txn?prefix=a/", "").await;
 
     let mut streams = Vec::new();
     for kind in ["raw", "txn"] {
         let mut http = open("a").await;
-        http.must(403, &format!("GET /kv/watch/{kind}?prefix=a"), "").await;
+        http.expect_status(403, &format!("GET /kv/watch/{kind}?prefix=a"), "").await;
         http.watch(&format!("GET /kv/watch/{kind}?prefix=a/")).await;
         streams.push(http);
     }
@@ -60,9 +63,9 @@ async fn a_limited_client_watches_only_its_keys_without_a_name_until_it_is_revok
 
 #[tokio::test]
 async fn the_watches_of_one_client_leave_memory_for_its_requests_and_for_other_clients() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let (certs, _process, at) = start(&ground, 60_000);
-    let open = async |name| Http::open(&certs.dialer(name), at).await.unwrap();
+    let open = async |name| HttpConnection::open(&certs.dialer(name), at).await.unwrap();
     let head = "GET /kv/watch/raw?key=a/k&timeout=60";
     let watch = async |name| {
         let mut http = open(name).await;
@@ -74,11 +77,11 @@ async fn the_watches_of_one_client_leave_memory_for_its_requests_and_for_other_c
         streams.push(http);
         assert!(streams.len() < 100);
     }
-    open("a").await.must(429, head, "").await;
+    open("a").await.expect_status(429, head, "").await;
     let for_browser =
-        open("a").await.must(200, &format!("{head}\nAccept: text/event-stream"), "").await;
+        open("a").await.expect_status(200, &format!("{head}\nAccept: text/event-stream"), "").await;
     assert!(for_browser.text().contains(r#""status":429"#));
-    open("a").await.must(204, "PUT /kv/raw/a/other", vec![0; 100_000]).await;
+    open("a").await.expect_status(204, "PUT /kv/raw/a/other", vec![0; 100_000]).await;
     assert!(watch("client").await.is_some());
     drop(streams);
     until_async("the memory is back", async || watch("a").await).await;
@@ -86,10 +89,12 @@ async fn the_watches_of_one_client_leave_memory_for_its_requests_and_for_other_c
 
 #[tokio::test]
 async fn a_stream_that_is_not_read_is_cut_and_holds_up_no_write() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let (certs, _process, at) = start(&ground, 2_000);
-    let (mut unread, client) =
-        (Http::open(&certs.dialer("a"), at).await.unwrap(), connect(at, certs.dialer("a")).await);
+    let (mut unread, client) = (
+        HttpConnection::open(&certs.dialer("a"), at).await.unwrap(),
+        connect(at, certs.dialer("a")).await,
+    );
     unread.watch("GET /kv/watch/raw?prefix=a/").await;
     // More than the buffers of a socket hold.
     for _ in 0..24 {
@@ -97,7 +102,7 @@ async fn a_stream_that_is_not_read_is_cut_and_holds_up_no_write() {
     }
     let metrics = certs.dialer("metrics");
     until_async("it is cut", async || {
-        skerry_tests::wait::let_pass_async(std::time::Duration::from_millis(200)).await;
+        skerry_tests::wait::sleep_for_async(std::time::Duration::from_millis(200)).await;
         (refusals(&metrics, at, "slow-reader").await > 0).then_some(())
     })
     .await;

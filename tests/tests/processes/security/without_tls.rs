@@ -4,43 +4,43 @@ use super::*;
 
 #[test]
 fn a_new_directory_needs_tls_or_a_word_and_an_old_one_only_warns() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let (certs, scheduler) = (Certs::create(&ground, "certs"), ground.scheduler().start());
     let own = format!("127.0.0.1:{}", skerry_tests::process::free_port());
-    let node = Launch::of("node").with("--join", own).with("--store-addr", "127.0.0.1:0");
+    let node = Launcher::new("node").flag("--join", own).flag("--store-addr", "127.0.0.1:0");
     let everywhere =
-        ground.scheduler().with("--addr", "0.0.0.0:0").with("--advertise-addr", "127.0.0.1:0");
+        ground.scheduler().flag("--addr", "0.0.0.0:0").flag("--advertise-addr", "127.0.0.1:0");
     let launches = [
-        ground.playground().with("--status-addr", "0.0.0.0:0"),
-        ground.server(scheduler.addresses().scheduler).with("--status-addr", "0.0.0.0:0"),
-        node.with("--status-addr", "0.0.0.0:0"),
+        ground.playground().flag("--status-addr", "0.0.0.0:0"),
+        ground.server(scheduler.addresses().scheduler).flag("--status-addr", "0.0.0.0:0"),
+        node.flag("--status-addr", "0.0.0.0:0"),
         everywhere.clone(),
     ];
     for (number, launch) in launches.into_iter().enumerate() {
-        let launch = launch.with("--data-dir", ground.path(&format!("open-{number}")));
+        let launch = launch.flag("--data-dir", ground.path(&format!("open-{number}")));
         // Twice: a refused start must not make the directory an old one.
         launch.run_to_end().assert_refused(&["without TLS", "--insecure"]);
         certs
             .secure(launch.clone(), "")
-            .with("--tls-mode", "prefer")
+            .flag("--tls-mode", "prefer")
             .run_to_end()
             .assert_refused(&["--insecure"]);
-        let log = launch.clone().argument("--insecure").start().stop().stderr;
+        let log = launch.clone().arg("--insecure").start().stop().stderr;
         assert!(!log.contains("without TLS"), "{log}");
         let log = launch.start().stop().stderr;
         assert!(log.contains("WARN") && log.contains("without TLS"), "{log}");
     }
     certs
-        .secure(everywhere.with("--data-dir", ground.path("locked")), "")
+        .secure(everywhere.flag("--data-dir", ground.path("locked")), "")
         .start()
         .stop()
-        .assert_clean();
+        .assert_success();
 }
 
 #[test]
 fn keys_are_private_and_the_authority_is_apart() {
     use std::os::unix::fs::PermissionsExt;
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let Certs { folder, .. } = Certs::create(&ground, "certs");
     assert!(!folder.key("ca").exists());
     for key in [folder.key("node"), folder.key("admin"), folder.authority().key("ca")] {
@@ -48,14 +48,14 @@ fn keys_are_private_and_the_authority_is_apart() {
     }
     // A new authority would lock out all holders of the old certificates.
     std::fs::remove_dir_all(folder.authority().path()).expect("it is ours");
-    let again = Launch::of("cert").argument("create").with("--dir", folder.path());
+    let again = Launcher::new("cert").arg("create").flag("--dir", folder.path());
     again.run_to_end().assert_failed(&["certs-authority/ca.key"]);
 }
 
 /// A browser shows its user's certificate for any site that asks it to.
 #[test]
 fn a_foreign_site_is_refused_at_both_http_ports_even_with_a_certificate() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let certs = Certs::create(&ground, "certs");
     let process = certs.secure(ground.playground(), "").start();
     for address in [process.addresses().scheduler, process.addresses().status] {

@@ -1,9 +1,9 @@
 //! Settings that change while stores run. The raftstore's own tests show the effect of the rest of `[raftstore]`.
 
 use skerry_proto::kvrpcpb::{ApiVersion, Mutation, Op, PessimisticLockRequest};
-use skerry_tests::client::{Leader, RawClient, http, http_with_body};
+use skerry_tests::client::{RawClient, RegionLeader, http, http_with_body};
 use skerry_tests::cluster::Cluster;
-use skerry_tests::http::Http;
+use skerry_tests::http::HttpConnection;
 use skerry_tests::small_disk::SmallDisk;
 use skerry_tests::wait::{until, until_async};
 
@@ -11,9 +11,9 @@ use super::*;
 
 const QUICK: &str = "server.store-heartbeat-interval-ms = 100\n";
 
-fn configured(ground: &Ground, launch: Launch, more: &str) -> Launch {
+fn configured(ground: &TestEnv, launch: Launcher, more: &str) -> Launcher {
     let name = format!("{}.toml", launch.addresses().store.port());
-    launch.with("--config", ground.file(&name, &format!("{QUICK}{more}")))
+    launch.flag("--config", ground.write_file(&name, &format!("{QUICK}{more}")))
 }
 
 #[track_caller]
@@ -43,13 +43,14 @@ fn api(process: &Process, path: &str) -> serde_json::Value {
 
 #[test]
 fn a_change_reaches_all_stores_or_one_and_those_that_were_down() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let launch = configured(&ground, ground.scheduler(), "scheduler.store-disconnected-ms = 6000");
     let (scheduler, at) = (launch.start(), launch.addresses().scheduler);
     let first =
-        configured(&ground, ground.member(at, "a"), "storage.memory-usage-limit = '4GiB'").start();
+        configured(&ground, ground.named_server(at, "a"), "storage.memory-usage-limit = '4GiB'")
+            .start();
     let file = "storage.memory-usage-limit = '2GiB'\nraftstore.region-size-max = '100MiB'";
-    let second_launch = configured(&ground, ground.member(at, "b"), file);
+    let second_launch = configured(&ground, ground.named_server(at, "b"), file);
     let second = second_launch.start();
     let id = metric(&second, "skerry_store_id");
     assert!(set(&first, "block-cache-size 1024MiB").contains("is 1GiB on all stores"));
@@ -103,7 +104,7 @@ fn a_change_reaches_all_stores_or_one_and_those_that_were_down() {
 
 #[test]
 fn a_store_refuses_overrides_that_ctl_has_not_checked() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process = configured(&ground, ground.playground(), "").start();
     let at = process.addresses().scheduler;
     let post = |body: &str| http_with_body(at, "POST", "/pd/api/v1/config/stores", body).0;
@@ -125,12 +126,12 @@ fn a_store_refuses_overrides_that_ctl_has_not_checked() {
 
 #[test]
 fn every_scheduler_follows_the_log_level() {
-    let cluster = Cluster::builder().separate(3, 0).build();
+    let cluster = Cluster::builder().separate_processes(3, 0).build();
     cluster.schedulers().for_each(|member| member.set_flag("--log-level", "error"));
     cluster.start();
     let follower = (cluster.scheduler_leader() + 1) % 3;
     cluster.scheduler(follower).kill();
-    cluster.ctl("config set log.level debug").assert_clean();
+    cluster.ctl("config set log.level debug").assert_success();
     cluster.scheduler(follower).spawn();
     for member in cluster.schedulers() {
         until("it logs the change", || {
@@ -141,7 +142,7 @@ fn every_scheduler_follows_the_log_level() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_log_and_the_wait_for_locks_change() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let file = "server.slow-request-ms = 0\nstorage.lock-wait-ms = 1";
     let process = configured(&ground, ground.playground(), file).start();
     let at = process.addresses().scheduler;
@@ -150,7 +151,7 @@ async fn the_log_and_the_wait_for_locks_change() {
     {
         set(&process, words);
     }
-    let mut leader = Leader::of(at, b"k", ApiVersion::V1).await.expect("a leader");
+    let mut leader = RegionLeader::for_key(at, b"k", ApiVersion::V1).await.expect("a leader");
     for _ in 0..2 {
         let now =
             told(at, "tso").lines().next().and_then(|it| it.parse().ok()).expect("a timestamp");
@@ -177,7 +178,7 @@ async fn the_log_and_the_wait_for_locks_change() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_engine_and_the_regions_take_new_sizes() {
     const CACHE: &str = "skerry_engine_block_cache_bytes";
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let process =
         configured(&ground, ground.playground(), "raftstore.report-ticks = 100000").start();
     let options = [
@@ -201,7 +202,7 @@ async fn the_engine_and_the_regions_take_new_sizes() {
     // Neither family fills its buffer, so only the total can cause a flush.
     set(&process, "write-buffer-size 8MiB");
     set(&process, "write-buffers-total-size 8MiB");
-    let client = RawClient::connect_when_led(process.addresses().scheduler).await;
+    let client = RawClient::connect_when_ready(process.addresses().scheduler).await;
     for key in 0..30 {
         told(process.addresses().scheduler, &format!("txn put t{key} {}", "v".repeat(100_000)));
     }
@@ -225,7 +226,7 @@ async fn the_engine_and_the_regions_take_new_sizes() {
 
 #[test]
 fn background_work_starts_and_changes_its_pace() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let file = "log.level = 'info'\nstorage = { scrub-interval-seconds = 0, resolved-ts-interval-ms = 0 }\n\
         raftstore = { measure-bytes-per-second = 0, report-ticks = 5 }\n\
         gc = { io-bytes-per-second = '1B', poll-interval-ms = 15000 }\n\
@@ -268,28 +269,28 @@ fn background_work_starts_and_changes_its_pace() {
 
 #[tokio::test]
 async fn a_disk_counts_as_full_by_the_new_limit_and_http_says_507() {
-    if !skerry_tests::root::goes_on_as_root() {
+    if !skerry_tests::root::enter_root_namespaces() {
         return;
     }
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let Some(disk) = SmallDisk::mount(ground.path("disk"), "128m") else {
-        return skerry_tests::not_tested("disk-free-min", "no tmpfs can be mounted");
+        return skerry_tests::report_skipped("disk-free-min", "no tmpfs can be mounted");
     };
-    let launch = ground.playground().with("--data-dir", disk.path().join("data"));
+    let launch = ground.playground().flag("--data-dir", disk.path().join("data"));
     let process = configured(&ground, launch, "storage.disk-free-min = 0").start();
     let filler = metric(&process, "skerry_disk_free_bytes") - (15 << 20);
     std::fs::write(disk.path().join("filler"), vec![0; filler as usize]).expect("it fits");
-    let mut http = Http::plain(process.addresses().scheduler).await;
+    let mut http = HttpConnection::open_plaintext(process.addresses().scheduler).await;
     for (size, state, status) in [("20MiB", 2, 507), ("1MiB", 0, 204)] {
         set(&process, &format!("disk-free-min {size}"));
         until_metric(&process, "skerry_disk_space_state", |it| it == state);
         for mode in ["raw", "txn"] {
             let put = format!("PUT /kv/{mode}/k?timeout=1");
             until_async(&put, async || {
-                (http.patiently(&put, b"v").await.status == status).then_some(())
+                (http.request_with_long_timeout(&put, b"v").await.status == status).then_some(())
             })
             .await;
-            http.must(204, &format!("DELETE /kv/{mode}/k"), "").await;
+            http.expect_status(204, &format!("DELETE /kv/{mode}/k"), "").await;
         }
     }
 }

@@ -54,7 +54,7 @@ impl Grammar {
     pub(super) fn of_program() -> Grammar {
         let mut grammar =
             Grammar { commands: BTreeSet::new(), flags: BTreeSet::new(), help: Vec::new() };
-        let mut open = vec![("skerry".to_string(), skerry_cli::grammar())];
+        let mut open = vec![("skerry".to_string(), skerry_cli::clap_command())];
         while let Some((name, command)) = open.pop() {
             let mut help: Vec<String> = Vec::new();
             help.extend(
@@ -100,7 +100,7 @@ impl Grammar {
         let are_names = flags
             .split(" --")
             .all(|flag| flag.is_empty() || self.flags.contains(&format!("--{flag}")));
-        let matched = skerry_cli::grammar().try_get_matches_from(command.split(' '));
+        let matched = skerry_cli::clap_command().try_get_matches_from(command.split(' '));
         let is_refused = matched.is_err_and(|error| error.exit_code() != 0);
         self.commands.contains(name) && are_names && is_refused
     }

@@ -3,17 +3,19 @@
 use skerry_proto::kvrpcpb::{
     ApiVersion, DeleteRangeRequest, RawDeleteRangeRequest, UnsafeDestroyRangeRequest,
 };
-use skerry_tests::client::{Leader, cut};
-use skerry_tests::cluster::{Cluster, Instance, Placement, get};
-use skerry_tests::http::Http;
+use skerry_tests::client::{RegionLeader, split_at_keys};
+use skerry_tests::cluster::{Cluster, Instance, Placement, get_pd_json};
+use skerry_tests::http::HttpConnection;
 use skerry_tests::wait::until;
 
 use super::*;
 
 #[test]
 fn splits_leader_moves_merges_and_restarts_lose_and_repeat_nothing() {
-    let cluster =
-        Cluster::builder().separate(1, 3).config("scheduler.leader-schedule-limit = 0").start();
+    let cluster = Cluster::builder()
+        .separate_processes(1, 3)
+        .config("scheduler.leader-schedule-limit = 0")
+        .start();
     let at = cluster.address();
     let client = connect(cluster.address());
     let ([mut txn, mut raw], mut away) =
@@ -27,20 +29,20 @@ fn splits_leader_moves_merges_and_restarts_lose_and_repeat_nothing() {
         commits.push(commit);
         raw.catch_up()
     };
-    let regions = || Placement::of(at).regions;
+    let regions = || Placement::fetch(at).regions;
     let operate = |words: String, is_done: &dyn Fn() -> bool| {
         until(&words, || {
-            if get(at, "/operators").as_array().is_none_or(Vec::is_empty) {
+            if get_pd_json(at, "/operators").as_array().is_none_or(Vec::is_empty) {
                 ctl(at, &format!("operator add {words}"));
             }
             is_done().then_some(())
         });
     };
     check("first");
-    until("it splits", || block_on(cut(at, &["k5"])).ok());
+    until("it splits", || block_on(split_at_keys(at, &["k5"])).ok());
     assert!(!check("split").contains("reload"));
 
-    cluster.until_replicated(3);
+    cluster.wait_until_replicated(3);
     let old = regions();
     let follower = *old[0].peers.values().find(|it| Some(**it) != old[0].leader).unwrap();
     operate(format!("transfer-leader {} {follower}", old[0].id), &|| {
@@ -66,8 +68,8 @@ fn splits_leader_moves_merges_and_restarts_lose_and_repeat_nothing() {
 
 /// Deletes the keys of both kinds from `a` up to `k5`.
 async fn delete_range(at: SocketAddr, is_unsafe: bool) -> Result<(), tonic::Status> {
-    let Leader { mut store, context, .. } =
-        Leader::of(at, b"k", ApiVersion::V1).await.expect("a leader");
+    let RegionLeader { mut store, context, .. } =
+        RegionLeader::for_key(at, b"k", ApiVersion::V1).await.expect("a leader");
     macro_rules! call {
         ($method:ident, $request:ty) => {{
             let mut request = <$request>::default();
@@ -87,7 +89,7 @@ async fn delete_range(at: SocketAddr, is_unsafe: bool) -> Result<(), tonic::Stat
 
 #[test]
 fn range_deletions_and_a_restore_reach_open_watches_and_resumed_ones() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let (_process, at, client) = start(&ground, "");
     put(&client, "k1 k2 k9", "old");
     let backups = ground.path("backups").display().to_string();
@@ -114,9 +116,9 @@ fn range_deletions_and_a_restore_reach_open_watches_and_resumed_ones() {
 
 #[test]
 fn once_the_log_has_passed_a_token_raw_keys_reload_and_commits_are_still_exact() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let config = "[raftstore]\nlog-gc-ticks = 1\nlog-gc-threshold = 2\nlog-gc-count-max = 4";
-    let launch = ground.playground().with("--config", ground.file("skerry.toml", config));
+    let launch = ground.playground().flag("--config", ground.write_file("skerry.toml", config));
     let (mut process, client) = (Some(launch.start()), connect(launch.addresses().scheduler));
     let mut mirrors = Mirror::both(&client, Start::Now);
     until("the log has passed", || {
@@ -130,7 +132,7 @@ fn once_the_log_has_passed_a_token_raw_keys_reload_and_commits_are_still_exact()
         put(&client, "k2", "c");
         (0..20).for_each(|_| put(&client, "other", ""));
         // A store keeps recent entries in memory too.
-        process.take().unwrap().stop().assert_clean();
+        process.take().unwrap().stop().assert_success();
         process = Some(launch.start());
         let [txn, raw] = mirrors.each_mut().map(Mirror::catch_up);
         assert_eq!(txn, "k1=-; k2=b; k2=c");
@@ -140,7 +142,7 @@ fn once_the_log_has_passed_a_token_raw_keys_reload_and_commits_are_still_exact()
 
 #[test]
 fn a_start_becomes_too_old_unless_a_name_keeps_it() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let config =
         "scheduler = { gc-life-time-ms = 3000, gc-interval-ms = 200 }\ngc.poll-interval-ms = 100";
     let (_process, at, client) = start(&ground, config);
@@ -153,7 +155,10 @@ fn a_start_becomes_too_old_unless_a_name_keeps_it() {
         (format!("watch k --from {token} --limit 2"), format!("GET /kv/watch/txn?from={token}"));
     run(at, &format!("{resume} --name ctl"));
     block_on(async {
-        Http::plain(at).await.watch(&format!("{target}\nSkerry-Watch-Name: http")).await
+        HttpConnection::open_plaintext(at)
+            .await
+            .watch(&format!("{target}\nSkerry-Watch-Name: http"))
+            .await
     });
     assert!(matches!(client.watch(options.clone().raw().named("raw")), Err(Error::Invalid(_))));
     ctl(at, "watch k --name a/b").assert_failed(&["letters"]);
@@ -161,7 +166,7 @@ fn a_start_becomes_too_old_unless_a_name_keeps_it() {
     // Only the watch that is read moves on.
     let mut running = client.watch(options.clone().named("rust")).unwrap();
     until("the others lag", || {
-        running.next_timeout(PATIENCE).unwrap();
+        running.next_timeout(WAIT_TIMEOUT).unwrap();
         let listed = parsed(&run(at, "--json watches"));
         assert_eq!([0, 1, 2].map(|it| listed[it]["name"].clone()), ["ctl", "http", "rust"]);
         (listed[0]["lag_seconds"].as_u64()? >= listed[2]["lag_seconds"].as_u64()? + 4).then_some(())
@@ -177,6 +182,9 @@ fn a_start_becomes_too_old_unless_a_name_keeps_it() {
     ctl(at, &format!("{resume} --name late")).assert_failed(&["snapshot"]);
     assert_eq!(run(at, "--json watches"), "[]");
     block_on(async {
-        Http::plain(at).await.must(410, &format!("{target}\nAccept: text/event-stream"), "").await
+        HttpConnection::open_plaintext(at)
+            .await
+            .expect_status(410, &format!("{target}\nAccept: text/event-stream"), "")
+            .await
     });
 }

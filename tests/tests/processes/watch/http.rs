@@ -4,15 +4,15 @@ use serde_json::json;
 use skerry_client::KeyspaceId;
 use skerry_tests::browser::Browser;
 use skerry_tests::client::http_with_body;
-use skerry_tests::http::Http;
-use skerry_tests::{not_tested, snippets};
+use skerry_tests::http::HttpConnection;
+use skerry_tests::{report_skipped, snippets};
 
 use super::*;
 
 #[tokio::test]
 async fn a_stream_has_only_its_keyspace_resumes_by_its_id_and_ends_with_the_keyspace() {
-    let ground = Ground::new();
-    let process = ground.playground().with("--api-version", "2").start();
+    let ground = TestEnv::new();
+    let process = ground.playground().flag("--api-version", "2").start();
     let at = process.addresses().scheduler;
     let admin = |method, path: &str, body| {
         assert_eq!(http_with_body(at, method, &format!("/pd/api/v2/keyspaces{path}"), body).0, 200);
@@ -23,15 +23,16 @@ async fn a_stream_has_only_its_keyspace_resumes_by_its_id_and_ends_with_the_keys
     let mut streams = Vec::new();
     for kind in ["raw", "txn"] {
         let head = format!("GET /kv/watch/{kind}?keyspace=shop&from=now");
-        let id = Http::plain(at).await.watch(&head).await.unwrap();
+        let id = HttpConnection::open_plaintext(at).await.watch(&head).await.unwrap();
         put(&default, "k", "foreign");
         put(&shop, "k", kind);
-        let mut http = Http::plain(at).await;
-        http.must(400, &format!("{head}\nLast-Event-ID: nonsense"), "").await;
-        http.must(400, &format!("{head}&start=b&end=a"), "").await;
-        let long = http.must(400, &format!("{head}\nLast-Event-ID: {id:0>6001}"), "").await;
+        let mut http = HttpConnection::open_plaintext(at).await;
+        http.expect_status(400, &format!("{head}\nLast-Event-ID: nonsense"), "").await;
+        http.expect_status(400, &format!("{head}&start=b&end=a"), "").await;
+        let long =
+            http.expect_status(400, &format!("{head}\nLast-Event-ID: {id:0>6001}"), "").await;
         assert!(long.text().contains("too long"));
-        http.must(405, &head.replace("GET", "PUT"), "").await;
+        http.expect_status(405, &head.replace("GET", "PUT"), "").await;
         http.watch(&format!("{head}\nLast-Event-ID: {id}")).await;
         assert_eq!(
             http.receive_event().await.unwrap().1["changes"],
@@ -49,9 +50,10 @@ async fn a_stream_has_only_its_keyspace_resumes_by_its_id_and_ends_with_the_keys
 
 #[tokio::test]
 async fn a_stream_reloads_a_huge_transaction_and_ends_when_the_node_stops() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let (process, at, client) = start(&ground, "");
-    let (mut all, mut one) = (Http::plain(at).await, Http::plain(at).await);
+    let (mut all, mut one) =
+        (HttpConnection::open_plaintext(at).await, HttpConnection::open_plaintext(at).await);
     all.watch("GET /kv/watch/txn?prefix=k").await;
     one.watch("GET /kv/watch/txn?key=k").await;
     let pairs = || (1..10).map(|length| ("k".repeat(length), vec![b'v'; 1 << 20]));
@@ -65,31 +67,31 @@ async fn a_stream_reloads_a_huge_transaction_and_ends_when_the_node_stops() {
     };
     assert_eq!((reloaded, &after["changes"]), (9, &json!([{"key": "k/after", "value": "1"}])));
     assert_eq!(one.receive_event().await.unwrap().1["changes"].as_array().unwrap().len(), 1);
-    process.stop().assert_clean();
+    process.stop().assert_success();
     while !one.receive_chunk().await.expect("the stream is ended, not cut").is_empty() {}
 }
 
 #[test]
 fn a_browser_resumes_after_a_restart_and_the_page_shows_named_watches() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let mut browser = match Browser::start(&ground) {
         Ok(browser) => browser,
-        Err(reason) => return not_tested("EventSource", &reason),
+        Err(reason) => return report_skipped("EventSource", &reason),
     };
     let launch = ground.playground();
     let (process, at) = (launch.start(), launch.addresses().scheduler);
     connect(at).watch(WatchOptions::prefix("").named("mirror")).unwrap();
     browser.open(&format!("http://{at}/"));
-    browser.until(
+    browser.wait_until(
         "/Watch mirror is .* behind/.test(document.querySelector('#collection')?.textContent)",
     );
-    browser.run("seen = []; console.log = (key, value) => seen.push(`${key}=${value}`)");
-    browser.run(&snippets::blocks("docs/use/watch.md", "js")[0]);
-    browser.until("source.readyState === EventSource.OPEN");
+    browser.evaluate("seen = []; console.log = (key, value) => seen.push(`${key}=${value}`)");
+    browser.evaluate(&snippets::blocks("docs/use/watch.md", "js")[0]);
+    browser.wait_until("source.readyState === EventSource.OPEN");
     put(&connect(at), "user/a", "1");
-    browser.until("seen.join() === 'user/a=1'");
+    browser.wait_until("seen.join() === 'user/a=1'");
     process.kill();
     let _process = launch.start();
     put(&connect(at), "user/a", "2");
-    browser.until("seen.join() === 'user/a=1,user/a=2'");
+    browser.wait_until("seen.join() === 'user/a=1,user/a=2'");
 }

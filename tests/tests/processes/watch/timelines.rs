@@ -1,7 +1,7 @@
 //! A watch reloads on another history, and only there. [`Mirror::catch_up`] compares each copy with a scan.
 
 use skerry_proto::types::Ts;
-use skerry_tests::client::cut;
+use skerry_tests::client::split_at_keys;
 use skerry_tests::cluster::Cluster;
 use skerry_tests::corruption::copy_directory;
 
@@ -43,7 +43,7 @@ fn tokens_and_open_watches_reload_after_a_rollback() {
     let mut open = Mirror::both(&client, Start::Snapshot);
 
     // The node goes on with the same timeline, so only timestamps tell the two histories apart.
-    let snapshot = cluster.ground().path("snapshot");
+    let snapshot = cluster.env().path("snapshot");
     node.freeze();
     copy_directory(&node.directory(), &snapshot);
     node.thaw();
@@ -51,7 +51,7 @@ fn tokens_and_open_watches_reload_after_a_rollback() {
     let limit_ms = now_ms() + TSO_WINDOW_MS;
     until("the limit in the snapshot has passed", || (now_ms() > limit_ms).then_some(()));
 
-    until("it splits", || block_on(cut(cluster.address(), &["k5"])).ok());
+    until("it splits", || block_on(split_at_keys(cluster.address(), &["k5"])).ok());
     put(&client, "k2 k9", "lost");
     let newer = closed_mirrors(&client);
     for mirror in &mut open {
@@ -73,7 +73,7 @@ fn tokens_and_open_watches_reload_after_a_rollback() {
 
 #[test]
 fn restarts_reload_neither_tokens_nor_open_watches() {
-    let cluster = Cluster::builder().separate(1, 1).start();
+    let cluster = Cluster::builder().separate_processes(1, 1).start();
     let client = connect(cluster.address());
     let mut open = Mirror::both(&client, Start::Now);
     let mut closed = closed_mirrors(&client);

@@ -7,7 +7,7 @@ use futures_util::StreamExt as _;
 use serde_json::json;
 use skerry_kv::embedded::{Db, Settings};
 use skerry_tests::process::binary;
-use skerry_tests::snippets::{self, USUAL_SCHEDULER, output};
+use skerry_tests::snippets::{self, DOCUMENTED_SCHEDULER_ADDRESS, checked_output};
 
 use super::*;
 
@@ -29,7 +29,7 @@ fn watches_work(db: &Db) {
 
 #[test]
 fn an_embedded_database_is_watched_until_it_is_closed() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     for servers in [1, 3] {
         let settings = Settings {
             servers,
@@ -55,7 +55,7 @@ fn an_embedded_database_is_watched_until_it_is_closed() {
 
 #[test]
 fn a_cluster_is_watched_by_the_library_and_by_ctl() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let (_process, at, client) = start(&ground, "");
     watches_work(&Db::connect(&at.to_string()).unwrap());
 
@@ -72,11 +72,11 @@ fn a_cluster_is_watched_by_the_library_and_by_ctl() {
 
 #[test]
 fn the_commands_print_what_the_page_says() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let (_process, at, _) = start(&ground, "");
     let session = snippets::blocks("docs/use/watch.md", "console")
         .concat()
-        .replace(USUAL_SCHEDULER, &at.to_string());
+        .replace(DOCUMENTED_SCHEDULER_ADDRESS, &at.to_string());
     let (commands, expected): (Vec<_>, Vec<_>) =
         session.lines().partition(|it| it.starts_with("$ "));
     let script = String::from_iter(commands.iter().map(|it| format!("{}\n", &it[2..])));
@@ -88,5 +88,5 @@ fn the_commands_print_what_the_page_says() {
     ]);
     // Timestamps differ.
     let plain = |text: &str| text.replace(|it: char| it.is_ascii_digit() || it.is_whitespace(), "");
-    assert_eq!(plain(&output(shell.env("no_proxy", "*"))), plain(&expected.concat()));
+    assert_eq!(plain(&checked_output(shell.env("no_proxy", "*"))), plain(&expected.concat()));
 }

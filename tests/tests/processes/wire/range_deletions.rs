@@ -2,15 +2,15 @@
 
 use skerry_client::Client;
 use skerry_proto::kvrpcpb::*;
-use skerry_tests::client::Leader;
+use skerry_tests::client::RegionLeader;
 use skerry_tests::process::ctl;
 
 use super::*;
 
 impl Cluster {
-    async fn leader_of(&self, key: &str) -> Leader {
+    async fn leader_of(&self, key: &str) -> RegionLeader {
         let boundary = skerry_proto::codec::encode_bytes(key.as_bytes());
-        Leader::of(self.process.addresses().scheduler, &boundary, ApiVersion::V1)
+        RegionLeader::for_key(self.process.addresses().scheduler, &boundary, ApiVersion::V1)
             .await
             .expect("a leader")
     }
@@ -21,7 +21,7 @@ impl Cluster {
 
     /// Deletes the keys under `inbox/`.
     async fn delete_inbox(&self, is_unsafe: bool) {
-        let Leader { mut store, context, .. } = self.leader_of("inbox/").await;
+        let RegionLeader { mut store, context, .. } = self.leader_of("inbox/").await;
         let start_key = "inbox/".into();
         let end_key = "inbox0".into();
         if !is_unsafe {
@@ -52,7 +52,7 @@ impl Cluster {
         use_async_commit: bool,
     ) -> PrewriteResponse {
         until_async("the region has a leader", async || {
-            let Leader { mut store, context, .. } = self.leader_of(key).await;
+            let RegionLeader { mut store, context, .. } = self.leader_of(key).await;
             let put = Mutation {
                 key: key.to_string().into(),
                 value: "paid".into(),
@@ -99,7 +99,7 @@ async fn a_range_deletion_changes_no_outcome_outside_its_range() {
                 assert_eq!(cluster.prewrite(key, keys, start_version, is_async).await.errors, []);
             }
             if !is_async {
-                let Leader { mut store, context, .. } = cluster.leader_of(keys[0]).await;
+                let RegionLeader { mut store, context, .. } = cluster.leader_of(keys[0]).await;
                 let request = CommitRequest {
                     context: Some(context),
                     keys: vec![keys[0].to_string().into()],
@@ -129,9 +129,9 @@ async fn a_range_deletion_changes_no_outcome_outside_its_range() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_range_with_more_outcomes_than_fit_into_a_log_entry_is_deleted() {
-    let ground = Ground::new();
-    let config = ground.file("skerry.toml", "storage.entry-size-max = '1MiB'");
-    let process = ground.playground().with("--config", config).start();
+    let ground = TestEnv::new();
+    let config = ground.write_file("skerry.toml", "storage.entry-size-max = '1MiB'");
+    let process = ground.playground().flag("--config", config).start();
     let cluster = Cluster { client: connect(&process).await, process, _ground: ground };
     let client = cluster.shipped_client().await;
     for batch in 0..20 {

@@ -8,8 +8,8 @@ use skerry_proto::tikvpb::batch_commands_request::Request;
 use skerry_proto::tikvpb::batch_commands_request::request::Cmd as Command;
 use skerry_proto::tikvpb::batch_commands_response::response::Cmd as Answer;
 use skerry_proto::tikvpb::{BatchCommandsEmptyRequest, BatchCommandsRequest};
+use skerry_tests::batch_commands::CommandStream;
 use skerry_tests::client;
-use skerry_tests::commands::CommandStream;
 use skerry_tests::wait::Stopwatch;
 use tonic::Code;
 

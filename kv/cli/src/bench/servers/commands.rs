@@ -15,85 +15,91 @@ pub const PORTS: Range<u16> = 21_000..32_000;
 /// The scheduler's name in the list of servers.
 pub(super) const SCHEDULER: &str = "scheduler";
 /// The configuration file of Skerry servers.
-const SETTINGS: &str = "settings.toml";
+const CONFIG_FILE: &str = "settings.toml";
 /// Printed by Skerry servers when they are ready.
 const READY_LINE: &str = "Ready:";
 
 /// Returns one command per process to start.
-pub(super) fn calls(spec: &ServerSpec, directory: &Path) -> Result<Vec<ServerCommand>> {
+pub(super) fn server_commands(spec: &ServerSpec, directory: &Path) -> Result<Vec<ServerCommand>> {
     match spec.system {
         System::Skerry => {
-            let path = directory.join(SETTINGS);
+            let path = directory.join(CONFIG_FILE);
             std::fs::write(&path, &spec.settings)
                 .map_err(|error| Error(format!("{} cannot be written: {error}", path.display())))?;
             match spec.is_separate {
-                true => separate(spec, directory),
-                false => Ok(vec![playground(spec, directory)?]),
+                true => separate_commands(spec, directory),
+                false => Ok(vec![playground_command(spec, directory)?]),
             }
         }
         System::Other(other) => other.commands(spec.stores, directory),
     }
 }
 
-fn at(port: u16) -> String {
+fn loopback_address(port: u16) -> String {
     format!("127.0.0.1:{port}")
 }
 
-fn words<const COUNT: usize>(words: [&str; COUNT]) -> Vec<OsString> {
+fn to_args<const COUNT: usize>(words: [&str; COUNT]) -> Vec<OsString> {
     words.map(OsString::from).to_vec()
 }
 
-fn skerry(spec: &ServerSpec) -> Result<OsString> {
+fn skerry_binary(spec: &ServerSpec) -> Result<OsString> {
     let path = spec.program.clone().map_or_else(std::env::current_exe, Ok);
     let path = path.map_err(|error| Error(format!("cannot locate this executable: {error}")));
     Ok(path?.into_os_string())
 }
 
 fn with_paths(mut words: Vec<OsString>, directory: &Path, data: &str) -> Vec<OsString> {
-    words.extend(["--config".into(), directory.join(SETTINGS).into_os_string()]);
+    words.extend(["--config".into(), directory.join(CONFIG_FILE).into_os_string()]);
     words.extend(["--data-dir".into(), directory.join(data).into_os_string()]);
-    words.extend(security::scratch_flags(directory));
+    words.extend(security::scratch_cert_flags(directory));
     words
 }
 
-fn playground(spec: &ServerSpec, directory: &Path) -> Result<ServerCommand> {
+fn playground_command(spec: &ServerSpec, directory: &Path) -> Result<ServerCommand> {
     let stores = spec.stores;
     let first = free_ports(PORTS, 1 + 2 * stores, |_| false)?;
-    let (scheduler, store, status) = (at(first), at(first + 1), at(first + 1 + stores));
-    let mut words = words(["playground", "--scheduler-addr", &scheduler]);
+    let (scheduler, store, status) = (
+        loopback_address(first),
+        loopback_address(first + 1),
+        loopback_address(first + 1 + stores),
+    );
+    let mut words = to_args(["playground", "--scheduler-addr", &scheduler]);
     words.extend(["--store-addr", &store, "--status-addr", &status].map(OsString::from));
     words.extend(["--stores".into(), stores.to_string().into()]);
     Ok(ServerCommand {
         name: "playground".to_string(),
-        program: skerry(spec)?,
-        words: with_paths(words, directory, "data"),
+        program: skerry_binary(spec)?,
+        args: with_paths(words, directory, "data"),
         address: scheduler,
         ready_line: Some(READY_LINE),
-        statuses: (0..stores).map(|number| at(first + 1 + stores + number)).collect(),
+        status_addresses: (0..stores)
+            .map(|number| loopback_address(first + 1 + stores + number))
+            .collect(),
     })
 }
 
-fn separate(spec: &ServerSpec, directory: &Path) -> Result<Vec<ServerCommand>> {
+fn separate_commands(spec: &ServerSpec, directory: &Path) -> Result<Vec<ServerCommand>> {
     let first = free_ports(PORTS, 1 + 2 * spec.stores, |_| false)?;
-    let scheduler = at(first);
-    let words = words(["scheduler", "--addr", &scheduler]);
+    let scheduler = loopback_address(first);
+    let words = to_args(["scheduler", "--addr", &scheduler]);
     let mut calls = vec![ServerCommand {
         name: SCHEDULER.to_string(),
-        program: skerry(spec)?,
-        words: with_paths(words, directory, SCHEDULER),
+        program: skerry_binary(spec)?,
+        args: with_paths(words, directory, SCHEDULER),
         address: scheduler.clone(),
         ready_line: Some(READY_LINE),
-        statuses: Vec::new(),
+        status_addresses: Vec::new(),
     }];
     for number in 1..=spec.stores {
         let port = first + number;
-        calls.push(store(spec, number, &scheduler, port, port + spec.stores, directory)?);
+        calls.push(store_command(spec, number, &scheduler, port, port + spec.stores, directory)?);
     }
     Ok(calls)
 }
 
 /// Returns the command for a Skerry store.
-pub(super) fn store(
+pub(super) fn store_command(
     spec: &ServerSpec,
     number: u16,
     scheduler: &str,
@@ -101,17 +107,17 @@ pub(super) fn store(
     status: u16,
     directory: &Path,
 ) -> Result<ServerCommand> {
-    let (address, status) = (at(port), at(status));
+    let (address, status) = (loopback_address(port), loopback_address(status));
     let name = format!("store-{number}");
-    let mut words = words(["server", "--addr", &address, "--status-addr", &status]);
+    let mut words = to_args(["server", "--addr", &address, "--status-addr", &status]);
     words.extend(["--scheduler-addr", scheduler].map(OsString::from));
     Ok(ServerCommand {
-        words: with_paths(words, directory, &name),
+        args: with_paths(words, directory, &name),
         name,
-        program: skerry(spec)?,
+        program: skerry_binary(spec)?,
         address,
         ready_line: Some(READY_LINE),
-        statuses: vec![status],
+        status_addresses: vec![status],
     })
 }
 
@@ -137,11 +143,11 @@ pub struct ServerSpec {
 pub struct ServerCommand {
     pub name: String,
     pub program: OsString,
-    pub words: Vec<OsString>,
+    pub args: Vec<OsString>,
     /// Where clients are served.
     pub address: String,
     /// Text that the server prints when ready. `None` for another system, which is probed instead.
     pub ready_line: Option<&'static str>,
     /// Status addresses of the Skerry stores in this process.
-    pub statuses: Vec<String>,
+    pub status_addresses: Vec<String>,
 }

@@ -4,19 +4,21 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
 use serde_json::json;
-use skerry_admin::Connected;
+use skerry_admin::AdminClient;
 use skerry_backup::cluster::Admin as _;
-use skerry_backup::restore::{At, Request, Restored, TenantSelection, restore};
+use skerry_backup::restore::{
+    RestorePoint, RestoreReport, RestoreRequest, TenantSelection, restore,
+};
 use skerry_backup::standby::FollowOptions;
-use skerry_backup::text::{time_of, ts_before};
+use skerry_backup::text::{format_ts, ts_before};
 use skerry_base::time::{Clock, SystemClock};
 use skerry_proto::types::Ts;
 
-use super::place::{Place, with_jobs};
+use super::location::{LocationFlags, with_job_stats};
 use super::standby;
-use crate::ctl::answer::Answer;
-use crate::ctl::gauge::with_gauge;
-use crate::ctl::selection::{Destination, Selection};
+use crate::ctl::output::CommandOutput;
+use crate::ctl::progress_display::with_progress;
+use crate::ctl::selection::{DestinationFlags, SelectionFlags};
 use crate::error::Result;
 use crate::security::dialer;
 use crate::text::parse_tenant_name;
@@ -24,17 +26,17 @@ use crate::text::parse_tenant_name;
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
-    place: Place,
+    place: LocationFlags,
     /// The moment: a time in UTC such as 2026-12-25T22:30:00Z, or a timestamp; default: the newest
-    #[arg(long, value_name = "TIME", value_parser = parse_moment, conflicts_with = "backup")]
-    at: Option<At>,
+    #[arg(long, value_name = "TIME", value_parser = parse_restore_point, conflicts_with = "backup")]
+    at: Option<RestorePoint>,
     /// The number of a backup
     #[arg(long, value_name = "NUMBER")]
     backup: Option<u64>,
     #[command(flatten)]
-    selection: Selection,
+    selection: SelectionFlags,
     #[command(flatten)]
-    destination: Destination,
+    destination: DestinationFlags,
     /// Only this tenant of etcd's API
     #[arg(long, value_name = "NAME", conflicts_with_all = ["keyspace", "prefix", "start", "end", "into_keyspace", "into_prefix", "overwrite", "skip_corrupted"])]
     etcd_tenant: Option<String>,
@@ -68,17 +70,17 @@ pub(crate) struct Arguments {
 }
 
 impl Arguments {
-    fn request(&self) -> Request {
+    fn request(&self) -> RestoreRequest {
         let tenant = |name| TenantSelection {
             name,
             new_name: self.into_etcd_tenant.clone(),
             revision: self.revision,
             replace: self.replace,
         };
-        Request {
+        RestoreRequest {
             at: self.at,
             backup: self.backup,
-            destination: self.selection.to(&self.destination),
+            destination: self.selection.to_destination(&self.destination),
             tenant: self.etcd_tenant.clone().map(tenant),
             skip_corrupted: self.skip_corrupted,
             skip_deleted: self.skip_deleted,
@@ -88,41 +90,41 @@ impl Arguments {
     }
 }
 
-fn parse_moment(text: &str) -> std::result::Result<At, String> {
+fn parse_restore_point(text: &str) -> std::result::Result<RestorePoint, String> {
     if let Ok(ts) = text.parse() {
-        return Ok(At::Timestamp(ts));
+        return Ok(RestorePoint::Timestamp(ts));
     }
     let time = humantime::parse_rfc3339_weak(text).map_err(|error| error.to_string())?;
     let wall_ms = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
     // Later times do not fit into a timestamp, and no backup has them.
     let wall_ms = u64::try_from(wall_ms).unwrap_or(u64::MAX).min(Ts::MAX.physical_ms());
-    Ok(At::Time(ts_before(wall_ms, Duration::ZERO)))
+    Ok(RestorePoint::Time(ts_before(wall_ms, Duration::ZERO)))
 }
 
 pub(super) async fn run(
     arguments: Arguments,
     schedulers: &[String],
     is_json: bool,
-) -> Result<Answer> {
+) -> Result<CommandOutput> {
     let bytes_per_second = arguments.selection.bytes_per_second();
     if arguments.follow {
-        let Place { url, key_file } = arguments.place.absolute()?;
+        let LocationFlags { url, key_file } = arguments.place.to_absolute()?;
         let options = FollowOptions {
             url,
             key_file,
             restart: arguments.destination.restart,
             force: arguments.force,
         };
-        let cluster = Connected::to(schedulers, dialer()).await?;
+        let cluster = AdminClient::connect(schedulers, dialer()).await?;
         return standby::follow(&cluster, &options, bytes_per_second, is_json).await;
     }
 
     let repository = arguments.place.open()?;
-    let cluster = Connected::to(schedulers, dialer()).await?;
+    let cluster = AdminClient::connect(schedulers, dialer()).await?;
     let workers = cluster.workers(&repository).await?;
     let began = SystemClock.monotonic();
-    let written = with_gauge(is_json, async |meter| {
-        let meter = meter.limited(cluster.client.transport(), bytes_per_second);
+    let written = with_progress(is_json, async |meter| {
+        let meter = meter.with_rate_limit(cluster.client.transport(), bytes_per_second);
         restore(&cluster, &repository, &workers, &arguments.request(), &meter).await
     });
     let mut restored = written.await?;
@@ -135,9 +137,9 @@ pub(super) async fn run(
     }
     let mut text = match arguments.etcd_tenant {
         Some(_) => format!("restored {} keys\n", restored.pairs),
-        None => moments(&restored, seconds),
+        None => describe_restore(&restored, seconds),
     };
-    text.extend(restored.left_out.iter().map(|keys| format!("LEFT OUT: {keys}\n")));
+    text.extend(restored.skipped.iter().map(|keys| format!("LEFT OUT: {keys}\n")));
     text.extend(restored.notes.iter().map(|note| format!("{note}\n")));
 
     let json = json!({
@@ -147,29 +149,29 @@ pub(super) async fn run(
         "raw_backup": restored.raw_backup,
         "seconds": seconds,
         "changes": restored.changes.unwrap_or(0),
-        "left_out": restored.left_out,
+        "left_out": restored.skipped,
         "notes": restored.notes,
     });
-    Ok(with_jobs(Answer { text, json }, &workers))
+    Ok(with_job_stats(CommandOutput { text, json }, &workers))
 }
 
 /// Says which moment each kind of key has.
-fn moments(restored: &Restored, seconds: f64) -> String {
-    let Restored { pairs, ts, backup_ts, raw_backup, .. } = *restored;
+fn describe_restore(restored: &RestoreReport, seconds: f64) -> String {
+    let RestoreReport { pairs, ts, backup_ts, raw_backup, .. } = *restored;
     let first_line =
-        format!("restored {pairs} keys as of {} in {seconds:.1} s\n", time_of(backup_ts));
+        format!("restored {pairs} keys as of {} in {seconds:.1} s\n", format_ts(backup_ts));
     let second_line = match (restored.changes, restored.raw_ts) {
         (Some(changes), Some(raw_ts)) => {
             format!(
                 "{changes} changes from the log bring them to {}, and raw keys to {}.\n",
-                time_of(ts),
-                time_of(raw_ts)
+                format_ts(ts),
+                format_ts(raw_ts)
             )
         }
         (None, Some(raw_ts)) if raw_ts < ts => {
             format!(
                 "Raw keys have no history, and are as of {}, backup {raw_backup}.\n",
-                time_of(raw_ts)
+                format_ts(raw_ts)
             )
         }
         _ => String::new(),
@@ -183,12 +185,18 @@ mod tests {
 
     #[test]
     fn a_moment_is_a_time_in_utc_or_a_timestamp() {
-        assert_eq!(parse_moment("471396804077813761"), Ok(At::Timestamp(471_396_804_077_813_761)));
+        assert_eq!(
+            parse_restore_point("471396804077813761"),
+            Ok(RestorePoint::Timestamp(471_396_804_077_813_761))
+        );
         let ts = Ts::compose(1_798_237_800_123, 0).get();
-        assert_eq!(time_of(ts), "2026-12-25T22:30:00.123Z");
+        assert_eq!(format_ts(ts), "2026-12-25T22:30:00.123Z");
         for text in ["2026-12-25T22:30:00.123Z", "2026-12-25 22:30:00.123"] {
-            assert_eq!(parse_moment(text), Ok(At::Time(ts)));
+            assert_eq!(parse_restore_point(text), Ok(RestorePoint::Time(ts)));
         }
-        assert!(parse_moment("2026-12-25T22:30:00+01:00").is_err(), "it must not be taken for UTC");
+        assert!(
+            parse_restore_point("2026-12-25T22:30:00+01:00").is_err(),
+            "it must not be taken for UTC"
+        );
     }
 }

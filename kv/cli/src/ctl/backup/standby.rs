@@ -4,16 +4,16 @@ use std::path::PathBuf;
 
 use clap::Args;
 use serde_json::json;
-use skerry_admin::{Connected, open_location};
-use skerry_backup::standby::{self, FollowOptions, Notice, PromoteOptions};
-use skerry_backup::text::time_of;
+use skerry_admin::{AdminClient, open_location};
+use skerry_backup::standby::{self, FollowEvent, FollowOptions, PromoteOptions};
+use skerry_backup::text::format_ts;
 
-use crate::ctl::answer::{Answer, passed_through};
-use crate::ctl::gauge::with_gauge;
+use crate::ctl::output::{CommandOutput, output_from_json};
+use crate::ctl::progress_display::with_progress;
 use crate::error::Result;
 
 #[derive(Debug, Args)]
-pub(crate) struct Promotion {
+pub(crate) struct PromoteArguments {
     /// The key of the backups; default: the file that `restore --follow` has named
     #[arg(long, value_name = "FILE", env = "SKERRY_BACKUP_KEY_FILE")]
     key_file: Option<PathBuf>,
@@ -32,40 +32,40 @@ pub(crate) struct Promotion {
 }
 
 pub(super) async fn follow(
-    cluster: &Connected,
+    cluster: &AdminClient,
     options: &FollowOptions,
     bytes_per_second: u64,
     is_json: bool,
-) -> Result<Answer> {
-    let notify = |notice: Notice<'_>| match notice {
-        Notice::Following => eprintln!(
+) -> Result<CommandOutput> {
+    let notify = |notice: FollowEvent<'_>| match notice {
+        FollowEvent::Following => eprintln!(
             "This cluster is a standby of {}. `skerry ctl backup promote` opens it.",
             options.url
         ),
-        Notice::Waiting(error) => eprintln!("trying again: {error}"),
+        FollowEvent::Retrying(error) => eprintln!("trying again: {error}"),
     };
-    let followed = with_gauge(is_json, async |meter| {
-        let meter = meter.limited(cluster.client.transport(), bytes_per_second);
+    let followed = with_progress(is_json, async |meter| {
+        let meter = meter.with_rate_limit(cluster.client.transport(), bytes_per_second);
         standby::follow(cluster, &open_location, options, &meter, &notify).await
     });
     followed.await?;
-    Ok(passed_through("another command has taken over the standby".into()))
+    Ok(output_from_json("another command has taken over the standby".into()))
 }
 
 pub(super) async fn promote(
-    cluster: &Connected,
-    arguments: Promotion,
+    cluster: &AdminClient,
+    arguments: PromoteArguments,
     is_json: bool,
-) -> Result<Answer> {
-    let Promotion { key_file, as_is, force, detach, with_settings } = arguments;
+) -> Result<CommandOutput> {
+    let PromoteArguments { key_file, as_is, force, detach, with_settings } = arguments;
     let options = PromoteOptions { key_file, as_is, force, detach, with_settings };
-    let promoted = with_gauge(is_json, async |meter| {
+    let promoted = with_progress(is_json, async |meter| {
         standby::promote(cluster, &open_location, &options, &meter).await
     })
     .await?;
 
     let mut text = match promoted.checkpoint {
-        Some(ts) => format!("promoted, with all changes up to {}\n", time_of(ts)),
+        Some(ts) => format!("promoted, with all changes up to {}\n", format_ts(ts)),
         None => "promoted, with only a part of its data\n".to_string(),
     };
     for name in &promoted.closed_tenants {
@@ -87,5 +87,5 @@ pub(super) async fn promote(
         "closed_location": promoted.has_closed_location,
         "notes": promoted.notes,
     });
-    Ok(Answer { text, json })
+    Ok(CommandOutput { text, json })
 }

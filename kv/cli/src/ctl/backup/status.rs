@@ -5,36 +5,37 @@ use std::time::Duration;
 use humantime::format_duration;
 use serde_json::json;
 use skerry_backup::cluster::Admin;
-use skerry_backup::text::time_of;
-use skerry_scheduler::api::calendar;
-use skerry_scheduler::health::Level;
+use skerry_backup::text::format_ts;
+use skerry_scheduler::api::format_rfc3339;
+use skerry_scheduler::health::FindingLevel;
 use skerry_scheduler::health::backups::findings;
 use skerry_scheduler::state::backup::{
-    BackupState, LogStatus, RecoveryWindow, STANDBY_RESTORE, Schedule,
+    BackupSchedule, BackupState, LogStatus, RecoveryWindow, STANDBY_RESTORE,
 };
 
-use crate::ctl::answer::Answer;
+use crate::ctl::output::CommandOutput;
 use crate::error::Result;
 use crate::text::table;
 
-pub(super) async fn status(cluster: &dyn Admin) -> Result<Answer> {
+pub(super) async fn status(cluster: &dyn Admin) -> Result<CommandOutput> {
     let mut state = cluster.backup_state().await?;
     state.restores.remove(STANDBY_RESTORE);
     let now_ms = cluster.clock().wall_ms();
 
     if let Some(standby) = &state.standby {
-        let text = format!("standby of {}: {}\n", standby.log.url, progress(&standby.log, now_ms));
-        return Ok(Answer { text, json: json!({ "standby": standby.log }) });
+        let text =
+            format!("standby of {}: {}\n", standby.log.url, format_progress(&standby.log, now_ms));
+        return Ok(CommandOutput { text, json: json!({ "standby": standby.log }) });
     }
 
     let mut text = match &state.schedule {
-        Some(schedule) => of_schedule(&state, schedule, now_ms),
+        Some(schedule) => format_schedule(&state, schedule, now_ms),
         None => {
             "the cluster makes no backups; `skerry ctl backup every` sets a schedule\n".to_string()
         }
     };
     for finding in findings(&state, now_ms, now_ms) {
-        let label = if finding.level == Level::Fault { "FAILED" } else { "warning" };
+        let label = if finding.level == FindingLevel::Fault { "FAILED" } else { "warning" };
         text += &format!("{label}: {}. {}\n", finding.title, finding.advice);
     }
     for restore in state.restores.values().filter(|restore| !restore.is_running(now_ms)) {
@@ -51,10 +52,10 @@ pub(super) async fn status(cluster: &dyn Admin) -> Result<Answer> {
         json["log"] = json!(state.log);
         json["recovery_point"] = json!(state.recovery_point());
     }
-    Ok(Answer { text, json })
+    Ok(CommandOutput { text, json })
 }
 
-fn of_schedule(state: &BackupState, schedule: &Schedule, now_ms: u64) -> String {
+fn format_schedule(state: &BackupState, schedule: &BackupSchedule, now_ms: u64) -> String {
     let length = |seconds| format_duration(Duration::from_secs(seconds)).to_string();
     let last = state.status.as_ref().and_then(|status| status.last_backup);
     let due_ms = schedule.due_ms(state.status.as_ref(), now_ms);
@@ -63,27 +64,34 @@ fn of_schedule(state: &BackupState, schedule: &Schedule, now_ms: u64) -> String 
         ("key file", schedule.key_file.as_ref().map(|file| file.display().to_string())),
         ("every", Some(length(schedule.interval_seconds))),
         ("kept for", Some(schedule.keep_seconds.map_or("ever".to_string(), length))),
-        ("last", last.map(|(number, ts)| format!("backup {number}, taken {}", time_of(ts)))),
-        ("log", state.log.as_ref().map(|log| progress(log, now_ms))),
-        ("recovery point", state.window.as_ref().and_then(|window| recovery_point(window, now_ms))),
-        ("next", Some(if due_ms <= now_ms { "now".into() } else { calendar(due_ms) })),
+        ("last", last.map(|(number, ts)| format!("backup {number}, taken {}", format_ts(ts)))),
+        ("log", state.log.as_ref().map(|log| format_progress(log, now_ms))),
+        (
+            "recovery point",
+            state.window.as_ref().and_then(|window| format_recovery_point(window, now_ms)),
+        ),
+        ("next", Some(if due_ms <= now_ms { "now".into() } else { format_rfc3339(due_ms) })),
     ];
     let rows: Vec<_> =
         rows.into_iter().filter_map(|(name, value)| Some(vec![name.to_string(), value?])).collect();
     table(&rows)
 }
 
-fn recovery_point(window: &RecoveryWindow, now_ms: u64) -> Option<String> {
+fn format_recovery_point(window: &RecoveryWindow, now_ms: u64) -> Option<String> {
     let seconds = now_ms.saturating_sub(window.checked_ms) / 1_000;
-    Some(format!("{}, checked {seconds} s ago", calendar(window.recovery_point?.time_ms)))
+    Some(format!("{}, checked {seconds} s ago", format_rfc3339(window.recovery_point?.time_ms)))
 }
 
 /// Says how far a log or a standby has come.
-fn progress(log: &LogStatus, now_ms: u64) -> String {
+fn format_progress(log: &LogStatus, now_ms: u64) -> String {
     let error = log.error.as_ref().map_or(String::new(), |error| format!("; FAILED: {error}"));
     if log.ts == 0 {
         return format!("has no segment yet{error}");
     }
     let lag = log.lag(now_ms).as_secs();
-    format!("up to {}, {lag} s behind, segment {}{error}", calendar(log.reached_ms), log.segment)
+    format!(
+        "up to {}, {lag} s behind, segment {}{error}",
+        format_rfc3339(log.reached_ms),
+        log.segment
+    )
 }

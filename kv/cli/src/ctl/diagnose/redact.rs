@@ -3,17 +3,17 @@
 use serde_json::Value;
 
 /// Fields with keys, and the parts of requests that the audit log and refusals quote.
-const HIDDEN: [&str; 6] =
+const SENSITIVE_FIELDS: [&str; 6] =
     ["start_key", "end_key", "first_unresolved_key", "request", "body", "detail"];
 /// Fields about backups, which quote URLs and the responses of object stores.
-const OF_BACKUPS: [&str; 3] = ["backups", "recovery_point", "standby"];
+const BACKUP_FIELDS: [&str; 3] = ["backups", "recovery_point", "standby"];
 /// Fields whose values are constants of the program. With its line, a module identifies a log message.
-const CONSTANT: [&str; 8] =
+const CONSTANT_FIELDS: [&str; 8] =
     ["level", "module", "method", "check", "kind", "desc", "phase", "state"];
 
 /// What the other strings of a document may hold.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Texts {
+pub(super) enum Sensitivity {
     /// Only names, addresses and settings.
     Harmless,
     /// Keys only between the markers of `log.redact`, unless [`is_unredacted`].
@@ -22,9 +22,9 @@ pub(super) enum Texts {
     Unredacted,
 }
 
-pub(super) fn redact(json: Value, texts: Texts) -> Value {
+pub(super) fn redact(json: Value, texts: Sensitivity) -> Value {
     match json {
-        Value::String(text) if texts == Texts::Unredacted && !text.is_empty() => "?".into(),
+        Value::String(text) if texts == Sensitivity::Unredacted && !text.is_empty() => "?".into(),
         Value::String(text) => {
             // The end of a long text may have been cut off, with its marker.
             let mut parts = text.split('‹');
@@ -35,13 +35,17 @@ pub(super) fn redact(json: Value, texts: Texts) -> Value {
         }
         Value::Array(items) => items.into_iter().map(|item| redact(item, texts)).collect(),
         Value::Object(fields) => {
-            let is_unsafe = texts == Texts::Redacted
+            let is_unsafe = texts == Sensitivity::Redacted
                 && fields.values().filter_map(Value::as_str).any(is_unredacted);
             let fields = fields.into_iter().map(|(name, value)| {
                 let texts = match name.as_str() {
-                    name if CONSTANT.contains(&name) && value.is_string() => Texts::Harmless,
-                    name if HIDDEN.contains(&name) || is_unsafe => Texts::Unredacted,
-                    name if OF_BACKUPS.contains(&name) => Texts::Unredacted,
+                    name if CONSTANT_FIELDS.contains(&name) && value.is_string() => {
+                        Sensitivity::Harmless
+                    }
+                    name if SENSITIVE_FIELDS.contains(&name) || is_unsafe => {
+                        Sensitivity::Unredacted
+                    }
+                    name if BACKUP_FIELDS.contains(&name) => Sensitivity::Unredacted,
                     _ => texts,
                 };
                 (name, redact(value, texts))

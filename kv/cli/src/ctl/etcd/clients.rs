@@ -5,27 +5,31 @@ use std::net::IpAddr;
 use serde_json::json;
 use skerry_proto::etcd::{DEFAULT_NAME, common_name};
 use skerry_proto::metapb::StoreState;
-use skerry_scheduler::api::etcd::EtcdTenantShape;
-use skerry_security::authority::{Authority, Folder, Subject};
+use skerry_scheduler::api::etcd::EtcdTenantInfo;
+use skerry_security::authority::{Authority, CertDirectory, CertSubject};
 use skerry_server::config::address::{is_loopback, port_of};
 
 use crate::cert::bare_host;
-use crate::ctl::answer::Answer;
+use crate::ctl::output::CommandOutput;
 use crate::error::{Error, Result};
-use crate::ready_file::quoted;
+use crate::ready_file::shell_quote;
 use skerry_admin::etcd::EtcdAdmin;
 
 /// Any store serves any tenant, and a client connects to all that it is given.
 const ENDPOINTS_MAX: usize = 3;
 
 pub(super) struct Certificate {
-    folder: Folder,
+    folder: CertDirectory,
     file: String,
     common_name: String,
 }
 
 impl Certificate {
-    pub(super) fn of(folder: Folder, tenant: &EtcdTenantShape, holder: Option<String>) -> Self {
+    pub(super) fn new(
+        folder: CertDirectory,
+        tenant: &EtcdTenantInfo,
+        holder: Option<String>,
+    ) -> Self {
         let file = format!("etcd/{}/{}", tenant.name, holder.as_deref().unwrap_or("client"));
         Certificate {
             folder,
@@ -37,7 +41,7 @@ impl Certificate {
     pub(super) fn issue(&self, days: u64) -> Result<()> {
         let Certificate { folder, file, common_name } = self;
         let issued = Authority::open(folder)
-            .and_then(|it| it.issue(file, &Subject::client(common_name, days)));
+            .and_then(|it| it.issue(file, &CertSubject::client(common_name, days)));
         issued.map_err(|error| {
             Error(format!(
                 "no certificate was issued: {error}. Run `ctl etcd cert` where the authority is, or have your own \
@@ -50,10 +54,10 @@ impl Certificate {
 /// Appends to `text` how to reach the tenant.
 pub(super) async fn describe(
     admin: &EtcdAdmin,
-    tenant: &EtcdTenantShape,
+    tenant: &EtcdTenantInfo,
     certificate: Option<Certificate>,
     mut text: String,
-) -> Result<Answer> {
+) -> Result<CommandOutput> {
     let mut stores = admin.scheduler.stores().await?;
     stores.retain(|store| !store.etcd_address.is_empty() && store.state() == StoreState::Up);
     // Each tenant begins at another store.
@@ -72,7 +76,7 @@ pub(super) async fn describe(
             }
         });
     }
-    let (mut json, list) = (json!(tenant), quoted(&endpoints.join(",")));
+    let (mut json, list) = (json!(tenant), shell_quote(&endpoints.join(",")));
     let (mut etcdctl, mut apiserver) =
         (format!("--endpoints={list}"), format!("--etcd-servers={list}"));
     if let Some(Certificate { folder, file, common_name }) = certificate {
@@ -82,7 +86,7 @@ pub(super) async fn describe(
             ("key", "keyfile", folder.key(&file)),
         ];
         for (flag, of_apiserver, path) in files {
-            let shown = quoted(&path.display().to_string());
+            let shown = shell_quote(&path.display().to_string());
             etcdctl += &format!(" --{flag}={shown}");
             apiserver += &format!(" --etcd-{of_apiserver}={shown}");
             json[flag] = path.exists().then(|| path.display().to_string()).into();
@@ -97,7 +101,7 @@ pub(super) async fn describe(
         text += "Without TLS the host name chooses the tenant. If it does not resolve, add to DNS or /etc/hosts:\n";
     }
     json["endpoints"] = endpoints.into();
-    Ok(Answer { text: text + &hosts, json })
+    Ok(CommandOutput { text: text + &hosts, json })
 }
 
 fn host_name(tenant: &str, host: &str) -> String {

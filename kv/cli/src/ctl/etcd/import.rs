@@ -8,8 +8,8 @@ use clap::Args;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
 use serde_json::json;
-use skerry_backup::Meter;
-use skerry_client::grpc::{describe, endpoint};
+use skerry_backup::ProgressMeter;
+use skerry_client::grpc::{describe_status, endpoint};
 use skerry_proto::etcdpb::{Lease, Load};
 use skerry_proto::etcdserverpb::auth_client::AuthClient;
 use skerry_proto::etcdserverpb::kv_client::KvClient;
@@ -18,25 +18,25 @@ use skerry_proto::etcdserverpb::{
     AuthStatusRequest, AuthenticateRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest,
     RangeRequest, RangeResponse,
 };
-use skerry_scheduler::api::etcd::EtcdTenantShape;
+use skerry_scheduler::api::etcd::EtcdTenantInfo;
 use skerry_scheduler::cluster::etcd_tenants::NewEtcdTenant;
 use skerry_security::Dialer;
-use skerry_server::config::address::plain;
+use skerry_server::config::address::normalize_address;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
-use crate::ctl::answer::Answer;
-use crate::ctl::gauge::with_gauge;
+use crate::ctl::output::CommandOutput;
+use crate::ctl::progress_display::with_progress;
 use crate::error::{Error, Result};
-use skerry_admin::etcd::{EtcdAdmin, in_time, is, with_retries};
+use skerry_admin::etcd::{EtcdAdmin, is_etcd_error, with_retries, with_timeout};
 
 /// etcd limits a page only by its keys. Their number follows the size of the page before.
-const PAGE_KEYS_FIRST: i64 = 8;
+const INITIAL_PAGE_KEYS: i64 = 8;
 const PAGE_KEYS_MAX: i64 = 2_048;
 const PAGE_BYTES: usize = 4 << 20;
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
-const LEASES_AT_ONCE: usize = 32;
+const LEASE_CONCURRENCY: usize = 32;
 
 #[derive(Debug, Args)]
 #[group(skip)]
@@ -62,24 +62,24 @@ pub(super) async fn run(
     new: NewEtcdTenant,
     arguments: Arguments,
     is_json: bool,
-) -> Result<(EtcdTenantShape, Answer)> {
+) -> Result<(EtcdTenantInfo, CommandOutput)> {
     let source = Source::connect(arguments).await?;
-    let (revision, keys) = source.now().await?;
-    let has_users = source.has_users().await;
-    let leases = source.leases().await.map_err(unreadable)?;
+    let (revision, keys) = source.revision_and_key_count().await?;
+    let has_users = source.is_auth_enabled().await;
+    let leases = source.leases().await.map_err(source_error)?;
     let (lease_count, mut missed) = (leases.len(), 0);
     let fill = async |id| {
-        with_gauge(is_json, async |meter| {
-            meter.begin("copying keys", keys as usize);
+        with_progress(is_json, async |meter| {
+            meter.begin_stage("copying keys", keys as usize);
             source
                 .copy(revision, leases, &meter, async |load| Ok(admin.load(id, load).await?))
                 .await
         })
         .await?;
-        missed = source.now().await?.0 - revision;
+        missed = source.revision_and_key_count().await?.0 - revision;
         Ok::<_, Error>(())
     };
-    let tenant = admin.create_filled(new, revision, fill).await?;
+    let tenant = admin.create_and_load(new, revision, fill).await?;
     let mut text =
         format!("Imported {keys} keys and {lease_count} leases as of revision {revision}.\n");
     text += &match missed {
@@ -99,7 +99,7 @@ pub(super) async fn run(
         "missed_revisions": missed,
         "dropped_permissions": has_users,
     });
-    Ok((tenant, Answer { text, json }))
+    Ok((tenant, CommandOutput { text, json }))
 }
 
 struct Source {
@@ -119,18 +119,19 @@ impl Source {
             _ => Dialer::default(),
         };
         let (channel, mut metadata) =
-            (dialer.lazy(&endpoint(&plain(&source))?), MetadataMap::new());
+            (dialer.connect_lazy(&endpoint(&normalize_address(&source))?), MetadataMap::new());
         if let Some(user) = user {
             let (name, password) = user.split_once(':').unwrap_or((&user, ""));
             let request = AuthenticateRequest { name: name.into(), password: password.into() };
-            let response = in_time(AuthClient::new(channel.clone()).authenticate(request)).await;
-            metadata.insert("token", response.map_err(unreadable)?.into_inner().token.parse()?);
+            let response =
+                with_timeout(AuthClient::new(channel.clone()).authenticate(request)).await;
+            metadata.insert("token", response.map_err(source_error)?.into_inner().token.parse()?);
         }
         let source = Source { channel, metadata };
         // Without retries, so that a wrong address fails at once.
-        in_time(source.range(RangeRequest { limit: 1, ..everything() }))
+        with_timeout(source.range(RangeRequest { limit: 1, ..all_keys_request() }))
             .await
-            .map_err(unreadable)?;
+            .map_err(source_error)?;
         Ok(source)
     }
 
@@ -145,21 +146,21 @@ impl Source {
     }
 
     /// Whether the source has authentication enabled. A client that a certificate names has no token.
-    async fn has_users(&self) -> bool {
+    async fn is_auth_enabled(&self) -> bool {
         if self.metadata.contains_key("token") {
             return true;
         }
         let mut client = AuthClient::new(self.channel.clone());
-        match in_time(client.auth_status(AuthStatusRequest {})).await {
+        match with_timeout(client.auth_status(AuthStatusRequest {})).await {
             Ok(response) => response.get_ref().enabled,
             Err(status) => status.code() == Code::PermissionDenied,
         }
     }
 
     /// Returns the revision, and the number of keys.
-    async fn now(&self) -> Result<(i64, i64)> {
-        let count = || self.range(RangeRequest { count_only: true, ..everything() });
-        let response = with_retries(count).await.map_err(unreadable)?;
+    async fn revision_and_key_count(&self) -> Result<(i64, i64)> {
+        let count = || self.range(RangeRequest { count_only: true, ..all_keys_request() });
+        let response = with_retries(count).await.map_err(source_error)?;
         Ok((response.header.unwrap_or_default().revision, response.count))
     }
 
@@ -177,18 +178,18 @@ impl Source {
             Ok(Lease { id, ttl_s, remaining_s: found.ttl.saturating_add(1).clamp(1, ttl_s) })
         };
         let listed = with_retries(list).await?.into_inner().leases;
-        stream::iter(listed).map(|it| read(it.id)).buffered(LEASES_AT_ONCE).try_collect().await
+        stream::iter(listed).map(|it| read(it.id)).buffered(LEASE_CONCURRENCY).try_collect().await
     }
 
     async fn copy(
         &self,
         revision: i64,
         mut leases: Vec<Lease>,
-        meter: &Meter<'_>,
+        meter: &ProgressMeter<'_>,
         write: impl AsyncFn(Load) -> Result<()>,
     ) -> Result<()> {
         let mut known = BTreeSet::from_iter(leases.iter().map(|lease| lease.id).chain([0]));
-        let mut request = RangeRequest { revision, limit: PAGE_KEYS_FIRST, ..everything() };
+        let mut request = RangeRequest { revision, limit: INITIAL_PAGE_KEYS, ..all_keys_request() };
         loop {
             let page = match with_retries(|| self.range(request.clone())).await {
                 // The page may be too large for either end.
@@ -199,7 +200,7 @@ impl Source {
                     request.limit = 1;
                     continue;
                 }
-                page => page.map_err(unreadable)?,
+                page => page.map_err(source_error)?,
             };
             let bytes = page.encoded_len();
             let next =
@@ -212,7 +213,7 @@ impl Source {
             }
             write(Load { leases: std::mem::take(&mut leases), kvs: page.kvs, ..Load::default() })
                 .await?;
-            meter.spend(bytes as u64).await;
+            meter.consume(bytes as u64).await;
             let Some(next) = next else { return Ok(()) };
             let limit = if bytes < PAGE_BYTES { request.limit * 2 } else { request.limit / 2 };
             (request.key, request.limit) = (next.into(), limit.clamp(1, PAGE_KEYS_MAX));
@@ -220,15 +221,15 @@ impl Source {
     }
 }
 
-fn everything() -> RangeRequest {
+fn all_keys_request() -> RangeRequest {
     RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() }
 }
 
-fn unreadable(status: Status) -> Error {
-    Error(match is(&status, skerry_etcd::Error::COMPACTED) {
+fn source_error(status: Status) -> Error {
+    Error(match is_etcd_error(&status, skerry_etcd::Error::COMPACTED) {
         true => {
             "the source was compacted during the import; stop its clients, and try again".into()
         }
-        false => format!("the source cannot be read: {}", describe(&status)),
+        false => format!("the source cannot be read: {}", describe_status(&status)),
     })
 }

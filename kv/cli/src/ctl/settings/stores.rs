@@ -13,9 +13,9 @@ use skerry_scheduler::cluster::overrides::{
 use skerry_server::config::Config;
 use skerry_server::config::online::{LOG_LEVEL, is_online};
 
-use crate::ctl::answer::Answer;
+use crate::ctl::output::CommandOutput;
 use crate::error::{Error, Result};
-use crate::http::Http;
+use crate::http::HttpClient;
 
 /// How long to wait for stores that respond. By default they count as responding for 20 s after a heartbeat.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(25);
@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const TYPO_EDITS_MAX: usize = 2;
 
 /// Returns `section.key` for a setting of stores, whose section may be left out.
-pub(super) fn key(name: &str) -> Result<Option<String>> {
+pub(super) fn resolve_key(name: &str) -> Result<Option<String>> {
     let sections = Config::sections().into_iter().filter(|it| it.name != "scheduler");
     let keys = sections.flat_map(|it| it.settings).map(|it| {
         let key = format!("{}.{}", it.section, it.name);
@@ -39,7 +39,7 @@ pub(super) fn key(name: &str) -> Result<Option<String>> {
     }
 }
 
-async fn status(store: Option<u64>, http: &Http) -> Result<OverridesStatus> {
+async fn fetch_status(store: Option<u64>, http: &HttpClient) -> Result<OverridesStatus> {
     let mut status: OverridesStatus = http.get(paths::OVERRIDES).await?;
     status.stores.retain(|it| store.is_none_or(|id| id == it.id));
     match store {
@@ -48,16 +48,16 @@ async fn status(store: Option<u64>, http: &Http) -> Result<OverridesStatus> {
     }
 }
 
-fn in_effect<'a>(store: &'a StoreSettings, key: &str) -> Option<&'a String> {
+fn effective_value<'a>(store: &'a StoreSettings, key: &str) -> Option<&'a String> {
     store.overrides.get(key).filter(|_| !store.refused.contains_key(key)).or(store.file.get(key))
 }
 
 fn is_current(store: &StoreSettings, overrides: &Overrides) -> bool {
-    !store.file.is_empty() && store.overrides == overrides.of_store(store.id)
+    !store.file.is_empty() && store.overrides == overrides.for_store(store.id)
 }
 
 /// Explains why a store may not be running with its overrides.
-fn obstacle(store: &StoreSettings, overrides: &Overrides) -> Option<String> {
+fn describe_problem(store: &StoreSettings, overrides: &Overrides) -> Option<String> {
     let reason = if !store.is_responding {
         "is not responding; it takes changes when it is back".to_string()
     } else if store.is_too_old {
@@ -74,18 +74,18 @@ fn obstacle(store: &StoreSettings, overrides: &Overrides) -> Option<String> {
 }
 
 /// Returns a line for each obstacle. The JSON also has each store's values of `keys`.
-fn notes(status: &OverridesStatus, keys: &[String]) -> Answer {
-    let obstacle = |store| obstacle(store, &status.overrides);
+fn problem_report(status: &OverridesStatus, keys: &[String]) -> CommandOutput {
+    let obstacle = |store| describe_problem(store, &status.overrides);
     let json = status.stores.iter().map(|store| {
-        let values = BTreeMap::from_iter(keys.iter().map(|key| (key, in_effect(store, key))));
+        let values = BTreeMap::from_iter(keys.iter().map(|key| (key, effective_value(store, key))));
         json!({ "id": store.id, "values": values, "problem": obstacle(store) })
     });
     let lines = status.stores.iter().filter_map(obstacle).map(|line| line + "\n");
-    Answer { text: lines.collect(), json: json.collect::<Value>() }
+    CommandOutput { text: lines.collect(), json: json.collect::<Value>() }
 }
 
 /// Groups stores by a value, and names each group, such as `stores 1, 4`.
-fn grouped<'a, T: Ord>(
+fn group_stores<'a, T: Ord>(
     stores: &'a [StoreSettings],
     value: impl Fn(&'a StoreSettings) -> Option<T>,
 ) -> Vec<(T, String)> {
@@ -105,25 +105,25 @@ fn grouped<'a, T: Ord>(
 pub(super) async fn show(
     rows: &mut Vec<Vec<String>>,
     store: Option<u64>,
-    http: &Http,
-) -> Result<Answer> {
-    let status = status(store, http).await?;
+    http: &HttpClient,
+) -> Result<CommandOutput> {
+    let status = fetch_status(store, http).await?;
     let keys = Vec::from_iter(Config::default().values().into_keys().filter(|key| is_online(key)));
     for key in &keys {
-        let groups = grouped(&status.stores, |it| {
-            Some((in_effect(it, key)?, it.overrides.get(key).and(it.file.get(key))))
+        let groups = group_stores(&status.stores, |it| {
+            Some((effective_value(it, key)?, it.overrides.get(key).and(it.file.get(key))))
         });
         for ((value, file), stores) in groups {
             rows.push(vec![stores, key.clone(), value.clone(), file.cloned().unwrap_or_default()]);
         }
     }
-    Ok(notes(&status, &keys))
+    Ok(problem_report(&status, &keys))
 }
 
-pub(super) async fn get(key: &str, store: Option<u64>, http: &Http) -> Result<Answer> {
-    let status = status(store, http).await?;
-    let notes = notes(&status, &[key.to_string()]);
-    let text = match &grouped(&status.stores, |it| in_effect(it, key))[..] {
+pub(super) async fn get(key: &str, store: Option<u64>, http: &HttpClient) -> Result<CommandOutput> {
+    let status = fetch_status(store, http).await?;
+    let notes = problem_report(&status, &[key.to_string()]);
+    let text = match &group_stores(&status.stores, |it| effective_value(it, key))[..] {
         [] => {
             return Err(Error(format!(
                 "no store has reported {key}; see /config on its status port"
@@ -133,15 +133,15 @@ pub(super) async fn get(key: &str, store: Option<u64>, http: &Http) -> Result<An
         groups => groups.iter().map(|(value, stores)| format!("{value} on {stores}\n")).collect(),
     };
     notes.text.lines().for_each(|line| eprintln!("skerry: {line}"));
-    Ok(Answer { text, ..notes })
+    Ok(CommandOutput { text, ..notes })
 }
 
 /// Sets or removes overrides, and waits until the stores that respond have taken them.
 pub(super) async fn change(
     mut values: BTreeMap<String, Option<String>>,
     store: Option<u64>,
-    http: &Http,
-) -> Result<Answer> {
+    http: &HttpClient,
+) -> Result<CommandOutput> {
     for (key, value) in &mut values {
         let Some(text) = value.take() else { continue };
         if !is_online(key) {
@@ -155,17 +155,17 @@ pub(super) async fn change(
     let (keys, change) =
         (Vec::from_iter(values.keys().cloned()), OverridesChange { store, values });
     // A new leader of the schedulers does not know the stores' files at once.
-    let before = status_once(|it, _| !it.file.is_empty(), store, http).await?;
+    let before = wait_for_status(|it, _| !it.file.is_empty(), store, http).await?;
     let warnings = check(&change, before)?;
     http.post(paths::OVERRIDES, &change).await?;
-    let status = status_once(is_current, store, http).await;
+    let status = wait_for_status(is_current, store, http).await;
     let status = status.map_err(|error| Error(format!("the change is saved, but {error}")))?;
 
     let mut text = String::new();
     for key in &keys {
-        let groups = grouped(&status.stores, |it| {
+        let groups = group_stores(&status.stores, |it| {
             let own = status.overrides.stores.get(&it.id).and_then(|own| own.get(key));
-            let value = in_effect(it, key).filter(|_| is_current(it, &status.overrides))?;
+            let value = effective_value(it, key).filter(|_| is_current(it, &status.overrides))?;
             Some((
                 if own.is_some() && store.is_none() { ", as set with --store" } else { "" },
                 value,
@@ -182,19 +182,19 @@ pub(super) async fn change(
         text += "Saved: it overrides the configuration file, also after a restart.\n";
     }
     warnings.iter().for_each(|warning| eprintln!("skerry: warning: {warning}"));
-    let notes = notes(&status, &keys);
-    Ok(Answer { text: text + &notes.text, ..notes })
+    let notes = problem_report(&status, &keys);
+    Ok(CommandOutput { text: text + &notes.text, ..notes })
 }
 
 /// Returns the status once `holds` is true of every store that can report, or after [`CONFIRM_TIMEOUT`].
-async fn status_once(
+async fn wait_for_status(
     holds: fn(&StoreSettings, &Overrides) -> bool,
     store: Option<u64>,
-    http: &Http,
+    http: &HttpClient,
 ) -> Result<OverridesStatus> {
     let mut late = std::pin::pin!(tokio::time::sleep(CONFIRM_TIMEOUT));
     loop {
-        let status = status(store, http).await?;
+        let status = fetch_status(store, http).await?;
         let mut awaited = status.stores.iter().filter(|it| it.is_responding && !it.is_too_old);
         if awaited.all(|it| holds(it, &status.overrides))
             || tokio::time::timeout(POLL_INTERVAL, &mut late).await.is_ok()
@@ -217,7 +217,7 @@ fn check(change: &OverridesChange, status: OverridesStatus) -> Result<BTreeSet<S
     for store in stores {
         let file = Config::default().with_values(&store.file).map_err(Error)?;
         let (Config { rocksdb, storage, .. }, refused) =
-            file.overridden(&overrides.of_store(store.id));
+            file.apply_overrides(&overrides.for_store(store.id));
         let is_new = |key| change.values.contains_key(key) || !store.refused.contains_key(key);
         if let Some((_, reason)) = refused.iter().find(|(key, _)| is_online(key) && is_new(*key)) {
             let place =

@@ -5,8 +5,8 @@ use std::error::Error;
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
 
+use super::super::clients::Verification;
 use super::super::cluster_view::{Balancer, Replica};
-use super::super::crowd::Check;
 use super::*;
 
 #[derive(goldenscript::Command)]
@@ -79,15 +79,15 @@ impl Stand {
     fn region(&mut self, id: u64, stores: &[String]) {
         let mut leader = None;
         let replica = |text: &String| {
-            let (store, kind) = match text.split_at(text.len() - 1) {
-                (store, "L") => (store, Kind::Leader),
-                (store, "F") => (store, Kind::CatchingUp),
-                (store, "X") => (store, Kind::Lost),
-                _ => (&text[..], Kind::Follower),
+            let (store, state) = match text.split_at(text.len() - 1) {
+                (store, "L") => (store, ReplicaState::Leader),
+                (store, "F") => (store, ReplicaState::CatchingUp),
+                (store, "X") => (store, ReplicaState::Lost),
+                _ => (&text[..], ReplicaState::Follower),
             };
             let store = store.parse().expect("the id of a store");
-            leader = leader.or((kind == Kind::Leader).then_some(store));
-            Replica { store, kind }
+            leader = leader.or((state == ReplicaState::Leader).then_some(store));
+            Replica { store, state }
         };
         let replicas = stores.iter().map(replica).collect();
         self.scene.view.regions.push(Region { id, leader, replicas, ..Region::default() });
@@ -115,10 +115,10 @@ impl goldenscript::Runner for Stand {
     ) -> Result<String, Box<dyn Error>> {
         let view = &mut self.scene.view;
         match command {
-            Command::Scene { title, seconds, act } => {
-                let passed = Duration::from_secs(*seconds);
-                let (title, act) = (title.clone(), act.clone());
-                self.scene = Scene { title, act, passed, seed: 7, ..Scene::default() };
+            Command::Scene { title, seconds, act: caption } => {
+                let elapsed = Duration::from_secs(*seconds);
+                let (title, caption) = (title.clone(), caption.clone());
+                self.scene = Scene { title, caption, elapsed, seed: 7, ..Scene::default() };
             }
             Command::Store { id, state } => {
                 let (id, state) = (*id, state.clone());
@@ -133,28 +133,44 @@ impl goldenscript::Runner for Stand {
                     self.region(id, &held);
                 }
             }
-            Command::Operator { region, name, why, done, ending, steps } => {
-                let ending = ending.clone();
-                let list = if ending.is_some() { &mut view.ended } else { &mut view.operators };
-                let (name, why, steps) = (name.clone(), why.clone(), steps.clone());
-                list.push(Operator { region: *region, name, why, steps, done: *done, ending });
+            Command::Operator { region, name, why: reason, done, ending: outcome, steps } => {
+                let outcome = outcome.clone();
+                let list = if outcome.is_some() {
+                    &mut view.finished_operators
+                } else {
+                    &mut view.operators
+                };
+                let (name, reason, steps) = (name.clone(), reason.clone(), steps.clone());
+                list.push(Operator {
+                    region: *region,
+                    name,
+                    reason,
+                    steps,
+                    completed_steps: *done,
+                    outcome,
+                });
             }
-            Command::Balancer { name, summary, obstacle } => {
-                let (name, summary, obstacle) = (name.clone(), summary.clone(), obstacle.clone());
-                view.balancers.push(Balancer { name, summary, obstacle });
+            Command::Balancer { name, summary, obstacle: blocked_reason } => {
+                let (name, summary, blocked_reason) =
+                    (name.clone(), summary.clone(), blocked_reason.clone());
+                view.balancers.push(Balancer { name, summary, blocked_reason });
             }
-            Command::Clients { acknowledged, longest, rates } => {
-                let longest = Duration::from_millis(*longest);
+            Command::Clients { acknowledged, longest: latency_max, rates } => {
+                let latency_max = Duration::from_millis(*latency_max);
                 let (acknowledged, rates) = (*acknowledged, rates.clone());
-                self.scene.count =
-                    Some(ClientStats { acknowledged, longest, rates, ..ClientStats::default() });
+                self.scene.client_stats = Some(ClientStats {
+                    acknowledged,
+                    latency_max,
+                    rates,
+                    ..ClientStats::default()
+                });
             }
             Command::Read { keys, lost } => {
-                let count = self.scene.count.as_mut().ok_or("there are no clients")?;
-                count.check = Some(Check { keys: *keys, lost: *lost });
+                let count = self.scene.client_stats.as_mut().ok_or("there are no clients")?;
+                count.verification = Some(Verification { keys: *keys, lost: *lost });
             }
             Command::Draw { width, height } => return Ok(self.draw(*width, *height)),
-            Command::Line => return Ok(line(&self.scene) + "\n"),
+            Command::Line => return Ok(status_line(&self.scene) + "\n"),
         }
         Ok(String::new())
     }

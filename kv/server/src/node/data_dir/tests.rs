@@ -1,46 +1,59 @@
 //! Every command on the directories that the others leave. `tests/tests/processes/data_dir.rs` has real processes.
 
 use skerry_raftstore::config::RaftEngineConfig;
-use skerry_raftstore::engine::directory::{DataDirectory, Identity, MANIFEST, Purpose};
+use skerry_raftstore::engine::directory::{
+    DataDirectory, DirectoryIdentity, DirectoryPurpose, MANIFEST,
+};
 
-use super::Layout::{Direct, Shared};
+use super::DirLayout::{Direct, Shared};
 use super::*;
 
 const CLUSTER: u64 = 7;
-const NODE: Process = Process::Node { port: 2379 };
-const MOVED_NODE: Process = Process::Node { port: 2380 };
+const NODE: ProcessKind = ProcessKind::Node { port: 2379 };
+const MOVED_NODE: ProcessKind = ProcessKind::Node { port: 2380 };
 
-fn locate(root: &Path, process: Process, layout: Layout) -> DataDir {
+fn locate(root: &Path, process: ProcessKind, layout: DirLayout) -> DataDir {
     DataDir::locate(root, process, layout, &Logger::root(slog::Discard, slog::o!()))
 }
 
 /// Creates the data of a process, which counts as running until the result is dropped.
-fn run(root: &Path, process: Process, layout: Layout) -> Vec<DataDirectory> {
-    let store = Purpose::replicated_store(&RaftEngineConfig::default());
+fn run(root: &Path, process: ProcessKind, layout: DirLayout) -> Vec<DataDirectory> {
+    let store = DirectoryPurpose::replicated_store(&RaftEngineConfig::default());
     let path = process.path(root, layout);
     let parts = match process {
-        Process::Store => vec![(path, store)],
-        Process::Scheduler => vec![(path, Purpose::SCHEDULER)],
-        Process::Node { .. } => {
-            vec![(path.join(SCHEDULER), Purpose::SCHEDULER), (path.join(STORE), store)]
+        ProcessKind::Store => vec![(path, store)],
+        ProcessKind::Scheduler => vec![(path, DirectoryPurpose::SCHEDULER)],
+        ProcessKind::Node { .. } => {
+            vec![
+                (path.join(SCHEDULER_DIR), DirectoryPurpose::SCHEDULER),
+                (path.join(STORE_DIR), store),
+            ]
         }
-        Process::Cluster => {
-            vec![(path.join(SCHEDULER), Purpose::SCHEDULER), (path.join(FIRST_STORE), store)]
+        ProcessKind::Cluster => {
+            vec![
+                (path.join(SCHEDULER_DIR), DirectoryPurpose::SCHEDULER),
+                (path.join(FIRST_STORE_DIR), store),
+            ]
         }
     };
-    let open = |(path, purpose): (PathBuf, Purpose)| {
+    let open = |(path, purpose): (PathBuf, DirectoryPurpose)| {
         let directory = DataDirectory::open(&path, purpose).unwrap();
-        let store_id = (purpose.kind == Kind::Store).then_some(1);
+        let store_id = (purpose.kind == DirectoryKind::Store).then_some(1);
         directory
-            .ensure_identity(Identity { cluster_id: Some(CLUSTER), store_id, api_version: None })
+            .ensure_identity(DirectoryIdentity {
+                cluster_id: Some(CLUSTER),
+                store_id,
+                api_version: None,
+            })
             .unwrap();
         directory
     };
     parts.into_iter().map(open).collect()
 }
 
-fn all_starts() -> impl Iterator<Item = (Process, Layout)> {
-    let processes = [Process::Store, Process::Scheduler, NODE, MOVED_NODE, Process::Cluster];
+fn all_starts() -> impl Iterator<Item = (ProcessKind, DirLayout)> {
+    let processes =
+        [ProcessKind::Store, ProcessKind::Scheduler, NODE, MOVED_NODE, ProcessKind::Cluster];
     processes.into_iter().flat_map(|process| [(process, Direct), (process, Shared)])
 }
 
@@ -79,7 +92,7 @@ fn no_start_founds_a_cluster_beside_old_data() {
 
 #[test]
 fn no_command_founds_a_cluster_inside_a_stopped_node_or_playground() {
-    for (old, old_layout) in [(NODE, Direct), (NODE, Shared), (Process::Cluster, Direct)] {
+    for (old, old_layout) in [(NODE, Direct), (NODE, Shared), (ProcessKind::Cluster, Direct)] {
         let root = tempfile::tempdir().unwrap();
         run(root.path(), old, old_layout);
 
@@ -94,9 +107,9 @@ fn no_command_founds_a_cluster_inside_a_stopped_node_or_playground() {
 fn a_node_without_its_scheduler_may_only_join_the_cluster_of_its_store() {
     let root = tempfile::tempdir().unwrap();
     run(root.path(), NODE, Direct);
-    fs::remove_dir_all(root.path().join(SCHEDULER)).unwrap();
+    fs::remove_dir_all(root.path().join(SCHEDULER_DIR)).unwrap();
     // The owner files still identify the store.
-    fs::remove_file(root.path().join(STORE).join(MANIFEST)).unwrap();
+    fs::remove_file(root.path().join(STORE_DIR).join(MANIFEST)).unwrap();
 
     let found = locate(root.path(), NODE, Shared);
     found.check_cluster(Some(CLUSTER)).unwrap();
@@ -109,9 +122,9 @@ fn a_new_store_does_not_take_the_place_of_a_stopped_one() {
     let join = ["a:2380".to_string(), "b:2380".to_string()];
     for (old, new, layout) in [
         (NODE, MOVED_NODE, Shared),
-        (Process::Store, NODE, Shared),
-        (NODE, Process::Cluster, Direct),
-        (Process::Cluster, NODE, Direct),
+        (ProcessKind::Store, NODE, Shared),
+        (NODE, ProcessKind::Cluster, Direct),
+        (ProcessKind::Cluster, NODE, Direct),
     ] {
         let root = tempfile::tempdir().unwrap();
         run(root.path(), old, layout);
@@ -132,7 +145,7 @@ fn processes_may_share_a_directory() {
     drop(running);
     let join = ["a:2379".to_string(), "a:2380".to_string()];
     second.check_start(&join, &join[1]).unwrap();
-    for process in [MOVED_NODE, Process::Store, Process::Scheduler] {
+    for process in [MOVED_NODE, ProcessKind::Store, ProcessKind::Scheduler] {
         locate(root.path(), process, Shared).check_cluster(Some(CLUSTER)).unwrap();
     }
 }
@@ -140,13 +153,16 @@ fn processes_may_share_a_directory() {
 #[test]
 fn an_unfinished_first_start_hides_no_data_and_two_sets_of_data_stay_apart() {
     let root = tempfile::tempdir().unwrap();
-    run(root.path(), Process::Scheduler, Direct);
-    DataDirectory::open(&root.path().join(SCHEDULER), Purpose::SCHEDULER).unwrap();
-    assert_eq!(locate(root.path(), Process::Scheduler, Shared).path(), root.path());
+    run(root.path(), ProcessKind::Scheduler, Direct);
+    DataDirectory::open(&root.path().join(SCHEDULER_DIR), DirectoryPurpose::SCHEDULER).unwrap();
+    assert_eq!(locate(root.path(), ProcessKind::Scheduler, Shared).path(), root.path());
 
-    run(root.path(), Process::Scheduler, Shared);
-    assert_eq!(locate(root.path(), Process::Scheduler, Direct).path(), root.path());
-    assert_eq!(locate(root.path(), Process::Scheduler, Shared).path(), root.path().join(SCHEDULER));
+    run(root.path(), ProcessKind::Scheduler, Shared);
+    assert_eq!(locate(root.path(), ProcessKind::Scheduler, Direct).path(), root.path());
+    assert_eq!(
+        locate(root.path(), ProcessKind::Scheduler, Shared).path(),
+        root.path().join(SCHEDULER_DIR)
+    );
 }
 
 #[tokio::test]
@@ -155,7 +171,7 @@ async fn a_server_starts_no_empty_store_beside_that_of_a_stopped_node() {
     for layout in [Direct, Shared] {
         let root = tempfile::tempdir().unwrap();
         let mut running = run(root.path(), NODE, layout);
-        let server = locate(root.path(), Process::Store, Shared);
+        let server = locate(root.path(), ProcessKind::Store, Shared);
         server.check_store(&[], Dialer::default(), &logger).await.expect("an additional store");
 
         // Only the store stops, as if `skerry scheduler` had taken over the other half of the node.

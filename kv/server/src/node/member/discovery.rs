@@ -11,13 +11,13 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use skerry_base::time::Clock;
-use skerry_client::grpc::{describe, endpoint};
+use skerry_client::grpc::{describe_status, endpoint};
 use skerry_proto::memberpb::members_client::MembersClient;
 use skerry_proto::memberpb::members_server::Members;
 use skerry_proto::memberpb::{HelloMessage, MemberIdentity};
 use skerry_proto::types::StoreId;
 use skerry_scheduler::leader_state::LeaderState;
-use skerry_scheduler::members::founding::{Known, Verdict};
+use skerry_scheduler::members::discovery::{DiscoveryDecision, KnownSchedulers};
 use skerry_scheduler::persist::Layout;
 use skerry_security::Dialer;
 use slog::warn;
@@ -25,53 +25,58 @@ use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use super::Member;
-use super::replica::Replica;
+use super::SchedulerMember;
+use super::replica::MemberReplica;
 use crate::error::{Error, Result};
 
 /// The longest and the shortest pause between rounds of discovery.
-const PAUSE_MAX: Duration = Duration::from_secs(5);
-const PAUSE_MIN: Duration = Duration::from_millis(5);
+const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(5);
+const PROBE_INTERVAL_MIN: Duration = Duration::from_millis(5);
 
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a process knows of the other schedulers.
 #[derive(Default)]
-pub(super) struct Peers {
+pub(super) struct DiscoveryState {
     /// This process's own identity. That of a single scheduler has member id 0.
     pub(super) identity: Option<MemberIdentity>,
-    known: Known,
+    known_addresses: KnownSchedulers,
     /// The last hello message of each other member.
     hellos: BTreeMap<u64, HelloMessage>,
     channels: BTreeMap<String, Channel>,
     dialer: Dialer,
 }
 
-impl Peers {
-    pub(super) fn new(join: &[String], dialer: Dialer) -> Peers {
-        Peers { known: Known::new(join.iter().cloned()), dialer, ..Peers::default() }
+impl DiscoveryState {
+    pub(super) fn new(join: &[String], dialer: Dialer) -> DiscoveryState {
+        DiscoveryState {
+            known_addresses: KnownSchedulers::new(join.iter().cloned()),
+            dialer,
+            ..DiscoveryState::default()
+        }
     }
 
     /// The members that should not lead.
-    pub(super) fn slow(&self) -> BTreeSet<u64> {
+    pub(super) fn slow_members(&self) -> BTreeSet<u64> {
         self.hellos.iter().filter(|(_, hello)| hello.is_slow).map(|(id, _)| *id).collect()
     }
 
     fn channel(&mut self, address: &str) -> Option<Channel> {
         if !self.channels.contains_key(address) {
-            self.channels.insert(address.to_string(), self.dialer.lazy(&endpoint(address).ok()?));
+            self.channels
+                .insert(address.to_string(), self.dialer.connect_lazy(&endpoint(address).ok()?));
         }
         self.channels.get(address).cloned()
     }
 }
 
 #[tonic::async_trait]
-impl Members for Member {
+impl Members for SchedulerMember {
     async fn hello(&self, request: Request<HelloMessage>) -> tonic::Result<Response<HelloMessage>> {
         self.on_hello(request.get_ref());
         let leads = match self.gateway.leader_state() {
-            Some(leader_state) => leader_state.confirm().await.is_ok(),
+            Some(leader_state) => leader_state.confirm_leadership().await.is_ok(),
             None => false,
         };
         Ok(Response::new(self.hello(leads)))
@@ -97,38 +102,39 @@ impl Members for Member {
             .leader_state()
             .ok_or_else(|| Status::unavailable("the leader has changed"))?;
         if leader_state.group().is_none() {
-            self.grow.notify_one();
+            self.join_requested.notify_one();
             return Err(Status::unavailable("the scheduler is becoming a group"));
         }
-        let identity = leader_state.admit(&newcomer).await;
+        let identity = leader_state.admit_member(&newcomer).await;
         identity.map(Response::new).map_err(|error| Status::unavailable(error.to_string()))
     }
 }
 
-impl Member {
-    pub(super) fn peers(&self) -> MutexGuard<'_, Peers> {
-        self.peers.lock().expect("no holder panics")
+impl SchedulerMember {
+    pub(super) fn discovery(&self) -> MutexGuard<'_, DiscoveryState> {
+        self.discovery.lock().expect("no holder panics")
     }
 
     pub(super) fn hello(&self, leads: bool) -> HelloMessage {
-        let peers = self.peers();
+        let peers = self.discovery();
         HelloMessage {
-            process: self.process,
-            address: self.config.advertised().to_string(),
+            process: self.process_id,
+            address: self.config.advertised_address().to_string(),
             name: self.config.member_name().to_string(),
             identity: peers.identity,
-            known: peers.known.first_hand(),
+            known: peers.known_addresses.direct_addresses(),
             leads,
             wall_ms: self.clock.wall_ms(),
             node: Some(self.clock.own_report(&self.security.dialer())),
-            is_slow: self.replica.get().is_some_and(Replica::is_slow),
+            is_slow: self.replica.get().is_some_and(MemberReplica::is_slow),
         }
     }
 
     async fn probe(&self, address: &str) -> Option<HelloMessage> {
-        let mut client = MembersClient::new(self.peers().channel(address)?);
-        let hello = self
-            .hello(self.gateway.leader_state().is_some_and(|leader_state| !leader_state.is_over()));
+        let mut client = MembersClient::new(self.discovery().channel(address)?);
+        let hello = self.hello(
+            self.gateway.leader_state().is_some_and(|leader_state| !leader_state.has_ended()),
+        );
         Some(timeout(HELLO_TIMEOUT, client.hello(hello)).await.ok()?.ok()?.into_inner())
     }
 
@@ -139,18 +145,18 @@ impl Member {
     }
 
     fn other_addresses(&self) -> Vec<String> {
-        self.peers()
-            .known
+        self.discovery()
+            .known_addresses
             .all()
             .into_iter()
-            .filter(|address| *address != self.config.advertised())
+            .filter(|address| *address != self.config.advertised_address())
             .collect()
     }
 
     /// Takes note of another process's hello message.
     fn on_hello(&self, hello: &HelloMessage) {
-        let mut peers = self.peers();
-        let Some(own) = peers.identity else { return peers.known.learn(hello) };
+        let mut peers = self.discovery();
+        let Some(own) = peers.identity else { return peers.known_addresses.learn(hello) };
         let is_fellow = |identity: &MemberIdentity| {
             *identity != own && MemberIdentity { member_id: own.member_id, ..*identity } == own
         };
@@ -160,11 +166,11 @@ impl Member {
             return;
         };
         self.clock.on_hello(hello);
-        replica.resolver.learn(StoreId::new(member_id), &hello.address);
+        replica.resolver.set_address(StoreId::new(member_id), &hello.address);
         if hello.leads
             && let Some(channel) = peers.channel(&hello.address)
         {
-            peers.known.learn(hello);
+            peers.known_addresses.learn(hello);
             self.gateway.follow(member_id, &hello.address, channel);
         }
         if peers
@@ -172,38 +178,39 @@ impl Member {
             .insert(member_id, hello.clone())
             .is_none_or(|old| old.process != hello.process)
         {
-            self.news.notify_one();
+            self.group_changed.notify_one();
         }
     }
 
     /// Probes all known addresses, for an empty process.
-    pub(super) async fn founding_round(&self) -> Verdict {
+    pub(super) async fn bootstrap_round(&self) -> DiscoveryDecision {
         let probe = async |address: String| Some((address.clone(), self.probe(&address).await?));
         let answers = join_all(self.other_addresses().into_iter().map(probe)).await;
         // A founder begins alone, so its clock must be outvoted before.
         answers.iter().flatten().for_each(|(_, answer)| self.clock.on_hello(answer));
         let own = self.hello(false);
-        let mut peers = self.peers();
-        let verdict = peers.known.verdict(&own, &answers.into_iter().flatten().collect());
-        if verdict == Verdict::Found {
+        let mut peers = self.discovery();
+        let verdict = peers.known_addresses.decide(&own, &answers.into_iter().flatten().collect());
+        if verdict == DiscoveryDecision::Bootstrap {
             // From this moment, no other process may hear that this one is empty.
             peers.identity = Some(MemberIdentity::default());
         }
         verdict
     }
 
-    pub(super) async fn ask_to_join(
+    pub(super) async fn request_join(
         &self,
         leader: &str,
     ) -> std::result::Result<MemberIdentity, String> {
-        let mut client = MembersClient::new(self.peers().channel(leader).expect("it has answered"));
+        let mut client =
+            MembersClient::new(self.discovery().channel(leader).expect("it has answered"));
         let answer = timeout(JOIN_TIMEOUT, client.join(self.hello(false))).await;
         let answer = answer.map_err(|_| format!("{leader} is not responding"))?;
-        answer.map(Response::into_inner).map_err(|status| describe(&status))
+        answer.map(Response::into_inner).map_err(|status| describe_status(&status))
     }
 
     /// Probes the others for as long as this member runs. Returns only if it must not run any more.
-    pub(super) async fn run_discovery(&self, replica: &Replica) -> Result<()> {
+    pub(super) async fn run_discovery(&self, replica: &MemberReplica) -> Result<()> {
         // One call per address at a time, so that a frozen member neither delays the others nor piles up calls.
         let (mut calls, mut busy, mut warned) =
             (FuturesUnordered::new(), BTreeSet::new(), BTreeSet::new());
@@ -215,8 +222,8 @@ impl Member {
                 calls.push(async move { (self.probe(&address).await, address) });
             }
             let mut pause = std::pin::pin!(async {
-                sleep(PAUSE_MIN).await;
-                let _ = timeout(PAUSE_MAX, self.gateway.leader_doubted()).await;
+                sleep(PROBE_INTERVAL_MIN).await;
+                let _ = timeout(PROBE_INTERVAL_MAX, self.gateway.leader_refresh_requested()).await;
             });
             loop {
                 let (answer, address) = tokio::select! {
@@ -226,7 +233,7 @@ impl Member {
                 busy.remove(&address);
                 let Some(answer) = answer else { continue };
                 self.on_hello(&answer);
-                if let Some(problem) = self.problem_with(&answer)?
+                if let Some(problem) = self.check_hello(&answer)?
                     && warned.insert((answer.process, problem))
                 {
                     warn!(self.logger, "{}", problem; "other" => address);
@@ -236,8 +243,8 @@ impl Member {
     }
 
     /// Returns a warning about another process, or an error if its answer shows that this member must stop.
-    fn problem_with(&self, answer: &HelloMessage) -> Result<Option<&'static str>> {
-        let Some((own, other)) = self.peers().identity.zip(answer.identity) else {
+    fn check_hello(&self, answer: &HelloMessage) -> Result<Option<&'static str>> {
+        let Some((own, other)) = self.discovery().identity.zip(answer.identity) else {
             return Ok(None);
         };
         // A process with the cluster id 0 has no cluster yet.
@@ -258,25 +265,25 @@ impl Member {
     }
 
     /// Learns the members' addresses from the local rows, and forgets those of former members.
-    fn read_member_list(&self, replica: &Replica) -> Result<()> {
+    fn read_member_list(&self, replica: &MemberReplica) -> Result<()> {
         let member_list = Layout::Group.member_list(&*self.engine)?;
         if member_list.members.is_empty() {
             // This member has no rows yet, or was removed. It relies on the leader's hello messages.
             return Ok(());
         }
 
-        let Peers { known, hellos, channels, .. } = &mut *self.peers();
+        let DiscoveryState { known_addresses, hellos, channels, .. } = &mut *self.discovery();
         hellos.retain(|id, _| !member_list.has_removed(*id));
         let mut addresses: Vec<String> =
             self.config.join.iter().chain(hellos.values().map(|it| &it.address)).cloned().collect();
         for (id, member) in &member_list.members {
             // A hello message is newer than the member list: the member may have moved.
             let address = hellos.get(id).map_or(&member.address, |hello| &hello.address);
-            replica.resolver.learn(StoreId::new(*id), address);
+            replica.resolver.set_address(StoreId::new(*id), address);
             addresses.push(address.clone());
         }
         channels.retain(|address, _| addresses.contains(address));
-        *known = Known::new(addresses);
+        *known_addresses = KnownSchedulers::new(addresses);
         Ok(())
     }
 
@@ -287,8 +294,8 @@ impl Member {
         own_id: u64,
     ) -> skerry_scheduler::Result<()> {
         let mut addresses: BTreeMap<_, _> =
-            self.peers().hellos.iter().map(|(id, it)| (*id, it.address.clone())).collect();
-        addresses.insert(own_id, self.config.advertised().to_string());
+            self.discovery().hellos.iter().map(|(id, it)| (*id, it.address.clone())).collect();
+        addresses.insert(own_id, self.config.advertised_address().to_string());
         let edited = leader_state.edit_member_list(|member_list, _| {
             for (id, address) in addresses {
                 member_list.set_address(id, address);

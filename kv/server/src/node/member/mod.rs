@@ -13,8 +13,8 @@
 //! **Invariant.** An empty process shows no cluster id. Stores treat a wrong one as fatal. Checked by
 //! `an_empty_process_shows_no_cluster_id`.
 
+mod diagnostics;
 mod discovery;
-mod local;
 pub mod recover;
 mod replica;
 
@@ -29,13 +29,13 @@ use skerry_proto::memberpb::members_server::MembersServer;
 use skerry_proto::memberpb::{HelloMessage, MemberIdentity};
 use skerry_proto::tikvpb::tikv_server::TikvServer;
 use skerry_raftstore::config::RocksConfig;
-use skerry_raftstore::engine::directory::{DataDirectory, Identity, Purpose};
+use skerry_raftstore::engine::directory::{DataDirectory, DirectoryIdentity, DirectoryPurpose};
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::leader_state::LeaderState;
 use skerry_scheduler::members::clock::MajorityClock;
-use skerry_scheduler::members::founding::Verdict;
-use skerry_scheduler::members::{Group, identity};
+use skerry_scheduler::members::discovery::DiscoveryDecision;
+use skerry_scheduler::members::{SchedulerGroup, identity};
 use skerry_scheduler::persist::Storage;
 use skerry_scheduler::server::{Gateway, Scheduler};
 use skerry_security::Security;
@@ -46,19 +46,19 @@ use tokio::task::{JoinHandle, block_in_place};
 use tokio::time::{sleep, timeout};
 use tonic::service::Routes;
 
-use self::discovery::Peers;
-use self::replica::{Replica, open_log};
+use self::discovery::DiscoveryState;
+use self::replica::{MemberReplica, open_log};
 use super::data_dir::DataDir;
-use super::disk::{DiskMonitor, Limits};
-use super::report::{PROCESS, process_stats};
-use super::{VIEWS_TIMEOUT, shutdown_signal};
+use super::disk::{DiskLimits, DiskMonitor};
+use super::report::{PROCESS_ID, process_stats};
+use super::{ENGINE_CLOSE_TIMEOUT, shutdown_signal};
 use crate::config::StorageConfig;
 use crate::error::Result;
 use crate::http_api::HttpApi;
 use crate::transport::receiver::divert_raft_connections;
 
 /// The pause between an empty process's rounds of discovery, and the number of rounds between two warnings.
-const FOUNDING_PAUSE: Duration = Duration::from_millis(50);
+const BOOTSTRAP_RETRY_DELAY: Duration = Duration::from_millis(50);
 const ROUNDS_PER_WARNING: u32 = 60;
 
 /// How long a scheduler that refuses to found a cluster still responds, so that the others reach the same conclusion.
@@ -71,7 +71,7 @@ const SUCCESSOR_TIMEOUT: Duration = Duration::from_millis(500);
 const RAFT_BYTES_MAX: usize = 64 << 20;
 
 /// A scheduler with its data. See the module docs.
-pub struct Member {
+pub struct SchedulerMember {
     config: SchedulerConfig,
     /// See [`crate::config::Config::http_budget`].
     http_budget: ByteSize,
@@ -79,15 +79,15 @@ pub struct Member {
     gateway: Arc<Gateway>,
     clock: Arc<MajorityClock>,
     /// Distinguishes this process from earlier ones at its address.
-    process: u64,
-    peers: Mutex<Peers>,
+    process_id: u64,
+    discovery: Mutex<DiscoveryState>,
     /// Signalled when another scheduler asks a single one to join.
-    grow: Notify,
+    join_requested: Notify,
     /// Signalled by each of this member's reports as the leader, and by hello messages.
-    news: Arc<Notify>,
-    replica: OnceLock<Replica>,
+    group_changed: Arc<Notify>,
+    replica: OnceLock<MemberReplica>,
     /// Set once the port is closed.
-    has_served: watch::Sender<bool>,
+    is_port_closed: watch::Sender<bool>,
     logger: Logger,
     engine: Arc<RocksEngine>,
     /// Released last: the lock must outlive the engines.
@@ -97,16 +97,16 @@ pub struct Member {
 /// What the disk says.
 enum Stage {
     /// Empty, but another directory nearby holds the data of a stopped cluster.
-    BesideOldData(DataDir),
+    NearOldData(DataDir),
     Empty,
     Single(Arc<LeaderState>),
     Member(MemberIdentity),
 }
 
 /// A scheduler that is ready to serve.
-pub struct Opened(Arc<Member>, Stage);
+pub struct OpenedScheduler(Arc<SchedulerMember>, Stage);
 
-impl Opened {
+impl OpenedScheduler {
     /// Opens or creates the data in `path`. Blocks on the disk.
     pub fn open(
         config: &SchedulerConfig,
@@ -114,32 +114,36 @@ impl Opened {
         path: &Path,
         security: &Security,
         logger: Logger,
-    ) -> Result<Opened> {
+    ) -> Result<OpenedScheduler> {
         let config = &SchedulerConfig { schemes: Some(security.schemes()), ..config.clone() };
         let (directory, engine) = open_data(path)?;
-        let member = Arc::new(Member {
+        let member = Arc::new(SchedulerMember {
             config: config.clone(),
             http_budget,
             security: security.clone(),
             gateway: Gateway::new(
                 config.clone(),
-                config.advertised().to_string(),
+                config.advertised_address().to_string(),
                 security.clone(),
             ),
-            clock: MajorityClock::new(Arc::new(SystemClock), config.advertised(), *PROCESS)
-                .reporting(process_stats),
-            process: entropy(),
-            peers: Mutex::new(Peers::new(&config.join, security.dialer())),
-            grow: Notify::new(),
-            news: Arc::default(),
+            clock: MajorityClock::new(
+                Arc::new(SystemClock),
+                config.advertised_address(),
+                *PROCESS_ID,
+            )
+            .with_process_stats(process_stats),
+            process_id: entropy(),
+            discovery: Mutex::new(DiscoveryState::new(&config.join, security.dialer())),
+            join_requested: Notify::new(),
+            group_changed: Arc::default(),
             replica: OnceLock::new(),
-            has_served: watch::Sender::new(false),
+            is_port_closed: watch::Sender::new(false),
             logger,
             engine,
             directory,
         });
         let stage = match identity::read(&*member.engine)? {
-            Some(identity) => member.assume_identity(identity).map(|()| Stage::Member(identity))?,
+            Some(identity) => member.set_identity(identity).map(|()| Stage::Member(identity))?,
             None if !config.join.is_empty()
                 && Storage::new(member.engine.clone()).load()?.is_empty() =>
             {
@@ -147,18 +151,18 @@ impl Opened {
             }
             None => member.open_single()?,
         };
-        Ok(Opened(member, stage))
+        Ok(OpenedScheduler(member, stage))
     }
 
     /// Keeps an empty scheduler from founding or joining a cluster that would leave old data in `data_dir` behind.
-    pub fn guarding(self, data_dir: &DataDir) -> Opened {
-        let Opened(member, stage) = self;
+    pub fn with_old_data_check(self, data_dir: &DataDir) -> OpenedScheduler {
+        let OpenedScheduler(member, stage) = self;
         if !matches!(stage, Stage::Empty) || data_dir.check_cluster(None).is_ok() {
-            return Opened(member, stage);
+            return OpenedScheduler(member, stage);
         }
         // It must not appear empty to the others, or one whose disk is really empty would found a cluster.
-        member.peers().identity = Some(MemberIdentity::default());
-        Opened(member, Stage::BesideOldData(data_dir.clone()))
+        member.discovery().identity = Some(MemberIdentity::default());
+        OpenedScheduler(member, Stage::NearOldData(data_dir.clone()))
     }
 
     /// Returns a function that gives this member's leader state while it leads.
@@ -169,7 +173,7 @@ impl Opened {
 
     /// Returns the address at which others reach this member.
     pub fn address(&self) -> String {
-        self.0.config.advertised().to_string()
+        self.0.config.advertised_address().to_string()
     }
 
     pub fn logger(&self) -> Logger {
@@ -177,10 +181,10 @@ impl Opened {
     }
 
     /// Keeps the configured disk reserve until the returned task is aborted, for a scheduler in its own process.
-    pub fn keep_reserve(&self, config: &StorageConfig) -> JoinHandle<()> {
-        let Member { directory, logger, .. } = &*self.0;
+    pub fn spawn_disk_monitor(&self, config: &StorageConfig) -> JoinHandle<()> {
+        let SchedulerMember { directory, logger, .. } = &*self.0;
         tokio::spawn(
-            DiskMonitor::new(directory.path(), Limits::of_scheduler(config), logger.clone())
+            DiskMonitor::new(directory.path(), DiskLimits::for_scheduler(config), logger.clone())
                 .run_scheduler(),
         )
     }
@@ -193,8 +197,8 @@ impl Opened {
         stop: BoxFuture<'_, bool>,
     ) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            let Opened(member, stage) = self;
-            info!(member.logger, "scheduler serves"; "advertised" => member.config.advertised());
+            let OpenedScheduler(member, stage) = self;
+            info!(member.logger, "scheduler serves"; "advertised" => member.config.advertised_address());
             let raft =
                 TikvServer::from_arc(member.clone()).max_decoding_message_size(RAFT_BYTES_MAX);
             let keys = HttpApi::new(
@@ -203,16 +207,16 @@ impl Opened {
                 &member.security,
                 member.gateway.stopping(),
             );
-            member.gateway.show_metrics(keys.metrics());
+            member.gateway.set_extra_metrics(keys.metrics());
             let routes = Routes::from(keys.router())
                 .add_service(MembersServer::from_arc(member.clone()))
                 .add_service(raft);
             let routes = member.clone().with_diagnostics(routes);
             let shutdown = async {
                 if stop.await {
-                    member.hand_over().await;
+                    member.transfer_leader().await;
                 }
-                member.replica.get().into_iter().for_each(Replica::expect_shutdown);
+                member.replica.get().into_iter().for_each(MemberReplica::expect_shutdown);
             };
             let serving = async {
                 let receiver = || member.replica.get().map(|replica| replica.receiver.clone());
@@ -222,13 +226,13 @@ impl Opened {
                     receiver,
                 );
                 member.gateway.serve(incoming, routes, shutdown).await;
-                member.has_served.send_replace(true);
+                member.is_port_closed.send_replace(true);
                 Ok(())
             };
             let result = tokio::try_join!(member.run(stage), serving, member.follow_log_level());
             block_in_place(|| {
-                member.replica.get().into_iter().for_each(Replica::stop);
-                member.engine.close(VIEWS_TIMEOUT)
+                member.replica.get().into_iter().for_each(MemberReplica::stop);
+                member.engine.close(ENGINE_CLOSE_TIMEOUT)
             })?;
             info!(member.logger, "scheduler has stopped");
             result.map(drop)
@@ -237,46 +241,51 @@ impl Opened {
 }
 
 pub fn open_data(path: &Path) -> Result<(DataDirectory, Arc<RocksEngine>)> {
-    let directory = DataDirectory::open(path, Purpose::SCHEDULER)?;
+    let directory = DataDirectory::open(path, DirectoryPurpose::SCHEDULER)?;
     let engine = Arc::new(RocksEngine::open(&directory.data_path(), &RocksConfig::small(), None)?);
     Ok((directory, engine))
 }
 
-impl Member {
+impl SchedulerMember {
     /// Goes through the stages until the port is closed.
     async fn run(&self, mut stage: Stage) -> Result<()> {
-        let closed = || shutdown_signal(&self.has_served);
+        let closed = || shutdown_signal(&self.is_port_closed);
         loop {
             stage = match stage {
-                Stage::BesideOldData(data_dir) => tokio::select! {
+                Stage::NearOldData(data_dir) => tokio::select! {
                     next = self.wait_for_old_cluster(&data_dir) => next?,
                     () = closed() => return Ok(()),
                 },
                 Stage::Empty => tokio::select! {
-                    next = self.found_or_join() => next?,
+                    next = self.bootstrap_or_join() => next?,
                     () = closed() => return Ok(()),
                 },
                 Stage::Single(leader_state) => {
                     let until = async {
                         tokio::select! {
-                            () = self.grow.notified() => {}
+                            () = self.join_requested.notified() => {}
                             () = closed() => {}
                         }
                     };
                     self.gateway.lead(&leader_state, until).await;
-                    if *self.has_served.borrow() {
+                    if *self.is_port_closed.borrow() {
                         return Ok(());
                     }
                     block_in_place(|| self.become_group())?
                 }
                 Stage::Member(identity) => {
-                    if self.config.join.iter().all(|address| address == self.config.advertised()) {
+                    if self
+                        .config
+                        .join
+                        .iter()
+                        .all(|address| address == self.config.advertised_address())
+                    {
                         warn!(
                             self.logger,
                             "list all members in --join, or this one founds another cluster if it is wiped"
                         );
                     }
-                    let replica = block_in_place(|| Replica::start(self, identity))?;
+                    let replica = block_in_place(|| MemberReplica::start(self, identity))?;
                     let replica = self.replica.get_or_init(|| replica);
                     return tokio::select! {
                         failure = self.run_discovery(replica) => failure,
@@ -313,41 +322,45 @@ impl Member {
                 warn!(self.logger, "this scheduler has no data, but there is older data nearby; waiting to join its cluster";
                     "directory" => %data_dir.path().display());
             }
-            sleep(FOUNDING_PAUSE).await;
+            sleep(BOOTSTRAP_RETRY_DELAY).await;
         };
 
         block_in_place(|| data_dir.check_cluster(cluster_id))?;
-        self.peers().identity = None;
+        self.discovery().identity = None;
         Ok(Stage::Empty)
     }
 
-    async fn found_or_join(&self) -> Result<Stage> {
+    async fn bootstrap_or_join(&self) -> Result<Stage> {
         let mut round = 0;
         loop {
-            let reason = match self.founding_round().await {
-                Verdict::Found => return block_in_place(|| self.open_single()),
-                Verdict::Join(leader) => match self.ask_to_join(&leader).await {
+            let reason = match self.bootstrap_round().await {
+                DiscoveryDecision::Bootstrap => return block_in_place(|| self.open_single()),
+                DiscoveryDecision::Join(leader) => match self.request_join(&leader).await {
                     Ok(identity) => return block_in_place(|| self.join_as(identity)),
                     Err(reason) => reason,
                 },
-                Verdict::Wait(reason) => reason,
+                DiscoveryDecision::Wait(reason) => reason,
             };
             round += 1;
             if round % ROUNDS_PER_WARNING == 0 {
                 warn!(self.logger, "waiting to found or join a cluster"; "reason" => reason);
             }
-            sleep(FOUNDING_PAUSE).await;
+            sleep(BOOTSTRAP_RETRY_DELAY).await;
         }
     }
 
     /// Opens the rows of a single scheduler. Founds a cluster if there are none.
     fn open_single(&self) -> Result<Stage> {
         let (config, clock) = (self.config.clone(), self.clock.clone());
-        let Scheduler { leader_state } =
-            Scheduler::open_with_votes(config, self.engine.clone(), clock, self.logger.clone())?;
+        let Scheduler { leader_state } = Scheduler::open_with_majority_clock(
+            config,
+            self.engine.clone(),
+            clock,
+            self.logger.clone(),
+        )?;
         let generation = leader_state.cluster().member_list().generation;
-        self.assume_identity(MemberIdentity {
-            cluster_id: leader_state.id.get(),
+        self.set_identity(MemberIdentity {
+            cluster_id: leader_state.cluster_id.get(),
             generation,
             member_id: 0,
         })?;
@@ -361,7 +374,7 @@ impl Member {
             &self.hello(false),
         )?;
         info!(self.logger, "this scheduler is now the first member of a group");
-        self.assume_identity(identity).map(|()| Stage::Member(identity))
+        self.set_identity(identity).map(|()| Stage::Member(identity))
     }
 
     fn join_as(&self, identity: MemberIdentity) -> Result<Stage> {
@@ -369,65 +382,67 @@ impl Member {
         open_log(&self.directory)?;
         identity::save(&*self.engine, identity)?;
         info!(self.logger, "this scheduler has joined a group"; "member" => identity.member_id);
-        self.assume_identity(identity).map(|()| Stage::Member(identity))
+        self.set_identity(identity).map(|()| Stage::Member(identity))
     }
 
     /// Ties the directory to the cluster, and shows the identity in hello messages from now on.
-    fn assume_identity(&self, identity: MemberIdentity) -> Result<()> {
-        self.peers().identity = Some(identity);
-        Ok(self.directory.ensure_identity(Identity {
+    fn set_identity(&self, identity: MemberIdentity) -> Result<()> {
+        self.discovery().identity = Some(identity);
+        Ok(self.directory.ensure_identity(DirectoryIdentity {
             cluster_id: Some(identity.cluster_id),
-            ..Identity::default()
+            ..DirectoryIdentity::default()
         })?)
     }
 
     /// Opens a leader state whenever raft allows it. Returns only if the rows cannot be read.
-    async fn lead_when_elected(&self, group: &Group) -> Result<()> {
+    async fn lead_when_elected(&self, group: &SchedulerGroup) -> Result<()> {
         loop {
             match LeaderState::open(group, &self.config, &self.clock, &self.logger).await {
                 Ok(leader_state) => {
                     info!(self.logger, "this scheduler became leader");
-                    self.gateway.lead(&leader_state, self.tend_members(&leader_state, group)).await;
+                    self.gateway
+                        .lead(&leader_state, self.reconcile_members(&leader_state, group))
+                        .await;
                     info!(self.logger, "this scheduler lost leadership");
                     // Raft refuses writes throughout a transfer, so another leader state in this term would end at
                     // once.
-                    let _ = timeout(FOUNDING_PAUSE, self.news.notified()).await;
+                    let _ = timeout(BOOTSTRAP_RETRY_DELAY, self.group_changed.notified()).await;
                 }
-                Err(skerry_scheduler::Error::NotLeader) => self.news.notified().await,
+                Err(skerry_scheduler::Error::NotLeader) => self.group_changed.notified().await,
                 Err(error) => return Err(error.into()),
             }
         }
     }
 
     /// Keeps raft's configuration in line with the member list, and the member list with the members' addresses.
-    async fn tend_members(&self, leader_state: &Arc<LeaderState>, group: &Group) {
-        self.gateway.doubt_leader();
+    async fn reconcile_members(&self, leader_state: &Arc<LeaderState>, group: &SchedulerGroup) {
+        self.gateway.request_leader_refresh();
         loop {
             let tended = async {
                 self.save_addresses(leader_state, group.member_id).await?;
-                let slow = self.peers().slow();
+                let slow = self.discovery().slow_members();
                 let Some((report, step)) = leader_state.next_group_step(|id| slow.contains(&id))
                 else {
                     return Ok(());
                 };
-                group.change(&report, step).await
+                group.propose_admin(&report, step).await
             };
             if let Err(error) = tended.await {
                 debug!(self.logger, "a change of the group has to wait"; "reason" => %error);
             }
-            self.news.notified().await;
+            self.group_changed.notified().await;
         }
     }
 
     /// Hands over, and waits until the requests that are held here can go to the successor.
-    async fn hand_over(&self) {
+    async fn transfer_leader(&self) {
         let Some(leader_state) =
             self.gateway.leader_state().filter(|leader_state| leader_state.group().is_some())
         else {
             return;
         };
-        match leader_state.hand_over(None).await {
-            Ok(()) => drop(timeout(SUCCESSOR_TIMEOUT, self.gateway.until_following()).await),
+        match leader_state.transfer_leader(None).await {
+            Ok(()) => drop(timeout(SUCCESSOR_TIMEOUT, self.gateway.wait_until_following()).await),
             Err(error) => info!(self.logger, "stopping without a successor"; "reason" => %error),
         }
     }

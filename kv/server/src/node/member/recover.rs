@@ -7,20 +7,20 @@ use skerry_base::time::{Clock, SystemClock};
 use skerry_raftstore::engine::directory::MANIFEST;
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::members::group::REGION;
-use skerry_scheduler::members::identity::{self, Recovery};
+use skerry_scheduler::members::identity::{self, MemberRecovery};
 use skerry_scheduler::persist::{Change, Storage};
-use skerry_scheduler::recovery::rebuild::{self, Witness};
+use skerry_scheduler::recovery::rebuild::{self, StoreRecoveryInfo};
 use skerry_scheduler::state::member_list::MemberList;
 use slog::{Discard, Logger, o};
 
 use super::open_data;
 use super::replica::open_store;
 use crate::error::{Error, Result};
-use crate::node::VIEWS_TIMEOUT;
+use crate::node::ENGINE_CLOSE_TIMEOUT;
 
 /// Plans to make the member in `path` a single scheduler, and does so if `is_confirmed`. Returns the plan, and the last
 /// log index that the member has applied.
-pub fn from_survivor(path: &Path, is_confirmed: bool) -> Result<(Recovery, u64)> {
+pub fn from_survivor(path: &Path, is_confirmed: bool) -> Result<(MemberRecovery, u64)> {
     let no_member = || {
         Error::Startup(format!("{} is not the directory of a member of a group", path.display()))
     };
@@ -33,28 +33,32 @@ pub fn from_survivor(path: &Path, is_confirmed: bool) -> Result<(Recovery, u64)>
     let mut store =
         open_store(&directory, engine.clone(), identity, false, Logger::root(Discard, o!()))?;
     store.tick();
-    while let Some(actor) = (0..store.actors()).find(|actor| store.has_work(*actor)) {
-        store.turn(actor)?;
+    while let Some(actor) = (0..store.actor_count()).find(|actor| store.has_work(*actor)) {
+        store.run_actor(actor)?;
     }
-    let applied =
-        store.handle().stored().replica(REGION)?.map_or(0, |replica| replica.applied_index);
+    let applied = store
+        .handle()
+        .stored_replicas()
+        .replica(REGION)?
+        .map_or(0, |replica| replica.applied_index);
     store.stop();
-    let recovery = Recovery::plan(&*engine, identity, SystemClock.wall_ms())?;
+    let recovery = MemberRecovery::plan(&*engine, identity, SystemClock.wall_ms())?;
     if is_confirmed {
         recovery.apply(&*engine)?;
     }
-    engine.close(VIEWS_TIMEOUT)?;
+    engine.close(ENGINE_CLOSE_TIMEOUT)?;
     Ok((recovery, applied))
 }
 
 /// Rebuilds a lost scheduler's data from the stores' reports. `path` must be empty.
 pub fn from_stores(
-    witnesses: &[Witness],
+    witnesses: &[StoreRecoveryInfo],
     lost: &BTreeSet<u64>,
     config: &SchedulerConfig,
     path: &Path,
 ) -> Result<()> {
-    let mut rows = rebuild::rows(witnesses, lost, config.replicas_max, SystemClock.wall_ms())?;
+    let mut rows =
+        rebuild::build_rows(witnesses, lost, config.replicas_max, SystemClock.wall_ms())?;
     rows.push(Change::MemberList(MemberList::recovered_at(SystemClock.wall_ms())));
     let (_directory, engine) = open_data(path)?;
     if identity::read(&*engine)?.is_some() {
@@ -64,5 +68,5 @@ pub fn from_stores(
         )));
     }
     rebuild::write(&Storage::new(engine.clone()), &rows)?;
-    Ok(engine.close(VIEWS_TIMEOUT)?)
+    Ok(engine.close(ENGINE_CLOSE_TIMEOUT)?)
 }

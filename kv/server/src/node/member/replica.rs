@@ -12,36 +12,36 @@ use skerry_proto::tikvpb::tikv_server::Tikv;
 use skerry_proto::types::StoreId;
 use skerry_raftstore::config::{RaftEngineConfig, RocksConfig};
 use skerry_raftstore::engine::Engine;
-use skerry_raftstore::engine::directory::{DataDirectory, LogKind};
+use skerry_raftstore::engine::directory::{DataDirectory, LogEngineKind};
 use skerry_raftstore::engine::log::LogEngine;
-use skerry_raftstore::message::effects::{RegionReport, SplitAsk};
-use skerry_raftstore::message::outside::ReportSink;
-use skerry_raftstore::shared::environment::Counters;
+use skerry_raftstore::message::effects::{AskSplit, RegionReport};
+use skerry_raftstore::message::external::ReportSink;
+use skerry_raftstore::shared::store_context::StoreCounters;
 use skerry_raftstore::store::threads::RunningStore;
-use skerry_raftstore::store::{Store, StoreParts};
-use skerry_scheduler::members::group::{Group, LastReport, raft_config};
+use skerry_raftstore::store::{Store, StoreOptions};
+use skerry_scheduler::members::group::{LastReport, SchedulerGroup, raft_config};
 use skerry_storage::storage::DiskSpace;
 use slog::{Logger, o};
 use tokio::sync::Notify;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::Member;
+use super::SchedulerMember;
 use crate::error::Result;
 use crate::transport::RaftTransport;
 use crate::transport::receiver::RaftReceiver;
-use crate::transport::resolver::Resolver;
+use crate::transport::resolver::AddressResolver;
 
 /// How long a member that gave up leadership because of its disk does not get it back by priority.
-const SLOW_FOR: Duration = Duration::from_secs(300);
+const SLOW_DISK_COOLDOWN: Duration = Duration::from_secs(300);
 
-pub(super) struct Replica {
-    pub(super) group: Group,
-    pub(super) resolver: Arc<Resolver>,
+pub(super) struct MemberReplica {
+    pub(super) group: SchedulerGroup,
+    pub(super) resolver: Arc<AddressResolver>,
     pub(super) receiver: RaftReceiver,
     transport: Arc<RaftTransport>,
-    counters: Arc<Counters>,
+    counters: Arc<StoreCounters>,
     /// How often it has given up leadership because of its disk, and until when it counts as slow.
-    evicted: Mutex<(u64, Duration)>,
+    evictions: Mutex<(u64, Duration)>,
     running: Mutex<Option<RunningStore>>,
 }
 
@@ -52,7 +52,7 @@ pub(super) fn open_log(directory: &DataDirectory) -> Result<Arc<dyn LogEngine>> 
         target_file_size: ByteSize::mib(2),
         ..RaftEngineConfig::default()
     };
-    if directory.manifest().log == LogKind::None {
+    if directory.manifest().log == LogEngineKind::None {
         directory.add_log(&small, &RocksConfig::small())?;
     }
     Ok(directory.open_log(&small, &RocksConfig::small())?)
@@ -65,7 +65,7 @@ pub(super) fn open_store(
     is_strict: bool,
     logger: Logger,
 ) -> Result<Store> {
-    Ok(Store::open(StoreParts {
+    Ok(Store::open(StoreOptions {
         store_id: StoreId::new(identity.member_id),
         engine,
         log: open_log(directory)?,
@@ -77,9 +77,12 @@ pub(super) fn open_store(
     })?)
 }
 
-impl Replica {
-    pub(super) fn start(member: &Member, identity: MemberIdentity) -> Result<Replica> {
-        let Member { config, directory, engine, gateway, news, .. } = member;
+impl MemberReplica {
+    pub(super) fn start(
+        member: &SchedulerMember,
+        identity: MemberIdentity,
+    ) -> Result<MemberReplica> {
+        let SchedulerMember { config, directory, engine, gateway, group_changed, .. } = member;
         let (id, logger) =
             (StoreId::new(identity.member_id), member.logger.new(o!("group" => "schedulers")));
         let store = open_store(
@@ -92,21 +95,23 @@ impl Replica {
         // Not the cluster id: messages of stores, or of members from before a recovery, must be refused.
         let group_id = splitmix64(identity.cluster_id).wrapping_add(identity.generation);
         let (resolver, space) =
-            (Arc::new(Resolver::kept(None, engine.clone())?), DiskSpace::new(id));
+            (Arc::new(AddressResolver::persistent(None, engine.clone())?), DiskSpace::new(id));
         let transport = RaftTransport::new(
             group_id,
-            (id, config.advertised()),
+            (id, config.advertised_address()),
             resolver.clone(),
             member.security.dialer(),
             space.clone(),
             logger.clone(),
         );
         let last = LastReport::default();
-        let running = store
-            .run(transport.clone(), Arc::new(Reports { last: last.clone(), news: news.clone() }));
-        transport.serve(&running.handle());
-        Ok(Replica {
-            group: Group::new(identity.member_id, running.handle(), last),
+        let running = store.run(
+            transport.clone(),
+            Arc::new(GroupReportSink { last: last.clone(), group_changed: group_changed.clone() }),
+        );
+        transport.attach_store(&running.handle());
+        Ok(MemberReplica {
+            group: SchedulerGroup::new(identity.member_id, running.handle(), last),
             receiver: RaftReceiver::new(
                 group_id,
                 id,
@@ -119,16 +124,17 @@ impl Replica {
             resolver,
             transport,
             counters: running.handle().counters(),
-            evicted: Mutex::default(),
+            evictions: Mutex::default(),
             running: Mutex::new(Some(running)),
         })
     }
 
     pub(super) fn is_slow(&self) -> bool {
-        let (count, now) = (self.counters.evicted.load(Ordering::Relaxed), SystemClock.monotonic());
-        let mut evicted = self.evicted.lock().expect("no holder panics");
+        let (count, now) =
+            (self.counters.leaders_evicted.load(Ordering::Relaxed), SystemClock.monotonic());
+        let mut evicted = self.evictions.lock().expect("no holder panics");
         if count > evicted.0 {
-            *evicted = (count, now + SLOW_FOR);
+            *evicted = (count, now + SLOW_DISK_COOLDOWN);
         }
         now < evicted.1
     }
@@ -149,32 +155,32 @@ impl Replica {
 }
 
 /// Receives the reports that a store would send to the scheduler.
-struct Reports {
+struct GroupReportSink {
     last: LastReport,
-    news: Arc<Notify>,
+    group_changed: Arc<Notify>,
 }
 
-impl ReportSink for Reports {
+impl ReportSink for GroupReportSink {
     fn report(&self, mut reports: Vec<RegionReport>) {
         if let Some(report) = reports.pop() {
             *self.last.lock().expect("no holder panics") = Some(report);
-            self.news.notify_one();
+            self.group_changed.notify_one();
         }
     }
 
-    fn ask_splits(&self, _: Vec<SplitAsk>) {}
+    fn request_splits(&self, _: Vec<AskSplit>) {}
 }
 
 #[tonic::async_trait]
-impl Tikv for Member {
+impl Tikv for SchedulerMember {
     async fn snapshot(
         &self,
         request: Request<Streaming<SnapshotChunk>>,
     ) -> tonic::Result<Response<Done>> {
-        self.replica.get().ok_or_else(no_member)?.receiver.snapshot(request).await
+        self.replica.get().ok_or_else(not_a_member_error)?.receiver.snapshot(request).await
     }
 }
 
-fn no_member() -> Status {
+fn not_a_member_error() -> Status {
     Status::unavailable("this scheduler is not a member of a group")
 }

@@ -3,7 +3,9 @@
 use std::sync::Mutex;
 
 use super::*;
-use crate::fixtures::{CLUSTER, StandIn, client_of, silence, until};
+use crate::fixtures::{
+    CLUSTER_ID, FakeScheduler, discard_logger, new_scheduler_client, wait_until,
+};
 
 /// A store with one region. Records on which tick its regions are requested, and whether the stream is new.
 #[derive(Default)]
@@ -26,7 +28,7 @@ impl StatsSource for Present {
         pdpb::StoreStats { store_id: 1, ..Default::default() }
     }
 
-    fn prompt_reports(&self, is_new_stream: bool) {
+    fn request_region_reports(&self, is_new_stream: bool) {
         let beat = *self.beats.lock().expect("no holder panics");
         self.asked.lock().expect("no holder panics").push((beat, is_new_stream));
     }
@@ -35,17 +37,22 @@ impl StatsSource for Present {
         metapb::Store { id: 1, ..Default::default() }
     }
 
-    fn instructed(&self, _: pdpb::RegionHeartbeatResponse) {}
+    fn on_region_heartbeat_response(&self, _: pdpb::RegionHeartbeatResponse) {}
 }
 
 /// Regions are reported on every third tick.
-async fn heartbeats() -> (Heartbeats, StandIn, Arc<Present>) {
-    let (scheduler, present) = (StandIn::default(), Arc::new(Present::default()));
-    let intervals = Intervals { store: Duration::from_secs(1), region: Duration::from_secs(3) };
+async fn heartbeats() -> (Heartbeats, FakeScheduler, Arc<Present>) {
+    let (scheduler, present) = (FakeScheduler::default(), Arc::new(Present::default()));
+    let intervals =
+        HeartbeatIntervals { store: Duration::from_secs(1), region: Duration::from_secs(3) };
     let (_, reports) = mpsc::channel(1);
     let stats_source = Arc::clone(&present) as Arc<dyn StatsSource>;
     let client = scheduler.client().await;
-    (Heartbeats::new(client, stats_source, intervals, reports, silence()), scheduler, present)
+    (
+        Heartbeats::new(client, stats_source, intervals, reports, discard_logger()),
+        scheduler,
+        present,
+    )
 }
 
 #[tokio::test]
@@ -61,13 +68,16 @@ async fn a_store_tells_of_itself_with_each_beat_and_of_its_regions_at_once_and_t
     }
     heartbeats.forward(report(4));
     assert_eq!(*present.asked.lock().expect("no panic"), [(0, true), (3, false), (6, false)]);
-    assert_eq!((scheduler.count("put_store"), scheduler.count("store_heartbeat")), (1, 7));
-    until("the reports are there", || scheduler.knows().beats.len() == 1).await;
-    let result = scheduler.knows().beats.clone();
+    assert_eq!(
+        (scheduler.call_count("put_store"), scheduler.call_count("store_heartbeat")),
+        (1, 7)
+    );
+    wait_until("the reports are there", || scheduler.state().heartbeats.len() == 1).await;
+    let result = scheduler.state().heartbeats.clone();
     let regions: Vec<u64> = result.iter().flat_map(|beat| &beat.region).map(|it| it.id).collect();
     assert_eq!(regions, [4], "what had no stream is dropped");
     let of_cluster = |beat: &pdpb::RegionHeartbeatRequest| {
-        beat.header.as_ref().is_some_and(|header| header.cluster_id == CLUSTER)
+        beat.header.as_ref().is_some_and(|header| header.cluster_id == CLUSTER_ID)
     };
     assert!(result.iter().all(of_cluster));
 }
@@ -75,13 +85,13 @@ async fn a_store_tells_of_itself_with_each_beat_and_of_its_regions_at_once_and_t
 #[tokio::test]
 async fn a_stream_at_another_member_is_kept_while_the_leader_is_out_of_reach() {
     let (mut heartbeats, member, present) = heartbeats().await;
-    heartbeats.scheduler = client_of(&[member.serve().await, "127.0.0.1:1".into()]);
+    heartbeats.scheduler = new_scheduler_client(&[member.serve().await, "127.0.0.1:1".into()]);
     let client_urls = vec!["http://127.0.0.1:1".into()];
-    member.knows().leader = Some(pdpb::Member { client_urls, ..Default::default() });
+    member.state().leader = Some(pdpb::Member { client_urls, ..Default::default() });
     for _ in 0..3 {
         heartbeats.tick().await.expect("the member passes it on");
     }
-    assert_eq!(member.count("put_store"), 3, "each tick has tried the leader");
+    assert_eq!(member.call_count("put_store"), 3, "each tick has tried the leader");
     assert_eq!(*present.asked.lock().expect("no panic"), [(0, true)]);
 }
 
@@ -95,7 +105,7 @@ async fn ticks_that_outlast_their_interval_do_not_starve_the_reports() {
     heartbeats.stats_source =
         Arc::new(Present { delay: Duration::from_millis(20), ..Present::default() });
     tokio::spawn(heartbeats.run());
-    until("two ticks are over", || scheduler.count("store_heartbeat") > 2).await;
+    wait_until("two ticks are over", || scheduler.call_count("store_heartbeat") > 2).await;
     assert_eq!(sender.capacity(), sender.max_capacity());
 }
 
@@ -106,16 +116,16 @@ async fn a_scheduler_that_was_away_is_told_everything_anew() {
     let mut beat = async || {
         let result = heartbeats.tick().await;
         let is_delivered = result.is_ok();
-        heartbeats.note(result);
+        heartbeats.record_result(result);
         is_delivered
     };
     assert!(beat().await);
-    scheduler.knows().is_away = true;
+    scheduler.state().is_unavailable = true;
     assert!(!beat().await && !beat().await);
-    scheduler.knows().is_away = false;
+    scheduler.state().is_unavailable = false;
     assert!(beat().await && beat().await);
     let asked = present.asked.lock().expect("no panic").clone();
     assert_eq!(asked.iter().map(|(_, is_new)| *is_new).collect::<Vec<_>>(), [true, true]);
-    until("there is a new stream", || scheduler.count("region_heartbeat") == 2).await;
-    assert_eq!(scheduler.count("put_store"), 3, "one of them in vain");
+    wait_until("there is a new stream", || scheduler.call_count("region_heartbeat") == 2).await;
+    assert_eq!(scheduler.call_count("put_store"), 3, "one of them in vain");
 }

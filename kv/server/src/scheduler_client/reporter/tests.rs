@@ -4,20 +4,20 @@ use skerry_base::time::ManualClock;
 use skerry_proto::eraftpb::ConfChangeType;
 use skerry_proto::pdpb::{CheckPolicy, RegionHeartbeatResponse};
 use skerry_raftstore::config::{RaftConfig, RawBoundaries};
-use skerry_raftstore::message::outside::ReportSink;
-use skerry_raftstore::region::size::Estimate;
+use skerry_raftstore::message::external::ReportSink;
+use skerry_raftstore::region::size::SizeEstimate;
 use skerry_raftstore::store::bootstrap::bootstrap;
 use skerry_raftstore::store::threads::RunningStore;
-use skerry_raftstore::store::{Store, StoreParts};
+use skerry_raftstore::store::{Store, StoreOptions};
 use tempfile::TempDir;
 
 use super::*;
-use crate::fixtures::{Alone, StandIn, silence, store_parts, until};
+use crate::fixtures::{FakeScheduler, NoopCluster, discard_logger, store_parts, wait_until};
 
 #[test]
 fn what_a_store_has_taken_in_and_given_out_is_told_with_its_interval() {
     let interval = pdpb::TimeInterval { start_timestamp: 10, end_timestamp: 20 };
-    let region_size = |bytes, keys| RegionSize { bytes, keys, records: 0 };
+    let region_size = |bytes, keys| RegionSize { bytes, keys, commit_records: 0 };
     let (written, read) = (region_size(1, 2), region_size(3, 4));
     let others = pdpb::StoreStats { capacity: 5, ..Default::default() };
     let stats = StoreFlow { written, read, interval }.add_to(others);
@@ -65,21 +65,21 @@ fn intervals_are_told_in_seconds_that_add_up_whatever_is_done_to_the_calendar() 
 
 /// Returns a reporter for a store without regions, and the receiver of its heartbeats.
 async fn reporter(
-    scheduler: &StandIn,
+    scheduler: &FakeScheduler,
     fixed_cuts: &[&'static str],
 ) -> (Arc<Reporter>, mpsc::Receiver<RegionHeartbeatRequest>) {
     let settings = ReporterSettings {
-        fixed_cuts: fixed_cuts.iter().map(|cut| Bytes::from(*cut)).collect(),
+        fixed_boundaries: fixed_cuts.iter().map(|cut| Bytes::from(*cut)).collect(),
         right_derive: true,
         tick: Duration::from_millis(100),
     };
-    Reporter::new(scheduler.client().await, settings, silence())
+    Reporter::new(scheduler.client().await, settings, discard_logger())
 }
 
 /// A region with replicas 71 to 74, led by the first, of which the third needs a snapshot and the last is silent.
 fn report() -> RegionReport {
     let peer = |id| metapb::Peer { id, store_id: id - 70, ..Default::default() };
-    let region_size = |bytes, keys| RegionSize { bytes, keys, records: 0 };
+    let region_size = |bytes, keys| RegionSize { bytes, keys, commit_records: 0 };
     RegionReport {
         region: metapb::Region {
             id: 7,
@@ -90,7 +90,7 @@ fn report() -> RegionReport {
         term: 6,
         pending: vec![PeerId::new(73)],
         down: vec![(PeerId::new(74), 1_200)],
-        size: Some(Estimate::measured(region_size(1_000, 50))),
+        size: Some(SizeEstimate::measured(region_size(1_000, 50))),
         written: region_size(100, 5),
         read: region_size(200, 8),
         interval: Duration::ZERO..Duration::from_secs(60),
@@ -100,9 +100,9 @@ fn report() -> RegionReport {
 /// The scheduler uses these to decide which replicas to remove or replace.
 #[tokio::test]
 async fn what_the_leader_of_a_region_knows_the_scheduler_is_told() {
-    let (reporter, mut heartbeats) = reporter(&StandIn::default(), &[]).await;
-    let report_to = ReportTo(reporter.clone());
-    let empty = RegionReport { size: Some(Estimate::default()), ..report() };
+    let (reporter, mut heartbeats) = reporter(&FakeScheduler::default(), &[]).await;
+    let report_to = ReporterSink(reporter.clone());
+    let empty = RegionReport { size: Some(SizeEstimate::default()), ..report() };
     report_to.report(vec![report(), empty, RegionReport { size: None, ..report() }]);
     let heartbeat = heartbeats.try_recv().expect("it is sent on");
     let report = report();
@@ -131,15 +131,15 @@ async fn what_the_leader_of_a_region_knows_the_scheduler_is_told() {
 /// A leader keeps asking until its region is split.
 #[tokio::test]
 async fn ids_for_a_region_are_asked_for_once_at_a_time_and_again_later() {
-    let scheduler = StandIn::default();
+    let scheduler = FakeScheduler::default();
     let (reporter, _heartbeats) = reporter(&scheduler, &["k"]).await;
-    let report_to = ReportTo(reporter.clone());
+    let report_to = ReporterSink(reporter.clone());
     for asked in 1..=3 {
         report_to.report(vec![report(), report()]);
-        let is_over = || reporter.asking.lock().expect("no holder panics").is_empty();
+        let is_over = || reporter.pending_splits.lock().expect("no holder panics").is_empty();
         assert!(!is_over(), "it spans a place where every cluster is cut");
-        until("the question is answered", is_over).await;
-        assert_eq!(scheduler.count("ask_batch_split"), asked);
+        wait_until("the question is answered", is_over).await;
+        assert_eq!(scheduler.call_count("ask_batch_split"), asked);
     }
 }
 
@@ -160,27 +160,28 @@ async fn leading(home: &TempDir, reporter: &Arc<Reporter>) -> RunningStore {
         raw_boundaries: RawBoundaries::Allow,
         ..RaftConfig::default()
     };
-    let parts = StoreParts { config, clock: Arc::new(SystemClock), ..store_parts(home.path()) };
+    let parts = StoreOptions { config, clock: Arc::new(SystemClock), ..store_parts(home.path()) };
     bootstrap(&*parts.engine, &*parts.log, &region).expect("memory does not fail");
     let store = Store::open(parts).expect("it was begun");
-    let running = store.run(Arc::new(Alone), Arc::new(ReportTo(reporter.clone())));
-    reporter.serve(&running.handle());
-    until("it leads", || running.handle().led(RegionId::new(7)).is_some()).await;
+    let running = store.run(Arc::new(NoopCluster), Arc::new(ReporterSink(reporter.clone())));
+    reporter.attach_store(&running.handle());
+    wait_until("it leads", || running.handle().local_leader(RegionId::new(7)).is_some()).await;
     running
 }
 
 /// Regression: a new cluster waited for the next periodic report, and was not ready for a minute.
 #[tokio::test]
 async fn a_split_at_a_fixed_boundary_is_repeated_until_it_is_done() {
-    let (scheduler, home) = (StandIn::default(), tempfile::tempdir().expect("a directory"));
+    let (scheduler, home) = (FakeScheduler::default(), tempfile::tempdir().expect("a directory"));
     let (reporter, _heartbeats) = reporter(&scheduler, &["k"]).await;
-    scheduler.knows().last_id = 100;
-    scheduler.knows().is_away = true;
+    scheduler.state().last_id = 100;
+    scheduler.state().is_unavailable = true;
     let store = leading(&home, &reporter).await;
-    let is_over = || reporter.asking.lock().expect("no holder panics").is_empty();
-    until("it has failed twice", || scheduler.count("ask_batch_split") > 1 && is_over()).await;
-    scheduler.knows().is_away = false;
-    until("it is split", || store.handle().regions().len() == 2).await;
+    let is_over = || reporter.pending_splits.lock().expect("no holder panics").is_empty();
+    wait_until("it has failed twice", || scheduler.call_count("ask_batch_split") > 1 && is_over())
+        .await;
+    scheduler.state().is_unavailable = false;
+    wait_until("it is split", || store.handle().regions().len() == 2).await;
     store.stop();
 }
 
@@ -197,8 +198,8 @@ fn instruction(conf_ver: u64, version: u64) -> RegionHeartbeatResponse {
 /// A stale instruction may already have been carried out, or undone.
 #[tokio::test]
 async fn the_scheduler_is_obeyed_in_what_it_has_decided_by_the_newest_view() {
-    let (scheduler, home) = (StandIn::default(), tempfile::tempdir().expect("a directory"));
-    scheduler.knows().last_id = 100;
+    let (scheduler, home) = (FakeScheduler::default(), tempfile::tempdir().expect("a directory"));
+    scheduler.state().last_id = 100;
     let (reporter, _heartbeats) = reporter(&scheduler, &[]).await;
     let store = leading(&home, &reporter).await;
     let regions = || store.handle().regions();
@@ -208,27 +209,39 @@ async fn the_scheduler_is_obeyed_in_what_it_has_decided_by_the_newest_view() {
         let change_type = ConfChangeType::AddLearnerNode.into();
         Some(pdpb::ChangePeer { peer, change_type })
     };
-    reporter.instructed(RegionHeartbeatResponse { change_peer: add(81), ..instruction(0, 1) });
-    reporter.instructed(RegionHeartbeatResponse { change_peer: add(82), ..instruction(1, 1) });
-    until("a replica is added", || regions()[0].peers.len() > 1).await;
+    reporter.on_heartbeat_response(RegionHeartbeatResponse {
+        change_peer: add(81),
+        ..instruction(0, 1)
+    });
+    reporter.on_heartbeat_response(RegionHeartbeatResponse {
+        change_peer: add(82),
+        ..instruction(1, 1)
+    });
+    wait_until("a replica is added", || regions()[0].peers.len() > 1).await;
     assert_eq!(regions()[0].peers[1].id, 82);
 
     let cut = |key: &'static str| {
         let (policy, keys) = (CheckPolicy::Usekey.into(), vec![key.into()]);
         Some(pdpb::SplitRegion { policy, keys })
     };
-    reporter.instructed(RegionHeartbeatResponse { split_region: cut("k"), ..instruction(1, 1) });
-    reporter.instructed(RegionHeartbeatResponse { split_region: cut("m"), ..instruction(2, 1) });
-    until("it is cut", || regions().len() > 1).await;
+    reporter.on_heartbeat_response(RegionHeartbeatResponse {
+        split_region: cut("k"),
+        ..instruction(1, 1)
+    });
+    reporter.on_heartbeat_response(RegionHeartbeatResponse {
+        split_region: cut("m"),
+        ..instruction(2, 1)
+    });
+    wait_until("it is cut", || regions().len() > 1).await;
     assert!(regions().iter().any(|region| region.start_key == "m"), "{:?}", regions());
-    until("clients find the parts", || scheduler.count("report_batch_split") == 1).await;
+    wait_until("clients find the parts", || scheduler.call_count("report_batch_split") == 1).await;
     store.stop();
 }
 
 /// A recovery would need it.
 #[tokio::test]
 async fn an_outdated_replica_stays_while_the_stores_of_its_successor_are_silent() {
-    let (scheduler, home) = (StandIn::default(), tempfile::tempdir().expect("a directory"));
+    let (scheduler, home) = (FakeScheduler::default(), tempfile::tempdir().expect("a directory"));
     let (reporter, _heartbeats) = reporter(&scheduler, &[]).await;
     let store = leading(&home, &reporter).await;
     let successor = metapb::Peer { id: 90, store_id: 5, role: 0 };
@@ -243,9 +256,10 @@ async fn an_outdated_replica_stays_while_the_stores_of_its_successor_are_silent(
     };
     // It has been merged into another region, or removed from its own.
     for id in [89, 7] {
-        scheduler.knows().regions = vec![(metapb::Region { id, ..region.clone() }, successor)];
+        scheduler.state().regions = vec![(metapb::Region { id, ..region.clone() }, successor)];
         for (seconds, goes) in [(70, false), (90, true)] {
-            let verdict = reporter.judge(&orphan, &[heard(1, 100), heard(5, seconds)]).await;
+            let verdict =
+                reporter.tombstone_message(&orphan, &[heard(1, 100), heard(5, seconds)]).await;
             assert_eq!(verdict.ok().flatten().is_some(), goes, "region {id}");
         }
     }
@@ -255,7 +269,7 @@ async fn an_outdated_replica_stays_while_the_stores_of_its_successor_are_silent(
 /// The group has moved on without the replica, and no peer is left to notify it.
 #[tokio::test]
 async fn a_replica_that_the_scheduler_does_not_count_any_more_goes() {
-    let (scheduler, home) = (StandIn::default(), tempfile::tempdir().expect("a directory"));
+    let (scheduler, home) = (FakeScheduler::default(), tempfile::tempdir().expect("a directory"));
     let (reporter, _heartbeats) = reporter(&scheduler, &[]).await;
     let store = leading(&home, &reporter).await;
     let successor = metapb::Peer { id: 90, store_id: 5, role: 0 };
@@ -265,15 +279,15 @@ async fn a_replica_that_the_scheduler_does_not_count_any_more_goes() {
         peers: vec![successor],
         ..Default::default()
     };
-    scheduler.knows().regions.push((region, successor));
+    scheduler.state().regions.push((region, successor));
     let heard = |id, seconds: i64| metapb::Store {
         id,
         last_heartbeat: seconds * 1_000_000_000,
         ..Default::default()
     };
-    scheduler.knows().stores.insert(5, heard(5, 100));
-    ReportTo(reporter)
-        .ask_members(vec![OrphanedPeer { region_id: RegionId::new(7), peer: LEADER }]);
-    until("it has gone", || store.handle().regions().is_empty()).await;
+    scheduler.state().stores.insert(5, heard(5, 100));
+    ReporterSink(reporter)
+        .validate_peers(vec![OrphanedPeer { region_id: RegionId::new(7), peer: LEADER }]);
+    wait_until("it has gone", || store.handle().regions().is_empty()).await;
     store.stop();
 }

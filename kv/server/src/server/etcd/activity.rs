@@ -12,15 +12,15 @@ use tokio::sync::watch;
 use tonic::Code;
 
 use super::{EtcdService, STOPPED, locked};
-use crate::metrics::Reading;
+use crate::metrics::MetricSample;
 
 /// Streams that require a leader end after this many election timeouts without one, as in etcd.
 const LEADERLESS_CHECKS_MAX: u32 = 3;
 /// How often a store with clients asks the scheduler for all stores.
-const STORES_INTERVAL: Duration = Duration::from_secs(10);
+const STORE_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Condition {
+pub(super) enum TenantStatus {
     #[default]
     Serving,
     Leaderless,
@@ -29,17 +29,17 @@ pub(super) enum Condition {
 }
 
 #[derive(Default)]
-pub(super) struct Activity {
+pub(super) struct TenantActivity {
     requests: AtomicU64,
     failures: AtomicU64,
     /// Has a receiver for each stream.
-    condition: watch::Sender<Condition>,
+    status: watch::Sender<TenantStatus>,
     leaderless_checks: AtomicU32,
 }
 
-impl Activity {
+impl TenantActivity {
     /// Counts a call that has ended, or a stream that has begun, with this code.
-    pub(super) fn count(&self, code: i32) {
+    pub(super) fn record_call(&self, code: i32) {
         self.requests.fetch_add(1, Relaxed);
         if matches!(code.into(), Code::Unavailable | Code::ResourceExhausted) {
             self.failures.fetch_add(1, Relaxed);
@@ -47,15 +47,18 @@ impl Activity {
     }
 
     /// Resolves when a stream that is open now must end.
-    pub(super) fn end(&self, needs_leader: bool) -> impl Future<Output = Error> + Send + use<> {
-        let mut condition = self.condition.subscribe();
+    pub(super) fn wait_for_stream_end(
+        &self,
+        needs_leader: bool,
+    ) -> impl Future<Output = Error> + Send + use<> {
+        let mut condition = self.status.subscribe();
         async move {
             while condition.changed().await.is_ok() {
                 match *condition.borrow() {
-                    Condition::Leaderless if needs_leader => return Error::NO_LEADER,
-                    Condition::Serving | Condition::Leaderless => {}
-                    Condition::Deleted => return Error::TENANT_DELETED,
-                    Condition::Stopping => break,
+                    TenantStatus::Leaderless if needs_leader => return Error::NO_LEADER,
+                    TenantStatus::Serving | TenantStatus::Leaderless => {}
+                    TenantStatus::Deleted => return Error::TENANT_DELETED,
+                    TenantStatus::Stopping => break,
                 }
             }
             STOPPED
@@ -64,22 +67,22 @@ impl Activity {
 }
 
 #[derive(Default)]
-pub(super) struct Activities(Mutex<BTreeMap<TenantId, Arc<Activity>>>);
+pub(super) struct ActivityRegistry(Mutex<BTreeMap<TenantId, Arc<TenantActivity>>>);
 
-impl Activities {
-    pub(super) fn of(&self, tenant: TenantId) -> Arc<Activity> {
+impl ActivityRegistry {
+    pub(super) fn get_or_create(&self, tenant: TenantId) -> Arc<TenantActivity> {
         locked(&self.0).entry(tenant).or_default().clone()
     }
 
-    pub(super) fn end(&self, tenant: TenantId, condition: Condition) {
-        locked(&self.0).remove(&tenant).map(|it| it.condition.send_replace(condition));
+    pub(super) fn end_streams(&self, tenant: TenantId, condition: TenantStatus) {
+        locked(&self.0).remove(&tenant).map(|it| it.status.send_replace(condition));
     }
 
-    pub(super) fn end_all(&self) {
-        self.all().into_keys().for_each(|tenant| self.end(tenant, Condition::Stopping));
+    pub(super) fn end_all_streams(&self) {
+        self.all().into_keys().for_each(|tenant| self.end_streams(tenant, TenantStatus::Stopping));
     }
 
-    fn all(&self) -> BTreeMap<TenantId, Arc<Activity>> {
+    fn all(&self) -> BTreeMap<TenantId, Arc<TenantActivity>> {
         locked(&self.0).clone()
     }
 }
@@ -96,7 +99,7 @@ impl EtcdService {
                 } else if activity.leaderless_checks.fetch_add(1, Relaxed) + 1
                     >= LEADERLESS_CHECKS_MAX
                 {
-                    activity.condition.send_replace(Condition::Leaderless);
+                    activity.status.send_replace(TenantStatus::Leaderless);
                 }
             }
         }
@@ -108,37 +111,42 @@ impl EtcdService {
     }
 
     /// Keeps the addresses of all stores at hand, for a time without schedulers. Runs until it is dropped.
-    pub(super) async fn learn_stores(self: Arc<Self>) {
+    pub(super) async fn refresh_stores(self: Arc<Self>) {
         loop {
             self.leaders.stores.list().await;
-            tokio::time::sleep(STORES_INTERVAL).await;
+            tokio::time::sleep(STORE_REFRESH_INTERVAL).await;
             while locked(&self.activities.0).is_empty() {
-                tokio::time::sleep(STORES_INTERVAL).await;
+                tokio::time::sleep(STORE_REFRESH_INTERVAL).await;
             }
         }
     }
 
-    pub(super) fn readings(&self) -> Vec<Reading> {
-        let named = |(tenant, activity)| Some((self.record(tenant).ok()?, activity));
-        let all: Vec<(_, Arc<Activity>)> =
+    pub(super) fn readings(&self) -> Vec<MetricSample> {
+        let named = |(tenant, activity)| Some((self.tenant_record(tenant).ok()?, activity));
+        let all: Vec<(_, Arc<TenantActivity>)> =
             self.activities.all().into_iter().filter_map(named).collect();
         let mut readings = Vec::new();
-        let mut add = |name, help, value: fn(&Activity) -> u64| {
+        let mut add = |name, help, value: fn(&TenantActivity) -> u64| {
             for (record, activity) in &all {
-                readings
-                    .push(Reading::new(name, help, value(activity)).with("tenant", &record.name));
+                readings.push(
+                    MetricSample::new(name, help, value(activity))
+                        .with_label("tenant", &record.name),
+                );
             }
         };
         add("skerry_etcd_requests_total", "Calls of etcd's API.", |it| it.requests.load(Relaxed));
         let help = "Calls of etcd's API that failed for want of a leader, of memory or of space.";
         add("skerry_etcd_failures_total", help, |it| it.failures.load(Relaxed));
         let help = "Open streams of etcd's API, and calls that wait for a lock.";
-        add("skerry_etcd_streams", help, |it| it.condition.receiver_count() as u64);
+        add("skerry_etcd_streams", help, |it| it.status.receiver_count() as u64);
         for (record, _) in &all {
-            let count = self.watches.watchers(TenantId(record.id)) as u64;
-            let reading =
-                Reading::new("skerry_etcd_watchers", "Watchers that this store serves.", count);
-            readings.push(reading.with("tenant", &record.name));
+            let count = self.watches.watcher_count(TenantId(record.id)) as u64;
+            let reading = MetricSample::new(
+                "skerry_etcd_watchers",
+                "Watchers that this store serves.",
+                count,
+            );
+            readings.push(reading.with_label("tenant", &record.name));
         }
         readings
     }

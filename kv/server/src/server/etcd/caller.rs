@@ -16,17 +16,17 @@ use skerry_etcd::{Error, Result, TenantId};
 use skerry_proto::etcd::DEFAULT_NAME;
 use skerry_proto::etcdpb;
 use skerry_security::Peer;
-use skerry_security::admission::{Client, Tenant};
-use skerry_security::table::Access;
+use skerry_security::access_table::Access;
+use skerry_security::admission::{AdmissionClient, ResourceGroup};
 use tonic::Code;
 
-use super::activity::Activity;
-use super::call::Call;
-use super::methods::Kind;
-use super::{EtcdService, error_of, locked};
+use super::activity::TenantActivity;
+use super::call::EtcdCall;
+use super::methods::MethodKind;
+use super::{EtcdService, from_status, locked};
 use crate::config::address::host_of;
 
-pub(super) const LEADER_HEADER: &str = "hasleader";
+pub(super) const REQUIRE_LEADER_HEADER: &str = "hasleader";
 const VERSION_HEADER: &str = "client-api-version";
 const INVALID_VERSION: Error =
     Error::new(Code::InvalidArgument as i32, "etcdserver: invalid client api version");
@@ -42,8 +42,8 @@ pub(super) struct Caller {
 /// What the calls of one tenant on one connection have in common.
 pub(super) struct Session {
     tenant: TenantId,
-    client: Arc<Client>,
-    pub(super) activity: Arc<Activity>,
+    client: Arc<AdmissionClient>,
+    pub(super) activity: Arc<TenantActivity>,
     pub(super) ip: IpAddr,
     /// The authority of the requests, if that has named the tenant.
     pub(super) authority: Option<String>,
@@ -55,10 +55,10 @@ impl Caller {
         Caller { service, peer, session: Mutex::default() }
     }
 
-    pub(super) async fn open(&self, head: &Parts) -> Result<Call> {
+    pub(super) async fn open_call(&self, head: &Parts) -> Result<EtcdCall> {
         // Finding the tenant may take a call to the scheduler.
-        let _unadmitted = self.peer.client().await_admission();
-        let (tenant, authority) = self.tenant(head).await?;
+        let _unadmitted = self.peer.admission_client().pending_call_guard();
+        let (tenant, authority) = self.resolve_tenant(head).await?;
         let mut last = locked(&self.session);
         last.take_if(|it| (it.tenant, it.authority.as_deref()) != (tenant, authority));
         let new = || {
@@ -69,30 +69,30 @@ impl Caller {
                 ..session
             })
         };
-        last.get_or_insert_with(new).clone().open(&self.service, head)
+        last.get_or_insert_with(new).clone().open_call(&self.service, head)
     }
 
     /// Also returns the request's authority, if that names the tenant.
-    async fn tenant<'a>(&self, head: &'a Parts) -> Result<(TenantId, Option<&'a str>)> {
+    async fn resolve_tenant<'a>(&self, head: &'a Parts) -> Result<(TenantId, Option<&'a str>)> {
         let tenants = &self.service.tenants;
         if let Some((name, id)) = self.peer.etcd_tenant() {
-            let record = tenants.find_certified(name, id).await?;
+            let record = tenants.find_by_certificate(name, id).await?;
             return Ok((TenantId(record.id), None));
         }
-        self.peer.require(Access::UnlimitedClient).map_err(error_of)?;
+        self.peer.require(Access::UnlimitedClient).map_err(from_status)?;
         let host = || head.headers.get(HOST)?.to_str().ok();
         let authority = head.uri.authority().map(|it| it.as_str()).or_else(host);
         // The store's own name may happen to look like a tenant's.
         let authority = authority.filter(|_| {
-            self.peer.may(Access::Admin) && authority != self.service.address.as_deref()
+            self.peer.has_access(Access::Admin) && authority != self.service.address.as_deref()
         });
-        let name = authority.and_then(name_in);
-        let record = tenants.find_named(name.as_deref().unwrap_or(DEFAULT_NAME)).await?;
+        let name = authority.and_then(parse_tenant_name);
+        let record = tenants.find_by_name(name.as_deref().unwrap_or(DEFAULT_NAME)).await?;
         Ok((TenantId(record.id), name.and(authority)))
     }
 }
 
-fn name_in(authority: &str) -> Option<String> {
+fn parse_tenant_name(authority: &str) -> Option<String> {
     let mut labels = host_of(authority).trim_end_matches('.').split('.');
     let (name, second) = (labels.next()?, labels.next()?);
     let marker = if labels.next().is_some() { "etcd" } else { "localhost" };
@@ -101,25 +101,34 @@ fn name_in(authority: &str) -> Option<String> {
 
 impl Session {
     pub(super) fn relayed(service: &EtcdService, peer: &Peer, tenant: TenantId) -> Session {
-        let client = peer.client().for_tenant(Tenant::Etcd(tenant.0));
-        let activity = service.activities.of(tenant);
+        let client = peer.admission_client().for_resource_group(ResourceGroup::Etcd(tenant.0));
+        let activity = service.activities.get_or_create(tenant);
         Session { tenant, client, activity, ip: peer.ip(), authority: None, is_relayed: true }
     }
 
-    pub(super) fn open(self: Arc<Self>, service: &Arc<EtcdService>, head: &Parts) -> Result<Call> {
+    pub(super) fn open_call(
+        self: Arc<Self>,
+        service: &Arc<EtcdService>,
+        head: &Parts,
+    ) -> Result<EtcdCall> {
         let Parts { uri, headers, .. } = head;
         if headers.get(VERSION_HEADER).is_some_and(|it| str::from_utf8(it.as_bytes()).is_err()) {
             return Err(INVALID_VERSION);
         }
-        let admitted = match Kind::of(uri.path()) {
-            Some(Kind::Unary) => service.admission.open(&self.client, uri, headers),
-            _ => service.admission.open_in(&service.streams, &self.client, uri, headers),
+        let admitted = match MethodKind::from_path(uri.path()) {
+            Some(MethodKind::Unary) => service.admission.admit(&self.client, uri, headers),
+            _ => service.admission.admit_with_budget(
+                &service.stream_budget,
+                &self.client,
+                uri,
+                headers,
+            ),
         };
-        Ok(Call {
+        Ok(EtcdCall {
             admitted: admitted
                 .or(Err(Error::TOO_MANY_REQUESTS))
-                .inspect_err(|error| self.activity.count(error.code))?,
-            needs_leader: headers.get(LEADER_HEADER).is_some_and(|it| it == "true"),
+                .inspect_err(|error| self.activity.record_call(error.code))?,
+            requires_leader: headers.get(REQUIRE_LEADER_HEADER).is_some_and(|it| it == "true"),
             service: service.clone(),
             tenant: self.tenant,
             session: self,
@@ -129,7 +138,7 @@ impl Session {
 
 impl EtcdService {
     /// Fails if a tenant that this store has known is deleted.
-    pub(super) fn record(&self, tenant: TenantId) -> Result<Arc<etcdpb::Tenant>> {
+    pub(super) fn tenant_record(&self, tenant: TenantId) -> Result<Arc<etcdpb::Tenant>> {
         self.tenants.get(tenant).filter(|it| !it.is_deleted).ok_or(Error::TENANT_DELETED)
     }
 }
@@ -141,7 +150,7 @@ mod tests {
     #[test]
     fn only_two_forms_of_a_host_name_a_tenant() {
         for host in ["shop.localhost", "Shop.LOCALHOST.:1", "shop.etcd.a", "shop.etcd.a.b:20200"] {
-            assert_eq!(name_in(host).as_deref(), Some("shop"), "{host}");
+            assert_eq!(parse_tenant_name(host).as_deref(), Some("shop"), "{host}");
         }
         for host in [
             "",
@@ -152,7 +161,7 @@ mod tests {
             "a.etcd",
             "a.b.localhost",
         ] {
-            assert_eq!(name_in(host), None, "{host}");
+            assert_eq!(parse_tenant_name(host), None, "{host}");
         }
     }
 }

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use prost::Message as _;
 use ring::digest::{SHA256, digest};
 use skerry_etcd::host::{Consistency, Lane};
-use skerry_etcd::reader::{Reader, key_range};
-use skerry_etcd::rows::Position;
+use skerry_etcd::reader::{TenantReader, key_range};
+use skerry_etcd::rows::LogPosition;
 use skerry_etcd::{Error, Result, TenantId};
 use skerry_proto::etcdpb::backup_server::Backup;
 use skerry_proto::etcdpb::{ChangesRequest, ChangesResponse, ExportRequest, ExportResponse, Load};
@@ -23,7 +23,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response};
 
-use super::{EtcdService, STOPPED, status_of};
+use super::{EtcdService, STOPPED, to_status};
 
 /// The mean size of a part, and the size at which it ends in any case.
 const PART_BYTES: u64 = 1 << 20;
@@ -32,21 +32,21 @@ const PART_LEASES_MAX: usize = 32_768;
 /// Each export holds a view, and a few parts.
 const EXPORTS_MAX: usize = 4;
 /// A caller that takes no part for this long loses its view.
-const IDLE_MAX: Duration = Duration::from_secs(120);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
-pub(crate) struct Exports {
+pub(crate) struct ExportService {
     service: Arc<EtcdService>,
     permits: Arc<Semaphore>,
 }
 
-impl Exports {
-    pub(crate) fn new(service: Arc<EtcdService>) -> Exports {
-        Exports { service, permits: Arc::new(Semaphore::new(EXPORTS_MAX)) }
+impl ExportService {
+    pub(crate) fn new(service: Arc<EtcdService>) -> ExportService {
+        ExportService { service, permits: Arc::new(Semaphore::new(EXPORTS_MAX)) }
     }
 }
 
 #[tonic::async_trait]
-impl Backup for Exports {
+impl Backup for ExportService {
     async fn changes(
         &self,
         request: Request<ChangesRequest>,
@@ -57,13 +57,13 @@ impl Backup for Exports {
             let record = self.service.tenants.find(tenant).await?;
             let view = host.replicas.view(tenant, Consistency::Linearizable).await?.view;
             let read = move || {
-                let reader = Reader::new(view, tenant)?;
+                let reader = TenantReader::new(view, tenant)?;
                 reader.check_open(Some(&record))?;
                 reader.changes_after(&request, PART_BYTES_MAX as usize, farmhash::fingerprint64)
             };
             host.read_blocking(tenant, Lane::Scans, read).await
         };
-        changes.await.map(Response::new).map_err(status_of)
+        changes.await.map(Response::new).map_err(to_status)
     }
 
     async fn export(
@@ -73,8 +73,11 @@ impl Backup for Exports {
         let permit = self.permits.clone().acquire_owned().await;
         let ExportRequest { tenant_id, known } = request.into_inner();
         let ((parts, received), (end, ended)) = (mpsc::channel(1), oneshot::channel());
-        let export =
-            Export { tenant: TenantId(tenant_id), known: known.into_iter().collect(), parts };
+        let export = Export {
+            tenant: TenantId(tenant_id),
+            known_digests: known.into_iter().collect(),
+            parts,
+        };
         let service = self.service.clone();
         // A task, so that the view is dropped even if the response is never polled again.
         self.service.host.runtime.spawn(Box::pin(async move {
@@ -90,7 +93,7 @@ impl Backup for Exports {
                 Err(error) if [Error::TENANT_DELETED, Error::TENANT_LOADING].contains(&error) => {
                     None
                 }
-                result => Some(result.map_err(status_of)),
+                result => Some(result.map_err(to_status)),
             });
         Ok(Response::new(Box::pin(ReceiverStream::new(received).map(Ok).chain(last))))
     }
@@ -98,7 +101,7 @@ impl Backup for Exports {
 
 struct Export {
     tenant: TenantId,
-    known: BTreeSet<Bytes>,
+    known_digests: BTreeSet<Bytes>,
     parts: mpsc::Sender<ExportResponse>,
 }
 
@@ -109,7 +112,7 @@ impl Export {
         let record = service.tenants.find(tenant).await?;
         let view = host.replicas.view(tenant, Consistency::Linearizable).await?.view;
         let open = move || {
-            let reader = Reader::new(view, tenant)?;
+            let reader = TenantReader::new(view, tenant)?;
             reader.check_open(Some(&record))?;
             // Leases start anew after a restore. Their remaining times would make an idle tenant look changed.
             let mut leases = reader.leases()?;
@@ -117,16 +120,20 @@ impl Export {
             let whole = Load { leases, revision: reader.state.revision, ..Load::default() };
             // After a forced recovery, a revision may come again with other changes.
             let mut summary = whole.encode_to_vec();
-            reader.changes(Position { revision: whole.revision, ordinal: 0 }, |change| {
-                summary.extend(change.kv.encode_to_vec());
-                Ok(ControlFlow::Break(()))
-            })?;
+            reader.scan_changes(
+                LogPosition { revision: whole.revision, ordinal: 0 },
+                |change| {
+                    summary.extend(change.kv.encode_to_vec());
+                    Ok(ControlFlow::Break(()))
+                },
+            )?;
             Ok((reader, whole, digest_of(&summary)))
         };
         let (mut reader, whole, digest) = host.read_blocking(tenant, Lane::Scans, open).await?;
-        if !self.known.contains(&digest) {
+        if !self.known_digests.contains(&digest) {
             for leases in whole.leases.chunks(PART_LEASES_MAX) {
-                self.send(encoded(&Load { leases: leases.to_vec(), ..Load::default() })).await?;
+                self.send(encode_part(&Load { leases: leases.to_vec(), ..Load::default() }))
+                    .await?;
             }
             let mut next = Some(Bytes::from_static(b"\0"));
             while let Some(start) = next {
@@ -143,29 +150,33 @@ impl Export {
         if response.part.is_empty() {
             return Ok(());
         }
-        if self.known.contains(&response.digest) {
+        if self.known_digests.contains(&response.digest) {
             response.part = Bytes::new();
         }
-        self.parts.send_timeout(response, IDLE_MAX).await.map_err(|_| Error::TIMEOUT)
+        self.parts.send_timeout(response, IDLE_TIMEOUT).await.map_err(|_| Error::TIMEOUT)
     }
 }
 
 /// Also returns the start of the next part.
-fn read_part(reader: &Reader, start: &Bytes) -> Result<(ExportResponse, Option<Bytes>)> {
+fn read_part(reader: &TenantReader, start: &Bytes) -> Result<(ExportResponse, Option<Bytes>)> {
     let (mut load, mut bytes, mut next) = (Load::default(), 0, None);
-    reader.keys(&key_range(start, &Bytes::from_static(b"\0")), reader.state.revision, |kv| {
-        let size = (size_of_val(&kv) + kv.key.len() + kv.value.len()) as u64;
-        bytes += size;
-        if farmhash::fingerprint64(&kv.key) % PART_BYTES < size || bytes >= PART_BYTES_MAX {
-            next = Some([&kv.key[..], b"\0"].concat().into());
-        }
-        load.kvs.push(kv);
-        Ok(if next.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
-    })?;
-    Ok((encoded(&load), next))
+    reader.scan_keys(
+        &key_range(start, &Bytes::from_static(b"\0")),
+        reader.state.revision,
+        |kv| {
+            let size = (size_of_val(&kv) + kv.key.len() + kv.value.len()) as u64;
+            bytes += size;
+            if farmhash::fingerprint64(&kv.key) % PART_BYTES < size || bytes >= PART_BYTES_MAX {
+                next = Some([&kv.key[..], b"\0"].concat().into());
+            }
+            load.kvs.push(kv);
+            Ok(if next.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+        },
+    )?;
+    Ok((encode_part(&load), next))
 }
 
-fn encoded(load: &Load) -> ExportResponse {
+fn encode_part(load: &Load) -> ExportResponse {
     let part = Bytes::from(load.encode_to_vec());
     ExportResponse { digest: digest_of(&part), part, keys: load.kvs.len() as u64, revision: 0 }
 }

@@ -18,40 +18,40 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared};
 use prost::Message as _;
-use skerry_etcd::host::{Allowance, Cluster};
+use skerry_etcd::host::{Cluster, MemoryAllowance};
 use skerry_etcd::{Error, Request, Response, Result, TenantId};
 use skerry_proto::etcdpb::etcd_client::EtcdClient;
 use skerry_proto::etcdpb::{Command, ForwardRequest, ForwardResponse, Reply, Tenant};
 use skerry_proto::types::StoreId;
-use skerry_security::admission::FREE_BYTES;
+use skerry_security::admission::UNACCOUNTED_BYTES_MAX;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use super::leaders::Leaders;
-use super::stores::Stores;
-use super::{STOPPED, error_of, locked};
+use super::leaders::LeaderCache;
+use super::stores::StoreClients;
+use super::{STOPPED, from_status, locked};
 use crate::scheduler_client::etcd::EtcdTenants;
 
 /// The largest command, and the largest reply, on the stream that all tenants share.
 const SHARED_BYTES_MAX: usize = 32 << 10;
 /// Each further attempt allows this many times the reply.
-const GROWTH: usize = 8;
+const GROWTH_FACTOR: usize = 8;
 /// The commands that wait to be written to a stream. Further ones wait for a place, and are not sent yet.
 const QUEUE_LENGTH: usize = 256;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 
-type Opening = Shared<BoxFuture<'static, Option<Arc<Link>>>>;
+type StreamFuture = Shared<BoxFuture<'static, Option<Arc<ForwardStream>>>>;
 
-pub(super) struct Forwarder {
+pub(super) struct CommandForwarder {
     tenants: Arc<EtcdTenants>,
-    leaders: Arc<Leaders>,
+    leaders: Arc<LeaderCache>,
     reply_bytes_max: usize,
-    shared: Mutex<BTreeMap<StoreId, Opening>>,
+    shared_streams: Mutex<BTreeMap<StoreId, StreamFuture>>,
 }
 
-impl Cluster for Forwarder {
+impl Cluster for CommandForwarder {
     fn is_replaced(&self) -> bool {
         self.tenants.is_cluster_replaced()
     }
@@ -64,7 +64,7 @@ impl Cluster for Forwarder {
         &self,
         tenant: TenantId,
         request: Request,
-        allowance: Allowance,
+        allowance: MemoryAllowance,
     ) -> BoxFuture<'_, Result<Response>> {
         Box::pin(async move {
             let mut reply_bytes = expected_reply_bytes(&request);
@@ -75,7 +75,7 @@ impl Cluster for Forwarder {
                         if error == Error::RESPONSE_TOO_LARGE
                             && reply_bytes < self.reply_bytes_max =>
                     {
-                        reply_bytes = (GROWTH * reply_bytes).min(self.reply_bytes_max);
+                        reply_bytes = (GROWTH_FACTOR * reply_bytes).min(self.reply_bytes_max);
                     }
                     reply => {
                         return Reply::decode(reply?)
@@ -92,19 +92,19 @@ impl Cluster for Forwarder {
 
 fn expected_reply_bytes(request: &Request) -> usize {
     match request {
-        Request::Put(put) if !put.prev_kv => FREE_BYTES,
-        Request::LeaseKeepAlive(_) => FREE_BYTES,
+        Request::Put(put) if !put.prev_kv => UNACCOUNTED_BYTES_MAX,
+        Request::LeaseKeepAlive(_) => UNACCOUNTED_BYTES_MAX,
         _ => SHARED_BYTES_MAX,
     }
 }
 
-impl Forwarder {
+impl CommandForwarder {
     pub(super) fn new(
         tenants: Arc<EtcdTenants>,
-        leaders: Arc<Leaders>,
+        leaders: Arc<LeaderCache>,
         reply_bytes_max: usize,
-    ) -> Forwarder {
-        Forwarder { tenants, leaders, reply_bytes_max, shared: Mutex::default() }
+    ) -> CommandForwarder {
+        CommandForwarder { tenants, leaders, reply_bytes_max, shared_streams: Mutex::default() }
     }
 
     async fn attempt(&self, tenant: TenantId, command: Bytes, reply_bytes: usize) -> Result<Bytes> {
@@ -112,7 +112,7 @@ impl Forwarder {
         let is_sent = AtomicBool::new(false);
         let exchange = async {
             let link = match command.len().max(reply_bytes) <= SHARED_BYTES_MAX {
-                true => self.shared_link(leader).await,
+                true => self.shared_stream(leader).await,
                 false => self.open(leader, false).await,
             };
             let request = ForwardRequest {
@@ -121,39 +121,43 @@ impl Forwarder {
                 command,
                 reply_bytes_max: reply_bytes as u64,
             };
-            link.ok_or(Error::REFUSED)?.exchange(request, &is_sent).await
+            link.ok_or(Error::REFUSED)?.call(request, &is_sent).await
         };
         let reply = tokio::select! {
             biased;
             reply = exchange => reply,
-            () = self.leaders.replaced(tenant, leader) => {
+            () = self.leaders.wait_for_leader_change(tenant, leader) => {
                 return Err(if is_sent.load(Relaxed) { Error::TIMEOUT } else { Error::REFUSED });
             }
         };
         if reply.as_ref().is_err_and(|error| [Error::REFUSED, Error::TIMEOUT].contains(error)) {
-            self.leaders.doubt(tenant);
+            self.leaders.invalidate(tenant);
         }
         reply
     }
 
-    fn shared_link(&self, store: StoreId) -> Opening {
-        let is_open = |link: &Option<Arc<Link>>| {
-            link.as_ref().is_some_and(|it| locked(&it.waiting).is_some())
+    fn shared_stream(&self, store: StoreId) -> StreamFuture {
+        let is_open = |link: &Option<Arc<ForwardStream>>| {
+            link.as_ref().is_some_and(|it| locked(&it.pending).is_some())
         };
-        let mut shared = locked(&self.shared);
+        let mut shared = locked(&self.shared_streams);
         if !shared.get(&store).is_some_and(|opening| opening.peek().is_none_or(is_open)) {
             shared.insert(store, self.open(store, true).shared());
         }
         shared[&store].clone()
     }
 
-    fn open(&self, store: StoreId, is_shared: bool) -> BoxFuture<'static, Option<Arc<Link>>> {
+    fn open(
+        &self,
+        store: StoreId,
+        is_shared: bool,
+    ) -> BoxFuture<'static, Option<Arc<ForwardStream>>> {
         let leaders = self.leaders.clone();
         Box::pin(async move {
-            let opening = Link::open(&leaders.stores, store, is_shared);
+            let opening = ForwardStream::open(&leaders.stores, store, is_shared);
             let link = tokio::time::timeout(OPEN_TIMEOUT, opening).await.ok().flatten();
             if link.is_none() {
-                leaders.stores.doubt(store);
+                leaders.stores.invalidate(store);
             }
             link.map(Arc::new)
         })
@@ -161,20 +165,20 @@ impl Forwarder {
 }
 
 /// The commands without a response, by id. `None` once the stream has ended.
-type Waiting = Mutex<Option<BTreeMap<u64, oneshot::Sender<Result<Bytes>>>>>;
+type PendingCommands = Mutex<Option<BTreeMap<u64, oneshot::Sender<Result<Bytes>>>>>;
 
 /// One stream of commands.
-struct Link {
+struct ForwardStream {
     requests: mpsc::Sender<ForwardRequest>,
-    waiting: Arc<Waiting>,
+    pending: Arc<PendingCommands>,
     next_id: AtomicU64,
     /// Dropping it closes the stream.
     _reader: JoinSet<()>,
 }
 
-impl Link {
+impl ForwardStream {
     /// Returns once the store has accepted the stream, so a failure here has sent no command.
-    async fn open(stores: &Stores, store: StoreId, is_shared: bool) -> Option<Link> {
+    async fn open(stores: &StoreClients, store: StoreId, is_shared: bool) -> Option<ForwardStream> {
         let client = match is_shared {
             true => EtcdClient::new(stores.dial(store, |endpoint| endpoint).await?),
             false => stores.client(store).await?,
@@ -182,26 +186,30 @@ impl Link {
         let (requests, queue) = mpsc::channel(QUEUE_LENGTH);
         let request = stores.request(store, ReceiverStream::new(queue));
         let responses = client.max_decoding_message_size(usize::MAX).forward(request).await.ok()?;
-        let waiting = Arc::new(Mutex::new(Some(BTreeMap::new())));
-        let _reader = JoinSet::from_iter([deliver(responses.into_inner(), waiting.clone())]);
-        Some(Link { requests, waiting, next_id: 0.into(), _reader })
+        let pending = Arc::new(Mutex::new(Some(BTreeMap::new())));
+        let _reader =
+            JoinSet::from_iter([dispatch_responses(responses.into_inner(), pending.clone())]);
+        Some(ForwardStream { requests, pending, next_id: 0.into(), _reader })
     }
 
-    async fn exchange(&self, request: ForwardRequest, is_sent: &AtomicBool) -> Result<Bytes> {
+    async fn call(&self, request: ForwardRequest, is_sent: &AtomicBool) -> Result<Bytes> {
         let place = self.requests.reserve().await.or(Err(Error::REFUSED))?;
         let (id, (sender, reply)) = (self.next_id.fetch_add(1, Relaxed), oneshot::channel());
-        locked(&self.waiting).as_mut().ok_or(Error::REFUSED)?.insert(id, sender);
+        locked(&self.pending).as_mut().ok_or(Error::REFUSED)?.insert(id, sender);
         is_sent.store(true, Relaxed);
         place.send(ForwardRequest { id, ..request });
         reply.await.unwrap_or(Err(Error::TIMEOUT))
     }
 }
 
-async fn deliver(mut responses: Streaming<ForwardResponse>, waiting: Arc<Waiting>) {
+async fn dispatch_responses(
+    mut responses: Streaming<ForwardResponse>,
+    waiting: Arc<PendingCommands>,
+) {
     let end = loop {
         let ForwardResponse { id, code, message, reply } = match responses.message().await {
             Ok(Some(response)) => response,
-            end => break end.err().map(error_of),
+            end => break end.err().map(from_status),
         };
         let result =
             if code == 0 { Ok(reply) } else { Err(Error { code, message: message.into() }) };
@@ -222,15 +230,14 @@ mod tests {
 
     #[test]
     fn a_command_that_waits_for_a_place_in_the_queue_is_not_sent() {
-        let ((requests, queue), waiting) =
+        let ((requests, queue), pending) =
             (mpsc::channel(2), Arc::new(Mutex::new(Some(BTreeMap::new()))));
-        let link = Link { requests, waiting, next_id: 0.into(), _reader: JoinSet::new() };
+        let link = ForwardStream { requests, pending, next_id: 0.into(), _reader: JoinSet::new() };
         let sent = [false; 3].map(AtomicBool::new);
-        let mut calls =
-            sent.each_ref().map(|it| link.exchange(ForwardRequest::default(), it).boxed());
+        let mut calls = sent.each_ref().map(|it| link.call(ForwardRequest::default(), it).boxed());
         assert!(calls.iter_mut().all(|call| call.now_or_never().is_none()));
         assert_eq!(sent.each_ref().map(|it| it.load(Relaxed)), [true, true, false]);
-        drop((queue, locked(&link.waiting).take()));
+        drop((queue, locked(&link.pending).take()));
         let errors = calls.map(|call| call.now_or_never().unwrap().unwrap_err());
         assert_eq!(errors, [Error::TIMEOUT, Error::TIMEOUT, Error::REFUSED]);
     }

@@ -1,4 +1,4 @@
-//! Passes a call with a large response to the tenant's leader, for `large`: a read at a store without a replica, or a
+//! Passes a call with a large response to the tenant's leader, for `large_response`: a read at a store without a replica, or a
 //! write at any store that does not lead.
 //!
 //! The response comes back undecoded, as fast as the client reads it. Each call has a connection of its own, so it
@@ -15,15 +15,15 @@ use prost::encoding::{WireType, decode_key, message};
 use skerry_etcd::{Error, Request, Result, is_write};
 use skerry_proto::etcdserverpb::ResponseHeader;
 use skerry_proto::types::StoreId;
-use skerry_security::admission::{HEADER_BYTES, Received, Reservation};
+use skerry_security::admission::{GRPC_HEADER_BYTES, ReceivedMessage, Reservation};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::transport::{Channel, Endpoint};
 use tower::ServiceExt as _;
 
-use super::call::{Call, Messages, single};
-use super::error_of;
-use super::large::grpc_header;
+use super::call::{EtcdCall, MessageStream, single_message};
+use super::from_status;
+use super::large_response::grpc_header;
 use super::relay::PING_INTERVAL;
 
 /// What the leader may send ahead of the client's reading.
@@ -31,20 +31,20 @@ const WINDOW_BYTES: u32 = 512 << 10;
 /// Every response of etcd's API begins with its header, in this field.
 const HEADER_TAG: u32 = 1;
 
-impl Call {
+impl EtcdCall {
     /// Makes one attempt. Fails with [`Error::REFUSED`] if another attempt is safe.
     pub(super) async fn relay_large(
         &self,
         path: &str,
         request: &Bytes,
         command: &Request,
-    ) -> Result<Messages> {
+    ) -> Result<MessageStream> {
         let window = self.reserve_buffer(WINDOW_BYTES as usize).await;
         let leader = self.service.leaders.leader(self.tenant).await.ok_or(Error::REFUSED)?;
 
         let opening = async {
             let mut upstream = self.call_leader(leader, path, request, window).await?;
-            Ok((upstream.beginning(command).await?, upstream))
+            Ok((upstream.read_prefix(command).await?, upstream))
         };
         let (beginning, upstream) = opening.await.map_err(|error: Error| {
             let may_be_written = error == Error::TIMEOUT && is_write(command);
@@ -54,7 +54,7 @@ impl Call {
                 error
             }
         })?;
-        Ok(single(beginning).chain(stream::try_unfold(upstream, Upstream::next)).boxed())
+        Ok(single_message(beginning).chain(stream::try_unfold(upstream, Upstream::next)).boxed())
     }
 
     async fn call_leader(
@@ -73,15 +73,15 @@ impl Call {
         };
         let channel = stores.dial(leader, settings).await.ok_or(Error::REFUSED)?;
 
-        let body = Received { bytes: request.clone(), decoded_bytes: 0 }.body();
+        let body = ReceivedMessage { bytes: request.clone(), decoded_bytes: 0 }.body();
         let Ok(response) = channel.clone().oneshot(self.relayed_request(leader, path, body)).await
         else {
-            stores.doubt(leader);
+            stores.invalidate(leader);
             // The request may have arrived.
             return Err(Error::TIMEOUT);
         };
         if let Some(status) = Status::from_header_map(response.headers()) {
-            return Err(error_of(status));
+            return Err(from_status(status));
         }
         Ok(Upstream {
             call: self.clone(),
@@ -94,7 +94,7 @@ impl Call {
 
 /// The leader's response.
 struct Upstream {
-    call: Call,
+    call: EtcdCall,
     body: Body,
     _channel: Channel,
     _window: Reservation,
@@ -102,36 +102,36 @@ struct Upstream {
 
 impl Upstream {
     /// Returns the first bytes of the response, with a header that names this store as the member.
-    async fn beginning(&mut self, command: &Request) -> Result<Bytes> {
+    async fn read_prefix(&mut self, command: &Request) -> Result<Bytes> {
         let mut received = Vec::new();
         while received.len() < WINDOW_BYTES as usize {
-            received.extend_from_slice(&self.frame().await?.ok_or(Error::TIMEOUT)?);
+            received.extend_from_slice(&self.read_frame().await?.ok_or(Error::TIMEOUT)?);
             let Some((mut header, rest_length, rest)) = split_header(&received) else { continue };
-            self.call.service.etcd.acknowledge(self.call.tenant, command, &mut header);
+            self.call.service.etcd.on_forwarded_response(self.call.tenant, command, &mut header);
 
             let mut beginning =
                 grpc_header(message::encoded_len(HEADER_TAG, &header) + rest_length);
             message::encode(HEADER_TAG, &header, &mut beginning);
             beginning.extend_from_slice(rest);
-            return Ok(self.call.admitted.outgoing(beginning, ()));
+            return Ok(self.call.admitted.track_outgoing(beginning, ()));
         }
         Err(Error::TIMEOUT)
     }
 
     async fn next(mut self) -> Result<Option<(Bytes, Upstream)>> {
-        let Some(frame) = self.frame().await? else { return Ok(None) };
-        let memory = self.call.admitted.response_memory().resized(frame.len()).await;
-        Ok(Some((self.call.admitted.outgoing(frame, memory), self)))
+        let Some(frame) = self.read_frame().await? else { return Ok(None) };
+        let memory = self.call.admitted.response_memory().resize(frame.len()).await;
+        Ok(Some((self.call.admitted.track_outgoing(frame, memory), self)))
     }
 
     /// Returns `None` only if the leader has ended the call without an error.
-    async fn frame(&mut self) -> Result<Option<Bytes>> {
+    async fn read_frame(&mut self) -> Result<Option<Bytes>> {
         let frame = poll_fn(|task| Pin::new(&mut self.body).poll_frame(task)).await;
         match frame.and_then(|frame| frame.ok()).ok_or(Error::TIMEOUT)?.into_data() {
             Ok(bytes) => Ok(Some(bytes)),
             Err(last) => {
                 let status = last.trailers_ref().and_then(Status::from_header_map);
-                let error = status.map_or(Error::TIMEOUT, error_of);
+                let error = status.map_or(Error::TIMEOUT, from_status);
                 if error.code == 0 { Ok(None) } else { Err(error) }
             }
         }
@@ -141,13 +141,13 @@ impl Upstream {
 /// Splits the beginning of a gRPC message into etcd's header, the length of all that follows it, and the part of that
 /// which is in `received`. Returns `None` if the header is incomplete.
 fn split_header(received: &[u8]) -> Option<(ResponseHeader, usize, &[u8])> {
-    let length = received.get(1..HEADER_BYTES)?.get_u32() as usize;
-    let mut rest = &received[HEADER_BYTES..];
+    let length = received.get(1..GRPC_HEADER_BYTES)?.get_u32() as usize;
+    let mut rest = &received[GRPC_HEADER_BYTES..];
     if decode_key(&mut rest).ok()? != (HEADER_TAG, WireType::LengthDelimited) {
         return None;
     }
 
     let header = ResponseHeader::decode_length_delimited(&mut rest).ok()?;
-    let header_length = received.len() - HEADER_BYTES - rest.len();
+    let header_length = received.len() - GRPC_HEADER_BYTES - rest.len();
     Some((header, length.checked_sub(header_length)?, rest))
 }

@@ -20,30 +20,30 @@ use tokio::time::{sleep, timeout};
 use tonic::Code;
 
 use super::locked;
-use super::stores::{LOOKUP_INTERVAL, LOOKUP_TIMEOUT, Stores};
+use super::stores::{LOOKUP_INTERVAL, LOOKUP_TIMEOUT, StoreClients};
 
 /// How often a request that is late looks for a new leader.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a former leader has to respond. After a transfer it is alive, and still knows the outcome.
-const GRACE: Duration = Duration::from_secs(1);
+const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-pub(super) struct Leaders {
+pub(super) struct LeaderCache {
     pub(super) replicas: Arc<EtcdReplicas>,
-    pub(super) stores: Stores,
-    remote: Mutex<BTreeMap<TenantId, Remote>>,
+    pub(super) stores: StoreClients,
+    remote: Mutex<BTreeMap<TenantId, RemoteTenant>>,
 }
 
 /// A tenant without a replica here.
 #[derive(Default)]
-struct Remote {
+struct RemoteTenant {
     location: Location,
     /// The time from which to look again. Locked during a lookup, so that all callers share one.
     next_lookup: Arc<tokio::sync::Mutex<Duration>>,
 }
 
-impl Leaders {
-    pub(super) fn new(replicas: Arc<EtcdReplicas>, stores: Stores) -> Leaders {
-        Leaders { replicas, stores, remote: Mutex::default() }
+impl LeaderCache {
+    pub(super) fn new(replicas: Arc<EtcdReplicas>, stores: StoreClients) -> LeaderCache {
+        LeaderCache { replicas, stores, remote: Mutex::default() }
     }
 
     /// Returns the leader, if it is known and is another store.
@@ -52,7 +52,7 @@ impl Leaders {
             Some(status) => status.leader?.get(),
             None => locked(&self.remote).get(&tenant).map_or(0, |it| it.location.leader),
         };
-        let other = |id| (id != 0 && id != self.stores.own.store_id).then(|| StoreId::new(id));
+        let other = |id| (id != 0 && id != self.stores.identity.store_id).then(|| StoreId::new(id));
         match other(known) {
             // Boxed, so that the futures of all requests need no space for this rare step.
             None => other(Box::pin(self.locate(tenant)).await.leader),
@@ -61,41 +61,41 @@ impl Leaders {
     }
 
     /// Has the next request look for the leader again.
-    pub(super) fn doubt(&self, tenant: TenantId) {
+    pub(super) fn invalidate(&self, tenant: TenantId) {
         locked(&self.remote).entry(tenant).and_modify(|remote| remote.location.leader = 0);
     }
 
-    pub(super) fn forget(&self, tenant: TenantId) {
+    pub(super) fn remove(&self, tenant: TenantId) {
         locked(&self.remote).remove(&tenant);
     }
 
     /// Resolves a while after another store than `leader` is known to lead.
-    pub(super) async fn replaced(&self, tenant: TenantId, leader: StoreId) {
+    pub(super) async fn wait_for_leader_change(&self, tenant: TenantId, leader: StoreId) {
         loop {
             sleep(CHECK_INTERVAL).await;
             if ![0, leader.get()].contains(&Box::pin(self.locate(tenant)).await.leader) {
-                return sleep(GRACE).await;
+                return sleep(GRACE_PERIOD).await;
             }
         }
     }
 
     /// Returns what the replica on this store knows.
-    pub(super) fn local(&self, tenant: TenantId) -> Option<Location> {
+    pub(super) fn local_location(&self, tenant: TenantId) -> Option<Location> {
         let leader = self.replicas.status(tenant)?.leader.map_or(0, StoreId::get);
         Some(location(&*self.replicas.region(tenant)?, leader))
     }
 
     /// Returns a recent location, or the last one if there is none to be had.
     pub(super) async fn locate(&self, tenant: TenantId) -> Location {
-        if let Some(location) = self.local(tenant) {
+        if let Some(location) = self.local_location(tenant) {
             return location;
         }
         let next_lookup = locked(&self.remote).entry(tenant).or_default().next_lookup.clone();
         let mut next_lookup = next_lookup.lock().await;
         if SystemClock.monotonic() >= *next_lookup {
-            let found = match timeout(LOOKUP_TIMEOUT, self.ask_scheduler(tenant)).await {
+            let found = match timeout(LOOKUP_TIMEOUT, self.query_scheduler(tenant)).await {
                 Ok(Some(found)) => Ok(Some(found)),
-                _ => timeout(LOOKUP_TIMEOUT, self.ask_stores(tenant)).await,
+                _ => timeout(LOOKUP_TIMEOUT, self.query_stores(tenant)).await,
             };
             if let Ok(Some(found)) = found {
                 locked(&self.remote).entry(tenant).and_modify(|remote| remote.location = found);
@@ -105,18 +105,18 @@ impl Leaders {
         locked(&self.remote).get(&tenant).map(|it| it.location.clone()).unwrap_or_default()
     }
 
-    async fn ask_scheduler(&self, tenant: TenantId) -> Option<Location> {
+    async fn query_scheduler(&self, tenant: TenantId) -> Option<Location> {
         let found = self.stores.scheduler.region(&tenant.start_key()).await.ok()?;
-        let region = found.region.filter(|region| TenantId::of_region(region) == Some(tenant))?;
+        let region = found.region.filter(|region| TenantId::from_region(region) == Some(tenant))?;
         Some(location(&region, found.leader?.store_id)).filter(|it| it.leader != 0)
     }
 
-    async fn ask_stores(&self, tenant: TenantId) -> Option<Location> {
+    async fn query_stores(&self, tenant: TenantId) -> Option<Location> {
         let ask = |store| async move {
             let request = self.stores.request(store, LocateRequest { tenant_id: tenant.0 });
             let found = self.stores.client(store).await?.locate(request).await;
             if found.as_ref().is_err_and(|status| status.code() != Code::NotFound) {
-                self.stores.doubt(store);
+                self.stores.invalidate(store);
             }
             Some(found.ok()?.into_inner())
         };

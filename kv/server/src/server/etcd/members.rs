@@ -10,7 +10,7 @@ use skerry_proto::etcdserverpb::{
 use skerry_proto::types::StoreId;
 use tonic::Code;
 
-use super::call::Call;
+use super::call::EtcdCall;
 use crate::config::address::{host_of, is_loopback, port_of};
 
 const NOT_LEADER: Error = Error::new(Code::FailedPrecondition as i32, "etcdserver: not leader");
@@ -19,7 +19,7 @@ const BAD_TRANSFEREE: Error =
 /// How often a transfer is asked for until it is done. A leader refuses one to a follower that lags.
 const TRANSFER_INTERVAL: Duration = Duration::from_millis(100);
 
-impl Call {
+impl EtcdCall {
     pub(super) async fn member_list(
         &self,
         request: MemberListRequest,
@@ -69,7 +69,7 @@ impl Call {
     ) -> Result<MoveLeaderResponse> {
         let (host, target) = (&self.service.host, StoreId::new(request.target_id));
         let region = self.service.leaders.replicas.region(self.tenant);
-        let region = region.filter(|_| host.leads(self.tenant)).ok_or(NOT_LEADER)?;
+        let region = region.filter(|_| host.is_leader(self.tenant)).ok_or(NOT_LEADER)?;
         let from = *region.peer_on_store(host.store_id).ok_or(NOT_LEADER)?;
         let to =
             *region.peer_on_store(target).filter(|it| !it.is_learner()).ok_or(BAD_TRANSFEREE)?;

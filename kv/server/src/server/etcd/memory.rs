@@ -1,4 +1,4 @@
-//! The memory of a response that is being built, as an [`Allowance`].
+//! The memory of a response that is being built, as an [`MemoryAllowance`].
 //!
 //! Code that reads cannot wait. So a command whose tenant has used up its share fails without an effect, waits for
 //! more than it had built, and runs again.
@@ -7,52 +7,52 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use skerry_base::time::{Clock as _, SystemClock};
-use skerry_etcd::host::Allowance;
+use skerry_etcd::host::MemoryAllowance;
 use skerry_etcd::{Error, Result};
-use skerry_security::admission::{FREE_BYTES, Reservation};
+use skerry_security::admission::{Reservation, UNACCOUNTED_BYTES_MAX};
 
 use super::locked;
 
 /// A command that has run short asks for this many times what it had built, so that it starts over only a few times.
-const GROWTH: usize = 4;
+const GROWTH_FACTOR: usize = 4;
 
 /// Clones share it.
 #[derive(Clone)]
-pub(super) struct Memory(Arc<Mutex<State>>);
+pub(super) struct ResponseMemory(Arc<Mutex<State>>);
 
 struct State {
     reserved: Reservation,
     bytes_max: usize,
     /// The size that was last refused, if a wait could bring it.
-    wanted: Option<usize>,
+    retry_bytes: Option<usize>,
 }
 
-impl Memory {
-    pub(super) fn new(reserved: Reservation, bytes_max: usize) -> Memory {
-        Memory(Arc::new(Mutex::new(State { reserved, bytes_max, wanted: None })))
+impl ResponseMemory {
+    pub(super) fn new(reserved: Reservation, bytes_max: usize) -> ResponseMemory {
+        ResponseMemory(Arc::new(Mutex::new(State { reserved, bytes_max, retry_bytes: None })))
     }
 
-    pub(super) fn allowance(&self) -> Allowance {
+    pub(super) fn allowance(&self) -> MemoryAllowance {
         let state = self.0.clone();
-        Arc::new(move |bytes| bytes <= FREE_BYTES || locked(&state).allow(bytes))
+        Arc::new(move |bytes| bytes <= UNACCOUNTED_BYTES_MAX || locked(&state).try_grow(bytes))
     }
 
     /// Waits until `bytes` are reserved.
     pub(super) async fn reserve(&self, bytes: usize) {
-        let reserved = self.take().resized(bytes).await;
+        let reserved = self.take().resize(bytes).await;
         locked(&self.0).reserved = reserved;
     }
 
     pub(super) fn take(&self) -> Reservation {
         let reserved = &mut locked(&self.0).reserved;
-        std::mem::replace(reserved, reserved.nothing(reserved.tenant()))
+        std::mem::replace(reserved, reserved.empty_reservation(reserved.resource_group()))
     }
 
     /// Repeats `attempt` while it lacks memory that comes within `patience`.
     pub(super) async fn run<T, F: Future<Output = Result<T>>>(
         self,
         patience: Duration,
-        attempt: impl Fn(Allowance) -> F,
+        attempt: impl Fn(MemoryAllowance) -> F,
     ) -> Result<(T, Reservation)> {
         let mut deadline = None;
         loop {
@@ -60,7 +60,7 @@ impl Memory {
                 Err(error) if error == Error::RESPONSE_TOO_LARGE => {}
                 result => return Ok((result?, self.take())),
             }
-            let wanted = locked(&self.0).wanted.take().ok_or(Error::RESPONSE_TOO_LARGE)?;
+            let wanted = locked(&self.0).retry_bytes.take().ok_or(Error::RESPONSE_TOO_LARGE)?;
             let now = SystemClock.monotonic();
             let left = deadline.get_or_insert(now + patience).saturating_sub(now);
             // Boxed, so that the futures of all requests need no space for this rare step.
@@ -71,15 +71,15 @@ impl Memory {
 }
 
 impl State {
-    fn allow(&mut self, bytes: usize) -> bool {
+    fn try_grow(&mut self, bytes: usize) -> bool {
         if bytes > self.bytes_max {
-            self.wanted = None;
+            self.retry_bytes = None;
             return false;
         }
         // The further eighth spares most calls the budget's mutex.
         let fits = bytes <= self.reserved.bytes() || self.reserved.try_resize(bytes + bytes / 8);
         if !fits {
-            self.wanted = Some((GROWTH * bytes).min(self.bytes_max));
+            self.retry_bytes = Some((GROWTH_FACTOR * bytes).min(self.bytes_max));
         }
         fits
     }
@@ -90,7 +90,7 @@ mod tests {
     use std::pin::pin;
 
     use futures_util::FutureExt as _;
-    use skerry_security::admission::{Budget, Tenant};
+    use skerry_security::admission::{Budget, ResourceGroup};
 
     use super::*;
 
@@ -98,7 +98,8 @@ mod tests {
     async fn a_command_waits_for_its_tenants_memory_unless_no_wait_could_help() {
         let budget = Budget::new(4 << 20);
         let read = |tenant, bytes| {
-            let memory = Memory::new(budget.nothing(Tenant::Etcd(tenant)), 3 << 20);
+            let memory =
+                ResponseMemory::new(budget.empty_reservation(ResourceGroup::Etcd(tenant)), 3 << 20);
             memory.run(Duration::from_secs(100), move |allowance| async move {
                 if allowance(bytes) { Ok(()) } else { Err(Error::RESPONSE_TOO_LARGE) }
             })

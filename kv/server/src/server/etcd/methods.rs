@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream};
-use skerry_etcd::concurrency::Concurrency;
+use skerry_etcd::concurrency::ConcurrencyService;
 use skerry_etcd::{Error, Etcd, Request, Response, Result};
 use skerry_proto::etcdserverpb::{
     AuthDisableResponse, AuthStatusResponse, HashResponse, RangeRequest, RangeStreamResponse,
@@ -12,40 +12,42 @@ use skerry_proto::shape::Shape;
 use skerry_security::admission::Reservation;
 use tonic::Code;
 
-use super::call::{Call, Messages, decode, only, single};
-use super::large::into_stream_chunk;
+use super::call::{EtcdCall, MessageStream, decode, single_message, unary_request};
+use super::large_response::into_stream_chunk;
 
 /// The keep-alives of one stream that are in progress at a time.
 const KEEP_ALIVES_MAX: usize = 64;
 /// The memory of one of them.
 const KEEP_ALIVE_BYTES: usize = 4 << 10;
 /// Only a faulty store responds to one command with the response of another.
-const OTHER_RESPONSE: Error =
+const UNEXPECTED_RESPONSE: Error =
     Error::new(Code::Internal as i32, "skerry: the leader has sent another kind of response");
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum MethodKind {
     Unary,
     Stream,
     /// Watches, or may wait as long as a stream. Only a store with a replica serves it.
-    AtReplica,
+    NeedsReplica,
 }
 
-impl Kind {
+impl MethodKind {
     /// Returns `None` if `path` is no method of this port.
-    pub(super) fn of(path: &str) -> Option<Kind> {
-        Shape::of(path).filter(|_| skerry_proto::etcd::is_etcd_call(path))?;
+    pub(super) fn from_path(path: &str) -> Option<MethodKind> {
+        Shape::for_method(path).filter(|_| skerry_proto::etcd::is_etcd_call(path))?;
         Some(match path {
-            "/etcdserverpb.KV/RangeStream" | "/etcdserverpb.Lease/LeaseKeepAlive" => Kind::Stream,
-            "/etcdserverpb.Watch/Watch" => Kind::AtReplica,
-            _ if path.starts_with("/v3") => Kind::AtReplica,
-            _ => Kind::Unary,
+            "/etcdserverpb.KV/RangeStream" | "/etcdserverpb.Lease/LeaseKeepAlive" => {
+                MethodKind::Stream
+            }
+            "/etcdserverpb.Watch/Watch" => MethodKind::NeedsReplica,
+            _ if path.starts_with("/v3") => MethodKind::NeedsReplica,
+            _ => MethodKind::Unary,
         })
     }
 }
 
-impl Call {
-    pub(super) async fn unary(&self, path: &str, request: Bytes) -> Result<Messages> {
+impl EtcdCall {
+    pub(super) async fn serve_unary(&self, path: &str, request: Bytes) -> Result<MessageStream> {
         // The clone keeps the request's memory reserved.
         let bytes = request.clone();
         let command = match path {
@@ -63,7 +65,7 @@ impl Call {
             "/etcdserverpb.Maintenance/Defragment" => Request::Defragment(decode(bytes)?),
             "/etcdserverpb.Maintenance/HashKV" => Request::HashKv(decode(bytes)?),
             // Boxed, so that the futures of the frequent calls need no space for it.
-            _ => return Box::pin(self.rare_unary(path, bytes)).await.map(single),
+            _ => return Box::pin(self.serve_rare_unary(path, bytes)).await.map(single_message),
         };
         if matches!(
             command,
@@ -76,61 +78,79 @@ impl Call {
             return served.map_err(|error| self.explain_timeout(error));
         }
         let (response, memory) = self.execute(command).await?;
-        Ok(single(self.encode_response(&response, memory)))
+        Ok(single_message(self.encode_response(&response, memory)))
     }
 
-    async fn rare_unary(&self, path: &str, request: Bytes) -> Result<Bytes> {
+    async fn serve_rare_unary(&self, path: &str, request: Bytes) -> Result<Bytes> {
         Ok(match path {
             "/etcdserverpb.Cluster/MemberList" => {
-                self.send(&self.member_list(decode(request)?).await?).await
+                self.reserve_and_encode(&self.member_list(decode(request)?).await?).await
             }
             "/etcdserverpb.Maintenance/MoveLeader" => {
-                self.send(&self.move_leader(decode(request)?).await?).await
+                self.reserve_and_encode(&self.move_leader(decode(request)?).await?).await
             }
             "/etcdserverpb.Maintenance/Hash" => {
                 let hashed = self.execute(Request::HashKv(Default::default())).await?.0;
-                let Response::HashKv(hashed) = hashed else { return Err(OTHER_RESPONSE) };
-                self.send(&HashResponse { header: hashed.header, hash: hashed.hash }).await
+                let Response::HashKv(hashed) = hashed else { return Err(UNEXPECTED_RESPONSE) };
+                self.reserve_and_encode(&HashResponse { header: hashed.header, hash: hashed.hash })
+                    .await
             }
             "/etcdserverpb.Auth/AuthDisable" => {
-                self.send(&AuthDisableResponse { header: self.header().await? }).await
+                self.reserve_and_encode(&AuthDisableResponse { header: self.header().await? }).await
             }
             "/etcdserverpb.Auth/AuthStatus" => {
                 let header = self.header().await?;
-                self.send(&AuthStatusResponse { header, enabled: false, auth_revision: 1 }).await
+                self.reserve_and_encode(&AuthStatusResponse {
+                    header,
+                    enabled: false,
+                    auth_revision: 1,
+                })
+                .await
             }
-            _ => return Err(refusal(path)),
+            _ => return Err(unsupported_method(path)),
         })
     }
 
     /// Reads no request before the responses are polled: a store that relays sends none until the call is accepted.
-    pub(super) fn stream(self, path: &str, requests: Messages) -> Result<Messages> {
+    pub(super) fn serve_stream(self, path: &str, requests: MessageStream) -> Result<MessageStream> {
         Ok(match path {
             "/etcdserverpb.KV/RangeStream" => {
                 self.range_stream(requests).try_flatten_stream().boxed()
             }
             "/etcdserverpb.Lease/LeaseKeepAlive" => self.keep_alive(requests),
             "/etcdserverpb.Watch/Watch" => self.watch(requests),
-            "/v3lockpb.Lock/Lock" => self.concurrent(requests, Concurrency::lock),
-            "/v3lockpb.Lock/Unlock" => self.concurrent(requests, Concurrency::unlock),
-            "/v3electionpb.Election/Campaign" => self.concurrent(requests, Concurrency::campaign),
-            "/v3electionpb.Election/Proclaim" => self.concurrent(requests, Concurrency::proclaim),
-            "/v3electionpb.Election/Leader" => self.concurrent(requests, Concurrency::leader),
-            "/v3electionpb.Election/Resign" => self.concurrent(requests, Concurrency::resign),
+            "/v3lockpb.Lock/Lock" => {
+                self.serve_concurrency_method(requests, ConcurrencyService::lock)
+            }
+            "/v3lockpb.Lock/Unlock" => {
+                self.serve_concurrency_method(requests, ConcurrencyService::unlock)
+            }
+            "/v3electionpb.Election/Campaign" => {
+                self.serve_concurrency_method(requests, ConcurrencyService::campaign)
+            }
+            "/v3electionpb.Election/Proclaim" => {
+                self.serve_concurrency_method(requests, ConcurrencyService::proclaim)
+            }
+            "/v3electionpb.Election/Leader" => {
+                self.serve_concurrency_method(requests, ConcurrencyService::leader)
+            }
+            "/v3electionpb.Election/Resign" => {
+                self.serve_concurrency_method(requests, ConcurrencyService::resign)
+            }
             "/v3electionpb.Election/Observe" => self.observe(requests),
-            _ => return Err(refusal(path)),
+            _ => return Err(unsupported_method(path)),
         })
     }
 
     pub(super) async fn header(&self) -> Result<Option<ResponseHeader>> {
         match self.execute(Request::Status(Default::default())).await?.0 {
             Response::Status(status) => Ok(status.header),
-            _ => Err(OTHER_RESPONSE),
+            _ => Err(UNEXPECTED_RESPONSE),
         }
     }
 
-    async fn range_stream(self, requests: Messages) -> Result<Messages> {
-        let request = only(requests).await?;
+    async fn range_stream(self, requests: MessageStream) -> Result<MessageStream> {
+        let request = unary_request(requests).await?;
         let range = decode(request.clone())?;
         if Etcd::is_single_chunk(&range) {
             let command = Request::Range(range);
@@ -144,13 +164,13 @@ impl Call {
         if first == Some(Err(Error::TOO_MANY_KEYS))
             && let Some(relay) = self.relay("/etcdserverpb.KV/RangeStream").await?
         {
-            return Ok(relay.serve(single(request)));
+            return Ok(relay.serve(single_message(request)));
         }
         Ok(stream::iter(first).chain(chunks).boxed())
     }
 
-    fn range_chunks(self, request: RangeRequest) -> Messages {
-        let memory = self.service.memory(self.tenant);
+    fn range_chunks(self, request: RangeRequest) -> MessageStream {
+        let memory = self.service.response_memory(self.tenant);
         let allowance = memory.allowance();
         let chunks =
             self.service.etcd.clone().range_stream(self.tenant, request, move || allowance.clone());
@@ -168,12 +188,12 @@ impl Call {
         ))
     }
 
-    fn keep_alive(self, requests: Messages) -> Messages {
+    fn keep_alive(self, requests: MessageStream) -> MessageStream {
         self.admitted.mark_as_keep_alive();
         let admitted = self.admitted.clone();
         let requests = requests.and_then(move |request| {
             let memory = admitted.response_memory();
-            async { Ok((decode(request)?, memory.resized(KEEP_ALIVE_BYTES).await)) }
+            async { Ok((decode(request)?, memory.resize(KEEP_ALIVE_BYTES).await)) }
         });
         let renewals = requests.map_ok(move |(request, memory)| {
             let call = self.clone();
@@ -181,7 +201,7 @@ impl Call {
             Box::pin(async move {
                 let (response, _) = call.execute(Request::LeaseKeepAlive(request)).await?;
                 let bytes = call.encode_response(&response, call.admitted.response_memory());
-                Ok(call.admitted.outgoing(bytes, memory))
+                Ok(call.admitted.track_outgoing(bytes, memory))
             })
         });
         renewals.try_buffered(KEEP_ALIVES_MAX).boxed()
@@ -209,7 +229,7 @@ impl Call {
 }
 
 /// Returns the error for a method that is not served.
-pub(super) fn refusal(path: &str) -> Error {
+pub(super) fn unsupported_method(path: &str) -> Error {
     let sentence = match path.strip_prefix("/etcdserverpb.").and_then(|it| it.split_once('/')) {
         // A client with a password goes on without it, after exactly this error.
         Some(("Auth", "Authenticate")) => {

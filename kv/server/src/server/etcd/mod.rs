@@ -3,7 +3,7 @@
 //! 1. `port` accepts gRPC and HTTP/1.1, and `caller` finds the tenant of each request. The `gateway` converts JSON.
 //! 2. The request becomes a `call`, which has its tenant's share of the store's `memory` and threads.
 //! 3. `methods` serves it, mostly by [`Etcd::execute`]; `members` has those that are about the tenant's stores, and
-//!    `watch` those that need a replica. `large` sends a large response in pieces.
+//!    `watch` those that need a replica. `large_response` sends a large response in pieces.
 //! 4. A command that needs the leader is sent there by `forward`, and `leaders` knows where that is. A stream that
 //!    needs a replica goes there by `relay`, and a call with a large response by `large_relay`. All arrive at the
 //!    other store's main port, in `receiver`.
@@ -28,18 +28,18 @@ use skerry_storage::storage::etcd::{EtcdReplicas, Observer};
 use tokio::sync::watch::Sender;
 use tonic::Status;
 
-use self::activity::{Activities, Condition};
-use self::forward::Forwarder;
-use self::leaders::Leaders;
-use self::relay::Relays;
-use self::runtime::Tasks;
-use self::stores::Stores;
+use self::activity::{ActivityRegistry, TenantStatus};
+use self::forward::CommandForwarder;
+use self::leaders::LeaderCache;
+use self::relay::RelayPool;
+use self::runtime::TokioRuntime;
+use self::stores::StoreClients;
 use crate::config::Config;
 use crate::metrics::Metrics;
 use crate::scheduler_client::SchedulerClient;
 use crate::scheduler_client::etcd::EtcdTenants;
 use crate::scheduler_client::reporter::Reporter;
-use crate::transport::resolver::Resolver;
+use crate::transport::resolver::AddressResolver;
 
 mod activity;
 mod call;
@@ -47,8 +47,8 @@ mod caller;
 mod export;
 mod forward;
 mod gateway;
-mod large;
 mod large_relay;
+mod large_response;
 mod leaders;
 mod members;
 mod memory;
@@ -61,8 +61,8 @@ mod stores;
 mod watch;
 mod watch_memory;
 
-pub(super) use self::export::Exports;
-pub(super) use self::receiver::Forwarded;
+pub(super) use self::export::ExportService;
+pub(super) use self::receiver::ForwardService;
 
 /// Streams and waiting calls for each allowed connection: one for watches, and one for leases.
 const STREAMS_PER_CONNECTION: usize = 2;
@@ -72,13 +72,13 @@ const STREAMS_MIN: usize = 1_024;
 const STOPPED: Error = Error::new(tonic::Code::Unavailable as i32, "etcdserver: server stopped");
 
 /// The components of a store that the service uses.
-pub(crate) struct Parts {
-    pub(crate) own: Receiver,
+pub(crate) struct EtcdServiceDeps {
+    pub(crate) identity: Receiver,
     pub(crate) replicas: Arc<EtcdReplicas>,
     pub(crate) scheduler: Arc<SchedulerClient>,
-    pub(crate) resolver: Arc<Resolver>,
+    pub(crate) resolver: Arc<AddressResolver>,
     pub(crate) reporter: Arc<Reporter>,
-    pub(crate) reads: Arc<ReadPool>,
+    pub(crate) read_pool: Arc<ReadPool>,
     pub(crate) admission: Arc<Admission>,
     pub(crate) metrics: Arc<Metrics>,
 }
@@ -89,20 +89,20 @@ pub struct EtcdService {
     etcd: Arc<Etcd>,
     watches: Arc<Watches>,
     tenants: Arc<EtcdTenants>,
-    leaders: Arc<Leaders>,
-    relays: Relays,
-    activities: Activities,
-    tasks: Arc<Tasks>,
+    leaders: Arc<LeaderCache>,
+    relays: RelayPool,
+    activities: ActivityRegistry,
+    runtime: Arc<TokioRuntime>,
     reporter: Arc<Reporter>,
     admission: Arc<Admission>,
-    streams: Arc<Budget>,
+    stream_budget: Arc<Budget>,
     /// The part of the memory for decoded requests that watchers and the waiters of locks may keep.
-    retained: Arc<Budget>,
+    retained_budget: Arc<Budget>,
     /// For sorting and relaying large responses. They hold it for long, which must not block the queue for pieces.
-    buffers: Arc<Budget>,
+    buffer_budget: Arc<Budget>,
     /// The most memory of a response that is built, and of what a streamed one keeps of its evaluation.
     response_bytes_max: usize,
-    kept_bytes_max: usize,
+    evaluation_bytes_max: usize,
     /// The advertised address of the etcd port.
     address: Option<String>,
     scheme: &'static str,
@@ -112,47 +112,51 @@ pub struct EtcdService {
 
 impl EtcdService {
     /// The owner must call [`EtcdService::end_streams`] and then [`EtcdService::stop`].
-    pub(crate) fn start(parts: Parts, config: &Config) -> Arc<EtcdService> {
-        let Parts { own, replicas, scheduler, resolver, .. } = parts;
-        let store_id = StoreId::new(own.store_id);
+    pub(crate) fn start(parts: EtcdServiceDeps, config: &Config) -> Arc<EtcdService> {
+        let EtcdServiceDeps { identity, replicas, scheduler, resolver, .. } = parts;
+        let store_id = StoreId::new(identity.store_id);
         let tenants = EtcdTenants::new(scheduler.clone(), store_id);
         // Keys take more in memory than on the wire.
-        let response_bytes_max = 2 * config.storage.response_size_max.length();
-        let stores = Stores::new(own, scheduler, resolver);
-        let leaders = Arc::new(Leaders::new(replicas.clone(), stores));
-        let tasks = Arc::new(Tasks::new(parts.reads));
+        let response_bytes_max = 2 * config.storage.response_size_max.as_usize();
+        let stores = StoreClients::new(identity, scheduler, resolver);
+        let leaders = Arc::new(LeaderCache::new(replicas.clone(), stores));
+        let tasks = Arc::new(TokioRuntime::new(parts.read_pool));
         let host = Arc::new(Host {
             store_id,
             config: host_config(config),
             replicas: replicas.clone(),
-            cluster: Arc::new(Forwarder::new(tenants.clone(), leaders.clone(), response_bytes_max)),
+            cluster: Arc::new(CommandForwarder::new(
+                tenants.clone(),
+                leaders.clone(),
+                response_bytes_max,
+            )),
             runtime: tasks.clone(),
             acknowledged: Default::default(),
         });
         let streams = STREAMS_PER_CONNECTION * config.security.etcd_connections_max as usize;
-        let in_flight_bytes = config.server.requests_in_flight_size_max.length();
+        let in_flight_bytes = config.server.requests_in_flight_size_max.as_usize();
         let service = Arc::new(EtcdService {
             etcd: Etcd::new(host.clone()),
             watches: Watches::new(host.clone()),
             host,
             tenants,
             leaders,
-            relays: Relays::new(config.server.streams_per_connection_max),
-            activities: Activities::default(),
-            tasks,
+            relays: RelayPool::new(config.server.streams_per_connection_max),
+            activities: ActivityRegistry::default(),
+            runtime: tasks,
             reporter: parts.reporter,
             admission: parts.admission,
-            streams: Admission::budget_for_calls(streams.max(STREAMS_MIN)),
-            retained: Budget::new(in_flight_bytes / 2),
-            buffers: Budget::new(in_flight_bytes / 2),
+            stream_budget: Admission::budget_for_calls(streams.max(STREAMS_MIN)),
+            retained_budget: Budget::new(in_flight_bytes / 2),
+            buffer_budget: Budget::new(in_flight_bytes / 2),
             response_bytes_max,
-            kept_bytes_max: in_flight_bytes / 2,
+            evaluation_bytes_max: in_flight_bytes / 2,
             address: config.server.advertised_etcd(),
-            scheme: if config.security.tls().is_some() { "https" } else { "http" },
+            scheme: if config.security.tls_mode().is_some() { "https" } else { "http" },
             metrics: parts.metrics,
             stopping: Sender::new(false),
         });
-        replicas.observe(Arc::<EtcdService>::downgrade(&service));
+        replicas.set_observer(Arc::<EtcdService>::downgrade(&service));
         let (observer, source) = (service.clone(), service.clone());
         let changed = move |tenant| observer.on_record_change(tenant);
         let records =
@@ -160,14 +164,14 @@ impl EtcdService {
         service.host.runtime.spawn(Box::pin(records));
         service.metrics.add_source(Box::new(move || source.readings()));
         service.host.runtime.spawn(Box::pin(service.clone().check_leaders()));
-        service.host.runtime.spawn(Box::pin(service.clone().learn_stores()));
+        service.host.runtime.spawn(Box::pin(service.clone().refresh_stores()));
         service
     }
 
     fn on_record_change(&self, tenant: TenantId) {
-        if self.record(tenant).is_err() {
-            self.activities.end(tenant, Condition::Deleted);
-            self.leaders.forget(tenant);
+        if self.tenant_record(tenant).is_err() {
+            self.activities.end_streams(tenant, TenantStatus::Deleted);
+            self.leaders.remove(tenant);
         }
         self.etcd.wake(tenant);
     }
@@ -175,7 +179,7 @@ impl EtcdService {
     /// Closes the port, and ends all streams. Calls in progress finish, for which they still need raft.
     pub(crate) fn end_streams(&self) {
         self.stopping.send_replace(true);
-        self.activities.end_all();
+        self.activities.end_all_streams();
     }
 
     /// Resolves after [`EtcdService::end_streams`].
@@ -186,14 +190,14 @@ impl EtcdService {
 
     /// Ends all tasks, so that they hold no view of the engine.
     pub(crate) async fn stop(&self) {
-        self.tasks.stop().await;
+        self.runtime.stop().await;
     }
 }
 
 impl Observer for EtcdService {
     fn on_apply(&self, tenant: TenantId) {
         self.watches.notify(tenant);
-        self.tenants.touch(tenant);
+        self.tenants.mark_dirty(tenant);
     }
 
     fn on_role_change(&self, tenant: TenantId) {
@@ -208,27 +212,29 @@ impl Observer for EtcdService {
 
 fn host_config(Config { server, storage, raftstore, .. }: &Config) -> host::Config {
     let election_timeout = Duration::from_millis(raftstore.election_ms());
-    let usual = host::Config::new(storage.entry_size_max.length(), election_timeout);
+    let usual = host::Config::new(storage.entry_size_max.as_usize(), election_timeout);
     // So it follows the memory budget: a 64th of it, at most.
-    let share_bytes = server.requests_in_flight_size_max.length() / 4;
+    let share_bytes = server.requests_in_flight_size_max.as_usize() / 4;
     host::Config {
-        request_bytes_max: server.etcd_request_size_max.length().min(usual.load_bytes_max),
-        lease_checkpoint: Some(Duration::from_secs(server.etcd_lease_checkpoint_seconds.into()))
-            .filter(|it| !it.is_zero()),
+        request_bytes_max: server.etcd_request_size_max.as_usize().min(usual.load_bytes_max),
+        lease_checkpoint_interval: Some(Duration::from_secs(
+            server.etcd_lease_checkpoint_seconds.into(),
+        ))
+        .filter(|it| !it.is_zero()),
         leases_bytes: share_bytes,
         watch_cache_bytes: share_bytes,
         value_cache_bytes: share_bytes,
-        // Leaves room for the bounds of a window in the largest reservation of `buffers`.
+        // Leaves room for the bounds of a window in the largest reservation of `buffer_budget`.
         sort_bytes: share_bytes / 4 * 3,
         ..usual
     }
 }
 
-fn status_of(error: Error) -> Status {
+fn to_status(error: Error) -> Status {
     Status::new(error.code.into(), error.message)
 }
 
-fn error_of(status: Status) -> Error {
+fn from_status(status: Status) -> Error {
     Error { code: status.code().into(), message: status.message().to_string().into() }
 }
 

@@ -11,24 +11,24 @@ use axum::http::{Request, Response, Version};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use skerry_proto::health::health_server::HealthServer;
-use skerry_scheduler::server::health::Probe;
-use skerry_scheduler::server::refusing_foreign_sites;
-use skerry_security::{Admitting, Connection, HttpServer, Security};
+use skerry_scheduler::server::health::HealthService;
+use skerry_scheduler::server::with_cross_site_guard;
+use skerry_security::{AdmissionLayer, Connection, HttpServer, Security};
 use tokio::net::TcpListener;
 use tonic::body::Body;
 use tonic::transport::server::Connected as _;
 use tower::{Layer as _, ServiceExt as _};
 
 use super::caller::Caller;
-use super::{EtcdService, gateway, status_of};
+use super::{EtcdService, gateway, to_status};
 use crate::config::Config;
 use crate::server::http_server;
 
 /// The buffer of an HTTP/1 connection, and so the longest head of a request.
 const HTTP1_BUFFER_BYTES: usize = 64 << 10;
 
-struct Port {
-    health: Admitting<HealthServer>,
+struct EtcdRouter {
+    health: AdmissionLayer<HealthServer>,
     gateway: Router,
 }
 
@@ -39,11 +39,11 @@ pub(crate) async fn serve(
     service: Arc<EtcdService>,
     config: Config,
 ) {
-    let health = HealthServer::new(Probe::new(&[], service.stopping.subscribe()));
+    let health = HealthServer::new(HealthService::new(&[], service.stopping.subscribe()));
     let (address, hosts) = (service.address.as_deref(), &config.scheduler.allowed_hosts);
-    let port = Arc::new(Port {
+    let port = Arc::new(EtcdRouter {
         health: service.admission.clone().layer().layer(health),
-        gateway: refusing_foreign_sites(
+        gateway: with_cross_site_guard(
             Router::new().fallback(gateway::serve),
             address.unwrap_or_default(),
             hosts,
@@ -60,7 +60,7 @@ pub(crate) async fn serve(
     server.serve_with(security.accept_etcd(listener), handler_for, service.stopped()).await;
 }
 
-impl Port {
+impl EtcdRouter {
     /// Boxed, because a stream's task keeps the space of this future for as long as it lives.
     fn route(
         &self,
@@ -83,9 +83,9 @@ impl Port {
             return self.health.clone().oneshot(request).boxed();
         }
         let (head, body) = request.into_parts();
-        let serving = async move { caller.open(&head).await?.serve_grpc(&head, body).await };
+        let serving = async move { caller.open_call(&head).await?.serve_grpc(&head, body).await };
         serving
-            .map(|response| Ok(response.unwrap_or_else(|error| status_of(error).into_http())))
+            .map(|response| Ok(response.unwrap_or_else(|error| to_status(error).into_http())))
             .boxed()
     }
 }

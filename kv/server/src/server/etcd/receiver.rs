@@ -12,8 +12,8 @@ use skerry_proto::etcdpb::{
     etcd_server,
 };
 use skerry_security::Peer;
-use skerry_security::admission::Tenant;
-use skerry_security::table::Access;
+use skerry_security::access_table::Access;
+use skerry_security::admission::ResourceGroup;
 use tonic::body::Body;
 use tonic::codegen::BoxStream;
 use tonic::metadata::MetadataMap;
@@ -21,20 +21,20 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::call::decode;
 use super::caller::Session;
-use super::memory::Memory;
+use super::memory::ResponseMemory;
 use super::relay::TENANT_HEADER;
-use super::{EtcdService, STOPPED, status_of};
+use super::{EtcdService, STOPPED, to_status};
 
 /// Counted for each forwarded command besides its bytes. So the tenant's share also bounds their number.
-const COMMAND_BYTES: usize = 2 << 10;
+const COMMAND_OVERHEAD_BYTES: usize = 2 << 10;
 const UNKNOWN_COMMAND: Error =
     Error::new(Code::InvalidArgument as i32, "skerry: this store does not know the command");
 
 /// The service `etcdpb.Etcd`.
-pub(crate) struct Forwarded(pub(crate) Arc<EtcdService>);
+pub(crate) struct ForwardService(pub(crate) Arc<EtcdService>);
 
 #[tonic::async_trait]
-impl etcd_server::Etcd for Forwarded {
+impl etcd_server::Etcd for ForwardService {
     async fn execute(&self, request: Request<ExecuteRequest>) -> tonic::Result<Response<Reply>> {
         let (service, ExecuteRequest { tenant_id, command }) = (&self.0, request.into_inner());
         let executing = async {
@@ -42,7 +42,7 @@ impl etcd_server::Etcd for Forwarded {
             let tenant = TenantId(service.tenants.find(TenantId(tenant_id)).await?.id);
             service.execute(tenant, request).await
         };
-        Ok(Response::new(Reply { response: Some(executing.await.map_err(status_of)?.0) }))
+        Ok(Response::new(Reply { response: Some(executing.await.map_err(to_status)?.0) }))
     }
 
     async fn forward(
@@ -65,14 +65,14 @@ impl etcd_server::Etcd for Forwarded {
         });
         // A limit here would let one tenant's slow commands hold up all others.
         let responses = responses.try_buffer_unordered(usize::MAX);
-        Ok(Response::new(Box::pin(responses.chain(stream::iter([Err(status_of(STOPPED))])))))
+        Ok(Response::new(Box::pin(responses.chain(stream::iter([Err(to_status(STOPPED))])))))
     }
 
     async fn locate(&self, request: Request<LocateRequest>) -> tonic::Result<Response<Location>> {
         let leaders = &self.0.leaders;
         leaders.stores.check_receiver(request.metadata())?;
-        let location = leaders.local(TenantId(request.get_ref().tenant_id));
-        let led = location.filter(|location| location.leader == leaders.stores.own.store_id);
+        let location = leaders.local_location(TenantId(request.get_ref().tenant_id));
+        let led = location.filter(|location| location.leader == leaders.stores.identity.store_id);
         led.map(Response::new)
             .ok_or_else(|| Status::not_found("this store does not lead the tenant"))
     }
@@ -81,16 +81,19 @@ impl etcd_server::Etcd for Forwarded {
 impl EtcdService {
     async fn execute_forwarded(&self, forwarded: ForwardRequest) -> Result<Bytes> {
         let ForwardRequest { tenant_id, command, reply_bytes_max, .. } = forwarded;
-        let [mut received, reserved] = self.admission.memory_of(Tenant::Etcd(tenant_id));
-        if !received.try_resize(COMMAND_BYTES + command.len()) {
+        let [mut received, reserved] =
+            self.admission.empty_reservations(ResourceGroup::Etcd(tenant_id));
+        if !received.try_resize(COMMAND_OVERHEAD_BYTES + command.len()) {
             return Err(Error::REFUSED);
         }
         let request = decode::<Command>(command)?.request.ok_or(UNKNOWN_COMMAND)?;
         let (tenant, patience) = (TenantId(tenant_id), self.host.config.request_timeout);
         self.tenants.find(tenant).await?;
-        let memory = Memory::new(reserved, self.response_bytes_max.min(reply_bytes_max as usize));
-        let executing = memory
-            .run(patience, |allowance| self.etcd.execute_here(tenant, request.clone(), allowance));
+        let memory =
+            ResponseMemory::new(reserved, self.response_bytes_max.min(reply_bytes_max as usize));
+        let executing = memory.run(patience, |allowance| {
+            self.etcd.execute_locally(tenant, request.clone(), allowance)
+        });
         let (response, _memory) = executing.await?;
         Ok(Reply { response: Some(response) }.encode_to_vec().into())
     }
@@ -114,10 +117,10 @@ impl EtcdService {
         let serving = async {
             self.tenants.find(tenant).await?;
             Arc::new(Session::relayed(self, peer, tenant))
-                .open(self, head)?
+                .open_call(self, head)?
                 .serve_grpc(head, body)
                 .await
         };
-        serving.await.map_err(status_of)
+        serving.await.map_err(to_status)
     }
 }

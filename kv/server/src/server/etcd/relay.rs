@@ -18,7 +18,7 @@ use hyper::body::Body as _;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use skerry_etcd::{Error, Result, TenantId};
 use skerry_proto::types::StoreId;
-use skerry_security::admission::{HEADER_BYTES, Received};
+use skerry_security::admission::{GRPC_HEADER_BYTES, ReceivedMessage};
 use tokio::sync::oneshot;
 use tonic::Status;
 use tonic::body::Body;
@@ -26,10 +26,10 @@ use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::transport::{Channel, Endpoint};
 use tower::ServiceExt as _;
 
-use super::call::{Call, Messages};
-use super::caller::LEADER_HEADER;
+use super::call::{EtcdCall, MessageStream};
+use super::caller::REQUIRE_LEADER_HEADER;
 use super::watch::WATCH_PATH;
-use super::{error_of, locked, status_of};
+use super::{from_status, locked, to_status};
 
 /// Has the id of the tenant that a relayed call is for.
 pub(super) const TENANT_HEADER: &str = "skerry-etcd-tenant";
@@ -45,22 +45,22 @@ const FIELD_HEAD_BYTES_MAX: usize = 15;
 /// A leader that hangs sends nothing, just like a quiet watch. Without a response to a ping its streams end, and their
 /// clients resume them at its successor.
 pub(super) const PING_INTERVAL: Duration = Duration::from_secs(2);
-const RETRY_PAUSE: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-type Key = (TenantId, IpAddr, StoreId);
+type ChannelKey = (TenantId, IpAddr, StoreId);
 
 /// The newest connection of each tenant and host to each store. A connection closes with its last stream.
-pub(super) struct Relays {
-    channels: Mutex<BTreeMap<Key, Weak<Channel>>>,
+pub(super) struct RelayPool {
+    channels: Mutex<BTreeMap<ChannelKey, Weak<Channel>>>,
     streams_max: usize,
 }
 
-impl Relays {
-    pub(super) fn new(streams_max: u32) -> Relays {
-        Relays { channels: Mutex::default(), streams_max: streams_max.min(STREAMS_MAX) as usize }
+impl RelayPool {
+    pub(super) fn new(streams_max: u32) -> RelayPool {
+        RelayPool { channels: Mutex::default(), streams_max: streams_max.min(STREAMS_MAX) as usize }
     }
 
-    fn channel(&self, key: Key, new: Channel) -> Arc<Channel> {
+    fn channel(&self, key: ChannelKey, new: Channel) -> Arc<Channel> {
         let mut channels = locked(&self.channels);
         let open = channels.get(&key).filter(|it| it.strong_count() < self.streams_max);
         open.and_then(Weak::upgrade).unwrap_or_else(|| {
@@ -74,11 +74,11 @@ impl Relays {
 
 /// A call that the leader has accepted. It has got no request yet, so the attempts before it have used up none.
 pub(super) struct Relay {
-    requests: oneshot::Sender<Messages>,
-    responses: Responses,
+    requests: oneshot::Sender<MessageStream>,
+    responses: RelayedResponses,
 }
 
-impl Call {
+impl EtcdCall {
     /// Returns `None` if there is a replica here after all: that of a new tenant may come in a moment.
     pub(super) async fn relay(&self, path: &str) -> Result<Option<Relay>> {
         let (host, leaders) = (&self.service.host, &self.service.leaders);
@@ -90,17 +90,17 @@ impl Call {
                 if let Some(leader) = leaders.leader(self.tenant).await {
                     let relay = tokio::select! {
                         relay = self.open_relay(leader, path) => relay,
-                        () = leaders.replaced(self.tenant, leader) => Err(Error::REFUSED),
+                        () = leaders.wait_for_leader_change(self.tenant, leader) => Err(Error::REFUSED),
                     };
                     match relay {
                         Err(error) if error.code == Error::REFUSED.code => {
-                            leaders.stores.doubt(leader)
+                            leaders.stores.invalidate(leader)
                         }
                         relay => return relay.map(Some),
                     }
-                    leaders.doubt(self.tenant);
+                    leaders.invalidate(self.tenant);
                 }
-                tokio::time::sleep(RETRY_PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
             Ok(None)
         };
@@ -117,8 +117,8 @@ impl Call {
             .header(TENANT_HEADER, self.tenant.0);
         let mut request = request.body(body).expect("the path is that of a method");
         request.headers_mut().extend(stores.request(leader, ()).into_parts().0.into_headers());
-        if self.needs_leader {
-            request.headers_mut().insert(LEADER_HEADER, HeaderValue::from_static("true"));
+        if self.requires_leader {
+            request.headers_mut().insert(REQUIRE_LEADER_HEADER, HeaderValue::from_static("true"));
         }
         request
     }
@@ -133,20 +133,20 @@ impl Call {
         };
         let new = stores.dial(leader, settings).await.ok_or(Error::REFUSED)?;
         let channel = self.service.relays.channel((self.tenant, self.session.ip, leader), new);
-        let (requests, later) = oneshot::channel::<Messages>();
-        let messages = later.map(stream::iter).flatten_stream().flatten().map_err(status_of);
-        let framed =
-            messages.map_ok(|bytes| stream::iter(Received { bytes, decoded_bytes: 0 }.framed()));
+        let (requests, later) = oneshot::channel::<MessageStream>();
+        let messages = later.map(stream::iter).flatten_stream().flatten().map_err(to_status);
+        let framed = messages
+            .map_ok(|bytes| stream::iter(ReceivedMessage { bytes, decoded_bytes: 0 }.framed()));
         let body = Body::new(axum::body::Body::from_stream(framed.try_flatten()));
         let request = self.relayed_request(leader, path, body);
         let response = Channel::clone(&channel).oneshot(request).await.or(Err(Error::REFUSED))?;
         if let Some(status) = Status::from_header_map(response.headers()) {
-            return Err(error_of(status));
+            return Err(from_status(status));
         }
         let (call, body) = (self.clone(), response.into_body());
         Ok(Relay {
             requests,
-            responses: Responses {
+            responses: RelayedResponses {
                 call,
                 body,
                 buffer: BytesMut::new(),
@@ -159,15 +159,15 @@ impl Call {
 }
 
 impl Relay {
-    pub(super) fn serve(self, requests: Messages) -> Messages {
+    pub(super) fn serve(self, requests: MessageStream) -> MessageStream {
         // If the stream has broken, the responses say so.
         let _ = self.requests.send(requests);
-        Box::pin(stream::try_unfold(self.responses, Responses::next))
+        Box::pin(stream::try_unfold(self.responses, RelayedResponses::next))
     }
 }
 
-struct Responses {
-    call: Call,
+struct RelayedResponses {
+    call: EtcdCall,
     body: Body,
     buffer: BytesMut,
     is_watch: bool,
@@ -176,21 +176,21 @@ struct Responses {
     _channel: Arc<Channel>,
 }
 
-impl Responses {
-    async fn next(mut self) -> Result<Option<(Bytes, Responses)>> {
+impl RelayedResponses {
+    async fn next(mut self) -> Result<Option<(Bytes, RelayedResponses)>> {
         let mut length = 0;
         if self.remaining_bytes == 0 {
-            self.fill(HEADER_BYTES).await?;
-            let Some(&[_, announced @ ..]) = self.buffer.first_chunk::<HEADER_BYTES>() else {
+            self.fill(GRPC_HEADER_BYTES).await?;
+            let Some(&[_, announced @ ..]) = self.buffer.first_chunk::<GRPC_HEADER_BYTES>() else {
                 return Ok(None);
             };
-            length = HEADER_BYTES;
-            self.remaining_bytes = HEADER_BYTES + u32::from_be_bytes(announced) as usize;
+            length = GRPC_HEADER_BYTES;
+            self.remaining_bytes = GRPC_HEADER_BYTES + u32::from_be_bytes(announced) as usize;
         }
 
         let mut memory = self.call.admitted.response_memory();
         if self.is_watch && self.remaining_bytes > WATCH_PART_BYTES {
-            memory = memory.resized(WATCH_PART_BYTES).await;
+            memory = memory.resize(WATCH_PART_BYTES).await;
             while length < WATCH_PART_BYTES {
                 length = self.end_of_field(length).await?;
             }
@@ -199,12 +199,12 @@ impl Responses {
         }
         self.remaining_bytes = self.remaining_bytes.checked_sub(length).ok_or(Error::CORRUPT)?;
 
-        let memory = memory.resized(length).await;
+        let memory = memory.resize(length).await;
         self.fill(length).await?;
         // A copy of the rest, so that an idle stream keeps no large buffer.
         let rest = BytesMut::from(self.buffer.get(length..).ok_or(Error::TIMEOUT)?);
         let message = std::mem::replace(&mut self.buffer, rest).split_to(length);
-        Ok(Some((self.call.admitted.outgoing(message, memory), self)))
+        Ok(Some((self.call.admitted.track_outgoing(message, memory), self)))
     }
 
     /// Returns where the field ends that begins at `offset` in the buffer. It reads only the field's head.
@@ -225,7 +225,7 @@ impl Responses {
                 Ok(bytes) => self.buffer.extend_from_slice(&bytes),
                 Err(last) => {
                     let status = last.trailers_ref().and_then(Status::from_header_map);
-                    let error = status.map_or(Error::TIMEOUT, error_of);
+                    let error = status.map_or(Error::TIMEOUT, from_status);
                     return if error.code == 0 { Ok(()) } else { Err(error) };
                 }
             }
@@ -242,7 +242,7 @@ mod tests {
     async fn a_connection_has_a_limited_number_of_streams_of_one_tenant() {
         for (setting, limit) in [(2, 2), (1_024, STREAMS_MAX as usize)] {
             let (relays, new) =
-                (Relays::new(setting), Endpoint::from_static("http://a").connect_lazy());
+                (RelayPool::new(setting), Endpoint::from_static("http://a").connect_lazy());
             let open = |tenant| {
                 relays.channel((TenantId(tenant), [0; 4].into(), StoreId::new(1)), new.clone())
             };

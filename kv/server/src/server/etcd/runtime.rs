@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use skerry_base::time::{Clock as _, SystemClock, entropy};
 use skerry_etcd::TenantId;
 use skerry_etcd::host::{Lane, Runtime};
-use skerry_security::admission::Tenant;
+use skerry_security::admission::ResourceGroup;
 use skerry_storage::storage::ReadPool;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
@@ -18,41 +18,41 @@ use super::locked;
 /// One read may keep a thread for seconds, so a tenant gets only a few of the pool's 32 or more.
 const THREADS_PER_LANE: usize = 4;
 
-type Key = (TenantId, Lane);
+type LaneKey = (TenantId, Lane);
 
 /// The work in one lane of one tenant.
 #[derive(Default)]
-struct Blocking {
+struct LaneQueue {
     waiting: VecDeque<Box<dyn FnOnce() + Send>>,
     threads: usize,
 }
 
-pub(super) struct Tasks {
+pub(super) struct TokioRuntime {
     /// Raft's threads spawn tasks too.
     handle: Handle,
     /// `None` once the store stops.
-    running: Mutex<Option<JoinSet<()>>>,
-    reads: Arc<ReadPool>,
-    blocking: Arc<Mutex<BTreeMap<Key, Blocking>>>,
+    tasks: Mutex<Option<JoinSet<()>>>,
+    read_pool: Arc<ReadPool>,
+    lanes: Arc<Mutex<BTreeMap<LaneKey, LaneQueue>>>,
 }
 
-impl Tasks {
-    pub(super) fn new(reads: Arc<ReadPool>) -> Tasks {
-        Tasks {
+impl TokioRuntime {
+    pub(super) fn new(read_pool: Arc<ReadPool>) -> TokioRuntime {
+        TokioRuntime {
             handle: Handle::current(),
-            running: Mutex::new(Some(JoinSet::new())),
-            reads,
-            blocking: Arc::default(),
+            tasks: Mutex::new(Some(JoinSet::new())),
+            read_pool,
+            lanes: Arc::default(),
         }
     }
 
     pub(super) async fn stop(&self) {
-        let running = locked(&self.running).take();
+        let running = locked(&self.tasks).take();
         running.unwrap_or_default().shutdown().await;
     }
 }
 
-impl Runtime for Tasks {
+impl Runtime for TokioRuntime {
     fn now(&self) -> Duration {
         SystemClock.monotonic()
     }
@@ -67,29 +67,30 @@ impl Runtime for Tasks {
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
-        if let Some(running) = &mut *locked(&self.running) {
+        if let Some(running) = &mut *locked(&self.tasks) {
             while running.try_join_next().is_some() {}
             running.spawn_on(task, &self.handle);
         }
     }
 
     fn spawn_blocking(&self, tenant: TenantId, lane: Lane, work: Box<dyn FnOnce() + Send>) {
-        if locked(&self.running).is_none() {
+        if locked(&self.tasks).is_none() {
             return;
         }
-        let mut all = locked(&self.blocking);
+        let mut all = locked(&self.lanes);
         let own = all.entry((tenant, lane)).or_default();
         own.waiting.push_back(work);
         if own.threads < THREADS_PER_LANE {
             own.threads += 1;
-            let all = self.blocking.clone();
-            self.reads.spawn(Tenant::Etcd(tenant.0), move || run_next(&all, (tenant, lane)));
+            let all = self.lanes.clone();
+            self.read_pool
+                .spawn(ResourceGroup::Etcd(tenant.0), move || run_next(&all, (tenant, lane)));
         }
     }
 }
 
 /// Returns `false`, and gives up the thread, if the lane has no more work.
-fn run_next(all: &Mutex<BTreeMap<Key, Blocking>>, key: Key) -> bool {
+fn run_next(all: &Mutex<BTreeMap<LaneKey, LaneQueue>>, key: LaneKey) -> bool {
     let mut all = locked(all);
     let own = all.get_mut(&key).expect("it counts this thread");
     let Some(work) = own.waiting.pop_front() else {
@@ -110,7 +111,7 @@ mod tests {
 
     #[tokio::test]
     async fn scans_that_do_not_end_leave_threads_for_writes_and_for_other_tenants() {
-        let tasks = Tasks::new(ReadPool::start(1, 1));
+        let tasks = TokioRuntime::new(ReadPool::start(1, 1));
         let (release, stuck) = crossbeam_channel::bounded::<()>(0);
         let (done, finished) = crossbeam_channel::bounded(200);
         for _ in 0..100 {
@@ -130,9 +131,9 @@ mod tests {
             );
             assert_eq!(finished.recv_timeout(Duration::from_secs(60)), Ok(Ok(())));
         }
-        assert_eq!(locked(&tasks.blocking)[&(TenantId(1), Lane::Scans)].threads, THREADS_PER_LANE);
+        assert_eq!(locked(&tasks.lanes)[&(TenantId(1), Lane::Scans)].threads, THREADS_PER_LANE);
         drop(release);
-        tasks.reads.stop();
-        assert_eq!((finished.len(), locked(&tasks.blocking).len()), (100, 0));
+        tasks.read_pool.stop();
+        assert_eq!((finished.len(), locked(&tasks.lanes).len()), (100, 0));
     }
 }

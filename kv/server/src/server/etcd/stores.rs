@@ -17,7 +17,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::locked;
 use crate::scheduler_client::SchedulerClient;
-use crate::transport::resolver::Resolver;
+use crate::transport::resolver::AddressResolver;
 
 /// Names the cluster and the store that a call is for. Its address may have passed to a store of another cluster, where
 /// a tenant's id means another tenant.
@@ -27,22 +27,28 @@ pub(super) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The age up to which the result of a lookup counts as new. So clients cannot flood the scheduler.
 pub(super) const LOOKUP_INTERVAL: Duration = Duration::from_millis(50);
 
-pub(super) struct Stores {
-    pub(super) own: Receiver,
+pub(super) struct StoreClients {
+    pub(super) identity: Receiver,
     pub(super) scheduler: Arc<SchedulerClient>,
-    pub(super) resolver: Arc<Resolver>,
+    pub(super) resolver: Arc<AddressResolver>,
     /// The last list, and the time from which to ask again.
     list: tokio::sync::Mutex<(Arc<[Store]>, Duration)>,
     channels: Mutex<BTreeMap<StoreId, Channel>>,
 }
 
-impl Stores {
+impl StoreClients {
     pub(super) fn new(
-        own: Receiver,
+        identity: Receiver,
         scheduler: Arc<SchedulerClient>,
-        resolver: Arc<Resolver>,
-    ) -> Stores {
-        Stores { own, scheduler, resolver, list: Default::default(), channels: Mutex::default() }
+        resolver: Arc<AddressResolver>,
+    ) -> StoreClients {
+        StoreClients {
+            identity,
+            scheduler,
+            resolver,
+            list: Default::default(),
+            channels: Mutex::default(),
+        }
     }
 
     /// Returns the scheduler's list, or the last one if it does not respond.
@@ -53,7 +59,7 @@ impl Stores {
                 *list = stores.into();
                 let known = self.resolver.stores();
                 for store in list.iter().filter(|store| !known.contains(&StoreId::new(store.id))) {
-                    self.resolver.learn(StoreId::new(store.id), &store.address);
+                    self.resolver.set_address(StoreId::new(store.id), &store.address);
                 }
             }
             *next_request = SystemClock.monotonic() + LOOKUP_INTERVAL;
@@ -68,7 +74,7 @@ impl Stores {
         settings: fn(Endpoint) -> Endpoint,
     ) -> Option<Channel> {
         let endpoint = endpoint(&self.resolver.address(store).await.ok()?).ok()?;
-        Some(self.scheduler.dialer().lazy(&settings(endpoint)))
+        Some(self.scheduler.dialer().connect_lazy(&settings(endpoint)))
     }
 
     /// Returns a client on the channel that single calls to `store` share.
@@ -81,26 +87,29 @@ impl Stores {
     }
 
     /// Has the store's address looked up again.
-    pub(super) fn doubt(&self, store: StoreId) {
-        self.resolver.doubt(store);
+    pub(super) fn invalidate(&self, store: StoreId) {
+        self.resolver.invalidate(store);
         locked(&self.channels).remove(&store);
     }
 
     /// Returns a request that only `store` accepts.
     pub(super) fn request<T>(&self, store: StoreId, message: T) -> tonic::Request<T> {
-        let (mut request, name) = (tonic::Request::new(message), self.name(store.get()));
+        let (mut request, name) = (tonic::Request::new(message), self.receiver_name(store.get()));
         request.metadata_mut().insert(RECEIVER_HEADER, name.try_into().expect("it is printable"));
         request
     }
 
     pub(super) fn check_receiver(&self, request: &MetadataMap) -> Result<(), Status> {
-        match request.get(RECEIVER_HEADER).is_some_and(|it| *it == self.name(self.own.store_id)) {
+        match request
+            .get(RECEIVER_HEADER)
+            .is_some_and(|it| *it == self.receiver_name(self.identity.store_id))
+        {
             true => Ok(()),
             false => Err(Status::unavailable("the call is for another store")),
         }
     }
 
-    fn name(&self, store: u64) -> String {
-        format!("{}/{store}", self.own.cluster_id)
+    fn receiver_name(&self, store: u64) -> String {
+        format!("{}/{store}", self.identity.cluster_id)
     }
 }

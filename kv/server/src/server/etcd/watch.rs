@@ -6,13 +6,13 @@ use bytes::{BufMut as _, Bytes};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt as _, StreamExt as _, TryFutureExt as _, TryStreamExt as _};
 use prost::Message;
-use skerry_etcd::concurrency::Concurrency;
-use skerry_etcd::watch::Part;
+use skerry_etcd::concurrency::ConcurrencyService;
+use skerry_etcd::watch::ResponsePart;
 use skerry_etcd::{Error, Result};
-use skerry_security::admission::{HEADER_BYTES, Reservation};
+use skerry_security::admission::{GRPC_HEADER_BYTES, Reservation};
 
-use super::call::{Call, Messages, decode, only};
-use super::watch_memory::{Retained, WatchMemory};
+use super::call::{EtcdCall, MessageStream, decode, unary_request};
+use super::watch_memory::{RetainedMemory, WatchMemory};
 
 /// Responses that are ready together share a frame of HTTP/2, which costs more than a small response does.
 const FRAME_BYTES: usize = 16 << 10;
@@ -22,9 +22,9 @@ const REQUEST_COPIES: usize = 4;
 pub(super) const WATCH_PATH: &str = "/etcdserverpb.Watch/Watch";
 pub(super) const OBSERVE_PATH: &str = "/v3electionpb.Election/Observe";
 
-impl Call {
+impl EtcdCall {
     /// A large response spans several items, each of which ends after an event.
-    pub(super) fn watch(self, requests: Messages) -> Messages {
+    pub(super) fn watch(self, requests: MessageStream) -> MessageStream {
         let requests = requests.map(|request| decode(request?)).boxed();
         let memory = self.watch_memory();
         let parts = self.service.watches.open_in_parts(self.tenant, memory.clone(), requests);
@@ -40,25 +40,25 @@ impl Call {
     }
 
     /// Serves a method of Lock or Election that has one response.
-    pub(super) fn concurrent<Q, A, F>(
+    pub(super) fn serve_concurrency_method<Q, A, F>(
         self,
-        requests: Messages,
-        method: fn(Concurrency, Q) -> F,
-    ) -> Messages
+        requests: MessageStream,
+        method: fn(ConcurrencyService, Q) -> F,
+    ) -> MessageStream
     where
         Q: Message + Default + 'static,
         A: Message + 'static,
         F: Future<Output = Result<A>> + Send + 'static,
     {
         Box::pin(stream::once(async move {
-            let (request, _retained) = self.retain(only(requests).await?)?;
+            let (request, _retained) = self.retain(unary_request(requests).await?)?;
             let response = method(self.concurrency(self.watch_memory()), request).await?;
-            Ok(self.send(&response).await)
+            Ok(self.reserve_and_encode(&response).await)
         }))
     }
 
-    pub(super) fn observe(self, requests: Messages) -> Messages {
-        let opening = only(requests).map(move |request| {
+    pub(super) fn observe(self, requests: MessageStream) -> MessageStream {
+        let opening = unary_request(requests).map(move |request| {
             let (request, retained) = self.retain(request?)?;
             let memory = self.watch_memory();
             let leaders = self.concurrency(memory.clone()).observe(request);
@@ -67,15 +67,15 @@ impl Call {
                 // The response must not wait for memory of which its own call holds a part.
                 drop(memory.take_events());
                 let call = self.clone();
-                async move { Ok(call.send(&leader).await) }
+                async move { Ok(call.reserve_and_encode(&leader).await) }
             }))
         });
         Box::pin(opening.try_flatten_stream())
     }
 
     /// Decodes a copy of a request that may wait for days, and so frees the memory in which it has arrived.
-    fn retain<Q: Message + Default>(&self, request: Bytes) -> Result<(Q, Retained)> {
-        let mut retained = Retained::new(&self.admitted, &self.service.retained);
+    fn retain<Q: Message + Default>(&self, request: Bytes) -> Result<(Q, RetainedMemory)> {
+        let mut retained = RetainedMemory::new(&self.admitted, &self.service.retained_budget);
         if !retained.try_resize(REQUEST_COPIES * request.len()) {
             return Err(Error::TOO_MANY_REQUESTS);
         }
@@ -83,17 +83,17 @@ impl Call {
     }
 
     fn watch_memory(&self) -> Arc<WatchMemory> {
-        WatchMemory::new(self.admitted.clone(), &self.service.retained)
+        WatchMemory::new(self.admitted.clone(), &self.service.retained_budget)
     }
 
-    fn concurrency(&self, memory: Arc<WatchMemory>) -> Concurrency {
+    fn concurrency(&self, memory: Arc<WatchMemory>) -> ConcurrencyService {
         let service = self.service.clone();
         let tenant = self.tenant;
-        Concurrency {
+        ConcurrencyService {
             etcd: service.etcd.clone(),
             watches: service.watches.clone(),
             tenant,
-            allowances: Arc::new(move || service.memory(tenant).allowance()),
+            new_allowance: Arc::new(move || service.response_memory(tenant).allowance()),
             memory,
         }
     }
@@ -101,7 +101,7 @@ impl Call {
 
 /// Encodes the responses of a watch stream as gRPC messages.
 struct Framer {
-    parts: BoxStream<'static, Result<Part>>,
+    parts: BoxStream<'static, Result<ResponsePart>>,
     memory: Arc<WatchMemory>,
     /// Whether the next part continues a message.
     is_inside_message: bool,
@@ -109,13 +109,13 @@ struct Framer {
 
 impl Framer {
     /// Encodes `first`, and the parts that are ready after it.
-    async fn frame(&mut self, first: Part) -> Bytes {
+    async fn frame(&mut self, first: ResponsePart) -> Bytes {
         let mut bytes = Vec::new();
         self.append(&mut bytes, first);
 
         // A large part brings its memory. A small one waits now: a later part that is not ready may hold memory, and
         // then this frame must not wait for any.
-        let mut memory = self.memory.take_events().resized(bytes.len()).await;
+        let mut memory = self.memory.take_events().resize(bytes.len()).await;
         let mut further: Vec<Reservation> = Vec::new();
         while bytes.len() < FRAME_BYTES && memory.try_resize(2 * FRAME_BYTES) {
             match self.parts.next().now_or_never().flatten() {
@@ -135,12 +135,16 @@ impl Framer {
         bytes.shrink_to_fit();
         let covered = further.iter().map(Reservation::bytes).sum();
         let _shrunk = memory.try_resize(bytes.len().saturating_sub(covered));
-        self.memory.call.outgoing(bytes, (memory, further))
+        self.memory.call.track_outgoing(bytes, (memory, further))
     }
 
-    fn append(&mut self, bytes: &mut Vec<u8>, Part { response, remaining_bytes }: Part) {
+    fn append(
+        &mut self,
+        bytes: &mut Vec<u8>,
+        ResponsePart { response, remaining_bytes }: ResponsePart,
+    ) {
         let length = response.encoded_len();
-        bytes.reserve(HEADER_BYTES + length);
+        bytes.reserve(GRPC_HEADER_BYTES + length);
         if !self.is_inside_message {
             bytes.put_u8(0);
             bytes

@@ -4,31 +4,31 @@ use std::sync::{Arc, Mutex};
 
 use futures_util::future::BoxFuture;
 use skerry_etcd::watch::StreamMemory;
-use skerry_security::admission::{Admitted, Budget, FREE_BYTES, Reservation};
+use skerry_security::admission::{AdmittedCall, Budget, Reservation, UNACCOUNTED_BYTES_MAX};
 
 use super::locked;
 
 /// Memory for what a request leaves behind, perhaps for days: watchers, or the name and value of a lock's waiter.
 ///
 /// It counts as decoded requests, and against a smaller budget too, so that most is always left for other requests.
-pub(super) struct Retained {
+pub(super) struct RetainedMemory {
     reservations: [Reservation; 2],
     /// A budget would grant more than this, without counting it.
     bytes_max: usize,
 }
 
-impl Retained {
-    pub(super) fn new(call: &Admitted, budget: &Arc<Budget>) -> Retained {
+impl RetainedMemory {
+    pub(super) fn new(call: &AdmittedCall, budget: &Arc<Budget>) -> RetainedMemory {
         let decoded = call.decoded_memory();
-        Retained {
-            reservations: [budget.nothing(decoded.tenant()), decoded],
+        RetainedMemory {
+            reservations: [budget.empty_reservation(decoded.resource_group()), decoded],
             bytes_max: budget.bytes_max(),
         }
     }
 
     /// Changes nothing if it fails.
     pub(super) fn try_resize(&mut self, bytes: usize) -> bool {
-        let bytes = if bytes > FREE_BYTES { bytes } else { 0 };
+        let bytes = if bytes > UNACCOUNTED_BYTES_MAX { bytes } else { 0 };
         let [limited, decoded] = &mut self.reservations;
         if bytes > self.bytes_max || !limited.try_resize(bytes) {
             return false;
@@ -43,14 +43,14 @@ impl Retained {
 
 pub(super) struct WatchMemory {
     /// Keeps the call counted while a task cleans up after it.
-    pub(super) call: Arc<Admitted>,
-    watchers: Mutex<Retained>,
+    pub(super) call: Arc<AdmittedCall>,
+    watchers: Mutex<RetainedMemory>,
     events: Mutex<Reservation>,
 }
 
 impl WatchMemory {
-    pub(super) fn new(call: Arc<Admitted>, retained: &Arc<Budget>) -> Arc<WatchMemory> {
-        let watchers = Mutex::new(Retained::new(&call, retained));
+    pub(super) fn new(call: Arc<AdmittedCall>, retained: &Arc<Budget>) -> Arc<WatchMemory> {
+        let watchers = Mutex::new(RetainedMemory::new(&call, retained));
         Arc::new(WatchMemory { watchers, events: Mutex::new(call.response_memory()), call })
     }
 
@@ -71,19 +71,19 @@ impl StreamMemory for WatchMemory {
 
     fn reserve_events(&self, bytes: usize) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let reserved = self.take_events().resized(bytes).await;
+            let reserved = self.take_events().resize(bytes).await;
             *locked(&self.events) = reserved;
         })
     }
 
-    fn is_scarce(&self) -> bool {
+    fn is_under_pressure(&self) -> bool {
         !locked(&self.events).can_spare(0)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use skerry_security::admission::{Admission, Client};
+    use skerry_security::admission::{Admission, AdmissionClient};
 
     use super::*;
 
@@ -92,11 +92,12 @@ mod tests {
     #[test]
     fn watchers_and_lock_waiters_are_limited_and_leave_memory_for_requests() {
         let admission = Admission::new(MIB, 60 * MIB, "the limit");
-        let call =
-            admission.open(&Client::new(None), &Default::default(), &Default::default()).unwrap();
+        let call = admission
+            .admit(&AdmissionClient::new(None), &Default::default(), &Default::default())
+            .unwrap();
         let budget = Budget::new(30 * MIB);
         let retain = |bytes| {
-            let mut retained = Retained::new(&call, &budget);
+            let mut retained = RetainedMemory::new(&call, &budget);
             retained.try_resize(bytes).then_some(retained)
         };
         assert!(retain(16 * MIB).is_none());

@@ -25,14 +25,14 @@ pub type BackupWorker = Box<dyn Fn(JobRequest) -> BoxFuture<'static, JobResponse
 
 impl KvService {
     pub(crate) fn set_backup_worker(&self, worker: BackupWorker) {
-        self.home.backup_worker.get_or_init(|| worker);
+        self.store.backup_worker.get_or_init(|| worker);
     }
 
     pub(super) async fn run_job(&self, request: Request<JobRequest>) -> Reply<JobResponse> {
         // The call ends here, or every job would count as a slow read.
         let (_, request) = Call::open(&self.setup, request)?;
         let worker = self
-            .home
+            .store
             .backup_worker
             .get()
             .ok_or_else(|| Status::unimplemented("this store runs no backup jobs"))?;
@@ -40,7 +40,7 @@ impl KvService {
             JobResponse { error: "the store is stopping".to_string(), ..Default::default() };
         Ok(Response::new(tokio::select! {
             response = worker(request) => response,
-            () = self.home.stop() => stopped,
+            () = self.store.stopped() => stopped,
         }))
     }
 
@@ -52,11 +52,13 @@ impl KvService {
         let read = async {
             let page = match request.space() {
                 Space::Transactional => {
-                    let (store, command) =
-                        (&self.home.txn, command(request, self.home.storage.changes())?);
+                    let (store, command) = (
+                        &self.store.txn,
+                        export_command(request, self.store.storage.change_log())?,
+                    );
                     let export =
                         |rules| store.read_long(&call.context, Export { rules, ..command.clone() });
-                    call.read_by(store, command.rules.clone(), export).await?
+                    call.read_with_rules(store, command.rules.clone(), export).await?
                 }
                 _ => self.raw.export(request).await?,
             };
@@ -75,7 +77,7 @@ impl KvService {
         let (raw, id, store_id) = (&self.raw, request.cut, call.context.store_id);
         let step = async {
             // A store at the address of a lost one would take each step twice.
-            check_store(&call.context, self.home.store_id)?;
+            check_store(&call.context, self.store.store_id)?;
             match request.step() {
                 Step::Prepare => return Ok((raw.prepare_cut(id), None)),
                 Step::Pin => {
@@ -84,7 +86,7 @@ impl KvService {
                     return Ok((regions, held_for.as_micros().try_into().ok()));
                 }
                 Step::Hold => raw.hold_for_cut(id)?,
-                Step::Keep => raw.keep_cut(id)?,
+                Step::Keep => raw.keep_cut_alive(id)?,
                 Step::DelayDeletions => raw.delay_deletions(id),
                 Step::Release => raw.cuts().release(id),
             }
@@ -102,16 +104,16 @@ impl KvService {
     }
 }
 
-fn command(request: ExportRequest, changes: Arc<ChangeLog>) -> txn::Result<Export> {
+fn export_command(request: ExportRequest, change_log: Arc<ChangeLog>) -> txn::Result<Export> {
     let given = |ts: u64| (ts != 0).then(|| Ts::from(ts));
     Ok(Export {
-        rules: txn_wire::rules(&request.context, request.ts)?,
-        since: given(request.since_ts),
-        resume: given(request.resume_ts),
+        rules: txn_wire::read_rules(&request.context, request.ts)?,
+        since_ts: given(request.since_ts),
+        resume_ts: given(request.resume_ts),
         start: request.start,
         end: request.spans.last().map_or(request.end, |span| span.end.clone()),
         spans: request.spans,
-        changes,
-        in_memory: Vec::new(),
+        change_log,
+        memory_locks: Vec::new(),
     })
 }

@@ -42,7 +42,9 @@ use skerry_proto::tikvpb::batch_commands_request::Request as Command;
 use skerry_proto::tikvpb::batch_commands_response::Response as Answer;
 use skerry_proto::tikvpb::batch_commands_response::response::Cmd::GetHealthFeedback;
 use skerry_proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
-use skerry_security::admission::{Admitted, FREE_BYTES, Received, Reservation};
+use skerry_security::admission::{
+    AdmittedCall, ReceivedMessage, Reservation, UNACCOUNTED_BYTES_MAX,
+};
 use tokio::sync::mpsc;
 use tokio::time::{Sleep, sleep};
 use tokio_stream::wrappers::ReceiverStream;
@@ -51,56 +53,56 @@ use tonic::Status;
 
 use super::KvService;
 use super::commands::{self, UnknownOutcome};
-use crate::server::attempts;
+use crate::server::memory_retry;
 
 /// Commands per stream that are running or have an unsent response.
 pub(super) const COMMANDS_MAX: usize = 4_096;
 /// Commands started in a row before yielding to other tasks.
-const BEGUN_MAX: usize = 128;
+const STARTS_PER_YIELD: usize = 128;
 /// Responses per frame.
-const ANSWERS_MAX: usize = 128;
+const FRAME_RESPONSES_MAX: usize = 128;
 /// No further response joins a frame of this size.
 const FRAME_BYTES: usize = 1 << 20;
 /// Response frames queued between a stream's task and its connection.
-const FRAMES_WAITING_MAX: usize = 2;
+const QUEUED_FRAMES_MAX: usize = 2;
 /// How long the remaining commands of a failing stream may run. Meanwhile the stream is not read, so all the client's
 /// requests to this store wait.
 const GRACE_PERIOD: Duration = Duration::from_millis(100);
-type Inbound = BoxStream<'static, Result<Received, Status>>;
+type Inbound = BoxStream<'static, Result<ReceivedMessage, Status>>;
 
 /// What a response keeps until it is sent: its own memory, and its request's, which has capacity for a small response.
-type Memory = (Reservation, Received);
+type CommandMemory = (Reservation, ReceivedMessage);
 
 /// A response frame, or the end of the stream.
-pub(crate) type Answers = Result<(BatchCommandsResponse, Vec<Memory>), Status>;
+pub(crate) type ResponseFrame = Result<(BatchCommandsResponse, Vec<CommandMemory>), Status>;
 
 /// A finished command: its id and its response.
-type Done = (u64, Answer, Memory);
+type FinishedCommand = (u64, Answer, CommandMemory);
 
 /// Serves the commands of `inbound`.
 pub(crate) fn serve(
     service: KvService,
-    call: Arc<Admitted>,
+    call: Arc<AdmittedCall>,
     inbound: Inbound,
-) -> ReceiverStream<Answers> {
-    let (outbound, answers) = mpsc::channel(FRAMES_WAITING_MAX);
-    tokio::spawn(
-        async move { call.time().run(pin!(drive(service, &call, inbound, outbound))).await },
-    );
+) -> ReceiverStream<ResponseFrame> {
+    let (outbound, answers) = mpsc::channel(QUEUED_FRAMES_MAX);
+    tokio::spawn(async move {
+        call.time_slices().run(pin!(drive(service, &call, inbound, outbound))).await
+    });
     ReceiverStream::new(answers)
 }
 
 /// Runs a stream until it ends.
 async fn drive(
     service: KvService,
-    call: &Admitted,
+    call: &AdmittedCall,
     inbound: Inbound,
-    outbound: mpsc::Sender<Answers>,
+    outbound: mpsc::Sender<ResponseFrame>,
 ) {
-    let mut stop = pin!(service.home.stop());
+    let mut stop = pin!(service.store.stopped());
     let mut grace_period = pin!(OptionFuture::<Sleep>::from(None));
     let mut gone = pin!(outbound.closed());
-    let mut intake = Intake::new(Some(inbound));
+    let mut intake = CommandReader::new(Some(inbound));
     let mut running = FuturesUnordered::new();
     let mut done = VecDeque::new();
     let mut last_score = 0;
@@ -108,17 +110,17 @@ async fn drive(
     loop {
         // Unsent responses count against the limit, which throttles a client that does not read.
         let capacity = COMMANDS_MAX - running.len() - done.len();
-        for ((command, id), frame) in intake.by_ref().take(capacity.min(BEGUN_MAX)) {
+        for ((command, id), frame) in intake.by_ref().take(capacity.min(STARTS_PER_YIELD)) {
             running.push(run(&service, call, id, command, frame));
         }
-        if intake.is_over() && running.is_empty() && done.is_empty() {
+        if intake.is_finished() && running.is_empty() && done.is_empty() {
             break;
         }
         let has_capacity = running.len() + done.len() < COMMANDS_MAX;
         tokio::select! {
             biased;
             () = &mut gone => return,
-            ended = gather(&mut running, &mut done), if !running.is_empty() => {
+            ended = collect_finished(&mut running, &mut done), if !running.is_empty() => {
                 // Only a broken stream can signal an unknown outcome. Let the other commands finish first.
                 if ended == Err(UnknownOutcome) && end.is_none() {
                     intake.close();
@@ -127,7 +129,7 @@ async fn drive(
                 }
             }
             place = outbound.reserve(), if !done.is_empty() => match place {
-                Ok(place) => place.send(Ok(frame(&service, &mut done, &mut last_score))),
+                Ok(place) => place.send(Ok(build_frame(&service, &mut done, &mut last_score))),
                 Err(_closed) => return,
             },
             Some(()) = &mut grace_period, if !running.is_empty() => running.clear(),
@@ -137,7 +139,7 @@ async fn drive(
             }
             // The frame has more commands to start, but other tasks run first.
             () = tokio::task::yield_now(), if has_capacity && intake.has_next() => {}
-            read = intake.read(), if has_capacity && intake.may_read() => if let Err(status) = read {
+            read = intake.read(), if has_capacity && intake.can_read() => if let Err(status) = read {
                 end = Some(status);
                 break;
             },
@@ -153,17 +155,17 @@ async fn drive(
 
 async fn run(
     service: &KvService,
-    call: &Admitted,
+    call: &AdmittedCall,
     id: u64,
     command: Command,
-    frame: Received,
-) -> Result<Done, UnknownOutcome> {
+    frame: ReceivedMessage,
+) -> Result<FinishedCommand, UnknownOutcome> {
     // Unsupported command. Clients recognize the empty response.
     let Some(command) = command.cmd else {
         return Ok((id, Answer { cmd: None }, (call.response_memory(), frame)));
     };
     let attempt = || commands::run(service, command.clone());
-    let (answer, mut memory) = attempts::run(
+    let (answer, mut memory) = memory_retry::run(
         call.response_memory(),
         service.reply_bytes_max(),
         frame.decoded_bytes,
@@ -173,19 +175,19 @@ async fn run(
     let answer = answer?;
     // Errors repeat keys without a charge. Without memory for them the client learns nothing, as if it were cut off.
     let bytes = answer.encoded_len();
-    if bytes > FREE_BYTES.max(memory.bytes()) && !memory.try_resize(bytes) {
+    if bytes > UNACCOUNTED_BYTES_MAX.max(memory.bytes()) && !memory.try_resize(bytes) {
         return Err(UnknownOutcome);
     }
     Ok((id, answer, (memory, frame)))
 }
 
 /// Waits for a command to finish, then collects all finished ones. Fails if any has an unknown outcome.
-async fn gather<F>(
+async fn collect_finished<F>(
     running: &mut FuturesUnordered<F>,
-    done: &mut VecDeque<Done>,
+    done: &mut VecDeque<FinishedCommand>,
 ) -> Result<(), UnknownOutcome>
 where
-    F: Future<Output = Result<Done, UnknownOutcome>>,
+    F: Future<Output = Result<FinishedCommand, UnknownOutcome>>,
 {
     poll_fn(|context| {
         let (before, mut all) = (done.len(), Ok(()));
@@ -203,23 +205,23 @@ where
 
 /// Builds the next response frame. Includes health feedback if the slow score has changed, or if a command asked for
 /// it: the Go client reads the frame's feedback and ignores the response's.
-fn frame(
+fn build_frame(
     service: &KvService,
-    done: &mut VecDeque<Done>,
+    done: &mut VecDeque<FinishedCommand>,
     last_score: &mut i32,
-) -> (BatchCommandsResponse, Vec<Memory>) {
+) -> (BatchCommandsResponse, Vec<CommandMemory>) {
     let mut bytes = 0;
-    let fits = |(_, _, (memory, _)): &&Done| {
+    let fits = |(_, _, (memory, _)): &&FinishedCommand| {
         bytes += memory.bytes();
         bytes - memory.bytes() < FRAME_BYTES
     };
-    let count = done.iter().take(ANSWERS_MAX).take_while(fits).count();
+    let count = done.iter().take(FRAME_RESPONSES_MAX).take_while(fits).count();
     let (request_ids, responses, memory): (_, Vec<_>, _) = done.drain(..count).collect();
     if done.is_empty() {
         // An idle stream has no reservation for the queue of its largest burst.
         *done = VecDeque::new();
     }
-    let feedback = service.home.feedback();
+    let feedback = service.store.health_feedback();
     let is_news = feedback.slow_score != std::mem::replace(last_score, feedback.slow_score);
     let is_asked = responses.iter().any(|answer| matches!(answer.cmd, Some(GetHealthFeedback(_))));
     let health_feedback = (is_news || is_asked).then_some(feedback);
@@ -230,22 +232,22 @@ fn frame(
 }
 
 /// Reads commands from the stream, one frame at a time.
-struct Intake {
+struct CommandReader {
     /// `None` once reading has stopped.
     inbound: Option<Inbound>,
     /// The last frame's commands that have not started, each with its id.
     commands: Zip<IntoIter<Command>, IntoIter<u64>>,
-    frame: Option<Received>,
+    frame: Option<ReceivedMessage>,
 }
 
-impl Intake {
-    fn new(inbound: Option<Inbound>) -> Intake {
-        Intake { inbound, commands: Vec::new().into_iter().zip(Vec::new()), frame: None }
+impl CommandReader {
+    fn new(inbound: Option<Inbound>) -> CommandReader {
+        CommandReader { inbound, commands: Vec::new().into_iter().zip(Vec::new()), frame: None }
     }
 
     /// Stops reading, and discards commands that have not started.
     fn close(&mut self) {
-        *self = Intake::new(None);
+        *self = CommandReader::new(None);
     }
 
     /// Whether the last frame has commands that have not started.
@@ -253,18 +255,18 @@ impl Intake {
         self.commands.len() > 0
     }
 
-    fn may_read(&self) -> bool {
+    fn can_read(&self) -> bool {
         self.inbound.is_some() && !self.has_next()
     }
 
-    fn is_over(&self) -> bool {
+    fn is_finished(&self) -> bool {
         self.inbound.is_none() && !self.has_next()
     }
 
     /// Reads a frame. Call only after all earlier commands have started. Cancel-safe.
     async fn read(&mut self) -> Result<(), Status> {
         // The next frame may need the memory of the last one.
-        *self = Intake::new(self.inbound.take());
+        *self = CommandReader::new(self.inbound.take());
         let next = OptionFuture::from(self.inbound.as_mut().map(|inbound| inbound.next()));
         let Some(mut frame) = next.await.flatten().transpose()? else {
             self.close();
@@ -285,8 +287,8 @@ impl Intake {
     }
 }
 
-impl Iterator for Intake {
-    type Item = ((Command, u64), Received);
+impl Iterator for CommandReader {
+    type Item = ((Command, u64), ReceivedMessage);
 
     fn next(&mut self) -> Option<Self::Item> {
         self.commands.next().zip(self.frame.clone())

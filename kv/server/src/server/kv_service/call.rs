@@ -1,6 +1,6 @@
 //! The handling common to all calls: deadline, write permit, timing and error conversion.
 //!
-//! A call's time limit is the minimum of its gRPC deadline, the limit in its context, and [`BUDGET_MAX`]. The result of
+//! A call's time limit is the minimum of its gRPC deadline, the limit in its context, and [`TIMEOUT_MAX`]. The result of
 //! a timeout depends on how far the call got:
 //!
 //! * a write still waiting for its permit, latches, a view or the scheduler has certainly not happened: `ServerIsBusy`;
@@ -20,22 +20,22 @@ use skerry_proto::{REPLACED_REFUSAL, errorpb, kvrpcpb};
 use skerry_security::Peer;
 use skerry_storage::error::{Error, WireError};
 use skerry_storage::raw::RawStore;
-use skerry_storage::raw::cut::HOLD_MAX;
-use skerry_storage::storage::account::{self, Tenant};
-use skerry_storage::storage::stages::Timeline;
-use skerry_storage::storage::{Permit, Permits, Quotas, RequestContext, Storage, Submitted};
+use skerry_storage::raw::cut::HOLD_TIMEOUT;
+use skerry_storage::storage::account::{self, ResourceGroup};
+use skerry_storage::storage::stages::StageTimer;
+use skerry_storage::storage::{Permit, Permits, Quotas, RequestContext, Storage, SubmitFlag};
 use skerry_storage::txn;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
+use super::client_request::ClientRequest;
 use super::scope::{self, Keyed};
-use super::subjects::ClientRequest;
 use crate::metrics::Metrics;
-use crate::metrics::requests::{Access, Subject};
+use crate::metrics::requests::{Access, RequestInfo};
 use crate::scheduler_client::Fence;
 
 /// The time limit of a call without a deadline, so that calls do not pile up forever behind a stuck disk.
-const BUDGET_MAX: Duration = Duration::from_secs(60);
+const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// A large write then leaves its share to others. It may wait for a latch, or for a region without a quorum.
 const SHARE_TIME_MAX: Duration = Duration::from_millis(500);
 
@@ -44,7 +44,7 @@ pub type Timer = Arc<dyn Fn(Duration) -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// What all calls of a store have in common.
 #[derive(Clone)]
-pub(super) struct CallSetup {
+pub(super) struct CallEnv {
     /// The cluster that requests may name.
     pub(super) cluster_id: u64,
     pub(super) timer: Option<Timer>,
@@ -54,7 +54,7 @@ pub(super) struct CallSetup {
     pub(super) storage: Arc<dyn Storage>,
 }
 
-impl CallSetup {
+impl CallEnv {
     pub(super) async fn sleep(&self, time: Duration) {
         match &self.timer {
             None => tokio::time::sleep(time).await,
@@ -70,7 +70,12 @@ pub(super) trait CallError: From<Error> {
 
 impl CallError for Error {
     fn is_malformed_key(&self) -> bool {
-        matches!(self, Error::KeyTooLong { .. } | Error::KeyMode { .. } | Error::RangeMode { .. })
+        matches!(
+            self,
+            Error::KeyTooLong { .. }
+                | Error::InvalidKeyMode { .. }
+                | Error::InvalidRangeMode { .. }
+        )
     }
 }
 
@@ -85,18 +90,18 @@ pub(super) struct Call<'a> {
     /// The target region, as the client knows it.
     pub(super) context: RequestContext,
     /// The caller, if it is a limited client.
-    pub(super) limited: Option<Peer>,
+    pub(super) limited_peer: Option<Peer>,
     /// The deadline, on the monotonic clock.
-    end: Duration,
-    setup: &'a CallSetup,
-    subject: Subject,
-    pub(super) timeline: Timeline<SystemClock>,
+    deadline: Duration,
+    setup: &'a CallEnv,
+    info: RequestInfo,
+    pub(super) stage_timer: StageTimer<SystemClock>,
 }
 
 impl Drop for Call<'_> {
     fn drop(&mut self) {
-        let (began, times) = (self.timeline.began(), self.timeline.times());
-        self.setup.metrics.requests.record(&self.subject, began, &times);
+        let (began, times) = (self.stage_timer.started_at(), self.stage_timer.times());
+        self.setup.metrics.requests.record(&self.info, began, &times);
     }
 }
 
@@ -105,11 +110,11 @@ impl<'a> Call<'a> {
     /// for keys that its sender may not use. A request without a context names no store, so the storage rejects it
     /// later.
     pub(super) fn open<T: ClientRequest + Keyed>(
-        setup: &'a CallSetup,
+        setup: &'a CallEnv,
         request: Request<T>,
     ) -> Result<(Call<'a>, T), Status> {
         let from_client = grpc_timeout(request.metadata());
-        let limited = scope::check(&request)?;
+        let limited_peer = scope::check(&request)?;
         let request = request.into_inner();
         let none = kvrpcpb::Context::default();
         let wire = request.context().unwrap_or(&none);
@@ -122,38 +127,52 @@ impl<'a> Call<'a> {
         if setup.fence.is_replaced() && is_new_write(T::METHOD, T::ACCESS) {
             return Err(Status::permission_denied(REPLACED_REFUSAL));
         }
-        let timeline = Timeline::start(SystemClock);
-        let end = timeline.began() + budget(from_client, wire.max_execution_duration_ms);
-        let end = account::begin(tenant(T::METHOD, wire, limited.is_some()), end);
+        let stage_timer = StageTimer::start(SystemClock);
+        let deadline =
+            stage_timer.started_at() + call_timeout(from_client, wire.max_execution_duration_ms);
+        let deadline = account::begin_request(
+            resource_group(T::METHOD, wire, limited_peer.is_some()),
+            deadline,
+        );
         if wire.response_bytes_max != 0 {
-            account::limit(wire.response_bytes_max as usize);
+            account::lower_limit(wire.response_bytes_max as usize);
         }
         let key = request.first_key().cloned().unwrap_or_default();
-        let subject =
-            Subject { method: T::METHOD, access: T::ACCESS, region_id: wire.region_id, key };
+        let info =
+            RequestInfo { method: T::METHOD, access: T::ACCESS, region_id: wire.region_id, key };
         Ok((
-            Call { context: RequestContext::from(wire), limited, end, setup, subject, timeline },
+            Call {
+                context: RequestContext::from(wire),
+                limited_peer,
+                deadline,
+                setup,
+                info,
+                stage_timer,
+            },
             request,
         ))
     }
 
     /// Sleeps for `wanted`, but not beyond the deadline.
     pub(super) async fn sleep(&self, wanted: Duration) {
-        let time = wanted.min(self.end.saturating_sub(SystemClock.monotonic()));
+        let time = wanted.min(self.deadline.saturating_sub(SystemClock.monotonic()));
         self.setup.sleep(time).await;
     }
 
     /// Like [`Call::sleep`], for a wait that is optional: it leaves half of the time to the request itself.
-    pub(super) async fn pause(&self, wanted: Duration) {
-        self.sleep(wanted.min(self.end.saturating_sub(SystemClock.monotonic()) / 2)).await;
+    pub(super) async fn backoff(&self, wanted: Duration) {
+        self.sleep(wanted.min(self.deadline.saturating_sub(SystemClock.monotonic()) / 2)).await;
     }
 
     /// Replaces the error of a malformed key by the region's error, if there is one. The Java client takes any replica
     /// that reports no region error for the leader.
-    pub(super) async fn region_first<T, E: CallError>(&self, result: Result<T, E>) -> Result<T, E> {
+    pub(super) async fn prefer_region_error<T, E: CallError>(
+        &self,
+        result: Result<T, E>,
+    ) -> Result<T, E> {
         if result.as_ref().is_err_and(E::is_malformed_key) {
             // Boxed, so that the futures of all calls need no space for this rare step.
-            Box::pin(self.in_time(self.setup.storage.async_snapshot(&self.context))).await?;
+            Box::pin(self.with_deadline(self.setup.storage.async_snapshot(&self.context))).await?;
         }
         result
     }
@@ -163,26 +182,26 @@ impl<'a> Call<'a> {
         &self,
         read: impl Future<Output = Result<T, E>>,
     ) -> impl Future<Output = Result<T, E>> {
-        self.in_time(read).then(|result| self.region_first(result))
+        self.with_deadline(read).then(|result| self.prefer_region_error(result))
     }
 
-    async fn in_time<T, E: From<Error>>(
+    async fn with_deadline<T, E: From<Error>>(
         &self,
         read: impl Future<Output = Result<T, E>>,
     ) -> Result<T, E> {
         let read = pin!(read);
         tokio::select! {
             biased;
-            result = self.timeline.measure(read) => result,
-            () = self.sleep(BUDGET_MAX) => Err(Error::Late("the deadline passed before the read was done").into()),
+            result = self.stage_timer.measure(read) => result,
+            () = self.sleep(TIMEOUT_MAX) => Err(Error::DeadlineExceeded("the deadline passed before the read was done").into()),
         }
     }
 
     /// Waits while a backup delays range deletions, until the deadline.
-    pub(super) async fn until_deletions_allowed(&self, raw: &RawStore) -> txn::Result<()> {
+    pub(super) async fn wait_until_deletions_allowed(&self, raw: &RawStore) -> txn::Result<()> {
         const CHECK_INTERVAL: Duration = Duration::from_millis(100);
         while raw.are_deletions_delayed() {
-            if SystemClock.monotonic() + 2 * CHECK_INTERVAL >= self.end {
+            if SystemClock.monotonic() + 2 * CHECK_INTERVAL >= self.deadline {
                 return Err(Error::ServerIsBusy("range deletions wait for a backup").into());
             }
             self.sleep(CHECK_INTERVAL).await;
@@ -200,18 +219,18 @@ impl<'a> Call<'a> {
     where
         F: Future<Output = skerry_storage::Result<T>>,
     {
-        if let Some(released) = raw.cuts().held() {
+        if let Some(released) = raw.cuts().wait_for_release() {
             // Boxed, so that the futures of all writes need no space for this rare step.
             Box::pin(self.wait_for_cut(raw, released)).await;
         }
-        self.region_first(self.write(raw.permits(), bytes, write).await).await
+        self.prefer_region_error(self.write(raw.permits(), bytes, write).await).await
     }
 
     async fn wait_for_cut(&self, raw: &RawStore, released: impl Future<Output = ()>) {
         tokio::select! {
             biased;
             () = released => {}
-            () = self.pause(HOLD_MAX) => raw.cuts().abandon_holds(),
+            () = self.backoff(HOLD_TIMEOUT) => raw.cuts().abandon_holds(),
         }
     }
 
@@ -226,38 +245,39 @@ impl<'a> Call<'a> {
         F: Future<Output = Result<T, E>>,
         E: From<Error>,
     {
-        let mut deadline = pin!(self.sleep(BUDGET_MAX));
-        let acquire =
-            pin!(async { (permits.acquire_share(bytes).await, permits.acquire(bytes).await) });
+        let mut deadline = pin!(self.sleep(TIMEOUT_MAX));
+        let acquire = pin!(async {
+            (permits.acquire_large_write_share(bytes).await, permits.acquire(bytes).await)
+        });
         let (share, permit) = tokio::select! {
             biased;
-            permit = self.timeline.measure(acquire) => permit,
+            permit = self.stage_timer.measure(acquire) => permit,
             () = &mut deadline => {
                 let error = Error::ServerIsBusy("no capacity for the write before its deadline");
                 return Err(error.into());
             }
         };
-        let names = self.limited.as_ref().map_or(&[][..], Peer::limited_names);
-        let permit =
-            permit.with_exceeded_quota(self.setup.quotas.exceeded(&self.subject.key, names));
+        let names = self.limited_peer.as_ref().map_or(&[][..], Peer::limited_names);
+        let permit = permit
+            .with_exceeded_quota(self.setup.quotas.exceeded_scope_kind(&self.info.key, names));
         let deadline = async {
             if let Some(_share) = share {
                 self.sleep(SHARE_TIME_MAX).await;
             }
             deadline.await;
         };
-        let submitted = Submitted::default();
+        let submitted = SubmitFlag::default();
         let write = pin!(write(permit.notify_on_submit(&submitted)));
         tokio::select! {
             biased;
-            result = self.timeline.measure(write) => {
+            result = self.stage_timer.measure(write) => {
                 if let Some((submitted_at, written)) = submitted.written() {
-                    self.timeline.divide_write(submitted_at, written);
+                    self.stage_timer.split_write_time(submitted_at, written);
                 }
                 result
             }
-            () = deadline => Err(E::from(match submitted.is_true() {
-                true => Error::Late("the deadline passed during the write: its outcome is unknown"),
+            () = deadline => Err(E::from(match submitted.is_set() {
+                true => Error::DeadlineExceeded("the deadline passed during the write: its outcome is unknown"),
                 false => Error::ServerIsBusy("the deadline passed before the write began"),
             })),
         }
@@ -296,12 +316,16 @@ fn is_new_write(method: &str, access: Access) -> bool {
 }
 
 /// Returns the tenant of a request, unless it is that of its connection.
-fn tenant(method: &str, context: &kvrpcpb::Context, is_limited: bool) -> Option<Tenant> {
+fn resource_group(
+    method: &str,
+    context: &kvrpcpb::Context,
+    is_limited: bool,
+) -> Option<ResourceGroup> {
     // A limited client could name any keyspace here.
     let has_keyspace = context.api_version() == kvrpcpb::ApiVersion::V2 && !is_limited;
     match method {
-        "Export" => Some(Tenant::Background),
-        _ => context.keyspace_id.filter(|_| has_keyspace).map(Tenant::Keyspace),
+        "Export" => Some(ResourceGroup::Background),
+        _ => context.keyspace_id.filter(|_| has_keyspace).map(ResourceGroup::Keyspace),
     }
 }
 
@@ -321,7 +345,7 @@ pub(super) fn finish<T, R>(
         }
         WireError::Text(text) => Ok(Response::new(refused(None, text))),
         WireError::Unknown(text) => Err(Status::unknown(text)),
-        WireError::Late(text) => Err(Status::deadline_exceeded(text)),
+        WireError::DeadlineExceeded(text) => Err(Status::deadline_exceeded(text)),
         WireError::Unavailable(text) => Err(Status::unavailable(text)),
         WireError::Corrupted(text) => Err(Status::data_loss(text)),
     }
@@ -367,11 +391,11 @@ pub(super) fn finish_txn<T, R>(
 
 /// Returns a call's time limit. A tenth of the client's timeout is left for the response to travel back: a precise
 /// error is more useful than a client-side timeout.
-fn budget(from_client: Option<Duration>, max_execution_duration_ms: u64) -> Duration {
+fn call_timeout(from_client: Option<Duration>, max_execution_duration_ms: u64) -> Duration {
     let execution =
         (max_execution_duration_ms > 0).then(|| Duration::from_millis(max_execution_duration_ms));
     let from_client = from_client.map(|timeout| timeout / 10 * 9);
-    [from_client, execution].into_iter().flatten().fold(BUDGET_MAX, Duration::min)
+    [from_client, execution].into_iter().flatten().fold(TIMEOUT_MAX, Duration::min)
 }
 
 /// Parses the `grpc-timeout` header: up to eight digits and a unit. Returns `None` for anything else.
@@ -401,9 +425,12 @@ mod tests {
     fn a_keyspace_is_a_tenant_but_a_limited_client_cannot_choose_its_own() {
         let v1 = kvrpcpb::Context { keyspace_id: Some(7), ..Default::default() };
         let v2 = kvrpcpb::Context { api_version: kvrpcpb::ApiVersion::V2.into(), ..v1.clone() };
-        assert_eq!(tenant("KvGet", &v2, false), Some(Tenant::Keyspace(7)));
-        assert_eq!([tenant("KvGet", &v2, true), tenant("KvGet", &v1, false)], [None; 2]);
-        assert_eq!(tenant("Export", &v2, false), Some(Tenant::Background));
+        assert_eq!(resource_group("KvGet", &v2, false), Some(ResourceGroup::Keyspace(7)));
+        assert_eq!(
+            [resource_group("KvGet", &v2, true), resource_group("KvGet", &v1, false)],
+            [None; 2]
+        );
+        assert_eq!(resource_group("Export", &v2, false), Some(ResourceGroup::Background));
     }
 
     #[test]
@@ -424,10 +451,10 @@ mod tests {
     #[test]
     fn the_least_of_all_limits_counts() {
         let second = Duration::from_secs(1);
-        assert_eq!(budget(None, 0), BUDGET_MAX);
-        assert_eq!(budget(Some(2 * second), 0), Duration::from_millis(1_800));
-        assert_eq!(budget(Some(2 * second), 100), Duration::from_millis(100));
-        assert_eq!(budget(Some(1_000 * second), 3_600_000), BUDGET_MAX);
+        assert_eq!(call_timeout(None, 0), TIMEOUT_MAX);
+        assert_eq!(call_timeout(Some(2 * second), 0), Duration::from_millis(1_800));
+        assert_eq!(call_timeout(Some(2 * second), 100), Duration::from_millis(100));
+        assert_eq!(call_timeout(Some(1_000 * second), 3_600_000), TIMEOUT_MAX);
     }
 
     #[test]

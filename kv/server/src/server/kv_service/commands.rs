@@ -82,7 +82,7 @@ macro_rules! table {
                 }
             };
             let duration = SystemClock.monotonic().saturating_sub(begun);
-            service.setup.metrics.rpc_answered(name, code_text(code), duration);
+            service.setup.metrics.record_rpc(name, code_text(code), duration);
             cmd.map(|cmd| Response { cmd })
         }
     };

@@ -21,36 +21,36 @@ use skerry_raftstore::engine::{ColumnFamily, Durability, KeyRange, WriteBatch};
 use skerry_storage::error::Error;
 use skerry_storage::raw::RawStore;
 use skerry_storage::storage::RequestContext;
-use skerry_storage::storage::destroyed::note_destruction;
+use skerry_storage::storage::destroyed_ranges::record_destroyed_ranges;
 use skerry_storage::txn::commands::delete_range::UnsafeDestroyRange;
 use skerry_storage::txn::{self, Result};
 use tonic::Request;
 
 use super::call::{Call, finish};
-use super::store::StoreCalls;
-use super::txn::into_text;
+use super::store::StoreHandler;
+use super::txn::into_storage_error;
 use super::{KvService, Reply};
 
 /// How long the replicas may take to catch up before a range is destroyed. One without a leader would take forever.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 const CATCH_UP_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Replicas that catch up concurrently.
-const CATCH_UP_TOGETHER: usize = 64;
+const CATCH_UP_CONCURRENCY: usize = 64;
 
 /// How long the deletion in one region may take. It is below the time limit of a call, so that the reason is reported.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(50);
 /// Regions whose deletions are in flight at the same time.
-const DELETIONS_TOGETHER: usize = 4;
+const DELETION_CONCURRENCY: usize = 4;
 
 impl KvService {
     /// Gives the service a way to the leaders on other stores. Call it before the first request.
     pub(crate) fn set_client(&self, client: &Client) {
         let options = Options { timeout: DELETION_TIMEOUT, ..Options::default() };
-        self.home.client.get_or_init(|| client.with_options(options));
+        self.store.client.get_or_init(|| client.with_options(options));
     }
 }
 
-impl StoreCalls {
+impl StoreHandler {
     pub(super) async fn unsafe_destroy_range(
         &self,
         request: Request<UnsafeDestroyRangeRequest>,
@@ -62,14 +62,14 @@ impl StoreCalls {
             // As text, or the call would report the error of a region, which it does not name.
             let checked = self.txn.check_deletion_bounds(&command.start, &command.end);
             checked.map_err(|error| txn::Error::Invalid(error.to_string()))?;
-            let raw_ranges = command.raw_ranges(self.txn.keys().version)?;
-            call.until_deletions_allowed(raw_store).await.map_err(incomplete)?;
+            let raw_ranges = command.raw_ranges(self.txn.key_codec().version)?;
+            call.wait_until_deletions_allowed(raw_store).await.map_err(incomplete_error)?;
             let has_caught_up = self.catch_up(&command).await;
             self.destroy_raw_pairs(&command, raw_ranges, raw_store).await?;
 
             // Only now, because a store that lags for its full disk needs the space.
             if !has_caught_up {
-                return self.delete_through_leaders(&command).await.map_err(incomplete);
+                return self.delete_through_leaders(&command).await.map_err(incomplete_error);
             }
 
             let mut regions = self.storage.regions();
@@ -77,11 +77,11 @@ impl StoreCalls {
             let delete = |region| self.delete_transactional_keys(&command, region);
             let deletions = Vec::from_iter(regions.into_iter().map(delete));
             let deleted =
-                stream::iter(deletions).buffer_unordered(DELETIONS_TOGETHER).try_collect::<()>();
-            deleted.await.map_err(incomplete)
+                stream::iter(deletions).buffer_unordered(DELETION_CONCURRENCY).try_collect::<()>();
+            deleted.await.map_err(incomplete_error)
         };
         finish(
-            call.read(destroy).await.map_err(into_text),
+            call.read(destroy).await.map_err(into_storage_error),
             |()| UnsafeDestroyRangeResponse::default(),
             |region_error, error| UnsafeDestroyRangeResponse { region_error, error },
         )
@@ -100,14 +100,14 @@ impl StoreCalls {
     }
 
     async fn try_to_catch_up(&self, command: &UnsafeDestroyRange) -> bool {
-        let version = self.txn.keys().version;
+        let version = self.txn.key_codec().version;
         let regions = self.storage.regions().into_iter().filter(|region| command.overlaps(region));
         let views = regions.map(|region| {
-            let context = RequestContext::inside(&region, self.store_id, version);
+            let context = RequestContext::for_local_leader(&region, self.store_id, version);
             self.storage.async_snapshot(&RequestContext { replica_read: true, ..context })
         });
         stream::iter(views)
-            .buffer_unordered(CATCH_UP_TOGETHER)
+            .buffer_unordered(CATCH_UP_CONCURRENCY)
             .all(|view| std::future::ready(view.is_ok()))
             .await
     }
@@ -121,17 +121,17 @@ impl StoreCalls {
     ) -> Result<()> {
         // Watches and backups learn of it from the scheduler's record, which names transactional keys. With API V1 the
         // raw keys may lie in other regions than those.
-        let resolved = self.txn.resolved().cloned();
+        let resolved = self.txn.resolved_ts().cloned();
         let raw_bounds = KeyBounds::new(&command.start, &command.end);
         let hold = resolved.as_ref().map(|resolved| resolved.hold(raw_bounds));
         let guards = (hold, self.txn.begin_deletion(&command.transactional_range()).await?);
 
         // Dropping whole files also takes them from older views. While a backup has some, tombstones must do.
-        let no_cuts = raw_store.cuts().exclude();
+        let no_cuts = raw_store.cuts().try_block_cuts();
         let engine = Arc::clone(&self.engine);
         let destroyed = tokio::task::spawn_blocking(move || {
             let _guards = guards;
-            note_destruction(&*engine, &ranges, now_seconds(&SystemClock))?;
+            record_destroyed_ranges(&*engine, &ranges, now_seconds(&SystemClock))?;
             let mut tombstones = WriteBatch::new();
             for range in ranges {
                 if no_cuts.is_some() {
@@ -142,7 +142,7 @@ impl StoreCalls {
             }
             let written = engine.write(tombstones, Durability::Synced);
             if let Some(resolved) = resolved {
-                resolved.note_destruction();
+                resolved.on_range_destroyed();
             }
             written
         });
@@ -170,11 +170,12 @@ impl StoreCalls {
         command: &UnsafeDestroyRange,
         region: Arc<Region>,
     ) -> Result<()> {
-        let context = RequestContext::inside(&region, self.store_id, self.txn.keys().version);
+        let context =
+            RequestContext::for_local_leader(&region, self.store_id, self.txn.key_codec().version);
         let command = command.clone();
         let engine = Arc::clone(&self.engine);
         let search = move || command.deletion_for(&region, &*engine.view());
-        let Some(deletion) = self.txn.on_read_pool(search).await? else { return Ok(()) };
+        let Some(deletion) = self.txn.run_on_read_pool(search).await? else { return Ok(()) };
 
         let Some(client) = self.client.get() else {
             let permit =
@@ -187,7 +188,7 @@ impl StoreCalls {
 }
 
 /// Converts an error to text, because this call names no region, and its clients overlook a region error.
-fn incomplete(error: txn::Error) -> txn::Error {
+fn incomplete_error(error: txn::Error) -> txn::Error {
     txn::Error::Invalid(format!(
         "the range is not completely destroyed; send the request again: {error}"
     ))

@@ -8,15 +8,15 @@ use skerry_proto::kvrpcpb::*;
 use skerry_proto::watchpb::{
     DeletionsRequest, LocksRequest, LogRequest, PageRequest, RegionsRequest,
 };
-use skerry_security::{Peer, Scope};
+use skerry_security::{KeyScope, Peer};
 use skerry_storage::mvcc::Key;
 use skerry_storage::storage::RegionView;
-use skerry_storage::txn::{self, Steps};
+use skerry_storage::txn::{self, RegionCommand};
 use tonic::{Request, Status};
 
 /// A request that says which keys it uses.
 pub(super) trait Keyed {
-    fn is_within(&self, scope: &Scope) -> bool;
+    fn is_within(&self, scope: &KeyScope) -> bool;
 }
 
 /// Refuses a request for keys outside the scope of its sender. Returns the sender if it is a limited client.
@@ -32,7 +32,7 @@ pub(super) fn check<T: Keyed>(request: &Request<T>) -> Result<Option<Peer>, Stat
 macro_rules! keys {
     ($($request:ident: $($field:ident),+;)*) => {$(
         impl Keyed for $request {
-            fn is_within(&self, scope: &Scope) -> bool {
+            fn is_within(&self, scope: &KeyScope) -> bool {
                 $(self.$field.is_within(scope))&&+
             }
         }
@@ -43,8 +43,8 @@ macro_rules! keys {
 macro_rules! conditions {
     ($($($request:ty),+ => $condition:expr;)*) => {$($(
         impl Keyed for $request {
-            fn is_within(&self, scope: &Scope) -> bool {
-                let condition: fn(&$request, &Scope) -> bool = $condition;
+            fn is_within(&self, scope: &KeyScope) -> bool {
+                let condition: fn(&$request, &KeyScope) -> bool = $condition;
                 condition(self, scope)
             }
         }
@@ -83,52 +83,52 @@ keys! {
 }
 
 conditions! {
-    Bytes => |key, scope| scope.has_key(key);
+    Bytes => |key, scope| scope.contains_key(key);
     KeyRange, RawDeleteRangeRequest, DeleteRangeRequest, ScanLockRequest =>
-        |it, scope| scope.has_range(&it.start_key, &it.end_key);
-    RawScanRequest, ScanRequest => |it, scope| scans(scope, &it.start_key, &it.end_key, it.reverse);
+        |it, scope| scope.contains_range(&it.start_key, &it.end_key);
+    RawScanRequest, ScanRequest => |it, scope| allows_scan(scope, &it.start_key, &it.end_key, it.reverse);
     RawBatchScanRequest => |it, scope| {
-        it.ranges.iter().all(|range| scans(scope, &range.start_key, &range.end_key, it.reverse))
+        it.ranges.iter().all(|range| allows_scan(scope, &range.start_key, &range.end_key, it.reverse))
     };
     SplitRegionRequest => |it, scope| match it.split_keys.is_empty() {
         true => it.split_key.is_within(scope),
         false => it.split_keys.is_within(scope),
     };
     RegionsRequest, LogRequest, PageRequest, LocksRequest, DeletionsRequest =>
-        |it, scope| it.subject.as_ref().is_some_and(|it| scope.has_range(&it.start_key, &it.end_key));
+        |it, scope| it.subject.as_ref().is_some_and(|it| scope.contains_range(&it.start_key, &it.end_key));
     UnsafeDestroyRangeRequest, MvccGetByStartTsRequest, ExportRequest, CutRequest, JobRequest => |_, _| false;
 }
 
 impl<T: Keyed> Keyed for Vec<T> {
-    fn is_within(&self, scope: &Scope) -> bool {
+    fn is_within(&self, scope: &KeyScope) -> bool {
         self.iter().all(|item| item.is_within(scope))
     }
 }
 
 /// A reverse scan starts at its upper bound.
-fn scans(scope: &Scope, start: &[u8], end: &[u8], is_reverse: bool) -> bool {
-    if is_reverse { scope.has_range(end, start) } else { scope.has_range(start, end) }
+fn allows_scan(scope: &KeyScope, start: &[u8], end: &[u8], is_reverse: bool) -> bool {
+    if is_reverse { scope.contains_range(end, start) } else { scope.contains_range(start, end) }
 }
 
 /// A search of a region for locks that leaves out those beyond the caller's scope.
 #[derive(Clone)]
-pub(super) struct InScope<S: Steps> {
+pub(super) struct ScopedSearch<S: RegionCommand> {
     pub(super) search: S,
     pub(super) caller: Option<Peer>,
     /// Returns the keys of a command that the search has yielded.
     pub(super) keys_of: fn(&mut S::Command) -> &mut Vec<Key>,
 }
 
-impl<S: Steps> Steps for InScope<S> {
+impl<S: RegionCommand> RegionCommand for ScopedSearch<S> {
     type Command = S::Command;
 
-    fn next(&mut self, view: &RegionView) -> txn::Result<Option<S::Command>> {
-        let mut next = self.search.next(view)?;
+    fn next_command(&mut self, view: &RegionView) -> txn::Result<Option<S::Command>> {
+        let mut next = self.search.next_command(view)?;
         if let Some((command, scope)) =
             next.as_mut().zip(self.caller.as_ref().and_then(Peer::scope))
         {
             (self.keys_of)(command)
-                .retain(|key| key.user_key().is_ok_and(|key| scope.has_key(&key)));
+                .retain(|key| key.user_key().is_ok_and(|key| scope.contains_key(&key)));
         }
         Ok(next)
     }

@@ -21,12 +21,12 @@ use skerry_storage::storage::quotas::Quotas;
 use skerry_storage::storage::{ApiVersion, RequestContext, Storage, check_not_reserved};
 use skerry_storage::txn::TxnStore;
 use skerry_storage::txn::commands::read_index::ReadIndex;
-use skerry_storage::txn::lock_waits::Edge;
+use skerry_storage::txn::lock_waits::LockWaitEdge;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
-use super::call::{Call, CallSetup, Timer, finish, finish_txn};
-use super::txn::into_text;
+use super::call::{Call, CallEnv, Timer, finish, finish_txn};
+use super::txn::into_storage_error;
 use super::{Reply, txn_wire};
 use crate::metrics::Metrics;
 use crate::metrics::slow_score::slow_score;
@@ -59,7 +59,7 @@ pub struct StoreContext {
 
 impl StoreContext {
     /// A context with only the data: it never stops, and its metrics are not exported.
-    pub fn bare(
+    pub fn standalone(
         store_id: StoreId,
         engine: Arc<dyn Engine>,
         storage: Arc<dyn Storage>,
@@ -81,8 +81,8 @@ impl StoreContext {
 }
 
 /// Handles region and store calls.
-pub(super) struct StoreCalls {
-    pub(super) setup: CallSetup,
+pub(super) struct StoreHandler {
+    pub(super) setup: CallEnv,
     pub(super) store_id: StoreId,
     pub(super) engine: Arc<dyn Engine>,
     pub(super) storage: Arc<dyn Storage>,
@@ -91,17 +91,17 @@ pub(super) struct StoreCalls {
     pub(super) receiver: Option<RaftReceiver>,
     stopping: watch::Receiver<bool>,
     /// The sequence number of the last health feedback.
-    feedbacks: AtomicU64,
+    feedback_seq_no: AtomicU64,
     pub(super) backup_worker: std::sync::OnceLock<super::BackupWorker>,
     /// Reaches the leaders of this store's regions. Not set in a store without ports.
     pub(super) client: std::sync::OnceLock<skerry_client::Client>,
-    splitting: Arc<tokio::sync::Mutex<()>>,
+    split_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl StoreCalls {
-    pub(super) fn new(context: StoreContext, txn: Arc<TxnStore>) -> StoreCalls {
-        StoreCalls {
-            setup: CallSetup {
+impl StoreHandler {
+    pub(super) fn new(context: StoreContext, txn: Arc<TxnStore>) -> StoreHandler {
+        StoreHandler {
+            setup: CallEnv {
                 cluster_id: context.cluster_id,
                 timer: context.timer,
                 metrics: context.metrics,
@@ -116,15 +116,15 @@ impl StoreCalls {
             txn,
             receiver: context.receiver,
             stopping: context.stopping,
-            feedbacks: AtomicU64::new(0),
+            feedback_seq_no: AtomicU64::new(0),
             backup_worker: Default::default(),
             client: Default::default(),
-            splitting: Arc::default(),
+            split_lock: Arc::default(),
         }
     }
 
     /// Resolves when the store stops.
-    pub(super) async fn stop(&self) {
+    pub(super) async fn stopped(&self) {
         if self.stopping.clone().wait_for(|stopping| *stopping).await.is_err() {
             // The sender is gone, so the store can no longer be stopped.
             std::future::pending::<()>().await;
@@ -132,12 +132,12 @@ impl StoreCalls {
     }
 
     /// Returns the store's current health.
-    pub(super) fn feedback(&self) -> HealthFeedback {
+    pub(super) fn health_feedback(&self) -> HealthFeedback {
         let store = self.reporter.as_ref().and_then(|reporter| reporter.store());
         let score = slow_score(self.storage.as_ref(), store.as_ref());
         HealthFeedback {
             store_id: self.store_id.get(),
-            feedback_seq_no: 1 + self.feedbacks.fetch_add(1, Ordering::Relaxed),
+            feedback_seq_no: 1 + self.feedback_seq_no.fetch_add(1, Ordering::Relaxed),
             slow_score: i32::try_from(score).expect("at most a hundred"),
         }
     }
@@ -150,7 +150,7 @@ impl StoreCalls {
         if request.split_keys.is_empty() {
             request.split_keys.push(request.split_key);
         }
-        let version = self.txn.keys().version;
+        let version = self.txn.key_codec().version;
         let is_boundary = request.is_raw_kv && version == ApiVersion::V1;
         let boundary = |key: Bytes| match is_boundary {
             true => key,
@@ -183,11 +183,11 @@ impl StoreCalls {
 
     /// A missing right is an error in the response, not a gRPC status, which clients would take for a broken store.
     fn check_split_key(&self, call: &Call<'_>, key: &[u8]) -> Result<()> {
-        if call.limited.as_ref().is_some_and(|peer| !peer.may_split_at(key)) {
+        if call.limited_peer.as_ref().is_some_and(|peer| !peer.may_split_at(key)) {
             let reason = "this client may not split regions; that needs split = true in security.limited-clients";
             return Err(Error::Refused(Refusal::Admin(reason.to_string())));
         }
-        self.txn.keys().check_size(key)
+        self.txn.key_codec().check_size(key)
     }
 
     /// Splits a region at `keys`, ignoring its own start key. Returns the resulting regions in key order.
@@ -196,7 +196,7 @@ impl StoreCalls {
         context: &RequestContext,
         keys: Vec<Bytes>,
     ) -> Result<Vec<metapb::Region>> {
-        self.txn.keys().version.check(context.api_version)?;
+        self.txn.key_codec().version.check(context.api_version)?;
         let context = RequestContext { replica_read: false, ..*context };
         // Taking a view checks that the client's region is current and that this store leads it.
         let region = self.storage.async_snapshot(&context).await?.region;
@@ -210,7 +210,7 @@ impl StoreCalls {
             Error::Refused(Refusal::Admin("a split needs a scheduler".to_string()))
         })?;
         // One at a time, and to its end even if the caller goes, so that each counts the replicas of those before it.
-        let alone = self.splitting.clone().lock_owned().await;
+        let alone = self.split_lock.clone().lock_owned().await;
         split_limits::check_replicas(&keys, self.storage.regions().len())
             .map_err(Refusal::Admin)?;
         let reporter = reporter.clone();
@@ -218,7 +218,9 @@ impl StoreCalls {
             (tokio::time::timeout(SPLIT_TIMEOUT, reporter.split(&region, keys)).await, alone)
         };
         let Ok((Ok(parts), _)) = tokio::spawn(split).await else {
-            return Err(Error::Late("the split has not finished: its outcome is unknown"));
+            return Err(Error::DeadlineExceeded(
+                "the split has not finished: its outcome is unknown",
+            ));
         };
         Ok(parts?.into_iter().map(|part| metapb::Region::clone(&part)).collect())
     }
@@ -255,12 +257,12 @@ impl StoreCalls {
     ) -> Reply<ReadIndexResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
         let read = async {
-            let rules = txn_wire::rules(&request.context, request.start_ts)?;
+            let rules = txn_wire::read_rules(&request.context, request.start_ts)?;
             let ranges = request.ranges.into_iter().map(|range| (range.start_key, range.end_key));
             let ranges = Vec::from_iter(ranges);
             let read =
                 |rules| self.txn.read(&call.context, ReadIndex { rules, ranges: ranges.clone() });
-            call.read_by(&self.txn, rules, read).await
+            call.read_with_rules(&self.txn, rules, read).await
         };
         finish_txn(
             call.read(read).await,
@@ -281,31 +283,31 @@ impl StoreCalls {
         request: StoreSafeTsRequest,
     ) -> Reply<StoreSafeTsResponse> {
         let KeyRange { start_key, end_key } = request.key_range.unwrap_or_default();
-        let ts = self.txn.resolved().map_or(Ts::ZERO, |it| it.of_range(&start_key, &end_key));
+        let ts = self.txn.resolved_ts().map_or(Ts::ZERO, |it| it.for_range(&start_key, &end_key));
         Ok(Response::new(StoreSafeTsResponse { safe_ts: ts.get() }))
     }
 
     pub(super) fn check_leader(&self, request: CheckLeaderRequest) -> Reply<CheckLeaderResponse> {
         let is_meant =
             (request.cluster_id, request.store_id) == (self.setup.cluster_id, self.store_id.get());
-        let Some(resolved) = self.txn.resolved().filter(|_| is_meant) else {
+        let Some(resolved) = self.txn.resolved_ts().filter(|_| is_meant) else {
             let reason = format!("this is {} of cluster {}", self.store_id, self.setup.cluster_id);
             return Err(Status::failed_precondition(reason));
         };
-        Ok(Response::new(resolved.check(&request)))
+        Ok(Response::new(resolved.check_leader(&request)))
     }
 
     pub(super) fn get_health_feedback(&self) -> Reply<GetHealthFeedbackResponse> {
-        let health_feedback = Some(self.feedback());
+        let health_feedback = Some(self.health_feedback());
         Ok(Response::new(GetHealthFeedbackResponse { health_feedback, ..Default::default() }))
     }
 
     pub(super) fn get_lock_wait_info(&self) -> Reply<GetLockWaitInfoResponse> {
-        let edges = self.txn.lock_waits();
+        let edges = self.txn.wait_for_edges();
         let entries: skerry_storage::txn::Result<Vec<_>> =
-            edges.iter().map(Edge::to_wire).collect();
+            edges.iter().map(LockWaitEdge::to_wire).collect();
         finish(
-            entries.map_err(into_text),
+            entries.map_err(into_storage_error),
             |entries| GetLockWaitInfoResponse { entries, ..Default::default() },
             |region_error, error| GetLockWaitInfoResponse {
                 region_error,

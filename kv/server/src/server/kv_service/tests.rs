@@ -11,8 +11,8 @@ use skerry_proto::types::{StoreId, Ts};
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_storage::raw::RawLimits;
 use skerry_storage::storage::ApiVersion;
-use skerry_storage::storage::local::{LocalStorage, Writer, two_regions};
-use skerry_storage::txn::{Timestamps, TxnLimits};
+use skerry_storage::storage::local::{LocalStorage, ManualWriter, two_regions};
+use skerry_storage::txn::{TimestampSource, TxnLimits};
 use tonic::Code;
 
 use super::*;
@@ -25,12 +25,12 @@ mod served;
 /// These tests need no timestamps from a scheduler.
 struct NoScheduler;
 
-impl Timestamps for NoScheduler {
-    fn newest(&self) -> Pin<Box<dyn Future<Output = Ts> + Send + '_>> {
+impl TimestampSource for NoScheduler {
+    fn fetch_ts(&self) -> Pin<Box<dyn Future<Output = Ts> + Send + '_>> {
         Box::pin(std::future::pending())
     }
 
-    fn passed(&self) -> Duration {
+    fn monotonic(&self) -> Duration {
         Duration::ZERO
     }
 }
@@ -39,7 +39,7 @@ impl Timestamps for NoScheduler {
 struct World {
     service: KvService,
     storage: Arc<LocalStorage>,
-    writer: Writer,
+    writer: ManualWriter,
     raw: Arc<RawStore>,
     txn: Arc<TxnStore>,
     engine: Arc<MemoryEngine>,
@@ -61,22 +61,23 @@ impl World {
 
     /// Without read threads, the test drives the read pool.
     fn with_read_threads(
-        lock_wait: Duration,
+        lock_wait_timeout: Duration,
         pending_commands_max: usize,
         read_threads: usize,
     ) -> World {
         let regions = two_regions(StoreId::new(1));
         let engine = Arc::new(MemoryEngine::new());
         let (storage, writer) =
-            LocalStorage::by_hand(engine.clone(), regions, pending_commands_max);
+            LocalStorage::with_manual_writer(engine.clone(), regions, pending_commands_max);
         let clock = Arc::new(ManualClock::at(1_000_000));
-        let limits = RawLimits { reply_bytes_max: 10_000, read_threads, ..RawLimits::default() };
+        let limits = RawLimits { response_bytes_max: 10_000, read_threads, ..RawLimits::default() };
         let raw = RawStore::new(storage.clone(), ApiVersion::V1, clock, limits);
-        let limits = TxnLimits { key_bytes_max: 100, reply_bytes_max: 10_000, lock_wait };
+        let limits =
+            TxnLimits { key_bytes_max: 100, response_bytes_max: 10_000, lock_wait_timeout };
         let (version, reads) = (ApiVersion::V1, raw.read_pool().clone());
         let txn = TxnStore::new(storage.clone(), version, limits, Arc::new(NoScheduler), reads);
         let (raw, txn) = (Arc::new(raw), Arc::new(txn));
-        let bare = StoreContext::bare(StoreId::new(1), engine.clone(), storage.clone());
+        let bare = StoreContext::standalone(StoreId::new(1), engine.clone(), storage.clone());
         let service = KvService::new(raw.clone(), txn.clone(), bare);
         World { service, storage, writer, raw, txn, engine }
     }
@@ -84,7 +85,7 @@ impl World {
     /// Another service over the same data, with a modified store context.
     fn service_in(&self, change: impl FnOnce(&mut StoreContext)) -> KvService {
         let (engine, storage) = (self.engine.clone(), self.storage.clone());
-        let mut store = StoreContext::bare(StoreId::new(1), engine, storage);
+        let mut store = StoreContext::standalone(StoreId::new(1), engine, storage);
         change(&mut store);
         KvService::new(self.raw.clone(), self.txn.clone(), store)
     }
@@ -347,7 +348,7 @@ async fn a_write_that_found_no_capacity_is_busy_and_one_that_did_is_unknown() {
     // The first write is applied later, the second never.
     assert!(world.writer.flush());
     assert!(!world.writer.flush());
-    assert_eq!(world.storage.written(), 1);
+    assert_eq!(world.storage.write_count(), 1);
 }
 
 /// The write picks its own commit timestamp, which needs the scheduler, and there is none.
@@ -368,7 +369,7 @@ async fn a_write_whose_time_ends_before_it_began_is_busy_and_has_kept_no_capacit
     let error = waiting.await.expect("a reply").into_inner().region_error;
     let busy = error.and_then(|error| error.server_is_busy).expect("certainly not done");
     assert!(busy.reason.contains("before the write began"), "{busy:?}");
-    assert_eq!(world.storage.written(), 1, "only the other was written");
+    assert_eq!(world.storage.write_count(), 1, "only the other was written");
 }
 
 #[tokio::test]
@@ -598,7 +599,7 @@ async fn a_large_write_that_is_stuck_leaves_its_share_to_others() {
     let mut large = put("large", "");
     large.get_mut().value = vec![1; 1 << 20].into();
     let other = async {
-        let share = || world.raw.permits().acquire_share(1 << 20);
+        let share = || world.raw.permits().acquire_large_write_share(1 << 20);
         assert!(futures_util::FutureExt::now_or_never(share()).is_none(), "it has taken no share");
         share().await
     };

@@ -24,43 +24,43 @@ use skerry_storage::txn::commands::check_txn_status::CheckTxnStatus;
 use skerry_storage::txn::commands::commit::Commit;
 use skerry_storage::txn::commands::delete_range::DeleteRange;
 use skerry_storage::txn::commands::get::{BatchGet, Get};
-use skerry_storage::txn::commands::heartbeat::HeartBeat;
-use skerry_storage::txn::commands::pessimistic_lock::{KeyLocked, PessimisticLock};
+use skerry_storage::txn::commands::heartbeat::TxnHeartBeat;
+use skerry_storage::txn::commands::pessimistic_lock::{KeyLockResult, PessimisticLock};
 use skerry_storage::txn::commands::pessimistic_rollback::{
     PessimisticRollback, PessimisticRollbackRegion,
 };
-use skerry_storage::txn::commands::prewrite::{Prewrite, Prewritten};
+use skerry_storage::txn::commands::prewrite::{Prewrite, PrewriteResult};
 use skerry_storage::txn::commands::scan_lock::ScanLock;
 use skerry_storage::txn::error::{Error, Result, lock_infos};
-use skerry_storage::txn::form::TxnKeys;
-use skerry_storage::txn::lock_retry::until_locked;
-use skerry_storage::txn::lock_waits::Turn;
+use skerry_storage::txn::key_codec::TxnKeyCodec;
+use skerry_storage::txn::lock_retry::retry_until_locked;
+use skerry_storage::txn::lock_waits::LockTurn;
 use skerry_storage::txn::{TxnStore, WriteCommand};
 use tonic::{Request, Response};
 
-use super::call::{Call, CallSetup, finish_encoded, finish_txn};
-use super::isolation::NOT_THE_OWNER;
-use super::past_waits::PastWaits;
-use super::scope::InScope;
+use super::call::{Call, CallEnv, finish_encoded, finish_txn};
+use super::isolation::NON_OWNER_TS;
+use super::lock_wait_history::LockWaitHistory;
+use super::scope::ScopedSearch;
 use super::{Reply, txn_wire as wire};
 
-mod outcomes;
+mod lock_resolution;
 mod pipelined;
 
 /// What a key counts for in a write permit, besides its bytes: its latch, reads and lock take as long as these would.
-const KEY_COST: usize = 1 << 10;
+const KEY_COST_BYTES: usize = 1 << 10;
 
 /// Handles transactional calls.
 #[derive(Clone)]
-pub(super) struct TxnCalls {
+pub(super) struct TxnHandler {
     store: Arc<TxnStore>,
-    setup: CallSetup,
-    past_waits: Arc<PastWaits>,
+    setup: CallEnv,
+    lock_wait_history: Arc<LockWaitHistory>,
 }
 
-impl TxnCalls {
-    pub(super) fn new(store: Arc<TxnStore>, setup: CallSetup) -> TxnCalls {
-        TxnCalls { store, setup, past_waits: Arc::default() }
+impl TxnHandler {
+    pub(super) fn new(store: Arc<TxnStore>, setup: CallEnv) -> TxnHandler {
+        TxnHandler { store, setup, lock_wait_history: Arc::default() }
     }
 
     /// Runs a write command of size `bytes`, or returns the error from building it.
@@ -69,8 +69,8 @@ impl TxnCalls {
         call: &Call<'_>,
         bytes: usize,
         command: Result<C>,
-    ) -> Result<C::Answer> {
-        let command = call.region_first(command).await?;
+    ) -> Result<C::Output> {
+        let command = call.prefer_region_error(command).await?;
         call.check_command(&self.store, &command).await?;
         let write = |permit| self.store.write(&call.context, &command, permit);
         call.write(self.store.permits(), bytes, write).await
@@ -80,10 +80,10 @@ impl TxnCalls {
         let (call, request) = Call::open(&self.setup, request)?;
         let (version, need_commit_ts) = (request.version, request.need_commit_ts);
         let read = async {
-            let rules = wire::rules_for_get(&request.context, version, need_commit_ts)?;
-            let key = self.store.keys().key(&request.key)?;
+            let rules = wire::read_rules_for_get(&request.context, version, need_commit_ts)?;
+            let key = self.store.key_codec().encode_key(&request.key)?;
             let get = |rules| self.store.read(&call.context, Get { key: key.clone(), rules });
-            call.read_by(&self.store, rules, get).await
+            call.read_with_rules(&self.store, rules, get).await
         };
         finish_txn(
             call.read(read).await,
@@ -105,17 +105,21 @@ impl TxnCalls {
         let (version, need_commit_ts) = (request.version, request.need_commit_ts);
         let (call, request) = (&call, &request);
         let get = |rules| async move {
-            let keys = self.store.keys().keys(&request.keys)?;
+            let keys = self.store.key_codec().encode_keys(&request.keys)?;
             let is_short = keys.len() <= INLINE_KEYS_MAX;
-            let command = BatchGet { keys, rules, reply_bytes_max: self.store.reply_bytes_max() };
+            let command =
+                BatchGet { keys, rules, response_bytes_max: self.store.response_bytes_max() };
             match is_short {
                 true => self.store.read(&call.context, command).await,
                 false => self.store.read_long(&call.context, command).await,
             }
         };
         let read = async {
-            let rules = wire::rules_for_get(&request.context, version, need_commit_ts)?;
-            pairs(call.read_by(&self.store, rules, get).await?.found, need_commit_ts)
+            let rules = wire::read_rules_for_get(&request.context, version, need_commit_ts)?;
+            to_kv_pairs(
+                call.read_with_rules(&self.store, rules, get).await?.entries,
+                need_commit_ts,
+            )
         };
         finish_txn(
             call.read(read).await,
@@ -129,15 +133,18 @@ impl TxnCalls {
 
     pub(super) async fn scan(&self, request: Request<ScanRequest>) -> Reply<ScanResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
-        let is_own_client = is_own_client(&request.context);
+        let is_own_client = is_skerry_client(&request.context);
         let read = async {
-            let command = wire::scan(request, self.store.reply_bytes_max())?;
+            let command = wire::scan(request, self.store.response_bytes_max())?;
             let scan = |rules| {
                 let mut command = command.clone();
                 command.rules = rules;
                 self.store.scan(&call.context, command)
             };
-            pairs(call.read_by(&self.store, command.rules.clone(), scan).await?.found, false)
+            to_kv_pairs(
+                call.read_with_rules(&self.store, command.rules.clone(), scan).await?.entries,
+                false,
+            )
         };
         let scanned = call.read(read).await;
         // When a scan below the safe point returns, a Go client fails it itself, with an error that lets JuiceFS resume
@@ -145,7 +152,7 @@ impl TxnCalls {
         if let Err(Error::TooOld { ts, .. }) = &scanned
             && !is_own_client
         {
-            call.sleep(self.store.safe_points().until_clients_know(*ts)).await;
+            call.sleep(self.store.safe_points().propagation_time_left(*ts)).await;
         }
         finish_txn(
             scanned,
@@ -162,8 +169,8 @@ impl TxnCalls {
         request: Request<PrewriteRequest>,
     ) -> Reply<PrewriteResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
-        let bytes = mutation_sizes(&request.mutations);
-        self.run_prewrite(&call, bytes, wire::prewrite(self.store.keys(), request)).await
+        let bytes = mutations_cost(&request.mutations);
+        self.run_prewrite(&call, bytes, wire::prewrite(self.store.key_codec(), request)).await
     }
 
     async fn run_prewrite(
@@ -172,13 +179,13 @@ impl TxnCalls {
         bytes: usize,
         command: Result<Prewrite>,
     ) -> Reply<PrewriteResponse> {
-        let command = call.region_first(command).await.map(|it| Prewrite {
-            ttl_ms: call.allowed_ttl(&self.store, it.start_ts, it.ttl_ms),
+        let command = call.prefer_region_error(command).await.map(|it| Prewrite {
+            ttl_ms: call.clamp_ttl(&self.store, it.start_ts, it.ttl_ms),
             ..it
         });
-        let written = async { self.prewrite_in_turn(call, bytes, &command?).await }.await;
+        let written = async { self.prewrite_with_waits(call, bytes, &command?).await }.await;
         let mut reply = finish_txn(
-            written.and_then(|it| prewritten_to_wire(self.store.keys(), it)),
+            written.and_then(|it| prewritten_to_wire(self.store.key_codec(), it)),
             |response| response,
             |region_error, error| {
                 let errors = error.into_iter().collect();
@@ -196,22 +203,24 @@ impl TxnCalls {
     }
 
     /// Runs a prewrite with the waits of [`skerry_storage::txn::contention`].
-    async fn prewrite_in_turn(
+    async fn prewrite_with_waits(
         &self,
         call: &Call<'_>,
         bytes: usize,
         command: &Prewrite,
-    ) -> Result<Prewritten> {
+    ) -> Result<PrewriteResult> {
         call.check_command(&self.store, command).await?;
-        let (contention, pause) = (self.store.contention(), |time| call.pause(time));
+        let (contention, pause) = (self.store.contention(), |time| call.backoff(time));
         let write = |permit| self.store.write(&call.context, command, permit);
         let attempt = || call.write(self.store.permits(), bytes, write);
-        let result = contention.past_locks(command.start_ts, attempt, pause).await;
+        let result = contention.retry_while_locked(command.start_ts, attempt, pause).await;
         if let Err(Error::WriteConflict(conflict)) = &result
-            && command.seems_complete()
+            && command.is_likely_whole_txn()
         {
-            let _waiting = call.timeline.span(Stage::Lock);
-            contention.wait_for_turn(Key::of(&conflict.key), command.start_ts, pause).await;
+            let _waiting = call.stage_timer.span(Stage::Lock);
+            contention
+                .throttle_conflict(Key::from_user_key(&conflict.key), command.start_ts, pause)
+                .await;
         }
         result
     }
@@ -221,7 +230,7 @@ impl TxnCalls {
         request: Request<PessimisticLockRequest>,
     ) -> Reply<PessimisticLockResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
-        let longest = self.store.lock_wait();
+        let longest = self.store.lock_wait_timeout();
         let patience = match request.wait_timeout {
             0 => longest,
             wait => Duration::from_millis(wait.max(0).unsigned_abs()).min(longest),
@@ -229,21 +238,22 @@ impl TxnCalls {
         let tag = request.context.as_ref().map(|context| context.resource_group_tag.clone());
         let failed = failed_results(&request);
         let mut lock_age = LockAge::default();
-        let locked = match wire::pessimistic_lock(self.store.keys(), request) {
+        let locked = match wire::pessimistic_lock(self.store.key_codec(), request) {
             Ok(mut command) => {
-                command.ttl_ms = call.allowed_ttl(&self.store, command.start_ts, command.ttl_ms);
+                command.ttl_ms = call.clamp_ttl(&self.store, command.start_ts, command.ttl_ms);
                 let tag = tag.unwrap_or_default();
                 let results = self.lock(&call, &command, &tag, patience, &mut lock_age).await;
                 results.map(|results| locked_to_wire(&command, results))
             }
-            Err(error) => call.region_first(Err(error)).await,
+            Err(error) => call.prefer_region_error(Err(error)).await,
         };
         let mut reply = finish_txn(
             locked,
             |response| response,
             |region_error, error| {
                 let results = if error.is_some() { failed } else { Vec::new() };
-                let error = error.map(|error| wire::fit_to_client(self.store.keys(), error));
+                let error = error
+                    .map(|error| wire::strip_shared_lock_holders(self.store.key_codec(), error));
                 let errors = error.into_iter().map(|error| lock_age.add_to(error)).collect();
                 PessimisticLockResponse { region_error, errors, results, ..Default::default() }
             },
@@ -260,23 +270,26 @@ impl TxnCalls {
         tag: &bytes::Bytes,
         patience: Duration,
         lock_age: &mut LockAge,
-    ) -> Result<Vec<KeyLocked>> {
+    ) -> Result<Vec<KeyLockResult>> {
         call.check_command(&self.store, command).await?;
         let bytes = command.keys.iter().map(|(key, _)| key.as_bytes().len()).sum();
-        let ask = |turn: Option<Turn>| async move {
+        let ask = |turn: Option<LockTurn>| async move {
             let lock = |permit| self.store.lock_tagged(&call.context, command, tag, turn, permit);
             call.write(self.store.permits(), bytes, lock).await
         };
         let patience = call.sleep(patience);
         let waits = |locked: &Error| {
-            lock_age.note(locked);
-            (call.timeline.span(Stage::Lock), self.past_waits.begin(command.start_ts, locked, tag))
+            lock_age.observe(locked);
+            (
+                call.stage_timer.span(Stage::Lock),
+                self.lock_wait_history.begin(command.start_ts, locked, tag),
+            )
         };
-        until_locked(ask, patience, waits).await
+        retry_until_locked(ask, patience, waits).await
     }
 
     pub(super) fn get_lock_wait_history(&self) -> Reply<GetLockWaitHistoryResponse> {
-        let entries = self.past_waits.list();
+        let entries = self.lock_wait_history.list();
         Ok(Response::new(GetLockWaitHistoryResponse { entries, ..Default::default() }))
     }
 
@@ -288,21 +301,25 @@ impl TxnCalls {
         let (start_ts, for_update_ts) =
             (Ts::from(request.start_version), Ts::from(request.for_update_ts));
         // A transaction that releases its own locks names their keys, and its own `for_update_ts`.
-        let is_owner = !request.keys.is_empty() && for_update_ts != NOT_THE_OWNER;
+        let is_owner = !request.keys.is_empty() && for_update_ts != NON_OWNER_TS;
         let resolver = call.resolver(&self.store).filter(|_| !is_owner);
         let done = if let Some(resolver) = resolver {
             let command = PessimisticRollback { keys: Vec::new(), start_ts, for_update_ts };
-            let keys = self.store.keys().keys(&request.keys);
-            call.resolve_checked(resolver, keys, move |lock: &Lock| command.releases(lock)).await
+            let keys = self.store.key_codec().encode_keys(&request.keys);
+            call.resolve_checked(resolver, keys, move |lock: &Lock| command.should_release(lock))
+                .await
         } else if request.keys.is_empty() {
             let search = PessimisticRollbackRegion::new(start_ts, for_update_ts);
-            let steps =
-                InScope { search, caller: call.limited.clone(), keys_of: |it| &mut it.keys };
-            call.read(self.store.walk(&call.context, steps)).await
+            let steps = ScopedSearch {
+                search,
+                caller: call.limited_peer.clone(),
+                keys_of: |it| &mut it.keys,
+            };
+            call.read(self.store.run_region_command(&call.context, steps)).await
         } else {
-            let keys = self.store.keys().keys(&request.keys);
+            let keys = self.store.key_codec().encode_keys(&request.keys);
             let command = keys.map(|keys| PessimisticRollback { keys, start_ts, for_update_ts });
-            self.write(&call, sizes(&request.keys), command).await
+            self.write(&call, keys_cost(&request.keys), command).await
         };
         finish_txn(
             done,
@@ -318,10 +335,10 @@ impl TxnCalls {
         let (call, request) = Call::open(&self.setup, request)?;
         let (start_ts, commit_ts) =
             (Ts::from(request.start_version), Ts::from(request.commit_version));
-        let keys = self.store.keys().keys(&request.keys);
+        let keys = self.store.key_codec().encode_keys(&request.keys);
         let command = keys.map(|keys| Commit { keys, start_ts, commit_ts });
         finish_txn(
-            self.write(&call, sizes(&request.keys), command).await,
+            self.write(&call, keys_cost(&request.keys), command).await,
             |at| CommitResponse { commit_version: at.get(), ..Default::default() },
             |region_error, error| CommitResponse { region_error, error, ..Default::default() },
         )
@@ -332,16 +349,17 @@ impl TxnCalls {
         request: Request<TxnHeartBeatRequest>,
     ) -> Reply<TxnHeartBeatResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
-        let command = self.store.keys().key(&request.primary_lock).map(|primary| HeartBeat {
-            primary,
-            start_ts: Ts::from(request.start_version),
-            ttl_ms: call.allowed_ttl(
-                &self.store,
-                request.start_version.into(),
-                request.advise_lock_ttl,
-            ),
-            min_commit_ts: Ts::from(request.min_commit_ts),
-        });
+        let command =
+            self.store.key_codec().encode_key(&request.primary_lock).map(|primary| TxnHeartBeat {
+                primary,
+                start_ts: Ts::from(request.start_version),
+                ttl_ms: call.clamp_ttl(
+                    &self.store,
+                    request.start_version.into(),
+                    request.advise_lock_ttl,
+                ),
+                min_commit_ts: Ts::from(request.min_commit_ts),
+            });
         finish_txn(
             self.write(&call, request.primary_lock.len(), command).await,
             |lock_ttl| TxnHeartBeatResponse { lock_ttl, ..Default::default() },
@@ -359,8 +377,8 @@ impl TxnCalls {
     ) -> Reply<CheckTxnStatusResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
         self.store.contention().on_status_check(request.lock_ts.into());
-        let primary = self.store.keys().key(&request.primary_key);
-        let command = primary.map(|primary| CheckTxnStatus::asked(primary, &request));
+        let primary = self.store.key_codec().encode_key(&request.primary_key);
+        let command = primary.map(|primary| CheckTxnStatus::from_request(primary, &request));
         finish_txn(
             self.write(&call, request.primary_key.len(), command).await,
             |status| status.to_wire(&request.primary_key),
@@ -378,9 +396,9 @@ impl TxnCalls {
     ) -> Reply<CheckSecondaryLocksResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
         let start_ts = Ts::from(request.start_version);
-        let keys = self.store.keys().keys(&request.keys);
+        let keys = self.store.key_codec().encode_keys(&request.keys);
         let command = keys.map(|keys| CheckSecondaryLocks { keys, start_ts });
-        let checked = self.write(&call, sizes(&request.keys), command).await;
+        let checked = self.write(&call, keys_cost(&request.keys), command).await;
         finish_txn(
             checked.and_then(|checked| checked.to_wire()),
             |response| response,
@@ -425,10 +443,10 @@ impl TxnCalls {
         let (start, end) = (request.start_key, request.end_key);
         let (bytes, command) = (start.len() + end.len(), DeleteRange { start, end });
         let delete = async {
-            call.until_deletions_allowed(raw).await?;
+            call.wait_until_deletions_allowed(raw).await?;
 
-            let caller = call.limited.clone();
-            let wanted = move |lock: &Lock| outcomes::may_end(caller.as_ref(), lock);
+            let caller = call.limited_peer.clone();
+            let wanted = move |lock: &Lock| lock_resolution::may_resolve(caller.as_ref(), lock);
             call.read(self.store.end_transactions_in(&call.context, &command, wanted.clone()))
                 .await?;
 
@@ -438,7 +456,7 @@ impl TxnCalls {
         };
         let done = if request.notify_only { Ok(()) } else { Box::pin(delete).await };
         finish_encoded(
-            done.map_err(into_text),
+            done.map_err(into_storage_error),
             |()| DeleteRangeResponse::default(),
             |region_error, error| DeleteRangeResponse { region_error, error },
         )
@@ -450,11 +468,11 @@ impl TxnCalls {
     ) -> Reply<MvccGetByKeyResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
         let read = async {
-            let key = self.store.keys().key(&request.key)?;
-            self.store.history(&call.context, &key).await
+            let key = self.store.key_codec().encode_key(&request.key)?;
+            self.store.mvcc_by_key(&call.context, &key).await
         };
         finish_encoded(
-            call.read(read).await.map_err(into_text),
+            call.read(read).await.map_err(into_storage_error),
             |info| MvccGetByKeyResponse { info: Some(info), ..Default::default() },
             |region_error, error| MvccGetByKeyResponse {
                 region_error,
@@ -470,12 +488,13 @@ impl TxnCalls {
     ) -> Reply<MvccGetByStartTsResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
         let read = async {
-            let found = self.store.history_of(&call.context, Ts::from(request.start_ts)).await?;
+            let found =
+                self.store.mvcc_by_start_ts(&call.context, Ts::from(request.start_ts)).await?;
             let named = found.map(|(key, info)| Ok::<_, Error>((key.user_key()?, info)));
             named.transpose()
         };
         finish_encoded(
-            call.read(read).await.map_err(into_text),
+            call.read(read).await.map_err(into_storage_error),
             |found| {
                 let (key, info) =
                     found.map_or_else(Default::default, |(key, info)| (key, Some(info)));
@@ -499,7 +518,7 @@ struct LockAge {
 
 impl LockAge {
     /// Records the blocking lock. Restarts the timer if the holder has changed.
-    fn note(&mut self, locked: &Error) {
+    fn observe(&mut self, locked: &Error) {
         if let Error::Locked { lock, .. } = locked
             && self.seen.is_none_or(|(holder, _)| holder != lock.start_ts)
         {
@@ -520,27 +539,27 @@ impl LockAge {
 }
 
 /// Converts key errors to text, for responses without a `KeyError` field.
-pub(super) fn into_text(error: Error) -> skerry_storage::Error {
+pub(super) fn into_storage_error(error: Error) -> skerry_storage::Error {
     match error {
         Error::Other(error) => *error,
         about_key => Refusal::Admin(about_key.to_string()).into(),
     }
 }
 
-fn is_own_client(context: &Option<Context>) -> bool {
+fn is_skerry_client(context: &Option<Context>) -> bool {
     context.as_ref().is_some_and(|it| it.request_source == REQUEST_SOURCE)
 }
 
-fn sizes(keys: &[bytes::Bytes]) -> usize {
-    keys.iter().map(|key| KEY_COST + key.len()).sum()
+fn keys_cost(keys: &[bytes::Bytes]) -> usize {
+    keys.iter().map(|key| KEY_COST_BYTES + key.len()).sum()
 }
 
-fn mutation_sizes(mutations: &[Mutation]) -> usize {
-    mutations.iter().map(|one| KEY_COST + one.key.len() + one.value.len()).sum()
+fn mutations_cost(mutations: &[Mutation]) -> usize {
+    mutations.iter().map(|one| KEY_COST_BYTES + one.key.len() + one.value.len()).sum()
 }
 
 /// Converts read results to pairs, each with a value or a lock error.
-fn pairs(found: Vec<(Key, Result<Version>)>, need_commit_ts: bool) -> Result<Vec<KvPair>> {
+fn to_kv_pairs(found: Vec<(Key, Result<Version>)>, need_commit_ts: bool) -> Result<Vec<KvPair>> {
     let pair = |(key, answer): (Key, Result<Version>)| {
         let key = key.user_key()?;
         match answer {
@@ -549,7 +568,7 @@ fn pairs(found: Vec<(Key, Result<Version>)>, need_commit_ts: bool) -> Result<Vec
                 Ok(KvPair { key, value, commit_ts, ..Default::default() })
             }
             Err(error) => {
-                let error = Some(Box::new(about_key(error)?));
+                let error = Some(Box::new(to_key_error(error)?));
                 Ok(KvPair { error, key, ..Default::default() })
             }
         }
@@ -558,7 +577,7 @@ fn pairs(found: Vec<(Key, Result<Version>)>, need_commit_ts: bool) -> Result<Vec
 }
 
 /// Converts a key error to its wire form. Returns any other error as `Err`.
-fn about_key(error: Error) -> Result<KeyError> {
+fn to_key_error(error: Error) -> Result<KeyError> {
     match error {
         Error::Other(error) => Err(Error::Other(error)),
         about_key => Ok(about_key.to_wire().expect("only the variant above has no such form")),
@@ -571,15 +590,15 @@ fn error_pair(error: &Option<KeyError>) -> Vec<KvPair> {
     error.iter().map(pair).collect()
 }
 
-fn prewritten_to_wire(keys: TxnKeys, prewritten: Prewritten) -> Result<PrewriteResponse> {
+fn prewritten_to_wire(keys: TxnKeyCodec, prewritten: PrewriteResult) -> Result<PrewriteResponse> {
     match prewritten {
-        Prewritten::Done { min_commit_ts, one_phase_commit_ts } => Ok(PrewriteResponse {
+        PrewriteResult::Done { min_commit_ts, one_phase_commit_ts } => Ok(PrewriteResponse {
             min_commit_ts: min_commit_ts.get(),
             one_pc_commit_ts: one_phase_commit_ts.get(),
             ..Default::default()
         }),
-        Prewritten::Locked(in_the_way) => {
-            let to_wire = |error| Ok(wire::fit_to_client(keys, about_key(error)?));
+        PrewriteResult::Locked(in_the_way) => {
+            let to_wire = |error| Ok(wire::strip_shared_lock_holders(keys, to_key_error(error)?));
             let errors = in_the_way.into_iter().map(to_wire).collect::<Result<_>>()?;
             Ok(PrewriteResponse { errors, ..Default::default() })
         }
@@ -595,9 +614,12 @@ fn failed_results(request: &PessimisticLockRequest) -> Vec<PessimisticLockKeyRes
 }
 
 /// Each list is empty or has one entry per key. Only force-lock requests get `results`.
-fn locked_to_wire(command: &PessimisticLock, locked: Vec<KeyLocked>) -> PessimisticLockResponse {
+fn locked_to_wire(
+    command: &PessimisticLock,
+    locked: Vec<KeyLockResult>,
+) -> PessimisticLockResponse {
     let mut response = PessimisticLockResponse::default();
-    for KeyLocked { value, exists, locked_with_conflict_ts } in locked {
+    for KeyLockResult { value, exists, locked_with_conflict_ts } in locked {
         let (exists, value) = (exists.unwrap_or_default(), value.unwrap_or_default());
         if command.force {
             let kind = match locked_with_conflict_ts {

@@ -1,6 +1,6 @@
 //! Converts transactional requests to commands.
 //!
-//! [`TxnKeys`] validates and encodes the keys. Fields that this store does not need are ignored. Invalid requests fail
+//! [`TxnKeyCodec`] validates and encodes the keys. Fields that this store does not need are ignored. Invalid requests fail
 //! with [`Error::Invalid`].
 
 use std::collections::BTreeMap;
@@ -12,14 +12,14 @@ use skerry_proto::types::Ts;
 use skerry_storage::mvcc::{Isolation, Lock, ReadRules};
 use skerry_storage::storage::ApiVersion;
 use skerry_storage::txn::commands::pessimistic_lock::{LockMode, PessimisticLock};
-use skerry_storage::txn::commands::prewrite::{Change, CommitMode, Mutation, Prewrite};
+use skerry_storage::txn::commands::prewrite::{CommitMode, Mutation, MutationOp, Prewrite};
 use skerry_storage::txn::commands::scan::Scan;
 use skerry_storage::txn::error::{Error, Result};
-use skerry_storage::txn::form::TxnKeys;
+use skerry_storage::txn::key_codec::TxnKeyCodec;
 
 /// Returns the rules for a read at `version`. Rejects the isolation level RCCheckTS, which requires reporting all newer
 /// versions.
-pub(super) fn rules(context: &Option<kvrpcpb::Context>, version: u64) -> Result<ReadRules> {
+pub(super) fn read_rules(context: &Option<kvrpcpb::Context>, version: u64) -> Result<ReadRules> {
     let none = kvrpcpb::Context::default();
     let context = context.as_ref().unwrap_or(&none);
     let level = context.isolation_level;
@@ -34,9 +34,9 @@ pub(super) fn rules(context: &Option<kvrpcpb::Context>, version: u64) -> Result<
     Ok(ReadRules {
         ts: read_ts(version),
         isolation,
-        resolved: context.resolved_locks.iter().map(|ts| Ts::from(*ts)).collect(),
-        committed: context.committed_locks.iter().map(|ts| Ts::from(*ts)).collect(),
-        passed: None,
+        resolved_locks: context.resolved_locks.iter().map(|ts| Ts::from(*ts)).collect(),
+        committed_locks: context.committed_locks.iter().map(|ts| Ts::from(*ts)).collect(),
+        bypassed_locks: None,
     })
 }
 
@@ -45,34 +45,34 @@ pub(super) fn read_ts(version: u64) -> Ts {
     if version == i64::MAX as u64 { Ts::MAX } else { Ts::from(version) }
 }
 
-/// Like [`rules`], but a read that needs commit timestamps cannot read through committed locks, which have none.
-pub(super) fn rules_for_get(
+/// Like [`read_rules`], but a read that needs commit timestamps cannot read through committed locks, which have none.
+pub(super) fn read_rules_for_get(
     context: &Option<kvrpcpb::Context>,
     version: u64,
     need_commit_ts: bool,
 ) -> Result<ReadRules> {
-    let mut rules = rules(context, version)?;
+    let mut rules = read_rules(context, version)?;
     if need_commit_ts {
-        rules.committed.clear();
+        rules.committed_locks.clear();
     }
     Ok(rules)
 }
 
 /// A reverse scan has its upper bound in `start_key`.
 pub(super) fn scan(request: kvrpcpb::ScanRequest, reply_bytes_max: usize) -> Result<Scan> {
-    let rules = rules(&request.context, request.version)?;
+    let rules = read_rules(&request.context, request.version)?;
     let kvrpcpb::ScanRequest { start_key, end_key, limit, reverse, key_only, sample_step, .. } =
         request;
     let (start, end) = if reverse { (end_key, start_key) } else { (start_key, end_key) };
     let mut scan = Scan::new(start, end, limit as usize, rules);
-    scan.reply_bytes_max = reply_bytes_max;
+    scan.response_bytes_max = reply_bytes_max;
     scan.reverse = reverse;
     scan.key_only = key_only;
     scan.sample_step = sample_step as usize;
     Ok(scan)
 }
 
-pub(super) fn prewrite(keys: TxnKeys, request: kvrpcpb::PrewriteRequest) -> Result<Prewrite> {
+pub(super) fn prewrite(keys: TxnKeyCodec, request: kvrpcpb::PrewriteRequest) -> Result<Prewrite> {
     let constraints = &request.for_update_ts_constraints;
     let expected: BTreeMap<usize, Ts> = constraints
         .iter()
@@ -81,34 +81,34 @@ pub(super) fn prewrite(keys: TxnKeys, request: kvrpcpb::PrewriteRequest) -> Resu
     let mut mutations = Vec::with_capacity(request.mutations.len());
     for (index, wire) in request.mutations.into_iter().enumerate() {
         let action = request.pessimistic_actions.get(index).copied().unwrap_or_default();
-        let pessimistic = PessimisticAction::try_from(action)
+        let pessimistic_action = PessimisticAction::try_from(action)
             .map_err(|_| Error::Invalid(format!("pessimistic action {action} is not known")))?;
-        let key = keys.key(&wire.key)?;
+        let key = keys.encode_key(&wire.key)?;
         mutations.push(Mutation {
-            assertion: assertion(wire.assertion)?,
-            pessimistic,
+            assertion: parse_assertion(wire.assertion)?,
+            pessimistic_action,
             expected_for_update_ts: expected.get(&index).copied(),
-            ..Mutation::new(key, change(wire.op, wire.value)?)
+            ..Mutation::new(key, parse_change(wire.op, wire.value)?)
         });
     }
     let level = request.assertion_level;
     let assertion_level = AssertionLevel::try_from(level)
         .map_err(|_| Error::Invalid(format!("assertion level {level} is not known")))?;
     // Clients send the secondaries even when they do not ask for async commit.
-    let way = match (request.try_one_pc, request.use_async_commit) {
+    let commit_mode = match (request.try_one_pc, request.use_async_commit) {
         (true, _) => CommitMode::OnePhase,
-        (false, true) => CommitMode::Async(secondaries(keys, request.secondaries)?),
-        (false, false) => CommitMode::TwoPhases,
+        (false, true) => CommitMode::Async(validate_secondaries(keys, request.secondaries)?),
+        (false, false) => CommitMode::TwoPhase,
     };
     // The Rust clients, which send no `min_commit_ts`, count a key that is only checked among the keys of an async
     // commit. Without a lock there, a resolver would roll back what they have acknowledged.
-    if matches!(way, CommitMode::Async(_)) && request.min_commit_ts == 0 {
-        let checks = mutations.iter_mut().filter(|it| it.change == Change::CheckNotExists);
-        checks.for_each(|it| it.change = Change::LockIfAbsent);
+    if matches!(commit_mode, CommitMode::Async(_)) && request.min_commit_ts == 0 {
+        let checks = mutations.iter_mut().filter(|it| it.op == MutationOp::CheckNotExists);
+        checks.for_each(|it| it.op = MutationOp::LockIfAbsent);
     }
     Ok(Prewrite {
         mutations,
-        primary: primary(keys, request.primary_lock)?,
+        primary: validate_primary(keys, request.primary_lock)?,
         start_ts: Ts::from(request.start_version),
         ttl_ms: request.lock_ttl,
         txn_size: request.txn_size,
@@ -116,11 +116,11 @@ pub(super) fn prewrite(keys: TxnKeys, request: kvrpcpb::PrewriteRequest) -> Resu
         min_commit_ts: Ts::from(request.min_commit_ts),
         max_commit_ts: Ts::from(request.max_commit_ts),
         assertion_level,
-        way,
+        commit_mode,
     })
 }
 
-pub(super) fn flush(keys: TxnKeys, request: kvrpcpb::FlushRequest) -> Result<Prewrite> {
+pub(super) fn flush(keys: TxnKeyCodec, request: kvrpcpb::FlushRequest) -> Result<Prewrite> {
     let generation = request.generation;
     if generation == 0 {
         return Err(Error::Invalid("the generation of a flush must be at least 1".to_string()));
@@ -137,11 +137,11 @@ pub(super) fn flush(keys: TxnKeys, request: kvrpcpb::FlushRequest) -> Result<Pre
         assertion_level: request.assertion_level,
         ..Default::default()
     };
-    Ok(Prewrite { way: CommitMode::Pipelined { generation }, ..prewrite(keys, request)? })
+    Ok(Prewrite { commit_mode: CommitMode::Pipelined { generation }, ..prewrite(keys, request)? })
 }
 
 pub(super) fn pessimistic_lock(
-    keys: TxnKeys,
+    keys: TxnKeyCodec,
     request: kvrpcpb::PessimisticLockRequest,
 ) -> Result<PessimisticLock> {
     let is_shared = |wire: &kvrpcpb::Mutation| wire.op == Op::SharedPessimisticLock as i32;
@@ -157,11 +157,14 @@ pub(super) fn pessimistic_lock(
                 wire.op
             )));
         }
-        locked.push((keys.key(&wire.key)?, assertion(wire.assertion)? == Assertion::NotExist));
+        locked.push((
+            keys.encode_key(&wire.key)?,
+            parse_assertion(wire.assertion)? == Assertion::NotExist,
+        ));
     }
     Ok(PessimisticLock {
         keys: locked,
-        primary: primary(keys, request.primary_lock)?,
+        primary: validate_primary(keys, request.primary_lock)?,
         start_ts: Ts::from(request.start_version),
         ttl_ms: request.lock_ttl,
         for_update_ts: Ts::from(request.for_update_ts),
@@ -179,7 +182,10 @@ pub(super) fn pessimistic_lock(
 /// With keyspaces, the Go client does not strip the prefix from the keys in a shared lock's holder list. It would query
 /// a nonexistent primary key and roll back a committed transaction. Without the list it resolves the holders one by
 /// one.
-pub(super) fn fit_to_client(keys: TxnKeys, mut error: kvrpcpb::KeyError) -> kvrpcpb::KeyError {
+pub(super) fn strip_shared_lock_holders(
+    keys: TxnKeyCodec,
+    mut error: kvrpcpb::KeyError,
+) -> kvrpcpb::KeyError {
     if let Some(locked) = error.locked.as_mut().filter(|_| keys.version == ApiVersion::V2) {
         locked.shared_lock_infos.clear();
     }
@@ -187,13 +193,13 @@ pub(super) fn fit_to_client(keys: TxnKeys, mut error: kvrpcpb::KeyError) -> kvrp
 }
 
 /// Validates the primary key, which is queried to resolve any of the transaction's locks.
-fn primary(keys: TxnKeys, primary: Bytes) -> Result<Bytes> {
-    keys.key(&primary)?;
+fn validate_primary(keys: TxnKeyCodec, primary: Bytes) -> Result<Bytes> {
+    keys.encode_key(&primary)?;
     Ok(primary)
 }
 
 /// Validates the secondary keys of an async commit, which are queried likewise.
-fn secondaries(keys: TxnKeys, secondaries: Vec<Bytes>) -> Result<Vec<Bytes>> {
+fn validate_secondaries(keys: TxnKeyCodec, secondaries: Vec<Bytes>) -> Result<Vec<Bytes>> {
     let (bytes, limit) = (Lock::secondaries_bytes(&secondaries), Lock::SECONDARIES_BYTES_MAX);
     if bytes > limit {
         // Not every client would notice a fallback to two phases.
@@ -201,22 +207,22 @@ fn secondaries(keys: TxnKeys, secondaries: Vec<Bytes>) -> Result<Vec<Bytes>> {
             "secondary keys of {bytes} bytes are over the limit of {limit} bytes: commit without async commit"
         )));
     }
-    secondaries.into_iter().map(|key| primary(keys, key)).collect()
+    secondaries.into_iter().map(|key| validate_primary(keys, key)).collect()
 }
 
-fn change(op: i32, value: Bytes) -> Result<Change> {
+fn parse_change(op: i32, value: Bytes) -> Result<MutationOp> {
     match Op::try_from(op) {
-        Ok(Op::Put) => Ok(Change::Put(value)),
-        Ok(Op::Insert) => Ok(Change::Insert(value)),
-        Ok(Op::Del) => Ok(Change::Delete),
-        Ok(Op::Lock) => Ok(Change::Lock),
-        Ok(Op::SharedLock) => Ok(Change::SharedLock),
-        Ok(Op::CheckNotExists) => Ok(Change::CheckNotExists),
+        Ok(Op::Put) => Ok(MutationOp::Put(value)),
+        Ok(Op::Insert) => Ok(MutationOp::Insert(value)),
+        Ok(Op::Del) => Ok(MutationOp::Delete),
+        Ok(Op::Lock) => Ok(MutationOp::Lock),
+        Ok(Op::SharedLock) => Ok(MutationOp::SharedLock),
+        Ok(Op::CheckNotExists) => Ok(MutationOp::CheckNotExists),
         _ => Err(Error::Invalid(format!("a prewrite with a mutation of kind {op}"))),
     }
 }
 
-fn assertion(wire: i32) -> Result<Assertion> {
+fn parse_assertion(wire: i32) -> Result<Assertion> {
     Assertion::try_from(wire).map_err(|_| Error::Invalid(format!("assertion {wire} is not known")))
 }
 
@@ -227,7 +233,7 @@ mod tests {
 
     use super::*;
 
-    const KEYS: TxnKeys = TxnKeys { version: ApiVersion::V1, key_bytes_max: 100 };
+    const KEYS: TxnKeyCodec = TxnKeyCodec { version: ApiVersion::V1, key_bytes_max: 100 };
 
     /// The Go client sends a `min_commit_ts`, and neither lists nor commits such a key.
     #[test]
@@ -241,11 +247,11 @@ mod tests {
                 min_commit_ts,
                 ..Default::default()
             };
-            prewrite(KEYS, request).expect("it is served").mutations.remove(0).change
+            prewrite(KEYS, request).expect("it is served").mutations.remove(0).op
         };
-        assert_eq!(change(true, 0), Change::LockIfAbsent);
-        assert_eq!(change(true, 5), Change::CheckNotExists);
-        assert_eq!(change(false, 0), Change::CheckNotExists);
+        assert_eq!(change(true, 0), MutationOp::LockIfAbsent);
+        assert_eq!(change(true, 5), MutationOp::CheckNotExists);
+        assert_eq!(change(false, 0), MutationOp::CheckNotExists);
     }
 
     /// Sets every request field, each to a distinct value.
@@ -279,21 +285,27 @@ mod tests {
         };
         let made = prewrite(KEYS, request.clone()).expect("all of it is served");
         let [first, second] = &made.mutations[..] else { panic!("{made:?}") };
-        assert_eq!((&first.key, &first.change), (&Key::of(b"a"), &Change::Delete));
-        assert_eq!((&second.key, &second.change), (&Key::of(b"b"), &Change::Insert("v".into())));
+        assert_eq!((&first.key, &first.op), (&Key::from_user_key(b"a"), &MutationOp::Delete));
+        assert_eq!(
+            (&second.key, &second.op),
+            (&Key::from_user_key(b"b"), &MutationOp::Insert("v".into()))
+        );
         assert_eq!([first.assertion, second.assertion], [Assertion::Exist, Assertion::NotExist]);
         let checks =
             [PessimisticAction::DoPessimisticCheck, PessimisticAction::SkipPessimisticCheck];
-        assert_eq!([first.pessimistic, second.pessimistic], checks);
+        assert_eq!([first.pessimistic_action, second.pessimistic_action], checks);
         let expected = [first.expected_for_update_ts, second.expected_for_update_ts];
         assert_eq!(expected, [None, Some(Ts::from(44))]);
         assert_eq!((made.start_ts.get(), made.ttl_ms, made.txn_size), (40, 41, 42));
         let bounds = [made.for_update_ts, made.min_commit_ts, made.max_commit_ts];
         assert_eq!(bounds, [43, 45, 46].map(Ts::from));
         assert_eq!((&made.primary[..], made.assertion_level), (&b"p"[..], AssertionLevel::Strict));
-        assert_eq!(made.way, CommitMode::Async(vec!["a".into(), "b".into()]));
+        assert_eq!(made.commit_mode, CommitMode::Async(vec!["a".into(), "b".into()]));
         let one_phase = kvrpcpb::PrewriteRequest { try_one_pc: true, ..request };
-        assert_eq!(prewrite(KEYS, one_phase).expect("it is served").way, CommitMode::OnePhase);
+        assert_eq!(
+            prewrite(KEYS, one_phase).expect("it is served").commit_mode,
+            CommitMode::OnePhase
+        );
 
         let request = kvrpcpb::PessimisticLockRequest {
             mutations: vec![
@@ -308,7 +320,10 @@ mod tests {
             ..Default::default()
         };
         let made = pessimistic_lock(KEYS, request).expect("all of it is served");
-        assert_eq!(made.keys, [(Key::of(b"a"), false), (Key::of(b"b"), true)]);
+        assert_eq!(
+            made.keys,
+            [(Key::from_user_key(b"a"), false), (Key::from_user_key(b"b"), true)]
+        );
         assert_eq!((&made.primary[..], made.ttl_ms), (&b"p"[..], 41));
         let times = [made.start_ts, made.for_update_ts, made.min_commit_ts];
         assert_eq!(times, [40, 43, 45].map(Ts::from));
@@ -317,9 +332,12 @@ mod tests {
     #[test]
     fn holders_of_a_shared_lock_are_listed_only_without_keyspaces() {
         let holder = Lock::new(LockKind::Lock, "p".into(), Ts::from(5), 0);
-        let locked = Error::locked(&Key::of(b"k"), &Lock { is_shared: true, ..holder });
+        let locked = Error::locked(&Key::from_user_key(b"k"), &Lock { is_shared: true, ..holder });
         for (version, listed) in [(ApiVersion::V1, 1), (ApiVersion::V2, 0)] {
-            let error = fit_to_client(TxnKeys { version, ..KEYS }, locked.to_wire().unwrap());
+            let error = strip_shared_lock_holders(
+                TxnKeyCodec { version, ..KEYS },
+                locked.to_wire().unwrap(),
+            );
             let info = error.locked.expect("it is locked");
             assert_eq!((info.lock_version, info.shared_lock_infos.len()), (5, listed));
         }
@@ -338,7 +356,7 @@ mod tests {
         assert!(matches!(flush(KEYS, request(0)), Err(Error::Invalid(_))));
         let made = flush(KEYS, request(3)).expect("it is served");
         assert_eq!(
-            (made.way, made.assertion_level),
+            (made.commit_mode, made.assertion_level),
             (CommitMode::Pipelined { generation: 3 }, AssertionLevel::Strict)
         );
         assert_eq!((made.min_commit_ts.get(), made.ttl_ms, made.txn_size), (41, 7, u64::MAX));
@@ -353,15 +371,15 @@ mod tests {
             isolation_level: IsolationLevel::Rc.into(),
             ..Default::default()
         };
-        let made = rules(&Some(context), 50).expect("it is served");
+        let made = read_rules(&Some(context), 50).expect("it is served");
         let expected = ReadRules {
             ts: Ts::from(50),
             isolation: Isolation::ReadCommitted,
-            resolved: [7, 8].map(Ts::from).into(),
-            committed: [Ts::from(9)].into(),
-            passed: None,
+            resolved_locks: [7, 8].map(Ts::from).into(),
+            committed_locks: [Ts::from(9)].into(),
+            bypassed_locks: None,
         };
         assert_eq!(made, expected);
-        assert_eq!(rules(&None, 50).expect("it is served"), ReadRules::at(Ts::from(50)));
+        assert_eq!(read_rules(&None, 50).expect("it is served"), ReadRules::at(Ts::from(50)));
     }
 }

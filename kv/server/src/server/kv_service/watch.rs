@@ -10,14 +10,14 @@ use skerry_storage::error::{Error, Refusal};
 use skerry_storage::storage::{account, check_store};
 use skerry_storage::txn::resolved::ResolvedTs;
 use skerry_storage::txn::{self, Result};
-use skerry_storage::watch::{self, Keys};
+use skerry_storage::watch::{self, WatchRange};
 use tonic::Request;
 
 use super::call::{Call, finish_txn};
 use super::{KvService, Reply};
 
 /// The longest wait for a change. It is below the time after which a client repeats a request.
-const WAIT_MAX: Duration = Duration::from_secs(2);
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Turns a result into the reply of a call.
 macro_rules! reply {
@@ -39,17 +39,17 @@ fn admit(
     service: &KvService,
     call: &Call<'_>,
     subject: &Option<Subject>,
-) -> Result<(Keys, Arc<ResolvedTs>)> {
-    let txn = &service.home.txn;
-    check_store(&call.context, service.home.store_id)?;
-    txn.keys().version.check(call.context.api_version)?;
+) -> Result<(WatchRange, Arc<ResolvedTs>)> {
+    let txn = &service.store.txn;
+    check_store(&call.context, service.store.store_id)?;
+    txn.key_codec().version.check(call.context.api_version)?;
     Ok((
-        Keys::new(subject.clone().unwrap_or_default(), txn.keys())?,
-        txn.resolved().ok_or_else(unserved)?.clone(),
+        WatchRange::new(subject.clone().unwrap_or_default(), txn.key_codec())?,
+        txn.resolved_ts().ok_or_else(watches_unsupported)?.clone(),
     ))
 }
 
-fn unserved() -> txn::Error {
+fn watches_unsupported() -> txn::Error {
     txn::Error::Invalid("this store serves no watches".to_string())
 }
 
@@ -63,15 +63,15 @@ pub(super) async fn regions(
     drop(call);
     let read = async {
         let (keys, resolved) = admitted?;
-        let ask = |may_wait| resolved.regions(keys.space, keys.bounds(), &request, may_wait);
+        let ask = |may_wait| resolved.region_states(keys.space, keys.bounds(), &request, may_wait);
         let (mut response, wait) = ask(true);
         if let Some(wait) = wait {
             drop(response);
             tokio::select! {
                 biased;
                 _ = wait => {}
-                () = service.home.stop() => return Err(txn::Error::from(Error::Stopping)),
-                () = service.setup.sleep(WAIT_MAX) => {}
+                () = service.store.stopped() => return Err(txn::Error::from(Error::Stopping)),
+                () = service.setup.sleep(LONG_POLL_TIMEOUT) => {}
             }
             response = ask(false).0;
         }
@@ -84,9 +84,9 @@ pub(super) async fn log(service: &KvService, request: Request<LogRequest>) -> Re
     let (call, request) = Call::open(&service.setup, request)?;
     let read = async {
         let ((keys, resolved), engine) =
-            (admit(service, &call, &request.subject)?, service.home.engine.clone());
+            (admit(service, &call, &request.subject)?, service.store.engine.clone());
         let read = move || watch::log::read(&**resolved.replicas(), &*engine, &keys, &request);
-        service.home.txn.on_read_pool(read).await
+        service.store.txn.run_on_read_pool(read).await
     };
     reply!(LogResponse, call.read(read).await)
 }
@@ -99,8 +99,10 @@ pub(super) async fn page(
     let read = async {
         let ((keys, resolved), now) =
             (admit(service, &call, &request.subject)?, service.raw.now_seconds());
-        at_leader(service, &call, resolved, move |it| watch::page::read(it, &keys, &request, now))
-            .await
+        read_at_leader(service, &call, resolved, move |it| {
+            watch::page::read(it, &keys, &request, now)
+        })
+        .await
     };
     reply!(PageResponse, call.read(read).await)
 }
@@ -113,8 +115,8 @@ pub(super) async fn locks(
     let read = async {
         let (keys, resolved) = admit(service, &call, &request.subject)?;
         // Before the view: a lock leaves memory only once new views contain it.
-        let in_memory = service.home.txn.concurrency().locks_in(&keys.data_range(keys.bounds()));
-        at_leader(service, &call, resolved, move |it| {
+        let in_memory = service.store.txn.concurrency().locks_in(&keys.data_range(keys.bounds()));
+        read_at_leader(service, &call, resolved, move |it| {
             watch::locks::read(it, &keys, &request, &in_memory)
         })
         .await
@@ -129,22 +131,22 @@ pub(super) async fn deletions(
     let (call, request) = Call::open(&service.setup, request)?;
     let read = async {
         let (keys, _) = admit(service, &call, &request.subject)?;
-        let log = service.home.txn.deletion_log().ok_or_else(unserved)?;
-        keys.deletions(log, request.after_ts.into()).await
+        let log = service.store.txn.deletion_log().ok_or_else(watches_unsupported)?;
+        keys.list_deletions(log, request.after_ts.into()).await
     };
     reply!(DeletionsResponse, call.read(read).await)
 }
 
 /// Runs `read` on a view that has all acknowledged writes, and whose position is known.
-async fn at_leader<T: Send + 'static>(
+async fn read_at_leader<T: Send + 'static>(
     service: &KvService,
     call: &Call<'_>,
     resolved: Arc<ResolvedTs>,
     read: impl Fn(&StoredReplica) -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    let (txn, context) = (&service.home.txn, call.context);
+    let (txn, context) = (&service.store.txn, call.context);
     let region = txn.view(&context).await?.region;
-    txn.on_read_pool(move || {
+    txn.run_on_read_pool(move || {
         let replica =
             resolved.replicas().replica(context.region_id)?.filter(|it| it.view.region == region);
         read(&replica.ok_or(Error::Refused(Refusal::Busy("the region has just changed")))?)

@@ -21,16 +21,16 @@ use skerry_raftstore::engine::keys::DataSpace;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange};
 use skerry_raftstore::store::stored::StoredReplicas;
 use skerry_storage::raw::value::expiry_of;
-use skerry_storage::storage::destroyed::recently_destroyed;
+use skerry_storage::storage::destroyed_ranges::recently_destroyed;
 
 /// For how many rounds a difference must stand still. A key that is set and deleted in turns could fake a few.
-pub(crate) const ROUNDS: usize = 8;
+pub(crate) const CONFIRMATION_ROUNDS: usize = 8;
 
 /// The most that a digest reads. The piece of a healthy replica is much smaller, so a cut one just fails to match.
 const DIGEST_BYTES_MAX: u64 = 64 << 20;
 
 /// A hashed piece of a replica.
-pub(crate) struct Piece {
+pub(crate) struct HashedChunk {
     /// Has the applied index 0 if it must not be compared.
     pub digest: DigestResponse,
     /// Where it ends: where the request does, unless it has become too large or met a destroyed range before.
@@ -39,7 +39,7 @@ pub(crate) struct Piece {
 }
 
 /// The requests that together cover all data of a region.
-pub(crate) fn requests(region: &Arc<Region>, expiry_min: u64) -> Vec<DigestRequest> {
+pub(crate) fn digest_requests(region: &Arc<Region>, expiry_min: u64) -> Vec<DigestRequest> {
     let request = |family: ColumnFamily, space: DataSpace| {
         let (start, end) = space.range(&region.start_key, &region.end_key);
         let (region_id, version, family) =
@@ -47,7 +47,7 @@ pub(crate) fn requests(region: &Arc<Region>, expiry_min: u64) -> Vec<DigestReque
         DigestRequest { receiver: None, region_id, version, family, start, end, expiry_min }
     };
     let spaces = |family| match family {
-        ColumnFamily::Raw if TenantId::of_region(region).is_some() => &DataSpace::ALL[..],
+        ColumnFamily::Raw if TenantId::from_region(region).is_some() => &DataSpace::ALL[..],
         ColumnFamily::Raw => &DataSpace::RAW,
         _ => &[DataSpace::Main],
     };
@@ -62,7 +62,7 @@ pub(crate) fn digest(
     replicas: &dyn StoredReplicas,
     request: &DigestRequest,
 ) -> Result<Option<DigestResponse>> {
-    let Some(mut piece) = hash(replicas, request, DIGEST_BYTES_MAX)? else { return Ok(None) };
+    let Some(mut piece) = hash_chunk(replicas, request, DIGEST_BYTES_MAX)? else { return Ok(None) };
     if piece.end != request.end && piece.bytes < DIGEST_BYTES_MAX {
         // A part of the range was destroyed here.
         piece.digest.applied_index = 0;
@@ -72,11 +72,11 @@ pub(crate) fn digest(
 
 /// Like [`digest`], for the first piece of the range. That has about `bytes_max` at most, and lies either inside or
 /// outside the recently destroyed ranges.
-pub(crate) fn hash(
+pub(crate) fn hash_chunk(
     replicas: &dyn StoredReplicas,
     request: &DigestRequest,
     bytes_max: u64,
-) -> Result<Option<Piece>> {
+) -> Result<Option<HashedChunk>> {
     let family = ColumnFamily::DATA.into_iter().find(|family| family.name() == request.family);
     let replica = replicas.replica(RegionId::new(request.region_id))?;
     let replica = replica.filter(|it| it.view.region.epoch().version == request.version);
@@ -94,7 +94,7 @@ pub(crate) fn hash(
         }
     }
 
-    let mut cursor = replica.view.view.cursor_once(family, &range)?;
+    let mut cursor = replica.view.view.uncached_cursor(family, &range)?;
     let (mut hash, mut bytes) = (crc64fast::Digest::new(), 0);
     let mut is_valid = cursor.seek_to_first()?;
     while is_valid && bytes < bytes_max {
@@ -111,7 +111,11 @@ pub(crate) fn hash(
     }
     let end = if is_valid { Bytes::copy_from_slice(cursor.key()) } else { range.end };
     let applied_index = if is_destroyed { 0 } else { replica.applied_index };
-    Ok(Some(Piece { digest: DigestResponse { applied_index, hash: hash.sum64() }, end, bytes }))
+    Ok(Some(HashedChunk {
+        digest: DigestResponse { applied_index, hash: hash.sum64() },
+        end,
+        bytes,
+    }))
 }
 
 /// Whether the first replica of each round is the odd one out, as the module documentation describes it. Needs at least
@@ -145,7 +149,7 @@ mod tests {
     use skerry_raftstore::store::Store;
     use skerry_raftstore::store::bootstrap::bootstrap;
     use skerry_storage::raw::value::StoredValue;
-    use skerry_storage::storage::destroyed::note_destruction;
+    use skerry_storage::storage::destroyed_ranges::record_destroyed_ranges;
 
     use super::*;
 
@@ -163,9 +167,9 @@ mod tests {
             batch.put(ColumnFamily::Raw, space.key(&region.start_key), expired.clone());
         }
         parts.engine.write(batch, Durability::Buffered).unwrap();
-        let stored = Store::open(parts).unwrap().handle().stored();
-        let mut counted = requests(&region, 100);
-        counted.retain(|it| hash(&*stored, it, u64::MAX).unwrap().unwrap().digest.hash != 0);
+        let stored = Store::open(parts).unwrap().handle().stored_replicas();
+        let mut counted = digest_requests(&region, 100);
+        counted.retain(|it| hash_chunk(&*stored, it, u64::MAX).unwrap().unwrap().digest.hash != 0);
         assert!(matches!(&counted[..], [only] if DataSpace::Etcd.contains(&only.start)));
     }
 
@@ -177,17 +181,17 @@ mod tests {
         let region = Arc::new(Region { id: 2, peers, ..Region::default() });
         bootstrap(&*parts.engine, &*parts.log, &region).unwrap();
         let destroyed = [KeyRange::new("zb", "zd")];
-        note_destruction(&*parts.engine, &destroyed, now_seconds(&SystemClock)).unwrap();
-        let stored = Store::open(parts).unwrap().handle().stored();
+        record_destroyed_ranges(&*parts.engine, &destroyed, now_seconds(&SystemClock)).unwrap();
+        let stored = Store::open(parts).unwrap().handle().stored_replicas();
 
         let mut left_out = Vec::new();
-        for mut request in requests(&region, 0) {
+        for mut request in digest_requests(&region, 0) {
             // Another store, which has destroyed nothing yet, may ask for a wider piece.
             let overlaps = request.family == "raw" && request.start == "z";
             assert_eq!(digest(&*stored, &request).unwrap().unwrap().applied_index == 0, overlaps);
 
             while request.start != request.end {
-                let piece = hash(&*stored, &request, u64::MAX).unwrap().unwrap();
+                let piece = hash_chunk(&*stored, &request, u64::MAX).unwrap().unwrap();
                 if piece.digest.applied_index == 0 {
                     left_out.push(KeyRange::new(request.start, piece.end.clone()));
                 }

@@ -13,10 +13,10 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::time::timeout;
 
 use super::RaftReceiver;
-use crate::transport::framing::{self, ANSWER_INTERVAL, Answer, KEEP_ALIVE, PREFACE, read_text};
+use crate::transport::framing::{self, ACK_INTERVAL, Ack, KEEP_ALIVE, PREFACE, read_line};
 
 /// A sender that is silent for this long has vanished: an idle one would have sent an empty batch.
-const SILENCE_MAX: Duration = KEEP_ALIVE.saturating_mul(5);
+const IDLE_TIMEOUT: Duration = KEEP_ALIVE.saturating_mul(5);
 /// How long the sender has to read the last answer. Closing with unread input would reset the connection instead.
 const LINGER: Duration = Duration::from_secs(1);
 
@@ -39,20 +39,20 @@ pub(crate) fn divert_raft_connections(
 
 async fn serve(mut connection: RaftConnection, receiver: Option<RaftReceiver>, bytes_max: usize) {
     let last = match (connection.get_ref().check_node(), receiver) {
-        (Err(status), _) => Answer::Refused(status.message().to_string()),
-        (Ok(()), None) => Answer::Refused("this port receives no raft messages yet".to_string()),
+        (Err(status), _) => Ack::Refused(status.message().to_string()),
+        (Ok(()), None) => Ack::Refused("this port receives no raft messages yet".to_string()),
         (Ok(()), Some(receiver)) => {
             let mut stopping = receiver.stopping.clone();
             tokio::select! {
                 biased;
                 // An error means that the node is gone.
-                _ = stopping.wait_for(|stopping| *stopping) => Answer::Stopping,
-                Err(reason) = receive(&mut connection, &receiver, bytes_max) => Answer::Refused(reason),
+                _ = stopping.wait_for(|stopping| *stopping) => Ack::Stopping,
+                Err(reason) = receive(&mut connection, &receiver, bytes_max) => Ack::Refused(reason),
             }
         }
     };
     let closing = async {
-        answer(&mut connection, &last).await.ok()?;
+        send_ack(&mut connection, &last).await.ok()?;
         connection.shutdown().await.ok()?;
         tokio::io::copy(&mut connection, &mut tokio::io::sink()).await.ok()
     };
@@ -66,7 +66,7 @@ async fn receive(
     receiver: &RaftReceiver,
     bytes_max: usize,
 ) -> Result<Infallible, String> {
-    let handshake = timeout(SILENCE_MAX, read_handshake(connection)).await.ok().flatten();
+    let handshake = timeout(IDLE_TIMEOUT, read_handshake(connection)).await.ok().flatten();
     let handshake =
         handshake.ok_or_else(|| format!("a raft connection begins with {PREFACE:?}"))?;
     let (cluster_id, sender) = handshake.split_once(' ').unzip();
@@ -79,10 +79,10 @@ async fn receive(
         // Also in the middle of a batch: on a slow network, a large one takes longer than the sender would wait.
         let now = SystemClock.monotonic();
         if now >= next_answer {
-            answer(connection, &Answer::Ok).await.map_err(|error| error.to_string())?;
-            next_answer = now + ANSWER_INTERVAL;
+            send_ack(connection, &Ack::Ok).await.map_err(|error| error.to_string())?;
+            next_answer = now + ACK_INTERVAL;
         }
-        let read = timeout(SILENCE_MAX, connection.read_buf(&mut received)).await;
+        let read = timeout(IDLE_TIMEOUT, connection.read_buf(&mut received)).await;
         if !matches!(read, Ok(Ok(1..))) {
             return Err("nothing arrives any more".to_string());
         }
@@ -90,11 +90,11 @@ async fn receive(
 }
 
 async fn read_handshake(connection: &mut RaftConnection) -> Option<String> {
-    read_text(connection).await.filter(|first| first == PREFACE)?;
-    read_text(connection).await
+    read_line(connection).await.filter(|first| first == PREFACE)?;
+    read_line(connection).await
 }
 
-async fn answer(connection: &mut RaftConnection, answer: &Answer) -> io::Result<()> {
-    connection.write_all(answer.text().as_bytes()).await?;
+async fn send_ack(connection: &mut RaftConnection, answer: &Ack) -> io::Result<()> {
+    connection.write_all(answer.encode().as_bytes()).await?;
     connection.flush().await
 }

@@ -15,8 +15,10 @@ use tonic::Code;
 use tonic::transport::Server;
 
 use super::*;
-use crate::fixtures::{CLUSTER, empty_store, port, silence, unreachable_scheduler, until};
-use crate::node::claim::is_running;
+use crate::fixtures::{
+    CLUSTER_ID, bind_free_port, discard_logger, empty_store, unreachable_scheduler, wait_until,
+};
+use crate::node::registration::is_store_running;
 use crate::transport::framing::{self, PREFACE};
 
 const OWN: StoreId = StoreId::new(1);
@@ -37,7 +39,7 @@ impl Tikv for Service {
 /// A store and a client that speaks to it.
 struct World {
     store: RunningStore,
-    resolver: Arc<Resolver>,
+    resolver: Arc<AddressResolver>,
     space: Arc<DiskSpace>,
     stop: watch::Sender<bool>,
     client: TikvClient,
@@ -50,19 +52,19 @@ impl World {
         let home = tempfile::tempdir().expect("a temporary directory can be made");
         let store = empty_store(home.path(), 0);
         let (resolver, space) =
-            (Arc::new(Resolver::new(unreachable_scheduler())), DiskSpace::new(OWN));
+            (Arc::new(AddressResolver::new(unreachable_scheduler())), DiskSpace::new(OWN));
         let (stop, stopping) = watch::channel(false);
         let (ways, shared_space) = (Arc::clone(&resolver), Arc::clone(&space));
         let receiver = RaftReceiver::new(
-            CLUSTER,
+            CLUSTER_ID,
             OWN,
             store.handle(),
             ways,
             shared_space,
             stopping,
-            silence(),
+            discard_logger(),
         );
-        let (listener, address) = port().await;
+        let (listener, address) = bind_free_port().await;
         let service = Server::builder().add_service(TikvServer::new(Service(receiver.clone())));
         let incoming = Security::default().accept(listener);
         let incoming = divert_raft_connections(incoming, 1_000, move || Some(receiver.clone()));
@@ -94,7 +96,7 @@ impl World {
 /// Wraps `message` in a request from the other store's new address.
 fn from_other_store<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
-    request.metadata_mut().insert(CLUSTER_HEADER, CLUSTER.into());
+    request.metadata_mut().insert(CLUSTER_HEADER, CLUSTER_ID.into());
     request.metadata_mut().insert(SENDER_HEADER, "8 127.0.0.1:88".parse().expect("a header"));
     request
 }
@@ -108,9 +110,9 @@ fn batch(disk_usage: DiskUsage) -> BatchRaftMessage {
 #[tokio::test]
 async fn a_store_that_speaks_is_found_without_the_scheduler_and_its_full_disk_is_minded() {
     let world = World::new().await;
-    world.resolver.learn(OTHER, "127.0.0.1:1");
+    world.resolver.set_address(OTHER, "127.0.0.1:1");
     for (space, is_enough) in [(DiskUsage::Full, false), (DiskUsage::Enough, true)] {
-        world.answers_to(&connection_with(CLUSTER, &batch(space))).await;
+        world.answers_to(&connection_with(CLUSTER_ID, &batch(space))).await;
         assert_eq!(world.has_space(), is_enough, "{space:?}");
     }
     let address = world.resolver.address(OTHER).await.expect("it has said so itself");
@@ -122,7 +124,7 @@ async fn a_store_that_speaks_is_found_without_the_scheduler_and_its_full_disk_is
 async fn a_store_whose_disk_is_full_to_the_last_takes_no_snapshot() {
     let mut world = World::new().await;
     let mut refusal = async |space| {
-        world.space.set_own(space);
+        world.space.set_local_usage(space);
         let empty = from_other_store(tokio_stream::once(SnapshotChunk::default()));
         world.client.snapshot(empty).await.expect_err("there is nothing in it").code()
     };
@@ -134,7 +136,7 @@ async fn a_store_whose_disk_is_full_to_the_last_takes_no_snapshot() {
 #[tokio::test]
 async fn a_store_that_stops_ends_all_incoming_streams() {
     let World { store, stop, mut client, resolver, _home, .. } = World::new().await;
-    resolver.learn(OTHER, "127.0.0.1:1");
+    resolver.set_address(OTHER, "127.0.0.1:1");
     let (_chunks, sending) = mpsc::channel(1);
     let sends = client.snapshot(from_other_store(ReceiverStream::new(sending)));
     let stops = async {
@@ -154,11 +156,13 @@ async fn a_store_that_stops_ends_all_incoming_streams() {
 #[tokio::test]
 async fn a_store_is_found_running_only_by_its_own_id_and_cluster() {
     let (world, dialer) = (World::new().await, Dialer::default());
-    let probe = |cluster_id, id: StoreId| is_running(&dialer, cluster_id, id.get(), &world.address);
-    let found = tokio::join!(probe(CLUSTER, OWN), probe(CLUSTER, OTHER), probe(CLUSTER + 1, OWN));
+    let probe =
+        |cluster_id, id: StoreId| is_store_running(&dialer, cluster_id, id.get(), &world.address);
+    let found =
+        tokio::join!(probe(CLUSTER_ID, OWN), probe(CLUSTER_ID, OTHER), probe(CLUSTER_ID + 1, OWN));
     assert_eq!(found, (true, false, false));
     world.stop.send_replace(true);
-    assert!(probe(CLUSTER, OWN).await, "it has not ended yet");
+    assert!(probe(CLUSTER_ID, OWN).await, "it has not ended yet");
     world.store.stop();
 }
 
@@ -172,8 +176,8 @@ fn connection_with(cluster_id: u64, batch: &BatchRaftMessage) -> Vec<u8> {
 #[tokio::test]
 async fn a_connection_brings_the_address_and_the_disk_of_its_sender_and_ends_with_the_store() {
     let world = World::new().await;
-    let mut socket = world.send(&connection_with(CLUSTER, &batch(DiskUsage::Full))).await;
-    until("the batch has arrived", || !world.has_space()).await;
+    let mut socket = world.send(&connection_with(CLUSTER_ID, &batch(DiskUsage::Full))).await;
+    wait_until("the batch has arrived", || !world.has_space()).await;
     assert_eq!(world.resolver.address(OTHER).await.expect("it has said so"), "127.0.0.1:88");
     world.stop.send_replace(true);
     let mut answers = String::new();
@@ -189,12 +193,12 @@ async fn a_bad_connection_is_told_why_and_delivers_nothing() {
         (batch(DiskUsage::Full), batch(DiskUsage::Full), batch(DiskUsage::Full));
     misdirected.msgs[0].to_peer = misdirected.msgs[0].from_peer;
     large.msgs[0].message = vec![0; 1_000].into();
-    let mut flipped = connection_with(CLUSTER, &good);
+    let mut flipped = connection_with(CLUSTER_ID, &good);
     *flipped.iter_mut().nth_back(3).expect("it has bytes") ^= 1;
     for (bytes, reason) in [
-        (connection_with(CLUSTER + 1, &good), "belongs to cluster 7, not 8"),
-        (connection_with(CLUSTER, &misdirected), "this is store 1"),
-        (connection_with(CLUSTER, &large), "the limit is 1000"),
+        (connection_with(CLUSTER_ID + 1, &good), "belongs to cluster 7, not 8"),
+        (connection_with(CLUSTER_ID, &misdirected), "this is store 1"),
+        (connection_with(CLUSTER_ID, &large), "the limit is 1000"),
         (flipped, "checksum"),
         (b"skerry raft messages v2\n7 8 a:1\n".to_vec(), "begins with"),
         (vec![b's'; 100_000], "begins with"),

@@ -22,7 +22,7 @@ use tonic::transport::server::TcpIncoming;
 use tonic::{Code, Request};
 
 use super::*;
-use crate::fixtures::{StoppedTime, empty_store, port, silence, until};
+use crate::fixtures::{PausedTime, bind_free_port, discard_logger, empty_store, wait_until};
 
 const ID: SnapshotId = SnapshotId { region_id: 7, term: 6, index: 120 };
 /// Bytes per second: one byte per microsecond.
@@ -58,7 +58,7 @@ fn first() -> SnapshotChunk {
 
 /// The whole stream, in pieces of 1,000 bytes.
 fn pieces(home: &Path) -> Vec<Bytes> {
-    let mut outgoing = Outgoing::open(home, ID).expect("it was built");
+    let mut outgoing = SnapshotReader::open(home, ID).expect("it was built");
     let mut pieces = Vec::new();
     while let Some(chunk) = outgoing.next_chunk().expect("it is whole") {
         pieces.extend(chunk.chunks(1_000).map(Bytes::copy_from_slice));
@@ -71,10 +71,10 @@ type Receiving = (mpsc::Sender<Bytes>, JoinHandle<skerry_raftstore::Result<()>>)
 
 /// Starts a receiver for the bytes that the test sends.
 fn receiving(home: &Path, store: &RunningStore, data: &RaftSnapshotData) -> Receiving {
-    let incoming = Incoming::begin(home, ID, data).expect("it is acceptable");
-    let (bytes, arriving) = mpsc::channel(CHUNKS_WAITING_MAX);
+    let incoming = SnapshotWriter::begin(home, ID, data).expect("it is acceptable");
+    let (bytes, arriving) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let handle = store.handle();
-    (bytes, spawn("receives", move || write(incoming, &handle, arriving, false)))
+    (bytes, spawn("receives", move || write_chunks(incoming, &handle, arriving, false)))
 }
 
 fn send(bytes: &mpsc::Sender<Bytes>, pieces: &[Bytes]) {
@@ -102,11 +102,13 @@ fn sending_and_receiving_are_charged_to_separate_rate_limits() {
     let (sender, receiver) = (empty_store(from.path(), RATE), empty_store(to.path(), RATE));
     let data = build(from.path());
     let (bytes, writing) = receiving(to.path(), &receiver, &data);
-    let (chunks, mut stream) = mpsc::channel(CHUNKS_WAITING_MAX);
-    let (outgoing, handle) = (Outgoing::open(from.path(), ID).expect("built"), sender.handle());
+    let (chunks, mut stream) = mpsc::channel(QUEUED_CHUNKS_MAX);
+    let (outgoing, handle) =
+        (SnapshotReader::open(from.path(), ID).expect("built"), sender.handle());
     let reading = spawn("sends", move || {
         let moved = AtomicU64::new(0);
-        read(outgoing, first(), &handle, &chunks, &moved).map(|()| moved.load(Ordering::Relaxed))
+        read_chunks(outgoing, first(), &handle, &chunks, &moved)
+            .map(|()| moved.load(Ordering::Relaxed))
     });
     let mut size = 0;
     while let Some(chunk) = stream.blocking_recv() {
@@ -200,10 +202,12 @@ fn a_sender_that_stops_in_the_middle_says_that_it_has_failed() {
     let from = home();
     let sender = empty_store(from.path(), 1);
     build(from.path());
-    let (outgoing, handle) = (Outgoing::open(from.path(), ID).expect("built"), sender.handle());
-    let (chunks, mut stream) = mpsc::channel(CHUNKS_WAITING_MAX);
-    let reading =
-        spawn("sends", move || read(outgoing, first(), &handle, &chunks, &AtomicU64::new(0)));
+    let (outgoing, handle) =
+        (SnapshotReader::open(from.path(), ID).expect("built"), sender.handle());
+    let (chunks, mut stream) = mpsc::channel(QUEUED_CHUNKS_MAX);
+    let reading = spawn("sends", move || {
+        read_chunks(outgoing, first(), &handle, &chunks, &AtomicU64::new(0))
+    });
     assert!(stream.blocking_recv().expect("it has begun").message.is_some());
     sender.stop();
     assert_eq!(reading.join().expect("no panic"), Err("the store stops".to_string()));
@@ -212,16 +216,16 @@ fn a_sender_that_stops_in_the_middle_says_that_it_has_failed() {
 
 #[test]
 fn a_transfer_is_given_up_when_it_stands_still_and_not_while_it_moves() {
-    let mut seen = Seen::default();
-    assert!(seen.has_moved(0), "it has just begun");
-    assert!((1..10).all(|chunks| seen.has_moved(chunks)), "it moves, however slowly");
-    assert!(!seen.has_moved(9));
+    let mut seen = LastProgress::default();
+    assert!(seen.has_advanced(0), "it has just begun");
+    assert!((1..10).all(|chunks| seen.has_advanced(chunks)), "it moves, however slowly");
+    assert!(!seen.has_advanced(9));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_receiver_that_takes_nothing_is_left_within_minutes_and_a_slow_one_is_not() {
     let moved = AtomicU64::new(3);
-    timeout(Duration::from_secs(150), stalled(&moved))
+    timeout(Duration::from_secs(150), wait_for_stall(&moved))
         .await
         .expect("the stall is detected in time");
     let moves = async {
@@ -231,7 +235,7 @@ async fn a_receiver_that_takes_nothing_is_left_within_minutes_and_a_slow_one_is_
         }
     };
     tokio::select! {
-        () = stalled(&moved) => panic!("it moves all the time"),
+        () = wait_for_stall(&moved) => panic!("it moves all the time"),
         () = moves => {}
     }
 }
@@ -245,7 +249,7 @@ impl Tikv for Service {
         &self,
         request: Request<Streaming<SnapshotChunk>>,
     ) -> Result<Response<Done>, Status> {
-        receive(StoreId::new(1), &self.0, &silence(), request.into_inner()).await
+        receive(StoreId::new(1), &self.0, &discard_logger(), request.into_inner()).await
     }
 }
 
@@ -271,22 +275,22 @@ async fn a_sender_that_falls_silent_loses_its_place() {
     let (from, to) = (home(), home());
     let data = build(from.path());
     let receiver = empty_store(to.path(), 0);
-    let (listener, address) = port().await;
+    let (listener, address) = bind_free_port().await;
     let service = Server::builder().add_service(TikvServer::new(Service(receiver.handle())));
     tokio::spawn(service.serve_with_incoming(TcpIncoming::from(listener)));
     let mut client = TikvClient::connect(format!("http://{address}")).await.expect("it listens");
 
-    let (chunks, stream) = mpsc::channel(CHUNKS_WAITING_MAX);
+    let (chunks, stream) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let first = SnapshotChunk { message: Some(offered(&data)), data: Bytes::new() };
     chunks.try_send(first).expect("there is space for one");
     let answer = tokio::spawn(async move { client.snapshot(ReceiverStream::new(stream)).await });
     let manager = receiver.handle().snapshots();
-    until("it has a place", || manager.counts().receiving == 1).await;
-    let time = StoppedTime::now();
-    time.pass(Duration::from_secs(30)).await;
+    wait_until("it has a place", || manager.counts().receiving == 1).await;
+    let time = PausedTime::new();
+    time.advance(Duration::from_secs(30)).await;
     assert_eq!(manager.counts().receiving, 1, "it may be slow");
-    time.pass(Duration::from_secs(120)).await;
-    until("it has none", || manager.counts().receiving == 0).await;
+    time.advance(Duration::from_secs(120)).await;
+    wait_until("it has none", || manager.counts().receiving == 0).await;
     let refused = answer.await.expect("no panic").expect_err("it was not sent");
     assert_eq!(refused.code(), Code::DeadlineExceeded);
     drop(chunks);
@@ -300,7 +304,7 @@ async fn a_snapshot_is_refused_if_it_does_not_fit_and_aborted_if_space_runs_out(
     let data = build(from.path());
     let receiver = empty_store(to.path(), 0);
     let space = receiver.handle().disk_space().clone();
-    let (listener, address) = port().await;
+    let (listener, address) = bind_free_port().await;
     let service = Server::builder().add_service(TikvServer::new(Service(receiver.handle())));
     tokio::spawn(service.serve_with_incoming(TcpIncoming::from(listener)));
     let mut client = TikvClient::connect(format!("http://{address}")).await.expect("it listens");
@@ -311,11 +315,11 @@ async fn a_snapshot_is_refused_if_it_does_not_fit_and_aborted_if_space_runs_out(
     assert_eq!(refused.expect_err("it does not fit").code(), Code::ResourceExhausted);
 
     space.set_snapshot_bytes_max(data.file_size);
-    let (chunks, stream) = mpsc::channel(CHUNKS_WAITING_MAX);
+    let (chunks, stream) = mpsc::channel(QUEUED_CHUNKS_MAX);
     chunks.send(first).await.expect("it is open");
     let answer = tokio::spawn(async move { client.snapshot(ReceiverStream::new(stream)).await });
     let manager = receiver.handle().snapshots();
-    until("it has begun", || manager.counts().receiving == 1).await;
+    wait_until("it has begun", || manager.counts().receiving == 1).await;
 
     space.set_snapshot_bytes_max(0);
     let piece = SnapshotChunk { message: None, data: pieces(from.path()).remove(0) };
@@ -323,6 +327,6 @@ async fn a_snapshot_is_refused_if_it_does_not_fit_and_aborted_if_space_runs_out(
     drop(chunks);
     let aborted = answer.await.expect("no panic").expect_err("the space is gone");
     assert_eq!(aborted.code(), Code::ResourceExhausted);
-    until("its files are gone", || names(to.path()).is_empty()).await;
+    wait_until("its files are gone", || names(to.path()).is_empty()).await;
     receiver.stop();
 }

@@ -4,7 +4,7 @@ use bytes::BytesMut;
 use tokio::io::{AsyncReadExt as _, BufReader};
 
 use super::*;
-use crate::transport::framing::{self, PREFACE, read_text};
+use crate::transport::framing::{self, PREFACE, read_line};
 
 pub(super) struct Receiver {
     pub(super) socket: BufReader<TcpStream>,
@@ -13,11 +13,11 @@ pub(super) struct Receiver {
 
 impl Receiver {
     /// Accepts a connection, checks its handshake, and answers it.
-    pub(super) async fn accept(listener: &TcpListener, answer: Answer) -> Receiver {
+    pub(super) async fn accept(listener: &TcpListener, answer: Ack) -> Receiver {
         let mut socket = BufReader::new(listener.accept().await.expect("it comes").0);
-        assert_eq!(read_text(&mut socket).await.as_deref(), Some(PREFACE));
-        assert_eq!(read_text(&mut socket).await, Some(format!("{CLUSTER} 1 a:1")));
-        socket.write_all(answer.text().as_bytes()).await.expect("it reads");
+        assert_eq!(read_line(&mut socket).await.as_deref(), Some(PREFACE));
+        assert_eq!(read_line(&mut socket).await, Some(format!("{CLUSTER_ID} 1 a:1")));
+        socket.write_all(answer.encode().as_bytes()).await.expect("it reads");
         Receiver { socket, received: BytesMut::new() }
     }
 
@@ -35,10 +35,10 @@ impl Receiver {
 
 /// Returns a transport with an open connection that has carried one message.
 async fn open() -> (Arc<RaftTransport>, TcpListener, Receiver) {
-    let ((transport, _), (listener, address)) = (transport(), port().await);
-    transport.shared.resolver.learn(OTHER, &address);
+    let ((transport, _), (listener, address)) = (transport(), bind_free_port().await);
+    transport.shared.resolver.set_address(OTHER, &address);
     transport.send(messages(1, 1, 2, 0));
-    let mut receiver = Receiver::accept(&listener, Answer::Ok).await;
+    let mut receiver = Receiver::accept(&listener, Ack::Ok).await;
     assert_eq!(receiver.batch().await.msgs.len(), 1);
     (transport, listener, receiver)
 }
@@ -46,7 +46,7 @@ async fn open() -> (Arc<RaftTransport>, TcpListener, Receiver) {
 #[tokio::test]
 async fn a_message_is_on_the_wire_when_send_returns() {
     let (transport, _listener, receiver) = open().await;
-    transport.shared.space.set_own(DiskUsage::Full);
+    transport.shared.disk_space.set_local_usage(DiskUsage::Full);
     // No task runs from here on.
     let mut socket = receiver.socket.into_inner().into_std().expect("a socket");
     socket.set_nonblocking(false).expect("it can block");
@@ -62,7 +62,7 @@ async fn a_message_is_on_the_wire_when_send_returns() {
 async fn a_receiver_that_does_not_read_blocks_no_sender_and_later_gets_what_was_kept_in_order() {
     let (transport, _listener, mut receiver) = open().await;
     (0..100).for_each(|region| transport.send(messages(1, region, 2, 1 << 20)));
-    let kept = 100 - transport.unsent();
+    let kept = 100 - transport.dropped_messages();
     assert!((64..100).contains(&kept), "{kept} MiB are in the queue and the socket");
     let mut arrived = Vec::new();
     while arrived.len() < kept as usize {
@@ -74,13 +74,13 @@ async fn a_receiver_that_does_not_read_blocks_no_sender_and_later_gets_what_was_
 #[tokio::test]
 async fn a_silent_receiver_is_pinged_and_then_given_up() {
     let (_transport, _listener, mut receiver) = open().await;
-    let time = StoppedTime::now();
+    let time = PausedTime::new();
     for _ in 0..3 {
-        time.pass(Duration::from_millis(2_100)).await;
+        time.advance(Duration::from_millis(2_100)).await;
         assert_eq!(receiver.batch().await, BatchRaftMessage::default());
         receiver.socket.write_all(b"ok\n").await.expect("it is open");
     }
-    time.pass(Duration::from_millis(4_500)).await;
+    time.advance(Duration::from_millis(4_500)).await;
     let mut rest = Vec::new();
     receiver.socket.read_to_end(&mut rest).await.expect("it is closed");
     assert_eq!(rest, [0; 8], "one more empty batch");
@@ -88,11 +88,11 @@ async fn a_silent_receiver_is_pinged_and_then_given_up() {
 
 #[tokio::test]
 async fn a_refusal_loses_the_messages_and_the_connection_is_opened_again() {
-    let ((transport, losses), (listener, address)) = (transport(), port().await);
-    transport.shared.resolver.learn(OTHER, &address);
+    let ((transport, losses), (listener, address)) = (transport(), bind_free_port().await);
+    transport.shared.resolver.set_address(OTHER, &address);
     transport.send(messages(3, 1, 2, 0));
-    Receiver::accept(&listener, Answer::Refused("another cluster".to_string())).await;
-    until("they are dropped", || transport.unsent() == 3).await;
+    Receiver::accept(&listener, Ack::Refused("another cluster".to_string())).await;
+    wait_until("they are dropped", || transport.dropped_messages() == 3).await;
     assert_eq!(taken(&losses), [(1, 20)]);
     let sending = async {
         loop {
@@ -101,7 +101,7 @@ async fn a_refusal_loses_the_messages_and_the_connection_is_opened_again() {
         }
     };
     tokio::select! {
-        _ = Receiver::accept(&listener, Answer::Ok) => {}
+        _ = Receiver::accept(&listener, Ack::Ok) => {}
         () = sending => {}
     }
 }

@@ -28,7 +28,7 @@ pub(crate) fn records(engine: &dyn Engine) -> Vec<(String, Ts, WriteRecord)> {
     let mut records = Vec::new();
     while valid {
         let (key, ts) = key::split_version(cursor.key()).expect("a version");
-        let user = Key::from_engine(key).user_key().expect("a key");
+        let user = Key::from_encoded(key).user_key().expect("a key");
         let write = RecordRef::decode(cursor.value()).expect("a record").to_owned();
         records.push((text(&user), ts, write));
         valid = cursor.next().expect("memory");
@@ -42,7 +42,7 @@ pub(crate) fn locks(engine: &dyn Engine) -> Vec<(String, Lock)> {
     let mut valid = cursor.seek_to_first().expect("memory");
     let mut locks = Vec::new();
     while valid {
-        let user = Key::from_engine(cursor.key()).user_key().expect("a key");
+        let user = Key::from_encoded(cursor.key()).user_key().expect("a key");
         let held = Lock::decode_all(cursor.value()).expect("a lock");
         locks.extend(held.into_iter().map(|lock| (text(&user), lock)));
         valid = cursor.next().expect("memory");

@@ -23,7 +23,7 @@ fn ts(text: &str) -> Ts {
 /// Parses "T27 on b".
 fn txn_and_key(text: &str) -> (Ts, Key) {
     let (txn, key) = text.split_once(" on ").expect("it names a key");
-    (ts(txn), Key::of(key.as_bytes()))
+    (ts(txn), Key::from_user_key(key.as_bytes()))
 }
 
 /// Runs one command on `key`. Returns its result, or what it has done, in the words of the tables.
@@ -32,7 +32,7 @@ fn run(
     command: impl FnOnce(&mut Mvcc<'_>) -> error::Result<()>,
 ) -> &'static str {
     let view = engine.view();
-    let mut mvcc = Mvcc::new(Reader::new(&*view));
+    let mut mvcc = Mvcc::new(MvccReader::new(&*view));
     match command(&mut mvcc).and_then(|()| mvcc.finish()) {
         Ok((batch, _)) if batch.is_empty() => "already done",
         Ok((batch, _)) => {
@@ -77,11 +77,11 @@ fn commit(engine: &MemoryEngine, key: &Key, start_ts: Ts, commit_ts: Ts) -> &'st
 }
 
 fn roll_back(engine: &MemoryEngine, key: &Key, start_ts: Ts) -> &'static str {
-    run(engine, |mvcc| mvcc.roll_back(key, start_ts, Retention::Replaceable))
+    run(engine, |mvcc| mvcc.roll_back(key, start_ts, RollbackRetention::Replaceable))
 }
 
 fn protect(engine: &MemoryEngine, key: &Key, start_ts: Ts) -> &'static str {
-    run(engine, |mvcc| mvcc.roll_back(key, start_ts, Retention::Protected))
+    run(engine, |mvcc| mvcc.roll_back(key, start_ts, RollbackRetention::Protected))
 }
 
 /// Writes a lock without any check.
@@ -91,7 +91,7 @@ fn force_lock(engine: &MemoryEngine, key: &Key, lock: Lock, value: Option<Bytes>
 
 /// Describes the record of `key` at `ts`.
 fn record(engine: &MemoryEngine, key: &Key, ts: Ts) -> String {
-    let record = Reader::new(&*engine.view()).record_at(key, ts).expect("it is in memory");
+    let record = MvccReader::new(&*engine.view()).record_at(key, ts).expect("it is in memory");
     let Some(record) = record else { return String::new() };
     let what = match record {
         WriteRecord { protected: true, .. } => "protected".to_string(),
@@ -104,7 +104,7 @@ fn record(engine: &MemoryEngine, key: &Key, ts: Ts) -> String {
 
 /// Returns the name of a transaction's state at `key`.
 fn state(engine: &MemoryEngine, key: &Key, start_ts: Ts) -> String {
-    let state = Mvcc::new(Reader::new(&*engine.view())).state(key, start_ts).unwrap();
+    let state = Mvcc::new(MvccReader::new(&*engine.view())).state(key, start_ts).unwrap();
     format!("{state:?}").chars().take_while(char::is_ascii_alphabetic).collect()
 }
 
@@ -112,7 +112,7 @@ fn state(engine: &MemoryEngine, key: &Key, start_ts: Ts) -> String {
 fn history() -> MemoryEngine {
     let (engine, rows) = (MemoryEngine::default(), table("key"));
     for row in &rows[1..] {
-        let key = Key::of(row[0].as_bytes());
+        let key = Key::from_user_key(row[0].as_bytes());
         for (column, cell) in rows[0].iter().zip(row).skip(1).filter(|(_, cell)| !cell.is_empty()) {
             let words: Vec<&str> = cell.split(' ').collect();
             let start_ts = ts(words[0]);
@@ -136,8 +136,8 @@ fn reads_see_what_the_header_says() {
     let (view, rows) = (history().view(), table("read at"));
     for row in &rows[1..] {
         for (name, cell) in rows[0].iter().zip(row).filter(|(name, _)| name.len() == 1) {
-            let key = Key::of(name.as_bytes());
-            let seen = match Mvcc::new(Reader::new(&*view)).get(&key, ts(row[0])) {
+            let key = Key::from_user_key(name.as_bytes());
+            let seen = match Mvcc::new(MvccReader::new(&*view)).get(&key, ts(row[0])) {
                 Ok(Some(version)) => version.value,
                 Ok(None) => Bytes::from("-"),
                 Err(Error::Locked { .. }) => Bytes::from("locked"),
@@ -153,10 +153,10 @@ fn locking_ends_as_the_header_says() {
     for row in &table("locking")[1..] {
         let result = match row[0].split([' ', ',']).collect::<Vec<_>>()[..] {
             [txn, "prewrites", key] => {
-                prewrite(&history(), &Key::of(key.as_bytes()), ts(txn), Some("new"))
+                prewrite(&history(), &Key::from_user_key(key.as_bytes()), ts(txn), Some("new"))
             }
             [txn, "reserves", key, .., at] => {
-                reserve(&history(), &Key::of(key.as_bytes()), ts(txn), ts(at))
+                reserve(&history(), &Key::from_user_key(key.as_bytes()), ts(txn), ts(at))
             }
             _ => panic!("{row:?} locks nothing"),
         };
@@ -182,7 +182,8 @@ fn commits_and_rollbacks_end_as_the_header_says() {
 
 #[test]
 fn rollbacks_are_recorded_as_the_header_says() {
-    let (engine, key, rows) = (MemoryEngine::default(), Key::of(b"k"), table("step on one key"));
+    let (engine, key, rows) =
+        (MemoryEngine::default(), Key::from_user_key(b"k"), table("step on one key"));
     let lock = Lock::new(LockKind::Put, "primary".into(), Ts::from(55), 0);
     force_lock(&engine, &key, Lock { use_async_commit: true, ..lock }, Some("v".into()));
     for row in &rows[1..] {
@@ -201,7 +202,7 @@ fn rollbacks_are_recorded_as_the_header_says() {
 
 #[test]
 fn a_rollback_is_protected_on_request_even_if_a_stray_lock_is_in_the_way() {
-    let (engine, key, start_ts) = (history(), Key::of(b"d"), Ts::from(35));
+    let (engine, key, start_ts) = (history(), Key::from_user_key(b"d"), Ts::from(35));
     force_lock(&engine, &key, Lock::new(LockKind::Delete, "other".into(), start_ts, 0), None);
     assert_eq!(protect(&engine, &key, start_ts), "done");
     assert_eq!(record(&engine, &key, start_ts), "T35 protected");
@@ -209,7 +210,7 @@ fn a_rollback_is_protected_on_request_even_if_a_stray_lock_is_in_the_way() {
 
 #[test]
 fn a_stray_lock_does_not_let_a_rollback_delete_the_value_of_a_commit() {
-    let (engine, key, start_ts) = (MemoryEngine::default(), Key::of(b"k"), Ts::from(5));
+    let (engine, key, start_ts) = (MemoryEngine::default(), Key::from_user_key(b"k"), Ts::from(5));
     let long = Bytes::from(vec![7; SHORT_VALUE_BYTES_MAX + 1]);
     let lock = Lock::new(LockKind::Put, "primary".into(), start_ts, 0);
     force_lock(&engine, &key, lock.clone(), Some(long.clone()));
@@ -217,30 +218,30 @@ fn a_stray_lock_does_not_let_a_rollback_delete_the_value_of_a_commit() {
     force_lock(&engine, &key, lock, Some(long.clone()));
     assert_eq!(roll_back(&engine, &key, start_ts), "rejected");
     assert_eq!(commit(&engine, &key, start_ts, Ts::from(6)), "done");
-    let read = Mvcc::new(Reader::new(&*engine.view())).get(&key, Ts::from(9)).unwrap();
+    let read = Mvcc::new(MvccReader::new(&*engine.view())).get(&key, Ts::from(9)).unwrap();
     assert_eq!(read.map(|version| version.value), Some(long));
 }
 
 #[test]
 fn shared_locks_are_written_once_however_many_holders_leave() {
-    let (engine, key) = (MemoryEngine::default(), Key::of(b"k"));
+    let (engine, key) = (MemoryEngine::default(), Key::from_user_key(b"k"));
     let holder = |ts: u64| Lock {
         is_shared: true,
         ..Lock::new(LockKind::Lock, "primary".into(), Ts::from(ts), 0)
     };
     (1..=100).for_each(|ts| force_lock(&engine, &key, holder(ts), None));
     let view = engine.view();
-    let mut mvcc = Mvcc::new(Reader::new(&*view));
+    let mut mvcc = Mvcc::new(MvccReader::new(&*view));
     (2..=100).for_each(|ts| mvcc.commit(&key, Ts::from(ts), Ts::from(ts + 100)).unwrap());
     let (batch, released) = mvcc.finish().unwrap();
     assert_eq!((batch.operations().len(), released.len()), (99 + 1, 99));
     engine.write(batch, Durability::Buffered).unwrap();
-    assert_eq!(Reader::new(&*engine.view()).locks(&key).unwrap(), [holder(1)]);
+    assert_eq!(MvccReader::new(&*engine.view()).locks(&key).unwrap(), [holder(1)]);
 }
 
 #[test]
 #[should_panic = "invariant 1"]
 fn the_lock_of_another_transaction_cannot_be_replaced() {
     let lock = Lock::new(LockKind::Delete, "c".into(), Ts::from(45), 0);
-    force_lock(&history(), &Key::of(b"c"), lock, None);
+    force_lock(&history(), &Key::from_user_key(b"c"), lock, None);
 }

@@ -65,11 +65,11 @@ fn store(histories: &[History]) -> MemoryEngine {
     let engine = MemoryEngine::new();
     let mut changes = Changes::new();
     for (user, history) in KEYS.iter().zip(histories) {
-        let key = Key::of(user.as_bytes());
+        let key = Key::from_user_key(user.as_bytes());
         for (ts, entry) in &history.entries {
             let start = Ts::from(entry.start(*ts));
             let short = match entry.kind {
-                RecordKind::Put => changes.place_value(&key, start, entry.value()),
+                RecordKind::Put => changes.inline_or_put_value(&key, start, entry.value()),
                 _ => None,
             };
             changes.put_record(&key, Ts::from(*ts), &WriteRecord::new(entry.kind, start, short));
@@ -94,27 +94,27 @@ fn lock_of(history: &History) -> Option<Lock> {
 }
 
 /// Returns the expected result of reading a key.
-fn expected(user: &str, history: &History, rules: &ReadRules, key_only: bool) -> Option<Found> {
-    let key = Key::of(user.as_bytes());
+fn expected(user: &str, history: &History, rules: &ReadRules, key_only: bool) -> Option<ScanItem> {
+    let key = Key::from_user_key(user.as_bytes());
     let shown = |value: Bytes| if key_only { Bytes::new() } else { value };
     if let Some(lock) = lock_of(history) {
         let matters = matches!(lock.kind, LockKind::Put | LockKind::Delete)
             && lock.start_ts <= rules.ts
             && lock.min_commit_ts <= rules.ts
             && rules.isolation == Isolation::Snapshot;
-        if matters && rules.committed.contains(&lock.start_ts) {
+        if matters && rules.committed_locks.contains(&lock.start_ts) {
             let value = shown(lock.short_value?);
-            return Some(Found::Value(key, Version { value, commit_ts: Ts::ZERO }));
+            return Some(ScanItem::Value(key, Version { value, commit_ts: Ts::ZERO }));
         }
         if matters {
-            return Some(Found::Locked(key, lock));
+            return Some(ScanItem::Locked(key, lock));
         }
     }
     let mut seen = history.entries.iter().filter(|(ts, _)| **ts <= rules.ts.get());
     let (ts, entry) = seen.rfind(|(_, entry)| entry.kind.changes_data())?;
     (entry.kind == RecordKind::Put).then(|| {
         let version = Version { value: shown(entry.value()), commit_ts: Ts::from(*ts) };
-        Found::Value(key, version)
+        ScanItem::Value(key, version)
     })
 }
 
@@ -123,7 +123,7 @@ fn any_rules() -> impl Strategy<Value = ReadRules> {
     let committed = vec((0..900_u64).prop_map(Ts::from), 0..200);
     (ts, committed, prop::bool::weighted(0.2)).prop_map(|(ts, committed, any)| ReadRules {
         isolation: if any { Isolation::ReadCommitted } else { Isolation::Snapshot },
-        committed: committed.into_iter().collect(),
+        committed_locks: committed.into_iter().collect(),
         ..ReadRules::at(ts)
     })
 }
@@ -138,15 +138,15 @@ proptest! {
     ) {
         let engine = store(&histories);
         let view = engine.view();
-        let keys: Vec<Key> = KEYS.iter().map(|user| Key::of(user.as_bytes())).collect();
+        let keys: Vec<Key> = KEYS.iter().map(|user| Key::from_user_key(user.as_bytes())).collect();
 
         // Point reads, in an order that goes back and forth.
-        let mut mvcc = Mvcc::new(Reader::new(&*view));
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view));
         for index in [3, 0, 5, 1, 4, 2, 2, 0] {
-            let seen = match mvcc.get_by(&keys[index], &rules) {
-                Ok(Some(version)) => Some(Found::Value(keys[index].clone(), version)),
+            let seen = match mvcc.get_with_rules(&keys[index], &rules) {
+                Ok(Some(version)) => Some(ScanItem::Value(keys[index].clone(), version)),
                 Ok(None) => None,
-                Err(Error::Locked { lock, .. }) => Some(Found::Locked(keys[index].clone(), *lock)),
+                Err(Error::Locked { lock, .. }) => Some(ScanItem::Locked(keys[index].clone(), *lock)),
                 Err(error) => panic!("{error}"),
             };
             prop_assert_eq!(seen, expected(KEYS[index], &histories[index], &rules, false));
@@ -154,7 +154,7 @@ proptest! {
 
         // Walks in both directions.
         let end = KEYS.get(to).copied().unwrap_or_default();
-        let mut all: Vec<Found> = (from..to.max(from))
+        let mut all: Vec<ScanItem> = (from..to.max(from))
             .filter_map(|index| expected(KEYS[index], &histories[index], &rules, key_only))
             .collect();
         let range = range_of(KEYS[from], end);
@@ -169,16 +169,16 @@ proptest! {
     fn the_record_of_a_transaction_is_found_among_all_others(
         histories in vec(history(), 1), wanted in 0..900_u64,
     ) {
-        let (engine, key) = (store(&histories), Key::of(KEYS[0].as_bytes()));
+        let (engine, key) = (store(&histories), Key::from_user_key(KEYS[0].as_bytes()));
         let view = engine.view();
-        let mut mvcc = Mvcc::new(Reader::new(&*view));
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view));
         let entries = &histories[0].entries;
         for start in entries.iter().map(|(ts, entry)| entry.start(*ts)).chain([wanted]) {
             let own = entries.iter().find(|(ts, entry)| entry.start(**ts) == start);
             let expected = match own {
-                Some((_, Entry { kind: RecordKind::Rollback, .. })) => State::RolledBack,
-                Some((ts, _)) => State::Committed(Ts::from(*ts)),
-                None => State::Absent,
+                Some((_, Entry { kind: RecordKind::Rollback, .. })) => TxnKeyState::RolledBack,
+                Some((ts, _)) => TxnKeyState::Committed(Ts::from(*ts)),
+                None => TxnKeyState::Absent,
             };
             prop_assert_eq!(mvcc.recorded_state(&key, Ts::from(start)).unwrap(), expected);
         }

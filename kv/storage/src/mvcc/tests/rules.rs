@@ -7,36 +7,38 @@ fn lock() -> Lock {
 }
 
 fn check_lock(rules: &ReadRules, lock: Lock) -> LockCheck {
-    rules.check_lock(&Key::of(b"k"), &lock).unwrap()
+    rules.check_lock(&Key::from_user_key(b"k"), &lock).unwrap()
 }
 
 #[test]
 fn a_lock_blocks_reads_that_its_owner_could_still_commit_below() {
     let at = |ts| ReadRules::at(Ts::from(ts));
-    assert_eq!(check_lock(&at(9), lock()), LockCheck::Pass, "it began later");
+    assert_eq!(check_lock(&at(9), lock()), LockCheck::Ignore, "it began later");
     assert_eq!(check_lock(&at(10), lock()), LockCheck::Blocked);
     let pushed = Lock { min_commit_ts: Ts::from(20), ..lock() };
-    assert_eq!(check_lock(&at(19), pushed.clone()), LockCheck::Pass, "it will commit later");
+    assert_eq!(check_lock(&at(19), pushed.clone()), LockCheck::Ignore, "it will commit later");
     assert_eq!(check_lock(&at(20), pushed), LockCheck::Blocked);
     for kind in [LockKind::Lock, LockKind::Pessimistic] {
         assert_eq!(
             check_lock(&at(20), Lock { kind, ..lock() }),
-            LockCheck::Pass,
+            LockCheck::Ignore,
             "it changes nothing"
         );
     }
     let delete = Lock { kind: LockKind::Delete, ..lock() };
     assert_eq!(check_lock(&at(20), delete.clone()), LockCheck::Blocked);
     let unlocked = ReadRules { isolation: Isolation::ReadCommitted, ..at(20) };
-    assert_eq!(check_lock(&unlocked, delete), LockCheck::Pass);
+    assert_eq!(check_lock(&unlocked, delete), LockCheck::Ignore);
 }
 
 #[test]
 fn a_reader_that_knows_the_owners_end_is_not_held_up() {
-    let resolved = ReadRules { resolved: [Ts::from(10)].into(), ..ReadRules::at(Ts::from(20)) };
-    assert_eq!(check_lock(&resolved, lock()), LockCheck::Pass);
-    let committed = ReadRules { committed: [Ts::from(10)].into(), ..ReadRules::at(Ts::from(20)) };
-    assert_eq!(check_lock(&committed, lock()), LockCheck::SeeThrough);
+    let resolved =
+        ReadRules { resolved_locks: [Ts::from(10)].into(), ..ReadRules::at(Ts::from(20)) };
+    assert_eq!(check_lock(&resolved, lock()), LockCheck::Ignore);
+    let committed =
+        ReadRules { committed_locks: [Ts::from(10)].into(), ..ReadRules::at(Ts::from(20)) };
+    assert_eq!(check_lock(&committed, lock()), LockCheck::ReadThrough);
     let other = Lock { start_ts: Ts::from(11), ..lock() };
     assert_eq!(check_lock(&resolved, other.clone()), LockCheck::Blocked);
     assert_eq!(check_lock(&committed, other), LockCheck::Blocked);
@@ -45,7 +47,7 @@ fn a_reader_that_knows_the_owners_end_is_not_held_up() {
 #[test]
 fn a_read_of_the_newest_comes_before_a_primary_that_is_not_committed() {
     let newest = ReadRules::at(Ts::MAX);
-    assert_eq!(check_lock(&newest, lock()), LockCheck::Pass);
+    assert_eq!(check_lock(&newest, lock()), LockCheck::Ignore);
     let secondary = Lock { primary: Bytes::from_static(b"other"), ..lock() };
     assert_eq!(check_lock(&newest, secondary), LockCheck::Blocked, "its primary may be committed");
     let asynchronous = Lock { use_async_commit: true, ..lock() };

@@ -15,8 +15,8 @@ fn read(view: &dyn View, ts: u64, reverse: bool, limit: usize) -> (Vec<u64>, Sta
     let (found, cost) =
         scan(view, &range_of("", ""), ReadRules::at(Ts::from(ts)), reverse, false, limit).unwrap();
     let commit_ts = |found| match found {
-        Found::Value(_, version) => version.commit_ts.get(),
-        Found::Locked(..) => panic!("nothing is locked"),
+        ScanItem::Value(_, version) => version.commit_ts.get(),
+        ScanItem::Locked(..) => panic!("nothing is locked"),
     };
     (found.into_iter().map(commit_ts).collect(), cost)
 }
@@ -39,8 +39,8 @@ fn the_third_get_passes_few_records_of_locks() {
     (3..1_000).for_each(|ts| record(&runner, "k", ts, RecordKind::Lock));
     let view = runner.engine.view();
     let steps = [(); 3].map(|()| {
-        let mut mvcc = Mvcc::new(Reader::new(&*view));
-        assert!(mvcc.get(&Key::of(b"k"), Ts::MAX).unwrap().is_some());
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view));
+        assert!(mvcc.get(&Key::from_user_key(b"k"), Ts::MAX).unwrap().is_some());
         mvcc.reader.statistics().steps
     });
     assert_eq!(steps, [997, 997, 10]);

@@ -131,7 +131,7 @@ impl Pair {
                     ttl_seconds: *ttl,
                 };
                 let puts = pairs.iter().map(put).collect();
-                let ordering = Ordering::from_wire(*for_cas);
+                let ordering = WriteOrdering::from_wire(*for_cas);
                 block_on(raw.put(context, "", puts, ordering, permit)).expect("written");
                 for (key, value, ttl) in pairs {
                     self.model.put(key, value, *ttl);
@@ -139,7 +139,7 @@ impl Pair {
             }
             Operation::Delete(keys, for_cas) => {
                 let wire = keys.iter().map(|key| self.world.key(key)).collect();
-                let ordering = Ordering::from_wire(*for_cas);
+                let ordering = WriteOrdering::from_wire(*for_cas);
                 block_on(raw.delete(context, "", wire, ordering, permit)).expect("written");
                 for key in keys {
                     self.model.pairs.remove(key);
@@ -164,7 +164,7 @@ impl Pair {
                     block_on(raw.compare_and_swap(context, "", request, permit)).expect("no error");
                 let previous = self.model.get(key).cloned();
                 let succeeded = previous == *expect;
-                assert_eq!(swapped, Swapped { succeeded, previous: previous.map(Bytes::from) });
+                assert_eq!(swapped, SwapResult { succeeded, previous: previous.map(Bytes::from) });
                 match swap {
                     Some((value, ttl)) if succeeded => self.model.put(key, value, *ttl),
                     None if succeeded => drop(self.model.pairs.remove(key)),

@@ -7,13 +7,13 @@ use std::task::{Context, Poll, Waker};
 
 use super::*;
 use crate::error::Refusal;
-use crate::storage::local::Writer;
+use crate::storage::local::ManualWriter;
 use crate::storage::tests::deposed::Deposed;
 
-fn world_by_hand() -> (World, Writer) {
+fn world_by_hand() -> (World, ManualWriter) {
     let (version, engine) = (ApiVersion::V1, Arc::new(MemoryEngine::new()));
     let regions = World::regions(version);
-    let (storage, writer) = LocalStorage::by_hand(engine.clone(), regions, 4_096);
+    let (storage, writer) = LocalStorage::with_manual_writer(engine.clone(), regions, 4_096);
     (World::over(version, RawLimits::default(), engine, storage), writer)
 }
 
@@ -47,7 +47,7 @@ fn of_two_swaps_with_one_expectation_one_fails_and_sees_the_other() {
     assert!(writer.flush());
     assert!(poll(one.as_mut()).expect("answered").expect("no error").succeeded);
     let two = poll(two.as_mut()).expect("the latch is free").expect("no error");
-    assert_eq!(two, Swapped { succeeded: false, previous: Some("one".into()) });
+    assert_eq!(two, SwapResult { succeeded: false, previous: Some("one".into()) });
 }
 
 #[test]
@@ -64,7 +64,7 @@ fn a_client_that_hangs_up_does_not_let_the_next_swap_read_past_its_write() {
     assert!(poll(next.as_mut()).is_none(), "the abandoned write keeps its latch");
     assert!(writer.flush());
     let next = poll(next.as_mut()).expect("the latch is free").expect("no error");
-    assert_eq!(next, Swapped { succeeded: false, previous: Some("gone".into()) });
+    assert_eq!(next, SwapResult { succeeded: false, previous: Some("gone".into()) });
 }
 
 #[test]
@@ -75,12 +75,13 @@ fn a_for_cas_write_waits_for_a_swap_and_a_plain_one_does_not() {
         pin!(world.raw.compare_and_swap(&context, "", cas(None, "swap"), world.permit()));
     assert!(poll(swap.as_mut()).is_none());
     let permit = world.permit();
-    let mut for_cas = pin!(world.raw.put(&context, "", put("for_cas"), Ordering::ForCas, permit));
+    let mut for_cas =
+        pin!(world.raw.put(&context, "", put("for_cas"), WriteOrdering::ForCas, permit));
     let permit = world.permit();
-    let mut plain = pin!(world.raw.put(&context, "", put("plain"), Ordering::Plain, permit));
+    let mut plain = pin!(world.raw.put(&context, "", put("plain"), WriteOrdering::Plain, permit));
     assert!(poll(for_cas.as_mut()).is_none() && poll(plain.as_mut()).is_none());
     assert!(writer.flush());
-    assert_eq!(world.storage.written(), 2, "the swap and the plain one");
+    assert_eq!(world.storage.write_count(), 2, "the swap and the plain one");
     assert!(poll(swap.as_mut()).expect("answered").expect("no error").succeeded);
     poll(plain.as_mut()).expect("answered").expect("no error");
     assert!(poll(for_cas.as_mut()).is_none(), "it has only now the latch");
@@ -98,7 +99,7 @@ fn a_swap_that_fails_or_removes_what_is_not_there_gives_everything_back() {
     let context = world.context(2);
     let failed = world.raw.compare_and_swap(&context, "", cas(Some("x"), "y"), world.permit());
     let failed = poll(pin!(failed)).expect("it writes nothing").expect("no error");
-    assert_eq!(failed, Swapped { succeeded: false, previous: None });
+    assert_eq!(failed, SwapResult { succeeded: false, previous: None });
     assert_eq!(world.raw.latches.key_count(), 0);
     assert!(!writer.flush());
 }

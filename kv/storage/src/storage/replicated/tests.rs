@@ -15,13 +15,13 @@ use skerry_raftstore::engine::log::memory::MemoryLog;
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::message::{self, reply};
 use skerry_raftstore::store::bootstrap::bootstrap;
-use skerry_raftstore::store::{Store, StoreParts};
+use skerry_raftstore::store::{Store, StoreOptions};
 use slog::{Discard, Logger, o};
 use tempfile::TempDir;
 
 use super::*;
 use crate::error::Refusal;
-use crate::storage::Submitted;
+use crate::storage::SubmitFlag;
 
 /// A store whose commands the test takes, before its raft worker can.
 struct Worker {
@@ -42,8 +42,8 @@ impl Worker {
         let mut store = self.store.borrow_mut();
         for _ in 0..100 {
             store.tick();
-            while let Some(actor) = (0..store.actors()).find(|actor| store.has_work(*actor)) {
-                store.turn(actor).unwrap();
+            while let Some(actor) = (0..store.actor_count()).find(|actor| store.has_work(*actor)) {
+                store.run_actor(actor).unwrap();
             }
         }
         assert_eq!(store.handle().leader_count(), 1);
@@ -57,7 +57,7 @@ impl Worker {
         }
     }
 
-    fn written(&self) -> reply::Reply<message::Written> {
+    fn written(&self) -> reply::Reply<message::WriteReceipt> {
         match self.asked().kind {
             CommandKind::Write { reply, .. } => reply,
             other => panic!("no write: {other:?}"),
@@ -66,7 +66,7 @@ impl Worker {
 }
 
 const STORE: StoreId = StoreId::new(7);
-const WRITTEN: message::Written = message::Written {
+const WRITTEN: message::WriteReceipt = message::WriteReceipt {
     index: 9,
     term: Term::new(6),
     proposed_at: Duration::ZERO,
@@ -84,7 +84,7 @@ fn region() -> Arc<metapb::Region> {
 /// A storage with one write permit, over a store that leads nothing yet.
 fn setting() -> (Arc<ReplicatedStorage>, Worker) {
     let home = TempDir::new().unwrap();
-    let parts = StoreParts {
+    let parts = StoreOptions {
         store_id: STORE,
         engine: Arc::new(MemoryEngine::new()),
         log: Arc::new(MemoryLog::new()),
@@ -102,7 +102,7 @@ fn setting() -> (Arc<ReplicatedStorage>, Worker) {
 }
 
 fn context() -> RequestContext {
-    RequestContext::inside(&region(), STORE, crate::storage::ApiVersion::V1)
+    RequestContext::for_local_leader(&region(), STORE, crate::storage::ApiVersion::V1)
 }
 
 fn poll<F: Future>(future: F) -> Option<F::Output> {
@@ -120,10 +120,10 @@ fn permit(storage: &dyn Storage) -> Permit {
 fn what_a_request_knows_of_its_region_goes_along() {
     let (storage, worker) = setting();
     let (asked, submitted) =
-        (RequestContext { term: Some(Term::new(6)), ..context() }, Submitted::default());
+        (RequestContext { term: Some(Term::new(6)), ..context() }, SubmitFlag::default());
     let permitted = permit(&*storage).notify_on_submit(&submitted);
     drop(storage.async_write(&asked, WriteBatch::new(), permitted));
-    assert!(submitted.is_true(), "a caller that gives up now cannot know the outcome");
+    assert!(submitted.is_set(), "a caller that gives up now cannot know the outcome");
     assert_eq!(worker.asked().context, asked, "what has changed since must refuse it");
 
     let elsewhere = RequestContext { store_id: StoreId::new(8), ..context() };
@@ -152,7 +152,7 @@ fn another_replica_serves_only_reads_that_allow_it_and_a_transaction_passes_its_
 #[test]
 fn done_refused_and_unknown_stay_what_they_are() {
     let (storage, worker) = setting();
-    type End = fn(reply::Reply<message::Written>);
+    type End = fn(reply::Reply<message::WriteReceipt>);
     let ends: [(&str, End); 4] = [
         ("done", |reply| reply.done(WRITTEN)),
         ("certainly not done", |reply| reply.refuse(Refusal::StaleCommand)),
@@ -205,12 +205,12 @@ fn a_write_has_given_everything_back_when_its_client_is_answered() {
 fn a_leader_with_a_full_disk_refuses_new_data_without_proposing_it() {
     let (storage, worker) = setting();
     worker.elect();
-    storage.space.set_own(DiskUsage::Full);
+    storage.disk_space.set_local_usage(DiskUsage::Full);
     assert!(matches!(storage.check_disk_space(&context()), Err(Error::DiskFull { .. })));
     let frees = storage.async_write(&context(), WriteBatch::new(), permit(&*storage));
     worker.written().done(WRITTEN);
     assert!(matches!(poll(frees), Some(Ok(()))), "it may free space");
-    storage.space.set_own(DiskUsage::Exhausted);
+    storage.disk_space.set_local_usage(DiskUsage::Exhausted);
     let refused = storage.async_write(&context(), WriteBatch::new(), permit(&*storage));
     assert!(matches!(poll(refused), Some(Err(Error::DiskFull { .. }))));
     assert!(worker.store.borrow_mut().take_commands().is_empty());
@@ -234,14 +234,14 @@ fn each_outcome_of_a_tenants_write_has_its_error() {
     ] {
         let mut written = write();
         assert_eq!(poll(&mut written), None);
-        worker.written().answer(outcome);
+        worker.written().respond(outcome);
         assert_eq!(poll(written), Some(expected));
     }
     worker.elect();
     assert!(replicas.has_space(&region()));
-    storage.space.set_own(DiskUsage::Full);
+    storage.disk_space.set_local_usage(DiskUsage::Full);
     assert!(!replicas.has_space(&region()));
-    storage.space.set_own(DiskUsage::Exhausted);
+    storage.disk_space.set_local_usage(DiskUsage::Exhausted);
     assert_eq!(poll(write()), Some(Err(Error::NO_SPACE)));
 }
 
@@ -251,11 +251,11 @@ fn an_exhausted_disk_accepts_a_range_deletion_within_its_budget() {
 
     let (storage, worker) = setting();
     worker.elect();
-    storage.space.set_own(DiskUsage::Exhausted);
+    storage.disk_space.set_local_usage(DiskUsage::Exhausted);
     let delete_with_budget = |caught_up| {
-        storage.space.set_append_limits(Some(AppendLimits { general: 0, caught_up }));
+        storage.disk_space.set_append_limits(Some(AppendLimits { general: 0, caught_up }));
         let mut batch = WriteBatch::new();
-        batch.delete_range(ColumnFamily::Default, crate::txn::range_of(b"a", b"b"));
+        batch.delete_range(ColumnFamily::Default, crate::txn::encode_range(b"a", b"b"));
         storage.async_write(&context(), batch, permit(&*storage))
     };
     assert!(matches!(poll(delete_with_budget(0)), Some(Err(Error::DiskFull { .. }))));

@@ -11,12 +11,12 @@ impl Storage for Deposed {
         self.0.permits()
     }
 
-    fn async_snapshot(&self, context: &RequestContext) -> Answer<RegionView> {
-        let Answer::Ready(Some(shown)) = self.0.async_snapshot(context) else {
+    fn async_snapshot(&self, context: &RequestContext) -> StorageFuture<RegionView> {
+        let StorageFuture::Ready(Some(shown)) = self.0.async_snapshot(context) else {
             panic!("local storage knows at once")
         };
         let term = Term::new(TERM.get() - 1);
-        Answer::ready(shown.map(|view| RegionView { term, ..view }))
+        StorageFuture::ready(shown.map(|view| RegionView { term, ..view }))
     }
 
     fn async_write(
@@ -24,7 +24,7 @@ impl Storage for Deposed {
         context: &RequestContext,
         batch: WriteBatch,
         permit: Permit,
-    ) -> Answer<()> {
+    ) -> StorageFuture<()> {
         self.0.async_write(context, batch, permit)
     }
 

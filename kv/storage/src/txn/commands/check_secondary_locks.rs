@@ -9,11 +9,11 @@ use std::sync::Arc;
 use skerry_proto::kvrpcpb::CheckSecondaryLocksResponse;
 use skerry_proto::types::Ts;
 
-use crate::mvcc::{Key, Lock, Mvcc, Reader, Retention, State};
+use crate::mvcc::{Key, Lock, Mvcc, MvccReader, RollbackRetention, TxnKeyState};
 use crate::storage::{RegionView, account};
 use crate::txn::error::{Result, lock_infos};
-use crate::txn::timestamps::concurrency::Concurrency;
-use crate::txn::{Effect, WriteCommand};
+use crate::txn::timestamps::concurrency::ConcurrencyManager;
+use crate::txn::{WriteCommand, WriteEffect};
 
 #[derive(Clone, Debug)]
 pub struct CheckSecondaryLocks {
@@ -24,7 +24,7 @@ pub struct CheckSecondaryLocks {
 
 /// The transaction's status at the checked keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SecondaryLocks {
+pub enum SecondaryLocksStatus {
     /// All keys are locked.
     Locked(Vec<(Key, Lock)>),
     /// One key is committed, and therefore the transaction.
@@ -33,19 +33,19 @@ pub enum SecondaryLocks {
     RolledBack,
 }
 
-impl SecondaryLocks {
+impl SecondaryLocksStatus {
     pub fn to_wire(&self) -> Result<CheckSecondaryLocksResponse> {
         let (locks, commit_ts) = match self {
-            SecondaryLocks::Locked(locks) => (lock_infos(locks)?, Ts::ZERO),
-            SecondaryLocks::Committed(at) => (Vec::new(), *at),
-            SecondaryLocks::RolledBack => (Vec::new(), Ts::ZERO),
+            SecondaryLocksStatus::Locked(locks) => (lock_infos(locks)?, Ts::ZERO),
+            SecondaryLocksStatus::Committed(at) => (Vec::new(), *at),
+            SecondaryLocksStatus::RolledBack => (Vec::new(), Ts::ZERO),
         };
         Ok(CheckSecondaryLocksResponse { locks, commit_ts: commit_ts.get(), ..Default::default() })
     }
 }
 
 impl WriteCommand for CheckSecondaryLocks {
-    type Answer = SecondaryLocks;
+    type Output = SecondaryLocksStatus;
 
     fn name(&self) -> &'static str {
         "check_secondary_locks"
@@ -56,19 +56,23 @@ impl WriteCommand for CheckSecondaryLocks {
     }
 
     /// Keeps other transactions from committing at the timestamp of the rollback record.
-    fn raises_to(&self) -> Ts {
+    fn required_max_ts(&self) -> Ts {
         self.start_ts
     }
 
-    fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<SecondaryLocks>> {
-        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
+    fn process(
+        &self,
+        view: &RegionView,
+        _: &Arc<ConcurrencyManager>,
+    ) -> Result<WriteEffect<SecondaryLocksStatus>> {
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
         let mut locks = Vec::with_capacity(self.keys.len());
         for key in &self.keys {
             // The record comes first: if a lock stands beside its own commit, the commit counts.
-            if let State::Committed(commit_ts) = mvcc.recorded_state(key, self.start_ts)? {
-                return Effect::of(mvcc, SecondaryLocks::Committed(commit_ts));
+            if let TxnKeyState::Committed(commit_ts) = mvcc.recorded_state(key, self.start_ts)? {
+                return WriteEffect::from_mvcc(mvcc, SecondaryLocksStatus::Committed(commit_ts));
             }
-            let held = mvcc.reader.abridged_locks(key)?;
+            let held = mvcc.reader.locks_without_large_secondaries(key)?;
             match held.into_iter().find(|lock| lock.start_ts == self.start_ts) {
                 // Only a faulty client's secondary lock lists keys, and those lists could exceed any response.
                 Some(lock) if !lock.is_pessimistic() => {
@@ -77,11 +81,11 @@ impl WriteCommand for CheckSecondaryLocks {
                 }
                 // The key was never prewritten. The rollback makes sure that it never is.
                 _ => {
-                    mvcc.roll_back(key, self.start_ts, Retention::Protected)?;
-                    return Effect::of(mvcc, SecondaryLocks::RolledBack);
+                    mvcc.roll_back(key, self.start_ts, RollbackRetention::Protected)?;
+                    return WriteEffect::from_mvcc(mvcc, SecondaryLocksStatus::RolledBack);
                 }
             }
         }
-        Effect::of(mvcc, SecondaryLocks::Locked(locks))
+        WriteEffect::from_mvcc(mvcc, SecondaryLocksStatus::Locked(locks))
     }
 }

@@ -24,15 +24,15 @@ use bytes::Bytes;
 use skerry_proto::kvrpcpb::{Action, CheckTxnStatusRequest, CheckTxnStatusResponse};
 use skerry_proto::types::Ts;
 
-use crate::mvcc::{Key, Lock, Mvcc, Reader, Retention, State};
+use crate::mvcc::{Key, Lock, Mvcc, MvccReader, RollbackRetention, TxnKeyState};
 use crate::storage::RegionView;
 use crate::txn::error::{Error, Result, lock_info};
-use crate::txn::timestamps::concurrency::Concurrency;
-use crate::txn::{Effect, WriteCommand};
+use crate::txn::timestamps::concurrency::ConcurrencyManager;
+use crate::txn::{WriteCommand, WriteEffect};
 
 /// Timestamps from here on are sentinels for "read the newest version" or "treat the lock as expired". The Go client
 /// sends `u64::MAX`, the Java client `i64::MAX`.
-const END_OF_TIME: Ts = Ts::compose(i64::MAX as u64 >> Ts::LOGICAL_BITS, 0);
+const SENTINEL_TS_MIN: Ts = Ts::compose(i64::MAX as u64 >> Ts::LOGICAL_BITS, 0);
 
 #[derive(Clone, Debug)]
 pub struct CheckTxnStatus {
@@ -69,7 +69,7 @@ pub enum TxnStatus {
 }
 
 impl WriteCommand for CheckTxnStatus {
-    type Answer = TxnStatus;
+    type Output = TxnStatus;
 
     fn name(&self) -> &'static str {
         "check_txn_status"
@@ -80,19 +80,23 @@ impl WriteCommand for CheckTxnStatus {
     }
 
     /// The result must stay true, so later commit timestamps must be chosen above all of these.
-    fn raises_to(&self) -> Ts {
+    fn required_max_ts(&self) -> Ts {
         let of_asker = [self.caller_start_ts, self.current_ts].into_iter();
-        of_asker.filter(|ts| *ts < END_OF_TIME).fold(self.start_ts, Ts::max)
+        of_asker.filter(|ts| *ts < SENTINEL_TS_MIN).fold(self.start_ts, Ts::max)
     }
 
-    fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<TxnStatus>> {
-        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
-        let lock = mvcc.reader.lock_of(&self.primary, self.start_ts)?;
+    fn process(
+        &self,
+        view: &RegionView,
+        _: &Arc<ConcurrencyManager>,
+    ) -> Result<WriteEffect<TxnStatus>> {
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
+        let lock = mvcc.reader.txn_lock(&self.primary, self.start_ts)?;
         let answer = match lock {
-            Some(lock) => self.decide_locked(&mut mvcc, lock)?,
-            None => self.decide_missing(&mut mvcc)?,
+            Some(lock) => self.check_existing_lock(&mut mvcc, lock)?,
+            None => self.check_missing_lock(&mut mvcc)?,
         };
-        Effect::of(mvcc, answer)
+        WriteEffect::from_mvcc(mvcc, answer)
     }
 }
 
@@ -121,7 +125,7 @@ impl TxnStatus {
 
 impl CheckTxnStatus {
     /// Builds the command from a request and its encoded primary key.
-    pub fn asked(primary: Key, request: &CheckTxnStatusRequest) -> CheckTxnStatus {
+    pub fn from_request(primary: Key, request: &CheckTxnStatusRequest) -> CheckTxnStatus {
         CheckTxnStatus {
             primary,
             start_ts: Ts::from(request.lock_ts),
@@ -134,11 +138,11 @@ impl CheckTxnStatus {
         }
     }
 
-    fn decide_locked(&self, mvcc: &mut Mvcc<'_>, mut lock: Lock) -> Result<TxnStatus> {
+    fn check_existing_lock(&self, mvcc: &mut Mvcc<'_>, mut lock: Lock) -> Result<TxnStatus> {
         let user = self.primary.user_key()?;
         if self.verify_is_primary && lock.primary != user {
             if lock.is_pessimistic() && !self.resolving_pessimistic_lock {
-                let status = self.decide_missing(mvcc)?;
+                let status = self.check_missing_lock(mvcc)?;
                 // A rollback has removed the lock already.
                 if status != TxnStatus::RolledBack(Action::LockNotExistRollback) {
                     mvcc.changes.delete_lock(&self.primary, &lock);
@@ -152,7 +156,7 @@ impl CheckTxnStatus {
         }
         if lock.is_expired(self.current_ts) {
             // No lock should stand beside its own commit. If one does, the commit counts.
-            if let State::Committed(commit_ts) =
+            if let TxnKeyState::Committed(commit_ts) =
                 mvcc.recorded_state(&self.primary, self.start_ts)?
             {
                 mvcc.changes.delete_committed_lock(&self.primary, &lock, commit_ts);
@@ -162,13 +166,13 @@ impl CheckTxnStatus {
                 mvcc.changes.delete_lock(&self.primary, &lock);
                 return Ok(TxnStatus::RolledBack(Action::TtlExpirePessimisticRollback));
             }
-            mvcc.roll_back(&self.primary, self.start_ts, Retention::Protected)?;
+            mvcc.roll_back(&self.primary, self.start_ts, RollbackRetention::Protected)?;
             return Ok(TxnStatus::RolledBack(Action::TtlExpireRollback));
         }
         // Push the commit above the caller, which can then read past the lock. A lock without `min_commit_ts` belongs
         // to a client that does not expect this, and a read of the newest version has no timestamp to push above.
         let caller = self.caller_start_ts;
-        let is_newest = caller >= END_OF_TIME;
+        let is_newest = caller >= SENTINEL_TS_MIN;
         if lock.min_commit_ts != Ts::ZERO && !is_newest && caller >= lock.min_commit_ts {
             lock.min_commit_ts = caller.next().max(self.current_ts);
             mvcc.changes.put_lock(&self.primary, &lock);
@@ -177,11 +181,11 @@ impl CheckTxnStatus {
         Ok(TxnStatus::Alive { lock: Box::new(lock), is_pushed: is_above || is_newest })
     }
 
-    fn decide_missing(&self, mvcc: &mut Mvcc<'_>) -> Result<TxnStatus> {
+    fn check_missing_lock(&self, mvcc: &mut Mvcc<'_>) -> Result<TxnStatus> {
         match mvcc.recorded_state(&self.primary, self.start_ts)? {
-            State::Committed(commit_ts) => return Ok(TxnStatus::Committed(commit_ts)),
-            State::RolledBack => return Ok(TxnStatus::RolledBack(Action::NoAction)),
-            State::Absent | State::Reserved(_) | State::Prewritten(_) => {}
+            TxnKeyState::Committed(commit_ts) => return Ok(TxnStatus::Committed(commit_ts)),
+            TxnKeyState::RolledBack => return Ok(TxnStatus::RolledBack(Action::NoAction)),
+            TxnKeyState::Absent | TxnKeyState::Reserved(_) | TxnKeyState::Prewritten(_) => {}
         }
         if !self.rollback_if_not_exist {
             let (start_ts, primary) = (self.start_ts, self.primary.user_key()?);
@@ -190,7 +194,7 @@ impl CheckTxnStatus {
         if self.resolving_pessimistic_lock {
             return Ok(TxnStatus::RolledBack(Action::LockNotExistDoNothing));
         }
-        mvcc.roll_back(&self.primary, self.start_ts, Retention::Protected)?;
+        mvcc.roll_back(&self.primary, self.start_ts, RollbackRetention::Protected)?;
         Ok(TxnStatus::RolledBack(Action::LockNotExistRollback))
     }
 }

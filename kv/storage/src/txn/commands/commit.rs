@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use skerry_proto::types::Ts;
 
-use crate::mvcc::{Key, Mvcc, Reader};
+use crate::mvcc::{Key, Mvcc, MvccReader};
 use crate::storage::RegionView;
 use crate::txn::error::Result;
-use crate::txn::timestamps::concurrency::Concurrency;
-use crate::txn::{Effect, WriteCommand};
+use crate::txn::timestamps::concurrency::ConcurrencyManager;
+use crate::txn::{WriteCommand, WriteEffect};
 
 #[derive(Clone, Debug)]
 pub struct Commit {
@@ -20,7 +20,7 @@ pub struct Commit {
 
 impl WriteCommand for Commit {
     /// The requested commit timestamp.
-    type Answer = Ts;
+    type Output = Ts;
 
     fn name(&self) -> &'static str {
         "commit"
@@ -34,11 +34,11 @@ impl WriteCommand for Commit {
         self.commit_ts
     }
 
-    fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<Ts>> {
-        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
+    fn process(&self, view: &RegionView, _: &Arc<ConcurrencyManager>) -> Result<WriteEffect<Ts>> {
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
         for key in &self.keys {
             mvcc.commit(key, self.start_ts, self.commit_ts)?;
         }
-        Effect::of(mvcc, self.commit_ts)
+        WriteEffect::from_mvcc(mvcc, self.commit_ts)
     }
 }

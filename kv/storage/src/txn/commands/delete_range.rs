@@ -24,9 +24,9 @@ use skerry_raftstore::engine::{ColumnFamily, KeyRange, Operation, View, WriteBat
 
 use crate::mvcc::Key;
 use crate::mvcc::key::split_version;
-use crate::storage::{ApiVersion, RegionView, clamp};
+use crate::storage::{ApiVersion, RegionView, clamp_to_region};
 use crate::txn::error::{Error, Result};
-use crate::txn::{check_start, encode_bound, range_in, range_of};
+use crate::txn::{check_range_start, encode_bound, encode_range, range_in_region};
 
 pub mod step;
 
@@ -46,21 +46,21 @@ pub trait DeletionLog: Send + Sync {
 
 /// Ends the batch of a range deletion with its timestamp, for watches: it deletes a version of the first key from
 /// family `lock`, which has no versions. That changes nothing, so stores of every version can apply it.
-pub(crate) fn put_timestamp(batch: &mut WriteBatch, range: &KeyRange, first: &Key, ts: Ts) {
-    if range.contains(&first.at(ts)) {
-        batch.delete(ColumnFamily::Lock, first.at(ts));
+pub(crate) fn append_deletion_ts(batch: &mut WriteBatch, range: &KeyRange, first: &Key, ts: Ts) {
+    if range.contains(&first.with_ts(ts)) {
+        batch.delete(ColumnFamily::Lock, first.with_ts(ts));
     }
 }
 
 /// Returns the range and the timestamp, or 0, if `operations` begin with the last part of a range deletion.
-pub(crate) fn deletion_in(operations: &[Operation]) -> Option<(&KeyRange, Ts)> {
+pub(crate) fn parse_range_deletion(operations: &[Operation]) -> Option<(&KeyRange, Ts)> {
     let [Operation::DeleteRange(ColumnFamily::Default, range), rest @ ..] = operations else {
         return None;
     };
     let ts = match rest.first() {
         // Unlike the key of a real lock, which the next write in the entry may delete, it has a suffix.
         Some(Operation::Delete(ColumnFamily::Lock, key))
-            if Key::from_engine(key).user_key().is_err() =>
+            if Key::from_encoded(key).user_key().is_err() =>
         {
             split_version(key).map_or(Ts::ZERO, |(_, ts)| ts)
         }
@@ -82,8 +82,8 @@ pub struct DeleteRange {
 impl DeleteRange {
     /// Returns the range of data keys to delete, or `None` if it is empty.
     pub fn range(&self, view: &RegionView) -> Result<Option<KeyRange>> {
-        check_start(view, &self.start)?;
-        Ok(range_in(view, &self.start, &self.end).filter(|range| !range.is_empty()))
+        check_range_start(view, &self.start)?;
+        Ok(range_in_region(view, &self.start, &self.end).filter(|range| !range.is_empty()))
     }
 }
 
@@ -130,14 +130,14 @@ impl UnsafeDestroyRange {
 
     /// Returns the data keys of the transactional keys.
     pub fn transactional_range(&self) -> KeyRange {
-        range_of(&self.start, &self.end)
+        encode_range(&self.start, &self.end)
     }
 
     /// Returns the deletion of the transactional keys in `region`, or `None` if `view` has none there.
     pub fn deletion_for(&self, region: &Region, view: &dyn View) -> Result<Option<DeleteRange>> {
         let start = encode_bound(&self.start);
         let end = encode_bound(&self.end);
-        let range = clamp(region, DataSpace::Main, &KeyBounds::new(&start, &end));
+        let range = clamp_to_region(region, DataSpace::Main, &KeyBounds::new(&start, &end));
         let Some(range) = range.filter(|range| !range.is_empty()) else { return Ok(None) };
 
         for family in [ColumnFamily::Lock, ColumnFamily::Write] {

@@ -20,15 +20,15 @@ use skerry_raftstore::shared::changes::ChangeLog;
 
 use crate::mvcc::cursor::SteppingCursor;
 use crate::mvcc::key::split_version;
-use crate::mvcc::reader::{long_value, seek_data_from};
+use crate::mvcc::reader::{load_long_value, seek_change};
 use crate::mvcc::{Key, Lock, LockCheck, ReadRules, RecordKind, WriteRecord};
 use crate::planted::planted;
-use crate::storage::incremental::Incremental;
-use crate::storage::page::{Page, sum_of};
+use crate::storage::export_page::{ExportPage, pair_checksum};
+use crate::storage::incremental::IncrementalExport;
 use crate::storage::{RegionView, check_key};
 use crate::txn::ReadCommand;
 use crate::txn::error::{Result, lock_infos};
-use crate::txn::timestamps::concurrency::Concurrency;
+use crate::txn::timestamps::concurrency::ConcurrencyManager;
 
 /// The most locks in one response.
 const LOCKS_MAX: usize = 1_024;
@@ -40,35 +40,35 @@ pub struct Export {
     pub end: Bytes,
     pub rules: ReadRules,
     /// The earlier timestamp of an incremental export.
-    pub since: Option<Ts>,
+    pub since_ts: Option<Ts>,
     /// Set if the previous page ended amid the versions of the key at `start`: those up to here are still to come.
-    pub resume: Option<Ts>,
+    pub resume_ts: Option<Ts>,
     /// What the previous backup has of the range.
     pub spans: Vec<Span>,
-    pub changes: Arc<ChangeLog>,
+    pub change_log: Arc<ChangeLog>,
     /// The range's in-memory locks, from before the view.
-    pub in_memory: Vec<(Key, Arc<Lock>)>,
+    pub memory_locks: Vec<(Key, Arc<Lock>)>,
 }
 
 impl ReadCommand for Export {
-    type Answer = ExportResponse;
+    type Output = ExportResponse;
 
-    fn reads_at(&self) -> Option<Ts> {
-        self.since.or(Some(self.rules.ts))
+    fn read_ts(&self) -> Option<Ts> {
+        self.since_ts.or(Some(self.rules.ts))
     }
 
-    fn scans(&self) -> Option<KeyRange> {
+    fn scan_range(&self) -> Option<KeyRange> {
         let (start, end) = data_range(&self.start, &self.end);
         Some(KeyRange { start, end })
     }
 
-    fn raises_to(&self) -> Ts {
+    fn required_max_ts(&self) -> Ts {
         self.rules.ts
     }
 
-    fn check_memory_locks(&mut self, concurrency: &Concurrency) -> Result<()> {
+    fn check_memory_locks(&mut self, concurrency: &ConcurrencyManager) -> Result<()> {
         let (start, end) = data_range(&self.start, &self.end);
-        self.in_memory = concurrency.locks_in(&KeyRange { start, end });
+        self.memory_locks = concurrency.locks_in(&KeyRange { start, end });
         Ok(())
     }
 
@@ -76,11 +76,16 @@ impl ReadCommand for Export {
         check_key(&view.region, &data_key(&self.start))?;
         let end = self.spans.first().map_or(&self.end, |span| &span.end);
         let Some(inside) = view.region.bounds().clamp(&KeyBounds::new(&self.start, end)) else {
-            return Ok(Page::default().end_at(end.clone()));
+            return Ok(ExportPage::default().into_response(end.clone()));
         };
-        let incremental =
-            Incremental::new(&self.changes, view, ColumnFamily::Write, DataSpace::Main, 0)?;
-        let (page, range) = match incremental.skip(&self.start, &self.spans) {
+        let incremental = IncrementalExport::new(
+            &self.change_log,
+            view,
+            ColumnFamily::Write,
+            DataSpace::Main,
+            0,
+        )?;
+        let (page, range) = match incremental.skip_unchanged(&self.start, &self.spans) {
             Some(skipped) => {
                 let (start, end) = data_range(&self.start, &skipped.next);
                 (skipped, KeyRange { start, end })
@@ -106,22 +111,26 @@ impl Export {
         mut position: Option<Position>,
     ) -> Result<(ExportResponse, KeyRange)> {
         let (start, end) = data_range(bounds.start, bounds.end);
-        let (mut page, mut range) = (Page::default(), KeyRange { start, end });
+        let (mut page, mut range) = (ExportPage::default(), KeyRange { start, end });
         let (mut next, mut resume) = (Bytes::copy_from_slice(bounds.end), None);
-        if let Some((key, ts)) = self.fill(&mut page, &mut position, view, &range)? {
+        if let Some((key, ts)) = self.fill_page(&mut page, &mut position, view, &range)? {
             next = Bytes::copy_from_slice(region_key(key.as_bytes()).expect("it is a data key"));
             (range.end, resume) = (key.versions_end(), ts);
         }
         Ok((
-            ExportResponse { resume_ts: resume.map_or(0, Ts::get), position, ..page.end_at(next) },
+            ExportResponse {
+                resume_ts: resume.map_or(0, Ts::get),
+                position,
+                ..page.into_response(next)
+            },
             range,
         ))
     }
 
     /// Adds the keys of `range` until the page is full. Returns the key, and perhaps the version, at which it stopped.
-    fn fill(
+    fn fill_page(
         &self,
-        page: &mut Page,
+        page: &mut ExportPage,
         position: &mut Option<Position>,
         view: &dyn View,
         range: &KeyRange,
@@ -130,7 +139,7 @@ impl Export {
         writes.seek_to_first()?;
         while let Some(version) = writes.key() {
             let (key, newest_ts) = split_version(version)?;
-            let key = Key::from_engine(key);
+            let key = Key::from_encoded(key);
             if page.is_full() {
                 return Ok(Some((key, None)));
             }
@@ -140,7 +149,7 @@ impl Export {
                 // The next backup needs this version, though no later entry writes it.
                 *position = None;
             }
-            let resume = self.resume.filter(|_| key.as_bytes() == range.start);
+            let resume = self.resume_ts.filter(|_| key.as_bytes() == range.start);
             if let Some(ts) = self.add_key(page, view, &mut writes, &key, resume)? {
                 return Ok(Some((key, Some(ts))));
             }
@@ -152,22 +161,22 @@ impl Export {
     /// Adds the versions of one key, newest first. Returns the timestamp of the first that did not fit.
     fn add_key(
         &self,
-        page: &mut Page,
+        page: &mut ExportPage,
         view: &dyn View,
         writes: &mut SteppingCursor<'_>,
         key: &Key,
         resume: Option<Ts>,
     ) -> Result<Option<Ts>> {
-        writes.seek(&key.at(resume.unwrap_or(self.rules.ts)))?;
+        writes.seek(&key.with_ts(resume.unwrap_or(self.rules.ts)))?;
         let mut is_first = true;
-        while let Some((commit_ts, write)) = seek_data_from(writes, key)? {
+        while let Some((commit_ts, write)) = seek_change(writes, key)? {
             // A version is identified by its key and timestamp, so the sums need no values.
             let is_put = write.kind == RecordKind::Put;
-            let sum = || sum_of(key.as_bytes(), &commit_ts.get().to_le_bytes());
+            let sum = || pair_checksum(key.as_bytes(), &commit_ts.get().to_le_bytes());
             if is_first && is_put && resume.is_none() {
                 page.sum += sum();
             }
-            match self.since {
+            match self.since_ts {
                 None if is_put => add_version(page, view, key, commit_ts, write)?,
                 Some(since) if commit_ts > since => {
                     // A busy key can have more history than any page may hold.
@@ -176,7 +185,7 @@ impl Export {
                     }
                     add_version(page, view, key, commit_ts, write)?;
                     is_first = false;
-                    writes.forward()?;
+                    writes.step_forward()?;
                     continue;
                 }
                 Some(_) if is_put => page.sum_since += sum(),
@@ -189,16 +198,18 @@ impl Export {
 
     fn blocking_locks(&self, view: &dyn View, range: &KeyRange) -> Result<Vec<(Key, Lock)>> {
         let mut blocking = Vec::new();
-        for (key, lock) in self.in_memory.iter().filter(|(key, _)| range.contains(key.as_bytes())) {
-            if self.rules.check_lock(key, lock)? != LockCheck::Pass {
+        for (key, lock) in
+            self.memory_locks.iter().filter(|(key, _)| range.contains(key.as_bytes()))
+        {
+            if self.rules.check_lock(key, lock)? != LockCheck::Ignore {
                 blocking.push((key.clone(), Lock::clone(lock)));
             }
         }
         let mut cursor = view.cursor(ColumnFamily::Lock, range)?;
         let mut is_valid = cursor.seek_to_first()?;
         while is_valid && blocking.len() < LOCKS_MAX {
-            let (key, lock) = (Key::from_engine(cursor.key()), Lock::decode(cursor.value())?);
-            if self.rules.check_lock(&key, &lock)? != LockCheck::Pass {
+            let (key, lock) = (Key::from_encoded(cursor.key()), Lock::decode(cursor.value())?);
+            if self.rules.check_lock(&key, &lock)? != LockCheck::Ignore {
                 blocking.push((key, lock));
             }
             is_valid = cursor.next()?;
@@ -209,7 +220,7 @@ impl Export {
 }
 
 fn add_version(
-    page: &mut Page,
+    page: &mut ExportPage,
     view: &dyn View,
     key: &Key,
     commit_ts: Ts,
@@ -219,7 +230,7 @@ fn add_version(
     let value = match write.short_value {
         Some(value) => value,
         None if is_delete => Bytes::new(),
-        None => long_value(view, key, write.start_ts)?,
+        None => load_long_value(view, key, write.start_ts)?,
     };
     let key = key.user_key()?;
     page.count_read(key.len() + value.len());

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use skerry_proto::types::Ts;
 
-use crate::mvcc::{Key, Mvcc, Reader};
+use crate::mvcc::{Key, Mvcc, MvccReader};
 use crate::storage::RegionView;
 use crate::txn::error::{Error, Result};
-use crate::txn::timestamps::concurrency::Concurrency;
-use crate::txn::{Effect, WriteCommand};
+use crate::txn::timestamps::concurrency::ConcurrencyManager;
+use crate::txn::{WriteCommand, WriteEffect};
 
 #[derive(Clone, Debug)]
-pub struct HeartBeat {
+pub struct TxnHeartBeat {
     pub primary: Key,
     pub start_ts: Ts,
     /// Raises the lock's TTL to at least this.
@@ -20,9 +20,9 @@ pub struct HeartBeat {
     pub min_commit_ts: Ts,
 }
 
-impl WriteCommand for HeartBeat {
+impl WriteCommand for TxnHeartBeat {
     /// The lock's resulting TTL in milliseconds.
-    type Answer = u64;
+    type Output = u64;
 
     fn name(&self) -> &'static str {
         "heart_beat"
@@ -36,9 +36,9 @@ impl WriteCommand for HeartBeat {
         self.min_commit_ts
     }
 
-    fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<u64>> {
-        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
-        let Some(mut lock) = mvcc.reader.lock_of(&self.primary, self.start_ts)? else {
+    fn process(&self, view: &RegionView, _: &Arc<ConcurrencyManager>) -> Result<WriteEffect<u64>> {
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
+        let Some(mut lock) = mvcc.reader.txn_lock(&self.primary, self.start_ts)? else {
             let (start_ts, primary) = (self.start_ts, self.primary.user_key()?);
             return Err(Error::TxnNotFound { start_ts, primary });
         };
@@ -52,6 +52,6 @@ impl WriteCommand for HeartBeat {
             }
             mvcc.changes.put_lock(&self.primary, &lock);
         }
-        Effect::of(mvcc, lock.ttl_ms)
+        WriteEffect::from_mvcc(mvcc, lock.ttl_ms)
     }
 }

@@ -10,20 +10,20 @@
 //! | [`resolve_lock`] | ResolveLock, by keys or for a region | commit or roll back leftover locks |
 //! | [`heartbeat`] | TxnHeartBeat | extend a lock's TTL |
 //! | [`pessimistic_lock`], [`pessimistic_rollback`] | PessimisticLock, PessimisticRollback | reserve and release keys |
-//! | [`scan_lock`], [`history`] | ScanLock, MvccGetByKey, MvccGetByStartTs | inspect locks and versions |
+//! | [`scan_lock`], [`mvcc_info`] | ScanLock, MvccGetByKey, MvccGetByStartTs | inspect locks and versions |
 //! | [`read_index`] | ReadIndex | find the index that a replica must apply before reading |
 //! | [`export`] | Export | read values or versions for a backup |
-//! | [`delete_range`], [`garbage`] | DeleteRange, UnsafeDestroyRange, GC | remove data |
+//! | [`delete_range`], [`gc`] | DeleteRange, UnsafeDestroyRange, GC | remove data |
 
 pub mod check_secondary_locks;
 pub mod check_txn_status;
 pub mod commit;
 pub mod delete_range;
 pub mod export;
-pub(crate) mod garbage;
+pub(crate) mod gc;
 pub mod get;
 pub mod heartbeat;
-pub(crate) mod history;
+pub(crate) mod mvcc_info;
 pub mod pessimistic_lock;
 pub mod pessimistic_rollback;
 pub mod pipelined;

@@ -2,7 +2,7 @@
 //!
 //! A request locks all its keys or none. Each key is checked in this order:
 //!
-//! 1. Another transaction's lock: the request may wait ([`PessimisticLocked::Wait`]), which the executor handles.
+//! 1. Another transaction's lock: the request may wait ([`PessimisticLockResult::Wait`]), which the executor handles.
 //! 2. The transaction's own lock: raise its `for_update_ts` and TTL.
 //! 3. A version newer than `for_update_ts`: a conflict, and the client retries with a newer timestamp. With *force*,
 //!    the key is locked anyway, at that version's timestamp, and its value is returned.
@@ -24,15 +24,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use skerry_proto::types::Ts;
 
-use crate::mvcc::{Key, Lock, LockKind, Mvcc, Reader, RecordKind, WriteRecord};
+use crate::mvcc::{Key, Lock, LockKind, Mvcc, MvccReader, RecordKind, WriteRecord};
 use crate::storage::{RegionView, account};
 use crate::txn::error::{Error, Reason, Result, WriteConflict};
 use crate::txn::lock_waits::LockWaits;
-use crate::txn::timestamps::concurrency::Concurrency;
-use crate::txn::{Effect, WriteCommand};
+use crate::txn::timestamps::concurrency::ConcurrencyManager;
+use crate::txn::{WriteCommand, WriteEffect};
 
 /// The most transactions that may share a key; further ones wait. Every change rewrites all holders' locks.
-pub(crate) const HOLDERS_MAX: usize = 256;
+pub(crate) const SHARED_HOLDERS_MAX: usize = 256;
 
 #[derive(Clone, Debug)]
 pub struct PessimisticLock {
@@ -69,35 +69,35 @@ pub enum LockMode {
     /// Together with others that do not write them either.
     Shared {
         /// Keys whose holders must not be joined, because a writer is waiting. Filled in by the executor.
-        queued: BTreeSet<Key>,
+        keys_with_waiting_writers: BTreeSet<Key>,
     },
 }
 
 impl LockMode {
     /// [`LockMode::Shared`] as a client asks for it.
-    pub const SHARED: LockMode = LockMode::Shared { queued: BTreeSet::new() };
+    pub const SHARED: LockMode = LockMode::Shared { keys_with_waiting_writers: BTreeSet::new() };
 
     /// Whether a request may hold `key` beside the `others`.
-    fn joins(&self, key: &Key, others: &[Lock]) -> bool {
+    fn can_share(&self, key: &Key, others: &[Lock]) -> bool {
         let has_capacity = others.iter().all(|lock| lock.is_shared)
-            && others.len() < HOLDERS_MAX
+            && others.len() < SHARED_HOLDERS_MAX
             && others.iter().map(Lock::key_bytes).sum::<usize>() < Lock::BYTES_MAX;
-        matches!(self, LockMode::Shared { queued } if has_capacity && !queued.contains(key))
+        matches!(self, LockMode::Shared { keys_with_waiting_writers } if has_capacity && !keys_with_waiting_writers.contains(key))
     }
 }
 
 /// The result of a [`PessimisticLock`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PessimisticLocked {
+pub enum PessimisticLockResult {
     /// One result per key, in request order.
-    Done(Vec<KeyLocked>),
+    Done(Vec<KeyLockResult>),
     /// Blocked by the locks of other transactions. Nothing was written; rerun the command when the first is released.
     Wait { key: Key, locks: Vec<Lock> },
 }
 
 /// The result for one key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct KeyLocked {
+pub struct KeyLockResult {
     /// The newest value, if it was requested or the lock was forced over a newer version.
     pub value: Option<Bytes>,
     /// Whether it has a value, if that is known.
@@ -107,7 +107,7 @@ pub struct KeyLocked {
 }
 
 impl WriteCommand for PessimisticLock {
-    type Answer = PessimisticLocked;
+    type Output = PessimisticLockResult;
 
     fn name(&self) -> &'static str {
         "pessimistic_lock"
@@ -117,12 +117,12 @@ impl WriteCommand for PessimisticLock {
         self.keys.iter().map(|(key, _)| key.clone()).collect()
     }
 
-    fn locks_for(&self) -> Option<Ts> {
+    fn locking_start_ts(&self) -> Option<Ts> {
         Some(self.start_ts)
     }
 
     /// The request reads values, or checks their absence, at `for_update_ts`. That result must stay true.
-    fn raises_to(&self) -> Ts {
+    fn required_max_ts(&self) -> Ts {
         self.for_update_ts
     }
 
@@ -130,9 +130,13 @@ impl WriteCommand for PessimisticLock {
         self.start_ts.max(self.for_update_ts).max(self.min_commit_ts)
     }
 
-    fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<PessimisticLocked>> {
+    fn process(
+        &self,
+        view: &RegionView,
+        _: &Arc<ConcurrencyManager>,
+    ) -> Result<WriteEffect<PessimisticLockResult>> {
         self.check_request()?;
-        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
         let mut results = Vec::with_capacity(self.keys.len());
         let mut seen = BTreeSet::new();
         for (key, must_not_exist) in &self.keys {
@@ -141,12 +145,12 @@ impl WriteCommand for PessimisticLock {
                 Some(own) => {
                     self.lock_again(&mut mvcc.reader, key, *must_not_exist, own, &others)?
                 }
-                None if others.is_empty() || self.mode.joins(key, &others) => {
+                None if others.is_empty() || self.mode.can_share(key, &others) => {
                     self.lock_first_time(&mut mvcc, key, *must_not_exist)?
                 }
                 None => {
-                    let wait = PessimisticLocked::Wait { key: key.clone(), locks: others };
-                    return Ok(Effect::answer(wait));
+                    let wait = PessimisticLockResult::Wait { key: key.clone(), locks: others };
+                    return Ok(WriteEffect::output(wait));
                 }
             };
             if let Some(lock) = lock.filter(|_| seen.insert(key)) {
@@ -154,7 +158,7 @@ impl WriteCommand for PessimisticLock {
             }
             results.push(result);
         }
-        Effect::of(mvcc, PessimisticLocked::Done(results))
+        WriteEffect::from_mvcc(mvcc, PessimisticLockResult::Done(results))
     }
 }
 
@@ -165,12 +169,16 @@ impl PessimisticLock {
     }
 
     /// Returns the request, adjusted so that a shared lock does not overtake waiting writers.
-    pub(crate) fn behind_writers(&self, waits: &LockWaits) -> Cow<'_, PessimisticLock> {
+    pub(crate) fn queued_behind_writers(&self, waits: &LockWaits) -> Cow<'_, PessimisticLock> {
         if !self.is_shared() {
             return Cow::Borrowed(self);
         }
-        let queued = self.keys().into_iter().filter(|key| waits.has_writer(key)).collect();
-        Cow::Owned(PessimisticLock { mode: LockMode::Shared { queued }, ..self.clone() })
+        let keys_with_waiting_writers =
+            self.keys().into_iter().filter(|key| waits.has_exclusive_waiter(key)).collect();
+        Cow::Owned(PessimisticLock {
+            mode: LockMode::Shared { keys_with_waiting_writers },
+            ..self.clone()
+        })
     }
 
     fn check_request(&self) -> Result<()> {
@@ -189,25 +197,25 @@ impl PessimisticLock {
     /// Handles a key that the transaction has already locked: a duplicate request, or a later statement.
     fn lock_again(
         &self,
-        reader: &mut Reader<'_>,
+        reader: &mut MvccReader<'_>,
         key: &Key,
         must_not_exist: bool,
         lock: Lock,
         others: &[Lock],
-    ) -> Result<(KeyLocked, Option<Lock>)> {
+    ) -> Result<(KeyLockResult, Option<Lock>)> {
         if !lock.is_pessimistic() {
             let (key, start_ts, found) = (key.user_key()?, self.start_ts, lock.kind);
             return Err(Error::LockKindMismatch { key, start_ts, found });
         }
         if !self.is_shared() && !others.is_empty() {
-            return Err(Error::StillShared { key: key.user_key()? });
+            return Err(Error::LockStillShared { key: key.user_key()? });
         }
         // An earlier attempt forced the lock over a newer version, but its response was lost.
         let was_forced = self.force && lock.for_update_ts > self.for_update_ts;
         let for_update_ts = self.for_update_ts.max(lock.for_update_ts);
         let newest = reader.visible_put(key, for_update_ts)?;
         let conflict_ts = if was_forced { lock.for_update_ts } else { Ts::ZERO };
-        let result = self.result(reader, key, must_not_exist, newest, conflict_ts)?;
+        let result = self.key_result(reader, key, must_not_exist, newest, conflict_ts)?;
         // A later statement may have chosen a new primary key, if the first statement failed to lock the old one.
         let is_later = self.for_update_ts > lock.for_update_ts;
         let raised = Lock {
@@ -227,7 +235,7 @@ impl PessimisticLock {
         mvcc: &mut Mvcc<'_>,
         key: &Key,
         must_not_exist: bool,
-    ) -> Result<(KeyLocked, Option<Lock>)> {
+    ) -> Result<(KeyLockResult, Option<Lock>)> {
         let newest = mvcc.reader.newest_record(key, Ts::MAX)?;
         // A forced request reads the newer version, so it has seen the key as of that commit.
         let newer = newest.clone().filter(|(ts, _)| self.force && *ts > self.for_update_ts);
@@ -254,18 +262,18 @@ impl PessimisticLock {
         if let Some((commit_ts, write)) = newer.filter(|_| is_refused) {
             return Err(Error::conflict(key, &lock, commit_ts, &write, Reason::PessimisticRetry));
         }
-        let result = self.result(reader, key, must_not_exist, data, conflict_ts)?;
+        let result = self.key_result(reader, key, must_not_exist, data, conflict_ts)?;
         Ok((result, (exists || !self.lock_only_if_exists).then_some(lock)))
     }
 
-    fn result(
+    fn key_result(
         &self,
-        reader: &mut Reader<'_>,
+        reader: &mut MvccReader<'_>,
         key: &Key,
         must_not_exist: bool,
         data: Option<(Ts, WriteRecord)>,
         locked_with_conflict_ts: Ts,
-    ) -> Result<KeyLocked> {
+    ) -> Result<KeyLockResult> {
         if must_not_exist && data.is_some() {
             return Err(Error::AlreadyExists { key: key.user_key()? });
         }
@@ -277,7 +285,7 @@ impl PessimisticLock {
             _ => None,
         };
         account::charge(value.as_ref().map_or(0, Bytes::len))?;
-        Ok(KeyLocked { value, exists, locked_with_conflict_ts })
+        Ok(KeyLockResult { value, exists, locked_with_conflict_ts })
     }
 
     /// Returns the conflict error for a request that waited for `key` until transaction `released_by` unlocked it.

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use skerry_proto::types::Ts;
 
 use super::resolve_lock::LockSearch;
-use crate::mvcc::{Key, Lock, Mvcc, Reader};
+use crate::mvcc::{Key, Lock, Mvcc, MvccReader};
 use crate::storage::RegionView;
 use crate::txn::error::Result;
-use crate::txn::timestamps::concurrency::Concurrency;
-use crate::txn::{Effect, Steps, WriteCommand};
+use crate::txn::timestamps::concurrency::ConcurrencyManager;
+use crate::txn::{RegionCommand, WriteCommand, WriteEffect};
 
 /// Releases the locks of some keys.
 #[derive(Clone, Debug)]
@@ -25,7 +25,7 @@ pub struct PessimisticRollback {
 }
 
 impl PessimisticRollback {
-    pub fn releases(&self, lock: &Lock) -> bool {
+    pub fn should_release(&self, lock: &Lock) -> bool {
         lock.is_pessimistic()
             && lock.start_ts == self.start_ts
             && lock.for_update_ts <= self.for_update_ts
@@ -33,7 +33,7 @@ impl PessimisticRollback {
 }
 
 impl WriteCommand for PessimisticRollback {
-    type Answer = ();
+    type Output = ();
 
     fn name(&self) -> &'static str {
         "pessimistic_rollback"
@@ -43,15 +43,15 @@ impl WriteCommand for PessimisticRollback {
         self.keys.clone()
     }
 
-    fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
-        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
+    fn process(&self, view: &RegionView, _: &Arc<ConcurrencyManager>) -> Result<WriteEffect<()>> {
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
         for key in &self.keys {
-            let lock = mvcc.reader.lock_of(key, self.start_ts)?;
-            if let Some(lock) = lock.filter(|lock| self.releases(lock)) {
+            let lock = mvcc.reader.txn_lock(key, self.start_ts)?;
+            if let Some(lock) = lock.filter(|lock| self.should_release(lock)) {
                 mvcc.changes.delete_lock(key, &lock);
             }
         }
-        Effect::of(mvcc, ())
+        WriteEffect::from_mvcc(mvcc, ())
     }
 }
 
@@ -70,12 +70,12 @@ impl PessimisticRollbackRegion {
     }
 }
 
-impl Steps for PessimisticRollbackRegion {
+impl RegionCommand for PessimisticRollbackRegion {
     type Command = PessimisticRollback;
 
-    fn next(&mut self, view: &RegionView) -> Result<Option<PessimisticRollback>> {
+    fn next_command(&mut self, view: &RegionView) -> Result<Option<PessimisticRollback>> {
         let command = &self.command;
-        let keys = self.search.next_keys(view, |lock| command.releases(lock))?;
+        let keys = self.search.next_keys(view, |lock| command.should_release(lock))?;
         Ok(keys.map(|keys| PessimisticRollback { keys, ..self.command.clone() }))
     }
 }

@@ -13,12 +13,12 @@
 use bytes::Bytes;
 use skerry_proto::types::Ts;
 
-use crate::mvcc::{Key, Lock, Reader};
-use crate::storage::account::ReplySize;
+use crate::mvcc::{Key, Lock, MvccReader};
+use crate::storage::account::ResponseSize;
 use crate::storage::{RegionView, check_key};
 use crate::txn::ReadCommand;
 use crate::txn::error::Result;
-use crate::txn::timestamps::concurrency::Concurrency;
+use crate::txn::timestamps::concurrency::ConcurrencyManager;
 
 /// Reads what a transaction has flushed.
 #[derive(Clone, Debug)]
@@ -27,39 +27,39 @@ pub struct BufferBatchGet {
     pub keys: Vec<Key>,
     pub start_ts: Ts,
     /// The request fails if its reply, which is built in memory, exceeds this size.
-    pub reply_bytes_max: usize,
+    pub response_bytes_max: usize,
 }
 
 impl ReadCommand for BufferBatchGet {
     /// The keys that the transaction has changed, in request order. A deleted key has no value.
-    type Answer = Vec<(Key, Option<Bytes>)>;
+    type Output = Vec<(Key, Option<Bytes>)>;
 
     /// Below the safe point the locks may have been rolled back, which must not look like "never written".
-    fn reads_at(&self) -> Option<Ts> {
+    fn read_ts(&self) -> Option<Ts> {
         Some(self.start_ts)
     }
 
-    fn raises_to(&self) -> Ts {
+    fn required_max_ts(&self) -> Ts {
         Ts::ZERO
     }
 
     /// A flush has no locks in memory.
-    fn check_memory_locks(&mut self, _: &Concurrency) -> Result<()> {
+    fn check_memory_locks(&mut self, _: &ConcurrencyManager) -> Result<()> {
         Ok(())
     }
 
-    fn run(&self, view: &RegionView) -> Result<Self::Answer> {
-        let mut reader = Reader::new(&*view.view);
-        let (mut found, mut size) = (Vec::new(), ReplySize::new(self.reply_bytes_max));
+    fn run(&self, view: &RegionView) -> Result<Self::Output> {
+        let mut reader = MvccReader::new(&*view.view);
+        let (mut found, mut size) = (Vec::new(), ResponseSize::new(self.response_bytes_max));
         for key in &self.keys {
             check_key(&view.region, key.as_bytes())?;
-            let own = reader.lock_of(key, self.start_ts)?;
+            let own = reader.txn_lock(key, self.start_ts)?;
             let Some(lock) = own.filter(Lock::changes_data) else { continue };
-            let value = reader.value_under(key, lock)?;
+            let value = reader.load_prewritten_value(key, lock)?;
             size.add(key.as_bytes().len() + value.as_ref().map_or(0, Bytes::len))?;
             found.push((key.clone(), value));
         }
-        reader.statistics().note(&view.reads);
+        reader.statistics().record_read_flow(&view.reads);
         Ok(found)
     }
 }

@@ -16,8 +16,8 @@ use skerry_raftstore::engine::{ColumnFamily, keys};
 use crate::mvcc::ReadRules;
 use crate::storage::RegionView;
 use crate::txn::error::Result;
-use crate::txn::timestamps::concurrency::Concurrency;
-use crate::txn::{ReadCommand, range_of};
+use crate::txn::timestamps::concurrency::ConcurrencyManager;
+use crate::txn::{ReadCommand, encode_range};
 
 #[derive(Clone, Debug)]
 pub struct ReadIndex {
@@ -29,14 +29,14 @@ pub struct ReadIndex {
 
 impl ReadCommand for ReadIndex {
     /// The applied index; 0 on a store without a log.
-    type Answer = u64;
+    type Output = u64;
 
-    fn raises_to(&self) -> Ts {
+    fn required_max_ts(&self) -> Ts {
         self.rules.ts
     }
 
-    fn check_memory_locks(&mut self, concurrency: &Concurrency) -> Result<()> {
-        let mut ranges = self.ranges.iter().map(|(start, end)| range_of(start, end));
+    fn check_memory_locks(&mut self, concurrency: &ConcurrencyManager) -> Result<()> {
+        let mut ranges = self.ranges.iter().map(|(start, end)| encode_range(start, end));
         ranges.try_for_each(|range| concurrency.check_range(&range, &self.rules))
     }
 

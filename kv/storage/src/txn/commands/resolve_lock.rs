@@ -4,7 +4,7 @@
 //! search ([`ResolveRegion`]) runs without latches and yields [`ResolveLocks`] commands for a few keys each. Each
 //! command rechecks its keys under their latches, and skips locks that were resolved meanwhile.
 //!
-//! Where the store has looked the outcomes up itself ([`crate::txn::resolver`]), it uses [`ResolveChecked`]. A store
+//! Where the store has looked the outcomes up itself ([`crate::txn::resolver`]), it uses [`ResolveCheckedLocks`]. A store
 //! with ports does that for every search.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,32 +13,32 @@ use std::sync::Arc;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange};
 
-use crate::mvcc::{Key, Lock, Mvcc, Reader, RecordKind, Retention};
+use crate::mvcc::{Key, Lock, Mvcc, MvccReader, RecordKind, RollbackRetention};
 use crate::planted::planted;
 use crate::storage::RegionView;
 use crate::txn::error::{Error, Result};
-use crate::txn::timestamps::concurrency::Concurrency;
-use crate::txn::{Effect, Steps, WriteCommand, range_in};
+use crate::txn::timestamps::concurrency::ConcurrencyManager;
+use crate::txn::{RegionCommand, WriteCommand, WriteEffect, range_in_region};
 
 /// The most locks that one command resolves, to keep its latches few and its write small.
-pub(crate) const LOCKS_IN_A_COMMAND: usize = 256;
+pub(crate) const COMMAND_LOCKS_MAX: usize = 256;
 /// The most locks that a search examines with one view.
-const LOCKS_IN_A_SEARCH: usize = 4_096;
+const SEARCH_LOCKS_MAX: usize = 4_096;
 /// The same for the keys that they name. The command reads each lock a few times, and is charged each time.
-const BYTES_IN_A_SEARCH: usize = 4 << 20;
+const SEARCH_BYTES_MAX: usize = 4 << 20;
 
 /// Maps each transaction's start timestamp to its commit timestamp, or to 0 if it was rolled back.
-pub type Outcomes = BTreeMap<Ts, Ts>;
+pub type TxnOutcomes = BTreeMap<Ts, Ts>;
 
 /// Resolves those locks on `keys` that belong to the transactions in `outcomes`.
 #[derive(Clone, Debug)]
 pub struct ResolveLocks {
     pub keys: Vec<Key>,
-    pub outcomes: Outcomes,
+    pub outcomes: TxnOutcomes,
 }
 
 impl WriteCommand for ResolveLocks {
-    type Answer = ();
+    type Output = ();
 
     fn name(&self) -> &'static str {
         "resolve_locks"
@@ -52,29 +52,29 @@ impl WriteCommand for ResolveLocks {
         self.outcomes.values().copied().fold(Ts::ZERO, Ts::max)
     }
 
-    fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
-        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
+    fn process(&self, view: &RegionView, _: &Arc<ConcurrencyManager>) -> Result<WriteEffect<()>> {
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
         for key in BTreeSet::from_iter(&self.keys) {
             for Lock { start_ts, .. } in mvcc.reader.locks(key)? {
                 if let Some(commit_ts) = self.outcomes.get(&start_ts) {
-                    end(&mut mvcc, key, start_ts, *commit_ts)?;
+                    commit_or_roll_back(&mut mvcc, key, start_ts, *commit_ts)?;
                 }
             }
         }
-        Effect::of(mvcc, ())
+        WriteEffect::from_mvcc(mvcc, ())
     }
 }
 
 /// Commits transaction `start_ts` at `key`, or rolls it back if `commit_ts` is 0.
-fn end(mvcc: &mut Mvcc<'_>, key: &Key, start_ts: Ts, commit_ts: Ts) -> Result<()> {
+fn commit_or_roll_back(mvcc: &mut Mvcc<'_>, key: &Key, start_ts: Ts, commit_ts: Ts) -> Result<()> {
     if commit_ts != Ts::ZERO {
         return mvcc.commit(key, start_ts, commit_ts);
     }
-    let result = mvcc.roll_back(key, start_ts, Retention::Replaceable);
+    let result = mvcc.roll_back(key, start_ts, RollbackRetention::Replaceable);
     // No lock should stand beside its own commit. If one does, the commit counts, but the lock must go,
     // or it would block readers and garbage collection forever.
     if let Err(Error::Committed { .. }) = result
-        && let Some(lock) = mvcc.reader.lock_of(key, start_ts)?
+        && let Some(lock) = mvcc.reader.txn_lock(key, start_ts)?
     {
         mvcc.changes.delete_lock(key, &lock);
         return Ok(());
@@ -85,15 +85,15 @@ fn end(mvcc: &mut Mvcc<'_>, key: &Key, start_ts: Ts, commit_ts: Ts) -> Result<()
 /// Resolves one transaction at the keys that the client names. Unlike a search, it knows that the transaction meant to
 /// write these keys, so a missing lock matters: a rollback leaves a record, and a commit fails.
 #[derive(Clone, Debug)]
-pub struct ResolveLite {
+pub struct ResolveLockLite {
     pub keys: Vec<Key>,
     pub start_ts: Ts,
     /// 0 to roll back.
     pub commit_ts: Ts,
 }
 
-impl WriteCommand for ResolveLite {
-    type Answer = ();
+impl WriteCommand for ResolveLockLite {
+    type Output = ();
 
     fn name(&self) -> &'static str {
         "resolve_lite"
@@ -112,24 +112,24 @@ impl WriteCommand for ResolveLite {
         self.commit_ts
     }
 
-    fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
-        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
+    fn process(&self, view: &RegionView, _: &Arc<ConcurrencyManager>) -> Result<WriteEffect<()>> {
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
         for key in &self.keys {
-            end(&mut mvcc, key, self.start_ts, self.commit_ts)?;
+            commit_or_roll_back(&mut mvcc, key, self.start_ts, self.commit_ts)?;
         }
-        Effect::of(mvcc, ())
+        WriteEffect::from_mvcc(mvcc, ())
     }
 }
 
 /// Resolves locks whose outcomes were each checked at their own primary key. No state of a key makes it fail.
 #[derive(Clone, Debug)]
-pub struct ResolveChecked {
+pub struct ResolveCheckedLocks {
     /// Each lock with its commit timestamp, or 0 to roll it back.
     pub locks: Vec<(Key, Lock, Ts)>,
 }
 
-impl WriteCommand for ResolveChecked {
-    type Answer = ();
+impl WriteCommand for ResolveCheckedLocks {
+    type Output = ();
 
     fn name(&self) -> &'static str {
         "resolve_checked"
@@ -139,30 +139,30 @@ impl WriteCommand for ResolveChecked {
         self.locks.iter().map(|(key, ..)| key.clone()).collect()
     }
 
-    fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
-        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
+    fn process(&self, view: &RegionView, _: &Arc<ConcurrencyManager>) -> Result<WriteEffect<()>> {
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
         for (key, checked, commit_ts) in &self.locks {
             // A later statement may have locked the key again, and the check says nothing about that lock.
             let is_same = |lock: &Lock| {
                 (&lock.primary, lock.is_pessimistic(), lock.for_update_ts)
                     == (&checked.primary, checked.is_pessimistic(), checked.for_update_ts)
             };
-            match mvcc.reader.lock_of(key, checked.start_ts)?.filter(is_same) {
+            match mvcc.reader.txn_lock(key, checked.start_ts)?.filter(is_same) {
                 None => {}
                 Some(lock) if lock.is_pessimistic() => mvcc.changes.delete_lock(key, &lock),
                 Some(lock) => {
-                    let commit_ts = possible_outcome(&mvcc, key, &lock, *commit_ts)?;
-                    end(&mut mvcc, key, lock.start_ts, commit_ts)?;
+                    let commit_ts = valid_commit_ts(&mvcc, key, &lock, *commit_ts)?;
+                    commit_or_roll_back(&mut mvcc, key, lock.start_ts, commit_ts)?;
                 }
             }
         }
-        Effect::of(mvcc, ())
+        WriteEffect::from_mvcc(mvcc, ())
     }
 }
 
 /// Returns `commit_ts`, unless a faulty client has committed its primary key at a timestamp that `lock` cannot have.
 /// Such a lock must go all the same: it commits as early as it has promised, or rolls back if another commit is there.
-fn possible_outcome(mvcc: &Mvcc<'_>, key: &Key, lock: &Lock, commit_ts: Ts) -> Result<Ts> {
+fn valid_commit_ts(mvcc: &Mvcc<'_>, key: &Key, lock: &Lock, commit_ts: Ts) -> Result<Ts> {
     planted!(FaultyLockStays, return Ok(commit_ts));
     if commit_ts == Ts::ZERO {
         return Ok(Ts::ZERO);
@@ -176,20 +176,20 @@ fn possible_outcome(mvcc: &Mvcc<'_>, key: &Key, lock: &Lock, commit_ts: Ts) -> R
 /// Searches a region for locks of some transactions.
 #[derive(Clone, Debug)]
 pub struct ResolveRegion {
-    outcomes: Outcomes,
+    outcomes: TxnOutcomes,
     search: LockSearch,
 }
 
 impl ResolveRegion {
-    pub fn new(outcomes: Outcomes) -> ResolveRegion {
+    pub fn new(outcomes: TxnOutcomes) -> ResolveRegion {
         ResolveRegion { outcomes, search: LockSearch::default() }
     }
 }
 
-impl Steps for ResolveRegion {
+impl RegionCommand for ResolveRegion {
     type Command = ResolveLocks;
 
-    fn next(&mut self, view: &RegionView) -> Result<Option<ResolveLocks>> {
+    fn next_command(&mut self, view: &RegionView) -> Result<Option<ResolveLocks>> {
         let outcomes = &self.outcomes;
         let keys = self.search.next_keys(view, |lock| outcomes.contains_key(&lock.start_ts))?;
         Ok(keys.map(|keys| ResolveLocks { keys, outcomes: self.outcomes.clone() }))
@@ -208,7 +208,7 @@ pub(crate) struct LockSearch {
 
 impl LockSearch {
     /// Searches only this range of user keys.
-    pub(crate) fn within(keys: KeyRange) -> LockSearch {
+    pub(crate) fn in_range(keys: KeyRange) -> LockSearch {
         LockSearch { keys, ..LockSearch::default() }
     }
 
@@ -218,8 +218,11 @@ impl LockSearch {
         view: &RegionView,
         wanted: impl Fn(&Lock) -> bool,
     ) -> Result<Option<Vec<Key>>> {
-        let region =
-            if self.is_done { None } else { range_in(view, &self.keys.start, &self.keys.end) };
+        let region = if self.is_done {
+            None
+        } else {
+            range_in_region(view, &self.keys.start, &self.keys.end)
+        };
         let Some(mut range) = region else { return Ok(None) };
         if let Some(last_key) = &self.last_key {
             // Resume just after that key.
@@ -230,7 +233,7 @@ impl LockSearch {
             let mut cursor = view.view.cursor(ColumnFamily::Lock, &range)?;
             let (mut valid, mut looked, mut bytes) = (cursor.seek_to_first()?, 0, 0);
             while valid {
-                let key = Key::from_engine(cursor.key());
+                let key = Key::from_encoded(cursor.key());
                 self.last_key = Some(key.clone());
                 let holders = Lock::decode_all(cursor.value())?;
                 if holders.iter().any(&wanted) {
@@ -239,9 +242,9 @@ impl LockSearch {
                 }
                 looked += 1;
                 bytes += holders.iter().map(Lock::key_bytes).sum::<usize>();
-                if taken >= LOCKS_IN_A_COMMAND
-                    || looked >= LOCKS_IN_A_SEARCH
-                    || bytes >= BYTES_IN_A_SEARCH
+                if taken >= COMMAND_LOCKS_MAX
+                    || looked >= SEARCH_LOCKS_MAX
+                    || bytes >= SEARCH_BYTES_MAX
                 {
                     return Ok(Some(keys));
                 }

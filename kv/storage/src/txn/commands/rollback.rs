@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use skerry_proto::types::Ts;
 
-use crate::mvcc::{Key, Lock, Mvcc, Reader, Retention};
+use crate::mvcc::{Key, Lock, Mvcc, MvccReader, RollbackRetention};
 use crate::storage::RegionView;
 use crate::txn::error::{Error, Result};
-use crate::txn::timestamps::concurrency::Concurrency;
-use crate::txn::{Effect, WriteCommand};
+use crate::txn::timestamps::concurrency::ConcurrencyManager;
+use crate::txn::{WriteCommand, WriteEffect};
 
 /// Rolls back some keys, on behalf of the transaction's own client.
 #[derive(Clone, Debug)]
@@ -22,7 +22,7 @@ pub struct Rollback {
 }
 
 impl WriteCommand for Rollback {
-    type Answer = ();
+    type Output = ();
 
     fn name(&self) -> &'static str {
         "rollback"
@@ -36,12 +36,12 @@ impl WriteCommand for Rollback {
         self.start_ts
     }
 
-    fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
-        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
+    fn process(&self, view: &RegionView, _: &Arc<ConcurrencyManager>) -> Result<WriteEffect<()>> {
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
         for key in &self.keys {
-            mvcc.roll_back(key, self.start_ts, Retention::Replaceable)?;
+            mvcc.roll_back(key, self.start_ts, RollbackRetention::Replaceable)?;
         }
-        Effect::of(mvcc, ())
+        WriteEffect::from_mvcc(mvcc, ())
     }
 }
 
@@ -55,7 +55,7 @@ pub struct RollbackWithPrimary {
 }
 
 impl WriteCommand for RollbackWithPrimary {
-    type Answer = ();
+    type Output = ();
 
     fn name(&self) -> &'static str {
         self.rollback.name()
@@ -69,18 +69,22 @@ impl WriteCommand for RollbackWithPrimary {
         self.rollback.highest_ts()
     }
 
-    fn decide(&self, view: &RegionView, concurrency: &Arc<Concurrency>) -> Result<Effect<()>> {
-        let (reader, keys) = (Reader::new(&*view.view), &self.rollback.keys);
+    fn process(
+        &self,
+        view: &RegionView,
+        concurrency: &Arc<ConcurrencyManager>,
+    ) -> Result<WriteEffect<()>> {
+        let (reader, keys) = (MvccReader::new(&*view.view), &self.rollback.keys);
         let primaries = BTreeSet::from_iter(keys.iter().chain(&self.rolled_back));
         for key in BTreeSet::from_iter(keys) {
-            if let Some(lock) = reader.lock_of(key, self.rollback.start_ts)?
+            if let Some(lock) = reader.txn_lock(key, self.rollback.start_ts)?
                 && !lock.is_pessimistic()
-                && !primaries.contains(&Key::of(&lock.primary))
+                && !primaries.contains(&Key::from_user_key(&lock.primary))
             {
                 return Err(Error::locked(key, &lock));
             }
         }
-        self.rollback.decide(view, concurrency)
+        self.rollback.process(view, concurrency)
     }
 }
 
@@ -102,7 +106,7 @@ impl Cleanup {
 }
 
 impl WriteCommand for Cleanup {
-    type Answer = ();
+    type Output = ();
 
     fn name(&self) -> &'static str {
         "cleanup"
@@ -116,14 +120,14 @@ impl WriteCommand for Cleanup {
         self.start_ts
     }
 
-    fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
-        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
-        if let Some(lock) = mvcc.reader.lock_of(&self.key, self.start_ts)?
+    fn process(&self, view: &RegionView, _: &Arc<ConcurrencyManager>) -> Result<WriteEffect<()>> {
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
+        if let Some(lock) = mvcc.reader.txn_lock(&self.key, self.start_ts)?
             && (lock.use_async_commit || !self.has_expired(&lock))
         {
             return Err(Error::locked(&self.key, &lock));
         }
-        mvcc.roll_back(&self.key, self.start_ts, Retention::Protected)?;
-        Effect::of(mvcc, ())
+        mvcc.roll_back(&self.key, self.start_ts, RollbackRetention::Protected)?;
+        WriteEffect::from_mvcc(mvcc, ())
     }
 }

@@ -16,8 +16,8 @@ use skerry_raftstore::engine::ColumnFamily;
 use crate::mvcc::{Key, Lock};
 use crate::storage::{RegionView, account};
 use crate::txn::error::Result;
-use crate::txn::timestamps::concurrency::Concurrency;
-use crate::txn::{ReadCommand, range_in, range_of};
+use crate::txn::timestamps::concurrency::ConcurrencyManager;
+use crate::txn::{ReadCommand, encode_range, range_in_region};
 
 #[derive(Clone, Debug)]
 pub struct ScanLock {
@@ -29,34 +29,36 @@ pub struct ScanLock {
     pub end: Bytes,
     /// The most locks to return; 0 for all.
     pub limit: usize,
-    in_memory: Vec<(Key, Arc<Lock>)>,
+    memory_locks: Vec<(Key, Arc<Lock>)>,
 }
 
 impl ScanLock {
     pub fn new(max_ts: Ts, start: Bytes, end: Bytes, limit: usize) -> ScanLock {
-        ScanLock { max_ts, start, end, limit, in_memory: Vec::new() }
+        ScanLock { max_ts, start, end, limit, memory_locks: Vec::new() }
     }
 }
 
 impl ReadCommand for ScanLock {
     /// Keys with their locks, in the order of keys.
-    type Answer = Vec<(Key, Lock)>;
+    type Output = Vec<(Key, Lock)>;
 
-    fn raises_to(&self) -> Ts {
+    fn required_max_ts(&self) -> Ts {
         self.max_ts
     }
 
-    fn check_memory_locks(&mut self, concurrency: &Concurrency) -> Result<()> {
-        self.in_memory = concurrency.locks_in(&range_of(&self.start, &self.end));
+    fn check_memory_locks(&mut self, concurrency: &ConcurrencyManager) -> Result<()> {
+        self.memory_locks = concurrency.locks_in(&encode_range(&self.start, &self.end));
         Ok(())
     }
 
     fn run(&self, view: &RegionView) -> Result<Vec<(Key, Lock)>> {
-        let Some(range) = range_in(view, &self.start, &self.end) else { return Ok(Vec::new()) };
+        let Some(range) = range_in_region(view, &self.start, &self.end) else {
+            return Ok(Vec::new());
+        };
         let limit = if self.limit == 0 { usize::MAX } else { self.limit };
         let wanted = |lock: &Lock| lock.start_ts <= self.max_ts && !lock.one_phase;
         let in_memory = self
-            .in_memory
+            .memory_locks
             .iter()
             .filter(|(key, lock)| range.contains(key.as_bytes()) && wanted(lock));
         let mut found: BTreeMap<(Key, Ts), Lock> =
@@ -64,9 +66,12 @@ impl ReadCommand for ScanLock {
         let mut cursor = view.view.cursor(ColumnFamily::Lock, &range)?;
         let (mut valid, mut taken) = (cursor.seek_to_first()?, 0);
         while valid && taken < limit {
-            for lock in Lock::decode_abridged(cursor.value())?.into_iter().filter(wanted) {
+            for lock in Lock::decode_all_without_large_secondaries(cursor.value())?
+                .into_iter()
+                .filter(wanted)
+            {
                 account::charge(3 * size_of::<Lock>() + cursor.key().len() + lock.key_bytes())?;
-                found.insert((Key::from_engine(cursor.key()), lock.start_ts), lock);
+                found.insert((Key::from_encoded(cursor.key()), lock.start_ts), lock);
                 taken += 1;
             }
             valid = cursor.next()?;

@@ -2,7 +2,7 @@
 //! request, and decides which of these apply (`kv/server/src/server/kv_service/isolation.rs`).
 
 use skerry_proto::types::Ts;
-use skerry_security::Scopes;
+use skerry_security::KeyScopes;
 
 use super::TxnStore;
 use crate::planted::planted;
@@ -10,7 +10,7 @@ use crate::txn::Result;
 
 impl TxnStore {
     /// Names the cluster's limited clients, if any. Call it once, before the first request.
-    pub fn set_limited_clients(&self, scopes: Scopes) {
+    pub fn set_limited_clients(&self, scopes: KeyScopes) {
         self.waits.set_scopes(self.limited_clients.get_or_init(|| scopes).clone());
     }
 
@@ -21,8 +21,8 @@ impl TxnStore {
     }
 
     /// Rejects a timestamp that is ahead of the scheduler, however slightly. Usually waits for the scheduler.
-    pub async fn check_reached(&self, ts: Ts) -> Result<()> {
+    pub async fn check_issued_strictly(&self, ts: Ts) -> Result<()> {
         planted!(ReadAheadAllowed, return Ok(()));
-        self.horizon.admit_exactly(ts).await
+        self.horizon.check_strictly(ts).await
     }
 }

@@ -13,10 +13,10 @@ use crate::error::Refusal;
 use crate::mvcc::{Key, Lock};
 use crate::planted::planted;
 use crate::storage::{Permit, RequestContext};
-use crate::txn::commands::delete_range::step::{Planner, Step};
-use crate::txn::commands::delete_range::{DeleteRange, DeletionLog, put_timestamp};
+use crate::txn::commands::delete_range::step::{DeletionPlanner, DeletionStep};
+use crate::txn::commands::delete_range::{DeleteRange, DeletionLog, append_deletion_ts};
 use crate::txn::commands::resolve_lock::LockSearch;
-use crate::txn::resolver::{Wanted, primary_unreachable};
+use crate::txn::resolver::{LockFilter, primary_unreachable};
 use crate::txn::{Error, Result};
 
 /// The size of a step. It shrinks down to the minimum if `storage.entry-size-max` is too small for it.
@@ -83,25 +83,26 @@ impl TxnStore {
         &self,
         context: &RequestContext,
         command: &DeleteRange,
-        wanted: impl Wanted,
+        wanted: impl LockFilter,
     ) -> Result<()> {
         let Some(mut resolver) = self.resolver() else { return Ok(()) };
-        let search = LockSearch::within(KeyRange::new(command.start.clone(), command.end.clone()));
+        let search =
+            LockSearch::in_range(KeyRange::new(command.start.clone(), command.end.clone()));
 
         // The other locks are resolved as by a reader: only if their transactions have ended or expired.
         let is_wanted = wanted.clone();
         let others = move |lock: &Lock| lock.changes_data() && !is_wanted(lock);
-        resolver.resolve_found(context, search.clone(), others).await?;
+        resolver.search_and_resolve(context, search.clone(), others).await?;
 
         let wanted = move |lock: &Lock| lock.changes_data() && wanted(lock);
-        resolver.expiring_all().resolve_found(context, search, wanted).await
+        resolver.with_forced_expiry().search_and_resolve(context, search, wanted).await
     }
 
     /// Refuses bounds that are longer than keys, because the scheduler stores them.
     pub fn check_deletion_bounds(&self, start: &[u8], end: &[u8]) -> Result<()> {
         // The bound just after a key has a zero byte more.
         for bound in [start, end] {
-            self.keys.check_size(bound.strip_suffix(&[0]).unwrap_or(bound))?;
+            self.key_codec.check_size(bound.strip_suffix(&[0]).unwrap_or(bound))?;
         }
         Ok(())
     }
@@ -116,13 +117,13 @@ impl TxnStore {
         self.delete_range_ending(context, command, |_: &Lock| true, permit).await
     }
 
-    /// Removes a range of the region, and aborts the live transactions in it that `may_end` selects. Fails as busy if a
+    /// Removes a range of the region, and aborts the live transactions in it that `may_resolve` selects. Fails as busy if a
     /// prewritten lock stays. After an error, the first keys may be gone.
     pub async fn delete_range_ending(
         &self,
         context: &RequestContext,
         command: &DeleteRange,
-        may_end: impl Wanted,
+        may_end: impl LockFilter,
         mut permit: Permit,
     ) -> Result<()> {
         self.check_deletion_bounds(&command.start, &command.end)?;
@@ -131,7 +132,7 @@ impl TxnStore {
         let mut bytes_max = STEP_BYTES_MAX;
         let mut fence = None;
         loop {
-            let next_permit = permit.successor();
+            let next_permit = permit.acquire_next();
             match self.delete_step(context, &rest, bytes_max, permit).await {
                 Ok(StepOutcome::Written(None)) => return Ok(()),
                 Ok(StepOutcome::Written(Some(next))) => {
@@ -180,14 +181,15 @@ impl TxnStore {
         // The term is from before the timestamp. So no other leader can serve a later scan before this write.
         let term = view.term;
 
-        let collectable = self.safe_points.collectable();
-        let first = Key::of(&command.start);
+        let collectable = self.safe_points.gc_safe_point();
+        let first = Key::from_user_key(&command.start);
         let latched_range = range.clone();
         let plan = move || {
-            Planner { view: &*view.view, collectable, bytes_max }.step(&first, range.clone())
+            DeletionPlanner { view: &*view.view, gc_safe_point: collectable, bytes_max }
+                .plan_step(&first, range.clone())
         };
-        let Step { mut batch, range, deletes_keys, rewrites_locks, next } =
-            self.on_read_pool(plan).await?;
+        let DeletionStep { mut batch, range, deletes_keys, rewrites_locks, next } =
+            self.run_on_read_pool(plan).await?;
         if rewrites_locks && self.resolver().is_some() {
             // Still under the latches, so no prewrite is in flight.
             return Ok(StepOutcome::Locked(self.prewrite_fences.add(latched_range)));
@@ -195,9 +197,9 @@ impl TxnStore {
 
         let (ts, guards) = self.begin_deletion(&range).await?;
         if deletes_keys && ts > Ts::ZERO {
-            put_timestamp(&mut batch, &range, &Key::of(&command.start), ts);
+            append_deletion_ts(&mut batch, &range, &Key::from_user_key(&command.start), ts);
         }
-        self.write_batch(context, batch, term, permit.holding((latches, guards))).await?;
+        self.write_batch(context, batch, term, permit.with_guard((latches, guards))).await?;
         Ok(StepOutcome::Written(next))
     }
 
@@ -208,17 +210,17 @@ impl TxnStore {
     /// Gives the deletion of these data keys a timestamp. Their scans and resolved timestamps wait until the
     /// guards are dropped.
     pub async fn begin_deletion(&self, range: &KeyRange) -> Result<(Ts, impl Send + Sync + use<>)> {
-        let scans = self.deletions.acquire_range(range.clone()).await;
+        let scans = self.deletion_latches.acquire_range(range.clone()).await;
         // The end of all data is no data key.
         let [start, end] =
             [&range.start, &range.end].map(|key| region_key(key).unwrap_or_default());
-        let hold = self.resolved.as_ref().map(|it| it.hold(KeyBounds::new(start, end)));
+        let hold = self.resolved_ts.as_ref().map(|it| it.hold(KeyBounds::new(start, end)));
         planted!(ResolvedPastDeletion, let hold = hold.and(None));
         let mut ts = Ts::ZERO;
         if let Some(log) = self.deletion_log.as_ref().filter(|_| !range.is_empty()) {
             ts = log.record(KeyBounds::new(start, end)).await?;
             // A later one-phase commit must lie above the deletion, not at the timestamp of a deleted version.
-            self.concurrency.raise_max_ts(self.fresh_ts().await);
+            self.concurrency.raise_max_ts(self.fetch_ts().await);
         }
         Ok((ts, (scans, hold)))
     }

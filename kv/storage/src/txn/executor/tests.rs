@@ -21,17 +21,17 @@ use skerry_raftstore::engine::memory::MemoryEngine;
 
 use super::*;
 use crate::mvcc::ReadRules;
-use crate::storage::local::{LocalStorage, Writer, two_regions};
+use crate::storage::local::{LocalStorage, ManualWriter, two_regions};
 use crate::txn::commands::check_secondary_locks::CheckSecondaryLocks;
 use crate::txn::commands::check_txn_status::CheckTxnStatus;
 use crate::txn::commands::commit::Commit;
 use crate::txn::commands::delete_range::DeleteRange;
 use crate::txn::commands::get::{BatchGet, Get, GetResult};
-use crate::txn::commands::heartbeat::HeartBeat;
+use crate::txn::commands::heartbeat::TxnHeartBeat;
 use crate::txn::commands::pessimistic_rollback::PessimisticRollback;
-use crate::txn::commands::prewrite::{Change, CommitMode, Mutation, Prewrite, Prewritten};
+use crate::txn::commands::prewrite::{CommitMode, Mutation, MutationOp, Prewrite, PrewriteResult};
 use crate::txn::commands::read_index::ReadIndex;
-use crate::txn::commands::resolve_lock::{ResolveLite, ResolveLocks, ResolveRegion};
+use crate::txn::commands::resolve_lock::{ResolveLockLite, ResolveLocks, ResolveRegion};
 use crate::txn::commands::rollback::{Cleanup, Rollback};
 use crate::txn::commands::scan::Scan;
 use crate::txn::commands::scan_lock::ScanLock;
@@ -62,14 +62,14 @@ impl Scheduler {
     }
 }
 
-impl Timestamps for Scheduler {
-    fn newest(&self) -> Pin<Box<dyn Future<Output = Ts> + Send + '_>> {
+impl TimestampSource for Scheduler {
+    fn fetch_ts(&self) -> Pin<Box<dyn Future<Output = Ts> + Send + '_>> {
         let (sender, receiver) = oneshot::channel();
         self.asked.lock().unwrap().push(sender);
         Box::pin(async { receiver.await.unwrap() })
     }
 
-    fn passed(&self) -> Duration {
+    fn monotonic(&self) -> Duration {
         Duration::ZERO
     }
 }
@@ -79,24 +79,24 @@ struct World {
     scheduler: Arc<Scheduler>,
     engine: Arc<MemoryEngine>,
     storage: Arc<LocalStorage>,
-    writer: Writer,
+    writer: ManualWriter,
     reads: Arc<ReadPool>,
 }
 
 impl World {
     fn new() -> World {
-        World::keeping(SafePoints::none())
+        World::keeping(SafePoints::disabled())
     }
 
     fn keeping(safe_points: Arc<SafePoints>) -> World {
         let regions = two_regions(StoreId::new(1));
         let engine = Arc::new(MemoryEngine::new());
-        let (storage, writer) = LocalStorage::by_hand(engine.clone(), regions, 4);
+        let (storage, writer) = LocalStorage::with_manual_writer(engine.clone(), regions, 4);
         let scheduler = Arc::new(Scheduler::default());
         let limits = TxnLimits {
             key_bytes_max: 100,
-            reply_bytes_max: 1_000,
-            lock_wait: Duration::from_secs(60),
+            response_bytes_max: 1_000,
+            lock_wait_timeout: Duration::from_secs(60),
         };
         let reads = ReadPool::start(0, 1);
         let (version, timestamps) = (ApiVersion::V1, scheduler.clone());
@@ -107,17 +107,17 @@ impl World {
 
     /// Returns another executor like this world's, over `storage`.
     fn store_over(&self, storage: Arc<dyn Storage>) -> TxnStore {
-        let keys = self.store.keys();
+        let keys = self.store.key_codec();
         let limits = TxnLimits {
             key_bytes_max: keys.key_bytes_max,
-            reply_bytes_max: self.store.reply_bytes_max(),
-            lock_wait: self.store.lock_wait(),
+            response_bytes_max: self.store.response_bytes_max(),
+            lock_wait_timeout: self.store.lock_wait_timeout(),
         };
         TxnStore::new(storage, keys.version, limits, self.scheduler.clone(), self.reads.clone())
     }
 
     /// Starts a write and runs it until it blocks.
-    fn begin<C>(&self, command: C) -> Going<Result<C::Answer>>
+    fn begin<C>(&self, command: C) -> Going<Result<C::Output>>
     where
         C: WriteCommand + 'static,
     {
@@ -139,7 +139,7 @@ impl World {
     fn begin_lock(
         &self,
         command: PessimisticLock,
-        turn: Option<Turn>,
+        turn: Option<LockTurn>,
     ) -> Going<Result<LockOutcome>> {
         let store = self.store.clone();
         begin(async move {
@@ -149,13 +149,13 @@ impl World {
     }
 
     /// Runs a write to its end.
-    fn write<C: WriteCommand + 'static>(&mut self, command: C) -> Result<C::Answer> {
+    fn write<C: WriteCommand + 'static>(&mut self, command: C) -> Result<C::Output> {
         let mut going = self.begin(command);
         self.writer.flush();
         poll(&mut going).expect("nothing is in its way")
     }
 
-    fn lock(&mut self, command: PessimisticLock, turn: Option<Turn>) -> Result<LockOutcome> {
+    fn lock(&mut self, command: PessimisticLock, turn: Option<LockTurn>) -> Result<LockOutcome> {
         let mut going = self.begin_lock(command, turn);
         self.writer.flush();
         poll(&mut going).expect("nothing is in its way")
@@ -168,12 +168,12 @@ impl World {
                 return done;
             }
             let has_written = self.writer.flush();
-            assert!(self.reads.turn() || has_written, "it waits for something else");
+            assert!(self.reads.run_next_slice() || has_written, "it waits for something else");
         }
     }
 
     /// Starts waiting for another transaction's lock.
-    fn wait(&mut self, command: PessimisticLock) -> Going<Turn> {
+    fn wait(&mut self, command: PessimisticLock) -> Going<LockTurn> {
         match self.lock(command, None) {
             Ok(LockOutcome::Wait { wait, .. }) => begin(wait.turn()),
             Ok(LockOutcome::Done(_)) => panic!("the key is free"),
@@ -218,12 +218,12 @@ fn context() -> RequestContext {
 }
 
 fn key(user: &str) -> Key {
-    Key::of(user.as_bytes())
+    Key::from_user_key(user.as_bytes())
 }
 
-fn put(user: &'static str, start_ts: u64, way: CommitMode) -> Prewrite {
+fn put(user: &'static str, start_ts: u64, commit_mode: CommitMode) -> Prewrite {
     Prewrite {
-        mutations: vec![Mutation::new(key(user), Change::Put(Bytes::from_static(b"v")))],
+        mutations: vec![Mutation::new(key(user), MutationOp::Put(Bytes::from_static(b"v")))],
         primary: Bytes::from_static(user.as_bytes()),
         start_ts: Ts::from(start_ts),
         ttl_ms: 1_000,
@@ -232,7 +232,7 @@ fn put(user: &'static str, start_ts: u64, way: CommitMode) -> Prewrite {
         min_commit_ts: Ts::ZERO,
         max_commit_ts: Ts::ZERO,
         assertion_level: kvrpcpb::AssertionLevel::Off,
-        way,
+        commit_mode,
     }
 }
 
@@ -249,8 +249,8 @@ fn status_of(user: &str, start_ts: u64) -> CheckTxnStatus {
     }
 }
 
-fn heart_beat(min_commit_ts: Ts) -> HeartBeat {
-    HeartBeat { primary: key("k"), start_ts: Ts::from(10), ttl_ms: 1, min_commit_ts }
+fn heart_beat(min_commit_ts: Ts) -> TxnHeartBeat {
+    TxnHeartBeat { primary: key("k"), start_ts: Ts::from(10), ttl_ms: 1, min_commit_ts }
 }
 
 fn scan_at(ts: Ts) -> Scan {
@@ -291,13 +291,13 @@ fn unlock(user: &str, start_ts: u64) -> PessimisticRollback {
 #[test]
 fn of_two_that_race_for_a_key_the_second_finds_the_lock_of_the_first() {
     let mut world = World::new();
-    let mut first = world.begin(put("k", 10, CommitMode::TwoPhases));
-    let mut second = world.begin(put("k", 11, CommitMode::TwoPhases));
-    let mut other = world.begin(put("other", 12, CommitMode::TwoPhases));
+    let mut first = world.begin(put("k", 10, CommitMode::TwoPhase));
+    let mut second = world.begin(put("k", 11, CommitMode::TwoPhase));
+    let mut other = world.begin(put("other", 12, CommitMode::TwoPhase));
     assert!(world.writer.flush(), "the first and the other are written");
-    assert!(matches!(poll(&mut first), Some(Ok(Prewritten::Done { .. }))));
-    assert!(matches!(poll(&mut other), Some(Ok(Prewritten::Done { .. }))));
-    let Some(Ok(Prewritten::Locked(in_the_way))) = poll(&mut second) else {
+    assert!(matches!(poll(&mut first), Some(Ok(PrewriteResult::Done { .. }))));
+    assert!(matches!(poll(&mut other), Some(Ok(PrewriteResult::Done { .. }))));
+    let Some(Ok(PrewriteResult::Locked(in_the_way))) = poll(&mut second) else {
         panic!("it had to wait for the latch, and then to find the lock");
     };
     assert!(
@@ -305,7 +305,7 @@ fn of_two_that_race_for_a_key_the_second_finds_the_lock_of_the_first() {
     );
     world.write(commit("k", 10, 20)).unwrap();
     assert!(matches!(
-        world.write(put("k", 11, CommitMode::TwoPhases)),
+        world.write(put("k", 11, CommitMode::TwoPhase)),
         Err(Error::WriteConflict(_))
     ));
     assert_eq!(world.get("k", 20).unwrap(), Some(Bytes::from_static(b"v")));
@@ -315,7 +315,7 @@ fn of_two_that_race_for_a_key_the_second_finds_the_lock_of_the_first() {
 #[test]
 fn beyond_a_quota_a_new_value_is_refused_but_not_the_retry_of_a_written_one() {
     let mut world = World::new();
-    world.write(put("old", 10, CommitMode::TwoPhases)).unwrap();
+    world.write(put("old", 10, CommitMode::TwoPhase)).unwrap();
     for (user, is_refused) in [("old", false), ("new", true)] {
         let store = world.store.clone();
         let written = world.finish(begin(async move {
@@ -323,7 +323,7 @@ fn beyond_a_quota_a_new_value_is_refused_but_not_the_retry_of_a_written_one() {
             let mut polls = [Poll::Pending, Poll::Ready(())].into_iter();
             let wait = std::future::poll_fn(|_| polls.next().unwrap());
             let (permit, ()) = permit.release_while(wait).await;
-            store.write(&context(), &put(user, 10, CommitMode::TwoPhases), permit).await
+            store.write(&context(), &put(user, 10, CommitMode::TwoPhase), permit).await
         }));
         assert_eq!(
             written.err().map(|it| it.to_string().contains("quota")),
@@ -336,24 +336,23 @@ fn beyond_a_quota_a_new_value_is_refused_but_not_the_retry_of_a_written_one() {
 fn on_a_full_disk_transactions_end_and_delete_and_bring_no_values() {
     let mut world = World::new();
     for (user, ts) in [("committed", 10), ("prewritten", 11), ("rolled back", 12)] {
-        world.write(put(user, ts, CommitMode::TwoPhases)).unwrap();
+        world.write(put(user, ts, CommitMode::TwoPhase)).unwrap();
     }
     world.write(commit("committed", 10, 20)).unwrap();
-    world.storage.space.set_own(DiskUsage::Full);
-    let refused = world.write(put("k", 30, CommitMode::TwoPhases)).map(drop);
+    world.storage.disk_space.set_local_usage(DiskUsage::Full);
+    let refused = world.write(put("k", 30, CommitMode::TwoPhase)).map(drop);
     let refused = refused.expect_err("there is no space");
     assert!(matches!(refused.to_wire(), Err(crate::Error::DiskFull { .. })), "{refused}");
     assert_eq!(world.get("k", 40).unwrap(), None, "nothing is locked");
     // A duplicate of a completed request still succeeds.
-    world.write(put("committed", 10, CommitMode::TwoPhases)).expect("it was committed");
+    world.write(put("committed", 10, CommitMode::TwoPhase)).expect("it was committed");
 
     world.write(commit("prewritten", 11, 21)).expect("it has its space already");
     world.write(Rollback { keys: vec![key("rolled back")], start_ts: Ts::from(12) }).unwrap();
     assert!(matches!(world.lock(lock("committed", 31, 31), None), Ok(LockOutcome::Done(_))));
     world.write(unlock("committed", 31)).unwrap();
-    let delete = Mutation::new(key("committed"), Change::Delete);
-    let delete =
-        Prewrite { mutations: vec![delete], ..put("committed", 32, CommitMode::TwoPhases) };
+    let delete = Mutation::new(key("committed"), MutationOp::Delete);
+    let delete = Prewrite { mutations: vec![delete], ..put("committed", 32, CommitMode::TwoPhase) };
     world.write(delete).expect("that frees space in time");
     world.write(commit("committed", 32, 33)).unwrap();
     assert_eq!(world.get("committed", 40).unwrap(), None);
@@ -362,12 +361,12 @@ fn on_a_full_disk_transactions_end_and_delete_and_bring_no_values() {
 #[test]
 fn a_client_that_hangs_up_gives_nothing_back_before_its_write_is_in() {
     let mut world = World::new();
-    let gone = world.begin(put("k", 10, CommitMode::TwoPhases));
+    let gone = world.begin(put("k", 10, CommitMode::TwoPhase));
     drop(gone);
-    let mut next = world.begin(put("k", 11, CommitMode::TwoPhases));
+    let mut next = world.begin(put("k", 11, CommitMode::TwoPhase));
     assert!(poll(&mut next).is_none(), "the latch is held by the write");
     assert!(world.writer.flush());
-    assert!(matches!(poll(&mut next), Some(Ok(Prewritten::Locked(_)))));
+    assert!(matches!(poll(&mut next), Some(Ok(PrewriteResult::Locked(_)))));
 }
 
 #[test]
@@ -375,7 +374,7 @@ fn a_commit_in_one_phase_first_learns_a_fresh_timestamp_and_shows_its_lock_while
     let mut world = World::new();
     let mut going = world.begin(put("k", 10, CommitMode::OnePhase));
     assert!(!world.writer.flush(), "nothing is written before max_ts is fresh");
-    let mut free = world.begin(put("k", 5, CommitMode::TwoPhases));
+    let mut free = world.begin(put("k", 5, CommitMode::TwoPhase));
     assert!(world.writer.flush(), "no latch is held while waiting for the scheduler");
     assert!(matches!(poll(&mut free), Some(Ok(_))));
     world.write(unlock("k", 5)).unwrap();
@@ -386,14 +385,14 @@ fn a_commit_in_one_phase_first_learns_a_fresh_timestamp_and_shows_its_lock_while
     assert!(matches!(world.get("k", 200), Err(Error::Locked { .. })), "it may commit below 200");
     assert_eq!(world.get("k", 100).unwrap(), None, "it commits above what others have read");
     assert!(world.writer.flush());
-    let Some(Ok(Prewritten::Done { one_phase_commit_ts, .. })) = poll(&mut going) else {
+    let Some(Ok(PrewriteResult::Done { one_phase_commit_ts, .. })) = poll(&mut going) else {
         panic!("it is committed");
     };
     assert_eq!(one_phase_commit_ts, Ts::from(101));
     assert_eq!(world.get("k", 200).unwrap(), Some(Bytes::from_static(b"v")));
 
     let next = world.write(put("k", 201, CommitMode::OnePhase));
-    assert!(matches!(next, Ok(Prewritten::Done { .. })), "once learnt it is not asked again");
+    assert!(matches!(next, Ok(PrewriteResult::Done { .. })), "once learnt it is not asked again");
     assert_eq!(world.scheduler.answer(0), 0);
 }
 
@@ -407,12 +406,12 @@ fn a_read_at_a_timestamp_that_was_never_issued_is_refused_and_lifts_no_commit() 
     let index = ReadIndex { rules: rules(), ranges: Vec::new() };
     let status = CheckTxnStatus { caller_start_ts: far, ..status_of("k", 10) };
     let secondaries = CheckSecondaryLocks { keys: vec![key("k")], start_ts: far };
-    let check = Mutation::new(key("k"), Change::CheckNotExists);
+    let check = Mutation::new(key("k"), MutationOp::CheckNotExists);
     let check =
-        Prewrite { mutations: vec![check], start_ts: far, ..put("k", 10, CommitMode::TwoPhases) };
+        Prewrite { mutations: vec![check], start_ts: far, ..put("k", 10, CommitMode::TwoPhase) };
     let mut attempts = vec![
         world.begin_read(Get { key: key("k"), rules: rules() }),
-        world.begin_read(BatchGet { keys: vec![key("k")], rules: rules(), reply_bytes_max: 9 }),
+        world.begin_read(BatchGet { keys: vec![key("k")], rules: rules(), response_bytes_max: 9 }),
         world.begin_read(scan_at(far)),
         world.begin_read(scan),
         world.begin_read(index),
@@ -422,7 +421,7 @@ fn a_read_at_a_timestamp_that_was_never_issued_is_refused_and_lifts_no_commit() 
         without_output(world.begin_lock(lock("k", 10, far.get()), None)),
         // These would leave locks or records that block all other transactions.
         without_output(world.begin_lock(lock("k", 10, u64::MAX), None)),
-        without_output(world.begin(put("k", far.get(), CommitMode::TwoPhases))),
+        without_output(world.begin(put("k", far.get(), CommitMode::TwoPhase))),
         without_output(
             world.begin(Prewrite { min_commit_ts: far, ..put("k", 10, CommitMode::OnePhase) }),
         ),
@@ -435,7 +434,7 @@ fn a_read_at_a_timestamp_that_was_never_issued_is_refused_and_lifts_no_commit() 
         without_output(world.begin(Rollback { keys: vec![key("k")], start_ts: far })),
         without_output(world.begin(Cleanup { key: key("k"), start_ts: far, current_ts: Ts::ZERO })),
         without_output(world.begin(heart_beat(far))),
-        without_output(world.begin(ResolveLite {
+        without_output(world.begin(ResolveLockLite {
             keys: vec![key("k")],
             start_ts: far,
             commit_ts: Ts::ZERO,
@@ -453,13 +452,13 @@ fn a_read_at_a_timestamp_that_was_never_issued_is_refused_and_lifts_no_commit() 
     assert_eq!(world.scheduler.answer(100), 1, "the others share a question");
     for mut attempt in attempts.drain(1..) {
         let refused = poll(&mut attempt).expect("the scheduler has answered").unwrap_err();
-        assert!(matches!(refused, Error::NotGiven { ts, .. } if ts >= far), "{refused}");
+        assert!(matches!(refused, Error::TsNotIssued { ts, .. } if ts >= far), "{refused}");
     }
 
     let mut going = world.begin(put("k", 110, CommitMode::OnePhase));
     assert_eq!(world.scheduler.answer(120), 1);
     assert!(poll(&mut going).is_none() && world.writer.flush());
-    let Some(Ok(Prewritten::Done { one_phase_commit_ts, .. })) = poll(&mut going) else {
+    let Some(Ok(PrewriteResult::Done { one_phase_commit_ts, .. })) = poll(&mut going) else {
         panic!("it is committed");
     };
     assert_eq!(one_phase_commit_ts, Ts::from(121), "where its readers are");
@@ -470,12 +469,12 @@ fn a_read_at_a_timestamp_that_was_never_issued_is_refused_and_lifts_no_commit() 
 #[test]
 fn a_commit_may_be_seconds_ahead_but_not_in_the_far_future() {
     let mut world = World::new();
-    world.write(put("k", 10, CommitMode::TwoPhases)).unwrap();
+    world.write(put("k", 10, CommitMode::TwoPhase)).unwrap();
     let (keys, start_ts, commit_ts) = (|| vec![key("k")], Ts::from(10), Ts::compose(5_001, 0));
     let outcomes = [(Ts::from(5), Ts::from(6)), (start_ts, commit_ts)].into();
     let attempts = [
         without_output(world.begin(Commit { keys: keys(), start_ts, commit_ts })),
-        without_output(world.begin(ResolveLite { keys: keys(), start_ts, commit_ts })),
+        without_output(world.begin(ResolveLockLite { keys: keys(), start_ts, commit_ts })),
         without_output(world.begin(ResolveLocks { keys: keys(), outcomes })),
     ];
     for mut attempt in attempts {
@@ -484,7 +483,7 @@ fn a_commit_may_be_seconds_ahead_but_not_in_the_far_future() {
             poll(&mut attempt)
         });
         let refused = refused.expect("it writes nothing").unwrap_err();
-        assert!(matches!(refused, Error::NotGiven { ts, .. } if ts == commit_ts), "{refused}");
+        assert!(matches!(refused, Error::TsNotIssued { ts, .. } if ts == commit_ts), "{refused}");
     }
     world.write(Commit { keys: keys(), start_ts, commit_ts: Ts::compose(5_000, 0) }).unwrap();
 }
@@ -496,7 +495,7 @@ fn a_request_that_waits_for_the_scheduler_releases_its_permit() {
         .into_iter()
         .map(|user| world.begin(put(user, 10, CommitMode::OnePhase)))
         .collect();
-    world.write(put("k", 11, CommitMode::TwoPhases)).unwrap();
+    world.write(put("k", 11, CommitMode::TwoPhase)).unwrap();
     assert_eq!(world.scheduler.answer(100), 1);
     assert!(going.iter_mut().all(|going| poll(going).is_none()));
     assert_eq!(world.scheduler.answer(100), 1, "the others share a question");
@@ -511,7 +510,7 @@ fn a_lock_request_waits_without_a_permit_and_is_to_ask_again_when_the_lock_is_go
     assert!(matches!(world.lock(lock("k", 10, 10), None), Ok(LockOutcome::Done(_))));
     let mut waiting = world.wait(lock("k", 11, 11));
     assert!(poll(&mut waiting).is_none());
-    assert_eq!(world.store.waiting(), 1);
+    assert_eq!(world.store.lock_waiter_count(), 1);
     // All permits are free for the commands that could end the wait.
     let permits: Vec<_> = (0..4).map(|_| begin(acquire(world.storage.permits().clone()))).collect();
     assert!(permits.into_iter().all(|mut permit| poll(&mut permit).is_some()));
@@ -521,7 +520,7 @@ fn a_lock_request_waits_without_a_permit_and_is_to_ask_again_when_the_lock_is_go
         panic!("its client counts on that to run the statement again");
     };
     assert_eq!((conflict.conflict_start_ts, conflict.conflict_commit_ts), (Ts::from(10), Ts::ZERO));
-    assert_eq!(world.store.waiting(), 0);
+    assert_eq!(world.store.lock_waiter_count(), 0);
     assert!(matches!(world.lock(lock("k", 11, 12), None), Ok(LockOutcome::Done(_))));
 }
 
@@ -548,7 +547,7 @@ fn a_waiter_woken_by_a_commit_meets_a_conflict_and_leaves_its_turn_to_the_next()
     let mut world = World::new();
     assert!(matches!(world.lock(lock("k", 10, 10), None), Ok(LockOutcome::Done(_))));
     let (mut young, mut old) = (world.wait(lock("k", 13, 13)), world.wait(lock("k", 12, 12)));
-    let prewrite = Prewrite { for_update_ts: Ts::from(10), ..put("k", 10, CommitMode::TwoPhases) };
+    let prewrite = Prewrite { for_update_ts: Ts::from(10), ..put("k", 10, CommitMode::TwoPhase) };
     world.write(prewrite).unwrap();
     assert!(poll(&mut old).is_none(), "it is locked still");
     world.write(commit("k", 10, 20)).unwrap();
@@ -598,10 +597,11 @@ fn two_that_want_what_the_other_has_are_told_of_the_deadlock() {
 fn a_walk_over_a_region_ends_what_the_dead_have_left() {
     let mut world = World::new();
     for (user, start_ts) in [("a", 10), ("b", 10), ("c", 11)] {
-        world.write(put(user, start_ts, CommitMode::TwoPhases)).unwrap();
+        world.write(put(user, start_ts, CommitMode::TwoPhase)).unwrap();
     }
     let (store, ends) = (world.store.clone(), [(Ts::from(10), Ts::from(20))].into());
-    let mut walk = begin(async move { store.walk(&context(), ResolveRegion::new(ends)).await });
+    let mut walk =
+        begin(async move { store.run_region_command(&context(), ResolveRegion::new(ends)).await });
     assert!(world.writer.flush());
     assert!(matches!(poll(&mut walk), Some(Ok(()))));
     for user in ["a", "b"] {
@@ -625,8 +625,8 @@ fn a_client_of_the_other_version_is_refused() {
 fn a_command_without_memory_has_written_nothing() {
     let write = |bytes_max| {
         let mut world = World::new();
-        let command = put("key", 10, CommitMode::TwoPhases);
-        let is_done = account::as_tenant(1, bytes_max, || world.write(command)).is_ok();
+        let command = put("key", 10, CommitMode::TwoPhase);
+        let is_done = account::with_keyspace_account(1, bytes_max, || world.write(command)).is_ok();
         assert_eq!(matches!(world.get("key", 20), Err(Error::Locked { .. })), is_done);
         is_done
     };
@@ -637,7 +637,7 @@ fn a_command_without_memory_has_written_nothing() {
 #[test]
 fn a_key_error_leaves_the_other_keys_unwritten() {
     let mut world = World::new();
-    world.write(put("k", 10, CommitMode::TwoPhases)).unwrap();
+    world.write(put("k", 10, CommitMode::TwoPhase)).unwrap();
     let mut both = commit("k", 10, 20);
     both.keys.push(key("unlocked"));
     assert!(matches!(world.write(both), Err(Error::TxnLockNotFound { .. })));

@@ -17,7 +17,7 @@ use crate::planted::planted;
 pub(super) struct Followers {
     /// By store id.
     sessions: BTreeMap<u64, Session>,
-    progress: BTreeMap<RegionId, Progress>,
+    progress: BTreeMap<RegionId, ReadProgress>,
     unsettled: BTreeSet<RegionId>,
 }
 
@@ -34,26 +34,26 @@ struct Session {
 
 /// The read states of one replica.
 #[derive(Default)]
-struct Progress {
+struct ReadProgress {
     /// The version of the region that the states are for.
     version: u64,
     /// The newest state whose index is applied.
     reached: ReadState,
     /// The oldest state whose index is not applied yet. A replica that always lags would never reach the newest.
-    awaited: Option<ReadState>,
+    pending: Option<ReadState>,
 }
 
-impl Progress {
-    fn learn(&mut self, version: u64, state: ReadState, applied_index: u64) {
+impl ReadProgress {
+    fn update(&mut self, version: u64, state: ReadState, applied_index: u64) {
         planted!(ResolvedAcrossMerge, self.version = version);
         match version.cmp(&self.version) {
             Ordering::Less => return,
             Ordering::Equal => {}
-            Ordering::Greater => *self = Progress { version, ..Progress::default() },
+            Ordering::Greater => *self = ReadProgress { version, ..ReadProgress::default() },
         }
-        for state in self.awaited.take().into_iter().chain([state]) {
+        for state in self.pending.take().into_iter().chain([state]) {
             if state.applied_index > applied_index {
-                self.awaited.get_or_insert(state);
+                self.pending.get_or_insert(state);
             } else if state.safe_ts > self.reached.safe_ts {
                 self.reached = state;
             }
@@ -62,7 +62,7 @@ impl Progress {
 }
 
 impl Followers {
-    pub(super) fn check(
+    pub(super) fn check_leader(
         &mut self,
         table: &ReplicaTable,
         request: &CheckLeaderRequest,
@@ -110,7 +110,7 @@ impl Followers {
         table: &ReplicaTable,
         id: RegionId,
     ) -> Option<(u64, ReadState)> {
-        let replica = table.get(id).filter(|(it, _)| TenantId::of_region(&it.region).is_none());
+        let replica = table.get(id).filter(|(it, _)| TenantId::from_region(&it.region).is_none());
         let (index, role) = replica.as_ref().map_or((0, None), |(it, role)| (it.index, *role));
         let (progress, mut is_settled) = (self.progress.entry(id).or_default(), false);
         for session in self.sessions.values_mut() {
@@ -119,16 +119,16 @@ impl Followers {
                 (claim.region_epoch.unwrap_or_default(), claim.read_state.unwrap_or_default());
             planted!(ResolvedUnapplied, let state = ReadState { applied_index: 0, ..state });
             let safe_ts = if claim.follows_store { session.ts } else { state.safe_ts };
-            progress.learn(epoch.version, ReadState { safe_ts, ..state }, index);
+            progress.update(epoch.version, ReadState { safe_ts, ..state }, index);
             // The epoch too: keys that were split off may have another leader while the term stays.
             let agrees = role.is_some_and(|role| (role.term, role.epoch) == (claim.term, epoch));
             planted!(NewTermOverlooked, let agrees = role.is_some_and(|role| role.epoch == epoch));
             let follows = agrees && claim.follows_store && index >= state.applied_index;
-            mark(&mut session.rejected, id, !agrees);
-            mark(&mut session.settled, id, follows);
+            set_membership(&mut session.rejected, id, !agrees);
+            set_membership(&mut session.settled, id, follows);
             is_settled |= follows;
         }
-        mark(&mut self.unsettled, id, replica.is_some() && !is_settled);
+        set_membership(&mut self.unsettled, id, replica.is_some() && !is_settled);
         let Some((applied, _)) = replica else {
             self.progress.remove(&id);
             return None;
@@ -142,7 +142,7 @@ impl Followers {
     }
 
     /// Returns the lowest resolved timestamp of all replicas.
-    pub(super) fn lowest(&mut self, table: &ReplicaTable) -> Option<Ts> {
+    pub(super) fn min_resolved_ts(&mut self, table: &ReplicaTable) -> Option<Ts> {
         let unsettled = &self.unsettled | &table.take_changed_roles();
         let lowest =
             unsettled.into_iter().filter_map(|id| Some(self.refresh(table, id)?.1.safe_ts)).min();
@@ -156,7 +156,7 @@ impl Followers {
     }
 }
 
-fn mark(set: &mut BTreeSet<RegionId>, id: RegionId, is_member: bool) {
+fn set_membership(set: &mut BTreeSet<RegionId>, id: RegionId, is_member: bool) {
     match is_member {
         true => set.insert(id),
         false => set.remove(&id),

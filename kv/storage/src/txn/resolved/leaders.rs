@@ -1,11 +1,11 @@
-//! The read states of the regions that this store leads. A round acts as a read of all of them at `now`, and follows
+//! The read states of the regions that this store leads. A round acts as a read of all of them at `round_ts`, and follows
 //! the same steps as any other read ([`crate::txn::timestamps::concurrency`]).
 //!
 //! | a transaction that has not committed up to the index | commits above the resolved timestamp, because |
 //! | --- | --- |
 //! | has a lock in memory or in the table | the timestamp is kept below that lock |
-//! | locks later, in two phases | it fetches its commit timestamp after `now` |
-//! | locks later, with async or one-phase commit | `max_ts` was raised to `now` |
+//! | locks later, in two phases | it fetches its commit timestamp after `round_ts` |
+//! | locks later, with async or one-phase commit | `max_ts` was raised to `round_ts` |
 //! | locks at a newer leader | a majority confirms that there is none yet, and a new one refreshes its `max_ts` |
 //!
 //! Every change has a sequence number, so that followers and watches can ask for the difference to what they have.
@@ -28,19 +28,19 @@ use skerry_proto::types::{RegionId, StoreId, Ts};
 use skerry_proto::watchpb::{Position, RegionState, RegionsRequest, RegionsResponse};
 use skerry_raftstore::engine::keys::region_key;
 use skerry_raftstore::shared::lock_table::Locks;
-use skerry_raftstore::shared::replica_table::Leader;
+use skerry_raftstore::shared::replica_table::PublishedLeader;
 
-use super::Hold;
+use super::ResolvedTsHold;
 use crate::planted::planted;
 
 /// The former leaders that are remembered. A request from before them gets all regions.
 pub(super) const REMOVALS_MAX: usize = 1_024;
 /// The pause between two scans of a region that has too many locks.
-const RESCAN_MS: u64 = 1_000;
+const RESCAN_INTERVAL_MS: u64 = 1_000;
 
 /// The stores and roles of a region's peers.
 type Members = Vec<(StoreId, PeerRole)>;
-type Changed = BTreeMap<RegionId, Option<Leader>>;
+type ChangedLeaders = BTreeMap<RegionId, Option<PublishedLeader>>;
 
 #[derive(Default)]
 pub(super) struct Leaders {
@@ -48,24 +48,24 @@ pub(super) struct Leaders {
     session: u64,
     sequence: u64,
     /// The timestamps of the latest round, and of the latest that has finished.
-    pub(super) now: Ts,
-    pub(super) ts: Ts,
-    regions: BTreeMap<RegionId, Led>,
+    pub(super) round_ts: Ts,
+    pub(super) confirmed_ts: Ts,
+    regions: BTreeMap<RegionId, LedRegion>,
     by_start: BTreeMap<Bytes, RegionId>,
     by_members: BTreeMap<Members, BTreeSet<RegionId>>,
     by_sequence: BTreeSet<(u64, RegionId)>,
     removals: VecDeque<(u64, Arc<Region>)>,
     /// The sequence of the newest removal that was dropped.
-    forgotten: u64,
+    truncated_sequence: u64,
     /// The regions whose read state the next confirmation replaces, with the limits of the latest round.
     pending: BTreeMap<RegionId, Limits>,
-    answers: BTreeMap<StoreId, Answer>,
+    responses: BTreeMap<StoreId, StoreResponse>,
 }
 
 /// A leader in one term and epoch.
-struct Led {
-    latest: Arc<Leader>,
-    confirmed: Option<(Arc<Leader>, Limits)>,
+struct LedRegion {
+    latest: Arc<PublishedLeader>,
+    confirmed: Option<(Arc<PublishedLeader>, Limits)>,
     sequence: u64,
     scan_after_ms: u64,
 }
@@ -73,14 +73,14 @@ struct Led {
 /// What holds a region back, besides its stored locks.
 #[derive(Clone, Default, PartialEq)]
 struct Limits {
-    in_memory: Locks,
-    /// That of a [`Hold`], or the last that a majority has confirmed.
+    memory_locks: Locks,
+    /// That of a [`ResolvedTsHold`], or the last that a majority has confirmed.
     ts_max: Option<Ts>,
 }
 
 /// A store's latest response.
 #[derive(Default)]
-struct Answer {
+struct StoreResponse {
     /// The request that the next one builds on.
     acknowledged: u64,
     /// The round that it confirms.
@@ -90,13 +90,13 @@ struct Answer {
 
 impl Leaders {
     /// Returns the regions whose locks are to be scanned now.
-    pub(super) fn take_unscanned(&mut self, changed: Changed, now: Ts) -> Vec<RegionId> {
+    pub(super) fn take_unscanned(&mut self, changed: ChangedLeaders, now: Ts) -> Vec<RegionId> {
         self.update(changed);
         let is_due = |id: &RegionId| {
             let led = self.regions.get_mut(id).expect("a pending region is led");
             let is_due = led.latest.locks.is_none() && led.scan_after_ms <= now.physical_ms();
             if is_due {
-                led.scan_after_ms = now.physical_ms() + RESCAN_MS;
+                led.scan_after_ms = now.physical_ms() + RESCAN_INTERVAL_MS;
             }
             is_due
         };
@@ -104,23 +104,23 @@ impl Leaders {
     }
 
     /// Returns the sequence of the new round.
-    pub(super) fn begin(
+    pub(super) fn begin_round(
         &mut self,
         now: Ts,
-        changed: Changed,
+        changed: ChangedLeaders,
         in_memory: impl Iterator<Item = (Bytes, Ts)>,
-        holds: &[Arc<Hold>],
+        holds: &[Arc<ResolvedTsHold>],
     ) -> u64 {
         if self.session == 0 {
             self.session = now.get();
         }
-        self.now = self.now.max(now);
+        self.round_ts = self.round_ts.max(now);
         self.update(changed);
         self.pending.values_mut().for_each(|limits| *limits = Limits::default());
         for (key, ts) in in_memory {
             let boundary = region_key(&key).expect("a lock has a data key");
             for id in self.overlapping(KeyBounds::new(boundary, &[boundary, &[0]].concat())) {
-                self.pending.entry(id).or_default().in_memory.push((key.clone(), ts));
+                self.pending.entry(id).or_default().memory_locks.push((key.clone(), ts));
             }
         }
         // The holds are in the order of their timestamps.
@@ -140,11 +140,11 @@ impl Leaders {
         ids.filter(|id| self.regions[id].region().bounds().overlaps(&range)).collect()
     }
 
-    fn update(&mut self, changed: Changed) {
+    fn update(&mut self, changed: ChangedLeaders) {
         self.sequence += 1;
         // Removals first: a new region may have the start of an old one.
         for (id, leader) in &changed {
-            let claim = |it: &Leader| (it.term, it.applied.region.epoch());
+            let claim = |it: &PublishedLeader| (it.term, it.applied.region.epoch());
             if self
                 .regions
                 .get(id)
@@ -163,7 +163,8 @@ impl Leaders {
                 led.latest = latest;
                 continue;
             }
-            let led = Led { latest, confirmed: None, sequence: self.sequence, scan_after_ms: 0 };
+            let led =
+                LedRegion { latest, confirmed: None, sequence: self.sequence, scan_after_ms: 0 };
             self.by_start.insert(led.region().start_key.clone(), id);
             self.by_members.entry(led.members()).or_default().insert(id);
             self.by_sequence.insert((led.sequence, id));
@@ -183,7 +184,7 @@ impl Leaders {
         planted!(RemovalForgotten, return);
         self.removals.push_back((self.sequence, led.region().clone()));
         if self.removals.len() > REMOVALS_MAX {
-            self.forgotten = self.removals.pop_front().expect("there are many").0;
+            self.truncated_sequence = self.removals.pop_front().expect("there are many").0;
         }
     }
 
@@ -206,12 +207,13 @@ impl Leaders {
 
     /// Returns the wanted regions that have changed or were removed after `since`. If that is too old, returns 0 in its
     /// place and all wanted regions.
-    fn difference(
+    fn changes_since(
         &self,
         since: u64,
         is_wanted: impl Fn(&Region) -> bool,
-    ) -> (u64, Vec<&Led>, Vec<u64>) {
-        let since = if (self.forgotten..=self.sequence).contains(&since) { since } else { 0 };
+    ) -> (u64, Vec<&LedRegion>, Vec<u64>) {
+        let since =
+            if (self.truncated_sequence..=self.sequence).contains(&since) { since } else { 0 };
         let changed = self.by_sequence.range((since + 1, RegionId::new(0))..);
         let changed =
             changed.map(|(_, id)| &self.regions[id]).filter(|led| is_wanted(led.region()));
@@ -220,13 +222,14 @@ impl Leaders {
         (since, changed.collect(), removed.collect())
     }
 
-    pub(super) fn question(&self, from: StoreId, to: StoreId) -> CheckLeaderRequest {
-        let since = self.answers.get(&to).map_or(0, |answer| answer.acknowledged);
-        let (since, changed, removed) = self.difference(since, |it| it.peer_on_store(to).is_some());
+    pub(super) fn build_request(&self, from: StoreId, to: StoreId) -> CheckLeaderRequest {
+        let since = self.responses.get(&to).map_or(0, |answer| answer.acknowledged);
+        let (since, changed, removed) =
+            self.changes_since(since, |it| it.peer_on_store(to).is_some());
         let (store_id, session, sequence, ts) =
-            (from.get(), self.session, self.sequence, self.ts.get());
+            (from.get(), self.session, self.sequence, self.confirmed_ts.get());
         CheckLeaderRequest {
-            regions: changed.iter().map(|led| led.claim(self.ts)).collect(),
+            regions: changed.iter().map(|led| led.leader_info(self.confirmed_ts)).collect(),
             store_id: to.get(),
             cluster_id: 0,
             update: Some(LeaderUpdate { store_id, session, sequence, since, removed, ts }),
@@ -240,19 +243,24 @@ impl Leaders {
         request: &RegionsRequest,
     ) -> RegionsResponse {
         let since = if request.session == self.session { request.sequence } else { 0 };
-        let (since, changed, removed) = self.difference(since, |it| it.bounds().overlaps(&range));
+        let (since, changed, removed) =
+            self.changes_since(since, |it| it.bounds().overlaps(&range));
         RegionsResponse {
             session: self.session,
             sequence: self.sequence,
             is_complete: since == 0,
-            ts: self.ts.get(),
-            regions: changed.iter().filter_map(|led| led.state(space, range)).collect(),
+            ts: self.confirmed_ts.get(),
+            regions: changed.iter().filter_map(|led| led.region_state(space, range)).collect(),
             removed,
             ..RegionsResponse::default()
         }
     }
 
-    pub(super) fn answered(&mut self, request: &CheckLeaderRequest, response: CheckLeaderResponse) {
+    pub(super) fn on_response(
+        &mut self,
+        request: &CheckLeaderRequest,
+        response: CheckLeaderResponse,
+    ) {
         let LeaderUpdate { sequence, since, .. } = *request.update.as_ref().expect("it is our own");
         let CheckLeaderResponse { sequence: acknowledged, mut rejected, regions } = response;
         if acknowledged == 0 {
@@ -265,18 +273,20 @@ impl Leaders {
         // A store that has restarted knows nothing of the regions that the request leaves out.
         let sequence = if acknowledged == 0 && since != 0 { 0 } else { sequence };
         let rejected = rejected.into_iter().map(RegionId::new).collect();
-        self.answers
-            .insert(StoreId::new(request.store_id), Answer { acknowledged, sequence, rejected });
+        self.responses.insert(
+            StoreId::new(request.store_id),
+            StoreResponse { acknowledged, sequence, rejected },
+        );
     }
 
     /// Returns the regions that have no majority in the latest round, some of them twice.
     pub(super) fn unconfirmed(&self, own: StoreId) -> impl Iterator<Item = RegionId> {
-        let answer = |store| self.answers.get(&store).filter(|it| it.sequence == self.sequence);
+        let answer = |store| self.responses.get(&store).filter(|it| it.sequence == self.sequence);
         let unanswered = self.by_members.iter().filter(move |(members, _)| {
             !has_majority(members, |store| store == own || answer(store).is_some())
         });
         let rejected =
-            self.answers.keys().filter_map(move |it| answer(*it)).flat_map(|it| &it.rejected);
+            self.responses.keys().filter_map(move |it| answer(*it)).flat_map(|it| &it.rejected);
         let rejected = rejected.filter(move |id| {
             let confirms =
                 |store| store == own || answer(store).is_some_and(|it| !it.rejected.contains(id));
@@ -286,7 +296,11 @@ impl Leaders {
     }
 
     /// Returns the ranges that may have advanced without an entry, or `None` if a later round has begun.
-    pub(super) fn finish(&mut self, own: StoreId, sequence: u64) -> Option<Vec<(Bytes, Bytes)>> {
+    pub(super) fn finish_round(
+        &mut self,
+        own: StoreId,
+        sequence: u64,
+    ) -> Option<Vec<(Bytes, Bytes)>> {
         if sequence != self.sequence {
             return None;
         }
@@ -298,7 +312,7 @@ impl Leaders {
             let confirmed = match unconfirmed.contains(id) {
                 false => Some((led.latest.clone(), limits.clone())),
                 true => led.confirmed.clone().map(|(leader, limits)| {
-                    (leader, Limits { ts_max: limits.ts_max.or(Some(self.ts)), ..limits })
+                    (leader, Limits { ts_max: limits.ts_max.or(Some(self.confirmed_ts)), ..limits })
                 }),
             };
             if confirmed != led.confirmed {
@@ -309,12 +323,12 @@ impl Leaders {
             }
             !led.held_ranges().is_empty()
         });
-        self.ts = self.now;
+        self.confirmed_ts = self.round_ts;
         Some(advanced)
     }
 }
 
-impl Led {
+impl LedRegion {
     fn region(&self) -> &Arc<Region> {
         &self.latest.applied.region
     }
@@ -329,15 +343,15 @@ impl Led {
     /// Returns the ranges that something other than a stored lock holds back.
     fn held_ranges(&self) -> Vec<(Bytes, Bytes)> {
         match &self.confirmed {
-            Some((leader, Limits { in_memory, ts_max: None })) if leader.locks.is_some() => {
-                let keys = in_memory.iter().filter_map(|(key, _)| region_key(key));
+            Some((leader, Limits { memory_locks, ts_max: None })) if leader.locks.is_some() => {
+                let keys = memory_locks.iter().filter_map(|(key, _)| region_key(key));
                 keys.map(|key| (Bytes::copy_from_slice(key), [key, &[0]].concat().into())).collect()
             }
             _ => vec![(self.region().start_key.clone(), self.region().end_key.clone())],
         }
     }
 
-    fn claim(&self, store_ts: Ts) -> LeaderInfo {
+    fn leader_info(&self, store_ts: Ts) -> LeaderInfo {
         let (applied_index, limit) =
             self.confirmed.as_ref().map_or((0, Some(Ts::ZERO)), |(leader, limits)| {
                 let limit =
@@ -356,7 +370,7 @@ impl Led {
         }
     }
 
-    fn state(&self, space: Space, range: KeyBounds<'_>) -> Option<RegionState> {
+    fn region_state(&self, space: Space, range: KeyBounds<'_>) -> Option<RegionState> {
         let ((leader, limits), region) = (self.confirmed.as_ref()?, self.region());
         let inside = region.bounds().clamp(&range)?;
         Some(RegionState {
@@ -376,9 +390,9 @@ impl Led {
 }
 
 /// Returns the highest timestamp at which no lock in `range` can commit.
-fn lock_ts(leader: &Leader, limits: &Limits, range: KeyBounds<'_>) -> Option<Ts> {
+fn lock_ts(leader: &PublishedLeader, limits: &Limits, range: KeyBounds<'_>) -> Option<Ts> {
     let Some(stored) = &leader.locks else { return Some(Ts::ZERO) };
-    let locks = stored.iter().chain(&limits.in_memory);
+    let locks = stored.iter().chain(&limits.memory_locks);
     locks
         .filter(|(key, _)| region_key(key).is_some_and(|key| range.contains(key)))
         .map(|(_, ts)| *ts)

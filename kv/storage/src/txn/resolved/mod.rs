@@ -2,9 +2,9 @@
 //!
 //! 1. A store begins a [`Round`] once a second, and whenever a watch waits for one. For each region that it leads it
 //!    has a *read state*: a replica that has applied this index has all commits at or below this timestamp.
-//! 2. It asks the other stores to confirm its leadership ([`ResolvedTs::check`]). A majority validates the read state.
+//! 2. It asks the other stores to confirm its leadership ([`ResolvedTs::check_leader`]). A majority validates the read state.
 //! 3. The next round's request carries the read state to the followers. Each adopts it once it has applied the index.
-//!    Watches get it at once ([`ResolvedTs::regions`]).
+//!    Watches get it at once ([`ResolvedTs::region_states`]).
 //! 4. Any replica serves a stale read at once if its timestamp is resolved ([`ResolvedTs::view_at`]), ignoring all
 //!    locks. A newer read goes through the leader as usual.
 //!
@@ -49,7 +49,7 @@ use self::leaders::Leaders;
 use self::waiters::Waiters;
 use super::encode_bound;
 use super::error::Result;
-use super::timestamps::concurrency::Concurrency;
+use super::timestamps::concurrency::ConcurrencyManager;
 use crate::mvcc::{Key, Lock};
 use crate::planted::planted;
 use crate::storage::{RegionView, RequestContext};
@@ -62,7 +62,7 @@ mod waiters;
 pub struct ResolvedTs {
     store_id: StoreId,
     replicas: Arc<dyn StoredReplicas>,
-    concurrency: Arc<Concurrency>,
+    concurrency: Arc<ConcurrencyManager>,
     /// Never held while reading an engine. Taken before `followers`.
     state: Mutex<State>,
     followers: Mutex<Followers>,
@@ -72,12 +72,12 @@ pub struct ResolvedTs {
 struct State {
     leaders: Leaders,
     waiters: Waiters,
-    holds: Vec<Weak<Hold>>,
+    holds: Vec<Weak<ResolvedTsHold>>,
     destructions: u64,
 }
 
 /// Keeps the resolved timestamps of a range from rising, for as long as it lives.
-pub struct Hold {
+pub struct ResolvedTsHold {
     range: KeyRange,
     ts: Ts,
 }
@@ -93,9 +93,9 @@ pub struct OldestLock {
 /// A round that awaits confirmation. Only the latest one can finish.
 pub struct Round {
     /// The request to send to each other store.
-    pub questions: BTreeMap<StoreId, CheckLeaderRequest>,
+    pub requests: BTreeMap<StoreId, CheckLeaderRequest>,
     /// The entries that were applied since the round before, if known.
-    pub entries: Option<usize>,
+    pub applied_entries: Option<usize>,
     sequence: u64,
 }
 
@@ -103,7 +103,7 @@ impl ResolvedTs {
     pub fn new(
         store_id: StoreId,
         replicas: Arc<dyn StoredReplicas>,
-        concurrency: Arc<Concurrency>,
+        concurrency: Arc<ConcurrencyManager>,
     ) -> Arc<ResolvedTs> {
         let (state, followers) = Default::default();
         Arc::new(ResolvedTs { store_id, replicas, concurrency, state, followers })
@@ -111,32 +111,34 @@ impl ResolvedTs {
 
     /// Returns the timestamp of the latest round.
     pub fn round_ts(&self) -> Ts {
-        self.state().leaders.now
+        self.state().leaders.round_ts
     }
 
     pub fn replicas(&self) -> &Arc<dyn StoredReplicas> {
         &self.replicas
     }
 
-    /// Step 1. `now` is a timestamp that the scheduler gave before this call. Reads the engine for new leaders.
-    pub fn begin(&self, now: Ts) -> Result<Round> {
+    /// Step 1. `round_ts` is a timestamp that the scheduler gave before this call. Reads the engine for new leaders.
+    pub fn begin_round(&self, now: Ts) -> Result<Round> {
         let table = self.replicas.table();
         let unscanned = self.state().leaders.take_unscanned(table.take_changed_leaders(), now);
         for region_id in unscanned {
-            table.track_locks(region_id, below_stored, || self.scan_locks(region_id))?;
+            table
+                .track_locks(region_id, stored_resolved_ts_limit, || self.scan_locks(region_id))?;
         }
         self.concurrency.raise_max_ts(now);
         // Locks and holds leave memory only once their entries are in the table, so the table is read last.
         let in_memory = self.concurrency.locks_in(&KeyRange::default());
-        let in_memory = in_memory.iter().filter_map(|(key, it)| Some((key.to_bytes(), below(it)?)));
+        let in_memory =
+            in_memory.iter().filter_map(|(key, it)| Some((key.to_bytes(), resolved_ts_limit(it)?)));
         let State { leaders, waiters, holds, .. } = &mut *self.state();
         holds.retain(|hold| hold.strong_count() > 0);
         let holds = Vec::from_iter(holds.iter().filter_map(Weak::upgrade));
-        let entries = waiters.note_entries(table.take_entries());
-        let sequence = leaders.begin(now, table.take_changed_leaders(), in_memory, &holds);
+        let applied_entries = waiters.set_entries(table.take_entries());
+        let sequence = leaders.begin_round(now, table.take_changed_leaders(), in_memory, &holds);
         let others = leaders.stores().into_iter().filter(|store| *store != self.store_id);
-        let questions = others.map(|store| (store, leaders.question(self.store_id, store)));
-        Ok(Round { questions: questions.collect(), entries, sequence })
+        let questions = others.map(|store| (store, leaders.build_request(self.store_id, store)));
+        Ok(Round { requests: questions.collect(), applied_entries, sequence })
     }
 
     /// Returns `None` if there are too many.
@@ -152,7 +154,8 @@ impl ResolvedTs {
                 return Ok(None);
             }
             locks.extend(
-                below_stored(cursor.value()).map(|ts| (Bytes::copy_from_slice(cursor.key()), ts)),
+                stored_resolved_ts_limit(cursor.value())
+                    .map(|ts| (Bytes::copy_from_slice(cursor.key()), ts)),
             );
             is_valid = cursor.next()?;
         }
@@ -173,8 +176,8 @@ impl ResolvedTs {
             while is_valid {
                 let lock = Lock::decode(cursor.value())?;
                 let is_older = oldest.as_ref().is_none_or(|known| lock.start_ts < known.start_ts);
-                if is_older && below(&lock).is_some_and(|limit| limit < ts) {
-                    let key = Key::from_engine(cursor.key()).user_key()?;
+                if is_older && resolved_ts_limit(&lock).is_some_and(|limit| limit < ts) {
+                    let key = Key::from_encoded(cursor.key()).user_key()?;
                     oldest = Some(OldestLock { region_id, key, start_ts: lock.start_ts });
                 }
                 is_valid = cursor.next()?;
@@ -184,13 +187,13 @@ impl ResolvedTs {
     }
 
     /// Steps 2 and 3 at a follower.
-    pub fn check(&self, request: &CheckLeaderRequest) -> CheckLeaderResponse {
-        self.followers().check(self.replicas.table(), request)
+    pub fn check_leader(&self, request: &CheckLeaderRequest) -> CheckLeaderResponse {
+        self.followers().check_leader(self.replicas.table(), request)
     }
 
     /// Records a response. One to an earlier round confirms nothing, but shortens the next request.
-    pub fn answered(&self, request: &CheckLeaderRequest, response: CheckLeaderResponse) {
-        self.state().leaders.answered(request, response);
+    pub fn on_response(&self, request: &CheckLeaderRequest, response: CheckLeaderResponse) {
+        self.state().leaders.on_response(request, response);
     }
 
     /// Whether the latest round needs no further responses.
@@ -199,17 +202,17 @@ impl ResolvedTs {
     }
 
     /// Ends a round, adopting the read states that a majority has confirmed.
-    pub fn finish(&self, round: Round) {
+    pub fn finish_round(&self, round: Round) {
         let State { leaders, waiters, .. } = &mut *self.state();
-        let Some(advanced) = leaders.finish(self.store_id, round.sequence) else { return };
+        let Some(advanced) = leaders.finish_round(self.store_id, round.sequence) else { return };
         // The leaders' own replicas learn of it as followers do.
-        let request = leaders.question(self.store_id, self.store_id);
-        leaders.answered(&request, self.check(&request));
-        waiters.wake(leaders.ts, &advanced);
+        let request = leaders.build_request(self.store_id, self.store_id);
+        leaders.on_response(&request, self.check_leader(&request));
+        waiters.wake(leaders.confirmed_ts, &advanced);
     }
 
     /// Resolves when a watch waits, and a round may end its wait. Wakes only its last caller.
-    pub async fn demand(&self) {
+    pub async fn wait_for_demand(&self) {
         poll_fn(|context| match self.state().waiters.poll_demand(context) {
             Poll::Ready(true) => Poll::Ready(()),
             Poll::Ready(false) => self.replicas.table().poll_changed_leaders(context),
@@ -218,8 +221,8 @@ impl ResolvedTs {
         .await
     }
 
-    /// Resolves when a watch waits. Must be polled by the task of [`ResolvedTs::demand`].
-    pub async fn watched(&self) {
+    /// Resolves when a watch waits. Must be polled by the task of [`ResolvedTs::wait_for_demand`].
+    pub async fn wait_for_watcher(&self) {
         poll_fn(|context| self.state().waiters.poll_demand(context)).await;
     }
 
@@ -230,14 +233,14 @@ impl ResolvedTs {
 
     /// Returns the read states in `range` that have changed since the request's sequence. If there are none, also
     /// returns a future that resolves when it is time to ask again.
-    pub fn regions(
+    pub fn region_states(
         &self,
         space: Space,
         range: KeyBounds<'_>,
         request: &RegionsRequest,
         may_wait: bool,
     ) -> (RegionsResponse, Option<oneshot::Receiver<()>>) {
-        self.replicas.note_watch();
+        self.replicas.mark_watched();
         let State { leaders, waiters, destructions, .. } = &mut *self.state();
         let it = RegionsResponse {
             destructions: *destructions,
@@ -246,28 +249,28 @@ impl ResolvedTs {
         let is_urgent = it.ts < request.wanted_ts;
         let is_idle = request.wanted_ts == 0 && it.regions.is_empty() && it.removed.is_empty();
         let waits = may_wait && (is_urgent || is_idle);
-        (it, waits.then(|| waiters.add(space, range, leaders.ts, is_urgent)))
+        (it, waits.then(|| waiters.add(space, range, leaders.confirmed_ts, is_urgent)))
     }
 
     /// Holds `range` below every timestamp that is issued from now on.
-    pub fn hold(&self, range: KeyBounds<'_>) -> Arc<Hold> {
+    pub fn hold(&self, range: KeyBounds<'_>) -> Arc<ResolvedTsHold> {
         let mut state = self.state();
-        let hold = Arc::new(Hold { range: range.into(), ts: state.leaders.now });
+        let hold = Arc::new(ResolvedTsHold { range: range.into(), ts: state.leaders.round_ts });
         state.holds.retain(|hold| hold.strong_count() > 0);
         state.holds.push(Arc::downgrade(&hold));
         hold
     }
 
     /// Notes that a range was destroyed without raft.
-    pub fn note_destruction(&self) {
+    pub fn on_range_destroyed(&self) {
         self.state().destructions += 1;
-        self.replicas.table().forget_locks();
+        self.replicas.table().invalidate_locks();
     }
 
     /// Step 4: returns a view with all commits at or below `ts`. Returns `None` if the read must take the normal path,
     /// which also reports any error in the request's context.
     pub fn view_at(&self, context: &RequestContext, ts: Ts) -> Result<Option<RegionView>> {
-        let state = self.reached(context.region_id, context.epoch.version);
+        let state = self.read_state(context.region_id, context.epoch.version);
         if ts.get() > state.safe_ts || context.store_id != self.store_id {
             return Ok(None);
         }
@@ -280,30 +283,30 @@ impl ResolvedTs {
     }
 
     /// The resolved timestamp of the replica of a region; 0 if it has none.
-    pub fn of_region(&self, region: &Region) -> Ts {
+    pub fn for_region(&self, region: &Region) -> Ts {
         // No transaction can commit in an etcd tenant.
-        if TenantId::of_region(region).is_some() {
-            return self.state().leaders.now;
+        if TenantId::from_region(region).is_some() {
+            return self.state().leaders.round_ts;
         }
-        Ts::from(self.reached(region.region_id(), region.epoch().version).safe_ts)
+        Ts::from(self.read_state(region.region_id(), region.epoch().version).safe_ts)
     }
 
     /// Returns the lowest resolved timestamp of the local replicas in a range of user keys, or 0 if there are none. An
     /// empty `end` is unbounded.
-    pub fn of_range(&self, start: &[u8], end: &[u8]) -> Ts {
+    pub fn for_range(&self, start: &[u8], end: &[u8]) -> Ts {
         if start.is_empty()
             && end.is_empty()
-            && let Some(lowest) = self.followers().lowest(self.replicas.table())
+            && let Some(lowest) = self.followers().min_resolved_ts(self.replicas.table())
         {
             return lowest;
         }
         let (start, end) = (encode_bound(start), encode_bound(end));
         let (bounds, regions) = (KeyBounds::new(&start, &end), self.replicas.stored_regions());
         let inside = regions.iter().filter(|region| region.bounds().overlaps(&bounds));
-        inside.map(|region| self.of_region(region)).min().unwrap_or(Ts::ZERO)
+        inside.map(|region| self.for_region(region)).min().unwrap_or(Ts::ZERO)
     }
 
-    fn reached(&self, region_id: RegionId, version: u64) -> ReadState {
+    fn read_state(&self, region_id: RegionId, version: u64) -> ReadState {
         let found = self.followers().refresh(self.replicas.table(), region_id);
         found.filter(|(of, _)| *of == version).unwrap_or_default().1
     }
@@ -318,13 +321,13 @@ impl ResolvedTs {
 }
 
 /// Returns the highest timestamp at which the lock's owner cannot commit a change, or `None` if it changes nothing.
-pub(crate) fn below(lock: &Lock) -> Option<Ts> {
+pub(crate) fn resolved_ts_limit(lock: &Lock) -> Option<Ts> {
     lock.changes_data().then(|| lock.start_ts.next().max(lock.min_commit_ts).previous())
 }
 
-fn below_stored(lock: &[u8]) -> Option<Ts> {
+fn stored_resolved_ts_limit(lock: &[u8]) -> Option<Ts> {
     planted!(ResolvedPastLocks, return None);
-    Lock::decode(lock).map_or(Some(Ts::ZERO), |lock| below(&lock))
+    Lock::decode(lock).map_or(Some(Ts::ZERO), |lock| resolved_ts_limit(&lock))
 }
 
 #[cfg(test)]

@@ -26,7 +26,10 @@ impl Cluster {
         };
         let store = |peer: &Peer| {
             let store = FakeReplicas::new(&region, peer.id == 1);
-            (peer.id, (store.clone(), ResolvedTs::new(peer.store(), store, Concurrency::new())))
+            (
+                peer.id,
+                (store.clone(), ResolvedTs::new(peer.store(), store, ConcurrencyManager::new())),
+            )
         };
         Cluster { stores: region.peers.iter().map(store).collect(), region }
     }
@@ -45,24 +48,25 @@ impl Cluster {
 
     /// A round in which these stores answer. Returns the resolved timestamp of every store.
     fn round(&self, now: u64, answering: &[u64]) -> Vec<u64> {
-        let round = self.at(1).begin(Ts::from(now)).unwrap();
-        for (store, request) in &round.questions {
+        let round = self.at(1).begin_round(Ts::from(now)).unwrap();
+        for (store, request) in &round.requests {
             if answering.contains(&store.get()) {
-                self.at(1).answered(request, self.at(store.get()).check(request));
+                self.at(1).on_response(request, self.at(store.get()).check_leader(request));
             }
         }
-        self.at(1).finish(round);
-        self.stores.keys().map(|store| self.at(*store).of_range(b"", b"").get()).collect()
+        self.at(1).finish_round(round);
+        self.stores.keys().map(|store| self.at(*store).for_range(b"", b"").get()).collect()
     }
 
     fn serves(&self, store: u64, ts: u64) -> bool {
-        let context = RequestContext::inside(&self.region, StoreId::new(store), ApiVersion::V1);
+        let context =
+            RequestContext::for_local_leader(&self.region, StoreId::new(store), ApiVersion::V1);
         self.at(store).view_at(&context, Ts::from(ts)).unwrap().is_some()
     }
 
     fn put_lock(&self, key: &str, lock: &Lock) {
         let mut changes = Changes::new();
-        changes.put_lock(&Key::of(key.as_bytes()), lock);
+        changes.put_lock(&Key::from_user_key(key.as_bytes()), lock);
         self.replica(1).apply(9, changes.into_batch());
     }
 }
@@ -78,8 +82,8 @@ fn followers_and_learners_learn_a_round_later_what_a_majority_has_confirmed() {
     assert_eq!(cluster.round(20, &[2]), [20, 0, 0, 0]);
     assert_eq!(cluster.round(30, &[3, 4]), [30, 0, 20, 20]);
     assert!(cluster.serves(4, 20) && !cluster.serves(4, 21) && !cluster.serves(2, 20));
-    assert_eq!(cluster.at(1).of_range(b"a", b"b"), Ts::from(30));
-    assert_eq!(cluster.at(1).of_range(b"x", b""), Ts::ZERO, "no replica has these keys");
+    assert_eq!(cluster.at(1).for_range(b"a", b"b"), Ts::from(30));
+    assert_eq!(cluster.at(1).for_range(b"x", b""), Ts::ZERO, "no replica has these keys");
 }
 
 #[test]
@@ -118,11 +122,12 @@ fn a_follower_that_always_lags_advances_as_far_as_it_has_applied() {
 fn a_read_for_another_range_or_store_goes_the_usual_way_and_a_replica_that_left_is_forgotten() {
     let cluster = Cluster::new(&[Voter]);
     cluster.round(10, &[]);
-    let elsewhere = RequestContext::inside(&cluster.region, StoreId::new(2), ApiVersion::V1);
+    let elsewhere =
+        RequestContext::for_local_leader(&cluster.region, StoreId::new(2), ApiVersion::V1);
     assert!(cluster.at(1).view_at(&elsewhere, Ts::from(10)).unwrap().is_none());
     cluster.replica(1).restart(&cluster.in_version(2), 10);
     assert!(!cluster.serves(1, 10));
-    cluster.replica(1).table().end(RegionId::new(9));
+    cluster.replica(1).table().unregister(RegionId::new(9));
     cluster.round(20, &[]);
     assert!(cluster.at(1).followers().is_empty());
 }
@@ -144,7 +149,7 @@ fn it_stays_below_every_lock_that_may_change_data_and_never_falls() {
 fn a_shortcut_commits_above_it_and_holds_it_back_while_it_is_written() {
     let cluster = Cluster::new(&[Voter]);
     cluster.round(10, &[]);
-    let locks = vec![(Key::of(b"a"), lock(LockKind::Put, 3))];
+    let locks = vec![(Key::from_user_key(b"a"), lock(LockKind::Put, 3))];
     let published = cluster.at(1).concurrency.publish(locks, Ts::from(4), Ts::ZERO).unwrap();
     assert_eq!(published.min_commit_ts(), Ts::from(11));
     assert_eq!(cluster.round(20, &[]), [10]);
@@ -161,7 +166,7 @@ fn locks_from_before_the_election_count_and_too_many_stop_the_region_until_they_
     cluster.put_lock(&long, &lock(LockKind::Put, 90));
     assert_eq!(cluster.round(20, &[]), [10]);
     let mut changes = Changes::new();
-    changes.delete_lock(&Key::of(long.as_bytes()), &lock(LockKind::Put, 90));
+    changes.delete_lock(&Key::from_user_key(long.as_bytes()), &lock(LockKind::Put, 90));
     cluster.replica(1).apply(9, changes.into_batch());
     assert_eq!(cluster.round(30, &[]), [10], "it is scanned once a second");
     assert_eq!(cluster.round(Ts::compose(1_000, 0).get(), &[]), [50]);
@@ -172,8 +177,8 @@ fn an_etcd_tenant_is_resolved_without_a_question() {
     let cluster = Cluster::new(&[Voter, Voter, Voter]);
     let [start_key, end_key] = [1, 2].map(|id| TenantId(id).start_key().to_vec().into());
     cluster.replica(1).restart(&Region { start_key, end_key, ..cluster.in_version(2) }, 10);
-    assert!(cluster.at(1).begin(Ts::from(10)).unwrap().questions.is_empty());
-    assert_eq!(cluster.at(1).of_range(b"", b"").get(), 10);
+    assert!(cluster.at(1).begin_round(Ts::from(10)).unwrap().requests.is_empty());
+    assert_eq!(cluster.at(1).for_range(b"", b"").get(), 10);
 }
 
 /// Returns a cluster whose region follows store 1, and so is in no request.
@@ -182,7 +187,13 @@ fn idle() -> Cluster {
     cluster.round(10, &[2, 3]);
     cluster.round(20, &[2, 3]);
     assert!(
-        cluster.at(1).begin(25.into()).unwrap().questions.values().all(|it| it.regions.is_empty())
+        cluster
+            .at(1)
+            .begin_round(25.into())
+            .unwrap()
+            .requests
+            .values()
+            .all(|it| it.regions.is_empty())
     );
     assert_eq!(cluster.round(30, &[2, 3]), [30, 20, 20]);
     cluster
@@ -203,20 +214,21 @@ fn a_region_that_is_not_confirmed_stops_following_its_store() {
 fn a_store_that_has_restarted_confirms_nothing_until_it_has_the_whole_list() {
     let mut cluster = idle();
     let (replicas, resolved) = cluster.stores.get_mut(&2).unwrap();
-    *resolved = ResolvedTs::new(StoreId::new(2), replicas.clone(), Concurrency::new());
+    *resolved = ResolvedTs::new(StoreId::new(2), replicas.clone(), ConcurrencyManager::new());
     assert_eq!([40, 50].map(|now| cluster.round(now, &[2])[0]), [30, 50]);
 }
 
 #[test]
 fn a_response_confirms_only_its_own_round() {
     let cluster = idle();
-    let (leader, earlier) = (cluster.at(1), cluster.at(1).begin(40.into()).unwrap());
-    let request = &earlier.questions[&StoreId::new(2)];
-    let (response, later) = (cluster.at(2).check(request), leader.begin(50.into()).unwrap());
-    leader.answered(request, response);
-    leader.finish(earlier);
-    leader.finish(later);
-    assert_eq!(leader.of_range(b"", b"").get(), 30);
+    let (leader, earlier) = (cluster.at(1), cluster.at(1).begin_round(40.into()).unwrap());
+    let request = &earlier.requests[&StoreId::new(2)];
+    let (response, later) =
+        (cluster.at(2).check_leader(request), leader.begin_round(50.into()).unwrap());
+    leader.on_response(request, response);
+    leader.finish_round(earlier);
+    leader.finish_round(later);
+    assert_eq!(leader.for_range(b"", b"").get(), 30);
 }
 
 #[test]
@@ -237,13 +249,13 @@ fn a_follower_learns_of_a_removal_that_the_leader_has_forgotten() {
 fn stores_of_an_older_version_confirm_and_are_confirmed() {
     let cluster = Cluster::new(&[Voter, Voter]);
     let round = |now: u64| {
-        let round = cluster.at(1).begin(now.into()).unwrap();
-        let request = &round.questions[&StoreId::new(2)];
+        let round = cluster.at(1).begin_round(now.into()).unwrap();
+        let request = &round.requests[&StoreId::new(2)];
         let mut older = CheckLeaderRequest { update: None, ..request.clone() };
         older.regions[0].follows_store = false;
-        cluster.at(1).answered(request, cluster.at(2).check(&older));
-        cluster.at(1).finish(round);
-        [1, 2].map(|store| cluster.at(store).of_range(b"", b"").get())
+        cluster.at(1).on_response(request, cluster.at(2).check_leader(&older));
+        cluster.at(1).finish_round(round);
+        [1, 2].map(|store| cluster.at(store).for_range(b"", b"").get())
     };
     assert_eq!([10, 20, 30].map(round), [[10, 0], [20, 10], [30, 20]]);
     cluster.replica(2).set_term(9, 7, false);
@@ -263,13 +275,13 @@ fn a_hold_keeps_only_its_own_range_back() {
 #[test]
 fn a_watch_is_woken_and_held_back_only_by_its_own_keys() {
     let (cluster, range) = (idle(), KeyBounds::new(b"b", b"c"));
-    let ask = |request| cluster.at(1).regions(Space::Transactional, range, &request, true);
+    let ask = |request| cluster.at(1).region_states(Space::Transactional, range, &request, true);
     let RegionsResponse { session, sequence, .. } = ask(RegionsRequest::default()).0;
     let request = RegionsRequest { session, sequence, ..Default::default() };
     let mut wait = ask(request.clone()).1.expect("nothing has changed");
     for (key, now, lock_ts) in [("a", 40, None), ("b", 50, Some(45))] {
         cluster.put_lock(key, &lock(LockKind::Put, now - 5));
-        assert!(futures_util::FutureExt::now_or_never(cluster.at(1).demand()).is_some());
+        assert!(futures_util::FutureExt::now_or_never(cluster.at(1).wait_for_demand()).is_some());
         cluster.round(now, &[2]);
         assert_eq!(wait.try_recv().is_err(), lock_ts.is_some());
         assert_eq!(ask(request.clone()).0.regions[0].lock_ts, lock_ts);

@@ -13,7 +13,7 @@ use skerry_raftstore::engine::{KeyRange, Operation};
 use skerry_raftstore::shared::replica_table::{Operations, space_of};
 
 /// A wait also ends once the timestamp has risen so far, which the round of each second achieves.
-const CHECKPOINT_MS: u64 = 800;
+const CHECKPOINT_INTERVAL_MS: u64 = 800;
 
 #[derive(Default)]
 pub(super) struct Waiters {
@@ -47,7 +47,7 @@ impl Waiters {
             self.all.retain(|waiter| !waiter.sender.is_canceled());
         }
         let (sender, receiver) = oneshot::channel();
-        let until_ms = if is_urgent { 0 } else { ts.physical_ms() + CHECKPOINT_MS };
+        let until_ms = if is_urgent { 0 } else { ts.physical_ms() + CHECKPOINT_INTERVAL_MS };
         self.all.push(Waiter { space, range: range.into(), until_ms, sender });
         self.has_urgent |= is_urgent;
         self.waker.take().into_iter().for_each(Waker::wake);
@@ -61,7 +61,7 @@ impl Waiters {
     }
 
     /// Returns their number.
-    pub(super) fn note_entries(&mut self, entries: Option<Vec<Operations>>) -> Option<usize> {
+    pub(super) fn set_entries(&mut self, entries: Option<Vec<Operations>>) -> Option<usize> {
         self.entries = entries;
         self.entries.as_ref().map(Vec::len)
     }

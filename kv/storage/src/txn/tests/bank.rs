@@ -13,7 +13,7 @@ use proptest::prelude::*;
 use skerry_base::random::Rng;
 
 use super::*;
-use crate::mvcc::{Lock, Mvcc, Reader, State};
+use crate::mvcc::{Lock, Mvcc, MvccReader, TxnKeyState};
 
 const ACCOUNTS: [&str; 5] = ["a", "b", "c", "d", "e"];
 const BALANCE: u64 = 100;
@@ -88,7 +88,7 @@ struct Bank {
     /// Requests that will arrive again.
     late: Vec<Prewrite>,
     /// A write that is under way, whose latches are held.
-    slow: Option<(Vec<Key>, WriteBatch, Option<Published>)>,
+    slow: Option<(Vec<Key>, WriteBatch, Option<MemoryLockGuard>)>,
     views: BTreeMap<Ts, Vec<(Key, Bytes)>>,
     mistake: Option<Mistake>,
 }
@@ -105,7 +105,8 @@ impl Bank {
         let (transfers, slow, mistake) = (Vec::new(), None, None);
         let mut bank = Bank { world, rng, now_ms: 1_000, transfers, late, slow, views, mistake };
         let start_ts = bank.tick();
-        let put = |user: &&str| Mutation::new(key(user), Change::Put(BALANCE.to_string().into()));
+        let put =
+            |user: &&str| Mutation::new(key(user), MutationOp::Put(BALANCE.to_string().into()));
         let prewrite = Prewrite {
             mutations: ACCOUNTS.iter().map(put).collect(),
             primary: Bytes::from_static(b"a"),
@@ -116,7 +117,7 @@ impl Bank {
             min_commit_ts: Ts::ZERO,
             max_commit_ts: Ts::ZERO,
             assertion_level: AssertionLevel::Strict,
-            way: CommitMode::OnePhase,
+            commit_mode: CommitMode::OnePhase,
         };
         bank.world.write(&prewrite).expect("an empty bank opens");
         bank
@@ -132,16 +133,16 @@ impl Bank {
         self.mistake == Some(mistake)
     }
 
-    fn read_with<C: ReadCommand>(&self, mut command: C) -> Result<C::Answer> {
+    fn read_with<C: ReadCommand>(&self, mut command: C) -> Result<C::Output> {
         match self.does(Mistake::UnpreparedReads) {
-            true => command.prepare(&Concurrency::new())?,
+            true => command.prepare(&ConcurrencyManager::new())?,
             false => command.prepare(&self.world.concurrency)?,
         }
         command.run(&self.world.view())
     }
 
     /// Runs a command unless its latches are taken.
-    fn write<C: WriteCommand>(&mut self, command: &C) -> Option<Result<C::Answer>> {
+    fn write<C: WriteCommand>(&mut self, command: &C) -> Option<Result<C::Output>> {
         let keys = command.keys();
         if let Some((latched, _, _)) = &self.slow
             && keys.iter().any(|key| latched.contains(key))
@@ -150,7 +151,7 @@ impl Bank {
             return None;
         }
         if self.does(Mistake::RollbackForgotten) && command.name() == "check_txn_status" {
-            return Some(self.world.decide(command).map(|effect| effect.answer));
+            return Some(self.world.decide(command).map(|effect| effect.output));
         }
         Some(self.world.write(command).map(|(answer, _)| answer))
     }
@@ -220,14 +221,14 @@ impl Bank {
             mode: Default::default(),
         };
         match self.write(&command) {
-            Some(Ok(PessimisticLocked::Done(results))) => {
-                let value = |result: crate::txn::commands::pessimistic_lock::KeyLocked| {
+            Some(Ok(PessimisticLockResult::Done(results))) => {
+                let value = |result: crate::txn::commands::pessimistic_lock::KeyLockResult| {
                     balance(&result.value.expect("every account has a balance"))
                 };
                 transfer.read = results.into_iter().map(value).collect();
                 transfer.stage = Stage::Prewrite(0);
             }
-            Some(Ok(PessimisticLocked::Wait { key, locks })) => {
+            Some(Ok(PessimisticLockResult::Wait { key, locks })) => {
                 self.resolve(&key, &locks[0], transfer.start_ts);
             }
             Some(Err(Error::WriteConflict(_))) | None => {}
@@ -236,8 +237,8 @@ impl Bank {
     }
 
     fn read(&mut self, transfer: &mut Transfer) {
-        let resolved = transfer.resolved.clone();
-        let rules = ReadRules { resolved, ..ReadRules::at(transfer.start_ts) };
+        let resolved_locks = transfer.resolved.clone();
+        let rules = ReadRules { resolved_locks, ..ReadRules::at(transfer.start_ts) };
         let mut read = Vec::new();
         for user in transfer.accounts {
             match self.read_with(Get { key: key(user), rules: rules.clone() }) {
@@ -260,13 +261,16 @@ impl Bank {
     fn request(&mut self, transfer: &Transfer, which: Range<usize>) -> Prewrite {
         let amount = transfer.read[0].min(7);
         let values = [transfer.read[0] - amount, transfer.read[1] + amount];
-        let pessimistic = match transfer.style.is_pessimistic() {
+        let pessimistic_action = match transfer.style.is_pessimistic() {
             true => PessimisticAction::DoPessimisticCheck,
             false => PessimisticAction::SkipPessimisticCheck,
         };
         let mutation = |at: usize| Mutation {
-            pessimistic,
-            ..Mutation::new(key(transfer.accounts[at]), Change::Put(values[at].to_string().into()))
+            pessimistic_action,
+            ..Mutation::new(
+                key(transfer.accounts[at]),
+                MutationOp::Put(values[at].to_string().into()),
+            )
         };
         Prewrite {
             mutations: which.map(mutation).collect(),
@@ -281,12 +285,12 @@ impl Bank {
             min_commit_ts: Ts::from(self.rng.below(2) * transfer.start_ts.next().get()),
             max_commit_ts: Ts::ZERO,
             assertion_level: AssertionLevel::Strict,
-            way: match transfer.style {
+            commit_mode: match transfer.style {
                 Style::OnePhase => CommitMode::OnePhase,
                 Style::Async | Style::PessimisticAsync => {
                     CommitMode::Async(vec![Bytes::from_static(transfer.accounts[1].as_bytes())])
                 }
-                _ => CommitMode::TwoPhases,
+                _ => CommitMode::TwoPhase,
             },
         }
     }
@@ -304,7 +308,7 @@ impl Bank {
             command.prepare(&self.world.concurrency);
             if let Ok(effect) = command.run(&self.world.view(), &self.world.concurrency) {
                 let is_shown = !self.does(Mistake::LocksShownTooShort);
-                let published = effect.published.filter(|_| is_shown);
+                let published = effect.memory_locks.filter(|_| is_shown);
                 self.slow = Some((command.keys(), effect.batch, published));
             }
             transfer.stage = Stage::Over;
@@ -312,11 +316,13 @@ impl Bank {
         }
         let Some(answer) = self.write(&command) else { return };
         match answer {
-            Ok(Prewritten::Done { one_phase_commit_ts, .. }) if one_phase_commit_ts != Ts::ZERO => {
+            Ok(PrewriteResult::Done { one_phase_commit_ts, .. })
+                if one_phase_commit_ts != Ts::ZERO =>
+            {
                 transfer.reported = Some(one_phase_commit_ts);
                 transfer.stage = Stage::Over;
             }
-            Ok(Prewritten::Done { min_commit_ts, .. }) => {
+            Ok(PrewriteResult::Done { min_commit_ts, .. }) => {
                 transfer.is_async &= min_commit_ts != Ts::ZERO;
                 transfer.min_commit_ts = transfer.min_commit_ts.max(min_commit_ts);
                 transfer.stage = if which.end == 2 { Stage::Commit(0) } else { Stage::Prewrite(1) };
@@ -324,10 +330,10 @@ impl Bank {
                     transfer.reported = Some(transfer.min_commit_ts);
                 }
             }
-            Ok(Prewritten::Locked(errors)) => {
+            Ok(PrewriteResult::Locked(errors)) => {
                 for error in errors {
                     let Error::Locked { key: user, lock, .. } = error else { panic!("not a lock") };
-                    self.resolve(&Key::of(&user), &lock, transfer.start_ts);
+                    self.resolve(&Key::from_user_key(&user), &lock, transfer.start_ts);
                 }
             }
             Err(_) => transfer.stage = Stage::GiveUp,
@@ -367,7 +373,7 @@ impl Bank {
     fn resolve(&mut self, key: &Key, lock: &Lock, caller_start_ts: Ts) -> bool {
         let current_ts = self.tick();
         let mut check = CheckTxnStatus {
-            primary: Key::of(&lock.primary),
+            primary: Key::from_user_key(&lock.primary),
             start_ts: lock.start_ts,
             caller_start_ts,
             current_ts,
@@ -384,14 +390,14 @@ impl Bank {
                 if primary.use_async_commit && primary.is_expired(current_ts) =>
             {
                 let users = &primary.secondaries;
-                let keys: Vec<Key> = users.iter().map(|user| Key::of(user)).collect();
+                let keys: Vec<Key> = users.iter().map(|user| Key::from_user_key(user)).collect();
                 let secondaries = CheckSecondaryLocks { keys, start_ts: lock.start_ts };
                 match self.write(&secondaries) {
                     None => return false,
                     Some(answer) => match answer.expect("secondaries tell") {
-                        SecondaryLocks::Committed(commit_ts) => commit_ts,
-                        SecondaryLocks::RolledBack => Ts::ZERO,
-                        SecondaryLocks::Locked(locks) => {
+                        SecondaryLocksStatus::Committed(commit_ts) => commit_ts,
+                        SecondaryLocksStatus::RolledBack => Ts::ZERO,
+                        SecondaryLocksStatus::Locked(locks) => {
                             if locks.iter().any(|(_, lock)| !lock.use_async_commit) {
                                 check.force_sync_commit = true;
                                 let _ = self.write(&check);
@@ -409,7 +415,7 @@ impl Bank {
         if lock.is_pessimistic() {
             let for_update_ts = lock.for_update_ts;
             let _ = self.write(&PessimisticRollback { keys, start_ts, for_update_ts });
-        } else if let Some(answer) = self.write(&ResolveLite { keys, start_ts, commit_ts }) {
+        } else if let Some(answer) = self.write(&ResolveLockLite { keys, start_ts, commit_ts }) {
             answer.expect("what the primary key told is true");
         }
         false
@@ -419,9 +425,9 @@ impl Bank {
     fn look(&mut self, ts: Ts) -> Option<Vec<(Key, Bytes)>> {
         let found =
             match self.read_with(Scan::new(Bytes::new(), Bytes::new(), 100, ReadRules::at(ts))) {
-                Ok(scanned) => scanned.found,
+                Ok(scanned) => scanned.entries,
                 Err(Error::Locked { key, lock, .. }) => {
-                    self.resolve(&Key::of(&key), &lock, ts);
+                    self.resolve(&Key::from_user_key(&key), &lock, ts);
                     return None;
                 }
                 Err(other) => panic!("a scan fails: {other}"),
@@ -509,10 +515,10 @@ impl Bank {
         let mut history = BTreeMap::new();
         for transfer in &self.transfers {
             let keys = transfer.accounts.map(key);
-            let mut mvcc = Mvcc::new(Reader::new(&*view.view));
+            let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
             let ends = keys.each_ref().map(|key| {
                 match mvcc.recorded_state(key, transfer.start_ts).expect("memory") {
-                    State::Committed(commit_ts) => commit_ts,
+                    TxnKeyState::Committed(commit_ts) => commit_ts,
                     _ => Ts::ZERO,
                 }
             });

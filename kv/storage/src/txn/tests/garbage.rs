@@ -9,7 +9,7 @@ use skerry_raftstore::engine::ColumnFamily;
 use super::*;
 use crate::mvcc::tests::drawing::records;
 use crate::mvcc::{Changes, RecordKind, WriteRecord};
-use crate::txn::commands::garbage::CollectGarbage;
+use crate::txn::commands::gc::GcKeys;
 
 const KEYS: [&str; 3] = ["a", "a1", "b"];
 /// Above all timestamps of the histories.
@@ -42,9 +42,11 @@ fn world(histories: &[History]) -> World {
             let start_ts =
                 Ts::from(if kind == RecordKind::Rollback { commit_ts } else { commit_ts - 5 });
             let short = match kind {
-                RecordKind::Put => {
-                    changes.place_value(&key(user), start_ts, value(user, commit_ts, is_long))
-                }
+                RecordKind::Put => changes.inline_or_put_value(
+                    &key(user),
+                    start_ts,
+                    value(user, commit_ts, is_long),
+                ),
                 _ => None,
             };
             let write = WriteRecord::new(kind, start_ts, short);
@@ -102,9 +104,9 @@ proptest! {
     ) {
         let world = world(&histories);
         check_reads(&world, &histories, safe_point);
-        let mut steps = CollectRegion::new(Ts::from(safe_point));
-        while let Some(found) = steps.next(&world.view()).expect("memory") {
-            let mut command = CollectGarbage { records_max, ..found };
+        let mut steps = GcRegion::new(Ts::from(safe_point));
+        while let Some(found) = steps.next_command(&world.view()).expect("memory") {
+            let mut command = GcKeys { records_max, ..found };
             loop {
                 let (collected, _) = world.write(&command).expect("memory");
                 prop_assert!(collected.records <= records_max + 1);
@@ -113,7 +115,7 @@ proptest! {
                 if collected.resume_at.is_none() {
                     break;
                 }
-                command.from = collected.resume_at;
+                command.resume_at = collected.resume_at;
                 prop_assert!(collected.records > 0, "it goes on");
             }
         }
@@ -129,7 +131,7 @@ proptest! {
             prop_assert_eq!(left.remove(*user).unwrap_or_default(), expected);
         }
         prop_assert_eq!(long_values(&world), long, "values go with their records");
-        prop_assert_eq!(CollectRegion::new(Ts::from(safe_point)).next(&world.view()).unwrap().map(|it| it.keys), None);
+        prop_assert_eq!(GcRegion::new(Ts::from(safe_point)).next_command(&world.view()).unwrap().map(|it| it.keys), None);
     }
 }
 
@@ -139,7 +141,7 @@ fn a_read_below_the_safe_point_would_see_something_else() {
     let history = History::from([(10, (RecordKind::Put, false)), (20, (RecordKind::Put, false))]);
     let histories = [history, History::new(), History::new()];
     let world = world(&histories);
-    world.walk(CollectRegion::new(Ts::from(30))).expect("memory");
+    world.walk(GcRegion::new(Ts::from(30))).expect("memory");
     let get = Get { key: key("a"), rules: ReadRules::at(Ts::from(15)) };
     assert_eq!(world.read(get).expect("nothing is locked").version, None, "it was there at 15");
 }

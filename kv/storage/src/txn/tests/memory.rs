@@ -4,7 +4,7 @@ use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-use skerry_raftstore::message::outside::ReadGuard as _;
+use skerry_raftstore::message::external::ReadGuard as _;
 
 use super::*;
 use crate::mvcc::{Lock, LockKind};
@@ -17,7 +17,7 @@ fn lock(start: u64) -> Lock {
 
 #[test]
 fn a_commit_timestamp_lies_above_every_read_before_it() {
-    let concurrency = Concurrency::new();
+    let concurrency = ConcurrencyManager::new();
     concurrency.raise_max_ts(Ts::from(50));
     concurrency.raise_max_ts(Ts::from(40));
     concurrency.raise_max_ts(Ts::MAX);
@@ -29,7 +29,8 @@ fn a_commit_timestamp_lies_above_every_read_before_it() {
     let publish = |lock: Lock, at_least: u64, max: u64| {
         concurrency.publish(vec![(key("a"), lock)], Ts::from(at_least), Ts::from(max))
     };
-    let at = |published: Option<Published>| published.map(|published| published.min_commit_ts());
+    let at =
+        |published: Option<MemoryLockGuard>| published.map(|published| published.min_commit_ts());
     assert_eq!(at(publish(lock(10), 11, 0)), Some(Ts::from(51)));
     assert_eq!(at(publish(lock(60), 61, 0)), Some(Ts::from(61)), "and above its start");
     let promised = Lock { min_commit_ts: Ts::from(70), ..lock(10) };
@@ -42,7 +43,7 @@ fn a_commit_timestamp_lies_above_every_read_before_it() {
 
 #[test]
 fn a_published_lock_is_met_by_keys_and_ranges_until_it_is_dropped() {
-    let concurrency = Concurrency::new();
+    let concurrency = ConcurrencyManager::new();
     let locks = vec![(key("b"), lock(10)), (key("d"), lock(10))];
     let published = concurrency.publish(locks, Ts::from(11), Ts::ZERO).expect("no bound");
     let (before, after) = (ReadRules::at(Ts::from(10)), ReadRules::at(Ts::from(11)));
@@ -51,7 +52,7 @@ fn a_published_lock_is_met_by_keys_and_ranges_until_it_is_dropped() {
     assert!(concurrency.check_key(&key("c"), &after).is_ok());
     let newest = ReadRules::at(Ts::MAX);
     assert!(concurrency.check_key(&key("b"), &newest).is_err(), "it may be committed already");
-    let range = |from, to| range_of(from, to);
+    let range = |from, to| encode_range(from, to);
     assert!(concurrency.check_range(&range(b"a", b"b"), &after).is_ok(), "the end is outside");
     assert!(concurrency.check_range(&range(b"a", b"c"), &after).is_err());
     assert!(concurrency.check_range(&range(b"c", b""), &after).is_err());
@@ -63,7 +64,7 @@ fn a_published_lock_is_met_by_keys_and_ranges_until_it_is_dropped() {
 
 #[test]
 fn a_read_at_another_replica_waits_for_what_may_commit_below_it_and_lifts_all_that_follow() {
-    let concurrency = Concurrency::new();
+    let concurrency = ConcurrencyManager::new();
     let publish = |user: &str, start: u64| {
         let published = concurrency.publish(vec![(key(user), lock(start))], Ts::ZERO, Ts::ZERO);
         published.expect("no bound")
@@ -88,7 +89,7 @@ fn a_read_at_another_replica_waits_for_what_may_commit_below_it_and_lifts_all_th
 fn every_kind_of_read_that_comes_by_a_commit_under_way_is_told_of_it() {
     let world = World::new();
     let put = |users: &[&str], start: u64| {
-        let put = |user: &&str| Mutation::new(key(user), Change::Put("v".into()));
+        let put = |user: &&str| Mutation::new(key(user), MutationOp::Put("v".into()));
         let (mutations, start_ts) = (users.iter().map(put).collect(), Ts::from(start));
         requests::prewrite(mutations, start_ts, CommitMode::OnePhase)
     };
@@ -98,11 +99,11 @@ fn every_kind_of_read_that_comes_by_a_commit_under_way_is_told_of_it() {
     let scan = |limit: usize, reverse: bool| {
         let mut scan = Scan::new(Bytes::new(), Bytes::new(), limit, rules());
         scan.reverse = reverse;
-        world.read(scan).map(|scanned| scanned.found.len())
+        world.read(scan).map(|scanned| scanned.entries.len())
     };
     let batch = |users: &[&str]| {
         let keys = users.iter().map(|user| key(user)).collect();
-        world.read(BatchGet { keys, rules: rules(), reply_bytes_max: 1_000 }).map(drop)
+        world.read(BatchGet { keys, rules: rules(), response_bytes_max: 1_000 }).map(drop)
     };
     let index = |start: &'static str, end: &'static str| {
         world.read(ReadIndex { rules: rules(), ranges: vec![(start.into(), end.into())] }).map(drop)
@@ -125,7 +126,7 @@ fn every_kind_of_read_that_comes_by_a_commit_under_way_is_told_of_it() {
 #[test]
 #[should_panic(expected = "its latch is not held")]
 fn two_transactions_cannot_publish_one_key() {
-    let concurrency = Concurrency::new();
+    let concurrency = ConcurrencyManager::new();
     let _first = concurrency.publish(vec![(key("a"), lock(10))], Ts::ZERO, Ts::ZERO);
     let _second = concurrency.publish(vec![(key("a"), lock(20))], Ts::ZERO, Ts::ZERO);
 }
@@ -134,7 +135,7 @@ fn two_transactions_cannot_publish_one_key() {
 #[test]
 fn readers_and_writers_on_threads_never_miss_each_other() {
     const ROUNDS: u64 = 3_000;
-    let concurrency = Concurrency::new();
+    let concurrency = ConcurrencyManager::new();
     let (start, end) = (Barrier::new(2), Barrier::new(2));
     let met = AtomicBool::new(false);
     thread::scope(|scope| {

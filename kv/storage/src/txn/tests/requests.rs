@@ -7,7 +7,11 @@ use crate::mvcc::tests::drawing::{locks, records};
 use crate::mvcc::{Changes, Lock, LockKind, RecordKind, WriteRecord};
 
 /// A prewrite with defaults for all other fields.
-pub(super) fn prewrite(mutations: Vec<Mutation>, start_ts: Ts, way: CommitMode) -> Prewrite {
+pub(super) fn prewrite(
+    mutations: Vec<Mutation>,
+    start_ts: Ts,
+    commit_mode: CommitMode,
+) -> Prewrite {
     Prewrite {
         primary: mutations[0].key.user_key().expect("keys are whole"),
         mutations,
@@ -18,12 +22,12 @@ pub(super) fn prewrite(mutations: Vec<Mutation>, start_ts: Ts, way: CommitMode) 
         min_commit_ts: Ts::ZERO,
         max_commit_ts: Ts::ZERO,
         assertion_level: AssertionLevel::Off,
-        way,
+        commit_mode,
     }
 }
 
 fn put(user: &str, value: &str) -> Vec<Mutation> {
-    vec![Mutation::new(key(user), Change::Put(Bytes::copy_from_slice(value.as_bytes())))]
+    vec![Mutation::new(key(user), MutationOp::Put(Bytes::copy_from_slice(value.as_bytes())))]
 }
 
 /// A lock request for `k`, with a different primary key.
@@ -61,7 +65,7 @@ fn a_lock_says_all_that_its_client_has_said() {
         txn_size: 7,
         for_update_ts: Ts::from(15),
         min_commit_ts: Ts::from(16),
-        ..prewrite(put("k", "v"), start_ts, CommitMode::TwoPhases)
+        ..prewrite(put("k", "v"), start_ts, CommitMode::TwoPhase)
     };
     world.write(&request).expect("it has the key");
     let written = Lock {
@@ -77,7 +81,7 @@ fn a_lock_says_all_that_its_client_has_said() {
 /// Checks, at `k`, the status of the transaction that started at 1000.0.
 fn ask(world: &World, request: CheckTxnStatusRequest) -> Result<TxnStatus> {
     let request = CheckTxnStatusRequest { lock_ts: Ts::compose(1_000, 0).get(), ..request };
-    world.write(&CheckTxnStatus::asked(key("k"), &request)).map(|(status, _)| status)
+    world.write(&CheckTxnStatus::from_request(key("k"), &request)).map(|(status, _)| status)
 }
 
 #[test]
@@ -102,7 +106,7 @@ fn a_status_check_follows_the_options_of_its_request() {
     };
 
     let request = CheckTxnStatusRequest { current_ts: dead, ..plain() };
-    rolled_back(ask(&prewritten(CommitMode::TwoPhases), request), Action::TtlExpireRollback);
+    rolled_back(ask(&prewritten(CommitMode::TwoPhase), request), Action::TtlExpireRollback);
     let request = CheckTxnStatusRequest { rollback_if_not_exist: true, ..plain() };
     rolled_back(ask(&World::new(), request), Action::LockNotExistRollback);
     let met = CheckTxnStatusRequest { resolving_pessimistic_lock: true, ..plain() };
@@ -118,7 +122,7 @@ fn a_status_check_follows_the_options_of_its_request() {
     assert!(matches!(ask(&reserved(), request), Err(Error::PrimaryMismatch { .. })));
     let reader = Ts::compose(1_500, 0);
     let request = CheckTxnStatusRequest { caller_start_ts: reader.get(), ..plain() };
-    let status = ask(&prewritten(CommitMode::TwoPhases), request).expect("it is answered");
+    let status = ask(&prewritten(CommitMode::TwoPhase), request).expect("it is answered");
     let TxnStatus::Alive { lock, is_pushed: true } = status else { panic!("{status:?}") };
     assert_eq!(lock.min_commit_ts, reader.next(), "the reader goes on before it");
 }
@@ -140,17 +144,17 @@ fn a_lock_beside_its_own_commit_does_not_roll_the_transaction_back() {
     };
     let world = with_stray(LockKind::Delete);
     let request = CheckTxnStatusRequest { lock_ts: 10, current_ts: u64::MAX, ..Default::default() };
-    let (status, _) = world.write(&CheckTxnStatus::asked(key("k"), &request)).unwrap();
+    let (status, _) = world.write(&CheckTxnStatus::from_request(key("k"), &request)).unwrap();
     assert_eq!((status, locks(&world.engine)), (TxnStatus::Committed(commit_ts), Vec::new()));
 
     let check = CheckSecondaryLocks { keys: vec![key("k")], start_ts };
     for kind in [LockKind::Pessimistic, LockKind::Delete] {
         let (status, _) = with_stray(kind).write(&check).unwrap();
-        assert_eq!(status, SecondaryLocks::Committed(commit_ts), "{kind:?}");
+        assert_eq!(status, SecondaryLocksStatus::Committed(commit_ts), "{kind:?}");
     }
 
     let world = with_stray(LockKind::Delete);
-    world.write(&ResolveLite { keys: vec![key("k")], start_ts, commit_ts: Ts::ZERO }).unwrap();
+    world.write(&ResolveLockLite { keys: vec![key("k")], start_ts, commit_ts: Ts::ZERO }).unwrap();
     assert_eq!((locks(&world.engine).len(), records(&world.engine).len()), (0, 1));
 }
 
@@ -174,11 +178,11 @@ fn the_ends_of_a_transaction_look_different_to_clients() {
 #[test]
 fn only_an_optimistic_transaction_waits_for_a_lock_that_its_prewrite_meets() {
     let world = World::new();
-    world.write(&prewrite(put("k", "v"), Ts::from(20), CommitMode::TwoPhases)).expect("it is free");
+    world.write(&prewrite(put("k", "v"), Ts::from(20), CommitMode::TwoPhase)).expect("it is free");
     for (for_update_ts, ttl_ms) in [(Ts::ZERO, 3_000), (Ts::from(15), 0)] {
-        let late = prewrite(put("k", "v"), Ts::from(10), CommitMode::TwoPhases);
+        let late = prewrite(put("k", "v"), Ts::from(10), CommitMode::TwoPhase);
         let (answer, _) = world.write(&Prewrite { for_update_ts, ..late }).expect("it is told");
-        let Prewritten::Locked(in_the_way) = answer else { panic!("another one has the key") };
+        let PrewriteResult::Locked(in_the_way) = answer else { panic!("another one has the key") };
         assert!(matches!(&in_the_way[..], [Error::Locked { lock, .. }] if lock.ttl_ms == ttl_ms));
     }
 }
@@ -194,17 +198,18 @@ fn an_answer_that_is_too_large_is_refused_and_fewer_keys_are_answered() {
     let rules = || ReadRules::at(Ts::from(20));
     let batch = |users: &[&str]| -> Result<usize> {
         let keys = users.iter().map(|user| key(user)).collect();
-        let found = world.read(BatchGet { keys, rules: rules(), reply_bytes_max: 1_000 })?.found;
+        let found =
+            world.read(BatchGet { keys, rules: rules(), response_bytes_max: 1_000 })?.entries;
         Ok(found.len())
     };
     let scan = |limit: usize| -> Result<usize> {
         let mut scan = Scan::new(Bytes::new(), Bytes::new(), limit, rules());
-        scan.reply_bytes_max = 1_000;
-        Ok(world.read(scan)?.found.len())
+        scan.response_bytes_max = 1_000;
+        Ok(world.read(scan)?.entries.len())
     };
     for (fewer, all) in [(batch(&["a", "c"]), batch(&["a", "b", "c"])), (scan(2), scan(3))] {
         assert!(matches!(fewer, Ok(2)));
         let Err(Error::Other(error)) = all else { panic!("more than there is space for") };
-        assert!(matches!(*error, crate::Error::ReplyTooLarge { .. }), "{error}");
+        assert!(matches!(*error, crate::Error::ResponseTooLarge { .. }), "{error}");
     }
 }

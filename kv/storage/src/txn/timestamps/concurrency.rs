@@ -7,7 +7,7 @@
 //! | | a reader at `ts` | a writer |
 //! | --- | --- | --- |
 //! | 1 | raises `max_ts` to `ts` | takes its latches and its view, runs its checks |
-//! | 2 | fails if an in-memory lock blocks it | atomically reads `max_ts` and publishes its locks ([`Published`]) |
+//! | 2 | fails if an in-memory lock blocks it | atomically reads `max_ts` and publishes its locks ([`MemoryLockGuard`]) |
 //! | 3 | takes its view | writes, then removes its locks from memory |
 //!
 //! **Invariant.** If the writer reaches step 2 first, the reader sees the lock. If the reader does, `max_ts` is already
@@ -15,7 +15,7 @@
 //! `a_read_of_a_key_meets_the_lock_or_lies_below_the_commit`.
 //!
 //! This works only within one store. A new leader must raise `max_ts` above all reads of its predecessors before it
-//! publishes ([`crate::txn::WriteCommand::needs_fresh_max_ts`]).
+//! publishes ([`crate::txn::WriteCommand::needs_synced_max_ts`]).
 //!
 //! What it does not do: it never waits. Regions matter only for follower reads, which check a whole region at once.
 
@@ -28,7 +28,7 @@ use skerry_proto::metapb;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::KeyRange;
 use skerry_raftstore::engine::keys::data_range;
-use skerry_raftstore::message::outside::ReadGuard;
+use skerry_raftstore::message::external::ReadGuard;
 
 use crate::mvcc::{Key, Lock, LockCheck, ReadRules};
 use crate::planted::planted;
@@ -36,18 +36,18 @@ use crate::txn::error::{Error, Result};
 
 /// `max_ts` and the in-memory lock table. One per store.
 #[derive(Debug, Default)]
-pub struct Concurrency {
+pub struct ConcurrencyManager {
     /// The highest timestamp read on this store.
     max_ts: AtomicU64,
     /// Locks that are being written. There is at most one per key, because its writer holds the key's latch.
     locks: RwLock<BTreeMap<Key, Arc<Lock>>>,
     /// The size of `locks`. Updated under its write lock, but read without locking: it is nearly always 0.
-    count: AtomicUsize,
+    lock_count: AtomicUsize,
 }
 
-impl Concurrency {
-    pub fn new() -> Arc<Concurrency> {
-        Arc::new(Concurrency::default())
+impl ConcurrencyManager {
+    pub fn new() -> Arc<ConcurrencyManager> {
+        Arc::new(ConcurrencyManager::default())
     }
 
     /// The highest timestamp read on this store.
@@ -64,28 +64,28 @@ impl Concurrency {
         }
     }
 
-    /// Fails if an in-memory lock blocks a read of `key`. Call after [`Concurrency::raise_max_ts`].
+    /// Fails if an in-memory lock blocks a read of `key`. Call after [`ConcurrencyManager::raise_max_ts`].
     pub fn check_key(&self, key: &Key, rules: &ReadRules) -> Result<()> {
-        // Safe because `count` and `max_ts` are sequentially consistent: a writer that is not counted yet will see our
+        // Safe because `lock_count` and `max_ts` are sequentially consistent: a writer that is not counted yet will see our
         // timestamp.
-        if self.count.load(Ordering::SeqCst) == 0 {
+        if self.lock_count.load(Ordering::SeqCst) == 0 {
             return Ok(());
         }
         let lock = self.read().get(key).cloned();
         lock.map_or(Ok(()), |lock| check_lock(key, &lock, rules))
     }
 
-    /// As [`Concurrency::check_key`] for all keys in a range of data keys.
+    /// As [`ConcurrencyManager::check_key`] for all keys in a range of data keys.
     pub fn check_range(&self, range: &KeyRange, rules: &ReadRules) -> Result<()> {
         self.locks_in(range).iter().try_for_each(|(key, lock)| check_lock(key, lock, rules))
     }
 
     /// Returns the in-memory locks in a range of data keys, in key order.
     pub fn locks_in(&self, range: &KeyRange) -> Vec<(Key, Arc<Lock>)> {
-        if self.count.load(Ordering::SeqCst) == 0 || range.is_empty() {
+        if self.lock_count.load(Ordering::SeqCst) == 0 || range.is_empty() {
             return Vec::new();
         }
-        let (start, end) = (Key::from_engine(&range.start), Key::from_engine(&range.end));
+        let (start, end) = (Key::from_encoded(&range.start), Key::from_encoded(&range.end));
         let end = if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&end) };
         let locks = self.read();
         let inside = locks.range::<Key, _>((Bound::Included(&start), end));
@@ -106,26 +106,26 @@ impl Concurrency {
         locks: Vec<(Key, Lock)>,
         at_least: Ts,
         max_commit_ts: Ts,
-    ) -> Option<Published> {
+    ) -> Option<MemoryLockGuard> {
         let mut table = self.write();
         // Counted before `max_ts` is read: see `check_key`.
-        self.count.fetch_add(locks.len(), Ordering::SeqCst);
+        self.lock_count.fetch_add(locks.len(), Ordering::SeqCst);
         let above = self.max_ts().next();
         planted!(CommitAtRead, let above = self.max_ts());
         let floor = above.max(at_least);
         let min_commit_ts = locks.iter().map(|(_, lock)| lock.min_commit_ts).fold(floor, Ts::max);
         if max_commit_ts != Ts::ZERO && min_commit_ts > max_commit_ts {
-            self.count.fetch_sub(locks.len(), Ordering::SeqCst);
+            self.lock_count.fetch_sub(locks.len(), Ordering::SeqCst);
             return None;
         }
         let mut keys = Vec::with_capacity(locks.len());
         for (key, lock) in locks {
-            let lock = Arc::new(Lock { min_commit_ts, ..lock.abridged() });
+            let lock = Arc::new(Lock { min_commit_ts, ..lock.without_large_secondaries() });
             let earlier = table.insert(key.clone(), lock);
             assert!(earlier.is_none(), "{key:?} is published twice: its latch is not held");
             keys.push(key);
         }
-        Some(Published { concurrency: self.clone(), keys, min_commit_ts })
+        Some(MemoryLockGuard { concurrency: self.clone(), keys, min_commit_ts })
     }
 
     fn read(&self) -> RwLockReadGuard<'_, BTreeMap<Key, Arc<Lock>>> {
@@ -139,13 +139,13 @@ impl Concurrency {
 
 fn check_lock(key: &Key, lock: &Lock, rules: &ReadRules) -> Result<()> {
     match rules.check_lock(key, lock)? {
-        LockCheck::Pass => Ok(()),
+        LockCheck::Ignore => Ok(()),
         // The value of an in-memory lock is not in any view yet, so it cannot be read even if committed.
-        LockCheck::Blocked | LockCheck::SeeThrough => Err(Error::locked(key, lock)),
+        LockCheck::Blocked | LockCheck::ReadThrough => Err(Error::locked(key, lock)),
     }
 }
 
-impl ReadGuard for Concurrency {
+impl ReadGuard for ConcurrencyManager {
     /// The reader's steps 1 and 2, on behalf of a follower read. Returns `false` if a lock blocks it. The read then
     /// waits for that lock to reach the log instead of failing.
     fn prepare(&self, region: &metapb::Region, timestamp: u64) -> bool {
@@ -159,25 +159,25 @@ impl ReadGuard for Concurrency {
 /// Keeps locks in memory until dropped. Hold it until the write succeeds or fails. If the outcome is unknown, hold it
 /// until the write can no longer be applied.
 #[derive(Debug)]
-pub struct Published {
-    concurrency: Arc<Concurrency>,
+pub struct MemoryLockGuard {
+    concurrency: Arc<ConcurrencyManager>,
     keys: Vec<Key>,
     min_commit_ts: Ts,
 }
 
-impl Published {
+impl MemoryLockGuard {
     /// The locks' common `min_commit_ts`, which is above every read that did not see them.
     pub fn min_commit_ts(&self) -> Ts {
         self.min_commit_ts
     }
 }
 
-impl Drop for Published {
+impl Drop for MemoryLockGuard {
     fn drop(&mut self) {
         let mut table = self.concurrency.write();
         for key in &self.keys {
             table.remove(key);
         }
-        self.concurrency.count.fetch_sub(self.keys.len(), Ordering::SeqCst);
+        self.concurrency.lock_count.fetch_sub(self.keys.len(), Ordering::SeqCst);
     }
 }

@@ -5,19 +5,19 @@
 //! invisible until the scheduler caught up. To prevent that:
 //!
 //! 1. The *horizon* is the last timestamp fetched from the scheduler, plus the time elapsed since, plus an
-//!    `ALLOWANCE`. Timestamps up to it are accepted locally. After the first fetch, this works even while the
+//!    `DRIFT_TOLERANCE`. Timestamps up to it are accepted locally. After the first fetch, this works even while the
 //!    scheduler is down.
 //! 2. A timestamp beyond the horizon triggers a new fetch. The result is above everything issued so far, whatever the
 //!    clocks did. One fetch is in flight at a time, and callers that arrive meanwhile share the next.
 //! 3. A timestamp that is still beyond the horizon is rejected.
 //!
-//! A commit may be a little further ahead ([`Horizon::admit_commit`]). One in the far future would block the writers of
+//! A commit may be a little further ahead ([`TsHorizon::check_commit`]). One in the far future would block the writers of
 //! its key, and watches and standbys would have to keep it until then.
 //!
-//! A limited client gets no estimate and no allowance ([`Horizon::admit_exactly`]), or it could keep hiding the latest
+//! A limited client gets no estimate and no allowance ([`TsHorizon::check_strictly`]), or it could keep hiding the latest
 //! commits of others.
 //!
-//! The same fetches serve [`super::freshness`]. The store also fetches periodically
+//! The same fetches serve [`super::max_ts_sync`]. The store also fetches periodically
 //! (`skerry_server::scheduler_client::timestamps`), so that clock drift does not accumulate.
 //!
 //! **Invariant.** A timestamp issued by the scheduler is never rejected. Checked by
@@ -39,85 +39,91 @@ use bytes::Bytes;
 use skerry_proto::types::Ts;
 
 use crate::storage::Latches;
-use crate::storage::stages::{Stage, waiting_in};
+use crate::storage::stages::{Stage, wait_in_stage};
 use crate::txn::error::{Error, Result};
 
 /// Slack above the scheduler's estimated time. It saves a fetch for every small clock difference, and is how far ahead
 /// a client may be if it derives timestamps from its own clock.
-const ALLOWANCE: Duration = Duration::from_secs(1);
+const DRIFT_TOLERANCE: Duration = Duration::from_secs(1);
 
 /// Further slack for a commit. Another store may have chosen its timestamp, within a horizon that is further ahead.
-const COMMIT_ALLOWANCE_MS: u64 = 4_000;
+const COMMIT_DRIFT_TOLERANCE_MS: u64 = 4_000;
 
 /// A source of scheduler timestamps, with a clock to measure the time between them.
-pub trait Timestamps: Send + Sync {
+pub trait TimestampSource: Send + Sync {
     /// Returns a timestamp above all those issued before. Waits while the scheduler is unreachable.
-    fn newest(&self) -> Pin<Box<dyn Future<Output = Ts> + Send + '_>>;
+    fn fetch_ts(&self) -> Pin<Box<dyn Future<Output = Ts> + Send + '_>>;
 
     /// Returns monotonic time since an arbitrary origin.
-    fn passed(&self) -> Duration;
+    fn monotonic(&self) -> Duration;
 }
 
 /// An upper bound on the timestamps issued so far. One per store.
-pub struct Horizon {
-    source: Arc<dyn Timestamps>,
-    /// The last computed horizon, which is enough for most requests. Written while holding `fetched`.
-    seen: AtomicU64,
-    fetched: Mutex<Fetched>,
+pub struct TsHorizon {
+    source: Arc<dyn TimestampSource>,
+    /// The last computed horizon, which is enough for most requests. Written while holding `last_fetch`.
+    cached_bound: AtomicU64,
+    last_fetch: Mutex<LastFetch>,
     /// The number of fetches started, including cancelled ones.
-    begun: AtomicU64,
+    fetches_started: AtomicU64,
     /// A FIFO queue of callers that want to fetch.
     queue: Arc<Latches>,
 }
 
 /// The result of the latest fetch.
-struct Fetched {
+struct LastFetch {
     newest: Ts,
     at: Duration,
     /// The fetch's sequence number, starting at 1.
     sequence: u64,
 }
 
-impl Horizon {
-    pub fn new(source: Arc<dyn Timestamps>) -> Horizon {
-        let fetched = Fetched { newest: Ts::ZERO, at: source.passed(), sequence: 0 };
-        let (seen, begun) = (AtomicU64::new(0), AtomicU64::new(0));
-        Horizon { source, seen, fetched: Mutex::new(fetched), begun, queue: Latches::new() }
+impl TsHorizon {
+    pub fn new(source: Arc<dyn TimestampSource>) -> TsHorizon {
+        let fetched = LastFetch { newest: Ts::ZERO, at: source.monotonic(), sequence: 0 };
+        let (cached_bound, fetches_started) = (AtomicU64::new(0), AtomicU64::new(0));
+        TsHorizon {
+            source,
+            cached_bound,
+            last_fetch: Mutex::new(fetched),
+            fetches_started,
+            queue: Latches::new(),
+        }
     }
 
     /// Rejects a timestamp that the scheduler cannot have issued. May wait for the scheduler.
-    pub async fn admit(&self, ts: Ts) -> Result<()> {
-        self.admit_within(ts, 0).await
+    pub async fn check(&self, ts: Ts) -> Result<()> {
+        self.check_with_tolerance(ts, 0).await
     }
 
     /// Likewise, for the timestamp of a commit.
-    pub async fn admit_commit(&self, ts: Ts) -> Result<()> {
-        self.admit_within(ts, COMMIT_ALLOWANCE_MS).await
+    pub async fn check_commit(&self, ts: Ts) -> Result<()> {
+        self.check_with_tolerance(ts, COMMIT_DRIFT_TOLERANCE_MS).await
     }
 
-    async fn admit_within(&self, ts: Ts, beyond_ms: u64) -> Result<()> {
+    async fn check_with_tolerance(&self, ts: Ts, beyond_ms: u64) -> Result<()> {
         let needed = ts.get().saturating_sub(Ts::compose(beyond_ms, 0).get());
         let is_reached = || needed <= self.compute(&self.lock()).get();
-        if needed <= self.seen.load(Ordering::Relaxed) || is_reached() {
+        if needed <= self.cached_bound.load(Ordering::Relaxed) || is_reached() {
             return Ok(());
         }
-        let newest = self.newest().await;
-        if is_reached() { Ok(()) } else { Err(Error::NotGiven { ts, newest }) }
+        let newest = self.fetch_ts().await;
+        if is_reached() { Ok(()) } else { Err(Error::TsNotIssued { ts, newest }) }
     }
 
     /// Rejects a timestamp above all that the scheduler has issued. Any above the last fetched one needs a fetch.
-    pub async fn admit_exactly(&self, ts: Ts) -> Result<()> {
+    pub async fn check_strictly(&self, ts: Ts) -> Result<()> {
         if ts <= self.lock().newest {
             return Ok(());
         }
-        let newest = self.newest().await;
-        if ts <= newest { Ok(()) } else { Err(Error::NotGiven { ts, newest }) }
+        let newest = self.fetch_ts().await;
+        if ts <= newest { Ok(()) } else { Err(Error::TsNotIssued { ts, newest }) }
     }
 
     /// Returns a scheduler timestamp above all those issued before this call.
-    pub async fn newest(&self) -> Ts {
-        let begun = self.begun.load(Ordering::SeqCst);
-        let _turn = waiting_in(Stage::Other, self.queue.acquire([Bytes::new()])).await;
+    pub async fn fetch_ts(&self) -> Ts {
+        let begun = self.fetches_started.load(Ordering::SeqCst);
+        let _turn = wait_in_stage(Stage::Other, self.queue.acquire([Bytes::new()])).await;
         {
             let fetched = self.lock();
             // A fetch that started after this call is as good as our own.
@@ -125,30 +131,30 @@ impl Horizon {
                 return fetched.newest;
             }
         }
-        let sequence = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
-        let newest = self.source.newest().await;
+        let sequence = self.fetches_started.fetch_add(1, Ordering::SeqCst) + 1;
+        let newest = self.source.fetch_ts().await;
         let mut fetched = self.lock();
-        *fetched = Fetched { newest, at: self.source.passed(), sequence };
+        *fetched = LastFetch { newest, at: self.source.monotonic(), sequence };
         self.compute(&fetched);
         newest
     }
 
     /// Returns the horizon, or `None` before the first fetch.
-    pub fn reach(&self) -> Option<Ts> {
+    pub fn upper_bound(&self) -> Option<Ts> {
         let fetched = self.lock();
         (fetched.newest > Ts::ZERO).then(|| self.compute(&fetched))
     }
 
-    fn compute(&self, fetched: &MutexGuard<'_, Fetched>) -> Ts {
-        let since = self.source.passed().saturating_sub(fetched.at) + ALLOWANCE;
+    fn compute(&self, fetched: &MutexGuard<'_, LastFetch>) -> Ts {
+        let since = self.source.monotonic().saturating_sub(fetched.at) + DRIFT_TOLERANCE;
         let since = u64::try_from(since.as_millis()).unwrap_or(u64::MAX).min(Ts::PHYSICAL_MS_MAX);
         let horizon = Ts::from(fetched.newest.get().saturating_add(Ts::compose(since, 0).get()));
-        self.seen.store(horizon.get(), Ordering::Relaxed);
+        self.cached_bound.store(horizon.get(), Ordering::Relaxed);
         horizon
     }
 
-    fn lock(&self) -> MutexGuard<'_, Fetched> {
-        self.fetched.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, LastFetch> {
+        self.last_fetch.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -170,13 +176,13 @@ mod tests {
         asked: AtomicUsize,
     }
 
-    impl Timestamps for Source {
-        fn newest(&self) -> Pin<Box<dyn Future<Output = Ts> + Send + '_>> {
+    impl TimestampSource for Source {
+        fn fetch_ts(&self) -> Pin<Box<dyn Future<Output = Ts> + Send + '_>> {
             self.asked.fetch_add(1, Ordering::Relaxed);
             Box::pin(std::future::ready(at(self.newest_ms.load(Ordering::Relaxed))))
         }
 
-        fn passed(&self) -> Duration {
+        fn monotonic(&self) -> Duration {
             Duration::from_millis(self.passed_ms.load(Ordering::Relaxed))
         }
     }
@@ -193,15 +199,15 @@ mod tests {
         }
     }
 
-    impl Timestamps for Slow {
-        fn newest(&self) -> Pin<Box<dyn Future<Output = Ts> + Send + '_>> {
+    impl TimestampSource for Slow {
+        fn fetch_ts(&self) -> Pin<Box<dyn Future<Output = Ts> + Send + '_>> {
             let (sender, answer) = oneshot::channel();
             let before = self.0.lock().unwrap().replace(sender);
             assert!(before.is_none(), "one question is out at a time");
             Box::pin(async { answer.await.unwrap() })
         }
 
-        fn passed(&self) -> Duration {
+        fn monotonic(&self) -> Duration {
             Duration::ZERO
         }
     }
@@ -211,10 +217,10 @@ mod tests {
     }
 
     /// A horizon whose scheduler is at a million seconds, and the scheduler.
-    fn horizon() -> (Horizon, Arc<Source>) {
+    fn horizon() -> (TsHorizon, Arc<Source>) {
         let source = Arc::new(Source::default());
         source.newest_ms.store(1_000_000_000, Ordering::Relaxed);
-        (Horizon::new(source.clone()), source)
+        (TsHorizon::new(source.clone()), source)
     }
 
     fn asked(source: &Source) -> usize {
@@ -225,11 +231,11 @@ mod tests {
     fn the_scheduler_is_asked_once_and_then_time_alone_moves_the_horizon() {
         let (horizon, source) = horizon();
         for ms in [1_000_000_000, 1_000_000_900, 5] {
-            block_on(horizon.admit(at(ms))).unwrap();
+            block_on(horizon.check(at(ms))).unwrap();
         }
         assert_eq!(asked(&source), 1);
         source.passed_ms.store(3_600_000, Ordering::Relaxed);
-        block_on(horizon.admit(at(1_003_600_000))).unwrap();
+        block_on(horizon.check(at(1_003_600_000))).unwrap();
         assert_eq!(asked(&source), 1, "an hour later, of the same answer");
     }
 
@@ -238,13 +244,13 @@ mod tests {
         let (horizon, source) = horizon();
         // A commit above a read a few seconds ahead would be invisible for that long.
         for made_up in [Ts::from(u64::MAX - 1), at(1_000_060_000), at(1_000_004_000)] {
-            let refused = block_on(horizon.admit(made_up)).unwrap_err();
-            let Error::NotGiven { ts, newest } = refused else {
+            let refused = block_on(horizon.check(made_up)).unwrap_err();
+            let Error::TsNotIssued { ts, newest } = refused else {
                 panic!("another error: {refused}")
             };
             assert_eq!((ts, newest), (made_up, at(1_000_000_000)));
         }
-        assert!(block_on(horizon.admit(Ts::MAX)).is_err(), "it is what reads call the newest");
+        assert!(block_on(horizon.check(Ts::MAX)).is_err(), "it is what reads call the newest");
         assert_eq!(asked(&source), 4);
     }
 
@@ -252,18 +258,18 @@ mod tests {
     fn an_exact_check_allows_nothing_and_fetches_only_for_newer_timestamps() {
         let (horizon, source) = horizon();
         for ms in [999_999_999, 1_000_000_000] {
-            block_on(horizon.admit_exactly(at(ms))).unwrap();
+            block_on(horizon.check_strictly(at(ms))).unwrap();
         }
         assert_eq!(asked(&source), 1);
-        assert!(block_on(horizon.admit_exactly(at(1_000_000_000).next())).is_err());
+        assert!(block_on(horizon.check_strictly(at(1_000_000_000).next())).is_err());
     }
 
     #[test]
     fn callers_that_arrive_during_a_fetch_share_the_next() {
         let source = Arc::new(Slow::default());
-        let horizon = Horizon::new(source.clone());
+        let horizon = TsHorizon::new(source.clone());
         let mut task = Context::from_waker(Waker::noop());
-        let mut asks: Vec<_> = (0..5).map(|_| Box::pin(horizon.newest())).collect();
+        let mut asks: Vec<_> = (0..5).map(|_| Box::pin(horizon.fetch_ts())).collect();
         assert!(asks.iter_mut().all(|ask| ask.as_mut().poll(&mut task).is_pending()));
         // The fetching caller gives up, so its fetch serves none of the others.
         drop(asks.remove(0));
@@ -274,7 +280,7 @@ mod tests {
             assert_eq!(ask.as_mut().poll(&mut task), Poll::Ready(at(8)), "of one question");
         }
         // The last fetch started before this caller arrived, and cannot be reused.
-        let mut late = Box::pin(horizon.newest());
+        let mut late = Box::pin(horizon.fetch_ts());
         assert!(late.as_mut().poll(&mut task).is_pending());
         assert!(source.answer(9));
         assert_eq!(late.as_mut().poll(&mut task), Poll::Ready(at(9)));
@@ -283,21 +289,21 @@ mod tests {
     #[test]
     fn a_scheduler_whose_clock_was_set_forward_is_believed() {
         let (horizon, source) = horizon();
-        block_on(horizon.admit(at(1_000_000_000))).unwrap();
+        block_on(horizon.check(at(1_000_000_000))).unwrap();
         source.newest_ms.store(2_000_000_000, Ordering::Relaxed);
-        block_on(horizon.admit(at(1_999_999_999))).unwrap();
+        block_on(horizon.check(at(1_999_999_999))).unwrap();
         assert_eq!(asked(&source), 2);
     }
 
     #[test]
     fn a_clock_that_ran_too_fast_is_set_right_by_the_next_answer() {
         let (horizon, source) = horizon();
-        block_on(horizon.admit(at(1_000_000_000))).unwrap();
+        block_on(horizon.check(at(1_000_000_000))).unwrap();
         source.passed_ms.store(90_000, Ordering::Relaxed);
         source.newest_ms.store(1_000_030_000, Ordering::Relaxed);
-        block_on(horizon.admit(at(1_000_090_000))).unwrap();
+        block_on(horizon.check(at(1_000_090_000))).unwrap();
         assert_eq!(asked(&source), 1, "the clock's drift is not known yet");
-        assert!(block_on(horizon.admit(at(1_000_200_000))).is_err());
-        assert!(block_on(horizon.admit(at(1_000_090_000))).is_err(), "and now it is known");
+        assert!(block_on(horizon.check(at(1_000_200_000))).is_err());
+        assert!(block_on(horizon.check(at(1_000_090_000))).is_err(), "and now it is known");
     }
 }

@@ -8,7 +8,7 @@
 //! 2. [`safe_points`] is the lower limit. It rejects a transaction so old that its versions may have been removed.
 //! 3. [`concurrency`] keeps the highest timestamp read on this store, `max_ts`. Async and one-phase commits choose
 //!    their timestamp above it.
-//! 4. [`freshness`] tracks whether `max_ts` also covers the reads that a region's earlier leaders served.
+//! 4. [`max_ts_sync`] tracks whether `max_ts` also covers the reads that a region's earlier leaders served.
 //!
 //! The [executor](super::executor) applies them, in the order given in [`crate::txn`].
 //!
@@ -19,6 +19,6 @@
 //! What it does not do: it issues no timestamps and chooses no safe point. Both come from the scheduler.
 
 pub mod concurrency;
-pub(crate) mod freshness;
 pub mod horizon;
+pub(crate) mod max_ts_sync;
 pub mod safe_points;

@@ -4,9 +4,9 @@
 //! knows only for a limited time, its *lease*. Once that expires, requests wait for its renewal. The scheduler waits
 //! that long for a silent store, and no longer.
 //!
-//! * A read takes its view first and checks afterwards ([`SafePoints::admits_read`]), which proves that the view was
+//! * A read takes its view first and checks afterwards ([`SafePoints::check_read`]), which proves that the view was
 //!   complete.
-//! * A command that locks gets an [`Admission`] ([`SafePoints::admit_lock`]) and holds it until its write ends,
+//! * A command that locks gets an [`LockAdmission`] ([`SafePoints::admit_lock`]) and holds it until its write ends,
 //!   successfully or not. A safe point is *enforced* once all admissions under lower ones are dropped. From then on, a
 //!   scan finds every lock that will ever exist at or below it.
 //!
@@ -29,7 +29,7 @@ use crate::txn::error::{Error, Result};
 const NEVER: u64 = u64::MAX;
 
 /// Go clients poll the safe point every ten seconds.
-const CLIENTS_KNOW_AFTER: Duration = Duration::from_secs(12);
+const CLIENT_PROPAGATION_DELAY: Duration = Duration::from_secs(12);
 
 /// The safe point and its lease. One per store.
 pub struct SafePoints {
@@ -45,22 +45,22 @@ pub struct SafePoints {
 #[derive(Default)]
 struct State {
     /// Cloned into every admission under the current safe point.
-    present: Arc<()>,
+    current_admissions: Arc<()>,
     /// The admissions under lower safe points.
-    earlier: Vec<Weak<()>>,
+    earlier_admissions: Vec<Weak<()>>,
     /// The highest safe point that was enforced so far.
     enforced: Ts,
     /// The highest safe point up to which the locks of the whole cluster were resolved.
-    collectable: Ts,
+    gc_safe_point: Ts,
     /// Recent safe points, each with the time by which all clients know it. Oldest first.
     recent: VecDeque<(Ts, Duration)>,
     /// Requests waiting for the lease to be renewed.
-    waiting: Vec<oneshot::Sender<()>>,
+    lease_waiters: Vec<oneshot::Sender<()>>,
 }
 
 /// A command's permission to lock, held until its write has ended.
 #[derive(Clone, Debug)]
-pub struct Admission(
+pub struct LockAdmission(
     #[allow(dead_code, reason = "held for others to see that it is held")] Arc<()>,
 );
 
@@ -72,31 +72,31 @@ impl SafePoints {
     }
 
     /// For a store without garbage collection: admits every request, forever.
-    pub fn none() -> Arc<SafePoints> {
+    pub fn disabled() -> Arc<SafePoints> {
         let points = SafePoints::new(Arc::new(ManualClock::default()));
         points.lease_end.store(NEVER, Ordering::SeqCst);
         points
     }
 
-    /// Raises the safe point to at least `safe_point` and renews the lease. `lease` counts from `asked_at`, when the
+    /// Raises the safe point to at least `safe_point` and renews the lease. `lease` counts from `requested_at`, when the
     /// request to the scheduler was sent; `None` never expires.
     pub fn update(&self, safe_point: Ts, asked_at: Duration, lease: Option<Duration>) {
         let mut state = self.lock();
         if safe_point > self.announced() {
-            let former = std::mem::take(&mut state.present);
-            state.earlier.push(Arc::downgrade(&former));
+            let former = std::mem::take(&mut state.current_admissions);
+            state.earlier_admissions.push(Arc::downgrade(&former));
             let now = self.clock.monotonic();
             // The newest of those that clients know answers for the older ones.
             while state.recent.get(1).is_some_and(|&(_, known_at)| known_at <= now) {
                 state.recent.pop_front();
             }
-            state.recent.push_back((safe_point, now + CLIENTS_KNOW_AFTER));
-            // Stored before the lease is extended: see `admits_read`.
+            state.recent.push_back((safe_point, now + CLIENT_PROPAGATION_DELAY));
+            // Stored before the lease is extended: see `check_read`.
             self.announced.store(safe_point.get(), Ordering::SeqCst);
         }
         let end = lease.map_or(NEVER, |lease| milliseconds(asked_at.saturating_add(lease)));
         self.lease_end.fetch_max(end, Ordering::SeqCst);
-        state.waiting.drain(..).for_each(|waiter| {
+        state.lease_waiters.drain(..).for_each(|waiter| {
             // The waiter may have given up.
             let _ = waiter.send(());
         });
@@ -108,7 +108,7 @@ impl SafePoints {
     }
 
     /// Returns how long it may take until all clients know that the safe point has passed `ts`. Zero if it has not.
-    pub fn until_clients_know(&self, ts: Ts) -> Duration {
+    pub fn propagation_time_left(&self, ts: Ts) -> Duration {
         let state = self.lock();
         let first = state.recent.iter().find(|&&(safe_point, _)| safe_point > ts);
         first
@@ -118,22 +118,22 @@ impl SafePoints {
     /// Returns the safe point below which no admitted write is still in flight.
     pub fn enforced(&self) -> Ts {
         let mut state = self.lock();
-        state.earlier.retain(|admitted| admitted.strong_count() > 0);
-        if state.earlier.is_empty() {
+        state.earlier_admissions.retain(|admitted| admitted.strong_count() > 0);
+        if state.earlier_admissions.is_empty() {
             state.enforced = self.announced();
         }
         state.enforced
     }
 
     /// Returns the timestamp up to which no lock in the cluster needs a commit or rollback record.
-    pub fn collectable(&self) -> Ts {
-        self.lock().collectable
+    pub fn gc_safe_point(&self) -> Ts {
+        self.lock().gc_safe_point
     }
 
     /// Records that the scheduler has allowed garbage collection up to `ts`.
-    pub fn raise_collectable(&self, ts: Ts) {
+    pub fn raise_gc_safe_point(&self, ts: Ts) {
         let mut state = self.lock();
-        state.collectable = state.collectable.max(ts);
+        state.gc_safe_point = state.gc_safe_point.max(ts);
     }
 
     /// Waits until the lease is valid.
@@ -146,8 +146,8 @@ impl SafePoints {
                     return;
                 }
                 let (waiter, renewed) = oneshot::channel();
-                state.waiting.retain(|waiter| !waiter.is_canceled());
-                state.waiting.push(waiter);
+                state.lease_waiters.retain(|waiter| !waiter.is_canceled());
+                state.lease_waiters.push(waiter);
                 renewed
             };
             // The loop rechecks the lease whatever the result.
@@ -157,7 +157,7 @@ impl SafePoints {
 
     /// Checks a read at `ts` whose view was taken before this call. Fails below the safe point. Returns `false` if the
     /// lease has expired: wait for it, then take a new view.
-    pub fn admits_read(&self, ts: Ts) -> Result<bool> {
+    pub fn check_read(&self, ts: Ts) -> Result<bool> {
         // Read the lease first: while it is valid, the cluster cannot act on a safe point unknown to this store.
         let has_lease = self.has_lease();
         self.check(ts >= self.announced(), ts)?;
@@ -165,12 +165,12 @@ impl SafePoints {
     }
 
     /// Admits a command that may lock for transaction `start_ts`. Returns `None` if the lease has expired.
-    pub fn admit_lock(&self, start_ts: Ts) -> Result<Option<Admission>> {
+    pub fn admit_lock(&self, start_ts: Ts) -> Result<Option<LockAdmission>> {
         let state = self.lock();
         let has_lease = self.has_lease();
         let safe_point = self.announced();
         self.check(start_ts > safe_point || safe_point == Ts::ZERO, start_ts)?;
-        Ok(has_lease.then(|| Admission(state.present.clone())))
+        Ok(has_lease.then(|| LockAdmission(state.current_admissions.clone())))
     }
 
     fn check(&self, is_young: bool, ts: Ts) -> Result<()> {
@@ -208,10 +208,10 @@ mod tests {
 
     #[test]
     fn what_is_below_the_safe_point_is_refused() {
-        let points = SafePoints::none();
+        let points = SafePoints::disabled();
         points.update(ts(50), Duration::ZERO, LEASE);
-        assert!(points.admits_read(ts(50)).unwrap());
-        assert!(matches!(points.admits_read(ts(49)), Err(Error::TooOld { .. })));
+        assert!(points.check_read(ts(50)).unwrap());
+        assert!(matches!(points.check_read(ts(49)), Err(Error::TooOld { .. })));
         assert!(points.admit_lock(ts(51)).unwrap().is_some());
         assert!(points.admit_lock(ts(50)).is_err(), "its rollback record may be gone");
         points.update(ts(40), Duration::ZERO, LEASE);
@@ -222,7 +222,7 @@ mod tests {
     fn later_safe_points_do_not_prolong_the_wait_for_clients() {
         let clock = ManualClock::default();
         let points = SafePoints::new(Arc::new(clock.clone()));
-        let waits = || [9, 10, 29, 30].map(|it| points.until_clients_know(ts(it)).as_secs());
+        let waits = || [9, 10, 29, 30].map(|it| points.propagation_time_left(ts(it)).as_secs());
         let mut seen = Vec::new();
         for safe_point in [10, 20, 30, 30, 40, 50] {
             points.update(ts(safe_point), clock.monotonic(), LEASE);
@@ -243,7 +243,7 @@ mod tests {
 
     #[test]
     fn a_safe_point_is_kept_when_all_requests_admitted_before_it_have_ended() {
-        let points = SafePoints::none();
+        let points = SafePoints::disabled();
         let early = points.admit_lock(ts(10)).unwrap();
         points.update(ts(50), Duration::ZERO, LEASE);
         assert_eq!(points.enforced(), Ts::ZERO);
@@ -270,19 +270,19 @@ mod tests {
         assert!(waiting.as_mut().poll(&mut task).is_pending());
         points.update(ts(50), clock.monotonic(), LEASE);
         assert_eq!(waiting.as_mut().poll(&mut task), Poll::Ready(()));
-        assert!(points.admits_read(ts(60)).unwrap());
+        assert!(points.check_read(ts(60)).unwrap());
         clock.advance_ms(60_000);
-        assert!(!points.admits_read(ts(60)).unwrap());
+        assert!(!points.check_read(ts(60)).unwrap());
         assert!(points.admit_lock(ts(60)).unwrap().is_none());
-        assert!(points.admits_read(ts(40)).is_err(), "that is certain");
+        assert!(points.check_read(ts(40)).is_err(), "that is certain");
         points.update(ts(50), clock.monotonic(), LEASE);
-        assert!(points.admits_read(ts(60)).unwrap());
+        assert!(points.check_read(ts(60)).unwrap());
         // The next response is slow, and the lease counts from the request.
         let asked_at = clock.monotonic();
         clock.advance_ms(59_000);
         points.update(ts(50), asked_at, LEASE);
-        assert!(points.admits_read(ts(60)).unwrap());
+        assert!(points.check_read(ts(60)).unwrap());
         clock.advance_ms(1_000);
-        assert!(!points.admits_read(ts(60)).unwrap(), "the others go on without this store");
+        assert!(!points.check_read(ts(60)).unwrap(), "the others go on without this store");
     }
 }

@@ -20,9 +20,9 @@ const CLEAN_STOP: &str = "clean-stop";
 const QUEUES: [&str; 2] = ["raftlog", "rewrite"];
 
 /// The size of each log's range of file numbers. No log ever writes this many files.
-const NUMBERS_OF_A_LOG: u64 = 1_000_000;
+const FILE_NUMBERS_PER_LOG: u64 = 1_000_000;
 /// How many such ranges fit in a file name.
-const LOGS: u64 = 1_000_000_000;
+const FILE_NUMBER_RANGES: u64 = 1_000_000_000;
 
 /// Creates a log directory. `open_and_close` must have the crate initialise a log in the given path.
 ///
@@ -32,9 +32,9 @@ pub(super) fn create(
     directory: &Path,
     open_and_close: impl FnOnce(&Path) -> Result<()>,
 ) -> Result<()> {
-    files::make_directory(directory, |staging| {
+    files::create_directory_atomically(directory, |staging| {
         open_and_close(staging)?;
-        let first = (1 + entropy() % LOGS) * NUMBERS_OF_A_LOG;
+        let first = (1 + entropy() % FILE_NUMBER_RANGES) * FILE_NUMBERS_PER_LOG;
         for queue in QUEUES {
             let (from, to) = (file_name(1, queue), file_name(first, queue));
             fs::rename(staging.join(from), staging.join(to))
@@ -47,7 +47,7 @@ pub(super) fn create(
 /// Fails if files are missing, or if the newest ones differ from the clean-stop record. Read-only.
 pub(super) fn check(directory: &Path) -> Result<()> {
     for queue in QUEUES {
-        let numbers = numbers(directory, queue)?;
+        let numbers = file_numbers(directory, queue)?;
         let Some(first) = numbers.first() else {
             let missing = directory.join(format!("*.{queue}"));
             return Err(corrupted(&missing, "there is no such file left"));
@@ -63,7 +63,7 @@ pub(super) fn check(directory: &Path) -> Result<()> {
 }
 
 /// Removes the clean-stop record, since the files are about to change.
-pub(super) fn forget_clean_stop(directory: &Path) -> Result<()> {
+pub(super) fn remove_clean_stop(directory: &Path) -> Result<()> {
     let record = directory.join(CLEAN_STOP);
     files::remove_file(&record).map_err(|error| Error::directory(&record, error))
 }
@@ -72,9 +72,9 @@ pub(super) fn forget_clean_stop(directory: &Path) -> Result<()> {
 pub(super) fn record_clean_stop(directory: &Path) -> Result<()> {
     let mut lines = String::new();
     for queue in QUEUES {
-        let Some(last) = numbers(directory, queue)?.last().copied() else { continue };
+        let Some(last) = file_numbers(directory, queue)?.last().copied() else { continue };
         let name = file_name(last, queue);
-        let (length, checksum) = measure(&directory.join(&name))?;
+        let (length, checksum) = size_and_checksum(&directory.join(&name))?;
         lines.push_str(&format!("{name} {length} {checksum:08x}\n"));
     }
     let record = directory.join(CLEAN_STOP);
@@ -82,10 +82,10 @@ pub(super) fn record_clean_stop(directory: &Path) -> Result<()> {
 }
 
 /// Every file of the log, older before newer within a queue.
-pub(super) fn all(directory: &Path) -> Result<Vec<PathBuf>> {
+pub(super) fn list(directory: &Path) -> Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     for queue in QUEUES {
-        let numbers = numbers(directory, queue)?;
+        let numbers = file_numbers(directory, queue)?;
         paths.extend(numbers.into_iter().map(|number| directory.join(file_name(number, queue))));
     }
     Ok(paths)
@@ -113,7 +113,7 @@ fn check_clean_stop(directory: &Path) -> Result<()> {
         if !path.exists() {
             return Err(corrupted(&path, "the file was there when the log was closed"));
         }
-        let (found, found_checksum) = measure(&path)?;
+        let (found, found_checksum) = size_and_checksum(&path)?;
         if found != length {
             let reason =
                 format!("it had {length} bytes when the log was closed and has {found} now");
@@ -127,14 +127,14 @@ fn check_clean_stop(directory: &Path) -> Result<()> {
 }
 
 /// Length and checksum of a file.
-fn measure(path: &Path) -> Result<(u64, u32)> {
+fn size_and_checksum(path: &Path) -> Result<(u64, u32)> {
     // A log file is only a few dozen megabytes, so read it whole.
     let bytes = fs::read(path).map_err(|error| Error::directory(path, error))?;
     Ok((bytes.len() as u64, crc32fast::hash(&bytes)))
 }
 
 /// The numbers of a queue's files, ascending.
-fn numbers(directory: &Path, queue: &str) -> Result<Vec<u64>> {
+fn file_numbers(directory: &Path, queue: &str) -> Result<Vec<u64>> {
     let entries = fs::read_dir(directory).map_err(|error| Error::directory(directory, error))?;
     let mut numbers = Vec::new();
     for entry in entries {

@@ -28,7 +28,7 @@ fn reopened(directory: &Path) -> Result<RaftEngineLog> {
 
 /// The files of entries, oldest first.
 fn entry_files(directory: &Path) -> Vec<PathBuf> {
-    let mut files = log_files::all(directory).expect("list");
+    let mut files = log_files::list(directory).expect("list");
     files.retain(|path| path.extension().is_some_and(|ending| ending == "raftlog"));
     files
 }
@@ -227,7 +227,7 @@ fn what_was_compacted_does_not_come_back_when_its_record_was_purged() {
 fn a_full_disk_is_told_from_other_failures_and_from_corruption() {
     let path = Path::new("raft");
     let full = std::io::Error::new(std::io::ErrorKind::StorageFull, "nospace");
-    let told = |error: raft_engine::Error| failed("writing the raft log", path, error);
+    let told = |error: raft_engine::Error| engine_error("writing the raft log", path, error);
     assert!(matches!(told(full.into()), Error::DiskFull { .. }));
     let again = raft_engine::Error::TryAgain("error when append: nospace".to_string());
     assert!(matches!(told(again), Error::DiskFull { .. }));

@@ -5,7 +5,7 @@ use skerry_base::config::ByteSize;
 use super::*;
 use crate::config::Compression;
 use crate::engine::cache_only;
-use crate::engine::empty_ranges::{SkippingCursor, Subject};
+use crate::engine::empty_ranges::{ScanTarget, SkippingCursor};
 
 const RAW: ColumnFamily = ColumnFamily::Raw;
 const PAIRS: usize = 6_000;
@@ -39,7 +39,7 @@ fn filled(clock: &ManualClock) -> (TempDir, RocksEngine) {
     write(&engine, |batch| {
         (0..PAIRS).for_each(|it| batch.put(RAW, key(it), vec![it as u8; 1_000]))
     });
-    engine.settle(RAW);
+    engine.compact_fully(RAW);
     (home, engine)
 }
 
@@ -79,7 +79,7 @@ fn the_space_of_a_few_large_values_among_many_small_ones_returns() {
     let (home, engine) = filled(&ManualClock::at(1_000));
     let large = || (100..PAIRS).step_by(500).map(|it| key(it) + "/large");
     write(&engine, |batch| large().for_each(|key| batch.put(RAW, key, vec![1; 1 << 20])));
-    engine.settle(RAW);
+    engine.compact_fully(RAW);
     let tables = files(home.path(), ".sst");
     assert!(left_after_checks(&engine) > 300);
     assert!(files(home.path(), ".sst").is_subset(&tables), "live values were taken for garbage");
@@ -124,8 +124,8 @@ fn tombstones_are_passed_twice_and_again_only_after_an_ingestion() {
     let (home, engine) = holding(&[]);
     write(&engine, |batch| (0..2_000).for_each(|it| batch.delete(RAW, key(it))));
     let has_pairs = || {
-        SkippingCursor::new(&*engine.view(), Subject::Keys(RAW), &KeyRange::default(), 0, false)
-            .begin()
+        SkippingCursor::new(&*engine.view(), ScanTarget::Keys(RAW), &KeyRange::default(), 0, false)
+            .seek_to_start()
     };
     for _ in 0..2 {
         assert!(cache_only::run(has_pairs).is_none() && !has_pairs().unwrap());

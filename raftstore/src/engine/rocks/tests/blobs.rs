@@ -36,7 +36,7 @@ fn filled(enable_blob_files: bool) -> (TempDir, RocksEngine) {
     for number in (0..COUNT).map(|it| it * 37 % COUNT) {
         age::write(&engine, |batch| batch.put(VALUES, key(number), value(number)));
     }
-    engine.settle(VALUES);
+    engine.compact_fully(VALUES);
     (home, engine)
 }
 
@@ -63,10 +63,10 @@ fn assert_size(engine: &RocksEngine, start: u64, end: u64, values: u64) {
 /// Returns the number of values for which blob files take space, once the collection has come to rest.
 fn collected(engine: &RocksEngine, is_disk_full: bool) -> u64 {
     for _ in 0..20 {
-        engine.collect_blobs(is_disk_full).unwrap();
+        engine.gc_blobs(is_disk_full).unwrap();
     }
     let tables = files(engine.database.path(), ".sst");
-    engine.collect_blobs(is_disk_full).unwrap();
+    engine.gc_blobs(is_disk_full).unwrap();
     assert!(files(engine.database.path(), ".sst").is_subset(&tables), "it does not rest");
     engine.statistics().unwrap().families[0].table_bytes / VALUE_BYTES
 }
@@ -79,7 +79,7 @@ fn compactions_leave_blobs_alone_until_there_is_much_garbage_or_no_space() {
     assert_eq!((collected(&engine, false), files(home.path(), ".blob")), (COUNT, blobs));
     assert!(collected(&engine, true) <= 88);
     let blobs = files(home.path(), ".blob");
-    engine.settle(VALUES);
+    engine.compact_fully(VALUES);
     assert!(!blobs.is_empty() && files(home.path(), ".blob") == blobs);
 }
 
@@ -121,7 +121,7 @@ fn a_range_has_the_size_of_its_own_blobs_wherever_they_came_from() {
             batch.put(VALUES, key(300), value(0));
             (300..999).for_each(|it| batch.delete(VALUES, key(it)));
         });
-        engine.settle(VALUES);
+        engine.compact_fully(VALUES);
         assert_size(&engine, 20, 50, 30);
         // Without blob files for them, these count twice.
         assert_size(&engine, 200, 300, if after { 10 } else { 20 });
@@ -193,7 +193,7 @@ fn a_destroyed_range_of_whole_tables_frees_their_blobs() {
         let key = format!("{}+{number}", key(number / 6));
         age::write(&engine, |batch| batch.put(VALUES, key, vec![0; 30 << 10]));
     }
-    engine.settle(VALUES);
+    engine.compact_fully(VALUES);
     engine.destroy_range(VALUES, &KeyRange::new(key(0), key(90))).unwrap();
     assert!(collected(&engine, false) <= 20);
 }
@@ -242,7 +242,7 @@ fn collects_what_is_corrupted() {
         bytes.iter_mut().step_by(1_000).skip(1).for_each(|byte| *byte ^= 1);
         fs::write(path, bytes).unwrap();
     }
-    let engine = start(&home, true).ending_when_corrupted();
+    let engine = start(&home, true).with_exit_on_corruption();
     delete(&engine, 0..50);
     collected(&engine, false);
 }

@@ -33,7 +33,7 @@ fn unusual() -> RocksConfig {
 fn every_setting_of_files_buffers_and_limits_reaches_rocksdb() {
     let (home, config) = (tempfile::tempdir().expect("temporary directory"), unusual());
     config.validate().expect("unusual, but allowed");
-    let shared = options::Shared::new(&config);
+    let shared = options::SharedMemory::new(&config);
     let families = [ColumnFamily::Default, ColumnFamily::Raw].map(|family| {
         let options = options::family(&config, family, Some(&shared), None);
         ColumnFamilyDescriptor::new(family.name(), options)

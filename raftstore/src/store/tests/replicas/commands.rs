@@ -11,7 +11,7 @@ use crate::store::stored::StoredReplicas as _;
 
 impl Cluster {
     /// Writes with the given, possibly stale, context.
-    fn write_as(&mut self, context: RequestContext, batch: WriteBatch) -> Outcome<Written> {
+    fn write_as(&mut self, context: RequestContext, batch: WriteBatch) -> Outcome<WriteReceipt> {
         let store = self.leader(context.region_id.get()).0;
         let (reply, answers) = self.reply();
         self.send(store, context, CommandKind::Write { batch, reply });
@@ -66,20 +66,20 @@ fn a_write_that_is_too_long_for_one_entry_is_refused_and_many_that_are_not_are_d
     (0..1_000).for_each(|_| tiny.delete(RAW, data_key(b"a")));
     let refused = cluster.write_as(cluster.context(1), tiny);
     assert!(matches!(refused, Outcome::Refused(Refusal::EntryTooLarge { .. })), "{refused:?}");
-    let last = cluster.leader(1).1.last;
+    let last = cluster.leader(1).1.last_index;
     let value = "v".repeat(100);
     let all: Vec<_> = (0..60).map(|key| cluster.begin_put(1, &format!("k{key}"), &value)).collect();
     cluster.settle();
     for answer in &all {
         done(answer.try_recv().expect("it is applied"));
     }
-    let entries = cluster.leader(1).1.last - last;
+    let entries = cluster.leader(1).1.last_index - last;
     assert!((3..=6).contains(&entries), "six kilobytes and some took {entries} entries");
     let longest = (last + 1..=last + entries).map(|index| {
         let entry = cluster.machines[&1].log.entry(1, index).expect("in memory");
         entry.expect("it was written").data.len()
     });
-    assert!(longest.max() <= Some(entry_size_max.length()), "an entry is over the limit");
+    assert!(longest.max() <= Some(entry_size_max.as_usize()), "an entry is over the limit");
 }
 
 /// It would delete the neighbouring region's data without that region's leader knowing.
@@ -164,7 +164,7 @@ fn a_write_that_was_checked_before_its_region_was_cut_is_not_proposed_afterwards
     // The worker receives this write and then the split result, in one round.
     let written = cluster.begin_put(1, "a", "1");
     let (_, applier) = cluster.hanging.take().expect("set above");
-    cluster.machine(leader).store.turn(applier).expect("it works");
+    cluster.machine(leader).store.run_actor(applier).expect("it works");
     cluster.settle();
     done(split.try_recv().expect("it is cut"));
     let told = written.try_recv();
@@ -221,7 +221,7 @@ fn a_write_can_be_seen_when_its_client_hears_that_it_is_done() {
     let (leader, context) = (cluster.leader(1).0, cluster.context(1));
     let engine = cluster.machines[&leader].engine.clone();
     let (sender, answers) = sync_channel(1);
-    let reply = cluster.replies.reply(move |outcome: Outcome<Written>| {
+    let reply = cluster.replies.reply(move |outcome: Outcome<WriteReceipt>| {
         let seen = engine.get(RAW, &data_key(b"a")).expect("in memory").is_some();
         sender.send((matches!(outcome, Outcome::Done(_)), seen)).expect("it is heard");
     });

@@ -29,8 +29,8 @@ fn a_replica_believes_in_its_removal_only_if_a_newer_configuration_says_so() {
     for conf_ver in [0, known, known + 1] {
         cluster.machine(member.store_id).store.receive(tombstone(member, conf_ver));
         cluster.settle();
-        let status = cluster.machines[&member.store_id].store.inspect().remove(0);
-        assert!(!status.is_ending, "told by configuration {conf_ver}: {status:?}");
+        let status = cluster.machines[&member.store_id].store.peer_statuses().remove(0);
+        assert!(!status.is_destroying, "told by configuration {conf_ver}: {status:?}");
     }
     cluster.hanging = None;
     cluster.machine(member.store_id).store.receive(tombstone(member, known + 2));
@@ -68,7 +68,7 @@ fn of_a_removed_replica_nothing_is_left_but_the_memory_that_it_was_there() {
             }
         }
         let logs = machine.log.regions().expect("in memory");
-        (states, logs, machine.store.inspect().len())
+        (states, logs, machine.store.peer_statuses().len())
     };
     assert_eq!(left(&cluster), (1, Vec::new(), 0), "it has its end behind it");
     // Neither late messages nor a power loss revive it.

@@ -15,7 +15,7 @@ fn a_leader_that_lags_behind_a_cut_shows_nothing_of_what_was_cut_off() {
     cluster.stop_applying(parent, 1);
     let _split = cluster.begin_admin(1, cut("m", 2));
     let leads = |cluster: &Cluster| {
-        let statuses = cluster.machines.values().flat_map(|machine| machine.store.inspect());
+        let statuses = cluster.machines.values().flat_map(|machine| machine.store.peer_statuses());
         statuses.into_iter().any(|status| status.region.id == 2 && status.is_leader)
     };
     while !leads(&cluster) {
@@ -59,7 +59,7 @@ fn a_leader_that_hears_of_a_later_term_reads_nothing_by_the_lease_that_it_had() 
         ..RaftMessage::default()
     });
     turn_all(store).expect("it works");
-    let now = store.inspect().remove(0);
+    let now = store.peer_statuses().remove(0);
     assert_eq!((now.is_leader, now.lease), (false, None));
     assert_eq!(cluster.read_by_lease(leader, &context, "a"), None);
 }
@@ -86,6 +86,6 @@ fn without_hibernation_no_replica_falls_asleep() {
     let mut cluster = Cluster::led(3, 3);
     cluster.reopen_all(&RaftConfig { hibernate_after_ticks: 0, ..config() });
     cluster.run(100);
-    let mut replicas = cluster.machines.values().flat_map(|machine| machine.store.inspect());
-    assert!(replicas.all(|replica| !replica.is_asleep));
+    let mut replicas = cluster.machines.values().flat_map(|machine| machine.store.peer_statuses());
+    assert!(replicas.all(|replica| !replica.is_hibernating));
 }

@@ -15,7 +15,7 @@ impl Cluster {
         }
     }
 
-    fn transfer_to(&mut self, peers: Vec<metapb::Peer>) -> Outcome<AdminDone> {
+    fn transfer_to(&mut self, peers: Vec<metapb::Peer>) -> Outcome<AdminResult> {
         let request = TransferLeaderRequest { peer: None, peers };
         self.admin(1, admin_request::Command::TransferLeader(request))
     }

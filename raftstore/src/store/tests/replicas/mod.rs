@@ -19,7 +19,7 @@ impl Cluster {
         &mut self,
         region_id: u64,
         request: admin_request::Command,
-    ) -> Receiver<Outcome<AdminDone>> {
+    ) -> Receiver<Outcome<AdminResult>> {
         let (context, store) = (self.context(region_id), self.leader(region_id).0);
         let (reply, answers) = self.reply();
         self.send(store, context, CommandKind::Admin { request, reply });

@@ -84,7 +84,7 @@ fn a_late_measurement_is_spoilt_neither_by_the_overwrites_nor_by_the_split_check
     (0..3).for_each(|_| cluster.put_32_kib());
     cluster.hanging = None;
     cluster.settle();
-    let order = WorkerMessage::Report { sleepers: true };
+    let order = WorkerMessage::Report { include_hibernating: true };
     cluster.machine(heir).store.handle.router.workers[0].push([order]);
     cluster.settle();
     assert_eq!(cluster.reported_kib(heir), [(1, None), (1, Some(32))]);

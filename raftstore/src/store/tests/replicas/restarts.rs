@@ -79,12 +79,12 @@ fn a_vote_that_overtakes_entries_is_on_the_disk_before_it_leaves() {
     let _answers = cluster.overload();
     cluster.cut_off_only(&[store]);
     cluster.run(60);
-    let voted = cluster.machines[&slow].store.inspect().remove(0);
+    let voted = cluster.machines[&slow].store.peer_statuses().remove(0);
     assert!(voted.term > before.term && voted.vote != 0, "{voted:?}");
     cluster.cut_off_only(&[1, 2, 3]);
     cluster.restart(slow);
     cluster.settle();
-    let found = cluster.machines[&slow].store.inspect().remove(0);
+    let found = cluster.machines[&slow].store.peer_statuses().remove(0);
     assert_eq!((found.term, found.vote), (voted.term, voted.vote));
 }
 
@@ -145,7 +145,7 @@ fn a_snapshot_that_was_accepted_before_a_power_loss_is_installed_by_the_start() 
             cluster.hang(away, |actor| matches!(actor, Actor::LogWriter));
         }
         cluster.cut_off_only(&[]);
-        while !cluster.machines[&away].store.inspect()[0].is_installing {
+        while !cluster.machines[&away].store.peer_statuses()[0].is_installing {
             cluster.run(1);
         }
         cluster.settle();
@@ -154,8 +154,12 @@ fn a_snapshot_that_was_accepted_before_a_power_loss_is_installed_by_the_start() 
         cluster.restart(away);
         cluster.hanging = None;
         cluster.settle();
-        let found = cluster.machines[&away].store.inspect().remove(0);
-        assert_eq!((found.truncated, found.last), (found.applied, found.applied), "{found:?}");
+        let found = cluster.machines[&away].store.peer_statuses().remove(0);
+        assert_eq!(
+            (found.truncated, found.last_index),
+            (found.applied, found.applied),
+            "{found:?}"
+        );
         assert_eq!(cluster.value_on(away, "k7").as_deref(), Some("v"));
         assert!(cluster.machines[&away].log.bounds(1).expect("in memory").is_none());
         drop(busy);

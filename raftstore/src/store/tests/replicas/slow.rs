@@ -51,9 +51,12 @@ fn a_follower_whose_data_engine_is_slow_takes_no_more_than_it_has_space_for() {
     let mut cluster = Cluster::with_little_credit();
     let slow = cluster.leader(1).0 % 3 + 1;
     cluster.stop_applying(slow, 1);
-    let before = cluster.leader(1).1.last;
+    let before = cluster.leader(1).1.last_index;
     let written = cluster.overload();
-    let (all, taken) = (cluster.leader(1).1.last, cluster.machines[&slow].store.inspect()[0].last);
+    let (all, taken) = (
+        cluster.leader(1).1.last_index,
+        cluster.machines[&slow].store.peer_statuses()[0].last_index,
+    );
     assert!(taken > before && taken < all - 5, "{taken} of {before} to {all}");
     cluster.hanging = None;
     cluster.run(20);
@@ -77,7 +80,7 @@ fn much_that_waits_to_be_applied_is_not_written_in_one_go() {
     let batches = |cluster: &Cluster| cluster.machines[&1].engine.unsynced_batches();
     let before = batches(&cluster);
     let (_, applier) = cluster.hanging.take().expect("set above");
-    cluster.machine(1).store.turn(applier).expect("it works");
+    cluster.machine(1).store.run_actor(applier).expect("it works");
     assert_eq!(batches(&cluster) - before, 2);
     cluster.settle();
     assert!(written.iter().all(|answer| matches!(answer.try_recv(), Ok(Outcome::Done(_)))));

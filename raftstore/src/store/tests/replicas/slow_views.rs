@@ -52,8 +52,8 @@ impl Engine for SlowViews {
         self.engine.table_size(family, range)
     }
 
-    fn buffered_size(&self, family: ColumnFamily, range: &KeyRange) -> crate::Result<u64> {
-        self.engine.buffered_size(family, range)
+    fn memtable_size(&self, family: ColumnFamily, range: &KeyRange) -> crate::Result<u64> {
+        self.engine.memtable_size(family, range)
     }
 
     fn checkpoint(&self, path: &Path) -> crate::Result<()> {
@@ -72,7 +72,7 @@ impl Cluster {
         drop(store);
         let (clock, next_takes_ms) = (cluster.clock.clone(), AtomicU64::new(0));
         let slow = Arc::new(SlowViews { engine: engine.clone(), clock, next_takes_ms });
-        let store = Store::open(StoreParts {
+        let store = Store::open(StoreOptions {
             store_id: StoreId::new(store_id),
             engine: slow.clone(),
             log: log.clone(),

@@ -25,7 +25,7 @@ fn a_log_waits_for_a_follower_until_it_has_too_many_entries() {
         // The second check finds at least one entry per tick of the check interval.
         (0..2).for_each(|_| keep_busy(&mut cluster));
         let truncated = cluster.leader(1).1.truncated;
-        assert_eq!(truncated > before.last, is_short, "{truncated}: {before:?}");
+        assert_eq!(truncated > before.last_index, is_short, "{truncated}: {before:?}");
     }
 }
 
@@ -80,7 +80,7 @@ fn a_snapshot_has_all_that_was_handed_to_apply_before_it_was_ordered() {
     cluster.hanging = None;
     cluster.run(10);
     done(last.try_recv().expect("it is applied"));
-    assert!(cluster.machines[&away].store.inspect()[0].truncated > 5, "it got a snapshot");
+    assert!(cluster.machines[&away].store.peer_statuses()[0].truncated > 5, "it got a snapshot");
     assert_eq!(cluster.value_on(away, "last").as_deref(), Some("v"));
 }
 
@@ -137,7 +137,7 @@ fn a_snapshot_has_low_priority_only_if_three_voters_or_more_are_all_well() {
         cluster.change(1, &[(ConfChangeType::AddLearnerNode, peer(99, 4))]);
         cluster.run(20);
         let snapshot =
-            cluster.overheard.iter().find(|it| crate::snapshot::of_message(it).is_some());
+            cluster.overheard.iter().find(|it| crate::snapshot::from_message(it).is_some());
         assert_eq!(snapshot.map(|it| it.is_low_priority), Some(expected), "{voters} voters");
     }
 }

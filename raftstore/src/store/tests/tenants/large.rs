@@ -1,14 +1,14 @@
 //! A tenant that is much larger than other regions: its snapshots and its log.
 
 use super::*;
-use crate::engine::memory::Pretense;
+use crate::engine::memory::SimulatedCondition;
 
 impl Cluster {
     /// Gives the hanging actor so many turns.
     fn step(&mut self, turns: usize) {
         let (store, actor) = self.hanging.unwrap();
         for _ in 0..turns {
-            self.machine(store).store.turn(actor).unwrap();
+            self.machine(store).store.run_actor(actor).unwrap();
             self.settle();
         }
     }
@@ -18,7 +18,7 @@ impl Cluster {
     }
 
     fn is_pending(&mut self, leader: u64) -> bool {
-        self.handle(leader).report(true);
+        self.handle(leader).report_regions(true);
         self.settle();
         let reports = self.machine(leader).store.take_reports();
         !reports.iter().rfind(|it| it.region.id == REGION).unwrap().pending.is_empty()
@@ -97,7 +97,8 @@ fn other_work_goes_on_while_a_large_snapshot_is_installed() {
     assert!(cluster.is_pending(leader), "it must not be promoted yet");
     cluster.reopen(4, small());
     cluster.run(5);
-    let installing = cluster.machines[&4].store.inspect().into_iter().map(|it| it.is_installing);
+    let installing =
+        cluster.machines[&4].store.peer_statuses().into_iter().map(|it| it.is_installing);
     assert_eq!(Vec::from_iter(installing), [false, true], "nor does a start wait for it");
     // A step that has to wait is taken up again.
     cluster.step(5);
@@ -112,15 +113,15 @@ fn other_work_goes_on_while_a_large_snapshot_is_installed() {
 fn a_snapshot_waits_for_the_disk_of_its_sender_and_the_compactions_of_its_receiver() {
     let (mut cluster, leader) = Cluster::with_tenant();
     cluster.put_rows(0..40);
-    cluster.machines[&leader].engine.pretend(Some(Pretense::LargerThanAnyDisk));
-    cluster.machines[&4].engine.pretend(Some(Pretense::BehindWithCompaction));
+    cluster.machines[&leader].engine.simulate(Some(SimulatedCondition::LargerThanAnyDisk));
+    cluster.machines[&4].engine.simulate(Some(SimulatedCondition::BehindWithCompaction));
     cluster.change(REGION, &[(ConfChangeType::AddLearnerNode, peer(34, 4))]);
     for (store, installed) in [(leader, 0), (4, 1)] {
         cluster.run(40);
         let has =
             |number: &u64| cluster.machines[&4].engine.get(RAW, &row(*number)).unwrap().is_some();
         assert_eq!((0..40).filter(has).count(), installed);
-        cluster.machines[&store].engine.pretend(None);
+        cluster.machines[&store].engine.simulate(None);
     }
     cluster.promote();
 }
@@ -158,11 +159,12 @@ fn the_limits_of_the_log_follow_the_size() {
             // Overwrites have raised the estimate.
             cluster.handle(leader).reconfigure(&RaftConfig { report_ticks: 1, ..config });
             for _ in 0..2 {
-                let workers = vec![WorkerMessage::CutLog { region_id: RegionId::new(REGION) }];
+                let workers =
+                    vec![WorkerMessage::ForceCompactLog { region_id: RegionId::new(REGION) }];
                 cluster.handle(leader).router.dispatch(Effects { workers, ..Effects::default() });
                 cluster.run(5);
             }
-            (cluster.leader(REGION).1.truncated > before.last, cluster.is_pending(leader))
+            (cluster.leader(REGION).1.truncated > before.last_index, cluster.is_pending(leader))
         };
         assert_eq!(is_cut_after(within), (false, within > 256));
         assert_eq!(is_cut_after(beyond), (true, true));

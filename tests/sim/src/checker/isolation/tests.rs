@@ -22,13 +22,13 @@ fn transaction(start: u64, commit: u64) -> Transaction {
 impl Transaction {
     fn reads(mut self, key: &str, found: &str) -> Transaction {
         let found = (!found.is_empty()).then(|| bytes(found));
-        self.reads.push(Read { key: bytes(key), at: self.start_ts, found });
+        self.reads.push(Read { key: bytes(key), read_ts: self.start_ts, found });
         self
     }
 
     fn writes(mut self, key: &str, value: &str) -> Transaction {
         let value = (!value.is_empty()).then(|| bytes(value));
-        self.writes.push(Write { key: bytes(key), value, since: self.start_ts });
+        self.writes.push(Write { key: bytes(key), value, held_since: self.start_ts });
         self
     }
 }
@@ -48,7 +48,7 @@ fn one_after_the_other_is_fine() {
         transaction(8, 9).reads("a", ""),
     ];
     let checked = check(&history).expect("nothing is wrong");
-    assert_eq!(checked, Checked { committed: 4, rolled_back: 1, reads: 5 });
+    assert_eq!(checked, CheckStats { committed: 4, rolled_back: 1, reads: 5 });
 }
 
 #[test]
@@ -74,11 +74,11 @@ fn write_skew_is_allowed() {
 #[test]
 fn a_transaction_that_locks_before_it_reads_may_write_a_key_changed_since_its_start() {
     let mut late = transaction(3, 9).writes("a", "3");
-    late.writes[0].since = Ts::from(7);
-    late.reads.push(Read { key: bytes("a"), at: Ts::from(7), found: Some(bytes("2")) });
+    late.writes[0].held_since = Ts::from(7);
+    late.reads.push(Read { key: bytes("a"), read_ts: Ts::from(7), found: Some(bytes("2")) });
     let history = [beginning("a", "1"), transaction(4, 5).writes("a", "2"), late.clone()];
     check(&history).expect("it held the key since 7");
-    late.writes[0].since = Ts::from(4);
+    late.writes[0].held_since = Ts::from(4);
     let history = [beginning("a", "1"), transaction(4, 5).writes("a", "2"), late];
     assert!(matches!(check(&history), Err(Violation::LostUpdate(..))));
 }
@@ -98,7 +98,7 @@ fn a_dirty_read_is_found() {
 #[test]
 fn a_read_from_the_future_is_found() {
     let history = [transaction(3, 6).writes("a", "2"), transaction(4, 5).reads("a", "2")];
-    assert!(matches!(check(&history), Err(Violation::OtherVersion(..))));
+    assert!(matches!(check(&history), Err(Violation::WrongVersion(..))));
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn a_long_fork_is_found() {
         transaction(7, 9).reads("a", "1").reads("b", ""),
         transaction(8, 10).reads("a", "").reads("b", "1"),
     ];
-    assert!(matches!(check(&history), Err(Violation::OtherVersion(..))));
+    assert!(matches!(check(&history), Err(Violation::WrongVersion(..))));
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn a_read_that_cannot_be_repeated_is_found() {
         transaction(3, 9).reads("a", "1").reads("a", "2"),
         transaction(4, 5).writes("a", "2"),
     ];
-    assert!(matches!(check(&history), Err(Violation::OtherVersion(..))));
+    assert!(matches!(check(&history), Err(Violation::WrongVersion(..))));
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn a_resurrected_write_is_found() {
         transaction(3, 4).reads("a", "1").writes("a", ""),
         transaction(5, 6).reads("a", "1"),
     ];
-    assert!(matches!(check(&history), Err(Violation::OtherVersion(..))));
+    assert!(matches!(check(&history), Err(Violation::WrongVersion(..))));
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn a_lost_write_is_found() {
         transaction(3, 4).writes("a", "2").writes("b", "2"),
         transaction(5, 6).reads("a", "2").reads("b", ""),
     ];
-    assert!(matches!(check(&history), Err(Violation::OtherVersion(..))));
+    assert!(matches!(check(&history), Err(Violation::WrongVersion(..))));
 }
 
 #[test]
@@ -159,7 +159,7 @@ fn half_a_transaction_is_found() {
         transaction(3, 5).writes("a", "2").writes("b", "2"),
         transaction(6, 7).reads("a", "2").reads("b", "1"),
     ];
-    assert!(matches!(check(&history), Err(Violation::OtherVersion(..))));
+    assert!(matches!(check(&history), Err(Violation::WrongVersion(..))));
 }
 
 #[test]
@@ -175,7 +175,7 @@ fn impossible_timestamps_are_found() {
     let before = [transaction(5, 4).writes("a", "1")];
     assert!(matches!(check(&before), Err(Violation::CommitBeforeStart(_))));
     let twice = [transaction(3, 5).writes("a", "1"), transaction(4, 5).writes("a", "2")];
-    assert!(matches!(check(&twice), Err(Violation::SameMoment(..))));
+    assert!(matches!(check(&twice), Err(Violation::DuplicateCommitTs(..))));
 }
 
 #[test]

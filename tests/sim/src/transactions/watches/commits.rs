@@ -15,17 +15,17 @@ use skerry_proto::codec::encode_bytes;
 use skerry_proto::types::Ts;
 use skerry_storage::mvcc::Key;
 
-use super::consumers::{Consumer, Verdict, require};
+use super::consumers::{CheckResult, Consumer, require};
 use super::{Mirror, deletions};
 use crate::checker::isolation::Read;
-use crate::invariants::records::Records;
-use crate::invariants::{Broken, CHECKPOINT_IS_TRUE, MIRROR_IS_TRUE, hold};
-use crate::transactions::client::Shared;
+use crate::invariants::records::TxnInvariants;
+use crate::invariants::{CHECKPOINT_IS_TRUE, InvariantViolation, MIRROR_IS_TRUE, ensure};
+use crate::transactions::client::SharedState;
 
 type Versions = BTreeMap<Ts, Option<Bytes>>;
 
 /// The events between two checkpoints of a consumer, and its mirror after them.
-pub(super) struct Interval {
+pub(super) struct CheckpointInterval {
     client: usize,
     after: Ts,
     until: Ts,
@@ -36,7 +36,7 @@ pub(super) struct Interval {
 }
 
 /// Returns the place of an event in an ordered watch.
-fn order(event: &Event) -> (Ts, u8) {
+fn sort_key(event: &Event) -> (Ts, u8) {
     match event {
         Event::Commit { ts, .. } => (*ts, 0),
         Event::DeleteRange { ts, .. } | Event::Reload { ts, .. } => (*ts, 1),
@@ -45,7 +45,7 @@ fn order(event: &Event) -> (Ts, u8) {
 }
 
 impl Consumer {
-    pub(super) fn take_transactional(&mut self, event: &Event, shared: &Shared) -> Verdict {
+    pub(super) fn handle_txn_event(&mut self, event: &Event, shared: &SharedState) -> CheckResult {
         if !self.is_bulk {
             self.check_order(event)?;
         }
@@ -64,33 +64,38 @@ impl Consumer {
         Ok(())
     }
 
-    fn check_order(&self, event: &Event) -> Verdict {
+    fn check_order(&self, event: &Event) -> CheckResult {
         let checkpoint = (!self.awaits_snapshot).then_some(Event::Checkpoint(self.checkpoint));
         let last = self.pending.last().or(checkpoint.as_ref());
         let is_in_order = match event {
             Event::Commit { changes, .. } => {
                 let is_sorted = changes.is_sorted_by(|one, next| one.key < next.key);
-                is_sorted && !changes.is_empty() && last.map(order) < Some(order(event))
+                is_sorted && !changes.is_empty() && last.map(sort_key) < Some(sort_key(event))
             }
-            _ => last.map(order) <= Some(order(event)),
+            _ => last.map(sort_key) <= Some(sort_key(event)),
         };
         require(is_in_order, || format!("it is out of order after {last:?}"))
     }
 
     /// Checks that each key of an event is in a range deletion whose timestamp `fits`.
-    fn check_cause(&self, event: &Event, shared: &Shared, fits: impl Fn(Ts) -> bool) -> Verdict {
+    fn check_cause(
+        &self,
+        event: &Event,
+        shared: &SharedState,
+        fits: impl Fn(Ts) -> bool,
+    ) -> CheckResult {
         let (deletions, watches) = (shared.deletions.borrow(), shared.watches.borrow());
         self.changes_of(event)?.iter().try_for_each(|(key, _)| {
-            let mut all = deletions.announced.iter().chain(&watches.listed);
+            let mut all = deletions.announced.iter().chain(&watches.listed_deletions);
             let has_cause =
                 all.any(|it| fits(it.ts.into()) && it.bounds().contains(&encode_bytes(key)));
             require(has_cause, || format!("no range deletion has {key:?}"))
         })
     }
 
-    fn apply_up_to(&mut self, until: Ts) -> Result<Interval, String> {
-        let mut due = Vec::from_iter(self.pending.extract_if(.., |it| order(it).0 <= until));
-        due.sort_by_key(order);
+    fn apply_up_to(&mut self, until: Ts) -> Result<CheckpointInterval, String> {
+        let mut due = Vec::from_iter(self.pending.extract_if(.., |it| sort_key(it).0 <= until));
+        due.sort_by_key(sort_key);
         let mut versions =
             BTreeMap::from_iter(self.keys.iter().map(|it| (it.clone(), Versions::new())));
         let mut reloaded = BTreeSet::new();
@@ -111,12 +116,15 @@ impl Consumer {
             }
         }
         let (client, after, mirror) = (self.number, self.checkpoint, self.mirror.clone());
-        Ok(Interval { client, after, until, versions, reloaded, mirror })
+        Ok(CheckpointInterval { client, after, until, versions, reloaded, mirror })
     }
 }
 
 /// Compares all intervals with the commits that stores have applied, and with the values that clients have written.
-pub(in crate::transactions) fn check(shared: &Shared, records: &Records) -> Result<(), Broken> {
+pub(in crate::transactions) fn check(
+    shared: &SharedState,
+    records: &TxnInvariants,
+) -> Result<(), InvariantViolation> {
     let history = shared.history.borrow();
     let value = |key: &Bytes, start_ts| match history.iter().find(|it| it.start_ts == start_ts) {
         Some(txn) => txn.writes.iter().find(|it| it.key == key).and_then(|it| it.value.clone()),
@@ -124,15 +132,15 @@ pub(in crate::transactions) fn check(shared: &Shared, records: &Records) -> Resu
     };
     let mut committed: BTreeMap<Bytes, Versions> = BTreeMap::new();
     for interval in &shared.watches.borrow().intervals {
-        let Interval { client, after, until, .. } = *interval;
+        let CheckpointInterval { client, after, until, .. } = *interval;
         for (key, delivered) in &interval.versions {
             let all = committed.entry(key.clone()).or_insert_with(|| {
-                let changes = records.changes_of(&Key::of(key));
+                let changes = records.changes_of(&Key::from_user_key(key));
                 changes.into_iter().map(|(ts, start_ts)| (ts, value(key, start_ts))).collect()
             });
             let due = Vec::from_iter(all.range(after.next()..until.next()));
             let is_whole = delivered.len() == due.len() || interval.reloaded.contains(key);
-            hold(
+            ensure(
                 is_whole && delivered.iter().all(|it| due.contains(&it)),
                 CHECKPOINT_IS_TRUE,
                 || {
@@ -143,12 +151,12 @@ pub(in crate::transactions) fn check(shared: &Shared, records: &Records) -> Resu
             )?;
             let Some(found) = interval.mirror.get(key).cloned() else { continue };
             if deletions::KEYS.iter().any(|it| key == it) {
-                let read = Read { key: key.clone(), at: until, found };
+                let read = Read { key: key.clone(), read_ts: until, found };
                 shared.deletions.borrow().check_read(&read, records, MIRROR_IS_TRUE)?;
                 continue;
             }
             let newest = all.range(..=until).next_back().and_then(|(_, value)| value.clone());
-            hold(found == newest, MIRROR_IS_TRUE, || {
+            ensure(found == newest, MIRROR_IS_TRUE, || {
                 format!("t{client} has {key:?} at {until} as {found:?}, not {newest:?}")
             })?;
         }

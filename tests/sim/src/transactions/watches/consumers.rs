@@ -14,18 +14,18 @@ use skerry_proto::kvrpcpb::BatchGetRequest;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::Ts;
 
-use super::{App, Mirror, Profile, deletions, locks, raw, send};
+use super::{App, Mirror, WorkloadProfile, deletions, locks, raw, send_to_leader};
 use crate::trace::{MILLISECOND, SECOND};
 
 /// Per thousand events: those after which a consumer pauses for seconds, resumes, or begins another watch.
-const PAUSES: u64 = 8;
-const RESUMES: u64 = 12;
-const ENDS: u64 = 4;
+const PAUSE_PER_MILLE: u64 = 8;
+const RESUME_PER_MILLE: u64 = 12;
+const NEW_WATCH_PER_MILLE: u64 = 4;
 
 /// The outcome of a check, with the evidence if it has failed.
-pub(super) type Verdict = Result<(), String>;
+pub(super) type CheckResult = Result<(), String>;
 
-pub(super) fn require(condition: bool, evidence: impl FnOnce() -> String) -> Verdict {
+pub(super) fn require(condition: bool, evidence: impl FnOnce() -> String) -> CheckResult {
     condition.then_some(()).ok_or_else(evidence)
 }
 
@@ -42,10 +42,10 @@ pub(super) struct Consumer {
     pub(super) awaits_snapshot: bool,
     /// The transactional events that no checkpoint has passed yet.
     pub(super) pending: Vec<Event>,
-    pub(super) seen: BTreeMap<Bytes, raw::Seen>,
+    pub(super) seen: BTreeMap<Bytes, raw::SeenWrites>,
 }
 
-pub(super) async fn live(mut app: App, profile: Profile) {
+pub(super) async fn run(mut app: App, profile: WorkloadProfile) {
     let shared = app.link.shared.clone();
     loop {
         let saved = shared.watches.borrow().saved.get(&app.number).cloned();
@@ -60,7 +60,7 @@ pub(super) async fn live(mut app: App, profile: Profile) {
         };
         app.link.trace(format!("its watch ends: {outcome:?}"));
         let may_be_too_old =
-            !consumer.options.is_raw() && consumer.checkpoint < shared.wanted_safe_point.get();
+            !consumer.options.is_raw() && consumer.checkpoint < shared.requested_safe_point.get();
         match outcome {
             Ok(()) => {}
             Err(Error::TooOld(_)) if may_be_too_old => {
@@ -69,13 +69,13 @@ pub(super) async fn live(mut app: App, profile: Profile) {
             }
             Err(error) => app.link.report_violation(format!("a watch fails: {error}")),
         }
-        app.pause(SECOND).await;
+        app.sleep_up_to(SECOND).await;
     }
 }
 
 impl Consumer {
-    async fn random(app: &mut App, profile: &Profile) -> Consumer {
-        let (now, rng) = (app.link.outbox.stamp().await, &mut app.rng);
+    async fn random(app: &mut App, profile: &WorkloadProfile) -> Consumer {
+        let (now, rng) = (app.link.outbox.timestamp().await, &mut app.rng);
         let (is_raw, is_bulk) = (app.number == 0, rng.percent(25));
         let others = deletions::KEYS.into_iter().chain(locks::KEYS).map(Bytes::from);
         let mut keys = if is_raw { raw::keys() } else { others.chain(profile.keys()).collect() };
@@ -142,7 +142,8 @@ impl Consumer {
         });
         if matches!(self.options.from, Start::Now | Start::Snapshot) {
             self.checkpoint = self.checkpoint.max(watch.start_ts());
-            self.seen = raw::begin(&self.keys, &app.link.shared.watches.borrow().raw_writes);
+            self.seen =
+                raw::initial_state(&self.keys, &app.link.shared.watches.borrow().raw_writes);
         }
         Ok(watch)
     }
@@ -159,30 +160,30 @@ impl Consumer {
             }
             // A call of `next` that is given up must lose nothing.
             let patience = if app.rng.percent(20) { 5 * MILLISECOND } else { 60 * SECOND };
-            let event = match select(pin!(watch.next()), pin!(app.pause(patience))).await {
+            let event = match select(pin!(watch.next()), pin!(app.sleep_up_to(patience))).await {
                 Either::Left((event, _)) => event?,
                 Either::Right(_) => continue,
             };
             link.trace(format!("gets {}", describe(&event)));
-            link.count(self.name_of(&event));
+            link.count(self.event_name(&event));
             // Not only checkpoints: a watch that keeps scanning has none while ranges are deleted ahead of it.
-            app.progress.ended.update(|ended| ended + 1);
-            if let Err(evidence) = self.take(app, &event).await {
+            app.progress.finished_txns.update(|ended| ended + 1);
+            if let Err(evidence) = self.handle_event(app, &event).await {
                 let (number, event) = (self.number, describe(&event));
                 link.report_violation(format!("t{number} gets {event}, but {evidence}"));
             }
             // If its region has no commit after the saved token, the next watch neither scans it nor reads this entry.
             if matches!(event, Event::DeleteRange { .. })
                 && !self.options.is_raw()
-                && !link.shared.is_busy.get()
+                && !link.shared.has_active_clients.get()
             {
                 return Ok(());
             }
             match app.rng.below(1_000) {
-                _ if !link.shared.is_dangerous.get() => {}
-                0..PAUSES => app.pause(5 * SECOND).await,
-                draw if draw < PAUSES + RESUMES => return Ok(()),
-                draw if draw < PAUSES + RESUMES + ENDS => {
+                _ if !link.shared.is_fault_phase.get() => {}
+                0..PAUSE_PER_MILLE => app.sleep_up_to(5 * SECOND).await,
+                draw if draw < PAUSE_PER_MILLE + RESUME_PER_MILLE => return Ok(()),
+                draw if draw < PAUSE_PER_MILLE + RESUME_PER_MILLE + NEW_WATCH_PER_MILLE => {
                     model.borrow_mut().saved.remove(&self.number);
                     return Ok(());
                 }
@@ -192,11 +193,11 @@ impl Consumer {
     }
 
     /// Checks an event, and applies it.
-    async fn take(&mut self, app: &mut App, event: &Event) -> Verdict {
+    async fn handle_event(&mut self, app: &mut App, event: &Event) -> CheckResult {
         let shared = app.link.shared.clone();
         match self.options.is_raw() {
-            true => self.take_raw(event, &shared.watches.borrow().raw_writes)?,
-            false => self.take_transactional(event, &shared)?,
+            true => self.handle_raw_event(event, &shared.watches.borrow().raw_writes)?,
+            false => self.handle_txn_event(event, &shared)?,
         }
         let Event::Checkpoint(ts) = *event else { return Ok(()) };
         require(ts >= self.checkpoint, || format!("it had {}", self.checkpoint))?;
@@ -206,18 +207,21 @@ impl Consumer {
         (self.checkpoint, self.awaits_snapshot) = (ts, false);
         shared.watches.borrow_mut().current.insert(self.number, self.clone());
         // A read wakes its region.
-        let reads = shared.is_busy.get() && !self.options.is_raw() && app.rng.percent(10);
-        match app.rng.pick(&self.keys) {
+        let reads =
+            shared.has_active_clients.get() && !self.options.is_raw() && app.rng.percent(10);
+        match app.rng.choose(&self.keys) {
             Some(key) if reads => self.compare_with_read(app, key).await,
             _ => Ok(()),
         }
     }
 
-    async fn compare_with_read(&self, app: &App, key: Bytes) -> Verdict {
+    async fn compare_with_read(&self, app: &App, key: Bytes) -> CheckResult {
         let Some(mirrored) = self.mirror.get(&key) else { return Ok(()) };
         let (boundary, version) = (encode_bytes(&key), self.checkpoint.get());
         let get = BatchGetRequest { keys: vec![key.clone()], version, ..Default::default() };
-        let Some(Response::BatchGet(mut read)) = send(app, boundary.clone(), |_| get).await else {
+        let Some(Response::BatchGet(mut read)) =
+            send_to_leader(app, boundary.clone(), |_| get).await
+        else {
             return Ok(());
         };
         let has_failed = read.region_error.is_some()
@@ -244,7 +248,7 @@ impl Consumer {
             Event::DeleteRange { start, end, .. } => (KeyBounds::new(start, end), &[][..]),
             Event::Checkpoint(_) => return Ok(Vec::new()),
         };
-        let mut changes = Vec::from_iter(changes.iter().map(pair_of));
+        let mut changes = Vec::from_iter(changes.iter().map(to_pair));
         let is_inside =
             changes.iter().all(|(key, _)| range.contains(key) && self.keys.contains(key));
         require(is_inside && watched.encloses(&range), || format!("it watches {watched}"))?;
@@ -256,7 +260,7 @@ impl Consumer {
         Ok(changes)
     }
 
-    fn name_of(&self, event: &Event) -> &'static str {
+    fn event_name(&self, event: &Event) -> &'static str {
         match (event, self.options.is_raw()) {
             (Event::Reload { .. }, _) if self.awaits_snapshot => "watch: page of a snapshot",
             (Event::Commit { .. }, false) if self.is_bulk => "watch: commit in bulk",
@@ -272,13 +276,13 @@ impl Consumer {
     }
 }
 
-fn pair_of(change: &Change) -> (Bytes, Option<Bytes>) {
+fn to_pair(change: &Change) -> (Bytes, Option<Bytes>) {
     (change.key.clone().into(), change.value.clone().map(Bytes::from))
 }
 
 /// `Debug` would show keys as lists of numbers.
 fn describe(event: &Event) -> String {
-    let list = |changes: &[Change]| Vec::from_iter(changes.iter().map(pair_of));
+    let list = |changes: &[Change]| Vec::from_iter(changes.iter().map(to_pair));
     match event {
         Event::Commit { ts, changes } => format!("a commit at {ts} of {:?}", list(changes)),
         Event::DeleteRange { ts, start, end } => {

@@ -7,32 +7,32 @@ use skerry_proto::codec::encode_bytes;
 use skerry_proto::kvrpcpb::{BatchRollbackRequest, CommitRequest, Mutation, PrewriteRequest};
 use skerry_proto::types::Ts;
 
-use super::{App, deletions, send};
+use super::{App, deletions, send_to_leader};
 use crate::trace::{MILLISECOND, SECOND};
 
-/// The last two are for [`leave`].
+/// The last two are for [`leave_locks`].
 pub(super) const KEYS: [&str; 6] = ["b/l", "h/l", "n/l", "t/l", "k/l", "l/l"];
 
 /// The percentage of commit requests before which a transaction is abandoned.
-const ABANDONED: u64 = 15;
+const ABANDON_PERCENT: u64 = 15;
 
 /// Locks two keys, and commits them one by one.
 pub(super) async fn commit_slowly(app: &mut App) {
     let mut keys = KEYS[..4].to_vec();
     app.rng.shuffle(&mut keys);
-    let (keys, start_ts) = (&keys[..2], app.link.outbox.stamp().await);
+    let (keys, start_ts) = (&keys[..2], app.link.outbox.timestamp().await);
     let (ttl_ms, may_be_pushed) = if app.rng.percent(80) { (5_000, true) } else { (1_500, false) };
     for key in keys {
         if !lock(app, (key, keys[0]), start_ts, ttl_ms, may_be_pushed).await {
             return;
         }
     }
-    app.pause(3 * SECOND).await;
-    let commit_ts = app.link.outbox.stamp().await;
+    app.sleep_up_to(3 * SECOND).await;
+    let commit_ts = app.link.outbox.timestamp().await;
     for &key in keys {
         // Meanwhile a watch may push the primary lock above this timestamp, or find only the primary key committed.
-        app.pause(SECOND).await;
-        if app.rng.percent(ABANDONED) {
+        app.sleep_up_to(SECOND).await;
+        if app.rng.percent(ABANDON_PERCENT) {
             return app.link.count("watch: lock abandoned");
         }
         if !commit(app, key, start_ts, commit_ts).await {
@@ -40,29 +40,29 @@ pub(super) async fn commit_slowly(app: &mut App) {
         }
     }
     // A rollback at the timestamp of a commit writes that commit's record again.
-    app.pause(SECOND).await;
+    app.sleep_up_to(SECOND).await;
     let (boundary, keys) = (encode_bytes(keys[0].as_bytes()), vec![keys[0].into()]);
     let rollback = BatchRollbackRequest { context: None, keys, start_version: commit_ts.get() };
-    send(app, boundary, |_| rollback).await;
+    send_to_leader(app, boundary, |_| rollback).await;
 }
 
 /// Leaves a lock that must be committed, one that must be pushed, and one that must be rolled back.
-pub(super) async fn leave(app: &App) {
-    let (primary, start_ts) = (KEYS[0], app.link.outbox.stamp().await);
+pub(super) async fn leave_locks(app: &App) {
+    let (primary, start_ts) = (KEYS[0], app.link.outbox.timestamp().await);
     if lock(app, (primary, primary), start_ts, 500, true).await
         && lock(app, (KEYS[3], primary), start_ts, 500, true).await
     {
-        commit(app, primary, start_ts, app.link.outbox.stamp().await).await;
+        commit(app, primary, start_ts, app.link.outbox.timestamp().await).await;
         // Further locks would hide a checkpoint that passes this one too early.
-        app.link.outbox.pause(2 * SECOND).await;
+        app.link.outbox.sleep(2 * SECOND).await;
     }
     for (key, ttl_ms, may_be_pushed) in [(KEYS[4], 600_000, true), (KEYS[5], 500, false)] {
-        let start_ts = app.link.outbox.stamp().await;
+        let start_ts = app.link.outbox.timestamp().await;
         for _ in 0..10 {
             if lock(app, (key, key), start_ts, ttl_ms, may_be_pushed).await {
                 break;
             }
-            app.link.outbox.pause(100 * MILLISECOND).await;
+            app.link.outbox.sleep(100 * MILLISECOND).await;
         }
     }
 }
@@ -71,7 +71,7 @@ pub(super) async fn leave(app: &App) {
 async fn commit(app: &App, key: &'static str, start_ts: Ts, commit_ts: Ts) -> bool {
     let (keys, start_version, commit_version) = (vec![key.into()], start_ts.get(), commit_ts.get());
     let request = CommitRequest { keys, start_version, commit_version, ..Default::default() };
-    let response = send(app, encode_bytes(key.as_bytes()), |_| request).await;
+    let response = send_to_leader(app, encode_bytes(key.as_bytes()), |_| request).await;
     matches!(response, Some(Response::Commit(it)) if it.region_error.is_none() && it.error.is_none())
 }
 
@@ -92,6 +92,6 @@ async fn lock(
         min_commit_ts: if may_be_pushed { start_ts.next().get() } else { 0 },
         ..Default::default()
     };
-    let response = send(app, encode_bytes(key.as_bytes()), |_| request).await;
+    let response = send_to_leader(app, encode_bytes(key.as_bytes()), |_| request).await;
     matches!(response, Some(Response::Prewrite(it)) if it.region_error.is_none() && it.errors.is_empty())
 }

@@ -17,17 +17,17 @@ use skerry_proto::codec::encode_bytes;
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::metapb::Region;
 use skerry_proto::types::Ts;
-use skerry_storage::mvcc::{Key, Reader};
+use skerry_storage::mvcc::{Key, MvccReader};
 use skerry_storage::raw::value::StoredValue;
 
 use self::consumers::Consumer;
 use super::client::App;
 use super::deletions;
+use super::faults::SETTLE_TIMEOUT;
 use super::mailbox::{Effect, Slot};
-use super::server::{Message, context_of};
-use super::trouble::END_MAX;
-use super::workloads::Profile;
-use crate::invariants::{AT_REST, Broken, MIRROR_IS_TRUE, hold};
+use super::server::{Message, request_context};
+use super::workloads::WorkloadProfile;
+use crate::invariants::{IDLE_CLUSTER_IS_QUIET, InvariantViolation, MIRROR_IS_TRUE, ensure};
 use crate::trace::{MILLISECOND, Moment, SECOND};
 use crate::world::World;
 
@@ -42,63 +42,63 @@ pub(super) const CONSUMERS: usize = 4;
 pub(super) const CLIENTS: usize = CONSUMERS + 3;
 
 /// A sleep this long outlasts several rounds and checkpoints.
-const SLEEP_MIN: Moment = 3 * SECOND;
+const HIBERNATION_MIN: Moment = 3 * SECOND;
 
 /// A consumer's copy. It lacks the keys of which it knows nothing, because it has not begun with a snapshot.
 type Mirror = BTreeMap<Bytes, Option<Bytes>>;
 
 /// The state that outlives the clients.
 #[derive(Default)]
-pub(super) struct Model {
+pub(super) struct WatchModel {
     /// Each consumer as of its last checkpoint.
     current: BTreeMap<usize, Consumer>,
     /// Each consumer as of the token that it has saved.
     saved: BTreeMap<usize, (String, Consumer)>,
-    intervals: Vec<commits::Interval>,
+    intervals: Vec<commits::CheckpointInterval>,
     raw_writes: Vec<raw::Write>,
-    writers_ended: usize,
+    finished_writers: usize,
     /// The range deletions that the scheduler has listed. They include those that stand for lost records.
-    pub(super) listed: Vec<RangeDeletion>,
+    pub(super) listed_deletions: Vec<RangeDeletion>,
 }
 
 /// The main loop of the first [`CLIENTS`].
-pub(super) async fn live(mut app: App, profile: Profile) {
+pub(super) async fn run(mut app: App, profile: WorkloadProfile) {
     let Some(writer) = app.number.checked_sub(CONSUMERS) else {
-        return consumers::live(app, profile).await;
+        return consumers::run(app, profile).await;
     };
-    while app.link.shared.is_busy.get() {
+    while app.link.shared.has_active_clients.get() {
         match writer {
             0 => raw::write(&mut app).await,
             1 => deletions::write_and_delete(&mut app).await,
             _ => locks::commit_slowly(&mut app).await,
         }
-        app.progress.ended.update(|ended| ended + 1);
-        app.pause(if writer == 0 { 100 * MILLISECOND } else { 2 * SECOND }).await;
+        app.progress.finished_txns.update(|ended| ended + 1);
+        app.sleep_up_to(if writer == 0 { 100 * MILLISECOND } else { 2 * SECOND }).await;
     }
     match writer {
         0 => {}
-        1 => deletions::delete_much_later(&app, deletions::KEYS[3]).await,
-        _ => locks::leave(&app).await,
+        1 => deletions::write_then_delete_later(&app, deletions::KEYS[3]).await,
+        _ => locks::leave_locks(&app).await,
     }
-    app.link.shared.watches.borrow_mut().writers_ended += 1;
+    app.link.shared.watches.borrow_mut().finished_writers += 1;
 }
 
 /// Sends a request once, to the leader of the region that has `boundary`.
-pub(super) async fn send<R: Into<Request>>(
+pub(super) async fn send_to_leader<R: Into<Request>>(
     app: &App,
     boundary: Vec<u8>,
     request: impl FnOnce(&Region) -> R,
 ) -> Option<Response> {
     let slot = Slot::new();
-    app.link.outbox.push(Effect::LookUp(boundary, slot.clone()));
+    app.link.outbox.push(Effect::LookUpRegion(boundary, slot.clone()));
     let (region, Some(leader)) = slot.take().await? else { return None };
     let mut request = request(&region).into();
-    *request.context() = context_of(&region, leader);
+    *request.context() = request_context(&region, leader);
     app.link.outbox.send(Message::Plain(request)).await.ok()
 }
 
 /// Names the rare paths that a call of a watch has taken.
-pub(super) fn rare_paths(
+pub(super) fn coverage_events(
     request: &Request,
     response: &Response,
 ) -> impl Iterator<Item = &'static str> {
@@ -139,27 +139,27 @@ pub(super) fn rare_paths(
 
 impl World {
     /// Checks that checkpoints reach the present, although no other client resolves the last locks.
-    pub(super) fn watches_must_pass_locks(&mut self) -> Result<(), Broken> {
-        self.until("the last writes end", |txns| {
-            txns.shared.watches.borrow().writers_ended == CLIENTS - CONSUMERS
+    pub(super) fn check_watches_pass_locks(&mut self) -> Result<(), InvariantViolation> {
+        self.run_until_txns("the last writes end", |txns| {
+            txns.shared.watches.borrow().finished_writers == CLIENTS - CONSUMERS
         })?;
-        self.checkpoints_must_reach_now()
+        self.check_checkpoints_catch_up()
     }
 
     /// Checks that watches go on while all regions sleep, and that their mirrors equal the stores.
-    pub(crate) fn watches_must_settle(&mut self) -> Result<(), Broken> {
-        self.regions_must_sleep()?;
-        self.checkpoints_must_reach_now()?;
+    pub(crate) fn check_watches_settle(&mut self) -> Result<(), InvariantViolation> {
+        self.check_watched_regions_hibernate()?;
+        self.check_checkpoints_catch_up()?;
         let consumers = self.txns().shared.watches.borrow().current.clone();
         for (number, consumer) in consumers {
             for (key, value) in &consumer.mirror {
                 let stored = match consumer.options.is_raw() {
                     true => self
                         .value_at_leader(key)
-                        .map(|it| StoredValue::decode(it).expect("a store encoded it").user),
+                        .map(|it| StoredValue::decode(it).expect("a store encoded it").user_value),
                     false => self.committed_at_leader(key),
                 };
-                hold(*value == stored, MIRROR_IS_TRUE, || {
+                ensure(*value == stored, MIRROR_IS_TRUE, || {
                     format!("t{number} ends with {key:?} as {value:?}, and not {stored:?}")
                 })?;
             }
@@ -168,19 +168,19 @@ impl World {
     }
 
     /// Replicas also wake by themselves now and then, so each region may sleep at another time.
-    fn regions_must_sleep(&mut self) -> Result<(), Broken> {
+    fn check_watched_regions_hibernate(&mut self) -> Result<(), InvariantViolation> {
         let mut awake_at =
             BTreeMap::from_iter(self.led_regions().iter().map(|it| (it.id, self.now)));
-        let end = self.now + 2 * END_MAX;
+        let end = self.now + 2 * SETTLE_TIMEOUT;
         while !awake_at.is_empty() && self.now < end {
             self.run_until(self.now + SECOND / 10)?;
-            let replicas = (0..self.nodes.len()).flat_map(|node| self.invariants.shown(node));
-            for awake in replicas.filter(|status| !status.is_asleep) {
+            let replicas = (0..self.nodes.len()).flat_map(|node| self.invariants.statuses(node));
+            for awake in replicas.filter(|status| !status.is_hibernating) {
                 awake_at.entry(awake.region.id).and_modify(|at| *at = self.now);
             }
-            awake_at.retain(|_, at| self.now < *at + SLEEP_MIN);
+            awake_at.retain(|_, at| self.now < *at + HIBERNATION_MIN);
         }
-        hold(awake_at.is_empty(), AT_REST, || {
+        ensure(awake_at.is_empty(), IDLE_CLUSTER_IS_QUIET, || {
             format!(
                 "the watched regions {:?} do not sleep\n{}",
                 awake_at.keys(),
@@ -189,9 +189,9 @@ impl World {
         })
     }
 
-    fn checkpoints_must_reach_now(&mut self) -> Result<(), Broken> {
+    fn check_checkpoints_catch_up(&mut self) -> Result<(), InvariantViolation> {
         let now = self.txns().shared.newest_ts.get();
-        self.until("checkpoints reach the present", |txns| {
+        self.run_until_txns("checkpoints reach the present", |txns| {
             let model = txns.shared.watches.borrow();
             model.current.values().filter(|it| it.checkpoint > now).count() == CONSUMERS
         })
@@ -199,7 +199,7 @@ impl World {
 
     fn committed_at_leader(&self, key: &[u8]) -> Option<Bytes> {
         let view = self.engine_of_leader(&encode_bytes(key)).view();
-        let (mut reader, key) = (Reader::new(&*view), Key::of(key));
+        let (mut reader, key) = (MvccReader::new(&*view), Key::from_user_key(key));
         let (_, record) = reader.visible_put(&key, Ts::MAX).expect("memory is read")?;
         Some(reader.load_value(&key, record).expect("memory is read"))
     }

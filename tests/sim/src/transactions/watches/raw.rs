@@ -18,8 +18,8 @@ use skerry_proto::kvrpcpb::*;
 use skerry_proto::metapb::Region;
 use skerry_proto::types::Ts;
 
-use super::consumers::{Consumer, Verdict, require};
-use super::{App, send};
+use super::consumers::{CheckResult, Consumer, require};
+use super::{App, send_to_leader};
 
 const KEYS: [&str; 9] = ["a/1", "a/2", "a/3", "g/1", "m/1", "m/2", "s/1", "z/1", "z/2"];
 
@@ -39,7 +39,7 @@ pub(super) struct Write {
 
 /// The writes of one key that a consumer has seen, by their numbers.
 #[derive(Clone, Default)]
-pub(super) struct Seen {
+pub(super) struct SeenWrites {
     delivered: BTreeSet<usize>,
     /// The highest put that was delivered or reloaded.
     newest: usize,
@@ -48,8 +48,8 @@ pub(super) struct Seen {
 }
 
 /// Returns the state of a consumer whose watch has just been opened.
-pub(super) fn begin(keys: &[Bytes], writes: &[Write]) -> BTreeMap<Bytes, Seen> {
-    let seen = Seen { required_from: writes.len(), ..Seen::default() };
+pub(super) fn initial_state(keys: &[Bytes], writes: &[Write]) -> BTreeMap<Bytes, SeenWrites> {
+    let seen = SeenWrites { required_from: writes.len(), ..SeenWrites::default() };
     keys.iter().map(|key| (key.clone(), seen.clone())).collect()
 }
 
@@ -79,7 +79,7 @@ pub(super) async fn write(app: &mut App) {
             }
         }
     };
-    let (region_error, error) = match send(app, boundary, request).await {
+    let (region_error, error) = match send_to_leader(app, boundary, request).await {
         Some(Response::RawBatchPut(it)) => (it.region_error, it.error),
         Some(Response::RawBatchDelete(it)) => (it.region_error, it.error),
         Some(Response::RawDeleteRange(it)) => (it.region_error, it.error),
@@ -93,19 +93,22 @@ pub(super) async fn write(app: &mut App) {
     }
 }
 
-fn of_key<'a>(writes: &'a [Write], key: &'a Bytes) -> impl Iterator<Item = (usize, &'a Write)> {
+fn writes_to_key<'a>(
+    writes: &'a [Write],
+    key: &'a Bytes,
+) -> impl Iterator<Item = (usize, &'a Write)> {
     writes.iter().enumerate().filter(move |(_, write)| write.keys.contains(key))
 }
 
 impl Consumer {
-    pub(super) fn take_raw(&mut self, event: &Event, writes: &[Write]) -> Verdict {
+    pub(super) fn handle_raw_event(&mut self, event: &Event, writes: &[Write]) -> CheckResult {
         if let Event::Checkpoint(ts) = event {
             return self.keys.iter().try_for_each(|key| self.check_covered(key, *ts, writes));
         }
         let is_reload = matches!(event, Event::Reload { .. });
         for (key, value) in self.changes_of(event)? {
             let seen = self.seen.get_mut(&key).expect("the key is watched");
-            let candidates = of_key(writes, &key).filter(|(number, write)| {
+            let candidates = writes_to_key(writes, &key).filter(|(number, write)| {
                 write.value == value
                     && (*number >= seen.newest || write.acknowledged.is_none())
                     && (is_reload || !seen.delivered.contains(number))
@@ -130,10 +133,10 @@ impl Consumer {
         Ok(())
     }
 
-    fn check_covered(&self, key: &Bytes, checkpoint: Ts, writes: &[Write]) -> Verdict {
+    fn check_covered(&self, key: &Bytes, checkpoint: Ts, writes: &[Write]) -> CheckResult {
         let (seen, mut last) = (&self.seen[key], None);
         let is_covered = |write: &Write| write.acknowledged.is_some_and(|ts| ts < checkpoint);
-        for (number, write) in of_key(writes, key).filter(|(_, write)| is_covered(write)) {
+        for (number, write) in writes_to_key(writes, key).filter(|(_, write)| is_covered(write)) {
             let has_come = match write.value {
                 Some(_) => seen.delivered.contains(&number),
                 None => self.mirror.contains_key(key),
@@ -144,7 +147,7 @@ impl Consumer {
             last = Some(number);
         }
         let Some((last, value)) = last.zip(self.mirror.get(key)) else { return Ok(()) };
-        let is_recent = of_key(writes, key).any(|(number, write)| {
+        let is_recent = writes_to_key(writes, key).any(|(number, write)| {
             write.value == *value && (number >= last || write.acknowledged.is_none())
         });
         require(is_recent, || format!("{key:?} is still {value:?} after write {last}"))

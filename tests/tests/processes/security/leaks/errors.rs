@@ -6,7 +6,7 @@ use bytes::Bytes;
 use skerry_proto::backuppb::CutRequest;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
-use skerry_tests::client::Leader;
+use skerry_tests::client::RegionLeader;
 use skerry_tests::process::ctl;
 
 use super::*;
@@ -29,7 +29,7 @@ const NOT_PROVOKED: [(&str, &str); 12] = [
     ("ServerIsBusy", "a constant"),
     ("Stopping", "a constant"),
     ("Unknown", "a constant"),
-    ("Late", "a constant"),
+    ("DeadlineExceeded", "a constant"),
     ("Scheduler", "addresses, and the scheduler's refusal"),
     ("Store", "paths, and keys through `Redacted`"),
 ];
@@ -71,8 +71,8 @@ impl Provoker {
         boundary: &[u8],
         version: ApiVersion,
     ) -> Provoker {
-        let leader = async || Leader::of(scheduler, boundary, version).await.ok();
-        let Leader { store, context, .. } = until_async("a leader", leader).await;
+        let leader = async || RegionLeader::for_key(scheduler, boundary, version).await.ok();
+        let RegionLeader { store, context, .. } = until_async("a leader", leader).await;
         Provoker { store, context, provoked: BTreeSet::new(), texts: Vec::new() }
     }
 
@@ -82,7 +82,7 @@ impl Provoker {
         self.pessimistic().await;
         self.malformed().await;
         self.misrouted().await;
-        ctl(scheduler, "gc run").assert_clean();
+        ctl(scheduler, "gc run").assert_success();
         let request = GetRequest {
             context: Some(self.context.clone()),
             key: key("x"),
@@ -104,9 +104,9 @@ impl Provoker {
 
     /// A client of API V1 at a cluster of API V2: where the keyspace should be, its keys have user data.
     pub(super) async fn without_keyspace(&mut self) {
-        send!(self.raw_get(RawGetRequest { key: key("x") }) => KeyMode "starts with 'r'");
-        send!(self.raw_scan(RawScanRequest { start_key: key("x"), end_key: key("y"), limit: 1 }) => RangeMode "goes from");
-        send!(self.kv_get(GetRequest { key: key("x"), version: 12 }) => KeyMode "starts with 'x'");
+        send!(self.raw_get(RawGetRequest { key: key("x") }) => InvalidKeyMode "starts with 'r'");
+        send!(self.raw_scan(RawScanRequest { start_key: key("x"), end_key: key("y"), limit: 1 }) => InvalidRangeMode "goes from");
+        send!(self.kv_get(GetRequest { key: key("x"), version: 12 }) => InvalidKeyMode "starts with 'x'");
     }
 
     async fn optimistic(&mut self) {
@@ -134,7 +134,7 @@ impl Provoker {
         let absent = vec![Mutation { assertion: Assertion::NotExist.into(), ..put().remove(0) }];
         send!(self.kv_prewrite(PrewriteRequest { mutations: absent, primary_lock: x(), start_version: 15, assertion_level: AssertionLevel::Strict.into() }) => AssertionFailed "assertion_failed: Some");
         send!(self.kv_txn_heart_beat(TxnHeartBeatRequest { primary_lock: x(), start_version: 99 }) => TxnNotFound "txn_not_found: Some");
-        send!(self.kv_get(GetRequest { key: x(), version: u64::MAX / 4 }) => NotGiven "has not issued");
+        send!(self.kv_get(GetRequest { key: x(), version: u64::MAX / 4 }) => TsNotIssued "has not issued");
     }
 
     async fn pessimistic(&mut self) {
@@ -163,8 +163,8 @@ impl Provoker {
         let both = tokio::join!(ask(lock(exclusive, "b", 30)), ask(lock(exclusive, "a", 31)));
         for (error, words, response) in [
             ("Deadlock", "deadlock: Some", both.0 + &both.1),
-            ("TxnIsOver", "is over at key", ask(lock(exclusive, "x", 10)).await),
-            ("StillShared", "is shared with", ask(lock(exclusive, "s", 32)).await),
+            ("TxnAlreadyEnded", "is over at key", ask(lock(exclusive, "x", 10)).await),
+            ("LockStillShared", "is shared with", ask(lock(exclusive, "s", 32)).await),
         ] {
             let response = self.note(response);
             self.count(error, words, &response);
@@ -179,16 +179,16 @@ impl Provoker {
         let large = |bytes: usize| Bytes::from(CANARY.repeat(bytes / CANARY.len()));
         send!(self.raw_put(RawPutRequest { key: large(50_000), value: x() }) => KeyTooLong "a key of");
         send!(self.raw_put(RawPutRequest { key: x(), value: large(12 << 20) }) => EntryTooLarge "a write of");
-        send!(self.raw_get(RawGetRequest { key: x(), cf: "other".into() }) => UnknownFamily "is not served");
+        send!(self.raw_get(RawGetRequest { key: x(), cf: "other".into() }) => UnknownColumnFamily "is not served");
         let pairs = vec![KvPair { key: x(), value: large(2 << 20), ..Default::default() }];
-        send!(self.raw_batch_put(RawBatchPutRequest { pairs: pairs.clone(), ttls: vec![1, 2] }) => TtlCount "2 TTLs");
+        send!(self.raw_batch_put(RawBatchPutRequest { pairs: pairs.clone(), ttls: vec![1, 2] }) => TtlCountMismatch "2 TTLs");
         send!(self.raw_batch_put(RawBatchPutRequest { pairs: pairs }));
-        send!(self.raw_batch_get(RawBatchGetRequest { keys: vec![x(); 40] }) => ReplyTooLarge "ask for fewer");
+        send!(self.raw_batch_get(RawBatchGetRequest { keys: vec![x(); 40] }) => ResponseTooLarge "ask for fewer");
         let ranges = vec![KeyRange { start_key: x(), end_key: y() }];
         send!(self.raw_checksum(RawChecksumRequest { ranges: ranges, algorithm: 7 }) => UnknownAlgorithm "algorithm 7");
         let many = (0..5_000).map(|number| key(&number.to_string())).collect();
         send!(self.split_region(SplitRegionRequest { split_keys: many }) => Admin "too many to split");
-        send!(self.cut(CutRequest { cut: 1, step: 1 }) => NoCut "no such cut");
+        send!(self.cut(CutRequest { cut: 1, step: 1 }) => CutNotFound "no such cut");
         send!(self.kv_delete_range(DeleteRangeRequest { start_key: y(), end_key: x() }));
         send!(self.unsafe_destroy_range(UnsafeDestroyRangeRequest { start_key: y(), end_key: x() }) => Invalid "must start before");
     }

@@ -69,7 +69,7 @@ async fn floods_of_frames_end_their_connections_at_every_port() {
     ] {
         for (name, flood) in FLOODS {
             let before = refusals(&plain, metrics, "http2").await;
-            let flooding = tokio::time::timeout(PATIENCE, flood_until_closed(port, flood));
+            let flooding = tokio::time::timeout(WAIT_TIMEOUT, flood_until_closed(port, flood));
             let (closed, ()) = tokio::join!(flooding, site.assert_friend_is_served());
             assert!(closed.is_ok(), "{name} at {port}");
             assert_eq!(refusals(&plain, metrics, "http2").await, before + 1, "{name} at {port}");
@@ -91,7 +91,8 @@ async fn thousands_of_streams_share_a_connection_and_can_be_cancelled_at_once() 
             let mut health = health.clone();
             async move { health.watch(HealthCheckRequest::default()).await.expect("a stream") }
         }));
-        let watches = tokio::time::timeout(PATIENCE, watches.join_all()).await.expect("none waits");
+        let watches =
+            tokio::time::timeout(WAIT_TIMEOUT, watches.join_all()).await.expect("none waits");
         health.check(HealthCheckRequest::default()).await.expect("a call beside them");
 
         drop(watches);

@@ -7,7 +7,7 @@ use serde_json::json;
 use skerry_etcd::{Request, Result, VERSION};
 use skerry_proto::etcdserverpb::RangeRequest;
 
-use super::{Call, Caller, NOT_FOUND, respond};
+use super::{Caller, EtcdCall, NOT_FOUND, json_response};
 
 /// The checks of `/readyz`, and whether they are serializable. `/livez` has only the first.
 const CHECKS: [(&str, bool); 2] = [("serializable_read", true), ("linearizable_read", false)];
@@ -26,19 +26,19 @@ pub(super) async fn serve(caller: &Caller, head: &Parts) -> Result<Response> {
     }
     if path == "/version" {
         let versions = json!({"etcdserver": VERSION, "etcdcluster": VERSION, "storage": VERSION});
-        return Ok(respond(StatusCode::OK, versions.to_string()));
+        return Ok(json_response(StatusCode::OK, versions.to_string()));
     }
-    let call = caller.open(head).await?;
+    let call = caller.open_call(head).await?;
     let has =
         |word: &str| head.uri.query().is_some_and(|query| query.split('&').any(|it| it == word));
     if path == "/health" {
-        let reason = trouble(&call, has).await.unwrap_or_default();
+        let reason = unhealthy_reason(&call, has).await.unwrap_or_default();
         let health = json!({"health": reason.is_empty().to_string(), "reason": reason});
-        return Ok(verdict(reason.is_empty(), health.to_string()));
+        return Ok(health_response(reason.is_empty(), health.to_string()));
     }
     let (mut is_well, mut lines) = (true, String::new());
     for (name, serializable) in checks.iter().filter(|it| !has(&format!("exclude={}", it.0))) {
-        let read = read(&call, *serializable).await;
+        let read = probe_read(&call, *serializable).await;
         is_well &= read.is_ok();
         lines += &match read {
             Ok(()) => format!("[+]{name} ok\n"),
@@ -50,11 +50,11 @@ pub(super) async fn serve(caller: &Caller, head: &Parts) -> Result<Response> {
         (true, false) => "ok\n".into(),
         (false, _) => lines,
     };
-    Ok(verdict(is_well, text))
+    Ok(health_response(is_well, text))
 }
 
 /// Returns the reason why the tenant is not healthy. `has` looks for a parameter of the query.
-async fn trouble(call: &Call, has: impl Fn(&str) -> bool) -> Option<String> {
+async fn unhealthy_reason(call: &EtcdCall, has: impl Fn(&str) -> bool) -> Option<String> {
     let serializable = has("serializable=true");
     if !serializable && call.service.is_leaderless(call.tenant) {
         return Some("RAFT NO LEADER".into());
@@ -68,15 +68,15 @@ async fn trouble(call: &Call, has: impl Fn(&str) -> bool) -> Option<String> {
     {
         return Some(format!("ALARM {alarm}"));
     }
-    read(call, serializable).await.err().map(|error| format!("RANGE ERROR:{error}"))
+    probe_read(call, serializable).await.err().map(|error| format!("RANGE ERROR:{error}"))
 }
 
-async fn read(call: &Call, serializable: bool) -> Result<()> {
+async fn probe_read(call: &EtcdCall, serializable: bool) -> Result<()> {
     let range =
         RangeRequest { key: "\0".into(), count_only: true, serializable, ..Default::default() };
     call.execute(Request::Range(range)).await.map(drop)
 }
 
-fn verdict(is_well: bool, text: String) -> Response {
+fn health_response(is_well: bool, text: String) -> Response {
     (if is_well { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, text).into_response()
 }

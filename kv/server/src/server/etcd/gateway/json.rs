@@ -15,19 +15,20 @@ use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqA
 use super::schema::SCHEMA;
 
 /// Up to here, a double holds every integer.
-const EXACT_MAX: f64 = (1_u64 << 53) as f64;
+const SAFE_INTEGER_MAX: f64 = (1_u64 << 53) as f64;
 
 /// Encodes the first value in `json` as the message called `name`. No value at all is an empty message.
 pub(super) fn parse(name: &str, json: &[u8]) -> serde_json::Result<Vec<u8>> {
     if json.trim_ascii().is_empty() {
         return Ok(Vec::new());
     }
-    serde_json::Deserializer::from_slice(json).deserialize_any(Object(&SCHEMA.messages[name]))
+    serde_json::Deserializer::from_slice(json)
+        .deserialize_any(MessageVisitor(&SCHEMA.messages[name]))
 }
 
-struct Object(&'static DescriptorProto);
+struct MessageVisitor(&'static DescriptorProto);
 
-impl<'de> Visitor<'de> for Object {
+impl<'de> Visitor<'de> for MessageVisitor {
     type Value = Vec<u8>;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -138,7 +139,7 @@ impl<'de> Visitor<'de> for Value<'_> {
     }
 
     fn visit_f64<E: de::Error>(self, value: f64) -> Result<(), E> {
-        let is_exact = value.fract() == 0.0 && value.abs() < EXACT_MAX;
+        let is_exact = value.fract() == 0.0 && value.abs() < SAFE_INTEGER_MAX;
         if is_exact { self.visit_i128(value as i128) } else { Err(self.invalid()) }
     }
 
@@ -172,7 +173,7 @@ impl<'de> Visitor<'de> for Value<'_> {
         if self.kind() != Some(Type::Message) {
             return Err(self.invalid());
         }
-        let message = Object(&SCHEMA.messages[self.field.type_name()]).visit_map(map)?;
+        let message = MessageVisitor(&SCHEMA.messages[self.field.type_name()]).visit_map(map)?;
         self.put_bytes(&message)
     }
 }

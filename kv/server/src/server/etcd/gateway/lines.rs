@@ -8,9 +8,9 @@ use std::sync::Arc;
 use bytes::{Buf as _, Bytes};
 use futures_util::{TryStreamExt as _, stream};
 use skerry_etcd::Result;
-use skerry_security::admission::{Admitted, HEADER_BYTES, Reservation};
+use skerry_security::admission::{AdmittedCall, GRPC_HEADER_BYTES, Reservation};
 
-use super::super::call::Messages;
+use super::super::call::MessageStream;
 use super::{MALFORMED, printer};
 
 const LINE_START: &[u8] = b"{\"result\":";
@@ -20,24 +20,28 @@ const EVENTS_START: &[u8] = b"{\"events\":[";
 const EVENTS_END: &[u8] = b"]}";
 
 /// Returns the chunks for `frames`, whose messages have the type `name`.
-pub(super) fn lines(call: Arc<Admitted>, name: &'static str, frames: Messages) -> Messages {
-    let lines = Lines { call, name, frames, frame: Bytes::new(), remaining_bytes: 0 };
+pub(super) fn lines(
+    call: Arc<AdmittedCall>,
+    name: &'static str,
+    frames: MessageStream,
+) -> MessageStream {
+    let lines = JsonLineEncoder { call, name, frames, frame: Bytes::new(), remaining_bytes: 0 };
     Box::pin(stream::try_unfold(lines, |mut lines| async {
         Ok(lines.next().await?.map(|chunk| (chunk, lines)))
     }))
 }
 
-struct Lines {
-    call: Arc<Admitted>,
+struct JsonLineEncoder {
+    call: Arc<AdmittedCall>,
     name: &'static str,
-    frames: Messages,
+    frames: MessageStream,
     /// The rest of the last frame.
     frame: Bytes,
     /// What is left of the current message.
     remaining_bytes: usize,
 }
 
-impl Lines {
+impl JsonLineEncoder {
     async fn next(&mut self) -> Result<Option<Bytes>> {
         let is_first = self.remaining_bytes == 0;
         let Some(mut part) = self.next_part().await? else { return Ok(None) };
@@ -54,7 +58,7 @@ impl Lines {
         // The text is sent in any case. Without memory of its own it keeps that of the part.
         let mut memory = self.call.response_memory();
         let kept = (!memory.try_resize(text.len())).then_some(part);
-        Ok(Some(self.call.outgoing(text, (memory, kept))))
+        Ok(Some(self.call.track_outgoing(text, (memory, kept))))
     }
 
     /// Returns a message without its gRPC header, or as much of it as one frame has.
@@ -65,8 +69,8 @@ impl Lines {
         }
         if self.remaining_bytes == 0 {
             self.remaining_bytes =
-                self.frame.get(1..HEADER_BYTES).ok_or(MALFORMED)?.get_u32() as usize;
-            self.frame.advance(HEADER_BYTES);
+                self.frame.get(1..GRPC_HEADER_BYTES).ok_or(MALFORMED)?.get_u32() as usize;
+            self.frame.advance(GRPC_HEADER_BYTES);
         }
         let part = self.frame.split_to(self.frame.len().min(self.remaining_bytes));
         self.remaining_bytes -= part.len();
@@ -81,7 +85,7 @@ impl Lines {
         while self.remaining_bytes > 0 {
             message.extend_from_slice(&self.next_part().await?.ok_or(MALFORMED)?);
         }
-        Ok(self.call.outgoing(message, memory))
+        Ok(self.call.track_outgoing(message, memory))
     }
 
     fn print(&self, part: &[u8], is_first: bool) -> Option<Vec<u8>> {

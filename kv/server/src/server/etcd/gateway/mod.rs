@@ -31,58 +31,64 @@ use hyper::body::Body as _;
 use serde::de::IgnoredAny;
 use serde_json::json;
 use skerry_etcd::{Error, Result};
-use skerry_security::admission::{Admitted, FREE_BYTES, HEADER_BYTES};
+use skerry_security::admission::{AdmittedCall, GRPC_HEADER_BYTES, UNACCOUNTED_BYTES_MAX};
 use tonic::Code;
 use tonic::body::Body;
 
-use self::printer::Printer;
+use self::printer::JsonPrinter;
 use self::schema::SCHEMA;
-use super::call::{Call, Messages, single};
-use super::caller::{Caller, LEADER_HEADER};
-use super::error_of;
-use super::methods::refusal;
+use super::call::{EtcdCall, MessageStream, single_message};
+use super::caller::{Caller, REQUIRE_LEADER_HEADER};
+use super::from_status;
+use super::methods::unsupported_method;
 
 const NOT_FOUND: Error = Error::new(Code::NotFound as i32, "Not Found");
-const NOT_POST: Error = Error::new(Code::Unimplemented as i32, "Method Not Allowed");
+const METHOD_NOT_ALLOWED: Error = Error::new(Code::Unimplemented as i32, "Method Not Allowed");
 const MALFORMED: Error = Error::new(Code::Internal as i32, "skerry: the response is malformed");
 
 pub(super) async fn serve(Extension(caller): Extension<Arc<Caller>>, request: Request) -> Response {
     let (head, body) = request.into_parts();
     let served = match schema::grpc_path(head.uri.path()) {
-        Some(path) => call(&caller, path, head, Body::new(body)).await,
+        Some(path) => serve_call(&caller, path, head, Body::new(body)).await,
         None => health::serve(&caller, &head).await,
     };
     served.unwrap_or_else(|error| {
         // etcd has dropped `error` in 3.6, but clients that were written before need it.
         let body = json!({"code": error.code, "message": error.message, "error": error.message});
-        respond(status_of(&error), body.to_string())
+        json_response(http_status(&error), body.to_string())
     })
 }
 
-async fn call(
+async fn serve_call(
     caller: &Caller,
     path: &'static str,
     mut head: Parts,
     body: Body,
 ) -> Result<Response> {
     if head.method != Method::POST {
-        return Err(NOT_POST);
+        return Err(METHOD_NOT_ALLOWED);
     }
-    let method = SCHEMA.methods.get(path).ok_or_else(|| refusal(path))?;
+    let method = SCHEMA.methods.get(path).ok_or_else(|| unsupported_method(path))?;
     if let Some(value) = head.headers.remove("grpc-metadata-hasleader") {
-        head.headers.insert(LEADER_HEADER, value);
+        head.headers.insert(REQUIRE_LEADER_HEADER, value);
     }
     let mut uri = head.uri.into_parts();
     uri.path_and_query = Some(PathAndQuery::from_static(path));
     head.uri = Uri::from_parts(uri).map_err(invalid)?;
-    let call = caller.open(&head).await?;
+    let call = caller.open_call(&head).await?;
     let (admitted, input) = (call.admitted.clone(), method.input_type());
     let requests = if method.client_streaming() {
-        let (texts, call) = (texts(&admitted, &head.headers, body).await?, call.clone());
-        texts.and_then(move |text| Box::pin(request(call.clone(), path, input, text))).boxed()
+        let (texts, call) =
+            (split_json_values(&admitted, &head.headers, body).await?, call.clone());
+        texts
+            .and_then(move |text| Box::pin(convert_request(call.clone(), path, input, text)))
+            .boxed()
     } else {
-        let text = admitted.read_body(&head.headers, body).await.map_err(error_of)?;
-        let request = admitted.time().run(pin!(request(call.clone(), path, input, text))).await?;
+        let text = admitted.read_body(&head.headers, body).await.map_err(from_status)?;
+        let request = admitted
+            .time_slices()
+            .run(pin!(convert_request(call.clone(), path, input, text)))
+            .await?;
         stream::iter([Ok(request)]).boxed()
     };
     let responses = call.serve(path, requests).await;
@@ -92,23 +98,27 @@ async fn call(
     let frames = stream::iter([responses]).try_flatten().boxed();
     let mut lines = lines::lines(admitted, method.output_type(), frames);
     let first = lines.next().await;
-    let status = if let Some(Err(error)) = &first { status_of(error) } else { StatusCode::OK };
+    let status = if let Some(Err(error)) = &first { http_status(error) } else { StatusCode::OK };
     let lines = stream::unfold(Some(stream::iter(first).chain(lines)), |mut lines| async {
         Some(match lines.as_mut()?.next().await? {
             Ok(line) => (Ok::<_, Infallible>(line), lines),
-            Err(error) => (Ok(last_line(&error)), None),
+            Err(error) => (Ok(error_line(&error)), None),
         })
     });
-    Ok(respond(status, axum::body::Body::from_stream(lines)))
+    Ok(json_response(status, axum::body::Body::from_stream(lines)))
 }
 
 /// Returns the JSON values in the body of a stream. If it has no length, each is served as soon as it has arrived.
-async fn texts(call: &Admitted, headers: &HeaderMap, body: Body) -> Result<Messages> {
+async fn split_json_values(
+    call: &AdmittedCall,
+    headers: &HeaderMap,
+    body: Body,
+) -> Result<MessageStream> {
     let (rest, chunks) = match body.size_hint().exact() {
         Some(_) => {
-            (call.read_body(headers, body).await.map_err(error_of)?, stream::empty().boxed())
+            (call.read_body(headers, body).await.map_err(from_status)?, stream::empty().boxed())
         }
-        None => (Bytes::new(), call.read_chunks(body).map_err(error_of).boxed()),
+        None => (Bytes::new(), call.read_chunks(body).map_err(from_status).boxed()),
     };
     Ok(Box::pin(stream::try_unfold((rest, chunks), |(mut rest, mut chunks)| async {
         // A body may hold a million requests that have no response.
@@ -118,9 +128,9 @@ async fn texts(call: &Admitted, headers: &HeaderMap, body: Body) -> Result<Messa
             match (values.next(), values.byte_offset()) {
                 (Some(Ok(_)), end) => return Ok(Some((rest.split_to(end), (rest, chunks)))),
                 (Some(Err(error)), _) if !error.is_eof() => return Err(invalid(error)),
-                (Some(Err(_)), _) if rest.len() > FREE_BYTES => {
+                (Some(Err(_)), _) if rest.len() > UNACCOUNTED_BYTES_MAX => {
                     return Err(invalid(format!(
-                        "a request of a stream is incomplete after {FREE_BYTES} bytes"
+                        "a request of a stream is incomplete after {UNACCOUNTED_BYTES_MAX} bytes"
                     )));
                 }
                 (Some(Err(_)), _) => {}
@@ -135,58 +145,63 @@ async fn texts(call: &Admitted, headers: &HeaderMap, body: Body) -> Result<Messa
     })))
 }
 
-async fn request(call: Call, path: &str, name: &str, text: Bytes) -> Result<Bytes> {
+async fn convert_request(call: EtcdCall, path: &str, name: &str, text: Bytes) -> Result<Bytes> {
     let message = json::parse(name, &text).map_err(invalid)?;
     let requests = call.requests(path, &HeaderMap::new(), Body::empty())?;
-    Ok(requests.converted(message, text).await.map_err(error_of)?.bytes)
+    Ok(requests.admit_converted(message, text).await.map_err(from_status)?.bytes)
 }
 
 /// Converts the response of a unary call, whose first piece has at least gRPC's header.
-async fn unary_response(call: Arc<Admitted>, name: &str, mut pieces: Messages) -> Result<Response> {
+async fn unary_response(
+    call: Arc<AdmittedCall>,
+    name: &str,
+    mut pieces: MessageStream,
+) -> Result<Response> {
     let first = pieces.try_next().await?.ok_or(MALFORMED)?;
-    let length = first.get(1..HEADER_BYTES).ok_or(MALFORMED)?.get_u32() as usize;
-    if first.len() == HEADER_BYTES + length {
-        let text = pin!(async { response(&call, name, first) });
-        return Ok(respond(StatusCode::OK, call.time().run(text).await?));
+    let length = first.get(1..GRPC_HEADER_BYTES).ok_or(MALFORMED)?.get_u32() as usize;
+    if first.len() == GRPC_HEADER_BYTES + length {
+        let text = pin!(async { convert_response(&call, name, first) });
+        return Ok(json_response(StatusCode::OK, call.time_slices().run(text).await?));
     }
 
     let mut text = Vec::new();
-    let mut printer = Printer::new(name, length, &mut text);
+    let mut printer = JsonPrinter::new(name, length, &mut text);
     // The status is sent by then, so an error aborts the body. No client takes that for a whole response.
-    let texts =
-        single(first.slice(HEADER_BYTES..)).chain(pieces).map(move |piece| -> Result<Bytes> {
+    let texts = single_message(first.slice(GRPC_HEADER_BYTES..)).chain(pieces).map(
+        move |piece| -> Result<Bytes> {
             let piece = piece?;
             printer.print(&piece, &mut text).ok_or(MALFORMED)?;
             text.shrink_to_fit();
             // The text keeps its piece, so the next one is not read before it is sent. It cannot wait for memory then.
             let mut memory = call.response_memory();
             let _reserved = memory.try_resize(text.len());
-            Ok(call.outgoing(std::mem::take(&mut text), (memory, piece)))
-        });
-    Ok(respond(StatusCode::OK, axum::body::Body::from_stream(texts)))
+            Ok(call.track_outgoing(std::mem::take(&mut text), (memory, piece)))
+        },
+    );
+    Ok(json_response(StatusCode::OK, axum::body::Body::from_stream(texts)))
 }
 
-fn response(call: &Arc<Admitted>, name: &str, message: Bytes) -> Result<Bytes> {
+fn convert_response(call: &Arc<AdmittedCall>, name: &str, message: Bytes) -> Result<Bytes> {
     let mut text = Vec::new();
     message
-        .get(HEADER_BYTES..)
+        .get(GRPC_HEADER_BYTES..)
         .and_then(|it| printer::print(name, it, &mut text))
         .ok_or(MALFORMED)?;
     text.shrink_to_fit();
     // The command is done, so the text is sent in any case. Without memory of its own it keeps that of the message.
     let mut memory = call.response_memory();
     let kept = (!memory.try_resize(text.len())).then_some(message);
-    Ok(call.outgoing(text, (memory, kept)))
+    Ok(call.track_outgoing(text, (memory, kept)))
 }
 
 /// Has the fields of etcd 3.4 too, which Patroni and APISIX read.
-fn last_line(error: &Error) -> Bytes {
-    let (Error { code, message }, status) = (error, status_of(error).as_u16());
+fn error_line(error: &Error) -> Bytes {
+    let (Error { code, message }, status) = (error, http_status(error).as_u16());
     let error = json!({"code": code, "message": message, "grpc_code": code, "http_code": status});
     format!("{{\"error\":{error}}}\n").into()
 }
 
-fn respond(status: StatusCode, body: impl Into<axum::body::Body>) -> Response {
+fn json_response(status: StatusCode, body: impl Into<axum::body::Body>) -> Response {
     (status, [(CONTENT_TYPE, "application/json")], body.into()).into_response()
 }
 
@@ -194,7 +209,7 @@ fn invalid(reason: impl ToString) -> Error {
     Error { code: Code::InvalidArgument.into(), message: reason.to_string().into() }
 }
 
-fn status_of(error: &Error) -> StatusCode {
+fn http_status(error: &Error) -> StatusCode {
     match error.code.into() {
         Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
             StatusCode::BAD_REQUEST

@@ -18,21 +18,21 @@ const PREFIX_BYTES_MAX: usize = 20;
 
 /// Appends the whole message called `name` as JSON. Returns `None` if it is malformed.
 pub(super) fn print(name: &str, message: &[u8], out: &mut Vec<u8>) -> Option<()> {
-    let mut printer = Printer::new(name, message.len(), out);
+    let mut printer = JsonPrinter::new(name, message.len(), out);
     printer.print(message, out)?;
     printer.is_done().then_some(())
 }
 
 /// Prints one message. Its methods return `None` if that is malformed.
-pub(super) struct Printer {
+pub(super) struct JsonPrinter {
     /// The messages that have begun and not ended, the outermost first.
-    open: Vec<OpenMessage>,
+    stack: Vec<OpenMessage>,
     /// The number of bytes that are printed.
     offset: usize,
     /// The offset at which the content of a field of bytes ends, while that is being printed.
     content_end: Option<usize>,
     /// The end of the previous piece, which could not be printed without the next one.
-    carried: Vec<u8>,
+    leftover: Vec<u8>,
 }
 
 struct OpenMessage {
@@ -41,20 +41,20 @@ struct OpenMessage {
     previous: Option<&'static FieldDescriptorProto>,
 }
 
-impl Printer {
+impl JsonPrinter {
     /// Begins a message of `length` bytes, whose type is called `name`.
-    pub(super) fn new(name: &str, length: usize, out: &mut Vec<u8>) -> Printer {
-        let open = vec![OpenMessage::begin(name, length, out)];
-        Printer { open, offset: 0, content_end: None, carried: Vec::new() }
+    pub(super) fn new(name: &str, length: usize, out: &mut Vec<u8>) -> JsonPrinter {
+        let stack = vec![OpenMessage::begin(name, length, out)];
+        JsonPrinter { stack, offset: 0, content_end: None, leftover: Vec::new() }
     }
 
     pub(super) fn is_done(&self) -> bool {
-        self.open.is_empty()
+        self.stack.is_empty()
     }
 
     /// Appends the text for the next bytes of the message.
     pub(super) fn print(&mut self, piece: &[u8], out: &mut Vec<u8>) -> Option<()> {
-        let mut joined = std::mem::take(&mut self.carried);
+        let mut joined = std::mem::take(&mut self.leftover);
         let mut input = if joined.is_empty() {
             piece
         } else {
@@ -62,7 +62,7 @@ impl Printer {
             &joined
         };
 
-        while let Some(message) = self.open.last() {
+        while let Some(message) = self.stack.last() {
             let printed = match self.content_end {
                 Some(end) if end == self.offset => {
                     out.push(b'"');
@@ -73,13 +73,13 @@ impl Printer {
                 None if message.end == self.offset => {
                     message.end_list(out);
                     out.push(b'}');
-                    self.open.pop();
+                    self.stack.pop();
                     continue;
                 }
                 None => self.print_field(input, out)?,
             };
             if printed == 0 {
-                self.carried = input.to_vec();
+                self.leftover = input.to_vec();
                 return Some(());
             }
             self.offset += printed;
@@ -91,7 +91,7 @@ impl Printer {
     /// Prints the next field, or the beginning of one that may be large. Returns the number of bytes that it has used,
     /// which is 0 if it needs more.
     fn print_field(&mut self, input: &[u8], out: &mut Vec<u8>) -> Option<usize> {
-        let message = self.open.last_mut()?;
+        let message = self.stack.last_mut()?;
         if input.len() < PREFIX_BYTES_MAX.min(message.end - self.offset) {
             return Some(0);
         }
@@ -112,7 +112,7 @@ impl Printer {
         match message.descriptor.field.iter().find(|field| field.number() as u32 == tag) {
             Some(field) if field.r#type() == Type::Message => {
                 message.begin_field(field, out)?;
-                self.open.push(OpenMessage::begin(field.type_name(), end, out));
+                self.stack.push(OpenMessage::begin(field.type_name(), end, out));
                 Some(prefix_bytes)
             }
             Some(field) if field.r#type() == Type::Bytes => {
@@ -224,7 +224,8 @@ mod tests {
 
         for piece_bytes in 1..=message.len() {
             let mut text = Vec::new();
-            let mut printer = Printer::new(".etcdserverpb.RangeResponse", message.len(), &mut text);
+            let mut printer =
+                JsonPrinter::new(".etcdserverpb.RangeResponse", message.len(), &mut text);
             for piece in message.chunks(piece_bytes) {
                 assert!(!printer.is_done());
                 printer.print(piece, &mut text).unwrap();

@@ -5,7 +5,7 @@ use skerry_proto::backuppb::cut_request::Step;
 use skerry_proto::backuppb::{CutRequest, CutResponse, ExportRequest, ExportResponse, Space};
 use skerry_raftstore::engine::{Durability, Engine as _};
 use skerry_storage::mvcc::{Changes, Key, Lock, LockKind, RecordKind, WriteRecord};
-use skerry_storage::raw::cut::HOLD_MAX;
+use skerry_storage::raw::cut::HOLD_TIMEOUT;
 
 use super::*;
 
@@ -40,11 +40,11 @@ fn shown(page: &ExportResponse) -> Vec<String> {
 fn commit(world: &World, versions: &[(&str, u64, &str)]) {
     let mut changes = Changes::new();
     for (key, commit_ts, value) in versions {
-        let (key, start_ts) = (Key::of(key.as_bytes()), Ts::from(commit_ts - 1));
+        let (key, start_ts) = (Key::from_user_key(key.as_bytes()), Ts::from(commit_ts - 1));
         let write = match value.is_empty() {
             true => WriteRecord::new(RecordKind::Delete, start_ts, None),
             false => {
-                let short = changes.place_value(&key, start_ts, value.to_string().into());
+                let short = changes.inline_or_put_value(&key, start_ts, value.to_string().into());
                 WriteRecord::new(RecordKind::Put, start_ts, short)
             }
         };
@@ -87,7 +87,7 @@ async fn a_write_waits_for_a_cut_and_is_not_in_it() {
     assert!(refused.abort.contains("no such cut"), "{refused:?}");
 }
 
-/// A proxy that was frozen delivers a step after the views are pinned. Before that, [`HOLD_MAX`] ends a late hold.
+/// A proxy that was frozen delivers a step after the views are pinned. Before that, [`HOLD_TIMEOUT`] ends a late hold.
 #[tokio::test]
 async fn a_late_step_holds_no_write_and_brings_none_into_the_cut() {
     for late in [Step::Prepare, Step::Hold, Step::Pin, Step::Keep, Step::Release] {
@@ -98,7 +98,7 @@ async fn a_late_step_holds_no_write_and_brings_none_into_the_cut() {
         }
         world.put("a", "after").await;
         step(&world, late).await;
-        assert!(world.service.raw.cuts().held().is_none(), "{late:?}");
+        assert!(world.service.raw.cuts().wait_for_release().is_none(), "{late:?}");
         step(&world, Step::Pin).await;
         let page = export(&world, of_the_cut()).await;
         match late {
@@ -116,7 +116,7 @@ async fn a_write_that_has_waited_too_long_goes_on_and_spoils_the_cut() {
     let service = world.service.clone();
     let mut held = std::pin::pin!(service.raw_put(put("a", "after")));
     assert!(held.as_mut().now_or_never().is_none());
-    tokio::time::sleep(2 * HOLD_MAX).await;
+    tokio::time::sleep(2 * HOLD_TIMEOUT).await;
     assert_eq!(world.write(held).await, RawPutResponse::default());
     assert!(step(&world, Step::Pin).await.error.contains("no such cut"));
     world.put("b", "no longer held").await;
@@ -134,12 +134,15 @@ async fn an_incremental_export_has_all_new_versions_and_notices_a_changed_past()
     assert_eq!((changes.sum_since, changes.sum.map(|sum| sum.pairs)), (full.sum, Some(1)));
 
     let mut deletion = Changes::new();
-    deletion.delete_record(&Key::of(b"b"), 5.into());
+    deletion.delete_record(&Key::from_user_key(b"b"), 5.into());
     store(&world, deletion);
     assert_ne!(export(&world, since.clone()).await.sum_since, full.sum);
 
     let mut lock = Changes::new();
-    lock.put_lock(&Key::of(b"c"), &Lock::new(LockKind::Delete, "c".into(), Ts::from(19), 0));
+    lock.put_lock(
+        &Key::from_user_key(b"c"),
+        &Lock::new(LockKind::Delete, "c".into(), Ts::from(19), 0),
+    );
     store(&world, lock);
     let blocked = export(&world, since).await;
     assert_eq!((blocked.locks.len(), blocked.records.len()), (1, 0));
@@ -166,11 +169,11 @@ async fn the_history_of_one_key_may_span_pages() {
 #[tokio::test]
 async fn no_cut_is_taken_while_files_are_dropped_and_none_are_dropped_under_a_cut() {
     let world = World::new();
-    let dropping = world.service.raw.cuts().exclude().expect("there is no cut");
+    let dropping = world.service.raw.cuts().try_block_cuts().expect("there is no cut");
     step(&world, Step::Prepare).await;
     assert_ne!(step(&world, Step::Hold).await, CutResponse::default());
     drop(dropping);
-    assert!(world.service.raw.cuts().exclude().is_none());
+    assert!(world.service.raw.cuts().try_block_cuts().is_none());
     assert_eq!(step(&world, Step::Hold).await, CutResponse::default());
 }
 

@@ -10,7 +10,7 @@ use skerry_proto::tikvpb::{
     BatchCommandsEmptyRequest, BatchCommandsEmptyResponse, BatchCommandsRequest,
     BatchCommandsResponse,
 };
-use skerry_security::admission::{Admission, Client, Requests};
+use skerry_security::admission::{Admission, AdmissionClient, RequestReader};
 use skerry_storage::storage::Storage;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
@@ -35,15 +35,17 @@ impl TestStream {
 
     fn of(tenant: &str, service: &KvService, admission: &Arc<Admission>) -> TestStream {
         let (frames, inbound): (Frames, _) = mpsc::channel(100);
-        let encoding = Encoding::of(crate::config::ResponseCompression::Gzip, &Default::default());
+        let encoding =
+            Encoding::negotiate(crate::config::ResponseCompression::Gzip, &Default::default());
         let inbound =
             ReceiverStream::new(inbound).map(move |frame| frame.map(|it| encoding.encode(&it)));
         let body = tonic::body::Body::new(axum::body::Body::from_stream(inbound));
         let call = admission
-            .open(&Client::new(Some(tenant)), &Default::default(), &Default::default())
+            .admit(&AdmissionClient::new(Some(tenant)), &Default::default(), &Default::default())
             .expect("there is capacity");
         let shape = Admission::shape_of("/tikvpb.Tikv/BatchCommands").expect("clients call it");
-        let requests = Box::pin(Requests::new(&call, shape, &Default::default(), body).all());
+        let requests =
+            Box::pin(RequestReader::new(&call, shape, &Default::default(), body).into_stream());
         let answers =
             Box::pin(batch::serve(service.clone(), call, requests).map(|frame| Ok(frame?.0)));
         TestStream { frames, answers }
@@ -187,12 +189,12 @@ async fn a_client_that_does_not_read_blocks_no_other_client() {
         }
     };
     assert_eq!(reply.expect("a reply").into_inner(), RawPutResponse::default());
-    assert!(world.storage.permits().waiting() > 900, "it has not waited for the backlog");
+    assert!(world.storage.permits().waiter_count() > 900, "it has not waited for the backlog");
     settle().await;
     while world.writer.flush() {
         settle().await;
     }
-    assert_eq!(world.storage.permits().waiting(), 0);
+    assert_eq!(world.storage.permits().waiter_count(), 0);
     let mut ids = Vec::new();
     while ids.len() < 1_000 {
         ids.extend(silent.next().await.into_iter().map(|(id, _)| id));
@@ -211,8 +213,8 @@ async fn a_client_that_goes_away_waits_no_longer() {
     assert!(matches!(&stream.next().await[..], [(1, Some(Answer::PessimisticLock(_)))]));
     stream.send([(2, lock(11)), (3, lock(12))]).await;
     settle().await;
-    assert_eq!(world.service.home.get_lock_wait_info().expect("edges").get_ref().entries.len(), 2);
-    let waiting = world.service.home.get_lock_wait_info().expect("edges").into_inner().entries;
+    assert_eq!(world.service.store.get_lock_wait_info().expect("edges").get_ref().entries.len(), 2);
+    let waiting = world.service.store.get_lock_wait_info().expect("edges").into_inner().entries;
     assert_eq!((waiting[0].txn, waiting[0].wait_for_txn, &waiting[0].key[..]), (11, 10, &b"k"[..]));
     let history = |service: &KvService| {
         let waits = service.txn.get_lock_wait_history().expect("a list").into_inner().entries;
@@ -221,7 +223,7 @@ async fn a_client_that_goes_away_waits_no_longer() {
     assert!(history(&world.service).is_empty(), "they still wait");
     drop(stream.answers);
     settle().await;
-    assert!(world.service.home.get_lock_wait_info().expect("edges").get_ref().entries.is_empty());
+    assert!(world.service.store.get_lock_wait_info().expect("edges").get_ref().entries.is_empty());
     let mut ended = history(&world.service);
     ended.sort_unstable();
     assert_eq!(ended, [(11, 10), (12, 10)]);
@@ -242,7 +244,7 @@ async fn frames_wait_for_the_capacity_of_their_own_tenant_and_for_no_more_than_t
     assert!(soon.is_err(), "there is no capacity for both");
     drop(first);
     assert_eq!(second.next().await.len(), 80);
-    assert_eq!(world.storage.permits().waiting(), 0);
+    assert_eq!(world.storage.permits().waiter_count(), 0);
 }
 
 /// Clients keep their streams open for days.

@@ -105,7 +105,7 @@ async fn no_write_is_answered_that_may_have_happened_or_not() {
         // The writer is not driven.
         let mut running = std::pin::pin!(commands::run(&service, write));
         assert_eq!(running.as_mut().now_or_never(), None, "{name}");
-        world.raw.read_pool().turn();
+        world.raw.read_pool().run_next_slice();
         assert_eq!(running.await, Err(UnknownOutcome), "{name}");
         assert!(world.writer.flush(), "in the end it has happened: {name}");
     }
@@ -292,7 +292,7 @@ async fn without_its_primary_key_only_a_pessimistic_lock_is_ended() {
     served(&mut world, service.kv_pessimistic_lock(reserved)).await;
     let mut changes = Changes::default();
     let primary = Lock::new(LockKind::Lock, "z".into(), 10.into(), 1);
-    changes.put_lock(&Key::of(b"z"), &Lock { use_async_commit: true, ..primary });
+    changes.put_lock(&Key::from_user_key(b"z"), &Lock { use_async_commit: true, ..primary });
     world.engine.write(changes.into_batch(), Durability::Synced).expect("memory");
 
     let mut roll_back = async |key: &'static str| {
@@ -325,7 +325,7 @@ async fn decided_at_once(start_versions: Vec<u64>) -> usize {
         let key = Bytes::from(format!("k{index}"));
         let lock = Lock::new(LockKind::Lock, key.clone(), start_version.into(), 1);
         let mut changes = Changes::default();
-        changes.put_lock(&Key::of(&key), &Lock { use_async_commit: true, ..lock });
+        changes.put_lock(&Key::from_user_key(&key), &Lock { use_async_commit: true, ..lock });
         world.engine.write(changes.into_batch(), Durability::Synced).expect("memory");
         let request = CleanupRequest { context: context(), key, start_version, current_ts: 0 };
         world.service.kv_cleanup(Request::new(request))

@@ -17,15 +17,16 @@ use tonic::codec::CompressionEncoding;
 use super::*;
 use crate::config::{ResponseCompression, ServerConfig};
 use crate::fixtures::{
-    CLUSTER, StoppedTime, empty_store, port, silence, unreachable_scheduler, until,
+    CLUSTER_ID, PausedTime, bind_free_port, discard_logger, empty_store, unreachable_scheduler,
+    wait_until,
 };
 use crate::metrics::Metrics;
 use crate::server::Services;
 use crate::server::deadlocks::DeadlockService;
 use crate::server::repair::RepairService;
-use crate::transport::framing::{self, Answer};
+use crate::transport::framing::{self, Ack};
 use crate::transport::receiver::RaftReceiver;
-use crate::transport::resolver::Resolver;
+use crate::transport::resolver::AddressResolver;
 
 /// A server that was started, with its first client.
 struct Served {
@@ -36,7 +37,7 @@ struct Served {
 }
 
 async fn serve(service: KvService, config: ServerConfig) -> Served {
-    let (listener, address) = port().await;
+    let (listener, address) = bind_free_port().await;
     let (stop, mut stopped) = watch::channel(false);
     let deadlocks = DeadlockService::new(Arc::new(|| false), stop.subscribe());
     let serving = tokio::spawn(async move {
@@ -45,8 +46,9 @@ async fn serve(service: KvService, config: ServerConfig) -> Served {
         let store = empty_store(home.path(), 0);
         let repair =
             RepairService::new(Default::default(), store.handle(), unreachable_scheduler());
-        let resolver = Arc::new(Resolver::new(unreachable_scheduler()));
-        resolver.learn(StoreId::new(1), &listener.local_addr().expect("it is bound").to_string());
+        let resolver = Arc::new(AddressResolver::new(unreachable_scheduler()));
+        resolver
+            .set_address(StoreId::new(1), &listener.local_addr().expect("it is bound").to_string());
         let admission = crate::server::admission(&config);
         let services =
             Services { store: service, deadlocks, repair, resolver, admission, etcd: None };
@@ -69,11 +71,19 @@ async fn other_stores_may_send_more_at_once_than_clients() {
     let world = World::new();
     let home = tempfile::tempdir().expect("a temporary directory can be made");
     let store = empty_store(home.path(), 0);
-    let (own, resolver) = (StoreId::new(1), Arc::new(Resolver::new(unreachable_scheduler())));
+    let (own, resolver) =
+        (StoreId::new(1), Arc::new(AddressResolver::new(unreachable_scheduler())));
     let (_end, stopping) = watch::channel(false);
     let handle = store.handle();
-    let receiver =
-        RaftReceiver::new(CLUSTER, own, handle, resolver, DiskSpace::new(own), stopping, silence());
+    let receiver = RaftReceiver::new(
+        CLUSTER_ID,
+        own,
+        handle,
+        resolver,
+        DiskSpace::new(own),
+        stopping,
+        discard_logger(),
+    );
     let service = world.service_in(|store| store.receiver = Some(receiver));
     let config = ServerConfig { request_size_max: ByteSize(1 << 10), ..ServerConfig::default() };
     let Served { address, mut client, stop: _stop, serving: _serving } =
@@ -86,7 +96,7 @@ async fn other_stores_may_send_more_at_once_than_clients() {
 
     let chunk = SnapshotChunk { data: vec![0; 5 << 20].into(), ..Default::default() };
     let mut request = Request::new(tokio_stream::once(chunk));
-    request.metadata_mut().insert("skerry-cluster-id", CLUSTER.into());
+    request.metadata_mut().insert("skerry-cluster-id", CLUSTER_ID.into());
     let refused = client.snapshot(request).await.expect_err("it names no region");
     assert_eq!(refused.code(), Code::InvalidArgument, "it is looked at");
 
@@ -96,13 +106,13 @@ async fn other_stores_may_send_more_at_once_than_clients() {
     let (dialer, mut frame) = (Dialer::default(), Vec::new());
     framing::encode(&BatchRaftMessage { msgs, ..Default::default() }, &mut frame);
     let (mut connection, _) =
-        framing::open(&dialer, &address, CLUSTER, "").await.expect("it listens");
+        framing::open(&dialer, &address, CLUSTER_ID, "").await.expect("it listens");
     connection.write_all(&frame).await.and(connection.flush().await).expect("it reads");
-    let mut answer = Some(Answer::Ok);
-    while answer == Some(Answer::Ok) {
-        answer = Answer::read(&mut connection).await;
+    let mut answer = Some(Ack::Ok);
+    while answer == Some(Ack::Ok) {
+        answer = Ack::read(&mut connection).await;
     }
-    assert_eq!(answer, Some(Answer::Refused("this is store 1".to_string())), "it is looked at");
+    assert_eq!(answer, Some(Ack::Refused("this is store 1".to_string())), "it is looked at");
     store.stop();
 }
 
@@ -112,9 +122,9 @@ async fn a_server_that_stops_answers_what_is_under_way() {
     let Served { mut client, stop, serving, .. } =
         serve(world.service.clone(), ServerConfig::default()).await;
     let reply = tokio::spawn(async move { client.raw_put(put("k", "v")).await });
-    until("it has begun", || is_at_work(&world)).await;
+    wait_until("it has begun", || is_at_work(&world)).await;
     stop.send_replace(true);
-    until("it is written", || world.writer.flush()).await;
+    wait_until("it is written", || world.writer.flush()).await;
     let reply = reply.await.expect("no panic").expect("it was under way");
     assert_eq!(reply.into_inner(), RawPutResponse::default());
     serving.await.expect("no panic");
@@ -126,13 +136,13 @@ async fn a_server_that_stops_waits_for_seconds_for_what_does_not_end() {
     let config = ServerConfig { stop_timeout_ms: 5_000, ..ServerConfig::default() };
     let Served { mut client, stop, serving, .. } = serve(world.service.clone(), config).await;
     let _reply = tokio::spawn(async move { client.raw_put(put("k", "v")).await });
-    until("it has begun", || is_at_work(&world)).await;
-    let time = StoppedTime::now();
+    wait_until("it has begun", || is_at_work(&world)).await;
+    let time = PausedTime::new();
     stop.send_replace(true);
-    time.pass(Duration::from_secs(4)).await;
+    time.advance(Duration::from_secs(4)).await;
     assert!(!serving.is_finished(), "it may still be done");
-    time.pass(Duration::from_secs(2)).await;
-    until("it has ended", || serving.is_finished()).await;
+    time.advance(Duration::from_secs(2)).await;
+    wait_until("it has ended", || serving.is_finished()).await;
 }
 
 /// The HTTP/2 client preface and an empty SETTINGS frame.
@@ -154,11 +164,11 @@ async fn a_client_whose_machine_is_gone_keeps_its_connection_for_a_minute_or_two
             }
         }
     };
-    let time = StoppedTime::now();
-    time.pass(Duration::from_secs(30)).await;
+    let time = PausedTime::new();
+    time.advance(Duration::from_secs(30)).await;
     assert!(!is_closed(), "it has nothing to say");
-    time.pass(Duration::from_secs(90)).await;
-    until("it is given up", is_closed).await;
+    time.advance(Duration::from_secs(90)).await;
+    wait_until("it is given up", is_closed).await;
 }
 
 #[tokio::test]

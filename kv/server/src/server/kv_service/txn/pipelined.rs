@@ -5,14 +5,14 @@ use skerry_proto::types::Ts;
 use skerry_storage::txn::commands::pipelined::BufferBatchGet;
 use tonic::Request;
 
-use super::{Call, Reply, TxnCalls, finish_txn, mutation_sizes, wire};
+use super::{Call, Reply, TxnHandler, finish_txn, mutations_cost, wire};
 
-impl TxnCalls {
+impl TxnHandler {
     pub(crate) async fn flush(&self, request: Request<FlushRequest>) -> Reply<FlushResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
-        let bytes = mutation_sizes(&request.mutations);
+        let bytes = mutations_cost(&request.mutations);
         let reply =
-            self.run_prewrite(&call, bytes, wire::flush(self.store.keys(), request)).await?;
+            self.run_prewrite(&call, bytes, wire::flush(self.store.key_codec(), request)).await?;
         Ok(reply.map(|it| FlushResponse { region_error: it.region_error, errors: it.errors }))
     }
 
@@ -23,9 +23,9 @@ impl TxnCalls {
         let (call, request) = Call::open(&self.setup, request)?;
         let read = async {
             let command = BufferBatchGet {
-                keys: self.store.keys().keys(&request.keys)?,
+                keys: self.store.key_codec().encode_keys(&request.keys)?,
                 start_ts: Ts::from(request.version),
-                reply_bytes_max: self.store.reply_bytes_max(),
+                response_bytes_max: self.store.response_bytes_max(),
             };
             let mut pairs = Vec::new();
             for (key, value) in self.store.read_long(&call.context, command).await? {

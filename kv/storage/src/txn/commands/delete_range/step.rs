@@ -9,11 +9,11 @@
 //! | a long value | nothing |
 //! | a record that garbage collection has passed | nothing: all locks of its transaction are resolved |
 //! | a newer put or delete | a commit that changed nothing ([`RecordKind::Lock`]) |
-//! | the lock of a put or delete | a lock that will change nothing; but see [`Step::rewrites_locks`] |
+//! | the lock of a put or delete | a lock that will change nothing; but see [`DeletionStep::rewrites_locks`] |
 //! | any other record or lock | unchanged |
 //!
 //! Reads skip what is left, and garbage collection removes it. These writes may not fit into one log entry, so the
-//! range is deleted in [`Step`]s, in key order. A repeated deletion rewrites nothing.
+//! range is deleted in [`DeletionStep`]s, in key order. A repeated deletion rewrites nothing.
 //!
 //! **Invariant.** A step changes the state of no transaction above the safe point, at any key. Checked by
 //! `steps_of_any_size_remove_the_data_and_keep_the_outcomes` and `backup_seeds_hold`.
@@ -31,7 +31,7 @@ use crate::txn::Result;
 const SCANNED_MAX: usize = 1 << 18;
 
 /// One atomic write of a range deletion.
-pub struct Step {
+pub struct DeletionStep {
     pub batch: WriteBatch,
     /// The data keys whose versions it removes.
     pub range: KeyRange,
@@ -45,10 +45,10 @@ pub struct Step {
 }
 
 /// Computes steps from a view that was taken under the latches of the range.
-pub struct Planner<'a> {
+pub struct DeletionPlanner<'a> {
     pub view: &'a dyn View,
-    /// See [`crate::txn::SafePoints::collectable`].
-    pub collectable: Ts,
+    /// See [`crate::txn::SafePoints::gc_safe_point`].
+    pub gc_safe_point: Ts,
     /// The size at which a step ends. Its last key and its locks can each add as much again.
     pub bytes_max: usize,
 }
@@ -61,9 +61,9 @@ enum ScanEnd {
     Within(Key, Ts),
 }
 
-impl Planner<'_> {
+impl DeletionPlanner<'_> {
     /// Returns the first step for `range`, which starts at the key `first`.
-    pub fn step(&self, first: &Key, mut range: KeyRange) -> Result<Step> {
+    pub fn plan_step(&self, first: &Key, mut range: KeyRange) -> Result<DeletionStep> {
         // Too many locks or too many records can each end the step early.
         let mut locks = Vec::new();
         let mut next = self.scan_locks(&range, &mut locks)?;
@@ -79,10 +79,10 @@ impl Planner<'_> {
                 next = Some(key);
             }
             ScanEnd::Within(key, ts) => {
-                let successor = Key::of(&[&key.user_key()?[..], &[0]].concat());
+                let successor = Key::from_user_key(&[&key.user_key()?[..], &[0]].concat());
                 range.end = range.end.min(successor.to_bytes());
                 let batch = self.remove_oldest_versions(&key, ts)?;
-                return Ok(Step {
+                return Ok(DeletionStep {
                     batch,
                     range,
                     deletes_keys: false,
@@ -101,7 +101,7 @@ impl Planner<'_> {
         planted!(DeletionDropsLocks, batch.delete_range(ColumnFamily::Lock, range.clone()));
         // Last, because watches recognize the deletion by this operation and the timestamp that follows it.
         batch.delete_range(ColumnFamily::Default, range.clone());
-        Ok(Step { batch, range, deletes_keys: true, rewrites_locks, next })
+        Ok(DeletionStep { batch, range, deletes_keys: true, rewrites_locks, next })
     }
 
     /// Collects the locks to rewrite, as keys and values. Returns the first key that it has not read.
@@ -126,12 +126,12 @@ impl Planner<'_> {
             scanned += 1;
             is_valid = cursor.next()?;
         }
-        Ok(is_valid.then(|| Key::from_engine(cursor.key())))
+        Ok(is_valid.then(|| Key::from_encoded(cursor.key())))
     }
 
     /// Adds the changes of records to `batch`, for whole keys.
     fn scan_records(&self, range: &KeyRange, batch: &mut WriteBatch) -> Result<ScanEnd> {
-        let mut cursor = self.view.cursor_once(ColumnFamily::Write, range)?;
+        let mut cursor = self.view.uncached_cursor(ColumnFamily::Write, range)?;
         let mut is_valid = cursor.seek_to_first()?;
         let mut scanned = 0;
         let mut current_key = Vec::new();
@@ -144,7 +144,7 @@ impl Planner<'_> {
             if key != current_key {
                 if scanned >= SCANNED_MAX || batch.byte_size() >= self.bytes_max {
                     delete_records(batch, unneeded_from, key);
-                    return Ok(ScanEnd::Before(Key::from_engine(key)));
+                    return Ok(ScanEnd::Before(Key::from_encoded(key)));
                 }
                 key.clone_into(&mut current_key);
                 has_newer_change = false;
@@ -155,7 +155,7 @@ impl Planner<'_> {
                 let record = RecordRef::decode(cursor.value())?;
                 if record.kind.changes_data() {
                     if has_newer_change && batch.byte_size() >= 2 * self.bytes_max {
-                        return Ok(ScanEnd::Within(Key::from_engine(key), ts));
+                        return Ok(ScanEnd::Within(Key::from_encoded(key), ts));
                     }
                     put_without_data(batch, cursor.key(), record);
                     has_newer_change = true;
@@ -172,14 +172,14 @@ impl Planner<'_> {
 
     /// Removes the data of versions up to `ts_max`. The oldest go first, so that no read finds an outdated value.
     fn remove_oldest_versions(&self, key: &Key, ts_max: Ts) -> Result<WriteBatch> {
-        let versions = KeyRange { start: key.at(ts_max), end: key.versions_end() };
+        let versions = KeyRange { start: key.with_ts(ts_max), end: key.versions_end() };
         let mut cursor = self.view.cursor(ColumnFamily::Write, &versions)?;
         let mut is_valid = cursor.seek_to_last()?;
         let mut batch = WriteBatch::new();
         while is_valid && batch.byte_size() < self.bytes_max {
             let record = RecordRef::decode(cursor.value())?;
             if record.kind == RecordKind::Put && record.short_value.is_none() {
-                batch.delete(ColumnFamily::Default, key.at(record.start_ts));
+                batch.delete(ColumnFamily::Default, key.with_ts(record.start_ts));
             }
             if record.kind.changes_data() {
                 put_without_data(&mut batch, cursor.key(), record);
@@ -192,11 +192,11 @@ impl Planner<'_> {
     /// Whether a lock or a delayed request may still depend on a record at `ts`.
     fn is_needed(&self, ts: Ts) -> bool {
         planted!(DeletionDropsOutcomes, return false);
-        ts > self.collectable
+        ts > self.gc_safe_point
     }
 }
 
-/// Whether `batch` has the form of a [`Step`]: it deletes a range of values, or only removes the data of versions.
+/// Whether `batch` has the form of a [`DeletionStep`]: it deletes a range of values, or only removes the data of versions.
 pub(crate) fn is_deletion_step(batch: &WriteBatch) -> bool {
     let deletes_range = |operation: &Operation| {
         matches!(operation, Operation::DeleteRange(ColumnFamily::Default, _))
@@ -234,8 +234,8 @@ mod tests {
     use skerry_raftstore::engine::{Durability, Engine};
 
     use super::*;
-    use crate::mvcc::{Mvcc, Reader, Retention, State};
-    use crate::txn::range_of;
+    use crate::mvcc::{Mvcc, MvccReader, RollbackRetention, TxnKeyState};
+    use crate::txn::encode_range;
 
     const KEYS: [&[u8]; 5] = [b"a", b"b", b"b\0", b"c", b"d"];
     /// The start timestamp of the transaction that still has its locks.
@@ -243,7 +243,7 @@ mod tests {
 
     fn run<T>(engine: &MemoryEngine, work: impl FnOnce(&mut Mvcc<'_>) -> Result<T>) -> T {
         let view = engine.view();
-        let mut mvcc = Mvcc::new(Reader::new(&*view));
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view));
         let result = work(&mut mvcc).unwrap();
         engine.write(mvcc.finish().unwrap().0, Durability::Buffered).unwrap();
         result
@@ -263,7 +263,7 @@ mod tests {
             bytes_max in 1..400_usize,
         ) {
             let engine = MemoryEngine::new();
-            let keys = KEYS.map(Key::of);
+            let keys = KEYS.map(Key::from_user_key);
             let mut outcomes = Vec::new();
             for (number, (index, commits)) in (1_u64..).zip(history) {
                 let key = &keys[index];
@@ -272,7 +272,7 @@ mod tests {
                 if commits {
                     run(&engine, |mvcc| mvcc.commit(key, start_ts, start_ts.next()));
                 } else {
-                    run(&engine, |mvcc| mvcc.roll_back(key, start_ts, Retention::Protected));
+                    run(&engine, |mvcc| mvcc.roll_back(key, start_ts, RollbackRetention::Protected));
                 }
                 outcomes.push((key, start_ts, run(&engine, |mvcc| mvcc.state(key, start_ts))));
             }
@@ -280,12 +280,12 @@ mod tests {
             let newest = |key: &Key| run(&engine, |mvcc| mvcc.get(key, (RUNNING - 1).into()));
             let before = keys.each_ref().map(newest);
 
-            let whole = range_of(b"b", b"d");
-            let mut next = Some(Key::of(b"b"));
+            let whole = encode_range(b"b", b"d");
+            let mut next = Some(Key::from_user_key(b"b"));
             while let Some(first) = next {
                 let view = engine.view();
-                let planner = Planner { view: &*view, collectable: collectable.into(), bytes_max };
-                let step = planner.step(&first, KeyRange::new(first.to_bytes(), whole.end.clone())).unwrap();
+                let planner = DeletionPlanner { view: &*view, gc_safe_point: collectable.into(), bytes_max };
+                let step = planner.plan_step(&first, KeyRange::new(first.to_bytes(), whole.end.clone())).unwrap();
                 prop_assert!(is_deletion_step(&step.batch));
                 prop_assert!(step.batch.byte_size() < 3 * bytes_max + 300);
                 engine.write(step.batch, Durability::Buffered).unwrap();
@@ -302,7 +302,7 @@ mod tests {
                 if start_ts.get() > collectable || !whole.contains(key.as_bytes()) {
                     prop_assert_eq!(state, outcome);
                 } else if start_ts.get() < collectable {
-                    prop_assert_eq!(state, State::Absent);
+                    prop_assert_eq!(state, TxnKeyState::Absent);
                 }
             }
             for key in &keys {

@@ -21,34 +21,34 @@ use skerry_proto::kvrpcpb::prewrite_request::PessimisticAction;
 use skerry_proto::kvrpcpb::{Assertion, AssertionLevel};
 use skerry_proto::types::Ts;
 
-use super::{Change, Mutation, Prewrite};
-use crate::mvcc::{Key, Lock, LockKind, Mvcc, Reader, RecordKind, State, WriteRecord};
+use super::{Mutation, MutationOp, Prewrite};
+use crate::mvcc::{Key, Lock, LockKind, Mvcc, MvccReader, RecordKind, TxnKeyState, WriteRecord};
 use crate::planted::planted;
 use crate::txn::error::{AssertionFailed, Error, Reason, Result};
 
 /// The result for a key that passed the checks.
-pub(super) enum Checked {
+pub(super) enum KeyCheck {
     /// The key may be locked.
-    Free {
+    Lockable {
         /// The transaction's existing lock: a pessimistic one, or that of an earlier flush.
-        reserved: Option<Lock>,
+        own_lock: Option<Lock>,
         /// Whether the check proved that no record is newer than the transaction has seen.
         is_newest_seen: bool,
     },
     /// Already prewritten by an earlier attempt.
-    Own(Lock),
+    AlreadyPrewritten(Lock),
     /// The mutation writes nothing.
-    Nothing,
+    NoWrite,
 }
 
 impl Prewrite {
     /// Checks one key by the table above.
-    pub(super) fn check(&self, mvcc: &mut Mvcc<'_>, mutation: &Mutation) -> Result<Checked> {
+    pub(super) fn check(&self, mvcc: &mut Mvcc<'_>, mutation: &Mutation) -> Result<KeyCheck> {
         let key = &mutation.key;
-        if mutation.change == Change::SharedLock
-            && mvcc.reader.lock_of(key, self.start_ts)?.is_none()
+        if mutation.op == MutationOp::SharedLock
+            && mvcc.reader.txn_lock(key, self.start_ts)?.is_none()
         {
-            return Err(self.lost(key, "the transaction does not share the key")?);
+            return Err(self.lock_not_found_error(key, "the transaction does not share the key")?);
         }
         match self.is_pessimistic() {
             false => self.check_optimistic(mvcc, mutation),
@@ -56,9 +56,9 @@ impl Prewrite {
         }
     }
 
-    fn check_optimistic(&self, mvcc: &mut Mvcc<'_>, mutation: &Mutation) -> Result<Checked> {
+    fn check_optimistic(&self, mvcc: &mut Mvcc<'_>, mutation: &Mutation) -> Result<KeyCheck> {
         let (key, start_ts, wanted) =
-            (&mutation.key, self.start_ts, self.bare_lock(LockKind::Lock));
+            (&mutation.key, self.start_ts, self.base_lock(LockKind::Lock));
         let (own, others) = mvcc.reader.own_and_other_locks(key, start_ts)?;
         match own {
             Some(lock) if lock.is_pessimistic() => {
@@ -68,82 +68,82 @@ impl Prewrite {
                     found: lock.kind,
                 });
             }
-            Some(lock) => return self.check_own(&mut mvcc.reader, mutation, lock, &others),
+            Some(lock) => return self.check_prewritten(&mut mvcc.reader, mutation, lock, &others),
             None => {}
         }
         let checked = mvcc.check_lock(key, &wanted);
         planted!(OnePhaseIgnoresLock
-            if matches!(checked, Err(Error::Locked { .. })) && self.way == super::CommitMode::OnePhase,
+            if matches!(checked, Err(Error::Locked { .. })) && self.commit_mode == super::CommitMode::OnePhase,
             let checked = self.check_unchanged(&mut mvcc.reader, mutation).map(drop));
         checked?;
-        let has_demands = mutation.change.must_not_exist() || mutation.assertion != Assertion::None;
+        let has_demands = mutation.op.must_not_exist() || mutation.assertion != Assertion::None;
         let newest = has_demands.then(|| mvcc.reader.newest_record(key, Ts::MAX)).transpose()?;
-        self.check_demands(&mut mvcc.reader, mutation, None, newest, true)
+        self.check_constraints(&mut mvcc.reader, mutation, None, newest, true)
     }
 
-    fn check_pessimistic(&self, mvcc: &mut Mvcc<'_>, mutation: &Mutation) -> Result<Checked> {
+    fn check_pessimistic(&self, mvcc: &mut Mvcc<'_>, mutation: &Mutation) -> Result<KeyCheck> {
         let reader = &mut mvcc.reader;
         let (own, others) = reader.own_and_other_locks(&mutation.key, self.start_ts)?;
-        planted!(OnePhaseIgnoresLock if own.is_none() && self.way == super::CommitMode::OnePhase,
+        planted!(OnePhaseIgnoresLock if own.is_none() && self.commit_mode == super::CommitMode::OnePhase,
             let others = Vec::new());
         let reserved = match own {
             Some(lock) if !lock.is_pessimistic() => {
-                return self.check_own(reader, mutation, lock, &others);
+                return self.check_prewritten(reader, mutation, lock, &others);
             }
-            Some(lock) => Some(self.check_reserved(mutation, lock, &others)?),
+            Some(lock) => Some(self.check_pessimistic_lock(mutation, lock, &others)?),
             None if others.is_empty() => None,
-            None => return Err(self.in_the_way(mutation, others)?),
+            None => return Err(self.locked_error(mutation, others)?),
         };
-        let must_be_reserved = mutation.pessimistic == PessimisticAction::DoPessimisticCheck;
+        let must_be_reserved = mutation.pessimistic_action == PessimisticAction::DoPessimisticCheck;
         // A pessimistic lock has kept other writers out. Otherwise, look for a conflict in the newest record.
         let (newest, is_newest_seen) = match (&reserved, must_be_reserved) {
             (Some(_), true) => (None, false),
             (None, true) => (Some(self.check_unchanged(reader, mutation)?), true),
             (_, false) => {
-                let (newest, is_newest_seen) = self.check_newest(mvcc, mutation)?;
+                let (newest, is_newest_seen) = self.check_write_conflict(mvcc, mutation)?;
                 (Some(newest), is_newest_seen)
             }
         };
-        self.check_demands(&mut mvcc.reader, mutation, reserved, newest, is_newest_seen)
+        self.check_constraints(&mut mvcc.reader, mutation, reserved, newest, is_newest_seen)
     }
 
     /// Checks what the mutation itself demands of a key without conflicts. `newest` is `None` if it was not read.
-    fn check_demands(
+    fn check_constraints(
         &self,
-        reader: &mut Reader<'_>,
+        reader: &mut MvccReader<'_>,
         mutation: &Mutation,
-        reserved: Option<Lock>,
-        newest: Option<Newest>,
+        own_lock: Option<Lock>,
+        newest: Option<NewestRecord>,
         is_newest_seen: bool,
-    ) -> Result<Checked> {
-        if mutation.change.must_not_exist()
+    ) -> Result<KeyCheck> {
+        if mutation.op.must_not_exist()
             && let Some(newest) = &newest
-            && data_below(reader, &mutation.key, newest)?.is_some_and(is_put)
+            && change_at_or_below(reader, &mutation.key, newest)?.is_some_and(is_put)
         {
             return Err(Error::AlreadyExists { key: mutation.key.user_key()? });
         }
         self.check_assertion(reader, mutation, newest)?;
-        match mutation.change {
-            Change::CheckNotExists => Ok(Checked::Nothing),
-            _ => Ok(Checked::Free { reserved, is_newest_seen }),
+        match mutation.op {
+            MutationOp::CheckNotExists => Ok(KeyCheck::NoWrite),
+            _ => Ok(KeyCheck::Lockable { own_lock, is_newest_seen }),
         }
     }
 
     /// Checks a key that this transaction has already prewritten, which only a later flush may change. No other
     /// transaction can have written it since, and assertions apply to the first flush only.
-    fn check_own(
+    fn check_prewritten(
         &self,
-        reader: &mut Reader<'_>,
+        reader: &mut MvccReader<'_>,
         mutation: &Mutation,
         lock: Lock,
         others: &[Lock],
-    ) -> Result<Checked> {
+    ) -> Result<KeyCheck> {
         let is_later = self.generation() > lock.generation;
         planted!(GenerationIgnored, let is_later = self.generation() != lock.generation);
         if !is_later {
-            return Ok(Checked::Own(lock));
+            return Ok(KeyCheck::AlreadyPrewritten(lock));
         }
-        if mutation.change.must_not_exist() {
+        if mutation.op.must_not_exist() {
             let exists = match lock.kind {
                 LockKind::Put => true,
                 LockKind::Delete => false,
@@ -153,22 +153,25 @@ impl Prewrite {
                 return Err(Error::AlreadyExists { key: mutation.key.user_key()? });
             }
         }
-        match mutation.change {
-            Change::Put(_) | Change::Insert(_) | Change::Delete if !others.is_empty() => {
-                Err(Error::StillShared { key: mutation.key.user_key()? })
+        match mutation.op {
+            MutationOp::Put(_) | MutationOp::Insert(_) | MutationOp::Delete
+                if !others.is_empty() =>
+            {
+                Err(Error::LockStillShared { key: mutation.key.user_key()? })
             }
-            Change::Put(_) | Change::Insert(_) | Change::Delete => {
-                Ok(Checked::Free { reserved: Some(lock), is_newest_seen: false })
+            MutationOp::Put(_) | MutationOp::Insert(_) | MutationOp::Delete => {
+                Ok(KeyCheck::Lockable { own_lock: Some(lock), is_newest_seen: false })
             }
             // Merely locking a key must not undo an earlier write to it.
-            _ => Ok(Checked::Own(lock)),
+            _ => Ok(KeyCheck::AlreadyPrewritten(lock)),
         }
     }
 
     /// Returns the error for other transactions' locks, which a pessimistic transaction has met.
-    fn in_the_way(&self, mutation: &Mutation, mut locks: Vec<Lock>) -> Result<Error> {
-        if mutation.pessimistic == PessimisticAction::DoPessimisticCheck {
-            return self.lost(&mutation.key, "another transaction has locked the key");
+    fn locked_error(&self, mutation: &Mutation, mut locks: Vec<Lock>) -> Result<Error> {
+        if mutation.pessimistic_action == PessimisticAction::DoPessimisticCheck {
+            return self
+                .lock_not_found_error(&mutation.key, "another transaction has locked the key");
         }
         // The lock's owner cannot commit, because this transaction has locked the rows. A TTL of 0 makes the client
         // resolve it without waiting. Holders of a shared lock write nothing here, and may still commit.
@@ -177,34 +180,48 @@ impl Prewrite {
     }
 
     /// Checks the pessimistic lock of this transaction.
-    fn check_reserved(&self, mutation: &Mutation, lock: Lock, others: &[Lock]) -> Result<Lock> {
-        if mutation.change != Change::SharedLock && !others.is_empty() {
-            return Err(Error::StillShared { key: mutation.key.user_key()? });
+    fn check_pessimistic_lock(
+        &self,
+        mutation: &Mutation,
+        lock: Lock,
+        others: &[Lock],
+    ) -> Result<Lock> {
+        if mutation.op != MutationOp::SharedLock && !others.is_empty() {
+            return Err(Error::LockStillShared { key: mutation.key.user_key()? });
         }
         match mutation.expected_for_update_ts {
-            Some(expected) if expected != lock.for_update_ts => {
-                Err(self.lost(&mutation.key, "it was taken with another for_update_ts")?)
-            }
+            Some(expected) if expected != lock.for_update_ts => Err(self
+                .lock_not_found_error(&mutation.key, "it was taken with another for_update_ts")?),
             _ => Ok(lock),
         }
     }
 
     /// Tolerates a lost pessimistic lock if the key was not written since the transaction started. The lock's
     /// `for_update_ts` is lost with it, so a request that expects a specific one fails.
-    fn check_unchanged(&self, reader: &mut Reader<'_>, mutation: &Mutation) -> Result<Newest> {
+    fn check_unchanged(
+        &self,
+        reader: &mut MvccReader<'_>,
+        mutation: &Mutation,
+    ) -> Result<NewestRecord> {
         let newest = reader.newest_record(&mutation.key, Ts::MAX)?;
         let is_newer = newest.as_ref().is_some_and(|(commit_ts, _)| *commit_ts >= self.start_ts);
         if is_newer || mutation.expected_for_update_ts.is_some() {
-            return Err(self.lost(&mutation.key, "the key may have been written since")?);
+            return Err(
+                self.lock_not_found_error(&mutation.key, "the key may have been written since")?
+            );
         }
         Ok(newest)
     }
 
     /// Checks a key that was not locked in advance. Returns the newest record that counts, and `true` if no newer one
     /// was skipped.
-    fn check_newest(&self, mvcc: &mut Mvcc<'_>, mutation: &Mutation) -> Result<(Newest, bool)> {
+    fn check_write_conflict(
+        &self,
+        mvcc: &mut Mvcc<'_>,
+        mutation: &Mutation,
+    ) -> Result<(NewestRecord, bool)> {
         let reader = &mut mvcc.reader;
-        let (seen, reason) = match mutation.pessimistic {
+        let (seen, reason) = match mutation.pessimistic_action {
             PessimisticAction::DoConstraintCheck => (self.start_ts, Reason::LazyUniquenessCheck),
             _ => (self.for_update_ts, Reason::NotLockedKeyConflict),
         };
@@ -226,24 +243,24 @@ impl Prewrite {
         let Some((commit_ts, write)) = &newest else { return Ok((None, is_newest_seen)) };
         let state = match *commit_ts >= self.start_ts {
             true => mvcc.recorded_state(&mutation.key, self.start_ts)?,
-            false => State::Absent,
+            false => TxnKeyState::Absent,
         };
         let reason = match state {
-            State::Absent if *commit_ts <= seen => return Ok((newest, is_newest_seen)),
-            State::RolledBack => Reason::SelfRolledBack,
+            TxnKeyState::Absent if *commit_ts <= seen => return Ok((newest, is_newest_seen)),
+            TxnKeyState::RolledBack => Reason::SelfRolledBack,
             // Its own commit is a conflict too, whatever it claims to have seen. The caller then reports success.
             _ => reason,
         };
-        let wanted = self.bare_lock(LockKind::Lock);
+        let wanted = self.base_lock(LockKind::Lock);
         Err(Error::conflict(&mutation.key, &wanted, *commit_ts, write, reason))
     }
 
     /// Checks the client's assertion that the key does or does not exist. Level *fast* uses only records already read.
     fn check_assertion(
         &self,
-        reader: &mut Reader<'_>,
+        reader: &mut MvccReader<'_>,
         mutation: &Mutation,
-        newest: Option<Newest>,
+        newest: Option<NewestRecord>,
     ) -> Result<()> {
         if mutation.assertion == Assertion::None || self.assertion_level == AssertionLevel::Off {
             return Ok(());
@@ -267,17 +284,21 @@ impl Prewrite {
         })))
     }
 
-    fn lost(&self, key: &Key, reason: &'static str) -> Result<Error> {
+    fn lock_not_found_error(&self, key: &Key, reason: &'static str) -> Result<Error> {
         let (key, start_ts) = (key.user_key()?, self.start_ts);
         Ok(Error::PessimisticLockNotFound { key, start_ts, reason })
     }
 }
 
 /// The newest record of a key and its timestamp, if it has one.
-type Newest = Option<(Ts, WriteRecord)>;
+type NewestRecord = Option<(Ts, WriteRecord)>;
 
 /// Returns the newest put or delete at or below `newest`.
-fn data_below(reader: &mut Reader<'_>, key: &Key, newest: &Newest) -> Result<Newest> {
+fn change_at_or_below(
+    reader: &mut MvccReader<'_>,
+    key: &Key,
+    newest: &NewestRecord,
+) -> Result<NewestRecord> {
     match newest {
         Some((ts, write)) if !write.kind.changes_data() => Ok(reader.newest_change(key, *ts)?),
         other => Ok(other.clone()),

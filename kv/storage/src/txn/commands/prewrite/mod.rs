@@ -29,12 +29,12 @@ use skerry_proto::kvrpcpb::prewrite_request::PessimisticAction;
 use skerry_proto::kvrpcpb::{Assertion, AssertionLevel};
 use skerry_proto::types::Ts;
 
-use self::checks::Checked;
-use crate::mvcc::{Key, Lock, LockKind, Mvcc, Reader, State, WriteRecord};
+use self::checks::KeyCheck;
+use crate::mvcc::{Key, Lock, LockKind, Mvcc, MvccReader, TxnKeyState, WriteRecord};
 use crate::storage::{RegionView, account};
 use crate::txn::error::{Error, Result};
-use crate::txn::timestamps::concurrency::{Concurrency, Published};
-use crate::txn::{Effect, WriteCommand};
+use crate::txn::timestamps::concurrency::{ConcurrencyManager, MemoryLockGuard};
+use crate::txn::{WriteCommand, WriteEffect};
 
 mod checks;
 
@@ -58,13 +58,13 @@ pub struct Prewrite {
     /// How thoroughly assertions are checked.
     pub assertion_level: AssertionLevel,
     /// The requested commit mode.
-    pub way: CommitMode,
+    pub commit_mode: CommitMode,
 }
 
 /// How a transaction wants to commit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CommitMode {
-    TwoPhases,
+    TwoPhase,
     /// Committed as soon as all locks are written. Holds the secondary user keys, to be stored in the primary lock.
     Async(Vec<Bytes>),
     /// Committed by this request, which contains all keys.
@@ -80,18 +80,18 @@ pub enum CommitMode {
 #[derive(Clone, Debug)]
 pub struct Mutation {
     pub key: Key,
-    pub change: Change,
+    pub op: MutationOp,
     /// The client's assertion that the key does or does not exist.
     pub assertion: Assertion,
     /// The check to run, in a pessimistic transaction.
-    pub pessimistic: PessimisticAction,
+    pub pessimistic_action: PessimisticAction,
     /// The pessimistic lock must have been taken with exactly this timestamp.
     pub expected_for_update_ts: Option<Ts>,
 }
 
 /// A change of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum MutationOp {
     /// Sets a value.
     Put(Bytes),
     /// Sets a value. Fails if the key exists.
@@ -110,7 +110,7 @@ pub enum Change {
 
 /// The result of a [`Prewrite`]. If both timestamps are 0, the client must commit in two phases.
 #[derive(Debug)]
-pub enum Prewritten {
+pub enum PrewriteResult {
     /// All keys are locked, or the transaction is committed.
     Done {
         /// For async commit, the lowest commit timestamp that these keys allow. Otherwise 0.
@@ -124,41 +124,46 @@ pub enum Prewritten {
 
 impl Mutation {
     /// Creates an optimistic mutation without an assertion.
-    pub fn new(key: Key, change: Change) -> Mutation {
+    pub fn new(key: Key, op: MutationOp) -> Mutation {
         Mutation {
             key,
-            change,
+            op,
             assertion: Assertion::None,
-            pessimistic: PessimisticAction::SkipPessimisticCheck,
+            pessimistic_action: PessimisticAction::SkipPessimisticCheck,
             expected_for_update_ts: None,
         }
     }
 }
 
-impl Change {
+impl MutationOp {
     fn lock_kind(&self) -> Option<LockKind> {
         match self {
-            Change::Put(_) | Change::Insert(_) => Some(LockKind::Put),
-            Change::Delete => Some(LockKind::Delete),
-            Change::Lock | Change::SharedLock | Change::LockIfAbsent => Some(LockKind::Lock),
-            Change::CheckNotExists => None,
+            MutationOp::Put(_) | MutationOp::Insert(_) => Some(LockKind::Put),
+            MutationOp::Delete => Some(LockKind::Delete),
+            MutationOp::Lock | MutationOp::SharedLock | MutationOp::LockIfAbsent => {
+                Some(LockKind::Lock)
+            }
+            MutationOp::CheckNotExists => None,
         }
     }
 
     fn must_not_exist(&self) -> bool {
-        matches!(self, Change::Insert(_) | Change::CheckNotExists | Change::LockIfAbsent)
+        matches!(
+            self,
+            MutationOp::Insert(_) | MutationOp::CheckNotExists | MutationOp::LockIfAbsent
+        )
     }
 
     fn value(&self) -> Option<&Bytes> {
         match self {
-            Change::Put(value) | Change::Insert(value) => Some(value),
+            MutationOp::Put(value) | MutationOp::Insert(value) => Some(value),
             _ => None,
         }
     }
 }
 
 impl WriteCommand for Prewrite {
-    type Answer = Prewritten;
+    type Output = PrewriteResult;
 
     fn name(&self) -> &'static str {
         "prewrite"
@@ -168,16 +173,16 @@ impl WriteCommand for Prewrite {
         self.mutations.iter().map(|mutation| mutation.key.clone()).collect()
     }
 
-    fn locks_for(&self) -> Option<Ts> {
+    fn locking_start_ts(&self) -> Option<Ts> {
         Some(self.start_ts)
     }
 
     fn adds_data(&self) -> bool {
-        self.mutations.iter().any(|mutation| mutation.change.value().is_some())
+        self.mutations.iter().any(|mutation| mutation.op.value().is_some())
     }
 
-    fn needs_fresh_max_ts(&self) -> bool {
-        matches!(self.way, CommitMode::Async(_) | CommitMode::OnePhase)
+    fn needs_synced_max_ts(&self) -> bool {
+        matches!(self.commit_mode, CommitMode::Async(_) | CommitMode::OnePhase)
     }
 
     fn highest_ts(&self) -> Ts {
@@ -185,19 +190,19 @@ impl WriteCommand for Prewrite {
     }
 
     /// An existence check is a read, and its result must stay true.
-    fn raises_to(&self) -> Ts {
-        let reads = self.mutations.iter().any(|mutation| mutation.change.must_not_exist());
+    fn required_max_ts(&self) -> Ts {
+        let reads = self.mutations.iter().any(|mutation| mutation.op.must_not_exist());
         if reads { self.start_ts } else { Ts::ZERO }
     }
 
-    fn decide(
+    fn process(
         &self,
         view: &RegionView,
-        concurrency: &Arc<Concurrency>,
-    ) -> Result<Effect<Prewritten>> {
+        concurrency: &Arc<ConcurrencyManager>,
+    ) -> Result<WriteEffect<PrewriteResult>> {
         let last: BTreeMap<&Key, &Mutation> =
             self.mutations.iter().map(|mutation| (&mutation.key, mutation)).collect();
-        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
         let (mut checked, mut in_the_way) = (Vec::with_capacity(last.len()), Vec::new());
         let mut failed = None;
         for mutation in last.into_values() {
@@ -212,10 +217,10 @@ impl WriteCommand for Prewrite {
                     | Error::PessimisticLockNotFound { .. }),
                 ) => {
                     let record = mvcc.recorded_state(&mutation.key, self.start_ts)?;
-                    if let State::Committed(commit_ts) = record {
-                        return Ok(Effect::answer(self.done_before(commit_ts)));
+                    if let TxnKeyState::Committed(commit_ts) = record {
+                        return Ok(WriteEffect::output(self.already_done_result(commit_ts)));
                     }
-                    account::charge(mutation.key.as_bytes().len() + error.charge()?)?;
+                    account::charge(mutation.key.as_bytes().len() + error.charge_memory()?)?;
                     match error {
                         Error::Locked { .. } => in_the_way.push(error),
                         _ => return Err(error),
@@ -225,7 +230,7 @@ impl WriteCommand for Prewrite {
             }
         }
         if !in_the_way.is_empty() {
-            return Ok(Effect::answer(Prewritten::Locked(in_the_way)));
+            return Ok(WriteEffect::output(PrewriteResult::Locked(in_the_way)));
         }
         if let Some(failed) = failed {
             return Err(failed);
@@ -236,9 +241,9 @@ impl WriteCommand for Prewrite {
 
 impl Prewrite {
     /// Whether the request has the primary key, and nothing shows that its transaction has locks elsewhere.
-    pub fn seems_complete(&self) -> bool {
-        let (keys, primary) = (self.mutations.len(), Key::of(&self.primary));
-        let has_all = match &self.way {
+    pub fn is_likely_whole_txn(&self) -> bool {
+        let (keys, primary) = (self.mutations.len(), Key::from_user_key(&self.primary));
+        let has_all = match &self.commit_mode {
             CommitMode::Async(secondaries) => secondaries.len() < keys,
             CommitMode::Pipelined { .. } => false,
             _ => self.txn_size <= keys as u64,
@@ -253,18 +258,18 @@ impl Prewrite {
 
     /// Returns the flush's generation, or 0 if this is not a flush.
     fn generation(&self) -> u64 {
-        match self.way {
+        match self.commit_mode {
             CommitMode::Pipelined { generation } => generation,
             _ => 0,
         }
     }
 
     /// Returns the result for a request whose work is already done, at `commit_ts`.
-    fn done_before(&self, commit_ts: Ts) -> Prewritten {
+    fn already_done_result(&self, commit_ts: Ts) -> PrewriteResult {
         let when = |asked| if asked { commit_ts } else { Ts::ZERO };
-        Prewritten::Done {
-            min_commit_ts: when(matches!(self.way, CommitMode::Async(_))),
-            one_phase_commit_ts: when(self.way == CommitMode::OnePhase),
+        PrewriteResult::Done {
+            min_commit_ts: when(matches!(self.commit_mode, CommitMode::Async(_))),
+            one_phase_commit_ts: when(self.commit_mode == CommitMode::OnePhase),
         }
     }
 
@@ -272,24 +277,24 @@ impl Prewrite {
     fn finish(
         &self,
         mut mvcc: Mvcc<'_>,
-        checked: Vec<(&Mutation, Checked)>,
-        concurrency: &Arc<Concurrency>,
-    ) -> Result<Effect<Prewritten>> {
+        checked: Vec<(&Mutation, KeyCheck)>,
+        concurrency: &Arc<ConcurrencyManager>,
+    ) -> Result<WriteEffect<PrewriteResult>> {
         let mut own_min_commit_ts = Ts::ZERO;
-        let mut shortcut = self.needs_fresh_max_ts();
+        let mut shortcut = self.needs_synced_max_ts();
         let mut locks = Vec::with_capacity(checked.len());
         for (mutation, found) in checked {
             match found {
-                Checked::Nothing => {}
-                Checked::Own(lock) => {
+                KeyCheck::NoWrite => {}
+                KeyCheck::AlreadyPrewritten(lock) => {
                     // Left by an earlier attempt, which may have fallen back to two-phase commit.
-                    shortcut &= lock.use_async_commit && self.way != CommitMode::OnePhase;
+                    shortcut &= lock.use_async_commit && self.commit_mode != CommitMode::OnePhase;
                     own_min_commit_ts = own_min_commit_ts.max(lock.min_commit_ts);
                 }
-                Checked::Free { reserved, is_newest_seen } => {
+                KeyCheck::Lockable { own_lock, is_newest_seen } => {
                     // Two holders could choose the same commit timestamp, and their records would collide.
-                    shortcut &= mutation.change != Change::SharedLock;
-                    locks.push(self.lock(mutation, reserved, is_newest_seen));
+                    shortcut &= mutation.op != MutationOp::SharedLock;
+                    locks.push(self.build_lock(mutation, own_lock, is_newest_seen));
                 }
             }
         }
@@ -299,50 +304,55 @@ impl Prewrite {
             let at_least = self.start_ts.next().max(self.min_commit_ts);
             let min_commit_ts =
                 if own_min_commit_ts == Ts::ZERO { at_least } else { own_min_commit_ts };
-            return Ok(Effect::answer(self.done_before(min_commit_ts)));
+            return Ok(WriteEffect::output(self.already_done_result(min_commit_ts)));
         }
         let published = shortcut.then(|| self.publish(&locks, concurrency)).flatten();
-        let Some(published) = published else { return Self::in_two_phases(mvcc, locks) };
+        let Some(published) = published else { return Self::write_two_phase_locks(mvcc, locks) };
         let min_commit_ts = published.min_commit_ts();
-        if self.way == CommitMode::OnePhase {
-            return self.in_one_phase(mvcc, locks, published);
+        if self.commit_mode == CommitMode::OnePhase {
+            return self.commit_one_phase(mvcc, locks, published);
         }
-        for ToLock { key, lock, value, .. } in locks {
+        for PendingLock { key, lock, value, .. } in locks {
             let lock = Lock { min_commit_ts, ..self.with_async_commit(&key, lock)? };
             mvcc.lock(&key, lock, value)?;
         }
         let min_commit_ts = min_commit_ts.max(own_min_commit_ts);
-        let answer = Prewritten::Done { min_commit_ts, one_phase_commit_ts: Ts::ZERO };
-        Ok(Effect { published: Some(published), ..Effect::of(mvcc, answer)? })
+        let answer = PrewriteResult::Done { min_commit_ts, one_phase_commit_ts: Ts::ZERO };
+        Ok(WriteEffect { memory_locks: Some(published), ..WriteEffect::from_mvcc(mvcc, answer)? })
     }
 
-    /// Builds the lock for a free key. `before` is the transaction's own lock that it replaces.
-    fn lock(&self, mutation: &Mutation, before: Option<Lock>, is_newest_seen: bool) -> ToLock {
-        let kind = mutation.change.lock_kind().expect("what writes nothing is never free");
+    /// Builds the lock for a free key. `previous_lock` is the transaction's own lock that it replaces.
+    fn build_lock(
+        &self,
+        mutation: &Mutation,
+        previous_lock: Option<Lock>,
+        is_newest_seen: bool,
+    ) -> PendingLock {
+        let kind = mutation.op.lock_kind().expect("what writes nothing is never free");
         let mut lock = Lock {
             txn_size: self.txn_size,
             for_update_ts: self.for_update_ts,
             min_commit_ts: self.min_commit_ts,
             generation: self.generation(),
-            ..self.bare_lock(kind)
+            ..self.base_lock(kind)
         };
-        if let Some(before) = &before {
+        if let Some(previous_lock) = &previous_lock {
             // A heartbeat may have extended the TTL, and a reader may have pushed `min_commit_ts`.
-            lock.ttl_ms = lock.ttl_ms.max(before.ttl_ms);
-            lock.min_commit_ts = lock.min_commit_ts.max(before.min_commit_ts);
-            lock.is_shared = before.is_shared && mutation.change == Change::SharedLock;
+            lock.ttl_ms = lock.ttl_ms.max(previous_lock.ttl_ms);
+            lock.min_commit_ts = lock.min_commit_ts.max(previous_lock.min_commit_ts);
+            lock.is_shared = previous_lock.is_shared && mutation.op == MutationOp::SharedLock;
         }
-        let (key, value) = (mutation.key.clone(), mutation.change.value().cloned());
-        ToLock { key, lock, value, before, is_newest_seen }
+        let (key, value) = (mutation.key.clone(), mutation.op.value().cloned());
+        PendingLock { key, lock, value, previous_lock, is_newest_seen }
     }
 
     /// Returns a lock that only identifies the transaction.
-    fn bare_lock(&self, kind: LockKind) -> Lock {
+    fn base_lock(&self, kind: LockKind) -> Lock {
         Lock::new(kind, self.primary.clone(), self.start_ts, self.ttl_ms)
     }
 
     fn with_async_commit(&self, key: &Key, lock: Lock) -> Result<Lock> {
-        let secondaries = match &self.way {
+        let secondaries = match &self.commit_mode {
             CommitMode::Async(secondaries) if key.user_key()? == self.primary => {
                 secondaries.clone()
             }
@@ -352,54 +362,63 @@ impl Prewrite {
     }
 
     /// Makes the locks visible to readers. Returns `None` if the prewrite must fall back to two-phase commit.
-    fn publish(&self, locks: &[ToLock], concurrency: &Arc<Concurrency>) -> Option<Published> {
+    fn publish(
+        &self,
+        locks: &[PendingLock],
+        concurrency: &Arc<ConcurrencyManager>,
+    ) -> Option<MemoryLockGuard> {
         let at_least = self.start_ts.max(self.for_update_ts).next().max(self.min_commit_ts);
-        let one_phase = self.way == CommitMode::OnePhase;
-        let in_memory = locks.iter().map(|ToLock { key, lock, .. }| {
+        let one_phase = self.commit_mode == CommitMode::OnePhase;
+        let in_memory = locks.iter().map(|PendingLock { key, lock, .. }| {
             (key.clone(), Lock { one_phase, use_async_commit: !one_phase, ..lock.clone() })
         });
         concurrency.publish(in_memory.collect(), at_least, self.max_commit_ts)
     }
 
-    fn in_two_phases(mut mvcc: Mvcc<'_>, locks: Vec<ToLock>) -> Result<Effect<Prewritten>> {
-        for ToLock { key, lock, value, .. } in locks {
+    fn write_two_phase_locks(
+        mut mvcc: Mvcc<'_>,
+        locks: Vec<PendingLock>,
+    ) -> Result<WriteEffect<PrewriteResult>> {
+        for PendingLock { key, lock, value, .. } in locks {
             mvcc.lock(&key, lock, value)?;
         }
         let (min_commit_ts, one_phase_commit_ts) = (Ts::ZERO, Ts::ZERO);
-        Effect::of(mvcc, Prewritten::Done { min_commit_ts, one_phase_commit_ts })
+        WriteEffect::from_mvcc(mvcc, PrewriteResult::Done { min_commit_ts, one_phase_commit_ts })
     }
 
-    fn in_one_phase(
+    fn commit_one_phase(
         &self,
         mut mvcc: Mvcc<'_>,
-        locks: Vec<ToLock>,
-        published: Published,
-    ) -> Result<Effect<Prewritten>> {
+        locks: Vec<PendingLock>,
+        published: MemoryLockGuard,
+    ) -> Result<WriteEffect<PrewriteResult>> {
         let (start_ts, commit_ts) = (self.start_ts, published.min_commit_ts());
         assert!(commit_ts > start_ts, "a commit is not after its start");
-        for ToLock { key, lock, value, before, is_newest_seen } in locks {
-            let short = value.and_then(|value| mvcc.changes.place_value(&key, start_ts, value));
+        for PendingLock { key, lock, value, previous_lock, is_newest_seen } in locks {
+            let short =
+                value.and_then(|value| mvcc.changes.inline_or_put_value(&key, start_ts, value));
             let mut record = WriteRecord::new(lock.record_kind(), start_ts, short);
             // If the newest record was seen, `commit_ts` is above all of them, which saves looking for one there.
             record.overlapped_rollback =
                 !is_newest_seen && mvcc.overlaps_rollback(&key, commit_ts)?;
             mvcc.changes.put_record(&key, commit_ts, &record);
-            if before.is_some() {
+            if previous_lock.is_some() {
                 mvcc.changes.delete_committed_lock(&key, &lock, commit_ts);
             }
         }
-        let answer = Prewritten::Done { min_commit_ts: Ts::ZERO, one_phase_commit_ts: commit_ts };
-        Ok(Effect { published: Some(published), ..Effect::of(mvcc, answer)? })
+        let answer =
+            PrewriteResult::Done { min_commit_ts: Ts::ZERO, one_phase_commit_ts: commit_ts };
+        Ok(WriteEffect { memory_locks: Some(published), ..WriteEffect::from_mvcc(mvcc, answer)? })
     }
 }
 
 /// A lock to be written, with its value still separate.
-struct ToLock {
+struct PendingLock {
     key: Key,
     lock: Lock,
     value: Option<Bytes>,
     /// The transaction's own lock that it replaces.
-    before: Option<Lock>,
-    /// See [`Checked::Free`].
+    previous_lock: Option<Lock>,
+    /// See [`KeyCheck::Lockable`].
     is_newest_seen: bool,
 }

@@ -17,7 +17,7 @@ use crate::mvcc::{Changes, Lock, LockKind, RecordKind, WriteRecord};
 pub(super) struct Here(pub(super) Arc<TxnStore>);
 
 impl Here {
-    async fn ask<C: WriteCommand>(&self, command: C) -> Result<C::Answer> {
+    async fn ask<C: WriteCommand>(&self, command: C) -> Result<C::Output> {
         let permit = self.0.permits().acquire(1).await;
         self.0.write(&context(), &command, permit).await
     }
@@ -29,7 +29,8 @@ impl TxnStatusClient for Here {
         request: CheckTxnStatusRequest,
     ) -> BoxFuture<'_, skerry_client::Result<CheckTxnStatusResponse>> {
         Box::pin(async move {
-            let check = CheckTxnStatus::asked(Key::of(&request.primary_key), &request);
+            let check =
+                CheckTxnStatus::from_request(Key::from_user_key(&request.primary_key), &request);
             Ok(match self.ask(check).await {
                 Ok(status) => status.to_wire(&request.primary_key),
                 Err(error) => {
@@ -46,7 +47,7 @@ impl TxnStatusClient for Here {
         keys: Vec<Bytes>,
     ) -> BoxFuture<'_, skerry_client::Result<(usize, CheckSecondaryLocksResponse)>> {
         Box::pin(async move {
-            let check = CheckSecondaryLocks { keys: vec![Key::of(&keys[0])], start_ts };
+            let check = CheckSecondaryLocks { keys: vec![Key::from_user_key(&keys[0])], start_ts };
             let locks = self.ask(check).await.expect("it is asked of any transaction");
             Ok((1, locks.to_wire().expect("keys are whole")))
         })
@@ -59,7 +60,8 @@ impl TxnStatusClient for Here {
         Box::pin(async move {
             let (start_ts, commit_ts) =
                 (request.start_version.into(), request.commit_version.into());
-            let commit = Commit { keys: vec![Key::of(&request.keys[0])], start_ts, commit_ts };
+            let commit =
+                Commit { keys: vec![Key::from_user_key(&request.keys[0])], start_ts, commit_ts };
             let error = self.ask(commit).await.err().and_then(|error| error.to_wire().ok());
             Ok(CommitResponse { error, ..Default::default() })
         })
@@ -104,23 +106,23 @@ fn whatever_clients_have_left_comes_to_the_end_that_its_transaction_has() {
     world.write(part_of("lacking", "lacking 2", 11, with(&["lacking 2", "lacking 3"]))).unwrap();
     // One key fell back to two-phase commit.
     world.write(part_of("mixed", "mixed", 12, with(&["mixed 2"]))).unwrap();
-    world.write(part_of("mixed", "mixed 2", 12, CommitMode::TwoPhases)).unwrap();
+    world.write(part_of("mixed", "mixed 2", 12, CommitMode::TwoPhase)).unwrap();
     // The other key is already resolved.
     world.write(part_of("ended", "ended", 13, with(&["ended 2"]))).unwrap();
     world.write(part_of("ended", "ended 2", 13, with(&["ended 2"]))).unwrap();
     world.write(commit("ended 2", 13, 120)).unwrap();
     for (start_ts, primary, other) in [(14, "open", "open 2"), (15, "committed", "committed 2")] {
-        world.write(part_of(primary, primary, start_ts, CommitMode::TwoPhases)).unwrap();
-        world.write(part_of(primary, other, start_ts, CommitMode::TwoPhases)).unwrap();
+        world.write(part_of(primary, primary, start_ts, CommitMode::TwoPhase)).unwrap();
+        world.write(part_of(primary, other, start_ts, CommitMode::TwoPhase)).unwrap();
     }
     world.write(commit("committed", 15, 30)).unwrap();
     // The prewrite of the primary key never arrived.
-    world.write(part_of("nothing", "orphan", 16, CommitMode::TwoPhases)).unwrap();
+    world.write(part_of("nothing", "orphan", 16, CommitMode::TwoPhase)).unwrap();
     // A buggy client: each lock names the other key as its primary.
-    world.write(part_of("cycle 2", "cycle", 18, CommitMode::TwoPhases)).unwrap();
-    world.write(part_of("cycle", "cycle 2", 18, CommitMode::TwoPhases)).unwrap();
+    world.write(part_of("cycle 2", "cycle", 18, CommitMode::TwoPhase)).unwrap();
+    world.write(part_of("cycle", "cycle 2", 18, CommitMode::TwoPhase)).unwrap();
     assert!(matches!(world.lock(lock("reserved", 17, 17), None), Ok(LockOutcome::Done(_))));
-    world.write(put("young", 51, CommitMode::TwoPhases)).unwrap();
+    world.write(put("young", 51, CommitMode::TwoPhase)).unwrap();
 
     let here = Here(world.store.clone());
     free_up_to(&mut world, 50, here).unwrap();
@@ -161,7 +163,8 @@ fn a_search_among_thousands_of_locks_ends_those_that_it_is_for_and_all_of_them()
     let mut world = World::new();
     many_locks(&world, 10_000, |number| number > 9_000 && number % 2 == 0);
     let (store, ends) = (world.store.clone(), [(Ts::from(10), Ts::from(20))].into());
-    let walk = begin(async move { store.walk(&context(), ResolveRegion::new(ends)).await });
+    let walk =
+        begin(async move { store.run_region_command(&context(), ResolveRegion::new(ends)).await });
     world.finish(walk).unwrap();
     assert_eq!(owners(&world), [11; 9_501]);
 }
@@ -223,13 +226,13 @@ impl Round {
             paced.fetch_add(bytes, Ordering::Relaxed);
             async {}
         };
-        let dropped = world.finish(begin(async move { part.pass(pace).await }));
+        let dropped = world.finish(begin(async move { part.run_pass(pace).await }));
         (dropped, self.news.swap(0, Ordering::Relaxed) > 0)
     }
 
     /// Returns the ranges reported as free of locks.
     fn reported_free(&self) -> (u64, Vec<KeyRange>) {
-        let report = self.part.report();
+        let report = self.part.build_report();
         (report.resolved_to, report.free_of_locks)
     }
 }
@@ -238,7 +241,7 @@ impl Round {
 fn a_store_tells_what_it_has_done_of_a_round_once_and_again_if_that_was_lost() {
     let mut world = World::new();
     many_versions(&world, 20_000, |number| number > 19_000 && number % 4 == 0);
-    world.write(put("dead", 30, CommitMode::TwoPhases)).unwrap();
+    world.write(put("dead", 30, CommitMode::TwoPhase)).unwrap();
     let round = Round::new(&world, Here(world.store.clone()));
     let order = ReportResponse { safe_point: 50, resolve_to: 50, ..Default::default() };
     assert!(round.part.on_response(order.clone(), Duration::ZERO, None), "there is work");
@@ -255,7 +258,7 @@ fn a_store_tells_what_it_has_done_of_a_round_once_and_again_if_that_was_lost() {
     assert_eq!(round.reported_free(), (50, whole()), "the scheduler's leader may have changed");
 
     let size = |(user, ts, write): &(String, Ts, WriteRecord)| {
-        key(user).at(*ts).len() + write.encode().len()
+        key(user).with_ts(*ts).len() + write.encode().len()
     };
     let size: usize = records(&*world.engine).iter().map(size).sum();
     let order = ReportResponse { collect_to: 50, ..order };
@@ -264,7 +267,7 @@ fn a_store_tells_what_it_has_done_of_a_round_once_and_again_if_that_was_lost() {
     assert_eq!(round.pass(&mut world), (250, true));
     let paced = round.paced.load(Ordering::Relaxed);
     assert!(paced > size as u64, "what is read and what is written both take time from others");
-    let report = round.part.report();
+    let report = round.part.build_report();
     assert_eq!((report.enforced, report.collecting_to, report.records_dropped), (50, 50, 250));
     assert_eq!((report.regions, report.regions_left), (1, 0));
     assert!(!round.part.on_response(order, Duration::ZERO, None), "it is the same work");
@@ -276,13 +279,13 @@ fn a_store_tells_what_it_has_done_of_a_round_once_and_again_if_that_was_lost() {
 #[test]
 fn a_region_whose_locks_cannot_be_ended_is_not_called_free_of_them() {
     let mut world = World::new();
-    world.write(put("dead", 10, CommitMode::TwoPhases)).unwrap();
+    world.write(put("dead", 10, CommitMode::TwoPhase)).unwrap();
     let round = Round::new(&world, AllButOne(10));
     let order = ReportResponse { safe_point: 50, resolve_to: 50, ..Default::default() };
     round.part.on_response(order, Duration::ZERO, None);
     assert_eq!(round.pass(&mut world), (0, false));
     assert!(round.reported_free().1.is_empty(), "its versions would be dropped under it");
-    assert!(round.part.report().obstacle.contains("no leader"));
+    assert!(round.part.build_report().obstacle.contains("no leader"));
 }
 
 #[test]
@@ -305,8 +308,8 @@ fn every_region_gets_its_turn_although_each_round_is_cut_short() {
             ReportResponse { safe_point: 50, collect_to: 50, resolve_to: 60, ..Default::default() };
         worker.on_response(order, Duration::ZERO, None);
         let same = worker.clone();
-        world.finish(begin(async move { same.pass(|_| async {}).await }));
-        first_of_round.insert(worker.report().obstacle);
+        world.finish(begin(async move { same.run_pass(|_| async {}).await }));
+        first_of_round.insert(worker.build_report().obstacle);
     }
     assert_eq!(first_of_round.len(), 10, "{first_of_round:?}");
 }
@@ -322,7 +325,7 @@ fn the_region_of_an_etcd_tenant_is_done_without_a_visit() {
         ReportResponse { safe_point: 50, resolve_to: 50, collect_to: 50, ..Default::default() };
     round.part.on_response(order, Duration::ZERO, None);
     round.pass(&mut world);
-    let report = round.part.report();
+    let report = round.part.build_report();
     assert_eq!((report.free_of_locks.len(), report.regions_left, &*report.obstacle), (1, 0, ""));
 }
 
@@ -360,7 +363,7 @@ impl TxnStatusClient for AllButOne {
 fn locks_of_unknown_status_keep_no_others_from_being_resolved() {
     let mut world = World::new();
     for (user, start_ts) in [("a", 10), ("b", 11), ("c", 10), ("d", 12)] {
-        world.write(put(user, start_ts, CommitMode::TwoPhases)).unwrap();
+        world.write(put(user, start_ts, CommitMode::TwoPhase)).unwrap();
     }
     let store = world.store.clone();
     store.safe_points().update(Ts::from(20), Duration::ZERO, None);

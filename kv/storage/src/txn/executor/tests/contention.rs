@@ -17,7 +17,7 @@ fn waiting_get(world: &World, ts: Ts, is_patient: bool) -> Going<Result<GetResul
                 pending::<()>().await
             }
         };
-        store.contention().past_locks(ts, get, sleep).await
+        store.contention().retry_while_locked(ts, get, sleep).await
     })
 }
 
@@ -25,14 +25,14 @@ fn waiting_get(world: &World, ts: Ts, is_patient: bool) -> Going<Result<GetResul
 fn a_read_waits_for_a_small_young_transaction_and_sees_its_commit() {
     let mut world = World::new();
     let is_refused = |mut get| matches!(poll(&mut get), Some(Err(Error::Locked { .. })));
-    world.write(put("k", 10, CommitMode::TwoPhases)).unwrap();
+    world.write(put("k", 10, CommitMode::TwoPhase)).unwrap();
     let mut get = waiting_get(&world, Ts::from(50), true);
     assert!(poll(&mut get).is_none());
     assert!(is_refused(waiting_get(&world, Ts::from(50), false)), "its time is over");
     assert!(is_refused(waiting_get(&world, Ts::compose(2_000, 0), true)), "the lock is old");
     world.write(commit("k", 10, 20)).unwrap();
     assert!(poll(&mut get).unwrap().unwrap().version.is_some());
-    world.write(Prewrite { txn_size: 100, ..put("k", 30, CommitMode::TwoPhases) }).unwrap();
+    world.write(Prewrite { txn_size: 100, ..put("k", 30, CommitMode::TwoPhase) }).unwrap();
     assert!(is_refused(waiting_get(&world, Ts::from(50), true)), "the transaction is large");
 }
 
@@ -45,7 +45,7 @@ fn conflicts_on_a_key_take_turns_unless_their_transaction_blocks_another() {
             slept.set(time.as_millis());
             ready(())
         };
-        futures_util::FutureExt::now_or_never(store.contention().wait_for_turn(
+        futures_util::FutureExt::now_or_never(store.contention().throttle_conflict(
             key(user),
             Ts::from(1),
             sleep,
@@ -60,7 +60,7 @@ fn conflicts_on_a_key_take_turns_unless_their_transaction_blocks_another() {
 
     let same = store.clone();
     let mut turn = begin(async move {
-        same.contention().wait_for_turn(key("k"), Ts::from(7), |_| pending()).await
+        same.contention().throttle_conflict(key("k"), Ts::from(7), |_| pending()).await
     });
     store.contention().on_status_check(Ts::from(8));
     assert!(poll(&mut turn).is_none());

@@ -9,7 +9,7 @@ use super::collecting::{Here, free_up_to, part_of};
 use super::*;
 use crate::mvcc::tests::drawing::locks;
 use crate::txn::commands::pessimistic_lock::LockMode;
-use crate::txn::resolver::Resolver;
+use crate::txn::resolver::LockResolver;
 
 const KEYS: [&str; 3] = ["a", "b", "c"];
 
@@ -24,7 +24,7 @@ fn collection_decides_each_lock_by_its_own_primary_key() {
     for (committed, abandoned) in [("a", "b"), ("b", "a")] {
         let mut world = World::new();
         for (primary, user) in [("p", "p"), ("p", committed), ("q", "q"), ("q", abandoned)] {
-            world.write(part_of(primary, user, 10, CommitMode::TwoPhases)).unwrap();
+            world.write(part_of(primary, user, 10, CommitMode::TwoPhase)).unwrap();
         }
         world.write(commit("p", 10, 20)).unwrap();
         resolve_for_collection(&mut world);
@@ -37,8 +37,8 @@ fn collection_decides_each_lock_by_its_own_primary_key() {
 #[test]
 fn a_lock_that_has_promised_more_than_its_primary_key_commits_as_promised() {
     let mut world = World::new();
-    world.write(put("a", 10, CommitMode::TwoPhases)).unwrap();
-    let secondary = part_of("a", "b", 10, CommitMode::TwoPhases);
+    world.write(put("a", 10, CommitMode::TwoPhase)).unwrap();
+    let secondary = part_of("a", "b", 10, CommitMode::TwoPhase);
     world.write(Prewrite { min_commit_ts: Ts::from(70), ..secondary }).unwrap();
     world.write(commit("a", 10, 20)).unwrap();
     resolve_for_collection(&mut world);
@@ -49,8 +49,9 @@ fn a_lock_that_has_promised_more_than_its_primary_key_commits_as_promised() {
 fn locks_whose_keys_are_too_long_for_one_log_entry_are_resolved_one_by_one() {
     let mut world = World::new();
     for number in 0..70 {
-        let mutations = vec![Mutation::new(Key::of(&vec![number; 60_000]), Change::Delete)];
-        world.write(Prewrite { mutations, ..put("p", 10, CommitMode::TwoPhases) }).unwrap();
+        let mutations =
+            vec![Mutation::new(Key::from_user_key(&vec![number; 60_000]), MutationOp::Delete)];
+        world.write(Prewrite { mutations, ..put("p", 10, CommitMode::TwoPhase) }).unwrap();
     }
     resolve_for_collection(&mut world);
 }
@@ -63,14 +64,14 @@ struct Step {
     start_ts: u64,
     times: [u64; 2],
     flags: [bool; 4],
-    change: Change,
+    change: MutationOp,
 }
 
 fn any_step() -> impl Strategy<Value = Step> {
     let keys = prop::array::uniform3(select(&KEYS[..]));
     let times = prop::array::uniform2(prop_oneof![1 => Just(0), 3 => 2..9_u64]);
-    let long = Change::Put(vec![0; 300].into());
-    let changes = select(vec![long, Change::Delete, Change::Lock, Change::SharedLock]);
+    let long = MutationOp::Put(vec![0; 300].into());
+    let changes = select(vec![long, MutationOp::Delete, MutationOp::Lock, MutationOp::SharedLock]);
     (0..18_u8, keys, 2..5_u64, times, any::<[bool; 4]>(), changes).prop_map(
         |(kind, keys, start_ts, times, flags, change)| Step {
             kind,
@@ -91,7 +92,7 @@ impl Step {
         let commit_ts = if flags == [true; 4] { Ts::MAX } else { one };
         let prewrite = |way| without_output(world.begin(self.prewrite(way)));
         let going = match self.kind {
-            0..2 => prewrite(CommitMode::TwoPhases),
+            0..2 => prewrite(CommitMode::TwoPhase),
             2..6 => {
                 prewrite(CommitMode::Async(vec![other.into(), KEYS[usize::from(flags[2])].into()]))
             }
@@ -105,8 +106,8 @@ impl Step {
                 ..lock(user, self.start_ts, one.get())
             })),
             10..14 => without_output(world.begin(Commit { keys, start_ts, commit_ts })),
-            14 => world.begin(ResolveLite { keys, start_ts, commit_ts }),
-            15 => without_output(world.begin(HeartBeat {
+            14 => world.begin(ResolveLockLite { keys, start_ts, commit_ts }),
+            15 => without_output(world.begin(TxnHeartBeat {
                 primary: key(user),
                 start_ts,
                 ..heart_beat(one)
@@ -130,7 +131,7 @@ impl Step {
         let [user, primary, _] = self.keys;
         let mut mutation = Mutation::new(key(user), self.change.clone());
         if self.flags[0] {
-            mutation.pessimistic = PessimisticAction::DoPessimisticCheck;
+            mutation.pessimistic_action = PessimisticAction::DoPessimisticCheck;
         }
         Prewrite {
             mutations: vec![mutation],
@@ -144,10 +145,9 @@ impl Step {
 /// Resolves all locks as a client would have it done, long after they have expired.
 fn resolve_for_a_client(world: &mut World) {
     let here = Here(world.store.clone());
-    let going =
-        begin(
-            async move { Resolver::new(&here.0, &here).resolve_region(&context(), |_| true).await },
-        );
+    let going = begin(async move {
+        LockResolver::new(&here.0, &here).resolve_region(&context(), |_| true).await
+    });
     world.scheduler.answer(Ts::compose(60_000, 0).get());
     world.finish(going).unwrap();
 }

@@ -15,17 +15,17 @@ fn is_too_old<T>(answer: Option<Result<T>>) -> bool {
 #[test]
 fn below_the_safe_point_nothing_is_read_and_no_old_transaction_locks_any_more() {
     let mut world = World::new();
-    world.write(put("k", 10, CommitMode::TwoPhases)).unwrap();
+    world.write(put("k", 10, CommitMode::TwoPhase)).unwrap();
     world.write(commit("k", 10, 20)).unwrap();
     // Its client has hung up.
-    drop(world.begin(put("slow", 30, CommitMode::TwoPhases)));
+    drop(world.begin(put("slow", 30, CommitMode::TwoPhase)));
     world.store.safe_points().update(Ts::from(50), Duration::ZERO, None);
     assert_eq!(world.store.safe_points().enforced(), Ts::ZERO, "an old lock is still on its way");
     assert!(world.writer.flush());
     assert_eq!(world.store.safe_points().enforced(), Ts::from(50));
 
     let batch =
-        |ts| BatchGet { keys: vec![key("k")], rules: get_at(ts).rules, reply_bytes_max: 99 };
+        |ts| BatchGet { keys: vec![key("k")], rules: get_at(ts).rules, response_bytes_max: 99 };
     for mut read in [
         world.begin_read(get_at(49)),
         world.begin_read(batch(49)),
@@ -35,13 +35,13 @@ fn below_the_safe_point_nothing_is_read_and_no_old_transaction_locks_any_more() 
     }
     assert!(matches!(poll(&mut world.begin_read(batch(50))), Some(Ok(()))));
     for mut late in [
-        without_output(world.begin(put("k", 50, CommitMode::TwoPhases))),
+        without_output(world.begin(put("k", 50, CommitMode::TwoPhase))),
         without_output(world.begin_lock(lock("k", 50, 60), None)),
     ] {
         assert!(is_too_old(poll(&mut late)), "what would tell it of its end may be gone");
     }
     world.write(commit("slow", 30, 40)).expect("what old ones have locked may be ended");
-    world.write(put("k", 51, CommitMode::TwoPhases)).expect("it began later");
+    world.write(put("k", 51, CommitMode::TwoPhase)).expect("it began later");
 }
 
 #[test]
@@ -50,12 +50,12 @@ fn reads_wait_for_an_update_when_the_safe_point_lease_has_expired() {
     let points = SafePoints::new(Arc::new(clock.clone()));
     points.update(Ts::from(5), clock.monotonic(), lease);
     let mut world = World::keeping(points.clone());
-    world.write(put("k", 10, CommitMode::TwoPhases)).unwrap();
+    world.write(put("k", 10, CommitMode::TwoPhase)).unwrap();
     world.write(commit("k", 10, 20)).unwrap();
     clock.advance_ms(60_000);
 
     let (mut read, mut old) = (world.begin_read(get_at(30)), world.begin_read(get_at(6)));
-    let mut write = world.begin(put("other", 31, CommitMode::TwoPhases));
+    let mut write = world.begin(put("other", 31, CommitMode::TwoPhase));
     assert!(poll(&mut read).is_none() && poll(&mut old).is_none() && poll(&mut write).is_none());
     assert!(!world.writer.flush(), "the others may collect above it by now");
     world

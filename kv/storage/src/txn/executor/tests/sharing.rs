@@ -1,7 +1,7 @@
 //! Waiting on shared locks: which requests join, which are woken, and resolving many holders at once.
 
 use super::*;
-use crate::txn::commands::pessimistic_lock::{HOLDERS_MAX, LockMode};
+use crate::txn::commands::pessimistic_lock::{LockMode, SHARED_HOLDERS_MAX};
 
 fn share(start_ts: u64) -> PessimisticLock {
     PessimisticLock { mode: LockMode::SHARED, ..lock("k", start_ts, start_ts) }
@@ -79,12 +79,13 @@ fn a_cycle_through_a_younger_holder_is_found_when_the_older_one_has_ended() {
 
 #[test]
 fn holders_have_a_limit_and_one_command_resolves_many() {
-    let last = HOLDERS_MAX as u64;
+    let last = SHARED_HOLDERS_MAX as u64;
     let mut world = shared_by(1..=last);
     drop(world.wait(share(last + 1)));
     let (store, ends) =
         (world.store.clone(), (2..last).map(|ts| (Ts::from(ts), Ts::ZERO)).collect());
-    let walk = begin(async move { store.walk(&context(), ResolveRegion::new(ends)).await });
+    let walk =
+        begin(async move { store.run_region_command(&context(), ResolveRegion::new(ends)).await });
     world.finish(walk).unwrap();
     assert_eq!(holders(&mut world), [1, last]);
 }

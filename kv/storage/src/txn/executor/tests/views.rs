@@ -9,14 +9,14 @@ use skerry_proto::region::KeyBounds;
 
 use super::*;
 use crate::error::Refusal;
-use crate::storage::answer::{Answer, Sender};
+use crate::storage::future::{ResultSender, StorageFuture};
 use crate::storage::tests::deposed::Deposed;
 
 /// Storage that returns views only when the test says so.
 struct Late {
     inner: Arc<LocalStorage>,
     is_late: AtomicBool,
-    held: Mutex<Vec<(Sender<RegionView>, RegionView)>>,
+    held: Mutex<Vec<(ResultSender<RegionView>, RegionView)>>,
 }
 
 impl Storage for Late {
@@ -24,13 +24,13 @@ impl Storage for Late {
         self.inner.permits()
     }
 
-    fn async_snapshot(&self, context: &RequestContext) -> Answer<RegionView> {
+    fn async_snapshot(&self, context: &RequestContext) -> StorageFuture<RegionView> {
         let shown = self.inner.async_snapshot(context);
-        let Answer::Ready(Some(Ok(view))) = shown else { return shown };
+        let StorageFuture::Ready(Some(Ok(view))) = shown else { return shown };
         if !self.is_late.load(Ordering::Relaxed) {
-            return Answer::ready(Ok(view));
+            return StorageFuture::ready(Ok(view));
         }
-        let (reply, answer) = Answer::channel();
+        let (reply, answer) = StorageFuture::channel();
         self.held.lock().unwrap().push((reply, view));
         answer
     }
@@ -40,7 +40,7 @@ impl Storage for Late {
         context: &RequestContext,
         batch: WriteBatch,
         permit: Permit,
-    ) -> Answer<()> {
+    ) -> StorageFuture<()> {
         self.inner.async_write(context, batch, permit)
     }
 
@@ -69,7 +69,7 @@ fn what_commits_while_a_view_is_on_its_way_to_a_reader_commits_above_it() {
 
     let going = world.begin(put("k", 10, CommitMode::OnePhase));
     assert_eq!(world.scheduler.answer(20), 1);
-    let Ok(Prewritten::Done { one_phase_commit_ts, .. }) = world.finish(going) else {
+    let Ok(PrewriteResult::Done { one_phase_commit_ts, .. }) = world.finish(going) else {
         panic!("there is no conflict")
     };
     let (reply, view) = storage.held.lock().unwrap().remove(0);
@@ -92,7 +92,7 @@ fn what_was_decided_in_a_former_term_is_written_in_none() {
     });
     for write in [
         delete,
-        without_output(world.begin(put("k", 10, CommitMode::TwoPhases))),
+        without_output(world.begin(put("k", 10, CommitMode::TwoPhase))),
         without_output(world.begin(Rollback { keys: vec![key("k")], start_ts: Ts::from(10) })),
         without_output(world.begin_lock(lock("k", 10, 10), None)),
     ] {
@@ -110,8 +110,8 @@ fn what_was_decided_in_a_former_term_is_written_in_none() {
 fn no_range_is_removed_between_the_decision_of_a_commit_and_its_record() {
     let mut world = World::new();
     let long = Bytes::from(vec![b'v'; 300]);
-    let mut prewrite = put("k", 10, CommitMode::TwoPhases);
-    prewrite.mutations[0].change = Change::Put(long);
+    let mut prewrite = put("k", 10, CommitMode::TwoPhase);
+    prewrite.mutations[0].op = MutationOp::Put(long);
     world.write(prewrite).unwrap();
     let committing = world.begin(commit("k", 10, 20));
     let (store, all) = (world.store.clone(), DeleteRange { start: "a".into(), end: Bytes::new() });
@@ -120,7 +120,7 @@ fn no_range_is_removed_between_the_decision_of_a_commit_and_its_record() {
         store.delete_range(&context(), &all, permit).await
     });
     // Nor does the next transaction decide before the range is gone.
-    let late = world.begin(put("k", 30, CommitMode::TwoPhases));
+    let late = world.begin(put("k", 30, CommitMode::TwoPhase));
     world.finish(committing).unwrap();
     world.finish(deleting).unwrap();
     world.finish(late).unwrap();
@@ -137,7 +137,7 @@ fn an_export_waits_for_a_range_deletion_in_flight() {
     let mut deleting = begin(async move {
         store.delete_range(&context(), &all, store.permits().acquire(1).await).await
     });
-    world.reads.turn();
+    world.reads.run_next_slice();
     assert!(poll(&mut deleting).is_none());
     let (store, export) = (world.store.clone(), crate::txn::commands::export::Export::default());
     let mut exporting = begin(async move { store.read(&context(), export).await });
@@ -209,7 +209,7 @@ impl TxnStatusClient for Primary {
 
 /// Starts a deletion that finds a lock on `k` once it has the latches.
 fn delete_locked_key(world: &mut World, primary: Primary) -> Going<Result<()>> {
-    world.write(put("k", 10, CommitMode::TwoPhases)).unwrap();
+    world.write(put("k", 10, CommitMode::TwoPhase)).unwrap();
     world.store.set_status_client(Arc::new(primary));
     let store = world.store.clone();
     let all = DeleteRange { start: "a".into(), end: Bytes::new() };
@@ -222,15 +222,15 @@ fn delete_locked_key(world: &mut World, primary: Primary) -> Going<Result<()>> {
 fn a_range_deletion_commits_a_racing_lock_first_and_refuses_further_prewrites() {
     let mut world = World::new();
     let mut deleting = delete_locked_key(&mut world, Primary { is_reachable: true });
-    world.reads.turn();
+    world.reads.run_next_slice();
     assert!(poll(&mut deleting).is_none());
 
-    let refused = world.write(put("j", 30, CommitMode::TwoPhases)).expect_err("it is fenced");
+    let refused = world.write(put("j", 30, CommitMode::TwoPhase)).expect_err("it is fenced");
     assert!(matches!(refused.to_wire(), Err(crate::Error::Refused(Refusal::Busy(_)))));
 
     world.finish(deleting).unwrap();
     assert_eq!(world.get("k", 25).unwrap(), None);
-    world.write(put("k", 30, CommitMode::TwoPhases)).expect("the lock and the fence are gone");
+    world.write(put("k", 30, CommitMode::TwoPhase)).expect("the lock and the fence are gone");
 }
 
 #[test]

@@ -26,16 +26,19 @@ const ENDS: [(&str, End); 10] = [
     }),
     ("resolved", |world| {
         let (start_ts, commit_ts) = (Ts::from(10), Ts::ZERO);
-        world.write(ResolveLite { keys: vec![key("k")], start_ts, commit_ts }).unwrap();
+        world.write(ResolveLockLite { keys: vec![key("k")], start_ts, commit_ts }).unwrap();
     }),
     ("searched for", |world| {
         let (store, ends) = (world.store.clone(), [(Ts::from(10), Ts::ZERO)].into());
-        let walk = begin(async move { store.walk(&context(), ResolveRegion::new(ends)).await });
+        let walk =
+            begin(
+                async move { store.run_region_command(&context(), ResolveRegion::new(ends)).await },
+            );
         world.finish(walk).unwrap();
     }),
     ("committed", |world| {
         let prewrite =
-            Prewrite { for_update_ts: Ts::from(10), ..put("k", 10, CommitMode::TwoPhases) };
+            Prewrite { for_update_ts: Ts::from(10), ..put("k", 10, CommitMode::TwoPhase) };
         world.write(prewrite).unwrap();
         world.write(commit("k", 10, 20)).unwrap();
     }),

@@ -1,0 +1,126 @@
+//! Pairs as lines of JSON, which any program can read and write:
+//!
+//! ```text
+//! {"kind":"txn","key":"alice","value":"70"}
+//! {"kind":"raw","key":"session","value_base64":"/wA=","expires_at":1798761600}
+//! ```
+//!
+//! A key or value that is not UTF-8 is given in base64. `expires_at` is in seconds since 1970.
+
+use std::io::{BufRead as _, BufReader, Write};
+use std::path::PathBuf;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use futures_util::future::LocalBoxFuture;
+use futures_util::stream::{self, LocalBoxStream, StreamExt as _, TryStreamExt as _};
+use serde::{Deserialize, Serialize};
+use skerry_proto::backuppb::Space;
+
+use crate::error::{Error, Result};
+use crate::import::PairSource;
+use crate::manifest::is_raw;
+use crate::meter::ProgressMeter;
+use crate::range::KeySelection;
+use crate::target::Pair;
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Line {
+    kind: KeyKind,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_base64: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_base64: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires_at: Option<u64>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum KeyKind {
+    Raw,
+    Txn,
+}
+
+/// Writes the source's pairs to `output`. Returns how many there were.
+pub fn export<'a>(
+    source: &'a dyn PairSource,
+    keys: &'a KeySelection,
+    output: &'a mut dyn Write,
+    meter: &'a ProgressMeter<'_>,
+) -> LocalBoxFuture<'a, Result<u64>> {
+    Box::pin(async move {
+        let failed =
+            |error: std::io::Error| Error::Storage(format!("cannot write the keys: {error}"));
+        meter.begin_stage("writing keys", 0);
+        let (mut pairs, mut count) = (source.pairs(keys), 0);
+        while let Some(pair) = pairs.try_next().await? {
+            meter.consume((pair.key.len() + pair.value.len()) as u64).await;
+            writeln!(output, "{}", encode_line(pair)).map_err(failed)?;
+            count += 1;
+        }
+        output.flush().map_err(failed)?;
+        Ok(count)
+    })
+}
+
+/// A file of such lines.
+pub struct JsonLinesFile(pub PathBuf);
+
+impl PairSource for JsonLinesFile {
+    fn pairs<'a>(&'a self, keys: &'a KeySelection) -> LocalBoxStream<'a, Result<Pair>> {
+        let path = self.0.display();
+        let lines = match std::fs::File::open(&self.0) {
+            Ok(file) => BufReader::new(file).lines().zip(1..),
+            Err(error) => {
+                let error = Error::Storage(format!("cannot read {path}: {error}"));
+                return stream::iter([Err(error)]).boxed_local();
+            }
+        };
+        let pairs = lines.map(move |(line, number): (_, u64)| {
+            let pair = line.map_err(|error| error.to_string()).and_then(|line| decode_line(&line));
+            pair.map_err(|reason| Error::Refused(format!("line {number} of {path}: {reason}")))
+        });
+        let is_wanted =
+            |pair: &Result<Pair>| pair.as_ref().map_or(true, |it| keys.contains(&it.key));
+        stream::iter(pairs.filter(is_wanted)).boxed_local()
+    }
+}
+
+pub(crate) fn encode_line(Pair { space, key, value, expires_at }: Pair) -> String {
+    let encoded = |bytes| match String::from_utf8(bytes) {
+        Ok(text) => (Some(text), None),
+        Err(error) => (None, Some(BASE64_STANDARD.encode(error.as_bytes()))),
+    };
+    let ((key, key_base64), (value, value_base64)) = (encoded(key), encoded(value.into()));
+    let kind = if is_raw(space) { KeyKind::Raw } else { KeyKind::Txn };
+    let expires_at = Some(expires_at).filter(|at| *at != 0);
+    let line = Line { kind, key, key_base64, value, value_base64, expires_at };
+    serde_json::to_string(&line).expect("it has only text and numbers")
+}
+
+pub(crate) fn decode_line(line: &str) -> Result<Pair, String> {
+    let line: Line = serde_json::from_str(line).map_err(|error| error.to_string())?;
+    let decoded = |name: &str, text: Option<String>, base64: Option<String>| match (text, base64) {
+        (Some(text), None) => Ok(text.into_bytes()),
+        (None, Some(base64)) => {
+            BASE64_STANDARD.decode(base64).map_err(|it| format!("{name}_base64: {it}"))
+        }
+        _ => Err(format!("it must have either {name} or {name}_base64")),
+    };
+    let space = match (line.kind, line.expires_at) {
+        (KeyKind::Raw, _) => Space::Raw,
+        (KeyKind::Txn, None) => Space::Transactional,
+        (KeyKind::Txn, Some(_)) => return Err("only a raw key can expire".to_string()),
+    };
+    Ok(Pair {
+        space,
+        key: decoded("key", line.key, line.key_base64)?,
+        value: decoded("value", line.value, line.value_base64)?.into(),
+        expires_at: line.expires_at.unwrap_or(0),
+    })
+}

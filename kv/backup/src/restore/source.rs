@@ -1,0 +1,275 @@
+//! Finds the backup that holds a moment, and the part of the log that leads from it to that moment.
+
+use std::time::Duration;
+
+use skerry_proto::types::Ts;
+use skerry_scheduler::state::backup::VerifiedObjects;
+
+use super::request::{RestorePoint, RestoreRequest, TenantSelection};
+use super::tracker::RestoreProgress;
+use crate::error::{Error, Result};
+use crate::inspect::inspect;
+use crate::log::{Replay, SegmentHeader};
+use crate::manifest::{ClusterMetadata, Manifest};
+use crate::moment::first_backup_since;
+use crate::repository::Repository;
+use crate::text::{format_ts, ts_before};
+
+/// What a restore reads.
+pub(super) struct RestoreSource {
+    pub(super) manifest: Manifest,
+    /// The timestamp at which the backup is read.
+    pub(super) backup_ts: u64,
+    pub(super) replay: Option<Replay>,
+}
+
+impl RestoreSource {
+    fn at_end_of(manifest: Manifest, replay: Option<Replay>) -> RestoreSource {
+        RestoreSource { backup_ts: manifest.ts, manifest, replay }
+    }
+
+    /// Returns the moment that it restores.
+    pub(super) fn ts(&self) -> u64 {
+        self.replay.map_or(self.backup_ts, |replay| replay.ts)
+    }
+}
+
+/// A restore that resumes keeps to the moment that it began with.
+pub(super) async fn select_source(
+    repository: &Repository,
+    request: &RestoreRequest,
+    resumed: Option<RestoreProgress>,
+) -> Result<RestoreSource> {
+    let mut source = match resumed {
+        Some(saved) => select_resumed_source(repository, request, saved).await?,
+        None => select_new_source(repository, request).await?,
+    };
+
+    // A backup that is named by its number is whole in itself, whatever else is in the location.
+    if request.backup.is_none() {
+        let checked = repository.check_matches_owner(&source.manifest.origin()).await;
+        checked.map_err(|error| {
+            error.with_advice("Nothing was written; choose a backup with --backup")
+        })?;
+    }
+
+    if let Some(replay) = source.replay {
+        let head = repository.segment_header(replay.last).await?;
+        head.origin().check_same_history(&source.manifest.origin())?;
+        merge_metadata(&mut source.manifest.cluster, head.cluster);
+    }
+    Ok(source)
+}
+
+/// Keyspaces and settings may have changed since the backup.
+fn merge_metadata(about: &mut ClusterMetadata, later: ClusterMetadata) {
+    // A keyspace that was renamed keeps its id.
+    about.keyspaces.retain(|_, id| !later.keyspaces.values().any(|later_id| later_id == id));
+    about.keyspaces.extend(later.keyspaces);
+    about.keyspace_settings.extend(later.keyspace_settings);
+    about.clock_lead_ms = later.clock_lead_ms;
+    about.online_settings = later.online_settings;
+}
+
+async fn select_resumed_source(
+    repository: &Repository,
+    request: &RestoreRequest,
+    saved: RestoreProgress,
+) -> Result<RestoreSource> {
+    let Some((number, backup_ts)) = saved.moment else {
+        return select_new_source(repository, request).await;
+    };
+    let is_the_same = |manifest: &Manifest| saved.backup_ts.is_none_or(|ts| ts == manifest.ts);
+    let Some(manifest) = repository.manifest(number).await?.filter(is_the_same) else {
+        return Err(Error::Refused(format!(
+            "backup {number}, which the interrupted restore began with, is gone. Another would be mixed with the keys \
+             that are written already, so restore into a new cluster, keyspace or prefix"
+        )));
+    };
+    let source = RestoreSource { manifest, backup_ts, replay: saved.replay };
+
+    if request.at.is_some() || request.backup.is_some() {
+        let named = select_new_source(repository, request).await?;
+        if named.manifest.number != number || named.ts() != source.ts() {
+            return Err(Error::Refused(format!(
+                "the interrupted restore is of backup {number} at timestamp {}; --resume cannot change that",
+                source.ts()
+            )));
+        }
+    }
+    Ok(source)
+}
+
+async fn select_new_source(
+    repository: &Repository,
+    request: &RestoreRequest,
+) -> Result<RestoreSource> {
+    // The log may have a moment that no backup has, so this error can wait.
+    let in_backup = match request.at {
+        Some(at) => find_in_backups(repository, at).await,
+        None => {
+            Ok(RestoreSource::at_end_of(repository.require_manifest(request.backup).await?, None))
+        }
+    };
+    let names_a_backup = request.backup.is_some()
+        || request.at.is_some()
+            && in_backup.as_ref().is_ok_and(|source| source.manifest.ts == source.backup_ts);
+
+    let at_ts = request.at.map(RestorePoint::ts);
+    let in_log = match &request.tenant {
+        Some(TenantSelection { name, revision: Some(revision), .. }) => {
+            Some(find_revision(repository, name, *revision, at_ts.unwrap_or(u64::MAX)).await?)
+        }
+        _ if request.skip_log || names_a_backup => None,
+        _ => with_log_advice(repository, find_in_log(repository, at_ts).await).await?,
+    };
+    let Some((manifest, replay)) = in_log else { return in_backup };
+
+    if request.destination.overwrite {
+        return Err(Error::refused(
+            "the log also deletes keys, so it needs an empty place; leave out --overwrite, or add --skip-log",
+        ));
+    }
+    if let Some(RestorePoint::Time(ts)) = request.at {
+        let head = repository.segment_header(replay.last).await?;
+        let newest = repository.last_intact_header().await?.unwrap_or_default();
+        check_time(ts, head.closed_ts, [&head.cluster, &newest.cluster])?;
+    }
+    Ok(RestoreSource::at_end_of(manifest, Some(replay)))
+}
+
+async fn find_in_backups(repository: &Repository, at: RestorePoint) -> Result<RestoreSource> {
+    let ts = at.ts();
+    let Some(manifest) = first_backup_since(repository, ts).await? else {
+        let newest = format_ts(repository.require_manifest(None).await?.ts);
+        let log = match find_in_log(repository, None).await {
+            Ok(Some((_, replay))) => format!("; its log ends at {}", format_ts(replay.ts)),
+            _ => String::new(),
+        };
+        return Err(Error::Refused(format!(
+            "{} is after the newest backup, of {newest}{log}",
+            format_ts(ts)
+        )));
+    };
+
+    if let RestorePoint::Time(_) = at {
+        // A backup that was made under the wrong clock does not know of it, but later ones do.
+        let newest = repository.newest_intact_manifest(u64::MAX).await?.unwrap_or_default();
+        check_time(ts, manifest.ts, [&manifest.cluster, &newest.cluster])?;
+    }
+
+    // Lists show times to the millisecond, and such a time means the moment that is shown.
+    let is_shown =
+        |ts: &u64| at == RestorePoint::Time(ts_before(Ts::from(*ts).physical_ms(), Duration::ZERO));
+    let backup_ts = [manifest.ts, manifest.earliest_ts()].into_iter().find(is_shown).unwrap_or(ts);
+    if backup_ts < manifest.earliest_ts() {
+        return Err(Error::Refused(format!(
+            "no backup holds {}; the next moment that one does is {}",
+            format_ts(backup_ts),
+            format_ts(manifest.earliest_ts())
+        )));
+    }
+    Ok(RestoreSource { manifest, backup_ts, replay: None })
+}
+
+/// Returns a backup and the way from it to `at`, or to the newest moment, if the log has one.
+async fn find_in_log(
+    repository: &Repository,
+    at: Option<u64>,
+) -> Result<Option<(Manifest, Replay)>> {
+    let backup = match at {
+        Some(at) => {
+            let later = first_backup_since(repository, at).await?;
+            repository
+                .newest_intact_manifest(later.map_or(u64::MAX, |later| later.number - 1))
+                .await?
+        }
+        None => repository.newest_manifest().await?,
+    };
+    let Some(backup) = backup else { return Ok(None) };
+
+    // Tenants are read last, and may have the mistake that is to be undone. Or some could not be read at all.
+    let are_tenants_too_new =
+        at.is_some_and(|at| at < backup.progress_ts) && !backup.etcd_tenants.is_empty();
+    let better = backup.last_with_all_tenants.or(are_tenants_too_new.then(|| backup.number - 1));
+    if let Some(number) = better
+        && let Some(earlier) = repository.newest_intact_manifest(number).await?
+        && let Ok(Some(replay)) = Replay::from_backup(repository, &earlier, at).await
+        && let [[_, end]] = repository.log_periods(&[earlier.ts]).await?[..]
+        && end >= replay.ts.max(backup.ts)
+    {
+        return Ok(Some((earlier, replay)));
+    }
+
+    Ok(Replay::from_backup(repository, &backup, at).await?.map(|replay| (backup, replay)))
+}
+
+/// Like [`find_in_log`], for a revision of the tenant that had this name at `at`. The replay may end short of it.
+async fn find_revision(
+    repository: &Repository,
+    name: &str,
+    revision: i64,
+    at: u64,
+) -> Result<(Manifest, Replay)> {
+    let missing =
+        || Error::Refused(format!("the log has no revision {revision} of an etcd tenant {name}"));
+    let [end, _] = repository.search_log(|head| head.closed_ts > at).await?;
+    let end = end.ok_or_else(missing)?;
+    let (id, _) = end.tenants.iter().find(|(_, tenant)| tenant.name == name).ok_or_else(missing)?;
+
+    let has_revision = |head: &SegmentHeader| {
+        head.number >= end.number
+            || head.tenants.get(id).is_some_and(|tenant| tenant.revision >= revision)
+    };
+    let [_, head] = repository.search_log(has_revision).await?;
+    let head = head.ok_or_else(missing)?;
+
+    // The newest backup that has not yet passed the revision.
+    let later = first_backup_since(repository, head.closed_ts).await?;
+    let mut number = later.map_or(u64::MAX, |later| later.number);
+    while let Some(backup) = repository.newest_intact_manifest(number).await? {
+        let tenant = backup.etcd_tenants.iter().find(|tenant| tenant.id == *id);
+        if tenant.map_or(backup.ts < head.closed_ts, |tenant| tenant.revision <= revision)
+            && !backup.unread_tenants.contains_key(name)
+            && let Some(replay) = Replay::from_backup(repository, &backup, None).await?
+        {
+            return Ok((backup, Replay { etcd_last: replay.last.min(head.number), ..replay }));
+        }
+        number = backup.number - 1;
+    }
+    Err(missing())
+}
+
+/// Fails if timestamps were ahead of the clock between a time and the backup or segment that has it.
+fn check_time(ts: u64, taken_ts: u64, records: [&ClusterMetadata; 2]) -> Result<()> {
+    let wanted_ms = Ts::from(ts).physical_ms();
+    let taken_ms = Ts::from(taken_ts).physical_ms();
+    let mut leads = records.into_iter().filter_map(|about| about.timestamp_lead);
+    if leads.any(|[start, end]| start <= taken_ms && wanted_ms <= end) {
+        return Err(Error::Refused(format!(
+            "around {} the cluster's timestamps were ahead of its clock, so a time names no moment; give a \
+             timestamp, or --backup",
+            format_ts(ts)
+        )));
+    }
+    Ok(())
+}
+
+/// Adds to the error of a damaged log what can be restored in spite of it.
+pub(super) async fn with_log_advice<T>(repository: &Repository, result: Result<T>) -> Result<T> {
+    let Err(error @ (Error::Corrupted { .. } | Error::MixedHistories { .. })) = result else {
+        return result;
+    };
+    let mut advice =
+        "Nothing was written; choose another moment with --at, or add --skip-log".to_string();
+    if let Ok(inspection) = inspect(repository, &VerifiedObjects::default()).await
+        && let Some(point) = inspection.recovery_point
+    {
+        advice += &format!(
+            ". The newest that can be restored is --at {} ({})",
+            point.ts,
+            format_ts(point.ts)
+        );
+    }
+    Err(error.with_advice(advice))
+}

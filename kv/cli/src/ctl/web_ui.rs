@@ -1,0 +1,148 @@
+//! `skerry ctl page`: serves the scheduler's page on loopback, so that a browser needs neither a certificate nor trust
+//! in the cluster's authority. Each request is repeated to a scheduler with the operator's certificate.
+//!
+//! | threat | defence |
+//! | --- | --- |
+//! | other machines | it listens only on 127.0.0.1 |
+//! | other users of this machine | each path begins with a random token, which is printed and kept nowhere else |
+//! | other web sites, DNS rebinding | the token, and the scheduler's own check of `Host` and `Origin` |
+//! | a leaked token | only GET, and only the page's paths; no header or body is passed on |
+//!
+//! **Invariant.** A request without the token, or for anything but the page, never reaches a scheduler.
+//! Checked by `ctl_page_passes_on_only_reads_of_the_page_with_its_token`.
+//!
+//! What it does not do: it sets no cookie, which a browser would send to every port of this machine, and it starts no
+//! browser, whose arguments other users could read.
+
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use axum::{Json, Router};
+use clap::Args;
+use serde_json::{Value, json};
+use skerry_base::time::entropy;
+use skerry_scheduler::api::paths;
+use skerry_scheduler::api::responses::ErrorResponse;
+use skerry_scheduler::server::with_cross_site_guard;
+use tokio::net::TcpListener;
+
+use super::output::CommandOutput;
+use crate::error::{Error, Result};
+use crate::http::{HttpClient, http_client};
+use crate::process::{StopSignals, print_stdout};
+use crate::ready_file::shell_quote;
+
+/// Tells the page how the `ctl` lines that it offers reach the cluster.
+const FLAGS_HEADER: &str = "skerry-ctl-flags";
+/// The scheduler's headers that the browser gets.
+const FORWARDED_HEADERS: [&str; 3] =
+    ["content-type", "content-security-policy", "x-content-type-options"];
+
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    /// The port on 127.0.0.1; default: any that is free
+    #[arg(long)]
+    port: Option<u16>,
+}
+
+struct Proxy {
+    http: HttpClient,
+    /// A slash and the token.
+    prefix: String,
+    flags: HeaderValue,
+}
+
+pub(super) async fn run(
+    arguments: Arguments,
+    addresses: &[String],
+    tls_flags: &str,
+    is_json: bool,
+) -> Result<CommandOutput> {
+    let http = http_client(addresses.to_vec());
+    // A wrong address or role is reported here, and not in the browser.
+    http.get_unprefixed::<Value>(paths::WEB_UI_OVERVIEW).await?;
+    let flags = format!("--scheduler-addr {}{tls_flags}", shell_quote(&addresses.join(",")));
+    let flags = HeaderValue::try_from(flags)?;
+
+    let port = arguments.port.unwrap_or(0);
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
+    let listener =
+        listener.map_err(|error| Error(format!("cannot listen on 127.0.0.1:{port}: {error}")))?;
+    let (address, prefix) =
+        (listener.local_addr()?.to_string(), format!("/{:016x}{:016x}", entropy(), entropy()));
+    let (url, mut signals) = (format!("http://{address}{prefix}/"), StopSignals::install()?);
+    print_stdout(&match is_json {
+        true => format!("{}\n", json!({ "url": url })),
+        false => format!(
+            "Ready: {url}\nOpen it in a browser, and keep it to yourself. Ctrl-C stops serving it.\n"
+        ),
+    });
+    let router =
+        Router::new().fallback(forward_request).with_state(Arc::new(Proxy { http, prefix, flags }));
+    tokio::select! {
+        served = axum::serve(listener, with_cross_site_guard(router, &address, &[])) => served?,
+        () = signals.next() => {}
+    }
+    // The one value of `--json` is printed already.
+    std::process::exit(0)
+}
+
+async fn forward_request(State(proxy): State<Arc<Proxy>>, method: Method, uri: Uri) -> Response {
+    let Some(path) = strip_token_prefix(&proxy.prefix, uri.path()) else {
+        return refusal(
+            StatusCode::FORBIDDEN,
+            "open the whole address that `skerry ctl page` has printed",
+        );
+    };
+    if method != Method::GET || !is_web_ui_path(path) {
+        return refusal(
+            StatusCode::FORBIDDEN,
+            "only the page is served here, and only for reading",
+        );
+    }
+    let target = uri.query().map_or(path.to_string(), |query| format!("{path}?{query}"));
+    match proxy.http.get_raw(&target).await.map(|bytes| proxy.convert_response(&bytes)) {
+        Ok(Some(response)) => response,
+        Ok(None) => refusal(StatusCode::BAD_GATEWAY, "the scheduler's response is incomplete"),
+        Err(error) => refusal(StatusCode::BAD_GATEWAY, &error.to_string()),
+    }
+}
+
+/// Strips `prefix`, in a time that does not show how much of it was right. A slash must follow, because the page's
+/// links are relative.
+fn strip_token_prefix<'a>(prefix: &str, path: &'a str) -> Option<&'a str> {
+    let (given, rest) = path.split_at_checked(prefix.len())?;
+    let difference =
+        given.bytes().zip(prefix.bytes()).fold(0, |sum, (one, other)| sum | (one ^ other));
+    (std::hint::black_box(difference) == 0 && rest.starts_with('/')).then_some(rest)
+}
+
+/// Allows no escapes and no `..`, which a reverse proxy in front of the scheduler might resolve.
+fn is_web_ui_path(path: &str) -> bool {
+    let is_plain = path.chars().all(|it| it.is_ascii_alphanumeric() || "/.-_".contains(it));
+    path == "/" || path.starts_with("/page/") && is_plain && !path.contains("..")
+}
+
+impl Proxy {
+    fn convert_response(&self, bytes: &[u8]) -> Option<Response> {
+        let (head, body) = str::from_utf8(bytes).ok()?.split_once("\r\n\r\n")?;
+        let mut response = Response::builder()
+            .status(head.split(' ').nth(1)?)
+            .header(FLAGS_HEADER, &self.flags)
+            .header(header::CACHE_CONTROL, "no-store")
+            .header(header::REFERRER_POLICY, "no-referrer");
+        for (name, value) in head.lines().filter_map(|line| line.split_once(": ")) {
+            if FORWARDED_HEADERS.iter().any(|it| it.eq_ignore_ascii_case(name)) {
+                response = response.header(name, value);
+            }
+        }
+        response.body(body.to_string().into()).ok()
+    }
+}
+
+fn refusal(status: StatusCode, reason: &str) -> Response {
+    (status, Json(ErrorResponse { error: reason.into() })).into_response()
+}

@@ -1,0 +1,203 @@
+//! The clients of a demo and their statistics.
+//!
+//! 1. Each client has its own keys and writes one at a time: an increasing number plus padding. So the last
+//!    acknowledged value of every key is known.
+//! 2. Like any client, they find leaders and retry failures ([`LoadClient`]).
+//! 3. At the end every key is read back. It must hold the last acknowledged number, or a later one whose response was
+//!    lost. Anything else is data loss.
+//!
+//! The seed determines everything except timing.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use skerry_base::time::{Clock, SystemClock, splitmix64};
+use tokio::task::JoinSet;
+
+use crate::bench::keys::{Rng, value_bytes};
+use crate::error::Result;
+use crate::load_client::{LoadClient, RpcMode};
+
+/// How long a write is retried.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Connections to each store.
+const CONNECTIONS: usize = 2;
+/// Throughput samples kept, one per [`SAMPLE_INTERVAL`].
+const SAMPLES_MAX: usize = 120;
+/// Sampling interval.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ClientLoad {
+    pub(super) clients: usize,
+    /// Keys per client, written round-robin.
+    pub(super) keys: u64,
+    /// In bytes.
+    pub(super) value_size: usize,
+    /// Delay between a client's writes.
+    pub(super) write_interval: Duration,
+}
+
+pub(super) struct DemoClients {
+    shared: Arc<Shared>,
+    tasks: JoinSet<()>,
+    sampled_at: Duration,
+    sampled: u64,
+    rates: Vec<u64>,
+}
+
+struct Shared {
+    cluster: LoadClient,
+    load: ClientLoad,
+    seed: u64,
+    is_stopped: AtomicBool,
+    acknowledged: AtomicU64,
+    failed: AtomicU64,
+    /// The longest that a write took since [`DemoClients::reset_latency_max`], in microseconds.
+    latency_us_max: AtomicU64,
+    last_writes: Mutex<BTreeMap<Bytes, LastWrite>>,
+}
+
+/// The last numbers written to a key.
+#[derive(Clone, Copy, Debug, Default)]
+struct LastWrite {
+    acknowledged: u64,
+    attempted: u64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct ClientStats {
+    pub(super) acknowledged: u64,
+    /// Writes with an unknown outcome.
+    pub(super) failed: u64,
+    /// That watchers have got.
+    pub(super) events: u64,
+    /// The longest wait for an acknowledgement since the last mark.
+    pub(super) latency_max: Duration,
+    /// Acknowledged writes per second, the newest last.
+    pub(super) rates: Vec<u64>,
+    /// Set once the keys have been read back.
+    pub(super) verification: Option<Verification>,
+}
+
+/// The result of reading all keys back.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Verification {
+    pub(super) keys: usize,
+    pub(super) lost: usize,
+}
+
+impl DemoClients {
+    pub(super) async fn start(scheduler: &str, load: ClientLoad, seed: u64) -> Result<DemoClients> {
+        let schedulers = [scheduler.to_string()];
+        let cluster =
+            LoadClient::connect(&schedulers, RpcMode::Unary, CONNECTIONS, WRITE_TIMEOUT).await?;
+        let shared = Arc::new(Shared {
+            cluster,
+            load,
+            seed,
+            is_stopped: AtomicBool::new(false),
+            acknowledged: AtomicU64::new(0),
+            failed: AtomicU64::new(0),
+            latency_us_max: AtomicU64::new(0),
+            last_writes: Mutex::default(),
+        });
+        let mut tasks = JoinSet::new();
+        for client in 0..load.clients {
+            tasks.spawn(Arc::clone(&shared).write(client as u64));
+        }
+        let sampled_at = SystemClock.monotonic();
+        Ok(DemoClients { shared, tasks, sampled_at, sampled: 0, rates: Vec::new() })
+    }
+
+    /// Resets the longest wait. Writes in flight count with their full duration.
+    pub(super) fn reset_latency_max(&self) {
+        self.shared.latency_us_max.store(0, Ordering::Relaxed);
+    }
+
+    /// Returns the statistics, and samples throughput when due. Called many times a second.
+    pub(super) fn stats(&mut self) -> ClientStats {
+        let acknowledged = self.shared.acknowledged.load(Ordering::Relaxed);
+        let passed = SystemClock.monotonic() - self.sampled_at;
+        if passed >= SAMPLE_INTERVAL {
+            let rate = (acknowledged - self.sampled) as f64 / passed.as_secs_f64();
+            self.rates.push(rate.round() as u64);
+            self.sampled_at += passed;
+            self.sampled = acknowledged;
+            if self.rates.len() > SAMPLES_MAX {
+                self.rates.remove(0);
+            }
+        }
+        ClientStats {
+            acknowledged,
+            failed: self.shared.failed.load(Ordering::Relaxed),
+            latency_max: Duration::from_micros(self.shared.latency_us_max.load(Ordering::Relaxed)),
+            rates: self.rates.clone(),
+            ..ClientStats::default()
+        }
+    }
+
+    /// Stops the clients after their current writes.
+    pub(super) async fn stop(&mut self) {
+        self.shared.is_stopped.store(true, Ordering::Relaxed);
+        while self.tasks.join_next().await.is_some() {}
+    }
+
+    /// Reads back every key with an acknowledged write.
+    pub(super) async fn verify(&self) -> Result<Verification> {
+        let ledger = self.shared.last_writes.lock().expect("no holder panics").clone();
+        let mut check = Verification::default();
+        for (key, written) in ledger.into_iter().filter(|(_, written)| written.acknowledged > 0) {
+            let found = self.shared.cluster.get(&key).await?;
+            let head = found.as_deref().and_then(|value| value.first_chunk::<8>());
+            let number = head.map_or(0, |head| u64::from_le_bytes(*head));
+            check.keys += 1;
+            let is_kept = (written.acknowledged..=written.attempted).contains(&number);
+            check.lost += usize::from(!is_kept);
+        }
+        Ok(check)
+    }
+}
+
+impl Shared {
+    async fn write(self: Arc<Shared>, client: u64) {
+        let mut rng = Rng::new(splitmix64(self.seed) ^ client);
+        for number in 1_u64.. {
+            if self.is_stopped.load(Ordering::Relaxed) {
+                return;
+            }
+            let key = self.key(client, number % self.load.keys);
+            let mut value = value_bytes(&mut rng, self.load.value_size.max(8));
+            value[..8].copy_from_slice(&number.to_le_bytes());
+            self.record_write(&key, |written| written.attempted = number);
+            let began = SystemClock.monotonic();
+            let done = self.cluster.put(&key, value).await;
+            let took = SystemClock.monotonic() - began;
+            let took = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+            self.latency_us_max.fetch_max(took, Ordering::Relaxed);
+            match done {
+                Ok(()) => {
+                    self.record_write(&key, |written| written.acknowledged = number);
+                    self.acknowledged.fetch_add(1, Ordering::Relaxed);
+                }
+                Err(_) => {
+                    self.failed.fetch_add(1, Ordering::Relaxed);
+                }
+            }
+            tokio::time::sleep(self.load.write_interval).await;
+        }
+    }
+
+    fn record_write(&self, key: &Bytes, change: impl FnOnce(&mut LastWrite)) {
+        change(self.last_writes.lock().expect("no holder panics").entry(key.clone()).or_default());
+    }
+
+    /// Sixteen hexadecimal digits: spread over all regions.
+    fn key(&self, client: u64, number: u64) -> Bytes {
+        let mixed = splitmix64(splitmix64(self.seed ^ client << 48) ^ number);
+        Bytes::from(format!("{mixed:016x}"))
+    }
+}

@@ -1,0 +1,84 @@
+//! The client as benchmarks and demos use it: with all regions cached in advance, and repeating lost writes.
+
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::ValueEnum;
+use skerry_client::grpc::{GrpcOptions, SchedulerClient};
+use skerry_client::regions::Route;
+use skerry_client::{Client, Options, Pair};
+
+use crate::error::Result;
+use crate::security::dialer;
+
+/// High enough to list all regions.
+const REGIONS_MAX: i32 = 1 << 20;
+
+/// How requests travel.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum RpcMode {
+    /// Each as a call of its own
+    Unary,
+    /// Many in one message of a stream, as client libraries send them
+    Batch,
+}
+
+pub struct LoadClient(Client);
+
+impl Deref for LoadClient {
+    type Target = Client;
+
+    fn deref(&self) -> &Client {
+        &self.0
+    }
+}
+
+impl LoadClient {
+    pub(crate) async fn connect(
+        schedulers: &[String],
+        api: RpcMode,
+        connections: usize,
+        timeout: Duration,
+    ) -> Result<LoadClient> {
+        let scheduler = Arc::new(SchedulerClient::connect_with(schedulers, dialer()).await?);
+        let transport = GrpcOptions { is_streamed: api == RpcMode::Batch, connections };
+        let client = Client::from_scheduler(Arc::clone(&scheduler), transport).await?;
+        for found in scheduler.scan_regions(b"", REGIONS_MAX).await? {
+            client
+                .region_cache()
+                .insert(Route::new(found.region.unwrap_or_default(), found.leader));
+        }
+        Ok(LoadClient(client.with_options(Options {
+            timeout,
+            // A slow response is measured, not abandoned.
+            attempt_timeout: timeout,
+            repeat_raw_writes: true,
+            atomic_raw_writes: false,
+            causal_consistency: true,
+            ..Options::default()
+        })))
+    }
+
+    pub(crate) fn with_replica_reads(self, replica_reads: bool) -> LoadClient {
+        LoadClient(self.with_options(Options { replica_reads, ..self.options() }))
+    }
+
+    /// Returns whether two transactional keys are in the same region.
+    pub(crate) fn is_same_region(&self, one: &[u8], other: &[u8]) -> bool {
+        let form = self.txn_codec();
+        let region =
+            |key| Some(self.region_cache().find(&form.to_boundary(&form.to_wire(key)))?.region.id);
+        region(one) == region(other)
+    }
+
+    /// Returns a region boundary at a raw key. With API V1 it divides transactional keys there too.
+    pub fn boundary(&self, key: &[u8]) -> Vec<u8> {
+        self.txn_codec().to_boundary(&self.raw_codec().to_wire(key)).into_owned()
+    }
+
+    /// Writes pairs in one transaction: in one phase if they share a region, else in two.
+    pub(crate) async fn write(&self, pairs: Vec<Pair>) -> Result<()> {
+        Ok(self.transaction(async move |txn| txn.put_many(pairs.clone())).await?)
+    }
+}

@@ -1,0 +1,166 @@
+//! The calls behind backups and restores (`skerry-backup`). Only Skerry serves Export, Cut and BackupJob.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use skerry_proto::backuppb::cut_request::Step;
+use skerry_proto::backuppb::{
+    CutRequest, CutResponse, ExportRequest, ExportResponse, JobRequest, JobResponse,
+};
+use skerry_proto::kvrpcpb::{IsolationLevel, KvPair, RawBatchPutRequest};
+use skerry_proto::metapb::{Peer, Region};
+use skerry_proto::types::StoreId;
+
+use crate::backoff::Backoff;
+use crate::batch::BatchItem;
+use crate::call::RegionTarget;
+use crate::client::Client;
+use crate::error::{Error, Result};
+use crate::message::{Request, StoreRequest};
+use crate::raw::check_raw_error;
+
+/// An export that locks have blocked for this long resolves those of the whole cluster. It outlasts the usual TTL.
+const RESOLVE_ALL_AFTER: Duration = Duration::from_secs(5);
+
+/// A raw pair with the seconds until it expires.
+struct PairWithTtl(KvPair, u64);
+
+impl BatchItem for PairWithTtl {
+    fn key(&self) -> &bytes::Bytes {
+        &self.0.key
+    }
+
+    fn value_bytes(&self) -> usize {
+        self.0.value.len()
+    }
+}
+
+#[doc(hidden)]
+impl Client {
+    /// Reads a page of transactional keys, from the leader of the region at its start. Resolves the locks in its way.
+    /// Aborts the transactions that cannot be pushed and block it for too long.
+    pub async fn export_versions(&self, mut request: ExportRequest) -> Result<ExportResponse> {
+        let mut backoff = Backoff::new(self);
+        let resolved_ts = &self.shared.locks_resolved_ts;
+        loop {
+            if request.ts <= resolved_ts.load(Ordering::SeqCst) {
+                // This isolation level ignores locks. All that are left commit above the timestamp.
+                request.context.get_or_insert_default().isolation_level = IsolationLevel::Rc.into();
+            }
+            let page =
+                self.call(RegionTarget::At(&request.start), |_| request.clone()).await?.response;
+            if let Some(error) = page.error {
+                return Err(error.into());
+            }
+            if page.locks.is_empty() {
+                return Ok(page);
+            }
+
+            // All regions at once, or a client could make the backup wait again at every page.
+            if backoff.elapsed() >= RESOLVE_ALL_AFTER {
+                let reached = Box::pin(self.resolve_cluster_locks(request.ts.into())).await?.get();
+                resolved_ts.fetch_max(reached, Ordering::SeqCst);
+                if reached == request.ts {
+                    continue;
+                }
+            }
+            let pushed =
+                self.resolve_or_back_off(&page.locks, request.ts.into(), &mut backoff).await?;
+            request.context.get_or_insert_default().resolved_locks.extend(pushed);
+        }
+    }
+
+    /// Reads a page of raw pairs from the views that a store has pinned. Does not retry.
+    pub async fn export_cut(
+        &self,
+        store: StoreId,
+        request: ExportRequest,
+    ) -> Result<ExportResponse> {
+        let mut page = self.call_store(store, request).await?;
+        page.error.take().map_or(Ok(page), |error| Err(Error::Busy(error.abort)))
+    }
+
+    /// Takes a store through one step of a cut. Does not retry.
+    pub async fn send_cut_step(&self, store: StoreId, cut: u64, step: Step) -> Result<CutResponse> {
+        let request = CutRequest { context: None, cut, step: step.into() };
+        let response = self.call_store(store, request).await?;
+        if response.error.is_empty() { Ok(response) } else { Err(Error::Busy(response.error)) }
+    }
+
+    /// Sends a step to all `stores` at once, and ignores failures.
+    pub async fn broadcast_cut_step(&self, stores: &BTreeSet<StoreId>, id: u64, step: Step) {
+        let steps: Vec<_> =
+            stores.iter().map(|store| self.send_cut_step(*store, id, step)).collect();
+        join_all(steps).await;
+    }
+
+    /// Has a store run a job of a backup or a restore. Does not retry. After [`Error::Unknown`] it may still run.
+    pub async fn run_backup_job(
+        &self,
+        store: StoreId,
+        mut request: JobRequest,
+        time: Duration,
+    ) -> Result<JobResponse> {
+        request.context.get_or_insert_default().standby_writer = self.standby_writer;
+        self.run_with_timeout(time, self.transport().send(store, request.into())).await?.try_into()
+    }
+
+    /// Returns a clone that does not divide a region's keys among requests. The caller must limit their size.
+    pub fn with_unlimited_batches(&self) -> Client {
+        let mut client = self.clone();
+        client.has_unlimited_batches = true;
+        client
+    }
+
+    /// Asks the scheduler, and not the cache, for the region that contains a boundary.
+    pub async fn look_up_region(&self, boundary: &[u8]) -> Result<Region> {
+        let found =
+            self.run_with_timeout(self.options.attempt_timeout, self.transport().region(boundary));
+        Ok(found.await.map_err(Error::unknown_to_busy)?.0)
+    }
+
+    /// Sets raw keys in a column family, each with its value and its TTL in seconds. Not atomic.
+    pub async fn put_many_with_ttls(
+        &self,
+        family: &str,
+        pairs: impl IntoIterator<Item = (Vec<u8>, Vec<u8>, u64)>,
+    ) -> Result<()> {
+        let (form, for_cas) = (self.raw_codec(), self.options.atomic_raw_writes);
+        let expiring = |(key, value, ttl): (Vec<u8>, Vec<u8>, u64)| {
+            PairWithTtl(
+                KvPair { key: form.to_wire(&key), value: value.into(), ..Default::default() },
+                ttl,
+            )
+        };
+        let mut pairs: Vec<PairWithTtl> = pairs.into_iter().map(expiring).collect();
+        pairs.sort_by(|one, other| one.0.key.cmp(&other.0.key));
+        let build = |pairs: &[PairWithTtl]| RawBatchPutRequest {
+            pairs: pairs.iter().map(|pair| pair.0.clone()).collect(),
+            ttls: pairs.iter().map(|pair| pair.1).collect(),
+            cf: family.to_string(),
+            for_cas,
+            ..Default::default()
+        };
+        let replies = self.call_batches(form, &pairs, build).await?;
+        replies.into_iter().try_for_each(|(_, reply)| check_raw_error(reply.response.error))
+    }
+
+    /// Sends a request that names no region, and changes no data.
+    pub(crate) async fn call_store<R: StoreRequest>(
+        &self,
+        store: StoreId,
+        request: R,
+    ) -> Result<R::Response> {
+        let mut request: Request = request.into();
+        request.context().standby_writer = self.standby_writer;
+        request.context().peer = Some(Peer { store_id: store.get(), ..Peer::default() });
+        let sent = self.send(store, request, self.options.attempt_timeout);
+        let mut response = sent.await.map_err(Error::unknown_to_busy)?;
+        match response.region_error().take() {
+            Some(error) => Err(Error::Busy(error.message)),
+            None => response.try_into(),
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! Opens a store's data directory and engines. This needs no other server, so the stores of a process are opened in
+//! parallel (see [`super::multi_store`]).
+
+use std::path::Path;
+use std::sync::Arc;
+
+use skerry_base::time::{cores, run_in_parallel};
+use skerry_raftstore::engine::directory::{DataDirectory, DirectoryPurpose};
+use skerry_raftstore::engine::log::LogEngine;
+use skerry_raftstore::engine::rocks::{RawExpiry, RocksEngine};
+use skerry_storage::raw::value::expiry_of;
+use slog::{Logger, info};
+
+use super::report::ReportSources;
+use super::{Connectivity, ENGINE_CLOSE_TIMEOUT, limits};
+use crate::config::Config;
+use crate::error::Result;
+
+/// A store's open data directory and engines.
+pub struct StoreEngines {
+    pub(super) engine: Arc<RocksEngine>,
+    pub(super) log: Arc<dyn LogEngine>,
+    pub(super) sources: ReportSources,
+    /// Dropped last: the directory lock must outlive all writers.
+    pub(super) directory: DataDirectory,
+}
+
+impl StoreEngines {
+    /// Opens or creates the store at `path`. Any error aborts startup. Blocks on the disk.
+    pub fn open(
+        config: &Config,
+        link: &Connectivity,
+        path: &Path,
+        logger: &Logger,
+    ) -> Result<StoreEngines> {
+        let directory =
+            DataDirectory::open(path, DirectoryPurpose::replicated_store(&config.raft_engine))?;
+        let sources = ReportSources::new(link, directory.path());
+        // The clock shows 0 until the scheduler has told the time, so no compaction drops a pair before.
+        let expiry = RawExpiry { clock: sources.clock.clone(), expiry_seconds: expiry_of };
+        let open_log = || directory.open_log(&config.raft_engine, &config.rocksdb);
+        // In parallel: a new engine syncs many files, and an existing one replays its logs.
+        let (log, engine) = run_in_parallel("open-log", open_log, || {
+            open_engine(config, &directory, expiry, logger)
+        });
+        let engine = match link {
+            // Exiting lets the other replicas take over.
+            Connectivity::Network(_) => engine?.with_exit_on_corruption(),
+            Connectivity::InProcess(_) => engine?,
+        };
+        Ok(StoreEngines { engine: Arc::new(engine), log: log?, sources, directory })
+    }
+
+    /// Closes a store that was never started. Blocks on the disk.
+    pub(super) fn close(self) -> Result<()> {
+        Ok(self.engine.close(ENGINE_CLOSE_TIMEOUT)?)
+    }
+}
+
+fn open_engine(
+    config: &Config,
+    directory: &DataDirectory,
+    expiry: RawExpiry,
+    logger: &Logger,
+) -> Result<RocksEngine> {
+    let allowed = limits::raise_open_files_limit();
+    let mut rocks = config.rocksdb.clone();
+    rocks.open_files_max = limits::engine_open_files_max(allowed, rocks.open_files_max);
+    info!(logger, "open files"; "allowed" => allowed, "engine_max" => rocks.open_files_max);
+
+    info!(logger, "sizes"; "memory_usage_limit" => %config.storage.memory_usage_limit, "cores" => cores(),
+        "block_cache" => %rocks.block_cache_size, "write_buffers" => %rocks.write_buffers_total_size,
+        "requests_in_flight" => %config.server.requests_in_flight_size_max,
+        "read_threads" => config.storage.read_threads, "raft_workers" => config.raftstore.workers,
+        "background_jobs" => rocks.background_jobs_max);
+    Ok(RocksEngine::open(&directory.data_path(), &rocks, Some(expiry))?)
+}

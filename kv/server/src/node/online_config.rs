@@ -1,0 +1,94 @@
+//! A running store's configuration: its file with the scheduler's overrides ([`crate::config::online`]).
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use skerry_proto::nodepb;
+use skerry_raftstore::engine::rocks::RocksEngine;
+use skerry_scheduler::cluster::overrides::SettingValues;
+use slog::{Logger, info, warn};
+use tokio::sync::watch;
+use tokio::task::block_in_place;
+
+use super::identity::StoreIdentity;
+use crate::config::Config;
+use crate::config::online::LOG_LEVEL;
+use crate::logging;
+
+pub(super) struct OnlineConfig {
+    store_id: u64,
+    file_config: Config,
+    current: watch::Sender<Config>,
+    report: Mutex<nodepb::Settings>,
+    is_unreported: AtomicBool,
+    logger: Logger,
+}
+
+impl OnlineConfig {
+    pub(super) fn new(
+        config: &Config,
+        identity: &StoreIdentity,
+        logger: &Logger,
+    ) -> Arc<OnlineConfig> {
+        let mut file_config = config.clone();
+        file_config.storage.api_version = identity.api_version.number();
+        Arc::new(OnlineConfig {
+            store_id: identity.store_id.get(),
+            current: watch::Sender::new(file_config.clone()),
+            report: Mutex::new(nodepb::Settings {
+                file: file_config.values(),
+                ..Default::default()
+            }),
+            file_config,
+            is_unreported: false.into(),
+            logger: logger.clone(),
+        })
+    }
+
+    /// Returns the configuration in effect, now and later.
+    pub(super) fn subscribe(&self) -> watch::Receiver<Config> {
+        self.current.subscribe()
+    }
+
+    pub(super) fn report(&self) -> nodepb::Settings {
+        self.report.lock().expect("no holder panics").clone()
+    }
+
+    /// Whether the report has changed since the last call.
+    pub(super) fn take_changed(&self) -> bool {
+        self.is_unreported.swap(false, Ordering::Relaxed)
+    }
+
+    /// If the overrides are new, applies them to the log, the engine and all that watch, and returns the result.
+    pub(super) fn update(&self, overrides: SettingValues, engine: &RocksEngine) -> Option<Config> {
+        let mut report = self.report.lock().expect("no holder panics");
+        if report.overrides == overrides {
+            return None;
+        }
+        let (old, (new, refused)) =
+            (self.current.borrow().clone(), self.file_config.apply_overrides(&overrides));
+        let has_level = overrides.contains_key(LOG_LEVEL) && !refused.contains_key(LOG_LEVEL);
+        logging::override_level(Some(self.store_id), has_level.then_some(new.log.level));
+        if new.rocksdb != old.rocksdb
+            && let Err(error) = block_in_place(|| engine.reconfigure(&new.rocksdb))
+        {
+            warn!(self.logger, "cannot change the settings of RocksDB; retrying"; "reason" => %error);
+            // It may have taken some, and the operator may withdraw them before the next attempt.
+            let _ = block_in_place(|| engine.reconfigure(&old.rocksdb));
+            return None;
+        }
+        for ((key, from), to) in old.values().into_iter().zip(new.values().into_values()) {
+            if from != to {
+                info!(self.logger, "{} is now {}", key, to; "file" => &report.file[&key]);
+            }
+        }
+        for (key, reason) in &refused {
+            warn!(self.logger, "an override is refused; using the configuration file";
+                "setting" => key, "reason" => reason);
+        }
+        (report.overrides, report.refused) = (overrides, refused);
+        self.is_unreported.store(true, Ordering::Relaxed);
+        self.current.send_replace(new.clone());
+        Some(new)
+    }
+}

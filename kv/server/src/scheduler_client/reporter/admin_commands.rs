@@ -1,0 +1,306 @@
+//! Turns split requests and the scheduler's instructions into admin commands, and retries them while a leader is busy.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use skerry_proto::mergepb::Step;
+use skerry_proto::mergepb::step::Kind;
+use skerry_proto::metapb;
+use skerry_proto::pdpb::{self, CheckPolicy, RegionHeartbeatResponse};
+use skerry_proto::raft_cmdpb::admin_request::Command as AdminCommand;
+use skerry_proto::raft_cmdpb::{
+    BatchSplitRequest, ChangePeerRequest, ChangePeerV2Request, SplitRequest, TransferLeaderRequest,
+};
+use skerry_proto::types::PeerId;
+use skerry_raftstore::message::effects::AskSplit;
+use skerry_raftstore::message::reply::{Outcome, Refusal};
+use skerry_raftstore::message::{AdminResult, Command, CommandKind, RequestContext};
+use skerry_storage::storage::replicated::outcome_to_result;
+use slog::{debug, info};
+use tokio::sync::oneshot;
+
+use super::Reporter;
+
+/// How often a command is retried while the leader is busy: about a second in total.
+const RETRIES_MAX: u32 = 14;
+/// The initial backoff: roughly the time from an election to the new leader's first entry. It doubles up to the
+/// maximum.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(5);
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(100);
+/// After this long, a split at a fixed boundary is done, or is asked for again.
+const FIXED_SPLIT_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+impl Reporter {
+    /// Spawns a task to request split ids, unless one is already running for the region.
+    pub(super) fn spawn_split(self: &Arc<Self>, ask: AskSplit) {
+        let region_id = ask.region.region_id();
+        if !self
+            .pending_splits
+            .lock()
+            .expect("nothing panics while it holds this lock")
+            .insert(region_id)
+        {
+            return;
+        }
+        let reporter = self.clone();
+        self.runtime.spawn(async move {
+            let is_fixed = !reporter.missing_boundaries(&ask.region).is_empty();
+            reporter.request_split(ask).await;
+            reporter.pending_splits.lock().expect("as above").remove(&region_id);
+            if is_fixed {
+                tokio::time::sleep(FIXED_SPLIT_RETRY_DELAY).await;
+                reporter.retry_fixed_splits();
+            }
+        });
+    }
+
+    /// The first split races with the first changes of peers. If it has lost, the next report would be a minute away.
+    fn retry_fixed_splits(&self) {
+        let Some(store) = self.store() else { return };
+        if store.regions().iter().any(|region| !self.missing_boundaries(region).is_empty()) {
+            store.report_regions(true);
+        }
+    }
+
+    async fn request_split(self: &Arc<Self>, ask: AskSplit) {
+        let AskSplit { region, peer, keys } = ask;
+        // On failure the region asks again. The heartbeat task logs scheduler outages.
+        if let Some(command) = self.split_command(&region, keys).await {
+            self.submit(PendingCommand::new(&region, peer, command));
+        }
+    }
+
+    /// Builds a split command with ids from the scheduler. Returns `None` if it gets none.
+    async fn split_command(
+        &self,
+        region: &metapb::Region,
+        keys: Vec<Bytes>,
+    ) -> Option<AdminCommand> {
+        let count = u32::try_from(keys.len()).expect("a region is cut in few places");
+        let ids = match self.scheduler.ask_split(region.clone(), count).await {
+            Ok(ids) if ids.len() == keys.len() => ids,
+            Ok(_) => {
+                debug!(self.logger, "the scheduler gave the wrong number of ids");
+                return None;
+            }
+            Err(failure) => {
+                debug!(self.logger, "no ids for a split"; "reason" => %failure);
+                return None;
+            }
+        };
+        let part = |(split_key, ids): (Bytes, pdpb::SplitId)| SplitRequest {
+            split_key,
+            new_region_id: ids.new_region_id,
+            new_peer_ids: ids.new_peer_ids,
+        };
+        let requests = keys.into_iter().zip(ids).map(part).collect();
+        let right_derive = self.settings.right_derive;
+        Some(AdminCommand::Splits(BatchSplitRequest { requests, right_derive }))
+    }
+
+    /// Splits a region at a client's request. Returns the resulting regions in key order.
+    pub async fn split(
+        self: &Arc<Self>,
+        region: &metapb::Region,
+        keys: Vec<Bytes>,
+    ) -> skerry_storage::Result<Vec<Arc<metapb::Region>>> {
+        let no_ids = skerry_storage::Error::Refused(Refusal::Busy(
+            "the scheduler has issued no ids for the new regions",
+        ));
+        let command = self.split_command(region, keys).await.ok_or(no_ids)?;
+        let Some(store) = self.store() else { return Err(skerry_storage::Error::Stopping) };
+        let context = RequestContext {
+            region_id: region.region_id(),
+            epoch: region.epoch(),
+            ..RequestContext::default()
+        };
+        for tries_left in (0..RETRIES_MAX).rev() {
+            let (sender, outcome) = oneshot::channel();
+            let reply = self.replies.reply(move |outcome| drop(sender.send(outcome)));
+            let kind = CommandKind::Admin { request: command.clone(), reply };
+            store.send_command(Command { context, kind });
+            match outcome.await.expect("every command is answered") {
+                Outcome::Refused(Refusal::Busy(_)) => {
+                    tokio::time::sleep(retry_delay(tries_left)).await
+                }
+                outcome => {
+                    let done: AdminResult = outcome_to_result(outcome)?;
+                    let parts = done.regions.clone();
+                    self.report_split(done);
+                    return Ok(parts);
+                }
+            }
+        }
+        Err(skerry_storage::Error::Refused(Refusal::Busy(
+            "another change of the region is in progress",
+        )))
+    }
+
+    /// Hands a command to the replica that leads the region.
+    fn submit(self: &Arc<Self>, order: PendingCommand) {
+        // If the store has stopped, drop the command: no caller waits for it.
+        let Some(store) = self.store() else { return };
+        let (context, request) = (order.context, order.command.clone());
+        let reporter = self.clone();
+        let reply = self.replies.reply(move |outcome| reporter.on_command_finished(order, outcome));
+        store.send_command(Command { context, kind: CommandKind::Admin { request, reply } });
+    }
+
+    /// Retries after a backoff. A leader that was just elected, or is applying another change, is only briefly busy.
+    fn retry_later(self: &Arc<Self>, order: PendingCommand) {
+        let reporter = self.clone();
+        self.runtime.spawn(async move {
+            let retries_left = order.retries_left - 1;
+            tokio::time::sleep(retry_delay(retries_left)).await;
+            reporter.submit(PendingCommand { retries_left, ..order });
+        });
+    }
+
+    fn on_command_finished(self: &Arc<Self>, order: PendingCommand, outcome: Outcome<AdminResult>) {
+        let kind = command_name(&order.command);
+        match outcome {
+            Outcome::Done(done) => {
+                info!(self.logger, "done for the scheduler"; "what" => kind,
+                    "regions" => done.regions.len());
+                if done.regions.len() > 1 {
+                    self.report_split(done);
+                }
+            }
+            Outcome::Refused(Refusal::Busy(_)) if order.retries_left > 0 => self.retry_later(order),
+            // Common: the scheduler acted on stale state. It will see the new state too.
+            Outcome::Refused(refusal) => {
+                debug!(self.logger, "not done for the scheduler"; "what" => kind, "reason" => %refusal);
+            }
+            Outcome::Unknown(reason) => {
+                debug!(self.logger, "perhaps done for the scheduler"; "what" => kind,
+                    "reason" => reason);
+            }
+        }
+    }
+
+    /// Reports a split at once, so that clients find the new regions before their leaders send heartbeats.
+    fn report_split(self: &Arc<Self>, done: AdminResult) {
+        let regions = done.regions.iter().map(|region| metapb::Region::clone(region)).collect();
+        let scheduler = self.scheduler.clone();
+        self.runtime.spawn(async move {
+            // If this fails, heartbeats report the regions a little later.
+            let _ = scheduler.report_split(regions).await;
+        });
+    }
+
+    /// Begins a leader transfer at a client's request.
+    pub(crate) fn transfer_leader(
+        self: &Arc<Self>,
+        region: &metapb::Region,
+        from: metapb::Peer,
+        to: metapb::Peer,
+    ) {
+        let request = TransferLeaderRequest { peer: Some(to), peers: Vec::new() };
+        self.submit(PendingCommand::new(region, from, AdminCommand::TransferLeader(request)));
+    }
+
+    /// Carries out the instruction in a heartbeat response, if any.
+    pub fn on_heartbeat_response(self: &Arc<Self>, answer: RegionHeartbeatResponse) {
+        let Some(leader) = answer.target_peer else { return };
+        if answer.header.as_ref().is_some_and(|header| header.error.is_some()) {
+            return;
+        }
+        let region = metapb::Region {
+            id: answer.region_id,
+            region_epoch: answer.region_epoch,
+            ..metapb::Region::default()
+        };
+        if let Some(split) = answer.split_region {
+            return self.on_split_instruction(&region, leader, split);
+        }
+        if let Some(target) = answer.merge.and_then(|merge| merge.target) {
+            let freeze = AdminCommand::Merge(Step::new(Kind::Freeze, target));
+            return self.submit(PendingCommand::new(&region, leader, freeze));
+        }
+        let several = |changes: Vec<pdpb::ChangePeer>| {
+            let changes = changes.into_iter().map(|change| ChangePeerRequest {
+                change_type: change.change_type,
+                peer: change.peer,
+            });
+            AdminCommand::ChangePeerV2(ChangePeerV2Request { changes: changes.collect() })
+        };
+        let command = match (answer.change_peer, answer.change_peer_v2, answer.transfer_leader) {
+            (Some(change), None, None) => several(vec![change]),
+            (None, Some(change), None) => several(change.changes),
+            (None, None, Some(heir)) => {
+                let request = TransferLeaderRequest { peer: heir.peer, peers: heir.peers };
+                let transfer = AdminCommand::TransferLeader(request);
+                return self.submit(PendingCommand::new(&region, leader, transfer));
+            }
+            _ => return,
+        };
+        self.submit(PendingCommand::new(&region, leader, command));
+    }
+
+    /// Handles a split instruction. It carries only the region's id and epoch, so the range is looked up locally.
+    fn on_split_instruction(
+        self: &Arc<Self>,
+        target: &metapb::Region,
+        leader: metapb::Peer,
+        split: pdpb::SplitRegion,
+    ) {
+        let Some(store) = self.store() else { return };
+        let known = store.regions().into_iter().find(|region| region.id == target.id);
+        let Some(region) = known.filter(|region| region.epoch() == target.epoch()) else { return };
+        match split.policy() {
+            CheckPolicy::Usekey => {
+                self.spawn_split(AskSplit { region, peer: leader, keys: split.keys })
+            }
+            CheckPolicy::Scan | CheckPolicy::Approximate => store.split_in_half(region),
+        }
+    }
+}
+
+/// Returns the backoff before a retry that leaves `retries_left` more.
+fn retry_delay(tries_left: u32) -> Duration {
+    let doublings = RETRIES_MAX - 1 - tries_left;
+    (RETRY_DELAY_MIN * 2_u32.saturating_pow(doublings)).min(RETRY_DELAY_MAX)
+}
+
+/// An admin command on its way to a region.
+struct PendingCommand {
+    context: RequestContext,
+    command: AdminCommand,
+    retries_left: u32,
+}
+
+impl PendingCommand {
+    fn new(region: &metapb::Region, peer: metapb::Peer, command: AdminCommand) -> PendingCommand {
+        let context = RequestContext {
+            region_id: region.region_id(),
+            peer_id: PeerId::new(peer.id),
+            epoch: region.epoch(),
+            ..Default::default()
+        };
+        PendingCommand { context, command, retries_left: RETRIES_MAX }
+    }
+}
+
+fn command_name(command: &AdminCommand) -> &'static str {
+    match command {
+        AdminCommand::Splits(_) => "split",
+        AdminCommand::Merge(_) => "freeze for a merge",
+        AdminCommand::ChangePeerV2(_) => "change of peers",
+        AdminCommand::TransferLeader(_) => "transfer of leadership",
+        AdminCommand::CompactLog(_) => "log compaction",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_order_to_a_busy_leader_is_retried_soon_and_for_a_second() {
+        let pauses: Vec<Duration> = (0..RETRIES_MAX).rev().map(retry_delay).collect();
+        let milliseconds: Vec<u128> = pauses.iter().map(Duration::as_millis).collect();
+        assert_eq!(milliseconds[..6], [5, 10, 20, 40, 80, 100]);
+        assert_eq!(pauses.iter().sum::<Duration>().as_secs(), 1);
+    }
+}

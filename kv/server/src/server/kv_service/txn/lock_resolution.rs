@@ -1,0 +1,162 @@
+//! The calls that end the locks of a transaction without asking for its outcome: Cleanup, ResolveLock, BatchRollback.
+//!
+//! The protocol trusts a client to have found the outcome out. TiKV's Rust clients, and those built on them, can get it
+//! wrong, which would lose an acknowledged transaction or commit a part of one. So the store looks it up itself:
+//!
+//! | request | a client overlooks that | so the store |
+//! | --- | --- | --- |
+//! | Cleanup | an async commit is acknowledged while it has only locks | checks all its keys |
+//! | ResolveLock of a region | one lock is no proof for the others | decides each by its primary key |
+//! | BatchRollback | a commit that has failed for the client may have succeeded | rolls back the primary key first |
+//!
+//! **Invariant.** These requests end a prewritten lock only as its primary key has ended. Checked by
+//! `the_locks_of_a_region_end_as_their_primary_keys_do`.
+//!
+//! What it does not do: it believes a ResolveLock that names keys, and a BatchRollback of our own client. Their senders
+//! follow the protocol, and need not wait for the region of the primary key.
+
+use std::sync::Arc;
+
+use skerry_proto::kvrpcpb::*;
+use skerry_proto::types::Ts;
+use skerry_security::Peer;
+use skerry_storage::mvcc::{Key, Lock};
+use skerry_storage::txn::commands::resolve_lock::{ResolveLockLite, ResolveRegion, TxnOutcomes};
+use skerry_storage::txn::commands::rollback::{Cleanup, Rollback, RollbackWithPrimary};
+use skerry_storage::txn::error::{Error, Result};
+use skerry_storage::txn::resolver::{LockFilter, LockResolver};
+use tonic::Request;
+
+use super::{Call, Reply, TxnHandler, finish_txn, is_skerry_client, keys_cost};
+
+impl TxnHandler {
+    pub(crate) async fn cleanup(&self, request: Request<CleanupRequest>) -> Reply<CleanupResponse> {
+        let (call, request) = Call::open(&self.setup, request)?;
+        let (start_ts, current_ts) =
+            (Ts::from(request.start_version), Ts::from(request.current_ts));
+        let cleanup = async {
+            let key =
+                call.prefer_region_error(self.store.key_codec().encode_key(&request.key)).await?;
+            let command = Cleanup { key: key.clone(), start_ts, current_ts };
+            let write = || self.write(&call, request.key.len(), Ok(command.clone()));
+            match (write().await, self.store.resolver()) {
+                (Err(Error::Locked { lock, .. }), Some(resolver)) if command.has_expired(&lock) => {
+                    let wanted = move |lock: &Lock| lock.start_ts == start_ts;
+                    call.end_transactions(resolver, vec![key], wanted).await?;
+                    write().await
+                }
+                (result, _) => result,
+            }
+        };
+        let cleaned = match cleanup.await {
+            Ok(()) => Ok(Ts::ZERO),
+            // For cleanup, "already committed" is a result, not an error.
+            Err(Error::Committed { commit_ts, .. }) => Ok(commit_ts),
+            Err(other) => Err(other),
+        };
+        finish_txn(
+            cleaned,
+            |at| CleanupResponse { commit_version: at.get(), ..Default::default() },
+            |region_error, error| CleanupResponse { region_error, error, ..Default::default() },
+        )
+    }
+
+    pub(crate) async fn resolve_lock(
+        &self,
+        request: Request<ResolveLockRequest>,
+    ) -> Reply<ResolveLockResponse> {
+        let (call, request) = Call::open(&self.setup, request)?;
+        let (start_ts, commit_ts) =
+            (Ts::from(request.start_version), Ts::from(request.commit_version));
+        let many = request.txn_infos.iter().filter(|_| request.keys.is_empty());
+        let mut outcomes: TxnOutcomes =
+            many.map(|info| (Ts::from(info.txn), Ts::from(info.status))).collect();
+        if outcomes.is_empty() {
+            outcomes.insert(start_ts, commit_ts);
+        }
+        let named = |outcomes: TxnOutcomes| {
+            let outcomes = Arc::new(outcomes);
+            move |lock: &Lock| outcomes.contains_key(&lock.start_ts)
+        };
+        let keys = self.store.key_codec().encode_keys(&request.keys);
+        let done = if let Some(resolver) = call.resolver(&self.store) {
+            call.resolve_checked(resolver, keys, named(outcomes)).await
+        } else if !request.keys.is_empty() {
+            let command = keys.map(|keys| ResolveLockLite { keys, start_ts, commit_ts });
+            self.write(&call, keys_cost(&request.keys), command).await
+        } else if let Some(resolver) = self.store.resolver() {
+            call.end_transactions(resolver, Vec::new(), named(outcomes)).await
+        } else {
+            // A store without ports, which has no other clients than our own.
+            call.read(self.store.run_region_command(&call.context, ResolveRegion::new(outcomes)))
+                .await
+        };
+        finish_txn(
+            done,
+            |()| ResolveLockResponse::default(),
+            |region_error, error| ResolveLockResponse { region_error, error, ..Default::default() },
+        )
+    }
+
+    pub(crate) async fn batch_rollback(
+        &self,
+        request: Request<BatchRollbackRequest>,
+    ) -> Reply<BatchRollbackResponse> {
+        let (call, request) = Call::open(&self.setup, request)?;
+        let (start_ts, bytes) = (Ts::from(request.start_version), keys_cost(&request.keys));
+        let roll_back = async {
+            let keys =
+                call.prefer_region_error(self.store.key_codec().encode_keys(&request.keys)).await?;
+            let rollback = Rollback { keys, start_ts };
+            if let Some(resolver) = self.store.resolver()
+                && !is_skerry_client(&request.context)
+            {
+                let write = |rolled_back| {
+                    let command = RollbackWithPrimary { rollback: rollback.clone(), rolled_back };
+                    self.write(&call, bytes, Ok(command))
+                };
+                match write(None).await {
+                    Err(Error::Locked { lock, .. })
+                        if may_resolve(call.limited_peer.as_ref(), &lock) =>
+                    {
+                        call.read(Box::pin(resolver.roll_back_primary(&lock))).await?;
+                        // A transaction has one primary key. A lock that names another fails the request.
+                        return write(Some(Key::from_user_key(&lock.primary))).await;
+                    }
+                    Err(Error::Locked { .. }) => {}
+                    result => return result,
+                }
+            }
+            self.write(&call, bytes, Ok(rollback)).await
+        };
+        finish_txn(
+            roll_back.await,
+            |()| BatchRollbackResponse::default(),
+            |region_error, error| BatchRollbackResponse {
+                region_error,
+                error,
+                ..Default::default()
+            },
+        )
+    }
+}
+
+impl Call<'_> {
+    /// Ends the transactions that hold `wanted` locks, whatever their TTL, and resolves those locks: on `keys`, or
+    /// without any in the whole region.
+    async fn end_transactions(
+        &self,
+        resolver: LockResolver<'_>,
+        keys: Vec<Key>,
+        wanted: impl LockFilter,
+    ) -> Result<()> {
+        let caller = self.limited_peer.clone();
+        let wanted = move |lock: &Lock| wanted(lock) && may_resolve(caller.as_ref(), lock);
+        self.resolve_checked(resolver.with_forced_expiry(), Ok(keys), wanted).await
+    }
+}
+
+/// Whether the store may write to the primary key of `lock` for this caller, who is `None` if it is not limited.
+pub(super) fn may_resolve(caller: Option<&Peer>, lock: &Lock) -> bool {
+    caller.and_then(Peer::scope).is_none_or(|scope| scope.contains_key(&lock.primary))
+}

@@ -1,0 +1,37 @@
+//! Finds the replicas of a restarted store that have not caught up, for its readiness probe.
+//!
+//! The scheduler knows only of replicas that need a snapshot. A replica read is exact: it succeeds once the replica has
+//! applied all that its leader had committed when the read began.
+
+use std::collections::BTreeSet;
+
+use futures_util::future::join_all;
+use skerry_proto::types::StoreId;
+use skerry_raftstore::message::RequestContext;
+
+use super::Storage;
+
+/// Each read wakes its region.
+const CONCURRENT_READS_MAX: usize = 64;
+
+/// Returns those of the `regions` whose replica on this store is still behind, or reaches no leader.
+pub async fn find_lagging_regions(
+    storage: &dyn Storage,
+    store_id: StoreId,
+    regions: &BTreeSet<u64>,
+) -> BTreeSet<u64> {
+    let (mut replicas, mut lagging) = (storage.regions(), BTreeSet::new());
+    replicas.retain(|region| regions.contains(&region.id));
+    for batch in replicas.chunks(CONCURRENT_READS_MAX) {
+        let reads = batch.iter().map(async |region| {
+            let context = RequestContext {
+                store_id,
+                replica_read: true,
+                ..RequestContext::for_region(region)
+            };
+            storage.async_snapshot(&context).await.is_err().then_some(region.id)
+        });
+        lagging.extend(join_all(reads).await.into_iter().flatten());
+    }
+    lagging
+}

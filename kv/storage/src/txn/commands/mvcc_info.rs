@@ -1,0 +1,121 @@
+//! MvccGetByKey and MvccGetByStartTs: everything stored about a key, for debugging.
+
+use std::collections::BTreeSet;
+
+use skerry_proto::kvrpcpb::{MvccInfo, MvccLock, MvccValue, MvccWrite, Op};
+use skerry_proto::types::Ts;
+use skerry_raftstore::engine::{ColumnFamily, Cursor};
+
+use crate::mvcc::key::split_version;
+use crate::mvcc::{Key, Lock, RecordKind, RecordRef};
+use crate::storage::{RegionView, account, check_key};
+use crate::txn::error::{Result, lock_op};
+use crate::txn::range_in_region;
+
+/// Returns everything that the view holds for `key`, newest first. Does not raise `max_ts`.
+pub(crate) fn by_key(view: &RegionView, key: &Key) -> Result<MvccInfo> {
+    check_key(&view.region, key.as_bytes())?;
+    let mut info = MvccInfo::default();
+    if let Some(bytes) = view.view.get(ColumnFamily::Lock, key.as_bytes())? {
+        account::charge(bytes.len())?;
+        info.lock = Some(lock_to_wire(Lock::decode(&bytes)?));
+    }
+    for_each_version(view, key, ColumnFamily::Write, |commit_ts, value| {
+        info.writes.push(write_to_wire(commit_ts, RecordRef::decode(value)?));
+        Ok(())
+    })?;
+    for_each_version(view, key, ColumnFamily::Default, |start_ts, value| {
+        let value = value.to_vec().into();
+        info.values.push(MvccValue { start_ts: start_ts.get(), value });
+        Ok(())
+    })?;
+    Ok(info)
+}
+
+/// Returns everything stored about the first key in the region that transaction `start_ts` touched, if any. May scan
+/// the whole region.
+pub(crate) fn by_start_ts(view: &RegionView, start_ts: Ts) -> Result<Option<(Key, MvccInfo)>> {
+    let Some(range) = range_in_region(view, b"", b"") else { return Ok(None) };
+    let mut touched = BTreeSet::new();
+    let mut locks = view.view.cursor(ColumnFamily::Lock, &range)?;
+    scan_until(&mut *locks, |key, value| {
+        let found = Lock::decode_all_without_large_secondaries(value)?
+            .iter()
+            .any(|lock| lock.start_ts == start_ts);
+        touched.extend(found.then(|| Key::from_encoded(key)));
+        Ok(found)
+    })?;
+    let mut writes = view.view.cursor(ColumnFamily::Write, &range)?;
+    scan_until(&mut *writes, |version, value| {
+        let found = RecordRef::decode(value)?.start_ts == start_ts;
+        touched.extend(
+            found
+                .then(|| split_version(version).map(|(key, _)| Key::from_encoded(key)))
+                .transpose()?,
+        );
+        Ok(found)
+    })?;
+    let Some(first) = touched.pop_first() else { return Ok(None) };
+    let info = by_key(view, &first)?;
+    Ok(Some((first, info)))
+}
+
+/// Iterates from the start until `visit` returns `true`.
+fn scan_until(
+    cursor: &mut dyn Cursor,
+    mut visit: impl FnMut(&[u8], &[u8]) -> Result<bool>,
+) -> Result<()> {
+    let mut valid = cursor.seek_to_first()?;
+    while valid && !visit(cursor.key(), cursor.value())? {
+        valid = cursor.next()?;
+    }
+    Ok(())
+}
+
+fn for_each_version(
+    view: &RegionView,
+    key: &Key,
+    family: ColumnFamily,
+    mut visit: impl FnMut(Ts, &[u8]) -> Result<()>,
+) -> Result<()> {
+    let mut cursor = view.view.cursor(family, &key.versions_range())?;
+    scan_until(&mut *cursor, |version, value| {
+        account::charge(account::PAIR_BYTES + value.len())?;
+        visit(split_version(version)?.1, value)?;
+        Ok(false)
+    })
+}
+
+fn lock_to_wire(lock: Lock) -> MvccLock {
+    MvccLock {
+        r#type: lock_op(lock.kind).into(),
+        start_ts: lock.start_ts.get(),
+        primary: lock.primary,
+        short_value: lock.short_value.unwrap_or_default(),
+        ttl: lock.ttl_ms,
+        for_update_ts: lock.for_update_ts.get(),
+        txn_size: lock.txn_size,
+        use_async_commit: lock.use_async_commit,
+        secondaries: lock.secondaries,
+        ..MvccLock::default()
+    }
+}
+
+fn write_to_wire(commit_ts: Ts, write: RecordRef<'_>) -> MvccWrite {
+    let op = match write.kind {
+        RecordKind::Put => Op::Put,
+        RecordKind::Delete => Op::Del,
+        RecordKind::Lock => Op::Lock,
+        RecordKind::Rollback => Op::Rollback,
+    };
+    // TiKV's tools expect a protected rollback to have the value "p".
+    let protected = if write.protected { &b"p"[..] } else { &b""[..] };
+    MvccWrite {
+        r#type: op.into(),
+        start_ts: write.start_ts.get(),
+        commit_ts: commit_ts.get(),
+        short_value: write.short_value.unwrap_or(protected).to_vec().into(),
+        has_overlapped_rollback: write.overlapped_rollback,
+        ..MvccWrite::default()
+    }
+}

@@ -1,0 +1,75 @@
+//! Validates transactional keys for the cluster's API version.
+//!
+//! V1 accepts any key, the empty one too. V2 requires a prefix of `x` and a 3-byte keyspace id. Range bounds are
+//! not checked: they are clamped to the region, and the transactional column families hold no other keys.
+
+use skerry_proto::codec::KeyMode;
+use skerry_proto::redaction::Redacted;
+
+use super::error::Result;
+use crate::mvcc::Key;
+use crate::storage::ApiVersion;
+
+/// Bytes of mode and keyspace before an application's key of API V2.
+const PREFIX_BYTES: usize = 4;
+
+/// Validates and encodes user keys.
+#[derive(Clone, Copy, Debug)]
+pub struct TxnKeyCodec {
+    /// Fixed at bootstrap.
+    pub version: ApiVersion,
+    /// The longest key accepted, as sent by the client.
+    pub key_bytes_max: usize,
+}
+
+impl TxnKeyCodec {
+    /// Validates and encodes one user key.
+    pub fn encode_key(&self, user: &[u8]) -> Result<Key> {
+        self.check_size(user)?;
+        let prefix = &user[..user.len().min(PREFIX_BYTES)];
+        let has_prefix = prefix.len() == PREFIX_BYTES && prefix[0] == KeyMode::Transactional.byte();
+        if self.version == ApiVersion::V2 && !has_prefix {
+            let start = format!("\"{}\"", Redacted(prefix));
+            return Err(
+                crate::Error::InvalidKeyMode { kind: "transactional", mode: 'x', start }.into()
+            );
+        }
+        Ok(Key::from_user_key(user))
+    }
+
+    /// As [`TxnKeyCodec::encode_key`], for many.
+    pub fn encode_keys<'a>(
+        &self,
+        users: impl IntoIterator<Item = &'a bytes::Bytes>,
+    ) -> Result<Vec<Key>> {
+        users.into_iter().map(|user| self.encode_key(user)).collect()
+    }
+
+    /// Rejects a key, or a bound that will be stored, if it is too long.
+    pub fn check_size(&self, user: &[u8]) -> crate::Result<()> {
+        let (bytes, bytes_max) = (user.len(), self.key_bytes_max);
+        if bytes > bytes_max {
+            return Err(crate::Error::KeyTooLong { bytes, bytes_max });
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_version_takes_its_keys_and_refuses_others_in_words() {
+        let of = |version| TxnKeyCodec { version, key_bytes_max: 8 };
+        let (one, two) = (of(ApiVersion::V1), of(ApiVersion::V2));
+        assert_eq!(one.encode_key(b"r").unwrap(), Key::from_user_key(b"r"));
+        assert_eq!(two.encode_key(b"x\0\0\x01k").unwrap(), Key::from_user_key(b"x\0\0\x01k"));
+        let refused =
+            |keys: TxnKeyCodec, user: &[u8]| keys.encode_key(user).unwrap_err().to_string();
+        assert!(one.encode_key(b"").is_ok() && two.encode_key(b"x\0\0\x01").is_ok());
+        assert!(refused(two, b"x\0\0").contains("three bytes"));
+        assert!(refused(two, b"r\0\0\x01k").contains("starts with 'x'"));
+        assert!(refused(one, b"123456789").contains("over the limit"));
+    }
+}

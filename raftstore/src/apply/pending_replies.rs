@@ -1,0 +1,181 @@
+//! Matches proposals to applied entries, and holds their replies until the batch is written.
+//!
+//! **Invariant.** A proposal succeeded if the entry at its index has its term. It certainly failed if that entry has
+//! another term, or if an entry of a later term is applied first, since a log's terms never decrease. Nothing else
+//! settles it. Checked by `a_proposal_is_done_only_by_the_entry_of_its_index_and_term` and
+//! `one_entry_answers_all_that_it_decides_and_each_as_it_was`.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use raft::eraftpb::Entry;
+use skerry_proto::types::{RegionId, Term};
+
+use crate::message::reply::Refusal;
+use crate::message::{AdminResult, Proposal, Waiters, WriteReceipt};
+
+/// The reply that an entry has earned. `None` if it wrote data or was empty.
+type ProposalResult = Result<Option<AdminResult>, Refusal>;
+
+/// Proposals that wait for their entry, and replies that wait for the batch to be written.
+#[derive(Debug, Default)]
+pub(super) struct PendingReplies {
+    waiting: BTreeMap<RegionId, VecDeque<Proposal>>,
+    /// Each with the time at which the entry that settled it was committed.
+    settled: Vec<(Proposal, ProposalResult, Duration)>,
+    /// Proposals that no entry will settle here.
+    abandoned: Vec<Proposal>,
+}
+
+impl PendingReplies {
+    /// Adds the proposals of the next apply task. They wait until an entry settles them or the region is removed: a
+    /// replica applies no entries after its own removal.
+    pub(super) fn register(&mut self, region_id: RegionId, proposals: Vec<Proposal>) {
+        if !proposals.is_empty() {
+            self.waiting.entry(region_id).or_default().extend(proposals);
+        }
+    }
+
+    /// Settles the proposals that an applied entry decides. If the entry was proposed here, returns when.
+    pub(super) fn settle(
+        &mut self,
+        region_id: RegionId,
+        entry: &Entry,
+        outcome: ProposalResult,
+        committed_at: Duration,
+    ) -> Option<Duration> {
+        let waiting = self.waiting.entry(region_id).or_default();
+        let is_settled =
+            |proposal: &Proposal| proposal.index <= entry.index || proposal.term < entry.term;
+        let mut outcome = Some(outcome);
+        let mut proposed_at = None;
+        while waiting.front().is_some_and(is_settled) {
+            let proposal = waiting.pop_front().expect("looked at above");
+            let own = (proposal.index, proposal.term) == (entry.index, entry.term);
+            if own {
+                proposed_at = Some(proposal.proposed_at);
+            }
+            let lost = Err(Refusal::StaleCommand);
+            self.settled.push((proposal, outcome.take_if(|_| own).unwrap_or(lost), committed_at));
+        }
+        proposed_at
+    }
+
+    /// Sends the queued replies. Called after the batch is written.
+    pub(super) fn send(&mut self) {
+        for (proposal, outcome, committed_at) in self.settled.drain(..) {
+            reply(proposal, outcome, committed_at);
+        }
+        for proposal in self.abandoned.drain(..) {
+            proposal.waiters.unknown("the replica was removed before the command was applied");
+        }
+    }
+
+    /// Queues *unknown* for proposals that will never be settled.
+    pub(super) fn abandon(&mut self, proposals: Vec<Proposal>) {
+        self.abandoned.extend(proposals);
+    }
+
+    /// Replies *unknown* to the proposals of a region that this worker no longer serves.
+    pub(super) fn remove_region(&mut self, region_id: RegionId) {
+        let waiting = self.waiting.remove(&region_id).unwrap_or_default();
+        self.abandon(waiting.into());
+        self.send();
+    }
+}
+
+fn reply(proposal: Proposal, outcome: ProposalResult, committed_at: Duration) {
+    let Proposal { index, term, proposed_at, waiters } = proposal;
+    match (waiters, outcome) {
+        (Waiters::Write(replies), Ok(None)) => {
+            let written = WriteReceipt { index, term: Term::new(term), proposed_at, committed_at };
+            replies.into_iter().for_each(|reply| reply.done(written));
+        }
+        (Waiters::Admin(Some(reply)), Ok(Some(done))) => reply.done(done),
+        (Waiters::Admin(None), _) => {}
+        (waiters, Err(refusal)) => waiters.refuse(refusal),
+        // Raft replaces a membership change that it rejects with an empty entry.
+        (waiters, _) => waiters.refuse(Refusal::Busy("another membership change is in progress")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::{Receiver, sync_channel};
+
+    use super::*;
+    use crate::message::reply::{Outcome, ReplyTracker};
+
+    const REGION: RegionId = RegionId::new(1);
+    const COMMITTED_AT: Duration = Duration::from_secs(1);
+
+    /// A write proposed at this index and term, with a proposal time derived from both.
+    fn proposal(index: u64, term: u64) -> (Proposal, Receiver<Outcome<WriteReceipt>>) {
+        let (sender, receiver) = sync_channel(1);
+        let reply = ReplyTracker::new()
+            .reply(move |outcome| sender.send(outcome).expect("the receiver lives"));
+        let (proposed_at, waiters) =
+            (Duration::from_millis(index * 100 + term), Waiters::Write(vec![reply]));
+        (Proposal { index, term, proposed_at, waiters }, receiver)
+    }
+
+    #[test]
+    fn a_proposal_that_no_entry_settles_is_answered_when_its_region_ends() {
+        let (proposal, receiver) = proposal(7, 6);
+        let mut answers = PendingReplies::default();
+        answers.register(REGION, vec![proposal]);
+        // Another region's entries are applied meanwhile.
+        answers.register(RegionId::new(2), Vec::new());
+        answers.settle(RegionId::new(2), &Entry::default(), Ok(None), COMMITTED_AT);
+        answers.send();
+        assert!(receiver.try_recv().is_err(), "nothing is decided");
+        answers.remove_region(REGION);
+        let reply = receiver.try_recv();
+        assert!(matches!(reply, Ok(Outcome::Unknown(why)) if why.contains("removed")), "{reply:?}");
+    }
+
+    /// Another leader's entry may take the proposal's index. The lost write must not be reported as done.
+    #[test]
+    fn a_proposal_is_done_only_by_the_entry_of_its_index_and_term() {
+        // The applied entry, and whether it leaves a proposal at 7 in term 6 done, refused, or open.
+        for (index, term, expected) in
+            [(7, 6, "Done"), (7, 7, "Refused"), (5, 7, "Refused"), (8, 6, "Refused"), (6, 6, "")]
+        {
+            let (proposal, receiver) = proposal(7, 6);
+            let proposed_at = proposal.proposed_at;
+            let mut answers = PendingReplies::default();
+            answers.register(REGION, vec![proposal]);
+            let entry = Entry { index, term, ..Entry::default() };
+            let own = answers.settle(REGION, &entry, Ok(None), COMMITTED_AT);
+            assert_eq!(own, (expected == "Done").then_some(proposed_at), "a lease rests on it");
+            assert!(receiver.try_recv().is_err(), "before the batch is written");
+            answers.send();
+            let reply = receiver.try_recv().map(|reply| format!("{reply:?}")).unwrap_or_default();
+            assert_eq!(
+                reply.split('(').next(),
+                Some(expected),
+                "{reply} by {index} of term {term}"
+            );
+            answers.remove_region(REGION);
+        }
+    }
+
+    #[test]
+    fn one_entry_answers_all_that_it_decides_and_each_as_it_was() {
+        let (lost, reply_lost) = proposal(7, 5);
+        let (own, reply_own) = proposal(7, 6);
+        let (later, reply_later) = proposal(8, 6);
+        let mut answers = PendingReplies::default();
+        answers.register(REGION, vec![lost, own, later]);
+        let entry = Entry { index: 7, term: 6, ..Entry::default() };
+        answers.settle(REGION, &entry, Ok(None), COMMITTED_AT);
+        answers.send();
+        assert!(matches!(reply_lost.try_recv(), Ok(Outcome::Refused(Refusal::StaleCommand))));
+        let Ok(Outcome::Done(written)) = reply_own.try_recv() else { panic!("it is done") };
+        assert_eq!((written.index, written.term), (7, Term::new(6)));
+        let times = (written.proposed_at, written.committed_at);
+        assert_eq!(times, (Duration::from_millis(706), COMMITTED_AT));
+        assert!(reply_later.try_recv().is_err());
+        answers.remove_region(REGION);
+    }
+}

@@ -1,0 +1,38 @@
+//! The store's external dependencies, as traits: the network, the scheduler and the transaction layer. The binary uses
+//! gRPC; tests and embedders supply their own.
+//!
+//! **Invariant.** No call blocks, because actors make them between messages. A message that cannot be sent is dropped
+//! and reported to the store, so that raft backs off. Checked by
+//! `a_receiver_that_does_not_read_blocks_no_sender_and_later_gets_what_was_kept_in_order` and
+//! `a_full_connection_drops_exactly_what_does_not_fit_and_tells_raft_of_each_replica_once`.
+
+use skerry_proto::metapb;
+use skerry_proto::raft_serverpb::RaftMessage;
+
+use crate::message::effects::{AskSplit, OrphanedPeer, RegionReport};
+
+/// Delivers messages to other stores.
+pub trait Transport: Send + Sync {
+    /// Sends messages, in order within each region. A snapshot's files are sent with its message.
+    fn send(&self, messages: Vec<RaftMessage>);
+}
+
+/// Sends reports and requests to the scheduler.
+pub trait ReportSink: Send + Sync {
+    fn report(&self, reports: Vec<RegionReport>);
+
+    /// Requests ids for splits. Each split comes back as a command.
+    fn request_splits(&self, asks: Vec<AskSplit>);
+
+    /// Looks up whether orphaned replicas are still members of their regions ([`OrphanedPeer::tombstone_if_removed`]). The default
+    /// does nothing, so they are kept.
+    fn validate_peers(&self, _orphaned: Vec<OrphanedPeer>) {}
+}
+
+/// Tracks the timestamps at which this store's transactions may still commit.
+pub trait ReadGuard: Send + Sync {
+    /// Called on a leader's store before a follower reads at `timestamp`. Ensures that no write in the region that is
+    /// not yet in the log commits at or below it. Returns false if such a write is already in flight; retry after more
+    /// is applied.
+    fn prepare(&self, region: &metapb::Region, timestamp: u64) -> bool;
+}

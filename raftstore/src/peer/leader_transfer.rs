@@ -1,0 +1,67 @@
+//! Leader transfers that a replica starts itself, without an instruction from the scheduler.
+//!
+//! 1. **The disk hangs, or is much slower than others** ([`crate::shared::disk_health`]), so writes complete late or
+//!    never. The worker identifies healthier stores, and the leader transfers to the most up-to-date follower on one of
+//!    them. While the disk hangs, the replica neither campaigns nor accepts a transfer.
+//! 2. **A transfer failed.** Its target may still take over later in this term, so the leader has no lease
+//!    ([`super::lease`]) and every read needs a quorum. A successful transfer starts a new term, in which leases work
+//!    again, so the leader retries with any eligible follower.
+
+use skerry_proto::metapb;
+use skerry_proto::types::StoreId;
+use slog::info;
+
+use super::Peer;
+use crate::shared::store_context::StoreCounters;
+
+/// Election timeouts between attempts to leave a term that has no lease.
+const TIMEOUTS_WITHOUT_LEASE: u64 = 5;
+
+impl Peer {
+    pub(super) fn is_disk_hanging(&self) -> bool {
+        let environment = &self.environment;
+        environment.disk_health.stalled_ticks() >= environment.config.hang_ticks
+    }
+
+    /// Transfers leadership away from a slow or hung disk, to a store that `is_better`.
+    pub fn transfer_leader_off_slow_disk(&mut self, is_better: impl Fn(StoreId) -> bool) {
+        if !self.is_leader() || self.raft_group.raft.lead_transferee.is_some() {
+            return;
+        }
+        let better = self.region().peers.iter().filter(|peer| is_better(peer.store())).copied();
+        if self.try_transfer_leader(
+            &better.collect::<Vec<_>>(),
+            "the disk of this store is slow or hangs",
+        ) {
+            StoreCounters::add(&self.environment.counters.leaders_evicted, 1);
+        }
+    }
+
+    /// Starts another transfer if a failed one has left this leader without a lease.
+    pub(super) fn tick_transfer_retry(&mut self) {
+        let raft = &self.raft_group.raft;
+        let patience = TIMEOUTS_WITHOUT_LEASE * self.environment.config.election_ticks as u64;
+        let has_failed = self.is_leader()
+            && self.lease.is_revoked(raft.term)
+            && raft.lead_transferee.is_none()
+            && self.ticks - self.transfer_started_at >= patience;
+        if has_failed {
+            StoreCounters::add(&self.environment.counters.transfers_failed, 1);
+            let members = self.region().peers.clone();
+            self.try_transfer_leader(&members, "an earlier transfer failed");
+            self.transfer_started_at = self.ticks;
+        }
+    }
+
+    pub(super) fn try_transfer_leader(
+        &mut self,
+        candidates: &[metapb::Peer],
+        reason: &'static str,
+    ) -> bool {
+        let Some(transferee) = self.best_transferee(candidates) else { return false };
+        info!(self.environment.logger, "transferring leadership"; "region" => self.region().id, "to" => %transferee,
+            "reason" => reason);
+        self.begin_transfer(transferee);
+        true
+    }
+}

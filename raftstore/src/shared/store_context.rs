@@ -1,0 +1,150 @@
+//! The state and services that all actors of a store share.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use skerry_base::time::{Clock, splitmix64};
+use skerry_proto::types::{RegionId, StoreId};
+use slog::Logger;
+
+use crate::config::RaftConfig;
+use crate::engine::Engine;
+use crate::engine::log::LogEngine;
+use crate::message::credits::Credits;
+use crate::message::external::ReadGuard;
+use crate::region::size::FlowCounter;
+use crate::shared::disk_health::DiskHealth;
+use crate::shared::disk_space::DiskSpace;
+use crate::shared::lag::LagTracker;
+use crate::shared::latencies::Latencies;
+use crate::shared::local_reader::ReadDelegates;
+use crate::shared::meta::StoreMeta;
+use crate::shared::replica_table::ReplicaTable;
+use crate::shared::tenants::Tenants;
+use crate::shared::worker_ticks::WorkerTicks;
+use crate::snapshot;
+
+/// Handles to a store's shared state. Cheap to clone.
+#[derive(Clone)]
+pub struct StoreContext {
+    pub store_id: StoreId,
+    /// How many times this store has started. Keeps identifiers unique across restarts.
+    pub incarnation: u64,
+    /// The only source of randomness.
+    pub seed: u64,
+    /// Only raft workers, their replicas and the background worker see changes of [`RaftConfig::ONLINE`].
+    pub config: Arc<RaftConfig>,
+    /// Data and states of regions.
+    pub engine: Arc<dyn Engine>,
+    /// Entries and raft states.
+    pub log: Arc<dyn LogEngine>,
+    /// The store's regions and their ranges.
+    pub meta: Arc<Mutex<StoreMeta>>,
+    /// Delegates for lease reads on callers' threads.
+    pub read_delegates: Arc<ReadDelegates>,
+    pub replicas: Arc<ReplicaTable>,
+    pub tenants: Arc<Tenants>,
+    /// Tracks snapshot files and which are in use.
+    pub snapshots: Arc<snapshot::SnapManager>,
+    /// Rate limits for building, sending and receiving snapshots.
+    pub snapshot_rates: Arc<snapshot::RateLimits>,
+    pub clock: Arc<dyn Clock>,
+    /// When this store was started, by its monotonic clock.
+    pub started_at: Duration,
+    /// Shows whether all raft workers are still processing ticks.
+    pub worker_ticks: Arc<WorkerTicks>,
+    pub disk_health: Arc<DiskHealth>,
+    pub disk_space: Arc<DiskSpace>,
+    /// Replicas elsewhere that are far behind leaders here.
+    pub lag_tracker: Arc<LagTracker>,
+    pub logger: Logger,
+    pub counters: Arc<StoreCounters>,
+    /// The credits of the raft worker that owns this clone. Other actors do not use them.
+    pub credits: Arc<Credits>,
+    /// Follower read traffic since it was last reported.
+    pub follower_reads: Arc<FlowCounter>,
+    /// Guards transactional follower reads. Those reads wait until it is set.
+    pub read_guard: Arc<OnceLock<Arc<dyn ReadGuard>>>,
+}
+
+/// Statistics since the store started, for `/metrics` and benchmarks.
+#[derive(Debug, Default)]
+pub struct StoreCounters {
+    /// Bytes that went to the raft log.
+    pub log_bytes: AtomicU64,
+    /// Writes to the raft log.
+    pub log_writes: AtomicU64,
+    /// Synced writes to the raft log.
+    pub log_syncs: AtomicU64,
+    /// Incoming messages that a replica rejected before raft saw them.
+    pub messages_refused: AtomicU64,
+    /// Split checks that scanned the whole region.
+    pub region_scans: AtomicU64,
+    /// Split checks that used samples.
+    pub region_samples: AtomicU64,
+    /// Tables that were made of log entries and ingested.
+    pub tables_ingested: AtomicU64,
+    /// Incoming messages dropped because a queue was full.
+    pub messages_dropped: AtomicU64,
+    /// Replicas that hibernate now.
+    pub replicas_hibernating: AtomicU64,
+    /// Bytes of log entries that replicas keep in memory now.
+    pub cached_bytes: AtomicU64,
+    /// How often another store was found to use a different election timeout.
+    pub election_timeout_mismatches: AtomicU64,
+    /// Leader transfers started because the disk hangs or is slow.
+    pub leaders_evicted: AtomicU64,
+    /// Failed leader transfers, which leave the leader without a lease.
+    pub transfers_failed: AtomicU64,
+    /// How often a replica here became leader.
+    pub elections_won: AtomicU64,
+    pub latencies: Latencies,
+}
+
+impl StoreCounters {
+    pub fn add(counter: &AtomicU64, count: u64) {
+        counter.fetch_add(count, Ordering::Relaxed);
+    }
+}
+
+/// A different hash salt per kind of worker. Otherwise all regions of a raft worker would share one apply worker.
+const RAFT_WORKER_SALT: u64 = 0;
+const APPLY_WORKER_SALT: u64 = 0x5EED;
+
+impl StoreContext {
+    /// The raft worker that owns a region. Region ids are allocated in strides, so they are hashed first.
+    pub fn worker_of(&self, region_id: RegionId) -> usize {
+        worker_index(region_id, RAFT_WORKER_SALT, self.config.workers)
+    }
+
+    /// The apply worker that owns a region.
+    pub fn apply_worker_of(&self, region_id: RegionId) -> usize {
+        worker_index(region_id, APPLY_WORKER_SALT, self.config.apply_workers)
+    }
+}
+
+fn worker_index(region_id: RegionId, kind: u64, workers: usize) -> usize {
+    let workers = u64::try_from(workers).expect("a small number");
+    usize::try_from(splitmix64(region_id.get() ^ kind) % workers).expect("below the workers")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn regions_whose_ids_step_by_four_are_spread_over_all_workers() {
+        for kind in [RAFT_WORKER_SALT, APPLY_WORKER_SALT] {
+            for workers in [2, 3, 4] {
+                let mut counts = vec![0; workers];
+                (0..1_000).for_each(|number| {
+                    counts[worker_index(RegionId::new(number * 4), kind, workers)] += 1
+                });
+                let even = 1_000 / workers;
+                let within = |count: &usize| count.abs_diff(even) * 5 <= even;
+                assert!(counts.iter().all(within), "{counts:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,605 @@
+//! JSON response types, with the fields that PD's tools expect. The scheduler writes them, and `skerry ctl` reads them.
+//!
+//! The two ends may be of different releases, so a missing field has its default and an unknown one is ignored. A type
+//! parameter lets a reader keep the JSON of a list's entries too.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize, Serializer};
+use serde_json::{Map, Value};
+use skerry_proto::metapb::{self, Peer};
+use skerry_proto::pdpb::{Member, PeerStats};
+
+use super::text::{format_rfc3339, format_size, to_hex};
+use crate::cluster::store_lifecycle::DrainProgress;
+use crate::cluster::summaries::StoreSummary;
+use crate::cluster::watches::NamedWatch;
+use crate::config::durations::format_duration;
+use crate::health::Finding;
+use crate::state::backup::{BackupState, LogStatus};
+use crate::state::host::host_name;
+use crate::state::region_tree::RegionRecord;
+
+/// A scheduler process.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MemberInfo {
+    pub name: String,
+    pub member_id: u64,
+    pub peer_urls: Vec<String>,
+    pub client_urls: Vec<String>,
+    pub leader_priority: i32,
+    pub binary_version: String,
+}
+
+impl MemberInfo {
+    pub(super) fn new(member: &Member) -> MemberInfo {
+        MemberInfo {
+            name: member.name.clone(),
+            member_id: member.member_id,
+            peer_urls: member.peer_urls.clone(),
+            client_urls: member.client_urls.clone(),
+            leader_priority: member.leader_priority,
+            binary_version: member.binary_version.clone(),
+        }
+    }
+}
+
+/// `/regions`.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RegionList {
+    pub count: usize,
+    pub regions: Vec<RegionInfo>,
+}
+
+/// A region. Keys are upper-case hexadecimal, sizes MiB.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RegionInfo {
+    pub id: u64,
+    pub start_key: String,
+    pub end_key: String,
+    pub epoch: EpochInfo,
+    pub peers: Vec<PeerInfo>,
+    /// An empty object if unknown: tools dereference it without checking.
+    #[serde(serialize_with = "serialize_or_empty")]
+    pub leader: Option<PeerInfo>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub down_peers: Vec<DownPeerInfo>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub pending_peers: Vec<PeerInfo>,
+    /// Always 0: stores do not report it.
+    pub cpu_usage: u64,
+    pub written_bytes: u64,
+    pub read_bytes: u64,
+    pub written_keys: u64,
+    pub read_keys: u64,
+    pub approximate_size: u64,
+    pub approximate_keys: u64,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct EpochInfo {
+    pub conf_ver: u64,
+    pub version: u64,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PeerInfo {
+    pub id: u64,
+    pub store_id: u64,
+    /// Omitted for a voter, as protobuf omits zeros.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub role: i32,
+    pub role_name: String,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_learner: bool,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DownPeerInfo {
+    pub down_seconds: u64,
+    pub peer: PeerInfo,
+}
+
+fn serialize_or_empty<S: Serializer>(peer: &Option<PeerInfo>, to: S) -> Result<S::Ok, S::Error> {
+    match peer {
+        Some(peer) => peer.serialize(to),
+        None => Map::new().serialize(to),
+    }
+}
+
+impl RegionInfo {
+    /// The store that leads the region, if it is known.
+    pub fn leader_store(&self) -> Option<u64> {
+        self.leader.as_ref().map(|peer| peer.store_id).filter(|store| *store != 0)
+    }
+
+    pub(super) fn new(record: &RegionRecord) -> RegionInfo {
+        let region = &record.region;
+        let epoch = region.epoch();
+        RegionInfo {
+            id: region.id,
+            start_key: to_hex(&region.start_key),
+            end_key: to_hex(&region.end_key),
+            epoch: EpochInfo { conf_ver: epoch.conf_ver, version: epoch.version },
+            peers: region.peers.iter().map(PeerInfo::new).collect(),
+            leader: record.leader.as_ref().map(PeerInfo::new),
+            down_peers: record.down_peers.iter().map(DownPeerInfo::new).collect(),
+            pending_peers: record.pending_peers.iter().map(PeerInfo::new).collect(),
+            cpu_usage: 0,
+            written_bytes: record.flow.bytes_written,
+            read_bytes: record.flow.bytes_read,
+            written_keys: record.flow.keys_written,
+            read_keys: record.flow.keys_read,
+            approximate_size: record.size_mib,
+            approximate_keys: record.keys,
+        }
+    }
+}
+
+impl PeerInfo {
+    pub(super) fn new(peer: &Peer) -> PeerInfo {
+        PeerInfo {
+            id: peer.id,
+            store_id: peer.store_id,
+            role: peer.role,
+            role_name: peer.role().as_str_name().into(),
+            is_learner: peer.is_learner(),
+        }
+    }
+}
+
+impl DownPeerInfo {
+    fn new(stats: &PeerStats) -> DownPeerInfo {
+        let peer = PeerInfo::new(&stats.peer.unwrap_or_default());
+        DownPeerInfo { down_seconds: stats.down_seconds, peer }
+    }
+}
+
+fn is_zero(number: &i32) -> bool {
+    *number == 0
+}
+
+/// Replicas that may be added to and removed from a store per minute.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+#[serde(rename_all = "kebab-case")]
+pub struct StoreLimitInfo {
+    pub add_peer: u32,
+    pub remove_peer: u32,
+}
+
+impl StoreLimitInfo {
+    pub(super) fn new(summary: &StoreSummary) -> StoreLimitInfo {
+        StoreLimitInfo { add_peer: summary.add_limit, remove_peer: summary.remove_limit }
+    }
+}
+
+/// `/stores`.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StoreList<S = StoreInfo> {
+    pub count: usize,
+    pub stores: Vec<S>,
+}
+
+/// A store's metadata and status.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StoreInfo {
+    pub store: StoreMetadata,
+    pub status: StoreStatus,
+}
+
+/// The durable half.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StoreMetadata {
+    pub id: u64,
+    /// The short name of its host; omitted on the loopback.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub name: String,
+    pub address: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub labels: Vec<LabelInfo>,
+    pub version: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub peer_address: String,
+    pub status_address: String,
+    pub git_hash: String,
+    pub start_timestamp: i64,
+    pub deploy_path: String,
+    /// Nanoseconds since 1970; 0 before the first heartbeat.
+    pub last_heartbeat: i64,
+    pub state: i32,
+    pub node_state: i32,
+    pub state_name: String,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LabelInfo {
+    pub key: String,
+    pub value: String,
+}
+
+/// The half that comes from heartbeats. Times are omitted until they are known.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StoreStatus {
+    pub capacity: String,
+    pub available: String,
+    pub used_size: String,
+    pub leader_count: usize,
+    pub leader_weight: f64,
+    pub leader_score: f64,
+    pub leader_size: u64,
+    pub region_count: usize,
+    pub region_weight: f64,
+    pub region_score: f64,
+    pub region_size: u64,
+    pub slow_score: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub start_ts: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_heartbeat_ts: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub uptime: Option<String>,
+    /// Skerry extension: set while the store is being emptied.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub leaving: Option<DrainInfo>,
+}
+
+/// The progress of emptying a store.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DrainInfo {
+    pub left: usize,
+    pub at_first: usize,
+    pub stuck: usize,
+    /// The number of stuck regions per reason.
+    pub reasons: BTreeMap<String, usize>,
+    pub summary: String,
+}
+
+impl DrainInfo {
+    fn new(leaving: &DrainProgress) -> DrainInfo {
+        let summary = leaving.to_string();
+        let DrainProgress { remaining, initial, stuck, reasons } = leaving.clone();
+        DrainInfo { left: remaining, at_first: initial, stuck, reasons, summary }
+    }
+}
+
+impl StoreInfo {
+    pub(super) fn new(summary: &StoreSummary) -> StoreInfo {
+        let store = StoreMetadata::new(summary.record.to_wire(), summary.liveness.to_string());
+        StoreInfo { store, status: StoreStatus::new(summary) }
+    }
+}
+
+impl StoreMetadata {
+    fn new(store: metapb::Store, state_name: String) -> StoreMetadata {
+        let label = |label: metapb::StoreLabel| LabelInfo { key: label.key, value: label.value };
+        StoreMetadata {
+            id: store.id,
+            name: host_name(&store.address).unwrap_or_default().to_string(),
+            address: store.address,
+            labels: store.labels.into_iter().map(label).collect(),
+            version: store.version,
+            peer_address: store.peer_address,
+            status_address: store.status_address,
+            git_hash: store.git_hash,
+            start_timestamp: store.start_timestamp,
+            deploy_path: store.deploy_path,
+            last_heartbeat: store.last_heartbeat,
+            state: store.state,
+            node_state: store.node_state,
+            state_name,
+        }
+    }
+}
+
+impl StoreStatus {
+    fn new(summary: &StoreSummary) -> StoreStatus {
+        let record = &summary.record;
+        let stats = record.heartbeat.as_ref().map(|heartbeat| &heartbeat.stats);
+        let started_ms =
+            u64::try_from(record.store.start_timestamp).unwrap_or(0).saturating_mul(1_000);
+        let heartbeat_ms = record.heartbeat.as_ref().map(|heartbeat| heartbeat.at.wall_ms);
+        StoreStatus {
+            capacity: format_size(stats.map_or(0, |stats| stats.capacity)),
+            available: format_size(stats.map_or(0, |stats| stats.available)),
+            used_size: format_size(stats.map_or(0, |stats| stats.used_size)),
+            leader_count: summary.leaders,
+            leader_weight: record.tuning.leader_weight,
+            leader_score: summary.leader_score,
+            leader_size: summary.leader_mib,
+            region_count: summary.replicas,
+            region_weight: record.tuning.region_weight,
+            region_score: summary.region_score,
+            region_size: summary.replica_mib,
+            slow_score: stats.map_or(0, |stats| stats.slow_score),
+            start_ts: (started_ms > 0).then(|| format_rfc3339(started_ms)),
+            last_heartbeat_ts: heartbeat_ms.map(format_rfc3339),
+            uptime: heartbeat_ms
+                .filter(|heartbeat_ms| started_ms > 0 && *heartbeat_ms >= started_ms)
+                .map(|heartbeat_ms| {
+                    format_duration(Duration::from_millis(heartbeat_ms - started_ms))
+                }),
+            leaving: summary.drain_progress.as_ref().map(DrainInfo::new),
+        }
+    }
+}
+
+/// A balancer's status and latest decision.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BalancerDiagnosis {
+    pub name: String,
+    pub status: String,
+    pub summary: String,
+    /// When it decided that, in seconds since 1970.
+    pub timestamp: u64,
+    /// The obstacles it met. This and the following fields are Skerry extensions.
+    pub reasons: Vec<String>,
+    pub stores: Vec<u64>,
+    pub paused_seconds: u64,
+}
+
+/// A keyspace as PD writes it.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct KeyspaceInfo {
+    /// Always written. A missing id must not be read as 0, which is DEFAULT.
+    pub id: Option<u32>,
+    pub name: String,
+    pub state: String,
+    pub created_at: i64,
+    pub state_changed_at: i64,
+    pub config: BTreeMap<String, String>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct KeyspaceList {
+    pub keyspaces: Vec<KeyspaceInfo>,
+    /// The first id of the next page; empty on the last page.
+    pub next_page_token: String,
+}
+
+/// An operator in structured form. PD returns only a string.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OperatorInfo {
+    pub region_id: u64,
+    pub desc: String,
+    /// Skerry extension: why operators of this name are started.
+    pub why: String,
+    pub kind: String,
+    pub steps: Vec<String>,
+    pub done: usize,
+    pub running_seconds: u64,
+}
+
+/// A finished operator.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FinishedOperatorInfo {
+    #[serde(flatten)]
+    pub operator: OperatorInfo,
+    pub ending: String,
+    /// In milliseconds since 1970.
+    pub ended_ms: u64,
+}
+
+/// An entry of `/health`: PD's fields, and the member's role and priority.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MemberHealth {
+    pub name: String,
+    pub member_id: u64,
+    pub client_urls: Vec<String>,
+    pub health: bool,
+    pub role: String,
+    pub leader_priority: i32,
+}
+
+/// `/status`. The fields from `skerry_version` on are Skerry extensions.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SchedulerStatus {
+    pub version: String,
+    pub build_ts: String,
+    pub git_hash: String,
+    pub start_timestamp: u64,
+    pub skerry_version: String,
+    pub format: u32,
+    pub now_ms: Option<u64>,
+    pub timestamp_lead: Option<[u64; 2]>,
+}
+
+/// `/verdict`.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HealthResponse<F = Finding> {
+    pub healthy: bool,
+    pub findings: Vec<F>,
+    pub silent_stores: Vec<u64>,
+    pub leaderless_regions: usize,
+    /// By holder.
+    pub certificate_days_left: BTreeMap<String, u64>,
+    /// The same in seconds. Release 0.1.0 does not send it.
+    pub certificate_seconds_left: BTreeMap<String, u64>,
+    /// Set whenever backups are scheduled.
+    pub recovery_point: Option<RecoveryPointInfo>,
+    pub standby: Option<LagInfo>,
+}
+
+/// The newest moment that can be restored from the location of the scheduled backups.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RecoveryPointInfo {
+    pub url: String,
+    /// These three are missing unless the last inspection found something to restore.
+    pub ts: Option<u64>,
+    pub time_ms: Option<u64>,
+    pub age_seconds: Option<u64>,
+    /// These two are missing until the location has been inspected.
+    pub checked_ms: Option<u64>,
+    pub checked_seconds_ago: Option<u64>,
+}
+
+impl RecoveryPointInfo {
+    /// Returns `None` if no backups are scheduled.
+    pub(super) fn from_state(state: &BackupState, now_ms: u64) -> Option<RecoveryPointInfo> {
+        let schedule = state.schedule.as_ref()?;
+        let point = state.recovery_point();
+        let checked_ms = state.window.as_ref().map(|window| window.checked_ms).filter(|ms| *ms > 0);
+        // A time in the future was written under a wrong clock, and must not pass for a recent one.
+        let seconds_since = |time_ms: u64| now_ms.abs_diff(time_ms) / 1_000;
+
+        Some(RecoveryPointInfo {
+            url: schedule.url.clone(),
+            ts: point.map(|point| point.ts),
+            time_ms: point.map(|point| point.time_ms),
+            age_seconds: point.map(|point| seconds_since(point.time_ms)),
+            checked_ms,
+            checked_seconds_ago: checked_ms.map(seconds_since),
+        })
+    }
+}
+
+/// How far a continuous backup, or a standby, is behind.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LagInfo {
+    pub url: String,
+    /// Missing until the first changes have been copied.
+    pub lag_seconds: Option<u64>,
+    pub error: Option<String>,
+}
+
+impl LagInfo {
+    pub(super) fn new(log: &LogStatus, now_ms: u64) -> LagInfo {
+        LagInfo {
+            url: log.url.clone(),
+            lag_seconds: (log.ts > 0).then(|| log.lag(now_ms).as_secs()),
+            error: log.error.clone(),
+        }
+    }
+
+    pub(super) fn for_standby(state: &BackupState, now_ms: u64) -> Option<LagInfo> {
+        state.standby.as_ref().map(|standby| LagInfo::new(&standby.log, now_ms))
+    }
+}
+
+/// `/upgrade`.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UpgradeStatus {
+    pub format: u32,
+    pub newest_format: u32,
+    pub stores: Vec<StoreFormat>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StoreFormat {
+    pub id: u64,
+    pub address: String,
+    pub newest_format: Option<u32>,
+    /// The format that its data is marked with, once it has sent a heartbeat.
+    pub format: Option<u32>,
+}
+
+/// `/regions/split`.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SplitOutcome {
+    #[serde(rename = "processed-percentage")]
+    pub processed_percentage: u64,
+    #[serde(rename = "regions-id")]
+    pub regions_id: Vec<u64>,
+}
+
+/// Why a region is, or is not, being scheduled.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Explanation {
+    pub region_id: u64,
+    pub lines: Vec<String>,
+}
+
+/// `/config`. Each field maps the names of settings to values.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ConfigResponse {
+    pub schedule: Map<String, Value>,
+    pub replication: Map<String, Value>,
+    /// The configuration file's values of the overridden settings.
+    #[serde(skip_serializing_if = "Map::is_empty")]
+    pub file: Map<String, Value>,
+    #[serde(skip_serializing_if = "Map::is_empty")]
+    pub temporary: Map<String, Value>,
+}
+
+/// `/gc/status`. A safe point of 0 was never set.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct GcStatusResponse {
+    pub phase: String,
+    pub round_safe_point: u64,
+    pub round_age_ms: u64,
+    pub txn_safe_point: u64,
+    pub gc_safe_point: u64,
+    pub life_time_ms: u64,
+    pub interval_ms: u64,
+    pub held_back_by: Option<String>,
+    pub first_unresolved_key: Option<String>,
+    pub barriers: Vec<GcBarrierStatus>,
+    pub watches: Vec<NamedWatch>,
+    pub last_round: Option<GcRoundInfo>,
+    pub stores: Vec<GcStoreInfo>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct GcBarrierStatus {
+    pub name: String,
+    pub global: bool,
+    pub ts: u64,
+    pub seconds_left: Option<i64>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct GcRoundInfo {
+    pub safe_point: u64,
+    pub took_ms: u64,
+    pub ended_seconds_ago: u64,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct GcStoreInfo {
+    pub store_id: u64,
+    pub keeps: u64,
+    pub collecting_to: u64,
+    pub regions: u64,
+    pub regions_left: u64,
+    pub records_dropped: u64,
+    pub obstacle: String,
+    pub silent_ms: u64,
+}
+
+/// The body of a refusal.
+#[derive(Serialize, Deserialize)]
+pub struct ErrorResponse {
+    pub error: String,
+}

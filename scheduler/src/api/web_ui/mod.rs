@@ -1,0 +1,49 @@
+//! The page at `/`, and the JSON under `/page` that it shares with `skerry ctl top`. See `docs/operate/page.md`.
+//!
+//! | path | module | holds |
+//! | --- | --- | --- |
+//! | `/`, `/page/FILE` | `assets` | the page itself, from `scheduler/page/` |
+//! | `/page/overview` | `overview` | stores, machines, events, operators, balancers, collection, and the `findings` |
+//! | `/page/activity` | `overview` | rates, slow requests and hot keys |
+//! | `/page/history?span=day&store=ID` | `overview` | the rates of a day, or of one store |
+//! | `/page/regions` | `regions` | a few numbers for each region, in the order of keys |
+//! | `/page/region/ID` | `regions` | one region's replicas and explanation |
+//!
+//! Every judgement is made by the scheduler ([`crate::health`]), and so is every `ctl` line (`commands`). The page and
+//! the terminal only draw them, so they cannot disagree.
+//!
+//! **Invariant.** No response contains a key unless the request has `?keys=show`.
+//! Checked by `keys_are_sent_only_on_request`.
+//!
+//! What it does not do: change anything, or keep its shapes stable between versions. Scripts should use `/pd/api/v1`.
+
+pub(crate) mod assets;
+mod backups;
+mod commands;
+mod overview;
+mod regions;
+pub mod responses;
+
+use axum::Router;
+use skerry_proto::boundary::KeyFormatter;
+
+use super::handler::Api;
+use super::paths;
+use crate::api::routing::get;
+use crate::cluster::Cluster;
+
+pub(super) fn router() -> Router<Api> {
+    Router::new()
+        .route(paths::WEB_UI_OVERVIEW, get(overview::overview))
+        .route(paths::WEB_UI_ACTIVITY, get(overview::activity))
+        .route("/page/history", get(overview::history))
+        .route("/page/regions", get(regions::list))
+        .route("/page/region/{id}", get(regions::show))
+}
+
+fn key_formatter(cluster: &Cluster) -> KeyFormatter {
+    KeyFormatter {
+        has_keyspaces: cluster.has_keyspaces(),
+        escape: |key| key.escape_ascii().to_string(),
+    }
+}

@@ -1,0 +1,148 @@
+//! Notices a data directory that was put back from an old copy, as when a virtual machine is rolled back. Such a
+//! directory is consistent in itself, so the scheduler and the stores remember how far the other had come.
+//!
+//! * The scheduler's is old if a store has a higher id, or a later [`Watermark`]. The scheduler then skips all ids and
+//!   timestamps that it may have issued, and raises an [alarm](super::alarms).
+//! * A store's is old if it registers with a lower *generation* than it has reported. It is refused before it votes,
+//!   and heals as from [corruption](super::corruption).
+//!
+//! Raft has evidence of its own, which also covers the members of a group (`raftstore/src/peer/step.rs`).
+//!
+//! **Invariant.** Both sides report only what is durable, so a crash is never taken for an old copy.
+//! Checked by `governed_seeds_hold`.
+//!
+//! What it does not do: it misses a copy from within the last heartbeats, and copies of all directories at once.
+
+use skerry_proto::codec::{KeyMode, keyspace_bounds};
+use skerry_proto::metapb::Store;
+use skerry_proto::nodepb::{StoreReport, Watermark};
+use skerry_proto::types::StoreId;
+use skerry_raftstore::engine::format;
+
+use super::alarms::Alarm;
+use super::range_deletions::assume_deleted_before;
+use super::{Cluster, Decision};
+use crate::persist::Change;
+use crate::planted::planted;
+use crate::recovery::rebuild::{ID_MARGIN, lost_keyspace};
+use crate::state::ids::ID_MAX;
+use crate::state::moment::{Moment, WALL_MS_MAX};
+use crate::{Error, Result};
+
+const ALARM_NAME: &str = "old-scheduler";
+
+/// Timestamps go on for a few heartbeats after the last watermark that a store has saved.
+const TIMESTAMP_MARGIN_MS: u64 = 10_000;
+
+/// A store's generation is saved when it has grown by this much, which takes a minute.
+const GENERATION_SAVE_STEP: u64 = 20;
+
+impl Cluster {
+    pub fn watermark(&self) -> Watermark {
+        let incarnation = self.started_at.wall_ms ^ self.started_at.monotonic.as_nanos() as u64;
+        Watermark {
+            incarnation,
+            timestamp_limit_ms: self.watermark_ms.unwrap_or(self.timestamp_limit_ms),
+            id_bound: self.ids.bound(),
+        }
+    }
+
+    /// Returns the row that raises the watermark. It stands still until a store has reported, or an old copy would
+    /// outgrow the evidence against it.
+    pub fn watermark_change(&self, limit_ms: u64) -> Option<Change> {
+        let is_checked = self.stores.iter().any(|store| store.heartbeat.is_some());
+        (is_checked && self.format >= format::HISTORY).then_some(Change::Watermark(limit_ms))
+    }
+
+    /// Whether a store has seen more of this scheduler's state than the scheduler has.
+    pub fn is_stale_copy(&self, report: &StoreReport) -> bool {
+        planted!(OldCopyBelieved, return false);
+        let (own, seen) = (self.watermark(), report.watermark.unwrap_or_default());
+        // No scheduler has issued such values, and skipping past them would leave no ids or timestamps.
+        if report.id_max.max(seen.id_bound) > ID_MAX || seen.timestamp_limit_ms > WALL_MS_MAX {
+            return false;
+        }
+        // The present limit may have passed that of an earlier leader state by now.
+        let of_this_incarnation =
+            if seen.incarnation == own.incarnation { own.timestamp_limit_ms } else { 0 };
+        report.id_max.max(seen.id_bound) > own.id_bound
+            || seen.timestamp_limit_ms > self.inherited_watermark_ms.max(of_this_incarnation)
+    }
+
+    /// For an old copy: the Unix millisecond above which timestamps must go on.
+    pub fn timestamp_floor_ms(&self, report: &StoreReport) -> u64 {
+        report.watermark.unwrap_or_default().timestamp_limit_ms + TIMESTAMP_MARGIN_MS
+    }
+
+    /// Makes an old copy safe to go on with, but for its timestamps. Returns the alarm, unless that is done already.
+    pub fn recover_from_stale_copy(
+        &mut self,
+        store: StoreId,
+        report: &StoreReport,
+    ) -> Result<Decision<Option<Alarm>>> {
+        // Several stores may bring the same evidence. Only the first has to be acted on.
+        if !self.is_stale_copy(report) {
+            return Ok(Decision { response: None, changes: vec![] });
+        }
+        // Otherwise the store's next heartbeat would count as new evidence.
+        self.inherited_watermark_ms =
+            self.inherited_watermark_ms.max(self.timestamp_floor_ms(report));
+        let alarm = Alarm {
+            name: ALARM_NAME.to_string(),
+            title: "The scheduler was started from an old copy of its data directory".to_string(),
+            advice: format!(
+                "Store {} has seen a later state. The stores keep their keys, and ids and timestamps go on above the \
+                 old ones. \
+                 Check settings, placement rules, removed stores and the backup schedule: changes since the copy are \
+                 lost. Newer keyspaces are disabled, and named recovered-ID. If no copy was put back, check its disk.",
+                store.get()
+            ),
+        };
+        // The records of range deletions since the copy are lost.
+        let mut changes =
+            self.persist_if_supported(vec![assume_deleted_before(self.timestamp_floor_ms(report))]);
+        let id_max = report.id_max.max(report.watermark.unwrap_or_default().id_bound);
+        changes.push(Change::IdBound(self.ids.skip_to(id_max.saturating_add(ID_MARGIN))));
+        // Stores may have collected versions up to their safe point.
+        if report.safe_point > self.gc.safe_points.txn() {
+            changes.push(Change::TxnSafePoint(report.safe_point));
+        }
+        changes.push(self.record_lost_stamps(self.timestamp_floor_ms(report)));
+        changes.extend(self.raise_alarm(&alarm).changes);
+        Ok(Decision { response: Some(alarm), changes })
+    }
+
+    /// Whether there may be keyspaces that this scheduler has forgotten.
+    pub(super) fn may_lack_keyspaces(&self) -> bool {
+        self.has_keyspaces() && self.records.alarms.contains_key(ALARM_NAME)
+    }
+
+    /// Returns the row of the next forgotten keyspace. Its regions were split off when it was created.
+    pub(super) fn recover_lost_keyspace(&self, now: Moment) -> Option<Change> {
+        let id = self.keyspaces.next_id().ok().filter(|_| self.may_lack_keyspaces())?;
+        let (_, end) = keyspace_bounds(KeyMode::Transactional, id.try_into().ok()?);
+        (self.regions.by_key(&end)?.region.start_key == end)
+            .then(|| Change::Keyspace(lost_keyspace(id, now.wall_ms)))
+    }
+
+    /// Refuses a store whose directory is an old copy.
+    pub(super) fn check_generation(&self, store: &Store) -> Result<()> {
+        let record = self.stores.get(StoreId::new(store.id)).filter(|it| !it.is_tombstone());
+        let known = record.map_or(0, |it| it.store.generation.max(it.report.generation));
+        // Generation 0 passes: it is how an operator accepts an old copy.
+        match (1..known).contains(&store.generation) {
+            true => Err(Error::StaleCopy { store: store.id, known, found: store.generation }),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns the rows of the stores whose generations are due to be saved.
+    pub(super) fn generation_changes(&self) -> impl Iterator<Item = Change> {
+        self.stores.iter().filter_map(|record| {
+            let (saved, generation) = (record.store.generation, record.report.generation);
+            let is_due = generation
+                > if saved == 0 { 0 } else { saved.saturating_add(GENERATION_SAVE_STEP) };
+            is_due.then(|| Change::Store(Store { generation, ..record.store.clone() }))
+        })
+    }
+}

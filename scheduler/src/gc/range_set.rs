@@ -1,0 +1,95 @@
+//! A set of keys, grown by ranges until it holds all keys.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use skerry_proto::region::EndKey;
+
+/// Ranges that neither overlap nor touch, by start key.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct RangeSet {
+    ends: BTreeMap<Bytes, EndKey>,
+}
+
+impl RangeSet {
+    /// Adds `start..end`. An empty `end` is unbounded.
+    pub(crate) fn insert(&mut self, start: Bytes, end: &Bytes) {
+        let (mut start, mut end) = (start, EndKey::from_wire(end));
+        if end <= EndKey::Key(start.clone()) {
+            return;
+        }
+        // Merge with the preceding range if it reaches `start`.
+        let before = self.ends.range(..=start.clone()).next_back();
+        if let Some((first, reach)) = before
+            && *reach >= EndKey::Key(start.clone())
+        {
+            (start, end) = (first.clone(), end.max(reach.clone()));
+        }
+        // Absorb the ranges that start at or before `end`.
+        while let Some((first, reach)) = self.ends.range(start.clone()..).next() {
+            if EndKey::Key(first.clone()) > end {
+                break;
+            }
+            end = end.max(reach.clone());
+            let first = first.clone();
+            self.ends.remove(&first);
+        }
+        self.ends.insert(start, end);
+    }
+
+    /// Whether all keys are in it.
+    pub(crate) fn covers_all_keys(&self) -> bool {
+        let reach = self.ends.get(&Bytes::new());
+        reach.is_some_and(|reach| *reach == EndKey::from_wire(&Bytes::new()))
+    }
+
+    /// The first key that is not in it.
+    pub(crate) fn first_missing(&self) -> Option<Bytes> {
+        match self.ends.get(&Bytes::new()) {
+            None => Some(Bytes::new()),
+            Some(EndKey::Key(key)) => Some(key.clone()),
+            Some(_) => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn key(number: u8) -> Bytes {
+        if number == 0 { Bytes::new() } else { Bytes::copy_from_slice(&[number]) }
+    }
+
+    #[test]
+    fn ranges_that_meet_become_one() {
+        let mut ranges = RangeSet::default();
+        assert_eq!(ranges.first_missing(), Some(Bytes::new()));
+        ranges.insert(key(5), &key(9));
+        ranges.insert(key(0), &key(3));
+        assert_eq!(ranges.first_missing(), Some(key(3)));
+        ranges.insert(key(9), &key(0));
+        assert!(!ranges.covers_all_keys());
+        ranges.insert(key(3), &key(5));
+        assert!(ranges.covers_all_keys() && ranges.first_missing().is_none());
+        assert_eq!(ranges.ends.len(), 1);
+    }
+
+    proptest! {
+        /// Compares against a bitmap of one-byte keys.
+        #[test]
+        fn it_is_the_union_of_what_was_put_in(parts in proptest::collection::vec((0..9_u8, 0..9_u8), 0..12)) {
+            let (mut ranges, mut model) = (RangeSet::default(), [false; 9]);
+            for (start, end) in parts {
+                ranges.insert(key(start), &key(end));
+                let end = if end == 0 { 9 } else { end };
+                (start..end).for_each(|number| model[usize::from(number)] = true);
+            }
+            prop_assert_eq!(ranges.covers_all_keys(), model.iter().all(|&is_in| is_in));
+            let missing = model.iter().position(|&is_in| !is_in);
+            prop_assert_eq!(ranges.first_missing(), missing.map(|number| key(number as u8)));
+        }
+    }
+}

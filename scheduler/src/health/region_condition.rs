@@ -1,0 +1,100 @@
+//! A copy of the cluster's state, from which each region's [`RegionCondition`] is judged without the cluster's mutex.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use serde::Serialize;
+use skerry_proto::metapb::Peer;
+use skerry_proto::types::{RegionId, StoreId};
+
+use crate::Result;
+use crate::cluster::Cluster;
+use crate::cluster::summaries::{FaultCheck, RegionFault};
+use crate::planted::planted;
+use crate::state::moment::Moment;
+use crate::state::region_tree::RegionRecord;
+
+/// The state of a region, from the best to the worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum RegionCondition {
+    Well,
+    /// It has an operator.
+    Changing,
+    /// Its leader has not reported to this scheduler yet.
+    Unreported,
+    /// A replica is missing or silent.
+    Degraded,
+    /// Its leader has stepped down or is silent, or half its voters are.
+    Leaderless,
+}
+
+impl RegionCondition {
+    /// In the order of the discriminants, which `/page/regions` uses as indexes.
+    pub const ALL: [RegionCondition; 5] = [
+        RegionCondition::Well,
+        RegionCondition::Changing,
+        RegionCondition::Unreported,
+        RegionCondition::Degraded,
+        RegionCondition::Leaderless,
+    ];
+}
+
+pub struct RegionClassifier {
+    silent_stores: BTreeSet<StoreId>,
+    regions_with_operator: BTreeSet<RegionId>,
+    /// Regions, each with a store that no longer leads it.
+    lost_leaders: BTreeSet<(RegionId, StoreId)>,
+    faults: FaultCheck,
+}
+
+impl RegionClassifier {
+    pub fn new(cluster: &Cluster, now: Moment) -> Result<RegionClassifier> {
+        let silent =
+            cluster.stores()?.filter(|store| store.is_silent(now, cluster.store_timeouts()));
+        let lost =
+            cluster.stores()?.flat_map(|store| store.lost_leaders().map(|id| (id, store.id())));
+
+        Ok(RegionClassifier {
+            lost_leaders: lost.collect(),
+            silent_stores: silent.map(|store| store.id()).collect(),
+            regions_with_operator: cluster.operators()?.map(|operator| operator.region).collect(),
+            faults: cluster.fault_check(now)?,
+        })
+    }
+
+    /// Returns every region with its condition.
+    pub fn classify_all(
+        &self,
+        regions: Vec<Arc<RegionRecord>>,
+    ) -> Vec<(Arc<RegionRecord>, RegionCondition)> {
+        regions.into_iter().map(|record| (record.clone(), self.condition(&record))).collect()
+    }
+
+    pub fn condition(&self, record: &RegionRecord) -> RegionCondition {
+        let is_cut_off = |peer: &Peer| self.silent_stores.contains(&peer.store());
+        let cut_off = record.voters().filter(|peer| is_cut_off(peer)).count();
+        let has_majority = 2 * cut_off < record.voters().count();
+        let has_stepped_down =
+            record.leader.is_some_and(|it| self.lost_leaders.contains(&(record.id(), it.store())));
+        planted!(LostLeaderOverlooked, let has_stepped_down = false);
+        if !has_majority || has_stepped_down || record.leader.as_ref().is_some_and(is_cut_off) {
+            RegionCondition::Leaderless
+        } else if record.region.peers.iter().any(|peer| self.is_silent(record, peer))
+            || self.faults.has_fault(RegionFault::MissPeer, record)
+        {
+            RegionCondition::Degraded
+        } else if record.leader.is_none() {
+            RegionCondition::Unreported
+        } else if self.regions_with_operator.contains(&record.id()) {
+            RegionCondition::Changing
+        } else {
+            RegionCondition::Well
+        }
+    }
+
+    /// Whether a replica's store sends no heartbeats, or the replica does not answer its leader.
+    pub fn is_silent(&self, record: &RegionRecord, peer: &Peer) -> bool {
+        self.silent_stores.contains(&peer.store()) || record.is_peer_down(peer)
+    }
+}

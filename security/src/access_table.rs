@@ -1,0 +1,232 @@
+//! The role that each call and each HTTP path needs. A certificate gets nothing that is not listed here.
+//!
+//! A call is found by its path alone, whatever the request's method or content type, because routers do the same.
+//! Tests compare the lists with the `.proto` files and with the routes of the scheduler and the status port.
+
+/// The least that a request needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    /// Any role but that of an etcd tenant.
+    Any,
+    /// A client. If it is limited, the store checks the keys of the request.
+    Client,
+    /// A client of all keys: the request has no keys to check, or is not served by a store.
+    UnlimitedClient,
+    Metrics,
+    Admin,
+    Node,
+}
+
+use Access::{Admin, Any, Client, Metrics, Node, UnlimitedClient};
+
+impl Access {
+    pub(crate) fn role(self) -> &'static str {
+        match self {
+            Any | Client => "client",
+            UnlimitedClient => "client of all keys",
+            Metrics => "metrics",
+            Admin => "admin",
+            Node => "node",
+        }
+    }
+}
+
+/// Services and their methods. The most frequent come first.
+#[rustfmt::skip]
+pub(crate) const RPC_METHODS: &[(&str, Access, &[&str])] = &[
+    ("tikvpb.Tikv", Client, &[
+        "RawGet", "RawPut", "KvGet", "KvPrewrite", "KvCommit", "KvPessimisticLock", "KvBatchGet", "KvScan",
+        "RawBatchGet", "RawBatchPut", "RawDelete", "RawBatchDelete", "RawDeleteRange", "RawScan", "RawBatchScan",
+        "RawGetKeyTTL", "RawCompareAndSwap", "RawChecksum", "KVPessimisticRollback", "KvBatchRollback", "KvCleanup",
+        "KvFlush", "KvBufferBatchGet", "KvTxnHeartBeat", "KvCheckTxnStatus", "KvCheckSecondaryLocks", "KvScanLock",
+        "KvResolveLock", "KvDeleteRange", "BroadcastTxnStatus", "BatchCommands", "SplitRegion", "ReadIndex",
+        "GetStoreSafeTS", "GetHealthFeedback", "MvccGetByKey",
+        "WatchRegions", "WatchLog", "WatchPage", "WatchLocks", "WatchDeletions",
+    ]),
+    ("tikvpb.Tikv", UnlimitedClient, &["MvccGetByStartTs", "GetLockWaitInfo", "GetLockWaitHistory", "Export"]),
+    ("tikvpb.Tikv", Admin, &["UnsafeDestroyRange", "KvGC", "Cut", "BackupJob"]),
+    ("tikvpb.Tikv", Node, &["Snapshot", "CheckLeader"]),
+    ("pdpb.PD", Any, &[
+        "GetRegion", "GetPrevRegion", "GetRegionByID", "ScanRegions", "BatchScanRegions", "QueryRegion", "GetStore",
+        "GetAllStores", "GetMembers", "GetClusterInfo", "GetClusterConfig", "IsBootstrapped", "GetOperator",
+        "GetGCSafePoint", "GetGCSafePointV2", "GetAllGCSafePointV2", "GetGCState", "GetAllKeyspacesGCStates",
+    ]),
+    ("pdpb.PD", Client, &["Tso", "GetMinTS"]),
+    ("pdpb.PD", UnlimitedClient, &["SplitRegions", "ScatterRegion", "SplitAndScatterRegions"]),
+    ("pdpb.PD", Admin, &[
+        "PutClusterConfig", "UpdateGCSafePoint", "UpdateServiceGCSafePoint", "UpdateGCSafePointV2",
+        "UpdateServiceSafePointV2", "AdvanceTxnSafePoint", "AdvanceGCSafePoint", "SetGCBarrier", "DeleteGCBarrier",
+        "SetGlobalGCBarrier", "DeleteGlobalGCBarrier",
+    ]),
+    ("pdpb.PD", Node, &[
+        "AllocID", "Bootstrap", "PutStore", "StoreHeartbeat", "RegionHeartbeat", "AskBatchSplit", "ReportBatchSplit",
+        "ReportMinResolvedTS",
+    ]),
+    ("grpc.health.v1.Health", Any, &["Check", "Watch"]),
+    ("keyspacepb.Keyspace", Any, &["LoadKeyspace", "LoadKeyspaceByID", "GetAllKeyspaces"]),
+    ("keyspacepb.Keyspace", Admin, &["UpdateKeyspaceState"]),
+    ("meta_storagepb.MetaStorage", Client, &["Get", "Watch"]),
+    ("etcdserverpb.Cluster", Any, &["MemberList"]),
+    ("etcdserverpb.KV", Client, &["Range"]),
+    ("etcdserverpb.KV", Admin, &["Put", "DeleteRange", "Txn"]),
+    // On the etcd port the tenant decides instead of a role. Elsewhere these only name that port, unless a node calls.
+    ("etcdserverpb.KV", Client, &["RangeStream", "Compact"]),
+    ("etcdserverpb.Watch", Client, &["Watch"]),
+    ("etcdserverpb.Lease", Client, &["LeaseGrant", "LeaseRevoke", "LeaseKeepAlive", "LeaseTimeToLive", "LeaseLeases"]),
+    ("etcdserverpb.Maintenance", Client, &["Alarm", "Status", "Defragment", "Hash", "HashKV", "MoveLeader"]),
+    ("etcdserverpb.Auth", Client, &["AuthDisable", "AuthStatus", "Authenticate"]),
+    ("v3lockpb.Lock", Client, &["Lock", "Unlock"]),
+    ("v3electionpb.Election", Client, &["Campaign", "Proclaim", "Leader", "Observe", "Resign"]),
+    ("etcdpb.Etcd", Admin, &["Execute"]),
+    ("etcdpb.Etcd", Node, &["Forward", "Locate"]),
+    ("deadlock.Deadlock", Node, &["Detect", "GetWaitForEntries"]),
+    ("repairpb.Repair", Node, &["Digest"]),
+    ("repairpb.Repair", Admin, &["ListReplicas", "Rebuild"]),
+    ("etcdpb.Tenants", Node, &["Sync"]),
+    ("etcdpb.Backup", Admin, &["Export", "Changes"]),
+    ("gcpb.Gc", Node, &["Report"]),
+    ("gcpb.Gc", Admin, &["RecordRangeDeletion"]),
+    ("gcpb.Gc", Client, &["ListRangeDeletions", "CheckTimeline"]),
+    // A barrier holds back the collection of all tenants.
+    ("gcpb.Gc", UnlimitedClient, &["SetWatchBarrier"]),
+    ("memberpb.Members", Node, &["Hello", "Join"]),
+];
+
+/// HTTP paths, each with all paths below it, and the role that may read them. Only an admin may use other methods than
+/// GET and HEAD.
+#[rustfmt::skip]
+const HTTP_PATHS: &[(&str, Access, &[&str])] = &[
+    // Probes and client libraries ask for these.
+    ("/", Any, &["health", "pd/health", "pd/ping", "pd/format", "pd/api/v2/ready"]),
+    ("/pd/api/v1/", Any, &["health", "ping", "version", "status", "cluster", "members", "leader", "min-resolved-ts"]),
+    ("/", Metrics, &[
+        "", "page", "metrics", "status", "config", "autoscaling", "dashboard", "swagger", "resource-manager",
+    ]),
+    ("/pd/api/v1/", Metrics, &[
+        "admin", "checker", "config", "debug", "gc", "hotspot", "labels", "metric", "operators", "plugin", "region",
+        "regions", "replication_mode", "scheduler-config", "schedulers", "service-middleware", "stats", "store",
+        "stores", "trend", "tso", "upgrade", "alarms", "verdict", "quotas", "prometheus", "events", "etcd",
+    ]),
+    // The progress of a restore has keys of users.
+    ("/pd/api/v1/", Admin, &["backup"]),
+    // It has the log.
+    ("/", Admin, &["diagnostics"]),
+    ("/pd/api/v2/", Any, &["keyspaces"]),
+    ("/pd/api/v2/", Metrics, &["affinity-groups", "ms", "tso"]),
+    // pd-ctl doubles the slash.
+    ("//pd/api/v2/", Metrics, &["ms"]),
+];
+
+/// A query can make this page show keys of users. Any query counts, because there are many ways to spell one.
+const ACTIVITY_PATH: &str = "/page/activity";
+
+/// Returns the access that the gRPC call at `path` needs.
+pub fn required_for_rpc(path: &str) -> Option<Access> {
+    let (service, method) = path.strip_prefix('/')?.split_once('/')?;
+    let row =
+        RPC_METHODS.iter().find(|(name, _, methods)| *name == service && methods.contains(&method));
+    row.map(|(_, access, _)| *access)
+}
+
+/// Returns the access that a request needs, or `None` if it is not in the table. `target` is a path with its query.
+pub fn required_for_request(method: &str, target: &str) -> Option<Access> {
+    let (path, query) = target.split_once('?').unwrap_or((target, ""));
+    if path == ACTIVITY_PATH && !query.is_empty() {
+        return Some(Admin);
+    }
+    if is_kv_api_path(path) {
+        return Some(Client);
+    }
+    required_for_rpc(path).or_else(|| {
+        let (_, reader, _) = HTTP_PATHS.iter().find(|(base, _, names)| {
+            path.strip_prefix(base)
+                .is_some_and(|rest| names.iter().any(|name| is_below(rest, name)))
+        })?;
+        Some(if matches!(method, "GET" | "HEAD") { *reader } else { Admin })
+    })
+}
+
+/// Whether `path` belongs to the HTTP API for keys, which a client may use with any method.
+pub(crate) fn is_kv_api_path(path: &str) -> bool {
+    is_below(path, "/kv")
+}
+
+fn is_below(path: &str, name: &str) -> bool {
+    let rest = path.strip_prefix(name);
+    rest.is_some_and(|rest| rest.is_empty() || !name.is_empty() && rest.starts_with('/'))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::path::Path;
+
+    use prost::Message;
+
+    use super::*;
+
+    #[test]
+    fn the_calls_are_exactly_those_of_the_proto_files() {
+        let files = prost_types::FileDescriptorSet::decode(skerry_proto::FILE_DESCRIPTOR_SET);
+        let mut defined = BTreeSet::new();
+        for file in files.unwrap().file {
+            for service in &file.service {
+                let name = format!("{}.{}", file.package(), service.name());
+                defined.extend(service.method.iter().map(|it| format!("/{name}/{}", it.name())));
+            }
+        }
+        let mut listed = BTreeSet::new();
+        for (service, _, methods) in RPC_METHODS {
+            for method in *methods {
+                assert!(listed.insert(format!("/{service}/{method}")), "{method} has two roles");
+            }
+        }
+        assert_eq!(Vec::from_iter(listed.symmetric_difference(&defined)), [""; 0]);
+    }
+
+    /// Returns every string literal that begins with a slash, in the code of a file or a folder.
+    fn paths_in(place: &Path) -> Vec<String> {
+        if let Ok(entries) = std::fs::read_dir(place) {
+            return entries.flat_map(|entry| paths_in(&entry.unwrap().path())).collect();
+        }
+        let text = std::fs::read_to_string(place).unwrap();
+        let code = text.split("\nmod tests {").next().unwrap();
+        let literals = code.split("\"/").skip(1).map(|rest| rest.split('"').next().unwrap());
+        literals.filter(|it| !it.contains(' ')).map(|it| format!("/{it}")).collect()
+    }
+
+    #[test]
+    fn every_route_of_the_scheduler_and_of_the_status_port_has_a_role() {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+        let places = ["scheduler/src/api", "kv/server/src/server/status.rs"];
+        let mut paths = places.map(|place| paths_in(&root.join(place))).concat();
+        assert!(paths.len() > 100, "the routes were not found: {paths:?}");
+        let prefixes = ["", "/pd/api/v1", "/pd/api/v2"];
+        paths.retain(|path| {
+            let has_role =
+                |prefix| required_for_request("GET", &format!("{prefix}{path}")).is_some();
+            !prefixes.contains(&path.as_str()) && !prefixes.into_iter().any(has_role)
+        });
+        assert_eq!(paths, [""; 0]);
+    }
+
+    #[test]
+    fn a_request_cannot_choose_its_row() {
+        assert_eq!(required_for_request("GET", "/pdpb.PD/PutStore"), Some(Node));
+        assert_eq!(required_for_request("GET", "/pd/api/v1/members"), Some(Any));
+        assert_eq!(required_for_request("GET", "/pd/api/v1/stores"), Some(Metrics));
+        assert_eq!(required_for_request("GET", "/pd/api/v1/backup"), Some(Admin));
+        assert_eq!(required_for_request("POST", "/pd/api/v1/backup/owner"), Some(Admin));
+        assert_eq!(required_for_request("GET", "/page/activity"), Some(Metrics));
+        assert_eq!(required_for_request("GET", "/page/activity?k%65ys=show"), Some(Admin));
+        assert_eq!(required_for_request("POST", "/pdpb.PD/PutStore?/health"), Some(Node));
+        for method in ["POST", "PUT", "PATCH", "DELETE", "OPTIONS", "get"] {
+            assert_eq!(required_for_request(method, "/pd/api/v1/members/id/1"), Some(Admin));
+        }
+        assert_eq!(required_for_request("PUT", "/kv/raw/pd/ping"), Some(Client));
+        assert_eq!(required_for_request("PUT", "/kvs"), None);
+        let unknown =
+            ["/pd/api/v1/healthy", "/pd/api/v1", "//", "/tikvpb.Tikv/RawGet/", "/tikvpb.Tikv/New"];
+        assert_eq!(unknown.map(|path| required_for_request("GET", path)), [None; 5]);
+    }
+}

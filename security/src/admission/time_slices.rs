@@ -1,0 +1,60 @@
+//! Shares the runtime's threads between tenants.
+//!
+//! Tokio polls tasks in the order of their wake-ups, so a tenant with a thousand busy calls would get a thousand polls
+//! for each of another's. Here a tenant that has used a time slice gives up one of its threads until all other ready
+//! tasks have run. Once it has none left, its tasks wait outside the runtime's queues. If nothing else is ready that
+//! takes no time, so a tenant alone has the whole machine.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::task::ready;
+
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+const SLICE_NS: u64 = 500_000;
+
+/// One tenant's use of the threads.
+pub struct TimeSlices {
+    used_ns: AtomicU64,
+    /// A permit is held only while its thread serves others.
+    threads: Semaphore,
+}
+
+impl TimeSlices {
+    pub(super) fn new() -> TimeSlices {
+        let threads = Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers());
+        TimeSlices { used_ns: AtomicU64::new(0), threads: Semaphore::new(threads) }
+    }
+
+    /// Runs `work` in the tenant's slices. Its task must poll this whenever it is woken, so calls must not be nested.
+    #[allow(clippy::disallowed_methods, reason = "the simulator has no sockets")]
+    pub async fn run<F: Future>(&self, mut work: Pin<&mut F>) -> F::Output {
+        let mut waiting = None;
+        poll_fn(|task| {
+            if waiting.is_some() || self.is_exhausted() || self.threads.available_permits() == 0 {
+                ready!(waiting.get_or_insert_with(|| Box::pin(self.wait())).as_mut().poll(task));
+                waiting = None;
+            }
+            let began = Instant::now();
+            let poll = work.as_mut().poll(task);
+            self.used_ns.fetch_add(began.elapsed().as_nanos() as u64, Relaxed);
+            poll
+        })
+        .await
+    }
+
+    fn is_exhausted(&self) -> bool {
+        self.used_ns.load(Relaxed) >= SLICE_NS
+    }
+
+    async fn wait(&self) {
+        let _thread = self.threads.acquire().await;
+        if self.is_exhausted() {
+            self.used_ns.store(0, Relaxed);
+            tokio::task::yield_now().await;
+        }
+    }
+}

@@ -1,0 +1,397 @@
+//! The TLS settings of both ends, built from one reading of the files. `credentials` replaces them as a whole.
+//!
+//! Sessions are never resumed, because resuming skips the check of the certificate.
+//!
+//! The file of authorities may be a company's whole bundle. Roots that have expired or cannot be parsed are left out,
+//! except for the root of the process's own chain: its expiry is a fault in the verdict, but cuts no node off.
+
+use std::sync::Arc;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerifier};
+use rustls::client::{Resumption, WebPkiServerVerifier, verify_server_name};
+use rustls::crypto::{CryptoProvider, ring};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{
+    NoServerSessionStorage, ParsedCertificate, ResolvesServerCert, ResolvesServerCertUsingSni,
+    WebPkiClientVerifier,
+};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, RootCertStore,
+    ServerConfig, SignatureScheme,
+};
+
+use crate::certificates::{issuers_of, parse_certificate, parse_pem, validity_of};
+use crate::config::SecurityConfig;
+use crate::counters::RefusalReason;
+use crate::diagnosis::{
+    CertRefusal, chain_problem, date_problem, key_problem, leaf_problem, parse_key,
+};
+use crate::protocol::{ALPN_HTTP2, ALPN_IMPERSONATION, ALPN_RAFT, Protocol};
+use crate::roles::{CertNames, Roles};
+use crate::validity::ChainValidity;
+use crate::{Error, Result, now_s};
+
+/// The contents of the files.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct TlsFiles {
+    ca: Vec<u8>,
+    cert: Vec<u8>,
+    key: Vec<u8>,
+    crl: Vec<u8>,
+}
+
+impl TlsFiles {
+    pub(crate) fn read(config: &SecurityConfig) -> Result<TlsFiles> {
+        let read = |path: &String| {
+            std::fs::read(path).map_err(|error| Error(format!("cannot read {path}: {error}")))
+        };
+        let read_if_set = |path: &String| if path.is_empty() { Ok(Vec::new()) } else { read(path) };
+        Ok(TlsFiles {
+            ca: read(&config.ca_path)?,
+            cert: read_if_set(&config.cert_path)?,
+            key: read_if_set(&config.key_path)?,
+            crl: read_if_set(&config.crl_path)?,
+        })
+    }
+}
+
+pub(crate) struct TlsContext {
+    pub(crate) files: TlsFiles,
+    pub(crate) server_config: Arc<ServerConfig>,
+    /// Names no protocol: see [`TlsContext::client_config`].
+    client_config: ClientConfig,
+    /// The settings, with the roles that this trust grants.
+    pub(crate) config: Arc<SecurityConfig>,
+    /// The chain that the process presents. Empty for a client without a certificate.
+    own_chain: Vec<CertificateDer<'static>>,
+    /// The authorities that have signed `own`, up to the root.
+    issuers: Vec<CertificateDer<'static>>,
+    /// The expiry of each root in the file, and whether it had passed when this trust was built.
+    root_expiries_s: Vec<(u64, bool)>,
+    client_verifier: Arc<RoleVerifier>,
+    server_verifier: Arc<WebPkiServerVerifier>,
+}
+
+/// The certificates that a peer showed, and how they were checked.
+pub(crate) struct PresentedChain {
+    pub(crate) chain: Vec<CertificateDer<'static>>,
+    /// The name that was dialled, or `None` if the peer is the client.
+    pub(crate) server_name: Option<ServerName<'static>>,
+    pub(crate) verified_at: UnixTime,
+}
+
+impl TlsContext {
+    pub(crate) fn new(files: TlsFiles, config: &SecurityConfig) -> Result<TlsContext> {
+        let config = Arc::new(config.clone());
+        #[allow(
+            deprecated,
+            reason = "ring has no post-quantum key exchange; see docs/decisions/dependencies.md"
+        )]
+        let provider = Arc::new(ring::default_provider());
+        let identity = own_identity(&files, &config, &provider)?;
+        let own_chain = identity.as_ref().map(|identity| identity.cert.clone()).unwrap_or_default();
+        let identity = identity.map(|identity| Arc::new(SingleCertAndKey::from(identity)));
+
+        let mut roots: Vec<CertificateDer> = parse_pem(&files.ca, &config.ca_path, "certificate")?;
+        let issuers = issuers_of(&own_chain, &roots);
+        let mut root_expiries_s = Vec::new();
+        roots.retain(|root| {
+            let expiry_s = validity_of(root).expiry_s;
+            let has_expired = expiry_s < now_s();
+            root_expiries_s.push((expiry_s, has_expired));
+            !has_expired || issuers.contains(root)
+        });
+        let (client_verifier, server_verifier) = verifiers(roots, &files.crl, &config, &provider)?;
+
+        let server_identity: Arc<dyn ResolvesServerCert> = match &identity {
+            Some(identity) => identity.clone(),
+            // An empty resolver fails every handshake. Only clients have no certificate.
+            None => Arc::new(ResolvesServerCertUsingSni::new()),
+        };
+        let mut accepting = ServerConfig::builder_with_provider(provider.clone())
+            .with_safe_default_protocol_versions()
+            .expect("ring has TLS 1.2 and 1.3")
+            .with_client_cert_verifier(client_verifier.clone())
+            .with_cert_resolver(server_identity);
+        accepting.alpn_protocols =
+            [ALPN_RAFT, ALPN_IMPERSONATION, ALPN_HTTP2, b"http/1.1", b"http/1.0"]
+                .map(Vec::from)
+                .into();
+        accepting.session_storage = Arc::new(NoServerSessionStorage {});
+        accepting.send_tls13_tickets = 0;
+
+        let client_config = ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .expect("ring has TLS 1.2 and 1.3")
+            .with_webpki_verifier(server_verifier.clone());
+        let mut client_config = match identity {
+            Some(identity) => client_config.with_client_cert_resolver(identity),
+            None => client_config.with_no_client_auth(),
+        };
+        client_config.resumption = Resumption::disabled();
+        Ok(TlsContext {
+            files,
+            server_config: Arc::new(accepting),
+            client_config,
+            config,
+            issuers,
+            root_expiries_s,
+            own_chain,
+            client_verifier,
+            server_verifier,
+        })
+    }
+
+    /// Whether both accept the same chains, whatever their names.
+    pub(crate) fn has_same_authorities(&self, other: &TlsContext) -> bool {
+        self.files.ca == other.files.ca
+            && self.files.crl == other.files.crl
+            && self.root_expiries_s == other.root_expiries_s
+            && self.issuers.last() == other.issuers.last()
+    }
+
+    /// Whether the clock has crossed the expiry of a root since this trust was built.
+    pub(crate) fn is_outdated(&self, now_s: u64) -> bool {
+        self.root_expiries_s
+            .iter()
+            .any(|(expiry_s, had_expired)| (*expiry_s < now_s) != *had_expired)
+    }
+
+    /// Returns the validity of the chain in use, or `None` for a client without a certificate.
+    pub(crate) fn validity(&self) -> Option<ChainValidity> {
+        let now_s = now_s();
+        let authority =
+            self.issuers.iter().map(validity_of).min_by_key(|issuer| issuer.urgency(now_s));
+        Some(ChainValidity {
+            own: validity_of(self.own_chain.first()?),
+            authority: authority.unwrap_or_default(),
+        })
+    }
+
+    /// Checks what a client can know of its own certificate. Servers may trust other authorities than it does.
+    pub(crate) fn check_as_client(&self) -> Result<()> {
+        let Some(leaf) = self.own_chain.first() else { return Ok(()) };
+        let unusable =
+            |reason: &str| Error(format!("{} cannot be used: {reason}", self.config.cert_path));
+        let own = parse_certificate(leaf).ok_or_else(|| unusable("it is malformed"))?;
+        if own.extended_key_usage().ok().flatten().is_some_and(|usage| !usage.value.client_auth) {
+            return Err(unusable("its extended key usage lacks clientAuth"));
+        }
+        date_problem(leaf, now_s()).map_or(Ok(()), |problem| Err(unusable(&problem)))
+    }
+
+    /// Returns the client's settings for a connection of this protocol.
+    pub(crate) fn client_config(&self, protocol: Protocol) -> Arc<ClientConfig> {
+        let mut config = self.client_config.clone();
+        config.alpn_protocols = match protocol {
+            Protocol::Http1 => Vec::new(),
+            Protocol::Http2 => vec![ALPN_HTTP2.into()],
+            Protocol::Raft => vec![ALPN_RAFT.into()],
+        };
+        Arc::new(config)
+    }
+
+    /// Checks that other nodes with the same files would accept this one, in both directions. They dial it at `hosts`.
+    pub(crate) fn check_as_node(&self, path: &str, hosts: &[String]) -> Result<()> {
+        let unusable = |reason: &str| Error(format!("{path} cannot be used for a node: {reason}"));
+        let own =
+            parse_certificate(&self.own_chain[0]).ok_or_else(|| unusable("it is malformed"))?;
+        let usage = own.extended_key_usage().ok().flatten();
+        if usage.is_some_and(|usage| !usage.value.client_auth || !usage.value.server_auth) {
+            return Err(unusable(
+                "nodes both accept and dial, so it needs the usages serverAuth and clientAuth; public authorities \
+                 no longer issue the second, but `skerry cert create` does",
+            ));
+        }
+        let checked = self.client_verifier.chain_verifier.verify_client_cert(
+            &self.own_chain[0],
+            &self.own_chain[1..],
+            UnixTime::now(),
+        );
+        let refused =
+            |error| unusable(&chain_problem(&error, &self.own_chain, &self.issuers, now_s()));
+        checked.map_err(refused)?;
+
+        let leaf = ParsedCertificate::try_from(&self.own_chain[0])
+            .map_err(|_| unusable("it is malformed"))?;
+        let names = |host: &str| {
+            ServerName::try_from(host).is_ok_and(|name| verify_server_name(&leaf, &name).is_ok())
+        };
+        if let Some(host) = hosts.iter().find(|host| !names(host)) {
+            return Err(unusable(&format!(
+                "it does not name this node's host {host} among its alternative names; issue it again with that \
+                 name, as `skerry cert create {host}` does"
+            )));
+        }
+        // An intermediate authority may be restricted to clients.
+        if let Some(name) = hosts.first().and_then(|host| ServerName::try_from(host.clone()).ok()) {
+            let shown = PresentedChain {
+                chain: self.own_chain.clone(),
+                server_name: Some(name),
+                verified_at: UnixTime::now(),
+            };
+            self.verify(&shown).map_err(refused)?;
+        }
+
+        match self.roles(&self.own_chain[0]) {
+            Ok((_, roles)) if roles.is_node => Ok(()),
+            Ok((name, _)) => Err(unusable(&format!(
+                "one of its names has a weaker role; add the exact name {name} to security.node-names"
+            ))),
+            Err(_) => Err(unusable(&format!(
+                "add its name {} to security.node-names, and to cert-allowed-cn if that is set",
+                CertNames::from_certificate(&own).display_name()
+            ))),
+        }
+    }
+
+    /// Returns the name and the roles of a certificate, or an error if it has no role.
+    pub(crate) fn roles(&self, of: &CertificateDer<'_>) -> Result<(String, Roles), rustls::Error> {
+        self.client_verifier.roles(of)
+    }
+
+    /// Repeats the check of a handshake with these authorities and revocation lists.
+    pub(crate) fn verify(
+        &self,
+        PresentedChain { chain, server_name, verified_at }: &PresentedChain,
+    ) -> Result<(), rustls::Error> {
+        let (leaf, rest) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
+        match server_name {
+            Some(name) => self
+                .server_verifier
+                .verify_server_cert(leaf, rest, name, &[], *verified_at)
+                .map(drop),
+            None => self
+                .client_verifier
+                .chain_verifier
+                .verify_client_cert(leaf, rest, *verified_at)
+                .map(drop),
+        }
+    }
+}
+
+/// Returns the process's certificates with their key, or `None` if it has none.
+fn own_identity(
+    files: &TlsFiles,
+    config: &SecurityConfig,
+    provider: &CryptoProvider,
+) -> Result<Option<CertifiedKey>> {
+    let SecurityConfig { cert_path, key_path, .. } = config;
+    if cert_path.is_empty() && key_path.is_empty() {
+        return Ok(None);
+    }
+
+    let chain: Vec<CertificateDer> = parse_pem(&files.cert, cert_path, "certificate")?;
+    if let Some(problem) = leaf_problem(&chain[0]) {
+        return Err(Error(format!("{cert_path} cannot be used: {problem}")));
+    }
+    let key = parse_key(&files.key, key_path)?;
+    CertifiedKey::from_der(chain, key, provider).map(Some).map_err(|error| {
+        Error(format!(
+            "{key_path} cannot be used as the key of {cert_path}: {}",
+            key_problem(&error)
+        ))
+    })
+}
+
+/// An authority without a revocation list has revoked nothing, and an old list still counts.
+fn verifiers(
+    authorities: Vec<CertificateDer<'static>>,
+    crl: &[u8],
+    config: &Arc<SecurityConfig>,
+    provider: &Arc<CryptoProvider>,
+) -> Result<(Arc<RoleVerifier>, Arc<WebPkiServerVerifier>)> {
+    let SecurityConfig { ca_path, crl_path, .. } = &**config;
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(authorities);
+    if roots.is_empty() {
+        return Err(Error(format!("every authority in {ca_path} has expired or is malformed")));
+    }
+
+    let lists: Vec<CertificateRevocationListDer> = match crl_path.is_empty() {
+        true => Vec::new(),
+        false => parse_pem(crl, crl_path, "revocation list")?,
+    };
+    let (roots, unusable) = (Arc::new(roots), |error| Error(format!("{crl_path}: {error}")));
+    let chain_verifier =
+        WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
+            .with_crls(lists.clone())
+            .allow_unknown_revocation_status()
+            .build()
+            .map_err(unusable)?;
+    let of_servers = WebPkiServerVerifier::builder_with_provider(roots, provider.clone())
+        .with_crls(lists)
+        .allow_unknown_revocation_status()
+        .build()
+        .map_err(unusable)?;
+    Ok((Arc::new(RoleVerifier { chain_verifier, config: config.clone() }), of_servers))
+}
+
+/// Accepts a client whose chain is valid and whose names have a role, so that no other gets past the handshake.
+#[derive(Debug)]
+struct RoleVerifier {
+    chain_verifier: Arc<dyn ClientCertVerifier>,
+    config: Arc<SecurityConfig>,
+}
+
+impl RoleVerifier {
+    fn roles(&self, certificate: &CertificateDer<'_>) -> Result<(String, Roles), rustls::Error> {
+        let names = CertNames::from_certificate(
+            &parse_certificate(certificate).ok_or(CertificateError::BadEncoding)?,
+        );
+        let Some(roles) = Roles::from_names(&names, &self.config) else {
+            let message = format!("the certificate {} has no role", names.display_name());
+            return Err(CertRefusal { reason: RefusalReason::Name, message }.into());
+        };
+        Ok((names.display_name(), roles))
+    }
+}
+
+impl ClientCertVerifier for RoleVerifier {
+    fn verify_client_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        rest: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, rustls::Error> {
+        let verified =
+            self.chain_verifier.verify_client_cert(leaf, rest, now).map_err(|error| {
+                match leaf_problem(leaf) {
+                    Some(message) => {
+                        CertRefusal { reason: RefusalReason::Authority, message }.into()
+                    }
+                    None => error,
+                }
+            })?;
+        self.roles(leaf).map(|_| verified)
+    }
+
+    /// No hints: given some, a Go client with a certificate of another authority sends none, which hides the mistake.
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.chain_verifier.verify_tls12_signature(message, certificate, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.chain_verifier.verify_tls13_signature(message, certificate, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.chain_verifier.supported_verify_schemes()
+    }
+}

@@ -1,0 +1,293 @@
+//! Runs that the scheduler governs: its checkers and balancers decide where replicas are, while stores and the
+//! scheduler itself come and go. The operator only splits regions.
+//!
+//! 1. Ten times a second the scheduler ticks ([`Cluster::tick`]) and sends its decisions to leaders; in between it
+//!    responds to reports. Stores send a heartbeat about once a second, unless they are paused.
+//! 2. Stores count as down after seconds. Occasionally one stays away for longer, and comes back with replicas that
+//!    have been replaced.
+//! 3. Occasionally the scheduler loses power. Synced state survives; region records may be lost. It issues timestamps
+//!    from a clock that jumps.
+//! 4. In a third of the seeds replicas and leaders are shuffled as well.
+//! 5. In half of the seeds a store leaves and another joins ([`super::replacement`]).
+//! 6. Once everything has healed, the scheduler finishes its operators and goes idle.
+//!
+//! [`SchedulerInvariants`](super::super::invariants::scheduler::SchedulerInvariants) checks it throughout.
+
+use std::sync::Arc;
+
+use skerry_base::planted::plant;
+use skerry_raftstore::engine::Durability;
+use skerry_scheduler::persist::Change;
+use skerry_scheduler::schedule::balance::BalancerName;
+
+use super::*;
+use crate::clocks::check_time;
+use crate::invariants::InvariantViolation;
+use crate::queue::Event;
+use crate::trace::{MILLISECOND, SECOND};
+use crate::world::World;
+
+/// The scheduler's tick interval.
+const INTERVAL: Moment = 100 * MILLISECOND;
+
+/// Scheduler crashes, failovers and long store outages, per thousand ticks.
+const CRASH_PER_MILLE: u64 = 8;
+const FAILOVER_PER_MILLE: u64 = 4;
+const STORE_OUTAGE_PER_MILLE: u64 = 8;
+
+/// The percentage of reports that are delayed.
+const SLOW_REPORT_PERCENT: u64 = 5;
+
+/// The percentage of ticks in which the timestamp limit is saved although no request waits for it.
+const SAVE_LIMIT_PERCENT: u64 = 20;
+
+/// The percentage of ticks in which the scheduler's clock jumps, and its maximum skew in milliseconds. It may also jump
+/// during a power loss.
+const CLOCK_JUMP_PERCENT: u64 = 5;
+const CLOCK_JUMP_MAX: u64 = 20_000;
+
+/// Silence after which a store counts as down.
+pub(super) const STORE_DOWN_AFTER: Duration = Duration::from_secs(6);
+
+/// How far timestamps are saved ahead.
+const WINDOW_MS: u64 = 3_000;
+
+pub(super) fn config(is_governing: bool) -> SchedulerConfig {
+    if !is_governing {
+        return SchedulerConfig::default();
+    }
+    SchedulerConfig {
+        store_disconnected_ms: 3_000,
+        store_down_ms: u64::try_from(STORE_DOWN_AFTER.as_millis()).expect("seconds"),
+        id_batch: 50,
+        split_merge_interval_ms: 2_000,
+        ..SchedulerConfig::default()
+    }
+}
+
+impl Scheduler {
+    /// Begins to govern.
+    fn start_scheduling(&mut self, seed: u64) {
+        self.replacement = StoreReplacement::from_seed(seed);
+        if seed.is_multiple_of(3) {
+            for name in [BalancerName::ShuffleLeader, BalancerName::ShuffleRegion] {
+                self.decide(|cluster| cluster.add_balancer(name, None));
+            }
+        }
+    }
+
+    /// Removes the shuffling balancers, which would never go idle. Nor would merges, since stores split at a few keys.
+    fn stop_shuffling_and_merging(&mut self) {
+        let no_merges = [("merge-schedule-limit".to_string(), 0.into())].into_iter().collect();
+        if let Ok(Decision { changes, .. }) = self.cluster.change_settings(&no_merges)
+            && !changes.is_empty()
+        {
+            self.install(changes);
+        }
+        for name in [BalancerName::ShuffleLeader, BalancerName::ShuffleRegion] {
+            if let Ok(Decision { changes, .. }) = self.cluster.remove_balancer(name, None) {
+                self.install(changes);
+            }
+        }
+    }
+
+    /// Whether the scheduler is down, or waits for the first heartbeats.
+    pub(crate) fn is_unavailable(&self, now: Moment) -> bool {
+        now < self.down_until || !self.startup.is_time_settled
+    }
+
+    /// Makes the scheduler unavailable until `end`, without losing state.
+    pub(crate) fn pause_until(&mut self, end: Moment) {
+        self.down_until = end;
+    }
+
+    /// How many operators run.
+    pub(crate) fn running_operators(&self) -> usize {
+        self.cluster.operators().expect("the cluster is bootstrapped").count()
+    }
+
+    /// Loses power, and is away for a while. Returns its former state.
+    pub(crate) fn crash(&mut self, now: Moment, lasts: Moment) -> Cluster {
+        let surviving = self.rng.below(self.engine.unsynced_batches() as u64 + 1) as usize;
+        self.engine = Arc::new(self.engine.crash(surviving));
+        self.down_until = now + lasts;
+        self.startup.restart();
+        if self.rng.percent(50) {
+            self.skew_ms = self.rng.below(CLOCK_JUMP_MAX);
+        }
+        let rows = self.storage().load().expect("memory is read");
+        let limit = rows.iter().find_map(|row| match row {
+            Change::TimestampLimit(limit) => Some(*limit),
+            _ => None,
+        });
+        let begins = clock_reading(self.down_until);
+        self.oracle = Oracle::restore(limit.unwrap_or(0), WINDOW_MS, begins);
+        let config = config(self.controls_placement);
+        // `StaleHeartbeat` is a bug of heartbeats, but stored regions pass through the same check.
+        let suspended = plant(&skerry_scheduler::planted::SWITCH, None);
+        let restored = Cluster::restore(ClusterId::new(1), &config, rows, begins);
+        drop(suspended);
+        self.invariants.on_restart();
+        std::mem::replace(&mut self.cluster, restored)
+    }
+
+    /// Ticks, and returns the steps to send to leaders without waiting for their reports.
+    fn tick(&mut self, now: Moment) -> Vec<Step> {
+        let saved = self.cluster.take_region_changes();
+        if !saved.is_empty() {
+            self.storage().write(&saved, Durability::Buffered).expect("memory takes everything");
+        }
+        self.exercise_tso(now);
+        self.decide(|cluster| cluster.tick(clock_reading(now)));
+        self.invariants.check_operators(&self.cluster);
+        let mut steps = Vec::new();
+        for store in self.stores.clone() {
+            for region in self.cluster.take_queued_steps(store, usize::MAX) {
+                steps.extend(self.next_instruction(region, now));
+            }
+        }
+        steps
+    }
+
+    /// Allocates some timestamps. Sometimes saves the limit or makes the clock jump first.
+    fn exercise_tso(&mut self, now: Moment) {
+        if self.rng.percent(SAVE_LIMIT_PERCENT) {
+            self.save_limit(now);
+        }
+        if self.rng.percent(CLOCK_JUMP_PERCENT) {
+            self.jump_clock();
+        }
+        let count = self.rng.between(1, 1_000) as u32;
+        self.try_allocate_timestamps(count, now);
+    }
+
+    /// Allocates `count` timestamps and returns the last. Saves the limit, so that a failed attempt can succeed soon.
+    pub(super) fn allocate_timestamps(&mut self, count: u32, now: Moment) -> Option<Ts> {
+        let granted = self.try_allocate_timestamps(count, now);
+        self.save_limit(now);
+        granted
+    }
+
+    fn try_allocate_timestamps(&mut self, count: u32, now: Moment) -> Option<Ts> {
+        match self.oracle.allocate(count, self.skewed_time(now)) {
+            Allocation::Granted(last) => {
+                self.invariants.check_timestamps(last, count);
+                self.invariants.record_result(check_time(
+                    last,
+                    self.startup.time(now).wall_ms,
+                    now,
+                ));
+                Some(last)
+            }
+            Allocation::NeedsWindow | Allocation::NeedsTime => None,
+        }
+    }
+
+    /// Saves a new timestamp limit if the oracle wants one.
+    pub(super) fn save_limit(&mut self, now: Moment) {
+        let now = self.skewed_time(now);
+        if let Some(limit) = self.oracle.next_limit(now) {
+            let row = vec![Change::TimestampLimit(limit)];
+            self.storage().write(&row, Durability::Synced).expect("memory takes everything");
+            self.cluster.install(row, now);
+            self.oracle.on_limit_saved(limit);
+        }
+    }
+
+    pub(super) fn skewed_time(&self, now: Moment) -> Reading {
+        Reading { wall_ms: self.startup.time(now).wall_ms + self.skew_ms, ..clock_reading(now) }
+    }
+
+    /// Gives the wall clock a new random skew.
+    pub(crate) fn jump_clock(&mut self) {
+        self.skew_ms = self.rng.below(CLOCK_JUMP_MAX);
+    }
+
+    /// Sometimes splits a region. This is all the operator does in governed runs.
+    pub(super) fn maybe_split(&mut self) -> Option<Step> {
+        let regions = self.regions();
+        let record = self.rng.choose(&regions)?;
+        if regions.len() >= REGIONS_MAX || !self.rng.percent(30) {
+            return None;
+        }
+        let (region, leader) = (record.region.clone(), record.leader?);
+        let command = self.split(&region)?;
+        Some(Step { region, leader, command })
+    }
+}
+
+impl World {
+    /// The scheduler governs from now on.
+    pub(crate) fn start_scheduling(&mut self) {
+        self.scheduler.start_scheduling(self.settings.seed);
+        if self.settings.zones {
+            self.assign_zones();
+        }
+        if self.settings.merges {
+            self.nodes
+                .iter_mut()
+                .for_each(|node| node.formats.0 = skerry_raftstore::engine::format::FIRST);
+        }
+        self.queue.schedule(SECOND / 2, Event::SchedulerTick);
+    }
+
+    /// Runs every [`INTERVAL`]: injects faults and ticks the scheduler.
+    pub(crate) fn tick_scheduler(&mut self) -> Result<(), InvariantViolation> {
+        self.queue.schedule(self.now + INTERVAL, Event::SchedulerTick);
+        if self.is_fault_phase {
+            self.inject_scheduling_faults();
+        } else {
+            self.scheduler.stop_shuffling_and_merging();
+        }
+        if self.scheduler.is_unavailable(self.now) {
+            return Ok(());
+        }
+        if self.is_fault_phase {
+            self.tick_store_replacement();
+        }
+        if self.is_fault_phase && self.settings.zones {
+            self.inject_zone_faults();
+        }
+        if self.is_fault_phase && self.settings.merges {
+            self.upgrade();
+            self.tick_corruption();
+        }
+        for step in self.scheduler.tick(self.now) {
+            self.trace.count("step by the scheduler, unasked");
+            self.schedule_step(step);
+        }
+        for step in self.scheduler.tick_deposed(self.now).unwrap_or_default() {
+            self.trace.count("step by a deposed scheduler");
+            self.schedule_step(step);
+        }
+        self.check_tombstoned_store()?;
+        self.scheduler.invariants.take_violation()
+    }
+
+    /// Injects the extra faults of governed runs.
+    fn inject_scheduling_faults(&mut self) {
+        if self.rng.below(1_000) < CRASH_PER_MILLE && !self.scheduler.is_unavailable(self.now) {
+            let lasts = self.rng.between(100 * MILLISECOND, 3 * SECOND);
+            self.scheduler.crash(self.now, lasts);
+            self.trace.count("fault: scheduler crash");
+            self.trace.log(self.now, "scheduler", || "loses power".to_string());
+        }
+        if self.rng.below(1_000) < FAILOVER_PER_MILLE && !self.scheduler.is_unavailable(self.now) {
+            self.scheduler.depose(self.now, self.now + self.rng.between(SECOND, 2 * SECOND));
+            self.trace.count("fault: scheduler deposed");
+        }
+        let all_live = self.nodes.iter().all(|node| node.is_active(self.now));
+        if self.rng.below(1_000) < STORE_OUTAGE_PER_MILLE && all_live {
+            let node = self.rng.index(self.nodes.len());
+            let lasts = self.rng.between(8 * SECOND, 15 * SECOND);
+            self.lose_power_until(node, self.now + lasts);
+            self.trace.count("fault: store loss");
+        }
+    }
+
+    /// Returns the extra delay of a report.
+    pub(crate) fn report_delay(&mut self) -> Moment {
+        let is_slow = self.settings.scheduler_driven && self.rng.percent(SLOW_REPORT_PERCENT);
+        if is_slow { self.rng.below(3 * SECOND) } else { 0 }
+    }
+}
