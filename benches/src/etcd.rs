@@ -229,7 +229,7 @@ fn channel(member: &str) -> Result<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{member}"))
         .map_err(|error| Error(format!("{member} is not a valid address: {error}")))?;
     // The same sockets as for Skerry, which gather their writes.
-    Ok(skerry_security::Dialer::default().connect_lazy(&endpoint))
+    Ok(skerry_net::Dialer::default().connect_lazy(&endpoint))
 }
 
 async fn call<Q, A>(

@@ -20,6 +20,7 @@ use skerry_backup::manifest::{ClusterMetadata, KeyspaceSettings};
 use skerry_base::time::{Clock, ClusterClock, SystemClock, entropy};
 use skerry_client::grpc::{GrpcOptions, SchedulerClient};
 use skerry_client::{Client, Options};
+use skerry_net::Dialer;
 use skerry_proto::etcd::{TenantId, is_reserved};
 use skerry_proto::etcdpb::{ChangesRequest, ChangesResponse, ExportRequest, ExportResponse, Load};
 use skerry_proto::gcpb::RangeDeletion;
@@ -38,7 +39,6 @@ use skerry_scheduler::cluster::etcd_tenants::{EtcdSettings, NewEtcdTenant};
 use skerry_scheduler::cluster::ownership::{OwnerCheck, OwnerVerdict};
 use skerry_scheduler::leader_state::LeaderState;
 use skerry_scheduler::state::backup::BackupState;
-use skerry_security::Dialer;
 use tokio::time::{sleep, timeout};
 
 use crate::error::{Error, Result};

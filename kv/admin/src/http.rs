@@ -11,10 +11,10 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use serde::de::{self, DeserializeOwned};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
+use skerry_net::{Connection, Dialer};
 use skerry_scheduler::api::paths::{self, KEYSPACES_PREFIX, PREFIX};
 use skerry_scheduler::api::requests::SplitRegionsBody;
 use skerry_scheduler::api::responses::{ErrorResponse, SplitOutcome, StoreInfo, StoreList};
-use skerry_security::{Connection, Dialer};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::error::{Error, Result};

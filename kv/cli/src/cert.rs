@@ -4,9 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use skerry_security::authority::{
-    ADMIN, Authority, CLIENT, CertDirectory, CertSubject, METRICS, NODE,
-};
+use skerry_net::authority::{ADMIN, Authority, CLIENT, CertDirectory, CertSubject, METRICS, NODE};
 use skerry_server::config::address::{
     host_of, is_loopback, normalize_address, normalize_scheduler_address,
 };

@@ -4,7 +4,7 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use skerry_security::{Security, TlsMode};
+use skerry_net::{Security, TlsMode};
 use skerry_server::config::address::{is_loopback, port_of};
 use skerry_server::config::load::LoadedConfig;
 use skerry_server::config::{Config, load, reference};

@@ -1,7 +1,7 @@
 //! The flags for the port of etcd's API, and how `playground`, `node` and `server` announce it.
 
 use clap::Args;
-use skerry_security::authority::{CLIENT, CertDirectory};
+use skerry_net::authority::{CLIENT, CertDirectory};
 use skerry_server::config::{Config, ServerConfig};
 
 use crate::flags::apply_flag;

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 use serde_json::json;
+use skerry_net::SecurityConfig;
+use skerry_net::authority::{CertDirectory, METRICS};
 use skerry_scheduler::api::paths::{PREFIX, PROMETHEUS_TARGETS};
-use skerry_security::SecurityConfig;
-use skerry_security::authority::{CertDirectory, METRICS};
 
 use crate::error::{Error, Result};
 use crate::flags::{DEFAULT_SCHEDULER, SCHEDULER_VARIABLE, parse_schedulers};

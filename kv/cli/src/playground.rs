@@ -9,8 +9,8 @@
 
 use std::path::{Path, PathBuf};
 
-use skerry_security::Security;
-use skerry_security::authority::CertDirectory;
+use skerry_net::Security;
+use skerry_net::authority::CertDirectory;
 use skerry_server::config::address::local_dial_address;
 use skerry_server::node::engines::StoreEngines;
 use skerry_server::node::multi_store::{self, StartOptions, StoreSpec};

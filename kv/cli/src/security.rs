@@ -4,8 +4,8 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
+use skerry_net::{Dialer, Security, SecurityConfig, TlsMode};
 use skerry_raftstore::engine::directory::MANIFEST;
-use skerry_security::{Dialer, Security, SecurityConfig, TlsMode};
 use skerry_server::config::{Config, load};
 use skerry_server::node::limits::raise_open_files_limit;
 use slog::{Logger, warn};

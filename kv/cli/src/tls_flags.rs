@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
-use skerry_security::authority::{CLIENT, CertDirectory};
-use skerry_security::{Dialer, SecurityConfig};
+use skerry_net::authority::{CLIENT, CertDirectory};
+use skerry_net::{Dialer, SecurityConfig};
 
 use crate::error::{Error, Result};
 use crate::ready_file::shell_quote;

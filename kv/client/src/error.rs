@@ -38,8 +38,8 @@ pub enum Error {
     Corrupted(String),
 }
 
-impl From<skerry_security::Error> for Error {
-    fn from(error: skerry_security::Error) -> Error {
+impl From<skerry_net::Error> for Error {
+    fn from(error: skerry_net::Error) -> Error {
         Error::Open(error.to_string())
     }
 }

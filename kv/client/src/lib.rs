@@ -86,8 +86,8 @@ pub use client::{Client, CommitMode, Options};
 pub use error::{Error, Result};
 pub use raw::Swapped;
 pub use scan::{Pair, Scan};
+pub use skerry_net::Dialer;
 pub use skerry_proto::types::{KeyspaceId, Ts};
-pub use skerry_security::Dialer;
 pub use transaction::Transaction;
 #[doc(hidden)]
 pub use transport::Transport;

@@ -1,6 +1,6 @@
 //! Turns the status of a failed gRPC call into an error or a text. Used by `message` and `grpc`.
 
-use skerry_security::TLS_REQUIRED;
+use skerry_net::TLS_REQUIRED;
 use tonic::{Code, Status};
 
 use crate::error::Error;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
-use skerry_security::Dialer;
+use skerry_net::Dialer;
 
 use super::handler::{Api, Json};
 use super::nodes::NodeStatus;

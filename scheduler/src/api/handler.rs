@@ -6,7 +6,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use serde_json::{Value, json};
-use skerry_security::Dialer;
+use skerry_net::Dialer;
 use tokio::task::spawn_blocking;
 
 use super::responses::ErrorResponse;

@@ -7,8 +7,8 @@ use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use serde_json::Value;
+use skerry_net::validity::DAY_S;
 use skerry_proto::region::KeyBounds;
-use skerry_security::validity::DAY_S;
 use slog::warn;
 
 use super::handler::{Api, ApiResult, Json, build_blocking, to_sorted_json};

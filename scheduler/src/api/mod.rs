@@ -57,7 +57,7 @@ use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
-use skerry_security::Dialer;
+use skerry_net::Dialer;
 
 pub(crate) use self::events::record_events;
 use self::handler::{Api, Refusal};

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use skerry_net::validity::{RenewalStatus, describe_time_left};
 use skerry_proto::metapb::DiskUsage;
 use skerry_proto::types::Ts;
 use skerry_raftstore::region::has_quorum;
-use skerry_security::validity::{RenewalStatus, describe_time_left};
 
 use super::{Finding, FindingLevel, HealthInputs, RegionCondition, SuggestedCommand, suggest};
 use crate::cluster::corruption::HealingState;

@@ -23,9 +23,9 @@ mod zones;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use skerry_net::validity::Validity;
 use skerry_proto::nodepb::{NodeReport, OldLock, RawBoundaries};
 use skerry_proto::types::StoreId;
-use skerry_security::validity::Validity;
 
 pub use self::region_condition::{RegionClassifier, RegionCondition};
 use crate::cluster::alarms::Alarm;

@@ -25,9 +25,9 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use skerry_base::time::{CLOCK_TOLERANCE_MS, Clock, ClusterClock};
+use skerry_net::Dialer;
 use skerry_proto::memberpb::HelloMessage;
 use skerry_proto::nodepb::{NodeReport, ProcessStats};
-use skerry_security::Dialer;
 
 use crate::cluster::saved_time::{CLOCK_CONFLICT_MS, ClockConflict, is_behind};
 use crate::planted::planted;

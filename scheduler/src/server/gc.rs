@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use skerry_base::time::entropy;
+use skerry_net::{KeyScopes, Peer};
 use skerry_proto::codec::{decode_bytes, encode_bytes};
 use skerry_proto::gcpb::gc_server::Gc;
 use skerry_proto::gcpb::{
@@ -17,7 +18,6 @@ use skerry_proto::gcpb::{
 use skerry_proto::pdpb::*;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::StoreId;
-use skerry_security::{KeyScopes, Peer};
 use tonic::Request;
 
 use super::reply::{Reply, check_cluster_id, reply};

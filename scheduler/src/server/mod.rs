@@ -51,9 +51,9 @@ use std::future::{Future, pending};
 use std::sync::Arc;
 
 use skerry_base::time::{Clock, entropy};
+use skerry_net::{Connection, Security};
 use skerry_proto::types::{ClusterId, Ts};
 use skerry_raftstore::engine::{Durability, Engine};
-use skerry_security::{Connection, Security};
 use slog::{Logger, info};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;

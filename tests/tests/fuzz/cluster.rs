@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use skerry_client::grpc::{SchedulerClient, endpoint};
+use skerry_net::Dialer;
+use skerry_net::authority::{Authority, CertDirectory, CertSubject};
 use skerry_proto::codec::KeyMode::{self, Raw, Transactional};
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
-use skerry_security::Dialer;
-use skerry_security::authority::{Authority, CertDirectory, CertSubject};
 use skerry_tests::etcd::EtcdTestClient;
 use skerry_tests::http::{HttpConnection, Response};
 use skerry_tests::process::{Process, TestEnv};

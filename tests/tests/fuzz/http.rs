@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use serde_json::{Value, json};
 use skerry_base::hex::to_hex;
 use skerry_base::random::Rng;
+use skerry_net::Dialer;
 use skerry_proto::codec::KeyMode;
-use skerry_security::Dialer;
 use skerry_tests::http::{HttpConnection, Response, percent_encode};
 
 use crate::generator::Wave;

@@ -6,7 +6,7 @@ use prost::Message as _;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet};
 use skerry_base::random::Rng;
-use skerry_security::access_table::{self, Access};
+use skerry_net::access_table::{self, Access};
 
 pub(crate) struct Call {
     pub(crate) path: String,

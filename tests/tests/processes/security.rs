@@ -24,8 +24,8 @@ use std::sync::Arc;
 
 use skerry_client::grpc::endpoint;
 use skerry_client::{Client, Options};
-use skerry_security::Dialer;
-use skerry_security::authority::{Authority, CertDirectory};
+use skerry_net::Dialer;
+use skerry_net::authority::{Authority, CertDirectory};
 use skerry_tests::process::{Launcher, ProcessOutput, TestEnv};
 use skerry_tests::wait::{WAIT_TIMEOUT, until_async};
 use skerry_tests::workload::{KeyPattern, RequestMode, Workload};

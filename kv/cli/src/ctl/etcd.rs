@@ -11,12 +11,12 @@ use serde_json::json;
 use skerry_base::config::ByteSize;
 use skerry_base::size::format_size;
 use skerry_client::grpc::SchedulerClient;
+use skerry_net::authority::CertDirectory;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::pdpb;
 use skerry_scheduler::api::etcd::EtcdTenantInfo;
 use skerry_scheduler::api::paths;
 use skerry_scheduler::cluster::etcd_tenants::{EtcdSettings, NewEtcdTenant};
-use skerry_security::authority::CertDirectory;
 
 use self::clients::Certificate;
 use super::confirm::confirm;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use serde_json::{Map, Value, json};
 use skerry_base::time::{Clock, SystemClock};
+use skerry_net::validity::{DAY_S, RenewalStatus, describe_time_left};
 use skerry_scheduler::api::responses::{
     HealthResponse, LagInfo, MemberHealth, RecoveryPointInfo, RegionList, StoreInfo, StoreList,
     StoreMetadata,
@@ -16,7 +17,6 @@ use skerry_scheduler::api::responses::{
 use skerry_scheduler::api::{format_rfc3339, paths};
 use skerry_scheduler::cluster::alarms;
 use skerry_scheduler::health::{Finding, FindingLevel};
-use skerry_security::validity::{DAY_S, RenewalStatus, describe_time_left};
 
 use super::lag::lag_by_store;
 use super::output::{CommandOutput, text_row};

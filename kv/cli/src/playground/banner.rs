@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use skerry_security::authority::{CLIENT, CertDirectory};
+use skerry_net::authority::{CLIENT, CertDirectory};
 use skerry_server::config::Config;
 use skerry_server::config::address::port_of;
 

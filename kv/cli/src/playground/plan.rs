@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use skerry_base::config::ByteSize;
+use skerry_net::authority::{CertDirectory, NODE};
 use skerry_scheduler::config::SchedulerConfig;
-use skerry_security::authority::{CertDirectory, NODE};
 use skerry_server::config::Config;
 use skerry_server::config::address::{host_of, is_address, is_loopback, port_of};
 use skerry_server::logging::LogLevel;

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
 
+use skerry_net::{CALLER_HEADER, Dialer};
 use skerry_proto::VERSION_LABEL;
 use skerry_proto::codec::{KeyMode, keyspace_bounds};
 use skerry_proto::gcpb::CheckTimelineResponse;
@@ -15,7 +16,6 @@ use skerry_proto::grpc::FORWARDED_HOST_HEADER;
 use skerry_proto::metapb::{Peer, Region, Store};
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::types::{KeyspaceId, StoreId, Ts};
-use skerry_security::{CALLER_HEADER, Dialer};
 use tokio::runtime::Handle;
 use tonic::Status;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};

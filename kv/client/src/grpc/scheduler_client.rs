@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, TryFutureExt as _};
+use skerry_net::Dialer;
 use skerry_proto::etcdpb::tenants_client::TenantsClient;
 use skerry_proto::gcpb::gc_client::GcClient;
 use skerry_proto::health::HealthCheckRequest;
@@ -24,7 +25,6 @@ use skerry_proto::pdpb::pd_client::PdClient;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_proto::{etcdpb, gcpb, metapb, pdpb};
-use skerry_security::Dialer;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 

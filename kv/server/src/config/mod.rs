@@ -16,9 +16,9 @@
 use serde::{Deserialize, Serialize};
 use skerry_base::config::{ByteSize, Section};
 use skerry_etcd::host::request_bytes_max_for_entry;
+use skerry_net::SecurityConfig;
 use skerry_raftstore::config::{RaftConfig, RaftEngineConfig, RocksConfig};
 use skerry_scheduler::config::SchedulerConfig;
-use skerry_security::SecurityConfig;
 use skerry_storage::gc::GcConfig;
 
 use crate::logging::LogConfig;

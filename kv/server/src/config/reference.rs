@@ -5,9 +5,9 @@
 use std::fmt::Write;
 
 use skerry_base::config::{Section, Setting};
+use skerry_net::SecurityConfig;
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::config::names::{ALIASES, SettingAlias, to_online_name};
-use skerry_security::SecurityConfig;
 
 use super::Config;
 use super::online::is_online;

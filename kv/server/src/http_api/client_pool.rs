@@ -11,9 +11,9 @@ use skerry_base::time::{Clock as _, SystemClock};
 use skerry_client::grpc::scheduler_client::SchedulerError;
 use skerry_client::grpc::{GrpcOptions, GrpcTransport, SchedulerClient};
 use skerry_client::{Client, Error, KeyspaceId, Options};
+use skerry_net::{Dialer, Peer, Security};
 use skerry_proto::keyspacepb::KeyspaceState;
 use skerry_scheduler::config::SchedulerConfig;
-use skerry_security::{Dialer, Peer, Security};
 use tokio::sync::OnceCell;
 use tonic::metadata::AsciiMetadataValue;
 
@@ -139,7 +139,7 @@ impl<T> CallerCache<T> {
 
 #[cfg(test)]
 mod tests {
-    use skerry_security::SecurityConfig;
+    use skerry_net::SecurityConfig;
 
     use super::*;
 

@@ -14,8 +14,8 @@ use serde::Serialize;
 use skerry_base::hex::to_hex;
 use skerry_client::keys::KeyCodec;
 use skerry_client::{Client, Pair, Scan, Swapped, Transaction};
+use skerry_net::KeyScope;
 use skerry_proto::codec::KeyMode::{self, Raw, Transactional};
-use skerry_security::KeyScope;
 use skerry_storage::storage::account::PAIR_BYTES;
 
 use super::reply::{JsonBytes, Refusal, Reply, Result};

@@ -3,7 +3,7 @@
 use axum::body::Body;
 use futures_util::future::join_all;
 use futures_util::stream;
-use skerry_security::SecurityConfig;
+use skerry_net::SecurityConfig;
 
 use super::*;
 

@@ -14,9 +14,9 @@ use futures_util::StreamExt as _;
 use serde::Serialize;
 use serde_json::json;
 use skerry_client::{Client, Error, Start, WatchOptions};
-use skerry_security::Peer;
-use skerry_security::access_table::Access;
-use skerry_security::admission::{AdmittedCall, Budget, Reservation};
+use skerry_net::Peer;
+use skerry_net::access_table::Access;
+use skerry_net::admission::{AdmittedCall, Budget, Reservation};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -202,7 +202,7 @@ pub(super) fn refuse_event_source(refusal: Refusal) -> Reply {
 
 #[cfg(test)]
 mod tests {
-    use skerry_security::admission::{self, Admission};
+    use skerry_net::admission::{self, Admission};
 
     use super::*;
 

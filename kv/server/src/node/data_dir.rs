@@ -15,8 +15,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use skerry_net::Dialer;
 use skerry_raftstore::engine::directory::{DirectoryInfo, DirectoryKind, inspect, is_locked};
-use skerry_security::Dialer;
 use slog::{Logger, warn};
 
 use crate::config::address::port_of;

@@ -1,6 +1,6 @@
 //! The ports of a store, which a command binds before it starts the node.
 
-use skerry_security::Security;
+use skerry_net::Security;
 use tokio::net::TcpListener;
 
 use crate::config::address::{host_of, port_of};

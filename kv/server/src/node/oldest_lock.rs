@@ -3,11 +3,11 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use skerry_net::KeyScopes;
 use skerry_proto::codec::keyspace_of;
 use skerry_proto::nodepb::OldLock;
 use skerry_proto::quota_scope;
 use skerry_proto::types::Ts;
-use skerry_security::KeyScopes;
 use skerry_storage::storage::ApiVersion;
 use skerry_storage::txn::{Result, TxnStore};
 use slog::{Logger, debug};

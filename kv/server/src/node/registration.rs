@@ -14,6 +14,7 @@
 
 use std::time::Duration;
 
+use skerry_net::Dialer;
 use skerry_proto::metapb;
 use skerry_proto::pdpb::ErrorType;
 use skerry_proto::raft_serverpb::RaftMessage;
@@ -21,7 +22,6 @@ use skerry_proto::tikvpb::BatchRaftMessage;
 use skerry_proto::types::StoreId;
 use skerry_raftstore::engine::Engine;
 use skerry_raftstore::store::repair;
-use skerry_security::Dialer;
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::{sleep, timeout};
 

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use skerry_base::metrics::process;
 use skerry_base::time::{CLOCK_TOLERANCE_MS, Clock, ClusterClock, SystemClock, cores, entropy};
+use skerry_net::Dialer;
 use skerry_proto::nodepb::{ProcessStats, StoreReport};
 use skerry_proto::pdpb::StoreHeartbeatResponse;
 use skerry_raftstore::store::threads::StoreHandle;
 use skerry_scheduler::members::clock::node_report;
-use skerry_security::Dialer;
 use skerry_storage::storage::Quotas;
 
 use super::generation::Generation;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use skerry_security::Security;
-use skerry_security::admission::Admission;
+use skerry_net::Security;
+use skerry_net::admission::Admission;
 use skerry_storage::storage::Storage as _;
 use skerry_storage::storage::etcd::EtcdReplicas;
 

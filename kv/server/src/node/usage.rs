@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skerry_base::time::{Clock, SystemClock};
+use skerry_net::KeyScopes;
 use skerry_proto::codec::{
     KeyMode, decode_bytes, encode_bytes, keyspace_of, keyspace_prefix, next_prefix,
 };
@@ -24,7 +25,6 @@ use skerry_raftstore::Result;
 use skerry_raftstore::background::live_bytes;
 use skerry_raftstore::engine::keys::{self, DataSpace};
 use skerry_raftstore::engine::{ColumnFamily, Engine, KeyRange};
-use skerry_security::KeyScopes;
 use skerry_storage::storage::{ApiVersion, Quotas, Storage};
 use slog::{Logger, warn};
 use tokio::task::{block_in_place, yield_now};

@@ -7,11 +7,11 @@
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use skerry_base::time::{Clock, SystemClock};
+use skerry_net::KeyScopes;
 use skerry_proto::deadlock::deadlock_server::Deadlock;
 use skerry_proto::deadlock::{
     DeadlockRequest, DeadlockResponse, WaitForEntriesRequest, WaitForEntriesResponse,
 };
-use skerry_security::KeyScopes;
 use skerry_storage::txn::deadlock::Detector;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;

@@ -19,11 +19,11 @@ use futures_util::{TryStreamExt as _, stream};
 use hyper::header::{HeaderName, HeaderValue};
 use prost::Message;
 use skerry_base::time::{Clock as _, SystemClock};
+use skerry_net::admission::{Admission, AdmittedCall, ReceivedMessage, RequestReader};
+use skerry_net::{Peer, Security};
 use skerry_proto::etcd::is_etcd_call;
 use skerry_proto::shape::Shape;
 use skerry_proto::tikvpb::tikv_server::Tikv as _;
-use skerry_security::admission::{Admission, AdmittedCall, ReceivedMessage, RequestReader};
-use skerry_security::{Peer, Security};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::metadata::MetadataMap;
@@ -58,7 +58,7 @@ macro_rules! hot_calls {
 
         #[test]
         fn no_hot_call_is_audited() {
-            use skerry_security::access_table::{Access, required_for_rpc};
+            use skerry_net::access_table::{Access, required_for_rpc};
             $(assert_ne!(required_for_rpc(concat!("/tikvpb.Tikv/", stringify!($method))), Some(Access::Admin));)*
         }
 

@@ -12,7 +12,7 @@ use flate2::write::GzEncoder;
 use futures_util::{Stream, StreamExt as _};
 use hyper::body::Frame;
 use prost::Message;
-use skerry_security::admission::GRPC_HEADER_BYTES;
+use skerry_net::admission::GRPC_HEADER_BYTES;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::metadata::GRPC_CONTENT_TYPE;

@@ -16,6 +16,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use skerry_net::Peer;
 use skerry_proto::backuppb::{
     CutRequest, CutResponse, ExportRequest, ExportResponse, JobRequest, JobResponse,
 };
@@ -25,7 +26,6 @@ use skerry_proto::metapb::Region;
 use skerry_proto::raft_serverpb::{Done, SnapshotChunk};
 use skerry_proto::tikvpb::tikv_server::Tikv;
 use skerry_proto::watchpb;
-use skerry_security::Peer;
 use skerry_storage::error::Error;
 use skerry_storage::raw::put::expand_ttls;
 use skerry_storage::raw::{CompareAndSwap, Put, RawStore, Scan, Swap, WriteOrdering};

@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use skerry_base::time::{Clock as _, SystemClock};
-use skerry_security::admission::Reservation;
+use skerry_net::admission::Reservation;
 use skerry_storage::storage::account::RequestAccount;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
@@ -55,7 +55,7 @@ pub(super) async fn run<F: Future>(
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
-    use skerry_security::admission::{Budget, ResourceGroup};
+    use skerry_net::admission::{Budget, ResourceGroup};
     use skerry_storage::Error;
     use skerry_storage::storage::account;
 

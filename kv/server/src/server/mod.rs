@@ -18,6 +18,8 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use skerry_net::admission::Admission;
+use skerry_net::{Connection, HttpServer, Security};
 use skerry_proto::deadlock::deadlock_server::DeadlockServer;
 use skerry_proto::etcdpb::backup_server::BackupServer;
 use skerry_proto::etcdpb::etcd_server::EtcdServer;
@@ -25,8 +27,6 @@ use skerry_proto::health::health_server::HealthServer;
 use skerry_proto::repairpb::repair_server::RepairServer;
 use skerry_proto::tikvpb::tikv_server::TikvServer;
 use skerry_scheduler::server::health::HealthService;
-use skerry_security::admission::Admission;
-use skerry_security::{Connection, HttpServer, Security};
 use tokio::net::TcpListener;
 use tonic::codec::CompressionEncoding;
 use tonic::service::Routes;

@@ -4,7 +4,7 @@
 use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::get;
-use skerry_security::{HttpServer, Security, SecurityConfig};
+use skerry_net::{HttpServer, Security, SecurityConfig};
 use slog::Logger;
 use tokio::net::TcpListener;
 use tokio::sync::watch;

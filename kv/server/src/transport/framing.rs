@@ -1,7 +1,7 @@
 //! The format of a *raft connection*, which carries raft messages from one store to another, without gRPC.
 //!
 //! A connection uses the store's usual port, and TLS if that is on. The port tells it from HTTP by its first byte, or
-//! by the protocol named in the TLS handshake ([`skerry_security::Protocol`]).
+//! by the protocol named in the TLS handshake ([`skerry_net::Protocol`]).
 //!
 //! ```text
 //! sender                                        receiver
@@ -20,8 +20,8 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
 use prost::Message as _;
+use skerry_net::{Connection, Dialer};
 use skerry_proto::tikvpb::BatchRaftMessage;
-use skerry_security::{Connection, Dialer};
 use tokio::io::{
     AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader,
 };

@@ -22,13 +22,13 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use skerry_client::grpc::describe_status;
+use skerry_net::Dialer;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::types::{PeerId, RegionId, StoreId};
 use skerry_raftstore::message::external::Transport;
 use skerry_raftstore::snapshot::is_snapshot;
 use skerry_raftstore::store::threads::{StoreHandle, WeakStoreHandle};
-use skerry_security::Dialer;
 use skerry_storage::storage::DiskSpace;
 use slog::Logger;
 use tokio::runtime::Handle;

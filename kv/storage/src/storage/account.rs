@@ -16,8 +16,8 @@ use std::cell::RefCell;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-pub use skerry_security::admission::ResourceGroup;
-use skerry_security::admission::{Reservation, UNACCOUNTED_BYTES_MAX};
+pub use skerry_net::admission::ResourceGroup;
+use skerry_net::admission::{Reservation, UNACCOUNTED_BYTES_MAX};
 
 use crate::error::{Error, Result};
 
@@ -183,7 +183,7 @@ pub(crate) fn with_keyspace_account<T>(
     bytes_max: usize,
     work: impl FnOnce() -> T,
 ) -> T {
-    let memory = skerry_security::admission::Budget::new(1 << 30)
+    let memory = skerry_net::admission::Budget::new(1 << 30)
         .empty_reservation(ResourceGroup::Keyspace(keyspace));
     RequestAccount::new(memory, bytes_max, Duration::MAX).enter(work)
 }

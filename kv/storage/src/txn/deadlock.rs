@@ -21,11 +21,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
+use skerry_net::KeyScopes;
 use skerry_proto::deadlock::{
     DeadlockRequest, DeadlockRequestType, DeadlockResponse, WaitForEntry,
 };
 use skerry_proto::types::Ts;
-use skerry_security::KeyScopes;
 
 pub use super::error::WaitEdge;
 use super::error::key_hash;
@@ -299,7 +299,7 @@ mod tests {
 
     #[test]
     fn waits_at_the_keys_of_a_limited_client_neither_close_nor_hide_the_cycles_of_others() {
-        let limit = skerry_security::LimitedClient { start: "x".into(), ..Default::default() };
+        let limit = skerry_net::LimitedClient { start: "x".into(), ..Default::default() };
         let mut detector = Detector::new(KeyScopes::new(&[limit]));
         detector.detect(edge(1, 2, "a"), at(0));
         assert_eq!(detector.detect(edge(2, 1, "x"), at(0)), None, "it would see the key a");

@@ -51,11 +51,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skerry_client::locks::TxnStatusClient;
+use skerry_net::KeyScopes;
 use skerry_proto::kvrpcpb::MvccInfo;
 use skerry_proto::types::{StoreId, Term, Ts};
 use skerry_raftstore::engine::WriteBatch;
 use skerry_raftstore::store::stored::StoredReplicas;
-use skerry_security::KeyScopes;
 
 use super::contention::ContentionManager;
 use super::error::{Error, Result};

@@ -34,8 +34,8 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
+use skerry_net::KeyScopes;
 use skerry_proto::types::Ts;
-use skerry_security::KeyScopes;
 
 use super::error::{self, Error, WaitEdge};
 use crate::mvcc::Key;

@@ -69,7 +69,7 @@ impl Served {
             advertised_address(&leader_state.config, &listener).expect("bound"),
             Default::default(),
         );
-        let incoming = skerry_security::Security::default().accept(listener);
+        let incoming = skerry_net::Security::default().accept(listener);
         let served = tokio::spawn(scheduler.serve_through(gateway.clone(), incoming, async {
             let _ = stopped.await;
         }));

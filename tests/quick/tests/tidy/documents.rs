@@ -38,7 +38,7 @@ fn looks_like_a_path(name: &str) -> bool {
         "raftstore/",
         "scheduler/",
         "proto/",
-        "security/",
+        "net/",
         "tests/",
         "benches/",
         "docs/",

@@ -263,7 +263,7 @@ fn every_file_is_reached_by_a_mod() {
 /// Folders that may speak to the network.
 const NETWORK_PATHS: [&str; 19] = [
     "proto/src/grpc.rs",
-    "security/",
+    "net/",
     "kv/server/src/server/",
     "kv/server/src/http_api/",
     "kv/server/src/transport/",

@@ -15,9 +15,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use skerry_base::time::Clock;
+use skerry_net::KeyScopes;
 use skerry_proto::deadlock::{DeadlockRequest, DeadlockResponse};
 use skerry_raftstore::engine::keys::region_key;
-use skerry_security::KeyScopes;
 use skerry_storage::storage::future::{ResultSender, StorageFuture};
 use skerry_storage::txn::deadlock::Detector;
 use skerry_storage::txn::deadlock_reporter::{

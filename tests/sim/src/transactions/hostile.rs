@@ -10,11 +10,11 @@
 use bytes::Bytes;
 use skerry_base::random::Rng;
 use skerry_client::message::{Request, Response};
+use skerry_net::{KeyScopes, LimitedClient, Peer, SecurityConfig};
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::tikvpb::tikv_server::Tikv;
 use skerry_proto::types::Ts;
-use skerry_security::{KeyScopes, LimitedClient, Peer, SecurityConfig};
 use skerry_server::server::kv_service::KvService;
 use skerry_storage::mvcc::Key;
 

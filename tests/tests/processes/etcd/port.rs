@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 
 use skerry_client::Dialer;
+use skerry_net::authority::{Authority, CertDirectory, CertSubject};
 use skerry_proto::etcdpb::etcd_client::EtcdClient;
 use skerry_proto::etcdpb::{Command, ExecuteRequest, LocateRequest, command};
 use skerry_proto::etcdserverpb::cluster_client::ClusterClient;
 use skerry_proto::etcdserverpb::*;
 use skerry_proto::health::health_client::HealthClient;
-use skerry_security::authority::{Authority, CertDirectory, CertSubject};
 use skerry_tests::client::{http, http_with_body};
 use skerry_tests::etcd::{EtcdTestClient, all_keys_request, block_on, next_response};
 use skerry_tests::http::HttpConnection;

@@ -1,6 +1,6 @@
 //! Certificates, the authority and the mode change under load, and no call fails.
 
-use skerry_security::authority::CertSubject;
+use skerry_net::authority::CertSubject;
 use skerry_tests::cluster::{Cluster, Instance};
 use skerry_tests::workload::Workload;
 

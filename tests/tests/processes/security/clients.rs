@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use skerry_kv::embedded::Db;
-use skerry_security::authority::{ADMIN, CertSubject, DAY_S};
+use skerry_net::authority::{ADMIN, CertSubject, DAY_S};
 use skerry_tests::process::{Process, binary};
 use skerry_tests::{go, python, report_skipped};
 use tikv_client::{Config, RawClient, TransactionClient};

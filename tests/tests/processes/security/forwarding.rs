@@ -2,12 +2,12 @@
 
 use futures_util::{StreamExt as _, stream};
 use skerry_client::grpc::SchedulerClient;
+use skerry_net::CALLER_HEADER;
+use skerry_net::authority::CertSubject;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::tikvpb::batch_commands_request::{self, request::Cmd};
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
-use skerry_security::CALLER_HEADER;
-use skerry_security::authority::CertSubject;
 use skerry_tests::process::Process;
 use tonic::{Request, Streaming};
 

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use skerry_security::authority::{CertSubject, DAY_S};
+use skerry_net::authority::{CertSubject, DAY_S};
 use tokio::net::TcpStream;
 
 use super::*;

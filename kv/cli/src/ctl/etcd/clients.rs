@@ -3,10 +3,10 @@
 use std::net::IpAddr;
 
 use serde_json::json;
+use skerry_net::authority::{Authority, CertDirectory, CertSubject};
 use skerry_proto::etcd::{DEFAULT_NAME, common_name};
 use skerry_proto::metapb::StoreState;
 use skerry_scheduler::api::etcd::EtcdTenantInfo;
-use skerry_security::authority::{Authority, CertDirectory, CertSubject};
 use skerry_server::config::address::{is_loopback, port_of};
 
 use crate::cert::bare_host;

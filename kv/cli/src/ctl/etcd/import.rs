@@ -10,6 +10,7 @@ use prost::Message as _;
 use serde_json::json;
 use skerry_backup::ProgressMeter;
 use skerry_client::grpc::{describe_status, endpoint};
+use skerry_net::Dialer;
 use skerry_proto::etcdpb::{Lease, Load};
 use skerry_proto::etcdserverpb::auth_client::AuthClient;
 use skerry_proto::etcdserverpb::kv_client::KvClient;
@@ -20,7 +21,6 @@ use skerry_proto::etcdserverpb::{
 };
 use skerry_scheduler::api::etcd::EtcdTenantInfo;
 use skerry_scheduler::cluster::etcd_tenants::NewEtcdTenant;
-use skerry_security::Dialer;
 use skerry_server::config::address::normalize_address;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;

@@ -12,11 +12,11 @@ use futures_util::stream::BoxStream;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use prost::Message;
 use skerry_etcd::{Error, Request, Response, Result, TenantId};
-use skerry_proto::shape::Shape;
-use skerry_security::admission::{
+use skerry_net::admission::{
     AdmittedCall, GRPC_HEADER_BYTES, ReceivedMessage, RequestReader, Reservation, ResourceGroup,
     UNACCOUNTED_BYTES_MAX,
 };
+use skerry_proto::shape::Shape;
 use tonic::Code;
 use tonic::body::Body;
 

@@ -13,11 +13,11 @@ use std::sync::{Arc, Mutex};
 use axum::http::header::HOST;
 use axum::http::request::Parts;
 use skerry_etcd::{Error, Result, TenantId};
+use skerry_net::Peer;
+use skerry_net::access_table::Access;
+use skerry_net::admission::{AdmissionClient, ResourceGroup};
 use skerry_proto::etcd::DEFAULT_NAME;
 use skerry_proto::etcdpb;
-use skerry_security::Peer;
-use skerry_security::access_table::Access;
-use skerry_security::admission::{AdmissionClient, ResourceGroup};
 use tonic::Code;
 
 use super::activity::TenantActivity;

@@ -17,7 +17,7 @@ use prost::encoding::{WireType, encode_key, encode_varint};
 use skerry_etcd::host::READ_TIME_MAX;
 use skerry_etcd::large_response::{LargeResponse, Outcome};
 use skerry_etcd::{Error, Request, Result, TenantId, is_write};
-use skerry_security::admission::{Reservation, ResourceGroup};
+use skerry_net::admission::{Reservation, ResourceGroup};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use skerry_base::time::{Clock as _, SystemClock};
 use skerry_etcd::host::MemoryAllowance;
 use skerry_etcd::{Error, Result};
-use skerry_security::admission::{Reservation, UNACCOUNTED_BYTES_MAX};
+use skerry_net::admission::{Reservation, UNACCOUNTED_BYTES_MAX};
 
 use super::locked;
 
@@ -90,7 +90,7 @@ mod tests {
     use std::pin::pin;
 
     use futures_util::FutureExt as _;
-    use skerry_security::admission::{Budget, ResourceGroup};
+    use skerry_net::admission::{Budget, ResourceGroup};
 
     use super::*;
 

@@ -4,12 +4,12 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream};
 use skerry_etcd::concurrency::ConcurrencyService;
 use skerry_etcd::{Error, Etcd, Request, Response, Result};
+use skerry_net::admission::Reservation;
 use skerry_proto::etcdserverpb::{
     AuthDisableResponse, AuthStatusResponse, HashResponse, RangeRequest, RangeStreamResponse,
     ResponseHeader,
 };
 use skerry_proto::shape::Shape;
-use skerry_security::admission::Reservation;
 use tonic::Code;
 
 use super::call::{EtcdCall, MessageStream, decode, single_message, unary_request};

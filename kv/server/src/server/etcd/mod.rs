@@ -20,9 +20,9 @@ use std::time::Duration;
 
 use skerry_etcd::watch::Watches;
 use skerry_etcd::{Error, Etcd, Host, TenantId, host};
+use skerry_net::admission::{Admission, Budget};
 use skerry_proto::repairpb::Receiver;
 use skerry_proto::types::StoreId;
-use skerry_security::admission::{Admission, Budget};
 use skerry_storage::storage::ReadPool;
 use skerry_storage::storage::etcd::{EtcdReplicas, Observer};
 use tokio::sync::watch::Sender;

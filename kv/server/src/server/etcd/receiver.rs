@@ -7,13 +7,13 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
 use skerry_etcd::{Error, Result, TenantId};
+use skerry_net::Peer;
+use skerry_net::access_table::Access;
+use skerry_net::admission::ResourceGroup;
 use skerry_proto::etcdpb::{
     Command, ExecuteRequest, ForwardRequest, ForwardResponse, LocateRequest, Location, Reply,
     etcd_server,
 };
-use skerry_security::Peer;
-use skerry_security::access_table::Access;
-use skerry_security::admission::ResourceGroup;
 use tonic::body::Body;
 use tonic::codegen::BoxStream;
 use tonic::metadata::MetadataMap;

@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use skerry_base::time::{Clock as _, SystemClock, entropy};
 use skerry_etcd::TenantId;
 use skerry_etcd::host::{Lane, Runtime};
-use skerry_security::admission::ResourceGroup;
+use skerry_net::admission::ResourceGroup;
 use skerry_storage::storage::ReadPool;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;

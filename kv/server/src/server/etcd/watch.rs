@@ -9,7 +9,7 @@ use prost::Message;
 use skerry_etcd::concurrency::ConcurrencyService;
 use skerry_etcd::watch::ResponsePart;
 use skerry_etcd::{Error, Result};
-use skerry_security::admission::{GRPC_HEADER_BYTES, Reservation};
+use skerry_net::admission::{GRPC_HEADER_BYTES, Reservation};
 
 use super::call::{EtcdCall, MessageStream, decode, unary_request};
 use super::watch_memory::{RetainedMemory, WatchMemory};

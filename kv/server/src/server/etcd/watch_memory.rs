@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use futures_util::future::BoxFuture;
 use skerry_etcd::watch::StreamMemory;
-use skerry_security::admission::{AdmittedCall, Budget, Reservation, UNACCOUNTED_BYTES_MAX};
+use skerry_net::admission::{AdmittedCall, Budget, Reservation, UNACCOUNTED_BYTES_MAX};
 
 use super::locked;
 
@@ -83,7 +83,7 @@ impl StreamMemory for WatchMemory {
 
 #[cfg(test)]
 mod tests {
-    use skerry_security::admission::{Admission, AdmissionClient};
+    use skerry_net::admission::{Admission, AdmissionClient};
 
     use super::*;
 

@@ -36,15 +36,13 @@ use std::vec::IntoIter;
 use futures_util::future::OptionFuture;
 use futures_util::stream::{BoxStream, FuturesUnordered};
 use prost::Message as _;
+use skerry_net::admission::{AdmittedCall, ReceivedMessage, Reservation, UNACCOUNTED_BYTES_MAX};
 use skerry_proto::grpc::decode_commands;
 use skerry_proto::shape::COMMAND_BYTES;
 use skerry_proto::tikvpb::batch_commands_request::Request as Command;
 use skerry_proto::tikvpb::batch_commands_response::Response as Answer;
 use skerry_proto::tikvpb::batch_commands_response::response::Cmd::GetHealthFeedback;
 use skerry_proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
-use skerry_security::admission::{
-    AdmittedCall, ReceivedMessage, Reservation, UNACCOUNTED_BYTES_MAX,
-};
 use tokio::sync::mpsc;
 use tokio::time::{Sleep, sleep};
 use tokio_stream::wrappers::ReceiverStream;

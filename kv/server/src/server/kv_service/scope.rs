@@ -3,12 +3,12 @@
 //! The primary and the secondary keys of a transaction count too: resolving its locks writes there.
 
 use bytes::Bytes;
+use skerry_net::{KeyScope, Peer};
 use skerry_proto::backuppb::{CutRequest, ExportRequest, JobRequest};
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::watchpb::{
     DeletionsRequest, LocksRequest, LogRequest, PageRequest, RegionsRequest,
 };
-use skerry_security::{KeyScope, Peer};
 use skerry_storage::mvcc::Key;
 use skerry_storage::storage::RegionView;
 use skerry_storage::txn::{self, RegionCommand};

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use futures_util::{Stream, TryStreamExt as _, future};
 use skerry_base::time::{Clock as _, SystemClock};
-use skerry_security::{Connection, Protocol};
+use skerry_net::{Connection, Protocol};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::time::timeout;
 

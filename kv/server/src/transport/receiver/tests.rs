@@ -1,11 +1,11 @@
 //! Tests that a store learns from incoming streams, rejects invalid ones, and does not wait for them at shutdown. The
 //! store has no regions: raft's message handling is tested elsewhere.
 
+use skerry_net::{Dialer, Security};
 use skerry_proto::metapb::Peer;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::tikvpb::tikv_server::{Tikv, TikvServer};
 use skerry_raftstore::store::threads::RunningStore;
-use skerry_security::{Dialer, Security};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;

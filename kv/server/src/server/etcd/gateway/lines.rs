@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::{Buf as _, Bytes};
 use futures_util::{TryStreamExt as _, stream};
 use skerry_etcd::Result;
-use skerry_security::admission::{AdmittedCall, GRPC_HEADER_BYTES, Reservation};
+use skerry_net::admission::{AdmittedCall, GRPC_HEADER_BYTES, Reservation};
 
 use super::super::call::MessageStream;
 use super::{MALFORMED, printer};

@@ -31,7 +31,7 @@ use hyper::body::Body as _;
 use serde::de::IgnoredAny;
 use serde_json::json;
 use skerry_etcd::{Error, Result};
-use skerry_security::admission::{AdmittedCall, GRPC_HEADER_BYTES, UNACCOUNTED_BYTES_MAX};
+use skerry_net::admission::{AdmittedCall, GRPC_HEADER_BYTES, UNACCOUNTED_BYTES_MAX};
 use tonic::Code;
 use tonic::body::Body;
 

@@ -3,6 +3,7 @@
 //! The runtime has one thread and the tests do not sleep: [`settle`] runs every task until it blocks.
 
 use futures_util::stream::BoxStream;
+use skerry_net::admission::{Admission, AdmissionClient, RequestReader};
 use skerry_proto::tikvpb::batch_commands_request::Request as Sent;
 use skerry_proto::tikvpb::batch_commands_request::request::Cmd as Command;
 use skerry_proto::tikvpb::batch_commands_response::response::Cmd as Answer;
@@ -10,7 +11,6 @@ use skerry_proto::tikvpb::{
     BatchCommandsEmptyRequest, BatchCommandsEmptyResponse, BatchCommandsRequest,
     BatchCommandsResponse,
 };
-use skerry_security::admission::{Admission, AdmissionClient, RequestReader};
 use skerry_storage::storage::Storage;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;

@@ -2,11 +2,11 @@
 
 use futures_util::FutureExt as _;
 use skerry_base::config::ByteSize;
+use skerry_net::Dialer;
 use skerry_proto::metapb::Peer;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::tikvpb::BatchRaftMessage;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
-use skerry_security::Dialer;
 use skerry_storage::storage::{DiskSpace, Storage as _};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;

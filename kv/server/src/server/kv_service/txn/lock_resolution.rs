@@ -17,9 +17,9 @@
 
 use std::sync::Arc;
 
+use skerry_net::Peer;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::Ts;
-use skerry_security::Peer;
 use skerry_storage::mvcc::{Key, Lock};
 use skerry_storage::txn::commands::resolve_lock::{ResolveLockLite, ResolveRegion, TxnOutcomes};
 use skerry_storage::txn::commands::rollback::{Cleanup, Rollback, RollbackWithPrimary};
