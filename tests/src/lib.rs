@@ -10,24 +10,24 @@
 //! | so is a store that is killed or has a full disk | a process test | `tests/processes/crashes.rs` |
 //! | a cluster keeps serving when disks are full | a drill | `tests/drills/full_disks.rs` |
 //! | a cluster keeps its guarantees when stores are killed | a process test | `tests/chaos.rs` |
-//! | old versions are collected | a process test | `tests/processes/gc.rs` |
+//! | old versions are collected | a process test | `tests/processes/gc/mod.rs` |
 //! | deadlocks are detected | a process test | `tests/processes/deadlocks.rs` |
 //! | corrupted files are found and not served | a process test | `tests/processes/corruption.rs` |
 //! | the main ways through the binary work, after every edit | one of ten short tests | `kv/cli/tests/smoke.rs` |
 //! | the binary behaves: flags, messages, signals, `kill -9` | a process test | `tests/processes/program.rs` |
 //! | many clusters start and stop at once on free ports | a process test | `tests/processes/starts.rs` |
-//! | many commands go through one stream | a process test | `tests/processes/wire.rs` |
+//! | many commands go through one stream | a process test | `tests/processes/wire/mod.rs` |
 //! | malformed requests do no harm | a process test | `tests/processes/bad_input.rs` |
 //! | no request ends a process or reaches foreign keys | nothing: they are generated | `tests/fuzz/main.rs` |
 //! | the demo draws and cleans up after itself | a process test in a terminal | `tests/processes/demo.rs` |
-//! | the page shows what `ctl` says | a process test in a [`browser`] | `tests/processes/page.rs` |
+//! | the page shows what `ctl` says | a process test in a [`browser`] | `tests/processes/page/mod.rs` |
 //! | a cluster survives parts that stay down, hang or fill up | a drill | `tests/drills.rs` |
 //! | features work together, under all faults | a load or a fault | `tests/everything/main.rs` |
 //! | an alert fires, and the dashboard's queries find data | a drill under [`prometheus`] | `tests/drills/alerts.rs` |
 //! | the scheduler places replicas of real stores | a process test | `tests/placement.rs` |
-//! | documented commands work | nothing: they are found automatically | `tests/processes/typed.rs` |
-//! | a program on a language's page works | nothing: [`snippets`] finds it | `tests/processes/languages.rs` |
-//! | third-party clients work | a process test through that client | `tests/processes/clients.rs` |
+//! | documented commands work | nothing: they are found automatically | `tests/processes/typed/mod.rs` |
+//! | a program on a language's page works | nothing: [`snippets`] finds it | `tests/processes/languages/mod.rs` |
+//! | third-party clients work | a process test through that client | `tests/processes/clients/mod.rs` |
 //! | they also work while stores die and leaders move | a soak scenario | `tests/soak.rs` |
 //! | release files are consistent | a comparison, or a run of a script | `tests/processes/packaging.rs` |
 //! | the library keeps its guarantees | a test in-process, or with a killed process | `tests/processes/embedded.rs` |

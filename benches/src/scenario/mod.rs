@@ -137,21 +137,4 @@ fn rounded(value: f64) -> String {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn of_several_trials_the_middle_and_the_largest_are_told() {
-        let mut report = Report::default();
-        report.add_trials("time", vec![3.0, 1.0, 2.0], "s");
-        report.add_trials("nothing", vec![], "s");
-        let figures = report.figures.iter().map(|it| (it.what.as_str(), it.value));
-        assert_eq!(figures.collect::<Vec<_>>(), [("time, median of 3", 2.0), ("time, most", 3.0)]);
-    }
-
-    #[test]
-    fn figures_are_rounded_to_what_can_be_known() {
-        let values = [1_234.56, 12.34, 1.234, 0.012_34].map(rounded);
-        assert_eq!(values, ["1235", "12.3", "1.23", "0.012"]);
-    }
-}
+mod tests;

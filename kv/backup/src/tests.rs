@@ -1,5 +1,5 @@
 //! Backups without a cluster: the example of the crate's header, corruption, expiry and plain files. The simulator and
-//! `tests/tests/processes/backup.rs` make real ones.
+//! `tests/tests/processes/backup/mod.rs` make real ones.
 
 use bytes::Bytes;
 use object_store::ObjectStoreExt as _;

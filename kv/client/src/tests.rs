@@ -1,6 +1,6 @@
 //! What the client repeats and what it reports, against a scripted cluster with a manual clock.
 //!
-//! Against real stores it is tested in `kv/src/embedded/tests.rs`, and under faults by the simulator's transactions.
+//! Against real stores it is tested in `kv/src/embedded/tests/mod.rs`, and under faults by the simulator's transactions.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -1,5 +1,5 @@
 // Scenarios of the Go client of today against a cluster, unmodified. Each prints its name and "ok", or what was wrong.
-// The first argument is the scheduler's address. `tests/tests/processes/clients.rs` runs them.
+// The first argument is the scheduler's address. `tests/tests/processes/clients/mod.rs` runs them.
 // With a second argument it runs `forever` instead. With addresses in UNREACHABLE, it runs two scenarios without them.
 package main
 

@@ -1,4 +1,4 @@
-//! No start founds an empty cluster beside old data. `kv/server/src/node/data_dir/tests.rs` has all combinations of
+//! No start founds an empty cluster beside old data. `kv/server/src/node/data_dir.rs` has all combinations of
 //! commands and directories.
 
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! The limits that take a minute to reach, with a paused clock. `tests/tests/processes/http_api.rs` has all else.
+//! The limits that take a minute to reach, with a paused clock. `tests/tests/processes/http_api/mod.rs` has all else.
 
 use axum::body::Body;
 use futures_util::future::join_all;

@@ -204,4 +204,274 @@ pub fn outcome_to_result<T>(outcome: Outcome<T>) -> Result<T> {
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    //! Tests a request's path to the region's worker and back. The test plays the worker.
+
+    use std::cell::RefCell;
+    use std::future::Future;
+    use std::pin::{Pin, pin};
+    use std::sync::atomic::{AtomicBool, Ordering};
+    use std::task::{Context, Poll, Wake, Waker};
+    use std::time::Duration;
+
+    use skerry_base::time::ManualClock;
+    use skerry_proto::metapb::{DiskUsage, Peer, RegionEpoch};
+    use skerry_proto::types::Term;
+    use skerry_raftstore::config::RaftConfig;
+    use skerry_raftstore::engine::log::memory::MemoryLog;
+    use skerry_raftstore::engine::memory::MemoryEngine;
+    use skerry_raftstore::message::{self, reply};
+    use skerry_raftstore::store::bootstrap::bootstrap;
+    use skerry_raftstore::store::{Store, StoreOptions};
+    use slog::{Discard, Logger, o};
+    use tempfile::TempDir;
+
+    use super::*;
+    use crate::error::Refusal;
+    use crate::storage::SubmitFlag;
+
+    /// A store whose commands the test takes, before its raft worker can.
+    struct Worker {
+        store: RefCell<Store>,
+        _home: TempDir,
+    }
+
+    impl Worker {
+        /// Takes the only command received since the last call.
+        fn asked(&self) -> Command {
+            let mut commands = self.store.borrow_mut().take_commands();
+            assert_eq!(commands.len(), 1);
+            commands.remove(0)
+        }
+
+        /// Runs the store until it leads its region.
+        fn elect(&self) {
+            let mut store = self.store.borrow_mut();
+            for _ in 0..100 {
+                store.tick();
+                while let Some(actor) =
+                    (0..store.actor_count()).find(|actor| store.has_work(*actor))
+                {
+                    store.run_actor(actor).unwrap();
+                }
+            }
+            assert_eq!(store.handle().leader_count(), 1);
+        }
+
+        /// Takes the pending read and returns its consistency level.
+        fn consistency(&self) -> Consistency {
+            match self.asked().kind {
+                CommandKind::Read { consistency, .. } => consistency,
+                other => panic!("no read: {other:?}"),
+            }
+        }
+
+        fn written(&self) -> reply::Reply<message::WriteReceipt> {
+            match self.asked().kind {
+                CommandKind::Write { reply, .. } => reply,
+                other => panic!("no write: {other:?}"),
+            }
+        }
+    }
+
+    const STORE: StoreId = StoreId::new(7);
+    const WRITTEN: message::WriteReceipt = message::WriteReceipt {
+        index: 9,
+        term: Term::new(6),
+        proposed_at: Duration::ZERO,
+        committed_at: Duration::ZERO,
+    };
+
+    /// The region `[b, d)`.
+    fn region() -> Arc<metapb::Region> {
+        let peer = Peer { id: 5, store_id: STORE.get(), ..Peer::default() };
+        let region_epoch = Some(RegionEpoch { conf_ver: 1, version: 3 });
+        let (start_key, end_key) = ("b".into(), "d".into());
+        Arc::new(metapb::Region { id: 2, start_key, end_key, region_epoch, peers: vec![peer] })
+    }
+
+    /// A storage with one write permit, over a store that leads nothing yet.
+    fn setting() -> (Arc<ReplicatedStorage>, Worker) {
+        let home = TempDir::new().unwrap();
+        let parts = StoreOptions {
+            store_id: STORE,
+            engine: Arc::new(MemoryEngine::new()),
+            log: Arc::new(MemoryLog::new()),
+            snapshots: home.path().to_path_buf(),
+            clock: Arc::new(ManualClock::default()),
+            config: RaftConfig::default(),
+            seed: 1,
+            logger: Logger::root(Discard, o!()),
+        };
+        bootstrap(&*parts.engine, &*parts.log, &region()).unwrap();
+        let store = Store::open(parts).unwrap();
+        let (permits, space) = (Permits::new(1, 100), DiskSpace::new(STORE));
+        let storage = ReplicatedStorage::new(STORE, store.handle().clone(), permits, space);
+        (storage, Worker { store: RefCell::new(store), _home: home })
+    }
+
+    fn context() -> RequestContext {
+        RequestContext::for_local_leader(&region(), STORE, crate::storage::ApiVersion::V1)
+    }
+
+    fn poll<F: Future>(future: F) -> Option<F::Output> {
+        match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(output) => Some(output),
+            Poll::Pending => None,
+        }
+    }
+
+    fn permit(storage: &dyn Storage) -> Permit {
+        poll(storage.permits().acquire(1)).expect("there is space")
+    }
+
+    #[test]
+    fn what_a_request_knows_of_its_region_goes_along() {
+        let (storage, worker) = setting();
+        let (asked, submitted) =
+            (RequestContext { term: Some(Term::new(6)), ..context() }, SubmitFlag::default());
+        let permitted = permit(&*storage).notify_on_submit(&submitted);
+        drop(storage.async_write(&asked, WriteBatch::new(), permitted));
+        assert!(submitted.is_set(), "a caller that gives up now cannot know the outcome");
+        assert_eq!(worker.asked().context, asked, "what has changed since must refuse it");
+
+        let elsewhere = RequestContext { store_id: StoreId::new(8), ..context() };
+        let refused = poll(storage.async_write(&elsewhere, WriteBatch::new(), permit(&*storage)));
+        assert!(matches!(refused, Some(Err(Error::Refused(Refusal::StoreMismatch { .. })))));
+        assert!(matches!(poll(storage.async_snapshot(&elsewhere)), Some(Err(_))));
+    }
+
+    #[test]
+    fn another_replica_serves_only_reads_that_allow_it_and_a_transaction_passes_its_timestamp() {
+        let (storage, worker) = setting();
+        let (at_leader, anywhere) = (context(), RequestContext { replica_read: true, ..context() });
+        drop(storage.async_snapshot(&at_leader));
+        assert_eq!(worker.consistency(), Consistency::Leader);
+        drop(storage.async_snapshot_at(&at_leader, Ts::from(50)));
+        assert_eq!(worker.consistency(), Consistency::Leader);
+
+        drop(storage.async_snapshot(&anywhere));
+        assert_eq!(worker.consistency(), Consistency::Replica);
+        drop(storage.async_snapshot_at(&anywhere, Ts::from(50)));
+        assert_eq!(worker.consistency(), Consistency::ReplicaAt(50), "or a commit is missed");
+        drop(storage.async_snapshot_at(&anywhere, Ts::MAX));
+        assert_eq!(worker.consistency(), Consistency::Leader, "the newest is what the leader has");
+    }
+
+    #[test]
+    fn done_refused_and_unknown_stay_what_they_are() {
+        let (storage, worker) = setting();
+        type End = fn(reply::Reply<message::WriteReceipt>);
+        let ends: [(&str, End); 4] = [
+            ("done", |reply| reply.done(WRITTEN)),
+            ("certainly not done", |reply| reply.refuse(Refusal::StaleCommand)),
+            ("unknown", |reply| reply.unknown("its leader is gone")),
+            ("unknown", drop),
+        ];
+        for (how, end) in ends {
+            let answer = storage.async_write(&context(), WriteBatch::new(), permit(&*storage));
+            end(worker.written());
+            let outcome = match poll(answer).expect("it was answered") {
+                Ok(()) => "done",
+                Err(error) if error.is_unknown() => "unknown",
+                Err(_) => "certainly not done",
+            };
+            assert_eq!(outcome, how);
+        }
+    }
+
+    /// Checks whether a permit is free at the moment a response is sent.
+    struct Looks {
+        permits: Arc<Permits>,
+        found_capacity: AtomicBool,
+    }
+
+    impl Wake for Looks {
+        fn wake(self: Arc<Self>) {
+            self.found_capacity.store(poll(self.permits.acquire(1)).is_some(), Ordering::Relaxed);
+        }
+    }
+
+    /// Otherwise a client would run into its own latches and in-memory locks.
+    #[test]
+    fn a_write_has_given_everything_back_when_its_client_is_answered() {
+        let has_space = |storage: Arc<dyn Storage>,
+                         context: RequestContext,
+                         write: &mut dyn FnMut()| {
+            let (permits, found_capacity) = (storage.permits().clone(), AtomicBool::new(false));
+            let looks = Arc::new(Looks { permits, found_capacity });
+            let waker = Waker::from(looks.clone());
+            let mut answer = storage.async_write(&context, WriteBatch::new(), permit(&*storage));
+            assert!(Pin::new(&mut answer).poll(&mut Context::from_waker(&waker)).is_pending());
+            write();
+            assert!(matches!(poll(answer), Some(Ok(()))));
+            looks.found_capacity.load(Ordering::Relaxed)
+        };
+        let (storage, worker) = setting();
+        assert!(has_space(storage, context(), &mut || worker.written().done(WRITTEN)));
+    }
+
+    #[test]
+    fn a_leader_with_a_full_disk_refuses_new_data_without_proposing_it() {
+        let (storage, worker) = setting();
+        worker.elect();
+        storage.disk_space.set_local_usage(DiskUsage::Full);
+        assert!(matches!(storage.check_disk_space(&context()), Err(Error::DiskFull { .. })));
+        let frees = storage.async_write(&context(), WriteBatch::new(), permit(&*storage));
+        worker.written().done(WRITTEN);
+        assert!(matches!(poll(frees), Some(Ok(()))), "it may free space");
+        storage.disk_space.set_local_usage(DiskUsage::Exhausted);
+        let refused = storage.async_write(&context(), WriteBatch::new(), permit(&*storage));
+        assert!(matches!(poll(refused), Some(Err(Error::DiskFull { .. }))));
+        assert!(worker.store.borrow_mut().take_commands().is_empty());
+    }
+
+    #[test]
+    fn each_outcome_of_a_tenants_write_has_its_error() {
+        use skerry_etcd::Error;
+        use skerry_etcd::host::Replicas as _;
+
+        let (storage, worker) = setting();
+        let replicas = crate::storage::etcd::EtcdReplicas::new(storage.clone());
+        let write = || replicas.write(&region(), None, WriteBatch::new());
+        let too_large =
+            Refusal::EntryTooLarge { region_id: region().region_id(), bytes: 2, bytes_max: 1 };
+        for (outcome, expected) in [
+            (Outcome::Done(WRITTEN), Ok(())),
+            (Outcome::Unknown("lost"), Err(Error::TIMEOUT)),
+            (Outcome::Refused(too_large), Err(Error::REQUEST_TOO_LARGE)),
+            (Outcome::Refused(Refusal::StaleCommand), Err(Error::REFUSED)),
+        ] {
+            let mut written = write();
+            assert_eq!(poll(&mut written), None);
+            worker.written().respond(outcome);
+            assert_eq!(poll(written), Some(expected));
+        }
+        worker.elect();
+        assert!(replicas.has_space(&region()));
+        storage.disk_space.set_local_usage(DiskUsage::Full);
+        assert!(!replicas.has_space(&region()));
+        storage.disk_space.set_local_usage(DiskUsage::Exhausted);
+        assert_eq!(poll(write()), Some(Err(Error::NO_SPACE)));
+    }
+
+    #[test]
+    fn an_exhausted_disk_accepts_a_range_deletion_within_its_budget() {
+        use skerry_raftstore::shared::disk_space::AppendLimits;
+
+        let (storage, worker) = setting();
+        worker.elect();
+        storage.disk_space.set_local_usage(DiskUsage::Exhausted);
+        let delete_with_budget = |caught_up| {
+            storage.disk_space.set_append_limits(Some(AppendLimits { general: 0, caught_up }));
+            let mut batch = WriteBatch::new();
+            batch.delete_range(ColumnFamily::Default, crate::txn::encode_range(b"a", b"b"));
+            storage.async_write(&context(), batch, permit(&*storage))
+        };
+        assert!(matches!(poll(delete_with_budget(0)), Some(Err(Error::DiskFull { .. }))));
+
+        let accepted = delete_with_budget(1 << 10);
+        worker.written().done(WRITTEN);
+        assert!(matches!(poll(accepted), Some(Ok(()))));
+    }
+}

@@ -61,7 +61,7 @@ fn show(entries: impl IntoIterator<Item = Entry>) -> String {
 
 #[test]
 fn the_example_in_the_header_is_what_happens() {
-    let rows = include_str!("../log.rs").lines().filter(|line| line.starts_with("//! | `"));
+    let rows = include_str!("mod.rs").lines().filter(|line| line.starts_with("//! | `"));
     let rows: Vec<Vec<&str>> = rows.map(|row| row.split('|').map(str::trim).collect()).collect();
     assert_eq!(rows.len(), 7);
     let (mut fixture, mut tasks) = (Fixture::after(&RaftApplyState::default()), BTreeMap::new());

@@ -114,7 +114,7 @@ fn check_mergeable(view: &ClusterView<'_>, record: &RegionRecord) -> Result<(), 
     Err(format!("{id} {reason}"))
 }
 
-/// Stores split on both sides of raw keys before they split at them (`raftstore/src/background/split_check.rs`). Those
+/// Stores split on both sides of raw keys before they split at them (`raftstore/src/background/split_check/mod.rs`). Those
 /// boundaries go only after the raw ones between them.
 fn check_raw_boundaries(source: &Region, target: &Region) -> Result<(), BlockReason> {
     let (left, right) = if precedes(source, target) { (source, target) } else { (target, source) };

@@ -1,4 +1,4 @@
-// Reads the page for the tests in tests/tests/processes/page.rs.
+// Reads the page for the tests in tests/tests/processes/page/mod.rs.
 
 window.read = (() => {
   const all = (selector, within = document) => [...within.querySelectorAll(selector)];

@@ -19,7 +19,7 @@ const RELEASE: &str = "downloads a release; tests/tests/processes/packaging.rs h
 const CONTAINER: &str = "needs Docker";
 const GROUP: &str = "needs three schedulers; tests/tests/processes/members.rs runs it";
 const ELSEWHERE: &str =
-    "needs a bucket or another cluster; tests/tests/processes/backup.rs runs it";
+    "needs a bucket or another cluster; tests/tests/processes/backup/mod.rs runs it";
 const TENANTS: &str = "needs tenants; tests/tests/processes/security/quotas.rs runs it";
 const REBUILT: &str = "tests/tests/processes/faults/rebuilt_scheduler.rs runs it";
 const SILENT: &str = "the store must have not responded for 20 seconds";
@@ -90,7 +90,7 @@ pub(super) const LISTED: &[(&str, Care)] = &[
     ("--force", Left("a flag of benches/src/main.rs")),
     ("pip install tikv- ...", Left("tests/src/python.rs installs these packages")),
     ("etcdctl --endpoints 127.0.0.1:20200 ...", Left("tests/clients/etcd/lock_test.go types it")),
-    ("go get ...", Left("tests/tests/processes/languages.rs builds with that version")),
+    ("go get ...", Left("tests/tests/processes/languages/mod.rs builds with that version")),
     ("perf record ...", Left("profiles processes that the user chooses")),
 ];
 

@@ -1,4 +1,4 @@
-//! Both ends over real sockets, without HTTP. `tests/tests/processes/security.rs` has whole clusters.
+//! Both ends over real sockets, without HTTP. `tests/tests/processes/security/mod.rs` has whole clusters.
 
 mod handshakes;
 mod impersonation;

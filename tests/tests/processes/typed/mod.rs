@@ -309,7 +309,9 @@ impl<'a> Stage<'a> {
         let copies = rust_lines();
         let copy = copies.iter().find(|(copy, _)| squeezed(copy) == squeezed(lines));
         let Some((_, run)) = copy else {
-            return Err("copy it into rust_lines() of tests/tests/processes/typed.rs".to_string());
+            return Err(
+                "copy it into rust_lines() of tests/tests/processes/typed/mod.rs".to_string()
+            );
         };
         // The snippets use relative paths; everything else in this process uses absolute ones.
         std::env::set_current_dir(self.ground.path("")).expect("it is there");
@@ -447,7 +449,7 @@ fn everything_that_we_tell_people_to_type_works() {
     for (copy, _) in rust_lines() {
         if !told.iter().any(|it| squeezed(&it.text) == squeezed(copy)) {
             broken.push(format!(
-                "no document has these lines; take them out of tests/tests/processes/typed.rs: {copy}"
+                "no document has these lines; take them out of tests/tests/processes/typed/mod.rs: {copy}"
             ));
         }
     }

@@ -18,10 +18,10 @@ use crate::tls_flags::TlsFiles;
 mod dashboard;
 
 /// Ends inside the job, which [`prometheus_config`] completes.
-const PROMETHEUS_TEMPLATE: &str = include_str!("monitoring/prometheus.yml");
-const ALERTS: &str = include_str!("monitoring/alerts.yml");
+const PROMETHEUS_TEMPLATE: &str = include_str!("prometheus.yml");
+const ALERTS: &str = include_str!("alerts.yml");
 /// Has one section for each alert, titled with its name.
-const RUNBOOK: &str = include_str!("../../../docs/operate/alerts.md");
+const RUNBOOK: &str = include_str!("../../../../docs/operate/alerts.md");
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -106,21 +106,4 @@ fn runbook_section(alert: &str) -> Result<String> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_alert_has_a_page_and_says_how_to_find_it() {
-        let rules = ALERTS.split("- alert: ").skip(1).filter_map(|rule| rule.split_once('\n'));
-        let (names, rules): (Vec<&str>, Vec<&str>) = rules.unzip();
-        assert_eq!(names, runbook_sections().map(|(name, _)| name).collect::<Vec<_>>());
-        for (name, rule) in names.into_iter().zip(rules) {
-            assert!(rule.contains(&format!("skerry monitoring explain {name}\n")), "{rule}");
-            assert!(
-                runbook_section(name).is_ok_and(|page| page.contains("**What to do.**")),
-                "{name}"
-            );
-        }
-        assert!(runbook_section("Skerry").is_err_and(|error| error.0.contains("SkerryStoreDown")));
-    }
-}
+mod tests;
