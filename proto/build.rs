@@ -111,7 +111,8 @@ fn shapes(descriptors: &FileDescriptorSet) -> String {
         for service in &file.service {
             for method in &service.method {
                 let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
-                let (message, is_stream) = (place(method.input_type()), method.client_streaming());
+                let message = place(method.input_type());
+                let is_stream = method.client_streaming();
                 code += &format!(
                     "{path:?} => Shape {{ message: {message}, is_stream: {is_stream} }},\n"
                 );
@@ -128,7 +129,8 @@ struct Services;
 impl ServiceGenerator for Services {
     fn generate(&mut self, service: Service, code: &mut String) {
         let Service { name, package, proto_name, methods, comments, .. } = service;
-        let (module, full_name) = (name.to_snake_case(), format!("{package}.{proto_name}"));
+        let module = name.to_snake_case();
+        let full_name = format!("{package}.{proto_name}");
         let [mut handlers, mut routes, mut calls, mut about] = [const { String::new() }; 4];
         comments.append_with_indent(0, &mut about);
         for method in &methods {
@@ -177,28 +179,28 @@ pub mod {module}_client {{
 /// Returns a method's code: its default in the trait, its arm in the server, and its method in the client.
 fn method_code(method: &Method, path: &str) -> [String; 3] {
     let name = &method.name;
-    let (input, output) =
-        (format!("super::{}", method.input_type), format!("super::{}", method.output_type));
+    let input = format!("super::{}", method.input_type);
+    let output = format!("super::{}", method.output_type);
     let kind = match (method.client_streaming, method.server_streaming) {
         (false, false) => "unary",
         (true, false) => "client_streaming",
         (false, true) => "server_streaming",
         (true, true) => "streaming",
     };
-    let (received, given, sent, convert) = match method.client_streaming {
-        false => (input.clone(), format!("IntoRequest<{input}>"), input, "into_request()"),
-        true => (
+    let (received, given, sent, convert) = if method.client_streaming {
+        (
             format!("tonic::Streaming<{input}>"),
             format!("IntoStreamingRequest<Message = {input}>"),
             format!("crate::grpc::Messages<{input}>"),
             "into_streaming_request().map(|messages| Box::pin(messages) as _)",
-        ),
+        )
+    } else {
+        (input.clone(), format!("IntoRequest<{input}>"), input, "into_request()")
     };
-    let (replied, returned) = match method.server_streaming {
-        false => (output.clone(), output),
-        true => {
-            (format!("tonic::codegen::BoxStream<{output}>"), format!("tonic::Streaming<{output}>"))
-        }
+    let (replied, returned) = if method.server_streaming {
+        (format!("tonic::codegen::BoxStream<{output}>"), format!("tonic::Streaming<{output}>"))
+    } else {
+        (output.clone(), output)
     };
     let handler = format!(
         r#"async fn {name}(&self, _request: tonic::Request<{received}>) -> tonic::Result<tonic::Response<{replied}>> {{

@@ -104,7 +104,8 @@ mod tests {
     #[test]
     fn over_any_time_no_more_goes_than_rate_and_burst_allow() {
         let (clock, limit) = limit(1_000_000);
-        let (mut waited_ms, mut taken) = (0, 0);
+        let mut waited_ms = 0;
+        let mut taken = 0;
         for step in 1..200_u64 {
             let bytes = step * 7_919 % 50_000;
             let wait_ms =

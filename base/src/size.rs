@@ -5,7 +5,8 @@ const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
 /// Formats a size in the largest unit that leaves at least 1: `340 KiB`, or from MiB on with a decimal, `12.3 MiB`.
 pub fn format_size(bytes: u64) -> String {
     let power = (bytes.max(1).ilog2() as usize / 10).min(UNITS.len() - 1);
-    let (unit, name) = (1_u64 << (10 * power), UNITS[power]);
+    let unit = 1_u64 << (10 * power);
+    let name = UNITS[power];
     match power {
         0 | 1 => format!("{} {name}", bytes.div_ceil(unit)),
         _ => format!("{:.1} {name}", bytes as f64 / unit as f64),

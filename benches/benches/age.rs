@@ -97,7 +97,8 @@ impl Run {
     }
 
     async fn cycle(&self, own: u64, cycle: u64) -> Result<()> {
-        let (client, seed) = (&self.client, splitmix64(cycle * CLIENTS + own));
+        let client = &self.client;
+        let seed = splitmix64(cycle * CLIENTS + own);
         // Clients have rows of their own, and never conflict.
         let random =
             |draw: u64| splitmix64(seed ^ draw) % (self.rows / CLIENTS - 1) * CLIENTS + own;
@@ -109,7 +110,7 @@ impl Run {
         let item =
             |kind: &str, cycle: u64, at: u64| format!("{kind}/{own:02}/{:012}", cycle * BATCH + at);
         let items = |kind| {
-            Vec::from_iter((0..BATCH).map(|at| (item(kind, cycle, at), value(seed ^ at, 200))))
+            (0..BATCH).map(|at| (item(kind, cycle, at), value(seed ^ at, 200))).collect::<Vec<_>>()
         };
         if let Some(oldest) = cycle.checked_sub(DEPTH) {
             let head = txn.scan(item("queue", 0, 0), "", BATCH as usize).await?;
@@ -129,7 +130,7 @@ impl Run {
                 self.arguments.life_seconds,
             )
         };
-        client.put_many_with_ttls("", Vec::from_iter((0..BATCH).map(expiring))).await
+        client.put_many_with_ttls("", (0..BATCH).map(expiring).collect::<Vec<_>>()).await
     }
 
     async fn busy(self: Arc<Run>, own: u64) {
@@ -140,10 +141,12 @@ impl Run {
     }
 
     async fn quiet(self: Arc<Run>, client: Client) {
-        let (mut ticks, mut running) = (interval(Duration::from_millis(10)), JoinSet::new());
+        let mut ticks = interval(Duration::from_millis(10));
+        let mut running = JoinSet::new();
         for number in 0_u64.. {
-            let (due, client, key) =
-                (ticks.tick().await, client.clone(), format!("quiet/{}", number % 101));
+            let due = ticks.tick().await;
+            let client = client.clone();
+            let key = format!("quiet/{}", number % 101);
             running.spawn(async move {
                 let done = if number % 2 == 0 {
                     client.put(key, "value").await
@@ -167,12 +170,15 @@ impl Run {
                 ids().filter_map(written_bytes).sum::<u64>(),
             )
         };
-        let (before, watch, mut memory) = (used(), skerry_tests::wait::Stopwatch::start(), 0);
+        let before = used();
+        let watch = skerry_tests::wait::Stopwatch::start();
+        let mut memory = 0;
         while watch.elapsed().as_secs() < self.arguments.minutes * 60 / SAMPLES as u64 {
             sleep(Duration::from_millis(100)).await;
             memory = ids().filter_map(resident_bytes_of).fold(memory, u64::max);
         }
-        let (Done { cycles, mut quiet }, after) = (std::mem::take(&mut *self.done()), used());
+        let Done { cycles, mut quiet } = std::mem::take(&mut *self.done());
+        let after = used();
         quiet.sort();
         let p99 = quiet.get(quiet.len() * 99 / 100).copied().unwrap_or(watch.elapsed());
         [
@@ -199,8 +205,9 @@ fn size_of_files(path: &Path) -> u64 {
 
 /// Returns the scheduler and the stores.
 fn start(arguments: &Arguments, ground: &TestEnv) -> (Process, Vec<Process>) {
-    let (memory, life, replicas) =
-        (arguments.memory_mib, arguments.life_seconds * 1_000, arguments.stores.min(3));
+    let memory = arguments.memory_mib;
+    let life = arguments.life_seconds * 1_000;
+    let replicas = arguments.stores.min(3);
     let blobs = if arguments.blob_files { "[rocksdb]\nenable-blob-files = true\n" } else { "" };
     let config = ground.write_file("age.toml", &format!(
         "[storage]\nmemory-usage-limit = '{memory}MiB'\ndisk-reserve-size = '0B'\n[gc]\npoll-interval-ms = 1000\n\
@@ -223,10 +230,9 @@ fn report(samples: &[[f64; 6]], minutes: u64) {
     std::fs::create_dir_all(&folder).expect("a folder for the pictures");
     println!("\n| mean | second sixth | last sixth | ratio |\n| --- | --- | --- | --- |");
     for (at, (name, figure)) in FIGURES.into_iter().enumerate() {
-        let values = Vec::from_iter(samples.iter().map(|sample| sample[at]));
-        let sixths = Vec::from_iter(
-            values.chunks(SAMPLES / 6).map(|it| it.iter().sum::<f64>() / it.len() as f64),
-        );
+        let values: Vec<_> = samples.iter().map(|sample| sample[at]).collect();
+        let sixths: Vec<_> =
+            values.chunks(SAMPLES / 6).map(|it| it.iter().sum::<f64>() / it.len() as f64).collect();
         println!(
             "| {figure} | {:.1} | {:.1} | {:.2} |",
             sixths[1],
@@ -246,7 +252,8 @@ fn report(samples: &[[f64; 6]], minutes: u64) {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
-    let (arguments, ground) = (Arguments::parse(), TestEnv::new());
+    let arguments = Arguments::parse();
+    let ground = TestEnv::new();
     let (scheduler, stores) = start(&arguments, &ground);
     let address = scheduler.addresses().scheduler;
     let connect = async || {

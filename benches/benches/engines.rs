@@ -44,7 +44,8 @@ impl Pair {
     fn filled() -> Pair {
         let pair = Pair::open();
         for number in 0..PAIRS {
-            let (key, value) = (key(number), value(number, VALUE_BYTES));
+            let key = key(number);
+            let value = value(number, VALUE_BYTES);
             pair.plain.put(&key, &value).expect("put");
             pair.engine.write(one_put(key, value), Durability::Buffered).expect("write");
         }

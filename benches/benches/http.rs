@@ -38,7 +38,8 @@ async fn load(
         .await
         .expect("it is ready");
     let caller = |_| {
-        let (client, puts) = (client.clone(), puts.clone());
+        let client = client.clone();
+        let puts = puts.clone();
         async move {
             let mut http = if grpc.is_none() {
                 Some(HttpConnection::open_plaintext(address).await)
@@ -47,8 +48,8 @@ async fn load(
             };
             loop {
                 let number = puts.fetch_add(1, Relaxed);
-                let (key, value) =
-                    (format!("key{:08}", number * 7_919 % 100_000), value(number, 100));
+                let key = format!("key{:08}", number * 7_919 % 100_000);
+                let value = value(number, 100);
                 match &mut http {
                     Some(http) => {
                         drop(http.expect_status(204, &format!("PUT /kv/raw/{key}"), value).await)
@@ -70,7 +71,8 @@ fn processor_s(status: SocketAddr) -> f64 {
 
 /// Returns the median and the 99th percentile, in milliseconds.
 async fn timestamps(client: &Client) -> [f64; 2] {
-    let (turn, mut times) = (Stopwatch::start(), Vec::new());
+    let turn = Stopwatch::start();
+    let mut times = Vec::new();
     while turn.elapsed() < TURN {
         sleep(Duration::from_millis(2)).await;
         let watch = Stopwatch::start();
@@ -100,8 +102,8 @@ async fn compare(Addresses { scheduler, status, .. }: Addresses, other: &Runtime
                 let [p50, p99] = timestamps(&client).await;
                 let before = (processor_s(status), puts.load(Relaxed));
                 sleep(TURN).await;
-                let (used_s, count) =
-                    (processor_s(status) - before.0, (puts.load(Relaxed) - before.1) as f64);
+                let used_s = processor_s(status) - before.0;
+                let count = (puts.load(Relaxed) - before.1) as f64;
                 assert!(tasks.try_join_next().is_none(), "a caller has failed");
                 turns.push([count / TURN.as_secs_f64(), used_s * 1e6 / count, p50, p99]);
             }

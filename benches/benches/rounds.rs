@@ -114,7 +114,9 @@ impl Cluster {
     fn measure(&mut self, rounds: usize, clients: u64) -> f64 {
         let before = cpu_seconds(None);
         for _ in 0..rounds {
-            (0..clients).for_each(|_| self.put());
+            for _ in 0..clients {
+                self.put();
+            }
             self.settle();
         }
         (cpu_seconds(None) - before) * 1e6 / (rounds as u64 * clients) as f64
@@ -129,8 +131,8 @@ fn open(
     clock: &ManualClock,
 ) -> Store {
     let home = home.join(store_id.to_string());
-    let (engine, log): (Arc<dyn Engine>, Arc<dyn LogEngine>) = match is_real {
-        true => (
+    let (engine, log): (Arc<dyn Engine>, Arc<dyn LogEngine>) = if is_real {
+        (
             Arc::new(
                 RocksEngine::open(&home.join("data"), &RocksConfig::default(), None)
                     .expect("an engine"),
@@ -139,8 +141,9 @@ fn open(
                 RaftEngineLog::open(&home.join("log"), &RaftEngineConfig::default())
                     .expect("a log"),
             ),
-        ),
-        false => (Arc::new(MemoryEngine::new()), Arc::new(MemoryLog::new())),
+        )
+    } else {
+        (Arc::new(MemoryEngine::new()), Arc::new(MemoryLog::new()))
     };
     for region in regions {
         bootstrap(engine.as_ref(), log.as_ref(), region).expect("bootstrap");

@@ -59,7 +59,8 @@ struct Pure {
 
 impl Pure {
     fn new(regions: u64) -> Pure {
-        let (config, now) = (SchedulerConfig::default(), Moment::default());
+        let config = SchedulerConfig::default();
+        let now = Moment::default();
         let mut pure = Pure {
             cluster: Cluster::restore(ClusterId::new(1), &config, Vec::new(), now),
             now: Duration::ZERO,
@@ -70,7 +71,9 @@ impl Pure {
         };
         let first = region(1, b"", b"", &[1]);
         pure.decide(|cluster, now| cluster.bootstrap(Some(store(1)), Some(first), now));
-        (2..=STORES).for_each(|id| pure.add_store(id));
+        for id in 2..=STORES {
+            pure.add_store(id);
+        }
         // Skip the low ids, so the scheduler never allocates one that this benchmark made up.
         pure.decide(|cluster, _| cluster.allocate_ids(1_000));
         pure
@@ -134,7 +137,8 @@ impl Pure {
 }
 
 fn store(id: u64) -> metapb::Store {
-    let (address, version) = (format!("store-{id}"), "8.5.5".to_string());
+    let address = format!("store-{id}");
+    let version = "8.5.5".to_string();
     metapb::Store { id, address, version, ..metapb::Store::default() }
 }
 
@@ -220,7 +224,9 @@ async fn ask(url: String, cluster_id: u64, size: u32, ends: Duration) -> u64 {
     }
     let answers = client.tso(ReceiverStream::new(receiver)).await.expect("the stream opens");
     let mut answers = answers.into_inner();
-    let (mut count, mut newest, clock) = (0, (0, 0), SystemClock);
+    let mut count = 0;
+    let mut newest = (0, 0);
+    let clock = SystemClock;
     while let Some(answer) = answers.message().await.expect("no error") {
         let stamp = answer.timestamp.expect("always");
         let stamp = (stamp.physical, stamp.logical);
@@ -236,7 +242,8 @@ async fn ask(url: String, cluster_id: u64, size: u32, ends: Duration) -> u64 {
 }
 
 async fn measure_timestamps(size: u32, seconds: u64) -> Stamped {
-    let (engine, logger) = (Arc::new(MemoryEngine::new()), Logger::root(Discard, o!()));
+    let engine = Arc::new(MemoryEngine::new());
+    let logger = Logger::root(Discard, o!());
     let scheduler =
         Scheduler::open(SchedulerConfig::default(), engine, Arc::new(SystemClock), logger)
             .expect("an empty engine is opened");
@@ -248,13 +255,15 @@ async fn measure_timestamps(size: u32, seconds: u64) -> Stamped {
         let _ = stopped.await;
     }));
     let clock = SystemClock;
-    let (began, cpu) = (clock.monotonic(), cpu_seconds(None));
+    let began = clock.monotonic();
+    let cpu = cpu_seconds(None);
     let mut tasks = JoinSet::new();
     for _ in 0..CONNECTIONS {
         tasks.spawn(ask(url.clone(), cluster_id, size, began + Duration::from_secs(seconds)));
     }
     let count = tasks.join_all().await.iter().sum();
-    let (took, cpu) = (clock.monotonic() - began, cpu_seconds(None) - cpu);
+    let took = clock.monotonic() - began;
+    let cpu = cpu_seconds(None) - cpu;
     stop.send(()).expect("it serves");
     served.await.expect("serving does not panic").expect("it stops in peace");
     Stamped { count, took, cpu }
@@ -278,7 +287,8 @@ fn main() {
     let runtime = tokio::runtime::Runtime::new().expect("threads");
     for size in [1, 16, 256] {
         let Stamped { count, took, cpu } = runtime.block_on(measure_timestamps(size, seconds));
-        let (rate, each) = (count as f64 / took.as_secs_f64(), cpu / count as f64 * 1e9);
+        let rate = count as f64 / took.as_secs_f64();
+        let each = cpu / count as f64 * 1e9;
         println!("| {size} | {rate:.0} | {each:.0} ns |");
     }
 }

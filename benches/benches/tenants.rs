@@ -53,11 +53,16 @@ async fn timestamps(scheduler: SocketAddr, count: u32) -> TsoRequest {
 
 /// Returns the 99th percentile, and the number of failures.
 async fn quiet(scheduler: SocketAddr) -> (Duration, usize) {
-    let (raw, pd, tso) =
-        (connect(scheduler).await, client::scheduler(scheduler), timestamps(scheduler, 1).await);
-    let (mut ticks, mut operations) = (interval(Duration::from_millis(5)), JoinSet::new());
+    let raw = connect(scheduler).await;
+    let pd = client::scheduler(scheduler);
+    let tso = timestamps(scheduler, 1).await;
+    let mut ticks = interval(Duration::from_millis(5));
+    let mut operations = JoinSet::new();
     for number in 0..OPERATIONS {
-        let (due, raw, mut pd, tso) = (ticks.tick().await, raw.clone(), pd.clone(), tso.clone());
+        let due = ticks.tick().await;
+        let raw = raw.clone();
+        let mut pd = pd.clone();
+        let tso = tso.clone();
         operations.spawn(async move {
             let is_done = match number % 4 {
                 0 => raw.put(key(number), value(number, 100)).await.is_ok(),
@@ -97,11 +102,15 @@ async fn gets_on_a_stream(mut store: TikvClient, get: RawGetRequest, count: usiz
 
 /// Starts the tasks of a noisy client. None of them ends.
 async fn start(noise: Noise, Addresses { scheduler, store, .. }: Addresses) -> JoinSet<()> {
-    let (raw, tso) = (connect(scheduler).await, timestamps(scheduler, 262_143).await);
-    let (pd, stores) = (client::scheduler(scheduler), [(); 10].map(|()| client::store(store)));
+    let raw = connect(scheduler).await;
+    let tso = timestamps(scheduler, 262_143).await;
+    let pd = client::scheduler(scheduler);
+    let stores = [(); 10].map(|()| client::store(store));
     let task = |number: usize| {
-        let (raw, mut pd, tso, store) =
-            (raw.clone(), pd.clone(), tso.clone(), stores[number % 10].clone());
+        let raw = raw.clone();
+        let mut pd = pd.clone();
+        let tso = tso.clone();
+        let store = stores[number % 10].clone();
         let mut large = raw.store().max_decoding_message_size(usize::MAX);
         async move {
             let get = |key| RawGetRequest { context: raw.context(), key, ..Default::default() };

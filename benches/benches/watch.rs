@@ -86,7 +86,8 @@ impl Servers {
         if let Some(program) = text_from_environment(variable) {
             launch = launch.program(program.as_ref());
         }
-        let (process, at) = (launch.start(), launch.addresses().scheduler);
+        let process = launch.start();
+        let at = launch.addresses().scheduler;
         ctl(at, "config set merge-schedule-limit 0").assert_success();
         // A new region is led where its parent was, so the leaders of the first few are spread.
         for count in [regions.min(10), regions] {
@@ -96,9 +97,9 @@ impl Servers {
                 Placement::fetch(at).is_fully_replicated(3).then_some(())
             };
             poll(5 * WAIT_TIMEOUT, is_whole).expect("all regions have their replicas");
-            (0..count as usize)
-                .filter(|_| count <= 10)
-                .for_each(|region| move_leader(at, region, region));
+            for region in (0..count as usize).filter(|_| count <= 10) {
+                move_leader(at, region, region);
+            }
         }
         Servers {
             process,
@@ -117,11 +118,14 @@ impl Servers {
 
     /// Commits `rate` transactions a second until the result is dropped, and counts them.
     async fn load(&self, runtime: &Runtime, rate: u32, keys: u64) -> (JoinSet<()>, Arc<AtomicU64>) {
-        let (address, count) = (self.at.to_string(), Arc::new(AtomicU64::new(0)));
+        let address = self.at.to_string();
+        let count = Arc::new(AtomicU64::new(0));
         let client = runtime.spawn(async move { Client::connect(&address).await }).await;
-        let (client, mut tasks) = (client.expect("it runs").expect("it is ready"), JoinSet::new());
+        let client = client.expect("it runs").expect("it is ready");
+        let mut tasks = JoinSet::new();
         for caller in 0..CALLERS {
-            let (client, count) = (client.clone(), count.clone());
+            let client = client.clone();
+            let count = count.clone();
             let work = async move {
                 sleep(SECOND * caller / rate).await;
                 let mut ticks = interval(SECOND * CALLERS / rate);
@@ -171,7 +175,9 @@ fn move_leader(at: SocketAddr, region: usize, replica: usize) {
 /// From the return of a commit to its event, with one writer that pauses for 0 to 50 ms.
 async fn latency(ground: &TestEnv) {
     let servers = Servers::start(ground, "SKERRY_PROGRAM", 10).await;
-    let (mut watch, mut puts, mut events) = (servers.watch().await, Vec::new(), Vec::new());
+    let mut watch = servers.watch().await;
+    let mut puts = Vec::new();
+    let mut events = Vec::new();
     let began = Stopwatch::start();
     while began.elapsed() < turn() {
         consume(Some(&mut watch), Duration::from_micros(splitmix64(puts.len() as u64) % 50_000))
@@ -189,8 +195,8 @@ async fn latency(ground: &TestEnv) {
         puts.push(put);
         events.push(event - put);
     }
-    let (put, [p50, p99]) =
-        (percentile(&mut puts, 50), [50, 99].map(|it| percentile(&mut events, it)));
+    let put = percentile(&mut puts, 50);
+    let [p50, p99] = [50, 99].map(|it| percentile(&mut events, it));
     println!(
         "| from commit to event, p50 | {p50:.2} ms (p99 {p99:.1}), {:.1} times a put's {put:.2} ms | 5; 15 times |",
         p50 / put
@@ -201,9 +207,10 @@ async fn latency(ground: &TestEnv) {
 async fn lag(ground: &TestEnv, runtime: &Runtime) {
     let regions = number("regions", 1_000);
     let servers = Servers::start(ground, "SKERRY_PROGRAM", regions).await;
-    let (mut watch, (_load, count)) =
-        (servers.watch().await, servers.load(runtime, number("rate", 1_000) / 3, 2).await);
-    let (reached_ms, mut lags) = (AtomicU64::new(0), Vec::new());
+    let mut watch = servers.watch().await;
+    let (_load, count) = servers.load(runtime, number("rate", 1_000) / 3, 2).await;
+    let reached_ms = AtomicU64::new(0);
+    let mut lags = Vec::new();
     let reading = async {
         while let Event::Commit { ts, .. } | Event::Checkpoint(ts) = next(&mut watch).await {
             reached_ms.store(ts.physical_ms(), Relaxed);
@@ -223,10 +230,8 @@ async fn lag(ground: &TestEnv, runtime: &Runtime) {
         () = reading => panic!("a range was reloaded"),
         () = sampling => {}
     }
-    let (rate, [p50, p99]) = (
-        count.load(Relaxed) / (2 * turn().as_secs()),
-        [50, 99].map(|it| percentile(&mut lags, it)),
-    );
+    let rate = count.load(Relaxed) / (2 * turn().as_secs());
+    let [p50, p99] = [50, 99].map(|it| percentile(&mut lags, it));
     println!(
         "| lag, {regions} regions, {rate} commits/s of two keys, p99 | {p99} ms (p50 {p50}) | 200 ms; 1 s |"
     );
@@ -265,10 +270,10 @@ async fn writes(ground: &TestEnv, runtime: &Runtime) {
     }
     let first = percentile(&mut all[0].3, 50);
     for (_, name, is_watched, costs, rates) in &mut all {
-        let ([low, cost, high], rate) =
-            ([0, 50, 100].map(|it| percentile(costs, it)), percentile(rates, 50));
-        let (more, goal) =
-            ((cost / first - 1.0) * 100.0, if *is_watched { "+20; +35 %" } else { "+1; +3 %" });
+        let [low, cost, high] = [0, 50, 100].map(|it| percentile(costs, it));
+        let rate = percentile(rates, 50);
+        let more = (cost / first - 1.0) * 100.0;
+        let goal = if *is_watched { "+20; +35 %" } else { "+1; +3 %" };
         println!(
             "| the servers' time for each of {rate:.0} commits/s, {name} | {cost:.0} µs ({low:.0} to {high:.0}), \
              {more:+.1} % | {goal} |"
@@ -296,7 +301,8 @@ async fn idle(ground: &TestEnv) {
             awake = awake.max(replicas - servers.sleeping_replicas());
             consume(watch.as_mut(), SECOND / 2).await;
         }
-        let (before, time) = ([servers.processor_s(), cpu_seconds(None)], 2 * turn());
+        let before = [servers.processor_s(), cpu_seconds(None)];
+        let time = 2 * turn();
         consume(watch.as_mut(), time).await;
         let used = [servers.processor_s() - before[0], cpu_seconds(None) - before[1]];
         if let Some(watch) = &mut watch {
@@ -304,8 +310,8 @@ async fn idle(ground: &TestEnv) {
         }
         (awake, used.map(|seconds| seconds * 100.0 / time.as_secs_f64()))
     };
-    let ((usual, [unwatched, _]), (awake, [watched, consumer])) =
-        (measure(false).await, measure(true).await);
+    let (usual, [unwatched, _]) = measure(false).await;
+    let (awake, [watched, consumer]) = measure(true).await;
     println!(
         "| {regions} idle regions watched | {awake} replicas awake ({usual} unwatched); three stores {:+.1} % of a core \
          (from {unwatched:.1}), the consumer {consumer:.1} % | none, +1; +3 % |",
@@ -316,11 +322,13 @@ async fn idle(ground: &TestEnv) {
 /// The longest time between two commit events around each change. It includes the pause of the writes themselves.
 async fn pause(ground: &TestEnv, runtime: &Runtime) {
     let servers = Servers::start(ground, "SKERRY_PROGRAM", 1).await;
-    let (mut watch, _load) =
-        (servers.watch().await, servers.load(runtime, number("rate", 1_000) / 3, 1).await);
+    let mut watch = servers.watch().await;
+    let _load = servers.load(runtime, number("rate", 1_000) / 3, 1).await;
     consume(Some(&mut watch), SECOND).await;
     for name in ["leader move", "split"] {
-        let (at, scans, mut pauses) = (servers.at, watch.scanned_pages(), Vec::new());
+        let at = servers.at;
+        let scans = watch.scanned_pages();
+        let mut pauses = Vec::new();
         for round in 1..=number("rounds", 7) as usize {
             let change = spawn_blocking(move || {
                 let key = format!("{:04x}", splitmix64(round as u64) >> 48);
@@ -333,7 +341,8 @@ async fn pause(ground: &TestEnv, runtime: &Runtime) {
                 }
                 sleep_for(SECOND);
             });
-            let (mut last, mut longest) = (Stopwatch::start(), 0.0);
+            let mut last = Stopwatch::start();
+            let mut longest = 0.0;
             while !change.is_finished() {
                 while !matches!(next(&mut watch).await, Event::Commit { .. }) {}
                 (longest, last) = (ms(last).max(longest), Stopwatch::start());
@@ -341,8 +350,8 @@ async fn pause(ground: &TestEnv, runtime: &Runtime) {
             change.await.expect("it was made");
             pauses.push(longest);
         }
-        let ([p50, most], scans) =
-            ([50, 100].map(|it| percentile(&mut pauses, it)), watch.scanned_pages() - scans);
+        let [p50, most] = [50, 100].map(|it| percentile(&mut pauses, it));
+        let scans = watch.scanned_pages() - scans;
         println!(
             "| pause at a {name}, p50 | {p50:.0} ms (at most {most:.0}), {scans} scans | 100, no scan; 300 ms |"
         );
@@ -350,7 +359,8 @@ async fn pause(ground: &TestEnv, runtime: &Runtime) {
 }
 
 fn main() {
-    let (ground, runtime) = (&TestEnv::new(), &load_runtime());
+    let ground = &TestEnv::new();
+    let runtime = &load_runtime();
     let own = Builder::new_current_thread().enable_all().build().expect("a runtime");
     println!("| | measured | goal; floor |\n| --- | --- | --- |");
     for row in argument("rows").unwrap_or("latency,lag,writes,idle,pause".into()).split(',') {

@@ -192,7 +192,8 @@ impl OtherClient for Client {
 
     /// A linearizable read of up to `limit` pairs, starting at `key`.
     async fn scan(&self, key: &[u8], limit: u32) -> Result<usize> {
-        let (key, range_end) = (Bytes::copy_from_slice(key), Bytes::from_static(&[0]));
+        let key = Bytes::copy_from_slice(key);
+        let range_end = Bytes::from_static(&[0]);
         let request = RangeRequest { key, range_end, limit: limit.into(), ..Default::default() };
         let answer: RangeResponse = self.with_retries(RANGE, request).await?;
         Ok(answer.kvs.len())
@@ -249,7 +250,8 @@ where
 }
 
 async fn agreed_leader(members: &[String]) -> Result<usize> {
-    let (mut ids, mut named) = (Vec::new(), Vec::new());
+    let mut ids = Vec::new();
+    let mut named = Vec::new();
     for member in members {
         let answer: std::result::Result<StatusResponse, Status> =
             call(channel(member)?, STATUS, ()).await;

@@ -116,7 +116,8 @@ pub fn in_parallel(
     let mut began = Duration::ZERO;
     std::thread::scope(|scope| {
         for thread in 0..threads {
-            let (start, work) = (&start, &work);
+            let start = &start;
+            let work = &work;
             scope.spawn(move || {
                 start.wait();
                 for iteration in (thread..iterations).step_by(threads as usize) {

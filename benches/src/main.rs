@@ -111,9 +111,10 @@ fn run(command: Command) -> std::result::Result<(), Error> {
 /// Returns the current checkout. The compile-time path is unreliable, because checkouts share build directories.
 fn root() -> Result<PathBuf> {
     let here = std::env::current_dir().map_err(|error| error.to_string())?;
-    match here.join(page::PAGE).is_file() {
-        true => Ok(here),
-        false => Err(format!("run it in the root of a checkout: there is no {} here", page::PAGE)),
+    if here.join(page::PAGE).is_file() {
+        Ok(here)
+    } else {
+        Err(format!("run it in the root of a checkout: there is no {} here", page::PAGE))
     }
 }
 

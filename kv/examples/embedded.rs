@@ -98,7 +98,8 @@ fn work(db: &Db, thread: u64) -> Result<Model, Error> {
             }
         }
         if call % CALLS_PER_TRANSFER == 0 {
-            let (from, to) = ((draw >> 40) % ACCOUNTS, (draw >> 50) % ACCOUNTS);
+            let from = (draw >> 40) % ACCOUNTS;
+            let to = (draw >> 50) % ACCOUNTS;
             db.transaction(|txn| transfer(txn, from, to))?;
         }
     }

@@ -126,7 +126,8 @@ impl Node {
         let running = store.run(wire.clone(), Arc::new(NoScheduler));
         wire.slot.set(running.handle().downgrade()).map_err(|_| "a node starts once")?;
         let (stop, stopped) = bounded(0);
-        let (accepting, looking) = (wire.clone(), wire.clone());
+        let accepting = wire.clone();
+        let looking = wire.clone();
         let threads = [
             spawn("accept", move || accept(&listener, &accepting)),
             spawn("membership", move || run_membership(&looking, &stopped)),
@@ -500,7 +501,8 @@ impl Scenario {
         for number in self.puts..self.puts + count {
             let turn = usize::try_from(number).expect("a small number") % self.nodes.len();
             let node = self.nodes.values().nth(turn).expect("so many run");
-            let (key, value) = (format!("key-{number}"), format!("value-{number}"));
+            let key = format!("key-{number}");
+            let value = format!("value-{number}");
             let answer = node.wire.execute(&Request::Put { key, value }, REQUEST_TIME);
             assert_eq!(answer, Answer::Done(None), "put {number} through node {}", node.wire.id);
         }

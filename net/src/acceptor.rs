@@ -66,7 +66,8 @@ impl Security {
         limiter: Arc<ConnectionLimiter>,
     ) -> impl Stream<Item = io::Result<Connection>> + Send + use<> {
         self.0.credentials.iter().for_each(Credentials::ensure_reload_task);
-        let (tasks, handshakes) = (JoinSet::new(), BTreeMap::new());
+        let tasks = JoinSet::new();
+        let handshakes = BTreeMap::new();
         let acceptor = Acceptor {
             security: self.clone(),
             limiter,
@@ -117,7 +118,8 @@ impl Acceptor {
         if self.handshake_count >= HANDSHAKES_MAX {
             self.evict_handshake();
         }
-        let (security, places) = (self.security.clone(), self.limiter.clone());
+        let security = self.security.clone();
+        let places = self.limiter.clone();
         let task = self.tasks.spawn(async move {
             let limit = Duration::from_millis(security.0.config.handshake_timeout_ms.into());
             let admitted = timeout(limit, admit(&security, &places, socket, address)).await;
@@ -205,7 +207,9 @@ async fn admit(
         .ok()?;
     // All nodes have one name, and some pass the requests of clients on.
     let client = AdmissionClient::new(name.as_deref().filter(|_| !roles.is_node));
-    let (counters, impersonated_by, callers) = (counters.clone(), None, Default::default());
+    let counters = counters.clone();
+    let impersonated_by = None;
+    let callers = Default::default();
     let identities = peer_trust.as_ref().map(|peer_trust| peer_trust.identities.clone());
     let peer = Peer(Arc::new(PeerInfo {
         address,

@@ -54,12 +54,10 @@ where
         let is_counted = !access_table::is_kv_api_path(path)
             && access_table::required_for_rpc(path) != Some(Access::Node);
         let peer = request.extensions().get::<Peer>().filter(|_| is_counted);
-        let (call, inner) = (
-            peer.map(|peer| {
-                self.admission.admit(peer.admission_client(), request.uri(), request.headers())
-            }),
-            self.inner.clone(),
-        );
+        let call = peer.map(|peer| {
+            self.admission.admit(peer.admission_client(), request.uri(), request.headers())
+        });
+        let inner = self.inner.clone();
         Box::pin(async move {
             let call = match call {
                 None => return inner.oneshot(request).await,

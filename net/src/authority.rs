@@ -243,7 +243,8 @@ impl Authority {
 
     /// Writes a new key and its certificate under the name `file_stem`.
     pub fn issue(&self, file: &str, subject: &CertSubject) -> Result<()> {
-        let (key, mut params) = (new_key()?, subject.params()?);
+        let key = new_key()?;
+        let mut params = subject.params()?;
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         let server = (!subject.hosts.is_empty()).then_some(ExtendedKeyUsagePurpose::ServerAuth);
@@ -270,7 +271,8 @@ impl Authority {
 
     /// Returns the serial numbers that were issued to the same file before `serial`.
     fn earlier_serials(&self, serial: &[u8]) -> Result<Vec<Vec<u8>>> {
-        let (path, serial) = (self.directory.authority().0.join(ISSUED_FILE), to_hex(serial));
+        let path = self.directory.authority().0.join(ISSUED_FILE);
+        let serial = to_hex(serial);
         let list = if path.exists() { read(&path)? } else { String::new() };
         let mut lines = list.lines().rev().filter_map(|line| line.split_once(' '));
         let Some((_, file)) = lines.find(|(it, _)| *it == serial) else { return Ok(Vec::new()) };
@@ -287,8 +289,8 @@ impl Authority {
 
     /// Adds the certificate in `file_stem` to the revocation list, with those that it has replaced.
     pub fn revoke(&self, file: &Path) -> Result<()> {
-        let (revoked, own) =
-            (read_certificate(file)?, read_certificate(&self.directory.authority().ca())?);
+        let revoked = read_certificate(file)?;
+        let own = read_certificate(&self.directory.authority().ca())?;
         let both = parse_certificate(&revoked).zip(parse_certificate(&own));
         let foreign = || Error(format!("{} is not from this authority", file.display()));
         let (revoked, _) =
@@ -356,8 +358,8 @@ fn new_key() -> Result<KeyPair> {
 
 /// Replaces a file at once, so that a server never reads half of it. Only the owner may read it.
 fn write_atomically(path: &Path, text: &str) -> Result<()> {
-    let (folder, unfinished) =
-        (path.parent().expect("a file has a folder"), path.with_extension("tmp"));
+    let folder = path.parent().expect("a file has a folder");
+    let unfinished = path.with_extension("tmp");
     let write = || {
         DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
         // A leftover may have other permissions.

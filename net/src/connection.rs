@@ -180,9 +180,10 @@ impl Connection {
     }
 
     fn check_peer_trust(&self) -> io::Result<()> {
-        match self.peer_trust.as_ref().is_some_and(|it| it.is_revoked.load(Ordering::SeqCst)) {
-            true => Err(io::Error::other("the peer's certificate is no longer trusted")),
-            false => Ok(()),
+        if self.peer_trust.as_ref().is_some_and(|it| it.is_revoked.load(Ordering::SeqCst)) {
+            Err(io::Error::other("the peer's certificate is no longer trusted"))
+        } else {
+            Ok(())
         }
     }
 

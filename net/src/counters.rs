@@ -148,7 +148,8 @@ impl SecurityCounters {
             add("skerry_certificate_lifetime_seconds", help, "of", &lifetimes);
             let help =
                 "Changes of the TLS files or roles. After a failed one the old ones stay in use.";
-            let (ok, failed) = (self.reloads.load(Relaxed), self.failed_reloads.load(Relaxed));
+            let ok = self.reloads.load(Relaxed);
+            let failed = self.failed_reloads.load(Relaxed);
             let results = [("ok", ok), ("failed", failed)];
             add("skerry_certificate_reloads_total", help, "result", &results);
         }

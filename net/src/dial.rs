@@ -110,7 +110,8 @@ impl Dialer {
     {
         let dialer = self.clone();
         tower::service_fn(move |uri: Uri| {
-            let (dialer, address) = (dialer.clone(), uri.authority().map(ToString::to_string));
+            let dialer = dialer.clone();
+            let address = uri.authority().map(ToString::to_string);
             async move {
                 dialer.open(&address.unwrap_or_default(), Protocol::Http2).await.map(TokioIo::new)
             }

@@ -52,7 +52,8 @@ impl Peer {
 
     /// Like [`Peer::identity`], with an address that more peers have in common.
     pub fn identity_with_address(&self, address: SocketAddr) -> AsciiMetadataValue {
-        let (mut text, names) = (address.to_string(), &self.0.roles.names);
+        let mut text = address.to_string();
+        let names = &self.0.roles.names;
         for (kind, names) in [("cn", &names.common), ("san", &names.alternative)] {
             text.extend(names.iter().map(|it| format!(" {kind}={}", to_hex(it.as_bytes()))));
         }
@@ -127,7 +128,8 @@ impl Security {
 
 fn parse(identity: &HeaderValue) -> Option<(SocketAddr, CertNames)> {
     let mut words = identity.to_str().ok()?.split(' ');
-    let (address, mut names) = (words.next()?.parse().ok()?, CertNames::default());
+    let address = words.next()?.parse().ok()?;
+    let mut names = CertNames::default();
     for word in words {
         let (list, name) = match word.split_once('=')? {
             ("cn", name) => (&mut names.common, name),

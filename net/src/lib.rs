@@ -190,7 +190,8 @@ impl Security {
     fn readings(&self) -> Vec<Reading> {
         let trust = self.0.credentials.as_ref().map(|credentials| credentials.current());
         let validity = trust.and_then(|trust| trust.validity());
-        let (etcd, others) = (self.0.etcd_limiter.open_counts(), self.0.limiter.open_counts());
+        let etcd = self.0.etcd_limiter.open_counts();
+        let others = self.0.limiter.open_counts();
         self.0.counters.readings([0, 1].map(|kind| etcd[kind] + others[kind]), validity)
     }
 

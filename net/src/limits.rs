@@ -122,7 +122,7 @@ mod tests {
         let places = ConnectionLimiter::for_etcd(&config);
         let fill = |name| {
             let take = |host| places.try_acquire([10, 0, 0, host].into(), Some(name), false).ok();
-            Vec::from_iter((0..100).map_while(take))
+            (0..100).map_while(take).collect::<Vec<_>>()
         };
         assert_eq!(["a", "b", "c", "d"].map(fill).map(|held| held.len()), [56, 7, 1, 0]);
         assert_eq!(fill("d").len(), 56, "all were given back");

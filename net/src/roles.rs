@@ -296,7 +296,7 @@ impl KeyScopes {
     /// Returns the keys at which a scope begins or ends, in order.
     pub fn bounds(&self) -> Vec<Vec<u8>> {
         let ranges = self.current().into_iter().flat_map(|(_, scope)| scope.0);
-        let mut bounds = Vec::from_iter(ranges.flat_map(|(start, end)| [start, end]));
+        let mut bounds: Vec<_> = ranges.flat_map(|(start, end)| [start, end]).collect();
         bounds.retain(|bound| !bound.is_empty());
         bounds.sort_unstable();
         bounds
@@ -305,7 +305,8 @@ impl KeyScopes {
 
 /// A keyspace is two ranges: one of raw pairs, and one of transactions.
 fn ranges(limit: &LimitedClient) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let (start, end) = (limit.start.as_bytes(), limit.end.as_bytes());
+    let start = limit.start.as_bytes();
+    let end = limit.end.as_bytes();
     let Some(id) = limit.keyspace else { return vec![(start.to_vec(), end.to_vec())] };
     let inside = |mode, id| {
         let prefix = keyspace_prefix(mode, id);
@@ -384,9 +385,10 @@ impl Peer {
 
     /// Checks a command inside a stream as if it were the call at `path`.
     pub fn check_command(&self, path: &str) -> Result<(), Status> {
-        match self.0.roles.is_node {
-            true => Ok(()),
-            false => self.check(access_table::required_for_rpc(path), path),
+        if self.0.roles.is_node {
+            Ok(())
+        } else {
+            self.check(access_table::required_for_rpc(path), path)
         }
     }
 
@@ -410,7 +412,8 @@ impl Peer {
         match access {
             Some(access) if self.0.roles.allows(access) => Ok(()),
             Some(access) => {
-                let (name, role) = (self.name(), access.role());
+                let name = self.name();
+                let role = access.role();
                 let text = format!("the certificate {name} lacks the role {role}");
                 self.0.counters.record_refusal(RefusalReason::Role, self.0.address, &text);
                 Err(Status::permission_denied(text))

@@ -310,11 +310,10 @@ fn verifiers(
         return Err(Error(format!("every authority in {ca_path} has expired or is malformed")));
     }
 
-    let lists: Vec<CertificateRevocationListDer> = match crl_path.is_empty() {
-        true => Vec::new(),
-        false => parse_pem(crl, crl_path, "revocation list")?,
-    };
-    let (roots, unusable) = (Arc::new(roots), |error| Error(format!("{crl_path}: {error}")));
+    let lists: Vec<CertificateRevocationListDer> =
+        if crl_path.is_empty() { Vec::new() } else { parse_pem(crl, crl_path, "revocation list")? };
+    let roots = Arc::new(roots);
+    let unusable = |error| Error(format!("{crl_path}: {error}"));
     let chain_verifier =
         WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
             .with_crls(lists.clone())

@@ -133,7 +133,9 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for WriteCoalescer<T> {
         if length > BUFFER_BYTES_MAX {
             return Pin::new(&mut self.io).poll_write_vectored(context, parts);
         }
-        parts.iter().for_each(|part| self.buffer.extend_from_slice(part));
+        for part in parts.iter() {
+            self.buffer.extend_from_slice(part);
+        }
         Poll::Ready(Ok(length))
     }
 

@@ -50,7 +50,8 @@ pub fn encode_bytes(key: &[u8]) -> Vec<u8> {
 
 /// Returns the smallest key whose encoding is at or after `boundary`, which need not be an encoded key.
 pub fn first_key_from(boundary: &[u8]) -> Vec<u8> {
-    let (mut key, mut rest) = (Vec::new(), boundary);
+    let mut key = Vec::new();
+    let mut rest = boundary;
     while let Some(([group @ .., MARKER_FULL], after)) = rest.split_first_chunk::<ENCODED_GROUP>() {
         key.extend(group);
         rest = after;

@@ -363,8 +363,8 @@ impl Call {
         handler: Arc<S>,
         method: Method<S, impl Message + Default + 'static, BoxStream<impl Message + 'static>>,
     ) -> Responding {
-        let (mut grpc, handle) =
-            (self.grpc(UNDECODED), bind(handler, decode, method, erase_replies));
+        let mut grpc = self.grpc(UNDECODED);
+        let handle = bind(handler, decode, method, erase_replies);
         Box::pin(async move { Ok(grpc.server_streaming(service_fn(handle), self.request).await) })
     }
 
@@ -373,7 +373,8 @@ impl Call {
         handler: Arc<S>,
         method: Method<S, Streaming<impl Message + Default + 'static>, impl Message + 'static>,
     ) -> Responding {
-        let (mut grpc, handle) = (self.grpc(Codec(decode)), bind(handler, Ok, method, erase));
+        let mut grpc = self.grpc(Codec(decode));
+        let handle = bind(handler, Ok, method, erase);
         Box::pin(async move { Ok(grpc.client_streaming(service_fn(handle), self.request).await) })
     }
 
@@ -386,8 +387,8 @@ impl Call {
             BoxStream<impl Message + 'static>,
         >,
     ) -> Responding {
-        let (mut grpc, handle) =
-            (self.grpc(Codec(decode)), bind(handler, Ok, method, erase_replies));
+        let mut grpc = self.grpc(Codec(decode));
+        let handle = bind(handler, Ok, method, erase_replies);
         Box::pin(async move { Ok(grpc.streaming(service_fn(handle), self.request).await) })
     }
 }

@@ -102,10 +102,7 @@ pub enum EndKey {
 impl EndKey {
     /// Converts from the wire form, where empty means open.
     pub fn from_wire(end: &Bytes) -> Self {
-        match end.is_empty() {
-            true => Self::Open,
-            false => Self::Key(end.clone()),
-        }
+        if end.is_empty() { Self::Open } else { Self::Key(end.clone()) }
     }
 
     /// Converts to the wire form.
@@ -186,9 +183,10 @@ impl RegionEpoch {
 /// `conf_ver 1, version 2`, or with `{:#}` `c1v2`.
 impl fmt::Display for RegionEpoch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match f.alternate() {
-            true => write!(f, "c{}v{}", self.conf_ver, self.version),
-            false => write!(f, "conf_ver {}, version {}", self.conf_ver, self.version),
+        if f.alternate() {
+            write!(f, "c{}v{}", self.conf_ver, self.version)
+        } else {
+            write!(f, "conf_ver {}, version {}", self.conf_ver, self.version)
         }
     }
 }
@@ -212,9 +210,10 @@ impl Peer {
 /// `peer 5 on store 1`, or with `{:#}` `p5@s1`, followed by the role in brackets unless it is a voter's.
 impl fmt::Display for Peer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match f.alternate() {
-            true => write!(f, "{:?}@{:?}", self.peer_id(), self.store())?,
-            false => write!(f, "{} on {}", self.peer_id(), self.store())?,
+        if f.alternate() {
+            write!(f, "{:?}@{:?}", self.peer_id(), self.store())?
+        } else {
+            write!(f, "{} on {}", self.peer_id(), self.store())?
         }
         let space = if f.alternate() { "" } else { " " };
         match self.role() {

@@ -13,7 +13,8 @@ const KEY_BYTES: usize = 512;
 
 /// Refuses a request with too many keys.
 pub fn check_keys(keys: &[Bytes]) -> Result<(), String> {
-    let (count, bytes) = (keys.len(), keys.iter().map(Bytes::len).sum::<usize>());
+    let count = keys.len();
+    let bytes = keys.iter().map(Bytes::len).sum::<usize>();
     if count > KEYS_MAX || bytes > BYTES_MAX {
         return Err(format!(
             "{count} keys of {bytes} bytes are too many to split at: {KEYS_MAX} keys of {BYTES_MAX} bytes are allowed \

@@ -152,7 +152,9 @@ impl fmt::Display for Row {
 
 impl Row {
     fn new(kind: &str, owner: &str, number: impl ToString, name: &str, detail: String) -> Row {
-        let (kind, owner, name) = (kind.to_string(), owner.to_string(), name.to_string());
+        let kind = kind.to_string();
+        let owner = owner.to_string();
+        let name = name.to_string();
         Row { kind, owner, number: number.to_string(), name, detail }
     }
 }

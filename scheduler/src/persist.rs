@@ -190,8 +190,8 @@ impl Layout {
 
     /// Reads every row, in the order of the keys.
     pub fn load(self, view: &dyn View) -> Result<Vec<Change>> {
-        let (mut cursor, prefix) =
-            (view.cursor(self.family(), &self.range())?, self.key(b"").len());
+        let mut cursor = view.cursor(self.family(), &self.range())?;
+        let prefix = self.key(b"").len();
         let mut changes = Vec::new();
         let mut is_valid = cursor.seek_to_first()?;
         while is_valid {
@@ -538,7 +538,8 @@ mod tests {
 
     #[test]
     fn the_batch_of_a_group_alone_yields_the_rows() {
-        let (follower, single) = (MemoryEngine::new(), Storage::new(Arc::new(MemoryEngine::new())));
+        let follower = MemoryEngine::new();
+        let single = Storage::new(Arc::new(MemoryEngine::new()));
         follower.write(Layout::Group.batch(&everything()), Durability::Synced).expect("write");
         single.write(&everything(), Durability::Synced).expect("write");
         assert_eq!(

@@ -22,7 +22,8 @@ const ID: SnapshotId = SnapshotId { region_id: 1, term: 2, index: 3 };
 const TABLE: &[u8] = b"table";
 
 fn sample_list() -> RaftSnapshotData {
-    let (size, checksum) = (TABLE.len() as u64, crc32fast::hash(TABLE));
+    let size = TABLE.len() as u64;
+    let checksum = crc32fast::hash(TABLE);
     let cf_files = ["default", "raw_2"].map(|cf| SnapshotCfFile { cf: cf.into(), size, checksum });
     RaftSnapshotData {
         region: Some(Region { id: ID.region_id, ..Default::default() }),
@@ -66,7 +67,8 @@ pub(crate) fn snapshot(mut input: &[u8]) -> Option<()> {
     let mut incoming = SnapshotWriter::begin(folder, ID, &list).ok()?;
     input.chunks(7).try_for_each(|chunk| incoming.write(chunk)).ok()?;
     incoming.finish().ok()?;
-    for file in Vec::from_iter(fs::read_dir(folder).expect("it was made").flatten()) {
+    for file in fs::read_dir(folder).expect("it was made").flatten().into_iter().collect::<Vec<_>>()
+    {
         let as_built = file.file_name().to_string_lossy().replace("rev_", "gen_");
         fs::rename(file.path(), folder.join(as_built)).expect("the directory is ours");
     }

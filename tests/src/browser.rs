@@ -132,7 +132,8 @@ impl Browser {
         let script = format!("Boolean({condition})");
         if poll(WAIT_TIMEOUT, || (self.evaluate(&script) == true).then_some(())).is_none() {
             let text = self.evaluate("document.body.innerText");
-            let (text, errors) = (text.as_str().unwrap_or_default(), &self.errors);
+            let text = text.as_str().unwrap_or_default();
+            let errors = &self.errors;
             let failed = self.failed_requests.join("\n");
             panic!(
                 "waited in vain until {condition}; the page says:\n{text}\n{errors:?}\n{failed}"
@@ -155,7 +156,8 @@ impl Browser {
     #[track_caller]
     pub fn click(&mut self, selector: &str) {
         let [x, y, width, height] = self.bounds(selector, true);
-        let (x, y) = (x + width / 2.0, y + height / 2.0);
+        let x = x + width / 2.0;
+        let y = y + height / 2.0;
         for kind in ["mousePressed", "mouseReleased"] {
             let event = json!({ "type": kind, "x": x, "y": y, "button": "left", "clickCount": 1 });
             self.call("Input.dispatchMouseEvent", event);
@@ -177,7 +179,8 @@ impl Browser {
     /// Saves the page from the top of element `from` to the bottom of element `to`, as `.png` or `.webp`.
     pub fn screenshot(&mut self, from: &str, to: &str, file: &Path) {
         let width = self.evaluate("scrollTo(0, 0), innerWidth");
-        let ([_, top, ..], [_, y, _, height]) = (self.bounds(from, false), self.bounds(to, false));
+        let [_, top, ..] = self.bounds(from, false);
+        let [_, y, _, height] = self.bounds(to, false);
         let top = (top - 12.0).max(0.0);
         let clip = json!({ "x": 0, "y": top, "width": width, "height": y + height + 12.0 - top, "scale": 1 });
         let format = file.extension().and_then(|it| it.to_str());

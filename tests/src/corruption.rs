@@ -88,9 +88,10 @@ pub fn copy_directory(from: &Path, to: &Path) {
     for entry in fs::read_dir(from).expect("a directory") {
         let path = entry.expect("an entry").path();
         let target = to.join(path.file_name().expect("an entry has a name"));
-        match path.is_dir() {
-            true => copy_directory(&path, &target),
-            false => drop(fs::copy(&path, &target).expect("a copy")),
+        if path.is_dir() {
+            copy_directory(&path, &target)
+        } else {
+            drop(fs::copy(&path, &target).expect("a copy"))
         }
     }
 }

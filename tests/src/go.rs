@@ -24,8 +24,9 @@ pub fn build(source: &Path, program: &Path) -> Result<(), String> {
     let mut build = Command::new(compiler);
     build.args(["build", "-o"]).arg(program).arg(source).current_dir(module);
     let built = build.output().map_err(|error| error.to_string())?;
-    match built.status.success() {
-        true => Ok(()),
-        false => Err(String::from_utf8_lossy(&built.stderr).into_owned()),
+    if built.status.success() {
+        Ok(())
+    } else {
+        Err(String::from_utf8_lossy(&built.stderr).into_owned())
     }
 }

@@ -37,7 +37,7 @@ impl HttpConnection {
 
     /// `head` is a method and a target, and then a line for each header. `Host` and the length are added if missing.
     pub async fn send(&mut self, head: &str, body: &[u8]) -> io::Result<()> {
-        let mut lines = Vec::from_iter(head.lines().map(String::from));
+        let mut lines: Vec<_> = head.lines().map(String::from).collect();
         lines[0].push_str(" HTTP/1.1");
         if !head.contains("\nHost:") {
             lines.push("Host: localhost".into());

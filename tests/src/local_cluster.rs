@@ -130,7 +130,8 @@ impl LocalCluster {
 
 /// Starts store 1 over `engine`, and returns once it leads its one region.
 pub fn single_store(engine: Arc<dyn Engine>, snapshots: &Path) -> (RunningStore, metapb::Region) {
-    let (region, log) = (even_regions(1, 1).remove(0), Arc::new(MemoryLog::new()));
+    let region = even_regions(1, 1).remove(0);
+    let log = Arc::new(MemoryLog::new());
     bootstrap(&*engine, &*log, &region).expect("the engine writes");
     let parts = StoreOptions {
         store_id: StoreId::new(1),
@@ -182,14 +183,11 @@ fn open_store(
 ) -> Store {
     let rocks = RocksConfig::default();
     let engine = RocksEngine::open(&home.join("data"), &rocks, None).expect("an engine");
-    let log: Arc<dyn LogEngine> = match layout.raft_engine {
-        true => {
-            let config = RaftEngineConfig::default();
-            Arc::new(RaftEngineLog::open(&home.join("log"), &config).expect("a log"))
-        }
-        false => {
-            Arc::new(RocksLog::open(&home.join("log"), &RocksConfig::default()).expect("a log"))
-        }
+    let log: Arc<dyn LogEngine> = if layout.raft_engine {
+        let config = RaftEngineConfig::default();
+        Arc::new(RaftEngineLog::open(&home.join("log"), &config).expect("a log"))
+    } else {
+        Arc::new(RocksLog::open(&home.join("log"), &RocksConfig::default()).expect("a log"))
     };
     // A reused directory is already bootstrapped.
     if engine
@@ -220,8 +218,8 @@ impl Transport for LocalNetwork {
         let stores = self.stores.read().expect("no holder panics");
         let mut of_stores: BTreeMap<u64, Vec<RaftMessage>> = BTreeMap::new();
         for message in messages {
-            let (from, to) =
-                (message.from_peer.unwrap_or_default(), message.to_peer.unwrap_or_default());
+            let from = message.from_peer.unwrap_or_default();
+            let to = message.to_peer.unwrap_or_default();
             let Some((_, target)) = stores.get(&to.store_id) else { continue };
             if let Some((sender, source)) = stores.get(&from.store_id) {
                 let carried =

@@ -40,7 +40,8 @@ impl Network {
     pub fn add_member(&self) -> Result<(String, IpAddr), String> {
         let mut members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
         *members += 1;
-        let (namespace, address) = (namespace(*members), address(*members));
+        let namespace = namespace(*members);
+        let address = address(*members);
         let outside = format!("veth{members}");
         ip(&format!("netns add {namespace}"))?;
         ip(&format!("link add {outside} type veth peer name {INNER_INTERFACE} netns {namespace}"))?;
@@ -64,13 +65,16 @@ impl Network {
     pub fn heal_partitions(&self) {
         let cuts =
             std::mem::take(&mut *self.blocked_links.lock().unwrap_or_else(PoisonError::into_inner));
-        cuts.into_iter().for_each(|(from, to)| route("del", from, to));
+        for (from, to) in cuts {
+            route("del", from, to);
+        }
     }
 }
 
 fn route(verb: &str, from: usize, to: usize) {
     let member = |number: usize| u8::try_from(number + 1).expect("few members");
-    let (namespace, address) = (namespace(member(from)), address(member(to)));
+    let namespace = namespace(member(from));
+    let address = address(member(to));
     ip(&format!("-n {namespace} route {verb} blackhole {address}/32"))
         .unwrap_or_else(|reason| panic!("a route cannot be changed: {reason}"));
 }
@@ -87,8 +91,9 @@ fn namespace(member: u8) -> String {
 fn ip(words: &str) -> Result<(), String> {
     let ran = Command::new("ip").args(words.split(' ')).output();
     let ran = ran.map_err(|error| format!("the program ip cannot be run: {error}"))?;
-    match ran.status.success() {
-        true => Ok(()),
-        false => Err(format!("ip {words}: {}", String::from_utf8_lossy(&ran.stderr).trim())),
+    if ran.status.success() {
+        Ok(())
+    } else {
+        Err(format!("ip {words}: {}", String::from_utf8_lossy(&ran.stderr).trim()))
     }
 }

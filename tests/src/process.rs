@@ -278,7 +278,8 @@ impl Launcher {
         V: Into<OsString>,
     {
         for (name, value) in variables {
-            let (name, value) = (name.into(), value.into());
+            let name = name.into();
+            let value = value.into();
             match self.environment.iter_mut().find(|it| it.0 == name && name == "LD_PRELOAD") {
                 Some((_, libraries)) => libraries.extend([OsString::from(":"), value]),
                 None => self.environment.push((name, value)),

@@ -61,9 +61,10 @@ impl Prometheus {
             return None;
         }
         // Not a `TestEnv`: only a few exist at a time, and the caller holds one.
-        let (home, port) = (tempfile::tempdir().expect("a folder can be made"), free_port());
+        let home = tempfile::tempdir().expect("a folder can be made");
+        let port = free_port();
         let file = |name, text| std::fs::write(home.path().join(name), text).expect("it is ours");
-        let list = Vec::from_iter(schedulers.iter().map(SocketAddr::to_string)).join(",");
+        let list = schedulers.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(",");
         file(
             "prometheus.yml",
             timing.adapt(&monitoring_output(&format!("prometheus --scheduler-addr {list}"))),

@@ -62,11 +62,13 @@ impl ProxySet {
         // Bind before the address is published.
         let listener = std::net::TcpListener::bind(address).expect("a free port");
         listener.set_nonblocking(true).expect("a socket can be switched");
-        let (cuts, directories) = (self.blocked_links.subscribe(), self.directories.subscribe());
+        let cuts = self.blocked_links.subscribe();
+        let directories = self.directories.subscribe();
         runtime.spawn(async move {
             let listener = TcpListener::from_std(listener).expect("a listening socket");
             while let Ok((incoming, from)) = listener.accept().await {
-                let (cuts, directories) = (cuts.clone(), directories.clone());
+                let cuts = cuts.clone();
+                let directories = directories.clone();
                 tokio::spawn(async move {
                     let known = directories.borrow().clone();
                     let found =

@@ -55,8 +55,8 @@ struct Request {
 impl FakeS3 {
     pub fn start() -> FakeS3 {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
-        let (address, shared) =
-            (listener.local_addr().expect("it is bound"), Arc::<Shared>::default());
+        let address = listener.local_addr().expect("it is bound");
+        let shared = Arc::<Shared>::default();
         let serving = Arc::clone(&shared);
         spawn("s3", move || {
             let is_running = |_: &_| !serving.is_stopping.load(Ordering::SeqCst);
@@ -111,9 +111,10 @@ impl Shared {
         if number.is_multiple_of(DELAY_EVERY) {
             sleep_for(DELAY);
         }
-        let (status, body) = match number.is_multiple_of(REFUSE_EVERY) {
-            true => (503, b"<Error><Code>SlowDown</Code></Error>".to_vec()),
-            false => self.state().respond(request),
+        let (status, body) = if number.is_multiple_of(REFUSE_EVERY) {
+            (503, b"<Error><Code>SlowDown</Code></Error>".to_vec())
+        } else {
+            self.state().respond(request)
         };
         if number.is_multiple_of(DROP_RESPONSE_EVERY) {
             return Ok(());
@@ -167,7 +168,8 @@ impl State {
     fn list(&self, query: &str) -> String {
         let prefix = query.split('&').find_map(|it| it.strip_prefix("prefix=")).unwrap_or_default();
         let mut list = String::from("<ListBucketResult>");
-        let (prefix, mut folders) = (prefix.replace("%2F", "/"), BTreeSet::new());
+        let prefix = prefix.replace("%2F", "/");
+        let mut folders = BTreeSet::new();
         for (key, (content, age)) in &self.objects {
             let Some(rest) = key.strip_prefix(&prefix).filter(|_| age.elapsed() >= LIST_LAG) else {
                 continue;
@@ -205,7 +207,8 @@ impl Request {
         let head = input.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty());
         let head: Vec<String> = head.collect();
         let mut words = head.first().ok_or(std::io::ErrorKind::UnexpectedEof)?.split(' ');
-        let (method, target) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+        let method = words.next().unwrap_or_default();
+        let target = words.next().unwrap_or_default();
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let headers = head[1..].iter().filter_map(|line| line.split_once(": "));
         let headers: BTreeMap<String, String> =

@@ -53,7 +53,8 @@ impl SchedulerProxy {
         listener.set_nonblocking(true).expect("a socket can be switched");
         let target_stores = watch::Sender::new(None);
         let instruction_counts = InstructionCounts::default();
-        let (orders_given, places) = (instruction_counts.clone(), target_stores.subscribe());
+        let orders_given = instruction_counts.clone();
+        let places = target_stores.subscribe();
         runtime.spawn(async move {
             let listener = tokio::net::TcpListener::from_std(listener).expect("it listens");
             let upstream = client::scheduler(upstream);
@@ -191,7 +192,8 @@ impl Service {
         beat: &RegionHeartbeatRequest,
         wanted: &BTreeSet<u64>,
     ) -> Option<RegionHeartbeatResponse> {
-        let (region, leader) = (beat.region.as_ref()?, beat.leader?);
+        let region = beat.region.as_ref()?;
+        let leader = beat.leader?;
         let mut order = RegionHeartbeatResponse {
             region_id: region.id,
             region_epoch: region.region_epoch,

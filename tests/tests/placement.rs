@@ -62,8 +62,8 @@ struct Size {
 
 impl Size {
     fn wanted() -> Size {
-        match is_full_size() {
-            true => Size {
+        if is_full_size() {
+            Size {
                 regions: 200,
                 regions_to_spread: 1_000,
                 region_bytes: 64 << 10,
@@ -71,8 +71,9 @@ impl Size {
                 measured: Duration::from_secs(15),
                 rest: Duration::from_secs(300),
                 scheduler_kills: 50,
-            },
-            false => Size {
+            }
+        } else {
+            Size {
                 regions: 40,
                 regions_to_spread: 60,
                 region_bytes: 8 << 10,
@@ -80,13 +81,14 @@ impl Size {
                 measured: Duration::from_secs(1),
                 rest: Duration::from_secs(3),
                 scheduler_kills: 10,
-            },
+            }
         }
     }
 
     /// The stores share a disk with other tests, and measure it at different moments. So its fullness must not count.
     fn configuration(self) -> String {
-        let (disconnected, down) = (self.down_ms / 2, self.down_ms);
+        let disconnected = self.down_ms / 2;
+        let down = self.down_ms;
         format!(
             "[server]\nstore-heartbeat-interval-ms = 300\nregion-heartbeat-interval-ms = 2000\n\
              [scheduler]\nstore-disconnected-ms = {disconnected}\nstore-down-ms = {down}\n\
@@ -293,7 +295,8 @@ fn an_empty_store_is_filled_with_few_moves_and_then_nothing_moves() {
     let before = Placement::fetch(scheduler);
     let least = moves_needed(&before, &stores);
 
-    let (watch, written) = (Stopwatch::start(), writers.acknowledged());
+    let watch = Stopwatch::start();
+    let written = writers.acknowledged();
     ctl(scheduler, "scheduler pause all 0").assert_success();
     until_within(MOVE_TIMEOUT, "stores are even within a tenth", || {
         let (most, fewest) = next_look(&cluster).max_and_min_replicas(&stores);
@@ -346,7 +349,8 @@ fn found_on_disk(cluster: &Cluster, number: usize) -> (Vec<u64>, bool) {
     let view = engine.view();
     let (start, end) = keys::region_state_range();
     let mut cursor = view.cursor(ColumnFamily::Raft, &KeyRange { start, end }).expect("readable");
-    let (mut alive, mut stands) = (Vec::new(), cursor.seek_to_first().expect("readable"));
+    let mut alive = Vec::new();
+    let mut stands = cursor.seek_to_first().expect("readable");
     while stands {
         let state = RegionLocalState::decode(cursor.value()).expect("a region's state");
         if state.state() != PeerState::Tombstone {
@@ -398,7 +402,8 @@ async fn take_timestamps(address: SocketAddr, is_over: Arc<AtomicBool>) -> (u64,
     let mut scheduler = client::scheduler(address);
     let cluster_id = client::cluster_id(&mut scheduler).await.expect("it runs");
     let header = Some(RequestHeader { cluster_id, ..RequestHeader::default() });
-    let (mut count, mut highest) = (0, Ts::compose(0, 0));
+    let mut count = 0;
+    let mut highest = Ts::compose(0, 0);
     while !is_over.load(Ordering::Relaxed) {
         let request = TsoRequest { header: header.clone(), count: BATCH };
         let asked = async {
@@ -447,7 +452,9 @@ async fn a_scheduler_that_is_killed_while_it_moves_things_harms_nothing() {
     let is_over = Arc::new(AtomicBool::new(false));
     let taking = tokio::spawn(take_timestamps(scheduler, is_over.clone()));
     let before = Placement::fetch(scheduler);
-    let (mut draw, mut orphans, mut written_alone) = (2026, 0, 0);
+    let mut draw = 2026;
+    let mut orphans = 0;
+    let mut written_alone = 0;
     for _ in 0..size.scheduler_kills {
         orphans += until("something is being moved", || {
             let running = get_pd_json(scheduler, "/operators").as_array().map_or(0, Vec::len);

@@ -65,7 +65,8 @@ async fn shuffle(cluster: &Cluster, draw: u64) -> Option<()> {
 /// Injects faults for a while.
 async fn storm(cluster: &Cluster, time: Duration, draw: &mut u64, mishaps: &mut Mishaps) {
     let watch = Stopwatch::start();
-    let (mut moves, mut dead) = (0, None);
+    let mut moves = 0;
+    let mut dead = None;
     while watch.elapsed() < time {
         *draw = splitmix64(*draw);
         sleep_for_async(SHUFFLE).await;

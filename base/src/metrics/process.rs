@@ -52,7 +52,8 @@ pub fn process_samples() -> Vec<MetricSample> {
     for (name, help, value) in optional {
         readings.extend(value.map(|value| MetricSample::new(name, help, value)));
     }
-    let (name, help) = ("skerry_thread_cpu_seconds_total", "Processor time of threads, by role.");
+    let name = "skerry_thread_cpu_seconds_total";
+    let help = "Processor time of threads, by role.";
     let threads = thread_cpu_seconds().into_iter();
     readings.extend(
         threads

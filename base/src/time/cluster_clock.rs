@@ -77,7 +77,8 @@ impl Clock for ClusterClock {
     }
 
     fn wall_ms(&self) -> u64 {
-        let (cluster, machine_ms) = (self.cluster_offset.load(Relaxed), self.machine_ms());
+        let cluster = self.cluster_offset.load(Relaxed);
+        let machine_ms = self.machine_ms();
         let machine = self.offset_of(machine_ms);
         if machine.abs_diff(cluster) > CLOCK_TOLERANCE_MS {
             return self.at_offset(cluster);

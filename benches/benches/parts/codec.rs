@@ -39,7 +39,8 @@ fn records(criterion: &mut Criterion) {
     let write = WriteRecord::new(RecordKind::Put, Ts::from(7), short_value());
     let lock = Lock::new(LockKind::Put, Bytes::from(value(2, 16)), Ts::from(7), 3_000);
     let lock = Lock { short_value: short_value(), ..lock };
-    let (written, locked) = (write.encode(), lock.encode());
+    let written = write.encode();
+    let locked = lock.encode();
     let mut group = criterion.benchmark_group(format!("codec, record with {VALUE_BYTES} bytes"));
     group.bench_function("encode a write", |bencher| bencher.iter(|| black_box(&write).encode()));
     group.bench_function("decode a write", |bencher| {

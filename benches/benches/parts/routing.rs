@@ -35,7 +35,8 @@ fn key_in(region: &Region) -> Vec<u8> {
 }
 
 fn reads(criterion: &mut Criterion, regions: &[Region]) {
-    let (engine, registry) = (Arc::new(MemoryEngine::new()), Arc::new(ReadDelegates::default()));
+    let engine = Arc::new(MemoryEngine::new());
+    let registry = Arc::new(ReadDelegates::default());
     for region in regions {
         let mut batch = WriteBatch::new();
         batch.put(ColumnFamily::Raw, data_key(&key_in(region)), value(region.id, VALUE_BYTES));

@@ -73,7 +73,8 @@ impl ManualStore {
         let regions = even_regions(1, regions);
         let rocks = RocksConfig::default();
         let engine = RocksEngine::open(&directory.path().join("data"), &rocks, None);
-        let (engine, log) = (Arc::new(engine.expect("it opens")), Arc::new(MemoryLog::new()));
+        let engine = Arc::new(engine.expect("it opens"));
+        let log = Arc::new(MemoryLog::new());
         for region in &regions {
             bootstrap(engine.as_ref(), log.as_ref(), region).expect("bootstrap");
         }
@@ -102,7 +103,9 @@ impl ManualStore {
 
     /// Runs a round of puts to completion. Returns the duration of the `timed` stage.
     fn round(&mut self, timed: Stage) -> Duration {
-        (0..PUTS).for_each(|_| self.put());
+        for _ in 0..PUTS {
+            self.put();
+        }
         let proposal = self.turn(WORKER);
         self.turn(LOG_WRITER);
         self.turn(WORKER);

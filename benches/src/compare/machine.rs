@@ -89,7 +89,8 @@ fn field(path: &str, name: &str) -> Option<String> {
 fn day(days: u64) -> String {
     // Years begin in March here: the leap day is the last of a year.
     let shifted = days + 719_468;
-    let (era, of_era) = (shifted / 146_097, shifted % 146_097);
+    let era = shifted / 146_097;
+    let of_era = shifted % 146_097;
     let year = (of_era - of_era / 1_460 + of_era / 36_524 - of_era / 146_096) / 365;
     let of_year = of_era - (365 * year + year / 4 - year / 100);
     let month = (5 * of_year + 2) / 153;
@@ -127,7 +128,8 @@ pub fn wait_until_quiet(scratch: &Path, samples_max: u32) -> Result<()> {
 fn filesystem<'a>(mounts: &'a str, path: &Path) -> Option<&'a str> {
     let mounts = mounts.lines().filter_map(|line| {
         let mut words = line.split(' ').skip(1);
-        let (place, kind) = (words.next()?, words.next()?);
+        let place = words.next()?;
+        let kind = words.next()?;
         path.starts_with(place).then_some((place.len(), kind))
     });
     mounts.max_by_key(|(length, _)| *length).map(|(_, kind)| kind)
@@ -145,7 +147,8 @@ fn processors(stat: &str) -> Option<(u64, u64)> {
 }
 
 fn share(before: (u64, u64), after: (u64, u64)) -> f64 {
-    let (worked, all) = (after.0.saturating_sub(before.0), after.1.saturating_sub(before.1));
+    let worked = after.0.saturating_sub(before.0);
+    let all = after.1.saturating_sub(before.1);
     worked as f64 / all.max(1) as f64
 }
 

@@ -112,7 +112,8 @@ pub fn run(options: &Options) -> Result<Results> {
 
 /// Runs the rounds, sweeps and scenarios, up to the first error.
 fn steps(options: &Options, results: &mut Results) -> Result<()> {
-    let mut absent = Vec::from_iter(options.before.is_none().then(|| plan::BEFORE.to_string()));
+    let mut absent: Vec<_> =
+        options.before.is_none().then(|| plan::BEFORE.to_string()).into_iter().collect();
     for number in 1..=options.rounds {
         say(&format!("round {number} of {}", options.rounds));
         round(options, results, &mut absent)?;
@@ -250,7 +251,8 @@ fn run_bench(options: &Options, job: &Job, words: &[&str]) -> Result<Value> {
     let failed = |error: std::io::Error| format!("{}: {error}", options.driver.display());
     // Use files: pipes could fill up, since they are not read until the child exits.
     let file = || tempfile::tempfile_in(&options.scratch).map_err(failed);
-    let (mut stdout, mut stderr) = (file()?, file()?);
+    let mut stdout = file()?;
+    let mut stderr = file()?;
     let system_flags = match &options.before {
         Some(program) if job.system == plan::BEFORE => {
             vec!["--program".as_ref(), program.as_os_str()]

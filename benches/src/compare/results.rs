@@ -133,7 +133,8 @@ impl Spread {
     /// Returns `None` if `values` is empty.
     pub fn of(mut values: Vec<f64>) -> Option<Spread> {
         values.sort_by(f64::total_cmp);
-        let (least, most) = (*values.first()?, *values.last()?);
+        let least = *values.first()?;
+        let most = *values.last()?;
         Some(Spread { median: values[values.len() / 2], least, most })
     }
 }
@@ -167,7 +168,9 @@ impl Measurement {
 
     /// Counts all rounds, steady or not.
     pub(super) fn count_all(&mut self) {
-        self.samples.iter_mut().for_each(|it| it.is_counted = true);
+        for it in self.samples.iter_mut() {
+            it.is_counted = true;
+        }
     }
 }
 
@@ -202,8 +205,8 @@ impl Results {
     /// Replaces the file atomically.
     pub fn save(&self, path: &Path) -> Result<()> {
         let text = serde_json::to_string_pretty(self).map_err(|error| error.to_string())?;
-        let (failed, new) =
-            (|error| format!("{}: {error}", path.display()), path.with_extension("new"));
+        let failed = |error| format!("{}: {error}", path.display());
+        let new = path.with_extension("new");
         std::fs::write(&new, text + "\n").map_err(failed)?;
         std::fs::rename(&new, path).map_err(failed)
     }

@@ -68,7 +68,9 @@ fn sections(results: Option<&Results>, pictures: &[Picture]) -> Sections {
 
 /// Returns `page` with its generated sections replaced.
 fn filled(page: &str, sections: &Sections) -> Result<String> {
-    let (mut text, mut rest, mut used) = (String::new(), page, 0);
+    let mut text = String::new();
+    let mut rest = page;
+    let mut used = 0;
     while let Some((before, behind)) = rest.split_once("<!-- made: ") {
         let (name, behind) = behind.split_once(" -->\n").ok_or("a mark is not closed")?;
         let (_, behind) = behind.split_once("<!-- end -->").ok_or("a section does not end")?;
@@ -78,9 +80,10 @@ fn filled(page: &str, sections: &Sections) -> Result<String> {
         text += &format!("{before}<!-- made: {name} -->\n{section}<!-- end -->");
         (rest, used) = (behind, used + 1);
     }
-    match used == sections.len() {
-        true => Ok(text + rest),
-        false => Err(format!("the page has {used} of {} sections", sections.len())),
+    if used == sections.len() {
+        Ok(text + rest)
+    } else {
+        Err(format!("the page has {used} of {} sections", sections.len()))
     }
 }
 

@@ -67,7 +67,8 @@ fn all_three_pictures_are_drawn_and_stand_on_the_page() {
     let mut results = invented();
     let points = vec![(1.0, Sample::default()), (2.0, Sample::default())];
     for name in ["clients", "rate"] {
-        let (name, system) = (name.to_string(), "skerry".to_string());
+        let name = name.to_string();
+        let system = "skerry".to_string();
         results.sweeps.push(Sweep { name, system, points: points.clone() });
     }
     results.scenarios.push(Scenario {

@@ -56,7 +56,8 @@ impl Background {
 
 async fn write(target: Arc<Target>, is_over: Arc<AtomicBool>, number: usize) -> Vec<Sample> {
     let clock = SystemClock;
-    let (mut rng, mut seen) = (Rng::new(number as u64), Vec::new());
+    let mut rng = Rng::new(number as u64);
+    let mut seen = Vec::new();
     while !is_over.load(Ordering::Relaxed) {
         let key = rng.next_u64() % KEYS;
         let value = Bytes::from(value_bytes(&mut rng, VALUE_BYTES));
@@ -150,7 +151,8 @@ mod tests {
     use super::*;
 
     fn seen(began_ms: u64, took_ms: u64, is_done: bool) -> Sample {
-        let (began, took) = (Duration::from_millis(began_ms), Duration::from_millis(took_ms));
+        let began = Duration::from_millis(began_ms);
+        let took = Duration::from_millis(took_ms);
         Sample { key: 0, began, took, is_done }
     }
 

@@ -20,8 +20,11 @@ use super::scene::{Report, Scene};
 const REGIONS_MAX: i32 = 1 << 20;
 
 pub(super) async fn play(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
-    let (clock, watched) = (SystemClock, scene.watched());
-    let (mut all_back, mut half_back, mut worst) = (Vec::new(), Vec::new(), Vec::new());
+    let clock = SystemClock;
+    let watched = scene.watched();
+    let mut all_back = Vec::new();
+    let mut half_back = Vec::new();
+    let mut worst = Vec::new();
     for trial in 0..scene.arguments.trials {
         let leader = leading(scene).await?;
         let target = scene.connect().await?;
@@ -68,7 +71,8 @@ pub(super) async fn leading_store(
     schedulers: &[String],
     cluster: &LoadClient,
 ) -> Result<(u64, String)> {
-    let (first, last) = (cluster.boundary(&key_at(0.0)), cluster.boundary(&key_at(1.0)));
+    let first = cluster.boundary(&key_at(0.0));
+    let last = cluster.boundary(&key_at(1.0));
     let is_written = |region: &skerry_proto::metapb::Region| {
         region.start_key <= last && (region.end_key.is_empty() || region.end_key > first)
     };
@@ -96,7 +100,8 @@ pub(super) async fn restart(scene: &mut Scene<'_>, report: &mut Report) -> Resul
     let clock = SystemClock;
     let places = scene.arguments.regions.min(PLACES_MAX);
     put_everywhere(&scene.target, places).await?;
-    let (mut ready, mut written) = (Vec::new(), Vec::new());
+    let mut ready = Vec::new();
+    let mut written = Vec::new();
     for _ in 0..scene.arguments.trials {
         let store = scene.servers.stores().remove(0);
         scene.servers.kill(&store)?;

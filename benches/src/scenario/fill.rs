@@ -26,7 +26,8 @@ const TIME_MAX: Duration = Duration::from_secs(600);
 const CHUNK: usize = 1 << 20;
 
 pub(super) async fn play(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
-    let (clock, watched) = (SystemClock, scene.watched());
+    let clock = SystemClock;
+    let watched = scene.watched();
     let bytes = scene.arguments.data << 20;
     let params = scene.params(scene.arguments.data, VALUE_BYTES);
     load(&params, 0, &scene.target, &Arc::new(AtomicBool::new(false))).await?;
@@ -55,10 +56,12 @@ pub(super) async fn play(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
 /// too short to be seen.
 async fn fill(scene: &mut Scene<'_>) -> Result<Option<Duration>> {
     let clock = SystemClock;
-    let (began, sender) = (clock.monotonic(), scene.servers.status_addresses().remove(0));
+    let began = clock.monotonic();
+    let sender = scene.servers.status_addresses().remove(0);
     scene.servers.add_store()?;
     scene.servers.add_store()?;
-    let (schedulers, mut flowing) = (scene.servers.addresses(), None);
+    let schedulers = scene.servers.addresses();
+    let mut flowing = None;
     while let Err(missing) = check_replicated(&schedulers, 3).await {
         scene.servers.check_running()?;
         let now = clock.monotonic();

@@ -28,7 +28,8 @@ fn steps(last: u64, factor: u64) -> impl Iterator<Item = u64> {
 
 /// Loads raw pairs, and measures random gets, scans and puts among them.
 pub(super) async fn data(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
-    let (never, mut loaded) = (Arc::new(AtomicBool::new(false)), 0);
+    let never = Arc::new(AtomicBool::new(false));
+    let mut loaded = 0;
     for mib in steps(scene.arguments.data, 4) {
         let params = RunParams {
             clients: scene.arguments.clients.into(),
@@ -63,7 +64,8 @@ pub(super) async fn data(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
 
 /// Lists transactional keys under one prefix, as a file system lists a directory. Then empties it like a queue.
 pub(super) async fn lists(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
-    let (client, trials) = (scene.target.as_skerry()?, scene.arguments.trials);
+    let client = scene.target.as_skerry()?;
+    let trials = scene.arguments.trials;
     for length in steps(scene.arguments.length, 10) {
         let prefix = format!("list of {length}/");
         let keys: Vec<String> = (0..length).map(|number| format!("{prefix}{number:012}")).collect();
@@ -88,10 +90,12 @@ pub(super) async fn lists(scene: &mut Scene<'_>, report: &mut Report) -> Result<
 
 /// Overwrites one transactional key again and again, faster than garbage collection removes its versions.
 pub(super) async fn histories(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
-    let (client, trials) = (scene.target.as_skerry()?, scene.arguments.trials);
+    let client = scene.target.as_skerry()?;
+    let trials = scene.arguments.trials;
     let keys = ["history/1", "history/2", "history/3"].map(String::from);
     write_all(client, &keys, Some(b"first")).await?;
-    let (oldest, mut written) = (client.begin().await?, 0);
+    let oldest = client.begin().await?;
+    let mut written = 0;
     for length in steps(scene.arguments.length, 10) {
         let mut add = |what, us| report.add(format!("{length} versions: {what}"), us, "us");
         let count = u32::try_from(length - written).expect("--length has a limit");
@@ -126,9 +130,10 @@ async fn write_all(client: &Client, keys: &[String], value: Option<&[u8]>) -> Re
 async fn expect_pairs(client: &Client, scan: Scan, expected: usize) -> Result<()> {
     let transaction = client.begin().await?;
     let found = transaction.stream(&scan).try_fold(0, async |count, _| Ok(count + 1)).await?;
-    match found == expected {
-        true => Ok(()),
-        false => Err(Error(format!("a scan has returned {found} keys instead of {expected}"))),
+    if found == expected {
+        Ok(())
+    } else {
+        Err(Error(format!("a scan has returned {found} keys instead of {expected}")))
     }
 }
 

@@ -84,7 +84,8 @@ async fn play(
     // The `cut` scenario measures this split, so it does it itself.
     if arguments.regions > 1 && arguments.name != Name::Cut {
         let replicas = usize::from(stores.min(3));
-        let (addresses, regions) = (servers.addresses(), arguments.regions);
+        let addresses = servers.addresses();
+        let regions = arguments.regions;
         regions::pre_split(&addresses, target.as_skerry()?, regions, replicas).await?;
         target = connect(arguments, &servers).await?;
     }

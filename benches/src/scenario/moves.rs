@@ -27,10 +27,14 @@ const LEAVE_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// Evicts all leaders from a store, as before maintenance.
 pub(super) async fn evict(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
-    let (clock, watched) = (SystemClock, scene.watched());
+    let clock = SystemClock;
+    let watched = scene.watched();
     let schedulers = scene.servers.addresses();
     let http = http_client(schedulers.clone());
-    let (mut gone, mut worst, mut usual, mut failed) = (vec![], vec![], vec![], 0);
+    let mut gone = vec![];
+    let mut worst = vec![];
+    let mut usual = vec![];
+    let mut failed = 0;
     for _ in 0..scene.arguments.trials {
         let (store, _) = leading_store(&schedulers, scene.target.as_skerry()?).await?;
         let background = Background::start(&scene.target, scene.arguments.clients);
@@ -70,7 +74,8 @@ async fn leads(http: &HttpClient, store: u64) -> Result<bool> {
 
 /// Splits regions under write load, one at a time.
 pub(super) async fn split(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
-    let (clock, watched) = (SystemClock, scene.watched());
+    let clock = SystemClock;
+    let watched = scene.watched();
     let http = http_client(scene.servers.addresses());
     let cluster = scene.target.as_skerry()?;
     let background = Background::start(&scene.target, scene.arguments.clients);
@@ -107,8 +112,10 @@ pub(super) async fn split(scene: &mut Scene<'_>, report: &mut Report) -> Result<
 
 /// Splits one region under write load into many, and times how long until each has its replicas and a leader.
 pub(super) async fn cut(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
-    let (clock, watched) = (SystemClock, scene.watched());
-    let (schedulers, count) = (scene.servers.addresses(), scene.arguments.regions);
+    let clock = SystemClock;
+    let watched = scene.watched();
+    let schedulers = scene.servers.addresses();
+    let count = scene.arguments.regions;
     let replicas = scene.servers.stores().len().min(3);
     let background = Background::start(&scene.target, scene.arguments.clients);
     tokio::time::sleep(watched).await;

@@ -46,18 +46,21 @@ pub(super) async fn idle(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
 
 /// Runs closed-loop clients that request timestamps. Concurrent requests are batched.
 pub(super) async fn timestamps(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
-    let (clock, watched) = (SystemClock, scene.watched());
+    let clock = SystemClock;
+    let watched = scene.watched();
     let mut lines = Vec::new();
     for _ in 0..CONNECTIONS {
         lines.push(scene.connect().await?);
     }
-    let (is_over, given) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+    let is_over = Arc::new(AtomicBool::new(false));
+    let given = Arc::new(AtomicU64::new(0));
     let mut clients = JoinSet::new();
     let before = scene.servers.resource_usage();
     let began = clock.monotonic();
     for number in 0..usize::from(scene.arguments.clients) {
         let line = lines[number % CONNECTIONS].clone();
-        let (is_over, given) = (is_over.clone(), given.clone());
+        let is_over = is_over.clone();
+        let given = given.clone();
         clients.spawn(async move {
             while !is_over.load(Ordering::Relaxed) {
                 line.as_skerry()?.timestamp().await?;
@@ -67,7 +70,8 @@ pub(super) async fn timestamps(scene: &mut Scene<'_>, report: &mut Report) -> Re
         });
     }
     tokio::time::sleep(watched).await;
-    let (count, took) = (given.load(Ordering::Relaxed), clock.monotonic() - began);
+    let count = given.load(Ordering::Relaxed);
+    let took = clock.monotonic() - began;
     let taken = scene.servers.resource_usage().since(&before);
     is_over.store(true, Ordering::Relaxed);
     while let Some(ended) = clients.join_next().await {

@@ -112,7 +112,8 @@ fn left_running(ground: &TestEnv) -> Vec<String> {
 fn a_complete_run_measures_both_builds_and_saves_the_results() {
     let ground = TestEnv::new();
     // It notes that it was started, and then is this build.
-    let (skerry, note) = (binary_named("skerry"), ground.path("started"));
+    let skerry = binary_named("skerry");
+    let note = ground.path("started");
     let script =
         format!("#!/bin/sh\necho $1 >>'{}'\nexec '{}' \"$@\"\n", note.display(), skerry.display());
     let before = ground.write_file("before", &script);

@@ -155,7 +155,7 @@ impl EtcdAdmin {
             if !load.changes.is_empty() {
                 let halves = [load.changes.split_off(half), load.changes];
                 stack.extend(halves.map(|changes| {
-                    let used = BTreeSet::from_iter(changes.iter().map(|kv| kv.lease));
+                    let used: BTreeSet<_> = changes.iter().map(|kv| kv.lease).collect();
                     let leases = load.leases.iter().filter(|lease| used.contains(&lease.id));
                     Load { leases: leases.copied().collect(), changes, ..Load::default() }
                 }));
@@ -267,7 +267,8 @@ impl EtcdAdmin {
     }
 
     fn channel(&self, address: &str) -> Result<Channel> {
-        let (endpoint, mut channels) = (endpoint(address)?, self.channels.borrow_mut());
+        let endpoint = endpoint(address)?;
+        let mut channels = self.channels.borrow_mut();
         let connect = || self.scheduler.dialer().connect_lazy(&endpoint);
         Ok(channels.entry(address.to_string()).or_insert_with(connect).clone())
     }

@@ -160,8 +160,9 @@ impl HttpClient {
                 .map(|answer| (index, answer))
                 .map_err(|error| format!("{address}: {error}"))
         };
-        let (mut rest, mut asked, mut failures) =
-            (self.ordered_addresses().into_iter(), FuturesUnordered::new(), Vec::new());
+        let mut rest = self.ordered_addresses().into_iter();
+        let mut asked = FuturesUnordered::new();
+        let mut failures = Vec::new();
         loop {
             if let Some(next) = rest.next() {
                 asked.push(ask(next));
@@ -180,9 +181,8 @@ impl HttpClient {
 
     /// Returns the addresses with their indexes, the preferred one first.
     fn ordered_addresses(&self) -> Vec<(usize, &str)> {
-        let mut all = Vec::from_iter(
-            self.addresses.iter().map(|it| it.trim_start_matches("http://")).enumerate(),
-        );
+        let mut all: Vec<_> =
+            self.addresses.iter().map(|it| it.trim_start_matches("http://")).enumerate().collect();
         all.rotate_left(self.preferred.load(Ordering::Relaxed));
         all
     }

@@ -78,9 +78,10 @@ impl RepositoryAccess {
         }) {
             return Err(format!("stores do not take {name}"));
         }
-        match names.any(|name| name == scheme.secret_variable) {
-            true => Ok(self),
-            false => Err(format!("stores need {}", scheme.secret_variable)),
+        if names.any(|name| name == scheme.secret_variable) {
+            Ok(self)
+        } else {
+            Err(format!("stores need {}", scheme.secret_variable))
         }
     }
 }

@@ -237,8 +237,8 @@ impl BackupRun<'_> {
             let cut = Cut::take(self.cluster.client()).await?;
             let is_pinned = Cell::new(true);
             let result = {
-                let (read, renew) =
-                    (self.read_at(&cut, draft, &is_pinned), self.renew(&cut, &is_pinned, delay));
+                let read = self.read_at(&cut, draft, &is_pinned);
+                let renew = self.renew(&cut, &is_pinned, delay);
                 match select(pin!(read), pin!(renew)).await {
                     Either::Left((result, _)) => result,
                     Either::Right((never, _)) => match never {},
@@ -292,14 +292,15 @@ impl BackupRun<'_> {
 
     async fn read_etcd_tenants(&self, ts: u64, draft: &mut Draft) -> Result<()> {
         let BackupRun { cluster, repository, meter, .. } = *self;
-        let (exporter, clock) =
-            (EtcdExporter { cluster, repository, meter, ts }, cluster.client().transport());
+        let exporter = EtcdExporter { cluster, repository, meter, ts };
+        let clock = cluster.client().transport();
         let tenants = draft.etcd_tasks(
             cluster.etcd_tenants().await?.into_iter().map(to_manifest_tenant).collect(),
         );
         meter.begin_stage("reading etcd tenants", tenants.len());
         let runs = stream::iter(&tenants).map(async |tenant| (tenant, exporter.run(tenant).await));
-        let (mut results, mut saved_at) = (runs.buffer_unordered(ETCD_CONCURRENCY), clock.now());
+        let mut results = runs.buffer_unordered(ETCD_CONCURRENCY);
+        let mut saved_at = clock.now();
         while let Some((tenant, exported)) = results.next().await {
             match exported {
                 // One tenant must not keep all other data from being backed up.
@@ -322,7 +323,9 @@ impl BackupRun<'_> {
         cut: &Cut,
         draft: &mut Draft,
     ) -> Result<()> {
-        let (client, repository, meter) = (self.cluster.client(), self.repository, self.meter);
+        let client = self.cluster.client();
+        let repository = self.repository;
+        let meter = self.meter;
         let exporter =
             Exporter { cluster: self.cluster, repository, meter, cut, workers: self.workers };
         let known = self.range_deletions.borrow().len();

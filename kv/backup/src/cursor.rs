@@ -95,7 +95,8 @@ impl ExportCursor {
         holders: &[(Vec<u8>, u64)],
         meter: &ProgressMeter<'_>,
     ) -> Result<Option<DataFile>> {
-        let (mut records, mut bytes) = (Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut bytes = 0;
         for _ in 0..FILE_PAGES_MAX {
             let request = self.next_request();
             let holder = holders.iter().rfind(|(start, _)| *start <= request.start);
@@ -114,9 +115,10 @@ impl ExportCursor {
                 break;
             }
         }
-        match records.is_empty() || self.has_unknown_changes {
-            true => Ok(None),
-            false => repository.write_records(ts, records).await.map(Some),
+        if records.is_empty() || self.has_unknown_changes {
+            Ok(None)
+        } else {
+            repository.write_records(ts, records).await.map(Some)
         }
     }
 
@@ -149,7 +151,9 @@ impl ExportCursor {
             self.compare_with_old_span(&next, sum.unwrap_or_default(), page.has_all_changes);
         }
         if self.request.sum_only {
-            records.iter_mut().for_each(|record| record.commit_ts = self.request.ts);
+            for record in records.iter_mut() {
+                record.commit_ts = self.request.ts;
+            }
         }
         self.is_done = next == self.request.end || self.has_unknown_changes;
         (self.request.start, self.request.resume_ts) = (next, page.resume_ts);

@@ -76,7 +76,8 @@ impl Cut {
     pub(crate) async fn take(client: &Client) -> Result<Cut> {
         let options = Options { attempt_timeout: STEP_TIMEOUT, ..client.options() };
         let (client, clock) = (&client.with_options(options), client.transport());
-        let (end, mut stores) = (clock.now() + options.timeout, BTreeSet::new());
+        let end = clock.now() + options.timeout;
+        let mut stores = BTreeSet::new();
         let mut pause = RETRY_DELAY_MIN;
         loop {
             match Cut::try_take(client, &mut stores).await {
@@ -148,8 +149,8 @@ async fn prepare(
             Some(flaw) => Some(client.look_up_region(flaw).await?),
             None => None,
         };
-        let (seen, known) =
-            (regions.iter().map(|(region, _)| region).chain(&missing), stores.len());
+        let seen = regions.iter().map(|(region, _)| region).chain(&missing);
+        let known = stores.len();
         stores.extend(seen.flat_map(|region| &region.peers).map(|peer| peer.store()));
         if stores.len() == known {
             return Ok(responding);
@@ -159,7 +160,8 @@ async fn prepare(
 
 /// Repeats the last step until the views cover all keys.
 async fn confirm_all(client: &Client, id: u64, mut pinned: StepResponses) -> Result<Regions> {
-    let (mut stalls, mut most) = (0, pinned.regions.len());
+    let mut stalls = 0;
+    let mut most = pinned.regions.len();
     while let Some(flaw) = find_uncovered_key(&pinned.regions) {
         if stalls == STALLS_MAX || pinned.result.is_err() {
             let region = client.look_up_region(flaw).await?.id;

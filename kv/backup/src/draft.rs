@@ -57,10 +57,8 @@ impl Draft {
 
     /// Returns the draft of the backup after `previous`.
     pub(crate) fn from_previous(previous: Manifest) -> Draft {
-        let (number, since) = (
-            previous.number + 1,
-            Some(previous.ts).filter(|_| !previous.cluster.lacks_deletion_records),
-        );
+        let number = previous.number + 1;
+        let since = Some(previous.ts).filter(|_| !previous.cluster.lacks_deletion_records);
         let Manifest { cluster_id, pieces, etcd_tenants, verified_to, progress_ts, .. } = previous;
         Draft::from_unfinished(Manifest {
             number,
@@ -138,15 +136,18 @@ impl Draft {
 
     /// Returns the work for one space. New ranges are divided at `boundaries`, so that they can be read in parallel.
     pub(crate) fn tasks(&self, space: Space, boundaries: &[Bytes]) -> Vec<ExportTask> {
-        let (mut tasks, mut next) = (Vec::new(), Some(Bytes::new()));
+        let mut tasks = Vec::new();
+        let mut next = Some(Bytes::new());
         let read = |start: Bytes, end: Bytes| {
             let after_start = &boundaries[boundaries.partition_point(|it| *it <= start)..];
             let inside = after_start.iter().take_while(|it| is_before_end(it, &end)).cloned();
             let edges: Vec<Bytes> =
                 [start].into_iter().chain(inside).chain([end.clone()]).collect();
-            Vec::from_iter(
-                edges.windows(2).map(|it| ExportTask::Read(space, it[0].clone(), it[1].clone())),
-            )
+            edges
+                .windows(2)
+                .map(|it| ExportTask::Read(space, it[0].clone(), it[1].clone()))
+                .into_iter()
+                .collect::<Vec<_>>()
         };
         for piece in self.pieces.values().filter(|piece| piece.space == space) {
             if let Some(gap) = next.filter(|next| *next < piece.start) {
@@ -207,8 +208,8 @@ impl Draft {
         stamp: HistoryStamp,
     ) -> Result<()> {
         self.save_count += 1;
-        let (saves, increments_max) =
-            (self.save_count, self.pieces.len().div_ceil(PIECES_PER_INCREMENT) as u64);
+        let saves = self.save_count;
+        let increments_max = self.pieces.len().div_ceil(PIECES_PER_INCREMENT) as u64;
         let Manifest { pieces, retired, gaps, .. } = std::mem::take(&mut self.unsaved);
         // After a failure, the next save is a whole one.
         let whole = self.last_full_save.take().filter(|whole| saves - whole <= increments_max);
@@ -283,9 +284,13 @@ impl Draft {
             joins
         });
         let empty = manifest.pieces.iter_mut().filter(|piece| piece.files().next().is_none());
-        empty.chain(&mut manifest.retired).for_each(|piece| piece.spans.clear());
+        for piece in empty.chain(&mut manifest.retired) {
+            piece.spans.clear();
+        }
         // Join empty neighbours, or the pieces of deleted data would stay for ever.
-        manifest.pieces.iter_mut().for_each(|piece| piece.from = piece.from.max(earliest));
+        for piece in manifest.pieces.iter_mut() {
+            piece.from = piece.from.max(earliest);
+        }
         manifest.pieces.dedup_by(|next, kept| {
             let are_empty = kept.files().chain(next.files()).next().is_none();
             let joins = are_empty && (kept.space, kept.from) == (next.space, next.from);

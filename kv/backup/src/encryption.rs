@@ -60,8 +60,8 @@ impl EncryptionKey {
     }
 
     pub(crate) fn decrypt(&self, content: &[u8]) -> Result<Vec<u8>, age::DecryptError> {
-        let (identities, mut plain) =
-            (IdentityFile::from_buffer(&self.identity_file[..])?.into_identities()?, Vec::new());
+        let identities = IdentityFile::from_buffer(&self.identity_file[..])?.into_identities()?;
+        let mut plain = Vec::new();
         let mut reader =
             Decryptor::new_buffered(content)?.decrypt(identities.iter().map(|it| &**it as _))?;
         reader.read_to_end(&mut plain)?;

@@ -118,13 +118,17 @@ impl Exporter<'_> {
 
     /// Brings a transactional piece up to date. If keys have vanished from its past, all of it gets a gap.
     async fn update(&self, old: Piece) -> Result<ExportOutput> {
-        let (mut pieces, mut retired, mut gaps) = (Vec::new(), Vec::new(), Vec::new());
+        let mut pieces = Vec::new();
+        let mut retired = Vec::new();
+        let mut gaps = Vec::new();
         let (raised, is_intact) = self.add_layer(old.clone()).await?;
         let mut raised = vec![raised];
         if !is_intact {
             // The old layers would bring deleted keys back. Later moments build on what the deletion has left of them.
             raised.clear();
-            let (start, end, from) = (old.start.clone(), old.end.clone(), old.until + 1);
+            let start = old.start.clone();
+            let end = old.end.clone();
+            let from = old.until + 1;
             for left in self.read(old.space, start.clone(), end.clone(), old.until).await? {
                 raised.push(self.add_layer(Piece { from, ..left }).await?.0);
             }
@@ -147,13 +151,16 @@ impl Exporter<'_> {
 
     /// Reads a range in full as of `ts`, into pieces of one file each.
     async fn read(&self, space: Space, start: Bytes, end: Bytes, ts: u64) -> Result<Vec<Piece>> {
-        let (mut pages, mut pieces) = (self.new_cursor(space, start, end), Vec::new());
+        let mut pages = self.new_cursor(space, start, end);
+        let mut pieces = Vec::new();
         pages.request.ts = ts;
         while !pages.is_done {
             let start = pages.request.start.clone();
             let file = self.next_file(&mut pages).await?;
             let Sum { pairs, hash } = std::mem::take(&mut pages.sum);
-            let (end, from, until) = (pages.request.start.clone(), ts, ts);
+            let end = pages.request.start.clone();
+            let from = ts;
+            let until = ts;
             let layers = vec![Vec::from_iter(file)];
             let spans = std::mem::take(&mut pages.spans);
             pieces.push(Piece { space, start, end, from, until, pairs, hash, layers, spans });
@@ -170,10 +177,11 @@ impl Exporter<'_> {
         while !pages.is_done {
             layer.extend(self.next_file(&mut pages).await?);
         }
-        let is_intact = match is_raw(piece.space) {
-            true => !pages.has_unknown_changes,
+        let is_intact = if is_raw(piece.space) {
+            !pages.has_unknown_changes
+        } else {
             // The past of a range changes only if keys were deleted together with their versions.
-            false => pages.sum_since == piece.sum(),
+            pages.sum_since == piece.sum()
         };
         piece.spans = pages.spans;
         piece.layers.extend(Some(layer).filter(|layer| !layer.is_empty()));
@@ -182,7 +190,9 @@ impl Exporter<'_> {
     }
 
     fn new_cursor(&self, space: Space, start: Bytes, end: Bytes) -> ExportCursor {
-        let (space, ts, cut) = (space.into(), self.cut.ts, self.cut.id);
+        let space = space.into();
+        let ts = self.cut.ts;
+        let cut = self.cut.id;
         ExportCursor::new(ExportRequest { space, start, end, ts, cut, ..ExportRequest::default() })
     }
 
@@ -190,9 +200,12 @@ impl Exporter<'_> {
         let regions = self.cut.regions_from(&pages.request.start).iter().take(FILE_PAGES_MAX);
         let inside =
             regions.take_while(|(region, _)| is_before_end(&region.start_key, &pages.request.end));
-        let holders =
-            Vec::from_iter(inside.map(|(region, store)| (region.start_key.to_vec(), store.get())));
-        let (client, store) = (self.cluster.client(), self.cut.store_at(&pages.request.start));
+        let holders: Vec<_> = inside
+            .map(|(region, store)| (region.start_key.to_vec(), store.get()))
+            .into_iter()
+            .collect();
+        let client = self.cluster.client();
+        let store = self.cut.store_at(&pages.request.start);
         let job = || Job::WriteFile {
             pages: pages.encode_to_vec(),
             keyspace: keyspace_to_id(client.keyspace()),

@@ -59,14 +59,15 @@ impl PairSource for ClusterSource {
 impl ClusterSource {
     async fn raw_pair(&self, found: skerry_client::Result<skerry_client::Pair>) -> Result<Pair> {
         let (key, value) = found?;
-        let ttl = match self.with_ttls {
-            false => Some(0),
-            true => self.client.ttl(&key).await.map_err(|error| match error {
+        let ttl = if self.with_ttls {
+            self.client.ttl(&key).await.map_err(|error| match error {
                 skerry_client::Error::Invalid(reason) => Error::Refused(format!(
                     "the source does not tell TTLs ({reason}); if it has none, add --no-ttl"
                 )),
                 other => other.into(),
-            })?,
+            })?
+        } else {
+            Some(0)
         };
         let expires_at = match ttl {
             Some(0) => 0,
@@ -86,20 +87,22 @@ pub fn import<'a>(
     meter: &'a ProgressMeter<'_>,
 ) -> LocalBoxFuture<'a, Result<u64>> {
     Box::pin(async move {
-        let (copied, compared) =
-            (copy(source, target, scheduler, from, meter).await?, Cell::new(0));
+        let copied = copy(source, target, scheduler, from, meter).await?;
+        let compared = Cell::new(0);
         meter.begin_stage("comparing keys", 0);
         let comparisons = chunks(source, target.keys, meter).map_ok(|pairs| {
             compared.set(compared.get() + count_without_ttl(&pairs));
             compare(target, pairs, meter)
         });
         comparisons.try_buffer_unordered(BATCH_CONCURRENCY).try_collect::<()>().await?;
-        let (Checkpoint { done: copied, pairs }, compared) = (copied, compared.get());
-        match copied == compared {
-            true => Ok(pairs),
-            false => Err(mismatch_error(&format!(
+        let Checkpoint { done: copied, pairs } = copied;
+        let compared = compared.get();
+        if copied == compared {
+            Ok(pairs)
+        } else {
+            Err(mismatch_error(&format!(
                 "{copied} keys were copied, and the source has {compared}"
-            ))),
+            )))
         }
     })
 }
@@ -114,9 +117,10 @@ pub async fn check_count(
     for are_raw in kinds {
         found += target.count(are_raw).await?;
     }
-    match found > pairs {
-        true => Err(mismatch_error(&format!("the copy has {found} keys, and the source {pairs}"))),
-        false => Ok(()),
+    if found > pairs {
+        Err(mismatch_error(&format!("the copy has {found} keys, and the source {pairs}")))
+    } else {
+        Ok(())
     }
 }
 
@@ -127,7 +131,8 @@ async fn copy(
     from: Checkpoint,
     meter: &ProgressMeter<'_>,
 ) -> Result<Checkpoint> {
-    let (read, unsplit_bytes) = (Cell::new(0), Cell::new(0));
+    let read = Cell::new(0);
+    let unsplit_bytes = Cell::new(0);
     let prepare = async |mut pairs: Vec<Pair>| {
         let count = pairs.len();
         pairs.retain(|pair| pair.expires_at != 0 || read.replace(read.get() + 1) >= from.done);
@@ -139,7 +144,8 @@ async fn copy(
             unsplit_bytes.set(0);
         }
         unsplit_bytes.update(|bytes| bytes + size_of_pairs(&pairs));
-        let (done, skipped) = (read.get(), (count - pairs.len()) as u64);
+        let done = read.get();
+        let skipped = (count - pairs.len()) as u64;
         Ok(async move { Ok((done, skipped + target.write(pairs, meter).await?)) })
     };
     meter.begin_stage("copying keys", 0);
@@ -172,7 +178,8 @@ fn chunks<'a>(
 ) -> LocalBoxStream<'a, Result<Vec<Pair>>> {
     let bytes_min = batch_bytes(meter) / 8 * 7;
     let chunks = stream::try_unfold(source.pairs(keys).fuse(), move |mut pairs| async move {
-        let (mut chunk, mut bytes) = (Vec::new(), 0);
+        let mut chunk = Vec::new();
+        let mut bytes = 0;
         while bytes < bytes_min
             && let Some(pair) = pairs.try_next().await?
         {

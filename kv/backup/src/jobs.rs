@@ -224,7 +224,7 @@ pub(crate) fn interleave_by<T, G: Ord>(work: Vec<T>, group_of: impl Fn(&T) -> G)
     let mut counts = BTreeMap::new();
     let with_turn =
         |it| (*counts.entry(group_of(&it)).and_modify(|count| *count += 1).or_insert(0_usize), it);
-    let mut work = Vec::from_iter(work.into_iter().map(with_turn));
+    let mut work: Vec<_> = work.into_iter().map(with_turn).collect();
     work.sort_by_key(|(turn, _)| *turn);
     work.into_iter().map(|(_, it)| it).collect()
 }
@@ -273,7 +273,8 @@ mod tests {
 
     #[test]
     fn settling_outlasts_a_job_whose_response_was_lost() {
-        let (clock, store) = (ManualClock::at(0), StoreId::new(1));
+        let clock = ManualClock::at(0);
+        let store = StoreId::new(1);
         let client = Client::new(Arc::new(Lossy(clock.clone())), None);
         let workers = StoreWorkers {
             cluster: Some((client, JobRequest::default())),

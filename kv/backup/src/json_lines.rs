@@ -57,7 +57,8 @@ pub fn export<'a>(
         let failed =
             |error: std::io::Error| Error::Storage(format!("cannot write the keys: {error}"));
         meter.begin_stage("writing keys", 0);
-        let (mut pairs, mut count) = (source.pairs(keys), 0);
+        let mut pairs = source.pairs(keys);
+        let mut count = 0;
         while let Some(pair) = pairs.try_next().await? {
             meter.consume((pair.key.len() + pair.value.len()) as u64).await;
             writeln!(output, "{}", encode_line(pair)).map_err(failed)?;
@@ -96,7 +97,8 @@ pub(crate) fn encode_line(Pair { space, key, value, expires_at }: Pair) -> Strin
         Ok(text) => (Some(text), None),
         Err(error) => (None, Some(BASE64_STANDARD.encode(error.as_bytes()))),
     };
-    let ((key, key_base64), (value, value_base64)) = (encoded(key), encoded(value.into()));
+    let (key, key_base64) = encoded(key);
+    let (value, value_base64) = encoded(value.into());
     let kind = if is_raw(space) { KeyKind::Raw } else { KeyKind::Txn };
     let expires_at = Some(expires_at).filter(|at| *at != 0);
     let line = Line { kind, key, key_base64, value, value_base64, expires_at };

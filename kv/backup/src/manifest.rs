@@ -256,9 +256,10 @@ pub fn is_raw(space: Space) -> bool {
 
 /// Returns the spaces of a cluster, the raw ones first.
 pub fn spaces(has_keyspaces: bool) -> &'static [Space] {
-    match has_keyspaces {
-        true => &[Space::Raw, Space::Transactional],
-        false => &[Space::Raw, Space::RawLock, Space::RawWrite, Space::Transactional],
+    if has_keyspaces {
+        &[Space::Raw, Space::Transactional]
+    } else {
+        &[Space::Raw, Space::RawLock, Space::RawWrite, Space::Transactional]
     }
 }
 
@@ -323,7 +324,8 @@ mod spans_in_base64 {
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Span>, D::Error> {
-        let (mut rest, mut spans) = (super::in_base64::deserialize(from)?, Vec::new());
+        let mut rest = super::in_base64::deserialize(from)?;
+        let mut spans = Vec::new();
         while !rest.is_empty() {
             spans.push(Span::decode_length_delimited(&mut rest).map_err(D::Error::custom)?);
         }

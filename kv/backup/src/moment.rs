@@ -68,9 +68,10 @@ impl<'a> Moment<'a> {
                 below.extend(visible.into_iter().map(|record| (record.key.clone(), record)));
             }
         }
-        let (mut last_key, mut pairs) = (None, 0);
+        let mut last_key = None;
+        let mut pairs = 0;
         let gaps = self.gaps().map(Gap::bounds).filter(|gap| gap.overlaps(&piece.bounds()));
-        let gaps = Vec::from_iter(gaps.filter(|_| !is_raw(piece.space)));
+        let gaps: Vec<_> = gaps.filter(|_| !is_raw(piece.space)).into_iter().collect();
         let is_known = |key: &[u8]| gaps.iter().all(|gap| !gap.contains(&encode_bytes(key)));
         let mut without_deletes = async |mut records: Vec<Record>| {
             records.retain(|record| !record.is_delete && is_known(&record.key));
@@ -124,7 +125,8 @@ fn read_ts(manifest: &Manifest, piece: &Piece, ts: u64) -> u64 {
 /// Returns the oldest whole backup at or after `ts`. No later one can hold the moment.
 pub async fn first_backup_since(repository: &Repository, ts: u64) -> Result<Option<Manifest>> {
     // A binary search, because manifests are many and large. `backup_numbers` are those still in question.
-    let (mut numbers, mut found) = (repository.backup_numbers().await?, None);
+    let mut numbers = repository.backup_numbers().await?;
+    let mut found = None;
     while !numbers.is_empty() {
         let middle = numbers.len() / 2;
         match repository.intact_manifest(numbers[middle]).await? {

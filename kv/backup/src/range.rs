@@ -43,7 +43,8 @@ impl KeySelection {
         range: KeyBounds<'_>,
     ) -> Option<KeySelection> {
         let form = key_form(space, keyspace);
-        let (start, end) = (form.to_wire(&self.start), form.to_wire_end(&self.end));
+        let start = form.to_wire(&self.start);
+        let end = form.to_wire_end(&self.end);
         let inside = range.clamp(&KeyBounds::new(&start, &end)).filter(|it| !it.is_empty())?;
         let end = if inside.end == end { self.end.clone() } else { form.to_user(inside.end) };
         Some(KeySelection { start: form.to_user(inside.start), end, ..self.clone() })
@@ -60,9 +61,10 @@ impl KeySelection {
 
     /// Returns the range in which the renamed keys lie.
     pub(crate) fn rewritten_range(&self) -> Scan {
-        let end = match !self.end.is_empty() && self.end.starts_with(&self.old_prefix) {
-            true => self.rewrite_key(&self.end),
-            false => next_prefix(&self.new_prefix),
+        let end = if !self.end.is_empty() && self.end.starts_with(&self.old_prefix) {
+            self.rewrite_key(&self.end)
+        } else {
+            next_prefix(&self.new_prefix)
         };
         Scan::range(self.rewrite_key(&self.start), end)
     }
@@ -110,8 +112,8 @@ pub(crate) fn skip_tenants(boundary: &[u8]) -> &[u8] {
 /// Returns a text such as `the raw keys from "a" before "m" in keyspace shop`.
 pub fn describe_range(space: Space, range: KeyBounds<'_>, cluster: &ClusterMetadata) -> String {
     let part = |(keyspace, name): (Keyspace, Option<&str>)| {
-        let (form, [first, last]) =
-            (key_form(space, keyspace), boundaries(space, keyspace, &KeySelection::default()));
+        let form = key_form(space, keyspace);
+        let [first, last] = boundaries(space, keyspace, &KeySelection::default());
         let inside = range.clamp(&KeyBounds::new(&first, &last))?;
         let key =
             |boundary| form.to_user(&form.first_key_from(boundary)).escape_ascii().to_string();
@@ -121,8 +123,8 @@ pub fn describe_range(space: Space, range: KeyBounds<'_>, cluster: &ClusterMetad
             (inside.end != last).then(|| format!("before \"{}\"", key(inside.end))),
             name.map(|name| format!("in keyspace {name}")),
         ];
-        Some(Vec::from_iter(words.into_iter().flatten()).join(" "))
+        Some(words.into_iter().flatten().collect::<Vec<_>>().join(" "))
     };
-    let parts = Vec::from_iter(cluster.all_keyspaces().into_iter().filter_map(part));
+    let parts: Vec<_> = cluster.all_keyspaces().into_iter().filter_map(part).collect();
     if parts.is_empty() { "keys outside of all keyspaces".to_string() } else { parts.join(" and ") }
 }

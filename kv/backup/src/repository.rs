@@ -273,7 +273,8 @@ impl Repository {
 
     /// Completes a backup. Fails if another one has taken its number.
     pub(crate) async fn publish(&self, manifest: &Manifest) -> Result<()> {
-        let (path, content) = (manifest_path(manifest.number), self.encode_manifest(manifest)?);
+        let path = manifest_path(manifest.number);
+        let content = self.encode_manifest(manifest)?;
         let overtaken =
             || Error::Refused(format!("another backup to {} was faster", self.location));
         // The number may have been taken and have expired since, and with it this backup's files.
@@ -351,7 +352,8 @@ impl Repository {
 
     /// Returns the records of a data file.
     pub async fn read_records(&self, file: &DataFile) -> Result<Vec<Record>> {
-        let (path, content) = (data_path(&file.name), self.read_verified(file).await?);
+        let path = data_path(&file.name);
+        let content = self.read_verified(file).await?;
         let decode = move |it: &Repository| {
             let plain = decompress(&it.decrypt(&path, &content)?);
             let plain = plain.map_err(|reason| it.corruption_error(&path, &reason))?;
@@ -367,16 +369,19 @@ impl Repository {
         let content =
             self.get(&path).await?.ok_or_else(|| self.corruption_error(&path, "it is missing"))?;
         let name = file.name.clone();
-        let check = move |it: &Repository| match it.matches_checksum(name, &content) {
-            true => Ok(content),
-            false => Err(it.corruption_error(&path, "its checksum is wrong")),
+        let check = move |it: &Repository| {
+            if it.matches_checksum(name, &content) {
+                Ok(content)
+            } else {
+                Err(it.corruption_error(&path, "its checksum is wrong"))
+            }
         };
         self.run_blocking(check).await
     }
 
     fn matches_checksum(&self, name: String, content: &[u8]) -> bool {
-        let (mut crc, verified) =
-            (crc64fast::Digest::new(), || self.verified_crcs.lock().expect("no holder panics"));
+        let mut crc = crc64fast::Digest::new();
+        let verified = || self.verified_crcs.lock().expect("no holder panics");
         crc.write(content);
         let is_known = verified().get(&name) == Some(&crc.sum64());
         let is_whole = is_known || name.ends_with(&sha256(content));
@@ -389,7 +394,8 @@ impl Repository {
         work: impl FnOnce(&Repository) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let Some(threads) = self.spawn_blocking else { return work(self) };
-        let (repository, result) = (self.clone(), Arc::new(Mutex::new(None)));
+        let repository = self.clone();
+        let result = Arc::new(Mutex::new(None));
         let slot = Arc::clone(&result);
         threads(Box::new(move || {
             *slot.lock().expect("it is the first holder") = Some(work(&repository))
@@ -617,7 +623,8 @@ pub(crate) fn decompress(content: &[u8]) -> Result<Vec<u8>, String> {
 async fn read_body(found: GetResult) -> object_store::Result<Bytes> {
     let GetResultPayload::File(file, _) = &found.payload else { return found.bytes().await };
     // `bytes` would first fill its buffer with zeros. Unoptimised, as that crate is here, it took 40% of a restore.
-    let (mut file, mut content) = (file, Vec::new());
+    let mut file = file;
+    let mut content = Vec::new();
     match file.read_to_end(&mut content) {
         Ok(_) => Ok(content.into()),
         Err(error) => Err(object_store::Error::Generic { store: "folder", source: error.into() }),
@@ -661,9 +668,10 @@ pub(crate) fn check_variable((name, value): (String, String)) -> Result<(), Stri
     if (name.ends_with("_ENDPOINT") || name.contains("_ENDPOINT_URL")) && !is_url {
         return Err(format!("{name} must begin with https:// or http://"));
     }
-    match name.starts_with("AWS_") && value.contains(char::is_control) {
-        true => Err(format!("{name} contains a line break or another control character")),
-        false => Ok(()),
+    if name.starts_with("AWS_") && value.contains(char::is_control) {
+        Err(format!("{name} contains a line break or another control character"))
+    } else {
+        Ok(())
     }
 }
 

@@ -117,9 +117,10 @@ impl<'a> Target<'a> {
     /// Fails if the range to be written has raw or transactional pairs already.
     pub async fn check_empty(&self, are_raw: bool) -> Result<()> {
         let scan = Scan { limit: Some(1), keys_only: true, ..self.keys.rewritten_range() };
-        let first = match are_raw {
-            true => self.client.stream(&scan).try_next().await?,
-            false => self.client.begin().await?.stream(&scan).try_next().await?,
+        let first = if are_raw {
+            self.client.stream(&scan).try_next().await?
+        } else {
+            self.client.begin().await?.stream(&scan).try_next().await?
         };
         let Some((key, _)) = first else { return Ok(()) };
         Err(Error::Refused(format!(
@@ -132,14 +133,14 @@ impl<'a> Target<'a> {
 
     /// Counts the raw or transactional pairs in the range to be written.
     pub(crate) async fn count(&self, are_raw: bool) -> Result<u64> {
-        let (mut scan, mut count) = (
-            Scan { limit: Some(SCAN_PAGE_KEYS), keys_only: true, ..self.keys.rewritten_range() },
-            0,
-        );
+        let mut scan =
+            Scan { limit: Some(SCAN_PAGE_KEYS), keys_only: true, ..self.keys.rewritten_range() };
+        let mut count = 0;
         loop {
-            let page: Vec<_> = match are_raw {
-                true => self.client.stream(&scan).try_collect().await?,
-                false => self.client.begin().await?.stream(&scan).try_collect().await?,
+            let page: Vec<_> = if are_raw {
+                self.client.stream(&scan).try_collect().await?
+            } else {
+                self.client.begin().await?.stream(&scan).try_collect().await?
             };
             let Some((last, _)) = page.last() else { return Ok(count) };
             (scan.start, count) = ([last, &[0][..]].concat(), count + page.len() as u64);
@@ -164,7 +165,9 @@ impl<'a> Target<'a> {
         records: Vec<Record>,
         meter: &ProgressMeter<'_>,
     ) -> Result<()> {
-        let (now, mut puts, mut deletes) = ((self.now_seconds)(), Vec::new(), Vec::new());
+        let now = (self.now_seconds)();
+        let mut puts = Vec::new();
+        let mut deletes = Vec::new();
         for Record { key, value, expires_at, is_delete, .. } in records {
             let is_gone = is_delete || (1..=now).contains(&expires_at);
             let pairs = if is_gone { &mut deletes } else { &mut puts };
@@ -294,7 +297,8 @@ fn column_family(space: Space) -> &'static str {
 /// Returns the number of pairs in the first of equal batches. A small last one would not be ingested.
 fn first_batch_len(pairs: &[Pair], bytes_max: usize) -> usize {
     let all: usize = pairs.iter().map(Pair::entry_bytes).sum();
-    let (share, mut bytes) = (all.div_ceil(all.div_ceil(bytes_max)), 0);
+    let share = all.div_ceil(all.div_ceil(bytes_max));
+    let mut bytes = 0;
     let fits = |pair: &&Pair| {
         let is_short = bytes < share;
         bytes += pair.entry_bytes();

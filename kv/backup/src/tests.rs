@@ -22,7 +22,8 @@ fn file(repository: &Repository, ts: u64, versions: &'static str) -> DataFile {
     let record = |version: &'static str| {
         let (key, rest) = version.split_once('@').expect("it has a timestamp");
         let (commit_ts, value) = rest.split_once('=').expect("it has a value, or none");
-        let (commit_ts, is_delete) = (commit_ts.parse().expect("a number"), value.is_empty());
+        let commit_ts = commit_ts.parse().expect("a number");
+        let is_delete = value.is_empty();
         Record { key: key.into(), value: value.into(), commit_ts, is_delete, expires_at: 0 }
     };
     block_on(repository.write_records(ts, versions.split(' ').map(record).collect()))
@@ -36,7 +37,9 @@ fn piece(
     file: DataFile,
     pairs: u64,
 ) -> Piece {
-    let (start, end, layers) = (range.0.into(), range.1.into(), vec![vec![file]]);
+    let start = range.0.into();
+    let end = range.1.into();
+    let layers = vec![vec![file]];
     Piece { space, start, end, from: ts, until: ts, pairs, hash: 0, layers, spans: Vec::new() }
 }
 
@@ -52,9 +55,9 @@ fn publish(
     ts: u64,
     all: Vec<(Piece, PieceHistory)>,
 ) -> Manifest {
-    all.into_iter().for_each(|(piece, history)| {
+    for (piece, history) in all {
         draft.record(ExportOutput { pieces: vec![piece], history, gaps: Vec::new() })
-    });
+    }
     let about = ClusterMetadata {
         keyspaces: [("DEFAULT".to_string(), 0)].into(),
         ..ClusterMetadata::default()
@@ -67,7 +70,8 @@ fn publish(
 /// The three backups of the header. The raw pair `r` changes before the last.
 fn example() -> Repository {
     let at = &Repository::in_memory();
-    let (txn, raw) = (Space::Transactional, Space::Raw);
+    let txn = Space::Transactional;
+    let raw = Space::Raw;
     let a = piece(txn, ("", "m"), 10, file(at, 10, "a@5=1 b@5=1"), 2);
     let m = piece(txn, ("m", ""), 10, file(at, 10, "m@7=1"), 1);
     let r = piece(raw, ("", ""), 10, file(at, 10, "r@0=1"), 1);
@@ -76,7 +80,8 @@ fn example() -> Repository {
 
     // The versions of a key may be spread over the files of a layer.
     let a = raised(&a, 20, vec![file(at, 20, "a@18=3"), file(at, 20, "a@15=2 b@16=")], 1);
-    let (m, r) = (raised(&m, 20, Vec::new(), 1), raised(&r, 20, Vec::new(), 1));
+    let m = raised(&m, 20, Vec::new(), 1);
+    let r = raised(&r, 20, Vec::new(), 1);
     let second = publish(at, Draft::from_previous(first), 20, kept([&a, &m, &r]));
 
     let old_a = raised(&a, 30, vec![file(at, 30, "a@27=4 b@24=5")], 2);
@@ -101,7 +106,8 @@ fn pairs_at(repository: &Repository, ts: u64) -> String {
         let Some(manifest) = first_backup_since(repository, ts).await? else {
             return Ok("too late".into());
         };
-        let (moment, mut pairs) = (Moment::new(repository, &manifest, ts)?, Vec::new());
+        let moment = Moment::new(repository, &manifest, ts)?;
+        let mut pairs = Vec::new();
         for piece in &moment.pieces {
             let text =
                 |it: Record| format!("{}={}", it.key.escape_ascii(), it.value.escape_ascii());
@@ -141,7 +147,8 @@ fn any_flipped_byte_is_found_and_its_file_named() {
     let files =
         block_on(repository.data_files()).unwrap().into_keys().map(|it| format!("data/{it}"));
     for name in files.chain((1..=3).map(|number| format!("backups/00000{number}"))) {
-        let (store, path) = (&repository.store, name.as_str().into());
+        let store = &repository.store;
+        let path = name.as_str().into();
         let whole = block_on(async { store.get(&path).await?.bytes().await }).unwrap();
         for place in (0..whole.len()).step_by(whole.len().div_ceil(40)).chain([whole.len() - 1]) {
             let mut flipped = whole.to_vec();
@@ -162,8 +169,8 @@ fn any_flipped_byte_is_found_and_its_file_named() {
 #[test]
 fn expiry_deletes_only_what_no_later_backup_needs() {
     let repository = example();
-    let (_interrupted, under_way) =
-        (file(&repository, 25, "x@1=1"), file(&repository, 35, "y@1=1"));
+    let _interrupted = file(&repository, 25, "x@1=1");
+    let under_way = file(&repository, 35, "y@1=1");
     let expired = |ts| block_on(expire(&repository, ts, 1)).unwrap();
     assert_eq!(expired(15), ExpireReport { backups: 1, files: 0, oldest: 2 });
     assert_eq!(pairs_at(&repository, 15), "a=2 b=1 m=1 r=1");
@@ -314,7 +321,8 @@ fn a_data_file_cannot_claim_more_than_it_could_hold() {
 
 #[test]
 fn progress_is_saved_in_increments_and_stale_ones_are_ignored() {
-    let (at, mut draft) = (&Repository::in_memory(), Draft::empty(1, 7, false));
+    let at = &Repository::in_memory();
+    let mut draft = Draft::empty(1, 7, false);
     let save = |draft: &mut Draft, run, until| {
         let piece = Piece { until, ..Piece::default() };
         draft.record(ExportOutput {

@@ -131,8 +131,9 @@ pub(crate) async fn verify_incrementally(
     files.sort_by_key(|file| (file.checksum() <= verified_to.as_str(), file.checksum()));
     let all: u64 = files.iter().map(|file| file.stored_bytes).sum();
     let mut budget = VERIFY_BYTES_MIN.max(all.div_ceil(parts.max(1)));
-    let (listing, mut share, mut corrupted) =
-        (repository.data_files().await?, Vec::new(), BTreeSet::new());
+    let listing = repository.data_files().await?;
+    let mut share = Vec::new();
+    let mut corrupted = BTreeSet::new();
     let changed: BTreeSet<&DataFile> = match previous {
         Some(previous) => repository.changed_files(previous, &listing).await?.into_iter().collect(),
         None => BTreeSet::new(),

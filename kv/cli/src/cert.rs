@@ -52,7 +52,8 @@ enum Command {
 }
 
 pub(super) fn run(Arguments { dir, days, command }: Arguments) -> Result<()> {
-    let (folder, shown) = (CertDirectory::new(&dir), shell_quote(&dir.display().to_string()));
+    let folder = CertDirectory::new(&dir);
+    let shown = shell_quote(&dir.display().to_string());
     let text = match command {
         Command::Create { hosts, remove } => {
             let machines = issue_all(&folder, &hosts, &remove, days)?;
@@ -117,8 +118,8 @@ fn issue_all(
 ) -> Result<Vec<String>> {
     let names = |machine: &String| machine.split('+').map(validate_host).collect();
     let added: Vec<Vec<String>> = added.iter().map(names).collect::<Result<_>>()?;
-    let (hosts, authority) =
-        (merge_hosts(folder, added.concat(), removed)?, Authority::open_or_create(folder)?);
+    let hosts = merge_hosts(folder, added.concat(), removed)?;
+    let authority = Authority::open_or_create(folder)?;
     authority.issue_roles(&hosts, days)?;
     let mut earlier = Vec::new();
     for host in folder.machines() {
@@ -127,9 +128,8 @@ fn issue_all(
             earlier.push(vec![host]);
         }
     }
-    let mut machines = BTreeMap::from_iter(
-        earlier.into_iter().chain(added).map(|names| (names[0].clone(), names)),
-    );
+    let mut machines: BTreeMap<_, _> =
+        earlier.into_iter().chain(added).map(|names| (names[0].clone(), names)).collect();
     // A removed machine keeps its folder, so that it can still be revoked. A wildcard is no machine.
     machines.retain(|machine, _| hosts.contains(machine) && !machine.starts_with('*'));
     for (machine, names) in &machines {
@@ -149,7 +149,7 @@ fn merge_hosts(
     added: Vec<String>,
     removed: &[String],
 ) -> Result<Vec<String>> {
-    let mut seen = BTreeSet::from_iter(removed.iter().map(|host| bare_host(host)));
+    let mut seen: BTreeSet<_> = removed.iter().map(|host| bare_host(host)).collect();
     Ok(folder.hosts()?.into_iter().chain(added).filter(|host| seen.insert(host.clone())).collect())
 }
 

@@ -42,7 +42,9 @@ pub(super) fn run(command: Command) -> Result<()> {
         Command::Check { file, flags } => {
             let name = file.display();
             let problems = check(&file, &flags)?;
-            problems.iter().for_each(|problem| print_stdout(&format!("{problem}\n")));
+            for problem in problems.iter() {
+                print_stdout(&format!("{problem}\n"));
+            }
             match problems.len() {
                 0 => print_stdout(&format!("{name}: ok\n")),
                 count => {
@@ -116,7 +118,7 @@ fn own_join_entries(LoadedConfig { config, explicit_keys, .. }: &LoadedConfig) -
 fn certificate_problem(loaded: &LoadedConfig, logger: &Logger) -> Option<String> {
     let problem_with = |join_entry: Option<&str>| {
         let addresses = configured_addresses(loaded).into_iter().chain(join_entry);
-        let hosts = Vec::from_iter(addresses.map(bare_host));
+        let hosts: Vec<_> = addresses.map(bare_host).into_iter().collect();
         Security::open(&loaded.config.security, &hosts, logger.clone()).err()
     };
 

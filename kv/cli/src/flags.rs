@@ -168,7 +168,7 @@ pub(crate) fn validate_config(config: Config) -> Result<Config> {
 
 /// Parses a list of scheduler addresses. A host without a port gets the default port.
 pub(crate) fn parse_schedulers(addresses: &str) -> Result<Vec<String>> {
-    let schedulers = Vec::from_iter(addresses.split(',').map(normalize_scheduler_address));
+    let schedulers: Vec<_> = addresses.split(',').map(normalize_scheduler_address).collect();
     match schedulers.iter().find(|it| !is_address(it)) {
         None => Ok(schedulers),
         Some(wrong) => {

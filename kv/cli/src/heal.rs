@@ -58,9 +58,10 @@ pub(crate) async fn start_store(
     logger: &Logger,
 ) -> Result<Option<Node>> {
     let healer = Healer { config, directory, link: &link, logger };
-    let opened = match config.storage.heal_corruption {
-        true => healer.open_and_heal().await?,
-        false => healer.open()?,
+    let opened = if config.storage.heal_corruption {
+        healer.open_and_heal().await?
+    } else {
+        healer.open()?
     };
     let started = Node::start(config.clone(), wanted, opened, link, halted, logger.clone()).await;
     if let Err(Error::Store(error)) = &started {
@@ -134,8 +135,8 @@ impl Healer<'_> {
             opened => opened,
         };
         error!(self.logger, "this store has met corrupted data, and tries to heal"; "reason" => corruption);
-        let (store_id, address) =
-            (StoreId::new(store_id), self.config.server.advertised().to_string());
+        let store_id = StoreId::new(store_id);
+        let address = self.config.server.advertised().to_string();
         let what = if corruption.contains("is an old copy") {
             "its data directory, an old copy,"
         } else {
@@ -211,11 +212,10 @@ impl Healer<'_> {
         request: &ReleaseRequest,
         corruption: &str,
     ) -> Result<()> {
-        let (http, path) = (
-            http_client(self.config.server.schedulers()),
-            paths::with_parameter(paths::STORE_CORRUPTION, store_id.get()),
-        );
-        let (mut fewest, mut since) = (usize::MAX, SystemClock.monotonic());
+        let http = http_client(self.config.server.schedulers());
+        let path = paths::with_parameter(paths::STORE_CORRUPTION, store_id.get());
+        let mut fewest = usize::MAX;
+        let mut since = SystemClock.monotonic();
         let reason = loop {
             let answer = tokio::time::timeout(RELEASE_TIMEOUT, http.post(&path, &request)).await;
             let (left, reason) = match answer.map(|answer| answer.map(decode_json)) {

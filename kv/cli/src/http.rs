@@ -42,8 +42,8 @@ async fn get_response(address: &str, path: &str) -> std::io::Result<(String, Str
 pub(crate) async fn missing_members(http: &HttpClient, count: usize) -> Option<String> {
     let members: Vec<MemberHealth> = http.get(paths::HEALTH).await.unwrap_or_default();
     let healthy = || members.iter().filter(|member| member.health);
-    let (all, voters) =
-        (healthy().count(), healthy().filter(|member| member.role != "learner").count());
+    let all = healthy().count();
+    let voters = healthy().filter(|member| member.role != "learner").count();
     // Of an even number, one stays a learner.
     (all < count || voters + 1 < count + count % 2)
         .then(|| format!("{all} of {count} schedulers are healthy, and {voters} vote"))

@@ -31,7 +31,7 @@ pub(crate) async fn label_zone(
         Ok(None) => warn!(logger, "the Kubernetes node {node} has no label {ZONE_LABEL}"),
         Err(error) => {
             let causes = iter::successors(Some(&*error), |error| (*error).source());
-            let causes = Vec::from_iter(causes.map(ToString::to_string)).join(": ");
+            let causes = causes.map(ToString::to_string).into_iter().collect::<Vec<_>>().join(": ");
             let problem = format!("cannot read the zone of the Kubernetes node {node}: {causes}");
             if owner_of(directory).is_none() {
                 return Err(Error(problem));
@@ -51,7 +51,8 @@ async fn fetch_zone(node: &str) -> std::result::Result<Option<String>, Box<dyn S
         let path = format!("{SERVICE_ACCOUNT_DIRECTORY}/{name}");
         fs::read_to_string(&path).map_err(|error| format!("{path}: {error}"))
     };
-    let (host, port) = (variable("KUBERNETES_SERVICE_HOST")?, variable("KUBERNETES_SERVICE_PORT")?);
+    let host = variable("KUBERNETES_SERVICE_HOST")?;
+    let port = variable("KUBERNETES_SERVICE_PORT")?;
     let host = if host.contains(':') { format!("[{host}]") } else { host };
     // An error means that a backup has installed it.
     #[allow(deprecated, reason = "ring has no post-quantum key exchange")]

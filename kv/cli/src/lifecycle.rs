@@ -176,8 +176,9 @@ impl Lifecycle {
     }
 
     async fn become_ready(&self, node: &Node, schedulers: &[String]) {
-        let (storage, mut logged) = (node.storage(), String::new());
-        let mut behind = BTreeSet::from_iter(storage.regions().iter().map(|region| region.id));
+        let storage = node.storage();
+        let mut logged = String::new();
+        let mut behind: BTreeSet<_> = storage.regions().iter().map(|region| region.id).collect();
         loop {
             behind = find_lagging_regions(storage, StoreId::new(node.store_id()), &behind).await;
             let wait = match behind.len() {
@@ -192,7 +193,8 @@ impl Lifecycle {
     }
 
     async fn take_restart_lock(&self, node: &Node, schedulers: &[String]) -> Result<()> {
-        let (mut answered, mut logged) = (SystemClock.monotonic(), String::new());
+        let mut answered = SystemClock.monotonic();
+        let mut logged = String::new();
         loop {
             let reason =
                 match self.query_schedulers(paths::STORE_PREPARE_STOP, node, schedulers).await {
@@ -217,10 +219,8 @@ impl Lifecycle {
         node: &Node,
         schedulers: &[String],
     ) -> Result<WaitReason> {
-        let (path, request) = (
-            paths::with_parameter(path, node.store_id()),
-            RestartRequest { member: self.scheduler_address.clone() },
-        );
+        let path = paths::with_parameter(path, node.store_id());
+        let request = RestartRequest { member: self.scheduler_address.clone() };
         let mut failure = Error("no scheduler responds".to_string());
         for address in schedulers {
             match timeout(

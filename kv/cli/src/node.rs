@@ -151,7 +151,7 @@ fn announce(
         scheduler,
         stores: vec![store],
         status: vec![status],
-        etcd: Vec::from_iter(config.server.advertised_etcd()),
+        etcd: config.server.advertised_etcd().into_iter().collect(),
         data: data.to_path_buf(),
     })?;
     print_stdout(&line);
@@ -173,16 +173,16 @@ async fn bind(
     apply_flag(&mut scheduler.name, arguments.name.clone());
     apply_flag(&mut scheduler.addr, arguments.addr.clone());
     apply_flag(&mut scheduler.advertise_addr, arguments.advertise_addr.clone());
-    let listener = match arguments.addr.is_some() || explicit_keys.contains("scheduler.addr") {
-        true => scheduler::bind(scheduler, "--addr").await?,
-        false => {
-            let listener;
-            (listener, scheduler.addr, scheduler.advertise_addr) =
-                bind_own_join_address(&scheduler.join).await?;
-            listener
-        }
+    let listener = if arguments.addr.is_some() || explicit_keys.contains("scheduler.addr") {
+        scheduler::bind(scheduler, "--addr").await?
+    } else {
+        let listener;
+        (listener, scheduler.addr, scheduler.advertise_addr) =
+            bind_own_join_address(&scheduler.join).await?;
+        listener
     };
-    let (own, host) = (scheduler.advertised_address(), host_of(scheduler.advertised_address()));
+    let own = scheduler.advertised_address();
+    let host = host_of(scheduler.advertised_address());
     if !explicit_keys.contains("server.addr") {
         // Nodes on one host take consecutive ports.
         let below = scheduler
@@ -216,7 +216,8 @@ async fn bind(
 
 /// Binds the first free address of this machine in `join`. Returns the listener, its address and the entry.
 async fn bind_own_join_address(join: &[String]) -> Result<(TcpListener, String, String)> {
-    let (mut reasons, mut are_elsewhere) = (Vec::new(), true);
+    let mut reasons = Vec::new();
+    let mut are_elsewhere = true;
     for entry in join {
         match TcpListener::bind(entry).await {
             // Debian resolves a machine's own name to a loopback address, which the others cannot reach.
@@ -242,14 +243,15 @@ async fn bind_own_join_address(join: &[String]) -> Result<(TcpListener, String, 
             }
         }
     }
-    Err(Error(match are_elsewhere {
-        true => format!(
+    Err(Error(if are_elsewhere {
+        format!(
             "every entry of --join belongs to another machine. To add only a store, run `skerry server` with \
              --scheduler-addr {}. To add a scheduler too, add this machine to the list. Behind NAT, set --addr and \
              --advertise-addr",
             join.join(",")
-        ),
-        false => format!("this node can listen on no entry of --join: {}", reasons.join("; ")),
+        )
+    } else {
+        format!("this node can listen on no entry of --join: {}", reasons.join("; "))
     }))
 }
 

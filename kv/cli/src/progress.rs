@@ -45,17 +45,11 @@ impl ProgressBar {
     pub(super) fn show(&mut self, part: ProgressCount, sentence: &str) {
         let now = SystemClock.monotonic();
         let (began, first) = *self.first_update.get_or_insert((now, part));
-        match self.is_terminal {
-            true => {
-                let width = terminal::size().map_or(DEFAULT_WIDTH, |(columns, _)| columns.into());
-                self.show_line(&render_line(
-                    part,
-                    time_left(first, part, now - began),
-                    sentence,
-                    width,
-                ))
-            }
-            false => self.show_line(sentence),
+        if self.is_terminal {
+            let width = terminal::size().map_or(DEFAULT_WIDTH, |(columns, _)| columns.into());
+            self.show_line(&render_line(part, time_left(first, part, now - began), sentence, width))
+        } else {
+            self.show_line(sentence)
         }
     }
 
@@ -66,9 +60,10 @@ impl ProgressBar {
         }
         let mut output = stdout().lock();
         // Ignore errors, such as a closed pipe.
-        let _ = match self.is_terminal {
-            true => write!(output, "\r\x1b[K{line}"),
-            false => writeln!(output, "{line}"),
+        let _ = if self.is_terminal {
+            write!(output, "\r\x1b[K{line}")
+        } else {
+            writeln!(output, "{line}")
         };
         let _ = output.flush();
         self.last_line = line.to_string();

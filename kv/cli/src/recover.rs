@@ -48,7 +48,8 @@ fn parse_status(status: &Value) -> Option<StoreRecoveryInfo> {
     let ids = regions.iter().chain(peers).filter_map(|item| item["id"].as_u64());
     let keys = regions.iter().flat_map(|region| [&region["start_key"], &region["end_key"]]);
     let text = |name: &str| status[name].as_str().map(str::to_string);
-    let (key, value) = (VERSION_LABEL.to_string(), number("api_version")?.to_string());
+    let key = VERSION_LABEL.to_string();
+    let value = number("api_version")?.to_string();
     let store = Store {
         id: number("store_id")?,
         address: text("address")?,

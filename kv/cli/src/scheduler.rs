@@ -136,13 +136,10 @@ async fn serve_with_backups(
 
 fn recover_lost_majority(directory: &Path, is_confirmed: bool) -> Result<()> {
     let (plan, applied) = member::recover::from_survivor(directory, is_confirmed)?;
-    let next = match is_confirmed {
-        true => {
-            "Done. Start this scheduler as usual. Remove the scheduler data of the others before they join again."
-        }
-        false => {
-            "Nothing was changed. Make sure that the other members are stopped for good, then repeat with --yes."
-        }
+    let next = if is_confirmed {
+        "Done. Start this scheduler as usual. Remove the scheduler data of the others before they join again."
+    } else {
+        "Nothing was changed. Make sure that the other members are stopped for good, then repeat with --yes."
     };
     print_stdout(&format!(
         "This member has applied the group's log up to index {applied}; of several survivors, use the highest.\n  \
@@ -168,7 +165,8 @@ impl SchedulerTasks {
     pub(super) fn start(
         schedulers: impl IntoIterator<Item = (OpenedScheduler, TcpListener)>,
     ) -> SchedulerTasks {
-        let (stop, mut tasks) = (watch::Sender::new(None), JoinSet::new());
+        let stop = watch::Sender::new(None);
+        let mut tasks = JoinSet::new();
         for (opened, listener) in schedulers {
             let mut stop = stop.subscribe();
             let stop = async move {

@@ -41,7 +41,7 @@ pub(crate) fn open(
     let etcd_connections_max = config.security.etcd_connections_max.min(left);
     let config =
         SecurityConfig { connections_max, etcd_connections_max, ..config.security.clone() };
-    let hosts = Vec::from_iter(advertised.iter().map(|address| cert::bare_host(address)));
+    let hosts: Vec<_> = advertised.iter().map(|address| cert::bare_host(address)).collect();
     let security = Security::open(&config, &hosts, logger.clone())?;
     // A pipe cannot be read a second time.
     if let Some(path) = config_file.filter(|path| path.is_file()) {

@@ -102,15 +102,18 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
         let start =
             lifecycle.start_store(&mut config, wanted, &directory, (ports, flags), &mut signals);
         let Some(node) = start.await? else { return Ok(()) };
-        let (address, status) = (config.server.advertised(), config.server.advertised_status());
+        let address = config.server.advertised();
+        let status = config.server.advertised_status();
         ready_file.write(&ReadyInfo {
             scheduler: config.server.scheduler_addr.clone(),
             stores: vec![address.to_string()],
             status: vec![status.clone()],
-            etcd: Vec::from_iter(config.server.advertised_etcd()),
+            etcd: config.server.advertised_etcd().into_iter().collect(),
             data: directory,
         })?;
-        let (id, scheme, etcd) = (node.store_id(), scheme(&config), ready_line_suffix(&config));
+        let id = node.store_id();
+        let scheme = scheme(&config);
+        let etcd = ready_line_suffix(&config);
         print_stdout(&format!(
             "Ready: store {id} at {address}, status {scheme}://{status}{etcd}\n"
         ));

@@ -13,12 +13,15 @@ pub(super) fn escape(bytes: &[u8]) -> String {
     let mut printed = EscapedText::default();
     for chunk in bytes.utf8_chunks() {
         for character in chunk.valid().chars() {
-            match character.is_control() {
-                true => character.to_string().bytes().for_each(|byte| printed.push_byte(byte)),
-                false => printed.push_str(character.encode_utf8(&mut [0; 4])),
+            if character.is_control() {
+                character.to_string().bytes().for_each(|byte| printed.push_byte(byte))
+            } else {
+                printed.push_str(character.encode_utf8(&mut [0; 4]))
             }
         }
-        chunk.invalid().iter().for_each(|byte| printed.push_byte(*byte));
+        for byte in chunk.invalid().iter() {
+            printed.push_byte(*byte);
+        }
     }
     printed.text
 }

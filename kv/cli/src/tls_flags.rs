@@ -128,7 +128,7 @@ impl<T: Args> Args for WithTlsFiles<T> {
     fn augment_args(command: Command) -> Command {
         let template = TlsFiles::augment_args(Command::new("tls"));
         let flags = template.get_arguments().map(|flag| flag.clone().help_heading("TLS"));
-        add_recursively(T::augment_args(command), &Vec::from_iter(flags))
+        add_recursively(T::augment_args(command), &flags.into_iter().collect::<Vec<_>>())
     }
 
     fn augment_args_for_update(command: Command) -> Command {

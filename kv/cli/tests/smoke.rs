@@ -34,7 +34,8 @@ fn a_playground_is_healthy_and_keeps_raw_and_transactional_keys_apart() {
 fn acknowledged_writes_survive_a_kill() {
     let ground = TestEnv::new();
     let launch = ground.replicated_playground();
-    let (playground, scheduler) = (launch.start(), launch.addresses().scheduler);
+    let playground = launch.start();
+    let scheduler = launch.addresses().scheduler;
     said(scheduler, "raw put raw 1");
     said(scheduler, "txn put alice 70 bob 30");
     playground.kill();
@@ -83,8 +84,11 @@ fn three_nodes_with_tls_serve_on_when_one_is_killed() {
 fn a_backup_is_restored_into_an_empty_cluster() {
     let ground = TestEnv::new();
     let start = |name| ground.playground().flag("--data-dir", ground.path(name)).start();
-    let (old, new, place) = (start("old"), start("new"), ground.path("backups"));
-    let (from, to) = (old.addresses().scheduler, new.addresses().scheduler);
+    let old = start("old");
+    let new = start("new");
+    let place = ground.path("backups");
+    let from = old.addresses().scheduler;
+    let to = new.addresses().scheduler;
     said(from, "raw put raw 1");
     said(from, "txn put alice 70 bob 30");
     said(from, &format!("backup create {}", place.display()));

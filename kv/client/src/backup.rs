@@ -127,7 +127,8 @@ impl Client {
         family: &str,
         pairs: impl IntoIterator<Item = (Vec<u8>, Vec<u8>, u64)>,
     ) -> Result<()> {
-        let (form, for_cas) = (self.raw_codec(), self.options.atomic_raw_writes);
+        let form = self.raw_codec();
+        let for_cas = self.options.atomic_raw_writes;
         let expiring = |(key, value, ttl): (Vec<u8>, Vec<u8>, u64)| {
             PairWithTtl(
                 KvPair { key: form.to_wire(&key), value: value.into(), ..Default::default() },

@@ -26,7 +26,8 @@ impl Client {
         items: &'a [T],
         build: &(impl Fn(&[T]) -> R + Sync),
     ) -> Result<(&'a [T], Reply<R::Response>)> {
-        let (boundary, mut batch) = (form.to_boundary(items[0].key()), items);
+        let boundary = form.to_boundary(items[0].key());
+        let mut batch = items;
         let build = |region: &Region| {
             batch = first_batch(self, form, region, items);
             build(batch)
@@ -42,7 +43,8 @@ impl Client {
         items: &'a [T],
         build: impl Fn(&[T]) -> R + Sync,
     ) -> Result<Vec<(&'a [T], Reply<R::Response>)>> {
-        let (mut waiting, mut replies) = (self.split_into_batches(form, items).await?, Vec::new());
+        let mut waiting = self.split_into_batches(form, items).await?;
+        let mut replies = Vec::new();
         while !waiting.is_empty() {
             let wave: Vec<&[T]> =
                 waiting.drain(..waiting.len().min(CONCURRENT_REQUESTS_MAX)).collect();

@@ -121,7 +121,8 @@ impl Client {
                 RetrySafety::Overwrites => self.options.repeat_raw_writes,
                 RetrySafety::Swaps => false,
             };
-            let (mut backoff, mut has_lost_attempt) = (Backoff::new(self), false);
+            let mut backoff = Backoff::new(self);
+            let mut has_lost_attempt = false;
             let attempts = async {
                 loop {
                     let route = self.route(target, &mut backoff).await?;
@@ -165,9 +166,10 @@ impl Client {
             request.context().response_bytes_max = self.response_bytes_max;
         }
         let context = request.context();
-        let peer = match context.replica_read {
-            true => route.rotated(self.shared.replica_reads.fetch_add(1, Ordering::Relaxed)).peer,
-            false => route.peer,
+        let peer = if context.replica_read {
+            route.rotated(self.shared.replica_reads.fetch_add(1, Ordering::Relaxed)).peer
+        } else {
+            route.peer
         };
         context.peer = Some(peer);
         context.standby_writer = self.standby_writer;
@@ -219,7 +221,8 @@ impl Client {
         request: Request,
         time: Duration,
     ) -> Result<Response> {
-        let (transport, proxies) = (self.transport(), || proxies.lock().expect("no holder panics"));
+        let transport = self.transport();
+        let proxies = || proxies.lock().expect("no holder panics");
         let proxy = proxies().proxy_for(store, transport.now());
         let sent = match proxy {
             Some(proxy) => transport.forward(proxy, store, request),

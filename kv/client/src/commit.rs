@@ -78,7 +78,8 @@ pub(crate) struct LockOwner {
 
 impl LockOwner {
     pub(crate) async fn begin(client: &Client) -> Result<LockOwner> {
-        let (started_at, start_ts) = (client.transport().now(), client.timestamp().await?);
+        let started_at = client.transport().now();
+        let start_ts = client.timestamp().await?;
         Ok(LockOwner {
             client: client.clone(),
             start_ts,
@@ -217,9 +218,10 @@ impl Committer {
         self.is_one_phase = client.options.commit != CommitMode::TwoPhase
             && client.split_into_batches(client.txn_codec(), &self.changes).await?.len() == 1;
         // With a shortcut the stores choose the commit timestamp. It must be above the snapshots that exist by now.
-        let floor = match self.commits_on_prewrite() && !client.options.causal_consistency {
-            true => client.timestamp().await?,
-            false => self.owner.start_ts.max(self.owner.for_update_ts),
+        let floor = if self.commits_on_prewrite() && !client.options.causal_consistency {
+            client.timestamp().await?
+        } else {
+            self.owner.start_ts.max(self.owner.for_update_ts)
         };
         let responses = self.prewrite(floor.next()).await?;
         if responses.iter().any(|response| response.one_pc_commit_ts != 0) {
@@ -245,8 +247,9 @@ impl Committer {
     /// Step 1. Returns the successful response for each batch.
     async fn prewrite(&mut self, min_commit_ts: Ts) -> Result<Vec<PrewriteResponse>> {
         let client = self.owner.client.clone();
-        let (mut pending, mut done, mut backoff) =
-            (self.changes.clone(), Vec::new(), Backoff::new(&client));
+        let mut pending = self.changes.clone();
+        let mut done = Vec::new();
+        let mut backoff = Backoff::new(&client);
         let mut any_lost = false;
         loop {
             let build = |batch: &[BufferedChange]| self.prewrite_request(batch, min_commit_ts);
@@ -257,7 +260,8 @@ impl Committer {
             };
             self.may_have_committed = any_lost && self.commits_on_prewrite();
             self.refused_keys.clear();
-            let (mut blocked, mut errors) = (Vec::new(), Vec::new());
+            let mut blocked = Vec::new();
+            let mut errors = Vec::new();
             for (batch, reply) in replies? {
                 if reply.response.errors.is_empty() {
                     done.push(reply.response);
@@ -276,9 +280,9 @@ impl Committer {
             self.may_have_committed &= errors.iter().all(|error| error.conflict.is_none());
             let mut locks = extract_locks(errors)?;
             // Stores hide the time to live from a pessimistic prewrite. Taken as 0, it would kill a live transaction.
-            locks
-                .iter_mut()
-                .for_each(|lock| lock.lock_ttl = lock.lock_ttl.max(LOCK_TTL.as_millis() as u64));
+            for lock in locks.iter_mut() {
+                lock.lock_ttl = lock.lock_ttl.max(LOCK_TTL.as_millis() as u64);
+            }
             self.wait_or_give_up(&locks, &mut backoff).await?;
             pending = blocked;
             pending.sort_by(|one, other| one.0.cmp(&other.0));
@@ -325,9 +329,12 @@ impl Committer {
         }
         if *for_update_ts != Ts::ZERO {
             // The constraint check looks for conflicts since `start_ts`, as in an optimistic transaction.
-            let action = |(_, entry): &BufferedChange| match entry.is_locked {
-                true => PessimisticAction::DoPessimisticCheck as i32,
-                false => PessimisticAction::DoConstraintCheck as i32,
+            let action = |(_, entry): &BufferedChange| {
+                if entry.is_locked {
+                    PessimisticAction::DoPessimisticCheck as i32
+                } else {
+                    PessimisticAction::DoConstraintCheck as i32
+                }
             };
             request.pessimistic_actions = batch.iter().map(action).collect();
             // A delayed request may take a lost lock again, over versions that this transaction has not seen.
@@ -378,7 +385,8 @@ impl Committer {
     }
 
     fn commit_request(&self, batch: &[BufferedChange], commit_ts: Ts) -> CommitRequest {
-        let (start_version, commit_version) = (self.owner.start_ts.get(), commit_ts.get());
+        let start_version = self.owner.start_ts.get();
+        let commit_version = commit_ts.get();
         CommitRequest { keys: keys(batch), start_version, commit_version, ..Default::default() }
     }
 
@@ -386,7 +394,8 @@ impl Committer {
     async fn roll_back(mut self) {
         // A rollback leaves a record that older transactions conflict with, so keys without a lock are left alone.
         self.changes.retain(|(key, entry)| entry.is_locked || !self.refused_keys.contains(key));
-        let (client, start_version) = (self.owner.cleanup_client(), self.owner.start_ts.get());
+        let client = self.owner.cleanup_client();
+        let start_version = self.owner.start_ts.get();
         // A store checks the rollbacks of other clients at the primary key, which may be out of reach.
         let context = Context { request_source: REQUEST_SOURCE.into(), ..Default::default() };
         let build = |batch: &[BufferedChange]| BatchRollbackRequest {

@@ -63,9 +63,12 @@ mod tests {
 
     #[test]
     fn requests_that_fail_late_do_not_bring_back_a_proxy_that_has_failed() {
-        let ([store, first, second], now) = ([1, 2, 3].map(StoreId::new), Duration::ZERO);
+        let [store, first, second] = [1, 2, 3].map(StoreId::new);
+        let now = Duration::ZERO;
         let mut proxies = Proxies { stores: [first, second].into(), ..Proxies::default() };
-        [None, Some(first), None].into_iter().for_each(|it| proxies.on_failure(store, it, now));
+        for it in [None, Some(first), None] {
+            proxies.on_failure(store, it, now);
+        }
         assert_eq!(proxies.proxy_for(store, now), Some(second));
     }
 }

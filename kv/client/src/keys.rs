@@ -60,9 +60,10 @@ impl KeyCodec {
     /// Returns the smallest wire key at or after a boundary. The boundary need not be an encoded key: with API V1,
     /// regions also split at raw keys.
     pub fn first_key_from(&self, boundary: &[u8]) -> Bytes {
-        match self.is_encoded {
-            true => codec::first_key_from(boundary).into(),
-            false => Bytes::copy_from_slice(boundary),
+        if self.is_encoded {
+            codec::first_key_from(boundary).into()
+        } else {
+            Bytes::copy_from_slice(boundary)
         }
     }
 }

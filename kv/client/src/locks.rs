@@ -140,7 +140,8 @@ pub async fn txn_status(
 /// Decides an async commit by its secondary keys. Returns its commit timestamp, or `None` if it lacks a lock or fell
 /// back to two phases.
 async fn async_commit_ts(client: &dyn TxnStatusClient, primary: LockInfo) -> Result<Option<Ts>> {
-    let (mut keys, mut commit_ts) = (primary.secondaries, primary.min_commit_ts);
+    let mut keys = primary.secondaries;
+    let mut commit_ts = primary.min_commit_ts;
     keys.sort();
     keys.dedup();
     while !keys.is_empty() {
@@ -197,7 +198,8 @@ impl Client {
                 let group = (lock.lock_version, &lock.primary_lock, is_pessimistic(lock));
                 groups.entry(group).or_insert((lock, Vec::new())).1.push(lock.key.clone());
             }
-            let (now, mut resolutions) = (self.timestamp().await?, Vec::new());
+            let now = self.timestamp().await?;
+            let mut resolutions = Vec::new();
             for (lock, mut keys) in groups.into_values() {
                 let is_dead = lock.lock_version < dead_before.get();
                 let mut status =
@@ -235,10 +237,11 @@ impl Client {
         read_ts: Ts,
         backoff: &mut Backoff<'_>,
     ) -> Result<Vec<u64>> {
-        let resolutions = match backoff.elapsed() < RESOLVE_GRACE_PERIOD {
-            true => Vec::new(),
+        let resolutions = if backoff.elapsed() < RESOLVE_GRACE_PERIOD {
+            Vec::new()
+        } else {
             // Boxed, so that the futures of all reads need no space for this rare step.
-            false => Box::pin(self.resolve_locks(locks, read_ts)).await?,
+            Box::pin(self.resolve_locks(locks, read_ts)).await?
         };
         let alive = resolutions.iter().find(|it| it.status == TxnStatus::Alive);
         if alive.is_some() || resolutions.is_empty() || backoff.time_left().is_zero() {
@@ -324,7 +327,8 @@ pub(crate) fn extract_locks(errors: impl IntoIterator<Item = KeyError>) -> Resul
 
 /// Describes a lock for an error message.
 pub(crate) fn locked_message(lock: &LockInfo) -> String {
-    let (key, start_ts) = (Redacted(&lock.key), lock.lock_version);
+    let key = Redacted(&lock.key);
+    let start_ts = lock.lock_version;
     format!("key \"{key}\" is locked by the transaction that began at {start_ts}")
 }
 

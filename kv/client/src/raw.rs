@@ -73,7 +73,8 @@ impl Client {
         &self,
         pairs: impl IntoIterator<Item = (impl AsRef<[u8]>, impl Into<Vec<u8>>)>,
     ) -> Result<()> {
-        let (form, for_cas) = (self.raw_codec(), self.options.atomic_raw_writes);
+        let form = self.raw_codec();
+        let for_cas = self.options.atomic_raw_writes;
         let sorted: BTreeMap<Bytes, Bytes> = pairs
             .into_iter()
             .map(|(key, value)| (form.to_wire(key.as_ref()), value.into().into()))
@@ -112,7 +113,8 @@ impl Client {
         family: &str,
         keys: impl IntoIterator<Item: AsRef<[u8]>>,
     ) -> Result<()> {
-        let (keys, for_cas) = (sorted_keys(self.raw_codec(), keys), self.options.atomic_raw_writes);
+        let keys = sorted_keys(self.raw_codec(), keys);
+        let for_cas = self.options.atomic_raw_writes;
         let build = |keys: &[Bytes]| RawBatchDeleteRequest {
             cf: family.to_string(),
             keys: keys.to_vec(),
@@ -136,7 +138,8 @@ impl Client {
     /// Like [`Client::delete_range`], in a column family.
     #[doc(hidden)]
     pub async fn delete_range_in(&self, family: &str, range: &Scan) -> Result<usize> {
-        let (mut cursor, mut regions) = (ScanCursor::new(self.raw_codec(), range), 0);
+        let mut cursor = ScanCursor::new(self.raw_codec(), range);
+        let mut regions = 0;
         while !cursor.is_done {
             let (start_key, end_key) = cursor.request_keys();
             let request = RawDeleteRangeRequest {

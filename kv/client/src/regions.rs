@@ -58,7 +58,8 @@ impl RegionCache {
     /// Replaces the routes that overlap this one, unless one of them is newer.
     pub fn insert(&self, route: Route) {
         let mut routes = self.0.write().expect("no holder panics");
-        let (bounds, version) = (route.region.bounds(), route.region.epoch().version);
+        let bounds = route.region.bounds();
+        let version = route.region.epoch().version;
         let overlapping =
             starting_before(&routes, bounds.end).take_while(|old| old.bounds().overlaps(&bounds));
         let overlapping: Vec<_> = overlapping.cloned().collect();

@@ -63,15 +63,17 @@ pub(crate) struct ScanCursor {
 
 impl ScanCursor {
     pub(crate) fn new(codec: KeyCodec, scan: &Scan) -> ScanCursor {
-        let (start, end) = (codec.to_wire(&scan.start), codec.to_wire_end(&scan.end));
+        let start = codec.to_wire(&scan.start);
+        let end = codec.to_wire_end(&scan.end);
         let position = match scan.reverse {
             true if end.is_empty() => Vec::new(),
             true => codec.to_boundary(&end).into_owned(),
             false => codec.to_boundary(&start).into_owned(),
         };
         let page_size = scan.limit.unwrap_or(PAGE_PAIRS_MAX).min(PAGE_PAIRS_MAX);
-        let (reverse, keys_only, is_done) =
-            (scan.reverse, scan.keys_only, !is_before_end(&start, &end));
+        let reverse = scan.reverse;
+        let keys_only = scan.keys_only;
+        let is_done = !is_before_end(&start, &end);
         ScanCursor { codec, start, end, position, page_size, reverse, keys_only, is_done }
     }
 
@@ -85,7 +87,8 @@ impl ScanCursor {
 
     /// Returns `start_key` and `end_key` for the next request. The protocol swaps them in a reverse scan.
     pub(crate) fn request_keys(&self) -> (Bytes, Bytes) {
-        let (start, end) = (self.start.clone(), self.end.clone());
+        let start = self.start.clone();
+        let end = self.end.clone();
         if self.reverse { (end, start) } else { (start, end) }
     }
 
@@ -97,7 +100,8 @@ impl ScanCursor {
     ) -> (Bound<Bytes>, Bound<Bytes>) {
         // After a full page the region may have more. After a short one, go on in its neighbour.
         let last = page.last().filter(|_| page.len() >= self.page_size).map(|pair| &pair.key);
-        let (mut low, mut high) = (self.start.clone(), self.end.clone());
+        let mut low = self.start.clone();
+        let mut high = self.end.clone();
         if self.reverse {
             self.position = last
                 .map_or(region.start_key.to_vec(), |key| self.codec.to_boundary(key).into_owned());

@@ -30,9 +30,8 @@ pub fn describe_status(status: &Status) -> String {
         return TLS_REQUIRED.to_string();
     }
     let reasons = causes(status).map(ToString::to_string);
-    reasons.fold(status.message().to_string(), |text, reason| match text.contains(&reason) {
-        true => text,
-        false => format!("{text}: {reason}"),
+    reasons.fold(status.message().to_string(), |text, reason| {
+        if text.contains(&reason) { text } else { format!("{text}: {reason}") }
     })
 }
 

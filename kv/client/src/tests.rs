@@ -160,7 +160,9 @@ fn without_a_scheduler_the_leader_is_found_by_hints_and_by_trying_each_replica()
     };
     let (client, script) =
         scripted([refused(), hint(None), hint(Some(peer(2))), put(None), put(None)]);
-    (0..2).for_each(|_| block_on(client.put("k", "v")).unwrap());
+    for _ in 0..2 {
+        block_on(client.put("k", "v")).unwrap();
+    }
     let stores: Vec<u64> = script.state().sent.iter().map(|(store, _)| *store).collect();
     assert_eq!((stores, client.retries()), (vec![1, 2, 3, 2, 2], 3));
 }
@@ -187,7 +189,8 @@ fn proxies_take_turns_and_one_that_works_stays_for_a_minute() {
 #[test]
 fn a_request_without_time_left_does_not_count_against_the_link() {
     let (client, script) = scripted([]);
-    let (client, request) = (client.with_forwarding(), CommitRequest::default());
+    let client = client.with_forwarding();
+    let request = CommitRequest::default();
     let late = client.send(StoreId::new(1), request.clone().into(), Duration::ZERO);
     assert!(matches!(block_on(late), Err(Error::Busy(_))));
     send(&client, request);
@@ -213,7 +216,7 @@ fn the_scheduler_is_asked_if_a_region_has_none_of_its_former_keys() {
         scripted([put(Some(errorpb::Error { epoch_not_match, ..Default::default() })), put(None)]);
     script.state().region = Some(Region { id: 2, ..region(3, "", "m") });
     block_on(client.put("c", "v")).unwrap();
-    let ids = Vec::from_iter(script.state().sent.iter_mut().map(|it| it.1.context().region_id));
+    let ids: Vec<_> = script.state().sent.iter_mut().map(|it| it.1.context().region_id).collect();
     assert_eq!(ids, [1, 2]);
 }
 
@@ -432,10 +435,14 @@ fn resolve_region(
     let (cursor, ts) = block_on(client.resolve_region_locks(request, on_blocking)).unwrap();
 
     let state = script.state();
-    let aborted = Vec::from_iter(state.sent.iter().filter_map(|(_, request)| match request {
-        Request::Status(status) if status.current_ts == u64::MAX => Some(status.lock_ts),
-        _ => None,
-    }));
+    let aborted: Vec<_> = state
+        .sent
+        .iter()
+        .filter_map(|(_, request)| match request {
+            Request::Status(status) if status.current_ts == u64::MAX => Some(status.lock_ts),
+            _ => None,
+        })
+        .collect();
     (cursor.position.unwrap().index, ts.get(), aborted)
 }
 

@@ -160,7 +160,8 @@ impl Transaction {
 
     /// Discards all writes and releases all locks. A lock that cannot be reached expires after a few seconds.
     pub async fn rollback(mut self) {
-        let (client, release) = (self.owner.client.clone(), self.release_locks());
+        let client = self.owner.client.clone();
+        let release = self.release_locks();
         client.run_cleanup(release.boxed()).await;
     }
 
@@ -220,11 +221,14 @@ impl Transaction {
 
     async fn read(&self, keys: Vec<Bytes>) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
         self.check_usable()?;
-        let (client, form) = (&self.owner.client, self.owner.client.txn_codec());
+        let client = &self.owner.client;
+        let form = self.owner.client.txn_codec();
         let (own, mut keys): (Vec<_>, Vec<_>) =
             keys.into_iter().partition(|key| self.buffer.contains_key(key));
         let mut found = BTreeMap::new();
-        own.iter().for_each(|key| self.overlay(&mut found, key));
+        for key in own.iter() {
+            self.overlay(&mut found, key);
+        }
         let mut backoff = Backoff::new(client);
         loop {
             let build = |keys: &[Bytes]| BatchGetRequest {
@@ -233,13 +237,15 @@ impl Transaction {
                 version: self.start_ts().get(),
                 ..Default::default()
             };
-            let (mut blocked, mut locks) = (Vec::new(), Vec::new());
+            let mut blocked = Vec::new();
+            let mut locks = Vec::new();
             for (batch, reply) in client.call_batches(form, &keys, build).await? {
                 let BatchGetResponse { mut pairs, error, .. } = reply.response;
                 let met = take_locks(error, &mut pairs)?;
-                match met.is_empty() {
-                    true => found.extend(pairs.into_iter().map(|pair| self.user_pair(pair))),
-                    false => blocked.extend_from_slice(batch),
+                if met.is_empty() {
+                    found.extend(pairs.into_iter().map(|pair| self.user_pair(pair)))
+                } else {
+                    blocked.extend_from_slice(batch)
                 }
                 locks.extend(met);
             }
@@ -318,7 +324,8 @@ impl Transaction {
             std::mem::take(&mut self.buffer).into_iter().filter(|(_, entry)| entry.is_locked);
         let keys: Vec<Bytes> = locked.map(|(key, _)| key).collect();
         // A lock whose response was lost may have any timestamp.
-        let (start_ts, for_update_ts) = (self.owner.start_ts.get(), Ts::MAX.get());
+        let start_ts = self.owner.start_ts.get();
+        let for_update_ts = Ts::MAX.get();
         async move { drop(client.pessimistic_rollback(&keys, start_ts, for_update_ts).await) }
     }
 }
@@ -326,10 +333,12 @@ impl Transaction {
 impl PageSource for Transaction {
     async fn next_page(&self, cursor: &mut ScanCursor) -> Result<Vec<Pair>> {
         self.check_usable()?;
-        let (client, version) = (&self.owner.client, self.start_ts().get());
+        let client = &self.owner.client;
+        let version = self.start_ts().get();
         let (start_key, end_key) = cursor.request_keys();
-        let (limit, reverse, key_only) =
-            (cursor.page_size as u32, cursor.reverse, cursor.keys_only);
+        let limit = cursor.page_size as u32;
+        let reverse = cursor.reverse;
+        let key_only = cursor.keys_only;
         let mut request = ScanRequest {
             start_key,
             end_key,
@@ -352,7 +361,9 @@ impl PageSource for Transaction {
         };
         let covered = cursor.advance(&region, &pairs);
         let mut pairs = pairs.into_iter().map(|pair| self.user_pair(pair)).collect();
-        self.buffer.range(covered).for_each(|(key, _)| self.overlay(&mut pairs, key));
+        for (key, _) in self.buffer.range(covered) {
+            self.overlay(&mut pairs, key);
+        }
         if key_only {
             pairs.values_mut().for_each(Vec::clear);
         }

@@ -76,7 +76,8 @@ pub(crate) struct BatchOutput {
 impl BatchInput {
     pub(crate) fn compute(&self) -> Result<BatchOutput> {
         let reader = TenantReader::new(self.view.view.clone(), self.tenant)?;
-        let (before, mut output) = (reader.state.clone(), BatchOutput::default());
+        let before = reader.state.clone();
+        let mut output = BatchOutput::default();
         let mut writer =
             BatchWriter { reader, config: self.host.config, resume_key: self.resume_key.clone() };
         writer.reader.state.clock_ms = self.clock_ms;
@@ -84,9 +85,10 @@ impl BatchInput {
             writer.reader.state = TenantState { is_deleted: true, ..TenantState::default() };
             output.responses.resize_with(self.requests.len(), || (Err(Error::TENANT_DELETED), 0));
         } else {
-            match before.has_pending {
-                true => writer.resume()?,
-                false => self.fill(&mut writer, &mut output)?,
+            if before.has_pending {
+                writer.resume()?
+            } else {
+                self.fill(&mut writer, &mut output)?
             }
             if writer.reader.check_open(Some(&self.record)).is_ok() {
                 compaction::apply_retention(&mut writer.reader.state, &self.record);
@@ -188,8 +190,8 @@ impl BatchInput {
                 Response::LeaseRevoke(Default::default())
             }
             Request::LeaseKeepAlive(request) => {
-                let (id, ttl) =
-                    (request.id, reader.lease(request.id)?.map_or(0, |row| row.ttl_s as i64));
+                let id = request.id;
+                let ttl = reader.lease(request.id)?.map_or(0, |row| row.ttl_s as i64);
                 evaluation.steps.extend((ttl > 0).then_some(WriteStep::Grant(Lease {
                     id,
                     ttl_s: ttl,
@@ -272,9 +274,8 @@ impl BatchInput {
 
     /// Lists them in the order in which they expire, as etcd does.
     fn leases(&self, evaluation: &Evaluation) -> Result<LeaseLeasesResponse> {
-        let mut leases = Vec::from_iter(
-            evaluation.reader.lease_rows()?.iter().map(|row| LeaseStatus { id: row.id }),
-        );
+        let mut leases: Vec<_> =
+            evaluation.reader.lease_rows()?.iter().map(|row| LeaseStatus { id: row.id }).collect();
         evaluation.reserve(size_of_val(&leases[..]))?;
         leases.sort_by_cached_key(|lease| lock(&self.deadlines).get(lease.id));
         Ok(LeaseLeasesResponse { header: None, leases })
@@ -296,7 +297,7 @@ impl BatchInput {
             .map(|kv| kv.mod_revision)
             .fold(reader.state.revision, i64::max);
         require(*revision == 0 || *revision > newest, Error::INVALID_LOAD)?;
-        let new_leases = BTreeMap::from_iter(leases.iter().map(|lease| (lease.id, *lease)));
+        let new_leases: BTreeMap<_, _> = leases.iter().map(|lease| (lease.id, *lease)).collect();
         for kv in kvs {
             require(
                 kv.lease == 0

@@ -30,12 +30,15 @@ impl TenantReader {
         if found != 0 && ![0, found].contains(&request.fingerprint) {
             return export;
         }
-        let (mut changes, mut bytes, mut revision) = (Vec::new(), 0, self.state.revision);
+        let mut changes = Vec::new();
+        let mut bytes = 0;
+        let mut revision = self.state.revision;
         self.scan_changes(LogPosition::revision_start(request.revision + 1), |change| {
             bytes += size_of::<KeyValue>() + change.kv.key.len() + change.kv.value.len();
-            match bytes > bytes_max {
-                true => revision = change.position.revision - 1,
-                false => changes.push(change.kv),
+            if bytes > bytes_max {
+                revision = change.position.revision - 1;
+            } else {
+                changes.push(change.kv)
             }
             stop_if(bytes > bytes_max)
         })?;
@@ -45,7 +48,7 @@ impl TenantReader {
             return export;
         }
         let mut leases = Vec::new();
-        for id in BTreeSet::from_iter(changes.iter().map(|kv| kv.lease).filter(|id| *id != 0)) {
+        for id in changes.iter().map(|kv| kv.lease).filter(|id| *id != 0).collect::<BTreeSet<_>>() {
             let ttl_s = self.lease(id)?.map_or(REVOKED_TTL_S, |row| row.ttl_s as i64);
             leases.push(Lease { id, ttl_s, remaining_s: ttl_s });
         }

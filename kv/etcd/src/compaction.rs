@@ -67,7 +67,8 @@ pub(crate) fn remove_compacted_rows(writer: &mut BatchWriter, rows_max: usize) -
     let reader = &mut writer.reader;
     let from =
         reader.state.next_to_remove.unwrap_or(LogPosition::revision_start(reader.state.removed));
-    let (mut walked, mut next) = (Vec::new(), None);
+    let mut walked = Vec::new();
+    let mut next = None;
     reader.scan_log(from, reader.state.removing, |row| {
         if room_bytes == 0 || (reader.rows.read_count.get() > rows_max && !walked.is_empty()) {
             next = Some(row.version.position);
@@ -90,7 +91,8 @@ fn remove_superseded(
     row: &LogRow,
 ) -> Result<()> {
     // The rows of `removing` itself stay for watches. So the next walk visits them again, and must repeat nothing.
-    let (due, position) = (state.removed + 1..=state.removing, row.version.position);
+    let due = state.removed + 1..=state.removing;
+    let position = row.version.position;
     if let Some(previous) = row.version.previous
         && row.previous_bytes > 0
         && due.contains(&position.revision.max(previous.revision + 1))

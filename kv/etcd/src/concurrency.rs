@@ -169,7 +169,8 @@ impl ConcurrencyService {
 
     pub async fn proclaim(self, request: ProclaimRequest) -> Result<ProclaimResponse> {
         let LeaderKey { key, rev, lease, .. } = request.leader.ok_or(NO_LEADER_KEY)?;
-        let (value, ignore_lease) = (request.value, lease == 0);
+        let value = request.value;
+        let ignore_lease = lease == 0;
         let put = PutRequest { key: key.clone(), value, lease, ignore_lease, ..Default::default() };
         let done = self.execute_if(&key, create_revision_equals(rev), Op::RequestPut(put)).await?;
         done.succeeded.then_some(ProclaimResponse { header: done.header }).ok_or(NOT_LEADER)
@@ -213,7 +214,9 @@ impl ConcurrencyService {
         (target, equals): (CompareTarget, TargetUnion),
         request: Op,
     ) -> Result<TxnResponse> {
-        let (key, target, target_union) = (key.clone(), target.into(), Some(equals));
+        let key = key.clone();
+        let target = target.into();
+        let target_union = Some(equals);
         let compare = vec![Compare { key, target, target_union, ..Compare::default() }];
         let success = vec![RequestOp { request: Some(request) }];
         Ok(execute!(self, Txn(TxnRequest { compare, success, failure: Vec::new() })))
@@ -221,7 +224,8 @@ impl ConcurrencyService {
 
     fn watch_events(&self, ranges: Vec<(Bytes, Bytes)>, after: i64) -> Events {
         let requests = stream::iter(ranges).map(move |(key, range_end)| {
-            let (start_revision, fragment) = (after + 1, true);
+            let start_revision = after + 1;
+            let fragment = true;
             let create = WatchCreateRequest {
                 key,
                 range_end,
@@ -279,7 +283,8 @@ impl LeaderObserver {
     async fn after_next_event(&mut self) -> Result<LeaderResponse> {
         loop {
             let event = self.events.try_next().await?.ok_or(Error::COMPACTED)?;
-            let (is_put, kv) = (event.r#type() == EventType::Put, event.kv.unwrap_or_default());
+            let is_put = event.r#type() == EventType::Put;
+            let kv = event.kv.unwrap_or_default();
             if self.last.as_ref().map_or(is_put, |(key, _)| *key == kv.key) {
                 return self.service.leader_at(&self.name, kv.mod_revision).await;
             }
@@ -293,7 +298,8 @@ fn candidate_range(name: &[u8]) -> (Bytes, Bytes) {
 
 fn first_candidate_request(name: &[u8], order: SortOrder) -> RangeRequest {
     let (key, range_end) = candidate_range(name);
-    let (sort_order, sort_target) = (order.into(), SortTarget::Create.into());
+    let sort_order = order.into();
+    let sort_target = SortTarget::Create.into();
     RangeRequest { key, range_end, limit: 1, sort_order, sort_target, ..RangeRequest::default() }
 }
 
@@ -323,7 +329,8 @@ mod tests {
         let (fixture, watches) = Fixture::watched();
         fixture
             .execute_all((10..14).map(|id| Request::LeaseGrant(LeaseGrantRequest { id, ttl: 50 })));
-        let (etcd, new_allowance) = (fixture.etcd.clone(), Arc::new(unlimited));
+        let etcd = fixture.etcd.clone();
+        let new_allowance = Arc::new(unlimited);
         (
             fixture,
             ConcurrencyService {
@@ -394,7 +401,7 @@ mod tests {
         let mut observer = call.clone().observe(name());
         let mut observed = || {
             let next = || Some(fixture.at_once(observer.next())??.unwrap().kv?.value);
-            Vec::from_iter(std::iter::from_fn(next))
+            std::iter::from_fn(next).into_iter().collect::<Vec<_>>()
         };
         let campaign = |lease, value| {
             call.clone().campaign(CampaignRequest { name: "e".into(), lease, value }).boxed()

@@ -271,7 +271,8 @@ impl Host {
         deadline: Duration,
         future: impl Future<Output = T>,
     ) -> Option<T> {
-        let (mut future, mut timer) = (pin!(future), None);
+        let mut future = pin!(future);
+        let mut timer = None;
         poll_fn(|context| {
             if let Poll::Ready(value) = future.as_mut().poll(context) {
                 return Poll::Ready(Some(value));

@@ -451,7 +451,8 @@ impl TenantRows {
         let end = self.data_key(T::KIND as u8 + u8::from(range.end.is_empty()), &range.end);
         let mut written = self.written.range::<Bytes, _>(&start..&end).peekable();
         // Locks and queues leave many deleted keys behind, which this cursor learns to skip.
-        let (subject, range) = (ScanTarget::Keys(FAMILY), KeyRange { start, end });
+        let subject = ScanTarget::Keys(FAMILY);
+        let range = KeyRange { start, end };
         let mut stored = SkippingCursor::new(&*self.view, subject, &range, revision as u64, false);
         let mut is_valid = stored.seek_to_start()?;
         loop {

@@ -27,7 +27,8 @@ pub(crate) struct OwnWrites {
 
 impl OwnWrites {
     pub(crate) fn delete(&mut self, range: KeyRange) {
-        for key in Vec::from_iter(self.puts_in(&range).map(|(key, _)| key.clone())) {
+        for key in self.puts_in(&range).map(|(key, _)| key.clone()).into_iter().collect::<Vec<_>>()
+        {
             self.puts.remove(&key);
         }
         self.deleted.insert(range);

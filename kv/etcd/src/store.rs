@@ -159,7 +159,8 @@ impl Etcd {
         request: &Arc<Request>,
         memory: &ResponseMemory,
     ) -> Result<ServeProgress> {
-        let (host, mut pause) = (&self.host, RETRY_DELAY_MIN);
+        let host = &self.host;
+        let mut pause = RETRY_DELAY_MIN;
         let is_read = reads::required_consistency(request) != Consistency::Leader;
         let may_repeat = is_read
             || matches!(
@@ -271,8 +272,9 @@ impl Etcd {
             // Boxed, so that the futures of other requests need no space for it.
             Consistency::Serializable => Box::pin(self.host.recent_view(tenant)).await?,
         };
-        let (host, counts, values) =
-            (self.host.clone(), self.count_cache.clone(), self.value_cache.clone());
+        let host = self.host.clone();
+        let counts = self.count_cache.clone();
+        let values = self.value_cache.clone();
         self.host
             .read_in_lane(tenant, Lane::Scans, move || {
                 let mut read =
@@ -290,7 +292,8 @@ impl Etcd {
         tenant: TenantId,
         id: i64,
     ) -> Result<Option<LeaseKeepAliveResponse>> {
-        let (host, consistency) = (&self.host, Consistency::Leader);
+        let host = &self.host;
+        let consistency = Consistency::Leader;
         planted!(KeepAliveAtDeposedLeader, let consistency = Consistency::Serializable);
         let Some(deadlines) = self.sequencers.deadlines(tenant) else { return Ok(None) };
         let view = host.replicas.view(tenant, consistency).await?;
@@ -364,9 +367,10 @@ impl RangeStreamState {
         }
         self.page.limit = self.page.limit.min(self.remaining);
         let mut response = self.read_page(allowance).await?;
-        let (bytes, chunk_bytes) =
-            (response.encoded_len() as i64, self.etcd.host.config.batch_bytes as i64);
-        let (kvs, more) = (std::mem::take(&mut response.kvs), response.more);
+        let bytes = response.encoded_len() as i64;
+        let chunk_bytes = self.etcd.host.config.batch_bytes as i64;
+        let kvs = std::mem::take(&mut response.kvs);
+        let more = response.more;
         let first = self.first.get_or_insert(response);
         self.remaining = if more { self.remaining - self.page.limit } else { 0 };
         let Some(last) = kvs.last().filter(|_| self.remaining > 0) else {
@@ -385,7 +389,8 @@ impl RangeStreamState {
     async fn read_page(&mut self, allowance: MemoryAllowance) -> Result<RangeResponse> {
         loop {
             let is_least = self.page.limit == 1;
-            let (allowance, bytes_max) = (allowance.clone(), 3 * self.etcd.host.config.batch_bytes);
+            let allowance = allowance.clone();
+            let bytes_max = 3 * self.etcd.host.config.batch_bytes;
             let allowance =
                 Arc::new(move |bytes| (is_least || bytes <= bytes_max) && allowance(bytes));
             match self.etcd.execute(self.tenant, Request::Range(self.page.clone()), allowance).await

@@ -102,7 +102,9 @@ impl<'a> WriteSet<'a> {
     /// Fails if a key may be put twice, or put and deleted. Like etcd, it allows a delete without an end, and one in a
     /// later nested transaction.
     fn from_branch(branch: &'a [RequestOp]) -> Result<WriteSet<'a>> {
-        let (mut writes, mut nested, mut puts) = (WriteSet::default(), Vec::new(), Vec::new());
+        let mut writes = WriteSet::default();
+        let mut nested = Vec::new();
+        let mut puts = Vec::new();
         for op in branch.iter().flat_map(|op| &op.request) {
             match op {
                 Op::RequestDeleteRange(delete) if delete.range_end[..] != [0] => {
@@ -120,7 +122,9 @@ impl<'a> WriteSet<'a> {
             // Only one of the two runs.
             success.puts.union(&failure.puts).try_for_each(|key| writes.put(key))?;
             let deletes = success.deletes.0.into_values().chain(failure.deletes.0.into_values());
-            deletes.for_each(|range| writes.deletes.insert(range));
+            for range in deletes {
+                writes.deletes.insert(range);
+            }
         }
         puts.into_iter().try_for_each(|key| writes.put(key))?;
         Ok(writes)

@@ -55,7 +55,8 @@ impl ValueCache {
         if row_bytes > ROW_BYTES_MAX {
             return;
         }
-        let (mut shard, bytes) = (lock(self.shard(position)), ENTRY_BYTES + row_bytes);
+        let mut shard = lock(self.shard(position));
+        let bytes = ENTRY_BYTES + row_bytes;
         let replaced = shard.values.put((replica, position), (value, bytes));
         shard.bytes = shard.bytes + bytes - replaced.map_or(0, |(_, bytes)| bytes);
         while shard.bytes > self.shard_bytes_max
@@ -76,8 +77,8 @@ mod tests {
 
     #[test]
     fn a_value_is_found_only_for_its_replica_and_while_there_is_room() {
-        let (cache, position) =
-            (ValueCache::new(SHARDS * 3 * ROW_BYTES_MAX), LogPosition::revision_start(2));
+        let cache = ValueCache::new(SHARDS * 3 * ROW_BYTES_MAX);
+        let position = LogPosition::revision_start(2);
         let replica = |tenant: u8| (TenantId(tenant.into()), 1, 1);
         for (tenant, more) in [(1, 0), (2, 0), (3, 0), (3, 0), (4, 1)] {
             cache.insert(replica(tenant), position, vec![tenant].into(), ROW_BYTES_MAX + more);

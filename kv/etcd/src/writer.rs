@@ -164,8 +164,8 @@ impl BatchWriter {
         if self.reader.lease(lease.id)?.is_none() {
             self.reader.state.bytes += OVERHEAD_BYTES;
         }
-        let (ttl_s, remaining_s) =
-            (lease.ttl_s as u64, lease.remaining_s.clamp(0, lease.ttl_s) as u64);
+        let ttl_s = lease.ttl_s as u64;
+        let remaining_s = lease.remaining_s.clamp(0, lease.ttl_s) as u64;
         let deadline_ms = self
             .config
             .is_long_lease(ttl_s)

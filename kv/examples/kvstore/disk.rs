@@ -41,10 +41,11 @@ impl Disk {
         fs::create_dir_all(directory)?;
         let path = directory.join("log");
         let memory = MemStorage::new_with_conf_state((MEMBERS.to_vec(), vec![]));
-        let snapshot = match path.exists() {
-            true => replay(&fs::read(&path)?, &memory)
-                .map_err(|error| format!("the log {} is corrupted: {error}", path.display()))?,
-            false => Snapshot::default(),
+        let snapshot = if path.exists() {
+            replay(&fs::read(&path)?, &memory)
+                .map_err(|error| format!("the log {} is corrupted: {error}", path.display()))?
+        } else {
+            Snapshot::default()
         };
         let file = begin(&path, &snapshot, &memory)?;
         Ok(Disk { path, file, memory, snapshot })
@@ -109,10 +110,12 @@ impl Disk {
 fn begin(path: &Path, snapshot: &Snapshot, memory: &MemStorage) -> Result<File> {
     let mut lines = Vec::new();
     add(&mut lines, &Record::Snapshot(snapshot.write_to_bytes()?))?;
-    let (next, end) = (snapshot.get_metadata().index + 1, memory.last_index()? + 1);
-    let behind = match next < end {
-        true => memory.entries(next, end, None, GetEntriesContext::empty(false))?,
-        false => Vec::new(),
+    let next = snapshot.get_metadata().index + 1;
+    let end = memory.last_index()? + 1;
+    let behind = if next < end {
+        memory.entries(next, end, None, GetEntriesContext::empty(false))?
+    } else {
+        Vec::new()
     };
     for entry in behind {
         add(&mut lines, &Record::Entry(entry.write_to_bytes()?))?;

@@ -241,7 +241,8 @@ impl RaftNode {
 
     fn send(&mut self, messages: Vec<Message>) {
         for message in messages {
-            let (to, kind) = (message.to, message.get_msg_type());
+            let to = message.to;
+            let kind = message.get_msg_type();
             let sent = self.network.send(message);
             // Raft pauses replication to a member until it learns the snapshot's outcome.
             if kind == MessageType::MsgSnapshot {
@@ -326,12 +327,15 @@ impl Member {
         let inputs = Inputs { proposals: proposed, messages, stop: stopped };
         let status = Arc::<Status>::default();
         let raft = spawn(&format!("raft-{id}"), {
-            let (directory, network, failed) =
-                (directory.to_path_buf(), network.clone(), failed.clone());
-            let (map, status) = (store.clone(), status.clone());
+            let directory = directory.to_path_buf();
+            let network = network.clone();
+            let failed = failed.clone();
+            let map = store.clone();
+            let status = status.clone();
             move || {
                 let save = Box::new(move || map.save());
-                let (committed, last_done) = (0, None);
+                let committed = 0;
+                let last_done = None;
                 let run = open(id, &directory).and_then(|group| {
                     RaftNode { group, network, commits, save, committed, last_done, status }
                         .run(&inputs)

@@ -64,7 +64,8 @@ impl Scenario {
     /// Puts through each member in turn. These puts are idempotent, so one with an unknown outcome is retried.
     fn put(&mut self, numbers: std::ops::Range<u64>) {
         for number in numbers.clone() {
-            let (key, value) = (format!("key-{number:03}"), format!("value-{number}"));
+            let key = format!("key-{number:03}");
+            let value = format!("value-{number}");
             let turn = usize::try_from(number).expect("a small number") % self.members.len();
             let member = self.members.values().nth(turn).expect("so many run");
             let is_done = (0..60).any(|_| member.store.put(&key, &value).is_ok());
@@ -93,7 +94,9 @@ pub(super) fn tell() -> Result<()> {
         members: BTreeMap::new(),
         expected: BTreeMap::new(),
     };
-    MEMBERS.into_iter().for_each(|id| scenario.start(id));
+    for id in MEMBERS {
+        scenario.start(id);
+    }
     let leader = scenario.wait_for_leader();
     scenario.put(0..10);
     scenario.check_maps();
@@ -108,9 +111,13 @@ pub(super) fn tell() -> Result<()> {
     let received = scenario.members[&leader].status.snapshots_received.load(Ordering::Relaxed);
     assert!(received > 0, "it could only catch up by a snapshot");
     println!("member {leader} is back and has caught up by a snapshot");
-    MEMBERS.into_iter().for_each(|id| scenario.kill(id));
+    for id in MEMBERS {
+        scenario.kill(id);
+    }
     println!("all members are stopped");
-    MEMBERS.into_iter().for_each(|id| scenario.start(id));
+    for id in MEMBERS {
+        scenario.start(id);
+    }
     scenario.wait_for_leader();
     scenario.check_maps();
     println!("all members are started again, and nothing is lost");
@@ -120,7 +127,9 @@ pub(super) fn tell() -> Result<()> {
     let error = scenario.members[&1].errors.recv_timeout(PAUSE * POLLS_MAX)?;
     assert!(error.to_string().contains("corrupted"), "{error}");
     println!("member 1 refuses a corrupted log and says so on its error channel");
-    MEMBERS.into_iter().for_each(|id| scenario.kill(id));
+    for id in MEMBERS {
+        scenario.kill(id);
+    }
     println!("kvstore: every step was checked");
     Ok(())
 }

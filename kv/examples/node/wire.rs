@@ -101,7 +101,8 @@ impl Wire {
         let slot = Slot::default();
         let queue = |(&to, address): (&u64, &String)| {
             let (queue, messages) = bounded(QUEUE_CAPACITY);
-            let (address, slot) = (address.clone(), slot.clone());
+            let address = address.clone();
+            let slot = slot.clone();
             // The thread ends when the wire is dropped.
             spawn(&format!("line-{to}"), move || run_sender(&address, &messages, &slot));
             (to, queue)

@@ -184,9 +184,10 @@ impl FakeScheduler {
     ) -> Result<(MutexGuard<'_, FakeSchedulerState>, Header), Status> {
         let mut knows = self.state();
         knows.calls.push(call);
-        match knows.is_unavailable {
-            true => Err(Status::unavailable("it cannot now")),
-            false => Ok((knows, Some(ResponseHeader { cluster_id: CLUSTER_ID, error: None }))),
+        if knows.is_unavailable {
+            Err(Status::unavailable("it cannot now"))
+        } else {
+            Ok((knows, Some(ResponseHeader { cluster_id: CLUSTER_ID, error: None })))
         }
     }
 }
@@ -241,9 +242,10 @@ impl Pd for FakeScheduler {
             knows.regions.push((region, leader));
             knows.stores.extend(store.map(|store| (store.id, store)));
         }
-        match std::mem::take(&mut knows.drops_bootstrap_response) {
-            true => Err(Status::unavailable("the answer is lost")),
-            false => Ok(Response::new(BootstrapResponse { header })),
+        if std::mem::take(&mut knows.drops_bootstrap_response) {
+            Err(Status::unavailable("the answer is lost"))
+        } else {
+            Ok(Response::new(BootstrapResponse { header }))
         }
     }
 
@@ -279,7 +281,8 @@ impl Pd for FakeScheduler {
         request: Request<Streaming<RegionHeartbeatRequest>>,
     ) -> Reply<BoxStream<RegionHeartbeatResponse>> {
         drop(self.record_call("region_heartbeat")?);
-        let (stand_in, mut beats) = (self.clone(), request.into_inner());
+        let stand_in = self.clone();
+        let mut beats = request.into_inner();
         let (answers, outgoing) = mpsc::channel(1);
         tokio::spawn(async move {
             while let Ok(Some(beat)) = beats.message().await {

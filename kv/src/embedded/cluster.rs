@@ -278,7 +278,8 @@ async fn bind_ports(
     let listener = scheduler::bind(scheduler, PORT_HINT).await?;
     check_exposure(plan, &listener)?;
     let port = SchedulerListener::Tcp(listener);
-    let (mut members, security) = (Vec::new(), Security::default());
+    let mut members = Vec::new();
+    let security = Security::default();
     for (mut config, number) in plan.stores.iter().cloned().zip(1..) {
         config.server.scheduler_addr = local_dial_address(&scheduler.addr);
         let listeners = Listeners::bind(

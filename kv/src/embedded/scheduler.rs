@@ -44,7 +44,8 @@ pub(super) enum SchedulerListener {
 pub(super) fn in_process_listener() -> (SchedulerListener, Channel) {
     let (connect, accept) = mpsc::channel(1);
     let connector = tower::service_fn(move |_| {
-        let (connect, (client, server)) = (connect.clone(), duplex(PIPE_BYTES));
+        let connect = connect.clone();
+        let (client, server) = duplex(PIPE_BYTES);
         async move { connect.send(server).await.map(|()| TokioIo::new(client)) }
     });
     (

@@ -144,7 +144,8 @@ impl Settings {
         }
         let ports = self.port_count();
         if self.port.checked_add(ports - 1).is_none() {
-            let (port, last) = (self.port, u16::MAX - ports + 1);
+            let port = self.port;
+            let last = u16::MAX - ports + 1;
             return Err(format!(
                 "port is {port}; it must be from 1 to {last}, because {ports} ports are used, or 0 for any"
             ));

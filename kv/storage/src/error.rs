@@ -195,7 +195,8 @@ impl Error {
                 wire.server_is_busy = Some(errorpb::ServerIsBusy { reason, ..Default::default() });
             }
             Error::DiskFull { stores, .. } => {
-                let (store_id, reason) = (stores.clone(), self.to_string());
+                let store_id = stores.clone();
+                let reason = self.to_string();
                 wire.disk_full = Some(errorpb::DiskFull { store_id, reason });
             }
             _ => return None,
@@ -208,7 +209,8 @@ impl Error {
 fn refusal_to_wire(refusal: &Refusal, mut wire: errorpb::Error) -> Option<errorpb::Error> {
     match refusal.clone() {
         Refusal::StoreMismatch { requested: asked, actual: present } => {
-            let (request_store_id, actual_store_id) = (asked.get(), present.get());
+            let request_store_id = asked.get();
+            let actual_store_id = present.get();
             wire.store_not_match =
                 Some(errorpb::StoreNotMatch { request_store_id, actual_store_id });
         }
@@ -219,7 +221,8 @@ fn refusal_to_wire(refusal: &Refusal, mut wire: errorpb::Error) -> Option<errorp
             wire.region_not_found = Some(errorpb::RegionNotFound { region_id: id.get() });
         }
         Refusal::PeerMismatch { requested: asked, actual: present } => {
-            let (request_peer_id, store_peer_id) = (asked.get(), present.get());
+            let request_peer_id = asked.get();
+            let store_peer_id = present.get();
             wire.mismatch_peer_id =
                 Some(errorpb::MismatchPeerId { request_peer_id, store_peer_id });
         }
@@ -234,7 +237,8 @@ fn refusal_to_wire(refusal: &Refusal, mut wire: errorpb::Error) -> Option<errorp
         }
         Refusal::StaleCommand => wire.stale_command = Some(errorpb::StaleCommand {}),
         Refusal::EntryTooLarge { region_id, bytes, .. } => {
-            let (region_id, entry_size) = (region_id.get(), bytes as u64);
+            let region_id = region_id.get();
+            let entry_size = bytes as u64;
             wire.raft_entry_too_large = Some(errorpb::RaftEntryTooLarge { region_id, entry_size });
         }
         Refusal::DiskFull { full, .. } => {

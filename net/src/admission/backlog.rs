@@ -189,10 +189,8 @@ impl Backlog {
 impl BodyReaders {
     /// Returns the memory that `unread` can take, if the connection has had so much `interleaved_bytes`.
     fn backlog(&self, unread: FrameTally, filler: i64) -> i64 {
-        let (bytes, since) = (
-            unread.bytes.min(BYTES_MAX),
-            self.busy.keys().next().unwrap_or(&self.interleaved_bytes),
-        );
+        let bytes = unread.bytes.min(BYTES_MAX);
+        let since = self.busy.keys().next().unwrap_or(&self.interleaved_bytes);
         bytes + (filler - since).clamp(0, bytes + BUFFER_BYTES * unread.small_frames)
     }
 }

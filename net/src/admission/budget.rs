@@ -201,8 +201,8 @@ impl Reservation {
         }
         let (_granted, granted) = oneshot::channel();
         {
-            let (bytes, mut state) =
-                (bytes.min(self.budget.bytes_max()), locked(&self.budget.state));
+            let bytes = bytes.min(self.budget.bytes_max());
+            let mut state = locked(&self.budget.state);
             state.resize(self.resource_group, self.bytes, 0);
             let ticket = state.next_ticket;
             state.next_ticket += 1;
@@ -276,7 +276,7 @@ mod tests {
         let budget = Budget::new(90 * MIB);
         let large = [1, 2, 3].map(|tenant| fill(&budget, tenant, MIB));
         assert_eq!(large.each_ref().map(Vec::len), [60, 20, 6]);
-        let rest = Vec::from_iter((4..20).map(|tenant| fill(&budget, tenant, 16 << 10)));
+        let rest: Vec<_> = (4..20).map(|tenant| fill(&budget, tenant, 16 << 10)).collect();
         assert_eq!(rest[15].len(), 2, "the least that a tenant gets");
         drop((large, rest));
         let state = locked(&budget.state);
@@ -319,7 +319,8 @@ mod tests {
     fn more_than_the_budget_is_served_one_at_a_time_and_a_grant_is_not_lost() {
         let budget = Budget::new(90 * MIB);
         let first = take(&budget, 1, 900 * MIB).unwrap();
-        let (gone, last) = (wait(&budget, 1, 900 * MIB), wait(&budget, 1, 900 * MIB));
+        let gone = wait(&budget, 1, 900 * MIB);
+        let last = wait(&budget, 1, 900 * MIB);
         drop((first, gone));
         assert!(last.now_or_never().is_some());
     }

@@ -30,13 +30,13 @@ impl AdmittedCall {
         let mut reader = BodyReader::new(&self.client, body);
         let length = if length > limit { 0 } else { length };
         let full = |_| self.admission.refusal("this body");
-        let reserved = match length > UNACCOUNTED_BYTES_MAX {
-            true => Some(
-                timeout(RESERVE_TIMEOUT, self.reserve_incoming(length)).await.map_err(full)??,
-            ),
-            false => None,
+        let reserved = if length > UNACCOUNTED_BYTES_MAX {
+            Some(timeout(RESERVE_TIMEOUT, self.reserve_incoming(length)).await.map_err(full)??)
+        } else {
+            None
         };
-        let (mut bytes, mut received) = (Vec::with_capacity(length), 0);
+        let mut bytes = Vec::with_capacity(length);
+        let mut received = 0;
         // A body that is too large is read too: most clients look for a response only once they have sent all.
         let arrival = async {
             while let Some(chunk) = reader.next().await? {

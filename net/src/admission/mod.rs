@@ -210,8 +210,8 @@ impl Admission {
         limit: &'static str,
     ) -> Arc<Admission> {
         let [received, decoded, responses] = [budget_bytes; 3].map(Budget::new);
-        let (backlogs, times) =
-            (Budget::new((budget_bytes / 2).max(BACKLOGS_BYTES_MIN)), Mutex::default());
+        let backlogs = Budget::new((budget_bytes / 2).max(BACKLOGS_BYTES_MIN));
+        let times = Mutex::default();
         Arc::new(Admission {
             request_bytes_max,
             limit_name: limit,

@@ -139,9 +139,10 @@ impl RequestReader {
             _ => return Err(Status::unimplemented("a request may be compressed only with gzip")),
         };
         // Boxed, so that the futures of small requests need no space for these steps.
-        let bytes = match length <= UNACCOUNTED_BYTES_MAX {
-            true => self.take(length).await?,
-            false => Box::pin(self.take_reserved(length)).await?,
+        let bytes = if length <= UNACCOUNTED_BYTES_MAX {
+            self.take(length).await?
+        } else {
+            Box::pin(self.take_reserved(length)).await?
         };
         match (!is_packed)
             .then(|| self.shape.decoded_bytes(&bytes, UNACCOUNTED_BYTES_MAX))
@@ -165,7 +166,8 @@ impl RequestReader {
     }
 
     fn check_length(&self, length: u32) -> Result<usize, Status> {
-        let (length, limit) = (length as usize, self.call.admission.request_bytes_max);
+        let length = length as usize;
+        let limit = self.call.admission.request_bytes_max;
         if length > self.bytes_max {
             return Err(Status::resource_exhausted(format!(
                 "grpc: received message larger than max ({length} vs. {})",
@@ -195,8 +197,8 @@ impl RequestReader {
         let unpacked =
             self.check_length(trailer.map_or(0, |length| u32::from_le_bytes(*length)))?;
         let AdmittedCall { admission, client, .. } = &*self.call.clone();
-        let (mut memory, mut wanted) =
-            (admission.decoded.empty_reservation(client.resource_group), unpacked);
+        let mut memory = admission.decoded.empty_reservation(client.resource_group);
+        let mut wanted = unpacked;
         loop {
             memory = memory.resize(wanted + if is_packed { DECODER_BYTES } else { 0 }).await;
             let mut bytes = message.clone();
@@ -255,10 +257,8 @@ impl AdmittedCall {
         length: usize,
     ) -> Result<(Arc<()>, Reservation), Status> {
         let AdmittedCall { admission, client, .. } = self;
-        let (arriving, mut memory) = (
-            client.connection.arriving.clone(),
-            admission.received.empty_reservation(client.resource_group),
-        );
+        let arriving = client.connection.arriving.clone();
+        let mut memory = admission.received.empty_reservation(client.resource_group);
         if !memory.try_resize(length) {
             // A message that waits fills the window of its whole connection. Another one that is half here could then
             // never end, nor release the memory that this one waits for.
@@ -289,7 +289,8 @@ async fn decompress(
     memory: Reservation,
 ) -> Result<(Bytes, Reservation), Status> {
     let work = async move {
-        let (mut bytes, mut began) = (vec![0; length], Instant::now());
+        let mut bytes = vec![0; length];
+        let mut began = Instant::now();
         let mut decoder = flate2::write::GzDecoder::new(&mut bytes[..]);
         for piece in packed.chunks(GZIP_CHUNK_BYTES) {
             decoder.write_all(piece).ok()?;
@@ -303,7 +304,8 @@ async fn decompress(
         Some((bytes.into(), memory))
     };
     // Dropping the set stops the task.
-    let mut task = JoinSet::from_iter([async move { call.time_slices().run(pin!(work)).await }]);
+    let mut task: JoinSet<_> =
+        [async move { call.time_slices().run(pin!(work)).await }].into_iter().collect();
     let unpacked = task.join_next().await.and_then(|ended| ended.ok()?);
     unpacked.ok_or_else(|| Status::internal("the request is not valid gzip"))
 }

@@ -181,7 +181,8 @@ mod tests {
     async fn unread_watches_take_no_memory_from_reads_and_give_way_to_other_watches() {
         let admission = Admission::new(MIB, 64 * MIB, "the limit");
         let (modest, _response) = unread_watch(&admission, "other").unwrap();
-        let mut unread = Vec::from_iter(std::iter::from_fn(|| unread_watch(&admission, "shop")));
+        let mut unread: Vec<_> =
+            std::iter::from_fn(|| unread_watch(&admission, "shop")).into_iter().collect();
         assert!(open(&admission, "shop").response_memory().try_resize(32 * MIB));
 
         let reader = open(&admission, "shop");

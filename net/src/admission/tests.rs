@@ -45,7 +45,8 @@ fn gzip(message: &[u8]) -> Vec<u8> {
 }
 
 fn body(bytes: &[u8], piece: usize, stalls: bool) -> Body {
-    let chunks = Vec::from_iter(bytes.chunks(piece).map(|it| Ok::<_, Status>(it.to_vec())));
+    let chunks: Vec<_> =
+        bytes.chunks(piece).map(|it| Ok::<_, Status>(it.to_vec())).into_iter().collect();
     Body::new(axum::body::Body::from_stream(
         stream::iter(chunks).chain(stream::pending().take(stalls.into())),
     ))
@@ -139,7 +140,7 @@ fn open_calls_are_counted_but_not_those_of_nodes() {
         let uri = "/".repeat(path_bytes).parse().unwrap();
         let headers = (0..fields).map(|it| (format!("h{it}").parse().unwrap(), 1.into())).collect();
         let call = |_| admission.admit(&AdmissionClient::new(Some("a")), &uri, &headers).ok();
-        let calls = Vec::from_iter((0..1_000).map_while(call));
+        let calls: Vec<_> = (0..1_000).map_while(call).collect();
         open(&admission, "b");
         calls.len()
     };
@@ -156,7 +157,8 @@ async fn a_response_is_reserved_until_it_is_sent_and_its_stream_has_ended() {
         let mut body = call.clone().track_response(response, call.response_memory()).into_body();
         (next_frame(&mut body).await.unwrap(), body)
     };
-    let (unsent, _open) = (respond().await.0, respond().await.1);
+    let unsent = respond().await.0;
+    let _open = respond().await.1;
     let refusal = Status::from_header_map(respond().await.0.trailers_ref().unwrap()).unwrap();
     assert!(refusal.code() == Code::ResourceExhausted && refusal.message().contains("the setting"));
     drop(unsent);
@@ -165,7 +167,8 @@ async fn a_response_is_reserved_until_it_is_sent_and_its_stream_has_ended() {
 
 #[tokio::test]
 async fn the_layer_passes_large_messages_one_by_one_and_counts_the_buffers_of_streams() {
-    let (call, bytes) = (open(&admission(), "a"), framed(0, &padding(MIB)).repeat(2));
+    let call = open(&admission(), "a");
+    let bytes = framed(0, &padding(MIB)).repeat(2);
     let admitted = async |method, path| {
         let mut request =
             Request::builder().method(method).uri(path).body(body(&bytes, MIB, true)).unwrap();
@@ -189,8 +192,8 @@ fn slow_gzip(bytes: usize) -> Vec<u8> {
 #[tokio::test]
 async fn neither_long_work_nor_much_work_of_a_tenant_keeps_the_thread() {
     for (calls, bytes) in [(1, 500_000), (500, 100)] {
-        let (admission, mut slow) =
-            (Admission::new(MIB, 256 * MIB, ""), tokio::task::JoinSet::new());
+        let admission = Admission::new(MIB, 256 * MIB, "");
+        let mut slow = tokio::task::JoinSet::new();
         for call in (0..calls).map(|_| open(&admission, "a")) {
             slow.spawn(async move { read(&call, &slow_gzip(bytes)).await.unwrap() });
         }
@@ -222,14 +225,15 @@ async fn a_backlog_is_reserved_only_while_a_reader_leaves_it() {
     for (is_delivered, is_taken, expected) in
         [(true, false, 42), (true, true, 50), (false, false, 50)]
     {
-        let (admission, mut kept) = (admission(), Vec::new());
+        let admission = admission();
+        let mut kept = Vec::new();
         for _ in 0..50 {
             let client = open(&admission, "a").client.clone();
             let (frames, body) = tokio::sync::oneshot::channel::<Vec<u8>>();
             let mut frames = Some(frames);
             let body = Body::new(axum::body::Body::from_stream(stream::once(body)));
-            let (mut reader, mut backlog) =
-                (backlog::BodyReader::new(&client, body), Backlog::new(client));
+            let mut reader = backlog::BodyReader::new(&client, body);
+            let mut backlog = Backlog::new(client);
             assert!(reader.next().now_or_never().is_none());
             backlog.receive(&[vec![0; 24], http2_frame(0, 1, MIB)].concat()).unwrap();
             let task = &mut std::task::Context::from_waker(std::task::Waker::noop());
@@ -249,11 +253,13 @@ async fn a_backlog_is_reserved_only_while_a_reader_leaves_it() {
 
 #[tokio::test(start_paused = true)]
 async fn unread_frames_are_charged_for_what_lies_between_them() {
-    let (small, other_kind, other_stream) =
-        (http2_frame(0, 1, 1), http2_frame(99, 0, 16_000), http2_frame(0, 3, 16_000));
+    let small = http2_frame(0, 1, 1);
+    let other_kind = http2_frame(99, 0, 16_000);
+    let other_stream = http2_frame(0, 3, 16_000);
     let task = &mut std::task::Context::from_waker(std::task::Waker::noop());
     // The last is a client that retries large requests while one waits.
-    let (large, nothing) = (http2_frame(0, 1, 16_000), Vec::new());
+    let large = http2_frame(0, 1, 16_000);
+    let nothing = Vec::new();
     for (frame, filler, is_kept) in [
         (&small, &nothing, true),
         (&small, &other_kind, false),
@@ -292,7 +298,7 @@ async fn even_an_empty_message_waits_for_the_memory_of_its_decoder() {
             .resize(8 << 10)
             .now_or_never()
     };
-    let _all = Vec::from_iter(std::iter::from_fn(more));
+    let _all: Vec<_> = std::iter::from_fn(more).into_iter().collect();
     assert!(tokio::time::timeout(backlog::CHECK_INTERVAL, read(&call, &gzip(b""))).await.is_err());
 }
 

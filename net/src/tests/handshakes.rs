@@ -55,8 +55,10 @@ async fn handshake(client: &TlsConnector, address: &str) -> io::Result<Option<Ha
 
 #[tokio::test]
 async fn a_certificate_with_one_flaw_is_refused_for_that_flaw() {
-    let (site, other) = (Site::new(), Site::new());
-    let (good, tomorrow) = (CertSubject::client(CLIENT.common_name, 1), now_s() + DAY_S);
+    let site = Site::new();
+    let other = Site::new();
+    let good = CertSubject::client(CLIENT.common_name, 1);
+    let tomorrow = now_s() + DAY_S;
     let flawed = [
         ("expired", CertSubject { valid_s: 1..2, ..good.clone() }),
         ("not-yet-valid", CertSubject { valid_s: tomorrow..tomorrow + 1, ..good.clone() }),
@@ -64,10 +66,13 @@ async fn a_certificate_with_one_flaw_is_refused_for_that_flaw() {
         ("name", CertSubject { name: "stranger".into(), ..good.clone() }),
         ("revoked", good),
     ];
-    flawed.iter().for_each(|(reason, subject)| site.authority.issue(reason, subject).unwrap());
+    for (reason, subject) in flawed.iter() {
+        site.authority.issue(reason, subject).unwrap();
+    }
     site.authority.revoke(&site.folder.cert("revoked")).unwrap();
     let mut dialers = Vec::from(flawed.map(|(reason, _)| (reason, site.dialer(reason))));
-    let (cert, key) = (other.folder.cert("client"), other.folder.key("client"));
+    let cert = other.folder.cert("client");
+    let key = other.folder.key("client");
     dialers.push(("authority", Dialer::with_files(site.folder.ca(), cert, key).unwrap()));
     let mut port = site.port().await;
     for (reason, dialer) in dialers {
@@ -168,7 +173,8 @@ fn a_node_does_not_start_with_a_certificate_that_cannot_serve_its_host() {
 
 #[tokio::test]
 async fn nothing_more_is_read_from_a_peer_whose_authority_is_removed() {
-    let (site, old) = (Site::new(), Site::new());
+    let site = Site::new();
+    let old = Site::new();
     let authorities = [&site, &old].map(|it| std::fs::read(it.folder.ca()).unwrap());
     std::fs::write(site.folder.ca(), authorities.concat()).unwrap();
     std::fs::write(old.folder.ca(), authorities.concat()).unwrap();

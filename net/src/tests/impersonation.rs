@@ -74,8 +74,9 @@ async fn a_node_and_no_other_peer_may_call_with_the_rights_of_its_caller() {
 async fn without_tls_each_connection_of_a_caller_keeps_its_own_share() {
     let mut port = Site { config: SecurityConfig::default(), ..Site::new() }.port().await;
     let plain = Dialer::default();
-    let (node, first, second) =
-        (port.peer(&plain).await, port.pair(&plain).await, port.pair(&plain).await);
+    let node = port.peer(&plain).await;
+    let first = port.pair(&plain).await;
+    let second = port.pair(&plain).await;
     let share =
         |of: &Connection| tenant(&port.caller(&node, of.connect_info().identity()).unwrap());
     let before = share(&first.1);

@@ -48,7 +48,8 @@ impl Site {
     }
 
     async fn port(&self) -> Port {
-        let (security, listener) = (self.open().unwrap(), TcpListener::bind("127.0.0.1:0").await);
+        let security = self.open().unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await;
         let listener = listener.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         Port { incoming: Box::pin(security.accept(listener)), security, address }
@@ -173,7 +174,9 @@ async fn files_that_cannot_be_used_leave_the_old_ones_in_use() {
     std::fs::copy(site.folder.key("client"), site.folder.key("node")).unwrap();
     reload(&port.security);
     assert_eq!(reading(&port.security, "failed"), 0, "the certificate may be about to follow");
-    (0..3).for_each(|_| reload(&port.security));
+    for _ in 0..3 {
+        reload(&port.security);
+    }
     assert_eq!(reading(&port.security, "failed"), 1);
     port.pair(&site.dialer("client")).await;
 
@@ -181,7 +184,8 @@ async fn files_that_cannot_be_used_leave_the_old_ones_in_use() {
     reload(&port.security);
     let after = reading(&port.security, "own");
     assert!(after > before);
-    let (dialer, address) = (site.dialer("client"), port.address.clone());
+    let dialer = site.dialer("client");
+    let address = port.address.clone();
     let (shown, _) = tokio::join!(dialer.server_expiry_s(&address), port.incoming.next());
     assert_eq!(shown, Some(after));
 }
@@ -214,7 +218,8 @@ async fn revoking_cuts_open_connections_in_both_directions_and_no_others() {
 
 #[tokio::test]
 async fn a_dialer_wants_the_host_that_it_dialled_and_a_node_wants_a_node() {
-    let (mut site, other) = (Site::new(), Site::new());
+    let mut site = Site::new();
+    let other = Site::new();
     let node = site.open().unwrap();
     site.config.node_names = vec!["web".into()];
     site.config.client_names.push(NODE.common_name.into());
@@ -243,7 +248,8 @@ async fn a_full_port_still_takes_nodes_and_a_closed_connection_makes_space() {
         site.config.mode = TlsMode::Prefer;
         site.config.connections_max = in_all;
         site.config.connections_per_address_max = per_address;
-        let (mut port, plain) = (site.port().await, Dialer::default());
+        let mut port = site.port().await;
+        let plain = Dialer::default();
         let held = (port.pair(&plain).await, port.pair(&site.dialer("client")).await);
         port.assert_refuses(&plain).await;
         port.assert_refuses(&site.dialer("admin")).await;

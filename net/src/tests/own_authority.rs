@@ -30,7 +30,7 @@ fn certify(name: &str, end_year: i32, issuer: Option<&Certified>) -> Certified {
 
 fn site_with(roots: &[&str], chain: &[&Certified]) -> Site {
     let site = Site::new();
-    let chain_pem = String::from_iter(chain.iter().map(|certified| &certified.pem[..]));
+    let chain_pem: String = chain.iter().map(|certified| &certified.pem[..]).collect();
     std::fs::write(site.folder.ca(), roots.concat()).unwrap();
     std::fs::write(site.folder.cert("node"), chain_pem).unwrap();
     std::fs::write(site.folder.key("node"), chain[0].key.serialize_pem()).unwrap();

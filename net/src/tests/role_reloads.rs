@@ -29,7 +29,9 @@ async fn start() -> (Site, Port) {
 /// Writes the file, and reloads until it is in use or its failure is reported.
 fn set_roles(site: &Site, port: &Port, text: &str) {
     std::fs::write(site.folder.path().join("roles"), text).unwrap();
-    (0..3).for_each(|_| reload(&port.security));
+    for _ in 0..3 {
+        reload(&port.security);
+    }
 }
 
 async fn is_open(connection: &mut Connection) -> bool {

@@ -69,16 +69,19 @@ pub(super) fn split(
     // Stop lease reads first: once the split is visible, no read may be served under the old range.
     environment.read_delegates.invalidate(applier.region.region_id());
     let parent = applier.region.region_id();
-    let (mut derived, mut children, mut skipped_children) = (None, Vec::new(), Vec::new());
+    let mut derived = None;
+    let mut children = Vec::new();
+    let mut skipped_children = Vec::new();
     for part in region::split(&applier.region, request) {
         if part.region_id() == parent {
             derived = Some(part);
             continue;
         }
         let child = Arc::new(part);
-        match try_reserve_child(&child, environment) {
-            true => put_new_region(batch, &child, applier.state.newest_commit),
-            false => skipped_children.push(child.region_id()),
+        if try_reserve_child(&child, environment) {
+            put_new_region(batch, &child, applier.state.newest_commit)
+        } else {
+            skipped_children.push(child.region_id())
         }
         children.push(child);
     }
@@ -119,7 +122,8 @@ pub(super) fn compact_log(applier: &mut Applier, request: &CompactLogRequest) ->
     if request.compact_index <= truncated.index {
         return Err(Refusal::Admin("these entries are gone already".to_string()));
     }
-    let (index, term) = (request.compact_index, request.compact_term);
+    let index = request.compact_index;
+    let term = request.compact_term;
     if index >= applier.state.applied_index {
         return Err(Refusal::Admin("these entries are not applied yet".to_string()));
     }

@@ -165,7 +165,9 @@ impl Applier {
 
     /// Adopts a change of the region, which supersedes any merge step.
     pub(super) fn set_region(&mut self, region: metapb::Region) -> Region {
-        let (old, from, to) = (&self.region, self.region.epoch(), region.epoch());
+        let old = &self.region;
+        let from = self.region.epoch();
+        let to = region.epoch();
         assert!(!to.is_stale(&from), "the epoch of {old} goes back");
         assert!(
             to.version > from.version || region.bounds() == old.bounds(),
@@ -199,7 +201,8 @@ pub(super) fn add_request_to_batch(batch: &mut WriteBatch, request: Request) -> 
         }
         request::Command::DeleteRange(delete) => {
             let family = family(delete.column_family());
-            let (start, end) = (delete.start_key, delete.end_key);
+            let start = delete.start_key;
+            let end = delete.end_key;
             batch.delete_range(family, KeyRange { start, end });
             family
         }

@@ -49,7 +49,8 @@ pub(super) fn ingest(
     batch: WriteBatch,
 ) -> Result<WriteBatch> {
     let Some(families) = group_by_family(&batch) else { return Ok(batch) };
-    let (engine, mut rest) = (&*environment.engine, WriteBatch::new());
+    let engine = &*environment.engine;
+    let mut rest = WriteBatch::new();
     for (family, pairs) in FAMILIES.into_iter().zip(families) {
         if should_ingest(engine, family, &pairs, environment.config.ingest_size_min.as_usize())? {
             let name = format!("{TABLE_PREFIX}{}-{index}-{family}", region_id.get());
@@ -74,7 +75,9 @@ pub(super) fn ingest(
             }
             remove(&path)?;
         }
-        pairs.into_iter().for_each(|(key, value)| rest.put(family, key, value));
+        for (key, value) in pairs {
+            rest.put(family, key, value);
+        }
     }
     Ok(rest)
 }
@@ -165,7 +168,8 @@ mod tests {
 
     #[test]
     fn pairs_that_are_spread_over_much_data_are_worth_no_table() {
-        let (engine, mut batch) = (MemoryEngine::new(), WriteBatch::new());
+        let engine = MemoryEngine::new();
+        let mut batch = WriteBatch::new();
         batch.put(ColumnFamily::Raw, "m", vec![0; OVERLAP_BYTES_MAX as usize]);
         engine.write(batch, crate::engine::Durability::Buffered).unwrap();
         let is_worth = |last: &'static str| {
@@ -194,7 +198,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let paths = ["entry-1-7-raw", "entry-1-7-raw.ingest", "other"]
             .map(|name| directory.path().join(name));
-        paths.iter().for_each(|path| std::fs::write(path, "").unwrap());
+        for path in paths.iter() {
+            std::fs::write(path, "").unwrap();
+        }
         remove_leftovers(directory.path()).unwrap();
         assert_eq!(paths.map(|path| path.exists()), [false, false, true]);
     }

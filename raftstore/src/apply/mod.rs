@@ -127,8 +127,8 @@ impl ApplyWorker {
 
     fn register(&mut self, registration: ApplyRegistration) {
         let region_id = registration.region.region_id();
-        let (StoreContext { seed, incarnation, read_delegates, .. }, index) =
-            (&self.environment, registration.state.applied_index);
+        let StoreContext { seed, incarnation, read_delegates, .. } = &self.environment;
+        let index = registration.state.applied_index;
         let parts = [*seed, *incarnation, registration.peer.id, index];
         read_delegates.changes.register(
             region_id,
@@ -159,10 +159,7 @@ impl ApplyWorker {
             self.appliers[&region_id].apply_again(&task.entries[0], &mut self.batch)
         );
         self.tasks.push((task.credit, task.committed_at));
-        match self.batch.byte_size() >= BATCH_BYTES_MAX {
-            true => self.flush(effects),
-            false => Ok(()),
-        }
+        if self.batch.byte_size() >= BATCH_BYTES_MAX { self.flush(effects) } else { Ok(()) }
     }
 
     fn apply_entry(
@@ -183,7 +180,8 @@ impl ApplyWorker {
         let report = self.applied.entry(region_id).or_insert_with(|| applier.empty_result());
         let mut alone = WriteBatch::new();
         let batch = if is_large { &mut alone } else { &mut self.batch };
-        let (changes, first) = (&self.environment.read_delegates.changes, batch.operations().len());
+        let changes = &self.environment.read_delegates.changes;
+        let first = batch.operations().len();
         let result = applier.apply_entry(entry, &self.environment, batch, report)?;
         changes.record(region_id, entry.index, &batch.operations()[first..]);
         let cached_bytes =
@@ -219,9 +217,10 @@ impl ApplyWorker {
             self.batch.put(ColumnFamily::Raft, key, report.state.encode_to_vec());
         }
         if !self.batch.is_empty() {
-            let durability = match std::mem::take(&mut self.must_sync) {
-                true => Durability::Synced,
-                false => Durability::Buffered,
+            let durability = if std::mem::take(&mut self.must_sync) {
+                Durability::Synced
+            } else {
+                Durability::Buffered
             };
             let batch = std::mem::take(&mut self.batch);
             let batch = range_deletions::to_point_deletes(
@@ -236,7 +235,9 @@ impl ApplyWorker {
             let took = now.saturating_sub(committed_at);
             self.environment.counters.latencies.apply.observe(took.as_secs_f64());
         }
-        self.applied.values().for_each(|report| self.publish_tenant(report));
+        for report in self.applied.values() {
+            self.publish_tenant(report);
+        }
         let written = self.updates.len();
         planted!(PublishedAfterAnswer, let written = written.saturating_sub(1));
         self.environment.replicas.publish(self.updates.drain(..written));
@@ -299,7 +300,9 @@ impl ApplyWorker {
     /// Replies *unknown* to all waiting proposals, because the store is stopping.
     pub fn stop(&mut self) {
         let regions: Vec<RegionId> = self.appliers.keys().copied().collect();
-        regions.into_iter().for_each(|region_id| self.pending_replies.remove_region(region_id));
+        for region_id in regions {
+            self.pending_replies.remove_region(region_id);
+        }
     }
 }
 
@@ -309,7 +312,8 @@ fn build_update(
     operations: &[Operation],
     cached_bytes: Option<usize>,
 ) -> ApplyUpdate {
-    let (mut written, mut kept) = ([0; 4], Vec::new());
+    let mut written = [0; 4];
+    let mut kept = Vec::new();
     for operation in operations {
         let Some(space) = space_of(operation) else { continue };
         written[space as usize] = applier.state.applied_index;
@@ -320,7 +324,8 @@ fn build_update(
             kept.push(operation.clone());
         }
     }
-    let (region, state) = (applier.region.clone(), applier.state);
+    let region = applier.region.clone();
+    let state = applier.state;
     ApplyUpdate {
         region,
         state,
@@ -340,7 +345,9 @@ fn record_moved_keys(changes: &ChangeLog, update: &mut ApplyUpdate, change: &Reg
                 .iter()
                 .map(|child| child.region_id())
                 .filter(|id| !skipped_children.contains(id));
-            started.for_each(|child| changes.inherit(region_id, child));
+            for child in started {
+                changes.inherit(region_id, child);
+            }
             let start =
                 |it: &Region| Cursor::new(it.bounds(), Some(Position::new(it, INITIAL_INDEX)));
             update.children = children.iter().map(start).collect();

@@ -89,7 +89,9 @@ fn reply(proposal: Proposal, outcome: ProposalResult, committed_at: Duration) {
     match (waiters, outcome) {
         (Waiters::Write(replies), Ok(None)) => {
             let written = WriteReceipt { index, term: Term::new(term), proposed_at, committed_at };
-            replies.into_iter().for_each(|reply| reply.done(written));
+            for reply in replies {
+                reply.done(written);
+            }
         }
         (Waiters::Admin(Some(reply)), Ok(Some(done))) => reply.done(done),
         (Waiters::Admin(None), _) => {}
@@ -114,8 +116,8 @@ mod tests {
         let (sender, receiver) = sync_channel(1);
         let reply = ReplyTracker::new()
             .reply(move |outcome| sender.send(outcome).expect("the receiver lives"));
-        let (proposed_at, waiters) =
-            (Duration::from_millis(index * 100 + term), Waiters::Write(vec![reply]));
+        let proposed_at = Duration::from_millis(index * 100 + term);
+        let waiters = Waiters::Write(vec![reply]);
         (Proposal { index, term, proposed_at, waiters }, receiver)
     }
 

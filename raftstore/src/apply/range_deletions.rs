@@ -54,7 +54,8 @@ pub(super) fn to_point_deletes(
     if !batch.operations().iter().any(|it| matches!(it, Operation::DeleteRange(..))) {
         return batch;
     }
-    let (view, mut narrowed) = (engine.view(), WriteBatch::new());
+    let view = engine.view();
+    let mut narrowed = WriteBatch::new();
     // The batch's own puts so far, which the view lacks.
     let mut unwritten = BTreeSet::new();
     for operation in batch.into_operations() {
@@ -96,10 +97,14 @@ fn delete_stored(
     batch: &mut WriteBatch,
 ) -> Result<bool> {
     let mut cursor = SkippingCursor::new(view, ScanTarget::Keys(family), range, 0, false);
-    let (mut is_valid, mut keys, mut bytes) = (cursor.seek_to_start()?, Vec::new(), 0);
+    let mut is_valid = cursor.seek_to_start()?;
+    let mut keys = Vec::new();
+    let mut bytes = 0;
     while cursor.tombstones_skipped() <= TOMBSTONES_MAX {
         if !is_valid {
-            keys.into_iter().for_each(|key| batch.delete(family, key));
+            for key in keys {
+                batch.delete(family, key);
+            }
             return Ok(true);
         }
         cursor.mark_live();
@@ -150,11 +155,15 @@ mod tests {
 
     #[test]
     fn a_range_with_many_tombstones_is_not_searched_for_a_while() {
-        let (home, family) = (tempfile::tempdir().unwrap(), FAMILIES[1]);
+        let home = tempfile::tempdir().unwrap();
+        let family = FAMILIES[1];
         let engine = RocksEngine::open(home.path(), &RocksConfig::small(), None).unwrap();
-        let (mut deletes, mut deletion, mut costly) =
-            (WriteBatch::new(), WriteBatch::new(), CostlyRanges::default());
-        (0..2 * TOMBSTONES_MAX).for_each(|key| deletes.delete(family, format!("k{key}")));
+        let mut deletes = WriteBatch::new();
+        let mut deletion = WriteBatch::new();
+        let mut costly = CostlyRanges::default();
+        for key in 0..2 * TOMBSTONES_MAX {
+            deletes.delete(family, format!("k{key}"));
+        }
         engine.write(deletes, Durability::Buffered).unwrap();
         deletion.delete_range(family, KeyRange::new("a", "z"));
         assert_eq!(to_point_deletes(&engine, deletion.clone(), &mut costly), deletion);
@@ -170,14 +179,18 @@ mod tests {
         for (keys, bytes, is_much) in
             [(KEYS_MAX, 1, false), (KEYS_MAX + 1, 1, true), (2, BYTES_MAX / 2, true)]
         {
-            let (engine, mut puts, mut deletion) =
-                (MemoryEngine::new(), WriteBatch::new(), WriteBatch::new());
-            (0..keys).for_each(|key| puts.put(family, format!("k{key}"), vec![0; bytes]));
+            let engine = MemoryEngine::new();
+            let mut puts = WriteBatch::new();
+            let mut deletion = WriteBatch::new();
+            for key in 0..keys {
+                puts.put(family, format!("k{key}"), vec![0; bytes]);
+            }
             engine.write(puts, Durability::Buffered).unwrap();
             deletion.delete_range(family, KeyRange::new("a", "z"));
-            let expected = match is_much {
-                true => Operation::DeleteRange(family, KeyRange::new("k0", "z")),
-                false => Operation::Delete(family, "k0".into()),
+            let expected = if is_much {
+                Operation::DeleteRange(family, KeyRange::new("k0", "z"))
+            } else {
+                Operation::Delete(family, "k0".into())
             };
             assert_eq!(
                 to_point_deletes(&engine, deletion, &mut CostlyRanges::default()).operations()[0],

@@ -40,7 +40,8 @@ impl SnapshotBuilder {
         let SnapshotBuildTask { serial, id, region, merge, newest_commit, .. } = &order;
         effects.background.push(BackgroundTask::KeepSnapshot(*id));
         let built = built.map(|data| {
-            let (merge, newest_commit) = (merge.clone(), *newest_commit);
+            let merge = merge.clone();
+            let newest_commit = *newest_commit;
             let data = RaftSnapshotData { merge, newest_commit, ..data }.encode_to_vec().into();
             let mut built = raft::eraftpb::Snapshot { data, ..Default::default() };
             let metadata = built.mut_metadata();
@@ -48,7 +49,8 @@ impl SnapshotBuilder {
             metadata.set_conf_state(conf_state(region));
             Box::new(built)
         });
-        let (region_id, serial) = (region.region_id(), *serial);
+        let region_id = region.region_id();
+        let serial = *serial;
         effects.workers.push(WorkerMessage::SnapshotBuilt { region_id, serial, built });
     }
 

@@ -59,7 +59,8 @@ impl MeasurementQueue {
         while self.spent_bytes <= bytes_per_tick(environment)
             && let Some(region) = self.waiting.pop_front()
         {
-            let (engine, config) = (environment.engine.as_ref(), &environment.config);
+            let engine = environment.engine.as_ref();
+            let config = &environment.config;
             // The store's counters are about split checks.
             let counters = &StoreCounters::default();
             let size = SplitCheck { engine, config, counters, region: &region }.size()?;

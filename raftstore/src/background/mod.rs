@@ -92,14 +92,12 @@ impl BackgroundWorker {
                     snapshot_gc::remove_built(&self.environment, region_id, index);
                 }
                 BackgroundTask::InstallSnapshot { step: 1.., .. } => {
-                    let waiting = match self
-                        .environment
-                        .engine
-                        .is_behind_with_compaction(ColumnFamily::Raw)?
-                    {
-                        true => Some(task),
-                        false => self.try_run_ordered(task, effects)?,
-                    };
+                    let waiting =
+                        if self.environment.engine.is_behind_with_compaction(ColumnFamily::Raw)? {
+                            Some(task)
+                        } else {
+                            self.try_run_ordered(task, effects)?
+                        };
                     self.postponed.extend(waiting);
                 }
                 BackgroundTask::InstallSnapshot { .. } | BackgroundTask::CleanRange { .. } => {
@@ -163,7 +161,10 @@ impl BackgroundWorker {
                 };
                 let StoreContext { snapshots, engine, .. } = &self.environment;
                 if !snapshot::install_step(snapshots.directory(), *id, region, &**engine, *step)? {
-                    let (id, region, serial, step) = (*id, region.clone(), *serial, step + 1);
+                    let id = *id;
+                    let region = region.clone();
+                    let serial = *serial;
+                    let step = step + 1;
                     effects.background.push(BackgroundTask::InstallSnapshot {
                         id,
                         region,

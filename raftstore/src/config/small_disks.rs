@@ -48,14 +48,13 @@ mod tests {
 
     #[test]
     fn an_ordinary_disk_changes_nothing_and_the_smallest_leaves_what_is_valid() {
-        let (rocks, raft_engine) = (RocksConfig::default(), RaftEngineConfig::default());
+        let rocks = RocksConfig::default();
+        let raft_engine = RaftEngineConfig::default();
         assert_eq!(rocks.clone().scaled_for_disk(FULL_SIZE_DISK_BYTES_MIN), rocks);
         assert_eq!(raft_engine.clone().scaled_for_disk(FULL_SIZE_DISK_BYTES_MIN), raft_engine);
         for capacity in [0, 24 << 20, 700 << 20] {
-            let (rocks, log) = (
-                rocks.clone().scaled_for_disk(capacity),
-                raft_engine.clone().scaled_for_disk(capacity),
-            );
+            let rocks = rocks.clone().scaled_for_disk(capacity);
+            let log = raft_engine.clone().scaled_for_disk(capacity);
             assert_eq!((rocks.problems(), log.problems()), (Vec::new(), Vec::new()), "{capacity}");
         }
     }

@@ -104,9 +104,12 @@ where
         toml::Value::String(text) => text.parse::<ByteSize>().is_ok(),
         value => value.is_integer(),
     };
-    let most = |value: &toml::Value| match value.is_integer() {
-        true => toml::Value::Integer(i64::MAX),
-        false => toml::Value::String("16777215TiB".to_string()),
+    let most = |value: &toml::Value| {
+        if value.is_integer() {
+            toml::Value::Integer(i64::MAX)
+        } else {
+            toml::Value::String("16777215TiB".to_string())
+        }
     };
     let is_refused = |name: &str, value: toml::Value| {
         let mut table = defaults.clone();

@@ -165,13 +165,15 @@ fn decode_id_key(kind: u8, key: &[u8]) -> Option<u64> {
 
 /// The half-open range of all region-state keys.
 pub fn region_state_range() -> (Bytes, Bytes) {
-    let (first, behind) = (&[LOCAL_PREFIX, REGION_STATE], &[LOCAL_PREFIX, REGION_STATE + 1]);
+    let first = &[LOCAL_PREFIX, REGION_STATE];
+    let behind = &[LOCAL_PREFIX, REGION_STATE + 1];
     (Bytes::from_static(first), Bytes::from_static(behind))
 }
 
 /// The half-open range of all address keys.
 pub fn store_address_range() -> (Bytes, Bytes) {
-    let (first, behind) = (&[LOCAL_PREFIX, STORE_ADDRESS], &[LOCAL_PREFIX, STORE_ADDRESS + 1]);
+    let first = &[LOCAL_PREFIX, STORE_ADDRESS];
+    let behind = &[LOCAL_PREFIX, STORE_ADDRESS + 1];
     (Bytes::from_static(first), Bytes::from_static(behind))
 }
 

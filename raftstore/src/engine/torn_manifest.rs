@@ -125,7 +125,8 @@ mod tests {
 
     /// Where records begin and end.
     fn records(bytes: &[u8]) -> Vec<(usize, usize)> {
-        let (mut records, mut position) = (Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut position = 0;
         while position < bytes.len() {
             let end = record_end(bytes, position);
             records.push((position, end));
@@ -214,7 +215,8 @@ mod tests {
     #[test]
     fn any_lost_sector_of_several_unsynced_records_is_a_torn_write() {
         for length in 0..SECTOR {
-            let (synced, unsynced) = (record(&vec![7; length]), record(&[8; 600]));
+            let synced = record(&vec![7; length]);
+            let unsynced = record(&[8; 600]);
             let whole = [synced.clone(), unsynced.repeat(3)].concat();
             for sector in synced.len() / SECTOR..whole.len().div_ceil(SECTOR) {
                 let from = (sector * SECTOR).max(synced.len());

@@ -136,8 +136,8 @@ mod tests {
         };
         let credits = Credits::new(&config);
         let entry = Entry { data: vec![0; 700].into(), ..Entry::default() };
-        let (small, large) =
-            (credits.for_log(&[Entry::default()]), credits.for_apply(std::slice::from_ref(&entry)));
+        let small = credits.for_log(&[Entry::default()]);
+        let large = credits.for_apply(std::slice::from_ref(&entry));
         assert!(!credits.has_capacity(), "an entry of 700 bytes and what it costs to handle it");
         drop(large);
         assert!(credits.has_capacity());

@@ -338,7 +338,9 @@ impl Waiters {
     pub fn refuse(self, refusal: Refusal) {
         match self {
             Waiters::Write(replies) => {
-                replies.into_iter().for_each(|reply| reply.refuse(refusal.clone()));
+                for reply in replies {
+                    reply.refuse(refusal.clone());
+                }
             }
             Waiters::Admin(reply) => {
                 reply.into_iter().for_each(|reply| reply.refuse(refusal.clone()))

@@ -125,7 +125,8 @@ mod tests {
     fn what_all_caches_hold_is_counted_until_they_are_gone() {
         let counters = Arc::<StoreCounters>::default();
         let held = || counters.cached_bytes.load(Ordering::Relaxed) as usize;
-        let (mut one, mut other) = (EntryCache::new(&counters), EntryCache::new(&counters));
+        let mut one = EntryCache::new(&counters);
+        let mut other = EntryCache::new(&counters);
         one.append(&entries(6..10, 1));
         other.append(&entries(1..3, 1));
         one.append(&entries(8..9, 2));

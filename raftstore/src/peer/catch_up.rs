@@ -57,7 +57,8 @@ impl Peer {
         let (Some(first), Some(last)) = (message.entries.first(), message.entries.last()) else {
             return;
         };
-        let (to, last) = (message.to, last.index);
+        let to = message.to;
+        let last = last.index;
         if let Some(credit) = self.raft_group.mut_store().catch_up.take_credit(first.index..=last) {
             self.catch_up.push(CatchUpBatch { to, last, sent_at: self.ticks, _credit: credit });
         }

@@ -71,7 +71,8 @@ impl Peer {
         }
         let applier_stopped = !self.is_initialised();
         if !applier_stopped {
-            let (region_id, serial) = (self.region_id(), self.serial);
+            let region_id = self.region_id();
+            let serial = self.serial;
             effects.apply.push(ApplyMessage::Remove { region_id, serial });
         }
         self.lifecycle = Lifecycle::Stopping { applier_stopped };
@@ -127,16 +128,17 @@ impl Peer {
         }
         self.lifecycle = Lifecycle::Destroying;
         let region_id = self.region_id();
-        let state = match self.destroy_plan.is_region_gone {
-            true => region_gone_state(self.region()),
-            false => tombstone_state(self.region(), self.peer),
+        let state = if self.destroy_plan.is_region_gone {
+            region_gone_state(self.region())
+        } else {
+            tombstone_state(self.region(), self.peer)
         };
-        let (raft, id) = (ColumnFamily::Raft, region_id.get());
+        let raft = ColumnFamily::Raft;
+        let id = region_id.get();
         let mut batch = std::mem::take(&mut self.destroy_plan.writes);
-        self.destroy_plan
-            .successors
-            .iter()
-            .for_each(|region| put_new_region(&mut batch, region, None));
+        for region in self.destroy_plan.successors.iter() {
+            put_new_region(&mut batch, region, None);
+        }
         put_region_state(&mut batch, &state);
         planted!(TombstoneForgotten, batch = super::planted::delete_state(id));
         batch.delete(raft, keys::apply_state(id));
@@ -194,10 +196,8 @@ impl Peer {
 
     /// Asks whether this replica is still a member, if it has had no leader for long.
     pub(super) fn tick_stale_peer_check(&mut self, effects: &mut Effects) {
-        self.leaderless_ticks = match self.has_recent_leader() {
-            true => 0,
-            false => self.leaderless_ticks + 1,
-        };
+        self.leaderless_ticks =
+            if self.has_recent_leader() { 0 } else { self.leaderless_ticks + 1 };
         let patience = self.environment.config.stale_peer_ticks;
         if self.leaderless_ticks == 0 || !self.leaderless_ticks.is_multiple_of(patience) {
             return;

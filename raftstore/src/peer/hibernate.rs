@@ -95,11 +95,12 @@ impl Peer {
 
     /// Whether the replica must wake when `store` goes silent or restarts.
     pub fn depends_on(&self, store: StoreId) -> bool {
-        match self.is_leader() {
+        if self.is_leader() {
             // A leader has to report the follower as down, or contact it again.
-            true => self.region().peer_on_store(store).is_some(),
+            self.region().peer_on_store(store).is_some()
+        } else {
             // A follower may have to elect a new leader.
-            false => self.leader().is_none_or(|leader| leader.store() == store),
+            self.leader().is_none_or(|leader| leader.store() == store)
         }
     }
 
@@ -132,9 +133,10 @@ impl Peer {
         // Lease reads bypass this worker, so only the read counter reveals them.
         let seen = (self.raft_group.raft.raft_log.last_index(), self.read_flow.keys());
         let is_used = seen != std::mem::replace(&mut self.hibernation.last_activity, seen);
-        self.hibernation.idle_ticks = match needed > 0 && !is_used && self.is_group_quiescent() {
-            true => self.hibernation.idle_ticks + 1,
-            false => 0,
+        self.hibernation.idle_ticks = if needed > 0 && !is_used && self.is_group_quiescent() {
+            self.hibernation.idle_ticks + 1
+        } else {
+            0
         };
         // Ask only on a tick that sends heartbeats: followers then have a whole interval to confirm before the next.
         let sends_heartbeats = !self.raft_group.raft.msgs.is_empty() || self.is_only_replica();

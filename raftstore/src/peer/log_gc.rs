@@ -87,8 +87,8 @@ impl Peer {
             return;
         }
         self.record_lag();
-        let (truncated, applied) =
-            (self.raft_group.store().log.truncated().index, self.applied.applied_index);
+        let truncated = self.raft_group.store().log.truncated().index;
+        let applied = self.applied.applied_index;
         if self.replicated_index() >= truncated || self.exceeds_log_limits(truncated, applied) {
             self.raft_group.store().outgoing.discard();
         }
@@ -98,7 +98,8 @@ impl Peer {
     }
 
     fn record_applied_index(&mut self) {
-        let (index, now) = (self.applied.applied_index, self.environment.clock.monotonic());
+        let index = self.applied.applied_index;
+        let now = self.environment.clock.monotonic();
         let LogRetention { recent, expired, .. } = &mut self.log_retention;
         if recent.back().map_or(*expired, |(index, _)| *index) < index {
             recent.push_back((index, now));
@@ -115,8 +116,8 @@ impl Peer {
         if self.tenant().is_some() || !replicas.is_watched(clock.monotonic()) {
             return u64::MAX;
         }
-        let (truncated, applied) =
-            (self.raft_group.store().log.truncated().index, self.applied.applied_index);
+        let truncated = self.raft_group.store().log.truncated().index;
+        let applied = self.applied.applied_index;
         let mut limit = if is_forced { (truncated + applied).div_ceil(2) } else { truncated };
         while self.exceeds_log_limits(limit, applied) {
             limit = (limit + applied).div_ceil(2);
@@ -132,9 +133,10 @@ impl Peer {
             let progress = self.raft_group.raft.prs().get(peer.id);
             let Some(matched) = progress.map(|progress| progress.matched) else { continue };
             let needs_snapshot = matched < storage.log.truncated().index;
-            let bytes = match needs_snapshot {
-                true => self.size.region_size.bytes.max(lag::LAG_BYTES_MIN),
-                false => storage.bytes_after(matched),
+            let bytes = if needs_snapshot {
+                self.size.region_size.bytes.max(lag::LAG_BYTES_MIN)
+            } else {
+                storage.bytes_after(matched)
             };
             let lag = Lag { store_id: peer.store(), bytes, needs_snapshot, bytes_per_second: 0 };
             if bytes >= lag::LAG_BYTES_MIN {
@@ -165,7 +167,8 @@ impl Peer {
 
     /// Whether the entries in `from + 1..=to` are too many or too large to keep for a follower.
     fn exceeds_log_limits(&self, from: u64, to: u64) -> bool {
-        let (config, storage) = (&self.environment.config, self.raft_group.store());
+        let config = &self.environment.config;
+        let storage = self.raft_group.store();
         planted!(LogKept, return to.saturating_sub(from) > config.log_gc_count_max);
         let bytes = || storage.bytes_after(from).saturating_sub(storage.bytes_after(to));
         let scale = self.log_limit_factor();
@@ -180,8 +183,8 @@ impl Peer {
         if !self.is_active() || !self.is_leader() {
             return;
         }
-        let (truncated, limit) =
-            (self.raft_group.store().log.truncated().index, self.compaction_limit());
+        let truncated = self.raft_group.store().log.truncated().index;
+        let limit = self.compaction_limit();
         let replicated = self.replicated_index().min(limit);
         let index =
             if replicated > truncated || self.log_limit_factor() > 1 { replicated } else { limit };

@@ -118,11 +118,13 @@ impl Peer {
                 || self.region().peer_by_id(peer.peer_id()).is_none()
                 || self.last_heard.get(&peer.peer_id()).is_some_and(lately)
         };
-        let (count, alive) = (voters.clone().count(), voters.filter(is_alive).count());
-        match alive > count / 2 {
-            true => Ok(()),
+        let count = voters.clone().count();
+        let alive = voters.filter(is_alive).count();
+        if alive > count / 2 {
+            Ok(())
+        } else {
             // Retryable: a new leader has not heard from its followers yet, but soon will.
-            false => Err(Refusal::Busy("too few responsive voters would be left")),
+            Err(Refusal::Busy("too few responsive voters would be left"))
         }
     }
 

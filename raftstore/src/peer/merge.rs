@@ -105,11 +105,10 @@ impl Peer {
         if here.is_none_or(|here| **here != *target) || meta.is_frozen(target.region_id()) {
             return Err(Refusal::Busy("the target of the merge is changing"));
         }
-        match self.region().peers.iter().all(|peer| self.is_caught_up_for_merge(peer)) {
-            true => Ok(()),
-            false => {
-                Err(Refusal::Busy("a merge needs every replica, and one lags or is not responding"))
-            }
+        if self.region().peers.iter().all(|peer| self.is_caught_up_for_merge(peer)) {
+            Ok(())
+        } else {
+            Err(Refusal::Busy("a merge needs every replica, and one lags or is not responding"))
         }
     }
 
@@ -180,9 +179,10 @@ impl Peer {
         let peer_here =
             |region: &Region| region.peer_on_store(self.environment.store_id).map(|it| it.id);
         let has_left = state.region.as_ref().and_then(peer_here) >= peer_here(target);
-        match state.is_region_gone || state.state() == PeerState::Tombstone && has_left {
-            true => TargetState::MovedOn,
-            false => TargetState::Behind,
+        if state.is_region_gone || state.state() == PeerState::Tombstone && has_left {
+            TargetState::MovedOn
+        } else {
+            TargetState::Behind
         }
     }
 
@@ -273,11 +273,10 @@ impl Peer {
 
     /// Refuses region changes of a frozen source, and of a target whose source could still thaw (invariant 2).
     pub(super) fn check_not_merging(&self) -> Result<(), Refusal> {
-        match self.is_frozen()
-            || self.merge.step.is_some() && !self.is_merge_step_done_by_majority()
-        {
-            true => Err(Refusal::Busy("the region is being merged")),
-            false => Ok(()),
+        if self.is_frozen() || self.merge.step.is_some() && !self.is_merge_step_done_by_majority() {
+            Err(Refusal::Busy("the region is being merged"))
+        } else {
+            Ok(())
         }
     }
 
@@ -296,7 +295,8 @@ impl Peer {
         step: Step,
         effects: &mut Effects,
     ) {
-        let (kind, other) = (step.kind(), step.other.clone().unwrap_or_default());
+        let kind = step.kind();
+        let other = step.other.clone().unwrap_or_default();
         info!(self.environment.logger, "a merge has taken a step"; "step" => ?kind, "region" => region.id,
             "other" => %other);
         self.raft_group.mut_store().set_region(region.clone());

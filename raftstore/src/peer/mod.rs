@@ -210,7 +210,8 @@ impl Peer {
         born: Option<HardState>,
         effects: &mut Effects,
     ) -> Result<Peer> {
-        let (engine, cache) = (environment.log.clone(), EntryCache::new(&environment.counters));
+        let engine = environment.log.clone();
+        let cache = EntryCache::new(&environment.counters);
         let log = ReplicaLog::open(new.region.region_id(), engine, &applied, born, cache)?;
         let storage = PeerStorage::new(new.region.clone(), log, environment.credits.clone());
         let raft_config = raft_config(environment, new.peer.id, applied.applied_index);
@@ -399,7 +400,8 @@ impl Peer {
             RegionChange::Compacted { first } => {
                 let truncated = self.applied.truncated_state.unwrap_or_default();
                 self.raft_group.mut_store().truncate(truncated);
-                let (region_id, serial) = (self.region_id(), self.serial);
+                let region_id = self.region_id();
+                let serial = self.serial;
                 effects.background.push(BackgroundTask::CompactLog { region_id, serial, first });
             }
         }
@@ -471,7 +473,8 @@ impl Peer {
     /// If the role or term has changed, drops all state that depended on the old one.
     fn handle_role_change(&mut self, effects: &mut Effects) {
         let raft = &self.raft_group.raft;
-        let (role, term) = (raft.state, raft.term);
+        let role = raft.state;
+        let term = raft.term;
         if (role, term) == (self.role, self.term) {
             return;
         }
@@ -557,7 +560,8 @@ fn epoch_not_match(region: &Arc<metapb::Region>) -> Refusal {
 
 /// Checks a command's peer id and term. The caller checks the epoch.
 fn check_context(peer: &Peer, context: &RequestContext) -> std::result::Result<(), Refusal> {
-    let (requested, actual) = (context.peer_id, peer.peer.peer_id());
+    let requested = context.peer_id;
+    let actual = peer.peer.peer_id();
     if requested != PeerId::default() && requested != actual {
         return Err(Refusal::PeerMismatch { requested, actual });
     }

@@ -167,7 +167,8 @@ impl Peer {
     /// Registers the waiters for the entry that raft has just appended.
     pub(super) fn track_proposal(&mut self, waiters: Waiters) {
         let raft = &self.raft_group.raft;
-        let (index, term) = (raft.raft_log.last_index(), raft.term);
+        let index = raft.raft_log.last_index();
+        let term = raft.term;
         let proposed_at = self.environment.clock.monotonic();
         self.proposals.push_back(Proposal { index, term, proposed_at, waiters });
     }
@@ -190,9 +191,10 @@ impl Peer {
 
     /// The refusal for a proposal that raft dropped.
     pub(super) fn dropped_proposal_refusal(&self) -> Refusal {
-        match self.is_leader() {
-            true => Refusal::Busy("the leader is handing over or has too much to commit"),
-            false => self.not_leader(),
+        if self.is_leader() {
+            Refusal::Busy("the leader is handing over or has too much to commit")
+        } else {
+            self.not_leader()
         }
     }
 
@@ -213,10 +215,8 @@ impl Peer {
         reply: Reply<AdminResult>,
         effects: &mut Effects,
     ) {
-        let checked = check_context(self, context).and_then(|()| match self.is_leader() {
-            true => Ok(()),
-            false => Err(self.not_leader()),
-        });
+        let checked = check_context(self, context)
+            .and_then(|()| if self.is_leader() { Ok(()) } else { Err(self.not_leader()) });
         if let Err(refusal) = checked {
             return reply.refuse(refusal);
         }

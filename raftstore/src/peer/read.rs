@@ -117,7 +117,8 @@ impl Peer {
         let view = self.environment.engine.view();
         let now = self.environment.clock.monotonic();
         if consistency == Consistency::Leader && self.has_lease(now, applied) {
-            let (region, term) = (self.region().clone(), Term::new(self.raft_group.raft.term));
+            let region = self.region().clone();
+            let term = Term::new(self.raft_group.raft.term);
             let reads = self.read_flow.clone();
             return reply.done(RegionView { view, region, term, reads });
         }
@@ -144,9 +145,10 @@ impl Peer {
         if !self.may_serve_reads() {
             return Err(self.frozen_refusal());
         }
-        match context.epoch.version == self.region().epoch().version {
-            true => Ok(()),
-            false => Err(epoch_not_match(self.region())),
+        if context.epoch.version == self.region().epoch().version {
+            Ok(())
+        } else {
+            Err(epoch_not_match(self.region()))
         }
     }
 
@@ -239,7 +241,8 @@ impl Peer {
             return;
         }
         let rounds = std::mem::take(&mut self.reads.rounds);
-        let (view, region) = (self.environment.engine.view(), self.region().clone());
+        let view = self.environment.engine.view();
+        let region = self.region().clone();
         // Read the clock after taking the view: the leader's read floor no longer covers late rounds (invariant 3).
         let now = self.environment.clock.monotonic();
         let is_late = |round: &ReadIndexRound| now.saturating_sub(round.sent_at) > ROUND_AGE_MAX;
@@ -301,17 +304,23 @@ impl Peer {
     pub(super) fn tick_reads(&mut self) {
         self.retry_deferred_reads();
         let config = &self.environment.config;
-        let (patience, wait_max) = (config.election_ticks, config.read_wait_ticks);
-        self.reads.rounds.iter_mut().for_each(|round| round.ticks += 1);
+        let patience = config.election_ticks;
+        let wait_max = config.read_wait_ticks;
+        for round in self.reads.rounds.iter_mut() {
+            round.ticks += 1;
+        }
         let rounds = std::mem::take(&mut self.reads.rounds);
         for round in rounds {
-            match round.index.is_none() && round.ticks >= patience {
-                true => self.reads.queued.extend(round.reads),
-                false => self.reads.rounds.push_back(round),
+            if round.index.is_none() && round.ticks >= patience {
+                self.reads.queued.extend(round.reads)
+            } else {
+                self.reads.rounds.push_back(round)
             }
         }
         let rounds = self.reads.rounds.iter_mut().flat_map(|round| round.reads.iter_mut());
-        rounds.chain(self.reads.queued.iter_mut()).for_each(|read| read.ticks += 1);
+        for read in rounds.chain(self.reads.queued.iter_mut()) {
+            read.ticks += 1;
+        }
         let is_late = |read: &mut PendingRead| read.ticks > wait_max;
         let mut late: Vec<PendingRead> = self.reads.queued.extract_if(.., is_late).collect();
         for round in &mut self.reads.rounds {
@@ -337,7 +346,9 @@ impl Peer {
     /// Refuses all pending reads because the replica is stopping.
     pub(super) fn refuse_pending_reads(&mut self) {
         let refusal = Refusal::RegionNotFound(self.region_id());
-        self.reads.take_all().into_iter().for_each(|read| read.reply.refuse(refusal.clone()));
+        for read in self.reads.take_all() {
+            read.reply.refuse(refusal.clone());
+        }
     }
 }
 

@@ -132,19 +132,22 @@ impl Peer {
         let hard_state = ready.hs().cloned();
         planted!(VoteNotPersisted if ready.entries().is_empty() && ready.snapshot().is_empty(), let hard_state = None);
         planted!(CommitForgotten if !ready.must_sync(), let hard_state = None);
-        let (ready_number, task) = (ready.number(), self.next_task());
+        let ready_number = ready.number();
+        let task = self.next_task();
         // Check this before `append` below replaces the storage's hard state.
         let has_vote =
             ready.hs().is_some_and(|state| self.raft_group.store().log.changes_term_or_vote(state));
         // These messages promise that something is durable, so they must wait for the write.
-        let (must_sync, mut messages) = (ready.must_sync(), ready.take_persisted_messages());
+        let must_sync = ready.must_sync();
+        let mut messages = ready.take_persisted_messages();
         planted!(AcknowledgeBeforePersist, self.send_all(std::mem::take(&mut messages), effects));
         // Heartbeat and vote responses acknowledge no entries, so a large append must not delay them.
         let answers = messages.extract_if(.., |message| is_urgent_response(message)).collect();
         // A snapshot clears the log, so its operations come before any append.
-        let (mut operations, data) = match ready.snapshot().is_empty() {
-            false => self.accept_snapshot(&ready, task),
-            true => (Vec::new(), None),
+        let (mut operations, data) = if ready.snapshot().is_empty() {
+            (Vec::new(), None)
+        } else {
+            self.accept_snapshot(&ready, task)
         };
         if data.is_some() && self.tenant().is_some() {
             // It must count as pending until it is installed. The leader probes again afterwards.
@@ -268,7 +271,8 @@ impl Peer {
     /// Sends committed entries to the apply worker. `kept` is the last index that the current Ready does not overwrite.
     fn schedule_apply(&mut self, entries: Vec<Entry>, kept: u64, effects: &mut Effects) {
         let Some(last) = entries.last() else { return };
-        let (last_index, last_term) = (last.index, last.term);
+        let last_index = last.index;
+        let last_term = last.term;
         assert_eq!(entries[0].index, self.last_applying_index + 1, "entries for apply have a gap");
         self.last_applying_index = last_index;
         let raft_log = &self.raft_group.raft.raft_log;
@@ -340,9 +344,10 @@ impl Peer {
             MessageType::MsgHeartbeat => message.commit == 0,
             _ => false,
         };
-        let (start_key, end_key) = match begins && self.is_initialised() {
-            true => (region.start_key.clone(), region.end_key.clone()),
-            false => (Bytes::new(), Bytes::new()),
+        let (start_key, end_key) = if begins && self.is_initialised() {
+            (region.start_key.clone(), region.end_key.clone())
+        } else {
+            (Bytes::new(), Bytes::new())
         };
         RaftMessage {
             region_id: region.id,

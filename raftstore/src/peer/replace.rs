@@ -31,7 +31,8 @@ impl Peer {
         }
         if !successors.is_empty() {
             let log = &self.raft_group.store().log;
-            let (first, end) = (self.applied.applied_index + 1, log.last_index() + 1);
+            let first = self.applied.applied_index + 1;
+            let end = log.last_index() + 1;
             let tail = if first < end { log.entries(first, end, usize::MAX) } else { Vec::new() };
             self.destroy_plan.writes = extract_writes(self.region(), &tail)?;
         }
@@ -56,7 +57,8 @@ impl Peer {
 
     /// Whether `successors` are newer regions of this store alone, in order and within the replica's range.
     fn are_valid_successors(&self, successors: &[Region]) -> bool {
-        let (own, store_id) = (next_version(self.region()), self.environment.store_id);
+        let own = next_version(self.region());
+        let store_id = self.environment.store_id;
         let meta = self.environment.meta.lock().expect("no holder panics");
         let fits = |region: &Region| {
             self.is_initialised()
@@ -73,8 +75,8 @@ impl Peer {
 
 /// The message that starts a new region whose states are on disk.
 pub(super) fn create_peer_message(region: Arc<Region>) -> WorkerMessage {
-    let (peer, origin) =
-        (region.peers[0], PeerOrigin::Split { campaign: true, size: Default::default() });
+    let peer = region.peers[0];
+    let origin = PeerOrigin::Split { campaign: true, size: Default::default() };
     WorkerMessage::Create(Box::new(NewPeer {
         region,
         peer,

@@ -48,7 +48,8 @@ impl Peer {
             return;
         }
         let now = self.environment.clock.monotonic();
-        let (pending, down) = (self.pending_peers(), self.down_peers());
+        let pending = self.pending_peers();
+        let down = self.down_peers();
         self.reported_unhealthy =
             pending.iter().chain(down.iter().map(|(id, _)| id)).copied().collect();
         effects.reports.push(RegionReport {
@@ -86,7 +87,8 @@ impl Peer {
         if self.reported_unhealthy.is_empty() || !self.is_leader() {
             return false;
         }
-        let (pending, down) = (self.pending_peers(), self.down_peers());
+        let pending = self.pending_peers();
+        let down = self.down_peers();
         let is_unwell = |id: &PeerId| pending.contains(id) || down.iter().any(|(it, _)| it == id);
         !self.reported_unhealthy.iter().all(is_unwell)
     }

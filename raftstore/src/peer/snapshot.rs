@@ -68,7 +68,8 @@ impl Peer {
     pub(super) fn request_snapshot_build(&mut self, effects: &mut Effects) {
         if self.raft_group.store().outgoing.start_build() {
             self.log_retention.snapshot_requested_at = self.ticks;
-            let (region_id, serial) = (self.region_id(), self.serial);
+            let region_id = self.region_id();
+            let serial = self.serial;
             effects.apply.push(ApplyMessage::Snapshot { region_id, serial });
         }
     }
@@ -106,11 +107,13 @@ impl Peer {
             self.raft_group.report_snapshot(to.get(), status);
         }
         if !arrived {
-            let (region_id, snapshots) = (self.region_id().get(), &self.environment.snapshots);
+            let region_id = self.region_id().get();
+            let snapshots = &self.environment.snapshots;
             let storage = self.raft_group.store();
             storage.outgoing.offer_again(self.log_limit_factor() > 1, |snapshot| {
                 let metadata = snapshot.get_metadata();
-                let (term, index) = (metadata.term, metadata.index);
+                let term = metadata.term;
+                let index = metadata.index;
                 storage.can_send(snapshot)
                     && snapshots.contains(SnapshotId { region_id, term, index }, Side::Sender)
             });
@@ -214,7 +217,8 @@ impl Peer {
         let data =
             RaftSnapshotData::decode(snapshot.data.clone()).expect("it was decoded on receipt");
         let region = Arc::new(data.region.expect("it was checked on receipt"));
-        let (index, term) = (metadata.index, metadata.term);
+        let index = metadata.index;
+        let term = metadata.term;
         assert!(index > self.applied.applied_index, "a snapshot goes back in {region}");
         let state = RaftApplyState {
             applied_index: index,
@@ -235,7 +239,9 @@ impl Peer {
         // The snapshot overwrites a neighbour that was absorbed meanwhile, so that must never start again.
         let absorbed = self.environment.meta.lock().expect("no holder panics").absorbed_by(&region);
         planted!(SourceSurvivesSnapshot, let absorbed = None);
-        absorbed.iter().for_each(|source| put_region_state(&mut batch, &region_gone_state(source)));
+        for source in absorbed.iter() {
+            put_region_state(&mut batch, &region_gone_state(source));
+        }
         let raft = ColumnFamily::Raft;
         batch.put(raft, keys::apply_state(region.id), state.encode_to_vec());
         batch.put(raft, keys::snapshot_raft_state(region.id), raft_state.encode_to_vec());
@@ -279,7 +285,9 @@ impl Peer {
         {
             return;
         }
-        let (region, merge, state) = (self.region().clone(), self.merge.step.clone(), self.applied);
+        let region = self.region().clone();
+        let merge = self.merge.step.clone();
+        let state = self.applied;
         let RaftTruncatedState { index, term } = state.truncated_state.unwrap_or_default();
         let id = SnapshotId { region_id: region.id, term, index };
         self.installing = Some(InstallingSnapshot { task: 0, id, region, merge, state });

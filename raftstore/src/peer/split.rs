@@ -154,7 +154,8 @@ impl Peer {
             self.size.is_upper_bound = false;
             return;
         }
-        let (region, size) = (self.region().clone(), self.size);
+        let region = self.region().clone();
+        let size = self.size;
         effects.background.push(BackgroundTask::CheckSplit { region, halve: false, size });
     }
 
@@ -177,7 +178,8 @@ impl Peer {
             };
         }
         if self.is_leader() && !keys.is_empty() {
-            let (region, peer) = (self.region().clone(), self.peer);
+            let region = self.region().clone();
+            let peer = self.peer;
             effects.split_requests.push(AskSplit { region, peer, keys });
         }
     }

@@ -55,9 +55,10 @@ impl Peer {
         };
         // Only the envelope was checked above, but raft acts on the ids inside it.
         let is_addressed = message.from == from.id && message.to == to.id;
-        match is_addressed && is_plausible(&message) && self.may_step(&message)? {
-            true => self.step_raft(message, effects),
-            false => self.refuse_message("it failed validation"),
+        if is_addressed && is_plausible(&message) && self.may_step(&message)? {
+            self.step_raft(message, effects)
+        } else {
+            self.refuse_message("it failed validation")
         }
         Ok(())
     }
@@ -206,7 +207,8 @@ impl Peer {
 
     /// Fails if a leader of this or a later term has another entry in the place of a committed one.
     fn check_leader_completeness(&self, message: &Message) -> Result<()> {
-        let (raft, snapshot) = (&self.raft_group.raft, message.get_snapshot().get_metadata());
+        let raft = &self.raft_group.raft;
+        let snapshot = message.get_snapshot().get_metadata();
         let base = match message.get_msg_type() {
             _ if message.term < raft.term => return Ok(()),
             MessageType::MsgAppend if is_contiguous(message) => (message.index, message.log_term),
@@ -237,7 +239,8 @@ impl Peer {
     }
 
     fn check_heartbeat_commit(&self, message: &Message) -> Result<bool> {
-        let (raft, commit) = (&self.raft_group.raft, message.commit);
+        let raft = &self.raft_group.raft;
+        let commit = message.commit;
         let last = raft.raft_log.last_index();
         // After a restart no leader is known, and that of an idle region sends nothing but heartbeats.
         let is_member = || self.region().peers.iter().any(|peer| peer.id == message.from);
@@ -370,7 +373,8 @@ fn is_plausible(message: &Message) -> bool {
 /// Checks that an append's indexes are consecutive and its terms never decrease, starting from its base entry. Only
 /// index 0 may have term 0: raft uses term 0 for entries that it lacks, so such a base would falsely match.
 fn is_contiguous(message: &Message) -> bool {
-    let (mut index, mut term) = (message.index, message.log_term);
+    let mut index = message.index;
+    let mut term = message.log_term;
     (index == 0) == (term == 0)
         && message.entries.iter().all(|entry| {
             let follows = entry.index == index + 1 && entry.term >= term.max(1);

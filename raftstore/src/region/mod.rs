@@ -80,7 +80,9 @@ pub fn split(region: &metapb::Region, request: &BatchSplitRequest) -> Vec<metapb
             let ids = new.next().expect("one new region for each key");
             part.id = ids.new_region_id;
             let peers = part.peers.iter_mut().zip(&ids.new_peer_ids);
-            peers.for_each(|(peer, id)| peer.id = *id);
+            for (peer, id) in peers {
+                peer.id = *id;
+            }
         }
         part
     });
@@ -103,18 +105,20 @@ pub fn check_merge(source: &metapb::Region, target: &metapb::Region) -> Result<(
     let has_twin = |peer: &metapb::Peer| {
         target.peer_on_store(peer.store()).is_some_and(|twin| twin.role == peer.role)
     };
-    match source.peers.len() == target.peers.len() && source.peers.iter().all(has_twin) {
-        true => Ok(()),
-        false => Err("the regions are not on the same stores".to_string()),
+    if source.peers.len() == target.peers.len() && source.peers.iter().all(has_twin) {
+        Ok(())
+    } else {
+        Err("the regions are not on the same stores".to_string())
     }
 }
 
 /// Returns `target` with the range of its neighbour `source` added, at a version above both.
 pub fn merge(source: &metapb::Region, target: &metapb::Region) -> metapb::Region {
     let mut merged = target.clone();
-    match precedes(source, target) {
-        true => merged.start_key = source.start_key.clone(),
-        false => merged.end_key = source.end_key.clone(),
+    if precedes(source, target) {
+        merged.start_key = source.start_key.clone();
+    } else {
+        merged.end_key = source.end_key.clone();
     }
     let version = source.epoch().version.max(target.epoch().version);
     planted!(MergedVersionTooLow, let version = target.epoch().version);

@@ -72,7 +72,8 @@ impl ChangeLog {
     ) -> Option<BTreeSet<Bytes>> {
         let state = self.lock();
         let log = state.regions.get(&region_id).filter(|log| log.complete_after <= index)?;
-        let (mut rest, mut keys) = (&log.keys[..], BTreeSet::new());
+        let mut rest = &log.keys[..];
+        let mut keys = BTreeSet::new();
         while !rest.is_empty() {
             let (written_at, of_family, key) = take_key(&mut rest);
             if written_at > index && of_family == family as u8 && range.contains(key) {
@@ -163,7 +164,9 @@ impl ChangeLog {
             // Quiet regions keep their keys: a backup gains the most from them.
             let share =
                 STORE_BYTES_MAX / 2 / regions.values().filter(|log| !log.keys.is_empty()).count();
-            regions.values_mut().for_each(|log| log.truncate(share));
+            for log in regions.values_mut() {
+                log.truncate(share);
+            }
             *bytes = regions.values().map(|log| log.keys.len()).sum();
         }
     }
@@ -200,7 +203,9 @@ impl RegionLog {
 }
 
 fn take_key<'a>(rest: &mut &'a [u8]) -> (u64, u8, &'a [u8]) {
-    let (index, family, length) = (rest.get_u64(), rest.get_u8(), rest.get_u32());
+    let index = rest.get_u64();
+    let family = rest.get_u8();
+    let length = rest.get_u32();
     (index, family, rest.split_off(..length as usize).expect("it was pushed whole"))
 }
 
@@ -223,7 +228,8 @@ mod tests {
 
     #[test]
     fn a_list_is_complete_or_missing() {
-        let (log, region) = (ChangeLog::default(), RegionId::new(1));
+        let log = ChangeLog::default();
+        let region = RegionId::new(1);
         log.register(region, 1, 5);
         put(&log, 1, 6, "a");
         log.enable();
@@ -247,19 +253,25 @@ mod tests {
     fn busy_regions_lose_their_oldest_keys() {
         let log = ChangeLog::default();
         log.enable();
-        (0..100).for_each(|region| log.register(RegionId::new(region), 1, 5));
+        for region in 0..100 {
+            log.register(RegionId::new(region), 1, 5);
+        }
         put(&log, 0, 6, "quiet");
-        (6..11).for_each(|index| put(&log, 1, index, vec![index as u8; REGION_BYTES_MAX / 5]));
+        for index in 6..11 {
+            put(&log, 1, index, vec![index as u8; REGION_BYTES_MAX / 5]);
+        }
         assert_eq!([7, 8].map(|index| count_since(&log, 1, index)), [None, Some(2)]);
-        (2..100).for_each(|region| put(&log, region, 6, vec![0; REGION_BYTES_MAX / 2]));
+        for region in 2..100 {
+            put(&log, region, 6, vec![0; REGION_BYTES_MAX / 2]);
+        }
         assert!(log.lock().bytes <= STORE_BYTES_MAX);
         assert_eq!([0, 2].map(|region| count_since(&log, region, 5)), [Some(1), None]);
     }
 
     #[test]
     fn raw_changes_follow_their_keys_through_splits_and_merges() {
-        let (log, [parent, child, from_snapshot]) =
-            (ChangeLog::default(), [1, 2, 3].map(RegionId::new));
+        let log = ChangeLog::default();
+        let [parent, child, from_snapshot] = [1, 2, 3].map(RegionId::new);
         log.register(parent, 1, 9);
         let before = log.sequence();
         for (region, index) in [(child, INITIAL_INDEX), (from_snapshot, 9)] {

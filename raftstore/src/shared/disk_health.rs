@@ -120,7 +120,8 @@ mod tests {
 
     #[test]
     fn only_ticks_count_in_which_there_was_work_and_none_of_it_was_finished() {
-        let (credits, disk) = (Credits::new(&RaftConfig::default()), DiskHealth::new(2));
+        let credits = Credits::new(&RaftConfig::default());
+        let disk = DiskHealth::new(2);
         let mut watch = ProgressMonitor::default();
         let mut ticks = |credits: &Credits| {
             watch.tick(1, credits, &disk);
@@ -128,7 +129,8 @@ mod tests {
         };
         assert_eq!([ticks(&credits), ticks(&credits)], [0, 0], "there is nothing to do");
         let entry = [raft::eraftpb::Entry::default()];
-        let (first, second) = (credits.for_log(&entry), credits.for_log(&entry));
+        let first = credits.for_log(&entry);
+        let second = credits.for_log(&entry);
         assert_eq!([ticks(&credits), ticks(&credits)], [1, 2]);
         drop(first);
         assert_eq!([ticks(&credits), ticks(&credits)], [0, 1], "it moves, and stops again");
@@ -141,23 +143,30 @@ mod tests {
 
     #[test]
     fn a_disk_is_slow_after_some_slow_syncs_and_only_beside_a_faster_one() {
-        let (credits, disk) = (Credits::new(&RaftConfig::default()), DiskHealth::new(1));
+        let credits = Credits::new(&RaftConfig::default());
+        let disk = DiskHealth::new(1);
         let [fast, slow] = [2, 500].map(Duration::from_millis);
-        (0..100).for_each(|_| disk.record_sync(fast));
+        for _ in 0..100 {
+            disk.record_sync(fast);
+        }
         disk.record_sync(slow);
         assert!(
             !is_slow(disk.sync_latency(), fast),
             "one is an accident: {:?}",
             disk.sync_latency()
         );
-        (0..3).for_each(|_| disk.record_sync(slow));
+        for _ in 0..3 {
+            disk.record_sync(slow);
+        }
         assert!(is_slow(disk.sync_latency(), fast), "{:?}", disk.sync_latency());
         assert!(!is_slow(disk.sync_latency(), slow), "the other disk is no faster");
         assert!(!is_slow(fast, Duration::ZERO), "it is fast enough, whatever others have");
         assert!(!is_slow(slow, slow / 2), "that is no reason to move");
         let mut watch = ProgressMonitor::default();
         // Half a minute at the default tick length.
-        (0..300).for_each(|_| watch.tick(0, &credits, &disk));
+        for _ in 0..300 {
+            watch.tick(0, &credits, &disk);
+        }
         assert!(
             !is_slow(disk.sync_latency(), fast),
             "it is tried again: {:?}",

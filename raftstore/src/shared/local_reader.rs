@@ -132,7 +132,9 @@ impl ReadDelegates {
     /// Installs a delegate, and invalidates the previous one.
     pub fn set(&self, delegate: Arc<ReadDelegate>) {
         let former = self.delegates.insert(delegate.region.region_id(), delegate);
-        former.into_iter().for_each(|former| former.invalidate());
+        for former in former {
+            former.invalidate();
+        }
     }
 
     /// Removes and invalidates the region's delegate, if any.
@@ -144,7 +146,9 @@ impl ReadDelegates {
 
     /// Stops a region's lease reads before its range changes.
     pub fn invalidate(&self, region_id: RegionId) {
-        self.get(region_id).into_iter().for_each(|delegate| delegate.invalidate());
+        for delegate in self.get(region_id) {
+            delegate.invalidate();
+        }
     }
 }
 
@@ -179,17 +183,18 @@ impl LocalReader {
 
     /// Returns views of one moment, by region id. Needs no lease, and wakes no replica.
     pub fn unconfirmed_views(&self) -> Vec<UnconfirmedView> {
-        let mut led = Vec::from_iter(
-            self.registry
-                .delegates
-                .iter()
-                .map(|it| (it.value().clone(), it.applied() < it.read_floor())),
-        );
+        let mut led: Vec<_> = self
+            .registry
+            .delegates
+            .iter()
+            .map(|it| (it.value().clone(), it.applied() < it.read_floor()))
+            .collect();
         led.sort_by_key(|(delegate, _)| delegate.region.id);
         let view = self.engine.view();
         let views = led.into_iter().map(|(delegate, is_behind)| {
-            let (region, term, reads) =
-                (delegate.region.clone(), Term::new(delegate.term), delegate.reads.clone());
+            let region = delegate.region.clone();
+            let term = Term::new(delegate.term);
+            let reads = delegate.reads.clone();
             UnconfirmedView {
                 view: RegionView { view: view.clone(), region, term, reads },
                 is_behind,
@@ -261,12 +266,13 @@ fn check_key_in_region(
     data_key: &[u8],
 ) -> std::result::Result<(), Refusal> {
     let key = keys::region_key(data_key).expect("user data has a data prefix");
-    match delegate.region.contains_key(key) {
-        true => Ok(()),
-        false => Err(Refusal::KeyNotInRegion {
+    if delegate.region.contains_key(key) {
+        Ok(())
+    } else {
+        Err(Refusal::KeyNotInRegion {
             key: Bytes::copy_from_slice(key),
             region: delegate.region.clone(),
-        }),
+        })
     }
 }
 
@@ -274,7 +280,8 @@ fn check_context(
     delegate: &ReadDelegate,
     context: &RequestContext,
 ) -> std::result::Result<(), Refusal> {
-    let (requested, actual) = (context.peer_id, delegate.peer.peer_id());
+    let requested = context.peer_id;
+    let actual = delegate.peer.peer_id();
     if requested != PeerId::default() && requested != actual {
         return Err(Refusal::PeerMismatch { requested, actual });
     }
@@ -406,9 +413,11 @@ mod tests {
             |reader| reader.read(&context()).is_some(),
         ];
         read.map(|read| {
-            let (registry, clock) = (Arc::new(ReadDelegates::default()), ManualClock::default());
+            let registry = Arc::new(ReadDelegates::default());
+            let clock = ManualClock::default();
             registry.set(delegate());
-            let (of_store, time) = (registry.clone(), clock.clone());
+            let of_store = registry.clone();
+            let time = clock.clone();
             let meanwhile = Box::new(move || meanwhile(&of_store, &time));
             let engine = Arc::new(Interrupted { engine: MemoryEngine::new(), meanwhile });
             read(&LocalReader::new(registry, engine, Arc::new(clock)))
@@ -438,8 +447,8 @@ mod tests {
 
     #[test]
     fn a_read_for_the_region_as_it_was_or_for_another_replica_is_refused() {
-        let (registry, engine) =
-            (Arc::new(ReadDelegates::default()), Arc::new(MemoryEngine::new()));
+        let registry = Arc::new(ReadDelegates::default());
+        let engine = Arc::new(MemoryEngine::new());
         registry.set(delegate());
         let reader = LocalReader::new(registry, engine, Arc::new(ManualClock::default()));
         let refusal = |context: RequestContext, key: &[u8]| {

@@ -200,7 +200,8 @@ impl StoreMeta {
             self.accepted_snapshots.values().filter(|region| region.bounds().overlaps(&bounds));
         let mut taken: Vec<&Arc<metapb::Region>> = self.in_range(&bounds).chain(accepted).collect();
         taken.sort_by(|one, other| one.start_key.cmp(&other.start_key));
-        let (mut gaps, mut from) = (Vec::new(), range.start.clone());
+        let mut gaps = Vec::new();
+        let mut from = range.start.clone();
         for region in taken {
             if region.start_key > from {
                 gaps.push(KeyRange { start: from.clone(), end: region.start_key.clone() });
@@ -293,7 +294,9 @@ mod tests {
 
     /// A row of regions with gaps between them, each either present or an accepted snapshot.
     fn layout(seed: u64) -> (StoreMeta, Vec<Arc<metapb::Region>>) {
-        let (mut meta, mut all, mut from) = (StoreMeta::default(), Vec::new(), 0);
+        let mut meta = StoreMeta::default();
+        let mut all = Vec::new();
+        let mut from = 0;
         let mut drawn = seed;
         while from < KEYS {
             drawn = splitmix64(drawn);
@@ -347,7 +350,8 @@ mod tests {
 
     #[test]
     fn a_region_that_was_cut_or_has_gone_gives_its_range_away() {
-        let (mut meta, one) = (StoreMeta::default(), PeerId::new(10));
+        let mut meta = StoreMeta::default();
+        let one = PeerId::new(10);
         meta.set_region(region(1, 0, KEYS), one);
         meta.reserve_child(RegionId::new(2), PeerId::new(20));
         let parts = [(region(2, 0, 5), PeerId::new(20)), (region(1, 5, KEYS), one)];

@@ -153,7 +153,8 @@ impl ReplicaTable {
     /// Notes a replica that has started, or has installed a snapshot.
     pub fn register(&self, region: Arc<Region>, apply_state: &RaftApplyState) {
         let RaftApplyState { applied_index: index, newest_commit, .. } = *apply_state;
-        let (mut state, region_id) = (self.lock(), region.region_id());
+        let mut state = self.lock();
+        let region_id = region.region_id();
         state
             .applied
             .insert(region_id, AppliedState { region, index, written: [index; 4], newest_commit });
@@ -168,7 +169,9 @@ impl ReplicaTable {
 
     pub fn publish(&self, updates: impl IntoIterator<Item = ApplyUpdate>) {
         let mut state = self.lock();
-        updates.into_iter().for_each(|update| state.publish(update));
+        for update in updates {
+            state.publish(update);
+        }
     }
 
     pub fn mark_watched(&self, now: Duration) {
@@ -203,8 +206,8 @@ impl ReplicaTable {
         let mut state = self.lock();
         let changed = std::mem::take(&mut state.changed_leaders);
         let leader = |id| {
-            let (term, applied) =
-                (state.role(id).filter(|it| it.is_leader)?.term, &state.applied[&id]);
+            let term = state.role(id).filter(|it| it.is_leader)?.term;
+            let applied = &state.applied[&id];
             let locks = state.locks.get(&id).and_then(|locks| locks.locks_at(applied.index));
             Some(PublishedLeader { applied: applied.clone(), term, locks })
         };
@@ -260,7 +263,9 @@ impl ReplicaTable {
         let mut state = self.lock();
         let stale =
             state.locks.iter().filter(|(_, it)| it.bytes > 0 || it.locks_at(u64::MAX).is_none());
-        Vec::from_iter(stale.map(|(id, _)| *id)).into_iter().for_each(|id| state.reset(id));
+        for id in stale.map(|(id, _)| *id).into_iter().collect::<Vec<_>>() {
+            state.reset(id);
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -290,18 +295,21 @@ impl State {
         let Some(table) = self.locks.get_mut(&region_id) else { return };
         self.locks_bytes -= table.bytes;
         let bytes_max = lock_table::BYTES_MAX.min(LOCKS_BYTES_MAX - self.locks_bytes);
-        match change(table) && table.bytes <= bytes_max {
-            true => self.locks_bytes += table.bytes,
-            false => drop(self.locks.remove(&region_id)),
+        if change(table) && table.bytes <= bytes_max {
+            self.locks_bytes += table.bytes;
+        } else {
+            drop(self.locks.remove(&region_id))
         }
     }
 
     fn publish(&mut self, update: ApplyUpdate) {
         let ApplyUpdate { region, state, written, operations, cached_bytes, mut children, source } =
             update;
-        let (id, index) = (region.region_id(), state.applied_index);
+        let id = region.region_id();
+        let index = state.applied_index;
         let Some(applied) = self.applied.get_mut(&id) else { return };
-        let (former, epoch) = (applied.region.epoch(), region.epoch());
+        let former = applied.region.epoch();
+        let epoch = region.epoch();
         if former.version != epoch.version {
             children.push(Cursor::new(region.bounds(), Some(Position::new(&region, index))));
             let ended = RegionTransition { written: applied.written, successors: children.into() };

@@ -138,9 +138,9 @@ mod tests {
         for kind in [RAFT_WORKER_SALT, APPLY_WORKER_SALT] {
             for workers in [2, 3, 4] {
                 let mut counts = vec![0; workers];
-                (0..1_000).for_each(|number| {
+                for number in 0..1_000 {
                     counts[worker_index(RegionId::new(number * 4), kind, workers)] += 1
-                });
+                }
                 let even = 1_000 / workers;
                 let within = |count: &usize| count.abs_diff(even) * 5 <= even;
                 assert!(counts.iter().all(within), "{counts:?}");

@@ -69,7 +69,7 @@ impl Tenants {
 
     /// In ascending order.
     pub fn ids(&self) -> Vec<TenantId> {
-        let mut ids = Vec::from_iter(self.replicas.iter().map(|entry| *entry.key()));
+        let mut ids: Vec<_> = self.replicas.iter().map(|entry| *entry.key()).collect();
         ids.sort_unstable();
         ids
     }

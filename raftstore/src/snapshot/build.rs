@@ -116,9 +116,12 @@ impl TableSource<'_> {
         if let Some(range) = self.deleted {
             table.delete_range(range)?;
         }
-        let (cursor, mut unreported, mut reported) = (&mut self.cursor, 0, 0);
+        let cursor = &mut self.cursor;
+        let mut unreported = 0;
+        let mut reported = 0;
         while self.is_valid && reported + unreported < self.bytes_max {
-            let (key, value) = (cursor.key(), cursor.value());
+            let key = cursor.key();
+            let value = cursor.value();
             table.put(key, value)?;
             unreported += (key.len() + value.len()) as u64;
             if unreported >= PROGRESS_BYTES {

@@ -180,7 +180,8 @@ pub(super) mod power {
     }
 
     fn note(what: FileOperation, path: &Path) {
-        let (mut unsynced, mut unnamed) = (UNSYNCED.take(), UNNAMED.take());
+        let mut unsynced = UNSYNCED.take();
+        let mut unnamed = UNNAMED.take();
         let _ = match what {
             FileOperation::Write => unsynced.insert(path.to_path_buf()),
             FileOperation::Sync => unsynced.remove(path),

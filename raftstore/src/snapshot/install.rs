@@ -37,7 +37,7 @@ pub fn install_step(
     step: usize,
 ) -> Result<bool> {
     let stored = StoredSnapshot::open(directory, Side::Receiver, id)?;
-    let continuations = Vec::from_iter(stored.tables.iter().filter(|it| it.is_continuation()));
+    let continuations: Vec<_> = stored.tables.iter().filter(|it| it.is_continuation()).collect();
     match step.checked_sub(1).map(|position| continuations.get(position)) {
         None => replace(&stored, region, engine)?,
         Some(Some(table)) => append(&stored, table, region, engine)?,
@@ -54,7 +54,8 @@ fn append(
 ) -> Result<()> {
     stored.verify_table(table)?;
     let (start, end) = DataSpace::Etcd.range(&region.start_key, &region.end_key);
-    let (view, mut range) = (engine.view(), KeyRange { start, end });
+    let view = engine.view();
+    let mut range = KeyRange { start, end };
     // The engine may read all of the range that it is given, so leave out the earlier tables.
     let mut cursor = view.cursor(table.family, &range)?;
     if cursor.seek_to_last()? {
@@ -86,7 +87,7 @@ fn replace(stored: &StoredSnapshot, region: &metapb::Region, engine: &dyn Engine
             engine.ingest_within(
                 family,
                 &paths,
-                &Vec::from_iter(parts.map(|(_, _, range)| range)),
+                &parts.map(|(_, _, range)| range).into_iter().collect::<Vec<_>>(),
             )?;
         }
     }
@@ -110,8 +111,9 @@ fn clear_without_table(
         }
     }
     // The empty parts must be durable too. Ingesting syncs, but without tables even an empty batch must be synced.
-    match batch.is_empty() && !stored.tables.is_empty() {
-        true => Ok(()),
-        false => engine.write(batch, Durability::Synced),
+    if batch.is_empty() && !stored.tables.is_empty() {
+        Ok(())
+    } else {
+        engine.write(batch, Durability::Synced)
     }
 }

@@ -22,7 +22,9 @@ pub fn from_message(message: &RaftMessage) -> Option<(SnapshotId, RaftSnapshotDa
         return None;
     }
     let metadata = parsed.get_snapshot().get_metadata();
-    let (region_id, term, index) = (message.region_id, metadata.term, metadata.index);
+    let region_id = message.region_id;
+    let term = metadata.term;
+    let index = metadata.index;
     let data = RaftSnapshotData::decode(parsed.get_snapshot().data.clone()).ok()?;
     Some((SnapshotId { region_id, term, index }, data))
 }

@@ -74,7 +74,8 @@ impl RateLimits {
         bytes: u64,
         is_low_priority: bool,
     ) -> Duration {
-        let (wait, now) = (self.take(limit, bytes), self.clock.monotonic());
+        let wait = self.take(limit, bytes);
+        let now = self.clock.monotonic();
         let mut repairs_until = self.repairs_until.lock().expect("no holder panics");
         if !is_low_priority {
             *repairs_until = now.saturating_add(wait).saturating_add(REPAIR_PRIORITY_WINDOW);

@@ -140,7 +140,8 @@ impl SnapManager {
     pub fn open(directory: &Path, limits: ActivityLimits) -> Result<Arc<SnapManager>> {
         let created = files::create_directory(directory);
         created.map_err(|error| crate::Error::directory(directory, error))?;
-        let (limits, registry) = (Mutex::new(limits), Mutex::default());
+        let limits = Mutex::new(limits);
+        let registry = Mutex::default();
         Ok(Arc::new(SnapManager { directory: directory.to_path_buf(), limits, registry }))
     }
 

@@ -155,7 +155,8 @@ mod tests {
 
         fn has_region(&self, id: u64) -> bool {
             let stored = |key: Bytes| self.engine.get(RAFT, &key).expect("it reads").is_some();
-            let (region, applied) = (stored(keys::region_state(id)), stored(keys::apply_state(id)));
+            let region = stored(keys::region_state(id));
+            let applied = stored(keys::apply_state(id));
             assert_eq!(region, applied, "one does not make sense without the other");
             region
         }

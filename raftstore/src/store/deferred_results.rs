@@ -51,9 +51,10 @@ impl DeferredResults {
     }
 
     pub(super) fn set_awaiting(&mut self, region_id: RegionId, awaits: bool) {
-        match awaits {
-            true => self.awaiting.insert(region_id),
-            false => self.awaiting.remove(&region_id),
+        if awaits {
+            self.awaiting.insert(region_id)
+        } else {
+            self.awaiting.remove(&region_id)
         };
     }
 

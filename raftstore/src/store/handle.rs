@@ -72,7 +72,9 @@ impl StoreHandle {
         let mut parts: Vec<Vec<_>> = workers.iter().map(|_| Vec::new()).collect();
         for message in messages {
             if let Some(alive) = raft_worker::liveness_message_factory(&message) {
-                parts.iter_mut().for_each(|part| part.push((alive(), size_of::<WorkerMessage>())));
+                for part in parts.iter_mut() {
+                    part.push((alive(), size_of::<WorkerMessage>()));
+                }
                 continue;
             }
             let owner = environment.worker_of(RegionId::new(message.region_id));
@@ -135,7 +137,9 @@ impl StoreHandle {
     /// Makes every leader on this store report to the scheduler now, including sleeping ones if `include_hibernating`.
     pub fn report_regions(&self, include_hibernating: bool) {
         let report = || WorkerMessage::Report { include_hibernating };
-        self.router.workers.iter().for_each(|worker| worker.push([report()]));
+        for worker in self.router.workers.iter() {
+            worker.push([report()]);
+        }
     }
 
     /// Takes the fields [`RaftConfig::ONLINE`] from `new`, which must be valid.
@@ -147,7 +151,9 @@ impl StoreHandle {
         *self.router.raw_boundaries.lock().expect("no holder panics") = config.raw_boundaries;
         // First, so that it has the new sizes when replicas ask for split checks.
         background.push([BackgroundTask::Reconfigure(config.clone())]);
-        workers.iter().for_each(|worker| worker.push([WorkerMessage::Reconfigure(config.clone())]));
+        for worker in workers.iter() {
+            worker.push([WorkerMessage::Reconfigure(config.clone())]);
+        }
     }
 
     /// Returns the current value of the setting, which can change while the store runs.

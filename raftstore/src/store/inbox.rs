@@ -387,11 +387,15 @@ mod tests {
             .map(|_| {
                 let inbox = inbox.clone();
                 skerry_base::time::spawn("inbox-sender", move || {
-                    (0..1_000).for_each(|number| inbox.push([number]));
+                    for number in 0..1_000 {
+                        inbox.push([number]);
+                    }
                 })
             })
             .collect();
-        senders.into_iter().for_each(|sender| sender.join().expect("it ends"));
+        for sender in senders {
+            sender.join().expect("it ends");
+        }
         thread.join().expect("it has seen all");
     }
 

@@ -184,11 +184,10 @@ impl LivenessTracker {
                 r#type: ExtraMessageType::MsgStoreAlive.into(),
                 incarnation: *incarnation,
                 election_ms: config.election_ms(),
-                sync_us: match disk_health.stalled_ticks() >= config.hang_ticks {
-                    true => u64::MAX,
-                    false => {
-                        u64::try_from(disk_health.sync_latency().as_micros()).unwrap_or(u64::MAX)
-                    }
+                sync_us: if disk_health.stalled_ticks() >= config.hang_ticks {
+                    u64::MAX
+                } else {
+                    u64::try_from(disk_health.sync_latency().as_micros()).unwrap_or(u64::MAX)
                 },
                 ..ExtraMessage::default()
             }),

@@ -227,7 +227,8 @@ impl Store {
     }
 
     fn actor_at(&self, actor: usize) -> Actor {
-        let (workers, appliers) = (self.workers.len(), self.appliers.len());
+        let workers = self.workers.len();
+        let appliers = self.appliers.len();
         match actor {
             _ if actor < workers => Actor::Worker(actor),
             _ if actor == workers => Actor::LogWriter,

@@ -9,6 +9,8 @@ pub(super) fn replay_missed_ticks(store: &mut Store) {
     let since = now.saturating_sub(std::mem::replace(&mut store.ticked_at, now));
     let due = since.as_millis() / u128::from(router.environment.config.tick_ms);
     if due > 1 {
-        router.workers.iter().for_each(|worker| worker.push((1..due).map(|_| WorkerMessage::Tick)));
+        for worker in router.workers.iter() {
+            worker.push((1..due).map(|_| WorkerMessage::Tick));
+        }
     }
 }

@@ -155,13 +155,14 @@ impl RaftWorker {
             WorkerMessage::Raft(message) => self.receive(*message, effects)?,
             WorkerMessage::Command(command) => self.handle_command(*command, effects),
             WorkerMessage::Persisted(all) => {
-                all.into_iter().for_each(|it| {
+                for it in all {
                     self.defer(it.region_id, DeferredResult::Persisted(it), effects)
-                });
+                }
             }
             WorkerMessage::Applied(all) => {
-                all.into_iter()
-                    .for_each(|it| self.defer(it.region_id, DeferredResult::Applied(it), effects));
+                for it in all {
+                    self.defer(it.region_id, DeferredResult::Applied(it), effects);
+                }
             }
             WorkerMessage::Create(new) => self.create_peer(*new, effects)?,
             WorkerMessage::Replace(order) => {
@@ -175,7 +176,9 @@ impl RaftWorker {
                     .peers
                     .values_mut()
                     .filter(|peer| include_hibernating || !peer.is_hibernating());
-                reporting.for_each(|peer| peer.report(effects));
+                for peer in reporting {
+                    peer.report(effects);
+                }
             }
             other => self.handle_event(other, effects),
         }
@@ -184,11 +187,13 @@ impl RaftWorker {
 
     fn reconfigure(&mut self, config: Arc<RaftConfig>, effects: &mut Effects) {
         self.environment.credits.set_limits(&config);
-        self.peers.values_mut().for_each(|peer| peer.reconfigure(config.clone(), effects));
+        for peer in self.peers.values_mut() {
+            peer.reconfigure(config.clone(), effects);
+        }
         // It counts in parts of the old report interval.
         self.visits_due = 0;
         if config.hibernate_after_ticks == 0 {
-            for region_id in Vec::from_iter(self.peers.keys().copied()) {
+            for region_id in self.peers.keys().copied().collect::<Vec<_>>() {
                 self.wake(region_id, effects);
             }
         }
@@ -200,7 +205,9 @@ impl RaftWorker {
             WorkerMessage::SnapshotBuilt { region_id, serial, built } => {
                 let peer =
                     self.visit_peer(region_id, effects).filter(|peer| peer.serial() == serial);
-                peer.into_iter().for_each(|peer| peer.on_snapshot_built(built.clone()));
+                for peer in peer {
+                    peer.on_snapshot_built(built.clone());
+                }
             }
             WorkerMessage::SnapshotInstalled { region_id, serial } => {
                 let peer =
@@ -212,14 +219,14 @@ impl RaftWorker {
                 }
             }
             WorkerMessage::SnapshotSent { region_id, to_peer, delivered } => {
-                self.visit_peer(region_id, effects)
-                    .into_iter()
-                    .for_each(|peer| peer.on_snapshot_sent(to_peer, delivered));
+                for peer in self.visit_peer(region_id, effects) {
+                    peer.on_snapshot_sent(to_peer, delivered);
+                }
             }
             WorkerMessage::Unreachable { region_id, to_peer } => {
-                self.visit_peer(region_id, effects)
-                    .into_iter()
-                    .for_each(|peer| peer.report_unreachable(to_peer.get()));
+                for peer in self.visit_peer(region_id, effects) {
+                    peer.report_unreachable(to_peer.get());
+                }
             }
             WorkerMessage::ForceCompactLog { region_id } => {
                 // Only a leader can truncate the log, so don't wake a follower.
@@ -243,7 +250,9 @@ impl RaftWorker {
             WorkerMessage::Measured { region, size } => {
                 // A sleeping leader can report without waking.
                 let peer = self.peers.get_mut(&region.region_id());
-                peer.into_iter().for_each(|peer| peer.on_measured(&region, size, effects));
+                for peer in peer {
+                    peer.on_measured(&region, size, effects);
+                }
             }
             WorkerMessage::Merge { target, step } => {
                 if let Some(peer) = self.visit_peer(target.region_id(), effects) {
@@ -292,10 +301,9 @@ impl RaftWorker {
     }
 
     fn tick(&mut self, effects: &mut Effects) {
-        self.deferred_results
-            .regions()
-            .into_iter()
-            .for_each(|region_id| self.wake(region_id, effects));
+        for region_id in self.deferred_results.regions() {
+            self.wake(region_id, effects);
+        }
         // Sleeping replicas run no election timer, so they must be woken when a store goes silent.
         for store in self.liveness.tick() {
             self.wake_dependents(store, effects);
@@ -335,7 +343,8 @@ impl RaftWorker {
         let leaders: Vec<RegionId> = self.peers.iter().filter_map(leads).collect();
         for region_id in leaders {
             self.wake(region_id, effects);
-            let (peers, neighbours) = (&mut self.peers, &self.liveness);
+            let peers = &mut self.peers;
+            let neighbours = &self.liveness;
             let peer = peers.get_mut(&region_id).expect("looked at above");
             peer.transfer_leader_off_slow_disk(|store| {
                 is_slow(own, neighbours.sync_latency(store))
@@ -372,7 +381,9 @@ impl RaftWorker {
         let sleepers =
             self.peers.iter().filter(|(_, peer)| peer.is_hibernating() && peer.depends_on(store));
         let sleepers: Vec<RegionId> = sleepers.map(|(region_id, _)| *region_id).collect();
-        sleepers.into_iter().for_each(|region_id| self.wake(region_id, effects));
+        for region_id in sleepers {
+            self.wake(region_id, effects);
+        }
     }
 
     /// Advances the sweep by one tick's share, so that it visits every replica once per report interval.

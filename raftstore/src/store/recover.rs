@@ -160,7 +160,8 @@ fn restore_raft_state(environment: &StoreContext, region_id: RegionId, index: u6
     let stored = environment.log.state(region_id.get())?;
     let replaced = match &stored {
         Some(stored) => {
-            let (log, copy) = (hard_state(region_id, stored)?, hard_state(region_id, &copy)?);
+            let log = hard_state(region_id, stored)?;
+            let copy = hard_state(region_id, &copy)?;
             stored.last_index >= index
                 && log.term >= copy.term
                 && log_begins_at(environment, region_id, index)?

@@ -56,7 +56,8 @@ impl StoreHandle {
             Some(order::Kind::Bury(id)) => return mark_region_gone(environment, RegionId::new(id)),
             None => None,
         };
-        self.router.dispatch(Effects { workers: Vec::from_iter(message), ..Effects::default() });
+        self.router
+            .dispatch(Effects { workers: message.into_iter().collect(), ..Effects::default() });
         Ok(())
     }
 
@@ -72,7 +73,8 @@ impl StoreHandle {
         let Some(bounds) = log.bounds(region_id.get())?.filter(|it| it.last >= first) else {
             return Ok(None);
         };
-        let (mut index, mut bytes) = (first.max(bounds.first), 0);
+        let mut index = first.max(bounds.first);
+        let mut bytes = 0;
         while index <= bounds.last && bytes < bytes_max {
             // The log may be truncated meanwhile.
             bytes += log.entry(region_id.get(), index)?.map_or(0, |entry| entry.data.len() as u64);
@@ -90,9 +92,10 @@ fn describe(environment: &StoreContext, stored: RegionLocalState) -> Result<Repl
         PeerState::Tombstone => State::Tombstone,
     };
     let region = stored.region.unwrap_or_default();
-    let (region_id, peer) =
-        (region.region_id(), region.peer_on_store(environment.store_id).copied());
-    let (region, merge) = (Some(region), stored.merge);
+    let region_id = region.region_id();
+    let peer = region.peer_on_store(environment.store_id).copied();
+    let region = Some(region);
+    let merge = stored.merge;
     let replica = Replica { state: state.into(), region, peer, merge, ..Replica::default() };
     if state != State::Whole {
         return Ok(replica);

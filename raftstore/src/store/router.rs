@@ -91,7 +91,9 @@ impl Router {
         }
         self.expect_persisted(&effects.log);
         push_all(&self.log, effects.log);
-        effects.store.into_iter().for_each(|message| self.send_to_store_worker(message));
+        for message in effects.store {
+            self.send_to_store_worker(message);
+        }
         push_all(&self.background, effects.background);
         push_all(&self.snapshot_builds, effects.snapshot_builds);
         let applier_of =

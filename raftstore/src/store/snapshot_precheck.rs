@@ -52,8 +52,9 @@ pub(super) fn precheck(
         return Ok(SnapshotPrecheck::Needed);
     }
     let (applied, _) = stored_apply_state(environment, region_id)?;
-    match message.get_snapshot().get_metadata().index <= applied.applied_index {
-        true => Ok(SnapshotPrecheck::AlreadyApplied),
-        false => Ok(SnapshotPrecheck::Needed),
+    if message.get_snapshot().get_metadata().index <= applied.applied_index {
+        Ok(SnapshotPrecheck::AlreadyApplied)
+    } else {
+        Ok(SnapshotPrecheck::Needed)
     }
 }

@@ -85,7 +85,8 @@ impl StoredReplicas for StoreContext {
         let whole = state.filter(|state| state.state() == PeerState::Normal && !is_frozen(state));
         let Some(region) = whole.and_then(|state| state.region) else { return Ok(None) };
         let applied: Option<RaftApplyState> = read(&*view, region_id, &keys::apply_state(id))?;
-        let (region, reads) = (Arc::new(region), self.follower_reads.clone());
+        let region = Arc::new(region);
+        let reads = self.follower_reads.clone();
         Ok(applied.map(|applied| StoredReplica {
             view: RegionView { view, region, term: Term::new(term), reads },
             applied_index: applied.applied_index,

@@ -127,7 +127,8 @@ impl Actors {
     }
 
     fn run_worker(&self, number: usize) {
-        let (router, inbox) = (&self.router, &self.router.workers[number]);
+        let router = &self.router;
+        let inbox = &self.router.workers[number];
         let mut hold = None;
         while let Some(messages) = router.take_for_worker(number, &mut hold) {
             let effects = router.run_turn(|effects| {
@@ -209,7 +210,9 @@ impl Router {
         };
         self.serve(&self.snapshot_builds, 1, |orders| {
             self.run_turn(|effects| {
-                orders.into_iter().for_each(|order| builder.build(order, &mut pause, effects));
+                for order in orders {
+                    builder.build(order, &mut pause, effects);
+                }
                 Ok(())
             })
         });
@@ -246,9 +249,15 @@ impl RunningStore {
         let RunningStore { actors, stop_ticking, threads } = self;
         drop(stop_ticking);
         actors.router.close();
-        threads.into_iter().for_each(|thread| thread.join().expect("a panic ends the process"));
-        actors.workers.iter().for_each(|worker| locked(worker).stop());
-        actors.appliers.iter().for_each(|applier| locked(applier).stop());
+        for thread in threads {
+            thread.join().expect("a panic ends the process");
+        }
+        for worker in actors.workers.iter() {
+            locked(worker).stop();
+        }
+        for applier in actors.appliers.iter() {
+            locked(applier).stop();
+        }
         actors.router.refuse_all();
     }
 }
@@ -390,7 +399,9 @@ mod tests {
     fn what_an_actor_wants_reaches_all_that_shall_do_it() {
         let outside = Arc::default();
         let router = router(&outside);
-        let (regions, peer, serial) = (regions(&router), metapb::Peer::default(), PeerSerial(1));
+        let regions = regions(&router);
+        let peer = metapb::Peer::default();
+        let serial = PeerSerial(1);
         let report = RegionReport {
             region: metapb::Region::default(),
             leader: peer,
@@ -508,7 +519,8 @@ mod tests {
     fn what_is_told_from_outside_reaches_the_worker_that_owns_the_region_or_all() {
         let router = router(&Arc::default());
         let handle = StoreHandle { router: router.clone() };
-        let (regions, to) = (regions(&router), PeerId::new(7));
+        let regions = regions(&router);
+        let to = PeerId::new(7);
         for region_id in regions {
             handle.report_snapshot_sent(region_id, to, false);
             handle.report_unreachable(region_id, to);

@@ -60,8 +60,10 @@ mod tests {
     #[test]
     fn a_disk_that_finishes_nothing_for_too_long_ends_the_process_though_workers_take_their_ticks()
     {
-        let (credits, disk) = (Credits::new(&RaftConfig::default()), DiskHealth::new(1));
-        let (mut watchdog, mut watch) = (Watchdog::new(3, 1), ProgressMonitor::default());
+        let credits = Credits::new(&RaftConfig::default());
+        let disk = DiskHealth::new(1);
+        let mut watchdog = Watchdog::new(3, 1);
+        let mut watch = ProgressMonitor::default();
         let _waits_for_the_log = credits.for_log(&[raft::eraftpb::Entry::default()]);
         let ends = [(); 3].map(|()| {
             watch.tick(0, &credits, &disk);

@@ -47,7 +47,8 @@ impl EtcdTenantInfo {
     }
 
     fn new(cluster: &Cluster, tenant: &Tenant) -> EtcdTenantInfo {
-        let (id, usage) = (TenantId(tenant.id), cluster.etcd_tenants().usage(tenant));
+        let id = TenantId(tenant.id);
+        let usage = cluster.etcd_tenants().usage(tenant);
         let region = cluster.etcd_region(id);
         let state = match () {
             () if cluster.etcd_tenants().get(id).is_none() => "deleted",
@@ -98,7 +99,9 @@ async fn show(State(api): State<Api>, Path(name): Path<String>) -> ApiResult<Etc
 }
 
 async fn create(State(api): State<Api>, uri: Uri, body: Bytes) -> ApiResult<EtcdTenantInfo> {
-    let (new, writer, state) = (parse_body(&body)?, standby_writer(&uri)?, &api.leader_state);
+    let new = parse_body(&body)?;
+    let writer = standby_writer(&uri)?;
+    let state = &api.leader_state;
     api.wait_until(|| state.cluster().knows_all_etcd_tenants()).await;
     let created = state.decide(|cluster, _| {
         cluster.check_standby_writer(writer)?;
@@ -115,7 +118,8 @@ async fn change(
     Path(name): Path<String>,
     body: Bytes,
 ) -> ApiResult<EtcdTenantInfo> {
-    let (settings, state) = (parse_body::<EtcdSettings>(&body)?, &api.leader_state);
+    let settings = parse_body::<EtcdSettings>(&body)?;
+    let state = &api.leader_state;
     if settings == EtcdSettings::default() {
         return Err(bad_request("no setting is given".to_string()));
     }
@@ -128,7 +132,8 @@ async fn delete(
     Path(name): Path<String>,
     uri: Uri,
 ) -> ApiResult<EtcdTenantInfo> {
-    let (writer, state) = (standby_writer(&uri)?, &api.leader_state);
+    let writer = standby_writer(&uri)?;
+    let state = &api.leader_state;
     let deleted = state.decide(|cluster, _| {
         cluster.check_standby_writer(writer)?;
         cluster.delete_etcd_tenant(&name)

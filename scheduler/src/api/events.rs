@@ -35,7 +35,8 @@ pub(crate) async fn record_events(leader_state: Arc<LeaderState>, address: &str,
         return std::future::pending().await;
     }
     let api = Api { leader_state, address: address.into(), dialer };
-    let (mut log, mut pause) = (api.event_log(), POLL_INTERVAL);
+    let mut log = api.event_log();
+    let mut pause = POLL_INTERVAL;
     let mut problems = ProblemTracker::inherited_from(&log);
     loop {
         tokio::time::sleep(pause).await;
@@ -69,7 +70,8 @@ impl Api {
 
     /// Observes the leader, the changed settings, and the stores that are being emptied.
     fn observe_cluster(&self, facts: &HealthInputs) -> Observations {
-        let (mut seen, now_ms) = (Observations::new(), facts.now.wall_ms);
+        let mut seen = Observations::new();
+        let now_ms = facts.now.wall_ms;
         let leader = self.leader_state.leader(&self.address).name;
         let cluster = self.leader_state.cluster();
         if self.leader_state.group().is_some() {
@@ -89,13 +91,14 @@ impl Api {
         settings.extend(placement.into_iter().map(|it| (it.name, it.value.to_string())));
         for (name, value) in settings {
             let name = format!("Setting {name}");
-            let (text, ending) =
-                (format!("{name} was changed to {value}"), format!("{name} was reset"));
+            let text = format!("{name} was changed to {value}");
+            let ending = format!("{name} was reset");
             seen.insert(name, info_observation(value, now_ms, text, ending));
         }
         // One subject for all: the log is saved whole, and there may be thousands.
         if let Some(newest) = cluster.etcd_tenants().iter().last() {
-            let (count, name) = (cluster.etcd_tenants().iter().len(), &newest.name);
+            let count = cluster.etcd_tenants().iter().len();
+            let name = &newest.name;
             let text = format!("The number of etcd tenants is {count}; the newest is {name}");
             let ending = "The last etcd tenant was deleted".to_string();
             seen.insert(
@@ -105,8 +108,8 @@ impl Api {
         }
         for store in facts.stores.iter().filter(|it| it.liveness == Liveness::Offline) {
             let name = format!("Store {}", store.record.display_name());
-            let (text, ending) =
-                (format!("{name} is being emptied"), format!("{name} is no longer being emptied"));
+            let text = format!("{name} is being emptied");
+            let ending = format!("{name} is no longer being emptied");
             seen.insert(format!("Emptying {name}"), info_observation("", now_ms, text, ending));
         }
         seen
@@ -188,10 +191,13 @@ mod tests {
             let finding = (!title.is_empty()).then(|| Finding {
                 subject: Some("one".into()),
                 title: title.to_string(),
-                regions: Vec::from_iter(title.contains("regions").then_some(2)),
+                regions: title.contains("regions").then_some(2).into_iter().collect(),
                 ..Finding::default()
             });
-            log.observe(problems.observe(Vec::from_iter(finding), round >= 2, 0), 0);
+            log.observe(
+                problems.observe(finding.into_iter().collect::<Vec<_>>(), round >= 2, 0),
+                0,
+            );
         }
         log.clone().into_events().into_iter().rev().map(|it| it.text).collect()
     }

@@ -109,7 +109,8 @@ async fn set_barrier(
     body: Bytes,
 ) -> ApiResult<&'static str> {
     let NewBarrier { ts, ttl_seconds } = parse_body(&body)?;
-    let (name, ttl) = (BarrierName::new(&name), ttl_seconds.unwrap_or(i64::MAX));
+    let name = BarrierName::new(&name);
+    let ttl = ttl_seconds.unwrap_or(i64::MAX);
     api.leader_state.decide(|cluster, now| cluster.set_barrier(name, ts, ttl, now)).await?;
     Ok(Json("the barrier stands"))
 }

@@ -43,7 +43,8 @@ async fn release(
     Path(id): Path<String>,
     body: Bytes,
 ) -> ApiResult<ReleaseResponse> {
-    let (id, request) = (parse_store_id(&id)?, parse_body::<ReleaseRequest>(&body)?);
+    let id = parse_store_id(&id)?;
+    let request = parse_body::<ReleaseRequest>(&body)?;
     let what = request.what.clone();
     let release = api
         .leader_state
@@ -122,13 +123,15 @@ impl Api {
 
     /// Visits all regions, and so belongs on a blocking thread.
     pub(super) fn health_inputs(&self) -> Result<HealthInputs> {
-        let (leader_state, regions) = (&self.leader_state, self.region_conditions()?);
-        let (members, knows_time) =
-            (leader_state.members(&self.address), leader_state.is_time_settled());
+        let leader_state = &self.leader_state;
+        let regions = self.region_conditions()?;
+        let members = leader_state.members(&self.address);
+        let knows_time = leader_state.is_time_settled();
         let mut facts = HealthInputs::new(&leader_state.cluster(), regions, leader_state.now());
         facts.is_time_settled = knows_time;
         facts.clock_conflict = leader_state.clock_conflict();
-        let (clock, mut nodes) = (leader_state.majority_clock.as_ref(), Vec::new());
+        let clock = leader_state.majority_clock.as_ref();
+        let mut nodes = Vec::new();
         for listed in members {
             let address = listed.address();
             let name = format!("{} at {address}", listed.member.name);

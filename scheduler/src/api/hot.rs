@@ -58,7 +58,8 @@ async fn regions(State(api): State<Api>, Path(kind): Path<String>, uri: Uri) -> 
         .map(|text| parse_store_id(&text))
         .collect();
     let wanted = wanted?;
-    let (mut as_leader, mut as_peer) = (BTreeMap::<u64, HotStore>::new(), BTreeMap::new());
+    let mut as_leader = BTreeMap::<u64, HotStore>::new();
+    let mut as_peer = BTreeMap::new();
     for (leader, hot) in hottest_regions(&api, REGIONS_PER_STORE_MAX)? {
         if rates(&hot, is_write) == (0.0, 0.0) {
             continue;
@@ -88,9 +89,10 @@ fn hottest_regions(api: &Api, limit: usize) -> crate::Result<Vec<(StoreId, Arc<R
 /// Bytes and keys a second.
 fn rates(hot: &RegionRecord, is_write: bool) -> (f64, f64) {
     let rates = hot.rates();
-    match is_write {
-        true => (rates.bytes_written as f64, rates.keys_written as f64),
-        false => (rates.bytes_read as f64, rates.keys_read as f64),
+    if is_write {
+        (rates.bytes_written as f64, rates.keys_written as f64)
+    } else {
+        (rates.bytes_read as f64, rates.keys_read as f64)
     }
 }
 
@@ -117,9 +119,11 @@ fn add(
 
 /// Per-store rates, summed over hot regions only.
 async fn stores(State(api): State<Api>) -> ApiResult<Value> {
-    let (hot, mut answer) = (hottest_regions(&api, usize::MAX)?, json!({}));
+    let hot = hottest_regions(&api, usize::MAX)?;
+    let mut answer = json!({});
     for (way, is_write) in [("read", false), ("write", true)] {
-        let (mut bytes, mut keys) = (BTreeMap::<u64, f64>::new(), BTreeMap::<u64, f64>::new());
+        let mut bytes = BTreeMap::<u64, f64>::new();
+        let mut keys = BTreeMap::<u64, f64>::new();
         for (leader, record) in &hot {
             let (byte_rate, key_rate) = rates(record, is_write);
             for peer in record.region.peers.iter().filter(|it| is_write || it.store() == *leader) {

@@ -152,7 +152,8 @@ async fn set_state(
     uri: Uri,
     body: Bytes,
 ) -> ApiResult<KeyspaceInfo> {
-    let (KeyspaceStateRequest { state }, writer) = (parse_body(&body)?, standby_writer(&uri)?);
+    let KeyspaceStateRequest { state } = parse_body(&body)?;
+    let writer = standby_writer(&uri)?;
     let known = KeyspaceState::from_str_name(&state.to_uppercase());
     let state = known.ok_or_else(|| bad_request(format!("no state is called {state:?}")))?;
     let decided = api.leader_state.decide(move |cluster, now| {

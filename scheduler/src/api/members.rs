@@ -26,7 +26,8 @@ pub(super) fn router() -> Router<Api> {
 
 pub(super) async fn health(State(api): State<Api>) -> Json<Value> {
     let shape = |listed: MemberStatus| {
-        let (role, MemberStatus { member, is_healthy, .. }) = (listed.role(), listed);
+        let role = listed.role();
+        let MemberStatus { member, is_healthy, .. } = listed;
         to_sorted_json(MemberHealth {
             name: member.name,
             member_id: member.member_id,
@@ -40,10 +41,8 @@ pub(super) async fn health(State(api): State<Api>) -> Json<Value> {
 }
 
 async fn members(State(api): State<Api>) -> Json<Value> {
-    let (listed, leader) = (
-        api.leader_state.members(&api.address),
-        MemberInfo::new(&api.leader_state.leader(&api.address)),
-    );
+    let listed = api.leader_state.members(&api.address);
+    let leader = MemberInfo::new(&api.leader_state.leader(&api.address));
     Json(json!({
         "header": { "cluster_id": api.leader_state.cluster_id.get() },
         "members": listed.iter().map(|listed| MemberInfo::new(&listed.member)).collect::<Vec<_>>(),

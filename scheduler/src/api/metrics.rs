@@ -98,7 +98,8 @@ fn respond(leads: bool, mut readings: Vec<MetricSample>) -> Response {
 }
 
 fn leader_readings(api: &Api) -> Vec<MetricSample> {
-    let (leader_state, now) = (&api.leader_state, api.leader_state.now());
+    let leader_state = &api.leader_state;
+    let now = api.leader_state.now();
     let is_bootstrapped = u64::from(leader_state.cluster().is_bootstrapped());
     let mut readings = vec![
         MetricSample::new(
@@ -112,7 +113,8 @@ fn leader_readings(api: &Api) -> Vec<MetricSample> {
             leader_state.timestamps_allocated(),
         ),
     ];
-    let (name, help) = ("skerry_scheduler_member_up", "1 while the member responds to its leader.");
+    let name = "skerry_scheduler_member_up";
+    let help = "1 while the member responds to its leader.";
     readings.extend(leader_state.members(&api.address).iter().map(|listed| {
         MetricSample::new(name, help, u64::from(listed.is_healthy))
             .with_label("member", &listed.member.name)
@@ -140,8 +142,8 @@ fn store_readings(cluster: &Cluster, now: Moment) -> Result<Vec<MetricSample>> {
             readings.push(MetricSample::new(name, help, number).with_label("store", id.get()));
         }
     }
-    let (name, help) =
-        ("skerry_scheduler_store_heartbeat_age_seconds", "Time since the last heartbeat.");
+    let name = "skerry_scheduler_store_heartbeat_age_seconds";
+    let help = "Time since the last heartbeat.";
     readings.extend(summaries.iter().map(|StoreSummary { record, .. }| {
         MetricSample::new(name, help, record.heartbeat_age(now).as_secs())
             .with_label("store", record.id().get())
@@ -152,13 +154,15 @@ fn store_readings(cluster: &Cluster, now: Moment) -> Result<Vec<MetricSample>> {
 
 fn operator_readings(cluster: &Cluster, _: Moment) -> Result<Vec<MetricSample>> {
     let mut readings = Vec::new();
-    let (name, help) = ("skerry_scheduler_operators", "Changes of regions that are under way.");
+    let name = "skerry_scheduler_operators";
+    let help = "Changes of regions that are under way.";
     for kind in KINDS {
         let running = cluster.operators()?.filter(|operator| operator.kind == kind).count();
         readings
             .push(MetricSample::new(name, help, running as u64).with_label("kind", kind.name()));
     }
-    let (name, help) = ("skerry_scheduler_operators_ended_total", "Changes that are over.");
+    let name = "skerry_scheduler_operators_ended_total";
+    let help = "Changes that are over.";
     for kind in KINDS {
         for (result, is_done) in [("done", true), ("abandoned", false)] {
             let reading =
@@ -219,7 +223,7 @@ fn quota_readings(tenants: &[QuotaUsage]) -> Vec<MetricSample> {
     };
     let (named, others) = tenants.split_at(tenants.len().min(QUOTA_SCOPES_MAX));
     let others = others.iter().map(|it| it.stored_bytes).reduce(u64::saturating_add);
-    let mut readings = Vec::from_iter(named.iter().map(|it| stored(&it.tenant, it.stored_bytes)));
+    let mut readings: Vec<_> = named.iter().map(|it| stored(&it.tenant, it.stored_bytes)).collect();
     readings.extend(others.map(|bytes| stored("other", bytes)));
     readings.extend(named.iter().filter_map(quota));
     readings
@@ -230,10 +234,8 @@ fn health_readings(facts: &HealthInputs) -> Vec<MetricSample> {
     let help = "1 while `skerry ctl health` says that the cluster is healthy.";
     let mut readings =
         vec![MetricSample::new("skerry_scheduler_healthy", help, verdict.healthy.into())];
-    let (name, help) = (
-        "skerry_scheduler_health_check",
-        "0 if the check finds nothing, 1 for a warning, 2 for a fault.",
-    );
+    let name = "skerry_scheduler_health_check";
+    let help = "0 if the check finds nothing, 1 for a warning, 2 for a fault.";
     readings.extend(verdict.checks().map(|(check, worst)| {
         let number = worst.map_or(0, |level| if level == FindingLevel::Fault { 2 } else { 1 });
         MetricSample::new(name, help, number).with_label("check", check)
@@ -264,7 +266,8 @@ fn health_readings(facts: &HealthInputs) -> Vec<MetricSample> {
 }
 
 fn region_readings(api: &Api, facts: &HealthInputs) -> Result<Vec<MetricSample>> {
-    let (check, regions) = (api.leader_state.cluster().fault_check(facts.now)?, &facts.regions);
+    let check = api.leader_state.cluster().fault_check(facts.now)?;
+    let regions = &facts.regions;
     let faulty = |fault: &str, count: usize| {
         MetricSample::new("skerry_scheduler_faulty_regions", "Regions by fault.", count as u64)
             .with_label("fault", fault)
@@ -297,7 +300,7 @@ mod tests {
             quota_bytes: Some(9),
             ..QuotaUsage::default()
         };
-        let readings = quota_readings(&Vec::from_iter((0..1_000).map(tenant)));
+        let readings = quota_readings(&(0..1_000).map(tenant).collect::<Vec<_>>());
         assert_eq!(readings.len(), 201);
         assert!(render(Vec::new(), &readings).contains(r#"{tenant="other"} 1800"#));
     }

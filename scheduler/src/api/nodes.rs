@@ -20,9 +20,12 @@ impl Api {
     pub(super) fn nodes(&self, facts: &HealthInputs) -> Vec<NodeStatus> {
         let node = |name, address: &str, is_responding| {
             let clock = self.leader_state.majority_clock.as_ref().filter(|_| is_responding);
-            let report = clock.and_then(|clock| match *address == *self.address {
-                true => Some(clock.own_report(&self.dialer)),
-                false => clock.report_of(address),
+            let report = clock.and_then(|clock| {
+                if *address == *self.address {
+                    Some(clock.own_report(&self.dialer))
+                } else {
+                    clock.report_of(address)
+                }
             });
             NodeStatus {
                 name,

@@ -209,7 +209,8 @@ async fn histogram(
 async fn holes(State(api): State<Api>) -> ApiResult<Vec<[String; 2]>> {
     build_blocking(move || {
         let records = api.leader_state.regions_in(KeyBounds::ALL, usize::MAX)?;
-        let (mut holes, mut covered) = (Vec::new(), Some(&b""[..]));
+        let mut holes = Vec::new();
+        let mut covered = Some(&b""[..]);
         for record in &records {
             let region = &record.region;
             if let Some(end) = covered.filter(|end| *end < &region.start_key[..]) {
@@ -311,7 +312,8 @@ async fn scatter(State(api): State<Api>, body: Bytes) -> ApiResult<Value> {
                 "no regions to scatter: give regions_id, or start_key and end_key",
             ));
         };
-        let (start, end) = (parse_hex_key(start)?, parse_hex_key(end)?);
+        let start = parse_hex_key(start)?;
+        let end = parse_hex_key(end)?;
         let records = api.leader_state.regions_in(KeyBounds::new(&start, &end), usize::MAX)?;
         regions = records.iter().map(|record| record.id()).collect();
     }
@@ -363,9 +365,10 @@ async fn statistics(State(api): State<Api>, uri: Uri) -> ApiResult<RegionStatist
         let range = KeyBounds::new(parameters.bytes("start_key"), parameters.bytes("end_key"));
         let records = api.leader_state.regions_in(range, usize::MAX)?;
         let mut statistics = RegionStatistics::default();
-        match parameters.is_enabled("count") {
-            true => statistics.count = records.len(),
-            false => records.iter().for_each(|record| statistics.add(record)),
+        if parameters.is_enabled("count") {
+            statistics.count = records.len();
+        } else {
+            records.iter().for_each(|record| statistics.add(record))
         }
         Ok(statistics)
     })

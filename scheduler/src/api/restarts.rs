@@ -24,7 +24,8 @@ async fn prepare_stop(
     Path(id): Path<String>,
     body: Bytes,
 ) -> ApiResult<WaitReason> {
-    let (id, (own, others)) = (parse_store_id(&id)?, partition_members(&api, &parse_body(&body)?));
+    let id = parse_store_id(&id)?;
+    let (own, others) = partition_members(&api, &parse_body(&body)?);
     let is_member = !own.is_empty();
     if is_member && let Some(other) = others.iter().find(|it| !it.is_healthy) {
         return Ok(Json(Some(format!("the scheduler {} is not healthy", other.member.name))));
@@ -39,7 +40,8 @@ async fn finish_start(
     Path(id): Path<String>,
     body: Bytes,
 ) -> ApiResult<WaitReason> {
-    let (id, request) = (parse_store_id(&id)?, parse_body::<RestartRequest>(&body)?);
+    let id = parse_store_id(&id)?;
+    let request = parse_body::<RestartRequest>(&body)?;
     if request.member.is_some()
         && !partition_members(&api, &request).0.iter().any(|it| it.is_healthy)
     {

@@ -122,15 +122,18 @@ async fn batch(State(api): State<Api>, body: Bytes) -> MessageResult {
 // ---- Regions under their rules ----------------------------------------------------------------------
 
 async fn by_region(State(api): State<Api>, Path(id): Path<String>) -> ApiResult<Vec<Rule>> {
-    let (id, cluster) = (parse_region_id(&id)?, api.leader_state.cluster());
+    let id = parse_region_id(&id)?;
+    let cluster = api.leader_state.cluster();
     let record = cluster.region_by_id(id)?.ok_or(Error::UnknownRegion(id.get()))?;
     Ok(Json(cluster.rules()?.for_key(&record.region.start_key).cloned().collect()))
 }
 
 async fn fit(State(api): State<Api>, Path(id): Path<String>) -> ApiResult<Value> {
-    let (id, cluster) = (parse_region_id(&id)?, api.leader_state.cluster());
+    let id = parse_region_id(&id)?;
+    let cluster = api.leader_state.cluster();
     let record = cluster.region_by_id(id)?.ok_or(Error::UnknownRegion(id.get()))?;
-    let (mut fits, mut orphans) = (Vec::new(), record.region.peers.clone());
+    let mut fits = Vec::new();
+    let mut orphans = record.region.peers.clone();
     for (rule, stores) in cluster.fit(&record, api.leader_state.now()).assignments() {
         let serves = |peer: &mut Peer| stores.iter().any(|store| store.id() == peer.store());
         let peers: Vec<_> = orphans.extract_if(.., serves).map(|it| PeerInfo::new(&it)).collect();
@@ -144,7 +147,8 @@ async fn fit(State(api): State<Api>, Path(id): Path<String>) -> ApiResult<Value>
 async fn replicated(State(api): State<Api>, uri: Uri) -> MessageResult {
     let parameters = QueryParameters::from_uri(&uri);
     let named = |name| parse_hex_key(&parameters.values(name).next().unwrap_or_default());
-    let (start, end) = (named("startKey")?, named("endKey")?);
+    let start = named("startKey")?;
+    let end = named("endKey")?;
     build_blocking(move || {
         let range = KeyBounds::new(&start, &end);
         let records = api.leader_state.regions_in(range, usize::MAX)?;

@@ -97,7 +97,8 @@ async fn add(State(api): State<Api>, body: Bytes) -> ApiResult<String> {
     // Check the name first: requests for PD-only balancers have fields that would fail to parse.
     parse_body::<Value>(&body)?["name"].as_str().map(parse_name).transpose()?;
     let request: NewBalancer = parse_body(&body)?;
-    let (name, store) = (parse_name(&request.name)?, request.store_id.map(StoreId::new));
+    let name = parse_name(&request.name)?;
+    let store = request.store_id.map(StoreId::new);
     api.leader_state.decide(move |cluster, _| cluster.add_balancer(name, store)).await?;
     Ok(Json("The scheduler is created.".to_string()))
 }
@@ -118,9 +119,10 @@ async fn remove(State(api): State<Api>, Path(text): Path<String>) -> ApiResult<S
 fn store_ranges(spec: &BalancerSpec) -> Value {
     let all = json!([{ "start-key": "", "end-key": "" }]);
     let stores = spec.stores.iter().map(|store| (store.to_string(), all.clone()));
-    match spec.name.has_stores() {
-        true => json!({ "store-id-ranges": stores.collect::<Map<_, _>>() }),
-        false => json!({}),
+    if spec.name.has_stores() {
+        json!({ "store-id-ranges": stores.collect::<Map<_, _>>() })
+    } else {
+        json!({})
     }
 }
 
@@ -149,7 +151,8 @@ async fn add_store(
     body: Bytes,
 ) -> ApiResult<String> {
     let AddStoreRequest { store_id } = parse_body(&body)?;
-    let (name, store) = (parse_name(&name)?, store_id.map(StoreId::new));
+    let name = parse_name(&name)?;
+    let store = store_id.map(StoreId::new);
     if store.is_none() {
         return Err(unsupported(
             "balancers have no settings of their own: their limits are in /config",
@@ -163,7 +166,8 @@ async fn remove_store(
     State(api): State<Api>,
     Path((name, store)): Path<(String, String)>,
 ) -> ApiResult<String> {
-    let (name, store) = (parse_name(&name)?, Some(parse_store_id(&store)?));
+    let name = parse_name(&name)?;
+    let store = Some(parse_store_id(&store)?);
     api.leader_state.decide(move |cluster, _| cluster.remove_balancer(name, store)).await?;
     Ok(Json("The store is removed from the scheduler.".to_string()))
 }

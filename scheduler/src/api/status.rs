@@ -54,8 +54,8 @@ async fn version() -> Json<Value> {
 }
 
 async fn status(State(api): State<Api>) -> Json<Value> {
-    let (now_ms, timestamp_lead) =
-        (api.leader_state.wait_for_time().await, api.leader_state.cluster().timestamp_lead());
+    let now_ms = api.leader_state.wait_for_time().await;
+    let timestamp_lead = api.leader_state.cluster().timestamp_lead();
     let format = api.leader_state.cluster().format();
     let began_ms = api.leader_state.cluster().started_at().wall_ms;
     Json(to_sorted_json(SchedulerStatus {

@@ -134,8 +134,8 @@ async fn limits(State(api): State<Api>) -> ApiResult<BTreeMap<u64, StoreLimitInf
 
 /// Starts emptying a store. `?force=true` also declares its disk destroyed.
 async fn remove(State(api): State<Api>, Path(id): Path<String>, uri: Uri) -> ApiResult<String> {
-    let (id, is_destroyed) =
-        (parse_store_id(&id)?, QueryParameters::from_uri(&uri).is_enabled("force"));
+    let id = parse_store_id(&id)?;
+    let is_destroyed = QueryParameters::from_uri(&uri).is_enabled("force");
     set_offline(&api, id, is_destroyed).await
 }
 
@@ -183,7 +183,8 @@ async fn set_labels(
     uri: Uri,
     body: Bytes,
 ) -> ApiResult<String> {
-    let (id, wanted) = (parse_store_id(&id)?, parse_body::<BTreeMap<String, String>>(&body)?);
+    let id = parse_store_id(&id)?;
+    let wanted = parse_body::<BTreeMap<String, String>>(&body)?;
     let is_only = QueryParameters::from_uri(&uri).is_enabled("force");
     let decided = api.leader_state.decide(move |cluster, _| {
         let label = |(key, value)| StoreLabel { key, value };
@@ -205,7 +206,8 @@ async fn delete_label(
 ) -> ApiResult<String> {
     let key =
         serde_json::from_slice(&body).map_err(|_| bad_request("the body is not a label key"))?;
-    let (id, label) = (parse_store_id(&id)?, StoreLabel { key, value: String::new() });
+    let id = parse_store_id(&id)?;
+    let label = StoreLabel { key, value: String::new() };
     api.leader_state.decide(move |cluster, _| cluster.set_labels(id, &[label])).await?;
     Ok(Json("The store's label is deleted.".to_string()))
 }
@@ -215,7 +217,8 @@ async fn set_weights(
     Path(id): Path<String>,
     body: Bytes,
 ) -> ApiResult<String> {
-    let (id, wanted): (_, WeightsRequest) = (parse_store_id(&id)?, parse_body(&body)?);
+    let id = parse_store_id(&id)?;
+    let wanted: WeightsRequest = parse_body(&body)?;
     let decided = api.leader_state.decide(move |cluster, _| {
         let known = cluster.store(id)?.tuning;
         let leader = wanted.leader.unwrap_or(known.leader_weight);
@@ -260,7 +263,8 @@ async fn set_limit(
     Path(id): Path<String>,
     body: Bytes,
 ) -> ApiResult<String> {
-    let (id, limit): (_, StoreLimitRequest) = (parse_store_id(&id)?, parse_body(&body)?);
+    let id = parse_store_id(&id)?;
+    let limit: StoreLimitRequest = parse_body(&body)?;
     let ways = limit.limit_kinds()?;
     api.leader_state.decide(move |cluster, _| limit.decide(&ways, &[id], cluster)).await?;
     Ok(Json("The store's limit is updated.".to_string()))

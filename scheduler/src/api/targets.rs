@@ -30,7 +30,8 @@ pub(super) async fn list(State(api): State<Api>) -> Json<Vec<Value>> {
     let cluster = api.leader_state.cluster();
     // Before the first store has joined, the list is an error.
     for record in cluster.stores().into_iter().flatten().filter(|it| !it.is_tombstone()) {
-        let (status, name) = (&record.store.status_address, host_name(&record.store.address));
+        let status = &record.store.status_address;
+        let name = host_name(&record.store.address);
         // At another machine's loopback address, Prometheus would scrape its own machine.
         let is_hidden = name.is_some() && host_name(status).is_none();
         if !status.is_empty() && !is_hidden {

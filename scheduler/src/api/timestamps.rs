@@ -63,7 +63,8 @@ async fn reset_ts(State(api): State<Api>, body: Bytes) -> ApiResult<&'static str
 async fn min_resolved_ts(State(api): State<Api>, uri: Uri) -> ApiResult<Value> {
     let scope = QueryParameters::from_uri(&uri).values("scope").next().unwrap_or_default();
     let cluster = api.leader_state.cluster();
-    let (mut lowest, mut stores) = (cluster.resolved_ts()?, BTreeMap::new());
+    let mut lowest = cluster.resolved_ts()?;
+    let mut stores = BTreeMap::new();
     if scope == "cluster" {
         let present = cluster.stores()?.filter(|store| !store.is_tombstone());
         stores.extend(present.map(|store| (store.id().get(), store.resolved_ts)));

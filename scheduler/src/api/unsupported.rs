@@ -130,8 +130,9 @@ fn refusal_router(reasons: Reasons) -> Router<Api> {
 }
 
 async fn set_mode(body: Bytes) -> ApiResult<&'static str> {
-    match parse_body::<Value>(&body)? == json!({ "replication-mode": "majority" }) {
-        true => Ok(Json(MAJORITY_MESSAGE)),
-        false => Err(unsupported(MAJORITY_MESSAGE)),
+    if parse_body::<Value>(&body)? == json!({ "replication-mode": "majority" }) {
+        Ok(Json(MAJORITY_MESSAGE))
+    } else {
+        Err(unsupported(MAJORITY_MESSAGE))
     }
 }

@@ -115,7 +115,9 @@ impl Cluster {
             return Err(invalid(format!("{region} has an operator already: {running}")));
         }
         let task = self.admin_task(&record, wish, now)?;
-        let (name, kind, priority) = (wish.name(), OperatorKind::Admin, Priority::Admin);
+        let name = wish.name();
+        let kind = OperatorKind::Admin;
+        let priority = Priority::Admin;
         let plan = Plan { region, name, kind, priority, task };
         let changes = self.start_operator(plan, &record, now)?;
         // `start` does nothing for a goal that is met or unreachable, and leaves any earlier operator running.
@@ -152,9 +154,10 @@ impl Cluster {
             AdminRequest::TransferPeer { from, to } => {
                 self.check_has_replica(record, *from)?;
                 self.check_target_store(record, *to, Some(*from), now)?;
-                match self.view(now).has_only_default_rule(record) {
-                    true => goal.without(*from).with_voter(*to),
-                    false => goal.with_move(*from, *to),
+                if self.view(now).has_only_default_rule(record) {
+                    goal.without(*from).with_voter(*to)
+                } else {
+                    goal.with_move(*from, *to)
                 }
             }
             AdminRequest::TransferRegion { voters: stores, leader } => {
@@ -281,9 +284,10 @@ impl Cluster {
     /// Cancels the region's operator and records `reason` in the history.
     pub fn cancel_operator(&mut self, region: RegionId, reason: &str, now: Moment) -> Result<()> {
         self.meta()?;
-        match self.operators.finish(region, EndStatus::Cancelled(reason.to_string()), now) {
-            true => Ok(()),
-            false => Err(invalid(format!("{region} has no operator"))),
+        if self.operators.finish(region, EndStatus::Cancelled(reason.to_string()), now) {
+            Ok(())
+        } else {
+            Err(invalid(format!("{region} has no operator")))
         }
     }
 
@@ -368,9 +372,10 @@ impl Cluster {
     ) -> Result<()> {
         self.meta()?;
         let until = Moment { monotonic: now.monotonic.saturating_add(time), ..now };
-        match self.balancers.pause(name, (!time.is_zero()).then_some(until)) {
-            true => Ok(()),
-            false => Err(invalid(format!("{} is not enabled", name.as_str()))),
+        if self.balancers.pause(name, (!time.is_zero()).then_some(until)) {
+            Ok(())
+        } else {
+            Err(invalid(format!("{} is not enabled", name.as_str())))
         }
     }
 

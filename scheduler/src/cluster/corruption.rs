@@ -56,8 +56,8 @@ impl CorruptedReplica {
     /// The replica of `region` on `store`.
     pub fn new(region: &Region, store: StoreId) -> CorruptedReplica {
         let peer_id = region.peer_on_store(store).map_or(0, |peer| peer.id);
-        let (RegionEpoch { conf_ver, version }, start_key) =
-            (region.epoch(), region.start_key.to_vec());
+        let RegionEpoch { conf_ver, version } = region.epoch();
+        let start_key = region.start_key.to_vec();
         CorruptedReplica { region_id: region.id, peer_id, conf_ver, version, start_key }
     }
 }
@@ -146,7 +146,8 @@ impl Cluster {
         if let Some(response) = hindrance {
             return Ok(Decision { response, changes: vec![] });
         }
-        let (mut changes, is_whole) = (Vec::new(), request.replicas.is_none());
+        let mut changes = Vec::new();
+        let is_whole = request.replicas.is_none();
         // Every region has committed the removal, so no quorum counts on this data any more.
         if members.is_empty() {
             let gone = self.bury_empty_store(&to_offline(&known.store, true));
@@ -238,7 +239,8 @@ impl Cluster {
     /// The corruption of the last day. A refusal is over once the store runs again, or is removed.
     pub fn corruptions(&self, now: Moment) -> impl Iterator<Item = CorruptionReport> {
         self.corruptions.iter().filter_map(move |(id, corruption)| {
-            let (age, patience) = (now.since(corruption.at), self.store_timeouts());
+            let age = now.since(corruption.at);
+            let patience = self.store_timeouts();
             let store = self.stores.get(*id);
             let is_out = store.is_some_and(|it| !it.is_tombstone() && it.is_silent(now, patience));
             match &corruption.state {
@@ -259,6 +261,8 @@ impl Cluster {
 fn removal_plan(record: &RegionRecord, store: StoreId) -> Plan {
     let task = OperatorTask::Placement(TargetPlacement::from_region(record).without(store));
     // Above repairs, which would first copy the region to another store.
-    let (name, kind, priority) = ("remove-corrupted-replica", OperatorKind::Admin, Priority::Admin);
+    let name = "remove-corrupted-replica";
+    let kind = OperatorKind::Admin;
+    let priority = Priority::Admin;
     Plan { region: record.id(), name, kind, priority, task }
 }

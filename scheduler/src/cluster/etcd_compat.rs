@@ -39,7 +39,8 @@ impl Cluster {
         self.check_etcd_read(&request.key, &request.range_end)?;
 
         // Every client polls its own key, and there can be thousands of keyspaces.
-        let (is_one, own) = (request.range_end.is_empty(), parse_safe_point_key(&request.key));
+        let is_one = request.range_end.is_empty();
+        let own = parse_safe_point_key(&request.key);
         self.etcd_view(|scope| !is_one || own == Some(scope)).range(request)
     }
 
@@ -48,7 +49,8 @@ impl Cluster {
         self.check_etcd_txn(request)?;
 
         let (response, written) = self.etcd_view(|_| true).txn(request)?;
-        let (mut changes, mut has_advanced) = (Vec::with_capacity(written.len()), false);
+        let mut changes = Vec::with_capacity(written.len());
+        let mut has_advanced = false;
         for change in written {
             // Such a key has no row. It shows a txn safe point, so a write must respect the barriers.
             if let Change::EtcdKey(pair) = &change

@@ -65,7 +65,8 @@ impl EtcdKeys {
     /// Overlays a pair that is stored elsewhere.
     pub(crate) fn overlay(&mut self, key: Bytes, value: Bytes) {
         self.overlay_count += 1;
-        let (create_revision, mod_revision) = (1, self.revision());
+        let create_revision = 1;
+        let mod_revision = self.revision();
         let pair = KeyValue {
             key,
             value,
@@ -110,7 +111,9 @@ impl EtcdKeys {
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
         kvs.truncate(if request.count_only { 0 } else { limit.unwrap_or(count) });
         if request.keys_only {
-            kvs.iter_mut().for_each(|pair| pair.value = Bytes::new());
+            for pair in kvs.iter_mut() {
+                pair.value = Bytes::new();
+            }
         }
         let more = !request.count_only && kvs.len() < count;
         let count = i64::try_from(count).expect("there are few");
@@ -128,7 +131,8 @@ impl EtcdKeys {
             .iter()
             .map(|it| Ok(ResponseOp { response: draft.run(it.request.as_ref(), next)? }))
             .collect();
-        let (responses, mut changes) = (responses?, draft.changes);
+        let responses = responses?;
+        let mut changes = draft.changes;
         if !changes.is_empty() {
             changes.push(Change::EtcdRevision(next));
         }
@@ -143,10 +147,9 @@ impl EtcdKeys {
         let is_one = end.is_empty();
         let first = key.clone();
         let from = self.pairs.range(key.clone()..).map(|(_, pair)| pair);
-        from.take_while(move |pair| match is_one {
-            true => pair.key == first,
-            false => end[..] == [0] || pair.key < *end,
-        })
+        from.take_while(
+            move |pair| if is_one { pair.key == first } else { end[..] == [0] || pair.key < *end },
+        )
     }
 
     /// Whether a comparison holds for all pairs of its range.
@@ -273,7 +276,8 @@ mod tests {
     use super::*;
 
     fn put(key: &'static str, value: &'static str) -> RequestOp {
-        let (key, value) = (key.into(), value.into());
+        let key = key.into();
+        let value = value.into();
         let put = PutRequest { key, value, prev_kv: true, ..PutRequest::default() };
         RequestOp { request: Some(Request::RequestPut(put)) }
     }
@@ -391,7 +395,9 @@ mod tests {
         assert!(refused(&keys, of(vec![], 7)), "the lease would never expire");
         assert!(refused(&keys, PutRequest::default()), "a key is not empty");
         let mut crowded = keys.clone();
-        (0..KEYS_MAX).for_each(|number| crowded.overlay(number.to_string().into(), Bytes::new()));
+        for number in 0..KEYS_MAX {
+            crowded.overlay(number.to_string().into(), Bytes::new());
+        }
         assert!(!refused(&crowded, of(vec![], 0)), "safe points take no space");
         for number in 0..KEYS_MAX {
             let pair = KeyValue { key: number.to_string().into(), ..KeyValue::default() };

@@ -184,9 +184,12 @@ impl Cluster {
         store: StoreId,
         reports: Vec<Report>,
     ) -> Decision<Vec<u32>> {
-        let (mut repeated, mut changes, mut names) = (Vec::new(), Vec::new(), BTreeSet::new());
+        let mut repeated = Vec::new();
+        let mut changes = Vec::new();
+        let mut names = BTreeSet::new();
         for Report { tenant_id, record, usage } in reports {
-            let (id, usage) = (TenantId(tenant_id), usage.unwrap_or_default());
+            let id = TenantId(tenant_id);
+            let usage = usage.unwrap_or_default();
             let record = record.filter(|it| it.id == tenant_id && !usage.is_deleted);
             // A deposed leader may still have the rows of a deleted tenant.
             let leads = self.etcd_region(id).is_some_and(|it| it.has_leader_on(store));
@@ -224,7 +227,8 @@ impl Cluster {
 
     /// Step 4. Once true, it stays true.
     pub fn knows_all_etcd_tenants(&mut self) -> bool {
-        let (tenants, mut key) = (&mut self.etcd_tenants, &TenantId(1).start_key()[..]);
+        let tenants = &mut self.etcd_tenants;
+        let mut key = &TenantId(1).start_key()[..];
         while !tenants.is_complete {
             let Some(record) = self.regions.by_key(key) else { return false };
             let is_accounted_for = match TenantId::from_region(&record.region) {
@@ -246,7 +250,8 @@ impl Cluster {
     /// Returns the records that a store at `cursor` lacks.
     pub fn etcd_tenants_since(&mut self, cursor: Option<Cursor>) -> SyncResponse {
         let is_complete = self.knows_all_etcd_tenants();
-        let (all, incarnation) = (&self.etcd_tenants, self.watermark().incarnation);
+        let all = &self.etcd_tenants;
+        let incarnation = self.watermark().incarnation;
         let cursor = cursor.filter(|it| it.incarnation == incarnation);
         let changed = cursor.and_then(|it| all.changed_since(it.sequence));
         let mut response = SyncResponse {

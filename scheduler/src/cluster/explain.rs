@@ -36,7 +36,8 @@ impl Cluster {
             lines.push("scheduling is halted".to_string());
         }
         if !self.is_prepared {
-            let (reported, all) = (self.regions.reported_count(), self.regions.len());
+            let reported = self.regions.reported_count();
+            let all = self.regions.len();
             lines.push(format!(
                 "waiting until most have reported: {reported} of {all} regions have"
             ));
@@ -67,7 +68,8 @@ impl Cluster {
         let ended = self.operators.history().filter(|ended| ended.operator.region == region);
         for ended in ended.take(FINISHED_MAX) {
             let seconds = now.since(ended.finished_at).as_secs();
-            let (operator, ending) = (&ended.operator, &ended.status);
+            let operator = &ended.operator;
+            let ending = &ended.status;
             lines.push(format!("{seconds} s ago: {operator}: {ending}"));
         }
         Ok(lines)
@@ -127,9 +129,10 @@ impl Cluster {
             let takes = |other: &StoreRecord| {
                 filter::check_placement(&view, record, other, Some(store.id())).is_ok()
             };
-            let condition = match self.stores.iter().any(takes) {
-                true => "",
-                false => ", if there is another store for it then",
+            let condition = if self.stores.iter().any(takes) {
+                ""
+            } else {
+                ", if there is another store for it then"
             };
             sentences.push(format!(
                 "{absence}; replaced after {}{condition}",
@@ -147,7 +150,8 @@ impl Cluster {
         store: &StoreRecord,
         now: Moment,
     ) -> Option<(String, Option<Duration>)> {
-        let (patience, silence) = (self.store_timeouts(), store.heartbeat_age(now));
+        let patience = self.store_timeouts();
+        let silence = store.heartbeat_age(now);
         if self.view(now).is_dead(record, peer) || store.is_tombstone() {
             return None;
         }
@@ -158,9 +162,10 @@ impl Cluster {
             let absence = format!("{} {how} {} s{ago}", store.id(), silence.as_secs());
             let is_kept = silence > patience.down && !is_missed;
             let is_leader = record.has_leader_on(store.id());
-            return match is_kept {
-                true => (!is_leader).then_some((absence, None)),
-                false => Some((absence, Some(patience.down))),
+            return if is_kept {
+                (!is_leader).then_some((absence, None))
+            } else {
+                Some((absence, Some(patience.down)))
             };
         }
         is_missed.then(|| {
@@ -225,7 +230,8 @@ fn overdue_learners(record: &RegionRecord, now: Moment) -> Vec<String> {
         let since = record.pending_since(peer).filter(|_| peer.is_learner())?;
         let waited = now.since(since);
         (waited > LEARNER_OVERDUE_AFTER).then(|| {
-            let (waited, patience) = (waited.as_secs(), patience.as_secs());
+            let waited = waited.as_secs();
+            let patience = patience.as_secs();
             format!("{peer} has waited for its data for {waited} s; given up after {patience} s")
         })
     };

@@ -60,9 +60,11 @@ impl Cluster {
             TemporarySettings { settings: settings.collect(), pauses: pauses.collect() };
         Decision {
             response: (),
-            changes: Vec::from_iter(
-                self.is_group().then_some(Change::TemporarySettings(temporary)),
-            ),
+            changes: self
+                .is_group()
+                .then_some(Change::TemporarySettings(temporary))
+                .into_iter()
+                .collect(),
         }
     }
 

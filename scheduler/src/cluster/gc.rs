@@ -173,7 +173,8 @@ impl Cluster {
         target: u64,
     ) -> Result<Decision<SafePointAdvance>> {
         let marks = self.safe_points_for(scope)?;
-        let (old, txn) = (marks.gc(), marks.txn());
+        let old = marks.gc();
+        let txn = marks.txn();
         if target > txn {
             return Err(invalid(format!(
                 "ErrGCSafePointExceedsTxnSafePoint: gc safe point {target} is above the txn safe point, {txn}"

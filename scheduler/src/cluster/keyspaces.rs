@@ -167,7 +167,8 @@ impl Cluster {
             _ => false,
         };
         if !is_allowed {
-            let (from, to) = (before.state().as_str_name(), state.as_str_name());
+            let from = before.state().as_str_name();
+            let to = state.as_str_name();
             return Err(invalid(format!("keyspace {name:?} cannot go from {from} to {to}")));
         }
         let scope = Some(before.id.unwrap_or_default());

@@ -519,7 +519,8 @@ impl Cluster {
     ) -> Result<StoreHeartbeatReply> {
         self.meta()?;
         self.detect_pause(now);
-        let (id, patience) = (StoreId::new(stats.store_id), self.store_timeouts());
+        let id = StoreId::new(stats.store_id);
+        let patience = self.store_timeouts();
         let before = self.stores.registered(id)?.liveness(now, patience);
         let record = self.stores.record_heartbeat(
             stats,
@@ -527,7 +528,8 @@ impl Cluster {
             now,
         )?;
         let is_up = record.liveness(now, patience) == Liveness::Up;
-        let (state, has_come_up) = (record.store.node_state(), is_up && before != Liveness::Up);
+        let state = record.store.node_state();
+        let has_come_up = is_up && before != Liveness::Up;
         if has_come_up {
             // Regions may have waited for it.
             self.patrol.speed_up();
@@ -569,7 +571,8 @@ impl Cluster {
             return Err(invalid(format!("leader {leader} is not a peer of {region}")));
         }
         self.stores.registered(leader.store())?;
-        let (id, known) = (region.region_id(), self.regions.get(region.region_id()).cloned());
+        let id = region.region_id();
+        let known = self.regions.get(region.region_id()).cloned();
         self.accept_region(RegionRecord::from_heartbeat(report, known.as_deref(), now), now)?;
         self.update_prepared(now);
         let record = self.regions.get(id).expect("it was accepted").clone();

@@ -82,9 +82,10 @@ impl Patrol {
     }
 
     fn batch_size(&self, regions: usize) -> usize {
-        match self.is_idle {
-            true => regions.div_ceil(IDLE_PASS_TICKS).min(REGIONS_PER_TICK_MAX),
-            false => REGIONS_PER_TICK_MAX,
+        if self.is_idle {
+            regions.div_ceil(IDLE_PASS_TICKS).min(REGIONS_PER_TICK_MAX)
+        } else {
+            REGIONS_PER_TICK_MAX
         }
     }
 
@@ -129,7 +130,8 @@ impl Cluster {
         regions: Vec<RegionId>,
         now: Moment,
     ) -> Result<Vec<Change>> {
-        let (mut changes, mut begun) = (Vec::new(), 0);
+        let mut changes = Vec::new();
+        let mut begun = 0;
         for id in regions {
             // The region is queued again below, with its present urgency, if it still has to wait.
             self.repair_queue.remove(id);
@@ -151,7 +153,9 @@ impl Cluster {
                     if !slots.is_empty() {
                         self.repair_queue.put(id, need);
                     }
-                    slots.into_iter().for_each(|slot| self.repair_queue.reserve(slot, need));
+                    for slot in slots {
+                        self.repair_queue.reserve(slot, need);
+                    }
                 }
                 CheckResult::Healthy => {}
             }
@@ -168,7 +172,9 @@ impl Cluster {
 
     /// Checks the next batch of regions. Returns those whose repair can start or is only throttled, most urgent first.
     fn check_next_batch(&mut self, now: Moment) -> Vec<RegionId> {
-        let (mut found, mut has_found, mut last) = (Vec::new(), false, None);
+        let mut found = Vec::new();
+        let mut has_found = false;
+        let mut last = None;
         // Move the set out, so that it can be changed while the view borrows `self`.
         let mut stuck = std::mem::take(&mut self.patrol.stuck);
         let view = self.view(now);

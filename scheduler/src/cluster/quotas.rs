@@ -53,14 +53,17 @@ impl QuotaUsage {
 impl Cluster {
     /// Returns all tenants: those with a raised alarm first, then those nearest to their quotas, and then the largest.
     pub fn quota_usages(&self, now: Moment) -> Vec<QuotaUsage> {
-        let (quotas, usage) = (self.quotas(), self.usage_by_scope(now));
-        let mut tenants = Vec::from_iter(self.quota_scope_names(&quotas, &usage).into_iter().map(
-            |(tenant, id)| {
+        let quotas = self.quotas();
+        let usage = self.usage_by_scope(now);
+        let mut tenants: Vec<_> = self
+            .quota_scope_names(&quotas, &usage)
+            .into_iter()
+            .map(|(tenant, id)| {
                 let stored_bytes = usage.get(&id).copied().unwrap_or(0);
                 let quota_bytes = quotas.get(&id).copied();
                 QuotaUsage { tenant, stored_bytes, quota_bytes, ..QuotaUsage::default() }
-            },
-        ));
+            })
+            .collect();
         tenants.extend(self.etcd_tenants.iter().map(|it| {
             let usage = self.etcd_tenants.usage(it).unwrap_or_default();
             QuotaUsage {
@@ -161,8 +164,8 @@ impl Cluster {
 
     fn usage_by_scope(&self, now: Moment) -> BytesByScope {
         let live = self.stores.iter().filter(|it| it.heartbeat_age(now) <= self.disconnect_timeout);
-        let reports =
-            BTreeMap::from_iter(live.filter_map(|it| Some((it.store.id, it.usage.as_ref()?))));
+        let reports: BTreeMap<_, _> =
+            live.filter_map(|it| Some((it.store.id, it.usage.as_ref()?))).collect();
         let mut sums = BytesByScope::new();
         for (id, share) in reports.values().flat_map(|it| &it.tenants) {
             // An estimate counts only for a store without a report, or that store's part would count twice.

@@ -100,7 +100,8 @@ impl Cluster {
         planted!(RangeDeletionForgotten, return Ok(Decision { response: (), changes: vec![] }));
         // Readers assume a deletion of all keys at the safe point, which covers these records.
         let expired = self.range_deletions.range(..=self.gc_safe_point()?);
-        let mut changes = Vec::from_iter(expired.map(|(ts, _)| Change::RangeDeletionRemoved(*ts)));
+        let mut changes: Vec<_> =
+            expired.map(|(ts, _)| Change::RangeDeletionRemoved(*ts)).into_iter().collect();
         let kept = self.range_deletions.values().skip(changes.len());
         let total = kept.clone().map(weight).sum::<usize>() + weight(&deletion);
         if total > WEIGHT_MAX {

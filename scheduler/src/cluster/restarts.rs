@@ -84,8 +84,8 @@ impl Cluster {
 
     /// Returns the addresses of the lock's holder, and of the stores that are still starting.
     fn restarting_addresses(&self, now: Moment) -> impl Iterator<Item = String> {
-        let (ready, expiry_ms) =
-            (self.records.ready_stores.clone(), self.store_timeouts().down.as_millis());
+        let ready = self.records.ready_stores.clone();
+        let expiry_ms = self.store_timeouts().down.as_millis();
         let running = self
             .stores
             .iter()

@@ -152,7 +152,8 @@ impl Cluster {
         spread: &mut ScatterGroup,
         now: Moment,
     ) -> Result<Decision<BatchOutcome>> {
-        let (mut several, mut changes) = (BatchOutcome::default(), Vec::new());
+        let mut several = BatchOutcome::default();
+        let mut changes = Vec::new();
         for id in regions {
             match self.scatter_one(*id, spread, now)? {
                 Ok(more) => {
@@ -207,7 +208,8 @@ impl Cluster {
         spread.add(id, RegionPlacement { replicas: [&voters[..], &learners].concat(), leader });
         let goal =
             TargetPlacement { voters, learners, leader, transferees, ..TargetPlacement::default() };
-        let (kind, priority) = (OperatorKind::Admin, Priority::Admin);
+        let kind = OperatorKind::Admin;
+        let priority = Priority::Admin;
         let plan = Plan {
             region: id,
             name: "scatter-region",
@@ -226,7 +228,7 @@ impl Cluster {
                 it.region.start_key != **key && self.operators.can_start(it.id(), Priority::Admin)
             })
         };
-        let new = Vec::from_iter(keys.iter().filter(is_new).cloned());
+        let new: Vec<_> = keys.iter().filter(is_new).cloned().collect();
         let steps = self.operators()?.flat_map(|operator| &operator.steps);
         // Splits that are under way will add replicas that no tally shows yet.
         let coming: usize = steps
@@ -279,9 +281,10 @@ impl Cluster {
                 several.failed.insert(RegionId::new(0), "no region is known for a key".to_string());
                 continue;
             };
-            match *key == record.region.start_key {
-                true => several.succeeded.push(record.id()),
-                false => cuts.entry(record.id()).or_default().push(key.clone()),
+            if *key == record.region.start_key {
+                several.succeeded.push(record.id())
+            } else {
+                cuts.entry(record.id()).or_default().push(key.clone())
             }
         }
         let mut changes = Vec::new();
@@ -290,7 +293,8 @@ impl Cluster {
             keys.dedup();
             let record = self.regions.get(region).expect("it was found by a key").clone();
             let task = OperatorTask::Step(Step::Split { policy: CheckPolicy::Usekey, keys });
-            let (kind, priority) = (OperatorKind::Split, Priority::Admin);
+            let kind = OperatorKind::Split;
+            let priority = Priority::Admin;
             let plan = Plan { region, name: "split-at-keys", kind, priority, task };
             if record.leader.is_none() {
                 several.failed.insert(region, "no leader has reported".to_string());

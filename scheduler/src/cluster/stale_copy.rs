@@ -57,7 +57,8 @@ impl Cluster {
     /// Whether a store has seen more of this scheduler's state than the scheduler has.
     pub fn is_stale_copy(&self, report: &StoreReport) -> bool {
         planted!(OldCopyBelieved, return false);
-        let (own, seen) = (self.watermark(), report.watermark.unwrap_or_default());
+        let own = self.watermark();
+        let seen = report.watermark.unwrap_or_default();
         // No scheduler has issued such values, and skipping past them would leave no ids or timestamps.
         if report.id_max.max(seen.id_bound) > ID_MAX || seen.timestamp_limit_ms > WALL_MS_MAX {
             return false;
@@ -130,16 +131,18 @@ impl Cluster {
         let record = self.stores.get(StoreId::new(store.id)).filter(|it| !it.is_tombstone());
         let known = record.map_or(0, |it| it.store.generation.max(it.report.generation));
         // Generation 0 passes: it is how an operator accepts an old copy.
-        match (1..known).contains(&store.generation) {
-            true => Err(Error::StaleCopy { store: store.id, known, found: store.generation }),
-            false => Ok(()),
+        if (1..known).contains(&store.generation) {
+            Err(Error::StaleCopy { store: store.id, known, found: store.generation })
+        } else {
+            Ok(())
         }
     }
 
     /// Returns the rows of the stores whose generations are due to be saved.
     pub(super) fn generation_changes(&self) -> impl Iterator<Item = Change> {
         self.stores.iter().filter_map(|record| {
-            let (saved, generation) = (record.store.generation, record.report.generation);
+            let saved = record.store.generation;
+            let generation = record.report.generation;
             let is_due = generation
                 > if saved == 0 { 0 } else { saved.saturating_add(GENERATION_SAVE_STEP) };
             is_due.then(|| Change::Store(Store { generation, ..record.store.clone() }))

@@ -192,12 +192,13 @@ impl Cluster {
         let verdict = checkers::check(view, record);
         let CheckResult::Schedule(plan) = &verdict else { return verdict };
         // Leaving a joint configuration is never put off: the region can do nothing else.
-        match !matches!(plan.task, OperatorTask::Placement(_)) || has_slot(view, plan, record) {
-            true => verdict,
-            false => CheckResult::Blocked(BlockedRepair::by_operator_limit(
+        if !matches!(plan.task, OperatorTask::Placement(_)) || has_slot(view, plan, record) {
+            verdict
+        } else {
+            CheckResult::Blocked(BlockedRepair::by_operator_limit(
                 plan,
                 self.operators.count(plan.kind),
-            )),
+            ))
         }
     }
 
@@ -219,7 +220,8 @@ impl Cluster {
             OperatorTask::Step(_) => 0,
         };
         // `1..1` is empty: a plan without new replicas needs no id, and so no write.
-        let (mut ids, mut changes) = (1..1, Vec::new());
+        let mut ids = 1..1;
+        let mut changes = Vec::new();
         if needed > 0 {
             let Decision { response: last, changes: bound } = self.allocate_ids(needed)?;
             (ids, changes) = (last + 1 - needed..last + 1, bound);
@@ -230,9 +232,9 @@ impl Cluster {
         };
         // Count the failure against the store, or it could be chosen for the replacement again and again.
         if gives_up {
-            operator
-                .peers_to_remove()
-                .for_each(|peer| self.stores.record_replica_failure(peer.store(), now));
+            for peer in operator.peers_to_remove() {
+                self.stores.record_replica_failure(peer.store(), now);
+            }
         }
         // Charge at the start, so that the next plan of the same tick sees the limit.
         let moved: Vec<(StoreId, StoreLimitKind)> = operator
@@ -252,7 +254,8 @@ impl Cluster {
 
     /// Sets `is_prepared` once enough regions and stores have reported. It stays set until a restart.
     pub(super) fn update_prepared(&mut self, now: Moment) {
-        let (reported, all) = (self.regions.reported_count(), self.regions.len());
+        let reported = self.regions.reported_count();
+        let all = self.regions.len();
         let is_known = all > 0 && reported * 100 >= all * REPORTED_PERCENT;
         self.is_prepared = self.is_prepared
             || (is_known && self.stores.most_have_reported())
@@ -329,8 +332,8 @@ impl Cluster {
 
 /// Whether the concurrency limits allow `plan` to start.
 fn has_slot(view: &ClusterView<'_>, plan: &Plan, record: &RegionRecord) -> bool {
-    let (running, limit) =
-        (view.operators.count(plan.kind), balance::operator_limit(plan.kind, view));
+    let running = view.operators.count(plan.kind);
+    let limit = balance::operator_limit(plan.kind, view);
     if plan.kind != OperatorKind::Replica {
         return running < limit;
     }

@@ -89,8 +89,8 @@ impl Cluster {
     pub fn declare_lost(&self, id: StoreId, now: Moment) -> Result<Decision<()>> {
         let record = self.store(id)?;
         if !record.is_tombstone() && self.view(now).is_reachable(id) {
-            let (silent, patience) =
-                (record.heartbeat_age(now).as_secs(), self.disconnect_timeout.as_secs());
+            let silent = record.heartbeat_age(now).as_secs();
+            let patience = self.disconnect_timeout.as_secs();
             return Err(invalid(format!(
                 "{id} was heard from {silent} s ago; a store counts as lost after {patience} s without a heartbeat"
             )));
@@ -106,12 +106,9 @@ impl Cluster {
         self.rules.effective().filter(|rule| rule.matches_store(leaving)).find_map(|rule| {
             let others = self.stores.iter().filter(stays).filter(|it| rule.matches_store(it)).count();
             let wanted = rule.count as usize;
-            (others < wanted).then(|| match self.rules.has_only_default_rule(KeyBounds::ALL) {
-                true => format!(
+            (others < wanted).then(|| if self.rules.has_only_default_rule(KeyBounds::ALL) { format!(
                     "{wanted} replicas are required for every region, and {others} other stores are up"
-                ),
-                false => format!("{rule} wants {wanted} replicas, and has {others} other stores"),
-            })
+                ) } else { format!("{rule} wants {wanted} replicas, and has {others} other stores") })
         })
     }
 
@@ -317,8 +314,8 @@ impl Cluster {
             .filter(|record| !record.is_tombstone() && record.store.address == store.address)
             .min_by_key(|record| record.store.physically_destroyed);
         let Some(before) = before else { return Ok(None) };
-        let (silence, regions) =
-            (before.heartbeat_age(now), self.regions.replica_count(before.id()));
+        let silence = before.heartbeat_age(now);
+        let regions = self.regions.replica_count(before.id());
         // The old store may still be running, or only restarting.
         if silence <= patience.disconnected {
             return Err(Error::AddressHeldByLiveStore {
@@ -339,9 +336,10 @@ impl Cluster {
             });
         }
         // A store with replicas stays offline until the checkers have replaced them.
-        let old = match regions == 0 && self.is_prepared {
-            true => self.bury_empty_store(&before.store),
-            false => to_offline(&before.store, true),
+        let old = if regions == 0 && self.is_prepared {
+            self.bury_empty_store(&before.store)
+        } else {
+            to_offline(&before.store, true)
         };
         // Admit against a copy in which the address is free: the real list may change only after the write.
         let mut stores = self.stores.clone();

@@ -88,7 +88,8 @@ impl Cluster {
     }
 
     pub fn store_summary(&self, id: StoreId, now: Moment) -> Result<StoreSummary> {
-        let (record, view) = (self.store(id)?, self.view(now));
+        let record = self.store(id)?;
+        let view = self.view(now);
         let liveness = match view.liveness(id) {
             Liveness::Up if record.has_stopped() => Liveness::Disconnected,
             liveness => liveness,

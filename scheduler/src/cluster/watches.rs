@@ -44,8 +44,8 @@ impl Cluster {
                 "the name of a watch has 1 to {NAME_BYTES_MAX} letters, digits, '-', '_' and '.'"
             )));
         }
-        let (marks, name) =
-            (self.safe_points()?, BarrierName::new(&format!("{WATCH_PREFIX}{name}")));
+        let marks = self.safe_points()?;
+        let name = BarrierName::new(&format!("{WATCH_PREFIX}{name}"));
         let Some(checkpoint) = checkpoint else {
             return Ok(Decision { response: (), changes: self.delete_barrier(name, now)?.changes });
         };

@@ -17,7 +17,8 @@ pub(crate) fn format_exact_duration(length: Duration) -> String {
 /// Parses `1h30m`, `0.5s` or `250ms`.
 pub fn parse_duration(text: &str) -> Option<Duration> {
     const UNITS: [(&str, f64); 4] = [("ms", 0.001), ("s", 1.0), ("m", 60.0), ("h", 3_600.0)];
-    let (mut rest, mut seconds) = (text, 0.0);
+    let mut rest = text;
+    let mut seconds = 0.0;
     while !rest.is_empty() {
         let end = rest.find(|it: char| !it.is_ascii_digit() && it != '.')?;
         let (number, behind) = rest.split_at(end);
@@ -33,7 +34,8 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
 /// Formats a duration as `26h3m9s`.
 pub(crate) fn format_duration(length: Duration) -> String {
     let seconds = length.as_secs();
-    let (hours, minutes) = (seconds / 3_600, seconds / 60 % 60);
+    let hours = seconds / 3_600;
+    let minutes = seconds / 60 % 60;
     match (hours, minutes) {
         (0, 0) => format!("{seconds}s"),
         (0, _) => format!("{minutes}m{}s", seconds % 60),

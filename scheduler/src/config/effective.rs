@@ -122,9 +122,10 @@ impl LayeredSettings {
         let mut temporary = self.temporary.clone();
         let end = Moment { monotonic: now.monotonic + time, wall_ms: now.wall_ms };
         for (name, value) in change {
-            match time.is_zero() {
-                true => temporary.remove(name),
-                false => temporary.insert(name.clone(), (value.clone(), end)),
+            if time.is_zero() {
+                temporary.remove(name)
+            } else {
+                temporary.insert(name.clone(), (value.clone(), end))
             };
         }
         self.current = merge_layers(&self.durable, &temporary)?;
@@ -154,8 +155,9 @@ fn merge_layers(
     durable: &ScheduleSettings,
     temporary: &BTreeMap<String, (Value, Moment)>,
 ) -> Result<ScheduleSettings> {
-    match temporary.is_empty() {
-        true => Ok(durable.clone()),
-        false => durable.with_changes(temporary.iter().map(|(name, (value, _))| (name, value))),
+    if temporary.is_empty() {
+        Ok(durable.clone())
+    } else {
+        durable.with_changes(temporary.iter().map(|(name, (value, _))| (name, value)))
     }
 }

@@ -151,7 +151,8 @@ impl SchedulerConfig {
         let down = self.store_disconnected_ms..=30 * 86_400_000;
         let reason = "the value of store-disconnected-ms";
         check.at_least("store-down-ms", self.store_down_ms, down, reason);
-        let (high, low) = (self.high_space_percent, self.low_space_percent);
+        let high = self.high_space_percent;
+        let low = self.low_space_percent;
         check.at_most("high-space-percent", high, 0..=low, "the value of low-space-percent");
         check.within("low-space-percent", low, 1..=100);
         check.within("schedule-interval-ms", self.schedule_interval_ms, 10..=10_000);

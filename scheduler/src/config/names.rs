@@ -137,10 +137,13 @@ impl SettingAlias {
     pub fn to_online(&self, value: &Value) -> Result<Value> {
         let wrong = |wanted| Error::InvalidValue(format!("{} is {value}, not {wanted}", self.file));
         match self.unit {
-            Unit::Count => match value.is_u64() {
-                true => Ok(value.clone()),
-                false => Err(wrong("a number")),
-            },
+            Unit::Count => {
+                if value.is_u64() {
+                    Ok(value.clone())
+                } else {
+                    Err(wrong("a number"))
+                }
+            }
             Unit::Time => {
                 let length = value.as_u64().ok_or_else(|| wrong("a number of milliseconds"))?;
                 Ok(format_exact_duration(Duration::from_millis(length)).into())
@@ -157,10 +160,13 @@ impl SettingAlias {
         let wrong =
             |wanted| Error::InvalidValue(format!("{} is {value}, not {wanted}", self.online));
         match self.unit {
-            Unit::Count => match value.is_u64() {
-                true => Ok(value.clone()),
-                false => Err(wrong("a number")),
-            },
+            Unit::Count => {
+                if value.is_u64() {
+                    Ok(value.clone())
+                } else {
+                    Err(wrong("a number"))
+                }
+            }
             Unit::Time => {
                 let length = value.as_str().and_then(parse_duration);
                 let length = length.ok_or_else(|| wrong("a time like \"10m\""))?;
@@ -170,9 +176,10 @@ impl SettingAlias {
                 let percent = value.as_f64().ok_or_else(|| wrong("a fraction like 0.75"))? * 100.0;
                 let whole = percent.round();
                 let is_whole = (percent - whole).abs() < 1e-6 && (0.0..=100.0).contains(&whole);
-                match is_whole {
-                    true => Ok((whole as u64).into()),
-                    false => Err(wrong("a fraction in whole percent, like 0.75")),
+                if is_whole {
+                    Ok((whole as u64).into())
+                } else {
+                    Err(wrong("a fraction in whole percent, like 0.75"))
                 }
             }
         }

@@ -125,7 +125,8 @@ impl ScheduleSettings {
             return Some("location-labels has an empty label".to_string());
         }
         if !self.isolation_level.is_empty() && !labels.contains(&self.isolation_level) {
-            let (level, labels) = (&self.isolation_level, labels.join(", "));
+            let level = &self.isolation_level;
+            let labels = labels.join(", ");
             return Some(format!(
                 "isolation-level {level} is not one of location-labels ({labels})"
             ));

@@ -24,7 +24,9 @@ fn what_operators_may_change_begins_as_the_file_says_it() {
     let mut file = default.as_object().expect("a table").clone();
     // No two numbers are the same.
     let numbers = file.values_mut().filter(|value| value.is_number());
-    numbers.zip(1..).for_each(|(value, number)| *value = number.into());
+    for (value, number) in numbers.zip(1..) {
+        *value = number.into();
+    }
     file["location-labels"] = vec!["zone", "host"].into();
     file["isolation-level"] = "zone".into();
     let config: SchedulerConfig = serde_json::from_value(file.clone().into()).expect("a file");

@@ -14,7 +14,8 @@ pub(crate) struct RangeSet {
 impl RangeSet {
     /// Adds `start..end`. An empty `end` is unbounded.
     pub(crate) fn insert(&mut self, start: Bytes, end: &Bytes) {
-        let (mut start, mut end) = (start, EndKey::from_wire(end));
+        let mut start = start;
+        let mut end = EndKey::from_wire(end);
         if end <= EndKey::Key(start.clone()) {
             return;
         }

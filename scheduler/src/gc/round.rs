@@ -199,7 +199,9 @@ impl Round {
         let done_at = unfinished.map_or(now, |it| it.done_at);
         self.stores.insert(store, StoreProgress { report, reported_at: now, done_at });
         if is_of_round {
-            free.into_iter().for_each(|(start, end)| self.resolved_ranges.insert(start, &end));
+            for (start, end) in free {
+                self.resolved_ranges.insert(start, &end);
+            }
             // Only now may versions go: a lock in any region may need the commit record of its primary key in another.
             if self.resolved_ranges.covers_all_keys() {
                 (self.phase, self.collectable_ts) = (GcPhase::Collect, self.target);
@@ -207,7 +209,8 @@ impl Round {
             }
         }
         if self.phase == GcPhase::Collect && self.is_collected(now) {
-            let (duration, wall_ms) = (now.since(self.started_at), now.wall_ms);
+            let duration = now.since(self.started_at);
+            let wall_ms = now.wall_ms;
             self.last_finished = Some(FinishedRound { safe_point: self.target, duration, wall_ms });
             self.phase = GcPhase::Idle;
         }
@@ -339,9 +342,9 @@ mod tests {
     fn a_store_that_has_fallen_silent_keeps_no_round_from_its_end() {
         let mut round = Round::new(at(0));
         round.begin(70, at(1));
-        STORES
-            .iter()
-            .for_each(|store| assert_eq!(round.record_report(*store, enforced(70), at(1)), None));
+        for store in STORES.iter() {
+            assert_eq!(round.record_report(*store, enforced(70), at(1)), None);
+        }
         round.tick(&STORES, at(1));
         round.record_report(STORES[0], free(70, "", ""), at(2));
         let done = GcReport { collecting_to: 70, ..enforced(70) };

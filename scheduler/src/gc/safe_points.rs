@@ -212,16 +212,18 @@ impl SafePoints {
 
     /// Applies a persisted barrier.
     pub fn install_barrier(&mut self, name: BarrierName, barrier: Barrier) {
-        match name.is_gc_worker() {
-            true => self.client_target = Some(barrier),
-            false => drop(self.barriers.insert(name, barrier)),
+        if name.is_gc_worker() {
+            self.client_target = Some(barrier);
+        } else {
+            drop(self.barriers.insert(name, barrier))
         }
     }
 
     pub fn remove_barrier(&mut self, name: &BarrierName) {
-        match name.is_gc_worker() {
-            true => self.client_target = None,
-            false => drop(self.barriers.remove(name)),
+        if name.is_gc_worker() {
+            self.client_target = None;
+        } else {
+            drop(self.barriers.remove(name))
         }
     }
 }
@@ -236,7 +238,8 @@ mod tests {
         assert_eq!(marks.clamp_to_barriers(90, 0), (90, None));
         marks.install_barrier(BarrierName::new("backup"), Barrier::with_ttl(50, 10, 1_000));
         marks.install_barrier(BarrierName::new("feed"), Barrier::with_ttl(70, i64::MAX, 1_000));
-        let (backup, feed) = (BarrierName::new("backup"), BarrierName::new("feed"));
+        let backup = BarrierName::new("backup");
+        let feed = BarrierName::new("feed");
         assert_eq!(marks.clamp_to_barriers(90, 10_999), (50, Some(&backup)));
         assert_eq!(marks.clamp_to_barriers(40, 10_999), (40, None));
         assert_eq!(
@@ -253,7 +256,8 @@ mod tests {
 
     #[test]
     fn where_clients_want_collection_to_go_is_no_barrier() {
-        let (mut marks, driver) = (SafePoints::default(), BarrierName::new(GC_WORKER_SERVICE));
+        let mut marks = SafePoints::default();
+        let driver = BarrierName::new(GC_WORKER_SERVICE);
         marks.install_barrier(driver.clone(), Barrier::with_ttl(50, 10, 1_000));
         assert_eq!(
             (marks.barriers(1_000).count(), marks.clamp_to_barriers(90, 1_000)),

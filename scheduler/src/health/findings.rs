@@ -55,8 +55,8 @@ pub(super) const CHECKS: [Check; 16] = [
         findings
     }),
     ("certificates", certificates),
-    ("gc", |facts| Vec::from_iter(garbage_collection(facts))),
-    ("locks", |facts| Vec::from_iter(old_lock(facts))),
+    ("gc", |facts| garbage_collection(facts).into_iter().collect::<Vec<_>>()),
+    ("locks", |facts| old_lock(facts).into_iter().collect::<Vec<_>>()),
     ("watches", watches),
     ("quotas", quotas),
     ("boundaries", super::boundaries::findings),
@@ -69,7 +69,8 @@ impl Finding {
         title: impl Into<String>,
         advice: impl Into<String>,
     ) -> Finding {
-        let (title, advice) = (title.into(), advice.into());
+        let title = title.into();
+        let advice = advice.into();
         Finding {
             check: "",
             subject: None,
@@ -125,25 +126,29 @@ fn holes(facts: &HealthInputs) -> Option<Finding> {
 }
 
 fn corruption(facts: &HealthInputs) -> Vec<Finding> {
-    let mut findings = Vec::from_iter(facts.corruptions.iter().map(|corruption| {
-        let (level, advice) = match &corruption.state {
-            HealingState::Waiting(reason) => (
-                FindingLevel::Warning,
-                format!("It waits until its regions can do without it: {reason}."),
-            ),
-            HealingState::Released => (
-                FindingLevel::Warning,
-                "Its regions get new replicas by themselves. Check its disk and memory.".into(),
-            ),
-            HealingState::Stuck(reason) => {
-                (FindingLevel::Fault, format!("It cannot heal: {reason}. Its log says what to do."))
-            }
-        };
-        Finding::new(level, format!("The {corruption}"), advice)
-    }));
-    let regions = BTreeSet::from_iter(
-        facts.stores.iter().flat_map(|it| &it.record.report.inconsistent_regions),
-    );
+    let mut findings: Vec<_> = facts
+        .corruptions
+        .iter()
+        .map(|corruption| {
+            let (level, advice) = match &corruption.state {
+                HealingState::Waiting(reason) => (
+                    FindingLevel::Warning,
+                    format!("It waits until its regions can do without it: {reason}."),
+                ),
+                HealingState::Released => (
+                    FindingLevel::Warning,
+                    "Its regions get new replicas by themselves. Check its disk and memory.".into(),
+                ),
+                HealingState::Stuck(reason) => (
+                    FindingLevel::Fault,
+                    format!("It cannot heal: {reason}. Its log says what to do."),
+                ),
+            };
+            Finding::new(level, format!("The {corruption}"), advice)
+        })
+        .collect();
+    let regions: BTreeSet<_> =
+        facts.stores.iter().flat_map(|it| &it.record.report.inconsistent_regions).collect();
     if let Some(title) = count_phrase(
         regions.len(),
         "region has replicas that disagree",
@@ -182,7 +187,8 @@ fn clocks(facts: &HealthInputs) -> Vec<Finding> {
     if let Some(ClockConflict::BehindSavedTime { saved_ms }) = facts.clock_conflict {
         return clocks_behind(facts, saved_ms);
     }
-    let (mut findings, now_ms) = (Vec::new(), facts.now.wall_ms);
+    let mut findings = Vec::new();
+    let now_ms = facts.now.wall_ms;
     if facts.clock_conflict == Some(ClockConflict::NoMajority) {
         let advice = "Stores that start refuse keys with a TTL. Start a third machine, or set the wrong clock and \
             restart its processes.";
@@ -309,7 +315,7 @@ fn certificate_refusal(facts: &HealthInputs) -> Option<Finding> {
 }
 
 fn certificates(facts: &HealthInputs) -> Vec<Finding> {
-    let mut findings = Vec::from_iter(certificate_expiry(facts));
+    let mut findings: Vec<_> = certificate_expiry(facts).into_iter().collect();
     findings.extend(certificate_refusal(facts));
     for (node, report) in facts.nodes.iter().filter(|(_, report)| !report.tls_error.is_empty()) {
         let advice =
@@ -324,7 +330,8 @@ fn certificates(facts: &HealthInputs) -> Vec<Finding> {
 }
 
 fn garbage_collection(facts: &HealthInputs) -> Option<Finding> {
-    let (gc, now) = (facts.gc.as_ref()?, facts.now);
+    let gc = facts.gc.as_ref()?;
+    let now = facts.now;
     let patience = (3 * gc.gc_schedule.interval).max(3 * REPORT_GRACE_PERIOD);
     let is_stuck = matches!(gc.phase, GcPhase::Announce | GcPhase::Resolve) && gc.age > patience;
     // Barriers are meant to hold the safe point, and a schedule's for as long as its interval.
@@ -348,7 +355,7 @@ fn garbage_collection(facts: &HealthInputs) -> Option<Finding> {
 fn watches(facts: &HealthInputs) -> Vec<Finding> {
     let all = facts.gc.iter().flat_map(|gc| named_watches(&gc.safe_points, facts.now));
     let late = all.filter(|watch| watch.lag_seconds > WATCH_LAG_SECONDS_MAX);
-    Vec::from_iter(late.map(|watch| {
+    late.map(|watch| {
         // Not in the title, where each change would be an event.
         let minutes = watch.lag_seconds / 60;
         let advice = format!(
@@ -356,7 +363,9 @@ fn watches(facts: &HealthInputs) -> Vec<Finding> {
         );
         Finding::new(FindingLevel::Warning, format!("The watch {} is behind", watch.name), advice)
             .with_command(suggest("Show all named watches", "watches"))
-    }))
+    })
+    .into_iter()
+    .collect::<Vec<_>>()
 }
 
 fn quotas(facts: &HealthInputs) -> Vec<Finding> {
@@ -377,9 +386,10 @@ fn quotas(facts: &HealthInputs) -> Vec<Finding> {
             _ => "over",
         };
         let title = format!("The tenant {} is {state} its quota", usage.tenant);
-        let advice = match usage.tenant.starts_with(ETCD_SCOPE_PREFIX) {
-            true => "Beyond it, puts fail. Compact its history, or raise the quota.",
-            false => "Beyond it, only reads and deletes work. Delete data, or raise the quota.",
+        let advice = if usage.tenant.starts_with(ETCD_SCOPE_PREFIX) {
+            "Beyond it, puts fail. Compact its history, or raise the quota."
+        } else {
+            "Beyond it, only reads and deletes work. Delete data, or raise the quota."
         };
         Some(
             Finding::new(FindingLevel::Warning, title, advice)
@@ -393,9 +403,13 @@ fn quotas(facts: &HealthInputs) -> Vec<Finding> {
 fn scheduling(facts: &HealthInputs) -> Vec<Finding> {
     let advice = "No replica is repaired or moved until it is resumed.";
     let resume = suggest("Resume it", "config set halt-scheduling false");
-    Vec::from_iter(facts.is_halted.then(|| {
-        Finding::new(FindingLevel::Warning, "Scheduling is halted", advice).with_command(resume)
-    }))
+    facts
+        .is_halted
+        .then(|| {
+            Finding::new(FindingLevel::Warning, "Scheduling is halted", advice).with_command(resume)
+        })
+        .into_iter()
+        .collect::<Vec<_>>()
 }
 
 fn stores(facts: &HealthInputs) -> Vec<Finding> {
@@ -408,7 +422,8 @@ fn stores(facts: &HealthInputs) -> Vec<Finding> {
 }
 
 fn check_store(facts: &HealthInputs, summary: &StoreSummary) -> Option<Finding> {
-    let (record, id) = (&summary.record, summary.record.store.id);
+    let record = &summary.record;
+    let id = summary.record.store.id;
     let finding = |level, state, advice: &str| {
         Finding::new(level, format!("Store {} {state}", record.display_name()), advice)
             .with_subject(id)
@@ -500,7 +515,8 @@ fn degraded(facts: &HealthInputs) -> Option<Finding> {
         "region lacks a replica",
         "regions lack a replica",
     )?;
-    let (wanted, stores) = (facts.expected_replicas, facts.stores.len());
+    let wanted = facts.expected_replicas;
+    let stores = facts.stores.len();
     let finding = if stores < wanted {
         let advice = format!("{wanted} replicas are wanted, each on its own store. Add a store.");
         Finding::new(FindingLevel::Warning, title, advice)

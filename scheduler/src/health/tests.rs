@@ -47,10 +47,8 @@ fn cluster(end: &'static str) -> Cluster {
         Change::TimestampLimit(1_000),
     ];
     let mut cluster = Cluster::restore(ClusterId::new(7), &SchedulerConfig::default(), rows, at(0));
-    let (peer, region_epoch) = (
-        Peer { id: 3, store_id: 1, ..Peer::default() },
-        Some(RegionEpoch { conf_ver: 1, version: 1 }),
-    );
+    let peer = Peer { id: 3, store_id: 1, ..Peer::default() };
+    let region_epoch = Some(RegionEpoch { conf_ver: 1, version: 1 });
     let region = Some(Region {
         id: 2,
         end_key: end.into(),
@@ -81,10 +79,13 @@ fn facts(cluster: &Cluster, seconds: u64) -> HealthInputs {
 }
 
 fn titles(facts: &HealthInputs) -> String {
-    Vec::from_iter(
-        facts.evaluate().findings.iter().map(|it| format!("{:?}: {}", it.level, it.title)),
-    )
-    .join("; ")
+    facts
+        .evaluate()
+        .findings
+        .iter()
+        .map(|it| format!("{:?}: {}", it.level, it.title))
+        .collect::<Vec<_>>()
+        .join("; ")
 }
 
 /// Sends a heartbeat, and returns the findings.
@@ -139,8 +140,8 @@ fn an_old_lock_is_named_for_as_long_as_its_store_reports_it() {
 
 #[test]
 fn replicas_that_disagree_and_a_broken_stream_are_faults_at_once() {
-    let (cluster, differs) =
-        (&mut cluster(""), StoreReport { inconsistent_regions: vec![2], ..leading() });
+    let cluster = &mut cluster("");
+    let differs = StoreReport { inconsistent_regions: vec![2], ..leading() };
     assert_eq!(after(cluster, 1, differs), "Fault: 1 region has replicas that disagree");
     assert_eq!(after(cluster, 1, leading()), "");
     let healthy = [1, 1, -1, -1].map(|change| {
@@ -351,7 +352,9 @@ fn a_quota_is_compared_with_the_sum_of_all_stores_and_estimates_for_silent_ones(
         assert_eq!(is_over(&cluster, 2), Some(is_enforced));
     }
     for bytes in [30, 70] {
-        (5..60).for_each(|seconds| report(&mut cluster, 1, seconds, Some(bytes)));
+        for seconds in 5..60 {
+            report(&mut cluster, 1, seconds, Some(bytes));
+        }
         assert_eq!(
             cluster.quota_usages(at(60))[0].stored_bytes,
             2 * bytes,

@@ -94,7 +94,7 @@ impl LeaderState {
             limits::check_members(cluster.member_list(), &member_list)?;
             let change =
                 (member_list != *cluster.member_list()).then_some(Change::MemberList(member_list));
-            Ok(Decision { response, changes: Vec::from_iter(change) })
+            Ok(Decision { response, changes: change.into_iter().collect() })
         });
         decided.await
     }
@@ -118,10 +118,11 @@ impl LeaderState {
         &self,
         is_slow: impl Fn(u64) -> bool,
     ) -> Option<(RegionReport, Command)> {
-        let ((group, term), cluster) = (self.group()?, self.cluster());
+        let (group, term) = self.group()?;
+        let cluster = self.cluster();
         // In a later term, this leader state's member list may be out of date.
-        let (report, member_list) =
-            (group.report().filter(|report| report.term == term.get())?, cluster.member_list());
+        let report = group.report().filter(|report| report.term == term.get())?;
+        let member_list = cluster.member_list();
         let has_settled = self.now().since(cluster.started_at()) >= PRIORITY_TRANSFER_DELAY;
         let is_better = |id| {
             has_settled
@@ -136,8 +137,8 @@ impl LeaderState {
 
     /// Hands leadership to the member of this name, or to any, and waits until this one has stepped down.
     pub async fn transfer_leader(&self, name: Option<&str>) -> Result<()> {
-        let ((group, report), member_list) =
-            (self.group_report()?, self.cluster().member_list().clone());
+        let (group, report) = self.group_report()?;
+        let member_list = self.cluster().member_list().clone();
         let wanted = name.map(|name| member_list.find_id(name)).transpose()?;
         if wanted == Some(group.member_id) {
             return Ok(());

@@ -95,10 +95,8 @@ impl LeaderState {
         logger: &Logger,
     ) -> Result<Arc<LeaderState>> {
         let (term, rows) = group.read_as_leader().await?;
-        let (id, home) = (
-            persist::cluster_id(&rows).expect("a group has a cluster"),
-            StorageBackend::Group(group.clone(), term),
-        );
+        let id = persist::cluster_id(&rows).expect("a group has a cluster");
+        let home = StorageBackend::Group(group.clone(), term);
         let leader_state =
             LeaderState::new(config.clone(), id, rows, home, clock.clone(), logger.clone());
         clock.on_become_leader(leader_state.cluster().saved_time_ms());
@@ -334,7 +332,8 @@ impl LeaderState {
         durability: Durability,
         then: impl FnOnce(&LeaderState, Vec<Change>) + Send + 'static,
     ) -> Result<OwnedSemaphorePermit> {
-        let ((sender, receiver), leader_state) = (oneshot::channel(), Arc::clone(self));
+        let (sender, receiver) = oneshot::channel();
+        let leader_state = Arc::clone(self);
         let done = move |written: Result<Vec<Change>>| {
             // After a failed write, memory may differ from the rows. End the leader state before the next turn begins.
             let result = written

@@ -23,7 +23,8 @@ impl LeaderState {
         range: KeyBounds<'_>,
         limit: usize,
     ) -> Result<Vec<Arc<RegionRecord>>> {
-        let (mut found, mut start) = (Vec::new(), Bytes::copy_from_slice(range.start));
+        let mut found = Vec::new();
+        let mut start = Bytes::copy_from_slice(range.start);
         loop {
             let remaining = (limit - found.len()).min(REGIONS_PER_CHUNK);
             let part = self.cluster().scan(KeyBounds::new(&start, range.end), remaining)?;
@@ -95,8 +96,10 @@ mod tests {
         let regions = (0..COUNT).map(|number| Change::Region(region(number)));
         let rows = [Change::Cluster(settings), store(1), store(2)].into_iter().chain(regions);
         let storage = Storage::new(Arc::new(MemoryEngine::new()));
-        let (clock, logger) = (ManualClock::at(0), Logger::root(Discard, o!()));
-        let (config, id) = (SchedulerConfig::default(), ClusterId::new(7));
+        let clock = ManualClock::at(0);
+        let logger = Logger::root(Discard, o!());
+        let config = SchedulerConfig::default();
+        let id = ClusterId::new(7);
         LeaderState::new(
             config,
             id,
@@ -118,7 +121,8 @@ mod tests {
         assert_eq!(numbers(KeyBounds::ALL, usize::MAX), all);
         assert_eq!(numbers(KeyBounds::ALL, REGIONS_PER_CHUNK), all[..REGIONS_PER_CHUNK]);
         assert_eq!(numbers(KeyBounds::ALL, REGIONS_PER_CHUNK + 1), all[..=REGIONS_PER_CHUNK]);
-        let (start, end) = (key(5), key(5 + REGIONS_PER_CHUNK as u64));
+        let start = key(5);
+        let end = key(5 + REGIONS_PER_CHUNK as u64);
         assert_eq!(
             numbers(KeyBounds::new(&start, &end), usize::MAX),
             all[5..5 + REGIONS_PER_CHUNK]

@@ -76,7 +76,7 @@ impl LeaderState {
             store.state() == StoreState::Up && store.newest_format >= format::HISTORY
         });
         let members = cluster.member_list().members.values().map(|member| &member.address[..]);
-        let expected = Vec::from_iter(stores.map(|store| &store.address[..]).chain(members));
+        let expected: Vec<_> = stores.map(|store| &store.address[..]).chain(members).collect();
         if expected.is_empty() {
             // Not settled: the first store will have a vote.
             return true;

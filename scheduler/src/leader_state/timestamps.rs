@@ -90,7 +90,8 @@ impl LeaderState {
 
     /// Allocates until a request cannot be granted, and returns the reason.
     fn try_allocate(&self, counts: &[u32], granted: &mut Vec<Ts>) -> Option<Allocation> {
-        let (now, mut oracle) = (self.now(), self.oracle());
+        let now = self.now();
+        let mut oracle = self.oracle();
         for count in counts {
             match oracle.allocate(*count, now) {
                 Allocation::Granted(largest) => granted.push(largest),

@@ -97,7 +97,7 @@ fn is_consistent(report: &NodeReport) -> bool {
 /// Counts the machines that agree with a time. The nodes of one machine share its clock, right or wrong.
 fn count_agreeing(readings: &[Reading<'_>], time_ms: u64) -> usize {
     let agreeing = readings.iter().filter(|(shown_ms, _)| agree(*shown_ms, time_ms));
-    BTreeSet::from_iter(agreeing.map(|(_, machine)| machine)).len()
+    agreeing.map(|(_, machine)| machine).into_iter().collect::<BTreeSet<_>>().len()
 }
 
 /// Returns the time that most machines agree with, and the earliest of several.
@@ -114,8 +114,9 @@ pub fn node_report(
     stats: Option<ProcessStats>,
 ) -> NodeReport {
     let validity = dialer.validity().unwrap_or_default();
-    let (wall_ms, steady_ms, tls_error) =
-        (clock.machine_ms(), clock.steady_ms(), dialer.reload_error().unwrap_or_default());
+    let wall_ms = clock.machine_ms();
+    let steady_ms = clock.steady_ms();
+    let tls_error = dialer.reload_error().unwrap_or_default();
     NodeReport {
         process,
         wall_ms,
@@ -341,7 +342,7 @@ impl MajorityClock {
     pub fn confirm(&self) -> Option<u64> {
         let mut state = self.state();
         let clocks = self.readings(&state, |wall_ms, _| wall_ms);
-        let machines = BTreeSet::from_iter(clocks.iter().map(|(_, machine)| machine)).len();
+        let machines = clocks.iter().map(|(_, machine)| machine).collect::<BTreeSet<_>>().len();
         let now_ms = most_agreed_time(&clocks)
             .filter(|time_ms| 2 * count_agreeing(&clocks, *time_ms) > machines)?;
 
@@ -393,9 +394,12 @@ impl MajorityClock {
                 Machine::new(address, vote.report.process),
             )
         });
-        most_agreed_time(&Vec::from_iter(
-            readings.filter(|(time_ms, _)| !is_behind(*time_ms, state.saved_ms)),
-        ))
+        most_agreed_time(
+            &readings
+                .filter(|(time_ms, _)| !is_behind(*time_ms, state.saved_ms))
+                .into_iter()
+                .collect::<Vec<_>>(),
+        )
     }
 
     /// Returns the vote of each node, this node first.

@@ -38,7 +38,10 @@ impl KnownSchedulers {
 
     /// The addresses to send in a hello message. Hearsay is not passed on, or a typo would outlive its correction.
     pub fn direct_addresses(&self) -> Vec<String> {
-        BTreeSet::from_iter(self.configured.iter().chain(self.peer_lists.keys()))
+        self.configured
+            .iter()
+            .chain(self.peer_lists.keys())
+            .collect::<BTreeSet<_>>()
             .into_iter()
             .cloned()
             .collect()
@@ -71,7 +74,9 @@ impl KnownSchedulers {
             ));
         }
         // Learn first, so that an address from this round's answers must answer too.
-        answers.values().for_each(|answer| self.learn(answer));
+        for answer in answers.values() {
+            self.learn(answer);
+        }
         if let Some((leader, _)) = answers.iter().find(|(_, answer)| answer.leads) {
             return DiscoveryDecision::Join(leader.clone());
         }

@@ -117,7 +117,8 @@ impl SchedulerGroup {
         report: &RegionReport,
         request: admin_request::Command,
     ) -> Result<()> {
-        let (term, epoch) = (Term::new(report.term), report.region.epoch());
+        let term = Term::new(report.term);
+        let epoch = report.region.epoch();
         self.request(term, epoch, |reply| CommandKind::Admin { request, reply }).await.map(drop)
     }
 

@@ -55,8 +55,8 @@ pub fn become_group(
     log: &dyn LogEngine,
     own: &HelloMessage,
 ) -> Result<MemberIdentity> {
-    let (mut rows, mut member_list) =
-        (Layout::Single.load(&*engine.view())?, Layout::Single.member_list(engine)?);
+    let mut rows = Layout::Single.load(&*engine.view())?;
+    let mut member_list = Layout::Single.member_list(engine)?;
     let cluster_id = persist::cluster_id(&rows).expect("a single scheduler has a cluster").get();
     let identity = MemberIdentity {
         cluster_id,
@@ -97,8 +97,8 @@ impl MemberRecovery {
         identity: MemberIdentity,
         now_ms: u64,
     ) -> Result<MemberRecovery> {
-        let (mut rows, mut member_list) =
-            (Layout::Group.load(&*engine.view())?, Layout::Group.member_list(engine)?);
+        let mut rows = Layout::Group.load(&*engine.view())?;
+        let mut member_list = Layout::Group.member_list(engine)?;
         if member_list.members.remove(&identity.member_id).is_none() {
             return Err(Error::Recover(
                 "this member was removed, or has never received the data".to_string(),

@@ -33,14 +33,17 @@ fn hello(address: &str, process: u64) -> HelloMessage {
 
 /// One letter per member, from 1 on: `V` is a voter and `L` a learner, in lowercase if it lags. Member 1 leads.
 fn group(letters: &str) -> (MemberList, RegionReport) {
-    let (mut member_list, mut peers, mut pending) = (MemberList::default(), Vec::new(), Vec::new());
+    let mut member_list = MemberList::default();
+    let mut peers = Vec::new();
+    let mut pending = Vec::new();
     for (letter, number) in letters.chars().zip(1..) {
         let id = member_list.admit(&hello(&format!("host{number}"), number));
         let role = if "Ll".contains(letter) { PeerRole::Learner } else { PeerRole::Voter };
         peers.push(Peer { id, store_id: id, role: role.into() });
         pending.extend(letter.is_lowercase().then_some(PeerId::new(id)));
     }
-    let (leader, region) = (peers[0], Region { peers, ..Region::default() });
+    let leader = peers[0];
+    let region = Region { peers, ..Region::default() };
     let (down, size, written, read, interval) = Default::default();
     (
         member_list,
@@ -187,8 +190,8 @@ fn a_tie_is_disputed_until_a_third_clock_breaks_it() {
 
 #[test]
 fn the_silence_of_a_store_adds_up_over_failovers() {
-    let (clock, storage) =
-        (ManualClock::at(1_000_000), Storage::new(Arc::new(MemoryEngine::new())));
+    let clock = ManualClock::at(1_000_000);
+    let storage = Storage::new(Arc::new(MemoryEngine::new()));
     let save = |changes: &[Change]| storage.write(changes, Durability::Synced).unwrap();
     let take_over = || {
         Cluster::restore(
@@ -199,10 +202,8 @@ fn the_silence_of_a_store_adds_up_over_failovers() {
         )
     };
     let silence = || take_over().store(StoreId::new(1)).unwrap().heartbeat_age(Moment::now(&clock));
-    let (settings, store) = (
-        metapb::Cluster { id: 7, max_peer_count: 3 },
-        metapb::Store { id: 1, ..Default::default() },
-    );
+    let settings = metapb::Cluster { id: 7, max_peer_count: 3 };
+    let store = metapb::Store { id: 1, ..Default::default() };
     save(&[Change::Cluster(settings), Change::Store(store), Change::MemberList(group("VVV").0)]);
     let mut cluster = take_over();
     for _ in 0..30 {

@@ -113,7 +113,8 @@ impl<'a> RecoveryPlanner<'a> {
 
     /// Steps 1 and 2.
     pub fn plan(&self) -> RecoveryPlan {
-        let (mut plan, mut free) = (RecoveryPlan::default(), UnclaimedRanges::all());
+        let mut plan = RecoveryPlan::default();
+        let mut free = UnclaimedRanges::all();
         let mut dead: Vec<StoreReplica<'_>> = Vec::new();
         // Living regions claim their keys first, so that no stale replica is rebuilt over them.
         for found in self.regions.values() {
@@ -314,7 +315,8 @@ impl UnclaimedRanges {
         let first = self.0.partition_point(|free| !free.end.is_empty() && free.end <= bounds.start);
         let count = self.0[first..]
             .partition_point(|free| bounds.end.is_empty() || free.start < bounds.end);
-        let (mut taken, mut kept) = (Vec::new(), Vec::new());
+        let mut taken = Vec::new();
+        let mut kept = Vec::new();
         for free in &self.0[first..first + count] {
             let part: KeyRange =
                 KeyBounds::new(&free.start, &free.end).clamp(&bounds).expect("they overlap").into();
@@ -385,7 +387,8 @@ mod tests {
                 });
                 value.unwrap_or(default)
             };
-            let (store, id): (u64, u64) = (text("store", "").parse()?, text("region", "").parse()?);
+            let store: u64 = text("store", "").parse()?;
+            let id: u64 = text("region", "").parse()?;
             let peer = |name: &str| -> Outcome<Peer> {
                 let store_id = name.trim_end_matches(char::is_alphabetic).parse()?;
                 let role = match name.chars().last() {
@@ -432,7 +435,8 @@ mod tests {
         }
 
         fn plan(&self, fills_holes: bool) -> Outcome<String> {
-            let (plan, mut text) = (RecoveryPlanner::new(&self.0).plan(), String::new());
+            let plan = RecoveryPlanner::new(&self.0).plan();
+            let mut text = String::new();
             for id in &plan.unstable_regions {
                 writeln!(text, "waits for {id}")?;
             }
@@ -441,7 +445,7 @@ mod tests {
                 match order.kind.ok_or("an empty order")? {
                     order::Kind::Replace(Replacement { replica, successors }) => {
                         let id = replica.and_then(|it| it.region).unwrap_or_default().region_id();
-                        match Vec::from_iter(successors.iter().map(keys)).join(" ").as_str() {
+                        match successors.iter().map(keys).collect::<Vec<_>>().join(" ").as_str() {
                             "" => writeln!(text, "{store} drops {id}")?,
                             ranges => writeln!(text, "{store} rebuilds {ranges} from {id}")?,
                         }

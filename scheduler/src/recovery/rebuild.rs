@@ -124,7 +124,8 @@ pub fn build_rows(
         changes.extend([Change::GcSafePoint(safe_point), Change::TxnSafePoint(safe_point)]);
     }
     changes.extend(present.values().map(|witness| {
-        let (state, node_state) = (StoreState::Up.into(), NodeState::Serving.into());
+        let state = StoreState::Up.into();
+        let node_state = NodeState::Serving.into();
         Change::Store(Store { state, node_state, ..witness.store.clone() })
     }));
     // Mark lost stores offline, so that their replicas are rebuilt elsewhere.
@@ -212,7 +213,8 @@ fn recover_keyspaces(witnesses: &[StoreRecoveryInfo], now_ms: u64) -> Vec<Keyspa
 }
 
 pub(crate) fn lost_keyspace(id: u32, now_ms: u64) -> KeyspaceMeta {
-    let (name, state) = (format!("recovered-{id}"), KeyspaceState::Disabled.into());
+    let name = format!("recovered-{id}");
+    let state = KeyspaceState::Disabled.into();
     KeyspaceMeta { id: Some(id), name, state, ..default_keyspace(now_ms) }
 }
 

@@ -165,9 +165,10 @@ impl<'a> ClusterView<'a> {
 
     /// The down timeout for a replica that only its leader reports as down.
     pub fn peer_down_timeout(&self, id: StoreId) -> Duration {
-        match self.slow_score(id) >= SLOW_SCORE_MIN {
-            true => self.store_timeouts.down,
-            false => self.store_timeouts.down * PEER_DOWN_TIMEOUT_FACTOR,
+        if self.slow_score(id) >= SLOW_SCORE_MIN {
+            self.store_timeouts.down
+        } else {
+            self.store_timeouts.down * PEER_DOWN_TIMEOUT_FACTOR
         }
     }
 
@@ -289,7 +290,8 @@ impl<'a> ClusterView<'a> {
     /// The store's disk once all replicas in flight, and `more_mib`, have arrived.
     pub fn disk(&self, store: &StoreRecord, more_mib: u64) -> Option<DiskEstimate> {
         let stats = &store.heartbeat.as_ref()?.stats;
-        let (id, tally) = (store.id(), self.regions.store_totals(store.id()));
+        let id = store.id();
+        let tally = self.regions.store_totals(store.id());
         let begun = u64::try_from(self.operators.influence_on(id).incoming_mib).unwrap_or(0);
         // The store's last heartbeat shows none of these bytes yet.
         let coming = [begun, tally.pending_mib, store.arrivals.arrived_mib, more_mib]
@@ -308,7 +310,8 @@ impl<'a> ClusterView<'a> {
             return 1.0;
         }
         let used = 1.0 - stats.available as f64 / stats.capacity as f64;
-        let (high, low) = (self.settings.high_space_ratio, self.settings.low_space_ratio);
+        let high = self.settings.high_space_ratio;
+        let low = self.settings.low_space_ratio;
         1.0 + ((used - high) / (low - high).max(0.01)).max(0.0)
     }
 
@@ -343,7 +346,8 @@ impl<'a> ClusterView<'a> {
                 return None;
             }
         };
-        let (store, has_begun) = (peer.store(), step.is_waiting(record));
+        let store = peer.store();
+        let has_begun = step.is_waiting(record);
         match self.liveness(store) {
             Liveness::Up if matches!(step, Step::TransferLeader(_)) && self.is_silent(store) => {
                 return Some(format!("{store} is not responding"));

@@ -247,7 +247,8 @@ pub(crate) fn reduces_isolation(
     if let Some(fit) = view.fit(record) {
         return is_worse_fit(view, record, &fit, &fit.with_move(from.id(), to));
     }
-    let (peer_stores, places) = (view.peer_stores(record, Some(from.id())), view.settings.into());
+    let peer_stores = view.peer_stores(record, Some(from.id()));
+    let places = view.settings.into();
     Crowding::new(to, &peer_stores, places) > Crowding::new(from, &peer_stores, places)
 }
 
@@ -329,13 +330,15 @@ fn check_leader_preference(
     store: StoreId,
 ) -> Result<(), FilterReason> {
     let (Some(fit), Some(leader)) = (view.fit(record), record.leader) else { return Ok(()) };
-    let enough = match view.evicted_stores.contains(&leader.store()) {
-        true => LeaderPreference::Voter,
-        false => LeaderPreference::Leader,
+    let enough = if view.evicted_stores.contains(&leader.store()) {
+        LeaderPreference::Voter
+    } else {
+        LeaderPreference::Leader
     };
-    match fit.leader_preference(store) >= fit.leader_preference(leader.store()).min(enough) {
-        true => Ok(()),
-        false => Err(FilterReason::RoleMismatch),
+    if fit.leader_preference(store) >= fit.leader_preference(leader.store()).min(enough) {
+        Ok(())
+    } else {
+        Err(FilterReason::RoleMismatch)
     }
 }
 
@@ -393,9 +396,10 @@ fn check_space(
     let is_its_own =
         disk.replica_bytes >= NEGLIGIBLE_BYTES_MAX.min(disk.capacity / NEGLIGIBLE_DISK_DIVISOR);
     let allowed = view.settings.low_space_ratio;
-    match is_its_own && disk.used_ratio() > allowed {
-        true => Err(FilterReason::LowSpace((allowed * 100.0).round() as u32)),
-        false => Ok(()),
+    if is_its_own && disk.used_ratio() > allowed {
+        Err(FilterReason::LowSpace((allowed * 100.0).round() as u32))
+    } else {
+        Ok(())
     }
 }
 
@@ -433,9 +437,10 @@ fn check_store_limit(
     record: &RegionRecord,
 ) -> Result<(), FilterReason> {
     let rate = view.store_limit(store, way);
-    match view.store_limits.allows(store, way, record.weight(), rate, view.now) {
-        true => Ok(()),
-        false => Err(FilterReason::StoreLimit(way, rate)),
+    if view.store_limits.allows(store, way, record.weight(), rate, view.now) {
+        Ok(())
+    } else {
+        Err(FilterReason::StoreLimit(way, rate))
     }
 }
 

@@ -36,7 +36,9 @@ impl Crowding {
         let mut counts = vec![0; labels.len()];
         for other in others.iter().filter(|other| other.id() != store.id()) {
             let shared = labels.iter().take_while(|key| other.label(key) == store.label(key));
-            counts.iter_mut().zip(shared).for_each(|(count, _)| *count += 1);
+            for (count, _) in counts.iter_mut().zip(shared) {
+                *count += 1;
+            }
         }
         Crowding(counts)
     }
@@ -46,7 +48,9 @@ impl Crowding {
         let mut sums = vec![0; places.labels.len()];
         for store in stores {
             let Crowding(counts) = Crowding::new(store, stores, places);
-            sums.iter_mut().zip(counts).for_each(|(sum, count)| *sum += count);
+            for (sum, count) in sums.iter_mut().zip(counts) {
+                *sum += count;
+            }
         }
         Crowding(sums)
     }

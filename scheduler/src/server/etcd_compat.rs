@@ -107,7 +107,8 @@ impl Cluster for EtcdCompat {
                 is_learner: !is_voter,
             },
         );
-        let (header, members) = (self.header(), members.collect());
+        let header = self.header();
+        let members = members.collect();
         Ok(Response::new(MemberListResponse { header, members }))
     }
 }

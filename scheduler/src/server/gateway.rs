@@ -212,9 +212,10 @@ impl Gateway {
             async move {
                 let is_metrics = request.uri().path() == "/metrics";
                 let response = gateway.handle(request).await;
-                Ok::<_, Infallible>(match is_metrics && response.status().is_success() {
-                    true => gateway.with_own_metrics(response).await,
-                    false => response,
+                Ok::<_, Infallible>(if is_metrics && response.status().is_success() {
+                    gateway.with_own_metrics(response).await
+                } else {
+                    response
                 })
             }
         };
@@ -241,7 +242,8 @@ impl Gateway {
     }
 
     async fn handle(&self, request: Request) -> Response {
-        let (path, is_grpc) = (request.uri().path(), is_grpc(request.headers()));
+        let path = request.uri().path();
+        let is_grpc = is_grpc(request.headers());
         if etcd_compat::is_only_for_stores(path) {
             return Status::unimplemented(etcd_compat::wrong_port_hint(
                 self.leader_state().as_deref(),
@@ -368,7 +370,8 @@ async fn forward_stream(
     request: Request,
     until: impl Future<Output = ()> + Send + 'static,
 ) -> Result<Response, Status> {
-    let ((mut head, body), mut until) = (request.into_parts(), Box::pin(until));
+    let (mut head, body) = request.into_parts();
+    let mut until = Box::pin(until);
     mark_forwarded(&mut head);
     let request = axum::http::Request::from_parts(head, tonic::body::Body::new(body));
     let (head, body) = tokio::select! {
@@ -431,7 +434,8 @@ fn routes(leader_state: &Arc<LeaderState>, address: &str, security: &Security) -
 
 /// Logs each overridden setting, as a warning if the configuration file sets it explicitly.
 fn log_overridden(leader_state: &LeaderState) {
-    let (cluster, logger) = (leader_state.cluster(), &leader_state.logger);
+    let cluster = leader_state.cluster();
+    let logger = &leader_state.logger;
     if let Some(reason) = cluster.schedule_settings().conflict() {
         warn!(logger, "settings from `skerry ctl config set` conflict with the configuration file; using only the \
             file"; "reason" => reason);
@@ -439,7 +443,8 @@ fn log_overridden(leader_state: &LeaderState) {
     for setting in api::overridden_settings(&cluster, &leader_state.config) {
         let name = &setting.name;
         let in_file = SettingAlias::by_online_name(name).map_or(&name[..], |pair| pair.file);
-        let (value, file) = (setting.value.to_string(), setting.file.to_string());
+        let value = setting.value.to_string();
+        let file = setting.file.to_string();
         let back = format!("skerry ctl config unset {name}");
         if leader_state.config.given.contains(in_file) {
             warn!(logger, "a setting that was changed while the cluster ran wins over the configuration file";

@@ -147,8 +147,8 @@ pub(super) async fn get_state(
 ) -> Reply<GetGcStateResponse> {
     check_cluster_id(leader_state, request.header.as_ref())?;
     let scope = scope_from_wire(request.keyspace_scope);
-    let (wall_ms, marks) =
-        (leader_state.now().wall_ms, leader_state.cluster().safe_points_for(scope));
+    let wall_ms = leader_state.now().wall_ms;
+    let marks = leader_state.cluster().safe_points_for(scope);
     reply(leader_state, marks, |header, marks| {
         let marks = marks.unwrap_or_default();
         let state = gc_state(&marks, scope, request.exclude_gc_barriers, wall_ms);
@@ -167,7 +167,8 @@ pub(super) async fn get_all_states(
     request: GetAllKeyspacesGcStatesRequest,
 ) -> Reply<GetAllKeyspacesGcStatesResponse> {
     check_cluster_id(leader_state, request.header.as_ref())?;
-    let (wall_ms, all) = (leader_state.now().wall_ms, leader_state.cluster().all_safe_points());
+    let wall_ms = leader_state.now().wall_ms;
+    let all = leader_state.cluster().all_safe_points();
     reply(leader_state, all, |header, all| {
         let all = all.unwrap_or_default();
         let state = |(scope, marks): &(GcScope, SafePoints)| {
@@ -188,7 +189,8 @@ pub(super) async fn advance_txn_safe_point(
     request: AdvanceTxnSafePointRequest,
 ) -> Reply<AdvanceTxnSafePointResponse> {
     check_cluster_id(leader_state, request.header.as_ref())?;
-    let (scope, target) = (scope_from_wire(request.keyspace_scope), request.target);
+    let scope = scope_from_wire(request.keyspace_scope);
+    let target = request.target;
     let raised = leader_state
         .decide(|cluster, now| cluster.advance_txn_safe_point(scope, target, now))
         .await;
@@ -209,7 +211,8 @@ pub(super) async fn advance_gc_safe_point(
     request: AdvanceGcSafePointRequest,
 ) -> Reply<AdvanceGcSafePointResponse> {
     check_cluster_id(leader_state, request.header.as_ref())?;
-    let (scope, target) = (scope_from_wire(request.keyspace_scope), request.target);
+    let scope = scope_from_wire(request.keyspace_scope);
+    let target = request.target;
     let raised =
         leader_state.decide(|cluster, _| cluster.advance_gc_safe_point(scope, target)).await;
     reply(leader_state, raised, |header, advance| {
@@ -309,12 +312,14 @@ fn global_barriers(marks: &SafePoints, wall_ms: u64) -> Vec<GlobalGcBarrierInfo>
 }
 
 fn barrier_info(name: &BarrierName, barrier: &Barrier, wall_ms: u64) -> GcBarrierInfo {
-    let (barrier_id, ttl_seconds) = (name.name.clone(), barrier.seconds_left(wall_ms));
+    let barrier_id = name.name.clone();
+    let ttl_seconds = barrier.seconds_left(wall_ms);
     GcBarrierInfo { barrier_id, barrier_ts: barrier.ts, ttl_seconds }
 }
 
 fn global_barrier_info(name: &BarrierName, barrier: &Barrier, wall_ms: u64) -> GlobalGcBarrierInfo {
-    let (barrier_id, ttl_seconds) = (name.name.clone(), barrier.seconds_left(wall_ms));
+    let barrier_id = name.name.clone();
+    let ttl_seconds = barrier.seconds_left(wall_ms);
     GlobalGcBarrierInfo { barrier_id, barrier_ts: barrier.ts, ttl_seconds }
 }
 
@@ -341,7 +346,7 @@ impl Gc for GcService {
         let recorded = async {
             let ts = self.leader_state.allocate_timestamps(&[1]).await?[0].get();
             let deletion = RangeDeletion { start_key, end_key, ts };
-            let bounds = Vec::from_iter(self.scopes.bounds().iter().map(|key| encode_bytes(key)));
+            let bounds: Vec<_> = self.scopes.bounds().iter().map(|key| encode_bytes(key)).collect();
             self.leader_state
                 .decide(|cluster, _| cluster.record_range_deletion(deletion, &bounds))
                 .await

@@ -57,9 +57,10 @@ impl Health for HealthService {
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<BoxStream<HealthCheckResponse>>, Status> {
         let mut stopping = self.stopping.clone();
-        let now = match self.serves(&request.get_ref().service) {
-            true => status(*stopping.borrow()),
-            false => ServingStatus::ServiceUnknown,
+        let now = if self.serves(&request.get_ref().service) {
+            status(*stopping.borrow())
+        } else {
+            ServingStatus::ServiceUnknown
         };
         let (sender, stream) = mpsc::channel(WATCH_CHANNEL_CAPACITY);
         let response = |status: ServingStatus| Ok(HealthCheckResponse { status: status.into() });

@@ -49,7 +49,8 @@ impl LeaderTracker {
     where
         F: Future<Output = Result<T, Status>>,
     {
-        let (mut leaders, mut deadline) = (self.leader.subscribe(), None);
+        let mut leaders = self.leader.subscribe();
+        let mut deadline = None;
         loop {
             let leader = leaders.borrow_and_update().clone();
             let result = match leader {

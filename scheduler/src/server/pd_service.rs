@@ -222,7 +222,8 @@ impl Pd for PdService {
         check_cluster_id(&self.leader_state, request.header.as_ref())?;
         let missing =
             || to_status(&Error::Malformed("a store heartbeat without stats".to_string()));
-        let (mut stats, now) = (request.stats.ok_or_else(missing)?, self.leader_state.now());
+        let mut stats = request.stats.ok_or_else(missing)?;
+        let now = self.leader_state.now();
         // The activity has users' keys, and any client can read the rest of a store's statistics.
         let activity = stats.activity.take();
         if let Some(report) = &stats.report {
@@ -400,7 +401,8 @@ impl Pd for PdService {
         .await;
         reply(&self.leader_state, done, |header, several| {
             let several = several.unwrap_or_default();
-            let (finished_percentage, regions_id) = (several.percentage(), ids(several.succeeded));
+            let finished_percentage = several.percentage();
+            let regions_id = ids(several.succeeded);
             SplitRegionsResponse { header, finished_percentage, regions_id }
         })
     }
@@ -412,18 +414,22 @@ impl Pd for PdService {
         let request = request.into_inner();
         check_cluster_id(&self.leader_state, request.header.as_ref())?;
         // The legacy form names a single region.
-        let named = match request.regions_id.is_empty() {
-            true => vec![request.region_id],
-            false => request.regions_id,
+        let named = if request.regions_id.is_empty() {
+            vec![request.region_id]
+        } else {
+            request.regions_id
         };
         let named: Vec<RegionId> = named.into_iter().map(RegionId::new).collect();
         let done = region_admin::scatter(&self.leader_state, &request.group, &named).await;
         // Clients check only the header, and retry on error. A new region may not have been reported yet.
         let is_known =
             |id: &RegionId| matches!(self.leader_state.cluster().region_by_id(*id), Ok(Some(_)));
-        let done = done.and_then(|several| match named.iter().any(is_known) {
-            true => Ok(several),
-            false => Err(Error::UnknownRegion(named[0].get())),
+        let done = done.and_then(|several| {
+            if named.iter().any(is_known) {
+                Ok(several)
+            } else {
+                Err(Error::UnknownRegion(named[0].get()))
+            }
         });
         reply(&self.leader_state, done, |header, several| {
             let several = several.unwrap_or_default();
@@ -611,7 +617,8 @@ pub(super) async fn serve_tso_batch(
     let granted =
         leader_state.allocate_timestamps(&counts).await.map_err(|error| to_status(&error))?;
     let answer = |(count, largest): (&u32, Ts)| {
-        let (header, timestamp) = (header(&leader_state), Some(to_wire(largest)));
+        let header = header(&leader_state);
+        let timestamp = Some(to_wire(largest));
         Ok(TsoResponse { header, count: *count, timestamp })
     };
     let mut answers: Vec<_> = counts.iter().zip(granted).map(answer).collect();

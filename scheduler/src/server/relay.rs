@@ -75,8 +75,8 @@ impl Relay {
         A: Unpin + Send + 'static,
         F: Future<Output = BatchResult<A>> + Send + 'static,
     {
-        let (tracker, was_passed_on) =
-            (Arc::clone(&self.0), request.metadata().contains_key(FORWARDED_HEADER));
+        let tracker = Arc::clone(&self.0);
+        let was_passed_on = request.metadata().contains_key(FORWARDED_HEADER);
         let answers = ResponseStream::new(
             self.0.stop.subscribe(),
             request.into_inner(),
@@ -112,7 +112,8 @@ async fn collect_responses<A>(count: usize, response: Reply<Streaming<A>>) -> Ba
             "this scheduler is not leader, and has lost the connection to the leader",
         )
     };
-    let (mut stream, mut answers) = (response.map_err(|_| broken())?.into_inner(), Vec::new());
+    let mut stream = response.map_err(|_| broken())?.into_inner();
+    let mut answers = Vec::new();
     loop {
         match stream.message().await {
             Ok(Some(answer)) => answers.push(Ok(answer)),

@@ -146,7 +146,8 @@ impl ActivityHistory {
     /// Records the heartbeat of a registered store.
     pub fn record(&mut self, stats: &StoreStats, activity: Activity, now: Moment) {
         self.advance(now);
-        let (store, seconds) = (stats.store_id, activity.interval_ms.max(1) as f64 / 1_000.0);
+        let store = stats.store_id;
+        let seconds = activity.interval_ms.max(1) as f64 / 1_000.0;
         for timeline in &mut self.series {
             let step =
                 timeline.step.get_or_insert_with(|| Step { started_at: now, ..Step::default() });
@@ -258,8 +259,8 @@ impl TimeSeries {
 
 impl Step {
     fn samples(&self, at_ms: u64) -> Vec<(Option<u64>, Sample)> {
-        let mut samples =
-            Vec::from_iter(self.stores.iter().map(|(id, it)| (Some(*id), it.sample(at_ms))));
+        let mut samples: Vec<_> =
+            self.stores.iter().map(|(id, it)| (Some(*id), it.sample(at_ms))).collect();
         let sum = |rate: fn(&Sample) -> f64| samples.iter().map(|(_, it)| rate(it)).sum();
         let cluster = Sample {
             reads: sum(|it| it.reads),

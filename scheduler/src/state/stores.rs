@@ -354,10 +354,7 @@ impl Stores {
 
     /// Refuses a store that was removed for good, and is not listed any more.
     pub fn check_not_retired(&self, id: StoreId) -> Result<()> {
-        match self.retired_ids.contains(&id) {
-            true => Err(Error::StoreTombstone(id.get())),
-            false => Ok(()),
-        }
+        if self.retired_ids.contains(&id) { Err(Error::StoreTombstone(id.get())) } else { Ok(()) }
     }
 
     /// Records a resolved timestamp. A store reports a lower one while it has a replica that is new.
@@ -378,7 +375,7 @@ impl Stores {
         self.registered(id)?;
         let record = self.records.get_mut(&id).expect("checked a line above");
         if let Some(mut report) = stats.report.take() {
-            let led = BTreeSet::from_iter(std::mem::take(&mut report.led_regions));
+            let led: BTreeSet<_> = std::mem::take(&mut report.led_regions).into_iter().collect();
             let unled = leaders.filter(|id| !led.contains(&id.get()));
             // Keep the time of the first such heartbeat: only a lasting absence means that no successor was elected.
             record.lost_leader_since =
@@ -403,7 +400,9 @@ impl Stores {
 
     /// Excludes a pause of the scheduler from every store's silence.
     pub fn discount_pause(&mut self, pause: Duration) {
-        self.records.values_mut().for_each(|record| record.scheduler_pause += pause);
+        for record in self.records.values_mut() {
+            record.scheduler_pause += pause;
+        }
     }
 
     /// Records that a replica on this store received its data.
@@ -514,7 +513,9 @@ impl Version {
         let text = text.strip_prefix('v').unwrap_or(text);
         let numbers = text.split_once(['-', '+']).map_or(text, |(numbers, _)| numbers);
         let mut parts = numbers.split('.').map(|part| part.parse::<u32>().ok());
-        let (major, minor, patch) = (parts.next()??, parts.next()??, parts.next()??);
+        let major = parts.next()??;
+        let minor = parts.next()??;
+        let patch = parts.next()??;
         parts.next().is_none().then_some(Version { major, minor, patch })
     }
 }

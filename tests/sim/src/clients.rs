@@ -189,7 +189,9 @@ impl Client {
         }
         self.attempts += 1;
         let current = self.current.as_ref().expect("an operation was begun");
-        let (key, action, path) = (current.key.clone(), current.action.clone(), current.path);
+        let key = current.key.clone();
+        let action = current.action.clone();
+        let path = current.path;
         let route = self.route(&key, look_up)?;
         let peer = match (path, route.leader) {
             (RequestPath::Replica, _) | (_, None) => self.rng.choose(&route.region.peers)?,
@@ -239,9 +241,10 @@ impl Client {
     fn begin(&mut self, history: &mut History, stamp: u64, only_reads: bool) {
         let again = self.reread_key.take();
         let number = self.rng.below(self.profile.keys) * (KEYS / self.profile.keys);
-        let luck = match again.is_some() || only_reads {
-            true => self.rng.between(50, 99),
-            false => self.rng.below(100),
+        let luck = if again.is_some() || only_reads {
+            self.rng.between(50, 99)
+        } else {
+            self.rng.below(100)
         };
         let key = again.unwrap_or_else(|| key(number));
         let (action, path) = match luck {

@@ -115,7 +115,8 @@ impl World {
         })?;
         let replicas: usize =
             (0..self.nodes.len()).map(|node| self.invariants.statuses(node).count()).sum();
-        let (said, most) = (self.messages_sent, IDLE_MESSAGES_MAX * replicas as u64);
+        let said = self.messages_sent;
+        let most = IDLE_MESSAGES_MAX * replicas as u64;
         ensure(said <= most, IDLE_CLUSTER_IS_QUIET, || {
             format!("{said} messages, {most} would do\n{}", describe())
         })
@@ -123,7 +124,9 @@ impl World {
 
     /// Adds a final read of every key, from its leader's engine, to the history.
     pub(super) fn read_all_keys(&mut self) {
-        (0..KEYS).map(key).for_each(|key| self.read_at_leader(key));
+        for key in (0..KEYS).map(key) {
+            self.read_at_leader(key);
+        }
     }
 
     pub(super) fn read_at_leader(&mut self, key: Bytes) {
@@ -213,9 +216,10 @@ impl World {
             region_digests(&*view).into_iter().find(|(found, ..)| found.id == region.id)
         };
         let of_leader = self.node_of(leader.peer.store_id).expect("all stores are known");
-        match digest(number) == digest(of_leader) {
-            true => Ok(()),
-            false => Err(format!("{region} has other data on {}", self.nodes[number].id)),
+        if digest(number) == digest(of_leader) {
+            Ok(())
+        } else {
+            Err(format!("{region} has other data on {}", self.nodes[number].id))
         }
     }
 

@@ -227,10 +227,8 @@ impl Default for Disk {
 pub(crate) fn snapshot_directory() -> tempfile::TempDir {
     let builder = tempfile::Builder::new();
     let in_memory = Path::new("/dev/shm");
-    let directory = match in_memory.is_dir() {
-        true => builder.tempdir_in(in_memory),
-        false => builder.tempdir(),
-    };
+    let directory =
+        if in_memory.is_dir() { builder.tempdir_in(in_memory) } else { builder.tempdir() };
     directory.expect("a temporary directory can be made")
 }
 

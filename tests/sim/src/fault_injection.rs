@@ -120,9 +120,9 @@ impl World {
     /// The actors of one kind do nothing until `end`.
     pub(super) fn stall(&mut self, node: usize, part: ActorKind, end: Moment) -> bool {
         let stalled = self.nodes[node].stalled_until.iter_mut().enumerate();
-        stalled
-            .filter(|(actor, _)| actor_kind(&self.config, *actor) == part)
-            .for_each(|(_, until)| *until = end);
+        for (_, until) in stalled.filter(|(actor, _)| actor_kind(&self.config, *actor) == part) {
+            *until = end;
+        }
         self.nodes[node].store.is_some()
     }
 
@@ -248,7 +248,8 @@ impl World {
             return Ok(());
         }
         self.nodes[node].disk().fail_after_writes(u64::MAX);
-        let (id, incarnation) = (self.nodes[node].id, self.nodes[node].incarnation);
+        let id = self.nodes[node].id;
+        let incarnation = self.nodes[node].incarnation;
         self.trace.log(self.now, id, || "starts".to_string());
         if incarnation > 1 {
             self.trace.count("restart");

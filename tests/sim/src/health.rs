@@ -80,8 +80,8 @@ impl World {
 
     /// A leader serves its keys if it has a quorum, is not frozen, and has applied all that it had proposed before.
     fn record_served_keys(&mut self) {
-        let (before, keys) =
-            (std::mem::take(&mut self.health.proposed), Vec::from_iter((0..KEYS).map(key)));
+        let before = std::mem::take(&mut self.health.proposed);
+        let keys: Vec<_> = (0..KEYS).map(key).collect();
         for node in (0..self.nodes.len()).filter(|node| self.nodes[*node].is_active(self.now)) {
             for leader in self.invariants.statuses(node).filter(|status| status.is_leader) {
                 self.health.proposed.insert(leader.peer.id, leader.last_index);
@@ -89,8 +89,9 @@ impl World {
                 let is_frozen = leader.merge.as_ref().is_some_and(|step| step.target().is_some());
                 if leader.applied >= *proposed && !is_frozen && self.has_quorum(node, leader) {
                     let all = keys.iter().zip(&mut self.health.served_at);
-                    all.filter(|(key, _)| leader.region.contains_key(key))
-                        .for_each(|(_, at)| *at = self.now);
+                    for (_, at) in all.filter(|(key, _)| leader.region.contains_key(key)) {
+                        *at = self.now;
+                    }
                 }
             }
         }

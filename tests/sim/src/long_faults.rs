@@ -209,7 +209,8 @@ impl World {
             }
         }
         lasting.checks += 1;
-        let (looks, wrong) = (lasting.checks, lasting.fault.clone());
+        let looks = lasting.checks;
+        let wrong = lasting.fault.clone();
         if let LongFault::DiskFull(node, _) = wrong
             && self.now >= lasting.detected_at
         {
@@ -243,9 +244,11 @@ impl World {
                 self.network.close(other, one);
             }
             LongFault::FullPartition => {
-                let all = Vec::from_iter(0..self.nodes.len());
+                let all: Vec<_> = (0..self.nodes.len()).collect();
                 for from in &all {
-                    all.iter().for_each(|to| self.network.close(*from, *to));
+                    for to in all.iter() {
+                        self.network.close(*from, *to);
+                    }
                 }
                 self.queue.schedule(self.now + FULL_PARTITION_DURATION, Event::HealPartition);
             }
@@ -265,7 +268,8 @@ impl World {
     pub(super) fn record_client_attempt(&mut self, request: &Request) {
         let node = self.node_of(request.store.get()).expect("all stores are known");
         let Some(lasting) = &mut self.long_fault else { return };
-        let (now, is_touched) = (self.now, lasting.fault.affects(node, request.path));
+        let now = self.now;
+        let is_touched = lasting.fault.affects(node, request.path);
         let first = TimedOperation {
             began: now,
             excused: 0,

@@ -132,7 +132,8 @@ impl Network {
         let quality = std::mem::replace(&mut self.quality, vec![HEALTHY; links]);
         for from in 0..before {
             for to in 0..before {
-                let (old, new) = (from * before + to, self.link(from, to));
+                let old = from * before + to;
+                let new = self.link(from, to);
                 (self.closed[new], self.quality[new]) = (closed[old], quality[old]);
             }
         }
@@ -176,7 +177,8 @@ impl Network {
         let left = self.rng.between(1, self.stores as u64 / 2) as usize;
         for from in 0..self.stores {
             for to in 0..self.stores {
-                let (a, b) = (rank[&from], rank[&to]);
+                let a = rank[&from];
+                let b = rank[&to];
                 let is_closed = match shape {
                     PartitionKind::Isolated => a == 0 || b == 0,
                     PartitionKind::Halves => (a < left) != (b < left),
@@ -264,9 +266,10 @@ impl Network {
     }
 
     fn random_delay(&mut self, quality: LinkQuality) -> Moment {
-        match self.rng.percent(quality.straggler_percent) {
-            true => self.rng.between(quality.delay.1, STRAGGLER_DELAY_MAX),
-            false => self.rng.between(quality.delay.0, quality.delay.1),
+        if self.rng.percent(quality.straggler_percent) {
+            self.rng.between(quality.delay.1, STRAGGLER_DELAY_MAX)
+        } else {
+            self.rng.between(quality.delay.0, quality.delay.1)
         }
     }
 }

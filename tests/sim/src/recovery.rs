@@ -43,7 +43,9 @@ impl World {
         self.has_active_clients = false;
         self.heal()?;
         self.run_until(self.now + STORE_LOST_AFTER)?;
-        lost.into_iter().for_each(|store| self.scheduler.declare_lost(store, self.now));
+        for store in lost {
+            self.scheduler.declare_lost(store, self.now);
+        }
         let allowed = self.recover()?;
         self.must_converge()?;
         self.begin_new_history(&allowed)
@@ -69,7 +71,8 @@ impl World {
 
     /// Step 2.
     fn recover(&mut self) -> Result<AllowedValues, InvariantViolation> {
-        let (mut allowed, mut before) = (AllowedValues::new(), None);
+        let mut allowed = AllowedValues::new();
+        let mut before = None;
         for _ in 0..SURVEYS_MAX {
             self.run_until(self.now + SURVEY_INTERVAL)?;
             let Some(inventories) = self.inventories() else { continue };
@@ -167,7 +170,8 @@ impl World {
         let log = self.nodes[self.node_of(holder.store.get()).expect("all stores are known")]
             .disk()
             .log();
-        let (replica, key) = (&holder.replica, data_key(key));
+        let replica = &holder.replica;
+        let key = data_key(key);
         let region_id = replica.region.as_ref().map_or(0, |region| region.id);
         let indexes = replica.applied_index + 1..=replica.last_index;
         let entries =
@@ -185,10 +189,9 @@ impl World {
 
     /// Steps 3 and 4.
     fn begin_new_history(&mut self, allowed: &AllowedValues) -> Result<(), InvariantViolation> {
-        (0..KEYS)
-            .map(key)
-            .filter(|key| !allowed.contains_key(key))
-            .for_each(|key| self.read_at_leader(key));
+        for key in (0..KEYS).map(key).filter(|key| !allowed.contains_key(key)) {
+            self.read_at_leader(key);
+        }
         let checked = std::mem::take(&mut self.history).check();
         checked.map_err(|violation| InvariantViolation {
             invariant: "linearizability",

@@ -244,7 +244,8 @@ impl World {
         self.nodes[number].advance_clock(self.now);
         let node = &mut self.nodes[number];
         let Some(store) = &mut node.store else { return Ok(()) };
-        let (replies, letters) = (&node.replies, &self.outbox);
+        let replies = &node.replies;
+        let letters = &self.outbox;
         let desk = (ticket, region);
         let kind = match command {
             ScriptCommand::Write(batch) => {

@@ -125,15 +125,16 @@ impl World {
         let to_peer = PeerId::new(message.to_peer.unwrap_or_default().id);
         let is_open = self.nodes[node].store.is_some() && self.network.is_open(from, node);
         let is_restless = self.is_operator_active();
-        let transfer = match is_open {
-            true => transfer_snapshot(
+        let transfer = if is_open {
+            transfer_snapshot(
                 self.nodes[from].disk(),
                 self.nodes[node].disk(),
                 &message,
                 is_restless,
                 &mut self.rng,
-            ),
-            false => TransferResult::Failed,
+            )
+        } else {
+            TransferResult::Failed
         };
         self.trace.count(match transfer {
             TransferResult::Arrived | TransferResult::AcceptedCorrupted => "snapshot sent",
@@ -186,9 +187,11 @@ impl World {
         }
         let acting = &mut self.nodes[node];
         let Some(store) = &mut acting.store else { return Ok(()) };
-        let (id, steps) = (acting.id, self.steps);
+        let id = acting.id;
+        let steps = self.steps;
         self.trace.log(self.now, format_args!("c{}", request.client), || {
-            let (action, key) = (&request.action, request.key.escape_ascii());
+            let action = &request.action;
+            let key = request.key.escape_ascii();
             format!("at {steps} asks {id} for {action:?} of {key} by {:?}", request.path)
         });
         let letters = self.outbox.clone();
@@ -236,7 +239,8 @@ impl World {
             epoch: step.region.epoch(),
             ..RequestContext::default()
         };
-        let (name, id) = (operator_event_name(&step.command), self.nodes[node].id);
+        let name = operator_event_name(&step.command);
+        let id = self.nodes[node].id;
         self.trace.log(self.now, "op", || format!("{id} {name} {}", step.region));
         self.maybe_disrupt_voter_swap(node, &step);
         self.maybe_split_after_add_peer(&step);
@@ -273,7 +277,8 @@ impl World {
             self.trace.count("snapshot without space");
         }
         let Some(store) = &mut node.store else { return Ok(()) };
-        let (sent, reports) = (store.take_sent(), store.take_reports());
+        let sent = store.take_sent();
+        let reports = store.take_reports();
         let split_asks = store.take_split_requests();
         for actor in 0..store.actor_count() {
             if store.has_work(actor) && !node.scheduled[actor] {
@@ -334,7 +339,8 @@ impl World {
         let Some(to) = self.node_of(message.to_peer.unwrap_or_default().store_id) else { return };
         if peek_message_type(&message.message) == Some(MessageType::MsgSnapshot) {
             let arrives = self.now + self.rng.between(2 * MILLISECOND, 400 * MILLISECOND);
-            let (incarnation, message) = (self.nodes[from].incarnation, Box::new(message));
+            let incarnation = self.nodes[from].incarnation;
+            let message = Box::new(message);
             let event = Event::DeliverSnapshot { from, incarnation, node: to, message };
             return self.queue.schedule(arrives, event);
         }
@@ -425,7 +431,8 @@ fn turn_delay(rng: &mut Rng, config: &RaftConfig, actor: usize, disk_slowness: u
 
 /// Which kind an actor is, by its number.
 pub(super) fn actor_kind(config: &RaftConfig, actor: usize) -> ActorKind {
-    let (workers, appliers) = (config.workers, config.apply_workers);
+    let workers = config.workers;
+    let appliers = config.apply_workers;
     match actor {
         _ if actor < workers => ActorKind::Workers,
         _ if actor == workers => ActorKind::LogWriter,

@@ -124,7 +124,8 @@ impl World {
             self.network.lag(follower, leader);
         }
         let cut = self.now + SECOND;
-        let (leader, followers) = (vec![leader], followers.to_vec());
+        let leader = vec![leader];
+        let followers = followers.to_vec();
         let silence = Event::CloseLinks { senders: leader.clone(), receivers: followers.clone() };
         self.queue.schedule(cut, silence);
         self.queue.schedule(cut, Event::CloseLinks { senders: followers, receivers: leader });

@@ -36,9 +36,13 @@ impl Digest {
         if !blocks.is_empty() {
             let mut lanes = [self.0; LANES];
             for block in blocks {
-                lanes.iter_mut().zip(block).for_each(|(lane, word)| *lane = mix_word(*lane, word));
+                for (lane, word) in lanes.iter_mut().zip(block) {
+                    *lane = mix_word(*lane, word);
+                }
             }
-            lanes.into_iter().for_each(|lane| self.write_u64(lane));
+            for lane in lanes {
+                self.write_u64(lane);
+            }
         }
         self.0 = words.iter().fold(self.0, mix_word);
         self.write_u64(rest.iter().fold(0, |rest, byte| rest << 8 | u64::from(*byte)));
@@ -106,7 +110,8 @@ impl Trace {
     /// Prints a line of the trace: time, component, event.
     pub fn log(&self, now: Moment, component: impl Display, event: impl FnOnce() -> String) {
         if self.is_printed {
-            let (seconds, rest) = (now / SECOND, now % SECOND);
+            let seconds = now / SECOND;
+            let rest = now % SECOND;
             println!("{seconds:3}.{rest:06} {component:>4}  {}", event());
         }
     }

@@ -137,13 +137,16 @@ impl World {
         let ids = scheduler.stores().iter().enumerate();
         let mut nodes: Vec<Node> = ids.map(|(number, id)| Node::new(number, *id)).collect();
         let transactions = settings.transactions.then(|| {
-            nodes.iter_mut().for_each(|node| node.serve_transactions(&settings));
+            for node in nodes.iter_mut() {
+                node.serve_transactions(&settings);
+            }
             Transactions::new(settings.clients, settings.stores, seed)
         });
         let clients = if settings.transactions { 0 } else { settings.clients };
-        let profile = match settings.long_fault {
-            true => ClientProfile::for_long_run(seed),
-            false => ClientProfile::from_seed(seed),
+        let profile = if settings.long_fault {
+            ClientProfile::for_long_run(seed)
+        } else {
+            ClientProfile::from_seed(seed)
         };
         let long_fault = settings.long_fault.then(|| LongFaultRun::new(&settings, clients));
         for node in &nodes[..replicas] {
@@ -248,9 +251,10 @@ impl World {
 
     fn run_phases(&mut self) -> Result<(), InvariantViolation> {
         self.run_until(self.settings.fault_duration)?;
-        match self.settings.majority_loss {
-            true => self.lose_majority_and_recover()?,
-            false => self.heal()?,
+        if self.settings.majority_loss {
+            self.lose_majority_and_recover()?
+        } else {
+            self.heal()?
         }
         self.must_progress()?;
         if self.settings.zones {
@@ -259,9 +263,10 @@ impl World {
         self.check_transactions_finish()?;
         self.check_tenants_settle()?;
         self.must_converge()?;
-        match self.settings.watches {
-            true => self.check_watches_settle()?,
-            false => self.must_become_idle()?,
+        if self.settings.watches {
+            self.check_watches_settle()?
+        } else {
+            self.must_become_idle()?
         }
         self.read_all_keys();
         Ok(())
@@ -477,9 +482,8 @@ impl World {
 /// Settings that make rare events frequent: short logs, short timeouts, small caches and batches.
 fn config(seed: u64) -> RaftConfig {
     let mut rng = Rng::for_purpose(seed, "config");
-    let mut size = |small: u64, usual: ByteSize| match rng.percent(50) {
-        true => ByteSize(rng.between(1, small)),
-        false => usual,
+    let mut size = |small: u64, usual: ByteSize| {
+        if rng.percent(50) { ByteSize(rng.between(1, small)) } else { usual }
     };
     let usual = RaftConfig::default();
     let message_size_max = size(2_000, usual.message_size_max);

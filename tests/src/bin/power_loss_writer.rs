@@ -153,9 +153,10 @@ impl DataRecords {
     /// With blob files, every sixteenth value is large enough for them.
     fn value(&self, thread: u64, number: u64) -> Bytes {
         let content = content(thread, number);
-        match self.has_blobs && number.is_multiple_of(16) {
-            true => content.repeat((40 << 10) / content.len()).into(),
-            false => content,
+        if self.has_blobs && number.is_multiple_of(16) {
+            content.repeat((40 << 10) / content.len()).into()
+        } else {
+            content
         }
     }
 

@@ -256,7 +256,8 @@ impl RawClient {
 
     /// The value of `key`.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> RequestResult<Option<Bytes>> {
-        let (context, key) = (self.context(), self.key(key));
+        let context = self.context();
+        let key = self.key(key);
         let request = kvrpcpb::RawGetRequest { context, key, ..Default::default() };
         let answer = self.store().raw_get(request).await?.into_inner();
         check_errors(answer.region_error, answer.error)?;
@@ -275,7 +276,9 @@ impl RawClient {
         value: impl Into<Bytes>,
         ttl: u64,
     ) -> RequestResult<()> {
-        let (context, key, value) = (self.context(), self.key(key), value.into());
+        let context = self.context();
+        let key = self.key(key);
+        let value = value.into();
         let request = kvrpcpb::RawPutRequest {
             context,
             key,
@@ -289,7 +292,8 @@ impl RawClient {
     }
 
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> RequestResult<()> {
-        let (context, key) = (self.context(), self.key(key));
+        let context = self.context();
+        let key = self.key(key);
         let request =
             kvrpcpb::RawDeleteRequest { context, key, for_cas: self.for_cas, ..Default::default() };
         let answer = self.store().raw_delete(request).await?.into_inner();
@@ -323,7 +327,8 @@ impl RawClient {
     ) -> RequestResult<()> {
         let pair =
             |(key, value)| kvrpcpb::KvPair { key: self.key(key), value, ..Default::default() };
-        let (context, pairs) = (self.context(), pairs.into_iter().map(pair).collect());
+        let context = self.context();
+        let pairs = pairs.into_iter().map(pair).collect();
         let request = kvrpcpb::RawBatchPutRequest { context, pairs, ..Default::default() };
         let answer = self.store().raw_batch_put(request).await?.into_inner();
         check_errors(answer.region_error, answer.error)
@@ -334,7 +339,8 @@ impl RawClient {
         &self,
         keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
     ) -> RequestResult<Vec<(Bytes, Bytes)>> {
-        let (context, keys) = (self.context(), keys.into_iter().map(|key| self.key(key)).collect());
+        let context = self.context();
+        let keys = keys.into_iter().map(|key| self.key(key)).collect();
         let request = kvrpcpb::RawBatchGetRequest { context, keys, ..Default::default() };
         let answer = self.store().raw_batch_get(request).await?.into_inner();
         check_errors(answer.region_error, String::new())?;
@@ -349,7 +355,8 @@ impl RawClient {
         limit: u32,
     ) -> RequestResult<Vec<(Bytes, Bytes)>> {
         let end_key = if end.as_ref().is_empty() { Bytes::new() } else { self.key(end) };
-        let (context, start_key) = (self.context(), self.key(start));
+        let context = self.context();
+        let start_key = self.key(start);
         let scan =
             kvrpcpb::RawScanRequest { context, start_key, end_key, limit, ..Default::default() };
         self.scan_with(scan).await

@@ -170,7 +170,9 @@ impl ClusterBuilder {
             cluster.instances.push(cluster.new_instance(role)?);
         }
         if role == Role::Node || schedulers > 1 {
-            cluster.schedulers().for_each(|member| member.set_flag("--join", &cluster.endpoints()));
+            for member in cluster.schedulers() {
+                member.set_flag("--join", &cluster.endpoints());
+            }
         }
         cluster.scheduler_proxy =
             cluster.options.has_scheduler_proxy.then(|| SchedulerProxy::start(cluster.address()));

@@ -51,12 +51,10 @@ impl Machines {
         shell(PREPARE_SCRIPT).unwrap_or_else(|error| panic!("{error}"));
 
         let mut machines = Machines { running: BTreeMap::new(), network, env: ground };
-        let places = Vec::from_iter(
-            names.iter().map(|_| machines.network.add_member().expect("a namespace")),
-        );
-        let hosts = String::from_iter(
-            names.iter().zip(&places).map(|(name, (_, ip))| format!("{ip} {name}\n")),
-        );
+        let places: Vec<_> =
+            names.iter().map(|_| machines.network.add_member().expect("a namespace")).collect();
+        let hosts: String =
+            names.iter().zip(&places).map(|(name, (_, ip))| format!("{ip} {name}\n")).collect();
         machines.env.write_file(
             "hosts",
             &format!("127.0.0.1 localhost\n{} s3.example.com\n{hosts}", places[0].1),

@@ -75,7 +75,8 @@ mod tests {
 
     #[test]
     fn of_a_file_that_was_overwritten_each_byte_is_the_old_or_the_new_one() {
-        let (live, durable) = (vec![b'n'; 20_000], vec![b'o'; 20_000]);
+        let live = vec![b'n'; 20_000];
+        let durable = vec![b'o'; 20_000];
         let outcomes = outcomes(&live, &durable);
         assert!(outcomes.iter().all(|after| after.len() == 20_000));
         assert!(outcomes.iter().flatten().all(|byte| b"no".contains(byte)));

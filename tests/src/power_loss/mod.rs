@@ -170,7 +170,8 @@ impl PowerCut {
     ) -> Vec<u8> {
         let read =
             |kind: &str| fs::read(self.trace.join(kind).join(inode.to_string())).expect("traced");
-        let (live, durable) = (read("live"), read("durable"));
+        let live = read("live");
+        let durable = read("durable");
         if live == durable {
             return durable;
         }

@@ -28,7 +28,8 @@ pub(super) struct DirectoryTree {
 impl DirectoryTree {
     /// Returns the current names below `root`, and open handles of its directories.
     pub(super) fn scan(root: &Path) -> (DirectoryTree, Vec<File>) {
-        let (mut names, mut open) = (DirectoryTree::default(), Vec::new());
+        let mut names = DirectoryTree::default();
+        let mut open = Vec::new();
         let mut folders = vec![root.to_path_buf()];
         while let Some(folder) = folders.pop() {
             let parent = fs::metadata(&folder).expect("a directory").ino();
@@ -36,9 +37,10 @@ impl DirectoryTree {
             for entry in fs::read_dir(&folder).expect("a directory is listed") {
                 let entry = entry.expect("an entry");
                 let status = entry.metadata().expect("its status");
-                let node = match status.is_dir() {
-                    true => Node::Directory(status.ino()),
-                    false => Node::File(status.ino()),
+                let node = if status.is_dir() {
+                    Node::Directory(status.ino())
+                } else {
+                    Node::File(status.ino())
                 };
                 if status.is_dir() {
                     folders.push(entry.path());
@@ -176,7 +178,9 @@ impl Journal {
 
     /// Returns the names after all synced changes and the first `survivors` unsynced ones.
     pub(super) fn replay(&self, before: DirectoryTree, survivors: usize) -> DirectoryTree {
-        let (mut everything, mut after, mut left) = (before.clone(), before, survivors);
+        let mut everything = before.clone();
+        let mut after = before;
+        let mut left = survivors;
         for (change, synced) in &self.changes {
             let mut change = change.clone();
             // Find the source in the full history: the change that created it may be among the lost ones.

@@ -6,7 +6,9 @@ use super::*;
 #[test]
 fn long_times_are_told_from_short_ones() {
     let mut times = Statistics::new().latencies_us;
-    [300, 5_000, 700_000].into_iter().for_each(|took| times.saturating_record(took));
+    for took in [300, 5_000, 700_000] {
+        times.saturating_record(took);
+    }
     assert!((700_000..701_000).contains(&times.max()), "{}", times.max());
     assert_eq!(times.count_between(200_000, u64::MAX), 1);
 }

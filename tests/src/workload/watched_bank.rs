@@ -55,7 +55,8 @@ async fn add(txn: &mut Transaction, key: String, amount: i64) -> Result<()> {
 }
 
 async fn transfer(client: &Client, rng: &mut Rng) -> Result<()> {
-    let (mut txn, amount) = (client.begin().await?, rng.between(1, 50) as i64);
+    let mut txn = client.begin().await?;
+    let amount = rng.between(1, 50) as i64;
     add(&mut txn, account_key(rng.below(ACCOUNTS)), -amount).await?;
     add(&mut txn, account_key(rng.below(ACCOUNTS)), amount).await?;
     add(&mut txn, format!("the-bank/teller/{:?}", client.options().commit), 1).await?;
@@ -117,8 +118,8 @@ impl WatchedBank {
 impl BankMirror {
     /// Compares the mirror with the pairs of the closed bank, and returns a summary.
     pub fn compare(self, stored: Vec<(Vec<u8>, Vec<u8>)>) -> String {
-        let (BankMirror { pairs, commits, checkpoints, kills, .. }, stored) =
-            (self, stored.into_iter());
+        let BankMirror { pairs, commits, checkpoints, kills, .. } = self;
+        let stored = stored.into_iter();
         assert_eq!(
             pairs,
             stored
@@ -137,7 +138,8 @@ impl BankMirror {
         let (mut mirror, mut rng) = (BankMirror::default(), Rng::for_purpose(seed, "mirror"));
         let mut launch = ctl.args("watch the-bank/ --prefix --json --from snapshot");
         while !mirror.pairs.contains_key(CLOSED_KEY) {
-            let (mut consumer, mut pending) = (launch.spawn(), Vec::new());
+            let mut consumer = launch.spawn();
+            let mut pending = Vec::new();
             // It cannot begin while the scheduler is down. Once it has begun, it must not end.
             if consumer.try_next_line().is_none() {
                 crate::wait::sleep_for(PAUSE);
@@ -149,7 +151,9 @@ impl BankMirror {
                 if let Some(token) = event["token"].as_str() {
                     launch = launch.flag("--from", token);
                     let before = mirror.ts;
-                    pending.drain(..).for_each(|event| mirror.apply(&event));
+                    for event in pending.drain(..) {
+                        mirror.apply(&event);
+                    }
                     if mirror.ts > before {
                         reached(mirror.ts);
                     }

@@ -43,14 +43,16 @@ fn a_playground_in_peace_fills_every_panel_and_raises_no_alert() {
     let ground = TestEnv::new();
     let launch =
         ground.replicated_playground().flag("--config", ground.write_file("usual.toml", ""));
-    let (playground, addresses) = (launch.start(), launch.addresses());
+    let playground = launch.start();
+    let addresses = launch.addresses();
     let Some(prometheus) = watch(&[addresses.scheduler], 3) else { return };
     let writers = start_writers(addresses.scheduler);
     let schedule = format!("backup every 1h {}", ground.path("backups").display());
     ctl(addresses.scheduler, &schedule).assert_success();
     prometheus.wait_for_query("skerry_scheduler_backup_age_seconds", true);
     prometheus.wait_for_query("skerry_scheduler_recovery_point_age_seconds", true);
-    let (queries, peace) = (dashboard_queries(), Stopwatch::start());
+    let queries = dashboard_queries();
+    let peace = Stopwatch::start();
     for name in metric_names(&(queries.join(" ") + &monitoring_output("alerts"))) {
         assert!(!prometheus.query(&name).is_empty(), "no target has {name}");
     }
@@ -193,7 +195,8 @@ fn a_log_and_a_standby_that_fall_behind_raise_their_alert() {
     let clusters = ["source", "standby"].map(start);
     let [from, to] = clusters.each_ref().map(|it| it.addresses().scheduler);
     let (Some(source), Some(standby)) = (watch(&[from], 1), watch(&[to], 1)) else { return };
-    let (folder, away) = (ground.path("backups"), ground.path("away"));
+    let folder = ground.path("backups");
+    let away = ground.path("away");
     ctl(from, &format!("backup every 1h {} --log", folder.display())).assert_success();
     until("a backup is made", || ctl(from, "backup status").stdout.contains("taken").then_some(()));
     let words = format!("--scheduler-addr {to} backup restore {} --follow", folder.display());

@@ -28,7 +28,8 @@ fn drill(name: &str, tools: &[&str]) {
     if !unshare().arg("true").output().is_ok_and(|it| it.status.success()) {
         return report_skipped(name, "this machine allows no namespaces");
     }
-    let (ground, mut command) = (TestEnv::new(), unshare());
+    let ground = TestEnv::new();
+    let mut command = unshare();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("kubernetes/drill.py");
     command.args(["python3", "-B"]).arg(script).arg(name).arg(ground.path("work"));
     let ran = command

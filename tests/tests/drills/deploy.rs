@@ -50,7 +50,8 @@ struct Operator {
 impl Operator {
     /// Types the next section, and returns what it prints.
     fn follow(&mut self, title: &str) -> String {
-        let (section, mut printed) = (self.sections.pop_front().expect(title), String::new());
+        let section = self.sections.pop_front().expect(title);
+        let mut printed = String::new();
         assert!(section.starts_with(title), "{title} is not next: {section}");
         for block in section.split("```").skip(1).step_by(2) {
             let block = block.strip_prefix("sh\n# On ").and_then(|it| it.split_once('\n'));

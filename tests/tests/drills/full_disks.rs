@@ -315,13 +315,16 @@ fn a_store_and_a_scheduler_start_on_disks_without_a_free_byte() {
     running.kill();
     served.kill();
     let others = [first.fill(), second.fill()];
-    let (running, served) = (scheduler.start(), store.start());
+    let running = scheduler.start();
+    let served = store.start();
     assert_eq!(ctl(address, "raw get apple").stdout, "red");
     ctl(address, "tso").assert_success();
     ctl(address, "raw put pear green").assert_failed(&["out of disk space"]);
     ctl(address, "raw delete apple").assert_success();
     // Once the space is freed, the reserves are created again.
-    others.iter().for_each(|other| std::fs::remove_file(other).expect("it is there"));
+    for other in others.iter() {
+        std::fs::remove_file(other).expect("it is there");
+    }
     wait::until("both keep a reserve again", || {
         reserves.iter().all(|it| it.exists()).then_some(())
     });

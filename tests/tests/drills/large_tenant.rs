@@ -25,9 +25,10 @@ const SHORT: &str =
 
 #[test]
 fn a_replica_of_a_large_tenant_is_replaced_without_a_failed_request() {
-    let (bytes, settings, patience) = match is_full_size() {
-        true => (6 << 30, FULL, Duration::from_secs(1_800)),
-        false => (40 << 20, SHORT, 3 * WAIT_TIMEOUT),
+    let (bytes, settings, patience) = if is_full_size() {
+        (6 << 30, FULL, Duration::from_secs(1_800))
+    } else {
+        (40 << 20, SHORT, 3 * WAIT_TIMEOUT)
     };
     let configuration =
         format!("[raftstore]\n{settings}\n[scheduler]\nregion-schedule-limit = 0\n");
@@ -43,11 +44,12 @@ fn a_replica_of_a_large_tenant_is_replaced_without_a_failed_request() {
     }
 
     let before = tenant_region(&cluster);
-    let (id, from) =
-        (before.region.unwrap_or_default().id, before.leader.unwrap_or_default().store_id);
+    let id = before.region.unwrap_or_default().id;
+    let from = before.leader.unwrap_or_default().store_id;
     let to = cluster.store_id(3);
     cluster.ctl(&format!("operator add transfer-peer {id} {from} {to}")).assert_success();
-    let (watch, has_moved) = (Stopwatch::start(), AtomicBool::new(false));
+    let watch = Stopwatch::start();
+    let has_moved = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let goes_on = || !has_moved.load(Ordering::Relaxed) && watch.elapsed() < patience;
         for (store, client) in clients.iter().enumerate() {
@@ -82,8 +84,11 @@ fn a_replica_of_a_large_tenant_is_replaced_without_a_failed_request() {
 
 /// Its value cannot be compressed.
 fn pair(number: usize) -> PutRequest {
-    let (mut rng, mut value) = (Rng::new(number as u64), vec![0; VALUE_BYTES]);
-    value.chunks_mut(8).for_each(|word| word.copy_from_slice(&rng.next_u64().to_le_bytes()));
+    let mut rng = Rng::new(number as u64);
+    let mut value = vec![0; VALUE_BYTES];
+    for word in value.chunks_mut(8) {
+        word.copy_from_slice(&rng.next_u64().to_le_bytes());
+    }
     PutRequest {
         key: format!("large/{number:08}").into(),
         value: value.into(),
@@ -100,9 +105,11 @@ fn tenant_region(cluster: &Cluster) -> Region {
 
 fn write_and_read(client: &EtcdTestClient, store: usize, goes_on: impl Fn() -> bool) {
     let pause = Duration::from_millis(if is_full_size() { 2 } else { 50 });
-    let (mut count, mut longest) = (0, Duration::ZERO);
+    let mut count = 0;
+    let mut longest = Duration::ZERO;
     while goes_on() {
-        let (key, value) = (format!("client/{store}/{}", count % 1_000), format!("{count:1024}"));
+        let key = format!("client/{store}/{}", count % 1_000);
+        let value = format!("{count:1024}");
         let watch = Stopwatch::start();
         client.put(&key, &value).expect("no write fails");
         assert_eq!(client.get(&key).expect("no read fails"), Some(value));

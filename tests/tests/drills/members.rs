@@ -28,8 +28,8 @@ struct Clients {
 
 impl Clients {
     fn start(address: String) -> Clients {
-        let (runtime, lines) =
-            (Runtime::new().expect("a runtime starts"), Arc::new(Mutex::new(Vec::new())));
+        let runtime = Runtime::new().expect("a runtime starts");
+        let lines = Arc::new(Mutex::new(Vec::new()));
         let client = runtime
             .block_on(TransactionClient::new(vec![address.clone()]))
             .expect("the cluster is ready");
@@ -69,14 +69,16 @@ impl Clients {
             .stderr(Stdio::null())
             .spawn()
             .expect("it was just built");
-        let (output, log) =
-            (BufReader::new(child.stdout.take().expect("it was piped")), self.lines.clone());
+        let output = BufReader::new(child.stdout.take().expect("it was piped"));
+        let log = self.lines.clone();
         spawn("client-output", move || {
             let results = output
                 .lines()
                 .map_while(Result::ok)
                 .filter_map(|line| Some(line.strip_prefix("result: ")?.to_string()));
-            results.for_each(|line| log.lock().expect("no panic").push((name, line)));
+            for line in results {
+                log.lock().expect("no panic").push((name, line));
+            }
         });
         self.names.push(name);
         self.children.push(child);
@@ -122,8 +124,9 @@ fn the_leader_hands_over_and_is_killed_while_unmodified_clients_work() {
     let clients = Clients::start(cluster.scheduler(1).scheduler_address().to_string());
     let load = SchedulerLoad::start(cluster.scheduler(2).scheduler_address());
     assert_eq!(clients.errors(), []);
-    let (rounds, mut hand_overs, mut kills) =
-        (if is_full_size() { 20 } else { 2 }, Vec::new(), Vec::new());
+    let rounds = if is_full_size() { 20 } else { 2 };
+    let mut hand_overs = Vec::new();
+    let mut kills = Vec::new();
     for _ in 0..rounds {
         load.wait_for_progress();
         cluster.ctl("scheduler members transfer").assert_success();
@@ -136,9 +139,9 @@ fn the_leader_hands_over_and_is_killed_while_unmodified_clients_work() {
         cluster.scheduler(leader).kill();
         let pause = load.wait_for_progress();
         let errors = clients.errors();
-        errors.iter().for_each(|(name, error)| {
+        for (name, error) in errors.iter() {
             println!("drill: in a pause of {pause:.2?}, {name}: {error}")
-        });
+        }
         assert!(errors.is_empty() || pause >= Duration::from_secs(1) || !is_full_size());
         kills.push(pause);
         cluster.scheduler(leader).spawn();

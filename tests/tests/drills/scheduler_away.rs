@@ -30,7 +30,9 @@ fn stores_are_started_anew_and_connections_break_while_the_scheduler_is_dead() {
         let what = format!("pause of writes while store {store} restarts without a scheduler");
         report_measurement(&what, &writer.longest_pause(), GOAL);
     }
-    (0..3).for_each(|store| cluster.isolate(store));
+    for store in 0..3 {
+        cluster.isolate(store);
+    }
     sleep_for(SILENCE);
     cluster.heal_partitions();
     writer.reset_measurements();

@@ -15,7 +15,8 @@ use crate::is_full_size;
 const FILES: usize = 10;
 
 fn juicefs(ground: &TestEnv, at: SocketAddr, words: &str) -> Command {
-    let (mut command, url) = (Command::new("juicefs"), format!("tikv://{at}/drill"));
+    let mut command = Command::new("juicefs");
+    let url = format!("tikv://{at}/drill");
     command.arg("--no-agent").args(words.replace("URL", &url).split(' '));
     command.env("VOLUME", url).current_dir(ground.path(""));
     command
@@ -78,7 +79,8 @@ fn juicefs_goes_on_at_the_standby_of_a_killed_cluster() {
     let json = |at, words| -> serde_json::Value {
         serde_json::from_str(&ctl(at, words).stdout).expect("it prints JSON")
     };
-    let (clock, mut first_ts) = (Stopwatch::start(), None);
+    let clock = Stopwatch::start();
+    let mut first_ts = None;
     let length = Duration::from_secs(if is_full_size() { 150 } else { 5 });
     let (ended, mut last) = work(&ground, from, &clock, || {
         // On a slow machine too, the standby has at least the first batch.

@@ -60,7 +60,9 @@ impl Deployment {
             builder = builder.program(program.as_ref());
         }
         let nodes = builder.build();
-        nodes.stores().for_each(|node| node.set_flag("--name", node.name()));
+        for node in nodes.stores() {
+            node.set_flag("--name", node.name());
+        }
 
         let deployment = Deployment {
             admin: nodes.dialer("admin"),
@@ -75,7 +77,7 @@ impl Deployment {
     pub(crate) fn found(&self) {
         // The founders would wait for the spare machine if it were in their list.
         let founders = &self.nodes.instances()[..NODES];
-        let hosts = Vec::from_iter(founders.iter().map(|node| node.host().to_string()));
+        let hosts: Vec<_> = founders.iter().map(|node| node.host().to_string()).collect();
         for node in founders {
             node.set_flag("--join", &hosts.join(","));
             node.spawn();
@@ -90,7 +92,7 @@ impl Deployment {
 
     /// Returns a text for each machine, separated by commas.
     pub(crate) fn list(&self, text: impl Fn(&Instance) -> String) -> String {
-        Vec::from_iter(self.nodes.stores().map(text)).join(",")
+        self.nodes.stores().map(text).into_iter().collect::<Vec<_>>().join(",")
     }
 
     pub(crate) fn processes(&self) -> MutexGuard<'_, BTreeMap<String, Process>> {
@@ -127,8 +129,12 @@ impl Deployment {
 
     /// Also judges the text.
     pub(crate) fn save_logs(&self) {
-        self.nodes.stores().for_each(|node| save_log(node.name(), &node.log()));
-        self.processes().iter().for_each(|(name, process)| save_log(name, &process.stderr()));
+        for node in self.nodes.stores() {
+            save_log(node.name(), &node.log());
+        }
+        for (name, process) in self.processes().iter() {
+            save_log(name, &process.stderr());
+        }
     }
 
     /// Returns the numbers of the machines that run a node.
@@ -146,7 +152,7 @@ impl Deployment {
     }
 
     pub(crate) fn scheduler_client(&self, holder: &str) -> SchedulerClient {
-        let all = Vec::from_iter(self.nodes.endpoints().split(',').map(String::from));
+        let all: Vec<_> = self.nodes.endpoints().split(',').map(String::from).collect();
         block_on(SchedulerClient::connect_with(&all, self.nodes.dialer(holder)))
             .expect("the cluster serves")
     }

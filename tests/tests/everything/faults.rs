@@ -62,7 +62,8 @@ pub(crate) struct Scene {
 
 /// Goes through all faults again and again, each time in another order.
 pub(crate) fn inflict_until(cluster: &'static Deployment, end: f64) {
-    let (mut rng, mut due) = (Rng::for_purpose(SETTINGS.seed, "faults"), Vec::new());
+    let mut rng = Rng::for_purpose(SETTINGS.seed, "faults");
+    let mut due = Vec::new();
     let chosen = text_from_environment("DRILL_FAULTS");
     while now() < end {
         if due.is_empty() {
@@ -219,7 +220,8 @@ fn pause(scene: &mut Scene) {
 
 /// Drops what the victim sends to other nodes, or what they send to it. Clients still reach it.
 fn partition(scene: &mut Scene) {
-    let (victim, is_mute) = (scene.victim, scene.rng.percent(50));
+    let victim = scene.victim;
+    let is_mute = scene.rng.percent(50);
     for other in (0..=NODES).filter(|it| *it != victim) {
         let (from, to) = if is_mute { (victim, other) } else { (other, victim) };
         scene.cluster.nodes.block_link(from, to);
@@ -303,7 +305,8 @@ fn flip_a_bit(machine: &Instance, rng: &mut Rng) -> Option<(File, u64, u8)> {
     tables.retain(|(path, size)| *size > 1 << 20 && path.extension().is_some_and(|it| it == "sst"));
     let (path, size) = rng.choose(&tables)?;
     let file = File::options().read(true).write(true).open(&path).ok()?;
-    let (place, mut byte) = (rng.below(size), [0]);
+    let place = rng.below(size);
+    let mut byte = [0];
     record().flipped.push((machine.name().to_string(), path.file_name()?.display().to_string()));
     file.read_exact_at(&mut byte, place).ok()?;
     file.write_all_at(&[byte[0] ^ (1 << rng.below(8))], place).ok()?;
@@ -320,8 +323,9 @@ fn scrub(cluster: &Deployment, nodes: &[usize], meanwhile: impl FnOnce()) {
     machines().for_each(|it| drop(begin(it)));
     meanwhile();
     let passes = |machine| cluster.has_said(machine, "has found no corruption");
-    for (machine, before) in Vec::from_iter(machines().map(|it| (it, passes(it)))) {
-        let (mut met, mut began) = (0, now());
+    for (machine, before) in machines().map(|it| (it, passes(it))).into_iter().collect::<Vec<_>>() {
+        let mut met = 0;
+        let mut began = now();
         while !within(10.0, || passes(machine) > before) {
             // A store that has given up everything comes back under a new id, without the setting.
             begin(machine);
@@ -409,10 +413,17 @@ fn restart_in_turn(scene: &mut Scene) {
 
 pub(crate) fn kill_all(cluster: &Deployment) {
     println!("{:6.0} s  all nodes are killed, and everything is read back", now());
-    let machines = Vec::from_iter(cluster.running().into_iter().map(|it| cluster.nodes.store(it)));
-    machines.iter().for_each(|it| it.freeze());
-    machines.iter().for_each(|it| cluster.kill(it.name()));
-    machines.iter().for_each(|it| it.spawn());
+    let machines: Vec<_> =
+        cluster.running().into_iter().map(|it| cluster.nodes.store(it)).collect();
+    for it in machines.iter() {
+        it.freeze();
+    }
+    for it in machines.iter() {
+        cluster.kill(it.name());
+    }
+    for it in machines.iter() {
+        it.spawn();
+    }
     cluster.until_repaired();
     until_served();
 }
@@ -422,11 +433,12 @@ pub(crate) fn split_and_merge(cluster: &Deployment, end: f64) {
     const CUTS_MAX: usize = 8;
     let mut rng = Rng::for_purpose(SETTINGS.seed, "regions");
     let scheduler = cluster.scheduler_client("client");
-    let (mut cuts, mut splits) = (BTreeSet::<Vec<u8>>::new(), 0);
+    let mut cuts = BTreeSet::<Vec<u8>>::new();
+    let mut splits = 0;
     while now() < end {
         sleep(5.0);
         let Ok(regions) = block_on(scheduler.scan_regions(b"", 10_000)) else { continue };
-        let regions = Vec::from_iter(regions.into_iter().filter_map(|it| it.region));
+        let regions: Vec<_> = regions.into_iter().filter_map(|it| it.region).collect();
         record().measure("regions", "cluster", regions.len() as f64);
         cuts.retain(|cut| !regions.iter().any(|it| it.start_key < *cut && it.end_key > *cut));
         if cuts.len() < CUTS_MAX {
@@ -439,9 +451,9 @@ pub(crate) fn split_and_merge(cluster: &Deployment, end: f64) {
                 cuts.insert(key);
                 splits += 1;
             }
-        } else if let Some(pair) = rng.choose(&Vec::from_iter(
-            regions.windows(2).filter(|it| cuts.contains(&it[0].end_key[..])),
-        )) {
+        } else if let Some(pair) = rng.choose(
+            &regions.windows(2).filter(|it| cuts.contains(&it[0].end_key[..])).collect::<Vec<_>>(),
+        ) {
             let source = rng.index(2);
             cluster
                 .ctl(&format!(

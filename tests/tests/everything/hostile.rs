@@ -36,8 +36,10 @@ struct Hostile {
 }
 
 pub(crate) fn run(cluster: &Deployment) {
-    let (owner, targets) = (cluster.client(), Keys::Range.targets(KeyMode::Raw));
-    let secrets = BTreeMap::from_iter(targets.iter().map(|key| (key.clone(), Vec::from(SECRET))));
+    let owner = cluster.client();
+    let targets = Keys::Range.targets(KeyMode::Raw);
+    let secrets: BTreeMap<_, _> =
+        targets.iter().map(|key| (key.clone(), Vec::from(SECRET))).collect();
     owner.put_many(secrets.clone()).expect("the cluster serves");
     owner.transaction(|txn| txn.put_many(secrets.clone())).expect("the cluster serves");
     let scheduler = cluster.scheduler_client("hostile");
@@ -49,14 +51,17 @@ pub(crate) fn run(cluster: &Deployment) {
         block_on(async { scheduler.dialer().connect_lazy(&endpoint(address).expect("an address")) })
     };
     let channels = addresses.map(|it| (it.clone(), dial(&it))).collect();
-    let (schema, rng) = (Schema::read(), Rng::for_purpose(SETTINGS.seed, "hostile"));
+    let schema = Schema::read();
+    let rng = Rng::for_purpose(SETTINGS.seed, "hostile");
     let mut hostile = Hostile { schema, rng, scheduler, channels, sent: 0, accepted: 0 };
     while !record().are_loads_over {
         block_on(hostile.send_wave(cluster));
         sleep(2.0);
     }
     let kept = [owner.get_many(&targets), owner.begin().and_then(|txn| txn.get_many(&targets))];
-    kept.into_iter().for_each(|it| assert_eq!(it.expect("the cluster serves"), secrets));
+    for it in kept {
+        assert_eq!(it.expect("the cluster serves"), secrets);
+    }
     let Hostile { sent, accepted, .. } = hostile;
     let reason = format!(
         "{sent} requests, {accepted} accepted, have neither seen nor changed the keys beside its own"
@@ -67,10 +72,11 @@ pub(crate) fn run(cluster: &Deployment) {
 impl Hostile {
     async fn send_wave(&mut self, cluster: &Deployment) -> Option<()> {
         let stores = self.scheduler.stores().await.ok()?.into_iter();
-        let stores =
-            BTreeMap::from_iter(stores.map(|it| (it.id, self.channels[&it.address].clone())));
+        let stores: BTreeMap<_, _> =
+            stores.map(|it| (it.id, self.channels[&it.address].clone())).into_iter().collect();
         let foreign_ts = self.scheduler.timestamp().await.ok()?.get() - 1;
-        let (ids, number) = (stores.keys().copied().collect(), self.rng.below(WAVES));
+        let ids = stores.keys().copied().collect();
+        let number = self.rng.below(WAVES);
         let wave = Wave::new(&self.scheduler, Keys::Range, ids, number, foreign_ts).await?;
         let mut calls = Vec::new();
         while calls.len() < REQUESTS_PER_WAVE {
@@ -105,7 +111,8 @@ impl Hostile {
 async fn remove_locks(store: &Channel, wave: &Wave) -> Option<()> {
     let send = |call, request| wire::send(store.clone(), format!("/tikvpb.Tikv/{call}"), request);
     let context = || Some(wave.transactional.clone());
-    let (start_key, end_key) = ("m".into(), "n".into());
+    let start_key = "m".into();
+    let end_key = "n".into();
     let scan = ScanLockRequest {
         context: context(),
         max_version: u64::MAX,

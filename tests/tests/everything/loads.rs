@@ -73,7 +73,7 @@ fn start_apiserver(cluster: &Deployment) {
 
 /// Records a line of the program in Go.
 pub(crate) fn note(line: &str) {
-    match Vec::from_iter(line.splitn(3, ' '))[..] {
+    match line.splitn(3, ' ').into_iter().collect::<Vec<_>>()[..] {
         [word @ ("done" | "failed"), load, time] => {
             record().count(load, word == "done", time.parse::<f64>().expect("microseconds") / 1e6)
         }
@@ -98,7 +98,8 @@ fn start_go(cluster: &Deployment) -> JoinHandle<Option<()>> {
         assert!(now() - progressed < REPAIR_SECONDS, "the loads cannot write their data");
     }
     background("processes", move || {
-        let (mut is_stopping, mut saved) = (false, (0, now()));
+        let mut is_stopping = false;
+        let mut saved = (0, now());
         while let Some(line) = go.try_next_line() {
             note(&line);
             if record().are_loads_over && !std::mem::replace(&mut is_stopping, true) {

@@ -23,10 +23,12 @@ const INTERVAL_SECONDS: f64 = 3.0;
 /// Returns all files below a directory, with their sizes.
 pub(crate) fn files(directory: &Path) -> Vec<(PathBuf, u64)> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    Vec::from_iter(entries.flat_map(|entry| match entry.metadata() {
-        Ok(it) if it.is_file() => vec![(entry.path(), it.len())],
-        _ => files(&entry.path()),
-    }))
+    entries
+        .flat_map(|entry| match entry.metadata() {
+            Ok(it) if it.is_file() => vec![(entry.path(), it.len())],
+            _ => files(&entry.path()),
+        })
+        .collect::<Vec<_>>()
 }
 
 pub(crate) fn age_seconds(ts: u64) -> f64 {
@@ -52,7 +54,8 @@ fn core_seconds() -> [f64; 2] {
 
 pub(crate) fn measure(cluster: &Deployment) {
     loop {
-        let (began, before) = (now(), core_seconds());
+        let began = now();
+        let before = core_seconds();
         sleep(INTERVAL_SECONDS);
         notice_exits(cluster);
         measure_nodes(cluster);
@@ -94,7 +97,8 @@ fn report_exit(name: &str, ended: &ProcessOutput) {
 }
 
 fn measure_nodes(cluster: &Deployment) {
-    let (mut total_mib, mut snapshots_mib) = (0.0, 0.0);
+    let mut total_mib = 0.0;
+    let mut snapshots_mib = 0.0;
     for machine in cluster.nodes.stores() {
         let mut files = files(&machine.directory());
         files.retain(|(path, _)| !path.ends_with("reserve"));

@@ -73,7 +73,8 @@ impl Operations {
 impl Record {
     /// A bad verdict stays bad.
     pub(crate) fn judge(&mut self, name: &str, holds: bool, reason: impl Into<String>) {
-        let (verdict, reason) = (self.verdicts.entry(name.into()).or_default(), reason.into());
+        let verdict = self.verdicts.entry(name.into()).or_default();
+        let reason = reason.into();
         if verdict.holds != Some(false) {
             *verdict = Verdict { holds: Some(holds), reasons: Vec::new() };
         } else if holds || verdict.reasons.len() == REASONS_MAX || verdict.reasons.contains(&reason)
@@ -92,9 +93,10 @@ impl Record {
 
     pub(crate) fn count(&mut self, load: &str, is_done: bool, seconds: f64) {
         let operations = self.loads.entry(load.into()).or_default();
-        match is_done {
-            true => operations.done.push((now(), seconds * 1e3)),
-            false => operations.failed.push(now()),
+        if is_done {
+            operations.done.push((now(), seconds * 1e3))
+        } else {
+            operations.failed.push(now())
         }
     }
 
@@ -149,7 +151,7 @@ pub(crate) fn background(
 
 /// Returns a quantile of the values in `span`, if there are any.
 pub(crate) fn quantile(curve: &Curve, span: &Range<f64>, part: f64) -> Option<f64> {
-    let mut values = Vec::from_iter(during(curve, span).iter().map(|it| it.1));
+    let mut values: Vec<_> = during(curve, span).iter().map(|it| it.1).collect();
     values.sort_by(f64::total_cmp);
     Some(values[(values.len().checked_sub(1)? as f64 * part).round() as usize])
 }

@@ -27,10 +27,12 @@ pub(crate) fn key(rng: &mut Rng) -> String {
 
 pub(crate) fn run(cluster: &Deployment) {
     // Each has its own routes, so that one may still ask a leader that another knows to be deposed.
-    let clients = Vec::from_iter((0..CLIENTS).map(|number| {
-        let options = Options { replica_reads: number % 3 == 0, ..Options::default() };
-        work(cluster.client().as_async().with_options(options), number)
-    }));
+    let clients: Vec<_> = (0..CLIENTS)
+        .map(|number| {
+            let options = Options { replica_reads: number % 3 == 0, ..Options::default() };
+            work(cluster.client().as_async().with_options(options), number)
+        })
+        .collect();
     let file = SETTINGS.folder.join("registers.json");
     let history = block_on(join_all(clients)).concat();
     std::fs::write(&file, format!("[{}]", history.join(",\n"))).expect("the folder is ours");
@@ -40,13 +42,16 @@ pub(crate) fn run(cluster: &Deployment) {
 
 async fn work(client: Client, number: usize) -> Vec<String> {
     let mut rng = Rng::for_purpose(SETTINGS.seed, &format!("register {number}"));
-    let (mut history, mut known) = (Vec::new(), BTreeMap::<String, String>::new());
+    let mut history = Vec::new();
+    let mut known = BTreeMap::<String, String>::new();
     while !record().are_loads_over {
         sleep_for_async(Duration::from_secs_f64(PERIOD_SECONDS - now() % PERIOD_SECONDS)).await;
         // The first two only read: a write would soon lead them away from a deposed leader.
         let kind = if number < 2 { "get" } else { ["get", "put", "swap"][rng.index(3)] };
-        let (key, new) = (key(&mut rng), format!("{number}-{}", history.len()));
-        let (old, began) = (known.entry(key.clone()).or_default(), now());
+        let key = key(&mut rng);
+        let new = format!("{number}-{}", history.len());
+        let old = known.entry(key.clone()).or_default();
+        let began = now();
         let client = client.with_deadline(Duration::from_secs(10));
         let outcome = match kind {
             "get" => client.get(&key).await,
@@ -60,7 +65,8 @@ async fn work(client: Client, number: usize) -> Vec<String> {
                 })
             }
         };
-        let (ended, is_done) = (now(), outcome.is_ok());
+        let ended = now();
+        let is_done = outcome.is_ok();
         record().count(if kind == "get" { "reads" } else { "registers" }, is_done, ended - began);
         let seen = outcome.ok().flatten().unwrap_or_default().escape_ascii().to_string();
         let access = json!({"client": number, "key": key, "kind": kind, "old": old, "new": new, "seen": seen,

@@ -21,7 +21,8 @@ const HEIGHT: f64 = 140.0;
 const POINTS: u32 = 200;
 
 pub(crate) fn page(record: &Record) -> String {
-    let (Settings { seed, data_mib, .. }, span) = (&*SETTINGS, &record.span);
+    let Settings { seed, data_mib, .. } = &*SETTINGS;
+    let span = &record.span;
     let word = if record.is_good() { "good" } else { "BAD" };
     let verdicts = record.verdicts.iter().map(|(name, it)| {
         [name.clone(), format!("<b class={0}>{0}</b>", it.word()), lines(&it.reasons)]
@@ -84,7 +85,8 @@ fn table<const N: usize>(
     head: [&str; N],
     rows: impl Iterator<Item = [String; N]>,
 ) -> String {
-    let rows = Vec::from_iter(rows.map(|cells| format!("<tr><td>{}\n", cells.join("<td>"))));
+    let rows: Vec<_> =
+        rows.map(|cells| format!("<tr><td>{}\n", cells.join("<td>"))).into_iter().collect();
     format!("<h2>{title}</h2><table><tr><th>{}\n{}</table>", head.join("<th>"), rows.concat())
 }
 
@@ -121,16 +123,19 @@ fn chart(
     let x = |time: f64| (WIDTH * (time - span.start) / (span.end - span.start)).round();
     let y = |scaled: f64| (HEIGHT * (1.0 - scaled / (steps * step))).round();
 
-    let (mut legend, mut svg) = (String::new(), String::new());
+    let mut legend = String::new();
+    let mut svg = String::new();
     for (it, number) in record.episodes.iter().zip(1..) {
-        let (left, width) = (x(it.span.start), x(it.span.end) - x(it.span.start));
+        let left = x(it.span.start);
+        let width = x(it.span.end) - x(it.span.start);
         svg += &format!(
             "<rect x={left} width={width} height={HEIGHT}><title>{}</title></rect><text x={left} y=-4>{number}</text>",
             it.title
         );
     }
     for value in (0..=steps as u32).map(|it| f64::from(it) * step) {
-        let (y, label) = (y(value), if is_logarithmic { 10_f64.powi(value as i32) } else { value });
+        let y = y(value);
+        let label = if is_logarithmic { 10_f64.powi(value as i32) } else { value };
         svg += &format!(
             "<path d='M0 {y}h{WIDTH}' stroke='#e4e4e4'/><text x=-6 y={y} dy=4 text-anchor=end>{label}</text>"
         );
@@ -149,8 +154,8 @@ fn chart(
         for piece in during(curve, span)
             .chunk_by(|one, next| next.0 - one.0 < 7.0 || x(next.0) - x(one.0) < 8.0)
         {
-            let points =
-                Vec::from_iter(piece.iter().map(|it| format!("{} {}", x(it.0), y(scaled(it.1)))));
+            let points: Vec<_> =
+                piece.iter().map(|it| format!("{} {}", x(it.0), y(scaled(it.1)))).collect();
             svg += &format!("<path d='M{}' stroke='{colour}'/>", points.join(" "));
         }
     }

@@ -72,13 +72,15 @@ impl Standby {
         println!("{:6.0} s  the standby is promoted and compared", now());
         self.catch_up(cluster);
         finish(&cluster.ctl("backup stop"));
-        let (follower, address) = (cluster.take("follower"), self.scheduler.to_string());
+        let follower = cluster.take("follower");
+        let address = self.scheduler.to_string();
         finish(&cluster.ctl_at(&address).args("backup promote --detach"));
         save_log("follower", &follower.wait_for_exit().stderr);
 
         let promoted =
             Client::connect_with(&address, cluster.nodes.dialer("client")).expect("it is open");
-        let (clients, mut count) = ([cluster.client(), promoted], 0);
+        let clients = [cluster.client(), promoted];
+        let mut count = 0;
         // The hostile client's keys expire by themselves.
         for scan in [Scan::range("", "m"), Scan::range("n", "z")] {
             count += compare(clients.each_ref().map(|it| it.iter(&scan)));

@@ -50,7 +50,7 @@ pub(crate) fn add(record: &mut Record) {
     report_measurement("median of idle cores under all faults", &idle, "goal: at least 0.5");
 
     let is_missing = |name: &&str| !record.episodes.iter().any(|it| it.title.starts_with(name));
-    let missing = Vec::from_iter(FAULTS.iter().map(|it| it.0).filter(is_missing)).join(", ");
+    let missing = FAULTS.iter().map(|it| it.0).filter(is_missing).collect::<Vec<_>>().join(", ");
     let kinds =
         if missing.is_empty() { "of every kind".into() } else { format!("but no {missing}") };
     let reasons = vec![format!("{}, {kinds}", record.episodes.len())];

@@ -94,7 +94,8 @@ impl Cluster {
         let address = process.addresses().scheduler.to_string();
         let mut channels = BTreeMap::from([(None, dial(&fuzzer, &address))]);
         let scheduler = SchedulerClient::connect_with(&[address], owner.clone()).await;
-        let (scheduler, mut stores) = (scheduler.expect("it is ready"), BTreeMap::new());
+        let scheduler = scheduler.expect("it is ready");
+        let mut stores = BTreeMap::new();
         for store in scheduler.stores().await.expect("it is ready") {
             channels.insert(Some(store.id), dial(&fuzzer, &store.address));
             stores.insert(store.id, TikvClient::new(dial(&owner, &store.address)));
@@ -135,8 +136,8 @@ impl Cluster {
     pub(crate) async fn etcd(&mut self) -> (SocketAddr, EtcdTestClient, Vec<EtcdTestClient>) {
         let made = self.admin.request("POST /pd/api/v1/etcd", br#"{"name": "own"}"#).await;
         assert_eq!(made.expect("it is ready").json()["id"], 1);
-        let (address, stores) =
-            (self.process.etcd_address(), self.scheduler.stores().await.expect("it is ready"));
+        let address = self.process.etcd_address();
+        let stores = self.scheduler.stores().await.expect("it is ready");
         let ports = stores
             .iter()
             .map(|store| EtcdTestClient::with_dialer(&store.etcd_address, self.fuzzer.clone()));
@@ -197,7 +198,7 @@ impl Cluster {
         for key in self.keys.foreign(Raw) {
             self.put(key.into()).await;
         }
-        let keys = Vec::from_iter(self.keys.foreign(Transactional).into_iter().map(Bytes::from));
+        let keys: Vec<_> = self.keys.foreign(Transactional).into_iter().map(Bytes::from).collect();
         for key in &keys {
             let commit =
                 async || self.prewrite(key, self.timestamp().await, true).await.then_some(());

@@ -39,9 +39,10 @@ const JSON: [(&str, &str); 6] = [
 
 async fn run_seed(holder: &str, seed: u64) -> Tally {
     println!("seed {seed}: {holder}");
-    let (schema, mut rng) = (Schema::read(), Rng::for_purpose(seed, holder));
-    let (mut cluster, mut tally) =
-        (Cluster::start(holder, Keys::Range, false).await, Tally::default());
+    let schema = Schema::read();
+    let mut rng = Rng::for_purpose(seed, holder);
+    let mut cluster = Cluster::start(holder, Keys::Range, false).await;
+    let mut tally = Tally::default();
     let (address, owner, ports) = cluster.etcd().await;
     for number in 0..WAVES {
         let key = String::from_utf8(Keys::Range.of_wave(KeyMode::Transactional, number));
@@ -53,8 +54,11 @@ async fn run_seed(holder: &str, seed: u64) -> Tally {
         let mut wave = cluster.wave(number, 0).await;
         wave.revision = disarm(&ports[0]).await;
         for (path, body) in JSON.repeat(3) {
-            let (head, mut body) = (format!("POST /v3/{path}"), body.to_string());
-            (0..10).for_each(|_| http::damage(&mut body, &mut rng));
+            let head = format!("POST /v3/{path}");
+            let mut body = body.to_string();
+            for _ in 0..10 {
+                http::damage(&mut body, &mut rng);
+            }
             let request = http::Request { name: head.clone(), head, body };
             tokio::spawn(http::send(cluster.fuzzer.clone(), address, request));
         }
@@ -72,7 +76,9 @@ async fn run_seed(holder: &str, seed: u64) -> Tally {
         });
         let ended: Vec<_> =
             stream::iter(calls).buffer_unordered(2 * crate::IN_FLIGHT).collect().await;
-        ended.into_iter().for_each(|ended| tally.count(ended));
+        for ended in ended {
+            tally.count(ended);
+        }
     }
     tally.changed = Some(foreign_data()).filter(|it| *it != before).map(|it| format!("{it:?}"));
     disarm(&ports[0]).await;

@@ -116,8 +116,8 @@ impl<'a> Generator<'a> {
             rng,
         };
         let mut request = generator.fields(&call.request, 100);
-        let (leader, any) =
-            (generator.route().peer.unwrap_or_default(), generator.pick(&wave.stores));
+        let leader = generator.route().peer.unwrap_or_default();
+        let any = generator.pick(&wave.stores);
         if rng.percent(2) && !request.is_empty() {
             let place = rng.index(request.len());
             request[place] ^= 1 << rng.below(8);
@@ -180,7 +180,8 @@ impl<'a> Generator<'a> {
 
     /// The foreign data is in the first entries of a log.
     fn position(&mut self) -> Position {
-        let (route, entries) = (self.route(), self.pick(&[20, 20, 2_000]));
+        let route = self.route();
+        let entries = self.pick(&[20, 20, 2_000]);
         let version = route.region_epoch.unwrap_or_default().version;
         Position {
             version,
@@ -199,7 +200,9 @@ impl<'a> Generator<'a> {
         fields.retain(|_| self.rng.percent(percent));
         let mut encoded = Vec::new();
         for field in fields {
-            (0..self.count(field)).for_each(|_| self.field(field, &mut encoded));
+            for _ in 0..self.count(field) {
+                self.field(field, &mut encoded);
+            }
         }
         encoded
     }
@@ -233,7 +236,8 @@ impl<'a> Generator<'a> {
     }
 
     fn field(&mut self, field: &'a Field, out: &mut Vec<u8>) {
-        let (tag, name) = (field.number() as u32, field.name());
+        let tag = field.number() as u32;
+        let name = field.name();
         match field.r#type() {
             Type::Message => bytes::encode(tag, &self.message(field.type_name()), out),
             Type::String => bytes::encode(tag, &self.text(name).into_bytes(), out),
@@ -266,7 +270,8 @@ impl<'a> Generator<'a> {
     }
 
     fn key(&mut self, name: &str) -> Vec<u8> {
-        let (keys, mode) = (self.wave.keys, self.mode());
+        let keys = self.wave.keys;
+        let mode = self.mode();
         let mut key = keys.of_wave(mode, self.wave.number);
         if !self.is_wild() {
             key.push(self.pick(if name.contains("primary") { b"aaab" } else { b"abcd" }));

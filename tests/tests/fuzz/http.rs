@@ -76,7 +76,8 @@ pub(crate) fn request(wave: &Wave, rng: &mut Rng) -> Request {
     );
     let name = kind.replace('@', one_of(rng, &["/kv/raw", "/kv/txn"]));
     let [one, other] = [(); 2].map(|()| key(wave, rng));
-    let (key, end) = (percent_encode(&one), percent_encode(&other));
+    let key = percent_encode(&one);
+    let end = percent_encode(&other);
     let (mut target, mut body, options): (_, _, &[_]) = match kind {
         "POST /kv/txn" => ("?".to_string(), transaction(wave, rng), &[]),
         "GET @" => {
@@ -108,7 +109,9 @@ pub(crate) fn request(wave: &Wave, rng: &mut Rng) -> Request {
         "Skerry-Caller: 0.0.0.0:0",
     ];
     let mut header = if rng.percent(25) { one_of(rng, &headers) } else { "" }.to_string();
-    [&mut target, &mut header, &mut body].into_iter().for_each(|text| damage(text, rng));
+    for text in [&mut target, &mut header, &mut body] {
+        damage(text, rng);
+    }
     Request { head: format!("{name}{target}&timeout=1\n{header}"), name, body }
 }
 

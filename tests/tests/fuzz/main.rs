@@ -96,7 +96,8 @@ impl Tally {
         let all = responses.concat();
         if String::from_utf8_lossy(&all).contains(SECRET) && self.seen_by.insert(call.path.clone())
         {
-            let (request, all) = (request.escape_ascii(), all.escape_ascii());
+            let request = request.escape_ascii();
+            let all = all.escape_ascii();
             self.seen.get_or_insert(format!("{} of {request} returned {all}", call.path));
         }
     }
@@ -105,12 +106,14 @@ impl Tally {
 async fn run_seed(holder: &str, keys: Keys, seed: u64, tally: &mut Tally) {
     let collects = seed % 4 >= 2;
     println!("seed {seed}: {holder}, {keys:?}, garbage collection: {collects}");
-    let (schema, mut rng) = (Schema::read(), Rng::for_purpose(seed, holder));
+    let schema = Schema::read();
+    let mut rng = Rng::for_purpose(seed, holder);
     let mut cluster = Cluster::start(holder, keys, collects).await;
     let foreign_ts = cluster.write_foreign_data().await;
     let before = cluster.foreign_data().await;
     assert!(before.iter().all(|it| it.contains(SECRET)), "{before:#?}");
-    let (mut in_flight, mut by_http) = (FuturesUnordered::new(), tokio::task::JoinSet::new());
+    let mut in_flight = FuturesUnordered::new();
+    let mut by_http = tokio::task::JoinSet::new();
     for number in 0..REQUESTS_PER_SEED / REQUESTS_PER_WAVE {
         let wave = cluster.wave(number, foreign_ts).await;
         for _ in 0..HTTP_REQUESTS_PER_WAVE {
@@ -127,8 +130,12 @@ async fn run_seed(holder: &str, keys: Keys, seed: u64, tally: &mut Tally) {
             }
         }
     }
-    in_flight.collect::<Vec<_>>().await.into_iter().for_each(|ended| tally.count(ended));
-    by_http.join_all().await.into_iter().for_each(|ended| tally.count_http(ended));
+    for ended in in_flight.collect::<Vec<_>>().await {
+        tally.count(ended);
+    }
+    for ended in by_http.join_all().await {
+        tally.count_http(ended);
+    }
     let after = cluster.foreign_data().await;
     if let Some((before, after)) = before.iter().zip(&after).find(|(old, new)| old != new) {
         tally.changed.get_or_insert(format!("{before} became {after}"));
@@ -140,7 +147,8 @@ async fn run_seed(holder: &str, keys: Keys, seed: u64, tally: &mut Tally) {
 async fn fuzz(holder: &str, layouts: &[Keys]) {
     let first = number_from_environment("FIRST_SEED").unwrap_or(0);
     let seeds = number_from_environment("SEEDS").unwrap_or(REQUESTS / REQUESTS_PER_SEED);
-    let (mut tally, watch) = (Tally::default(), Stopwatch::start());
+    let mut tally = Tally::default();
+    let watch = Stopwatch::start();
     for seed in first..first + seeds {
         run_seed(holder, layouts[seed as usize % layouts.len()], seed, &mut tally).await;
         if holder == LIMITED {

@@ -67,7 +67,8 @@ pub(crate) struct Schema {
 impl Schema {
     pub(crate) fn read() -> Schema {
         let set = FileDescriptorSet::decode(skerry_proto::FILE_DESCRIPTOR_SET);
-        let (files, mut schema) = (set.expect("the build has made it").file, Schema::default());
+        let files = set.expect("the build has made it").file;
+        let mut schema = Schema::default();
         for file in &files {
             schema.add_types(&format!(".{}", file.package()), &file.message_type, &file.enum_type);
         }

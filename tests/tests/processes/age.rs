@@ -29,11 +29,11 @@ async fn connect(process: &Process) -> Client {
 async fn load(client: &Client, keys: Range<u64>, bytes: u64) {
     for first in keys.step_by(500) {
         let value = |it: u64| {
-            Vec::from_iter(
-                (0..bytes / 8).flat_map(|word| splitmix64(it * bytes + word).to_le_bytes()),
-            )
+            (0..bytes / 8)
+                .flat_map(|word| splitmix64(it * bytes + word).to_le_bytes())
+                .collect::<Vec<_>>()
         };
-        let pairs = Vec::from_iter((first..first + 500).map(|it| (key(it), value(it))));
+        let pairs: Vec<_> = (first..first + 500).map(|it| (key(it), value(it))).collect();
         client.put_many(pairs.clone()).await.expect("raw puts");
         // A busy machine may take longer than the life time.
         let write = async || client.transaction(async |txn| txn.put_many(pairs.clone())).await.ok();
@@ -95,8 +95,8 @@ async fn deleted_data_leaves_the_disk_by_itself_and_later_rounds_let_its_region_
         .replicated_playground()
         .flag("--config", ground.write_file("gc.toml", SHORT_LIFE))
         .start();
-    let (client, tables) =
-        (connect(&process).await, || metric(&process, "skerry_engine_table_bytes"));
+    let client = connect(&process).await;
+    let tables = || metric(&process, "skerry_engine_table_bytes");
     load(&client, 0..1_000, 4_000).await;
     wait::until("the data is in tables", || (tables() > 3e6).then_some(()));
     client.delete_range(key(50), "").await.expect("a deletion");

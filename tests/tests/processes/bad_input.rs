@@ -34,7 +34,8 @@ impl Friend {
         let scheduler = process.addresses().scheduler;
         let connected = RawClient::connect(scheduler, ApiVersion::V1).await;
         let client = connected.expect("a ready store is found");
-        let (stop, rounds) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let stop = Arc::new(AtomicBool::new(false));
+        let rounds = Arc::new(AtomicU64::new(0));
         let work = tokio::spawn(work(client, Arc::clone(&stop), Arc::clone(&rounds)));
         Friend { stop, rounds, work }
     }

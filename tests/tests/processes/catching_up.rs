@@ -104,7 +104,8 @@ fn remains(directory: &Path) -> Remains {
     let rocks = RocksConfig::default();
     let engine = RocksEngine::open(&opened.data_path(), &rocks, None).expect("its data");
     let view = engine.view();
-    let (mut regions, mut pairs) = (0, 0);
+    let mut regions = 0;
+    let mut pairs = 0;
     for family in ColumnFamily::ALL {
         let mut cursor = view.cursor(family, &KeyRange::default()).expect("it reads");
         let mut standing = cursor.seek_to_first().expect("it reads");

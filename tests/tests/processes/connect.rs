@@ -29,7 +29,8 @@ async fn transactions_survive_their_leader_and_raw_pairs_the_scheduler_too() {
     cluster.store(leader).start();
     cluster.wait_until_replicated(3);
 
-    let (config, watch) = (Config::default().with_timeout(WAIT_TIMEOUT), Stopwatch::start());
+    let config = Config::default().with_timeout(WAIT_TIMEOUT);
+    let watch = Stopwatch::start();
     let other = TransactionClient::new_with_config(vec![address], config).await.expect("a cluster");
     println!("tikv-client opens in {:?}", watch.elapsed());
     let mut seen = other.begin_optimistic().await.expect("a timestamp");
@@ -77,7 +78,8 @@ async fn calls_to_the_scheduler_can_be_repeated() {
     let scheduler = SchedulerClient::connect(&addresses).await.expect("it serves");
     let store = scheduler.stores().await.expect("it serves").remove(0);
     let region = scheduler.region(b"a").await.expect("it serves").region.expect("a region");
-    let (ts, mut ids) = (scheduler.timestamp().await.expect("a timestamp").get(), Vec::new());
+    let ts = scheduler.timestamp().await.expect("a timestamp").get();
+    let mut ids = Vec::new();
     for _ in 0..2 {
         assert!(!scheduler.bootstrap(store.clone(), region.clone()).await.expect("an answer"));
         scheduler.put_store(store.clone()).await.expect("it is the same store");

@@ -113,10 +113,11 @@ fn a_raft_log_corrupted_at_rest_is_refused_by_the_name_of_its_file() {
         println!("{kind:?} of {}", path.display());
         let corrupted = corrupt(path, kind);
         let Fate::Refused(ended) = scenario.fate() else { panic!("{kind:?} is served") };
-        match path == &log[0] {
+        if path == &log[0] {
             // The store cannot know the name of a missing file.
-            true => ended.assert_refused(&["the raft log of r", "is corrupted"]),
-            false => ended.assert_refused(&["is corrupted", &corrupted.name(), "from a copy"]),
+            ended.assert_refused(&["the raft log of r", "is corrupted"])
+        } else {
+            ended.assert_refused(&["is corrupted", &corrupted.name(), "from a copy"])
         }
         corrupted.undo();
     }
@@ -184,8 +185,8 @@ fn the_directory_of_another_store_is_refused() {
     let other = scenario.cluster.store(0).directory();
     scenario.cluster.store(VICTIM).stop();
     scenario.cluster.store(0).stop();
-    let (own, copy) =
-        (scenario.cluster.env().path("own"), scenario.cluster.env().path("copy-of-another"));
+    let own = scenario.cluster.env().path("own");
+    let copy = scenario.cluster.env().path("copy-of-another");
     copy_directory(&scenario.directory(), &own);
     copy_directory(&other, &copy);
 

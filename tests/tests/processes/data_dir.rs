@@ -20,7 +20,7 @@ fn addresses<const COUNT: usize>() -> [SocketAddr; COUNT] {
 fn node(ground: &TestEnv, address: SocketAddr, join: &[SocketAddr], data_dir: &str) -> Launcher {
     Launcher::new("node")
         .flag("--addr", address.to_string())
-        .flag("--join", Vec::from_iter(join.iter().map(SocketAddr::to_string)).join(","))
+        .flag("--join", join.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(","))
         .flag("--store-addr", "127.0.0.1:0")
         .flag("--config", config_with(ground, data_dir))
 }
@@ -85,7 +85,7 @@ fn nodes_without_their_schedulers_rejoin_but_found_no_cluster() {
             (ctl(join[0], "scheduler members").stdout.matches("voter").count() == 2).then_some(())
         });
     };
-    let mut nodes = Vec::from_iter(launches.iter().map(Launcher::spawn));
+    let mut nodes: Vec<_> = launches.iter().map(Launcher::spawn).collect();
     nodes.iter_mut().for_each(Process::wait_until_ready);
     until_three_vote();
 

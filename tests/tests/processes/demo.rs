@@ -53,7 +53,8 @@ fn watch(demo: &str, stores: u16, seed: u64) -> Value {
 fn assert_was_true(drawn: &Value, listed: &Value) {
     let [drawn, listed] = [drawn, listed].map(|it| it.as_array().expect("a list of regions"));
     let bounds = |name: &str| drawn.iter().map(|region| region[name].clone()).collect::<Vec<_>>();
-    let (mut starts, ends) = (bounds("start_key"), bounds("end_key"));
+    let mut starts = bounds("start_key");
+    let ends = bounds("end_key");
     starts.rotate_left(1);
     assert_eq!(starts, ends, "the frame leaves out a region");
 

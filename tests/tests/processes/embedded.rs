@@ -58,7 +58,8 @@ fn a_process_that_is_killed_while_it_writes_loses_nothing_acknowledged() {
             assert_eq!(txn.get(high(number)), Ok(value), "pair {number} of the second region");
         }
         // The transaction in progress is there entirely or not at all.
-        let (low, high) = (txn.get(format!("low/{next}")), txn.get(high(next)));
+        let low = txn.get(format!("low/{next}"));
+        let high = txn.get(high(next));
         assert_eq!(low, high, "half of transaction {next} is there");
         println!("life {life}: {next} numbers are there");
         drop(txn);
@@ -145,7 +146,9 @@ fn databases_of_several_servers_live_side_by_side_on_any_ports() {
             db.put("key", value).expect("a put");
         }
         assert_eq!(both[0].get("key").expect("a get").as_deref(), Some(&b"1"[..]));
-        both.into_iter().for_each(|db| db.close().expect("a clean end"));
+        for db in both {
+            db.close().expect("a clean end");
+        }
     }
 }
 

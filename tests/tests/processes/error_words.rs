@@ -34,7 +34,9 @@ async fn errors_have_the_words_that_clients_look_for() {
     let mut unlisted = said.clone();
     for row in rows {
         let cells: Vec<&str> = row.split('|').map(|cell| cell.trim().trim_matches('`')).collect();
-        let (text, has, words) = (&said[cells[1]], cells[2], cells[3]);
+        let text = &said[cells[1]];
+        let has = cells[2];
+        let words = cells[3];
         assert_eq!(text.contains(words), has == "always", "{row}\n{text}");
         unlisted.remove(cells[1]);
     }

@@ -155,7 +155,7 @@ async fn a_store_with_a_broken_blob_file_is_replaced() {
     let client = skerry_client::Client::connect(&scenario.cluster.address().to_string())
         .await
         .expect("a client");
-    let value = Vec::from_iter((0..50_000).map(|it| skerry_base::time::splitmix64(it) as u8));
+    let value: Vec<_> = (0..50_000).map(|it| skerry_base::time::splitmix64(it) as u8).collect();
     let mut txn = client.begin().await.expect("a timestamp");
     txn.put("key 000000", &value[..]).expect("a key");
     txn.commit().await.expect("a commit");
@@ -242,7 +242,8 @@ fn a_healing_that_was_killed_goes_on_and_the_new_store_has_the_labels_of_the_old
 
 fn falsify(directory: &Path) {
     let engine = RocksEngine::open(directory, &RocksConfig::default(), None).expect("its data");
-    let (view, mut batch) = (engine.view(), WriteBatch::new());
+    let view = engine.view();
+    let mut batch = WriteBatch::new();
     for family in ColumnFamily::ALL {
         let mut cursor = view.cursor(family, &KeyRange::default()).expect("it reads");
         let mut has_pair = cursor.seek_to_first().expect("it reads");
@@ -310,7 +311,8 @@ async fn a_missing_volume_and_a_destroyed_range_are_not_taken_for_corruption() {
     scenario.until_whole();
 
     println!("a client destroys a range on one store, and has not reached the others yet");
-    let (start_key, end_key) = ("key".into(), "kez".into());
+    let start_key = "key".into();
+    let end_key = "kez".into();
     let request = UnsafeDestroyRangeRequest { context: None, start_key, end_key };
     let mut store = client::store(scenario.cluster.store(VICTIM).addresses().store);
     let answer = store.unsafe_destroy_range(request).await.expect("it is served").into_inner();

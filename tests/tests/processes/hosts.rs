@@ -49,7 +49,9 @@ fn stores_are_known_by_their_hosts_and_are_targets_until_they_are_removed() {
     let names = || {
         let groups = get(at, "prometheus/targets");
         let groups = groups.as_array().expect("a list").iter();
-        Vec::from_iter(groups.filter_map(|it| it["labels"]["__meta_skerry_name"].as_str()))
+        groups
+            .filter_map(|it| it["labels"]["__meta_skerry_name"].as_str())
+            .collect::<Vec<_>>()
             .join(" ")
     };
     assert_eq!(names(), "scheduler-1");

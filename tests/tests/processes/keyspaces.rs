@@ -87,7 +87,8 @@ async fn a_keyspace_that_is_wiped_leaves_its_neighbours_whole() {
     let keys = [vec![0], vec![0xFF; 9]];
     let mut clients = Vec::new();
     for name in names {
-        let (at, config) = (vec![address.to_string()], Config::default().with_keyspace(name));
+        let at = vec![address.to_string()];
+        let config = Config::default().with_keyspace(name);
         let raw = RawClient::new_with_config(at.clone(), config.clone()).await.expect("a client");
         let txn = TransactionClient::new_with_config(at, config).await.expect("a client");
         let mut writer = txn.begin_optimistic().await.expect("a transaction");

@@ -28,7 +28,8 @@ fn until_logged(process: &Process, words: &str) {
 
 #[test]
 fn a_store_that_waits_is_live_and_its_probe_port_gives_nothing_else() {
-    let (ground, Addresses { scheduler, status: probe, .. }) = (TestEnv::new(), Addresses::free());
+    let ground = TestEnv::new();
+    let Addresses { scheduler, status: probe, .. } = Addresses::free();
     let launch = ground.server(scheduler).flag("--probe-addr", probe.to_string());
     let waiting = launch.start_until_logged("probes are served");
     let codes = ["/livez", "/readyz", "/metrics"].map(|path| http(probe, "GET", path).0);
@@ -49,8 +50,8 @@ fn a_store_that_waits_is_live_and_its_probe_port_gives_nothing_else() {
 fn a_store_stops_when_the_others_are_whole_and_is_ready_when_it_has_caught_up() {
     let ground = TestEnv::new();
     let scheduler = ground.scheduler().start();
-    let (address, probes) =
-        (scheduler.addresses().scheduler, [(); 3].map(|()| Addresses::free().status));
+    let address = scheduler.addresses().scheduler;
+    let probes = [(); 3].map(|()| Addresses::free().status);
     let launches = [(0, "1h"), (1, "1h"), (2, "1s")].map(|(number, timeout)| {
         store(&ground, address, &format!("s{number}"))
             .flag("--probe-addr", probes[number].to_string())

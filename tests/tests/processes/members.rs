@@ -55,7 +55,9 @@ fn a_single_scheduler_grows_to_three_and_five_and_shrinks_while_clients_work() {
             .1
             .contains("balance-leader")
     );
-    [0, 3].into_iter().for_each(|number| cluster.scheduler(number).stop());
+    for number in [0, 3] {
+        cluster.scheduler(number).stop();
+    }
     cluster.wait_until_schedulers_healthy();
     // The store was given only the address of the first.
     cluster.store(0).stop();
@@ -96,7 +98,9 @@ fn a_lost_majority_is_recovered_from_one_member() {
     cluster.ctl("config set store-limit 77").assert_success();
     cluster.ctl(&format!("scheduler members transfer {}", cluster.address())).assert_success();
     load.wait_for_progress();
-    [1, 2].into_iter().for_each(|number| cluster.scheduler(number).kill());
+    for number in [1, 2] {
+        cluster.scheduler(number).kill();
+    }
     until("it gives up", || cluster.ctl("store list").stderr.contains("majority").then_some(()));
     cluster.scheduler(0).kill();
 
@@ -144,7 +148,8 @@ async fn a_leader_that_no_follower_confirms_instructs_no_region() {
     // A region in a joint configuration is told to leave it, after each heartbeat.
     let heartbeat = |header, conf_ver| {
         let region = region(conf_ver, PeerRole::IncomingVoter);
-        let (leader, region) = (Some(region.peers[0]), Some(region));
+        let leader = Some(region.peers[0]);
+        let region = Some(region);
         RegionHeartbeatRequest { header, region, leader, term: 6, ..Default::default() }
     };
     let (leader, header, heartbeats, mut answers) = until_async("it instructs", async || {
@@ -152,7 +157,8 @@ async fn a_leader_that_no_follower_confirms_instructs_no_region() {
         let mut client = client::scheduler(cluster.scheduler(leader).scheduler_address());
         let cluster_id = client::cluster_id(&mut client).await.ok()?;
         let header = Some(RequestHeader { cluster_id, ..Default::default() });
-        let (address, version) = ("127.0.0.1:1".into(), "8.5.5".into());
+        let address = "127.0.0.1:1".into();
+        let version = "8.5.5".into();
         let store = Some(Store { id: 1, address, version, ..Store::default() });
         let region = Some(region(1, PeerRole::Voter));
         client.bootstrap(BootstrapRequest { header: header.clone(), store, region }).await.ok()?;
@@ -175,7 +181,8 @@ async fn a_leader_that_no_follower_confirms_instructs_no_region() {
 
 #[test]
 fn the_same_line_three_times_is_a_cluster() {
-    let (ground, first) = (TestEnv::new(), free_ports(3));
+    let ground = TestEnv::new();
+    let first = free_ports(3);
     let join = [0, 1, 2].map(|offset| format!("127.0.0.1:{}", first + offset));
     let config =
         format!("[storage]\ndata-dir = {:?}\ndisk-reserve-size = \"0B\"\n", ground.path("data"));
@@ -220,7 +227,8 @@ fn a_playground_keeps_its_three_schedulers_on_any_ports() {
 
 #[tokio::test]
 async fn an_empty_process_shows_no_cluster_id() {
-    let (ground, first) = (TestEnv::new(), free_ports(3));
+    let ground = TestEnv::new();
+    let first = free_ports(3);
     let join = [0, 1, 2].map(|offset| format!("127.0.0.1:{}", first + offset));
     let config =
         format!("[storage]\ndata-dir = {:?}\ndisk-reserve-size = \"0B\"\n", ground.path("data"));

@@ -175,8 +175,10 @@ fn one_line_gives_a_job_a_cluster() {
     let ground = TestEnv::new();
     let folder = ground.path("release");
     let archive = release(&folder);
-    let (stores, outputs) = (free_ports(2), ground.path("outputs"));
-    let (scheduler, status) = (free_ports(1), free_ports(2));
+    let stores = free_ports(2);
+    let outputs = ground.path("outputs");
+    let scheduler = free_ports(1);
+    let status = free_ports(2);
     let arguments = format!(
         "--stores 1 --scheduler-addr 127.0.0.1:{scheduler} --store-addr 127.0.0.1:{stores} \
          --status-addr 127.0.0.1:{status}"

@@ -18,7 +18,8 @@ fn the_examples_split_regions_and_place_leaders_voters_and_learners() {
     let process =
         launch.flag("--store-addr", "127.0.0.1:0").flag("--status-addr", "127.0.0.1:0").start();
     let ask = |method: &str, path: &str, body: &str| -> Value {
-        let (address, path) = (process.addresses().scheduler, format!("/pd/api/v1{path}"));
+        let address = process.addresses().scheduler;
+        let path = format!("/pd/api/v1{path}");
         let (status, answer) = client::http_with_body(address, method, &path, body);
         assert_eq!(status, 200, "{path}: {answer}");
         serde_json::from_str(&answer).expect("JSON")
@@ -42,9 +43,10 @@ fn the_examples_split_regions_and_place_leaders_voters_and_learners() {
         let region = ask("GET", &format!("/region/key/{key}"), "");
         let peers = region["peers"].as_array().expect("a list");
         let on = |store: &Value| peers.iter().find(|peer| peer["store_id"] == *store);
-        let has_voters = match is_fast {
-            true => on(stores[4]).is_none(),
-            false => region["leader"]["store_id"] == *stores[4],
+        let has_voters = if is_fast {
+            on(stores[4]).is_none()
+        } else {
+            region["leader"]["store_id"] == *stores[4]
         };
         has_voters && peers.len() == 4 && on(stores[0]).is_some_and(|it| it["is_learner"] == true)
     };
@@ -94,7 +96,8 @@ async fn learner_serves_reads(scheduler: SocketAddr, store: &Value) {
     writer.put("a", "fresh").await.expect("a put");
     let region = writer.region_cache().find(b"a").expect("it is cached").region;
     let peer = region.peers.iter().find(|peer| store["id"] == peer.store_id).copied();
-    let (region_id, region_epoch) = (region.id, region.region_epoch);
+    let region_id = region.id;
+    let region_epoch = region.region_epoch;
     let context =
         Some(Context { region_id, region_epoch, peer, replica_read: true, ..Context::default() });
     let address: SocketAddr =

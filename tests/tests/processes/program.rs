@@ -53,7 +53,8 @@ fn the_ready_line_is_followed_by_three_commands_that_work_when_pasted() {
 fn one_switch_moves_all_ports_together() {
     let _ground = TestEnv::new();
     // Other listeners hold the three ports that the flags name.
-    let (first, offset) = (skerry_tests::process::free_ports(6), 3);
+    let first = skerry_tests::process::free_ports(6);
+    let offset = 3;
     let at = |step| SocketAddr::from(([127, 0, 0, 1], first + step));
     let base = Addresses { scheduler: at(0), store: at(1), status: at(2) };
     let moved = |address: SocketAddr| SocketAddr::new(address.ip(), address.port() + offset);
@@ -522,7 +523,8 @@ fn a_signal_while_a_playground_starts_stops_what_runs_already() {
     let ended = process.stop();
     ended.assert_success();
     let count = |words: &str| ended.stderr.matches(words).count();
-    let (served, stopped) = (count("store serves"), count("store has stopped"));
+    let served = count("store serves");
+    let stopped = count("store has stopped");
     assert!(served >= 1 && stopped >= served, "{served} served, {stopped} stopped: {ended:#?}");
 
     let process = launch.start();

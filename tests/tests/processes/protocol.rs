@@ -69,7 +69,8 @@ fn the_document_has_each_public_call_once_and_a_reason_for_each_that_is_not_serv
 async fn grpc_calls_are_answered_as_the_document_says() {
     let ground = TestEnv::new();
     let process = ground.replicated_playground().start();
-    let (addresses, mut wrong) = (process.addresses(), Vec::new());
+    let addresses = process.addresses();
+    let mut wrong = Vec::new();
     for Row { call, answer, .. } in rows().iter().filter(|row| !row.call.contains(' ')) {
         let path = format!("/{call}");
         let address = match call.starts_with("tikvpb") {
@@ -78,9 +79,10 @@ async fn grpc_calls_are_answered_as_the_document_says() {
             false => addresses.scheduler,
         };
         let empty_request = client::call_with_body(address, &path, "\0\0\0\0\0");
-        let code = match answer == "refused" {
-            true => empty_request.await,
-            false => tokio::time::timeout(STREAM_PATIENCE, empty_request).await.unwrap_or(Code::Ok),
+        let code = if answer == "refused" {
+            empty_request.await
+        } else {
+            tokio::time::timeout(STREAM_PATIENCE, empty_request).await.unwrap_or(Code::Ok)
         };
         if (code == Code::Unimplemented) != (answer == "refused") {
             wrong.push(format!("{call} is listed as {answer}: {code:?}"));
@@ -94,7 +96,8 @@ async fn grpc_calls_are_answered_as_the_document_says() {
 fn http_paths_are_answered_as_the_document_says() {
     let ground = TestEnv::new();
     let process = ground.replicated_playground().start();
-    let (address, mut wrong) = (process.addresses().scheduler, Vec::new());
+    let address = process.addresses().scheduler;
+    let mut wrong = Vec::new();
     let values = placeholders(address);
     for Row { call, answer, note } in rows() {
         let Some((method, path)) = call.split_once(' ') else { continue };

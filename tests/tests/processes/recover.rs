@@ -19,7 +19,9 @@ fn the_last_store_of_three_carries_on_and_the_lost_ones_are_refused() {
     until("the survivor has caught up", || ledger.verify_at_store(&cluster, 0));
     let recover = format!("recover --lost {},{}", cluster.store_id(1), cluster.store_id(2));
 
-    (1..3).for_each(|store| cluster.store(store).kill());
+    for store in 1..3 {
+        cluster.store(store).kill();
+    }
     let shown = ctl(scheduler, &recover);
     shown.assert_success();
     println!("{}", shown.stdout);
@@ -37,7 +39,9 @@ fn the_last_store_of_three_carries_on_and_the_lost_ones_are_refused() {
     for store in 1..3 {
         cluster.store(store).try_start().expect_err("it is refused").assert_refused(&["removed"]);
     }
-    (0..2).for_each(|_| cluster.add_store().start());
+    for _ in 0..2 {
+        cluster.add_store().start();
+    }
     cluster.wait_until_replicated(3);
     writers.finish();
     until("a new store has everything", || ledger.verify_at_store(&cluster, 4));

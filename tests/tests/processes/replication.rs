@@ -108,7 +108,9 @@ fn stores_find_each_other_again_while_the_scheduler_is_away() {
     cluster.stores().for_each(Instance::start);
     until_written();
     // A partition long enough for all connections to time out.
-    (0..3).for_each(|store| cluster.isolate(store));
+    for store in 0..3 {
+        cluster.isolate(store);
+    }
     sleep_for(Duration::from_secs(6));
     cluster.heal_partitions();
     until_written();

@@ -54,7 +54,8 @@ async fn a_slow_request_is_logged_with_the_stage_in_which_it_waited() {
     // Of three writers of one key, the first syncs, the second waits for its latch, and the third for a permit.
     disk.set_sync_delay(SYNC);
     let swap = async || {
-        let (context, key) = (client.context(), client.key(KEY));
+        let context = client.context();
+        let key = client.key(KEY);
         let swap = RawCasRequest { context, key, previous_not_exist: true, ..Default::default() };
         client.store().raw_compare_and_swap(swap).await.expect("an answer");
     };

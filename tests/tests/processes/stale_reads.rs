@@ -80,7 +80,9 @@ async fn a_follower_that_is_left_alone_serves_what_is_resolved_and_nothing_newer
     assert!(get(newer).await.error.is_some_and(|it| it.locked.is_some()), "the lock has arrived");
 
     cluster.scheduler(0).kill();
-    (0..3).filter(|other| *other != follower).for_each(|other| cluster.store(other).kill());
+    for other in (0..3).filter(|other| *other != follower) {
+        cluster.store(other).kill();
+    }
     assert_eq!(get(resolved).await, GetResponse { value: "old".into(), ..Default::default() });
     assert!(get(newer).await.region_error.is_some(), "only a leader could tell");
 }

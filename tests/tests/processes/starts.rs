@@ -67,7 +67,8 @@ fn playgrounds_start_serve_and_end_many_times_side_by_side_and_leave_nothing() {
     let times = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
         for first in 0..SIDE_BY_SIDE {
-            let (ground, times) = (&ground, &times);
+            let ground = &ground;
+            let times = &times;
             scope.spawn(move || {
                 for number in (first..starts).step_by(SIDE_BY_SIDE as usize) {
                     let lived = live_once(ground, &format!("ready-{number}"));

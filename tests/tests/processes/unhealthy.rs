@@ -71,7 +71,8 @@ fn missing_stores_are_named() {
 
     // Another dies: no region has a leader any more, which is reported at once.
     two.kill();
-    let (low, high) = (ids[1].min(ids[2]), ids[1].max(ids[2]));
+    let low = ids[1].min(ids[2]);
+    let high = ids[1].max(ids[2]);
     let missing = format!("stores {low} and {high} are not responding");
     assert_eq!(ids.map(|id| answers(address, id)), [true, false, false]);
     let silent = format!("store {} is not responding", ids[1]);
@@ -97,7 +98,9 @@ fn missing_stores_are_named() {
     let back = [launches[1].start(), launches[2].start()];
     wait::until("all is well again", || ctl(address, "health").status.success().then_some(()));
     assert_eq!(ctl(address, "raw get apple").stdout, "red");
-    back.into_iter().chain([one]).for_each(|store| store.stop().assert_success());
+    for store in back.into_iter().chain([one]) {
+        store.stop().assert_success();
+    }
     scheduler.stop().assert_success();
 }
 

@@ -17,7 +17,8 @@ fn releases() -> PathBuf {
 }
 
 fn unpack(name: &str) -> TestEnv {
-    let (ground, archive) = (TestEnv::new(), releases().join(format!("{name}.tar.gz")));
+    let ground = TestEnv::new();
+    let archive = releases().join(format!("{name}.tar.gz"));
     let tar = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(ground.path("")).status();
     assert!(tar.is_ok_and(|status| status.success()), "no data of {name}");
     ground
@@ -39,10 +40,12 @@ fn assert_has_the_pairs(process: &Process, has_etcd: bool) {
 fn the_data_and_the_backup_of_every_release_are_read() {
     let files = std::fs::read_dir(releases()).unwrap().map(|it| it.unwrap().file_name());
     let names = files.filter_map(|it| Some(it.to_str()?.strip_suffix(".tar.gz")?.to_string()));
-    let versions = Vec::from_iter(names.filter(|name| name.starts_with(char::is_numeric)));
+    let versions: Vec<_> =
+        names.filter(|name| name.starts_with(char::is_numeric)).into_iter().collect();
     assert!(versions.contains(&"0.1.0".to_string()), "{versions:?}");
     for version in versions {
-        let (ground, other) = (unpack(&version), TestEnv::new());
+        let ground = unpack(&version);
+        let other = TestEnv::new();
         assert_has_the_pairs(&ground.playground().start(), true);
         let empty = other.playground().start();
         let restore = format!("backup restore {}", ground.path("backups").display());
@@ -98,9 +101,9 @@ fn the_data_of_every_format_is_read_and_upgraded() {
             if expected < format::HISTORY {
                 // An older process may still be there, which records no range deletion and ignores a key.
                 let folder = ground.path("backups").display().to_string();
-                (0..2).for_each(|_| {
+                for _ in 0..2 {
                     assert!(said(&format!("backup create {folder}")).contains("that moment only"))
-                });
+                }
                 ctl(
                     launch.addresses().scheduler,
                     &format!("backup every 1h {folder} --key-file key"),

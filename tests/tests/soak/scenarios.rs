@@ -132,7 +132,8 @@ impl Scenarios {
                 ("raw", read(&counts.raw)),
             ]
         };
-        let (before, watch) = (all(), Stopwatch::start());
+        let before = all();
+        let watch = Stopwatch::start();
         loop {
             let still = before.into_iter().zip(all()).filter(|(then, now)| then == now);
             let still: Vec<&str> = still.map(|((scenario, _), _)| scenario).collect();
@@ -140,7 +141,8 @@ impl Scenarios {
                 return;
             }
             if watch.elapsed() > PATIENCE {
-                let (complaints, locks) = (&counts.complaints, self.locks().await);
+                let complaints = &counts.complaints;
+                let locks = self.locks().await;
                 panic!("{still:?} did not get on: {complaints:#?}; locks now: {locks:#?}");
             }
             sleep_for_async(Duration::from_millis(50)).await;
@@ -241,7 +243,8 @@ impl Teller {
                 return;
             }
             draw = splitmix64(draw);
-            let (from, to) = (draw % ACCOUNTS, (draw >> 32) % ACCOUNTS);
+            let from = draw % ACCOUNTS;
+            let to = (draw >> 32) % ACCOUNTS;
             let moved = self.change_as("bank", way, |txn| Box::pin(transfer(txn, from, to))).await;
             self.counts.transfers.fetch_add(u64::from(moved.is_ok()), Ordering::Relaxed);
         }
@@ -306,7 +309,8 @@ impl Teller {
 
     /// Increments a counter. Returns how many increments were acknowledged, and how many have an unknown outcome.
     async fn count(self) -> (u64, u64) {
-        let (mut done, mut unknown) = (0, 0);
+        let mut done = 0;
+        let mut unknown = 0;
         while self.goes_on() {
             match self.change("counter", |txn| Box::pin(add_one(txn))).await {
                 Ok(()) => done += 1,
@@ -321,7 +325,8 @@ impl Teller {
     async fn put_raw(self, client: RawClient) {
         let key = || Key::from("raw".to_string());
         // The last value that was acknowledged, and those that may come at any time.
-        let (mut last, mut unknown) = (None, BTreeSet::new());
+        let mut last = None;
+        let mut unknown = BTreeSet::new();
         for value in 1_u64.. {
             if !self.goes_on() {
                 return;
@@ -378,7 +383,8 @@ async fn transfer(txn: &mut Transaction, from: u64, to: u64) -> tikv_client::Res
         return Ok(());
     }
     // Read under a lock: a pessimistic transaction locks the newest version, and a plain read may see an older one.
-    let (from, to) = (account(from), account(to));
+    let from = account(from);
+    let to = account(to);
     let rich = number(&txn.get_for_update(from.clone()).await?.expect("never closed"));
     let poor = number(&txn.get_for_update(to.clone()).await?.expect("never closed"));
     if rich == 0 {

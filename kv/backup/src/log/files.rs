@@ -47,9 +47,10 @@ impl Repository {
         let encode = move |it: &Repository| {
             it.seal(lz4_flex::block::compress_prepend_size(&stored.encode_to_vec()))
         };
-        match self.create(&segment_path(head.number), self.run_blocking(encode).await?).await? {
-            true => Ok(()),
-            false => Err(self.segment_taken_error(head.number)),
+        if self.create(&segment_path(head.number), self.run_blocking(encode).await?).await? {
+            Ok(())
+        } else {
+            Err(self.segment_taken_error(head.number))
         }
     }
 
@@ -111,9 +112,10 @@ impl Repository {
             it.check_format(&path, stored.format, FORMAT)?;
             let head: SegmentHeader =
                 serde_json::from_str(&stored.head).map_err(|it| corrupted(&it))?;
-            match head.number == number {
-                true => Ok(Some((head, stored.entries))),
-                false => Err(corrupted(&format!("it is segment {}", head.number))),
+            if head.number == number {
+                Ok(Some((head, stored.entries)))
+            } else {
+                Err(corrupted(&format!("it is segment {}", head.number)))
             }
         };
         self.run_blocking(decode).await
@@ -156,7 +158,8 @@ impl Repository {
 
     /// Returns the number of the newest segment, or 0.
     pub async fn last_segment(&self) -> Result<u64> {
-        let (mut folders, mut last) = (self.log_directories().await?, 0);
+        let mut folders = self.log_directories().await?;
+        let mut last = 0;
         while let Some(folder) = folders.pop().filter(|_| last == 0) {
             last = self.segment_numbers_in(folder).await?.pop().unwrap_or(0);
         }
@@ -225,7 +228,9 @@ impl Repository {
         &self,
         is_late: impl Fn(&SegmentHeader) -> bool,
     ) -> Result<[Option<SegmentHeader>; 2]> {
-        let (mut low, mut high, mut found) = (1, self.last_segment().await?, [None, None]);
+        let mut low = 1;
+        let mut high = self.last_segment().await?;
+        let mut found = [None, None];
         while low <= high {
             let middle = low.midpoint(high);
             match self.first_intact_header(middle, high).await? {
@@ -270,7 +275,8 @@ impl Repository {
         let is_needed =
             |head: &SegmentHeader| head.closed_ts.saturating_add(retention_margin()) > ts;
         let [Some(kept), _] = self.search_log(is_needed).await? else { return Ok(0) };
-        let (folders, mut count) = (self.log_directories().await?, 0);
+        let folders = self.log_directories().await?;
+        let mut count = 0;
         for folder in folders.into_iter().filter(|it| *it <= kept.number / SEGMENTS_PER_DIRECTORY) {
             let mut numbers = self.segment_numbers_in(folder).await?;
             numbers.retain(|number| *number < kept.number);
@@ -296,7 +302,8 @@ impl Repository {
             [None, Some(head)] if (head.since..head.opened_ts).contains(&ts) => head.number - 1,
             [None, _] => self.next_listed_segment(0).await?.unwrap_or(1),
         };
-        let (last, mut closed_ts) = (self.last_segment().await?, None);
+        let last = self.last_segment().await?;
+        let mut closed_ts = None;
         let count = (last + 1).saturating_sub(first) as usize;
         meter.begin_stage("checking the log", count);
         let mut segments = self.segments(first..=last);
@@ -334,7 +341,7 @@ impl Repository {
         let listed =
             listed.map_err(|error| self.storage_error("list", &path, &error))?.common_prefixes;
         let numbers = listed.iter().filter_map(|it| it.filename()?.parse::<u32>().ok());
-        let mut folders = Vec::from_iter(numbers.map(u64::from));
+        let mut folders: Vec<_> = numbers.map(u64::from).into_iter().collect();
         folders.sort_unstable();
         Ok(folders)
     }

@@ -131,7 +131,8 @@ impl<'a> Recorder<'a> {
         });
         let watches = watch_all(cluster, None).await?;
         let since = cluster.client().timestamp().await?.get();
-        let (cluster_id, tenants) = (cluster.id(), tenants.collect());
+        let cluster_id = cluster.id();
+        let tenants = tenants.collect();
         let mut head =
             SegmentHeader { number, cluster_id, since, tenants, ..SegmentHeader::default() };
         [head.closed_ts, head.ts, head.raw_ts, head.etcd_ts] = [since; 4];
@@ -254,7 +255,8 @@ impl<'a> Recorder<'a> {
 
     /// No input is read meanwhile, so a slow repository costs no memory.
     async fn flush_segment(&mut self) -> Result<()> {
-        let (cluster, head) = (self.cluster, &mut self.header);
+        let cluster = self.cluster;
+        let head = &mut self.header;
         // Asked last, so that it lists every keyspace that has changes in the segment.
         head.cluster =
             ClusterMetadata { settings: serde_json::Value::Null, ..cluster.metadata().await? };
@@ -300,7 +302,8 @@ impl<'a> Recorder<'a> {
     }
 
     fn schedule_tenant_listing(&self, time: Duration) {
-        let (cluster, client) = (self.cluster, self.cluster.client());
+        let cluster = self.cluster;
+        let client = self.cluster.client();
         let list = async move {
             client.transport().sleep(time).await;
             Ok((client.timestamp().await?.get(), reported_revisions(cluster).await?))
@@ -314,7 +317,8 @@ async fn watch_all(
     cluster: &dyn Cluster,
     after: Option<&SegmentHeader>,
 ) -> skerry_client::Result<Vec<(Space, Watch)>> {
-    let (client, mut watches) = (cluster.client(), Vec::new());
+    let client = cluster.client();
+    let mut watches = Vec::new();
     for &space in spaces(client.keyspace().is_some()) {
         let start = match after {
             None => Start::Now,

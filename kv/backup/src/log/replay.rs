@@ -72,7 +72,10 @@ impl LogPosition {
         repository: &Repository,
         memory: usize,
     ) -> Result<Option<Replay>> {
-        let (mut ts, mut last, mut closed_ts, mut bytes) = (self.ts, self.last, self.closed_ts, 0);
+        let mut ts = self.ts;
+        let mut last = self.last;
+        let mut closed_ts = self.closed_ts;
+        let mut bytes = 0;
         while last - self.last < STEP_SEGMENTS_MAX && bytes <= memory / STEP_MEMORY_DIVISOR {
             let read = repository.segment(last + 1).await.and_then(|segment| {
                 let Some(segment) = segment else { return Ok(None) };
@@ -172,7 +175,8 @@ impl Replay {
         while replayed.position.last < self.last {
             let from = replayed.position;
             let head = self.step(from, repository, memory_limit, meter, &mut write).await?;
-            let (ts, last) = (head.ts.min(self.ts).max(from.ts), head.number);
+            let ts = head.ts.min(self.ts).max(from.ts);
+            let last = head.number;
             replayed.position = LogPosition { ts, last, closed_ts: head.closed_ts, ..from };
             let mut start = (ts > from.ts).then(Bytes::new);
             while let Some(key) = start {
@@ -215,7 +219,8 @@ impl Replay {
     ) -> Result<SegmentHeader> {
         let mut segments = repository.segments(from.last + 1..=self.last);
         let mut last = SegmentHeader { closed_ts: from.closed_ts, ..SegmentHeader::default() };
-        let (mut raw, mut bytes) = (BTreeMap::<Space, Versions>::new(), 0);
+        let mut raw = BTreeMap::<Space, Versions>::new();
+        let mut bytes = 0;
         while bytes <= memory / STEP_MEMORY_DIVISOR
             && let Some((head, entries)) = segments.try_next().await?
         {
@@ -268,7 +273,8 @@ struct ReplayPass {
 impl ReplayPass {
     /// Returns the first segment with a later change.
     async fn collect(&mut self, repository: &Repository, last: u64) -> Result<u64> {
-        let (mut segments, mut first) = (repository.segments(self.from.first..=last), last + 1);
+        let mut segments = repository.segments(self.from.first..=last);
+        let mut first = last + 1;
         while let Some((head, mut entries)) = segments.try_next().await? {
             entries.retain(|entry| !is_raw(entry.space()));
             if entries.iter().any(|entry| entry.newest_ts() > self.ts) {
@@ -278,7 +284,9 @@ impl ReplayPass {
                 self.deletion_segments.push(head.number);
             }
             for SegmentEntry { records, erased, .. } in entries {
-                records.into_iter().for_each(|record| self.add(record, erased.is_some()));
+                for record in records {
+                    self.add(record, erased.is_some());
+                }
             }
         }
         Ok(first)
@@ -293,7 +301,8 @@ impl ReplayPass {
         if !is_wanted {
             return;
         }
-        let (record, size) = (deep_copy(record), |it: &Record| size_of_record(it) as usize);
+        let record = deep_copy(record);
+        let size = |it: &Record| size_of_record(it) as usize;
         self.bytes += size(&record) + VERSION_OVERHEAD_BYTES;
         if let Some((old, _)) = self.versions.insert(record.key.clone(), (record, is_reloaded)) {
             self.bytes -= size(&old) + VERSION_OVERHEAD_BYTES;

@@ -163,7 +163,8 @@ impl DeletedRange {
     /// Returns the time in which these transactional keys are unknown.
     pub fn gap(&self) -> Gap {
         let boundary = |key: &[u8]| if key.is_empty() { Vec::new() } else { encode_bytes(key) };
-        let (start, end) = (boundary(&self.start).into(), boundary(&self.end).into());
+        let start = boundary(&self.start).into();
+        let end = boundary(&self.end).into();
         Gap { after: self.known_ts, before: self.ts, start, end }
     }
 }

@@ -62,15 +62,16 @@ impl TenantBacklog {
         ts: u64,
         listed: Vec<ReportedTenant>,
     ) -> Vec<TenantEntry> {
-        let ids = BTreeSet::from_iter(listed.iter().map(|(tenant, _)| tenant.id));
+        let ids: BTreeSet<_> = listed.iter().map(|(tenant, _)| tenant.id).collect();
         let gone = head.tenants.extract_if(.., |id, _| !ids.contains(id));
-        let mut entries =
-            Vec::from_iter(gone.map(|(id, TenantProgress { name, .. })| TenantEntry {
+        let mut entries: Vec<_> = gone
+            .map(|(id, TenantProgress { name, .. })| TenantEntry {
                 id,
                 name,
                 change: Some(TenantChange::Deleted(())),
                 ..TenantEntry::default()
-            }));
+            })
+            .collect();
         self.lagging.retain(|id, _| ids.contains(id));
         for (EtcdTenant { id, name, settings, .. }, reported) in listed {
             let tenant = head.tenants.entry(id).or_insert_with(|| {
@@ -122,7 +123,8 @@ impl TenantBacklog {
         } else {
             self.lagging.remove(&id);
         }
-        let (name, previous) = (tenant.name.clone(), tenant.revision);
+        let name = tenant.name.clone();
+        let previous = tenant.revision;
         (tenant.revision, tenant.fingerprint) = (revision, fingerprint);
         let has_changed = previous != revision || matches!(change, TenantChange::Export(_));
         has_changed.then_some(TenantEntry { id, name, previous, revision, change: Some(change) })

@@ -18,7 +18,9 @@ use crate::{ProgressMeter, Repository, Result};
 
 /// Segment 2 is open from 20 to 30, and has the checkpoint 28.
 fn head(number: u64) -> SegmentHeader {
-    let (opened_ts, closed_ts, ts) = (10 * number, 10 * number + 10, 10 * number + 8);
+    let opened_ts = 10 * number;
+    let closed_ts = 10 * number + 10;
+    let ts = 10 * number + 8;
     let times = SegmentHeader {
         opened_ts,
         closed_ts,
@@ -82,7 +84,7 @@ impl Mirror {
 
     fn text(&self) -> String {
         let pairs = self.0.iter().map(|(key, value)| [&key.1[..], value].concat());
-        String::from_utf8(Vec::from_iter(pairs).join(&b' ')).unwrap()
+        String::from_utf8(pairs.into_iter().collect::<Vec<_>>().join(&b' ')).unwrap()
     }
 }
 
@@ -106,7 +108,8 @@ fn every_moment_is_replayed_in_any_memory_and_twice() {
     let repository = example();
     for (at, expected, gaps) in moments {
         for memory in [0, 700, REPLAY_MEMORY_BYTES] {
-            let (replay, mut mirror) = (find(&repository, 12, at).unwrap(), Mirror::default());
+            let replay = find(&repository, 12, at).unwrap();
+            let mut mirror = Mirror::default();
             for _ in 0..2 {
                 let found = mirror.apply(&repository, replay, memory).unwrap().gaps.len();
                 assert_eq!((&*mirror.text(), found), (expected, gaps), "{at:?} in {memory}");
@@ -129,11 +132,14 @@ fn no_replay_passes_a_lost_or_foreign_segment() {
         ),
     ];
     for (third, words, corrupted) in cases {
-        let (at, mut mirror) = (&example(), Mirror::default());
+        let at = &example();
+        let mut mirror = Mirror::default();
         let whole = find(at, 12, None).unwrap();
         assert!(block_on(at.append_segment(&head(3), vec![])).is_err(), "its number is taken");
         block_on(at.delete(&segment_path(3))).unwrap();
-        third.iter().for_each(|head| block_on(at.append_segment(head, vec![])).unwrap());
+        for head in third.iter() {
+            block_on(at.append_segment(head, vec![])).unwrap();
+        }
 
         let step = block_on(whole.from.next_replay(at, REPLAY_MEMORY_BYTES)).unwrap().unwrap();
         let position = mirror.apply(at, step, 0).unwrap().position;
@@ -195,7 +201,8 @@ fn a_lost_segment_ends_the_period_that_the_log_restores() {
 
 #[test]
 fn the_segments_of_a_year_are_found_and_expire() {
-    let (at, year) = (Repository::in_memory(), 10_512_000);
+    let at = Repository::in_memory();
+    let year = 10_512_000;
     // A scheduler that was frozen for long has written the first.
     for number in [7].into_iter().chain(year - 5..year + 5) {
         block_on(at.append_segment(&head(number), vec![])).unwrap();
@@ -211,7 +218,8 @@ fn the_segments_of_a_year_are_found_and_expire() {
 
 #[test]
 fn only_tenants_that_report_a_change_are_read() {
-    let (mut backlog, mut head) = (TenantBacklog::default(), SegmentHeader::default());
+    let mut backlog = TenantBacklog::default();
+    let mut head = SegmentHeader::default();
     head.tenants.extend(
         (0..40).map(|id| (id, TenantProgress { revision: 5, ..TenantProgress::default() })),
     );
@@ -234,7 +242,7 @@ fn a_tenant_takes_only_the_revisions_that_continue_it() {
         let change = Some(TenantChange::Revisions(load));
         let entry = TenantEntry { id, name: String::new(), previous, revision, change };
         let TenantChange::Revisions(load) = filter.admit(entry)?.change? else { return None };
-        Some(Vec::from_iter(load.changes.iter().map(|kv| kv.mod_revision)))
+        Some(load.changes.iter().map(|kv| kv.mod_revision).collect::<Vec<_>>())
     };
     let admitted = [admit(1, 5, 6), admit(2, 6, 7), admit(2, 3, 6), admit(2, 6, 9)];
     assert_eq!(admitted, [None, None, Some(vec![6]), Some(vec![7, 8])]);

@@ -120,7 +120,8 @@ impl<'a> PieceRestore<'a> {
 
     /// Returns the nearest timestamps before and after the moment at which the selected keys have no gap.
     pub(crate) fn nearest_restorable_ts(&self) -> [u64; 2] {
-        let (mut earlier, mut later) = (self.moment.ts, self.moment.ts);
+        let mut earlier = self.moment.ts;
+        let mut later = self.moment.ts;
         while let Some(ts) = self.gaps_at(earlier).map(|gap| gap.after).min() {
             earlier = ts;
         }
@@ -375,7 +376,7 @@ impl PieceJob {
         let moment =
             Moment { repository, manifest: &self.manifest, ts: self.ts, pieces: Vec::new() };
         let keyspaces =
-            self.keyspaces.map(|all| Vec::from_iter(all.into_iter().map(keyspace_from_id)));
+            self.keyspaces.map(|all| all.into_iter().map(keyspace_from_id).collect::<Vec<_>>());
         let restore = PieceRestore::new(&moment, keyspaces.as_deref(), &self.keys);
         if self.targets.is_empty() {
             return Ok(serde_json::json!(restore.check_piece(&self.piece).await?));
@@ -401,7 +402,8 @@ pub(crate) fn apply_write<'a>(
     meter: &'a ProgressMeter<'_>,
 ) -> LocalBoxFuture<'a, Result<u64>> {
     Box::pin(async move {
-        let (has_keyspaces, mut count) = (!targets.contains_key(&None), 0);
+        let has_keyspaces = !targets.contains_key(&None);
+        let mut count = 0;
         match write {
             ReplayWrite::Records(space, records) => {
                 let mut all = BTreeMap::<Keyspace, Vec<Record>>::new();
@@ -436,7 +438,8 @@ pub(crate) fn apply_write<'a>(
 
 /// Divides pieces among regions, and orders them for writing. Checkpoints of other releases count in this order too.
 fn plan_steps<'a>(pieces: impl Iterator<Item = &'a Piece>) -> Vec<Step<'a>> {
-    let (mut region, mut bytes) = (0, 0);
+    let mut region = 0;
+    let mut bytes = 0;
     let step = |piece| {
         let starts_region = bytes >= REGION_BYTES;
         if starts_region {
@@ -476,11 +479,9 @@ mod tests {
     #[test]
     fn the_order_of_writing_never_changes() {
         let layers = vec![vec![DataFile { name: String::new(), bytes: 32 << 20, stored_bytes: 0 }]];
-        let pieces = Vec::from_iter((0..68).map(|pairs| Piece {
-            pairs,
-            layers: layers.clone(),
-            ..Piece::default()
-        }));
+        let pieces: Vec<_> = (0..68)
+            .map(|pairs| Piece { pairs, layers: layers.clone(), ..Piece::default() })
+            .collect();
         let expected = (0..64).step_by(2).chain((1..64).step_by(2)).chain([64, 66, 65, 67]);
         assert!(plan_steps(pieces.iter()).iter().map(|step| step.piece.pairs).eq(expected));
     }

@@ -39,21 +39,24 @@ pub struct Bank {
 impl Bank {
     /// Rejects fewer than two accounts, before anything is started.
     pub(super) fn check_account_count(accounts: u64) -> Result<()> {
-        match accounts < 2 {
-            false => Ok(()),
-            true => Err(Error(format!(
+        if accounts < 2 {
+            Err(Error(format!(
                 "bank: money moves between two accounts, --accounts {accounts} are too few"
-            ))),
+            )))
+        } else {
+            Ok(())
         }
     }
 
     /// Opens the accounts, or sums the existing ones.
     pub(super) async fn open(cluster: &LoadClient, accounts: u64, is_new: bool) -> Result<Bank> {
-        let (audits, violation) = (AtomicU64::new(0), OnceLock::new());
+        let audits = AtomicU64::new(0);
+        let violation = OnceLock::new();
         let mut bank = Bank { accounts, total: accounts * INITIAL_BALANCE, audits, violation };
-        match is_new {
-            true => bank.create_accounts(cluster).await?,
-            false => bank.total = bank.sum(cluster).await?.1,
+        if is_new {
+            bank.create_accounts(cluster).await?
+        } else {
+            bank.total = bank.sum(cluster).await?.1;
         }
         eprintln!("bank: {accounts} accounts hold {}", bank.total);
         Ok(bank)
@@ -76,7 +79,8 @@ impl Bank {
     pub(super) async fn transfer(&self, cluster: &LoadClient, rng: &mut Rng) -> Result<()> {
         let from = rng.next_u64() % self.accounts;
         let to = (from + 1 + rng.next_u64() % (self.accounts - 1)) % self.accounts;
-        let (from, to) = (self.key(from), self.key(to));
+        let from = self.key(from);
+        let to = self.key(to);
         let wanted = 1 + rng.next_u64() % AMOUNT_MAX;
         let client =
             cluster.with_options(Options { commit: CommitMode::TwoPhase, ..cluster.options() });

@@ -51,7 +51,8 @@ async fn delete_all(
     delete: impl AsyncFn(Vec<Vec<u8>>) -> skerry_client::Result<()>,
     interrupted: &AtomicBool,
 ) -> Result<usize> {
-    let (mut chunks, mut count) = (pairs.chunks(DELETE_BATCH_KEYS), 0);
+    let mut chunks = pairs.chunks(DELETE_BATCH_KEYS);
+    let mut count = 0;
     while !interrupted.load(Ordering::Relaxed) {
         let Some(chunk) = chunks.next().await else { return Ok(count) };
         let mut keys = chunk.into_iter().map(|pair| Ok(pair?.0)).collect::<Result<Vec<_>>>()?;
@@ -71,15 +72,19 @@ pub async fn load(
     target: &Arc<Target>,
     interrupted: &Arc<AtomicBool>,
 ) -> Result<()> {
-    let (clock, keys) = (SystemClock, params.keys);
+    let clock = SystemClock;
+    let keys = params.keys;
     let began = clock.monotonic();
     let mut printed_at = began;
     let mut tasks = JoinSet::new();
-    let (mut next, batch) = (first, params.load_batch());
+    let mut next = first;
+    let batch = params.load_batch();
     while next < keys && !interrupted.load(Ordering::Relaxed) {
         while tasks.len() < LOAD_CONCURRENCY && next < keys {
             let end = keys.min(next + batch);
-            let (target, params, numbers) = (target.clone(), params.clone(), next..end);
+            let target = target.clone();
+            let params = params.clone();
+            let numbers = next..end;
             let mut rng = Rng::new(params.seed ^ next);
             let mut pair = move |number| {
                 let value = value_bytes(&mut rng, params.value_size);

@@ -127,7 +127,8 @@ mod tests {
 
     /// How often each of 100 keys is chosen in 100,000 draws.
     fn counts(distribution: Distribution) -> Vec<u32> {
-        let (chooser, mut rng) = (KeyChooser::new(distribution, 100), Rng::new(7));
+        let chooser = KeyChooser::new(distribution, 100);
+        let mut rng = Rng::new(7);
         let mut counts = vec![0; 100];
         for _ in 0..100_000 {
             counts[chooser.choose(&mut rng, 100) as usize] += 1;

@@ -244,7 +244,8 @@ impl LoadArguments {
 
     /// Rejects a batch size that the workload, the key count or the request size limit does not allow.
     fn check_batches(&self) -> Result<()> {
-        let (size, keys) = (self.batch_size, self.keys);
+        let size = self.batch_size;
+        let keys = self.keys;
         if size == 1 {
             return Ok(());
         }
@@ -257,13 +258,14 @@ impl LoadArguments {
             return refused(format!("a batch needs distinct keys, and --keys is only {keys}"));
         }
         let bytes = size * self.params().pair_bytes();
-        match bytes > REQUEST_BYTES_MAX {
-            false => Ok(()),
-            true => refused(format!(
+        if bytes > REQUEST_BYTES_MAX {
+            refused(format!(
                 "a batch of this size is {} KiB, and the limit is {}",
                 bytes >> 10,
                 REQUEST_BYTES_MAX >> 10
-            )),
+            ))
+        } else {
+            Ok(())
         }
     }
 
@@ -304,15 +306,16 @@ fn check_disk_space(spec: &ServerSpec, params: &RunParams, workloads: &[Workload
     let needed =
         params.pair_bytes().saturating_mul(params.keys).saturating_mul(2 * u64::from(spec.stores));
     let is_loaded = workloads.iter().any(|workload| workload.needs_preload());
-    match is_loaded && needed > free {
-        false => Ok(()),
-        true => Err(Error(format!(
+    if is_loaded && needed > free {
+        Err(Error(format!(
             "{} keys take about {} MiB on {} stores; {place} has {} MiB free",
             params.keys,
             needed >> 20,
             spec.stores,
             free >> 20,
-        ))),
+        )))
+    } else {
+        Ok(())
     }
 }
 
@@ -360,24 +363,23 @@ pub async fn run_load(arguments: &LoadArguments) -> Result<()> {
 
 fn print_results(arguments: &LoadArguments, outcomes: &[Outcome], is_complete: bool) {
     let results: Vec<_> = outcomes.iter().map(Outcome::json).collect();
-    match arguments.json {
-        true => {
-            let target = arguments.target.name();
-            let all = json!({ "complete": is_complete, "target": target, "results": results });
-            print_stdout(&format!("{all}\n"));
-        }
-        false => {
-            let speed = outcomes.iter().map(Outcome::performance_columns).collect();
-            let cost = outcomes.iter().map(Outcome::resource_columns).collect();
-            print_stdout(&format!("{}\n{}", format_columns(speed), format_columns(cost)));
-            eprintln!(
-                "repeated: retries; us/op: microseconds of processor time per operation; \
+    if arguments.json {
+        let target = arguments.target.name();
+        let all = json!({ "complete": is_complete, "target": target, "results": results });
+        print_stdout(&format!("{all}\n"));
+    } else {
+        let speed = outcomes.iter().map(Outcome::performance_columns).collect();
+        let cost = outcomes.iter().map(Outcome::resource_columns).collect();
+        print_stdout(&format!("{}\n{}", format_columns(speed), format_columns(cost)));
+        eprintln!(
+            "repeated: retries; us/op: microseconds of processor time per operation; \
                  disk B/B: bytes written to disk per byte of keys and values"
-            );
-        }
+        );
     }
     for outcome in outcomes {
-        outcome.bank.iter().for_each(|bank| eprintln!("{}", bank.summary()));
+        for bank in outcome.bank.iter() {
+            eprintln!("{}", bank.summary());
+        }
         for (reason, count) in outcome.window.failures() {
             eprintln!("{}: {count} failed: {reason}", outcome.workload);
         }
@@ -423,7 +425,8 @@ async fn measure(
         }
         let bank = match workload {
             Workload::Bank => {
-                let (accounts, is_new) = (arguments.accounts, !arguments.no_load);
+                let accounts = arguments.accounts;
+                let is_new = !arguments.no_load;
                 Some(Bank::open(target.as_skerry()?, accounts, is_new).await?)
             }
             _ => None,
@@ -435,9 +438,10 @@ async fn measure(
             return Ok((outcomes, Err(Error(reason))));
         }
     }
-    let ended = match interrupted.load(Ordering::Relaxed) {
-        false => Ok(()),
-        true => Err(Error("interrupted; the results are partial".to_string())),
+    let ended = if interrupted.load(Ordering::Relaxed) {
+        Err(Error("interrupted; the results are partial".to_string()))
+    } else {
+        Ok(())
     };
     if arguments.scheduler_addr.is_some() && !arguments.keep && !arguments.no_load {
         dataset::remove(target.as_skerry()?, &interrupted).await;

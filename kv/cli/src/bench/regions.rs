@@ -93,8 +93,9 @@ async fn wait_for_leader_balance(schedulers: &[String], began: Duration) -> Resu
 }
 
 fn check_timeout(passed: Duration, missing: &str) -> Result<()> {
-    match passed < TIMEOUT {
-        true => Ok(()),
-        false => Err(Error(format!("after {} s {missing}", TIMEOUT.as_secs()))),
+    if passed < TIMEOUT {
+        Ok(())
+    } else {
+        Err(Error(format!("after {} s {missing}", TIMEOUT.as_secs())))
     }
 }

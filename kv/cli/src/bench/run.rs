@@ -88,10 +88,12 @@ impl WorkloadRun {
             stats::drain_windows(&self.windows);
         }
         let log_before = raft_log_bytes(&statuses).await;
-        let (before, repeated_before) = (sample_usage(servers.as_deref()), self.target.retries());
+        let before = sample_usage(servers.as_deref());
+        let repeated_before = self.target.retries();
         let began = clock.monotonic();
         // Report every second until time is up, the clients finish, or the run must stop early.
-        let (mut all, mut have_ended) = (LatencyWindow::new(), false);
+        let mut all = LatencyWindow::new();
+        let mut have_ended = false;
         let mut seconds = tokio::time::interval(Duration::from_secs(1));
         seconds.tick().await;
         loop {
@@ -156,10 +158,11 @@ impl WorkloadRun {
     async fn stop_clients(&self, mut clients: JoinSet<()>, have_ended: bool) {
         self.is_stopped.store(true, Ordering::Relaxed);
         let drained = async { while clients.join_next().await.is_some() {} };
-        match have_ended || self.interrupted.load(Ordering::Relaxed) {
-            false => drained.await,
+        if have_ended || self.interrupted.load(Ordering::Relaxed) {
             // Dropping the set aborts the remaining clients.
-            true => drop(tokio::time::timeout(GRACE_PERIOD, drained).await),
+            drop(tokio::time::timeout(GRACE_PERIOD, drained).await)
+        } else {
+            drained.await
         }
     }
 
@@ -298,7 +301,8 @@ impl WorkloadRun {
     }
 
     fn pairs(&self, key: &[u8], other: Vec<u8>, rng: &mut Rng) -> Vec<Pair> {
-        let (one, two) = (self.value(rng), self.value(rng));
+        let one = self.value(rng);
+        let two = self.value(rng);
         vec![(key.to_vec(), one.into()), (other, two.into())]
     }
 

@@ -213,7 +213,9 @@ mod tests {
             [ClientWindow::new(LatencyWindow::new()), ClientWindow::new(LatencyWindow::new())];
         for (slot, ms) in slots.iter().zip([1, 3]) {
             let mut window = slot.lock().expect("no holder panics");
-            (0..10).for_each(|_| window.record_success(Duration::from_millis(ms)));
+            for _ in 0..10 {
+                window.record_success(Duration::from_millis(ms));
+            }
             window.record_failure("no leader".to_string());
         }
         let all = drain_windows(&slots);

@@ -238,7 +238,8 @@ mod tests {
     use super::*;
 
     fn share(workload: Workload, operation: Operation) -> f64 {
-        let (plan, mut rng) = (OperationGenerator::new(workload, 1_000, 80, None), Rng::new(1));
+        let plan = OperationGenerator::new(workload, 1_000, 80, None);
+        let mut rng = Rng::new(1);
         let hits = (0..10_000).filter(|_| plan.next(&mut rng).0 == operation).count();
         hits as f64 / 10_000.0
     }
@@ -263,9 +264,12 @@ mod tests {
 
     /// Draws 10,000 operations over 1,000 keys. Returns the hottest key's count and its number.
     fn favourite(workload: Workload, asked: Option<Distribution>) -> (usize, u64) {
-        let (plan, mut rng) = (OperationGenerator::new(workload, 1_000, 50, asked), Rng::new(3));
+        let plan = OperationGenerator::new(workload, 1_000, 50, asked);
+        let mut rng = Rng::new(3);
         let mut counts = std::collections::BTreeMap::<u64, usize>::new();
-        (0..10_000).for_each(|_| *counts.entry(plan.next(&mut rng).1).or_default() += 1);
+        for _ in 0..10_000 {
+            *counts.entry(plan.next(&mut rng).1).or_default() += 1;
+        }
         let most = counts.into_iter().max_by_key(|(_, count)| *count).expect("there are keys");
         (most.1, most.0)
     }
@@ -287,12 +291,14 @@ mod tests {
     #[test]
     fn keys_of_one_operation_differ_even_if_it_wants_all_there_are() {
         for workload in [Workload::Get, Workload::YcsbA, Workload::YcsbD] {
-            let (plan, mut rng) = (OperationGenerator::new(workload, 10, 50, None), Rng::new(1));
+            let plan = OperationGenerator::new(workload, 10, 50, None);
+            let mut rng = Rng::new(1);
             let mut keys = plan.batch_keys(Operation::Get, 7, 10, &mut rng);
             keys.sort_unstable();
             assert_eq!(keys, (0..10).collect::<Vec<_>>(), "{workload:?}");
         }
-        let (plan, mut rng) = (OperationGenerator::new(Workload::YcsbD, 10, 0, None), Rng::new(1));
+        let plan = OperationGenerator::new(Workload::YcsbD, 10, 0, None);
+        let mut rng = Rng::new(1);
         let first = plan.key(Operation::Insert, &mut rng);
         let keys = plan.batch_keys(Operation::Insert, first, 3, &mut rng);
         assert_eq!(keys, [10, 11, 12], "inserts take keys that were never there");
@@ -300,7 +306,8 @@ mod tests {
 
     #[test]
     fn an_insert_takes_a_key_that_was_never_there() {
-        let (plan, mut rng) = (OperationGenerator::new(Workload::YcsbD, 10, 0, None), Rng::new(1));
+        let plan = OperationGenerator::new(Workload::YcsbD, 10, 0, None);
+        let mut rng = Rng::new(1);
         let next = (0..1_000).map(|_| plan.next(&mut rng));
         let inserted: Vec<u64> = next
             .filter(|(operation, _)| *operation == Operation::Insert)

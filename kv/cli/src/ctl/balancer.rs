@@ -88,7 +88,8 @@ async fn list(http: &HttpClient) -> Result<CommandOutput> {
             0 => String::new(),
             seconds => format!("{seconds} s"),
         };
-        let (name, status) = (found.name.clone(), found.status.clone());
+        let name = found.name.clone();
+        let status = found.status.clone();
         rows.push(vec![name, status, pause, stores.join(","), found.summary.clone()]);
     }
     Ok(CommandOutput { text: table(&rows), json })

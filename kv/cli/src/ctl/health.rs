@@ -43,8 +43,8 @@ pub(super) async fn run_alarm(command: AlarmCommand, http: &HttpClient) -> Resul
         AlarmCommand::Disarm => (http.delete(paths::ALARMS).await?, "disarmed"),
     };
     let alarms: Vec<alarms::Alarm> = decode_json(json.clone())?;
-    let advice =
-        String::from_iter(alarms.iter().map(|it| format!("\n{}. {}\n", it.title, it.advice)));
+    let advice: String =
+        alarms.iter().map(|it| format!("\n{}. {}\n", it.title, it.advice)).collect();
     let text = format!("{verb} {} alarms\n{advice}", alarms.len());
     Ok(CommandOutput { text, json })
 }
@@ -55,11 +55,12 @@ pub(super) async fn health(http: &HttpClient) -> Result<(CommandOutput, Result<(
     // Before the first store has joined, the list is an error, and the verdict says why.
     let listed =
         http.get::<StoreList<WithJson<StoreInfo>>>(paths::STORES).await.ok().map(|it| it.stores);
-    let stores = Vec::from_iter(listed.iter().flatten().map(|it| &it.shape.store));
-    let known = Vec::from_iter(stores.iter().copied().map(to_store_meta));
-    let (silent, behind) = (unreachable_stores(&known).await, lag_by_store(&known).await);
+    let stores: Vec<_> = listed.iter().flatten().map(|it| &it.shape.store).collect();
+    let known: Vec<_> = stores.iter().copied().map(to_store_meta).collect();
+    let silent = unreachable_stores(&known).await;
+    let behind = lag_by_store(&known).await;
     let verdict: HealthResponse<WithJson<Finding>> = http.get(paths::VERDICT).await?;
-    let findings = Vec::from_iter(verdict.findings.iter().map(|it| &it.shape));
+    let findings: Vec<_> = verdict.findings.iter().map(|it| &it.shape).collect();
     let mut counts = BTreeMap::from([("no-leader", verdict.leaderless_regions)]);
     for fault in REGION_CHECKS.into_iter().filter(|_| !known.is_empty()) {
         let faulty: RegionList =
@@ -67,17 +68,17 @@ pub(super) async fn health(http: &HttpClient) -> Result<(CommandOutput, Result<(
         counts.insert(fault, faulty.count);
     }
 
-    let (mut problems, mut warnings) =
-        (titles(&findings, FindingLevel::Fault), titles(&findings, FindingLevel::Warning));
-    let unreached =
-        Vec::from_iter(silent.iter().copied().filter(|id| !verdict.silent_stores.contains(id)));
+    let mut problems = titles(&findings, FindingLevel::Fault);
+    let mut warnings = titles(&findings, FindingLevel::Warning);
+    let unreached: Vec<_> =
+        silent.iter().copied().filter(|id| !verdict.silent_stores.contains(id)).collect();
     problems.extend(
         (!unreached.is_empty())
             .then(|| format!("{} to this client", describe_unreachable(unreached))),
     );
     let seconds_left = certificate_seconds_left(&verdict, &mut warnings);
-    let days_left =
-        BTreeMap::from_iter(seconds_left.iter().map(|(holder, left)| (holder, left / DAY_S)));
+    let days_left: BTreeMap<_, _> =
+        seconds_left.iter().map(|(holder, left)| (holder, left / DAY_S)).collect();
     let (first, result) = match &problems[..] {
         [] => ("healthy".to_string(), Ok(())),
         problems => (
@@ -104,7 +105,7 @@ pub(super) async fn health(http: &HttpClient) -> Result<(CommandOutput, Result<(
         "certificate_seconds_left": seconds_left,
         "recovery_point": verdict.recovery_point, "standby": verdict.standby,
     });
-    let advice = String::from_iter(findings.into_iter().map(format_advice));
+    let advice: String = findings.into_iter().map(format_advice).collect();
     Ok((CommandOutput { text: format!("{first}\n{}{advice}", table(&rows)), json }, result))
 }
 
@@ -160,9 +161,10 @@ fn status_rows(
     }
     for store in stores {
         let name = format!("{} at {}", store.id, store.address);
-        let state = match silent.contains(&store.id) {
-            true => "not responding".to_string(),
-            false => store.state_name.clone(),
+        let state = if silent.contains(&store.id) {
+            "not responding".to_string()
+        } else {
+            store.state_name.clone()
         };
         rows.push(vec!["store".to_string(), name, state]);
     }

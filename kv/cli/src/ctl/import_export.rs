@@ -81,9 +81,10 @@ pub(super) async fn import(
     let destination = selection.to_destination(&destination);
     let keys = destination.keys.clone();
     // The kinds decide which pairs a checkpoint counts.
-    let name = match source.contains("://") {
-        true => format!("{source} {:?}", [kinds.txn, kinds.raw, kinds.no_ttl]),
-        false => canonicalize_location(&source),
+    let name = if source.contains("://") {
+        format!("{source} {:?}", [kinds.txn, kinds.raw, kinds.no_ttl])
+    } else {
+        canonicalize_location(&source)
     };
     let run = RestoreTracker::find(&cluster, &name, &destination).await?;
     let copy = async |source: &dyn PairSource, has_kind: [bool; 2]| {
@@ -174,7 +175,8 @@ async fn copy(
 
 /// Returns whether a file has transactional keys, and raw ones. A bad line is found before anything is written.
 async fn key_kinds_in(file: &JsonLinesFile, keys: &KeySelection) -> Result<[bool; 2]> {
-    let (mut pairs, mut has_kind) = (file.pairs(keys), [false; 2]);
+    let mut pairs = file.pairs(keys);
+    let mut has_kind = [false; 2];
     while let Some(pair) = pairs.try_next().await? {
         has_kind[usize::from(is_raw(pair.space))] = true;
     }
@@ -204,8 +206,8 @@ pub(super) async fn export(
     };
     let write = async |source: &dyn PairSource| {
         let written = with_progress(is_json, async |meter| {
-            let (meter, mut output) =
-                (with_rate_limit(meter, &cluster, &selection), BufWriter::new(partial.as_file()));
+            let meter = with_rate_limit(meter, &cluster, &selection);
+            let mut output = BufWriter::new(partial.as_file());
             json_lines::export(source, &selection.keys(), &mut output, &meter).await
         });
         Ok(written.await?)

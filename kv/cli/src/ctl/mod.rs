@@ -292,7 +292,8 @@ async fn list_regions(
     let mut list = Vec::new();
     for found in &regions {
         let Some(region) = &found.region else { continue };
-        let (epoch, tenant) = (region.epoch(), tenants.get(&region.id));
+        let epoch = region.epoch();
+        let tenant = tenants.get(&region.id);
         let leader = found.leader.map_or(0, |leader| leader.store_id);
         let stores: Vec<u64> = region.peers.iter().map(|peer| peer.store_id).collect();
         let bound = |key: &[u8], open: &str| match key {
@@ -348,7 +349,9 @@ fn initial_regions_note(regions: &[pdpb::Region]) -> String {
 
 async fn timestamp(scheduler: &SchedulerClient) -> Result<CommandOutput> {
     let timestamp = scheduler.timestamp().await?;
-    let (ts, physical, logical) = (timestamp.get(), timestamp.physical_ms(), timestamp.logical());
+    let ts = timestamp.get();
+    let physical = timestamp.physical_ms();
+    let logical = timestamp.logical();
     Ok(CommandOutput {
         text: format!("{ts}\nphysical {physical} ms, logical {logical}\n"),
         json: json!({ "ts": ts, "physical_ms": physical, "logical": logical }),

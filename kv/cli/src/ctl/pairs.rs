@@ -90,12 +90,10 @@ impl ScanArguments {
                 "skerry: * is not a wildcard here; to match a prefix, leave it out and add --prefix"
             );
         }
-        let range = match self.prefix {
-            true => Scan::prefix(unescape(&start)),
-            false => Scan::range(
-                unescape(&start),
-                unescape(&self.end.or(self.until).unwrap_or_default()),
-            ),
+        let range = if self.prefix {
+            Scan::prefix(unescape(&start))
+        } else {
+            Scan::range(unescape(&start), unescape(&self.end.or(self.until).unwrap_or_default()))
         };
         // One pair more than is printed shows whether the list is cut short.
         let limit = Some(self.limit.unwrap_or(DEFAULT_SCAN_LIMIT + 1)).filter(|limit| *limit > 0);

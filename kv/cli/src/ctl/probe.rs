@@ -28,7 +28,8 @@ pub(super) async fn unreachable_stores(stores: &[Store]) -> BTreeSet<u64> {
 
 /// Returns as much of a listed store as it takes to reach it.
 pub(super) fn to_store_meta(store: &StoreMetadata) -> Store {
-    let (address, status_address) = (store.address.clone(), store.status_address.clone());
+    let address = store.address.clone();
+    let status_address = store.status_address.clone();
     Store { id: store.id, address, status_address, ..Store::default() }
 }
 

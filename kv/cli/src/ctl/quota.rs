@@ -44,7 +44,8 @@ pub(super) async fn run(command: Command, http: &HttpClient) -> Result<CommandOu
 fn list(WithJson { shape: tenants, json }: WithJson<Vec<QuotaUsage>>) -> CommandOutput {
     let mut rows = vec![text_row(&["tenant", "stored", "quota", "values"])];
     for it in &tenants {
-        let (stored, quota) = (it.stored_bytes, it.quota_bytes);
+        let stored = it.stored_bytes;
+        let quota = it.quota_bytes;
         let is_refused = it.percent() >= Some(100) || it.raised_alarm.is_some();
         let values = if is_refused { "refused" } else { "accepted" };
         rows.push(vec![

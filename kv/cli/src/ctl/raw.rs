@@ -119,7 +119,8 @@ pub(super) async fn run(command: Command, client: &Client) -> Result<CommandOutp
             Ok(ok_output())
         }
         Command::Cas { key, value, old, ttl } => {
-            let (old, new) = (old.as_deref().map(unescape), unescape(&value));
+            let old = old.as_deref().map(unescape);
+            let new = unescape(&value);
             let key = unescape(&key);
             let swapped = match ttl {
                 Some(ttl) => client.compare_and_swap(key, old.as_deref(), Some(&new), ttl).await?,

@@ -67,7 +67,8 @@ async fn check_ready(addresses: &[String], replicas_wanted: usize) -> Result<(us
     let scheduler = SchedulerClient::connect_with(addresses, dialer()).await?;
     let regions = scheduler.scan_regions(b"", REGIONS_MAX).await?;
     // A new cluster splits into its initial regions just after bootstrap.
-    let (count, fewest) = (regions.len(), ApiVersion::V1.initial_region_count());
+    let count = regions.len();
+    let fewest = ApiVersion::V1.initial_region_count();
     if count < fewest {
         return Err(Error(format!("{count} of {fewest} regions exist")));
     }

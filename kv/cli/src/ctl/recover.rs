@@ -91,7 +91,8 @@ impl SurvivingStores<'_> {
         scheduler: &'a SchedulerClient,
         lost: &[u64],
     ) -> Result<SurvivingStores<'a>> {
-        let (cluster_id, mut clients) = (scheduler.cluster_id().await?, BTreeMap::new());
+        let cluster_id = scheduler.cluster_id().await?;
+        let mut clients = BTreeMap::new();
         for store in scheduler.stores().await?.into_iter().filter(|store| !lost.contains(&store.id))
         {
             let client = RepairClient::new(
@@ -103,9 +104,10 @@ impl SurvivingStores<'_> {
                 (receiver, client.max_decoding_message_size(usize::MAX)),
             );
         }
-        match clients.is_empty() {
-            true => Err(Error("no store is left; restore a backup into a new cluster".to_string())),
-            false => Ok(SurvivingStores { scheduler, clients }),
+        if clients.is_empty() {
+            Err(Error("no store is left; restore a backup into a new cluster".to_string()))
+        } else {
+            Ok(SurvivingStores { scheduler, clients })
         }
     }
 
@@ -113,7 +115,8 @@ impl SurvivingStores<'_> {
         let mut inventories = Vec::new();
         for (receiver, client) in self.clients.values_mut() {
             let listed = client.list_replicas(*receiver).await.map_err(|status| {
-                let (id, reason) = (receiver.store_id, describe_status(&status));
+                let id = receiver.store_id;
+                let reason = describe_status(&status);
                 Error(format!("store {id} does not list its replicas ({reason}); start it, or add it to --lost"))
             })?;
             inventories.push(listed.into_inner());
@@ -161,7 +164,8 @@ impl SurvivingStores<'_> {
             ))
             .await?;
         }
-        let waiting = Vec::from_iter(waiting.iter().take(10).map(ToString::to_string)).join(" ");
+        let waiting =
+            waiting.iter().take(10).map(ToString::to_string).collect::<Vec<_>>().join(" ");
         Err(Error(format!(
             "the recovery does not come to an end; it is safe to repeat. Without a leader: {waiting}"
         )))
@@ -228,8 +232,8 @@ fn describe_plan(
 
 /// Returns the region, the source and the possible loss of the ranges that a replica provides.
 fn describe_survivor(survivor: &Survivor, known: &[Region]) -> (String, String, String) {
-    let (replica, region) =
-        (&survivor.replica, survivor.replica.region.clone().unwrap_or_default());
+    let replica = &survivor.replica;
+    let region = survivor.replica.region.clone().unwrap_or_default();
     let source = match replica.last_index.saturating_sub(replica.applied_index) {
         0 => format!("store {}", survivor.store.get()),
         count => format!(
@@ -239,9 +243,10 @@ fn describe_survivor(survivor: &Survivor, known: &[Region]) -> (String, String, 
     };
     let is_current =
         known.iter().any(|it| it.id == region.id && !region.epoch().is_stale(&it.epoch()));
-    let loss = match is_current {
-        true => format!("writes after entry {}", replica.last_index),
-        false => "much: this replica has missed a split, merge or move".to_string(),
+    let loss = if is_current {
+        format!("writes after entry {}", replica.last_index)
+    } else {
+        "much: this replica has missed a split, merge or move".to_string()
     };
     (region.id.to_string(), source, loss)
 }

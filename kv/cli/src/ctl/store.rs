@@ -196,7 +196,8 @@ fn format_label(label: &LabelInfo) -> String {
 /// Shows progress until the store is drained or draining is cancelled.
 async fn wait_for_drain(http: &HttpClient, id: u64, is_json: bool) -> Result<CommandOutput> {
     let mut progress = ProgressBar::new(is_json);
-    let (mut left_before, mut stalled_polls) = (u64::MAX, 0);
+    let mut left_before = u64::MAX;
+    let mut stalled_polls = 0;
     loop {
         let found: StoreInfo = http.get(&paths::with_parameter(paths::STORE, id)).await?;
         let state = found.store.state_name.clone();
@@ -209,7 +210,8 @@ async fn wait_for_drain(http: &HttpClient, id: u64, is_json: bool) -> Result<Com
             return Ok(CommandOutput { text: sentence, json: json!({ "id": id, "state": state }) });
         }
         let leaving = found.status.leaving.unwrap_or_default();
-        let (left, total) = (leaving.left as u64, leaving.at_first as u64);
+        let left = leaving.left as u64;
+        let total = leaving.at_first as u64;
         stalled_polls = if left < left_before { 0 } else { stalled_polls + 1 };
         left_before = left;
         if stalled_polls == POLLS_BEFORE_HINT {

@@ -35,7 +35,7 @@ impl StoreName {
 
 /// Returns the id of the store with this address or host.
 fn find_store_id(name: &str, stores: &[StoreInfo]) -> Result<u64> {
-    let all = Vec::from_iter(stores.iter().map(|it| &it.store));
+    let all: Vec<_> = stores.iter().map(|it| &it.store).collect();
     let mut found = all.clone();
     found.retain(|it| {
         !name.is_empty() && [&it.address, host_of(&it.address), &it.name].contains(&name)
@@ -49,7 +49,7 @@ fn find_store_id(name: &str, stores: &[StoreInfo]) -> Result<u64> {
         Some(_) => ("several stores are", found),
         None => ("no store is", all),
     };
-    let choices = Vec::from_iter(choices.iter().map(|it| format!("{} at {}", it.id, it.address)));
+    let choices: Vec<_> = choices.iter().map(|it| format!("{} at {}", it.id, it.address)).collect();
     Err(Error(format!("{problem} called {name:?}; there are: {}", choices.join(", "))))
 }
 

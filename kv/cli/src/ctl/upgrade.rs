@@ -63,7 +63,8 @@ async fn status(http: &HttpClient) -> Result<(Status, Value)> {
     };
     let WithJson::<UpgradeStatus> { shape: cluster, mut json } =
         http.get(paths::UPGRADE).await.map_err(older)?;
-    let (mut schedulers, mut processes) = (Vec::new(), Vec::new());
+    let mut schedulers = Vec::new();
+    let mut processes = Vec::new();
     for MemberHealth { name, client_urls, .. } in members {
         let address = member_address(&client_urls);
         let body =

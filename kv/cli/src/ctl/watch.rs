@@ -122,7 +122,7 @@ async fn connect(scheduler: Arc<SchedulerClient>, keyspace: Option<&str>) -> Res
 fn format_message(WatchMessage { body, ts, .. }: &WatchMessage) -> String {
     let line = |verb: &str, fields: &[&[u8]]| {
         let first = ts.iter().cloned().chain([verb.to_string()]);
-        Vec::from_iter(first.chain(fields.iter().map(|it| escape(it)))).join("\t") + "\n"
+        first.chain(fields.iter().map(|it| escape(it))).collect::<Vec<_>>().join("\t") + "\n"
     };
     let change = |WatchItem { key, value, .. }: &WatchItem| match value {
         Some(value) => line("put", &[&key.0, &value.0]),
@@ -133,7 +133,7 @@ fn format_message(WatchMessage { body, ts, .. }: &WatchMessage) -> String {
         WatchMessageBody::Commit { changes } => changes.iter().map(change).collect(),
         WatchMessageBody::DeleteRange { start, end } => line("delete_range", &[&start.0, &end.0]),
         WatchMessageBody::Reload { start, end, pairs } => {
-            line("reload", &[&start.0, &end.0]) + &String::from_iter(pairs.iter().map(change))
+            line("reload", &[&start.0, &end.0]) + &pairs.iter().map(change).collect::<String>()
         }
     }
 }

@@ -71,14 +71,16 @@ pub(super) async fn run(
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
     let listener =
         listener.map_err(|error| Error(format!("cannot listen on 127.0.0.1:{port}: {error}")))?;
-    let (address, prefix) =
-        (listener.local_addr()?.to_string(), format!("/{:016x}{:016x}", entropy(), entropy()));
-    let (url, mut signals) = (format!("http://{address}{prefix}/"), StopSignals::install()?);
-    print_stdout(&match is_json {
-        true => format!("{}\n", json!({ "url": url })),
-        false => format!(
+    let address = listener.local_addr()?.to_string();
+    let prefix = format!("/{:016x}{:016x}", entropy(), entropy());
+    let url = format!("http://{address}{prefix}/");
+    let mut signals = StopSignals::install()?;
+    print_stdout(&if is_json {
+        format!("{}\n", json!({ "url": url }))
+    } else {
+        format!(
             "Ready: {url}\nOpen it in a browser, and keep it to yourself. Ctrl-C stops serving it.\n"
-        ),
+        )
     });
     let router =
         Router::new().fallback(forward_request).with_state(Arc::new(Proxy { http, prefix, flags }));

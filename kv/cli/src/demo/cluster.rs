@@ -64,8 +64,9 @@ impl DemoCluster {
 
     /// Starts another store and returns its address.
     pub(super) fn add_store(&mut self) -> Result<String> {
-        let (address, status, etcd) =
-            (self.free_address()?, self.free_address()?, self.free_address()?);
+        let address = self.free_address()?;
+        let status = self.free_address()?;
+        let etcd = self.free_address()?;
         let scheduler = &self.schedulers.join(",");
         let words =
             ["server", "--addr", &address, "--status-addr", &status, "--scheduler-addr", scheduler];
@@ -81,8 +82,8 @@ impl DemoCluster {
 
     fn add(&mut self, name: String, address: &str, args: &[&str]) -> Result<()> {
         let scratch = self.supervisor.directory();
-        let mut args =
-            Vec::from_iter(args.iter().chain(&["--log-level", "warn"]).map(OsString::from));
+        let mut args: Vec<_> =
+            args.iter().chain(&["--log-level", "warn"]).map(OsString::from).collect();
         args.extend(["--config".into(), scratch.join(CONFIG_FILE).into_os_string()]);
         args.extend(["--data-dir".into(), scratch.join(&name).into_os_string()]);
         args.extend(security::scratch_cert_flags(scratch));

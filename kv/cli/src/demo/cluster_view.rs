@@ -196,7 +196,8 @@ fn convert_region(found: RegionInfo) -> Region {
     let is_down = |id| found.down_peers.iter().any(|down| down.peer.id == id);
     let is_pending = |id| found.pending_peers.iter().any(|peer| peer.id == id);
     let replica = |peer: PeerInfo| {
-        let (id, store) = (peer.id, peer.store_id);
+        let id = peer.id;
+        let store = peer.store_id;
         let has_vote = ["Voter", "IncomingVoter"].contains(&&peer.role_name[..]);
         let state = if leader == Some(store) {
             ReplicaState::Leader

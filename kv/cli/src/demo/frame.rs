@@ -138,13 +138,14 @@ fn store_lines(view: &ClusterView, width: usize) -> Vec<Line<'static>> {
     let most = |count: fn(&ClusterView, u64) -> usize| {
         view.stores.iter().map(|store| count(view, store.id)).max().unwrap_or(0).max(1)
     };
-    let (leaders_most, replicas_most) =
-        (most(ClusterView::leader_count), most(ClusterView::replica_count));
+    let leaders_most = most(ClusterView::leader_count);
+    let replicas_most = most(ClusterView::replica_count);
     // Leave room for the name, the state and two labelled counts.
     let bar_width = width.saturating_sub(NAME_WIDTH + 14 + 2 * 14) / 2;
     let line = |store: &Store| {
         let colour = colour(view, store.id);
-        let (leaders, replicas) = (view.leader_count(store.id), view.replica_count(store.id));
+        let leaders = view.leader_count(store.id);
+        let replicas = view.replica_count(store.id);
         Line::from(vec![
             store_label(view, store.id),
             Span::styled("● ", state_style(&store.state)),
@@ -185,7 +186,8 @@ struct RegionLayout {
 impl RegionLayout {
     /// For `width` columns and `height` lines.
     fn new(view: &ClusterView, width: usize, height: usize) -> RegionLayout {
-        let (regions, stores) = (view.regions.len(), view.stores.len());
+        let regions = view.regions.len();
+        let stores = view.stores.len();
         let region_width = (width / regions.max(1)).clamp(1, REGION_WIDTH_MAX);
         let per_band = (width / region_width).max(1);
         // A band has one line per store, and a blank line before the next band.
@@ -200,9 +202,10 @@ impl RegionLayout {
 
     fn title(&self) -> String {
         let shown = self.regions.min(self.per_band * self.bands);
-        match shown == self.regions {
-            true => format!("{} regions, in the order of their keys", self.regions),
-            false => format!("the first {shown} of {} regions, by their keys", self.regions),
+        if shown == self.regions {
+            format!("{} regions, in the order of their keys", self.regions)
+        } else {
+            format!("the first {shown} of {} regions, by their keys", self.regions)
         }
     }
 
@@ -336,7 +339,8 @@ pub(super) fn status_line(scene: &Scene) -> String {
             "Up" => String::new(),
             state => format!(" {}", state.to_lowercase()),
         };
-        let (leaders, replicas) = (view.leader_count(store.id), view.replica_count(store.id));
+        let leaders = view.leader_count(store.id);
+        let replicas = view.replica_count(store.id);
         format!("store {}{state} {leaders}/{replicas}", store.id)
     };
     let stores: Vec<String> = view.stores.iter().map(store).collect();
@@ -349,7 +353,9 @@ pub(super) fn status_line(scene: &Scene) -> String {
     );
     let first = view.operators.first();
     if let Some(first) = first {
-        let (count, name, why) = (view.operators.len(), &first.name, &first.reason);
+        let count = view.operators.len();
+        let name = &first.name;
+        let why = &first.reason;
         text += &format!("; {count} under way: {name} of region {}, because {why}", first.region);
     }
     if let Some(count) = &scene.client_stats {
@@ -480,11 +486,13 @@ mod tests {
             match command {
                 Command::Scene { title, seconds, act: caption } => {
                     let elapsed = Duration::from_secs(*seconds);
-                    let (title, caption) = (title.clone(), caption.clone());
+                    let title = title.clone();
+                    let caption = caption.clone();
                     self.scene = Scene { title, caption, elapsed, seed: 7, ..Scene::default() };
                 }
                 Command::Store { id, state } => {
-                    let (id, state) = (*id, state.clone());
+                    let id = *id;
+                    let state = state.clone();
                     view.stores.push(Store { id, state, ..Store::default() });
                 }
                 Command::Region { id, stores } => self.region(*id, stores),
@@ -503,7 +511,9 @@ mod tests {
                     } else {
                         &mut view.operators
                     };
-                    let (name, reason, steps) = (name.clone(), reason.clone(), steps.clone());
+                    let name = name.clone();
+                    let reason = reason.clone();
+                    let steps = steps.clone();
                     list.push(Operator {
                         region: *region,
                         name,
@@ -514,13 +524,15 @@ mod tests {
                     });
                 }
                 Command::Balancer { name, summary, obstacle: blocked_reason } => {
-                    let (name, summary, blocked_reason) =
-                        (name.clone(), summary.clone(), blocked_reason.clone());
+                    let name = name.clone();
+                    let summary = summary.clone();
+                    let blocked_reason = blocked_reason.clone();
                     view.balancers.push(Balancer { name, summary, blocked_reason });
                 }
                 Command::Clients { acknowledged, longest: latency_max, rates } => {
                     let latency_max = Duration::from_millis(*latency_max);
-                    let (acknowledged, rates) = (*acknowledged, rates.clone());
+                    let acknowledged = *acknowledged;
+                    let rates = rates.clone();
                     self.scene.client_stats = Some(ClientStats {
                         acknowledged,
                         latency_max,

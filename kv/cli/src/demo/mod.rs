@@ -123,10 +123,8 @@ async fn run_scenario(arguments: &Arguments) -> std::result::Result<String, Stop
         Scenario::Failover => failover::run(&mut director, stores).await?,
         Scenario::Watch => watch::run(&mut director, stores).await?,
     };
-    let words = match arguments.json {
-        true => format!("{}\n", director.json()),
-        false => format!("{summary}\n"),
-    };
+    let words =
+        if arguments.json { format!("{}\n", director.json()) } else { format!("{summary}\n") };
     if !arguments.hold {
         return Ok(words);
     }

@@ -169,7 +169,8 @@ impl DemoRunner {
     }
 
     pub(super) fn timeout_error(&self) -> StopReason {
-        let (act, seen) = (&self.scene.caption, frame::status_line(&self.scene));
+        let act = &self.scene.caption;
+        let seen = frame::status_line(&self.scene);
         StopReason::Failed(Error(format!(
             "timed out after {STEP_TIMEOUT:?}: {act}; last seen: {seen}"
         )))

@@ -24,7 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const POLLS_MAX: u32 = 300;
 
 pub(super) async fn run(director: &mut DemoRunner, stores: u16) -> Result<String, StopReason> {
-    let (stores, http) = (usize::from(stores), http_client(director.cluster().schedulers()));
+    let stores = usize::from(stores);
+    let http = http_client(director.cluster().schedulers());
     prepare_cluster(director, stores, REGIONS_PER_STORE * stores).await?;
     wait_for_all_members(director, &http).await?;
     let client = Client::connect_with(director.cluster().scheduler(), dialer())

@@ -95,10 +95,7 @@ impl PlainOutput {
     }
 
     fn print_line(&self, line: &str) {
-        match self.uses_stderr {
-            true => eprintln!("{line}"),
-            false => print_stdout(&format!("{line}\n")),
-        }
+        if self.uses_stderr { eprintln!("{line}") } else { print_stdout(&format!("{line}\n")) }
     }
 }
 

@@ -68,8 +68,8 @@ pub(super) async fn run(director: &mut DemoRunner, stores: u16) -> Result<String
     director
         .set_caption(format!("{stores} clients write to an etcd tenant, and {watchers} watch it"));
     let clients = Arc::new(Clients::new(director.cluster().etcd_addresses(), watchers));
-    let mut writers = JoinSet::from_iter((0..stores).map(|it| clients.clone().write(it)));
-    let _watchers = JoinSet::from_iter((0..watchers).map(|it| clients.clone().watch(it)));
+    let mut writers: JoinSet<_> = (0..stores).map(|it| clients.clone().write(it)).collect();
+    let _watchers: JoinSet<_> = (0..watchers).map(|it| clients.clone().watch(it)).collect();
     clients.run_until(director, WRITE_DURATION, 1, is_well).await?;
 
     let leader = clients.leader().await?;
@@ -95,9 +95,11 @@ pub(super) async fn run(director: &mut DemoRunner, stores: u16) -> Result<String
     director.run_until_quiet(is_fully_replicated).await?;
 
     let record = clients.history();
-    let (writes, resumed, gap) =
-        (record.acknowledged.len(), record.resumed, milliseconds(record.gap_max));
-    let (events, (missed, repeated)) = (record.stats.events, record.count_missed_and_repeated());
+    let writes = record.acknowledged.len();
+    let resumed = record.resumed;
+    let gap = milliseconds(record.gap_max);
+    let events = record.stats.events;
+    let (missed, repeated) = record.count_missed_and_repeated();
     director.record_result("killed_store", leader);
     director.record_result("writes_acknowledged", writes);
     director.record_result("events", events);
@@ -116,7 +118,7 @@ impl WatchHistory {
     /// Returns how many events were missed, and how many were not newer than the one before.
     fn count_missed_and_repeated(&self) -> (usize, usize) {
         self.events.iter().fold((0, 0), |(missed, repeated), events| {
-            let got = BTreeSet::from_iter(events.iter().cloned());
+            let got: BTreeSet<_> = events.iter().cloned().collect();
             let old = events.windows(2).filter(|pair| pair[1].0 <= pair[0].0);
             (missed + self.acknowledged.difference(&got).count(), repeated + old.count())
         })
@@ -163,9 +165,11 @@ impl Clients {
     ) -> Result<(), StopReason> {
         let began = SystemClock.monotonic();
         loop {
-            let (before, sampled_at) = (self.history().stats.acknowledged, SystemClock.monotonic());
+            let before = self.history().stats.acknowledged;
+            let sampled_at = SystemClock.monotonic();
             director.run_for(SAMPLE_INTERVAL).await?;
-            let (mut record, now) = (self.history(), SystemClock.monotonic());
+            let mut record = self.history();
+            let now = SystemClock.monotonic();
             let rate = (record.stats.acknowledged - before) * 1000 / milliseconds(now - sampled_at);
             record.stats.rates.push(rate);
             director.set_client_stats(record.stats.clone());
@@ -181,8 +185,8 @@ impl Clients {
     async fn write(self: Arc<Self>, writer: usize) {
         let mut store = writer;
         for number in 0_u64.. {
-            let (value, began) =
-                (Bytes::from(format!("{writer}-{number}")), SystemClock.monotonic());
+            let value = Bytes::from(format!("{writer}-{number}"));
+            let began = SystemClock.monotonic();
             let put = PutRequest { key: KEY.into(), value: value.clone(), ..PutRequest::default() };
             if let Ok(done) = KvClient::new(self.channels[store].clone()).put(put).await {
                 let mut record = self.history();
@@ -223,7 +227,8 @@ impl Clients {
         let mut responses = responses.ok()?.into_inner();
         loop {
             let response = responses.message().await.ok()??;
-            let (mut record, now) = (self.history(), SystemClock.monotonic());
+            let mut record = self.history();
+            let now = SystemClock.monotonic();
             record.resumed += usize::from(response.created && last_at.is_some());
             for event in response.events {
                 let kv = Event::decode(event).ok()?.kv?;
@@ -242,7 +247,7 @@ mod tests {
     #[test]
     fn a_missed_and_a_repeated_event_are_counted_but_not_a_write_whose_response_was_lost() {
         let writes =
-            |revisions: &[i64]| Vec::from_iter(revisions.iter().map(|it| (*it, Bytes::new())));
+            |revisions: &[i64]| revisions.iter().map(|it| (*it, Bytes::new())).collect::<Vec<_>>();
         let events = vec![writes(&[2, 3, 4]), writes(&[4]), writes(&[2, 2, 4, 3])];
         let record = WatchHistory {
             acknowledged: writes(&[2, 4]).into_iter().collect(),

@@ -107,7 +107,9 @@ pub(super) fn dashboard() -> Value {
             COLUMNS,
             1,
         );
-        graphs.into_iter().for_each(|graph| grid.place(panel("timeseries", graph), 8, 8));
+        for graph in graphs {
+            grid.place(panel("timeseries", graph), 8, 8);
+        }
     }
     json!({
         "uid": "skerry",
@@ -164,9 +166,10 @@ fn panel(kind: &str, (title, unit, queries): Panel) -> Value {
 
 /// Expands the abbreviations of the tables above.
 fn expand_query(query: &str) -> String {
-    let query = match query.contains('{') {
-        true => query.to_string(),
-        false => format!("histogram_quantile(0.99, rate({query}_bucket{{}}[]))"),
+    let query = if query.contains('{') {
+        query.to_string()
+    } else {
+        format!("histogram_quantile(0.99, rate({query}_bucket{{}}[]))")
     };
     query.replace("{}", r#"{job="$job"}"#).replace("[]", "[$__rate_interval]")
 }

@@ -23,9 +23,10 @@ pub(super) fn format_banner(
     // Use absolute paths: the commands may be pasted in another working directory.
     let binary = shell_quote(&binary.display().to_string());
     let scheduler = stores[0].scheduler.advertised_address();
-    let mut ctl = match scheduler == DEFAULT_SCHEDULER {
-        true => format!("{binary} ctl"),
-        false => format!("{binary} ctl --scheduler-addr {scheduler}"),
+    let mut ctl = if scheduler == DEFAULT_SCHEDULER {
+        format!("{binary} ctl")
+    } else {
+        format!("{binary} ctl --scheduler-addr {scheduler}")
     };
     let url = format!("{}://{scheduler}", scheme(&stores[0]));
     let etcdctl = etcdctl_example(&stores[0], certs);

@@ -47,14 +47,15 @@ const STORE_PORT_HINT: &str = instead_of!("--store-addr");
 const STATUS_PORT_HINT: &str = instead_of!("--status-addr");
 
 pub(super) fn run(arguments: Arguments) -> Result<()> {
-    let temporary = match arguments.ephemeral {
-        true => Some(
+    let temporary = if arguments.ephemeral {
+        Some(
             tempfile::Builder::new()
                 .prefix("skerry-")
                 .tempdir()
                 .map_err(|error| Error(format!("cannot create a temporary directory: {error}")))?,
-        ),
-        false => None,
+        )
+    } else {
+        None
     };
     let mut plan =
         Plan::from_arguments(&arguments, temporary.as_ref().map(|directory| directory.path()))?;
@@ -62,9 +63,10 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
         Some(directory) => directory.path().to_path_buf(),
         None => PathBuf::from(&plan.first_store().storage.data_dir),
     };
-    let certs = match arguments.tls {
-        true => Some(plan.use_own_certificates(&data)?),
-        false => arguments.common.security.cert_directory(),
+    let certs = if arguments.tls {
+        Some(plan.use_own_certificates(&data)?)
+    } else {
+        arguments.common.security.cert_directory()
     };
     let ready_file = ReadyFile::new(arguments.ready_file)?;
     let place = PlaygroundFiles {
@@ -101,7 +103,9 @@ async fn run_cluster(mut plan: Plan, place: &PlaygroundFiles, logger: Logger) ->
     )?;
     let (ports, members) = bind(&mut plan, &place.data, &security, &logger).await?;
     let opening = spawn_blocking({
-        let (configs, data, logger) = (plan.schedulers.clone(), place.data.clone(), logger.clone());
+        let configs = plan.schedulers.clone();
+        let data = place.data.clone();
+        let logger = logger.clone();
         let http_budget = plan.first_store().http_budget();
         let open = move |(config, number)| {
             member::OpenedScheduler::open(
@@ -149,7 +153,9 @@ async fn bind(
     if ports.len() > 1 {
         let all: Vec<String> =
             plan.schedulers.iter().map(|config| config.advertised_address().to_string()).collect();
-        plan.schedulers.iter_mut().for_each(|config| config.join = all.clone());
+        for config in plan.schedulers.iter_mut() {
+            config.join = all.clone();
+        }
     }
     let config = &plan.schedulers[0];
     let mut members = Vec::new();
@@ -186,7 +192,9 @@ async fn serve_until_signal(
     let (halt, cancelled) = watch::channel(false);
     let manner = StartOptions { api_version: plan.api_version, cancelled };
     signals.halt_on_signal(&halt, multi_store::start(members, &manner, nodes)).await?;
-    nodes.iter().for_each(|node| node.enable_backup_jobs(skerry_admin::worker::start));
+    for node in nodes.iter() {
+        node.enable_backup_jobs(skerry_admin::worker::start);
+    }
     if *manner.cancelled.borrow() {
         return Ok(());
     }

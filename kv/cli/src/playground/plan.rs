@@ -59,9 +59,9 @@ impl Plan {
         let hosts =
             [server.advertised(), scheduler.advertised_address(), &server.advertised_status()];
         let folder = cert::create(&data.join("certs"), &hosts, cert::DEFAULT_VALIDITY_DAYS)?;
-        self.stores
-            .iter_mut()
-            .for_each(|store| store.security.use_cert_directory(&folder, NODE.file_stem));
+        for store in self.stores.iter_mut() {
+            store.security.use_cert_directory(&folder, NODE.file_stem);
+        }
         Ok(folder)
     }
 

@@ -26,7 +26,8 @@ impl StreamProtocol for BatchCommandsProtocol {
         &self,
         messages: ReceiverStream<BatchCommandsRequest>,
     ) -> OpenFuture<BatchCommandsResponse> {
-        let (mut store, messages) = (self.0.clone(), with_headers(messages, &self.1));
+        let mut store = self.0.clone();
+        let messages = with_headers(messages, &self.1);
         Box::pin(async move { store.batch_commands(messages).await })
     }
 

@@ -123,7 +123,9 @@ impl GrpcTransport {
     pub fn new(scheduler: Arc<SchedulerClient>, options: GrpcOptions) -> GrpcTransport {
         let timestamps =
             RwLock::new(Arc::new(SharedStream::new(TsoProtocol(Arc::clone(&scheduler)))));
-        let (stores, runtime, created_at) = (RwLock::default(), Handle::current(), Instant::now());
+        let stores = RwLock::default();
+        let runtime = Handle::current();
+        let created_at = Instant::now();
         GrpcTransport {
             scheduler,
             timestamps,
@@ -197,7 +199,8 @@ impl GrpcTransport {
             (calls, stream)
         };
         let connections = (0..self.options.connections.max(1)).map(connect).collect();
-        let (next, has_failed) = (0.into(), false.into());
+        let next = 0.into();
+        let has_failed = false.into();
         let pool = Arc::new(ConnectionPool { address, generation, connections, next, has_failed });
         stores.insert(StoreId::new(id), Arc::clone(&pool));
         Ok(pool)
@@ -250,15 +253,21 @@ impl Transport for GrpcTransport {
         Box::pin(async move {
             // A proxy that the scheduler has forgotten is no reason to give the request up.
             let proxy = self.pool(proxy).await.map_err(|error| Error::Busy(error.to_string()))?;
-            let (target, mut headers) = (self.pool(store).await?, self.headers.clone());
+            let target = self.pool(store).await?;
+            let mut headers = self.headers.clone();
             let address = target.address.parse().expect("a URL has no control characters");
             headers.insert(FORWARDED_HOST_HEADER, address);
             let mut result = request.call(proxy.connections[0].0.clone(), &headers).await;
-            [proxy, target].iter().for_each(|pool| pool.record_result(&mut result));
-            result.map_err(|status| match status.message().contains(FORWARDED_HOST_HEADER) {
-                // The store has moved, or was removed.
-                true => Error::Busy(describe_status(&status)),
-                false => status_error(&status),
+            for pool in [proxy, target].iter() {
+                pool.record_result(&mut result);
+            }
+            result.map_err(|status| {
+                if status.message().contains(FORWARDED_HOST_HEADER) {
+                    // The store has moved, or was removed.
+                    Error::Busy(describe_status(&status))
+                } else {
+                    status_error(&status)
+                }
             })
         })
     }

@@ -105,7 +105,8 @@ impl<P: StreamProtocol> StreamTask<P> {
 
     async fn serve_stream(&mut self) -> Result<(), Status> {
         let (outgoing, messages) = mpsc::channel(MESSAGES_MAX);
-        let (mut opening, mut incoming) = (self.protocol.open(ReceiverStream::new(messages)), None);
+        let mut opening = self.protocol.open(ReceiverStream::new(messages));
+        let mut incoming = None;
         loop {
             let may_send =
                 self.next_request.is_some() && (P::IS_PIPELINED || self.callers.is_empty());
@@ -124,7 +125,9 @@ impl<P: StreamProtocol> StreamTask<P> {
     }
 
     fn pack(&mut self) -> P::Outgoing {
-        let (first_id, mut requests, mut bytes) = (self.next_id, Vec::new(), 0);
+        let first_id = self.next_id;
+        let mut requests = Vec::new();
+        let mut bytes = 0;
         while requests.len() < BATCH_REQUESTS_MAX
             && bytes < BATCH_BYTES_MAX
             && let Some((request, caller)) =

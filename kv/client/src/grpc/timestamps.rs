@@ -54,7 +54,8 @@ mod tests {
     #[test]
     fn each_caller_gets_a_timestamp_of_its_own_or_none() {
         for (count, expected) in [(2, [Some(8), Some(9)]), (1, [None, None])] {
-            let ((first, earlier), (second, later)) = (oneshot::channel(), oneshot::channel());
+            let (first, earlier) = oneshot::channel();
+            let (second, later) = oneshot::channel();
             let timestamp = Some(Timestamp { physical: 7, logical: 9, ..Default::default() });
             let message = TsoResponse { count, timestamp, ..Default::default() };
             TsoProtocol::unpack(message, &mut [(1, first), (2, second)].into());

@@ -38,7 +38,8 @@ impl WatchBarrier {
             return;
         };
         self.reported_at = now;
-        let (client, name) = (self.client.clone(), self.name.clone());
+        let client = self.client.clone();
+        let name = self.name.clone();
         self.client.transport().spawn(Box::pin(async move {
             // After a failure, more versions are kept until the next report.
             let _ = client.transport().set_watch_barrier(&name, Some(ts)).await;

@@ -88,8 +88,8 @@ pub struct Watch {
 impl Client {
     /// Opens a watch. Fails with [`Error::TooOld`] if garbage collection has passed its start.
     pub async fn watch(&self, options: WatchOptions) -> Result<Watch> {
-        let (subject, now) =
-            (Arc::new(WatchSubject::new(options, self.keyspace())), self.timestamp().await?);
+        let subject = Arc::new(WatchSubject::new(options, self.keyspace()));
+        let now = self.timestamp().await?;
         // A backup checks the history by its stamps, and version 0.1.0 may read its tokens.
         let history = if subject.options.is_bulk {
             TimelineTracker::disabled()
@@ -179,8 +179,8 @@ impl Watch {
             let cursor = |(start, span): (&Bytes, &Span)| {
                 Cursor::new(KeyBounds::new(start, b""), span.position)
             };
-            let (subject, cursors) =
-                (Some(self.subject.wire.clone()), self.spans.iter().map(cursor).collect());
+            let subject = Some(self.subject.wire.clone());
+            let cursors = self.spans.iter().map(cursor).collect();
             let token = Token {
                 cluster_id: self.cluster_id,
                 subject,
@@ -204,7 +204,8 @@ impl Watch {
     }
 
     async fn open(&mut self, client: &Client) -> Result<()> {
-        let (subject, backoff) = (self.subject.clone(), Backoff::new(client));
+        let subject = self.subject.clone();
+        let backoff = Backoff::new(client);
         let invalid = |reason: &str| Error::Invalid(reason.to_string());
         let is_raw = subject.options.is_raw();
         let start_ts = match &subject.options.from {
@@ -228,9 +229,10 @@ impl Watch {
         };
 
         self.sorter = EventSorter::new(subject.clone(), start_ts);
-        match subject.options.from == Start::Snapshot && !is_raw {
-            true => self.sorter.plan_reload(start_ts, subject.range.bounds()),
-            false => self.resume_ts = Some(start_ts),
+        if subject.options.from == Start::Snapshot && !is_raw {
+            self.sorter.plan_reload(start_ts, subject.range.bounds())
+        } else {
+            self.resume_ts = Some(start_ts);
         }
 
         // First the history: the timestamp of a token from another one means nothing here, and is replaced.
@@ -270,7 +272,8 @@ impl Watch {
                 .map_err(|_| late())??;
         }
         self.opened_at = client.timestamp().await?;
-        let (now, is_raw) = (self.opened_at.get(), self.subject.options.is_raw());
+        let now = self.opened_at.get();
+        let is_raw = self.subject.options.is_raw();
         self.spans.update(KeyBounds::ALL, |span| {
             let leader = span
                 .leader
@@ -348,7 +351,9 @@ impl Watch {
         if self.history.is_confirmed() {
             for range in self.sorter.advance(frontier) {
                 self.spans.update(range.bounds(), Span::rewind);
-                self.reads_in_flight.values_mut().for_each(|(_, is_wanted)| *is_wanted = false);
+                for (_, is_wanted) in self.reads_in_flight.values_mut() {
+                    *is_wanted = false;
+                }
             }
         }
         self.check_history();
@@ -414,7 +419,7 @@ impl Watch {
         let mut behind: BTreeMap<StoreId, Vec<(Ts, Read)>> = BTreeMap::new();
         let unsettled =
             self.spans.unsettled().map(|(start, span)| (start.clone(), self.confirmed_ts(span)));
-        for (start, confirmed) in Vec::from_iter(unsettled) {
+        for (start, confirmed) in unsettled.into_iter().collect::<Vec<_>>() {
             let span = self.spans.get_mut(&start).expect("it was just listed");
             let Some((store, state)) = span.leader.clone() else { continue };
             let cursor = Cursor { start, end: span.end.clone(), position: span.position };
@@ -459,8 +464,10 @@ impl Watch {
                 None if state.ts_max.is_none()
                     && self.requests.is_free(RequestSlot::Scan(store)) =>
                 {
-                    let (Cursor { start, end, .. }, resume_ts) = (cursor.clone(), span.resume_ts);
-                    let (after_ts, ts) = (Some(after.get()), self.sorter.buffered_ts_max.get());
+                    let Cursor { start, end, .. } = cursor.clone();
+                    let resume_ts = span.resume_ts;
+                    let after_ts = Some(after.get());
+                    let ts = self.sorter.buffered_ts_max.get();
                     planted!(ScanEndsAtReadState, let ts = ts.min(confirmed.get()));
                     self.requests.read_page(
                         RequestSlot::Scan(store),
@@ -471,7 +478,9 @@ impl Watch {
                 _ => {}
             }
         }
-        behind.into_iter().for_each(|(store, reads)| self.read_logs(store, reads));
+        for (store, reads) in behind {
+            self.read_logs(store, reads);
+        }
     }
 
     fn read_logs(&mut self, store: StoreId, mut reads: Vec<(Ts, Read)>) {
@@ -483,7 +492,7 @@ impl Watch {
             bytes += read.encoded_len();
             before < READS_BYTES_MAX
         };
-        let reads = Vec::from_iter(reads.into_iter().map(|(_, read)| read).take_while(fits));
+        let reads: Vec<_> = reads.into_iter().map(|(_, read)| read).take_while(fits).collect();
         self.mark_reading(
             RequestSlot::Log(store),
             reads.iter().filter_map(|it| it.cursor.clone()).collect(),
@@ -502,13 +511,14 @@ impl Watch {
     async fn receive(&mut self) -> Result<()> {
         let client = &self.requests.client;
         let time_left = client.deadline.saturating_sub(client.transport().now());
-        let (slot, reply) = match client.deadline == Duration::MAX {
-            true => self.requests.next().await?,
-            false => client
+        let (slot, reply) = if client.deadline == Duration::MAX {
+            self.requests.next().await?
+        } else {
+            client
                 .clone()
                 .run_with_timeout(time_left, self.requests.next())
                 .await
-                .map_err(Error::unknown_to_busy)?,
+                .map_err(Error::unknown_to_busy)?
         };
         let (ranges, is_wanted) = self.reads_in_flight.remove(&slot).unwrap_or_default();
         match (slot, reply) {
@@ -524,8 +534,12 @@ impl Watch {
             (_, Ok(Reply::Log(_) | Reply::Page(_))) if !is_wanted => {}
             (_, Ok(Reply::Log(response))) => {
                 for batch in response.batches {
-                    batch.changes.into_iter().for_each(|change| self.sorter.add(change));
-                    batch.cursors.iter().for_each(|cursor| self.move_to(cursor));
+                    for change in batch.changes {
+                        self.sorter.add(change);
+                    }
+                    for cursor in batch.cursors.iter() {
+                        self.move_to(cursor);
+                    }
                 }
             }
             (_, Ok(Reply::Page(page))) => self.receive_page(page),
@@ -553,9 +567,9 @@ impl Watch {
             (RequestSlot::Timeline, Err(_)) => self.history.retry_check(),
             (_, Err(_)) => {}
         }
-        ranges
-            .iter()
-            .for_each(|range| self.spans.update(range.bounds(), |span| span.is_reading = false));
+        for range in ranges.iter() {
+            self.spans.update(range.bounds(), |span| span.is_reading = false);
+        }
         Ok(())
     }
 
@@ -596,7 +610,9 @@ impl Watch {
         if self.subject.options.is_raw() {
             return self.sorter.push_reload(Ts::ZERO, cursor.bounds(), changes);
         }
-        changes.into_iter().for_each(|change| self.sorter.add(change));
+        for change in changes {
+            self.sorter.add(change);
+        }
         if let Some(rest) = self.spans.get_mut(&cursor.end).filter(|_| resume_ts != 0) {
             (rest.resume_ts, cursor.end) = (resume_ts, rest.end.clone());
         }

@@ -110,7 +110,8 @@ impl InFlightRequests {
         if !self.slots.insert(slot) {
             return;
         }
-        let ((mut sender, receiver), client) = (oneshot::channel(), self.client.clone());
+        let (mut sender, receiver) = oneshot::channel();
+        let client = self.client.clone();
         let work = Box::pin(work(client.clone()));
         self.running.push(receiver);
         self.client.transport().spawn(Box::pin(async move {
@@ -145,7 +146,8 @@ impl InFlightRequests {
             }
             false => (RequestSlot::Changes(id), Ts::ZERO, None),
         };
-        let ((context, subject), StoreState { session, sequence, .. }) = (self.header(), store);
+        let (context, subject) = self.header();
+        let StoreState { session, sequence, .. } = store;
         let request = RegionsRequest {
             context,
             subject,
@@ -158,17 +160,16 @@ impl InFlightRequests {
                 client.transport().sleep(pause).await;
             }
             let attempt_timeout = client.options.attempt_timeout.saturating_add(WAIT_MAX);
-            let (client, since) = (
-                client.with_options(Options { attempt_timeout, ..client.options }),
-                request.sequence,
-            );
+            let client = client.with_options(Options { attempt_timeout, ..client.options });
+            let since = request.sequence;
             let mut response = client.call_store(id, request).await?;
             take_error(&mut response.error).map(|()| Reply::Regions(id, since, response))
         });
     }
 
     pub(super) fn read_log(&mut self, store: StoreId, reads: Vec<Read>, after: Ts) {
-        let ((context, subject), bytes_max) = (self.header(), self.response_bytes());
+        let (context, subject) = self.header();
+        let bytes_max = self.response_bytes();
         let first = reads[0].cursor.clone();
         let request = LogRequest { context, subject, reads, after_ts: after.get(), bytes_max };
         self.start(RequestSlot::Log(store), move |client| async move {
@@ -185,7 +186,8 @@ impl InFlightRequests {
     }
 
     pub(super) fn read_page(&mut self, slot: RequestSlot, request: PageRequest) {
-        let ((context, subject), bytes_max) = (self.header(), self.response_bytes());
+        let (context, subject) = self.header();
+        let bytes_max = self.response_bytes();
         let request = PageRequest { context, subject, bytes_max, ..request };
         self.start(slot, move |client| async move {
             // The regions of etcd's tenants have no such keys, and need not wake.
@@ -225,7 +227,8 @@ impl InFlightRequests {
     }
 
     pub(super) fn list_deletions(&mut self, after: Ts) {
-        let ((context, subject), start) = (self.header(), self.subject.range.start.clone());
+        let (context, subject) = self.header();
+        let start = self.subject.range.start.clone();
         let request = DeletionsRequest { context, subject, after_ts: after.get() };
         self.start(RequestSlot::Deletions, move |client| async move {
             let mut response =

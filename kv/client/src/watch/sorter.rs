@@ -91,7 +91,8 @@ impl EventSorter {
     }
 
     pub(super) fn add(&mut self, change: watchpb::Change) {
-        let (ts, options) = (Ts::from(change.ts), &self.subject.options);
+        let ts = Ts::from(change.ts);
+        let options = &self.subject.options;
         if change.kind() == Kind::DeleteRange {
             return self.add_logged_deletion(ts, KeyBounds::new(&change.key, &change.value));
         }
@@ -231,7 +232,9 @@ impl EventSorter {
         self.reload = rest.map(|rest| Cursor { start: page.end.clone(), ..rest });
         // Unlike other scans, it reads at a timestamp that was verified already.
         self.verified_ts = Ts::ZERO;
-        self.verifying.iter_mut().for_each(|(_, ts)| *ts = Ts::ZERO);
+        for (_, ts) in self.verifying.iter_mut() {
+            *ts = Ts::ZERO;
+        }
         self.mark_unverified(Some(page));
     }
 
@@ -300,7 +303,8 @@ impl EventSorter {
         if self.unverified.is_none() && self.verifying.is_none() {
             self.verified_ts = frontier;
         }
-        let (limit, mut rewound) = (frontier.min(self.verified_ts), Vec::new());
+        let limit = frontier.min(self.verified_ts);
+        let mut rewound = Vec::new();
         while self.reload.is_none() && limit >= self.delivered_ts {
             let deletion_ts = self.deletions.keys().next().copied().filter(|ts| *ts <= limit);
             let is_exact = !self.deletions.values().any(|deletion| deletion.is_lossy);
@@ -323,7 +327,9 @@ impl EventSorter {
                 }
                 if limit == self.buffered_ts_max {
                     (self.buffered_ts_max, self.verified_ts) = (Ts::MAX, limit);
-                    self.verifying.iter_mut().for_each(|(_, ts)| *ts = limit.min(*ts));
+                    for (_, ts) in self.verifying.iter_mut() {
+                        *ts = limit.min(*ts);
+                    }
                     planted!(DroppedCommitsNotReread, break);
                     rewound.push(self.subject.range.clone());
                     self.count_rescan(resolved);

@@ -104,9 +104,8 @@ impl Spans {
         let sides =
             [KeyBounds::new(b"", RESERVED_RANGE.start), KeyBounds::new(RESERVED_RANGE.end, b"")];
         let parts = sides.iter().filter_map(|side| Some(Cursor::new(side.clamp(&range)?, None)));
-        let all = BTreeMap::from_iter(
-            parts.map(|it| (it.start, Span { end: it.end, ..Span::default() })),
-        );
+        let all: BTreeMap<_, _> =
+            parts.map(|it| (it.start, Span { end: it.end, ..Span::default() })).collect();
         Spans { unsettled: all.keys().cloned().collect(), all, stores: BTreeMap::new() }
     }
 
@@ -131,9 +130,14 @@ impl Spans {
         self.split_at(range.end);
         let later =
             self.all.range::<[u8], _>((Included(range.start), Unbounded)).map(|(start, _)| start);
-        let starts = Vec::from_iter(later.take_while(|it| is_before_end(it, range.end)).cloned());
-        starts.iter().for_each(|start| change(self.unsettle(start)));
-        starts.iter().map(|start| &start[..]).chain([range.end]).for_each(|at| self.merge_at(at));
+        let starts: Vec<_> =
+            later.take_while(|it| is_before_end(it, range.end)).cloned().into_iter().collect();
+        for start in starts.iter() {
+            change(self.unsettle(start));
+        }
+        for at in starts.iter().map(|start| &start[..]).chain([range.end]) {
+            self.merge_at(at);
+        }
     }
 
     fn before(&self, key: &[u8]) -> Option<(&Bytes, &Span)> {
@@ -145,7 +149,8 @@ impl Spans {
         else {
             return;
         };
-        let (left, key) = (self.unsettle(&start.clone()), Bytes::copy_from_slice(key));
+        let left = self.unsettle(&start.clone());
+        let key = Bytes::copy_from_slice(key);
         let right = Span { resume_ts: 0, ..left.clone() };
         left.end = key.clone();
         self.unsettled.insert(key.clone());
@@ -158,7 +163,8 @@ impl Spans {
             && left.position == right.position
             && left.leader == right.leader;
         if are_alike && left.end == key && !left.is_reading && !right.is_reading {
-            let (start, key) = (start.clone(), left.end.clone());
+            let start = start.clone();
+            let key = left.end.clone();
             let Span { end, resolved: (ts, at), .. } = self.unsettle(&key).clone();
             self.all.remove(&key);
             self.unsettled.remove(&key);
@@ -209,9 +215,10 @@ impl Spans {
             response;
         let store = self.stores.entry(id).or_default();
         // Two requests may be under way, and either may fail.
-        let fits = match store.session == session {
-            true => store.sequence <= sequence && (is_complete || since <= store.sequence),
-            false => is_complete,
+        let fits = if store.session == session {
+            store.sequence <= sequence && (is_complete || since <= store.sequence)
+        } else {
+            is_complete
         };
         if !fits {
             return false;
@@ -219,7 +226,9 @@ impl Spans {
         let has_destroyed = (store.session, store.destructions) != (session, destructions);
         (store.session, store.sequence, store.destructions) = (session, sequence, destructions);
         removed.extend(store.regions.keys().take_while(|_| is_complete));
-        removed.into_iter().for_each(|region_id| self.remove_region(id, region_id));
+        for region_id in removed {
+            self.remove_region(id, region_id);
+        }
         for state in response.regions.into_iter().map(Arc::new) {
             for other in &state.stores {
                 self.stores.entry(StoreId::new(*other)).or_default();

@@ -23,15 +23,16 @@ pub(super) struct WatchSubject {
 impl WatchSubject {
     pub(super) fn new(options: WatchOptions, keyspace: Option<KeyspaceId>) -> WatchSubject {
         let mode = if options.is_raw() { KeyMode::Raw } else { KeyMode::Transactional };
-        let (boundary_codec, user_codec) = (
-            KeyCodec::new(mode, keyspace),
-            KeyCodec::new(mode, keyspace.filter(|_| !options.is_bulk)),
-        );
-        let (start_key, end_key) =
-            (user_codec.to_wire(&options.start), user_codec.to_wire_end(&options.end));
-        let [start, end] = [&start_key, &end_key].map(|key| match key.is_empty() {
-            true => Bytes::new(),
-            false => boundary_codec.to_boundary(key).into_owned().into(),
+        let boundary_codec = KeyCodec::new(mode, keyspace);
+        let user_codec = KeyCodec::new(mode, keyspace.filter(|_| !options.is_bulk));
+        let start_key = user_codec.to_wire(&options.start);
+        let end_key = user_codec.to_wire_end(&options.end);
+        let [start, end] = [&start_key, &end_key].map(|key| {
+            if key.is_empty() {
+                Bytes::new()
+            } else {
+                boundary_codec.to_boundary(key).into_owned().into()
+            }
         });
         let wire = watchpb::Subject { space: options.space.into(), start_key, end_key };
         WatchSubject {

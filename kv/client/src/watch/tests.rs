@@ -22,7 +22,8 @@ fn state(region_id: u64, version: u64, start: &'static str, end: &'static str) -
 
 /// Its sequence is its timestamp.
 fn response(ts: u64, removed: &[u64], regions: &[RegionState]) -> RegionsResponse {
-    let (removed, regions) = (removed.to_vec(), regions.to_vec());
+    let removed = removed.to_vec();
+    let regions = regions.to_vec();
     RegionsResponse { session: 1, sequence: ts, ts, removed, regions, ..Default::default() }
 }
 
@@ -95,9 +96,9 @@ fn verify(order: &mut EventSorter, safe_point: u64, deleted_at: &[u64]) -> Resul
 }
 
 fn commit(order: &mut EventSorter, keys: &str, ts: u64) {
-    keys.bytes().for_each(|key| {
+    for key in keys.bytes() {
         order.add(watchpb::Change { key: vec![key].into(), ts, ..Default::default() })
-    });
+    }
 }
 
 /// An event from which no watch can resume has a question mark.
@@ -119,7 +120,8 @@ fn events(order: &mut EventSorter, frontier: u64) -> String {
 
 #[test]
 fn commits_come_once_whole_and_before_a_deletion_with_their_timestamp() {
-    let (mut order, Cursor { start: key, end: value, .. }) = (order(), range());
+    let mut order = order();
+    let Cursor { start: key, end: value, .. } = range();
     order.add(watchpb::Change {
         kind: Kind::DeleteRange.into(),
         key,
@@ -199,12 +201,18 @@ fn a_huge_transaction_becomes_a_reload_of_its_keys_between_the_other_commits() {
 #[test]
 fn a_backlog_that_needs_too_many_scans_becomes_a_reload() {
     let mut order = order_with(|options| options.rescans_max = 1);
-    (11..30).for_each(|ts| commit(&mut order, "a", ts));
+    for ts in 11..30 {
+        commit(&mut order, "a", ts);
+    }
     assert_eq!(events(&mut order, 40), "a@11 a@12 @12 rewind");
-    (13..30).for_each(|ts| commit(&mut order, "a", ts));
+    for ts in 13..30 {
+        commit(&mut order, "a", ts);
+    }
     assert_eq!(events(&mut order, 40), "a@13 a@14 @14 rewind");
 
-    (15..42).for_each(|ts| commit(&mut order, "a", ts));
+    for ts in 15..42 {
+        commit(&mut order, "a", ts);
+    }
     assert_eq!([30, 50].map(|ts| events(&mut order, ts)), ["", ""]);
     reload(&mut order, b"a", b"z");
     assert_eq!(events(&mut order, 50), "reload@40? a@41 @50");

@@ -98,10 +98,11 @@ impl Sequencers {
         let mut running = lock(&self.0);
         require(running.contains_key(&tenant) || host.is_leader(tenant), Error::REFUSED)?;
         let handle = running.entry(tenant).or_insert_with(|| {
-            let ((sender, queue), deadlines) = (mpsc::channel(QUEUE_MAX), Arc::default());
+            let (sender, queue) = mpsc::channel(QUEUE_MAX);
+            let deadlines = Arc::default();
             let handle = SequencerHandle { queue: sender, deadlines: Arc::clone(&deadlines) };
-            let (host, (jobs, leadership, unknown_outcome_term)) =
-                (host.clone(), Default::default());
+            let host = host.clone();
+            let (jobs, leadership, unknown_outcome_term) = Default::default();
             let sequencer = Sequencer {
                 host: host.clone(),
                 tenant,
@@ -196,7 +197,8 @@ impl Sequencer {
 
     /// Returns when the next batch is due if no request comes.
     async fn run_batch(&mut self) -> Result<Option<Duration>> {
-        let (host, tenant) = (self.host.clone(), self.tenant);
+        let host = self.host.clone();
+        let tenant = self.tenant;
         require(host.is_leader(tenant), Error::REFUSED)?;
         let view = host.replicas.view(tenant, Consistency::Leader).await?;
         planted!(SecondBatchInFlight, self.unknown_outcome_term = None);
@@ -217,11 +219,12 @@ impl Sequencer {
         }
         planted!(ViewOlderThanRequests, self.take_jobs(BATCH_REQUESTS_MAX));
 
-        let (region, input) =
-            (view.region.clone(), self.batch_input(&mut leadership, view, record.clone()));
-        let mut output = match self.jobs.len() <= INLINE_REQUESTS_MAX {
-            true => host.read(tenant, move || input.compute()).await?,
-            false => host.read_blocking(tenant, Lane::Urgent, move || input.compute()).await?,
+        let region = view.region.clone();
+        let input = self.batch_input(&mut leadership, view, record.clone());
+        let mut output = if self.jobs.len() <= INLINE_REQUESTS_MAX {
+            host.read(tenant, move || input.compute()).await?
+        } else {
+            host.read_blocking(tenant, Lane::Urgent, move || input.compute()).await?
         };
         planted!(FailedCompareAnsweredEarly, self.answer_failed_compares(&output));
         // From here on, no keep-alive may succeed for a lease that the batch revokes.
@@ -241,7 +244,8 @@ impl Sequencer {
     }
 
     async fn load_leader_state(&mut self, view: &RegionView) -> Result<LeaderState> {
-        let (tenant, RegionView { view, term, .. }) = (self.tenant, view.clone());
+        let tenant = self.tenant;
+        let RegionView { view, term, .. } = view.clone();
         let read = move || {
             let reader = TenantReader::new(view.clone(), tenant)?;
             let record = reader.tenant_record()?.map(Arc::new);
@@ -257,11 +261,14 @@ impl Sequencer {
         leadership: &mut LeaderState,
         view: &RegionView,
     ) -> Result<()> {
-        let (host, tenant, view) = (self.host.clone(), self.tenant, view.view.clone());
-        let (term, clock_ms) = (leadership.term, leadership.state.clock_ms);
+        let host = self.host.clone();
+        let tenant = self.tenant;
+        let view = view.view.clone();
+        let term = leadership.term;
+        let clock_ms = leadership.state.clock_ms;
         let load = move || {
-            let (rows, now) =
-                (TenantReader::new(view.clone(), tenant)?.lease_rows()?, host.runtime.now());
+            let rows = TenantReader::new(view.clone(), tenant)?.lease_rows()?;
+            let now = host.runtime.now();
             Ok((LeaseDeadlines::load(&rows, term, clock_ms, now, &host.config), now))
         };
         let (deadlines, now) = self.host.read(tenant, load).await?;
@@ -364,14 +371,17 @@ impl Sequencer {
         {
             leadership.pending_response = Some((job.reply, response));
         }
-        responses.for_each(|(job, (response, revision))| respond(job.reply, response, revision));
+        for (job, (response, revision)) in responses {
+            respond(job.reply, response, revision);
+        }
         self.lease_quota.set_count(lock(&self.deadlines).len());
         leadership.expired_leases.drain(..expired_count);
         (leadership.state, leadership.resume_key) = (state, resume_key);
     }
 
     fn next_due(&self, leadership: &mut LeaderState, record: &Tenant) -> Option<Duration> {
-        let (state, now) = (&leadership.state, self.host.runtime.now());
+        let state = &leadership.state;
+        let now = self.host.runtime.now();
         let is_removing = state.removed < state.removing;
         leadership.scheduled_removal.take_if(|(_, revision)| *revision <= state.removing);
         if !is_removing && state.removing < state.compacted {
@@ -403,8 +413,8 @@ impl Sequencer {
     /// When to save the tenant's clock, if anything depends on it. The intervals double, so that a leader's successor
     /// gets at least half of the time, and yet a quiet tenant is seldom written to.
     fn next_clock_save(&self, leadership: &LeaderState) -> Option<Duration> {
-        let ((since, _), saved) =
-            (leadership.clock_origin?, leadership.to_store_time(leadership.state.clock_ms)?);
+        let (since, _) = leadership.clock_origin?;
+        let saved = leadership.to_store_time(leadership.state.clock_ms)?;
         let is_needed = !leadership.state.samples.is_empty() || lock(&self.deadlines).len() > 0;
         let interval_max = self.host.config.lease_checkpoint_interval.unwrap_or(CLOCK_INTERVAL_MAX);
         is_needed.then(|| {

@@ -6,7 +6,9 @@ use super::*;
 
 impl Sequencer {
     pub(super) fn keep_leadership(&mut self, term: Term) {
-        self.leadership.iter_mut().for_each(|leadership| leadership.term = term);
+        for leadership in self.leadership.iter_mut() {
+            leadership.term = term;
+        }
     }
 
     pub(super) fn answer_failed_compares(&mut self, output: &BatchOutput) {

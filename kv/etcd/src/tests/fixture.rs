@@ -137,7 +137,7 @@ impl Fixture {
         let execute = |(index, request)| {
             self.etcd.execute(TENANT, request, unlimited()).map(move |result| (index, result))
         };
-        let running = FuturesUnordered::from_iter(requests.into_iter().enumerate().map(execute));
+        let running: FuturesUnordered<_> = requests.into_iter().enumerate().map(execute).collect();
         let mut results: Vec<(usize, _)> = self.run(running.collect());
         results.sort_by_key(|(index, _)| *index);
         results.into_iter().map(|(_, result)| result).collect()
@@ -161,7 +161,8 @@ impl Fixture {
     /// Runs all tasks until `future` is ready.
     pub(crate) fn run<T>(&self, future: impl Future<Output = T>) -> T {
         let mut pool = self.pool.borrow_mut();
-        let (mut future, woken) = (std::pin::pin!(future), Arc::new(Woken(true.into())));
+        let mut future = std::pin::pin!(future);
+        let woken = Arc::new(Woken(true.into()));
         let waker = Waker::from(woken.clone());
         loop {
             if woken.0.swap(false, Relaxed)
@@ -170,7 +171,9 @@ impl Fixture {
                 return value;
             }
             let spawned = std::mem::take(&mut self.world().spawned);
-            spawned.into_iter().for_each(|task| pool.spawner().spawn(task).unwrap());
+            for task in spawned {
+                pool.spawner().spawn(task).unwrap();
+            }
             pool.run_until_stalled();
             let mut world = self.world();
             if !woken.0.load(Relaxed) && world.spawned.is_empty() {
@@ -235,8 +238,8 @@ impl Replicas for Store {
         let mut world = lock(&self.world);
         assert_eq!(term, Some(Term::new(world.term)));
         world.write_count += 1;
-        let (outcome, on_apply) =
-            (world.writes.pop_front().unwrap_or(Ok(())), world.on_apply.clone());
+        let outcome = world.writes.pop_front().unwrap_or(Ok(()));
+        let on_apply = world.on_apply.clone();
         drop(world);
         if outcome.is_ok() {
             self.engine.write(batch, Durability::Synced).unwrap();
@@ -283,7 +286,8 @@ impl Runtime for Store {
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        let ((sender, receiver), world) = (oneshot::channel(), &mut *lock(&self.world));
+        let (sender, receiver) = oneshot::channel();
+        let world = &mut *lock(&self.world);
         world.timers.push((world.now + duration, sender));
         receiver.map(drop).boxed()
     }

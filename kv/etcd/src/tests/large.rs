@@ -320,7 +320,7 @@ fn the_keys_of_a_lease_are_streamed_from_one_view() {
         let fixture = Fixture::with(|config| Config { batch_bytes: 400, slice_rows, ..config });
         fixture.execute(Request::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 50 })).unwrap();
         // The longest keys are larger than a piece.
-        let keys = Vec::from_iter((1..40).map(|number| "k".repeat(5 * number)));
+        let keys: Vec<_> = (1..40).map(|number| "k".repeat(5 * number)).collect();
         for key in &keys {
             fixture.execute(Request::Put(PutRequest { lease: 1, ..put(key.clone(), "") })).unwrap();
         }

@@ -310,7 +310,8 @@ fn an_old_version_of_a_hot_key_takes_few_reads() {
     fixture.execute_all((2..1_500).map(|revision| Request::Put(put("a", revision.to_string()))));
     fixture.execute(Request::Compact(CompactionRequest { revision: 100, physical: true })).unwrap();
     for revision in [100, 257, 258, 259, 1_000] {
-        let (reader, mut values) = (fixture.reader(), Vec::new());
+        let reader = fixture.reader();
+        let mut values = Vec::new();
         let visit = |kv: KeyValue| {
             values.push(kv.value);
             CONTINUE
@@ -440,10 +441,13 @@ fn a_load_keeps_revisions_and_leases_and_is_served_only_whole() {
 fn a_range_set_holds_the_keys_of_its_ranges() {
     let mut random = skerry_base::random::Rng::new(1);
     for _ in 0..300 {
-        let mut bound = || Vec::from_iter(Some(random.below(12) as u8).filter(|it| *it > 0));
-        let (ranges, mut set) =
-            ([(); 5].map(|()| KeyRange::new(bound(), bound())), RangeSet::default());
-        ranges.iter().for_each(|range| set.insert(range.clone()));
+        let mut bound =
+            || Some(random.below(12) as u8).filter(|it| *it > 0).into_iter().collect::<Vec<_>>();
+        let ranges = [(); 5].map(|()| KeyRange::new(bound(), bound()));
+        let mut set = RangeSet::default();
+        for range in ranges.iter() {
+            set.insert(range.clone());
+        }
         assert!(
             (0..13).all(
                 |key| set.contains(&[key]) == ranges.iter().any(|range| range.contains(&[key]))

@@ -41,7 +41,9 @@ impl Words<'_> {
     }
 
     fn op(&self) -> Option<Op> {
-        let (key, range_end, prev_kv) = (self.bytes(0), self.bytes(1), self.has("prev_kv"));
+        let key = self.bytes(0);
+        let range_end = self.bytes(1);
+        let prev_kv = self.has("prev_kv");
         Some(match &*self.0.name {
             "put" => Op::RequestPut(PutRequest {
                 key,
@@ -76,8 +78,8 @@ impl Words<'_> {
 
     /// `if KEY TARGET RESULT OPERAND [end=KEY]`
     fn compare(&self) -> Compare {
-        let (target, number) =
-            (CompareTarget::from_str_name(self.at(1)).unwrap(), self.at(3).parse().unwrap_or(0));
+        let target = CompareTarget::from_str_name(self.at(1)).unwrap();
+        let number = self.at(3).parse().unwrap_or(0);
         Compare {
             key: self.bytes(0),
             range_end: self.text("end").into(),
@@ -155,7 +157,8 @@ impl goldenscript::Runner for Runner {
 
 impl Runner {
     fn other(&mut self, words: &Words) -> String {
-        let (fixture, number) = (&self.fixture, words.at(0).parse().unwrap_or(0));
+        let fixture = &self.fixture;
+        let number = words.at(0).parse().unwrap_or(0);
         match &*words.0.name {
             "txn" => self.open.push(Default::default()),
             "if" => self.open.last_mut().unwrap().0.compare.push(words.compare()),
@@ -166,7 +169,8 @@ impl Runner {
                 fixture.elect();
             }),
             "set" => {
-                let (mut world, number) = (fixture.world(), words.at(1).parse().unwrap());
+                let mut world = fixture.world();
+                let number = words.at(1).parse().unwrap();
                 match words.at(0) {
                     "quota" => world.record.quota_bytes = number,
                     "retention_s" => world.record.retention_ms = 1000 * number,
@@ -180,7 +184,8 @@ impl Runner {
                 fixture.wait(Duration::ZERO);
             }
             "state" => {
-                let (state, has_timers) = (fixture.reader().state, fixture.has_timers());
+                let state = fixture.reader().state;
+                let has_timers = fixture.has_timers();
                 return format!(
                     "compacted={} bytes={} timers={has_timers}",
                     state.compacted, state.bytes
@@ -194,7 +199,8 @@ impl Runner {
     }
 
     fn events(&self, revision: i64) -> String {
-        let (reader, mut lines) = (self.fixture.reader(), Vec::new());
+        let reader = self.fixture.reader();
+        let mut lines = Vec::new();
         let read = reader.scan_changes(LogPosition::revision_start(revision), |change| {
             let event = reader.event(&change, true)?;
             lines.push(format!(
@@ -210,14 +216,16 @@ impl Runner {
 
     /// Returns all bytes, or the kind of each row.
     fn rows(&self, in_full: bool) -> String {
-        let (view, mut text) = (self.fixture.engine().view(), String::new());
-        let hex = |bytes: &[u8]| String::from_iter(bytes.iter().map(|byte| format!("{byte:02x}")));
+        let view = self.fixture.engine().view();
+        let mut text = String::new();
+        let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         let mut cursor = view.cursor(ColumnFamily::Raw, &KeyRange::default()).unwrap();
         let mut is_valid = cursor.seek_to_first().unwrap();
         while is_valid {
-            match in_full {
-                true => text += &format!("{}\n  0x{}\n", hex(cursor.key()), hex(cursor.value())),
-                false => text.push(cursor.key()[19].into()),
+            if in_full {
+                text += &format!("{}\n  0x{}\n", hex(cursor.key()), hex(cursor.value()));
+            } else {
+                text.push(cursor.key()[19].into())
             }
             is_valid = cursor.next().unwrap();
         }

@@ -113,7 +113,9 @@ impl LogIndex {
     pub(super) fn cache_events(&mut self, events: Vec<(EventId, Bytes)>, generation: u64) {
         // Without a segment, no timer would remove them.
         if generation == self.generation && !self.segments.is_empty() {
-            events.into_iter().for_each(|(id, event)| self.events.insert(id, event));
+            for (id, event) in events {
+                self.events.insert(id, event);
+            }
         }
     }
 

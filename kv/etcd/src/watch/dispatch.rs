@@ -59,7 +59,8 @@ async fn dispatch_chunk(
         group => (group.next_position, group.needs_prev_kv()),
     };
     let view = host.replicas.view(tenant, Consistency::Serializable).await?;
-    let (header, record) = (host.header(tenant, 0, view.term), host.cluster.tenant(tenant));
+    let header = host.header(tenant, 0, view.term);
+    let record = host.cluster.tenant(tenant);
     let bytes_max = host.config.batch_bytes;
     let reading = host.read(tenant, move || {
         let reader = TenantReader::new(view.view.clone(), tenant)?;
@@ -69,7 +70,8 @@ async fn dispatch_chunk(
     let mut rows = reading.await?;
     while next < rows.end {
         let wakers = {
-            let (mut group, mut matches) = (lock(group), 0);
+            let mut group = lock(group);
+            let mut matches = 0;
             // All watchers have gone, and a new one has set the position.
             if group.next_position != next {
                 return Ok(ControlFlow::Continue(()));
@@ -98,15 +100,13 @@ fn read_chunk(
     with_prev_kv: bool,
     bytes_max: usize,
 ) -> Result<LogChunk> {
-    let (start, end) = (
-        next.max(LogPosition::revision_start(reader.state.removing)),
-        LogPosition::revision_start(reader.state.revision + 1),
-    );
+    let start = next.max(LogPosition::revision_start(reader.state.removing));
+    let end = LogPosition::revision_start(reader.state.revision + 1);
     if end < next {
         return Err(REVISION_REGRESSED);
     }
-    let (mut rows, mut bytes) =
-        (LogChunk { start, events: VecDeque::new(), end, is_last: true }, 0);
+    let mut rows = LogChunk { start, events: VecDeque::new(), end, is_last: true };
+    let mut bytes = 0;
     reader.scan_changes(start, |change| {
         if bytes >= bytes_max {
             (rows.end, rows.is_last) = (change.position, false);

@@ -189,7 +189,8 @@ impl WatcherGroup {
 
     /// Takes in the next event. Returns the number of its watchers.
     pub(super) fn dispatch(&mut self, event: EncodedEvent) -> usize {
-        let (mut ids, position) = (Vec::new(), event.position);
+        let mut ids = Vec::new();
+        let position = event.position;
         self.index.find(&event.key, &mut |id| ids.push(id));
         for id in &ids {
             self.extend_unsent(*id, position..position.successor());
@@ -203,7 +204,7 @@ impl WatcherGroup {
     /// Passes over rows that compaction has removed. Any watcher may have had an event among them.
     pub(super) fn skip_to(&mut self, position: LogPosition) {
         self.cache.clear();
-        for id in Vec::from_iter(self.watchers.keys().copied()) {
+        for id in self.watchers.keys().copied().collect::<Vec<_>>() {
             self.extend_unsent(id, self.next_position..position);
         }
     }

@@ -24,7 +24,9 @@ impl<T: Copy + Ord> IntervalTree<T> {
 
     pub(super) fn insert(&mut self, range: KeyRange, id: T, priority: u64) {
         let (before, after) = self.take().split((&range.start, id));
-        let (end_max, left, right) = (Bytes::new(), IntervalTree::EMPTY, IntervalTree::EMPTY);
+        let end_max = Bytes::new();
+        let left = IntervalTree::EMPTY;
+        let right = IntervalTree::EMPTY;
         let node =
             IntervalTree::from_node(Box::new(Node { range, id, priority, end_max, left, right }));
         *self = before.join(node).join(after);

@@ -143,7 +143,9 @@ impl Watches {
         let group = watched.group.clone();
         // `notify` must not wait for a group.
         drop(groups);
-        tasks.into_iter().for_each(|task| self.host.runtime.spawn(task));
+        for task in tasks {
+            self.host.runtime.spawn(task);
+        }
         let id = lock(&group).add_stream();
         (group, id)
     }

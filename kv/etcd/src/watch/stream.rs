@@ -312,7 +312,8 @@ impl WatchStream {
 
     /// Continues a batch from the log, for one turn on a blocking thread.
     async fn read(&mut self, id: i64, mut batch: Box<EventBatch>) -> Result<Work> {
-        let (host, tenant) = (&self.watches.host, self.tenant);
+        let host = &self.watches.host;
+        let tenant = self.tenant;
         let group = self.group.clone();
         let generation = lock(&group).log_index.generation;
         let view = match host.replicas.view(tenant, Consistency::Serializable).await {
@@ -446,7 +447,8 @@ impl WatchStream {
 
     /// Returns a state that includes every write which this store has acknowledged.
     async fn recent_state(&mut self) -> Result<TenantState> {
-        let (host, tenant) = (&self.watches.host, self.tenant);
+        let host = &self.watches.host;
+        let tenant = self.tenant;
         let view = loop {
             host.replicas.status(tenant).ok_or(NO_REPLICA)?;
             match host.recent_view(tenant).await {
@@ -454,7 +456,8 @@ impl WatchStream {
                 view => break view?,
             }
         };
-        let (header, record) = (host.header(tenant, 0, view.term), host.cluster.tenant(tenant));
+        let header = host.header(tenant, 0, view.term);
+        let record = host.cluster.tenant(tenant);
         lock(&self.group).header = header;
         let reading = host.read(tenant, move || {
             let reader = TenantReader::new(view.view.clone(), tenant)?;
@@ -471,7 +474,8 @@ impl WatchStream {
         request: &WatchCreateRequest,
         state: &TenantState,
     ) -> std::result::Result<i64, &'static str> {
-        let (wanted, mut id) = (watch_spec(request, state), request.watch_id);
+        let wanted = watch_spec(request, state);
+        let mut id = request.watch_id;
         let bytes = self.watchers_bytes + watcher_bytes(&wanted);
         if request.start_revision < 0 {
             return Err("etcdserver: mvcc: required revision has been compacted");

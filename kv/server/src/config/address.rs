@@ -58,9 +58,10 @@ pub fn is_loopback(host: &str) -> bool {
 
 /// Returns the address at which this process can reach its own listener.
 pub fn local_dial_address(address: &str) -> String {
-    match is_wildcard(address) {
-        true => format!("{}:{}", Ipv4Addr::LOCALHOST, port_of(address)),
-        false => address.to_string(),
+    if is_wildcard(address) {
+        format!("{}:{}", Ipv4Addr::LOCALHOST, port_of(address))
+    } else {
+        address.to_string()
     }
 }
 

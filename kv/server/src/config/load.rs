@@ -101,7 +101,8 @@ struct ConfigParser<'a> {
 
 impl<'a> ConfigParser<'a> {
     fn new(name: &'a str, text: &'a str) -> ConfigParser<'a> {
-        let (key_positions, invalid_keys) = (BTreeMap::new(), BTreeSet::new());
+        let key_positions = BTreeMap::new();
+        let invalid_keys = BTreeSet::new();
         ConfigParser { name, text, key_positions, invalid_keys, problems: Vec::new() }
     }
 
@@ -150,9 +151,10 @@ impl<'a> ConfigParser<'a> {
         for pair in &ALIASES {
             let Some((key, value)) = section.get_key_value(pair.online) else { continue };
             let at = key.span().start;
-            let converted = match section.contains_key(pair.file) {
-                true => Err(format!("is an alias of {}; set only one of the two", pair.file)),
-                false => pair.to_file(&to_json(value)).map_err(|error| error.to_string()),
+            let converted = if section.contains_key(pair.file) {
+                Err(format!("is an alias of {}; set only one of the two", pair.file))
+            } else {
+                pair.to_file(&to_json(value)).map_err(|error| error.to_string())
             };
             let text = match converted {
                 Ok(value) => Some(value.to_string()),

@@ -77,7 +77,8 @@ impl Config {
 
     /// Normalizes all addresses.
     pub fn with_normalized_addresses(mut self) -> Config {
-        let (server, scheduler) = (&mut self.server, &mut self.scheduler);
+        let server = &mut self.server;
+        let scheduler = &mut self.scheduler;
         let addresses = [
             &mut server.addr,
             &mut server.advertise_addr,
@@ -90,19 +91,19 @@ impl Config {
         for address in addresses {
             *address = address::normalize_address(address);
         }
-        scheduler
-            .join
-            .iter_mut()
-            .for_each(|entry| *entry = address::normalize_scheduler_address(entry));
+        for entry in scheduler.join.iter_mut() {
+            *entry = address::normalize_scheduler_address(entry);
+        }
         let schedulers = server.scheduler_addr.split(',').map(address::normalize_scheduler_address);
-        server.scheduler_addr = Vec::from_iter(schedulers).join(",");
+        server.scheduler_addr = schedulers.into_iter().collect::<Vec<_>>().join(",");
         self
     }
 
     /// Checks constraints that span sections.
     fn cross_section_problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
-        let (entry, request) = (self.storage.entry_size_max, self.server.request_size_max);
+        let entry = self.storage.entry_size_max;
+        let request = self.server.request_size_max;
         if entry >= request {
             problems.push(format!(
                 "storage.entry-size-max is {entry}; it must be smaller than server.request-size-max, \

@@ -57,7 +57,8 @@ pub fn is_online(key: &str) -> bool {
 impl Config {
     /// Returns the settings of a store.
     pub fn values(&self) -> SettingValues {
-        let (tree, mut values) = (json!(self), SettingValues::new());
+        let tree = json!(self);
+        let mut values = SettingValues::new();
         for section in STORE_SECTIONS {
             for (name, value) in tree[section].as_object().into_iter().flatten() {
                 let text = value.as_str().map_or_else(|| value.to_string(), str::to_string);
@@ -87,8 +88,9 @@ impl Config {
     /// Applies `overrides`, and returns the reason for each that is left out. Those of one section depend on each
     /// other, so they are taken together or not at all.
     pub fn apply_overrides(&self, overrides: &SettingValues) -> (Config, SettingValues) {
-        let (mut config, mut refused, known) =
-            (self.clone(), SettingValues::new(), self.problems());
+        let mut config = self.clone();
+        let mut refused = SettingValues::new();
+        let known = self.problems();
         for key in overrides.keys().filter(|key| !is_online(key)) {
             refused.insert(key.clone(), format!("this release cannot change {key} while it runs"));
         }

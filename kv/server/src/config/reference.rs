@@ -31,7 +31,8 @@ pub fn markdown() -> String {
             } else {
                 "restart"
             };
-            let (key, default) = (setting.name, setting.default);
+            let key = setting.name;
+            let default = setting.default;
             push(
                 &mut text,
                 format_args!("| `{key}` | `{default}` | {change} | {} |\n", setting.description),
@@ -52,7 +53,9 @@ pub fn explain_keys(keys: &[String]) -> Result<String, String> {
     let settings = || sections.iter().flat_map(|section| &section.settings);
     let mut text = String::new();
     if keys.is_empty() {
-        settings().for_each(|setting| explain_setting(&mut text, setting));
+        for setting in settings() {
+            explain_setting(&mut text, setting);
+        }
     }
     for key in keys {
         let (section, name) = key.rsplit_once('.').unwrap_or(("", key));
@@ -62,7 +65,9 @@ pub fn explain_keys(keys: &[String]) -> Result<String, String> {
             section => setting.name == name && setting.section == section,
         };
         let before = text.len();
-        settings().filter(is_meant).for_each(|setting| explain_setting(&mut text, setting));
+        for setting in settings().filter(is_meant) {
+            explain_setting(&mut text, setting);
+        }
         if text.len() == before {
             return Err(format!("unknown key {key}{}", suggestion(key)));
         }
@@ -104,8 +109,8 @@ fn explain_setting(text: &mut String, setting: &Setting) {
 
 /// The default of a key that has two names, in both forms.
 fn alias_example(file: &str) -> String {
-    let (settings, pair) =
-        (SchedulerConfig::reference().settings, SettingAlias::by_file_name(file));
+    let settings = SchedulerConfig::reference().settings;
+    let pair = SettingAlias::by_file_name(file);
     let default =
         settings.iter().find(|setting| setting.name == file).map(|setting| &setting.default[..]);
     let value: serde_json::Value =

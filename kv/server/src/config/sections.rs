@@ -112,9 +112,12 @@ impl ServerConfig {
 
     /// Returns the advertised address of etcd's API, unless that is off or not settled yet.
     pub fn advertised_etcd(&self) -> Option<String> {
-        is_address(&self.etcd_addr).then(|| match self.advertise_etcd_addr.is_empty() {
-            true => self.derive_advertised_addr(&self.etcd_addr),
-            false => self.advertise_etcd_addr.clone(),
+        is_address(&self.etcd_addr).then(|| {
+            if self.advertise_etcd_addr.is_empty() {
+                self.derive_advertised_addr(&self.etcd_addr)
+            } else {
+                self.advertise_etcd_addr.clone()
+            }
         })
     }
 
@@ -132,9 +135,10 @@ impl ServerConfig {
     fn derive_advertised_addr(&self, address: &str) -> String {
         let host = host_of(address);
         let is_beside = host == host_of(&self.addr) && !is_loopback(host);
-        match is_beside || is_wildcard(address) {
-            true => format!("{}:{}", host_of(self.advertised()), port_of(address)),
-            false => address.to_string(),
+        if is_beside || is_wildcard(address) {
+            format!("{}:{}", host_of(self.advertised()), port_of(address))
+        } else {
+            address.to_string()
         }
     }
 

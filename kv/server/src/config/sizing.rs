@@ -88,7 +88,8 @@ impl Sizing<'_> {
             &mut rocksdb.block_cache_size,
             budget.saturating_sub(320 * MIB) / 8 * 3,
         );
-        let (buffers, logs) = ("rocksdb.write-buffers-total-size", "rocksdb.wal-total-size-max");
+        let buffers = "rocksdb.write-buffers-total-size";
+        let logs = "rocksdb.wal-total-size-max";
         let most = self
             .explicit_limit(buffers, rocksdb.write_buffers_total_size)
             .min(self.explicit_limit(logs, rocksdb.wal_total_size_max));
@@ -115,8 +116,8 @@ impl Sizing<'_> {
 
     fn size_queues(&self, Config { server, security, storage, raftstore, .. }: &mut Config) {
         let Sizing { budget, cores, .. } = *self;
-        let (entry, in_flight) =
-            (storage.entry_size_max.bytes(), (budget / 16).min(64 * MIB * cores.max(4)));
+        let entry = storage.entry_size_max.bytes();
+        let in_flight = (budget / 16).min(64 * MIB * cores.max(4));
         let request = self.set_size(
             "server.request-size-max",
             &mut server.request_size_max,
@@ -211,8 +212,8 @@ mod tests {
                     + storage.pending_writes_size_max.0
                     + raft.entry_caches_size_max.0
                     + queues * raft.workers as u64;
-                let (budget, of_node) =
-                    (storage.memory_usage_limit.0, sum + config.http_budget().0 * 13 / 4);
+                let budget = storage.memory_usage_limit.0;
+                let of_node = sum + config.http_budget().0 * 13 / 4;
                 let of_etcd = server.requests_in_flight_size_max.0 / 4 * 3
                     + u64::from(config.security.etcd_connections_max) * ETCD_CONNECTION_BYTES;
                 assert!(

@@ -51,7 +51,8 @@ impl goldenscript::Runner for Runner {
         if !problems.is_empty() {
             return Ok(problems.join("\n") + "\n");
         }
-        let (defaults, settings) = (settings(&Config::default()), settings(&loaded.config));
+        let defaults = settings(&Config::default());
+        let settings = settings(&loaded.config);
         let changed = settings.difference(&defaults).map(|setting| format!("{setting}\n"));
         let given: Vec<String> = loaded.explicit_keys.into_iter().collect();
         Ok(format!("given: {}\n{}", given.join(", "), changed.collect::<String>()))

@@ -91,8 +91,8 @@ impl ClientPool {
     }
 
     async fn keyspace(&self, scheduler: &SchedulerClient, name: &str) -> Result<KeyspaceId> {
-        let (known, now) =
-            (|| self.keyspaces.lock().expect("no holder panics"), SystemClock.monotonic());
+        let known = || self.keyspaces.lock().expect("no holder panics");
+        let now = SystemClock.monotonic();
         if let Some((id, _)) = known().get(name).filter(|(_, at)| now < *at + KEYSPACE_CACHE_TTL) {
             return Ok(*id);
         }

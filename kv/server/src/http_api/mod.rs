@@ -151,7 +151,8 @@ impl HttpApi {
             Route::OpenApi => return Ok(Reply::json(include_str!("openapi.json"))),
             route => route,
         };
-        let (callers, watches) = (self.client_pool.clone(), self.watches.clone());
+        let callers = self.client_pool.clone();
+        let watches = self.watches.clone();
         let (mut sender, reply) = oneshot::channel();
         self.runtime()?.spawn(async move {
             // Boxed, so that spawning does not copy it several times.

@@ -158,9 +158,10 @@ impl Get {
         let value = value.ok_or_else(missing)?;
         let tag = entity_tag(&value);
         self.conditions.check_match(Some(&tag))?;
-        let mut reply = match self.conditions.excludes(&tag) {
-            true => Reply::empty(StatusCode::NOT_MODIFIED),
-            false => Reply::value(value),
+        let mut reply = if self.conditions.excludes(&tag) {
+            Reply::empty(StatusCode::NOT_MODIFIED)
+        } else {
+            Reply::value(value)
         };
         if self.with_ttl {
             let left_s = client.ttl(&self.key).await?.ok_or_else(missing)?;
@@ -252,7 +253,8 @@ async fn fill_page(
     mut pairs: BoxStream<'_, skerry_client::Result<Pair>>,
     scan: &Scan,
 ) -> Result<Reply> {
-    let (mut items, mut bytes) = (Vec::new(), 0);
+    let mut items = Vec::new();
+    let mut bytes = 0;
     let has_more = loop {
         let (key, value) = match pairs.next().await.map(|pair| pair.map_err(Refusal::from)) {
             None => break false,

@@ -37,7 +37,8 @@ pub(super) enum Route {
 impl Route {
     pub(super) fn parse(method: &Method, path: &str) -> Result<Route> {
         let mut segments = path.split('/').skip(2);
-        let (name, has_key) = (segments.next().unwrap_or_default(), segments.next().is_some());
+        let name = segments.next().unwrap_or_default();
+        let has_key = segments.next().is_some();
         let mode = if name == "raw" { Raw } else { Transactional };
         match (name, has_key, method.as_str()) {
             ("raw" | "txn", true, "GET" | "HEAD") => Ok(Route::Get(mode)),
@@ -159,7 +160,8 @@ fn parse_entity_tags(headers: &HeaderMap, name: &str) -> Result<Option<String>> 
 
 /// Unlike the usual decoders, this refuses a stray `%`, which would otherwise name an unintended key.
 fn percent_decode(text: &str) -> Result<Vec<u8>> {
-    let (mut bytes, mut decoded) = (text.bytes(), Vec::with_capacity(text.len()));
+    let mut bytes = text.bytes();
+    let mut decoded = Vec::with_capacity(text.len());
     while let Some(byte) = bytes.next() {
         let mut half = || {
             let stray = || Refusal::malformed("% needs two hexadecimal digits; % itself is %25");
@@ -214,7 +216,8 @@ impl Query {
     }
 
     fn number(&mut self, name: &'static str, range: RangeInclusive<u64>) -> Result<Option<u64>> {
-        let (low, high) = (range.start(), range.end());
+        let low = range.start();
+        let high = range.end();
         let wrong =
             || Refusal::malformed(format!("{name} must be a whole number from {low} to {high}"));
         let parse =
@@ -252,7 +255,8 @@ impl Query {
 
     fn scan(&mut self) -> Result<Scan> {
         let range = self.range();
-        let (reverse, keys_only) = (self.flag("reverse")?, self.flag("keys_only")?);
+        let reverse = self.flag("reverse")?;
+        let keys_only = self.flag("keys_only")?;
         let limit = Some(self.number("limit", 1..=LIMIT_MAX)?.unwrap_or(DEFAULT_LIMIT) as usize);
         // A cursor is the boundary between two pages.
         let rest = match self.text("cursor").map(|text| from_hex(&text)) {

@@ -67,7 +67,8 @@ impl TxnPlan {
                 .ok_or(Refusal::ReadLimitExceeded)?;
             Ok::<_, Refusal>(value)
         };
-        let (mut succeeded, mut values) = (true, Vec::new());
+        let mut succeeded = true;
+        let mut values = Vec::new();
         for (key, condition) in &self.conditions {
             let value = counted(txn.get_and_watch(key).await?)?;
             succeeded &= match condition {
@@ -88,7 +89,9 @@ impl TxnPlan {
 
 /// Returns the memory that parsing `body` takes besides its strings. Unchecked, it could be a hundred times the body.
 pub(super) fn json_tree_bytes(body: &[u8]) -> Result<usize> {
-    let (mut bytes, mut is_in_string, mut tokens) = (body.iter(), false, 0);
+    let mut bytes = body.iter();
+    let mut is_in_string = false;
+    let mut tokens = 0;
     while let Some(byte) = bytes.next() {
         match byte {
             b'\\' => drop(bytes.next()),

@@ -83,7 +83,8 @@ impl WatchService {
             memory.reserve(change_bytes, region_bytes)
         });
 
-        let ((sender, frames), mut stopping) = (mpsc::channel(1), self.stopping.clone());
+        let (sender, frames) = mpsc::channel(1);
+        let mut stopping = self.stopping.clone();
         tokio::spawn(async move {
             let work = pin!(reader.send_all(WatchMessages::new(watch), &sender));
             tokio::select! {

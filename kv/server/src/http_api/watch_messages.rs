@@ -63,9 +63,10 @@ impl WatchMessages {
 
     /// Cancelling it loses nothing.
     pub async fn next(&mut self) -> Result<WatchMessage> {
-        let (ts, body) = match std::mem::replace(&mut self.has_started, true) {
-            false => (self.watch.start_ts(), WatchMessageBody::Start),
-            true => convert_event(self.watch.next().await?),
+        let (ts, body) = if std::mem::replace(&mut self.has_started, true) {
+            convert_event(self.watch.next().await?)
+        } else {
+            (self.watch.start_ts(), WatchMessageBody::Start)
         };
         let wants_token = !self.has_long_tokens || matches!(body, WatchMessageBody::Checkpoint);
         let token = wants_token.then(|| self.watch.token()).flatten();

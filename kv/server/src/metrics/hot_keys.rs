@@ -63,9 +63,10 @@ mod tests {
     fn a_key_with_a_twentieth_of_the_requests_is_found_among_thousands_that_came_before_it() {
         let mut keys = HotKeys::default();
         for number in 0..21_000_u32 {
-            match number >= 1_000 && number % 20 == 0 {
-                true => keys.count(7, b"hot", Access::Write),
-                false => keys.count(8, &number.to_be_bytes(), Access::Read),
+            if number >= 1_000 && number % 20 == 0 {
+                keys.count(7, b"hot", Access::Write)
+            } else {
+                keys.count(8, &number.to_be_bytes(), Access::Read)
             }
             assert!(keys.counters.len() <= COUNTERS_MAX);
         }

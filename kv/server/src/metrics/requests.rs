@@ -109,7 +109,8 @@ impl RequestRecorder {
 
     /// Records a request that has ended, however it ended. `started_at` is on the monotonic clock.
     pub fn record(&self, subject: &RequestInfo, began: Duration, times: &StageTimes) {
-        let (total, lock_wait) = (times.total(), times.get(Stage::Lock));
+        let total = times.total();
+        let lock_wait = times.get(Stage::Lock);
         self.durations[subject.access as usize].observe(total.as_secs_f64());
         if !lock_wait.is_zero() {
             self.lock_wait_seconds.observe(lock_wait.as_secs_f64());
@@ -129,16 +130,16 @@ impl RequestRecorder {
     }
 
     pub fn set_slow_threshold_ms(&self, threshold_ms: u32) {
-        self.slow_log
-            .iter()
-            .for_each(|log| log.threshold_ms.store(threshold_ms, Ordering::Relaxed));
+        for log in self.slow_log.iter() {
+            log.threshold_ms.store(threshold_ms, Ordering::Relaxed);
+        }
     }
 
     /// Returns the activity since the last call.
     pub fn take_activity(&self) -> Activity {
         let mut interval = self.interval();
-        let (started_at, counts) =
-            (SystemClock.monotonic(), self.durations.each_ref().map(bucket_counts));
+        let started_at = SystemClock.monotonic();
+        let counts = self.durations.each_ref().map(bucket_counts);
         let past = std::mem::replace(
             &mut *interval,
             IntervalStats { started_at, counts, ..IntervalStats::default() },
@@ -203,7 +204,8 @@ fn bucket_counts(histogram: &Histogram) -> BucketCounts {
     let metric = histogram.metric();
     let histogram = metric.get_histogram();
     let cumulative = histogram.get_bucket().iter().map(|bucket| bucket.cumulative_count());
-    let (mut counts, mut below) = (BucketCounts::default(), 0);
+    let mut counts = BucketCounts::default();
+    let mut below = 0;
     for (count, up_to) in counts.iter_mut().zip(cumulative.chain([histogram.get_sample_count()])) {
         *count = up_to - std::mem::replace(&mut below, up_to);
     }
@@ -261,9 +263,13 @@ mod tests {
     #[test]
     fn only_the_slowest_requests_are_reported_and_their_keys_are_cut() {
         let log = log();
-        (290..305).for_each(|took| record(&log, Access::Write, b"k", 0, took));
+        for took in 290..305 {
+            record(&log, Access::Write, b"k", 0, took);
+        }
         assert_eq!(log.take_activity().slow.len(), 5, "those from the threshold on");
-        (300..400).for_each(|took| record(&log, Access::Write, &[1; 999], 0, took));
+        for took in 300..400 {
+            record(&log, Access::Write, &[1; 999], 0, took);
+        }
         let slow = log.take_activity().slow;
         let log_ms: Vec<u64> = slow.iter().map(|request| request.log_us / 1_000).collect();
         assert_eq!(log_ms, (390..400).rev().collect::<Vec<_>>());

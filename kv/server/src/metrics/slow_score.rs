@@ -22,7 +22,8 @@ pub(crate) fn slow_score(storage: &dyn Storage, store: Option<&StoreHandle>) -> 
     };
     let waiting = permits.waiter_count() as f64 / permits.commands_max() as f64;
     let of_disk = store.map_or(0.0, |store| {
-        let (least, most) = (Duration::from_millis(100), Duration::from_millis(500));
+        let least = Duration::from_millis(100);
+        let most = Duration::from_millis(500);
         let syncs = ratio(store.sync_latency(), least, most);
         syncs.max(ratio(store.disk_stall_duration(), most, Duration::from_secs(2)))
     });

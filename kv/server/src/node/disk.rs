@@ -68,7 +68,8 @@ pub(super) struct DiskLimits {
 
 impl DiskLimits {
     pub(super) fn for_store(config: &StorageConfig) -> DiskLimits {
-        let (free_min, reserve) = (config.disk_free_min, config.disk_reserve_size);
+        let free_min = config.disk_free_min;
+        let reserve = config.disk_reserve_size;
         DiskLimits { free_min: free_min.bytes(), reserve: reserve.bytes() }
     }
 
@@ -144,14 +145,16 @@ pub(super) struct SpaceReclaimer {
 impl SpaceReclaimer {
     /// Compacts garbage until `stop`. A running step holds the engine, so it is finished first.
     async fn compact(&self, space: &DiskSpace, stop: impl Future<Output = ()>, logger: &Logger) {
-        let (mut stop, mut pacing) =
-            (pin!(stop), CompactionThrottle { debt: Duration::ZERO, delay: CHECK_INTERVAL });
+        let mut stop = pin!(stop);
+        let mut pacing = CompactionThrottle { debt: Duration::ZERO, delay: CHECK_INTERVAL };
         while tokio::time::timeout(pacing.delay, &mut stop).await.is_err() {
-            let (engine, began) = (Arc::clone(&self.engine), SystemClock.monotonic());
+            let engine = Arc::clone(&self.engine);
+            let began = SystemClock.monotonic();
             let is_full = space.local_usage() >= DiskUsage::Full;
             let step = move || {
                 // One that fails every time must not stop the other.
-                let (tables, blobs) = (engine.compact_garbage(), engine.gc_blobs(is_full));
+                let tables = engine.compact_garbage();
+                let blobs = engine.gc_blobs(is_full);
                 tables.and_then(|tables| Ok(tables + blobs?))
             };
             let Ok(step) = spawn_blocking(step).await else { return };
@@ -258,7 +261,9 @@ impl DiskMonitor {
         clearable: SpaceReclaimer,
         stop: impl Future<Output = ()>,
     ) {
-        let (clearable, stop, logger) = (Arc::new(clearable), stop.shared(), self.logger.clone());
+        let clearable = Arc::new(clearable);
+        let stop = stop.shared();
+        let logger = self.logger.clone();
         tokio::join!(
             clearable.compact(&space, stop.clone(), &logger),
             self.monitor(space.clone(), config, clearable.clone(), stop)
@@ -273,8 +278,8 @@ impl DiskMonitor {
         stop: impl Future<Output = ()>,
     ) {
         let mut stop = pin!(stop);
-        let (mut step, mut pace): (Option<JoinHandle<bool>>, _) =
-            (None, ReclaimSchedule::default());
+        let mut step: Option<JoinHandle<bool>> = None;
+        let mut pace = ReclaimSchedule::default();
         loop {
             self.limits = DiskLimits::for_store(&config.borrow().storage);
             let pause = self.check().await;
@@ -286,7 +291,8 @@ impl DiskMonitor {
             }
             let may_clear = self.state >= DiskUsage::Full && step.is_none();
             if let Some(number) = pace.next_step(may_clear) {
-                let (clearable, logger) = (Arc::clone(&clearable), self.logger.clone());
+                let clearable = Arc::clone(&clearable);
+                let logger = self.logger.clone();
                 step = Some(spawn_blocking(move || clearable.reclaim(number, &logger)));
             }
             tokio::select! {
@@ -314,7 +320,8 @@ impl DiskMonitor {
         let Ok(DiskStats { capacity, free }) = DiskStats::for_path(&self.directory) else {
             return CHECK_INTERVAL;
         };
-        let (limits, held) = (self.limits.cap_to_disk(capacity), self.reserve.size());
+        let limits = self.limits.cap_to_disk(capacity);
+        let held = self.reserve.size();
         self.set_state(limits.classify(free, held, self.state), free);
         self.snapshot_bytes_max = limits.snapshot_bytes_max(free);
         self.append_limits = Some(limits.append_limits(free, held));
@@ -353,7 +360,8 @@ impl DiskMonitor {
         if std::mem::replace(&mut self.state, state) == state {
             return;
         }
-        let (logger, free) = (&self.logger, free >> 20);
+        let logger = &self.logger;
+        let free = free >> 20;
         match state {
             DiskUsage::Enough => info!(logger, "the disk has space again"; "free_MiB" => free),
             DiskUsage::Short => warn!(logger, "disk space is short"; "free_MiB" => free),
@@ -456,10 +464,8 @@ mod tests {
     #[tokio::test]
     async fn a_reserve_is_made_where_there_is_space_and_given_back_when_the_disk_is_nearly_full() {
         let directory = tempfile::tempdir().expect("a temporary directory can be made");
-        let (limits, logger) = (
-            DiskLimits { free_min: 1 << 20, reserve: 1 << 20 },
-            Logger::root(slog::Discard, slog::o!()),
-        );
+        let limits = DiskLimits { free_min: 1 << 20, reserve: 1 << 20 };
+        let logger = Logger::root(slog::Discard, slog::o!());
         let mut monitor = DiskMonitor::new(directory.path(), limits, logger);
         monitor.check().await;
         assert_eq!((monitor.reserve.size(), monitor.state), (1 << 20, DiskUsage::Enough));

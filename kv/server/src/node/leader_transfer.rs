@@ -35,7 +35,9 @@ pub(super) async fn transfer_leaders(store: &StoreHandle, logger: &Logger) {
                 return;
             }
             if poll.is_multiple_of(POLLS_PER_ATTEMPT) {
-                regions.iter().for_each(|region| transfer(store, region, &replies));
+                for region in regions.iter() {
+                    transfer(store, region, &replies);
+                }
             }
             sleep(POLL_INTERVAL).await;
         }

@@ -37,7 +37,7 @@ fn read_memory_limit(root: &Path) -> Option<u64> {
     // The first line is `MemTotal: N kB`.
     let machine =
         read("proc/meminfo").split_whitespace().nth(1).and_then(|kib| kib.parse::<u64>().ok());
-    let mut limits = Vec::from_iter(machine.map(|kib| kib << 10));
+    let mut limits: Vec<_> = machine.map(|kib| kib << 10).into_iter().collect();
     for line in read("proc/self/cgroup").lines() {
         let (mount, group, files) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
             [_, "", group] => ("sys/fs/cgroup", group, &["memory.max", "memory.high"][..]),

@@ -43,9 +43,10 @@ pub(super) async fn ensure_identity(
     let cluster_id = retry_while_unreachable(logger, || scheduler.cluster_id()).await?;
     scheduler.expect_cluster(cluster_id);
     let begun = retry_while_unreachable(logger, || scheduler.is_bootstrapped()).await?;
-    let api_version = match begun {
-        true => cluster_api_version(scheduler, None, wanted, logger).await?,
-        false => wanted.unwrap_or_default(),
+    let api_version = if begun {
+        cluster_api_version(scheduler, None, wanted, logger).await?
+    } else {
+        wanted.unwrap_or_default()
     };
     let ids = retry_while_unreachable(logger, || scheduler.allocate_ids(1)).await?;
     let store_id = StoreId::new(ids[0]);
@@ -178,8 +179,8 @@ mod tests {
             Offered,
             AnotherWas,
         }
-        let (own, other) =
-            (first_region(2, 3, StoreId::new(1)), first_region(8, 9, StoreId::new(7)));
+        let own = first_region(2, 3, StoreId::new(1));
+        let other = first_region(8, 9, StoreId::new(7));
         let identity = StoreIdentity {
             cluster_id: CLUSTER_ID,
             store_id: StoreId::new(1),
@@ -193,8 +194,9 @@ mod tests {
             (Before::AnotherWas, false, false),
         ];
         for (number, (before, loses_answer, has_founded)) in cases.into_iter().enumerate() {
-            let (engine, log, scheduler) =
-                (MemoryEngine::new(), MemoryLog::new(), FakeScheduler::default());
+            let engine = MemoryEngine::new();
+            let log = MemoryLog::new();
+            let scheduler = FakeScheduler::default();
             scheduler.state().last_id = 100;
             scheduler.state().drops_bootstrap_response = loses_answer;
             let begun = match before {

@@ -241,8 +241,11 @@ impl Node {
             stopping.subscribe(),
             &logger,
         )?;
-        let (engine, log, directory) = (opened.engine, opened.log, Arc::new(opened.directory));
-        let (version, limits) = (identity.api_version, config.storage.raw_limits());
+        let engine = opened.engine;
+        let log = opened.log;
+        let directory = Arc::new(opened.directory);
+        let version = identity.api_version;
+        let limits = config.storage.raw_limits();
         let clock = raftstore.sources.clock.clone();
         let raw = Arc::new(RawStore::new(raftstore.storage.clone(), version, clock, limits));
         let monitor = DiskMonitor::new(
@@ -251,7 +254,8 @@ impl Node {
             logger.clone(),
         );
         let clearable = SpaceReclaimer { engine: Arc::clone(&engine), log };
-        let (space, settings) = (raftstore.disk_space.clone(), raftstore.settings.subscribe());
+        let space = raftstore.disk_space.clone();
+        let settings = raftstore.settings.subscribe();
         let keeping = monitor.run_store(space, settings, clearable, shutdown_signal(&stopping));
         let timestamps = RetryingTimestamps::new(Arc::clone(&scheduler), logger.clone());
         let txn = build_txn_store(&raftstore, &identity, &config, Arc::clone(&timestamps), &raw);
@@ -302,8 +306,8 @@ impl Node {
                 (api_version == ApiVersion::V2).then_some(KeyspaceId::DEFAULT),
             ),
             Connectivity::InProcess(_) => {
-                let (services, timestamps) =
-                    ([(store_id, self.service())].into(), self.timestamps.clone());
+                let services = [(store_id, self.service())].into();
+                let timestamps = self.timestamps.clone();
                 let scheduler = Arc::clone(&scheduler);
                 InProcessTransport::open(LocalStores {
                     services,
@@ -359,7 +363,8 @@ impl Node {
 
     /// Starts checking replicas and measuring tenants, and has background work give way to clients.
     fn start_background(&mut self, scopes: KeyScopes) {
-        let (permits, reads) = (self.raw.permits().clone(), Arc::downgrade(self.raw.read_pool()));
+        let permits = self.raw.permits().clone();
+        let reads = Arc::downgrade(self.raw.read_pool());
         self.raftstore.handle().snapshot_rates().set_overload_check(move || {
             permits.has_waiters() || reads.upgrade().is_some_and(|it| it.has_waiting_clients())
         });
@@ -426,7 +431,8 @@ impl Node {
             region: milliseconds(config.server.region_heartbeat_interval_ms),
         };
         let reports = reports.take().expect("a store begins to beat once");
-        let (scheduler, stats_source) = (Arc::clone(scheduler), Arc::clone(stats_source));
+        let scheduler = Arc::clone(scheduler);
+        let stats_source = Arc::clone(stats_source);
         let final_heartbeat = (Arc::clone(&scheduler), Arc::clone(&stats_source));
         let heartbeats =
             Heartbeats::new(scheduler, stats_source, intervals, reports, self.logger.clone());
@@ -463,7 +469,9 @@ impl Node {
                 leader_transfer::transfer_leaders(&self.raftstore.handle(), &self.logger).await;
             }
             // First, because its calls need raft messages also at a follower.
-            self.etcd.iter().for_each(|etcd| etcd.end_streams());
+            for etcd in self.etcd.iter() {
+                etcd.end_streams();
+            }
             if let Some(port) = self.etcd_server.take() {
                 let _ = port.await;
             }
@@ -564,7 +572,8 @@ fn build_txn_store(
     timestamps: Arc<RetryingTimestamps>,
     raw: &RawStore,
 ) -> TxnStore {
-    let (version, limits) = (identity.api_version, config.storage.txn_limits());
+    let version = identity.api_version;
+    let limits = config.storage.txn_limits();
     let reads = Arc::clone(raw.read_pool());
     let store = TxnStore::new(replicas.storage.clone(), version, limits, timestamps.clone(), reads);
     let store = store.with_deletion_log(timestamps);

@@ -102,7 +102,8 @@ pub async fn not_ready_reason(
         Ok(regions) => regions,
         Err(failure) => return Some(failure.to_string()),
     };
-    let (count, wanted) = (regions.len(), version.initial_region_count());
+    let count = regions.len();
+    let wanted = version.initial_region_count();
     if count < wanted {
         return Some(format!("{count} of {wanted} regions exist"));
     }

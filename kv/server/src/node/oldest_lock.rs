@@ -44,7 +44,7 @@ async fn search(txn: &TxnStore, scopes: &KeyScopes) -> Result<Option<OldLock>> {
     };
 
     let keyspace = keyspace_of(&lock.key).filter(|_| txn.key_codec().version == ApiVersion::V2);
-    let mut tenants = Vec::from_iter(keyspace.map(|id| quota_scope::for_keyspace(id.get())));
+    let mut tenants: Vec<_> = keyspace.map(|id| quota_scope::for_keyspace(id.get())).collect();
     for (name, scope) in scopes.current() {
         if scope.contains_key(&lock.key) {
             tenants.push(quota_scope::for_client(&name));

@@ -65,8 +65,8 @@ impl OnlineConfig {
         if report.overrides == overrides {
             return None;
         }
-        let (old, (new, refused)) =
-            (self.current.borrow().clone(), self.file_config.apply_overrides(&overrides));
+        let old = self.current.borrow().clone();
+        let (new, refused) = self.file_config.apply_overrides(&overrides);
         let has_level = overrides.contains_key(LOG_LEVEL) && !refused.contains_key(LOG_LEVEL);
         logging::override_level(Some(self.store_id), has_level.then_some(new.log.level));
         if new.rocksdb != old.rocksdb

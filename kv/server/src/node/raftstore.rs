@@ -57,7 +57,8 @@ impl RaftstoreRuntime {
         stopping: watch::Receiver<bool>,
         logger: &Logger,
     ) -> Result<(RaftstoreRuntime, mpsc::Receiver<RegionHeartbeatRequest>)> {
-        let (data, log) = (opened.engine.clone(), opened.log.clone());
+        let data = opened.engine.clone();
+        let log = opened.log.clone();
         let &StoreIdentity { cluster_id, store_id, api_version } = identity;
         let raft = RaftConfig {
             entry_size_max: config.storage.entry_size_max,
@@ -102,7 +103,8 @@ impl RaftstoreRuntime {
         let permits = config.storage.write_permits();
         let storage = ReplicatedStorage::new(store_id, handle.clone(), permits, disk_space.clone());
         let settings = OnlineConfig::new(config, identity, logger);
-        let (known, logger) = (disk_space.clone(), logger.clone());
+        let known = disk_space.clone();
+        let logger = logger.clone();
         let receiver =
             RaftReceiver::new(cluster_id, store_id, handle, resolver, known, stopping, logger);
         let replicas = RaftstoreRuntime {
@@ -125,9 +127,11 @@ impl RaftstoreRuntime {
 
     /// Returns the source of the raft readings in `/metrics`.
     pub(super) fn metrics_source(&self) -> Box<dyn Fn() -> Vec<MetricSample> + Send + Sync> {
-        let (counters, store) = (self.handle().counters(), self.handle().downgrade());
-        let (storage, receiver, transport) =
-            (self.storage.clone(), self.receiver.clone(), self.transport.clone());
+        let counters = self.handle().counters();
+        let store = self.handle().downgrade();
+        let storage = self.storage.clone();
+        let receiver = self.receiver.clone();
+        let transport = self.transport.clone();
         Box::new(move || {
             let mut readings = counter_metrics(&counters);
             readings.extend(store.upgrade().iter().flat_map(replica_metrics));

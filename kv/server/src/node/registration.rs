@@ -39,7 +39,8 @@ pub(crate) async fn register_store(
     engine: &dyn Engine,
     scheduler: &SchedulerClient,
 ) -> Result<bool> {
-    let (id, address) = (store.id, store.address.clone());
+    let id = store.id;
+    let address = store.address.clone();
     // If the scheduler does not know this id, there is no previous address to probe.
     let known = scheduler.store(StoreId::new(id)).await.map(|known| known.address);
     let before = known.ok().filter(|before| !before.is_empty() && *before != address);
@@ -141,7 +142,8 @@ mod tests {
         let scheduler = FakeScheduler::default();
         scheduler.state().stores.insert(1, store(&before));
         let client = scheduler.client().await;
-        let (time, engine) = (PausedTime::new(), MemoryEngine::new());
+        let time = PausedTime::new();
+        let engine = MemoryEngine::new();
         tokio::select! {
             claimed = register_store(CLUSTER_ID, store("here:1"), &engine, &client) => assert!(claimed.expect("the old address is not responding")),
             () = time.advance(Duration::from_secs(8)) => panic!("its regions lack a replica"),

@@ -79,7 +79,8 @@ impl ReportSources {
     }
 
     pub(super) fn report(&self, store: &StoreHandle, safe_point: u64) -> StoreReport {
-        let (regions, (generation, watermark)) = (store.regions(), self.generation.get());
+        let regions = store.regions();
+        let (generation, watermark) = self.generation.get();
         let ids = || regions.iter().map(|region| region.id);
         let peer_ids = regions.iter().flat_map(|region| &region.peers).map(|peer| peer.id);
         let led = regions.iter().filter(|region| store.local_leader(region.region_id()).is_some());
@@ -98,11 +99,12 @@ impl ReportSources {
 
     /// Handles the response to a heartbeat that took `delay`.
     pub(super) fn on_heartbeat_response(&self, response: &StoreHeartbeatResponse, delay: Duration) {
-        response
-            .watermark
-            .into_iter()
-            .for_each(|watermark| self.generation.on_heartbeat_accepted(watermark));
-        response.quotas.iter().for_each(|quotas| self.quotas.set(quotas.clone()));
+        for watermark in response.watermark {
+            self.generation.on_heartbeat_accepted(watermark);
+        }
+        for quotas in response.quotas.iter() {
+            self.quotas.set(quotas.clone());
+        }
         // A PD does not tell the time.
         let now_ms = response.now_ms.unwrap_or_else(|| self.clock.steady_ms());
         // A late response is behind by its delay, so it can only show that this store is further behind.

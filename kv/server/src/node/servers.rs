@@ -41,7 +41,8 @@ impl Node {
             etcd: self.etcd.clone(),
         };
         let server = config.server.clone();
-        let (metrics, stop) = (Arc::clone(&self.metrics), shutdown_signal(&self.stopping));
+        let metrics = Arc::clone(&self.metrics);
+        let stop = shutdown_signal(&self.stopping);
         let pages = status_state(config, stats_source, &metrics, &listeners.security);
         let Listeners { store, status, etcd, security } = listeners;
         self.etcd_server = etcd.map(|port| {
@@ -73,7 +74,8 @@ impl Node {
 
 /// Returns a predicate for whether this store is the deadlock detector, that is, leads the first region.
 fn is_detector(replicas: &RaftstoreRuntime) -> IsDetector {
-    let (storage, leads) = (replicas.storage.clone(), leader_check(replicas));
+    let storage = replicas.storage.clone();
+    let leads = leader_check(replicas);
     Arc::new(move || {
         let first = storage.regions().into_iter().find(|region| region.start_key.is_empty());
         first.is_some_and(|region| leads(region.region_id()))

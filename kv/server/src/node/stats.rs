@@ -159,15 +159,17 @@ impl StoreStatsSource {
         let is_of_keyspace = self.identity.api_version == ApiVersion::V2
             && decode_bytes(key)
                 .is_ok_and(|(key, rest)| key.len() <= prefix_bytes && rest.is_empty());
-        match key.is_empty() || is_of_keyspace {
-            true => Escaped(key).to_string(),
-            false => Redacted(key).to_string(),
+        if key.is_empty() || is_of_keyspace {
+            Escaped(key).to_string()
+        } else {
+            Redacted(key).to_string()
         }
     }
 
     /// `/status`.
     pub(super) fn status(&self) -> Value {
-        let (identity, store) = (&self.identity, self.store());
+        let identity = &self.identity;
+        let store = self.store();
         let regions = self.storage.regions();
         let regions = regions.iter().map(|region| self.region_status(region, store.as_ref()));
         let stats = self.stats();
@@ -277,7 +279,9 @@ impl StatsSource for StoreStatsSource {
     }
 
     fn request_region_reports(&self, sleepers: bool) {
-        self.store().into_iter().for_each(|store| store.report_regions(sleepers));
+        for store in self.store() {
+            store.report_regions(sleepers);
+        }
     }
 
     fn registration(&self) -> metapb::Store {
@@ -302,7 +306,9 @@ impl StatsSource for StoreStatsSource {
         {
             self.metrics.requests.set_slow_threshold_ms(config.server.slow_request_ms);
             self.txn.set_lock_wait_timeout(config.storage.txn_limits().lock_wait_timeout);
-            self.store().into_iter().for_each(|store| store.reconfigure(&config.raftstore));
+            for store in self.store() {
+                store.reconfigure(&config.raftstore);
+            }
         }
         let format = response.format;
         if let Some(directory) =
@@ -329,8 +335,11 @@ impl StoreStatsSource {
         for histogram in [&latencies.log_sync, &latencies.commit, &latencies.apply] {
             self.metrics.register(histogram.clone());
         }
-        let (engine, txn, space) = (self.engine.clone(), self.txn.clone(), self.disk_space.clone());
-        let (store_id, directory) = (self.identity.store_id.get(), self.directory.clone());
+        let engine = self.engine.clone();
+        let txn = self.txn.clone();
+        let space = self.disk_space.clone();
+        let store_id = self.identity.store_id.get();
+        let directory = self.directory.clone();
         let of_raft = replicas.metrics_source();
         self.metrics.add_source(Box::new(move || {
             let waiters = txn.lock_waiter_count() as u64;
@@ -453,7 +462,8 @@ mod tests {
     #[tokio::test]
     async fn what_a_store_tells_of_itself_is_so() {
         let home = tempfile::tempdir().expect("a temporary directory can be made");
-        let (config, version) = (Config::default(), ApiVersion::V1);
+        let config = Config::default();
+        let version = ApiVersion::V1;
         let link =
             Connectivity::InProcess(Endpoint::from_static("http://127.0.0.1:1").connect_lazy());
         let opened = StoreEngines::open(&config, &link, home.path(), &discard_logger())
@@ -474,9 +484,11 @@ mod tests {
             &discard_logger(),
         )
         .expect("it starts");
-        let (clock, limits) = (Arc::new(SystemClock), config.storage.raw_limits());
+        let clock = Arc::new(SystemClock);
+        let limits = config.storage.raw_limits();
         let raw = RawStore::new(replicas.storage.clone(), version, clock, limits);
-        let (limits, reads) = (config.storage.txn_limits(), raw.read_pool().clone());
+        let limits = config.storage.txn_limits();
+        let reads = raw.read_pool().clone();
         let timestamps = RetryingTimestamps::new(unreachable_scheduler(), discard_logger());
         let txn =
             Arc::new(TxnStore::new(replicas.storage.clone(), version, limits, timestamps, reads));

@@ -78,7 +78,8 @@ impl UsageMeter {
             tokio::time::sleep(INTERVAL).await;
         }
         loop {
-            let (began, regions) = (SystemClock.monotonic(), storage.regions());
+            let began = SystemClock.monotonic();
+            let regions = storage.regions();
             let tenants = self.quota_scopes(&regions);
             self.measurements.retain(|name, _| tenants.contains_key(name));
             let load = self.measurement_cost();
@@ -120,7 +121,7 @@ impl UsageMeter {
         let regions = regions.iter().filter(|_| self.version == ApiVersion::V2);
         let ids =
             regions.filter_map(|region| keyspace_of(&decode_bytes(&region.start_key).ok()?.0));
-        let keyspaces = BTreeSet::from_iter(ids).into_iter().map(|id| {
+        let keyspaces = ids.into_iter().collect::<BTreeSet<_>>().into_iter().map(|id| {
             let starts =
                 [KeyMode::Raw, KeyMode::Transactional].map(|mode| keyspace_prefix(mode, id));
             let ends = starts.map(|start| next_prefix(&start));
@@ -168,9 +169,10 @@ impl UsageMeter {
         (changing, all): (u32, Duration),
         clock: &dyn Clock,
     ) -> Result<Duration> {
-        let (engine, mut hasher) = (&*self.engine, DefaultHasher::new());
+        let engine = &*self.engine;
+        let mut hasher = DefaultHasher::new();
         let own = ranges.iter().flat_map(|(_, range)| overlapping_regions(regions, range));
-        for id in BTreeSet::from_iter(own.map(|region| region.id)) {
+        for id in own.map(|region| region.id).into_iter().collect::<BTreeSet<_>>() {
             // A snapshot sets the apply state before its data is there, and the region's state afterwards.
             for key in [keys::apply_state(id), keys::region_state(id)] {
                 engine.get(ColumnFamily::Raft, &key)?.hash(&mut hasher);
@@ -178,8 +180,9 @@ impl UsageMeter {
         }
         engine.get(ColumnFamily::Raft, keys::RANGE_DESTROYED_AT)?.hash(&mut hasher);
         let tables = ranges.iter().map(|(family, range)| engine.table_size(*family, range));
-        let (apply_state_hash, table_bytes, measured_at) =
-            (hasher.finish(), tables.sum::<Result<u64>>()?, clock.monotonic());
+        let apply_state_hash = hasher.finish();
+        let table_bytes = tables.sum::<Result<u64>>()?;
+        let measured_at = clock.monotonic();
         if let Some(last) = self.measurements.get_mut(name) {
             last.is_changing = last.apply_state_hash != apply_state_hash;
             // A small tenant does not wait for large ones, nor a large one for many that cost nothing.
@@ -289,9 +292,9 @@ mod tests {
         );
         let clock = ManualClock::at(0);
         for key in [b"a", b"b", b"c", b"d", b"e"] {
-            DataSpace::RAW
-                .into_iter()
-                .for_each(|space| put(meter, ColumnFamily::Raw, space.key(key), 1_000));
+            for space in DataSpace::RAW {
+                put(meter, ColumnFamily::Raw, space.key(key), 1_000);
+            }
             put(meter, ColumnFamily::Lock, keys::data_key(&encode_bytes(key)), 1_000);
         }
         assert_eq!(usage(meter, &clock), 6_000);

@@ -137,8 +137,8 @@ impl EtcdTenants {
 
     /// Waits for a round that begins after the call: an earlier one may lack a tenant that was just created.
     async fn next_round(&self) -> SyncRound {
-        let (begun, mut rounds) =
-            (self.rounds_started.load(Ordering::SeqCst), self.last_round.subscribe());
+        let begun = self.rounds_started.load(Ordering::SeqCst);
+        let mut rounds = self.last_round.subscribe();
         self.sync_requested.notify_one();
         rounds.wait_for(|it| it.number > begun).await.expect("this has the sender").clone()
     }
@@ -168,7 +168,9 @@ impl EtcdTenants {
                 self.install(&response).into_iter().for_each(&changed);
                 // A new leader of the schedulers has no reports.
                 if response.has_all {
-                    local().into_iter().for_each(|id| self.mark_dirty(id));
+                    for id in local() {
+                        self.mark_dirty(id);
+                    }
                 }
                 let SyncResponse { is_complete, default_refusal, .. } = response;
                 self.last_round.send_replace(SyncRound { number, is_complete, default_refusal });
@@ -191,7 +193,8 @@ impl EtcdTenants {
     }
 
     async fn sync(&self, host: &Host, cursor: Option<Cursor>) -> Option<SyncResponse> {
-        let (touched, mut reports) = (std::mem::take(&mut *self.dirty()), Vec::new());
+        let touched = std::mem::take(&mut *self.dirty());
+        let mut reports = Vec::new();
         for id in touched {
             if !host.is_leader(id) {
                 continue;
@@ -275,7 +278,7 @@ impl TenantCache {
         if response.has_all {
             self.unconfirmed = self.by_id.keys().copied().collect();
         }
-        let mut changed = Vec::from_iter(response.gone.iter().copied().map(TenantId));
+        let mut changed: Vec<_> = response.gone.iter().copied().map(TenantId).collect();
         for tenant in &response.tenants {
             self.unconfirmed.remove(&TenantId(tenant.id));
         }
@@ -284,7 +287,8 @@ impl TenantCache {
         }
         changed.retain(|id| self.remove(*id).is_some());
         for tenant in &response.tenants {
-            let (id, tenant) = (TenantId(tenant.id), Arc::new(tenant.clone()));
+            let id = TenantId(tenant.id);
+            let tenant = Arc::new(tenant.clone());
             if self.remove(id).as_ref() != Some(&tenant) {
                 changed.push(id);
             }
@@ -318,8 +322,8 @@ mod tests {
                 |&(id, name): &(u32, &str)| Tenant { id, name: name.into(), ..Tenant::default() };
             let tenants = tenants.iter().map(tenant).collect();
             let response = SyncResponse { tenants, has_all, is_complete, ..Default::default() };
-            let changed = Vec::from_iter(records.install(&response).into_iter().map(|id| id.0));
-            (changed, Vec::from_iter(records.by_name.values().map(|it| it.id)))
+            let changed: Vec<_> = records.install(&response).into_iter().map(|id| id.0).collect();
+            (changed, records.by_name.values().map(|it| it.id).collect::<Vec<_>>())
         };
         assert_eq!(install(&[(2, "a"), (3, "b")], true, true), (vec![2, 3], vec![2, 3]));
         assert_eq!(install(&[(1, "a")], true, false), (vec![1], vec![2, 3]));

@@ -195,7 +195,8 @@ impl Heartbeats {
         }
         self.region_report_countdown =
             self.region_report_countdown.saturating_sub(self.intervals.store);
-        let (stats, sent) = (self.stats_source.store_stats(), SystemClock.monotonic());
+        let stats = self.stats_source.store_stats();
+        let sent = SystemClock.monotonic();
         let response = self.scheduler.store_heartbeat(stats).await?;
         self.stats_source.on_store_heartbeat_response(response, SystemClock.monotonic() - sent);
         Ok(())
@@ -289,7 +290,8 @@ mod tests {
 
     /// Regions are reported on every third tick.
     async fn heartbeats() -> (Heartbeats, FakeScheduler, Arc<Present>) {
-        let (scheduler, present) = (FakeScheduler::default(), Arc::new(Present::default()));
+        let scheduler = FakeScheduler::default();
+        let present = Arc::new(Present::default());
         let intervals =
             HeartbeatIntervals { store: Duration::from_secs(1), region: Duration::from_secs(3) };
         let (_, reports) = mpsc::channel(1);

@@ -51,7 +51,8 @@ pub async fn retry_while_unreachable<T, F>(
 where
     F: Future<Output = SchedulerResult<T>>,
 {
-    let (mut pause, mut attempts) = (RETRY_DELAY_MIN, 0);
+    let mut pause = RETRY_DELAY_MIN;
+    let mut attempts = 0;
     loop {
         let reason = match call().await {
             Err(SchedulerError::Unreachable(reason)) => reason,

@@ -9,7 +9,8 @@ use crate::fixtures::{
 
 #[tokio::test]
 async fn if_one_address_does_not_answer_the_next_is_asked_and_first_from_then_on() {
-    let (first, second) = (FakeScheduler::default(), FakeScheduler::default());
+    let first = FakeScheduler::default();
+    let second = FakeScheduler::default();
     let addresses = ["127.0.0.1:1".to_string(), first.serve().await, second.serve().await];
     let client = new_scheduler_client(&addresses);
     let ask = async || client.is_bootstrapped().await.expect("one of them answers");

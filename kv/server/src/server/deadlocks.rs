@@ -77,7 +77,8 @@ impl Deadlock for DeadlockService {
     ) -> Result<Response<BoxStream<DeadlockResponse>>, Status> {
         // Fail at once if this store is not the detector.
         drop(self.detector()?);
-        let (service, mut requests) = (self.clone(), request.into_inner());
+        let service = self.clone();
+        let mut requests = request.into_inner();
         let mut stopping = self.stopping.clone();
         let (answers, outgoing) = mpsc::channel(QUEUED_RESPONSES_MAX);
         tokio::spawn(async move {

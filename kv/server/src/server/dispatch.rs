@@ -123,7 +123,8 @@ impl Dispatcher {
         upstreams: &Upstreams,
         request: Request<Body>,
     ) -> Response<Body> {
-        let (began, (mut head, body)) = (SystemClock.monotonic(), request.into_parts());
+        let began = SystemClock.monotonic();
+        let (mut head, body) = request.into_parts();
         let caller = match self.security.impersonated_caller(peer, &mut head.headers) {
             Ok(caller) => caller,
             Err(status) => return status.into_http(),

@@ -125,10 +125,12 @@ impl Forwarder {
     }
 
     fn update_stores(&self) -> Option<tokio::task::JoinHandle<()>> {
-        let (mut list, now) = (locked(&self.stores), SystemClock.monotonic());
+        let mut list = locked(&self.stores);
+        let now = SystemClock.monotonic();
         (now >= list.next_refresh).then(|| {
             list.next_refresh = now + STORE_REFRESH_INTERVAL;
-            let (resolver, stores) = (self.resolver.clone(), self.stores.clone());
+            let resolver = self.resolver.clone();
+            let stores = self.stores.clone();
             tokio::spawn(async move {
                 let addresses = resolver.fetch_all().await;
                 locked(&stores).addresses = addresses;
@@ -146,9 +148,10 @@ impl Forwarder {
         requests: RequestReader,
     ) -> Result<Response<Body>, Status> {
         let interruption = AbortReason::default();
-        let body = match requests.is_stream() {
-            true => self.stream(call.clone(), requests, interruption.clone()),
-            false => call.time_slices().run(pin!(requests.read_unary())).await?.body(),
+        let body = if requests.is_stream() {
+            self.stream(call.clone(), requests, interruption.clone())
+        } else {
+            call.time_slices().run(pin!(requests.read_unary())).await?.body()
         };
         let mut request =
             Request::post(head.uri.path()).header(CALLER_HEADER, peer.identity().as_bytes());
@@ -160,9 +163,12 @@ impl Forwarder {
         let request = request.body(body).expect("its parts are those of a request");
         let response =
             channel.oneshot(request).await.map_err(|error| transport_error_status(&error))?;
-        let response = response.map(|body| match body.is_end_stream() {
-            true => Body::empty(),
-            false => encoding::body(Box::pin(response_chunks(body, interruption))),
+        let response = response.map(|body| {
+            if body.is_end_stream() {
+                Body::empty()
+            } else {
+                encoding::body(Box::pin(response_chunks(body, interruption)))
+            }
         });
         Ok(call.clone().track_response(response, call.response_memory()))
     }
@@ -174,7 +180,8 @@ impl Forwarder {
         requests: RequestReader,
         interruption: AbortReason,
     ) -> Body {
-        let ((sender, messages), mut stopping) = (mpsc::channel(1), self.stopping.clone());
+        let (sender, messages) = mpsc::channel(1);
+        let mut stopping = self.stopping.clone();
         tokio::spawn(async move {
             let copy = pin!(async {
                 let mut requests = pin!(requests.into_stream());

@@ -39,12 +39,12 @@ pub(super) async fn run<F: Future>(
         let Some((bytes, end)) = account.retry_requirement() else {
             return (response, account.into_reservation());
         };
-        let (held, patience) =
-            (account.into_reservation(), end.saturating_sub(SystemClock.monotonic()));
+        let held = account.into_reservation();
+        let patience = end.saturating_sub(SystemClock.monotonic());
         let nothing = held.empty_reservation(held.resource_group());
         // Boxed, so that the futures of all requests need no space for this rare step.
-        let (response, wait) =
-            (Box::new(response), Box::pin(tokio::time::timeout(patience, held.resize(bytes))));
+        let response = Box::new(response);
+        let wait = Box::pin(tokio::time::timeout(patience, held.resize(bytes)));
         match wait.await {
             Ok(more) => (memory, deadline) = (more, end),
             Err(_late) => return (*response, nothing),

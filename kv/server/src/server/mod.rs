@@ -153,7 +153,8 @@ pub async fn serve(
     }
     let router = BoxCloneSyncService::new(security.auth_layer().layer(routes.prepare()));
     let security = security.clone();
-    let (dialer, stores) = (security.impersonating_dialer(), Arc::default());
+    let dialer = security.impersonating_dialer();
+    let stores = Arc::default();
     let forwarder = Forwarder { resolver, dialer, stores, stopping: stopping.subscribe() };
     let dispatch =
         Dispatcher { security, forwarder, admission, service, etcd, router, compression, metrics };

@@ -23,9 +23,10 @@ pub async fn serve(listener: TcpListener, is_ready: watch::Receiver<bool>, logge
     };
     let plain = Security::open(&limits, &[], logger).expect("it names no file");
     let readyz = move || {
-        std::future::ready(match *is_ready.borrow() {
-            true => (StatusCode::OK, "ok\n"),
-            false => (StatusCode::SERVICE_UNAVAILABLE, "not ready; the log says why\n"),
+        std::future::ready(if *is_ready.borrow() {
+            (StatusCode::OK, "ok\n")
+        } else {
+            (StatusCode::SERVICE_UNAVAILABLE, "not ready; the log says why\n")
         })
     };
     let router = Router::new().route("/livez", get(async || "ok\n")).route("/readyz", get(readyz));

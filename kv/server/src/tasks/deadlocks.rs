@@ -173,7 +173,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_detector_that_has_moved_is_looked_for_where_it_is() {
-        let (scheduler, (gone, address)) = (FakeScheduler::default(), bind_free_port().await);
+        let scheduler = FakeScheduler::default();
+        let (gone, address) = bind_free_port().await;
         drop(gone);
         let connection = task_for(&scheduler, address).await;
         connection.connect().await.expect_err("the port is closed");

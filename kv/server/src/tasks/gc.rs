@@ -214,10 +214,8 @@ mod tests {
             response_bytes_max: 10_000,
             lock_wait_timeout: Duration::ZERO,
         };
-        let (timestamps, reads) = (
-            RetryingTimestamps::new(unreachable_scheduler(), discard_logger()),
-            raw.read_pool().clone(),
-        );
+        let timestamps = RetryingTimestamps::new(unreachable_scheduler(), discard_logger());
+        let reads = raw.read_pool().clone();
         let safe_points = SafePoints::new(Arc::new(SystemClock));
         let txn = TxnStore::new(storage.clone(), VERSION, limits, timestamps, reads);
         let parts = GcTaskDeps {

@@ -63,9 +63,10 @@ struct LeaderChecks {
 impl LeaderChecks {
     fn on_finished(&mut self, (store, has_responded): (StoreId, bool)) {
         self.running.remove(&store);
-        match has_responded {
-            true => self.failed.remove(&store),
-            false => self.failed.insert(store, self.backoff(store)),
+        if has_responded {
+            self.failed.remove(&store)
+        } else {
+            self.failed.insert(store, self.backoff(store))
         };
     }
 
@@ -85,8 +86,10 @@ impl ResolvedTsAdvancer {
     async fn advance(&self, resolved: &Arc<ResolvedTs>, advanced: &Notify) {
         let setting =
             |it: &Config| Duration::from_millis(it.storage.resolved_ts_interval_ms.into());
-        let (mut checks, mut now) = (LeaderChecks::default(), None);
-        let (mut at_start, mut retry) = (FIRST_INTERVAL, FIRST_RETRY_DELAY);
+        let mut checks = LeaderChecks::default();
+        let mut now = None;
+        let mut at_start = FIRST_INTERVAL;
+        let mut retry = FIRST_RETRY_DELAY;
         loop {
             let usual = setting(&self.config.borrow());
             let regular = async {
@@ -129,7 +132,7 @@ impl ResolvedTsAdvancer {
                 checks.on_finished(ended);
             }
             let free = round.requests.extract_if(.., |it, _| checks.running.insert(*it));
-            for (store, request) in Vec::from_iter(free) {
+            for (store, request) in free.into_iter().collect::<Vec<_>>() {
                 let backoff = checks.backoff(store);
                 checks.tasks.spawn(self.check_leader(resolved.clone(), store, request, backoff));
             }
@@ -152,7 +155,8 @@ impl ResolvedTsAdvancer {
         request: CheckLeaderRequest,
         backoff: Duration,
     ) -> impl Future<Output = (StoreId, bool)> + use<> {
-        let (stores, logger) = (self.stores.clone(), self.logger.clone());
+        let stores = self.stores.clone();
+        let logger = self.logger.clone();
         let request = CheckLeaderRequest { cluster_id: self.cluster_id, ..request };
         async move {
             let call = async {
@@ -198,7 +202,8 @@ mod tests {
 
     #[test]
     fn a_store_is_asked_ever_less_often_until_it_responds() {
-        let (mut checks, store) = (LeaderChecks::default(), StoreId::new(1));
+        let mut checks = LeaderChecks::default();
+        let store = StoreId::new(1);
         let backoffs = [false, false, false, false, false, true].map(|has_responded| {
             checks.on_finished((store, has_responded));
             checks.backoff(store).as_millis()

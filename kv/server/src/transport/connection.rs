@@ -62,8 +62,8 @@ impl ConnectionTask {
     }
 
     fn log_failure(&self, reason: &str) {
-        let (logger, name) =
-            (&self.shared.logger, self.shared.resolver.display_name(self.store_id));
+        let logger = &self.shared.logger;
+        let name = self.shared.resolver.display_name(self.store_id);
         let next_try_ms = u64::try_from(self.backoff.as_millis()).expect("at most a second");
         if self.is_remote_stopping || self.shared.is_shutting_down.load(Ordering::Relaxed) {
             info!(logger, "cannot reach {} after a stop", name; "reason" => reason);
@@ -88,7 +88,8 @@ impl ConnectionTask {
             self.shared.resolver.display_name(self.store_id)
         );
         self.is_remote_stopping = false;
-        let ((answers, socket), queue) = (tokio::io::split(connection), self.queue.clone());
+        let (answers, socket) = tokio::io::split(connection);
+        let queue = self.queue.clone();
         tokio::select! {
             biased;
             never = queue.write_to(socket) => never,

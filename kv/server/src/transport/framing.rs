@@ -106,7 +106,8 @@ pub fn decode(
     bytes_max: usize,
 ) -> Result<Option<BatchRaftMessage>, String> {
     let mut header = received.get(..HEADER_BYTES).unwrap_or(&[0; HEADER_BYTES]);
-    let (length, checksum) = (header.get_u32() as usize, header.get_u32());
+    let length = header.get_u32() as usize;
+    let checksum = header.get_u32();
     if length > bytes_max {
         return Err(format!("a batch has {length} bytes, and the limit is {bytes_max}"));
     }
@@ -148,7 +149,8 @@ mod tests {
         let sent = [batch(3), BatchRaftMessage::default(), batch(300)];
         let bytes: Vec<u8> = sent.iter().flat_map(frame).collect();
         for step in 1..=bytes.len() {
-            let (mut received, mut found) = (BytesMut::new(), Vec::new());
+            let mut received = BytesMut::new();
+            let mut found = Vec::new();
             for part in bytes.chunks(step) {
                 received.extend_from_slice(part);
                 found.extend(std::iter::from_fn(|| decode(&mut received, 1_000).unwrap()));

@@ -159,7 +159,9 @@ impl RaftTransport {
 impl Drop for RaftTransport {
     fn drop(&mut self) {
         let connections = self.connections.get_mut().expect("no holder panics");
-        connections.values().for_each(|(_, task)| task.abort());
+        for (_, task) in connections.values() {
+            task.abort();
+        }
     }
 }
 

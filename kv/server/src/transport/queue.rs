@@ -102,15 +102,15 @@ impl SendQueue {
     /// Writes all messages to `socket` from now on, until [`SendQueue::clear`]. Never resolves: the caller learns of a
     /// broken connection from its reading half, which also has the reason.
     pub(super) async fn write_to<Never>(&self, socket: impl AsyncWrite + Send + 'static) -> Never {
-        let (socket, waker) = (Box::pin(socket), Waker::noop().clone());
+        let socket = Box::pin(socket);
+        let waker = Waker::noop().clone();
         self.lock().connection =
             Some(ConnectionWriter { socket, frame: Vec::new(), written: 0, waker });
         poll_fn(|context| {
             let mut state = self.lock();
-            state
-                .connection
-                .iter_mut()
-                .for_each(|connection| connection.waker.clone_from(context.waker()));
+            for connection in state.connection.iter_mut() {
+                connection.waker.clone_from(context.waker());
+            }
             state.write();
             Poll::Pending
         })
@@ -171,7 +171,8 @@ impl PendingMessages {
 
     /// Takes as many messages as fit in a batch.
     fn take_batch(&mut self) -> BatchRaftMessage {
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         while count < BATCH_MESSAGES_MAX
             && let Some(next) = self.messages.get(count)
             && (count == 0 || bytes + next.message.len() <= BATCH_BYTES_MAX)

@@ -147,7 +147,8 @@ impl AddressCache {
     fn write(&self, store_id: StoreId) {
         let Some(engine) = &self.engine else { return };
         let _turn = self.write_lock.lock().expect("nothing panics while it holds this lock");
-        let (mut batch, key) = (WriteBatch::new(), keys::store_address(store_id.get()));
+        let mut batch = WriteBatch::new();
+        let key = keys::store_address(store_id.get());
         match self.entries().get(&store_id) {
             Some(known) => batch.put(ColumnFamily::Raft, key, known.address.clone()),
             None => batch.delete(ColumnFamily::Raft, key),
@@ -163,7 +164,8 @@ fn load_addresses(
     let (start, end) = keys::store_address_range();
     let view = engine.view();
     let mut cursor = view.cursor(ColumnFamily::Raft, &KeyRange { start, end })?;
-    let (mut known, mut standing) = (BTreeMap::new(), cursor.seek_to_first()?);
+    let mut known = BTreeMap::new();
+    let mut standing = cursor.seek_to_first()?;
     while standing {
         let address = String::from_utf8_lossy(cursor.value()).into_owned();
         let store_id = keys::decode_store_address_key(cursor.key()).map(StoreId::new);
@@ -214,7 +216,8 @@ mod tests {
     /// Another store may get its address.
     #[tokio::test]
     async fn a_store_that_has_left_is_forgotten_for_good() {
-        let (scheduler, engine) = (FakeScheduler::default(), Arc::new(MemoryEngine::new()));
+        let scheduler = FakeScheduler::default();
+        let engine = Arc::new(MemoryEngine::new());
         let resolver = AddressResolver::persistent(Some(scheduler.client().await), engine.clone())
             .expect("memory");
         resolver.set_address(STORE, "a:1");

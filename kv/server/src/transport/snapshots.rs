@@ -50,7 +50,8 @@ const STALLED: &str = "the snapshot has stalled for a minute";
 /// Sends the snapshot in `message`, and reports the result to raft.
 pub(super) async fn send(shared: Arc<TransportState>, message: RaftMessage) {
     let Some(store) = shared.store() else { return };
-    let (region_id, to) = (RegionId::new(message.region_id), message.to_peer.unwrap_or_default());
+    let region_id = RegionId::new(message.region_id);
+    let to = message.to_peer.unwrap_or_default();
     let report = |arrived| store.report_snapshot_sent(region_id, PeerId::new(to.id), arrived);
     send_and_report(&shared, &store, message, report).await;
 }
@@ -62,7 +63,8 @@ pub(super) async fn send_and_report(
     message: RaftMessage,
     report: impl FnOnce(bool),
 ) {
-    let (region_id, to) = (message.region_id, message.to_peer.unwrap_or_default());
+    let region_id = message.region_id;
+    let to = message.to_peer.unwrap_or_default();
     let sent = try_send(shared, store, message).await;
     match &sent {
         Ok(()) => info!(shared.logger, "a snapshot has arrived";
@@ -95,7 +97,8 @@ async fn try_send(
     let first = SnapshotChunk { message: Some(message), data: Bytes::new() };
     let moved = Arc::new(AtomicU64::new(0));
     let reading = spawn_blocking({
-        let (store, moved) = (store.clone(), Arc::clone(&moved));
+        let store = store.clone();
+        let moved = Arc::clone(&moved);
         move || read_chunks(outgoing, first, &store, &chunks, &moved)
     });
     let answer = tokio::select! {
@@ -192,7 +195,8 @@ pub(super) async fn receive(
     let registration = registration.map_err(|busy| Status::resource_exhausted(busy.to_string()))?;
     let (chunks, arriving) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let writing = spawn_blocking({
-        let (directory, store) = (manager.directory().to_path_buf(), store.clone());
+        let directory = manager.directory().to_path_buf();
+        let store = store.clone();
         move || {
             let incoming = SnapshotWriter::begin(&directory, id, &data)?;
             write_chunks(incoming, &store, arriving, message.is_low_priority)?;
@@ -358,13 +362,15 @@ mod tests {
     /// Regression test: building, sending and receiving shared one limit, so a receiving store could not send.
     #[test]
     fn sending_and_receiving_are_charged_to_separate_rate_limits() {
-        let (from, to) = (home(), home());
-        let (sender, receiver) = (empty_store(from.path(), RATE), empty_store(to.path(), RATE));
+        let from = home();
+        let to = home();
+        let sender = empty_store(from.path(), RATE);
+        let receiver = empty_store(to.path(), RATE);
         let data = build(from.path());
         let (bytes, writing) = receiving(to.path(), &receiver, &data);
         let (chunks, mut stream) = mpsc::channel(QUEUED_CHUNKS_MAX);
-        let (outgoing, handle) =
-            (SnapshotReader::open(from.path(), ID).expect("built"), sender.handle());
+        let outgoing = SnapshotReader::open(from.path(), ID).expect("built");
+        let handle = sender.handle();
         let reading = spawn("sends", move || {
             let moved = AtomicU64::new(0);
             read_chunks(outgoing, first(), &handle, &chunks, &moved)
@@ -387,7 +393,8 @@ mod tests {
             [&rates.building, &rates.sending, &rates.receiving]
                 .map(|limit| rates.take(limit, BURST))
         };
-        let (nothing, all) = (Duration::ZERO, Duration::from_micros(size));
+        let nothing = Duration::ZERO;
+        let all = Duration::from_micros(size);
         assert_eq!(owed(&sender), [nothing, all, nothing]);
         assert_eq!(owed(&receiver), [nothing, nothing, all]);
         sender.stop();
@@ -396,7 +403,8 @@ mod tests {
 
     #[test]
     fn a_sender_that_pauses_in_the_middle_is_waited_for() {
-        let (from, to) = (home(), home());
+        let from = home();
+        let to = home();
         let data = build(from.path());
         let receiver = empty_store(to.path(), 0);
         let (bytes, writing) = receiving(to.path(), &receiver, &data);
@@ -413,7 +421,8 @@ mod tests {
 
     #[test]
     fn a_sender_that_goes_in_the_middle_leaves_nothing_and_the_next_one_begins_anew() {
-        let (from, to) = (home(), home());
+        let from = home();
+        let to = home();
         let data = build(from.path());
         let receiver = empty_store(to.path(), 0);
         let pieces = pieces(from.path());
@@ -436,7 +445,8 @@ mod tests {
     /// The store stops while the receiver faces hours of waiting for its rate limit.
     #[test]
     fn a_receiver_that_stops_in_the_middle_refuses_and_its_next_life_begins_anew() {
-        let (from, to) = (home(), home());
+        let from = home();
+        let to = home();
         let data = build(from.path());
         let pieces = pieces(from.path());
         let receiver = empty_store(to.path(), 1);
@@ -463,8 +473,8 @@ mod tests {
         let from = home();
         let sender = empty_store(from.path(), 1);
         build(from.path());
-        let (outgoing, handle) =
-            (SnapshotReader::open(from.path(), ID).expect("built"), sender.handle());
+        let outgoing = SnapshotReader::open(from.path(), ID).expect("built");
+        let handle = sender.handle();
         let (chunks, mut stream) = mpsc::channel(QUEUED_CHUNKS_MAX);
         let reading = spawn("sends", move || {
             read_chunks(outgoing, first(), &handle, &chunks, &AtomicU64::new(0))
@@ -533,7 +543,8 @@ mod tests {
     /// Transfer slots are few, and a connection can live forever.
     #[tokio::test]
     async fn a_sender_that_falls_silent_loses_its_place() {
-        let (from, to) = (home(), home());
+        let from = home();
+        let to = home();
         let data = build(from.path());
         let receiver = empty_store(to.path(), 0);
         let (listener, address) = bind_free_port().await;

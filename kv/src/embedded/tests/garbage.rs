@@ -68,7 +68,8 @@ fn safe_point(db: &Db) -> Ts {
 
 #[test]
 fn old_versions_go_from_the_engine_and_the_newest_stay() {
-    let (home, clock) = (home(), clock());
+    let home = home();
+    let clock = clock();
     let db = open_by(&home, &clock, 0);
     // Long values lie apart from their records, in a family of their own.
     let long = |round: u32| format!("{round:0>1000}");
@@ -102,12 +103,17 @@ fn old_versions_go_from_the_engine_and_the_newest_stay() {
 
 #[test]
 fn a_transaction_sees_its_moment_for_as_long_as_versions_live_and_is_refused_then() {
-    let (home, clock) = (home(), clock());
+    let home = home();
+    let clock = clock();
     let db = open_by(&home, &clock, 0);
-    (1..=3).for_each(|round| put(&db, "k", &round.to_string()));
+    for round in 1..=3 {
+        put(&db, "k", &round.to_string());
+    }
     clock.advance_ms(LIFE_MS / 2);
     let mut reader = db.begin().unwrap();
-    (4..=6).for_each(|round| put(&db, "k", &round.to_string()));
+    for round in 4..=6 {
+        put(&db, "k", &round.to_string());
+    }
     // Now the first writes are too old to be seen, and the reader is not.
     clock.advance_ms(LIFE_MS / 2 + MINUTE_MS);
     until("what is older than the reader's goes", || records(&db, "k") == 4);
@@ -134,10 +140,14 @@ fn a_transaction_sees_its_moment_for_as_long_as_versions_live_and_is_refused_the
 
 #[test]
 fn a_transaction_that_is_kept_outlives_old_versions_and_one_that_asks_too_late_is_told() {
-    let (home, clock) = (home(), clock());
-    let (db, day) = (open_by(&home, &clock, 0), std::time::Duration::from_secs(86_400));
+    let home = home();
+    let clock = clock();
+    let db = open_by(&home, &clock, 0);
+    let day = std::time::Duration::from_secs(86_400);
     let late = db.begin().unwrap();
-    (0..=2).for_each(|round| put(&db, "k", &round.to_string()));
+    for round in 0..=2 {
+        put(&db, "k", &round.to_string());
+    }
     let mut reader = db.begin().unwrap();
     assert!(matches!(db.keep(&reader, 8 * day), Err(Error::Invalid(_))));
     let barrier = db.keep(&reader, day).expect("it has just begun");
@@ -154,7 +164,8 @@ fn a_transaction_that_is_kept_outlives_old_versions_and_one_that_asks_too_late_i
 
 #[test]
 fn a_closure_that_takes_longer_than_versions_live_is_not_run_again() {
-    let (home, clock) = (home(), clock());
+    let home = home();
+    let clock = clock();
     let db = open_by(&home, &clock, 0);
     let mut runs = 0;
     let answer = db.transaction(|txn| {
@@ -171,13 +182,15 @@ fn a_closure_that_takes_longer_than_versions_live_is_not_run_again() {
 
 #[test]
 fn locks_that_were_left_are_ended_before_versions_go() {
-    let (home, clock) = (home(), clock());
+    let home = home();
+    let clock = clock();
     let db = open_by(&home, &clock, 0);
     put(&db, "a", "old");
     // One that stopped after its first phase, one whose locks say that it is committed, each with a lock for ever.
     prewrite(&db, &["a", "b"], u64::MAX >> 20);
     let start_ts = db.timestamp().unwrap();
-    let (secondaries, ttl_ms) = (vec![Bytes::from_static(b"d")], u64::MAX >> 20);
+    let secondaries = vec![Bytes::from_static(b"d")];
+    let ttl_ms = u64::MAX >> 20;
     prewrite_as(&db, start_ts, "c", &["c", "d"], ttl_ms, secondaries);
     let is_locked = |user: &str| history(&db, user).lock.is_some();
     assert!(["a", "b", "c", "d"].into_iter().all(is_locked));
@@ -190,10 +203,13 @@ fn locks_that_were_left_are_ended_before_versions_go() {
 
 #[test]
 fn it_stops_in_the_middle_and_goes_on_in_the_next_life() {
-    let (home, clock) = (home(), clock());
+    let home = home();
+    let clock = clock();
     // At this rate its first look takes hours.
     let db = open_by(&home, &clock, 1);
-    (0..2_000).for_each(|round| put(&db, "k", &round.to_string()));
+    for round in 0..2_000 {
+        put(&db, "k", &round.to_string());
+    }
     clock.advance_ms(LIFE_MS + MINUTE_MS);
     until("it has begun", || safe_point(&db) > Ts::ZERO);
     let kept = safe_point(&db);

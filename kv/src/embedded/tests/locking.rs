@@ -43,7 +43,8 @@ fn a_lock_lives_as_long_as_its_transaction_and_a_waiter_as_long_as_its_deadline(
 #[test]
 fn the_victim_of_a_deadlock_runs_again() {
     let home = home();
-    let (db, both_hold_one) = (open(&home), Barrier::new(2));
+    let db = open(&home);
+    let both_hold_one = Barrier::new(2);
     let lock_both = |first, second| {
         let mut runs = 0;
         let committed = db.transaction(|txn| {

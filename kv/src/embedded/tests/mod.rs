@@ -276,7 +276,8 @@ fn fleet(db: &Db) -> &EmbeddedCluster {
 /// Returns the context of a request for the region of `key`.
 fn context(db: &Db, key: &[u8]) -> Context {
     let (region, _) = block_on(fleet(db).transport.region(&encode_bytes(key))).unwrap();
-    let (region_epoch, peer) = (region.region_epoch, Some(region.peers[0]));
+    let region_epoch = region.region_epoch;
+    let peer = Some(region.peers[0]);
     Context { region_id: region.id, region_epoch, peer, ..Default::default() }
 }
 
@@ -393,7 +394,8 @@ fn a_missing_store_is_refused_until_it_is_put_back() {
     let home = home();
     let db = open(&home);
     db.put("raw", "old").and_then(|()| db.close()).unwrap();
-    let (store, aside) = (home.path().join("db/store-1"), home.path().join("aside"));
+    let store = home.path().join("db/store-1");
+    let aside = home.path().join("aside");
     std::fs::rename(&store, &aside).unwrap();
     let refusal = Db::open(home.path().join("db")).err();
     assert!(

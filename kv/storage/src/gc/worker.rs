@@ -167,7 +167,9 @@ impl GcWorker {
         F: Future<Output = ()>,
     {
         let order = self.progress().task.clone();
-        let (enforced, mut obstacle, mut dropped) = (self.enforced_safe_point(), String::new(), 0);
+        let enforced = self.enforced_safe_point();
+        let mut obstacle = String::new();
+        let mut dropped = 0;
         if order.resolve_to > 0 && order.resolve_to <= enforced {
             self.resolve(order.resolve_to, &mut obstacle).await;
         }
@@ -196,8 +198,8 @@ impl GcWorker {
                 Ok(()) => {
                     progress.resolved.insert(region_key, up_to);
                     if progress.resolving_to == up_to {
-                        let (start_key, end_key) =
-                            (region.start_key.clone(), region.end_key.clone());
+                        let start_key = region.start_key.clone();
+                        let end_key = region.end_key.clone();
                         progress.lock_free_ranges.push(KeyRange { start_key, end_key });
                         (self.deps.on_progress)();
                     }
@@ -261,7 +263,8 @@ impl GcWorker {
         up_to: Ts,
         pace: impl Fn(u64) -> F,
     ) -> crate::txn::Result<Option<(u64, Ts)>> {
-        let (txn, id) = (&self.deps.txn, region.region_id());
+        let txn = &self.deps.txn;
+        let id = region.region_id();
         let applied = match txn.resolved_ts().map(|it| it.replicas().clone()) {
             Some(stored) => {
                 txn.run_on_read_pool(move || Ok(stored.replica(id)?.map(|it| it.applied_index)))
@@ -303,9 +306,9 @@ impl GcWorker {
         }
         // A new region goes last. After a start all are new, and their order must not be the same each time.
         let new = RegionGcState { visit_order: progress.visit_count, last_clean_scan: None };
-        led.iter().for_each(|region| {
+        for region in led.iter() {
             progress.region_states.entry(region.id).or_insert(new);
-        });
+        }
         led.sort_by_key(|region| {
             (progress.region_states[&region.id].visit_order, splitmix64(region.id ^ up_to))
         });

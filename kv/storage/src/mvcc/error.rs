@@ -229,12 +229,10 @@ impl Error {
 
     /// Returns the error for a lock that comes after its transaction's record. For a prewrite, that is a conflict.
     pub(super) fn txn_already_ended(key: &Key, lock: &Lock, ts: Ts, newest: &WriteRecord) -> Error {
-        match lock.is_pessimistic() {
-            true => Error::with_user_key(key, |key| Error::TxnAlreadyEnded {
-                key,
-                start_ts: lock.start_ts,
-            }),
-            false => Error::conflict(key, lock, ts, newest, Reason::SelfRolledBack),
+        if lock.is_pessimistic() {
+            Error::with_user_key(key, |key| Error::TxnAlreadyEnded { key, start_ts: lock.start_ts })
+        } else {
+            Error::conflict(key, lock, ts, newest, Reason::SelfRolledBack)
         }
     }
 
@@ -456,8 +454,8 @@ mod tests {
     /// Clients act on these fields.
     #[test]
     fn each_error_names_its_key_and_its_timestamps_where_clients_look_for_them() {
-        let (key, [start_ts, commit_ts, min_commit_ts]) =
-            (Bytes::from_static(b"k"), [11, 12, 13].map(Ts::from));
+        let key = Bytes::from_static(b"k");
+        let [start_ts, commit_ts, min_commit_ts] = [11, 12, 13].map(Ts::from);
         let primary = Bytes::from_static(b"p");
         let wire = |error: Error| error.to_wire().expect("about a key");
         let expired =
@@ -503,7 +501,8 @@ mod tests {
     /// there.
     #[test]
     fn errors_have_the_words_by_which_applications_repeat_a_transaction() {
-        let (key, start_ts) = (Bytes::from_static(b"k"), Ts::from(10));
+        let key = Bytes::from_static(b"k");
+        let start_ts = Ts::from(10);
         let conflict = WriteConflict {
             key: key.clone(),
             start_ts,

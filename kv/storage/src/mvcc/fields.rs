@@ -85,7 +85,8 @@ impl<'a> FieldDecoder<'a> {
     }
 
     fn corrupted(&self, reason: &str) -> crate::Error {
-        let (what, reason) = (self.what.to_string(), reason.to_string());
+        let what = self.what.to_string();
+        let reason = reason.to_string();
         skerry_raftstore::Error::Corrupted { what, reason }.into()
     }
 }

@@ -104,7 +104,8 @@ impl std::fmt::Debug for Key {
 }
 
 fn corrupted(reason: &str) -> crate::Error {
-    let (what, reason) = ("a transactional key".to_string(), reason.to_string());
+    let what = "a transactional key".to_string();
+    let reason = reason.to_string();
     skerry_raftstore::Error::Corrupted { what, reason }.into()
 }
 

@@ -175,8 +175,9 @@ impl Lock {
         let letter = fields.read_u8()?;
         let kind =
             LockKind::from_tag(letter).ok_or_else(|| fields.unknown_tag_error("kind", letter))?;
-        let (start_ts, ttl_ms, txn_size) =
-            (fields.read_ts()?, fields.read_u64()?, fields.read_u64()?);
+        let start_ts = fields.read_ts()?;
+        let ttl_ms = fields.read_u64()?;
+        let txn_size = fields.read_u64()?;
         let mut lock = Lock::new(kind, fields.read_owned_bytes()?, start_ts, ttl_ms);
         lock.txn_size = txn_size;
         while !fields.is_empty() {
@@ -187,9 +188,10 @@ impl Lock {
                     for _ in 0..fields.read_u64()? {
                         let key = fields.read_bytes()?;
                         list_bytes += size_of::<Bytes>() + key.len();
-                        match list_bytes <= list_bytes_max {
-                            true => lock.secondaries.push(Bytes::copy_from_slice(key)),
-                            false => lock.secondaries = Vec::new(),
+                        if list_bytes <= list_bytes_max {
+                            lock.secondaries.push(Bytes::copy_from_slice(key))
+                        } else {
+                            lock.secondaries = Vec::new();
                         }
                     }
                 }

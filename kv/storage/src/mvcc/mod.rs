@@ -357,9 +357,10 @@ impl<'view> Mvcc<'view> {
         }
         let Some((ts, newest)) = self.reader.newest_record(key, Ts::MAX)? else { return Ok(()) };
         // The transaction cannot have a record below its start, so that usual case needs no search.
-        let state = match ts < wanted.start_ts {
-            true => TxnKeyState::Absent,
-            false => self.recorded_state(key, wanted.start_ts)?,
+        let state = if ts < wanted.start_ts {
+            TxnKeyState::Absent
+        } else {
+            self.recorded_state(key, wanted.start_ts)?
         };
         // Invariant 3. A rollback counts too, because it may have replaced this transaction's own.
         if ts > wanted.seen_ts() {

@@ -110,7 +110,8 @@ impl<'view> MvccReader<'view> {
 
     /// Returns the newest put or delete of `key` at or below `ts`.
     pub fn newest_change(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, WriteRecord)>> {
-        let (view, writes) = (self.view, self.write_cursor(key)?);
+        let view = self.view;
+        let writes = self.write_cursor(key)?;
         writes.seek(&key.with_ts(ts))?;
         seek_change_skipping(view, writes, key)
     }

@@ -67,7 +67,8 @@ impl<'a> RecordRef<'a> {
         let kind =
             RecordKind::from_tag(letter).ok_or_else(|| fields.unknown_tag_error("kind", letter))?;
         let start_ts = fields.read_ts()?;
-        let (overlapped_rollback, protected) = (false, false);
+        let overlapped_rollback = false;
+        let protected = false;
         let mut write =
             RecordRef { kind, start_ts, short_value: None, overlapped_rollback, protected };
         while !fields.is_empty() {

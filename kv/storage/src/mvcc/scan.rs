@@ -152,9 +152,10 @@ impl<'view> Scanner<'view> {
                 // The scan may end here.
                 self.writes.inner.pause_after(key.as_bytes());
                 let rest = self.remaining.insert(covered.clone());
-                match self.reverse {
-                    false => (covered.end, rest.start) = (key.versions_end(), key.versions_end()),
-                    true => (covered.start, rest.end) = (key.to_bytes(), key.to_bytes()),
+                if self.reverse {
+                    (covered.start, rest.end) = (key.to_bytes(), key.to_bytes());
+                } else {
+                    (covered.end, rest.start) = (key.versions_end(), key.versions_end());
                 }
                 break;
             }
@@ -203,7 +204,8 @@ impl<'view> Scanner<'view> {
 
     /// Like `read_from_newest`, starting on the oldest version.
     fn read_from_oldest(&mut self, key: &Key) -> Result<(VisibleRecord, Option<Ts>)> {
-        let (mut change, mut newest) = (None, None);
+        let mut change = None;
+        let mut newest = None;
         for _ in 0..STEPS_BEFORE_SEEK {
             let Some((ts, record)) = current_record(&self.writes, key)? else {
                 return Ok((change, newest));

@@ -135,7 +135,11 @@ impl PinnedViews {
             return;
         }
         let starts = self.views.range(start_key.clone()..).map(|(start, _)| start.clone());
-        for part in Vec::from_iter(starts.take_while(|start| view.region.contains_key(start))) {
+        for part in starts
+            .take_while(|start| view.region.contains_key(start))
+            .into_iter()
+            .collect::<Vec<_>>()
+        {
             self.views.remove(&part);
         }
         self.views.insert(start_key.clone(), view);
@@ -263,7 +267,8 @@ impl RawStore {
         sleep: impl Fn(Duration) -> F,
     ) -> Result<(Vec<Arc<Region>>, Duration)> {
         self.end_hold(id, store_id, sleep(HOLD_TIMEOUT / 2)).await?;
-        let (mut missing, changes) = (self.led_regions(), self.storage.change_log());
+        let mut missing = self.led_regions();
+        let changes = self.storage.change_log();
         self.with_pinned(id, |pinned| missing.retain(|region| !pinned.covers(region)))?;
         // A region that is being written goes first: if its leader moves before it is confirmed, the cut fails.
         missing.sort_by_cached_key(|region| Reverse(changes.raw_sequence(region.region_id())));
@@ -289,7 +294,8 @@ impl RawStore {
             _ => None,
         });
         let Ok(HoldState { terms, sequence, started_at }) = held else { return Ok(()) };
-        let (mut views, mut behind) = (Vec::new(), Vec::new());
+        let mut views = Vec::new();
+        let mut behind = Vec::new();
         for UnconfirmedView { view, is_behind } in self.storage.unconfirmed_views() {
             // An etcd tenant is behind during each of its writes, and has no raw pairs.
             let is_behind = is_behind && TenantId::from_region(&view.region).is_none();

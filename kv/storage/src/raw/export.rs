@@ -28,7 +28,8 @@ impl RawStore {
             Space::Raw | Space::Transactional => DataSpace::Main,
         };
         let view = self.pinned_view(request.cut, &request.start)?;
-        let (codec, now_seconds) = (RawKeyCodec { space, ..self.codec }, self.now_seconds());
+        let codec = RawKeyCodec { space, ..self.codec };
+        let now_seconds = self.now_seconds();
         self.read_pool
             .run(ExportJob {
                 changes: self.storage.change_log(),
@@ -70,14 +71,16 @@ impl ReadJob for ExportJob {
             return Ok(Some(skipped));
         }
         let changed = spans.first().and_then(|span| incremental.changed_keys(start, span));
-        let (has_all_changes, mut changed) = (changed.is_some(), changed.unwrap_or_default());
+        let has_all_changes = changed.is_some();
+        let mut changed = changed.unwrap_or_default();
         let mut position = incremental.position.unwrap_or_default();
         let (start, end) = self.codec.space.range(inside.start, inside.end);
         let mut cursor =
             self.view.view.uncached_cursor(ColumnFamily::Raw, &KeyRange { start, end })?;
         let mut is_valid = cursor.seek_to_first()?;
         while is_valid && !page.is_full() {
-            let (key, stored) = (cursor.key(), cursor.value());
+            let key = cursor.key();
+            let stored = cursor.value();
             page.count_read(key.len() + stored.len());
             let (value, expiry) = value::split(stored)?;
             if self.is_live(expiry, &mut position)? {
@@ -102,9 +105,10 @@ impl ReadJob for ExportJob {
             });
         }
         page.records.sort_by(|one, other| one.key.cmp(&other.key));
-        let next = match is_valid {
-            true => region_key(cursor.key()).expect("the range holds data keys"),
-            false => inside.end,
+        let next = if is_valid {
+            region_key(cursor.key()).expect("the range holds data keys")
+        } else {
+            inside.end
         };
         let position = incremental.position.and(Some(position));
         Ok(Some(ExportResponse {

@@ -47,10 +47,11 @@ impl RawStore {
         let response =
             BoundedPairs { pairs, size: ResponseSize::new(self.limits.response_bytes_max) };
         let job = BatchGetJob { view, keys, now_seconds, response };
-        match large {
-            true => self.read_pool.run(job).await,
+        if large {
+            self.read_pool.run(job).await
+        } else {
             // A few keys can still have large values.
-            false => self.read_pool.run_short_first(move || job.clone()).await,
+            self.read_pool.run_short_first(move || job.clone()).await
         }
     }
 
@@ -128,7 +129,8 @@ impl ReadJob for BatchGetJob {
     type Output = Vec<KvPair>;
 
     fn run_slice(&mut self) -> Result<Option<Vec<KvPair>>> {
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         for (key, data_key) in self.keys.by_ref().take(SLICE_KEYS) {
             let stored = self.view.view.get(ColumnFamily::Raw, &data_key)?;
             count += 1;

@@ -70,7 +70,8 @@ impl RawKeyCodec {
 
     /// Validates a point key and returns its data key.
     pub(crate) fn encode_key(&self, key: &[u8]) -> Result<Bytes> {
-        let (bytes, bytes_max) = (key.len(), self.key_bytes_max);
+        let bytes = key.len();
+        let bytes_max = self.key_bytes_max;
         if bytes > bytes_max {
             return Err(Error::KeyTooLong { bytes, bytes_max });
         }
@@ -89,7 +90,8 @@ impl RawKeyCodec {
     /// maximum length starts at a longer one.
     pub(crate) fn encode_range(&self, start: &[u8], end: &[u8]) -> Result<RawRange> {
         if self.version == ApiVersion::V1 {
-            let (start, end) = (Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
+            let start = Bytes::copy_from_slice(start);
+            let end = Bytes::copy_from_slice(end);
             return Ok(RawRange { start, end });
         }
         let refuse =

@@ -71,7 +71,8 @@ impl RangeScanner {
             self.reverse,
         );
         let mut valid = cursor.seek_to_start()?;
-        let (mut pairs, mut bytes) = (0, 0);
+        let mut pairs = 0;
+        let mut bytes = 0;
         let is_over = loop {
             if !valid {
                 break true;

@@ -40,10 +40,11 @@ impl Scan {
         let Some((next, _)) = self.ranges.get(at + 1).filter(|_| end.is_empty()) else {
             return end;
         };
-        let comes_after = match self.reverse {
+        let comes_after = if self.reverse {
             // A reverse range without a start begins above all keys.
-            true => !next.is_empty() && (start.is_empty() || next < start),
-            false => start < next,
+            !next.is_empty() && (start.is_empty() || next < start)
+        } else {
+            start < next
         };
         if comes_after { next } else { end }
     }

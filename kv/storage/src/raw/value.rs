@@ -102,11 +102,12 @@ pub fn is_live(expiry: Option<u64>, now_seconds: u64) -> Result<bool> {
 
 /// Refuses to handle an expiry on a store that does not know the time yet. Its machine's clock may be years off.
 pub fn check_time_known(has_expiry: bool, now_seconds: u64) -> Result<()> {
-    match has_expiry && now_seconds == 0 {
-        true => Err(Error::Refused(Refusal::Busy(
+    if has_expiry && now_seconds == 0 {
+        Err(Error::Refused(Refusal::Busy(
             "a key with a TTL needs the cluster's time, which this store does not know yet; see `skerry ctl health`",
-        ))),
-        false => Ok(()),
+        )))
+    } else {
+        Ok(())
     }
 }
 

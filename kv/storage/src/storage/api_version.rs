@@ -84,7 +84,8 @@ impl ApiVersion {
             ApiVersion::V1 => vec![codec::encode_bytes(&codec::V1_LAST_SPLIT_KEY).into()],
             ApiVersion::V2 => {
                 let bounds = |mode| codec::keyspace_bounds(mode, KeyspaceId::DEFAULT);
-                let (raw, transactional) = (bounds(KeyMode::Raw), bounds(KeyMode::Transactional));
+                let raw = bounds(KeyMode::Raw);
+                let transactional = bounds(KeyMode::Transactional);
                 let cuts = [raw.0, raw.1, transactional.0, transactional.1];
                 cuts.into_iter().map(Bytes::from).collect()
             }

@@ -116,7 +116,7 @@ mod tests {
     fn destroyed_ranges_stay_covered_for_a_day_however_many_they_are() {
         let engine = MemoryEngine::new();
         let table = |number| KeyRange::new(format!("zt/{number}/"), format!("zt/{number}/~"));
-        let tables = Vec::from_iter((0..RANGES_MAX + 50).map(table));
+        let tables: Vec<_> = (0..RANGES_MAX + 50).map(table).collect();
         record_destroyed_ranges(&engine, &tables, 0).unwrap();
         record_destroyed_ranges(&engine, &[KeyRange::new("za", "zb")], 100).unwrap();
 

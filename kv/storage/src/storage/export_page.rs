@@ -29,7 +29,8 @@ impl ExportPage {
     /// `next` is the boundary at which the next page starts.
     pub(crate) fn into_response(self, next: Bytes) -> ExportResponse {
         let ExportPage { records, sum, sum_since, read_bytes } = self;
-        let (sum, sum_since) = (Some(sum), Some(sum_since));
+        let sum = Some(sum);
+        let sum_since = Some(sum_since);
         ExportResponse { records, sum, sum_since, read_bytes, next, ..Default::default() }
     }
 }

@@ -89,7 +89,7 @@ mod tests {
             for _ in 0..100 {
                 queue.push((tenant, false), cost, name);
             }
-            String::from_iter((0..turns).filter_map(|_| queue.pop()))
+            (0..turns).filter_map(|_| queue.pop()).collect::<String>()
         };
         assert_eq!(serve(ResourceGroup::Keyspace(1), 1, 'a', 4), "aaaa");
         assert_eq!(serve(ResourceGroup::Background, 1, '-', 10), "aaaa-aaaa-");

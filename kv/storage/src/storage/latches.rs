@@ -247,8 +247,9 @@ mod tests {
     #[test]
     fn waiters_are_served_in_order_and_other_keys_do_not_wait() {
         let latches = Latches::new();
-        let (mut a, mut b, mut c) =
-            (want(&latches, &["k"]), want(&latches, &["k"]), want(&latches, &["k"]));
+        let mut a = want(&latches, &["k"]);
+        let mut b = want(&latches, &["k"]);
+        let mut c = want(&latches, &["k"]);
         let first = poll(&mut a).expect("the key is free");
         assert!(poll(&mut b).is_none() && poll(&mut c).is_none());
         assert!(poll(&mut want(&latches, &["other"])).is_some());
@@ -263,7 +264,8 @@ mod tests {
     #[test]
     fn two_that_want_the_same_keys_in_other_orders_do_not_wait_for_each_other() {
         let latches = Latches::new();
-        let (mut one, mut two) = (want(&latches, &["x", "y"]), want(&latches, &["y", "x", "y"]));
+        let mut one = want(&latches, &["x", "y"]);
+        let mut two = want(&latches, &["y", "x", "y"]);
         let held = poll(&mut one).expect("the keys are free");
         assert!(poll(&mut two).is_none());
         drop(held);
@@ -287,7 +289,8 @@ mod tests {
     fn a_waiter_that_gives_up_lets_the_next_one_go() {
         let latches = Latches::new();
         let held = poll(&mut want(&latches, &["x"])).expect("free");
-        let (mut impatient, mut patient) = (want(&latches, &["x", "y"]), want(&latches, &["y"]));
+        let mut impatient = want(&latches, &["x", "y"]);
+        let mut patient = want(&latches, &["y"]);
         assert!(poll(&mut impatient).is_none());
         assert!(poll(&mut patient).is_none(), "an earlier waiter wants y");
         drop(impatient);
@@ -306,11 +309,14 @@ mod tests {
     #[test]
     fn a_range_waits_for_what_is_under_way_in_it_and_holds_up_what_comes() {
         let latches = Latches::new();
-        let (mut b, mut other) = (want(&latches, &["b"]), want(&latches, &["x"]));
-        let (held, _other) = (poll(&mut b).expect("free"), poll(&mut other).expect("free"));
+        let mut b = want(&latches, &["b"]);
+        let mut other = want(&latches, &["x"]);
+        let held = poll(&mut b).expect("free");
+        let _other = poll(&mut other).expect("free");
         let mut range = want_range(&latches, "a", "d");
         assert!(poll(&mut range).is_none());
-        let (mut late, mut outside) = (want(&latches, &["c"]), want(&latches, &["d"]));
+        let mut late = want(&latches, &["c"]);
+        let mut outside = want(&latches, &["d"]);
         assert!(poll(&mut late).is_none(), "it came after the range");
         assert!(poll(&mut outside).is_some());
         let mut second = want_range(&latches, "c", "e");
@@ -329,8 +335,8 @@ mod tests {
     #[test]
     fn waiting_ranges_add_nothing_to_the_queues_of_keys() {
         let latches = Latches::new();
-        let mut ranges = Vec::from_iter((0..100).map(|_| want_range(&latches, "", "")));
-        let held = Vec::from_iter(ranges.iter_mut().filter_map(poll));
+        let mut ranges: Vec<_> = (0..100).map(|_| want_range(&latches, "", "")).collect();
+        let held: Vec<_> = ranges.iter_mut().filter_map(poll).collect();
         let mut key = want(&latches, &["k"]);
         assert!(held.len() == 1 && poll(&mut key).is_none());
         assert_eq!(latches.lock().by_key[&b"k"[..]].len(), 2);

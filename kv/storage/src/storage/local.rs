@@ -48,7 +48,9 @@ impl ManualWriter {
     pub fn flush(&mut self) -> bool {
         let writes: Vec<PendingWrite> = self.0.try_iter().collect();
         let any = !writes.is_empty();
-        writes.into_iter().for_each(|write| write());
+        for write in writes {
+            write();
+        }
         any
     }
 
@@ -81,7 +83,8 @@ impl LocalStorage {
         writes_max: usize,
     ) -> (Arc<LocalStorage>, ManualWriter) {
         let (queue, writes) = crossbeam_channel::bounded(writes_max);
-        let (permits, queue) = (Permits::for_writes(writes_max, 64 << 20), Some(queue));
+        let permits = Permits::for_writes(writes_max, 64 << 20);
+        let queue = Some(queue);
         (
             Arc::new(LocalStorage { permits, queue, ..LocalStorage::new(engine, regions) }),
             ManualWriter(writes),
@@ -98,7 +101,8 @@ impl LocalStorage {
         check_store(context, self.regions[0].peers[0].store())?;
         let region = self.regions.iter().find(|region| region.region_id() == context.region_id);
         let region = region.ok_or(Refusal::RegionNotFound(context.region_id))?;
-        let (requested, actual) = (context.peer_id, region.peers[0].peer_id());
+        let requested = context.peer_id;
+        let actual = region.peers[0].peer_id();
         if requested != actual {
             Err(Refusal::PeerMismatch { requested, actual }.into())
         } else if context.epoch.version != region.epoch().version {
@@ -125,7 +129,9 @@ impl LocalStorage {
                 }
             }
         }
-        let (region_id, bytes, bytes_max) = (context.region_id, batch.byte_size(), ENTRY_BYTES_MAX);
+        let region_id = context.region_id;
+        let bytes = batch.byte_size();
+        let bytes_max = ENTRY_BYTES_MAX;
         if bytes > bytes_max {
             return Err(Refusal::EntryTooLarge { region_id, bytes, bytes_max }.into());
         }
@@ -143,7 +149,8 @@ impl Storage for LocalStorage {
     }
 
     fn async_snapshot(&self, context: &RequestContext) -> StorageFuture<RegionView> {
-        let (view, reads) = (self.engine.view(), self.reads.clone());
+        let view = self.engine.view();
+        let reads = self.reads.clone();
         StorageFuture::ready(self.region(context).cloned().map(|region| RegionView {
             view,
             region,
@@ -162,8 +169,9 @@ impl Storage for LocalStorage {
         if let Err(error) = self.check_write(context, &batch) {
             return StorageFuture::ready(Err(error));
         }
-        let ((reply, answer), engine, written) =
-            (StorageFuture::channel(), self.engine.clone(), self.write_count.clone());
+        let (reply, answer) = StorageFuture::channel();
+        let engine = self.engine.clone();
+        let written = self.write_count.clone();
         let write: PendingWrite = Box::new(move || {
             engine.write(batch, Durability::Synced).expect("memory does not fail");
             written.fetch_add(1, Ordering::Relaxed);

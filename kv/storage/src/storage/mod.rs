@@ -153,12 +153,11 @@ pub fn check_key(region: &Arc<metapb::Region>, key: &[u8]) -> Result<()> {
 /// Refuses a value or a lock at a data key in the range of etcd's tenants. Their regions never split, and garbage
 /// collection skips them. A rollback is allowed there, or a lock that names such a primary key would stay for ever.
 pub fn check_not_reserved(key: &[u8]) -> Result<()> {
-    match keys::region_key(key).is_some_and(skerry_proto::etcd::is_reserved) {
-        true => {
-            Err(Refusal::Admin("this key is in the range that is reserved for etcd tenants".into())
-                .into())
-        }
-        false => Ok(()),
+    if keys::region_key(key).is_some_and(skerry_proto::etcd::is_reserved) {
+        Err(Refusal::Admin("this key is in the range that is reserved for etcd tenants".into())
+            .into())
+    } else {
+        Ok(())
     }
 }
 

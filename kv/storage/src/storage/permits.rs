@@ -114,9 +114,10 @@ impl Permits {
         let guard;
         let granted = {
             let mut state = self.lock();
-            state.contended_bytes_left = match bytes < LARGE_WRITE_BYTES {
-                true => self.bytes_max,
-                false => state.contended_bytes_left.saturating_sub(bytes),
+            state.contended_bytes_left = if bytes < LARGE_WRITE_BYTES {
+                self.bytes_max
+            } else {
+                state.contended_bytes_left.saturating_sub(bytes)
             };
             if state.queue.is_empty() && state.try_take(bytes) {
                 return self.permit(bytes);
@@ -265,7 +266,9 @@ impl Permit {
 
     /// Records that the write is done, for the slow log.
     pub fn mark_written(&self, written: WriteReceipt) {
-        self.submitted.iter().for_each(|flag| flag.set_written(written));
+        for flag in self.submitted.iter() {
+            flag.set_written(written);
+        }
     }
 
     /// Whether this permit came from `permits`.
@@ -311,7 +314,8 @@ mod tests {
                 permits.acquire(LARGE_WRITE_BYTES).await,
             )
         };
-        let all_large = || Vec::from_iter(std::iter::from_fn(|| large().now_or_never()));
+        let all_large =
+            || std::iter::from_fn(|| large().now_or_never()).into_iter().collect::<Vec<_>>();
         let held = all_large();
         assert_eq!(held.len(), 16);
         let mut waiting = Box::pin(large());
@@ -422,7 +426,8 @@ mod tests {
     #[test]
     fn what_is_kept_goes_with_the_permit() {
         let permits = Permits::new(1, 1);
-        let (first, second) = (Arc::new(()), Arc::new(()));
+        let first = Arc::new(());
+        let second = Arc::new(());
         let permit = poll(pin!(permits.acquire(1))).expect("there is capacity");
         let permit = permit.with_guard(first.clone()).with_guard(second.clone());
         assert_eq!((Arc::strong_count(&first), Arc::strong_count(&second)), (2, 2));

@@ -244,8 +244,9 @@ impl WorkerPool {
         job: J,
         permit: Option<Permit>,
     ) -> StorageFuture<J::Output> {
-        let (tenant, account, (reply, answer)) =
-            (account::resource_group(), RequestAccount::current(), StorageFuture::channel());
+        let tenant = account::resource_group();
+        let account = RequestAccount::current();
+        let (reply, answer) = StorageFuture::channel();
         let task = Box::new(JobTask { job, reply, account, _permit: permit });
         if self.push(tenant, task) { answer } else { StorageFuture::ready(Err(Error::Stopping)) }
     }
@@ -258,7 +259,8 @@ impl WorkerPool {
         }
         queue.jobs.push((tenant, false), 1, (tenant, task));
         if queue.jobs.len() > queue.idle_threads && queue.threads.len() < self.threads_max {
-            let (name, shared) = (format!("{}-{}", self.name, queue.threads.len()), self.clone());
+            let name = format!("{}-{}", self.name, queue.threads.len());
+            let shared = self.clone();
             queue.threads.push(time::spawn(&name, move || shared.run()));
         }
         drop(queue);
@@ -360,14 +362,15 @@ mod tests {
     #[test]
     fn many_long_reads_delay_a_short_one_by_one_slice_even_if_they_hold_all_permits() {
         for (tenant, permits) in [(1, 100), (2, 10)] {
-            let (pool, log) = (ReadPool::start(0, permits), Arc::new(Mutex::new(Vec::new())));
+            let pool = ReadPool::start(0, permits);
+            let log = Arc::new(Mutex::new(Vec::new()));
             let begin = |tenant, name, slices| {
                 let mut read = Box::pin(pool.run(LoggedJob { name, slices, log: log.clone() }));
                 let poll = || read.as_mut().poll(&mut Context::from_waker(Waker::noop()));
                 assert!(account::with_keyspace_account(tenant, 0, poll).is_pending());
                 read
             };
-            let _long = Vec::from_iter((0..20).map(|_| begin(1, "long", 1_000)));
+            let _long: Vec<_> = (0..20).map(|_| begin(1, "long", 1_000)).collect();
             assert!((0..100).all(|_| pool.run_next_slice()));
             let _short = begin(tenant, "short", 1);
             assert!(pool.run_next_slice() && pool.run_next_slice());

@@ -20,7 +20,8 @@ pub async fn find_lagging_regions(
     store_id: StoreId,
     regions: &BTreeSet<u64>,
 ) -> BTreeSet<u64> {
-    let (mut replicas, mut lagging) = (storage.regions(), BTreeSet::new());
+    let mut replicas = storage.regions();
+    let mut lagging = BTreeSet::new();
     replicas.retain(|region| regions.contains(&region.id));
     for batch in replicas.chunks(CONCURRENT_READS_MAX) {
         let reads = batch.iter().map(async |region| {

@@ -54,7 +54,8 @@ impl ReplicatedStorage {
         permits: Arc<Permits>,
         disk_space: Arc<DiskSpace>,
     ) -> Arc<ReplicatedStorage> {
-        let (reader, replies) = (store.reader(), ReplyTracker::new());
+        let reader = store.reader();
+        let replies = ReplyTracker::new();
         Arc::new(ReplicatedStorage { store_id, store, reader, permits, disk_space, replies })
     }
 
@@ -152,7 +153,8 @@ impl Storage for ReplicatedStorage {
         if let Err(error) = admitted {
             return StorageFuture::ready(Err(error));
         }
-        let (context, (reply, answer)) = (*context, StorageFuture::channel());
+        let context = *context;
+        let (reply, answer) = StorageFuture::channel();
         let reply = self.replies.reply(move |outcome| {
             let result = outcome_to_result(outcome).map(|written| permit.mark_written(written));
             // Release the permit's guards first, so that the client cannot run into its own in-memory locks.
@@ -185,10 +187,7 @@ impl std::fmt::Debug for ReplicatedStorage {
 }
 
 fn consistency(context: &RequestContext) -> Consistency {
-    match context.replica_read {
-        true => Consistency::Replica,
-        false => Consistency::Leader,
-    }
+    if context.replica_read { Consistency::Replica } else { Consistency::Leader }
 }
 
 /// Converts a raftstore outcome to this crate's result.
@@ -286,7 +285,8 @@ mod tests {
     fn region() -> Arc<metapb::Region> {
         let peer = Peer { id: 5, store_id: STORE.get(), ..Peer::default() };
         let region_epoch = Some(RegionEpoch { conf_ver: 1, version: 3 });
-        let (start_key, end_key) = ("b".into(), "d".into());
+        let start_key = "b".into();
+        let end_key = "d".into();
         Arc::new(metapb::Region { id: 2, start_key, end_key, region_epoch, peers: vec![peer] })
     }
 
@@ -305,7 +305,8 @@ mod tests {
         };
         bootstrap(&*parts.engine, &*parts.log, &region()).unwrap();
         let store = Store::open(parts).unwrap();
-        let (permits, space) = (Permits::new(1, 100), DiskSpace::new(STORE));
+        let permits = Permits::new(1, 100);
+        let space = DiskSpace::new(STORE);
         let storage = ReplicatedStorage::new(STORE, store.handle().clone(), permits, space);
         (storage, Worker { store: RefCell::new(store), _home: home })
     }
@@ -328,8 +329,8 @@ mod tests {
     #[test]
     fn what_a_request_knows_of_its_region_goes_along() {
         let (storage, worker) = setting();
-        let (asked, submitted) =
-            (RequestContext { term: Some(Term::new(6)), ..context() }, SubmitFlag::default());
+        let asked = RequestContext { term: Some(Term::new(6)), ..context() };
+        let submitted = SubmitFlag::default();
         let permitted = permit(&*storage).notify_on_submit(&submitted);
         drop(storage.async_write(&asked, WriteBatch::new(), permitted));
         assert!(submitted.is_set(), "a caller that gives up now cannot know the outcome");
@@ -344,7 +345,8 @@ mod tests {
     #[test]
     fn another_replica_serves_only_reads_that_allow_it_and_a_transaction_passes_its_timestamp() {
         let (storage, worker) = setting();
-        let (at_leader, anywhere) = (context(), RequestContext { replica_read: true, ..context() });
+        let at_leader = context();
+        let anywhere = RequestContext { replica_read: true, ..context() };
         drop(storage.async_snapshot(&at_leader));
         assert_eq!(worker.consistency(), Consistency::Leader);
         drop(storage.async_snapshot_at(&at_leader, Ts::from(50)));
@@ -398,7 +400,8 @@ mod tests {
         let has_space = |storage: Arc<dyn Storage>,
                          context: RequestContext,
                          write: &mut dyn FnMut()| {
-            let (permits, found_capacity) = (storage.permits().clone(), AtomicBool::new(false));
+            let permits = storage.permits().clone();
+            let found_capacity = AtomicBool::new(false);
             let looks = Arc::new(Looks { permits, found_capacity });
             let waker = Waker::from(looks.clone());
             let mut answer = storage.async_write(&context, WriteBatch::new(), permit(&*storage));

@@ -196,7 +196,9 @@ mod tests {
 
     #[test]
     fn a_write_waits_for_a_permit_a_latch_and_raft_and_each_wait_is_counted_where_it_belongs() {
-        let (clock, permits, latches) = (ManualClock::at(0), Permits::new(1, 1), Latches::new());
+        let clock = ManualClock::at(0);
+        let permits = Permits::new(1, 1);
+        let latches = Latches::new();
         let permit = permits.acquire(1).now_or_never();
         let latch = latches.acquire([Bytes::from("k")]).now_or_never();
         let (reply, answer) = StorageFuture::<()>::channel();

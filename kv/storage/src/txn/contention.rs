@@ -133,7 +133,8 @@ impl ContentionManager {
         attempt: impl Fn() -> A,
         sleep: impl Fn(Duration) -> S,
     ) -> Result<T> {
-        let (mut watched, mut timeout) = (None::<(Key, Waiter<'_>)>, None);
+        let mut watched = None::<(Key, Waiter<'_>)>;
+        let mut timeout = None;
         loop {
             let result = attempt().await;
             let Some(key) = short_lived_lock_key(&result, ts) else { return result };
@@ -179,7 +180,8 @@ impl ContentionManager {
     }
 
     fn subscribe(&self, event: Event) -> Waiter<'_> {
-        let (mut state, (sender, woken)) = (self.lock(), oneshot::channel());
+        let mut state = self.lock();
+        let (sender, woken) = oneshot::channel();
         state.last_ticket += 1;
         let id = (event, state.last_ticket);
         state.waiters.insert(id.clone(), sender);
@@ -240,7 +242,9 @@ impl Drop for WriteGuard {
         let mut state = self.contention.lock();
         state.write_time = (state.write_time * 7 + took.min(WRITE_TIME_MAX)) / 8;
         if !state.waiters.is_empty() {
-            self.keys.drain(..).for_each(|key| state.wake(Event::Written(key)));
+            for key in self.keys.drain(..) {
+                state.wake(Event::Written(key));
+            }
         }
     }
 }

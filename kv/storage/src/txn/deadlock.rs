@@ -208,7 +208,8 @@ mod tests {
     use super::*;
 
     fn edge(waiter: u64, holder: u64, key: &'static str) -> WaitEdge {
-        let (waiter, holder) = (Ts::from(waiter), Ts::from(holder));
+        let waiter = Ts::from(waiter);
+        let holder = Ts::from(holder);
         WaitEdge { waiter, holder, key: key.into(), tag: Bytes::new(), waited_ms: 5 }
     }
 
@@ -286,7 +287,8 @@ mod tests {
     /// Dead stores have left enough edges to fill the detector.
     #[test]
     fn a_detector_that_is_full_forgets_the_dead_and_finds_cycles_again() {
-        let (mut detector, mut count) = (Detector::default(), 0);
+        let mut detector = Detector::default();
+        let mut count = 0;
         while detector.edges.len() == count {
             count += 1;
             assert!(count < 1_000_000, "it would take all memory");

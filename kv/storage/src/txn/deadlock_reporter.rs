@@ -217,7 +217,8 @@ mod tests {
         fn messages(&self) -> Vec<(DeadlockRequestType, u64, u64, u64)> {
             let messages = std::mem::take(&mut *self.messages.lock().unwrap());
             let short = |message: DeadlockRequest| {
-                let (kind, entry) = (message.tp(), message.entry.unwrap());
+                let kind = message.tp();
+                let entry = message.entry.unwrap();
                 (kind, entry.txn, entry.wait_for_txn, entry.wait_time)
             };
             messages.into_iter().map(short).collect()
@@ -234,9 +235,8 @@ mod tests {
         fn sleep(&self, span: Duration) -> SleepFuture {
             let memory = Arc::clone(&self.0);
             let end = self.now() + span;
-            Box::pin(poll_fn(move |_| match *memory.now.lock().unwrap() >= end {
-                true => Poll::Ready(()),
-                false => Poll::Pending,
+            Box::pin(poll_fn(move |_| {
+                if *memory.now.lock().unwrap() >= end { Poll::Ready(()) } else { Poll::Pending }
             }))
         }
 
@@ -253,7 +253,9 @@ mod tests {
 
     /// Transaction 20 waits for a key held by 10.
     fn wait(waits: &Arc<LockWaits>, reporter: &DeadlockReporter) -> Ending {
-        let (key, waiter, tag) = (Key::from_user_key(b"k"), Ts::from(20), Bytes::new());
+        let key = Key::from_user_key(b"k");
+        let waiter = Ts::from(20);
+        let tag = Bytes::new();
         let joined: Result<LockWait, _> = waits.enqueue(&key, Ts::from(10), waiter, &tag);
         let Ok(wait) = joined else { panic!("there is no cycle here") };
         Box::pin(wait.with_deadlock_watcher(reporter, waiter, &key, &tag).turn_or_deadlock())
@@ -290,7 +292,8 @@ mod tests {
     #[test]
     fn a_wait_that_goes_on_in_another_request_is_not_over() {
         let (memory, reporter, waits) = setting();
-        let (mut first, mut second) = (wait(&waits, &reporter), wait(&waits, &reporter));
+        let mut first = wait(&waits, &reporter);
+        let mut second = wait(&waits, &reporter);
         assert!(poll(&mut first).is_none() && poll(&mut second).is_none());
         assert_eq!(memory.messages().len(), 2);
         drop(first);

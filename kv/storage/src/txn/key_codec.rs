@@ -47,7 +47,8 @@ impl TxnKeyCodec {
 
     /// Rejects a key, or a bound that will be stored, if it is too long.
     pub fn check_size(&self, user: &[u8]) -> crate::Result<()> {
-        let (bytes, bytes_max) = (user.len(), self.key_bytes_max);
+        let bytes = user.len();
+        let bytes_max = self.key_bytes_max;
         if bytes > bytes_max {
             return Err(crate::Error::KeyTooLong { bytes, bytes_max });
         }
@@ -62,7 +63,8 @@ mod tests {
     #[test]
     fn each_version_takes_its_keys_and_refuses_others_in_words() {
         let of = |version| TxnKeyCodec { version, key_bytes_max: 8 };
-        let (one, two) = (of(ApiVersion::V1), of(ApiVersion::V2));
+        let one = of(ApiVersion::V1);
+        let two = of(ApiVersion::V2);
         assert_eq!(one.encode_key(b"r").unwrap(), Key::from_user_key(b"r"));
         assert_eq!(two.encode_key(b"x\0\0\x01k").unwrap(), Key::from_user_key(b"x\0\0\x01k"));
         let refused =

@@ -63,7 +63,9 @@ mod tests {
 
     /// Runs a request that needs two waits to lock `a`. With `is_free`, each wait ends at once.
     fn asked(timeout: impl Future<Output = ()>, is_free: bool) -> (Result<usize, Error>, usize) {
-        let (waits, key, waited) = (LockWaits::new(), Key::from_user_key(b"a"), Cell::new(0));
+        let waits = LockWaits::new();
+        let key = Key::from_user_key(b"a");
+        let waited = Cell::new(0);
         let lock = Lock::new(LockKind::Put, Bytes::from("a"), Ts::from(10), 1_000);
         let ask = |turn: Option<LockTurn>| {
             assert_eq!(turn.is_some(), waited.get() > 0, "it asks again with its turn");

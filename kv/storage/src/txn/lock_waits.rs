@@ -224,7 +224,8 @@ impl WaitQueues {
                 if queue.clients != clients || holder == from || reached.contains_key(&holder) {
                     continue;
                 }
-                let (key, tag) = (key.clone(), tag.clone());
+                let key = key.clone();
+                let tag = tag.clone();
                 reached.insert(holder, LockWaitEdge { waiter, holder, key, tag, waited_ms: 0 });
                 next.push_back(holder);
             }
@@ -349,7 +350,8 @@ impl LockTurn {
         drop(queues);
         for sender in senders {
             // No key: the lock is held, so this turn must not be passed on.
-            let (waits, released_by) = (self.waits.clone(), self.released_by);
+            let waits = self.waits.clone();
+            let released_by = self.released_by;
             let _ = sender.send(LockTurn { waits, key: None, released_by });
         }
     }
@@ -417,7 +419,8 @@ mod tests {
     #[test]
     fn a_waiter_that_gives_up_leaves_its_turn_to_the_next() {
         let waits = LockWaits::new();
-        let (gone, late) = (wait(&waits, "k", 10, 20), wait(&waits, "k", 10, 30));
+        let gone = wait(&waits, "k", 10, 20);
+        let late = wait(&waits, "k", 10, 30);
         let mut patient = wait(&waits, "k", 10, 40);
         drop(gone);
         waits.wake(&key("k"));
@@ -461,7 +464,8 @@ mod tests {
     #[test]
     fn a_wait_ends_with_a_cycle_that_others_have_found() {
         let waits = LockWaits::new();
-        let (waiter, tag) = (Ts::from(20), Bytes::new());
+        let waiter = Ts::from(20);
+        let tag = Bytes::new();
         let joined = waits.enqueue(&key("k"), Ts::from(10), waiter, &tag);
         let Ok(wait) = joined else { panic!("there is no cycle here") };
         let edge = LockWaitEdge {
@@ -482,7 +486,8 @@ mod tests {
     #[test]
     fn when_a_lock_changes_hands_the_others_wait_for_its_new_owner() {
         let waits = LockWaits::new();
-        let (mut old, _young) = (wait(&waits, "k", 10, 20), wait(&waits, "k", 10, 30));
+        let mut old = wait(&waits, "k", 10, 20);
+        let _young = wait(&waits, "k", 10, 30);
         waits.wake(&key("k"));
         poll(&mut old).expect("its turn").end_with_holder(Ts::from(20));
         let cycle = waits.enqueue(&key("other"), Ts::from(30), Ts::from(20), &Bytes::new());
@@ -503,7 +508,8 @@ mod tests {
     #[test]
     fn a_transaction_that_has_released_a_key_is_no_longer_waited_for() {
         let waits = LockWaits::new();
-        let (mut next, _behind) = (wait(&waits, "k", 10, 20), wait(&waits, "k", 10, 30));
+        let mut next = wait(&waits, "k", 10, 20);
+        let _behind = wait(&waits, "k", 10, 30);
         waits.wake(&key("k"));
         let turn = poll(&mut next).expect("its turn");
         // Before the woken waiter takes the lock, the old holder requests a key of the remaining waiter.
@@ -516,7 +522,8 @@ mod tests {
     #[test]
     fn what_a_transaction_asks_twice_has_its_turn_with_the_first() {
         let waits = LockWaits::new();
-        let (mut first, mut again) = (wait(&waits, "k", 10, 20), wait(&waits, "k", 10, 20));
+        let mut first = wait(&waits, "k", 10, 20);
+        let mut again = wait(&waits, "k", 10, 20);
         let mut other = wait(&waits, "k", 10, 30);
         waits.wake(&key("k"));
         poll(&mut first).expect("its turn").end_with_holder(Ts::from(20));

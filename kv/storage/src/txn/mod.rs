@@ -213,14 +213,16 @@ impl<A> WriteEffect<A> {
 
 /// Converts a range of user keys to data keys. An empty `end` is unbounded.
 pub(crate) fn encode_range(start: &[u8], end: &[u8]) -> KeyRange {
-    let (start, end) = (encode_bound(start), encode_bound(end));
+    let start = encode_bound(start);
+    let end = encode_bound(end);
     let (start, end) = data_range(&start, &end);
     KeyRange { start, end }
 }
 
 /// Like [`encode_range`], clamped to the region.
 pub(crate) fn range_in_region(view: &RegionView, start: &[u8], end: &[u8]) -> Option<KeyRange> {
-    let (start, end) = (encode_bound(start), encode_bound(end));
+    let start = encode_bound(start);
+    let end = encode_bound(end);
     clamp_to_region(&view.region, DataSpace::Main, &KeyBounds::new(&start, &end))
 }
 

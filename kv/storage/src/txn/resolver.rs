@@ -99,7 +99,8 @@ impl<'a> LockResolver<'a> {
         wanted: impl LockFilter,
     ) -> Result<()> {
         while self.failures.len() < FAILED_LOOKUPS_MAX {
-            let (view, wanted) = (self.store.view(context).await?, wanted.clone());
+            let view = self.store.view(context).await?;
+            let wanted = wanted.clone();
             let find = move || -> Result<_> {
                 let mut search = search.clone();
                 let Some(keys) = search.next_keys(&view, &wanted)? else { return Ok(None) };
@@ -122,8 +123,9 @@ impl<'a> LockResolver<'a> {
         wanted: impl LockFilter,
     ) -> Result<()> {
         for keys in keys.chunks(COMMAND_LOCKS_MAX) {
-            let (view, keys, wanted) =
-                (self.store.view(context).await?, keys.to_vec(), wanted.clone());
+            let view = self.store.view(context).await?;
+            let keys = keys.to_vec();
+            let wanted = wanted.clone();
             let locks =
                 self.store.read_pool.run_short(move || load_locks(&view, &keys, &wanted)).await??;
             self.resolve(context, locks).await?;
@@ -169,7 +171,8 @@ impl<'a> LockResolver<'a> {
 
     /// Steps 2 and 3.
     async fn resolve(&mut self, context: &RequestContext, locks: Vec<(Key, Lock)>) -> Result<()> {
-        let (mut known, mut ended) = (BTreeMap::new(), Vec::new());
+        let mut known = BTreeMap::new();
+        let mut ended = Vec::new();
         for (key, lock) in locks {
             // The status says less about a pessimistic lock than about a prewritten one, so they are not mixed.
             let transaction = (lock.start_ts, lock.primary.clone(), lock.is_pessimistic());
@@ -218,9 +221,10 @@ impl<'a> LockResolver<'a> {
         }
         // Requests for the same async commit take turns, so that all but the first find it decided.
         let turn = splitmix64(lock.start_ts.get()) as usize % ASYNC_COMMITS_MAX;
-        let _turn = match lock.use_async_commit {
-            true => Some(self.store.async_commits[turn].lock().await),
-            false => None,
+        let _turn = if lock.use_async_commit {
+            Some(self.store.async_commits[turn].lock().await)
+        } else {
+            None
         };
         let reason =
             match txn_status(self.client, &lock_info(&Bytes::new(), lock), read_ts, now).await {
@@ -256,7 +260,7 @@ fn load_locks(
     wanted: impl Fn(&Lock) -> bool,
 ) -> Result<Vec<(Key, Lock)>> {
     let mut found = Vec::new();
-    for key in BTreeSet::from_iter(keys) {
+    for key in keys.into_iter().collect::<BTreeSet<_>>() {
         check_key(&view.region, key.as_bytes())?;
         for lock in MvccReader::new(&*view.view)
             .locks_without_large_secondaries(key)?

@@ -34,7 +34,8 @@ pub fn read(
     request: &LocksRequest,
     in_memory: &[(Key, Arc<Lock>)],
 ) -> Result<LocksResponse> {
-    let (view, region) = (&replica.view.view, &replica.view.region);
+    let view = &replica.view.view;
+    let region = &replica.view.region;
     let bounds = keys.clamp(region, &request.start, &request.end)?;
     if keys.space != Space::Transactional {
         return Err(Error::Invalid("raw keys have no locks".to_string()));
@@ -44,12 +45,16 @@ pub fn read(
         return Ok(LocksResponse { cursor, ..Default::default() });
     }
 
-    let (range, wanted) = (keys.data_range(bounds), Ts::from(request.ts));
+    let range = keys.data_range(bounds);
+    let wanted = Ts::from(request.ts);
     let in_memory = in_memory.iter().filter(|(key, _)| range.contains(key.as_bytes()));
     let mut ts = in_memory.filter_map(|(_, lock)| resolved_ts_limit(lock)).fold(wanted, Ts::min);
-    let (mut locks, mut listed, mut bytes) = (Vec::new(), BTreeSet::new(), 0);
+    let mut locks = Vec::new();
+    let mut listed = BTreeSet::new();
+    let mut bytes = 0;
     let mut stored = view.cursor(ColumnFamily::Lock, &range)?;
-    let (mut is_valid, mut scanned) = (stored.seek_to_first()?, 0);
+    let mut is_valid = stored.seek_to_first()?;
+    let mut scanned = 0;
     while is_valid && scanned < SCANNED_MAX && (!request.is_paged || bytes < PAGE_BYTES) {
         let lock = Lock::decode(stored.value())?;
         if let Some(limit) = resolved_ts_limit(&lock).filter(|limit| *limit < wanted) {

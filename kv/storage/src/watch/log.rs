@@ -33,7 +33,8 @@ pub fn read(
     keys: &WatchRange,
     request: &LogRequest,
 ) -> Result<LogResponse> {
-    let (after_ts, values) = (request.after_ts.into(), BTreeMap::new());
+    let after_ts = request.after_ts.into();
+    let values = BTreeMap::new();
     let mut reader = LogReader {
         replicas,
         engine,
@@ -72,7 +73,8 @@ impl LogReader<'_> {
             })?;
         // A pipelined transaction can replace a value, and another read may begin after that entry.
         self.values.clear();
-        let (mut changes, end) = (Vec::new(), self.readable_end(position));
+        let mut changes = Vec::new();
+        let end = self.readable_end(position);
         let written = end.as_ref().map(|end| end.written[self.keys.space as usize]);
         let mut is_lost = end.is_none();
         while !is_lost && Some(position.index) < written && !self.size.is_full() {
@@ -141,7 +143,8 @@ impl LogReader<'_> {
                 Operation::Put(ColumnFamily::Write, version, record)
                     if inside.contains(version) =>
                 {
-                    let ((key, ts), record) = (split_version(version)?, RecordRef::decode(record)?);
+                    let (key, ts) = split_version(version)?;
+                    let record = RecordRef::decode(record)?;
                     let key = Key::from_encoded(key);
                     match commit_change(&key, ts, &record)? {
                         Some((change, true)) if ts > self.after_ts => {

@@ -25,9 +25,11 @@ pub fn read(
     request: &PageRequest,
     now_seconds: u64,
 ) -> Result<PageResponse> {
-    let (view, region) = (&*replica.view.view, &replica.view.region);
+    let view = &*replica.view.view;
+    let region = &replica.view.region;
     let bounds = keys.clamp(region, &request.start, &request.end)?;
-    let (range, size) = (keys.data_range(bounds), ResponseBudget::new(request.bytes_max));
+    let range = keys.data_range(bounds);
+    let size = ResponseBudget::new(request.bytes_max);
     let mut reader = PageReader { view, size, response: PageResponse::default() };
     let next = match keys.space {
         Space::Transactional => reader.read_versions(&range, request)?,
@@ -57,7 +59,8 @@ impl PageReader<'_> {
         let mut cursor = self.view.uncached_cursor(ColumnFamily::Raw, range)?;
         let mut is_valid = cursor.seek_to_first()?;
         while is_valid && !self.size.is_full() {
-            let (key, stored) = (cursor.key(), cursor.value());
+            let key = cursor.key();
+            let stored = cursor.value();
             self.size.count_read(key.len() + stored.len());
             if value::is_live(value::split(stored)?.1, now_seconds)? {
                 let change = keys.raw_change(key, Some(Bytes::copy_from_slice(stored)))?;
@@ -75,7 +78,8 @@ impl PageReader<'_> {
         records.seek_to_first()?;
         while let Some(version) = records.key() {
             let (key, newest) = split_version(version)?;
-            let (key, ts) = (Key::from_encoded(key), Ts::from(request.ts));
+            let key = Key::from_encoded(key);
+            let ts = Ts::from(request.ts);
             if self.size.is_full() {
                 return Ok(Some(key.to_bytes()));
             }

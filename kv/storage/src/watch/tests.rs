@@ -32,7 +32,9 @@ impl Store {
 
     fn apply(&self, keys: &str, change: impl Fn(&mut Changes, &Key)) {
         let mut changes = Changes::new();
-        keys.split(' ').for_each(|key| change(&mut changes, &Key::from_user_key(key.as_bytes())));
+        for key in keys.split(' ') {
+            change(&mut changes, &Key::from_user_key(key.as_bytes()));
+        }
         self.0.apply(9, changes.into_batch());
     }
 
@@ -123,9 +125,13 @@ fn a_response_may_end_within_an_entry() {
 #[test]
 fn a_page_may_end_within_a_key_and_the_next_has_what_was_committed_meanwhile() {
     let store = Store::new();
-    [10, 20, 30].into_iter().for_each(|ts| store.commit("b", ts));
+    for ts in [10, 20, 30] {
+        store.commit("b", ts);
+    }
     let first = page::read(&store.replica(), &store.1, &store.history(1), 1).unwrap();
-    [90, 95].into_iter().for_each(|ts| store.commit("b", ts));
+    for ts in [90, 95] {
+        store.commit("b", ts);
+    }
     store.commit("c", 15);
     let request = PageRequest { resume_ts: first.resume_ts, ..store.history(u64::MAX) };
     let next = page::read(&store.replica(), &store.1, &request, 1).unwrap();
@@ -162,8 +168,12 @@ fn the_next_write_of_an_entry_is_not_taken_for_the_timestamp_of_a_deletion() {
 #[test]
 fn every_transaction_is_listed_or_holds_the_timestamp_back() {
     let store = Store::new();
-    (0..5_000).for_each(|key| store.lock(&format!("b{key}"), 10));
-    (1_000..4_000).for_each(|ts| store.lock(&format!("c{ts}"), ts));
+    for key in 0..5_000 {
+        store.lock(&format!("b{key}"), 10);
+    }
+    for ts in 1_000..4_000 {
+        store.lock(&format!("c{ts}"), ts);
+    }
     let (listed, ts) = store.locks(&[]);
     assert!(listed.contains(&10) && listed.contains(&1_000) && listed.len() < 5_000);
     assert_eq!(listed.last(), Some(&(ts - 1)));
@@ -175,7 +185,7 @@ fn every_transaction_is_listed_or_holds_the_timestamp_back() {
 fn pages_list_every_lock_behind_any_number_of_pessimistic_ones() {
     let store = Store::new();
     let keys = |prefix: &str, count: usize| {
-        Vec::from_iter((0..count).map(|number| format!("{prefix}{number}"))).join(" ")
+        (0..count).map(|number| format!("{prefix}{number}")).collect::<Vec<_>>().join(" ")
     };
     let pessimistic = Lock::new(LockKind::Pessimistic, "b".into(), 5.into(), 0);
     store.apply(&keys("b", locks::SCANNED_MAX + 1), |changes, key| {

@@ -80,9 +80,10 @@ impl SplitCheck<'_> {
         if bound.needs_split(self.config) {
             return self.find_keys(false);
         }
-        let region_size = match known.is_upper_bound {
-            true => bound,
-            false => RegionSize { bytes: occupied, ..known.region_size },
+        let region_size = if known.is_upper_bound {
+            bound
+        } else {
+            RegionSize { bytes: occupied, ..known.region_size }
         };
         Ok((Vec::new(), SizeEstimate { region_size, ..known }))
     }
@@ -141,7 +142,8 @@ impl SplitCheck<'_> {
 
     /// Returns the outline of every map.
     fn measure(&self, view: &dyn View) -> Result<Vec<(FamilyRange, SizeDistribution)>> {
-        let (mut outlines, mut is_read_whole) = (Vec::new(), true);
+        let mut outlines = Vec::new();
+        let mut is_read_whole = true;
         for map in self.family_ranges() {
             let table_bytes = self.engine.table_size(map.family, &map.range)?;
             is_read_whole &= table_bytes < SAMPLED_TABLE_BYTES;
@@ -163,7 +165,8 @@ impl SplitCheck<'_> {
         weigh: impl Fn(RegionSize) -> u64,
     ) -> Result<Vec<Bytes>> {
         let SplitSpacing { step, count_max, may_be_raw } = boundaries;
-        let (mut keys, mut wanted): (Vec<Bytes>, u64) = (Vec::new(), step);
+        let mut keys: Vec<Bytes> = Vec::new();
+        let mut wanted: u64 = step;
         let policy = self.config.raw_boundaries.into();
         let may_be_raw = may_be_raw && map.family == ColumnFamily::Raw;
         let mut cursor = view.uncached_cursor(map.family, &map.range)?;
@@ -193,8 +196,8 @@ impl SplitCheck<'_> {
 
 /// Returns about how many bytes of keys and values are in `range`. Beyond some megabytes, the cost does not grow.
 pub fn live_bytes(engine: &dyn Engine, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
-    let (map, table_bytes) =
-        (FamilyRange { family, range: range.clone() }, engine.table_size(family, range)?);
+    let map = FamilyRange { family, range: range.clone() };
+    let table_bytes = engine.table_size(family, range)?;
     let outline = size_distribution(engine, engine.view().as_ref(), &map, table_bytes)?;
     if table_bytes < SAMPLED_TABLE_BYTES {
         return Ok(outline.total().bytes);
@@ -203,9 +206,12 @@ pub fn live_bytes(engine: &dyn Engine, family: ColumnFamily, range: &KeyRange) -
     // large, so the largest eighth is limited to twice the next part, or twice its share.
     let ends =
         outline.points().iter().skip(1).map(|mark| mark.size_before).chain([outline.total()]);
-    let mut parts = Vec::from_iter(
-        outline.points().iter().zip(ends).map(|(start, end)| end.bytes - start.size_before.bytes),
-    );
+    let mut parts: Vec<_> = outline
+        .points()
+        .iter()
+        .zip(ends)
+        .map(|(start, end)| end.bytes - start.size_before.bytes)
+        .collect();
     parts.sort_unstable();
     let part_max = 2 * parts[parts.len() * 7 / 8].max(table_bytes / parts.len() as u64);
     Ok(parts.into_iter().map(|bytes| bytes.min(part_max)).sum())
@@ -274,7 +280,8 @@ fn candidate_boundaries(data_key: &[u8], may_be_raw: bool) -> impl Iterator<Item
 fn no_boundary_is_the_encoded_empty_key() {
     let version = [&codec::encode_bytes(b"")[..], &[7; 8]].concat();
     for key in [&[][..], &version] {
-        let mut boundaries = Vec::from_iter(candidate_boundaries(&keys::data_key(key), true));
+        let mut boundaries: Vec<_> =
+            candidate_boundaries(&keys::data_key(key), true).into_iter().collect();
         boundaries.dedup();
         assert_eq!(boundaries, [codec::encode_bytes(&[0])]);
     }

@@ -67,7 +67,8 @@ fn add_sampled_parts(
     let range =
         KeyRange { start: places[0].key.clone(), end: places[places.len() - 1].key.clone() };
     let mut cursor = view.uncached_cursor(map.family, &range)?;
-    let (mut sample, mut is_valid) = (RegionSize::default(), cursor.seek_to_first()?);
+    let mut sample = RegionSize::default();
+    let mut is_valid = cursor.seek_to_first()?;
     while is_valid && (sample.bytes < SAMPLE_BYTES || sample.keys < SAMPLE_PAIRS) {
         sample += pair_size(map.family, cursor.as_ref());
         is_valid = cursor.next()?;
@@ -212,7 +213,8 @@ pub(super) fn midpoint(low: &[u8], high: &[u8]) -> Option<Bytes> {
         digits[..tail.len()].copy_from_slice(tail);
         u128::from_be_bytes(digits)
     };
-    let (least, most) = (number(low), number(high));
+    let least = number(low);
+    let most = number(high);
     let middle = least + (most - least) / 2;
     if middle == least {
         return None;

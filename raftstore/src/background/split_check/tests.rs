@@ -38,7 +38,8 @@ impl Case {
             split_size: ByteSize::mib(16),
             ..RaftConfig::default()
         };
-        let (counters, region) = (StoreCounters::default(), metapb::Region::default());
+        let counters = StoreCounters::default();
+        let region = metapb::Region::default();
         Case { engine, _home: home, config, counters, region }
     }
 
@@ -159,7 +160,9 @@ fn assert_within(part: u64, share: u64, percent: u64, what: &str) {
 fn assert_equal_parts(case: &Case, keys: &[Bytes], weigh: impl Fn(&RegionSize) -> u64, what: &str) {
     let parts: Vec<u64> = case.parts(FAMILY, keys).iter().map(weigh).collect();
     let share = parts.iter().sum::<u64>() / parts.len() as u64;
-    parts.iter().for_each(|part| assert_within(*part, share, 25, &format!("{what} {parts:?}")));
+    for part in parts.iter() {
+        assert_within(*part, share, 25, &format!("{what} {parts:?}"));
+    }
 }
 
 #[test]

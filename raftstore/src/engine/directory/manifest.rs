@@ -159,8 +159,9 @@ mod tests {
             store_id: Some(4),
             api_version: Some(2),
         };
-        let (kind, mode, log) =
-            (DirectoryKind::Store, ReplicationMode::Replicated, LogEngineKind::RaftEngine);
+        let kind = DirectoryKind::Store;
+        let mode = ReplicationMode::Replicated;
+        let log = LogEngineKind::RaftEngine;
         Manifest { format: format::FIRST, kind, mode, log, identity }
     }
 

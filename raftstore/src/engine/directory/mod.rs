@@ -211,9 +211,10 @@ impl DataDirectory {
     /// Records that the directory may hold `format` from now on, so that older programs refuse it. Never lowers it.
     pub fn raise_format(&self, format: u32) -> Result<()> {
         let manifest = self.manifest();
-        match (manifest.format + 1..=format::NEWEST).contains(&format) {
-            true => self.replace_manifest(Manifest { format, ..manifest }),
-            false => Ok(()),
+        if (manifest.format + 1..=format::NEWEST).contains(&format) {
+            self.replace_manifest(Manifest { format, ..manifest })
+        } else {
+            Ok(())
         }
     }
 
@@ -245,7 +246,8 @@ impl DataDirectory {
     /// Adds an empty raft log to the directory of a single scheduler. Replacing the manifest is the commit point: after
     /// a crash before it, the next call starts over.
     pub fn add_log(&self, raft_engine: &RaftEngineConfig, rocks: &RocksConfig) -> Result<()> {
-        let (manifest, log) = (self.manifest(), LogEngineKind::from_config(raft_engine));
+        let manifest = self.manifest();
+        let log = LogEngineKind::from_config(raft_engine);
         assert_eq!(manifest.log, LogEngineKind::None, "an existing log must not be replaced");
         let leftover = self.path.join("raft");
         files::remove_directory(&leftover).map_err(|error| io_error(&leftover, error))?;
@@ -299,10 +301,8 @@ fn create(path: &Path) -> Result<()> {
 /// Releases the reserve if it exceeds the free space, because engines write while opening.
 fn release_reserve_if_full(path: &Path) -> Result<()> {
     let reserve = ReserveFile::new(path);
-    let made = DiskStats::for_path(path).and_then(|disk| match disk.free < reserve.size() {
-        true => reserve.release(),
-        false => Ok(()),
-    });
+    let made = DiskStats::for_path(path)
+        .and_then(|disk| if disk.free < reserve.size() { reserve.release() } else { Ok(()) });
     made.map_err(|error| io_error(path, error))
 }
 
@@ -348,7 +348,8 @@ fn check_purpose(path: &Path, manifest: &Manifest, purpose: DirectoryPurpose) ->
         DirectoryKind::Store => "a store",
     };
     if manifest.kind != purpose.kind {
-        let (is, wanted) = (name(manifest.kind), name(purpose.kind));
+        let is = name(manifest.kind);
+        let wanted = name(purpose.kind);
         return Err(mismatch(
             path,
             format!("it belongs to {is}, not to {wanted}; choose another --data-dir"),
@@ -388,9 +389,10 @@ fn is_full(error: &io::Error) -> bool {
 
 /// Converts an I/O error, distinguishing a full disk from an unusable directory.
 fn io_error(path: &Path, error: io::Error) -> Error {
-    match is_full(&error) {
-        true => Error::DiskFull { path: path.to_path_buf(), reason: error.to_string() },
-        false => Error::directory(path, error),
+    if is_full(&error) {
+        Error::DiskFull { path: path.to_path_buf(), reason: error.to_string() }
+    } else {
+        Error::directory(path, error)
     }
 }
 

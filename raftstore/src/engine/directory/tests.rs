@@ -253,13 +253,15 @@ fn a_changed_log_engine_moves_the_log_there_and_back() {
 fn a_move_of_the_log_that_is_interrupted_anywhere_loses_nothing() {
     use MigrationStage::{BatchWritten, Copied, Removed, Switched, Verified};
 
-    let (mut moment, mut seen) = (0, Vec::new());
+    let mut moment = 0;
+    let mut seen = Vec::new();
     loop {
         let root = tempfile::tempdir().expect("a directory");
         let (directory, log) = open_log(root.path(), true).expect("opens");
         fill(&*log);
         drop(log);
-        let (config, rocks) = (with_log(false), RocksConfig::small());
+        let config = with_log(false);
+        let rocks = RocksConfig::small();
         let opener = migrate::LogOpener { raft_engine: &config, rocks: &rocks };
         let mut passed = 0;
         let crashed = migrate::open(&directory, &opener, &mut |boundary| {
@@ -313,7 +315,8 @@ fn a_used_store_never_starts_without_its_log() {
 fn a_part_of_another_stores_directory_is_refused() {
     let root = tempfile::tempdir().expect("a directory");
     let purpose = DirectoryPurpose::replicated_store(&with_log(true));
-    let (own, other) = (root.path().join("own"), root.path().join("other"));
+    let own = root.path().join("own");
+    let other = root.path().join("other");
     for (path, store_id) in [(&own, 4), (&other, 5)] {
         let directory = DataDirectory::open(path, purpose).expect("opens");
         fs::write(directory.data_path().join("CURRENT"), "MANIFEST-000001\n").expect("write");

@@ -138,7 +138,8 @@ impl<'view> SkippingCursor<'view> {
         backward: bool,
         step: impl FnOnce(&mut dyn Cursor) -> Result<bool>,
     ) -> Result<bool> {
-        let (mut at, mut step) = (first, Some(step));
+        let mut at = first;
+        let mut step = Some(step);
         while let Some(part) = self.parts.get(at) {
             let cursor = match &mut self.current {
                 Some((open, cursor)) if *open == at => cursor,

@@ -157,8 +157,9 @@ impl EmptyRangeCache {
         for operation in batch.operations() {
             let Operation::Put(family, key, _) = operation else { continue };
             planted!(PutInEmptyRange, continue);
-            ScanTarget::for_family(*family)
-                .for_each(|it| exclude_key(&mut state.entries[it.index()], it, key));
+            for it in ScanTarget::for_family(*family) {
+                exclude_key(&mut state.entries[it.index()], it, key);
+            }
         }
         WriteGuard(self, state.begin())
     }
@@ -215,7 +216,9 @@ impl EmptyRangeView {
                 && it.empty_from <= time
                 && it.empty_from != UNCONFIRMED
         });
-        let (mut rest, mut parts, mut empty_from) = (range.clone(), Vec::new(), None);
+        let mut rest = range.clone();
+        let mut parts = Vec::new();
+        let mut empty_from = None;
         while parts.len() < SKIPS_MAX
             && let Some(entry) = if reverse { usable.next_back() } else { usable.next() }
         {
@@ -242,9 +245,11 @@ impl EmptyRangeView {
         if start >= end {
             return;
         }
-        let (start, end) = (Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
+        let start = Bytes::copy_from_slice(start);
+        let end = Bytes::copy_from_slice(end);
         let mut state = self.cache.lock();
-        let (now, entries) = (state.last_sequence, &mut state.entries[subject.index()]);
+        let now = state.last_sequence;
+        let entries = &mut state.entries[subject.index()];
         let new = |start, end, empty_from| Entry {
             start,
             end,
@@ -255,7 +260,8 @@ impl EmptyRangeView {
             last_used: now,
         };
         let inside = overlapping(entries, &start, &end);
-        let (mut parts, mut covered) = (Vec::new(), start.clone());
+        let mut parts = Vec::new();
+        let mut covered = start.clone();
         for old in entries[inside.clone()].iter().cloned() {
             parts.push(new(
                 std::mem::replace(&mut covered, old.end.clone()),
@@ -285,8 +291,8 @@ impl Entry {
     /// Step 5. Returns whether `right` has become a part of this entry.
     fn try_merge(&mut self, right: &Entry, now: u64) -> bool {
         let kind = |it: &Entry| (it.empty_from == 0, it.empty_from == UNCONFIRMED);
-        let (older, newer) =
-            (self.oldest_sequence.min(right.oldest_sequence), self.sequence.max(right.sequence));
+        let older = self.oldest_sequence.min(right.oldest_sequence);
+        let newer = self.sequence.max(right.sequence);
         if now - older > AGE_RATIO * (now - newer)
             || kind(self) != kind(right)
             || self.end != right.start
@@ -310,7 +316,8 @@ fn overlapping(entries: &[Entry], start: &[u8], end: &[u8]) -> std::ops::Range<u
 fn exclude_key(entries: &mut Vec<Entry>, subject: ScanTarget, key: &[u8]) {
     let at = entries.partition_point(|it| it.end <= key);
     let Some(old) = entries.get(at).filter(|it| it.start <= key) else { return };
-    let (unit, splits) = (subject.group_prefix(key), old.splits.saturating_add(1));
+    let unit = subject.group_prefix(key);
+    let splits = old.splits.saturating_add(1);
     let parts = [
         Entry { end: Bytes::copy_from_slice(unit), splits, ..old.clone() },
         Entry { start: [unit, subject.end_suffix()].concat().into(), splits, ..old.clone() },

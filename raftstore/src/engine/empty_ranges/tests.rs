@@ -45,7 +45,9 @@ fn change(number: u16, dies_at: Option<u8>) -> WriteBatch {
 /// Returns the live keys, and how many dead ones were read.
 fn scan(view: &dyn View, range: &KeyRange, time: u8, reverse: bool) -> (Vec<Vec<u8>>, usize) {
     let mut cursor = SkippingCursor::new(view, ScanTarget::Keys(RAW), range, time.into(), reverse);
-    let (mut is_valid, mut live, mut dead) = (cursor.seek_to_start().unwrap(), Vec::new(), 0);
+    let mut is_valid = cursor.seek_to_start().unwrap();
+    let mut live = Vec::new();
+    let mut dead = 0;
     while is_valid {
         if cursor.value()[0] <= time {
             dead += 1;
@@ -92,7 +94,9 @@ proptest! {
 
 #[test]
 fn a_queue_costs_little_even_for_a_view_that_lags() {
-    let (engine, all, mut views) = (MemoryEngine::new(), KeyRange::default(), VecDeque::new());
+    let engine = MemoryEngine::new();
+    let all = KeyRange::default();
+    let mut views = VecDeque::new();
     for number in 0..1_000 {
         engine.write(change(number + 1, Some(9)), Durability::Buffered).unwrap();
         engine.write(change(number, Some(1)), Durability::Buffered).unwrap();
@@ -107,13 +111,18 @@ fn a_queue_costs_little_even_for_a_view_that_lags() {
 
 #[test]
 fn puts_into_an_emptied_queue_leave_few_entries_and_the_one_for_its_consumed_items() {
-    let (engine, all) = (MemoryEngine::new(), KeyRange::default());
+    let engine = MemoryEngine::new();
+    let all = KeyRange::default();
     let write =
         |number, time| engine.write(change(number, Some(time)), Durability::Buffered).unwrap();
-    (0..500).for_each(|number| write(number, 1));
+    for number in 0..500 {
+        write(number, 1);
+    }
     let passed = || scan(&*engine.view(), &all, 1, false).1;
     assert!(passed() >= 500 && passed() >= 500);
-    (500..550).rev().for_each(|number| write(number, 9));
+    for number in (500..550).rev() {
+        write(number, 9);
+    }
     assert!(engine.view().empty_ranges().unwrap().cache.lock().entries[RAW as usize].len() <= 4);
     assert!(passed() <= 50);
 }

@@ -32,7 +32,8 @@ impl<'a> PendingBounds<'a> {
     pub(super) fn append(&mut self, region: u64, entries: &[Entry]) -> Range<u64> {
         let (Some(head), Some(tail)) = (entries.first(), entries.last()) else { return 0..0 };
         for pair in entries.windows(2) {
-            let (before, after) = (pair[0].index, pair[1].index);
+            let before = pair[0].index;
+            let after = pair[1].index;
             assert!(
                 after == before + 1,
                 "raft log of region {region}: entry {after} was appended right behind {before}"

@@ -89,7 +89,8 @@ impl RocksLog {
     ) -> Result<()> {
         let mut forget = |region: u64, indexes: std::ops::Range<u64>| {
             if !indexes.is_empty() {
-                let (start, end) = (indexes.start, indexes.end);
+                let start = indexes.start;
+                let end = indexes.end;
                 target.delete_range(entry_key(region, start), entry_key(region, end));
             }
         };
@@ -235,9 +236,10 @@ fn open_database(options: &Options, directory: &Path) -> Result<DB> {
     DB::open(options, directory).map_err(|error| {
         let reason = error.to_string();
         let what = directory.display().to_string();
-        match reason.contains("does not exist") || reason.contains("No such file") {
-            true => Error::Corrupted { what, reason },
-            false => Error::engine("opening the raft log", directory, reason),
+        if reason.contains("does not exist") || reason.contains("No such file") {
+            Error::Corrupted { what, reason }
+        } else {
+            Error::engine("opening the raft log", directory, reason)
         }
     })
 }
@@ -335,7 +337,8 @@ mod tests {
     #[test]
     fn a_page_that_is_missing_takes_all_later_entries() {
         let root = tempfile::tempdir().expect("a directory");
-        let (home, copy) = (root.path().join("log"), root.path().join("copy"));
+        let home = root.path().join("log");
+        let copy = root.path().join("copy");
         let log = RocksLog::open(&home, &RocksConfig::small()).expect("opens");
         for index in 1..=100 {
             let batch = vec![LogOperation::Append(7, vec![entry(index)])];

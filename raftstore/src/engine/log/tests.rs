@@ -110,7 +110,9 @@ impl Subject {
 /// Entries as `5@2 6@2`; data that is not the default is shown by its length.
 fn line(entries: &[Entry]) -> String {
     let words = entries.iter().map(|entry| {
-        let (index, term, length) = (entry.index, entry.term, entry.data.len());
+        let index = entry.index;
+        let term = entry.term;
+        let length = entry.data.len();
         let extra = if length > 0 { format!("({length} bytes)") } else { String::new() };
         format!("{index}@{term}{extra}")
     });
@@ -341,7 +343,8 @@ fn all_three_logs_agree_under_random_operations_and_restarts() {
             let synced = rng.below(20) == 0;
             let durability = if synced { Durability::Synced } else { Durability::Buffered };
             reference.log().write(batch.clone(), durability).expect("memory writes");
-            let (purges, reopens) = (rng.below(8) == 0, rng.below(40) == 0);
+            let purges = rng.below(8) == 0;
+            let reopens = rng.below(40) == 0;
             for (name, other) in &mut others {
                 other.log().write(batch.clone(), durability).expect("writes");
                 if purges {

@@ -247,7 +247,8 @@ mod tests {
         for key in 0..1000 {
             map.insert(bytes(key), Bytes::new());
         }
-        let (low, high) = (map.at_or_after(&bytes(1)), map.at_or_after(&bytes(999)));
+        let low = map.at_or_after(&bytes(1));
+        let high = map.at_or_after(&bytes(999));
         map.remove_whole_chunks(low, high);
         let left: Vec<Bytes> = pairs(&map).into_iter().map(|pair| pair.0).collect();
         assert!(

@@ -71,7 +71,8 @@ impl MemoryTableWriter {
                 u32::try_from(part.len()).map_err(|_| table_error(&self.path, "part too long"));
             length.map(u32::to_le_bytes)
         };
-        let (first_length, second_length) = (length(first)?, length(second)?);
+        let first_length = length(first)?;
+        let second_length = length(second)?;
         self.records += 1;
         self.append(&[kind])?;
         self.append(&first_length)?;
@@ -148,7 +149,8 @@ impl Table {
             if bytes.remaining() < first + second {
                 return Err("it ends early");
             }
-            let (first, second) = (bytes.split_to(first), bytes.split_to(second));
+            let first = bytes.split_to(first);
+            let second = bytes.split_to(second);
             match kind {
                 DELETE_RANGE => table.deleted = Some(KeyRange::new(first, second)),
                 PAIR => table.pairs.push((first, second)),

@@ -93,7 +93,8 @@ impl RocksEngine {
         target: &mut rocksdb::WriteBatch,
     ) -> Result<()> {
         let Some(sizes) = self.blob_sizes(FAMILY) else { return Ok(()) };
-        let (mut added, mut deleted) = (BTreeSet::new(), 0);
+        let mut added = BTreeSet::new();
+        let mut deleted = 0;
         for operation in batch.operations() {
             match operation {
                 Operation::Put(FAMILY, key, value) if value.len() >= BLOB_BYTES_MIN => {
@@ -127,8 +128,8 @@ impl RocksEngine {
     /// Steps 1 and 2 for a range whose values came in no batch. Durable.
     pub(super) fn record_range_blobs(&self, family: ColumnFamily, range: &KeyRange) -> Result<()> {
         let Some(sizes) = self.blob_sizes(family) else { return Ok(()) };
-        let (mut batch, replaced) =
-            (rocksdb::WriteBatch::default(), self.blob_size(family, range)?);
+        let mut batch = rocksdb::WriteBatch::default();
+        let replaced = self.blob_size(family, range)?;
         if replaced > 0 {
             batch.delete_range_cf(sizes, &range.start[..], range.end_or_max());
         }
@@ -166,8 +167,8 @@ impl RocksEngine {
         let Some(sizes) = self.blob_sizes(FAMILY) else { return Ok(0) };
         let mut collection = self.blobs.gc.lock().expect("nothing panics while it holds this lock");
         let property = |name: &str| int_property(&self.database, FAMILY, name);
-        let (tables, blobs) =
-            (property(LIVE_SST_FILES_SIZE.as_str())?, property(LIVE_BLOB_FILES_SIZE)?);
+        let tables = property(LIVE_SST_FILES_SIZE.as_str())?;
+        let blobs = property(LIVE_BLOB_FILES_SIZE)?;
         let garbage = property("rocksdb.live-blob-file-garbage-size")?;
         let part = if is_disk_full { GARBAGE_DIVISOR_WHEN_FULL } else { GARBAGE_DIVISOR };
 
@@ -217,10 +218,13 @@ impl RocksEngine {
 pub(super) fn age_cutoff_for(directory: &Path, bytes: u64) -> Result<f64> {
     let entries =
         std::fs::read_dir(directory).map_err(|error| Error::directory(directory, error))?;
-    let files = BTreeSet::from_iter(entries.flatten().filter_map(|entry| {
-        let number: u64 = entry.file_name().to_str()?.strip_suffix(".blob")?.parse().ok()?;
-        Some((number, entry.metadata().ok()?.len()))
-    }));
+    let files: BTreeSet<_> = entries
+        .flatten()
+        .filter_map(|entry| {
+            let number: u64 = entry.file_name().to_str()?.strip_suffix(".blob")?.parse().ok()?;
+            Some((number, entry.metadata().ok()?.len()))
+        })
+        .collect();
     let fitting = files
         .iter()
         .scan(bytes, |left, (_, size)| left.checked_sub(*size).map(|rest| *left = rest));

@@ -163,7 +163,9 @@ impl RocksEngine {
     /// Step 2, for the spans that have waited longest. Those with many deletes get up to half of the places.
     fn check_spans(&self, family: ColumnFamily) -> Result<()> {
         let family_bytes = int_property(&self.database, family, LIVE_SST_FILES_SIZE)?;
-        let (mut deleted, mut others, mut turn) = (Vec::new(), Vec::new(), 0);
+        let mut deleted = Vec::new();
+        let mut others = Vec::new();
+        let mut turn = 0;
         self.spans.with_family(family, |spans| {
             for (start, span) in spans {
                 turn = turn.max(span.last_check + 1);
@@ -201,8 +203,8 @@ impl RocksEngine {
             (old, end_of(spans, &start))
         });
         let range = KeyRange { start: start.clone(), end };
-        let (bytes, file) =
-            (self.size_without_blobs(family, &range), self.config.target_file_size.bytes());
+        let bytes = self.size_without_blobs(family, &range);
+        let file = self.config.target_file_size.bytes();
         if bytes > 2 * file
             && let Some(halves) = self.halve(family, &range, bytes)
         {
@@ -254,7 +256,8 @@ impl RocksEngine {
             .merge_size_max
             .map_or(2 * self.config.level_base_size.bytes(), |it| it.bytes());
         self.spans.with_family(family, |spans| {
-            let (mut run, mut largest) = (None::<(u64, &Bytes, &Bytes)>, None);
+            let mut run = None::<(u64, &Bytes, &Bytes)>;
+            let mut largest = None;
             for (start, span) in spans.iter() {
                 let (bytes, first, _) =
                     run.filter(|(bytes, ..)| *bytes < bytes_max).unwrap_or((0, start, start));
@@ -266,14 +269,17 @@ impl RocksEngine {
                 largest = largest.max(run);
             }
             let (first, last) = largest.map(|(_, first, last)| (first.clone(), last.clone()))?;
-            spans.range_mut::<Bytes, _>(&first..=&last).for_each(|(_, span)| span.due_at = None);
+            for (_, span) in spans.range_mut::<Bytes, _>(&first..=&last) {
+                span.due_at = None;
+            }
             Some(KeyRange { start: first, end: end_of(spans, &last) })
         })
     }
 
     /// Divides a range of `bytes` near its middle, by the indexes alone. The bound is found byte by byte.
     fn halve(&self, family: ColumnFamily, range: &KeyRange, bytes: u64) -> Option<[KeyRange; 2]> {
-        let (mut bound, mut below) = (Vec::new(), 0);
+        let mut bound = Vec::new();
+        let mut below = 0;
         // A long row of 0xFF creeps up to a block that is too large for either half.
         while below < bytes * 3 / 8
             && bound.len() < BOUND_BYTES_MAX
@@ -301,7 +307,8 @@ impl RocksEngine {
                 break;
             }
         }
-        let (bound, KeyRange { start, end }) = (Bytes::from(bound), range.clone());
+        let bound = Bytes::from(bound);
+        let KeyRange { start, end } = range.clone();
         let is_inside = below > 0 && range.contains(&bound);
         is_inside.then(|| [KeyRange::new(start, bound.clone()), KeyRange::new(bound, end)])
     }
@@ -343,7 +350,9 @@ impl RocksEngine {
         // The first block counts for this range, even if its last value lies before it.
         pairs.seek_for_prev(&range.start);
         let value_before = pairs.value().map_or(0, <[u8]>::len) as u64;
-        let (before, mut found, mut read) = (tombstones_skipped(), Vec::new(), 0);
+        let before = tombstones_skipped();
+        let mut found = Vec::new();
+        let mut read = 0;
         pairs.seek(&range.start);
         while found.len() < SAMPLE_PAIRS
             && read < SAMPLE_BYTES

@@ -70,13 +70,14 @@ impl RocksEngine {
         let dropped = self.database.delete_file_in_range_cf(handle, &table.first, &table.last);
         dropped.map_err(|error| self.engine_error("dropping a table", error))?;
         let files = self.database.live_files().map_err(|error| self.engine_error("list", error))?;
-        match files.iter().any(|file| file.name.ends_with(&table.name)) {
+        if files.iter().any(|file| file.name.ends_with(&table.name)) {
             // A compaction is reading it, and is bound to fail.
-            true => Err(Error::Corrupted {
+            Err(Error::Corrupted {
                 what: table.name.clone(),
                 reason: "it cannot be dropped".to_string(),
-            }),
-            false => Ok(()),
+            })
+        } else {
+            Ok(())
         }
     }
 }

@@ -146,7 +146,7 @@ impl RocksEngine {
             .map_err(|reason| Error::Engine { operation: "closing the data engine", reason })?;
         self.sync()?;
         let handles = ColumnFamily::ALL.map(|family| family_handle(&self.database, family));
-        let handles = Vec::from_iter(handles.into_iter().chain(self.blob_sizes(blobs::FAMILY)));
+        let handles: Vec<_> = handles.into_iter().chain(self.blob_sizes(blobs::FAMILY)).collect();
         let flushed = self.database.flush_cfs_opt(&handles, &FlushOptions::default());
         flushed.map_err(|error| self.engine_error("flush", error))?;
         self.database.cancel_all_background_work(true);
@@ -184,7 +184,8 @@ impl RocksEngine {
     /// Compacts a whole family into the last level.
     #[cfg(test)]
     pub(crate) fn compact_fully(&self, family: ColumnFamily) {
-        let (handle, all) = (family_handle(&self.database, family), None::<&[u8]>);
+        let handle = family_handle(&self.database, family);
+        let all = None::<&[u8]>;
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
         self.database.compact_range_cf_opt(handle, all, all, &options);
@@ -206,7 +207,8 @@ impl RocksEngine {
                     target.delete_cf(family_handle(&self.database, *family), key);
                 }
                 Operation::DeleteRange(family, range) if !range.is_empty() => {
-                    let (start, end) = (&range.start[..], range.end_or_max());
+                    let start = &range.start[..];
+                    let end = range.end_or_max();
                     target.delete_range_cf(family_handle(&self.database, *family), start, end);
                 }
                 // RocksDB refuses a reversed range.

@@ -54,7 +54,9 @@ impl GetOptions {
     pub(super) fn for_snapshot(&self, snapshot: Option<&Snapshot<'_>>) -> &ReadOptions {
         self.0[usize::from(cache_only::is_enabled())].get_or_init(|| {
             let mut options = read_options();
-            snapshot.into_iter().for_each(|snapshot| options.set_snapshot(snapshot));
+            for snapshot in snapshot {
+                options.set_snapshot(snapshot);
+            }
             options
         })
     }

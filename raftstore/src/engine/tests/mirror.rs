@@ -104,7 +104,8 @@ impl Mirror {
 
     fn compare_gets(&self, choices: &mut Choices) {
         for _ in 0..10 {
-            let (family, key) = (choices.family(), choices.key());
+            let family = choices.family();
+            let key = choices.key();
             let expected = self.model.engine().get(family, &key).expect("get");
             let found = self.rocks.engine().get(family, &key).expect("get");
             assert_eq!(found, expected, "{family} {key:?}");
@@ -112,8 +113,10 @@ impl Mirror {
     }
 
     fn compare_walk(&self, choices: &mut Choices) {
-        let (family, range) = (choices.family(), choices.range());
-        let (left, right) = (self.model.engine().view(), self.rocks.engine().view());
+        let family = choices.family();
+        let range = choices.range();
+        let left = self.model.engine().view();
+        let right = self.rocks.engine().view();
         let mut left = left.cursor(family, &range).expect("cursor");
         let mut right = right.cursor(family, &range).expect("cursor");
         let mut stands = false;

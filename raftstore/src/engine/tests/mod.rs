@@ -123,7 +123,9 @@ impl Machine for RocksMachine {
     }
 
     fn settle(&self) {
-        ColumnFamily::ALL.iter().for_each(|family| self.rocks().compact_fully(*family));
+        for family in ColumnFamily::ALL.iter() {
+            self.rocks().compact_fully(*family);
+        }
     }
 }
 

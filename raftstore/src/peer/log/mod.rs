@@ -145,7 +145,8 @@ impl ReplicaLog {
         let first = entries[0].index;
         assert!(first > self.hard_state.commit, "entry {first} is committed (invariant 3)");
         assert!(first <= self.last_index + 1, "a gap before entry {first} (invariant 1)");
-        let (mut index, mut term) = (first - 1, self.term(first - 1));
+        let mut index = first - 1;
+        let mut term = self.term(first - 1);
         for entry in entries {
             assert_eq!(entry.index, index + 1, "a gap after entry {index} (invariant 1)");
             assert!(entry.term >= term, "the term decreases after entry {index} (invariant 2)");

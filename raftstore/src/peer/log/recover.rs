@@ -98,7 +98,8 @@ fn check_complete(
         && let Some(entry) = log.entry(region_id.get(), applied.commit_index)?
         && entry.term != applied.commit_term
     {
-        let (index, term) = (entry.index, applied.commit_term);
+        let index = entry.index;
+        let term = applied.commit_term;
         let reason = format!(
             "entry {index} has term {}, but the committed entry has term {term}",
             entry.term

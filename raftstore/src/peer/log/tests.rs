@@ -64,7 +64,8 @@ fn the_example_in_the_header_is_what_happens() {
     let rows = include_str!("mod.rs").lines().filter(|line| line.starts_with("//! | `"));
     let rows: Vec<Vec<&str>> = rows.map(|row| row.split('|').map(str::trim).collect()).collect();
     assert_eq!(rows.len(), 7);
-    let (mut fixture, mut tasks) = (Fixture::after(&RaftApplyState::default()), BTreeMap::new());
+    let mut fixture = Fixture::after(&RaftApplyState::default());
+    let mut tasks = BTreeMap::new();
     for row in rows {
         let (name, arguments) = row[1].trim_matches('`').split_once('(').expect("it is a call");
         let numbers = arguments.split(|it: char| !it.is_ascii_digit()).flat_map(str::parse::<u64>);

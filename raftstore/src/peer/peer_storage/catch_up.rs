@@ -29,7 +29,8 @@ impl CatchUpReads {
 
     /// Returns whether there is credit for a read. If not, the read is remembered for later.
     pub(super) fn admit(&self, context: GetEntriesContext) -> bool {
-        let (has_credit, mut wanted) = (self.credits.may_catch_up(), self.deferred.borrow_mut());
+        let has_credit = self.credits.may_catch_up();
+        let mut wanted = self.deferred.borrow_mut();
         if !has_credit && wanted.len() < DEFERRED_MAX {
             wanted.push(context);
         }

@@ -38,7 +38,8 @@ pub(super) struct PeerStorage {
 impl PeerStorage {
     pub(super) fn new(region: Arc<metapb::Region>, log: ReplicaLog, credits: Arc<Credits>) -> Self {
         let size = LogSize::new(log.last_index());
-        let (outgoing, catch_up) = (OutgoingSnapshot::default(), CatchUpReads::new(credits));
+        let outgoing = OutgoingSnapshot::default();
+        let catch_up = CatchUpReads::new(credits);
         PeerStorage { region, log, size, outgoing, catch_up }
     }
 

@@ -9,7 +9,8 @@ use crate::peer::cache::EntryCache;
 
 fn storage_with_twenty_entries() -> PeerStorage {
     let region = Arc::new(metapb::Region { id: 1, ..metapb::Region::default() });
-    let (engine, applied) = (Arc::new(MemoryLog::new()), RaftApplyState::default());
+    let engine = Arc::new(MemoryLog::new());
+    let applied = RaftApplyState::default();
     let log = ReplicaLog::open(region.region_id(), engine, &applied, None, EntryCache::default());
     let credits = Arc::new(Credits::new(&RaftConfig::default()));
     let mut storage = PeerStorage::new(region, log.expect("a fresh log is whole"), credits);

@@ -6,7 +6,8 @@ use super::*;
 
 /// Builds on a store with `from`, installs on one with `before`, and compares.
 fn check(kind: Kind, region: &metapb::Region, from: &Contents, before: &Contents) {
-    let (sender, receiver) = (Store::holding(kind, from), Store::holding(kind, before));
+    let sender = Store::holding(kind, from);
+    let receiver = Store::holding(kind, before);
     let data = sender.build(region).expect("build");
     receiver.receive(&sender, &data).expect("receive");
     assert_eq!(receiver.contents(), *before, "receiving alone changes nothing");
@@ -23,7 +24,8 @@ fn check(kind: Kind, region: &metapb::Region, from: &Contents, before: &Contents
 #[test]
 fn a_region_replaces_its_former_data_and_its_nearest_neighbours_stay() {
     for kind in KINDS {
-        let (new, old) = (neighbourhood("new"), neighbourhood("old"));
+        let new = neighbourhood("new");
+        let old = neighbourhood("old");
         check(kind, &region("d", "m"), &new, &old);
         let changed = expected(&region("d", "m"), &new, &old);
         // Of the ten keys in a space four are inside, and seven of the spaces belong to regions.
@@ -52,7 +54,8 @@ fn an_empty_region_clears_and_an_empty_store_is_filled() {
 #[test]
 fn the_view_decides_and_not_what_was_written_since() {
     for kind in KINDS {
-        let (sender, receiver) = (Store::holding(kind, &neighbourhood("new")), Store::new(kind));
+        let sender = Store::holding(kind, &neighbourhood("new"));
+        let receiver = Store::new(kind);
         let view = sender.engine.view();
         let mut batch = WriteBatch::new();
         batch.put(ColumnFamily::Raw, "zh", "later");
@@ -74,18 +77,20 @@ fn a_large_region_travels_in_chunks_and_its_progress_is_told() {
         let mut word = value(number ^ 0x5555).to_vec();
         // Hard to compress, so that the file is as large as the data.
         let mut state = u64::from(number);
-        word.iter_mut().for_each(|byte| {
+        for byte in word.iter_mut() {
             state = skerry_base::time::splitmix64(state);
             *byte = state as u8;
-        });
+        }
         ((ColumnFamily::Raw, format!("zk{number:05}").into()), Bytes::from(word))
     });
     let from: Contents = pairs.collect();
     for kind in KINDS {
-        let (sender, receiver) = (Store::holding(kind, &from), Store::new(kind));
+        let sender = Store::holding(kind, &from);
+        let receiver = Store::new(kind);
         let mut told = Vec::new();
         let view = sender.engine.view();
-        let (directory, region) = (sender.snapshots(), region("", ""));
+        let directory = sender.snapshots();
+        let region = region("", "");
         let mut limit = |bytes| told.push(bytes);
         let data = build(&directory, ID, &*view, &region, sender.engine(), &mut limit);
         let data = data.expect("build");
@@ -97,7 +102,8 @@ fn a_large_region_travels_in_chunks_and_its_progress_is_told() {
 
         let mut outgoing = SnapshotReader::open(&directory, ID).expect("open");
         assert_eq!(*outgoing.data(), data);
-        let (mut stream, mut longest) = (Vec::new(), 0);
+        let mut stream = Vec::new();
+        let mut longest = 0;
         while let Some(chunk) = outgoing.next_chunk().expect("chunk") {
             longest = longest.max(chunk.len());
             stream.extend_from_slice(&chunk);
@@ -106,7 +112,9 @@ fn a_large_region_travels_in_chunks_and_its_progress_is_told() {
         assert_eq!(stream.len() as u64, data.file_size);
         // Chunk boundaries are arbitrary, and chunks may span files.
         let mut incoming = SnapshotWriter::begin(&receiver.snapshots(), ID, &data).expect("begin");
-        stream.chunks(300_007).for_each(|piece| incoming.write(piece).expect("write"));
+        for piece in stream.chunks(300_007) {
+            incoming.write(piece).expect("write");
+        }
         incoming.finish().expect("finish");
         receiver.install(&region).expect("install");
         assert_eq!(receiver.contents(), from);
@@ -116,7 +124,8 @@ fn a_large_region_travels_in_chunks_and_its_progress_is_told() {
 #[test]
 fn a_complete_snapshot_is_used_again_on_both_sides() {
     for kind in KINDS {
-        let (sender, receiver) = (Store::holding(kind, &neighbourhood("new")), Store::new(kind));
+        let sender = Store::holding(kind, &neighbourhood("new"));
+        let receiver = Store::new(kind);
         let range = region("d", "m");
         let data = sender.build(&range).expect("build");
         let view = sender.engine.view();

@@ -4,7 +4,9 @@ use super::*;
 
 /// Builds with one such row in each table.
 fn build_in_steps(sender: &Store) -> RaftSnapshotData {
-    let (mut build, view, region) = (SnapshotBuild::new(1), sender.engine.view(), region("d", "m"));
+    let mut build = SnapshotBuild::new(1);
+    let view = sender.engine.view();
+    let region = region("d", "m");
     let step = |_| {
         build.step(&sender.snapshots(), ID, &*view, &region, sender.engine(), &mut |_| {}).unwrap()
     };
@@ -13,10 +15,13 @@ fn build_in_steps(sender: &Store) -> RaftSnapshotData {
 
 #[test]
 fn the_tables_together_replace_the_rows_wherever_an_installation_was_stopped() {
-    let (region, new, mut old) = (region("d", "m"), neighbourhood("new"), neighbourhood("old"));
+    let region = region("d", "m");
+    let new = neighbourhood("new");
+    let mut old = neighbourhood("old");
     old.extend(["we", "wlzz"].map(|key| ((ColumnFamily::Raw, key.into()), "removed since".into())));
     for kind in KINDS {
-        let (sender, receiver) = (Store::holding(kind, &new), Store::holding(kind, &old));
+        let sender = Store::holding(kind, &new);
+        let receiver = Store::holding(kind, &old);
         receiver.receive(&sender, &build_in_steps(&sender)).unwrap();
         for step in [0, 1, 2, 0, 1, 2, 3] {
             let is_last = install_step(&receiver.snapshots(), ID, &region, receiver.engine(), step);
@@ -28,8 +33,8 @@ fn the_tables_together_replace_the_rows_wherever_an_installation_was_stopped() {
 
 #[test]
 fn a_corrupted_continuation_is_built_again_and_never_installed() {
-    let (sender, receiver) =
-        (Store::holding(Kind::Memory, &neighbourhood("new")), Store::new(Kind::Memory));
+    let sender = Store::holding(Kind::Memory, &neighbourhood("new"));
+    let receiver = Store::new(Kind::Memory);
     let data = build_in_steps(&sender);
     flip(&sender.snapshots().join("gen_7_6_120_raw_6.sst"), 9);
     receiver.receive(&sender, &data).unwrap_err();

@@ -24,7 +24,9 @@ fn a_build_that_was_stopped_anywhere_is_repaired_by_the_next() {
     let region = region("d", "m");
     for kind in KINDS {
         let sender = Store::holding(kind, &neighbourhood("new"));
-        let (mut met, mut steps, mut stopped) = (BTreeSet::new(), 0, true);
+        let mut met = BTreeSet::new();
+        let mut steps = 0;
+        let mut stopped = true;
         while stopped {
             stopped = stop_after(steps, || sender.build(&region).map(drop));
             met.extend(sender.names());
@@ -51,7 +53,8 @@ fn a_build_that_was_stopped_anywhere_is_repaired_by_the_next() {
 fn a_removal_that_was_stopped_anywhere_leaves_nothing_that_is_taken_for_complete() {
     let region = region("d", "m");
     let sender = Store::holding(Kind::Memory, &neighbourhood("new"));
-    let (mut steps, mut stopped) = (0, true);
+    let mut steps = 0;
+    let mut stopped = true;
     while stopped {
         sender.build(&region).expect("build");
         assert_eq!(sender.names(), complete_names("gen"), "what was left is no hindrance");
@@ -66,11 +69,15 @@ fn a_removal_that_was_stopped_anywhere_leaves_nothing_that_is_taken_for_complete
 
 #[test]
 fn a_snapshot_whose_receiver_was_stopped_anywhere_is_received_by_the_next_attempt() {
-    let (region, new, old) = (region("d", "m"), neighbourhood("new"), neighbourhood("old"));
+    let region = region("d", "m");
+    let new = neighbourhood("new");
+    let old = neighbourhood("old");
     for kind in KINDS {
         let sender = Store::holding(kind, &new);
         let data = sender.build(&region).expect("build");
-        let (mut met, mut steps, mut stopped) = (BTreeSet::new(), 0, true);
+        let mut met = BTreeSet::new();
+        let mut steps = 0;
+        let mut stopped = true;
         while stopped {
             let receiver = Store::holding(kind, &old);
             stopped = stop_after(steps, || receiver.receive(&sender, &data));
@@ -184,7 +191,8 @@ impl Engine for Stopping<'_> {
 #[test]
 fn an_installation_that_was_stopped_between_two_families_is_done_again() {
     let region = region("d", "m");
-    let (new, old) = (neighbourhood("new"), neighbourhood("old"));
+    let new = neighbourhood("new");
+    let old = neighbourhood("old");
     for kind in KINDS {
         let sender = Store::holding(kind, &new);
         let data = sender.build(&region).expect("build");
@@ -205,8 +213,8 @@ fn an_installation_that_was_stopped_between_two_families_is_done_again() {
 #[test]
 fn an_installed_snapshot_survives_power_loss() {
     let region = region("d", "m");
-    let (sender, home) =
-        (Store::holding(Kind::Memory, &neighbourhood("new")), Store::new(Kind::Memory));
+    let sender = Store::holding(Kind::Memory, &neighbourhood("new"));
+    let home = Store::new(Kind::Memory);
     let data = sender.build(&region).expect("build");
     home.receive(&sender, &data).expect("receive");
     let engine = MemoryEngine::new();

@@ -148,7 +148,8 @@ fn nothing_begins_with_files_that_are_just_being_removed() {
 #[test]
 fn a_snapshot_that_is_worked_on_survives_a_collection_in_every_activity() {
     for kind in KINDS {
-        let (sender, receiver) = (Store::holding(kind, &neighbourhood("new")), Store::new(kind));
+        let sender = Store::holding(kind, &neighbourhood("new"));
+        let receiver = Store::new(kind);
         let limits = ActivityLimits { generating: 1, sending: 1, receiving: 1, applying: 1 };
         let at_sender = SnapManager::open(&sender.snapshots(), limits).expect("open");
         let at_receiver = SnapManager::open(&receiver.snapshots(), limits).expect("open");

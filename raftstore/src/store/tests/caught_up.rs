@@ -10,8 +10,10 @@ fn a_new_replica_is_caught_up_and_reported_before_the_next_tick() {
     cluster.run(3);
     done(cluster.put(1, "a", "1"));
     cluster.machine(1).store.take_reports();
-    let (context, (reply, _answers)) = (cluster.context(1), cluster.reply());
-    let (kind, peer) = (ConfChangeType::AddLearnerNode.into(), Some(peer(12, 2)));
+    let context = cluster.context(1);
+    let (reply, _answers) = cluster.reply();
+    let kind = ConfChangeType::AddLearnerNode.into();
+    let peer = Some(peer(12, 2));
     let change = ChangePeerRequest { change_type: kind, peer };
     let request =
         admin_request::Command::ChangePeerV2(ChangePeerV2Request { changes: vec![change] });

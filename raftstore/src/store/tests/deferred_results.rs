@@ -9,12 +9,15 @@ fn is_log_writer(actor: Actor) -> bool {
 impl Cluster {
     /// Runs a store until it is idle, and delivers its messages. Returns its raft workers' number of turns.
     fn worker_turns(&mut self, store_id: u64) -> usize {
-        let (store, mut turns) = (&mut self.machine(store_id).store, 0);
+        let store = &mut self.machine(store_id).store;
+        let mut turns = 0;
         while let Some(actor) = (0..store.actor_count()).find(|actor| store.has_work(*actor)) {
             turns += usize::from(matches!(store.actor_at(actor), Actor::Worker(_)));
             store.run_actor(actor).expect("nothing fails");
         }
-        store.take_sent().into_iter().for_each(|message| self.deliver(message));
+        for message in store.take_sent() {
+            self.deliver(message);
+        }
         turns
     }
 }

@@ -30,7 +30,8 @@ fn a_leader_reports_what_was_written_and_read_since_its_last_report() {
     let leader = cluster.leader(1).0;
     reported(&mut cluster, leader);
     done(cluster.put(1, "a", "value"));
-    let (context, key) = (cluster.context(1), data_key(b"a"));
+    let context = cluster.context(1);
+    let key = data_key(b"a");
     let reader = cluster.machines[&leader].store.handle().reader();
     let value = reader.get(&context, RAW, &key).expect("it has a lease").expect("it leads");
     assert_eq!(value.expect("memory is read").as_deref(), Some(&b"value"[..]));
@@ -66,7 +67,8 @@ fn what_followers_serve_of_reads_counts_for_their_store_and_not_for_the_region()
     let heir = leader % 3 + 1;
     reported(&mut cluster, leader);
     let read_at_follower = |cluster: &mut Cluster| {
-        let (context, (reply, answers)) = (cluster.context(1), cluster.reply::<RegionView>());
+        let context = cluster.context(1);
+        let (reply, answers) = cluster.reply::<RegionView>();
         let kind = CommandKind::Read { consistency: Consistency::Replica, reply };
         cluster.send(heir, context, kind);
         done(cluster.wait(&answers)).reads.record(2, 100);

@@ -99,10 +99,12 @@ fn a_read_that_was_held_back_by_a_former_leader_is_prepared_by_the_next() {
 fn a_read_that_comes_to_a_new_leader_at_once_is_answered_with_its_first_entry() {
     let mut cluster = Cluster::led(3, 3);
     let old = cluster.leader(1).0;
-    let (heir, third) = (old % 3 + 1, (old + 1) % 3 + 1);
+    let heir = old % 3 + 1;
+    let third = (old + 1) % 3 + 1;
     let request = TransferLeaderRequest { peer: Some(peer(10 + heir, heir)), ..Default::default() };
     let request = admin_request::Command::TransferLeader(request);
-    let (context, (reply, _)) = (cluster.context(1), cluster.reply());
+    let context = cluster.context(1);
+    let (reply, _) = cluster.reply();
     cluster.send(old, context, CommandKind::Admin { request, reply });
     // Run until the transfer target leads, but before the others know.
     for store in [old, heir, third].into_iter().cycle() {
@@ -111,9 +113,12 @@ fn a_read_that_comes_to_a_new_leader_at_once_is_answered_with_its_first_entry() 
         if store == heir && machine.store.peer_statuses().iter().any(|status| status.is_leader) {
             break;
         }
-        machine.store.take_sent().into_iter().for_each(|message| cluster.deliver(message));
+        for message in machine.store.take_sent() {
+            cluster.deliver(message);
+        }
     }
-    let (context, (reply, answers)) = (cluster.context(1), cluster.reply::<RegionView>());
+    let context = cluster.context(1);
+    let (reply, answers) = cluster.reply::<RegionView>();
     cluster.send(heir, context, CommandKind::Read { consistency: Consistency::Leader, reply });
     turn_all(&mut cluster.machine(heir).store).expect("nothing fails");
     assert!(answers.try_recv().is_err(), "no follower has confirmed that it leads");

@@ -21,7 +21,9 @@ impl Cluster {
     /// Restarts all stores with a different configuration.
     pub(super) fn reopen_all(&mut self, config: &RaftConfig) {
         let stores: Vec<u64> = self.machines.keys().copied().collect();
-        stores.into_iter().for_each(|store| self.reopen(store, config.clone()));
+        for store in stores {
+            self.reopen(store, config.clone());
+        }
         self.run(60);
     }
 
@@ -73,9 +75,9 @@ fn a_leader_whose_data_engine_stalls_leads_on_and_writes_go_on_afterwards() {
     assert_eq!((leader, status.term), (store, before.term));
     cluster.hanging = None;
     cluster.run(10);
-    answers
-        .into_iter()
-        .for_each(|answer| assert!(matches!(answer.try_recv(), Ok(Outcome::Done(_)))));
+    for answer in answers {
+        assert!(matches!(answer.try_recv(), Ok(Outcome::Done(_))));
+    }
 }
 
 #[test]
@@ -208,7 +210,9 @@ impl Cluster {
     /// Records as many slow syncs on a store as occur between two ticks under load.
     fn was_slow(&self, store: u64) {
         let disk = &self.machines[&store].store.environment().disk_health;
-        (0..8).for_each(|_| disk.record_sync(Duration::from_millis(500)));
+        for _ in 0..8 {
+            disk.record_sync(Duration::from_millis(500));
+        }
     }
 
     /// How often a store has handed a leadership over because of its disk.
@@ -231,7 +235,9 @@ fn a_leader_whose_disk_is_slow_hands_over_to_the_store_whose_disk_is_not() {
     // Of two eligible targets, it picks the last.
     let (leader, [fast, slow]) = cluster.leader_and_followers();
     for _ in 0..3 * config().election_ticks {
-        [leader, slow].into_iter().for_each(|store| cluster.was_slow(store));
+        for store in [leader, slow] {
+            cluster.was_slow(store);
+        }
         drop(cluster.begin_put(1, "k", "v"));
         cluster.run(1);
     }
@@ -246,7 +252,9 @@ fn a_leader_on_a_slow_disk_stays_there_rather_than_on_one_that_hangs() {
     done(cluster.put(1, "k", "v"));
     cluster.run(config().hang_ticks as usize + 10);
     for _ in 0..3 * config().election_ticks {
-        [leader, slow].into_iter().for_each(|store| cluster.was_slow(store));
+        for store in [leader, slow] {
+            cluster.was_slow(store);
+        }
         cluster.run(1);
     }
     assert_eq!((cluster.leader(1).0, cluster.evicted(leader)), (leader, 0));

@@ -10,7 +10,8 @@ const VALUE: ByteSize = ByteSize::kib(4);
 
 /// One worker of each kind, so that all regions share its credit, and nothing old in memory.
 fn with_short_messages() -> RaftConfig {
-    let (workers, apply_workers) = (1, 1);
+    let workers = 1;
+    let apply_workers = 1;
     let entry_cache_size = ByteSize(0);
     RaftConfig { workers, apply_workers, message_size_max: MESSAGE, entry_cache_size, ..config() }
 }

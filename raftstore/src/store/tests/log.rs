@@ -64,8 +64,10 @@ impl LogEngine for SlowLog {
 /// A store's environment, but with such a log.
 fn on_slow_log() -> (StoreContext, Arc<SlowLog>) {
     let cluster = Cluster::new(1, 1);
-    let (log, clock) = (MemoryLog::new(), cluster.clock.clone());
-    let (purges, is_full) = (AtomicU64::new(0), AtomicBool::new(false));
+    let log = MemoryLog::new();
+    let clock = cluster.clock.clone();
+    let purges = AtomicU64::new(0);
+    let is_full = AtomicBool::new(false);
     let log = Arc::new(SlowLog { log, clock, purges, is_full });
     let environment = cluster.machines[&1].store.environment().clone();
     (StoreContext { log: log.clone(), ..environment }, log)
@@ -153,7 +155,9 @@ fn a_watched_store_keeps_recent_entries_within_the_limits() {
     let mut kept_after = |ms, twenties, is_watched: bool| {
         cluster.clock.advance_ms(ms);
         is_watched.then(|| stored.mark_watched());
-        (0..twenties).for_each(|_| cluster.put_twenty("k"));
+        for _ in 0..twenties {
+            cluster.put_twenty("k");
+        }
         done(cluster.put(1, "k", "v"));
         cluster.run(6);
         let (_, leader) = cluster.leader(1);

@@ -100,7 +100,9 @@ fn an_invitation_to_lead_waits_until_what_is_under_way_has_ended() {
     let sent = cluster.machine(leader).store.take_sent();
     let to_follower = |it: &RaftMessage| it.to_peer.is_some_and(|to| to.store_id == follower);
     let store = &mut cluster.machine(follower).store;
-    sent.into_iter().filter(to_follower).for_each(|entry| store.receive(entry));
+    for entry in sent.into_iter().filter(to_follower) {
+        store.receive(entry);
+    }
     turn_workers(store);
     store.receive(RaftMessage { message, ..envelope });
     turn_workers(store);
@@ -117,7 +119,8 @@ fn an_invitation_to_lead_waits_until_what_is_under_way_has_ended() {
 fn a_refusal_that_comes_late_does_not_make_a_follower_forget_its_leader() {
     let mut cluster = Cluster::led(3, 3);
     let (leader, status) = cluster.leader(1);
-    let (follower, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let follower = leader % 3 + 1;
+    let other = (leader + 1) % 3 + 1;
     let (envelope, mut refusal) = heartbeat_to(&cluster, follower);
     refusal.set_msg_type(MessageType::MsgRequestPreVoteResponse);
     (refusal.from, refusal.term, refusal.reject) = (10 + other, status.term + 1, true);

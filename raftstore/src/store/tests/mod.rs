@@ -121,7 +121,8 @@ impl Cluster {
         };
         let clock = ManualClock::default();
         let machine = |store_id: u64| {
-            let (engine, log) = (Arc::new(MemoryEngine::new()), Arc::new(MemoryLog::new()));
+            let engine = Arc::new(MemoryEngine::new());
+            let log = Arc::new(MemoryLog::new());
             if store_id <= replicas {
                 let written = bootstrap::bootstrap(engine.as_ref(), log.as_ref(), &region);
                 written.expect("bootstrap");
@@ -131,7 +132,8 @@ impl Cluster {
             (store_id, Machine { store, engine, log, directory, is_cut_off: false })
         };
         let machines = (1..=stores).map(machine).collect();
-        let (clock, replies) = (clock.clone(), ReplyTracker::new());
+        let clock = clock.clone();
+        let replies = ReplyTracker::new();
         Cluster {
             machines,
             clock,
@@ -158,7 +160,9 @@ impl Cluster {
         for _ in 0..ticks {
             self.settle();
             self.clock.advance_ms(100);
-            self.machines.values_mut().for_each(|machine| machine.store.tick());
+            for machine in self.machines.values_mut() {
+                machine.store.tick();
+            }
         }
         self.settle();
     }
@@ -185,7 +189,9 @@ impl Cluster {
                 sent.extend(out.into_iter().filter(|_| !machine.is_cut_off));
             }
             idle &= sent.is_empty();
-            sent.into_iter().for_each(|message| self.deliver(message));
+            for message in sent {
+                self.deliver(message);
+            }
             if idle {
                 return;
             }
@@ -197,7 +203,8 @@ impl Cluster {
         let from = message.from_peer.expect("a sender").store_id;
         self.overheard.truncate(OVERHEARD_MAX - 1);
         self.overheard.push_front(message.clone());
-        let (region_id, muted_to) = (message.region_id, self.muted_to);
+        let region_id = message.region_id;
+        let muted_to = self.muted_to;
         if self.muted == Some(region_id) || muted_to == Some((region_id, to)) {
             return;
         }
@@ -210,12 +217,14 @@ impl Cluster {
         }
         let directory = |store: u64| self.machines[&store].directory.path();
         let is_refused = self.refusals > 0 && crate::snapshot::from_message(&message).is_some();
-        let carried = match is_refused {
-            true => Some(false),
-            false => crate::snapshot::copy_for_message(directory(from), directory(to), &message),
+        let carried = if is_refused {
+            Some(false)
+        } else {
+            crate::snapshot::copy_for_message(directory(from), directory(to), &message)
         };
         if let Some(arrived) = carried {
-            let (region_id, to_peer) = (message.region_id, message.to_peer.expect("a receiver").id);
+            let region_id = message.region_id;
+            let to_peer = message.to_peer.expect("a receiver").id;
             let sender = self.machines.get_mut(&from).expect("it has sent");
             sender.store.handle().report_snapshot_sent(
                 RegionId::new(region_id),
@@ -290,7 +299,8 @@ impl Cluster {
         key: &[u8],
         value: &str,
     ) -> Outcome<WriteReceipt> {
-        let (context, store) = (self.context(region_id), self.leader(region_id).0);
+        let context = self.context(region_id);
+        let store = self.leader(region_id).0;
         let mut batch = WriteBatch::new();
         batch.put(family, data_key(key), value.to_string());
         let (reply, answers) = self.reply();
@@ -312,7 +322,8 @@ impl Cluster {
     }
 
     fn admin(&mut self, region_id: u64, request: admin_request::Command) -> Outcome<AdminResult> {
-        let (context, store) = (self.context(region_id), self.leader(region_id).0);
+        let context = self.context(region_id);
+        let store = self.leader(region_id).0;
         let (reply, answers) = self.reply();
         self.send(store, context, CommandKind::Admin { request, reply });
         self.wait(&answers)
@@ -520,7 +531,9 @@ fn a_follower_refuses_and_names_the_leader() {
 fn what_was_acknowledged_survives_the_power_loss_of_all_stores() {
     let mut cluster = Cluster::led(3, 3);
     cluster.put_twenty("k");
-    (1..=3).for_each(|store| cluster.restart(store));
+    for store in 1..=3 {
+        cluster.restart(store);
+    }
     cluster.run(60);
     let store = cluster.leader(1).0;
     for number in 0..20 {
@@ -550,14 +563,20 @@ fn a_region_is_cut_and_both_parts_serve() {
     done(cluster.put(1, "x", "2"));
     cluster.split(1, "m", 2);
     let parts = ["r1 c1v2 {p11@s1 p12@s2 p13@s3} [m, ∞)", "r2 c1v2 {p21@s1 p22@s2 p23@s3} [, m)"];
-    (1..=3).for_each(|store| assert_eq!(cluster.replicas(store), parts));
+    for store in 1..=3 {
+        assert_eq!(cluster.replicas(store), parts);
+    }
     done(cluster.put(2, "b", "3"));
     done(cluster.put(1, "y", "4"));
     let outside = cluster.put(2, "y", "5");
     assert!(matches!(outside, Outcome::Refused(Refusal::KeyNotInRegion { .. })), "{outside:?}");
-    (1..=3).for_each(|store| cluster.restart(store));
+    for store in 1..=3 {
+        cluster.restart(store);
+    }
     cluster.run(60);
-    (1..=3).for_each(|store| assert_eq!(cluster.replicas(store), parts));
+    for store in 1..=3 {
+        assert_eq!(cluster.replicas(store), parts);
+    }
     let store = cluster.leader(2).0;
     assert_eq!(cluster.get(store, 2, "a", Consistency::Leader).as_deref(), Some("1"));
 }

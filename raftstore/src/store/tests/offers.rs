@@ -36,7 +36,8 @@ fn a_snapshot_that_a_replica_does_not_need_is_judged_before_its_bytes_come() {
     let follower = leader % 3 + 1;
     let machine = cluster.machine(follower);
     let replica = machine.store.peer_statuses().pop().expect("one replica");
-    let (term, applied) = (replica.term, replica.applied);
+    let term = replica.term;
+    let applied = replica.applied;
     let judged = |machine: &Machine, to, term, index| {
         let offered = offer(status.peer, to, term, index);
         snapshot_precheck::precheck(machine.store.environment(), &offered).expect("it reads")
@@ -54,8 +55,9 @@ fn a_snapshot_that_a_replica_does_not_need_is_judged_before_its_bytes_come() {
 
     // The replica reports its position to the leader at once, although no files arrived.
     machine.store.receive(offer(status.peer, own, term, applied));
-    (0..machine.store.actor_count())
-        .for_each(|actor| machine.store.run_actor(actor).expect("it works"));
+    for actor in 0..machine.store.actor_count() {
+        machine.store.run_actor(actor).expect("it works");
+    }
     let sent = machine.store.take_sent();
     let answers = sent.iter().map(|sent| Message::parse_from_bytes(&sent.message).expect("raft's"));
     let mut acks = answers.filter(|it| it.get_msg_type() == MessageType::MsgAppendResponse);

@@ -13,7 +13,8 @@ impl Cluster {
         key: &str,
         value: &str,
     ) -> Receiver<Outcome<WriteReceipt>> {
-        let (context, store) = (self.context(region_id), self.leader(region_id).0);
+        let context = self.context(region_id);
+        let store = self.leader(region_id).0;
         let mut batch = WriteBatch::new();
         batch.put(RAW, data_key(key.as_bytes()), value.to_string());
         let (reply, answers) = self.reply();
@@ -56,12 +57,15 @@ fn a_write_that_its_leader_still_works_on_is_waited_for() {
         cluster.clock.advance_ms(100);
         let machine = cluster.machine(leader);
         machine.store.tick();
-        (0..machine.store.actor_count())
-            .for_each(|actor| machine.store.run_actor(actor).expect("it works"));
+        for actor in 0..machine.store.actor_count() {
+            machine.store.run_actor(actor).expect("it works");
+        }
         // Otherwise check-quorum would end its leadership.
         let beats = machine.store.take_sent();
         let answers = beats.iter().filter_map(answer_to_beat).collect::<Vec<_>>();
-        answers.into_iter().for_each(|answer| cluster.machine(leader).store.receive(answer));
+        for answer in answers {
+            cluster.machine(leader).store.receive(answer);
+        }
     }
     assert!(cluster.machine(leader).store.peer_statuses()[0].is_leader);
     assert!(answers.try_recv().is_err(), "its leader can still decide");
@@ -120,7 +124,8 @@ fn most_that_waits(
     };
     cluster.reopen(1, small);
     cluster.run(2);
-    let (mut most, mut answers) = (0, Vec::new());
+    let mut most = 0;
+    let mut answers = Vec::new();
     for number in 0..64 {
         let value = "v".repeat(VALUE.as_usize());
         answers.push(cluster.begin_put(1, &format!("k{number}"), &value));

@@ -104,7 +104,8 @@ fn a_split_check_does_not_wait_for_a_snapshot_that_is_built() {
 fn build(cluster: &mut Cluster) -> Duration {
     let clock = cluster.clock.clone();
     let order = order(cluster);
-    let (id, store) = (order.id, &mut cluster.machine(1).store);
+    let id = order.id;
+    let store = &mut cluster.machine(1).store;
     let mut paused = Duration::ZERO;
     let mut pause = |wait: Duration| {
         paused += wait;
@@ -133,7 +134,8 @@ fn a_snapshot_is_built_at_the_pace_of_building_whatever_is_sent_and_received_mea
     let paused = build(&mut cluster);
     assert!((19..30).contains(&paused.as_secs()), "20 KB at 1 KB/s took {paused:?}");
     let passed = cluster.clock.monotonic() - began;
-    let (sending, receiving) = (rates.take(&rates.sending, 0), rates.take(&rates.receiving, 0));
+    let sending = rates.take(&rates.sending, 0);
+    let receiving = rates.take(&rates.receiving, 0);
     assert_eq!(
         (sending + passed, receiving + passed),
         (owed, owed),

@@ -15,7 +15,9 @@ pub(super) fn assert_promises_are_kept(machine: &Machine) {
         assert_eq!((task.commit_index, term), promised, "the log has another entry still");
     };
     let appliers = &machine.store.handle.router.appliers;
-    appliers.iter().for_each(|queue| queue.inspect(|waiting| waiting.for_each(assert_task)));
+    for queue in appliers.iter() {
+        queue.inspect(|waiting| waiting.for_each(assert_task));
+    }
 }
 
 #[test]
@@ -28,7 +30,9 @@ fn what_is_written_down_as_committed_is_in_the_log() {
     let machine = cluster.machine(old);
     turn_all(&mut machine.store).expect("nothing fails");
     machine.is_cut_off = true;
-    machine.store.take_sent().into_iter().for_each(|message| cluster.deliver(message));
+    for message in machine.store.take_sent() {
+        cluster.deliver(message);
+    }
     let _lost = cluster.begin_put(1, "c", "3");
     cluster.run(60);
     assert_ne!(cluster.leader(1).0, old, "it does not lead any more");
@@ -55,11 +59,15 @@ fn a_vote_that_overtakes_entries_does_not_commit_those_that_they_overwrite() {
     turn_all(&mut cluster.machine(old).store).expect("nothing fails");
     drop(cluster.machine(old).store.take_sent());
     // The first is committed, and uses up the credit for the stalled apply worker.
-    appends.into_iter().for_each(|message| cluster.deliver(message));
+    for message in appends {
+        cluster.deliver(message);
+    }
     for store in others {
         turn_all(&mut cluster.machine(store).store).expect("nothing fails");
         let acks = cluster.machine(store).store.take_sent();
-        acks.into_iter().for_each(|message| cluster.deliver(message));
+        for message in acks {
+            cluster.deliver(message);
+        }
     }
     cluster.machine(old).is_cut_off = true;
     cluster.run(60);
@@ -90,7 +98,9 @@ fn a_proposal_that_a_snapshot_has_overtaken_is_unknown() {
     let machine = cluster.machine(old);
     turn_all(&mut machine.store).expect("nothing fails");
     machine.is_cut_off = true;
-    machine.store.take_sent().into_iter().for_each(|message| cluster.deliver(message));
+    for message in machine.store.take_sent() {
+        cluster.deliver(message);
+    }
     // Sooner than the proposal times out on the old leader.
     while cluster.leader(1).0 == old {
         cluster.run(1);
@@ -120,7 +130,8 @@ fn an_answer_for_a_former_replica_is_not_taken_for_the_present_ones() {
     cluster.run(2);
     let (_, before) = cluster.leader(1);
     let answers = cluster.begin_put(1, "a", "1");
-    let (region_id, serial) = (RegionId::new(1), PeerSerial(99));
+    let region_id = RegionId::new(1);
+    let serial = PeerSerial(99);
     let store = &mut cluster.machine(1).store;
     let worker = store.environment().worker_of(region_id);
     store.run_actor(worker).expect("its entry is on its way to the disk");

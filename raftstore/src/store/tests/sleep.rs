@@ -95,7 +95,8 @@ fn reads_at_any_replica_are_served_after_long_sleep() {
 fn a_leader_that_is_read_on_other_threads_stays_awake() {
     let mut cluster = Cluster::led(3, 3);
     done(cluster.put(1, "k", "v"));
-    let (store, context) = (cluster.leader(1).0, cluster.context(1));
+    let store = cluster.leader(1).0;
+    let context = cluster.context(1);
     let mut elsewhere = 0;
     for _ in 0..40 {
         cluster.run(2);
@@ -249,7 +250,9 @@ fn a_sleeping_leader_reports_every_five_minutes_without_waking_a_replica() {
 fn a_store_is_silent_while_one_of_its_workers_hangs() {
     let mut cluster = Cluster::new(3, 3);
     let two_workers = || RaftConfig { workers: 2, ..config() };
-    (1..=3).for_each(|store| cluster.reopen(store, two_workers()));
+    for store in 1..=3 {
+        cluster.reopen(store, two_workers());
+    }
     cluster.run(40);
     // The other worker shares this region with the same stores, and could keep sending them liveness heartbeats.
     let former = cluster.leader(1).0;

@@ -56,7 +56,8 @@ impl Heard {
     fn with_true_content(&self, rng: &mut Rng, mut message: Message) -> Message {
         for entry in &mut message.entries {
             let known = rng.choose(&self.entries).unwrap();
-            let (index, term) = (entry.index, entry.term);
+            let index = entry.index;
+            let term = entry.term;
             // A read context is not entry content.
             let data = std::mem::take(&mut entry.data);
             *entry = Entry { index, term, ..known };
@@ -87,15 +88,14 @@ fn invent(rng: &mut Rng, heard: &Heard, from: u64, replica: &PeerStatus) -> Mess
     if rng.one_in(8) {
         message.request_snapshot = near(rng, replica.last_index);
     }
-    let first = match rng.one_in(4) {
-        true => near(rng, replica.last_index),
-        false => message.index.wrapping_add(1),
-    };
+    let first =
+        if rng.one_in(4) { near(rng, replica.last_index) } else { message.index.wrapping_add(1) };
     for number in 0..rng.below(4) {
         let index = first.wrapping_add(number);
-        let data = match rng.one_in(2) {
-            true => vec![7; usize::try_from(rng.below(40)).expect("small")],
-            false => Vec::new(),
+        let data = if rng.one_in(2) {
+            vec![7; usize::try_from(rng.below(40)).expect("small")]
+        } else {
+            Vec::new()
         };
         message.entries.push(Entry {
             index,
@@ -160,7 +160,8 @@ fn make(rng: &mut Rng, heard: &Heard, replica: &PeerStatus) -> RaftMessage {
         4 => envelope.from_peer = None,
         5 => envelope.to_peer = None,
         6 => {
-            let (conf_ver, version) = (near(rng, 1), near(rng, 1));
+            let conf_ver = near(rng, 1);
+            let version = near(rng, 1);
             envelope.region_epoch = Some(metapb::RegionEpoch { conf_ver, version });
         }
         7 => envelope.region_epoch = None,
@@ -215,7 +216,8 @@ fn run(seed: u64) -> (u64, u64) {
     let heard = Heard::of(&cluster);
     let target = 1 + rng.below(3);
     cluster.muted = Some(FUZZED);
-    let (mut last_seen, mut stops_seen) = (None, 0);
+    let mut last_seen = None;
+    let mut stops_seen = 0;
     for number in 0..MESSAGES {
         let machine = cluster.machine(target);
         let all = machine.store.peer_statuses();
@@ -252,7 +254,8 @@ fn run(seed: u64) -> (u64, u64) {
 #[test]
 #[ignore = "slow"]
 fn whatever_a_store_hears_it_goes_on() {
-    let (mut refused, mut stops) = (0, 0);
+    let mut refused = 0;
+    let mut stops = 0;
     for seed in 0..SEEDS {
         let counts = run(seed);
         assert!(counts.0 > 0, "seed {seed}: nothing was refused");

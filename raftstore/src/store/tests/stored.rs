@@ -32,7 +32,8 @@ fn a_stored_replica_agrees_with_its_view() {
 /// A watch skips the scan of a region by it.
 #[test]
 fn the_newest_commit_survives_a_split_a_snapshot_and_a_restart() {
-    let (mut cluster, mut batch) = (Cluster::led(2, 1), WriteBatch::new());
+    let mut cluster = Cluster::led(2, 1);
+    let mut batch = WriteBatch::new();
     for ts in [70u64, 60] {
         batch.put(ColumnFamily::Write, [&b"za"[..], &(!ts).to_be_bytes()].concat(), "");
     }

@@ -12,7 +12,8 @@ fn message(region_id: u64, to: metapb::Peer, kind: MessageType, term: u64) -> Ra
     let mut message = Message { from: from.id, to: to.id, term, ..Message::default() };
     message.set_msg_type(kind);
     let message = message.write_to_bytes().expect("no required fields").into();
-    let (from_peer, to_peer) = (Some(from), Some(to));
+    let from_peer = Some(from);
+    let to_peer = Some(to);
     RaftMessage { region_id, from_peer, to_peer, message, ..RaftMessage::default() }
 }
 
@@ -117,8 +118,9 @@ fn no_configuration_is_named_to_a_replica_that_it_does_not_have() {
     cluster.run(40);
     let machine = cluster.machine(leader);
     machine.store.receive(message);
-    (0..machine.store.actor_count())
-        .for_each(|actor| machine.store.run_actor(actor).expect("it works"));
+    for actor in 0..machine.store.actor_count() {
+        machine.store.run_actor(actor).expect("it works");
+    }
     let sent = machine.store.take_sent();
     let answer = sent.iter().find(|message| message.to_peer == Some(stranger)).expect("an answer");
     assert_eq!(answer.region_epoch.map(|epoch| epoch.conf_ver), Some(0));

@@ -25,7 +25,8 @@ fn a_rate_limited_transfer_stops_waiting_when_the_store_stops() {
     let mut cluster = Cluster::new(1, 1);
     let running = cluster.machines.remove(&1).expect("it is there").store;
     let running = running.run(Arc::new(Alone), Arc::new(Alone));
-    let (handle, short) = (running.handle(), Duration::from_millis(1));
+    let handle = running.handle();
+    let short = Duration::from_millis(1);
     assert!(
         handle.sleep_unless_stopped(Duration::ZERO) && handle.sleep_unless_stopped(short),
         "it does not stop"
@@ -58,7 +59,8 @@ fn a_raft_worker_goes_on_while_one_of_its_threads_hangs_in_an_inline_turn() {
     let patience = Duration::from_secs(10);
     // Whether a round is an inline turn depends on whether the apply worker is idle yet.
     let release = (0..1_000).find_map(|_| {
-        let ((began, begun), (release, released)) = (sync_channel(1), sync_channel::<()>(0));
+        let (began, begun) = sync_channel(1);
+        let (release, released) = sync_channel::<()>(0);
         let reply = cluster.replies.reply(move |_: Outcome<WriteReceipt>| {
             let name = std::thread::current().name().map(String::from);
             began.send(name.unwrap_or_default()).expect("the test waits");

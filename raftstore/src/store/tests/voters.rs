@@ -25,7 +25,8 @@ impl Cluster {
 fn a_voter_that_crashed_before_it_had_applied_a_swap_does_not_lead_without_the_new_one() {
     let mut cluster = Cluster::led(4, 3);
     let leader = cluster.leader(1).0;
-    let (behind, leaver) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let behind = leader % 3 + 1;
+    let leaver = (leader + 1) % 3 + 1;
     cluster.change(1, &[(ConfChangeType::AddLearnerNode, peer(14, 4))]);
     cluster.run(30);
     cluster.hanging = Some((behind, cluster.applier_of(behind, 1)));

@@ -18,9 +18,10 @@ pub(super) fn for_store(
     let evicts = |it: &BalancerStatus| {
         it.spec.name == BalancerName::EvictLeader && it.spec.stores.contains(&id)
     };
-    let leaders = match balancers.iter().any(evicts) {
-        true => suggest("Let it lead again", format!("scheduler remove evict-leader {id}")),
-        false => suggest("Move its leaders away", format!("scheduler add evict-leader {id}")),
+    let leaders = if balancers.iter().any(evicts) {
+        suggest("Let it lead again", format!("scheduler remove evict-leader {id}"))
+    } else {
+        suggest("Move its leaders away", format!("scheduler add evict-leader {id}"))
     };
     vec![leaders, suggest("Empty and remove it", format!("store offline {id}"))]
 }

@@ -84,7 +84,7 @@ pub(super) async fn overview(State(api): State<Api>) -> Result<Response, Refusal
             balancers: work.balancers.iter().map(balancer_row).collect(),
             tenants: QuotasSection {
                 count: facts.quota_usages.len(),
-                first: Vec::from_iter(facts.quota_usages.iter().take(QUOTA_SCOPES_MAX).cloned()),
+                first: facts.quota_usages.iter().take(QUOTA_SCOPES_MAX).cloned().collect(),
                 command: suggest("Show all", "quota list"),
             },
             members: api.leader_state.members(&api.address).iter().map(member_row).collect(),
@@ -101,8 +101,9 @@ fn store_row(
     work: &SchedulingStatus,
     summary: &StoreSummary,
 ) -> StoreRow {
-    let (record, is_silent, none) =
-        (&summary.record, facts.is_silent(summary), StoreStats::default());
+    let record = &summary.record;
+    let is_silent = facts.is_silent(summary);
+    let none = StoreStats::default();
     let stats = record.heartbeat.as_ref().map_or(&none, |heartbeat| &heartbeat.stats);
     let load = api.leader_state.activity().latest(record.store.id).filter(|_| !is_silent);
     let load = load.unwrap_or_default();
@@ -211,7 +212,8 @@ pub(super) async fn history(State(api): State<Api>, uri: Uri) -> Result<Response
     compact_response(move || {
         let mut history = api.leader_state.activity();
         history.advance(api.leader_state.now());
-        let (step_seconds, samples) = (span.step().as_secs(), history.samples(span, store));
+        let step_seconds = span.step().as_secs();
+        let samples = history.samples(span, store);
         Ok(ActivityResponse { step_seconds, samples, ..ActivityResponse::default() })
     })
     .await

@@ -73,10 +73,11 @@ pub(super) async fn show(
     let id = parse_region_id(&id)?;
     let shows_keys = QueryParameters::from_uri(&uri).bytes("keys") == b"show";
     compact_response(move || {
-        let (cluster, now) = (api.leader_state.cluster(), api.leader_state.now());
+        let cluster = api.leader_state.cluster();
+        let now = api.leader_state.now();
         let record = cluster.region_by_id(id)?.ok_or(Error::UnknownRegion(id.get()))?;
-        let (survey, explanation) =
-            (RegionClassifier::new(&cluster, now)?, cluster.explain(id, now)?);
+        let survey = RegionClassifier::new(&cluster, now)?;
+        let explanation = cluster.explain(id, now)?;
         let etcd_tenant = cluster.etcd_tenant_in(&record.region).map(|it| it.name.clone());
         let formatter = super::key_formatter(&cluster);
         drop(cluster);
@@ -86,14 +87,16 @@ pub(super) async fn show(
                 (false, false) => "follower",
                 (false, true) => "learner",
             };
-            let trouble = match survey.is_silent(&record, peer) {
-                true => Some("not responding"),
-                false => record.pending_since(peer).map(|_| "behind"),
+            let trouble = if survey.is_silent(&record, peer) {
+                Some("not responding")
+            } else {
+                record.pending_since(peer).map(|_| "behind")
             };
             json!({ "id": peer.id, "store": peer.store_id, "role": role, "trouble": trouble })
         };
         let key = |key: &[u8]| shows_keys.then(|| formatter.boundary(key));
-        let (region, rates) = (&record.region, record.rates());
+        let region = &record.region;
+        let rates = record.rates();
         Ok(json!({
             "id": region.id,
             "condition": survey.condition(&record),

@@ -11,12 +11,16 @@ use crate::cluster::etcd_tenants::{NewEtcdTenant, TENANT_SPLIT_REFUSAL, TENANTS_
 
 /// Returns three stores with one region, which have not been upgraded.
 fn old_world() -> World {
-    let (mut world, first) = (World::new(), parse_region("r9000 c1v1 [,) p9001@s1"));
+    let mut world = World::new();
+    let first = parse_region("r9000 c1v1 [,) p9001@s1");
     let founded =
         world.cluster.bootstrap(Some(new_store(1, None, None)), Some(first.clone()), world.now());
     world.take(founded).unwrap();
-    (1..=3).for_each(|id| world.register(new_store(id, None, None)).unwrap());
-    let (id, leader) = (first.region_id(), Some(first.peers[0]));
+    for id in 1..=3 {
+        world.register(new_store(id, None, None)).unwrap();
+    }
+    let id = first.region_id();
+    let leader = Some(first.peers[0]);
     let report = RegionHeartbeatRequest {
         region: Some(first),
         leader,
@@ -25,7 +29,9 @@ fn old_world() -> World {
     };
     world.regions.insert(id, Truth { report, empty: BTreeSet::new() });
     world.all_report();
-    (0..30).for_each(|_| world.pass(false));
+    for _ in 0..30 {
+        world.pass(false);
+    }
     world
 }
 
@@ -98,7 +104,8 @@ fn each_limit_on_a_new_tenant_decides_alone() {
 #[test]
 fn a_tenant_is_neither_split_nor_merged_until_its_data_is_gone() {
     let (mut world, tenants) = world_with(&["a", "b", "c", "d"]);
-    let (id, now) = (world.cluster.etcd_region(TenantId(2)).unwrap().id(), world.now());
+    let id = world.cluster.etcd_region(TenantId(2)).unwrap().id();
+    let now = world.now();
     let halve = AdminRequest::Split { policy: CheckPolicy::Approximate, keys: vec![] };
     assert_eq!(
         world.cluster.add_operator(id, &halve, now).unwrap_err().to_string(),
@@ -110,7 +117,9 @@ fn a_tenant_is_neither_split_nor_merged_until_its_data_is_gone() {
     world.hours(2);
     assert_eq!(world.tenants_with_regions(), [1, 2, 3, 4]);
 
-    [0, 2, 3].into_iter().for_each(|at| world.delete(&tenants[at]));
+    for at in [0, 2, 3] {
+        world.delete(&tenants[at]);
+    }
     world.hours(2);
     let limit = serde_json::Map::from_iter([("split-size-mib".to_string(), 100.into())]);
     world.cluster.install(vec![Change::Settings(limit)], now);

@@ -34,7 +34,8 @@ fn impossible_ids_and_times_are_not_believed() {
 #[test]
 fn the_largest_statistics_overflow_no_sum() {
     let (mut cluster, mut now) = cluster();
-    let (receiving_snap_count, applying_snap_count) = (u32::MAX, u32::MAX);
+    let receiving_snap_count = u32::MAX;
+    let applying_snap_count = u32::MAX;
     let stats =
         StoreStats { store_id: 4, receiving_snap_count, applying_snap_count, ..Default::default() };
     cluster.store_heartbeat(stats, now).unwrap();

@@ -60,7 +60,7 @@ fn no_merge_crosses_a_boundary_of_the_api_version_or_a_keyspace() {
 fn without_location_labels_no_store_is_closer_than_another() {
     let mut world = three_stores();
     world.zones(&["a", "a", "b"].map(String::from)).unwrap();
-    let stores = Vec::from_iter(world.cluster.stores.iter());
+    let stores: Vec<_> = world.cluster.stores.iter().collect();
     let places = Topology { labels: &[], isolation_level: "" };
     for store in &stores {
         assert_eq!(Crowding::new(store, &stores, places), Crowding::new(store, &[], places));
@@ -70,12 +70,13 @@ fn without_location_labels_no_store_is_closer_than_another() {
 
 #[test]
 fn a_fit_does_not_depend_on_the_order_of_its_replicas() {
-    let (world, book) = (three_stores(), book(&[("pd/more", "1 follower")]));
-    let stores = Vec::from_iter(world.cluster.stores.iter());
+    let world = three_stores();
+    let book = book(&[("pd/more", "1 follower")]);
+    let stores: Vec<_> = world.cluster.stores.iter().collect();
     let served = |order: [usize; 3]| {
         let replicas = order.map(|it| FitReplica { store: stores[it], is_voter: true });
         let fit = RegionFit::new(book.rules().collect(), replicas.to_vec());
-        Vec::from_iter(fit.assignments().map(|(_, stores)| stores[0].id()))
+        fit.assignments().map(|(_, stores)| stores[0].id()).into_iter().collect::<Vec<_>>()
     };
     for order in [[0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
         assert_eq!(served(order), served([0, 1, 2]));

@@ -232,7 +232,8 @@ fn range_deletions_with_long_keys_take_bounded_memory_and_stay_covered() {
     );
 
     // Merging two of the short records makes no room for a long one.
-    let all = Vec::from_iter((1..800).map(|ts| deletion(ts, if ts < 500 { 0 } else { 64 << 10 })));
+    let all: Vec<_> =
+        (1..800).map(|ts| deletion(ts, if ts < 500 { 0 } else { 64 << 10 })).collect();
     for deletion in &all {
         fixture.decide(|cluster| cluster.record_range_deletion(deletion.clone(), &[])).unwrap();
     }

@@ -15,9 +15,10 @@ impl World {
         let (source, merged) = source.region.zip(report.region.as_mut()).expect("both have one");
         let version = source.epoch().version.max(merged.epoch().version) + 2;
         merged.region_epoch.as_mut().expect("it has one").version = version;
-        match !source.end_key.is_empty() && source.end_key == merged.start_key {
-            true => merged.start_key = source.start_key,
-            false => merged.end_key = source.end_key,
+        if !source.end_key.is_empty() && source.end_key == merged.start_key {
+            merged.start_key = source.start_key;
+        } else {
+            merged.end_key = source.end_key;
         }
         self.report(target);
     }
@@ -27,16 +28,21 @@ impl World {
         for id in stores {
             self.register(Store { newest_format: format::NEWEST, ..new_store(*id, None, None) })?;
         }
-        self.regions.values_mut().for_each(|truth| truth.report.is_size_bound = true);
+        for truth in self.regions.values_mut() {
+            truth.report.is_size_bound = true;
+        }
         self.all_report();
         let format = self.take(self.cluster.finish_upgrade())?;
-        self.stats.values_mut().for_each(|stats| stats.format = format);
+        for stats in self.stats.values_mut() {
+            stats.format = format;
+        }
         Ok(format!("format {format}\n"))
     }
 
     /// Asks to release `store` from its replica of `region`, or from all.
     pub(super) fn release(&mut self, store: u64, region: Option<u64>) -> Outcome {
-        let (address, store) = (new_store(store, None, None).address, StoreId::new(store));
+        let address = new_store(store, None, None).address;
+        let store = StoreId::new(store);
         let replica = |id| {
             let known =
                 self.regions.get(&RegionId::new(id)).and_then(|it| it.report.region.clone());
@@ -44,7 +50,8 @@ impl World {
             let child = || parse_region(&format!("r{id} c9v9 [,) p9@{store:?}"));
             vec![CorruptedReplica::new(&known.unwrap_or_else(child), store)]
         };
-        let (cluster_id, what) = (self.cluster.id.get(), "a table".to_string());
+        let cluster_id = self.cluster.id.get();
+        let what = "a table".to_string();
         let request = ReleaseRequest { cluster_id, address, what, replicas: region.map(replica) };
         let decision = self.cluster.release_corrupted_replicas(store, &request, self.now());
         let answer = self.take(decision)?;

@@ -328,7 +328,8 @@ impl Runner {
             unreachable!("this is asked about heartbeats only")
         };
         let region = parse_region(region);
-        let (id, first) = (region.region_id(), region.peers.first().copied());
+        let id = region.region_id();
+        let first = region.peers.first().copied();
         let leader = leader.as_deref().map(parse_peer).or(first);
         let stats = |peer: &String| PeerStats { peer: Some(parse_peer(peer)), down_seconds: 9 };
         let report = RegionHeartbeatRequest {
@@ -363,7 +364,8 @@ impl Runner {
                 let now = self.now();
                 let news = self.cluster.store_heartbeat(stats, now).map_err(described)?;
                 let up = if news.has_come_up { ", has come up" } else { "" };
-                let (version, state) = (news.cluster_version, news.state);
+                let version = news.cluster_version;
+                let state = news.state;
                 return Ok(format!("version {version} state {state:?}{up}\n"));
             }
             Command::ReportSplit(regions) => {
@@ -381,7 +383,8 @@ impl Runner {
         match command {
             Command::Settings => {
                 let settings = self.cluster.meta().map_err(described)?;
-                let (id, replicas) = (settings.id, settings.max_peer_count);
+                let id = settings.id;
+                let replicas = settings.max_peer_count;
                 Ok(format!("cluster {id} max_peer_count={replicas}\n"))
             }
             Command::Store { id } => {
@@ -408,7 +411,8 @@ impl Runner {
             }
             Command::Keyspace { name } => {
                 let found = self.cluster.keyspace_by_name(name).map_err(described)?;
-                let (id, state) = (found.id.expect("always present"), found.state());
+                let id = found.id.expect("always present");
+                let state = found.state();
                 Ok(format!("{} id={id} {state:?} since {}\n", found.name, found.created_at))
             }
             _ => unreachable!("the other commands are not questions"),
@@ -521,7 +525,9 @@ fn disk_stats(disk: Option<u64>, free: u64) -> StoreStats {
         5..8 => DiskUsage::Short,
         _ => DiskUsage::Enough,
     };
-    let (capacity, available, disk_usage) = (disk << 30, free << 30, space.into());
+    let capacity = disk << 30;
+    let available = free << 30;
+    let disk_usage = space.into();
     StoreStats { capacity, available, disk_usage, ..StoreStats::default() }
 }
 
@@ -550,7 +556,8 @@ fn parse_region(text: &str) -> Region {
         } else if let Some(epoch) = word.strip_prefix('c') {
             let (conf_ver, version) = epoch.split_once('v').expect("c1v1");
             let number = |text: &str| text.parse().expect("a number");
-            let (conf_ver, version) = (number(conf_ver), number(version));
+            let conf_ver = number(conf_ver);
+            let version = number(version);
             region.region_epoch = Some(RegionEpoch { conf_ver, version });
         } else if let Some(id) = word.strip_prefix('r') {
             region.id = id.parse().expect("a number");

@@ -262,7 +262,9 @@ impl goldenscript::Runner for World {
             }
             Command::Run { seconds } => Ok(self.run_for(*seconds)),
             Command::Wait { seconds } => {
-                (0..seconds * 10).for_each(|_| self.pass(true));
+                for _ in 0..seconds * 10 {
+                    self.pass(true);
+                }
                 Ok(String::new())
             }
             Command::Restart => {
@@ -292,9 +294,9 @@ impl World {
                 self.refusing.extend(stores);
             }
             Command::Accept(stores) => {
-                stores.iter().for_each(|id| {
+                for id in stores.iter() {
                     self.refusing.remove(id);
-                });
+                }
             }
             Command::Cut(stores) => {
                 self.silent.extend(stores);
@@ -304,9 +306,9 @@ impl World {
                 self.cluster.adjust_stream_count(StoreId::new(*store), -1);
             }
             Command::Speak(stores) => {
-                stores.iter().for_each(|id| {
+                for id in stores.iter() {
                     self.silent.remove(id);
-                });
+                }
                 self.stores_speak();
                 self.miss(stores, false);
             }
@@ -407,7 +409,8 @@ impl World {
             unreachable!("this is asked about regions only")
         };
         let region = parse_region(region);
-        let (id, first) = (region.region_id(), region.peers.first().copied());
+        let id = region.region_id();
+        let first = region.peers.first().copied();
         let stats =
             |peer: &String| PeerStats { peer: Some(parse_peer(peer)), down_seconds: *down_seconds };
         let report = RegionHeartbeatRequest {
@@ -563,13 +566,15 @@ impl World {
     }
 
     fn look(&self, command: &Command) -> Outcome {
-        let (now, cluster) = (self.now(), &self.cluster);
+        let now = self.now();
+        let cluster = &self.cluster;
         let lines: Vec<String> = match command {
             Command::Counts => {
                 let line = |record: &StoreRecord| {
                     let tally = cluster.regions.store_totals(record.id());
                     let state = record.liveness(now, cluster.store_timeouts());
-                    let (regions, leaders) = (tally.replicas.len(), tally.leaders.len());
+                    let regions = tally.replicas.len();
+                    let leaders = tally.leaders.len();
                     format!("{:?} {state}: {regions} regions, {leaders} leaders", record.id())
                 };
                 cluster.stores().expect("bootstrapped").map(line).collect()
@@ -603,7 +608,8 @@ impl World {
                 let line = |it: crate::schedule::balance::BalancerStatus| {
                     let pause =
                         it.pause_remaining.map(|it| format!(", pauses for {} s", it.as_secs()));
-                    let (name, stores) = (it.spec.name.as_str(), it.spec.stores);
+                    let name = it.spec.name.as_str();
+                    let stores = it.spec.stores;
                     format!("{name} {stores:?}{}", pause.unwrap_or_default())
                 };
                 statuses.into_iter().map(line).collect()

@@ -36,12 +36,15 @@ impl World {
         let mut parts = Vec::new();
         for (key, ids) in keys.into_iter().zip(ids) {
             let mut part = Region { id: ids.new_region_id, end_key: key.clone(), ..rest.clone() };
-            part.peers.iter_mut().zip(ids.new_peer_ids).for_each(|(peer, id)| peer.id = id);
+            for (peer, id) in part.peers.iter_mut().zip(ids.new_peer_ids) {
+                peer.id = id;
+            }
             parts.push(part);
             rest.start_key = key;
         }
         parts.push(rest);
-        let (count, leader) = (parts.len() as u64, truth.report.leader.expect("it is led").store());
+        let count = parts.len() as u64;
+        let leader = truth.report.leader.expect("it is led").store();
         let traffic = traffic.filter(|_| one_key.is_none()).map(|all| Traffic {
             written: all.written / count,
             keys_read: all.keys_read / count,

@@ -226,7 +226,9 @@ impl World {
         if is_quiet {
             return;
         }
-        told.into_iter().for_each(|instruction| self.carry_out(instruction));
+        for instruction in told {
+            self.carry_out(instruction);
+        }
         let catching_up: Vec<RegionId> =
             self.regions.iter().filter(|(_, it)| !it.empty.is_empty()).map(|(id, _)| *id).collect();
         for id in catching_up {

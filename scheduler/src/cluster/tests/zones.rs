@@ -154,7 +154,9 @@ fn a_drain_waits_for_any_store_and_a_missing_replica_only_for_one_that_will_reco
             assert_eq!(world.replicas_on(3), REGIONS, "{rule:?}");
 
             world.silence(3);
-            (0..90).for_each(|_| world.pass_second());
+            for _ in 0..90 {
+                world.pass_second();
+            }
             assert_eq!(world.replicas_on(3), if is_temporary { REGIONS } else { 0 }, "{rule:?}");
         }
     }
@@ -166,7 +168,9 @@ fn a_whole_zone_can_be_drained() {
         let mut world = cluster("1 2 3", rule);
         world.drain(3);
         world.drain(4);
-        (0..30).for_each(|_| world.pass_second());
+        for _ in 0..30 {
+            world.pass_second();
+        }
         assert_eq!(world.replicas_on(3) + world.replicas_on(4), 0);
         assert!(!world.warnings(&[]).is_empty());
     }
@@ -232,7 +236,9 @@ fn a_region_is_not_merged_into_one_that_is_spread_worse() {
     for rule in RULES {
         let mut world = cluster("1 2 3", rule);
         world.cluster.install(vec![Change::Format(format::NEWEST)], world.now());
-        world.stats.values_mut().for_each(|stats| stats.format = format::NEWEST);
+        for stats in world.stats.values_mut() {
+            stats.format = format::NEWEST;
+        }
         world.stores_speak();
         world.place("p1@s1 p2@s2 p3@s5");
 

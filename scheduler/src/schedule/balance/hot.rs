@@ -152,7 +152,8 @@ fn transfer_leader(
     led: &StoreLoads,
     report: &mut BalancerReport,
 ) -> Option<Plan> {
-    let (id, rate) = (record.id(), record.rate());
+    let id = record.id();
+    let rate = record.rate();
     for store in led.targets(rate, view.is_persistently_hot(record)) {
         let Some(heir) = record.region.peer_on_store(store) else { continue };
         if !is_stable(view, record) {
@@ -230,7 +231,8 @@ fn split(
     splits: &mut RecentSplits,
     report: &mut BalancerReport,
 ) -> Option<Plan> {
-    let (id, rate) = (record.id(), record.rate());
+    let id = record.id();
+    let rate = record.rate();
     let could_lead = |to: StoreId| match record.region.peer_on_store(to) {
         Some(peer) => check_leader_target(view, record, peer).is_ok(),
         None => could_take_over(view, record, led.busiest_store, to),

@@ -52,7 +52,8 @@ pub(super) fn plan(
         report.summary = balanced_summary(view, &scored, begins_above);
         return None;
     }
-    let (led, follows) = (view.regions.store_totals(most.0), view.regions.store_totals(fewest.0));
+    let led = view.regions.store_totals(most.0);
+    let follows = view.regions.store_totals(fewest.0);
     for _ in 0..SAMPLES_PER_STORE {
         let Some(record) = transferable_region(view, led.leaders.pick(rng.next_u64()), report)
         else {
@@ -157,7 +158,8 @@ pub(super) fn try_transfer(
     name: &'static str,
     report: &mut BalancerReport,
 ) -> Option<Plan> {
-    let (id, to) = (record.id(), heir.store());
+    let id = record.id();
+    let to = heir.store();
     if let Err(reason) = check_leader_target(view, record, heir) {
         report.add_reason(|| format!("{id} cannot be led from {to}: it {reason}"));
         return None;

@@ -301,8 +301,8 @@ impl Balancers {
         }
         balancer.paused_until = None;
         let name = balancer.spec.name;
-        let (running, limit) =
-            (view.operators.count(name.kind()), operator_limit(name.kind(), view));
+        let running = view.operators.count(name.kind());
+        let limit = operator_limit(name.kind(), view);
         if running >= limit {
             let kind = name.kind().name();
             let summary =
@@ -311,8 +311,9 @@ impl Balancers {
             return None;
         }
         let mut report = BalancerReport::new(now, "");
-        let (hysteresis, rng, slow_store) =
-            (&mut balancer.hysteresis, &mut self.rng, &mut self.slow_store);
+        let hysteresis = &mut balancer.hysteresis;
+        let rng = &mut self.rng;
+        let slow_store = &mut self.slow_store;
         let slow_before = slow_store.store();
         let stores: Vec<StoreId> = balancer.spec.stores.iter().copied().map(StoreId::new).collect();
         let plan = match name {

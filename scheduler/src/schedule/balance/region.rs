@@ -55,13 +55,15 @@ pub(super) fn plan(
     let begins_above = tolerance.max(REGIONS_MIN * usual);
     let difference = scores.lower_bound(fullest.0, 0) - scores.upper_bound(emptiest.0, 0);
     if !hysteresis.should_move(difference, begins_above, tolerance * STOP_RATIO) {
-        report.summary = match fullest.1 - emptiest.1 > begins_above {
-            true => "waits until leaders have measured more regions".to_string(),
-            false => balanced_summary(view, &scored, fullest.1 - emptiest.1, begins_above),
+        report.summary = if fullest.1 - emptiest.1 > begins_above {
+            "waits until leaders have measured more regions".to_string()
+        } else {
+            balanced_summary(view, &scored, fullest.1 - emptiest.1, begins_above)
         };
         return None;
     }
-    let (mut is_possible, average_mib) = (false, scores.average_mib);
+    let mut is_possible = false;
+    let average_mib = scores.average_mib;
     for (place, (source, score)) in scored.iter().enumerate() {
         // The stores with a lower score, emptiest first.
         let targets: Vec<StoreId> =
@@ -88,8 +90,9 @@ pub(super) fn plan(
             is_possible |= !better.is_empty();
             if let Some((_, goal)) = plan_move(view, record, *source, &better, report) {
                 report.summary = format!("moves {id} off {source}");
-                let (name, kind, priority) =
-                    ("balance-region", OperatorKind::Region, Priority::Balance);
+                let name = "balance-region";
+                let kind = OperatorKind::Region;
+                let priority = Priority::Balance;
                 return Some(Plan {
                     region: id,
                     name,
@@ -117,10 +120,8 @@ fn balanced_summary(
     difference: f64,
     begins_above: f64,
 ) -> String {
-    let (replicas, highest) = (
-        describe_distribution(scored, "replica", |id| view.regions.replica_count(id)),
-        scored[0].1,
-    );
+    let replicas = describe_distribution(scored, "replica", |id| view.regions.replica_count(id));
+    let highest = scored[0].1;
     if scored.iter().any(|(id, _)| view.operators.influence_on(*id).size_mib != 0) {
         BALANCED_SOON_MESSAGE.to_string()
     } else if begins_above >= highest {

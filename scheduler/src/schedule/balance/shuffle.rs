@@ -53,7 +53,8 @@ pub(super) fn region(
     report.summary = format!("moves {} from {source} to {target}", record.id());
     let goal = TargetPlacement::from_region(record).with_move(source, target);
     let task = OperatorTask::Placement(goal.with_transferees(transferee_candidates(view, record)));
-    let (kind, priority) = (OperatorKind::Region, Priority::Balance);
+    let kind = OperatorKind::Region;
+    let priority = Priority::Balance;
     Some(Plan { region: record.id(), name: "shuffle-region", kind, priority, task })
 }
 

@@ -51,9 +51,10 @@ impl SlowStore {
         let score = view.slow_score(store);
         let is_there = matches!(view.liveness(store), Liveness::Up | Liveness::Disconnected);
         // One bad score restarts the wait. A store that is not up has only a stale score.
-        self.healthy_since = match score <= HEALTHY_SCORE_MAX && view.is_up(store) {
-            true => self.healthy_since.or(Some(view.now)),
-            false => None,
+        self.healthy_since = if score <= HEALTHY_SCORE_MAX && view.is_up(store) {
+            self.healthy_since.or(Some(view.now))
+        } else {
+            None
         };
         let has_recovered =
             self.healthy_since.is_some_and(|since| view.now.since(since) >= RECOVERY_PERIOD);
@@ -91,11 +92,12 @@ pub(super) fn plan(
     };
     let plan = evict_grant::evict(view, &[store], "evict-slow-store", rng, report);
     if plan.is_none() {
-        let (score, left) =
-            (view.slow_score(store), view.regions.store_totals(store).leaders.len());
+        let score = view.slow_score(store);
+        let left = view.regions.store_totals(store).leaders.len();
         report.summary = match slow_store.healthy_since {
             Some(since) => {
-                let (well, wanted) = (view.now.since(since).as_secs(), RECOVERY_PERIOD.as_secs());
+                let well = view.now.since(since).as_secs();
+                let wanted = RECOVERY_PERIOD.as_secs();
                 format!(
                     "{store} has been healthy for {well} s of {wanted} and leads {left} regions"
                 )

@@ -20,7 +20,7 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResul
     let bounds = tenants.take(TENANTS_MAX).flat_map(|id| [id.start_key(), id.end_key()]);
     let inside =
         bounds.take_while(|key| region.contains_key(key)).filter(|key| region.start_key != key[..]);
-    let mut keys = Vec::from_iter(inside.map(|key| Bytes::copy_from_slice(&key)));
+    let mut keys: Vec<_> = inside.map(|key| Bytes::copy_from_slice(&key)).into_iter().collect();
     keys.dedup();
     if keys.is_empty() || is_joint(region) {
         return CheckResult::Healthy;
@@ -36,7 +36,8 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResul
 
 /// Whether no merge may remove the start of `right`.
 pub(super) fn is_start_key_pinned(view: &ClusterView<'_>, right: &Region) -> bool {
-    let (tenants, next) = (view.etcd_tenants, TenantId::first_from(&right.start_key));
+    let tenants = view.etcd_tenants;
+    let next = TenantId::first_from(&right.start_key);
     let mut neighbours = [next.0 - 1, next.0].into_iter();
     is_reserved(&right.start_key)
         && (!tenants.is_complete

@@ -26,7 +26,8 @@ pub(crate) const REMOVE_STARVED_LEARNER: &str = "remove-starved-learner";
 pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
     let learners = || record.region.peers.iter().filter(|peer| peer.is_learner());
     let plan = |name, task| {
-        let (kind, priority) = (OperatorKind::Replica, Priority::Repair);
+        let kind = OperatorKind::Replica;
+        let priority = Priority::Repair;
         CheckResult::Schedule(Plan { region: record.id(), name, kind, priority, task })
     };
     let ready = learners().find(|peer| record.is_peer_healthy(peer) && view.is_up(peer.store()));

@@ -49,7 +49,9 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResul
     let is_wanted = has_slot && !view.is_heartbeat && is_small(view, record);
     match is_wanted.then(|| choose_target(view, record)) {
         Some(Ok(task)) => {
-            let (name, kind, priority) = ("merge-region", OperatorKind::Merge, Priority::Balance);
+            let name = "merge-region";
+            let kind = OperatorKind::Merge;
+            let priority = Priority::Balance;
             CheckResult::Schedule(Plan { region: record.id(), name, kind, priority, task })
         }
         _ => CheckResult::Healthy,
@@ -101,8 +103,8 @@ fn choose_target(
 }
 
 fn check_mergeable(view: &ClusterView<'_>, record: &RegionRecord) -> Result<(), BlockReason> {
-    let (id, interval) =
-        (record.id(), Duration::from_millis(view.settings.split_merge_interval_ms));
+    let id = record.id();
+    let interval = Duration::from_millis(view.settings.split_merge_interval_ms);
     let reason = match record.size_bound {
         _ if view.now.since(record.split_at) < interval => "is younger than split-merge-interval",
         _ if view.operators.is_busy(id) => "is part of another operator",
@@ -138,9 +140,10 @@ pub(super) fn check_merged_size(
     let would_split =
         |it: &StoreStats| exceeds(bytes, it.split_size) || exceeds(keys, it.split_keys);
     let mut stores = target.region.peers.iter().filter_map(|peer| store_stats(view, peer));
-    match stores.any(would_split) || exceeds(bytes >> 20, view.settings.split_size_mib) {
-        true => Err(format!("together with {} it would be split again", target.id())),
-        false => Ok(()),
+    if stores.any(would_split) || exceeds(bytes >> 20, view.settings.split_size_mib) {
+        Err(format!("together with {} it would be split again", target.id()))
+    } else {
+        Ok(())
     }
 }
 
@@ -222,9 +225,10 @@ fn check_boundary(
 /// Whether a boundary belongs to the API version or to a keyspace.
 fn is_fixed_boundary(view: &ClusterView<'_>, boundary: &[u8]) -> bool {
     let Ok((key, [])) = decode_bytes(boundary) else { return false };
-    match view.stores.iter().any(|store| store.label(VERSION_LABEL) == Some("2")) {
-        true => key.len() <= keyspace_prefix(KeyMode::Raw, KeyspaceId::DEFAULT).len(),
-        false => key == V1_LAST_SPLIT_KEY,
+    if view.stores.iter().any(|store| store.label(VERSION_LABEL) == Some("2")) {
+        key.len() <= keyspace_prefix(KeyMode::Raw, KeyspaceId::DEFAULT).len()
+    } else {
+        key == V1_LAST_SPLIT_KEY
     }
 }
 
@@ -244,9 +248,10 @@ fn check_health(view: &ClusterView<'_>, record: &RegionRecord) -> Result<(), Blo
     if record.leader.is_none() || is_joint(&record.region) || !peers().all(is_well) {
         return Err(format!("not every replica of {id} is healthy"));
     }
-    match formats.1 {
-        true => Ok(()),
-        false => Err(format!("a store of {id} has not taken up the cluster's format yet")),
+    if formats.1 {
+        Ok(())
+    } else {
+        Err(format!("a store of {id} has not taken up the cluster's format yet"))
     }
 }
 

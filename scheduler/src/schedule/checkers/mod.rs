@@ -109,9 +109,12 @@ impl BlockedRepair {
 
     /// The slots that the repair is waiting for. Empty unless it is throttled.
     pub fn awaited_slots(&self, record: &RegionRecord) -> Vec<Slot> {
-        let slot = |refusal: &StoreRefusal| match record.has_leader_on(refusal.store) {
-            true => Slot::Sender(refusal.store),
-            false => Slot::Receiver(refusal.store),
+        let slot = |refusal: &StoreRefusal| {
+            if record.has_leader_on(refusal.store) {
+                Slot::Sender(refusal.store)
+            } else {
+                Slot::Receiver(refusal.store)
+            }
         };
         let turns = self.refusals.iter().filter(|refusal| refusal.reason.is_throttled());
         let repair = self.is_at_repair_limit.then_some(Slot::Repair);

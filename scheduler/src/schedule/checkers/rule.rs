@@ -52,7 +52,9 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResul
     // The fit is that of the start key's rules, which are wrong for the rest of such a region.
     if !keys.is_empty() {
         let task = OperatorTask::Step(Step::Split { policy: CheckPolicy::Usekey, keys });
-        let (name, kind, priority) = ("split-by-rule", OperatorKind::Split, Priority::Repair);
+        let name = "split-by-rule";
+        let kind = OperatorKind::Split;
+        let priority = Priority::Repair;
         return CheckResult::Schedule(Plan { region: record.id(), name, kind, priority, task });
     }
     let case = RuleChecker { view, record, leader: leader.store(), fit };
@@ -259,7 +261,8 @@ impl<'a> RuleChecker<'a> {
         fit: &RegionFit<'a>,
         changed: FitReplica<'a>,
     ) -> Option<(&'a Peer, RegionFit<'a>)> {
-        let (store, after) = (changed.store.id(), fit.with_replica(changed));
+        let store = changed.store.id();
+        let after = fit.with_replica(changed);
         let peer = self.record.region.peer_on_store(store)?;
         let is_ready = self.record.is_peer_healthy(peer) && self.view.is_up(store);
         (is_ready && after.new_violation(fit, changed.store).is_none()).then_some((peer, after))
@@ -267,9 +270,11 @@ impl<'a> RuleChecker<'a> {
 
     fn fix_leader(&self) -> CheckResult {
         let own = self.fit.leader_preference(self.leader);
-        let (mut refusals, mut able) = (Vec::new(), Vec::new());
+        let mut refusals = Vec::new();
+        let mut able = Vec::new();
         for peer in self.record.voters().filter(|peer| peer.store() != self.leader) {
-            let (store, claim) = (peer.store(), self.fit.leader_preference(peer.store()));
+            let store = peer.store();
+            let claim = self.fit.leader_preference(peer.store());
             if claim <= own {
                 continue;
             }
@@ -387,7 +392,8 @@ impl<'a> RuleChecker<'a> {
     ) -> Option<&'a Peer> {
         let RuleChecker { view, record, leader, .. } = self;
         let ranked = record.region.peers.iter().filter(|peer| may_go(peer)).filter_map(|peer| {
-            let (rest, stays) = (fit.without(peer.store()), !view.must_leave(record, peer));
+            let rest = fit.without(peer.store());
+            let stays = !view.must_leave(record, peer);
             let spread = (rest.crowding(), crowding_after(view, record, Some(peer.store()), None));
             let worth = (stays, record.is_peer_healthy(peer), spread, peer.store() == *leader);
             let score = view.region_score(peer.store(), 0);

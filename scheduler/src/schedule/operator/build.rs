@@ -62,9 +62,10 @@ impl TargetPlacement {
     /// Sets the store's replica to a voter or a learner.
     pub fn with_replica(self, store: StoreId, votes: bool) -> TargetPlacement {
         let mut goal = self.without(store);
-        match votes {
-            true => goal.voters.push(store),
-            false => goal.learners.push(store),
+        if votes {
+            goal.voters.push(store)
+        } else {
+            goal.learners.push(store)
         }
         goal
     }

@@ -325,10 +325,7 @@ impl Operator {
     /// Whether the current step has taken too long.
     fn check_timeout(&self, size_mib: u64, now: Moment) -> Progress {
         let Some(step) = self.current_step() else { return Progress::Running };
-        let patience = match self.is_waiting {
-            true => catch_up_timeout(size_mib),
-            false => STEP_TIMEOUT,
-        };
+        let patience = if self.is_waiting { catch_up_timeout(size_mib) } else { STEP_TIMEOUT };
         if now.since(self.step_started_at) <= patience {
             return Progress::Running;
         }
@@ -393,7 +390,9 @@ impl Operator {
 impl fmt::Display for Operator {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let steps: Vec<String> = self.steps.iter().map(Step::to_string).collect();
-        let (name, region, all) = (self.name, self.region, self.steps.len());
+        let name = self.name;
+        let region = self.region;
+        let all = self.steps.len();
         write!(
             formatter,
             "{name} of {region}: {} ({} of {all} done)",

@@ -68,7 +68,9 @@ impl Step {
         let mut after = peers.to_vec();
         let set = |after: &mut Vec<Peer>, changed: &Peer, role: PeerRole| {
             let found = after.iter_mut().filter(|peer| peer.id == changed.id);
-            found.for_each(|peer| peer.set_role(role));
+            for peer in found {
+                peer.set_role(role);
+            }
         };
         match self {
             Step::AddLearner(learner) => after.push(*learner),

@@ -43,8 +43,9 @@ fn a_learner_is_ordered_only_at_the_conf_ver_at_which_its_step_began() {
     let peers = vec![Peer { id: 3, store_id: 1, ..Peer::default() }];
     let mut record = RegionRecord::without_leader(Region { id: 2, peers, ..Region::default() });
     let step = Step::AddLearner(Peer { id: 4, store_id: 2, role: PeerRole::Learner.into() });
-    let (kind, priority, task) =
-        (OperatorKind::Admin, Priority::Admin, OperatorTask::Step(step.clone()));
+    let kind = OperatorKind::Admin;
+    let priority = Priority::Admin;
+    let task = OperatorTask::Step(step.clone());
     let plan = Plan { region: record.id(), name: "add", kind, priority, task };
     let operator = Operator::new(plan, vec![step.clone()], &record, Moment::default());
     assert_eq!(operator.command(&record), Some(step.command()));

@@ -68,7 +68,8 @@ pub struct RuleConfig(Vec<GroupBundle>);
 
 impl Default for RuleConfig {
     fn default() -> RuleConfig {
-        let (group_id, id) = (DEFAULT_RULE_ID.0.to_string(), DEFAULT_RULE_ID.1.to_string());
+        let group_id = DEFAULT_RULE_ID.0.to_string();
+        let id = DEFAULT_RULE_ID.1.to_string();
         let rules = vec![Rule { group_id, id, count: 1, ..Rule::default() }];
         RuleConfig(vec![GroupBundle { rules, ..GroupBundle::empty(DEFAULT_RULE_ID.0) }])
     }
@@ -120,7 +121,8 @@ impl RuleConfig {
                 (bundle.group_index, bundle.group_override) = (index, overrides);
             }
             RuleEdit::ReplaceGroup(mut bundle) => {
-                let (group, rules) = (bundle.group_id.clone(), std::mem::take(&mut bundle.rules));
+                let group = bundle.group_id.clone();
+                let rules = std::mem::take(&mut bundle.rules);
                 *self.group(&group)? = bundle;
                 for rule in rules {
                     if !rule.group_id.is_empty() && rule.group_id != group {

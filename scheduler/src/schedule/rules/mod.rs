@@ -82,10 +82,11 @@ impl Rules {
         }
         let overriding = config.bundles().iter().filter(|bundle| bundle.group_override);
         let overriding: BTreeSet<&str> = overriding.map(|bundle| &bundle.group_id[..]).collect();
-        let (mut covering, mut spans) = (BTreeSet::new(), Vec::<Span>::new());
+        let mut covering = BTreeSet::new();
+        let mut spans = Vec::<Span>::new();
         for (start, positions) in edges {
             // A rule appears at its start and at its end, so toggling it tracks the rules that cover this key.
-            covering = &covering ^ &BTreeSet::from_iter(positions);
+            covering = &covering ^ &positions.into_iter().collect::<BTreeSet<_>>();
             let applied =
                 resolve_overrides(&ordered, &covering, &overriding).map_err(|problem| {
                     Error::InvalidValue(format!("keys from {:?} on {problem}", to_hex(&start)))
@@ -163,9 +164,12 @@ fn resolve_overrides(
     let mut applied: Vec<usize> = Vec::new();
     for position in covering {
         let rule = &ordered[*position];
-        applied.retain(|earlier| match ordered[*earlier].group_id == rule.group_id {
-            true => !rule.overrides,
-            false => !overriding_groups.contains(&rule.group_id[..]),
+        applied.retain(|earlier| {
+            if ordered[*earlier].group_id == rule.group_id {
+                !rule.overrides
+            } else {
+                !overriding_groups.contains(&rule.group_id[..])
+            }
         });
         applied.push(*position);
     }

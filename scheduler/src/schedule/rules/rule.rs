@@ -155,7 +155,8 @@ impl fmt::Display for Rule {
 fn key_problem(key: &[u8]) -> Option<String> {
     let is_boundary = key.is_empty() || decode_bytes(key).is_ok_and(|(_, rest)| rest.is_empty());
     (!is_boundary).then(|| {
-        let (plain, encoded) = (to_hex(key), to_hex(&encode_bytes(key)));
+        let plain = to_hex(key);
+        let encoded = to_hex(&encode_bytes(key));
         format!("has the key {plain}, which is not encoded: as a region boundary it is {encoded}")
     })
 }

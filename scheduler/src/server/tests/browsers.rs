@@ -27,7 +27,8 @@ async fn start() -> Served {
 
 /// Returns the status of a request for the settings, with these `;`-separated headers. A body makes it a POST.
 async fn status(address: std::net::SocketAddr, headers: &str, body: &str) -> u16 {
-    let (method, length) = (if body.is_empty() { "GET" } else { "POST" }, body.len());
+    let method = if body.is_empty() { "GET" } else { "POST" };
+    let length = body.len();
     let request = format!(
         "{method} /pd/api/v1/config HTTP/1.1\r\n{}\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}",
         headers.replace("; ", "\r\n")

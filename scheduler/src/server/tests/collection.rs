@@ -101,7 +101,8 @@ async fn clients_drive_it_by_the_newer_calls() {
 }
 
 async fn the_marks_of_the_cluster_hold_in_a_keyspace(served: &Served) {
-    let (mut client, keyspace_id) = (served.client().await, Some(0));
+    let mut client = served.client().await;
+    let keyspace_id = Some(0);
     let ask = GetGcSafePointV2Request { header: served.header(), keyspace_id };
     assert_eq!(client.get_gc_safe_point_v2(ask).await.expect("ask").into_inner().safe_point, 50);
     let raise = UpdateGcSafePointV2Request { header: served.header(), keyspace_id, safe_point: 49 };
@@ -145,7 +146,8 @@ async fn what_was_set_survives(served: Served) {
     };
     client.set_global_gc_barrier(global).await.expect("set");
     for is_there in [true, false] {
-        let (header, barrier_id) = (served.header(), "copy".to_string());
+        let header = served.header();
+        let barrier_id = "copy".to_string();
         let delete = DeleteGlobalGcBarrierRequest { header, barrier_id };
         let deleted = client.delete_global_gc_barrier(delete).await.expect("delete").into_inner();
         assert_eq!(deleted.deleted_barrier_info.is_some(), is_there);
@@ -180,7 +182,10 @@ async fn a_store_is_led_through_a_round() {
     let order = report(&served, free).await;
     assert_eq!((order.resolve_to, order.collect_to), (0, 77));
     let obstacle = "a region has no leader".to_string();
-    let (collecting_to, regions, regions_left, records_dropped) = (77, 5, 3, 9);
+    let collecting_to = 77;
+    let regions = 5;
+    let regions_left = 3;
+    let records_dropped = 9;
     let busy = ReportRequest {
         collecting_to,
         regions,

@@ -37,7 +37,8 @@ async fn requests_may_be_as_large_as_the_configuration_says_and_no_larger() {
     let config =
         SchedulerConfig { request_size_max: ByteSize::mib(5), ..SchedulerConfig::default() };
     let served = served_with(config).await;
-    let (mut client, mut keyspaces) = (served.client().await, served.keyspace_client().await);
+    let mut client = served.client().await;
+    let mut keyspaces = served.keyspace_client().await;
     let mut gc = GcClient::connect(served.url()).await.expect("connect");
     for (bytes, is_read) in
         [(3 << 20, [true; 3]), (9 << 19, [false, false, true]), (5 << 20, [false; 3])]
@@ -135,7 +136,8 @@ async fn a_connection_whose_client_answers_no_ping_is_closed() {
     let served = Served::start().await;
     let mut client = TcpStream::connect(served.address).await.expect("connect");
     client.write_all(HELLO).await.expect("it is read");
-    let (minute, mut said) = (Duration::from_secs(60), Vec::new());
+    let minute = Duration::from_secs(60);
+    let mut said = Vec::new();
     let closed = tokio::time::timeout(minute, client.read_to_end(&mut said)).await;
     // Any kind of close will do.
     drop(closed.expect("it would stay open for ever"));

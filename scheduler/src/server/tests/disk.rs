@@ -119,7 +119,8 @@ impl Inside {
         let rows = vec![Change::Cluster(settings), Change::Store(store(1))];
         let storage = Storage::new(Arc::clone(&engine) as Arc<_>);
         let clock = ManualClock::at(1_700_000_000_000);
-        let (id, logger) = (ClusterId::new(7), Logger::root(Discard, o!()));
+        let id = ClusterId::new(7);
+        let logger = Logger::root(Discard, o!());
         let leader_state = LeaderState::new(
             config,
             id,
@@ -262,7 +263,8 @@ async fn a_caller_that_needs_a_higher_limit_does_not_wait_for_the_next_one_that_
 #[test]
 fn a_cluster_has_its_id_for_good_from_the_first_moment_on() {
     let open = |engine: &Arc<MemoryEngine>, config| {
-        let (clock, logger) = (Arc::new(ManualClock::at(0)), Logger::root(Discard, o!()));
+        let clock = Arc::new(ManualClock::at(0));
+        let logger = Logger::root(Discard, o!());
         Scheduler::open(config, Arc::clone(engine) as Arc<_>, clock, logger)
     };
     let engine = Arc::new(MemoryEngine::new());

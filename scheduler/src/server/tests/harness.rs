@@ -59,8 +59,8 @@ impl Served {
         let scheduler =
             Scheduler::open(config, Arc::clone(&engine) as Arc<_>, Arc::new(clock.clone()), logger)
                 .expect("open");
-        let (cluster_id, leader_state) =
-            (scheduler.cluster_id().get(), Arc::clone(&scheduler.leader_state));
+        let cluster_id = scheduler.cluster_id().get();
+        let leader_state = Arc::clone(&scheduler.leader_state);
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let address = listener.local_addr().expect("bound");
         let (stop, stopped) = oneshot::channel();
@@ -92,7 +92,8 @@ impl Served {
 
     /// Stops it and starts another one with other settings.
     pub(super) async fn restart_with(self, config: SchedulerConfig) -> Served {
-        let (engine, clock) = (Arc::clone(&self.engine), self.clock.clone());
+        let engine = Arc::clone(&self.engine);
+        let clock = self.clock.clone();
         self.stop().await;
         Served::with(config, engine, clock).await
     }

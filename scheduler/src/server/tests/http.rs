@@ -261,7 +261,8 @@ async fn replicas_that_lag_or_are_silent_are_shown_everywhere() {
 
     let request = ScanRegionsRequest { header: served.header(), ..ScanRegionsRequest::default() };
     let scanned = served.client().await.scan_regions(request).await.expect("scan").into_inner();
-    let (pending_peers, down_peers) = (beat.pending_peers, beat.down_peers);
+    let pending_peers = beat.pending_peers;
+    let down_peers = beat.down_peers;
     let expected = Region { region: Some(led), leader, down_peers, pending_peers };
     assert_eq!(scanned.regions, [expected]);
 }

@@ -73,7 +73,8 @@ async fn a_client_that_collects_in_its_keyspace_takes_nothing_from_another() {
     assert!(!hold(&served, 3, 30).await, "there is no such keyspace");
 
     let served = served.lose_power().await;
-    let (header, mut client) = (served.header(), served.client().await);
+    let header = served.header();
+    let mut client = served.client().await;
     let raise = UpdateGcSafePointV2Request { header, keyspace_id: Some(2), safe_point: 50 };
     client.update_gc_safe_point_v2(raise).await.expect("an answer");
     let all =

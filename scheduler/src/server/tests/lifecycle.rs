@@ -154,7 +154,9 @@ async fn a_region_is_told_whole_whatever_it_is_looked_up_by() {
         tokio::task::yield_now().await;
     }
 
-    let (leader, pending_peers, down_peers) = (beat.leader, beat.pending_peers, beat.down_peers);
+    let leader = beat.leader;
+    let pending_peers = beat.pending_peers;
+    let down_peers = beat.down_peers;
     let whole = Region { region: Some(first), leader, down_peers, pending_peers };
     let told = |answer: GetRegionResponse| Region {
         region: answer.region,
@@ -162,7 +164,8 @@ async fn a_region_is_told_whole_whatever_it_is_looked_up_by() {
         down_peers: answer.down_peers,
         pending_peers: answer.pending_peers,
     };
-    let (header, region_key) = (served.header(), "h".into());
+    let header = served.header();
+    let region_key = "h".into();
     let previous = GetRegionRequest { header: header.clone(), region_key };
     let previous = client.get_prev_region(previous).await.expect("ask").into_inner();
     let by_id = GetRegionByIdRequest { header: header.clone(), region_id: 2 };
@@ -173,12 +176,14 @@ async fn a_region_is_told_whole_whatever_it_is_looked_up_by() {
     let scan = ScanRegionsRequest { header: header.clone(), limit: 1, ..Default::default() };
     let scan = client.scan_regions(scan).await.expect("scan").into_inner();
     assert_eq!(scan.regions, std::slice::from_ref(&whole), "no more than are wanted");
-    let (ranges, limit) = (vec![KeyRange::default()], 1);
+    let ranges = vec![KeyRange::default()];
+    let limit = 1;
     let scan =
         BatchScanRegionsRequest { header: header.clone(), ranges, limit, ..Default::default() };
     let scan = client.batch_scan_regions(scan).await.expect("scan").into_inner();
     assert_eq!(scan.regions, std::slice::from_ref(&whole));
-    let (keys, prev_keys) = (vec!["a".into()], vec!["h".into()]);
+    let keys = vec!["a".into()];
+    let prev_keys = vec!["h".into()];
     let query = QueryRegionRequest { header, keys, prev_keys, ..Default::default() };
     let answers = client.query_region(tokio_stream::once(query)).await.expect("a stream");
     let found = within_patience(answers.into_inner().message()).await.expect("good").expect("open");

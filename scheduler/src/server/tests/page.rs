@@ -34,7 +34,8 @@ async fn with_two_regions() -> Served {
     served.bootstrap().await;
     served.store_beat(1).await;
     for region in [region(2, 2, "", "secret\n"), region(4, 2, "secret\n", "")] {
-        let (report, now) = (served.report(region), served.leader_state.now());
+        let report = served.report(region);
+        let now = served.leader_state.now();
         served.leader_state.cluster().region_heartbeat(report, now).expect("it is newer");
     }
     served

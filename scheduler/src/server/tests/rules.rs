@@ -116,7 +116,8 @@ async fn a_range_with_a_hole_is_not_replicated() {
     let served = cluster_of_four().await;
     assert_done(&served, "POST", "/config", json!({ "max-replicas": 1 })).await;
     for part in [region(2, 2, "b", "d"), region(20, 2, "d", "f"), region(22, 2, "g", "i")] {
-        let (report, now) = (served.report(part), served.leader_state.now());
+        let report = served.report(part);
+        let now = served.leader_state.now();
         served.leader_state.cluster().region_heartbeat(report, now).expect("accepted");
     }
     let state = async |(start, end): (&str, &str)| {

@@ -24,8 +24,9 @@ async fn ids_wait_for_the_stores_and_collection_for_a_time_that_has_not_jumped()
     };
     let put = PutStoreRequest { header: served.header(), store: Some(store.clone()) };
     served.client().await.put_store(put).await.expect("PutStore");
-    let (config, engine, machine) =
-        (served.leader_state.config.clone(), served.engine.clone(), served.clock.clone());
+    let config = served.leader_state.config.clone();
+    let engine = served.engine.clone();
+    let machine = served.clock.clone();
     served.stop().await;
     let clock = MajorityClock::new(Arc::new(machine.clone()), "10.0.0.1:1", 1);
     let scheduler = Scheduler::open_with_majority_clock(

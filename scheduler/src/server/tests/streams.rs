@@ -351,7 +351,8 @@ async fn heartbeats_reach_the_disk_and_a_clean_stop_writes_the_last_ones() {
         tokio::task::yield_now().await;
     }
     drop((beats, answers));
-    let (engine, clock) = (std::sync::Arc::clone(&served.engine), served.clock.clone());
+    let engine = std::sync::Arc::clone(&served.engine);
+    let clock = served.clock.clone();
     served.stop().await;
     let served = Served::open(std::sync::Arc::new(engine.reopen()), clock).await;
     let known = served.region("any").await;

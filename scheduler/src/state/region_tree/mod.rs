@@ -421,7 +421,8 @@ impl RegionTree {
     /// Applies rules 1 and 2 of the module docs.
     fn check_epoch(&self, record: &RegionRecord) -> Result<()> {
         planted!(StaleHeartbeat, return Ok(()));
-        let (id, epoch) = (record.id(), record.region.epoch());
+        let id = record.id();
+        let epoch = record.region.epoch();
         if let Some(known) = self.by_id.get(&id) {
             let known_epoch = known.region.epoch();
             // A deposed leader may report the current epoch. Only its term gives it away.
@@ -457,7 +458,8 @@ impl RegionTree {
 }
 
 fn stale_region_error(record: &RegionRecord, known: &RegionRecord) -> Error {
-    let (term, known_term) = (record.term, known.term);
+    let term = record.term;
+    let known_term = known.term;
     Error::StaleRegion(format!(
         "region is stale or claims keys of another: reported {} at term {term}, known {} at term {known_term}",
         record.region, known.region

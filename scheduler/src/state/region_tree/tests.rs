@@ -177,7 +177,8 @@ fn what_a_region_did_before_it_fell_asleep_counts_as_little_later_however_seldom
         let each = 300 / reports;
         let mut record = busy.clone();
         for number in 0..reports {
-            let (start, end) = (61 + number * each, 61 + (number + 1) * each);
+            let start = 61 + number * each;
+            let end = 61 + (number + 1) * each;
             record = RegionRecord::from_heartbeat(report(0, start, end), Some(&record), at(end));
         }
         record.rate()

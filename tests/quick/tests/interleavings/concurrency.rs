@@ -22,7 +22,8 @@ fn lock(user: &[u8], start: u64) -> (Key, Lock) {
 /// `admits` is a read's check before it takes its view. It returns false if a lock blocks the read.
 fn no_read_misses_a_commit_below_it(admits: fn(&ConcurrencyManager, Ts) -> bool) {
     in_any_order(move || {
-        let (concurrency, written) = (ConcurrencyManager::new(), AtomicBool::new(false));
+        let concurrency = ConcurrencyManager::new();
+        let written = AtomicBool::new(false);
         let read_at = Ts::from(20);
         thread::scope(|scope| {
             let missed =
@@ -39,7 +40,8 @@ fn no_read_misses_a_commit_below_it(admits: fn(&ConcurrencyManager, Ts) -> bool)
             // Another commit is refused as too early, and must remove only its own locks.
             let refused = concurrency.publish(vec![lock(b"c", 12)], Ts::from(13), Ts::from(12));
             assert!(refused.is_none());
-            let (missed, committed) = (missed.join(), committed.join());
+            let missed = missed.join();
+            let committed = committed.join();
             let committed = committed.expect("it ends");
             assert!(!missed.expect("it ends") || committed > read_at, "missed at {committed:?}");
         });

@@ -70,7 +70,8 @@ fn what_a_stopped_store_has_accepted_is_taken_by_the_owner_or_left_for_an_answer
 #[test]
 fn a_result_that_arrives_during_the_turn_in_which_it_becomes_wanted_is_taken() {
     in_any_order(|| {
-        let (inbox, mut hold) = (&inbox(), None);
+        let inbox = &inbox();
+        let mut hold = None;
         inbox.push(["a read"]);
         inbox.take(&mut hold, 9).expect("it is open");
         thread::scope(|scope| {
@@ -84,7 +85,8 @@ fn a_result_that_arrives_during_the_turn_in_which_it_becomes_wanted_is_taken() {
 #[test]
 fn two_threads_of_one_actor_take_turns_and_an_inline_turn_leaves_no_message_behind() {
     in_any_order(|| {
-        let (inbox, actor) = (inbox(), Mutex::new(Vec::new()));
+        let inbox = inbox();
+        let actor = Mutex::new(Vec::new());
         let run = || {
             let mut hold = None;
             while let Some(batch) = inbox.take(&mut hold, 1) {
@@ -102,7 +104,9 @@ fn two_threads_of_one_actor_take_turns_and_an_inline_turn_leaves_no_message_behi
         thread::scope(|scope| {
             scope.spawn(run);
             scope.spawn(run);
-            (1..4).for_each(|number| inbox.push([number]));
+            for number in 1..4 {
+                inbox.push([number]);
+            }
         });
         assert_eq!(*actor.lock().expect("no holder panics"), [1, 2, 3]);
     });

@@ -11,7 +11,8 @@ use crate::{impatiently, in_any_order};
 #[test]
 fn a_key_has_one_holder_and_every_request_gets_its_turn() {
     in_any_order(|| {
-        let (latches, is_held) = (Latches::new(), [const { AtomicBool::new(false) }; 3]);
+        let latches = Latches::new();
+        let is_held = [const { AtomicBool::new(false) }; 3];
         let acquire =
             |keys: [usize; 2]| latches.acquire(keys.map(|key| Bytes::from(key.to_string())));
         let hold = |keys: [usize; 2]| {
@@ -24,7 +25,8 @@ fn a_key_has_one_holder_and_every_request_gets_its_turn() {
         };
         thread::scope(|scope| {
             for keys in [[0, 1], [1, 2], [2, 0]] {
-                let (acquire, hold) = (&acquire, &hold);
+                let acquire = &acquire;
+                let hold = &hold;
                 scope.spawn(move || {
                     let latch = block_on(acquire(keys));
                     hold(keys);

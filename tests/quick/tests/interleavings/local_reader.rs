@@ -36,9 +36,11 @@ struct Leader {
 impl Leader {
     /// `value` was written at the index of that number.
     fn with(value: u64) -> Leader {
-        let (registry, engine) = (Arc::new(ReadDelegates::default()), Arc::new(Single::default()));
+        let registry = Arc::new(ReadDelegates::default());
+        let engine = Arc::new(Single::default());
         engine.0.store(value, Ordering::SeqCst);
-        let (clock, delegate) = (ManualClock::default(), delegate());
+        let clock = ManualClock::default();
+        let delegate = delegate();
         delegate.set_applied(value);
         delegate.set_lease(Duration::from_millis(LEASE_MS));
         registry.set(delegate.clone());
@@ -49,10 +51,12 @@ impl Leader {
     /// Reads the value, with or without a view. Returns `None` if the read is not served here.
     fn read(&self, with_view: bool) -> Option<u64> {
         let context = RequestContext { region_id: REGION, ..RequestContext::default() };
-        let (family, key) = (ColumnFamily::Raw, data_key(b"k"));
-        let value = match with_view {
-            true => self.reader.read(&context)?.expect("it leads").view.get(family, &key),
-            false => self.reader.get(&context, family, &key)?.expect("it leads"),
+        let family = ColumnFamily::Raw;
+        let key = data_key(b"k");
+        let value = if with_view {
+            self.reader.read(&context)?.expect("it leads").view.get(family, &key)
+        } else {
+            self.reader.get(&context, family, &key)?.expect("it leads")
         };
         let value = value.expect("it is in memory").expect("it is always there");
         Some(u64::from_be_bytes(value[..].try_into().expect("eight bytes")))
@@ -67,14 +71,16 @@ fn delegate() -> Arc<ReadDelegate> {
 #[test]
 fn a_leader_whose_lease_has_ended_serves_nothing_that_another_may_have_overwritten() {
     in_any_order(|| {
-        let (leader, elsewhere) = (Leader::with(7), AtomicU64::new(7));
+        let leader = Leader::with(7);
+        let elsewhere = AtomicU64::new(7);
         thread::scope(|scope| {
             scope.spawn(|| {
                 leader.clock.advance_ms(LEASE_MS);
                 elsewhere.store(8, Ordering::SeqCst);
             });
             for with_view in [true, false] {
-                let (leader, elsewhere) = (&leader, &elsewhere);
+                let leader = &leader;
+                let elsewhere = &elsewhere;
                 scope.spawn(move || {
                     let acknowledged = elsewhere.load(Ordering::SeqCst);
                     let read = leader.read(with_view);
@@ -88,7 +94,8 @@ fn a_leader_whose_lease_has_ended_serves_nothing_that_another_may_have_overwritt
 #[test]
 fn a_leader_serves_nothing_older_than_a_follower_that_was_told_to_read() {
     in_any_order(|| {
-        let (leader, elsewhere) = (Leader::with(7), AtomicU64::new(7));
+        let leader = Leader::with(7);
+        let elsewhere = AtomicU64::new(7);
         thread::scope(|scope| {
             scope.spawn(|| {
                 leader.delegate.raise_read_floor(8);
@@ -99,7 +106,8 @@ fn a_leader_serves_nothing_older_than_a_follower_that_was_told_to_read() {
                 leader.delegate.set_applied(8);
             });
             for with_view in [true, false] {
-                let (leader, elsewhere) = (&leader, &elsewhere);
+                let leader = &leader;
+                let elsewhere = &elsewhere;
                 scope.spawn(move || {
                     let seen = elsewhere.load(Ordering::SeqCst);
                     let read = leader.read(with_view);

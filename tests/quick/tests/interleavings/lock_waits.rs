@@ -61,10 +61,12 @@ impl Locked {
 #[test]
 fn every_transaction_that_waits_gets_its_turn() {
     in_any_order(|| {
-        let (waits, locked) = (LockWaits::new(), Locked::new(b"k"));
+        let waits = LockWaits::new();
+        let locked = Locked::new(b"k");
         thread::scope(|scope| {
             for ts in [10, 20, 30] {
-                let (waits, locked) = (&waits, &locked);
+                let waits = &waits;
+                let locked = &locked;
                 scope.spawn(move || {
                     assert_eq!(locked.lock(waits, Ts::from(ts)), Ok(()), "there is no cycle");
                     locked.unlock(waits);
@@ -84,10 +86,13 @@ fn every_transaction_that_waits_gets_its_turn() {
 #[test]
 fn two_transactions_that_wait_for_each_other_are_told() {
     in_any_order(|| {
-        let (waits, keys) = (LockWaits::new(), [Locked::new(b"a"), Locked::new(b"b")]);
+        let waits = LockWaits::new();
+        let keys = [Locked::new(b"a"), Locked::new(b"b")];
         thread::scope(|scope| {
             for (ts, first, second) in [(10, 0, 1), (20, 1, 0)] {
-                let (waits, keys, ts) = (&waits, &keys, Ts::from(ts));
+                let waits = &waits;
+                let keys = &keys;
+                let ts = Ts::from(ts);
                 scope.spawn(move || {
                     assert_eq!(keys[first].lock(waits, ts), Ok(()), "it has nothing yet");
                     if keys[second].lock(waits, ts).is_ok() {

@@ -28,10 +28,12 @@ impl Taken {
 #[test]
 fn requests_take_no_more_capacity_than_there_is_and_none_waits_for_ever() {
     in_any_order(|| {
-        let (permits, taken) = (Permits::new(COMMANDS_MAX, BYTES_MAX), Taken::default());
+        let permits = Permits::new(COMMANDS_MAX, BYTES_MAX);
+        let taken = Taken::default();
         thread::scope(|scope| {
             for size in [2, 3, BYTES_MAX] {
-                let (permits, taken) = (&permits, &taken);
+                let permits = &permits;
+                let taken = &taken;
                 scope.spawn(move || {
                     let _permit = block_on(permits.acquire(size));
                     taken.serve(size);

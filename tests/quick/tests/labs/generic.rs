@@ -70,7 +70,9 @@ impl Default for Generic {
 impl Generic {
     pub(crate) fn run(self) -> Vec<Summary> {
         let summaries = run(&self.setup(), async |lab| self.script(lab).await);
-        summaries.iter().for_each(|summary| self.check_enough(summary));
+        for summary in summaries.iter() {
+            self.check_enough(summary);
+        }
         summaries
     }
 
@@ -123,7 +125,9 @@ impl Generic {
     async fn round(self, lab: &Lab, clients: &[Rc<Appender>]) {
         let work = Phase::default();
         let at_work = clients.iter().map(|client| {
-            let (lab, work, client) = (lab.clone(), work.clone(), client.clone());
+            let lab = lab.clone();
+            let work = work.clone();
+            let client = client.clone();
             lab.clone().spawn(async move { client.work(&lab, &work).await })
         });
         let at_work = at_work.collect();
@@ -132,17 +136,20 @@ impl Generic {
         let mut dangers = Vec::new();
         let election_timeout = self.setup().election_timeout();
         if self.unreliable || self.partitions {
-            let (own, danger) = (lab.clone(), danger.clone());
+            let own = lab.clone();
+            let danger = danger.clone();
             let chaos = async move { self.spoil_network(&own, &danger, election_timeout).await };
             dangers.push(lab.spawn(chaos));
         }
         if self.crash {
-            let (own, danger) = (lab.clone(), danger.clone());
+            let own = lab.clone();
+            let danger = danger.clone();
             dangers.push(lab.spawn(async move { crash_stores(&own, &danger).await }));
         }
         lab.sleep(100 * MILLISECOND).await;
         if self.conf_change {
-            let (own, danger) = (lab.clone(), danger.clone());
+            let own = lab.clone();
+            let danger = danger.clone();
             dangers.push(lab.spawn(async move { change_members(&own, &danger).await }));
         }
         lab.sleep(ROUND).await;
@@ -152,15 +159,20 @@ impl Generic {
         lab.make_reliable();
         lab.sleep(election_timeout).await;
         if self.crash {
-            lab.stores().for_each(|store| lab.power_off(store));
+            for store in lab.stores() {
+                lab.power_off(store);
+            }
             lab.sleep(500 * MILLISECOND).await;
-            lab.stores().for_each(|store| lab.power_on(store));
+            for store in lab.stores() {
+                lab.power_on(store);
+            }
         }
         work.end();
         lab.join_all(at_work).await;
         lab.promote_learners().await;
         let checks = clients.iter().map(|client| {
-            let (lab, client) = (lab.clone(), client.clone());
+            let lab = lab.clone();
+            let client = client.clone();
             lab.clone().spawn(async move { client.finds_and_removes_all(&lab).await })
         });
         lab.join_all(checks.collect()).await;

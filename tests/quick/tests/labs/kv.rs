@@ -64,7 +64,9 @@ fn states(engine: &MemoryEngine) -> usize {
 /// The first region is written and can be taken back; a directory that belongs to a store refuses another.
 #[test]
 fn test_bootstrap_store() {
-    let (engine, log, first) = (MemoryEngine::new(), MemoryLog::new(), region("", ""));
+    let engine = MemoryEngine::new();
+    let log = MemoryLog::new();
+    let first = region("", "");
     bootstrap(&engine, &log, &first).expect("memory is written");
     for key in [region_state(first.id), apply_state(first.id)] {
         assert!(engine.get(ColumnFamily::Raft, &key).expect("memory is read").is_some());
@@ -135,7 +137,8 @@ fn test_check_region_epoch() {
         };
         let mut batch = WriteBatch::new();
         batch.put(ColumnFamily::Raw, data_key(b"a"), Bytes::from("v"));
-        let (write, read) = (ScriptCommand::Write(batch), ScriptCommand::Read(Consistency::Leader));
+        let write = ScriptCommand::Write(batch);
+        let read = ScriptCommand::Read(Consistency::Leader);
         let learner = lab.new_learner(1);
         let change =
             change_of(ConfChangeType::AddLearnerNode, Peer { store_id: NOWHERE, ..learner });
@@ -331,10 +334,12 @@ fn test_raftstore_err_to_pb_error() {
     let current = told.epoch_not_match.expect("the epoch's own field").current_regions;
     assert_eq!(current, [Region::clone(&region)]);
     assert!(wire(Refusal::StaleCommand).stale_command.is_some());
-    let (requested, actual) = (PeerId::new(1), PeerId::new(2));
+    let requested = PeerId::new(1);
+    let actual = PeerId::new(2);
     let told = wire(Refusal::PeerMismatch { requested, actual }).mismatch_peer_id;
     assert_eq!(told.map(|it| (it.request_peer_id, it.store_peer_id)), Some((1, 2)));
-    let (requested, actual) = (StoreId::new(3), StoreId::new(4));
+    let requested = StoreId::new(3);
+    let actual = StoreId::new(4);
     let told = wire(Refusal::StoreMismatch { requested, actual }).store_not_match;
     assert_eq!(told.map(|it| (it.request_store_id, it.actual_store_id)), Some((3, 4)));
     let told = wire(Refusal::EntryTooLarge { region_id, bytes: 10, bytes_max: 9 });

@@ -40,7 +40,9 @@ fn on_every_log(scenario: impl Fn(&dyn LogEngine)) {
         Box::new(raft_engine.expect("an empty directory")),
         Box::new(rocks.expect("an empty directory")),
     ];
-    logs.iter().for_each(|log| scenario(&**log));
+    for log in logs.iter() {
+        scenario(&**log);
+    }
 }
 
 fn entry(index: u64, term: u64) -> Entry {
@@ -48,7 +50,8 @@ fn entry(index: u64, term: u64) -> Entry {
 }
 
 fn write(log: &dyn LogEngine, operations: impl IntoIterator<Item = LogOperation>) {
-    log.write(Vec::from_iter(operations), Durability::Synced).expect("a log is written");
+    log.write(operations.into_iter().collect::<Vec<_>>(), Durability::Synced)
+        .expect("a log is written");
 }
 
 /// Sets up a log truncated at index 3, with entries 4 and 5 of terms 4 and 5.
@@ -237,7 +240,8 @@ fn test_snap_display_path() {
 fn test_snap_file() {
     for has_data in [false, true] {
         let home = tempfile::tempdir().expect("a temporary directory can be made");
-        let (source, target) = (rocks(home.path(), "source"), rocks(home.path(), "target"));
+        let source = rocks(home.path(), "source");
+        let target = rocks(home.path(), "target");
         if has_data {
             fill(&*source);
         }
@@ -251,7 +255,8 @@ fn test_snap_file() {
         let manager = |name: &str| {
             SnapManager::open(&home.path().join(name), limits).expect("a directory can be made")
         };
-        let (sender, receiver) = (manager("from"), manager("to"));
+        let sender = manager("from");
+        let receiver = manager("to");
         let region = region("b", "c");
         let generating = sender.register(ID, Activity::Generating).expect("nothing else is done");
         let data = build(sender.directory(), ID, &*source.view(), &region, &*source, &mut |_| {});

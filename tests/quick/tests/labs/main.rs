@@ -92,7 +92,8 @@ impl Lab {
             peer: Some(region.peers[0]),
             ..Context::default()
         };
-        let (store_id, permits) = (StoreId::new(1), Permits::new(64, 1 << 20));
+        let store_id = StoreId::new(1);
+        let permits = Permits::new(64, 1 << 20);
         let storage =
             ReplicatedStorage::new(store_id, running.handle(), permits, DiskSpace::new(store_id));
         let shared: Arc<dyn Storage> = storage.clone();
@@ -103,7 +104,8 @@ impl Lab {
             response_bytes_max: 1 << 20,
             lock_wait_timeout: Duration::from_secs(60),
         };
-        let (shared, reads) = (storage.clone(), Arc::clone(raw.read_pool()));
+        let shared = storage.clone();
+        let reads = Arc::clone(raw.read_pool());
         let version = ApiVersion::V1;
         let txn = TxnStore::new(shared, version, limits, Arc::new(NoScheduler), reads);
         let bare = StoreContext::standalone(StoreId::new(1), Arc::clone(&engine), storage.clone());
@@ -127,7 +129,8 @@ impl Lab {
     }
 
     async fn raw_get(&self, key: &[u8], cf: &str) -> RawGetResponse {
-        let (context, key) = (Some(self.context.clone()), Bytes::copy_from_slice(key));
+        let context = Some(self.context.clone());
+        let key = Bytes::copy_from_slice(key);
         let request = RawGetRequest { context, key, cf: cf.to_string() };
         let answer = self.service.raw_get(Request::new(request)).await;
         answer.expect("the service answers").into_inner()
@@ -146,7 +149,8 @@ impl Lab {
     }
 
     async fn raw_delete(&self, key: &[u8]) {
-        let (context, key) = (Some(self.context.clone()), Bytes::copy_from_slice(key));
+        let context = Some(self.context.clone());
+        let key = Bytes::copy_from_slice(key);
         let request = RawDeleteRequest { context, key, ..RawDeleteRequest::default() };
         let answer = self.service.raw_delete(Request::new(request)).await;
         let answer = answer.expect("the service answers").into_inner();
@@ -154,7 +158,8 @@ impl Lab {
     }
 
     async fn raw_scan(&self, start: &[u8], limit: u32) -> Vec<(Bytes, Bytes)> {
-        let (context, start_key) = (Some(self.context.clone()), Bytes::copy_from_slice(start));
+        let context = Some(self.context.clone());
+        let start_key = Bytes::copy_from_slice(start);
         let request = RawScanRequest { context, start_key, limit, ..RawScanRequest::default() };
         let answer = self.service.raw_scan(Request::new(request)).await;
         let answer = answer.expect("the service answers").into_inner();
@@ -415,7 +420,8 @@ fn every_lab_is_named_as_in_the_table() {
 fn every_lab_of_the_table_is_here_and_not_ignored() {
     let due = due();
     assert!(due.len() >= 221, "the table of labs was not understood: {due:?}");
-    let (all, ignored) = (listed(&["--list"]), listed(&["--list", "--ignored"]));
+    let all = listed(&["--list"]);
+    let ignored = listed(&["--list", "--ignored"]);
     let wrong: Vec<_> =
         due.iter().filter(|name| !all.contains(**name) || ignored.contains(**name)).collect();
     assert!(wrong.is_empty(), "labs that are missing or ignored: {wrong:?}");

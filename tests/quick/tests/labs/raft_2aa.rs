@@ -345,7 +345,9 @@ fn test_candidate_reset_term_message_type_msg_append_2aa() {
 /// Three members in term 1; 1 is elected, in term 2, and 3 then hears nothing of it in time.
 fn a_group_whose_leader_is_late(config: impl Fn(u64) -> raft::Config) -> Network {
     let mut network = Network::configured(3, config);
-    (1..=3).for_each(|id| network[id].become_follower(1, INVALID_ID));
+    for id in 1..=3 {
+        network[id].become_follower(1, INVALID_ID);
+    }
     network.campaign(1);
     let roles: Vec<_> = network.members().map(|member| member.role()).collect();
     assert_eq!(roles, [(Leader, 2), (Follower, 2), (Follower, 2)]);
@@ -386,11 +388,17 @@ fn a_store_cut_off_for_long_has_not_raised_its_term() {
     let mut network = Network::configured(3, store_config);
     network.campaign(1);
     network.isolate(3);
-    (0..100).for_each(|_| [1, 3].into_iter().for_each(|id| network.tick(id)));
+    for _ in 0..100 {
+        for id in [1, 3] {
+            network.tick(id);
+        }
+    }
     assert_eq!((network[3].role(), network[3].vote), ((PreCandidate, 1), 1));
 
     network.recover();
-    (0..100).for_each(|_| network.tick(1));
+    for _ in 0..100 {
+        network.tick(1);
+    }
     let roles: Vec<_> = network.members().map(|member| member.role()).collect();
     assert_eq!(roles, [(Leader, 1), (Follower, 1), (Follower, 1)]);
 }
@@ -402,11 +410,15 @@ fn a_store_steps_down_that_no_quorum_answers() {
     // With one follower away, and another, it still has a quorum and leads.
     network.isolate(5);
     network.isolate(4);
-    (0..50).for_each(|_| network.tick(1));
+    for _ in 0..50 {
+        network.tick(1);
+    }
     assert_eq!(network[1].role(), (Leader, 1));
 
     network.isolate(3);
-    (0..20).for_each(|_| network.tick(1));
+    for _ in 0..20 {
+        network.tick(1);
+    }
     assert_eq!((network[1].role(), network[1].leader_id), ((Follower, 1), INVALID_ID));
 }
 
@@ -416,7 +428,9 @@ fn a_leader_of_the_course_never_steps_down_by_itself() {
     let mut network = Network::fresh(5);
     network.campaign(1);
     network.isolate(1);
-    (0..200).for_each(|_| network.tick(1));
+    for _ in 0..200 {
+        network.tick(1);
+    }
     assert_eq!(network[1].role(), (Leader, 1));
 }
 
@@ -448,7 +462,9 @@ fn test_campaign_while_leader_2aa() {
 #[test]
 fn test_split_vote_2aa() {
     let mut network = Network::fresh(3);
-    (1..=3).for_each(|id| network[id].become_follower(1, INVALID_ID));
+    for id in 1..=3 {
+        network[id].become_follower(1, INVALID_ID);
+    }
     network.campaign(1);
 
     network.isolate(1);

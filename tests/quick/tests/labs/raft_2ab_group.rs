@@ -104,7 +104,9 @@ fn test_single_node_commit_2ab() {
 fn test_commit_without_new_term_entry_2ab() {
     let mut network = Network::fresh(5);
     network.campaign(1);
-    [3, 4, 5].into_iter().for_each(|other| network.cut(1, other));
+    for other in [3, 4, 5] {
+        network.cut(1, other);
+    }
     network.propose(1, b"first");
     network.propose(1, b"second");
     assert_eq!(network[1].raft_log.committed, 1, "two of five have them");
@@ -196,7 +198,9 @@ fn old_append() -> Message {
 #[test]
 fn test_old_messages_2ab() {
     let mut network = Network::fresh(3);
-    [1, 2, 1].into_iter().for_each(|id| network.campaign(id));
+    for id in [1, 2, 1] {
+        network.campaign(id);
+    }
     network.send([Message { log_term: 0, index: 0, ..old_append() }, old_append()]);
     assert_eq!(network[1].role(), (Leader, 3));
 
@@ -228,9 +232,10 @@ fn test_proposal_2ab() {
         let mut network = Network::fresh(size).without(dead);
         network.campaign(1);
         network.propose(1, b"some data");
-        match success {
-            true => assert_logs(&network, &[1, 1], &[b"some data"], 2),
-            false => assert_logs(&network, &[], &[], 0),
+        if success {
+            assert_logs(&network, &[1, 1], &[b"some data"], 2)
+        } else {
+            assert_logs(&network, &[], &[], 0)
         }
         assert_eq!(network[1].term, 1, "{dead:?} of {size} dead");
     }
@@ -242,11 +247,15 @@ fn test_heartbeat_update_commit_2ab() {
         let mut network = Network::fresh(3);
         network.campaign(1);
         network.isolate(1);
-        (0..failed).for_each(|_| network.propose(1, b"lost"));
+        for _ in 0..failed {
+            network.propose(1, b"lost");
+        }
         assert_eq!(network[1].raft_log.committed, 1);
 
         network.campaign(2);
-        (0..succeeded).for_each(|_| network.propose(2, b"kept"));
+        for _ in 0..succeeded {
+            network.propose(2, b"kept");
+        }
         let committed = 2 + succeeded;
         assert_eq!(network[2].raft_log.committed, committed);
         assert_eq!(network[3].raft_log.committed, committed);

@@ -220,7 +220,8 @@ fn test_voter_2ab() {
 #[test]
 fn test_leader_only_commits_log_from_current_term_2ab() {
     for (acknowledged, committed) in [(1, 0), (2, 0), (3, 3)] {
-        let (state, log) = (hard_state(2, INVALID_ID, 0), log_of(&[1, 2]));
+        let state = hard_state(2, INVALID_ID, 0);
+        let log = log_of(&[1, 2]);
         let mut leader = Member::start(&course_config(1), &voters(2), state, &log);
         leader.assume(StateRole::Leader);
         assert_eq!(leader.role(), (StateRole::Leader, 3));
@@ -280,7 +281,8 @@ fn test_handle_message_type_msg_append_2ab() {
     ];
     for case in cases {
         let (previous, entries, commit, last_index, committed, reject) = case.clone();
-        let (config, log) = (course_config(1), log_of(&[1, 2]));
+        let config = course_config(1);
+        let log = log_of(&[1, 2]);
         let mut member = Member::start(&config, &voters(1), HardState::default(), &log);
         member.become_follower(2, INVALID_ID);
         member.handle_append_entries(&append_after(previous, 2, &entries, commit));
@@ -310,7 +312,8 @@ fn test_recv_message_type_msg_request_vote_2ab() {
     for case @ (role, index, log_term, vote, reject) in cases {
         // Both are of the same term: this is about logs and votes, not about terms.
         let term = log_term.max(2);
-        let (config, state) = (course_config(1), hard_state(term, vote, 0));
+        let config = course_config(1);
+        let state = hard_state(term, vote, 0);
         let mut voter = Member::start(&config, &voters(1), state, &log_of(&[2, 2]));
         voter.state = role;
         voter.step(vote_request(term, (log_term, index))).expect("a request is answered");

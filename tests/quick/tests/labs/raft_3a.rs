@@ -239,7 +239,9 @@ fn a_transfer_between_stores_is_not_held_up_by_the_lease() {
 #[test]
 fn a_store_gives_a_transfer_up_after_an_election_time() {
     let mut network = pending_transfer(store_config);
-    (0..9).for_each(|_| network.tick(1));
+    for _ in 0..9 {
+        network.tick(1);
+    }
     assert_eq!(network[1].lead_transferee, Some(3));
     network.tick(1);
     assert_eq!(network[1].lead_transferee, None);

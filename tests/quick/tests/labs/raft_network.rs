@@ -323,7 +323,9 @@ impl Network {
     /// Cuts a member off from all others.
     pub(crate) fn isolate(&mut self, id: u64) {
         let others: Vec<u64> = self.members.keys().copied().filter(|other| *other != id).collect();
-        others.into_iter().for_each(|other| self.cut(id, other));
+        for other in others {
+            self.cut(id, other);
+        }
     }
 
     /// Loses every message of a type.

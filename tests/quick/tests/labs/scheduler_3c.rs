@@ -53,12 +53,15 @@ pub(crate) fn cluster_of(stores: u64) -> Cluster {
     carry_out(&mut cluster, NOW, |cluster| {
         cluster.bootstrap(Some(new_store(1)), Some(region), NOW)
     });
-    (2..=stores).for_each(|store| register(&mut cluster, store));
+    for store in 2..=stores {
+        register(&mut cluster, store);
+    }
     cluster
 }
 
 pub(crate) fn new_store(id: u64) -> metapb::Store {
-    let (address, version) = (format!("store-{id}"), "8.5.5".to_string());
+    let address = format!("store-{id}");
+    let version = "8.5.5".to_string();
     metapb::Store { id, address, version, ..metapb::Store::default() }
 }
 
@@ -116,7 +119,8 @@ impl Known {
         let mut known = Known { cluster: cluster_of(3), reports: Vec::new() };
         for number in 0..3u8 {
             let stores = [0, 1, 2].map(|more| u64::from(number + more) % 3 + 1);
-            let (id, range) = (u64::from(number) + 2, (&[number][..], &[number + 1][..]));
+            let id = u64::from(number) + 2;
+            let range = (&[number][..], &[number + 1][..]);
             known.reports.push(report(region(id, (2, 2), range, &stores)));
             known.accepts(usize::from(number), |_| {});
         }
@@ -363,8 +367,8 @@ fn test_heartbeat_split_3c() {
     assert_eq!(at(&cluster, "foo"), Some(whole));
 
     // The new part reports first: the other keys have no region until the other part reports.
-    let (right, left) =
-        (region(1, (2, 1), (b"m", b""), &[1]), region(2, (2, 1), (b"", b"m"), &[1]));
+    let right = region(1, (2, 1), (b"m", b""), &[1]);
+    let left = region(2, (2, 1), (b"", b"m"), &[1]);
     let unproven = report(region(2, (1, 1), (b"", b"m"), &[1]));
     let refused = cluster.region_heartbeat(unproven, NOW);
     assert!(matches!(refused, Err(Error::StaleRegion(_))), "{refused:?}");
@@ -375,8 +379,8 @@ fn test_heartbeat_split_3c() {
     assert_eq!(at(&cluster, "z"), Some(right));
 
     // The part that keeps its id reports first.
-    let (right, middle) =
-        (region(1, (3, 1), (b"q", b""), &[1]), region(3, (3, 1), (b"m", b"q"), &[1]));
+    let right = region(1, (3, 1), (b"q", b""), &[1]);
+    let middle = region(3, (3, 1), (b"m", b"q"), &[1]);
     hears(&mut cluster, &right);
     assert_eq!(at(&cluster, "z"), Some(right));
     assert_eq!(at(&cluster, "a"), Some(left));
@@ -397,7 +401,8 @@ struct Part {
 impl Part {
     fn region(&self) -> Region {
         let key = |place: u16| u8::try_from(place).ok().filter(|byte| *byte > 0);
-        let (start, end) = (key(self.start), key(self.end));
+        let start = key(self.start);
+        let end = key(self.end);
         region(self.id, (self.version, 1), (start.as_slice(), end.as_slice()), &[1])
     }
 
@@ -421,7 +426,8 @@ impl Part {
 /// Every part becomes two: the left one is new, the right one keeps the id.
 fn split(parts: &[Part], newest: &mut u64) -> Vec<Part> {
     let halves = |part: &Part| {
-        let (middle, version) = ((part.start + part.end) / 2, part.version + 1);
+        let middle = (part.start + part.end) / 2;
+        let version = part.version + 1;
         *newest += 1;
         let left = Part { id: *newest, version, start: part.start, end: middle };
         [left, Part { version, start: middle, ..*part }]
@@ -440,7 +446,8 @@ fn merge(parts: &[Part]) -> Vec<Part> {
 
 #[test]
 fn test_region_split_and_merge_3c() {
-    let (mut cluster, mut newest) = (cluster_of(1), FIRST);
+    let mut cluster = cluster_of(1);
+    let mut newest = FIRST;
     let mut parts = vec![Part { id: FIRST, version: 1, start: 0, end: 256 }];
     let splits_first = [true; 7].into_iter().chain([false; 7]);
     let twice_and_once = (1..=14).map(|round| round % 3 != 0);
@@ -450,7 +457,9 @@ fn test_region_split_and_merge_3c() {
             hears(&mut cluster, &part.region());
             part.check(&cluster, false);
         }
-        parts.iter().for_each(|part| part.check(&cluster, true));
+        for part in parts.iter() {
+            part.check(&cluster, true);
+        }
         assert_eq!(cluster.region_count().expect("bootstrapped"), parts.len());
     }
     assert!(newest > 128, "the first seven rounds alone make 128 of one");

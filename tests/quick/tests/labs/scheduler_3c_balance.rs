@@ -46,7 +46,8 @@ impl Balanced {
         let settings = json!({ "replica-schedule-limit": 0, "region-schedule-limit": 1 });
         let settings = settings.as_object().expect("written so a line above");
         carry_out(&mut cluster, NOW, |cluster| cluster.change_settings(settings));
-        let (stores, silent) = (BTreeSet::from([1]), BTreeSet::new());
+        let stores = BTreeSet::from([1]);
+        let silent = BTreeSet::new();
         let mut lab = Balanced { cluster, now: NOW, stores, silent, reports: 0 };
         lab.set_replicas(replicas);
         lab
@@ -151,9 +152,10 @@ impl Balanced {
             operator.steps.iter().position(|step| matches!(step, Step::TransferLeader(_)));
         let gives_vote_away =
             operator.steps.iter().position(|step| step.outgoing_voter().is_some());
-        match record.has_leader_on(StoreId::new(from)) {
-            true => assert!(hands_over.is_some() && hands_over < gives_vote_away, "{operator}"),
-            false => assert_eq!(hands_over, None, "{operator}"),
+        if record.has_leader_on(StoreId::new(from)) {
+            assert!(hands_over.is_some() && hands_over < gives_vote_away, "{operator}")
+        } else {
+            assert_eq!(hands_over, None, "{operator}")
         }
     }
 

@@ -48,7 +48,8 @@ impl Caller {
     }
 
     async fn store_joins(&mut self, id: u64) {
-        let (header, store) = (self.header(), Some(new_store(id)));
+        let header = self.header();
+        let store = Some(new_store(id));
         let answer = self.client.put_store(PutStoreRequest { header, store }).await;
         assert_eq!(answer.expect("PutStore").into_inner().header.expect("always").error, None);
         let stats = StoreStats { store_id: id, ..StoreStats::default() };
@@ -85,7 +86,8 @@ impl Caller {
 #[tokio::test(flavor = "multi_thread")]
 async fn test_concurrent_handle_region_3c() {
     let clock = Arc::new(ManualClock::at(1_700_000_000_000));
-    let (engine, logger) = (Arc::new(MemoryEngine::new()), Logger::root(Discard, o!()));
+    let engine = Arc::new(MemoryEngine::new());
+    let logger = Logger::root(Discard, o!());
     let scheduler = Scheduler::open(SchedulerConfig::default(), engine, clock, logger);
     let scheduler = scheduler.expect("an empty engine is opened");
     let cluster_id = scheduler.cluster_id().get();

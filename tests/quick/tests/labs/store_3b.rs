@@ -152,7 +152,8 @@ fn test_one_split_3b() {
         lab.heal_partition();
         lab.wait_until("the region was cut", WAIT_TIMEOUT, |lab| lab.regions().len() == 2).await;
 
-        let (left, right) = (lab.region_of(b"k1").await, lab.region_of(b"k2").await);
+        let left = lab.region_of(b"k1").await;
+        let right = lab.region_of(b"k2").await;
         assert_ne!(left.id, right.id);
         assert_eq!((&left.start_key, &right.end_key), (&whole.start_key, &whole.end_key));
         assert_eq!(left.end_key, right.start_key);

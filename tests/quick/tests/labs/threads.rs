@@ -116,7 +116,8 @@ impl Clients<'_> {
 }
 
 fn context_of(region: &Region) -> RequestContext {
-    let (region_id, epoch) = (region.region_id(), region.epoch());
+    let region_id = region.region_id();
+    let epoch = region.epoch();
     RequestContext { region_id, epoch, ..RequestContext::default() }
 }
 

@@ -17,7 +17,8 @@ fn operations(changes: Changes) -> Vec<Operation> {
 
 /// The value that a read at `ts` sees.
 fn value_at(lab: &TxnLab, user: &[u8], ts: u64) -> Option<Bytes> {
-    let (view, key) = (lab.view(), Key::from_user_key(user));
+    let view = lab.view();
+    let key = Key::from_user_key(user);
     let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
     let found = mvcc.get(&key, Ts::from(ts)).expect("memory is read");
     found.map(|Version { value, .. }| value)
@@ -25,25 +26,29 @@ fn value_at(lab: &TxnLab, user: &[u8], ts: u64) -> Option<Bytes> {
 
 /// Looks up the record of the transaction of `start`.
 fn record_of(lab: &TxnLab, start: u64) -> TxnKeyState {
-    let (view, key) = (lab.view(), Key::from_user_key(KEY));
+    let view = lab.view();
+    let key = Key::from_user_key(KEY);
     Mvcc::new(MvccReader::new(&*view.view)).state(&key, Ts::from(start)).expect("memory is read")
 }
 
 fn newest(lab: &TxnLab, user: &[u8]) -> Option<(u64, WriteRecord)> {
-    let (view, key) = (lab.view(), Key::from_user_key(user));
+    let view = lab.view();
+    let key = Key::from_user_key(user);
     let mut reader = MvccReader::new(&*view.view);
     let found = reader.newest_record(&key, Ts::MAX).expect("memory is read");
     found.map(|(ts, write)| (ts.get(), write))
 }
 
 fn read_lock(lab: &TxnLab, user: &[u8]) -> Option<Lock> {
-    let (view, key) = (lab.view(), Key::from_user_key(user));
+    let view = lab.view();
+    let key = Key::from_user_key(user);
     MvccReader::new(&*view.view).locks(&key).expect("memory is read").pop()
 }
 
 #[test]
 fn test_put_lock_4a() {
-    let (key, mut changes) = (Key::from_user_key(KEY), Changes::new());
+    let key = Key::from_user_key(KEY);
+    let mut changes = Changes::new();
     changes.put_lock(&key, &lock(42, b"v"));
     let expected = Operation::Put(ColumnFamily::Lock, key.to_bytes(), lock(42, b"v").encode());
     assert_eq!(operations(changes), [expected]);
@@ -51,7 +56,8 @@ fn test_put_lock_4a() {
 
 #[test]
 fn test_put_write_4a() {
-    let (key, mut changes) = (Key::from_user_key(KEY), Changes::new());
+    let key = Key::from_user_key(KEY);
+    let mut changes = Changes::new();
     changes.put_record(&key, Ts::from(455), &put(454, b"v"));
     let at = key.with_ts(Ts::from(455));
     assert_eq!(
@@ -63,7 +69,8 @@ fn test_put_write_4a() {
 /// A long value; a short one goes into lock and record.
 #[test]
 fn test_put_value_4a() {
-    let (key, mut changes) = (Key::from_user_key(KEY), Changes::new());
+    let key = Key::from_user_key(KEY);
+    let mut changes = Changes::new();
     let long = Bytes::from(vec![1; 256]);
     assert_eq!(
         changes.inline_or_put_value(&key, Ts::from(453), Bytes::from_static(b"v")),
@@ -84,14 +91,16 @@ fn test_get_lock_4a() {
 
 #[test]
 fn test_delete_lock_4a() {
-    let (key, mut changes) = (Key::from_user_key(KEY), Changes::new());
+    let key = Key::from_user_key(KEY);
+    let mut changes = Changes::new();
     changes.delete_lock(&key, &lock(42, b"v"));
     assert_eq!(operations(changes), [Operation::Delete(ColumnFamily::Lock, key.to_bytes())]);
 }
 
 #[test]
 fn test_delete_value_4a() {
-    let (key, mut changes) = (Key::from_user_key(KEY), Changes::new());
+    let key = Key::from_user_key(KEY);
+    let mut changes = Changes::new();
     changes.delete_value(&key, Ts::from(63));
     let at = key.with_ts(Ts::from(63));
     assert_eq!(operations(changes), [Operation::Delete(ColumnFamily::Default, at)]);

@@ -80,7 +80,8 @@ fn test_rollback_other_txn_4c() {
     let lab = TxnLab::new();
     lab.locked(&[3], &[42], 80);
     assert!(roll_back(&lab, 100, &[3]).is_ok());
-    let (locks, writes) = (vec![(vec![3], lock(80, &[42]))], vec![rolled_back(3, 100)]);
+    let locks = vec![(vec![3], lock(80, &[42]))];
+    let writes = vec![rolled_back(3, 100)];
     assert_eq!(lab.contents(), Contents { locks, writes, ..Contents::default() });
 }
 

@@ -71,7 +71,9 @@ impl SeedKind {
         for (name, count) in summaries.values().flat_map(|summary| &summary.counts) {
             *counts.entry(name).or_default() += count;
         }
-        counts.iter().for_each(|(name, count)| println!("{count:9} {name}"));
+        for (name, count) in counts.iter() {
+            println!("{count:9} {name}");
+        }
         let seconds: u64 = summaries.values().map(|summary| summary.simulated_time / SECOND).sum();
         println!(
             "{count} {} seeds from {first} on hold, in {seconds} simulated seconds",
@@ -96,7 +98,8 @@ impl SeedKind {
 
     /// Runs seeds on all cores. Panics with every one that fails, and how to replay it.
     fn run_all(&self, seeds: impl Iterator<Item = u64> + Send) -> BTreeMap<u64, Summary> {
-        let (seeds, outcomes) = (Mutex::new(seeds), Mutex::new(BTreeMap::new()));
+        let seeds = Mutex::new(seeds);
+        let outcomes = Mutex::new(BTreeMap::new());
         let next = || seeds.lock().expect("no holder panics").next();
         let work = || {
             while let Some(seed) = next() {
@@ -105,7 +108,8 @@ impl SeedKind {
             }
         };
         std::thread::scope(|scope| (0..cores()).for_each(|_| drop(scope.spawn(work))));
-        let (mut summaries, mut failures) = (BTreeMap::new(), String::new());
+        let mut summaries = BTreeMap::new();
+        let mut failures = String::new();
         for (seed, outcome) in outcomes.into_inner().expect("no holder panics") {
             match outcome {
                 Ok(summary) => drop(summaries.insert(seed, summary)),

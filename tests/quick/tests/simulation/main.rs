@@ -633,7 +633,8 @@ fn a_seed_is_a_run() {
     };
     let mut traces = Vec::new();
     for seed in 1_001..1_006 {
-        let (first, second) = (run(seed), run(seed));
+        let first = run(seed);
+        let second = run(seed);
         assert_eq!(first.trace_hash, second.trace_hash, "seed {seed} is not the same twice");
         assert_eq!((first.steps, first.counts), (second.steps, second.counts));
         traces.push(first.trace_hash);

@@ -20,15 +20,18 @@ fn flaws(all: &[SourceFile]) -> Vec<String> {
     let mut broken = Vec::new();
     for file in all.iter().filter(|file| is_product(file)) {
         for text in invariants(&file.text) {
-            let sentences = Vec::from_iter(text.split(". "));
+            let sentences: Vec<_> = text.split(". ").collect();
             if !sentences.last().is_some_and(|last| is_check(last) && last.contains('`')) {
                 broken.push(format!("{} names no check: {text:.60}", file.path));
             }
             for sentence in sentences.into_iter().filter(|it| is_check(it)) {
                 for name in sentence.split('`').skip(1).step_by(2) {
-                    let exists = |other: &SourceFile| match sentence.starts_with(ASSERTED) {
-                        true => has_assertion(other, name, file),
-                        false => has_test(other, name),
+                    let exists = |other: &SourceFile| {
+                        if sentence.starts_with(ASSERTED) {
+                            has_assertion(other, name, file)
+                        } else {
+                            has_test(other, name)
+                        }
                     };
                     if !all.iter().any(exists) {
                         broken.push(format!("{}: `{name}` is no such check", file.path));
@@ -50,7 +53,8 @@ fn is_check(sentence: &str) -> bool {
 
 /// Returns the invariants in a file's header, each as one line.
 fn invariants(text: &str) -> Vec<String> {
-    let header = Vec::from_iter(text.lines().map_while(|it| it.strip_prefix("//!")).map(str::trim));
+    let header: Vec<_> =
+        text.lines().map_while(|it| it.strip_prefix("//!")).map(str::trim).collect();
     let mut paragraphs = header.split(|line| line.is_empty()).map(|it| it.join(" ")).peekable();
     let continues =
         |next: &String| is_check(next) || ["1. ", "* ", "- "].iter().any(|it| next.starts_with(it));

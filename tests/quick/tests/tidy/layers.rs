@@ -20,7 +20,7 @@ fn violations(library: &SourceFile, files: &[SourceFile]) -> Vec<String> {
     let folder = library.path.trim_end_matches("lib.rs");
     let layers = layers(library);
     // An item that the root exports again belongs to the module that defines it.
-    let mut homes = BTreeMap::from_iter(layers.keys().map(|module| (*module, *module)));
+    let mut homes: BTreeMap<_, _> = layers.keys().map(|module| (*module, *module)).collect();
     for export in library.code().split("use ").skip(1).filter_map(|it| it.split(';').next()) {
         let mut names = words(export).skip_while(|it| ["self", "crate"].contains(it));
         if let Some(module) = names.next().filter(|it| layers.contains_key(it)) {
@@ -28,17 +28,19 @@ fn violations(library: &SourceFile, files: &[SourceFile]) -> Vec<String> {
         }
     }
     let absent = layers.keys().filter(|it| !library.text.contains(&format!("mod {it}")));
-    let mut broken = Vec::from_iter(absent.map(|it| format!("{} has no {it}", library.path)));
+    let mut broken: Vec<_> =
+        absent.map(|it| format!("{} has no {it}", library.path)).into_iter().collect();
     for file in files.iter().filter(|file| !file.is_test()) {
         let Some(path) = file.path.strip_prefix(folder) else { continue };
-        let path = Vec::from_iter(words(path).filter(|it| !["mod", "rs"].contains(it)));
+        let path: Vec<_> =
+            words(path).filter(|it| !["mod", "rs"].contains(it)).into_iter().collect();
         let Some(own) = layers.get(path[0]) else {
             if !["lib", "main"].contains(&path[0]) {
                 broken.push(format!("{} is in no layer", file.path));
             }
             continue;
         };
-        let code = String::from_iter(file.code_lines().flat_map(|(_, line)| [line, "\n"]));
+        let code: String = file.code_lines().flat_map(|(_, line)| [line, "\n"]).collect();
         let code = code.replace(&"super::".repeat(path.len()), "crate::");
         for used in root_names(&code).into_iter().filter_map(|name| homes.get(name)) {
             if *used != path[0] && layers[used] >= *own {

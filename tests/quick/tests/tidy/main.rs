@@ -115,7 +115,7 @@ fn assert_no_violations(rule: &str, broken: Vec<String>) {
 
 #[test]
 fn the_same_files_are_found_without_git() {
-    let found = BTreeSet::from_iter(files_on_disk(""));
+    let found: BTreeSet<_> = files_on_disk("").into_iter().collect();
     let missed =
         git_files().into_iter().filter(|path| root().join(path).is_file() && !found.contains(path));
     assert_no_violations("a file that git knows is found on disk", missed.collect());

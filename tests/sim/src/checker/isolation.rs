@@ -137,7 +137,8 @@ fn check_no_overlapping_writers(key: &Bytes, versions: &Versions<'_>) -> Result<
         if let Some((earlier, first)) = before
             && *earlier > version.since
         {
-            let (first, second) = (first.writer.clone(), version.writer.clone());
+            let first = first.writer.clone();
+            let second = version.writer.clone();
             return Err(Violation::LostUpdate(key.clone(), first.into(), second.into()));
         }
         before = Some((commit_ts, version));
@@ -243,7 +244,8 @@ impl fmt::Display for Transaction {
             write!(formatter, " reads {read};")?;
         }
         for Write { key, value, held_since } in &self.writes {
-            let (key, value) = (format_value(Some(key)), format_value(value.as_ref()));
+            let key = format_value(Some(key));
+            let value = format_value(value.as_ref());
             write!(formatter, " writes {key} = {value}, its own since {held_since};")?;
         }
         Ok(())
@@ -252,7 +254,8 @@ impl fmt::Display for Transaction {
 
 impl fmt::Display for Read {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (key, found) = (format_value(Some(&self.key)), format_value(self.found.as_ref()));
+        let key = format_value(Some(&self.key));
+        let found = format_value(self.found.as_ref());
         write!(formatter, "{key} at {} -> {found}", self.read_ts)
     }
 }

@@ -184,9 +184,10 @@ impl Operation {
 /// `12..34 client 3: get -> "v7"`.
 impl fmt::Display for Operation {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.is_done() {
-            true => write!(formatter, "{}..{} ", self.began, self.ended)?,
-            false => write!(formatter, "{}.. ", self.began)?,
+        if self.is_done() {
+            write!(formatter, "{}..{} ", self.began, self.ended)?
+        } else {
+            write!(formatter, "{}.. ", self.began)?
         }
         write!(formatter, "client {}: ", self.client)?;
         match &self.action {
@@ -194,7 +195,8 @@ impl fmt::Display for Operation {
             Action::Put(value) => write!(formatter, "put {}", format_value(Some(value)))?,
             Action::Delete => formatter.write_str("delete")?,
             Action::CompareAndSet { expected, new } => {
-                let (expected, new) = (format_value(expected.as_ref()), format_value(Some(new)));
+                let expected = format_value(expected.as_ref());
+                let new = format_value(Some(new));
                 write!(formatter, "set {expected} to {new}")?;
             }
         }

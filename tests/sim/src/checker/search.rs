@@ -100,10 +100,8 @@ pub(super) fn find_order(operations: &[&Operation]) -> Result<(), String> {
             longest = LongestOrder::new(&order, position.clone());
         }
         // A position that was visited before is a dead end (observation 1).
-        let choices = match seen.insert(position.clone()) {
-            true => search.choices(&position),
-            false => Vec::new(),
-        };
+        let choices =
+            if seen.insert(position.clone()) { search.choices(&position) } else { Vec::new() };
         forks.push(ChoicePoint { position, choices, length: order.len() });
         let Some((next, which)) = next_choice(&mut forks, &mut order) else {
             return Err(search.explanation(&longest));

@@ -286,7 +286,8 @@ fn long_history(operations: usize) -> History {
     let mut value = None;
     let mut ends = Vec::new();
     for number in 0..operations {
-        let (client, moment) = (number % 8, number as u64 * 10);
+        let client = number % 8;
+        let moment = number as u64 * 10;
         let is_unknown = number % 10 == 9;
         let is_lost = number % 20 == 19;
         let action = match number % 3 {

@@ -166,8 +166,8 @@ impl Client {
         let range = self.generate(|draw| draw.plain_range());
         let number =
             self.history().begin_call(Request::Range(range.clone()), self.shared.now.get());
-        let (etcd, revision) =
-            (self.service.etcd.clone(), self.history().last_applied().state.revision);
+        let etcd = self.service.etcd.clone();
+        let revision = self.history().last_applied().state.revision;
         let chunks = etcd.range_stream(self.tenant, range, || allowance(1_000));
         let joining = chunks.try_fold(RangeResponse::default(), async |before, chunk| {
             self.history()

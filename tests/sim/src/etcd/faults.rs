@@ -53,7 +53,9 @@ impl World {
             _ if !self.is_fault_phase || TenantId::from_region(&leader.region).is_none() => {}
             0..70 => {
                 let step = self.scheduler.step_for((*leader.region).clone(), leader.peer, false);
-                step.into_iter().for_each(|step| self.schedule_step(step));
+                for step in step {
+                    self.schedule_step(step);
+                }
             }
             70..74 => {
                 self.trace.count("etcd: split tried");
@@ -108,7 +110,7 @@ impl World {
         let (_, leader) = self.tenant_leader(tenant)?;
         let heirs =
             leader.region.peers.iter().filter(|it| it.id != leader.peer.id && !it.is_learner());
-        let heir = *self.rng.choose(&Vec::from_iter(heirs))?;
+        let heir = *self.rng.choose(&heirs.into_iter().collect::<Vec<_>>())?;
         self.transfer_region_leader(leader.region.id, heir);
         Some(leader)
     }
@@ -151,7 +153,8 @@ impl World {
             history.watchers.values().all(|watcher| watcher.is_caught_up(&history.revisions))
         })?;
         self.run_until_tenants("history ends with its retention", |_, history| {
-            let (record, state) = (&history.record, &history.last_applied().state);
+            let record = &history.record;
+            let state = &history.last_applied().state;
             record.retention_ms + record.retention_revisions == 0
                 || state.revision - state.compacted.max(1) <= record.retention_revisions as i64
         })?;
@@ -170,7 +173,9 @@ impl World {
         for mut history in shared.histories.iter().map(|it| it.borrow_mut()) {
             history.check_unclaimed()?;
             self.check_rows(&history)?;
-            history.trace_events.iter().for_each(|event| self.trace.count(event));
+            for event in history.trace_events.iter() {
+                self.trace.count(event);
+            }
         }
         Ok(())
     }
@@ -181,10 +186,11 @@ impl World {
         what: &str,
         is_so: impl Fn(&mut World, &History) -> bool,
     ) -> Result<(), InvariantViolation> {
-        let (shared, end) = (self.etcd_shared(), self.now + SETTLE_TIMEOUT);
+        let shared = self.etcd_shared();
+        let end = self.now + SETTLE_TIMEOUT;
         loop {
-            let late =
-                Vec::from_iter(TENANTS.into_iter().filter(|it| !is_so(self, &shared.history(*it))));
+            let late: Vec<_> =
+                TENANTS.into_iter().filter(|it| !is_so(self, &shared.history(*it))).collect();
             let Some(tenant) = late.first() else { return Ok(()) };
             ensure(self.now < end, "liveness", || {
                 let state = shared.history(*tenant).last_applied().state.clone();
@@ -196,17 +202,19 @@ impl World {
 
     /// Besides its state and its record, a tenant needs only its keys and the events of its last revision.
     fn check_rows(&self, history: &History) -> Result<(), InvariantViolation> {
-        let (tenant, newest, state) =
-            (history.id(), history.newest(), &history.last_applied().state);
+        let tenant = history.id();
+        let newest = history.newest();
+        let state = &history.last_applied().state;
         let older = newest.keys.values().filter(|kv| kv.mod_revision < state.revision);
-        let log = Vec::from_iter(older.chain(&newest.changes));
-        let heads = BTreeSet::from_iter(log.iter().map(|kv| &kv.key));
+        let log: Vec<_> = older.chain(&newest.changes).collect();
+        let heads: BTreeSet<_> = log.iter().map(|kv| &kv.key).collect();
         let puts = log.iter().filter(|kv| kv.version > 0);
         let bytes: usize =
             puts.map(|kv| VERSION_OVERHEAD_BYTES + kv.key.len() + kv.value.len()).sum();
 
         let (node, _) = self.tenant_leader(tenant).expect("it hibernates");
-        let (view, mut rows) = (self.nodes[node].disk().engine().view(), Vec::new());
+        let view = self.nodes[node].disk().engine().view();
+        let mut rows = Vec::new();
         let (start, end) = DataSpace::Etcd.range(&tenant.start_key(), &tenant.end_key());
         let range = KeyRange::new(start, end);
         let mut cursor = view.cursor(ColumnFamily::Raw, &range).expect("memory is read");

@@ -78,8 +78,8 @@ fn min_real_duration(ms: u64) -> Moment {
 
 impl History {
     pub(super) fn new(record: Arc<Tenant>) -> History {
-        let (revisions, applied_states) =
-            (vec![Revision::default(); 2], vec![AppliedState::default()]);
+        let revisions = vec![Revision::default(); 2];
+        let applied_states = vec![AppliedState::default()];
         History { record, revisions, applied_states, ..History::default() }
     }
 
@@ -121,7 +121,8 @@ impl History {
     ) -> Result<(), InvariantViolation> {
         // After a crash, an ingested entry may be ahead of the applied index.
         let progress = |state: &TenantState, index| (state.revision, state.compacted, index);
-        let (known, state) = (self.last_applied(), reader.state.clone());
+        let known = self.last_applied();
+        let state = reader.state.clone();
         if progress(&state, applied_index) <= progress(&known.state, known.applied_index) {
             return Ok(());
         }
@@ -240,8 +241,8 @@ impl History {
         };
         let revision = response.header_mut().unwrap_or_default().revision;
         *response.header_mut() = Some(ResponseHeader { revision, ..ResponseHeader::default() });
-        let (oldest, newest) =
-            (self.states_during(&call)[0].state.revision, self.last_applied().state.revision);
+        let oldest = self.states_during(&call)[0].state.revision;
+        let newest = self.last_applied().state.revision;
         let describe = || format!("at revisions {oldest} to {newest}, {call:?} gives {response:?}");
         ensure((oldest..=newest).contains(&revision), REAL_TIME, describe)?;
 
@@ -313,7 +314,7 @@ impl History {
                     && it.keys == self.revisions[revision as usize].keys_with_lease(asked.id)
             }
             (Request::LeaseLeases(_), Response::LeaseLeases(it)) => {
-                let listed = BTreeSet::from_iter(it.leases.iter().map(|lease| lease.id));
+                let listed: BTreeSet<_> = it.leases.iter().map(|lease| lease.id).collect();
                 listed.union(&stages[0].leases).all(|id| was(*id, listed.contains(id)))
             }
             _ => false,
@@ -322,7 +323,8 @@ impl History {
 
     /// Step 3.
     pub(super) fn check_unclaimed(&mut self) -> Result<(), InvariantViolation> {
-        let (mut candidates, mut owners) = (BTreeMap::new(), BTreeMap::new());
+        let mut candidates = BTreeMap::new();
+        let mut owners = BTreeMap::new();
         for revision in (2..=self.last_applied().state.revision)
             .filter(|it| !self.claimed_revisions.contains(it))
         {
@@ -342,7 +344,8 @@ impl History {
                 .open_calls
                 .iter()
                 .filter(|(_, it)| it.first_visible_state < stage && causes(&it.request));
-            candidates.insert(revision, Vec::from_iter(calls.map(|(number, _)| *number)));
+            candidates
+                .insert(revision, calls.map(|(number, _)| *number).into_iter().collect::<Vec<_>>());
             let has_call = assign_call(revision, &candidates, &mut owners, &mut BTreeSet::new());
             ensure(has_call, ONE_REVISION, || format!("no request is left for {changes:?}"))?;
             self.trace_events.push("etcd: write of unknown outcome was done");

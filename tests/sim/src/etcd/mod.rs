@@ -162,8 +162,8 @@ impl World {
         self.nodes[node].etcd =
             Some(Server::new(&self.nodes[node], *config, records, rng, &self.settings));
         for tenant in TENANTS {
-            let (caller, watcher) =
-                (self.etcd_client(node, tenant), self.etcd_client(node, tenant));
+            let caller = self.etcd_client(node, tenant);
+            let watcher = self.etcd_client(node, tenant);
             self.etcd_server(node).spawn(caller.send_requests());
             self.etcd_server(node).spawn(watcher.watch());
         }
@@ -194,7 +194,8 @@ impl World {
     pub(crate) fn wake_etcd(&mut self, node: usize) {
         let Some(server) = &mut self.nodes[node].etcd else { return };
         if server.has_runnable_tasks() && !std::mem::replace(&mut server.is_poll_scheduled, true) {
-            let (after, incarnation) = (self.rng.between(10, 200), self.nodes[node].incarnation);
+            let after = self.rng.between(10, 200);
+            let incarnation = self.nodes[node].incarnation;
             self.schedule_etcd_event(after, EtcdEvent::Poll { node, incarnation });
         }
     }
@@ -204,7 +205,8 @@ impl World {
             self.schedule_etcd_event(until - self.now, EtcdEvent::Poll { node, incarnation });
             return Ok(());
         }
-        let (shared, polled) = (self.etcd_shared(), &mut self.nodes[node]);
+        let shared = self.etcd_shared();
+        let polled = &mut self.nodes[node];
         let is_full = if self.settings.full_disks {
             polled.disk_usage >= DiskUsage::Full
         } else {
@@ -223,10 +225,9 @@ impl World {
             DiskUsage::Enough
         });
         if is_full || server.disk_space.is_any_other_full() {
-            shared
-                .histories
-                .iter()
-                .for_each(|history| history.borrow_mut().disk_full_at = self.now);
+            for history in shared.histories.iter() {
+                history.borrow_mut().disk_full_at = self.now;
+            }
         }
         let (effects, verdict) = server.poll(self.is_fault_phase);
         for effect in effects {

@@ -108,7 +108,9 @@ pub(super) fn evaluate(past: &[Revision], request: &Request) -> Option<Outcome> 
         }
         Request::LeaseRevoke(revoke) => {
             it.preconditions.push(Precondition::LeaseExists(revoke.id));
-            before.keys_with_lease(revoke.id).into_iter().for_each(|key| it.delete(key));
+            for key in before.keys_with_lease(revoke.id) {
+                it.delete(key);
+            }
             Response::LeaseRevoke(LeaseRevokeResponse { header: it.header() })
         }
         Request::Compact(compact) => {
@@ -137,9 +139,10 @@ impl Evaluation<'_> {
     }
 
     fn require_revision(&mut self, revision: i64) {
-        self.preconditions.push(match revision > self.revision {
-            true => Precondition::Impossible(Error::FUTURE_REVISION),
-            false => Precondition::NotCompacted(revision),
+        self.preconditions.push(if revision > self.revision {
+            Precondition::Impossible(Error::FUTURE_REVISION)
+        } else {
+            Precondition::NotCompacted(revision)
         });
     }
 
@@ -204,7 +207,9 @@ impl Evaluation<'_> {
 
     fn delete_range(&mut self, request: &DeleteRangeRequest) -> DeleteRangeResponse {
         let found = self.after.select(&request.key, &request.range_end);
-        found.iter().for_each(|kv| self.delete(kv.key.clone()));
+        for kv in found.iter() {
+            self.delete(kv.key.clone());
+        }
         let deleted = found.len() as i64;
         let prev_kvs = if request.prev_kv { found } else { Vec::new() };
         DeleteRangeResponse { header: self.header(), deleted, prev_kvs }

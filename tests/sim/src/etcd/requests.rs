@@ -29,7 +29,8 @@ pub(super) struct RequestGenerator<'a> {
 
 impl RequestGenerator<'_> {
     pub(super) fn request(&mut self) -> Request {
-        let (id, key) = (self.lease(), self.key());
+        let id = self.lease();
+        let key = self.key();
         let has_retention =
             self.history.record.retention_ms + self.history.record.retention_revisions > 0;
         match self.rng.below(100) {
@@ -108,7 +109,8 @@ impl RequestGenerator<'_> {
     }
 
     fn put(&mut self, key: Bytes) -> PutRequest {
-        let (ignore_value, ignore_lease) = (self.rng.percent(5), self.rng.percent(5));
+        let ignore_value = self.rng.percent(5);
+        let ignore_lease = self.rng.percent(5);
         let value =
             if ignore_value { String::new() } else { format!("{:x}", self.rng.next_u64() >> 24) };
         let lease = if ignore_lease { 0 } else { self.sometimes(50, RequestGenerator::lease) };
@@ -157,9 +159,10 @@ impl RequestGenerator<'_> {
             3 => (CompareTarget::Value, TargetUnion::Value(kv.value)),
             _ => (CompareTarget::Lease, TargetUnion::Lease(kv.lease)),
         };
-        let ((key, range_end), result) = match self.rng.percent(50) {
-            true => ((kv.key, Bytes::new()), 0),
-            false => (self.key_range(&KEYS), self.rng.below(4) as i32),
+        let ((key, range_end), result) = if self.rng.percent(50) {
+            ((kv.key, Bytes::new()), 0)
+        } else {
+            (self.key_range(&KEYS), self.rng.below(4) as i32)
         };
         Compare { result, target: target.into(), key, target_union: Some(operand), range_end }
     }
@@ -181,7 +184,8 @@ impl RequestGenerator<'_> {
 
     /// Returns `key` and `range_end`.
     fn key_range(&mut self, keys: &[&'static [u8]]) -> (Bytes, Bytes) {
-        let (one, other) = (self.rng.index(keys.len()), self.rng.index(keys.len()));
+        let one = self.rng.index(keys.len());
+        let other = self.rng.index(keys.len());
         let (start, end): (usize, &'static [u8]) = match self.rng.below(4) {
             0 => (one.min(other), b"\0"),
             1 | 2 if one != other => (one.min(other), keys[one.max(other)]),
@@ -192,7 +196,8 @@ impl RequestGenerator<'_> {
 
     fn revision(&mut self) -> i64 {
         let state = &self.history.last_applied().state;
-        let (oldest, newest) = (state.compacted.max(1), state.revision);
+        let oldest = state.compacted.max(1);
+        let newest = state.revision;
         match self.rng.below(10) {
             0 => (oldest - 1).max(1),
             1..4 => oldest,
@@ -205,7 +210,7 @@ impl RequestGenerator<'_> {
     /// A lease that exists, or 0.
     fn lease(&mut self) -> i64 {
         self.rng
-            .choose(&Vec::from_iter(self.history.last_applied().leases.iter().copied()))
+            .choose(&self.history.last_applied().leases.iter().copied().collect::<Vec<_>>())
             .unwrap_or(0)
     }
 

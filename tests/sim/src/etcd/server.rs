@@ -155,7 +155,8 @@ impl Server {
         let link = &self.service.host;
         link.is_fault_phase.store(is_dangerous, Relaxed);
         link.woken.0.store(false, Relaxed);
-        let (waker, mut verdict) = (Waker::from(link.woken.clone()), Ok(()));
+        let waker = Waker::from(link.woken.clone());
+        let mut verdict = Ok(());
         while let Poll::Ready(Some(ended)) =
             self.tasks.poll_next_unpin(&mut Context::from_waker(&waker))
         {

@@ -38,7 +38,8 @@ pub(super) struct Watcher {
 impl Watcher {
     /// Returns the events that it has yet to get.
     fn expected_events(&self, revisions: &[Revision]) -> Vec<Event> {
-        let (request, mut events) = (&self.request, Vec::new());
+        let request = &self.request;
+        let mut events = Vec::new();
         for pair in revisions.windows(2).skip(self.next_revision.unwrap_or(1) as usize - 1) {
             for kv in pair[1]
                 .changes
@@ -118,7 +119,8 @@ impl Watcher {
 
 impl History {
     fn receive(&mut self, node: usize, response: &WatchResponse) -> Result<(), InvariantViolation> {
-        let (id, compacted) = (response.watch_id, self.last_applied().state.compacted);
+        let id = response.watch_id;
+        let compacted = self.last_applied().state.compacted;
         let revisions =
             self.revisions.get(..=response.header.unwrap_or_default().revision as usize);
         let is_known = revisions.is_some() && (id == -1 || self.watchers.contains_key(&(node, id)));
@@ -205,7 +207,8 @@ impl Client {
     fn watch_request(&mut self, watch_id: i64) -> RequestUnion {
         let mut request = self.generate(|draw| draw.watch());
         let watchers = &mut self.shared.history(self.tenant).watchers;
-        let mut own = Vec::from_iter(watchers.range_mut((self.node, 0)..(self.node + 1, 0)));
+        let mut own: Vec<_> =
+            watchers.range_mut((self.node, 0)..(self.node + 1, 0)).into_iter().collect();
         if !own.is_empty() && self.rng.percent(40) {
             return RequestUnion::ProgressRequest(WatchProgressRequest {});
         }
@@ -214,7 +217,7 @@ impl Client {
             return RequestUnion::CancelRequest(WatchCancelRequest { watch_id: *watch_id });
         }
         // Resumes a watcher of any store, whose replica may be ahead of this one.
-        if let Some(other) = self.rng.choose(&Vec::from_iter(watchers.values()))
+        if let Some(other) = self.rng.choose(&watchers.values().collect::<Vec<_>>())
             && self.rng.percent(30)
         {
             request = WatchCreateRequest {

@@ -132,7 +132,8 @@ impl DeadlockInvariants {
 
     /// Returns since when a wait counts, or `None` if it does not.
     fn counted_since(&self, standing: &ActiveWait) -> Option<Moment> {
-        let (conn, known) = (&self.connections[standing.id.0], &self.waits[&standing.id]);
+        let conn = &self.connections[standing.id.0];
+        let known = &self.waits[&standing.id];
         let counts =
             self.detector.value.is_some() && conn.value.is_some() && known.leader_term.is_some();
         counts.then(|| self.detector.since.max(conn.since).max(known.holder.since))
@@ -156,7 +157,8 @@ impl DeadlockInvariants {
         let next = edges.iter().cycle().skip(1);
         let is_closed = edges.iter().zip(next).all(|(edge, next)| edge.wait_for_txn == next.txn);
         let was_there = |edge: &&WaitForEntry| {
-            let (waiter, holder) = (Ts::from(edge.txn), Ts::from(edge.wait_for_txn));
+            let waiter = Ts::from(edge.txn);
+            let holder = Ts::from(edge.wait_for_txn);
             let seen = self.seen.get(&(waiter, edge.key.clone(), holder));
             seen.is_some_and(|seen| now - seen <= REPORTED_WAIT_AGE_MAX)
         };

@@ -56,9 +56,12 @@ impl Invariants {
             let is_well = node.store.is_some() && stands_since <= now;
             for status in self.statuses[node.number].values().filter(|status| status.is_hibernating)
             {
-                let minded = status.region.peers.iter().filter(|peer| match status.is_leader {
-                    true => peer.id != status.peer.id,
-                    false => peer.id == status.leader,
+                let minded = status.region.peers.iter().filter(|peer| {
+                    if status.is_leader {
+                        peer.id != status.peer.id
+                    } else {
+                        peer.id == status.leader
+                    }
                 });
                 let heard = |peer: &Peer| self.last_heard.get(&(node.number, peer.store_id));
                 let heard = minded.map(|peer| heard(peer).copied().unwrap_or(0)).min();

@@ -113,7 +113,8 @@ fn check_previous_change_committed(
 ) -> Result<(), InvariantViolation> {
     let log = node.disk().log();
     let Some(bounds) = log.bounds(region_id).expect("memory is read") else { return Ok(()) };
-    let (low, high) = (bounds.first.max(committed + 1), bounds.last.min(acknowledged) + 1);
+    let low = bounds.first.max(committed + 1);
+    let high = bounds.last.min(acknowledged) + 1;
     let entries = log.entries(region_id, low, high, usize::MAX).expect("memory is read");
     let is_change = |entry: &&Entry| entry.get_entry_type() != EntryType::EntryNormal;
     let changes: Vec<u64> = entries.iter().filter(is_change).map(|entry| entry.index).collect();

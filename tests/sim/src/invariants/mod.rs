@@ -188,10 +188,7 @@ pub(super) fn ensure(
     invariant: &'static str,
     what: impl FnOnce() -> String,
 ) -> Result<(), InvariantViolation> {
-    match condition {
-        true => Ok(()),
-        false => Err(InvariantViolation { invariant, details: what() }),
-    }
+    if condition { Ok(()) } else { Err(InvariantViolation { invariant, details: what() }) }
 }
 
 /// Fails if a turn returned an error, which stops the store.
@@ -248,7 +245,8 @@ pub struct Invariants {
 
 impl Invariants {
     pub fn new(stores: usize) -> Invariants {
-        let (statuses, unapplied_since) = (vec![BTreeMap::new(); stores], vec![None; stores]);
+        let statuses = vec![BTreeMap::new(); stores];
+        let unapplied_since = vec![None; stores];
         Invariants { statuses, unapplied_since, ..Invariants::default() }
     }
 

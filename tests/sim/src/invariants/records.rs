@@ -70,7 +70,8 @@ struct TxnHistory {
 impl TxnInvariants {
     pub fn new(stores: usize) -> TxnInvariants {
         let max_ts = vec![(0, Ts::ZERO); stores];
-        let (keys, transactions) = (BTreeMap::new(), BTreeMap::new());
+        let keys = BTreeMap::new();
+        let transactions = BTreeMap::new();
         TxnInvariants { keys, transactions, safe_point: Ts::ZERO, max_ts }
     }
 

@@ -129,7 +129,8 @@ impl Invariants {
             let Some(entry) = entry else { continue };
             let mut digest = Digest::default();
             digest.write_bytes(&entry.data);
-            let (term, digest) = (entry.term, digest.value());
+            let term = entry.term;
+            let digest = digest.value();
             let mark = EntryFingerprint { term, digest, applied_in_term: status.term };
             match known.entry(index) {
                 Entry::Vacant(vacant) => drop(vacant.insert(mark)),
@@ -284,7 +285,8 @@ fn check_monotonic(
     for (invariant, name, from, to) in numbers {
         ensure(from <= to, invariant, || told(name, from, to))?;
     }
-    let (from, to) = (before.region.epoch(), status.region.epoch());
+    let from = before.region.epoch();
+    let to = status.region.epoch();
     ensure(!to.is_stale(&from), EPOCH_GROWS, || {
         format!("{from} to {to}: {}", describe_replica(node, status))
     })?;
@@ -360,9 +362,11 @@ pub(super) fn count_events(
         trace.log(now, node.id, || format!("begins {}", describe_replica(node, status)));
         return;
     };
-    let (from, to) = (before.region.epoch(), status.region.epoch());
+    let from = before.region.epoch();
+    let to = status.region.epoch();
     let is_known = !before.region.peers.is_empty();
-    let (had, has) = (before.region.bounds(), status.region.bounds());
+    let had = before.region.bounds();
+    let has = status.region.bounds();
     let is_frozen =
         |status: &PeerStatus| status.merge.as_ref().is_some_and(|step| step.target().is_some());
     let has_grown = is_known && !had.encloses(&has);

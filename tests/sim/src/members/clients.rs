@@ -123,7 +123,8 @@ pub(super) fn instruct(
     leader_state: Arc<LeaderState>,
     ledger: Rc<GroupChecker>,
 ) -> impl Future<Output = ()> + use<> {
-    let (own, newest) = (term_of(&leader_state), ledger.term.get());
+    let own = term_of(&leader_state);
+    let newest = ledger.term.get();
     async move {
         let region = region();
         if leader_state.next_step(region.region_id(), region.peers[0].store()).await.is_ok() {
@@ -187,7 +188,8 @@ fn advance(
 impl GroupChecker {
     pub(super) fn new(tells: bool) -> Rc<GroupChecker> {
         let (now, served_at, highest, taken, leader, term, violation) = Default::default();
-        let (trace, members) = (RefCell::new(Trace::new(tells)), RefCell::new([1].into()));
+        let trace = RefCell::new(Trace::new(tells));
+        let members = RefCell::new([1].into());
         Rc::new(GroupChecker {
             now,
             trace,

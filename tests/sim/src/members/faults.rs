@@ -31,12 +31,15 @@ impl GroupWorld {
             5..7 => Some(self.inject_network_fault(victim, until)),
             _ => self.run_operator_command(victim),
         };
-        name.into_iter().for_each(|name| self.checker.record_event(name, victim));
+        for name in name {
+            self.checker.record_event(name, victim);
+        }
     }
 
     fn inject_machine_fault(&mut self, victim: usize, until: Moment) -> Option<&'static str> {
         let is_whole = self.is_healthy();
-        let (machine, rng) = (&mut self.machines[victim], &mut self.rng);
+        let machine = &mut self.machines[victim];
+        let rng = &mut self.rng;
         Some(match rng.below(12) {
             0..3 => {
                 machine.lose_power(until, rng);
@@ -58,7 +61,9 @@ impl GroupWorld {
             }
             8 => {
                 let running = self.machines.iter_mut().filter(|machine| machine.is_active());
-                running.for_each(|machine| machine.lose_power(until, rng));
+                for machine in running {
+                    machine.lose_power(until, rng);
+                }
                 "fault: blackout"
             }
             9 if is_whole => {
@@ -93,9 +98,10 @@ impl GroupWorld {
 
     /// Transfers leadership, changes a priority, or removes the leader of more than three.
     fn run_operator_command(&mut self, leader: usize) -> Option<&'static str> {
-        let (leader_state, group) =
-            (self.machines[leader].leader_state()?, self.machines[leader].group()?.clone());
-        let (report, member_list) = (group.report()?, leader_state.cluster().member_list().clone());
+        let leader_state = self.machines[leader].leader_state()?;
+        let group = self.machines[leader].group()?.clone();
+        let report = group.report()?;
+        let member_list = leader_state.cluster().member_list().clone();
         if self.rng.percent(60) {
             let transfer = member_list.plan_leader_transfer(&report, |_| true)?;
             self.machines[leader]
@@ -106,11 +112,10 @@ impl GroupWorld {
             && report.region.peers.iter().filter(|peer| !peer.is_learner()).count() > 3;
         self.machines[leader].spawn(async move {
             let edited = leader_state.edit_member_list(|member_list, report| {
-                match removes && member_list.members.len() > 3 {
-                    true => member_list.remove(group.member_id, report),
-                    false => {
-                        member_list.member_mut(group.member_id).map(|member| member.priority -= 1)
-                    }
+                if removes && member_list.members.len() > 3 {
+                    member_list.remove(group.member_id, report)
+                } else {
+                    member_list.member_mut(group.member_id).map(|member| member.priority -= 1)
                 }
             });
             let _ = edited.await;

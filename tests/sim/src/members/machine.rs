@@ -66,8 +66,8 @@ impl Machine {
         // Too close to be outvoted, but a successor's clock may be behind the last timestamp.
         let wall_clock = Arc::new(WallClock::new(checker.now.clone(), number as u64 * 450));
         let (known, join_response, leader_state, tasks) = Default::default();
-        let (node, state) =
-            (Node::new(number, StoreId::default()), MachineState::Down { until: starts });
+        let node = Node::new(number, StoreId::default());
+        let state = MachineState::Down { until: starts };
         Machine {
             node,
             state,
@@ -148,7 +148,9 @@ impl Machine {
         self.join_response.is_open.set(false);
         (self.tasks, self.leader_state, self.join_response) = Default::default();
         // Stopping answers the pending writes. They hold their leader state, which holds the store.
-        self.node.store.take().into_iter().for_each(|store| store.stop());
+        for store in self.node.store.take() {
+            store.stop();
+        }
         self.state = MachineState::Down { until };
         self.node.lose_power(rng);
     }
@@ -195,7 +197,8 @@ impl Machine {
     }
 
     fn run_actors(&mut self, config: &RaftConfig, rng: &mut Rng) -> skerry_raftstore::Result<()> {
-        let (now, tick) = (self.checker.time(), self.node.tick_length(config.tick_ms));
+        let now = self.checker.time();
+        let tick = self.node.tick_length(config.tick_ms);
         let store = self.node.store.as_mut().expect("it is awake");
         if self.next_tick <= now {
             self.next_tick = now + tick;
@@ -228,8 +231,8 @@ impl Machine {
         };
         self.node.id = StoreId::new(member_id);
         assert!(self.node.start(config, rng.next_u64(), self.checker.time(), rng));
-        let (store, last) =
-            (self.node.store.as_ref().expect("it has started"), LastReport::default());
+        let store = self.node.store.as_ref().expect("it has started");
+        let last = LastReport::default();
         let group = SchedulerGroup::new(member_id, store.handle().clone(), last.clone());
         self.spawn(run_leader_loop(
             group.clone(),

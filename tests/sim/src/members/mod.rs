@@ -55,7 +55,8 @@ struct GroupWorld {
 }
 
 pub(super) fn run(settings: &Settings) -> Result<Summary, Failure> {
-    let (seed, checker) = (settings.seed, GroupChecker::new(settings.prints_trace));
+    let seed = settings.seed;
+    let checker = GroupChecker::new(settings.prints_trace);
     let mut rng = Rng::for_purpose(seed, "members");
     let machine = |number| {
         let starts = match number {
@@ -72,7 +73,8 @@ pub(super) fn run(settings: &Settings) -> Result<Summary, Failure> {
         log_gc_threshold: 10,
         ..raft_config(seed.is_multiple_of(3))
     };
-    let (network, in_flight) = (Network::new(MACHINES, seed), BTreeMap::new());
+    let network = Network::new(MACHINES, seed);
+    let in_flight = BTreeMap::new();
     let mut world = GroupWorld {
         now: 0,
         machines,
@@ -144,10 +146,12 @@ impl GroupWorld {
             if let Some(leader_state) = self.machines[number].leader_state()
                 && self.rng.percent(10)
             {
-                let (machine, ledger) = (&mut self.machines[number], self.checker.clone());
-                match self.rng.percent(15) {
-                    true => machine.spawn(clients::instruct(leader_state, ledger)),
-                    false => machine.spawn(clients::request(leader_state, ledger, &mut self.rng)),
+                let machine = &mut self.machines[number];
+                let ledger = self.checker.clone();
+                if self.rng.percent(15) {
+                    machine.spawn(clients::instruct(leader_state, ledger))
+                } else {
+                    machine.spawn(clients::request(leader_state, ledger, &mut self.rng))
                 }
             }
         }
@@ -219,7 +223,8 @@ impl GroupWorld {
 
     /// One round of discovery from a machine to all that it reaches.
     fn probe(&mut self, from: usize) -> Result<(), InvariantViolation> {
-        let (own, mut answers) = (self.machines[from].hello(), BTreeMap::new());
+        let own = self.machines[from].hello();
+        let mut answers = BTreeMap::new();
         for to in (0..MACHINES).filter(|to| *to != from) {
             if self.machines[to].is_active()
                 && self.network.is_open(from, to)
@@ -255,7 +260,8 @@ impl GroupWorld {
         let Some(leader_state) = self.machines[leader].leader_state() else {
             return self.machines[leader].become_group(&mut self.rng);
         };
-        let (offer, is_lost) = (self.machines[from].join_response.clone(), self.rng.percent(20));
+        let offer = self.machines[from].join_response.clone();
+        let is_lost = self.rng.percent(20);
         self.machines[leader].spawn(async move {
             // The leader calls back first. A machine that has restarted has dropped its end.
             if offer.is_open.get()

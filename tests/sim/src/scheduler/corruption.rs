@@ -48,14 +48,17 @@ impl World {
         corrupted.disk().fail_after_writes(u64::MAX);
         let regions = repair::affected_regions(&*corrupted.disk().engine(), |it| it.id == id)
             .expect("memory is read");
-        regions.iter().for_each(|region| self.scheduler.invariants.corrupted(region, corrupted.id));
+        for region in regions.iter() {
+            self.scheduler.invariants.corrupted(region, corrupted.id);
+        }
         self.trace.log(self.now, corrupted.id, || format!("finds r{id} corrupted"));
         self.corrupted_store =
             Some(CorruptedStore { node, incarnation: corrupted.incarnation, regions });
     }
 
     fn request_release(&mut self, healing: CorruptedStore) {
-        let (store, now) = (self.nodes[healing.node].id, clock_reading(self.now));
+        let store = self.nodes[healing.node].id;
+        let now = clock_reading(self.now);
         let replicas = Some(
             healing.regions.iter().map(|region| CorruptedReplica::new(region, store)).collect(),
         );

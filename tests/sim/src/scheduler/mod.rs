@@ -129,7 +129,8 @@ impl Scheduler {
         let count = (stores + 1 + replicas) as u64;
         let last = scheduler.decide(|cluster| cluster.allocate_ids(count));
         let ids: Vec<u64> = (last + 1 - count..=last).collect();
-        let (region_id, peer_ids) = (ids[stores], &ids[stores + 1..]);
+        let region_id = ids[stores];
+        let peer_ids = &ids[stores + 1..];
         let region = Region {
             id: region_id,
             region_epoch: Some(metapb::RegionEpoch { conf_ver: 1, version: 1 }),
@@ -300,7 +301,7 @@ impl Scheduler {
                 .map_or(0, |it| it.at.monotonic.as_nanos() as i64),
             ..record.store.clone()
         };
-        let stores = Vec::from_iter(self.cluster.stores().into_iter().flatten().map(described));
+        let stores: Vec<_> = self.cluster.stores().into_iter().flatten().map(described).collect();
         let lives = |region: &Region| has_live_majority(region, &stores);
         if let Some(record) =
             self.cluster.region_by_id(orphan.region_id).expect("it is bootstrapped")

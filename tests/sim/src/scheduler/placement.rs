@@ -210,7 +210,8 @@ impl Scheduler {
         if regions.len() >= REGIONS_MAX || !self.rng.percent(30) {
             return None;
         }
-        let (region, leader) = (record.region.clone(), record.leader?);
+        let region = record.region.clone();
+        let leader = record.leader?;
         let command = self.split(&region)?;
         Some(Step { region, leader, command })
     }
@@ -224,9 +225,9 @@ impl World {
             self.assign_zones();
         }
         if self.settings.merges {
-            self.nodes
-                .iter_mut()
-                .for_each(|node| node.formats.0 = skerry_raftstore::engine::format::FIRST);
+            for node in self.nodes.iter_mut() {
+                node.formats.0 = skerry_raftstore::engine::format::FIRST;
+            }
         }
         self.queue.schedule(SECOND / 2, Event::SchedulerTick);
     }

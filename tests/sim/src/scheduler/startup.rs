@@ -120,14 +120,15 @@ impl Scheduler {
     fn record_store_clock(&mut self, store: StoreId, now: Moment) {
         self.startup.time(now);
         let address = |store: &StoreId| store_record(store.get()).address;
-        let (clock, wall_ms) = (&self.startup.clock, true_ms(now));
+        let clock = &self.startup.clock;
+        let wall_ms = true_ms(now);
         let report = NodeReport { wall_ms, steady_ms: wall_ms, ..NodeReport::default() };
         clock.on_report(&address(&store), report);
         if self.startup.is_time_settled {
             return;
         }
-        let expected = Vec::from_iter(self.stores.iter().map(address));
-        let expected = Vec::from_iter(expected.iter().map(String::as_str));
+        let expected: Vec<_> = self.stores.iter().map(address).collect();
+        let expected: Vec<_> = expected.iter().map(String::as_str).collect();
         clock.settle(&expected, self.cluster.saved_time_ms());
         self.startup.is_time_settled = clock.is_settled();
         if self.startup.is_time_settled {

@@ -27,8 +27,11 @@ impl StoreReplacement {
     pub(super) fn from_seed(seed: u64) -> Option<StoreReplacement> {
         let mut rng = Rng::for_purpose(seed, "turnover");
         let mut some_time = || rng.between(8 * SECOND, 35 * SECOND);
-        let (leaves_at, joins_at) = (some_time(), some_time());
-        let (leaving_store, has_joined, is_tombstone) = (None, false, false);
+        let leaves_at = some_time();
+        let joins_at = some_time();
+        let leaving_store = None;
+        let has_joined = false;
+        let is_tombstone = false;
         let turnover =
             StoreReplacement { leaves_at, joins_at, leaving_store, has_joined, is_tombstone, rng };
         seed.is_multiple_of(2).then_some(turnover)

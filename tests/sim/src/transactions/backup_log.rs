@@ -40,7 +40,8 @@ pub(super) struct BackupLogModel {
 }
 
 pub(super) async fn record_for_a_while(app: &mut App, profile: &WorkloadProfile) {
-    let (cluster, link) = (SimBackupCluster::new(app), app.link.clone());
+    let cluster = SimBackupCluster::new(app);
+    let link = app.link.clone();
     let interval = Duration::from_millis(app.rng.between(200, 900));
     let pace = FlushPolicy { interval, segment_bytes: app.rng.between(1_000, 20_000) as usize };
     let end = link.outbox.sleep(app.rng.between(SECOND, 6 * SECOND));
@@ -51,7 +52,8 @@ pub(super) async fn record_for_a_while(app: &mut App, profile: &WorkloadProfile)
         }
         match restore_and_follow(app, profile, &cluster.repository, head).await {
             Ok(reads) => {
-                let (time, ts) = (link.shared.time.get(), add_to_history(app, reads).await);
+                let time = link.shared.time.get();
+                let ts = add_to_history(app, reads).await;
                 link.shared.backup_log.borrow_mut().times.insert(ts.get(), time);
             }
             Err(error) => link.report_violation(format!("the log cannot be replayed: {error}")),
@@ -75,7 +77,8 @@ async fn restore_and_follow(
     repository: &Repository,
     head: &SegmentHeader,
 ) -> Result<Vec<Read>> {
-    let (shared, mut reads) = (app.link.shared.clone(), Vec::new());
+    let shared = app.link.shared.clone();
+    let mut reads = Vec::new();
     let mut standby = shared.backup_log.borrow_mut().standby.take().filter(|it| it.0 >= head.since);
     let backup = shared.backup_log.borrow().backup.clone();
     if let Some((ts, mut pairs)) = backup.filter(|it| (head.since..head.ts).contains(&it.0))
@@ -142,7 +145,7 @@ async fn apply(
         Ok(())
     };
     let replayed = replay.run(repository, memory, &ProgressMeter::silent(), write).await?;
-    let gaps = Vec::from_iter(replayed.gaps.iter().map(DeletedRange::gap));
+    let gaps: Vec<_> = replayed.gaps.iter().map(DeletedRange::gap).collect();
     reads.extend(check_restored_pairs(app, profile, replay.ts.into(), &gaps, pairs));
     Ok(replayed.position)
 }

@@ -97,7 +97,8 @@ impl Cluster for SimBackupCluster {
         ts: u64,
         time: Duration,
     ) -> LocalBoxFuture<'_, Result<bool>> {
-        let (slot, seconds) = (Slot::new(), time.as_secs().min(BARRIER_SECONDS_MAX) as i64);
+        let slot = Slot::new();
+        let seconds = time.as_secs().min(BARRIER_SECONDS_MAX) as i64;
         Box::pin(async move {
             if name == LOG_BARRIER {
                 let [last, _] = self.repository.search_log(|_| false).await?;
@@ -187,7 +188,8 @@ async fn back_up_once(app: &mut App, profile: &WorkloadProfile) -> bool {
         let mut reads = Vec::new();
         for ts in choose_restore_points(app, &repository, &manifest).await? {
             let moment = Moment::new(&repository, &manifest, ts)?;
-            let (gaps, pairs) = (Vec::from_iter(moment.gaps().cloned()), pairs_at(&moment).await?);
+            let gaps: Vec<_> = moment.gaps().cloned().into_iter().collect();
+            let pairs = pairs_at(&moment).await?;
             reads.extend(check_restored_pairs(app, profile, ts.into(), &gaps, &pairs));
             app.link.count("backup: moment restored");
             if ts == manifest.ts {
@@ -214,7 +216,9 @@ async fn back_up_once(app: &mut App, profile: &WorkloadProfile) -> bool {
 
 /// Returns their timestamp, which no transaction that writes can have.
 pub(super) async fn add_to_history(app: &App, reads: Vec<Read>) -> Ts {
-    let (start_ts, client, ended) = (app.link.outbox.timestamp().await, app.number, u64::MAX);
+    let start_ts = app.link.outbox.timestamp().await;
+    let client = app.number;
+    let ended = u64::MAX;
     let restore =
         Transaction { client, began: 0, ended, start_ts, reads, writes: vec![], commit_ts: None };
     app.link.shared.history.borrow_mut().push(restore);
@@ -243,7 +247,7 @@ async fn check_raw(
 
 async fn lose_file(app: &mut App, repository: &Repository) -> Result<()> {
     let newest = repository.newest_manifest().await?;
-    let files = Vec::from_iter(newest.iter().flat_map(Manifest::files));
+    let files: Vec<_> = newest.iter().flat_map(Manifest::files).collect();
     let Some(file) = app.rng.choose(&files) else { return Ok(()) };
     app.link.trace(format!("the file {} is lost", file.name));
     repository.delete_data_file(&file.name).await
@@ -256,7 +260,8 @@ async fn record_attempt(app: &App, repository: &Repository, error: Option<&Error
         pairs_at(&Moment::new(repository, &newest, newest.ts)?).await.map(drop)
     };
     let corruption = restore.await.err().map(|error| error.to_string());
-    let (now_ms, error) = (true_ms(app.link.shared.time.get()), error.map(Error::to_string));
+    let now_ms = true_ms(app.link.shared.time.get());
+    let error = error.map(Error::to_string);
     let status =
         BackupStatus { began_ms: now_ms, ended_ms: now_ms, error, ..BackupStatus::default() };
     app.link.shared.last_backup.replace(Some((status, corruption)));
@@ -275,10 +280,9 @@ fn count_backup_events(app: &App, BackupReport { manifest, is_resumed, .. }: &Ba
         ("backup: piece retired", !manifest.retired.is_empty()),
         ("backup: layer added", manifest.pieces.iter().any(|piece| piece.layers.len() > 1)),
     ];
-    events
-        .into_iter()
-        .filter(|(_, has_happened)| *has_happened)
-        .for_each(|(it, _)| app.link.count(it));
+    for (it, _) in events.into_iter().filter(|(_, has_happened)| *has_happened) {
+        app.link.count(it);
+    }
 }
 
 /// Chooses both ends of the backup's time, a random moment, and both sides of a few commits and deletions.
@@ -287,7 +291,8 @@ async fn choose_restore_points(
     repository: &Repository,
     manifest: &Manifest,
 ) -> Result<Vec<u64>> {
-    let (first, last) = (manifest.earliest_ts(), manifest.ts);
+    let first = manifest.earliest_ts();
+    let last = manifest.ts;
     let mut commits = Vec::new();
     for file in manifest.files() {
         commits.extend(repository.read_records(file).await?.iter().map(|record| record.commit_ts));

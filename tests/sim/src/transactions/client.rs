@@ -115,21 +115,23 @@ impl App {
             writes: Vec::new(),
             commit_ts: None,
         });
-        let (link, history_index) = (self.link.clone(), history.len() - 1);
+        let link = self.link.clone();
+        let history_index = history.len() - 1;
         Ok(Txn { inner, link, history_index, writes: BTreeMap::new(), is_pessimistic: false })
     }
 
     /// Commits `txn` if its `work` has succeeded and written something, and otherwise rolls it back.
     pub(super) async fn finish(&mut self, txn: Txn, work: Result<()>) -> Result<()> {
-        let (link, start_ts, place) = (&self.link, txn.start_ts(), txn.history_index);
+        let link = &self.link;
+        let start_ts = txn.start_ts();
+        let place = txn.history_index;
         let commits = work.is_ok() && !txn.writes.is_empty();
         let written: Vec<Bytes> = txn.writes.keys().cloned().collect();
-        let result = match commits {
-            true => txn.commit().await,
-            false => {
-                txn.inner.rollback().await;
-                work
-            }
+        let result = if commits {
+            txn.commit().await
+        } else {
+            txn.inner.rollback().await;
+            work
         };
         link.trace(format!("{start_ts} ends: {result:?}"));
         match &result {
@@ -146,7 +148,9 @@ impl App {
             Err(error) => link.report_violation(format!("{start_ts} fails: {error}")),
         }
         if matches!(result, Err(Error::Conflict(_))) && link.dialect.borrow().rolls_back_all {
-            written.into_iter().for_each(|key| self.roll_back(start_ts, key));
+            for key in written {
+                self.roll_back(start_ts, key);
+            }
         }
         if !matches!(result, Err(Error::Unknown(_))) {
             link.shared.reported_outcomes.borrow_mut().insert(start_ts, commits && result.is_ok());
@@ -224,7 +228,7 @@ impl Txn {
         if !pairs.is_sorted_by(|one, next| if reverse { one.0 > next.0 } else { one.0 < next.0 }) {
             self.link.report_violation(format!("a scan is out of order: {pairs:?}"));
         }
-        let mut pairs = BTreeMap::from_iter(pairs);
+        let mut pairs: BTreeMap<_, _> = pairs.into_iter().collect();
         for key in keys {
             self.record_read(key, self.start_ts(), pairs.remove(&key[..]));
         }

@@ -137,7 +137,8 @@ struct RecordingWatcher {
 
 impl DeadlockWatcher for RecordingWatcher {
     fn watch(&self, waiting: WaitInfo) -> DeadlockFuture {
-        let (mut watch, messages) = (self.reporter.watch(waiting.clone()), self.transport.clone());
+        let mut watch = self.reporter.watch(waiting.clone());
+        let messages = self.transport.clone();
         Box::pin(std::future::poll_fn(move |task| {
             let WaitInfo { waiter, key, tag, .. } = waiting.clone();
             let edge = |holder| LockWaitEdge { waiter, holder, key, tag, waited_ms: 0 };
@@ -228,7 +229,8 @@ impl World {
     }
 
     fn send_to_detector(&mut self, node: usize, message: DeadlockRequest) {
-        let (now, life) = (self.now, self.nodes[node].incarnation);
+        let now = self.now;
+        let life = self.nodes[node].incarnation;
         let Some(conn) = self.detector_connection(node) else { return };
         if conn.is_dead || conn.reconnect_at > now {
             return;
@@ -244,7 +246,8 @@ impl World {
             }
         }
         let conn = self.detector_connection(node).expect("looked at above");
-        let (to, number) = (conn.to.expect("it was made above"), conn.number);
+        let to = conn.to.expect("it was made above");
+        let number = conn.number;
         let ends = ConnectionId { from: (node, life), number, to };
         let way = self.detector_message_delay(node, to.0);
         let conn = self.detector_connection(node).expect("looked at above");
@@ -307,13 +310,10 @@ impl World {
         let (node, life) = conn.to;
         let now = self.now;
         if let Some(until) = self.paused_until(node) {
-            match until <= now + TIMEOUT {
-                true => {
-                    self.schedule_detector_event(until, DetectorEvent::Request { conn, message })
-                }
-                false => {
-                    self.schedule_detector_event(now + TIMEOUT, DetectorEvent::Disconnect { conn })
-                }
+            if until <= now + TIMEOUT {
+                self.schedule_detector_event(until, DetectorEvent::Request { conn, message })
+            } else {
+                self.schedule_detector_event(now + TIMEOUT, DetectorEvent::Disconnect { conn })
             }
             return Ok(());
         }
@@ -401,7 +401,9 @@ impl World {
     /// Checks that no cycle among the waits of all stores lasts too long.
     fn check_cycles(&mut self) -> Result<(), InvariantViolation> {
         let now = self.now;
-        (0..self.nodes.len()).for_each(|node| self.record_lock_waits(node));
+        for node in 0..self.nodes.len() {
+            self.record_lock_waits(node);
+        }
         let running = |node: &usize| self.nodes[*node].server.is_some();
         let hosts = (0..self.nodes.len()).filter(running).filter_map(|node| {
             let term = self.first_region_leader_term(node)?;

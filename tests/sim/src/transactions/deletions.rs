@@ -115,12 +115,14 @@ pub(super) fn value(start_ts: Ts) -> Bytes {
 /// Sends a few writes and deletions.
 pub(super) async fn write_and_delete(app: &mut App) {
     for _ in 0..app.rng.between(1, REQUESTS_MAX) {
-        let (key, slot) = (app.rng.choose(&KEYS).expect("there are several"), Slot::new());
+        let key = app.rng.choose(&KEYS).expect("there are several");
+        let slot = Slot::new();
         app.link.outbox.push(Effect::LookUpRegion(encode_bytes(key.as_bytes()), slot.clone()));
         let Some((region, Some(leader))) = slot.take().await else { return };
-        match app.rng.percent(DELETION_PERCENT) {
-            true => delete(app, key, request_context(&region, leader), &region).await,
-            false => write(app, key, request_context(&region, leader)).await,
+        if app.rng.percent(DELETION_PERCENT) {
+            delete(app, key, request_context(&region, leader), &region).await
+        } else {
+            write(app, key, request_context(&region, leader)).await
         }
         app.sleep_up_to(40 * MILLISECOND).await;
     }
@@ -206,7 +208,8 @@ async fn commit_leaving_locks(app: &App, keys: [&'static str; 2], is_async: bool
 }
 
 async fn write(app: &App, key: &'static str, context: Context) {
-    let (model, start_ts) = (&app.link.shared.deletions, app.link.outbox.timestamp().await);
+    let model = &app.link.shared.deletions;
+    let start_ts = app.link.outbox.timestamp().await;
     let request = PrewriteRequest {
         context: Some(context),
         mutations: vec![Mutation {
@@ -232,11 +235,12 @@ async fn write(app: &App, key: &'static str, context: Context) {
 }
 
 async fn delete(app: &App, start: &'static str, context: Context, region: &Region) {
-    let were_acknowledged = Vec::from_iter(
-        app.link.shared.deletions.borrow().writes.iter().map(|it| it.is_acknowledged),
-    );
+    let were_acknowledged: Vec<_> =
+        app.link.shared.deletions.borrow().writes.iter().map(|it| it.is_acknowledged).collect();
     let end = format!("{}/s", &start[..1]);
-    let (context, start_key, end_key) = (Some(context), start.into(), end.clone().into());
+    let context = Some(context);
+    let start_key = start.into();
+    let end_key = end.clone().into();
     let request = DeleteRangeRequest { context, start_key, end_key, notify_only: false };
     let response = app.link.outbox.send(Message::Plain(request.into())).await;
     if !matches!(response, Ok(Response::DeleteRange(it)) if *it == Default::default()) {

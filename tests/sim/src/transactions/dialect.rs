@@ -135,7 +135,8 @@ impl Dialect {
         if self.shared_lock_key.as_ref() == Some(&own.key) {
             own.op = Op::SharedPessimisticLock.into();
         }
-        let (own, others) = (own.clone(), std::mem::take(&mut self.extra_lock_keys));
+        let own = own.clone();
+        let others = std::mem::take(&mut self.extra_lock_keys);
         if self.retries_locks {
             request.wake_up_mode = PessimisticLockWakeUpMode::WakeUpModeNormal.into();
             // The client takes the last value for its own. If the keys are in several regions, it retries without them.
@@ -161,7 +162,8 @@ impl Dialect {
             let key = Some(&mutation.key);
             match self.locked_at.get(&mutation.key) {
                 Some(at) if !self.skips_lock_ts => {
-                    let (index, expected_for_update_ts) = (index as u32, at.get());
+                    let index = index as u32;
+                    let expected_for_update_ts = at.get();
                     let constraint = ForUpdateTsConstraint { index, expected_for_update_ts };
                     request.for_update_ts_constraints.push(constraint);
                 }

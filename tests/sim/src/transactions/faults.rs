@@ -69,7 +69,8 @@ impl World {
             && self.txns().profile.has_extended_features
             && self.rng.below(1_000) < STALL_PER_MILLE
         {
-            let (node, end) = (self.rng.index(self.nodes.len()), self.now + 4 * SECOND);
+            let node = self.rng.index(self.nodes.len());
+            let end = self.now + 4 * SECOND;
             self.trace.count("fault: leaders deposed unawares");
             self.last_fault_at = self.last_fault_at.max(end);
             self.stall(node, ActorKind::Workers, end);
@@ -106,8 +107,8 @@ impl World {
                     lasts / MILLISECOND
                 )
             });
-            let (away, back) =
-                (self.now + VIEW_DELAY_PHASE, self.now + lasts - TRANSFER_BACK_MARGIN);
+            let away = self.now + VIEW_DELAY_PHASE;
+            let back = self.now + lasts - TRANSFER_BACK_MARGIN;
             self.schedule_txn_event(
                 away,
                 TxnEvent::TransferLeader { region: region.id, transferee },
@@ -147,7 +148,8 @@ impl World {
             return;
         };
         let request = TransferLeaderRequest { peer: Some(heir), peers: Vec::new() };
-        let (region, command) = ((*region).clone(), Command::TransferLeader(request));
+        let region = (*region).clone();
+        let command = Command::TransferLeader(request);
         self.schedule_step(Step { region, leader, command });
     }
 

@@ -174,7 +174,8 @@ impl World {
     pub(super) fn send_gc_report(&mut self, node: usize) {
         let again = self.now + self.rng.between(GC_TICK_INTERVAL, 3 * GC_TICK_INTERVAL);
         self.schedule_txn_event(again, TxnEvent::GcReport { node });
-        let (now, incarnation) = (self.now, self.nodes[node].incarnation);
+        let now = self.now;
+        let incarnation = self.nodes[node].incarnation;
         if self.paused_until(node).is_some() {
             return;
         }
@@ -186,9 +187,10 @@ impl World {
         server.start_gc_pass(led);
         let report = server.gc_worker().build_report();
         let is_lost = self.is_fault_phase && self.rng.percent(MESSAGE_LOSS_PERCENT);
-        let response = match is_lost || self.scheduler.is_unavailable(now) {
-            true => None,
-            false => self.scheduler.on_gc_report(report, now),
+        let response = if is_lost || self.scheduler.is_unavailable(now) {
+            None
+        } else {
+            self.scheduler.on_gc_report(report, now)
         };
         let arrives = !self.is_fault_phase || !self.rng.percent(MESSAGE_LOSS_PERCENT);
         match response.filter(|_| arrives) {
@@ -235,9 +237,10 @@ impl World {
     pub(super) fn route_status_query(&mut self, query: StatusQuery) {
         let key = query.key();
         let boundary = region_key(key.as_bytes()).expect("keys of users have the data prefix");
-        let found = match self.scheduler.is_unavailable(self.now) {
-            true => None,
-            false => self.scheduler.look_up(boundary),
+        let found = if self.scheduler.is_unavailable(self.now) {
+            None
+        } else {
+            self.scheduler.look_up(boundary)
         };
         let Some((region, Some(leader))) = found else {
             return query.refuse("the region has no known leader");
@@ -283,7 +286,8 @@ impl World {
             let view = self.nodes[node].disk().engine().view();
             let mut cursor =
                 view.cursor(ColumnFamily::Write, &KeyRange { start, end }).expect("memory is read");
-            let (mut is_valid, mut last) = (cursor.seek_to_first(), Vec::new());
+            let mut is_valid = cursor.seek_to_first();
+            let mut last = Vec::new();
             while is_valid.expect("memory is read") {
                 let (key, ts) = split_version(cursor.key()).expect("a store formed it");
                 if ts <= safe_point {
@@ -303,7 +307,8 @@ impl World {
 
     /// Raises the safe point to now and checks that rounds finish and leave no garbage below it.
     pub(super) fn check_gc_completes(&mut self) -> Result<(), InvariantViolation> {
-        let (mut wanted, mut first) = (None, Ts::MAX);
+        let mut wanted = None;
+        let mut first = Ts::MAX;
         let end = self.now + super::faults::SETTLE_TIMEOUT;
         while self.now < end {
             if wanted.is_none() {
@@ -355,7 +360,8 @@ fn status_query_task(server: &Server, context: Context, question: StatusQuery) -
             })
         }
         StatusQuery::Secondaries(start_ts, keys, reply) => {
-            let (count, start_version) = (keys.len(), start_ts.get());
+            let count = keys.len();
+            let start_version = start_ts.get();
             let request = CheckSecondaryLocksRequest { context: None, keys, start_version };
             let served = serve(server, context, request.into());
             Box::pin(async move {

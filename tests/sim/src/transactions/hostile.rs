@@ -93,13 +93,13 @@ pub(super) async fn run(mut app: App) {
 /// Sends a few requests under the start timestamp of one victim.
 async fn attack(app: &App, rng: &mut Rng) {
     let link = &app.link;
-    let victims = Vec::from_iter(
-        link.shared.history.borrow().iter().rev().take(VICTIMS).map(|it| it.start_ts),
-    );
+    let victims: Vec<_> =
+        link.shared.history.borrow().iter().rev().take(VICTIMS).map(|it| it.start_ts).collect();
     let Some(start_ts) = rng.choose(&victims) else { return };
     let keys = [random_key(rng), random_key(rng)];
     for _ in 0..REQUESTS_PER_ATTACK {
-        let (key, slot) = (keys[rng.index(2)].clone(), Slot::new());
+        let key = keys[rng.index(2)].clone();
+        let slot = Slot::new();
         link.outbox.push(Effect::LookUpRegion(encode_bytes(&key), slot.clone()));
         let Some((region, Some(leader))) = slot.take().await else { return };
         let primary = keys[usize::from(rng.percent(20))].clone();

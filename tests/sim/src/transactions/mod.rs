@@ -344,14 +344,16 @@ impl World {
                 drop(reply.send(Ok(ts)));
             }
             TimestampRequest::ListDeletions(after, reply) => {
-                let (listed, safe_point) =
-                    (self.scheduler.range_deletions(&after), self.scheduler.safe_point());
+                let listed = self.scheduler.range_deletions(&after);
+                let safe_point = self.scheduler.safe_point();
                 let recorded = listed.iter().filter(|it| it.ts > safe_point.get()).cloned();
                 self.txns().shared.watches.borrow_mut().listed_deletions.extend(recorded);
                 drop(reply.send(Ok((listed, safe_point))));
             }
         }
-        (0..self.nodes.len()).for_each(|node| self.wake_executor(node));
+        for node in 0..self.nodes.len() {
+            self.wake_executor(node);
+        }
         Ok(())
     }
 
@@ -374,7 +376,8 @@ impl World {
         let crate::Settings { seed, backups, hostile, watches, .. } = self.settings;
         let txns = self.txns();
         let closes = number + 1 == txns.clients.len();
-        let (shared, profile) = (txns.shared.clone(), txns.profile.clone());
+        let shared = txns.shared.clone();
+        let profile = txns.profile.clone();
         // Not in all seeds: watches raise `max_ts`, which hides other bugs.
         shared.backup_log.borrow_mut().is_enabled = matches!(seed % 4, 0 | 3);
         let life = &mut txns.clients[number];
@@ -408,7 +411,8 @@ impl World {
     pub(crate) fn script_client(&mut self) -> skerry_client::Client {
         self.begin_transactions();
         let txns = self.txns();
-        let (outbox, shared) = (txns.clients[0].outbox.clone(), txns.shared.clone());
+        let outbox = txns.clients[0].outbox.clone();
+        let shared = txns.shared.clone();
         let link =
             Rc::new(ClientLink { outbox: outbox.clone(), shared, dialect: RefCell::default() });
         let transport = Arc::new(SimTransport::default());
@@ -431,7 +435,8 @@ impl World {
         life: u64,
         delivery: Delivery,
     ) -> Result<(), InvariantViolation> {
-        let (is_dangerous, now) = (self.is_fault_phase, self.now);
+        let is_dangerous = self.is_fault_phase;
+        let now = self.now;
         // A consumer gets far more deliveries than other clients.
         let draws =
             if self.settings.watches && number < watches::CONSUMERS { 20_000 } else { 1_000 };
@@ -456,7 +461,9 @@ impl World {
 
     /// Polls a client until it blocks, and carries out its effects.
     fn poll_txn_client(&mut self, number: usize) -> Result<(), InvariantViolation> {
-        let (steps, now, is_dangerous) = (self.steps, self.now, self.is_fault_phase);
+        let steps = self.steps;
+        let now = self.now;
+        let is_dangerous = self.is_fault_phase;
         let txns = self.txns();
         txns.shared.logical_time.set(steps);
         txns.shared.time.set(now);
@@ -467,7 +474,8 @@ impl World {
         if going.as_mut().poll(&mut context).is_ready() {
             client.future = None;
         }
-        let (life, effects) = (client.incarnation, client.outbox.take());
+        let life = client.incarnation;
+        let effects = client.outbox.take();
         let wrong = txns.shared.violation.borrow_mut().take();
         for effect in effects {
             self.run_effect(number, life, effect);
@@ -493,9 +501,10 @@ impl World {
                 );
             }
             Effect::LookUpRegion(key, slot) => {
-                let found = match self.scheduler.is_unavailable(self.now) {
-                    true => None,
-                    false => self.scheduler.look_up(&key),
+                let found = if self.scheduler.is_unavailable(self.now) {
+                    None
+                } else {
+                    self.scheduler.look_up(&key)
                 };
                 self.schedule_client_delivery(
                     client,
@@ -540,8 +549,10 @@ impl World {
     }
 
     fn send_rpc(&mut self, client: usize, incarnation: u64, mut rpc: Rpc) {
-        let (name, context) = (rpc.message.name(), rpc.message.context());
-        let (region, store) = (context.region_id, context.peer.unwrap_or_default().store());
+        let name = rpc.message.name();
+        let context = rpc.message.context();
+        let region = context.region_id;
+        let store = context.peer.unwrap_or_default().store();
         self.trace.log(self.now, format_args!("t{client}"), || format!("asks {store} for {name}"));
         let mut delay = self.rng.between(100, MILLISECOND);
         let mut breaks_after = CONNECTION_TIMEOUT + rpc.message.extra_timeout();
@@ -566,7 +577,8 @@ impl World {
             self.trace.count("txn: request outlives its connection");
             (breaks_after, delay) = (delay, self.rng.between(100, SECOND));
         }
-        let (response, broken) = (rpc.response.clone(), "the connection broke".to_string());
+        let response = rpc.response.clone();
+        let broken = "the connection broke".to_string();
         let delivery = Box::new(move || response.fill(Err(skerry_client::Error::Unknown(broken))));
         self.schedule_txn_event(
             self.now + breaks_after,

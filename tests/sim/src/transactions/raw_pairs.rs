@@ -31,13 +31,12 @@ pub(super) struct RawWrite {
 pub(super) async fn write(app: &mut App) {
     let shared = app.link.shared.clone();
     for _ in 0..app.rng.between(1, WRITES_MAX) {
-        let (key, slot) = (
-            encode_bytes(app.rng.choose(&KEYS).expect("there are several").as_bytes()),
-            Slot::new(),
-        );
+        let key = encode_bytes(app.rng.choose(&KEYS).expect("there are several").as_bytes());
+        let slot = Slot::new();
         app.link.outbox.push(Effect::LookUpRegion(key.clone(), slot.clone()));
         let Some((region, Some(leader))) = slot.take().await else { return };
-        let (key, place) = (Bytes::from(key), shared.raw_writes.borrow().len());
+        let key = Bytes::from(key);
+        let place = shared.raw_writes.borrow().len();
         shared.raw_writes.borrow_mut().push(RawWrite {
             key: key.clone(),
             started_at: shared.time.get(),

@@ -52,7 +52,8 @@ impl World {
             self.transactions.as_ref().is_some_and(|txns| txns.profile.has_extended_features);
         let server = self.nodes[node].server.as_mut();
         let Some(server) = server.filter(|it| !it.rounds.is_active) else { return };
-        let (resolved, rounds) = (server.resolved(), &server.rounds);
+        let resolved = server.resolved();
+        let rounds = &server.rounds;
         let interval = if resolved.has_pending() { SECOND / 10 } else { SECOND };
         let is_regular = has_regular && self.is_fault_phase && rounds.next_periodic_at <= self.now;
         let is_wanted = resolved.wait_for_demand().now_or_never().is_some()
@@ -68,8 +69,8 @@ impl World {
     }
 
     fn schedule_round_event(&mut self, delay_max: Moment, node: usize, event: RoundEvent) {
-        let (at, incarnation) =
-            (self.now + self.rng.between(50, delay_max), self.nodes[node].incarnation);
+        let at = self.now + self.rng.between(50, delay_max);
+        let incarnation = self.nodes[node].incarnation;
         self.schedule_txn_event(
             at,
             TxnEvent::ResolvedTs { node, incarnation, event: Box::new(event) },
@@ -105,7 +106,9 @@ impl World {
             (RoundEvent::Begin, Some(_)) => self.begin_round(node)?,
             (RoundEvent::Response(request, response), Some(server)) => {
                 server.rounds.awaited_stores.remove(&request.store_id);
-                response.into_iter().for_each(|it| server.resolved().on_response(&request, it));
+                for it in response {
+                    server.resolved().on_response(&request, it);
+                }
                 self.advance_round(node);
             }
         }
@@ -113,7 +116,8 @@ impl World {
     }
 
     fn begin_round(&mut self, node: usize) -> Result<(), InvariantViolation> {
-        let (fresh, now) = (self.timestamp()?, self.now);
+        let fresh = self.timestamp()?;
+        let now = self.now;
         let server = self.running_server(node);
         // Without a scheduler, there is a round a second at the old timestamp.
         match fresh.or(server.rounds.ts.filter(|_| server.rounds.started_at + SECOND <= now)) {
@@ -135,7 +139,7 @@ impl World {
             return;
         };
         let due = round.requests.extract_if(.., |store, _| awaited_stores.insert(store.get()));
-        for (_, request) in Vec::from_iter(due) {
+        for (_, request) in due.into_iter().collect::<Vec<_>>() {
             let is_awaited = !(self.is_fault_phase && self.rng.percent(DELAY_PERCENT));
             if !is_awaited {
                 self.schedule_round_event(

@@ -122,7 +122,8 @@ impl Message {
 
 /// Addresses a request to a replica.
 pub(super) fn request_context(region: &Region, peer: Peer) -> kvrpcpb::Context {
-    let (region_id, region_epoch) = (region.id, region.region_epoch);
+    let region_id = region.id;
+    let region_epoch = region.region_epoch;
     kvrpcpb::Context { region_id, region_epoch, peer: Some(peer), ..Default::default() }
 }
 
@@ -247,7 +248,8 @@ impl Server {
             .with_resolved_ts(id, store.handle().stored_replicas())
             .with_deletion_log(timestamps.clone())
             .with_deadlock_watcher(Arc::new(reporter));
-        let (store, status_queries) = (Arc::new(executor), StatusQueryQueue::new());
+        let store = Arc::new(executor);
+        let status_queries = StatusQueryQueue::new();
         store.set_status_client(status_queries.clone());
         store.set_limited_clients(scopes);
         let led: Arc<Mutex<Vec<Arc<Region>>>> = Arc::default();
@@ -291,7 +293,8 @@ impl Server {
         &self,
         message: Message,
     ) -> impl Future<Output = skerry_client::Result<Response>> + use<> {
-        let (service, side) = (self.service.clone(), self.side_channel.clone());
+        let service = self.service.clone();
+        let side = self.side_channel.clone();
         let lost = |status: tonic::Status| skerry_client::Error::Unknown(status.to_string());
         async move {
             let (request, mut response) = match message {
@@ -341,8 +344,9 @@ impl Server {
         if self.is_gc_running.replace(true) {
             return;
         }
-        let (part, side, is_working) =
-            (self.gc_worker.clone(), self.side_channel.clone(), self.is_gc_running.clone());
+        let part = self.gc_worker.clone();
+        let side = self.side_channel.clone();
+        let is_working = self.is_gc_running.clone();
         let task = async move {
             part.run_pass(|_| sleep(&side, GC_STEP_DELAY)).await;
             is_working.set(false);
@@ -460,8 +464,8 @@ impl Server {
             (std::mem::take(&mut side.timers), std::mem::take(&mut side.observations))
         };
         let timestamp_requests = std::mem::take(&mut *self.timestamps.lock());
-        let (status_queries, outgoing) =
-            (self.status_queries.take(), self.deadlocks.take_outgoing());
+        let status_queries = self.status_queries.take();
+        let outgoing = self.deadlocks.take_outgoing();
         PollOutput { finished, timers, observations, timestamp_requests, status_queries, outgoing }
     }
 
@@ -469,7 +473,9 @@ impl Server {
     pub(super) fn fire_timer(&mut self, timer: Slot<()>) {
         timer.fill(());
         // Slots have no wakers, so wake every task.
-        self.tasks.values().for_each(|task| task.woken.0.store(true, Ordering::Relaxed));
+        for task in self.tasks.values() {
+            task.woken.0.store(true, Ordering::Relaxed);
+        }
     }
 
     /// Delivers a view after a delay of `gap`.
@@ -512,7 +518,8 @@ fn build_service(
     let sleeps = PendingTimers::default();
     let queue = sleeps.clone();
     let timer: Timer = Arc::new(move |time| {
-        let (span, (sender, receiver)) = (time.as_micros() as Moment, oneshot::channel());
+        let span = time.as_micros() as Moment;
+        let (sender, receiver) = oneshot::channel();
         // The world drops a task at its own deadline, so a later timer could never fire.
         if span >= super::REQUEST_TIMEOUT {
             return Box::pin(std::future::pending());
@@ -554,9 +561,10 @@ pub(crate) struct ColdCacheView {
 
 impl ColdCacheView {
     fn read(&self) -> skerry_raftstore::Result<&dyn View> {
-        match cache_only::is_enabled() && self.hits_left.fetch_sub(1, Ordering::Relaxed) == 0 {
-            true => Err(cache_only::record_miss()),
-            false => Ok(&*self.view),
+        if cache_only::is_enabled() && self.hits_left.fetch_sub(1, Ordering::Relaxed) == 0 {
+            Err(cache_only::record_miss())
+        } else {
+            Ok(&*self.view)
         }
     }
 }

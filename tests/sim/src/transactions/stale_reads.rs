@@ -15,7 +15,8 @@ use crate::world::World;
 
 impl World {
     pub(super) fn read_stale(&mut self, node: usize) {
-        let (keys, store_id) = (self.txns().profile.keys(), self.nodes[node].id);
+        let keys = self.txns().profile.keys();
+        let store_id = self.nodes[node].id;
         let keys: Vec<Key> = keys.iter().map(|key| Key::from_user_key(key)).collect();
         let server = self.nodes[node].server.as_mut().expect("the caller has looked");
         for status in self.invariants.statuses(node) {
@@ -40,7 +41,8 @@ impl World {
 }
 
 fn begin_read(server: &mut Server, context: RequestContext, get: Get, is_leader: bool) {
-    let (store, side) = (server.store(), server.side_channel());
+    let store = server.store();
+    let side = server.side_channel();
     let read = async move {
         match store.read(&context, get.clone()).await {
             Ok(gotten) => {

@@ -28,7 +28,8 @@ impl World {
         let node_life = self.nodes[node].incarnation;
         let Some(server) = &mut self.nodes[node].server else { return Ok(()) };
         let Rpc { message, response } = *rpc;
-        let (waits, serving) = (message.extra_timeout(), server.serve(message));
+        let waits = message.extra_timeout();
+        let serving = server.serve(message);
         let going = async move {
             let served = serving.await;
             Box::new(move || response.fill(served)) as Delivery
@@ -43,7 +44,8 @@ impl World {
     /// Schedules a poll if a task is runnable, and a round if one is due.
     pub(crate) fn wake_executor(&mut self, node: usize) {
         self.schedule_round_if_due(node);
-        let (now, incarnation) = (self.now, self.nodes[node].incarnation);
+        let now = self.now;
+        let incarnation = self.nodes[node].incarnation;
         let Some(server) = &mut self.nodes[node].server else { return };
         if server.is_poll_scheduled || !server.has_runnable_tasks() {
             return;
@@ -58,7 +60,8 @@ impl World {
         node: usize,
         incarnation: u64,
     ) -> Result<(), InvariantViolation> {
-        let (sleeps, now) = (self.paused_until(node), self.now);
+        let sleeps = self.paused_until(node);
+        let now = self.now;
         self.nodes[node].advance_clock(now);
         let Some(server) = self.txn_server(node, incarnation) else { return Ok(()) };
         let stands = server.blocked_until(now);
@@ -119,7 +122,9 @@ impl World {
         for (client, delivery) in finished {
             let Some((client, incarnation)) = client else {
                 delivery();
-                (0..self.nodes.len()).for_each(|node| self.wake_executor(node));
+                for node in 0..self.nodes.len() {
+                    self.wake_executor(node);
+                }
                 continue;
             };
             self.trace.hash_event(self.now, 7, client as u64);
@@ -128,7 +133,8 @@ impl World {
             }
         }
         let server = self.nodes[node].server.as_ref().expect("it was polled");
-        let (unanswered, max_ts) = (server.unanswered(), server.max_ts());
+        let unanswered = server.unanswered();
+        let max_ts = server.max_ts();
         ensure(unanswered == 0, NO_DROPPED_REPLY, || {
             format!("{unanswered} requests of transactions")
         })?;

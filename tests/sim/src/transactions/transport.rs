@@ -132,7 +132,9 @@ impl ClientLink {
         }
         self.count(request.name());
         let rare_form = self.dialect.borrow().coverage_event(&request);
-        rare_form.into_iter().for_each(|event| self.count(event));
+        for event in rare_form {
+            self.count(event);
+        }
         if let Request::Prewrite(prewrite) = &request
             && prewrite.try_one_pc
         {

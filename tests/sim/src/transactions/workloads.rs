@@ -246,7 +246,8 @@ async fn begin(app: &mut App, profile: &WorkloadProfile, workload: Workload) -> 
     }
     let mut txn = app.begin(options, dialect).await?;
     txn.is_pessimistic = is_pessimistic;
-    let (start_ts, mode) = (txn.start_ts(), options.commit);
+    let start_ts = txn.start_ts();
+    let mode = options.commit;
     app.link.trace(format!("{start_ts} begins: {workload:?}, {is_pessimistic}, {mode:?}"));
     Ok(txn)
 }
@@ -271,7 +272,9 @@ async fn run_workload(
                 // The others are written without a lock, as entries of an index are.
                 txn.lock(&keys[0]).await?;
             }
-            keys.iter().for_each(|key| txn.put(key, app.unique_value("")));
+            for key in keys.iter() {
+                txn.put(key, app.unique_value(""));
+            }
         }
         Workload::WriteSkew => write_skew(app, profile, txn).await?,
         Workload::Removal => {
@@ -297,7 +300,9 @@ async fn run_workload(
 
 async fn open_accounts(app: &mut App, profile: &WorkloadProfile, txn: &mut Txn) -> Result<()> {
     if app.read_for_write(txn, &profile.accounts).await?.iter().all(Option::is_none) {
-        profile.accounts.iter().for_each(|key| txn.put(key, app.encode_balance(INITIAL_BALANCE)));
+        for key in profile.accounts.iter() {
+            txn.put(key, app.encode_balance(INITIAL_BALANCE));
+        }
     }
     Ok(())
 }
@@ -306,7 +311,8 @@ async fn transfer(app: &mut App, profile: &WorkloadProfile, txn: &mut Txn) -> Re
     let keys = app.shuffled(&profile.accounts, 2);
     let found = app.read_for_write(txn, &keys).await?;
     let [Some(from), Some(to)] = &found[..] else { return Ok(()) };
-    let (from, to) = (decode_balance(from), decode_balance(to));
+    let from = decode_balance(from);
+    let to = decode_balance(to);
     let moved = app.rng.below(20).min(from);
     txn.put(&keys[0], app.encode_balance(from - moved));
     txn.put(&keys[1], app.encode_balance(to + moved));
@@ -320,7 +326,8 @@ async fn audit(app: &mut App, profile: &WorkloadProfile, txn: &Txn) -> Result<()
     for key in &keys {
         found.extend(txn.get(key).await?);
     }
-    let (open, total) = (found.len(), found.iter().map(|value| decode_balance(value)).sum::<u64>());
+    let open = found.len();
+    let total = found.iter().map(|value| decode_balance(value)).sum::<u64>();
     if (open, total) != (0, 0) && (open, total) != (keys.len(), INITIAL_BALANCE * keys.len() as u64)
     {
         let start_ts = txn.start_ts();
@@ -337,9 +344,12 @@ async fn audit(app: &mut App, profile: &WorkloadProfile, txn: &Txn) -> Result<()
 
 /// Empties the lists as a queue's consumer would. Its scans teach the stores to skip them, which `old` must not do.
 async fn drain(app: &mut App, profile: &WorkloadProfile, old: &Txn) -> Result<()> {
-    let (keys, reverse) = (profile.keys(), app.rng.percent(50));
+    let keys = profile.keys();
+    let reverse = app.rng.percent(50);
     let remove = async |txn: &mut Txn| {
-        profile.lists.iter().for_each(|key| txn.delete(key));
+        for key in profile.lists.iter() {
+            txn.delete(key);
+        }
         Ok(())
     };
     if try_transaction(app, remove).await {
@@ -418,7 +428,8 @@ async fn write_with_shared_lock(
     profile: &WorkloadProfile,
     txn: &mut Txn,
 ) -> Result<()> {
-    let (row, parent) = (app.pick_keys(&profile.lists, 1).remove(0), &profile.lock_keys[0]);
+    let row = app.pick_keys(&profile.lists, 1).remove(0);
+    let parent = &profile.lock_keys[0];
     app.link.dialect.borrow_mut().shared_lock_key = Some(parent.clone());
     txn.lock(&row).await?;
     txn.lock(parent).await?;

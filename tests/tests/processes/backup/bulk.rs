@@ -28,7 +28,8 @@ fn interrupt(at: SocketAddr, words: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_and_an_import_split_regions_and_ingest_tables() {
     let ground = TestEnv::new();
-    let ((_source, from), folder) = (cluster(&ground, "source"), place(&ground, "backups"));
+    let (_source, from) = cluster(&ground, "source");
+    let folder = place(&ground, "backups");
     let client = connect(from).await;
     fill_raw(&client, 20_000).await;
     fill(&client, 3_000).await;
@@ -61,8 +62,8 @@ async fn a_restore_and_an_import_split_regions_and_ingest_tables() {
 async fn a_cluster_with_small_entries_gets_small_batches() {
     let ground = TestEnv::new();
     let config = ground.write_file("small.toml", "[storage]\nentry-size-max = \"1MiB\"\n");
-    let ((_source, from), (_target, to)) =
-        (cluster(&ground, "source"), started(ground.playground().flag("--config", config)));
+    let (_source, from) = cluster(&ground, "source");
+    let (_target, to) = started(ground.playground().flag("--config", config));
     fill(&connect(from).await, 2_000).await;
     fill_raw(&connect(from).await, 500).await;
     for (kind, pairs) in [("txn", 2_000), ("raw", 500)] {
@@ -73,16 +74,17 @@ async fn a_cluster_with_small_entries_gets_small_batches() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_resumes_with_its_backup_and_an_import_with_its_source() {
     let ground = TestEnv::new();
-    let ((_source, from), (_target, to), folder) =
-        (cluster(&ground, "source"), cluster(&ground, "target"), place(&ground, "backups"));
-    let keys = Vec::from_iter((1..20).map(|number| format!("key-{:05}", 200 * number)));
-    client::split_at_keys(from, &Vec::from_iter(keys.iter().map(String::as_str)))
+    let (_source, from) = cluster(&ground, "source");
+    let (_target, to) = cluster(&ground, "target");
+    let folder = place(&ground, "backups");
+    let keys: Vec<_> = (1..20).map(|number| format!("key-{:05}", 200 * number)).collect();
+    client::split_at_keys(from, &keys.iter().map(String::as_str).collect::<Vec<_>>())
         .await
         .expect("the splits");
     fill_raw(&connect(from).await, 4_000).await;
     run(from, &format!("backup create {folder} --rate 0"));
-    let (mut expected, restore) =
-        (raw_pairs(&connect(from).await).await, format!("backup restore {folder}"));
+    let mut expected = raw_pairs(&connect(from).await).await;
+    let restore = format!("backup restore {folder}");
     interrupt(to, &restore);
     run(from, "raw put key-03999 newer");
     run(from, &format!("backup create {folder} --rate 0"));
@@ -118,7 +120,8 @@ async fn a_restore_resumes_with_its_backup_and_an_import_with_its_source() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stores_move_the_files_of_an_object_store_and_keep_no_secret() {
     const SECRET: &str = "a-secret-of-this-job";
-    let (ground, s3) = (TestEnv::new(), FakeS3::start());
+    let ground = TestEnv::new();
+    let s3 = FakeS3::start();
     let launch =
         |name| ground.playground().flag("--api-version", "2").flag("--data-dir", ground.path(name));
     let (process, at) = started(launch("data").environment([("NO_PROXY", "127.0.0.1")]));
@@ -165,7 +168,8 @@ async fn stores_move_the_files_of_an_object_store_and_keep_no_secret() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tiny_pairs_fill_a_file_by_their_number() {
     let ground = TestEnv::new();
-    let ((_source, at), folder) = (cluster(&ground, "source"), place(&ground, "backups"));
+    let (_source, at) = cluster(&ground, "source");
+    let folder = place(&ground, "backups");
     connect(at)
         .await
         .put_many((0..200_000).map(|it| (format!("k{it:08}"), "v")))

@@ -13,7 +13,8 @@ async fn the_empty_key_is_backed_up_restored_exported_and_imported() {
         let launch = |name| ground.playground().flag("--data-dir", ground.path(name));
         let [(_one, from), (_two, to), (_three, last)] = ["one", "two", "three"]
             .map(|name| started(launch(name).flag("--api-version", version)));
-        let (folder, file) = (place(&ground, "backups"), place(&ground, "pairs.jsonl"));
+        let folder = place(&ground, "backups");
+        let file = place(&ground, "pairs.jsonl");
         for value in ["old", "new"] {
             for put in ["raw put", "txn put"] {
                 command(from, put).arg("").arg(value).run_to_end().assert_success();
@@ -40,15 +41,16 @@ async fn scans_find_the_empty_key_beside_the_lowest_boundary() {
     let region = scheduler.region(EMPTY_KEY).await.expect("a response").region.expect("a region");
     assert_eq!(region.start_key, "\0", "no region starts at the encoded empty key");
 
-    let (client, pairs) = (connect(at).await, [("", "0"), ("a", "1")]);
+    let client = connect(at).await;
+    let pairs = [("", "0"), ("a", "1")];
     client.put_many(pairs).await.expect("a put");
     let mut txn = client.begin().await.expect("a timestamp");
     assert_eq!(txn.get_for_update("").await, Ok(None));
     txn.put_many(pairs).expect("a put");
     txn.commit().await.expect("a commit");
     assert_eq!(contents(&client).await, "=0 a=1 | =0 a=1");
-    let (txn, reverse) =
-        (client.begin().await.expect("a timestamp"), Scan { reverse: true, ..Scan::default() });
+    let txn = client.begin().await.expect("a timestamp");
+    let reverse = Scan { reverse: true, ..Scan::default() };
     for found in [client.stream(&reverse), txn.stream(&reverse)] {
         let keys: Vec<_> = found.map_ok(|(key, _)| key).try_collect().await.expect("a scan");
         assert_eq!(keys, [&b"a"[..], b""]);

@@ -9,8 +9,9 @@ use super::*;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_costs_what_has_changed() {
     let ground = TestEnv::new();
-    let ((source, from), (_target, to), folder) =
-        (cluster(&ground, "source"), cluster(&ground, "target"), place(&ground, "backups"));
+    let (source, from) = cluster(&ground, "source");
+    let (_target, to) = cluster(&ground, "target");
+    let folder = place(&ground, "backups");
     let client = connect(from).await;
     fill_raw(&client, 5_000).await;
     fill(&client, 1_000).await;
@@ -35,7 +36,8 @@ async fn a_backup_costs_what_has_changed() {
     let (_source, from) = cluster(&ground, "source");
     assert!(create(from)[0] > 20_000_000);
     run(to, &format!("backup restore {folder}"));
-    let (client, restored) = (connect(from).await, connect(to).await);
+    let client = connect(from).await;
+    let restored = connect(to).await;
     assert!(raw_pairs(&restored).await == raw_pairs(&client).await, "the raw keys differ");
     assert!(txn_pairs(&restored).await == txn_pairs(&client).await, "the others differ");
 }
@@ -43,7 +45,8 @@ async fn a_backup_costs_what_has_changed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn expired_and_destroyed_pairs_leave_the_next_backup() {
     let ground = TestEnv::new();
-    let ((process, at), folder) = (cluster(&ground, "data"), place(&ground, "backups"));
+    let (process, at) = cluster(&ground, "data");
+    let folder = place(&ground, "backups");
     let pairs = || {
         let made = json(at, &format!("backup create {folder}"));
         ["raw_pairs", "transactional_pairs"].map(|it| made[it].clone())

@@ -23,10 +23,11 @@ async fn spread(ground: &TestEnv) -> (Process, SocketAddr) {
     for (number, index) in (0..4).zip([0, 1, 2, 0]) {
         until("a leader has moved", || {
             let region = &json(address, "region list")[number];
-            let mut stores =
-                Vec::from_iter(region["stores"].as_array()?.iter().filter_map(Value::as_u64));
+            let mut stores: Vec<_> =
+                region["stores"].as_array()?.iter().filter_map(Value::as_u64).collect();
             stores.sort_unstable();
-            let (id, store) = (&region["id"], *stores.get(index)?);
+            let id = &region["id"];
+            let store = *stores.get(index)?;
             ctl(address, &format!("operator add transfer-leader {id} {store}"));
             (region["leader_store"] == store).then_some(())
         });
@@ -51,7 +52,8 @@ fn repeat<F: Future<Output = ()> + Send>(
 fn chain(client: &Client, stop: &Arc<AtomicBool>) -> JoinHandle<()> {
     let client = client.clone();
     repeat(stop, move |number| {
-        let (client, key) = (client.clone(), format!("{}-chain-{number}", LETTERS[number % 4]));
+        let client = client.clone();
+        let key = format!("{}-chain-{number}", LETTERS[number % 4]);
         async move { client.put(key, "link").await.expect("a put") }
     })
 }
@@ -93,7 +95,9 @@ fn cluster_of(ground: &TestEnv, stores: usize) -> (Vec<Process>, SocketAddr) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_under_load_is_restored_into_one_three_and_five_stores() {
-    let (ground, s3, stop) = (TestEnv::new(), FakeS3::start(), Arc::new(AtomicBool::new(false)));
+    let ground = TestEnv::new();
+    let s3 = FakeS3::start();
+    let stop = Arc::new(AtomicBool::new(false));
     let (_source, from) = spread(&ground).await;
     let client = connect(from).await;
     fill(&client, 2_000).await;
@@ -105,7 +109,8 @@ async fn a_backup_under_load_is_restored_into_one_three_and_five_stores() {
         .start_until_logged("");
     let writer = client.clone();
     let transactions = repeat(&stop, move |number| {
-        let (client, value) = (writer.clone(), number.to_string());
+        let client = writer.clone();
+        let value = number.to_string();
         async move {
             let mut txn = client.begin().await.expect("a timestamp");
             txn.put_many(LETTERS.map(|letter| (format!("{letter}-count"), value.clone())))
@@ -119,7 +124,8 @@ async fn a_backup_under_load_is_restored_into_one_three_and_five_stores() {
         (created["raw_pairs"].as_u64() > Some(1_100)).then_some(())
     });
 
-    let (folder, bucket) = (place(&ground, "backups"), format!("s3://{BUCKET}/some/path"));
+    let folder = place(&ground, "backups");
+    let bucket = format!("s3://{BUCKET}/some/path");
     let with_s3 = |address, words: &str| {
         parsed(
             command(address, &format!("--json {words}")).environment(s3.environment()).run_to_end(),
@@ -140,7 +146,8 @@ async fn a_backup_under_load_is_restored_into_one_three_and_five_stores() {
     {
         let (_processes, to) = cluster_of(&ground, stores);
         with_s3(to, &format!("backup restore {url} --backup {}", backup["number"]));
-        let (restored, ts) = (connect(to).await, backup["ts"].as_u64().expect("a timestamp"));
+        let restored = connect(to).await;
+        let ts = backup["ts"].as_u64().expect("a timestamp");
         assert!(txn_pairs(&restored).await == snapshot(from, ts).await, "{stores} stores differ");
         let raw = raw_pairs(&restored).await;
         assert!(whole_chain(raw.keys().map(Vec::as_slice)) > 0);
@@ -154,16 +161,19 @@ async fn a_backup_under_load_is_restored_into_one_three_and_five_stores() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_raw_pairs_of_all_regions_are_of_one_moment() {
-    let (ground, stop) = (TestEnv::new(), Arc::new(AtomicBool::new(false)));
+    let ground = TestEnv::new();
+    let stop = Arc::new(AtomicBool::new(false));
     let (_source, address) = spread(&ground).await;
-    let (writing, folder) = (chain(&connect(address).await, &stop), place(&ground, "backups"));
-    let (mut pauses, mut lengths) = (Vec::new(), Vec::new());
+    let writing = chain(&connect(address).await, &stop);
+    let folder = place(&ground, "backups");
+    let mut pauses = Vec::new();
+    let mut lengths = Vec::new();
     for _ in 0..30 {
         pauses.extend(json(address, &format!("backup create {folder}"))["raw_pause_ms"].as_f64());
         let repository = Repository::open(&folder).expect("it is there");
         let manifest = repository.require_manifest(None).await.expect("a backup");
-        let (moment, mut keys) =
-            (Moment::new(&repository, &manifest, manifest.ts).expect("whole"), Vec::new());
+        let moment = Moment::new(&repository, &manifest, manifest.ts).expect("whole");
+        let mut keys = Vec::new();
         for piece in moment.pieces.iter().filter(|piece| piece.space == Space::Raw) {
             let take = async |records: Vec<Record>| {
                 keys.extend(records.into_iter().map(|record| record.key));

@@ -109,7 +109,9 @@ async fn follow_log(
     let mut keys = BTreeSet::new();
     loop {
         match watch.next().await.expect("the checkpoint advances") {
-            Event::Checkpoint(ts) if ts.physical_ms() > end_ms => return Vec::from_iter(keys),
+            Event::Checkpoint(ts) if ts.physical_ms() > end_ms => {
+                return keys.into_iter().collect::<Vec<_>>();
+            }
             Event::Commit { changes, .. } => {
                 keys.extend(changes.into_iter().map(|change| change.key))
             }
@@ -191,7 +193,7 @@ async fn the_largest_pairs_restore_with_the_same_settings() {
 
     // A batch that spans two regions repeats its long first key in every lock.
     let keys = (0..1_000).map(|number| format!("b{number}")).chain(["a".repeat(8_000)]);
-    let pairs = Vec::from_iter(keys.map(|key| (key, vec![1_u8])));
+    let pairs: Vec<_> = keys.map(|key| (key, vec![1_u8])).collect();
     client.transaction(async |txn| txn.put_many(pairs.clone())).await.expect("a commit");
     split_at_keys(target.address(), &["b5"]).await.expect("a split");
 

@@ -35,7 +35,8 @@ pub(super) fn follow(launch: Launcher) -> Process {
 
 /// Returns the keys of a copy that had the key `lost` at `ts`, once its watch has caught up.
 async fn keys_of_resumed_copy(at: SocketAddr, ts: u64) -> Vec<String> {
-    let (options, end) = (WatchOptions::prefix("").from(Start::After(ts.into())), now(at));
+    let options = WatchOptions::prefix("").from(Start::After(ts.into()));
+    let end = now(at);
     let mut watch = connect(at).await.watch(options).await.expect("it opens");
     let mut keys = std::collections::BTreeSet::from([b"lost".to_vec()]);
     loop {
@@ -96,8 +97,10 @@ async fn backups_go_on_while_the_scheduler_cannot_reach_a_store() {
 #[test]
 fn the_log_waits_for_its_folder_and_begins_anew_only_when_told() {
     let ground = TestEnv::new();
-    let ((_source, from), (_target, to)) = (cluster(&ground, "source"), cluster(&ground, "target"));
-    let (folder, away) = (place(&ground, "backups"), ground.path("away"));
+    let (_source, from) = cluster(&ground, "source");
+    let (_target, to) = cluster(&ground, "target");
+    let folder = place(&ground, "backups");
+    let away = ground.path("away");
     let every = format!("backup every 1h {folder} --log");
     let lose_folder = || {
         std::fs::rename(&folder, &away).unwrap();
@@ -125,8 +128,10 @@ fn the_log_waits_for_its_folder_and_begins_anew_only_when_told() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_moment_is_restored_from_an_encrypted_log() {
     let ground = TestEnv::new();
-    let ((source, from), (_target, to)) = (cluster(&ground, "source"), cluster(&ground, "target"));
-    let (folder, key) = (place(&ground, "backups"), place(&ground, "key"));
+    let (source, from) = cluster(&ground, "source");
+    let (_target, to) = cluster(&ground, "target");
+    let folder = place(&ground, "backups");
+    let key = place(&ground, "key");
     let backup = |at, words: &str| ctl(at, &format!("backup {words} {folder} --key-file {key}"));
     run(from, &format!("backup keygen {key}"));
     run(from, "txn put a/1 1 b/1 1");
@@ -174,7 +179,8 @@ async fn any_moment_is_restored_from_an_encrypted_log() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_follows_through_kills_and_is_promoted() {
-    let (ground, s3) = (TestEnv::new(), FakeS3::start());
+    let ground = TestEnv::new();
+    let s3 = FakeS3::start();
     let launch =
         |name| ground.playground().flag("--api-version", "2").flag("--data-dir", ground.path(name));
     let (source, from) = started(launch("source").environment(s3.environment()));
@@ -236,13 +242,16 @@ async fn a_standby_follows_through_kills_and_is_promoted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_replay_resumes_to_its_own_moment() {
     let ground = TestEnv::new();
-    let ((_source, from), (_target, to)) = (cluster(&ground, "source"), cluster(&ground, "target"));
-    let (folder, client) = (place(&ground, "backups"), connect(from).await);
+    let (_source, from) = cluster(&ground, "source");
+    let (_target, to) = cluster(&ground, "target");
+    let folder = place(&ground, "backups");
+    let client = connect(from).await;
     run(from, &format!("backup every 1h {folder} --log"));
     reach(from, "log", 0);
     fill_raw(&client, 4_000).await;
     reach(from, "log", now(from));
-    let (restore, expected) = (format!("backup restore {folder}"), raw_pairs(&client).await);
+    let restore = format!("backup restore {folder}");
+    let expected = raw_pairs(&client).await;
     let slow = command(to, &format!("{restore} --rate 1")).start_until_logged("");
     until("it writes", || ctl(to, "raw get key-00000").stdout.starts_with('0').then_some(()));
     slow.kill();
@@ -325,7 +334,7 @@ fn the_log_outlives_its_scheduler_and_begins_anew_once_its_versions_are_gone() {
     run(from, "backup stop");
     until("the barrier goes", || (!run(from, "gc status").contains("backup-log")).then_some(()));
     let runs = json(to, &format!("backup list {folder}"));
-    let runs = Vec::from_iter(runs.as_array().unwrap().iter().filter(|it| it["log"] == true));
+    let runs: Vec<_> = runs.as_array().unwrap().iter().filter(|it| it["log"] == true).collect();
     assert_eq!(runs.len(), 2);
     let segments = std::fs::read_dir(format!("{folder}/log/000000")).unwrap();
     let last = segments.filter_map(|it| it.ok()?.file_name().to_str()?.parse::<u64>().ok()).max();
@@ -340,8 +349,10 @@ fn the_log_outlives_its_scheduler_and_begins_anew_once_its_versions_are_gone() {
 #[test]
 fn etcd_tenants_are_restored_to_a_revision_and_kept_by_a_standby() {
     let ground = TestEnv::new();
-    let (launch, folder) = (ground.playground(), place(&ground, "backups"));
-    let ((source, from), (standby, to)) = (started(launch), cluster(&ground, "standby"));
+    let launch = ground.playground();
+    let folder = place(&ground, "backups");
+    let (source, from) = started(launch);
+    let (standby, to) = cluster(&ground, "standby");
     let [shop, late] =
         ["shop", "late"].map(|name| EtcdTestClient::new(source.etcd_address()).tenant(name));
     let kvs = |etcd: &EtcdTestClient| etcd.range(all_keys_request()).unwrap().kvs;
@@ -360,7 +371,8 @@ fn etcd_tenants_are_restored_to_a_revision_and_kept_by_a_standby() {
         block_on(shop.kv().put(PutRequest { key: key.into(), lease, ..Default::default() }))
             .unwrap();
     }
-    let (revision, then) = (shop.put("a", "2").unwrap(), kvs(&shop));
+    let revision = shop.put("a", "2").unwrap();
+    let then = kvs(&shop);
     block_on(leases(&shop).lease_revoke(LeaseRevokeRequest { id: 8 })).unwrap();
     let last = shop.put("a", "3").unwrap();
     // Together they take several loads, and their deletion is too large for a response.

@@ -9,7 +9,8 @@ use super::*;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flipped_byte_in_any_file_is_named_and_nothing_is_restored() {
     let ground = TestEnv::new();
-    let ((_source, from), (_target, to)) = (cluster(&ground, "source"), cluster(&ground, "target"));
+    let (_source, from) = cluster(&ground, "source");
+    let (_target, to) = cluster(&ground, "target");
     let folder = place(&ground, "backups");
     client::split_at_keys(from, &["m"]).await.expect("a split");
     fill(&connect(from).await, 200).await;
@@ -49,8 +50,8 @@ async fn a_killed_backup_is_resumed_and_survives_a_killed_store() {
     let source = Cluster::builder().separate_processes(1, 3).start();
     let from = source.address();
     let folder = place(source.env(), "backups");
-    let letters = Vec::from_iter(('b'..='z').map(String::from));
-    client::split_at_keys(from, &Vec::from_iter(letters.iter().map(String::as_str)))
+    let letters: Vec<_> = ('b'..='z').map(String::from).collect();
+    client::split_at_keys(from, &letters.iter().map(String::as_str).collect::<Vec<_>>())
         .await
         .expect("the splits");
     let client = connect(from).await;

@@ -95,7 +95,7 @@ async fn contents(client: &Client) -> String {
     let shown = |pairs: Pairs| {
         let each =
             pairs.iter().map(|(key, it)| format!("{}={}", key.escape_ascii(), it.escape_ascii()));
-        Vec::from_iter(each).join(" ")
+        each.into_iter().collect::<Vec<_>>().join(" ")
     };
     format!("{} | {}", shown(txn_pairs(client).await), shown(raw_pairs(client).await))
 }
@@ -105,7 +105,7 @@ async fn fill(client: &Client, count: u64) {
     let pair = |number: u64| {
         let words = (0..128).map(|word| skerry_base::time::splitmix64(number << 8 | word));
         let key = format!("{}-fill-{number}", char::from(b'a' + (number % 26) as u8));
-        (key, Vec::from_iter(words.flat_map(u64::to_le_bytes)))
+        (key, words.flat_map(u64::to_le_bytes).collect::<Vec<_>>())
     };
     for first in (0..count).step_by(1_000) {
         let numbers = first..count.min(first + 1_000);

@@ -10,7 +10,8 @@ use super::*;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wrong_delete_is_undone_from_the_moment_before_it() {
     let ground = TestEnv::new();
-    let ((_process, at), folder) = (cluster(&ground, "data"), place(&ground, "backups"));
+    let (_process, at) = cluster(&ground, "data");
+    let folder = place(&ground, "backups");
     let client = connect(at).await;
     run(at, "txn put user/alice 70 user/bob 30 other 1");
     run(at, "raw put user/session old");
@@ -52,7 +53,9 @@ async fn a_deleted_range_does_not_return_and_collected_versions_cost_only_their_
     run(at, "txn put a 1 b 2 c 3");
     let first = create(" --next-within 1h");
     let mut leader = RegionLeader::for_key(at, b"b", ApiVersion::V1).await.expect("a leader");
-    let (context, start_key, end_key) = (Some(leader.context.clone()), "b".into(), "c".into());
+    let context = Some(leader.context.clone());
+    let start_key = "b".into();
+    let end_key = "c".into();
     let request = DeleteRangeRequest { context, start_key, end_key, ..Default::default() };
     leader.store.kv_delete_range(request).await.expect("it is deleted");
     let reached = |ts: &Value| {
@@ -78,7 +81,8 @@ async fn a_deleted_range_does_not_return_and_collected_versions_cost_only_their_
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_successor_has_the_expiry_times_and_column_families_and_later_timestamps() {
     let ground = TestEnv::new();
-    let ((_old, from), folder) = (cluster(&ground, "old"), place(&ground, "backups"));
+    let (_old, from) = cluster(&ground, "old");
+    let folder = place(&ground, "backups");
     let old = connect(from).await;
     old.put_with_ttl("session", "s", 100_000).await.expect("a put");
     old.put_many_with_ttls("lock", [("named".into(), "n".into(), 0)]).await.expect("a put");
@@ -96,7 +100,8 @@ async fn a_successor_has_the_expiry_times_and_column_families_and_later_timestam
     let (process, to) = started(launch.clone());
     assert_eq!(json(to, &format!("backup restore {folder}"))["pairs"], 2);
     process.kill();
-    let (_process, new) = (launch.start(), connect(to).await);
+    let _process = launch.start();
+    let new = connect(to).await;
     assert!(new.timestamp().await.expect("a timestamp") > seen);
     let ttl = new.ttl("session").await.expect("a read").expect("it is there");
     assert!((99_000..=100_001).contains(&ttl), "{ttl}");
@@ -117,7 +122,9 @@ async fn keyspaces_are_restored_by_name_or_one_under_another() {
         assert_eq!(client::http_with_body(address, "POST", "/pd/api/v2/keyspaces", &body).0, 200);
     };
     let inside = async |address, id: u32| connect(address).await.in_keyspace(id.try_into().ok());
-    let ((_old, from), (_new, to), folder) = (v2("old"), v2("new"), place(&ground, "backups"));
+    let (_old, from) = v2("old");
+    let (_new, to) = v2("new");
+    let folder = place(&ground, "backups");
     add(from, "shop");
     run(from, "txn put a default");
     let shop = inside(from, 1).await;

@@ -17,7 +17,9 @@ pub(super) async fn delete(
 ) {
     let RegionLeader { mut store, context, .. } =
         RegionLeader::for_key(at, start.as_bytes(), ApiVersion::V1).await.expect("a leader");
-    let (context, start_key, end_key) = (Some(context), start.into(), end.into());
+    let context = Some(context);
+    let start_key = start.into();
+    let end_key = end.into();
     if is_unsafe {
         let request = UnsafeDestroyRangeRequest { context, start_key, end_key };
         assert_eq!(
@@ -38,7 +40,8 @@ async fn only_the_range_and_the_moments_that_a_deletion_took_are_refused() {
     // If all deleted keys are newer than the first backup, the stores' data shows nothing.
     for (is_unsafe, old_keys) in [(false, "a/1 100 b 100"), (true, "b 100")] {
         let ground = TestEnv::new();
-        let (launch, folder) = (ground.playground(), place(&ground, "backups"));
+        let launch = ground.playground();
+        let folder = place(&ground, "backups");
         let (process, at) = started(launch.clone());
         run(at, &format!("txn put {old_keys}"));
         let first = json(at, &format!("backup create {folder}"))["ts"].to_string();
@@ -49,7 +52,8 @@ async fn only_the_range_and_the_moments_that_a_deletion_took_are_refused() {
         let after = json(at, "tso")["ts"].to_string();
         run(at, "txn put a/2 2");
         process.kill();
-        let (_process, range) = (launch.start(), r#"the transactional keys from "a/" before "a0""#);
+        let _process = launch.start();
+        let range = r#"the transactional keys from "a/" before "a0""#;
         assert!(run(at, &format!("backup create {folder}")).contains(range));
 
         let (_other, to) = cluster(&ground, "other");
@@ -78,7 +82,8 @@ async fn only_the_range_and_the_moments_that_a_deletion_took_are_refused() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deletion_during_a_backup_moves_its_timestamp_and_fails_an_export() {
     let ground = TestEnv::new();
-    let ((_process, at), file) = (cluster(&ground, "data"), place(&ground, "pairs"));
+    let (_process, at) = cluster(&ground, "data");
+    let file = place(&ground, "pairs");
     fill(&connect(at).await, 26 * 400).await;
     let slowly = |words: String| {
         tokio::task::spawn_blocking(move || ctl(at, &format!("--json {words} --rate 1")))

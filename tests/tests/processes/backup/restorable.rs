@@ -21,8 +21,9 @@ fn files_with(folder: &str, text: &str) -> Vec<PathBuf> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_file_is_skipped_by_a_restore_and_replaced_by_the_next_backup() {
     let ground = TestEnv::new();
-    let ((_old, at), (_new, to), folder) =
-        (cluster(&ground, "old"), cluster(&ground, "new"), place(&ground, "backups"));
+    let (_old, at) = cluster(&ground, "old");
+    let (_new, to) = cluster(&ground, "new");
+    let folder = place(&ground, "backups");
     client::split_at_keys(at, &["m"]).await.expect("it splits");
     run(at, "txn put a first n second");
     run(at, &format!("backup create {folder}"));
@@ -44,7 +45,8 @@ async fn a_lost_file_is_skipped_by_a_restore_and_replaced_by_the_next_backup() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn encrypted_backups_need_their_key() {
     let ground = TestEnv::new();
-    let ((_process, at), folder) = (cluster(&ground, "data"), place(&ground, "backups"));
+    let (_process, at) = cluster(&ground, "data");
+    let folder = place(&ground, "backups");
     let [(right, right_name), (wrong, wrong_name)] = ["right", "wrong"].map(|name| {
         let file = place(&ground, name);
         (
@@ -79,7 +81,9 @@ async fn keyspaces_return_as_they_were_and_a_refused_restore_changes_nothing() {
             ground.playground().flag("--api-version", "2").flag("--data-dir", ground.path(name)),
         )
     };
-    let ((_old, from), (_new, to), folder) = (v2("old"), v2("new"), place(&ground, "backups"));
+    let (_old, from) = v2("old");
+    let (_new, to) = v2("new");
+    let folder = place(&ground, "backups");
     let send = |method, path: &str, body: Value| {
         assert_eq!(
             http_with_body(from, method, &format!("/pd/api/v2/keyspaces{path}"), &body.to_string())
@@ -99,16 +103,16 @@ async fn keyspaces_return_as_they_were_and_a_refused_restore_changes_nothing() {
         }
     }
     let listed = |at| {
-        Vec::from_iter(
-            http(at, "GET", "/pd/api/v2/keyspaces")
-                .1
-                .lines()
-                .filter(|it| !it.contains("_at"))
-                .map(String::from),
-        )
+        http(at, "GET", "/pd/api/v2/keyspaces")
+            .1
+            .lines()
+            .filter(|it| !it.contains("_at"))
+            .map(String::from)
+            .collect::<Vec<_>>()
     };
     run(from, &format!("backup create {folder}"));
-    let (empty, too_long) = (listed(to), "p".repeat(8 << 10));
+    let empty = listed(to);
+    let too_long = "p".repeat(8 << 10);
     ctl(to, &format!("backup restore {folder} --into-prefix {too_long}"))
         .assert_failed(&["key-size-max"]);
     let ((_plain, v1), with_family) = (cluster(&ground, "v1"), place(&ground, "v1-backups"));

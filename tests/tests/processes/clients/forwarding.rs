@@ -68,7 +68,7 @@ async fn a_node_follows_a_proxy_and_a_store_that_move_and_retries_if_the_store_i
     let running = ["a", "b"].map(|name| ground.named_server(at, name).start());
     let client = SchedulerClient::connect(&[at.to_string()]).await.expect("a scheduler");
     let transport = GrpcTransport::new(client.into(), GrpcOptions::UNARY);
-    let stores = Vec::from_iter(transport.stores().await.expect("a list"));
+    let stores: Vec<_> = transport.stores().await.expect("a list").into_iter().collect();
     let forward = || transport.forward(stores[0], stores[1], RawGetRequest::default().into());
     until_async("the store responds", async || forward().await.ok()).await;
 

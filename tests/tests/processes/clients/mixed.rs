@@ -50,7 +50,8 @@ async fn use_neighbours(address: &str) -> TransactionClient {
 
 /// Skerry's own client also reads across raw boundaries.
 async fn count_pairs(address: &str) -> (usize, usize) {
-    let (client, all) = (Client::connect(address).await.expect("a cluster"), Scan::default());
+    let client = Client::connect(address).await.expect("a cluster");
+    let all = Scan::default();
     let raw: Vec<_> = client.stream(&all).try_collect().await.expect("a scan");
     let txn = client.begin().await.expect("a timestamp");
     (raw.len(), txn.stream(&all).try_collect::<Vec<_>>().await.expect("a scan").len())
@@ -65,8 +66,8 @@ async fn raw_keys_with_one_prefix_are_split_restored_and_merged_beside_transacti
     });
     let [from, to] = [&source, &copy].map(|it| it.addresses().scheduler);
     let lines = (0..PAIRS).map(|number| format!("session/{number}\t{number:01000}\n"));
-    let (pairs, backups) =
-        (ground.write_file("pairs", &String::from_iter(lines)), ground.path("b"));
+    let pairs = ground.write_file("pairs", &lines.into_iter().collect::<String>());
+    let backups = ground.path("b");
     ctl(from, &format!("raw load {}", pairs.display())).assert_success();
     until_raw_boundaries(&from.to_string(), |count| count >= 5).await;
     use_neighbours(&from.to_string()).await;
@@ -78,7 +79,7 @@ async fn raw_keys_with_one_prefix_are_split_restored_and_merged_beside_transacti
     assert_eq!(count_pairs(&address).await, (PAIRS, NEIGHBOURS.len()));
     use_neighbours(&address).await;
 
-    let keys = Vec::from_iter((0..PAIRS).map(|number| format!("session/{number}")));
+    let keys: Vec<_> = (0..PAIRS).map(|number| format!("session/{number}")).collect();
     ctl(to, &format!("raw delete {}", keys.join(" "))).assert_success();
     until_raw_boundaries(&address, |count| count == 0).await;
     let mut txn = use_neighbours(&address).await.begin_optimistic().await.expect("a transaction");

@@ -203,7 +203,8 @@ async fn a_scan_that_ends_outside_its_region_is_cut_at_the_region() {
     };
     let found = by_hand.scan_with(scan.clone()).await.expect("an end is cut, not refused");
     assert_eq!(found.len(), 2);
-    let (start_key, end_key) = (above, by_hand.key("b"));
+    let start_key = above;
+    let end_key = by_hand.key("b");
     let reverse = kvrpcpb::RawScanRequest { start_key, end_key, reverse: true, ..scan };
     let found = by_hand.scan_with(reverse).await.expect("an upper bound is cut, not refused");
     let keys: Vec<&[u8]> = found.iter().map(|(key, _)| &key[..]).collect();
@@ -457,8 +458,8 @@ fn the_python_client_reads_and_writes() {
             .arg(process.addresses().scheduler.to_string())
             .output()
             .expect("an interpreter can be executed");
-        let (out, err) =
-            (String::from_utf8_lossy(&ran.stdout), String::from_utf8_lossy(&ran.stderr));
+        let out = String::from_utf8_lossy(&ran.stdout);
+        let err = String::from_utf8_lossy(&ran.stderr);
         assert!(ran.status.success(), "{name}: {out}\n{err}");
         assert!(out.ends_with("all scenarios hold\n"), "{name}: {out}\n{err}");
     }

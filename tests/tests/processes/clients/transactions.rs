@@ -135,8 +135,8 @@ async fn the_shortcuts_commit_as_two_phases_do() {
 async fn an_async_commit_may_have_ten_thousand_keys() {
     on_both_versions(async |cluster| {
         let client = client(cluster).await;
-        let names = Vec::from_iter((0..10_000).map(|number| format!("record/{number:05}")));
-        let pairs = Vec::from_iter(names.iter().map(|name| (&name[..], "v")));
+        let names: Vec<_> = (0..10_000).map(|number| format!("record/{number:05}")).collect();
+        let pairs: Vec<_> = names.iter().map(|name| (&name[..], "v")).collect();
         put_all(&client, TransactionOptions::new_optimistic().use_async_commit(), &pairs).await;
         let found = snapshot(&client).await.scan_keys(key("record/")..key("record0"), 10_001).await;
         assert_eq!(found.expect("a scan").count(), 10_000);

@@ -64,8 +64,8 @@ fn fill(etcd: &EtcdTestClient, count: usize) -> RangeResponse {
 fn assert_copy(copy: &EtcdTestClient, original: &RangeResponse) {
     let found = copy.range(all_keys_request()).expect("the tenant responds");
     assert!(found.kvs == original.kvs, "{} keys differ from {}", found.count, original.count);
-    let (new, old) =
-        (found.header.expect("the tenant responds"), original.header.expect("the tenant responds"));
+    let new = found.header.expect("the tenant responds");
+    let old = original.header.expect("the tenant responds");
     assert!(new.revision > old.revision + 1_000_000_000);
     assert_ne!(new.cluster_id, old.cluster_id);
     let past = copy.range(RangeRequest { revision: old.revision, ..all_keys_request() });
@@ -81,8 +81,8 @@ fn assert_copy(copy: &EtcdTestClient, original: &RangeResponse) {
 fn tenants_are_backed_up_by_their_changes_and_restored_with_their_cluster() {
     let ground = TestEnv::new();
     let old = ground.playground().start();
-    let (at, shop) =
-        (old.addresses().scheduler, EtcdTestClient::new(old.etcd_address()).tenant("shop"));
+    let at = old.addresses().scheduler;
+    let shop = EtcdTestClient::new(old.etcd_address()).tenant("shop");
     let [folder, key] = ["backups", "key"].map(|name| ground.path(name).display().to_string());
     let backup = |at: SocketAddr, words: &str| {
         json(at, &format!("backup {words} {folder} --key-file {key}"))
@@ -125,8 +125,10 @@ fn tenants_are_backed_up_by_their_changes_and_restored_with_their_cluster() {
 fn a_restore_overwrites_no_tenant_and_serves_no_half() {
     let ground = TestEnv::new();
     let cluster = ground.playground().start();
-    let (at, etcd) = (cluster.addresses().scheduler, EtcdTestClient::new(cluster.etcd_address()));
-    let (original, folder) = (fill(&etcd, 60), ground.path("backups").display().to_string());
+    let at = cluster.addresses().scheduler;
+    let etcd = EtcdTestClient::new(cluster.etcd_address());
+    let original = fill(&etcd, 60);
+    let folder = ground.path("backups").display().to_string();
     json(at, &format!("backup every 1h {folder}"));
     until_shown(at, "backup status", "backup 1, taken");
     ctl(at, &format!("backup restore {folder}")).assert_failed(&["default exists already"]);
@@ -162,11 +164,12 @@ fn a_restore_overwrites_no_tenant_and_serves_no_half() {
 fn a_resumed_restore_keeps_the_whole_tenants_and_begins_the_others_again() {
     let ground = TestEnv::new();
     let cluster = ground.playground().start();
-    let (at, etcd) = (cluster.addresses().scheduler, EtcdTestClient::new(cluster.etcd_address()));
+    let at = cluster.addresses().scheduler;
+    let etcd = EtcdTestClient::new(cluster.etcd_address());
     json(at, "etcd create first");
     json(at, "etcd create second");
-    let (original, folder) =
-        (fill(&etcd.tenant("second"), 60), ground.path("backups").display().to_string());
+    let original = fill(&etcd.tenant("second"), 60);
+    let folder = ground.path("backups").display().to_string();
     json(at, &format!("backup create {folder}"));
     json(at, "etcd delete first");
     json(at, "etcd delete second");
@@ -191,7 +194,8 @@ fn an_export_stays_at_its_revision_through_a_change_of_leader_and_a_compaction()
         BackupClient::new(EtcdTestClient::new(cluster.store(leader).addresses().store).channel());
     let request = ExportRequest { tenant_id: 1, known: Vec::new() };
     let mut parts = block_on(client.max_decoding_message_size(usize::MAX).export(request)).unwrap();
-    let (mut response, mut kvs) = (next_response(parts.get_mut()).unwrap(), Vec::new());
+    let mut response = next_response(parts.get_mut()).unwrap();
+    let mut kvs = Vec::new();
     forwarding::move_leader(&cluster, leader);
     let all = DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: false };
     block_on(etcd.kv().delete_range(all)).unwrap();
@@ -207,7 +211,8 @@ fn an_export_stays_at_its_revision_through_a_change_of_leader_and_a_compaction()
 #[test]
 fn a_real_etcd_is_imported_with_its_leases() {
     let ground = TestEnv::new();
-    let (address, peers) = (format!("127.0.0.1:{}", free_port()), free_port());
+    let address = format!("127.0.0.1:{}", free_port());
+    let peers = free_port();
     let flags = format!(
         "--data-dir={} --listen-client-urls=http://{address} --advertise-client-urls=http://{address} \
          --listen-peer-urls=http://127.0.0.1:{peers} --max-request-bytes=3000000",
@@ -216,8 +221,10 @@ fn a_real_etcd_is_imported_with_its_leases() {
     let Ok(_etcd) = Running::start(&mut Command::new("etcd"), &flags) else {
         return report_skipped("an import from etcd", "etcd is not installed");
     };
-    let (cluster, source) = (ground.playground().start(), EtcdTestClient::new(&address));
-    let (at, ours) = (cluster.addresses().scheduler, EtcdTestClient::new(cluster.etcd_address()));
+    let cluster = ground.playground().start();
+    let source = EtcdTestClient::new(&address);
+    let at = cluster.addresses().scheduler;
+    let ours = EtcdTestClient::new(cluster.etcd_address());
     until("etcd serves", || source.get("a").ok());
     let original = fill(&source, 30);
     let import =

@@ -77,7 +77,7 @@ pub(super) fn move_leader(cluster: &Cluster, from: usize) -> usize {
 fn a_read_fails_when_its_leader_is_lost_but_not_for_a_transfer() {
     let cluster = start();
     let first = leader(&cluster, &client(cluster.store(OUTSIDER)));
-    let clients = Vec::from_iter(cluster.stores().take(3).map(client));
+    let clients: Vec<_> = cluster.stores().take(3).map(client).into_iter().collect();
     std::thread::scope(|scope| {
         let moving = scope.spawn(|| (0..5).fold(first, |from, _| move_leader(&cluster, from)));
         for etcd in clients.iter().cycle().take_while(|_| !moving.is_finished()) {
@@ -109,14 +109,16 @@ fn a_store_without_a_replica_serves_everything_also_without_schedulers() {
     let cluster = start();
     let etcd = client(cluster.store(OUTSIDER));
     let url = |store: &Instance| vec![format!("http://{}", store.etcd_address())];
-    let expected = Vec::from_iter(cluster.stores().take(3).map(|store| (id(store), url(store))));
+    let expected: Vec<_> =
+        cluster.stores().take(3).map(|store| (id(store), url(store))).into_iter().collect();
     let listed =
-        || Some(Vec::from_iter(members(&etcd)?.into_iter().map(|it| (it.id, it.client_ur_ls))));
+        || Some(members(&etcd)?.into_iter().map(|it| (it.id, it.client_ur_ls)).collect::<Vec<_>>());
     until("the members are listed", || listed().filter(|it| *it == expected));
     cluster.scheduler(0).kill();
 
     // These are too large for the shared stream, and for the first two reservations.
-    let (mut watch, large) = (etcd.watch("a").unwrap(), "x".repeat(300_000));
+    let mut watch = etcd.watch("a").unwrap();
+    let large = "x".repeat(300_000);
     assert_eq!([etcd.put("a", &large).unwrap(), etcd.put("b", "1").unwrap()], [2, 3]);
     assert!(next_response(&mut watch).unwrap().events[0].len() > large.len());
     let mut chunks = block_on(etcd.kv().range_stream(all_keys_request())).unwrap().into_inner();

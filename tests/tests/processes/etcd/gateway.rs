@@ -163,7 +163,7 @@ fn json_has_the_forms_and_statuses_of_etcd_and_the_limits_of_grpc() {
         let response = ask(address, head, &body);
         assert!(response.0 == status && response.1.contains(words), "{words}: {response:?}");
     }
-    for pair in Vec::from_iter(DIALOGUE.lines()).chunks(2) {
+    for pair in DIALOGUE.lines().collect::<Vec<_>>().chunks(2) {
         let (status, text) = match pair[0].split_once(' ') {
             Some((path, body)) => ask(address, &format!("POST {path}"), body),
             None => ask(address, &format!("GET {}", pair[0]), ""),
@@ -191,7 +191,9 @@ fn a_stream_takes_requests_as_they_come_and_ends_with_its_error() {
     assert!(metrics.contains("skerry_etcd_watchers{tenant=\"default\"} 2\n"));
 
     let mut open = send(address, "POST /v3/watch\nTransfer-Encoding: chunked", "");
-    [&create[..9], &create[9..]].iter().for_each(|part| in_time(open.send_chunk(part)));
+    for part in [&create[..9], &create[9..]].iter() {
+        in_time(open.send_chunk(part));
+    }
     in_time(open.receive_head());
     assert_eq!(line(&mut open)["result"]["created"], true);
     for head in ["POST /v3/kv/put", "POST /v3/kv/deleterange"] {
@@ -227,7 +229,8 @@ fn a_waiter_that_hangs_up_leaves_the_queue_of_a_lock_also_at_a_store_without_a_r
     let launch = ground.replicated_playground().flag("--stores", "2").flag("--config", config);
     let _process = launch.flag("--etcd-addr", addresses[0].to_string()).start();
     for address in addresses {
-        let (etcd, lock) = (EtcdTestClient::new(address), "POST /v3/lock/lock");
+        let etcd = EtcdTestClient::new(address);
+        let lock = "POST /v3/lock/lock";
         until("the tenant serves", || etcd.get("a").ok());
         let is_queued = |lease| etcd.get(&format!("l/{lease}")).unwrap().is_some();
         let [mut owner, leaving, mut next] = [7, 8, 9].map(|lease| {

@@ -160,9 +160,11 @@ fn an_unread_response_holds_up_no_other_and_outlasts_its_keys_and_its_replica() 
     let etcd = client(store);
     fill(&etcd);
 
-    let unread = Vec::from_iter(
-        [leading, OUTSIDER].repeat(3).into_iter().map(|number| begin_list(cluster.store(number))),
-    );
+    let unread: Vec<_> = [leading, OUTSIDER]
+        .repeat(3)
+        .into_iter()
+        .map(|number| begin_list(cluster.store(number)))
+        .collect();
     assert_values(&etcd.range(all_keys_request()).unwrap().kvs, 0..PAIRS);
     until("each list holds a view", || (open_views(store) >= unread.len()).then_some(()));
     drop(unread);

@@ -114,7 +114,8 @@ fn check_main_port(store: SocketAddr, dialer: impl Fn(&'static str) -> Dialer) {
 fn refusals_have_etcds_words_or_name_the_way() {
     let ground = TestEnv::new();
     let process = ground.playground().start();
-    let (address, others) = (process.etcd_address(), process.addresses());
+    let address = process.etcd_address();
+    let others = process.addresses();
     let etcd = EtcdTestClient::new(address);
     let put = |bytes| {
         etcd.put("a", &"x".repeat(bytes)).map_err(|it| (it.code(), it.message().to_string()))
@@ -184,10 +185,11 @@ fn a_tenant_that_does_not_read_or_opens_many_streams_takes_only_its_share() {
         ground.playground().flag("--config", ground.write_file("small.toml", small)).start();
     create(process.addresses().scheduler, "quiet");
     let noisy = EtcdTestClient::new(process.etcd_address());
-    let (quiet, large) = (noisy.tenant("quiet"), "x".repeat(1 << 20));
+    let quiet = noisy.tenant("quiet");
+    let large = "x".repeat(1 << 20);
     assert_eq!([&noisy, &quiet].map(|it| it.put("a", &large).unwrap()), [2, 2]);
 
-    let streams = Vec::from_iter((0..1_000).map_while(|_| noisy.watch("a").ok()));
+    let streams: Vec<_> = (0..1_000).map_while(|_| noisy.watch("a").ok()).collect();
     assert_eq!(noisy.watch("a").unwrap_err().message(), "etcdserver: too many requests");
     assert!(streams.len() > 500 && noisy.get("b").is_ok() && quiet.watch("a").is_ok());
 

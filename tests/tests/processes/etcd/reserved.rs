@@ -23,7 +23,8 @@ fn no_request_of_tikvs_api_reaches_a_tenant() {
             block_on(client.store().$method(request)).unwrap().into_inner()
         }};
     }
-    let (raw, end) = (region.start_key, region.end_key);
+    let raw = region.start_key;
+    let end = region.end_key;
     let user = Bytes::from([decode_bytes(&raw).unwrap().0, vec![1]].concat());
     let puts = vec![Mutation { key: user.clone(), value: "v".into(), ..Default::default() }];
     let prewrite = send!(

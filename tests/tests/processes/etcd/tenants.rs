@@ -38,15 +38,16 @@ pub(super) fn until_shown(scheduler: SocketAddr, words: &str, text: &str) {
 fn a_tenant_is_created_filled_enlarged_and_deleted() {
     let ground = TestEnv::new();
     let cluster = ground.replicated_playground().start();
-    let (at, shop) =
-        (cluster.addresses().scheduler, EtcdTestClient::new(cluster.etcd_address()).tenant("shop"));
+    let at = cluster.addresses().scheduler;
+    let shop = EtcdTestClient::new(cluster.etcd_address()).tenant("shop");
     assert!(shop.get("a").unwrap_err().message().contains("there is no etcd tenant shop"));
     let created = json(at, "etcd create shop --quota 64KiB");
     let ports = created["endpoints"].as_array().unwrap().iter().map(|url| {
         let port = url.as_str().unwrap().strip_prefix("http://shop.localhost:").unwrap();
         EtcdTestClient::new(format!("127.0.0.1:{port}")).tenant("shop")
     });
-    let put_at_each = || Vec::from_iter(ports.clone().map(|it| it.put("a", "1").unwrap()));
+    let put_at_each =
+        || ports.clone().map(|it| it.put("a", "1").unwrap()).into_iter().collect::<Vec<_>>();
     assert_eq!(put_at_each(), [2, 3, 4]);
     until_shown(at, "region", "(etcd shop)");
 
@@ -87,10 +88,8 @@ fn a_wall_clock_that_jumps_moves_neither_leases_nor_compaction() {
     let ground = TestEnv::new();
     let Some(clock) = SkewedClock::new(&ground) else { return };
     let scheduler = ground.scheduler().start();
-    let (at, server) = (
-        scheduler.addresses().scheduler,
-        clock.apply_to(ground.server(scheduler.addresses().scheduler)),
-    );
+    let at = scheduler.addresses().scheduler;
+    let server = clock.apply_to(ground.server(scheduler.addresses().scheduler));
     let mut store = server.start();
     json(at, "etcd create default --auto-compaction-retention 1h");
     let hold = |etcd: &EtcdTestClient, key: &'static str, ttl| {
@@ -176,8 +175,11 @@ fn a_certificate_is_issued_revoked_alone_and_ends_with_its_tenant() {
 #[test]
 fn tenants_outlive_a_scheduler_that_is_down_put_back_or_lost() {
     let ground = TestEnv::new();
-    let (launch, data, copy) = (ground.scheduler(), ground.path("scheduler"), ground.path("copy"));
-    let (at, scheduler) = (launch.addresses().scheduler, launch.start());
+    let launch = ground.scheduler();
+    let data = ground.path("scheduler");
+    let copy = ground.path("copy");
+    let at = launch.addresses().scheduler;
+    let scheduler = launch.start();
     let server = ground.server(at);
     let store = server.start();
     json(at, "etcd create old");

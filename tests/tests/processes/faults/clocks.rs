@@ -49,7 +49,9 @@ fn one_wrong_clock_of_four_is_named_and_moves_neither_expiry_nor_timestamps() {
                 &format!("{address} is {}", if hours > 0 { "ahead" } else { "behind" }),
             );
             cluster.transfer_all_leaders(1);
-            ["lease", "session"].iter().for_each(|key| assert_about_an_hour(&cluster, key));
+            for key in ["lease", "session"].iter() {
+                assert_about_an_hour(&cluster, key);
+            }
         }
         clock.set_offset_hours(0);
         until_health(cluster.address(), true, "healthy");
@@ -174,7 +176,9 @@ fn a_majority_that_restarts_with_wrong_clocks_is_named_and_does_not_move_the_tim
     let (wrong, right) = cluster.instances().split_at(2);
     for (hours, way) in [(-YEAR, "behind"), (YEAR, "ahead")] {
         wrong.iter().for_each(Instance::kill);
-        wrong.iter().for_each(|node| node.clock().set_offset_hours(hours));
+        for node in wrong.iter() {
+            node.clock().set_offset_hours(hours);
+        }
         cluster.start();
 
         for node in wrong {
@@ -189,10 +193,14 @@ fn a_majority_that_restarts_with_wrong_clocks_is_named_and_does_not_move_the_tim
         cluster.ctl_ok(&format!("raw put {way} 1 --ttl 3600"));
     }
 
-    wrong.iter().for_each(|node| node.clock().set_offset_hours(0));
+    for node in wrong.iter() {
+        node.clock().set_offset_hours(0);
+    }
     until_health(cluster.address(), true, "healthy");
     assert_expiry_is_right(&cluster);
-    ["behind", "ahead"].iter().for_each(|key| assert_about_an_hour(&cluster, key));
+    for key in ["behind", "ahead"].iter() {
+        assert_about_an_hour(&cluster, key);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -201,7 +209,9 @@ async fn a_cluster_that_starts_behind_refuses_keys_with_a_ttl_until_its_clocks_a
         let Some(cluster) = start_nodes_with_keys(nodes) else { return };
         let wrong = &cluster.instances()[..behind];
         cluster.instances().iter().for_each(Instance::kill);
-        wrong.iter().for_each(|node| node.clock().set_offset_hours(-YEAR));
+        for node in wrong.iter() {
+            node.clock().set_offset_hours(-YEAR);
+        }
         cluster.start();
 
         let report = until_health(cluster.address(), false, "most clocks are behind");
@@ -214,7 +224,9 @@ async fn a_cluster_that_starts_behind_refuses_keys_with_a_ttl_until_its_clocks_a
         })
         .await;
 
-        wrong.iter().for_each(|node| node.clock().set_offset_hours(0));
+        for node in wrong.iter() {
+            node.clock().set_offset_hours(0);
+        }
         until_health(cluster.address(), true, "healthy");
         assert_expiry_is_right(&cluster);
     }

@@ -39,7 +39,8 @@ fn an_old_scheduler_gives_no_id_or_timestamp_twice_and_raises_an_alarm() {
     let create = |name: &str| {
         http_with_body(at, "POST", "/pd/api/v2/keyspaces", &format!(r#"{{"name": "{name}"}}"#))
     };
-    let ids = || BTreeSet::from_iter(Placement::fetch(at).regions.iter().map(|region| region.id));
+    let ids =
+        || Placement::fetch(at).regions.iter().map(|region| region.id).collect::<BTreeSet<_>>();
     take_copy(cluster.scheduler(0));
     until_health(at, true, "healthy");
     assert_eq!(create("first").0, 200);
@@ -106,14 +107,18 @@ fn the_only_copy_of_acknowledged_writes_is_kept_and_can_be_recovered() {
     kill_and_put_back(cluster.store(copied));
     // As if the copy were too recent for the scheduler to notice.
     remove(&cluster.store(copied).directory(), "generation");
-    [copied, lagging].into_iter().for_each(|number| cluster.store(number).start());
+    for number in [copied, lagging] {
+        cluster.store(number).start();
+    }
     until("the others serve", || (cluster.ctl("raw get key").stdout.trim() == "old").then_some(()));
     let ended = cluster.store(good).launch().run_to_end();
     assert!(ended.stderr.contains("the only copy of acknowledged writes"), "{ended:?}");
     until_health(cluster.address(), false, "lacks acknowledged writes");
 
     let lost = format!("{},{}", cluster.store_id(copied), cluster.store_id(lagging));
-    [copied, lagging].into_iter().for_each(|number| cluster.store(number).kill());
+    for number in [copied, lagging] {
+        cluster.store(number).kill();
+    }
     remove(&cluster.store(good).directory(), "DAMAGED");
     cluster.store(good).start();
     until("it is recovered", || {

@@ -223,7 +223,8 @@ async fn what_dead_clients_have_left_is_ended_wherever_their_primary_keys_are() 
     let address = process.addresses().scheduler;
     let client = transactions(&process).await;
     split_at_keys(address, &["m"]).await.expect("two regions");
-    let (mut left, mut right) = (leader(address, "a").await, leader(address, "z").await);
+    let mut left = leader(address, "a").await;
+    let mut right = leader(address, "z").await;
     for key in ["committed", "a1", "a2", "a3"] {
         put(&client, key, Some("old")).await;
     }
@@ -279,10 +280,11 @@ async fn a_large_async_commit_is_resolved_by_all_of_its_secondary_keys() {
     let address = process.addresses().scheduler;
     let client = transactions(&process).await;
     split_at_keys(address, &["m"]).await.expect("two regions");
-    let (mut left, mut right) = (leader(address, "a").await, leader(address, "z").await);
+    let mut left = leader(address, "a").await;
+    let mut right = leader(address, "z").await;
     for (primary, locked, expected) in [("z1", 100, Some("new")), ("z2", 99, None)] {
-        let keys = Vec::from_iter((0..100).map(|number| format!("a{primary}{number:04000}")));
-        let keys = Vec::from_iter(keys.iter().map(String::as_str));
+        let keys: Vec<_> = (0..100).map(|number| format!("a{primary}{number:04000}")).collect();
+        let keys: Vec<_> = keys.iter().map(String::as_str).collect();
         let start = now(&client).await;
         right.prewrite_async(primary, primary, start, &keys).await;
         for key in &keys[..locked] {

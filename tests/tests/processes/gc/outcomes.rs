@@ -10,7 +10,8 @@ use super::*;
 
 impl ByHand {
     async fn cleanup(&mut self, key: &str, start_version: u64, current_ts: u64) -> CleanupResponse {
-        let (context, key) = (self.context(), key.to_string().into());
+        let context = self.context();
+        let key = key.to_string().into();
         let request = CleanupRequest { context, key, start_version, current_ts };
         self.0.store.kv_cleanup(request).await.expect("an answer").into_inner()
     }
@@ -47,9 +48,11 @@ impl Cluster {
     async fn start() -> Cluster {
         let ground = TestEnv::new();
         let process = launch(&ground, BY_HAND).start();
-        let (address, client) = (process.addresses().scheduler, transactions(&process).await);
+        let address = process.addresses().scheduler;
+        let client = transactions(&process).await;
         split_at_keys(address, &["m"]).await.expect("two regions");
-        let (left, right) = (leader(address, "a").await, leader(address, "z").await);
+        let left = leader(address, "a").await;
+        let right = leader(address, "z").await;
         Cluster { client, left, right, process, _ground: ground }
     }
 
@@ -88,7 +91,7 @@ impl Cluster {
         assert_eq!(self.locks().await, (0, 0));
         let mut after = snapshot(&self.client, now(&self.client).await);
         let keys = after.scan_keys("a".to_string().., 100).await.expect("a scan");
-        let keys = Vec::from_iter(keys.map(|key| String::from_utf8(key.into()).expect("text")));
+        let keys: Vec<_> = keys.map(|key| String::from_utf8(key.into()).expect("text")).collect();
         assert_eq!(keys, expected);
         self.process.stop().assert_success();
     }
@@ -157,7 +160,8 @@ async fn across_a_broken_link(resolve: impl AsyncFnOnce(SocketAddr, u64)) {
     cluster.transfer_leader("a", 0);
     cluster.transfer_leader("z", 1);
     let client = TransactionClient::new(vec![address.to_string()]).await.expect("a cluster");
-    let (mut left, mut right) = (leader(address, "a").await, leader(address, "z").await);
+    let mut left = leader(address, "a").await;
+    let mut right = leader(address, "z").await;
     let start_version = now(&client).await;
     left.prewrite("a", "z", start_version).await;
     right.prewrite("z", "z", start_version).await;

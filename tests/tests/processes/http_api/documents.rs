@@ -14,7 +14,7 @@ fn is_installed(program: &str) -> bool {
 #[test]
 fn the_curl_lines_print_what_the_page_says() {
     let session = format!("\n{}", snippets::blocks("docs/use/http.md", "console").concat());
-    let steps = Vec::from_iter(session.split("\n$ ").skip(1));
+    let steps: Vec<_> = session.split("\n$ ").skip(1).collect();
     assert!(steps.len() > 10);
     for has_tls in [false, true].into_iter().filter(|_| is_installed("curl")) {
         let ground = TestEnv::new();

@@ -65,10 +65,11 @@ fn put(key: impl ToString, value: i64) -> Value {
 
 /// Reads all accounts, and checks their sum.
 async fn audit(node: SocketAddr) -> Option<Vec<i64>> {
-    let gets = Vec::from_iter((0..ACCOUNTS).map(|it| json!({"op": "get", "key": it.to_string()})));
+    let gets: Vec<_> =
+        (0..ACCOUNTS).map(|it| json!({"op": "get", "key": it.to_string()})).collect();
     let (_, read) = post(node, json!({"then": gets})).await;
     let balance = |value: &Value| value.as_str().and_then(|it| it.parse().ok()).expect("a balance");
-    let balances = Vec::from_iter(read["values"].as_array()?.iter().map(balance));
+    let balances: Vec<_> = read["values"].as_array()?.iter().map(balance).collect();
     assert_eq!(balances.iter().sum::<i64>(), 100 * ACCOUNTS as i64, "{balances:?}");
     Some(balances)
 }
@@ -76,7 +77,8 @@ async fn audit(node: SocketAddr) -> Option<Vec<i64>> {
 /// Moves money and writes the key `receipt`. Returns whether that has happened, if it is known.
 async fn transfer(node: SocketAddr, rng: &mut Rng, receipt: &str) -> Option<bool> {
     let Some(balances) = audit(node).await else { return Some(false) };
-    let (from, amount) = (rng.index(ACCOUNTS), rng.between(1, 20) as i64);
+    let from = rng.index(ACCOUNTS);
+    let amount = rng.between(1, 20) as i64;
     let to = (from + 1 + rng.index(ACCOUNTS - 1)) % ACCOUNTS;
     let unchanged =
         [from, to].map(|it| json!({"key": it.to_string(), "value": balances[it].to_string()}));
@@ -99,9 +101,11 @@ async fn the_bank_holds_its_sum_while_nodes_are_killed() {
     .await;
 
     // One teller at each node, so two of them are at followers.
-    let (is_over, done) = (Cell::new(false), [0; 3].map(Cell::new));
+    let is_over = Cell::new(false);
+    let done = [0; 3].map(Cell::new);
     let teller = async |node: usize| {
-        let (mut rng, mut outcomes) = (Rng::new(node as u64), Vec::new());
+        let mut rng = Rng::new(node as u64);
+        let mut outcomes = Vec::new();
         while !is_over.get() {
             let receipt = format!("receipt/{node}/{}", outcomes.len());
             let outcome = transfer(addresses[node], &mut rng, &receipt).await;

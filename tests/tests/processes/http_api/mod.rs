@@ -22,7 +22,8 @@ async fn connect(cluster: &Process) -> (HttpConnection, Client) {
 
 /// Returns the keys of each page.
 async fn pages(http: &mut HttpConnection, target: &str) -> Value {
-    let (mut pages, mut cursor) = (Vec::new(), String::new());
+    let mut pages = Vec::new();
+    let mut cursor = String::new();
     loop {
         let page =
             http.expect_status(200, &format!("GET {target}&cursor={cursor}"), "").await.json();
@@ -38,7 +39,7 @@ async fn any_bytes_are_keys_and_values_that_other_clients_see() {
     let ground = TestEnv::new();
     let cluster = ground.playground().start();
     let (mut http, client) = connect(&cluster).await;
-    let all = Vec::from_iter(0..=255);
+    let all: Vec<_> = (0..=255).collect();
     let keys: [(&str, &[u8]); 6] = [
         ("", b""),
         ("..", b".."),
@@ -203,10 +204,8 @@ async fn a_transaction_conflicts_on_keys_that_it_only_reads() {
     // Write skew: each writes its own key and reads the other's, so only one may find that missing.
     for round in 0..20 {
         let [one, two] = [("a", "b"), ("b", "a")].map(|(own, read)| {
-            let (put, key) = (
-                json!({"op": "put", "key": format!("{own}{round}"), "value": ""}),
-                format!("{read}{round}"),
-            );
+            let put = json!({"op": "put", "key": format!("{own}{round}"), "value": ""});
+            let key = format!("{read}{round}");
             match round % 2 {
                 0 => json!({"if": [{"key": key, "exists": false}], "then": [put]}).to_string(),
                 _ => json!({"then": [{"op": "get", "key": key}, put]}).to_string(),
@@ -360,7 +359,8 @@ async fn bad_input_gets_a_4xx_with_one_sentence() {
     let ground = TestEnv::new();
     let cluster = ground.playground().start();
     let gets = |count| json!({"then": vec![json!({"op": "get", "key": ""}); count]}).to_string();
-    let (huge, post) = ("x".repeat(4 * MIB + 1), "POST /kv/txn");
+    let huge = "x".repeat(4 * MIB + 1);
+    let post = "POST /kv/txn";
     let chunked = "PUT /kv/raw/k\nTransfer-Encoding: chunked";
     #[rustfmt::skip]
     let cases = [

@@ -19,7 +19,8 @@ fn a_follower_shows_the_cluster_while_schedulers_die() {
     let mut cluster = Cluster::builder().separate_processes(3, 0).config(STILL).start();
     let Some(browser) = browser(cluster.env()) else { return };
     let leader = cluster.scheduler_leader();
-    let (follower, third) = ((leader + 1) % 3, (leader + 2) % 3);
+    let follower = (leader + 1) % 3;
+    let third = (leader + 2) % 3;
     let mut page = Page::open(browser, cluster.scheduler(follower).scheduler_address());
     page.until_says("#verdict", "No store has joined yet");
 

@@ -63,7 +63,8 @@ async fn populate(address: SocketAddr, count: u64) {
     let cluster_id = cluster_id(&mut client).await.expect("it runs");
     let header = || Some(RequestHeader { cluster_id, ..RequestHeader::default() });
     let store = |id| {
-        let (address, version) = (format!("10.0.0.{id}:20160"), "8.5.5".to_string());
+        let address = format!("10.0.0.{id}:20160");
+        let version = "8.5.5".to_string();
         Some(Store { id, address, version, ..Store::default() })
     };
     let region = Region {
@@ -121,7 +122,8 @@ fn measure(page: &mut Page, count: u64) {
     let zoom = (busy_ms(browser) - before) / 20.0;
     println!("{count} regions: an update takes {update:.1} ms, a step of zoom {zoom:.1} ms");
     for path in ["/page/regions", "/page/overview"] {
-        let (watch, (_, body)) = (Stopwatch::start(), http(page.scheduler, "GET", path));
+        let watch = Stopwatch::start();
+        let (_, body) = http(page.scheduler, "GET", path);
         println!("  {path}: {} bytes in {:.1?}", body.len(), watch.elapsed());
     }
     browser.screenshot(

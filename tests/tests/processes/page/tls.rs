@@ -69,14 +69,16 @@ fn ctl_page_passes_on_only_reads_of_the_page_with_its_token() {
     let cluster = cluster(&ground);
     ctl_page(&ground, &cluster, "client").run_to_end().assert_failed(&["metrics"]);
     let launch = ctl_page(&ground, &cluster, "admin");
-    let (proxy, other) = (launch.start(), launch.start());
-    let [own, others] = [&proxy, &other].map(|it| Vec::from_iter(url(it).split('/')));
-    let (address, token) = (own[2], own[3]);
+    let proxy = launch.start();
+    let other = launch.start();
+    let [own, others] = [&proxy, &other].map(|it| url(it).split('/').collect::<Vec<_>>());
+    let address = own[2];
+    let token = own[3];
     assert!(address.starts_with("127.0.0.1:") && token.len() == 32, "{own:?}");
     let ask = |request: &str, headers: &str| {
         let request = request.replace("TOKEN", token).replace("OTHER", others[3]);
-        let (mut stream, mut response) =
-            (TcpStream::connect(address).expect("it listens"), String::new());
+        let mut stream = TcpStream::connect(address).expect("it listens");
+        let mut response = String::new();
         stream
             .write_all(format!("{request} HTTP/1.0\r\n{headers}\r\n").as_bytes())
             .expect("it reads");

@@ -37,7 +37,9 @@ impl<'a> Reader<'a> {
     fn new(ground: &'a TestEnv) -> Reader<'a> {
         let scheduler = SocketAddr::from(([127, 0, 0, 1], free_port()));
         let config = format!("--config '{}'", ground.write_file("quick.toml", QUICK).display());
-        let (store, status, program) = (free_ports(3), free_ports(3), binary());
+        let store = free_ports(3);
+        let status = free_ports(3);
+        let program = binary();
         let stand_in = format!(
             "#!/bin/sh\ncase $1 in\n\
              playground) set -- \"$@\" {config} --scheduler-addr {scheduler} \
@@ -72,7 +74,8 @@ impl<'a> Reader<'a> {
         let block = self.blocks.pop_front().expect("the tour has another block");
         assert!(block.contains(words), "the next block is not about {words}:\n{block}");
         let [output, status] = ["output", "status"].map(|name| self.ground.path(name));
-        let (input, mut printed) = (self.shell.stdin.as_mut().expect("it is piped"), String::new());
+        let input = self.shell.stdin.as_mut().expect("it is piped");
+        let mut printed = String::new();
         for line in block.lines() {
             let _ = std::fs::remove_file(&status);
             writeln!(input, "{{ {line}\n}} > {output:?} 2>&1 < /dev/null; echo $? > {status:?}")

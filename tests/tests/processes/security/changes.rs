@@ -22,7 +22,8 @@ async fn until_whole(dialer: &Dialer, scheduler: SocketAddr) {
             let (_, text) = ask(dialer, scheduler, &format!("GET /pd/api/v1/{path}")).await.ok()?;
             serde_json::from_str::<serde_json::Value>(text.split_once("\r\n\r\n")?.1).ok()
         };
-        let (members, regions) = (page("health").await?, page("regions").await?);
+        let members = page("health").await?;
+        let regions = page("regions").await?;
         let is_voter = |it: &&serde_json::Value| it["health"] == true && it["role"] != "learner";
         let is_whole = |it: &serde_json::Value| {
             let peers = it["peers"].as_array().into_iter().flatten();
@@ -47,7 +48,8 @@ async fn tls_is_turned_on_and_off_again_by_rolling_restarts() {
     // Each mode, and whether the clients use TLS while the nodes change to it.
     let up = [("accept", false), ("prefer", false), ("require", true)];
     let down = [("prefer", true), ("accept", false), ("", false)];
-    let (mut had_tls, mut rounds) = (false, 0);
+    let mut had_tls = false;
+    let mut rounds = 0;
     for (mode, has_tls) in up.into_iter().chain(down) {
         let dialer = if has_tls { certs.dialer("client") } else { Dialer::default() };
         if std::mem::replace(&mut had_tls, has_tls) != has_tls {
@@ -93,8 +95,8 @@ async fn fifty_rotations_and_a_new_authority_fail_no_call() {
             .stores()
             .map(Instance::addresses)
             .flat_map(|it| [it.scheduler, it.store, it.status]);
-        let (watcher, least) =
-            (certs.dialer("metrics"), CertSubject::client("", days_min - 1).valid_s.end);
+        let watcher = certs.dialer("metrics");
+        let least = CertSubject::client("", days_min - 1).valid_s.end;
         for port in ports {
             let is_new = async || {
                 watcher.server_expiry_s(&port.to_string()).await.filter(|end| *end > least)
@@ -109,9 +111,12 @@ async fn fifty_rotations_and_a_new_authority_fail_no_call() {
     }
 
     // 1. All trust both authorities. 2. All get certificates of the new one. 3. All forget the old one.
-    let (here, there, old) = (&certs.folder, &next.folder, certs.folder.authority());
+    let here = &certs.folder;
+    let there = &next.folder;
+    let old = certs.folder.authority();
     let reloads = async || {
-        let (mut all, watcher) = (Vec::new(), certs.dialer("metrics"));
+        let mut all = Vec::new();
+        let watcher = certs.dialer("metrics");
         for node in cluster.instances() {
             all.push(metric(&watcher, node.addresses().status, RELOADS).await);
         }
@@ -188,7 +193,8 @@ fn a_machine_is_revoked_alone_and_with_its_earlier_keys() {
     let create =
         |hosts: &str| hosts.split(' ').fold(cert().arg("create"), Launcher::arg).run_to_end();
     create("db1+10.0.0.1 db2 *.pods.example").assert_success();
-    let (db1, db2) = (folder.machine("db1"), folder.machine("db2"));
+    let db1 = folder.machine("db1");
+    let db2 = folder.machine("db2");
     let stolen = [db2.cert("node"), db2.key("node")]
         .map(|path| (std::fs::read(&path).expect("a file"), path));
     create("db3").assert_success();
@@ -225,8 +231,8 @@ fn a_revoked_machine_logs_why_it_is_cut_off_and_is_not_renewed() {
     let certs = Certs::create(&ground, "certs");
     let create = || Launcher::new("cert").arg("create").flag("--dir", certs.folder.path());
     create().arg("db4").run_to_end().assert_success();
-    let (scheduler, own) =
-        (certs.secure(ground.scheduler(), QUICK).start(), certs.folder.machine("db4"));
+    let scheduler = certs.secure(ground.scheduler(), QUICK).start();
+    let own = certs.folder.machine("db4");
     let store = ground.server(scheduler.addresses().scheduler).flag("--certs", own.path()).start();
     certs.authority.revoke(&own.cert("node")).expect("a new list");
     let says_why =

@@ -43,7 +43,8 @@ fn the_lines_of_a_playground_work_and_a_missing_flag_is_explained() {
         assert!(page.contains("\"count\": 3") && page.ends_with(version), "{flags}: {page}");
     }
     let scheduler = process.addresses().scheduler;
-    let (skerry, certs) = (binary(), folder.path().display());
+    let skerry = binary();
+    let certs = folder.path().display();
     let program =
         format!("SKERRY_CERTS={certs} SKERRY_SCHEDULER_ADDR={scheduler} {}", skerry.display());
     let health = shell(&format!("{program} ctl health"));

@@ -30,7 +30,9 @@ fn unpacked(file: &str) -> String {
 
 #[track_caller]
 fn assert_has(text: &str, all: &[&str]) {
-    all.iter().for_each(|words| assert!(text.contains(words), "no {words} in {text:.2000}"));
+    for words in all.iter() {
+        assert!(text.contains(words), "no {words} in {text:.2000}");
+    }
 }
 
 fn plant(certs: &Certs, at: SocketAddr, ground: &TestEnv) {
@@ -65,8 +67,8 @@ async fn an_archive_for_a_bug_report_has_no_canary() {
         );
         let launch = certs.secure(ground.playground(), &config);
         let process = launch.environment([("AWS_SECRET_ACCESS_KEY", "canary")]).start();
-        let (at, file) =
-            (process.addresses().scheduler, ground.path("report.tgz").display().to_string());
+        let at = process.addresses().scheduler;
+        let file = ground.path("report.tgz").display().to_string();
         plant(&certs, at, &ground);
         certs.ctl(at, "config set block-cache-size 77MiB").assert_success();
         for (port, path) in [
@@ -111,7 +113,8 @@ fn an_archive_has_what_is_left_of_a_cluster() {
     let ground = cluster.env();
     let at = cluster.address();
     let [store, dead] = [cluster.store(0), cluster.store(1)];
-    let (status, dead_status) = (store.addresses().status, dead.addresses().status);
+    let status = store.addresses().status;
+    let dead_status = dead.addresses().status;
     until("the member has the row", || {
         http(at, "GET", "/diagnostics").1.contains(&dead_status.to_string()).then_some(())
     });
@@ -140,7 +143,8 @@ fn an_archive_has_what_is_left_of_a_cluster() {
 fn a_dead_store_that_showed_keys_may_have_left_them_in_the_texts_of_others() {
     let ground = TestEnv::new();
     let scheduler = ground.scheduler().start();
-    let (at, file) = (scheduler.addresses().scheduler, ground.path("1.tgz").display().to_string());
+    let at = scheduler.addresses().scheduler;
+    let file = ground.path("1.tgz").display().to_string();
     let store = ground
         .server(at)
         .flag("--config", ground.write_file("store.toml", "log.redact = false"))

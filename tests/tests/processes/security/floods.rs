@@ -41,7 +41,8 @@ async fn idle_connections_and_half_handshakes_are_bounded_and_harm_no_other_clie
     );
     let process = certs.secure(ground.playground(), &config).start();
     let skerry_tests::process::Addresses { scheduler, store, status } = process.addresses();
-    let (client, node) = (certs.dialer("client"), certs.dialer("node"));
+    let client = certs.dialer("client");
+    let node = certs.dialer("node");
     let load = start_load(scheduler, connect(scheduler, client.clone()).await);
     let report = |when: &str| {
         let mib =

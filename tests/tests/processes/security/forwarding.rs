@@ -38,8 +38,9 @@ impl Cluster {
         let context = until_async("the first region is split", async || {
             let found = client.region(b"").await.ok()?;
             let region = found.region.filter(|it| !it.end_key.is_empty())?;
-            let (region_id, region_epoch, peer) =
-                (region.id, region.region_epoch, Some(found.leader?));
+            let region_id = region.id;
+            let region_epoch = region.region_epoch;
+            let peer = Some(found.leader?);
             Some(Context { region_id, region_epoch, peer, ..Default::default() })
         });
         Cluster { context: Some(context.await), scheduler, target, proxy, certs }
@@ -54,7 +55,9 @@ impl Cluster {
     }
 
     fn put(&self, key: &'static str, bytes: usize) -> RawPutRequest {
-        let (context, key, value) = (self.context.clone(), key.into(), vec![7; bytes].into());
+        let context = self.context.clone();
+        let key = key.into();
+        let value = vec![7; bytes].into();
         RawPutRequest { context, key, value, ..Default::default() }
     }
 
@@ -83,7 +86,8 @@ fn assert_fails<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, words
 async fn calls_are_forwarded_once_and_only_to_stores() {
     let ground = TestEnv::new();
     let cluster = Cluster::start(&ground).await;
-    let (mut client, put) = (cluster.client("client"), || cluster.put("k", 1));
+    let mut client = cluster.client("client");
+    let put = || cluster.put("k", 1);
     let here = client.raw_put(to("", put())).await.expect("a response").into_inner();
     assert!(here.region_error.expect("an error").store_not_match.is_some());
     client.raw_put(cluster.forwarded(cluster.put("k", 1 << 20))).await.expect("a put");
@@ -96,10 +100,12 @@ async fn calls_are_forwarded_once_and_only_to_stores() {
     for other in [cluster.scheduler.addresses().scheduler, cluster.target.addresses().status] {
         assert_fails(client.raw_put(to(other, put())).await, Code::InvalidArgument, "no store");
     }
-    let (mut again, caller) = (cluster.forwarded(put()), "10.0.0.7:0 cn=73686F70");
+    let mut again = cluster.forwarded(put());
+    let caller = "10.0.0.7:0 cn=73686F70";
     again.metadata_mut().insert(CALLER_HEADER, caller.parse().expect("text"));
     assert_fails(cluster.client("node").raw_put(again).await, Code::InvalidArgument, "only once");
-    let (admin, status) = (cluster.certs.dialer("admin"), cluster.proxy.addresses().status);
+    let admin = cluster.certs.dialer("admin");
+    let status = cluster.proxy.addresses().status;
     for (result, count) in [("ok", 2), ("refused", 3), ("failed", 0)] {
         let series = format!("skerry_forwarded_calls_total{{result=\"{result}\"}}");
         assert_eq!(metric(&admin, status, &series).await, count);
@@ -107,7 +113,8 @@ async fn calls_are_forwarded_once_and_only_to_stores() {
 
     let mut open = cluster.stream("client", put()).await;
     open.message().await.expect("a response");
-    let (mut late, request) = (cluster.client("client"), cluster.forwarded(put()));
+    let mut late = cluster.client("client");
+    let request = cluster.forwarded(put());
     cluster.target.kill();
     assert_fails(open.message().await, Code::Unknown, "the outcome is unknown");
     assert_fails(late.raw_put(request).await, Code::Unavailable, "cannot forward");
@@ -117,7 +124,8 @@ async fn calls_are_forwarded_once_and_only_to_stores() {
 async fn a_forwarded_call_has_the_rights_of_its_client_until_that_is_revoked() {
     let ground = TestEnv::new();
     let cluster = Cluster::start(&ground).await;
-    let (mut shop, put) = (cluster.client("shop"), |key| cluster.forwarded(cluster.put(key, 1)));
+    let mut shop = cluster.client("shop");
+    let put = |key| cluster.forwarded(cluster.put(key, 1));
     assert_eq!(shop.raw_put(put("s")).await.expect("a put").into_inner(), Default::default());
     for foreign in ["", "t"] {
         assert_fails(
@@ -154,7 +162,8 @@ async fn forwarding_keeps_to_the_limits_and_ends_with_the_store() {
     assert_fails(large.message().await, Code::OutOfRange, "request-size-max");
 
     let ask = || cluster.forwarded(GetHealthFeedbackRequest::default());
-    let (mut clients, mut last) = (Vec::from_iter((0..64).map(|_| cluster.client("shop"))), Ok(()));
+    let mut clients: Vec<_> = (0..64).map(|_| cluster.client("shop")).collect();
+    let mut last = Ok(());
     for client in &mut clients {
         last = client.get_health_feedback(ask()).await.map(drop);
     }

@@ -28,7 +28,8 @@ async fn roles_ranges_and_quotas_hold_over_http() {
         let (certs, process) = start(&ground, mode);
         let scheduler = process.addresses().scheduler;
         let open = async |name| HttpConnection::open(&certs.dialer(name), scheduler).await.unwrap();
-        let (mut a, mut b) = (open("a").await, open("b").await);
+        let mut a = open("a").await;
+        let mut b = open("b").await;
         open("metrics").await.expect_status(403, "GET /kv/raw/a/k", "").await;
         a.expect_status(403, "GET /kv/raw/b\nSkerry-Caller: 127.0.0.1:0 cn=62", "").await;
         for kind in ["raw", "txn"] {
@@ -73,7 +74,8 @@ async fn a_caller_that_neither_sends_nor_reads_holds_up_no_other_and_no_timestam
     let (certs, process) = start(&ground, "require");
     let scheduler = process.addresses().scheduler;
     let open = async |name| HttpConnection::open(&certs.dialer(name), scheduler).await.unwrap();
-    let (value, mut stalled) = (vec![0; 4 << 20], Vec::new());
+    let value = vec![0; 4 << 20];
+    let mut stalled = Vec::new();
     open("a").await.expect_status(204, "PUT /kv/txn/a/k", &value).await;
 
     // Responses that are too large for the buffers of a socket.

@@ -49,7 +49,8 @@ impl Cluster {
             "storage.lock-wait-ms = 50000\n[security]\nmode = 'accept'\nlimited-clients = [{limits}]"
         );
         let process = certs.secure(ground.playground(), &config).start();
-        let (scheduler, store) = (process.addresses().scheduler, process.addresses().store);
+        let scheduler = process.addresses().scheduler;
+        let store = process.addresses().store;
         let client = connect(scheduler, certs.dialer("client")).await;
         client.put("ready", "").await.expect("the region has a leader");
         let context =
@@ -69,7 +70,8 @@ impl Cluster {
     async fn commit_half(&self) -> u64 {
         let start_version = self.now().await;
         self.b.prewrite(&["b/1", "b/2"], start_version).await;
-        let (keys, commit_version) = (vec!["b/1".into()], self.now().await);
+        let keys = vec!["b/1".into()];
+        let commit_version = self.now().await;
         assert_eq!(
             send!(self.b, kv_commit, CommitRequest { keys, start_version, commit_version }).error,
             None
@@ -86,7 +88,9 @@ impl Caller {
     /// Writes locks that live as long as they may, and that readers can push. The first key is the primary.
     async fn prewrite(&self, keys: &[&'static str], start_version: u64) {
         let mutations = keys.iter().map(|key| mutation(Op::Put, key)).collect();
-        let (primary_lock, lock_ttl, min_commit_ts) = (keys[0].into(), u64::MAX, start_version + 1);
+        let primary_lock = keys[0].into();
+        let lock_ttl = u64::MAX;
+        let min_commit_ts = start_version + 1;
         let response = send!(
             self,
             kv_prewrite,
@@ -101,8 +105,10 @@ impl Caller {
         start_version: u64,
         wait_timeout: i64,
     ) -> Option<KeyError> {
-        let (mutations, primary_lock) = (vec![mutation(Op::PessimisticLock, key)], key.into());
-        let (for_update_ts, lock_ttl) = (start_version, u64::MAX);
+        let mutations = vec![mutation(Op::PessimisticLock, key)];
+        let primary_lock = key.into();
+        let for_update_ts = start_version;
+        let lock_ttl = u64::MAX;
         let mut response = send!(
             self,
             kv_pessimistic_lock,
@@ -130,7 +136,8 @@ async fn a_limited_client_has_the_store_decide_only_its_own_async_commits() {
     let start_version = cluster.now().await;
     // That of `a` is complete. That of `b` is still locking its keys.
     for (caller, key, secondaries) in [(a, "a/1", vec![]), (b, "b/1", vec!["b/2".into()])] {
-        let (mutations, primary_lock) = (vec![mutation(Op::Put, key)], key.into());
+        let mutations = vec![mutation(Op::Put, key)];
+        let primary_lock = key.into();
         let prewritten = send!(
             caller,
             kv_prewrite,
@@ -147,7 +154,8 @@ async fn a_limited_client_has_the_store_decide_only_its_own_async_commits() {
     let txn_infos = vec![TxnInfo { txn: start_version, status: 0 }];
     assert_eq!(send!(a, kv_resolve_lock, ResolveLockRequest { txn_infos }).error, None);
     assert_eq!(Vec::from_iter(cluster.locks().await.into_iter().map(|lock| lock.key)), ["b/1"]);
-    let (key, version) = ("a/1".into(), cluster.now().await);
+    let key = "a/1".into();
+    let version = cluster.now().await;
     assert_eq!(send!(unlimited, kv_get, GetRequest { key, version }).value, "new");
 }
 
@@ -159,7 +167,8 @@ async fn a_misled_client_resolves_each_lock_by_its_own_primary_key() {
     for keys in [vec![], vec!["b/2".into()]] {
         let start_version = cluster.commit_half().await;
         send!(unlimited, kv_resolve_lock, ResolveLockRequest { start_version, keys });
-        let (key, version) = ("b/2".into(), cluster.now().await);
+        let key = "b/2".into();
+        let version = cluster.now().await;
         let found = send!(b, kv_get, GetRequest { key, version, need_commit_ts: true });
         assert!(found.commit_ts > start_version, "half of a commit is lost: {found:?}");
     }
@@ -241,7 +250,8 @@ async fn a_forged_lock_hides_no_commit_from_reads_and_backups() {
     let cluster = Cluster::start(LIMITS).await;
     let start_ts = cluster.commit_half().await;
     cluster.a.prewrite(&["a/1", "a/2"], start_ts).await;
-    let (mut misled, version) = (cluster.unlimited.clone(), cluster.now().await);
+    let mut misled = cluster.unlimited.clone();
+    let version = cluster.now().await;
     misled.context.resolved_locks = vec![start_ts];
     assert!(send!(misled, kv_get, GetRequest { key: "b/2".into(), version }).error.is_some());
     let scan = send!(misled, kv_scan, ScanRequest { start_key: "b/2".into(), version, limit: 9 });
@@ -264,7 +274,8 @@ async fn a_limited_client_pushes_no_commit_into_the_future() {
     let cluster = Cluster::start(LIMITS).await;
     let Cluster { a, b, .. } = &cluster;
     for way in 0..6 {
-        let (key, ts) = ("a/k".into(), cluster.now().await + Ts::compose(900, 0).get());
+        let key = "a/k".into();
+        let ts = cluster.now().await + Ts::compose(900, 0).get();
         match way {
             0 => drop(send!(a, kv_get, GetRequest { key, version: ts })),
             1 => drop(send!(a, kv_batch_get, BatchGetRequest { keys: vec![key], version: ts })),
@@ -285,7 +296,8 @@ async fn a_limited_client_pushes_no_commit_into_the_future() {
             )),
             _ => drop(a.lock("a/k", ts, 1).await),
         }
-        let (mutations, start_version) = (vec![mutation(Op::Put, "b/k")], cluster.now().await);
+        let mutations = vec![mutation(Op::Put, "b/k")];
+        let start_version = cluster.now().await;
         let done = send!(
             b,
             kv_prewrite,
@@ -304,7 +316,8 @@ async fn a_limited_client_pushes_no_commit_into_the_future() {
 async fn a_forged_wait_closes_no_cycle_but_a_real_one_does() {
     let cluster = Cluster::start(LIMITS).await;
     let Cluster { a, b, unlimited, .. } = &cluster;
-    let (holder, waiter) = (cluster.now().await, cluster.now().await);
+    let holder = cluster.now().await;
+    let waiter = cluster.now().await;
     for (caller, key, start_ts) in [(b, "b/secret", holder), (b, "b/k", waiter), (a, "a/k", waiter)]
     {
         assert_eq!(caller.lock(key, start_ts, 1).await, None);
@@ -330,7 +343,8 @@ async fn a_forged_wait_closes_no_cycle_but_a_real_one_does() {
 #[tokio::test]
 async fn the_locks_of_a_limited_client_expire_within_minutes() {
     let cluster = Cluster::start(LIMITS).await;
-    let (a, start_version) = (&cluster.a, cluster.now().await);
+    let a = &cluster.a;
+    let start_version = cluster.now().await;
     a.prewrite(&["a/1", "a/2"], start_version).await;
     a.lock("a/3", start_version, 1).await;
     send!(
@@ -351,7 +365,8 @@ async fn a_split_needs_its_right_and_stored_bounds_are_no_longer_than_keys() {
     let limits = format!("{LIMITS}, {{ name = 'b', start = 'c/', end = 'c0', split = true }}");
     let cluster = Cluster::start(&limits).await;
     let long = format!("c/{:10000}", "");
-    let (start_key, end_key) = ("c/".into(), long.clone().into());
+    let start_key = "c/".into();
+    let end_key = long.clone().into();
     let deleted = send!(cluster.b, kv_delete_range, DeleteRangeRequest { start_key, end_key });
     assert!(deleted.error.contains("over the limit"), "{deleted:?}");
     let split = async |key: &str| {

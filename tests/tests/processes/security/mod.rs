@@ -85,8 +85,8 @@ async fn ask(
     address: SocketAddr,
     request: &str,
 ) -> std::io::Result<(u16, String)> {
-    let (mut connection, mut text) =
-        (dialer.connect_http(&address.to_string()).await?, String::new());
+    let mut connection = dialer.connect_http(&address.to_string()).await?;
+    let mut text = String::new();
     connection.write_all(format!("{request} HTTP/1.0\r\n\r\n").as_bytes()).await?;
     connection.read_to_string(&mut text).await?;
     let status = text.split(' ').nth(1).and_then(|status| status.parse().ok());

@@ -85,7 +85,8 @@ fn bad_peers(ground: &TestEnv, certs: &Certs) -> Vec<(&'static str, Peer)> {
     revoke.flag("--dir", certs.folder.path()).run_to_end().assert_success();
     let other = Certs::create(ground, "other").folder;
     let foreign = Dialer::with_files(certs.folder.ca(), other.cert("node"), other.key("node"));
-    let (start, end) = (node.valid_s.start, node.valid_s.end);
+    let start = node.valid_s.start;
+    let end = node.valid_s.end;
     let server = CertSubject { is_client: false, hosts: vec!["localhost".into()], ..node.clone() };
     vec![
         ("plain", Peer::Dialing(Dialer::default())),

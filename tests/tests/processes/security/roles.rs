@@ -32,9 +32,10 @@ async fn each_role_gets_its_own_at_every_member_and_admins_are_logged() {
         for (request, allowed) in table {
             for holder in ["node", "admin", "client", "metrics"] {
                 let dialer = certs.dialer(holder);
-                let is_denied = match request.starts_with('/') {
-                    true => call(&dialer, member, request).await == Some(Code::PermissionDenied),
-                    false => ask(&dialer, member, request).await.expect("a response").0 == 403,
+                let is_denied = if request.starts_with('/') {
+                    call(&dialer, member, request).await == Some(Code::PermissionDenied)
+                } else {
+                    ask(&dialer, member, request).await.expect("a response").0 == 403
                 };
                 assert_eq!(is_denied, !allowed.contains(holder), "{holder}: {request} at {member}");
             }
@@ -97,8 +98,8 @@ fn assert_outside<T: std::fmt::Debug>(result: Result<T, Error>) {
 async fn a_limited_client_stays_in_its_range_in_calls_and_in_streams() {
     let ground = TestEnv::new();
     let certs = Certs::create(&ground, "certs");
-    let (shop, process) =
-        (issue(&certs, "shop"), certs.secure(ground.playground(), LIMITS).start());
+    let shop = issue(&certs, "shop");
+    let process = certs.secure(ground.playground(), LIMITS).start();
     let scheduler = [process.addresses().scheduler.to_string()];
     let scheduler =
         Arc::new(SchedulerClient::connect_with(&scheduler, shop.clone()).await.expect("a cluster"));
@@ -167,7 +168,8 @@ async fn a_limited_client_ends_no_transaction_at_a_foreign_primary_key() {
     )
     .await;
     let skerry_tests::client::RegionLeader { mut store, context, .. } = leader.expect("a leader");
-    let (context, start_version) = (Some(context), 5);
+    let context = Some(context);
+    let start_version = 5;
     let mutations = ["bank/a", "shop/a"].map(|key| Mutation {
         key: key.into(),
         value: "v".into(),
@@ -198,7 +200,8 @@ async fn a_limited_client_ends_no_transaction_at_a_foreign_primary_key() {
 async fn a_client_of_one_keyspace_has_all_of_it_and_nothing_of_the_next() {
     let ground = TestEnv::new();
     let certs = Certs::create(&ground, "certs");
-    let (tenant, neighbour) = (issue(&certs, "tenant"), issue(&certs, "neighbour"));
+    let tenant = issue(&certs, "tenant");
+    let neighbour = issue(&certs, "neighbour");
     let process = certs.secure(ground.playground().flag("--api-version", "2"), LIMITS).start();
     let scheduler = process.addresses().scheduler;
     start_load(scheduler, connect(scheduler, tenant.clone()).await).finish();

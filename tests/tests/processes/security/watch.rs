@@ -24,9 +24,10 @@ async fn a_limited_client_watches_only_its_keys_without_a_name_until_it_is_revok
     let ground = TestEnv::new();
     let (certs, _process, at) = start(&ground, 60_000);
     let open = async |name| HttpConnection::open(&certs.dialer(name), at).await.unwrap();
-    let (a, all) =
-        (connect(at, certs.dialer("a")).await, connect(at, certs.dialer("client")).await);
-    let (named, wider) = (WatchOptions::prefix("a/").named("n"), WatchOptions::prefix("a"));
+    let a = connect(at, certs.dialer("a")).await;
+    let all = connect(at, certs.dialer("client")).await;
+    let named = WatchOptions::prefix("a/").named("n");
+    let wider = WatchOptions::prefix("a");
     all.watch(named.clone()).await.unwrap();
     for options in [named, wider.clone(), wider.raw()] {
         let refused = async { a.watch(options).await?.next().await }.await;
@@ -91,10 +92,8 @@ async fn the_watches_of_one_client_leave_memory_for_its_requests_and_for_other_c
 async fn a_stream_that_is_not_read_is_cut_and_holds_up_no_write() {
     let ground = TestEnv::new();
     let (certs, _process, at) = start(&ground, 2_000);
-    let (mut unread, client) = (
-        HttpConnection::open(&certs.dialer("a"), at).await.unwrap(),
-        connect(at, certs.dialer("a")).await,
-    );
+    let mut unread = HttpConnection::open(&certs.dialer("a"), at).await.unwrap();
+    let client = connect(at, certs.dialer("a")).await;
     unread.watch("GET /kv/watch/raw?prefix=a/").await;
     // More than the buffers of a socket hold.
     for _ in 0..24 {

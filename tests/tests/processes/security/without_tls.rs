@@ -5,7 +5,8 @@ use super::*;
 #[test]
 fn a_new_directory_needs_tls_or_a_word_and_an_old_one_only_warns() {
     let ground = TestEnv::new();
-    let (certs, scheduler) = (Certs::create(&ground, "certs"), ground.scheduler().start());
+    let certs = Certs::create(&ground, "certs");
+    let scheduler = ground.scheduler().start();
     let own = format!("127.0.0.1:{}", skerry_tests::process::free_port());
     let node = Launcher::new("node").flag("--join", own).flag("--store-addr", "127.0.0.1:0");
     let everywhere =

@@ -45,7 +45,8 @@ fn api(process: &Process, path: &str) -> serde_json::Value {
 fn a_change_reaches_all_stores_or_one_and_those_that_were_down() {
     let ground = TestEnv::new();
     let launch = configured(&ground, ground.scheduler(), "scheduler.store-disconnected-ms = 6000");
-    let (scheduler, at) = (launch.start(), launch.addresses().scheduler);
+    let scheduler = launch.start();
+    let at = launch.addresses().scheduler;
     let first =
         configured(&ground, ground.named_server(at, "a"), "storage.memory-usage-limit = '4GiB'")
             .start();
@@ -92,7 +93,8 @@ fn a_change_reaches_all_stores_or_one_and_those_that_were_down() {
         told(at, "events").contains(&format!("of store {id} was changed to 64MiB")).then_some(())
     });
     scheduler.kill();
-    let (_scheduler, second) = (launch.start(), second_launch.start());
+    let _scheduler = launch.start();
+    let second = second_launch.start();
     until("the store has its overrides again", || {
         let page = http(second.addresses().status, "GET", "/config").1;
         [r#""region-split-size":"500MiB""#, r#""block-cache-size":"64MiB""#]
@@ -127,7 +129,9 @@ fn a_store_refuses_overrides_that_ctl_has_not_checked() {
 #[test]
 fn every_scheduler_follows_the_log_level() {
     let cluster = Cluster::builder().separate_processes(3, 0).build();
-    cluster.schedulers().for_each(|member| member.set_flag("--log-level", "error"));
+    for member in cluster.schedulers() {
+        member.set_flag("--log-level", "error");
+    }
     cluster.start();
     let follower = (cluster.scheduler_leader() + 1) % 3;
     cluster.scheduler(follower).kill();

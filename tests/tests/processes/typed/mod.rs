@@ -79,7 +79,8 @@ impl<'a> Stage<'a> {
             let (_, body) = client::http(self.cluster.addresses().scheduler, "GET", &path);
             serde_json::from_str(&body).expect("JSON")
         };
-        let (regions, stores) = (get("/regions"), get("/stores"));
+        let regions = get("/regions");
+        let stores = get("/stores");
         let region = &regions["regions"][0];
         let leader = &region["leader"]["store_id"];
         let peers = region["peers"].as_array().into_iter().flatten();
@@ -123,9 +124,10 @@ impl<'a> Stage<'a> {
             .output()
             .expect("every system has timeout and sh");
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        match ran.status.success() {
-            true => Ok(text(&ran.stdout)),
-            false => Err(format!("{}: {}{}", ran.status, text(&ran.stderr), text(&ran.stdout))),
+        if ran.status.success() {
+            Ok(text(&ran.stdout))
+        } else {
+            Err(format!("{}: {}{}", ran.status, text(&ran.stderr), text(&ran.stdout)))
         }
     }
 
@@ -415,7 +417,8 @@ fn everything_that_we_tell_people_to_type_works() {
     let told = told::everywhere(&grammar);
     let ground = TestEnv::new();
     let mut stage = Stage::new(&ground, &grammar);
-    let (mut seen, mut broken) = (BTreeSet::new(), Vec::new());
+    let mut seen = BTreeSet::new();
+    let mut broken = Vec::new();
     let mut tally: BTreeMap<String, usize> = BTreeMap::new();
     for it in &told {
         if !seen.insert((it.kind, &it.text)) {
@@ -437,7 +440,9 @@ fn everything_that_we_tell_people_to_type_works() {
     stage.stop_servers();
     stage.cluster.stop().assert_success();
     println!("\n{} commands in {} places:", seen.len(), told.len());
-    tally.iter().for_each(|(done, count)| println!("{count:5} {done}"));
+    for (done, count) in tally.iter() {
+        println!("{count:5} {done}");
+    }
 
     for (entry, _) in listed::LISTED {
         if !told.iter().any(|it| care(&it.text).is_some_and(|(found, _)| found == *entry)) {

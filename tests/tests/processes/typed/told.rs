@@ -83,7 +83,8 @@ impl Grammar {
             return Some((Kind::Flag, words.to_string()));
         }
         let mut rest = words.split(' ').skip_while(|word| is_setting(word));
-        let (first, second) = (rest.next()?, rest.next()?);
+        let first = rest.next()?;
+        let second = rest.next()?;
         let is_of_ctl = self.commands.contains(&format!("skerry ctl {first} {second}"));
         let whole = match first {
             "ctl" => format!("skerry {words}"),

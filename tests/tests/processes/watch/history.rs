@@ -18,8 +18,8 @@ fn splits_leader_moves_merges_and_restarts_lose_and_repeat_nothing() {
         .start();
     let at = cluster.address();
     let client = connect(cluster.address());
-    let ([mut txn, mut raw], mut away) =
-        (Mirror::both(&client, Start::Now), Mirror::both(&client, Start::Now));
+    let [mut txn, mut raw] = Mirror::both(&client, Start::Now);
+    let mut away = Mirror::both(&client, Start::Now);
     away.iter_mut().for_each(Mirror::close);
     let mut commits = Vec::new();
     let mut check = |step: &str| {
@@ -119,7 +119,8 @@ fn once_the_log_has_passed_a_token_raw_keys_reload_and_commits_are_still_exact()
     let ground = TestEnv::new();
     let config = "[raftstore]\nlog-gc-ticks = 1\nlog-gc-threshold = 2\nlog-gc-count-max = 4";
     let launch = ground.playground().flag("--config", ground.write_file("skerry.toml", config));
-    let (mut process, client) = (Some(launch.start()), connect(launch.addresses().scheduler));
+    let mut process = Some(launch.start());
+    let client = connect(launch.addresses().scheduler);
     let mut mirrors = Mirror::both(&client, Start::Now);
     until("the log has passed", || {
         put(&client, "k1", "a");
@@ -130,7 +131,9 @@ fn once_the_log_has_passed_a_token_raw_keys_reload_and_commits_are_still_exact()
         client.transaction(|txn| txn.delete("k1")).and(client.remove("k1")).unwrap();
         put(&client, "k2", "b");
         put(&client, "k2", "c");
-        (0..20).for_each(|_| put(&client, "other", ""));
+        for _ in 0..20 {
+            put(&client, "other", "");
+        }
         // A store keeps recent entries in memory too.
         process.take().unwrap().stop().assert_success();
         process = Some(launch.start());
@@ -151,8 +154,8 @@ fn a_start_becomes_too_old_unless_a_name_keeps_it() {
         until("it opens in time", || client.watch(options.clone().named("rust")).ok()?.token());
     put(&client, "k", "1");
     put(&client, "k", "2");
-    let (resume, target) =
-        (format!("watch k --from {token} --limit 2"), format!("GET /kv/watch/txn?from={token}"));
+    let resume = format!("watch k --from {token} --limit 2");
+    let target = format!("GET /kv/watch/txn?from={token}");
     run(at, &format!("{resume} --name ctl"));
     block_on(async {
         HttpConnection::open_plaintext(at)
@@ -175,7 +178,9 @@ fn a_start_becomes_too_old_unless_a_name_keeps_it() {
     assert_eq!(run(at, &resume).matches("\tput\tk\t").count(), 2);
 
     run(at, "watches remove ctl");
-    ["http", "rust"].iter().for_each(|name| client.remove_watch(name).unwrap());
+    for name in ["http", "rust"].iter() {
+        client.remove_watch(name).unwrap();
+    }
     let late = options.from(Start::Token(token));
     let error = until("it is too old", || client.watch(late.clone()).err());
     assert!(matches!(error, Error::TooOld(_)), "{error}");

@@ -52,8 +52,8 @@ async fn a_stream_has_only_its_keyspace_resumes_by_its_id_and_ends_with_the_keys
 async fn a_stream_reloads_a_huge_transaction_and_ends_when_the_node_stops() {
     let ground = TestEnv::new();
     let (process, at, client) = start(&ground, "");
-    let (mut all, mut one) =
-        (HttpConnection::open_plaintext(at).await, HttpConnection::open_plaintext(at).await);
+    let mut all = HttpConnection::open_plaintext(at).await;
+    let mut one = HttpConnection::open_plaintext(at).await;
     all.watch("GET /kv/watch/txn?prefix=k").await;
     one.watch("GET /kv/watch/txn?key=k").await;
     let pairs = || (1..10).map(|length| ("k".repeat(length), vec![b'v'; 1 << 20]));
@@ -79,7 +79,8 @@ fn a_browser_resumes_after_a_restart_and_the_page_shows_named_watches() {
         Err(reason) => return report_skipped("EventSource", &reason),
     };
     let launch = ground.playground();
-    let (process, at) = (launch.start(), launch.addresses().scheduler);
+    let process = launch.start();
+    let at = launch.addresses().scheduler;
     connect(at).watch(WatchOptions::prefix("").named("mirror")).unwrap();
     browser.open(&format!("http://{at}/"));
     browser.wait_until(

@@ -80,8 +80,9 @@ impl Mirror {
     fn catch_up(&mut self) -> String {
         let Mirror { client, options, watch, pairs } = self;
         let watch = watch.get_or_insert_with(|| client.watch(options.clone()).expect("it resumes"));
-        let (txn, time, mut seen) =
-            (client.begin().expect("a timestamp"), Stopwatch::start(), Vec::new());
+        let txn = client.begin().expect("a timestamp");
+        let time = Stopwatch::start();
+        let mut seen = Vec::new();
         let shown = |it: &Change| {
             format!(
                 "{}={}",
@@ -92,21 +93,22 @@ impl Mirror {
         loop {
             let event =
                 watch.next_timeout(WAIT_TIMEOUT.saturating_sub(time.elapsed())).expect("no error");
-            let (text, gone, changes) = match event
-                .unwrap_or_else(|| panic!("{options:?} stands after {seen:?}"))
-            {
-                Event::Checkpoint(ts) if ts >= txn.start_ts() => break,
-                Event::Checkpoint(_) => continue,
-                Event::Commit { changes, .. } => {
-                    (Vec::from_iter(changes.iter().map(shown)).join(","), vec![]..vec![], changes)
-                }
-                Event::DeleteRange { start, end, .. } => (
-                    format!("delete {}..{}", start.escape_ascii(), end.escape_ascii()),
-                    start..end,
-                    vec![],
-                ),
-                Event::Reload { start, end, pairs, .. } => ("reload".into(), start..end, pairs),
-            };
+            let (text, gone, changes) =
+                match event.unwrap_or_else(|| panic!("{options:?} stands after {seen:?}")) {
+                    Event::Checkpoint(ts) if ts >= txn.start_ts() => break,
+                    Event::Checkpoint(_) => continue,
+                    Event::Commit { changes, .. } => (
+                        changes.iter().map(shown).collect::<Vec<_>>().join(","),
+                        vec![]..vec![],
+                        changes,
+                    ),
+                    Event::DeleteRange { start, end, .. } => (
+                        format!("delete {}..{}", start.escape_ascii(), end.escape_ascii()),
+                        start..end,
+                        vec![],
+                    ),
+                    Event::Reload { start, end, pairs, .. } => ("reload".into(), start..end, pairs),
+                };
             seen.push(text);
             pairs.retain(|key, _| !gone.contains(key));
             for Change { key, value, .. } in changes {

@@ -79,7 +79,7 @@ fn the_commands_print_what_the_page_says() {
         .replace(DOCUMENTED_SCHEDULER_ADDRESS, &at.to_string());
     let (commands, expected): (Vec<_>, Vec<_>) =
         session.lines().partition(|it| it.starts_with("$ "));
-    let script = String::from_iter(commands.iter().map(|it| format!("{}\n", &it[2..])));
+    let script: String = commands.iter().map(|it| format!("{}\n", &it[2..])).collect();
     let mut shell = Command::new("sh");
     shell.args([
         "-ec",

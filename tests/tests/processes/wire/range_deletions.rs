@@ -136,8 +136,9 @@ async fn a_range_with_more_outcomes_than_fit_into_a_log_entry_is_deleted() {
     let client = cluster.shipped_client().await;
     for batch in 0..20 {
         let mut txn = client.begin().await.unwrap();
-        (0..20)
-            .for_each(|number| txn.put(format!("inbox/{batch}/{number:05000}"), "mail").unwrap());
+        for number in 0..20 {
+            txn.put(format!("inbox/{batch}/{number:05000}"), "mail").unwrap();
+        }
         txn.put("orders", "paid").unwrap();
         txn.commit().await.unwrap();
     }

@@ -17,7 +17,8 @@ impl Cluster {
     /// Commits one pair.
     async fn commit(&self, key: &'static str, value: &'static str, start: u64) {
         let context = self.client.context();
-        let (key, value) = (Bytes::from(key), Bytes::from(value));
+        let key = Bytes::from(key);
+        let value = Bytes::from(value);
         let prewrite = PrewriteRequest {
             context: context.clone(),
             mutations: vec![Mutation { key: key.clone(), value, ..Default::default() }],
@@ -158,7 +159,8 @@ async fn a_destroyed_range_is_gone_at_once_from_every_store_and_nothing_else_is(
         let refused = client::store(&store.address).unsafe_destroy_range(open).await;
         assert!(refused.expect("an answer").into_inner().error.contains("a start and an end"));
     }
-    let (mut store, context) = (cluster.client.store(), cluster.client.context());
+    let mut store = cluster.client.store();
+    let context = cluster.client.context();
     let context = context.expect("a region");
     for (key, stays) in [("a", true), ("m", false), ("z", true)] {
         let got = cluster.read_at(&mut store, context.clone(), key, 100).await;
@@ -183,7 +185,8 @@ async fn what_was_acknowledged_before_its_range_was_destroyed_comes_back_nowhere
     for round in 1..=20_u64 {
         cluster.commit("m", "v", 10 * round).await;
         let destroy = stores.iter().cloned().map(|mut store| async move {
-            let (start_key, end_key) = ("b".into(), "z".into());
+            let start_key = "b".into();
+            let end_key = "z".into();
             let request = UnsafeDestroyRangeRequest { context: None, start_key, end_key };
             store.unsafe_destroy_range(request).await.expect("an answer").into_inner()
         });
@@ -288,7 +291,8 @@ async fn a_store_tells_how_it_is_and_what_it_can_promise() {
         ("region-max-keys", "region-keys-max"),
         ("region-split-keys", "split-keys"),
     ] {
-        let (theirs, ours) = (&page["coprocessor"][theirs], &page["raftstore"][ours]);
+        let theirs = &page["coprocessor"][theirs];
+        let ours = &page["raftstore"][ours];
         assert!(!ours.is_null() && theirs == ours, "{theirs} and {ours}");
     }
     cluster.stop();

@@ -22,12 +22,15 @@ const STREAMS_PER_CONNECTION: usize = 1_000;
 const STREAM_BYTES_MAX: u64 = 48 << 10;
 
 fn put(context: &Option<Context>, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Command {
-    let (context, key, value) = (context.clone(), key.into(), value.into());
+    let context = context.clone();
+    let key = key.into();
+    let value = value.into();
     Command::RawPut(Box::new(RawPutRequest { context, key, value, ..Default::default() }))
 }
 
 fn get(context: &Option<Context>, key: impl Into<Bytes>) -> Command {
-    let (context, key) = (context.clone(), key.into());
+    let context = context.clone();
+    let key = key.into();
     Command::RawGet(Box::new(RawGetRequest { context, key, ..Default::default() }))
 }
 

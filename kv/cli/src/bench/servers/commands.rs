@@ -26,9 +26,10 @@ pub(super) fn server_commands(spec: &ServerSpec, directory: &Path) -> Result<Vec
             let path = directory.join(CONFIG_FILE);
             std::fs::write(&path, &spec.settings)
                 .map_err(|error| Error(format!("{} cannot be written: {error}", path.display())))?;
-            match spec.is_separate {
-                true => separate_commands(spec, directory),
-                false => Ok(vec![playground_command(spec, directory)?]),
+            if spec.is_separate {
+                separate_commands(spec, directory)
+            } else {
+                Ok(vec![playground_command(spec, directory)?])
             }
         }
         System::Other(other) => other.commands(spec.stores, directory),
@@ -59,11 +60,9 @@ fn with_paths(mut words: Vec<OsString>, directory: &Path, data: &str) -> Vec<OsS
 fn playground_command(spec: &ServerSpec, directory: &Path) -> Result<ServerCommand> {
     let stores = spec.stores;
     let first = free_ports(PORTS, 1 + 2 * stores, |_| false)?;
-    let (scheduler, store, status) = (
-        loopback_address(first),
-        loopback_address(first + 1),
-        loopback_address(first + 1 + stores),
-    );
+    let scheduler = loopback_address(first);
+    let store = loopback_address(first + 1);
+    let status = loopback_address(first + 1 + stores);
     let mut words = to_args(["playground", "--scheduler-addr", &scheduler]);
     words.extend(["--store-addr", &store, "--status-addr", &status].map(OsString::from));
     words.extend(["--stores".into(), stores.to_string().into()]);
@@ -107,7 +106,8 @@ pub(super) fn store_command(
     status: u16,
     directory: &Path,
 ) -> Result<ServerCommand> {
-    let (address, status) = (loopback_address(port), loopback_address(status));
+    let address = loopback_address(port);
+    let status = loopback_address(status);
     let name = format!("store-{number}");
     let mut words = to_args(["server", "--addr", &address, "--status-addr", &status]);
     words.extend(["--scheduler-addr", scheduler].map(OsString::from));

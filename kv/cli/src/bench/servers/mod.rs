@@ -196,13 +196,15 @@ pub async fn check_replicated(scheduler: &[String], replicas: usize) -> Result<(
         let peers = it.region.as_ref().map_or(0, |region| region.peers.len());
         peers >= replicas && it.pending_peers.is_empty()
     };
-    let (all, led) = (regions.len(), regions.iter().filter(is_led).count());
+    let all = regions.len();
+    let led = regions.iter().filter(is_led).count();
     let whole = regions.iter().filter(has_all).count();
-    match all > 0 && led == all && whole == all {
-        true => Ok(()),
-        false => Err(Error(format!(
+    if all > 0 && led == all && whole == all {
+        Ok(())
+    } else {
+        Err(Error(format!(
             "of {all} regions, {led} have a leader and {whole} have all {replicas} replicas"
-        ))),
+        )))
     }
 }
 

@@ -174,7 +174,8 @@ pub(super) async fn run(
         }
         Command::Keygen { file } => {
             let key = EncryptionKey::create(&file)?;
-            let (key, file) = (key.fingerprint(), file.display());
+            let key = key.fingerprint();
+            let file = file.display();
             let advice = "keep a copy elsewhere, because its backups are lost without it";
             Ok(output_from_json(format!("wrote key {key} to {file}; {advice}").into()))
         }
@@ -230,8 +231,8 @@ async fn create_backup(
     });
     let BackupReport { manifest, is_resumed, read_bytes, new_bytes, raw_pause } = created.await?;
     manifest.check_has_all_tenants()?;
-    let (seconds, pause_ms) =
-        ((SystemClock.monotonic() - began).as_secs_f64(), raw_pause.as_secs_f64() * 1e3);
+    let seconds = (SystemClock.monotonic() - began).as_secs_f64();
+    let pause_ms = raw_pause.as_secs_f64() * 1e3;
     let CommandOutput { mut text, mut json } = describe_backup(&manifest);
     text += &format!(
         "{} {} in {seconds:.1} s. Raw writes waited for at most {pause_ms:.1} ms.\n",
@@ -288,8 +289,9 @@ fn describe_restorable_period(manifest: &Manifest) -> String {
 }
 
 fn describe_backup(manifest: &Manifest) -> CommandOutput {
-    let keyspaces = Vec::from_iter(manifest.cluster.keyspaces.keys().map(String::as_str));
-    let (transactional, raw) = (manifest.pair_count(false), manifest.pair_count(true));
+    let keyspaces: Vec<_> = manifest.cluster.keyspaces.keys().map(String::as_str).collect();
+    let transactional = manifest.pair_count(false);
+    let raw = manifest.pair_count(true);
     let quotas = manifest.cluster.online_settings.quotas.iter();
     let tenants = || manifest.etcd_tenants.iter();
     let rows = [
@@ -320,14 +322,18 @@ fn describe_backup(manifest: &Manifest) -> CommandOutput {
     json["online_settings"] = json!(manifest.cluster.online_settings);
     (json["keyspaces"], json["settings"]) = (keyspaces.into(), manifest.cluster.settings.clone());
     CommandOutput {
-        text: table(&Vec::from_iter(rows.map(|(what, is)| vec![what.to_string(), is]))),
+        text: table(
+            &rows.map(|(what, is)| vec![what.to_string(), is]).into_iter().collect::<Vec<_>>(),
+        ),
         json,
     }
 }
 
 async fn list(repository: &Repository) -> Result<CommandOutput> {
-    let (mut rows, mut all) = (Vec::new(), Vec::new());
-    let (numbers, mut corrupted) = (repository.backup_numbers().await?, BTreeSet::new());
+    let mut rows = Vec::new();
+    let mut all = Vec::new();
+    let numbers = repository.backup_numbers().await?;
+    let mut corrupted = BTreeSet::new();
     let listing = repository.data_files().await?;
     // The newest first: a backup names the corruption that it has found in earlier ones.
     for number in numbers.into_iter().rev() {
@@ -393,10 +399,12 @@ async fn verify_backups(
     let verified =
         with_progress(is_json, async |meter| verify(repository, number, &meter).await).await?;
     if !verified.corrupted.is_empty() {
-        let corrupted = Vec::from_iter(verified.corrupted.iter().map(ToString::to_string));
+        let corrupted: Vec<_> = verified.corrupted.iter().map(ToString::to_string).collect();
         return Err(Error(corrupted.join("; ")));
     }
-    let (backups, files, bytes) = (verified.backups, verified.files, verified.stored_bytes);
+    let backups = verified.backups;
+    let files = verified.files;
+    let bytes = verified.stored_bytes;
     let segments = verified.segments;
     let log = if segments > 0 {
         format!(", nor in {segments} segments of the log")
@@ -423,7 +431,8 @@ fn build_schedule(
         return Err(Error("the interval must be at least a second".to_string()));
     }
     let LocationFlags { url, key_file } = place.to_absolute()?;
-    let (interval_seconds, keep_seconds) = (interval.as_secs(), keep.map(|keep| keep.as_secs()));
+    let interval_seconds = interval.as_secs();
+    let keep_seconds = keep.map(|keep| keep.as_secs());
     Ok(BackupSchedule {
         url,
         key_file,

@@ -80,10 +80,12 @@ pub(super) async fn run(
     });
     let (cluster, processes) =
         tokio::join!(join_all(cluster), fetch_processes(given, &arguments.status_addr, http));
-    let cluster = BTreeMap::from_iter(cluster);
+    let cluster: BTreeMap<_, _> = cluster.into_iter().collect();
     let texts = text_sensitivity(&cluster, &processes);
     let mut archive = Archive::default();
-    processes.into_iter().for_each(|process| archive.add_process(process, texts));
+    for process in processes {
+        archive.add_process(process, texts);
+    }
     for (name, json) in cluster {
         let texts = if FILES_WITH_MESSAGES.contains(&name) { texts } else { Sensitivity::Harmless };
         archive.add_json(format!("cluster/{name}.json"), json, texts);
@@ -100,7 +102,8 @@ pub(super) async fn run(
     let written = File::create_new(&path).and_then(|file| archive.write(file, &name, now));
     written.map_err(|error| Error(format!("cannot write {}: {error}", path.display())))?;
 
-    let (file, count) = (path.display().to_string(), archive.files.len());
+    let file = path.display().to_string();
+    let count = archive.files.len();
     let mut text = format!("wrote {file}: {count} files, without keys, values or secrets\n");
     text.extend(missing.iter().map(|line| format!("missing: {line}\n")));
     if texts == Sensitivity::Unredacted {
@@ -176,7 +179,7 @@ async fn fetch_processes(
     // For a scheduler that refuses `/diagnostics` to this certificate, or is too old to have it.
     let listed = with_timeout(http.get::<StoreList>(paths::STORES));
     let (mut all, listed) = tokio::join!(asked, listed);
-    let mut others = BTreeSet::from_iter(stores.iter().map(|it| (normalize_address(it), true)));
+    let mut others: BTreeSet<_> = stores.iter().map(|it| (normalize_address(it), true)).collect();
     others.extend(
         listed.unwrap_or_default().stores.into_iter().map(|it| (it.store.status_address, true)),
     );
@@ -219,9 +222,9 @@ impl Archive {
         let address = address.replace(|it: char| !it.is_ascii_alphanumeric() && it != '.', "-");
         let path = |name| format!("{kind}-{address}/{name}");
         self.add(path("metrics.txt"), metrics);
-        status
-            .into_iter()
-            .for_each(|it| self.add_json(path("status.json"), it, Sensitivity::Harmless));
+        for it in status {
+            self.add_json(path("status.json"), it, Sensitivity::Harmless);
+        }
         let log = diagnostics.map(|Diagnostics { version, config, log, .. }| {
             self.add_json(path("version.json"), Ok(version), Sensitivity::Harmless);
             self.add_json(path("config.json"), Ok(config), Sensitivity::Harmless);
@@ -232,9 +235,10 @@ impl Archive {
 
     fn missing(&self) -> Vec<String> {
         let lines = self.missing.iter().map(|((folder, reason), names)| {
-            match self.files.keys().any(|path| path.starts_with(&format!("{folder}/"))) {
-                true => format!("{folder} ({}): {reason}", names.join(", ")),
-                false => format!("{folder}: {reason}"),
+            if self.files.keys().any(|path| path.starts_with(&format!("{folder}/"))) {
+                format!("{folder} ({}): {reason}", names.join(", "))
+            } else {
+                format!("{folder}: {reason}")
             }
         });
         lines.collect()

@@ -62,13 +62,15 @@ pub(super) async fn describe(
     stores.retain(|store| !store.etcd_address.is_empty() && store.state() == StoreState::Up);
     // Each tenant begins at another store.
     let chosen = stores.iter().cycle().skip(tenant.id as usize % stores.len().max(1));
-    let (mut endpoints, mut hosts) = (Vec::new(), String::new());
+    let mut endpoints = Vec::new();
+    let mut hosts = String::new();
     for address in chosen.take(ENDPOINTS_MAX.min(stores.len())).map(|store| &store.etcd_address) {
         endpoints.push(match &certificate {
             Some(_) => format!("https://{address}"),
             None if tenant.name == DEFAULT_NAME => format!("http://{address}"),
             None => {
-                let (host, port) = (bare_host(address), port_of(address));
+                let host = bare_host(address);
+                let port = port_of(address);
                 let name = host_name(&tenant.name, &host);
                 let line = format!("  {host} {name}\n");
                 hosts += if hosts.contains(&line) { "" } else { &line };
@@ -76,9 +78,10 @@ pub(super) async fn describe(
             }
         });
     }
-    let (mut json, list) = (json!(tenant), shell_quote(&endpoints.join(",")));
-    let (mut etcdctl, mut apiserver) =
-        (format!("--endpoints={list}"), format!("--etcd-servers={list}"));
+    let mut json = json!(tenant);
+    let list = shell_quote(&endpoints.join(","));
+    let mut etcdctl = format!("--endpoints={list}");
+    let mut apiserver = format!("--etcd-servers={list}");
     if let Some(Certificate { folder, file, common_name }) = certificate {
         let files = [
             ("cacert", "cafile", folder.ca()),
@@ -93,9 +96,10 @@ pub(super) async fn describe(
         }
         json["common_name"] = common_name.into();
     }
-    text += &match endpoints.is_empty() {
-        true => "No store has an etcd port; start some with --etcd-addr.\n".to_string(),
-        false => format!("  etcdctl {etcdctl} put hello world\n  kube-apiserver {apiserver}\n"),
+    text += &if endpoints.is_empty() {
+        "No store has an etcd port; start some with --etcd-addr.\n".to_string()
+    } else {
+        format!("  etcdctl {etcdctl} put hello world\n  kube-apiserver {apiserver}\n")
     };
     if !hosts.is_empty() {
         text += "Without TLS the host name chooses the tenant. If it does not resolve, add to DNS or /etc/hosts:\n";

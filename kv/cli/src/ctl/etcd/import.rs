@@ -67,7 +67,8 @@ pub(super) async fn run(
     let (revision, keys) = source.revision_and_key_count().await?;
     let has_users = source.is_auth_enabled().await;
     let leases = source.leases().await.map_err(source_error)?;
-    let (lease_count, mut missed) = (leases.len(), 0);
+    let lease_count = leases.len();
+    let mut missed = 0;
     let fill = async |id| {
         with_progress(is_json, async |meter| {
             meter.begin_stage("copying keys", keys as usize);
@@ -118,8 +119,8 @@ impl Source {
             }
             _ => Dialer::default(),
         };
-        let (channel, mut metadata) =
-            (dialer.connect_lazy(&endpoint(&normalize_address(&source))?), MetadataMap::new());
+        let channel = dialer.connect_lazy(&endpoint(&normalize_address(&source))?);
+        let mut metadata = MetadataMap::new();
         if let Some(user) = user {
             let (name, password) = user.split_once(':').unwrap_or((&user, ""));
             let request = AuthenticateRequest { name: name.into(), password: password.into() };
@@ -188,7 +189,7 @@ impl Source {
         meter: &ProgressMeter<'_>,
         write: impl AsyncFn(Load) -> Result<()>,
     ) -> Result<()> {
-        let mut known = BTreeSet::from_iter(leases.iter().map(|lease| lease.id).chain([0]));
+        let mut known: BTreeSet<_> = leases.iter().map(|lease| lease.id).chain([0]).collect();
         let mut request = RangeRequest { revision, limit: INITIAL_PAGE_KEYS, ..all_keys_request() };
         loop {
             let page = match with_retries(|| self.range(request.clone())).await {
@@ -226,10 +227,9 @@ fn all_keys_request() -> RangeRequest {
 }
 
 fn source_error(status: Status) -> Error {
-    Error(match is_etcd_error(&status, skerry_etcd::Error::COMPACTED) {
-        true => {
-            "the source was compacted during the import; stop its clients, and try again".into()
-        }
-        false => format!("the source cannot be read: {}", describe_status(&status)),
+    Error(if is_etcd_error(&status, skerry_etcd::Error::COMPACTED) {
+        "the source was compacted during the import; stop its clients, and try again".into()
+    } else {
+        format!("the source cannot be read: {}", describe_status(&status))
     })
 }

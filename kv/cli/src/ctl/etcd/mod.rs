@@ -123,10 +123,8 @@ pub(super) async fn run(
     is_json: bool,
 ) -> Result<CommandOutput> {
     let scheduler = SchedulerClient::connect_with(schedulers, dialer()).await?;
-    let (admin, folder) = (
-        &EtcdAdmin::new(Arc::new(scheduler), http_client(schedulers.to_vec())),
-        certs.map(CertDirectory::new),
-    );
+    let admin = &EtcdAdmin::new(Arc::new(scheduler), http_client(schedulers.to_vec()));
+    let folder = certs.map(CertDirectory::new);
     let certificate = |tenant: &_, holder| Some(Certificate::new(folder.clone()?, tenant, holder));
     let created = async |tenant: EtcdTenantInfo, text: String| {
         let certificate = certificate(&tenant, None);

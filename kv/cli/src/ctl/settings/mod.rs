@@ -121,7 +121,8 @@ async fn unset(keys: Vec<String>, http: &HttpClient) -> Result<CommandOutput> {
     let back: Map<_, _> = keys.iter().map(|key| (key.clone(), Value::Null)).collect();
     http.post(paths::CONFIG, &back).await?;
     let found: ConfigResponse = http.get(paths::CONFIG).await?;
-    let (mut text, mut json) = (String::new(), Map::new());
+    let mut text = String::new();
+    let mut json = Map::new();
     for key in keys {
         let value = find_setting(&found, &key)?;
         text += &format!("{key} is {} again, as the configuration says\n", format_setting(&value));

@@ -77,7 +77,8 @@ fn describe_problem(store: &StoreSettings, overrides: &Overrides) -> Option<Stri
 fn problem_report(status: &OverridesStatus, keys: &[String]) -> CommandOutput {
     let obstacle = |store| describe_problem(store, &status.overrides);
     let json = status.stores.iter().map(|store| {
-        let values = BTreeMap::from_iter(keys.iter().map(|key| (key, effective_value(store, key))));
+        let values: BTreeMap<_, _> =
+            keys.iter().map(|key| (key, effective_value(store, key))).collect();
         json!({ "id": store.id, "values": values, "problem": obstacle(store) })
     });
     let lines = status.stores.iter().filter_map(obstacle).map(|line| line + "\n");
@@ -108,7 +109,8 @@ pub(super) async fn show(
     http: &HttpClient,
 ) -> Result<CommandOutput> {
     let status = fetch_status(store, http).await?;
-    let keys = Vec::from_iter(Config::default().values().into_keys().filter(|key| is_online(key)));
+    let keys: Vec<_> =
+        Config::default().values().into_keys().filter(|key| is_online(key)).collect();
     for key in &keys {
         let groups = group_stores(&status.stores, |it| {
             Some((effective_value(it, key)?, it.overrides.get(key).and(it.file.get(key))))
@@ -132,7 +134,9 @@ pub(super) async fn get(key: &str, store: Option<u64>, http: &HttpClient) -> Res
         [(value, _)] => format!("{value}\n"),
         groups => groups.iter().map(|(value, stores)| format!("{value} on {stores}\n")).collect(),
     };
-    notes.text.lines().for_each(|line| eprintln!("skerry: {line}"));
+    for line in notes.text.lines() {
+        eprintln!("skerry: {line}");
+    }
     Ok(CommandOutput { text, ..notes })
 }
 
@@ -152,8 +156,8 @@ pub(super) async fn change(
         let parsed = Config::default().with_values(&[(key.clone(), text)].into());
         *value = parsed.map_err(|reason| Error(format!("{key}: {reason}")))?.values().remove(key);
     }
-    let (keys, change) =
-        (Vec::from_iter(values.keys().cloned()), OverridesChange { store, values });
+    let keys: Vec<_> = values.keys().cloned().collect();
+    let change = OverridesChange { store, values };
     // A new leader of the schedulers does not know the stores' files at once.
     let before = wait_for_status(|it, _| !it.file.is_empty(), store, http).await?;
     let warnings = check(&change, before)?;
@@ -181,7 +185,9 @@ pub(super) async fn change(
     if let Some(Some(_)) = change.values.values().next() {
         text += "Saved: it overrides the configuration file, also after a restart.\n";
     }
-    warnings.iter().for_each(|warning| eprintln!("skerry: warning: {warning}"));
+    for warning in warnings.iter() {
+        eprintln!("skerry: warning: {warning}");
+    }
     let notes = problem_report(&status, &keys);
     Ok(CommandOutput { text: text + &notes.text, ..notes })
 }
@@ -224,10 +230,8 @@ fn check(change: &OverridesChange, status: OverridesStatus) -> Result<BTreeSet<S
                 if store.id > 0 { format!("on store {}, ", store.id) } else { String::new() };
             return Err(Error(format!("nothing was changed: {place}{reason}")));
         }
-        let (limit, used) = (
-            storage.memory_usage_limit,
-            rocksdb.block_cache_size.0 + rocksdb.write_buffers_total_size.0,
-        );
+        let limit = storage.memory_usage_limit;
+        let used = rocksdb.block_cache_size.0 + rocksdb.write_buffers_total_size.0;
         if (1..used).contains(&limit.bytes()) {
             warnings.insert(format!(
                 "the block cache and the write buffers exceed storage.memory-usage-limit, {limit}; stores may run out \

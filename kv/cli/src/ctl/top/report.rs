@@ -170,7 +170,8 @@ fn slow_requests(activity: &ActivityResponse, now_ms: u64) -> Lines {
 fn summary(overview: &Overview, now_ms: u64) -> Lines {
     let member = |member: &MemberRow| format!("{} ({})", member.name, member.role);
     let members: Vec<String> = overview.members.iter().map(member).collect();
-    let (regions, operators) = (&overview.region_count, &overview.operators.count);
+    let regions = &overview.region_count;
+    let operators = &overview.operators.count;
     let mut lines = vec![
         format!("regions: {regions}, of which {operators} are being changed"),
         format!("schedulers: {}", members.join(", ")),

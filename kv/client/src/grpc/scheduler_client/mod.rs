@@ -326,7 +326,8 @@ impl SchedulerClient {
 
     /// See [`Transport::set_watch_barrier`](crate::Transport::set_watch_barrier).
     pub async fn set_watch_barrier(&self, name: &str, checkpoint: Option<Ts>) -> Result<()> {
-        let (name, checkpoint) = (name.to_string(), checkpoint.map(Ts::get));
+        let name = name.to_string();
+        let checkpoint = checkpoint.map(Ts::get);
         let request = &gcpb::SetWatchBarrierRequest { header: self.header(), name, checkpoint };
         match call_own!(GcClient, "gc_", self.set_watch_barrier(request)) {
             Ok(Some(_)) => Ok(()),
@@ -403,9 +404,11 @@ impl SchedulerClient {
         name: &'static str,
         call: &(dyn Fn(Channel) -> Attempt<'a> + Sync),
     ) -> SchedulerResult<AnyResponse> {
-        let (first, mut reasons) = (self.current.load(Ordering::Relaxed), Vec::new());
+        let first = self.current.load(Ordering::Relaxed);
+        let mut reasons = Vec::new();
         // A former member's address may belong to another cluster by now, so that is no reason to stop.
-        let (count, mut stranger) = (self.endpoints().len(), None);
+        let count = self.endpoints().len();
+        let mut stranger = None;
         // A leader that is found meanwhile gets one more attempt: its first may have come before its election.
         let found = std::iter::once_with(|| self.current_index())
             .filter(|leader| count > 1 && *leader != first);
@@ -544,7 +547,8 @@ impl SchedulerClient {
 
     /// Reports the lowest resolved timestamp of a store's replicas.
     pub async fn report_min_resolved_ts(&self, store_id: StoreId, ts: Ts) -> SchedulerResult<()> {
-        let (store_id, min_resolved_ts) = (store_id.get(), ts.get());
+        let store_id = store_id.get();
+        let min_resolved_ts = ts.get();
         call!(self.report_min_resolved_ts(ReportMinResolvedTsRequest { store_id, min_resolved_ts }))
             .map(drop)
     }

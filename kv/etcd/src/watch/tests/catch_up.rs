@@ -15,7 +15,9 @@ fn history(changes: usize, watch_cache_bytes: usize) -> (Fixture, Arc<Watches>) 
     let (fixture, watches) =
         Fixture::watch(Fixture::with(|config| Config { watch_cache_bytes, ..config }));
     for _ in 0..2 {
-        (0..changes / 1_000).for_each(|_| fixture.set_many(500, 0));
+        for _ in 0..changes / 1_000 {
+            fixture.set_many(500, 0);
+        }
         fixture
             .execute_all((0..WATCHERS).map(|number| Request::Put(put(format!("w{number}/a"), ""))));
     }
@@ -48,7 +50,7 @@ fn assert_scans_at_most(scans: usize, changes: usize) {
 
 /// Resumes all watchers at the same time.
 fn resume_together(fixture: &Fixture, watches: &Arc<Watches>, streams: usize) {
-    let mut clients = Vec::from_iter((0..streams).map(|_| fixture.client(watches)));
+    let mut clients: Vec<_> = (0..streams).map(|_| fixture.client(watches)).collect();
     for number in 0..WATCHERS {
         clients[number % streams].create(request(number));
     }
@@ -70,7 +72,7 @@ fn resuming_watchers_share_one_scan() {
     }
 
     // Each arrives only once the previous one has caught up.
-    let mut clients = Vec::from_iter((0..WATCHERS).map(|_| fixture.client(&watches)));
+    let mut clients: Vec<_> = (0..WATCHERS).map(|_| fixture.client(&watches)).collect();
     for (number, client) in clients.iter_mut().enumerate() {
         fixture.run(receive_events(client.create(request(number)), 2));
         fixture.wait(SECOND / 10);
@@ -98,7 +100,7 @@ fn watchers_share_scans_of_a_log_whose_index_does_not_fit_into_memory() {
 fn watchers_of_the_same_keys_share_their_events() {
     let changes = 2_000;
     let (fixture, watches) = history(changes, 16 << 20);
-    let mut clients = Vec::from_iter((0..20).map(|_| fixture.client(&watches)));
+    let mut clients: Vec<_> = (0..20).map(|_| fixture.client(&watches)).collect();
     for client in &mut clients {
         client.create(Create { start_revision: 2, ..keys("k", "l") });
     }

@@ -84,8 +84,8 @@ impl Fixture {
     }
 
     fn client(&self, watches: &Arc<Watches>) -> Client<'_> {
-        let ((requests, received), allowed_bytes) =
-            (mpsc::channel(1_000), Arc::new(AtomicUsize::new(usize::MAX)));
+        let (requests, received) = mpsc::channel(1_000);
+        let allowed_bytes = Arc::new(AtomicUsize::new(usize::MAX));
         let memory = Limited { bytes_max: allowed_bytes.clone(), host: self.etcd.host.clone() };
         let responses = watches.open(TENANT, Arc::new(memory), received.boxed());
         Client { fixture: self, requests, responses, allowed_bytes }
@@ -178,7 +178,9 @@ fn new_revisions_come_singly_and_old_ones_together_with_what_each_watcher_asked_
     client.create(Create { filters: vec![1, 7], ..keys("", "b") });
     client.requests.close_channel();
     assert_eq!(client.read(), ["0@1 created", "1@1 created", "2@1 created"]);
-    [("a", "1"), ("a", "2"), ("b", "3"), ("c", "4")].iter().for_each(|it| fixture.set(it.0, it.1));
+    for it in [("a", "1"), ("a", "2"), ("b", "3"), ("c", "4")].iter() {
+        fixture.set(it.0, it.1);
+    }
     fixture.delete(all_from(0));
     assert_eq!(
         client.read(),
@@ -299,7 +301,9 @@ fn canceling_a_watcher_that_was_compacted_at_its_creation_reports_the_revision()
 #[test]
 fn only_the_events_of_the_compacted_revision_lack_prev_kv() {
     let (fixture, watches) = Fixture::watched();
-    (1..4).for_each(|bytes| fixture.set_many(1, bytes));
+    for bytes in 1..4 {
+        fixture.set_many(1, bytes);
+    }
     fixture.compact(3, false);
     let responses = fixture.client(&watches).create(Create { prev_kv: true, ..all_from(3) }).read();
     assert_eq!(responses, ["0@4 created", "0@4 k0=vv k0=vvv(vv)"]);
@@ -415,15 +419,17 @@ fn random_keys(random: &mut Rng) -> Create {
 
 /// Checks the responses for one watcher against the log.
 fn check(fixture: &Fixture, request: &Create, responses: &[WatchResponse]) {
-    let (id, revision) = (request.watch_id, |it: &WatchResponse| it.header.unwrap().revision);
+    let id = request.watch_id;
+    let revision = |it: &WatchResponse| it.header.unwrap().revision;
     let mut own = responses
         .iter()
         .skip_while(|it| it.watch_id != id)
         .filter(|it| [id, -1].contains(&it.watch_id));
     let created = revision(own.next().unwrap());
     let start = if request.start_revision == 0 { created + 1 } else { request.start_revision };
-    let (reader, range, mut log) =
-        (fixture.reader(), key_range(&request.key, &request.range_end), Vec::new());
+    let reader = fixture.reader();
+    let range = key_range(&request.key, &request.range_end);
+    let mut log = Vec::new();
     let visited = reader.scan_changes(LogPosition::revision_start(start), |change| {
         if range.contains(&change.kv.key) {
             log.push((
@@ -446,7 +452,8 @@ fn check(fixture: &Fixture, request: &Create, responses: &[WatchResponse]) {
 }
 
 fn run_randomly(seed: u64) {
-    let ((fixture, watches), mut random) = (Fixture::watched(), Rng::new(seed));
+    let (fixture, watches) = Fixture::watched();
+    let mut random = Rng::new(seed);
     fixture.world().record.progress_notify_interval_ms = 100;
     let mut clients =
         [1, 4, 30].map(|slowness| (fixture.client(&watches), slowness, Vec::new(), Vec::new()));
@@ -475,7 +482,9 @@ fn run_randomly(seed: u64) {
     }
     for (client, _, requests, responses) in &mut clients {
         responses.extend(client.take(usize::MAX));
-        requests.iter().for_each(|request| check(&fixture, request, responses));
+        for request in requests.iter() {
+            check(&fixture, request, responses);
+        }
     }
     fixture.wait(100 * SECOND);
     assert_eq!(watches.cached_bytes.load(Relaxed), 0);
@@ -488,7 +497,9 @@ fn slow_and_fast_streams_get_every_event_once_and_progress_never_lies() {
 
 #[test]
 fn the_index_finds_what_a_scan_finds() {
-    let (mut random, mut index, mut all) = (Rng::new(1), IntervalTree::EMPTY, Vec::new());
+    let mut random = Rng::new(1);
+    let mut index = IntervalTree::EMPTY;
+    let mut all = Vec::new();
     for id in 0..1_000 {
         let Create { key, range_end, .. } = random_keys(&mut random);
         index.insert(key_range(&key, &range_end), id, random.next_u64());
@@ -497,7 +508,8 @@ fn the_index_finds_what_a_scan_finds() {
             let (range, id) = all.remove(random.index(30));
             index.remove(&range, id);
         }
-        let (key, mut found) = (random_keys(&mut random).key, Vec::new());
+        let key = random_keys(&mut random).key;
+        let mut found = Vec::new();
         index.find(&key, &mut |id| found.push(id));
         found.sort();
         assert!(all.iter().filter(|it| it.0.contains(&key)).map(|it| it.1).eq(found));

@@ -35,7 +35,8 @@ impl SchedulerMember {
         let mut current = None;
         loop {
             // On another thread, because this task also accepts connections.
-            let (layout, engine) = (self.layout(), self.engine.clone());
+            let layout = self.layout();
+            let engine = self.engine.clone();
             if let Ok(Ok(mut overrides)) = spawn_blocking(move || layout.overrides(&*engine)).await
             {
                 let name = overrides.all.remove(LOG_LEVEL);

@@ -187,7 +187,9 @@ impl SchedulerMember {
         let probe = async |address: String| Some((address.clone(), self.probe(&address).await?));
         let answers = join_all(self.other_addresses().into_iter().map(probe)).await;
         // A founder begins alone, so its clock must be outvoted before.
-        answers.iter().flatten().for_each(|(_, answer)| self.clock.on_hello(answer));
+        for (_, answer) in answers.iter().flatten() {
+            self.clock.on_hello(answer);
+        }
         let own = self.hello(false);
         let mut peers = self.discovery();
         let verdict = peers.known_addresses.decide(&own, &answers.into_iter().flatten().collect());
@@ -212,8 +214,9 @@ impl SchedulerMember {
     /// Probes the others for as long as this member runs. Returns only if it must not run any more.
     pub(super) async fn run_discovery(&self, replica: &MemberReplica) -> Result<()> {
         // One call per address at a time, so that a frozen member neither delays the others nor piles up calls.
-        let (mut calls, mut busy, mut warned) =
-            (FuturesUnordered::new(), BTreeSet::new(), BTreeSet::new());
+        let mut calls = FuturesUnordered::new();
+        let mut busy = BTreeSet::new();
+        let mut warned = BTreeSet::new();
         loop {
             self.read_member_list(replica)?;
             for address in
@@ -255,7 +258,8 @@ impl SchedulerMember {
             ));
         }
         if other.generation > own.generation {
-            let (address, path) = (&answer.address, self.directory.path().display());
+            let address = &answer.address;
+            let path = self.directory.path().display();
             return Err(Error::Startup(format!(
                 "the scheduler at {address} was recovered without this one; move {path} aside and start again \
                  with --join"

@@ -351,7 +351,8 @@ impl SchedulerMember {
 
     /// Opens the rows of a single scheduler. Founds a cluster if there are none.
     fn open_single(&self) -> Result<Stage> {
-        let (config, clock) = (self.config.clone(), self.clock.clone());
+        let config = self.config.clone();
+        let clock = self.clock.clone();
         let Scheduler { leader_state } = Scheduler::open_with_majority_clock(
             config,
             self.engine.clone(),

@@ -83,8 +83,8 @@ impl MemberReplica {
         identity: MemberIdentity,
     ) -> Result<MemberReplica> {
         let SchedulerMember { config, directory, engine, gateway, group_changed, .. } = member;
-        let (id, logger) =
-            (StoreId::new(identity.member_id), member.logger.new(o!("group" => "schedulers")));
+        let id = StoreId::new(identity.member_id);
+        let logger = member.logger.new(o!("group" => "schedulers"));
         let store = open_store(
             directory,
             engine.clone(),
@@ -94,8 +94,8 @@ impl MemberReplica {
         )?;
         // Not the cluster id: messages of stores, or of members from before a recovery, must be refused.
         let group_id = splitmix64(identity.cluster_id).wrapping_add(identity.generation);
-        let (resolver, space) =
-            (Arc::new(AddressResolver::persistent(None, engine.clone())?), DiskSpace::new(id));
+        let resolver = Arc::new(AddressResolver::persistent(None, engine.clone())?);
+        let space = DiskSpace::new(id);
         let transport = RaftTransport::new(
             group_id,
             (id, config.advertised_address()),
@@ -130,8 +130,8 @@ impl MemberReplica {
     }
 
     pub(super) fn is_slow(&self) -> bool {
-        let (count, now) =
-            (self.counters.leaders_evicted.load(Ordering::Relaxed), SystemClock.monotonic());
+        let count = self.counters.leaders_evicted.load(Ordering::Relaxed);
+        let now = SystemClock.monotonic();
         let mut evicted = self.evictions.lock().expect("no holder panics");
         if count > evicted.0 {
             *evicted = (count, now + SLOW_DISK_COOLDOWN);

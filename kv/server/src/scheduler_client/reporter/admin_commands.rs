@@ -141,7 +141,8 @@ impl Reporter {
     fn submit(self: &Arc<Self>, order: PendingCommand) {
         // If the store has stopped, drop the command: no caller waits for it.
         let Some(store) = self.store() else { return };
-        let (context, request) = (order.context, order.command.clone());
+        let context = order.context;
+        let request = order.command.clone();
         let reporter = self.clone();
         let reply = self.replies.reply(move |outcome| reporter.on_command_finished(order, outcome));
         store.send_command(Command { context, kind: CommandKind::Admin { request, reply } });

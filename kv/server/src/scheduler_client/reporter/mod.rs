@@ -227,7 +227,8 @@ impl external::ReportSink for ReporterSink {
         for report in reports {
             let keys = self.0.missing_boundaries(&report.region);
             if !keys.is_empty() {
-                let (region, peer) = (Arc::new(report.region.clone()), report.leader);
+                let region = Arc::new(report.region.clone());
+                let peer = report.leader;
                 self.0.spawn_split(AskSplit { region, peer, keys });
             }
             self.0.written.record(report.written.keys, report.written.bytes);
@@ -239,7 +240,9 @@ impl external::ReportSink for ReporterSink {
     }
 
     fn request_splits(&self, asks: Vec<AskSplit>) {
-        asks.into_iter().for_each(|ask| self.0.spawn_split(ask));
+        for ask in asks {
+            self.0.spawn_split(ask);
+        }
     }
 
     fn validate_peers(&self, orphaned: Vec<OrphanedPeer>) {
@@ -280,7 +283,8 @@ fn to_heartbeat(report: RegionReport, tick: Duration, clock: &dyn Clock) -> Regi
 /// Converts a monotonic interval to Unix seconds using the current wall clock. Even if the wall clock was adjusted, the
 /// length is right and consecutive intervals are contiguous.
 fn to_unix_interval(interval: &Range<Duration>, clock: &dyn Clock) -> pdpb::TimeInterval {
-    let (monotonic, wall) = (clock.monotonic(), Duration::from_millis(clock.wall_ms()));
+    let monotonic = clock.monotonic();
+    let wall = Duration::from_millis(clock.wall_ms());
     let seconds = |at: Duration| wall.saturating_sub(monotonic.saturating_sub(at)).as_secs();
     pdpb::TimeInterval {
         start_timestamp: seconds(interval.start),

@@ -18,7 +18,8 @@ use crate::fixtures::{FakeScheduler, NoopCluster, discard_logger, store_parts, w
 fn what_a_store_has_taken_in_and_given_out_is_told_with_its_interval() {
     let interval = pdpb::TimeInterval { start_timestamp: 10, end_timestamp: 20 };
     let region_size = |bytes, keys| RegionSize { bytes, keys, commit_records: 0 };
-    let (written, read) = (region_size(1, 2), region_size(3, 4));
+    let written = region_size(1, 2);
+    let read = region_size(3, 4);
     let others = pdpb::StoreStats { capacity: 5, ..Default::default() };
     let stats = StoreFlow { written, read, interval }.add_to(others);
     assert_eq!((stats.bytes_written, stats.keys_written), (1, 2));
@@ -45,7 +46,8 @@ fn what_a_store_counts_lies_in_one_interval_and_no_moment_in_two() {
 #[test]
 fn intervals_are_told_in_seconds_that_add_up_whatever_is_done_to_the_calendar() {
     let clock = ManualClock::at(1_700_000_000_400);
-    let (mut from, mut intervals) = (clock.monotonic(), Vec::new());
+    let mut from = clock.monotonic();
+    let mut intervals = Vec::new();
     for passed_ms in [700, 700, 60_000, 10, 5_000] {
         clock.advance_ms(passed_ms);
         let until = clock.monotonic();
@@ -172,7 +174,8 @@ async fn leading(home: &TempDir, reporter: &Arc<Reporter>) -> RunningStore {
 /// Regression: a new cluster waited for the next periodic report, and was not ready for a minute.
 #[tokio::test]
 async fn a_split_at_a_fixed_boundary_is_repeated_until_it_is_done() {
-    let (scheduler, home) = (FakeScheduler::default(), tempfile::tempdir().expect("a directory"));
+    let scheduler = FakeScheduler::default();
+    let home = tempfile::tempdir().expect("a directory");
     let (reporter, _heartbeats) = reporter(&scheduler, &["k"]).await;
     scheduler.state().last_id = 100;
     scheduler.state().is_unavailable = true;
@@ -198,7 +201,8 @@ fn instruction(conf_ver: u64, version: u64) -> RegionHeartbeatResponse {
 /// A stale instruction may already have been carried out, or undone.
 #[tokio::test]
 async fn the_scheduler_is_obeyed_in_what_it_has_decided_by_the_newest_view() {
-    let (scheduler, home) = (FakeScheduler::default(), tempfile::tempdir().expect("a directory"));
+    let scheduler = FakeScheduler::default();
+    let home = tempfile::tempdir().expect("a directory");
     scheduler.state().last_id = 100;
     let (reporter, _heartbeats) = reporter(&scheduler, &[]).await;
     let store = leading(&home, &reporter).await;
@@ -221,7 +225,8 @@ async fn the_scheduler_is_obeyed_in_what_it_has_decided_by_the_newest_view() {
     assert_eq!(regions()[0].peers[1].id, 82);
 
     let cut = |key: &'static str| {
-        let (policy, keys) = (CheckPolicy::Usekey.into(), vec![key.into()]);
+        let policy = CheckPolicy::Usekey.into();
+        let keys = vec![key.into()];
         Some(pdpb::SplitRegion { policy, keys })
     };
     reporter.on_heartbeat_response(RegionHeartbeatResponse {
@@ -241,7 +246,8 @@ async fn the_scheduler_is_obeyed_in_what_it_has_decided_by_the_newest_view() {
 /// A recovery would need it.
 #[tokio::test]
 async fn an_outdated_replica_stays_while_the_stores_of_its_successor_are_silent() {
-    let (scheduler, home) = (FakeScheduler::default(), tempfile::tempdir().expect("a directory"));
+    let scheduler = FakeScheduler::default();
+    let home = tempfile::tempdir().expect("a directory");
     let (reporter, _heartbeats) = reporter(&scheduler, &[]).await;
     let store = leading(&home, &reporter).await;
     let successor = metapb::Peer { id: 90, store_id: 5, role: 0 };
@@ -269,7 +275,8 @@ async fn an_outdated_replica_stays_while_the_stores_of_its_successor_are_silent(
 /// The group has moved on without the replica, and no peer is left to notify it.
 #[tokio::test]
 async fn a_replica_that_the_scheduler_does_not_count_any_more_goes() {
-    let (scheduler, home) = (FakeScheduler::default(), tempfile::tempdir().expect("a directory"));
+    let scheduler = FakeScheduler::default();
+    let home = tempfile::tempdir().expect("a directory");
     let (reporter, _heartbeats) = reporter(&scheduler, &[]).await;
     let store = leading(&home, &reporter).await;
     let successor = metapb::Peer { id: 90, store_id: 5, role: 0 };

@@ -79,7 +79,9 @@ impl ActivityRegistry {
     }
 
     pub(super) fn end_all_streams(&self) {
-        self.all().into_keys().for_each(|tenant| self.end_streams(tenant, TenantStatus::Stopping));
+        for tenant in self.all().into_keys() {
+            self.end_streams(tenant, TenantStatus::Stopping);
+        }
     }
 
     fn all(&self) -> BTreeMap<TenantId, Arc<TenantActivity>> {

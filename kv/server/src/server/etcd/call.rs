@@ -57,9 +57,10 @@ impl EtcdCall {
         let bare = |message: tonic::Result<ReceivedMessage>| {
             message.map(|it| it.bytes).map_err(from_status)
         };
-        let requests = match requests.is_stream() {
-            true => requests.into_stream().map(bare).boxed(),
-            false => requests.read_unary().map(bare).into_stream().boxed(),
+        let requests = if requests.is_stream() {
+            requests.into_stream().map(bare).boxed()
+        } else {
+            requests.read_unary().map(bare).into_stream().boxed()
         };
         Ok(Encoding::PLAIN.response(self.serve(path, requests).await?.map_err(to_status)))
     }
@@ -78,7 +79,8 @@ impl EtcdCall {
     /// Serves the gRPC method at `path`, and counts the call.
     pub(super) async fn serve(self, path: &str, requests: MessageStream) -> Result<MessageStream> {
         let kind = MethodKind::from_path(path).ok_or_else(|| unsupported_method(path))?;
-        let (activity, runtime) = (&self.session.activity, &self.service.host.runtime);
+        let activity = &self.session.activity;
+        let runtime = &self.service.host.runtime;
         let began = runtime.now();
         let serving = pin!(async {
             if self.requires_leader && self.service.is_leaderless(self.tenant) {

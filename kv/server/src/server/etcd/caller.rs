@@ -94,7 +94,8 @@ impl Caller {
 
 fn parse_tenant_name(authority: &str) -> Option<String> {
     let mut labels = host_of(authority).trim_end_matches('.').split('.');
-    let (name, second) = (labels.next()?, labels.next()?);
+    let name = labels.next()?;
+    let second = labels.next()?;
     let marker = if labels.next().is_some() { "etcd" } else { "localhost" };
     second.eq_ignore_ascii_case(marker).then(|| name.to_ascii_lowercase())
 }

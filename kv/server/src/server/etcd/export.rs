@@ -52,7 +52,8 @@ impl Backup for ExportService {
         request: Request<ChangesRequest>,
     ) -> tonic::Result<Response<ChangesResponse>> {
         let request = request.into_inner();
-        let (host, tenant) = (&self.service.host, TenantId(request.tenant_id));
+        let host = &self.service.host;
+        let tenant = TenantId(request.tenant_id);
         let changes = async {
             let record = self.service.tenants.find(tenant).await?;
             let view = host.replicas.view(tenant, Consistency::Linearizable).await?.view;
@@ -72,7 +73,8 @@ impl Backup for ExportService {
     ) -> tonic::Result<Response<BoxStream<ExportResponse>>> {
         let permit = self.permits.clone().acquire_owned().await;
         let ExportRequest { tenant_id, known } = request.into_inner();
-        let ((parts, received), (end, ended)) = (mpsc::channel(1), oneshot::channel());
+        let (parts, received) = mpsc::channel(1);
+        let (end, ended) = oneshot::channel();
         let export = Export {
             tenant: TenantId(tenant_id),
             known_digests: known.into_iter().collect(),
@@ -108,7 +110,8 @@ struct Export {
 impl Export {
     /// Sends the parts, and returns the last response.
     async fn run(&self, service: &EtcdService) -> Result<ExportResponse> {
-        let (host, tenant) = (&service.host, self.tenant);
+        let host = &service.host;
+        let tenant = self.tenant;
         let record = service.tenants.find(tenant).await?;
         let view = host.replicas.view(tenant, Consistency::Linearizable).await?.view;
         let open = move || {
@@ -116,7 +119,9 @@ impl Export {
             reader.check_open(Some(&record))?;
             // Leases start anew after a restore. Their remaining times would make an idle tenant look changed.
             let mut leases = reader.leases()?;
-            leases.iter_mut().for_each(|lease| lease.remaining_s = lease.ttl_s);
+            for lease in leases.iter_mut() {
+                lease.remaining_s = lease.ttl_s;
+            }
             let whole = Load { leases, revision: reader.state.revision, ..Load::default() };
             // After a forced recovery, a revision may come again with other changes.
             let mut summary = whole.encode_to_vec();
@@ -159,7 +164,9 @@ impl Export {
 
 /// Also returns the start of the next part.
 fn read_part(reader: &TenantReader, start: &Bytes) -> Result<(ExportResponse, Option<Bytes>)> {
-    let (mut load, mut bytes, mut next) = (Load::default(), 0, None);
+    let mut load = Load::default();
+    let mut bytes = 0;
+    let mut next = None;
     reader.scan_keys(
         &key_range(start, &Bytes::from_static(b"\0")),
         reader.state.revision,

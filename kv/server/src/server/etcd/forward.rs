@@ -111,9 +111,10 @@ impl CommandForwarder {
         let leader = self.leaders.leader(tenant).await.ok_or(Error::REFUSED)?;
         let is_sent = AtomicBool::new(false);
         let exchange = async {
-            let link = match command.len().max(reply_bytes) <= SHARED_BYTES_MAX {
-                true => self.shared_stream(leader).await,
-                false => self.open(leader, false).await,
+            let link = if command.len().max(reply_bytes) <= SHARED_BYTES_MAX {
+                self.shared_stream(leader).await
+            } else {
+                self.open(leader, false).await
             };
             let request = ForwardRequest {
                 id: 0,
@@ -179,22 +180,24 @@ struct ForwardStream {
 impl ForwardStream {
     /// Returns once the store has accepted the stream, so a failure here has sent no command.
     async fn open(stores: &StoreClients, store: StoreId, is_shared: bool) -> Option<ForwardStream> {
-        let client = match is_shared {
-            true => EtcdClient::new(stores.dial(store, |endpoint| endpoint).await?),
-            false => stores.client(store).await?,
+        let client = if is_shared {
+            EtcdClient::new(stores.dial(store, |endpoint| endpoint).await?)
+        } else {
+            stores.client(store).await?
         };
         let (requests, queue) = mpsc::channel(QUEUE_LENGTH);
         let request = stores.request(store, ReceiverStream::new(queue));
         let responses = client.max_decoding_message_size(usize::MAX).forward(request).await.ok()?;
         let pending = Arc::new(Mutex::new(Some(BTreeMap::new())));
-        let _reader =
-            JoinSet::from_iter([dispatch_responses(responses.into_inner(), pending.clone())]);
+        let _reader: JoinSet<_> =
+            [dispatch_responses(responses.into_inner(), pending.clone())].into_iter().collect();
         Some(ForwardStream { requests, pending, next_id: 0.into(), _reader })
     }
 
     async fn call(&self, request: ForwardRequest, is_sent: &AtomicBool) -> Result<Bytes> {
         let place = self.requests.reserve().await.or(Err(Error::REFUSED))?;
-        let (id, (sender, reply)) = (self.next_id.fetch_add(1, Relaxed), oneshot::channel());
+        let id = self.next_id.fetch_add(1, Relaxed);
+        let (sender, reply) = oneshot::channel();
         locked(&self.pending).as_mut().ok_or(Error::REFUSED)?.insert(id, sender);
         is_sent.store(true, Relaxed);
         place.send(ForwardRequest { id, ..request });
@@ -230,8 +233,8 @@ mod tests {
 
     #[test]
     fn a_command_that_waits_for_a_place_in_the_queue_is_not_sent() {
-        let ((requests, queue), pending) =
-            (mpsc::channel(2), Arc::new(Mutex::new(Some(BTreeMap::new()))));
+        let (requests, queue) = mpsc::channel(2);
+        let pending = Arc::new(Mutex::new(Some(BTreeMap::new())));
         let link = ForwardStream { requests, pending, next_id: 0.into(), _reader: JoinSet::new() };
         let sent = [false; 3].map(AtomicBool::new);
         let mut calls = sent.each_ref().map(|it| link.call(ForwardRequest::default(), it).boxed());

@@ -218,7 +218,8 @@ mod tests {
         let expected = Encoding::PLAIN.encode(&RangeStreamResponse { range_response: Some(range) });
 
         for piece_bytes in [5, 64, encoded.len()] {
-            let pieces = Vec::from_iter(encoded.chunks(piece_bytes).map(Bytes::copy_from_slice));
+            let pieces: Vec<_> =
+                encoded.chunks(piece_bytes).map(Bytes::copy_from_slice).into_iter().collect();
             let chunk = into_stream_chunk(stream::iter(pieces).map(Ok).boxed()).await.unwrap();
             let received: Vec<Bytes> = chunk.try_collect().await.unwrap();
             assert_eq!(received.concat(), expected);

@@ -120,8 +120,8 @@ impl LeaderCache {
             }
             Some(found.ok()?.into_inner())
         };
-        let answers =
-            FuturesUnordered::from_iter(self.stores.resolver.stores().into_iter().map(ask));
+        let answers: FuturesUnordered<_> =
+            self.stores.resolver.stores().into_iter().map(ask).collect();
         answers.filter_map(std::future::ready).next().await
     }
 }

@@ -28,20 +28,21 @@ impl EtcdCall {
             let read = RangeRequest { key: "\0".into(), count_only: true, ..Default::default() };
             self.execute(Request::Range(read)).await?;
         }
-        let (service, header) = (&self.service, self.header().await?);
+        let service = &self.service;
+        let header = self.header().await?;
         let mut ids = service.leaders.locate(self.tenant).await.voters;
         let stores = service.leaders.stores.list().await;
         let own = service.host.store_id.get();
         let urls = |address: Option<&String>| {
-            Vec::from_iter(address.map(|it| format!("{}://{it}", service.scheme)))
+            address.map(|it| format!("{}://{it}", service.scheme)).into_iter().collect::<Vec<_>>()
         };
         let member = |&id: &u64| {
             let store = stores.iter().find(|store| store.id == id);
             let address =
                 if id == own { service.address.as_ref() } else { store.map(|it| &it.etcd_address) };
             let address = address.filter(|it| !it.is_empty()).map(|it| self.address_for_caller(it));
-            let (client_ur_ls, peer_ur_ls) =
-                (urls(address.as_ref()), urls(store.map(|it| &it.address)));
+            let client_ur_ls = urls(address.as_ref());
+            let peer_ur_ls = urls(store.map(|it| &it.address));
             Member { id, name: format!("store-{id}"), peer_ur_ls, client_ur_ls, is_learner: false }
         };
         // Clients replace their endpoints with these, so one must have an address.
@@ -67,7 +68,8 @@ impl EtcdCall {
         &self,
         request: MoveLeaderRequest,
     ) -> Result<MoveLeaderResponse> {
-        let (host, target) = (&self.service.host, StoreId::new(request.target_id));
+        let host = &self.service.host;
+        let target = StoreId::new(request.target_id);
         let region = self.service.leaders.replicas.region(self.tenant);
         let region = region.filter(|_| host.is_leader(self.tenant)).ok_or(NOT_LEADER)?;
         let from = *region.peer_on_store(host.store_id).ok_or(NOT_LEADER)?;

@@ -157,7 +157,8 @@ impl EtcdService {
             stopping: Sender::new(false),
         });
         replicas.set_observer(Arc::<EtcdService>::downgrade(&service));
-        let (observer, source) = (service.clone(), service.clone());
+        let observer = service.clone();
+        let source = service.clone();
         let changed = move |tenant| observer.on_record_change(tenant);
         let records =
             service.tenants.clone().run(service.host.clone(), move || replicas.tenants(), changed);

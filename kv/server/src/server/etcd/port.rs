@@ -40,7 +40,8 @@ pub(crate) async fn serve(
     config: Config,
 ) {
     let health = HealthServer::new(HealthService::new(&[], service.stopping.subscribe()));
-    let (address, hosts) = (service.address.as_deref(), &config.scheduler.allowed_hosts);
+    let address = service.address.as_deref();
+    let hosts = &config.scheduler.allowed_hosts;
     let port = Arc::new(EtcdRouter {
         health: service.admission.clone().layer().layer(health),
         gateway: with_cross_site_guard(

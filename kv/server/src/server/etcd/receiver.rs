@@ -36,7 +36,8 @@ pub(crate) struct ForwardService(pub(crate) Arc<EtcdService>);
 #[tonic::async_trait]
 impl etcd_server::Etcd for ForwardService {
     async fn execute(&self, request: Request<ExecuteRequest>) -> tonic::Result<Response<Reply>> {
-        let (service, ExecuteRequest { tenant_id, command }) = (&self.0, request.into_inner());
+        let service = &self.0;
+        let ExecuteRequest { tenant_id, command } = request.into_inner();
         let executing = async {
             let request = command.and_then(|it| it.request).ok_or(UNKNOWN_COMMAND)?;
             let tenant = TenantId(service.tenants.find(TenantId(tenant_id)).await?.id);
@@ -53,7 +54,8 @@ impl etcd_server::Etcd for ForwardService {
         service.leaders.stores.check_receiver(request.metadata())?;
         let requests = request.into_inner().take_until(service.stopped());
         let responses = requests.map_ok(move |request| {
-            let (service, id) = (service.clone(), request.id);
+            let service = service.clone();
+            let id = request.id;
             async move {
                 Ok(match service.execute_forwarded(request).await {
                     Ok(reply) => ForwardResponse { id, reply, ..Default::default() },
@@ -87,7 +89,8 @@ impl EtcdService {
             return Err(Error::REFUSED);
         }
         let request = decode::<Command>(command)?.request.ok_or(UNKNOWN_COMMAND)?;
-        let (tenant, patience) = (TenantId(tenant_id), self.host.config.request_timeout);
+        let tenant = TenantId(tenant_id);
+        let patience = self.host.config.request_timeout;
         self.tenants.find(tenant).await?;
         let memory =
             ResponseMemory::new(reserved, self.response_bytes_max.min(reply_bytes_max as usize));

@@ -81,7 +81,8 @@ pub(super) struct Relay {
 impl EtcdCall {
     /// Returns `None` if there is a replica here after all: that of a new tenant may come in a moment.
     pub(super) async fn relay(&self, path: &str) -> Result<Option<Relay>> {
-        let (host, leaders) = (&self.service.host, &self.service.leaders);
+        let host = &self.service.host;
+        let leaders = &self.service.leaders;
         let attempts = async {
             while host.replicas.status(self.tenant).is_none() {
                 if self.session.is_relayed {
@@ -143,7 +144,8 @@ impl EtcdCall {
         if let Some(status) = Status::from_header_map(response.headers()) {
             return Err(from_status(status));
         }
-        let (call, body) = (self.clone(), response.into_body());
+        let call = self.clone();
+        let body = response.into_body();
         Ok(Relay {
             requests,
             responses: RelayedResponses {
@@ -241,12 +243,12 @@ mod tests {
     #[tokio::test]
     async fn a_connection_has_a_limited_number_of_streams_of_one_tenant() {
         for (setting, limit) in [(2, 2), (1_024, STREAMS_MAX as usize)] {
-            let (relays, new) =
-                (RelayPool::new(setting), Endpoint::from_static("http://a").connect_lazy());
+            let relays = RelayPool::new(setting);
+            let new = Endpoint::from_static("http://a").connect_lazy();
             let open = |tenant| {
                 relays.channel((TenantId(tenant), [0; 4].into(), StoreId::new(1)), new.clone())
             };
-            let streams = Vec::from_iter((0..=limit).map(|_| open(1)));
+            let streams: Vec<_> = (0..=limit).map(|_| open(1)).collect();
             assert_eq!(
                 [&streams[0], &streams[limit], &open(2)].map(Arc::strong_count),
                 [limit, 1, 1]

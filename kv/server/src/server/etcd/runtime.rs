@@ -115,7 +115,8 @@ mod tests {
         let (release, stuck) = crossbeam_channel::bounded::<()>(0);
         let (done, finished) = crossbeam_channel::bounded(200);
         for _ in 0..100 {
-            let (stuck, done) = (stuck.clone(), done.clone());
+            let stuck = stuck.clone();
+            let done = done.clone();
             tasks.spawn_blocking(
                 TenantId(1),
                 Lane::Scans,

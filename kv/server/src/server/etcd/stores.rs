@@ -94,18 +94,20 @@ impl StoreClients {
 
     /// Returns a request that only `store` accepts.
     pub(super) fn request<T>(&self, store: StoreId, message: T) -> tonic::Request<T> {
-        let (mut request, name) = (tonic::Request::new(message), self.receiver_name(store.get()));
+        let mut request = tonic::Request::new(message);
+        let name = self.receiver_name(store.get());
         request.metadata_mut().insert(RECEIVER_HEADER, name.try_into().expect("it is printable"));
         request
     }
 
     pub(super) fn check_receiver(&self, request: &MetadataMap) -> Result<(), Status> {
-        match request
+        if request
             .get(RECEIVER_HEADER)
             .is_some_and(|it| *it == self.receiver_name(self.identity.store_id))
         {
-            true => Ok(()),
-            false => Err(Status::unavailable("the call is for another store")),
+            Ok(())
+        } else {
+            Err(Status::unavailable("the call is for another store"))
         }
     }
 

@@ -102,7 +102,7 @@ mod tests {
         };
         assert!(retain(16 * MIB).is_none());
 
-        let held = Vec::from_iter(std::iter::from_fn(|| retain(MIB)));
+        let held: Vec<_> = std::iter::from_fn(|| retain(MIB)).into_iter().collect();
         assert_eq!(held.len(), 20);
         assert!(call.decoded_memory().try_resize(20 * MIB));
         assert!(call.response_memory().try_resize(30 * MIB));

@@ -52,10 +52,8 @@ impl KvService {
         let read = async {
             let page = match request.space() {
                 Space::Transactional => {
-                    let (store, command) = (
-                        &self.store.txn,
-                        export_command(request, self.store.storage.change_log())?,
-                    );
+                    let store = &self.store.txn;
+                    let command = export_command(request, self.store.storage.change_log())?;
                     let export =
                         |rules| store.read_long(&call.context, Export { rules, ..command.clone() });
                     call.read_with_rules(store, command.rules.clone(), export).await?
@@ -74,7 +72,9 @@ impl KvService {
 
     pub(super) async fn step_cut(&self, request: Request<CutRequest>) -> Reply<CutResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
-        let (raw, id, store_id) = (&self.raw, request.cut, call.context.store_id);
+        let raw = &self.raw;
+        let id = request.cut;
+        let store_id = call.context.store_id;
         let step = async {
             // A store at the address of a lost one would take each step twice.
             check_store(&call.context, self.store.store_id)?;

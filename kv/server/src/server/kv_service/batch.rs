@@ -188,7 +188,8 @@ where
     F: Future<Output = Result<FinishedCommand, UnknownOutcome>>,
 {
     poll_fn(|context| {
-        let (before, mut all) = (done.len(), Ok(()));
+        let before = done.len();
+        let mut all = Ok(());
         while let Poll::Ready(Some(ended)) = Pin::new(&mut *running).poll_next(context) {
             match ended {
                 Ok(answer) => done.push_back(answer),
@@ -272,7 +273,8 @@ impl CommandReader {
         };
         let BatchCommandsRequest { requests, request_ids, .. } =
             decode_commands(frame.bytes.clone())?;
-        let (commands, ids) = (requests.len(), request_ids.len());
+        let commands = requests.len();
+        let ids = request_ids.len();
         if commands != ids {
             let reason = format!("a frame of {commands} commands names {ids} request_ids");
             return Err(Status::invalid_argument(reason));

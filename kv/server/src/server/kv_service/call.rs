@@ -100,7 +100,8 @@ pub(super) struct Call<'a> {
 
 impl Drop for Call<'_> {
     fn drop(&mut self) {
-        let (began, times) = (self.stage_timer.started_at(), self.stage_timer.times());
+        let began = self.stage_timer.started_at();
+        let times = self.stage_timer.times();
         self.setup.metrics.requests.record(&self.info, began, &times);
     }
 }
@@ -118,7 +119,8 @@ impl<'a> Call<'a> {
         let request = request.into_inner();
         let none = kvrpcpb::Context::default();
         let wire = request.context().unwrap_or(&none);
-        let (named, cluster_id) = (wire.cluster_id, setup.cluster_id);
+        let named = wire.cluster_id;
+        let cluster_id = setup.cluster_id;
         if named != 0 && cluster_id != 0 && named != cluster_id {
             let reason = format!("the request is for cluster {named}, this is {cluster_id}");
             return Err(Status::invalid_argument(reason));

@@ -75,7 +75,7 @@ impl StoreHandler {
             let mut regions = self.storage.regions();
             regions.retain(|region| command.overlaps(region));
             let delete = |region| self.delete_transactional_keys(&command, region);
-            let deletions = Vec::from_iter(regions.into_iter().map(delete));
+            let deletions: Vec<_> = regions.into_iter().map(delete).collect();
             let deleted =
                 stream::iter(deletions).buffer_unordered(DELETION_CONCURRENCY).try_collect::<()>();
             deleted.await.map_err(incomplete_error)

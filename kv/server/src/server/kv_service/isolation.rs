@@ -117,9 +117,10 @@ impl Call<'_> {
     ) -> Result<()> {
         let keys = self.prefer_region_error(keys).await?;
         let resolve = async {
-            match keys.is_empty() {
-                true => resolver.resolve_region(&self.context, wanted).await,
-                false => resolver.resolve_keys(&self.context, &keys, wanted).await,
+            if keys.is_empty() {
+                resolver.resolve_region(&self.context, wanted).await
+            } else {
+                resolver.resolve_keys(&self.context, &keys, wanted).await
             }
         };
         self.read(Box::pin(resolve)).await?;

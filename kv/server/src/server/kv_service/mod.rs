@@ -181,7 +181,8 @@ impl Tikv for KvService {
     async fn raw_delete(&self, request: Request<RawDeleteRequest>) -> Reply<RawDeleteResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
         let RawDeleteRequest { key, cf, for_cas, .. } = request;
-        let (bytes, ordering) = (key.len(), WriteOrdering::from_wire(for_cas));
+        let bytes = key.len();
+        let ordering = WriteOrdering::from_wire(for_cas);
         let write = |permit| self.raw.delete(&call.context, &cf, vec![key], ordering, permit);
         finish(
             call.write_raw(&self.raw, bytes, write).await,
@@ -196,8 +197,8 @@ impl Tikv for KvService {
     ) -> Reply<RawBatchDeleteResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
         let RawBatchDeleteRequest { keys, cf, for_cas, .. } = request;
-        let (bytes, ordering) =
-            (keys.iter().map(Bytes::len).sum(), WriteOrdering::from_wire(for_cas));
+        let bytes = keys.iter().map(Bytes::len).sum();
+        let ordering = WriteOrdering::from_wire(for_cas);
         let write = |permit| self.raw.delete(&call.context, &cf, keys, ordering, permit);
         finish(
             call.write_raw(&self.raw, bytes, write).await,
@@ -239,7 +240,8 @@ impl Tikv for KvService {
     ) -> Reply<RawDeleteRangeResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
         let RawDeleteRangeRequest { start_key, end_key, cf, .. } = request;
-        let (bytes, range) = (start_key.len() + end_key.len(), (&start_key[..], &end_key[..]));
+        let bytes = start_key.len() + end_key.len();
+        let range = (&start_key[..], &end_key[..]);
         let write = |permit| self.raw.delete_range(&call.context, &cf, range, permit);
         finish(
             call.write_raw(&self.raw, bytes, write).await,

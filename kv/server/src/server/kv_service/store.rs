@@ -152,10 +152,7 @@ impl StoreHandler {
         }
         let version = self.txn.key_codec().version;
         let is_boundary = request.is_raw_kv && version == ApiVersion::V1;
-        let boundary = |key: Bytes| match is_boundary {
-            true => key,
-            false => Bytes::from(encode_bytes(&key)),
-        };
+        let boundary = |key: Bytes| if is_boundary { key } else { Bytes::from(encode_bytes(&key)) };
         let split = async {
             request.split_keys.iter().try_for_each(|key| self.check_split_key(&call, key))?;
             let keys = request.split_keys.into_iter().filter(|key| !key.is_empty());
@@ -259,7 +256,7 @@ impl StoreHandler {
         let read = async {
             let rules = txn_wire::read_rules(&request.context, request.start_ts)?;
             let ranges = request.ranges.into_iter().map(|range| (range.start_key, range.end_key));
-            let ranges = Vec::from_iter(ranges);
+            let ranges: Vec<_> = ranges.into_iter().collect();
             let read =
                 |rules| self.txn.read(&call.context, ReadIndex { rules, ranges: ranges.clone() });
             call.read_with_rules(&self.txn, rules, read).await
@@ -269,7 +266,8 @@ impl StoreHandler {
             |read_index| ReadIndexResponse { read_index, ..Default::default() },
             |region_error, error| {
                 let (locked, words) = error.map(|error| (error.locked, error.abort)).unzip();
-                let (locked, message) = (locked.flatten(), words.unwrap_or_default());
+                let locked = locked.flatten();
+                let message = words.unwrap_or_default();
                 // The response has no field for an error text, and without an error it would pass for an index.
                 let with_message = || errorpb::Error { message, ..Default::default() };
                 let region_error = region_error.or_else(|| locked.is_none().then(with_message));

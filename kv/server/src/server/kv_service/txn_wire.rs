@@ -104,7 +104,9 @@ pub(super) fn prewrite(keys: TxnKeyCodec, request: kvrpcpb::PrewriteRequest) -> 
     // commit. Without a lock there, a resolver would roll back what they have acknowledged.
     if matches!(commit_mode, CommitMode::Async(_)) && request.min_commit_ts == 0 {
         let checks = mutations.iter_mut().filter(|it| it.op == MutationOp::CheckNotExists);
-        checks.for_each(|it| it.op = MutationOp::LockIfAbsent);
+        for it in checks {
+            it.op = MutationOp::LockIfAbsent;
+        }
     }
     Ok(Prewrite {
         mutations,
@@ -145,9 +147,10 @@ pub(super) fn pessimistic_lock(
     request: kvrpcpb::PessimisticLockRequest,
 ) -> Result<PessimisticLock> {
     let is_shared = |wire: &kvrpcpb::Mutation| wire.op == Op::SharedPessimisticLock as i32;
-    let (mode, op) = match request.mutations.first().is_some_and(is_shared) {
-        true => (LockMode::SHARED, Op::SharedPessimisticLock),
-        false => (LockMode::Exclusive, Op::PessimisticLock),
+    let (mode, op) = if request.mutations.first().is_some_and(is_shared) {
+        (LockMode::SHARED, Op::SharedPessimisticLock)
+    } else {
+        (LockMode::Exclusive, Op::PessimisticLock)
     };
     let mut locked = Vec::with_capacity(request.mutations.len());
     for wire in &request.mutations {
@@ -200,7 +203,8 @@ fn validate_primary(keys: TxnKeyCodec, primary: Bytes) -> Result<Bytes> {
 
 /// Validates the secondary keys of an async commit, which are queried likewise.
 fn validate_secondaries(keys: TxnKeyCodec, secondaries: Vec<Bytes>) -> Result<Vec<Bytes>> {
-    let (bytes, limit) = (Lock::secondaries_bytes(&secondaries), Lock::SECONDARIES_BYTES_MAX);
+    let bytes = Lock::secondaries_bytes(&secondaries);
+    let limit = Lock::SECONDARIES_BYTES_MAX;
     if bytes > limit {
         // Not every client would notice a fallback to two phases.
         return Err(Error::Invalid(format!(

@@ -83,8 +83,8 @@ pub(super) async fn regions(
 pub(super) async fn log(service: &KvService, request: Request<LogRequest>) -> Reply<LogResponse> {
     let (call, request) = Call::open(&service.setup, request)?;
     let read = async {
-        let ((keys, resolved), engine) =
-            (admit(service, &call, &request.subject)?, service.store.engine.clone());
+        let (keys, resolved) = admit(service, &call, &request.subject)?;
+        let engine = service.store.engine.clone();
         let read = move || watch::log::read(&**resolved.replicas(), &*engine, &keys, &request);
         service.store.txn.run_on_read_pool(read).await
     };
@@ -97,8 +97,8 @@ pub(super) async fn page(
 ) -> Reply<PageResponse> {
     let (call, request) = Call::open(&service.setup, request)?;
     let read = async {
-        let ((keys, resolved), now) =
-            (admit(service, &call, &request.subject)?, service.raw.now_seconds());
+        let (keys, resolved) = admit(service, &call, &request.subject)?;
+        let now = service.raw.now_seconds();
         read_at_leader(service, &call, resolved, move |it| {
             watch::page::read(it, &keys, &request, now)
         })
@@ -144,7 +144,8 @@ async fn read_at_leader<T: Send + 'static>(
     resolved: Arc<ResolvedTs>,
     read: impl Fn(&StoredReplica) -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    let (txn, context) = (&service.store.txn, call.context);
+    let txn = &service.store.txn;
+    let context = call.context;
     let region = txn.view(&context).await?.region;
     txn.run_on_read_pool(move || {
         let replica =

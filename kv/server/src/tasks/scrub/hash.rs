@@ -42,8 +42,9 @@ pub(crate) struct HashedChunk {
 pub(crate) fn digest_requests(region: &Arc<Region>, expiry_min: u64) -> Vec<DigestRequest> {
     let request = |family: ColumnFamily, space: DataSpace| {
         let (start, end) = space.range(&region.start_key, &region.end_key);
-        let (region_id, version, family) =
-            (region.id, region.epoch().version, family.name().to_string());
+        let region_id = region.id;
+        let version = region.epoch().version;
+        let family = family.name().to_string();
         DigestRequest { receiver: None, region_id, version, family, start, end, expiry_min }
     };
     let spaces = |family| match family {
@@ -95,10 +96,12 @@ pub(crate) fn hash_chunk(
     }
 
     let mut cursor = replica.view.view.uncached_cursor(family, &range)?;
-    let (mut hash, mut bytes) = (crc64fast::Digest::new(), 0);
+    let mut hash = crc64fast::Digest::new();
+    let mut bytes = 0;
     let mut is_valid = cursor.seek_to_first()?;
     while is_valid && bytes < bytes_max {
-        let (key, value) = (cursor.key(), cursor.value());
+        let key = cursor.key();
+        let value = cursor.value();
         let expires = family == ColumnFamily::Raw
             && !DataSpace::Etcd.contains(key)
             && expiry_of(value).is_some_and(|at| at < request.expiry_min);
@@ -155,14 +158,16 @@ mod tests {
 
     #[test]
     fn a_row_of_an_etcd_tenant_counts_even_if_it_looks_expired() {
-        let (home, tenant) = (tempfile::tempdir().unwrap(), TenantId(1));
+        let home = tempfile::tempdir().unwrap();
+        let tenant = TenantId(1);
         let parts = crate::fixtures::store_parts(home.path());
         let [start_key, end_key] =
             [tenant.start_key(), tenant.end_key()].map(|it| it.to_vec().into());
         let peers = vec![Peer { id: 3, store_id: parts.store_id.get(), ..Peer::default() }];
         let region = Arc::new(Region { id: 2, start_key, end_key, peers, ..Region::default() });
         bootstrap(&*parts.engine, &*parts.log, &region).unwrap();
-        let (mut batch, expired) = (WriteBatch::new(), StoredValue::new("v".into(), 1, 1).encode());
+        let mut batch = WriteBatch::new();
+        let expired = StoredValue::new("v".into(), 1, 1).encode();
         for space in DataSpace::ALL {
             batch.put(ColumnFamily::Raw, space.key(&region.start_key), expired.clone());
         }
@@ -204,7 +209,9 @@ mod tests {
     /// Each replica is given as its applied index and its hash.
     fn is_odd(rounds: &[&[(u64, u64)]]) -> bool {
         let digest = |&(applied_index, hash): &(u64, u64)| DigestResponse { applied_index, hash };
-        is_outvoted(&Vec::from_iter(rounds.iter().map(|round| round.iter().map(digest).collect())))
+        is_outvoted(
+            &rounds.iter().map(|round| round.iter().map(digest).collect()).collect::<Vec<_>>(),
+        )
     }
 
     #[test]

@@ -106,7 +106,8 @@ impl Scrubber {
     }
 
     async fn check_region(&self, region: &Arc<Region>, pass: &mut ScrubPass) -> Result<()> {
-        let (region_id, mut index) = (region.region_id(), 0);
+        let region_id = region.region_id();
+        let mut index = 0;
         while let Some((next, bytes)) =
             block_in_place(|| self.store.verify_log(region_id, index, CHUNK_BYTES))?
         {
@@ -188,8 +189,8 @@ impl Scrubber {
             Some(known) => known,
             None => self.connect(store).await,
         };
-        let (mut client, receiver) =
-            (known?, Some(Receiver { store_id: store.get(), ..self.identity }));
+        let mut client = known?;
+        let receiver = Some(Receiver { store_id: store.get(), ..self.identity });
         let asked =
             timeout(RESPONSE_TIMEOUT, client.digest(DigestRequest { receiver, ..request.clone() }))
                 .await;

@@ -71,7 +71,8 @@ async fn receive(
         handshake.ok_or_else(|| format!("a raft connection begins with {PREFACE:?}"))?;
     let (cluster_id, sender) = handshake.split_once(' ').unzip();
     receiver.admit(cluster_id, sender)?;
-    let (mut received, mut next_answer) = (BytesMut::new(), Duration::ZERO);
+    let mut received = BytesMut::new();
+    let mut next_answer = Duration::ZERO;
     loop {
         while let Some(batch) = framing::decode(&mut received, bytes_max)? {
             receiver.deliver(batch)?;

@@ -101,7 +101,8 @@ impl RaftReceiver {
             return Err(Status::resource_exhausted("there is no space for a snapshot"));
         }
         let mut stopping = self.stopping.clone();
-        let (stream, logger) = (request.into_inner(), &self.logger);
+        let stream = request.into_inner();
+        let logger = &self.logger;
         tokio::select! {
             received = snapshots::receive(self.store_id, &self.store, logger, stream) => received,
             _ = stopping.wait_for(|stopping| *stopping) => {

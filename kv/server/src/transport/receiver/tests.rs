@@ -51,10 +51,11 @@ impl World {
     async fn new() -> World {
         let home = tempfile::tempdir().expect("a temporary directory can be made");
         let store = empty_store(home.path(), 0);
-        let (resolver, space) =
-            (Arc::new(AddressResolver::new(unreachable_scheduler())), DiskSpace::new(OWN));
+        let resolver = Arc::new(AddressResolver::new(unreachable_scheduler()));
+        let space = DiskSpace::new(OWN);
         let (stop, stopping) = watch::channel(false);
-        let (ways, shared_space) = (Arc::clone(&resolver), Arc::clone(&space));
+        let ways = Arc::clone(&resolver);
+        let shared_space = Arc::clone(&space);
         let receiver = RaftReceiver::new(
             CLUSTER_ID,
             OWN,
@@ -75,7 +76,8 @@ impl World {
 
     /// Sends `bytes` on a new connection, and returns all answers.
     async fn answers_to(&self, bytes: &[u8]) -> String {
-        let (mut socket, mut answers) = (self.send(bytes).await, String::new());
+        let mut socket = self.send(bytes).await;
+        let mut answers = String::new();
         socket.shutdown().await.expect("it is open");
         socket.read_to_string(&mut answers).await.expect("it is closed in order");
         answers
@@ -155,7 +157,8 @@ async fn a_store_that_stops_ends_all_incoming_streams() {
 
 #[tokio::test]
 async fn a_store_is_found_running_only_by_its_own_id_and_cluster() {
-    let (world, dialer) = (World::new().await, Dialer::default());
+    let world = World::new().await;
+    let dialer = Dialer::default();
     let probe =
         |cluster_id, id: StoreId| is_store_running(&dialer, cluster_id, id.get(), &world.address);
     let found =
@@ -189,8 +192,9 @@ async fn a_connection_brings_the_address_and_the_disk_of_its_sender_and_ends_wit
 #[tokio::test]
 async fn a_bad_connection_is_told_why_and_delivers_nothing() {
     let world = World::new().await;
-    let (good, mut misdirected, mut large) =
-        (batch(DiskUsage::Full), batch(DiskUsage::Full), batch(DiskUsage::Full));
+    let good = batch(DiskUsage::Full);
+    let mut misdirected = batch(DiskUsage::Full);
+    let mut large = batch(DiskUsage::Full);
     misdirected.msgs[0].to_peer = misdirected.msgs[0].from_peer;
     large.msgs[0].message = vec![0; 1_000].into();
     let mut flipped = connection_with(CLUSTER_ID, &good);

@@ -35,7 +35,8 @@ impl Receiver {
 
 /// Returns a transport with an open connection that has carried one message.
 async fn open() -> (Arc<RaftTransport>, TcpListener, Receiver) {
-    let ((transport, _), (listener, address)) = (transport(), bind_free_port().await);
+    let (transport, _) = transport();
+    let (listener, address) = bind_free_port().await;
     transport.shared.resolver.set_address(OTHER, &address);
     transport.send(messages(1, 1, 2, 0));
     let mut receiver = Receiver::accept(&listener, Ack::Ok).await;
@@ -61,7 +62,9 @@ async fn a_message_is_on_the_wire_when_send_returns() {
 #[tokio::test]
 async fn a_receiver_that_does_not_read_blocks_no_sender_and_later_gets_what_was_kept_in_order() {
     let (transport, _listener, mut receiver) = open().await;
-    (0..100).for_each(|region| transport.send(messages(1, region, 2, 1 << 20)));
+    for region in 0..100 {
+        transport.send(messages(1, region, 2, 1 << 20));
+    }
     let kept = 100 - transport.dropped_messages();
     assert!((64..100).contains(&kept), "{kept} MiB are in the queue and the socket");
     let mut arrived = Vec::new();
@@ -88,7 +91,8 @@ async fn a_silent_receiver_is_pinged_and_then_given_up() {
 
 #[tokio::test]
 async fn a_refusal_loses_the_messages_and_the_connection_is_opened_again() {
-    let ((transport, losses), (listener, address)) = (transport(), bind_free_port().await);
+    let (transport, losses) = transport();
+    let (listener, address) = bind_free_port().await;
     transport.shared.resolver.set_address(OTHER, &address);
     transport.send(messages(3, 1, 2, 0));
     Receiver::accept(&listener, Ack::Refused("another cluster".to_string())).await;

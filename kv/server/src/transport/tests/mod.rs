@@ -107,7 +107,8 @@ async fn raft_is_told_of_a_snapshot_that_was_not_sent() {
     let (transport, _) = transport();
     let home = tempfile::tempdir().expect("a temporary directory can be made");
     let store = empty_store(home.path(), 0);
-    let (message, results) = (messages(1, 1, 2, 0).remove(0), Mutex::new(Vec::new()));
+    let message = messages(1, 1, 2, 0).remove(0);
+    let results = Mutex::new(Vec::new());
     let report = |arrived| results.lock().expect("no holder panics").push(arrived);
     snapshots::send_and_report(&transport.shared, &store.handle(), message, report).await;
     assert_eq!(results.into_inner().expect("no holder panics"), [false]);
@@ -160,7 +161,9 @@ async fn messages_arrive_in_their_order_with_the_name_of_their_sender_and_the_sp
     transport.shared.resolver.set_address(OTHER, &address);
     transport.shared.disk_space.set_local_usage(DiskUsage::Full);
     let sent: Vec<u64> = (1_000..1_000 + 2 * BATCH_MESSAGES_MAX as u64).collect();
-    sent.iter().for_each(|region| transport.send(messages(1, *region, 2, 0)));
+    for region in sent.iter() {
+        transport.send(messages(1, *region, 2, 0));
+    }
     let mut arrived = Vec::new();
     while arrived.len() < sent.len() {
         let batch = received.recv().await.expect("the handshake is right");

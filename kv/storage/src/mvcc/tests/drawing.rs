@@ -51,7 +51,8 @@ pub(crate) fn locks(engine: &dyn Engine) -> Vec<(String, Lock)> {
 }
 
 pub(crate) fn draw(engine: &dyn Engine) -> String {
-    let (records, locks) = (records(engine), locks(engine));
+    let records = records(engine);
+    let locks = locks(engine);
     let times: BTreeSet<Ts> = records.iter().map(|(_, ts, _)| *ts).collect();
     let keys: BTreeSet<&String> =
         records.iter().map(|(key, _, _)| key).chain(locks.iter().map(|(key, _)| key)).collect();

@@ -110,7 +110,8 @@ fn state(engine: &MemoryEngine, key: &Key, start_ts: Ts) -> String {
 
 /// Builds the history of the first table.
 fn history() -> MemoryEngine {
-    let (engine, rows) = (MemoryEngine::default(), table("key"));
+    let engine = MemoryEngine::default();
+    let rows = table("key");
     for row in &rows[1..] {
         let key = Key::from_user_key(row[0].as_bytes());
         for (column, cell) in rows[0].iter().zip(row).skip(1).filter(|(_, cell)| !cell.is_empty()) {
@@ -133,7 +134,8 @@ fn history() -> MemoryEngine {
 
 #[test]
 fn reads_see_what_the_header_says() {
-    let (view, rows) = (history().view(), table("read at"));
+    let view = history().view();
+    let rows = table("read at");
     for row in &rows[1..] {
         for (name, cell) in rows[0].iter().zip(row).filter(|(name, _)| name.len() == 1) {
             let key = Key::from_user_key(name.as_bytes());
@@ -174,7 +176,8 @@ fn commits_and_rollbacks_end_as_the_header_says() {
             "rejected" => result.to_string(),
             _ => state(engine, &key, start_ts),
         };
-        let (one, other) = (history(), history());
+        let one = history();
+        let other = history();
         assert_eq!(after(&one, commit(&one, &key, start_ts, ts(rows[0][2]))), row[2], "{}", row[0]);
         assert_eq!(after(&other, roll_back(&other, &key, start_ts)), row[3], "{}", row[0]);
     }
@@ -202,7 +205,9 @@ fn rollbacks_are_recorded_as_the_header_says() {
 
 #[test]
 fn a_rollback_is_protected_on_request_even_if_a_stray_lock_is_in_the_way() {
-    let (engine, key, start_ts) = (history(), Key::from_user_key(b"d"), Ts::from(35));
+    let engine = history();
+    let key = Key::from_user_key(b"d");
+    let start_ts = Ts::from(35);
     force_lock(&engine, &key, Lock::new(LockKind::Delete, "other".into(), start_ts, 0), None);
     assert_eq!(protect(&engine, &key, start_ts), "done");
     assert_eq!(record(&engine, &key, start_ts), "T35 protected");
@@ -210,7 +215,9 @@ fn a_rollback_is_protected_on_request_even_if_a_stray_lock_is_in_the_way() {
 
 #[test]
 fn a_stray_lock_does_not_let_a_rollback_delete_the_value_of_a_commit() {
-    let (engine, key, start_ts) = (MemoryEngine::default(), Key::from_user_key(b"k"), Ts::from(5));
+    let engine = MemoryEngine::default();
+    let key = Key::from_user_key(b"k");
+    let start_ts = Ts::from(5);
     let long = Bytes::from(vec![7; SHORT_VALUE_BYTES_MAX + 1]);
     let lock = Lock::new(LockKind::Put, "primary".into(), start_ts, 0);
     force_lock(&engine, &key, lock.clone(), Some(long.clone()));
@@ -224,15 +231,20 @@ fn a_stray_lock_does_not_let_a_rollback_delete_the_value_of_a_commit() {
 
 #[test]
 fn shared_locks_are_written_once_however_many_holders_leave() {
-    let (engine, key) = (MemoryEngine::default(), Key::from_user_key(b"k"));
+    let engine = MemoryEngine::default();
+    let key = Key::from_user_key(b"k");
     let holder = |ts: u64| Lock {
         is_shared: true,
         ..Lock::new(LockKind::Lock, "primary".into(), Ts::from(ts), 0)
     };
-    (1..=100).for_each(|ts| force_lock(&engine, &key, holder(ts), None));
+    for ts in 1..=100 {
+        force_lock(&engine, &key, holder(ts), None);
+    }
     let view = engine.view();
     let mut mvcc = Mvcc::new(MvccReader::new(&*view));
-    (2..=100).for_each(|ts| mvcc.commit(&key, Ts::from(ts), Ts::from(ts + 100)).unwrap());
+    for ts in 2..=100 {
+        mvcc.commit(&key, Ts::from(ts), Ts::from(ts + 100)).unwrap();
+    }
     let (batch, released) = mvcc.finish().unwrap();
     assert_eq!((batch.operations().len(), released.len()), (99 + 1, 99));
     engine.write(batch, Durability::Buffered).unwrap();

@@ -116,7 +116,8 @@ impl Runner {
     }
 
     fn record(&self, key: &str, commit: u64, kind: RecordKind, start: u64, value: Option<Bytes>) {
-        let (key, mut changes) = (Key::from_user_key(key.as_bytes()), Changes::new());
+        let key = Key::from_user_key(key.as_bytes());
+        let mut changes = Changes::new();
         let short =
             value.and_then(|value| changes.inline_or_put_value(&key, Ts::from(start), value));
         changes.put_record(&key, Ts::from(commit), &WriteRecord::new(kind, Ts::from(start), short));
@@ -198,8 +199,9 @@ impl goldenscript::Runner for Runner {
                 self.record(key, *commit, RecordKind::Lock, *start, None);
             }
             Command::Rollback { key, start, protected } => {
-                let (key, start, mut changes) =
-                    (Key::from_user_key(key.as_bytes()), Ts::from(*start), Changes::new());
+                let key = Key::from_user_key(key.as_bytes());
+                let start = Ts::from(*start);
+                let mut changes = Changes::new();
                 let view = self.engine.view();
                 let write = match MvccReader::new(&*view).record_at(&key, start)? {
                     Some(write) => WriteRecord { overlapped_rollback: true, ..write },
@@ -210,7 +212,8 @@ impl goldenscript::Runner for Runner {
             }
             Command::Lock { kind, key, start, value, primary, min_commit, asynchronous } => {
                 let (key, lock) = self.lock(kind, key, *start, value, primary);
-                let (use_async_commit, min_commit_ts) = (*asynchronous, Ts::from(*min_commit));
+                let use_async_commit = *asynchronous;
+                let min_commit_ts = Ts::from(*min_commit);
                 let mut changes = Changes::new();
                 changes.put_lock(&key, &Lock { use_async_commit, min_commit_ts, ..lock });
                 self.write(changes);
@@ -232,10 +235,8 @@ impl Runner {
         Ok(match command {
             Command::Draw => draw(&self.engine),
             Command::Get { keys, at, committed_only, resolved, committed, cost } => {
-                let isolation = match committed_only {
-                    true => Isolation::ReadCommitted,
-                    false => Isolation::Snapshot,
-                };
+                let isolation =
+                    if *committed_only { Isolation::ReadCommitted } else { Isolation::Snapshot };
                 let rules = ReadRules {
                     isolation,
                     resolved_locks: resolved.map(Ts::from).into_iter().collect(),
@@ -250,7 +251,8 @@ impl Runner {
                     committed_locks: committed.map(Ts::from).into_iter().collect(),
                     ..rules(*at)
                 };
-                let (view, range) = (self.engine.view(), range_of(from, to));
+                let view = self.engine.view();
+                let range = range_of(from, to);
                 let (found, statistics) =
                     scan(&*view, &range, rules, *reverse, *key_only, limit.unwrap_or(usize::MAX))?;
                 let mut output = String::new();
@@ -270,8 +272,10 @@ impl Runner {
                 output
             }
             Command::Record { key, start } => {
-                let (view, key) = (self.engine.view(), Key::from_user_key(key.as_bytes()));
-                let (reader, start_ts) = (MvccReader::new(&*view), Ts::from(*start));
+                let view = self.engine.view();
+                let key = Key::from_user_key(key.as_bytes());
+                let reader = MvccReader::new(&*view);
+                let start_ts = Ts::from(*start);
                 match Mvcc::new(MvccReader::new(&*view)).recorded_state(&key, start_ts).unwrap() {
                     TxnKeyState::Committed(commit_ts) => {
                         let kind = reader.record_at(&key, commit_ts)?.expect("it was found").kind;
@@ -355,14 +359,17 @@ fn a_reader_of_several_keys_sees_the_versions_of_all() {
 #[test]
 fn a_reader_that_knows_of_a_commit_sees_a_long_value_through_its_lock() {
     let runner = Runner::default();
-    let (key, start_ts, mut changes) = (Key::from_user_key(b"k"), Ts::from(5), Changes::new());
+    let key = Key::from_user_key(b"k");
+    let start_ts = Ts::from(5);
+    let mut changes = Changes::new();
     let value = Bytes::from(vec![7; SHORT_VALUE_BYTES_MAX + 1]);
     let short_value = changes.inline_or_put_value(&key, start_ts, value.clone());
     let lock = Lock::new(LockKind::Put, Bytes::from_static(b"elsewhere"), start_ts, 0);
     changes.put_lock(&key, &Lock { short_value, ..lock });
     runner.write(changes);
     let rules = ReadRules { committed_locks: [start_ts].into(), ..ReadRules::at(Ts::from(20)) };
-    let (view, version) = (runner.engine.view(), Version { value, commit_ts: Ts::ZERO });
+    let view = runner.engine.view();
+    let version = Version { value, commit_ts: Ts::ZERO };
     let read = Mvcc::new(MvccReader::new(&*view))
         .get_with_rules(&key, &rules)
         .expect("memory can be read");

@@ -25,7 +25,9 @@ fn read(view: &dyn View, ts: u64, reverse: bool, limit: usize) -> (Vec<u64>, Sta
 fn the_third_scan_passes_no_deleted_keys() {
     for reverse in [false, true] {
         let runner = Runner::default();
-        (1_000..3_000).for_each(|key| record(&runner, key, 10, RecordKind::Delete));
+        for key in 1_000..3_000 {
+            record(&runner, key, 10, RecordKind::Delete);
+        }
         record(&runner, 2_000, 20, RecordKind::Put);
         let [first, _, third] = [(); 3].map(|()| read(&*runner.engine.view(), 30, reverse, 1));
         assert!(first.1.steps > 900 && third.1.steps < 5 && third.0 == [20], "{first:?} {third:?}");
@@ -36,7 +38,9 @@ fn the_third_scan_passes_no_deleted_keys() {
 fn the_third_get_passes_few_records_of_locks() {
     let runner = Runner::default();
     record(&runner, "k", 2, RecordKind::Put);
-    (3..1_000).for_each(|ts| record(&runner, "k", ts, RecordKind::Lock));
+    for ts in 3..1_000 {
+        record(&runner, "k", ts, RecordKind::Lock);
+    }
     let view = runner.engine.view();
     let steps = [(); 3].map(|()| {
         let mut mvcc = Mvcc::new(MvccReader::new(&*view));

@@ -289,7 +289,8 @@ impl Runner {
     }
 
     fn run(&mut self, command: &Command) -> Result<String> {
-        let (raw, family) = (&self.world.raw, self.client.family.as_str());
+        let raw = &self.world.raw;
+        let family = self.client.family.as_str();
         Ok(match command {
             Command::Get { key, region } => {
                 let context = self.context(key, *region);
@@ -316,7 +317,8 @@ impl Runner {
             }
             Command::Delete { keys, region } => {
                 let context = self.context(&keys[0], *region);
-                let (keys, permit) = (self.keys(keys), self.world.permit());
+                let keys = self.keys(keys);
+                let permit = self.world.permit();
                 block_on(raw.delete(&context, family, keys, WriteOrdering::ForCas, permit))?;
                 "done".to_string()
             }
@@ -345,7 +347,8 @@ impl Runner {
     }
 
     fn run_more(&mut self, command: &Command) -> Result<String> {
-        let (raw, family) = (&self.world.raw, self.client.family.as_str());
+        let raw = &self.world.raw;
+        let family = self.client.family.as_str();
         Ok(match command {
             Command::Ttl(key) => {
                 let context = self.context(key, None);
@@ -376,7 +379,8 @@ impl Runner {
                 let context = self.context(from, None);
                 let ranges = ranges.iter().map(|range| self.range(range)).collect();
                 let sum = block_on(raw.checksum(&context, algorithm.unwrap_or(0), ranges))?;
-                let (pairs, bytes) = (sum.total_pairs, sum.total_bytes);
+                let pairs = sum.total_pairs;
+                let bytes = sum.total_bytes;
                 format!("{:016x} of {pairs} pairs, {bytes} bytes", sum.checksum)
             }
             Command::Pass(milliseconds) => {

@@ -121,7 +121,8 @@ impl Pair {
     }
 
     fn write(&mut self, operation: &Operation) {
-        let (raw, context) = (&self.world.raw, &self.context);
+        let raw = &self.world.raw;
+        let context = &self.context;
         let permit = self.world.permit();
         match operation {
             Operation::Put(pairs, for_cas) => {
@@ -182,7 +183,8 @@ impl Pair {
         at: usize,
         reverse: bool,
     ) -> (&'a str, &'a str) {
-        let (from, to) = (&ranges[at].0[..], &ranges[at].1[..]);
+        let from = &ranges[at].0[..];
+        let to = &ranges[at].1[..];
         let next = ranges.get(at + 1).filter(|_| self.world.version == ApiVersion::V1);
         match next.map(|(from, to)| (&from[..], &to[..])) {
             Some((next, _)) if !reverse && to.is_empty() && from < next => (from, next),
@@ -194,7 +196,9 @@ impl Pair {
     }
 
     fn read(&mut self, operation: &Operation) {
-        let (raw, context, model) = (&self.world.raw, &self.context, &self.model);
+        let raw = &self.world.raw;
+        let context = &self.context;
+        let model = &self.model;
         match operation {
             Operation::Get(key) => {
                 let got = block_on(raw.get(context, "", &self.world.key(key))).expect("read");
@@ -231,7 +235,9 @@ impl Pair {
                 let mut wanted: Vec<_> =
                     each.flat_map(|(from, to)| model.scan(from, to, *limit, *reverse)).collect();
                 if *key_only {
-                    wanted.iter_mut().for_each(|(_, value)| value.clear());
+                    for (_, value) in wanted.iter_mut() {
+                        value.clear();
+                    }
                 }
                 assert_eq!(self.user_pairs(&got), wanted);
             }

@@ -11,7 +11,8 @@ use crate::storage::local::ManualWriter;
 use crate::storage::tests::deposed::Deposed;
 
 fn world_by_hand() -> (World, ManualWriter) {
-    let (version, engine) = (ApiVersion::V1, Arc::new(MemoryEngine::new()));
+    let version = ApiVersion::V1;
+    let engine = Arc::new(MemoryEngine::new());
     let regions = World::regions(version);
     let (storage, writer) = LocalStorage::with_manual_writer(engine.clone(), regions, 4_096);
     (World::over(version, RawLimits::default(), engine, storage), writer)
@@ -107,7 +108,8 @@ fn a_swap_that_fails_or_removes_what_is_not_there_gives_everything_back() {
 #[test]
 fn a_swap_that_looked_before_another_replica_came_to_lead_writes_nothing() {
     let (world, mut writer) = world_by_hand();
-    let (context, clock) = (world.context(2), Arc::new(world.clock.clone()));
+    let context = world.context(2);
+    let clock = Arc::new(world.clock.clone());
     let storage = Arc::new(Deposed(world.storage.clone()));
     let raw = RawStore::new(storage, world.version, clock, RawLimits::default());
     for swap in [cas(None, "new"), CompareAndSwap { swap: Swap::Delete, ..cas(None, "") }] {

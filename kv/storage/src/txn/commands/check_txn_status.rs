@@ -188,7 +188,8 @@ impl CheckTxnStatus {
             TxnKeyState::Absent | TxnKeyState::Reserved(_) | TxnKeyState::Prewritten(_) => {}
         }
         if !self.rollback_if_not_exist {
-            let (start_ts, primary) = (self.start_ts, self.primary.user_key()?);
+            let start_ts = self.start_ts;
+            let primary = self.primary.user_key()?;
             return Err(Error::TxnNotFound { start_ts, primary });
         }
         if self.resolving_pessimistic_lock {

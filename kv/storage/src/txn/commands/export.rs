@@ -111,8 +111,10 @@ impl Export {
         mut position: Option<Position>,
     ) -> Result<(ExportResponse, KeyRange)> {
         let (start, end) = data_range(bounds.start, bounds.end);
-        let (mut page, mut range) = (ExportPage::default(), KeyRange { start, end });
-        let (mut next, mut resume) = (Bytes::copy_from_slice(bounds.end), None);
+        let mut page = ExportPage::default();
+        let mut range = KeyRange { start, end };
+        let mut next = Bytes::copy_from_slice(bounds.end);
+        let mut resume = None;
         if let Some((key, ts)) = self.fill_page(&mut page, &mut position, view, &range)? {
             next = Bytes::copy_from_slice(region_key(key.as_bytes()).expect("it is a data key"));
             (range.end, resume) = (key.versions_end(), ts);
@@ -208,7 +210,8 @@ impl Export {
         let mut cursor = view.cursor(ColumnFamily::Lock, range)?;
         let mut is_valid = cursor.seek_to_first()?;
         while is_valid && blocking.len() < LOCKS_MAX {
-            let (key, lock) = (Key::from_encoded(cursor.key()), Lock::decode(cursor.value())?);
+            let key = Key::from_encoded(cursor.key());
+            let lock = Lock::decode(cursor.value())?;
             if self.rules.check_lock(&key, &lock)? != LockCheck::Ignore {
                 blocking.push((key, lock));
             }

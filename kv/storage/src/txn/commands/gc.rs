@@ -216,10 +216,14 @@ impl GcRegion {
 
     /// Returns the next keys with garbage, and the key to resume at (`None` at the end of the region).
     fn search(&mut self, cursor: &mut dyn Cursor) -> Result<(Vec<Key>, Option<Key>)> {
-        let (mut keys, mut current, mut judge) = (Vec::new(), None::<Key>, GcFilter::default());
+        let mut keys = Vec::new();
+        let mut current = None::<Key>;
+        let mut judge = GcFilter::default();
         // The timestamp of the record above the current one, if that is of the same key and above the safe point.
         let mut newer = Ts::MAX;
-        let (mut valid, mut looked, mut dropped) = (cursor.seek_to_first()?, 0, 0);
+        let mut valid = cursor.seek_to_first()?;
+        let mut looked = 0;
+        let mut dropped = 0;
         while valid {
             let (bytes, ts) = split_version(cursor.key())?;
             if current.as_ref().is_none_or(|key| key.as_bytes() != bytes) {
@@ -271,7 +275,8 @@ impl RegionCommand for GcRegion {
             return Ok(None);
         }
         let safe_point = self.safe_point;
-        let (records_max, bytes_max) = (COMMAND_RECORDS_MAX, COMMAND_BYTES_MAX);
+        let records_max = COMMAND_RECORDS_MAX;
+        let bytes_max = COMMAND_BYTES_MAX;
         Ok(Some(GcKeys { keys, safe_point, records_max, bytes_max, resume_at: None }))
     }
 }

@@ -127,13 +127,15 @@ impl ReadCommand for BatchGet {
     }
 
     fn run(&self, view: &RegionView) -> Result<PairsResult> {
-        let (mut done, mut pairs) = (0, PairsResult::new(self.response_bytes_max));
+        let mut done = 0;
+        let mut pairs = PairsResult::new(self.response_bytes_max);
         while !self.read_slice(view, &mut done, &mut pairs)? {}
         Ok(pairs)
     }
 
     fn into_sliced(self, view: RegionView) -> impl FnMut() -> Result<Option<PairsResult>> + Send {
-        let (mut done, mut pairs) = (0, PairsResult::new(self.response_bytes_max));
+        let mut done = 0;
+        let mut pairs = PairsResult::new(self.response_bytes_max);
         move || Ok(self.read_slice(&view, &mut done, &mut pairs)?.then(|| pairs.take()))
     }
 }
@@ -146,7 +148,8 @@ impl BatchGet {
         done: &mut usize,
         pairs: &mut PairsResult,
     ) -> Result<bool> {
-        let (keys, before) = (self.keys[*done..].iter().take(SLICE_KEYS), pairs.size.bytes());
+        let keys = self.keys[*done..].iter().take(SLICE_KEYS);
+        let before = pairs.size.bytes();
         let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
         for key in keys {
             check_key(&view.region, key.as_bytes())?;

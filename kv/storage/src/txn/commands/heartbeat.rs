@@ -39,7 +39,8 @@ impl WriteCommand for TxnHeartBeat {
     fn process(&self, view: &RegionView, _: &Arc<ConcurrencyManager>) -> Result<WriteEffect<u64>> {
         let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
         let Some(mut lock) = mvcc.reader.txn_lock(&self.primary, self.start_ts)? else {
-            let (start_ts, primary) = (self.start_ts, self.primary.user_key()?);
+            let start_ts = self.start_ts;
+            let primary = self.primary.user_key()?;
             return Err(Error::TxnNotFound { start_ts, primary });
         };
         // An async commit derives its timestamp from all its locks, so the bound must not be raised on just one.

@@ -204,7 +204,9 @@ impl PessimisticLock {
         others: &[Lock],
     ) -> Result<(KeyLockResult, Option<Lock>)> {
         if !lock.is_pessimistic() {
-            let (key, start_ts, found) = (key.user_key()?, self.start_ts, lock.kind);
+            let key = key.user_key()?;
+            let start_ts = self.start_ts;
+            let found = lock.kind;
             return Err(Error::LockKindMismatch { key, start_ts, found });
         }
         if !self.is_shared() && !others.is_empty() {

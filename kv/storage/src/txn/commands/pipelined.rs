@@ -50,7 +50,8 @@ impl ReadCommand for BufferBatchGet {
 
     fn run(&self, view: &RegionView) -> Result<Self::Output> {
         let mut reader = MvccReader::new(&*view.view);
-        let (mut found, mut size) = (Vec::new(), ResponseSize::new(self.response_bytes_max));
+        let mut found = Vec::new();
+        let mut size = ResponseSize::new(self.response_bytes_max);
         for key in &self.keys {
             check_key(&view.region, key.as_bytes())?;
             let own = reader.txn_lock(key, self.start_ts)?;

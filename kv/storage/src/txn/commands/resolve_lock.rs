@@ -54,7 +54,7 @@ impl WriteCommand for ResolveLocks {
 
     fn process(&self, view: &RegionView, _: &Arc<ConcurrencyManager>) -> Result<WriteEffect<()>> {
         let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
-        for key in BTreeSet::from_iter(&self.keys) {
+        for key in self.keys.iter().collect::<BTreeSet<_>>() {
             for Lock { start_ts, .. } in mvcc.reader.locks(key)? {
                 if let Some(commit_ts) = self.outcomes.get(&start_ts) {
                     commit_or_roll_back(&mut mvcc, key, start_ts, *commit_ts)?;
@@ -228,10 +228,13 @@ impl LockSearch {
             // Resume just after that key.
             range = KeyRange { start: [last_key.as_bytes(), &[0]].concat().into(), end: range.end };
         }
-        let (mut keys, mut taken) = (Vec::new(), 0);
+        let mut keys = Vec::new();
+        let mut taken = 0;
         if !range.is_empty() {
             let mut cursor = view.view.cursor(ColumnFamily::Lock, &range)?;
-            let (mut valid, mut looked, mut bytes) = (cursor.seek_to_first()?, 0, 0);
+            let mut valid = cursor.seek_to_first()?;
+            let mut looked = 0;
+            let mut bytes = 0;
             while valid {
                 let key = Key::from_encoded(cursor.key());
                 self.last_key = Some(key.clone());

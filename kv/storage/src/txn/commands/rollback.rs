@@ -74,9 +74,10 @@ impl WriteCommand for RollbackWithPrimary {
         view: &RegionView,
         concurrency: &Arc<ConcurrencyManager>,
     ) -> Result<WriteEffect<()>> {
-        let (reader, keys) = (MvccReader::new(&*view.view), &self.rollback.keys);
-        let primaries = BTreeSet::from_iter(keys.iter().chain(&self.rolled_back));
-        for key in BTreeSet::from_iter(keys) {
+        let reader = MvccReader::new(&*view.view);
+        let keys = &self.rollback.keys;
+        let primaries: BTreeSet<_> = keys.iter().chain(&self.rolled_back).collect();
+        for key in keys.into_iter().collect::<BTreeSet<_>>() {
             if let Some(lock) = reader.txn_lock(key, self.rollback.start_ts)?
                 && !lock.is_pessimistic()
                 && !primaries.contains(&Key::from_user_key(&lock.primary))

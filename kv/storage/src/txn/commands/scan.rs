@@ -172,15 +172,15 @@ impl ReadCommand for Scan {
     }
 
     fn run(&self, view: &RegionView) -> Result<PairsResult> {
-        let (mut position, mut pairs) =
-            (ScanProgress::default(), PairsResult::new(self.response_bytes_max));
+        let mut position = ScanProgress::default();
+        let mut pairs = PairsResult::new(self.response_bytes_max);
         while !self.scan_slice(view, &mut position, &mut pairs)? {}
         Ok(pairs)
     }
 
     fn into_sliced(self, view: RegionView) -> impl FnMut() -> Result<Option<PairsResult>> + Send {
-        let (mut position, mut pairs) =
-            (ScanProgress::default(), PairsResult::new(self.response_bytes_max));
+        let mut position = ScanProgress::default();
+        let mut pairs = PairsResult::new(self.response_bytes_max);
         move || Ok(self.scan_slice(&view, &mut position, &mut pairs)?.then(|| pairs.take()))
     }
 }

@@ -64,7 +64,8 @@ impl ReadCommand for ScanLock {
         let mut found: BTreeMap<(Key, Ts), Lock> =
             in_memory.map(|(key, lock)| ((key.clone(), lock.start_ts), (**lock).clone())).collect();
         let mut cursor = view.view.cursor(ColumnFamily::Lock, &range)?;
-        let (mut valid, mut taken) = (cursor.seek_to_first()?, 0);
+        let mut valid = cursor.seek_to_first()?;
+        let mut taken = 0;
         while valid && taken < limit {
             for lock in Lock::decode_all_without_large_secondaries(cursor.value())?
                 .into_iter()

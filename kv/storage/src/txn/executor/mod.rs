@@ -307,7 +307,8 @@ impl TxnStore {
 
     /// Returns everything stored about a key.
     pub async fn mvcc_by_key(&self, context: &RequestContext, key: &Key) -> Result<MvccInfo> {
-        let (view, key) = (self.view(context).await?, key.clone());
+        let view = self.view(context).await?;
+        let key = key.clone();
         self.run_on_read_pool(move || mvcc_info::by_key(&view, &key)).await
     }
 
@@ -386,7 +387,8 @@ impl TxnStore {
             PessimisticLockResult::Wait { key, locks } => (key, locks),
         };
         // Join the queue while holding the latch. Unlocking needs the latch too, so no wake-up can be missed.
-        let (waiter, holder) = (command.start_ts, locks[0].start_ts);
+        let waiter = command.start_ts;
+        let holder = locks[0].start_ts;
         let wait = match self.waits.enqueue(&key, holder, waiter, tag) {
             Ok(wait) => wait,
             Err(cycle) => return Err(deadlock_error(&cycle)),
@@ -514,7 +516,8 @@ impl TxnStore {
             return Ok((effect?, latch));
         }
         // The latch goes along: it must outlive the published locks, even if the caller is cancelled.
-        let (command, concurrency) = (command.clone(), self.concurrency.clone());
+        let command = command.clone();
+        let concurrency = self.concurrency.clone();
         Box::pin(
             self.read_pool.run_uncached(move || Ok((command.run(&view, &concurrency)?, latch))),
         )
@@ -652,7 +655,9 @@ impl TxnStore {
             return Ok(None);
         };
         self.key_codec.version.check(context.api_version)?;
-        let (resolved, context, ts) = (resolved.clone(), *context, rules.ts);
+        let resolved = resolved.clone();
+        let context = *context;
+        let ts = rules.ts;
         let view =
             Box::pin(self.read_pool.run_short(move || resolved.view_at(&context, ts))).await??;
         if view.is_none() || !self.safe_points.check_read(rules.ts)? {

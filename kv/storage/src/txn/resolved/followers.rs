@@ -69,7 +69,7 @@ impl Followers {
     ) -> CheckLeaderResponse {
         let update = request.update.clone().unwrap_or_default();
         let session = self.sessions.entry(update.store_id).or_default();
-        let mut changed = BTreeSet::from_iter(update.removed.iter().copied().map(RegionId::new));
+        let mut changed: BTreeSet<_> = update.removed.iter().copied().map(RegionId::new).collect();
         changed.extend(request.regions.iter().map(|claim| RegionId::new(claim.region_id)));
         if update.since == 0 {
             changed.extend(session.claims.keys());
@@ -79,7 +79,9 @@ impl Followers {
             return CheckLeaderResponse::default();
         }
         // A settled replica has not yet noted how far its old claim has brought it.
-        for region_id in Vec::from_iter(changed.intersection(&session.settled).copied()) {
+        for region_id in
+            changed.intersection(&session.settled).copied().into_iter().collect::<Vec<_>>()
+        {
             self.refresh(table, region_id);
         }
         let session = self.sessions.entry(update.store_id).or_default();
@@ -112,11 +114,12 @@ impl Followers {
     ) -> Option<(u64, ReadState)> {
         let replica = table.get(id).filter(|(it, _)| TenantId::from_region(&it.region).is_none());
         let (index, role) = replica.as_ref().map_or((0, None), |(it, role)| (it.index, *role));
-        let (progress, mut is_settled) = (self.progress.entry(id).or_default(), false);
+        let progress = self.progress.entry(id).or_default();
+        let mut is_settled = false;
         for session in self.sessions.values_mut() {
             let Some(claim) = session.claims.get(&id) else { continue };
-            let (epoch, state) =
-                (claim.region_epoch.unwrap_or_default(), claim.read_state.unwrap_or_default());
+            let epoch = claim.region_epoch.unwrap_or_default();
+            let state = claim.read_state.unwrap_or_default();
             planted!(ResolvedUnapplied, let state = ReadState { applied_index: 0, ..state });
             let safe_ts = if claim.follows_store { session.ts } else { state.safe_ts };
             progress.update(epoch.version, ReadState { safe_ts, ..state }, index);
@@ -157,8 +160,9 @@ impl Followers {
 }
 
 fn set_membership(set: &mut BTreeSet<RegionId>, id: RegionId, is_member: bool) {
-    match is_member {
-        true => set.insert(id),
-        false => set.remove(&id),
+    if is_member {
+        set.insert(id)
+    } else {
+        set.remove(&id)
     };
 }

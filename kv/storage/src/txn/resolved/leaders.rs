@@ -116,7 +116,9 @@ impl Leaders {
         }
         self.round_ts = self.round_ts.max(now);
         self.update(changed);
-        self.pending.values_mut().for_each(|limits| *limits = Limits::default());
+        for limits in self.pending.values_mut() {
+            *limits = Limits::default();
+        }
         for (key, ts) in in_memory {
             let boundary = region_key(&key).expect("a lock has a data key");
             for id in self.overlapping(KeyBounds::new(boundary, &[boundary, &[0]].concat())) {
@@ -226,8 +228,10 @@ impl Leaders {
         let since = self.responses.get(&to).map_or(0, |answer| answer.acknowledged);
         let (since, changed, removed) =
             self.changes_since(since, |it| it.peer_on_store(to).is_some());
-        let (store_id, session, sequence, ts) =
-            (from.get(), self.session, self.sequence, self.confirmed_ts.get());
+        let store_id = from.get();
+        let session = self.session;
+        let sequence = self.sequence;
+        let ts = self.confirmed_ts.get();
         CheckLeaderRequest {
             regions: changed.iter().map(|led| led.leader_info(self.confirmed_ts)).collect(),
             store_id: to.get(),
@@ -265,7 +269,7 @@ impl Leaders {
         let CheckLeaderResponse { sequence: acknowledged, mut rejected, regions } = response;
         if acknowledged == 0 {
             // An older store names the regions that it confirms.
-            let confirmed = BTreeSet::from_iter(regions);
+            let confirmed: BTreeSet<_> = regions.into_iter().collect();
             rejected.extend(
                 request.regions.iter().map(|it| it.region_id).filter(|id| !confirmed.contains(id)),
             );
@@ -304,16 +308,18 @@ impl Leaders {
         if sequence != self.sequence {
             return None;
         }
-        let (unconfirmed, mut advanced) = (BTreeSet::from_iter(self.unconfirmed(own)), Vec::new());
+        let unconfirmed: BTreeSet<_> = self.unconfirmed(own).into_iter().collect();
+        let mut advanced = Vec::new();
         self.pending.extend(unconfirmed.iter().map(|id| (*id, Limits::default())));
         self.sequence += 1;
         self.pending.retain(|id, limits| {
             let led = self.regions.get_mut(id).expect("a pending region is led");
-            let confirmed = match unconfirmed.contains(id) {
-                false => Some((led.latest.clone(), limits.clone())),
-                true => led.confirmed.clone().map(|(leader, limits)| {
+            let confirmed = if unconfirmed.contains(id) {
+                led.confirmed.clone().map(|(leader, limits)| {
                     (leader, Limits { ts_max: limits.ts_max.or(Some(self.confirmed_ts)), ..limits })
-                }),
+                })
+            } else {
+                Some((led.latest.clone(), limits.clone()))
             };
             if confirmed != led.confirmed {
                 advanced.extend(led.held_ranges());
@@ -334,8 +340,8 @@ impl LedRegion {
     }
 
     fn members(&self) -> Members {
-        let mut members =
-            Vec::from_iter(self.region().peers.iter().map(|it| (it.store(), it.role())));
+        let mut members: Vec<_> =
+            self.region().peers.iter().map(|it| (it.store(), it.role())).collect();
         members.sort_unstable();
         members
     }
@@ -371,7 +377,8 @@ impl LedRegion {
     }
 
     fn region_state(&self, space: Space, range: KeyBounds<'_>) -> Option<RegionState> {
-        let ((leader, limits), region) = (self.confirmed.as_ref()?, self.region());
+        let (leader, limits) = self.confirmed.as_ref()?;
+        let region = self.region();
         let inside = region.bounds().clamp(&range)?;
         Some(RegionState {
             start: Bytes::copy_from_slice(inside.start),

@@ -133,7 +133,7 @@ impl ResolvedTs {
             in_memory.iter().filter_map(|(key, it)| Some((key.to_bytes(), resolved_ts_limit(it)?)));
         let State { leaders, waiters, holds, .. } = &mut *self.state();
         holds.retain(|hold| hold.strong_count() > 0);
-        let holds = Vec::from_iter(holds.iter().filter_map(Weak::upgrade));
+        let holds: Vec<_> = holds.iter().filter_map(Weak::upgrade).collect();
         let applied_entries = waiters.set_entries(table.take_entries());
         let sequence = leaders.begin_round(now, table.take_changed_leaders(), in_memory, &holds);
         let others = leaders.stores().into_iter().filter(|store| *store != self.store_id);
@@ -147,7 +147,9 @@ impl ResolvedTs {
         let RegionView { view, region, .. } = &replica.view;
         let (start, end) = data_range(&region.start_key, &region.end_key);
         let mut cursor = view.cursor(ColumnFamily::Lock, &KeyRange { start, end })?;
-        let (mut is_valid, mut locks, mut bytes) = (cursor.seek_to_first()?, Vec::new(), 0);
+        let mut is_valid = cursor.seek_to_first()?;
+        let mut locks = Vec::new();
+        let mut bytes = 0;
         while is_valid {
             bytes += lock_table::LOCK_BYTES + cursor.key().len();
             if bytes > lock_table::BYTES_MAX {
@@ -300,8 +302,10 @@ impl ResolvedTs {
         {
             return lowest;
         }
-        let (start, end) = (encode_bound(start), encode_bound(end));
-        let (bounds, regions) = (KeyBounds::new(&start, &end), self.replicas.stored_regions());
+        let start = encode_bound(start);
+        let end = encode_bound(end);
+        let bounds = KeyBounds::new(&start, &end);
+        let regions = self.replicas.stored_regions();
         let inside = regions.iter().filter(|region| region.bounds().overlaps(&bounds));
         inside.map(|region| self.for_region(region)).min().unwrap_or(Ts::ZERO)
     }

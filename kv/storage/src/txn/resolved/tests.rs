@@ -221,10 +221,11 @@ fn a_store_that_has_restarted_confirms_nothing_until_it_has_the_whole_list() {
 #[test]
 fn a_response_confirms_only_its_own_round() {
     let cluster = idle();
-    let (leader, earlier) = (cluster.at(1), cluster.at(1).begin_round(40.into()).unwrap());
+    let leader = cluster.at(1);
+    let earlier = cluster.at(1).begin_round(40.into()).unwrap();
     let request = &earlier.requests[&StoreId::new(2)];
-    let (response, later) =
-        (cluster.at(2).check_leader(request), leader.begin_round(50.into()).unwrap());
+    let response = cluster.at(2).check_leader(request);
+    let later = leader.begin_round(50.into()).unwrap();
     leader.on_response(request, response);
     leader.finish_round(earlier);
     leader.finish_round(later);
@@ -274,7 +275,8 @@ fn a_hold_keeps_only_its_own_range_back() {
 
 #[test]
 fn a_watch_is_woken_and_held_back_only_by_its_own_keys() {
-    let (cluster, range) = (idle(), KeyBounds::new(b"b", b"c"));
+    let cluster = idle();
+    let range = KeyBounds::new(b"b", b"c");
     let ask = |request| cluster.at(1).region_states(Space::Transactional, range, &request, true);
     let RegionsResponse { session, sequence, .. } = ask(RegionsRequest::default()).0;
     let request = RegionsRequest { session, sequence, ..Default::default() };

@@ -69,8 +69,8 @@ impl Waiters {
     pub(super) fn wake(&mut self, ts: Ts, advanced: &[(Bytes, Bytes)]) {
         self.has_urgent = false;
         let Some(entries) = self.entries.take() else { return self.all.clear() };
-        let mut ranges =
-            Vec::from_iter(advanced.iter().map(|(start, end)| KeyBounds::new(start, end)));
+        let mut ranges: Vec<_> =
+            advanced.iter().map(|(start, end)| KeyBounds::new(start, end)).collect();
         let mut keys = Vec::new();
         for operation in entries.iter().flat_map(|entry| entry.iter()) {
             match operation {

@@ -100,9 +100,12 @@ fn balance(value: &[u8]) -> u64 {
 impl Bank {
     fn new(seed: u64) -> Bank {
         let world = World::new();
-        let (late, views) = (Vec::new(), BTreeMap::new());
+        let late = Vec::new();
+        let views = BTreeMap::new();
         let rng = Rng::new(seed);
-        let (transfers, slow, mistake) = (Vec::new(), None, None);
+        let transfers = Vec::new();
+        let slow = None;
+        let mistake = None;
         let mut bank = Bank { world, rng, now_ms: 1_000, transfers, late, slow, views, mistake };
         let start_ts = bank.tick();
         let put =
@@ -134,9 +137,10 @@ impl Bank {
     }
 
     fn read_with<C: ReadCommand>(&self, mut command: C) -> Result<C::Output> {
-        match self.does(Mistake::UnpreparedReads) {
-            true => command.prepare(&ConcurrencyManager::new())?,
-            false => command.prepare(&self.world.concurrency)?,
+        if self.does(Mistake::UnpreparedReads) {
+            command.prepare(&ConcurrencyManager::new())?
+        } else {
+            command.prepare(&self.world.concurrency)?
         }
         command.run(&self.world.view())
     }
@@ -261,9 +265,10 @@ impl Bank {
     fn request(&mut self, transfer: &Transfer, which: Range<usize>) -> Prewrite {
         let amount = transfer.read[0].min(7);
         let values = [transfer.read[0] - amount, transfer.read[1] + amount];
-        let pessimistic_action = match transfer.style.is_pessimistic() {
-            true => PessimisticAction::DoPessimisticCheck,
-            false => PessimisticAction::SkipPessimisticCheck,
+        let pessimistic_action = if transfer.style.is_pessimistic() {
+            PessimisticAction::DoPessimisticCheck
+        } else {
+            PessimisticAction::SkipPessimisticCheck
         };
         let mutation = |at: usize| Mutation {
             pessimistic_action,
@@ -278,9 +283,10 @@ impl Bank {
             start_ts: transfer.start_ts,
             ttl_ms: TTL_MS,
             txn_size: 2,
-            for_update_ts: match transfer.style.is_pessimistic() {
-                true => transfer.for_update_ts,
-                false => Ts::ZERO,
+            for_update_ts: if transfer.style.is_pessimistic() {
+                transfer.for_update_ts
+            } else {
+                Ts::ZERO
             },
             min_commit_ts: Ts::from(self.rng.below(2) * transfer.start_ts.next().get()),
             max_commit_ts: Ts::ZERO,
@@ -411,7 +417,8 @@ impl Bank {
             }
             TxnStatus::Alive { is_pushed, .. } => return is_pushed,
         };
-        let (keys, start_ts) = (vec![key.clone()], lock.start_ts);
+        let keys = vec![key.clone()];
+        let start_ts = lock.start_ts;
         if lock.is_pessimistic() {
             let for_update_ts = lock.for_update_ts;
             let _ = self.write(&PessimisticRollback { keys, start_ts, for_update_ts });
@@ -579,7 +586,9 @@ fn mistakes_around_the_commands_are_noticed() {
 /// Guards against a vacuous test: most kinds of outcome must occur.
 #[test]
 fn the_bank_is_busy() {
-    let (mut committed, mut rolled_back, mut views) = (BTreeMap::new(), 0, 0);
+    let mut committed = BTreeMap::new();
+    let mut rolled_back = 0;
+    let mut views = 0;
     for seed in seeds().take(40) {
         let bank = scenario(seed, None);
         views += bank.views.len();

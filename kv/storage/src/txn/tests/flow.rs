@@ -24,7 +24,8 @@ fn gets_and_scans_count_the_versions_that_they_answer() {
     Get { key: key("a"), rules: rules.clone() }.run(&view).expect("nothing is locked");
     let read = view.reads.take();
     assert_eq!((read.keys, read.bytes), (1, bytes(1)));
-    let (keys, response_bytes_max) = (vec![key("a"), key("c"), key("none")], 1_000);
+    let keys = vec![key("a"), key("c"), key("none")];
+    let response_bytes_max = 1_000;
     let batch = BatchGet { keys, rules: rules.clone(), response_bytes_max };
     batch.run(&view).expect("nothing is locked");
     let read = view.reads.take();

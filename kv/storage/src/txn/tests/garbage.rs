@@ -87,7 +87,8 @@ fn check_reads(world: &World, histories: &[History], safe_point: u64) {
 fn long_values(world: &World) -> usize {
     let view = world.engine.view();
     let mut cursor = view.cursor(ColumnFamily::Default, &KeyRange::default()).expect("memory");
-    let (mut count, mut valid) = (0, cursor.seek_to_first().expect("memory"));
+    let mut count = 0;
+    let mut valid = cursor.seek_to_first().expect("memory");
     while valid {
         count += 1;
         valid = cursor.next().expect("memory");

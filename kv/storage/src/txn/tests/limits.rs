@@ -41,7 +41,8 @@ fn assert_takes_30_kib<T>(command: impl Fn() -> Result<T>) {
 
 #[test]
 fn values_are_charged() {
-    let (world, keys) = (World::new(), [key("k")]);
+    let world = World::new();
+    let keys = [key("k")];
     world
         .write(&change(&keys, &MutationOp::Put(vec![7; 40 << 10].into()), 5, CommitMode::OnePhase))
         .unwrap();
@@ -59,7 +60,8 @@ fn locks_are_charged_be_they_many_or_large() {
     for (count, way) in
         [(100, CommitMode::TwoPhase), (1, CommitMode::Async(vec![vec![7; 1 << 10].into(); 40]))]
     {
-        let (world, keys) = (World::new(), numbered(count));
+        let world = World::new();
+        let keys = numbered(count);
         world.write(&change(&keys, &MutationOp::Delete, 5, way)).unwrap();
         assert_takes_30_kib(|| world.read(batch_get(&keys)));
         assert_takes_30_kib(|| world.read(scan_all()));
@@ -83,7 +85,8 @@ fn with_long_list(key: &Key) -> Prewrite {
 
 #[test]
 fn a_long_list_of_secondary_keys_is_only_in_the_status_of_its_transaction() {
-    let (world, key) = (World::new(), key("k"));
+    let world = World::new();
+    let key = key("k");
     let assert_is_abridged = || {
         let Err(Error::Locked { lock, .. }) =
             world.read(Get { key: key.clone(), rules: ReadRules::at(Ts::from(20)) })
@@ -104,7 +107,8 @@ fn a_long_list_of_secondary_keys_is_only_in_the_status_of_its_transaction() {
     assert_is_abridged();
 
     // Without the list, whoever resolves the lock would commit a transaction that may have failed.
-    let (primary, start_ts) = (key.clone(), Ts::from(5));
+    let primary = key.clone();
+    let start_ts = Ts::from(5);
     world
         .write(&TxnHeartBeat { primary, start_ts, ttl_ms: 9_000, min_commit_ts: Ts::ZERO })
         .unwrap();
@@ -128,7 +132,8 @@ fn locks_with_long_lists_are_resolved_a_few_at_a_time() {
 
 #[test]
 fn a_long_primary_key_is_charged_for_each_lock_and_leaves_room_for_fewer_holders() {
-    let (world, primary) = (World::new(), Bytes::from(vec![7; Lock::BYTES_MAX / 8]));
+    let world = World::new();
+    let primary = Bytes::from(vec![7; Lock::BYTES_MAX / 8]);
     let locks = change(&numbered(10), &MutationOp::Delete, 5, CommitMode::TwoPhase);
     assert_takes_30_kib(|| {
         world.decide(&Prewrite { primary: primary.slice(..4_000), ..locks.clone() })
@@ -156,7 +161,8 @@ fn sliced(
 
 #[test]
 fn long_reads_go_on_where_their_last_slice_has_ended_even_among_deleted_keys() {
-    let (world, mut keys) = (World::new(), numbered(3 * SLICE_PAIRS));
+    let world = World::new();
+    let mut keys = numbered(3 * SLICE_PAIRS);
     world.write(&change(&keys, &MutationOp::Put("v".into()), 5, CommitMode::OnePhase)).unwrap();
     let deleted = keys.split_off(2 * SLICE_PAIRS - 10);
     world.write(&change(&deleted, &MutationOp::Delete, 10, CommitMode::OnePhase)).unwrap();
@@ -176,7 +182,8 @@ fn long_reads_go_on_where_their_last_slice_has_ended_even_among_deleted_keys() {
 
 #[test]
 fn a_large_value_ends_its_slice() {
-    let (world, keys) = (World::new(), numbered(2));
+    let world = World::new();
+    let keys = numbered(2);
     world
         .write(&change(
             &keys,

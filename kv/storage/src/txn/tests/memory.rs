@@ -46,7 +46,8 @@ fn a_published_lock_is_met_by_keys_and_ranges_until_it_is_dropped() {
     let concurrency = ConcurrencyManager::new();
     let locks = vec![(key("b"), lock(10)), (key("d"), lock(10))];
     let published = concurrency.publish(locks, Ts::from(11), Ts::ZERO).expect("no bound");
-    let (before, after) = (ReadRules::at(Ts::from(10)), ReadRules::at(Ts::from(11)));
+    let before = ReadRules::at(Ts::from(10));
+    let after = ReadRules::at(Ts::from(11));
     assert!(concurrency.check_key(&key("b"), &before).is_ok(), "it commits later");
     assert!(matches!(concurrency.check_key(&key("b"), &after), Err(Error::Locked { .. })));
     assert!(concurrency.check_key(&key("c"), &after).is_ok());
@@ -90,7 +91,8 @@ fn every_kind_of_read_that_comes_by_a_commit_under_way_is_told_of_it() {
     let world = World::new();
     let put = |users: &[&str], start: u64| {
         let put = |user: &&str| Mutation::new(key(user), MutationOp::Put("v".into()));
-        let (mutations, start_ts) = (users.iter().map(put).collect(), Ts::from(start));
+        let mutations = users.iter().map(put).collect();
+        let start_ts = Ts::from(start);
         requests::prewrite(mutations, start_ts, CommitMode::OnePhase)
     };
     world.write(&put(&["a", "m", "w"], 5)).expect("there is no conflict");
@@ -136,7 +138,8 @@ fn two_transactions_cannot_publish_one_key() {
 fn readers_and_writers_on_threads_never_miss_each_other() {
     const ROUNDS: u64 = 3_000;
     let concurrency = ConcurrencyManager::new();
-    let (start, end) = (Barrier::new(2), Barrier::new(2));
+    let start = Barrier::new(2);
+    let end = Barrier::new(2);
     let met = AtomicBool::new(false);
     thread::scope(|scope| {
         scope.spawn(|| {

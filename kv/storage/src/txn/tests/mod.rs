@@ -69,7 +69,8 @@ impl World {
     }
 
     fn view(&self) -> RegionView {
-        let (view, region) = (self.engine.view(), self.region.clone());
+        let view = self.engine.view();
+        let region = self.region.clone();
         RegionView { view, region, term: Term::new(6), reads: Arc::default() }
     }
 
@@ -138,7 +139,9 @@ fn ts(text: &str) -> Ts {
 fn mutation(text: &str, check: &str, expected: &str) -> Mutation {
     let mut words = text.split(' ');
     let mut word = || words.next().unwrap_or_default();
-    let (what, user, rest) = (word(), word(), word());
+    let what = word();
+    let user = word();
+    let rest = word();
     let value = Bytes::copy_from_slice(rest.as_bytes());
     let change = match what {
         "put" => MutationOp::Put(value),
@@ -200,7 +203,8 @@ impl World {
                 Ok(String::new())
             }
             Command::Commit { start, commit, keys: users } => {
-                let (start_ts, commit_ts) = (ts(start), ts(commit));
+                let start_ts = ts(start);
+                let commit_ts = ts(commit);
                 let command = Commit { keys: keys(users), start_ts, commit_ts };
                 self.run_write(&command, |at| format!("at {}", number(at)))
             }
@@ -209,7 +213,8 @@ impl World {
                 self.run_write(&command, |()| "done".to_string())
             }
             Command::Cleanup { start, key: user, now } => {
-                let (start_ts, current_ts) = (ts(start), ts(now));
+                let start_ts = ts(start);
+                let current_ts = ts(now);
                 let command = Cleanup { key: key(user), start_ts, current_ts };
                 self.run_write(&command, |()| "done".to_string())
             }
@@ -230,12 +235,14 @@ impl World {
                 Ok(format!("{count} commands"))
             }
             Command::Resolve { start, keys: users, commit } => {
-                let (start_ts, commit_ts) = (ts(start), ts(commit));
+                let start_ts = ts(start);
+                let commit_ts = ts(commit);
                 let command = ResolveLockLite { keys: keys(users), start_ts, commit_ts };
                 self.run_write(&command, |()| "done".to_string())
             }
             Command::HeartBeat { start, key: user, ttl, min } => {
-                let (start_ts, min_commit_ts) = (ts(start), ts(min));
+                let start_ts = ts(start);
+                let min_commit_ts = ts(min);
                 let command =
                     TxnHeartBeat { primary: key(user), start_ts, ttl_ms: *ttl, min_commit_ts };
                 self.run_write(&command, |ttl| format!("lives {ttl} ms"))
@@ -245,7 +252,8 @@ impl World {
                 Ok(format!("{} commands", self.walk(region)?))
             }
             Command::Unlock { start, update, keys: users } => {
-                let (start_ts, for_update_ts) = (ts(start), ts(update));
+                let start_ts = ts(start);
+                let for_update_ts = ts(update);
                 let command = PessimisticRollback { keys: keys(users), start_ts, for_update_ts };
                 self.run_write(&command, |()| "done".to_string())
             }
@@ -272,7 +280,8 @@ impl World {
                 Ok(self.read(command)?.into_iter().map(line).collect())
             }
             Command::Gc(safe_point) => {
-                let (mut steps, mut records) = (GcRegion::new(ts(safe_point)), 0);
+                let mut steps = GcRegion::new(ts(safe_point));
+                let mut records = 0;
                 while let Some(mut command) = steps.next_command(&self.view())? {
                     loop {
                         let (collected, _) = self.write(&command)?;
@@ -293,7 +302,8 @@ impl World {
             Command::History(user) => {
                 let info = mvcc_info::by_key(&self.view(), &key(user))?;
                 let lock = if info.lock.is_some() { "a lock" } else { "no lock" };
-                let (writes, values) = (info.writes.len(), info.values.len());
+                let writes = info.writes.len();
+                let values = info.values.len();
                 Ok(format!("{lock}, {writes} records, {values} long values"))
             }
             Command::HistoryOf(start) => {
@@ -453,16 +463,15 @@ impl World {
         let at = |at: &Option<String>| ReadRules::at(at.as_deref().map_or(Ts::MAX, ts));
         match command {
             Command::Get { keys: users, at: when, committed_only } => {
-                let isolation = match committed_only {
-                    true => Isolation::ReadCommitted,
-                    false => Isolation::Snapshot,
-                };
+                let isolation =
+                    if *committed_only { Isolation::ReadCommitted } else { Isolation::Snapshot };
                 let rules = ReadRules { isolation, ..at(when) };
                 if let [user] = &users[..] {
                     let found = self.read(Get { key: key(user), rules })?.version;
                     return Ok(found.map_or("nothing".to_string(), |found| show(&found)));
                 }
-                let (keys, response_bytes_max) = (keys(users), 1_000);
+                let keys = keys(users);
+                let response_bytes_max = 1_000;
                 Ok(show_all(self.read(BatchGet { keys, rules, response_bytes_max })?.entries))
             }
             Command::Scan { range, at: when, limit, reverse, sample } => {

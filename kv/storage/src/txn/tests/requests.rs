@@ -50,7 +50,8 @@ pub(super) fn reserve(start_ts: Ts) -> PessimisticLock {
 
 #[test]
 fn a_lock_says_all_that_its_client_has_said() {
-    let (world, start_ts) = (World::new(), Ts::from(10));
+    let world = World::new();
+    let start_ts = Ts::from(10);
     let only_lock = |world: &World| locks(&world.engine).remove(0).1;
     world.write(&reserve(start_ts)).expect("the key is free");
     let reserved = Lock {
@@ -86,7 +87,8 @@ fn ask(world: &World, request: CheckTxnStatusRequest) -> Result<TxnStatus> {
 
 #[test]
 fn a_status_check_follows_the_options_of_its_request() {
-    let (start_ts, dead) = (Ts::compose(1_000, 0), Ts::compose(9_000, 0).get());
+    let start_ts = Ts::compose(1_000, 0);
+    let dead = Ts::compose(9_000, 0).get();
     let plain = CheckTxnStatusRequest::default;
     let prewritten = |way: CommitMode| {
         let world = World::new();
@@ -130,9 +132,11 @@ fn a_status_check_follows_the_options_of_its_request() {
 /// No command should leave such a lock. But one that did would block readers and garbage collection forever.
 #[test]
 fn a_lock_beside_its_own_commit_does_not_roll_the_transaction_back() {
-    let (start_ts, commit_ts) = (Ts::from(10), Ts::from(11));
+    let start_ts = Ts::from(10);
+    let commit_ts = Ts::from(11);
     let with_stray = |kind| {
-        let (world, mut changes) = (World::new(), Changes::new());
+        let world = World::new();
+        let mut changes = Changes::new();
         changes.put_record(
             &key("k"),
             commit_ts,

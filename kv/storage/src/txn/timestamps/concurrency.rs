@@ -85,7 +85,8 @@ impl ConcurrencyManager {
         if self.lock_count.load(Ordering::SeqCst) == 0 || range.is_empty() {
             return Vec::new();
         }
-        let (start, end) = (Key::from_encoded(&range.start), Key::from_encoded(&range.end));
+        let start = Key::from_encoded(&range.start);
+        let end = Key::from_encoded(&range.end);
         let end = if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&end) };
         let locks = self.read();
         let inside = locks.range::<Key, _>((Bound::Included(&start), end));

@@ -81,7 +81,8 @@ struct LastFetch {
 impl TsHorizon {
     pub fn new(source: Arc<dyn TimestampSource>) -> TsHorizon {
         let fetched = LastFetch { newest: Ts::ZERO, at: source.monotonic(), sequence: 0 };
-        let (cached_bound, fetches_started) = (AtomicU64::new(0), AtomicU64::new(0));
+        let cached_bound = AtomicU64::new(0);
+        let fetches_started = AtomicU64::new(0);
         TsHorizon {
             source,
             cached_bound,

@@ -79,7 +79,8 @@ mod tests {
     fn leader_term(id: u64, term: u64, version: u64) -> LeaderTerm {
         let region_epoch = Some(RegionEpoch { conf_ver: 1, version });
         let region = Arc::new(Region { id, region_epoch, ..Region::default() });
-        let (view, term) = (MemoryEngine::new().view(), Term::new(term));
+        let view = MemoryEngine::new().view();
+        let term = Term::new(term);
         LeaderTerm::from_view(&RegionView { view, region, term, reads: Arc::default() })
     }
 
@@ -101,7 +102,9 @@ mod tests {
     fn regions_that_come_and_go_are_not_remembered_for_ever() {
         let freshness = MaxTsSync::default();
         let one = leader_term(0, 6, 1);
-        (0..100_000).for_each(|region_id| freshness.mark_synced(LeaderTerm { region_id, ..one }));
+        for region_id in 0..100_000 {
+            freshness.mark_synced(LeaderTerm { region_id, ..one });
+        }
         assert!(freshness.is_synced(LeaderTerm { region_id: 99_999, ..one }));
         assert!(freshness.lock().len() < 100_000);
     }

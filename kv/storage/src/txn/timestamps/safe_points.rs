@@ -96,10 +96,10 @@ impl SafePoints {
         }
         let end = lease.map_or(NEVER, |lease| milliseconds(asked_at.saturating_add(lease)));
         self.lease_end.fetch_max(end, Ordering::SeqCst);
-        state.lease_waiters.drain(..).for_each(|waiter| {
+        for waiter in state.lease_waiters.drain(..) {
             // The waiter may have given up.
             let _ = waiter.send(());
-        });
+        }
     }
 
     /// Returns the highest safe point received.

@@ -36,7 +36,8 @@ pub(super) fn create(
         open_and_close(staging)?;
         let first = (1 + entropy() % FILE_NUMBER_RANGES) * FILE_NUMBERS_PER_LOG;
         for queue in QUEUES {
-            let (from, to) = (file_name(1, queue), file_name(first, queue));
+            let from = file_name(1, queue);
+            let to = file_name(first, queue);
             fs::rename(staging.join(from), staging.join(to))
                 .map_err(|error| Error::directory(staging, error))?;
         }

@@ -47,7 +47,8 @@ fn assert_refused(directory: &Path, file: &Path, because: &str) {
     let before = content(directory);
     let refused = reopened(directory).err().expect("refused");
     assert!(matches!(refused, Error::Corrupted { .. }), "{refused}");
-    let (text, name) = (refused.to_string(), file.file_name().expect("a name").to_string_lossy());
+    let text = refused.to_string();
+    let name = file.file_name().expect("a name").to_string_lossy();
     assert!(text.contains(&*name) && text.contains(because), "{name}: {text}");
     assert!(content(directory) == before, "opening a corrupted log changed it");
 }

@@ -57,7 +57,9 @@ fn left_after_checks(engine: &RocksEngine) -> u64 {
 #[test]
 fn the_space_of_deleted_pairs_returns_without_further_writes_if_it_is_worth_it() {
     fn every(batch: &mut WriteBatch, step: usize) {
-        (0..PAIRS).step_by(step).for_each(|it| batch.delete(RAW, key(it)));
+        for it in (0..PAIRS).step_by(step) {
+            batch.delete(RAW, key(it));
+        }
     }
     let cases: [(fn(&mut WriteBatch), _); 4] = [
         (|batch| every(batch, 10), 100..110),

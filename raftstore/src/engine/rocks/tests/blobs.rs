@@ -48,7 +48,9 @@ fn ingest(engine: &RocksEngine, range: KeyRange, numbers: std::ops::Range<u64>) 
     let path = engine.database.path().join("table");
     let mut table = engine.table_writer(VALUES, &path).unwrap();
     table.delete_range(&range).unwrap();
-    numbers.for_each(|it| table.put(key(it).as_bytes(), &value(it)).unwrap());
+    for it in numbers {
+        table.put(key(it).as_bytes(), &value(it)).unwrap();
+    }
     table.finish().unwrap();
     engine.ingest_within(VALUES, &[path], &[range]).unwrap();
 }
@@ -119,7 +121,9 @@ fn a_range_has_the_size_of_its_own_blobs_wherever_they_came_from() {
         ingest(&engine, KeyRange::new(key(200), key(300)), 200..210);
         age::write(&engine, |batch| {
             batch.put(VALUES, key(300), value(0));
-            (300..999).for_each(|it| batch.delete(VALUES, key(it)));
+            for it in 300..999 {
+                batch.delete(VALUES, key(it));
+            }
         });
         engine.compact_fully(VALUES);
         assert_size(&engine, 20, 50, 30);
@@ -239,7 +243,9 @@ fn collects_what_is_corrupted() {
     for name in files(home.path(), ".blob") {
         let path = home.path().join(name);
         let mut bytes = fs::read(&path).unwrap();
-        bytes.iter_mut().step_by(1_000).skip(1).for_each(|byte| *byte ^= 1);
+        for byte in bytes.iter_mut().step_by(1_000).skip(1) {
+            *byte ^= 1;
+        }
         fs::write(path, bytes).unwrap();
     }
     let engine = start(&home, true).with_exit_on_corruption();

@@ -7,7 +7,8 @@ use super::*;
 /// Reopens the engine, and returns options whose statistics count WAL syncs.
 fn telling_of_syncs(home: &Path, engine: RocksEngine) -> (RocksEngine, Options) {
     drop(engine.database);
-    let (config, shared) = (&engine.config, &engine.shared);
+    let config = &engine.config;
+    let shared = &engine.shared;
     let mut options = options::database(config, shared, false);
     options.enable_statistics();
     let families = ColumnFamily::ALL.map(|family| {

@@ -26,7 +26,9 @@ fn open(directory: &Path) -> Result<RocksEngine> {
 fn holding(keys: &[&'static str]) -> (TempDir, RocksEngine) {
     let home = tempfile::tempdir().expect("temporary directory");
     let engine = open(home.path()).expect("open");
-    keys.iter().for_each(|key| put(&engine, FAMILY, key, "value"));
+    for key in keys.iter() {
+        put(&engine, FAMILY, key, "value");
+    }
     engine.compact_fully(FAMILY);
     (home, engine)
 }
@@ -51,11 +53,15 @@ fn files(directory: &Path, ending: &str) -> BTreeSet<PathBuf> {
 fn copy(from: &Path) -> TempDir {
     let listed = || {
         let paths = files(from, "").into_iter().filter(|path| !path.ends_with("LOCK"));
-        Vec::from_iter(paths.map(|path| (fs::metadata(&path).map(|it| it.len()).ok(), path)))
+        paths
+            .map(|path| (fs::metadata(&path).map(|it| it.len()).ok(), path))
+            .into_iter()
+            .collect::<Vec<_>>()
     };
     // An open engine flushes and compacts meanwhile. A copy is of one moment only if no file has changed.
     loop {
-        let (before, to) = (listed(), tempfile::tempdir().expect("temporary directory"));
+        let before = listed();
+        let to = tempfile::tempdir().expect("temporary directory");
         let copied = before.iter().try_for_each(|(_, path)| {
             fs::copy(path, to.path().join(path.file_name().expect("a file has a name"))).map(drop)
         });
@@ -186,7 +192,8 @@ fn every_corrupted_or_missing_part_is_one_clear_error_and_nothing_is_made_anew()
             path.file_name().expect("a file has a name").to_string_lossy().contains(part)
         });
         harm(&victim.expect("the part is there"));
-        let (tables, error) = (files(copy.path(), ".sst"), refused(copy.path()));
+        let tables = files(copy.path(), ".sst");
+        let error = refused(copy.path());
         assert!(matches!(error, Error::Corrupted { .. }), "harm {number}: {error:?}");
         assert_eq!(files(copy.path(), ".sst"), tables, "harm {number} made it worse");
     }
@@ -518,7 +525,9 @@ fn refusals_of_filters<'a>(find: impl Fn() -> Box<dyn Cursor + 'a>) -> [u64; 2] 
 #[test]
 fn a_key_without_versions_is_not_searched_for() {
     let (_home, engine) = holding_versions();
-    let (view, family, range) = (engine.view(), ColumnFamily::Write, versions("banana"));
+    let view = engine.view();
+    let family = ColumnFamily::Write;
+    let range = versions("banana");
     let asked = || view.version_cursor(family, &range).expect("cursor");
     assert_eq!(refusals_of_filters(asked), [1, 1], "one buffer, one file");
     let not_asked = || view.cursor(family, &range).expect("cursor");
@@ -544,7 +553,8 @@ fn holding_much() -> (TempDir, RocksEngine) {
 #[test]
 fn what_lies_in_buffers_and_what_lies_in_files_is_told_apart() {
     let (_home, engine) = holding_much();
-    let (all, half) = (KeyRange::new("k", "l"), KeyRange::new("k", "k01"));
+    let all = KeyRange::new("k", "l");
+    let half = KeyRange::new("k", "k01");
     let sizes = |range| {
         let [tables, buffers] = [
             engine.table_size(FAMILY, range).expect("size"),
@@ -567,7 +577,8 @@ fn what_lies_in_buffers_and_what_lies_in_files_is_told_apart() {
 fn a_walk_that_is_made_once_leaves_the_cache_to_others() {
     let (_home, engine) = holding_much();
     engine.compact_fully(FAMILY);
-    let (view, all) = (engine.view(), KeyRange::new("k", "l"));
+    let view = engine.view();
+    let all = KeyRange::new("k", "l");
     let cached = || engine.statistics().expect("statistics").block_cache_bytes;
     let before = cached();
     let once = walk(view.uncached_cursor(FAMILY, &all).expect("cursor"));
@@ -588,9 +599,9 @@ fn what_deletions_have_left_is_given_back_step_by_step() {
     let all = bytes();
     assert!(!engine.reclaim().expect("a step"), "nothing is deleted");
     let mut batch = WriteBatch::new();
-    (0..20_000).filter(|number| number % 4 != 0).for_each(|number| {
+    for number in (0..20_000).filter(|number| number % 4 != 0) {
         batch.delete(FAMILY, format!("k{number:06}"));
-    });
+    }
     engine.write(batch, Durability::Buffered).expect("write");
     let steps = (0..100).take_while(|_| engine.reclaim().expect("a step")).count();
     assert!((2..100).contains(&steps), "{steps}");

@@ -31,7 +31,8 @@ fn unusual() -> RocksConfig {
 
 #[test]
 fn every_setting_of_files_buffers_and_limits_reaches_rocksdb() {
-    let (home, config) = (tempfile::tempdir().expect("temporary directory"), unusual());
+    let home = tempfile::tempdir().expect("temporary directory");
+    let config = unusual();
     config.validate().expect("unusual, but allowed");
     let shared = options::SharedMemory::new(&config);
     let families = [ColumnFamily::Default, ColumnFamily::Raw].map(|family| {

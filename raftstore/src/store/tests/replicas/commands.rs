@@ -63,7 +63,9 @@ fn a_write_that_is_too_long_for_one_entry_is_refused_and_many_that_are_not_are_d
     let refused = cluster.put(1, "a", &"v".repeat(4 << 10));
     assert!(matches!(refused, Outcome::Refused(Refusal::EntryTooLarge { .. })), "{refused:?}");
     let mut tiny = WriteBatch::new();
-    (0..1_000).for_each(|_| tiny.delete(RAW, data_key(b"a")));
+    for _ in 0..1_000 {
+        tiny.delete(RAW, data_key(b"a"));
+    }
     let refused = cluster.write_as(cluster.context(1), tiny);
     assert!(matches!(refused, Outcome::Refused(Refusal::EntryTooLarge { .. })), "{refused:?}");
     let last = cluster.leader(1).1.last_index;
@@ -90,7 +92,9 @@ fn a_range_that_reaches_beyond_its_region_is_not_removed() {
     cluster.split(1, "m", 2);
     let mut all = WriteBatch::new();
     let keys = DataSpace::ALL.map(|space| [space.key(b"b"), space.key(b"x")]).concat();
-    keys.iter().for_each(|key| all.put(RAW, key.clone(), "v"));
+    for key in keys.iter() {
+        all.put(RAW, key.clone(), "v");
+    }
     cluster.machines[&1].engine.write(all, Durability::Synced).expect("in memory");
     let left = |cluster: &Cluster| {
         let engine = &cluster.machines[&1].engine;
@@ -129,10 +133,12 @@ fn every_change_is_made_in_its_own_family_and_order() {
     cluster.run(2);
     let expected = MemoryEngine::new();
     let key = |name: String| data_key(name.as_bytes());
-    let (mut puts, mut changes) = (WriteBatch::new(), WriteBatch::new());
+    let mut puts = WriteBatch::new();
+    let mut changes = WriteBatch::new();
     for (number, family) in ColumnFamily::DATA.into_iter().enumerate() {
-        (0..10)
-            .for_each(|name| puts.put(family, key(name.to_string()), format!("{family} {name}")));
+        for name in 0..10 {
+            puts.put(family, key(name.to_string()), format!("{family} {name}"));
+        }
         changes.delete(family, key(number.to_string()));
         changes.put(family, key("8".to_string()), format!("{family} again"));
         changes.delete_range(family, KeyRange::new(key((4 + number).to_string()), key("9".into())));
@@ -146,7 +152,8 @@ fn every_change_is_made_in_its_own_family_and_order() {
     for family in ColumnFamily::DATA {
         for name in 0..10 {
             let value = |engine: &MemoryEngine| engine.get(family, &key(name.to_string()));
-            let (found, wanted) = (value(&cluster.machines[&1].engine), value(&expected));
+            let found = value(&cluster.machines[&1].engine);
+            let wanted = value(&expected);
             assert_eq!(found.expect("in memory"), wanted.expect("in memory"), "{family} {name}");
         }
     }
@@ -175,7 +182,8 @@ fn a_write_that_was_checked_before_its_region_was_cut_is_not_proposed_afterwards
 #[test]
 fn a_watch_gets_no_write_from_an_entry_that_apply_has_refused() {
     let mut cluster = Cluster::led(3, 3);
-    let (leader, version) = (cluster.leader(1).0, cluster.context(1).epoch.version);
+    let leader = cluster.leader(1).0;
+    let version = cluster.context(1).epoch.version;
     cluster.stop_applying(leader, 1);
     let _split = cluster.begin_admin(1, cut("m", 2));
     cluster.settle();
@@ -218,7 +226,8 @@ fn a_region_is_changed_when_its_last_change_is_applied_and_not_before() {
 #[test]
 fn a_write_can_be_seen_when_its_client_hears_that_it_is_done() {
     let mut cluster = Cluster::led(3, 3);
-    let (leader, context) = (cluster.leader(1).0, cluster.context(1));
+    let leader = cluster.leader(1).0;
+    let context = cluster.context(1);
     let engine = cluster.machines[&leader].engine.clone();
     let (sender, answers) = sync_channel(1);
     let reply = cluster.replies.reply(move |outcome: Outcome<WriteReceipt>| {

@@ -52,8 +52,8 @@ fn of_a_removed_replica_nothing_is_left_but_the_memory_that_it_was_there() {
     done(change.try_recv().expect("it is applied"));
     let left = |cluster: &Cluster| {
         let machine = &cluster.machines[&store];
-        let (start, end) =
-            (crate::engine::keys::region_state(1), crate::engine::keys::region_state(2));
+        let start = crate::engine::keys::region_state(1);
+        let end = crate::engine::keys::region_state(2);
         let view = machine.engine.view();
         let mut states = 0;
         for family in ColumnFamily::ALL {
@@ -72,7 +72,9 @@ fn of_a_removed_replica_nothing_is_left_but_the_memory_that_it_was_there() {
     };
     assert_eq!(left(&cluster), (1, Vec::new(), 0), "it has its end behind it");
     // Neither late messages nor a power loss revive it.
-    late.into_iter().for_each(|message| cluster.machine(store).store.receive(message));
+    for message in late {
+        cluster.machine(store).store.receive(message);
+    }
     cluster.settle();
     assert_eq!(left(&cluster), (1, Vec::new(), 0));
     cluster.restart(store);
@@ -85,7 +87,8 @@ fn of_a_removed_replica_nothing_is_left_but_the_memory_that_it_was_there() {
 fn a_leader_that_hears_of_its_removal_reads_nothing_by_the_lease_that_it_had() {
     let mut cluster = Cluster::led(3, 3);
     done(cluster.put(1, "a", "1"));
-    let ((leader, status), context) = (cluster.leader(1), cluster.context(1));
+    let (leader, status) = cluster.leader(1);
+    let context = cluster.context(1);
     assert_eq!(cluster.read_by_lease(leader, &context, "a").as_deref(), Some("1"));
     // Its destruction starts but cannot finish.
     cluster.stop_applying(leader, 1);

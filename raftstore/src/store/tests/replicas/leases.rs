@@ -10,7 +10,8 @@ use super::*;
 fn a_leader_that_lags_behind_a_cut_shows_nothing_of_what_was_cut_off() {
     let mut cluster = Cluster::with_slow_steps();
     done(cluster.put(1, "a", "old"));
-    let (parent, context) = (cluster.leader(1).0, cluster.context(1));
+    let parent = cluster.leader(1).0;
+    let context = cluster.context(1);
     assert_eq!(cluster.read_by_lease(parent, &context, "a").as_deref(), Some("old"));
     cluster.stop_applying(parent, 1);
     let _split = cluster.begin_admin(1, cut("m", 2));
@@ -43,7 +44,8 @@ fn a_leader_that_lags_behind_a_cut_shows_nothing_of_what_was_cut_off() {
 fn a_leader_that_hears_of_a_later_term_reads_nothing_by_the_lease_that_it_had() {
     let mut cluster = Cluster::led(3, 3);
     done(cluster.put(1, "a", "1"));
-    let ((leader, status), context) = (cluster.leader(1), cluster.context(1));
+    let (leader, status) = cluster.leader(1);
+    let context = cluster.context(1);
     assert_eq!(cluster.read_by_lease(leader, &context, "a").as_deref(), Some("1"));
     let follower = peer(10 + leader % 3 + 1, leader % 3 + 1);
     let mut answer = Message { from: follower.id, to: status.peer.id, ..Default::default() };
@@ -69,7 +71,8 @@ fn a_leader_that_hears_of_a_later_term_reads_nothing_by_the_lease_that_it_had() 
 fn a_leader_that_lets_another_one_take_over_reads_nothing_by_the_lease_that_it_had() {
     let mut cluster = Cluster::led(3, 3);
     done(cluster.put(1, "a", "1"));
-    let (leader, context) = (cluster.leader(1).0, cluster.context(1));
+    let leader = cluster.leader(1).0;
+    let context = cluster.context(1);
     assert_eq!(cluster.read_by_lease(leader, &context, "a").as_deref(), Some("1"));
     let heir = leader % 3 + 1;
     cluster.muted_to = Some((1, heir));

@@ -20,7 +20,8 @@ impl Cluster {
         region_id: u64,
         request: admin_request::Command,
     ) -> Receiver<Outcome<AdminResult>> {
-        let (context, store) = (self.context(region_id), self.leader(region_id).0);
+        let context = self.context(region_id);
+        let store = self.leader(region_id).0;
         let (reply, answers) = self.reply();
         self.send(store, context, CommandKind::Admin { request, reply });
         answers
@@ -44,7 +45,8 @@ impl Cluster {
     }
 
     fn begin_get(&mut self, store: u64, from: Consistency) -> Receiver<Outcome<RegionView>> {
-        let (context, (reply, answers)) = (self.context(1), self.reply());
+        let context = self.context(1);
+        let (reply, answers) = self.reply();
         self.send(store, context, CommandKind::Read { consistency: from, reply });
         answers
     }

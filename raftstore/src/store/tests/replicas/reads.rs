@@ -34,7 +34,8 @@ fn no_two_rounds_of_reads_have_the_same_context_not_even_in_two_lives_of_a_store
     let mut cluster = Cluster::led(3, 3);
     done(cluster.put(1, "a", "1"));
     let follower = cluster.leader(1).0 % 3 + 1;
-    let (mut contexts, mut rounds) = (BTreeSet::new(), 0);
+    let mut contexts = BTreeSet::new();
+    let mut rounds = 0;
     for _ in 0..2 {
         cluster.overheard.clear();
         for _ in 0..3 {

@@ -16,9 +16,10 @@ impl Cluster {
     /// Returns the regions and their KiB that a store has reported since the last call.
     fn reported_kib(&mut self, store: u64) -> Vec<(u64, Option<u64>)> {
         let reports = self.machine(store).store.take_reports().into_iter();
-        let mut sizes = Vec::from_iter(
-            reports.map(|it| (it.region.id, it.size.map(|it| it.region_size.bytes >> 10))),
-        );
+        let mut sizes: Vec<_> = reports
+            .map(|it| (it.region.id, it.size.map(|it| it.region_size.bytes >> 10)))
+            .into_iter()
+            .collect();
         sizes.dedup();
         sizes
     }
@@ -48,11 +49,14 @@ fn a_new_leader_reports_no_size_that_it_does_not_know() {
 #[test]
 fn a_new_leader_does_not_report_the_sum_of_overwrites() {
     let mut cluster = Cluster::led(3, 3);
-    let (split_size, region_size_max) = (ByteSize(40 << 10), ByteSize(60 << 10));
+    let split_size = ByteSize(40 << 10);
+    let region_size_max = ByteSize(60 << 10);
     cluster.reopen_all(&RaftConfig { split_size, region_size_max, ..RaftConfig::default() });
     let former = cluster.leader(1).0;
     cluster.hand_over(1, former % 3 + 1);
-    (0..3).for_each(|_| cluster.put_32_kib());
+    for _ in 0..3 {
+        cluster.put_32_kib();
+    }
     cluster.reported_kib(former);
     cluster.hand_over(1, former);
     assert_eq!(cluster.reported_kib(former), [(1, None), (1, Some(32))]);
@@ -81,7 +85,9 @@ fn a_late_measurement_is_spoilt_neither_by_the_overwrites_nor_by_the_split_check
     cluster.run(60);
     cluster.hang(heir, |actor| matches!(actor, Actor::Background));
     cluster.hand_over(1, heir);
-    (0..3).for_each(|_| cluster.put_32_kib());
+    for _ in 0..3 {
+        cluster.put_32_kib();
+    }
     cluster.hanging = None;
     cluster.settle();
     let order = WorkerMessage::Report { include_hibernating: true };

@@ -90,7 +90,8 @@ fn a_vote_that_overtakes_entries_is_on_the_disk_before_it_leaves() {
 
 /// The region state that would survive a power loss now.
 fn region_after_power_loss(machine: &Machine, region_id: u64) -> Option<RegionLocalState> {
-    let (engine, key) = (machine.engine.crash(0), crate::engine::keys::region_state(region_id));
+    let engine = machine.engine.crash(0);
+    let key = crate::engine::keys::region_state(region_id);
     let stored = engine.get(ColumnFamily::Raft, &key).expect("in memory");
     stored.map(|state| RegionLocalState::decode(state).expect("the store has written it"))
 }

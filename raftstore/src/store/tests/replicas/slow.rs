@@ -53,10 +53,8 @@ fn a_follower_whose_data_engine_is_slow_takes_no_more_than_it_has_space_for() {
     cluster.stop_applying(slow, 1);
     let before = cluster.leader(1).1.last_index;
     let written = cluster.overload();
-    let (all, taken) = (
-        cluster.leader(1).1.last_index,
-        cluster.machines[&slow].store.peer_statuses()[0].last_index,
-    );
+    let all = cluster.leader(1).1.last_index;
+    let taken = cluster.machines[&slow].store.peer_statuses()[0].last_index;
     assert!(taken > before && taken < all - 5, "{taken} of {before} to {all}");
     cluster.hanging = None;
     cluster.run(20);

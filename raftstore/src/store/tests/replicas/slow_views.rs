@@ -70,7 +70,8 @@ impl Cluster {
         let machine = cluster.machines.remove(&store_id).expect("it is there");
         let Machine { store, engine, log, directory, is_cut_off } = machine;
         drop(store);
-        let (clock, next_takes_ms) = (cluster.clock.clone(), AtomicU64::new(0));
+        let clock = cluster.clock.clone();
+        let next_takes_ms = AtomicU64::new(0);
         let slow = Arc::new(SlowViews { engine: engine.clone(), clock, next_takes_ms });
         let store = Store::open(StoreOptions {
             store_id: StoreId::new(store_id),

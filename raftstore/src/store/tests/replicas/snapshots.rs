@@ -23,7 +23,9 @@ fn a_log_waits_for_a_follower_until_it_has_too_many_entries() {
         let (leader, before) = cluster.leader(1);
         cluster.cut_off_only(&[leader % 3 + 1]);
         // The second check finds at least one entry per tick of the check interval.
-        (0..2).for_each(|_| keep_busy(&mut cluster));
+        for _ in 0..2 {
+            keep_busy(&mut cluster);
+        }
         let truncated = cluster.leader(1).1.truncated;
         assert_eq!(truncated > before.last_index, is_short, "{truncated}: {before:?}");
     }

@@ -155,7 +155,9 @@ fn the_limits_of_the_log_follow_the_size() {
         );
         cluster.cut_off_only(&[leader % 3 + 1]);
         let mut is_cut_after = |entries| {
-            (0..entries).for_each(|_| cluster.put_rows(0..1));
+            for _ in 0..entries {
+                cluster.put_rows(0..1);
+            }
             // Overwrites have raised the estimate.
             cluster.handle(leader).reconfigure(&RaftConfig { report_ticks: 1, ..config });
             for _ in 0..2 {
@@ -181,7 +183,9 @@ fn the_log_waits_for_an_installation_twice_as_long_as_the_snapshot_took() {
     cluster.hanging = None;
     cluster.run(2);
     let index = cluster.leader(REGION).1.applied;
-    (0..3).for_each(|_| cluster.put_rows(0..40));
+    for _ in 0..3 {
+        cluster.put_rows(0..40);
+    }
     cluster.run(60);
     assert!(cluster.leader(REGION).1.truncated <= index);
     cluster.run(30);

@@ -36,7 +36,8 @@ impl Cluster {
     /// Writes one entry for each row. No time passes.
     fn put_rows(&mut self, rows: std::ops::Range<u64>) {
         for number in rows {
-            let (mut batch, (reply, _)) = (WriteBatch::new(), self.reply());
+            let mut batch = WriteBatch::new();
+            let (reply, _) = self.reply();
             batch.put(RAW, row(number), vec![0; ROW_BYTES]);
             self.send(
                 self.leader(REGION).0,
@@ -73,7 +74,8 @@ impl Cluster {
 
 /// Ten rows make a usual region, and each is a table of a snapshot.
 fn small() -> RaftConfig {
-    let (usual, row) = (ByteSize(10 * ROW_BYTES as u64), ByteSize(ROW_BYTES as u64));
+    let usual = ByteSize(10 * ROW_BYTES as u64);
+    let row = ByteSize(ROW_BYTES as u64);
     RaftConfig {
         split_size: usual,
         region_size_max: usual,
@@ -175,8 +177,8 @@ fn both_followers_note_a_lost_leader_however_soon_it_is_replaced() {
 fn a_tenant_has_no_view_while_its_data_is_replaced_or_removed() {
     let (mut cluster, leader) = Cluster::with_tenant();
     let follower = leader % 3 + 1;
-    let (notices, applying) =
-        (cluster.observe(follower), cluster.occupy(follower, Activity::Applying));
+    let notices = cluster.observe(follower);
+    let applying = cluster.occupy(follower, Activity::Applying);
     cluster.leave_without_log(follower);
     cluster.run(10);
     assert!(cluster.published(follower).is_some() && rows(cluster.handle(follower)).is_none());
@@ -210,7 +212,8 @@ fn a_follower_does_not_serve_a_tenant_while_its_disk_is_full() {
 fn a_leader_serves_nothing_older_than_a_watch_on_a_follower_has_seen() {
     let (mut cluster, leader) = Cluster::with_tenant();
     cluster.put_rows(0..2);
-    let (reader, context) = (cluster.handle(leader).reader(), cluster.context(REGION));
+    let reader = cluster.handle(leader).reader();
+    let context = cluster.context(REGION);
     assert!(reader.read(&context).is_some(), "a read after a write needs no worker");
     cluster.hanging = Some((leader, cluster.applier_of(leader, REGION)));
     cluster.put_rows(2..3);
@@ -222,7 +225,8 @@ fn a_leader_serves_nothing_older_than_a_watch_on_a_follower_has_seen() {
 fn only_a_follower_that_lags_far_refuses_a_read() {
     for (lag, is_served) in [(10, true), (20, false)] {
         let (mut cluster, leader) = Cluster::with_tenant();
-        let (follower, (reply, answers)) = (leader % 3 + 1, cluster.reply());
+        let follower = leader % 3 + 1;
+        let (reply, answers) = cluster.reply();
         cluster.hanging = Some((follower, cluster.applier_of(follower, REGION)));
         cluster.put_rows(0..lag);
         let read = CommandKind::Read { consistency: Consistency::Replica, reply };
@@ -236,7 +240,9 @@ fn only_a_follower_that_lags_far_refuses_a_read() {
 #[test]
 fn a_tenant_reports_its_size_and_is_neither_scanned_nor_split() {
     let (mut cluster, leader) = Cluster::with_tenant();
-    (0..2).for_each(|_| cluster.put_rows(0..40));
+    for _ in 0..2 {
+        cluster.put_rows(0..40);
+    }
     cluster.handle(leader).split_in_half(cluster.leader(REGION).1.region);
     cluster.run(40);
     let store = &mut cluster.machine(leader).store;

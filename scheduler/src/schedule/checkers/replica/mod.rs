@@ -46,7 +46,8 @@ pub(crate) const REPLACE_FULL: &str = "replace-full-replica";
 pub(crate) const REPLACE_OFFLINE: &str = "replace-offline-replica";
 
 pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
-    let (voters, wanted) = (record.voters().count(), view.replicas_max);
+    let voters = record.voters().count();
+    let wanted = view.replicas_max;
     if voters > wanted {
         return remove_voter(view, record);
     }
@@ -83,7 +84,8 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResul
 }
 
 fn repair_plan(record: &RegionRecord, name: &'static str, goal: TargetPlacement) -> CheckResult {
-    let (kind, priority) = (OperatorKind::Replica, Priority::Repair);
+    let kind = OperatorKind::Replica;
+    let priority = Priority::Repair;
     CheckResult::Schedule(Plan {
         region: record.id(),
         name,
@@ -219,7 +221,8 @@ fn improve_location(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResul
             let task =
                 OperatorTask::Placement(goal.with_transferees(transferee_candidates(view, record)));
             // This is an optimisation, so it must not use a repair slot.
-            let (kind, priority) = (OperatorKind::Region, Priority::Balance);
+            let kind = OperatorKind::Region;
+            let priority = Priority::Balance;
             let name = "move-to-better-place";
             CheckResult::Schedule(Plan { region: record.id(), name, kind, priority, task })
         }

@@ -269,9 +269,9 @@ impl OperatorController {
     pub fn take_queued(&mut self, store: StoreId, limit: usize) -> Vec<RegionId> {
         let Some(waiting) = self.queued_steps.get_mut(&store) else { return Vec::new() };
         let taken: Vec<RegionId> = waiting.iter().copied().take(limit).collect();
-        taken.iter().for_each(|id| {
+        for id in taken.iter() {
             waiting.remove(id);
-        });
+        }
         if waiting.is_empty() {
             self.queued_steps.remove(&store);
         }

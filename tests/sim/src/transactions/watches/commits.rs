@@ -84,7 +84,8 @@ impl Consumer {
         shared: &SharedState,
         fits: impl Fn(Ts) -> bool,
     ) -> CheckResult {
-        let (deletions, watches) = (shared.deletions.borrow(), shared.watches.borrow());
+        let deletions = shared.deletions.borrow();
+        let watches = shared.watches.borrow();
         self.changes_of(event)?.iter().try_for_each(|(key, _)| {
             let mut all = deletions.announced.iter().chain(&watches.listed_deletions);
             let has_cause =
@@ -94,10 +95,11 @@ impl Consumer {
     }
 
     fn apply_up_to(&mut self, until: Ts) -> Result<CheckpointInterval, String> {
-        let mut due = Vec::from_iter(self.pending.extract_if(.., |it| sort_key(it).0 <= until));
+        let mut due: Vec<_> =
+            self.pending.extract_if(.., |it| sort_key(it).0 <= until).into_iter().collect();
         due.sort_by_key(sort_key);
-        let mut versions =
-            BTreeMap::from_iter(self.keys.iter().map(|it| (it.clone(), Versions::new())));
+        let mut versions: BTreeMap<_, _> =
+            self.keys.iter().map(|it| (it.clone(), Versions::new())).collect();
         let mut reloaded = BTreeSet::new();
         for event in due {
             for (key, value) in self.changes_of(&event)? {
@@ -115,7 +117,9 @@ impl Consumer {
                 self.mirror.insert(key, value);
             }
         }
-        let (client, after, mirror) = (self.number, self.checkpoint, self.mirror.clone());
+        let client = self.number;
+        let after = self.checkpoint;
+        let mirror = self.mirror.clone();
         Ok(CheckpointInterval { client, after, until, versions, reloaded, mirror })
     }
 }
@@ -138,7 +142,7 @@ pub(in crate::transactions) fn check(
                 let changes = records.changes_of(&Key::from_user_key(key));
                 changes.into_iter().map(|(ts, start_ts)| (ts, value(key, start_ts))).collect()
             });
-            let due = Vec::from_iter(all.range(after.next()..until.next()));
+            let due: Vec<_> = all.range(after.next()..until.next()).into_iter().collect();
             let is_whole = delivered.len() == due.len() || interval.reloaded.contains(key);
             ensure(
                 is_whole && delivered.iter().all(|it| due.contains(&it)),

@@ -75,8 +75,10 @@ pub(super) async fn run(mut app: App, profile: WorkloadProfile) {
 
 impl Consumer {
     async fn random(app: &mut App, profile: &WorkloadProfile) -> Consumer {
-        let (now, rng) = (app.link.outbox.timestamp().await, &mut app.rng);
-        let (is_raw, is_bulk) = (app.number == 0, rng.percent(25));
+        let now = app.link.outbox.timestamp().await;
+        let rng = &mut app.rng;
+        let is_raw = app.number == 0;
+        let is_bulk = rng.percent(25);
         let others = deletions::KEYS.into_iter().chain(locks::KEYS).map(Bytes::from);
         let mut keys = if is_raw { raw::keys() } else { others.chain(profile.keys()).collect() };
         keys.sort();
@@ -169,7 +171,8 @@ impl Consumer {
             // Not only checkpoints: a watch that keeps scanning has none while ranges are deleted ahead of it.
             app.progress.finished_txns.update(|ended| ended + 1);
             if let Err(evidence) = self.handle_event(app, &event).await {
-                let (number, event) = (self.number, describe(&event));
+                let number = self.number;
+                let event = describe(&event);
                 link.report_violation(format!("t{number} gets {event}, but {evidence}"));
             }
             // If its region has no commit after the saved token, the next watch neither scans it nor reads this entry.
@@ -195,9 +198,10 @@ impl Consumer {
     /// Checks an event, and applies it.
     async fn handle_event(&mut self, app: &mut App, event: &Event) -> CheckResult {
         let shared = app.link.shared.clone();
-        match self.options.is_raw() {
-            true => self.handle_raw_event(event, &shared.watches.borrow().raw_writes)?,
-            false => self.handle_txn_event(event, &shared)?,
+        if self.options.is_raw() {
+            self.handle_raw_event(event, &shared.watches.borrow().raw_writes)?
+        } else {
+            self.handle_txn_event(event, &shared)?
         }
         let Event::Checkpoint(ts) = *event else { return Ok(()) };
         require(ts >= self.checkpoint, || format!("it had {}", self.checkpoint))?;
@@ -217,7 +221,8 @@ impl Consumer {
 
     async fn compare_with_read(&self, app: &App, key: Bytes) -> CheckResult {
         let Some(mirrored) = self.mirror.get(&key) else { return Ok(()) };
-        let (boundary, version) = (encode_bytes(&key), self.checkpoint.get());
+        let boundary = encode_bytes(&key);
+        let version = self.checkpoint.get();
         let get = BatchGetRequest { keys: vec![key.clone()], version, ..Default::default() };
         let Some(Response::BatchGet(mut read)) =
             send_to_leader(app, boundary.clone(), |_| get).await
@@ -248,14 +253,14 @@ impl Consumer {
             Event::DeleteRange { start, end, .. } => (KeyBounds::new(start, end), &[][..]),
             Event::Checkpoint(_) => return Ok(Vec::new()),
         };
-        let mut changes = Vec::from_iter(changes.iter().map(to_pair));
+        let mut changes: Vec<_> = changes.iter().map(to_pair).collect();
         let is_inside =
             changes.iter().all(|(key, _)| range.contains(key) && self.keys.contains(key));
         require(is_inside && watched.encloses(&range), || format!("it watches {watched}"))?;
         if !matches!(event, Event::Commit { .. }) {
             let cleared = self.keys.iter().filter(|key| range.contains(key));
             let pairs = Mirror::from_iter(cleared.map(|key| (key.clone(), None)).chain(changes));
-            changes = Vec::from_iter(pairs);
+            changes = pairs.into_iter().collect::<Vec<_>>();
         }
         Ok(changes)
     }
@@ -282,7 +287,7 @@ fn to_pair(change: &Change) -> (Bytes, Option<Bytes>) {
 
 /// `Debug` would show keys as lists of numbers.
 fn describe(event: &Event) -> String {
-    let list = |changes: &[Change]| Vec::from_iter(changes.iter().map(to_pair));
+    let list = |changes: &[Change]| changes.iter().map(to_pair).collect::<Vec<_>>();
     match event {
         Event::Commit { ts, changes } => format!("a commit at {ts} of {:?}", list(changes)),
         Event::DeleteRange { ts, start, end } => {

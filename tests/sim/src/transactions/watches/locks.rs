@@ -20,7 +20,8 @@ const ABANDON_PERCENT: u64 = 15;
 pub(super) async fn commit_slowly(app: &mut App) {
     let mut keys = KEYS[..4].to_vec();
     app.rng.shuffle(&mut keys);
-    let (keys, start_ts) = (&keys[..2], app.link.outbox.timestamp().await);
+    let keys = &keys[..2];
+    let start_ts = app.link.outbox.timestamp().await;
     let (ttl_ms, may_be_pushed) = if app.rng.percent(80) { (5_000, true) } else { (1_500, false) };
     for key in keys {
         if !lock(app, (key, keys[0]), start_ts, ttl_ms, may_be_pushed).await {
@@ -41,14 +42,16 @@ pub(super) async fn commit_slowly(app: &mut App) {
     }
     // A rollback at the timestamp of a commit writes that commit's record again.
     app.sleep_up_to(SECOND).await;
-    let (boundary, keys) = (encode_bytes(keys[0].as_bytes()), vec![keys[0].into()]);
+    let boundary = encode_bytes(keys[0].as_bytes());
+    let keys = vec![keys[0].into()];
     let rollback = BatchRollbackRequest { context: None, keys, start_version: commit_ts.get() };
     send_to_leader(app, boundary, |_| rollback).await;
 }
 
 /// Leaves a lock that must be committed, one that must be pushed, and one that must be rolled back.
 pub(super) async fn leave_locks(app: &App) {
-    let (primary, start_ts) = (KEYS[0], app.link.outbox.timestamp().await);
+    let primary = KEYS[0];
+    let start_ts = app.link.outbox.timestamp().await;
     if lock(app, (primary, primary), start_ts, 500, true).await
         && lock(app, (KEYS[3], primary), start_ts, 500, true).await
     {
@@ -69,7 +72,9 @@ pub(super) async fn leave_locks(app: &App) {
 
 /// Returns whether the key is certainly committed.
 async fn commit(app: &App, key: &'static str, start_ts: Ts, commit_ts: Ts) -> bool {
-    let (keys, start_version, commit_version) = (vec![key.into()], start_ts.get(), commit_ts.get());
+    let keys = vec![key.into()];
+    let start_version = start_ts.get();
+    let commit_version = commit_ts.get();
     let request = CommitRequest { keys, start_version, commit_version, ..Default::default() };
     let response = send_to_leader(app, encode_bytes(key.as_bytes()), |_| request).await;
     matches!(response, Some(Response::Commit(it)) if it.region_error.is_none() && it.error.is_none())

@@ -153,11 +153,11 @@ impl World {
         let consumers = self.txns().shared.watches.borrow().current.clone();
         for (number, consumer) in consumers {
             for (key, value) in &consumer.mirror {
-                let stored = match consumer.options.is_raw() {
-                    true => self
-                        .value_at_leader(key)
-                        .map(|it| StoredValue::decode(it).expect("a store encoded it").user_value),
-                    false => self.committed_at_leader(key),
+                let stored = if consumer.options.is_raw() {
+                    self.value_at_leader(key)
+                        .map(|it| StoredValue::decode(it).expect("a store encoded it").user_value)
+                } else {
+                    self.committed_at_leader(key)
                 };
                 ensure(*value == stored, MIRROR_IS_TRUE, || {
                     format!("t{number} ends with {key:?} as {value:?}, and not {stored:?}")
@@ -169,8 +169,8 @@ impl World {
 
     /// Replicas also wake by themselves now and then, so each region may sleep at another time.
     fn check_watched_regions_hibernate(&mut self) -> Result<(), InvariantViolation> {
-        let mut awake_at =
-            BTreeMap::from_iter(self.led_regions().iter().map(|it| (it.id, self.now)));
+        let mut awake_at: BTreeMap<_, _> =
+            self.led_regions().iter().map(|it| (it.id, self.now)).collect();
         let end = self.now + 2 * SETTLE_TIMEOUT;
         while !awake_at.is_empty() && self.now < end {
             self.run_until(self.now + SECOND / 10)?;
@@ -199,7 +199,8 @@ impl World {
 
     fn committed_at_leader(&self, key: &[u8]) -> Option<Bytes> {
         let view = self.engine_of_leader(&encode_bytes(key)).view();
-        let (mut reader, key) = (MvccReader::new(&*view), Key::from_user_key(key));
+        let mut reader = MvccReader::new(&*view);
+        let key = Key::from_user_key(key);
         let (_, record) = reader.visible_put(&key, Ts::MAX).expect("memory is read")?;
         Some(reader.load_value(&key, record).expect("memory is read"))
     }

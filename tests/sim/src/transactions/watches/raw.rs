@@ -57,9 +57,11 @@ pub(super) fn initial_state(keys: &[Bytes], writes: &[Write]) -> BTreeMap<Bytes,
 pub(super) async fn write(app: &mut App) {
     let mut keys = keys().split_off(app.rng.index(KEYS.len()));
     keys.truncate(app.rng.between(1, 4) as usize);
-    let (draw, width) = (app.rng.below(100), if app.rng.percent(10) { 300 } else { 0 });
+    let draw = app.rng.below(100);
+    let width = if app.rng.percent(10) { 300 } else { 0 };
     let model = &app.link.shared.watches;
-    let (number, boundary) = (model.borrow().raw_writes.len(), keys[0].to_vec());
+    let number = model.borrow().raw_writes.len();
+    let boundary = keys[0].to_vec();
     let value = (draw < 80).then(|| Bytes::from(format!("{number:<width$}")));
     let request = |region: &Region| -> Request {
         let end_key = [&keys[keys.len() - 1][..], &[0]].concat().into();
@@ -134,7 +136,8 @@ impl Consumer {
     }
 
     fn check_covered(&self, key: &Bytes, checkpoint: Ts, writes: &[Write]) -> CheckResult {
-        let (seen, mut last) = (&self.seen[key], None);
+        let seen = &self.seen[key];
+        let mut last = None;
         let is_covered = |write: &Write| write.acknowledged.is_some_and(|ts| ts < checkpoint);
         for (number, write) in writes_to_key(writes, key).filter(|(_, write)| is_covered(write)) {
             let has_come = match write.value {

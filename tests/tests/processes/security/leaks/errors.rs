@@ -149,7 +149,8 @@ impl Provoker {
             wait_timeout: 1_000,
             ..Default::default()
         };
-        let (exclusive, shared) = (Op::PessimisticLock, Op::SharedPessimisticLock);
+        let exclusive = Op::PessimisticLock;
+        let shared = Op::SharedPessimisticLock;
         let store = self.store.clone();
         let ask = async |request| format!("{:?}", store.clone().kv_pessimistic_lock(request).await);
         for request in [
@@ -175,7 +176,8 @@ impl Provoker {
     }
 
     async fn malformed(&mut self) {
-        let (x, y) = (|| key("x"), || key("y"));
+        let x = || key("x");
+        let y = || key("y");
         let large = |bytes: usize| Bytes::from(CANARY.repeat(bytes / CANARY.len()));
         send!(self.raw_put(RawPutRequest { key: large(50_000), value: x() }) => KeyTooLong "a key of");
         send!(self.raw_put(RawPutRequest { key: x(), value: large(12 << 20) }) => EntryTooLarge "a write of");

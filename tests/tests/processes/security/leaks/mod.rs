@@ -33,7 +33,8 @@ async fn everything_said(ground: &TestEnv, redact: &str) -> String {
     of_v2.texts.push(v2.stop().stderr);
 
     let launch = launch.flag("--data-dir", ground.path(redact));
-    let (first, mut said) = (launch.clone().flag("--stores", "1").start(), Vec::new());
+    let first = launch.clone().flag("--stores", "1").start();
+    let mut said = Vec::new();
     let skerry_tests::process::Addresses { scheduler, status, .. } = first.addresses();
     for words in ["raw put canary-key canary-value", "txn put canary-key canary-value"] {
         ctl(scheduler, words).assert_success();

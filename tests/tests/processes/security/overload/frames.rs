@@ -42,7 +42,7 @@ async fn flood_until_closed(address: SocketAddr, flood: Flood) {
     let (mut reader, mut writer) = socket.split();
     let sending = async {
         for first in (1..).step_by(1_000) {
-            let frames = Vec::from_iter((first..first + 1_000).step_by(2).flat_map(flood));
+            let frames: Vec<_> = (first..first + 1_000).step_by(2).flat_map(flood).collect();
             if writer.write_all(&frames).await.is_err() {
                 return;
             }
@@ -87,10 +87,12 @@ async fn thousands_of_streams_share_a_connection_and_can_be_cancelled_at_once() 
     let scheduler = site.scheduler.addresses().scheduler;
     for port in [store.store, site.store.etcd_address(), scheduler] {
         let mut health = HealthClient::new(client::channel(port));
-        let watches = JoinSet::from_iter((0..3_000).map(|_| {
-            let mut health = health.clone();
-            async move { health.watch(HealthCheckRequest::default()).await.expect("a stream") }
-        }));
+        let watches: JoinSet<_> = (0..3_000)
+            .map(|_| {
+                let mut health = health.clone();
+                async move { health.watch(HealthCheckRequest::default()).await.expect("a stream") }
+            })
+            .collect();
         let watches =
             tokio::time::timeout(WAIT_TIMEOUT, watches.join_all()).await.expect("none waits");
         health.check(HealthCheckRequest::default()).await.expect("a call beside them");

@@ -114,7 +114,8 @@ fn commands(command: Cmd, count: usize) -> BatchCommandsRequest {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_small_request_that_would_take_much_memory_is_refused_by_the_name_of_a_limit() {
     let site = Site::start("").await;
-    let (mut store, ts) = (site.leader.store.clone(), site.ts().await);
+    let mut store = site.leader.store.clone();
+    let ts = site.ts().await;
     let mutation =
         |op: Op, key: String| Mutation { op: op.into(), key: key.into(), ..Default::default() };
     let values = PessimisticLockRequest {
@@ -171,7 +172,8 @@ async fn a_small_request_that_would_take_much_memory_is_refused_by_the_name_of_a
 async fn clients_that_accept_no_responses_take_only_their_shares_and_are_cut_off() {
     let site = Site::start("security.write-timeout-ms = 5000").await;
     let get = RawGetRequest { context: site.context(), key: "big".into(), ..Default::default() };
-    let (mut calls, channel) = (JoinSet::new(), site.deaf());
+    let mut calls = JoinSet::new();
+    let channel = site.deaf();
     for _ in 0..300 {
         calls.spawn(send(channel.clone(), at_store("RawGet"), framed(&get.encode_to_vec()), false));
     }
@@ -189,7 +191,8 @@ async fn clients_that_accept_no_responses_take_only_their_shares_and_are_cut_off
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_that_never_arrive_or_never_end_hold_up_no_other_tenant() {
     let site = Site::start("").await;
-    let (mut calls, channel) = (JoinSet::new(), client::channel(site.store.addresses().store));
+    let mut calls = JoinSet::new();
+    let channel = client::channel(site.store.addresses().store);
     let mut frame = commands(
         Cmd::Empty(Box::new(BatchCommandsEmptyRequest { test_id: 0, delay_time: 60_000 })),
         4_000,
@@ -248,9 +251,10 @@ async fn connections_whose_requests_wait_unread_are_closed_beyond_a_budget() {
         "server.request-size-max = '16MiB'\nserver.requests-in-flight-size-max = '16MiB'",
     )
     .await;
-    let (addresses, half) = (site.store.addresses(), framed(&vec![0; 8 * MIB]).slice(..4 * MIB));
+    let addresses = site.store.addresses();
+    let half = framed(&vec![0; 8 * MIB]).slice(..4 * MIB);
     let begin = |_| send(client::channel(addresses.store), at_store("RawPut"), half.clone(), true);
-    let _calls = JoinSet::from_iter((0..90).map(begin));
+    let _calls: JoinSet<_> = (0..90).map(begin).collect();
     until_async("some are closed", async || {
         (refusals(&Dialer::default(), addresses.status, "backlog").await > 5).then_some(())
     })
@@ -321,10 +325,9 @@ async fn a_client_cannot_split_or_scatter_without_end() {
     let address = site.scheduler.addresses().scheduler;
     // With keys as long as the first, a store may have 300 replicas.
     let keys = |count| {
-        Vec::from_iter(
-            (0..count)
-                .map(|it| Bytes::from(if it == 0 { "k".repeat(51_000) } else { format!("k{it}") })),
-        )
+        (0..count)
+            .map(|it| Bytes::from(if it == 0 { "k".repeat(51_000) } else { format!("k{it}") }))
+            .collect::<Vec<_>>()
     };
     let split =
         SplitRegionRequest { context: site.context(), split_keys: keys(300), ..Default::default() };
@@ -407,10 +410,13 @@ fn worst_requests(
             };
             field::encode(list.number() as u32, &content, request);
         };
-        let (mut one, mut request) = (Vec::new(), short.clone());
+        let mut one = Vec::new();
+        let mut request = short.clone();
         item(0, &mut one);
         let count = decoded_max / shape.decoded_bytes(&one, MIB).expect("it is well-formed");
-        (0..count.min(length_max / one.len())).for_each(|number| item(number, &mut request));
+        for number in 0..count.min(length_max / one.len()) {
+            item(number, &mut request);
+        }
         all.push(request);
     }
     all.dedup();
@@ -441,17 +447,16 @@ async fn the_worst_requests_of_every_call_take_bounded_memory() {
     for (path, method) in methods.filter(|(path, _)| path.contains(&only)).filter(|(path, _)| {
         !matches!(required_for_rpc(path), None | Some(Access::Node | Access::Admin))
     }) {
-        let (site, is_store) = (Site::start("").await, path.starts_with("/tikvpb"));
+        let site = Site::start("").await;
+        let is_store = path.starts_with("/tikvpb");
         let scheduler = site.scheduler.addresses().scheduler;
         let cluster_id = client::cluster_id(&mut PdClient::new(client::channel(scheduler)))
             .await
             .expect("an id");
-        let (address, first) = match is_store {
-            true => (site.store.addresses().store, site.leader.context.encode_to_vec()),
-            false => (
-                scheduler,
-                pdpb::RequestHeader { cluster_id, ..Default::default() }.encode_to_vec(),
-            ),
+        let (address, first) = if is_store {
+            (site.store.addresses().store, site.leader.context.encode_to_vec())
+        } else {
+            (scheduler, pdpb::RequestHeader { cluster_id, ..Default::default() }.encode_to_vec())
         };
         let shape = Shape::for_method(&path).expect("it is a call");
         for request in
@@ -459,7 +464,8 @@ async fn the_worst_requests_of_every_call_take_bounded_memory() {
         {
             let request = framed(&request);
             let begin = |_| send(client::channel(address), path.clone(), request.clone(), false);
-            let (mut calls, mut unread) = (JoinSet::from_iter((0..64).map(begin)), Vec::new());
+            let mut calls: JoinSet<_> = (0..64).map(begin).collect();
+            let mut unread = Vec::new();
             let all = async {
                 while let Some(response) = calls.join_next().await {
                     unread.push(response);
@@ -475,7 +481,8 @@ async fn the_worst_requests_of_every_call_take_bounded_memory() {
                 .unwrap_or_else(|error| panic!("beside {path}: {error}"));
             site.ts().await;
         }
-        let (store, scheduler) = (peak_mib(&site.store), peak_mib(&site.scheduler));
+        let store = peak_mib(&site.store);
+        let scheduler = peak_mib(&site.scheduler);
         println!("{path}: store {store} MiB, scheduler {scheduler} MiB");
         beyond.extend((store > 1_536 || scheduler > 512).then_some(path));
     }

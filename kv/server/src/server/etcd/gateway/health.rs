@@ -36,7 +36,8 @@ pub(super) async fn serve(caller: &Caller, head: &Parts) -> Result<Response> {
         let health = json!({"health": reason.is_empty().to_string(), "reason": reason});
         return Ok(health_response(reason.is_empty(), health.to_string()));
     }
-    let (mut is_well, mut lines) = (true, String::new());
+    let mut is_well = true;
+    let mut lines = String::new();
     for (name, serializable) in checks.iter().filter(|it| !has(&format!("exclude={}", it.0))) {
         let read = probe_read(&call, *serializable).await;
         is_well &= read.is_ok();

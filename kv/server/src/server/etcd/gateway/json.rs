@@ -41,14 +41,16 @@ impl<'de> Visitor<'de> for MessageVisitor {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Vec<u8>, A::Error> {
-        let (mut out, mut seen) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut seen = Vec::new();
         while let Some(name) = map.next_key::<String>()? {
             let mut fields = self.0.field.iter();
             let Some(field) = fields.find(|it| it.name() == name || it.json_name() == name) else {
                 map.next_value::<IgnoredAny>()?;
                 continue;
             };
-            let (before, is_list) = (out.len(), field.label() == Label::Repeated);
+            let before = out.len();
+            let is_list = field.label() == Label::Repeated;
             map.next_value_seed(Value { field, is_list, out: &mut out })?;
             let place = field.oneof_index.ok_or(field.number());
             if out.len() > before {

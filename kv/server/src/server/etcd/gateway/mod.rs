@@ -76,10 +76,11 @@ async fn serve_call(
     uri.path_and_query = Some(PathAndQuery::from_static(path));
     head.uri = Uri::from_parts(uri).map_err(invalid)?;
     let call = caller.open_call(&head).await?;
-    let (admitted, input) = (call.admitted.clone(), method.input_type());
+    let admitted = call.admitted.clone();
+    let input = method.input_type();
     let requests = if method.client_streaming() {
-        let (texts, call) =
-            (split_json_values(&admitted, &head.headers, body).await?, call.clone());
+        let texts = split_json_values(&admitted, &head.headers, body).await?;
+        let call = call.clone();
         texts
             .and_then(move |text| Box::pin(convert_request(call.clone(), path, input, text)))
             .boxed()
@@ -196,7 +197,8 @@ fn convert_response(call: &Arc<AdmittedCall>, name: &str, message: Bytes) -> Res
 
 /// Has the fields of etcd 3.4 too, which Patroni and APISIX read.
 fn error_line(error: &Error) -> Bytes {
-    let (Error { code, message }, status) = (error, http_status(error).as_u16());
+    let Error { code, message } = error;
+    let status = http_status(error).as_u16();
     let error = json!({"code": code, "message": message, "grpc_code": code, "http_code": status});
     format!("{{\"error\":{error}}}\n").into()
 }

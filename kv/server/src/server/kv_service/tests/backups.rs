@@ -40,13 +40,13 @@ fn shown(page: &ExportResponse) -> Vec<String> {
 fn commit(world: &World, versions: &[(&str, u64, &str)]) {
     let mut changes = Changes::new();
     for (key, commit_ts, value) in versions {
-        let (key, start_ts) = (Key::from_user_key(key.as_bytes()), Ts::from(commit_ts - 1));
-        let write = match value.is_empty() {
-            true => WriteRecord::new(RecordKind::Delete, start_ts, None),
-            false => {
-                let short = changes.inline_or_put_value(&key, start_ts, value.to_string().into());
-                WriteRecord::new(RecordKind::Put, start_ts, short)
-            }
+        let key = Key::from_user_key(key.as_bytes());
+        let start_ts = Ts::from(commit_ts - 1);
+        let write = if value.is_empty() {
+            WriteRecord::new(RecordKind::Delete, start_ts, None)
+        } else {
+            let short = changes.inline_or_put_value(&key, start_ts, value.to_string().into());
+            WriteRecord::new(RecordKind::Put, start_ts, short)
         };
         changes.put_record(&key, Ts::from(*commit_ts), &write);
     }
@@ -150,7 +150,8 @@ async fn an_incremental_export_has_all_new_versions_and_notices_a_changed_past()
 
 #[tokio::test]
 async fn the_history_of_one_key_may_span_pages() {
-    let (world, long) = (World::new(), "v".repeat(600_000));
+    let world = World::new();
+    let long = "v".repeat(600_000);
     commit(
         &world,
         &[("a", 5, "1"), ("a", 12, &long), ("a", 14, &long), ("a", 16, &long), ("b", 13, "1")],

@@ -155,8 +155,8 @@ async fn a_region_error_stands_in_its_own_answer() {
 #[tokio::test]
 async fn a_frame_that_is_none_ends_its_stream_and_no_other() {
     let world = World::new();
-    let (mut broken, mut other) =
-        (TestStream::open(&world.service), TestStream::open(&world.service));
+    let mut broken = TestStream::open(&world.service);
+    let mut other = TestStream::open(&world.service);
     let frame = BatchCommandsRequest { request_ids: vec![1], ..Default::default() };
     broken.frames.send(Ok(frame)).await.expect("open");
     let end = broken.end().await.expect("an error");
@@ -231,7 +231,8 @@ async fn a_client_that_goes_away_waits_no_longer() {
 
 #[tokio::test]
 async fn frames_wait_for_the_capacity_of_their_own_tenant_and_for_no_more_than_that() {
-    let (world, admission) = (World::new(), Admission::new(1 << 20, 1 << 20, "a setting"));
+    let world = World::new();
+    let admission = Admission::new(1 << 20, 1 << 20, "a setting");
     let [first, mut second, mut other] =
         ["a", "a", "b"].map(|it| TestStream::of(it, &world.service, &admission));
     first.send((0..99).map(|id| (id, raw_put("k", "v")))).await;
@@ -250,7 +251,8 @@ async fn frames_wait_for_the_capacity_of_their_own_tenant_and_for_no_more_than_t
 /// Clients keep their streams open for days.
 #[tokio::test]
 async fn a_stream_that_has_all_its_answers_holds_no_capacity() {
-    let (world, admission) = (World::new(), Admission::new(1 << 20, 1 << 20, "a setting"));
+    let world = World::new();
+    let admission = Admission::new(1 << 20, 1 << 20, "a setting");
     let [mut idle, mut second] = ["a"; 2].map(|it| TestStream::of(it, &world.service, &admission));
     idle.send((0..99).map(|id| (id, nothing(id)))).await;
     let mut answered = 0;

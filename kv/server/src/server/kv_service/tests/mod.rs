@@ -74,9 +74,11 @@ impl World {
         let raw = RawStore::new(storage.clone(), ApiVersion::V1, clock, limits);
         let limits =
             TxnLimits { key_bytes_max: 100, response_bytes_max: 10_000, lock_wait_timeout };
-        let (version, reads) = (ApiVersion::V1, raw.read_pool().clone());
+        let version = ApiVersion::V1;
+        let reads = raw.read_pool().clone();
         let txn = TxnStore::new(storage.clone(), version, limits, Arc::new(NoScheduler), reads);
-        let (raw, txn) = (Arc::new(raw), Arc::new(txn));
+        let raw = Arc::new(raw);
+        let txn = Arc::new(txn);
         let bare = StoreContext::standalone(StoreId::new(1), engine.clone(), storage.clone());
         let service = KvService::new(raw.clone(), txn.clone(), bare);
         World { service, storage, writer, raw, txn, engine }
@@ -84,7 +86,8 @@ impl World {
 
     /// Another service over the same data, with a modified store context.
     fn service_in(&self, change: impl FnOnce(&mut StoreContext)) -> KvService {
-        let (engine, storage) = (self.engine.clone(), self.storage.clone());
+        let engine = self.engine.clone();
+        let storage = self.storage.clone();
         let mut store = StoreContext::standalone(StoreId::new(1), engine, storage);
         change(&mut store);
         KvService::new(self.raw.clone(), self.txn.clone(), store)
@@ -126,7 +129,8 @@ fn stranger() -> Option<Context> {
 }
 
 fn put(key: &'static str, value: &'static str) -> Request<RawPutRequest> {
-    let (key, value) = (key.into(), value.into());
+    let key = key.into();
+    let value = value.into();
     Request::new(RawPutRequest { context: context(), key, value, ..Default::default() })
 }
 
@@ -161,7 +165,8 @@ async fn a_request_for_another_store_is_redirected_in_every_reply() {
     assert!(!reply.not_found && reply.error.is_empty());
     redirected(reply.region_error);
 
-    let (keys, ranges) = (vec!["k".into()], vec![KeyRange::default()]);
+    let keys = vec!["k".into()];
+    let ranges = vec![KeyRange::default()];
     let request = RawBatchGetRequest { context: None, keys: keys.clone(), ..Default::default() };
     let reply = service.raw_batch_get(Request::new(request)).await.expect("a reply").into_inner();
     assert!(reply.pairs.is_empty());
@@ -323,7 +328,8 @@ async fn an_answer_of_pairs_that_is_too_large_is_an_error_that_clients_see() {
     let get = RawBatchGetRequest { context: context(), keys, ..Default::default() };
     let reply = service.raw_batch_get(Request::new(get)).await.expect("a reply").into_inner();
     seen(reply.region_error, reply.pairs);
-    let (ranges, each_limit) = (vec![KeyRange::default()], 9);
+    let ranges = vec![KeyRange::default()];
+    let each_limit = 9;
     let scan = RawBatchScanRequest { context: context(), ranges, each_limit, ..Default::default() };
     let reply = service.raw_batch_scan(Request::new(scan)).await.expect("a reply").into_inner();
     seen(reply.region_error, reply.kvs);

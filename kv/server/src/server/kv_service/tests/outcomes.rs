@@ -56,7 +56,9 @@ fn writes() -> Vec<Command> {
             }))
         };
     }
-    let (k, p, new) = (Bytes::from("k"), Bytes::from("p"), Bytes::from("new"));
+    let k = Bytes::from("k");
+    let p = Bytes::from("p");
+    let new = Bytes::from("new");
     let pair = KvPair { key: new.clone(), ..Default::default() };
     let mut prewrite = prewrite("new", "v", 10).into_inner();
     prewrite.context = context();
@@ -195,7 +197,8 @@ async fn a_destroyed_range_does_not_come_back_after_a_power_cut() {
         engine.get(ColumnFamily::Raw, &data_key(b"k")).expect("memory").is_some()
     };
     assert!(is_there(&world.engine.crash(0)));
-    let (start_key, end_key) = ("a".into(), "z".into());
+    let start_key = "a".into();
+    let end_key = "z".into();
     let request = UnsafeDestroyRangeRequest { context: context(), start_key, end_key };
     let reply = world.service.unsafe_destroy_range(Request::new(request)).await;
     assert_eq!(reply.expect("a reply").into_inner(), UnsafeDestroyRangeResponse::default());
@@ -258,9 +261,10 @@ impl TxnStatusClient for NoPrimary {
         _: CheckTxnStatusRequest,
     ) -> BoxFuture<'_, skerry_client::Result<CheckTxnStatusResponse>> {
         self.checks.fetch_add(1, Ordering::Relaxed);
-        match self.hangs {
-            true => Box::pin(std::future::pending()),
-            false => Box::pin(async { Err(skerry_client::Error::Busy("no leader".into())) }),
+        if self.hangs {
+            Box::pin(std::future::pending())
+        } else {
+            Box::pin(async { Err(skerry_client::Error::Busy("no leader".into())) })
         }
     }
 
@@ -285,7 +289,8 @@ async fn without_its_primary_key_only_a_pessimistic_lock_is_ended() {
     let mut world = World::new();
     world.txn.set_status_client(Arc::new(NoPrimary::default()));
     let service = world.service.clone();
-    let (mut written, mut reserved) = (prewrite("k", "v", 10), early_lock("p"));
+    let mut written = prewrite("k", "v", 10);
+    let mut reserved = early_lock("p");
     written.get_mut().primary_lock = "z".into();
     reserved.get_mut().primary_lock = "z".into();
     served(&mut world, service.kv_prewrite(written)).await;
@@ -384,7 +389,8 @@ async fn writes_that_ask_for_it_take_turns_with_swaps() {
     for write in writes {
         let mut world = World::with(Duration::ZERO, 9);
         world.put("k", "v").await;
-        let (service, name) = (world.service.clone(), format!("{write:?}"));
+        let service = world.service.clone();
+        let name = format!("{write:?}");
         let mut written = std::pin::pin!(commands::run(&service, write));
         assert!(written.as_mut().now_or_never().is_none(), "the writer has not run yet");
         let swap = RawCasRequest {

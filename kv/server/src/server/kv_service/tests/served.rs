@@ -52,7 +52,8 @@ async fn serve(service: KvService, config: ServerConfig) -> Served {
         let admission = crate::server::admission(&config);
         let services =
             Services { store: service, deadlocks, repair, resolver, admission, etcd: None };
-        let (security, metrics) = (Default::default(), Metrics::new(None));
+        let security = Default::default();
+        let metrics = Metrics::new(None);
         crate::server::serve(listener, &security, services, &config, metrics, stopped).await;
         store.stop();
     });
@@ -71,8 +72,8 @@ async fn other_stores_may_send_more_at_once_than_clients() {
     let world = World::new();
     let home = tempfile::tempdir().expect("a temporary directory can be made");
     let store = empty_store(home.path(), 0);
-    let (own, resolver) =
-        (StoreId::new(1), Arc::new(AddressResolver::new(unreachable_scheduler())));
+    let own = StoreId::new(1);
+    let resolver = Arc::new(AddressResolver::new(unreachable_scheduler()));
     let (_end, stopping) = watch::channel(false);
     let handle = store.handle();
     let receiver = RaftReceiver::new(
@@ -103,7 +104,8 @@ async fn other_stores_may_send_more_at_once_than_clients() {
     let to_peer = Some(Peer { store_id: 2, ..Default::default() });
     let msgs =
         vec![RaftMessage { to_peer, message: vec![0; 5 << 20].into(), ..Default::default() }];
-    let (dialer, mut frame) = (Dialer::default(), Vec::new());
+    let dialer = Dialer::default();
+    let mut frame = Vec::new();
     framing::encode(&BatchRaftMessage { msgs, ..Default::default() }, &mut frame);
     let (mut connection, _) =
         framing::open(&dialer, &address, CLUSTER_ID, "").await.expect("it listens");
@@ -185,10 +187,8 @@ async fn responses_are_compressed_if_both_ends_want_it() {
     let world = World::new();
     let config =
         ServerConfig { response_compression: ResponseCompression::Gzip, ..ServerConfig::default() };
-    let (packing, plain) = (
-        serve(world.service.clone(), config).await,
-        serve(world.service.clone(), ServerConfig::default()).await,
-    );
+    let packing = serve(world.service.clone(), config).await;
+    let plain = serve(world.service.clone(), ServerConfig::default()).await;
     let accepting =
         |served: &Served| served.client.clone().accept_compressed(CompressionEncoding::Gzip);
     for (mut client, is_packed) in

@@ -32,8 +32,8 @@ use super::{Call, Reply, TxnHandler, finish_txn, is_skerry_client, keys_cost};
 impl TxnHandler {
     pub(crate) async fn cleanup(&self, request: Request<CleanupRequest>) -> Reply<CleanupResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
-        let (start_ts, current_ts) =
-            (Ts::from(request.start_version), Ts::from(request.current_ts));
+        let start_ts = Ts::from(request.start_version);
+        let current_ts = Ts::from(request.current_ts);
         let cleanup = async {
             let key =
                 call.prefer_region_error(self.store.key_codec().encode_key(&request.key)).await?;
@@ -66,8 +66,8 @@ impl TxnHandler {
         request: Request<ResolveLockRequest>,
     ) -> Reply<ResolveLockResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
-        let (start_ts, commit_ts) =
-            (Ts::from(request.start_version), Ts::from(request.commit_version));
+        let start_ts = Ts::from(request.start_version);
+        let commit_ts = Ts::from(request.commit_version);
         let many = request.txn_infos.iter().filter(|_| request.keys.is_empty());
         let mut outcomes: TxnOutcomes =
             many.map(|info| (Ts::from(info.txn), Ts::from(info.status))).collect();
@@ -103,7 +103,8 @@ impl TxnHandler {
         request: Request<BatchRollbackRequest>,
     ) -> Reply<BatchRollbackResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
-        let (start_ts, bytes) = (Ts::from(request.start_version), keys_cost(&request.keys));
+        let start_ts = Ts::from(request.start_version);
+        let bytes = keys_cost(&request.keys);
         let roll_back = async {
             let keys =
                 call.prefer_region_error(self.store.key_codec().encode_keys(&request.keys)).await?;

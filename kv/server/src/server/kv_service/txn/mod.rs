@@ -78,7 +78,8 @@ impl TxnHandler {
 
     pub(super) async fn get(&self, request: Request<GetRequest>) -> Reply<GetResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
-        let (version, need_commit_ts) = (request.version, request.need_commit_ts);
+        let version = request.version;
+        let need_commit_ts = request.need_commit_ts;
         let read = async {
             let rules = wire::read_rules_for_get(&request.context, version, need_commit_ts)?;
             let key = self.store.key_codec().encode_key(&request.key)?;
@@ -102,16 +103,19 @@ impl TxnHandler {
         request: Request<BatchGetRequest>,
     ) -> Reply<BatchGetResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
-        let (version, need_commit_ts) = (request.version, request.need_commit_ts);
-        let (call, request) = (&call, &request);
+        let version = request.version;
+        let need_commit_ts = request.need_commit_ts;
+        let call = &call;
+        let request = &request;
         let get = |rules| async move {
             let keys = self.store.key_codec().encode_keys(&request.keys)?;
             let is_short = keys.len() <= INLINE_KEYS_MAX;
             let command =
                 BatchGet { keys, rules, response_bytes_max: self.store.response_bytes_max() };
-            match is_short {
-                true => self.store.read(&call.context, command).await,
-                false => self.store.read_long(&call.context, command).await,
+            if is_short {
+                self.store.read(&call.context, command).await
+            } else {
+                self.store.read_long(&call.context, command).await
             }
         };
         let read = async {
@@ -210,7 +214,8 @@ impl TxnHandler {
         command: &Prewrite,
     ) -> Result<PrewriteResult> {
         call.check_command(&self.store, command).await?;
-        let (contention, pause) = (self.store.contention(), |time| call.backoff(time));
+        let contention = self.store.contention();
+        let pause = |time| call.backoff(time);
         let write = |permit| self.store.write(&call.context, command, permit);
         let attempt = || call.write(self.store.permits(), bytes, write);
         let result = contention.retry_while_locked(command.start_ts, attempt, pause).await;
@@ -298,8 +303,8 @@ impl TxnHandler {
         request: Request<PessimisticRollbackRequest>,
     ) -> Reply<PessimisticRollbackResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
-        let (start_ts, for_update_ts) =
-            (Ts::from(request.start_version), Ts::from(request.for_update_ts));
+        let start_ts = Ts::from(request.start_version);
+        let for_update_ts = Ts::from(request.for_update_ts);
         // A transaction that releases its own locks names their keys, and its own `for_update_ts`.
         let is_owner = !request.keys.is_empty() && for_update_ts != NON_OWNER_TS;
         let resolver = call.resolver(&self.store).filter(|_| !is_owner);
@@ -333,8 +338,8 @@ impl TxnHandler {
 
     pub(super) async fn commit(&self, request: Request<CommitRequest>) -> Reply<CommitResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
-        let (start_ts, commit_ts) =
-            (Ts::from(request.start_version), Ts::from(request.commit_version));
+        let start_ts = Ts::from(request.start_version);
+        let commit_ts = Ts::from(request.commit_version);
         let keys = self.store.key_codec().encode_keys(&request.keys);
         let command = keys.map(|keys| Commit { keys, start_ts, commit_ts });
         finish_txn(
@@ -440,8 +445,10 @@ impl TxnHandler {
         raw: &RawStore,
     ) -> Reply<DeleteRangeResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
-        let (start, end) = (request.start_key, request.end_key);
-        let (bytes, command) = (start.len() + end.len(), DeleteRange { start, end });
+        let start = request.start_key;
+        let end = request.end_key;
+        let bytes = start.len() + end.len();
+        let command = DeleteRange { start, end };
         let delete = async {
             call.wait_until_deletions_allowed(raw).await?;
 
@@ -620,7 +627,8 @@ fn locked_to_wire(
 ) -> PessimisticLockResponse {
     let mut response = PessimisticLockResponse::default();
     for KeyLockResult { value, exists, locked_with_conflict_ts } in locked {
-        let (exists, value) = (exists.unwrap_or_default(), value.unwrap_or_default());
+        let exists = exists.unwrap_or_default();
+        let value = value.unwrap_or_default();
         if command.force {
             let kind = match locked_with_conflict_ts {
                 Ts::ZERO => PessimisticLockKeyResultType::LockResultNormal,

@@ -29,7 +29,8 @@ impl TxnHandler {
             };
             let mut pairs = Vec::new();
             for (key, value) in self.store.read_long(&call.context, command).await? {
-                let (key, value) = (key.user_key()?, value.unwrap_or_default());
+                let key = key.user_key()?;
+                let value = value.unwrap_or_default();
                 pairs.push(KvPair { key, value, ..Default::default() });
             }
             Ok(pairs)

@@ -99,9 +99,10 @@ pub struct UnsafeDestroyRange {
 impl UnsafeDestroyRange {
     /// Whether `region` can contain transactional or raw keys of this range.
     pub fn overlaps(&self, region: &Region) -> bool {
-        let (start, end) = (encode_bound(&self.start), encode_bound(&self.end));
-        let (transactional, raw) =
-            (KeyBounds::new(&start, &end), KeyBounds::new(&self.start, &self.end));
+        let start = encode_bound(&self.start);
+        let end = encode_bound(&self.end);
+        let transactional = KeyBounds::new(&start, &end);
+        let raw = KeyBounds::new(&self.start, &self.end);
         let region = region.bounds();
         region.overlaps(&transactional) || region.overlaps(&raw)
     }

@@ -50,15 +50,17 @@ impl Prewrite {
         {
             return Err(self.lock_not_found_error(key, "the transaction does not share the key")?);
         }
-        match self.is_pessimistic() {
-            false => self.check_optimistic(mvcc, mutation),
-            true => self.check_pessimistic(mvcc, mutation),
+        if self.is_pessimistic() {
+            self.check_pessimistic(mvcc, mutation)
+        } else {
+            self.check_optimistic(mvcc, mutation)
         }
     }
 
     fn check_optimistic(&self, mvcc: &mut Mvcc<'_>, mutation: &Mutation) -> Result<KeyCheck> {
-        let (key, start_ts, wanted) =
-            (&mutation.key, self.start_ts, self.base_lock(LockKind::Lock));
+        let key = &mutation.key;
+        let start_ts = self.start_ts;
+        let wanted = self.base_lock(LockKind::Lock);
         let (own, others) = mvcc.reader.own_and_other_locks(key, start_ts)?;
         match own {
             Some(lock) if lock.is_pessimistic() => {
@@ -175,7 +177,9 @@ impl Prewrite {
         }
         // The lock's owner cannot commit, because this transaction has locked the rows. A TTL of 0 makes the client
         // resolve it without waiting. Holders of a shared lock write nothing here, and may still commit.
-        locks.iter_mut().filter(|lock| !lock.is_shared).for_each(|lock| lock.ttl_ms = 0);
+        for lock in locks.iter_mut().filter(|lock| !lock.is_shared) {
+            lock.ttl_ms = 0;
+        }
         Ok(Error::locked_by(&mutation.key, &locks))
     }
 
@@ -241,9 +245,10 @@ impl Prewrite {
             }
         }
         let Some((commit_ts, write)) = &newest else { return Ok((None, is_newest_seen)) };
-        let state = match *commit_ts >= self.start_ts {
-            true => mvcc.recorded_state(&mutation.key, self.start_ts)?,
-            false => TxnKeyState::Absent,
+        let state = if *commit_ts >= self.start_ts {
+            mvcc.recorded_state(&mutation.key, self.start_ts)?
+        } else {
+            TxnKeyState::Absent
         };
         let reason = match state {
             TxnKeyState::Absent if *commit_ts <= seen => return Ok((newest, is_newest_seen)),
@@ -285,7 +290,8 @@ impl Prewrite {
     }
 
     fn lock_not_found_error(&self, key: &Key, reason: &'static str) -> Result<Error> {
-        let (key, start_ts) = (key.user_key()?, self.start_ts);
+        let key = key.user_key()?;
+        let start_ts = self.start_ts;
         Ok(Error::PessimisticLockNotFound { key, start_ts, reason })
     }
 }

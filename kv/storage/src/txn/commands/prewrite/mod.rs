@@ -203,7 +203,8 @@ impl WriteCommand for Prewrite {
         let last: BTreeMap<&Key, &Mutation> =
             self.mutations.iter().map(|mutation| (&mutation.key, mutation)).collect();
         let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
-        let (mut checked, mut in_the_way) = (Vec::with_capacity(last.len()), Vec::new());
+        let mut checked = Vec::with_capacity(last.len());
+        let mut in_the_way = Vec::new();
         let mut failed = None;
         for mutation in last.into_values() {
             match self.check(&mut mvcc, mutation) {
@@ -242,7 +243,8 @@ impl WriteCommand for Prewrite {
 impl Prewrite {
     /// Whether the request has the primary key, and nothing shows that its transaction has locks elsewhere.
     pub fn is_likely_whole_txn(&self) -> bool {
-        let (keys, primary) = (self.mutations.len(), Key::from_user_key(&self.primary));
+        let keys = self.mutations.len();
+        let primary = Key::from_user_key(&self.primary);
         let has_all = match &self.commit_mode {
             CommitMode::Async(secondaries) => secondaries.len() < keys,
             CommitMode::Pipelined { .. } => false,
@@ -342,7 +344,8 @@ impl Prewrite {
             lock.min_commit_ts = lock.min_commit_ts.max(previous_lock.min_commit_ts);
             lock.is_shared = previous_lock.is_shared && mutation.op == MutationOp::SharedLock;
         }
-        let (key, value) = (mutation.key.clone(), mutation.op.value().cloned());
+        let key = mutation.key.clone();
+        let value = mutation.op.value().cloned();
         PendingLock { key, lock, value, previous_lock, is_newest_seen }
     }
 
@@ -382,7 +385,8 @@ impl Prewrite {
         for PendingLock { key, lock, value, .. } in locks {
             mvcc.lock(&key, lock, value)?;
         }
-        let (min_commit_ts, one_phase_commit_ts) = (Ts::ZERO, Ts::ZERO);
+        let min_commit_ts = Ts::ZERO;
+        let one_phase_commit_ts = Ts::ZERO;
         WriteEffect::from_mvcc(mvcc, PrewriteResult::Done { min_commit_ts, one_phase_commit_ts })
     }
 
@@ -392,7 +396,8 @@ impl Prewrite {
         locks: Vec<PendingLock>,
         published: MemoryLockGuard,
     ) -> Result<WriteEffect<PrewriteResult>> {
-        let (start_ts, commit_ts) = (self.start_ts, published.min_commit_ts());
+        let start_ts = self.start_ts;
+        let commit_ts = published.min_commit_ts();
         assert!(commit_ts > start_ts, "a commit is not after its start");
         for PendingLock { key, lock, value, previous_lock, is_newest_seen } in locks {
             let short =

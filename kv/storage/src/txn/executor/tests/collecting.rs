@@ -58,8 +58,8 @@ impl TxnStatusClient for Here {
         request: CommitRequest,
     ) -> BoxFuture<'_, skerry_client::Result<CommitResponse>> {
         Box::pin(async move {
-            let (start_ts, commit_ts) =
-                (request.start_version.into(), request.commit_version.into());
+            let start_ts = request.start_version.into();
+            let commit_ts = request.commit_version.into();
             let commit =
                 Commit { keys: vec![Key::from_user_key(&request.keys[0])], start_ts, commit_ts };
             let error = self.ask(commit).await.err().and_then(|error| error.to_wire().ok());
@@ -73,7 +73,8 @@ pub(super) fn free_up_to(
     ts: u64,
     client: impl TxnStatusClient + 'static,
 ) -> Result<()> {
-    let (store, up_to) = (world.store.clone(), Ts::from(ts));
+    let store = world.store.clone();
+    let up_to = Ts::from(ts);
     store.safe_points().update(up_to, Duration::ZERO, None);
     let freeing = async move { resolve_region(&store, &context(), up_to, &client).await };
     world.finish(begin(freeing))
@@ -147,7 +148,8 @@ fn whatever_clients_have_left_comes_to_the_end_that_its_transaction_has() {
 fn many_locks(world: &World, count: usize, is_wanted: impl Fn(usize) -> bool) {
     let mut changes = Changes::new();
     for number in 0..count {
-        let (user, start_ts) = (format!("{number:05}"), if is_wanted(number) { 10 } else { 11 });
+        let user = format!("{number:05}");
+        let start_ts = if is_wanted(number) { 10 } else { 11 };
         let lock = Lock::new(LockKind::Delete, user.clone().into(), Ts::from(start_ts), 0);
         changes.put_lock(&key(&user), &lock);
     }
@@ -162,7 +164,8 @@ fn owners(world: &World) -> Vec<u64> {
 fn a_search_among_thousands_of_locks_ends_those_that_it_is_for_and_all_of_them() {
     let mut world = World::new();
     many_locks(&world, 10_000, |number| number > 9_000 && number % 2 == 0);
-    let (store, ends) = (world.store.clone(), [(Ts::from(10), Ts::from(20))].into());
+    let store = world.store.clone();
+    let ends = [(Ts::from(10), Ts::from(20))].into();
     let walk =
         begin(async move { store.run_region_command(&context(), ResolveRegion::new(ends)).await });
     world.finish(walk).unwrap();
@@ -205,7 +208,8 @@ impl Round {
     }
 
     fn of(region: Arc<Region>, world: &World, client: impl TxnStatusClient + 'static) -> Round {
-        let (led, news) = (vec![region.clone()], Arc::new(AtomicUsize::new(0)));
+        let led = vec![region.clone()];
+        let news = Arc::new(AtomicUsize::new(0));
         let counter = news.clone();
         let part = GcWorker::new(GcDeps {
             store_id: StoreId::new(1),
@@ -221,7 +225,8 @@ impl Round {
 
     /// Runs one pass. Returns the number of records dropped, and whether there is progress to report.
     fn pass(&self, world: &mut World) -> (u64, bool) {
-        let (part, paced) = (self.part.clone(), self.paced.clone());
+        let part = self.part.clone();
+        let paced = self.paced.clone();
         let pace = move |bytes| {
             paced.fetch_add(bytes, Ordering::Relaxed);
             async {}
@@ -246,7 +251,8 @@ fn a_store_tells_what_it_has_done_of_a_round_once_and_again_if_that_was_lost() {
     let order = ReportResponse { safe_point: 50, resolve_to: 50, ..Default::default() };
     assert!(round.part.on_response(order.clone(), Duration::ZERO, None), "there is work");
     assert_eq!(round.pass(&mut world), (0, true));
-    let (start_key, end_key) = (round.region.start_key.clone(), round.region.end_key.clone());
+    let start_key = round.region.start_key.clone();
+    let end_key = round.region.end_key.clone();
     let whole = || vec![KeyRange { start_key: start_key.clone(), end_key: end_key.clone() }];
     assert_eq!(round.reported_free(), (50, whole()));
     assert_eq!((round.pass(&mut world), round.reported_free()), ((0, false), (50, Vec::new())));
@@ -316,7 +322,8 @@ fn every_region_gets_its_turn_although_each_round_is_cut_short() {
 
 #[test]
 fn the_region_of_an_etcd_tenant_is_done_without_a_visit() {
-    let (mut world, tenant) = (World::new(), skerry_proto::etcd::TenantId(1));
+    let mut world = World::new();
+    let tenant = skerry_proto::etcd::TenantId(1);
     // The store does not have it, so a visit would fail.
     let [start_key, end_key] = [tenant.start_key(), tenant.end_key()].map(|it| it.to_vec().into());
     let region = Region { id: 100, start_key, end_key, ..Region::default() };

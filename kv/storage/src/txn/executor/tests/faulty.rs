@@ -87,8 +87,11 @@ fn any_step() -> impl Strategy<Value = Step> {
 impl Step {
     /// Runs the command, which may well be refused.
     fn run(&self, world: &mut World) {
-        let ([user, primary, other], [one, two]) = (self.keys, self.times.map(Ts::from));
-        let (keys, start_ts, flags) = (vec![key(user)], Ts::from(self.start_ts), self.flags);
+        let [user, primary, other] = self.keys;
+        let [one, two] = self.times.map(Ts::from);
+        let keys = vec![key(user)];
+        let start_ts = Ts::from(self.start_ts);
+        let flags = self.flags;
         let commit_ts = if flags == [true; 4] { Ts::MAX } else { one };
         let prewrite = |way| without_output(world.begin(self.prewrite(way)));
         let going = match self.kind {

@@ -57,7 +57,9 @@ impl Scheduler {
     fn answer(&self, ts: u64) -> usize {
         let asked = std::mem::take(&mut *self.asked.lock().unwrap());
         let count = asked.len();
-        asked.into_iter().for_each(|sender| sender.send(Ts::from(ts)).unwrap());
+        for sender in asked {
+            sender.send(Ts::from(ts)).unwrap();
+        }
         count
     }
 }
@@ -99,7 +101,8 @@ impl World {
             lock_wait_timeout: Duration::from_secs(60),
         };
         let reads = ReadPool::start(0, 1);
-        let (version, timestamps) = (ApiVersion::V1, scheduler.clone());
+        let version = ApiVersion::V1;
+        let timestamps = scheduler.clone();
         let store = TxnStore::new(storage.clone(), version, limits, timestamps, reads.clone());
         let store = Arc::new(store.with_safe_points(safe_points));
         World { store, scheduler, engine, storage, writer, reads }
@@ -182,7 +185,8 @@ impl World {
     }
 
     fn get(&self, user: &str, ts: u64) -> Result<Option<Bytes>> {
-        let (store, key) = (self.store.clone(), key(user));
+        let store = self.store.clone();
+        let key = key(user);
         let get = Get { key, rules: ReadRules::at(Ts::from(ts)) };
         let mut going: Going<Result<GetResult>> =
             begin(async move { store.read(&context(), get).await });
@@ -208,7 +212,8 @@ fn poll<T>(going: &mut Going<T>) -> Option<T> {
 }
 
 fn context() -> RequestContext {
-    let (id, store_id) = (3, 1);
+    let id = 3;
+    let store_id = 1;
     RequestContext::from(&kvrpcpb::Context {
         region_id: 2,
         region_epoch: Some(skerry_proto::metapb::RegionEpoch { conf_ver: 1, version: 1 }),
@@ -284,7 +289,8 @@ fn lock(user: &'static str, start_ts: u64, for_update_ts: u64) -> PessimisticLoc
 }
 
 fn unlock(user: &str, start_ts: u64) -> PessimisticRollback {
-    let (start_ts, for_update_ts) = (Ts::from(start_ts), Ts::MAX);
+    let start_ts = Ts::from(start_ts);
+    let for_update_ts = Ts::MAX;
     PessimisticRollback { keys: vec![key(user)], start_ts, for_update_ts }
 }
 
@@ -470,7 +476,9 @@ fn a_read_at_a_timestamp_that_was_never_issued_is_refused_and_lifts_no_commit() 
 fn a_commit_may_be_seconds_ahead_but_not_in_the_far_future() {
     let mut world = World::new();
     world.write(put("k", 10, CommitMode::TwoPhase)).unwrap();
-    let (keys, start_ts, commit_ts) = (|| vec![key("k")], Ts::from(10), Ts::compose(5_001, 0));
+    let keys = || vec![key("k")];
+    let start_ts = Ts::from(10);
+    let commit_ts = Ts::compose(5_001, 0);
     let outcomes = [(Ts::from(5), Ts::from(6)), (start_ts, commit_ts)].into();
     let attempts = [
         without_output(world.begin(Commit { keys: keys(), start_ts, commit_ts })),
@@ -546,7 +554,8 @@ async fn acquire(permits: Arc<Permits>) -> Permit {
 fn a_waiter_woken_by_a_commit_meets_a_conflict_and_leaves_its_turn_to_the_next() {
     let mut world = World::new();
     assert!(matches!(world.lock(lock("k", 10, 10), None), Ok(LockOutcome::Done(_))));
-    let (mut young, mut old) = (world.wait(lock("k", 13, 13)), world.wait(lock("k", 12, 12)));
+    let mut young = world.wait(lock("k", 13, 13));
+    let mut old = world.wait(lock("k", 12, 12));
     let prewrite = Prewrite { for_update_ts: Ts::from(10), ..put("k", 10, CommitMode::TwoPhase) };
     world.write(prewrite).unwrap();
     assert!(poll(&mut old).is_none(), "it is locked still");
@@ -599,7 +608,8 @@ fn a_walk_over_a_region_ends_what_the_dead_have_left() {
     for (user, start_ts) in [("a", 10), ("b", 10), ("c", 11)] {
         world.write(put(user, start_ts, CommitMode::TwoPhase)).unwrap();
     }
-    let (store, ends) = (world.store.clone(), [(Ts::from(10), Ts::from(20))].into());
+    let store = world.store.clone();
+    let ends = [(Ts::from(10), Ts::from(20))].into();
     let mut walk =
         begin(async move { store.run_region_command(&context(), ResolveRegion::new(ends)).await });
     assert!(world.writer.flush());
@@ -630,7 +640,7 @@ fn a_command_without_memory_has_written_nothing() {
         assert_eq!(matches!(world.get("key", 20), Err(Error::Locked { .. })), is_done);
         is_done
     };
-    let done = Vec::from_iter((0..16).map(|power| write(1 << power)));
+    let done: Vec<_> = (0..16).map(|power| write(1 << power)).collect();
     assert!(done.contains(&true) && done.contains(&false));
 }
 

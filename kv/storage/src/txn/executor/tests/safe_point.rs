@@ -46,7 +46,8 @@ fn below_the_safe_point_nothing_is_read_and_no_old_transaction_locks_any_more() 
 
 #[test]
 fn reads_wait_for_an_update_when_the_safe_point_lease_has_expired() {
-    let (clock, lease) = (ManualClock::default(), Some(Duration::from_secs(60)));
+    let clock = ManualClock::default();
+    let lease = Some(Duration::from_secs(60));
     let points = SafePoints::new(Arc::new(clock.clone()));
     points.update(Ts::from(5), clock.monotonic(), lease);
     let mut world = World::keeping(points.clone());
@@ -54,7 +55,8 @@ fn reads_wait_for_an_update_when_the_safe_point_lease_has_expired() {
     world.write(commit("k", 10, 20)).unwrap();
     clock.advance_ms(60_000);
 
-    let (mut read, mut old) = (world.begin_read(get_at(30)), world.begin_read(get_at(6)));
+    let mut read = world.begin_read(get_at(30));
+    let mut old = world.begin_read(get_at(6));
     let mut write = world.begin(put("other", 31, CommitMode::TwoPhase));
     assert!(poll(&mut read).is_none() && poll(&mut old).is_none() && poll(&mut write).is_none());
     assert!(!world.writer.flush(), "the others may collect above it by now");

@@ -82,8 +82,8 @@ fn holders_have_a_limit_and_one_command_resolves_many() {
     let last = SHARED_HOLDERS_MAX as u64;
     let mut world = shared_by(1..=last);
     drop(world.wait(share(last + 1)));
-    let (store, ends) =
-        (world.store.clone(), (2..last).map(|ts| (Ts::from(ts), Ts::ZERO)).collect());
+    let store = world.store.clone();
+    let ends = (2..last).map(|ts| (Ts::from(ts), Ts::ZERO)).collect();
     let walk =
         begin(async move { store.run_region_command(&context(), ResolveRegion::new(ends)).await });
     world.finish(walk).unwrap();

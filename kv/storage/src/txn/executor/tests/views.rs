@@ -59,7 +59,8 @@ impl World {
 #[test]
 fn what_commits_while_a_view_is_on_its_way_to_a_reader_commits_above_it() {
     let world = World::new();
-    let (inner, is_late) = (world.storage.clone(), AtomicBool::new(true));
+    let inner = world.storage.clone();
+    let is_late = AtomicBool::new(true);
     let storage = Arc::new(Late { inner, is_late, held: Mutex::default() });
     let mut world = world.over(storage.clone());
     let store = world.store.clone();
@@ -114,7 +115,8 @@ fn no_range_is_removed_between_the_decision_of_a_commit_and_its_record() {
     prewrite.mutations[0].op = MutationOp::Put(long);
     world.write(prewrite).unwrap();
     let committing = world.begin(commit("k", 10, 20));
-    let (store, all) = (world.store.clone(), DeleteRange { start: "a".into(), end: Bytes::new() });
+    let store = world.store.clone();
+    let all = DeleteRange { start: "a".into(), end: Bytes::new() };
     let deleting = begin(async move {
         let permit = store.permits().acquire(1).await;
         store.delete_range(&context(), &all, permit).await
@@ -133,13 +135,15 @@ fn no_range_is_removed_between_the_decision_of_a_commit_and_its_record() {
 #[test]
 fn an_export_waits_for_a_range_deletion_in_flight() {
     let mut world = World::new();
-    let (store, all) = (world.store.clone(), DeleteRange { start: "a".into(), end: Bytes::new() });
+    let store = world.store.clone();
+    let all = DeleteRange { start: "a".into(), end: Bytes::new() };
     let mut deleting = begin(async move {
         store.delete_range(&context(), &all, store.permits().acquire(1).await).await
     });
     world.reads.run_next_slice();
     assert!(poll(&mut deleting).is_none());
-    let (store, export) = (world.store.clone(), crate::txn::commands::export::Export::default());
+    let store = world.store.clone();
+    let export = crate::txn::commands::export::Export::default();
     let mut exporting = begin(async move { store.read(&context(), export).await });
     assert!(poll(&mut exporting).is_none());
     world.finish(deleting).unwrap();

@@ -11,7 +11,8 @@ const ENDS: [(&str, End); 10] = [
         world.write(Rollback { keys: vec![key("k")], start_ts: Ts::from(10) }).unwrap();
     }),
     ("cleaned up", |world| {
-        let (start_ts, current_ts) = (Ts::from(10), Ts::ZERO);
+        let start_ts = Ts::from(10);
+        let current_ts = Ts::ZERO;
         world.write(Cleanup { key: key("k"), start_ts, current_ts }).unwrap();
     }),
     ("found dead", |world| {
@@ -25,11 +26,13 @@ const ENDS: [(&str, End); 10] = [
         world.write(CheckSecondaryLocks { keys: vec![key("k")], start_ts: Ts::from(10) }).unwrap();
     }),
     ("resolved", |world| {
-        let (start_ts, commit_ts) = (Ts::from(10), Ts::ZERO);
+        let start_ts = Ts::from(10);
+        let commit_ts = Ts::ZERO;
         world.write(ResolveLockLite { keys: vec![key("k")], start_ts, commit_ts }).unwrap();
     }),
     ("searched for", |world| {
-        let (store, ends) = (world.store.clone(), [(Ts::from(10), Ts::ZERO)].into());
+        let store = world.store.clone();
+        let ends = [(Ts::from(10), Ts::ZERO)].into();
         let walk =
             begin(
                 async move { store.run_region_command(&context(), ResolveRegion::new(ends)).await },
@@ -74,7 +77,8 @@ fn a_key_that_stays_free_is_the_next_ones() {
     };
     assert!(matches!(world.lock(lock("a", 10, 10), None), Ok(LockOutcome::Done(_))));
     assert!(matches!(world.lock(lock("b", 9, 9), None), Ok(LockOutcome::Done(_))));
-    let (mut first, mut second) = (world.wait(if_exists()), world.wait(both()));
+    let mut first = world.wait(if_exists());
+    let mut second = world.wait(both());
     let mut third = world.wait(lock("a", 13, 13));
     world.write(unlock("a", 10)).unwrap();
 
@@ -91,7 +95,8 @@ fn a_key_that_stays_free_is_the_next_ones() {
 fn a_lock_that_another_one_has_taken_meanwhile_wakes_no_waiter() {
     let mut world = World::new();
     assert!(matches!(world.lock(lock("k", 10, 10), None), Ok(LockOutcome::Done(_))));
-    let (mut first, mut second) = (world.wait(lock("k", 11, 11)), world.wait(lock("k", 13, 13)));
+    let mut first = world.wait(lock("k", 11, 11));
+    let mut second = world.wait(lock("k", 13, 13));
     world.write(unlock("k", 10)).unwrap();
     assert!(matches!(world.lock(lock("k", 12, 12), None), Ok(LockOutcome::Done(_))));
 
