@@ -2,9 +2,10 @@
 //!
 //! It has no clock and never sleeps: a caller passes the time, and waits for as long as the result says.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 /// What [`RateLimiter::take`] allows at once after an idle period, as time at the full rate.
 pub const BURST: Duration = Duration::from_millis(100);
@@ -33,7 +34,7 @@ impl RateLimiter {
     /// Changes the rate. Earlier reservations are forgotten, or a rate that was far too low would outlast its repair.
     pub fn set_rate(&self, bytes_per_second: u64) {
         if self.bytes_per_second.swap(bytes_per_second, Ordering::Relaxed) != bytes_per_second {
-            *self.next_free_at.lock().expect("no holder panics") = Duration::ZERO;
+            *self.next_free_at.lock() = Duration::ZERO;
         }
     }
 
@@ -64,7 +65,7 @@ impl RateLimiter {
 
     /// Appends `time` to the reservations, and returns the wait until it begins.
     fn reserve(&self, now: Duration, time: Duration) -> Duration {
-        let mut paid_at = self.next_free_at.lock().expect("no holder panics");
+        let mut paid_at = self.next_free_at.lock();
         let start = (*paid_at).max(now);
         *paid_at = start.saturating_add(time);
         start - now

@@ -14,10 +14,11 @@
 //! memory limit, or a result is wrong.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Parser;
+use parking_lot::Mutex;
 use skerry_base::metrics::process::{cpu_seconds, resident_bytes_of, written_bytes};
 use skerry_base::time::splitmix64;
 use skerry_benches::page::pictures::over_time;
@@ -136,7 +137,7 @@ impl Run {
     async fn busy(self: Arc<Run>, own: u64) {
         for cycle in 0.. {
             self.cycle(own, cycle).await.expect("a cycle");
-            self.done().cycles += 1;
+            self.done.lock().cycles += 1;
         }
     }
 
@@ -155,7 +156,7 @@ impl Run {
                 };
                 done.map(|()| due.elapsed()).expect("a quiet operation")
             });
-            self.done().quiet.extend(
+            self.done.lock().quiet.extend(
                 std::iter::from_fn(|| running.try_join_next()).map(|it| it.expect("it is done")),
             );
         }
@@ -177,7 +178,7 @@ impl Run {
             sleep(Duration::from_millis(100)).await;
             memory = ids().filter_map(resident_bytes_of).fold(memory, u64::max);
         }
-        let Done { cycles, mut quiet } = std::mem::take(&mut *self.done());
+        let Done { cycles, mut quiet } = std::mem::take(&mut *self.done.lock());
         let after = used();
         quiet.sort();
         let p99 = quiet.get(quiet.len() * 99 / 100).copied().unwrap_or(watch.elapsed());
@@ -189,10 +190,6 @@ impl Run {
             (after.0 - before.0) * 1e3 / cycles.max(1) as f64,
             (after.1 - before.1) as f64 / 1_024.0 / cycles.max(1) as f64,
         ]
-    }
-
-    fn done(&self) -> std::sync::MutexGuard<'_, Done> {
-        self.done.lock().expect("no holder panics")
     }
 }
 

@@ -3,20 +3,21 @@
 //! Without TLS it passes everything on. With TLS, each request that needs an admin is logged when it begins and when
 //! it is answered, so that a caller cannot avoid the log by hanging up.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use axum::http::{Request, Response, StatusCode, header};
 use futures_util::future::{BoxFuture, Either, ready};
 use futures_util::{FutureExt, TryStreamExt};
+use parking_lot::Mutex;
 use slog::{info, o};
 use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::{Layer, Service};
 
+use crate::Security;
 use crate::access_table::{self, Access};
 use crate::roles::Peer;
-use crate::{Security, locked};
 
 /// How much of a request's body is logged.
 const AUDITED_BYTES_MAX: usize = 512;
@@ -147,7 +148,7 @@ where
             Some(status) => format!("{:?}", status.code()),
             None => response.status().to_string(),
         };
-        let body = locked(&seen).escape_ascii().to_string();
+        let body = seen.lock().escape_ascii().to_string();
         info!(logger, "audit: answered"; "outcome" => outcome, "body" => body);
         Ok(response)
     })
@@ -156,7 +157,7 @@ where
 /// Returns a body that copies its beginning to `seen` as it is read.
 fn tee_body(body: Body, seen: Arc<Mutex<Vec<u8>>>) -> Body {
     let chunks = axum::body::Body::new(body).into_data_stream().inspect_ok(move |chunk| {
-        let mut seen = locked(&seen);
+        let mut seen = seen.lock();
         let space = AUDITED_BYTES_MAX - seen.len();
         seen.extend(chunk.iter().take(space));
     });

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
 use std::net::SocketAddr;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+use parking_lot::Mutex;
 use slog::{Logger, error, warn};
 
+use crate::now_s;
 use crate::validity::ChainValidity;
-use crate::{locked, now_s};
 
 /// Each reason is logged at most once in this time, so that strangers cannot fill the log.
 const LOG_INTERVAL_S: u64 = 10;
@@ -102,7 +102,7 @@ impl SecurityCounters {
 
     /// Records that either end of a connection to `server` has refused the certificate of the other.
     pub(crate) fn record_dial_failure(&self, server: String, sentence: String) {
-        let mut failures = locked(&self.dial_failures);
+        let mut failures = self.dial_failures.lock();
         failures.insert(server, (now_s(), sentence));
         if failures.len() > DIAL_FAILURES_MAX {
             failures.pop_first();
@@ -111,7 +111,7 @@ impl SecurityCounters {
 
     /// Returns the recent failures, by server.
     pub(crate) fn dial_failures(&self) -> BTreeMap<String, String> {
-        let mut failures = locked(&self.dial_failures);
+        let mut failures = self.dial_failures.lock();
         failures.retain(|_, (at_s, _)| now_s().abs_diff(*at_s) < DIAL_FAILURE_TTL_S);
         failures.iter().map(|(server, (_, sentence))| (server.clone(), sentence.clone())).collect()
     }

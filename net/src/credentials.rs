@@ -8,10 +8,11 @@
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
+use parking_lot::Mutex;
 use slog::{error, info};
 use tokio::task::{JoinHandle, spawn_blocking};
 
@@ -22,7 +23,7 @@ use crate::diagnosis::{explain_tls_error, refusal_by_server};
 use crate::role_file::RoleFile;
 use crate::roles::{CertNames, Identities, KeyScopes};
 use crate::tls_context::{PresentedChain, TlsContext, TlsFiles};
-use crate::{Result, locked, now_s};
+use crate::{Result, now_s};
 
 pub(crate) struct Credentials {
     /// `None` if the roles are fixed.
@@ -77,7 +78,7 @@ impl PeerTrust {
             let (reason, sentence) = explain_tls_error(&error);
             self.revoke(reason, &sentence);
         } else if new.config != old.config
-            && locked(&self.identities).have_changed(&old.config, &new.config)
+            && self.identities.lock().have_changed(&old.config, &new.config)
         {
             self.revoke(
                 RefusalReason::Role,
@@ -120,12 +121,12 @@ impl Credentials {
     }
 
     pub(crate) fn current(&self) -> Arc<TlsContext> {
-        locked(&self.current).clone()
+        self.current.lock().clone()
     }
 
     /// Starts the task that reloads, unless it runs. A client's may have ended with the runtime of its first call.
     pub(crate) fn ensure_reload_task(self: &Arc<Self>) {
-        let mut watcher = locked(&self.reload_task);
+        let mut watcher = self.reload_task.lock();
         if watcher.as_ref().is_some_and(|task| !task.is_finished()) {
             return;
         }
@@ -145,7 +146,7 @@ impl Credentials {
     pub(crate) fn reload(&self) {
         let SecurityCounters { failed_reloads, logger, .. } = &*self.counters;
         let reason = self.try_reload().err().map(|error| error.to_string()).unwrap_or_default();
-        let mut failure = locked(&self.reload_failure);
+        let mut failure = self.reload_failure.lock();
         let times = if failure.0 == reason { failure.1.saturating_add(1) } else { 1 };
         // A certificate and its key are not replaced at the same moment, so the first failure means nothing.
         if times == 2 && !reason.is_empty() {
@@ -157,14 +158,14 @@ impl Credentials {
 
     /// Returns why the changed files are not in use.
     pub(crate) fn reload_error(&self) -> Option<String> {
-        let (reason, times) = locked(&self.reload_failure).clone();
+        let (reason, times) = self.reload_failure.lock().clone();
         (times >= 2 && !reason.is_empty()).then_some(reason)
     }
 
     fn try_reload(&self) -> Result<()> {
         let old = self.current();
         let files = TlsFiles::read(&old.config);
-        let config = match &mut *locked(&self.role_file) {
+        let config = match &mut *self.role_file.lock() {
             Some(role_file) => role_file.poll(&old.config),
             None => Ok(SecurityConfig::clone(&old.config)),
         };
@@ -195,8 +196,8 @@ impl Credentials {
 
         // The store must isolate a new limited client before its first request.
         self.scopes.replace(&config.limited_clients);
-        *locked(&self.current) = new.clone();
-        let open: Vec<_> = locked(&self.connections).iter().filter_map(Weak::upgrade).collect();
+        *self.current.lock() = new.clone();
+        let open: Vec<_> = self.connections.lock().iter().filter_map(Weak::upgrade).collect();
         for standing in open {
             standing.revalidate(&old, &new);
         }
@@ -215,7 +216,7 @@ impl Credentials {
         used: &TlsContext,
     ) -> Arc<PeerTrust> {
         let standing = PeerTrust::new(shown, address, self.counters.clone());
-        let mut standings = locked(&self.connections);
+        let mut standings = self.connections.lock();
         if standings.len() == standings.capacity() {
             standings.retain(|standing| standing.strong_count() > 0);
         }

@@ -25,11 +25,11 @@ use skerry_base::hex::{from_hex, to_hex};
 use tonic::Status;
 use tonic::metadata::AsciiMetadataValue;
 
+use crate::Security;
 use crate::access_table::Access;
 use crate::config::TlsMode;
 use crate::dial::Dialer;
 use crate::roles::{CertNames, Peer, PeerInfo, Roles};
-use crate::{Security, locked};
 
 /// Names the caller on whose behalf a node makes a call.
 pub const CALLER_HEADER: &str = "skerry-caller";
@@ -80,7 +80,7 @@ impl Security {
     ) -> Result<Option<Peer>, Status> {
         let Some(identity) = headers.remove(CALLER_HEADER) else { return Ok(None) };
         sender.check(Some(Access::Node), CALLER_HEADER)?;
-        let mut known = locked(&sender.0.callers);
+        let mut known = sender.0.callers.lock();
         if let Some(caller) = known.get(identity.as_bytes()) {
             return Ok(Some(caller.clone()));
         }
@@ -100,7 +100,7 @@ impl Security {
         let name = names.all().next().map(|_| names.display_name());
         // Recorded before the roles are read, so that a concurrent reload cannot miss this caller.
         if let Some(identities) = &sender.0.identities {
-            locked(identities).add(&names);
+            identities.lock().add(&names);
         }
         let roles = match &name {
             Some(name) => Roles::from_names(&names, &self.current_config())

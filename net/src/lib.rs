@@ -144,7 +144,7 @@ impl Security {
     /// Reloads the roles from the configuration file at `path` from now on. Does nothing without TLS.
     pub fn reload_roles_from(&self, path: &Path, parse: ParseSection) {
         if let Some(credentials) = &self.0.credentials {
-            *locked(&credentials.role_file) = Some(RoleFile::new(path.to_path_buf(), parse));
+            *credentials.role_file.lock() = Some(RoleFile::new(path.to_path_buf(), parse));
         }
     }
 
@@ -204,8 +204,4 @@ impl Security {
 /// The wall clock in seconds, as rustls reads it to check certificates.
 fn now_s() -> u64 {
     rustls::pki_types::UnixTime::now().as_secs()
-}
-
-fn locked<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().expect("no holder panics")
 }

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::config::SecurityConfig;
-use crate::locked;
 
 /// On the etcd port, one holder may have this many times the places that are still free.
 const ETCD_SHARE: u64 = 7;
@@ -63,7 +64,7 @@ impl ConnectionLimiter {
     }
 
     pub(crate) fn open_counts(&self) -> [u64; 2] {
-        locked(&self.counts).by_kind
+        self.counts.lock().by_kind
     }
 
     /// Fails with the limit that is reached.
@@ -77,7 +78,7 @@ impl ConnectionLimiter {
             (Limits::Etcd { .. }, Some(name)) => SlotOwner::Certificate(name.to_string()),
             _ => SlotOwner::Address(address),
         };
-        let mut taken = locked(&self.counts);
+        let mut taken = self.counts.lock();
         let open: u64 = taken.by_kind.iter().sum();
         let held = taken.by_owner.get(&owner).copied().unwrap_or(0);
         match self.limits {
@@ -102,7 +103,7 @@ impl ConnectionLimiter {
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        let mut taken = locked(&self.limiter.counts);
+        let mut taken = self.limiter.counts.lock();
         taken.by_kind[usize::from(self.is_tls)] -= 1;
         let held = taken.by_owner.get_mut(&self.owner).expect("this place is counted");
         *held -= 1;

@@ -6,9 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 
+use parking_lot::Mutex;
 use skerry_proto::codec::{KeyMode, keyspace_prefix, next_prefix};
 use skerry_proto::etcd::parse_common_name;
 use skerry_proto::region::KeyBounds;
@@ -22,7 +23,6 @@ use crate::access_table::{self, Access};
 use crate::admission::AdmissionClient;
 use crate::config::{LimitedClient, SecurityConfig};
 use crate::counters::{RefusalReason, SecurityCounters};
-use crate::locked;
 use crate::patterns::Pattern;
 
 /// The most callers that [`Identities`] records for one connection.
@@ -269,7 +269,7 @@ impl KeyScopes {
             by_name.entry(limit.name.clone()).or_default().0.extend(ranges(limit));
         }
 
-        let mut clients = locked(&self.0.clients);
+        let mut clients = self.0.clients.lock();
         for (name, scope) in clients.iter_mut() {
             *scope = by_name.remove(name).unwrap_or_default();
         }
@@ -279,7 +279,7 @@ impl KeyScopes {
 
     /// Returns the name and the scope of each limited client that is configured now.
     pub fn current(&self) -> Vec<(String, KeyScope)> {
-        locked(&self.0.clients).iter().filter(|(_, scope)| !scope.0.is_empty()).cloned().collect()
+        self.0.clients.lock().iter().filter(|(_, scope)| !scope.0.is_empty()).cloned().collect()
     }
 
     /// Returns the number of limited clients, including those removed since the start, whose locks may remain.
@@ -289,7 +289,7 @@ impl KeyScopes {
 
     /// Returns the numbers of the limited clients that may use `key`.
     pub fn clients_for_key(&self, key: &[u8]) -> Vec<usize> {
-        let clients = locked(&self.0.clients);
+        let clients = self.0.clients.lock();
         (0..clients.len()).filter(|number| clients[*number].1.contains_key(key)).collect()
     }
 

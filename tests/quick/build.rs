@@ -2,7 +2,7 @@
 //! lines, without their unit tests, over the locks, atomics and threads of the crate `shuttle`.
 //!
 //! `#[path]` alone would not do: a test target compiles the unit tests of such a file too, and they run without
-//! `shuttle`. So production's files name the standard library as they always did, and know nothing of this.
+//! `shuttle`. So production's files name the standard library and `parking_lot`, and know nothing of this.
 
 use std::path::Path;
 use std::{env, fs};
@@ -47,6 +47,7 @@ fn over_shuttle(text: &str, name: &str) -> String {
         ("std::sync::", "shuttle::sync::"),
         ("std::thread::", "shuttle::thread::"),
         ("crate::", &format!("crate::{name}::")),
+        ("parking_lot::", "crate::sync::"),
         ("skerry_base::time", "crate::time"),
         ("skerry_raftstore::", "crate::raftstore::"),
     ];

@@ -8,10 +8,11 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, RwLock};
 
 use bytes::Bytes;
+use parking_lot::RwLock;
 use skerry_base::time::SystemClock;
 use skerry_proto::metapb;
 use skerry_proto::raft_cmdpb::{BatchSplitRequest, SplitRequest, admin_request};
@@ -85,7 +86,7 @@ impl LocalCluster {
         let start = |(store_id, store, snapshots): (u64, Store, PathBuf)| {
             let running = store.run(world.clone(), world.clone());
             let entry = (running.handle(), snapshots);
-            world.stores.write().expect("no holder panics").insert(store_id, entry);
+            world.stores.write().insert(store_id, entry);
             running
         };
         let running = stores.into_iter().map(start).collect();
@@ -99,20 +100,20 @@ impl LocalCluster {
 
     /// The store that leads a region, as far as the scheduler has heard.
     pub fn leader(&self, region_id: u64) -> Option<u64> {
-        let reports = self.world.reports.read().expect("no holder panics");
+        let reports = self.world.reports.read();
         reports.get(&region_id).map(|report| report.leader.store_id)
     }
 
     /// The region of a key, and the store that leads it, as far as the scheduler has heard.
     pub fn look_up(&self, key: &[u8]) -> Option<(metapb::Region, u64)> {
-        let reports = self.world.reports.read().expect("no holder panics");
+        let reports = self.world.reports.read();
         let of_key = reports.values().filter(|report| report.region.contains_key(key));
         let newest = of_key.max_by_key(|report| report.region.epoch().version)?;
         Some((newest.region.clone(), newest.leader.store_id))
     }
 
     pub fn store(&self, store_id: u64) -> StoreHandle {
-        self.world.stores.read().expect("no holder panics")[&store_id].0.clone()
+        self.world.stores.read()[&store_id].0.clone()
     }
 
     /// Makes replies.
@@ -124,7 +125,7 @@ impl LocalCluster {
     pub fn stop(self) {
         self.running.into_iter().for_each(RunningStore::stop);
         // Break the reference cycle between the stores and the world.
-        self.world.stores.write().expect("no holder panics").clear();
+        self.world.stores.write().clear();
     }
 }
 
@@ -215,7 +216,7 @@ fn open_store(
 
 impl Transport for LocalNetwork {
     fn send(&self, messages: Vec<RaftMessage>) {
-        let stores = self.stores.read().expect("no holder panics");
+        let stores = self.stores.read();
         let mut of_stores: BTreeMap<u64, Vec<RaftMessage>> = BTreeMap::new();
         for message in messages {
             let from = message.from_peer.unwrap_or_default();
@@ -239,7 +240,7 @@ impl Transport for LocalNetwork {
 
 impl ReportSink for LocalNetwork {
     fn report(&self, reports: Vec<RegionReport>) {
-        let mut known = self.reports.write().expect("no holder panics");
+        let mut known = self.reports.write();
         for report in reports {
             let newest = known.entry(report.region.id).or_insert_with(|| report.clone());
             if newest.term <= report.term {
@@ -265,7 +266,7 @@ impl ReportSink for LocalNetwork {
                 epoch: ask.region.epoch(),
                 ..RequestContext::default()
             };
-            let stores = self.stores.read().expect("no holder panics");
+            let stores = self.stores.read();
             if let Some((store, _)) = stores.get(&ask.peer.store_id) {
                 store
                     .send_command(Command { context, kind: CommandKind::Admin { request, reply } });

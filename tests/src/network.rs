@@ -12,7 +12,8 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::process::Command;
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 const BRIDGE: &str = "br0";
 /// The end of the veth pair inside the namespace.
@@ -38,7 +39,7 @@ impl Network {
 
     /// Adds a member. Returns its namespace and its address.
     pub fn add_member(&self) -> Result<(String, IpAddr), String> {
-        let mut members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut members = self.members.lock();
         *members += 1;
         let namespace = namespace(*members);
         let address = address(*members);
@@ -54,7 +55,7 @@ impl Network {
 
     /// Drops everything that one member sends to another. Members count from zero here, like a cluster's stores.
     pub fn block_link(&self, from: usize, to: usize) {
-        let mut cuts = self.blocked_links.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cuts = self.blocked_links.lock();
         if !cuts.contains(&(from, to)) {
             route("add", from, to);
             cuts.push((from, to));
@@ -63,8 +64,7 @@ impl Network {
 
     /// Restores all routes.
     pub fn heal_partitions(&self) {
-        let cuts =
-            std::mem::take(&mut *self.blocked_links.lock().unwrap_or_else(PoisonError::into_inner));
+        let cuts = std::mem::take(&mut *self.blocked_links.lock());
         for (from, to) in cuts {
             route("del", from, to);
         }

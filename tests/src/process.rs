@@ -23,11 +23,12 @@ use std::ops::Range;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use skerry_base::time::spawn;
 use tempfile::TempDir;
@@ -81,7 +82,7 @@ pub fn free_ports(count: u16) -> u16 {
     /// The listeners on this process's blocks, and the unused ports of the newest.
     static RESERVED: Mutex<(VecDeque<TcpListener>, Range<u16>)> =
         Mutex::new((VecDeque::new(), 0..0));
-    let (blocks, unused) = &mut *RESERVED.lock().unwrap_or_else(PoisonError::into_inner);
+    let (blocks, unused) = &mut *RESERVED.lock();
     let bind = |port| TcpListener::bind(("127.0.0.1", port)).ok();
     loop {
         if unused.len() < count.into() {
@@ -460,7 +461,7 @@ impl Process {
 
     /// Its stderr so far.
     pub fn stderr(&self) -> String {
-        self.stderr.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.stderr.lock().clone()
     }
 
     /// Whether it has not ended by itself.
@@ -544,7 +545,7 @@ fn read_text(mut pipe: impl Read, text: &Mutex<String>) {
             return;
         }
         let piece = String::from_utf8_lossy(&chunk[..count]);
-        text.lock().unwrap_or_else(PoisonError::into_inner).push_str(&piece);
+        text.lock().push_str(&piece);
     }
 }
 

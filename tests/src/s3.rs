@@ -5,10 +5,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skerry_base::time::spawn;
 
 use crate::wait::{Stopwatch, sleep_for};
@@ -82,12 +83,12 @@ impl FakeS3 {
 
     /// Makes conditional writes overwrite, as some servers do.
     pub fn ignore_conditions(&self) {
-        self.shared.state().ignores_conditions = true;
+        self.shared.state.lock().ignores_conditions = true;
     }
 
     /// Returns how many requests it has refused or left without a response.
     pub fn failures(&self) -> u64 {
-        let requests = self.shared.state().requests;
+        let requests = self.shared.state.lock().requests;
         requests / REFUSE_EVERY + requests / DROP_RESPONSE_EVERY
     }
 }
@@ -104,7 +105,7 @@ impl Shared {
         let request = Request::read(&connection)?;
         let has_body = request.method != "HEAD";
         let number = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             state.requests += 1;
             state.requests
         };
@@ -114,7 +115,7 @@ impl Shared {
         let (status, body) = if number.is_multiple_of(REFUSE_EVERY) {
             (503, b"<Error><Code>SlowDown</Code></Error>".to_vec())
         } else {
-            self.state().respond(request)
+            self.state.lock().respond(request)
         };
         if number.is_multiple_of(DROP_RESPONSE_EVERY) {
             return Ok(());
@@ -127,10 +128,6 @@ impl Shared {
             body.len()
         )?;
         connection.write_all(if has_body { &body } else { &[] })
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no holder panics")
     }
 }
 

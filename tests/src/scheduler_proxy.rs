@@ -10,8 +10,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use skerry_proto::eraftpb::ConfChangeType;
 use skerry_proto::metapb::{Peer, PeerRole, Region};
 use skerry_proto::pdpb::pd_client::PdClient;
@@ -82,7 +83,7 @@ impl SchedulerProxy {
 
     /// How often each order was given.
     pub fn instruction_counts(&self) -> BTreeMap<&'static str, usize> {
-        self.instruction_counts.lock().expect("no holder panics").clone()
+        self.instruction_counts.lock().clone()
     }
 }
 
@@ -218,7 +219,7 @@ impl Service {
         } else {
             self.remove_extra_replica(region, leader, wanted, &mut order)?
         };
-        *self.instruction_counts.lock().expect("no holder panics").entry(name).or_default() += 1;
+        *self.instruction_counts.lock().entry(name).or_default() += 1;
         Some(order)
     }
 

@@ -7,9 +7,10 @@ use std::fs::File;
 use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{Termios, Winsize, tcgetattr, tcsetwinsize};
@@ -65,7 +66,7 @@ impl Terminal {
             // It fails when all other ends are closed.
             while let Ok(count @ 1..) = screen.read(&mut chunk) {
                 let text = String::from_utf8_lossy(&chunk[..count]);
-                seen.lock().expect("no holder panics").push_str(&text);
+                seen.lock().push_str(&text);
             }
         });
         let child_tty = OwnedFd::from(slave);
@@ -74,7 +75,7 @@ impl Terminal {
 
     /// The output so far.
     pub fn output(&self) -> String {
-        self.output.lock().expect("no holder panics").clone()
+        self.output.lock().clone()
     }
 
     /// Waits until the output contains `words`.

@@ -3,12 +3,12 @@
 use std::future::Future;
 use std::hint::black_box;
 use std::pin::pin;
-use std::sync::Mutex;
 use std::task::{Context, Waker};
 
 use bytes::Bytes;
 use criterion::Criterion;
 use futures_executor::block_on;
+use parking_lot::Mutex;
 use skerry_benches::key;
 use skerry_storage::storage::Latches;
 
@@ -41,7 +41,7 @@ pub(crate) fn benches(criterion: &mut Criterion) {
     });
     let lock = Mutex::new(0_u64);
     group.bench_function("reference: a mutex", |bencher| {
-        bencher.iter(|| *lock.lock().expect("the mutex is not poisoned") += 1);
+        bencher.iter(|| *lock.lock() += 1);
     });
     group.finish();
 }

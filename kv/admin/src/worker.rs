@@ -1,10 +1,11 @@
 //! A store's side of [`skerry_backup::jobs`]: runs each job on a blocking thread, a few at a time.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use skerry_backup::jobs::{JOB_TIMEOUT, STORE_JOBS_MAX};
 use skerry_backup::serve::serve_job;
 use skerry_backup::{Error, Repository, Result, access};
@@ -83,7 +84,7 @@ impl Worker {
     }
 
     fn open(&self, access: Bytes) -> Result<Arc<(Bytes, Repository)>> {
-        let mut last = self.cached_repository.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.cached_repository.lock();
         if let Some(opened) = last.upgrade().filter(|opened| opened.0 == access) {
             return Ok(opened);
         }

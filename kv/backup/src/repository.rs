@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::os::unix::fs::DirBuilderExt as _;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
@@ -19,6 +19,7 @@ use object_store::prefix::PrefixStore;
 use object_store::{
     GetResult, GetResultPayload, ObjectMeta, ObjectStore, ObjectStoreExt as _, PutMode,
 };
+use parking_lot::Mutex;
 use prost::Message as _;
 use skerry_proto::backuppb::{Record, Records};
 use url::Url;
@@ -206,15 +207,14 @@ impl Repository {
     pub async fn manifest(&self, number: u64) -> Result<Option<Manifest>> {
         let Some(cache) = &self.manifest_cache else { return self.download_manifest(number).await };
         let Some(file) = self.stat(&manifest_path(number)).await? else { return Ok(None) };
-        if let Some((known, manifest)) = &*cache.lock().expect("no holder panics")
+        if let Some((known, manifest)) = &*cache.lock()
             && *known == file
         {
             return Ok(Some(manifest.clone()));
         }
 
         let manifest = self.download_manifest(number).await?;
-        *cache.lock().expect("no holder panics") =
-            manifest.clone().map(|manifest| (file, manifest));
+        *cache.lock() = manifest.clone().map(|manifest| (file, manifest));
         Ok(manifest)
     }
 
@@ -381,11 +381,10 @@ impl Repository {
 
     fn matches_checksum(&self, name: String, content: &[u8]) -> bool {
         let mut crc = crc64fast::Digest::new();
-        let verified = || self.verified_crcs.lock().expect("no holder panics");
         crc.write(content);
-        let is_known = verified().get(&name) == Some(&crc.sum64());
+        let is_known = self.verified_crcs.lock().get(&name) == Some(&crc.sum64());
         let is_whole = is_known || name.ends_with(&sha256(content));
-        verified().extend(is_whole.then_some((name, crc.sum64())));
+        self.verified_crcs.lock().extend(is_whole.then_some((name, crc.sum64())));
         is_whole
     }
 
@@ -397,11 +396,8 @@ impl Repository {
         let repository = self.clone();
         let result = Arc::new(Mutex::new(None));
         let slot = Arc::clone(&result);
-        threads(Box::new(move || {
-            *slot.lock().expect("it is the first holder") = Some(work(&repository))
-        }))
-        .await;
-        let result = result.lock().ok().and_then(|mut result| result.take());
+        threads(Box::new(move || *slot.lock() = Some(work(&repository)))).await;
+        let result = result.lock().take();
         result.unwrap_or_else(|| {
             Err(Error::Storage("a thread has ended without a result".to_string()))
         })

@@ -15,10 +15,10 @@ use std::os::fd::BorrowedFd;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
-use std::sync::Mutex;
 use std::time::Duration;
 use std::{env, fs, io};
 
+use parking_lot::Mutex;
 use rustix::io::{FdFlags, fcntl_setfd};
 use skerry_base::time::{Clock as _, SystemClock};
 use skerry_proto::types::StoreId;

@@ -2,8 +2,8 @@
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use skerry_net::{Dialer, Security, SecurityConfig, TlsMode};
 use skerry_raftstore::engine::directory::MANIFEST;
 use skerry_server::config::{Config, load};
@@ -81,11 +81,11 @@ pub(crate) fn scheme(config: &Config) -> &'static str {
 }
 
 pub fn dialer() -> Dialer {
-    DIALER.lock().unwrap_or_else(PoisonError::into_inner).clone().unwrap_or_default()
+    DIALER.lock().clone().unwrap_or_default()
 }
 
 pub(crate) fn set_dialer(dialer: Dialer) {
-    *DIALER.lock().unwrap_or_else(PoisonError::into_inner) = Some(dialer);
+    *DIALER.lock() = Some(dialer);
 }
 
 /// Adds to the error of a client's command that a certificate was refused, unless the error says so already.

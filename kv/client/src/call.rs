@@ -9,12 +9,13 @@
 //! [`Reply::has_lost_attempt`]. Checked by `a_lost_raw_write_is_repeated_only_on_request_and_a_swap_never`.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::future::{Either, select};
+use parking_lot::Mutex;
 use skerry_proto::errorpb;
 use skerry_proto::kvrpcpb::ApiVersion;
 use skerry_proto::metapb::Region;
@@ -222,21 +223,20 @@ impl Client {
         time: Duration,
     ) -> Result<Response> {
         let transport = self.transport();
-        let proxies = || proxies.lock().expect("no holder panics");
-        let proxy = proxies().proxy_for(store, transport.now());
+        let proxy = proxies.lock().proxy_for(store, transport.now());
         let sent = match proxy {
             Some(proxy) => transport.forward(proxy, store, request),
             None => transport.send(store, request),
         };
         let result = self.run_with_timeout(time, sent).await;
         if let Err(Error::Busy(_) | Error::Unknown(_)) = result {
-            let wants_list = proxies().begin_refresh_if_due(transport.now());
+            let wants_list = proxies.lock().begin_refresh_if_due(transport.now());
             if wants_list
                 && let Ok(stores) = self.run_with_timeout(REFRESH_TIMEOUT, transport.stores()).await
             {
-                proxies().stores = stores;
+                proxies.lock().stores = stores;
             }
-            proxies().on_failure(store, proxy, transport.now());
+            proxies.lock().on_failure(store, proxy, transport.now());
         }
         result
     }

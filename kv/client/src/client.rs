@@ -1,9 +1,10 @@
 //! The client and its options. Its operations are in `raw.rs` and `transaction.rs`.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skerry_proto::codec::KeyMode;
 use skerry_proto::types::KeyspaceId;
 

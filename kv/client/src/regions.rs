@@ -8,9 +8,10 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
-use std::sync::{Arc, RwLock, RwLockReadGuard};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::{RwLock, RwLockReadGuard};
 use skerry_proto::metapb::{Peer, Region};
 
 /// A region, and the replica to send its requests to.
@@ -57,7 +58,7 @@ impl RegionCache {
 
     /// Replaces the routes that overlap this one, unless one of them is newer.
     pub fn insert(&self, route: Route) {
-        let mut routes = self.0.write().expect("no holder panics");
+        let mut routes = self.0.write();
         let bounds = route.region.bounds();
         let version = route.region.epoch().version;
         let overlapping =
@@ -74,7 +75,7 @@ impl RegionCache {
 
     /// Forgets all routes. After a rollback of the cluster, they may be newer than its regions.
     pub(crate) fn clear(&self) {
-        self.0.write().expect("no holder panics").clear();
+        self.0.write().clear();
     }
 
     /// Returns the start of the last cached region that starts before `end`.
@@ -85,7 +86,7 @@ impl RegionCache {
     }
 
     fn routes(&self) -> RwLockReadGuard<'_, BTreeMap<Bytes, Route>> {
-        self.0.read().expect("no holder panics")
+        self.0.read()
     }
 }
 

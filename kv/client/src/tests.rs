@@ -3,9 +3,10 @@
 //! Against real stores it is tested in `kv/src/embedded/tests/mod.rs`, and under faults by the simulator's transactions.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use pollster::block_on;
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::errorpb::{self, EpochNotMatch, NotLeader};
@@ -41,7 +42,7 @@ struct State {
 
 impl Script {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap()
+        self.0.lock()
     }
 
     /// Returns the names of the requests, without immediate repetitions.

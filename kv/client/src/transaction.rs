@@ -4,11 +4,11 @@
 //! has written an optimistic key since this one began. No other transaction can write a locked key.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 
 use bytes::Bytes;
 use futures_util::future::{AbortHandle, FutureExt, abortable};
 use futures_util::stream::{BoxStream, TryStreamExt};
+use parking_lot::Mutex;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::Ts;
 
@@ -193,7 +193,7 @@ impl Transaction {
     }
 
     fn read_context(&self) -> Option<Context> {
-        let resolved_locks = self.pushed_txns.lock().expect("no holder panics").clone();
+        let resolved_locks = self.pushed_txns.lock().clone();
         Some(Context {
             resolved_locks,
             request_source: REQUEST_SOURCE.into(),
@@ -208,7 +208,7 @@ impl Transaction {
         backoff: &mut Backoff<'_>,
     ) -> Result<()> {
         let pushed = self.owner.client.resolve_or_back_off(locks, self.start_ts(), backoff).await?;
-        self.pushed_txns.lock().expect("no holder panics").extend(pushed);
+        self.pushed_txns.lock().extend(pushed);
         Ok(())
     }
 

@@ -4,9 +4,10 @@
 //! requests as fit. Each sees the rows of those before it. The computation has no other effect, so it can be repeated.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::etcdpb::command::Request;
 use skerry_proto::etcdpb::reply::Response;
@@ -22,7 +23,7 @@ use skerry_raftstore::message::RegionView;
 
 use crate::compaction;
 use crate::error::{Error, Result, require};
-use crate::host::{Host, lock};
+use crate::host::Host;
 use crate::large_response::{Outcome, ResponseMemory};
 use crate::lease::LeaseDeadlines;
 use crate::reader::TenantReader;
@@ -263,7 +264,7 @@ impl BatchInput {
         let Some(row) = evaluation.reader.lease(request.id)? else { return Ok(response) };
         // A lease of this batch has no deadline yet.
         let left =
-            lock(&self.deadlines).get(row.id).map(|it| it.saturating_sub(self.host.runtime.now()));
+            self.deadlines.lock().get(row.id).map(|it| it.saturating_sub(self.host.runtime.now()));
         response.ttl = left.map_or(row.ttl_s, |left| left.as_secs().min(row.ttl_s)) as i64;
         response.granted_ttl = row.ttl_s as i64;
         if request.keys {
@@ -277,7 +278,7 @@ impl BatchInput {
         let mut leases: Vec<_> =
             evaluation.reader.lease_rows()?.iter().map(|row| LeaseStatus { id: row.id }).collect();
         evaluation.reserve(size_of_val(&leases[..]))?;
-        leases.sort_by_cached_key(|lease| lock(&self.deadlines).get(lease.id));
+        leases.sort_by_cached_key(|lease| self.deadlines.lock().get(lease.id));
         Ok(LeaseLeasesResponse { header: None, leases })
     }
 

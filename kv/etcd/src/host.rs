@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use futures_channel::oneshot;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::etcdpb::Tenant;
 use skerry_proto::etcdpb::command::Request;
@@ -301,8 +302,4 @@ impl Host {
             raft_term: term.get(),
         }
     }
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("no holder panics")
 }

@@ -5,14 +5,15 @@
 //! `reads_at_a_follower_share_the_next_read_index`.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use futures_channel::oneshot;
+use parking_lot::Mutex;
 use skerry_proto::etcd::TenantId;
 use skerry_raftstore::message::RegionView;
 
 use crate::error::{Error, Result};
-use crate::host::{Consistency, Host, lock};
+use crate::host::{Consistency, Host};
 
 type Waiters = Vec<oneshot::Sender<Result<RegionView>>>;
 
@@ -24,7 +25,7 @@ impl ReadIndexBatcher {
     pub(crate) async fn view(&self, host: &Arc<Host>, tenant: TenantId) -> Result<RegionView> {
         let (sender, view) = oneshot::channel();
         {
-            let mut all = lock(&self.0);
+            let mut all = self.0.lock();
             let waiting = all.entry(tenant).or_insert_with(|| {
                 host.runtime.spawn(Box::pin(self.clone().run(host.clone(), tenant)));
                 Vec::new()
@@ -46,7 +47,7 @@ impl ReadIndexBatcher {
     }
 
     fn take_waiters(&self, tenant: TenantId) -> Option<Waiters> {
-        let mut all = lock(&self.0);
+        let mut all = self.0.lock();
         let waiting = all.remove(&tenant).filter(|it| !it.is_empty())?;
         all.insert(tenant, Vec::new());
         Some(waiting)

@@ -21,7 +21,7 @@ use skerry_proto::etcdserverpb::{
 use skerry_raftstore::message::RegionView;
 
 use crate::error::{Error, Result, require};
-use crate::host::{Consistency, Host, Lane, MemoryAllowance, READ_TIME_MAX, lock};
+use crate::host::{Consistency, Host, Lane, MemoryAllowance, READ_TIME_MAX};
 use crate::large_response::{Outcome, ResponseMemory};
 use crate::listing::{CountCache, has_filters, needs_sorting};
 use crate::planted::planted;
@@ -242,7 +242,7 @@ impl Etcd {
     ) {
         header.member_id = self.host.store_id.get();
         let compacted = if let Request::Compact(compact) = request { compact.revision } else { -1 };
-        let mut acknowledged = lock(&self.host.acknowledged);
+        let mut acknowledged = self.host.acknowledged.lock();
         let known = acknowledged.entry(tenant).or_insert((0, -1));
         *known = (known.0.max(header.revision), known.1.max(compacted));
     }
@@ -297,7 +297,7 @@ impl Etcd {
         planted!(KeepAliveAtDeposedLeader, let consistency = Consistency::Serializable);
         let Some(deadlines) = self.sequencers.deadlines(tenant) else { return Ok(None) };
         let view = host.replicas.view(tenant, consistency).await?;
-        let renewed = lock(&deadlines).keep_alive(id, view.term, host.runtime.now(), &host.config);
+        let renewed = deadlines.lock().keep_alive(id, view.term, host.runtime.now(), &host.config);
         let Some(ttl_s) = renewed else { return Ok(None) };
         let revision = host
             .read(tenant, move || Ok(TenantReader::new(view.view.clone(), tenant)?.state.revision))
@@ -410,7 +410,7 @@ impl Host {
     /// Returns a local view. A forwarded write is acknowledged before this replica has applied it, whereas etcd's
     /// clients expect to find their writes on the same member. So it waits for those, unless there is no leader.
     pub async fn recent_view(&self, tenant: TenantId) -> Result<RegionView> {
-        let acknowledged = lock(&self.acknowledged).get(&tenant).copied();
+        let acknowledged = self.acknowledged.lock().get(&tenant).copied();
         let local = self.replicas.view(tenant, Consistency::Serializable).await?;
         let Some((revision, compacted)) = acknowledged else { return Ok(local) };
         let view = local.view.clone();

@@ -4,13 +4,11 @@
 //! **Invariant.** Nothing needs invalidating: a replica never has two values at one position. Checked by
 //! `a_value_is_found_only_for_its_replica_and_while_there_is_room`.
 
-use std::sync::Mutex;
-
 use bytes::Bytes;
 use lru::LruCache;
+use parking_lot::Mutex;
 use skerry_proto::etcd::TenantId;
 
-use crate::host::lock;
 use crate::rows::LogPosition;
 
 /// So that threads seldom wait for each other.
@@ -41,7 +39,7 @@ impl ValueCache {
     }
 
     pub(crate) fn get(&self, replica: ReplicaKey, position: LogPosition) -> Option<Bytes> {
-        Some(lock(self.shard(position)).values.get(&(replica, position))?.0.clone())
+        Some(self.shard(position).lock().values.get(&(replica, position))?.0.clone())
     }
 
     /// `value` is a slice of its row, and keeps all `row_bytes`.
@@ -55,7 +53,7 @@ impl ValueCache {
         if row_bytes > ROW_BYTES_MAX {
             return;
         }
-        let mut shard = lock(self.shard(position));
+        let mut shard = self.shard(position).lock();
         let bytes = ENTRY_BYTES + row_bytes;
         let replaced = shard.values.put((replica, position), (value, bytes));
         shard.bytes = shard.bytes + bytes - replaced.map_or(0, |(_, bytes)| bytes);

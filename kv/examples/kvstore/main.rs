@@ -28,12 +28,13 @@
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded, select, tick};
+use parking_lot::Mutex;
 use raft::eraftpb::{Entry, Message, MessageType, Snapshot};
 use raft::{RawNode, SnapshotStatus};
 use serde::{Deserialize, Serialize};
@@ -103,22 +104,22 @@ impl KvStore {
     fn put(&self, key: &str, value: &str) -> Result<()> {
         let put = Put { id: entropy(), key: key.to_string(), value: value.to_string() };
         let (applied, wait) = bounded(1);
-        lock(&self.shared).waiting.insert(put.id, applied);
+        self.shared.lock().waiting.insert(put.id, applied);
         let proposed = self.proposals.send_timeout(serde_json::to_vec(&put)?, PUT_TIMEOUT);
         let proposed = proposed.map_err(|error| Failure::from(error.to_string()));
         let answer = proposed.and_then(|()| Ok(wait.recv_timeout(PUT_TIMEOUT)?));
-        lock(&self.shared).waiting.remove(&put.id);
+        self.shared.lock().waiting.remove(&put.id);
         answer
     }
 
     /// Reads the local copy, which may be stale.
     fn get(&self, key: &str) -> Option<String> {
-        lock(&self.shared).map.get(key).cloned()
+        self.shared.lock().map.get(key).cloned()
     }
 
     /// The whole map, for a snapshot.
     fn save(&self) -> Result<Vec<u8>> {
-        Ok(serde_json::to_vec(&lock(&self.shared).map)?)
+        Ok(serde_json::to_vec(&self.shared.lock().map)?)
     }
 
     /// Applies commits until the raft thread stops.
@@ -126,7 +127,7 @@ impl KvStore {
         for Commit { change, done } in commits {
             match change {
                 Change::Entries(entries) => self.apply(&entries)?,
-                Change::Load(saved) => lock(&self.shared).map = serde_json::from_slice(&saved)?,
+                Change::Load(saved) => self.shared.lock().map = serde_json::from_slice(&saved)?,
             }
             // The raft thread keeps only the receiver of the latest batch.
             let _ = done.send(());
@@ -135,7 +136,7 @@ impl KvStore {
     }
 
     fn apply(&self, entries: &[Vec<u8>]) -> Result<()> {
-        let mut shared = lock(&self.shared);
+        let mut shared = self.shared.lock();
         for entry in entries {
             let Put { id, key, value } = serde_json::from_slice(entry)?;
             shared.map.insert(key, value);
@@ -146,10 +147,6 @@ impl KvStore {
         }
         Ok(())
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 // ---- 2. Raft ---------------------------------------------------------------------------------------------------
@@ -298,7 +295,7 @@ struct Network {
 impl Network {
     /// Returns whether the message was delivered. Raft retries lost messages.
     fn send(&self, message: Message) -> bool {
-        let inboxes = lock(&self.inboxes);
+        let inboxes = self.inboxes.lock();
         inboxes.get(&message.to).is_some_and(|inbox| inbox.try_send(message).is_ok())
     }
 }
@@ -323,7 +320,7 @@ impl Member {
         let (failed, errors) = bounded(2);
         let (stop, stopped) = bounded(0);
         let store = KvStore { proposals, shared: Arc::default() };
-        lock(&network.inboxes).insert(id, inbox);
+        network.inboxes.lock().insert(id, inbox);
         let inputs = Inputs { proposals: proposed, messages, stop: stopped };
         let status = Arc::<Status>::default();
         let raft = spawn(&format!("raft-{id}"), {

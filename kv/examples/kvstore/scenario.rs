@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crossbeam_channel::RecvTimeoutError;
 
-use super::{MEMBERS, Member, Network, Result, lock};
+use super::{MEMBERS, Member, Network, Result};
 
 /// The polling interval and, below, the number of polls before a wait fails.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -34,7 +34,7 @@ impl Scenario {
     }
 
     fn kill(&mut self, id: u64) {
-        lock(&self.network.inboxes).remove(&id);
+        self.network.inboxes.lock().remove(&id);
         self.members.remove(&id).expect("it runs").kill();
     }
 
@@ -79,7 +79,7 @@ impl Scenario {
     /// Waits until every running member has exactly the expected pairs.
     fn check_maps(&self) {
         self.wait_until("its map is complete", |member| {
-            lock(&member.store.shared).map == self.expected
+            member.store.shared.lock().map == self.expected
         });
         println!("{} keys on members {:?}", self.expected.len(), self.members.keys());
     }

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use skerry_base::config::ByteSize;
 use skerry_base::time::{Clock, ManualClock, SystemClock};
 use skerry_proto::gcpb::gc_server::{Gc, GcServer};
@@ -155,7 +156,7 @@ type Reply<T> = Result<Response<T>, Status>;
 impl FakeScheduler {
     /// The state, for the test to inspect and change.
     pub(crate) fn state(&self) -> MutexGuard<'_, FakeSchedulerState> {
-        self.0.lock().expect("no holder panics")
+        self.0.lock()
     }
 
     /// Serves on a new port and returns the address.

@@ -7,9 +7,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::Write;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 pub use skerry_proto::redaction::Redacted;
@@ -138,7 +138,7 @@ where
 /// most detailed among the overrides of its stores, or else that of its scheduler.
 pub(crate) fn override_level(store_id: Option<u64>, level: Option<LogLevel>) {
     static LEVELS: Mutex<BTreeMap<Option<u64>, Option<usize>>> = Mutex::new(BTreeMap::new());
-    let mut levels = LEVELS.lock().expect("no holder panics");
+    let mut levels = LEVELS.lock();
     levels.insert(store_id, level.map(|it| it.to_slog().as_usize()));
     let first = levels.iter().filter_map(|(store, level)| Some((store.is_some(), (*level)?))).max();
     LEVEL_OVERRIDE.store(first.map_or(0, |(_, level)| level), Ordering::Relaxed);
@@ -146,7 +146,7 @@ pub(crate) fn override_level(store_id: Option<u64>, level: Option<LogLevel>) {
 
 /// Returns the lines that are still in memory, oldest first.
 pub(crate) fn recent_lines() -> Vec<Value> {
-    let lines = RECENT_LINES.lock().expect("no holder panics").clone().into_values().flatten();
+    let lines = RECENT_LINES.lock().clone().into_values().flatten();
     let mut lines: Vec<Value> = lines.filter_map(|line| line.parse().ok()).collect();
     lines.sort_by_key(|line| line["time_ms"].as_u64());
     lines
@@ -169,7 +169,7 @@ impl Drain for RecentLinesDrain {
                 text.truncate(end);
             }
         }
-        let mut recent = RECENT_LINES.lock().expect("no holder panics");
+        let mut recent = RECENT_LINES.lock();
         let lines = recent.entry(record.level()).or_default();
         if lines.len() == RECENT_LINES_MAX {
             lines.pop_front();
@@ -215,9 +215,7 @@ impl<W: Write> Drain for JsonDrain<W> {
     fn log(&self, record: &Record<'_>, values: &OwnedKVList) -> Result<(), Never> {
         let mut text = Value::Object(fields(record, values)).to_string();
         text.push('\n');
-        if let Ok(mut output) = self.output.lock() {
-            let _ = output.write_all(text.as_bytes());
-        }
+        let _ = self.output.lock().write_all(text.as_bytes());
         Ok(())
     }
 }
@@ -294,7 +292,7 @@ mod tests {
         let logger = Logger::root(std::sync::Arc::clone(&drain).fuse(), slog::o!("store" => 7u64));
         slog::warn!(logger, "two\nlines"; "key" => %Escaped(b"a\0"), "store" => 8u64);
         drop(logger);
-        let text = String::from_utf8(drain.output.lock().unwrap().clone()).unwrap();
+        let text = String::from_utf8(drain.output.lock().clone()).unwrap();
         assert_eq!(
             text.matches('\n').count(),
             1,

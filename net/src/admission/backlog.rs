@@ -13,19 +13,19 @@
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::task::AtomicWaker;
 use hyper::body::Body as _;
+use parking_lot::Mutex;
 use tokio::time::{Sleep, sleep};
 use tonic::Status;
 use tonic::body::Body;
 
 use super::{AdmissionClient, Reservation};
-use crate::locked;
 use crate::protocol::PREFACE_BYTES;
 
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -149,7 +149,7 @@ impl Backlog {
     /// Steps 2 and 3, if they are due.
     pub(crate) fn check(&mut self, task: &mut Context<'_>) -> Result<(), &'static str> {
         let AdmissionClient { connection, resource_group, .. } = &*self.client;
-        let mut readers = locked(&connection.readers);
+        let mut readers = connection.readers.lock();
         self.unread = self.unread.saturating_sub(std::mem::take(&mut readers.consumed));
         readers.is_congested =
             self.unread.small_frames >= CONGESTION_FRAMES && !readers.busy.is_empty();
@@ -265,7 +265,7 @@ fn poll_content(
     let frame = ready!(Pin::new(body).poll_frame(&mut Context::from_waker(waker))).transpose()?;
     Poll::Ready(Ok(frame.map(|frame| {
         let bytes = frame.into_data().unwrap_or_default();
-        locked(&client.connection.readers).consumed.add(bytes.len());
+        client.connection.readers.lock().consumed.add(bytes.len());
         // A copy does not keep the read buffer.
         if bytes.len() <= SMALL_FRAME_BYTES { Bytes::copy_from_slice(&bytes) } else { bytes }
     })))
@@ -273,12 +273,12 @@ fn poll_content(
 
 impl ReaderState {
     fn set_busy(&self, is_busy: bool) {
-        let mut since = locked(&self.busy_since);
+        let mut since = self.busy_since.lock();
         if since.is_some() == is_busy {
             return;
         }
         let BodyReaders { busy, interleaved_bytes, .. } =
-            &mut *locked(&self.client.connection.readers);
+            &mut *self.client.connection.readers.lock();
         match since.take() {
             None => *busy.entry(*since.insert(*interleaved_bytes)).or_default() += 1,
             Some(since) if busy[&since] == 1 => drop(busy.remove(&since)),

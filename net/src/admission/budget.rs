@@ -14,15 +14,15 @@
 //! Checked by `each_tenant_leaves_something_for_the_next_and_all_comes_back`.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::ResourceGroup;
 use super::slow_readers::SlowReaders;
-use crate::locked;
 
 /// The largest reservation that counts as small.
 const SMALL_BYTES: usize = 256 << 10;
@@ -168,7 +168,7 @@ impl Reservation {
     /// Returns whether two thirds of the budget would still be free with `bytes` more. A caller that can do with less
     /// memory should not take more than that.
     pub fn can_spare(&self, bytes: usize) -> bool {
-        locked(&self.budget.state).used + bytes <= self.budget.capacity / 3
+        self.budget.state.lock().used + bytes <= self.budget.capacity / 3
     }
 
     /// Changes the size, unless that would need a wait. Shrinking always succeeds.
@@ -178,7 +178,7 @@ impl Reservation {
         if bytes == self.bytes {
             return true;
         }
-        let mut state = locked(&self.budget.state);
+        let mut state = self.budget.state.lock();
         let more = bytes.saturating_sub(self.bytes);
         if more > 0 {
             let held = state.held_by(self.resource_group);
@@ -202,7 +202,7 @@ impl Reservation {
         let (_granted, granted) = oneshot::channel();
         {
             let bytes = bytes.min(self.budget.bytes_max());
-            let mut state = locked(&self.budget.state);
+            let mut state = self.budget.state.lock();
             state.resize(self.resource_group, self.bytes, 0);
             let ticket = state.next_ticket;
             state.next_ticket += 1;
@@ -226,7 +226,7 @@ impl Reservation {
     async fn reclaim_until(&self, mut granted: oneshot::Receiver<()>, slow_readers: &SlowReaders) {
         while timeout(STARVATION_TIMEOUT, &mut granted).await.is_err() {
             // A tenant that has used up its share must not close the connections of those that hold less.
-            let held_by = |tenant| locked(&self.budget.state).held_by(tenant);
+            let held_by = |tenant| self.budget.state.lock().held_by(tenant);
             let less = 1..held_by(self.resource_group);
             slow_readers.disconnect(self.bytes, |tenant| !less.contains(&held_by(tenant)));
         }
@@ -238,7 +238,7 @@ impl Drop for Reservation {
         if self.bytes == 0 {
             return;
         }
-        let mut state = locked(&self.budget.state);
+        let mut state = self.budget.state.lock();
         if self.ticket.and_then(|ticket| state.remove_waiter(self.resource_group, ticket)).is_none()
         {
             state.resize(self.resource_group, self.bytes, 0);
@@ -279,7 +279,7 @@ mod tests {
         let rest: Vec<_> = (4..20).map(|tenant| fill(&budget, tenant, 16 << 10)).collect();
         assert_eq!(rest[15].len(), 2, "the least that a tenant gets");
         drop((large, rest));
-        let state = locked(&budget.state);
+        let state = budget.state.lock();
         assert!(state.used == 0 && state.held.is_empty() && state.waiters.is_empty());
     }
 

@@ -42,12 +42,13 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::Waker;
 
 use bytes::Bytes;
 use futures_util::task::AtomicWaker;
 use hyper::{HeaderMap, Uri};
+use parking_lot::Mutex;
 use skerry_proto::shape::Shape;
 use tonic::Status;
 
@@ -59,7 +60,6 @@ pub use self::requests::{GRPC_HEADER_BYTES, ReceivedMessage, RequestReader};
 use self::slow_readers::{Progress, StreamBudget};
 pub use self::time_slices::TimeSlices;
 use crate::access_table::{self, Access};
-use crate::locked;
 
 /// Reserved for each open call: its task, and small messages.
 const CALL_BYTES: usize = 8 << 10;
@@ -152,7 +152,7 @@ impl AdmissionClient {
 
     /// Records that the connection has accepted `bytes` for sending.
     pub(crate) fn record_written(&self, bytes: usize) {
-        locked(&self.connection.progress).record(bytes);
+        self.connection.progress.lock().record(bytes);
     }
 
     fn mark_as_slow_reader(&self) {
@@ -178,12 +178,12 @@ impl AdmissionClient {
 
     /// Returns true while very many small frames of this connection wait for handlers that are busy.
     pub(crate) fn is_congested(&self) -> bool {
-        locked(&self.connection.readers).is_congested
+        self.connection.readers.lock().is_congested
     }
 
     /// If responses wait to be sent, returns a reference that is alive until all of those are gone.
     pub(crate) fn take_unsent(&self) -> Option<Weak<()>> {
-        let mut unsent = locked(&self.connection.unsent);
+        let mut unsent = self.connection.unsent.lock();
         (Arc::strong_count(&unsent) > 1).then(|| Arc::downgrade(&std::mem::take(&mut *unsent)))
     }
 }
@@ -285,7 +285,7 @@ impl Admission {
         if matches!(tenant, ResourceGroup::Connection(_)) {
             return new();
         }
-        let mut times = locked(&self.time_slices);
+        let mut times = self.time_slices.lock();
         times.retain(|other, time| *other == tenant || Arc::strong_count(time) > 1);
         times.entry(tenant).or_insert_with(new).clone()
     }

@@ -11,7 +11,6 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::{AdmittedCall, Reservation, ResourceGroup, UNACCOUNTED_BYTES_MAX, attach_guard};
-use crate::locked;
 
 impl AdmittedCall {
     /// Makes the call's further responses count against the budget of watches.
@@ -59,7 +58,7 @@ impl AdmittedCall {
             .map(|streams| streams.slow_readers.track(self.client.clone(), bytes.len()));
         attach_guard(
             bytes,
-            (memory, tracked, self.clone(), locked(&self.client.connection.unsent).clone()),
+            (memory, tracked, self.clone(), self.client.connection.unsent.lock().clone()),
         )
     }
 

@@ -7,14 +7,14 @@
 //! A connection that is slow but makes progress gets more time, and is closed only after those that make none.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{AdmissionClient, Budget, ResourceGroup};
-use crate::locked;
 
 /// A response is overdue after this time, plus the time that it takes at [`BYTES_PER_MS_MIN`].
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
@@ -94,18 +94,17 @@ impl SlowReaders {
         let transfer = Duration::from_millis((bytes / BYTES_PER_MS_MIN) as u64);
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
         let key = (now() + SEND_TIMEOUT + transfer, number);
-        locked(&self.unsent).insert(key, UnsentResponse { client, bytes });
+        self.unsent.lock().insert(key, UnsentResponse { client, bytes });
         UnsentGuard { readers: self.clone(), key }
     }
 
     /// Closes connections with overdue responses until that frees `bytes`: first the stalled ones, then the slow ones,
     /// and of each kind the most overdue first.
     pub(super) fn disconnect(&self, bytes: usize, may_disconnect: impl Fn(ResourceGroup) -> bool) {
-        let mut unsent = locked(&self.unsent);
+        let mut unsent = self.unsent.lock();
         let now = now();
-        let is_stalled = |response: &UnsentResponse| {
-            locked(&response.client.connection.progress).is_stalled(now)
-        };
+        let is_stalled =
+            |response: &UnsentResponse| response.client.connection.progress.lock().is_stalled(now);
         let overdue = unsent.range(..(now, 0));
         let stalled = overdue.clone().filter(|(_, response)| is_stalled(response));
         let slow = overdue
@@ -134,7 +133,7 @@ impl SlowReaders {
 
 impl Drop for UnsentGuard {
     fn drop(&mut self) {
-        locked(&self.readers.unsent).remove(&self.key);
+        self.readers.unsent.lock().remove(&self.key);
     }
 }
 

@@ -7,13 +7,13 @@
 //!   spending are slowed down. They are not closed for that, because an honest program may share the client's address.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::frames::{FrameHeader, code, flag, kind};
-use crate::locked;
 
 const CONNECTION_POINTS: u64 = 200_000;
 const CONNECTION_POINTS_PER_SECOND: u64 = 10_000;
@@ -194,7 +194,7 @@ impl AbuseMeter {
             return Ok(Duration::ZERO);
         }
 
-        let mut client_debt = locked(&client.debt);
+        let mut client_debt = client.debt.lock();
         client_debt.repay(now, CLIENT_POINTS_PER_SECOND);
         client_debt.points = (client_debt.points + points).min(CLIENT_POINTS);
         if client_debt.points < CLIENT_POINTS {

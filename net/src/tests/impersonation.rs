@@ -82,7 +82,7 @@ async fn without_tls_each_connection_of_a_caller_keeps_its_own_share() {
     let before = share(&first.1);
     assert!(before != share(&second.1) && before != tenant(&node));
     (0..1_000).for_each(|number| drop(port.caller(&node, format!("10.0.0.7:{number}"))));
-    assert!(locked(&node.0.callers).len() < 100);
+    assert!(node.0.callers.lock().len() < 100);
     assert_eq!(share(&first.1), before);
 }
 

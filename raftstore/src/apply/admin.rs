@@ -94,7 +94,7 @@ pub(super) fn split(
 fn try_reserve_child(child: &Region, environment: &StoreContext) -> bool {
     let own = child.peer_on_store(environment.store_id).map(metapb::Peer::peer_id);
     let own = own.expect("children have the parent's stores");
-    let mut meta = environment.meta.lock().expect("no holder panics");
+    let mut meta = environment.meta.lock();
     let region_id = child.region_id();
     if meta.region(region_id).is_some() || meta.peer(region_id).is_some_and(|peer| peer > own) {
         return false;
@@ -110,7 +110,7 @@ fn try_reserve_child(child: &Region, environment: &StoreContext) -> bool {
         state.is_region_gone || former.is_none_or(|former| former >= own)
     });
     if is_gone {
-        let mut meta = environment.meta.lock().expect("no holder panics");
+        let mut meta = environment.meta.lock();
         meta.release_child(region_id);
     }
     !is_gone

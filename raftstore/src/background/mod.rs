@@ -251,7 +251,7 @@ fn mark_installed(engine: &dyn Engine, region: &metapb::Region) -> Result<()> {
 
 /// Deletes the data in `range` (without data prefix) that no region here owns. Existing views are unaffected.
 pub fn clean_range(environment: &StoreContext, range: &KeyRange) -> Result<()> {
-    let meta = environment.meta.lock().expect("no holder panics");
+    let meta = environment.meta.lock();
     let gaps = meta.gaps(range);
     drop(meta);
     let view = environment.engine.view();

@@ -73,7 +73,7 @@ impl SnapshotSweeper {
         let is_new = self.ticks - since < environment.config.snapshot_keep_ticks
             && later.all(|(_, other)| *other != side);
         let region_id = RegionId::new(id.region_id);
-        let meta = environment.meta.lock().expect("no holder panics");
+        let meta = environment.meta.lock();
         match side {
             Side::Sender => is_new && meta.peer(region_id).is_some(),
             Side::Receiver => is_new || meta.has_accepted_snapshot(region_id),

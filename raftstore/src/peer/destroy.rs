@@ -165,7 +165,7 @@ impl Peer {
     /// Step 3.
     pub(super) fn finish_destroy(&mut self, effects: &mut Effects) {
         self.lifecycle = Lifecycle::Destroyed;
-        let mut meta = self.environment.meta.lock().expect("no holder panics");
+        let mut meta = self.environment.meta.lock();
         let held = meta.region(self.region_id()).cloned();
         meta.remove(self.region_id(), self.peer.peer_id());
         // Under the same lock, so that no clean-up takes their data for a leftover.

@@ -156,7 +156,7 @@ impl Peer {
             self.raft_group.ping();
         }
         self.step_down_if_demoted();
-        let mut meta = self.environment.meta.lock().expect("no holder panics");
+        let mut meta = self.environment.meta.lock();
         meta.set_region(region, own.peer_id());
         drop(meta);
         self.update_delegate();

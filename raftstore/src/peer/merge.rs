@@ -100,7 +100,7 @@ impl Peer {
         check_merge(self.region(), target).map_err(Refusal::Admin)?;
         self.check_no_live_tenant(self.region())?;
         self.check_no_live_tenant(target)?;
-        let meta = self.environment.meta.lock().expect("no holder panics");
+        let meta = self.environment.meta.lock();
         let here = meta.region(target.region_id());
         if here.is_none_or(|here| **here != *target) || meta.is_frozen(target.region_id()) {
             return Err(Refusal::Busy("the target of the merge is changing"));
@@ -161,7 +161,7 @@ impl Peer {
     }
 
     fn local_target_state(&self, target: &Region) -> TargetState {
-        let meta = self.environment.meta.lock().expect("no holder panics");
+        let meta = self.environment.meta.lock();
         if meta.region(self.region_id()).is_none() {
             return TargetState::HasAbsorbed;
         }
@@ -300,11 +300,7 @@ impl Peer {
         info!(self.environment.logger, "a merge has taken a step"; "step" => ?kind, "region" => region.id,
             "other" => %other);
         self.raft_group.mut_store().set_region(region.clone());
-        self.environment
-            .meta
-            .lock()
-            .expect("no holder panics")
-            .set_merged_region(region, self.peer.peer_id());
+        self.environment.meta.lock().set_merged_region(region, self.peer.peer_id());
         self.set_merge(matches!(kind, Kind::Freeze | Kind::Absorb).then_some(step));
         // The other region acts on what it sees of this one.
         effects.workers.push(WorkerMessage::Wake { region_id: other.region_id() });
@@ -330,11 +326,7 @@ impl Peer {
         self.merge =
             MergeState { step, since: self.ticks, is_done, done_versions, last_request: None };
         let target = self.merge_target().map(Region::region_id);
-        self.environment
-            .meta
-            .lock()
-            .expect("no holder panics")
-            .set_frozen(self.region_id(), target);
+        self.environment.meta.lock().set_frozen(self.region_id(), target);
         if !self.may_serve_reads() {
             self.lease.expire();
             self.drop_delegate();

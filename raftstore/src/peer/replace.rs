@@ -59,7 +59,7 @@ impl Peer {
     fn are_valid_successors(&self, successors: &[Region]) -> bool {
         let own = next_version(self.region());
         let store_id = self.environment.store_id;
-        let meta = self.environment.meta.lock().expect("no holder panics");
+        let meta = self.environment.meta.lock();
         let fits = |region: &Region| {
             self.is_initialised()
                 && crate::region::has_sole_voter_on(region, store_id)

@@ -166,7 +166,7 @@ impl Peer {
             // The target could take over the range, and write to it, in the middle of the installation.
             return false;
         }
-        let mut meta = self.environment.meta.lock().expect("no holder panics");
+        let mut meta = self.environment.meta.lock();
         let region_id = self.region_id();
         let is_born = meta.region(region_id).is_some() || meta.reserved_child(region_id).is_some();
         if is_born && !self.is_initialised() {
@@ -191,7 +191,7 @@ impl Peer {
         let is_here = self.environment.snapshots.contains(id, Side::Receiver);
         if !is_here {
             info!(self.environment.logger, "the files of a snapshot are gone"; "snapshot" => %id);
-            let mut meta = self.environment.meta.lock().expect("no holder panics");
+            let mut meta = self.environment.meta.lock();
             meta.release_snapshot(self.region_id());
         }
         is_here
@@ -201,7 +201,7 @@ impl Peer {
     pub(super) fn release_refused_snapshot(&mut self, _: &mut Effects) {
         // Raft also ignores a duplicate of the snapshot being installed, whose range must stay reserved.
         if self.raft_group.snap().is_none() && self.installing.is_none() {
-            let mut meta = self.environment.meta.lock().expect("no holder panics");
+            let mut meta = self.environment.meta.lock();
             meta.release_snapshot(self.region_id());
         }
     }
@@ -237,7 +237,7 @@ impl Peer {
             RegionLocalState { state: applying, ..normal_state(&region, data.merge.clone()) };
         put_region_state(&mut batch, &local);
         // The snapshot overwrites a neighbour that was absorbed meanwhile, so that must never start again.
-        let absorbed = self.environment.meta.lock().expect("no holder panics").absorbed_by(&region);
+        let absorbed = self.environment.meta.lock().absorbed_by(&region);
         planted!(SourceSurvivesSnapshot, let absorbed = None);
         for source in absorbed.iter() {
             put_region_state(&mut batch, &region_gone_state(source));
@@ -276,13 +276,7 @@ impl Peer {
 
     /// Repeats step 4 if recovery has left it to the replica.
     pub(super) fn resume_installation(&mut self, effects: &mut Effects) {
-        if !self
-            .environment
-            .meta
-            .lock()
-            .expect("no holder panics")
-            .has_accepted_snapshot(self.region_id())
-        {
+        if !self.environment.meta.lock().has_accepted_snapshot(self.region_id()) {
             return;
         }
         let region = self.region().clone();
@@ -299,7 +293,7 @@ impl Peer {
         let installing = self.installing.take().expect("an installation was in progress");
         let InstallingSnapshot { region, merge, state, .. } = installing;
         info!(self.environment.logger, "snapshot installed"; "region" => region.id, "index" => state.applied_index);
-        let mut meta = self.environment.meta.lock().expect("no holder panics");
+        let mut meta = self.environment.meta.lock();
         let former = meta.region(region.region_id()).cloned();
         meta.release_snapshot(region.region_id());
         let absorbed = meta.set_merged_region(region.clone(), self.peer.peer_id());

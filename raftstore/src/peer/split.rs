@@ -90,7 +90,7 @@ impl Peer {
         }
         let former = self.region().region_id();
         self.raft_group.mut_store().set_region(region);
-        self.environment.meta.lock().expect("no holder panics").split(&parts, former);
+        self.environment.meta.lock().split(&parts, former);
         let leads = self.is_active() && self.is_leader();
         let campaign = leads && self.applied_term == self.raft_group.raft.term;
         let region_size = self.size.region_size / parts.len() as u64;

@@ -11,9 +11,9 @@
 //! nor `UnsafeDestroyRange`, which bypass raft.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard};
 
 use bytes::{Buf as _, BufMut as _, Bytes};
+use parking_lot::Mutex;
 use skerry_proto::types::RegionId;
 
 use crate::engine::keys::DataSpace;
@@ -54,12 +54,12 @@ struct RegionLog {
 impl ChangeLog {
     /// Keeps keys from now on.
     pub fn enable(&self) {
-        self.lock().keeps_keys = true;
+        self.0.lock().keeps_keys = true;
     }
 
     /// Returns a number that differs for another replica, and after a restart or a snapshot.
     pub fn log_id(&self, region_id: RegionId) -> Option<u64> {
-        self.lock().regions.get(&region_id)?.id
+        self.0.lock().regions.get(&region_id)?.id
     }
 
     /// Returns the keys in `range` that entries after `index` have written, if all of them are known.
@@ -70,7 +70,7 @@ impl ChangeLog {
         family: ColumnFamily,
         range: &KeyRange,
     ) -> Option<BTreeSet<Bytes>> {
-        let state = self.lock();
+        let state = self.0.lock();
         let log = state.regions.get(&region_id).filter(|log| log.complete_after <= index)?;
         let mut rest = &log.keys[..];
         let mut keys = BTreeSet::new();
@@ -85,17 +85,17 @@ impl ChangeLog {
 
     /// Returns a number that the [`ChangeLog::raw_sequence`] of every later change exceeds.
     pub fn sequence(&self) -> u64 {
-        self.lock().sequence
+        self.0.lock().sequence
     }
 
     /// Returns the sequence number of the last change of a replica's raw pairs, or the highest if it is unknown.
     pub fn raw_sequence(&self, region_id: RegionId) -> u64 {
-        self.lock().regions.get(&region_id).map_or(u64::MAX, |log| log.raw_sequence)
+        self.0.lock().regions.get(&region_id).map_or(u64::MAX, |log| log.raw_sequence)
     }
 
     /// Begins the log of a replica that has started, or has installed a snapshot.
     pub(crate) fn register(&self, region_id: RegionId, id: u64, applied_index: u64) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         state.sequence += 1;
         let of_split = state
             .remove(region_id)
@@ -113,12 +113,12 @@ impl ChangeLog {
     }
 
     pub(crate) fn unregister(&self, region_id: RegionId) {
-        self.lock().remove(region_id);
+        self.0.lock().remove(region_id);
     }
 
     /// Notes that a split or a merge has moved keys from one region to another.
     pub(crate) fn inherit(&self, from: RegionId, to: RegionId) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         state.sequence += 1;
         let inherited = state.regions.get(&from).map_or(state.sequence, |log| log.raw_sequence);
         let log = state.regions.entry(to).or_default();
@@ -127,7 +127,7 @@ impl ChangeLog {
 
     /// Step 1.
     pub(crate) fn record(&self, region_id: RegionId, index: u64, operations: &[Operation]) {
-        let State { regions, keeps_keys, bytes, sequence } = &mut *self.lock();
+        let State { regions, keeps_keys, bytes, sequence } = &mut *self.0.lock();
         let Some(log) = regions.get_mut(&region_id) else { return };
         *bytes -= log.keys.len();
         for operation in operations {
@@ -169,10 +169,6 @@ impl ChangeLog {
             }
             *bytes = regions.values().map(|log| log.keys.len()).sum();
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().expect("no holder panics")
     }
 }
 
@@ -264,7 +260,7 @@ mod tests {
         for region in 2..100 {
             put(&log, region, 6, vec![0; REGION_BYTES_MAX / 2]);
         }
-        assert!(log.lock().bytes <= STORE_BYTES_MAX);
+        assert!(log.0.lock().bytes <= STORE_BYTES_MAX);
         assert_eq!([0, 2].map(|region| count_since(&log, region, 5)), [Some(1), None]);
     }
 

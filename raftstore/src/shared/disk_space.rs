@@ -21,10 +21,11 @@
 //! What it does not do: it does not keep admitted writes away from the full stores. Leaders do (`peer/full_disk.rs`).
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skerry_base::time::{Clock, SystemClock};
 use skerry_proto::metapb::{DiskUsage, Peer, Region};
 use skerry_proto::types::{RegionId, StoreId};
@@ -171,12 +172,12 @@ impl DiskSpace {
 
     /// Records the result of a disk check. Recent appends stay charged.
     pub fn set_append_limits(&self, limits: Option<AppendLimits>) {
-        self.append_budget.lock().unwrap_or_else(PoisonError::into_inner).limits = limits;
+        self.append_budget.lock().limits = limits;
     }
 
     /// Charges entries that a full store has received. Returns `false`, and charges nothing, if they do not fit.
     pub fn charge_append(&self, entry_bytes: u64, is_caught_up: bool) -> bool {
-        let mut budget = self.append_budget.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut budget = self.append_budget.lock();
         let Some(limits) = budget.limits else { return true };
         let bytes = entry_bytes * WRITE_AMPLIFICATION;
         let now = self.clock.monotonic();
@@ -188,7 +189,7 @@ impl DiskSpace {
     /// Records the state that another store reported.
     pub fn on_report(&self, store_id: StoreId, usage: DiskUsage) {
         let now = self.clock.monotonic();
-        let mut reports = self.lock();
+        let mut reports = self.reports.lock();
         let is_new = reports.insert(store_id, Report { usage, received_at: now }).is_none();
 
         if is_new || usage >= DiskUsage::Full || self.is_any_other_full() {
@@ -209,7 +210,7 @@ impl DiskSpace {
         if store_id == self.store_id {
             return self.local_usage();
         }
-        self.lock().get(&store_id).map_or(DiskUsage::Enough, |report| report.usage)
+        self.reports.lock().get(&store_id).map_or(DiskUsage::Enough, |report| report.usage)
     }
 
     /// How many writes were refused because no majority had space.
@@ -305,14 +306,10 @@ impl DiskSpace {
         if store_id == self.store_id {
             return Some(self.local_usage());
         }
-        let reports = self.lock();
+        let reports = self.reports.lock();
         let report = reports.get(&store_id)?;
         let age = self.clock.monotonic().saturating_sub(report.received_at);
         (age < self.silent_after).then_some(report.usage)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<StoreId, Report>> {
-        self.reports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

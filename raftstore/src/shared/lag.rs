@@ -4,9 +4,9 @@
 //! it. Small lags are not recorded, since every replica has one under load.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skerry_proto::types::{PeerId, RegionId, StoreId};
 
 /// The lag in bytes at which a replica counts as far behind.
@@ -42,7 +42,7 @@ pub struct LagTracker(Mutex<BTreeMap<RegionId, (Lags, Duration)>>);
 impl LagTracker {
     /// Replaces a region's lags by those at `now`, and computes their catch-up rates.
     pub(crate) fn record(&self, region_id: RegionId, mut lags: Lags, now: Duration) {
-        let mut all = self.0.lock().expect("no holder panics");
+        let mut all = self.0.lock();
         let (earlier, seen_at) = all.remove(&region_id).unwrap_or_default();
         let passed_ms = u64::try_from((now - seen_at).as_millis()).unwrap_or(u64::MAX).max(1);
         for (peer_id, lag) in &mut lags {
@@ -57,11 +57,11 @@ impl LagTracker {
 
     /// Forgets a region that is no longer measured: this store does not lead it, or it hibernates.
     pub(crate) fn remove(&self, region_id: RegionId) {
-        self.0.lock().expect("no holder panics").remove(&region_id);
+        self.0.lock().remove(&region_id);
     }
 
     pub fn list(&self) -> Vec<(RegionId, PeerId, Lag)> {
-        let all = self.0.lock().expect("no holder panics");
+        let all = self.0.lock();
         let rows = all.iter().flat_map(|(region_id, (lags, _))| {
             lags.iter().map(|(peer_id, lag)| (*region_id, *peer_id, *lag))
         });

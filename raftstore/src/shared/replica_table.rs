@@ -16,11 +16,12 @@
 //! What it does not do: it persists nothing, and keeps nothing for a single watch.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skerry_proto::backuppb::Space;
 use skerry_proto::metapb::{Region, RegionEpoch};
 use skerry_proto::raft_serverpb::RaftApplyState;
@@ -142,7 +143,7 @@ struct State {
 
 impl ReplicaTable {
     pub fn set_role(&self, region_id: RegionId, role: Option<ReplicaRole>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         match role {
             Some(role) => state.roles.insert(region_id, role),
             None => state.roles.remove(&region_id),
@@ -153,7 +154,7 @@ impl ReplicaTable {
     /// Notes a replica that has started, or has installed a snapshot.
     pub fn register(&self, region: Arc<Region>, apply_state: &RaftApplyState) {
         let RaftApplyState { applied_index: index, newest_commit, .. } = *apply_state;
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let region_id = region.region_id();
         state
             .applied
@@ -162,13 +163,13 @@ impl ReplicaTable {
     }
 
     pub fn unregister(&self, region_id: RegionId) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.applied.remove(&region_id);
         state.reset(region_id);
     }
 
     pub fn publish(&self, updates: impl IntoIterator<Item = ApplyUpdate>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         for update in updates {
             state.publish(update);
         }
@@ -184,26 +185,26 @@ impl ReplicaTable {
 
     /// Returns a replica, with its role if that is for the applied epoch.
     pub fn get(&self, region_id: RegionId) -> Option<(AppliedState, Option<ReplicaRole>)> {
-        let state = self.lock();
+        let state = self.state.lock();
         Some((state.applied.get(&region_id)?.clone(), state.role(region_id)))
     }
 
     /// Returns the end of a position's version, if that has ended and is still known.
     pub fn transition(&self, position: &Position) -> Option<RegionTransition> {
-        self.lock().transitions.values.get(&(position.region_id, position.version)).cloned()
+        self.state.lock().transitions.values.get(&(position.region_id, position.version)).cloned()
     }
 
     pub(crate) fn cached(&self, region_id: u64, index: u64) -> Option<Operations> {
-        self.lock().cache.values.get(&(region_id, index)).cloned()
+        self.state.lock().cache.values.get(&(region_id, index)).cloned()
     }
 
     pub fn take_changed_roles(&self) -> BTreeSet<RegionId> {
-        std::mem::take(&mut self.lock().changed_roles)
+        std::mem::take(&mut self.state.lock().changed_roles)
     }
 
     /// Returns the changed leaders as of one moment, and `None` for each replica that does not lead.
     pub fn take_changed_leaders(&self) -> BTreeMap<RegionId, Option<PublishedLeader>> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let changed = std::mem::take(&mut state.changed_leaders);
         let leader = |id| {
             let term = state.role(id).filter(|it| it.is_leader)?.term;
@@ -216,7 +217,7 @@ impl ReplicaTable {
 
     /// Is ready while there are changed leaders. Wakes only its last caller.
     pub fn poll_changed_leaders(&self, context: &Context<'_>) -> Poll<()> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if !state.changed_leaders.is_empty() {
             return Poll::Ready(());
         }
@@ -226,7 +227,7 @@ impl ReplicaTable {
 
     /// Returns the entries that leaders have applied since the last call, unless some are not cached.
     pub fn take_entries(&self) -> Option<Vec<Operations>> {
-        let State { cache, unread_entries, .. } = &mut *self.lock();
+        let State { cache, unread_entries, .. } = &mut *self.state.lock();
         let first = cache.order.len().checked_sub(std::mem::take(unread_entries))?;
         cache.order.range(first..).map(|(key, _)| cache.values.get(key).cloned()).collect()
     }
@@ -238,7 +239,7 @@ impl ReplicaTable {
         decode: LockDecoder,
         scan: impl FnOnce() -> Result<Option<(u64, Locks)>, E>,
     ) -> Result<(), E> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.locks.contains_key(&region_id)
             || !state.role(region_id).is_some_and(|it| it.is_leader)
         {
@@ -250,7 +251,7 @@ impl ReplicaTable {
         drop(state);
         let mut scanned = scan();
         let found = scanned.as_mut().ok().and_then(Option::take);
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.change_locks(region_id, |table| {
             table.id == id && found.map(|(index, locks)| table.add_scan(index, locks)).is_some()
         });
@@ -260,16 +261,12 @@ impl ReplicaTable {
 
     /// Drops the lock tables that may have a lock which was deleted without raft.
     pub fn invalidate_locks(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let stale =
             state.locks.iter().filter(|(_, it)| it.bytes > 0 || it.locks_at(u64::MAX).is_none());
         for id in stale.map(|(id, _)| *id).into_iter().collect::<Vec<_>>() {
             state.reset(id);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no holder panics")
     }
 }
 
@@ -409,6 +406,6 @@ mod tests {
             16
         );
         table.invalidate_locks();
-        assert_eq!((table.take_changed_leaders().len(), table.lock().locks_bytes), (16, 0));
+        assert_eq!((table.take_changed_leaders().len(), table.state.lock().locks_bytes), (16, 0));
     }
 }

@@ -1,9 +1,10 @@
 //! The state and services that all actors of a store share.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skerry_base::time::{Clock, splitmix64};
 use skerry_proto::types::{RegionId, StoreId};
 use slog::Logger;

@@ -3,9 +3,10 @@
 //! Transfers of low priority, which only balance the cluster, give way to repairs and to clients that have to wait.
 //! They keep a quarter of the rate.
 
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skerry_base::rate::RateLimiter;
 use skerry_base::time::Clock;
 
@@ -76,7 +77,7 @@ impl RateLimits {
     ) -> Duration {
         let wait = self.take(limit, bytes);
         let now = self.clock.monotonic();
-        let mut repairs_until = self.repairs_until.lock().expect("no holder panics");
+        let mut repairs_until = self.repairs_until.lock();
         if !is_low_priority {
             *repairs_until = now.saturating_add(wait).saturating_add(REPAIR_PRIORITY_WINDOW);
         }

@@ -15,7 +15,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::{Side, SnapshotId, disk, format};
 use crate::Result;
@@ -147,7 +149,7 @@ impl SnapManager {
 
     /// Activities beyond a lowered limit run to their end.
     pub(crate) fn set_limits(&self, limits: ActivityLimits) {
-        *self.limits.lock().expect("no holder panics") = limits;
+        *self.limits.lock() = limits;
     }
 
     pub fn directory(&self) -> &Path {
@@ -161,7 +163,7 @@ impl SnapManager {
         id: SnapshotId,
         activity: Activity,
     ) -> std::result::Result<ActivityGuard, Busy> {
-        let mut registry = self.registry();
+        let mut registry = self.registry.lock();
         if registry.collecting.contains(&(id, activity.side())) {
             return Err(Busy::Collecting(id));
         }
@@ -175,7 +177,7 @@ impl SnapManager {
         }
         let exempt = registry.exempt.iter().filter(|it| registry.active[*it].1 == activity).count();
         let count = registry.count(activity) - exempt;
-        if count >= self.limits.lock().expect("no holder panics").for_activity(activity) {
+        if count >= self.limits.lock().for_activity(activity) {
             return Err(Busy::Limit(count, activity));
         }
         registry.last_ticket += 1;
@@ -185,7 +187,7 @@ impl SnapManager {
     }
 
     pub fn counts(&self) -> ActivityCounts {
-        let registry = self.registry();
+        let registry = self.registry.lock();
         ActivityCounts {
             generating: registry.count(Activity::Generating),
             sending: registry.count(Activity::Sending),
@@ -196,7 +198,7 @@ impl SnapManager {
 
     /// Returns the registered activities, sorted by region.
     pub fn list(&self) -> Vec<(SnapshotId, Activity)> {
-        let mut list: Vec<_> = self.registry().active.values().copied().collect();
+        let mut list: Vec<_> = self.registry.lock().active.values().copied().collect();
         list.sort();
         list
     }
@@ -211,7 +213,7 @@ impl SnapManager {
     /// of [`SnapManager::gc`] returns true for it.
     pub fn contains(&self, id: SnapshotId, side: Side) -> bool {
         // Order matters: a collection that already called `needed` removes the list before it unmarks.
-        !self.registry().collecting.contains(&(id, side))
+        !self.registry.lock().collecting.contains(&(id, side))
             && format::meta_path(&self.directory, side, id).exists()
     }
 
@@ -244,7 +246,7 @@ impl SnapManager {
         let mut removed = Vec::new();
         for (id, side) in useless {
             if !format::remove_up_to(&self.directory, *side, *id, REMOVED_TABLES_MAX)? {
-                self.registry().leftovers.insert((*id, *side));
+                self.registry.lock().leftovers.insert((*id, *side));
             }
             removed.push((*id, *side));
         }
@@ -256,7 +258,7 @@ impl SnapManager {
 
     /// Removes more tables of the large snapshots that [`SnapManager::gc`] has begun to remove.
     pub(crate) fn gc_leftovers(&self) -> Result<()> {
-        let leftovers = std::mem::take(&mut self.registry().leftovers);
+        let leftovers = std::mem::take(&mut self.registry.lock().leftovers);
         // One that has a list was built or received again.
         let needed = |id: &SnapshotId, side| {
             !leftovers.contains(&(*id, side))
@@ -267,7 +269,7 @@ impl SnapManager {
 
     /// Marks the unregistered candidates, which blocks their registration.
     fn mark_for_gc(&self, mut candidates: BTreeSet<(SnapshotId, Side)>) -> GcGuard<'_> {
-        let mut registry = self.registry();
+        let mut registry = self.registry.lock();
         for (id, activity) in registry.active.values() {
             candidates.remove(&(*id, activity.side()));
         }
@@ -275,10 +277,6 @@ impl SnapManager {
         candidates.retain(|candidate| !registry.collecting.contains(candidate));
         registry.collecting.extend(&candidates);
         GcGuard { manager: self, snapshots: candidates }
-    }
-
-    fn registry(&self) -> MutexGuard<'_, Registry> {
-        self.registry.lock().expect("nothing panics while it holds this lock")
     }
 }
 
@@ -296,7 +294,7 @@ struct GcGuard<'a> {
 
 impl Drop for GcGuard<'_> {
     fn drop(&mut self) {
-        let mut registry = self.manager.registry();
+        let mut registry = self.manager.registry.lock();
         registry.collecting.retain(|marked| !self.snapshots.contains(marked));
     }
 }
@@ -313,7 +311,7 @@ pub struct ActivityGuard {
 impl ActivityGuard {
     /// Stops counting against the limit, so that a long activity keeps no other from beginning.
     pub(crate) fn exempt_from_limit(&self) {
-        self.manager.registry().exempt.insert(self.ticket);
+        self.manager.registry.lock().exempt.insert(self.ticket);
     }
 
     pub fn id(&self) -> SnapshotId {
@@ -327,7 +325,7 @@ impl ActivityGuard {
 
 impl Drop for ActivityGuard {
     fn drop(&mut self) {
-        let mut registry = self.manager.registry();
+        let mut registry = self.manager.registry.lock();
         registry.active.remove(&self.ticket);
         registry.exempt.remove(&self.ticket);
     }

@@ -148,7 +148,7 @@ impl StoreHandle {
         let config = Arc::new(environment.config.with_online(new));
         environment.snapshots.set_limits(super::snapshot_limits(&config));
         environment.snapshot_rates.set_rate(config.snapshot_bytes_per_second.bytes());
-        *self.router.raw_boundaries.lock().expect("no holder panics") = config.raw_boundaries;
+        *self.router.raw_boundaries.lock() = config.raw_boundaries;
         // First, so that it has the new sizes when replicas ask for split checks.
         background.push([BackgroundTask::Reconfigure(config.clone())]);
         for worker in workers.iter() {
@@ -158,7 +158,7 @@ impl StoreHandle {
 
     /// Returns the current value of the setting, which can change while the store runs.
     pub fn raw_boundaries(&self) -> RawBoundaries {
-        *self.router.raw_boundaries.lock().expect("no holder panics")
+        *self.router.raw_boundaries.lock()
     }
 
     pub fn snapshots(&self) -> Arc<snapshot::SnapManager> {
@@ -223,7 +223,7 @@ impl StoreHandle {
 
     /// The regions with a replica on this store.
     pub fn regions(&self) -> Vec<Arc<metapb::Region>> {
-        let meta = self.router.environment.meta.lock().expect("no holder panics");
+        let meta = self.router.environment.meta.lock();
         meta.regions().cloned().collect()
     }
 }

@@ -17,7 +17,8 @@
 //! the bytes, and only while queued. A message larger than the byte limit still fits into an empty queue.
 
 use std::collections::VecDeque;
-use std::sync::{Condvar, Mutex, MutexGuard};
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 #[derive(Debug)]
 pub(super) struct Inbox<T> {
@@ -64,7 +65,7 @@ impl<T> ActorGuard<'_, T> {
 
 impl<T> Drop for ActorGuard<'_, T> {
     fn drop(&mut self) {
-        let mut state = self.0.lock();
+        let mut state = self.0.state.lock();
         state.owner = OwnerState::Idle;
         self.0.wake(state);
     }
@@ -138,13 +139,9 @@ impl<T> Inbox<T> {
         Inbox { state: Mutex::new(state), wakeup: Condvar::new(), capacity }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State<T>> {
-        self.state.lock().expect("no holder panics")
-    }
-
     /// Adds messages even if the queue is full.
     pub(super) fn push(&self, messages: impl IntoIterator<Item = T>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.messages.extend(messages.into_iter().map(|message| (message, 0)));
         state.has_waking_messages = true;
         self.wake(state);
@@ -152,7 +149,7 @@ impl<T> Inbox<T> {
 
     /// Like [`Inbox::push`], for a message that is not urgent.
     pub(super) fn push_with_urgency(&self, message: T, urgency: Urgency) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.messages.push_back((message, 0));
         state.has_waking_messages |= urgency != Urgency::DeferredResult;
         self.wake_for(state, urgency);
@@ -160,17 +157,17 @@ impl<T> Inbox<T> {
 
     /// Sets whether deferred results wake the owner. Called during its turn.
     pub(super) fn set_wants_deferred_results(&self, wants: bool) {
-        self.lock().wants_deferred_results = wants;
+        self.state.lock().wants_deferred_results = wants;
     }
 
     /// Promises that `count` more results will arrive through [`Inbox::push_expected`].
     pub(super) fn expect(&self, count: usize) {
-        self.lock().expected += count;
+        self.state.lock().expected += count;
     }
 
     /// Adds a deferred result that carries `count` of the expected results. Deferred messages wake the owner now.
     pub(super) fn push_expected(&self, message: T, count: usize) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.expected = state.expected.checked_sub(count).expect("what was expected comes once");
         state.messages.push_back((message, 0));
         self.wake(state);
@@ -178,7 +175,7 @@ impl<T> Inbox<T> {
 
     /// Adds a message of `bytes` if there is capacity, or hands it back.
     pub(super) fn offer(&self, message: T, bytes: usize, urgency: Urgency) -> Result<(), T> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let refused = state.try_push(message, bytes, self.capacity);
         if refused.is_ok() {
             self.wake_for(state, urgency);
@@ -188,7 +185,7 @@ impl<T> Inbox<T> {
 
     /// Adds the (message, size) pairs that fit and wakes the owner once. Returns how many were refused.
     pub(super) fn offer_all(&self, messages: Vec<(T, usize)>) -> usize {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let offered = messages.into_iter();
         let refused = offered
             .filter_map(|(message, bytes)| state.try_push(message, bytes, self.capacity).err());
@@ -215,12 +212,12 @@ impl<T> Inbox<T> {
 
     /// Whether the owner has reason for another round.
     pub(super) fn is_due(&self) -> bool {
-        self.lock().is_due()
+        self.state.lock().is_due()
     }
 
     /// Takes the hold if the owner is idle.
     pub(super) fn try_acquire(&self) -> Option<ActorGuard<'_, T>> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         (state.owner == OwnerState::Idle).then(|| {
             state.owner = OwnerState::Held;
             ActorGuard(self)
@@ -234,7 +231,7 @@ impl<T> Inbox<T> {
         hold: &mut Option<ActorGuard<'a, T>>,
         count: usize,
     ) -> Option<Vec<T>> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if let Some(own) = hold.take() {
             // Dropping it would wake another thread for work that this one is about to take.
             std::mem::forget(own);
@@ -248,32 +245,32 @@ impl<T> Inbox<T> {
                 }
                 state.owner = OwnerState::Idle;
             }
-            state = self.wakeup.wait(state).expect("no holder panics");
+            self.wakeup.wait(&mut state);
         }
         None
     }
 
     /// Takes up to `count` messages without blocking, for an owner without a thread.
     pub(super) fn take_now(&self, count: usize) -> Vec<T> {
-        self.lock().take_batch(count)
+        self.state.lock().take_batch(count)
     }
 
     /// Inspects the queued messages.
     #[cfg(test)]
     pub(super) fn inspect<R>(&self, look: impl FnOnce(&mut dyn Iterator<Item = &T>) -> R) -> R {
-        let state = self.lock();
+        let state = self.state.lock();
         look(&mut state.messages.iter().map(|(message, _)| message))
     }
 
     /// Closes the queue and wakes the owner.
     pub(super) fn close(&self) {
-        self.lock().is_closed = true;
+        self.state.lock().is_closed = true;
         self.wakeup.notify_all();
     }
 
     /// Takes the remaining messages after the owner has stopped.
     pub(super) fn drain(&self) -> Vec<T> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.bytes = 0;
         state.messages.drain(..).map(|(message, _)| message).collect()
     }
@@ -290,12 +287,12 @@ pub(super) trait Wakeable {
 
 impl<T> Wakeable for Inbox<T> {
     fn park_if_idle(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.owner = if state.is_due() { OwnerState::Awake } else { OwnerState::Idle };
     }
 
     fn has_work(&self) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         state.owner != OwnerState::Idle && state.is_due()
     }
 }
@@ -359,12 +356,12 @@ mod tests {
                 taken.send(batch).expect("the receiver is alive");
             }
         });
-        while inbox.lock().owner != OwnerState::Idle {
+        while inbox.state.lock().owner != OwnerState::Idle {
             std::thread::yield_now();
         }
         inbox.offer(1, 0, Urgency::Deferrable).expect("there is capacity");
         inbox.offer(2, 0, Urgency::Deferrable).expect("there is capacity");
-        assert_eq!(inbox.lock().owner, OwnerState::Idle, "the owner was not woken");
+        assert_eq!(inbox.state.lock().owner, OwnerState::Idle, "the owner was not woken");
         inbox.push_expected(3, 2);
         assert_eq!(batches.recv(), Ok(vec![1, 2, 3]));
         inbox.offer(4, 0, Urgency::Deferrable).expect("there is capacity");
@@ -423,9 +420,9 @@ mod tests {
         let hold = inbox.try_acquire().expect("it is idle");
         inbox.push([1]);
         assert!(inbox.try_acquire().is_none());
-        assert_eq!(inbox.lock().owner, OwnerState::Held);
+        assert_eq!(inbox.state.lock().owner, OwnerState::Held);
         drop(hold);
-        assert_eq!(inbox.lock().owner, OwnerState::Awake);
+        assert_eq!(inbox.state.lock().owner, OwnerState::Awake);
         assert!(inbox.try_acquire().is_none(), "its own thread is on the way");
     }
 }

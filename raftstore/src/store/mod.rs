@@ -14,9 +14,10 @@
 //! | snapshot builder | 1 | snapshots to build |
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use crossbeam_channel::{Sender, bounded};
+use parking_lot::Mutex;
 use skerry_base::time::Clock;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::StoreId;

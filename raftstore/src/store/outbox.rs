@@ -1,7 +1,6 @@
 //! Buffers the output of a store that runs without threads, until its driver collects it.
 
-use std::sync::{Mutex, MutexGuard};
-
+use parking_lot::{Mutex, MutexGuard};
 use skerry_proto::raft_serverpb::RaftMessage;
 
 use crate::message::effects::{AskSplit, OrphanedPeer, RegionReport};
@@ -20,7 +19,7 @@ pub(super) struct Output {
 
 impl Outbox {
     pub(super) fn lock(&self) -> MutexGuard<'_, Output> {
-        self.0.lock().expect("no holder panics")
+        self.0.lock()
     }
 }
 

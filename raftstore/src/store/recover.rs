@@ -54,11 +54,7 @@ pub(crate) fn recover(environment: &StoreContext) -> Result<Vec<NewPeer>> {
                 let (applied, _) = stored_apply_state(environment, region.region_id())?;
                 restore_raft_state(environment, region.region_id(), applied.applied_index)?;
                 let new = new_peer(environment, region, state.merge)?;
-                environment
-                    .meta
-                    .lock()
-                    .expect("no holder panics")
-                    .accept_snapshot(new.region.clone());
+                environment.meta.lock().accept_snapshot(new.region.clone());
                 found.push(new);
             }
             PeerState::Applying => {
@@ -68,7 +64,7 @@ pub(crate) fn recover(environment: &StoreContext) -> Result<Vec<NewPeer>> {
             PeerState::Normal => found.push(new_peer(environment, region, state.merge)?),
         }
     }
-    let mut meta = environment.meta.lock().expect("no holder panics");
+    let mut meta = environment.meta.lock();
     for new in &found {
         meta.set_region(new.region.clone(), new.peer.peer_id());
         // Replicas start in any order, so a target may apply its absorb before the source has started.
@@ -78,7 +74,7 @@ pub(crate) fn recover(environment: &StoreContext) -> Result<Vec<NewPeer>> {
     drop(meta);
     clean_range(environment, &KeyRange::default())?;
     environment.snapshots.gc(&|id, side| {
-        let meta = environment.meta.lock().expect("no holder panics");
+        let meta = environment.meta.lock();
         side == Side::Receiver && meta.has_accepted_snapshot(RegionId::new(id.region_id))
     })?;
     crate::apply::ingest::remove_leftovers(environment.snapshots.directory())?;

@@ -37,7 +37,7 @@ impl StoreHandle {
         let listed = states.into_iter().map(|state| describe(environment, state));
         let mut replicas = listed.collect::<Result<Vec<Replica>>>()?;
         let store_id = environment.store_id.get();
-        let meta = environment.meta.lock().expect("no holder panics");
+        let meta = environment.meta.lock();
         replicas.extend(meta.uninitialised().map(|(region_id, peer)| Replica {
             state: State::Empty.into(),
             region: Some(Region { id: region_id.get(), ..Region::default() }),
@@ -122,7 +122,7 @@ fn describe(environment: &StoreContext, stored: RegionLocalState) -> Result<Repl
 
 /// Writes a region without data, and returns the message that starts it.
 fn create_empty(environment: &StoreContext, region: Arc<Region>) -> Result<Option<WorkerMessage>> {
-    let mut meta = environment.meta.lock().expect("no holder panics");
+    let mut meta = environment.meta.lock();
     let is_taken = meta.peer(region.region_id()).is_some()
         || meta.conflict(&region.bounds(), region.region_id()).is_some();
     if is_taken || !has_sole_voter_on(&region, environment.store_id) {

@@ -9,10 +9,11 @@
 //! `messages_come_in_order_in_bounded_batches` and
 //! `a_tick_that_waits_swallows_the_next_one_and_one_that_was_taken_does_not`.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
 use crossbeam_channel::Receiver;
+use parking_lot::Mutex;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::RegionId;
 

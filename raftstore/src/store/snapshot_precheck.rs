@@ -30,7 +30,7 @@ pub(super) fn precheck(
     offered: &RaftMessage,
 ) -> Result<SnapshotPrecheck> {
     let region_id = RegionId::new(offered.region_id);
-    let meta = environment.meta.lock().expect("no holder panics");
+    let meta = environment.meta.lock();
     let present = meta.peer(region_id);
     drop(meta);
     let Ok(message) = Message::parse_from_bytes(&offered.message) else {

@@ -53,7 +53,7 @@ impl StoreWorker {
 
     /// Redelivers the messages parked for a region.
     fn unpark(&mut self, region_id: RegionId, effects: &mut Effects) {
-        let mut meta = self.environment.meta.lock().expect("no holder panics");
+        let mut meta = self.environment.meta.lock();
         let messages = meta.unpark(region_id);
         drop(meta);
         let messages = messages.into_iter().map(|message| WorkerMessage::Raft(Box::new(message)));
@@ -112,7 +112,7 @@ impl StoreWorker {
     /// whole election timeout.
     fn park_for_child(&mut self, message: RaftMessage) {
         let region_id = RegionId::new(message.region_id);
-        let mut meta = self.environment.meta.lock().expect("no holder panics");
+        let mut meta = self.environment.meta.lock();
         let is_expected =
             meta.reserved_child(region_id).is_some() || meta.region(region_id).is_some();
         if is_expected && may_create(&message) {
@@ -122,7 +122,7 @@ impl StoreWorker {
 
     fn create_or_park(&mut self, message: RaftMessage, to: metapb::Peer, effects: &mut Effects) {
         let region_id = RegionId::new(message.region_id);
-        let mut meta = self.environment.meta.lock().expect("no holder panics");
+        let mut meta = self.environment.meta.lock();
         if meta.reserved_child(region_id).is_some() {
             return meta.park(message);
         }

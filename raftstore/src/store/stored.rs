@@ -49,7 +49,7 @@ pub trait StoredReplicas: Send + Sync {
 
 impl StoredReplicas for StoreContext {
     fn stored_regions(&self) -> Vec<Arc<metapb::Region>> {
-        self.meta.lock().expect("no holder panics").regions().cloned().collect()
+        self.meta.lock().regions().cloned().collect()
     }
 
     fn table(&self) -> &ReplicaTable {

@@ -21,12 +21,13 @@
 //! `two_threads_of_one_actor_take_turns_and_an_inline_turn_leaves_no_message_behind` and
 //! `a_raft_worker_goes_on_while_one_of_its_threads_hangs_in_an_inline_turn`.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crossbeam_channel::{RecvTimeoutError, Sender};
+use parking_lot::Mutex;
 use skerry_base::time::{fatal, spawn};
 
 pub use super::handle::{StoreHandle, WeakStoreHandle};
@@ -123,7 +124,7 @@ impl Actors {
     }
 
     fn apply(&self, number: usize, tasks: Vec<ApplyMessage>) -> Effects {
-        self.router.run_turn(|effects| locked(&self.appliers[number]).handle_batch(tasks, effects))
+        self.router.run_turn(|effects| self.appliers[number].lock().handle_batch(tasks, effects))
     }
 
     fn run_worker(&self, number: usize) {
@@ -132,13 +133,13 @@ impl Actors {
         let mut hold = None;
         while let Some(messages) = router.take_for_worker(number, &mut hold) {
             let effects = router.run_turn(|effects| {
-                let mut worker = locked(&self.workers[number]);
+                let mut worker = self.workers[number].lock();
                 worker.handle_batch(messages, effects)?;
                 inbox.set_wants_deferred_results(worker.awaits_results());
                 Ok(())
             });
             // Take the other actor's hold before it gets its work, or its own thread would be woken.
-            let away = self.inline_turns[number].try_lock().ok().filter(|_| !inbox.is_due());
+            let away = self.inline_turns[number].try_lock().filter(|_| !inbox.is_due());
             let inline_turn = away.and_then(|away| Some((self.find_inline_turn(&effects)?, away)));
             router.dispatch(effects);
             if let Some((inline_turn, _away)) = inline_turn {
@@ -253,17 +254,13 @@ impl RunningStore {
             thread.join().expect("a panic ends the process");
         }
         for worker in actors.workers.iter() {
-            locked(worker).stop();
+            worker.lock().stop();
         }
         for applier in actors.appliers.iter() {
-            locked(applier).stop();
+            applier.lock().stop();
         }
         actors.router.refuse_all();
     }
-}
-
-fn locked<T>(actor: &Mutex<T>) -> MutexGuard<'_, T> {
-    actor.lock().expect("a panic ends the process")
 }
 
 #[cfg(test)]
@@ -271,10 +268,10 @@ mod tests {
     //! Inspects a store's queues with no threads consuming them.
 
     use std::panic::{AssertUnwindSafe, catch_unwind};
-    use std::sync::Mutex;
     use std::sync::mpsc::sync_channel;
 
     use crossbeam_channel::bounded;
+    use parking_lot::Mutex;
     use skerry_base::config::ByteSize;
     use skerry_base::time::{ManualClock, stderr_of_fatal_test};
     use skerry_proto::metapb;
@@ -311,7 +308,7 @@ mod tests {
 
     impl Outside {
         fn note(&self, what: &'static str) {
-            self.0.lock().expect("no holder panics").push(what);
+            self.0.lock().push(what);
         }
     }
 
@@ -429,7 +426,7 @@ mod tests {
             apply: regions.iter().map(snapshot).collect(),
             ..Effects::default()
         });
-        let told = std::mem::take(&mut *outside.0.lock().expect("no holder panics"));
+        let told = std::mem::take(&mut *outside.0.lock());
         assert_eq!(told, ["messages", "reports", "splits", "members"]);
         assert_eq!((router.store.drain().len(), router.background.drain().len()), (1, 1));
         for (queue, region) in router.workers.iter().zip(regions) {

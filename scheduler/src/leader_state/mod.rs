@@ -19,10 +19,11 @@
 //! epoch that a successor has made. Like timestamps, this relies on the lease, unless they are strict.
 //! Checked by `member_seeds_hold`.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use skerry_base::time::{Clock, fatal};
 use skerry_proto::types::{ClusterId, RegionId, StoreId, Term};
 use skerry_raftstore::engine::Durability;
@@ -57,6 +58,11 @@ pub(crate) enum StorageBackend {
     Group(SchedulerGroup, Term),
 }
 
+/// A mutex for state that must never be used half changed. Request handlers change it, and tokio survives their panics,
+/// so the next caller must find the mutex poisoned and end the process.
+#[allow(clippy::disallowed_types, reason = "parking_lot's mutex is never poisoned")]
+type PoisoningMutex<T> = std::sync::Mutex<T>;
+
 /// See the module docs.
 pub struct LeaderState {
     pub cluster_id: ClusterId,
@@ -64,7 +70,7 @@ pub struct LeaderState {
     pub(crate) logger: Logger,
     backend: StorageBackend,
     /// Held only for arithmetic.
-    pub(crate) oracle: Mutex<Oracle>,
+    pub(crate) oracle: PoisoningMutex<Oracle>,
     pub(crate) timestamps_allocated: AtomicU64,
     /// The permit to write the timestamp limit, so that limits are saved in ascending order.
     pub(crate) limit_permit: Arc<Semaphore>,
@@ -80,7 +86,7 @@ pub struct LeaderState {
     pub(crate) majority_clock: Option<Arc<MajorityClock>>,
     /// Guards the whole state. Held for a lookup or an insertion, never across an await, a write or a
     /// conversion of many regions.
-    cluster: Mutex<Cluster>,
+    cluster: PoisoningMutex<Cluster>,
     activity: Mutex<ActivityHistory>,
     /// The permit to write. Its holder is the only one between a decision and its installation.
     write_permit: Arc<Semaphore>,
@@ -120,7 +126,7 @@ impl LeaderState {
             config,
             logger,
             backend,
-            oracle: Mutex::new(oracle),
+            oracle: PoisoningMutex::new(oracle),
             timestamps_allocated: AtomicU64::new(0),
             activity: Mutex::default(),
             limit_permit: Arc::new(Semaphore::new(1)),
@@ -130,7 +136,7 @@ impl LeaderState {
             tick_requested: Notify::new(),
             majority_clock: None,
             clock,
-            cluster: Mutex::new(cluster),
+            cluster: PoisoningMutex::new(cluster),
             write_permit: Arc::new(Semaphore::new(1)),
         }
     }
@@ -171,7 +177,7 @@ impl LeaderState {
     }
 
     /// Locks the cluster. Hold the guard only briefly.
-    pub fn cluster(&self) -> MutexGuard<'_, Cluster> {
+    pub fn cluster(&self) -> std::sync::MutexGuard<'_, Cluster> {
         self.cluster
             .lock()
             .unwrap_or_else(|_| fatal("a call panicked while it changed the cluster"))
@@ -179,7 +185,7 @@ impl LeaderState {
 
     /// Locks the history of requests.
     pub(crate) fn activity(&self) -> MutexGuard<'_, ActivityHistory> {
-        self.activity.lock().unwrap_or_else(PoisonError::into_inner)
+        self.activity.lock()
     }
 
     pub fn now(&self) -> Moment {

@@ -21,9 +21,10 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skerry_base::time::{CLOCK_TOLERANCE_MS, Clock, ClusterClock};
 use skerry_net::Dialer;
 use skerry_proto::memberpb::HelloMessage;
@@ -162,7 +163,7 @@ impl MajorityClock {
 
     /// Returns the last report of the node at `address`, with its wall clock and uptime carried forward to now.
     pub fn report_of(&self, address: &str) -> Option<NodeReport> {
-        let state = self.state();
+        let state = self.state.lock();
         let vote @ Vote { report, at, .. } = state.votes.get(address)?;
         let steady_ms = self.extrapolate(vote, report.steady_ms);
         let wall_ms = self.extrapolate(vote, report.wall_ms);
@@ -199,14 +200,14 @@ impl MajorityClock {
             && report.cluster_ms > 0
             && are_far_apart(report.cluster_ms, self.clock.wall_ms())
         {
-            self.unsettle(&mut self.state());
+            self.unsettle(&mut self.state.lock());
         }
         self.on_report(&hello.address, report);
     }
 
     /// Records a node's vote, and lets a majority correct the time (steps 2 and 6).
     pub fn on_report(&self, address: &str, report: NodeReport) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let at = self.monotonic();
         let current_ms = self.clock.wall_ms();
 
@@ -242,7 +243,7 @@ impl MajorityClock {
 
     /// Checks the time of an earlier term against the saved time, when this scheduler begins to lead.
     pub fn on_become_leader(&self, saved_ms: u64) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.saved_ms = saved_ms;
         if !state.is_established || is_behind(self.clock.wall_ms(), saved_ms) {
             self.unsettle(&mut state);
@@ -251,7 +252,7 @@ impl MajorityClock {
 
     /// Steps 3 to 5, repeated until the time is established. `expected` are the addresses of all nodes that may vote.
     pub fn settle(&self, expected: &[&str], saved_ms: u64) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.saved_ms = saved_ms;
         state.settling_since.get_or_insert(self.monotonic());
         if state.is_established {
@@ -340,7 +341,7 @@ impl MajorityClock {
     /// Establishes the time that the wall clocks of most machines show, however far off it is, and returns it. Returns
     /// `None` if there is no such time.
     pub fn confirm(&self) -> Option<u64> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let clocks = self.readings(&state, |wall_ms, _| wall_ms);
         let machines = clocks.iter().map(|(_, machine)| machine).collect::<BTreeSet<_>>().len();
         let now_ms = most_agreed_time(&clocks)
@@ -360,16 +361,16 @@ impl MajorityClock {
 
     /// Whether the time is good for expiry, and may be saved.
     pub fn is_established(&self) -> bool {
-        self.state().is_established
+        self.state.lock().is_established
     }
 
     pub fn conflict(&self) -> Option<ClockConflict> {
-        self.state().conflict
+        self.state.lock().conflict
     }
 
     /// Whether the time has lately jumped forward, so that recent timestamps look older than they are.
     pub fn has_jumped_within(&self, time: Duration) -> bool {
-        self.state().jumped_at.is_some_and(|at| self.monotonic() - at < time)
+        self.state.lock().jumped_at.is_some_and(|at| self.monotonic() - at < time)
     }
 
     fn set(&self, state: &mut State, now_ms: u64) {
@@ -436,10 +437,6 @@ impl MajorityClock {
     fn extrapolate(&self, vote: &Vote, reported_ms: u64) -> u64 {
         let steady_ms = self.clock.at_offset(vote.offsets[0].max(vote.offsets[1]));
         steady_ms.saturating_add(reported_ms).saturating_sub(vote.report.steady_ms)
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no holder panics")
     }
 }
 

@@ -2,9 +2,10 @@
 //!
 //! **Invariant.** Every command names a term, and raftstore refuses it in any other. Checked by `member_seeds_hold`.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use futures_channel::oneshot;
+use parking_lot::Mutex;
 use skerry_base::config::ByteSize;
 use skerry_proto::metapb::RegionEpoch;
 use skerry_proto::raft_cmdpb::admin_request;
@@ -71,7 +72,7 @@ impl SchedulerGroup {
 
     /// The state of the group when this member last led it.
     pub fn report(&self) -> Option<RegionReport> {
-        self.report.lock().expect("no holder panics").clone()
+        self.report.lock().clone()
     }
 
     /// The term in which this member believes that it leads. Only [`Group::confirm_leadership`] is sure.

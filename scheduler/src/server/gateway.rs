@@ -14,7 +14,7 @@
 //! Checked by `a_request_is_passed_on_only_once_and_only_to_the_leader`.
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody as _, to_bytes};
@@ -25,6 +25,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use http_body_util::{BodyExt as _, BodyStream, Full, StreamBody};
+use parking_lot::Mutex;
 use skerry_net::admission::Admission;
 use skerry_net::{Connection, HttpServer, Security};
 use skerry_proto::etcd::is_etcd_call;
@@ -122,7 +123,7 @@ impl Gateway {
 
     /// Passes requests on to this member from now on, unless there is a leader state here.
     pub fn follow(&self, member_id: u64, address: &str, channel: Channel) {
-        *self.leader_address.lock().expect("no holder panics") = address.to_string();
+        *self.leader_address.lock() = address.to_string();
         self.tracker.leader.send_if_modified(|leader| match leader {
             Some(Leader::Local(..)) => false,
             Some(Leader::Remote(known, _)) => {
@@ -327,7 +328,7 @@ impl Gateway {
             "the scheduler at {} is not leader, and cannot reach the last leader, at {}; is a majority of the \
              schedulers running?",
             self.address,
-            self.leader_address.lock().expect("no holder panics")
+            self.leader_address.lock()
         ))
     }
 }

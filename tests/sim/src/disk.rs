@@ -14,10 +14,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use raft::eraftpb::Entry;
 use skerry_base::random::Rng;
 use skerry_proto::raft_serverpb::RaftLocalState;
@@ -139,17 +140,17 @@ impl Disk {
 
     /// Returns the region and index of the entries that have become tables since the last call.
     pub fn take_ingested(&self) -> BTreeSet<(u64, u64)> {
-        std::mem::take(&mut self.shared.ingested.lock().expect("no holder panics"))
+        std::mem::take(&mut self.shared.ingested.lock())
     }
 
     /// Starts recording writes to the transactional column families.
     pub fn start_recording(&self) {
-        *self.shared.recorded() = Some(Vec::new());
+        *self.shared.recorded.lock() = Some(Vec::new());
     }
 
     /// Returns the writes recorded since the last call.
     pub fn take_recorded(&self) -> Vec<Operation> {
-        self.shared.recorded().as_mut().map(std::mem::take).unwrap_or_default()
+        self.shared.recorded.lock().as_mut().map(std::mem::take).unwrap_or_default()
     }
 
     /// Returns the disk as a restart finds it after power loss. The store must have been dropped.
@@ -169,7 +170,7 @@ impl Disk {
             panic!("the log of a store that is gone is still in use");
         };
         let disk = Disk::from_engines(engine, log.inner, self.snapshot_directory);
-        *disk.shared.ingested.lock().expect("no holder panics") = ingested;
+        *disk.shared.ingested.lock() = ingested;
         disk
     }
 
@@ -195,7 +196,7 @@ impl Disk {
 
     /// Returns a hash of everything written, and the number of writes.
     pub fn write_digest(&self) -> (u64, u64) {
-        (self.shared.digest().value(), self.shared.writes.load(Ordering::Relaxed))
+        (self.shared.digest.lock().value(), self.shared.writes.load(Ordering::Relaxed))
     }
 
     /// Returns the value of a key in the data engine if all unsynced writes were lost now.
@@ -212,7 +213,7 @@ impl Disk {
 
     /// Returns the durable state of a region's log.
     pub fn durable_log_state(&self, region: u64) -> LogState {
-        let ledger = self.log.tracker.lock().expect("nothing panics while it holds this lock");
+        let ledger = self.log.tracker.lock();
         ledger.durable.get(&region).cloned().unwrap_or_default()
     }
 }
@@ -239,10 +240,6 @@ fn entry_of(table: &Path) -> Option<(u64, u64)> {
 }
 
 impl DiskState {
-    fn pending_table_records(&self) -> std::sync::MutexGuard<'_, Vec<Operation>> {
-        self.pending_table_records.lock().expect("no holder panics")
-    }
-
     /// Counts a write, or fails it if the power is off.
     fn admit_write(&self) -> Result<()> {
         let left = self.writes_left.load(Ordering::Relaxed);
@@ -255,14 +252,6 @@ impl DiskState {
         }
         self.writes.fetch_add(1, Ordering::Relaxed);
         Ok(())
-    }
-
-    fn recorded(&self) -> std::sync::MutexGuard<'_, Option<Vec<Operation>>> {
-        self.recorded.lock().expect("nothing panics while it holds this lock")
-    }
-
-    fn digest(&self) -> std::sync::MutexGuard<'_, Digest> {
-        self.digest.lock().expect("nothing panics while it holds this lock")
     }
 }
 
@@ -282,7 +271,7 @@ impl Engine for FaultyEngine {
 
     fn write(&self, batch: WriteBatch, durability: Durability) -> Result<()> {
         self.disk.admit_write()?;
-        let mut digest = self.disk.digest();
+        let mut digest = self.disk.digest.lock();
         digest.write_u64(u64::from(durability == Durability::Synced));
         for operation in batch.operations() {
             let (family, first, second) = match operation {
@@ -295,7 +284,7 @@ impl Engine for FaultyEngine {
             digest.write_bytes(second);
         }
         drop(digest);
-        if let Some(noted) = &mut *self.disk.recorded() {
+        if let Some(noted) = &mut *self.disk.recorded.lock() {
             let is_of_transactions = |operation: &&Operation| {
                 matches!(
                     operation,
@@ -310,25 +299,25 @@ impl Engine for FaultyEngine {
 
     fn destroy_range(&self, family: ColumnFamily, range: &KeyRange) -> Result<()> {
         self.disk.admit_write()?;
-        self.disk.digest().write_bytes(&range.start);
+        self.disk.digest.lock().write_bytes(&range.start);
         self.inner.destroy_range(family, range)
     }
 
     fn table_writer(&self, family: ColumnFamily, path: &Path) -> Result<Box<dyn TableWriter>> {
         let inner = self.inner.table_writer(family, path)?;
-        self.disk.pending_table_records().clear();
-        self.disk.ingested.lock().expect("no holder panics").extend(entry_of(path));
+        self.disk.pending_table_records.lock().clear();
+        self.disk.ingested.lock().extend(entry_of(path));
         let is_recorded = family == ColumnFamily::Write && entry_of(path).is_some();
         Ok(Box::new(FaultyTableWriter { inner, is_recorded, disk: self.disk.clone() }))
     }
 
     fn ingest(&self, family: ColumnFamily, tables: &[PathBuf]) -> Result<()> {
         self.disk.admit_write()?;
-        self.disk.digest().write_u64(tables.len() as u64);
-        if let Some(noted) = &mut *self.disk.recorded()
+        self.disk.digest.lock().write_u64(tables.len() as u64);
+        if let Some(noted) = &mut *self.disk.recorded.lock()
             && tables.iter().any(|path| entry_of(path).is_some())
         {
-            noted.append(&mut self.disk.pending_table_records());
+            noted.append(&mut self.disk.pending_table_records.lock());
         }
         self.inner.ingest(family, tables)
     }
@@ -361,7 +350,11 @@ impl TableWriter for FaultyTableWriter {
     fn put(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
         if self.is_recorded {
             let [key, value] = [key, value].map(Bytes::copy_from_slice);
-            self.disk.pending_table_records().push(Operation::Put(ColumnFamily::Write, key, value));
+            self.disk.pending_table_records.lock().push(Operation::Put(
+                ColumnFamily::Write,
+                key,
+                value,
+            ));
         }
         self.inner.put(key, value)
     }
@@ -439,7 +432,7 @@ impl DurabilityTracker {
 impl LogEngine for FaultyLog {
     fn write(&self, batch: Vec<LogOperation>, durability: Durability) -> Result<u64> {
         self.disk.admit_write()?;
-        let mut digest = self.disk.digest();
+        let mut digest = self.disk.digest.lock();
         digest.write_u64(u64::from(durability == Durability::Synced));
         for operation in &batch {
             match operation {
@@ -460,7 +453,7 @@ impl LogEngine for FaultyLog {
             }
         }
         drop(digest);
-        let mut ledger = self.tracker.lock().expect("nothing panics while it holds this lock");
+        let mut ledger = self.tracker.lock();
         ledger.write(&batch, durability);
         self.inner.write(batch, durability)
     }

@@ -228,7 +228,7 @@ impl World {
         self.trace.log(self.now, id, || "loses power".to_string());
         self.trace.count("power loss");
         self.nodes[node].lose_power(&mut self.rng);
-        self.outbox.lock().expect("no holder panics").clear();
+        self.outbox.lock().clear();
         self.invariants.on_store_stopped(node);
     }
 

@@ -298,7 +298,7 @@ fn reply<T: 'static>(
             Outcome::Unknown(_) => ScriptResponse::Unknown,
         };
         let letter = PendingResponse::Script { request_id, region, response };
-        letters.lock().expect("no holder panics").push(letter);
+        letters.lock().push(letter);
     })
 }
 

@@ -251,7 +251,7 @@ impl World {
                 Outcome::Refused(_) => "operator: refused",
                 Outcome::Unknown(_) => "operator: unknown",
             };
-            letters.lock().expect("no holder panics").push(PendingResponse::Operator(ending));
+            letters.lock().push(PendingResponse::Operator(ending));
         });
         let acting = &mut self.nodes[node];
         let Some(store) = &mut acting.store else { return Ok(()) };
@@ -372,7 +372,7 @@ impl World {
     }
 
     fn flush_outbox(&mut self, number: usize) -> Result<(), InvariantViolation> {
-        let letters = std::mem::take(&mut *self.outbox.lock().expect("no holder panics"));
+        let letters = std::mem::take(&mut *self.outbox.lock());
         for letter in letters {
             match letter {
                 PendingResponse::Operator(ending) => self.trace.count(ending),
@@ -465,7 +465,7 @@ fn operator_event_name(command: &admin_request::Command) -> &'static str {
 }
 
 fn queue_response(letters: &ResponseOutbox, request: &Request, response: StoreResponse) {
-    letters.lock().expect("no holder panics").push(PendingResponse::Client {
+    letters.lock().push(PendingResponse::Client {
         client: request.client,
         attempt: request.attempt,
         region: request.region.id,

@@ -6,8 +6,9 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use skerry_base::config::ByteSize;
 use skerry_base::random::Rng;
 use skerry_proto::metapb::Region;

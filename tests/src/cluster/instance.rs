@@ -3,8 +3,8 @@
 use std::fs::DirEntry;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use rustix::process::Signal;
 use skerry_base::metrics::process::resident_bytes_of;
 
@@ -63,7 +63,7 @@ impl Instance {
     }
 
     pub fn etcd_address(&self) -> SocketAddr {
-        self.process().as_ref().expect("it runs").etcd_address()
+        self.process.lock().as_ref().expect("it runs").etcd_address()
     }
 
     /// Returns its `--data-dir`.
@@ -85,12 +85,12 @@ impl Instance {
 
     /// Returns a copy of its command line.
     pub fn launch(&self) -> Launcher {
-        self.launch.lock().expect("no holder panics").clone()
+        self.launch.lock().clone()
     }
 
     /// Replaces the command line for all later starts.
     pub fn set_launch(&self, launch: Launcher) {
-        *self.launch.lock().expect("no holder panics") = launch;
+        *self.launch.lock() = launch;
     }
 
     /// Sets a flag for all later starts.
@@ -110,18 +110,18 @@ impl Instance {
     pub fn try_start(&self) -> Result<(), ProcessOutput> {
         if !self.is_started() {
             let process = self.launch().try_start()?;
-            *self.process() = Some(process);
+            *self.process.lock() = Some(process);
         }
         Ok(())
     }
 
     /// Starts the process without waiting. A node or scheduler may need other members before it is ready.
     pub fn spawn(&self) {
-        self.process().get_or_insert_with(|| self.launch().spawn());
+        self.process.lock().get_or_insert_with(|| self.launch().spawn());
     }
 
     pub(super) fn wait_until_ready(&self) {
-        self.process().as_mut().expect("it was spawned").wait_until_ready();
+        self.process.lock().as_mut().expect("it was spawned").wait_until_ready();
     }
 
     /// Sends SIGKILL and waits for the exit.
@@ -147,35 +147,35 @@ impl Instance {
 
     /// Suspends the process without warning, like a machine that is swapping.
     pub fn freeze(&self) {
-        self.process().as_ref().expect("it runs").signal(Signal::STOP);
+        self.process.lock().as_ref().expect("it runs").signal(Signal::STOP);
     }
 
     pub fn thaw(&self) {
-        self.process().as_ref().expect("it runs").signal(Signal::CONT);
+        self.process.lock().as_ref().expect("it runs").signal(Signal::CONT);
     }
 
     /// Hands the process over to a test that ends it in another way.
     pub fn take_process(&self) -> Option<Process> {
-        self.process().take()
+        self.process.lock().take()
     }
 
     /// Returns whether it has a process. That includes one whose exit [`Instance::take_exit`] has not yet returned.
     pub fn is_started(&self) -> bool {
-        self.process().is_some()
+        self.process.lock().is_some()
     }
 
     /// Returns the result of the process if it has exited by itself. The instance can then be started again.
     pub fn take_exit(&self) -> Option<ProcessOutput> {
-        self.process().take_if(|process| !process.is_running()).map(Process::wait_for_exit)
+        self.process.lock().take_if(|process| !process.is_running()).map(Process::wait_for_exit)
     }
 
     /// Returns the stderr of the current process so far.
     pub fn log(&self) -> String {
-        self.process().as_ref().map(Process::stderr).unwrap_or_default()
+        self.process.lock().as_ref().map(Process::stderr).unwrap_or_default()
     }
 
     pub fn pid(&self) -> Option<u32> {
-        self.process().as_ref().map(Process::id)
+        self.process.lock().as_ref().map(Process::id)
     }
 
     /// Returns the resident memory of the process, or 0 if there is none.
@@ -186,10 +186,6 @@ impl Instance {
     /// Returns the total size of its files.
     pub fn disk_bytes(&self) -> u64 {
         directory_size(&self.directory)
-    }
-
-    fn process(&self) -> MutexGuard<'_, Option<Process>> {
-        self.process.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,12 +1,13 @@
 //! Clients that run until stopped, and record a history for the linearizability checker.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use skerry_base::time::{spawn, splitmix64};
 use skerry_sim::checker::{Action, CheckStats, History, OperationResult};
 
@@ -88,10 +89,9 @@ impl HistoryLoad {
                 );
             }
         }
-        let history = self.shared.history.lock().expect("no holder panics");
+        let history = self.shared.history.lock();
         let checked = history.check().unwrap_or_else(|violation| panic!("{violation}"));
-        let write_intervals =
-            std::mem::take(&mut *self.shared.write_intervals.lock().expect("no holder panics"));
+        let write_intervals = std::mem::take(&mut *self.shared.write_intervals.lock());
         HistoryReport { checked, write_intervals }
     }
 }
@@ -154,7 +154,7 @@ fn execute_and_record(
 ) -> OperationResult {
     let began = shared.now();
     let id = {
-        let mut history = shared.history.lock().expect("no holder panics");
+        let mut history = shared.history.lock();
         history.begin(number, key.clone(), action.clone(), began)
     };
     let ending = send_once(client, &key, &action);
@@ -166,10 +166,10 @@ fn execute_and_record(
         OperationResult::Refused | OperationResult::Unknown => {}
     }
     if ending == OperationResult::Written {
-        shared.write_intervals.lock().expect("no holder panics").push((began, ended));
+        shared.write_intervals.lock().push((began, ended));
     }
     if ending != OperationResult::Unknown {
-        shared.history.lock().expect("no holder panics").end(id, ending.clone(), ended);
+        shared.history.lock().end(id, ending.clone(), ended);
     }
     ending
 }

@@ -16,13 +16,14 @@ mod writer;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
 use hdrhistogram::Histogram;
+use parking_lot::Mutex;
 use skerry_base::time::spawn;
 use skerry_client::Options;
 use skerry_client::blocking::Client;
@@ -161,12 +162,6 @@ struct Shared {
     statistics: Mutex<Statistics>,
 }
 
-impl Shared {
-    fn statistics(&self) -> MutexGuard<'_, Statistics> {
-        self.statistics.lock().expect("no holder panics")
-    }
-}
-
 struct Statistics {
     acknowledged: u64,
     /// Counts by error message.
@@ -214,7 +209,7 @@ impl Workload {
 
     /// Returns the number of acknowledged writes so far.
     pub fn acknowledged(&self) -> u64 {
-        self.shared.statistics().acknowledged
+        self.shared.statistics.lock().acknowledged
     }
 
     /// Waits until `count` writes that begin after this call are acknowledged.
@@ -253,7 +248,7 @@ impl Workload {
     #[track_caller]
     fn assert_no_failure(&self) {
         if !self.shared.options.allows_failures {
-            let failures = self.shared.statistics().failures.clone();
+            let failures = self.shared.statistics.lock().failures.clone();
             assert!(failures.is_empty(), "writes have failed: {failures:?}");
         }
     }
@@ -262,7 +257,7 @@ impl Workload {
 
     /// Forgets the latencies and pauses so far.
     pub fn reset_measurements(&self) {
-        let mut statistics = self.shared.statistics();
+        let mut statistics = self.shared.statistics.lock();
         statistics.latencies_us.reset();
         statistics.since_acknowledged = Stopwatch::start();
         statistics.longest_pause = Duration::ZERO;
@@ -270,13 +265,15 @@ impl Workload {
 
     /// Returns a quantile of the write latency: 0.99 for the p99, or 1.0 for the maximum.
     pub fn latency(&self, quantile: f64) -> Duration {
-        Duration::from_micros(self.shared.statistics().latencies_us.value_at_quantile(quantile))
+        Duration::from_micros(
+            self.shared.statistics.lock().latencies_us.value_at_quantile(quantile),
+        )
     }
 
     /// Waits until writes succeed again, and returns the longest time without an acknowledged write.
     pub fn longest_pause(&self) -> Duration {
         self.wait_for_writes(1);
-        self.shared.statistics().longest_pause
+        self.shared.statistics.lock().longest_pause
     }
 
     /// Waits for `time`, and returns the acknowledged writes per second.

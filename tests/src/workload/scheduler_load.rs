@@ -1,9 +1,10 @@
 //! The load for tests in which schedulers fail: timestamps and ids must increase, and commits must be kept.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skerry_base::time::spawn;
 use skerry_client::blocking::block_on;
 use skerry_client::grpc::SchedulerClient;
@@ -80,7 +81,7 @@ impl SequenceMonitor {
                 sleep_for(interval);
                 let Some(next) = fetch() else { continue };
 
-                let mut observed = shared.lock().expect("no holder panics");
+                let mut observed = shared.lock();
                 if next <= last {
                     observed.regressions.push((last, next));
                 }
@@ -94,13 +95,13 @@ impl SequenceMonitor {
     }
 
     fn stats(&self) -> SequenceStats {
-        self.0.lock().expect("no holder panics").clone()
+        self.0.lock().clone()
     }
 
     fn wait_for_progress(&self) -> Duration {
         // The first number may have been requested before this call.
         let goal = self.stats().count + 2;
         until("the scheduler serves", || (self.stats().count >= goal).then_some(()));
-        std::mem::take(&mut self.0.lock().expect("no holder panics").longest_pause)
+        std::mem::take(&mut self.0.lock().longest_pause)
     }
 }

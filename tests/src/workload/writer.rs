@@ -47,14 +47,14 @@ pub(super) fn run(shared: &Shared, writer: usize, mut connection: Connection) ->
 
         let watch = Stopwatch::start();
         let result = connection.send(&write);
-        shared.statistics().latencies_us.saturating_record(watch.elapsed().as_micros() as u64);
+        shared.statistics.lock().latencies_us.saturating_record(watch.elapsed().as_micros() as u64);
 
         if let Err(error) = result {
-            *shared.statistics().failures.entry(error.to_string()).or_default() += 1;
+            *shared.statistics.lock().failures.entry(error.to_string()).or_default() += 1;
             sleep_for(BACKOFF);
         } else {
             options.ledger.acknowledge(&write);
-            let mut statistics = shared.statistics();
+            let mut statistics = shared.statistics.lock();
             let pause = statistics.since_acknowledged.elapsed();
             statistics.longest_pause = statistics.longest_pause.max(pause);
             statistics.since_acknowledged = Stopwatch::start();

@@ -2,9 +2,10 @@
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skerry_base::time::spawn;
 use skerry_tests::cluster::Cluster;
 use skerry_tests::wait::{sleep_for, until};
@@ -39,7 +40,7 @@ impl Clients {
                 let line = commit(&client, number)
                     .await
                     .map_or_else(|error| error.to_string(), |()| "ok".to_string());
-                log.lock().expect("no panic").push(("Rust (limit 2 s)", line));
+                log.lock().push(("Rust (limit 2 s)", line));
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         });
@@ -77,7 +78,7 @@ impl Clients {
                 .map_while(Result::ok)
                 .filter_map(|line| Some(line.strip_prefix("result: ")?.to_string()));
             for line in results {
-                log.lock().expect("no panic").push((name, line));
+                log.lock().push((name, line));
             }
         });
         self.names.push(name);
@@ -86,18 +87,17 @@ impl Clients {
 
     /// Waits until each has committed again. Returns their errors since the last call.
     fn errors(&self) -> Vec<(&'static str, String)> {
-        let lines = || self.lines.lock().expect("no panic");
-        let before = lines().len();
+        let before = self.lines.lock().len();
         for name in &self.names {
             until(name, || {
-                lines()[before..]
+                self.lines.lock()[before..]
                     .iter()
                     .filter(|line| line.0 == *name && line.1 == "ok")
                     .nth(1)
                     .map(drop)
             });
         }
-        lines().drain(..).filter(|(_, line)| line != "ok").collect()
+        self.lines.lock().drain(..).filter(|(_, line)| line != "ok").collect()
     }
 }
 

@@ -7,9 +7,9 @@ use std::fs::File;
 use std::io::Write as _;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 use skerry_client::Dialer;
 use skerry_client::blocking::{Client, block_on};
@@ -96,7 +96,7 @@ impl Deployment {
     }
 
     pub(crate) fn processes(&self) -> MutexGuard<'_, BTreeMap<String, Process>> {
-        self.processes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.processes.lock()
     }
 
     pub(crate) fn keep(&self, name: &str, process: Process) {

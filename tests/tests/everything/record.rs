@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::LazyLock;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use skerry_base::time::spawn;
 use skerry_tests::wait::{Stopwatch, sleep_for};
 
@@ -107,7 +108,7 @@ impl Record {
 
 pub(crate) fn record() -> MutexGuard<'static, Record> {
     static RECORD: LazyLock<Mutex<Record>> = LazyLock::new(Mutex::default);
-    RECORD.lock().unwrap_or_else(PoisonError::into_inner)
+    RECORD.lock()
 }
 
 pub(crate) fn now() -> f64 {

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skerry_tests::client::{ApiVersion, RawClient};
 use skerry_tests::number_from_environment;
 use skerry_tests::process::{Launcher, Process, TestEnv};
@@ -72,7 +72,7 @@ fn playgrounds_start_serve_and_end_many_times_side_by_side_and_leave_nothing() {
             scope.spawn(move || {
                 for number in (first..starts).step_by(SIDE_BY_SIDE as usize) {
                     let lived = live_once(ground, &format!("ready-{number}"));
-                    times.lock().expect("no holder panics").push(lived);
+                    times.lock().push(lived);
                 }
             });
         }
@@ -80,7 +80,7 @@ fn playgrounds_start_serve_and_end_many_times_side_by_side_and_leave_nothing() {
     let left = std::fs::read_dir(ground.path("temporary")).expect("it is there");
     let left: Vec<_> = left.map(|entry| entry.expect("it can be read").file_name()).collect();
     assert!(left.is_empty(), "files are left: {left:?}");
-    let mut times = times.into_inner().expect("no holder panicked");
+    let mut times = times.into_inner();
     assert_eq!(times.len() as u64, starts);
     times.sort();
     let (ready, written) = times[times.len() / 2];

@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skerry_base::time::splitmix64;
 use skerry_tests::wait::{Stopwatch, sleep_for_async, until_async};
 use tikv_client::{
@@ -46,7 +47,7 @@ impl Counts {
     /// Notes that a call of this scenario failed.
     fn complain(&self, scenario: &'static str, error: &tikv_client::Error) {
         self.failures.fetch_add(1, Ordering::Relaxed);
-        let mut complaints = self.complaints.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut complaints = self.complaints.lock();
         complaints.insert(scenario, error.to_string());
     }
 }

@@ -222,7 +222,7 @@ impl WorkloadRun {
     }
 
     async fn record(&self, client: usize, done: Result<()>, time: Duration) {
-        let slot = || self.windows[client].lock().expect("no holder panics");
+        let slot = || self.windows[client].lock();
         match done {
             Ok(()) => slot().record_success(time),
             Err(error) => {

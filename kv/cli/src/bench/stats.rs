@@ -4,10 +4,10 @@
 //! histogram with three significant digits, up to a minute.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::bank::AuditReport;
@@ -77,7 +77,7 @@ pub(super) type ClientWindow = Mutex<LatencyWindow>;
 pub(super) fn drain_windows(slots: &[ClientWindow]) -> LatencyWindow {
     let mut all = LatencyWindow::new();
     for slot in slots {
-        let mut window = slot.lock().expect("no holder panics");
+        let mut window = slot.lock();
         all.merge(&window);
         window.latencies.reset();
         window.failures.clear();
@@ -212,7 +212,7 @@ mod tests {
         let slots =
             [ClientWindow::new(LatencyWindow::new()), ClientWindow::new(LatencyWindow::new())];
         for (slot, ms) in slots.iter().zip([1, 3]) {
-            let mut window = slot.lock().expect("no holder panics");
+            let mut window = slot.lock();
             for _ in 0..10 {
                 window.record_success(Duration::from_millis(ms));
             }

@@ -9,11 +9,12 @@
 //! The seed determines everything except timing.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use skerry_base::time::{Clock, SystemClock, splitmix64};
 use tokio::task::JoinSet;
 
@@ -148,7 +149,7 @@ impl DemoClients {
 
     /// Reads back every key with an acknowledged write.
     pub(super) async fn verify(&self) -> Result<Verification> {
-        let ledger = self.shared.last_writes.lock().expect("no holder panics").clone();
+        let ledger = self.shared.last_writes.lock().clone();
         let mut check = Verification::default();
         for (key, written) in ledger.into_iter().filter(|(_, written)| written.acknowledged > 0) {
             let found = self.shared.cluster.get(&key).await?;
@@ -192,7 +193,7 @@ impl Shared {
     }
 
     fn record_write(&self, key: &Bytes, change: impl FnOnce(&mut LastWrite)) {
-        change(self.last_writes.lock().expect("no holder panics").entry(key.clone()).or_default());
+        change(self.last_writes.lock().entry(key.clone()).or_default());
     }
 
     /// Sixteen hexadecimal digits: spread over all regions.

@@ -6,10 +6,11 @@
 //! 3. Every watcher must have got each acknowledged write at its revision, in order, and once.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use prost::Message as _;
 use skerry_base::time::{Clock as _, SystemClock};
 use skerry_proto::etcdserverpb::kv_client::KvClient;
@@ -94,7 +95,7 @@ pub(super) async fn run(director: &mut DemoRunner, stores: u16) -> Result<String
     clients.run_until(director, SAMPLE_INTERVAL, clients.revision(), is_well).await?;
     director.run_until_quiet(is_fully_replicated).await?;
 
-    let record = clients.history();
+    let record = clients.history.lock();
     let writes = record.acknowledged.len();
     let resumed = record.resumed;
     let gap = milliseconds(record.gap_max);
@@ -135,13 +136,9 @@ impl Clients {
         Clients { channels: addresses.iter().map(dial).collect(), history: Mutex::new(record) }
     }
 
-    fn history(&self) -> MutexGuard<'_, WatchHistory> {
-        self.history.lock().expect("no holder panics")
-    }
-
     /// Returns the newest revision that was acknowledged.
     fn revision(&self) -> i64 {
-        self.history().acknowledged.last().map_or(0, |write| write.0)
+        self.history.lock().acknowledged.last().map_or(0, |write| write.0)
     }
 
     async fn leader(&self) -> Result<u64, Error> {
@@ -165,10 +162,10 @@ impl Clients {
     ) -> Result<(), StopReason> {
         let began = SystemClock.monotonic();
         loop {
-            let before = self.history().stats.acknowledged;
+            let before = self.history.lock().stats.acknowledged;
             let sampled_at = SystemClock.monotonic();
             director.run_for(SAMPLE_INTERVAL).await?;
-            let mut record = self.history();
+            let mut record = self.history.lock();
             let now = SystemClock.monotonic();
             let rate = (record.stats.acknowledged - before) * 1000 / milliseconds(now - sampled_at);
             record.stats.rates.push(rate);
@@ -189,7 +186,7 @@ impl Clients {
             let began = SystemClock.monotonic();
             let put = PutRequest { key: KEY.into(), value: value.clone(), ..PutRequest::default() };
             if let Ok(done) = KvClient::new(self.channels[store].clone()).put(put).await {
-                let mut record = self.history();
+                let mut record = self.history.lock();
                 record
                     .acknowledged
                     .insert((done.get_ref().header.unwrap_or_default().revision, value));
@@ -197,7 +194,7 @@ impl Clients {
                 record.stats.latency_max =
                     record.stats.latency_max.max(SystemClock.monotonic() - began);
             } else {
-                self.history().stats.failed += 1;
+                self.history.lock().stats.failed += 1;
                 store = (store + 1) % self.channels.len();
             }
             sleep(REQUEST_INTERVAL).await;
@@ -219,7 +216,8 @@ impl Clients {
         watcher: usize,
         last_at: &mut Option<Duration>,
     ) -> Option<()> {
-        let start_revision = self.history().events[watcher].last().map_or(1, |write| write.0 + 1);
+        let start_revision =
+            self.history.lock().events[watcher].last().map_or(1, |write| write.0 + 1);
         let create = WatchCreateRequest { key: KEY.into(), start_revision, ..Default::default() };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let responses =
@@ -227,7 +225,7 @@ impl Clients {
         let mut responses = responses.ok()?.into_inner();
         loop {
             let response = responses.message().await.ok()??;
-            let mut record = self.history();
+            let mut record = self.history.lock();
             let now = SystemClock.monotonic();
             record.resumed += usize::from(response.created && last_at.is_some());
             for event in response.events {

@@ -4,10 +4,11 @@
 //! has moved; if the scheduler is down, the old address stays in use.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
 
+use parking_lot::RwLock;
 use skerry_net::{CALLER_HEADER, Dialer};
 use skerry_proto::VERSION_LABEL;
 use skerry_proto::codec::{KeyMode, keyspace_bounds};
@@ -150,11 +151,11 @@ impl GrpcTransport {
 
     /// Drops the connections to a store, so that the next request looks it up and connects again.
     pub fn disconnect(&self, store: StoreId) {
-        self.stores.write().expect("no holder panics").remove(&store);
+        self.stores.write().remove(&store);
     }
 
     async fn pool(&self, store: StoreId) -> Result<Arc<ConnectionPool>> {
-        let known = self.stores.read().expect("no holder panics").get(&store).cloned();
+        let known = self.stores.read().get(&store).cloned();
         match known {
             // Requests under way finish on the old connections.
             Some(pool) if pool.generation != self.scheduler.dialer().generation() => self
@@ -178,7 +179,7 @@ impl GrpcTransport {
 
     /// Returns the pool for a store, replacing it if the address or the certificates have changed.
     fn add_store(&self, Store { id, address, .. }: Store) -> Result<Arc<ConnectionPool>> {
-        let mut stores = self.stores.write().expect("no holder panics");
+        let mut stores = self.stores.write();
         let dialer = self.scheduler.dialer();
         let generation = dialer.generation();
         let is_current =
@@ -288,14 +289,14 @@ impl Transport for GrpcTransport {
 
     fn timestamp(&self) -> BoxFuture<'_, Result<Ts>> {
         Box::pin(async move {
-            let stream = self.timestamps.read().expect("no holder panics").clone();
+            let stream = self.timestamps.read().clone();
             let streamed = self.scheduler.with_stall_timeout(stream.send(())).await;
             if let Some(Ok(ts)) = streamed {
                 return Ok(ts);
             }
             // A single call tries every scheduler, and the next stream opens at the one that responds.
             let ts = Box::pin(self.scheduler.timestamp()).await?;
-            let mut current = self.timestamps.write().expect("no holder panics");
+            let mut current = self.timestamps.write();
             if streamed.is_none() && Arc::ptr_eq(&current, &stream) {
                 let _entered = self.runtime.enter();
                 *current = Arc::new(SharedStream::new(TsoProtocol(Arc::clone(&self.scheduler))));

@@ -2,11 +2,10 @@
 //! without this cache a list would take quadratic time.
 
 use std::collections::VecDeque;
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use skerry_proto::etcd::TenantId;
 
-use crate::host::lock;
 use crate::reader::key_after;
 
 /// The lists whose counts a store remembers, and the most bytes of their two keys.
@@ -27,7 +26,7 @@ pub(super) struct PageKey {
 
 impl CountCache {
     pub(super) fn get(&self, page: &PageKey) -> Option<i64> {
-        lock(&self.0).iter().find(|(known, _)| known == page).map(|(_, count)| *count)
+        self.0.lock().iter().find(|(known, _)| known == page).map(|(_, count)| *count)
     }
 
     /// Replaces the count of `page`, which has ended with `last_key`, by that of the next page.
@@ -36,7 +35,7 @@ impl CountCache {
             return;
         }
 
-        let mut counts = lock(&self.0);
+        let mut counts = self.0.lock();
         counts.retain(|(known, _)| known != page);
         counts.truncate(COUNTS_MAX - 1);
         counts

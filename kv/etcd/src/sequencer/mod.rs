@@ -16,13 +16,14 @@
 //! What it does not do: it never pipelines. Raft may refuse one batch and accept the next, which would leave a hole.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::{mpsc, oneshot};
 use futures_util::{FutureExt as _, StreamExt as _};
+use parking_lot::Mutex;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::etcdpb::Tenant;
 use skerry_proto::etcdpb::command::Request;
@@ -33,7 +34,7 @@ use skerry_raftstore::message::RegionView;
 use crate::batch::{BatchInput, BatchOutput};
 use crate::compaction::retention_due_ms;
 use crate::error::{Error, Result, require};
-use crate::host::{CLOCK_INTERVAL_MAX, Consistency, Host, Lane, lock};
+use crate::host::{CLOCK_INTERVAL_MAX, Consistency, Host, Lane};
 use crate::large_response::{Outcome, ResponseMemory};
 use crate::lease::{LeaseDeadlines, LeaseQuota};
 use crate::planted::planted;
@@ -91,11 +92,11 @@ impl Sequencers {
     }
 
     pub(crate) fn deadlines(&self, tenant: TenantId) -> Option<Arc<Mutex<LeaseDeadlines>>> {
-        Some(lock(&self.0).get(&tenant)?.deadlines.clone())
+        Some(self.0.lock().get(&tenant)?.deadlines.clone())
     }
 
     fn send(&self, host: &Arc<Host>, tenant: TenantId, job: Option<Job>) -> Result<()> {
-        let mut running = lock(&self.0);
+        let mut running = self.0.lock();
         require(running.contains_key(&tenant) || host.is_leader(tenant), Error::REFUSED)?;
         let handle = running.entry(tenant).or_insert_with(|| {
             let (sender, queue) = mpsc::channel(QUEUE_MAX);
@@ -172,7 +173,7 @@ impl Sequencer {
                 Err(error) => error,
             };
             // Under the lock, so that no job arrives later, and no election is missed.
-            let mut running = lock(&running.0);
+            let mut running = running.0.lock();
             let has_ended =
                 !self.host.is_leader(self.tenant) && running.remove(&self.tenant).is_some();
             drop(running);
@@ -229,7 +230,7 @@ impl Sequencer {
         planted!(FailedCompareAnsweredEarly, self.answer_failed_compares(&output));
         // From here on, no keep-alive may succeed for a lease that the batch revokes.
         for (id, _) in output.lease_updates.iter().filter(|(_, ttl_s)| ttl_s.is_none()) {
-            lock(&self.deadlines).remove(*id);
+            self.deadlines.lock().remove(*id);
         }
         let written = self.write(&region, leadership.term, std::mem::take(&mut output.batch)).await;
         if written == Err(Error::TIMEOUT) {
@@ -251,7 +252,7 @@ impl Sequencer {
             let record = reader.tenant_record()?.map(Arc::new);
             Ok(LeaderState { term, state: reader.state, record, ..LeaderState::default() })
         };
-        *lock(&self.deadlines) = LeaseDeadlines::default();
+        *self.deadlines.lock() = LeaseDeadlines::default();
         self.host.read(tenant, read).await
     }
 
@@ -273,7 +274,7 @@ impl Sequencer {
         };
         let (deadlines, now) = self.host.read(tenant, load).await?;
         self.lease_quota.set_count(deadlines.len());
-        (*lock(&self.deadlines), leadership.clock_origin) = (deadlines, Some((now, clock_ms)));
+        (*self.deadlines.lock(), leadership.clock_origin) = (deadlines, Some((now, clock_ms)));
         Ok(())
     }
 
@@ -286,7 +287,7 @@ impl Sequencer {
         let now = self.host.runtime.now();
         // No lease can be revoked during a long revision, so all may still be kept alive.
         if leadership.clock_origin.is_some() && !leadership.state.has_pending {
-            let expired = std::iter::from_fn(|| lock(&self.deadlines).take_expired(now));
+            let expired = std::iter::from_fn(|| self.deadlines.lock().take_expired(now));
             leadership
                 .expired_leases
                 .extend(expired.take(BATCH_EXPIRED_MAX - leadership.expired_leases.len()));
@@ -348,8 +349,8 @@ impl Sequencer {
         let BatchOutput { state, resume_key, expired_count, responses, lease_updates, .. } = output;
         for (id, ttl_s) in lease_updates {
             match ttl_s {
-                Some(ttl_s) => lock(&self.deadlines).renew(id, ttl_s, self.host.runtime.now()),
-                None => lock(&self.deadlines).remove(id),
+                Some(ttl_s) => self.deadlines.lock().renew(id, ttl_s, self.host.runtime.now()),
+                None => self.deadlines.lock().remove(id),
             }
         }
         let header = self.host.header(self.tenant, 0, leadership.term);
@@ -361,7 +362,7 @@ impl Sequencer {
         };
         let mut responses = self.jobs.drain(..responses.len()).zip(responses);
         if state.is_deleted {
-            (*leadership, *lock(&self.deadlines)) = Default::default();
+            (*leadership, *self.deadlines.lock()) = Default::default();
         } else if !state.has_pending
             && let Some((reply, response)) = leadership.pending_response.take()
         {
@@ -374,7 +375,7 @@ impl Sequencer {
         for (job, (response, revision)) in responses {
             respond(job.reply, response, revision);
         }
-        self.lease_quota.set_count(lock(&self.deadlines).len());
+        self.lease_quota.set_count(self.deadlines.lock().len());
         leadership.expired_leases.drain(..expired_count);
         (leadership.state, leadership.resume_key) = (state, resume_key);
     }
@@ -396,7 +397,7 @@ impl Sequencer {
         {
             return Some(now);
         }
-        let expiry = leadership.clock_origin.and(lock(&self.deadlines).earliest());
+        let expiry = leadership.clock_origin.and(self.deadlines.lock().earliest());
         let retention =
             retention_due_ms(state, record).and_then(|due_ms| leadership.to_store_time(due_ms));
         [
@@ -415,7 +416,7 @@ impl Sequencer {
     fn next_clock_save(&self, leadership: &LeaderState) -> Option<Duration> {
         let (since, _) = leadership.clock_origin?;
         let saved = leadership.to_store_time(leadership.state.clock_ms)?;
-        let is_needed = !leadership.state.samples.is_empty() || lock(&self.deadlines).len() > 0;
+        let is_needed = !leadership.state.samples.is_empty() || self.deadlines.lock().len() > 0;
         let interval_max = self.host.config.lease_checkpoint_interval.unwrap_or(CLOCK_INTERVAL_MAX);
         is_needed.then(|| {
             saved + (saved - since).max(self.host.config.election_timeout / 2).min(interval_max)

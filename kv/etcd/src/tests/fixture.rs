@@ -3,8 +3,8 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use futures_util::future::{BoxFuture, ready};
 use futures_util::stream::FuturesUnordered;
 use futures_util::task::SpawnExt as _;
 use futures_util::{FutureExt as _, StreamExt as _};
+use parking_lot::{Mutex, MutexGuard};
 use skerry_proto::etcdpb::Tenant;
 use skerry_proto::etcdserverpb::PutRequest;
 use skerry_proto::metapb::Region;
@@ -24,7 +25,7 @@ use skerry_raftstore::message::RegionView;
 
 use crate::error::require;
 use crate::host::{
-    Cluster, Config, Consistency, Lane, MemoryAllowance, RaftStatus, Replicas, Runtime, lock,
+    Cluster, Config, Consistency, Lane, MemoryAllowance, RaftStatus, Replicas, Runtime,
 };
 use crate::reader::TenantReader;
 use crate::{Error, Etcd, Host, Request, Response, Result, TenantId};
@@ -114,7 +115,7 @@ impl Fixture {
     }
 
     pub(crate) fn world(&self) -> MutexGuard<'_, World> {
-        lock(&self.store.world)
+        self.store.world.lock()
     }
 
     pub(crate) fn engine(&self) -> &MemoryEngine {
@@ -202,7 +203,7 @@ impl Wake for Woken {
 
 impl Replicas for Store {
     fn status(&self, _: TenantId) -> Option<RaftStatus> {
-        let world = lock(&self.world);
+        let world = self.world.lock();
         let leader = Some(if world.is_follower { StoreId::new(2) } else { HERE });
         (!world.has_no_replica).then_some(RaftStatus {
             leader,
@@ -212,7 +213,7 @@ impl Replicas for Store {
     }
 
     fn view(&self, _: TenantId, consistency: Consistency) -> BoxFuture<'_, Result<RegionView>> {
-        let mut world = lock(&self.world);
+        let mut world = self.world.lock();
         world.linearizable_views += usize::from(consistency == Consistency::Linearizable);
         let is_refused =
             world.has_no_views || (world.is_follower && consistency == Consistency::Leader);
@@ -235,7 +236,7 @@ impl Replicas for Store {
         batch: WriteBatch,
     ) -> BoxFuture<'_, Result<()>> {
         assert!(batch.byte_size() + 24 * batch.operations().len() <= ENTRY_BYTES_MAX);
-        let mut world = lock(&self.world);
+        let mut world = self.world.lock();
         assert_eq!(term, Some(Term::new(world.term)));
         world.write_count += 1;
         let outcome = world.writes.pop_front().unwrap_or(Ok(()));
@@ -249,17 +250,17 @@ impl Replicas for Store {
     }
 
     fn has_space(&self, _: &Region) -> bool {
-        !lock(&self.world).is_disk_full
+        !self.world.lock().is_disk_full
     }
 }
 
 impl Cluster for Store {
     fn is_replaced(&self) -> bool {
-        lock(&self.world).is_replaced
+        self.world.lock().is_replaced
     }
 
     fn tenant(&self, _: TenantId) -> Option<Arc<Tenant>> {
-        Some(Arc::new(lock(&self.world).record.clone()))
+        Some(Arc::new(self.world.lock().record.clone()))
     }
 
     fn forward(
@@ -268,38 +269,38 @@ impl Cluster for Store {
         _: Request,
         _: MemoryAllowance,
     ) -> BoxFuture<'_, Result<Response>> {
-        ready(lock(&self.world).forwards.pop_front().unwrap_or(Err(Error::REFUSED))).boxed()
+        ready(self.world.lock().forwards.pop_front().unwrap_or(Err(Error::REFUSED))).boxed()
     }
 }
 
 impl Runtime for Store {
     fn now(&self) -> Duration {
-        let world = &mut *lock(&self.world);
+        let world = &mut *self.world.lock();
         world.now += world.tick;
         world.now
     }
 
     fn random(&self) -> u64 {
-        let mut world = lock(&self.world);
+        let mut world = self.world.lock();
         world.draws += 2_000;
         world.draws
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
         let (sender, receiver) = oneshot::channel();
-        let world = &mut *lock(&self.world);
+        let world = &mut *self.world.lock();
         world.timers.push((world.now + duration, sender));
         receiver.map(drop).boxed()
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
-        lock(&self.world).spawned.push(task);
+        self.world.lock().spawned.push(task);
     }
 
     fn spawn_blocking(&self, _: TenantId, lane: Lane, work: Box<dyn FnOnce() + Send>) {
-        lock(&self.world).blocking_reads += 1;
-        lock(&self.world).blocking_scans += usize::from(lane == Lane::Scans);
-        let delay = lock(&self.world).read_delay;
+        self.world.lock().blocking_reads += 1;
+        self.world.lock().blocking_scans += usize::from(lane == Lane::Scans);
+        let delay = self.world.lock().read_delay;
         let waiting = delay.map_or_else(|| ready(()).boxed(), |delay| self.sleep(delay));
         self.spawn(waiting.map(|()| work()).boxed());
     }

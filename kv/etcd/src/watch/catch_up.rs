@@ -14,20 +14,21 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::task::Waker;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::mpsc;
 use futures_util::StreamExt as _;
+use parking_lot::Mutex;
 
 use super::group::{StreamId, WatcherGroup};
 use super::old_events::{EventId, OldEventCache};
 use super::segment::Segment;
 use super::{NO_REPLICA, REVISION_REGRESSED, sleep_before_retry};
-use crate::host::{Config, Consistency, Host, Lane, lock};
+use crate::host::{Config, Consistency, Host, Lane};
 use crate::reader::TenantReader;
 use crate::rows::LogPosition;
 use crate::{Error, Result, TenantId};
@@ -219,13 +220,13 @@ pub(super) async fn run(
                 break;
             }
         }
-        lock(&group).log_index.clear();
+        group.lock().log_index.clear();
     }
 }
 
 async fn serve_requests(host: &Host, tenant: TenantId, group: &Mutex<WatcherGroup>) {
     let next_scan = || {
-        let mut group = lock(group);
+        let mut group = group.lock();
         let log_end = group.next_position;
         group.log_index.next_scan(log_end)
     };
@@ -233,7 +234,7 @@ async fn serve_requests(host: &Host, tenant: TenantId, group: &Mutex<WatcherGrou
         let generation = scan.generation;
         match read(host, tenant, scan).await {
             Ok(scanned) => {
-                let mut group = lock(group);
+                let mut group = group.lock();
                 if group.log_index.generation == generation {
                     let streams = group.log_index.complete_scan(scanned);
                     let wakers = group.take_wakers(streams);
@@ -242,7 +243,7 @@ async fn serve_requests(host: &Host, tenant: TenantId, group: &Mutex<WatcherGrou
                 }
             }
             Err(error) if error == Error::REFUSED => sleep_before_retry(host).await,
-            Err(error) => lock(group).fail(&error),
+            Err(error) => group.lock().fail(&error),
         }
     }
 }

@@ -3,16 +3,17 @@
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::Waker;
 
 use futures_channel::mpsc;
 use futures_util::StreamExt as _;
+use parking_lot::Mutex;
 
 use super::cache::EncodedEvent;
 use super::group::WatcherGroup;
 use super::{NO_REPLICA, REVISION_REGRESSED, sleep_before_retry, yield_now};
-use crate::host::{Consistency, Host, lock};
+use crate::host::{Consistency, Host};
 use crate::reader::TenantReader;
 use crate::rows::LogPosition;
 use crate::{Error, Result, TenantId};
@@ -32,7 +33,7 @@ pub(super) async fn run(
                 Ok(ControlFlow::Continue(())) => {}
                 Ok(ControlFlow::Break(())) => break,
                 Err(error) if error == Error::REFUSED => sleep_before_retry(&host).await,
-                Err(error) => break lock(&group).fail(&error),
+                Err(error) => break group.lock().fail(&error),
             }
         }
     }
@@ -54,7 +55,7 @@ async fn dispatch_chunk(
 ) -> Result<ControlFlow<()>> {
     host.replicas.status(tenant).ok_or(NO_REPLICA)?;
     // Before the view, which therefore has all rows up to here.
-    let (mut next, with_prev_kv) = match lock(group) {
+    let (mut next, with_prev_kv) = match group.lock() {
         group if group.len() == 0 => return Ok(ControlFlow::Break(())),
         group => (group.next_position, group.needs_prev_kv()),
     };
@@ -70,7 +71,7 @@ async fn dispatch_chunk(
     let mut rows = reading.await?;
     while next < rows.end {
         let wakers = {
-            let mut group = lock(group);
+            let mut group = group.lock();
             let mut matches = 0;
             // All watchers have gone, and a new one has set the position.
             if group.next_position != next {

@@ -33,13 +33,14 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
+use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
-use std::sync::{Arc, Mutex};
 use std::task::Poll;
 
 use futures_channel::mpsc;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, try_unfold};
+use parking_lot::Mutex;
 use skerry_proto::etcdserverpb::{WatchRequest, WatchResponse};
 
 use self::cache::EventCache;
@@ -48,7 +49,7 @@ use self::group::{StreamId, WatcherGroup};
 pub use self::output::{ResponsePart, StreamMemory, UnlimitedMemory};
 use self::stream::WatchStream;
 use crate::error::UNAVAILABLE;
-use crate::host::{Host, lock};
+use crate::host::Host;
 use crate::{Error, Result, TenantId};
 
 /// Clients resume their watches after these errors.
@@ -83,7 +84,7 @@ impl Watches {
 
     /// Call it after the tenant's replica has applied something or was removed. It does not block, on any thread.
     pub fn notify(&self, tenant: TenantId) {
-        if let Some(watched) = lock(&self.groups).get_mut(&tenant) {
+        if let Some(watched) = self.groups.lock().get_mut(&tenant) {
             let _full = watched.wake_sender.try_send(());
         }
     }
@@ -117,12 +118,12 @@ impl Watches {
 
     /// Returns how many watchers the tenant has on this store.
     pub fn watcher_count(&self, tenant: TenantId) -> usize {
-        let group = lock(&self.groups).get(&tenant).map(|watched| watched.group.clone());
-        group.map_or(0, |group| lock(&group).len())
+        let group = self.groups.lock().get(&tenant).map(|watched| watched.group.clone());
+        group.map_or(0, |group| group.lock().len())
     }
 
     fn register_stream(&self, tenant: TenantId) -> (Arc<Mutex<WatcherGroup>>, StreamId) {
-        let mut groups = lock(&self.groups);
+        let mut groups = self.groups.lock();
         let mut tasks: Vec<BoxFuture<'static, ()>> = Vec::new();
         let watched = groups.entry(tenant).or_insert_with(|| {
             let (wake_sender, noticed) = mpsc::channel(0);
@@ -146,19 +147,19 @@ impl Watches {
         for task in tasks {
             self.host.runtime.spawn(task);
         }
-        let id = lock(&group).add_stream();
+        let id = group.lock().add_stream();
         (group, id)
     }
 
     fn unregister_stream(&self, tenant: TenantId) {
-        let mut groups = lock(&self.groups);
+        let mut groups = self.groups.lock();
         let watched = groups.get_mut(&tenant).expect("the stream has joined");
         watched.stream_count -= 1;
         if watched.stream_count == 0 {
             let group = watched.group.clone();
             groups.remove(&tenant);
             drop(groups);
-            lock(&group).log_index.close();
+            group.lock().log_index.close();
         }
     }
 }

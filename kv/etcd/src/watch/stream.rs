@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, Fuse};
 use futures_util::{FutureExt as _, StreamExt as _};
+use parking_lot::Mutex;
 use skerry_proto::etcdserverpb::watch_create_request::FilterType;
 use skerry_proto::etcdserverpb::watch_request::RequestUnion;
 use skerry_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
@@ -18,7 +19,7 @@ use super::batch::{BatchEnd, BatchStep, EventBatch, RESPONSE_BYTES_MAX, UNACCOUN
 use super::group::{StreamId, WatchSpec, WatcherGroup};
 use super::output::{ResponsePart, StreamMemory, field_len};
 use super::{NO_REPLICA, PART_COMPACTED, Watches, sleep_before_retry, yield_now};
-use crate::host::{Consistency, Lane, lock};
+use crate::host::{Consistency, Lane};
 use crate::planted::planted;
 use crate::reader::{TenantReader, key_range};
 use crate::rows::{LogPosition, TenantState};
@@ -144,7 +145,7 @@ impl WatchStream {
             return Poll::Ready(work);
         }
         let group = self.group.clone();
-        let mut group = lock(&group);
+        let mut group = group.lock();
         if let Some(error) = group.stream(self.id).error.take() {
             return Poll::Ready(Err(error));
         }
@@ -277,7 +278,7 @@ impl WatchStream {
                     batch.rows.start = LogPosition::revision_start(batch.revision + 2);
                     batch
                 });
-                self.finish(&mut lock(&self.group.clone()), id, *batch, end)
+                self.finish(&mut self.group.clone().lock(), id, *batch, end)
             }
             BatchStep::Read => self.read(id, batch).await,
             BatchStep::Reserve(bytes) => {
@@ -297,7 +298,7 @@ impl WatchStream {
         batch: &mut EventBatch,
         task: &Context<'_>,
     ) -> Poll<Result<BatchStep>> {
-        let mut group = lock(&self.group);
+        let mut group = self.group.lock();
         if let Some(error) = group.stream(self.id).error.take() {
             return Poll::Ready(Err(error));
         }
@@ -315,7 +316,7 @@ impl WatchStream {
         let host = &self.watches.host;
         let tenant = self.tenant;
         let group = self.group.clone();
-        let generation = lock(&group).log_index.generation;
+        let generation = group.lock().log_index.generation;
         let view = match host.replicas.view(tenant, Consistency::Serializable).await {
             Err(error) if error == Error::REFUSED => {
                 // A snapshot may take minutes, so the batch gives up its memory and starts over.
@@ -326,7 +327,7 @@ impl WatchStream {
         };
         let reading = host.read_blocking(tenant, Lane::CatchUp, move || {
             // Another watcher may have read the same events while this one has waited for a thread.
-            let shared = batch.fill_from_old_events(&lock(&group).log_index);
+            let shared = batch.fill_from_old_events(&group.lock().log_index);
             if let Some(step) = shared {
                 return Ok(Work::Continue(id, batch, step));
             }
@@ -334,7 +335,7 @@ impl WatchStream {
             let reader = TenantReader::new(view.view, tenant)?;
             reader.check_open(None)?;
             let step = batch.fill_from_log(&reader)?;
-            lock(&group).log_index.cache_events(std::mem::take(&mut batch.newly_read), generation);
+            group.lock().log_index.cache_events(std::mem::take(&mut batch.newly_read), generation);
             Ok(Work::Continue(id, batch, step))
         });
         reading.await
@@ -414,18 +415,18 @@ impl WatchStream {
             Some(RequestUnion::CreateRequest(request)) => {
                 let state = self.recent_state().await?;
                 self.created_revision = state.revision;
-                let created = self.create(&mut lock(&group), &request, &state);
+                let created = self.create(&mut group.lock(), &request, &state);
                 // The group's task ignores notices while there are no watchers.
                 self.watches.notify(self.tenant);
                 Work::Respond(ResponsePart::from(WatchResponse {
                     created: true,
                     canceled: created.is_err(),
                     cancel_reason: created.err().unwrap_or_default().into(),
-                    ..new_response(&lock(&group), created.unwrap_or(NO_ID), state.revision)
+                    ..new_response(&group.lock(), created.unwrap_or(NO_ID), state.revision)
                 }))
             }
             Some(RequestUnion::CancelRequest(request)) => {
-                let mut group = lock(&group);
+                let mut group = group.lock();
                 let revision = group.revision().max(self.created_revision);
                 let response = new_response(&group, request.watch_id, revision);
                 let had_ended = self.canceled_ids.contains(&request.watch_id);
@@ -438,7 +439,7 @@ impl WatchStream {
             }
             Some(RequestUnion::ProgressRequest(_)) if self.watchers_bytes > 0 => {
                 let state = self.recent_state().await?;
-                self.progress_revision = Some(state.revision.max(lock(&group).revision()));
+                self.progress_revision = Some(state.revision.max(group.lock().revision()));
                 Work::Idle
             }
             Some(RequestUnion::ProgressRequest(_)) | None => Work::Idle,
@@ -458,7 +459,7 @@ impl WatchStream {
         };
         let header = host.header(tenant, 0, view.term);
         let record = host.cluster.tenant(tenant);
-        lock(&self.group).header = header;
+        self.group.lock().header = header;
         let reading = host.read(tenant, move || {
             let reader = TenantReader::new(view.view.clone(), tenant)?;
             reader.check_open(record.as_deref())?;
@@ -534,7 +535,7 @@ impl WatchStream {
 
 impl Drop for WatchStream {
     fn drop(&mut self) {
-        lock(&self.group).remove_stream(self.id);
+        self.group.lock().remove_stream(self.id);
         self.watches.unregister_stream(self.tenant);
     }
 }

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use parking_lot::Mutex;
 use skerry_base::time::{Clock as _, SystemClock};
 use skerry_client::grpc::scheduler_client::SchedulerError;
 use skerry_client::grpc::{GrpcOptions, GrpcTransport, SchedulerClient};
@@ -76,7 +77,7 @@ impl ClientPool {
                 Client::new(Arc::new(transport), None).with_options(options)
             })
         };
-        let mut clients = self.clients.lock().expect("no holder panics");
+        let mut clients = self.clients.lock();
         let both = clients.get(peer, peer.ip(), SystemClock.monotonic(), new);
         Ok(both.each_ref().map(|client| client.in_keyspace(keyspace)))
     }
@@ -91,9 +92,10 @@ impl ClientPool {
     }
 
     async fn keyspace(&self, scheduler: &SchedulerClient, name: &str) -> Result<KeyspaceId> {
-        let known = || self.keyspaces.lock().expect("no holder panics");
         let now = SystemClock.monotonic();
-        if let Some((id, _)) = known().get(name).filter(|(_, at)| now < *at + KEYSPACE_CACHE_TTL) {
+        if let Some((id, _)) =
+            self.keyspaces.lock().get(name).filter(|(_, at)| now < *at + KEYSPACE_CACHE_TTL)
+        {
             return Ok(*id);
         }
         let id = match scheduler.keyspace(name).await {
@@ -108,7 +110,7 @@ impl ClientPool {
                 format!("no enabled keyspace is called {}", quote_truncated(name)),
             )
         })?;
-        known().insert(name.to_string(), (id, now));
+        self.keyspaces.lock().insert(name.to_string(), (id, now));
         Ok(id)
     }
 }

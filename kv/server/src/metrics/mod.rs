@@ -6,9 +6,10 @@
 //! **Invariant.** No label value comes from a client, so cardinality is bounded. Checked by
 //! `a_client_cannot_create_a_label_value`.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prometheus::core::Collector;
 use prometheus::{
     HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, Opts, Registry,
@@ -131,12 +132,12 @@ impl Metrics {
 
     /// Adds numbers that are read at each scrape.
     pub fn add_source(&self, source: MetricsSource) {
-        self.sources.lock().unwrap_or_else(PoisonError::into_inner).push(source);
+        self.sources.lock().push(source);
     }
 
     /// Drops all sources, because they may hold components that are about to close.
     pub fn clear_sources(&self) {
-        self.sources.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.sources.lock().clear();
     }
 
     /// Counts a completed request. `method` must be a name the server knows, never raw client input.
@@ -163,7 +164,7 @@ impl Metrics {
     /// Renders all metrics in the Prometheus text format.
     pub fn render(&self) -> String {
         let mut readings = Vec::new();
-        for source in self.sources.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+        for source in self.sources.lock().iter() {
             readings.extend(source());
         }
         render(self.registry.gather(), &readings)

@@ -13,10 +13,10 @@
 
 use std::cmp::Reverse;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use prometheus::core::Metric as _;
 use prometheus::{Histogram, HistogramOpts, HistogramVec, Registry};
 use skerry_base::time::{Clock, SystemClock, splitmix64};
@@ -118,11 +118,11 @@ impl RequestRecorder {
         let key = &subject.key[..subject.key.len().min(KEY_BYTES_MAX)];
         // The clock serves as a source of chance that threads do not have to share.
         if splitmix64(began.as_nanos() as u64).is_multiple_of(SAMPLE_ONE_IN) && !key.is_empty() {
-            self.interval().hot_keys.count(subject.region_id, key, subject.access);
+            self.interval.lock().hot_keys.count(subject.region_id, key, subject.access);
         }
         if let Some(slow_log) = self.slow_log.as_ref().filter(|log| log.is_slow(total)) {
             log_slow(&slow_log.logger, subject, key, times);
-            let slowest = &mut self.interval().slowest;
+            let slowest = &mut self.interval.lock().slowest;
             slowest.push(slow_request(subject, key, times));
             slowest.sort_by_key(|request| Reverse(request.total_us));
             slowest.truncate(REPORTED_MAX);
@@ -137,7 +137,7 @@ impl RequestRecorder {
 
     /// Returns the activity since the last call.
     pub fn take_activity(&self) -> Activity {
-        let mut interval = self.interval();
+        let mut interval = self.interval.lock();
         let started_at = SystemClock.monotonic();
         let counts = self.durations.each_ref().map(bucket_counts);
         let past = std::mem::replace(
@@ -160,10 +160,6 @@ impl RequestRecorder {
             slow: past.slowest,
             hot_keys: hot_keys.map(estimate).collect(),
         }
-    }
-
-    fn interval(&self) -> MutexGuard<'_, IntervalStats> {
-        self.interval.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -4,9 +4,10 @@
 //! The generation grows only while the scheduler accepts the store, so an old copy cannot catch up by running.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skerry_base::time::splitmix64;
 use skerry_proto::nodepb::Watermark;
 use skerry_raftstore::engine::files::replace_file;
@@ -39,12 +40,12 @@ impl Generation {
     }
 
     pub(super) fn get(&self) -> (u64, Watermark) {
-        *self.state()
+        *self.state.lock()
     }
 
     /// Takes note of a heartbeat that the scheduler has accepted.
     pub(super) fn on_heartbeat_accepted(&self, watermark: Watermark) {
-        self.state().1 = watermark;
+        self.state.lock().1 = watermark;
         self.heartbeat_accepted.notify_one();
     }
 
@@ -54,7 +55,7 @@ impl Generation {
         let numbers = [generation + 1, incarnation, timestamp_limit_ms, id_bound];
         let content = serde_json::json!([numbers, checksum(&numbers)]).to_string();
         if tokio::task::block_in_place(|| replace_file(&self.path, content.as_bytes())).is_ok() {
-            self.state().0 += 1;
+            self.state.lock().0 += 1;
         }
     }
 
@@ -65,10 +66,6 @@ impl Generation {
             self.advance();
             tokio::time::sleep(SAVE_INTERVAL_MIN).await;
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, (u64, Watermark)> {
-        self.state.lock().expect("no holder panics")
     }
 }
 

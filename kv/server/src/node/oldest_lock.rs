@@ -1,8 +1,9 @@
 //! Finds the oldest lock that holds back a resolved timestamp on this store, for its heartbeats (`report`).
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skerry_net::KeyScopes;
 use skerry_proto::codec::keyspace_of;
 use skerry_proto::nodepb::OldLock;
@@ -29,7 +30,7 @@ pub(super) async fn run(
     loop {
         tokio::time::sleep(SCAN_INTERVAL).await;
         match search(&txn, &scopes).await {
-            Ok(found) => *latest.lock().expect("no holder panics") = found,
+            Ok(found) => *latest.lock() = found,
             Err(error) => debug!(logger, "the search for old locks failed"; "reason" => %error),
         }
     }

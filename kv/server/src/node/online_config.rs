@@ -1,8 +1,9 @@
 //! A running store's configuration: its file with the scheduler's overrides ([`crate::config::online`]).
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 
+use parking_lot::Mutex;
 use skerry_proto::nodepb;
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_scheduler::cluster::overrides::SettingValues;
@@ -51,7 +52,7 @@ impl OnlineConfig {
     }
 
     pub(super) fn report(&self) -> nodepb::Settings {
-        self.report.lock().expect("no holder panics").clone()
+        self.report.lock().clone()
     }
 
     /// Whether the report has changed since the last call.
@@ -61,7 +62,7 @@ impl OnlineConfig {
 
     /// If the overrides are new, applies them to the log, the engine and all that watch, and returns the result.
     pub(super) fn update(&self, overrides: SettingValues, engine: &RocksEngine) -> Option<Config> {
-        let mut report = self.report.lock().expect("no holder panics");
+        let mut report = self.report.lock();
         if report.overrides == overrides {
             return None;
         }

@@ -1,9 +1,10 @@
 //! What a store reports about itself beyond PD's statistics (`proto/proto/nodepb.proto`), and what it learns in return.
 
 use std::path::Path;
-use std::sync::{Arc, LazyLock, Mutex};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skerry_base::metrics::process;
 use skerry_base::time::{CLOCK_TOLERANCE_MS, Clock, ClusterClock, SystemClock, cores, entropy};
 use skerry_net::Dialer;
@@ -27,7 +28,7 @@ const CPU_SAMPLE_MS_MIN: u64 = 2_000;
 pub(super) fn process_stats() -> ProcessStats {
     /// With the processor seconds until then.
     static LAST: Mutex<Option<(ProcessStats, f64)>> = Mutex::new(None);
-    let mut last = LAST.lock().expect("no holder panics");
+    let mut last = LAST.lock();
     let is_first = last.is_none();
     let (stats, used) = last.get_or_insert_default();
     let uptime_ms =
@@ -84,7 +85,7 @@ impl ReportSources {
         let ids = || regions.iter().map(|region| region.id);
         let peer_ids = regions.iter().flat_map(|region| &region.peers).map(|peer| peer.id);
         let led = regions.iter().filter(|region| store.local_leader(region.region_id()).is_some());
-        let inconsistent = self.inconsistent_regions.lock().expect("no holder panics");
+        let inconsistent = self.inconsistent_regions.lock();
         StoreReport {
             node: Some(node_report(*PROCESS_ID, &self.clock, &self.dialer, Some(process_stats()))),
             generation,
@@ -93,7 +94,7 @@ impl ReportSources {
             safe_point,
             led_regions: led.map(|region| region.id).collect(),
             inconsistent_regions: ids().filter(|id| inconsistent.contains(id)).collect(),
-            oldest_lock: self.oldest_lock.lock().expect("no holder panics").clone(),
+            oldest_lock: self.oldest_lock.lock().clone(),
         }
     }
 

@@ -9,10 +9,11 @@
 //! Checked by `a_record_is_dropped_only_by_a_scheduler_that_knows_all_tenants`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
+use parking_lot::{Mutex, RwLock};
 use skerry_etcd::host::Consistency;
 use skerry_etcd::reader::TenantReader;
 use skerry_etcd::{Error, Host, Result, TenantId};
@@ -76,7 +77,7 @@ impl EtcdTenants {
 
     /// Also returns a tenant that is being deleted.
     pub fn get(&self, id: TenantId) -> Option<Arc<Tenant>> {
-        self.records().by_id.get(&id).cloned()
+        self.records.read().by_id.get(&id).cloned()
     }
 
     /// Whether a promoted standby has taken the cluster's place.
@@ -85,7 +86,7 @@ impl EtcdTenants {
     }
 
     pub fn get_by_name(&self, name: &str) -> Option<Arc<Tenant>> {
-        self.records().by_name.get(name).cloned()
+        self.records.read().by_name.get(name).cloned()
     }
 
     /// Returns a tenant that is not deleted. Asks the scheduler if it is not known here.
@@ -145,7 +146,7 @@ impl EtcdTenants {
 
     /// Call it when a tenant's replica has applied a write, or its role has changed. It does not block.
     pub fn mark_dirty(&self, id: TenantId) {
-        let is_new = self.dirty().insert(id);
+        let is_new = self.dirty.lock().insert(id);
         // A leader waits for the record of a new tenant, and an operator for the end of a deletion.
         if is_new && self.get(id).is_none_or(|tenant| tenant.is_deleted) {
             self.sync_requested.notify_one();
@@ -185,7 +186,7 @@ impl EtcdTenants {
                 }
                 self.install(&own).into_iter().for_each(&changed);
             }
-            let is_unused = self.records().by_id.is_empty() && local().is_empty();
+            let is_unused = self.records.read().by_id.is_empty() && local().is_empty();
             sleep(SYNC_INTERVAL_MIN).await;
             let pause = if is_unused { IDLE_SYNC_INTERVAL } else { SYNC_INTERVAL };
             let _ = timeout(pause, self.sync_requested.notified()).await;
@@ -193,7 +194,7 @@ impl EtcdTenants {
     }
 
     async fn sync(&self, host: &Host, cursor: Option<Cursor>) -> Option<SyncResponse> {
-        let touched = std::mem::take(&mut *self.dirty());
+        let touched = std::mem::take(&mut *self.dirty.lock());
         let mut reports = Vec::new();
         for id in touched {
             if !host.is_leader(id) {
@@ -204,7 +205,7 @@ impl EtcdTenants {
             {
                 reports.push(report);
             } else {
-                self.dirty().insert(id);
+                self.dirty.lock().insert(id);
             }
         }
         let request = SyncRequest {
@@ -217,8 +218,10 @@ impl EtcdTenants {
         // The heartbeat task logs scheduler outages.
         let response = self.scheduler.sync_etcd_tenants(&request).await.ok().flatten();
         match &response {
-            Some(it) => self.dirty().extend(it.report_again.iter().copied().map(TenantId)),
-            None => self.dirty().extend(request.reports.iter().map(|it| TenantId(it.tenant_id))),
+            Some(it) => self.dirty.lock().extend(it.report_again.iter().copied().map(TenantId)),
+            None => {
+                self.dirty.lock().extend(request.reports.iter().map(|it| TenantId(it.tenant_id)))
+            }
         }
         response
     }
@@ -244,18 +247,10 @@ impl EtcdTenants {
     }
 
     fn install(&self, response: &SyncResponse) -> Vec<TenantId> {
-        let changed = self.records.write().expect("no holder panics").install(response);
+        let changed = self.records.write().install(response);
         let ids = response.tenants.iter().map(|it| it.id).chain(response.gone.iter().copied());
-        self.dirty().extend(ids.map(TenantId));
+        self.dirty.lock().extend(ids.map(TenantId));
         changed
-    }
-
-    fn records(&self) -> RwLockReadGuard<'_, TenantCache> {
-        self.records.read().expect("no holder panics")
-    }
-
-    fn dirty(&self) -> MutexGuard<'_, BTreeSet<TenantId>> {
-        self.dirty.lock().expect("no holder panics")
     }
 }
 

@@ -248,7 +248,7 @@ impl Heartbeats {
 mod tests {
     //! Tests the contents of each heartbeat. The tests drive the ticks.
 
-    use std::sync::Mutex;
+    use parking_lot::Mutex;
 
     use super::*;
     use crate::fixtures::{
@@ -271,14 +271,14 @@ mod tests {
 
     impl StatsSource for Present {
         fn store_stats(&self) -> pdpb::StoreStats {
-            *self.beats.lock().expect("no holder panics") += 1;
+            *self.beats.lock() += 1;
             std::thread::park_timeout(self.delay);
             pdpb::StoreStats { store_id: 1, ..Default::default() }
         }
 
         fn request_region_reports(&self, is_new_stream: bool) {
-            let beat = *self.beats.lock().expect("no holder panics");
-            self.asked.lock().expect("no holder panics").push((beat, is_new_stream));
+            let beat = *self.beats.lock();
+            self.asked.lock().push((beat, is_new_stream));
         }
 
         fn registration(&self) -> metapb::Store {
@@ -317,7 +317,7 @@ mod tests {
             heartbeats.tick().await.expect("the scheduler is there");
         }
         heartbeats.forward(report(4));
-        assert_eq!(*present.asked.lock().expect("no panic"), [(0, true), (3, false), (6, false)]);
+        assert_eq!(*present.asked.lock(), [(0, true), (3, false), (6, false)]);
         assert_eq!(
             (scheduler.call_count("put_store"), scheduler.call_count("store_heartbeat")),
             (1, 7)
@@ -343,7 +343,7 @@ mod tests {
             heartbeats.tick().await.expect("the member passes it on");
         }
         assert_eq!(member.call_count("put_store"), 3, "each tick has tried the leader");
-        assert_eq!(*present.asked.lock().expect("no panic"), [(0, true)]);
+        assert_eq!(*present.asked.lock(), [(0, true)]);
     }
 
     #[tokio::test]
@@ -375,7 +375,7 @@ mod tests {
         assert!(!beat().await && !beat().await);
         scheduler.state().is_unavailable = false;
         assert!(beat().await && beat().await);
-        let asked = present.asked.lock().expect("no panic").clone();
+        let asked = present.asked.lock().clone();
         assert_eq!(asked.iter().map(|(_, is_new)| *is_new).collect::<Vec<_>>(), [true, true]);
         wait_until("there is a new stream", || scheduler.call_count("region_heartbeat") == 2).await;
         assert_eq!(scheduler.call_count("put_store"), 3, "one of them in vain");

@@ -4,8 +4,9 @@
 //! Every store runs the service, but only the leader of the first region is the detector. Any other store rejects calls
 //! and clears its wait-for graph; the waits are reported again to the new detector.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use skerry_base::time::{Clock, SystemClock};
 use skerry_net::KeyScopes;
 use skerry_proto::deadlock::deadlock_server::Deadlock;
@@ -47,7 +48,7 @@ impl DeadlockService {
 
     /// Locks the wait-for graph. If this store is not the detector, clears the graph and fails.
     fn detector(&self) -> Result<MutexGuard<'_, Detector>, Status> {
-        let mut detector = self.detector.lock().expect("nothing panics while it holds this lock");
+        let mut detector = self.detector.lock();
         if (self.is_detector)() {
             return Ok(detector);
         }

@@ -20,7 +20,7 @@
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::http::request::Parts;
@@ -28,6 +28,7 @@ use axum::http::{HeaderValue, Request, Response};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
 use hyper::body::Body as _;
+use parking_lot::Mutex;
 use skerry_base::time::{Clock as _, SystemClock};
 use skerry_client::grpc::endpoint;
 use skerry_net::admission::{AdmittedCall, RequestReader, Reservation};
@@ -99,7 +100,7 @@ impl Forwarder {
         if !self.is_store(address).await {
             return Err(no_store());
         }
-        let mut upstreams = locked(&upstreams.0);
+        let mut upstreams = upstreams.0.lock();
         if let Some((channel, _)) = upstreams.get(address) {
             return Ok(channel.clone());
         }
@@ -113,7 +114,7 @@ impl Forwarder {
 
     /// Waits for the scheduler only if the address is unknown: clients give a forwarded call little time.
     async fn is_store(&self, address: &str) -> bool {
-        let is_known = || match &locked(&self.stores).addresses {
+        let is_known = || match &self.stores.lock().addresses {
             Some(addresses) => addresses.iter().any(|it| it == address),
             None => self.resolver.has_address(address),
         };
@@ -125,7 +126,7 @@ impl Forwarder {
     }
 
     fn update_stores(&self) -> Option<tokio::task::JoinHandle<()>> {
-        let mut list = locked(&self.stores);
+        let mut list = self.stores.lock();
         let now = SystemClock.monotonic();
         (now >= list.next_refresh).then(|| {
             list.next_refresh = now + STORE_REFRESH_INTERVAL;
@@ -133,7 +134,7 @@ impl Forwarder {
             let stores = self.stores.clone();
             tokio::spawn(async move {
                 let addresses = resolver.fetch_all().await;
-                locked(&stores).addresses = addresses;
+                stores.lock().addresses = addresses;
             })
         })
     }
@@ -234,8 +235,4 @@ fn transport_error_status(error: &(dyn Error + 'static)) -> Status {
 
 fn unknown_outcome() -> Status {
     Status::unknown("the outcome is unknown: the call was forwarded, and its response is missing")
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("no holder panics")
 }

@@ -18,9 +18,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skerry_client::grpc::describe_status;
 use skerry_net::Dialer;
 use skerry_proto::raft_serverpb::RaftMessage;
@@ -151,14 +152,14 @@ impl RaftTransport {
             let task = ConnectionTask::new(self.shared.clone(), store_id, queue.clone());
             (queue, self.runtime.spawn(task.run()).abort_handle())
         };
-        let mut connections = self.connections.lock().expect("no holder panics");
+        let mut connections = self.connections.lock();
         connections.entry(store_id).or_insert_with(open).0.clone()
     }
 }
 
 impl Drop for RaftTransport {
     fn drop(&mut self) {
-        let connections = self.connections.get_mut().expect("no holder panics");
+        let connections = self.connections.get_mut();
         for (_, task) in connections.values() {
             task.abort();
         }

@@ -11,9 +11,10 @@ use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 
+use parking_lot::Mutex;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::tikvpb::BatchRaftMessage;
 use skerry_storage::storage::DiskSpace;
@@ -65,13 +66,9 @@ impl SendQueue {
         SendQueue { state: Mutex::new(State { pending, connection: None }), arrived: Notify::new() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no holder panics")
-    }
-
     /// Accepts the messages that fit, and returns the rest.
     pub(super) fn enqueue(&self, messages: Vec<RaftMessage>) -> Vec<RaftMessage> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let refused = messages.into_iter().filter_map(|it| state.pending.push(it).err()).collect();
         match state.connection {
             Some(_) => state.write(),
@@ -82,19 +79,19 @@ impl SendQueue {
 
     /// Resolves when a message is queued. Only for a queue without a connection.
     pub(super) async fn wait_for_messages(&self) {
-        while self.lock().pending.messages.is_empty() {
+        while self.state.lock().pending.messages.is_empty() {
             self.arrived.notified().await;
         }
     }
 
     #[cfg(test)]
     pub(super) fn take_batch(&self) -> BatchRaftMessage {
-        self.lock().pending.take_batch()
+        self.state.lock().pending.take_batch()
     }
 
     /// Closes the connection, if there is one, and takes all messages.
     pub(super) fn clear(&self) -> VecDeque<RaftMessage> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         (state.connection, state.pending.bytes) = (None, 0);
         std::mem::take(&mut state.pending.messages)
     }
@@ -104,10 +101,10 @@ impl SendQueue {
     pub(super) async fn write_to<Never>(&self, socket: impl AsyncWrite + Send + 'static) -> Never {
         let socket = Box::pin(socket);
         let waker = Waker::noop().clone();
-        self.lock().connection =
+        self.state.lock().connection =
             Some(ConnectionWriter { socket, frame: Vec::new(), written: 0, waker });
         poll_fn(|context| {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             for connection in state.connection.iter_mut() {
                 connection.waker.clone_from(context.waker());
             }
@@ -119,7 +116,7 @@ impl SendQueue {
 
     /// Sends an empty batch, unless the connection is busy with another.
     pub(super) fn ping(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if let Some(connection) =
             state.connection.as_mut().filter(|connection| connection.frame.is_empty())
         {

@@ -11,9 +11,10 @@
 //! `a_store_that_has_left_is_forgotten_for_good`.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skerry_proto::metapb::NodeState;
 use skerry_proto::types::StoreId;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch, keys};
@@ -71,7 +72,7 @@ impl AddressResolver {
     }
 
     pub async fn address(&self, store_id: StoreId) -> SchedulerResult<String> {
-        let old = self.cache.entries().get(&store_id).cloned();
+        let old = self.cache.entries.lock().get(&store_id).cloned();
         let Some(old) = old else {
             return self.fetch(store_id).await;
         };
@@ -88,7 +89,7 @@ impl AddressResolver {
         let unknown = || SchedulerError::Unreachable("its address is not known yet".to_string());
         let store = self.scheduler.as_ref().ok_or_else(unknown)?.store(store_id).await?;
         if store.node_state() == NodeState::Removed || store.address.is_empty() {
-            if self.cache.entries().remove(&store_id).is_some() {
+            if self.cache.entries.lock().remove(&store_id).is_some() {
                 self.persist(store_id);
             }
             return Err(SchedulerError::NotFound(format!("{store_id} has left the cluster")));
@@ -106,17 +107,17 @@ impl AddressResolver {
 
     /// Returns the stores whose addresses are known.
     pub(crate) fn stores(&self) -> Vec<StoreId> {
-        self.cache.entries().keys().copied().collect()
+        self.cache.entries.lock().keys().copied().collect()
     }
 
     /// Whether a store was last known to be at `address`.
     pub(crate) fn has_address(&self, address: &str) -> bool {
-        self.cache.entries().values().any(|known| known.address == address)
+        self.cache.entries.lock().values().any(|known| known.address == address)
     }
 
     /// Marks the address for refresh: it was unreachable, or another store responded there.
     pub fn invalidate(&self, store_id: StoreId) {
-        if let Some(known) = self.cache.entries().get_mut(&store_id) {
+        if let Some(known) = self.cache.entries.lock().get_mut(&store_id) {
             known.is_stale = true;
         }
     }
@@ -124,7 +125,7 @@ impl AddressResolver {
     /// Records an address reported by the scheduler or by the store itself.
     pub fn set_address(&self, store_id: StoreId, address: &str) {
         let new = CachedAddress { address: address.to_string(), is_stale: false };
-        let old = self.cache.entries().insert(store_id, new);
+        let old = self.cache.entries.lock().insert(store_id, new);
         if old.is_none_or(|old| old.address != address) {
             self.persist(store_id);
         }
@@ -140,16 +141,12 @@ impl AddressResolver {
 }
 
 impl AddressCache {
-    fn entries(&self) -> MutexGuard<'_, BTreeMap<StoreId, CachedAddress>> {
-        self.entries.lock().expect("nothing panics while it holds this lock")
-    }
-
     fn write(&self, store_id: StoreId) {
         let Some(engine) = &self.engine else { return };
-        let _turn = self.write_lock.lock().expect("nothing panics while it holds this lock");
+        let _turn = self.write_lock.lock();
         let mut batch = WriteBatch::new();
         let key = keys::store_address(store_id.get());
-        match self.entries().get(&store_id) {
+        match self.entries.lock().get(&store_id) {
             Some(known) => batch.put(ColumnFamily::Raft, key, known.address.clone()),
             None => batch.delete(ColumnFamily::Raft, key),
         }

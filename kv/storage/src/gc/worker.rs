@@ -14,10 +14,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use skerry_base::time::splitmix64;
 use skerry_client::locks::TxnStatusClient;
 use skerry_proto::etcd::TenantId;
@@ -105,7 +106,7 @@ impl GcWorker {
 
     /// Builds the next report. The caller fills in the header.
     pub fn build_report(&self) -> ReportRequest {
-        let mut progress = self.progress();
+        let mut progress = self.progress.lock();
         ReportRequest {
             header: None,
             store_id: self.deps.store_id.get(),
@@ -135,7 +136,7 @@ impl GcWorker {
     ) -> bool {
         self.deps.txn.safe_points().update(Ts::from(order.safe_point), asked_at, lease);
         self.deps.txn.safe_points().raise_gc_safe_point(Ts::from(order.collect_to));
-        let mut progress = self.progress();
+        let mut progress = self.progress.lock();
         if progress.task.resolve_to != order.resolve_to {
             // Progress counts for one order only. A restarted scheduler may order the same safe point again later,
             // and then needs every range reported again.
@@ -154,7 +155,7 @@ impl GcWorker {
 
     /// Called when a report may not have arrived. Forgets the resolved regions, which are cheap to check again.
     pub fn on_report_lost(&self) {
-        let mut progress = self.progress();
+        let mut progress = self.progress.lock();
         progress.resolved.clear();
         progress.resolve_attempted_to = 0;
     }
@@ -166,7 +167,7 @@ impl GcWorker {
         P: Fn(u64) -> F,
         F: Future<Output = ()>,
     {
-        let order = self.progress().task.clone();
+        let order = self.progress.lock().task.clone();
         let enforced = self.enforced_safe_point();
         let mut obstacle = String::new();
         let mut dropped = 0;
@@ -176,7 +177,7 @@ impl GcWorker {
         if order.collect_to > 0 && order.collect_to <= enforced {
             dropped = self.collect(order.collect_to, &mut obstacle, pace).await;
         }
-        self.progress().last_error = obstacle;
+        self.progress.lock().last_error = obstacle;
         dropped
     }
 
@@ -185,7 +186,7 @@ impl GcWorker {
         let GcDeps { txn, client, .. } = &self.deps;
         for region in (self.deps.led_regions)() {
             let region_key = id_and_version(&region);
-            if self.progress().resolved.get(&region_key) == Some(&up_to) {
+            if self.progress.lock().resolved.get(&region_key) == Some(&up_to) {
                 continue;
             }
             let context = self.context(&region);
@@ -193,7 +194,7 @@ impl GcWorker {
                 Some(_) => Ok(()),
                 None => resolve_region(txn, &context, Ts::from(up_to), &**client).await,
             };
-            let mut progress = self.progress();
+            let mut progress = self.progress.lock();
             match result {
                 Ok(()) => {
                     progress.resolved.insert(region_key, up_to);
@@ -207,7 +208,7 @@ impl GcWorker {
                 Err(error) => *obstacle = format!("locks of region {}: {error}", region.id),
             }
         }
-        self.progress().resolve_attempted_to = up_to;
+        self.progress.lock().resolve_attempted_to = up_to;
     }
 
     /// Collects the remaining regions. Stops early if a new order to resolve locks arrives.
@@ -216,14 +217,14 @@ impl GcWorker {
         P: Fn(u64) -> F,
         F: Future<Output = ()>,
     {
-        let before = self.progress().records_dropped;
+        let before = self.progress.lock().records_dropped;
         let queue = Mutex::new(self.pending_regions(up_to).into_iter());
-        let next = || queue.lock().expect("nothing panics while it holds this lock").next();
+        let next = || queue.lock().next();
         let work = |_| async {
             let mut failure = None;
             while let Some(region) = next() {
                 let result = self.collect_if_needed(&region, Ts::from(up_to), &pace).await;
-                let mut progress = self.progress();
+                let mut progress = self.progress.lock();
                 progress.visit_count += 1;
                 let visit = RegionGcState {
                     visit_order: progress.visit_count,
@@ -253,7 +254,7 @@ impl GcWorker {
         {
             *obstacle = failure;
         }
-        self.progress().records_dropped - before
+        self.progress.lock().records_dropped - before
     }
 
     /// Collects a region, unless it is known to have no garbage. Returns its new [`RegionGcState::last_clean_scan`].
@@ -272,7 +273,7 @@ impl GcWorker {
             }
             None => None,
         };
-        let clean = self.progress().region_states[&region.id].last_clean_scan;
+        let clean = self.progress.lock().region_states[&region.id].last_clean_scan;
         if let Some((index, next_garbage)) = clean {
             planted!(LaterGarbageOverlooked, let next_garbage = Ts::MAX);
             planted!(WriteAfterSearchOverlooked, let applied = Some(index));
@@ -281,7 +282,7 @@ impl GcWorker {
             }
         }
         let pace = |bytes, records: u64| {
-            self.progress().records_dropped += records;
+            self.progress.lock().records_dropped += records;
             pace(bytes)
         };
         let next_garbage = collect_region(txn, &self.context(region), up_to, pace).await?;
@@ -293,7 +294,7 @@ impl GcWorker {
         let mut led = (self.deps.led_regions)();
         let present: BTreeSet<(u64, u64)> =
             led.iter().map(|region| id_and_version(region)).collect();
-        let mut progress = self.progress();
+        let mut progress = self.progress.lock();
         // Forget regions that have split or are now led by another store.
         progress.collected.retain(|region_key, _| present.contains(region_key));
         progress.resolved.retain(|region_key, _| present.contains(region_key));
@@ -324,10 +325,6 @@ impl GcWorker {
     fn context(&self, region: &metapb::Region) -> RequestContext {
         let GcDeps { store_id, txn, .. } = &self.deps;
         RequestContext::for_local_leader(region, *store_id, txn.key_codec().version)
-    }
-
-    fn progress(&self) -> MutexGuard<'_, Progress> {
-        self.progress.lock().expect("nothing panics while it holds this lock")
     }
 }
 

@@ -8,9 +8,10 @@
 //! | wants the newest version, at [`Ts::MAX`] | the primary lock of a two-phase commit | ignores the lock |
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use skerry_proto::types::Ts;
 
 use super::error::{self, Error};
@@ -39,12 +40,12 @@ pub struct BypassedLocks(Arc<Mutex<BTreeMap<(Ts, Bytes), Lock>>>);
 impl BypassedLocks {
     fn add(&self, lock: &Lock) {
         let bare = Lock::new(lock.kind, lock.primary.clone(), lock.start_ts, lock.ttl_ms);
-        let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = self.0.lock();
         locks.insert((lock.start_ts, lock.primary.clone()), bare);
     }
 
     pub fn take(&self) -> Vec<Lock> {
-        let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = self.0.lock();
         std::mem::take(&mut *locks).into_values().collect()
     }
 }

@@ -28,14 +28,15 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::Bound::{Included, Unbounded};
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
 use futures_util::future::join_all;
 use futures_util::stream::{self, Stream, StreamExt};
+use parking_lot::Mutex;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::metapb::Region;
 use skerry_proto::region::compare_ends;
@@ -153,7 +154,7 @@ impl Cuts {
             return None;
         }
         let mut releases = Vec::new();
-        for cut in self.lock().values_mut() {
+        for cut in self.cuts.lock().values_mut() {
             if let CutStage::Holding(_, waiting) = &mut cut.stage {
                 let (sender, release) = oneshot::channel();
                 waiting.push(sender);
@@ -170,7 +171,7 @@ impl Cuts {
 
     pub fn release(&self, id: u64) {
         self.update(|cuts| drop(cuts.remove(&id)));
-        self.deletion_delays().remove(&id);
+        self.deletion_delays.lock().remove(&id);
     }
 
     /// If there is no cut, lets none get its views until the result is dropped. A pinned cut takes no newer ones.
@@ -187,11 +188,11 @@ impl Cuts {
 
     pub fn release_all(&self) {
         self.update(BTreeMap::clear);
-        self.deletion_delays().clear();
+        self.deletion_delays.lock().clear();
     }
 
     fn delay_deletions(&self, id: u64, now: Duration) {
-        let mut delays = self.deletion_delays();
+        let mut delays = self.deletion_delays.lock();
         delays.retain(|other, end| *other != id && now < *end);
         if delays.len() >= DELETION_DELAYS_MAX
             && let Some((&first, _)) = delays.iter().min_by_key(|(_, end)| **end)
@@ -201,21 +202,13 @@ impl Cuts {
         delays.insert(id, now + DELETION_DELAY);
     }
 
-    fn deletion_delays(&self) -> MutexGuard<'_, BTreeMap<u64, Duration>> {
-        self.deletion_delays.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Changes the cuts, and keeps `is_holding` true to them.
     fn update<T>(&self, change: impl FnOnce(&mut BTreeMap<u64, Cut>) -> T) -> T {
-        let mut cuts = self.lock();
+        let mut cuts = self.cuts.lock();
         let result = change(&mut cuts);
         let is_holding = cuts.values().any(|cut| matches!(cut.stage, CutStage::Holding(..)));
         self.is_holding.store(is_holding, Ordering::SeqCst);
         result
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Cut>> {
-        self.cuts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -326,7 +319,7 @@ impl RawStore {
     }
 
     pub fn are_deletions_delayed(&self) -> bool {
-        self.cuts.deletion_delays().values().any(|end| self.clock.monotonic() < *end)
+        self.cuts.deletion_delays.lock().values().any(|end| self.clock.monotonic() < *end)
     }
 
     /// Marks the cut as still in use.
@@ -399,7 +392,7 @@ mod tests {
         for id in 0..100 {
             cuts.delay_deletions(id, Duration::from_millis(id));
         }
-        assert!(cuts.deletion_delays().keys().copied().eq(36..100));
+        assert!(cuts.deletion_delays.lock().keys().copied().eq(36..100));
     }
 
     fn view([start, end]: [&'static str; 2], term: u64, version: u64) -> RegionView {

@@ -13,8 +13,10 @@
 //! `a_command_without_memory_has_written_nothing`.
 
 use std::cell::RefCell;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 pub use skerry_net::admission::ResourceGroup;
 use skerry_net::admission::{Reservation, UNACCOUNTED_BYTES_MAX};
@@ -69,7 +71,7 @@ impl RequestAccount {
 
     /// If a charge has failed for now, returns the bytes for the next attempt and the request's deadline.
     pub fn retry_requirement(&self) -> Option<(usize, Duration)> {
-        let state = self.lock();
+        let state = self.0.lock();
         state.is_out_of_memory.then(|| {
             ((RETRY_GROWTH_FACTOR * state.used_bytes).min(state.bytes_max), state.deadline)
         })
@@ -77,14 +79,10 @@ impl RequestAccount {
 
     /// Returns the memory that the response has.
     pub fn into_reservation(self) -> Reservation {
-        let State { memory, used_bytes, .. } = &mut *self.lock();
+        let State { memory, used_bytes, .. } = &mut *self.0.lock();
         // A second attempt may have got far more than it needed.
         let _shrunk = memory.try_resize(memory.bytes().min(*used_bytes + UNACCOUNTED_BYTES_MAX));
         std::mem::replace(memory, memory.empty_reservation(memory.resource_group()))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -19,10 +19,11 @@
 //! A *latch* is in memory and lasts for one request; a *lock* is Percolator's and is stored on disk.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
+use parking_lot::Mutex;
 use skerry_raftstore::engine::KeyRange;
 
 use super::stages::{Stage, wait_in_stage};
@@ -78,17 +79,17 @@ impl Latches {
 
     /// Whether any range is latched or waited for.
     pub fn has_ranges(&self) -> bool {
-        self.lock().by_key.contains_key(&RANGE_QUEUE_KEY)
+        self.queues.lock().by_key.contains_key(&RANGE_QUEUE_KEY)
     }
 
     /// How many keys are latched or waited for.
     pub fn key_count(&self) -> usize {
-        self.lock().by_key.len()
+        self.queues.lock().by_key.len()
     }
 
     /// Joins all queues atomically. If a receiver is returned, the latch is held only once it fires.
     fn enqueue(self: &Arc<Self>, target: LatchTarget) -> (Latch, Option<oneshot::Receiver<()>>) {
-        let mut queues = self.lock();
+        let mut queues = self.queues.lock();
         let ticket = queues.next_ticket;
         queues.next_ticket += 1;
         let blocked_queues = match &target {
@@ -113,7 +114,7 @@ impl Latches {
     }
 
     fn release(&self, ticket: u64, wanted: &LatchTarget) {
-        let mut queues = self.lock();
+        let mut queues = self.queues.lock();
         queues.waiting.remove(&ticket);
         let woken: Vec<_> = match wanted {
             LatchTarget::Keys(keys) => {
@@ -130,10 +131,6 @@ impl Latches {
             // If the waiter was just cancelled, dropping its latch wakes the next one.
             let _ = first.send(());
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Queues> {
-        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -295,7 +292,7 @@ mod tests {
         assert!(poll(&mut patient).is_none(), "an earlier waiter wants y");
         drop(impatient);
         assert!(poll(&mut patient).is_some());
-        assert!(latches.lock().waiting.is_empty(), "nothing is left of one that gave up");
+        assert!(latches.queues.lock().waiting.is_empty(), "nothing is left of one that gave up");
         drop(held);
         assert_eq!(latches.key_count(), 0);
     }
@@ -339,7 +336,7 @@ mod tests {
         let held: Vec<_> = ranges.iter_mut().filter_map(poll).collect();
         let mut key = want(&latches, &["k"]);
         assert!(held.len() == 1 && poll(&mut key).is_none());
-        assert_eq!(latches.lock().by_key[&b"k"[..]].len(), 2);
+        assert_eq!(latches.queues.lock().by_key[&b"k"[..]].len(), 2);
     }
 
     proptest! {

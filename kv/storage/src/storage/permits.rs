@@ -14,10 +14,11 @@
 
 use std::future::Future;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures_channel::oneshot;
 use futures_util::FutureExt as _;
+use parking_lot::{Mutex, MutexGuard};
 use skerry_raftstore::message::WriteReceipt;
 
 use super::account;
@@ -91,7 +92,7 @@ impl Permits {
 
     /// The number of waiting requests.
     pub fn waiter_count(&self) -> usize {
-        self.lock().queue.len()
+        self.state.lock().queue.len()
     }
 
     /// Whether a request waits, if only in step 4.
@@ -103,8 +104,11 @@ impl Permits {
     /// Step 4. Returns `None` at once unless the write is large.
     pub async fn acquire_large_write_share(&self, bytes: usize) -> Option<Permit> {
         let large = self.large_write_permits.as_ref().filter(|_| bytes >= LARGE_WRITE_BYTES)?;
-        let weight =
-            if self.lock().contended_bytes_left > 0 { CONTENDED_LARGE_WRITE_WEIGHT } else { 1 };
+        let weight = if self.state.lock().contended_bytes_left > 0 {
+            CONTENDED_LARGE_WRITE_WEIGHT
+        } else {
+            1
+        };
         Some(large.acquire(bytes.saturating_mul(weight)).await)
     }
 
@@ -113,7 +117,7 @@ impl Permits {
         let bytes = bytes.min(self.bytes_max);
         let guard;
         let granted = {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             state.contended_bytes_left = if bytes < LARGE_WRITE_BYTES {
                 self.bytes_max
             } else {
@@ -139,7 +143,7 @@ impl Permits {
 
     /// Releases a permit's capacity, and grants it to the waiters that now fit.
     fn release(self: &Arc<Self>, bytes: usize) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.commands_free += 1;
         state.bytes_free += bytes;
         assert!(state.commands_free <= self.commands_max && state.bytes_free <= self.bytes_max);
@@ -166,10 +170,6 @@ impl Permits {
     fn permit(self: &Arc<Self>, bytes: usize) -> Permit {
         Permit { permits: self.clone(), bytes, guards: None, submitted: None, exceeded_quota: None }
     }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// Leaves the queue when a wait ends: the requests behind a cancelled one may fit.
@@ -177,7 +177,7 @@ struct WaitGuard<'a>(&'a Arc<Permits>, Ticket);
 
 impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
-        let mut state = self.0.lock();
+        let mut state = self.0.state.lock();
         state.queue.remove(self.1);
         self.0.grant_waiters(state);
     }

@@ -11,8 +11,8 @@
 //! What it does not do: it counts no single write, so a tenant can overshoot until the next heartbeats.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, RwLock};
 
+use parking_lot::{Mutex, RwLock};
 use skerry_proto::codec::keyspace_of;
 use skerry_proto::{nodepb, quota_scope};
 
@@ -25,34 +25,34 @@ pub struct Quotas {
 
 impl Quotas {
     pub fn usage(&self) -> Option<nodepb::Usage> {
-        self.usage.lock().expect("no holder panics").clone()
+        self.usage.lock().clone()
     }
 
     pub fn set_usage(&self, usage: nodepb::Usage) {
-        *self.usage.lock().expect("no holder panics") = Some(usage);
+        *self.usage.lock() = Some(usage);
     }
 
     /// Records what the scheduler says.
     pub fn set(&self, quotas: nodepb::Quotas) {
-        *self.status.write().expect("no holder panics") = quotas;
+        *self.status.write() = quotas;
     }
 
     /// Returns the tenants that are over their quotas.
     pub fn exceeded_scopes(&self) -> BTreeSet<String> {
-        let known = self.status.read().expect("no holder panics");
+        let known = self.status.read();
         let exceeded = known.is_exceeded.iter().filter(|(_, is_exceeded)| **is_exceeded);
         exceeded.map(|(tenant, _)| tenant.clone()).collect()
     }
 
     /// Whether `quota_scope` has a quota.
     pub fn has_quota(&self, tenant: &str) -> bool {
-        self.status.read().expect("no holder panics").is_exceeded.contains_key(tenant)
+        self.status.read().is_exceeded.contains_key(tenant)
     }
 
     /// Says whose quota forbids a value at the user key `key`, from a caller with these names as a limited client.
     /// One key stands for its request, because a region is in one keyspace.
     pub fn exceeded_scope_kind(&self, key: &[u8], names: &[String]) -> Option<&'static str> {
-        let known = &self.status.read().expect("no holder panics").is_exceeded;
+        let known = &self.status.read().is_exceeded;
         let is_over = |tenant: String| known.get(&tenant) == Some(&true);
         if known.is_empty() {
             None

@@ -13,9 +13,10 @@
 //! No queue overflows: long reads wait for a [`Permit`], but for the first few of each tenant, and admission bounds
 //! the short ones. A simulator can call [`ReadPool::run_next_slice`] in place of the threads.
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 
+use parking_lot::{Condvar, Mutex};
 use skerry_base::time;
 use skerry_raftstore::engine::cache_only;
 
@@ -156,14 +157,14 @@ impl ReadPool {
 
     /// Whether a client's read waits for a thread.
     pub fn has_waiting_clients(&self) -> bool {
-        let queue = self.long.lock();
+        let queue = self.long.queue.lock();
         queue.jobs.len() > queue.jobs.group_len(ResourceGroup::Background)
     }
 
     /// Runs a long read to completion.
     pub async fn run<J: ReadJob>(&self, job: J) -> Result<J::Output> {
         let is_free = RequestAccount::current().is_some()
-            && self.long.lock().jobs.group_len(account::resource_group()) < GROUP_JOBS_MIN;
+            && self.long.queue.lock().jobs.group_len(account::resource_group()) < GROUP_JOBS_MIN;
         let permit = if is_free { None } else { Some(self.permits.acquire(1).await) };
         wait_in_stage(Stage::Other, self.long.submit(job, permit)).await
     }
@@ -216,7 +217,7 @@ impl ReadPool {
     /// Runs one slice of the first queued read. Returns `false` if there is none.
     pub fn run_next_slice(&self) -> bool {
         [&self.short, &self.long].into_iter().any(|shared| {
-            let task = shared.lock().jobs.pop();
+            let task = shared.queue.lock().jobs.pop();
             task.map(|task| shared.run_slice(task)).is_some()
         })
     }
@@ -224,7 +225,7 @@ impl ReadPool {
     /// Finishes queued jobs, rejects new ones, and joins the threads.
     pub fn stop(&self) {
         for shared in [&self.short, &self.long] {
-            let mut queue = shared.lock();
+            let mut queue = shared.queue.lock();
             queue.stopping = true;
             let threads = std::mem::take(&mut queue.threads);
             drop(queue);
@@ -253,7 +254,7 @@ impl WorkerPool {
 
     /// Returns `false` if the pool has stopped.
     fn push(self: &Arc<Self>, tenant: ResourceGroup, task: Box<dyn Task>) -> bool {
-        let mut queue = self.lock();
+        let mut queue = self.queue.lock();
         if queue.stopping {
             return false;
         }
@@ -271,7 +272,7 @@ impl WorkerPool {
     /// A thread's main loop.
     fn run(&self) {
         loop {
-            let mut queue = self.lock();
+            let mut queue = self.queue.lock();
             let task = loop {
                 if let Some(task) = queue.jobs.pop() {
                     break task;
@@ -280,7 +281,7 @@ impl WorkerPool {
                     return;
                 }
                 queue.idle_threads += 1;
-                queue = self.job_available.wait(queue).unwrap_or_else(PoisonError::into_inner);
+                self.job_available.wait(&mut queue);
                 queue.idle_threads -= 1;
             };
             drop(queue);
@@ -290,13 +291,9 @@ impl WorkerPool {
 
     fn run_slice(&self, (tenant, task): (ResourceGroup, Box<dyn Task>)) {
         if let Some(task) = task.run_slice() {
-            self.lock().jobs.push((tenant, true), 1, (tenant, task));
+            self.queue.lock().jobs.push((tenant, true), 1, (tenant, task));
             self.job_available.notify_one();
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -320,7 +317,7 @@ mod tests {
         type Output = &'static str;
 
         fn run_slice(&mut self) -> Result<Option<&'static str>> {
-            self.log.lock().unwrap().push(self.name);
+            self.log.lock().push(self.name);
             self.slices -= 1;
             Ok((self.slices == 0).then_some(self.name))
         }
@@ -354,7 +351,7 @@ mod tests {
         }
         drop(gone);
         while pool.run_next_slice() {}
-        assert_eq!(*log.lock().unwrap(), ["long", "short", "long", "gone", "long"]);
+        assert_eq!(*log.lock(), ["long", "short", "long", "gone", "long"]);
         assert!(matches!(long.as_mut().poll(&mut context), Poll::Ready(Ok("long"))));
         assert!(matches!(short.as_mut().poll(&mut context), Poll::Ready(Ok("short"))));
     }
@@ -374,7 +371,7 @@ mod tests {
             assert!((0..100).all(|_| pool.run_next_slice()));
             let _short = begin(tenant, "short", 1);
             assert!(pool.run_next_slice() && pool.run_next_slice());
-            assert!(log.lock().unwrap().contains(&"short"), "of tenant {tenant}");
+            assert!(log.lock().contains(&"short"), "of tenant {tenant}");
         }
     }
 

@@ -13,9 +13,10 @@
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skerry_base::time::{Clock, SystemClock};
 use skerry_raftstore::message::WriteReceipt;
 
@@ -147,7 +148,7 @@ impl<C: Clock> StageTimer<C> {
     /// Divides the wait for a write that has just returned. Until now all of it counted as [`Stage::Log`], because only
     /// raftstore knows when the write was proposed and committed.
     pub fn split_write_time(&self, submitted_at: Duration, written: &WriteReceipt) {
-        let mut waited = self.waited();
+        let mut waited = self.waited.lock();
         waited.move_from_log(Stage::Queue, written.proposed_at.saturating_sub(submitted_at));
         let applying = self.clock.monotonic().saturating_sub(written.committed_at);
         waited.move_from_log(Stage::Apply, applying);
@@ -155,14 +156,10 @@ impl<C: Clock> StageTimer<C> {
 
     /// Returns the times so far. They add up to the request's age.
     pub fn times(&self) -> StageTimes {
-        let mut times = *self.waited();
+        let mut times = *self.waited.lock();
         let age = self.clock.monotonic().saturating_sub(self.started_at);
         times.add(Stage::Other, age.saturating_sub(times.total()));
         times
-    }
-
-    fn waited(&self) -> MutexGuard<'_, StageTimes> {
-        self.waited.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -176,7 +173,7 @@ pub struct Span<'a, C: Clock> {
 impl<C: Clock> Drop for Span<'_, C> {
     fn drop(&mut self) {
         let waited = self.timer.clock.monotonic().saturating_sub(self.since);
-        self.timer.waited().add(self.stage, waited);
+        self.timer.waited.lock().add(self.stage, waited);
     }
 }
 

@@ -17,11 +17,12 @@
 
 use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_channel::oneshot;
 use futures_util::future::{Either, select};
+use parking_lot::Mutex;
 use skerry_proto::backuppb::ExportResponse;
 use skerry_proto::types::Ts;
 
@@ -139,7 +140,7 @@ impl ContentionManager {
             let result = attempt().await;
             let Some(key) = short_lived_lock_key(&result, ts) else { return result };
             let timeout = timeout.get_or_insert_with(|| {
-                Box::pin(sleep(self.lock().time_for_writes(LOCK_WAIT_WRITES)))
+                Box::pin(sleep(self.state.lock().time_for_writes(LOCK_WAIT_WRITES)))
             });
             // Only a key that was watched before the attempt can be waited for. Another may be free by now.
             let written = pin!(async {
@@ -163,7 +164,7 @@ impl ContentionManager {
         start_ts: Ts,
         sleep: impl Fn(Duration) -> S,
     ) {
-        let wait = self.lock().next_conflict_delay(key, self.clock.monotonic());
+        let wait = self.state.lock().next_conflict_delay(key, self.clock.monotonic());
         if !wait.is_zero() {
             let mut waiter = self.subscribe(Event::StatusChecked(start_ts));
             select(pin!(sleep(wait)), &mut waiter.woken).await;
@@ -172,7 +173,7 @@ impl ContentionManager {
 
     /// Records that transaction `start_ts` blocks a client.
     pub fn on_status_check(&self, start_ts: Ts) {
-        self.lock().wake(Event::StatusChecked(start_ts));
+        self.state.lock().wake(Event::StatusChecked(start_ts));
     }
 
     pub(super) fn begin_write(self: &Arc<Self>, keys: Vec<Key>) -> WriteGuard {
@@ -180,16 +181,12 @@ impl ContentionManager {
     }
 
     fn subscribe(&self, event: Event) -> Waiter<'_> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let (sender, woken) = oneshot::channel();
         state.last_ticket += 1;
         let id = (event, state.last_ticket);
         state.waiters.insert(id.clone(), sender);
         Waiter { contention: self, id, woken }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -225,7 +222,7 @@ struct Waiter<'a> {
 
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
-        self.contention.lock().waiters.remove(&self.id);
+        self.contention.state.lock().waiters.remove(&self.id);
     }
 }
 
@@ -239,7 +236,7 @@ pub(super) struct WriteGuard {
 impl Drop for WriteGuard {
     fn drop(&mut self) {
         let took = self.contention.clock.monotonic().saturating_sub(self.started_at);
-        let mut state = self.contention.lock();
+        let mut state = self.contention.state.lock();
         state.write_time = (state.write_time * 7 + took.min(WRITE_TIME_MAX)) / 8;
         if !state.waiters.is_empty() {
             for key in self.keys.drain(..) {

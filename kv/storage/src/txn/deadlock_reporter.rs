@@ -16,12 +16,13 @@
 use std::collections::BTreeMap;
 use std::future::{Future, pending, poll_fn};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
+use parking_lot::Mutex;
 use skerry_proto::deadlock::{
     DeadlockRequest, DeadlockRequestType, DeadlockResponse, WaitForEntry,
 };
@@ -70,7 +71,7 @@ impl ReportedWaits {
     /// Delivers a cycle found by the detector to the requests whose edge closes it.
     pub fn on_deadlock(&self, answer: &DeadlockResponse) {
         let Some(entry) = &answer.entry else { return };
-        let waits = self.lock().remove(&(entry.txn, entry.key.clone()));
+        let waits = self.waits.lock().remove(&(entry.txn, entry.key.clone()));
         for wait in waits.into_iter().flatten() {
             // The request may have stopped waiting.
             let _ = wait.send(answer.clone());
@@ -79,19 +80,19 @@ impl ReportedWaits {
 
     /// The number of reported waits.
     pub fn waiter_count(&self) -> usize {
-        self.lock().values().map(Vec::len).sum()
+        self.waits.lock().values().map(Vec::len).sum()
     }
 
     fn begin(&self, entry: &WaitForEntry) -> oneshot::Receiver<DeadlockResponse> {
         let (wait, answer) = oneshot::channel();
-        self.lock().entry((entry.txn, entry.key.clone())).or_default().push(wait);
+        self.waits.lock().entry((entry.txn, entry.key.clone())).or_default().push(wait);
         answer
     }
 
     /// Removes the finished waits for this transaction and key. Returns whether none is left.
     fn end(&self, entry: &WaitForEntry) -> bool {
         let place = (entry.txn, entry.key.clone());
-        let mut waits = self.lock();
+        let mut waits = self.waits.lock();
         let Some(of_place) = waits.get_mut(&place) else { return true };
         of_place.retain(|wait| !wait.is_canceled());
         let is_empty = of_place.is_empty();
@@ -99,10 +100,6 @@ impl ReportedWaits {
             waits.remove(&place);
         }
         is_empty
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Waits> {
-        self.waits.lock().expect("nothing panics while it holds this lock")
     }
 }
 
@@ -210,12 +207,12 @@ mod tests {
 
     impl Memory {
         fn pass(&self, milliseconds: u64) {
-            *self.now.lock().unwrap() += Duration::from_millis(milliseconds);
+            *self.now.lock() += Duration::from_millis(milliseconds);
         }
 
         /// Drains the sent messages, as (kind, waiter, holder, wait time).
         fn messages(&self) -> Vec<(DeadlockRequestType, u64, u64, u64)> {
-            let messages = std::mem::take(&mut *self.messages.lock().unwrap());
+            let messages = std::mem::take(&mut *self.messages.lock());
             let short = |message: DeadlockRequest| {
                 let kind = message.tp();
                 let entry = message.entry.unwrap();
@@ -229,19 +226,19 @@ mod tests {
 
     impl DetectorTransport for FakeTransport {
         fn send(&self, message: DeadlockRequest) {
-            self.0.messages.lock().unwrap().push(message);
+            self.0.messages.lock().push(message);
         }
 
         fn sleep(&self, span: Duration) -> SleepFuture {
             let memory = Arc::clone(&self.0);
             let end = self.now() + span;
             Box::pin(poll_fn(move |_| {
-                if *memory.now.lock().unwrap() >= end { Poll::Ready(()) } else { Poll::Pending }
+                if *memory.now.lock() >= end { Poll::Ready(()) } else { Poll::Pending }
             }))
         }
 
         fn now(&self) -> Duration {
-            *self.0.now.lock().unwrap()
+            *self.0.now.lock()
         }
     }
 
@@ -313,7 +310,7 @@ mod tests {
             DeadlockRequest { tp: DETECT.into(), entry: Some(back) },
             Duration::ZERO,
         );
-        let message = memory.messages.lock().unwrap().remove(0);
+        let message = memory.messages.lock().remove(0);
         let answer = detector.handle_request(message, Duration::ZERO).expect("a cycle");
         reporter.reported_waits().on_deadlock(&answer);
         let Some(Err(cycle)) = poll(&mut waiting) else { panic!("it would wait for ever") };

@@ -29,11 +29,12 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::Poll;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
+use parking_lot::Mutex;
 use skerry_net::KeyScopes;
 use skerry_proto::types::Ts;
 
@@ -107,7 +108,7 @@ impl LockWaits {
 
     /// Names the limited clients. Call it before the first wait.
     pub fn set_scopes(&self, scopes: KeyScopes) {
-        self.lock().scopes = scopes;
+        self.queues.lock().scopes = scopes;
     }
 
     /// Queues `waiter` for `key`, which `holder` has locked. If that would close a cycle, returns the cycle instead,
@@ -119,7 +120,7 @@ impl LockWaits {
         waiter: Ts,
         tag: &Bytes,
     ) -> std::result::Result<LockWait, Vec<LockWaitEdge>> {
-        let mut queues = self.lock();
+        let mut queues = self.queues.lock();
         if let Some(queue) = queues.by_key.get_mut(key) {
             queue.holder = holder;
         }
@@ -151,7 +152,7 @@ impl LockWaits {
 
     /// Like `wake`, given the transaction that released the lock.
     fn wake_next(self: &Arc<Self>, key: &Key, released_by: Ts) {
-        let mut queues = self.lock();
+        let mut queues = self.queues.lock();
         let oldest = queues.by_key.get(key).and_then(|queue| queue.waiters.keys().next().copied());
         let sender = oldest.and_then(|place| queues.leave(place));
         if let Some((next, queue)) = oldest.zip(queues.by_key.get_mut(key)) {
@@ -169,7 +170,7 @@ impl LockWaits {
 
     /// Returns the current wait-for edges, oldest waiter first.
     pub fn edges(&self) -> Vec<LockWaitEdge> {
-        let queues = self.lock();
+        let queues = self.queues.lock();
         let edge = |(&(waiter, _), (key, tag)): (&(Ts, u64), &(Key, Bytes))| {
             let holder = queues.by_key[key].holder;
             LockWaitEdge { waiter, holder, key: key.clone(), tag: tag.clone(), waited_ms: 0 }
@@ -179,23 +180,19 @@ impl LockWaits {
 
     /// Returns the holder of `key`, or `None` if no request waits for it.
     fn holder(&self, key: &Key) -> Option<Ts> {
-        self.lock().by_key.get(key).map(|queue| queue.holder)
+        self.queues.lock().by_key.get(key).map(|queue| queue.holder)
     }
 
     /// Whether any request is waiting for an exclusive lock on `key`.
     pub fn has_exclusive_waiter(&self, key: &Key) -> bool {
-        let queues = self.lock();
+        let queues = self.queues.lock();
         let mut places = queues.by_key.get(key).into_iter().flat_map(|queue| queue.waiters.keys());
         places.any(|place| !queues.shared_waits.contains(place))
     }
 
     /// The number of waiting requests.
     pub fn waiter_count(&self) -> usize {
-        self.lock().waits.len()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, WaitQueues> {
-        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queues.lock().waits.len()
     }
 }
 
@@ -275,7 +272,7 @@ pub struct LockWait {
 impl LockWait {
     /// Marks this as a wait for a shared lock, which does not hold back other shared requests.
     pub fn mark_shared(&self) {
-        self._guard.waits.lock().shared_waits.insert(self._guard.id);
+        self._guard.waits.queues.lock().shared_waits.insert(self._guard.id);
     }
 
     /// Has `watcher` check this wait for deadlocks.
@@ -321,7 +318,7 @@ struct QueueGuard {
 
 impl Drop for QueueGuard {
     fn drop(&mut self) {
-        let mut queues = self.waits.lock();
+        let mut queues = self.waits.queues.lock();
         queues.shared_waits.remove(&self.id);
         queues.leave(self.id);
     }
@@ -341,7 +338,7 @@ impl LockTurn {
     /// except for duplicate requests of `holder` itself, which are woken.
     pub fn end_with_holder(mut self, holder: Ts) {
         let Some(key) = self.key.take() else { return };
-        let mut queues = self.waits.lock();
+        let mut queues = self.waits.queues.lock();
         let Some(queue) = queues.by_key.get_mut(&key) else { return };
         queue.holder = holder;
         let own = queue.waiters.range((holder, 0)..=(holder, u64::MAX));

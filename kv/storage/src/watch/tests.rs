@@ -149,7 +149,7 @@ fn a_deleted_value_is_taken_from_the_log_and_only_a_leader_gives_a_position_up()
     store.0.apply(9, batch);
     let prewritten = Position { index: 11, ..BEGINNING };
     assert_eq!(store.log(prewritten, u64::MAX).0, "bv20 bc30");
-    store.0.log.lock().unwrap().remove(&(9, 11));
+    store.0.log.lock().remove(&(9, 11));
     assert_eq!([BEGINNING, prewritten].map(|it| store.log(it, u64::MAX).1), [None, None]);
     store.0.set_term(9, 7, false);
     assert_eq!(store.log(BEGINNING, u64::MAX).1, Some(BEGINNING));

@@ -28,8 +28,9 @@
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::disk::{DiskStats, ReserveFile};
@@ -173,8 +174,7 @@ impl DataDirectory {
     }
 
     pub fn manifest(&self) -> Manifest {
-        // Poisoning is harmless: the manifest is replaced by a single assignment.
-        self.manifest.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.manifest.lock().clone()
     }
 
     /// Checks `identity` against the recorded one and records any new fields. On a mismatch, the error names the
@@ -263,7 +263,7 @@ impl DataDirectory {
 
     fn replace_manifest(&self, manifest: Manifest) -> Result<()> {
         write_manifest(&self.path, &manifest)?;
-        *self.manifest.lock().unwrap_or_else(PoisonError::into_inner) = manifest;
+        *self.manifest.lock() = manifest;
         Ok(())
     }
 

@@ -26,10 +26,11 @@
 //! leaders: it sees every write of its engine.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 pub use self::cursor::SkippingCursor;
 use super::{ColumnFamily, KeyRange, Operation, TIMESTAMP_BYTES, WriteBatch};
@@ -153,7 +154,7 @@ impl EmptyRangeCache {
 
     /// Step 2.
     pub(super) fn begin_write(&self, batch: &WriteBatch) -> WriteGuard<'_> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         for operation in batch.operations() {
             let Operation::Put(family, key, _) = operation else { continue };
             planted!(PutInEmptyRange, continue);
@@ -165,7 +166,7 @@ impl EmptyRangeCache {
     }
 
     pub(super) fn begin_ingest(&self, family: ColumnFamily, ranges: &[KeyRange]) -> WriteGuard<'_> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         for subject in ScanTarget::for_family(family) {
             let entries = &mut state.entries[subject.index()];
             for range in ranges {
@@ -173,10 +174,6 @@ impl EmptyRangeCache {
             }
         }
         WriteGuard(self, state.begin())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("nothing panics while it holds this lock")
     }
 }
 
@@ -190,7 +187,7 @@ impl State {
 
 impl Drop for WriteGuard<'_> {
     fn drop(&mut self) {
-        let mut state = self.0.lock();
+        let mut state = self.0.state.lock();
         state.in_flight.retain(|number| *number != self.1);
         let ended = state.in_flight.front().map_or(state.last_sequence, |oldest| oldest - 1);
         self.0.completed_sequence.store(ended, Ordering::SeqCst);
@@ -208,7 +205,7 @@ impl EmptyRangeView {
         reverse: bool,
     ) -> Option<(Vec<KeyRange>, u64)> {
         planted!(EmptyRangeAtAnyTime if time > 0, let time = u64::MAX);
-        let State { last_sequence, entries, .. } = &mut *self.cache.lock();
+        let State { last_sequence, entries, .. } = &mut *self.cache.state.lock();
         let entries = &mut entries[subject.index()];
         let inside = overlapping(entries, &range.start, range.end_or_max());
         let mut usable = entries[inside].iter_mut().filter(|it| {
@@ -247,7 +244,7 @@ impl EmptyRangeView {
         }
         let start = Bytes::copy_from_slice(start);
         let end = Bytes::copy_from_slice(end);
-        let mut state = self.cache.lock();
+        let mut state = self.cache.state.lock();
         let now = state.last_sequence;
         let entries = &mut state.entries[subject.index()];
         let new = |start, end, empty_from| Entry {

@@ -105,7 +105,7 @@ fn a_queue_costs_little_even_for_a_view_that_lags() {
         assert!(scan(&*views[0], &all, 1, false).1 <= 2);
         assert!(scan(&*views[views.len() - 1], &all, 1, false).1 <= 90, "at {number}");
     }
-    let entries = views[0].empty_ranges().unwrap().cache.lock().entries[RAW as usize].len();
+    let entries = views[0].empty_ranges().unwrap().cache.state.lock().entries[RAW as usize].len();
     assert!(entries < 12, "{entries}");
 }
 
@@ -123,7 +123,9 @@ fn puts_into_an_emptied_queue_leave_few_entries_and_the_one_for_its_consumed_ite
     for number in (500..550).rev() {
         write(number, 9);
     }
-    assert!(engine.view().empty_ranges().unwrap().cache.lock().entries[RAW as usize].len() <= 4);
+    assert!(
+        engine.view().empty_ranges().unwrap().cache.state.lock().entries[RAW as usize].len() <= 4
+    );
     assert!(passed() <= 50);
 }
 
@@ -134,5 +136,5 @@ fn the_cache_has_a_limit() {
         let start = key(number).repeat(8 << 10);
         cache.for_view().report(ScanTarget::Keys(RAW), &start, &key(number + 1), 0);
     }
-    assert!(cache.lock().entries[RAW as usize].len() <= 64);
+    assert!(cache.state.lock().entries[RAW as usize].len() <= 64);
 }

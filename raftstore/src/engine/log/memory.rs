@@ -4,8 +4,8 @@
 //! caller.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use protobuf::Message;
 use raft::eraftpb::Entry;
 use skerry_proto::raft_serverpb::RaftLocalState;
@@ -54,12 +54,12 @@ impl MemoryLog {
 
     /// How many batches were written and not synced since.
     pub fn unsynced_batches(&self) -> usize {
-        self.content().unsynced.len()
+        self.content.lock().unsynced.len()
     }
 
     /// Simulates power loss, keeping only the oldest `surviving` unsynced batches.
     pub fn crash(&self, surviving: usize) {
-        let mut content = self.content();
+        let mut content = self.content.lock();
         let mut batches = std::mem::take(&mut content.unsynced);
         assert!(
             surviving <= batches.len(),
@@ -73,19 +73,14 @@ impl MemoryLog {
         content.visible = content.durable.clone();
     }
 
-    fn content(&self) -> MutexGuard<'_, Content> {
-        // A writer panics only while it checks its batch, before it changes anything.
-        self.content.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn with_region<T>(&self, region: u64, read: impl FnOnce(&RegionLog) -> T) -> Option<T> {
-        self.content().visible.get(&region).map(read)
+        self.content.lock().visible.get(&region).map(read)
     }
 }
 
 impl LogEngine for MemoryLog {
     fn write(&self, batch: Vec<LogOperation>, durability: Durability) -> Result<u64> {
-        let mut content = self.content();
+        let mut content = self.content.lock();
         let current = |region| content.visible.get(&region).and_then(RegionLog::bounds);
         let mut outlook = PendingBounds::new(&current);
         let mut bytes = 0;
@@ -127,7 +122,7 @@ impl LogEngine for MemoryLog {
         if low >= high {
             return Ok(Vec::new());
         }
-        let content = self.content();
+        let content = self.content.lock();
         let bounds = content.visible.get(&region).and_then(RegionLog::bounds);
         let is_inside = bounds.is_some_and(|bounds| low >= bounds.first && high <= bounds.last + 1);
         if !is_inside {
@@ -150,7 +145,7 @@ impl LogEngine for MemoryLog {
     }
 
     fn regions(&self) -> Result<Vec<u64>> {
-        let content = self.content();
+        let content = self.content.lock();
         let has_anything =
             |region: &RegionLog| region.state.is_some() || !region.entries.is_empty();
         let regions = content.visible.iter().filter(|(_, region)| has_anything(region));

@@ -13,8 +13,8 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError, RwLock};
 
+use parking_lot::{Mutex, RwLock};
 use prost::Message as _;
 use protobuf::Message as _;
 use raft::eraftpb::Entry;
@@ -61,12 +61,12 @@ impl RocksLog {
                 bounds.insert(region, found);
             }
         }
-        *log.bounds.write().unwrap_or_else(PoisonError::into_inner) = bounds;
+        *log.bounds.write() = bounds;
         Ok(log)
     }
 
     fn current_bounds(&self, region: u64) -> Option<LogBounds> {
-        self.bounds.read().unwrap_or_else(PoisonError::into_inner).get(&region).copied()
+        self.bounds.read().get(&region).copied()
     }
 
     /// Looks for the first and the last entry of a region on disk.
@@ -127,7 +127,7 @@ impl RocksLog {
 impl LogEngine for RocksLog {
     fn write(&self, batch: Vec<LogOperation>, durability: Durability) -> Result<u64> {
         // A writer panics only while it checks its batch, before it changes anything.
-        let _writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writer = self.writer.lock();
         let current = |region| self.current_bounds(region);
         let mut outlook = PendingBounds::new(&current);
         let mut target = rocksdb::WriteBatch::default();
@@ -140,7 +140,7 @@ impl LogEngine for RocksLog {
         self.database
             .write_opt(target, &options)
             .map_err(|error| self.engine_error("writing the raft log", error))?;
-        let mut bounds = self.bounds.write().unwrap_or_else(PoisonError::into_inner);
+        let mut bounds = self.bounds.write();
         for (region, changed) in outlook.into_changed() {
             match changed {
                 Some(changed) => bounds.insert(region, changed),

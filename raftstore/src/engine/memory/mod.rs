@@ -15,9 +15,10 @@
 //! What it does not do: it has no memory limit, and only checkpoints and table files outlive the process.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::RwLock;
 
 use self::ordered_map::{OrderedMap, Position};
 use self::table_file::{MemoryTableWriter, Table};
@@ -82,7 +83,7 @@ impl MemoryEngine {
 
     /// How many batches a crash could lose.
     pub fn unsynced_batches(&self) -> usize {
-        self.read_lock().unsynced.len()
+        self.state.read().unsynced.len()
     }
 
     /// Returns the engine as it would be after a power loss that kept the first `surviving` unsynced batches. A torn
@@ -91,7 +92,7 @@ impl MemoryEngine {
     /// A range destroyed since the last sync may partly reappear. As in RocksDB, whole chunks are dropped at once and
     /// durably, and the rest by a batch that can be lost.
     pub fn crash(&self, surviving: usize) -> MemoryEngine {
-        let state = self.read_lock();
+        let state = self.state.read();
         let batches = state.unsynced.len();
         assert!(surviving <= batches, "{surviving} of {batches} unsynced batches cannot survive");
         let mut families = state.durable.clone();
@@ -103,25 +104,17 @@ impl MemoryEngine {
 
     /// Returns the engine as it would be after a kill and restart, which loses no writes.
     pub fn reopen(&self) -> MemoryEngine {
-        MemoryEngine::from_families(self.read_lock().newest.clone())
+        MemoryEngine::from_families(self.state.read().newest.clone())
     }
 
     #[cfg(test)]
     pub(crate) fn simulate(&self, pretense: Option<SimulatedCondition>) {
-        self.state.write().unwrap().simulated = pretense;
+        self.state.write().simulated = pretense;
     }
 
     fn from_families(families: Families) -> MemoryEngine {
         let state = State { newest: families.clone(), durable: families, ..State::default() };
         MemoryEngine { state: RwLock::new(state), empty_ranges: Arc::default() }
-    }
-
-    fn read_lock(&self) -> RwLockReadGuard<'_, State> {
-        self.state.read().expect("nothing panics while it holds this lock")
-    }
-
-    fn write_lock(&self) -> RwLockWriteGuard<'_, State> {
-        self.state.write().expect("nothing panics while it holds this lock")
     }
 }
 
@@ -184,17 +177,17 @@ impl Families {
 
 impl Engine for MemoryEngine {
     fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
-        Ok(self.read_lock().newest.get(family, key))
+        Ok(self.state.read().newest.get(family, key))
     }
 
     fn view(&self) -> Arc<dyn View> {
         let empty_ranges = self.empty_ranges.for_view();
-        Arc::new(MemoryView { families: self.read_lock().newest.clone(), empty_ranges })
+        Arc::new(MemoryView { families: self.state.read().newest.clone(), empty_ranges })
     }
 
     fn write(&self, batch: WriteBatch, durability: Durability) -> Result<()> {
         let _writing = self.empty_ranges.begin_write(&batch);
-        let mut state = self.write_lock();
+        let mut state = self.state.write();
         state.newest.apply(&batch);
         if durability == Durability::Synced {
             state.sync();
@@ -212,7 +205,7 @@ impl Engine for MemoryEngine {
         let mut batch = WriteBatch::new();
         batch.delete_range(family, range.clone());
         let _writing = self.empty_ranges.begin_write(&batch);
-        let mut state = self.write_lock();
+        let mut state = self.state.write();
         let (start, end) = state.durable.bounds(family, range);
         state.durable.family_mut(family).remove_whole_chunks(start, end);
         state.newest.apply(&batch);
@@ -228,7 +221,7 @@ impl Engine for MemoryEngine {
         let _writing = self.empty_ranges.begin_ingest(family, &[KeyRange::default()]);
         // All are read before the first is added: a corrupted one leaves the engine as it was.
         let tables = tables.iter().map(|path| Table::read(path)).collect::<Result<Vec<_>>>()?;
-        let mut state = self.write_lock();
+        let mut state = self.state.write();
         for table in tables {
             state.newest.ingest(family, table);
         }
@@ -239,15 +232,15 @@ impl Engine for MemoryEngine {
     /// There are no files, so all pairs count here, at their actual size.
     #[cfg(test)]
     fn is_behind_with_compaction(&self, _: ColumnFamily) -> Result<bool> {
-        Ok(self.read_lock().simulated == Some(SimulatedCondition::BehindWithCompaction))
+        Ok(self.state.read().simulated == Some(SimulatedCondition::BehindWithCompaction))
     }
 
     fn table_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
         #[cfg(test)]
-        if self.read_lock().simulated == Some(SimulatedCondition::LargerThanAnyDisk) {
+        if self.state.read().simulated == Some(SimulatedCondition::LargerThanAnyDisk) {
             return Ok(1 << 50);
         }
-        let families = self.read_lock().newest.clone();
+        let families = self.state.read().newest.clone();
         let (start, end) = families.bounds(family, range);
         let pairs = families.family(family).range(start, end);
         Ok(pairs.map(|(key, value)| (key.len() + value.len()) as u64).sum())
@@ -258,7 +251,7 @@ impl Engine for MemoryEngine {
     }
 
     fn checkpoint(&self, path: &Path) -> Result<()> {
-        let families = self.read_lock().newest.clone();
+        let families = self.state.read().newest.clone();
         std::fs::create_dir(path).map_err(|error| Error::engine("checkpoint", path, error))?;
         for family in ColumnFamily::ALL {
             let mut writer = MemoryTableWriter::create(&checkpoint_file(path, family))?;

@@ -17,10 +17,10 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rocksdb::ColumnFamily as Handle;
 use rocksdb::properties::LIVE_SST_FILES_SIZE;
 
@@ -165,7 +165,7 @@ impl RocksEngine {
     /// Runs one step of a pass if one is due, blocking until it is done. Returns the bytes that it has freed.
     pub fn gc_blobs(&self, is_disk_full: bool) -> Result<u64> {
         let Some(sizes) = self.blob_sizes(FAMILY) else { return Ok(0) };
-        let mut collection = self.blobs.gc.lock().expect("nothing panics while it holds this lock");
+        let mut collection = self.blobs.gc.lock();
         let property = |name: &str| int_property(&self.database, FAMILY, name);
         let tables = property(LIVE_SST_FILES_SIZE.as_str())?;
         let blobs = property(LIVE_BLOB_FILES_SIZE)?;

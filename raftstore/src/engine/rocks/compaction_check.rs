@@ -15,9 +15,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Included, Unbounded};
-use std::sync::{Mutex, MutexGuard};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rocksdb::properties::LIVE_SST_FILES_SIZE;
 use rocksdb::{ErrorKind, ReadOptions};
 
@@ -91,7 +91,7 @@ impl Spans {
     }
 
     pub(super) fn count_deletes(&self, batch: &WriteBatch) {
-        let mut families = self.lock();
+        let mut families = self.0.lock();
         for operation in batch.operations() {
             let (family, first, last, count) = match operation {
                 Operation::Put(..) => continue,
@@ -123,11 +123,7 @@ impl Spans {
         family: ColumnFamily,
         work: impl FnOnce(&mut BTreeMap<Bytes, Span>) -> T,
     ) -> T {
-        work(self.lock().get_mut(&family).expect("it is one of the families"))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<ColumnFamily, BTreeMap<Bytes, Span>>> {
-        self.0.lock().expect("nothing panics while it holds this lock")
+        work(self.0.lock().get_mut(&family).expect("it is one of the families"))
     }
 }
 

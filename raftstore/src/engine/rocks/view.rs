@@ -5,11 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Condvar, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::thread::Thread;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Condvar, Mutex};
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 use rocksdb::{
     ColumnFamily as Handle, DB, DBRawIterator, ErrorKind, ReadOptions, ReadTier, Snapshot,
@@ -322,15 +323,14 @@ struct ViewRegistry {
 impl OpenViews {
     /// How many views are held.
     pub(super) fn count(&self) -> usize {
-        self.lock().held.len()
+        self.registry.lock().held.len()
     }
 
     /// Waits until no view is held. After `timeout`, returns an error naming the threads that took the remaining ones.
     pub(super) fn wait_until_empty(&self, timeout: Duration) -> std::result::Result<(), String> {
-        self.lock().is_awaited = true;
-        let held = |tickets: &mut ViewRegistry| !tickets.held.is_empty();
-        let waited = self.empty.wait_timeout_while(self.lock(), timeout, held);
-        let (tickets, _) = waited.expect("nothing panics while it holds this lock");
+        let mut tickets = self.registry.lock();
+        tickets.is_awaited = true;
+        self.empty.wait_while_for(&mut tickets, |tickets| !tickets.held.is_empty(), timeout);
         if tickets.held.is_empty() {
             return Ok(());
         }
@@ -345,7 +345,7 @@ impl OpenViews {
 
     fn register(&self) -> u64 {
         let thread = std::thread::current();
-        let mut tickets = self.lock();
+        let mut tickets = self.registry.lock();
         tickets.last_id += 1;
         let ticket = tickets.last_id;
         tickets.held.insert(ticket, thread);
@@ -353,14 +353,10 @@ impl OpenViews {
     }
 
     fn unregister(&self, ticket: u64) {
-        let mut tickets = self.lock();
+        let mut tickets = self.registry.lock();
         tickets.held.remove(&ticket);
         if tickets.is_awaited && tickets.held.is_empty() {
             self.empty.notify_all();
         }
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, ViewRegistry> {
-        self.registry.lock().expect("nothing panics while it holds this lock")
     }
 }

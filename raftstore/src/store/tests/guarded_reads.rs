@@ -1,7 +1,8 @@
 //! Transactional follower reads: the leader prepares them, and holds them back until it can.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::Mutex;
 
 use super::*;
 use crate::message::external::ReadGuard;
@@ -16,14 +17,14 @@ struct Guard {
 impl ReadGuard for Guard {
     fn prepare(&self, region: &metapb::Region, timestamp: u64) -> bool {
         assert_eq!(region.id, 1);
-        self.asked.lock().expect("no holder panics").push(timestamp);
+        self.asked.lock().push(timestamp);
         self.lets_pass.load(Ordering::SeqCst)
     }
 }
 
 impl Guard {
     fn asked(&self) -> Vec<u64> {
-        std::mem::take(&mut *self.asked.lock().expect("no holder panics"))
+        std::mem::take(&mut *self.asked.lock())
     }
 }
 

@@ -2,10 +2,11 @@
 //! but the last test are deterministic: they use no sockets, and only one thread besides the disk's.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Condvar, Mutex};
 use skerry_base::time::ManualClock;
 use skerry_proto::metapb::{self, Store};
 use skerry_proto::types::{ClusterId, Ts};
@@ -40,7 +41,7 @@ struct Hold<'a>(&'a HeldEngine);
 
 impl HeldEngine {
     fn hold(&self) -> Hold<'_> {
-        *self.is_held.lock().expect("no holder panics") = true;
+        *self.is_held.lock() = true;
         self.begun.send_replace(0);
         Hold(self)
     }
@@ -54,7 +55,7 @@ impl HeldEngine {
 
 impl Drop for Hold<'_> {
     fn drop(&mut self) {
-        *self.0.is_held.lock().expect("no holder panics") = false;
+        *self.0.is_held.lock() = false;
         self.0.let_go.notify_all();
     }
 }
@@ -70,8 +71,7 @@ impl Engine for HeldEngine {
 
     fn write(&self, batch: WriteBatch, durability: Durability) -> EngineResult<()> {
         self.begun.send_modify(|count| *count += 1);
-        let is_held = self.is_held.lock().expect("no holder panics");
-        drop(self.let_go.wait_while(is_held, |is_held| *is_held).expect("no holder panics"));
+        self.let_go.wait_while(&mut self.is_held.lock(), |is_held| *is_held);
         self.memory.write(batch, durability)
     }
 

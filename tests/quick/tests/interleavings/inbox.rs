@@ -1,10 +1,10 @@
 //! An actor's inbox: no message is left in it while the actor sleeps or after it has stopped.
 
-use shuttle::sync::Mutex;
 use shuttle::thread;
 
 use crate::in_any_order;
 use crate::raftstore::store::inbox::{Capacity, Inbox, Urgency};
+use crate::sync::Mutex;
 
 fn inbox<T>() -> Inbox<T> {
     Inbox::new(Capacity::INTERNAL)
@@ -108,6 +108,6 @@ fn two_threads_of_one_actor_take_turns_and_an_inline_turn_leaves_no_message_behi
                 inbox.push([number]);
             }
         });
-        assert_eq!(*actor.lock().expect("no holder panics"), [1, 2, 3]);
+        assert_eq!(*actor.lock(), [1, 2, 3]);
     });
 }

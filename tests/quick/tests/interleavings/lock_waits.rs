@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use shuttle::future::block_on;
-use shuttle::sync::Mutex;
 use shuttle::thread;
 use skerry_proto::types::Ts;
 
 use crate::kv::mvcc::Key;
 use crate::kv::txn::lock_waits::{LockTurn, LockWait, LockWaitEdge, LockWaits};
+use crate::sync::Mutex;
 use crate::{impatiently, in_any_order};
 
 /// A key and its lock holder. The mutex stands in for the latch.
@@ -30,7 +30,7 @@ impl Locked {
         asks: Ts,
         turn: Option<LockTurn>,
     ) -> Result<Option<LockWait>, Vec<LockWaitEdge>> {
-        let mut latched = self.holder.lock().expect("no holder panics");
+        let mut latched = self.holder.lock();
         let wait = match *latched {
             Some(holder) => Some(waits.enqueue(&self.key, holder, asks, &Bytes::new())?),
             None => None,
@@ -53,7 +53,7 @@ impl Locked {
     }
 
     fn unlock(&self, waits: &Arc<LockWaits>) {
-        *self.holder.lock().expect("no holder panics") = None;
+        *self.holder.lock() = None;
         waits.wake(&self.key);
     }
 }

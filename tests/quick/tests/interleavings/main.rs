@@ -29,6 +29,7 @@ mod lock_waits;
 mod permits;
 mod read_pool;
 mod safe_points;
+mod sync;
 
 /// The default number of schedules of each of the two kinds.
 const ORDERS: u64 = 2_000;

@@ -1,10 +1,10 @@
 //! Request permits: the limits are never exceeded, and every permit is returned.
 
 use shuttle::future::block_on;
-use shuttle::sync::Mutex;
 use shuttle::thread;
 
 use crate::kv::storage::permits::Permits;
+use crate::sync::Mutex;
 use crate::{impatiently, in_any_order};
 
 const COMMANDS_MAX: usize = 2;
@@ -16,11 +16,11 @@ struct Taken(Mutex<(usize, usize)>);
 
 impl Taken {
     fn serve(&self, size: usize) {
-        let mut taken = self.0.lock().expect("no holder panics");
+        let mut taken = self.0.lock();
         *taken = (taken.0 + 1, taken.1 + size);
-        assert!(taken.0 <= COMMANDS_MAX && taken.1 <= BYTES_MAX, "{taken:?}");
+        assert!(taken.0 <= COMMANDS_MAX && taken.1 <= BYTES_MAX, "{:?}", *taken);
         drop(taken);
-        let mut taken = self.0.lock().expect("no holder panics");
+        let mut taken = self.0.lock();
         *taken = (taken.0 - 1, taken.1 - size);
     }
 }

@@ -2,11 +2,11 @@
 //!
 //! Clients share keys, and their history must be linearizable. Nothing goes wrong here; the simulator has the faults.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::sync_channel;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use skerry_base::config::ByteSize;
 use skerry_proto::metapb::Region;
 use skerry_proto::raft_cmdpb::{TransferLeaderRequest, admin_request};
@@ -62,10 +62,10 @@ impl Clients<'_> {
             let begin = |history: &mut History| {
                 history.begin(client as usize, key.clone(), action.clone(), self.now())
             };
-            let id = begin(&mut self.history.lock().expect("no client panics"));
+            let id = begin(&mut self.history.lock());
             let ending = wait::until("an operation ends", || self.attempt(&key, &action));
             if ending != OperationResult::Unknown {
-                let mut history = self.history.lock().expect("no client panics");
+                let mut history = self.history.lock();
                 history.end(id, ending, self.now());
             }
         }
@@ -146,7 +146,7 @@ fn work_together(cluster: &LocalCluster, count: u64) -> CheckStats {
             scope.spawn(move || clients.work(client));
         }
     });
-    let history = clients.history.into_inner().expect("no client has panicked");
+    let history = clients.history.into_inner();
     let checked = history.check().unwrap_or_else(|violation| panic!("{violation}"));
     println!("{checked:?}");
     assert!(checked.done as u64 >= count * OPERATIONS * 9 / 10, "{checked:?}");

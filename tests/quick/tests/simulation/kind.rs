@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use skerry_base::time::cores;
 use skerry_sim::trace::SECOND;
 use skerry_sim::{Settings, Summary};
@@ -100,17 +100,17 @@ impl SeedKind {
     fn run_all(&self, seeds: impl Iterator<Item = u64> + Send) -> BTreeMap<u64, Summary> {
         let seeds = Mutex::new(seeds);
         let outcomes = Mutex::new(BTreeMap::new());
-        let next = || seeds.lock().expect("no holder panics").next();
+        let next = || seeds.lock().next();
         let work = || {
             while let Some(seed) = next() {
                 let outcome = run((self.settings)(seed));
-                outcomes.lock().expect("no holder panics").insert(seed, outcome);
+                outcomes.lock().insert(seed, outcome);
             }
         };
         std::thread::scope(|scope| (0..cores()).for_each(|_| drop(scope.spawn(work))));
         let mut summaries = BTreeMap::new();
         let mut failures = String::new();
-        for (seed, outcome) in outcomes.into_inner().expect("no holder panics") {
+        for (seed, outcome) in outcomes.into_inner() {
             match outcome {
                 Ok(summary) => drop(summaries.insert(seed, summary)),
                 Err(failure) => {

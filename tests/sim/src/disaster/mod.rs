@@ -16,9 +16,10 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::rc::Rc;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use futures_util::future::join4;
+use parking_lot::{Mutex, MutexGuard};
 use skerry_backup::service;
 use skerry_raftstore::engine::Engine as _;
 use skerry_scheduler::health::backups::DETECTION_TIME;

@@ -1,8 +1,9 @@
 //! One cluster of a disaster seed: its disks, and its store while that runs. A copy of the disks is another site.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use skerry_client::keys::KeyCodec;
 use skerry_proto::codec::{KeyMode, encode_bytes};
 use skerry_proto::gcpb::RangeDeletion;

@@ -1,10 +1,11 @@
 //! The one store of a [site](super::site): the production raftstore, executor and request handlers.
 
 use std::future::{pending, poll_fn};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, LocalBoxFuture, join3};
+use parking_lot::Mutex;
 use skerry_base::time::Clock as _;
 use skerry_client::grpc::scheduler_client::Fence;
 use skerry_proto::gcpb::RangeDeletion;

@@ -1,15 +1,16 @@
 //! etcd's API on one simulated store: the production code, over a [`Host`] whose timers, threads and connections are
 //! [`Effect`]s that the world carries out.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Wake as _, Waker};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, LocalBoxFuture};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
+use parking_lot::Mutex;
 use skerry_base::random::Rng;
 use skerry_base::time::Clock;
 use skerry_etcd::host::{
@@ -147,7 +148,7 @@ impl Server {
     }
 
     pub(super) fn has_runnable_tasks(&self) -> bool {
-        self.service.host.woken.0.load(Relaxed) || !self.service.host.effects().is_empty()
+        self.service.host.woken.0.load(Relaxed) || !self.service.host.effects.lock().is_empty()
     }
 
     /// Polls the tasks that were woken.
@@ -162,14 +163,14 @@ impl Server {
         {
             verdict = verdict.and(ended);
         }
-        (std::mem::take(&mut link.effects()), verdict)
+        (std::mem::take(&mut link.effects.lock()), verdict)
     }
 }
 
 impl Drop for Server {
     /// A task that was not yet started holds the link that holds it, and would keep the store's disk in use.
     fn drop(&mut self) {
-        self.service.host.effects().clear();
+        self.service.host.effects.lock().clear();
     }
 }
 
@@ -189,12 +190,8 @@ impl Observer for Service {
 }
 
 impl SimHost {
-    fn effects(&self) -> MutexGuard<'_, Vec<Effect>> {
-        self.effects.lock().expect("no holder panics")
-    }
-
     pub(super) fn push(&self, effect: Effect) {
-        self.effects().push(effect);
+        self.effects.lock().push(effect);
     }
 
     pub(super) fn sleep_for(&self, span: Moment) -> BoxFuture<'static, ()> {
@@ -295,7 +292,7 @@ impl Runtime for SimHost {
     }
 
     fn random(&self) -> u64 {
-        self.rng.lock().expect("no holder panics").next_u64()
+        self.rng.lock().next_u64()
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {

@@ -191,7 +191,7 @@ impl Machine {
             unreachable!("it is awake")
         };
         if let Some(report) = store.take_reports().pop() {
-            *last.lock().expect("no holder panics") = Some(report);
+            *last.lock() = Some(report);
         }
         Ok(store.take_sent())
     }

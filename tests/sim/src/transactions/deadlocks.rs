@@ -11,9 +11,10 @@
 //!    detector. The store may reconnect after a short pause. Reports made meanwhile are dropped.
 //! 4. Every 100 ms the waits of all stores are checked ([`DeadlockInvariants`](crate::invariants::cycles::Cycles)).
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skerry_base::time::Clock;
 use skerry_net::KeyScopes;
 use skerry_proto::deadlock::{DeadlockRequest, DeadlockResponse};
@@ -110,12 +111,12 @@ impl DeadlockState {
 
     /// Takes the pending reports and timers.
     pub(super) fn take_outgoing(&self) -> DetectorOutput {
-        std::mem::take(&mut *self.transport.outgoing.lock().expect("no holder panics"))
+        std::mem::take(&mut *self.transport.outgoing.lock())
     }
 
     /// Whether reports are waiting to be sent.
     pub(super) fn has_messages(&self) -> bool {
-        !self.transport.outgoing.lock().expect("no holder panics").messages.is_empty()
+        !self.transport.outgoing.lock().messages.is_empty()
     }
 }
 
@@ -143,7 +144,7 @@ impl DeadlockWatcher for RecordingWatcher {
             let WaitInfo { waiter, key, tag, .. } = waiting.clone();
             let edge = |holder| LockWaitEdge { waiter, holder, key, tag, waited_ms: 0 };
             let edge = waiting.holder().map(edge);
-            messages.outgoing.lock().expect("no holder panics").edges.extend(edge);
+            messages.outgoing.lock().edges.extend(edge);
             watch.as_mut().poll(task)
         }))
     }
@@ -157,12 +158,12 @@ struct SimDetectorTransport {
 
 impl DetectorTransport for SimDetectorTransport {
     fn send(&self, message: DeadlockRequest) {
-        self.outgoing.lock().expect("no holder panics").messages.push(message);
+        self.outgoing.lock().messages.push(message);
     }
 
     fn sleep(&self, span: Duration) -> SleepFuture {
         let (timer, fired) = StorageFuture::channel();
-        self.outgoing.lock().expect("no holder panics").timers.push((span, timer));
+        self.outgoing.lock().timers.push((span, timer));
         Box::pin(async move {
             if fired.await.is_err() {
                 std::future::pending().await

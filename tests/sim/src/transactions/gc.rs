@@ -11,10 +11,11 @@
 //! The invariants are in [`Records`](crate::invariants::records::Records): no version is dropped that a read at or
 //! above the safe point needs, and no committed transaction is rolled back.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use skerry_client::locks::TxnStatusClient;
 use skerry_client::message::{Request, Response};
 use skerry_client::transport::BoxFuture;
@@ -91,11 +92,11 @@ impl StatusQueryQueue {
     }
 
     pub(super) fn take(&self) -> Vec<StatusQuery> {
-        std::mem::take(&mut self.pending.lock().expect("no holder panics"))
+        std::mem::take(&mut self.pending.lock())
     }
 
     fn push(&self, question: StatusQuery) {
-        self.pending.lock().expect("no holder panics").push(question);
+        self.pending.lock().push(question);
     }
 }
 

@@ -19,13 +19,14 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _};
+use parking_lot::Mutex;
 use skerry_base::time::Clock;
 use skerry_client::message::{Request, Response};
 use skerry_proto::gcpb::RangeDeletion;
@@ -257,7 +258,7 @@ impl Server {
         let part = GcWorker::new(GcDeps {
             store_id: id,
             txn: store.clone(),
-            led_regions: Box::new(move || looked_at.lock().expect("no holder panics").clone()),
+            led_regions: Box::new(move || looked_at.lock().clone()),
             client: status_queries.clone(),
             // No notification is needed: the store reports often.
             on_progress: Box::new(|| {}),
@@ -340,7 +341,7 @@ impl Server {
 
     /// Updates the regions that this store leads, and starts a GC pass unless one is running.
     pub(super) fn start_gc_pass(&mut self, led: Vec<Arc<Region>>) {
-        *self.led_regions.lock().expect("no holder panics") = led;
+        *self.led_regions.lock() = led;
         if self.is_gc_running.replace(true) {
             return;
         }
@@ -415,7 +416,7 @@ impl Server {
     /// Whether a poll has work to do.
     pub(super) fn has_runnable_tasks(&self) -> bool {
         let is_woken = |task: &Task| task.woken.0.load(Ordering::Relaxed);
-        !self.delayed_storage.lock().is_empty()
+        !self.delayed_storage.held.lock().is_empty()
             || self.deadlocks.has_messages()
             || self.tasks.values().any(is_woken)
     }
@@ -429,11 +430,11 @@ impl Server {
     pub(super) fn poll(&mut self, mut gap: impl FnMut() -> Moment) -> PollOutput {
         let mut finished = Vec::new();
         loop {
-            let held = std::mem::take(&mut *self.delayed_storage.lock());
+            let held = std::mem::take(&mut *self.delayed_storage.held.lock());
             for (answer, reply) in held {
                 self.delay_view(answer, reply, gap());
             }
-            let sleeps = std::mem::take(&mut *self.sleeps.lock().expect("no holder panics"));
+            let sleeps = std::mem::take(&mut *self.sleeps.lock());
             for (span, sender) in sleeps {
                 let side = self.side_channel.clone();
                 let task = async move {
@@ -463,7 +464,7 @@ impl Server {
             let mut side = self.side_channel.borrow_mut();
             (std::mem::take(&mut side.timers), std::mem::take(&mut side.observations))
         };
-        let timestamp_requests = std::mem::take(&mut *self.timestamps.lock());
+        let timestamp_requests = std::mem::take(&mut *self.timestamps.pending.lock());
         let status_queries = self.status_queries.take();
         let outgoing = self.deadlocks.take_outgoing();
         PollOutput { finished, timers, observations, timestamp_requests, status_queries, outgoing }
@@ -524,7 +525,7 @@ fn build_service(
         if span >= super::REQUEST_TIMEOUT {
             return Box::pin(std::future::pending());
         }
-        queue.lock().expect("no holder panics").push((span, sender));
+        queue.lock().push((span, sender));
         Box::pin(async { receiver.await.expect("timers die only with their store") })
     });
     let context =
@@ -596,12 +597,6 @@ struct DelayedStorage {
     held: Mutex<Vec<HeldView>>,
 }
 
-impl DelayedStorage {
-    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<HeldView>> {
-        self.held.lock().expect("no holder panics")
-    }
-}
-
 impl Storage for DelayedStorage {
     fn permits(&self) -> &Arc<Permits> {
         self.inner.permits()
@@ -609,7 +604,7 @@ impl Storage for DelayedStorage {
 
     fn async_snapshot(&self, context: &RequestContext) -> StorageFuture<RegionView> {
         let (reply, answer) = StorageFuture::channel();
-        self.lock().push((self.inner.async_snapshot(context), reply));
+        self.held.lock().push((self.inner.async_snapshot(context), reply));
         answer
     }
 
@@ -650,16 +645,12 @@ struct TimestampQueue {
 }
 
 impl TimestampQueue {
-    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<TimestampRequest>> {
-        self.pending.lock().expect("no holder panics")
-    }
-
     fn request<T: Send + Unpin + 'static>(
         &self,
         request: impl FnOnce(ResultSender<T>) -> TimestampRequest,
     ) -> BoxFuture<'static, T> {
         let (reply, answer) = StorageFuture::channel();
-        self.lock().push(request(reply));
+        self.pending.lock().push(request(reply));
         Box::pin(async {
             match answer.await {
                 Ok(it) => it,

@@ -18,7 +18,7 @@ const STALL_TIMEOUT: Duration = Duration::from_millis(300);
 impl SchedulerClient {
     /// Adds an address to fall back on. Returns its index, or `None` if it is invalid.
     pub fn add_endpoint(&self, address: &str) -> Option<usize> {
-        let mut endpoints = self.endpoints.write().expect("no holder panics");
+        let mut endpoints = self.endpoints.write();
         endpoints.iter().position(|(known, _)| known == address).or_else(|| {
             endpoints
                 .push((address.to_string(), self.dialer.connect_lazy(&endpoint(address).ok()?)));
@@ -49,7 +49,7 @@ impl SchedulerClient {
                 }
             })
         };
-        let calls = select_ok(self.endpoints().clone().into_iter().map(ask));
+        let calls = select_ok(self.endpoints.read().clone().into_iter().map(ask));
         let (leader, _) = timeout(RESPONSE_TIMEOUT, calls).await.ok()?.ok()?;
         self.current.store(leader, Ordering::Relaxed);
         Some(leader)
@@ -65,7 +65,7 @@ impl SchedulerClient {
     /// Returns the index of a member's address, if it is known already.
     fn member_index(&self, member: &Member) -> Option<usize> {
         let address = parse_addresses(member.client_urls.first()?).pop()?;
-        self.endpoints().iter().position(|(known, _)| *known == address)
+        self.endpoints.read().iter().position(|(known, _)| *known == address)
     }
 
     fn add_member(&self, member: &Member) -> Option<usize> {
@@ -76,7 +76,7 @@ impl SchedulerClient {
     pub(super) async fn wait_for_other_leader(&self, index: usize) {
         loop {
             sleep(STALL_TIMEOUT).await;
-            let has_others = self.endpoints().len() > 1;
+            let has_others = self.endpoints.read().len() > 1;
             if has_others
                 && Box::pin(self.update_leader()).await.is_some_and(|leader| leader != index)
             {
@@ -90,7 +90,7 @@ impl SchedulerClient {
         &self,
         request: impl Future<Output = T>,
     ) -> Option<T> {
-        let has_others = self.endpoints().len() > 1;
+        let has_others = self.endpoints.read().len() > 1;
         if has_others { timeout(STALL_TIMEOUT, request).await.ok() } else { Some(request.await) }
     }
 }

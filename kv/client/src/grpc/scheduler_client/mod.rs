@@ -9,11 +9,11 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, TryFutureExt as _};
+use parking_lot::RwLock;
 use skerry_net::Dialer;
 use skerry_proto::etcdpb::tenants_client::TenantsClient;
 use skerry_proto::gcpb::gc_client::GcClient;
@@ -196,7 +196,12 @@ impl SchedulerClient {
 
     /// Returns the addresses, for messages.
     pub fn addresses(&self) -> String {
-        self.endpoints().iter().map(|(address, _)| address.as_str()).collect::<Vec<_>>().join(",")
+        self.endpoints
+            .read()
+            .iter()
+            .map(|(address, _)| address.as_str())
+            .collect::<Vec<_>>()
+            .join(",")
     }
 
     /// From now on, accepts only responses from this cluster.
@@ -212,7 +217,7 @@ impl SchedulerClient {
 
     /// Returns the connection to the address that responded last, for streams.
     pub fn connection(&self) -> PdClient {
-        PdClient::new(self.endpoints()[self.current.load(Ordering::Relaxed)].1.clone())
+        PdClient::new(self.endpoints.read()[self.current.load(Ordering::Relaxed)].1.clone())
     }
 
     /// Returns the id of the scheduler's cluster, and learns the addresses of its members.
@@ -407,14 +412,14 @@ impl SchedulerClient {
         let first = self.current.load(Ordering::Relaxed);
         let mut reasons = Vec::new();
         // A former member's address may belong to another cluster by now, so that is no reason to stop.
-        let count = self.endpoints().len();
+        let count = self.endpoints.read().len();
         let mut stranger = None;
         // A leader that is found meanwhile gets one more attempt: its first may have come before its election.
         let found = std::iter::once_with(|| self.current_index())
             .filter(|leader| count > 1 && *leader != first);
         let mut may_be_ours = false;
         for index in (first..first + count).map(|index| index % count).chain(found) {
-            let (address, channel) = &self.endpoints()[index].clone();
+            let (address, channel) = &self.endpoints.read()[index].clone();
             let on_cancel = FailoverOnDrop(&self.current, (index + 1) % count);
             let call = async {
                 tokio::select! {
@@ -466,10 +471,6 @@ impl SchedulerClient {
         (self.observer)(name, if stranger.is_some() { "refused" } else { "unreachable" });
         Err(stranger
             .map_or(SchedulerError::Unreachable(reasons.join("; ")), SchedulerError::WrongCluster))
-    }
-
-    fn endpoints(&self) -> RwLockReadGuard<'_, Vec<(String, Channel)>> {
-        self.endpoints.read().expect("no holder panics")
     }
 
     fn check_header(&self, address: &str, header: pdpb::ResponseHeader) -> SchedulerResult<()> {

@@ -196,7 +196,7 @@ fn new_revisions_come_singly_and_old_ones_together_with_what_each_watcher_asked_
     fixture.wait(100 * SECOND);
     assert_eq!((watches.watcher_count(TENANT), fixture.has_timers()), (3, false));
     drop(client);
-    assert!(watches.groups.lock().unwrap().is_empty());
+    assert!(watches.groups.lock().is_empty());
 }
 
 #[test]

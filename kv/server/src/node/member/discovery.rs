@@ -4,12 +4,13 @@
 //! hello messages also reach a process that is not in the group yet, or not any more.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
+use parking_lot::MutexGuard;
 use skerry_base::time::Clock;
 use skerry_client::grpc::{describe_status, endpoint};
 use skerry_net::Dialer;
@@ -112,7 +113,7 @@ impl Members for SchedulerMember {
 
 impl SchedulerMember {
     pub(super) fn discovery(&self) -> MutexGuard<'_, DiscoveryState> {
-        self.discovery.lock().expect("no holder panics")
+        self.discovery.lock()
     }
 
     pub(super) fn hello(&self, leads: bool) -> HelloMessage {

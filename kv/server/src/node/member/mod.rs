@@ -19,10 +19,11 @@ pub mod recover;
 mod replica;
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use skerry_base::config::ByteSize;
 use skerry_base::time::{SystemClock, entropy};
 use skerry_net::Security;

@@ -1,9 +1,10 @@
 //! A member's raftstore on its threads. It uses the same transport as a store, on the scheduler's port.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skerry_base::config::ByteSize;
 use skerry_base::time::{Clock, SystemClock, entropy, splitmix64};
 use skerry_proto::memberpb::MemberIdentity;
@@ -132,7 +133,7 @@ impl MemberReplica {
     pub(super) fn is_slow(&self) -> bool {
         let count = self.counters.leaders_evicted.load(Ordering::Relaxed);
         let now = SystemClock.monotonic();
-        let mut evicted = self.evictions.lock().expect("no holder panics");
+        let mut evicted = self.evictions.lock();
         if count > evicted.0 {
             *evicted = (count, now + SLOW_DISK_COOLDOWN);
         }
@@ -145,12 +146,7 @@ impl MemberReplica {
 
     /// Blocks until all threads have exited.
     pub(super) fn stop(&self) {
-        self.running
-            .lock()
-            .expect("no holder panics")
-            .take()
-            .into_iter()
-            .for_each(RunningStore::stop);
+        self.running.lock().take().into_iter().for_each(RunningStore::stop);
     }
 }
 
@@ -163,7 +159,7 @@ struct GroupReportSink {
 impl ReportSink for GroupReportSink {
     fn report(&self, mut reports: Vec<RegionReport>) {
         if let Some(report) = reports.pop() {
-            *self.last.lock().expect("no holder panics") = Some(report);
+            *self.last.lock() = Some(report);
             self.group_changed.notify_one();
         }
     }

@@ -35,19 +35,14 @@ impl Reporter {
     /// Spawns a task to request split ids, unless one is already running for the region.
     pub(super) fn spawn_split(self: &Arc<Self>, ask: AskSplit) {
         let region_id = ask.region.region_id();
-        if !self
-            .pending_splits
-            .lock()
-            .expect("nothing panics while it holds this lock")
-            .insert(region_id)
-        {
+        if !self.pending_splits.lock().insert(region_id) {
             return;
         }
         let reporter = self.clone();
         self.runtime.spawn(async move {
             let is_fixed = !reporter.missing_boundaries(&ask.region).is_empty();
             reporter.request_split(ask).await;
-            reporter.pending_splits.lock().expect("as above").remove(&region_id);
+            reporter.pending_splits.lock().remove(&region_id);
             if is_fixed {
                 tokio::time::sleep(FIXED_SPLIT_RETRY_DELAY).await;
                 reporter.retry_fixed_splits();

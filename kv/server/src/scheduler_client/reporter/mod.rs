@@ -19,10 +19,11 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use skerry_base::time::{Clock, SystemClock};
 use skerry_proto::metapb;
 use skerry_proto::pdpb::{self, RegionHeartbeatRequest};
@@ -113,7 +114,7 @@ impl IntervalStart {
     /// Returns the current interval and starts the next.
     fn take(&self, clock: &dyn Clock) -> Range<Duration> {
         let now = clock.monotonic();
-        let mut since = self.0.lock().expect("nothing panics while it holds this lock");
+        let mut since = self.0.lock();
         std::mem::replace(&mut *since, now)..now
     }
 }

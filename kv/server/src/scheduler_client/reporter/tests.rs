@@ -138,7 +138,7 @@ async fn ids_for_a_region_are_asked_for_once_at_a_time_and_again_later() {
     let report_to = ReporterSink(reporter.clone());
     for asked in 1..=3 {
         report_to.report(vec![report(), report()]);
-        let is_over = || reporter.pending_splits.lock().expect("no holder panics").is_empty();
+        let is_over = || reporter.pending_splits.lock().is_empty();
         assert!(!is_over(), "it spans a place where every cluster is cut");
         wait_until("the question is answered", is_over).await;
         assert_eq!(scheduler.call_count("ask_batch_split"), asked);
@@ -180,7 +180,7 @@ async fn a_split_at_a_fixed_boundary_is_repeated_until_it_is_done() {
     scheduler.state().last_id = 100;
     scheduler.state().is_unavailable = true;
     let store = leading(&home, &reporter).await;
-    let is_over = || reporter.pending_splits.lock().expect("no holder panics").is_empty();
+    let is_over = || reporter.pending_splits.lock().is_empty();
     wait_until("it has failed twice", || scheduler.call_count("ask_batch_split") > 1 && is_over())
         .await;
     scheduler.state().is_unavailable = false;

@@ -3,15 +3,16 @@
 //! Only admins create tenants, and a deleted one is forgotten. So a client cannot create a series of `/metrics`.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skerry_etcd::{Error, TenantId};
 use tokio::sync::watch;
 use tonic::Code;
 
-use super::{EtcdService, STOPPED, locked};
+use super::{EtcdService, STOPPED};
 use crate::metrics::MetricSample;
 
 /// Streams that require a leader end after this many election timeouts without one, as in etcd.
@@ -71,11 +72,11 @@ pub(super) struct ActivityRegistry(Mutex<BTreeMap<TenantId, Arc<TenantActivity>>
 
 impl ActivityRegistry {
     pub(super) fn get_or_create(&self, tenant: TenantId) -> Arc<TenantActivity> {
-        locked(&self.0).entry(tenant).or_default().clone()
+        self.0.lock().entry(tenant).or_default().clone()
     }
 
     pub(super) fn end_streams(&self, tenant: TenantId, condition: TenantStatus) {
-        locked(&self.0).remove(&tenant).map(|it| it.status.send_replace(condition));
+        self.0.lock().remove(&tenant).map(|it| it.status.send_replace(condition));
     }
 
     pub(super) fn end_all_streams(&self) {
@@ -85,7 +86,7 @@ impl ActivityRegistry {
     }
 
     fn all(&self) -> BTreeMap<TenantId, Arc<TenantActivity>> {
-        locked(&self.0).clone()
+        self.0.lock().clone()
     }
 }
 
@@ -95,7 +96,7 @@ impl EtcdService {
         loop {
             tokio::time::sleep(self.host.config.election_timeout).await;
             // Under the lock, so that this never replaces a final condition.
-            for (tenant, activity) in locked(&self.activities.0).iter() {
+            for (tenant, activity) in self.activities.0.lock().iter() {
                 if !self.is_leaderless(*tenant) {
                     activity.leaderless_checks.store(0, Relaxed);
                 } else if activity.leaderless_checks.fetch_add(1, Relaxed) + 1
@@ -117,7 +118,7 @@ impl EtcdService {
         loop {
             self.leaders.stores.list().await;
             tokio::time::sleep(STORE_REFRESH_INTERVAL).await;
-            while locked(&self.activities.0).is_empty() {
+            while self.activities.0.lock().is_empty() {
                 tokio::time::sleep(STORE_REFRESH_INTERVAL).await;
             }
         }

@@ -8,10 +8,11 @@
 //! | any other certificate | none |
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use axum::http::header::HOST;
 use axum::http::request::Parts;
+use parking_lot::Mutex;
 use skerry_etcd::{Error, Result, TenantId};
 use skerry_net::Peer;
 use skerry_net::access_table::Access;
@@ -23,7 +24,7 @@ use tonic::Code;
 use super::activity::TenantActivity;
 use super::call::EtcdCall;
 use super::methods::MethodKind;
-use super::{EtcdService, from_status, locked};
+use super::{EtcdService, from_status};
 use crate::config::address::host_of;
 
 pub(super) const REQUIRE_LEADER_HEADER: &str = "hasleader";
@@ -59,7 +60,7 @@ impl Caller {
         // Finding the tenant may take a call to the scheduler.
         let _unadmitted = self.peer.admission_client().pending_call_guard();
         let (tenant, authority) = self.resolve_tenant(head).await?;
-        let mut last = locked(&self.session);
+        let mut last = self.session.lock();
         last.take_if(|it| (it.tenant, it.authority.as_deref()) != (tenant, authority));
         let new = || {
             let session = Session::relayed(&self.service, &self.peer, tenant);

@@ -10,13 +10,14 @@
 //! `a_write_to_a_paused_leader_has_an_unknown_outcome_and_is_not_repeated`.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared};
+use parking_lot::Mutex;
 use prost::Message as _;
 use skerry_etcd::host::{Cluster, MemoryAllowance};
 use skerry_etcd::{Error, Request, Response, Result, TenantId};
@@ -31,7 +32,7 @@ use tonic::Streaming;
 
 use super::leaders::LeaderCache;
 use super::stores::StoreClients;
-use super::{STOPPED, from_status, locked};
+use super::{STOPPED, from_status};
 use crate::scheduler_client::etcd::EtcdTenants;
 
 /// The largest command, and the largest reply, on the stream that all tenants share.
@@ -139,9 +140,9 @@ impl CommandForwarder {
 
     fn shared_stream(&self, store: StoreId) -> StreamFuture {
         let is_open = |link: &Option<Arc<ForwardStream>>| {
-            link.as_ref().is_some_and(|it| locked(&it.pending).is_some())
+            link.as_ref().is_some_and(|it| it.pending.lock().is_some())
         };
-        let mut shared = locked(&self.shared_streams);
+        let mut shared = self.shared_streams.lock();
         if !shared.get(&store).is_some_and(|opening| opening.peek().is_none_or(is_open)) {
             shared.insert(store, self.open(store, true).shared());
         }
@@ -198,7 +199,7 @@ impl ForwardStream {
         let place = self.requests.reserve().await.or(Err(Error::REFUSED))?;
         let id = self.next_id.fetch_add(1, Relaxed);
         let (sender, reply) = oneshot::channel();
-        locked(&self.pending).as_mut().ok_or(Error::REFUSED)?.insert(id, sender);
+        self.pending.lock().as_mut().ok_or(Error::REFUSED)?.insert(id, sender);
         is_sent.store(true, Relaxed);
         place.send(ForwardRequest { id, ..request });
         reply.await.unwrap_or(Err(Error::TIMEOUT))
@@ -216,13 +217,13 @@ async fn dispatch_responses(
         };
         let result =
             if code == 0 { Ok(reply) } else { Err(Error { code, message: message.into() }) };
-        if let Some(sender) = locked(&waiting).as_mut().and_then(|all| all.remove(&id)) {
+        if let Some(sender) = waiting.lock().as_mut().and_then(|all| all.remove(&id)) {
             let _ = sender.send(result);
         }
     };
     // A store that stops responds to every command that it has begun, before it says so.
     let error = if end == Some(STOPPED) { Error::REFUSED } else { Error::TIMEOUT };
-    for (_, sender) in locked(&waiting).take().into_iter().flatten() {
+    for (_, sender) in waiting.lock().take().into_iter().flatten() {
         let _ = sender.send(Err(error.clone()));
     }
 }
@@ -240,7 +241,7 @@ mod tests {
         let mut calls = sent.each_ref().map(|it| link.call(ForwardRequest::default(), it).boxed());
         assert!(calls.iter_mut().all(|call| call.now_or_never().is_none()));
         assert_eq!(sent.each_ref().map(|it| it.load(Relaxed)), [true, true, false]);
-        drop((queue, locked(&link.pending).take()));
+        drop((queue, link.pending.lock().take()));
         let errors = calls.map(|call| call.now_or_never().unwrap().unwrap_err());
         assert_eq!(errors, [Error::TIMEOUT, Error::TIMEOUT, Error::REFUSED]);
     }

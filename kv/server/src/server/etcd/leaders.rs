@@ -4,11 +4,12 @@
 //! is kept until a request to that leader fails or is late.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use skerry_base::time::{Clock as _, SystemClock};
 use skerry_etcd::TenantId;
 use skerry_etcd::host::Replicas as _;
@@ -19,7 +20,6 @@ use skerry_storage::storage::etcd::EtcdReplicas;
 use tokio::time::{sleep, timeout};
 use tonic::Code;
 
-use super::locked;
 use super::stores::{LOOKUP_INTERVAL, LOOKUP_TIMEOUT, StoreClients};
 
 /// How often a request that is late looks for a new leader.
@@ -50,7 +50,7 @@ impl LeaderCache {
     pub(super) async fn leader(&self, tenant: TenantId) -> Option<StoreId> {
         let known = match self.replicas.status(tenant) {
             Some(status) => status.leader?.get(),
-            None => locked(&self.remote).get(&tenant).map_or(0, |it| it.location.leader),
+            None => self.remote.lock().get(&tenant).map_or(0, |it| it.location.leader),
         };
         let other = |id| (id != 0 && id != self.stores.identity.store_id).then(|| StoreId::new(id));
         match other(known) {
@@ -62,11 +62,11 @@ impl LeaderCache {
 
     /// Has the next request look for the leader again.
     pub(super) fn invalidate(&self, tenant: TenantId) {
-        locked(&self.remote).entry(tenant).and_modify(|remote| remote.location.leader = 0);
+        self.remote.lock().entry(tenant).and_modify(|remote| remote.location.leader = 0);
     }
 
     pub(super) fn remove(&self, tenant: TenantId) {
-        locked(&self.remote).remove(&tenant);
+        self.remote.lock().remove(&tenant);
     }
 
     /// Resolves a while after another store than `leader` is known to lead.
@@ -90,7 +90,7 @@ impl LeaderCache {
         if let Some(location) = self.local_location(tenant) {
             return location;
         }
-        let next_lookup = locked(&self.remote).entry(tenant).or_default().next_lookup.clone();
+        let next_lookup = self.remote.lock().entry(tenant).or_default().next_lookup.clone();
         let mut next_lookup = next_lookup.lock().await;
         if SystemClock.monotonic() >= *next_lookup {
             let found = match timeout(LOOKUP_TIMEOUT, self.query_scheduler(tenant)).await {
@@ -98,11 +98,11 @@ impl LeaderCache {
                 _ => timeout(LOOKUP_TIMEOUT, self.query_stores(tenant)).await,
             };
             if let Ok(Some(found)) = found {
-                locked(&self.remote).entry(tenant).and_modify(|remote| remote.location = found);
+                self.remote.lock().entry(tenant).and_modify(|remote| remote.location = found);
             }
             *next_lookup = SystemClock.monotonic() + LOOKUP_INTERVAL;
         }
-        locked(&self.remote).get(&tenant).map(|it| it.location.clone()).unwrap_or_default()
+        self.remote.lock().get(&tenant).map(|it| it.location.clone()).unwrap_or_default()
     }
 
     async fn query_scheduler(&self, tenant: TenantId) -> Option<Location> {

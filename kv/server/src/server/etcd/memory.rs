@@ -3,15 +3,14 @@
 //! Code that reads cannot wait. So a command whose tenant has used up its share fails without an effect, waits for
 //! more than it had built, and runs again.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skerry_base::time::{Clock as _, SystemClock};
 use skerry_etcd::host::MemoryAllowance;
 use skerry_etcd::{Error, Result};
 use skerry_net::admission::{Reservation, UNACCOUNTED_BYTES_MAX};
-
-use super::locked;
 
 /// A command that has run short asks for this many times what it had built, so that it starts over only a few times.
 const GROWTH_FACTOR: usize = 4;
@@ -34,17 +33,17 @@ impl ResponseMemory {
 
     pub(super) fn allowance(&self) -> MemoryAllowance {
         let state = self.0.clone();
-        Arc::new(move |bytes| bytes <= UNACCOUNTED_BYTES_MAX || locked(&state).try_grow(bytes))
+        Arc::new(move |bytes| bytes <= UNACCOUNTED_BYTES_MAX || state.lock().try_grow(bytes))
     }
 
     /// Waits until `bytes` are reserved.
     pub(super) async fn reserve(&self, bytes: usize) {
         let reserved = self.take().resize(bytes).await;
-        locked(&self.0).reserved = reserved;
+        self.0.lock().reserved = reserved;
     }
 
     pub(super) fn take(&self) -> Reservation {
-        let reserved = &mut locked(&self.0).reserved;
+        let reserved = &mut self.0.lock().reserved;
         std::mem::replace(reserved, reserved.empty_reservation(reserved.resource_group()))
     }
 
@@ -60,7 +59,7 @@ impl ResponseMemory {
                 Err(error) if error == Error::RESPONSE_TOO_LARGE => {}
                 result => return Ok((result?, self.take())),
             }
-            let wanted = locked(&self.0).retry_bytes.take().ok_or(Error::RESPONSE_TOO_LARGE)?;
+            let wanted = self.0.lock().retry_bytes.take().ok_or(Error::RESPONSE_TOO_LARGE)?;
             let now = SystemClock.monotonic();
             let left = deadline.get_or_insert(now + patience).saturating_sub(now);
             // Boxed, so that the futures of all requests need no space for this rare step.

@@ -15,7 +15,7 @@
 //!
 //! What it does not do: it tracks no deadline of a client, which resets the stream of a call that it gives up.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use skerry_etcd::watch::Watches;
@@ -237,8 +237,4 @@ fn to_status(error: Error) -> Status {
 
 fn from_status(status: Status) -> Error {
     Error { code: status.code().into(), message: status.message().to_string().into() }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("no holder panics")
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::net::IpAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use axum::http::header::CONTENT_TYPE;
@@ -15,6 +15,7 @@ use axum::http::{HeaderValue, Request};
 use bytes::{Bytes, BytesMut};
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use hyper::body::Body as _;
+use parking_lot::Mutex;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use skerry_etcd::{Error, Result, TenantId};
 use skerry_net::admission::{GRPC_HEADER_BYTES, ReceivedMessage};
@@ -29,7 +30,7 @@ use tower::ServiceExt as _;
 use super::call::{EtcdCall, MessageStream};
 use super::caller::REQUIRE_LEADER_HEADER;
 use super::watch::WATCH_PATH;
-use super::{from_status, locked, to_status};
+use super::{from_status, to_status};
 
 /// Has the id of the tenant that a relayed call is for.
 pub(super) const TENANT_HEADER: &str = "skerry-etcd-tenant";
@@ -61,7 +62,7 @@ impl RelayPool {
     }
 
     fn channel(&self, key: ChannelKey, new: Channel) -> Arc<Channel> {
-        let mut channels = locked(&self.channels);
+        let mut channels = self.channels.lock();
         let open = channels.get(&key).filter(|it| it.strong_count() < self.streams_max);
         open.and_then(Weak::upgrade).unwrap_or_else(|| {
             let new = Arc::new(new);
@@ -255,7 +256,7 @@ mod tests {
             );
             drop(streams);
             open(3);
-            assert_eq!(locked(&relays.channels).len(), 1);
+            assert_eq!(relays.channels.lock().len(), 1);
         }
     }
 }

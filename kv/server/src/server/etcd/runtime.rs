@@ -1,10 +1,11 @@
 //! The [`Runtime`] of a server: tokio, and the store's read pool.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use skerry_base::time::{Clock as _, SystemClock, entropy};
 use skerry_etcd::TenantId;
 use skerry_etcd::host::{Lane, Runtime};
@@ -12,8 +13,6 @@ use skerry_net::admission::ResourceGroup;
 use skerry_storage::storage::ReadPool;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
-
-use super::locked;
 
 /// One read may keep a thread for seconds, so a tenant gets only a few of the pool's 32 or more.
 const THREADS_PER_LANE: usize = 4;
@@ -47,7 +46,7 @@ impl TokioRuntime {
     }
 
     pub(super) async fn stop(&self) {
-        let running = locked(&self.tasks).take();
+        let running = self.tasks.lock().take();
         running.unwrap_or_default().shutdown().await;
     }
 }
@@ -67,17 +66,17 @@ impl Runtime for TokioRuntime {
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
-        if let Some(running) = &mut *locked(&self.tasks) {
+        if let Some(running) = &mut *self.tasks.lock() {
             while running.try_join_next().is_some() {}
             running.spawn_on(task, &self.handle);
         }
     }
 
     fn spawn_blocking(&self, tenant: TenantId, lane: Lane, work: Box<dyn FnOnce() + Send>) {
-        if locked(&self.tasks).is_none() {
+        if self.tasks.lock().is_none() {
             return;
         }
-        let mut all = locked(&self.lanes);
+        let mut all = self.lanes.lock();
         let own = all.entry((tenant, lane)).or_default();
         own.waiting.push_back(work);
         if own.threads < THREADS_PER_LANE {
@@ -91,7 +90,7 @@ impl Runtime for TokioRuntime {
 
 /// Returns `false`, and gives up the thread, if the lane has no more work.
 fn run_next(all: &Mutex<BTreeMap<LaneKey, LaneQueue>>, key: LaneKey) -> bool {
-    let mut all = locked(all);
+    let mut all = all.lock();
     let own = all.get_mut(&key).expect("it counts this thread");
     let Some(work) = own.waiting.pop_front() else {
         own.threads -= 1;
@@ -132,9 +131,9 @@ mod tests {
             );
             assert_eq!(finished.recv_timeout(Duration::from_secs(60)), Ok(Ok(())));
         }
-        assert_eq!(locked(&tasks.lanes)[&(TenantId(1), Lane::Scans)].threads, THREADS_PER_LANE);
+        assert_eq!(tasks.lanes.lock()[&(TenantId(1), Lane::Scans)].threads, THREADS_PER_LANE);
         drop(release);
         tasks.read_pool.stop();
-        assert_eq!((finished.len(), locked(&tasks.lanes).len()), (100, 0));
+        assert_eq!((finished.len(), tasks.lanes.lock().len()), (100, 0));
     }
 }

@@ -1,9 +1,10 @@
 //! The other stores, for `leaders`, `forward`, `relay` and `members`: their records, and connections to them.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skerry_base::time::{Clock as _, SystemClock};
 use skerry_client::grpc::endpoint;
 use skerry_proto::etcdpb::etcd_client::EtcdClient;
@@ -15,7 +16,6 @@ use tonic::Status;
 use tonic::metadata::MetadataMap;
 use tonic::transport::{Channel, Endpoint};
 
-use super::locked;
 use crate::scheduler_client::SchedulerClient;
 use crate::transport::resolver::AddressResolver;
 
@@ -79,17 +79,17 @@ impl StoreClients {
 
     /// Returns a client on the channel that single calls to `store` share.
     pub(super) async fn client(&self, store: StoreId) -> Option<EtcdClient> {
-        if let Some(channel) = locked(&self.channels).get(&store) {
+        if let Some(channel) = self.channels.lock().get(&store) {
             return Some(EtcdClient::new(channel.clone()));
         }
         let new = self.dial(store, |endpoint| endpoint).await?;
-        Some(EtcdClient::new(locked(&self.channels).entry(store).or_insert(new).clone()))
+        Some(EtcdClient::new(self.channels.lock().entry(store).or_insert(new).clone()))
     }
 
     /// Has the store's address looked up again.
     pub(super) fn invalidate(&self, store: StoreId) {
         self.resolver.invalidate(store);
-        locked(&self.channels).remove(&store);
+        self.channels.lock().remove(&store);
     }
 
     /// Returns a request that only `store` accepts.

@@ -1,12 +1,11 @@
 //! The memory of a call that watches or waits for a lock, for `watch`. None of it comes from the responses of reads.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use skerry_etcd::watch::StreamMemory;
 use skerry_net::admission::{AdmittedCall, Budget, Reservation, UNACCOUNTED_BYTES_MAX};
-
-use super::locked;
 
 /// Memory for what a request leaves behind, perhaps for days: watchers, or the name and value of a lock's waiter.
 ///
@@ -56,28 +55,28 @@ impl WatchMemory {
 
     /// Returns the memory of the events that the stream has just returned.
     pub(super) fn take_events(&self) -> Reservation {
-        std::mem::replace(&mut locked(&self.events), self.call.response_memory())
+        std::mem::replace(&mut self.events.lock(), self.call.response_memory())
     }
 }
 
 impl StreamMemory for WatchMemory {
     fn try_reserve_watchers(&self, bytes: usize) -> bool {
-        locked(&self.watchers).try_resize(bytes)
+        self.watchers.lock().try_resize(bytes)
     }
 
     fn try_reserve_events(&self, bytes: usize) -> bool {
-        locked(&self.events).try_resize(bytes)
+        self.events.lock().try_resize(bytes)
     }
 
     fn reserve_events(&self, bytes: usize) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let reserved = self.take_events().resize(bytes).await;
-            *locked(&self.events) = reserved;
+            *self.events.lock() = reserved;
         })
     }
 
     fn is_under_pressure(&self) -> bool {
-        !locked(&self.events).can_spare(0)
+        !self.events.lock().can_spare(0)
     }
 }
 

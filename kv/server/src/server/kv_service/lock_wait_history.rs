@@ -2,10 +2,11 @@
 //! no decision depends on them.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use skerry_base::time::{Clock, SystemClock};
 use skerry_proto::deadlock::WaitForEntry;
 use skerry_proto::types::Ts;
@@ -54,11 +55,7 @@ impl LockWaitHistory {
 
     /// Returns the waits, oldest first.
     pub(super) fn list(&self) -> Vec<WaitForEntry> {
-        self.entries().iter().cloned().collect()
-    }
-
-    fn entries(&self) -> MutexGuard<'_, VecDeque<WaitForEntry>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock().iter().cloned().collect()
     }
 }
 
@@ -68,7 +65,7 @@ impl Drop for LockWaitGuard {
         self.edge.waited_ms = u64::try_from(waited).unwrap_or(u64::MAX);
         // Fails only for an invalid key, which cannot have waiters.
         let Ok(entry) = self.edge.to_wire() else { return };
-        let mut ended = self.history.entries();
+        let mut ended = self.history.entries.lock();
         if ended.len() == ENTRIES_MAX {
             ended.pop_front();
         }

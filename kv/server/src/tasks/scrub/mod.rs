@@ -8,9 +8,10 @@
 //! Each store checks only itself, so none needs to believe another's verdict. Sleeping regions stay asleep.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skerry_base::rate::RateLimiter;
 use skerry_base::time::{Clock, fatal, now_seconds};
 use skerry_client::grpc::endpoint;
@@ -95,7 +96,7 @@ impl Scrubber {
                         "region" => region.id, "reason" => %error),
                 }
             }
-            self.inconsistent.lock().expect("no holder panics").clone_from(&pass.inconsistent);
+            self.inconsistent.lock().clone_from(&pass.inconsistent);
             if !pass.inconsistent.is_empty() {
                 warn!(self.logger, "replicas differ, and no majority agrees"; "regions" => ?pass.inconsistent);
                 continue;

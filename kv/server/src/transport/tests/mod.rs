@@ -44,7 +44,7 @@ fn transport_by(scheduler: Arc<SchedulerClient>) -> (Arc<RaftTransport>, Losses)
     let losses = Losses::default();
     let unreachable = Arc::clone(&losses);
     transport.shared.set_unreachable_callback(Box::new(move |region_id, peer_id| {
-        let mut losses = unreachable.lock().expect("no holder panics");
+        let mut losses = unreachable.lock();
         losses.push((region_id.get(), peer_id.get()));
     }));
     (transport, losses)
@@ -58,7 +58,7 @@ fn messages(count: usize, region_id: u64, to_store: u64, bytes: usize) -> Vec<Ra
 }
 
 fn taken(losses: &Losses) -> Vec<(u64, u64)> {
-    std::mem::take(&mut losses.lock().expect("no holder panics"))
+    std::mem::take(&mut losses.lock())
 }
 
 #[tokio::test]
@@ -109,9 +109,9 @@ async fn raft_is_told_of_a_snapshot_that_was_not_sent() {
     let store = empty_store(home.path(), 0);
     let message = messages(1, 1, 2, 0).remove(0);
     let results = Mutex::new(Vec::new());
-    let report = |arrived| results.lock().expect("no holder panics").push(arrived);
+    let report = |arrived| results.lock().push(arrived);
     snapshots::send_and_report(&transport.shared, &store.handle(), message, report).await;
-    assert_eq!(results.into_inner().expect("no holder panics"), [false]);
+    assert_eq!(results.into_inner(), [false]);
     store.stop();
 }
 

@@ -1,7 +1,8 @@
 //! The executor's part in [range deletions](crate::txn::commands::delete_range).
 
-use std::sync::{Arc, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::RwLock;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::keys::region_key;
@@ -36,7 +37,7 @@ impl PrewriteFences {
     /// Refuses prewrites of these data keys until the result is dropped.
     fn add(&self, range: KeyRange) -> Arc<KeyRange> {
         let fence = Arc::new(range);
-        let mut ranges = self.ranges.write().unwrap_or_else(PoisonError::into_inner);
+        let mut ranges = self.ranges.write();
         ranges.retain(|range| range.strong_count() > 0);
         ranges.push(Arc::downgrade(&fence));
         fence
@@ -45,7 +46,7 @@ impl PrewriteFences {
     /// Refuses a batch that prewrites a fenced key, with an error that clients retry. It must not wait instead,
     /// because it holds latches and a permit that the deletion needs.
     pub(super) fn check(&self, batch: &WriteBatch) -> Result<()> {
-        let ranges = self.ranges.read().unwrap_or_else(PoisonError::into_inner);
+        let ranges = self.ranges.read();
         for range in ranges.iter().filter_map(Weak::upgrade) {
             for operation in batch.operations() {
                 if let Operation::Put(ColumnFamily::Lock, key, value) = operation

@@ -27,11 +27,12 @@
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::Poll;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
+use parking_lot::Mutex;
 use skerry_proto::backuppb::Space;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::kvrpcpb::{CheckLeaderRequest, CheckLeaderResponse, ReadState};
@@ -111,7 +112,7 @@ impl ResolvedTs {
 
     /// Returns the timestamp of the latest round.
     pub fn round_ts(&self) -> Ts {
-        self.state().leaders.round_ts
+        self.state.lock().leaders.round_ts
     }
 
     pub fn replicas(&self) -> &Arc<dyn StoredReplicas> {
@@ -121,7 +122,7 @@ impl ResolvedTs {
     /// Step 1. `round_ts` is a timestamp that the scheduler gave before this call. Reads the engine for new leaders.
     pub fn begin_round(&self, now: Ts) -> Result<Round> {
         let table = self.replicas.table();
-        let unscanned = self.state().leaders.take_unscanned(table.take_changed_leaders(), now);
+        let unscanned = self.state.lock().leaders.take_unscanned(table.take_changed_leaders(), now);
         for region_id in unscanned {
             table
                 .track_locks(region_id, stored_resolved_ts_limit, || self.scan_locks(region_id))?;
@@ -131,7 +132,7 @@ impl ResolvedTs {
         let in_memory = self.concurrency.locks_in(&KeyRange::default());
         let in_memory =
             in_memory.iter().filter_map(|(key, it)| Some((key.to_bytes(), resolved_ts_limit(it)?)));
-        let State { leaders, waiters, holds, .. } = &mut *self.state();
+        let State { leaders, waiters, holds, .. } = &mut *self.state.lock();
         holds.retain(|hold| hold.strong_count() > 0);
         let holds: Vec<_> = holds.iter().filter_map(Weak::upgrade).collect();
         let applied_entries = waiters.set_entries(table.take_entries());
@@ -167,7 +168,7 @@ impl ResolvedTs {
     /// Returns the oldest lock that holds a region of this store's leaders below `ts`. Reads the engine only for
     /// regions that may have one.
     pub fn oldest_lock(&self, ts: Ts) -> Result<Option<OldestLock>> {
-        let regions = self.state().leaders.locked_below(ts);
+        let regions = self.state.lock().leaders.locked_below(ts);
         let mut oldest: Option<OldestLock> = None;
         for region_id in regions {
             let Some(replica) = self.replicas.replica(region_id)? else { continue };
@@ -190,22 +191,22 @@ impl ResolvedTs {
 
     /// Steps 2 and 3 at a follower.
     pub fn check_leader(&self, request: &CheckLeaderRequest) -> CheckLeaderResponse {
-        self.followers().check_leader(self.replicas.table(), request)
+        self.followers.lock().check_leader(self.replicas.table(), request)
     }
 
     /// Records a response. One to an earlier round confirms nothing, but shortens the next request.
     pub fn on_response(&self, request: &CheckLeaderRequest, response: CheckLeaderResponse) {
-        self.state().leaders.on_response(request, response);
+        self.state.lock().leaders.on_response(request, response);
     }
 
     /// Whether the latest round needs no further responses.
     pub fn is_confirmed(&self) -> bool {
-        self.state().leaders.unconfirmed(self.store_id).next().is_none()
+        self.state.lock().leaders.unconfirmed(self.store_id).next().is_none()
     }
 
     /// Ends a round, adopting the read states that a majority has confirmed.
     pub fn finish_round(&self, round: Round) {
-        let State { leaders, waiters, .. } = &mut *self.state();
+        let State { leaders, waiters, .. } = &mut *self.state.lock();
         let Some(advanced) = leaders.finish_round(self.store_id, round.sequence) else { return };
         // The leaders' own replicas learn of it as followers do.
         let request = leaders.build_request(self.store_id, self.store_id);
@@ -215,7 +216,7 @@ impl ResolvedTs {
 
     /// Resolves when a watch waits, and a round may end its wait. Wakes only its last caller.
     pub async fn wait_for_demand(&self) {
-        poll_fn(|context| match self.state().waiters.poll_demand(context) {
+        poll_fn(|context| match self.state.lock().waiters.poll_demand(context) {
             Poll::Ready(true) => Poll::Ready(()),
             Poll::Ready(false) => self.replicas.table().poll_changed_leaders(context),
             Poll::Pending => Poll::Pending,
@@ -225,12 +226,12 @@ impl ResolvedTs {
 
     /// Resolves when a watch waits. Must be polled by the task of [`ResolvedTs::wait_for_demand`].
     pub async fn wait_for_watcher(&self) {
-        poll_fn(|context| self.state().waiters.poll_demand(context)).await;
+        poll_fn(|context| self.state.lock().waiters.poll_demand(context)).await;
     }
 
     /// Whether a region may advance in another round, although it has not changed.
     pub fn has_pending(&self) -> bool {
-        self.state().leaders.has_pending()
+        self.state.lock().leaders.has_pending()
     }
 
     /// Returns the read states in `range` that have changed since the request's sequence. If there are none, also
@@ -243,7 +244,7 @@ impl ResolvedTs {
         may_wait: bool,
     ) -> (RegionsResponse, Option<oneshot::Receiver<()>>) {
         self.replicas.mark_watched();
-        let State { leaders, waiters, destructions, .. } = &mut *self.state();
+        let State { leaders, waiters, destructions, .. } = &mut *self.state.lock();
         let it = RegionsResponse {
             destructions: *destructions,
             ..leaders.regions(space, range, request)
@@ -256,7 +257,7 @@ impl ResolvedTs {
 
     /// Holds `range` below every timestamp that is issued from now on.
     pub fn hold(&self, range: KeyBounds<'_>) -> Arc<ResolvedTsHold> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let hold = Arc::new(ResolvedTsHold { range: range.into(), ts: state.leaders.round_ts });
         state.holds.retain(|hold| hold.strong_count() > 0);
         state.holds.push(Arc::downgrade(&hold));
@@ -265,7 +266,7 @@ impl ResolvedTs {
 
     /// Notes that a range was destroyed without raft.
     pub fn on_range_destroyed(&self) {
-        self.state().destructions += 1;
+        self.state.lock().destructions += 1;
         self.replicas.table().invalidate_locks();
     }
 
@@ -288,7 +289,7 @@ impl ResolvedTs {
     pub fn for_region(&self, region: &Region) -> Ts {
         // No transaction can commit in an etcd tenant.
         if TenantId::from_region(region).is_some() {
-            return self.state().leaders.round_ts;
+            return self.state.lock().leaders.round_ts;
         }
         Ts::from(self.read_state(region.region_id(), region.epoch().version).safe_ts)
     }
@@ -298,7 +299,7 @@ impl ResolvedTs {
     pub fn for_range(&self, start: &[u8], end: &[u8]) -> Ts {
         if start.is_empty()
             && end.is_empty()
-            && let Some(lowest) = self.followers().min_resolved_ts(self.replicas.table())
+            && let Some(lowest) = self.followers.lock().min_resolved_ts(self.replicas.table())
         {
             return lowest;
         }
@@ -311,16 +312,8 @@ impl ResolvedTs {
     }
 
     fn read_state(&self, region_id: RegionId, version: u64) -> ReadState {
-        let found = self.followers().refresh(self.replicas.table(), region_id);
+        let found = self.followers.lock().refresh(self.replicas.table(), region_id);
         found.filter(|(of, _)| *of == version).unwrap_or_default().1
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn followers(&self) -> MutexGuard<'_, Followers> {
-        self.followers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -129,7 +129,7 @@ fn a_read_for_another_range_or_store_goes_the_usual_way_and_a_replica_that_left_
     assert!(!cluster.serves(1, 10));
     cluster.replica(1).table().unregister(RegionId::new(9));
     cluster.round(20, &[]);
-    assert!(cluster.at(1).followers().is_empty());
+    assert!(cluster.at(1).followers.lock().is_empty());
 }
 
 #[test]

@@ -21,9 +21,10 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use parking_lot::RwLock;
 use skerry_proto::metapb;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::KeyRange;
@@ -71,7 +72,7 @@ impl ConcurrencyManager {
         if self.lock_count.load(Ordering::SeqCst) == 0 {
             return Ok(());
         }
-        let lock = self.read().get(key).cloned();
+        let lock = self.locks.read().get(key).cloned();
         lock.map_or(Ok(()), |lock| check_lock(key, &lock, rules))
     }
 
@@ -88,7 +89,7 @@ impl ConcurrencyManager {
         let start = Key::from_encoded(&range.start);
         let end = Key::from_encoded(&range.end);
         let end = if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&end) };
-        let locks = self.read();
+        let locks = self.locks.read();
         let inside = locks.range::<Key, _>((Bound::Included(&start), end));
         inside.map(|(key, lock)| (key.clone(), lock.clone())).collect()
     }
@@ -108,7 +109,7 @@ impl ConcurrencyManager {
         at_least: Ts,
         max_commit_ts: Ts,
     ) -> Option<MemoryLockGuard> {
-        let mut table = self.write();
+        let mut table = self.locks.write();
         // Counted before `max_ts` is read: see `check_key`.
         self.lock_count.fetch_add(locks.len(), Ordering::SeqCst);
         let above = self.max_ts().next();
@@ -127,14 +128,6 @@ impl ConcurrencyManager {
             keys.push(key);
         }
         Some(MemoryLockGuard { concurrency: self.clone(), keys, min_commit_ts })
-    }
-
-    fn read(&self) -> RwLockReadGuard<'_, BTreeMap<Key, Arc<Lock>>> {
-        self.locks.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn write(&self) -> RwLockWriteGuard<'_, BTreeMap<Key, Arc<Lock>>> {
-        self.locks.write().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -175,7 +168,7 @@ impl MemoryLockGuard {
 
 impl Drop for MemoryLockGuard {
     fn drop(&mut self) {
-        let mut table = self.concurrency.write();
+        let mut table = self.concurrency.locks.write();
         for key in &self.keys {
             table.remove(key);
         }

@@ -31,11 +31,12 @@
 
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use skerry_proto::types::Ts;
 
 use crate::storage::Latches;
@@ -104,7 +105,7 @@ impl TsHorizon {
 
     async fn check_with_tolerance(&self, ts: Ts, beyond_ms: u64) -> Result<()> {
         let needed = ts.get().saturating_sub(Ts::compose(beyond_ms, 0).get());
-        let is_reached = || needed <= self.compute(&self.lock()).get();
+        let is_reached = || needed <= self.compute(&self.last_fetch.lock()).get();
         if needed <= self.cached_bound.load(Ordering::Relaxed) || is_reached() {
             return Ok(());
         }
@@ -114,7 +115,7 @@ impl TsHorizon {
 
     /// Rejects a timestamp above all that the scheduler has issued. Any above the last fetched one needs a fetch.
     pub async fn check_strictly(&self, ts: Ts) -> Result<()> {
-        if ts <= self.lock().newest {
+        if ts <= self.last_fetch.lock().newest {
             return Ok(());
         }
         let newest = self.fetch_ts().await;
@@ -126,7 +127,7 @@ impl TsHorizon {
         let begun = self.fetches_started.load(Ordering::SeqCst);
         let _turn = wait_in_stage(Stage::Other, self.queue.acquire([Bytes::new()])).await;
         {
-            let fetched = self.lock();
+            let fetched = self.last_fetch.lock();
             // A fetch that started after this call is as good as our own.
             if fetched.sequence > begun {
                 return fetched.newest;
@@ -134,7 +135,7 @@ impl TsHorizon {
         }
         let sequence = self.fetches_started.fetch_add(1, Ordering::SeqCst) + 1;
         let newest = self.source.fetch_ts().await;
-        let mut fetched = self.lock();
+        let mut fetched = self.last_fetch.lock();
         *fetched = LastFetch { newest, at: self.source.monotonic(), sequence };
         self.compute(&fetched);
         newest
@@ -142,7 +143,7 @@ impl TsHorizon {
 
     /// Returns the horizon, or `None` before the first fetch.
     pub fn upper_bound(&self) -> Option<Ts> {
-        let fetched = self.lock();
+        let fetched = self.last_fetch.lock();
         (fetched.newest > Ts::ZERO).then(|| self.compute(&fetched))
     }
 
@@ -152,10 +153,6 @@ impl TsHorizon {
         let horizon = Ts::from(fetched.newest.get().saturating_add(Ts::compose(since, 0).get()));
         self.cached_bound.store(horizon.get(), Ordering::Relaxed);
         horizon
-    }
-
-    fn lock(&self) -> MutexGuard<'_, LastFetch> {
-        self.last_fetch.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -195,7 +192,7 @@ mod tests {
     impl Slow {
         /// Completes the pending fetch. Returns whether its caller was still waiting.
         fn answer(&self, ms: u64) -> bool {
-            let asked = self.0.lock().unwrap().take().expect("one question is out at a time");
+            let asked = self.0.lock().take().expect("one question is out at a time");
             asked.send(at(ms)).is_ok()
         }
     }
@@ -203,7 +200,7 @@ mod tests {
     impl TimestampSource for Slow {
         fn fetch_ts(&self) -> Pin<Box<dyn Future<Output = Ts> + Send + '_>> {
             let (sender, answer) = oneshot::channel();
-            let before = self.0.lock().unwrap().replace(sender);
+            let before = self.0.lock().replace(sender);
             assert!(before.is_none(), "one question is out at a time");
             Box::pin(async { answer.await.unwrap() })
         }

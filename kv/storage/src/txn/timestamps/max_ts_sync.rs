@@ -14,8 +14,8 @@
 //! scheduler is unreachable, the request waits until its deadline.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use skerry_proto::types::Term;
 
 use crate::storage::RegionView;
@@ -49,20 +49,16 @@ impl LeaderTerm {
 impl MaxTsSync {
     /// Whether `max_ts` is above all reads served before `leader_term`.
     pub(crate) fn is_synced(&self, leader_term: LeaderTerm) -> bool {
-        self.lock().get(&leader_term.region_id) == Some(&leader_term)
+        self.synced.lock().get(&leader_term.region_id) == Some(&leader_term)
     }
 
     /// Records that `max_ts` was raised to a timestamp requested after `leader_term` began.
     pub(crate) fn mark_synced(&self, leader_term: LeaderTerm) {
-        let mut fresh = self.lock();
+        let mut fresh = self.synced.lock();
         if fresh.len() >= REGIONS_MAX {
             fresh.clear();
         }
         fresh.insert(leader_term.region_id, leader_term);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, LeaderTerm>> {
-        self.synced.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -106,6 +102,6 @@ mod tests {
             freshness.mark_synced(LeaderTerm { region_id, ..one });
         }
         assert!(freshness.is_synced(LeaderTerm { region_id: 99_999, ..one }));
-        assert!(freshness.lock().len() < 100_000);
+        assert!(freshness.synced.lock().len() < 100_000);
     }
 }

@@ -16,10 +16,11 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_channel::oneshot;
+use parking_lot::Mutex;
 use skerry_base::time::{Clock, ManualClock};
 use skerry_proto::types::Ts;
 
@@ -81,7 +82,7 @@ impl SafePoints {
     /// Raises the safe point to at least `safe_point` and renews the lease. `lease` counts from `requested_at`, when the
     /// request to the scheduler was sent; `None` never expires.
     pub fn update(&self, safe_point: Ts, asked_at: Duration, lease: Option<Duration>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if safe_point > self.announced() {
             let former = std::mem::take(&mut state.current_admissions);
             state.earlier_admissions.push(Arc::downgrade(&former));
@@ -109,7 +110,7 @@ impl SafePoints {
 
     /// Returns how long it may take until all clients know that the safe point has passed `ts`. Zero if it has not.
     pub fn propagation_time_left(&self, ts: Ts) -> Duration {
-        let state = self.lock();
+        let state = self.state.lock();
         let first = state.recent.iter().find(|&&(safe_point, _)| safe_point > ts);
         first
             .map_or(Duration::ZERO, |(_, known_at)| known_at.saturating_sub(self.clock.monotonic()))
@@ -117,7 +118,7 @@ impl SafePoints {
 
     /// Returns the safe point below which no admitted write is still in flight.
     pub fn enforced(&self) -> Ts {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.earlier_admissions.retain(|admitted| admitted.strong_count() > 0);
         if state.earlier_admissions.is_empty() {
             state.enforced = self.announced();
@@ -127,12 +128,12 @@ impl SafePoints {
 
     /// Returns the timestamp up to which no lock in the cluster needs a commit or rollback record.
     pub fn gc_safe_point(&self) -> Ts {
-        self.lock().gc_safe_point
+        self.state.lock().gc_safe_point
     }
 
     /// Records that the scheduler has allowed garbage collection up to `ts`.
     pub fn raise_gc_safe_point(&self, ts: Ts) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.gc_safe_point = state.gc_safe_point.max(ts);
     }
 
@@ -141,7 +142,7 @@ impl SafePoints {
         // The lease is nearly always valid, so check without the mutex first.
         while !self.has_lease() {
             let renewed = {
-                let mut state = self.lock();
+                let mut state = self.state.lock();
                 if self.has_lease() {
                     return;
                 }
@@ -166,7 +167,7 @@ impl SafePoints {
 
     /// Admits a command that may lock for transaction `start_ts`. Returns `None` if the lease has expired.
     pub fn admit_lock(&self, start_ts: Ts) -> Result<Option<LockAdmission>> {
-        let state = self.lock();
+        let state = self.state.lock();
         let has_lease = self.has_lease();
         let safe_point = self.announced();
         self.check(start_ts > safe_point || safe_point == Ts::ZERO, start_ts)?;
@@ -181,10 +182,6 @@ impl SafePoints {
     fn has_lease(&self) -> bool {
         let end = self.lease_end.load(Ordering::SeqCst);
         end == NEVER || milliseconds(self.clock.monotonic()) < end
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -238,7 +235,7 @@ mod tests {
             [0, 0, 0, 7],
         ];
         assert_eq!(seen, expected);
-        assert_eq!(points.lock().recent.len(), 3, "the first two are forgotten");
+        assert_eq!(points.state.lock().recent.len(), 3, "the first two are forgotten");
     }
 
     #[test]

@@ -22,8 +22,8 @@
 //! read. Entries are therefore always written synced.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use prost::Message as _;
 use raft::eraftpb::Entry;
 use raft_engine::{Command, Config, MessageExt, ReadableSize, RecoveryMode};
@@ -157,9 +157,7 @@ impl RaftEngineLog {
 
 impl LogEngine for RaftEngineLog {
     fn write(&self, batch: Vec<LogOperation>, durability: Durability) -> Result<u64> {
-        // Poisoning is harmless: a writer panics only during validation, before any change, or in a failed sync, which
-        // terminates the process.
-        let mut spare = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut spare = self.writer.lock();
         let current = |region| self.current_bounds(region);
         let mut outlook = PendingBounds::new(&current);
         let mut target = spare.take().unwrap_or_default();

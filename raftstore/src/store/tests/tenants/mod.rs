@@ -99,22 +99,22 @@ struct Notices(StoreHandle, Mutex<Vec<String>>);
 
 impl Notices {
     fn take(&self) -> Vec<String> {
-        std::mem::take(&mut self.1.lock().unwrap())
+        std::mem::take(&mut self.1.lock())
     }
 }
 
 impl Observer for Notices {
     fn on_apply(&self, _: TenantId) {
-        self.1.lock().unwrap().push(format!("apply {:?}", rows(&self.0)));
+        self.1.lock().push(format!("apply {:?}", rows(&self.0)));
     }
 
     fn on_role_change(&self, tenant: TenantId) {
         let leader = self.0.tenants().get(tenant).unwrap().0.leader;
-        self.1.lock().unwrap().push(format!("leader {}", leader.map_or(0, StoreId::get)));
+        self.1.lock().push(format!("leader {}", leader.map_or(0, StoreId::get)));
     }
 
     fn on_remove(&self, _: TenantId) {
-        self.1.lock().unwrap().push(format!("remove {:?}", rows(&self.0)));
+        self.1.lock().push(format!("remove {:?}", rows(&self.0)));
     }
 }
 

@@ -3,12 +3,12 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::Mutex;
 use std::task::{Context as TaskContext, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
+use parking_lot::Mutex;
 use skerry_client::locks::TxnStatusClient;
 use skerry_client::transport::BoxFuture;
 use skerry_proto::kvrpcpb::{
@@ -55,7 +55,7 @@ struct Scheduler {
 impl Scheduler {
     /// Responds to all pending requests, and returns their number.
     fn answer(&self, ts: u64) -> usize {
-        let asked = std::mem::take(&mut *self.asked.lock().unwrap());
+        let asked = std::mem::take(&mut *self.asked.lock());
         let count = asked.len();
         for sender in asked {
             sender.send(Ts::from(ts)).unwrap();
@@ -67,7 +67,7 @@ impl Scheduler {
 impl TimestampSource for Scheduler {
     fn fetch_ts(&self) -> Pin<Box<dyn Future<Output = Ts> + Send + '_>> {
         let (sender, receiver) = oneshot::channel();
-        self.asked.lock().unwrap().push(sender);
+        self.asked.lock().push(sender);
         Box::pin(async { receiver.await.unwrap() })
     }
 

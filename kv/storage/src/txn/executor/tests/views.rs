@@ -31,7 +31,7 @@ impl Storage for Late {
             return StorageFuture::ready(Ok(view));
         }
         let (reply, answer) = StorageFuture::channel();
-        self.held.lock().unwrap().push((reply, view));
+        self.held.lock().push((reply, view));
         answer
     }
 
@@ -73,7 +73,7 @@ fn what_commits_while_a_view_is_on_its_way_to_a_reader_commits_above_it() {
     let Ok(PrewriteResult::Done { one_phase_commit_ts, .. }) = world.finish(going) else {
         panic!("there is no conflict")
     };
-    let (reply, view) = storage.held.lock().unwrap().remove(0);
+    let (reply, view) = storage.held.lock().remove(0);
     let _ = reply.send(Ok(view));
     assert_eq!(world.finish(reading).unwrap().version, None, "its view was taken before");
     assert!(one_phase_commit_ts > Ts::from(50), "a read at 50 must be repeatable");
