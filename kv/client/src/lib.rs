@@ -29,7 +29,7 @@
 // | --- | --- |
 // | `planted` | the bugs that a test plants |
 // | `error`, `keys`, `regions` | the errors; the three forms of a key; the region cache |
-// | `status` | the status of a gRPC call as an error |
+// | `wire` | classifies the errors that servers send |
 // | `message` | the requests to stores, and their responses |
 // | `transport` | the interface to the outside |
 // | `forwarding` | the choice of a store through which to reach another |
@@ -74,13 +74,13 @@ mod raw;
 #[doc(hidden)]
 pub mod regions;
 mod scan;
-mod status;
 #[cfg(test)]
 mod tests;
 mod transaction;
 #[doc(hidden)]
 pub mod transport;
 mod watch;
+mod wire;
 
 pub use client::{Client, CommitMode, Options};
 pub use error::{Error, Result};

@@ -18,7 +18,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 use crate::error::{Error, Result};
-use crate::status::status_error;
+use crate::wire::status_error;
 
 /// Tells stores that a scan comes from this client, which needs none of their workarounds for other clients.
 pub const REQUEST_SOURCE: &str = "skerry-client";

@@ -27,8 +27,8 @@ use self::timestamps::TsoProtocol;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::message::{Request, Response};
-use crate::status::status_error;
 use crate::transport::{BoxFuture, Transport};
+use crate::wire::status_error;
 
 mod commands;
 mod endpoint;
@@ -38,7 +38,7 @@ mod timestamps;
 
 pub use self::endpoint::endpoint;
 pub use self::scheduler_client::SchedulerClient;
-pub use crate::status::describe_status;
+pub use crate::wire::describe_status;
 
 /// How long to wait for the scheduler when there is an old address to fall back on.
 const ADDRESS_TIMEOUT: Duration = Duration::from_millis(500);

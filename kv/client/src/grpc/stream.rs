@@ -10,8 +10,8 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Response, Status, Streaming};
 
-use crate::status::describe_status;
 use crate::transport::BoxFuture;
+use crate::wire::describe_status;
 
 /// Requests that wait for the task. Further callers wait for capacity.
 const QUEUED_MAX: usize = 16_384;

@@ -30,7 +30,7 @@ use tonic::{Code, Status};
 
 use super::endpoint::endpoint;
 use crate::error::{Error, Result};
-use crate::status::describe_status;
+use crate::wire::describe_status;
 
 mod fence;
 mod leader;
