@@ -23,7 +23,7 @@ use skerry_base::metrics::process::{cpu_seconds, resident_bytes_of, written_byte
 use skerry_base::time::splitmix64;
 use skerry_benches::page::pictures::over_time;
 use skerry_benches::value;
-use skerry_client::{Client, Options, Result};
+use skerry_client::{Client, Result};
 use skerry_tests::process::{self, Process, TestEnv};
 use tokio::task::JoinSet;
 use tokio::time::{interval, sleep};
@@ -255,7 +255,7 @@ async fn main() {
     let address = scheduler.addresses().scheduler;
     let connect = async || {
         let client = Client::connect(&address.to_string()).await.expect("it is ready");
-        client.with_options(Options { timeout: Duration::from_secs(60), ..client.options() })
+        client.with_options(client.options().with_timeout(Duration::from_secs(60)))
     };
     // One transaction loads a MiB.
     let each = (1_u64 << 20).div_ceil(arguments.row_bytes as u64);

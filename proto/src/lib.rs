@@ -20,6 +20,7 @@
 //! | `watchpb` | watches of ranges |
 //! | `tikvpb`, `etcdpb` | the store's service; etcd's tenants |
 //! | `error`, `redaction` | decoding errors; keys of users in logs |
+//! | `error_text` | the texts by which clients recognize errors |
 //! | `split_limits`, `sum`, `quota_scope` | limits on splits; checksums of pairs; the names of tenants |
 //! | `types` | newtypes for ids, terms, indexes and timestamps |
 //! | `codec` | the order-preserving encoding of keys |
@@ -38,6 +39,7 @@
 pub mod boundary;
 pub mod codec;
 pub mod error;
+pub mod error_text;
 pub mod etcd;
 #[cfg(feature = "services")]
 pub mod grpc;

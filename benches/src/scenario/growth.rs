@@ -69,7 +69,7 @@ pub(super) async fn lists(scene: &mut Scene<'_>, report: &mut Report) -> Result<
     for length in steps(scene.arguments.length, 10) {
         let prefix = format!("list of {length}/");
         let keys: Vec<String> = (0..length).map(|number| format!("{prefix}{number:012}")).collect();
-        let first = |limit| Scan { limit: Some(limit), ..Scan::prefix(&prefix) };
+        let first = |limit: usize| Scan::prefix(&prefix).with_limit(limit);
         let mut add =
             |what, value, unit| report.add(format!("{length} entries: {what}"), value, unit);
 

@@ -76,7 +76,7 @@ impl AdminClient {
         let http = HttpClient::new(schedulers.to_vec(), dialer.clone());
         let scheduler = Arc::new(SchedulerClient::connect_with(schedulers, dialer).await?);
         let options =
-            Options { timeout: TIMEOUT, attempt_timeout: ATTEMPT_TIMEOUT, ..Options::default() };
+            Options::default().with_timeout(TIMEOUT).with_attempt_timeout(ATTEMPT_TIMEOUT);
         let client = Client::from_scheduler(Arc::clone(&scheduler), GrpcOptions::UNARY).await?;
 
         let connected = AdminClient {

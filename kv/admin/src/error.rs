@@ -1,6 +1,7 @@
 //! The errors of admin calls, grouped by what the caller should do next.
 
 use skerry_client::grpc::scheduler_client::SchedulerError;
+use skerry_client::{ErrorDetails, ErrorKind};
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -47,8 +48,12 @@ impl From<Error> for skerry_backup::Error {
             }
             Error::Scheduler(failure) => failure.into(),
             Error::Client(error) => error,
-            error if error.is_temporary() => skerry_client::Error::Busy(error.to_string()),
-            error => skerry_client::Error::Invalid(error.to_string()),
+            error if error.is_temporary() => {
+                skerry_client::Error::Busy(ErrorDetails::from_source(ErrorKind::Unavailable, error))
+            }
+            error => {
+                skerry_client::Error::Invalid(ErrorDetails::from_source(ErrorKind::Other, error))
+            }
         };
         of_cluster.into()
     }

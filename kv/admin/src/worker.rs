@@ -32,8 +32,7 @@ pub type RunJob = Box<dyn Fn(JobRequest) -> BoxFuture<'static, JobResponse> + Se
 
 pub fn start(scheduler: Arc<SchedulerClient>) -> RunJob {
     let client = Client::new(Arc::new(GrpcTransport::new(scheduler, GrpcOptions::UNARY)), None);
-    let client =
-        client.with_options(Options { attempt_timeout: ATTEMPT_TIMEOUT, ..Options::default() });
+    let client = client.with_options(Options::default().with_attempt_timeout(ATTEMPT_TIMEOUT));
     let worker = Arc::new(Worker {
         client,
         job_permits: Semaphore::new(STORE_JOBS_MAX).into(),

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use skerry_client::{Client, Error, Options, Result};
+use skerry_client::{Client, Error, Result};
 use skerry_proto::backuppb::cut_request::Step;
 use skerry_proto::metapb::Region;
 use skerry_proto::region::{KeyBounds, compare_ends};
@@ -74,7 +74,7 @@ type Regions = Vec<(Region, StoreId)>;
 impl Cut {
     /// Tries until the client's timeout. Every region of raw or transactional keys needs a leader.
     pub(crate) async fn take(client: &Client) -> Result<Cut> {
-        let options = Options { attempt_timeout: STEP_TIMEOUT, ..client.options() };
+        let options = client.options().with_attempt_timeout(STEP_TIMEOUT);
         let (client, clock) = (&client.with_options(options), client.transport());
         let end = clock.now() + options.timeout;
         let mut stores = BTreeSet::new();
@@ -82,9 +82,9 @@ impl Cut {
         loop {
             match Cut::try_take(client, &mut stores).await {
                 Err(Error::Busy(reason)) if clock.now() >= end => {
-                    return Err(Error::Busy(format!(
-                        "no moment of all regions was found: {reason}"
-                    )));
+                    return Err(Error::Busy(
+                        reason.with_context("no moment of all regions was found"),
+                    ));
                 }
                 Err(Error::Busy(_)) => clock.sleep(pause).await,
                 result => return result,
@@ -166,9 +166,9 @@ async fn confirm_all(client: &Client, id: u64, mut pinned: StepResponses) -> Res
         if stalls == STALLS_MAX || pinned.result.is_err() {
             let region = client.look_up_region(flaw).await?.id;
             let cause = pinned.result.err().map_or(String::new(), |error| format!(" ({error})"));
-            return Err(Error::Busy(format!(
-                "region {region} has no leader, or has changed it{cause}"
-            )));
+            return Err(Error::Busy(
+                format!("region {region} has no leader, or has changed it{cause}").into(),
+            ));
         }
         client.transport().sleep(RETRY_DELAY_MIN * stalls as u32).await;
         pinned = broadcast_step(client, &pinned.stores, id, Step::Pin).await;
@@ -216,8 +216,9 @@ async fn broadcast_step(
                     .map(|(longest, micros)| longest.max(Duration::from_micros(micros)));
             }
             Err(error) => {
-                all.result =
-                    all.result.and(Err(Error::Busy(format!("store {}: {error}", store.get()))))
+                all.result = all
+                    .result
+                    .and(Err(Error::Busy(format!("store {}: {error}", store.get()).into())))
             }
         }
     }

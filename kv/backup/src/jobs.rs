@@ -249,7 +249,7 @@ mod tests {
 
     impl Transport for Lossy {
         fn send(&self, _: StoreId, _: Request) -> BoxFuture<'_, Result<Response>> {
-            Box::pin(async { Err(Error::Unknown("the connection broke".to_string())) })
+            Box::pin(async { Err(Error::Unknown("the connection broke".into())) })
         }
 
         fn region<'a>(&'a self, _: &'a [u8]) -> BoxFuture<'a, Result<(Region, Option<Peer>)>> {

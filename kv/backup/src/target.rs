@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use futures_util::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize};
-use skerry_client::{Client, CommitMode, Options, Scan};
+use skerry_client::{Client, CommitMode, Scan};
 use skerry_proto::backuppb::{Record, Space};
 use skerry_proto::codec::boundary_near;
 
@@ -99,7 +99,7 @@ impl<'a> Target<'a> {
     pub fn new(client: &Client, keys: &'a KeySelection, now_seconds: WallClock) -> Target<'a> {
         // A lock also names its primary key, so the largest values fit only into a one-phase commit.
         let options =
-            Options { repeat_raw_writes: true, commit: CommitMode::OnePhase, ..client.options() };
+            client.options().with_repeat_raw_writes(true).with_commit(CommitMode::OnePhase);
         Target {
             client: client.with_options(options),
             keys,
@@ -116,7 +116,7 @@ impl<'a> Target<'a> {
 
     /// Fails if the range to be written has raw or transactional pairs already.
     pub async fn check_empty(&self, are_raw: bool) -> Result<()> {
-        let scan = Scan { limit: Some(1), keys_only: true, ..self.keys.rewritten_range() };
+        let scan = self.keys.rewritten_range().with_limit(1).with_keys_only(true);
         let first = if are_raw {
             self.client.stream(&scan).try_next().await?
         } else {
@@ -133,8 +133,7 @@ impl<'a> Target<'a> {
 
     /// Counts the raw or transactional pairs in the range to be written.
     pub(crate) async fn count(&self, are_raw: bool) -> Result<u64> {
-        let mut scan =
-            Scan { limit: Some(SCAN_PAGE_KEYS), keys_only: true, ..self.keys.rewritten_range() };
+        let mut scan = self.keys.rewritten_range().with_limit(SCAN_PAGE_KEYS).with_keys_only(true);
         let mut count = 0;
         loop {
             let page: Vec<_> = if are_raw {
@@ -179,8 +178,7 @@ impl<'a> Target<'a> {
 
     /// Deletes a part of the range. Transactional keys keep their history, as with any client's delete.
     pub async fn delete_range(&self, space: Space, part: &KeySelection) -> Result<()> {
-        let mut scan =
-            Scan { limit: Some(SCAN_PAGE_KEYS), keys_only: true, ..part.rewritten_range() };
+        let mut scan = part.rewritten_range().with_limit(SCAN_PAGE_KEYS).with_keys_only(true);
         if is_raw(space) {
             self.client.delete_range_in(column_family(space), &scan).await?;
             return Ok(());

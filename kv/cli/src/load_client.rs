@@ -49,19 +49,18 @@ impl LoadClient {
                 .region_cache()
                 .insert(Route::new(found.region.unwrap_or_default(), found.leader));
         }
-        Ok(LoadClient(client.with_options(Options {
-            timeout,
+        let options = Options::default()
+            .with_timeout(timeout)
             // A slow response is measured, not abandoned.
-            attempt_timeout: timeout,
-            repeat_raw_writes: true,
-            atomic_raw_writes: false,
-            causal_consistency: true,
-            ..Options::default()
-        })))
+            .with_attempt_timeout(timeout)
+            .with_repeat_raw_writes(true)
+            .with_atomic_raw_writes(false)
+            .with_causal_consistency(true);
+        Ok(LoadClient(client.with_options(options)))
     }
 
     pub(crate) fn with_replica_reads(self, replica_reads: bool) -> LoadClient {
-        LoadClient(self.with_options(Options { replica_reads, ..self.options() }))
+        LoadClient(self.with_options(self.options().with_replica_reads(replica_reads)))
     }
 
     /// Returns whether two transactional keys are in the same region.

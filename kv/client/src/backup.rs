@@ -20,6 +20,7 @@ use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::message::{Request, StoreRequest};
 use crate::raw::check_raw_error;
+use crate::wire::region_error_details;
 
 /// An export that locks have blocked for this long resolves those of the whole cluster. It outlasts the usual TTL.
 const RESOLVE_ALL_AFTER: Duration = Duration::from_secs(5);
@@ -79,14 +80,18 @@ impl Client {
         request: ExportRequest,
     ) -> Result<ExportResponse> {
         let mut page = self.call_store(store, request).await?;
-        page.error.take().map_or(Ok(page), |error| Err(Error::Busy(error.abort)))
+        page.error.take().map_or(Ok(page), |error| Err(Error::Busy(error.abort.into())))
     }
 
     /// Takes a store through one step of a cut. Does not retry.
     pub async fn send_cut_step(&self, store: StoreId, cut: u64, step: Step) -> Result<CutResponse> {
         let request = CutRequest { context: None, cut, step: step.into() };
         let response = self.call_store(store, request).await?;
-        if response.error.is_empty() { Ok(response) } else { Err(Error::Busy(response.error)) }
+        if response.error.is_empty() {
+            Ok(response)
+        } else {
+            Err(Error::Busy(response.error.into()))
+        }
     }
 
     /// Sends a step to all `stores` at once, and ignores failures.
@@ -160,7 +165,7 @@ impl Client {
         let sent = self.send(store, request, self.options.attempt_timeout);
         let mut response = sent.await.map_err(Error::unknown_to_busy)?;
         match response.region_error().take() {
-            Some(error) => Err(Error::Busy(error.message)),
+            Some(error) => Err(Error::Busy(region_error_details(error))),
             None => response.try_into(),
         }
     }

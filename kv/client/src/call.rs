@@ -24,11 +24,12 @@ use skerry_proto::types::{StoreId, Ts};
 
 use crate::backoff::Backoff;
 use crate::client::Client;
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorDetails, ErrorKind, Result};
 use crate::forwarding::Proxies;
 use crate::keys::KeyCodec;
 use crate::message::{Request, Response, RetrySafety, StoreRequest};
 use crate::regions::Route;
+use crate::wire::region_error_details;
 
 /// How long to wait for the scheduler when the cache has another replica to try.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
@@ -53,9 +54,9 @@ pub(crate) struct Reply<T> {
 /// Why an attempt failed.
 enum AttemptError {
     /// It was not executed, and another attempt may succeed.
-    Refused(String),
+    Refused(ErrorDetails),
     /// It may have been executed.
-    Lost(String),
+    Lost(ErrorDetails),
     /// It was not executed, and another attempt would fail too.
     Fatal(Error),
 }
@@ -80,7 +81,7 @@ impl Client {
                 .await;
             match result.map_err(Error::unknown_to_busy) {
                 Err(Error::Busy(reason)) => {
-                    backoff.delay(Error::Busy(format!("no timestamp: {reason}"))).await?
+                    backoff.delay(Error::Busy(reason.with_context("no timestamp"))).await?
                 }
                 result => return result,
             }
@@ -145,9 +146,9 @@ impl Client {
                         }
                     };
                     let region = route.region.id;
-                    backoff
-                        .delay(Error::Busy(format!("region {region} is unavailable: {reason}")))
-                        .await?;
+                    let reason =
+                        reason.with_context(format_args!("region {region} is unavailable"));
+                    backoff.delay(Error::Busy(reason)).await?;
                 }
             };
             attempts
@@ -183,7 +184,7 @@ impl Client {
                 Some(error)
                     if error.server_is_busy.is_some() || self.apply_redirect(route, &error) =>
                 {
-                    return Err(AttemptError::Refused(error.message));
+                    return Err(AttemptError::Refused(region_error_details(error)));
                 }
                 Some(error) => region_failure(error),
             },
@@ -323,24 +324,30 @@ impl Client {
         work: impl Future<Output = Result<T>>,
     ) -> Result<T> {
         if time.is_zero() {
-            return Err(Error::Busy("the deadline has passed".to_string()));
+            return Err(Error::Busy(ErrorDetails::new(
+                ErrorKind::TimedOut,
+                "the deadline has passed",
+            )));
         }
         // In a block, so that no timer is set for work that is ready at once.
         let timer = async { self.transport().sleep(time).await };
         match select(pin!(work), pin!(timer)).await {
             Either::Left((result, _)) => result,
-            Either::Right(_) => Err(Error::Unknown("no response in time".to_string())),
+            Either::Right(_) => {
+                Err(Error::Unknown(ErrorDetails::new(ErrorKind::TimedOut, "no response in time")))
+            }
         }
     }
 }
 
 fn region_failure(error: errorpb::Error) -> AttemptError {
-    match error.message {
-        reason if error.raft_entry_too_large.is_some() => {
-            AttemptError::Fatal(Error::Invalid(reason))
-        }
-        reason if error.disk_full.is_some() => AttemptError::Fatal(Error::Busy(reason)),
-        reason if error.undetermined_result.is_some() => AttemptError::Lost(reason),
-        reason => AttemptError::Refused(reason),
+    if error.raft_entry_too_large.is_some() {
+        AttemptError::Fatal(Error::Invalid(region_error_details(error)))
+    } else if error.disk_full.is_some() {
+        AttemptError::Fatal(Error::Busy(region_error_details(error)))
+    } else if error.undetermined_result.is_some() {
+        AttemptError::Lost(region_error_details(error))
+    } else {
+        AttemptError::Refused(region_error_details(error))
     }
 }

@@ -42,7 +42,13 @@ pub(crate) struct Shared {
 }
 
 /// How a client behaves. The defaults are the safe choices.
+///
+/// ```
+/// # use skerry_client::{CommitMode, Options};
+/// let options = Options::default().with_commit(CommitMode::Async).with_replica_reads(true);
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Options {
     /// How long one step is retried: a request to a region, a wait for a lock, or a transaction that keeps losing
     /// conflicts. Default: 20 seconds. To limit a whole operation, use [`Client::with_deadline`].
@@ -65,6 +71,7 @@ pub struct Options {
 
 /// The shortcuts that a commit may take. A transaction that does not qualify commits in two phases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum CommitMode {
     /// None.
     TwoPhase,
@@ -72,6 +79,50 @@ pub enum CommitMode {
     OnePhase,
     /// As `OnePhase`; otherwise, with up to 256 keys, return after the first phase and finish in the background.
     Async,
+}
+
+impl Options {
+    /// Sets [`Options::timeout`].
+    #[must_use]
+    pub fn with_timeout(self, timeout: Duration) -> Options {
+        Options { timeout, ..self }
+    }
+
+    /// Sets [`Options::attempt_timeout`].
+    #[must_use]
+    pub fn with_attempt_timeout(self, attempt_timeout: Duration) -> Options {
+        Options { attempt_timeout, ..self }
+    }
+
+    /// Sets [`Options::repeat_raw_writes`].
+    #[must_use]
+    pub fn with_repeat_raw_writes(self, repeat_raw_writes: bool) -> Options {
+        Options { repeat_raw_writes, ..self }
+    }
+
+    /// Sets [`Options::atomic_raw_writes`].
+    #[must_use]
+    pub fn with_atomic_raw_writes(self, atomic_raw_writes: bool) -> Options {
+        Options { atomic_raw_writes, ..self }
+    }
+
+    /// Sets [`Options::replica_reads`].
+    #[must_use]
+    pub fn with_replica_reads(self, replica_reads: bool) -> Options {
+        Options { replica_reads, ..self }
+    }
+
+    /// Sets [`Options::commit`].
+    #[must_use]
+    pub fn with_commit(self, commit: CommitMode) -> Options {
+        Options { commit, ..self }
+    }
+
+    /// Sets [`Options::causal_consistency`].
+    #[must_use]
+    pub fn with_causal_consistency(self, causal_consistency: bool) -> Options {
+        Options { causal_consistency, ..self }
+    }
 }
 
 impl Default for Options {

@@ -30,7 +30,7 @@ use crate::backoff::Backoff;
 use crate::batch::BatchItem;
 use crate::client::{Client, CommitMode};
 use crate::error::{Error, Result};
-use crate::locks::{TxnStatus, extract_locks, is_pessimistic, locked_message};
+use crate::locks::{TxnStatus, extract_locks, is_pessimistic, lock_details};
 use crate::message::REQUEST_SOURCE;
 
 /// How long locks outlive the last heartbeat of their client.
@@ -278,7 +278,7 @@ impl Committer {
             }
             // A write conflict is permanent: a lost attempt has failed on it too, or will.
             self.may_have_committed &= errors.iter().all(|error| error.conflict.is_none());
-            let mut locks = extract_locks(errors)?;
+            let mut locks = extract_locks(errors, client.txn_codec())?;
             // Stores hide the time to live from a pessimistic prewrite. Taken as 0, it would kill a live transaction.
             for lock in locks.iter_mut() {
                 lock.lock_ttl = lock.lock_ttl.max(LOCK_TTL.as_millis() as u64);
@@ -296,15 +296,17 @@ impl Committer {
         if let Some(younger) =
             locks.iter().find(|lock| lock.lock_version > self.owner.start_ts.get())
         {
-            return Err(Error::Conflict(locked_message(younger)));
+            return Err(Error::Conflict(lock_details(younger, client.txn_codec())));
         }
         if !locks.iter().any(is_pessimistic) {
             return client.resolve_or_back_off(locks, Ts::ZERO, backoff).await.map(drop);
         }
         let resolutions = Box::pin(client.resolve_locks(locks, Ts::ZERO)).await?;
         match resolutions.iter().find(|it| !matches!(it.status, TxnStatus::Ended(_))) {
-            Some(alive) => Err(Error::Conflict(alive.describe())),
-            None => backoff.delay(Error::Conflict(locked_message(&locks[0]))).await,
+            Some(alive) => Err(Error::Conflict(alive.details(client.txn_codec()))),
+            None => {
+                backoff.delay(Error::Conflict(lock_details(&locks[0], client.txn_codec()))).await
+            }
         }
     }
 
@@ -372,7 +374,7 @@ impl Committer {
                 }
                 // A reader has pushed the commit above this timestamp, so a lost attempt cannot succeed either.
                 Some(_) if !backoff.time_left().is_zero() => {}
-                Some(_) => return Err(Error::Busy("readers keep delaying the commit".to_string())),
+                Some(_) => return Err(Error::Busy("readers keep delaying the commit".into())),
             }
         }
     }

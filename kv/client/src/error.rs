@@ -1,87 +1,278 @@
-//! The errors of the client, grouped by what the caller should do next.
+//! The errors of the client. The variant of an [`Error`] says what to do next, and its [`ErrorKind`] what happened.
 
-use skerry_proto::kvrpcpb::KeyError;
+use std::error::Error as StdError;
+use std::fmt;
+use std::sync::Arc;
+
 use skerry_proto::redaction::Redacted;
 
 /// The result of every operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Why an operation failed. Only after [`Error::Unknown`] may it have taken effect.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+/// A failed operation, grouped by what the caller should do next. Only after [`Error::Unknown`] may the operation have
+/// taken effect.
+///
+/// To tell the errors of a group apart, use [`Error::kind`]. The message is for people, and may change in any release.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Error {
-    /// The request can never succeed. Change it.
-    #[error("{0}")]
-    Invalid(String),
-
+    /// The request cannot succeed as it is. Change it.
+    Invalid(ErrorDetails),
     /// The transaction lost against another one. Run it again.
-    #[error("{0}")]
-    Conflict(String),
-
+    Conflict(ErrorDetails),
     /// The transaction has outlived the versions that it reads. Run it again, faster.
-    #[error("{0}")]
-    TooOld(String),
-
+    TooOld(ErrorDetails),
     /// The cluster could not serve the request in time. Try again later.
-    #[error("{0}")]
-    Busy(String),
-
+    Busy(ErrorDetails),
     /// The write may have happened, or may still happen. Read before you repeat it.
-    #[error("the outcome is unknown: {0}")]
-    Unknown(String),
-
-    /// The database cannot be opened or reached. Check the path, address or configuration.
-    #[error("{0}")]
-    Open(String),
-
+    Unknown(ErrorDetails),
+    /// The database cannot be opened or reached. Check the path, disk, address or configuration.
+    Open(ErrorDetails),
     /// A store cannot read its data.
-    #[error("{0}")]
-    Corrupted(String),
+    Corrupted(ErrorDetails),
 }
 
-impl From<skerry_net::Error> for Error {
-    fn from(error: skerry_net::Error) -> Error {
-        Error::Open(error.to_string())
-    }
+/// What caused an [`Error`]. If the client has retried, this describes the last attempt.
+///
+/// The kind does not say whether a write took effect: once a response is lost, the error is [`Error::Unknown`],
+/// whatever stops the later attempts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum ErrorKind {
+    /// Another transaction has written [`Error::key`] since this one began.
+    WriteConflict,
+    /// Waiting for [`Error::key`] would have closed a cycle of waiting transactions.
+    Deadlock,
+    /// Another transaction holds a lock on [`Error::key`].
+    KeyLocked,
+    /// The transaction was rolled back or has lost a lock, usually because its locks expired.
+    Aborted,
+    /// The scheduler has not issued the timestamp of the request.
+    FutureTimestamp,
+    /// A quota on stored bytes is used up. Reads and deletes still work.
+    QuotaExceeded(Quota),
+    /// The response would exceed the size limit. Read fewer keys at a time.
+    ResponseTooLarge,
+    /// The client is not allowed to make the request.
+    PermissionDenied,
+    /// The cluster refuses writes because its standby was promoted.
+    ClusterReplaced,
+    /// There is not enough disk space.
+    DiskFull,
+    /// A store has more requests than it can serve.
+    Overloaded,
+    /// A server cannot be reached, or a region cannot serve requests, for example during an election.
+    Unavailable,
+    /// No response arrived in time.
+    TimedOut,
+    /// The directory of an embedded database is open already, in this process or in another one.
+    AlreadyOpen,
+    /// The embedded database was closed.
+    Closed,
+    /// The embedded database has a record that only a newer version of Skerry can read.
+    NewerVersion,
+    /// Any other cause. Do not match on it: a later release may give the error a kind of its own.
+    Other,
+}
+
+/// The quota that a write has exceeded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Quota {
+    /// The quota of the keyspace, which all its clients share.
+    Keyspace,
+    /// The quota of the client that the certificate names.
+    Client,
 }
 
 impl Error {
+    /// Returns what caused the error.
+    pub fn kind(&self) -> ErrorKind {
+        self.details().0.kind
+    }
+
+    /// Returns the key of a write conflict, a deadlock or a lock, as the application wrote it. Unlike the output of
+    /// `Display` and `Debug`, it is never redacted.
+    pub fn key(&self) -> Option<&[u8]> {
+        self.details().0.key.as_deref()
+    }
+
     /// Returns whether it is both safe and promising to run the transaction again.
     pub fn is_retryable(&self) -> bool {
         matches!(self, Error::Conflict(_) | Error::Busy(_))
     }
 
+    /// Returns whether the request was refused, without any effect, because its response would be too large.
+    pub fn is_response_too_large(&self) -> bool {
+        matches!(self, Error::Invalid(_)) && self.kind() == ErrorKind::ResponseTooLarge
+    }
+
     /// For a failure that follows a lost write, which may have succeeded.
     pub(crate) fn into_unknown(self) -> Error {
-        match self {
-            Error::Unknown(_) => self,
-            other => Error::Unknown(other.to_string()),
-        }
+        Error::Unknown(self.details().clone())
     }
 
     /// For a request that cannot change what readers see, such as a lookup: its fate does not matter.
     pub(crate) fn unknown_to_busy(self) -> Error {
         match self {
-            Error::Unknown(reason) => Error::Busy(reason),
+            Error::Unknown(details) => Error::Busy(details),
             other => other,
+        }
+    }
+
+    fn details(&self) -> &ErrorDetails {
+        match self {
+            Error::Invalid(details)
+            | Error::Conflict(details)
+            | Error::TooOld(details)
+            | Error::Busy(details)
+            | Error::Unknown(details)
+            | Error::Open(details)
+            | Error::Corrupted(details) => details,
         }
     }
 }
 
-#[doc(hidden)]
-impl From<KeyError> for Error {
-    fn from(error: KeyError) -> Error {
-        if let Some(deadlock) = error.deadlock {
-            let key = Redacted(&deadlock.lock_key);
-            return Error::Conflict(format!("deadlock while waiting for key \"{key}\""));
+impl fmt::Display for Error {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Error::Unknown(details) => write!(formatter, "the outcome is unknown: {details}"),
+            other => formatter.write_str(other.details().message()),
         }
-        // The protocol has only words for some errors (docs/reference/error_words.md).
-        match &error.abort {
-            _ if !error.retryable.is_empty() => Error::Conflict(error.retryable),
-            text if text.starts_with("PessimisticLockNotFound") => Error::Conflict(error.abort),
-            text if text.contains(" is over at key ") => Error::Conflict(error.abort),
-            text if text.starts_with("GC life time is shorter") => Error::TooOld(error.abort),
-            text if text.is_empty() => Error::Invalid(format!("unexpected response: {error:?}")),
-            _ => Error::Invalid(error.abort),
+    }
+}
+
+impl StdError for Error {
+    fn source(&self) -> Option<&(dyn StdError + 'static)> {
+        let source = self.details().0.source.as_deref()?;
+        Some(source)
+    }
+}
+
+impl From<skerry_net::Error> for Error {
+    fn from(error: skerry_net::Error) -> Error {
+        Error::Open(ErrorDetails::from_source(ErrorKind::Other, error))
+    }
+}
+
+/// The kind, message, key and source of an [`Error`]. Comparisons ignore the source.
+///
+/// A string converts to details of [`ErrorKind::Other`], as in `Error::Invalid("no such account".into())`.
+#[derive(Clone)]
+pub struct ErrorDetails(Box<DetailsInner>);
+
+/// Boxed, to keep every `Result` small.
+#[derive(Clone)]
+struct DetailsInner {
+    kind: ErrorKind,
+    message: String,
+    key: Option<Vec<u8>>,
+    source: Option<Arc<dyn StdError + Send + Sync>>,
+}
+
+impl ErrorDetails {
+    /// Creates details without a source.
+    pub fn new(kind: ErrorKind, message: impl Into<String>) -> ErrorDetails {
+        let inner = DetailsInner { kind, message: message.into(), key: None, source: None };
+        ErrorDetails(Box::new(inner))
+    }
+
+    /// Wraps another error, and takes over its message.
+    pub fn from_source(
+        kind: ErrorKind,
+        source: impl StdError + Send + Sync + 'static,
+    ) -> ErrorDetails {
+        ErrorDetails::new(kind, source.to_string()).with_source(source)
+    }
+
+    /// Sets the underlying error. The message stays as it is.
+    #[must_use]
+    pub fn with_source(mut self, source: impl StdError + Send + Sync + 'static) -> ErrorDetails {
+        self.0.source = Some(Arc::new(source));
+        self
+    }
+
+    /// Puts `context` and a colon before the message.
+    #[must_use]
+    pub fn with_context(mut self, context: impl fmt::Display) -> ErrorDetails {
+        self.0.message = format!("{context}: {}", self.0.message);
+        self
+    }
+
+    pub(crate) fn with_key(mut self, user_key: Vec<u8>) -> ErrorDetails {
+        self.0.key = Some(user_key);
+        self
+    }
+
+    /// Returns the message, which is complete without that of the source.
+    pub fn message(&self) -> &str {
+        &self.0.message
+    }
+}
+
+impl From<String> for ErrorDetails {
+    fn from(message: String) -> ErrorDetails {
+        ErrorDetails::new(ErrorKind::Other, message)
+    }
+}
+
+impl From<&str> for ErrorDetails {
+    fn from(message: &str) -> ErrorDetails {
+        ErrorDetails::new(ErrorKind::Other, message)
+    }
+}
+
+impl PartialEq for ErrorDetails {
+    fn eq(&self, other: &ErrorDetails) -> bool {
+        self.0.kind == other.0.kind
+            && self.0.message == other.0.message
+            && self.0.key == other.0.key
+    }
+}
+
+impl Eq for ErrorDetails {}
+
+impl fmt::Display for ErrorDetails {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(self.message())
+    }
+}
+
+/// Not derived, because errors end up in logs: the key, and the fields of the source, would escape redaction.
+impl fmt::Debug for ErrorDetails {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut fields = formatter.debug_struct("ErrorDetails");
+        fields.field("kind", &self.0.kind).field("message", &self.0.message);
+        if let Some(key) = &self.0.key {
+            fields.field("key", &format_args!("\"{}\"", Redacted(key)));
         }
+        fields.finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use super::*;
+
+    #[test]
+    fn details_survive_context_and_a_change_of_group() {
+        let details = ErrorDetails::from_source(ErrorKind::DiskFull, io::Error::other("no space"))
+            .with_key(b"apple".to_vec())
+            .with_context("region 2");
+        let error = Error::Busy(details).into_unknown().into_unknown();
+
+        assert_eq!(error.to_string(), "the outcome is unknown: region 2: no space");
+        assert_eq!(error.kind(), ErrorKind::DiskFull);
+        assert_eq!(error.key(), Some(&b"apple"[..]));
+        assert!(error.source().unwrap().is::<io::Error>());
+    }
+
+    #[test]
+    fn a_write_that_may_have_happened_is_not_reported_as_refused_for_its_size() {
+        let error = Error::Invalid(ErrorDetails::new(ErrorKind::ResponseTooLarge, "too large"));
+        assert!(error.is_response_too_large());
+        assert!(!error.into_unknown().is_response_too_large());
     }
 }

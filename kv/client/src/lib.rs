@@ -83,7 +83,7 @@ mod watch;
 mod wire;
 
 pub use client::{Client, CommitMode, Options};
-pub use error::{Error, Result};
+pub use error::{Error, ErrorDetails, ErrorKind, Quota, Result};
 pub use raw::Swapped;
 pub use scan::{Pair, Scan};
 pub use skerry_net::Dialer;

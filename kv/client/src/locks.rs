@@ -20,8 +20,10 @@ use skerry_proto::types::Ts;
 
 use crate::backoff::Backoff;
 use crate::client::Client;
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorDetails, ErrorKind, Result};
+use crate::keys::KeyCodec;
 use crate::transport::BoxFuture;
+use crate::wire::key_error;
 
 /// Most locks are about to be committed. Waiting this long is cheaper than a status check, which is a raft write.
 const RESOLVE_GRACE_PERIOD: Duration = Duration::from_millis(20);
@@ -49,14 +51,14 @@ pub(crate) struct Resolution<'a> {
 }
 
 impl Resolution<'_> {
-    /// Describes the lock for an error message.
-    pub(crate) fn describe(&self) -> String {
-        match &self.refusal {
-            Some(reason) => {
-                format!("{}, and cannot be resolved: {reason}", locked_message(self.lock))
-            }
-            None => locked_message(self.lock),
-        }
+    /// Describes the lock for an error.
+    pub(crate) fn details(&self, codec: KeyCodec) -> ErrorDetails {
+        let Some(refusal) = &self.refusal else { return lock_details(self.lock, codec) };
+
+        let message = format!("{}, and cannot be resolved: {refusal}", locked_message(self.lock));
+        ErrorDetails::new(ErrorKind::KeyLocked, message)
+            .with_key(codec.to_user(&self.lock.key))
+            .with_source(refusal.clone())
     }
 }
 
@@ -245,7 +247,10 @@ impl Client {
         };
         let alive = resolutions.iter().find(|it| it.status == TxnStatus::Alive);
         if alive.is_some() || resolutions.is_empty() || backoff.time_left().is_zero() {
-            let reason = alive.map_or_else(|| locked_message(&locks[0]), Resolution::describe);
+            let reason = match alive {
+                Some(alive) => alive.details(self.txn_codec()),
+                None => lock_details(&locks[0], self.txn_codec()),
+            };
             backoff.delay(Error::Busy(reason)).await?;
         }
         let pushed = resolutions.iter().filter(|it| it.status == TxnStatus::Pushed);
@@ -321,12 +326,22 @@ impl TxnStatusClient for Client {
 }
 
 /// Returns the locks that `errors` name, or the first error of another kind.
-pub(crate) fn extract_locks(errors: impl IntoIterator<Item = KeyError>) -> Result<Vec<LockInfo>> {
-    errors.into_iter().map(|mut error| error.locked.take().ok_or_else(|| error.into())).collect()
+pub(crate) fn extract_locks(
+    errors: impl IntoIterator<Item = KeyError>,
+    codec: KeyCodec,
+) -> Result<Vec<LockInfo>> {
+    errors
+        .into_iter()
+        .map(|mut error| error.locked.take().ok_or_else(|| key_error(error, codec)))
+        .collect()
 }
 
-/// Describes a lock for an error message.
-pub(crate) fn locked_message(lock: &LockInfo) -> String {
+/// Describes a lock for the error of the request that it blocks.
+pub(crate) fn lock_details(lock: &LockInfo, codec: KeyCodec) -> ErrorDetails {
+    ErrorDetails::new(ErrorKind::KeyLocked, locked_message(lock)).with_key(codec.to_user(&lock.key))
+}
+
+fn locked_message(lock: &LockInfo) -> String {
     let key = Redacted(&lock.key);
     let start_ts = lock.lock_version;
     format!("key \"{key}\" is locked by the transaction that began at {start_ts}")

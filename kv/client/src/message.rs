@@ -14,11 +14,11 @@ use skerry_proto::watchpb::{
     DeletionsRequest, DeletionsResponse, LocksRequest, LocksResponse, LogRequest, LogResponse,
     PageRequest, PageResponse, RegionsRequest, RegionsResponse,
 };
+use tonic::Status;
 use tonic::metadata::MetadataMap;
-use tonic::{Code, Status};
 
 use crate::error::{Error, Result};
-use crate::wire::status_error;
+use crate::wire::local_status_error;
 
 /// Tells stores that a scan comes from this client, which needs none of their workarounds for other clients.
 pub const REQUEST_SOURCE: &str = "skerry-client";
@@ -101,11 +101,7 @@ macro_rules! messages {
                         served.map(|response| Response::$name(response.into_inner().into()))
                     })*
                 };
-                served.map_err(|status| match status.code() {
-                    // With no network in between, only a store that is stopping says this.
-                    Code::Unavailable => Error::Busy(status.message().to_string()),
-                    _ => status_error(&status),
-                })
+                served.map_err(local_status_error)
             }
 
             /// Sends the request as a gRPC call of its own.
@@ -162,7 +158,7 @@ macro_rules! messages {
                 fn try_from(response: Response) -> Result<$response> {
                     match response {
                         Response::$name(response) => Ok(*response),
-                        _ => Err(Error::Unknown("the response belongs to another request".to_string())),
+                        _ => Err(Error::Unknown("the response belongs to another request".into())),
                     }
                 }
             }

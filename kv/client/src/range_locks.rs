@@ -25,7 +25,7 @@ use skerry_proto::watchpb::{Cursor, LocksRequest, LocksResponse, Subject};
 use crate::call::RegionTarget;
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::locks::{TxnStatus, check_key_error, locked_message, txn_status};
+use crate::locks::{TxnStatus, check_key_error, lock_details, txn_status};
 use crate::planted::planted;
 
 /// A continuous backup lags by up to twice this time, which stays below the minute at which that is a fault.
@@ -159,7 +159,7 @@ impl<'a> RangeResolver<'a> {
                 if client.transport().now() < deadline {
                     self.blocking.insert(transaction, lock);
                 } else if txn_status(client, &lock, Ts::ZERO, Ts::MAX).await? == TxnStatus::Alive {
-                    return Err(Error::Busy(locked_message(&lock)));
+                    return Err(Error::Busy(lock_details(&lock, client.txn_codec())));
                 }
             }
         }
@@ -287,7 +287,7 @@ impl Client {
                 TxnStatus::Ended(Ts::ZERO) => {}
                 TxnStatus::Ended(commit_ts) => committed = Some(commit_ts),
                 TxnStatus::Alive | TxnStatus::Pushed => {
-                    return Err(Error::Busy(resolution.describe()));
+                    return Err(Error::Busy(resolution.details(self.txn_codec())));
                 }
             }
         }

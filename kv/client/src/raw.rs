@@ -8,8 +8,9 @@ use skerry_proto::kvrpcpb::*;
 
 use crate::batch::sorted_keys;
 use crate::client::Client;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::scan::{self, PageSource, Pair, Scan, ScanCursor};
+use crate::wire::refusal_error;
 
 /// The result of [`Client::compare_and_swap`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -300,5 +301,5 @@ impl Client {
 
 /// Raw responses carry their error as text, which is empty on success.
 pub(crate) fn check_raw_error(error: String) -> Result<()> {
-    if error.is_empty() { Ok(()) } else { Err(Error::Invalid(error)) }
+    if error.is_empty() { Ok(()) } else { Err(refusal_error(error)) }
 }

@@ -21,6 +21,7 @@ pub type Pair = (Vec<u8>, Vec<u8>);
 
 /// What to scan. The default is everything, in ascending order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Scan {
     /// The lowest key, in both directions.
     pub start: Vec<u8>,
@@ -43,6 +44,24 @@ impl Scan {
     /// Scans the keys that begin with `prefix`.
     pub fn prefix(prefix: impl AsRef<[u8]>) -> Scan {
         Scan::range(&prefix, next_prefix(prefix.as_ref()))
+    }
+
+    /// Sets [`Scan::limit`].
+    #[must_use]
+    pub fn with_limit(self, limit: impl Into<Option<usize>>) -> Scan {
+        Scan { limit: limit.into(), ..self }
+    }
+
+    /// Sets [`Scan::reverse`].
+    #[must_use]
+    pub fn with_reverse(self, reverse: bool) -> Scan {
+        Scan { reverse, ..self }
+    }
+
+    /// Sets [`Scan::keys_only`].
+    #[must_use]
+    pub fn with_keys_only(self, keys_only: bool) -> Scan {
+        Scan { keys_only, ..self }
     }
 }
 

@@ -391,7 +391,7 @@ fn a_refused_resolution_is_no_error_of_the_blocked_transaction() {
     let Err(Error::Busy(reason)) = wait_at(Options::default().timeout) else {
         panic!("time is up")
     };
-    assert!(reason.ends_with("cannot be resolved: it has committed"), "{reason}");
+    assert!(reason.message().ends_with("cannot be resolved: it has committed"), "{reason}");
 }
 
 #[test]

@@ -17,9 +17,11 @@ use crate::batch::sorted_keys;
 use crate::client::Client;
 use crate::commit::{BufferEntry, Committer, LockOwner};
 use crate::error::{Error, Result};
+use crate::keys::KeyCodec;
 use crate::locks::extract_locks;
 use crate::message::REQUEST_SOURCE;
 use crate::scan::{self, PageSource, Pair, Scan, ScanCursor};
+use crate::wire::key_error;
 
 /// A transaction with snapshot isolation. Dropping it rolls it back.
 pub struct Transaction {
@@ -90,7 +92,7 @@ impl Transaction {
         self.check_usable()?;
         if !self.buffer.contains_key(&key) {
             // Set in advance, in case the caller drops this future.
-            self.failure = Some(Error::Busy("a lock request was cancelled".to_string()));
+            self.failure = Some(Error::Busy("a lock request was cancelled".into()));
             let locked = self.lock(&key).await;
             self.failure = locked.clone().err();
             locked?;
@@ -241,7 +243,7 @@ impl Transaction {
             let mut locks = Vec::new();
             for (batch, reply) in client.call_batches(form, &keys, build).await? {
                 let BatchGetResponse { mut pairs, error, .. } = reply.response;
-                let met = take_locks(error, &mut pairs)?;
+                let met = take_locks(error, &mut pairs, client.txn_codec())?;
                 if met.is_empty() {
                     found.extend(pairs.into_iter().map(|pair| self.user_pair(pair)))
                 } else {
@@ -293,7 +295,7 @@ impl Transaction {
             match response.errors.pop() {
                 None => {
                     let no_result =
-                        || Error::Invalid("the store does not support fair locks".to_string());
+                        || Error::Invalid("the store does not support fair locks".into());
                     let result = response.results.pop().ok_or_else(no_result)?;
                     entry.value = result.existence.then_some(result.value);
                     entry.for_update_ts =
@@ -304,15 +306,14 @@ impl Transaction {
                 Some(error) if error.conflict.is_some() => {
                     // The key has a newer version. No pause: the lock is free right now.
                     if backoff.time_left().is_zero() {
-                        return Err(error.into());
+                        return Err(key_error(error, client.txn_codec()));
                     }
                     self.owner.for_update_ts = client.timestamp().await?;
                 }
-                Some(error) => drop(
-                    client
-                        .resolve_or_back_off(&extract_locks([error])?, Ts::ZERO, &mut backoff)
-                        .await?,
-                ),
+                Some(error) => {
+                    let locks = extract_locks([error], client.txn_codec())?;
+                    client.resolve_or_back_off(&locks, Ts::ZERO, &mut backoff).await?;
+                }
             }
         }
     }
@@ -353,7 +354,7 @@ impl PageSource for Transaction {
             request.context = self.read_context();
             let reply = client.call(cursor.target(), |_| request.clone()).await?;
             let ScanResponse { mut pairs, error, .. } = reply.response;
-            let locks = take_locks(error, &mut pairs)?;
+            let locks = take_locks(error, &mut pairs, client.txn_codec())?;
             if locks.is_empty() {
                 break (reply.region, pairs);
             }
@@ -383,9 +384,13 @@ impl Drop for Transaction {
 }
 
 /// Returns the locks that blocked a read. The response names them either for the whole request or pair by pair.
-fn take_locks(error: Option<KeyError>, pairs: &mut [KvPair]) -> Result<Vec<LockInfo>> {
+fn take_locks(
+    error: Option<KeyError>,
+    pairs: &mut [KvPair],
+    codec: KeyCodec,
+) -> Result<Vec<LockInfo>> {
     match error {
-        Some(error) => extract_locks([error]),
-        None => extract_locks(pairs.iter_mut().filter_map(|pair| Some(*pair.error.take()?))),
+        Some(error) => extract_locks([error], codec),
+        None => extract_locks(pairs.iter_mut().filter_map(|pair| Some(*pair.error.take()?)), codec),
     }
 }

@@ -46,7 +46,7 @@ pub trait Transport: Send + Sync {
         _name: &'a str,
         _checkpoint: Option<Ts>,
     ) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async { Err(Error::Invalid("this client has no named watches".to_string())) })
+        Box::pin(async { Err(Error::Invalid("this client has no named watches".into())) })
     }
 
     /// Asks the scheduler whether its history contains `timeline` up to `ts`. Returns `None` if it has no timelines.

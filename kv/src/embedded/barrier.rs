@@ -21,7 +21,7 @@ impl Db {
     /// collected. Returns [`Error::TooOld`] if the safe point has already reached its start.
     pub fn keep(&self, txn: &Transaction, time: Duration) -> Result<Barrier<'_>> {
         if time > TTL_MAX {
-            return Err(Error::Invalid("a transaction is kept for a week at most".to_string()));
+            return Err(Error::Invalid("a transaction is kept for a week at most".into()));
         }
         let barrier = Barrier { db: self, name: format!("library-{}", self.timestamp()?) };
         // Just below its start: a transaction that began at the safe point may read, but not commit.
@@ -32,7 +32,7 @@ impl Db {
             let reason = format!(
                 "the transaction cannot be kept: the safe point {lowest} has reached its start"
             );
-            return Err(Error::TooOld(reason));
+            return Err(Error::TooOld(reason.into()));
         }
         Ok(barrier)
     }

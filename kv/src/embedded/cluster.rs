@@ -86,9 +86,12 @@ pub(super) struct ClusterSpec {
 fn check_server_count(path: &Path, count: u16) -> Result<()> {
     if path.join(store_name(count + 1)).exists() {
         let path = path.display();
-        return Err(Error::Open(format!(
-            "{path} has the data of more than {count} servers: open it with as many as before"
-        )));
+        return Err(Error::Open(
+            format!(
+                "{path} has the data of more than {count} servers: open it with as many as before"
+            )
+            .into(),
+        ));
     }
     Ok(())
 }
@@ -112,7 +115,7 @@ impl EmbeddedCluster {
             // The thread exited during startup; its result has the reason.
             Err(_ended) => Err(match thread.join() {
                 Ok(Err(error)) => from_server_error(error),
-                _ => Error::Open("the servers ended while they were started".to_string()),
+                _ => Error::Open("the servers ended while they were started".into()),
             }),
         }
     }
@@ -124,7 +127,7 @@ impl EmbeddedCluster {
         let _ = self.stop.send(());
         match self.thread.join() {
             Ok(ended) => ended.map_err(from_server_error),
-            Err(_) => Err(Error::Corrupted("the servers ended by a panic".to_string())),
+            Err(_) => Err(Error::Open("the servers ended by a panic".into())),
         }
     }
 }
@@ -161,7 +164,7 @@ impl ClusterSpec {
         let stores: Vec<Config> = (0..*servers).map(store).collect();
         let problems: Vec<String> = stores.iter().flat_map(Config::problems).collect();
         match problems.first() {
-            Some(problem) => Err(Error::Open(problem.clone())),
+            Some(problem) => Err(Error::Open(problem.clone().into())),
             None => Ok(ClusterSpec {
                 stores,
                 clock: Arc::new(ClusterClock::new(Arc::new(SystemClock))),

@@ -63,8 +63,8 @@ mod tests;
 
 pub use skerry_client::blocking::{Transaction, Watch};
 pub use skerry_client::{
-    Change, CommitMode, Dialer, Error, Event, Options, Pair, Result, Scan, Start, Swapped,
-    WatchOptions,
+    Change, CommitMode, Dialer, Error, ErrorDetails, ErrorKind, Event, Options, Pair, Quota,
+    Result, Scan, Start, Swapped, WatchOptions,
 };
 
 pub use barrier::Barrier;
@@ -93,7 +93,9 @@ impl Db {
 
     /// Opens the database that these settings describe.
     pub fn with(settings: &Settings) -> Result<Db> {
-        settings.check().map_err(Error::Invalid)?;
+        settings
+            .check()
+            .map_err(|error| Error::Invalid(ErrorDetails::from_source(ErrorKind::Other, error)))?;
         let logging = settings
             .debug
             .then(|| logging::start(&LogConfig { level: LogLevel::Debug, ..LogConfig::default() }));
@@ -151,19 +153,27 @@ impl Drop for Db {
 
 /// Converts an error of the servers to the error that applications see.
 fn from_server_error(error: ServerError) -> Error {
-    let text = error.to_string();
-    match error {
-        ServerError::Store(StoreError::DirectoryLocked(path)) => Error::Open(format!(
-            "{} is open already, in this process or in another one: close it there first",
-            path.display()
-        )),
-        ServerError::Startup(_)
-        | ServerError::Store(
-            StoreError::DirectoryUnusable { .. }
-            | StoreError::DirectoryMismatch { .. }
-            | StoreError::Config(_),
-        ) => Error::Open(text),
-        ServerError::Store(_) => Error::Corrupted(text),
-        ServerError::AddressTaken(_) | ServerError::Drained(_) => Error::Busy(text),
+    match &error {
+        ServerError::Store(StoreError::DirectoryLocked(path)) => {
+            let message = format!(
+                "{} is open already, in this process or in another one: close it there first",
+                path.display()
+            );
+            Error::Open(ErrorDetails::new(ErrorKind::AlreadyOpen, message).with_source(error))
+        }
+        ServerError::Store(StoreError::DiskFull { .. }) => {
+            Error::Open(ErrorDetails::from_source(ErrorKind::DiskFull, error))
+        }
+        ServerError::Store(StoreError::NewerVersion { .. }) => {
+            Error::Open(ErrorDetails::from_source(ErrorKind::NewerVersion, error))
+        }
+        // An application may discard a corrupted database, so no other failure is reported as corruption.
+        ServerError::Store(StoreError::Corrupted { .. }) => {
+            Error::Corrupted(ErrorDetails::from_source(ErrorKind::Other, error))
+        }
+        ServerError::AddressTaken(_) | ServerError::Drained(_) => {
+            Error::Busy(ErrorDetails::from_source(ErrorKind::Other, error))
+        }
+        _ => Error::Open(ErrorDetails::from_source(ErrorKind::Other, error)),
     }
 }

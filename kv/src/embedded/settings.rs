@@ -20,7 +20,7 @@ use serde::Deserialize;
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_server::config::address::normalize_address;
 
-use super::{Error, Result};
+use super::{Error, ErrorDetails, ErrorKind, Result};
 
 /// The allowed server counts. Three and five survive the loss of one and two servers.
 pub const SERVERS: [u16; 3] = [1, 3, 5];
@@ -41,8 +41,9 @@ pub enum Mode {
     Config,
 }
 
-/// The settings of an embedded database.
+/// The settings of an embedded database, for example `Settings::at("./db").with_servers(3)`.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Settings {
     /// The number of servers. A single one is called directly, without sockets. With several, each has all data.
     pub servers: u16,
@@ -80,6 +81,26 @@ impl Default for Settings {
     }
 }
 
+/// Why settings are rejected.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum SettingsError {
+    /// The parser's message, on one line.
+    #[error("{0}")]
+    Yaml(String),
+    #[error("serversNum is {0}; it can be 1, 3 or 5")]
+    ServerCount(u16),
+    #[error("address is {0:?}; write for example 127.0.0.1")]
+    Address(String),
+    #[error("persistPath is empty")]
+    EmptyPath,
+    #[error(
+        "port is {port}; it must be from 1 to {last}, because {ports} ports are used, or 0 for any"
+    )]
+    Port { port: u16, last: u16, ports: u16 },
+    #[error("gcLifeTimeMs is {0}; it must be at most {max}, a year", max = LIFE_TIME_MS_MAX)]
+    GcLifeTime(u64),
+}
+
 /// The YAML schema.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
@@ -101,18 +122,63 @@ impl Settings {
         Settings { path: path.into(), ..Settings::default() }
     }
 
+    /// Sets [`Settings::servers`].
+    #[must_use]
+    pub fn with_servers(self, servers: u16) -> Settings {
+        Settings { servers, ..self }
+    }
+
+    /// Sets [`Settings::address`].
+    #[must_use]
+    pub fn with_address(self, address: impl Into<String>) -> Settings {
+        Settings { address: address.into(), ..self }
+    }
+
+    /// Sets [`Settings::port`].
+    #[must_use]
+    pub fn with_port(self, port: u16) -> Settings {
+        Settings { port, ..self }
+    }
+
+    /// Sets [`Settings::insecure`].
+    #[must_use]
+    pub fn with_insecure(self, insecure: bool) -> Settings {
+        Settings { insecure, ..self }
+    }
+
+    /// Sets [`Settings::debug`].
+    #[must_use]
+    pub fn with_debug(self, debug: bool) -> Settings {
+        Settings { debug, ..self }
+    }
+
+    /// Sets [`Settings::gc_life_time_ms`].
+    #[must_use]
+    pub fn with_gc_life_time_ms(self, gc_life_time_ms: u64) -> Settings {
+        Settings { gc_life_time_ms, ..self }
+    }
+
+    /// Sets [`Settings::trust_clock`].
+    #[must_use]
+    pub fn with_trust_clock(self, trust_clock: bool) -> Settings {
+        Settings { trust_clock, ..self }
+    }
+
     /// Reads and validates a YAML file.
     pub fn read(file: &Path) -> Result<Settings> {
         let name = file.display();
         let text = std::fs::read_to_string(file).map_err(|error| {
-            Error::Open(format!("cannot read the configuration {name}: {error}"))
+            let message = format!("cannot read the configuration {name}: {error}");
+            Error::Open(ErrorDetails::from(message).with_source(error))
         })?;
-        Settings::parse(&text).map_err(|reason| Error::Open(format!("{name}: {reason}")))
+        Settings::parse(&text).map_err(|error| {
+            Error::Open(ErrorDetails::from_source(ErrorKind::Other, error).with_context(name))
+        })
     }
 
-    fn parse(text: &str) -> std::result::Result<Settings, String> {
+    fn parse(text: &str) -> Result<Settings, SettingsError> {
         let file: SettingsFile = serde_saphyr::from_str(text)
-            .map_err(|error| one_line(&error.without_snippet().to_string()))?;
+            .map_err(|error| SettingsError::Yaml(one_line(&error.without_snippet().to_string())))?;
         let built_in = Settings::default();
         let settings = Settings {
             servers: file.servers_num.unwrap_or(built_in.servers),
@@ -132,29 +198,24 @@ impl Settings {
     }
 
     /// Validates the settings and returns the first problem.
-    pub(super) fn check(&self) -> std::result::Result<(), String> {
+    pub(super) fn check(&self) -> Result<(), SettingsError> {
         if !SERVERS.contains(&self.servers) {
-            return Err(format!("serversNum is {}; it can be 1, 3 or 5", self.servers));
+            return Err(SettingsError::ServerCount(self.servers));
         }
         if self.address.is_empty() || self.address.contains(char::is_whitespace) {
-            return Err(format!("address is {:?}; write for example 127.0.0.1", self.address));
+            return Err(SettingsError::Address(self.address.clone()));
         }
         if self.path.as_os_str().is_empty() {
-            return Err("persistPath is empty".to_string());
+            return Err(SettingsError::EmptyPath);
         }
         let ports = self.port_count();
         if self.port.checked_add(ports - 1).is_none() {
             let port = self.port;
             let last = u16::MAX - ports + 1;
-            return Err(format!(
-                "port is {port}; it must be from 1 to {last}, because {ports} ports are used, or 0 for any"
-            ));
+            return Err(SettingsError::Port { port, last, ports });
         }
         if self.gc_life_time_ms > LIFE_TIME_MS_MAX {
-            let life_time = self.gc_life_time_ms;
-            return Err(format!(
-                "gcLifeTimeMs is {life_time}; it must be at most {LIFE_TIME_MS_MAX}, a year"
-            ));
+            return Err(SettingsError::GcLifeTime(self.gc_life_time_ms));
         }
         Ok(())
     }
@@ -222,7 +283,7 @@ mod tests {
             ("mode: config\ngcLifeTimeMs: -1\n", "line 2"),
         ];
         for (text, word) in cases {
-            let reason = Settings::parse(text).expect_err(text);
+            let reason = Settings::parse(text).expect_err(text).to_string();
             assert!(reason.contains(word), "no {word:?} in {reason:?}");
             assert!(!reason.contains('\n'), "{reason:?}");
         }

@@ -14,7 +14,7 @@
 
 use std::sync::Arc;
 
-use skerry_proto::{errorpb, metapb};
+use skerry_proto::{error_text, errorpb, metapb};
 pub use skerry_raftstore::message::reply::Refusal;
 use skerry_raftstore::shared::disk_space::NoSpace;
 
@@ -51,9 +51,7 @@ pub enum Error {
     Stopping,
 
     /// Delete data, or have the quota raised. Not a region error, which clients would retry for many seconds.
-    #[error(
-        "this {0} is over its quota of stored bytes: it can read and delete, but not write values"
-    )]
+    #[error("this {0}{suffix}", suffix = error_text::QUOTA_EXCEEDED)]
     QuotaExceeded(&'static str),
 
     /// Change the request: client and cluster speak different API versions.
@@ -107,7 +105,8 @@ pub enum Error {
     /// Change the request: the response is so large that it would endanger the store. It is not truncated, because
     /// clients take a short response for the end of the region.
     #[error(
-        "the answer would be over {bytes_max} bytes: ask for fewer keys at a time (storage.response-size-max)"
+        "the answer would be over {bytes_max} bytes: ask for fewer keys at a time {}",
+        error_text::RESPONSE_TOO_LARGE
     )]
     ResponseTooLarge { bytes_max: usize },
 

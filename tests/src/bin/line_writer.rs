@@ -11,7 +11,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<_> = std::env::args().into_iter().collect();
     let mut client = Client::connect_with(&arguments[1], Dialer::with_folder(&arguments[2])?)?;
     if !is_full_size() {
-        client = client.with_options(Options { timeout: wait::WAIT_TIMEOUT, ..Options::default() });
+        client = client.with_options(Options::default().with_timeout(wait::WAIT_TIMEOUT));
     }
     for key in std::io::stdin().lines() {
         let key = key?;

@@ -149,11 +149,8 @@ impl WorkloadBuilder {
 /// Returns a `skerry-client` that, like TiKV's clients, repeats a raw write whose response was lost.
 pub fn retrying_client(scheduler: SocketAddr) -> Client {
     let client = until_ok("the cluster is ready", || Client::connect(&scheduler.to_string()));
-    client.with_options(Options {
-        repeat_raw_writes: true,
-        atomic_raw_writes: false,
-        ..Options::default()
-    })
+    client
+        .with_options(Options::default().with_repeat_raw_writes(true).with_atomic_raw_writes(false))
 }
 
 struct Shared {

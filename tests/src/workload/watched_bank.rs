@@ -75,11 +75,9 @@ impl WatchedBank {
         let tellers =
             [CommitMode::TwoPhase, CommitMode::OnePhase, CommitMode::Async].map(|commit| {
                 // A short timeout leaves locks behind.
-                let client = client.with_options(Options {
-                    commit,
-                    timeout: Duration::from_secs(2),
-                    ..Options::default()
-                });
+                let client = client.with_options(
+                    Options::default().with_commit(commit).with_timeout(Duration::from_secs(2)),
+                );
                 let mut rng = Rng::for_purpose(seed, &format!("{commit:?}"));
                 async move {
                     loop {

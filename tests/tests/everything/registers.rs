@@ -29,7 +29,7 @@ pub(crate) fn run(cluster: &Deployment) {
     // Each has its own routes, so that one may still ask a leader that another knows to be deposed.
     let clients: Vec<_> = (0..CLIENTS)
         .map(|number| {
-            let options = Options { replica_reads: number % 3 == 0, ..Options::default() };
+            let options = Options::default().with_replica_reads(number % 3 == 0);
             work(cluster.client().as_async().with_options(options), number)
         })
         .collect();

@@ -22,7 +22,7 @@ fn key(number: u64) -> String {
 async fn connect(process: &Process) -> Client {
     let client =
         Client::connect(&process.addresses().scheduler.to_string()).await.expect("it is ready");
-    client.with_options(skerry_client::Options { timeout: wait::WAIT_TIMEOUT, ..client.options() })
+    client.with_options(client.options().with_timeout(wait::WAIT_TIMEOUT))
 }
 
 /// Writes raw and transactional pairs that do not compress.

@@ -15,11 +15,8 @@ async fn transactions_survive_their_leader_and_raw_pairs_the_scheduler_too() {
     let watch = Stopwatch::start();
     let client = Client::connect(&address).await.expect("a cluster");
     println!("skerry-client opens in {:?}", watch.elapsed());
-    let client = client.with_options(Options {
-        commit: CommitMode::Async,
-        timeout: WAIT_TIMEOUT,
-        ..Options::default()
-    });
+    let client = client
+        .with_options(Options::default().with_commit(CommitMode::Async).with_timeout(WAIT_TIMEOUT));
     let mut txn = client.begin().await.expect("a timestamp");
     assert_eq!(txn.get_for_update("low").await, Ok(None));
     let leader = cluster.leader();

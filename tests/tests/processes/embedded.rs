@@ -113,7 +113,10 @@ fn three_servers_in_a_process_replicate_and_keep_everything() {
 
     // A second instance cannot get the ports, and network clients see the library's writes.
     let second = Db::from_config(&file).map(|_| ()).expect_err("the ports are taken");
-    assert!(matches!(&second, Error::Open(text) if text.contains("address in use")), "{second:?}");
+    assert!(
+        matches!(&second, Error::Open(details) if details.message().contains("address in use")),
+        "{second:?}"
+    );
     read_as_a_client(scheduler);
     db.close().expect("they stop");
 

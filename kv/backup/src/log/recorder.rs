@@ -207,7 +207,7 @@ impl<'a> Recorder<'a> {
                 (ts.get(), Some((start, end, self.header.ts)), pairs)
             }
         };
-        let record = |Change { key, value, expires_at }| Record {
+        let record = |Change { key, value, expires_at, .. }| Record {
             key: key.into(),
             is_delete: value.is_none(),
             value: value.unwrap_or_default().into(),

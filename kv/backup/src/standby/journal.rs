@@ -8,7 +8,7 @@
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use serde::{Deserialize, Serialize};
-use skerry_client::{Client, Options, Scan};
+use skerry_client::{Client, Scan};
 use skerry_proto::codec::encode_bytes;
 
 use crate::cluster::Admin;
@@ -41,7 +41,7 @@ pub(super) struct JournalStore {
 
 impl JournalStore {
     pub(super) fn new(cluster: &dyn Admin) -> JournalStore {
-        let options = Options { repeat_raw_writes: true, ..cluster.client().options() };
+        let options = cluster.client().options().with_repeat_raw_writes(true);
         JournalStore { client: cluster.client().with_options(options), cluster_id: cluster.id() }
     }
 
@@ -75,7 +75,7 @@ impl JournalStore {
     /// Deletes all journals, whole or not, that were begun before this version of the standby's record.
     pub(super) async fn delete_before(&self, version: u64) -> Result<()> {
         let range = Scan::range(self.key([0; 3]), self.key([version, 0, 0]));
-        let first = Scan { limit: Some(1), keys_only: true, ..range.clone() };
+        let first = range.clone().with_limit(1).with_keys_only(true);
         if self.client.stream(&first).try_next().await?.is_some() {
             self.client.delete_range_in("", &range).await?;
         }

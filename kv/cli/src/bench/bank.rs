@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use serde_json::{Value, json};
-use skerry_client::{CommitMode, Options, Transaction};
+use skerry_client::{CommitMode, Transaction};
 use skerry_proto::types::Ts;
 
 use super::keys::{Rng, key_at};
@@ -82,8 +82,7 @@ impl Bank {
         let from = self.key(from);
         let to = self.key(to);
         let wanted = 1 + rng.next_u64() % AMOUNT_MAX;
-        let client =
-            cluster.with_options(Options { commit: CommitMode::TwoPhase, ..cluster.options() });
+        let client = cluster.with_options(cluster.options().with_commit(CommitMode::TwoPhase));
         let transfer = async move |txn: &mut Transaction| {
             let found = balances(txn, vec![from.clone(), to.clone()]).await?;
             let amount = wanted.min(found[0]);

@@ -35,7 +35,7 @@ pub(super) async fn remove(cluster: &LoadClient, interrupted: &AtomicBool) {
 }
 
 async fn try_remove(cluster: &LoadClient, interrupted: &AtomicBool) -> Result<usize> {
-    let scan = Scan { keys_only: true, ..Scan::prefix(KEY_PREFIX) };
+    let scan = Scan::prefix(KEY_PREFIX).with_keys_only(true);
     let delete = async |keys| cluster.delete_many(keys).await;
     let raw = delete_all(cluster.stream(&scan), delete, interrupted).await?;
     let snapshot = cluster.begin().await?;

@@ -29,12 +29,10 @@ pub(super) async fn with_client(
     command: impl AsyncFnOnce(&Client) -> Result<CommandOutput>,
 ) -> Result<CommandOutput> {
     let scheduler = Arc::new(SchedulerClient::connect_with(schedulers, dialer()).await?);
-    let options = Options {
-        timeout: TIMEOUT,
-        attempt_timeout: ATTEMPT_TIMEOUT,
-        repeat_raw_writes: true,
-        ..Options::default()
-    };
+    let options = Options::default()
+        .with_timeout(TIMEOUT)
+        .with_attempt_timeout(ATTEMPT_TIMEOUT)
+        .with_repeat_raw_writes(true);
     let client = Client::from_scheduler(Arc::clone(&scheduler), GrpcOptions::UNARY)
         .await?
         .with_options(options);
@@ -98,7 +96,7 @@ impl ScanArguments {
         // One pair more than is printed shows whether the list is cut short.
         let limit = Some(self.limit.unwrap_or(DEFAULT_SCAN_LIMIT + 1)).filter(|limit| *limit > 0);
         let mut pairs: Vec<Pair> =
-            stream(&Scan { limit, reverse: self.reverse, ..range }).try_collect().await?;
+            stream(&range.with_limit(limit).with_reverse(self.reverse)).try_collect().await?;
         if self.limit.is_none() && pairs.len() > DEFAULT_SCAN_LIMIT {
             pairs.truncate(DEFAULT_SCAN_LIMIT);
             eprintln!(

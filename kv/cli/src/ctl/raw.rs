@@ -159,8 +159,7 @@ async fn delete_prefix(client: &Client, prefix: &str) -> Result<CommandOutput> {
     if prefix.is_empty() {
         return Err(Error("an empty prefix would remove every key".to_string()));
     }
-    let scan =
-        Scan { keys_only: true, limit: Some(COUNTED_KEYS_MAX), ..Scan::prefix(unescape(prefix)) };
+    let scan = Scan::prefix(unescape(prefix)).with_keys_only(true).with_limit(COUNTED_KEYS_MAX);
     let keys = client.stream(&scan).try_fold(0, async |count, _| Ok(count + 1)).await?;
     let regions = client.delete_range(&scan.start, &scan.end).await?;
     let or_more = if keys == COUNTED_KEYS_MAX { " or more" } else { "" };

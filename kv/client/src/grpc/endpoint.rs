@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tonic::transport::Endpoint;
 
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorDetails, Result};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A machine that loses power closes no connection, so a silent one is pinged. PD treats more frequent pings as abuse.
@@ -13,8 +13,10 @@ const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the settings of a connection to `address`.
 pub fn endpoint(address: &str) -> Result<Endpoint> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .map_err(|error| Error::Open(format!("address {address:?} cannot be used: {error}")))?;
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| {
+        let message = format!("address {address:?} cannot be used: {error}");
+        Error::Open(ErrorDetails::from(message).with_source(error))
+    })?;
     Ok(endpoint
         .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)

@@ -25,10 +25,10 @@ use self::commands::BatchCommandsProtocol;
 use self::stream::SharedStream;
 use self::timestamps::TsoProtocol;
 use crate::client::Client;
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorDetails, ErrorKind, Result};
 use crate::message::{Request, Response};
 use crate::transport::{BoxFuture, Transport};
-use crate::wire::status_error;
+use crate::wire::{forwarded_status_error, status_error};
 
 mod commands;
 mod endpoint;
@@ -83,7 +83,7 @@ impl Client {
         let (start, _) = keyspace_bounds(KeyMode::Raw, KeyspaceId::DEFAULT);
         let (found, stores) = tokio::try_join!(scheduler.region(&start), scheduler.stores())?;
         let region =
-            found.region.ok_or_else(|| Error::Busy("the cluster is not ready yet".to_string()))?;
+            found.region.ok_or_else(|| Error::Busy("the cluster is not ready yet".into()))?;
         let mut labels = stores.iter().flat_map(|store| &store.labels);
         let is_version_1 = labels.any(|label| label.key == VERSION_LABEL && label.value == "1");
         let keyspace = (region.start_key == start && !is_version_1).then_some(KeyspaceId::DEFAULT);
@@ -187,8 +187,8 @@ impl GrpcTransport {
         if let Some(pool) = stores.get(&StoreId::new(id)).filter(is_current) {
             return Ok(Arc::clone(pool));
         }
-        let endpoint =
-            endpoint(&address).map_err(|error| Error::Busy(format!("store {id}: {error}")))?;
+        let endpoint = endpoint(&address)
+            .map_err(|error| Error::Busy(format!("store {id}: {error}").into()))?;
         // The tasks of a connection must outlive the runtime of the caller that happens to need it first.
         let _entered = self.runtime.enter();
         let connect = |_| {
@@ -241,7 +241,7 @@ impl Transport for GrpcTransport {
             let pool = self.pool(store).await?;
             let mut result = pool.send(request, &self.headers).await;
             pool.record_result(&mut result);
-            result.map_err(|status| status_error(&status))
+            result.map_err(status_error)
         })
     }
 
@@ -253,7 +253,9 @@ impl Transport for GrpcTransport {
     ) -> BoxFuture<'_, Result<Response>> {
         Box::pin(async move {
             // A proxy that the scheduler has forgotten is no reason to give the request up.
-            let proxy = self.pool(proxy).await.map_err(|error| Error::Busy(error.to_string()))?;
+            let proxy = self.pool(proxy).await.map_err(|error| {
+                Error::Busy(ErrorDetails::from_source(ErrorKind::Unavailable, error))
+            })?;
             let target = self.pool(store).await?;
             let mut headers = self.headers.clone();
             let address = target.address.parse().expect("a URL has no control characters");
@@ -262,14 +264,7 @@ impl Transport for GrpcTransport {
             for pool in [proxy, target].iter() {
                 pool.record_result(&mut result);
             }
-            result.map_err(|status| {
-                if status.message().contains(FORWARDED_HOST_HEADER) {
-                    // The store has moved, or was removed.
-                    Error::Busy(describe_status(&status))
-                } else {
-                    status_error(&status)
-                }
-            })
+            result.map_err(forwarded_status_error)
         })
     }
 
@@ -282,7 +277,7 @@ impl Transport for GrpcTransport {
     fn region<'a>(&'a self, boundary: &'a [u8]) -> BoxFuture<'a, Result<(Region, Option<Peer>)>> {
         Box::pin(async move {
             let found = self.scheduler.region(boundary).await?;
-            let unknown = || Error::Busy("the scheduler knows no region for the key".to_string());
+            let unknown = || Error::Busy("the scheduler knows no region for the key".into());
             Ok((found.region.ok_or_else(unknown)?, found.leader.filter(|leader| leader.id != 0)))
         })
     }

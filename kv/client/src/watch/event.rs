@@ -7,6 +7,7 @@ use crate::scan::Scan;
 
 /// The keys to watch, and since when.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct WatchOptions {
     /// The first key.
     pub start: Vec<u8>,
@@ -31,6 +32,7 @@ pub struct WatchOptions {
 
 /// Where a watch begins.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Start {
     /// With the writes that begin after the watch was opened.
     Now,
@@ -116,6 +118,8 @@ impl WatchOptions {
 
 /// A copy that applies all events in their order equals the transactional keys at each checkpoint, and the raw keys
 /// once writes have ended. In a range, an empty `end` is the end of the keyspace. Raw changes have the timestamp 0.
+///
+/// This enum is exhaustive on purpose: a copy that ignored a new kind of event would silently diverge.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub enum Event {
@@ -134,6 +138,7 @@ pub enum Event {
 
 /// The new state of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Change {
     /// The key.
     pub key: Vec<u8>,

@@ -206,7 +206,7 @@ impl Watch {
     async fn open(&mut self, client: &Client) -> Result<()> {
         let subject = self.subject.clone();
         let backoff = Backoff::new(client);
-        let invalid = |reason: &str| Error::Invalid(reason.to_string());
+        let invalid = |reason: &str| Error::Invalid(reason.into());
         let is_raw = subject.options.is_raw();
         let start_ts = match &subject.options.from {
             _ if self.spans.iter().next().is_none() => {
@@ -244,9 +244,9 @@ impl Watch {
         let start_ts = self.sorter.start_ts;
         if start_ts > self.opened_at {
             let now = self.opened_at;
-            return Err(Error::Invalid(format!(
-                "a watch cannot begin at {start_ts}: the cluster is only at {now}"
-            )));
+            return Err(Error::Invalid(
+                format!("a watch cannot begin at {start_ts}: the cluster is only at {now}").into(),
+            ));
         }
 
         // This call, and not a later one, fails if the start is too old or the keys are forbidden.
@@ -265,7 +265,7 @@ impl Watch {
     async fn seek_to_end(&mut self, client: &Client, backoff: &Backoff<'_>) -> Result<Ts> {
         while self.spans.iter().any(|(_, span)| self.confirmed_ts(span) < self.opened_at) {
             self.poll_stores();
-            let late = || Error::Busy("a region of the range to watch is unavailable".to_string());
+            let late = || Error::Busy("a region of the range to watch is unavailable".into());
             client
                 .run_with_timeout(backoff.time_left(), async { Ok(self.receive().await) })
                 .await
@@ -581,7 +581,7 @@ impl Watch {
     ) -> Result<()> {
         if self.cluster_id != 0 && self.cluster_id != response.cluster_id {
             return Err(Error::Invalid(
-                "the watch began in another cluster: begin again with a snapshot".to_string(),
+                "the watch began in another cluster: begin again with a snapshot".into(),
             ));
         }
         self.cluster_id = response.cluster_id;

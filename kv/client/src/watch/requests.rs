@@ -97,7 +97,7 @@ impl InFlightRequests {
         let ended =
             self.running.next().await.expect("a watch always asks a store or the scheduler");
         let (slot, reply) =
-            ended.map_err(|_| Error::Open("the client's runtime has stopped".to_string()))?;
+            ended.map_err(|_| Error::Open("the client's runtime has stopped".into()))?;
         self.slots.remove(&slot);
         Ok((slot, reply))
     }

@@ -265,7 +265,7 @@ impl EventSorter {
             return Err(Error::TooOld(format!(
                 "the changes after {delivered} are gone: garbage collection has reached {safe_point}; begin again \
                  with a snapshot, and give the watch a name to keep its history"
-            )));
+            ).into()));
         }
         for listed in
             deletions.iter().filter(|it| it.ts > delivered.get() && !it.bounds().is_empty())

@@ -73,7 +73,7 @@ impl ClientPool {
             [GrpcOptions::STREAM, GrpcOptions::UNARY].map(|way| {
                 let transport =
                     GrpcTransport::new(scheduler.clone(), way).on_behalf_of(identity.clone());
-                let options = Options { timeout: Duration::MAX, ..Options::default() };
+                let options = Options::default().with_timeout(Duration::MAX);
                 Client::new(Arc::new(transport), None).with_options(options)
             })
         };

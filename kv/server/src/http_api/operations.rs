@@ -242,7 +242,7 @@ struct ScanItem {
 
 async fn scan_page(client: &Client, mode: KeyMode, scan: &Scan) -> Result<Reply> {
     // One more pair shows whether there is another page.
-    let longer = Scan { limit: scan.limit.map(|limit| limit + 1), ..scan.clone() };
+    let longer = scan.clone().with_limit(scan.limit.map(|limit| limit + 1));
     match mode {
         Raw => fill_page(client.stream(&longer), scan).await,
         Transactional => fill_page(client.begin().await?.stream(&longer), scan).await,

@@ -8,8 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::{Serialize, Serializer};
 use serde_json::json;
-use skerry_client::Error;
-use skerry_proto::REPLACED_REFUSAL;
+use skerry_client::{Error, ErrorKind};
 use tonic::{Code, Status};
 
 /// One client writes a value, and another's browser may open it with an admin's certificate.
@@ -74,23 +73,23 @@ pub(super) fn quote_truncated(text: &str) -> String {
 
 impl From<Error> for Refusal {
     fn from(error: Error) -> Refusal {
-        // TiKV's protocol has only words for some errors.
-        let status = match &error {
-            Error::Invalid(text) if text.contains("storage.response-size-max") => {
-                return Refusal::ReadLimitExceeded;
-            }
-            Error::Invalid(text) if text.contains("over its quota") => {
+        if error.is_response_too_large() {
+            return Refusal::ReadLimitExceeded;
+        }
+
+        let status = match (&error, error.kind()) {
+            // This comes first, because every other status promises that nothing was written.
+            (Error::Unknown(_), _) => StatusCode::GATEWAY_TIMEOUT,
+            (_, ErrorKind::QuotaExceeded(_) | ErrorKind::DiskFull) => {
                 StatusCode::INSUFFICIENT_STORAGE
             }
-            Error::Busy(text) if text.contains("out of disk space") => {
-                StatusCode::INSUFFICIENT_STORAGE
+            (_, ErrorKind::ClusterReplaced) => StatusCode::FORBIDDEN,
+            (Error::Invalid(_), _) => StatusCode::BAD_REQUEST,
+            (Error::Conflict(_), _) => StatusCode::CONFLICT,
+            (Error::Busy(_) | Error::TooOld(_) | Error::Open(_), _) => {
+                StatusCode::SERVICE_UNAVAILABLE
             }
-            Error::Invalid(text) if text.contains(REPLACED_REFUSAL) => StatusCode::FORBIDDEN,
-            Error::Invalid(_) => StatusCode::BAD_REQUEST,
-            Error::Conflict(_) => StatusCode::CONFLICT,
-            Error::Busy(_) | Error::TooOld(_) | Error::Open(_) => StatusCode::SERVICE_UNAVAILABLE,
-            Error::Corrupted(_) => StatusCode::INTERNAL_SERVER_ERROR,
-            Error::Unknown(_) => StatusCode::GATEWAY_TIMEOUT,
+            _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
         Refusal::new(status, error.to_string())
     }

@@ -267,7 +267,7 @@ impl Query {
             Some(Some(boundary)) if reverse => Scan::range("", boundary),
             Some(Some(boundary)) => Scan::range(boundary, ""),
         };
-        Ok(Scan { limit, reverse, keys_only, ..intersect(range, rest) })
+        Ok(intersect(range, rest).with_limit(limit).with_reverse(reverse).with_keys_only(keys_only))
     }
 
     fn finish(self) -> Result<()> {

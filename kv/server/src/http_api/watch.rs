@@ -168,7 +168,7 @@ impl Subscriber {
 
 fn to_refusal(error: Error) -> Refusal {
     match error {
-        Error::TooOld(sentence) => Refusal::new(StatusCode::GONE, sentence),
+        Error::TooOld(details) => Refusal::new(StatusCode::GONE, details.message()),
         error => error.into(),
     }
 }

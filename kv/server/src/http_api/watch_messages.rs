@@ -78,7 +78,7 @@ impl WatchMessages {
 }
 
 fn convert_event(event: Event) -> (Ts, WatchMessageBody) {
-    let item = |Change { key, value, expires_at }| WatchItem {
+    let item = |Change { key, value, expires_at, .. }| WatchItem {
         key: JsonBytes(key),
         value: value.map(JsonBytes),
         expires_at,

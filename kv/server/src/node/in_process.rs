@@ -10,7 +10,7 @@ use skerry_base::time::{Clock, SystemClock};
 use skerry_client::blocking::{block_on, runtime};
 use skerry_client::message::{Request, Response};
 use skerry_client::transport::BoxFuture;
-use skerry_client::{Client, Error, Result, Transport};
+use skerry_client::{Client, Error, ErrorDetails, ErrorKind, Result, Transport};
 use skerry_proto::gcpb::CheckTimelineResponse;
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::types::{StoreId, Ts};
@@ -58,7 +58,7 @@ impl InProcessTransport {
 }
 
 fn closed_error() -> Error {
-    Error::Open("the database is closed".to_string())
+    Error::Open(ErrorDetails::new(ErrorKind::Closed, "the database is closed"))
 }
 
 impl Transport for InProcessTransport {
@@ -71,7 +71,7 @@ impl Transport for InProcessTransport {
                     () = self.wait_until_closed() => Err(closed_error()),
                 },
                 Some(service) => request.serve(service).await,
-                None => Err(Error::Busy(format!("{store} does not run in this process"))),
+                None => Err(Error::Busy(format!("{store} does not run in this process").into())),
             }
         })
     }
@@ -84,7 +84,7 @@ impl Transport for InProcessTransport {
             let newest = copies
                 .filter(|region| region.contains_key(boundary))
                 .max_by_key(|region| (region.epoch().version, region.epoch().conf_ver))
-                .ok_or_else(|| Error::Busy("no store has the region of this key".to_string()))?;
+                .ok_or_else(|| Error::Busy("no store has the region of this key".into()))?;
             Ok((Region::clone(&newest), None))
         })
     }

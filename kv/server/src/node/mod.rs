@@ -318,7 +318,7 @@ impl Node {
                 .1
             }
         };
-        let options = Options { timeout: TXN_STATUS_TIMEOUT, ..Options::default() };
+        let options = Options::default().with_timeout(TXN_STATUS_TIMEOUT);
         let client = Arc::new(client.with_options(options).with_forwarding());
         if let Connectivity::Network(listeners) = link {
             txn.set_status_client(client.clone());

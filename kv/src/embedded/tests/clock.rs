@@ -22,7 +22,7 @@ fn a_clock_behind_the_saved_time_is_refused_until_it_is_set_or_trusted() {
     for behind_ms in [60_000, DAY_MS] {
         let refused = open_and_close(&settings, NOW_MS - behind_ms);
         assert!(
-            matches!(&refused, Err(Error::Open(text)) if text.contains("trustClock")),
+            matches!(&refused, Err(Error::Open(details)) if details.message().contains("trustClock")),
             "{refused:?}"
         );
     }

@@ -123,7 +123,9 @@ fn a_transaction_sees_its_moment_for_as_long_as_versions_live_and_is_refused_the
     clock.advance_ms(LIFE_MS / 2);
     until("all but the newest goes", || records(&db, "k") == 1);
     let too_old = |answer: Result<()>| match answer {
-        Err(Error::TooOld(text)) => assert!(text.contains("GC life time is shorter"), "{text}"),
+        Err(Error::TooOld(details)) => {
+            assert!(details.message().contains("GC life time is shorter"), "{details}")
+        }
         other => panic!("it lived too long, and was answered {other:?}"),
     };
     too_old(reader.get("k").map(|_| ()));

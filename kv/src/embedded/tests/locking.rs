@@ -81,7 +81,7 @@ async fn every_commit_mode_is_visible_at_once_to_the_async_and_the_blocking_clie
     let home = home();
     let db = open(&home);
     for commit in [CommitMode::TwoPhase, CommitMode::OnePhase, CommitMode::Async] {
-        let client = db.as_async().with_options(Options { commit, ..Options::default() });
+        let client = db.as_async().with_options(Options::default().with_commit(commit));
         let written = tokio::spawn(async move {
             let pairs = move || [&b"low"[..], &HIGH].map(|key| (key, format!("{commit:?}")));
             client.transaction(async move |txn| txn.put_many(pairs())).await
@@ -93,6 +93,6 @@ async fn every_commit_mode_is_visible_at_once_to_the_async_and_the_blocking_clie
     }
     let client = db.as_async().clone();
     db.close().unwrap();
-    assert_eq!(client.get("k").await, Err(Error::Open("the database is closed".into())));
+    assert_eq!(client.get("k").await.unwrap_err().kind(), ErrorKind::Closed);
     open(&home).close().expect("a leftover client does not hold the directory");
 }

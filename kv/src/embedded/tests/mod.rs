@@ -107,7 +107,11 @@ fn a_directory_is_open_once() {
     let home = home();
     let db = open(&home);
     let second = Db::open(home.path().join("db")).map(|_| ()).expect_err("it is open");
-    assert!(matches!(&second, Error::Open(text) if text.contains("open already")), "{second:?}");
+    assert!(
+        matches!(&second, Error::Open(details) if details.message().contains("open already")),
+        "{second:?}"
+    );
+    assert_eq!(second.kind(), ErrorKind::AlreadyOpen);
     db.put("k", "v").expect("the first one is unharmed");
     db.close().expect("it closes");
     open(&home).close().expect("it opens and closes again");
@@ -119,7 +123,10 @@ fn a_path_that_cannot_be_used_is_named() {
     let file = home.path().join("file");
     std::fs::write(&file, "no directory").expect("a file is written");
     let error = Db::open(&file).map(|_| ()).expect_err("a file is no directory");
-    assert!(matches!(&error, Error::Open(text) if text.contains("file")), "{error:?}");
+    assert!(
+        matches!(&error, Error::Open(details) if details.message().contains("file")),
+        "{error:?}"
+    );
     let error = Db::from_config(home.path().join("none.yaml")).map(|_| ()).expect_err("no file");
     assert!(error.to_string().contains("none.yaml"), "{error:?}");
 }
@@ -129,7 +136,9 @@ fn calls_that_can_never_succeed_are_refused_in_words() {
     let home = home();
     let db = open(&home);
     let long = vec![7; 100_000];
-    assert!(matches!(db.get(&long), Err(Error::Invalid(text)) if text.contains("over the limit")));
+    assert!(
+        matches!(db.get(&long), Err(Error::Invalid(details)) if details.message().contains("over the limit"))
+    );
     assert!(matches!(db.put("k", vec![0; 9 << 20]), Err(Error::Invalid(_))));
     let mut txn = db.begin().unwrap();
     assert!(matches!(txn.get(&long), Err(Error::Invalid(_))));
@@ -399,7 +408,7 @@ fn a_missing_store_is_refused_until_it_is_put_back() {
     std::fs::rename(&store, &aside).unwrap();
     let refusal = Db::open(home.path().join("db")).err();
     assert!(
-        matches!(&refusal, Some(Error::Open(text)) if text.contains("put the original back")),
+        matches!(&refusal, Some(Error::Open(details)) if details.message().contains("put the original back")),
         "{refusal:?}"
     );
     std::fs::remove_dir_all(&store).and_then(|()| std::fs::rename(&aside, &store)).unwrap();
@@ -413,7 +422,7 @@ fn no_empty_database_is_created_around_an_old_one() {
     for path in ["", "db/child", "db/store-1"] {
         let opened = Db::open(home.path().join(path));
         assert!(
-            matches!(opened, Err(Error::Open(text)) if text.contains("existing cluster")),
+            matches!(opened, Err(Error::Open(details)) if details.message().contains("existing cluster")),
             "{path}"
         );
     }
@@ -426,7 +435,9 @@ fn a_new_database_listens_beyond_loopback_only_if_it_is_declared_insecure() {
     let address = "0".to_string();
     let settings =
         Settings { servers: 3, address, port: 0, ..Settings::at(home.path().join("db")) };
-    assert!(matches!(Db::with(&settings), Err(Error::Open(text)) if text.contains("without TLS")));
+    assert!(
+        matches!(Db::with(&settings), Err(Error::Open(details)) if details.message().contains("without TLS"))
+    );
 
     // A scheduler cannot advertise that host, so the permitted cases start no servers on it.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().unwrap();
@@ -456,4 +467,25 @@ fn opening_fails_if_the_scheduler_cannot_serve() {
         ..Settings::at(home.path().join("db"))
     };
     assert!(matches!(Db::with(&settings), Err(Error::Open(_))));
+}
+
+#[test]
+fn a_full_disk_and_newer_data_are_not_reported_as_corruption() {
+    let cases = [
+        (
+            StoreError::DiskFull { path: "db".into(), reason: "no space".into() },
+            ErrorKind::DiskFull,
+        ),
+        (StoreError::NewerVersion { what: "entry 7".into() }, ErrorKind::NewerVersion),
+        (
+            StoreError::Engine { operation: "open", reason: "too many files".into() },
+            ErrorKind::Other,
+        ),
+    ];
+    for (cause, kind) in cases {
+        let message = cause.to_string();
+        let error = from_server_error(cause.into());
+        assert_eq!(error, Error::Open(ErrorDetails::new(kind, message)));
+        assert!(std::error::Error::source(&error).is_some());
+    }
 }

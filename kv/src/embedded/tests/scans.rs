@@ -21,7 +21,7 @@ fn compare(model: &BTreeMap<Vec<u8>, Vec<u8>>, run: impl Fn(&Scan) -> Result<Vec
                 expected.reverse();
             }
             expected.truncate(limit.unwrap_or(usize::MAX));
-            let scan = Scan { reverse, limit, ..Scan::range(start, end) };
+            let scan = Scan::range(start, end).with_reverse(reverse).with_limit(limit);
             assert!(run(&scan).unwrap() == expected, "{scan:?}");
         }
     }

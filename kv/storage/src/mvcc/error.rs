@@ -11,9 +11,9 @@
 //! Checked by `a_key_error_leaves_the_other_keys_unwritten`.
 
 use bytes::Bytes;
-use skerry_proto::kvrpcpb;
 use skerry_proto::redaction::Redacted;
 use skerry_proto::types::Ts;
+use skerry_proto::{error_text, kvrpcpb};
 
 pub use kvrpcpb::write_conflict::Reason;
 
@@ -70,7 +70,7 @@ pub enum Error {
     PessimisticLockNotFound { key: Bytes, start_ts: Ts, reason: &'static str },
 
     /// A transaction requested a pessimistic lock after it was committed or rolled back.
-    #[error("the transaction that began at {start_ts} is over at key \"{}\"", Redacted(.key))]
+    #[error("the transaction that began at {start_ts}{}\"{}\"", error_text::TXN_ALREADY_ENDED, Redacted(.key))]
     TxnAlreadyEnded { key: Bytes, start_ts: Ts },
 
     /// The transaction's lock is not of the kind that the command expects.
@@ -83,7 +83,8 @@ pub enum Error {
 
     /// The transaction is older than the safe point, so versions that it needs may be gone.
     #[error(
-        "GC life time is shorter than transaction duration: timestamp {ts} is below the safe point {safe_point}"
+        "{}: timestamp {ts} is below the safe point {safe_point}",
+        error_text::BELOW_SAFE_POINT
     )]
     TooOld {
         /// The read timestamp, or the transaction's start timestamp.
@@ -93,8 +94,8 @@ pub enum Error {
 
     /// The scheduler cannot have issued this timestamp yet. Serving it would push other commits into the future.
     #[error(
-        "the scheduler has not issued timestamp {ts}; its newest is {newest}: take timestamps from the scheduler \
-         of this cluster"
+        "{} {ts}; its newest is {newest}: take timestamps from the scheduler of this cluster",
+        error_text::TS_NOT_ISSUED
     )]
     TsNotIssued {
         /// The timestamp in the request.
@@ -307,7 +308,7 @@ impl Error {
             }
             // Clients look for this word.
             Error::PessimisticLockNotFound { .. } => {
-                wire.abort = format!("PessimisticLockNotFound: {text}");
+                wire.abort = format!("{}: {text}", error_text::PESSIMISTIC_LOCK_NOT_FOUND);
             }
             Error::Committed { .. }
             | Error::TxnAlreadyEnded { .. }
@@ -519,5 +520,33 @@ mod tests {
         assert!(lost.contains("TxnLockNotFound"), "{lost}");
         let conflict = retryable(Error::WriteConflict(Box::new(conflict)));
         assert!(conflict.contains("write conflict"), "{conflict}");
+    }
+
+    #[test]
+    fn the_client_recognizes_the_errors_that_have_only_a_message() {
+        use skerry_client::{ErrorKind, Quota};
+
+        let ts = Ts::from(5);
+        let receive = |error: Error| {
+            let sent = error.to_wire().unwrap_or_else(|other| kvrpcpb::KeyError {
+                abort: other.to_string(),
+                ..Default::default()
+            });
+            skerry_client::Error::from(sent)
+        };
+        let over_quota = crate::Error::QuotaExceeded(error_text::KEYSPACE_QUOTA);
+        let too_large = crate::Error::ResponseTooLarge { bytes_max: 9 };
+        let cases = [
+            (Error::from(over_quota), ErrorKind::QuotaExceeded(Quota::Keyspace)),
+            (Error::from(too_large), ErrorKind::ResponseTooLarge),
+            (Error::TsNotIssued { ts, newest: ts }, ErrorKind::FutureTimestamp),
+            (Error::TxnAlreadyEnded { key: Bytes::new(), start_ts: ts }, ErrorKind::Aborted),
+        ];
+        for (error, kind) in cases {
+            assert_eq!(receive(error).kind(), kind);
+        }
+
+        let too_old = receive(Error::TooOld { ts, safe_point: ts });
+        assert!(matches!(too_old, skerry_client::Error::TooOld(_)));
     }
 }

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 
 use parking_lot::{Mutex, RwLock};
 use skerry_proto::codec::keyspace_of;
-use skerry_proto::{nodepb, quota_scope};
+use skerry_proto::{error_text, nodepb, quota_scope};
 
 /// See the module docs.
 #[derive(Default)]
@@ -57,9 +57,12 @@ impl Quotas {
         if known.is_empty() {
             None
         } else if keyspace_of(key).is_some_and(|id| is_over(quota_scope::for_keyspace(id.get()))) {
-            Some("keyspace")
+            Some(error_text::KEYSPACE_QUOTA)
         } else {
-            names.iter().any(|name| is_over(quota_scope::for_client(name))).then_some("client")
+            names
+                .iter()
+                .any(|name| is_over(quota_scope::for_client(name)))
+                .then_some(error_text::CLIENT_QUOTA)
         }
     }
 }

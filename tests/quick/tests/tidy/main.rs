@@ -274,7 +274,7 @@ const NETWORK_PATHS: [&str; 19] = [
     "kv/cli/",
     "kv/client/src/grpc/",
     "kv/client/src/message.rs",
-    "kv/client/src/status.rs",
+    "kv/client/src/wire.rs",
     "kv/client/src/blocking.rs",
     "scheduler/src/server",
     "scheduler/src/api",

@@ -90,9 +90,7 @@ impl AdminConnection {
 
             count_event(&self.site.name, "fault: response to an admin call lost");
             if !may_repeat || percent(30) {
-                return Err(
-                    skerry_client::Error::Unknown("the response was lost".to_string()).into()
-                );
+                return Err(skerry_client::Error::Unknown("the response was lost".into()).into());
             }
         }
     }

@@ -44,7 +44,7 @@ impl Transport for SiteTransport {
         Box::pin(async move {
             match self.submit(request)?.await {
                 Ok(response) if self.0.is_reliable || !should_inject_fault(5) => response,
-                _ => Err(Error::Unknown("the connection broke".to_string())),
+                _ => Err(Error::Unknown("the connection broke".into())),
             }
         })
     }
@@ -94,5 +94,5 @@ pub(super) fn latency() -> Moment {
 }
 
 pub(super) fn cluster_down_error() -> Error {
-    Error::Busy("the cluster is down".to_string())
+    Error::Busy("the cluster is down".into())
 }

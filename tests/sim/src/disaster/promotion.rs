@@ -116,7 +116,7 @@ async fn try_promote(
     trace_event(&standby.name, format_args!("promote: {result:?}"));
     result.unwrap_or_else(|| {
         count_event(&standby.name, "fault: promotion crashes");
-        Err(skerry_client::Error::Unknown("the command has crashed".to_string()).into())
+        Err(skerry_client::Error::Unknown("the command has crashed".into()).into())
     })
 }
 

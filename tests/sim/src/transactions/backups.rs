@@ -62,7 +62,7 @@ pub(super) struct SimBackupCluster {
 
 impl SimBackupCluster {
     pub(super) fn new(app: &App) -> SimBackupCluster {
-        let options = skerry_client::Options { timeout: TIMEOUT, ..app.client.options() };
+        let options = app.client.options().with_timeout(TIMEOUT);
         let repository = app.link.shared.repository.get_or_init(Repository::in_memory).clone();
         SimBackupCluster {
             client: app.client.with_options(options),
@@ -140,7 +140,7 @@ impl Cluster for SimBackupCluster {
 }
 
 fn scheduler_down_error() -> Error {
-    skerry_client::Error::Busy("the scheduler is away".to_string()).into()
+    skerry_client::Error::Busy("the scheduler is away".into()).into()
 }
 
 /// Makes a series of backups, with range deletions in between.

@@ -223,7 +223,7 @@ impl Txn {
 
     /// Scans everything. One of `keys` that the scan misses is recorded as read and absent.
     pub(super) async fn scan(&self, keys: &[Bytes], reverse: bool) -> Result<()> {
-        let stream = self.inner.stream(&Scan { reverse, ..Scan::default() });
+        let stream = self.inner.stream(&Scan::default().with_reverse(reverse));
         let pairs = stream.collect::<Result<Vec<_>>>().await?;
         if !pairs.is_sorted_by(|one, next| if reverse { one.0 > next.0 } else { one.0 < next.0 }) {
             self.link.report_violation(format!("a scan is out of order: {pairs:?}"));

@@ -103,9 +103,9 @@ impl StatusQueryQueue {
 /// Converts a store's error to the one that its client would see.
 fn as_client_error(error: Refused) -> skerry_client::Error {
     match error {
-        Refused::Unknown(reason) => skerry_client::Error::Unknown(reason),
-        Refused::Store(_) => skerry_client::Error::Corrupted(error.to_string()),
-        _ => skerry_client::Error::Busy(error.to_string()),
+        Refused::Unknown(reason) => skerry_client::Error::Unknown(reason.into()),
+        Refused::Store(_) => skerry_client::Error::Corrupted(error.to_string().into()),
+        _ => skerry_client::Error::Busy(error.to_string().into()),
     }
 }
 

@@ -579,7 +579,8 @@ impl World {
         }
         let response = rpc.response.clone();
         let broken = "the connection broke".to_string();
-        let delivery = Box::new(move || response.fill(Err(skerry_client::Error::Unknown(broken))));
+        let delivery =
+            Box::new(move || response.fill(Err(skerry_client::Error::Unknown(broken.into()))));
         self.schedule_txn_event(
             self.now + breaks_after,
             TxnEvent::Deliver { client, incarnation, delivery },

@@ -296,7 +296,7 @@ impl Server {
     ) -> impl Future<Output = skerry_client::Result<Response>> + use<> {
         let service = self.service.clone();
         let side = self.side_channel.clone();
-        let lost = |status: tonic::Status| skerry_client::Error::Unknown(status.to_string());
+        let lost = |status: tonic::Status| skerry_client::Error::Unknown(status.to_string().into());
         async move {
             let (request, mut response) = match message {
                 Message::Plain(request) => (request.clone(), request.serve(&service).await?),

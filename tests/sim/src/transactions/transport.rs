@@ -104,7 +104,7 @@ impl Transport for SimTransport {
         self.run(async move |link| {
             let slot = Slot::new();
             link.outbox.push(Effect::LookUpRegion(boundary, slot.clone()));
-            slot.take().await.ok_or(Error::Busy("no region is known".to_string()))
+            slot.take().await.ok_or(Error::Busy("no region is known".into()))
         })
     }
 

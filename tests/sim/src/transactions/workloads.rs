@@ -23,7 +23,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use skerry_base::random::Rng;
 use skerry_base::time::splitmix64;
-use skerry_client::{CommitMode, Error, Options, Result};
+use skerry_client::{CommitMode, Error, ErrorKind, Options, Result};
 
 use super::client::{App, Txn};
 use super::dialect::Dialect;
@@ -222,11 +222,9 @@ async fn begin(app: &mut App, profile: &WorkloadProfile, workload: Workload) -> 
     let is_pessimistic = matches!(workload, Workload::Deadlock | Workload::SharedLock)
         || rng.percent(profile.pessimistic_percent);
     let modes = [CommitMode::TwoPhase, CommitMode::OnePhase, CommitMode::Async];
-    let mut options = Options {
-        commit: rng.choose(&modes).expect("there are several"),
-        timeout: Duration::from_secs(5),
-        ..Options::default()
-    };
+    let mut options = Options::default()
+        .with_commit(rng.choose(&modes).expect("there are several"))
+        .with_timeout(Duration::from_secs(5));
     let mut dialect = Dialect::default();
     if !rng.percent(NO_DIALECT_PERCENT) {
         dialect = Dialect::random(rng);
@@ -364,7 +362,7 @@ async fn drain(app: &mut App, profile: &WorkloadProfile, old: &Txn) -> Result<()
 async fn read_in_future(app: &mut App, profile: &WorkloadProfile, txn: &Txn) -> Result<()> {
     app.link.dialect.borrow_mut().reads_ahead_ms = app.rng.between(60_000, 600_000);
     match txn.get_unrecorded(&app.pick_keys(&profile.lists, 1)[0]).await {
-        Err(Error::Invalid(reason)) if reason.contains("has not issued") => {
+        Err(error) if error.kind() == ErrorKind::FutureTimestamp => {
             app.link.count("txn: read at a future timestamp refused");
             Ok(())
         }

@@ -50,7 +50,7 @@ async fn scans_find_the_empty_key_beside_the_lowest_boundary() {
     txn.commit().await.expect("a commit");
     assert_eq!(contents(&client).await, "=0 a=1 | =0 a=1");
     let txn = client.begin().await.expect("a timestamp");
-    let reverse = Scan { reverse: true, ..Scan::default() };
+    let reverse = Scan::default().with_reverse(true);
     for found in [client.stream(&reverse), txn.stream(&reverse)] {
         let keys: Vec<_> = found.map_ok(|(key, _)| key).try_collect().await.expect("a scan");
         assert_eq!(keys, [&b"a"[..], b""]);

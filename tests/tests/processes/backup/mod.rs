@@ -74,11 +74,7 @@ fn place(ground: &TestEnv, name: &str) -> String {
 
 async fn connect(address: SocketAddr) -> Client {
     let client = Client::connect(&address.to_string()).await.expect("a cluster");
-    client.with_options(Options {
-        timeout: WAIT_TIMEOUT,
-        repeat_raw_writes: true,
-        ..Options::default()
-    })
+    client.with_options(Options::default().with_timeout(WAIT_TIMEOUT).with_repeat_raw_writes(true))
 }
 
 async fn raw_pairs(client: &Client) -> Pairs {

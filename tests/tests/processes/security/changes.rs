@@ -9,10 +9,7 @@ use super::*;
 /// The load repeats a raw write whose response was lost, as other clients do: a store that stops leaves some unread.
 async fn start_repeating_load(scheduler: SocketAddr, dialer: Dialer) -> Workload {
     let client = connect(scheduler, dialer).await;
-    start_load(
-        scheduler,
-        client.with_options(Options { repeat_raw_writes: true, ..client.options() }),
-    )
+    start_load(scheduler, client.with_options(client.options().with_repeat_raw_writes(true)))
 }
 
 /// Waits until any one node may stop.

@@ -118,7 +118,7 @@ async fn connect(scheduler: SocketAddr, dialer: Dialer) -> Client {
     let client = until_async("the cluster is ready", async || {
         Client::connect_with(&scheduler.to_string(), dialer.clone()).await.ok()
     });
-    client.await.with_options(Options { timeout: WAIT_TIMEOUT, ..Options::default() })
+    client.await.with_options(Options::default().with_timeout(WAIT_TIMEOUT))
 }
 
 /// Starts two writers that write and read one key each all the time, raw and in transactions. No call may fail.

@@ -89,7 +89,7 @@ async fn count(client: &Client, scan: &Scan) -> Result<usize, Error> {
 #[track_caller]
 fn assert_outside<T: std::fmt::Debug>(result: Result<T, Error>) {
     assert!(
-        matches!(&result, Err(Error::Invalid(text)) if text.contains("limited to other keys")),
+        matches!(&result, Err(Error::Invalid(details)) if details.message().contains("limited to other keys")),
         "{result:?}"
     );
 }
@@ -103,7 +103,7 @@ async fn a_limited_client_stays_in_its_range_in_calls_and_in_streams() {
     let scheduler = [process.addresses().scheduler.to_string()];
     let scheduler =
         Arc::new(SchedulerClient::connect_with(&scheduler, shop.clone()).await.expect("a cluster"));
-    let reversed = |prefix| Scan { reverse: true, ..Scan::prefix(prefix) };
+    let reversed = |prefix| Scan::prefix(prefix).with_reverse(true);
     for transport in [GrpcOptions::UNARY, GrpcOptions::STREAM] {
         let client = Client::from_scheduler(scheduler.clone(), transport).await.expect("a cluster");
         client.put("shop/a", "1").await.expect("its own key");

@@ -16,11 +16,7 @@ use skerry_tests::wait::{Stopwatch, WAIT_TIMEOUT, until};
 
 fn connect(scheduler: SocketAddr) -> Client {
     let client = until("the cluster is ready", || Client::connect(&scheduler.to_string()).ok());
-    client.with_options(Options {
-        timeout: WAIT_TIMEOUT,
-        repeat_raw_writes: true,
-        ..Options::default()
-    })
+    client.with_options(Options::default().with_timeout(WAIT_TIMEOUT).with_repeat_raw_writes(true))
 }
 
 /// Starts a playground of one store.

@@ -31,12 +31,8 @@ fn watches_work(db: &Db) {
 fn an_embedded_database_is_watched_until_it_is_closed() {
     let ground = TestEnv::new();
     for servers in [1, 3] {
-        let settings = Settings {
-            servers,
-            port: 0,
-            path: ground.path(&servers.to_string()),
-            ..Settings::default()
-        };
+        let settings =
+            Settings::at(ground.path(&servers.to_string())).with_servers(servers).with_port(0);
         let db = Db::with(&settings).unwrap();
         watches_work(&db);
         let [waiting, mut unread] = [(); 2].map(|()| db.watch(WatchOptions::prefix("")).unwrap());

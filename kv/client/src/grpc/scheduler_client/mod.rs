@@ -29,8 +29,8 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::endpoint::endpoint;
-use crate::error::{Error, Result};
-use crate::wire::describe_status;
+use crate::error::{Error, ErrorDetails, ErrorKind, Result};
+use crate::wire::{describe_status, refusal_error};
 
 mod fence;
 mod leader;
@@ -63,9 +63,16 @@ pub enum SchedulerError {
 impl From<SchedulerError> for Error {
     fn from(failure: SchedulerError) -> Error {
         match failure {
-            SchedulerError::WrongCluster(reason) => Error::Open(reason),
-            SchedulerError::PermissionDenied(reason) => Error::Invalid(reason),
-            other => Error::Busy(other.to_string()),
+            SchedulerError::WrongCluster(_) => {
+                Error::Open(ErrorDetails::from_source(ErrorKind::Other, failure))
+            }
+            SchedulerError::PermissionDenied(_) => {
+                Error::Invalid(ErrorDetails::from_source(ErrorKind::PermissionDenied, failure))
+            }
+            SchedulerError::Unreachable(_) => {
+                Error::Busy(ErrorDetails::from_source(ErrorKind::Unavailable, failure))
+            }
+            _ => Error::Busy(ErrorDetails::from_source(ErrorKind::Other, failure)),
         }
     }
 }
@@ -141,7 +148,7 @@ impl SchedulerClient {
     /// Like [`SchedulerClient::new`], with TLS if `dialer` has certificates.
     pub fn with_dialer(addresses: &[String], dialer: Dialer) -> Result<SchedulerClient> {
         if addresses.is_empty() {
-            return Err(Error::Invalid("no address of a scheduler is given".to_string()));
+            return Err(Error::Invalid("no address of a scheduler is given".into()));
         }
         let connect =
             |address: &String| Ok((address.clone(), dialer.connect_lazy(&endpoint(address)?)));
@@ -177,9 +184,8 @@ impl SchedulerClient {
         let scheduler = SchedulerClient::with_dialer(addresses, dialer)?;
         match scheduler.cluster_id().await {
             Err(SchedulerError::Unreachable(reason)) => {
-                return Err(Error::Open(format!(
-                    "no scheduler answers; is a cluster running? {reason}"
-                )));
+                let message = format!("no scheduler answers; is a cluster running? {reason}");
+                return Err(Error::Open(ErrorDetails::new(ErrorKind::Unavailable, message)));
             }
             cluster_id => scheduler.expect_cluster(cluster_id?),
         }
@@ -336,8 +342,8 @@ impl SchedulerClient {
         let request = &gcpb::SetWatchBarrierRequest { header: self.header(), name, checkpoint };
         match call_own!(GcClient, "gc_", self.set_watch_barrier(request)) {
             Ok(Some(_)) => Ok(()),
-            Ok(None) => Err(Error::Invalid("this scheduler has no named watches".to_string())),
-            Err(SchedulerError::Refused(error)) => Err(Error::Invalid(error.message)),
+            Ok(None) => Err(Error::Invalid("this scheduler has no named watches".into())),
+            Err(SchedulerError::Refused(error)) => Err(refusal_error(error.message)),
             Err(failure) => Err(failure.into()),
         }
     }

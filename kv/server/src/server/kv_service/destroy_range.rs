@@ -45,7 +45,7 @@ const DELETION_CONCURRENCY: usize = 4;
 impl KvService {
     /// Gives the service a way to the leaders on other stores. Call it before the first request.
     pub(crate) fn set_client(&self, client: &Client) {
-        let options = Options { timeout: DELETION_TIMEOUT, ..Options::default() };
+        let options = Options::default().with_timeout(DELETION_TIMEOUT);
         self.store.client.get_or_init(|| client.with_options(options));
     }
 }

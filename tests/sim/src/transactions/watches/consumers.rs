@@ -141,6 +141,7 @@ impl Consumer {
             Start::Token(_) if self.options.is_raw() => "watch: from a raw token",
             Start::Token(_) if self.pending.is_empty() => "watch: from a checkpoint's token",
             Start::Token(_) => "watch: from a commit's token",
+            _ => unreachable!("no consumer starts in another way"),
         });
         if matches!(self.options.from, Start::Now | Start::Snapshot) {
             self.checkpoint = self.checkpoint.max(watch.start_ts());
