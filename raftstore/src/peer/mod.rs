@@ -57,9 +57,9 @@ use crate::planted::planted;
 use crate::region::size::{FlowCounter, RegionSize, SizeEstimate};
 use crate::region::state::conf_state;
 use crate::shared::local_reader::ReadDelegate;
+use crate::shared::published::TenantReplica;
 use crate::shared::replica_table::ReplicaRole;
 use crate::shared::store_context::{StoreContext, StoreCounters};
-use crate::shared::tenants::TenantReplica;
 
 mod cache;
 mod catch_up;
@@ -77,6 +77,7 @@ mod membership;
 mod merge;
 mod peer_storage;
 mod planted;
+mod policy;
 mod propose;
 mod read;
 mod ready;
@@ -85,7 +86,6 @@ mod report;
 mod snapshot;
 mod split;
 mod step;
-mod tenant;
 mod urgent;
 
 pub use self::step::tombstone_for;
@@ -163,7 +163,7 @@ pub struct Peer {
     /// When `written_since_report` and `read_flow` were last reset.
     reported_at: Duration,
     hibernation: hibernate::HibernateState,
-    /// Its entry in [`crate::shared::tenants`].
+    /// Its entry in [`crate::shared::published`].
     published: Option<(TenantId, TenantReplica)>,
     published_role: Option<ReplicaRole>,
 }

@@ -20,7 +20,7 @@ pub mod latencies;
 pub mod local_reader;
 pub mod lock_table;
 pub(crate) mod meta;
+pub mod published;
 pub mod replica_table;
 pub mod store_context;
-pub mod tenants;
 pub(crate) mod worker_ticks;

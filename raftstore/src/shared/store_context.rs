@@ -21,8 +21,8 @@ use crate::shared::lag::LagTracker;
 use crate::shared::latencies::Latencies;
 use crate::shared::local_reader::ReadDelegates;
 use crate::shared::meta::StoreMeta;
+use crate::shared::published::Tenants;
 use crate::shared::replica_table::ReplicaTable;
-use crate::shared::tenants::Tenants;
 use crate::shared::worker_ticks::WorkerTicks;
 use crate::snapshot;
 

@@ -20,8 +20,8 @@ use crate::region::size::{RegionSize, SizeEstimate};
 use crate::shared::disk_space::DiskSpace;
 use crate::shared::lag::LagTracker;
 use crate::shared::local_reader::LocalReader;
+use crate::shared::published::Tenants;
 use crate::shared::store_context::{StoreContext, StoreCounters};
-use crate::shared::tenants::Tenants;
 use crate::snapshot;
 use crate::store::stored::StoredReplicas;
 

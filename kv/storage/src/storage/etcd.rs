@@ -9,7 +9,7 @@ use skerry_etcd::{Error as EtcdError, Result, TenantId};
 use skerry_proto::metapb::Region;
 use skerry_proto::types::Term;
 use skerry_raftstore::engine::WriteBatch;
-pub use skerry_raftstore::shared::tenants::Observer;
+pub use skerry_raftstore::shared::published::Observer;
 
 use super::{RegionView, ReplicatedStorage, RequestContext, Storage};
 use crate::error::{Error, Refusal};

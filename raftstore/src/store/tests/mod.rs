@@ -45,6 +45,7 @@ mod nested_groups;
 mod offers;
 mod overload;
 mod pace;
+mod policies;
 mod replaced;
 mod replicas;
 mod sleep;
@@ -53,7 +54,6 @@ mod split_check;
 mod stepped;
 mod stored;
 mod strangers;
-mod tenants;
 mod threads;
 mod voters;
 

@@ -9,7 +9,7 @@ use skerry_proto::mergepb::{Step, step};
 
 use super::*;
 use crate::engine::keys::DataSpace;
-use crate::shared::tenants::{Observer, TenantReplica};
+use crate::shared::published::{Observer, TenantReplica};
 
 mod large;
 

@@ -1,5 +1,5 @@
 //! This store's replicas of etcd's tenants, for the threads that serve clients. Raft workers publish them
-//! (`peer/tenant.rs`), and an [`Observer`] hears of every change.
+//! (`peer/policy.rs`), and an [`Observer`] hears of every change.
 //!
 //! **Invariant.** A view is taken under the lock of its replica's entry. A raft worker changes that entry before the
 //! data is replaced or removed, so the view shows the whole tenant. Checked by

@@ -1,6 +1,6 @@
 //! The region of one of etcd's tenants, and how it differs from others.
 //!
-//! * Its voters are published in [`crate::shared::tenants`]. A learner is not: it may be gigabytes behind. Nor is a
+//! * Its voters are published in [`crate::shared::published`]. A learner is not: it may be gigabytes behind. Nor is a
 //!   follower on a full disk, whose watches would stand still. Its store passes all calls to the leader.
 //! * It never splits, and is merged only after the tenant was deleted.
 //! * Every voter serves watches. So the leader announces each commit at once (`ready`), and serves no read that lacks
@@ -14,8 +14,8 @@ use skerry_proto::types::Term;
 
 use super::Peer;
 use crate::message::reply::Refusal;
+use crate::shared::published::TenantReplica;
 use crate::shared::store_context::StoreContext;
-use crate::shared::tenants::TenantReplica;
 
 impl Peer {
     pub(super) fn tenant(&self) -> Option<TenantId> {
