@@ -25,6 +25,7 @@ use skerry_raftstore::engine::log::raft_engine::RaftEngineLog;
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::message::reply::{Outcome, ReplyTracker};
+use skerry_raftstore::region::policy::RegionPolicies;
 use skerry_raftstore::store::bootstrap::bootstrap;
 use skerry_raftstore::store::{Store, StoreOptions};
 use skerry_server::metrics::cpu_seconds;
@@ -155,6 +156,7 @@ fn open(
         snapshots: home.join("snapshots"),
         clock: Arc::new(clock.clone()),
         config: RaftConfig { workers: 1, apply_workers: 1, ..RaftConfig::default() },
+        policies: RegionPolicies::default(),
         seed: store_id,
         logger: Logger::root(Discard, o!()),
     };

@@ -58,6 +58,7 @@ use skerry_raftstore::message::effects::{AskSplit, RegionReport};
 use skerry_raftstore::message::external::ReportSink;
 use skerry_raftstore::message::reply::{Outcome, Refusal, Reply};
 use skerry_raftstore::message::{Command, CommandKind, Consistency, RequestContext};
+use skerry_raftstore::region::policy::RegionPolicies;
 use skerry_raftstore::store::bootstrap::bootstrap;
 use skerry_raftstore::store::threads::{RunningStore, StoreHandle};
 use skerry_raftstore::store::{Store, StoreOptions};
@@ -118,6 +119,7 @@ impl Node {
             snapshots: directory.join("snapshots"),
             clock: Arc::new(SystemClock),
             config: config(),
+            policies: RegionPolicies::default(),
             // Different seeds keep nodes from starting elections at the same time.
             seed: *id,
             logger: Logger::root(Discard, o!()),

@@ -17,8 +17,9 @@ const NAME_BYTES_MAX: usize = 48;
 
 /// Transactional clients decode every region boundary. So a tenant's is an encoded key: eight bytes of 0xFF, `etc` and
 /// the id, with the markers and the padding of [`crate::codec`].
-const KEY_PREFIX: &[u8; 12] = b"\xff\xff\xff\xff\xff\xff\xff\xff\xffetc";
-const KEY_SUFFIX: &[u8; 2] = b"\x00\xfe";
+pub const KEY_PREFIX: &[u8; 12] = b"\xff\xff\xff\xff\xff\xff\xff\xff\xffetc";
+/// What follows the id in a tenant's boundary.
+pub const KEY_SUFFIX: &[u8; 2] = b"\x00\xfe";
 
 /// Identifies one "etcd cluster". From 1, and below `u32::MAX`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

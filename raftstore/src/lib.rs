@@ -9,7 +9,7 @@
 //! | `corruption` | how a store ends when it meets corrupted data |
 //! | `config` | the settings of the engines and of replication |
 //! | `engine` | the ordered local store and the raft log, each behind a small trait; their keys and formats |
-//! | `region` | a replica's stored state and size; splits, merges and membership changes as pure functions |
+//! | `region` | a replica's stored state, size and policy; splits, merges and membership changes as pure functions |
 //! | `snapshot` | the files of raft snapshots, and the `SnapManager` |
 //! | `message` | what actors receive and return: messages, effects and replies |
 //! | `shared` | the state that the actors share, and reads under a lease |

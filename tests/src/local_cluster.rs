@@ -32,6 +32,7 @@ use skerry_raftstore::message::{Command, CommandKind, RequestContext};
 use skerry_raftstore::store::bootstrap::bootstrap;
 use skerry_raftstore::store::threads::{RunningStore, StoreHandle};
 use skerry_raftstore::store::{Store, StoreOptions};
+use skerry_storage::storage::etcd::REGION_POLICIES;
 use slog::{Discard, Logger, o};
 
 /// Ids that splits take begin here.
@@ -141,6 +142,7 @@ pub fn single_store(engine: Arc<dyn Engine>, snapshots: &Path) -> (RunningStore,
         snapshots: snapshots.to_path_buf(),
         clock: Arc::new(SystemClock),
         config: RaftConfig::default(),
+        policies: REGION_POLICIES,
         seed: 1,
         logger: Logger::root(Discard, o!()),
     };
@@ -208,6 +210,7 @@ fn open_store(
         snapshots: home.join("snapshots"),
         clock: Arc::new(SystemClock),
         config: layout.config.clone(),
+        policies: REGION_POLICIES,
         seed: store_id,
         logger: Logger::root(Discard, o!()),
     };

@@ -20,6 +20,7 @@ use skerry_raftstore::config::{RaftConfig, RocksConfig};
 use skerry_raftstore::engine::log::memory::MemoryLog;
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::message::reply::{Outcome, ReplyTracker};
+use skerry_raftstore::region::policy::RegionPolicies;
 use skerry_raftstore::store::bootstrap::bootstrap;
 use skerry_raftstore::store::{Store, StoreOptions};
 use skerry_tests::local_cluster::even_regions;
@@ -86,6 +87,7 @@ impl ManualStore {
             snapshots: directory.path().join("snapshots"),
             clock: Arc::new(clock.clone()),
             config: RaftConfig { workers: 1, apply_workers: 1, ..RaftConfig::default() },
+            policies: RegionPolicies::default(),
             seed: 1,
             logger: Logger::root(Discard, o!()),
         };

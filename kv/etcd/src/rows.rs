@@ -548,7 +548,7 @@ impl TenantRows {
 
     fn data_key(&self, kind: u8, rest: &[u8]) -> Bytes {
         let mut key = Vec::with_capacity(PREFIX_BYTES + rest.len());
-        key.put_u8(DataSpace::Etcd.prefix());
+        key.put_u8(DataSpace::Reserved.prefix());
         key.put_slice(&self.tenant.start_key());
         key.put_u8(kind);
         key.put_slice(rest);

@@ -23,6 +23,7 @@ use skerry_raftstore::message::effects::{AskSplit, RegionReport};
 use skerry_raftstore::message::external::{self, Transport};
 use skerry_raftstore::store::threads::RunningStore;
 use skerry_raftstore::store::{Store, StoreOptions};
+use skerry_storage::storage::etcd::REGION_POLICIES;
 use slog::{Discard, Logger, o};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -110,6 +111,7 @@ pub(crate) fn store_parts(home: &Path) -> StoreOptions {
         snapshots: home.to_path_buf(),
         clock: Arc::new(ManualClock::default()),
         config: RaftConfig::default(),
+        policies: REGION_POLICIES,
         seed: 1,
         logger: discard_logger(),
     }

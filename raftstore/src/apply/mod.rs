@@ -26,7 +26,6 @@ use std::time::Duration;
 use prost::Message as _;
 use raft::eraftpb::Entry;
 use skerry_base::time::splitmix64;
-use skerry_proto::etcd::TenantId;
 use skerry_proto::mergepb::step::Kind;
 use skerry_proto::types::RegionId;
 use skerry_proto::watchpb::{Cursor, Position};
@@ -236,7 +235,7 @@ impl ApplyWorker {
             self.environment.counters.latencies.apply.observe(took.as_secs_f64());
         }
         for report in self.applied.values() {
-            self.publish_tenant(report);
+            self.publish_applied(report);
         }
         let written = self.updates.len();
         planted!(PublishedAfterAnswer, let written = written.saturating_sub(1));
@@ -246,15 +245,16 @@ impl ApplyWorker {
         Ok(())
     }
 
-    fn publish_tenant(&self, report: &ApplyResult) {
+    /// Announces the new applied index of a region whose policy publishes its replicas.
+    fn publish_applied(&self, report: &ApplyResult) {
         let region = self.appliers[&report.region_id].region();
-        let Some(tenant) = TenantId::from_region(region) else { return };
+        let Some(range) = self.environment.policies.published_range(region) else { return };
         let index = report.state.applied_index;
-        // A tenant's read floor follows every commit. The read after a write must not wait for the raft worker.
+        // Its read floor follows every commit. The read after a write must not wait for the raft worker.
         if let Some(delegate) = self.environment.read_delegates.get(report.region_id) {
             delegate.set_applied(index);
         }
-        self.environment.tenants.applied(tenant, index, report.written.keys > 0);
+        self.environment.published.applied(range, index, report.written.keys > 0);
     }
 
     /// Takes a view of a region at its applied index.

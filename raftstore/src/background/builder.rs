@@ -1,11 +1,10 @@
 //! Builds snapshots, one at a time. A build takes seconds at its rate limit, so it has an actor of its own.
 //!
-//! A large tenant of etcd takes minutes. Its order returns to the end of the queue after each table.
+//! A large snapshot takes minutes. Its order returns to the end of the queue after each table.
 
 use std::time::Duration;
 
 use prost::Message as _;
-use skerry_proto::etcd::TenantId;
 use skerry_proto::raft_serverpb::RaftSnapshotData;
 
 use super::snapshot_gc::discard_snapshot;
@@ -78,7 +77,7 @@ impl SnapshotBuilder {
             }
         };
         let SnapshotBuildTask { id, region, view, .. } = &*order;
-        let data = self.check_tenant(order, build.bytes()).and_then(|()| {
+        let data = self.check_large_snapshot(order, build.bytes()).and_then(|()| {
             build
                 .step(snapshots.directory(), *id, &**view, region, &**engine, &mut limit)
                 .map_err(|error| error.to_string())
@@ -98,21 +97,27 @@ impl SnapshotBuilder {
         data
     }
 
-    /// Checks before each step that a tenant's snapshot is still of use, and that it fits on the disk.
-    fn check_tenant(&self, order: &SnapshotBuildTask, written: u64) -> Result<(), String> {
+    /// Checks before each step that a large snapshot is still of use, and that it fits on the disk.
+    fn check_large_snapshot(&self, order: &SnapshotBuildTask, written: u64) -> Result<(), String> {
         let SnapshotBuildTask { id, region, .. } = order;
-        let StoreContext { engine, snapshots, tenants, store_id, .. } = &self.environment;
-        let Some(tenant) = TenantId::from_region(region) else { return Ok(()) };
+        let StoreContext { engine, snapshots, policies, published, store_id, .. } =
+            &self.environment;
+        if !policies.for_region(region).has_large_snapshots {
+            return Ok(());
+        }
+
         if written == 0 {
             // Raft has given up the earlier ones, which would take space for minutes.
             let needed = |it: &SnapshotId, side| {
                 side == Side::Receiver || it.region_id != id.region_id || it == id
             };
             snapshots.gc(&needed).map_err(|error| error.to_string())?;
-        } else if tenants.get(tenant).and_then(|(replica, _)| replica.leader) != Some(*store_id) {
+        } else if let Some(range) = policies.published_range(region)
+            && published.get(range).and_then(|(replica, _)| replica.leader) != Some(*store_id)
+        {
             return Err("this replica no longer leads".to_string());
         }
-        let (start, end) = DataSpace::Etcd.range(&region.start_key, &region.end_key);
+        let (start, end) = DataSpace::Reserved.range(&region.start_key, &region.end_key);
         let bytes = engine.table_size(ColumnFamily::Raw, &KeyRange { start, end });
         snapshot::check_space(snapshots.directory(), bytes.map_err(|it| it.to_string())?, written)
     }

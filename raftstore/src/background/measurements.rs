@@ -1,12 +1,12 @@
 //! Measures regions for their leaders, at a limited rate. After a start every region of the store asks at once, and
 //! snapshots must not wait behind them all.
 //!
-//! An etcd tenant is not read. It counts for the space that it takes in the engine, which is what its snapshot costs.
+//! A region whose policy is `is_sized_by_engine` is not read. It counts for the space that it takes in the engine,
+//! which is what its snapshot costs.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use skerry_proto::etcd::TenantId;
 use skerry_proto::metapb;
 
 use super::TICK_INTERVAL;
@@ -37,10 +37,11 @@ impl MeasurementQueue {
         environment: &StoreContext,
         effects: &mut Effects,
     ) -> Result<()> {
-        // The files of a deleted tenant may stay for long, and would keep it from being merged.
-        let StoreContext { engine, tenants, .. } = environment;
-        if TenantId::from_region(&region).is_some_and(|it| !tenants.is_deleted(engine.view(), it)) {
-            let (start, end) = DataSpace::Etcd.range(&region.start_key, &region.end_key);
+        // The files of a deleted range may stay for long, and would keep it from being merged.
+        let StoreContext { engine, policies, .. } = environment;
+        if policies.for_region(&region).is_sized_by_engine && !environment.is_range_deleted(&region)
+        {
+            let (start, end) = DataSpace::Reserved.range(&region.start_key, &region.end_key);
             let bytes = engine.approximate_size(ColumnFamily::Raw, &KeyRange { start, end })?;
             let size = RegionSize { bytes, ..RegionSize::default() };
             effects.workers.push(WorkerMessage::Measured { region, size });
@@ -63,7 +64,8 @@ impl MeasurementQueue {
             let config = &environment.config;
             // The store's counters are about split checks.
             let counters = &StoreCounters::default();
-            let size = SplitCheck { engine, config, counters, region: &region }.size()?;
+            let policies = environment.policies;
+            let size = SplitCheck { engine, config, counters, policies, region: &region }.size()?;
             self.spent_bytes += size.bytes.max(COST_MIN);
             effects.workers.push(WorkerMessage::Measured { region, size });
         }

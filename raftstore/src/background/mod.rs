@@ -195,7 +195,8 @@ impl BackgroundWorker {
         effects: &mut Effects,
     ) -> Result<()> {
         let StoreContext { engine, config, counters, .. } = &self.environment;
-        let check = SplitCheck { engine: engine.as_ref(), config, counters, region };
+        let policies = self.environment.policies;
+        let check = SplitCheck { engine: engine.as_ref(), config, counters, policies, region };
         let (keys, size) = if halve { check.find_middle_key()? } else { check.run(size)? };
         effects.workers.push(WorkerMessage::SplitKeys {
             region_id: region.region_id(),

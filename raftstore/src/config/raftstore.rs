@@ -140,7 +140,7 @@ skerry_base::section! {
         entry_size_max: ByteSize = ByteSize::mib(8),
         /// Sorted puts of this size in one entry are ingested as a table. It has no key: only tests change it.
         ingest_size_min: ByteSize = ByteSize::mib(2),
-        /// The rows of an etcd tenant are cut into tables of this size in a snapshot. Only tests change it.
+        /// The rows of a reserved range are cut into tables of this size in a snapshot. Only tests change it.
         snapshot_table_size: ByteSize = ByteSize::mib(32),
     }
 }

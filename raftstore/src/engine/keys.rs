@@ -4,7 +4,7 @@
 //! | --- | --- | --- | --- |
 //! | data key | `z`, key of the region | what the family says | `default`, `lock`, `write`, `raw` |
 //! | named raw key | `x` or `y`, key of the region | a raw value | `raw` |
-//! | row of an etcd tenant | `w`, start of its region, row | see `kv/etcd/src/rows.rs` | `raw` |
+//! | row of a reserved range | `w`, start of its region, row | defined by the layer above | `raw` |
 //! | region state | `01 01`, region id (8 bytes) | `raft_serverpb.RegionLocalState` | `raft` |
 //! | apply state | `01 02`, region id | `raft_serverpb.RaftApplyState` | `raft` |
 //! | raft state of an accepted snapshot | `01 03`, region id | `raft_serverpb.RaftLocalState` | `raft` |
@@ -36,14 +36,14 @@ pub enum DataSpace {
     RawLock,
     /// Raw pairs for which the client named column family `write`.
     RawWrite,
-    /// The rows of etcd's tenants, which no request of TiKV's API can name.
-    Etcd,
+    /// The rows of reserved ranges, which no request of TiKV's API can name.
+    Reserved,
 }
 
 impl DataSpace {
     /// Together these cover a region's data in family `raw`.
     pub const ALL: [DataSpace; 4] =
-        [DataSpace::Main, DataSpace::RawLock, DataSpace::RawWrite, DataSpace::Etcd];
+        [DataSpace::Main, DataSpace::RawLock, DataSpace::RawWrite, DataSpace::Reserved];
     /// Those of the raw API, whose values end with an expiry.
     pub const RAW: [DataSpace; 3] = [DataSpace::Main, DataSpace::RawLock, DataSpace::RawWrite];
 
@@ -52,7 +52,7 @@ impl DataSpace {
             DataSpace::Main => b'z',
             DataSpace::RawLock => b'x',
             DataSpace::RawWrite => b'y',
-            DataSpace::Etcd => b'w',
+            DataSpace::Reserved => b'w',
         }
     }
 

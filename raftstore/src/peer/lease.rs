@@ -130,7 +130,7 @@ impl Peer {
         let is_leader = self.delegate.as_ref().is_some_and(|delegate| delegate.term == term);
         let role = ReplicaRole { epoch: self.region().epoch(), term, is_leader };
         self.set_published_role(
-            (is_whole && !self.is_frozen() && self.tenant().is_none()).then_some(role),
+            (is_whole && !self.is_frozen() && !self.policy().skips_change_feed).then_some(role),
         );
     }
 

@@ -3,8 +3,8 @@
 //! The leader proposes the truncation, so that all replicas agree on where their logs start. The entries are deleted
 //! later, in the background, once their effects are durable in the data engine.
 //!
-//! The limits are meant for regions that split. Those of a larger etcd tenant grow with it, as the cost of its snapshot
-//! does. After a snapshot, its log also waits while the follower installs it and catches up.
+//! The limits are meant for regions that split. The policy of a larger region may let them grow with it, as the cost of
+//! its snapshot does. After a large snapshot, the log also waits while the follower installs it and catches up.
 //!
 //! While the store is watched, the entries of the last 30 seconds stay, because watches read them. The limits still
 //! win, so no watch can fill a disk, and then the older half goes.
@@ -42,7 +42,7 @@ const HOLD_FACTOR: u64 = 2;
 /// How long a watch may pause and still go on from the log.
 const RETENTION: Duration = Duration::from_secs(30);
 
-/// Keeps entries for the followers of a tenant that have just received a snapshot, and for watches.
+/// Keeps entries for followers that have just received a large snapshot, and for watches.
 #[derive(Debug, Default)]
 pub(super) struct LogRetention {
     /// The tick at which the latest snapshot was ordered.
@@ -59,7 +59,7 @@ impl Peer {
     /// Called when a snapshot has arrived, before raft forgets its index.
     pub(super) fn retain_log_for(&mut self, follower: PeerId) {
         let progress = self.raft_group.raft.prs().get(follower.get());
-        if let Some(progress) = progress.filter(|_| self.tenant().is_some()) {
+        if let Some(progress) = progress.filter(|_| self.policy().has_large_snapshots) {
             let until =
                 self.ticks + HOLD_FACTOR * (self.ticks - self.log_retention.snapshot_requested_at);
             self.log_retention.followers.insert(follower.get(), (progress.pending_snapshot, until));
@@ -69,7 +69,11 @@ impl Peer {
     /// The factor for the log's limits.
     pub(super) fn log_limit_factor(&self) -> u64 {
         let usual = self.environment.config.region_size_max.bytes();
-        self.tenant().map_or(1, |_| (self.size.region_size.bytes / usual).max(1))
+        if self.policy().scales_log_limits {
+            (self.size.region_size.bytes / usual).max(1)
+        } else {
+            1
+        }
     }
 
     /// Periodically frees an idle cache and, on a leader, proposes compaction if it is due.
@@ -113,7 +117,7 @@ impl Peer {
     /// Returns the highest index that may be truncated as far as watches are concerned.
     fn retention_limit(&self, is_forced: bool) -> u64 {
         let StoreContext { replicas, clock, .. } = &self.environment;
-        if self.tenant().is_some() || !replicas.is_watched(clock.monotonic()) {
+        if self.policy().skips_change_feed || !replicas.is_watched(clock.monotonic()) {
             return u64::MAX;
         }
         let truncated = self.raft_group.store().log.truncated().index;
@@ -178,7 +182,7 @@ impl Peer {
 
     /// Compacts now, because this region's old entries pin whole log files. Truncates the entries that all replicas
     /// have, however few. If there are none, truncates as far as allowed: an absent follower must not pin files
-    /// forever. A large tenant keeps its entries, and the log engine rewrites them.
+    /// forever. A region with scaled limits keeps its entries, and the log engine rewrites them.
     pub fn force_compact_log(&mut self) {
         if !self.is_active() || !self.is_leader() {
             return;

@@ -29,11 +29,11 @@ pub(super) struct MeasurementState {
 }
 
 impl Peer {
-    /// Called on a new leader. It needs a tenant's size at once, because the limits of its log depend on it.
+    /// Called on a new leader. It needs the size at once if the limits of its log depend on it.
     pub(super) fn measure_if_unknown(&mut self, effects: &mut Effects) {
         // A follower adds up all overwrites, and no split check corrects it.
         self.size.is_known &= !self.size.region_size.needs_split(&self.environment.config);
-        if !self.size.is_known || self.tenant().is_some() {
+        if !self.size.is_known || self.policy().scales_log_limits {
             self.size.is_upper_bound = false;
             self.measure_if_due(effects);
         }
@@ -44,7 +44,8 @@ impl Peer {
     }
 
     fn is_measuring_enabled(&self) -> bool {
-        self.environment.config.measure_bytes_per_second.bytes() > 0 || self.tenant().is_some()
+        self.environment.config.measure_bytes_per_second.bytes() > 0
+            || self.policy().is_sized_by_engine
     }
 
     /// Called once per report interval, and after a merge.
@@ -87,7 +88,7 @@ impl Peer {
         self.report(effects);
 
         // A split beside a long raw prefix leaves nearly all data in one part, which only this measurement reveals.
-        if self.tenant().is_none() {
+        if !self.policy().never_splits {
             self.check_split_if_large(effects);
         }
     }

@@ -98,8 +98,8 @@ impl Peer {
         }
         self.check_region_change_allowed()?;
         check_merge(self.region(), target).map_err(Refusal::Admin)?;
-        self.check_no_live_tenant(self.region())?;
-        self.check_no_live_tenant(target)?;
+        self.check_policy_allows_merge(self.region())?;
+        self.check_policy_allows_merge(target)?;
         let meta = self.environment.meta.lock();
         let here = meta.region(target.region_id());
         if here.is_none_or(|here| **here != *target) || meta.is_frozen(target.region_id()) {

@@ -13,7 +13,7 @@
 //! (`urgent`). A follower on a full disk lags until it has space (`full_disk`).
 //!
 //! Reads that the lease does not cover take a round of heartbeats (`read`). Idle replicas hibernate (`hibernate`).
-//! Regions are divided (`split`), joined (`merge`) and moved (`membership`). Some hold an etcd (`tenant`).
+//! Regions are divided (`split`), joined (`merge`) and moved (`membership`). Some have special rules (`policy`).
 //!
 //! **Invariants.**
 //!
@@ -33,7 +33,6 @@ use std::time::Duration;
 use raft::eraftpb::{HardState, Message};
 use raft::{RawNode, StateRole};
 use skerry_base::time::splitmix64;
-use skerry_proto::etcd::TenantId;
 use skerry_proto::raft_serverpb::{RaftApplyState, RaftMessage};
 use skerry_proto::types::{PeerId, RegionId, Term};
 use skerry_proto::{mergepb, metapb};
@@ -54,10 +53,11 @@ use crate::message::{
     PeerOrigin, PeerSerial, Proposal, RegionChange, RequestContext,
 };
 use crate::planted::planted;
+use crate::region::policy::RangeId;
 use crate::region::size::{FlowCounter, RegionSize, SizeEstimate};
 use crate::region::state::conf_state;
 use crate::shared::local_reader::ReadDelegate;
-use crate::shared::published::TenantReplica;
+use crate::shared::published::PublishedReplica;
 use crate::shared::replica_table::ReplicaRole;
 use crate::shared::store_context::{StoreContext, StoreCounters};
 
@@ -164,7 +164,7 @@ pub struct Peer {
     reported_at: Duration,
     hibernation: hibernate::HibernateState,
     /// Its entry in [`crate::shared::published`].
-    published: Option<(TenantId, TenantReplica)>,
+    published: Option<(RangeId, PublishedReplica)>,
     published_role: Option<ReplicaRole>,
 }
 

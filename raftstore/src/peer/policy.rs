@@ -1,38 +1,32 @@
-//! The region of one of etcd's tenants, and how it differs from others.
+//! A replica's [`RegionPolicy`], and two things that it decides: whether the replica is published, and may be merged.
 //!
-//! * Its voters are published in [`crate::shared::published`]. A learner is not: it may be gigabytes behind. Nor is a
-//!   follower on a full disk, whose watches would stand still. Its store passes all calls to the leader.
-//! * It never splits, and is merged only after the tenant was deleted.
-//! * Every voter serves watches. So the leader announces each commit at once (`ready`), and serves no read that lacks
-//!   an entry which a follower may have applied (`read`).
-//! * A follower that lags refuses reads, which its store then forwards to the leader (`read`).
-//! * It may have gigabytes. Its size is taken from the engine (`measure`), and its log may be longer (`log_gc`).
+//! Only voters are published in [`crate::shared::published`], because a learner may be gigabytes behind. A follower on
+//! a full disk is left out too, because its data stands still.
 
-use skerry_proto::etcd::TenantId;
 use skerry_proto::metapb::Region;
 use skerry_proto::types::Term;
 
 use super::Peer;
 use crate::message::reply::Refusal;
-use crate::shared::published::TenantReplica;
-use crate::shared::store_context::StoreContext;
+use crate::region::policy::RegionPolicy;
+use crate::shared::published::PublishedReplica;
 
 impl Peer {
-    pub(super) fn tenant(&self) -> Option<TenantId> {
-        TenantId::from_region(self.region())
+    pub(crate) fn policy(&self) -> RegionPolicy {
+        self.environment.policies.for_region(self.region())
     }
 
     /// Called last in a round, and so before its effects can replace or remove the data.
-    pub fn publish_tenant(&mut self) {
+    pub fn publish_replica(&mut self) {
         let is_voter =
             || self.region().peer_by_id(self.peer.peer_id()).is_some_and(|it| !it.is_learner());
-        let tenant = self.tenant().filter(|_| {
+        let range = self.environment.policies.published_range(self.region()).filter(|_| {
             self.is_active() && !self.is_frozen() && is_voter() && !self.may_be_paused()
         });
-        if let Some((former, _)) = self.published.take_if(|(former, _)| Some(*former) != tenant) {
-            self.environment.tenants.remove(former);
+        if let Some((former, _)) = self.published.take_if(|(former, _)| Some(*former) != range) {
+            self.environment.published.remove(former);
         }
-        let Some(tenant) = tenant else { return };
+        let Some(range) = range else { return };
         let leader = self.leader().filter(|_| self.has_recent_leader()).map(|it| it.store());
         let term = Term::new(self.raft_group.raft.term);
         // From then on raft votes for a successor, which is a tick before `leader` is withdrawn.
@@ -44,7 +38,7 @@ impl Peer {
                 && former.term == term;
             former.leaders_lost + u64::from(is_lost)
         });
-        let replica = TenantReplica {
+        let replica = PublishedReplica {
             region: self.region().clone(),
             leader,
             term,
@@ -52,17 +46,18 @@ impl Peer {
             is_installing: self.installing.is_some(),
         };
         if self.published.as_ref().is_none_or(|(_, former)| *former != replica) {
-            self.environment.tenants.set(tenant, &replica, self.applied.applied_index);
-            self.published = Some((tenant, replica));
+            self.environment.published.set(range, &replica, self.applied.applied_index);
+            self.published = Some((range, replica));
         }
     }
 
-    /// A tenant stays deleted, so this holds until the merge is done.
-    pub(super) fn check_no_live_tenant(&self, region: &Region) -> Result<(), Refusal> {
-        let StoreContext { tenants, engine, .. } = &self.environment;
-        match TenantId::from_region(region).filter(|it| !tenants.is_deleted(engine.view(), *it)) {
-            Some(tenant) => Err(Refusal::Admin(format!("{tenant} needs a region of its own"))),
-            None => Ok(()),
+    /// A deleted range stays deleted, so the result holds until the merge is done.
+    pub(super) fn check_policy_allows_merge(&self, region: &Region) -> Result<(), Refusal> {
+        let policy = self.environment.policies.for_region(region);
+        if policy.merges_only_when_deleted && !self.environment.is_range_deleted(region) {
+            let id = region.region_id();
+            return Err(Refusal::Admin(format!("the range of {id} needs a region of its own")));
         }
+        Ok(())
     }
 }

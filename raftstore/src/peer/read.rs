@@ -47,8 +47,8 @@ const ROUND_AGE_MAX: Duration = Duration::from_secs(5);
 /// The most follower rounds that a leader holds back. Any more are dropped, and the followers retry them.
 const DEFERRED_MAX: usize = 1_024;
 
-/// How many entries a tenant's follower may lack and still let a read wait. Catching up can take minutes.
-const TENANT_LAG_MAX: u64 = 16;
+/// How many entries a follower may lack before `refuses_reads_when_lagging` applies. Catching up can take minutes.
+const FOLLOWER_LAG_MAX: u64 = 16;
 
 #[derive(Debug)]
 struct PendingRead {
@@ -214,12 +214,12 @@ impl Peer {
 
     /// Records the read indexes that raft has confirmed. Each confirmation also renews the lease.
     pub(super) fn on_read_states(&mut self, states: Vec<ReadState>) {
-        let can_forward = !self.is_leader() && self.tenant().is_some();
+        let can_forward = !self.is_leader() && self.policy().refuses_reads_when_lagging;
         for state in states {
             let rounds = &mut self.reads.rounds;
             let found = rounds.iter_mut().find(|round| round.context == state.request_ctx);
             let Some(round) = found else { continue };
-            if can_forward && state.index > self.applied.applied_index + TENANT_LAG_MAX {
+            if can_forward && state.index > self.applied.applied_index + FOLLOWER_LAG_MAX {
                 for read in std::mem::take(&mut round.reads) {
                     read.reply.refuse(Refusal::Busy("this replica is catching up"));
                 }
@@ -272,7 +272,7 @@ impl Peer {
     /// whatever it has applied by then, including entries committed after the grant. A new leader needs no floor: it
     /// applies all of these before it has a lease.
     pub(super) fn update_read_floor(&mut self) {
-        if self.is_leader() && self.tenant().is_some() {
+        if self.is_leader() && self.policy().publishes_replicas {
             // Followers show their entries to watches without asking.
             return self.raise_read_floor(self.raft_group.raft.raft_log.committed);
         }

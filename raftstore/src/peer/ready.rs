@@ -97,11 +97,11 @@ impl Peer {
     }
 
     /// Followers normally learn of a commit with the next append or heartbeat: an immediate broadcast would double the
-    /// messages of an unbatched write. Only region changes, a new leader's first entry, and the writes of etcd's
-    /// tenants, for which watches wait, are broadcast at once.
+    /// messages of an unbatched write. Only region changes, a new leader's first entry, and the writes of a region
+    /// whose policy asks for it are broadcast at once.
     fn choose_commit_broadcast(&mut self) {
-        let can_wait =
-            self.proposed_change_index <= self.applied.applied_index && self.tenant().is_none();
+        let can_wait = self.proposed_change_index <= self.applied.applied_index
+            && !self.policy().broadcasts_commits;
         self.raft_group.skip_bcast_commit(can_wait);
     }
 
@@ -149,7 +149,7 @@ impl Peer {
         } else {
             self.accept_snapshot(&ready, task)
         };
-        if data.is_some() && self.tenant().is_some() {
+        if data.is_some() && self.policy().installs_snapshots_in_background {
             // It must count as pending until it is installed. The leader probes again afterwards.
             messages.clear();
         }

@@ -102,7 +102,7 @@ impl Peer {
         voters.clone().count() < 3 || voters.any(|peer| unwell.contains(&peer.peer_id()))
     }
 
-    /// Replicas that need a snapshot to catch up, or would if the region were not a large tenant, and those that are
+    /// Replicas that need a snapshot to catch up, or would if the log's limits were not scaled, and those that are
     /// paused because their disks are full.
     fn pending_peers(&self) -> Vec<PeerId> {
         let truncated = self.raft_group.store().log.truncated().index;

@@ -312,7 +312,7 @@ impl Peer {
         if self.is_destroying() {
             return self.continue_destroy(effects);
         }
-        if self.tenant().is_some() {
+        if self.policy().installs_snapshots_in_background {
             // Responses to minutes of heartbeats would each make the leader send entries.
             self.raft_group.raft.msgs.clear();
         }

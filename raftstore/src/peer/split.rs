@@ -13,7 +13,6 @@
 
 use std::sync::Arc;
 
-use skerry_proto::etcd::{TenantId, is_reserved};
 use skerry_proto::raft_cmdpb::{BatchSplitRequest, admin_request};
 use skerry_proto::types::RegionId;
 use skerry_proto::{boundary, metapb};
@@ -55,11 +54,10 @@ impl Peer {
             return Err(epoch_not_match(region));
         }
         self.check_region_change_allowed()?;
-        // Also where no tenant is yet: it could never get its region.
-        let is_inside =
-            |key: &[u8]| is_reserved(key) && key != TenantId::first_from(key).start_key();
-        if request.requests.iter().any(|split| is_inside(&split.split_key)) {
-            return Err(Refusal::Admin("the range of an etcd tenant is never split".to_string()));
+        // This also protects a range that is not in use yet, which could otherwise never get its region.
+        let policies = self.environment.policies;
+        if !request.requests.iter().all(|split| policies.allows_split_at(&split.split_key)) {
+            return Err(Refusal::Admin("a reserved range is never split".to_string()));
         }
 
         // Every split passes here. The apply worker must not repeat this check, because settings differ among stores.
@@ -149,7 +147,7 @@ impl Peer {
 
     fn request_split_check(&mut self, effects: &mut Effects) {
         self.written_since_split_check = RegionSize::default();
-        if self.tenant().is_some() {
+        if self.policy().never_splits {
             // Has it measured with its next report.
             self.size.is_upper_bound = false;
             return;

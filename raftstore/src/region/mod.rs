@@ -16,6 +16,7 @@ use skerry_proto::types::StoreId;
 
 use crate::planted::planted;
 
+pub mod policy;
 pub mod size;
 pub(crate) mod state;
 

@@ -132,11 +132,11 @@ impl ChangeLog {
         *bytes -= log.keys.len();
         for operation in operations {
             let (family, key) = match operation {
-                // Backups read etcd's tenants in another way.
+                // Backups read reserved ranges in another way.
                 Operation::Put(_, key, _)
                 | Operation::Delete(_, key)
                 | Operation::DeleteRange(_, KeyRange { start: key, .. })
-                    if DataSpace::Etcd.contains(key) =>
+                    if DataSpace::Reserved.contains(key) =>
                 {
                     continue;
                 }

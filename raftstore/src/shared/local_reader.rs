@@ -82,7 +82,7 @@ impl ReadDelegate {
         self.lease.store(nanoseconds, Ordering::SeqCst);
     }
 
-    /// Never lowers it: for a tenant, the apply worker calls this ahead of the raft worker.
+    /// Never lowers it: for a published replica, the apply worker calls this ahead of the raft worker.
     pub fn set_applied(&self, index: u64) {
         self.applied.fetch_max(index, Ordering::SeqCst);
     }

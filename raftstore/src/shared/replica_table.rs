@@ -48,7 +48,8 @@ pub type Operations = Arc<[Operation]>;
 /// For each [`Space`], an index after which no entry has written to it.
 pub type LastWriteIndexes = [u64; 4];
 
-/// A raft worker's part of a replica. A frozen, installing or ending one has none, nor has an etcd tenant.
+/// A raft worker's part of a replica. A frozen, installing or ending one has none, nor has one whose policy
+/// is `skips_change_feed`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaRole {
     pub epoch: RegionEpoch,
@@ -105,7 +106,7 @@ pub fn space_of(operation: &Operation) -> Option<Space> {
     | Operation::Delete(family, key)
     | Operation::DeleteRange(family, KeyRange { start: key, .. })) = operation;
     match (family, DataSpace::from_key(key)?) {
-        (_, DataSpace::Etcd) => None,
+        (_, DataSpace::Reserved) => None,
         (_, DataSpace::RawLock) => Some(Space::RawLock),
         (_, DataSpace::RawWrite) => Some(Space::RawWrite),
         (ColumnFamily::Raw, DataSpace::Main) => Some(Space::Raw),

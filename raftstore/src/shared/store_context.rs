@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use skerry_base::time::{Clock, splitmix64};
+use skerry_proto::metapb::Region;
 use skerry_proto::types::{RegionId, StoreId};
 use slog::Logger;
 
@@ -14,6 +15,7 @@ use crate::engine::Engine;
 use crate::engine::log::LogEngine;
 use crate::message::credits::Credits;
 use crate::message::external::ReadGuard;
+use crate::region::policy::RegionPolicies;
 use crate::region::size::FlowCounter;
 use crate::shared::disk_health::DiskHealth;
 use crate::shared::disk_space::DiskSpace;
@@ -21,7 +23,7 @@ use crate::shared::lag::LagTracker;
 use crate::shared::latencies::Latencies;
 use crate::shared::local_reader::ReadDelegates;
 use crate::shared::meta::StoreMeta;
-use crate::shared::published::Tenants;
+use crate::shared::published::PublishedReplicas;
 use crate::shared::replica_table::ReplicaTable;
 use crate::shared::worker_ticks::WorkerTicks;
 use crate::snapshot;
@@ -45,7 +47,8 @@ pub struct StoreContext {
     /// Delegates for lease reads on callers' threads.
     pub read_delegates: Arc<ReadDelegates>,
     pub replicas: Arc<ReplicaTable>,
-    pub tenants: Arc<Tenants>,
+    pub policies: RegionPolicies,
+    pub published: Arc<PublishedReplicas>,
     /// Tracks snapshot files and which are in use.
     pub snapshots: Arc<snapshot::SnapManager>,
     /// Rate limits for building, sending and receiving snapshots.
@@ -114,6 +117,12 @@ const RAFT_WORKER_SALT: u64 = 0;
 const APPLY_WORKER_SALT: u64 = 0x5EED;
 
 impl StoreContext {
+    /// Whether `region` is a reserved range that the layer above has marked as deleted.
+    pub(crate) fn is_range_deleted(&self, region: &Region) -> bool {
+        let range = self.policies.range_of(region);
+        range.is_some_and(|range| self.published.is_deleted(self.engine.view(), range))
+    }
+
     /// The raft worker that owns a region. Region ids are allocated in strides, so they are hashed first.
     pub fn worker_of(&self, region_id: RegionId) -> usize {
         worker_index(region_id, RAFT_WORKER_SALT, self.config.workers)

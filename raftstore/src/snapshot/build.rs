@@ -6,7 +6,7 @@ use skerry_proto::metapb;
 use skerry_proto::raft_serverpb::RaftSnapshotData;
 
 use super::disk::{self, FileOperation};
-use super::format::{self, ETCD_PART, StoredSnapshot, TableMeta};
+use super::format::{self, RESERVED_PART, StoredSnapshot, TableMeta};
 use super::{Side, SnapshotId};
 use crate::Result;
 use crate::engine::files::temporary_path;
@@ -33,7 +33,7 @@ pub fn build(
 /// Like [`build`], in steps: the first writes a table of each part, and every later one a continuation.
 #[derive(Debug)]
 pub struct SnapshotBuild {
-    /// Where a table of etcd's rows is cut.
+    /// Where a table of reserved rows is cut.
     table_bytes: u64,
     tables: Vec<TableMeta>,
     /// The number of the next continuation, and the rows that are left.
@@ -74,8 +74,8 @@ impl SnapshotBuild {
                 continue;
             }
             let path = format::table_path(directory, Side::Sender, id, family, number);
-            let deleted = (number <= ETCD_PART).then_some(&range);
-            let bytes_max = if number >= ETCD_PART { self.table_bytes } else { u64::MAX };
+            let deleted = (number <= RESERVED_PART).then_some(&range);
+            let bytes_max = if number >= RESERVED_PART { self.table_bytes } else { u64::MAX };
             let mut source =
                 TableSource { cursor, is_valid: true, engine, family, deleted, bytes_max };
             let (size, checksum) = source.write(&path, limit)?;

@@ -14,7 +14,7 @@
 //! Files are sorted by family, as in [`ColumnFamily::DATA`], then by number. An empty part of the region has no table;
 //! the receiver clears that range itself.
 //!
-//! Part 4 of family `raw` holds the rows of etcd's tenants, which may be gigabytes. It is cut into tables of limited
+//! Part 4 of family `raw` holds the rows of reserved ranges, which may be gigabytes. It is cut into tables of limited
 //! size. Those after the first are *continuations*: they are numbered from 5, and delete no range.
 
 use std::fs;
@@ -40,8 +40,8 @@ const TEMPORARY_SUFFIXES: [&str; 2] = [".tmp", ".ingest"];
 
 /// The parts of family `raw`, in the order of their numbers.
 const RAW_PARTS: [DataSpace; DataSpace::ALL.len()] =
-    [DataSpace::RawLock, DataSpace::RawWrite, DataSpace::Main, DataSpace::Etcd];
-pub(super) const ETCD_PART: usize = 4;
+    [DataSpace::RawLock, DataSpace::RawWrite, DataSpace::Main, DataSpace::Reserved];
+pub(super) const RESERVED_PART: usize = 4;
 
 /// One entry of the file list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,7 +58,7 @@ pub(super) struct TableMeta {
 
 impl TableMeta {
     pub(super) fn is_continuation(&self) -> bool {
-        self.number > ETCD_PART
+        self.number > RESERVED_PART
     }
 
     /// Checks a file's size and checksum against this entry.

@@ -53,7 +53,7 @@ fn append(
     engine: &dyn Engine,
 ) -> Result<()> {
     stored.verify_table(table)?;
-    let (start, end) = DataSpace::Etcd.range(&region.start_key, &region.end_key);
+    let (start, end) = DataSpace::Reserved.range(&region.start_key, &region.end_key);
     let view = engine.view();
     let mut range = KeyRange { start, end };
     // The engine may read all of the range that it is given, so leave out the earlier tables.

@@ -12,7 +12,7 @@
 //! 4. [`SnapManager`] tracks these activities, limits their concurrency and removes unneeded files. [`RateLimits`]
 //!    throttles disk and network use.
 //!
-//! The snapshot of an etcd tenant has many tables. It is built ([`SnapshotBuild`]) and installed ([`install_step`]) one table
+//! A large snapshot has many tables. It is built ([`SnapshotBuild`]) and installed ([`install_step`]) one table
 //! at a time, so that other work can run in between.
 //!
 //! ```text

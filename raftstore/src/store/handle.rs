@@ -4,7 +4,6 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crossbeam_channel::RecvTimeoutError;
-use skerry_proto::etcd::TenantId;
 use skerry_proto::metapb;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::{PeerId, RegionId, Term};
@@ -16,11 +15,12 @@ use crate::config::{RaftConfig, RawBoundaries};
 use crate::message::external::ReadGuard;
 use crate::message::reply::Refusal;
 use crate::message::{BackgroundTask, Command, CommandKind, RegionView, WorkerMessage};
+use crate::region::policy::RangeId;
 use crate::region::size::{RegionSize, SizeEstimate};
 use crate::shared::disk_space::DiskSpace;
 use crate::shared::lag::LagTracker;
 use crate::shared::local_reader::LocalReader;
-use crate::shared::published::Tenants;
+use crate::shared::published::PublishedReplicas;
 use crate::shared::store_context::{StoreContext, StoreCounters};
 use crate::snapshot;
 use crate::store::stored::StoredReplicas;
@@ -111,13 +111,13 @@ impl StoreHandle {
         Arc::new(self.router.environment.clone())
     }
 
-    pub fn tenants(&self) -> &Tenants {
-        &self.router.environment.tenants
+    pub fn published(&self) -> &PublishedReplicas {
+        &self.router.environment.published
     }
 
-    /// Returns whatever the tenant's replica has applied, unless a snapshot is replacing it. Wakes nothing.
-    pub fn tenant_view(&self, tenant: TenantId) -> Option<RegionView> {
-        self.tenants().view(tenant, &self.router.environment)
+    /// Returns whatever the range's replica has applied, unless a snapshot is replacing it. Wakes nothing.
+    pub fn published_view(&self, range: RangeId) -> Option<RegionView> {
+        self.published().view(range, &self.router.environment)
     }
 
     /// Sets the guard with which leaders here prepare transactional follower reads. Only the first call has effect.
@@ -125,9 +125,9 @@ impl StoreHandle {
         let _ = self.router.environment.read_guard.set(guard);
     }
 
-    /// Starts a search for the region's middle key, to split it there. Ignores an etcd tenant.
+    /// Starts a search for the region's middle key, to split it there. Ignores a region that never splits.
     pub fn split_in_half(&self, region: Arc<metapb::Region>) {
-        if TenantId::from_region(&region).is_some() {
+        if self.router.environment.policies.for_region(&region).never_splits {
             return;
         }
         let size = SizeEstimate::default();

@@ -40,6 +40,7 @@ use crate::message::effects::{AskSplit, Effects, OrphanedPeer, RegionReport};
 use crate::message::{Command, WorkerMessage};
 use crate::peer::PeerStatus;
 use crate::planted::planted;
+use crate::region::policy::RegionPolicies;
 use crate::shared::disk_health::DiskHealth;
 use crate::shared::disk_space::DiskSpace;
 use crate::shared::local_reader::ReadDelegates;
@@ -79,6 +80,8 @@ pub struct StoreOptions {
     pub snapshots: PathBuf,
     pub clock: Arc<dyn Clock>,
     pub config: RaftConfig,
+    /// Which regions differ from ordinary ones. Must be the same on all stores of a cluster.
+    pub policies: RegionPolicies,
     /// The only source of randomness.
     pub seed: u64,
     pub logger: Logger,
@@ -123,7 +126,8 @@ impl Store {
             meta: Arc::new(Mutex::new(StoreMeta::default())),
             read_delegates: Arc::new(ReadDelegates::default()),
             replicas: Arc::default(),
-            tenants: Arc::default(),
+            policies: parts.policies,
+            published: Arc::default(),
             snapshots,
             snapshot_rates: Arc::new(snapshot_rates),
             started_at: parts.clock.monotonic(),

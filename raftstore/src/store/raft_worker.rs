@@ -22,7 +22,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raft::eraftpb::HardState;
-use skerry_proto::etcd::TenantId;
 use skerry_proto::metapb::DiskUsage;
 use skerry_proto::raft_serverpb::{RaftApplyState, RaftMessage};
 use skerry_proto::repairpb::Replacement;
@@ -114,7 +113,7 @@ impl RaftWorker {
             // Call it even without credit: heartbeats and votes must not wait behind entries.
             peer.ready(effects);
             peer.publish_role();
-            peer.publish_tenant();
+            peer.publish_replica();
             self.deferred_results.set_awaiting(region_id, peer.awaits_results());
             let awaits_catch_up_credit = peer.awaits_catch_up_credit();
             if awaits_catch_up_credit || !self.environment.credits.has_capacity() {
@@ -363,8 +362,8 @@ impl RaftWorker {
         }
 
         let is_affected = |peer: &&Peer| {
-            // A visit also updates whether this store serves an etcd tenant.
-            let must_publish = has_changed && TenantId::from_region(peer.region()).is_some();
+            // A visit also updates whether the replica is published.
+            let must_publish = has_changed && peer.policy().publishes_replicas;
             must_publish || !peer.voters_with_more_space().is_empty()
         };
         let affected: Vec<RegionId> =

@@ -3,8 +3,8 @@
 //! 1. Increment and sync the incarnation before anything else: it keeps read contexts unique across restarts.
 //! 2. Read every region state. *Tombstone*: delete any remaining log. *Applying*: restore the raft state from its copy
 //!    if the log was not replaced yet, and install the snapshot again. *Normal*: start the replica.
-//! 3. Remove data outside all regions, and all snapshot files but those that an etcd tenant has accepted. Its replica
-//!    installs them while the store runs.
+//! 3. Remove data outside all regions, and all snapshot files but those that are installed in the background,
+//!    while the store runs.
 //!
 //! **Invariant.** A store whose log lacks acknowledged entries refuses to start, and names the region
 //! (`peer/log/recover.rs`). Checked by `a_start_knows_what_was_committed_and_refuses_a_log_that_has_lost_of_it`.
@@ -13,7 +13,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
-use skerry_proto::etcd::TenantId;
 use skerry_proto::raft_serverpb::{PeerState, RaftApplyState, RaftLocalState, RegionLocalState};
 use skerry_proto::types::RegionId;
 use skerry_proto::{mergepb, metapb};
@@ -47,10 +46,11 @@ pub(crate) fn recover(environment: &StoreContext) -> Result<Vec<NewPeer>> {
     let mut found = Vec::new();
     for state in region_states(environment.engine.as_ref())? {
         let region = state.region.clone().unwrap_or_default();
+        let policy = environment.policies.for_region(&region);
         match state.state() {
             PeerState::Tombstone => clean_up_tombstone(environment, &region)?,
-            // A tenant may take minutes, for which the other regions must not wait.
-            PeerState::Applying if TenantId::from_region(&region).is_some() => {
+            // This may take minutes, for which the other regions must not wait.
+            PeerState::Applying if policy.installs_snapshots_in_background => {
                 let (applied, _) = stored_apply_state(environment, region.region_id())?;
                 restore_raft_state(environment, region.region_id(), applied.applied_index)?;
                 let new = new_peer(environment, region, state.merge)?;

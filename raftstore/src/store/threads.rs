@@ -350,6 +350,7 @@ mod tests {
             snapshots: home.path().to_path_buf(),
             clock: Arc::new(ManualClock::default()),
             config,
+            policies: Default::default(),
             seed: 1,
             logger: Logger::root(slog::Discard, slog::o!()),
         };

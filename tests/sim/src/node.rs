@@ -15,6 +15,7 @@ use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::engine::format;
 use skerry_raftstore::message::reply::ReplyTracker;
 use skerry_raftstore::store::{Store, StoreOptions};
+use skerry_storage::storage::etcd::REGION_POLICIES;
 
 use super::Settings;
 use super::disk::Disk;
@@ -168,6 +169,7 @@ impl Node {
             snapshots: self.disk().snapshot_directory().to_path_buf(),
             clock: self.clock.clone(),
             config: config.clone(),
+            policies: REGION_POLICIES,
             seed,
             logger: slog::Logger::root(slog::Discard, slog::o!()),
         });

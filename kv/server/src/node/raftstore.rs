@@ -15,6 +15,7 @@ use skerry_raftstore::engine::log::LogEngine;
 use skerry_raftstore::shared::store_context::StoreCounters;
 use skerry_raftstore::store::threads::{RunningStore, StoreHandle};
 use skerry_raftstore::store::{Store, StoreOptions};
+use skerry_storage::storage::etcd::REGION_POLICIES;
 use skerry_storage::storage::{DiskSpace, ReplicatedStorage};
 use slog::Logger;
 use tokio::sync::{mpsc, watch};
@@ -78,6 +79,7 @@ impl RaftstoreRuntime {
             snapshots: opened.directory.path().join("snapshots"),
             clock: Arc::new(SystemClock),
             config: raft,
+            policies: REGION_POLICIES,
             // Stores need different seeds, so that they do not campaign at the same time.
             seed: splitmix64(cluster_id ^ SystemClock.wall_ms()).wrapping_add(store_id.get()),
             logger: logger.clone(),

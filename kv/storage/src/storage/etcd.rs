@@ -6,13 +6,41 @@ use futures_util::future::BoxFuture;
 use skerry_etcd::host::{Consistency, RaftStatus, Replicas};
 use skerry_etcd::reader::TenantReader;
 use skerry_etcd::{Error as EtcdError, Result, TenantId};
+use skerry_proto::etcd::{KEY_PREFIX, KEY_SUFFIX};
 use skerry_proto::metapb::Region;
 use skerry_proto::types::Term;
 use skerry_raftstore::engine::WriteBatch;
+pub use skerry_raftstore::region::policy::RangeId;
+use skerry_raftstore::region::policy::{RegionPolicies, RegionPolicy, ReservedRanges};
 pub use skerry_raftstore::shared::published::Observer;
 
 use super::{RegionView, ReplicatedStorage, RequestContext, Storage};
 use crate::error::{Error, Refusal};
+
+/// Reserves a range for each tenant. Its [`RangeId`] has the same number as the [`TenantId`].
+pub const REGION_POLICIES: RegionPolicies = RegionPolicies {
+    reserved: Some(&ReservedRanges {
+        prefix: KEY_PREFIX,
+        suffix: KEY_SUFFIX,
+        policy: TENANT_POLICY,
+    }),
+};
+
+const TENANT_POLICY: RegionPolicy = RegionPolicy {
+    // One raft log orders all revisions of a tenant.
+    never_splits: true,
+    merges_only_when_deleted: true,
+    // Every voter serves reads and etcd's watches, from the tenant's own rows.
+    broadcasts_commits: true,
+    publishes_replicas: true,
+    refuses_reads_when_lagging: true,
+    skips_change_feed: true,
+    // A tenant may have gigabytes.
+    is_sized_by_engine: true,
+    scales_log_limits: true,
+    has_large_snapshots: true,
+    installs_snapshots_in_background: true,
+};
 
 pub struct EtcdReplicas {
     storage: Arc<ReplicatedStorage>,
@@ -20,30 +48,34 @@ pub struct EtcdReplicas {
 
 impl EtcdReplicas {
     pub fn new(storage: Arc<ReplicatedStorage>) -> Arc<EtcdReplicas> {
-        storage.store.tenants().allow_merges(|view, tenant| {
-            TenantReader::new(view, tenant).is_ok_and(|reader| reader.state.is_deleted)
+        storage.store.published().allow_merges(|view, range| {
+            TenantReader::new(view, TenantId(range.0)).is_ok_and(|reader| reader.state.is_deleted)
         });
         Arc::new(EtcdReplicas { storage })
     }
 
     /// Sets the store's one observer, and notifies it of the replicas that are here already.
     pub fn set_observer(&self, observer: Weak<dyn Observer>) {
-        self.storage.store.tenants().observe(observer);
+        self.storage.store.published().observe(observer);
     }
 
     /// The tenants that have a voter here, in ascending order.
     pub fn tenants(&self) -> Vec<TenantId> {
-        self.storage.store.tenants().ids()
+        self.storage.store.published().ids().into_iter().map(|range| TenantId(range.0)).collect()
     }
 
     pub fn region(&self, tenant: TenantId) -> Option<Arc<Region>> {
-        self.storage.store.tenants().get(tenant).map(|(replica, _)| replica.region)
+        self.storage.store.published().get(RangeId(tenant.0)).map(|(replica, _)| replica.region)
     }
 
     /// Returns a check for whether, from now on, the tenant's leader has been lost and another term begun.
     pub fn failover_check(&self, tenant: TenantId) -> impl Fn() -> bool {
         let read = move || {
-            self.storage.store.tenants().get(tenant).map(|(it, _)| (it.leaders_lost, it.term))
+            self.storage
+                .store
+                .published()
+                .get(RangeId(tenant.0))
+                .map(|(it, _)| (it.leaders_lost, it.term))
         };
         let before = read();
         move || before.zip(read()).is_some_and(|(before, now)| now.0 > before.0 && now.1 > before.1)
@@ -56,7 +88,7 @@ impl EtcdReplicas {
 
 impl Replicas for EtcdReplicas {
     fn status(&self, tenant: TenantId) -> Option<RaftStatus> {
-        let (replica, applied_index) = self.storage.store.tenants().get(tenant)?;
+        let (replica, applied_index) = self.storage.store.published().get(RangeId(tenant.0))?;
         Some(RaftStatus { leader: replica.leader, term: replica.term, applied_index })
     }
 
@@ -68,9 +100,10 @@ impl Replicas for EtcdReplicas {
         Box::pin(async move {
             let store = &self.storage.store;
             if consistency == Consistency::Serializable {
-                return store.tenant_view(tenant).ok_or(EtcdError::REFUSED);
+                return store.published_view(RangeId(tenant.0)).ok_or(EtcdError::REFUSED);
             }
-            let (replica, _) = store.tenants().get(tenant).ok_or(EtcdError::REFUSED)?;
+            let (replica, _) =
+                store.published().get(RangeId(tenant.0)).ok_or(EtcdError::REFUSED)?;
             // Without a leader the read would wait for seconds, although this replica may just have been removed.
             let leads = replica.leader.ok_or(EtcdError::REFUSED)? == self.storage.store_id;
             let replica_read = consistency == Consistency::Linearizable && !leads;
@@ -103,5 +136,22 @@ impl Replicas for EtcdReplicas {
     fn has_space(&self, region: &Region) -> bool {
         // After any other refusal the write itself is refused too, and is repeated at the next leader.
         !matches!(self.storage.check_disk_space(&self.context(region)), Err(Error::DiskFull { .. }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_region_of_a_tenant_is_the_reserved_range_with_its_number() {
+        for number in [1, 255, 256, u32::MAX - 1] {
+            let region = Region {
+                start_key: TenantId(number).start_key().to_vec().into(),
+                end_key: TenantId(number).end_key().to_vec().into(),
+                ..Region::default()
+            };
+            assert_eq!(REGION_POLICIES.range_of(&region), Some(RangeId(number)));
+        }
     }
 }

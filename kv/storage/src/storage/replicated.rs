@@ -300,6 +300,7 @@ mod tests {
             snapshots: home.path().to_path_buf(),
             clock: Arc::new(ManualClock::default()),
             config: RaftConfig::default(),
+            policies: Default::default(),
             seed: 1,
             logger: Logger::root(Discard, o!()),
         };

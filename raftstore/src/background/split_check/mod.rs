@@ -19,13 +19,14 @@
 //! Checked by `raw_keys_with_one_prefix_are_split_apart_from_transactional_keys`.
 
 use bytes::Bytes;
-use skerry_proto::{boundary, codec, etcd, metapb};
+use skerry_proto::{boundary, codec, metapb};
 
 use self::distribution::SizeDistribution;
 use crate::Result;
 use crate::config::RaftConfig;
 use crate::engine::keys::{self, DataSpace};
 use crate::engine::{ColumnFamily, Cursor, Engine, KeyRange, View};
+use crate::region::policy::RegionPolicies;
 use crate::region::size::{RegionSize, SizeEstimate};
 use crate::shared::store_context::StoreCounters;
 
@@ -50,6 +51,7 @@ pub(super) struct SplitCheck<'a> {
     pub(super) engine: &'a dyn Engine,
     pub(super) config: &'a RaftConfig,
     pub(super) counters: &'a StoreCounters,
+    pub(super) policies: RegionPolicies,
     pub(super) region: &'a metapb::Region,
 }
 
@@ -185,7 +187,8 @@ impl SplitCheck<'_> {
                     && self.region.contains_key(key)
                     && boundary::check(key, self.region.bounds(), policy).is_ok()
             };
-            if let Some(boundary) = candidate_boundaries(cursor.key(), may_be_raw).find(is_usable) {
+            let mut candidates = candidate_boundaries(cursor.key(), may_be_raw, self.policies);
+            if let Some(boundary) = candidates.find(is_usable) {
                 keys.push(boundary.into());
                 wanted = (wanted + step).max(weight + step / 2);
             }
@@ -262,7 +265,11 @@ struct SplitSpacing {
 
 /// Returns the region boundaries for a data key, the best first. A raw key itself is the last, so it is chosen only for
 /// a region that lies between the other two.
-fn candidate_boundaries(data_key: &[u8], may_be_raw: bool) -> impl Iterator<Item = Vec<u8>> {
+fn candidate_boundaries(
+    data_key: &[u8],
+    may_be_raw: bool,
+    policies: RegionPolicies,
+) -> impl Iterator<Item = Vec<u8>> {
     let key = keys::region_key(data_key).expect("data keys have a prefix");
     let mut boundaries = vec![codec::boundary_near(key)];
     if may_be_raw && !codec::is_decodable(key) {
@@ -273,7 +280,7 @@ fn candidate_boundaries(data_key: &[u8], may_be_raw: bool) -> impl Iterator<Item
         // Raw keys that look like versions of one key cannot be divided either, so they too get their own region.
         boundaries.extend(boundary::after_versions(key));
     }
-    boundaries.into_iter().filter(|it| !etcd::is_reserved(it))
+    boundaries.into_iter().filter(move |boundary| !policies.is_reserved(boundary))
 }
 
 #[test]
@@ -281,14 +288,15 @@ fn no_boundary_is_the_encoded_empty_key() {
     let version = [&codec::encode_bytes(b"")[..], &[7; 8]].concat();
     for key in [&[][..], &version] {
         let mut boundaries: Vec<_> =
-            candidate_boundaries(&keys::data_key(key), true).into_iter().collect();
+            candidate_boundaries(&keys::data_key(key), true, RegionPolicies::default()).collect();
         boundaries.dedup();
         assert_eq!(boundaries, [codec::encode_bytes(&[0])]);
     }
 }
 
 #[test]
-fn no_boundary_lies_among_the_tenants_of_etcd() {
-    let after = keys::data_key(&[&[0xff; 9][..], b"etd"].concat());
-    assert_eq!(candidate_boundaries(&after, true).count(), 2);
+fn no_boundary_lies_among_the_reserved_ranges() {
+    let policies = crate::region::policy::tests::POLICIES;
+    let after = keys::data_key(&[&[0xff; 9][..], b"rsw"].concat());
+    assert_eq!(candidate_boundaries(&after, true, policies).count(), 2);
 }

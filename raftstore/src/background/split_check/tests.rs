@@ -52,7 +52,13 @@ impl Case {
 
     fn check(&self) -> SplitCheck<'_> {
         let Case { engine, config, counters, region, .. } = self;
-        SplitCheck { engine: engine.as_ref(), config, counters, region }
+        SplitCheck {
+            engine: engine.as_ref(),
+            config,
+            counters,
+            policies: Default::default(),
+            region,
+        }
     }
 
     /// Runs a split check with no previous estimate.
@@ -144,7 +150,7 @@ fn crammed(number: u64) -> Vec<u8> {
     (splitmix64(number) >> places >> 8).to_be_bytes().to_vec()
 }
 
-/// Nearly all under one tenant, whose keys differ in their last bytes.
+/// Nearly all under one prefix, whose keys differ in their last bytes.
 fn lopsided(number: u64) -> Vec<u8> {
     match number % 50 {
         0 => strewn(number),

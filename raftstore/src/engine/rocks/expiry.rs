@@ -1,6 +1,6 @@
 //! A compaction filter that drops expired pairs of family `raw`.
 //!
-//! Readers hide expired pairs themselves; the filter only reclaims the space. Rows of etcd's tenants have no expiry.
+//! Readers hide expired pairs themselves; the filter only reclaims the space. Rows of reserved ranges have no expiry.
 //!
 //! * It removes a pair only if it expired before the current second, so never one that a reader with the same clock
 //!   would still return. The clock is read once per compaction.
@@ -66,7 +66,7 @@ pub(super) struct ExpiryFilter {
 
 impl CompactionFilter for ExpiryFilter {
     fn filter(&mut self, _level: u32, key: &[u8], value: &[u8]) -> CompactionDecision {
-        if DataSpace::Etcd.contains(key) {
+        if DataSpace::Reserved.contains(key) {
             return CompactionDecision::Keep;
         }
         match (self.expiry_seconds)(value) {

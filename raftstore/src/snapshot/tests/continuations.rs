@@ -1,4 +1,4 @@
-//! Snapshots whose rows of etcd's tenants are cut into several tables.
+//! Snapshots whose rows of reserved ranges are cut into several tables.
 
 use super::*;
 

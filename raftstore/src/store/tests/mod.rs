@@ -24,6 +24,7 @@ use crate::message::{
     AdminResult, ApplyMessage, BackgroundTask, CommandKind, Consistency, RegionView,
     RequestContext, WriteReceipt,
 };
+use crate::region::policy::tests::POLICIES;
 use crate::snapshot::{Activity, ActivityGuard, SnapshotId};
 
 mod abandoned;
@@ -461,6 +462,7 @@ fn open_with(
             unknown_after_ticks: 1,
             ..RaftConfig::default()
         }),
+        policies: POLICIES,
         seed: store_id,
         logger: Logger::root(slog::Discard, slog::o!()),
     };

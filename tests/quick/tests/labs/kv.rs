@@ -29,6 +29,7 @@ use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::{ColumnFamily, Engine, KeyRange, WriteBatch};
 use skerry_raftstore::message::reply::Refusal;
 use skerry_raftstore::message::{Consistency, RequestContext};
+use skerry_raftstore::region::policy::RegionPolicies;
 use skerry_raftstore::store::bootstrap::{bootstrap, clear_prepared};
 use skerry_raftstore::store::{Store, StoreOptions};
 use skerry_sim::lab::inspect::WAIT_TIMEOUT;
@@ -211,6 +212,7 @@ fn hears(message: &Message) -> usize {
         snapshots: snapshots.path().to_path_buf(),
         clock: Arc::new(ManualClock::default()),
         config: RaftConfig::default(),
+        policies: RegionPolicies::default(),
         seed: 1,
         logger: slog::Logger::root(slog::Discard, slog::o!()),
     })

@@ -17,6 +17,7 @@ use skerry_raftstore::engine::{Engine as _, format};
 use skerry_raftstore::store::{Store, StoreOptions};
 use skerry_server::server::kv_service::{KvService, StoreContext};
 use skerry_storage::raw::{RawLimits, RawStore};
+use skerry_storage::storage::etcd::REGION_POLICIES;
 use skerry_storage::storage::{DiskSpace, Permits, ReadPool, ReplicatedStorage};
 use skerry_storage::txn::commands::delete_range::DeletionLog;
 use skerry_storage::txn::{SafePoints, TimestampSource, TxnLimits, TxnStore};
@@ -62,6 +63,7 @@ impl RunningStore {
                 apply_workers: 1,
                 ..RaftConfig::default()
             },
+            policies: REGION_POLICIES,
             seed: unique_number(),
             logger: slog::Logger::root(slog::Discard, slog::o!()),
         };

@@ -215,7 +215,7 @@ impl World {
         let (node, _) = self.tenant_leader(tenant).expect("it hibernates");
         let view = self.nodes[node].disk().engine().view();
         let mut rows = Vec::new();
-        let (start, end) = DataSpace::Etcd.range(&tenant.start_key(), &tenant.end_key());
+        let (start, end) = DataSpace::Reserved.range(&tenant.start_key(), &tenant.end_key());
         let range = KeyRange::new(start, end);
         let mut cursor = view.cursor(ColumnFamily::Raw, &range).expect("memory is read");
         let mut stands = cursor.seek_to_first().expect("memory is read");

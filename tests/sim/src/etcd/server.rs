@@ -23,7 +23,7 @@ use skerry_proto::metapb::Region;
 use skerry_proto::types::Term;
 use skerry_raftstore::engine::WriteBatch;
 use skerry_raftstore::message::RegionView;
-use skerry_storage::storage::etcd::{EtcdReplicas, Observer};
+use skerry_storage::storage::etcd::{EtcdReplicas, Observer, RangeId};
 use skerry_storage::storage::{DiskSpace, Permits, ReplicatedStorage};
 use tokio::sync::oneshot;
 
@@ -175,15 +175,18 @@ impl Drop for Server {
 }
 
 impl Observer for Service {
-    fn on_apply(&self, tenant: TenantId) {
+    fn on_apply(&self, range: RangeId) {
+        let tenant = TenantId(range.0);
         self.watches.notify(tenant);
     }
 
-    fn on_role_change(&self, tenant: TenantId) {
+    fn on_role_change(&self, range: RangeId) {
+        let tenant = TenantId(range.0);
         self.etcd.wake(tenant);
     }
 
-    fn on_remove(&self, tenant: TenantId) {
+    fn on_remove(&self, range: RangeId) {
+        let tenant = TenantId(range.0);
         self.etcd.wake(tenant);
         self.watches.notify(tenant);
     }

@@ -17,6 +17,7 @@ use skerry_raftstore::engine::directory::{DataDirectory, LogEngineKind};
 use skerry_raftstore::engine::log::LogEngine;
 use skerry_raftstore::message::effects::{AskSplit, RegionReport};
 use skerry_raftstore::message::external::ReportSink;
+use skerry_raftstore::region::policy::RegionPolicies;
 use skerry_raftstore::shared::store_context::StoreCounters;
 use skerry_raftstore::store::threads::RunningStore;
 use skerry_raftstore::store::{Store, StoreOptions};
@@ -73,6 +74,7 @@ pub(super) fn open_store(
         snapshots: directory.path().join("snapshots"),
         clock: Arc::new(SystemClock),
         config: raft_config(is_strict),
+        policies: RegionPolicies::default(),
         seed: entropy(),
         logger,
     })?)

@@ -24,7 +24,7 @@ use skerry_net::admission::{Admission, Budget};
 use skerry_proto::repairpb::Receiver;
 use skerry_proto::types::StoreId;
 use skerry_storage::storage::ReadPool;
-use skerry_storage::storage::etcd::{EtcdReplicas, Observer};
+use skerry_storage::storage::etcd::{EtcdReplicas, Observer, RangeId};
 use tokio::sync::watch::Sender;
 use tonic::Status;
 
@@ -196,18 +196,20 @@ impl EtcdService {
 }
 
 impl Observer for EtcdService {
-    fn on_apply(&self, tenant: TenantId) {
+    fn on_apply(&self, range: RangeId) {
+        let tenant = TenantId(range.0);
         self.watches.notify(tenant);
         self.tenants.mark_dirty(tenant);
     }
 
-    fn on_role_change(&self, tenant: TenantId) {
+    fn on_role_change(&self, range: RangeId) {
+        let tenant = TenantId(range.0);
         self.etcd.wake(tenant);
-        self.on_apply(tenant);
+        self.on_apply(range);
     }
 
-    fn on_remove(&self, tenant: TenantId) {
-        self.on_role_change(tenant);
+    fn on_remove(&self, range: RangeId) {
+        self.on_role_change(range);
     }
 }
 

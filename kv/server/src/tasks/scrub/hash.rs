@@ -103,7 +103,7 @@ pub(crate) fn hash_chunk(
         let key = cursor.key();
         let value = cursor.value();
         let expires = family == ColumnFamily::Raw
-            && !DataSpace::Etcd.contains(key)
+            && !DataSpace::Reserved.contains(key)
             && expiry_of(value).is_some_and(|at| at < request.expiry_min);
         for part in [key, value].into_iter().filter(|_| !expires) {
             hash.write(&(part.len() as u64).to_le_bytes());
@@ -175,7 +175,7 @@ mod tests {
         let stored = Store::open(parts).unwrap().handle().stored_replicas();
         let mut counted = digest_requests(&region, 100);
         counted.retain(|it| hash_chunk(&*stored, it, u64::MAX).unwrap().unwrap().digest.hash != 0);
-        assert!(matches!(&counted[..], [only] if DataSpace::Etcd.contains(&only.start)));
+        assert!(matches!(&counted[..], [only] if DataSpace::Reserved.contains(&only.start)));
     }
 
     #[test]

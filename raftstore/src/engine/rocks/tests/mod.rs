@@ -352,7 +352,7 @@ fn expired_raw_pairs_leave_when_files_are_merged_and_no_others() {
     assert_eq!(raw(&engine, "later"), Some("101".into()));
     assert_eq!(raw(&engine, "never"), Some("-".into()));
     assert!(has(&engine, "past"), "other families do not expire");
-    assert!(raw(&engine, "w").is_some(), "nor do the rows of an etcd tenant");
+    assert!(raw(&engine, "w").is_some(), "nor do the rows of a reserved range");
     clock.advance_ms(1_000);
     engine.compact_fully(ColumnFamily::Raw);
     assert_eq!(raw(&engine, "now"), None);

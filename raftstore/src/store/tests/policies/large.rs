@@ -1,4 +1,4 @@
-//! A tenant that is much larger than other regions: its snapshots and its log.
+//! A reserved range that is much larger than other regions: its snapshots and its log.
 
 use super::*;
 use crate::engine::memory::SimulatedCondition;
@@ -24,7 +24,7 @@ impl Cluster {
         !reports.iter().rfind(|it| it.region.id == REGION).unwrap().pending.is_empty()
     }
 
-    /// Adds the tenant and then a small region to store 4, and lets the hanging actor do a part of the work.
+    /// Adds the reserved range and then a small region to store 4, and lets the hanging actor do a part of the work.
     fn overtake(&mut self) {
         self.put_rows(0..40);
         done(self.put(2, "a", "1"));
@@ -51,7 +51,7 @@ impl Cluster {
 
 #[test]
 fn other_snapshots_are_built_meanwhile_and_the_files_are_removed_in_portions() {
-    let (mut cluster, leader) = Cluster::with_tenant();
+    let (mut cluster, leader) = Cluster::with_reserved_range();
     cluster.hang(leader, |actor| matches!(actor, Actor::Builder));
     cluster.overtake();
     cluster.promote();
@@ -61,8 +61,8 @@ fn other_snapshots_are_built_meanwhile_and_the_files_are_removed_in_portions() {
 }
 
 #[test]
-fn a_build_first_removes_the_earlier_snapshots_of_its_tenant_and_no_others() {
-    let (mut cluster, leader) = Cluster::with_tenant();
+fn a_build_first_removes_the_earlier_snapshots_of_its_region_and_no_others() {
+    let (mut cluster, leader) = Cluster::with_reserved_range();
     cluster.put_rows(0..40);
     for name in [format!("gen_{REGION}_1_1"), format!("rev_{REGION}_1_1"), "gen_2_1_1".into()] {
         let path = cluster.machines[&leader].directory.path().join(format!("{name}.meta"));
@@ -79,7 +79,7 @@ fn a_build_first_removes_the_earlier_snapshots_of_its_tenant_and_no_others() {
 
 #[test]
 fn a_former_leader_stops_building() {
-    let (mut cluster, leader) = Cluster::with_tenant();
+    let (mut cluster, leader) = Cluster::with_reserved_range();
     cluster.hang(leader, |actor| matches!(actor, Actor::Builder));
     cluster.overtake();
     cluster.cut_off_only(&[leader]);
@@ -91,7 +91,7 @@ fn a_former_leader_stops_building() {
 
 #[test]
 fn other_work_goes_on_while_a_large_snapshot_is_installed() {
-    let (mut cluster, leader) = Cluster::with_tenant();
+    let (mut cluster, leader) = Cluster::with_reserved_range();
     cluster.hang(4, |actor| matches!(actor, Actor::Background));
     cluster.overtake();
     assert!(cluster.is_pending(leader), "it must not be promoted yet");
@@ -111,7 +111,7 @@ fn other_work_goes_on_while_a_large_snapshot_is_installed() {
 
 #[test]
 fn a_snapshot_waits_for_the_disk_of_its_sender_and_the_compactions_of_its_receiver() {
-    let (mut cluster, leader) = Cluster::with_tenant();
+    let (mut cluster, leader) = Cluster::with_reserved_range();
     cluster.put_rows(0..40);
     cluster.machines[&leader].engine.simulate(Some(SimulatedCondition::LargerThanAnyDisk));
     cluster.machines[&4].engine.simulate(Some(SimulatedCondition::BehindWithCompaction));
@@ -128,7 +128,7 @@ fn a_snapshot_waits_for_the_disk_of_its_sender_and_the_compactions_of_its_receiv
 
 #[test]
 fn a_large_snapshot_is_not_built_again_for_a_busy_receiver() {
-    let (mut cluster, leader) = Cluster::with_tenant();
+    let (mut cluster, leader) = Cluster::with_reserved_range();
     cluster.refusals = 7;
     cluster.leave_without_log(leader % 3 + 1);
     cluster.run(4);
@@ -143,7 +143,7 @@ fn the_limits_of_the_log_follow_the_size() {
     let by_size =
         RaftConfig { log_gc_count_max: 9_999, log_gc_size_max: ByteSize::kib(100), ..small() };
     for (config, within, beyond) in [(small(), 50, 100), (by_size, 550, 1_000)] {
-        let (mut cluster, _) = Cluster::with_tenant();
+        let (mut cluster, _) = Cluster::with_reserved_range();
         cluster.put_rows(0..100);
         cluster.run(10);
         cluster.reopen_all(&RaftConfig { report_ticks: 9_999, ..config });
@@ -175,7 +175,7 @@ fn the_limits_of_the_log_follow_the_size() {
 
 #[test]
 fn the_log_waits_for_an_installation_twice_as_long_as_the_snapshot_took() {
-    let (mut cluster, leader) = Cluster::with_tenant();
+    let (mut cluster, leader) = Cluster::with_reserved_range();
     let _applying = cluster.occupy(leader % 3 + 1, Activity::Applying);
     cluster.hang(leader, |actor| matches!(actor, Actor::Builder));
     cluster.leave_without_log(leader % 3 + 1);

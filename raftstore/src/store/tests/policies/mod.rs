@@ -1,34 +1,35 @@
-//! The region of an etcd tenant: what its store publishes, how it is read, and that it stays whole.
+//! The region of a reserved range: what its store publishes, how it is read, and that it stays whole.
 
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use skerry_base::config::ByteSize;
-use skerry_proto::etcd::TenantId;
 use skerry_proto::mergepb::{Step, step};
 
 use super::*;
 use crate::engine::keys::DataSpace;
-use crate::shared::published::{Observer, TenantReplica};
+use crate::region::policy::RangeId;
+use crate::region::policy::tests::range_start;
+use crate::shared::published::{Observer, PublishedReplica};
 
 mod large;
 
-const TENANT: TenantId = TenantId(7);
+const RANGE: RangeId = RangeId(7);
 /// Between regions 2 and 1.
 const REGION: u64 = 3;
 const ROW_BYTES: usize = 1_000;
 
 fn row(number: u64) -> Bytes {
-    DataSpace::Etcd.key(&[&TENANT.start_key()[..], &number.to_be_bytes()].concat())
+    DataSpace::Reserved.key(&[&range_start(RANGE)[..], &number.to_be_bytes()].concat())
 }
 
 impl Cluster {
-    /// Four stores, of which three have the tenant. Returns its leader's store too.
-    fn with_tenant() -> (Cluster, u64) {
+    /// Four stores, of which three have the range. Returns its leader's store too.
+    fn with_reserved_range() -> (Cluster, u64) {
         let mut cluster = Cluster::new(4, 3);
         cluster.reopen_all(&small());
-        let bounds = [TENANT.start_key(), TENANT.end_key()];
-        cluster.split_at(1, bounds.map(|key| key.to_vec().into()).into(), 2);
+        let bounds = [range_start(RANGE), range_start(RangeId(RANGE.0 + 1))];
+        cluster.split_at(1, bounds.map(Bytes::from).into(), 2);
         let leader = cluster.leader(REGION).0;
         (cluster, leader)
     }
@@ -52,13 +53,13 @@ impl Cluster {
         self.machines[&store].store.handle()
     }
 
-    fn published(&self, store: u64) -> Option<TenantReplica> {
-        self.handle(store).tenants().get(TENANT).map(|(replica, _)| replica)
+    fn published(&self, store: u64) -> Option<PublishedReplica> {
+        self.handle(store).published().get(RANGE).map(|(replica, _)| replica)
     }
 
     fn observe(&self, store: u64) -> Arc<Notices> {
         let notices = Arc::new(Notices(self.handle(store).clone(), Mutex::default()));
-        self.handle(store).tenants().observe(Arc::<Notices>::downgrade(&notices));
+        self.handle(store).published().observe(Arc::<Notices>::downgrade(&notices));
         notices
     }
 
@@ -88,9 +89,9 @@ fn small() -> RaftConfig {
     }
 }
 
-/// How many rows a view of the tenant has, if there is one.
+/// How many rows a view of the range has, if there is one.
 fn rows(store: &StoreHandle) -> Option<usize> {
-    let view = store.tenant_view(TENANT)?.view;
+    let view = store.published_view(RANGE)?.view;
     Some((0..100).filter(|it| view.get(RAW, &row(*it)).unwrap().is_some()).count())
 }
 
@@ -104,23 +105,23 @@ impl Notices {
 }
 
 impl Observer for Notices {
-    fn on_apply(&self, _: TenantId) {
+    fn on_apply(&self, _: RangeId) {
         self.1.lock().push(format!("apply {:?}", rows(&self.0)));
     }
 
-    fn on_role_change(&self, tenant: TenantId) {
-        let leader = self.0.tenants().get(tenant).unwrap().0.leader;
+    fn on_role_change(&self, range: RangeId) {
+        let leader = self.0.published().get(range).unwrap().0.leader;
         self.1.lock().push(format!("leader {}", leader.map_or(0, StoreId::get)));
     }
 
-    fn on_remove(&self, _: TenantId) {
+    fn on_remove(&self, _: RangeId) {
         self.1.lock().push(format!("remove {:?}", rows(&self.0)));
     }
 }
 
 #[test]
-fn a_follower_observes_each_write_of_a_tenant_at_once_and_no_other() {
-    let (mut cluster, leader) = Cluster::with_tenant();
+fn a_follower_observes_each_write_of_a_range_at_once_and_no_other() {
+    let (mut cluster, leader) = Cluster::with_reserved_range();
     let notices = cluster.observe(leader % 3 + 1);
     assert_eq!(notices.take(), [format!("leader {leader}")]);
     let changes = cluster.handle(leader).reader().changes().clone();
@@ -134,9 +135,9 @@ fn a_follower_observes_each_write_of_a_tenant_at_once_and_no_other() {
 }
 
 #[test]
-fn an_idle_tenant_sleeps_and_has_no_leader_on_a_store_that_is_cut_off() {
+fn an_idle_range_sleeps_and_has_no_leader_on_a_store_that_is_cut_off() {
     for store in 1..=3 {
-        let (mut cluster, leader) = Cluster::with_tenant();
+        let (mut cluster, leader) = Cluster::with_reserved_range();
         let notices = cluster.observe(store);
         cluster.run(40);
         assert_eq!(rows(cluster.handle(store)), Some(0));
@@ -154,7 +155,7 @@ fn an_idle_tenant_sleeps_and_has_no_leader_on_a_store_that_is_cut_off() {
 
 #[test]
 fn both_followers_note_a_lost_leader_however_soon_it_is_replaced() {
-    let (mut cluster, _) = Cluster::with_tenant();
+    let (mut cluster, _) = Cluster::with_reserved_range();
     // The timeouts differ from term to term, and the replicas sleep in some rounds.
     for round in 0..30 {
         let leader = cluster.leader(REGION).0;
@@ -174,8 +175,8 @@ fn both_followers_note_a_lost_leader_however_soon_it_is_replaced() {
 }
 
 #[test]
-fn a_tenant_has_no_view_while_its_data_is_replaced_or_removed() {
-    let (mut cluster, leader) = Cluster::with_tenant();
+fn a_range_has_no_view_while_its_data_is_replaced_or_removed() {
+    let (mut cluster, leader) = Cluster::with_reserved_range();
     let follower = leader % 3 + 1;
     let notices = cluster.observe(follower);
     let applying = cluster.occupy(follower, Activity::Applying);
@@ -196,8 +197,8 @@ fn a_tenant_has_no_view_while_its_data_is_replaced_or_removed() {
 }
 
 #[test]
-fn a_follower_does_not_serve_a_tenant_while_its_disk_is_full() {
-    let (mut cluster, leader) = Cluster::with_tenant();
+fn a_follower_does_not_serve_a_range_while_its_disk_is_full() {
+    let (mut cluster, leader) = Cluster::with_reserved_range();
     let follower = leader % 3 + 1;
     for (usage, is_served) in [(metapb::DiskUsage::Full, false), (metapb::DiskUsage::Short, true)] {
         // Long enough for the region to hibernate.
@@ -210,7 +211,7 @@ fn a_follower_does_not_serve_a_tenant_while_its_disk_is_full() {
 
 #[test]
 fn a_leader_serves_nothing_older_than_a_watch_on_a_follower_has_seen() {
-    let (mut cluster, leader) = Cluster::with_tenant();
+    let (mut cluster, leader) = Cluster::with_reserved_range();
     cluster.put_rows(0..2);
     let reader = cluster.handle(leader).reader();
     let context = cluster.context(REGION);
@@ -224,7 +225,7 @@ fn a_leader_serves_nothing_older_than_a_watch_on_a_follower_has_seen() {
 #[test]
 fn only_a_follower_that_lags_far_refuses_a_read() {
     for (lag, is_served) in [(10, true), (20, false)] {
-        let (mut cluster, leader) = Cluster::with_tenant();
+        let (mut cluster, leader) = Cluster::with_reserved_range();
         let follower = leader % 3 + 1;
         let (reply, answers) = cluster.reply();
         cluster.hanging = Some((follower, cluster.applier_of(follower, REGION)));
@@ -238,8 +239,8 @@ fn only_a_follower_that_lags_far_refuses_a_read() {
 }
 
 #[test]
-fn a_tenant_reports_its_size_and_is_neither_scanned_nor_split() {
-    let (mut cluster, leader) = Cluster::with_tenant();
+fn a_range_reports_its_size_and_is_neither_scanned_nor_split() {
+    let (mut cluster, leader) = Cluster::with_reserved_range();
     for _ in 0..2 {
         cluster.put_rows(0..40);
     }
@@ -249,8 +250,8 @@ fn a_tenant_reports_its_size_and_is_neither_scanned_nor_split() {
     let report = store.take_reports().into_iter().rfind(|it| it.region.id == REGION).unwrap();
     assert_eq!(report.size.unwrap().region_size.bytes as usize, 40 * (row(0).len() + ROW_BYTES));
     assert_eq!(store.handle().counters().region_scans.load(Relaxed), 0);
-    for (region_id, tenant) in [(REGION, TENANT), (1, TenantId(9))] {
-        let split_key = [&tenant.start_key()[..], b"k"].concat().into();
+    for (region_id, range) in [(REGION, RANGE), (1, RangeId(9))] {
+        let split_key = [&range_start(range)[..], b"k"].concat().into();
         let requests =
             vec![SplitRequest { split_key, new_region_id: 4, new_peer_ids: vec![41, 42, 43] }];
         let split =
@@ -260,12 +261,12 @@ fn a_tenant_reports_its_size_and_is_neither_scanned_nor_split() {
 }
 
 #[test]
-fn only_a_deleted_tenant_is_merged_and_its_last_row_stays() {
+fn only_a_deleted_range_is_merged_and_its_last_row_stays() {
     for (source, target) in [(REGION, 1), (1, REGION)] {
-        let (mut cluster, leader) = Cluster::with_tenant();
+        let (mut cluster, leader) = Cluster::with_reserved_range();
         cluster
             .handle(leader)
-            .tenants()
+            .published()
             .allow_merges(|view, _| view.get(RAW, &row(0)).unwrap().is_some());
         let freeze = Step::new(step::Kind::Freeze, (*cluster.leader(target).1.region).clone());
         let merge = admin_request::Command::Merge(freeze);

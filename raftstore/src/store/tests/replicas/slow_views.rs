@@ -80,6 +80,7 @@ impl Cluster {
             snapshots: directory.path().to_path_buf(),
             clock: Arc::new(cluster.clock.clone()),
             config: config(),
+            policies: Default::default(),
             seed: store_id,
             logger: Logger::root(slog::Discard, slog::o!()),
         });
