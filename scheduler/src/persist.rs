@@ -10,7 +10,7 @@
 //! | `b` 2 id name | a barrier of the keyspace with this id, which has 4 bytes | when it is set |
 //! | `c` `b` | balancers that are on, as JSON | when an operator turns one on or off |
 //! | `c` `e` | revision of the keys under `e`, 8 bytes | with each change of them |
-//! | `c` `f` | the data format in use, 8 bytes; missing for the first | at bootstrap, and at the end of an upgrade |
+//! | `c` `f` | the data format in use, 8 bytes | at bootstrap, and at the end of an upgrade |
 //! | `c` `i` | cluster id, 8 bytes | once, when the scheduler first starts |
 //! | `c` `l` | the last period in which timestamps led the clock, as JSON | with `t`, while they do |
 //! | `c` `m` | `metapb.Cluster` | at bootstrap: there is a cluster as soon as this key exists |
@@ -337,7 +337,14 @@ fn decode(key: &[u8], value: &[u8]) -> Result<Change> {
         b"cf" if decode_u64(value) > Some(format::NEWEST.into()) => {
             return Err(EngineError::NewerVersion { what: "the scheduler's data".into() }.into());
         }
-        b"cf" => decode_u64(value).and_then(|format| format.try_into().ok()).map(Change::Format),
+        b"cf" => match decode_u64(value).and_then(|format| u32::try_from(format).ok()) {
+            Some(old) if format::is_too_old(old) => {
+                let path = "the scheduler's data".into();
+                let reason = format::too_old_reason(old);
+                return Err(EngineError::DirectoryMismatch { path, reason }.into());
+            }
+            known => known.map(Change::Format),
+        },
         b"cl" => serde_json::from_slice(value).ok().map(Change::TimestampLead),
         b"cm" => decode_message(value).map(Change::Cluster),
         b"cn" => decode_u64(value).and_then(|id| id.try_into().ok()).map(Change::EtcdTenantIdMax),

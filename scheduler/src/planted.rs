@@ -73,8 +73,6 @@ pub enum Planted {
     FoundedTwice,
     /// The leader trusts its own clock.
     WallClockBelieved,
-    /// Regions are merged while a store cannot read the entries of a merge.
-    FormatIgnored,
     /// A lost majority is recovered from the replica that is furthest behind.
     OldestReplicaChosen,
     /// A range deletion is not recorded.

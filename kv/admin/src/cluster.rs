@@ -21,13 +21,11 @@ use skerry_base::time::{Clock, ClusterClock, SystemClock, entropy};
 use skerry_client::grpc::{GrpcOptions, SchedulerClient};
 use skerry_client::{Client, Options};
 use skerry_net::Dialer;
-use skerry_proto::etcd::{TenantId, is_reserved};
 use skerry_proto::etcdpb::{ChangesRequest, ChangesResponse, ExportRequest, ExportResponse, Load};
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::pdpb::StoreStats;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{KeyspaceId, StoreId};
-use skerry_raftstore::engine::format;
 use skerry_scheduler::api::etcd::EtcdTenantInfo;
 use skerry_scheduler::api::paths;
 use skerry_scheduler::api::requests::{
@@ -64,7 +62,7 @@ pub struct AdminClient {
     http: HttpClient,
     etcd: EtcdAdmin,
     id: u64,
-    /// The data format in use; 0 if the scheduler is too old to say.
+    /// The data format in use; 0 for TiKV's PD, which reports none.
     format: Cell<u32>,
     clock: Arc<ClusterClock>,
     /// Set in the process of the leading scheduler, whose records and time are then read without a request.
@@ -219,7 +217,7 @@ impl Cluster for AdminClient {
             let now = self.client.timestamp().await?;
             Ok(ClusterMetadata {
                 clock_lead_ms: now.physical_ms().saturating_sub(self.clock.wall_ms()),
-                lacks_deletion_records: status.format < format::HISTORY,
+                lacks_deletion_records: status.format == 0,
                 timestamp_lead: status.timestamp_lead,
                 settings: json!({ "config": config, "rules": rules }),
                 online_settings: self.http.get(paths::BACKUP_SETTINGS).await?,
@@ -230,12 +228,9 @@ impl Cluster for AdminClient {
 
     fn etcd_tenants(&self) -> CallFuture<'_, Vec<EtcdTenantInfo>> {
         box_call(async {
-            // A cluster of an old format has none. But a rebuilt scheduler also has an old format, until it finds one.
-            if self.format.get() < format::ETCD {
-                let last = self.scheduler.region(&TenantId::END.start_key()).await?.region;
-                if last.is_some_and(|region| !is_reserved(&region.start_key)) {
-                    return Ok(Vec::new());
-                }
+            // TiKV's PD has none.
+            if self.format.get() == 0 {
+                return Ok(Vec::new());
             }
             self.etcd.list().await
         })

@@ -73,7 +73,7 @@ pub trait Admin: Cluster {
     /// Whether that clock is confirmed. A new leader's own may be wrong, until it has heard the other nodes.
     fn knows_time(&self) -> bool;
 
-    /// Returns the data format in use.
+    /// Returns the data format in use, or 0 for a cluster of TiKV.
     fn format(&self) -> u32;
 
     /// Returns a connection whose requests are those of a standby's writer; with 0, of an ordinary client.

@@ -88,7 +88,7 @@ pub struct ClusterMetadata {
     pub clock_lead_ms: u64,
     /// The last period in which they were far ahead, in Unix milliseconds.
     pub timestamp_lead: Option<[u64; 2]>,
-    /// Whether it may have had processes of a release that does not record range deletions.
+    /// Whether it may have deleted ranges without recording that.
     pub lacks_deletion_records: bool,
     /// The scheduler's settings and placement rules, for people to read.
     pub settings: serde_json::Value,

@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use futures_util::future::{LocalBoxFuture, join4};
 use skerry_proto::types::Ts;
-use skerry_raftstore::engine::format;
 use skerry_scheduler::cluster::backups::BackupChange;
 use skerry_scheduler::state::backup::{
     BackupDamage, BackupSchedule, BackupState, BackupStatus, LogStatus, RecoveryWindow,
@@ -55,18 +54,6 @@ pub type OpenRepository<'a> = &'a dyn Fn(&str, Option<&Path>) -> Result<Reposito
 /// Replaces the cluster's schedule. Only a scheduler has the credentials that count, so its first attempt tests them.
 pub fn set_schedule(cluster: &dyn Admin, schedule: BackupSchedule) -> CallFuture<'_, ()> {
     Box::pin(async move {
-        let too_old = |what| {
-            Error::Refused(format!(
-                "an older scheduler would ignore {what}; run `skerry ctl upgrade finish` first"
-            ))
-        };
-        if schedule.key_file.is_some() && cluster.format() < format::HISTORY {
-            return Err(too_old("the key"));
-        }
-        if schedule.has_log && cluster.format() < format::LOG {
-            return Err(too_old("--log"));
-        }
-
         let set_ms = cluster.clock().wall_ms();
         cluster
             .change_backups(BackupChange::SetSchedule(BackupSchedule { set_ms, ..schedule }))

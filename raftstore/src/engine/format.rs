@@ -1,23 +1,31 @@
 //! The numbers of the data formats. A format covers everything that stores write to disk or replicate.
 //!
-//! A program reads all formats up to [`NEWEST`], but writes only the one that its cluster uses. So programs of two
-//! releases can serve together, and the older one can come back, until an operator finishes the upgrade
+//! A program reads all formats from [`OLDEST`] to [`NEWEST`], but writes only the one that its cluster uses. So
+//! programs of two releases can serve together, and the older one can come back, until an operator finishes the upgrade
 //! (`scheduler/src/cluster/upgrade.rs`). `docs/internals/data_layout.md` says how to add a format.
 
-/// Everything up to backups. Programs of that time do not name their format.
-pub const FIRST: u32 = 1;
-
-/// Adds region merges: their log entries, and their steps in region states and snapshots.
-pub const MERGES: u32 = 2;
-
-/// Adds the scheduler's records of range deletions, and of timestamps that were ahead of the clock.
-pub const HISTORY: u32 = 3;
-
-/// Adds the tenants of etcd's API: their rows, and the scheduler's records of them.
-pub const ETCD: u32 = 4;
-
-/// Adds continuous backups and standbys: the scheduler's records of them, and the steps that replay a tenant's log.
-pub const LOG: u32 = 5;
+/// The oldest format that this program reads: that of release 0.1.0.
+pub const OLDEST: u32 = 5;
 
 /// The newest format that this program reads.
-pub const NEWEST: u32 = LOG;
+pub const NEWEST: u32 = 5;
+
+/// Stands where no format has been recorded: in a scheduler's directory, in a store's until its first heartbeat, and in
+/// a cluster that is not bootstrapped, or whose scheduler was rebuilt by release 0.1.0.
+pub const UNMARKED: u32 = 1;
+
+/// What a scheduler that was rebuilt by release 0.1.0 may record, and pass to new stores, for data of format 5.
+const MARKED_AFTER_REBUILD: u32 = 4;
+
+/// Whether data that is marked with `format` is older than anything that a release has written.
+pub fn is_too_old(format: u32) -> bool {
+    format < OLDEST && format != UNMARKED && format != MARKED_AFTER_REBUILD
+}
+
+/// Tells an operator why data for which [`is_too_old`] holds is refused.
+pub fn too_old_reason(format: u32) -> String {
+    format!(
+        "its data format {format} is older than any release; start it with skerry 0.1.0, and run \
+         `skerry ctl upgrade finish`"
+    )
+}

@@ -1,7 +1,7 @@
 //! Region policies: the ways in which a region may differ from an ordinary one, and which regions do.
 //!
 //! A layer above may *reserve* a series of numbered ranges, each of which is meant to be exactly one region. It passes
-//! their layout and their [`RegionPolicy`] to the store when it opens it. For example, each etcd tenant has such a range.
+//! their layout and their [`RegionPolicy`] to the store when it opens it. For example, each etcd tenant has one.
 //!
 //! A policy is not stored. It follows from a region's bounds, so all stores of a cluster need the same
 //! [`RegionPolicies`].

@@ -26,7 +26,7 @@ pub(super) fn router() -> Router<Api> {
 
 async fn upgrade(State(api): State<Api>) -> ApiResult<Value> {
     let store = |record: &StoreRecord| {
-        let marked = record.heartbeat.as_ref().map(|it| it.stats.format.max(format::FIRST));
+        let marked = record.heartbeat.as_ref().map(|heartbeat| heartbeat.stats.format);
         StoreFormat {
             id: record.store.id,
             address: record.store.address.clone(),

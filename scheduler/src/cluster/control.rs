@@ -397,7 +397,6 @@ impl Cluster {
         self.meta()?;
         limits::SETTINGS_BYTES.check(limits::json_bytes(change))?;
         let set = self.schedule_settings.overrides_with(change)?;
-        self.check_settings_are_known(&set)?;
         let unchanged = set == *self.schedule_settings.overrides();
         let changes = if unchanged { vec![] } else { vec![Change::Settings(set)] };
         Ok(Decision { response: (), changes })

@@ -18,7 +18,6 @@ use skerry_proto::etcd::{QUOTA_BYTES_DEFAULT, QUOTA_BYTES_MAX, TenantId, check_n
 use skerry_proto::etcdpb::{Cursor, Report, SyncResponse, Tenant};
 use skerry_proto::metapb::Region;
 use skerry_proto::types::StoreId;
-use skerry_raftstore::engine::format;
 
 use super::{Cluster, Decision, invalid};
 use crate::persist::Change;
@@ -122,9 +121,6 @@ impl Cluster {
         let NewEtcdTenant { name, preferred_id, needs_load, settings } = new;
         self.meta()?;
         check_name(&name).map_err(invalid)?;
-        if self.format < format::ETCD {
-            return Err(invalid("etcd's API can be used after `skerry ctl upgrade finish`"));
-        }
         self.check_not_replaced()?;
         // Not even its writer may give a standby a tenant that serves.
         if !needs_load {
@@ -207,10 +203,6 @@ impl Cluster {
                 (None, Some(record)) => changes.extend(self.recover_etcd_tenant(record)),
                 (None, None) => {}
             }
-        }
-        // A rebuilt scheduler begins with the first format, but a tenant proves a later one.
-        if !changes.is_empty() {
-            changes.extend(self.raise_format(format::ETCD));
         }
         Decision { response: repeated, changes }
     }

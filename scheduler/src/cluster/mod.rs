@@ -203,7 +203,7 @@ impl Cluster {
             replicas_max: config.replicas_max,
             disconnect_timeout: config.store_timeouts().disconnected,
             meta: None,
-            format: format::FIRST,
+            format: format::UNMARKED,
             schedule_settings: LayeredSettings::new(config.settings()),
             rules: Rules::default(),
             ids: IdAllocator::new(config.id_batch),
@@ -243,8 +243,8 @@ impl Cluster {
         cluster.ids.skip_to_bound();
         cluster.load_manual_learners();
         cluster.inherited_watermark_ms = cluster.watermark().timestamp_limit_ms;
-        // In this format range deletions have no rows, so those before the restart are unknown.
-        if cluster.format < format::HISTORY {
+        // A scheduler that was rebuilt by release 0.1.0 has no format, and kept range deletions only in memory.
+        if cluster.format == format::UNMARKED {
             cluster.install(
                 vec![range_deletions::assume_deleted_before(cluster.timestamp_limit_ms)],
                 now,
@@ -401,14 +401,15 @@ impl Cluster {
             )));
         }
         let settings = metapb::Cluster { id: self.id.get(), max_peer_count: self.replicas_max };
+        self.check_format(&store)?;
         let first_format = upgrade::first_format(&store);
-        let mut changes = vec![
+        let changes = vec![
             Change::Cluster(settings),
             Change::Store(store),
             Change::Region(region),
             Change::Keyspace(default_keyspace(now.wall_ms)),
+            Change::Format(first_format),
         ];
-        changes.extend(first_format);
         Ok(Decision { response: (), changes })
     }
 

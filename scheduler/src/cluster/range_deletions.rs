@@ -25,7 +25,6 @@ use std::collections::BTreeMap;
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::region::{KeyBounds, compare_ends, is_before_end};
 use skerry_proto::types::Ts;
-use skerry_raftstore::engine::format;
 
 use super::{Cluster, Decision, invalid, limits};
 use crate::Result;
@@ -89,7 +88,7 @@ fn heaviest_group<'a>(
 impl Cluster {
     /// Step 1. The deletion's timestamp must be new. `bounds` are those of the limited clients, encoded and in order.
     pub fn record_range_deletion(
-        &mut self,
+        &self,
         deletion: RangeDeletion,
         bounds: &[Vec<u8>],
     ) -> Result<Decision<()>> {
@@ -109,7 +108,7 @@ impl Cluster {
         }
         // A copy, because the given keys may be slices that keep a whole request in memory.
         changes.push(Change::RangeDeletion(RangeDeletion::new(deletion.bounds(), deletion.ts)));
-        Ok(Decision { response: (), changes: self.persist_if_supported(changes) })
+        Ok(Decision { response: (), changes })
     }
 
     /// Step 3. Returns the parts of `range` that may have been deleted after `ts`.
@@ -120,14 +119,5 @@ impl Cluster {
         Ok(later
             .filter_map(|it| Some(RangeDeletion::new(it.bounds().clamp(&range)?, it.ts)))
             .collect())
-    }
-
-    /// Returns `changes` if the cluster's format has rows for them. Otherwise keeps them in memory only.
-    pub(crate) fn persist_if_supported(&mut self, changes: Vec<Change>) -> Vec<Change> {
-        if self.format >= format::HISTORY {
-            return changes;
-        }
-        self.install(changes, self.last_event_at);
-        Vec::new()
     }
 }

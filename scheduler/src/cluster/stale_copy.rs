@@ -17,7 +17,6 @@ use skerry_proto::codec::{KeyMode, keyspace_bounds};
 use skerry_proto::metapb::Store;
 use skerry_proto::nodepb::{StoreReport, Watermark};
 use skerry_proto::types::StoreId;
-use skerry_raftstore::engine::format;
 
 use super::alarms::Alarm;
 use super::range_deletions::assume_deleted_before;
@@ -51,7 +50,7 @@ impl Cluster {
     /// outgrow the evidence against it.
     pub fn watermark_change(&self, limit_ms: u64) -> Option<Change> {
         let is_checked = self.stores.iter().any(|store| store.heartbeat.is_some());
-        (is_checked && self.format >= format::HISTORY).then_some(Change::Watermark(limit_ms))
+        is_checked.then_some(Change::Watermark(limit_ms))
     }
 
     /// Whether a store has seen more of this scheduler's state than the scheduler has.
@@ -100,8 +99,7 @@ impl Cluster {
             ),
         };
         // The records of range deletions since the copy are lost.
-        let mut changes =
-            self.persist_if_supported(vec![assume_deleted_before(self.timestamp_floor_ms(report))]);
+        let mut changes = vec![assume_deleted_before(self.timestamp_floor_ms(report))];
         let id_max = report.id_max.max(report.watermark.unwrap_or_default().id_bound);
         changes.push(Change::IdBound(self.ids.skip_to(id_max.saturating_add(ID_MARGIN))));
         // Stores may have collected versions up to their safe point.

@@ -167,7 +167,6 @@ impl Cluster {
             replicas_max: self.meta.map_or(1, |settings| settings.max_peer_count as usize),
             store_timeouts: self.store_timeouts(),
             is_prepared: self.is_prepared,
-            format: self.format,
             now,
         }
     }

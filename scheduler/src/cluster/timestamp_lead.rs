@@ -19,17 +19,12 @@ impl Cluster {
     }
 
     /// Returns the rows to save with a new limit of timestamps, which is normally one window ahead.
-    pub fn record_timestamp_lead(
-        &mut self,
-        limit_ms: u64,
-        window_ms: u64,
-        now: Moment,
-    ) -> Vec<Change> {
+    pub fn record_timestamp_lead(&self, limit_ms: u64, window_ms: u64, now: Moment) -> Vec<Change> {
         if limit_ms <= now.wall_ms + window_ms + CLOCK_TOLERANCE_MS {
             return Vec::new();
         }
         let running = self.timestamp_lead.filter(|[_, end]| *end >= now.wall_ms);
         let start = running.map_or(now.wall_ms, |[start, _]| start.min(now.wall_ms));
-        self.persist_if_supported(vec![Change::TimestampLead([start, limit_ms])])
+        vec![Change::TimestampLead([start, limit_ms])]
     }
 }

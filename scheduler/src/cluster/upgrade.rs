@@ -9,7 +9,6 @@
 //! **Invariant.** No store that is registered, or registers later, reads less than the cluster's format.
 //! Checked by `no_store_reads_less_than_the_format_of_the_cluster`.
 
-use serde_json::{Map, Value};
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::metapb::Store;
 use skerry_proto::region::KeyBounds;
@@ -19,15 +18,17 @@ use super::{Cluster, Decision, invalid};
 use crate::Result;
 use crate::persist::Change;
 
-/// The newest format that a store's program reads.
+/// The newest format that a store's program reads. A record that names none stands for the oldest.
 pub(crate) fn newest_format(store: &Store) -> u32 {
-    store.newest_format.max(format::FIRST)
+    match store.newest_format {
+        0 => format::OLDEST,
+        newest => newest,
+    }
 }
 
-/// Step 1. The first format has no row, because programs of its time do not know the row.
-pub(super) fn first_format(store: &Store) -> Option<Change> {
-    let first = newest_format(store).min(format::NEWEST);
-    (first > format::FIRST).then_some(Change::Format(first))
+/// Step 1. Returns the format of a cluster that `store` bootstraps.
+pub(super) fn first_format(store: &Store) -> u32 {
+    newest_format(store).min(format::NEWEST)
 }
 
 impl Cluster {
@@ -37,43 +38,41 @@ impl Cluster {
 
     /// Step 3. Returns the new format.
     pub fn finish_upgrade(&self) -> Result<Decision<u32>> {
+        self.finish_upgrade_to(format::NEWEST)
+    }
+
+    /// Raises the cluster's format to `target`, if every store reads that.
+    pub(super) fn finish_upgrade_to(&self, target: u32) -> Result<Decision<u32>> {
         let stores = self.stores()?.filter(|record| !record.is_tombstone());
-        let behind = stores.filter(|record| newest_format(&record.store) < format::NEWEST);
+        let behind = stores.filter(|record| newest_format(&record.store) < target);
         let behind: Vec<String> = behind.map(|record| record.store.id.to_string()).collect();
         if !behind.is_empty() {
             let stores = behind.join(", ");
             return Err(invalid(format!("these stores still run an older release: {stores}")));
         }
-        Ok(Decision { response: format::NEWEST, changes: self.raise_format(format::NEWEST) })
-    }
 
-    pub(super) fn raise_format(&self, to: u32) -> Vec<Change> {
-        let change = (self.format < to).then_some(Change::Format(to));
-        // Until now, range deletions were recorded only in memory.
-        let newest = self.range_deletions.keys().last().filter(|_| self.format < format::HISTORY);
-        let unsaved =
-            newest.map(|ts| Change::RangeDeletion(RangeDeletion::new(KeyBounds::ALL, *ts)));
-        change.into_iter().chain(unsaved).collect()
+        let mut changes = Vec::new();
+        if self.format < target {
+            changes.push(Change::Format(target));
+        }
+        // With a recorded format, `Cluster::restore` no longer assumes lost range deletions. So save that assumption.
+        if self.format == format::UNMARKED
+            && let Some(newest_ts) = self.range_deletions.keys().last()
+        {
+            changes.push(Change::RangeDeletion(RangeDeletion::new(KeyBounds::ALL, *newest_ts)));
+        }
+        Ok(Decision { response: target, changes })
     }
 
     pub(super) fn check_format(&self, store: &Store) -> Result<()> {
+        let required = self.format.max(format::OLDEST);
         match newest_format(store) {
-            newest if newest >= self.format => Ok(()),
+            newest if newest >= required => Ok(()),
             newest => Err(invalid(format!(
                 "store {} reads only data format {newest}, and the cluster uses format {}; start it with a newer \
                  release",
-                store.id, self.format
+                store.id, required
             ))),
-        }
-    }
-
-    /// An older scheduler would ignore all stored settings if it did not know one of them.
-    pub(super) fn check_settings_are_known(&self, settings: &Map<String, Value>) -> Result<()> {
-        match settings.keys().find(|name| name.contains("merge") && self.format < format::MERGES) {
-            Some(name) => {
-                Err(invalid(format!("{name} can be set after `skerry ctl upgrade finish`")))
-            }
-            None => Ok(()),
         }
     }
 }

@@ -7,7 +7,6 @@ use std::time::Duration;
 use skerry_proto::metapb::StoreState;
 use skerry_proto::nodepb::StoreReport;
 use skerry_proto::types::{StoreId, Ts};
-use skerry_raftstore::engine::format;
 use slog::{error, warn};
 
 use super::LeaderState;
@@ -71,10 +70,9 @@ impl LeaderState {
     fn settle_time(&self, clock: &MajorityClock) -> bool {
         let cluster = self.cluster();
         let stores = cluster.stores().into_iter().flatten().map(|record| &record.store);
-        // Stores of older releases report no clock.
-        let stores = stores.filter(|store| {
-            store.state() == StoreState::Up && store.newest_format >= format::HISTORY
-        });
+        // A record without a format was not registered by a running store, so no clock is expected for it.
+        let stores =
+            stores.filter(|store| store.state() == StoreState::Up && store.newest_format > 0);
         let members = cluster.member_list().members.values().map(|member| &member.address[..]);
         let expected: Vec<_> = stores.map(|store| &store.address[..]).chain(members).collect();
         if expected.is_empty() {

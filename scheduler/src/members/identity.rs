@@ -14,7 +14,7 @@ use skerry_proto::memberpb::{HelloMessage, MemberIdentity};
 use skerry_proto::metapb::{Peer, Region};
 use skerry_raftstore::Error as EngineError;
 use skerry_raftstore::engine::log::LogEngine;
-use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch, format};
+use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
 use skerry_raftstore::store::bootstrap::bootstrap;
 
 use super::group::{EPOCH, REGION};
@@ -126,11 +126,10 @@ impl MemberRecovery {
             Change::IdBound(id_bound),
             Change::TimestampLimit(limit_ms),
             alarm_row(),
+            // It may have missed records of range deletions too.
+            assume_deleted_before(limit_ms),
+            Change::Watermark(limit_ms),
         ]);
-        // It may have missed records of range deletions too.
-        if rows.iter().any(|row| matches!(row, Change::Format(format::HISTORY..))) {
-            rows.extend([assume_deleted_before(limit_ms), Change::Watermark(limit_ms)]);
-        }
         Ok(MemberRecovery { dropped_members, limit_ms, id_bound, rows })
     }
 

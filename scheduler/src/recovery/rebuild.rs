@@ -24,13 +24,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skerry_proto::codec::{KeyMode, keyspace_bounds};
-use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use skerry_proto::metapb::{Cluster, NodeState, Store, StoreState};
-use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{ClusterId, KeyspaceId, Ts};
 use skerry_raftstore::engine::format;
 
+use crate::cluster::range_deletions::assume_deleted_before;
 use crate::persist::{Change, Storage};
 use crate::state::backup::{ReplacedRecord, StandbyRecord};
 use crate::state::ids::ID_MAX;
@@ -153,16 +152,9 @@ fn format_rows(witnesses: &[StoreRecoveryInfo], timestamp_limit_ms: u64) -> Resu
         )));
     }
 
-    let mut rows = Vec::new();
-    if marked > format::FIRST {
-        rows.push(Change::Format(marked));
-    }
-    // From this format on, watches and backups trust the records of range deletions, which are lost.
-    if marked >= format::HISTORY {
-        let ts = Ts::compose(timestamp_limit_ms, 0).get();
-        rows.push(Change::RangeDeletion(RangeDeletion::new(KeyBounds::ALL, ts)));
-    }
-    Ok(rows)
+    // Watches and backups trust the records of range deletions, which are lost.
+    let deletion = assume_deleted_before(timestamp_limit_ms);
+    Ok(vec![Change::Format(marked.max(format::OLDEST)), deletion])
 }
 
 /// Keeps a standby or a replaced cluster closed. A few stores may have been down when the fence last changed.

@@ -72,8 +72,6 @@ pub struct ClusterView<'a> {
     pub store_timeouts: StoreTimeouts,
     /// Whether enough is known for decisions that compare stores.
     pub is_prepared: bool,
-    /// The data format that the cluster uses.
-    pub format: u32,
     pub now: Moment,
 }
 

@@ -333,14 +333,9 @@ impl Gateway {
     }
 }
 
-/// The newest data format that this very program reads. An older member passes the request on, as it does all others.
-async fn own_format(request: Request) -> String {
-    let format = if request.headers().contains_key(FORWARDED_HEADER) {
-        format::FIRST
-    } else {
-        format::NEWEST
-    };
-    format!("{format}\n")
+/// The newest data format that this very program reads. The request is never forwarded to the leader.
+async fn own_format() -> String {
+    format!("{}\n", format::NEWEST)
 }
 
 async fn call(routes: Routes, request: Request) -> Response {

@@ -115,8 +115,7 @@ pub struct Settings {
     pub hostile: bool,
     /// Whether some of those watch ranges.
     pub watches: bool,
-    /// Whether regions are also merged. If the scheduler governs, the cluster is upgraded first, and replicas are
-    /// corrupted.
+    /// Whether regions are also merged. If the scheduler governs, replicas are corrupted too.
     pub merges: bool,
     /// Whether the faults end with the loss of a majority, which is then recovered.
     pub majority_loss: bool,

@@ -12,7 +12,6 @@ use skerry_base::time::Clock;
 use skerry_proto::metapb::DiskUsage;
 use skerry_proto::types::StoreId;
 use skerry_raftstore::config::RaftConfig;
-use skerry_raftstore::engine::format;
 use skerry_raftstore::message::reply::ReplyTracker;
 use skerry_raftstore::store::{Store, StoreOptions};
 use skerry_storage::storage::etcd::REGION_POLICIES;
@@ -97,8 +96,6 @@ pub struct Node {
     pub(crate) etcd: Option<crate::etcd::server::Server>,
     /// The settings of the run, if it has transactions.
     txn_settings: Option<Settings>,
-    /// The newest data format that its program reads, and the one that its directory is marked with.
-    pub formats: (u32, u32),
     /// Whether it is gone for good.
     pub is_lost: bool,
 }
@@ -127,7 +124,6 @@ impl Node {
             server: None,
             etcd: None,
             txn_settings: None,
-            formats: (format::NEWEST, format::FIRST),
             is_lost: false,
         }
     }

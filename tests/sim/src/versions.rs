@@ -4,7 +4,7 @@
 //! version lacks are dropped, as protobuf drops unknown fields. Occasionally a newer store also sends a message type
 //! that the older one does not know.
 //!
-//! What it does not do: it runs no old code. `scheduler/upgrade.rs` covers the change of the data format.
+//! What it does not do: it runs no old code.
 
 use skerry_proto::raft_serverpb::{ExtraMessage, RaftMessage};
 

@@ -24,11 +24,11 @@ fn unpack(name: &str) -> TestEnv {
     ground
 }
 
-fn assert_has_the_pairs(process: &Process, has_etcd: bool) {
+fn assert_has_the_pairs(process: &Process) {
     let said = |words| ctl(process.addresses().scheduler, words).stdout;
     assert_eq!(said("raw get in-a-table in-the-log"), "in-a-table\t1\nin-the-log\t2");
     assert_eq!(said("txn get in-a-table in-the-log"), "in-a-table\t3\nin-the-log\t4");
-    for key in ["in-a-table", "in-the-log"].into_iter().filter(|_| has_etcd) {
+    for key in ["in-a-table", "in-the-log"] {
         let value =
             EtcdTestClient::new(process.etcd_address()).get(key).expect("the tenant serves");
         assert_eq!(value.as_deref(), Some("etcd"));
@@ -46,11 +46,11 @@ fn the_data_and_the_backup_of_every_release_are_read() {
     for version in versions {
         let ground = unpack(&version);
         let other = TestEnv::new();
-        assert_has_the_pairs(&ground.playground().start(), true);
+        assert_has_the_pairs(&ground.playground().start());
         let empty = other.playground().start();
         let restore = format!("backup restore {}", ground.path("backups").display());
         assert!(ctl(empty.addresses().scheduler, &restore).status.success());
-        assert_has_the_pairs(&empty, true);
+        assert_has_the_pairs(&empty);
     }
 }
 
@@ -84,35 +84,22 @@ fn a_cluster_of_the_first_release_goes_on_with_its_location() {
 }
 
 #[test]
-fn the_data_of_every_format_is_read_and_upgraded() {
-    for number in format::FIRST..=format::NEWEST {
-        let ground = unpack(&format!("format-{number}"));
-        let launch = ground.playground();
-        let said = |words: &str| {
-            let ended = ctl(launch.addresses().scheduler, words);
-            ended.assert_success();
-            ended.stdout
-        };
-        for expected in [number, format::NEWEST] {
-            let process = launch.start();
-            assert!(said("upgrade status").contains(&format!("uses data format {expected}")));
-            assert_has_the_pairs(&process, number >= format::ETCD);
-            said("raw put new 5");
-            if expected < format::HISTORY {
-                // An older process may still be there, which records no range deletion and ignores a key.
-                let folder = ground.path("backups").display().to_string();
-                for _ in 0..2 {
-                    assert!(said(&format!("backup create {folder}")).contains("that moment only"))
-                }
-                ctl(
-                    launch.addresses().scheduler,
-                    &format!("backup every 1h {folder} --key-file key"),
-                )
-                .assert_failed(&["upgrade finish"]);
-            }
-            said("upgrade finish");
-            process.stop().assert_success();
-        }
+fn the_data_of_the_oldest_format_is_read_and_upgraded() {
+    let env = unpack("0.1.0");
+    let launch = env.playground();
+    let output = |words: &str| {
+        let ended = ctl(launch.addresses().scheduler, words);
+        ended.assert_success();
+        ended.stdout
+    };
+
+    for expected in [format::OLDEST, format::NEWEST] {
+        let process = launch.start();
+        assert!(output("upgrade status").contains(&format!("uses data format {expected}")));
+        assert_has_the_pairs(&process);
+        output("raw put new 5");
+        output("upgrade finish");
+        process.stop().assert_success();
     }
 }
 

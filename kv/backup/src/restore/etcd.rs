@@ -7,7 +7,6 @@ use std::time::Duration;
 use skerry_proto::etcdpb::Load;
 use skerry_proto::metapb::DiskUsage;
 use skerry_proto::pdpb::StoreStats;
-use skerry_raftstore::engine::format;
 use skerry_scheduler::api::etcd::EtcdTenantInfo;
 use skerry_scheduler::cluster::etcd_tenants::NewEtcdTenant;
 
@@ -163,11 +162,6 @@ impl EtcdRestore {
         let mut left_out = Vec::new();
         if self.tenants.is_empty() {
             return Ok(left_out);
-        }
-        if cluster.format() < self.log.as_ref().map_or(format::ETCD, |_| format::LOG) {
-            return Err(Error::refused(
-                "etcd tenants can be restored after `skerry ctl upgrade finish`",
-            ));
         }
 
         // That version reports its split size, but not the largest size of a region.

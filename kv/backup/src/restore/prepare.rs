@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use skerry_client::Client;
 use skerry_proto::backuppb::Space;
 use skerry_proto::types::Ts;
-use skerry_raftstore::engine::format;
 use skerry_scheduler::cluster::backups::{BackupChange, STANDBY_REFUSAL};
 use skerry_scheduler::state::backup::OnlineSettings;
 
@@ -165,8 +164,8 @@ pub(crate) async fn become_successor(
     }
     cluster.raise_timestamps(Ts::compose(old_clock_ms, 0).get().max(ts)).await?;
 
-    // An older scheduler would refuse an admin, and has no watches.
-    if cluster.format() >= format::LOG {
+    // TiKV's PD, which reports no format, keeps no such records.
+    if cluster.format() > 0 {
         cluster.record_deletion_of_all_keys().await?;
     }
     Ok(())

@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use skerry_raftstore::engine::format;
 use skerry_scheduler::state::backup::{BackupState, LogStatus, StandbyRecord};
 
 use super::progress::{AppliedState, Stage, StandbyProgress};
@@ -98,11 +97,6 @@ async fn begin(
     state: &BackupState,
     options: &FollowOptions,
 ) -> Result<StandbyWriter> {
-    if cluster.format() < format::LOG {
-        return Err(Error::refused(
-            "a cluster cannot become a standby before `skerry ctl upgrade finish`",
-        ));
-    }
     let start = StartPoint::find(cluster, repository).await?;
     if !is_cluster_empty(cluster).await? {
         return Err(Error::refused(NOT_EMPTY_MESSAGE));

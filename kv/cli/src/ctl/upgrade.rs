@@ -2,7 +2,6 @@
 
 use clap::Subcommand;
 use serde_json::{Value, json};
-use skerry_raftstore::engine::format;
 use skerry_scheduler::api::paths;
 use skerry_scheduler::api::responses::{MemberHealth, UpgradeStatus};
 
@@ -56,13 +55,7 @@ pub(super) async fn run(command: Command, http: &HttpClient) -> Result<CommandOu
 
 async fn status(http: &HttpClient) -> Result<(Status, Value)> {
     let members: Vec<MemberHealth> = http.get(paths::HEALTH).await?;
-    let older = |_| {
-        Error(
-            "the leading scheduler runs an older release; upgrade the schedulers first".to_string(),
-        )
-    };
-    let WithJson::<UpgradeStatus> { shape: cluster, mut json } =
-        http.get(paths::UPGRADE).await.map_err(older)?;
+    let WithJson::<UpgradeStatus> { shape: cluster, mut json } = http.get(paths::UPGRADE).await?;
     let mut schedulers = Vec::new();
     let mut processes = Vec::new();
     for MemberHealth { name, client_urls, .. } in members {
@@ -70,11 +63,8 @@ async fn status(http: &HttpClient) -> Result<(Status, Value)> {
         let body =
             tokio::time::timeout(super::probe::PROBE_TIMEOUT, get_body(&address, paths::FORMAT))
                 .await;
-        // Programs of the first format answer with an error.
-        let newest = body
-            .ok()
-            .and_then(|body| body.ok())
-            .map(|it| it.trim().parse().unwrap_or(format::FIRST));
+        let newest: Option<u32> =
+            body.ok().and_then(|body| body.ok()).and_then(|body| body.trim().parse().ok());
         schedulers.push(json!({ "id": name, "address": address, "newest_format": newest }));
         processes.push(Process {
             kind: "scheduler",

@@ -106,8 +106,12 @@ impl Manifest {
 fn check_version(text: &str, path: &Path) -> Result<()> {
     let table: Option<toml::Table> = text.parse().ok();
     let version = table.as_ref().and_then(|table| table.get("format-version")?.as_integer());
-    match version {
-        Some(known) if (format::FIRST.into()..=format::NEWEST.into()).contains(&known) => Ok(()),
+    match version.map(|version| u32::try_from(version).unwrap_or(u32::MAX)) {
+        Some(old) if format::is_too_old(old) => Err(Error::DirectoryMismatch {
+            path: directory_of(path),
+            reason: format::too_old_reason(old),
+        }),
+        Some(..=format::NEWEST) => Ok(()),
         Some(other) => Err(Error::DirectoryMismatch {
             path: directory_of(path),
             reason: format!(
@@ -162,7 +166,7 @@ mod tests {
         let kind = DirectoryKind::Store;
         let mode = ReplicationMode::Replicated;
         let log = LogEngineKind::RaftEngine;
-        Manifest { format: format::FIRST, kind, mode, log, identity }
+        Manifest { format: format::UNMARKED, kind, mode, log, identity }
     }
 
     #[test]
@@ -198,6 +202,18 @@ mod tests {
             "data cannot be opened: its format version is 7 and this skerry knows only those up to 5; start \
              the skerry that wrote it, or a newer one"
         );
+    }
+
+    #[test]
+    fn only_the_marks_that_a_release_writes_are_accepted() {
+        let decode = |format| Manifest::decode(&Manifest { format, ..full() }.encode(), path());
+        for format in [1, 4, 5] {
+            assert_eq!(decode(format).expect("0.1.0 writes it").format, format);
+        }
+        for format in [0, 2, 3] {
+            let refused = decode(format).expect_err("too old").to_string();
+            assert!(refused.contains("older than any release"), "{refused}");
+        }
     }
 
     #[test]

@@ -331,8 +331,13 @@ fn init_manifest(path: &Path, purpose: DirectoryPurpose) -> Result<Manifest> {
 
 fn write_first_manifest(path: &Path, purpose: DirectoryPurpose) -> Result<Manifest> {
     let DirectoryPurpose { kind, mode, log } = purpose;
-    let manifest =
-        Manifest { format: format::FIRST, kind, mode, log, identity: DirectoryIdentity::default() };
+    let manifest = Manifest {
+        format: format::UNMARKED,
+        kind,
+        mode,
+        log,
+        identity: DirectoryIdentity::default(),
+    };
     write_manifest(path, &manifest)?;
     Ok(manifest)
 }

@@ -9,8 +9,8 @@ use super::*;
 use crate::cluster::control::AdminRequest;
 use crate::cluster::etcd_tenants::{NewEtcdTenant, TENANT_SPLIT_REFUSAL, TENANTS_MAX};
 
-/// Returns three stores with one region, which have not been upgraded.
-fn old_world() -> World {
+/// Returns three stores with one region.
+fn three_stores() -> World {
     let mut world = World::new();
     let first = parse_region("r9000 c1v1 [,) p9001@s1");
     let founded =
@@ -36,8 +36,8 @@ fn old_world() -> World {
 }
 
 fn world_with(names: &[&str]) -> (World, Vec<Tenant>) {
-    let mut world = old_world();
-    world.upgrade(&[1, 2, 3]).unwrap();
+    let mut world = three_stores();
+    world.measure(&[1, 2, 3]).unwrap();
     let tenants = names.iter().map(|name| world.create(name, "").unwrap()).collect();
     world.all_report();
     (world, tenants)
@@ -75,7 +75,6 @@ impl World {
 
 #[test]
 fn each_limit_on_a_new_tenant_decides_alone() {
-    assert!(old_world().create("a", "").unwrap_err().contains("upgrade finish"));
     let (mut world, _) = world_with(&["taken", &"a".repeat(48)]);
     for name in ["", "A", "a.b", "a:1", "-a", "a-", &"a".repeat(49)] {
         assert!(world.create(name, "").unwrap_err().contains("lowercase"), "{name}");
@@ -132,7 +131,7 @@ fn a_tenant_is_neither_split_nor_merged_until_its_data_is_gone() {
 #[test]
 fn tenants_spread_over_the_stores() {
     let (mut world, _) = world_with(&[]);
-    world.upgrade(&[4, 5, 6]).unwrap();
+    world.measure(&[4, 5, 6]).unwrap();
     (0..90).for_each(|number| drop(world.create(&format!("t{number}"), "").unwrap()));
     world.hours(1);
     for held in (1..=6).map(|id| world.cluster.regions.store_totals(StoreId::new(id))) {

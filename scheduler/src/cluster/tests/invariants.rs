@@ -1,6 +1,7 @@
 //! Checks the invariants of module headers that no golden script shows.
 
 use skerry_proto::codec::{V1_LAST_SPLIT_KEY, encode_bytes};
+use skerry_raftstore::engine::format;
 
 use super::rules::parse_edit;
 use super::world::World;
@@ -24,12 +25,29 @@ fn book(edits: &[(&str, &str)]) -> RuleConfig {
 #[test]
 fn no_store_reads_less_than_the_format_of_the_cluster() {
     let mut world = three_stores();
-    world.upgrade(&[1, 2]).expect_err("store 3 is behind");
-    world.upgrade(&[3]).unwrap();
-    for id in [3, 4] {
-        let refused =
-            world.cluster.put_store(Some(new_store(id, None, None)), world.now()).unwrap_err();
+    let next = format::NEWEST + 1;
+    let store = |id, newest_format| Store { newest_format, ..new_store(id, None, None) };
+    let assert_refused = |world: &World, store: Store| {
+        let refused = world.cluster.put_store(Some(store), world.now()).unwrap_err();
         assert!(refused.to_string().contains("reads only data format"), "{refused}");
+    };
+    assert_refused(&world, store(4, format::OLDEST - 1));
+
+    // Until the upgrade is finished, a store may go back.
+    for id in 1..=3 {
+        world.register(store(id, next)).unwrap();
+    }
+    world.register(store(3, format::NEWEST)).unwrap();
+    let refused = world.cluster.finish_upgrade_to(next).unwrap_err();
+    assert!(refused.to_string().contains("older release: 3"), "{refused}");
+
+    world.register(store(3, next)).unwrap();
+    let changes = world.cluster.finish_upgrade_to(next).unwrap().changes;
+    let now = world.now();
+    world.cluster.install(changes, now);
+    assert_eq!(world.cluster.format(), next);
+    for id in [3, 4] {
+        assert_refused(&world, store(id, format::NEWEST));
     }
 }
 

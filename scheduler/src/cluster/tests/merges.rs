@@ -1,6 +1,4 @@
-//! Merges, upgrades and corrupted replicas for the placement scripts.
-
-use skerry_raftstore::engine::format;
+//! Merges, measurements and corrupted replicas for the placement scripts.
 
 use super::world::World;
 use super::*;
@@ -23,20 +21,17 @@ impl World {
         self.report(target);
     }
 
-    /// Restarts these stores with the newest release, whose leaders measure their regions. Then tries to finish.
-    pub(super) fn upgrade(&mut self, stores: &[u64]) -> Outcome {
+    /// Starts these stores and has all leaders measure their regions, which makes small ones candidates for a merge.
+    pub(super) fn measure(&mut self, stores: &[u64]) -> Outcome {
         for id in stores {
-            self.register(Store { newest_format: format::NEWEST, ..new_store(*id, None, None) })?;
+            self.register(new_store(*id, None, None))?;
         }
         for truth in self.regions.values_mut() {
             truth.report.is_size_bound = true;
         }
         self.all_report();
-        let format = self.take(self.cluster.finish_upgrade())?;
-        for stats in self.stats.values_mut() {
-            stats.format = format;
-        }
-        Ok(format!("format {format}\n"))
+        self.cluster.patrol.speed_up();
+        Ok(String::new())
     }
 
     /// Asks to release `store` from its replica of `region`, or from all.

@@ -209,8 +209,8 @@ pub(super) enum Command {
         name: String,
         what: String,
     },
-    /// Upgrades these stores, and tries to finish the upgrade.
-    Upgrade(Vec<u64>),
+    /// Starts these stores, and has all regions measured.
+    Measure(Vec<u64>),
     /// All stores report this value of `raftstore.raw-boundaries`.
     RawBoundaries(String),
     /// A store asks to be released from one corrupted replica, or from all.
@@ -275,7 +275,7 @@ impl goldenscript::Runner for World {
                 Ok(String::new())
             }
             Command::RawBoundaries(value) => Ok(self.set_raw_boundaries(value)),
-            Command::Upgrade(stores) => self.upgrade(stores),
+            Command::Measure(stores) => self.measure(stores),
             Command::Corrupted { store, region } => self.release(*store, *region),
             wish => self.want(wish),
         }

@@ -4,13 +4,11 @@ use std::collections::BTreeSet;
 
 use serde_json::{Map, Value, json};
 use skerry_proto::metapb::{DiskUsage, PeerRole};
-use skerry_raftstore::engine::format;
 
 use super::rules::parse_edit;
 use super::world::World;
 use super::*;
 use crate::health::{HealthInputs, RegionClassifier};
-use crate::persist::Change;
 use crate::schedule::balance::BalancerName;
 use crate::schedule::checkers::merge;
 
@@ -235,10 +233,6 @@ fn balancers_keep_the_zones() {
 fn a_region_is_not_merged_into_one_that_is_spread_worse() {
     for rule in RULES {
         let mut world = cluster("1 2 3", rule);
-        world.cluster.install(vec![Change::Format(format::NEWEST)], world.now());
-        for stats in world.stats.values_mut() {
-            stats.format = format::NEWEST;
-        }
         world.stores_speak();
         world.place("p1@s1 p2@s2 p3@s5");
 

@@ -10,9 +10,7 @@
 //! 1. No merge removes a boundary of the API version or of a keyspace.
 //!    Checked by `no_merge_crosses_a_boundary_of_the_api_version_or_a_keyspace`.
 //! 2. Nor that of a placement rule. Checked by `checker_merge_boundaries`.
-//! 3. None starts unless every store of both regions has marked its directory with a format that has merges.
-//!    Checked by `merge_seeds_hold`.
-//! 4. No automatic merge gives transactional keys a boundary that their clients cannot decode.
+//! 3. No automatic merge gives transactional keys a boundary that their clients cannot decode.
 //!    Checked by `checker_merge_raw`.
 
 use std::time::Duration;
@@ -23,12 +21,10 @@ use skerry_proto::codec::{
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::pdpb::StoreStats;
 use skerry_proto::types::KeyspaceId;
-use skerry_raftstore::engine::format;
 use skerry_raftstore::region::{is_joint, precedes};
 
 use super::CheckResult;
 use super::replica::transferee_candidates;
-use crate::planted::planted;
 use crate::schedule::balance::operator_limit;
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::filter::{check_placement_among, check_snapshot_sender, check_target_load};
@@ -233,26 +229,12 @@ fn is_fixed_boundary(view: &ClusterView<'_>, boundary: &[u8]) -> bool {
 }
 
 fn check_health(view: &ClusterView<'_>, record: &RegionRecord) -> Result<(), BlockReason> {
-    let peers = || record.region.peers.iter();
-    let is_marked =
-        |peer: &Peer| store_stats(view, peer).is_some_and(|it| it.format >= format::MERGES);
-    let is_well = |peer: &Peer| view.is_up(peer.store()) && record.is_peer_healthy(peer);
-    let formats = (view.format >= format::MERGES, peers().all(is_marked));
-    planted!(FormatIgnored, let formats = (true, true));
-    let id = record.id();
-    if !formats.0 {
-        return Err(
-            "the cluster's format has no merges; see `skerry ctl upgrade status`".to_string()
-        );
+    let is_healthy = |peer: &Peer| view.is_up(peer.store()) && record.is_peer_healthy(peer);
+    let region = &record.region;
+    if record.leader.is_none() || is_joint(region) || !region.peers.iter().all(is_healthy) {
+        return Err(format!("not every replica of {} is healthy", record.id()));
     }
-    if record.leader.is_none() || is_joint(&record.region) || !peers().all(is_well) {
-        return Err(format!("not every replica of {id} is healthy"));
-    }
-    if formats.1 {
-        Ok(())
-    } else {
-        Err(format!("a store of {id} has not taken up the cluster's format yet"))
-    }
+    Ok(())
 }
 
 pub(super) fn store_stats<'a>(view: &ClusterView<'a>, peer: &Peer) -> Option<&'a StoreStats> {

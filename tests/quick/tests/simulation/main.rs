@@ -488,8 +488,6 @@ const MERGE: SeedKind = SeedKind {
         "merge by snapshot",
         "thaw",
         "frozen replica told of its end",
-        "upgrade: store goes back",
-        "upgrade: finished",
         "corrupted replica given up",
         "healthy for long",
         "txn: stale read at a follower",

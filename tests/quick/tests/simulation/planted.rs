@@ -29,7 +29,6 @@ enum Bug {
 type Seeds = fn(u64) -> Settings;
 
 const RAFT_WITH_MERGES: Seeds = |seed| Settings { merges: true, ..(RAFT.settings)(seed) };
-const GOVERNED_WITH_MERGES: Seeds = |seed| Settings { merges: true, ..(GOVERNED.settings)(seed) };
 /// Every third seed has them. More transactions give them more commits to miss.
 const WITH_STALE_READS: Seeds = |seed| Settings { clients: 16, ..(WATCH.settings)(3 * seed) };
 const STALE_READS_WITH_MERGES: Seeds =
@@ -163,7 +162,6 @@ fn bugs_planted_in_the_scheduler_are_found() {
         (Scheduler(WallClockBelieved), GOVERNED.settings, 1),
         (Scheduler(OldCopyBelieved), GOVERNED.settings, 1),
         (Scheduler(LostLeaderOverlooked), LASTING.settings, 22),
-        (Scheduler(FormatIgnored), GOVERNED_WITH_MERGES, 2),
     ]);
 }
 

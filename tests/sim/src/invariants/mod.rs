@@ -91,7 +91,6 @@ invariants! {
     TOMBSTONE_DURABLE = "a destroyed replica's tombstone is durable";
     CREATION_DURABLE = "a region's birth is durable before it does anything";
     NO_DROPPED_REPLY = "every request is answered";
-    FORMAT_KNOWN = "a store holds nothing that its program cannot read";
     // After a lost majority.
     BEST_SURVIVES = "a rebuilt region has the newest data that a store had left";
     // Disks.

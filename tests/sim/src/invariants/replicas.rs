@@ -5,7 +5,7 @@ use std::collections::btree_map::Entry;
 
 use skerry_proto::metapb::{Peer, PeerRole, Region};
 use skerry_proto::raft_serverpb::{PeerState, RegionLocalState};
-use skerry_raftstore::engine::{ColumnFamily, format, keys};
+use skerry_raftstore::engine::{ColumnFamily, keys};
 use skerry_raftstore::peer::PeerStatus;
 
 use super::super::node::Node;
@@ -27,8 +27,6 @@ impl Invariants {
             check_monotonic(node, before, status)?;
         }
         self.check_peer_location(node, status)?;
-        let is_readable = status.merge.is_none() || node.formats.0 >= format::MERGES;
-        ensure(is_readable, FORMAT_KNOWN, || describe_replica(node, status))?;
         if status.is_destroying {
             // It no longer acts for its region, and its status may be partly out of date.
             return Ok(());

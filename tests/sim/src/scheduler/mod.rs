@@ -50,7 +50,6 @@ mod gc;
 mod placement;
 mod startup;
 mod store_replacement;
-mod upgrade;
 mod zones;
 
 pub(super) use self::corruption::CorruptedStore;
@@ -108,7 +107,7 @@ impl Scheduler {
     /// bootstrapped with only the first replica; the others appear to have been added since.
     pub fn new(settings: &Settings, replicas: usize) -> (Scheduler, Region) {
         let &Settings { stores, seed, scheduler_driven: controls_placement, merges, .. } = settings;
-        let config = placement::config(controls_placement);
+        let config = placement::config(controls_placement, merges);
         let began = Reading::default();
         let mut scheduler = Scheduler {
             cluster: Cluster::restore(ClusterId::new(1), &config, Vec::new(), began),
@@ -141,10 +140,6 @@ impl Scheduler {
         scheduler.decide(|cluster| cluster.bootstrap(first.0, first.1, began));
         for id in &ids[1..stores] {
             scheduler.decide(|cluster| cluster.put_store(Some(store_record(*id)), began));
-        }
-        // In the other seeds, a crash loses the records of range deletions.
-        if (settings.backups || settings.watches) && !seed.is_multiple_of(4) {
-            scheduler.install(vec![Change::Format(skerry_raftstore::engine::format::HISTORY)]);
         }
         let region = Region {
             region_epoch: Some(metapb::RegionEpoch { conf_ver: replicas as u64, version: 1 }),

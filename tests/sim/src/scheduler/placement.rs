@@ -52,16 +52,18 @@ pub(super) const STORE_DOWN_AFTER: Duration = Duration::from_secs(6);
 /// How far timestamps are saved ahead.
 const WINDOW_MS: u64 = 3_000;
 
-pub(super) fn config(is_governing: bool) -> SchedulerConfig {
+pub(super) fn config(is_governing: bool, merges: bool) -> SchedulerConfig {
+    let defaults = SchedulerConfig::default();
     if !is_governing {
-        return SchedulerConfig::default();
+        return defaults;
     }
     SchedulerConfig {
         store_disconnected_ms: 3_000,
         store_down_ms: u64::try_from(STORE_DOWN_AFTER.as_millis()).expect("seconds"),
         id_batch: 50,
         split_merge_interval_ms: 2_000,
-        ..SchedulerConfig::default()
+        merge_schedule_limit: if merges { defaults.merge_schedule_limit } else { 0 },
+        ..defaults
     }
 }
 
@@ -79,7 +81,8 @@ impl Scheduler {
     /// Removes the shuffling balancers, which would never go idle. Nor would merges, since stores split at a few keys.
     fn stop_shuffling_and_merging(&mut self) {
         let no_merges = [("merge-schedule-limit".to_string(), 0.into())].into_iter().collect();
-        if let Ok(Decision { changes, .. }) = self.cluster.change_settings(&no_merges)
+        if self.merges
+            && let Ok(Decision { changes, .. }) = self.cluster.change_settings(&no_merges)
             && !changes.is_empty()
         {
             self.install(changes);
@@ -122,7 +125,7 @@ impl Scheduler {
         });
         let begins = clock_reading(self.down_until);
         self.oracle = Oracle::restore(limit.unwrap_or(0), WINDOW_MS, begins);
-        let config = config(self.controls_placement);
+        let config = config(self.controls_placement, self.merges);
         // `StaleHeartbeat` is a bug of heartbeats, but stored regions pass through the same check.
         let suspended = plant(&skerry_scheduler::planted::SWITCH, None);
         let restored = Cluster::restore(ClusterId::new(1), &config, rows, begins);
@@ -224,11 +227,6 @@ impl World {
         if self.settings.zones {
             self.assign_zones();
         }
-        if self.settings.merges {
-            for node in self.nodes.iter_mut() {
-                node.formats.0 = skerry_raftstore::engine::format::FIRST;
-            }
-        }
         self.queue.schedule(SECOND / 2, Event::SchedulerTick);
     }
 
@@ -250,7 +248,6 @@ impl World {
             self.inject_zone_faults();
         }
         if self.is_fault_phase && self.settings.merges {
-            self.upgrade();
             self.tick_corruption();
         }
         for step in self.scheduler.tick(self.now) {

@@ -2,7 +2,7 @@
 //! `scheduler/src/leader_state/startup.rs`.
 //!
 //! * Its machine's clock leaps by hours or years, and may still be wrong at the next start.
-//! * It starts from an old copy of its disk, once in a governed run whose stores and format stay the same.
+//! * It starts from an old copy of its disk, once in a governed run without merges whose stores stay the same.
 //!
 //! After a start it counts as away until heartbeats have settled its time.
 //!
@@ -88,8 +88,8 @@ impl Scheduler {
         facts
     }
 
-    /// Handles the heartbeat of a store, which learns the cluster's format. Those of tombstoned stores are ignored.
-    fn on_store_heartbeat(&mut self, node: &mut Node, now: Moment) {
+    /// Handles the heartbeat of a store. Those of tombstoned stores are ignored.
+    fn on_store_heartbeat(&mut self, node: &Node, now: Moment) {
         let report = store_report(node, self.startup.watermarks.get(&node.id).copied());
         if self.cluster.is_stale_copy(&report) {
             let floor = Ts::compose(self.cluster.timestamp_floor_ms(&report), 0);
@@ -100,13 +100,12 @@ impl Scheduler {
         let stats = StoreStats {
             store_id: node.id.get(),
             region_count: u32::try_from(replicas).expect("a few"),
-            format: node.formats.1,
             disk_usage: node.disk_usage.into(),
             report: Some(report),
             ..StoreStats::default()
         };
         match self.cluster.store_heartbeat(stats, clock_reading(now)) {
-            Ok(reply) => node.formats.1 = reply.format,
+            Ok(_) => {}
             Err(Error::StoreTombstone(_)) => return,
             Err(error) => panic!("all stores have registered: {error}"),
         }
@@ -191,7 +190,7 @@ impl World {
                 if !*is_time_settled && wall_clock.is_wrong() {
                     self.trace.count("clock: wrong from the start");
                 }
-                self.scheduler.on_store_heartbeat(&mut self.nodes[number], self.now);
+                self.scheduler.on_store_heartbeat(&self.nodes[number], self.now);
                 self.check_alarms()?;
             }
         }

@@ -72,7 +72,7 @@ impl Scheduler {
         }
         turnover.has_joined = true;
         let id = self.decide(|cluster| cluster.allocate_ids(1));
-        self.register(StoreId::new(id), skerry_raftstore::engine::format::NEWEST, now);
+        self.decide(|cluster| cluster.put_store(Some(store_record(id)), clock_reading(now)));
         self.stores.push(StoreId::new(id));
         Some(StoreId::new(id))
     }

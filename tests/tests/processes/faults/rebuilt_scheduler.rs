@@ -33,7 +33,6 @@ fn a_rebuilt_scheduler_raises_an_alarm_and_its_keyspaces_can_be_renamed() {
     assert_eq!(cluster.ctl_json("quota list")[0]["quota_bytes"], 1 << 30);
     until("the key is back", || (http(at, "GET", KEY_IN_SHOP).1 == "kept").then_some(()));
 
-    // Only a recent data format has tenants.
     cluster.ctl_ok("etcd create orders");
     cluster.ctl_ok(&format!("backup create {}", cluster.env().path("new").display()));
     cluster.ctl_ok("alarm disarm");

@@ -244,8 +244,6 @@ async fn create_backup(
             "{} files of earlier backups are corrupted, so their keys were read anew. `backup list` shows which backups need them.\n",
             manifest.corrupted.len()
         );
-    } else if manifest.cluster.lacks_deletion_records {
-        text += "Moments between backups can be restored after `skerry ctl upgrade finish`.\n";
     } else if manifest.since.is_none() && manifest.number > 1 && !options.is_full {
         text += "The versions since the previous backup had been collected, or its manifest is corrupted, so \
                  transactional keys were read in full. --next-within keeps the versions.\n";
