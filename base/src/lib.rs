@@ -7,12 +7,14 @@
 //! | `time` | the only access to clocks, randomness and threads |
 //! | `random` | the seeded random number generator |
 //! | `rate` | a limit on bytes per second |
+//! | `backoff` | growing delays between attempts |
 //! | `hex` | keys as hexadecimal text |
 //! | `planted` | the mechanism of the bugs that a test plants |
 //! | `config` | what all sections of the configuration are made of |
 //! | `size` | sizes as text for people |
 //! | `metrics` | the parts of `/metrics` that stores and schedulers share |
 
+pub mod backoff;
 pub mod config;
 pub mod hex;
 #[cfg(feature = "metrics")]

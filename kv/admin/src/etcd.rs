@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use futures_util::stream::{self, LocalBoxStream, StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
 use skerry_backup::etcd::first_revision;
+use skerry_base::backoff::Backoff;
 use skerry_base::size::format_size;
 use skerry_client::grpc::{SchedulerClient, describe_status, endpoint};
 use skerry_etcd::{Request, Response, TenantId};
@@ -276,9 +277,10 @@ impl EtcdAdmin {
 
 /// Repeats a call to an etcd while it fails for a reason that may pass.
 pub async fn with_retries<T>(call: impl AsyncFn() -> tonic::Result<T>) -> tonic::Result<T> {
-    for attempt in 1..ATTEMPTS_MAX {
+    let mut backoff = Backoff::linear(RETRY_DELAY, RETRY_DELAY);
+    for _ in 1..ATTEMPTS_MAX {
         match with_timeout(call()).await {
-            Err(status) if is_temporary(&status) => sleep(RETRY_DELAY * attempt).await,
+            Err(status) if is_temporary(&status) => sleep(backoff.next_delay()).await,
             result => return result,
         }
     }

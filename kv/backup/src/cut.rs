@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use skerry_base::backoff::Backoff;
 use skerry_client::{Client, Error, Result};
 use skerry_proto::backuppb::cut_request::Step;
 use skerry_proto::metapb::Region;
@@ -78,7 +79,7 @@ impl Cut {
         let (client, clock) = (&client.with_options(options), client.transport());
         let end = clock.now() + options.timeout;
         let mut stores = BTreeSet::new();
-        let mut pause = RETRY_DELAY_MIN;
+        let mut backoff = Backoff::exponential(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         loop {
             match Cut::try_take(client, &mut stores).await {
                 Err(Error::Busy(reason)) if clock.now() >= end => {
@@ -86,10 +87,9 @@ impl Cut {
                         reason.with_context("no moment of all regions was found"),
                     ));
                 }
-                Err(Error::Busy(_)) => clock.sleep(pause).await,
+                Err(Error::Busy(_)) => clock.sleep(backoff.next_delay()).await,
                 result => return result,
             }
-            pause = RETRY_DELAY_MAX.min(2 * pause);
         }
     }
 
@@ -160,6 +160,7 @@ async fn prepare(
 
 /// Repeats the last step until the views cover all keys.
 async fn confirm_all(client: &Client, id: u64, mut pinned: StepResponses) -> Result<Regions> {
+    let mut backoff = Backoff::linear(Duration::ZERO, RETRY_DELAY_MIN);
     let mut stalls = 0;
     let mut most = pinned.regions.len();
     while let Some(flaw) = find_uncovered_key(&pinned.regions) {
@@ -170,10 +171,15 @@ async fn confirm_all(client: &Client, id: u64, mut pinned: StepResponses) -> Res
                 format!("region {region} has no leader, or has changed it{cause}").into(),
             ));
         }
-        client.transport().sleep(RETRY_DELAY_MIN * stalls as u32).await;
+        client.transport().sleep(backoff.next_delay()).await;
         pinned = broadcast_step(client, &pinned.stores, id, Step::Pin).await;
-        stalls = if pinned.regions.len() > most { 0 } else { stalls + 1 };
-        most = most.max(pinned.regions.len());
+        if pinned.regions.len() > most {
+            most = pinned.regions.len();
+            stalls = 0;
+            backoff.reset();
+        } else {
+            stalls += 1;
+        }
     }
     Ok(pinned.regions)
 }

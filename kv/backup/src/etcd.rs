@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use prost::Message as _;
+use skerry_base::backoff::Backoff;
 use skerry_proto::backuppb::Record;
 use skerry_proto::etcd::DEFAULT_NAME;
 use skerry_proto::etcdpb::{ChangesRequest, ExportRequest, ExportResponse, Load};
@@ -47,12 +48,13 @@ impl EtcdExporter<'_> {
     pub(crate) async fn run(&self, tenant: &EtcdTenant) -> Result<Option<EtcdTenant>> {
         let mut files =
             tenant.parts.iter().map(|it| (it.digest.clone(), it.file.clone())).collect();
-        for attempt in 1..ATTEMPTS_MAX {
+        let mut backoff = Backoff::linear(RETRY_DELAY, RETRY_DELAY);
+        for _ in 1..ATTEMPTS_MAX {
             match self.try_export(tenant, &mut files).await {
                 Err(error) if error.is_temporary() => {}
                 result => return result,
             }
-            self.cluster.client().transport().sleep(RETRY_DELAY * attempt).await;
+            self.cluster.client().transport().sleep(backoff.next_delay()).await;
         }
         self.try_export(tenant, &mut files).await
     }

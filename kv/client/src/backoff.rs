@@ -3,6 +3,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use skerry_base::backoff;
+
 use crate::client::Client;
 use crate::error::{Error, Result};
 
@@ -14,12 +16,13 @@ const RETRY_DELAY_MAX: Duration = Duration::from_millis(100);
 pub(crate) struct Backoff<'a> {
     client: &'a Client,
     started_at: Duration,
-    delay: Duration,
+    delays: backoff::Backoff,
 }
 
 impl<'a> Backoff<'a> {
     pub(crate) fn new(client: &'a Client) -> Backoff<'a> {
-        Backoff { client, started_at: client.transport().now(), delay: RETRY_DELAY_MIN }
+        let delays = backoff::Backoff::exponential(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+        Backoff { client, started_at: client.transport().now(), delays }
     }
 
     pub(crate) fn elapsed(&self) -> Duration {
@@ -39,15 +42,14 @@ impl<'a> Backoff<'a> {
     /// Pauses before the next attempt, or returns `error` if there is no time for one.
     pub(crate) async fn delay(&mut self, error: Error) -> Result<()> {
         // An attempt with almost no time would turn a clear refusal into an unknown outcome.
-        if self.time_left() <= 2 * self.delay {
+        if self.time_left() <= 2 * self.delays.peek() {
             return Err(error);
         }
         self.client.shared.retries.fetch_add(1, Ordering::Relaxed);
         // Jitter keeps two clients from colliding again. The clock's low digits serve, and the simulator can replay
         // them.
-        let jitter = self.client.transport().now().subsec_micros() % 64;
-        self.client.transport().sleep(self.delay * (64 + jitter) / 128).await;
-        self.delay = (2 * self.delay).min(RETRY_DELAY_MAX);
+        let random = self.client.transport().now().subsec_micros();
+        self.client.transport().sleep(self.delays.next_delay_with_jitter(random.into())).await;
         Ok(())
     }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use prost::Message as _;
+use skerry_base::backoff::Backoff;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::etcdpb::command::Request;
 use skerry_proto::etcdpb::reply::Response;
@@ -160,7 +161,7 @@ impl Etcd {
         memory: &ResponseMemory,
     ) -> Result<ServeProgress> {
         let host = &self.host;
-        let mut pause = RETRY_DELAY_MIN;
+        let mut backoff = Backoff::exponential(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         let is_read = reads::required_consistency(request) != Consistency::Leader;
         let may_repeat = is_read
             || matches!(
@@ -192,8 +193,7 @@ impl Etcd {
                 }
                 result => return result,
             }
-            host.runtime.sleep(pause).await;
-            pause = (2 * pause).min(RETRY_DELAY_MAX);
+            host.runtime.sleep(backoff.next_delay()).await;
         }
         Err(Error::TIMEOUT)
     }

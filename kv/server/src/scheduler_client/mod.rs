@@ -10,6 +10,8 @@
 
 use std::time::Duration;
 
+use skerry_base::backoff::Backoff;
+use skerry_base::time::entropy;
 pub use skerry_client::grpc::scheduler_client::{
     Fence, SchedulerClient, SchedulerError, SchedulerResult,
 };
@@ -51,7 +53,7 @@ pub async fn retry_while_unreachable<T, F>(
 where
     F: Future<Output = SchedulerResult<T>>,
 {
-    let mut pause = RETRY_DELAY_MIN;
+    let mut backoff = Backoff::exponential(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
     let mut attempts = 0;
     loop {
         let reason = match call().await {
@@ -62,8 +64,7 @@ where
         if attempts % ATTEMPTS_PER_WARNING == 0 {
             slog::warn!(logger, "waiting for the scheduler"; "reason" => reason);
         }
-        tokio::time::sleep(pause).await;
-        pause = (2 * pause).min(RETRY_DELAY_MAX);
+        tokio::time::sleep(backoff.next_delay_with_jitter(entropy())).await;
     }
 }
 

@@ -9,6 +9,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use skerry_base::backoff::Backoff;
 use skerry_client::grpc::{GrpcTransport, describe_status};
 use skerry_proto::kvrpcpb::CheckLeaderRequest;
 use skerry_proto::types::{StoreId, Ts};
@@ -56,23 +57,23 @@ struct LeaderChecks {
     tasks: JoinSet<(StoreId, bool)>,
     running: BTreeSet<StoreId>,
     /// No round waits for these. A region without a majority would otherwise slow down all others.
-    /// Each has the backoff after its last failure.
-    failed: BTreeMap<StoreId, Duration>,
+    failed: BTreeMap<StoreId, Backoff>,
 }
 
 impl LeaderChecks {
     fn on_finished(&mut self, (store, has_responded): (StoreId, bool)) {
         self.running.remove(&store);
         if has_responded {
-            self.failed.remove(&store)
+            self.failed.remove(&store);
         } else {
-            self.failed.insert(store, self.backoff(store))
-        };
+            let initial = Backoff::exponential(FIRST_INTERVAL, BACKOFF_MAX);
+            self.failed.entry(store).or_insert(initial).advance();
+        }
     }
 
     /// The pause after a further failure. At the address of a wiped store, each try costs a handshake.
     fn backoff(&self, store: StoreId) -> Duration {
-        self.failed.get(&store).map_or(FIRST_INTERVAL, |last| (2 * *last).min(BACKOFF_MAX))
+        self.failed.get(&store).map_or(FIRST_INTERVAL, Backoff::peek)
     }
 }
 
@@ -88,22 +89,26 @@ impl ResolvedTsAdvancer {
             |it: &Config| Duration::from_millis(it.storage.resolved_ts_interval_ms.into());
         let mut checks = LeaderChecks::default();
         let mut now = None;
-        let mut at_start = FIRST_INTERVAL;
-        let mut retry = FIRST_RETRY_DELAY;
+        let mut at_start = Backoff::exponential(FIRST_INTERVAL, Duration::MAX);
+        let mut retry = Backoff::exponential(FIRST_RETRY_DELAY, WATCHED_INTERVAL);
         loop {
             let usual = setting(&self.config.borrow());
             let regular = async {
-                if usual.is_zero() { pending().await } else { sleep(usual.min(at_start)).await }
+                if usual.is_zero() {
+                    pending().await
+                } else {
+                    sleep(usual.min(at_start.peek())).await
+                }
             };
             let watched = async {
-                sleep(if resolved.has_pending() { retry } else { WATCHED_INTERVAL }).await;
+                sleep(if resolved.has_pending() { retry.peek() } else { WATCHED_INTERVAL }).await;
                 resolved.wait_for_watcher().await;
             };
             tokio::select! {
                 () = super::setting_changed(&self.config, setting, usual) => continue,
-                () = regular => at_start = at_start.saturating_mul(2),
-                () = watched => retry = (2 * retry).min(WATCHED_INTERVAL),
-                () = resolved.wait_for_demand() => retry = FIRST_RETRY_DELAY,
+                () = regular => at_start.advance(),
+                () = watched => retry.advance(),
+                () = resolved.wait_for_demand() => retry.reset(),
             }
             // Without a scheduler, a round at the old timestamp still brings raw writes to their watches.
             now = timeout(RESPONSE_TIMEOUT, self.txn.fetch_ts()).await.ok().or(now);

@@ -10,6 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use skerry_base::backoff::Backoff;
+use skerry_base::time::entropy;
 use skerry_proto::types::StoreId;
 use slog::{info, warn};
 use tokio::io::{AsyncBufRead, BufReader};
@@ -28,8 +30,7 @@ pub(super) struct ConnectionTask {
     shared: Arc<TransportState>,
     store_id: StoreId,
     queue: Arc<SendQueue>,
-    /// The backoff before the next attempt.
-    backoff: Duration,
+    backoff: Backoff,
     /// The other store has said that it stops, so failures to reconnect are expected.
     is_remote_stopping: bool,
 }
@@ -40,7 +41,8 @@ impl ConnectionTask {
         store_id: StoreId,
         queue: Arc<SendQueue>,
     ) -> Self {
-        ConnectionTask { shared, store_id, queue, backoff: BACKOFF_MIN, is_remote_stopping: false }
+        let backoff = Backoff::exponential(BACKOFF_MIN, BACKOFF_MAX);
+        ConnectionTask { shared, store_id, queue, backoff, is_remote_stopping: false }
     }
 
     /// Runs until it is aborted.
@@ -49,22 +51,22 @@ impl ConnectionTask {
             self.queue.wait_for_messages().await;
             let Err(reason) = self.connect_and_send().await;
             self.shared.resolver.invalidate(self.store_id);
-            self.log_failure(&reason);
+            let delay = self.backoff.next_delay_with_jitter(entropy());
+            self.log_failure(&reason, delay);
             let dropping = async {
                 loop {
                     self.shared.report_lost(self.queue.clear().make_contiguous());
                     self.queue.wait_for_messages().await;
                 }
             };
-            let _: Result<(), _> = timeout(self.backoff, dropping).await;
-            self.backoff = (2 * self.backoff).min(BACKOFF_MAX);
+            let _: Result<(), _> = timeout(delay, dropping).await;
         }
     }
 
-    fn log_failure(&self, reason: &str) {
+    fn log_failure(&self, reason: &str, delay: Duration) {
         let logger = &self.shared.logger;
         let name = self.shared.resolver.display_name(self.store_id);
-        let next_try_ms = u64::try_from(self.backoff.as_millis()).expect("at most a second");
+        let next_try_ms = u64::try_from(delay.as_millis()).expect("at most a second");
         if self.is_remote_stopping || self.shared.is_shutting_down.load(Ordering::Relaxed) {
             info!(logger, "cannot reach {} after a stop", name; "reason" => reason);
         } else {
@@ -111,7 +113,7 @@ impl ConnectionTask {
             }
             self.check_ack(answer.map_err(|_| "it is not responding")?)?;
             // Only now: a store at a stale address accepts the handshake, and refuses the first message.
-            self.backoff = BACKOFF_MIN;
+            self.backoff.reset();
         }
     }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use skerry_base::backoff::Backoff;
 use skerry_proto::mergepb::Step;
 use skerry_proto::mergepb::step::Kind;
 use skerry_proto::metapb;
@@ -24,10 +25,8 @@ use super::Reporter;
 
 /// How often a command is retried while the leader is busy: about a second in total.
 const RETRIES_MAX: u32 = 14;
-/// The initial backoff: roughly the time from an election to the new leader's first entry. It doubles up to the
-/// maximum.
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(5);
-const RETRY_DELAY_MAX: Duration = Duration::from_millis(100);
+/// The first delay is roughly the time from an election to the new leader's first entry.
+const BACKOFF: Backoff = Backoff::exponential(Duration::from_millis(5), Duration::from_millis(100));
 /// After this long, a split at a fixed boundary is done, or is asked for again.
 const FIXED_SPLIT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -110,14 +109,15 @@ impl Reporter {
             epoch: region.epoch(),
             ..RequestContext::default()
         };
-        for tries_left in (0..RETRIES_MAX).rev() {
+        let mut backoff = BACKOFF;
+        for _ in 0..RETRIES_MAX {
             let (sender, outcome) = oneshot::channel();
             let reply = self.replies.reply(move |outcome| drop(sender.send(outcome)));
             let kind = CommandKind::Admin { request: command.clone(), reply };
             store.send_command(Command { context, kind });
             match outcome.await.expect("every command is answered") {
                 Outcome::Refused(Refusal::Busy(_)) => {
-                    tokio::time::sleep(retry_delay(tries_left)).await
+                    tokio::time::sleep(backoff.next_delay()).await
                 }
                 outcome => {
                     let done: AdminResult = outcome_to_result(outcome)?;
@@ -144,12 +144,12 @@ impl Reporter {
     }
 
     /// Retries after a backoff. A leader that was just elected, or is applying another change, is only briefly busy.
-    fn retry_later(self: &Arc<Self>, order: PendingCommand) {
+    fn retry_later(self: &Arc<Self>, mut order: PendingCommand) {
         let reporter = self.clone();
         self.runtime.spawn(async move {
-            let retries_left = order.retries_left - 1;
-            tokio::time::sleep(retry_delay(retries_left)).await;
-            reporter.submit(PendingCommand { retries_left, ..order });
+            order.retries_left -= 1;
+            tokio::time::sleep(order.backoff.next_delay()).await;
+            reporter.submit(order);
         });
     }
 
@@ -253,17 +253,12 @@ impl Reporter {
     }
 }
 
-/// Returns the backoff before a retry that leaves `retries_left` more.
-fn retry_delay(tries_left: u32) -> Duration {
-    let doublings = RETRIES_MAX - 1 - tries_left;
-    (RETRY_DELAY_MIN * 2_u32.saturating_pow(doublings)).min(RETRY_DELAY_MAX)
-}
-
 /// An admin command on its way to a region.
 struct PendingCommand {
     context: RequestContext,
     command: AdminCommand,
     retries_left: u32,
+    backoff: Backoff,
 }
 
 impl PendingCommand {
@@ -274,7 +269,7 @@ impl PendingCommand {
             epoch: region.epoch(),
             ..Default::default()
         };
-        PendingCommand { context, command, retries_left: RETRIES_MAX }
+        PendingCommand { context, command, retries_left: RETRIES_MAX, backoff: BACKOFF }
     }
 }
 
@@ -294,7 +289,8 @@ mod tests {
 
     #[test]
     fn an_order_to_a_busy_leader_is_retried_soon_and_for_a_second() {
-        let pauses: Vec<Duration> = (0..RETRIES_MAX).rev().map(retry_delay).collect();
+        let mut backoff = BACKOFF;
+        let pauses: Vec<Duration> = (0..RETRIES_MAX).map(|_| backoff.next_delay()).collect();
         let milliseconds: Vec<u128> = pauses.iter().map(Duration::as_millis).collect();
         assert_eq!(milliseconds[..6], [5, 10, 20, 40, 80, 100]);
         assert_eq!(pauses.iter().sum::<Duration>().as_secs(), 1);
