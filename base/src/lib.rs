@@ -8,6 +8,7 @@
 //! | `random` | the seeded random number generator |
 //! | `rate` | a limit on bytes per second |
 //! | `backoff` | growing delays between attempts |
+//! | `runtime` | timers, timeouts and tasks for async code that the simulator runs too |
 //! | `hex` | keys as hexadecimal text |
 //! | `planted` | the mechanism of the bugs that a test plants |
 //! | `config` | what all sections of the configuration are made of |
@@ -22,5 +23,6 @@ pub mod metrics;
 pub mod planted;
 pub mod random;
 pub mod rate;
+pub mod runtime;
 pub mod size;
 pub mod time;

@@ -16,6 +16,7 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | `protocol`, `write_coalescer` | the protocols of a port; many small writes as one |
+//! | `runtime` | timers and tasks on tokio |
 //! | `patterns`, `validity` | patterns of names; when a certificate must be renewed |
 //! | `certificates`, `access_table`, `counters` | parse certificates; the role that each path needs; count refusals |
 //! | `diagnosis` | explains why a certificate cannot be used |
@@ -69,6 +70,7 @@ mod patterns;
 mod protocol;
 mod role_file;
 mod roles;
+mod runtime;
 mod server;
 #[cfg(test)]
 mod tests;
@@ -95,6 +97,7 @@ pub use self::protocol::Protocol;
 pub use self::role_file::ParseSection;
 use self::role_file::RoleFile;
 pub use self::roles::{KeyScope, KeyScopes, Peer};
+pub use self::runtime::TokioRuntime;
 pub use self::server::HttpServer;
 
 /// A file that cannot be used. The sentence names the file and says what to do.

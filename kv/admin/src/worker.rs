@@ -54,7 +54,7 @@ pub fn start(scheduler: Arc<SchedulerClient>) -> RunJob {
 
 impl Worker {
     async fn run(self: Arc<Self>, request: JobRequest) -> Result<Bytes> {
-        let arrived = self.client.transport().now();
+        let arrived = self.client.runtime().now();
         let turn = Arc::clone(&self.job_permits).acquire_owned().await;
         let (mut sender, receiver) = oneshot::channel();
         tokio::task::spawn_blocking(move || {

@@ -2,13 +2,12 @@
 //! the network, and the simulator in memory. Time passes only through the client's transport.
 
 use std::collections::BTreeMap;
-use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{Either, LocalBoxFuture, select};
+use futures_util::future::LocalBoxFuture;
 use futures_util::stream::LocalBoxStream;
 use skerry_base::time::Clock;
 use skerry_client::Client;
@@ -137,13 +136,5 @@ pub fn wall_clock(cluster: &dyn Admin) -> WallClock {
 }
 
 pub(crate) async fn sleep(cluster: &dyn Cluster, time: Duration) {
-    cluster.client().transport().sleep(time).await;
-}
-
-/// Runs `work`, or abandons it and returns `None` when `stop` resolves first.
-pub(crate) async fn run_until<T>(stop: impl Future, work: impl Future<Output = T>) -> Option<T> {
-    match select(pin!(work), pin!(stop)).await {
-        Either::Left((result, _)) => Some(result),
-        Either::Right(_) => None,
-    }
+    cluster.client().runtime().sleep(time).await;
 }

@@ -117,7 +117,7 @@ pub fn create<'a>(
             barrier_name: barrier.clone(),
             barrier_ttl,
             barrier_ts: 0,
-            started_at: (cluster.client().timestamp().await?, cluster.client().transport().now()),
+            started_at: (cluster.client().timestamp().await?, cluster.client().runtime().now()),
             range_deletions: RefCell::default(),
         };
         draft
@@ -214,7 +214,7 @@ impl BackupRun<'_> {
 
     /// Estimates the present timestamp.
     fn estimate_current_ts(&self) -> u64 {
-        let passed = self.cluster.client().transport().now() - self.started_at.1;
+        let passed = self.cluster.client().runtime().now() - self.started_at.1;
         let now_ms = self.started_at.0.physical_ms() + passed.as_millis() as u64;
         Ts::compose(now_ms.min(Ts::PHYSICAL_MS_MAX), 0).get()
     }
@@ -293,7 +293,7 @@ impl BackupRun<'_> {
     async fn read_etcd_tenants(&self, ts: u64, draft: &mut Draft) -> Result<()> {
         let BackupRun { cluster, repository, meter, .. } = *self;
         let exporter = EtcdExporter { cluster, repository, meter, ts };
-        let clock = cluster.client().transport();
+        let clock = cluster.client().runtime();
         let tenants = draft.etcd_tasks(
             cluster.etcd_tenants().await?.into_iter().map(to_manifest_tenant).collect(),
         );
@@ -338,7 +338,7 @@ impl BackupRun<'_> {
             (is_progress, exporter.run(task).await)
         };
         let mut results = stream::iter(tasks).map(run).buffer_unordered(self.workers.concurrency());
-        let mut saved_at = client.transport().now();
+        let mut saved_at = client.runtime().now();
         while let Some((is_progress, exported)) = results.next().await {
             match exported? {
                 Ok(exported) => {
@@ -350,9 +350,9 @@ impl BackupRun<'_> {
                 Err(deletion) => self.range_deletions.borrow_mut().push(deletion),
             }
             meter.step();
-            if client.transport().now() >= saved_at + SAVE_INTERVAL {
+            if client.runtime().now() >= saved_at + SAVE_INTERVAL {
                 self.save(draft).await?;
-                saved_at = client.transport().now();
+                saved_at = client.runtime().now();
             }
         }
         let Some(deletion) = self.range_deletions.borrow().get(known).cloned() else {
@@ -374,7 +374,7 @@ impl BackupRun<'_> {
     ) -> std::convert::Infallible {
         let client = self.cluster.client();
         loop {
-            client.transport().sleep(RENEW_INTERVAL).await;
+            client.runtime().sleep(RENEW_INTERVAL).await;
             if is_pinned.get() {
                 cut.send_step(client, Step::Keep).await;
             }

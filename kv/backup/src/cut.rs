@@ -58,7 +58,7 @@ impl DeletionDelay {
     pub(crate) async fn begin(&mut self, client: &Client, cut: &Cut) {
         self.stores.extend(&cut.stores);
         self.renew(client).await;
-        client.transport().sleep(DELETION_DRAIN_TIME).await;
+        client.runtime().sleep(DELETION_DRAIN_TIME).await;
     }
 
     pub(crate) async fn renew(&self, client: &Client) {
@@ -76,7 +76,7 @@ impl Cut {
     /// Tries until the client's timeout. Every region of raw or transactional keys needs a leader.
     pub(crate) async fn take(client: &Client) -> Result<Cut> {
         let options = client.options().with_attempt_timeout(STEP_TIMEOUT);
-        let (client, clock) = (&client.with_options(options), client.transport());
+        let (client, clock) = (&client.with_options(options), client.runtime());
         let end = clock.now() + options.timeout;
         let mut stores = BTreeSet::new();
         let mut backoff = Backoff::exponential(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
@@ -97,11 +97,11 @@ impl Cut {
         let id = client.timestamp().await?.get();
         let taken = async {
             let holders = prepare(client, id, stores).await?;
-            let began = client.transport().now();
+            let began = client.runtime().now();
             broadcast_step(client, &holders, id, Step::Hold).await.result?;
             let ts = client.timestamp().await?.get();
             let pinned = broadcast_step(client, &holders, id, Step::Pin).await;
-            let write_pause = pinned.held_for.unwrap_or(client.transport().now() - began);
+            let write_pause = pinned.held_for.unwrap_or(client.runtime().now() - began);
             Ok(Cut {
                 id,
                 ts,
@@ -171,7 +171,7 @@ async fn confirm_all(client: &Client, id: u64, mut pinned: StepResponses) -> Res
                 format!("region {region} has no leader, or has changed it{cause}").into(),
             ));
         }
-        client.transport().sleep(backoff.next_delay()).await;
+        client.runtime().sleep(backoff.next_delay()).await;
         pinned = broadcast_step(client, &pinned.stores, id, Step::Pin).await;
         if pinned.regions.len() > most {
             most = pinned.regions.len();

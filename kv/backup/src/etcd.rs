@@ -54,7 +54,7 @@ impl EtcdExporter<'_> {
                 Err(error) if error.is_temporary() => {}
                 result => return result,
             }
-            self.cluster.client().transport().sleep(backoff.next_delay()).await;
+            self.cluster.client().runtime().sleep(backoff.next_delay()).await;
         }
         self.try_export(tenant, &mut files).await
     }

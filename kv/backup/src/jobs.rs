@@ -153,7 +153,7 @@ impl StoreWorkers {
         meter: &ProgressMeter<'_>,
     ) -> Option<T> {
         let (client, request) = self.cluster.as_ref()?;
-        let now = client.transport().now();
+        let now = client.runtime().now();
         if *self.stores.borrow().get(&store)? > now {
             return None;
         }
@@ -204,14 +204,14 @@ impl StoreWorkers {
     pub async fn wait_for_lost_jobs(&self) {
         if let Some((client, _)) = &self.cluster {
             client
-                .transport()
-                .sleep(self.lost_jobs_deadline.get().saturating_sub(client.transport().now()))
+                .runtime()
+                .sleep(self.lost_jobs_deadline.get().saturating_sub(client.runtime().now()))
                 .await;
         }
     }
 
     fn mark_failed(&self, store: StoreId, reason: &str) {
-        let now = self.cluster.as_ref().map(|(client, _)| client.transport().now());
+        let now = self.cluster.as_ref().map(|(client, _)| client.runtime().now());
         self.stores.borrow_mut().insert(store, now.unwrap_or_default() + FAILED_STORE_BACKOFF);
         self.fallback_reason
             .borrow_mut()
@@ -235,6 +235,7 @@ mod tests {
 
     use futures_util::future::{BoxFuture, pending};
     use pollster::block_on;
+    use skerry_base::runtime::Runtime;
     use skerry_base::time::{Clock as _, ManualClock};
     use skerry_client::message::{Request, Response};
     use skerry_client::transport::Transport;
@@ -260,12 +261,19 @@ mod tests {
             Box::pin(pending())
         }
 
+        fn runtime(self: Arc<Self>) -> Arc<dyn Runtime> {
+            self
+        }
+    }
+
+    impl Runtime for Lossy {
         fn now(&self) -> Duration {
             self.0.monotonic()
         }
 
-        fn sleep(&self, time: Duration) -> BoxFuture<'_, ()> {
-            Box::pin(async move { self.0.advance_ms(time.as_secs() * 1_000) })
+        fn sleep(&self, time: Duration) -> BoxFuture<'static, ()> {
+            let clock = self.0.clone();
+            Box::pin(async move { clock.advance_ms(time.as_secs() * 1_000) })
         }
 
         fn spawn(&self, _: BoxFuture<'static, ()>) {}

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 
 use skerry_base::rate::RateLimiter;
-use skerry_client::Transport;
+use skerry_base::runtime::Runtime;
 
 /// How far a command has come in its current stage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub struct ProgressMeter<'a> {
     report: &'a dyn Fn(StageProgress),
     progress: Cell<StageProgress>,
     /// With the clock that it goes by.
-    limit: Option<(&'a dyn Transport, RateLimiter)>,
+    limit: Option<(&'a dyn Runtime, RateLimiter)>,
     consumed_bytes: Cell<u64>,
 }
 
@@ -43,7 +43,7 @@ impl<'a> ProgressMeter<'a> {
     /// 0 bytes per second is no limit.
     pub fn with_rate_limit(
         self,
-        clock: &'a dyn Transport,
+        clock: &'a dyn Runtime,
         bytes_per_second: u64,
     ) -> ProgressMeter<'a> {
         ProgressMeter {

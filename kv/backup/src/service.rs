@@ -15,6 +15,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::{LocalBoxFuture, join4};
+use skerry_base::runtime::{run_until, timeout};
 use skerry_proto::types::Ts;
 use skerry_scheduler::cluster::backups::BackupChange;
 use skerry_scheduler::state::backup::{
@@ -23,7 +24,7 @@ use skerry_scheduler::state::backup::{
 };
 use slog::{Logger, info, warn};
 
-use crate::cluster::{Admin, CallFuture, run_until, sleep};
+use crate::cluster::{Admin, CallFuture, sleep};
 use crate::create::{BackupOptions, create};
 use crate::error::{Error, OwnershipError, Result};
 use crate::expire::expire;
@@ -69,7 +70,8 @@ pub fn set_schedule(cluster: &dyn Admin, schedule: BackupSchedule) -> CallFuture
                 }
             }
         };
-        match run_until(sleep(cluster, FIRST_ATTEMPT_WAIT), first_attempt).await.flatten() {
+        match timeout(cluster.client().runtime(), FIRST_ATTEMPT_WAIT, first_attempt).await.flatten()
+        {
             None => Ok(()),
             Some(error) => Err(Error::Refused(format!(
                 "the first backup failed: {error}. The schedule is saved, and the scheduler keeps trying with its own \
@@ -233,7 +235,7 @@ impl Service<'_> {
             },
         };
         let meter = ProgressMeter::silent()
-            .with_rate_limit(cluster.client().transport(), schedule.bytes_per_second);
+            .with_rate_limit(cluster.client().runtime(), schedule.bytes_per_second);
         let workers = cluster.workers(&repository).await?;
         let manifest = create(cluster, &repository, &workers, options, &meter).await?.manifest;
         if let Some(reason) = workers.fallback_reason() {
@@ -336,7 +338,7 @@ impl Service<'_> {
                     sleep(self.cluster, POLL_INTERVAL / 4).await;
                 }
             };
-            run_until(sleep(self.cluster, pause), requested).await;
+            timeout(self.cluster.client().runtime(), pause, requested).await;
         }
     }
 

@@ -22,17 +22,17 @@ pub(crate) struct Backoff<'a> {
 impl<'a> Backoff<'a> {
     pub(crate) fn new(client: &'a Client) -> Backoff<'a> {
         let delays = backoff::Backoff::exponential(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
-        Backoff { client, started_at: client.transport().now(), delays }
+        Backoff { client, started_at: client.runtime().now(), delays }
     }
 
     pub(crate) fn elapsed(&self) -> Duration {
-        self.client.transport().now().saturating_sub(self.started_at)
+        self.client.runtime().now().saturating_sub(self.started_at)
     }
 
     pub(crate) fn time_left(&self) -> Duration {
         let end =
             self.started_at.saturating_add(self.client.options.timeout).min(self.client.deadline);
-        end.saturating_sub(self.client.transport().now())
+        end.saturating_sub(self.client.runtime().now())
     }
 
     pub(crate) fn attempt_timeout(&self) -> Duration {
@@ -48,8 +48,8 @@ impl<'a> Backoff<'a> {
         self.client.shared.retries.fetch_add(1, Ordering::Relaxed);
         // Jitter keeps two clients from colliding again. The clock's low digits serve, and the simulator can replay
         // them.
-        let random = self.client.transport().now().subsec_micros();
-        self.client.transport().sleep(self.delays.next_delay_with_jitter(random.into())).await;
+        let random = self.client.runtime().now().subsec_micros();
+        self.client.runtime().sleep(self.delays.next_delay_with_jitter(random.into())).await;
         Ok(())
     }
 }

@@ -14,8 +14,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use futures_util::future::{Either, select};
 use parking_lot::Mutex;
+use skerry_base::runtime::timeout;
 use skerry_proto::errorpb;
 use skerry_proto::kvrpcpb::ApiVersion;
 use skerry_proto::metapb::Region;
@@ -224,20 +224,20 @@ impl Client {
         time: Duration,
     ) -> Result<Response> {
         let transport = self.transport();
-        let proxy = proxies.lock().proxy_for(store, transport.now());
+        let proxy = proxies.lock().proxy_for(store, self.runtime().now());
         let sent = match proxy {
             Some(proxy) => transport.forward(proxy, store, request),
             None => transport.send(store, request),
         };
         let result = self.run_with_timeout(time, sent).await;
         if let Err(Error::Busy(_) | Error::Unknown(_)) = result {
-            let wants_list = proxies.lock().begin_refresh_if_due(transport.now());
+            let wants_list = proxies.lock().begin_refresh_if_due(self.runtime().now());
             if wants_list
                 && let Ok(stores) = self.run_with_timeout(REFRESH_TIMEOUT, transport.stores()).await
             {
                 proxies.lock().stores = stores;
             }
-            proxies.lock().on_failure(store, proxy, transport.now());
+            proxies.lock().on_failure(store, proxy, self.runtime().now());
         }
         result
     }
@@ -329,11 +329,9 @@ impl Client {
                 "the deadline has passed",
             )));
         }
-        // In a block, so that no timer is set for work that is ready at once.
-        let timer = async { self.transport().sleep(time).await };
-        match select(pin!(work), pin!(timer)).await {
-            Either::Left((result, _)) => result,
-            Either::Right(_) => {
+        match timeout(self.runtime(), time, pin!(work)).await {
+            Some(result) => result,
+            None => {
                 Err(Error::Unknown(ErrorDetails::new(ErrorKind::TimedOut, "no response in time")))
             }
         }

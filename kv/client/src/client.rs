@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use skerry_base::runtime::Runtime;
 use skerry_proto::codec::KeyMode;
 use skerry_proto::types::KeyspaceId;
 
@@ -33,6 +34,7 @@ pub struct Client {
 
 pub(crate) struct Shared {
     pub(crate) transport: Arc<dyn Transport>,
+    runtime: Arc<dyn Runtime>,
     pub(crate) retries: AtomicU64,
     /// Counts replica reads, so that replicas take turns.
     pub(crate) replica_reads: AtomicUsize,
@@ -145,6 +147,7 @@ impl Client {
     pub fn new(transport: Arc<dyn Transport>, keyspace: Option<KeyspaceId>) -> Client {
         let (regions, retries, replica_reads) = Default::default();
         let shared = Arc::new(Shared {
+            runtime: Arc::clone(&transport).runtime(),
             transport,
             regions,
             retries,
@@ -171,7 +174,7 @@ impl Client {
 
     /// Returns a clone whose operations and transactions all fail once `time` has passed from now.
     pub fn with_deadline(&self, time: Duration) -> Client {
-        Client { deadline: self.transport().now().saturating_add(time), ..self.clone() }
+        Client { deadline: self.runtime().now().saturating_add(time), ..self.clone() }
     }
 
     /// Returns a clone for which a store refuses a get, a page of a scan or a swap that reads more than `bytes`.
@@ -232,10 +235,16 @@ impl Client {
 
     /// Waits for a rollback, so that a retry does not meet its own locks. Under a deadline it runs in the background.
     pub(crate) async fn run_cleanup(&self, task: BoxFuture<'static, ()>) {
-        if self.deadline == Duration::MAX { task.await } else { self.transport().spawn(task) }
+        if self.deadline == Duration::MAX { task.await } else { self.runtime().spawn(task) }
     }
 
-    /// Returns the transport, for its clock.
+    /// Returns the runtime that provides the clock and timers of this client.
+    #[doc(hidden)]
+    pub fn runtime(&self) -> &dyn Runtime {
+        &*self.shared.runtime
+    }
+
+    /// Returns the transport, for requests without retries.
     #[doc(hidden)]
     pub fn transport(&self) -> &dyn Transport {
         &*self.shared.transport

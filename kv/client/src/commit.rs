@@ -78,7 +78,7 @@ pub(crate) struct LockOwner {
 
 impl LockOwner {
     pub(crate) async fn begin(client: &Client) -> Result<LockOwner> {
-        let started_at = client.transport().now();
+        let started_at = client.runtime().now();
         let start_ts = client.timestamp().await?;
         Ok(LockOwner {
             client: client.clone(),
@@ -91,8 +91,7 @@ impl LockOwner {
 
     /// Stores count a lock's time to live from `start_ts`, so it includes the age of the transaction.
     fn ttl_ms(&self) -> u64 {
-        (self.client.transport().now().saturating_sub(self.started_at) + LOCK_TTL).as_millis()
-            as u64
+        (self.client.runtime().now().saturating_sub(self.started_at) + LOCK_TTL).as_millis() as u64
     }
 
     /// Returns a client for removing locks. It has no deadline, and tries for as long as they would live anyway.
@@ -105,7 +104,7 @@ impl LockOwner {
     /// Extends the life of the primary lock until this future is dropped.
     pub(crate) async fn keep_alive(self) -> Infallible {
         loop {
-            self.client.transport().sleep(HEARTBEAT_INTERVAL).await;
+            self.client.runtime().sleep(HEARTBEAT_INTERVAL).await;
             let request = TxnHeartBeatRequest {
                 primary_lock: self.primary.clone(),
                 start_version: self.start_ts.get(),
@@ -198,7 +197,7 @@ impl Committer {
             Ok(CommitProgress::Remaining(rest, commit_ts)) if self.is_async => {
                 let client = self.owner.client.with_deadline(Duration::MAX);
                 self.owner.client = client.clone();
-                client.transport().spawn(self.commit_remaining(rest, commit_ts).boxed());
+                client.runtime().spawn(self.commit_remaining(rest, commit_ts).boxed());
             }
             Ok(CommitProgress::Remaining(rest, commit_ts)) => {
                 self.commit_remaining(rest, commit_ts).await

@@ -147,16 +147,16 @@ impl<'a> RangeResolver<'a> {
     /// Step 2.
     async fn wait_and_abort(&mut self) -> Result<()> {
         let client = self.client;
-        let deadline = client.transport().now() + ABORT_AFTER;
+        let deadline = client.runtime().now() + ABORT_AFTER;
         while !self.blocking.is_empty() {
-            client.transport().sleep(CHECK_INTERVAL).await;
+            client.runtime().sleep(CHECK_INTERVAL).await;
             let now = client.timestamp().await?;
             for (transaction, lock) in std::mem::take(&mut self.blocking) {
                 // It may have ended, or its primary lock may have arrived and can be pushed.
                 if txn_status(client, &lock, self.target_ts, now).await? != TxnStatus::Alive {
                     continue;
                 }
-                if client.transport().now() < deadline {
+                if client.runtime().now() < deadline {
                     self.blocking.insert(transaction, lock);
                 } else if txn_status(client, &lock, Ts::ZERO, Ts::MAX).await? == TxnStatus::Alive {
                     return Err(Error::Busy(lock_details(&lock, client.txn_codec())));

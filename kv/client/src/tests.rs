@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use pollster::block_on;
+use skerry_base::runtime::Runtime;
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::errorpb::{self, EpochNotMatch, NotLeader};
 use skerry_proto::kvrpcpb::*;
@@ -25,7 +26,7 @@ use crate::{Client, CommitMode, Error, Options, Result, Transport};
 
 /// Gives the scripted responses in order, and then refuses. Its scheduler knows one region at most.
 #[derive(Default)]
-struct Script(Mutex<State>);
+struct Script(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
@@ -87,12 +88,19 @@ impl Transport for Script {
         Box::pin(async { Ok(self.state().ts.into()) })
     }
 
+    fn runtime(self: Arc<Self>) -> Arc<dyn Runtime> {
+        self
+    }
+}
+
+impl Runtime for Script {
     fn now(&self) -> Duration {
         self.state().now
     }
 
-    fn sleep(&self, time: Duration) -> BoxFuture<'_, ()> {
-        Box::pin(async move { self.state().now += time })
+    fn sleep(&self, time: Duration) -> BoxFuture<'static, ()> {
+        let state = Arc::clone(&self.0);
+        Box::pin(async move { state.lock().now += time })
     }
 
     fn spawn(&self, _: BoxFuture<'static, ()>) {}

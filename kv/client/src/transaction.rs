@@ -279,7 +279,7 @@ impl Transaction {
             self.owner.primary = key.clone();
             self.owner.for_update_ts = self.owner.start_ts;
             let (task, handle) = abortable(self.owner.clone().keep_alive());
-            client.transport().spawn(task.map(drop).boxed());
+            client.runtime().spawn(task.map(drop).boxed());
             self.heartbeat = Some(handle);
         }
         // Buffered first, so that a rollback also releases a lock whose response was lost.
@@ -378,7 +378,7 @@ impl Drop for Transaction {
         heartbeat.abort();
         if !self.buffer.is_empty() {
             let release = self.release_locks();
-            self.owner.client.transport().spawn(release.boxed());
+            self.owner.client.runtime().spawn(release.boxed());
         }
     }
 }

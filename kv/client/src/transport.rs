@@ -1,9 +1,10 @@
 //! Everything that the client needs from the outside: stores, the scheduler, a clock and background tasks.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::sync::Arc;
 
 pub use futures_util::future::BoxFuture;
+use skerry_base::runtime::Runtime;
 use skerry_proto::gcpb::CheckTimelineResponse;
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::types::{StoreId, Ts};
@@ -58,14 +59,8 @@ pub trait Transport: Send + Sync {
         Box::pin(async { Ok(None) })
     }
 
-    /// Reads a monotonic clock.
-    fn now(&self) -> Duration;
-
-    /// Waits on the same clock.
-    fn sleep(&self, time: Duration) -> BoxFuture<'_, ()>;
-
-    /// Runs a task in the background. Correctness never depends on its finishing.
-    fn spawn(&self, task: BoxFuture<'static, ()>);
+    /// Returns the runtime for the client's timers and background tasks. Correctness never depends on a task finishing.
+    fn runtime(self: Arc<Self>) -> Arc<dyn Runtime>;
 
     /// Returns the timestamp before which all transactions are known to be dead, whatever their locks say. An embedded
     /// store knows this: its earlier transactions died with their process.

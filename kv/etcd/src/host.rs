@@ -1,15 +1,13 @@
 //! Everything that this crate needs from the store it runs in. A server and the simulator each provide it.
 
 use std::collections::BTreeMap;
-use std::future::poll_fn;
-use std::pin::pin;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
 use futures_channel::oneshot;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use skerry_base::runtime::{Runtime, timeout_at};
 use skerry_proto::etcd::TenantId;
 use skerry_proto::etcdpb::Tenant;
 use skerry_proto::etcdpb::command::Request;
@@ -29,7 +27,7 @@ pub struct Host {
     pub config: Config,
     pub replicas: Arc<dyn Replicas>,
     pub cluster: Arc<dyn Cluster>,
-    pub runtime: Arc<dyn Runtime>,
+    pub runtime: Arc<dyn HostRuntime>,
     /// The highest revision and compaction that other stores have acknowledged through this one. Empty at first.
     pub acknowledged: Mutex<BTreeMap<TenantId, (i64, i64)>>,
 }
@@ -190,17 +188,9 @@ pub enum Lane {
     CatchUp,
 }
 
-/// Time, chance and tasks.
-pub trait Runtime: Send + Sync {
-    /// The monotonic clock.
-    fn now(&self) -> Duration;
-
+/// A [`Runtime`] whose tasks end when the store stops, with random numbers and threads for blocking reads.
+pub trait HostRuntime: Runtime {
     fn random(&self) -> u64;
-
-    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()>;
-
-    /// Runs `task` until it ends or the store stops.
-    fn spawn(&self, task: BoxFuture<'static, ()>);
 
     /// Runs `work` on a thread that may wait for the disk, in the tenant's fair turn. Drops it if the store stops.
     fn spawn_blocking(&self, tenant: TenantId, lane: Lane, work: Box<dyn FnOnce() + Send>);
@@ -267,25 +257,16 @@ impl Host {
     }
 
     /// Returns `None` if `deadline` comes first. A future that is ready at once costs no timer.
-    pub async fn timeout_at<T>(
+    pub fn timeout_at<T>(
         &self,
         deadline: Duration,
         future: impl Future<Output = T>,
-    ) -> Option<T> {
-        let mut future = pin!(future);
-        let mut timer = None;
-        poll_fn(|context| {
-            if let Poll::Ready(value) = future.as_mut().poll(context) {
-                return Poll::Ready(Some(value));
-            }
-            let sleep = || self.runtime.sleep(deadline.saturating_sub(self.runtime.now()));
-            timer.get_or_insert_with(sleep).as_mut().poll(context).map(|()| None)
-        })
-        .await
+    ) -> impl Future<Output = Option<T>> {
+        timeout_at(&*self.runtime, deadline, future)
     }
 
     /// When a request that begins now must have read its rows. That is early enough for its client to learn why not.
-    pub(crate) fn read_deadline(&self) -> (Arc<dyn Runtime>, Duration) {
+    pub(crate) fn read_deadline(&self) -> (Arc<dyn HostRuntime>, Duration) {
         (self.runtime.clone(), self.runtime.now() + self.config.request_timeout * 7 / 8)
     }
 

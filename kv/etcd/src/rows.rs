@@ -32,7 +32,7 @@ use skerry_raftstore::engine::keys::DataSpace;
 use skerry_raftstore::engine::{ColumnFamily, Cursor as _, KeyRange, View, WriteBatch, cache_only};
 
 use crate::error::{Error, Result};
-use crate::host::Runtime;
+use crate::host::HostRuntime;
 
 const FAMILY: ColumnFamily = ColumnFamily::Raw;
 /// The data space, the region's start and the [`RowKind`].
@@ -391,7 +391,7 @@ pub(crate) struct TenantRows {
     /// The value of `read_count` at which a [`crate::scan::Scan`] pauses.
     slice_end: Cell<usize>,
     /// After this time reads fail, so that no request keeps a thread for long.
-    pub(crate) deadline: Option<(Arc<dyn Runtime>, Duration)>,
+    pub(crate) deadline: Option<(Arc<dyn HostRuntime>, Duration)>,
 }
 
 impl TenantRows {

@@ -293,7 +293,7 @@ impl<'a> Recorder<'a> {
     }
 
     fn schedule_tick(&self, time: Duration) {
-        let clock = self.cluster.client().transport();
+        let clock = self.cluster.client().runtime();
         let due = clock.now() + time;
         self.inputs.push(Box::pin(async move {
             clock.sleep(due.saturating_sub(clock.now())).await;
@@ -305,7 +305,7 @@ impl<'a> Recorder<'a> {
         let cluster = self.cluster;
         let client = self.cluster.client();
         let list = async move {
-            client.transport().sleep(time).await;
+            client.runtime().sleep(time).await;
             Ok((client.timestamp().await?.get(), reported_revisions(cluster).await?))
         };
         self.inputs.push(Box::pin(async { Input::TenantsListed(list.await) }));

@@ -384,7 +384,7 @@ impl PieceJob {
         let target = |JobTarget { from, into, now_seconds, batch_bytes_max }| {
             let clock = client.clone();
             let now_seconds =
-                Rc::new(move || now_seconds + (clock.transport().now() - arrived).as_secs());
+                Rc::new(move || now_seconds + (clock.runtime().now() - arrived).as_secs());
             let target =
                 Target::new(&client.in_keyspace(keyspace_from_id(into)), &self.keys, now_seconds);
             target.batch_bytes_max.set(batch_bytes_max);

@@ -169,7 +169,7 @@ impl<'a> RestoreTracker<'a> {
     }
 
     async fn save_periodically(&self, is_done: &Cell<bool>) {
-        let clock = self.cluster.client().transport();
+        let clock = self.cluster.client().runtime();
         let mut saved = self.progress.get();
         let mut saved_at = clock.now();
         while let Some(progress) = self.progress.get().filter(|_| !is_done.get()) {

@@ -3,12 +3,13 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use skerry_base::runtime::timeout;
 use skerry_scheduler::state::backup::{BackupState, LogStatus, StandbyRecord};
 
 use super::progress::{AppliedState, Stage, StandbyProgress};
 use super::step::StartPoint;
 use super::writer::{NOT_EMPTY_MESSAGE, StandbyWriter, check_no_data_loss, is_same_location};
-use crate::cluster::{Admin, CallFuture, run_until, sleep};
+use crate::cluster::{Admin, CallFuture, sleep};
 use crate::error::{Error, Result};
 use crate::meter::ProgressMeter;
 use crate::repository::Repository;
@@ -135,7 +136,7 @@ async fn resume(
     // A command with the wrong key must not take over from one that works. An outage is waited out later.
     let probe = async { opened?.last_intact_header().await };
     if let Some(Err(error @ Error::Refused(_))) =
-        run_until(sleep(cluster, PROBE_TIMEOUT), probe).await
+        timeout(cluster.client().runtime(), PROBE_TIMEOUT, probe).await
     {
         return Err(error);
     }

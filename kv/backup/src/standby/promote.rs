@@ -8,13 +8,14 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use skerry_base::runtime::timeout;
 use skerry_proto::types::Ts;
 use skerry_scheduler::state::backup::StandbyRecord;
 
 use super::journal::JournalStore;
 use super::progress::{Stage, StandbyProgress};
 use super::writer::StandbyWriter;
-use crate::cluster::{Admin, CallFuture, run_until, sleep};
+use crate::cluster::{Admin, CallFuture, sleep};
 use crate::error::{Error, Result};
 use crate::etcd::{finish_tenant_load, live_tenants};
 use crate::history::Promotion;
@@ -308,7 +309,7 @@ async fn with_timeout<T>(
     repository: &Repository,
     call: impl Future<Output = Result<T>>,
 ) -> Result<T> {
-    let result = run_until(sleep(cluster, LOCATION_TIMEOUT), call).await;
+    let result = timeout(cluster.client().runtime(), LOCATION_TIMEOUT, call).await;
     result.unwrap_or_else(|| {
         Err(Error::Storage(format!("{} does not respond", repository.location())))
     })

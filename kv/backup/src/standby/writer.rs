@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use serde_json::json;
+use skerry_base::runtime::timeout;
 use skerry_base::size::format_size;
 use skerry_proto::backuppb::cut_request::Step as CutStep;
 use skerry_proto::types::{StoreId, Ts};
@@ -14,7 +15,7 @@ use super::journal::JournalStore;
 use super::mirror::Mirror;
 use super::progress::{Marker, PendingStep, Stage, StandbyProgress};
 use super::step::{StartPoint, StepReader, next_segments};
-use crate::cluster::{Admin, run_until, sleep};
+use crate::cluster::{Admin, sleep};
 use crate::error::{Error, Result};
 use crate::etcd::live_tenants;
 use crate::meter::ProgressMeter;
@@ -398,8 +399,9 @@ async fn wait_for_stores(cluster: &dyn Admin) -> Result<()> {
         }
     };
     let stores = cluster.stores().await?;
-    run_until(
-        sleep(cluster, STORE_TIMEOUT),
+    timeout(
+        cluster.client().runtime(),
+        STORE_TIMEOUT,
         join_all(stores.iter().map(|store| wait(store.store_id))),
     )
     .await;

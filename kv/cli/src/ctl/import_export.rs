@@ -250,7 +250,7 @@ fn with_rate_limit<'a>(
     cluster: &'a AdminClient,
     selection: &SelectionFlags,
 ) -> ProgressMeter<'a> {
-    meter.with_rate_limit(cluster.client.transport(), selection.bytes_per_second())
+    meter.with_rate_limit(cluster.client.runtime(), selection.bytes_per_second())
 }
 
 /// Runs `work` on the pairs that `client` sees, and keeps their snapshot from being collected meanwhile. Fails if

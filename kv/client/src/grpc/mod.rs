@@ -6,10 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::RwLock;
-use skerry_net::{CALLER_HEADER, Dialer};
+use skerry_base::runtime::Runtime;
+use skerry_net::{CALLER_HEADER, Dialer, TokioRuntime};
 use skerry_proto::VERSION_LABEL;
 use skerry_proto::codec::{KeyMode, keyspace_bounds};
 use skerry_proto::gcpb::CheckTimelineResponse;
@@ -105,7 +106,6 @@ pub struct GrpcTransport {
     headers: MetadataMap,
     stores: RwLock<BTreeMap<StoreId, Arc<ConnectionPool>>>,
     runtime: Handle,
-    created_at: Instant,
 }
 
 /// The connections to one store.
@@ -120,13 +120,11 @@ struct ConnectionPool {
 
 impl GrpcTransport {
     /// Creates the transport on the current runtime, without connecting.
-    #[allow(clippy::disallowed_methods)] // This is the client's real clock; the simulator has another transport.
     pub fn new(scheduler: Arc<SchedulerClient>, options: GrpcOptions) -> GrpcTransport {
         let timestamps =
             RwLock::new(Arc::new(SharedStream::new(TsoProtocol(Arc::clone(&scheduler)))));
         let stores = RwLock::default();
         let runtime = Handle::current();
-        let created_at = Instant::now();
         GrpcTransport {
             scheduler,
             timestamps,
@@ -134,7 +132,6 @@ impl GrpcTransport {
             headers: MetadataMap::new(),
             stores,
             runtime,
-            created_at,
         }
     }
 
@@ -316,15 +313,7 @@ impl Transport for GrpcTransport {
         Box::pin(self.scheduler.check_timeline(timeline, ts))
     }
 
-    fn now(&self) -> Duration {
-        self.created_at.elapsed()
-    }
-
-    fn sleep(&self, time: Duration) -> BoxFuture<'_, ()> {
-        Box::pin(tokio::time::sleep(time))
-    }
-
-    fn spawn(&self, task: BoxFuture<'static, ()>) {
-        self.runtime.spawn(task);
+    fn runtime(self: Arc<Self>) -> Arc<dyn Runtime> {
+        Arc::new(TokioRuntime::new(self.runtime.clone()))
     }
 }

@@ -26,13 +26,13 @@ impl WatchBarrier {
             client: client.clone(),
             name,
             checkpoint: None,
-            reported_at: client.transport().now(),
+            reported_at: client.runtime().now(),
         })
     }
 
     /// For when the consumer asks for an event, and so has handled all earlier ones.
     pub(super) fn report(&mut self) {
-        let now = self.client.transport().now();
+        let now = self.client.runtime().now();
         let Some(ts) = self.checkpoint.take_if(|_| now >= self.reported_at + REPORT_INTERVAL)
         else {
             return;
@@ -40,7 +40,7 @@ impl WatchBarrier {
         self.reported_at = now;
         let client = self.client.clone();
         let name = self.name.clone();
-        self.client.transport().spawn(Box::pin(async move {
+        self.client.runtime().spawn(Box::pin(async move {
             // After a failure, more versions are kept until the next report.
             let _ = client.transport().set_watch_barrier(&name, Some(ts)).await;
         }));

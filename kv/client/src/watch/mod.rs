@@ -510,7 +510,7 @@ impl Watch {
     /// Waits for one response, and takes it in.
     async fn receive(&mut self) -> Result<()> {
         let client = &self.requests.client;
-        let time_left = client.deadline.saturating_sub(client.transport().now());
+        let time_left = client.deadline.saturating_sub(client.runtime().now());
         let (slot, reply) = if client.deadline == Duration::MAX {
             self.requests.next().await?
         } else {

@@ -114,12 +114,12 @@ impl InFlightRequests {
         let client = self.client.clone();
         let work = Box::pin(work(client.clone()));
         self.running.push(receiver);
-        self.client.transport().spawn(Box::pin(async move {
+        self.client.runtime().spawn(Box::pin(async move {
             let Either::Left((reply, _)) = select(work, pin!(sender.cancellation())).await else {
                 return;
             };
             if reply.is_err() {
-                client.transport().sleep(RETRY_DELAY).await;
+                client.runtime().sleep(RETRY_DELAY).await;
             }
             let _ = sender.send((slot, reply));
         }));
@@ -157,7 +157,7 @@ impl InFlightRequests {
         };
         self.start(slot, move |client| async move {
             if let Some(pause) = pause {
-                client.transport().sleep(pause).await;
+                client.runtime().sleep(pause).await;
             }
             let attempt_timeout = client.options.attempt_timeout.saturating_add(WAIT_MAX);
             let client = client.with_options(Options { attempt_timeout, ..client.options });
@@ -179,7 +179,7 @@ impl InFlightRequests {
                 .first()
                 .is_none_or(|it| it.cursors.is_empty() || it.cursors == first.as_slice())
             {
-                client.transport().sleep(STALLED_RETRY_DELAY).await;
+                client.runtime().sleep(STALLED_RETRY_DELAY).await;
             }
             take_error(&mut response.error).map(|()| Reply::Log(response))
         });
@@ -248,7 +248,7 @@ impl InFlightRequests {
 
             // A scheduler from an old copy lags behind the stores until one has reported to it.
             if response.ts_limit <= newest.get() {
-                client.transport().sleep(RETRY_DELAY).await;
+                client.runtime().sleep(RETRY_DELAY).await;
             }
             Ok(Reply::Timeline(Some(response)))
         });
@@ -258,7 +258,7 @@ impl InFlightRequests {
         self.start(RequestSlot::DelayDeletions, move |client| async move {
             let id = client.timestamp().await?.get();
             client.broadcast_cut_step(&stores, id, Step::DelayDeletions).await;
-            client.transport().sleep(DELETION_DELAY).await;
+            client.runtime().sleep(DELETION_DELAY).await;
             client.broadcast_cut_step(&stores, id, Step::Release).await;
             Ok(Reply::DelayEnded)
         });
@@ -267,7 +267,7 @@ impl InFlightRequests {
     pub(super) fn look_up_region(&mut self, boundary: Bytes, is_first: bool) {
         self.start(RequestSlot::Lookup, move |client| async move {
             if !is_first {
-                client.transport().sleep(RETRY_DELAY).await;
+                client.runtime().sleep(RETRY_DELAY).await;
             }
             client.look_up_region(&boundary).await.map(Reply::Region)
         });

@@ -15,6 +15,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::task::SpawnExt as _;
 use futures_util::{FutureExt as _, StreamExt as _};
 use parking_lot::{Mutex, MutexGuard};
+use skerry_base::runtime::Runtime;
 use skerry_proto::etcdpb::Tenant;
 use skerry_proto::etcdserverpb::PutRequest;
 use skerry_proto::metapb::Region;
@@ -25,7 +26,7 @@ use skerry_raftstore::message::RegionView;
 
 use crate::error::require;
 use crate::host::{
-    Cluster, Config, Consistency, Lane, MemoryAllowance, RaftStatus, Replicas, Runtime,
+    Cluster, Config, Consistency, HostRuntime, Lane, MemoryAllowance, RaftStatus, Replicas,
 };
 use crate::reader::TenantReader;
 use crate::{Error, Etcd, Host, Request, Response, Result, TenantId};
@@ -280,12 +281,6 @@ impl Runtime for Store {
         world.now
     }
 
-    fn random(&self) -> u64 {
-        let mut world = self.world.lock();
-        world.draws += 2_000;
-        world.draws
-    }
-
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
         let (sender, receiver) = oneshot::channel();
         let world = &mut *self.world.lock();
@@ -295,6 +290,14 @@ impl Runtime for Store {
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
         self.world.lock().spawned.push(task);
+    }
+}
+
+impl HostRuntime for Store {
+    fn random(&self) -> u64 {
+        let mut world = self.world.lock();
+        world.draws += 2_000;
+        world.draws
     }
 
     fn spawn_blocking(&self, _: TenantId, lane: Lane, work: Box<dyn FnOnce() + Send>) {

@@ -6,11 +6,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use skerry_base::runtime::Runtime;
 use skerry_base::time::{Clock, SystemClock};
 use skerry_client::blocking::{block_on, runtime};
 use skerry_client::message::{Request, Response};
 use skerry_client::transport::BoxFuture;
 use skerry_client::{Client, Error, ErrorDetails, ErrorKind, Result, Transport};
+use skerry_net::TokioRuntime;
 use skerry_proto::gcpb::CheckTimelineResponse;
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::types::{StoreId, Ts};
@@ -42,9 +44,9 @@ impl InProcessTransport {
     /// Refuses new requests, and waits a while for those in progress.
     pub fn close(&self) {
         let Some(stores) = self.0.send_replace(None) else { return };
-        let deadline = self.now() + ENGINE_CLOSE_TIMEOUT;
-        while Arc::strong_count(&stores) > 1 && self.now() < deadline {
-            block_on(self.sleep(Duration::from_millis(1)));
+        let deadline = SystemClock.monotonic() + ENGINE_CLOSE_TIMEOUT;
+        while Arc::strong_count(&stores) > 1 && SystemClock.monotonic() < deadline {
+            block_on(async { tokio::time::sleep(Duration::from_millis(1)).await });
         }
     }
 
@@ -109,16 +111,8 @@ impl Transport for InProcessTransport {
         Box::pin(async move { self.stores()?.scheduler.check_timeline(timeline, ts).await })
     }
 
-    fn now(&self) -> Duration {
-        SystemClock.monotonic()
-    }
-
-    fn sleep(&self, time: Duration) -> BoxFuture<'_, ()> {
-        Box::pin(async move { tokio::time::sleep(time).await })
-    }
-
-    fn spawn(&self, task: BoxFuture<'static, ()>) {
-        runtime().spawn(task);
+    fn runtime(self: Arc<Self>) -> Arc<dyn Runtime> {
+        Arc::new(TokioRuntime::new(runtime().clone()))
     }
 
     fn txns_expired_before(&self) -> Ts {

@@ -607,7 +607,7 @@ fn store_context(
         reporter: Some(replicas.reporter.clone()),
         stopping: stopping.subscribe(),
         metrics: Arc::clone(metrics),
-        timer: None,
+        runtime: None,
         quotas: replicas.sources.quotas.clone(),
         fence: Arc::clone(scheduler.fence()),
     }

@@ -12,13 +12,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use skerry_base::time::{Clock, SystemClock};
 use skerry_client::grpc::describe_status;
+use skerry_net::TokioRuntime;
 use skerry_proto::deadlock::DeadlockRequest;
 use skerry_proto::deadlock::deadlock_client::DeadlockClient;
-use skerry_storage::txn::deadlock_reporter::{
-    DeadlockReporter, DetectorTransport, ReportedWaits, SleepFuture,
-};
+use skerry_storage::txn::deadlock_reporter::{DeadlockReporter, DetectorTransport, ReportedWaits};
 use slog::{Logger, debug};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -38,7 +36,8 @@ const KEEP_ALIVE: Duration = Duration::from_millis(500);
 /// Spawns the streaming task on the current runtime. It exits when the last clone of the reporter is dropped.
 pub(crate) fn start(scheduler: Arc<SchedulerClient>, logger: Logger) -> DeadlockReporter {
     let (queue, waiting) = mpsc::channel(QUEUED_MAX);
-    let telling = DeadlockReporter::new(Arc::new(DetectorQueue { queue }));
+    let telling =
+        DeadlockReporter::new(Arc::new(DetectorQueue { queue }), Arc::new(TokioRuntime::current()));
     let resolver = AddressResolver::new(scheduler.clone());
     let task = StreamTask {
         scheduler,
@@ -60,14 +59,6 @@ impl DetectorTransport for DetectorQueue {
     fn send(&self, message: DeadlockRequest) {
         // Safe to drop if the queue is full: waits are reported again, and stale ones expire.
         let _ = self.queue.try_send(message);
-    }
-
-    fn sleep(&self, span: Duration) -> SleepFuture {
-        Box::pin(tokio::time::sleep(span))
-    }
-
-    fn now(&self) -> Duration {
-        SystemClock.monotonic()
     }
 }
 

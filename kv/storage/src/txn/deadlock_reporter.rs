@@ -14,15 +14,14 @@
 //! simulator therefore run the same code.
 
 use std::collections::BTreeMap;
-use std::future::{Future, pending, poll_fn};
-use std::pin::Pin;
+use std::future::pending;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
 use parking_lot::Mutex;
+use skerry_base::runtime::{Runtime, timeout};
 use skerry_proto::deadlock::{
     DeadlockRequest, DeadlockRequestType, DeadlockResponse, WaitForEntry,
 };
@@ -35,25 +34,17 @@ use crate::mvcc::Key;
 /// Short enough that an edge does not expire when one report is lost.
 pub const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Delivers messages to the detector, and provides a clock.
+/// Delivers messages to the detector.
 pub trait DetectorTransport: Send + Sync {
     /// Sends the message if that is possible without waiting, and drops it otherwise.
     fn send(&self, message: DeadlockRequest);
-
-    /// Returns a future that completes after `span`.
-    fn sleep(&self, span: Duration) -> SleepFuture;
-
-    /// Returns monotonic time.
-    fn now(&self) -> Duration;
 }
-
-/// See [`DetectorTransport::sleep`].
-pub type SleepFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Reports local lock waits to the cluster's deadlock detector. Cheap to clone.
 #[derive(Clone)]
 pub struct DeadlockReporter {
     transport: Arc<dyn DetectorTransport>,
+    runtime: Arc<dyn Runtime>,
     reported_waits: Arc<ReportedWaits>,
 }
 
@@ -105,8 +96,11 @@ impl ReportedWaits {
 
 impl DeadlockReporter {
     /// The transport must deliver the detector's responses to [`DeadlockReporter::reported_waits`].
-    pub fn new(transport: Arc<dyn DetectorTransport>) -> DeadlockReporter {
-        DeadlockReporter { transport, reported_waits: Arc::default() }
+    pub fn new(
+        transport: Arc<dyn DetectorTransport>,
+        runtime: Arc<dyn Runtime>,
+    ) -> DeadlockReporter {
+        DeadlockReporter { transport, runtime, reported_waits: Arc::default() }
     }
 
     pub fn reported_waits(&self) -> Arc<ReportedWaits> {
@@ -116,7 +110,7 @@ impl DeadlockReporter {
     /// Reports a wait repeatedly. Returns only on a deadlock, with the cycle.
     async fn report_until_deadlock(&self, waiting: WaitInfo) -> Vec<LockWaitEdge> {
         let Ok(key) = waiting.key.user_key() else { return pending().await };
-        let began = self.transport.now();
+        let began = self.runtime.now();
         let entry = WaitForEntry {
             txn: waiting.waiter.get(),
             wait_for_txn: 0,
@@ -130,16 +124,11 @@ impl DeadlockReporter {
         loop {
             if let Some(holder) = waiting.holder() {
                 report.entry.wait_for_txn = holder.get();
-                let waited = self.transport.now().saturating_sub(began).as_millis();
+                let waited = self.runtime.now().saturating_sub(began).as_millis();
                 report.entry.wait_time = u64::try_from(waited).unwrap_or(u64::MAX);
                 self.send(DeadlockRequestType::Detect, report.entry.clone());
             }
-            let mut pause = self.transport.sleep(REPORT_INTERVAL);
-            let ended = poll_fn(|task| match Pin::new(&mut report.response).poll(task) {
-                Poll::Ready(answer) => Poll::Ready(Some(answer)),
-                Poll::Pending => pause.as_mut().poll(task).map(|()| None),
-            });
-            match ended.await {
+            match timeout(&*self.runtime, REPORT_INTERVAL, &mut report.response).await {
                 None => {}
                 Some(Ok(answer)) => return cycle_from_response(&answer),
                 Some(Err(_gone)) => return pending().await,
@@ -190,7 +179,11 @@ fn cycle_from_response(answer: &DeadlockResponse) -> Vec<LockWaitEdge> {
 
 #[cfg(test)]
 mod tests {
-    use std::task::{Context, Waker};
+    use std::future::poll_fn;
+    use std::pin::Pin;
+    use std::task::{Context, Poll, Waker};
+
+    use skerry_base::runtime::BoxFuture;
 
     use super::*;
     use crate::txn::deadlock::Detector;
@@ -228,8 +221,10 @@ mod tests {
         fn send(&self, message: DeadlockRequest) {
             self.0.messages.lock().push(message);
         }
+    }
 
-        fn sleep(&self, span: Duration) -> SleepFuture {
+    impl Runtime for FakeTransport {
+        fn sleep(&self, span: Duration) -> BoxFuture<'static, ()> {
             let memory = Arc::clone(&self.0);
             let end = self.now() + span;
             Box::pin(poll_fn(move |_| {
@@ -240,11 +235,16 @@ mod tests {
         fn now(&self) -> Duration {
             *self.0.now.lock()
         }
+
+        fn spawn(&self, _: BoxFuture<'static, ()>) {
+            unreachable!("the deadlock reporter spawns no tasks");
+        }
     }
 
     fn setting() -> (Arc<Memory>, DeadlockReporter, Arc<LockWaits>) {
         let memory = Arc::new(Memory::default());
-        let reporter = DeadlockReporter::new(Arc::new(FakeTransport(Arc::clone(&memory))));
+        let transport = Arc::new(FakeTransport(Arc::clone(&memory)));
+        let reporter = DeadlockReporter::new(transport.clone(), transport);
         (memory, reporter, LockWaits::new())
     }
 

@@ -7,9 +7,10 @@
 //!
 //! What it does not do: it has no clock. The caller supplies the timeout as a future.
 
-use std::future::{Future, poll_fn};
+use std::future::Future;
 use std::pin::pin;
-use std::task::Poll;
+
+use skerry_base::runtime::run_until;
 
 use super::error::Error;
 use super::executor::LockOutcome;
@@ -35,12 +36,8 @@ where
             LockOutcome::Wait { wait, locked } => (wait, locked),
         };
         let _waiting = waits(&locked);
-        let mut next = pin!(wait.turn_or_deadlock());
-        let ended = poll_fn(|task| match next.as_mut().poll(task) {
-            Poll::Ready(next) => Poll::Ready(Some(next)),
-            Poll::Pending => timeout.as_mut().poll(task).map(|()| None),
-        });
-        match ended.await {
+        let next = pin!(wait.turn_or_deadlock());
+        match run_until(timeout.as_mut(), next).await {
             Some(Ok(next)) => turn = Some(next),
             Some(Err(cycle)) => return Err(deadlock_error(&cycle).into()),
             None => return Err(locked.into()),

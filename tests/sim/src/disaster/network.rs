@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skerry_base::runtime::Runtime;
 use skerry_base::time::Clock as _;
 use skerry_client::message::{Request, Response};
 use skerry_client::transport::BoxFuture;
@@ -76,11 +77,17 @@ impl Transport for SiteTransport {
         })
     }
 
+    fn runtime(self: Arc<Self>) -> Arc<dyn Runtime> {
+        self
+    }
+}
+
+impl Runtime for SiteTransport {
     fn now(&self) -> Duration {
         VirtualClock.monotonic()
     }
 
-    fn sleep(&self, time: Duration) -> BoxFuture<'_, ()> {
+    fn sleep(&self, time: Duration) -> BoxFuture<'static, ()> {
         Box::pin(sleep(time.as_micros() as Moment))
     }
 

@@ -11,8 +11,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use futures_util::future::{Either, LocalBoxFuture, select};
+use futures_util::future::LocalBoxFuture;
 use skerry_base::random::Rng;
+use skerry_base::runtime::run_until;
 use skerry_base::time::Clock;
 
 use crate::clocks::true_ms;
@@ -230,10 +231,7 @@ pub(super) fn sleep(time: Moment) -> Sleep {
 }
 
 pub(super) async fn timeout<T>(time: Moment, work: LocalBoxFuture<'_, T>) -> Option<T> {
-    match select(work, sleep(time)).await {
-        Either::Left((result, _)) => Some(result),
-        Either::Right(_) => None,
-    }
+    run_until(sleep(time), work).await
 }
 
 /// Drops `work` after so many polls. Unlike a random time, that mostly hits a command while it is busy.

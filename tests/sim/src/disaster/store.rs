@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, LocalBoxFuture, join3};
 use parking_lot::Mutex;
+use skerry_base::runtime::Runtime;
 use skerry_base::time::Clock as _;
 use skerry_client::grpc::scheduler_client::Fence;
 use skerry_proto::gcpb::RangeDeletion;
@@ -23,7 +24,7 @@ use skerry_storage::txn::commands::delete_range::DeletionLog;
 use skerry_storage::txn::{SafePoints, TimestampSource, TxnLimits, TxnStore};
 
 use super::lock;
-use super::runtime::{VirtualClock, between, sleep, timeout, unique_number};
+use super::runtime::{VirtualClock, between, sleep, spawn, timeout, unique_number};
 use super::scheduler::current_moment;
 use super::site::Site;
 use crate::disk::snapshot_directory;
@@ -94,7 +95,7 @@ impl RunningStore {
         let txn = Arc::new(txn);
 
         let context = StoreContext {
-            timer: Some(Arc::new(timer)),
+            runtime: Some(Arc::new(ServiceRuntime)),
             ..StoreContext::standalone(store_id, site.engine.clone(), storage)
         };
         let fence = context.fence.clone();
@@ -167,11 +168,24 @@ pub(super) fn store_stats() -> StoreStats {
     }
 }
 
-fn timer(time: Duration) -> BoxFuture<'static, ()> {
-    if time > TIMER_MAX {
-        return Box::pin(pending());
+/// The runtime of the request handlers.
+struct ServiceRuntime;
+
+impl Runtime for ServiceRuntime {
+    fn now(&self) -> Duration {
+        VirtualClock.monotonic()
     }
-    Box::pin(sleep(time.as_micros() as Moment))
+
+    fn sleep(&self, time: Duration) -> BoxFuture<'static, ()> {
+        if time > TIMER_MAX {
+            return Box::pin(pending());
+        }
+        Box::pin(sleep(time.as_micros() as Moment))
+    }
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        spawn(task);
+    }
 }
 
 /// The store's calls to the scheduler. They take no time, so a range deletion that is recorded is also carried out.

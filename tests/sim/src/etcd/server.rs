@@ -12,9 +12,10 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
 use skerry_base::random::Rng;
+use skerry_base::runtime::Runtime;
 use skerry_base::time::Clock;
 use skerry_etcd::host::{
-    Cluster, Config, Consistency, Lane, MemoryAllowance, RaftStatus, Replicas, Runtime,
+    Cluster, Config, Consistency, HostRuntime, Lane, MemoryAllowance, RaftStatus, Replicas,
 };
 use skerry_etcd::watch::Watches;
 use skerry_etcd::{Error, Etcd, Host, Request, Response, Result, TenantId};
@@ -294,16 +295,18 @@ impl Runtime for SimHost {
         self.clock.monotonic()
     }
 
-    fn random(&self) -> u64 {
-        self.rng.lock().next_u64()
-    }
-
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
         self.sleep_for(duration.as_micros() as Moment)
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
         self.push(Effect::Spawn(task));
+    }
+}
+
+impl HostRuntime for SimHost {
+    fn random(&self) -> u64 {
+        self.rng.lock().next_u64()
     }
 
     fn spawn_blocking(&self, _: TenantId, _: Lane, work: Box<dyn FnOnce() + Send>) {

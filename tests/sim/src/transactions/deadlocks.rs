@@ -15,15 +15,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use skerry_base::runtime::{BoxFuture, Runtime};
 use skerry_base::time::Clock;
 use skerry_net::KeyScopes;
 use skerry_proto::deadlock::{DeadlockRequest, DeadlockResponse};
 use skerry_raftstore::engine::keys::region_key;
 use skerry_storage::storage::future::{ResultSender, StorageFuture};
 use skerry_storage::txn::deadlock::Detector;
-use skerry_storage::txn::deadlock_reporter::{
-    DeadlockReporter, DetectorTransport, ReportedWaits, SleepFuture,
-};
+use skerry_storage::txn::deadlock_reporter::{DeadlockReporter, DetectorTransport, ReportedWaits};
 use skerry_storage::txn::lock_waits::{DeadlockFuture, DeadlockWatcher, LockWaitEdge, WaitInfo};
 
 use super::TxnEvent;
@@ -99,7 +98,7 @@ impl DeadlockState {
         scopes: KeyScopes,
     ) -> (DeadlockState, impl DeadlockWatcher) {
         let transport = Arc::new(SimDetectorTransport { clock, outgoing: Mutex::default() });
-        let reporter = DeadlockReporter::new(transport.clone());
+        let reporter = DeadlockReporter::new(transport.clone(), transport.clone());
         let detector = Detector::new(scopes);
         let reported_waits = reporter.reported_waits();
         let watcher = RecordingWatcher { reporter, transport: transport.clone() };
@@ -160,8 +159,10 @@ impl DetectorTransport for SimDetectorTransport {
     fn send(&self, message: DeadlockRequest) {
         self.outgoing.lock().messages.push(message);
     }
+}
 
-    fn sleep(&self, span: Duration) -> SleepFuture {
+impl Runtime for SimDetectorTransport {
+    fn sleep(&self, span: Duration) -> BoxFuture<'static, ()> {
         let (timer, fired) = StorageFuture::channel();
         self.outgoing.lock().timers.push((span, timer));
         Box::pin(async move {
@@ -173,6 +174,10 @@ impl DetectorTransport for SimDetectorTransport {
 
     fn now(&self) -> Duration {
         self.clock.monotonic()
+    }
+
+    fn spawn(&self, _: BoxFuture<'static, ()>) {
+        unreachable!("the deadlock reporter spawns no tasks");
     }
 }
 

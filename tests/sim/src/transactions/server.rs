@@ -27,6 +27,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _};
 use parking_lot::Mutex;
+use skerry_base::runtime::Runtime;
 use skerry_base::time::Clock;
 use skerry_client::message::{Request, Response};
 use skerry_proto::gcpb::RangeDeletion;
@@ -42,7 +43,7 @@ use skerry_raftstore::engine::{
 use skerry_raftstore::shared::changes::ChangeLog;
 use skerry_raftstore::shared::local_reader::UnconfirmedView;
 use skerry_raftstore::store::Store;
-use skerry_server::server::kv_service::{KvService, StoreContext, Timer};
+use skerry_server::server::kv_service::{KvService, StoreContext};
 use skerry_storage::gc::worker::{GcDeps, GcWorker};
 use skerry_storage::mvcc::{Key, MvccReader};
 use skerry_storage::raw::{RawLimits, RawStore};
@@ -263,7 +264,8 @@ impl Server {
             // No notification is needed: the store reports often.
             on_progress: Box::new(|| {}),
         });
-        let (service, sleeps) = build_service(id, raw, &store, engine, delayed_storage.clone());
+        let (service, sleeps) =
+            build_service(id, raw, &store, engine, delayed_storage.clone(), clock.clone());
         Server {
             service,
             sleeps,
@@ -508,6 +510,33 @@ impl Server {
     }
 }
 
+/// Queues the timers of the gRPC handlers for the world.
+struct ServiceRuntime {
+    clock: Arc<dyn Clock>,
+    sleeps: PendingTimers,
+}
+
+impl Runtime for ServiceRuntime {
+    fn now(&self) -> Duration {
+        self.clock.monotonic()
+    }
+
+    fn sleep(&self, time: Duration) -> BoxFuture<'static, ()> {
+        let span = time.as_micros() as Moment;
+        let (sender, receiver) = oneshot::channel();
+        // The world drops a task at its own deadline, so a later timer could never fire.
+        if span >= super::REQUEST_TIMEOUT {
+            return Box::pin(std::future::pending());
+        }
+        self.sleeps.lock().push((span, sender));
+        Box::pin(async { receiver.await.expect("timers die only with their store") })
+    }
+
+    fn spawn(&self, _: BoxFuture<'static, ()>) {
+        unreachable!("the handlers use their runtime only for timers");
+    }
+}
+
 /// Creates the store's gRPC handlers, on simulated time.
 fn build_service(
     id: StoreId,
@@ -515,21 +544,12 @@ fn build_service(
     txn: &Arc<TxnStore>,
     engine: Arc<dyn Engine>,
     storage: Arc<DelayedStorage>,
+    clock: Arc<dyn Clock>,
 ) -> (KvService, PendingTimers) {
     let sleeps = PendingTimers::default();
-    let queue = sleeps.clone();
-    let timer: Timer = Arc::new(move |time| {
-        let span = time.as_micros() as Moment;
-        let (sender, receiver) = oneshot::channel();
-        // The world drops a task at its own deadline, so a later timer could never fire.
-        if span >= super::REQUEST_TIMEOUT {
-            return Box::pin(std::future::pending());
-        }
-        queue.lock().push((span, sender));
-        Box::pin(async { receiver.await.expect("timers die only with their store") })
-    });
+    let runtime = Arc::new(ServiceRuntime { clock, sleeps: sleeps.clone() });
     let context =
-        StoreContext { timer: Some(timer), ..StoreContext::standalone(id, engine, storage) };
+        StoreContext { runtime: Some(runtime), ..StoreContext::standalone(id, engine, storage) };
     (KvService::new(Arc::new(raw), txn.clone(), context), sleeps)
 }
 

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use parking_lot::{Mutex, MutexGuard};
+use skerry_base::runtime::Runtime;
 use skerry_base::time::splitmix64;
 use skerry_client::message::{Request, Response};
 use skerry_client::transport::BoxFuture;
@@ -112,11 +113,17 @@ impl Transport for SimTransport {
         self.run(async |link| Ok(link.outbox.timestamp().await))
     }
 
+    fn runtime(self: Arc<Self>) -> Arc<dyn Runtime> {
+        self
+    }
+}
+
+impl Runtime for SimTransport {
     fn now(&self) -> Duration {
         Duration::from_micros(self.state().now)
     }
 
-    fn sleep(&self, time: Duration) -> BoxFuture<'_, ()> {
+    fn sleep(&self, time: Duration) -> BoxFuture<'static, ()> {
         self.run(async move |link| link.outbox.sleep(time.as_micros() as Moment).await)
     }
 

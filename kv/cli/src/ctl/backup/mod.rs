@@ -226,7 +226,7 @@ async fn create_backup(
     let began = SystemClock.monotonic();
     let workers = cluster.workers(&repository).await?;
     let created = with_progress(is_json, async |meter| {
-        let meter = meter.with_rate_limit(cluster.client.transport(), rate.bytes_per_second());
+        let meter = meter.with_rate_limit(cluster.client.runtime(), rate.bytes_per_second());
         create(cluster, &repository, &workers, options, &meter).await
     });
     let BackupReport { manifest, is_resumed, read_bytes, new_bytes, raw_pause } = created.await?;

@@ -124,7 +124,7 @@ pub(super) async fn run(
     let workers = cluster.workers(&repository).await?;
     let began = SystemClock.monotonic();
     let written = with_progress(is_json, async |meter| {
-        let meter = meter.with_rate_limit(cluster.client.transport(), bytes_per_second);
+        let meter = meter.with_rate_limit(cluster.client.runtime(), bytes_per_second);
         restore(&cluster, &repository, &workers, &arguments.request(), &meter).await
     });
     let mut restored = written.await?;

@@ -45,7 +45,7 @@ pub(super) async fn follow(
         FollowEvent::Retrying(error) => eprintln!("trying again: {error}"),
     };
     let followed = with_progress(is_json, async |meter| {
-        let meter = meter.with_rate_limit(cluster.client.transport(), bytes_per_second);
+        let meter = meter.with_rate_limit(cluster.client.runtime(), bytes_per_second);
         standby::follow(cluster, &open_location, options, &meter, &notify).await
     });
     followed.await?;

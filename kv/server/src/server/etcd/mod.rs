@@ -32,7 +32,7 @@ use self::activity::{ActivityRegistry, TenantStatus};
 use self::forward::CommandForwarder;
 use self::leaders::LeaderCache;
 use self::relay::RelayPool;
-use self::runtime::TokioRuntime;
+use self::runtime::EtcdRuntime;
 use self::stores::StoreClients;
 use crate::config::Config;
 use crate::metrics::Metrics;
@@ -92,7 +92,7 @@ pub struct EtcdService {
     leaders: Arc<LeaderCache>,
     relays: RelayPool,
     activities: ActivityRegistry,
-    runtime: Arc<TokioRuntime>,
+    runtime: Arc<EtcdRuntime>,
     reporter: Arc<Reporter>,
     admission: Arc<Admission>,
     stream_budget: Arc<Budget>,
@@ -120,7 +120,7 @@ impl EtcdService {
         let response_bytes_max = 2 * config.storage.response_size_max.as_usize();
         let stores = StoreClients::new(identity, scheduler, resolver);
         let leaders = Arc::new(LeaderCache::new(replicas.clone(), stores));
-        let tasks = Arc::new(TokioRuntime::new(parts.read_pool));
+        let tasks = Arc::new(EtcdRuntime::new(parts.read_pool));
         let host = Arc::new(Host {
             store_id,
             config: host_config(config),

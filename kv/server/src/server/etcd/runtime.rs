@@ -1,4 +1,4 @@
-//! The [`Runtime`] of a server: tokio, and the store's read pool.
+//! The [`HostRuntime`] of a server: tokio, and the store's read pool.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use skerry_base::time::{Clock as _, SystemClock, entropy};
+use skerry_base::runtime::Runtime;
+use skerry_base::time::entropy;
 use skerry_etcd::TenantId;
-use skerry_etcd::host::{Lane, Runtime};
+use skerry_etcd::host::{HostRuntime, Lane};
+use skerry_net::TokioRuntime;
 use skerry_net::admission::ResourceGroup;
 use skerry_storage::storage::ReadPool;
-use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
 /// One read may keep a thread for seconds, so a tenant gets only a few of the pool's 32 or more.
@@ -26,19 +27,18 @@ struct LaneQueue {
     threads: usize,
 }
 
-pub(super) struct TokioRuntime {
-    /// Raft's threads spawn tasks too.
-    handle: Handle,
+pub(super) struct EtcdRuntime {
+    tokio: TokioRuntime,
     /// `None` once the store stops.
     tasks: Mutex<Option<JoinSet<()>>>,
     read_pool: Arc<ReadPool>,
     lanes: Arc<Mutex<BTreeMap<LaneKey, LaneQueue>>>,
 }
 
-impl TokioRuntime {
-    pub(super) fn new(read_pool: Arc<ReadPool>) -> TokioRuntime {
-        TokioRuntime {
-            handle: Handle::current(),
+impl EtcdRuntime {
+    pub(super) fn new(read_pool: Arc<ReadPool>) -> EtcdRuntime {
+        EtcdRuntime {
+            tokio: TokioRuntime::current(),
             tasks: Mutex::new(Some(JoinSet::new())),
             read_pool,
             lanes: Arc::default(),
@@ -51,25 +51,26 @@ impl TokioRuntime {
     }
 }
 
-impl Runtime for TokioRuntime {
+impl Runtime for EtcdRuntime {
     fn now(&self) -> Duration {
-        SystemClock.monotonic()
-    }
-
-    fn random(&self) -> u64 {
-        entropy()
+        self.tokio.now()
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        let _entered = self.handle.enter();
-        Box::pin(tokio::time::sleep(duration))
+        self.tokio.sleep(duration)
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
         if let Some(running) = &mut *self.tasks.lock() {
             while running.try_join_next().is_some() {}
-            running.spawn_on(task, &self.handle);
+            running.spawn_on(task, self.tokio.handle());
         }
+    }
+}
+
+impl HostRuntime for EtcdRuntime {
+    fn random(&self) -> u64 {
+        entropy()
     }
 
     fn spawn_blocking(&self, tenant: TenantId, lane: Lane, work: Box<dyn FnOnce() + Send>) {
@@ -110,7 +111,7 @@ mod tests {
 
     #[tokio::test]
     async fn scans_that_do_not_end_leave_threads_for_writes_and_for_other_tenants() {
-        let tasks = TokioRuntime::new(ReadPool::start(1, 1));
+        let tasks = EtcdRuntime::new(ReadPool::start(1, 1));
         let (release, stuck) = crossbeam_channel::bounded::<()>(0);
         let (done, finished) = crossbeam_channel::bounded(200);
         for _ in 0..100 {

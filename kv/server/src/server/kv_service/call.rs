@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use futures_util::future::BoxFuture;
+use skerry_base::runtime::Runtime;
 use skerry_base::time::{Clock as _, SystemClock};
 use skerry_net::Peer;
 use skerry_proto::codec::is_decodable;
@@ -39,15 +39,12 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// A large write then leaves its share to others. It may wait for a latch, or for a region without a quorum.
 const SHARE_TIME_MAX: Duration = Duration::from_millis(500);
 
-/// Replaces tokio's timer, so that the simulator can run the service.
-pub type Timer = Arc<dyn Fn(Duration) -> BoxFuture<'static, ()> + Send + Sync>;
-
 /// What all calls of a store have in common.
 #[derive(Clone)]
 pub(super) struct CallEnv {
     /// The cluster that requests may name.
     pub(super) cluster_id: u64,
-    pub(super) timer: Option<Timer>,
+    pub(super) runtime: Option<Arc<dyn Runtime>>,
     pub(super) metrics: Arc<Metrics>,
     pub(super) quotas: Arc<Quotas>,
     pub(super) fence: Arc<Fence>,
@@ -56,9 +53,9 @@ pub(super) struct CallEnv {
 
 impl CallEnv {
     pub(super) async fn sleep(&self, time: Duration) {
-        match &self.timer {
+        match &self.runtime {
             None => tokio::time::sleep(time).await,
-            Some(timer) => timer(time).await,
+            Some(runtime) => runtime.sleep(time).await,
         }
     }
 }

@@ -49,7 +49,6 @@ mod txn_wire;
 mod watch;
 
 pub use backup::BackupWorker;
-pub use call::Timer;
 use call::{Call, CallEnv, finish};
 pub use store::StoreContext;
 use store::StoreHandler;

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use skerry_base::runtime::Runtime;
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::{StoreId, Ts};
@@ -25,7 +26,7 @@ use skerry_storage::txn::lock_waits::LockWaitEdge;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
-use super::call::{Call, CallEnv, Timer, finish, finish_txn};
+use super::call::{Call, CallEnv, finish, finish_txn};
 use super::txn::into_storage_error;
 use super::{Reply, txn_wire};
 use crate::metrics::Metrics;
@@ -53,8 +54,8 @@ pub struct StoreContext {
     pub metrics: Arc<Metrics>,
     pub quotas: Arc<Quotas>,
     pub fence: Arc<Fence>,
-    /// `None` outside the simulator.
-    pub timer: Option<Timer>,
+    /// The simulator's timers. With `None`, calls use tokio's directly, which saves an allocation for each.
+    pub runtime: Option<Arc<dyn Runtime>>,
 }
 
 impl StoreContext {
@@ -75,7 +76,7 @@ impl StoreContext {
             metrics: Metrics::new(None),
             quotas: Arc::default(),
             fence: Arc::default(),
-            timer: None,
+            runtime: None,
         }
     }
 }
@@ -103,7 +104,7 @@ impl StoreHandler {
         StoreHandler {
             setup: CallEnv {
                 cluster_id: context.cluster_id,
-                timer: context.timer,
+                runtime: context.runtime,
                 metrics: context.metrics,
                 quotas: context.quotas,
                 fence: context.fence,
