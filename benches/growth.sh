@@ -17,7 +17,7 @@ scenario() { "${SKERRY_BENCHES:-target/debug/skerry-benches}" scenario "$@" --pr
 regions() {
   for count in 1 1000 10000 50000; do
     scenario idle --regions "$count" --seconds 60
-    "$skerry" bench put --separate --api batch --clients 256 --regions "$count" --keys 1000000 --warm-up 3 --seconds 10
+    "$skerry" bench put --separate --api batch --clients 256 --regions "$count" --keys 1000000 --warm-up 3s --duration 10s
   done
 }
 

@@ -44,51 +44,51 @@ skerry_base::section! {
     pub struct SecurityConfig in "security" {
         /// The trusted authorities, in PEM. With `cert-path` and `key-path` it turns TLS on. `--certs` sets all three,
         /// and `crl-path`.
-        ca_path: String = String::new(),
+        stable ca_path: String = String::new(),
         /// This node's certificate, then any intermediate ones. It must name the hosts by which the node is reached,
         /// and allow the usages serverAuth and clientAuth.
-        cert_path: String = String::new(),
+        stable cert_path: String = String::new(),
         /// The key of that certificate, without a password.
-        key_path: String = String::new(),
+        stable key_path: String = String::new(),
         /// Revocation lists, in PEM. Empty means none.
-        crl_path: String = String::new(),
+        stable crl_path: String = String::new(),
         /// With certificates: `accept` takes plain connections and TLS, and dials plain; `prefer` takes both, and dials
         /// TLS; `require` takes only TLS. A plain connection may do everything. Flag: `--tls-mode`.
-        mode: TlsMode = TlsMode::default(),
+        stable mode: TlsMode = TlsMode::default(),
         /// Certificates of stores and schedulers, which may do everything. Here and below, a name is compared whole
         /// with the common name and with each alternative name (host, URI or mail address). It may also be a pattern,
         /// such as `*.db.example.com` or `spiffe://example.com/db/*`.
-        node_names: Vec<String> = vec![NODE.common_name.to_string()],
+        stable node_names: Vec<String> = vec![NODE.common_name.to_string()],
         /// Certificates that may change the cluster, and do all that the next two roles may.
-        admin_names: Vec<String> = vec![ADMIN.common_name.to_string()],
+        stable admin_names: Vec<String> = vec![ADMIN.common_name.to_string()],
         /// Certificates that may read and write all keys.
-        client_names: Vec<String> = vec![CLIENT.common_name.to_string()],
+        stable client_names: Vec<String> = vec![CLIENT.common_name.to_string()],
         /// Certificates that may read the HTTP pages.
-        metrics_names: Vec<String> = vec![METRICS.common_name.to_string()],
+        stable metrics_names: Vec<String> = vec![METRICS.common_name.to_string()],
         /// Clients of some keys only. Each entry has a `name`, and one or more of `keyspace` (an id), `start` and
         /// `end`. With `split = true` it may split regions there. A name may have several entries.
-        limited_clients: Vec<LimitedClient> = Vec::new(),
+        stable limited_clients: Vec<LimitedClient> = Vec::new(),
         /// If this list or the next is not empty, a certificate needs a common name from this one or an alternative
         /// name from the next, besides a role.
-        cert_allowed_cn: Vec<String> = Vec::new(),
+        stable cert_allowed_cn: Vec<String> = Vec::new(),
         /// See `cert-allowed-cn`.
-        cert_allowed_san: Vec<String> = Vec::new(),
+        stable cert_allowed_san: Vec<String> = Vec::new(),
         /// How often the four files, and the names in this section, are read. Changes are used without a restart.
-        reload_interval_ms: u32 = 1_000,
+        advanced reload_interval_ms as "reload-interval": u32 = 1_000,
         /// Lets a new data directory be served beyond loopback without requiring TLS. Flag: `--insecure`.
-        insecure: bool = false,
+        stable insecure: bool = false,
         /// Connections that the process accepts on all ports but etcd's, at most half of its limit of open files.
         /// Nodes with a certificate are always accepted.
-        connections_max: u32 = 16_384,
+        advanced connections_max: u32 = 16_384,
         /// The same for the connections from one IP address.
-        connections_per_address_max: u32 = 4_096,
+        advanced connections_per_address_max: u32 = 4_096,
         /// Connections to the etcd port, of which one certificate, or without TLS one address, gets seven eighths of
         /// what the others leave. Lowered until an eighth of the limit of open files is left beside all connections.
-        etcd_connections_max: u32 = 65_536,
+        advanced etcd_connections_max: u32 = 65_536,
         /// How long a new connection may take for its handshake, and again to begin speaking HTTP.
-        handshake_timeout_ms: u32 = 10_000,
+        advanced handshake_timeout_ms as "handshake-timeout": u32 = 10_000,
         /// How long a peer may leave its answers unread before its connection is closed.
-        write_timeout_ms: u32 = 60_000,
+        stable write_timeout_ms as "write-timeout": u32 = 60_000,
     }
 }
 
@@ -168,15 +168,15 @@ impl SecurityConfig {
             ));
         }
         let numbers = [
-            ("reload-interval-ms", self.reload_interval_ms),
+            ("reload-interval", self.reload_interval_ms),
             ("connections-max", self.connections_max),
             ("connections-per-address-max", self.connections_per_address_max),
             ("etcd-connections-max", self.etcd_connections_max),
-            ("handshake-timeout-ms", self.handshake_timeout_ms),
-            ("write-timeout-ms", self.write_timeout_ms),
+            ("handshake-timeout", self.handshake_timeout_ms),
+            ("write-timeout", self.write_timeout_ms),
         ];
         for (name, _) in numbers.iter().filter(|(_, number)| *number == 0) {
-            problems.push(format!("security.{name} is 0; it must be at least 1"));
+            problems.push(format!("security.{name} is 0; it must be greater than 0"));
         }
         problems.extend(
             self.limited_clients.iter().filter_map(|client| self.limited_client_problem(client)),

@@ -47,25 +47,28 @@ impl fmt::Display for ByteSize {
     }
 }
 
+/// A text that is not a size.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0:?} is not a size; write for example \"64MiB\"")]
+pub struct ParseSizeError(String);
+
 impl FromStr for ByteSize {
-    type Err = String;
+    type Err = ParseSizeError;
 
     /// Parses an integer and a binary unit: `B`, `KiB`, `MiB`, `GiB`, `TiB`. Units such as `MB` are refused because
     /// they are ambiguous. 0 needs no unit.
-    fn from_str(text: &str) -> Result<ByteSize, String> {
+    fn from_str(text: &str) -> Result<ByteSize, ParseSizeError> {
         let digits = text.len() - text.trim_start_matches(|byte: char| byte.is_ascii_digit()).len();
         let (number, unit) = text.split_at(digits);
         let unit = unit.trim_start();
         let factor = match UNITS.iter().find(|(name, _)| *name == unit) {
             Some((_, bytes)) => *bytes,
             None if unit == "B" || text == "0" => 1,
-            None => return Err(format!("{text:?} is not a size; write for example \"64MiB\"")),
+            None => return Err(ParseSizeError(text.to_string())),
         };
         let number: Option<u64> = number.parse().ok();
         let bytes = number.and_then(|number| number.checked_mul(factor));
-        bytes
-            .map(ByteSize)
-            .ok_or_else(|| format!("{text:?} is not a size; write for example \"64MiB\""))
+        bytes.map(ByteSize).ok_or_else(|| ParseSizeError(text.to_string()))
     }
 }
 

@@ -3,6 +3,8 @@
 use std::fmt::Display;
 use std::ops::RangeInclusive;
 
+use super::TimeUnit;
+
 /// Collects a section's problems, each as one sentence that begins with the key.
 #[derive(Debug)]
 pub struct SectionValidator {
@@ -25,6 +27,18 @@ impl SectionValidator {
         if !allowed.contains(&value) {
             self.report_out_of_range(name, &value, allowed.start(), allowed.end());
         }
+    }
+
+    /// Like `within`, for a count of `unit`. The problem shows the value and its limits as durations.
+    pub fn duration_within(
+        &mut self,
+        name: &str,
+        count: impl Into<u64>,
+        allowed: RangeInclusive<u64>,
+        unit: TimeUnit,
+    ) {
+        let allowed = unit.duration(*allowed.start())..=unit.duration(*allowed.end());
+        self.within(name, unit.duration(count.into()), allowed);
     }
 
     /// Like `within`, where the minimum depends on another setting. `reason` says how, for example `the value of

@@ -1,10 +1,15 @@
-//! What all sections of the configuration are made of: their declaration, sizes, range checks and suggestions.
+//! What all sections of the configuration are made of: their declaration, sizes, durations, range checks and
+//! suggestions.
 
 mod byte_size;
 mod check;
+mod duration;
 mod section;
 pub mod spelling;
 
-pub use byte_size::ByteSize;
+pub use byte_size::{ByteSize, ParseSizeError};
 pub use check::SectionValidator;
-pub use section::{Section, Setting};
+pub use duration::{
+    DEFAULT_TICK_MS, DurationField, ParseDurationError, ReadableDuration, TimeUnit,
+};
+pub use section::{Section, Setting, Stability};

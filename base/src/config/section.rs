@@ -3,15 +3,25 @@
 use serde::Serialize;
 use serde_json::Value;
 
+use super::{DEFAULT_TICK_MS, DurationField, TimeUnit};
+
 /// Declares the struct of a section, its `Default`, and its part of the reference. **Users read the doc comments**, so
 /// each is one paragraph that names keys, not fields. Only those under `without keys` are not shown.
+///
+/// Each setting is `stable` or `advanced` (see [`Stability`]).
+///
+/// A duration is an integer field whose name has its unit: `_ms`, `_seconds` or `_ticks`. `as` gives the name under
+/// which users write it as text, such as `"10s"`. Serde knows only the field, which is what processes store and send to
+/// each other; the text is converted where users enter and read it.
 ///
 /// ```text
 /// section! {
 ///     /// The cache of a store.
 ///     pub struct CacheConfig in "cache" {
 ///         /// Memory for all entries.
-///         size_max: ByteSize = ByteSize::mib(64),
+///         stable size_max: ByteSize = ByteSize::mib(64),
+///         /// The time between evictions.
+///         advanced eviction_ms as "eviction-interval": u64 = 10_000,
 ///     }
 ///     without keys {
 ///         /// Set by the program; a file cannot name it.
@@ -21,10 +31,15 @@ use serde_json::Value;
 /// ```
 #[macro_export]
 macro_rules! section {
+    (@stability stable) => { $crate::config::Stability::Stable };
+    (@stability advanced) => { $crate::config::Stability::Advanced };
     (
         $(#[doc = $about:literal])+
         pub struct $config:ident in $name:literal {
-            $($(#[doc = $text:literal])+ $field:ident: $type:ty = $default:expr,)+
+            $(
+                $(#[doc = $text:literal])+
+                $stability:ident $field:ident $(as $duration_name:literal)?: $type:ty = $default:expr,
+            )+
         }
         $(without keys {
             $($(#[$comment:meta])+ $skipped:ident: $skipped_type:ty = $skipped_default:expr,)+
@@ -52,9 +67,16 @@ macro_rules! section {
             pub fn reference() -> $crate::config::Section {
                 use $crate::config::{Section, Setting};
                 let defaults = Self::default();
-                let settings = vec![
-                    $(Setting::new($name, stringify!($field), &defaults.$field, concat!($($text),+)),)+
-                ];
+                let settings = vec![$(
+                    Setting::new(
+                        $name,
+                        stringify!($field),
+                        $crate::section!(@stability $stability),
+                        &defaults.$field,
+                        concat!($($text),+),
+                    )
+                    $(.into_duration($duration_name, defaults.$field, <$type>::MAX))?,
+                )+];
                 Section { name: $name, about: concat!($($about),+).trim(), settings }
             }
         }
@@ -72,6 +94,15 @@ pub struct Section {
     pub settings: Vec<Setting>,
 }
 
+/// What `docs/reference/compatibility.md` promises about a setting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Stability {
+    /// It keeps its meaning, and is removed only after a release in which it was deprecated.
+    Stable,
+    /// A minor release may change or remove it.
+    Advanced,
+}
+
 /// One line of the configuration reference.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Setting {
@@ -79,6 +110,12 @@ pub struct Setting {
     pub section: &'static str,
     /// The key in that table.
     pub name: String,
+    /// The name that serde uses. It differs from `name` only for a duration, where it includes the unit and takes an
+    /// integer. Release 0.1.0 has only this name, so it is accepted wherever `name` is.
+    pub wire_name: String,
+    /// How to convert the value, if this is a duration.
+    pub duration: Option<DurationField>,
+    pub stability: Stability,
     /// As a TOML value.
     pub default: String,
     /// What it does and when to change it.
@@ -90,6 +127,7 @@ impl Setting {
     pub fn new(
         section: &'static str,
         field: &str,
+        stability: Stability,
         default: &impl Serialize,
         comment: &'static str,
     ) -> Setting {
@@ -100,6 +138,48 @@ impl Setting {
             }
             value => value.to_string(),
         };
-        Setting { section, name: field.replace('_', "-"), default, description: comment.trim() }
+        let name = field.replace('_', "-");
+        Setting {
+            section,
+            wire_name: name.clone(),
+            name,
+            duration: None,
+            stability,
+            default,
+            description: comment.trim(),
+        }
+    }
+
+    /// Makes this a duration that users write under `name`.
+    pub fn into_duration<T: Into<u64>>(self, name: &str, default: T, count_max: T) -> Setting {
+        let unit = self.wire_name.split('-').find_map(|word| match word {
+            "ms" => Some(TimeUnit::Milliseconds),
+            "seconds" => Some(TimeUnit::Seconds),
+            "ticks" => Some(TimeUnit::Ticks { tick_ms: DEFAULT_TICK_MS }),
+            _ => None,
+        });
+        let unit = unit.expect("the name of a duration's field includes its unit");
+
+        Setting {
+            name: name.to_string(),
+            duration: Some(DurationField { unit, count_max: count_max.into() }),
+            default: format!("\"{}\"", unit.duration(default.into())),
+            ..self
+        }
+    }
+
+    /// Whether `name` is either of its names.
+    pub fn is_named(&self, name: &str) -> bool {
+        self.name == name || self.wire_name == name
+    }
+
+    /// Returns the name with its section.
+    pub fn key(&self) -> String {
+        format!("{}.{}", self.section, self.name)
+    }
+
+    /// Returns the wire name with its section.
+    pub fn wire_key(&self) -> String {
+        format!("{}.{}", self.section, self.wire_name)
     }
 }

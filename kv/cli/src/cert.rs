@@ -9,6 +9,7 @@ use skerry_server::config::address::{
     host_of, is_loopback, normalize_address, normalize_scheduler_address,
 };
 
+use crate::duration_flags::parse_validity_days;
 use crate::error::{Error, Result};
 use crate::process::print_stdout;
 use crate::ready_file::shell_quote;
@@ -21,8 +22,9 @@ pub(super) struct Arguments {
     /// The folder of certificates. The authority's key is kept beside it, in DIR-authority
     #[arg(long, global = true, default_value = "certs", value_name = "DIR")]
     dir: PathBuf,
-    /// How long new certificates are valid
-    #[arg(long, global = true, default_value_t = DEFAULT_VALIDITY_DAYS, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=3_650))]
+    /// How long new certificates are valid, in days, such as 90d
+    #[arg(long = "validity", alias = "days", global = true, default_value_t = DEFAULT_VALIDITY_DAYS)]
+    #[arg(value_name = "TIME", value_parser = parse_validity_days)]
     days: u64,
     #[command(subcommand)]
     command: Command,

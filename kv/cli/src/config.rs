@@ -55,7 +55,7 @@ pub(super) fn run(command: Command) -> Result<()> {
             }
         }
         Command::Explain { keys } => {
-            print_stdout(&reference::explain_keys(&keys).map_err(Error)?);
+            print_stdout(&reference::explain_keys(&keys)?);
         }
         Command::Reference => print_stdout(&reference::markdown()),
         Command::Default => print_stdout(&reference::default_toml()),

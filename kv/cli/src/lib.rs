@@ -16,6 +16,7 @@
 //! | `process` | the runtime, the standard output and the signals of this process |
 //! | `progress` | the progress of a long command |
 //! | `ready_file` | the file that says that a cluster is ready |
+//! | `duration_flags` | parsers for flags that take a duration |
 //! | `tls_flags` | `--cacert`, `--cert` and `--key` |
 //! | `flags` | the flags that several commands share |
 //! | `cert` | `skerry cert` |
@@ -61,6 +62,7 @@ mod cert;
 mod config;
 mod ctl;
 mod demo;
+mod duration_flags;
 pub mod error;
 mod etcd_port;
 mod flags;

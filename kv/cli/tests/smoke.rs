@@ -50,7 +50,7 @@ fn three_nodes_with_tls_serve_on_when_one_is_killed() {
     let certs = ground.path("certs");
     Launcher::new("cert").arg("create").flag("--dir", &certs).run_to_end().assert_success();
     let all = [(); 3].map(|()| Addresses::free());
-    let quick = ground.write_file("quick.toml", "[server]\nstore-heartbeat-interval-ms = 200\n");
+    let quick = ground.write_file("quick.toml", "[server]\nstore-heartbeat-interval = '200ms'\n");
     let start = |ports: Addresses| {
         Launcher::new("node")
             .flag("--join", all.map(|it| it.scheduler.to_string()).join(","))

@@ -25,7 +25,7 @@ const RECENT_TEXT_CHARS_MAX: usize = 512;
 
 /// Those lines as JSON, by level.
 static RECENT_LINES: Mutex<BTreeMap<Level, VecDeque<String>>> = Mutex::new(BTreeMap::new());
-/// The level that replaces the configured one, as [`FindingLevel::as_usize`]; 0 for none.
+/// The level that replaces the configured one, as [`Level::as_usize`]; 0 for none.
 static LEVEL_OVERRIDE: AtomicUsize = AtomicUsize::new(0);
 
 /// The lowest severity that is logged.
@@ -83,12 +83,12 @@ skerry_base::section! {
     pub struct LogConfig in "log" {
         /// The minimum log level: `error`, `warn`, `info` or `debug`. A playground uses `warn` unless this or
         /// `--log-level` is given.
-        level: LogLevel = LogLevel::default(),
+        stable level: LogLevel = LogLevel::default(),
         /// `text` for people or `json` for machines, one object per line.
-        format: LogFormat = LogFormat::default(),
+        stable format: LogFormat = LogFormat::default(),
         /// Hides keys and values of users in the log, in error texts and in `/status`. `false` shows them, and
         /// `"marker"` shows them between ‹ and ›, so that they can be removed before a log is passed on.
-        redact: Redact = Redact::Hide(true),
+        stable redact: Redact = Redact::Hide(true),
     }
 }
 
@@ -200,6 +200,9 @@ impl std::fmt::Display for Escaped<'_> {
 struct JsonDrain<W: Write> {
     output: Mutex<W>,
 }
+
+// slog requires this of a root drain. After a panic, the output has at worst an incomplete line.
+impl<W: Write> std::panic::RefUnwindSafe for JsonDrain<W> {}
 
 impl<W: Write> JsonDrain<W> {
     fn new(output: W) -> JsonDrain<W> {

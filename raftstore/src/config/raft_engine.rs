@@ -8,17 +8,17 @@ skerry_base::section! {
     /// The raft log of a store.
     pub struct RaftEngineConfig in "raft-engine" {
         /// Keep the raft log in raft-engine. `false` keeps it in a RocksDB of its own.
-        enable: bool = true,
+        advanced enable: bool = true,
         /// Size of the log files at which old ones are cleared; regions that hold them back are compacted. At least
         /// twice `target-file-size`.
-        purge_threshold: ByteSize = ByteSize::mib(512),
+        advanced purge_threshold: ByteSize = ByteSize::mib(512),
         /// Size at which a new log file is started.
-        target_file_size: ByteSize = ByteSize::mib(32),
+        advanced target_file_size: ByteSize = ByteSize::mib(32),
         /// Threads that read the log when the store starts.
-        recovery_threads: u32 = 2,
+        advanced recovery_threads: u32 = 2,
         /// Batches of log entries above this size are compressed with lz4. 0 turns it off, which saves processor time.
         /// Set it to 8 KiB if the disk is the limit.
-        batch_compression_threshold: ByteSize = ByteSize(0),
+        advanced batch_compression_threshold: ByteSize = ByteSize(0),
     }
 }
 

@@ -1,7 +1,8 @@
-//! `[raftstore]`: replication. Times are in ticks, so that the simulator can control them.
+//! `[raftstore]`: replication. The fields count time in ticks, so that the simulator can control them.
 
 use serde::{Deserialize, Serialize};
-use skerry_base::config::{ByteSize, SectionValidator};
+use skerry_base::config::TimeUnit::{Milliseconds, Ticks};
+use skerry_base::config::{ByteSize, DEFAULT_TICK_MS, SectionValidator};
 use skerry_proto::nodepb;
 
 use crate::Result;
@@ -31,108 +32,109 @@ impl From<RawBoundaries> for nodepb::RawBoundaries {
 skerry_base::section! {
     /// Replication: raft groups, their logs, splits and snapshots.
     pub struct RaftConfig in "raftstore" {
-        /// Milliseconds per tick, the unit of all times here. Must be the same on every store of a cluster, because
-        /// leases depend on it.
-        tick_ms: u64 = 100,
+        /// The length of a tick. The other durations of this section are rounded up to whole ticks, and their defaults
+        /// and limits scale with it. Must be the same on every store of a cluster, because leases depend on it.
+        advanced tick_ms as "tick-interval": u64 = DEFAULT_TICK_MS,
         /// Ticks between two heartbeats of a leader.
-        heartbeat_ticks: usize = 2,
+        advanced heartbeat_ticks: usize = 2,
         /// Minimum election timeout in ticks; the maximum is twice that. Smaller values replace a dead leader sooner
         /// and a slow one too often. Must be the same on every store.
-        election_ticks: usize = 10,
+        advanced election_ticks: usize = 10,
         /// Raft worker threads; regions are spread over them. 0: one to sixteen, by the cores.
-        workers: usize = 0,
+        advanced workers: usize = 0,
         /// Threads that apply committed writes to the data engine. 0: as for `workers`.
-        apply_workers: usize = 0,
+        advanced apply_workers: usize = 0,
         /// Messages that a worker takes at a time.
-        batch_messages_max: usize = 256,
+        advanced batch_messages_max: usize = 256,
         /// Bytes of raft messages that may queue for one raft worker. Further messages are dropped and counted; the
         /// sender retries. At least `message-size-max`.
-        messages_waiting_size_max: ByteSize = ByteSize::mib(64),
+        advanced messages_waiting_size_max: ByteSize = ByteSize::mib(64),
         /// Bytes of entries that each raft worker may have in flight to the raft log. Beyond that it takes no more from
         /// raft until the disk has caught up.
-        log_waiting_size_max: ByteSize = ByteSize::mib(64),
+        advanced log_waiting_size_max: ByteSize = ByteSize::mib(64),
         /// The same for committed entries on their way to the data engine.
-        apply_waiting_size_max: ByteSize = ByteSize::mib(64),
+        advanced apply_waiting_size_max: ByteSize = ByteSize::mib(64),
         /// Bytes of log entries in one raft message; a longer entry goes alone.
-        message_size_max: ByteSize = ByteSize::mib(1),
+        advanced message_size_max: ByteSize = ByteSize::mib(1),
         /// Unacknowledged append messages that may be in flight to one replica.
-        inflight_messages_max: usize = 256,
+        advanced inflight_messages_max: usize = 256,
         /// Bytes of committed entries of one region that are applied at a time.
-        apply_size_max: ByteSize = ByteSize::mib(16),
+        advanced apply_size_max: ByteSize = ByteSize::mib(16),
         /// Bytes of old log entries that each raft worker may have in flight to lagging replicas, over all regions.
         /// Larger values speed up catch-up at the expense of other traffic.
-        catch_up_size_max: ByteSize = ByteSize::mib(8),
+        advanced catch_up_size_max: ByteSize = ByteSize::mib(8),
         /// Bytes of the newest log entries of one region that its leader keeps in memory.
-        entry_cache_size: ByteSize = ByteSize::mib(4),
+        advanced entry_cache_size: ByteSize = ByteSize::mib(4),
         /// The same limit for all regions together. Beyond it, applied entries are evicted at once.
-        entry_caches_size_max: ByteSize = ByteSize::mib(64),
-        /// Ticks between checks of a region's log length.
-        log_gc_ticks: u64 = 30,
-        /// Ticks between purges of log files that hold no live entries.
-        log_purge_ticks: u64 = 100,
+        advanced entry_caches_size_max: ByteSize = ByteSize::mib(64),
+        /// The time between checks of a region's log length.
+        advanced log_gc_ticks as "log-gc-interval": u64 = 30,
+        /// The time between purges of log files that hold no live entries.
+        advanced log_purge_ticks as "log-purge-interval": u64 = 100,
         /// Number of fully replicated entries at which the log is truncated.
-        log_gc_threshold: u64 = 50,
+        advanced log_gc_threshold: u64 = 50,
         /// Number of entries at which the log is truncated even if a replica still needs them; that replica then gets a
         /// snapshot.
-        log_gc_count_max: u64 = 72_000,
+        advanced log_gc_count_max: u64 = 72_000,
         /// The same limit in bytes. Below the size of a region, the snapshot costs more than the entries would have.
-        log_gc_size_max: ByteSize = ByteSize::mib(72),
+        advanced log_gc_size_max: ByteSize = ByteSize::mib(72),
         /// Bytes written to a region before its size is checked again.
-        split_check_size: ByteSize = ByteSize::mib(6),
+        advanced split_check_size: ByteSize = ByteSize::mib(6),
         /// How fast regions are read to learn their size after a start, a split or deletes. Only measured regions are
         /// merged; 0 measures none.
-        measure_bytes_per_second: ByteSize = ByteSize::mib(16),
+        advanced measure_bytes_per_second: ByteSize = ByteSize::mib(16),
         /// Target size of the parts when a region is split.
-        split_size: ByteSize = ByteSize::mib(96),
+        stable split_size: ByteSize = ByteSize::mib(96),
         /// Size above which a region is split. The size of a large region is estimated from samples, to within a few
         /// percent. At least `split-size`.
-        region_size_max: ByteSize = ByteSize::mib(144),
+        stable region_size_max: ByteSize = ByteSize::mib(144),
         /// Target number of commit records per part when a region is split for having too many.
-        split_keys: u64 = 960_000,
+        advanced split_keys: u64 = 960_000,
         /// Number of transaction commit records above which a region is split. Raw keys do not count: they are split
         /// by size alone. At least `split-keys`.
-        region_keys_max: u64 = 1_440_000,
+        advanced region_keys_max: u64 = 1_440_000,
         /// Whether regions of API version 1 are split between raw keys that share their first eight bytes, which breaks
         /// TiKV's transactional clients there. `allow`: yes. `keep`: only under a prefix that is already split.
         /// `remove`: no, and such regions are merged, whatever their size. Should be the same on every store.
-        raw_boundaries: RawBoundaries = RawBoundaries::Keep,
+        stable raw_boundaries: RawBoundaries = RawBoundaries::Keep,
         /// Whether the right part of a split keeps the region's id; otherwise the left part does.
-        right_derive: bool = true,
-        /// Ticks a read may wait for the other replicas.
-        read_wait_ticks: u64 = 50,
-        /// Ticks after which an undecided write is reported as unknown, if its replica has lost leadership. Until then
-        /// it occupies capacity that other writes could use.
-        unknown_after_ticks: u64 = 50,
-        /// Ticks without disk progress after which the store transfers its leaders to other stores.
-        hang_ticks: u64 = 20,
-        /// Ticks without disk progress after which the process exits, so that its supervisor can restart it. 0: never.
-        hang_ticks_max: u64 = 600,
+        advanced right_derive: bool = true,
+        /// How long a read may wait for the other replicas.
+        advanced read_wait_ticks as "read-wait-timeout": u64 = 50,
+        /// The time after which an undecided write is reported as unknown, if its replica has lost leadership. Until
+        /// then it occupies capacity that other writes could use.
+        advanced unknown_after_ticks as "undecided-write-timeout": u64 = 50,
+        /// The time without disk progress after which the store transfers its leaders to other stores.
+        advanced hang_ticks as "hang-timeout": u64 = 20,
+        /// The time without disk progress after which the process exits, so that its supervisor can restart it. 0:
+        /// never.
+        advanced hang_ticks_max as "hang-exit-timeout": u64 = 600,
         /// Whether a leader serves reads locally while it holds a lease. `false` confirms every read with a quorum: for
         /// machines whose clocks cannot be trusted, such as those that are paused and migrated while they run.
-        lease_reads: bool = true,
-        /// Ticks without a leader after which a replica asks whether it still belongs to its region.
-        stale_peer_ticks: u64 = 600,
-        /// Ticks between a leader's reports to the scheduler when nothing has changed. A sleeping region with nothing
-        /// new sends only every fifth report; an awake one reports every `server.region-heartbeat-interval-ms` if that
-        /// is shorter.
-        report_ticks: u64 = 600,
-        /// Ticks without reads and writes after which a region's replicas stop sending heartbeats. The next request
+        stable lease_reads: bool = true,
+        /// The time without a leader after which a replica asks whether it still belongs to its region.
+        advanced stale_peer_ticks as "stale-peer-timeout": u64 = 600,
+        /// The time between a leader's reports to the scheduler when nothing has changed. A sleeping region with
+        /// nothing new sends only every fifth report; an awake one reports every `server.region-heartbeat-interval` if
+        /// that is shorter.
+        advanced report_ticks as "report-interval": u64 = 600,
+        /// The time without reads and writes after which a region's replicas stop sending heartbeats. The next request
         /// wakes them. 0: they never stop.
-        hibernate_after_ticks: u64 = 10,
+        advanced hibernate_after_ticks as "hibernate-after": u64 = 10,
         /// Snapshots of regions that are built at once; each holds back disk space.
-        snapshot_generating_max: usize = 2,
+        advanced snapshot_generating_max: usize = 2,
         /// Snapshots that are sent to other stores at once.
-        snapshot_sending_max: usize = 8,
+        advanced snapshot_sending_max: usize = 8,
         /// Snapshots that are received from other stores at once.
-        snapshot_receiving_max: usize = 8,
+        advanced snapshot_receiving_max: usize = 8,
         /// Snapshots that are loaded into the data engine at once.
-        snapshot_applying_max: usize = 2,
+        advanced snapshot_applying_max: usize = 2,
         /// Bytes per second for each of building, sending and receiving snapshots: at least 64 KiB. `0B` is no limit.
-        snapshot_bytes_per_second: ByteSize = ByteSize::mib(100),
-        /// Ticks between sweeps for unneeded snapshot files.
-        snapshot_collect_ticks: u64 = 300,
-        /// Ticks to keep snapshot files that a queued message or a replica may still need.
-        snapshot_keep_ticks: u64 = 6_000,
+        stable snapshot_bytes_per_second: ByteSize = ByteSize::mib(100),
+        /// The time between sweeps for unneeded snapshot files.
+        advanced snapshot_collect_ticks as "snapshot-gc-interval": u64 = 300,
+        /// How long to keep snapshot files that a queued message or a replica may still need.
+        advanced snapshot_keep_ticks as "snapshot-retention": u64 = 6_000,
     }
     without keys {
         /// Largest log entry; a larger write is refused. The binary derives it from `storage.entry-size-max`, so it has
@@ -198,7 +200,8 @@ impl RaftConfig {
     /// Returns one sentence per invalid value.
     pub fn problems(&self) -> Vec<String> {
         let mut check = SectionValidator::new(Self::SECTION);
-        check.within("tick-ms", self.tick_ms, 10..=10_000);
+        let ticks = Ticks { tick_ms: self.tick_ms };
+        check.duration_within("tick-interval", self.tick_ms, 10..=10_000, Milliseconds);
         check.within("heartbeat-ticks", self.heartbeat_ticks, 1..=100);
         let election = self.heartbeat_ticks.saturating_mul(3)..=1_000;
         let reason = "three times heartbeat-ticks";
@@ -226,8 +229,8 @@ impl RaftConfig {
         check.within("entry-caches-size-max", self.entry_caches_size_max, caches);
         let log = ByteSize::kib(1)..=ByteSize::gib(64);
         check.within("log-gc-size-max", self.log_gc_size_max, log);
-        check.within("log-gc-ticks", self.log_gc_ticks, 1..=1_000_000);
-        check.within("log-purge-ticks", self.log_purge_ticks, 1..=1_000_000);
+        check.duration_within("log-gc-interval", self.log_gc_ticks, 1..=1_000_000, ticks);
+        check.duration_within("log-purge-interval", self.log_purge_ticks, 1..=1_000_000, ticks);
         check.within("log-gc-threshold", self.log_gc_threshold, 1..=1_000_000);
         let counts = self.log_gc_threshold..=1_000_000_000;
         let reason = "the value of log-gc-threshold";
@@ -240,25 +243,40 @@ impl RaftConfig {
         let keys = self.split_keys.max(2)..=1_000_000_000;
         let reason = "the value of split-keys";
         check.at_least("region-keys-max", self.region_keys_max, keys, reason);
-        check.within("read-wait-ticks", self.read_wait_ticks, 1..=1_000_000);
-        check.within("unknown-after-ticks", self.unknown_after_ticks, 1..=1_000_000);
-        check.within("hang-ticks", self.hang_ticks, 5..=1_000_000);
-        let end = self.hang_ticks..=10_000_000;
+        check.duration_within("read-wait-timeout", self.read_wait_ticks, 1..=1_000_000, ticks);
+        check.duration_within(
+            "undecided-write-timeout",
+            self.unknown_after_ticks,
+            1..=1_000_000,
+            ticks,
+        );
+        check.duration_within("hang-timeout", self.hang_ticks, 5..=1_000_000, ticks);
+        let end = ticks.duration(self.hang_ticks)..=ticks.duration(10_000_000);
         if self.hang_ticks_max > 0 {
-            let reason = "the value of hang-ticks, or 0";
-            check.at_least("hang-ticks-max", self.hang_ticks_max, end, reason);
+            let reason = "the value of hang-timeout, or 0";
+            check.at_least("hang-exit-timeout", ticks.duration(self.hang_ticks_max), end, reason);
         }
-        check.within("stale-peer-ticks", self.stale_peer_ticks, 20..=10_000_000);
-        check.within("report-ticks", self.report_ticks, 1..=1_000_000);
-        check.within("hibernate-after-ticks", self.hibernate_after_ticks, 0..=1_000_000);
+        check.duration_within("stale-peer-timeout", self.stale_peer_ticks, 20..=10_000_000, ticks);
+        check.duration_within("report-interval", self.report_ticks, 1..=1_000_000, ticks);
+        check.duration_within("hibernate-after", self.hibernate_after_ticks, 0..=1_000_000, ticks);
         check.within("snapshot-generating-max", self.snapshot_generating_max, 1..=1_024);
         check.within("snapshot-sending-max", self.snapshot_sending_max, 1..=1_024);
         check.within("snapshot-receiving-max", self.snapshot_receiving_max, 1..=1_024);
         check.within("snapshot-applying-max", self.snapshot_applying_max, 1..=1_024);
         let rate = ByteSize(0)..=ByteSize::gib(1_024);
         check.within("snapshot-bytes-per-second", self.snapshot_bytes_per_second, rate);
-        check.within("snapshot-collect-ticks", self.snapshot_collect_ticks, 1..=1_000_000);
-        check.within("snapshot-keep-ticks", self.snapshot_keep_ticks, 10..=10_000_000);
+        check.duration_within(
+            "snapshot-gc-interval",
+            self.snapshot_collect_ticks,
+            1..=1_000_000,
+            ticks,
+        );
+        check.duration_within(
+            "snapshot-retention",
+            self.snapshot_keep_ticks,
+            10..=10_000_000,
+            ticks,
+        );
         check.problems
     }
 }

@@ -25,55 +25,55 @@ skerry_base::section! {
     pub struct RocksConfig in "rocksdb" {
         /// Memory for blocks read from table files, shared by all column families. It grows with use. The first thing
         /// to raise when there is memory to spare.
-        block_cache_size: ByteSize = ByteSize::mib(128),
+        stable block_cache_size: ByteSize = ByteSize::mib(128),
         /// Memory for the newest writes of one column family (`default`, `write` and `raw`; `lock` takes a sixteenth,
         /// `raft` a thirty-second). When it is full it becomes a table file.
-        write_buffer_size: ByteSize = ByteSize::mib(32),
+        advanced write_buffer_size: ByteSize = ByteSize::mib(32),
         /// How many write buffers a column family may have, the one being filled included. Writers wait when all others
         /// are still being written out.
-        write_buffers_max: u32 = 4,
+        advanced write_buffers_max: u32 = 4,
         /// Memory for all write buffers of all column families. Near it the largest is written out early. At least
         /// `write-buffer-size`.
-        write_buffers_total_size: ByteSize = ByteSize::mib(128),
+        advanced write_buffers_total_size: ByteSize = ByteSize::mib(128),
         /// Table files kept open. The server lowers it when the limit of the operating system leaves less.
-        open_files_max: u32 = 512,
+        advanced open_files_max: u32 = 512,
         /// Threads for flushes and compactions.
-        background_jobs_max: u32 = 2,
+        advanced background_jobs_max: u32 = 2,
         /// Compression by level: `none`, `lz4` or `zstd`. The first entry is for level 0, the second for the first
         /// level below it that is in use.
-        compression_per_level: [Compression; LEVELS] = {
+        advanced compression_per_level: [Compression; LEVELS] = {
             use Compression::{Lz4, None};
             [None, None, Lz4, Lz4, Lz4, Lz4, Lz4]
         },
         /// Compression of the last level, where most of the data lies. `zstd` saves disk for more processor time.
-        bottommost_compression: Compression = Compression::Lz4,
+        advanced bottommost_compression: Compression = Compression::Lz4,
         /// Unit in which table files are read, compressed and cached.
-        block_size: ByteSize = ByteSize::kib(16),
+        advanced block_size: ByteSize = ByteSize::kib(16),
         /// Bits of Bloom filter for each key, in `write` for all its versions together; they save disk reads for keys
         /// that are not there. 0 turns the filters off.
-        bloom_filter_bits: u32 = 10,
+        advanced bloom_filter_bits: u32 = 10,
         /// Size at which compaction starts a new table file.
-        target_file_size: ByteSize = ByteSize::mib(16),
+        advanced target_file_size: ByteSize = ByteSize::mib(16),
         /// Size of the first level below level 0. Each level is ten times the one above it.
-        level_base_size: ByteSize = ByteSize::mib(128),
+        advanced level_base_size: ByteSize = ByteSize::mib(128),
         /// Files in level 0 of one column family at which writers are slowed down.
-        level0_slowdown_files: u32 = 20,
+        advanced level0_slowdown_files: u32 = 20,
         /// Files in level 0 of one column family at which writers wait. At least `level0-slowdown-files`.
-        level0_stop_files: u32 = 36,
+        advanced level0_stop_files: u32 = 36,
         /// Bytes awaiting compaction at which writers are slowed down.
-        pending_compaction_slowdown_size: ByteSize = ByteSize::gib(64),
+        advanced pending_compaction_slowdown_size: ByteSize = ByteSize::gib(64),
         /// Bytes awaiting compaction at which writers wait. At least `pending-compaction-slowdown-size`.
-        pending_compaction_stop_size: ByteSize = ByteSize::gib(256),
+        advanced pending_compaction_stop_size: ByteSize = ByteSize::gib(256),
         /// Table files are passed to the disk in steps of this size while they are written, which smooths the load. 0
         /// leaves it to the operating system.
-        bytes_per_sync: ByteSize = ByteSize::mib(1),
+        advanced bytes_per_sync: ByteSize = ByteSize::mib(1),
         /// The same for the write-ahead log. It does not make a write durable.
-        wal_bytes_per_sync: ByteSize = ByteSize::kib(512),
+        advanced wal_bytes_per_sync: ByteSize = ByteSize::kib(512),
         /// Size of all write-ahead logs, which bounds how much a restart has to replay. At least `write-buffer-size`.
-        wal_total_size_max: ByteSize = ByteSize::mib(256),
+        advanced wal_total_size_max: ByteSize = ByteSize::mib(256),
         /// Keeps transactional values of 32 KiB or more out of compactions. See [large
         /// values](../operate/sizing.md#large-values).
-        enable_blob_files: bool = false,
+        advanced enable_blob_files: bool = false,
     }
     without keys {
         /// Largest compaction; one needs as much free space again while it runs. `None` means 25 files. Set only for

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 use serde::{Serialize, de};
-use skerry_base::config::ByteSize;
+use skerry_base::config::{ByteSize, Section};
 
 use super::*;
 
@@ -16,7 +16,7 @@ fn sizes_print_in_the_largest_unit_that_fits_whole() {
 #[test]
 fn sizes_that_could_mean_two_things_are_refused() {
     for text in ["", "64", "64MB", "64M", "1.5GiB", "-1KiB", "MiB", "64 mib", "99999999TiB"] {
-        let refused = text.parse::<ByteSize>().expect_err(text);
+        let refused = text.parse::<ByteSize>().expect_err(text).to_string();
         assert!(refused.contains("is not a size"), "{refused}");
     }
     assert_eq!("64 MiB".parse(), Ok(ByteSize::mib(64)));
@@ -78,7 +78,7 @@ fn all_that_is_wrong_is_said_at_once_with_its_reason() {
         ..RaftConfig::default()
     };
     let expected = [
-        "raftstore.tick-ms is 1; it must be from 10 to 10000",
+        "raftstore.tick-interval is 1ms; it must be from 10ms to 10s",
         "raftstore.region-size-max is 10MiB; it must be from 96MiB (the value of split-size) to 64GiB",
     ];
     assert_eq!(config.problems(), expected);
@@ -95,7 +95,7 @@ fn a_limit_that_is_itself_wrong_is_the_only_problem() {
 }
 
 /// Returns a section's numeric keys that have no upper limit, and those that allow 0.
-fn unlimited<C>(section: &str, problems: fn(&C) -> Vec<String>) -> [Vec<String>; 2]
+fn unlimited<C>(section: &Section, problems: fn(&C) -> Vec<String>) -> [Vec<String>; 2]
 where
     C: Default + Serialize + de::DeserializeOwned,
 {
@@ -115,7 +115,9 @@ where
         let mut table = defaults.clone();
         table.insert(name.to_string(), value);
         let Ok(config) = table.try_into::<C>() else { return true };
-        problems(&config).iter().any(|said| said.starts_with(&format!("{section}.{name} is ")))
+        let setting = section.settings.iter().find(|setting| setting.wire_name == name);
+        let key = setting.expect("every field is declared").key();
+        problems(&config).iter().any(|said| said.starts_with(&format!("{key} is ")))
     };
     let numbers: Vec<_> = defaults.iter().filter(|(_, value)| is_number(value)).collect();
     let names = |value: &dyn Fn(&toml::Value) -> toml::Value| -> Vec<String> {
@@ -131,13 +133,13 @@ where
 #[test]
 fn every_number_has_limits_and_is_0_only_where_that_means_something() {
     let nothing: [Vec<String>; 2] = Default::default();
-    let [most, zero] = unlimited(RocksConfig::SECTION, RocksConfig::problems);
+    let [most, zero] = unlimited(&RocksConfig::reference(), RocksConfig::problems);
     assert_eq!(most, nothing[0]);
     assert_eq!(zero, ["bloom-filter-bits", "bytes-per-sync", "wal-bytes-per-sync"]);
-    let [most, zero] = unlimited(RaftEngineConfig::SECTION, RaftEngineConfig::problems);
+    let [most, zero] = unlimited(&RaftEngineConfig::reference(), RaftEngineConfig::problems);
     assert_eq!(most, nothing[0]);
     assert_eq!(zero, ["batch-compression-threshold"]);
-    let [most, zero] = unlimited(RaftConfig::SECTION, RaftConfig::problems);
+    let [most, zero] = unlimited(&RaftConfig::reference(), RaftConfig::problems);
     // These only control how much existing data is batched, cached or waited for.
     let free =
         ["apply-size-max", "entry-cache-size", "measure-bytes-per-second", "split-check-size"];

@@ -5,11 +5,11 @@
 //! if two followers stored it much sooner.
 //!
 //! 1. On every tick, each raft worker checks whether the log writer and the apply workers have completed any of its
-//!    outstanding tasks ([`crate::message::credits`]). After `hang-ticks` ticks without progress, the disk *hangs*.
+//!    outstanding tasks ([`crate::message::credits`]). After `hang-timeout` without progress, the disk *hangs*.
 //! 2. The log writer times its syncs, and stores exchange the mean in their heartbeats ([`crate::store`]). A disk is
 //!    *slow* if another store's is much faster.
 //! 3. Leaders on a hung or slow disk transfer leadership to a healthy store ([`crate::peer`], module `hand_over`).
-//! 4. After `hang-ticks-max` ticks the process exits without touching the disk ([`crate::store::threads`]). A restart
+//! 4. After `hang-exit-timeout` the process exits without touching the disk ([`crate::store::threads`]). A restart
 //!    may help, and the supervisor sees the failure.
 //!
 //! Hangs are measured in ticks rather than time, so a suspended machine is not mistaken for a hung disk.

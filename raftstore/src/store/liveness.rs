@@ -126,7 +126,7 @@ impl LivenessTracker {
         let is_news = std::mem::replace(&mut neighbour.election_ms, election_ms) != election_ms;
         if is_news && election_ms != 0 && election_ms != own {
             warn!(self.environment.logger, "another store has a different election timeout: a leader may \
-                answer reads after it was replaced; give all stores the same tick-ms and election-ticks";
+                answer reads after it was replaced; give all stores the same tick-interval and election-ticks";
                 "store" => store.get(), "its_ms" => election_ms, "own_ms" => own);
             StoreCounters::add(&self.environment.counters.election_timeout_mismatches, 1);
         }

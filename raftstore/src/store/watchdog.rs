@@ -1,6 +1,6 @@
 //! Terminates the process when the store stops making progress.
 //!
-//! The watchdog runs on the tick thread and never waits for the disk or a worker. It fires after `hang-ticks-max` ticks
+//! The watchdog runs on the tick thread and never waits for the disk or a worker. It fires after `hang-exit-timeout`
 //! in which the disk completed nothing ([`crate::shared::disk_health`]) or a raft worker consumed no tick (the worker
 //! may itself be blocked on the disk, unable to report it). A restart is then the best option: the other stores elected
 //! new leaders long ago.
@@ -32,10 +32,13 @@ impl Watchdog {
         }
         let is_over = |ticks: u64| self.ticks_max > 0 && ticks >= self.ticks_max;
         if is_over(disk.stalled_ticks()) {
-            return Some("the disk has made no progress for too long (raftstore.hang-ticks-max)");
+            return Some(
+                "the disk has made no progress for too long (raftstore.hang-exit-timeout)",
+            );
         }
         let is_stuck = self.stalled_ticks.iter().any(|ticks| is_over(*ticks));
-        is_stuck.then_some("a raft worker is stuck, perhaps on the disk (raftstore.hang-ticks-max)")
+        is_stuck
+            .then_some("a raft worker is stuck, perhaps on the disk (raftstore.hang-exit-timeout)")
     }
 }
 

@@ -29,7 +29,7 @@ use crate::cluster::overrides::{OverridesChange, OverridesStatus};
 use crate::cluster::{Cluster, Decision};
 use crate::config::SchedulerConfig;
 use crate::config::durations::format_exact_duration;
-use crate::config::names::{self, SettingAlias};
+use crate::config::names::{self, OnlineDuration, SettingAlias};
 use crate::config::settings::ScheduleSettings;
 
 /// How many replicas a region should have: recorded with the cluster, not among the settings.
@@ -203,6 +203,13 @@ fn translate_change(
         if names::is_fixed(short, &value)? {
             continue;
         }
+        if let Some(duration) = OnlineDuration::find(short) {
+            let count = duration.to_count(short, &value)?;
+            if settings.insert(duration.stored_name.to_string(), count).is_some() {
+                return Err(bad_request(format!("{} is given twice", duration.setting.name)));
+            }
+            continue;
+        }
         match (short, &value) {
             ("schedule" | "replication" | "pd-server", Value::Object(group)) => {
                 let more = translate_change(group.clone(), replicas_max)?;
@@ -219,11 +226,6 @@ fn translate_change(
             ("location-labels", Value::String(labels)) => {
                 let labels = labels.split(',').map(str::trim).filter(|label| !label.is_empty());
                 settings.insert(short.to_string(), labels.collect());
-            }
-            (name, _) if DURATION_SETTINGS.contains(&name) => {
-                let pair = SettingAlias::by_online_name(name).filter(|_| !value.is_null());
-                let value = pair.map_or(Ok(Value::Null), |pair| pair.to_file(&value))?;
-                settings.insert(format!("{name}-ms"), value);
             }
             // PD's tools write switches as text.
             (name, Value::String(text)) if known.get(name).is_some_and(Value::is_boolean) => {

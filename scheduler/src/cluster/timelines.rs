@@ -7,7 +7,7 @@
 //! **Invariant.** A point outside the history never becomes a part of it, however far later leaders raise the limit.
 //! Checked by `a_rollback_loses_the_timestamps_after_its_snapshot_for_good`.
 //!
-//! What it does not do: the limit is saved up to `tso-window-ms` ahead, so a snapshot of a running scheduler also
+//! What it does not do: the limit is saved up to `tso-window` ahead, so a snapshot of a running scheduler also
 //! claims the timestamps of that time after it.
 
 use skerry_proto::gcpb::{CheckTimelineRequest, CheckTimelineResponse};

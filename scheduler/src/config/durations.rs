@@ -14,23 +14,6 @@ pub(crate) fn format_exact_duration(length: Duration) -> String {
     }
 }
 
-/// Parses `1h30m`, `0.5s` or `250ms`.
-pub fn parse_duration(text: &str) -> Option<Duration> {
-    const UNITS: [(&str, f64); 4] = [("ms", 0.001), ("s", 1.0), ("m", 60.0), ("h", 3_600.0)];
-    let mut rest = text;
-    let mut seconds = 0.0;
-    while !rest.is_empty() {
-        let end = rest.find(|it: char| !it.is_ascii_digit() && it != '.')?;
-        let (number, behind) = rest.split_at(end);
-        let end = behind.find(|it: char| it.is_ascii_digit()).unwrap_or(behind.len());
-        let (unit, behind) = behind.split_at(end);
-        let (_, length) = UNITS.iter().find(|(name, _)| *name == unit)?;
-        seconds += number.parse::<f64>().ok()? * length;
-        rest = behind;
-    }
-    Duration::try_from_secs_f64(seconds).ok().filter(|_| !text.is_empty())
-}
-
 /// Formats a duration as `26h3m9s`.
 pub(crate) fn format_duration(length: Duration) -> String {
     let seconds = length.as_secs();
@@ -45,6 +28,8 @@ pub(crate) fn format_duration(length: Duration) -> String {
 
 #[cfg(test)]
 mod tests {
+    use skerry_base::config::ReadableDuration;
+
     use super::*;
 
     #[test]
@@ -57,13 +42,8 @@ mod tests {
     #[test]
     fn lengths_are_read_as_they_are_written() {
         for text in ["0s", "10s", "0.25s", "10m0s", "1h0m1.5s", "26h3m4s"] {
-            let length = parse_duration(text).expect(text);
-            assert_eq!(format_exact_duration(length), text);
-        }
-        assert_eq!(parse_duration("250ms"), Some(Duration::from_millis(250)));
-        assert_eq!(parse_duration("1h30m"), Some(Duration::from_secs(5_400)));
-        for nonsense in ["", "10", "s", "1d", "-1s", "1s2", "1..0s", "99999999999999999999999h"] {
-            assert_eq!(parse_duration(nonsense), None, "{nonsense}");
+            let length: ReadableDuration = text.parse().expect(text);
+            assert_eq!(format_exact_duration(length.into()), text);
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use skerry_base::config::TimeUnit::Milliseconds;
 use skerry_base::config::{ByteSize, SectionValidator};
 
 use self::names::ALIASES;
@@ -12,7 +13,7 @@ use crate::state::host::host_name;
 use crate::state::stores::StoreTimeouts;
 use crate::{Error, Result};
 
-pub mod durations;
+pub(crate) mod durations;
 pub(crate) mod effective;
 pub mod names;
 pub(crate) mod settings;
@@ -24,97 +25,97 @@ skerry_base::section! {
     /// The scheduler (placement driver), alone or inside a playground.
     pub struct SchedulerConfig in "scheduler" {
         /// Host and port to listen on, for gRPC and HTTP alike. Port 0 is any free one.
-        addr: String = "127.0.0.1:2379".to_string(),
+        stable addr: String = "127.0.0.1:2379".to_string(),
         /// Host and port advertised to clients and stores, if they cannot use `addr` as it stands. Required when `addr`
         /// means every interface.
-        advertise_addr: String = String::new(),
+        stable advertise_addr: String = String::new(),
         /// Host names, without a port, under which browsers may use this scheduler and the status pages of stores,
         /// besides IP addresses, `localhost` and the advertised name. Other clients may use any name.
-        allowed_hosts: Vec<String> = Vec::new(),
+        stable allowed_hosts: Vec<String> = Vec::new(),
         /// The name under which this scheduler joins. Empty means its host without the domain, or `scheduler-N` on the
         /// loopback and where the name is taken. Flag: `--name`.
-        name: String = String::new(),
+        stable name: String = String::new(),
         /// Addresses of schedulers; the default port is 2379. Without data, this one joins their cluster, or founds one
         /// with them if none of them has data. Empty: it founds a cluster by itself, but a node refuses to start. Flag:
         /// `--join`.
-        join: Vec<String> = Vec::new(),
+        stable join: Vec<String> = Vec::new(),
         /// With several schedulers, confirm the leader by a round of messages for each batch of timestamps, instead of
         /// by its lease. Safe even if a virtual machine is frozen together with its clock.
-        strict_timestamps: bool = false,
+        stable strict_timestamps: bool = false,
         /// Replicas that every region should have, if there are enough stores. Recorded at bootstrap.
-        replicas_max: u32 = 3,
-        /// Timestamps are handed out from memory up to a limit on disk; this is how far ahead the limit is put, in
-        /// milliseconds. After a crash timestamps may run ahead of the clock by as much.
-        tso_window_ms: u64 = 3_000,
+        stable replicas_max: u32 = 3,
+        /// Timestamps are handed out from memory up to a limit on disk; this is how far ahead the limit is put. After a
+        /// crash timestamps may run ahead of the clock by as much.
+        advanced tso_window_ms as "tso-window": u64 = 3_000,
         /// Ids of regions and peers that one write to disk reserves. A crash wastes what is left of them.
-        id_batch: u64 = 1_000,
-        /// Milliseconds without a heartbeat after which a store is shown as disconnected and gets no new replicas.
-        store_disconnected_ms: u64 = 20_000,
-        /// Milliseconds without a heartbeat after which a store is shown as down, and its replicas are rebuilt on other
-        /// stores. At least `store-disconnected-ms`.
-        store_down_ms: u64 = 600_000,
+        advanced id_batch: u64 = 1_000,
+        /// The time without a heartbeat after which a store is shown as disconnected and gets no new replicas.
+        advanced store_disconnected_ms as "store-disconnect-timeout": u64 = 20_000,
+        /// The time without a heartbeat after which a store is shown as down, and its replicas are rebuilt on other
+        /// stores. At least `store-disconnect-timeout`.
+        stable store_down_ms as "max-store-down-time": u64 = 600_000,
         /// Store labels that describe location, from the largest unit to the smallest, such as `["zone", "host"]`.
         /// Replicas of a region are kept as far apart as they can be.
-        location_labels: Vec<String> = Vec::new(),
+        stable location_labels: Vec<String> = Vec::new(),
         /// The label of `location-labels` whose value no two replicas of a region may share, even if a replica stays
         /// missing as a result. If empty, they share one only while no other has a usable store.
-        isolation_level: String = String::new(),
+        stable isolation_level: String = String::new(),
         /// Maximum concurrent leader transfers for balancing.
-        leader_schedule_limit: u32 = 16,
+        advanced leader_schedule_limit: u32 = 16,
         /// Maximum concurrent replica moves for balancing.
-        region_schedule_limit: u32 = 64,
+        advanced region_schedule_limit: u32 = 64,
         /// Maximum concurrent repairs (adding, replacing or removing replicas).
-        replica_schedule_limit: u32 = 64,
+        advanced replica_schedule_limit: u32 = 64,
         /// Maximum concurrent moves and splits of hot regions.
-        hot_region_schedule_limit: u32 = 4,
+        advanced hot_region_schedule_limit: u32 = 4,
         /// Snapshots that one store may send or receive at once before it is given no more.
-        max_snapshot_count: u32 = 16,
+        advanced max_snapshot_count: u32 = 16,
         /// Replicas without data that one store may have before it is given no more.
-        max_pending_peer_count: u32 = 16,
+        advanced max_pending_peer_count: u32 = 16,
         /// Replicas of 20 MiB or more that may be added to, and removed from, a store per minute. Smaller ones count
         /// less.
-        store_limit: u32 = 60,
+        stable store_limit: u32 = 60,
         /// Disk usage in percent above which a store gets fewer replicas than others.
-        high_space_percent: u32 = 75,
+        advanced high_space_percent: u32 = 75,
         /// Disk usage in percent above which a store is given no more replicas, however many are missing elsewhere. At
         /// least `high-space-percent`.
-        low_space_percent: u32 = 85,
+        advanced low_space_percent: u32 = 85,
         /// Difference between stores, in percent of their average, up to which nothing is moved.
-        balance_tolerance_percent: u32 = 5,
+        advanced balance_tolerance_percent: u32 = 5,
         /// Size in MiB at which the scheduler asks a store to split a region; 0 leaves it to the stores, which have
         /// their own thresholds.
-        split_size_mib: u64 = 0,
+        advanced split_size_mib: u64 = 0,
         /// A region of at most this many MiB is merged into a neighbour; 0 merges none.
-        max_merge_region_size: u64 = 54,
+        advanced max_merge_region_size: u64 = 54,
         /// A region with more keys than this is not merged, however small they are.
-        max_merge_region_keys: u64 = 540_000,
+        advanced max_merge_region_keys: u64 = 540_000,
         /// Maximum concurrent merges; 0 leaves merging to manual operators.
-        merge_schedule_limit: u32 = 8,
-        /// Milliseconds for which a region is not merged after it was split, or after the scheduler has started.
-        /// Regions that were split ahead of a load get this long to fill.
-        split_merge_interval_ms: u64 = 3_600_000,
-        /// Seconds for which a region is hot before the scheduler moves its replicas, or splits it, to even out the
-        /// load. 0: only leaders are moved.
-        hot_region_seconds: u64 = 300,
-        /// Milliseconds between checks for repairs, balancing and operator timeouts.
-        schedule_interval_ms: u64 = 100,
-        /// Milliseconds for which old versions can be read, and so the longest life of a transaction. 0: nothing is
-        /// collected unless a client asks for it.
-        gc_life_time_ms: u64 = 600_000,
-        /// Milliseconds from one round of garbage collection to the next.
-        gc_interval_ms: u64 = 600_000,
-        /// Milliseconds between messages that only keep a store's heartbeat stream open.
-        keepalive_interval_ms: u64 = 60_000,
-        /// Milliseconds between writes of changed regions. Later heartbeats restore any changes lost in a crash.
-        region_save_ms: u64 = 1_000,
+        advanced merge_schedule_limit: u32 = 8,
+        /// How long a region is not merged after it was split, or after the scheduler has started. Regions that were
+        /// split ahead of a load get this long to fill.
+        advanced split_merge_interval_ms as "split-merge-interval": u64 = 3_600_000,
+        /// How long a region is hot before the scheduler moves its replicas, or splits it, to even out the load. 0:
+        /// only leaders are moved.
+        advanced hot_region_seconds as "hot-region-delay": u64 = 300,
+        /// The time between checks for repairs, balancing and operator timeouts.
+        advanced schedule_interval_ms as "schedule-interval": u64 = 100,
+        /// How long old versions can be read, and so the longest life of a transaction. 0: nothing is collected unless
+        /// a client asks for it.
+        stable gc_life_time_ms as "gc-life-time": u64 = 600_000,
+        /// The time from one round of garbage collection to the next.
+        stable gc_interval_ms as "gc-interval": u64 = 600_000,
+        /// The time between messages that only keep a store's heartbeat stream open.
+        advanced keepalive_interval_ms as "keepalive-interval": u64 = 60_000,
+        /// The time between writes of changed regions. Later heartbeats restore any changes lost in a crash.
+        advanced region_save_ms as "region-save-interval": u64 = 1_000,
         /// Largest request that is read. The gRPC calls of clients may have at most 4 MiB.
-        request_size_max: ByteSize = ByteSize::mib(64),
+        advanced request_size_max: ByteSize = ByteSize::mib(64),
         /// Concurrent requests per connection; further ones fail with RESOURCE_EXHAUSTED.
-        requests_per_connection_max: u32 = 16_384,
+        advanced requests_per_connection_max: u32 = 16_384,
     }
     without keys {
-        /// The keys present in the file. Set by the binary, so that the log can point out runtime changes that override
-        /// them.
+        /// The wire names of the settings in the file. Set by the binary, so that the log can point out runtime changes
+        /// that override them.
         given: BTreeSet<String> = BTreeSet::new(),
         /// The schemes of the members' URLs. Set by the binary, from `[security]`.
         schemes: Option<&'static [&'static str]> = None,
@@ -145,27 +146,56 @@ impl SchedulerConfig {
         let mut check = SectionValidator::new(Self::SECTION);
         check.problems.extend(self.address_problems());
         check.within("replicas-max", self.replicas_max, 1..=REPLICAS_LIMIT);
-        check.within("tso-window-ms", self.tso_window_ms, 100..=60_000);
+        check.duration_within("tso-window", self.tso_window_ms, 100..=60_000, Milliseconds);
         check.within("id-batch", self.id_batch, 1..=1_000_000);
-        check.within("store-disconnected-ms", self.store_disconnected_ms, 1_000..=3_600_000);
-        let down = self.store_disconnected_ms..=30 * 86_400_000;
-        let reason = "the value of store-disconnected-ms";
-        check.at_least("store-down-ms", self.store_down_ms, down, reason);
+        check.duration_within(
+            "store-disconnect-timeout",
+            self.store_disconnected_ms,
+            1_000..=3_600_000,
+            Milliseconds,
+        );
+        let down = Milliseconds.duration(self.store_down_ms);
+        let allowed = Milliseconds.duration(self.store_disconnected_ms)
+            ..=Milliseconds.duration(30 * 86_400_000);
+        let reason = "the value of store-disconnect-timeout";
+        check.at_least("max-store-down-time", down, allowed, reason);
         let high = self.high_space_percent;
         let low = self.low_space_percent;
         check.at_most("high-space-percent", high, 0..=low, "the value of low-space-percent");
         check.within("low-space-percent", low, 1..=100);
-        check.within("schedule-interval-ms", self.schedule_interval_ms, 10..=10_000);
-        check.within("gc-life-time-ms", self.gc_life_time_ms, 0..=365 * 86_400_000);
-        check.within("gc-interval-ms", self.gc_interval_ms, 100..=86_400_000);
-        // Settings with a different name in the file were checked under that name.
-        let is_checked =
-            |problem: &String| ALIASES.iter().any(|pair| problem.starts_with(pair.online));
+        check.duration_within(
+            "schedule-interval",
+            self.schedule_interval_ms,
+            10..=10_000,
+            Milliseconds,
+        );
+        check.duration_within(
+            "gc-life-time",
+            self.gc_life_time_ms,
+            0..=365 * 86_400_000,
+            Milliseconds,
+        );
+        check.duration_within("gc-interval", self.gc_interval_ms, 100..=86_400_000, Milliseconds);
+        // The down time, and the settings that have a different name in the file, were checked above.
+        let is_checked = |problem: &String| {
+            problem.starts_with("max-store-down-time")
+                || ALIASES.iter().any(|pair| problem.starts_with(pair.online))
+        };
         let settings =
             self.settings().problems().into_iter().filter(|problem| !is_checked(problem));
         check.problems.extend(settings.map(|problem| format!("scheduler.{problem}")));
-        check.within("keepalive-interval-ms", self.keepalive_interval_ms, 10..=3_600_000);
-        check.within("region-save-ms", self.region_save_ms, 10..=60_000);
+        check.duration_within(
+            "keepalive-interval",
+            self.keepalive_interval_ms,
+            10..=3_600_000,
+            Milliseconds,
+        );
+        check.duration_within(
+            "region-save-interval",
+            self.region_save_ms,
+            10..=60_000,
+            Milliseconds,
+        );
         let size = ByteSize::mib(1)..=ByteSize::gib(2);
         check.within("request-size-max", self.request_size_max, size);
         check.within("requests-per-connection-max", self.requests_per_connection_max, 8..=65_536);

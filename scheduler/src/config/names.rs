@@ -1,14 +1,12 @@
-//! Settings that have two names. The configuration file uses Skerry's, which include the unit; `/config` and `skerry
-//! ctl config` use PD's, so that PD's tools work. Both places accept both names: [`ALIASES`] lists them, and [`SettingAlias`]
-//! converts values between their units.
-
-use std::time::Duration;
+//! Settings that have two names. The configuration file uses Skerry's; `/config` and `skerry ctl config` use PD's, so
+//! that PD's tools work. Both places accept both names: [`ALIASES`] lists them, and [`SettingAlias`] converts values
+//! between their units. A duration also has a wire name, which takes an integer: see [`OnlineDuration`].
 
 use serde_json::Value;
 use skerry_base::config::spelling::nearest;
+use skerry_base::config::{DurationField, Setting};
 
 use crate::config::SchedulerConfig;
-use crate::config::durations::{format_exact_duration, parse_duration};
 use crate::config::settings::ScheduleSettings;
 use crate::{Error, Result};
 
@@ -27,21 +25,13 @@ pub struct SettingAlias {
 enum Unit {
     /// An integer in both.
     Count,
-    /// Milliseconds in the file, a time such as `10m0s` in `/config`.
-    Time,
     /// A percentage in the file, a ratio in `/config`.
     Ratio,
 }
 
-/// Settings not listed here have only one name.
-pub static ALIASES: [SettingAlias; 5] = [
+/// The settings that PD calls by another name.
+pub static ALIASES: [SettingAlias; 3] = [
     SettingAlias { file: "replicas-max", online: "max-replicas", unit: Unit::Count },
-    SettingAlias { file: "store-down-ms", online: "max-store-down-time", unit: Unit::Time },
-    SettingAlias {
-        file: "split-merge-interval-ms",
-        online: "split-merge-interval",
-        unit: Unit::Time,
-    },
     SettingAlias { file: "high-space-percent", online: "high-space-ratio", unit: Unit::Ratio },
     SettingAlias { file: "low-space-percent", online: "low-space-ratio", unit: Unit::Ratio },
 ];
@@ -144,10 +134,6 @@ impl SettingAlias {
                     Err(wrong("a number"))
                 }
             }
-            Unit::Time => {
-                let length = value.as_u64().ok_or_else(|| wrong("a number of milliseconds"))?;
-                Ok(format_exact_duration(Duration::from_millis(length)).into())
-            }
             Unit::Ratio => {
                 let percent = value.as_f64().ok_or_else(|| wrong("a percentage"))?;
                 Ok((percent / 100.0).into())
@@ -167,11 +153,6 @@ impl SettingAlias {
                     Err(wrong("a number"))
                 }
             }
-            Unit::Time => {
-                let length = value.as_str().and_then(parse_duration);
-                let length = length.ok_or_else(|| wrong("a time like \"10m\""))?;
-                Ok(u64::try_from(length.as_millis()).unwrap_or(u64::MAX).into())
-            }
             Unit::Ratio => {
                 let percent = value.as_f64().ok_or_else(|| wrong("a fraction like 0.75"))? * 100.0;
                 let whole = percent.round();
@@ -186,6 +167,57 @@ impl SettingAlias {
     }
 }
 
+/// The durations that can be changed at runtime: the name of each, and its key in [`ScheduleSettings`].
+const ONLINE_DURATIONS: [(&str, &str); 3] = [
+    ("max-store-down-time", "max-store-down-time-ms"),
+    ("split-merge-interval", "split-merge-interval-ms"),
+    ("hot-region-delay", "hot-region-seconds"),
+];
+
+/// A duration that can be changed at runtime.
+#[derive(Debug)]
+pub struct OnlineDuration {
+    pub setting: Setting,
+    pub field: DurationField,
+    /// The key under which a change is stored.
+    pub(crate) stored_name: &'static str,
+}
+
+impl OnlineDuration {
+    /// Finds a duration by its name or its wire name.
+    pub fn find(name: &str) -> Option<OnlineDuration> {
+        let setting = find_setting(name)?;
+        let &(_, stored_name) =
+            ONLINE_DURATIONS.iter().find(|(online, _)| *online == setting.name)?;
+        Some(OnlineDuration { field: setting.duration?, setting, stored_name })
+    }
+
+    /// Converts a value that was given under `name` to an integer. Null, which resets a setting, stays null.
+    pub fn to_count(&self, name: &str, value: &Value) -> Result<Value> {
+        let is_wire_name = name == self.setting.wire_name;
+        if value.is_null() || (is_wire_name && value.is_u64()) {
+            return Ok(value.clone());
+        }
+        if is_wire_name {
+            return Err(Error::InvalidValue(format!(
+                "{name} is {value}, not a whole number; {} takes a duration",
+                self.setting.name
+            )));
+        }
+
+        match self.field.parse_json(value) {
+            Ok(count) => Ok(count.into()),
+            Err(error) => Err(Error::InvalidValue(format!("{name}: {error}"))),
+        }
+    }
+}
+
+/// Finds a setting of `[scheduler]` by its name, its wire name or PD's name.
+pub(crate) fn find_setting(name: &str) -> Option<Setting> {
+    let name = SettingAlias::by_online_name(name).map_or(name, |alias| alias.file);
+    SchedulerConfig::reference().settings.into_iter().find(|setting| setting.is_named(name))
+}
+
 /// The `/config` name of a file setting, if it can be changed at runtime.
 pub fn to_online_name(file: &str) -> Option<&str> {
     let other: Option<&str> = SettingAlias::by_file_name(file).map(|pair| pair.online);
@@ -194,15 +226,19 @@ pub fn to_online_name(file: &str) -> Option<&str> {
 
 /// The `/config` names of all runtime settings.
 fn online_names() -> Vec<String> {
-    let names = ScheduleSettings::default().to_map().into_iter().map(|(name, _)| name);
-    let own =
-        names.filter(|name| !name.ends_with("-ms") && SettingAlias::by_online_name(name).is_none());
-    own.chain(ALIASES.iter().map(|pair| pair.online.to_string())).collect()
+    let mut names: Vec<String> = ScheduleSettings::default().to_map().keys().cloned().collect();
+    names.retain(|name| SettingAlias::by_online_name(name).is_none());
+    names.extend(ALIASES.iter().map(|alias| alias.online.to_string()));
+    for (name, stored_name) in ONLINE_DURATIONS {
+        names.retain(|other| other != stored_name);
+        names.push(name.to_string());
+    }
+    names
 }
 
 /// The error text for a name that `/config` does not have, with a suggestion.
 pub fn unknown_setting_message(name: &str) -> String {
-    if SchedulerConfig::reference().settings.iter().any(|setting| setting.name == name) {
+    if find_setting(name).is_some() {
         return format!(
             "{name} needs a restart: change it in the configuration file of each scheduler"
         );
@@ -230,8 +266,6 @@ mod tests {
     fn a_value_survives_the_way_to_the_other_name_and_back() {
         let cases = [
             ("replicas-max", json!(5), json!(5)),
-            ("store-down-ms", json!(90_000), json!("1m30s")),
-            ("store-down-ms", json!(1_500), json!("1.5s")),
             ("high-space-percent", json!(29), json!(0.29)),
             ("low-space-percent", json!(100), json!(1.0)),
         ];
@@ -252,12 +286,7 @@ mod tests {
                 .expect_err(name)
                 .to_string(),
         };
-        for (name, value) in [
-            ("store-down-ms", json!("soon")),
-            ("max-store-down-time", json!(10)),
-            ("high-space-ratio", json!(75)),
-            ("low-space-ratio", json!(0.755)),
-        ] {
+        for (name, value) in [("high-space-ratio", json!(75)), ("low-space-ratio", json!(0.755))] {
             let refused = refused(name, value);
             assert!(refused.starts_with(&format!("{name} is ")), "{refused}");
         }
@@ -275,13 +304,13 @@ mod tests {
             );
             assert_eq!(to_online_name(in_file), Some(&name[..]));
         }
-        assert_eq!(to_online_name("gc-life-time-ms"), None);
+        assert_eq!(to_online_name("gc-life-time"), None);
     }
 
     #[test]
     fn an_unknown_name_is_answered_with_what_was_meant() {
         assert!(unknown_setting_message("store-limits").ends_with("did you mean store-limit?"));
-        assert!(unknown_setting_message("store-down").ends_with("did you mean store-down-ms?"));
+        assert!(unknown_setting_message("store-down-time").ends_with("mean max-store-down-time?"));
         assert!(unknown_setting_message("gc-life-time-ms").contains("configuration file"));
         assert_eq!(
             unknown_setting_message("moon-phase"),

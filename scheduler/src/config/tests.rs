@@ -47,8 +47,8 @@ fn refusals_name_the_key_and_what_is_allowed() {
     SchedulerConfig::default().validate().expect("the defaults are allowed");
     assert_eq!(
         refusal(|config| config.store_down_ms = 5_000),
-        "configuration: scheduler.store-down-ms is 5000; it must be from 20000 (the value of \
-             store-disconnected-ms) to 2592000000"
+        "configuration: scheduler.max-store-down-time is 5s; it must be from 20s (the value of \
+             store-disconnect-timeout) to 30d"
     );
     assert_eq!(
         refusal(|config| config.addr = "localhost".to_string()),

@@ -59,7 +59,7 @@ use super::{etcd_compat, gc, keyspaces, pd_service};
 use crate::api::responses::ErrorResponse;
 use crate::api::{self, is_grpc, paths};
 use crate::config::SchedulerConfig;
-use crate::config::names::SettingAlias;
+use crate::config::names::find_setting;
 use crate::leader_state::LeaderState;
 
 /// Streams that only the leader serves, or refuses.
@@ -438,11 +438,12 @@ fn log_overridden(leader_state: &LeaderState) {
     }
     for setting in api::overridden_settings(&cluster, &leader_state.config) {
         let name = &setting.name;
-        let in_file = SettingAlias::by_online_name(name).map_or(&name[..], |pair| pair.file);
+        let is_in_file = find_setting(name)
+            .is_some_and(|declared| leader_state.config.given.contains(&declared.wire_name));
         let value = setting.value.to_string();
         let file = setting.file.to_string();
         let back = format!("skerry ctl config unset {name}");
-        if leader_state.config.given.contains(in_file) {
+        if is_in_file {
             warn!(logger, "a setting that was changed while the cluster ran wins over the configuration file";
                 "setting" => name, "value" => value, "file" => file, "to_take_the_file" => back);
         } else {

@@ -7,7 +7,7 @@
 //! 3. Once the other stores have had time to notice, every client operation must finish soon, not counting time lost at
 //!    the faulty store. Logs and caches must stay within their budgets.
 //!
-//! What it does not do: a store whose disk hangs does not exit here, as it would in production (`hang-ticks-max`).
+//! What it does not do: a store whose disk hangs does not exit here, as it would in production (`hang-exit-timeout`).
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;

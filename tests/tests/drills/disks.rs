@@ -9,7 +9,7 @@ use skerry_tests::workload::{RequestMode, Workload};
 
 use crate::is_full_size;
 
-/// Three times the default of `hang-ticks-max`.
+/// Three times the default of `hang-exit-timeout`.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long clients may notice a slow disk.
 const NOTICED: Duration = Duration::from_secs(10);
@@ -17,7 +17,7 @@ const NOTICED: Duration = Duration::from_secs(10);
 #[test]
 fn a_store_whose_disk_hangs_for_ever_is_succeeded_and_ends_by_itself() {
     // A minute at full size, less in the smoke test.
-    let soon = if is_full_size() { "" } else { "[raftstore]\nhang-ticks-max = 100\n" };
+    let soon = if is_full_size() { "" } else { "[raftstore]\nhang-exit-timeout = '10s'\n" };
     let Some(cluster) =
         Cluster::builder().separate_processes(1, 3).config(soon).slow_disks().try_start()
     else {
@@ -44,7 +44,7 @@ fn a_store_whose_disk_hangs_for_ever_is_succeeded_and_ends_by_itself() {
     }
     let ended =
         until_within(EXIT_TIMEOUT, "the process exits", || cluster.store(leader).take_exit());
-    ended.assert_failed(&["hang-ticks-max"]);
+    ended.assert_failed(&["hang-exit-timeout"]);
     report_measurement(
         "time until a store with a hanging disk exits",
         &watch.elapsed(),

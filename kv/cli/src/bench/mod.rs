@@ -34,6 +34,7 @@ use self::servers::{Servers, interrupted_error, read_file, start};
 use self::stats::Outcome;
 use self::target::{ClientOptions, System, Target};
 use self::workload::{BATCH_SIZE_MAX, REQUEST_BYTES_MAX, RunParams, Workload};
+use crate::duration_flags::{parse_positive_seconds, parse_seconds};
 use crate::error::{Error, Result};
 use crate::flags::{SCHEDULER_VARIABLE, parse_schedulers};
 use crate::load_client::RpcMode;
@@ -154,10 +155,11 @@ pub struct LoadArguments {
     #[arg(long, default_value_t = 100, value_name = "COUNT")]
     scan_length: u32,
     /// How long each workload runs
-    #[arg(long, default_value_t = 10, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long = "duration", alias = "seconds")]
+    #[arg(default_value = "10s", value_name = "TIME", value_parser = parse_positive_seconds)]
     seconds: u32,
     /// How long clients work before they are measured
-    #[arg(long, default_value_t = 0, value_name = "SECONDS")]
+    #[arg(long, default_value = "0s", value_name = "TIME", value_parser = parse_seconds::<u32>)]
     warm_up: u32,
     /// End a workload early after this many operations (requests, regardless of --batch-size)
     #[arg(long, value_name = "COUNT")]
@@ -166,7 +168,7 @@ pub struct LoadArguments {
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     rate: Option<u64>,
     /// How long an operation is retried before it counts as failed
-    #[arg(long, default_value_t = 10, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, default_value = "10s", value_name = "TIME", value_parser = parse_positive_seconds)]
     patience: u32,
     /// Do not load keys; use those of an earlier run
     #[arg(long)]

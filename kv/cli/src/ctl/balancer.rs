@@ -8,6 +8,7 @@ use skerry_scheduler::api::responses::BalancerDiagnosis;
 use super::members;
 use super::output::{CommandOutput, output_from_json, text_row};
 use super::store_name::StoreName;
+use crate::duration_flags::parse_seconds;
 use crate::error::Result;
 use crate::http::{HttpClient, WithJson};
 use crate::text::table;
@@ -36,11 +37,12 @@ pub(super) enum Command {
         /// The store
         store: Option<StoreName>,
     },
-    /// Pause a balancer for SECONDS; 0 resumes it
+    /// Pause a balancer for TIME; 0 resumes it
     Pause {
         /// The balancer, or `all`
         name: String,
-        /// How long to pause
+        /// How long to pause, such as 10m
+        #[arg(value_name = "TIME", value_parser = parse_seconds::<u64>)]
         seconds: u64,
     },
     /// Show each balancer's last decision, and what blocked it

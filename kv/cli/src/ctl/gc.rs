@@ -7,6 +7,7 @@ use skerry_scheduler::api::requests::NewBarrier;
 use skerry_scheduler::api::responses::{GcRoundInfo, GcStatusResponse};
 
 use super::output::{CommandOutput, output_from_json, text_row};
+use crate::duration_flags::parse_seconds;
 use crate::error::Result;
 use crate::http::{HttpClient, WithJson};
 use crate::text::table;
@@ -30,8 +31,8 @@ pub(super) enum BarrierCommand {
         name: String,
         /// The timestamp, as `ctl tso` prints it
         ts: u64,
-        /// Expire after this many seconds; default: never
-        #[arg(long, value_name = "SECONDS")]
+        /// Expire after this long, such as 10m; default: never
+        #[arg(long, value_name = "TIME", value_parser = parse_seconds::<i64>)]
         ttl: Option<i64>,
     },
     /// Remove a barrier

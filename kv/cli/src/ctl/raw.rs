@@ -8,13 +8,13 @@ use clap::Subcommand;
 use futures_util::TryStreamExt;
 use serde_json::{Value, json};
 use skerry_client::{Client, Scan, Swapped};
-use skerry_scheduler::config::durations::parse_duration;
 
 use super::output::CommandOutput;
 use super::pairs::{
     ScanArguments, format_pairs, format_values, not_found, not_found_with_hint, ok_output,
     unescape_all,
 };
+use crate::duration_flags::parse_seconds;
 use crate::error::{Error, Result};
 use crate::text::{escape, unescape};
 
@@ -47,8 +47,8 @@ pub(super) enum Command {
         /// Take the value from FILE as it is; - is the standard input
         #[arg(long, value_name = "FILE", conflicts_with = "value")]
         file: Option<String>,
-        /// Remove it after so many seconds, or after a time such as 10m or 1h30m
-        #[arg(long, default_value_t = 0, value_name = "SECONDS", value_parser = parse_seconds)]
+        /// Remove it after this long, such as 10m or 1h30m
+        #[arg(long, default_value_t = 0, value_name = "TIME", value_parser = parse_seconds::<u64>)]
         ttl: u64,
     },
     /// Set KEY to VALUE if it has the value that --old names; without --old, if KEY is not there yet
@@ -62,8 +62,8 @@ pub(super) enum Command {
         /// The value that it must have
         #[arg(long, allow_negative_numbers = true, value_name = "VALUE")]
         old: Option<String>,
-        /// Remove it after so many seconds, or never with 0; without this, the key keeps its expiry
-        #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
+        /// Remove it after this long, or never with 0; without this, the key keeps its expiry
+        #[arg(long, value_name = "TIME", value_parser = parse_seconds::<u64>)]
         ttl: Option<u64>,
     },
     /// Set many keys, each on a line as `scan` prints it: KEY, a tab, VALUE
@@ -182,12 +182,6 @@ fn single_key<'a>(keys: &'a [String], flag: &str) -> Result<&'a str> {
         [key] => Ok(key),
         _ => Err(Error(format!("{flag} takes one KEY"))),
     }
-}
-
-/// Parses seconds, or a time with units. Rounds up, because 0 would mean forever.
-fn parse_seconds(text: &str) -> std::result::Result<u64, &'static str> {
-    let with_units = || parse_duration(text)?.as_nanos().div_ceil(1_000_000_000).try_into().ok();
-    text.parse().ok().or_else(with_units).ok_or("give seconds, or a time such as 10m or 1h30m")
 }
 
 /// Reads a file, or the standard input for `-`.

@@ -19,6 +19,7 @@ use skerry_storage::storage::ApiVersion;
 
 use super::output::CommandOutput;
 use super::pairs::REGIONS_MAX;
+use crate::duration_flags::parse_seconds;
 use crate::error::{Error, Result};
 use crate::security::dialer;
 
@@ -31,8 +32,8 @@ const PROBE_KEY: &[u8] = b"ready";
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
-    /// Retry for up to this many seconds
-    #[arg(long, default_value_t = 0, value_name = "SECONDS")]
+    /// Retry for up to this long, such as 30s
+    #[arg(long, default_value = "0s", value_name = "TIME", value_parser = parse_seconds::<u32>)]
     wait: u32,
     /// Require this many up-to-date replicas per region; 3 survive the loss of any store
     #[arg(long, default_value_t = 1, value_name = "COUNT")]

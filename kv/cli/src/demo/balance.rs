@@ -18,8 +18,8 @@ use crate::error::Error;
 /// Declares stores down much sooner than in production, and moves few replicas at a time so that they can be watched.
 pub(super) const CONFIG: &str = "
 [scheduler]
-store-disconnected-ms = 2000
-store-down-ms = 4000
+store-disconnect-timeout = '2s'
+max-store-down-time = '4s'
 region-schedule-limit = 2
 replica-schedule-limit = 2
 leader-schedule-limit = 2

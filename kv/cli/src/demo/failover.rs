@@ -16,7 +16,7 @@ use super::runner::{DemoRunner, StopReason};
 /// Shows a silent store as disconnected quickly, but does not replace its replicas.
 pub(super) const CONFIG: &str = "
 [scheduler]
-store-disconnected-ms = 1000
+store-disconnect-timeout = '1s'
 ";
 
 pub(super) const REGIONS_PER_STORE: usize = 4;

@@ -30,7 +30,7 @@ mod watch;
 
 /// Configuration of every demo: frequent heartbeats keep the display current.
 const COMMON_CONFIG: &str =
-    "[server]\nstore-heartbeat-interval-ms = 200\nregion-heartbeat-interval-ms = 500\n";
+    "[server]\nstore-heartbeat-interval = '200ms'\nregion-heartbeat-interval = '500ms'\n";
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {

@@ -1,8 +1,8 @@
 //! Reads a configuration file and reports all its problems at once, with actionable messages.
 //!
 //! 1. Parse the TOML. A syntax error names the file and line.
-//! 2. Resolve aliases. A setting may use a former name, or its `skerry ctl config` name, whose value is then converted
-//!    (see [`skerry_scheduler::config::names`]).
+//! 2. Convert durations to the integers of their fields (see [`super::keys`]), and likewise settings that are written
+//!    under PD's name (see [`skerry_scheduler::config::names`]).
 //! 3. Report unknown keys, suggesting the closest known key.
 //! 4. Report and remove values of the wrong type, until the rest deserializes.
 //! 5. If there were problems, also run [`Config::problems`] on the rest. Otherwise the caller runs it later, after
@@ -13,34 +13,23 @@ use std::path::Path;
 
 use serde::Deserialize;
 use serde_json::Value;
+use skerry_base::config::{DEFAULT_TICK_MS, Setting};
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::config::names::ALIASES;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue, Deserializer, ValueDeserializer};
 
 use super::Config;
-use super::suggest::{known_keys, suggestion};
+use super::keys::{TICK_WIRE_KEY, wire_key};
+use super::suggest::suggestion;
 use crate::error::{Error, Result};
-
-/// Renamed keys, which files may still use: the section, the former name and the current one.
-const FORMER_NAMES: [(&str, &str, &str); 9] = [
-    ("server", "answer-compression", "response-compression"),
-    ("server", "keepalive-interval-s", "keepalive-interval-seconds"),
-    ("server", "keepalive-timeout-s", "keepalive-timeout-seconds"),
-    ("storage", "reply-size-max", "response-size-max"),
-    ("storage", "heal-damage", "heal-corruption"),
-    ("storage", "scrub-interval-s", "scrub-interval-seconds"),
-    ("raftstore", "feed-size-max", "catch-up-size-max"),
-    ("gc", "io-rate", "io-bytes-per-second"),
-    ("scheduler", "keep-alive-ms", "keepalive-interval-ms"),
-];
 
 /// A configuration and the keys that its file set.
 #[derive(Debug, Default)]
 pub struct LoadedConfig {
     /// Defaults, overridden by the file.
     pub config: Config,
-    /// The keys set in the file, as `section.key`. Needed because some defaults depend on the command.
+    /// The wire keys set in the file, as `section.key`. Needed because some defaults depend on the command.
     pub explicit_keys: BTreeSet<String>,
 }
 
@@ -91,7 +80,7 @@ pub fn parse(name: &str, text: &str) -> std::result::Result<LoadedConfig, Vec<St
 struct ConfigParser<'a> {
     name: &'a str,
     text: &'a str,
-    /// The keys set in the file, as `section.key`, with their positions.
+    /// The wire keys set in the file, as `section.key`, with their positions.
     key_positions: BTreeMap<String, usize>,
     /// Keys whose values could not be read.
     invalid_keys: BTreeSet<String>,
@@ -116,63 +105,95 @@ impl<'a> ConfigParser<'a> {
                 return Config::default();
             }
         };
-        let renamed = self.resolve_aliases(table.get_ref());
+        let mut renamed = self.resolve_aliases(table.get_ref());
+        renamed.extend(self.convert_durations(table.get_ref()));
         let mut table = table;
         for name in &renamed {
             name.apply(table.get_mut());
         }
-        self.replace_former_names(table.get_mut());
         self.collect_keys("", table.get_mut());
         self.deserialize_values(table)
     }
 
-    /// Gives the keys in [`FORMER_NAMES`] their current names, keeping their source positions.
-    fn replace_former_names(&mut self, table: &mut DeTable<'_>) {
-        for (section, former, current) in FORMER_NAMES {
-            let Some(DeValue::Table(keys)) = table.get_mut(section).map(Spanned::get_mut) else {
+    /// Finds the durations that are written as text, and converts each to the unit of its field.
+    fn convert_durations(&mut self, table: &DeTable<'_>) -> Vec<AliasedSetting> {
+        let tick_ms = configured_tick_ms(table).unwrap_or(DEFAULT_TICK_MS);
+        let mut renamed = Vec::new();
+        for setting in Config::settings() {
+            let Some(field) = setting.duration else { continue };
+            let Some((position, value)) = find_value(table, setting.section, &setting.name) else {
                 continue;
             };
-            let Some((key, value)) = keys.remove_entry(former) else { continue };
-            if keys.contains_key(current) {
-                let problem =
-                    format!("{section}.{former} is an alias of {current}; set only one of the two");
-                self.problems.push((Some(key.span().start), problem));
-            } else {
-                keys.insert(Spanned::new(key.span(), current.into()), value);
-            }
-        }
-    }
 
-    /// Finds scheduler settings written under their `skerry ctl config` alias.
-    fn resolve_aliases(&mut self, table: &DeTable<'_>) -> Vec<AliasedSetting> {
-        let section = table.get(SchedulerConfig::SECTION).and_then(|it| it.get_ref().as_table());
-        let Some(section) = section else { return Vec::new() };
-        let mut renamed = Vec::new();
-        for pair in &ALIASES {
-            let Some((key, value)) = section.get_key_value(pair.online) else { continue };
-            let at = key.span().start;
-            let converted = if section.contains_key(pair.file) {
-                Err(format!("is an alias of {}; set only one of the two", pair.file))
-            } else {
-                pair.to_file(&to_json(value)).map_err(|error| error.to_string())
+            let mut aliased = AliasedSetting {
+                section: setting.section,
+                alias: &setting.name,
+                canonical_key: &setting.wire_name,
+                text: None,
             };
-            let text = match converted {
-                Ok(value) => Some(value.to_string()),
-                Err(reason) => {
-                    let reason = reason.trim_start_matches(pair.online).trim_start();
-                    self.problems.push((Some(at), format!("scheduler.{} {reason}", pair.online)));
-                    self.invalid_keys.insert(format!("scheduler.{}", pair.file));
-                    None
+            if !self.reject_duplicate(table, &aliased, position) {
+                match field.with_tick_ms(tick_ms).parse_json(&value) {
+                    Ok(count) => aliased.text = Some(count.to_string()),
+                    Err(error) => {
+                        self.reject(&aliased, position, format!("{}: {error}", setting.key()))
+                    }
                 }
-            };
-            renamed.push(AliasedSetting { alias: pair.online, canonical_key: pair.file, text });
+            }
+            renamed.push(aliased);
         }
         renamed
     }
 
+    /// Finds the scheduler settings that are written under PD's name.
+    fn resolve_aliases(&mut self, table: &DeTable<'_>) -> Vec<AliasedSetting> {
+        let section = SchedulerConfig::SECTION;
+        let mut renamed = Vec::new();
+        for pair in &ALIASES {
+            let Some((position, value)) = find_value(table, section, pair.online) else { continue };
+
+            let mut aliased = AliasedSetting {
+                section,
+                alias: pair.online,
+                canonical_key: pair.file,
+                text: None,
+            };
+            if !self.reject_duplicate(table, &aliased, position) {
+                match pair.to_file(&value) {
+                    Ok(value) => aliased.text = Some(value.to_string()),
+                    Err(error) => self.reject(&aliased, position, format!("{section}.{error}")),
+                }
+            }
+            renamed.push(aliased);
+        }
+        renamed
+    }
+
+    /// Records a problem if the file has both names of a setting. Returns whether it does.
+    fn reject_duplicate(
+        &mut self,
+        table: &DeTable<'_>,
+        setting: &AliasedSetting,
+        position: usize,
+    ) -> bool {
+        let AliasedSetting { section, alias, canonical_key, .. } = setting;
+        let is_duplicate = find_value(table, section, canonical_key).is_some();
+        if is_duplicate {
+            let problem = format!(
+                "{section}.{alias} and {canonical_key} are the same setting; set only one of the two"
+            );
+            self.reject(setting, position, problem);
+        }
+        is_duplicate
+    }
+
+    fn reject(&mut self, setting: &AliasedSetting, position: usize, problem: String) {
+        self.problems.push((Some(position), problem));
+        self.invalid_keys.insert(format!("{}.{}", setting.section, setting.canonical_key));
+    }
+
     /// Records the keys of a table, recursively. Reports and removes unknown keys.
     fn collect_keys(&mut self, section: &str, table: &mut DeTable<'_>) {
-        let known = known_keys();
+        let known: Vec<String> = Config::settings().iter().map(Setting::wire_key).collect();
         let mut unknown = Vec::new();
         for (key, value) in table.iter_mut() {
             let position = key.span().start;
@@ -223,7 +244,7 @@ impl<'a> ConfigParser<'a> {
     /// Validates the values. Skips problems that involve a key whose value could not be read.
     fn validate_values(&mut self, config: &Config) {
         for problem in config.problems() {
-            let keys = keys_in(&problem);
+            let keys: Vec<String> = keys_in(&problem).iter().map(|key| wire_key(key)).collect();
             if keys.iter().any(|key| self.invalid_keys.contains(key)) {
                 continue;
             }
@@ -244,8 +265,9 @@ impl<'a> ConfigParser<'a> {
     }
 }
 
-/// A setting written under its alias.
+/// A setting written under another name than that of its field.
 struct AliasedSetting {
+    section: &'static str,
     alias: &'static str,
     canonical_key: &'static str,
     /// The converted value as TOML, or `None` if the conversion failed.
@@ -255,7 +277,7 @@ struct AliasedSetting {
 impl AliasedSetting {
     /// Moves the setting to its canonical key, keeping its source position.
     fn apply<'t>(&'t self, table: &mut DeTable<'t>) {
-        let section = table.get_mut(SchedulerConfig::SECTION).map(Spanned::get_mut);
+        let section = table.get_mut(self.section).map(Spanned::get_mut);
         let Some(DeValue::Table(section)) = section else { return };
         let Some((key, old)) = section.remove_entry(self.alias) else { return };
         let new = self.text.as_deref().and_then(|text| DeValue::parse(text).ok());
@@ -266,9 +288,21 @@ impl AliasedSetting {
     }
 }
 
-/// Converts a value to JSON, the form that the alias table takes.
-fn to_json(value: &Spanned<DeValue<'_>>) -> Value {
-    Value::deserialize(ValueDeserializer::from(value.clone())).unwrap_or_default()
+/// Returns the position of a key in the file, and its value as JSON.
+fn find_value(table: &DeTable<'_>, section: &str, name: &str) -> Option<(usize, Value)> {
+    let (key, value) = table.get(section)?.get_ref().as_table()?.get_key_value(name)?;
+    let value = Value::deserialize(ValueDeserializer::from(value.clone())).unwrap_or_default();
+    Some((key.span().start, value))
+}
+
+/// Returns the length of a tick, if the file sets it under either name.
+fn configured_tick_ms(table: &DeTable<'_>) -> Option<u64> {
+    let tick = Config::setting(TICK_WIRE_KEY)?;
+    if let Some((_, text)) = find_value(table, tick.section, &tick.name) {
+        return tick.duration?.parse_json(&text).ok();
+    }
+    let (_, count) = find_value(table, tick.section, &tick.wire_name)?;
+    count.as_u64()
 }
 
 /// Removes `section.key`, or a whole section. Returns whether it was present.

@@ -13,8 +13,10 @@
 //!
 //! What it does not do: it does not inspect the machine (files, memory); that happens at startup.
 
+use std::sync::LazyLock;
+
 use serde::{Deserialize, Serialize};
-use skerry_base::config::{ByteSize, Section};
+use skerry_base::config::{ByteSize, ReadableDuration, Section, Setting};
 use skerry_etcd::host::request_bytes_max_for_entry;
 use skerry_net::SecurityConfig;
 use skerry_raftstore::config::{RaftConfig, RaftEngineConfig, RocksConfig};
@@ -24,6 +26,7 @@ use skerry_storage::gc::GcConfig;
 use crate::logging::LogConfig;
 
 pub mod address;
+pub mod keys;
 pub mod load;
 pub mod online;
 pub mod reference;
@@ -123,13 +126,31 @@ impl Config {
         let heartbeat_ms = u64::from(self.server.store_heartbeat_interval_ms);
         let disconnected_ms = self.scheduler.store_disconnected_ms;
         if disconnected_ms < 2 * heartbeat_ms {
+            let disconnected = ReadableDuration::from_millis(disconnected_ms);
+            let heartbeat = ReadableDuration::from_millis(heartbeat_ms);
             problems.push(format!(
-                "scheduler.store-disconnected-ms is {disconnected_ms}; it must be at least twice \
-                 server.store-heartbeat-interval-ms, {heartbeat_ms}, or one lost heartbeat makes a store \
+                "scheduler.store-disconnect-timeout is {disconnected}; it must be at least twice \
+                 server.store-heartbeat-interval, {heartbeat}, or one lost heartbeat makes a store \
                  look lost"
             ));
         }
         problems
+    }
+
+    /// Returns all settings, in the order of their declaration.
+    pub fn settings() -> &'static [Setting] {
+        static SETTINGS: LazyLock<Vec<Setting>> = LazyLock::new(|| {
+            Config::sections().into_iter().flat_map(|section| section.settings).collect()
+        });
+        SETTINGS.as_slice()
+    }
+
+    /// Finds a setting by `section.name`, where the name may be its wire name.
+    pub fn setting(key: &str) -> Option<&'static Setting> {
+        let (section, name) = key.split_once('.')?;
+        Config::settings()
+            .iter()
+            .find(|setting| setting.section == section && setting.is_named(name))
     }
 
     /// Returns the reference of every section, in the order of the file.

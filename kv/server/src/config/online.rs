@@ -7,6 +7,8 @@
 //!    (`kv/server/src/node/online_config.rs`).
 //! 4. Each scheduler reads `log.level` from its own rows.
 //!
+//! Overrides and reports use wire keys ([`super::keys`]), so that processes of different releases agree on them.
+//!
 //! **Invariant.** Whatever the overrides are, the result is valid and differs from the file only in online keys.
 //! Checked by `a_store_refuses_overrides_that_ctl_has_not_checked`.
 //!
@@ -46,7 +48,16 @@ const ONLINE_KEYS: [&str; 17] = [
     "gc.io-bytes-per-second",
 ];
 
-/// Whether `section.key` can be overridden.
+/// A value that does not have the type of its setting.
+#[derive(Debug, thiserror::Error)]
+pub enum InvalidValue {
+    #[error("{0:?} is not a whole number from 0")]
+    NotAWholeNumber(String),
+    #[error(transparent)]
+    Deserialize(#[from] serde_json::Error),
+}
+
+/// Whether the setting with this wire key can be overridden.
 pub fn is_online(key: &str) -> bool {
     match key.strip_prefix("raftstore.") {
         Some(name) => RaftConfig::ONLINE.iter().any(|field| field.replace('_', "-") == name),
@@ -69,7 +80,7 @@ impl Config {
     }
 
     /// The reverse of [`Config::values`]. Checks only types, skips unknown keys, and resets the fields without a key.
-    pub fn with_values(&self, values: &SettingValues) -> Result<Config, String> {
+    pub fn with_values(&self, values: &SettingValues) -> Result<Config, InvalidValue> {
         let mut tree = json!(self);
         for (key, text) in values {
             if let Some(slot) = tree.pointer_mut(&format!("/{}", key.replace('.', "/"))) {
@@ -77,12 +88,12 @@ impl Config {
                     text.parse::<Value>().ok().filter(|it| it.is_string() || !slot.is_string());
                 // serde's error would name a type of Rust.
                 if slot.is_u64() && !parsed.as_ref().is_some_and(Value::is_u64) {
-                    return Err(format!("{text:?} is not a whole number from 0"));
+                    return Err(InvalidValue::NotAWholeNumber(text.clone()));
                 }
                 *slot = parsed.unwrap_or_else(|| json!(text));
             }
         }
-        Config::deserialize(tree).map_err(|error| error.to_string())
+        Ok(Config::deserialize(tree)?)
     }
 
     /// Applies `overrides`, and returns the reason for each that is left out. Those of one section depend on each
@@ -97,17 +108,19 @@ impl Config {
         for section in STORE_SECTIONS {
             let mut values = overrides.clone();
             values.retain(|key, _| is_online(key) && key.split('.').next() == Some(section));
-            let changed = config.with_values(&values).and_then(|changed| {
-                changed
-                    .problems()
-                    .into_iter()
-                    .find(|it| !known.contains(it))
-                    .map_or(Ok(changed), Err)
-            });
-            match changed {
-                Ok(changed) => config = changed,
-                Err(reason) => refused.extend(values.into_keys().map(|key| (key, reason.clone()))),
-            }
+            let reason = match config.with_values(&values) {
+                Ok(changed) => {
+                    let new_problem =
+                        changed.problems().into_iter().find(|problem| !known.contains(problem));
+                    let Some(problem) = new_problem else {
+                        config = changed;
+                        continue;
+                    };
+                    problem
+                }
+                Err(error) => error.to_string(),
+            };
+            refused.extend(values.into_keys().map(|key| (key, reason.clone())));
         }
         (config, refused)
     }

@@ -4,7 +4,7 @@
 
 use std::fmt::Write;
 
-use skerry_base::config::{Section, Setting};
+use skerry_base::config::{Section, Setting, Stability};
 use skerry_net::SecurityConfig;
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::config::names::{ALIASES, SettingAlias, to_online_name};
@@ -13,47 +13,69 @@ use super::Config;
 use super::online::is_online;
 use super::suggest::suggestion;
 
+/// A key that names neither a setting nor a section.
+#[derive(Debug, thiserror::Error)]
+#[error("unknown key {key}{suggestion}")]
+pub struct UnknownKey {
+    key: String,
+    suggestion: String,
+}
+
+const ADVANCED_NOTE: &str = "Advanced: a minor release may change or remove";
+
 /// Renders `docs/reference/configuration.md`.
 pub fn markdown() -> String {
     let mut text = String::from(INTRODUCTION);
-    for section in Config::sections() {
-        let Section { name, about, settings } = section;
-        push(&mut text, format_args!("\n## `[{name}]`\n\n{about}\n\n"));
-        push(
-            &mut text,
-            format_args!("| key | default | change | what it does |\n| --- | --- | --- | --- |\n"),
-        );
-        for setting in settings {
-            let change = if online_name(&setting).is_some() {
-                "online"
-            } else if is_reloaded(&setting) {
-                "reload"
-            } else {
-                "restart"
-            };
-            let key = setting.name;
-            let default = setting.default;
-            push(
-                &mut text,
-                format_args!("| `{key}` | `{default}` | {change} | {} |\n", setting.description),
-            );
-        }
-    }
+    text.push_str(STABLE_SECTION);
+    push_tables(&mut text, Stability::Stable);
+    text.push_str(ADVANCED_SECTION);
+    push_tables(&mut text, Stability::Advanced);
+
     text.push_str(ONLINE_SECTION);
     for SettingAlias { file, online: live, .. } in &ALIASES {
         push(&mut text, format_args!("| `{file}` | `{live}` | {} |\n", alias_example(file)));
     }
+
+    text.push_str(WIRE_NAMES_SECTION);
+    for setting in Config::settings().iter().filter(|setting| setting.duration.is_some()) {
+        push(&mut text, format_args!("| `{}` | `{}` |\n", setting.key(), setting.wire_name));
+    }
     text
+}
+
+/// Appends a markdown table for each section that has settings of this stability.
+fn push_tables(text: &mut String, stability: Stability) {
+    for Section { name, about, mut settings } in Config::sections() {
+        settings.retain(|setting| setting.stability == stability);
+        if settings.is_empty() {
+            continue;
+        }
+
+        push(text, format_args!("\n### `[{name}]`\n\n{about}\n\n"));
+        text.push_str("| key | default | change | what it does |\n| --- | --- | --- | --- |\n");
+        for setting in &settings {
+            let change = if online_name(setting).is_some() {
+                "online"
+            } else if is_reloaded(setting) {
+                "reload"
+            } else {
+                "restart"
+            };
+            let Setting { name, default, description, .. } = setting;
+            push(text, format_args!("| `{name}` | `{default}` | {change} | {description} |\n"));
+        }
+    }
 }
 
 /// Describes `keys` for a terminal, or all keys if the list is empty. Each item is a key or its alias, with or without
 /// the section, or a whole section. An unknown key fails with a suggestion.
-pub fn explain_keys(keys: &[String]) -> Result<String, String> {
-    let sections = Config::sections();
-    let settings = || sections.iter().flat_map(|section| &section.settings);
+pub fn explain_keys(keys: &[String]) -> Result<String, UnknownKey> {
+    let mut settings = Config::settings().to_vec();
+    settings.sort_by_key(|setting| setting.stability);
+
     let mut text = String::new();
     if keys.is_empty() {
-        for setting in settings() {
+        for setting in &settings {
             explain_setting(&mut text, setting);
         }
     }
@@ -61,25 +83,25 @@ pub fn explain_keys(keys: &[String]) -> Result<String, String> {
         let (section, name) = key.rsplit_once('.').unwrap_or(("", key));
         let name = SettingAlias::by_online_name(name).map_or(name, |pair| pair.file);
         let is_meant = |setting: &&Setting| match section {
-            "" => setting.name == name || setting.section == name,
-            section => setting.name == name && setting.section == section,
+            "" => setting.is_named(name) || setting.section == name,
+            section => setting.is_named(name) && setting.section == section,
         };
         let before = text.len();
-        for setting in settings().filter(is_meant) {
+        for setting in settings.iter().filter(is_meant) {
             explain_setting(&mut text, setting);
         }
         if text.len() == before {
-            return Err(format!("unknown key {key}{}", suggestion(key)));
+            return Err(UnknownKey { key: key.clone(), suggestion: suggestion(key) });
         }
     }
     Ok(text)
 }
 
 /// Returns the name by which `skerry ctl config set` changes a setting, if it can.
-fn online_name(Setting { section, name, .. }: &Setting) -> Option<String> {
-    match *section {
-        SchedulerConfig::SECTION => to_online_name(name).map(str::to_string),
-        _ => Some(format!("{section}.{name}")).filter(|key| is_online(key)),
+fn online_name(setting: &Setting) -> Option<String> {
+    match setting.section {
+        SchedulerConfig::SECTION => to_online_name(&setting.name).map(str::to_string),
+        _ => is_online(&setting.wire_key()).then(|| setting.key()),
     }
 }
 
@@ -90,7 +112,7 @@ fn is_reloaded(setting: &Setting) -> bool {
 }
 
 fn explain_setting(text: &mut String, setting: &Setting) {
-    let Setting { section, name, default, description } = setting;
+    let Setting { section, name, default, description, .. } = setting;
     push(text, format_args!("{section}.{name} = {default}\n"));
     let in_file = if is_reloaded(setting) {
         "A change of the file takes effect without a restart."
@@ -102,7 +124,11 @@ fn explain_setting(text: &mut String, setting: &Setting) {
         let other = if live.ends_with(name) { "" } else { " (its other name)" };
         format!("`skerry ctl config set {live} VALUE`{other} changes it while the cluster runs.")
     });
-    for line in word_wrap(description).into_iter().chain([change]) {
+    let stability = match setting.stability {
+        Stability::Stable => "Stable: it keeps its name and meaning across releases.".to_string(),
+        Stability::Advanced => format!("{ADVANCED_NOTE} it."),
+    };
+    for line in word_wrap(description).into_iter().chain([stability, change]) {
         push(text, format_args!("    {line}\n"));
     }
 }
@@ -124,17 +150,34 @@ fn alias_example(file: &str) -> String {
 
 /// A file with every key at its default, each below its description.
 pub fn default_toml() -> String {
-    let mut text = String::from("# Every key of Skerry's configuration with its default.\n");
+    let mut text = String::from(
+        "# Every key of Skerry's configuration with its default. Stable keys come first.\n",
+    );
     for section in Config::sections() {
         push(&mut text, format_args!("\n# {}\n[{}]\n", section.about, section.name));
-        for setting in section.settings {
-            for line in word_wrap(setting.description) {
-                push(&mut text, format_args!("# {line}\n"));
-            }
-            push(&mut text, format_args!("{} = {}\n", setting.name, setting.default));
+        let (stable, advanced): (Vec<Setting>, Vec<Setting>) = section
+            .settings
+            .into_iter()
+            .partition(|setting| setting.stability == Stability::Stable);
+        push_defaults(&mut text, &stable);
+        if !advanced.is_empty() {
+            push(
+                &mut text,
+                format_args!("\n# {ADVANCED_NOTE} the remaining keys of this section.\n\n"),
+            );
+            push_defaults(&mut text, &advanced);
         }
     }
     text
+}
+
+fn push_defaults(text: &mut String, settings: &[Setting]) {
+    for setting in settings {
+        for line in word_wrap(setting.description) {
+            push(text, format_args!("# {line}\n"));
+        }
+        push(text, format_args!("{} = {}\n", setting.name, setting.default));
+    }
 }
 
 fn push(text: &mut String, arguments: std::fmt::Arguments<'_>) {
@@ -170,12 +213,39 @@ A file is given with `--config FILE`; without one the defaults hold. Flags win o
 does not exist is refused by name, and so is a value that contradicts another. Sizes are written with a
 unit: `B`, `KiB`, `MiB`, `GiB`, `TiB`; 0 needs none. Addresses may begin with `http://`.
 
+Durations are written with the units `ms`, `s`, `m`, `h` and `d`, such as `\"500ms\"`, `\"10s\"` or `\"1h30m\"`; 0 needs
+none. The [names of release 0.1.0](#durations-as-integers) still work.
+
 A key marked *online* can be [changed while the cluster runs](#changed-while-the-cluster-runs).
 One marked *reload* takes effect when the file changes. The others need a restart.
 
-A name begins with its subject, and its unit follows: `-ms`, `-seconds`, `-ticks`, `-percent`, `-mib` or
+A name begins with its subject, and its unit follows: `-ticks`, `-percent`, `-mib` or
 `-bytes-per-second`; a `-size` has the unit in its value. A limit then ends in `-max` or `-min`. Settings that are taken
 over from TiKV, PD or RocksDB keep their names and units, such as `memory-usage-limit` and `max-snapshot-count`.
+";
+
+const STABLE_SECTION: &str = "
+## Stable settings
+
+Most clusters need no others. They are covered by the [compatibility promise](compatibility.md#interfaces).
+";
+
+const ADVANCED_SECTION: &str = "
+## Advanced settings
+
+These tune the implementation. A minor release may change or remove them, so read the changelog before an upgrade if you
+set any.
+";
+
+const WIRE_NAMES_SECTION: &str = "
+## Durations as integers
+
+Each duration has a second name, which includes a unit and takes an integer. A duration is rounded up to that unit.
+Files and `skerry ctl config` accept either name, but not both at once. Use the second in a file that release 0.1.0 must
+read too. It is also the name in a store's `/config`, in events and in backups.
+
+| as a duration | as an integer |
+| --- | --- |
 ";
 
 const ONLINE_SECTION: &str = "

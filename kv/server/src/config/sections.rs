@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use skerry_base::config::TimeUnit::{Milliseconds, Seconds};
 use skerry_base::config::{ByteSize, SectionValidator};
 use skerry_scheduler::state::stores::{is_reserved_label, label_problem};
 use skerry_storage::raw::RawLimits;
@@ -34,63 +35,63 @@ skerry_base::section! {
     pub struct ServerConfig in "server" {
         /// Where the store answers clients, `HOST:PORT`. Port 0 is any free one. Flags: `--addr` of `skerry server`,
         /// `--store-addr` of `skerry playground`.
-        addr: String = "127.0.0.1:20160".to_string(),
+        stable addr: String = "127.0.0.1:20160".to_string(),
         /// The address advertised to clients, if it differs from `addr`: behind NAT, or when `addr` is `0.0.0.0`. Empty
         /// means `addr`. Flag: `--advertise-addr`.
-        advertise_addr: String = String::new(),
+        stable advertise_addr: String = String::new(),
         /// Where `/metrics`, `/status` and `/config` are served over HTTP; without it, a node or a server takes the
         /// host of `addr`, and the port 20 above. There or on `0.0.0.0`, the host of `advertise-addr` is advertised.
         /// Flag: `--status-addr`.
-        status_addr: String = "127.0.0.1:20180".to_string(),
+        stable status_addr: String = "127.0.0.1:20180".to_string(),
         /// Where etcd's API is served, `HOST:PORT` or `off`. With `auto` it is the host of `addr`, and port 20200 for a
         /// store on 20160, 20201 for 20161, and so on up to 20219; for any other store a free port above 40000,
         /// the same at each start. Flag: `--etcd-addr`.
-        etcd_addr: String = AUTO.to_string(),
+        stable etcd_addr: String = AUTO.to_string(),
         /// That address in etcd's member list, if it differs. Empty derives it as for `status-addr`. Flag:
         /// `--advertise-etcd-addr`.
-        advertise_etcd_addr: String = String::new(),
+        stable advertise_etcd_addr: String = String::new(),
         /// The longest write in etcd's API: its `--max-request-bytes`. At most 16 MiB, and three sixteenths of
         /// `storage.entry-size-max`. Give all stores the same.
-        etcd_request_size_max: ByteSize = ByteSize::kib(1_536),
+        stable etcd_request_size_max: ByteSize = ByteSize::kib(1_536),
         /// The most that a change of leader adds to an etcd lease of a minute or more, besides the election. A tenant
         /// with leases is written to this often. With 0 each new leader starts all leases anew, as etcd does by
         /// default; they may then never end while leaders are balanced.
-        etcd_lease_checkpoint_seconds: u32 = 300,
+        advanced etcd_lease_checkpoint_seconds as "etcd-lease-checkpoint-interval": u32 = 300,
         /// The schedulers, `HOST:PORT`, several separated by commas. A playground starts its own and listens on it.
         /// Flag: `--scheduler-addr`.
-        scheduler_addr: String = "127.0.0.1:2379".to_string(),
+        stable scheduler_addr: String = "127.0.0.1:2379".to_string(),
         /// Labels that the store sets at every start, such as `{ zone = "a", host = "db1" }`. It keeps its others.
         /// Flag: `--labels`.
-        labels: BTreeMap<String, String> = BTreeMap::new(),
+        stable labels: BTreeMap<String, String> = BTreeMap::new(),
         /// `gzip` compresses answers to clients that accept it, for slow networks. Requests may be compressed either
         /// way.
-        response_compression: ResponseCompression = ResponseCompression::None,
+        advanced response_compression: ResponseCompression = ResponseCompression::None,
         /// The longest request; longer ones are refused before memory is reserved for them. Compressed requests must
         /// fit unpacked.
-        request_size_max: ByteSize = ByteSize::mib(64),
+        stable request_size_max: ByteSize = ByteSize::mib(64),
         /// Memory for the bytes of requests, as much again for what they decode to, and again for responses; half as
         /// much for what waits in connections. Tenants share it, and wait beyond their share. At least
         /// `request-size-max`; less than 16 MiB count as 16.
-        requests_in_flight_size_max: ByteSize = ByteSize::mib(256),
+        advanced requests_in_flight_size_max: ByteSize = ByteSize::mib(256),
         /// Requests that one connection may have open at a time; further ones fail with RESOURCE_EXHAUSTED.
-        streams_per_connection_max: u32 = 16_384,
-        /// Seconds without traffic on a connection after which the server pings the client.
-        keepalive_interval_seconds: u32 = 60,
-        /// Seconds a client has to answer a ping before its connection is closed.
-        keepalive_timeout_seconds: u32 = 20,
+        advanced streams_per_connection_max: u32 = 16_384,
+        /// The time without traffic on a connection after which the server pings the client.
+        advanced keepalive_interval_seconds as "keepalive-interval": u32 = 60,
+        /// How long a client has to answer a ping before its connection is closed.
+        advanced keepalive_timeout_seconds as "keepalive-timeout": u32 = 20,
         /// Threads that serve requests. 0 means one for each core up to four, and then for every other core.
-        worker_threads: u32 = 0,
-        /// How long shutdown waits for requests in flight, in milliseconds; afterwards they are aborted.
-        stop_timeout_ms: u32 = 5_000,
+        advanced worker_threads: u32 = 0,
+        /// How long shutdown waits for requests in flight; afterwards they are aborted.
+        stable stop_timeout_ms as "stop-timeout": u32 = 5_000,
         /// How often the store sends a heartbeat to the scheduler. The scheduler considers it disconnected after 20
         /// seconds.
-        store_heartbeat_interval_ms: u32 = 3_000,
+        advanced store_heartbeat_interval_ms as "store-heartbeat-interval": u32 = 3_000,
         /// How often the store reports each unchanged region to the scheduler; changes are reported at once. In a
         /// replicated store, this applies only to regions that are awake.
-        region_heartbeat_interval_ms: u32 = 10_000,
+        advanced region_heartbeat_interval_ms as "region-heartbeat-interval": u32 = 10_000,
         /// A request that takes this long is logged at level `info`, with the time of each of its waits, and may appear
         /// on the scheduler's page. 0 turns both off.
-        slow_request_ms: u32 = 300,
+        stable slow_request_ms as "slow-request-threshold": u32 = 300,
     }
 }
 
@@ -186,22 +187,37 @@ impl ServerConfig {
             self.etcd_request_size_max,
             ByteSize(256)..=ByteSize::mib(16),
         );
-        check.within("etcd-lease-checkpoint-seconds", self.etcd_lease_checkpoint_seconds, 0..=300);
+        check.duration_within(
+            "etcd-lease-checkpoint-interval",
+            self.etcd_lease_checkpoint_seconds,
+            0..=300,
+            Seconds,
+        );
         let in_flight = self.requests_in_flight_size_max;
         let reason = "the value of request-size-max";
         let most = ByteSize::gib(1_024);
         check.at_least("requests-in-flight-size-max", in_flight, request..=most, reason);
         let streams = self.streams_per_connection_max;
         check.within("streams-per-connection-max", streams, 1..=100_000);
-        check.within("keepalive-interval-seconds", self.keepalive_interval_seconds, 1..=86_400);
-        check.within("keepalive-timeout-seconds", self.keepalive_timeout_seconds, 1..=86_400);
+        check.duration_within(
+            "keepalive-interval",
+            self.keepalive_interval_seconds,
+            1..=86_400,
+            Seconds,
+        );
+        check.duration_within(
+            "keepalive-timeout",
+            self.keepalive_timeout_seconds,
+            1..=86_400,
+            Seconds,
+        );
         check.within("worker-threads", self.worker_threads, 0..=1_024);
-        check.within("stop-timeout-ms", self.stop_timeout_ms, 0..=600_000);
+        check.duration_within("stop-timeout", self.stop_timeout_ms, 0..=600_000, Milliseconds);
         // The scheduler considers a store disconnected after 20 s without a heartbeat.
         let store = self.store_heartbeat_interval_ms;
-        check.within("store-heartbeat-interval-ms", store, 100..=10_000);
+        check.duration_within("store-heartbeat-interval", store, 100..=10_000, Milliseconds);
         let region = self.region_heartbeat_interval_ms;
-        check.within("region-heartbeat-interval-ms", region, 100..=60_000);
+        check.duration_within("region-heartbeat-interval", region, 100..=60_000, Milliseconds);
         check.problems
     }
 }
@@ -211,51 +227,51 @@ skerry_base::section! {
     pub struct StorageConfig in "storage" {
         /// The directory for all data. Flag: `--data-dir`; both find the same existing data. Several processes may
         /// share this setting, so a new one creates a subdirectory: `node-PORT`, `scheduler` or `store-1`.
-        data_dir: String = "./data".to_string(),
+        stable data_dir: String = "./data".to_string(),
         /// 1 (keys as clients send them) or 2 (keys begin with a keyspace). Fixed when the store is made: another value
         /// is refused later. Flag: `--api-version`.
-        api_version: u32 = 1,
+        stable api_version: u32 = 1,
         /// The memory of a store. Caches, buffers and pools that the file does not set follow from it and from the
         /// cores (docs/operate/sizing.md). 0 is three quarters of the control group's or the machine's memory; a
         /// playground then keeps the small defaults that are listed here.
-        memory_usage_limit: ByteSize = ByteSize(0),
+        stable memory_usage_limit: ByteSize = ByteSize(0),
         /// The longest key; longer ones are refused.
-        key_size_max: ByteSize = ByteSize::kib(8),
+        advanced key_size_max: ByteSize = ByteSize::kib(8),
         /// Maximum size of the keys and values in one write request, and so the longest value; larger requests are
         /// refused.
-        entry_size_max: ByteSize = ByteSize::mib(8),
+        stable entry_size_max: ByteSize = ByteSize::mib(8),
         /// Maximum size of the keys and values in one response; a larger one is refused, never truncated.
-        response_size_max: ByteSize = ByteSize::mib(64),
+        advanced response_size_max: ByteSize = ByteSize::mib(64),
         /// Threads for scans, checksums and large batches. Short reads that wait for the disk have up to 32 times as
         /// many, at most 256.
-        read_threads: u32 = 2,
+        advanced read_threads: u32 = 2,
         /// How many such reads are accepted at a time; further ones wait.
-        pending_reads_max: u32 = 1_024,
+        advanced pending_reads_max: u32 = 1_024,
         /// How many writes are accepted at a time; further ones wait.
-        pending_writes_max: u32 = 4_096,
+        advanced pending_writes_max: u32 = 4_096,
         /// Maximum size of the keys and values in all accepted writes; further ones wait. At least `entry-size-max`.
-        pending_writes_size_max: ByteSize = ByteSize::mib(64),
+        advanced pending_writes_size_max: ByteSize = ByteSize::mib(64),
         /// The longest that a lock request waits for another transaction, even if its client asks for more. The client
         /// then checks whether the holder is alive, and retries at the region's current leader.
-        lock_wait_ms: u32 = 1_000,
-        /// How often the resolved timestamp advances; up to it, any replica serves reads without its leader.
-        /// A watch makes it advance sooner. 0: only for watches, so that stale reads ask the leader.
-        resolved_ts_interval_ms: u32 = 1_000,
+        advanced lock_wait_ms as "lock-wait-timeout": u32 = 1_000,
+        /// How often the resolved timestamp advances; up to it, any replica serves reads without its leader. A watch
+        /// makes it advance sooner. 0: only for watches, so that stale reads ask the leader.
+        advanced resolved_ts_interval_ms as "resolved-ts-interval": u32 = 1_000,
         /// Disk space that must stay free, capped at a fifth of the disk. Below it, the store takes no new data. A
         /// region without a majority that has space refuses it with `DiskFull`; deletes, reads, commits and rollbacks
         /// continue. With 0 nothing is refused, and a full disk terminates the store.
         /// Playgrounds use 512 MiB, unless their file sets this key.
-        disk_free_min: ByteSize = ByteSize::gib(5),
+        stable disk_free_min: ByteSize = ByteSize::gib(5),
         /// Size of the file `reserve` in a data directory, capped at a tenth of the disk. It is removed when the disk
         /// is full, so that a store can still start and delete, and recreated when there is space. A scheduler keeps at
         /// most 64 MiB. 0 disables it, which is the default in playgrounds, whose stores share a disk.
-        disk_reserve_size: ByteSize = ByteSize::gib(1),
+        stable disk_reserve_size: ByteSize = ByteSize::gib(1),
         /// A store that meets corrupted data has the replicas concerned removed from their regions, deletes them and
         /// gets new ones. It exits instead if this is off, or if a region has no healthy majority without it.
-        heal_corruption: bool = true,
-        /// Seconds between background checks, which read all data of the store at 16 MiB/s and compare it with the
+        stable heal_corruption: bool = true,
+        /// The time between background checks, which read all data of the store at 16 MiB/s and compare it with the
         /// other replicas. The first begins at most an hour after the start; 0 turns them off.
-        scrub_interval_seconds: u32 = 7 * 86_400,
+        stable scrub_interval_seconds as "scrub-interval": u32 = 7 * 86_400,
     }
 }
 
@@ -313,9 +329,19 @@ impl StorageConfig {
         let pending = self.entry_size_max..=ByteSize::gib(64);
         let reason = "the value of entry-size-max";
         check.at_least("pending-writes-size-max", self.pending_writes_size_max, pending, reason);
-        check.within("lock-wait-ms", self.lock_wait_ms, 1..=60_000);
-        check.within("scrub-interval-seconds", self.scrub_interval_seconds, 0..=365 * 86_400);
-        check.within("resolved-ts-interval-ms", self.resolved_ts_interval_ms, 0..=600_000);
+        check.duration_within("lock-wait-timeout", self.lock_wait_ms, 1..=60_000, Milliseconds);
+        check.duration_within(
+            "scrub-interval",
+            self.scrub_interval_seconds,
+            0..=365 * 86_400,
+            Seconds,
+        );
+        check.duration_within(
+            "resolved-ts-interval",
+            self.resolved_ts_interval_ms,
+            0..=600_000,
+            Milliseconds,
+        );
         let part = ByteSize(0)..=ByteSize::gib(1_024);
         check.within("disk-free-min", self.disk_free_min, part.clone());
         check.within("disk-reserve-size", self.disk_reserve_size, part);

@@ -1,23 +1,15 @@
 //! Suggests the closest known key for an unknown one.
 
+use skerry_base::config::Setting;
 use skerry_base::config::spelling::{edit_distance_max, edits};
 use skerry_scheduler::config::names::{ALIASES, to_online_name};
 
 use super::Config;
 
-/// Every key of every section, as `section.key`.
-pub(super) fn known_keys() -> Vec<String> {
-    let sections = Config::sections();
-    let keys = sections.iter().flat_map(|section| {
-        section.settings.iter().map(|setting| format!("{}.{}", section.name, setting.name))
-    });
-    keys.collect()
-}
-
 /// `; did you mean ...?` for a key that resembles an existing one, or the section it was probably meant for.
 pub(super) fn suggestion(key: &str) -> String {
     let (section, name) = key.rsplit_once('.').unwrap_or(("", key));
-    let mut candidates = known_keys();
+    let mut candidates: Vec<String> = Config::settings().iter().map(Setting::key).collect();
     candidates.extend(ALIASES.iter().map(|pair| format!("scheduler.{}", pair.online)));
     let is_key = |known: &String| known.ends_with(&format!(".{name}"));
     if to_online_name(name).is_some() && !candidates.iter().any(is_key) {

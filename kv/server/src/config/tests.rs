@@ -119,7 +119,11 @@ fn the_reference_covers_exactly_the_keys_that_are_read_with_their_defaults() {
             assert_eq!(setting.section, section.name, "{}", setting.name);
             let value = format!("value = {}", setting.default).parse::<toml::Table>();
             let value = value.expect("a default in the reference is a TOML value")["value"].clone();
-            format!("{}.{} = {value}", section.name, setting.name)
+            let value = match setting.duration {
+                Some(field) => field.parse(value.as_str().unwrap()).unwrap().to_string(),
+                None => value.to_string(),
+            };
+            format!("{} = {value}", setting.wire_key())
         })
     });
     let listed: Vec<String> = lines.collect();
@@ -138,6 +142,55 @@ fn the_default_file_reads_as_the_defaults() {
         settings(&Config::default()).len(),
         "every key stands in it"
     );
+}
+
+#[test]
+fn every_setting_of_the_first_release_keeps_its_meaning() {
+    let text = include_str!("defaults-0.1.0.toml");
+    let config = load::parse("old.toml", text).unwrap().config;
+    assert_eq!(config.problems(), [""; 0]);
+
+    // The serialized form is also what processes of that release read.
+    let serialized = settings(&config);
+    for (section, values) in text.parse::<toml::Table>().unwrap() {
+        for (name, value) in values.as_table().unwrap() {
+            let line = format!("{section}.{name} = {value}");
+            assert!(serialized.contains(&line), "{line}");
+        }
+    }
+}
+
+#[test]
+fn every_duration_takes_one_of_its_two_spellings() {
+    for setting in Config::settings() {
+        let key = setting.key();
+        assert!(!key.ends_with("-ms") && !key.ends_with("-seconds"), "{key} is a duration");
+        let Some(field) = setting.duration else { continue };
+
+        let as_text = format!("{key} = '{}'\n", field.format(17));
+        let as_integer = format!("{} = 17\n", setting.wire_key());
+        let config = load::parse("test", &as_text).unwrap().config;
+        assert_ne!(config, Config::default());
+        assert_eq!(config, load::parse("test", &as_integer).unwrap().config);
+
+        let both = load::problems("test", &format!("{as_text}{as_integer}"));
+        assert!(both[0].contains("set only one"), "{both:?}");
+        let bare = load::problems("test", &format!("{key} = 17"));
+        assert!(bare[0].contains(&format!("{key}: 17 has no unit")), "{bare:?}");
+    }
+}
+
+#[test]
+fn durations_are_converted_with_the_configured_tick() {
+    for tick in ["tick-ms = 40", "tick-interval = '40ms'"] {
+        let text = format!("[raftstore]\nreport-interval = '100ms'\n{tick}");
+        let config = load::parse("test", &text).unwrap().config;
+        assert_eq!(config.raftstore.report_ticks, 3);
+
+        let file = config.values();
+        assert_eq!(keys::display_value("raftstore.report-interval", "3", &file), "120ms");
+        assert_eq!(keys::display_value("raftstore.report-ticks", "3", &file), "3");
+    }
 }
 
 /// Like the golden scripts, the reference is regenerated when UPDATE_GOLDENFILES is 1.

@@ -1,7 +1,7 @@
 //! Records each finished client request, for three readers:
 //!
 //! 1. `/metrics` gets its duration, and its wait for locks.
-//! 2. The *slow log* gets one line if it took longer than `server.slow-request-ms`, with its time in each
+//! 2. The *slow log* gets one line if it took longer than `server.slow-request-threshold`, with its time in each
 //!    [stage](skerry_storage::storage::stages).
 //! 3. The next heartbeat takes the durations, the slowest requests and the hottest keys (`hot_keys`) to the
 //!    scheduler's page.

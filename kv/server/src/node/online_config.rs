@@ -13,6 +13,7 @@ use tokio::task::block_in_place;
 
 use super::identity::StoreIdentity;
 use crate::config::Config;
+use crate::config::keys::{display_key, display_value};
 use crate::config::online::LOG_LEVEL;
 use crate::logging;
 
@@ -80,12 +81,15 @@ impl OnlineConfig {
         }
         for ((key, from), to) in old.values().into_iter().zip(new.values().into_values()) {
             if from != to {
-                info!(self.logger, "{} is now {}", key, to; "file" => &report.file[&key]);
+                let name = display_key(&key);
+                let value = display_value(&name, &to, &report.file);
+                let file_value = display_value(&name, &report.file[&key], &report.file);
+                info!(self.logger, "{} is now {}", name, value; "file" => file_value);
             }
         }
         for (key, reason) in &refused {
             warn!(self.logger, "an override is refused; using the configuration file";
-                "setting" => key, "reason" => reason);
+                "setting" => display_key(key), "reason" => reason);
         }
         (report.overrides, report.refused) = (overrides, refused);
         self.is_unreported.store(true, Ordering::Relaxed);

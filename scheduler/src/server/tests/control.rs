@@ -317,8 +317,8 @@ async fn settings_are_changed_whole_or_not_at_all() {
         (r#"{"leader-schedule-limit": 9, "low-space-ratio": 7}"#, "low-space-ratio is 7"),
         (r#"{"leader-schedule-limit": "nine"}"#, "leader-schedule-limit is"),
         (r#"{"max-replicas": "three"}"#, "not a number"),
-        (r#"{"max-store-down-time": "soon"}"#, "not a time"),
-        (r#"{"max-store-down-time": 10}"#, "not a time"),
+        (r#"{"max-store-down-time": "soon"}"#, "not a duration"),
+        (r#"{"max-store-down-time": 10}"#, "has no unit"),
         (r#"{"isolation-level": "rack"}"#, "not one of location-labels"),
         (r#"{"moon-phase": 1}"#, "no setting is called"),
         ("7", "invalid request body"),
@@ -381,19 +381,22 @@ async fn settings_are_known_by_their_names_in_the_file_too() {
     let served = cluster_of_four().await;
     let change = json!({
         "replicas-max": 5, "scheduler.store-down-ms": 90_000, "high-space-percent": 70,
-        "low-space-percent": 80,
+        "low-space-percent": 80, "hot-region-delay": "2m",
     });
     assert_done(&served, "POST", "/config", change).await;
     let whole = get(&served, "/config").await;
     assert_eq!(whole["replication"]["max-replicas"], 5);
     let schedule = &whole["schedule"];
+    assert_eq!(schedule["hot-region-seconds"], 120);
     assert_eq!(schedule["max-store-down-time"], "1m30s");
     assert_eq!(
         (&schedule["high-space-ratio"], &schedule["low-space-ratio"]),
         (&json!(0.7), &json!(0.8))
     );
     let refusals = [
-        (r#"{"store-down-ms": "soon"}"#, "store-down-ms is \"soon\", not a number of milliseconds"),
+        (r#"{"store-down-ms": "soon"}"#, "store-down-ms is \"soon\", not a whole number"),
+        (r#"{"hot-region-delay": 5}"#, "hot-region-delay: 5 has no unit"),
+        (r#"{"hot-region-delay": "5s", "hot-region-seconds": 5}"#, "given twice"),
         (r#"{"max-replica": 5}"#, "did you mean max-replicas?"),
         (r#"{"gc-life-time-ms": 5}"#, "gc-life-time-ms needs a restart"),
     ];

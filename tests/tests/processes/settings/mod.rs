@@ -50,6 +50,9 @@ fn a_setting_that_was_changed_wins_over_the_file_says_so_and_goes_back() {
     let process = launch.start();
     assert_eq!(get("max-store-down-time"), "10m0s");
     assert!(!process.stderr().contains("wins over"), "{}", process.stderr());
+    told(address, "config set hot-region-delay 2m");
+    assert_eq!(get("hot-region-delay"), "2m");
+    assert_eq!(get("hot-region-seconds"), "120");
     ctl(address, "config get gc-life-time-ms").assert_refused(&["configuration file"]);
     ctl(address, "config set store-limits 7").assert_refused(&["store-limit?"]);
     process.stop().assert_success();
@@ -145,7 +148,10 @@ fn a_file_is_told_everything_that_is_wrong_with_it_at_once() {
 fn a_key_is_explained_by_either_of_its_names() {
     let explained = config(&["explain", "store-down-ms"]);
     explained.assert_success();
-    assert!(explained.stdout.starts_with("scheduler.store-down-ms = 600000\n"), "{explained:?}");
+    assert!(
+        explained.stdout.starts_with("scheduler.max-store-down-time = \"10m\"\n"),
+        "{explained:?}"
+    );
     assert!(explained.stdout.contains("config set max-store-down-time"), "{explained:?}");
     assert_eq!(config(&["explain", "max-store-down-time"]).stdout, explained.stdout);
     assert_eq!(config(&["explain", "scheduler.store-down-ms"]).stdout, explained.stdout);

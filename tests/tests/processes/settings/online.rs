@@ -9,7 +9,7 @@ use skerry_tests::wait::{until, until_async};
 
 use super::*;
 
-const QUICK: &str = "server.store-heartbeat-interval-ms = 100\n";
+const QUICK: &str = "server.store-heartbeat-interval = '100ms'\n";
 
 fn configured(ground: &TestEnv, launch: Launcher, more: &str) -> Launcher {
     let name = format!("{}.toml", launch.addresses().store.port());
@@ -44,7 +44,8 @@ fn api(process: &Process, path: &str) -> serde_json::Value {
 #[test]
 fn a_change_reaches_all_stores_or_one_and_those_that_were_down() {
     let ground = TestEnv::new();
-    let launch = configured(&ground, ground.scheduler(), "scheduler.store-disconnected-ms = 6000");
+    let launch =
+        configured(&ground, ground.scheduler(), "scheduler.store-disconnect-timeout = '6s'");
     let scheduler = launch.start();
     let at = launch.addresses().scheduler;
     let first =
@@ -75,8 +76,9 @@ fn a_change_reaches_all_stores_or_one_and_those_that_were_down() {
         ("block-cache-size 1GB", "not a size"),
         ("log.level loud", "debug"),
         ("lock-wait-ms -1", r#"storage.lock-wait-ms: "-1" is not a whole number"#),
+        ("lock-wait-timeout 5", "5 has no unit"),
         ("log-level debug", "did you mean log.level?"),
-        ("tick-ms 50", "needs a restart"),
+        ("tick-interval 50ms", "needs a restart"),
         ("security.mode accept", "needs a restart"),
         ("id-batch 5", "needs a restart"),
         ("store-limit 5 --store 1", "leave out --store"),
@@ -84,6 +86,8 @@ fn a_change_reaches_all_stores_or_one_and_those_that_were_down() {
     ] {
         ctl(at, &format!("config set {words}")).assert_failed(&[reason]);
     }
+    assert!(set(&first, "report-interval 30s").contains("is 30s on all stores"));
+    assert_eq!(told(at, "config get report-ticks"), "300");
     set(&first, "region-size-max 1GiB");
     second.kill();
     assert!(set(&first, "split-size 500MiB").contains(&format!("store {id} is not responding")));
@@ -147,12 +151,15 @@ fn every_scheduler_follows_the_log_level() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_log_and_the_wait_for_locks_change() {
     let ground = TestEnv::new();
-    let file = "server.slow-request-ms = 0\nstorage.lock-wait-ms = 1";
+    let file = "server.slow-request-threshold = '0s'\nstorage.lock-wait-timeout = '1ms'";
     let process = configured(&ground, ground.playground(), file).start();
     let at = process.addresses().scheduler;
-    for words in
-        ["log.level error", "log.level info --store 1", "lock-wait-ms 400", "slow-request-ms 350"]
-    {
+    for words in [
+        "log.level error",
+        "log.level info --store 1",
+        "lock-wait-timeout 400ms",
+        "slow-request-threshold 350ms",
+    ] {
         set(&process, words);
     }
     let mut leader = RegionLeader::for_key(at, b"k", ApiVersion::V1).await.expect("a leader");
@@ -184,7 +191,7 @@ async fn the_engine_and_the_regions_take_new_sizes() {
     const CACHE: &str = "skerry_engine_block_cache_bytes";
     let ground = TestEnv::new();
     let process =
-        configured(&ground, ground.playground(), "raftstore.report-ticks = 100000").start();
+        configured(&ground, ground.playground(), "raftstore.report-interval = '10000s'").start();
     let options = [
         ("write-buffer-size 1MiB", "write_buffer_size=1048576"),
         ("write-buffers-max 7", "max_write_buffer_number=7"),
@@ -231,17 +238,17 @@ async fn the_engine_and_the_regions_take_new_sizes() {
 #[test]
 fn background_work_starts_and_changes_its_pace() {
     let ground = TestEnv::new();
-    let file = "log.level = 'info'\nstorage = { scrub-interval-seconds = 0, resolved-ts-interval-ms = 0 }\n\
-        raftstore = { measure-bytes-per-second = 0, report-ticks = 5 }\n\
-        gc = { io-bytes-per-second = '1B', poll-interval-ms = 15000 }\n\
-        scheduler = { gc-life-time-ms = 1000, gc-interval-ms = 500 }";
+    let file = "log.level = 'info'\nstorage = { scrub-interval = '0s', resolved-ts-interval = '0s' }\n\
+        raftstore = { measure-bytes-per-second = 0, report-interval = '500ms' }\n\
+        gc = { io-bytes-per-second = '1B', poll-interval = '15s' }\n\
+        scheduler = { gc-life-time = '1s', gc-interval = '500ms' }";
     let process = configured(&ground, ground.playground(), file).start();
     let at = process.addresses().scheduler;
     (0..2).for_each(|_| drop(told(at, &format!("txn put {} v", "k".repeat(4_000)))));
     until_metric(&process, "skerry_raft_sleeping_replicas", |count| count == 2);
-    set(&process, "hibernate-after-ticks 0");
+    set(&process, "hibernate-after 0s");
     until_metric(&process, "skerry_raft_sleeping_replicas", |count| count == 0);
-    set(&process, "scrub-interval-seconds 1");
+    set(&process, "scrub-interval 1s");
     until_logged(&process, "the background check has found no corruption");
     told(at, "config unset scrub-interval-seconds");
     set(&process, "disk-reserve-size 1MiB");
@@ -250,7 +257,7 @@ fn background_work_starts_and_changes_its_pace() {
     let resolved =
         || api(&process, "min-resolved-ts")["min_resolved_ts"].as_u64().filter(|ts| *ts > 0);
     assert_eq!(resolved(), None);
-    set(&process, "resolved-ts-interval-ms 200");
+    set(&process, "resolved-ts-interval 200ms");
     until("a timestamp is resolved", resolved);
 
     let keys = || api(&process, "regions")["regions"][0]["approximate_keys"].as_u64();
@@ -260,7 +267,7 @@ fn background_work_starts_and_changes_its_pace() {
     until("the region is measured", || keys().filter(|keys| *keys < 9));
 
     // With the old values, these reports would take minutes, and a pass over the long key hours.
-    set(&process, "poll-interval-ms 50");
+    set(&process, "poll-interval 50ms");
     let gc = |name: &str| api(&process, "gc/status")["stores"][0][name].as_u64();
     until("a pass has begun", || gc("regions_left").filter(|count| *count > 0));
     let reports = r#"skerry_scheduler_requests_total{kind="gc_report",result="ok"}"#;

@@ -7,7 +7,7 @@ use skerry_tests::corruption::copy_directory;
 
 use super::*;
 
-/// The default of `scheduler.tso-window-ms`.
+/// The default of `scheduler.tso-window`.
 const TSO_WINDOW_MS: u64 = 3_000;
 
 /// Returns mirrors that have all keys so far, and keep only their tokens.

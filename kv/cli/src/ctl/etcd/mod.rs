@@ -22,6 +22,7 @@ use self::clients::Certificate;
 use super::confirm::confirm;
 use super::output::{CommandOutput, text_row};
 use crate::cert::DEFAULT_VALIDITY_DAYS;
+use crate::duration_flags::parse_validity_days;
 use crate::error::{Error, Result};
 use crate::http::{HttpClient, decode_json, http_client};
 use crate::security::dialer;
@@ -57,8 +58,9 @@ pub(super) enum Command {
         /// Names a further certificate, which can be revoked alone
         #[arg(long, value_name = "NAME", value_parser = parse_tenant_name)]
         holder: Option<String>,
-        /// How long it is valid
-        #[arg(long, default_value_t = DEFAULT_VALIDITY_DAYS, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=3_650))]
+        /// How long it is valid, in days, such as 90d
+        #[arg(long = "validity", alias = "days", default_value_t = DEFAULT_VALIDITY_DAYS)]
+        #[arg(value_name = "TIME", value_parser = parse_validity_days)]
         days: u64,
     },
     /// Delete a tenant with all its keys; its certificates open no later tenant, unless that is restored from it

@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Map, Value};
 use skerry_scheduler::api::paths;
 use skerry_scheduler::api::responses::ConfigResponse;
-use skerry_scheduler::config::names::{self, SettingAlias};
+use skerry_scheduler::config::names::{self, OnlineDuration, SettingAlias};
 
 use super::output::{CommandOutput, format_value, output_from_json, text_row};
 use super::store_name::StoreName;
@@ -36,7 +36,7 @@ enum Command {
     Set {
         /// The setting, named as in `show` or in the configuration file
         key: String,
-        /// Its new value
+        /// Its new value, such as 30, 1GiB or 10s
         #[arg(allow_negative_numbers = true)]
         value: String,
     },
@@ -73,7 +73,7 @@ pub(super) async fn run(
             None => {
                 let value = serde_json::from_str(&value).unwrap_or(Value::String(value));
                 Ok(output_from_json(
-                    http.post(paths::CONFIG, &Map::from_iter([(key, value)])).await?,
+                    http.post(paths::CONFIG, &change_request([(key, value)])?).await?,
                 ))
             }
         },
@@ -101,8 +101,11 @@ async fn show(store: Option<u64>, http: &HttpClient) -> Result<CommandOutput> {
     };
     for (group, settings) in [("replication", &found.replication), ("schedule", &found.schedule)] {
         for (key, value) in settings {
-            let file = found.file.get(key).map(format_setting).unwrap_or_default();
-            rows.push(vec![group.to_string(), key.clone(), format_value(value), file]);
+            let name =
+                OnlineDuration::find(key).map_or(key.clone(), |duration| duration.setting.name);
+            let file = found.file.get(key).map(|value| format_setting(&with_unit(key, value)));
+            let value = format_value(&with_unit(key, value));
+            rows.push(vec![group.to_string(), name, value, file.unwrap_or_default()]);
         }
     }
     let notes = match stores::show(&mut rows, store, http).await {
@@ -118,7 +121,7 @@ async fn show(store: Option<u64>, http: &HttpClient) -> Result<CommandOutput> {
 }
 
 async fn unset(keys: Vec<String>, http: &HttpClient) -> Result<CommandOutput> {
-    let back: Map<_, _> = keys.iter().map(|key| (key.clone(), Value::Null)).collect();
+    let back = change_request(keys.iter().map(|key| (key.clone(), Value::Null)))?;
     http.post(paths::CONFIG, &back).await?;
     let found: ConfigResponse = http.get(paths::CONFIG).await?;
     let mut text = String::new();
@@ -129,6 +132,35 @@ async fn unset(keys: Vec<String>, http: &HttpClient) -> Result<CommandOutput> {
         json.insert(key, value);
     }
     Ok(CommandOutput { text, json: json.into() })
+}
+
+/// Builds the body of a change. Durations are sent as integers, which schedulers of every release accept.
+fn change_request(
+    changes: impl IntoIterator<Item = (String, Value)>,
+) -> Result<Map<String, Value>> {
+    let mut body = Map::new();
+    for (key, value) in changes {
+        let name = without_section(&key);
+        if let Some(duration) = OnlineDuration::find(name) {
+            let count = duration.to_count(name, &value)?;
+            body.insert(duration.setting.wire_name, count);
+        } else {
+            body.insert(key, value);
+        }
+    }
+    Ok(body)
+}
+
+fn without_section(key: &str) -> &str {
+    key.rsplit_once('.').map_or(key, |(_, name)| name)
+}
+
+/// Turns a duration that the scheduler reports as an integer into text. Other values stay as they are.
+fn with_unit(name: &str, value: &Value) -> Value {
+    match (OnlineDuration::find(name), value.as_u64()) {
+        (Some(duration), Some(count)) => duration.field.format(count).into(),
+        _ => value.clone(),
+    }
 }
 
 /// Formats a value, spelling an empty one as "nothing" so that it does not look absent.
@@ -142,7 +174,20 @@ fn format_setting(value: &Value) -> String {
 /// Looks up a setting in the scheduler's response by its live name or its file name, in the unit of that name.
 fn find_setting(found: &ConfigResponse, key: &str) -> Result<Value> {
     let refused = |reason: String| Error(reason);
-    let short = key.rsplit_once('.').map_or(key, |(_, short)| short);
+    let short = without_section(key);
+
+    // The response has each duration under only one of its two names.
+    if let Some(OnlineDuration { setting, field, .. }) = OnlineDuration::find(short)
+        && !found.schedule.contains_key(short)
+    {
+        if let Some(count) = found.schedule.get(&setting.wire_name) {
+            return Ok(with_unit(short, count));
+        }
+        if let Some(text) = found.schedule.get(&setting.name) {
+            return Ok(field.parse_json(text)?.into());
+        }
+    }
+
     let pair = SettingAlias::by_file_name(short);
     let name = pair.map_or(short, |pair| pair.online);
     let value = found.replication.get(name).or_else(|| found.schedule.get(name));

@@ -11,6 +11,7 @@ use skerry_scheduler::cluster::overrides::{
     Overrides, OverridesChange, OverridesStatus, StoreSettings,
 };
 use skerry_server::config::Config;
+use skerry_server::config::keys::{display_key, display_value, duration_field, tick_ms, wire_key};
 use skerry_server::config::online::{LOG_LEVEL, is_online};
 
 use crate::ctl::output::CommandOutput;
@@ -23,12 +24,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// No setting of the scheduler is this close to one of stores.
 const TYPO_EDITS_MAX: usize = 2;
 
-/// Returns `section.key` for a setting of stores, whose section may be left out.
+/// Returns `section.key` for a setting of stores, whose section may be left out. A duration keeps the spelling that was
+/// given, because that decides how its value is written.
 pub(super) fn resolve_key(name: &str) -> Result<Option<String>> {
-    let sections = Config::sections().into_iter().filter(|it| it.name != "scheduler");
-    let keys = sections.flat_map(|it| it.settings).map(|it| {
-        let key = format!("{}.{}", it.section, it.name);
-        (edits(name, &key).min(edits(name, &it.name)), key)
+    let settings = Config::settings().iter().filter(|setting| setting.section != "scheduler");
+    let keys = settings.flat_map(|setting| {
+        [&setting.name, &setting.wire_name].map(|spelling| {
+            let key = format!("{}.{spelling}", setting.section);
+            (edits(name, &key).min(edits(name, spelling)), key)
+        })
     });
     match keys.min_by_key(|(edits, _)| *edits) {
         Some((0, key)) => Ok(Some(key)),
@@ -48,8 +52,13 @@ async fn fetch_status(store: Option<u64>, http: &HttpClient) -> Result<Overrides
     }
 }
 
-fn effective_value<'a>(store: &'a StoreSettings, key: &str) -> Option<&'a String> {
-    store.overrides.get(key).filter(|_| !store.refused.contains_key(key)).or(store.file.get(key))
+/// Returns the value with which a store runs, as it is written under `key`.
+fn effective_value(store: &StoreSettings, key: &str) -> Option<String> {
+    let wire_key = wire_key(key);
+    let accepted =
+        store.overrides.get(&wire_key).filter(|_| !store.refused.contains_key(&wire_key));
+    let value = accepted.or(store.file.get(&wire_key))?;
+    Some(display_value(key, value, &store.file))
 }
 
 fn is_current(store: &StoreSettings, overrides: &Overrides) -> bool {
@@ -65,7 +74,8 @@ fn describe_problem(store: &StoreSettings, overrides: &Overrides) -> Option<Stri
     } else if !is_current(store, overrides) {
         "has not confirmed its settings yet".to_string()
     } else if !store.refused.is_empty() {
-        let refused = store.refused.iter().map(|(key, reason)| format!("{key} ({reason})"));
+        let refused =
+            store.refused.iter().map(|(key, reason)| format!("{} ({reason})", display_key(key)));
         format!("refuses {}", Vec::from_iter(refused).join(", "))
     } else {
         return None;
@@ -109,15 +119,20 @@ pub(super) async fn show(
     http: &HttpClient,
 ) -> Result<CommandOutput> {
     let status = fetch_status(store, http).await?;
-    let keys: Vec<_> =
-        Config::default().values().into_keys().filter(|key| is_online(key)).collect();
-    for key in &keys {
-        let groups = group_stores(&status.stores, |it| {
-            Some((effective_value(it, key)?, it.overrides.get(key).and(it.file.get(key))))
+    let mut keys = Vec::new();
+    for wire_key in Config::default().values().into_keys().filter(|key| is_online(key)) {
+        let key = display_key(&wire_key);
+        let groups = group_stores(&status.stores, |store| {
+            let overridden = store.overrides.get(&wire_key).and(store.file.get(&wire_key));
+            let file = overridden.map(|value| display_value(&key, value, &store.file));
+            Some((effective_value(store, &key)?, file))
         });
         for ((value, file), stores) in groups {
-            rows.push(vec![stores, key.clone(), value.clone(), file.cloned().unwrap_or_default()]);
+            rows.push(vec![stores, key.clone(), value, file.unwrap_or_default()]);
         }
+
+        // Scripts may look for either spelling in the JSON.
+        keys.extend([key, wire_key]);
     }
     Ok(problem_report(&status, &keys))
 }
@@ -142,24 +157,20 @@ pub(super) async fn get(key: &str, store: Option<u64>, http: &HttpClient) -> Res
 
 /// Sets or removes overrides, and waits until the stores that respond have taken them.
 pub(super) async fn change(
-    mut values: BTreeMap<String, Option<String>>,
+    values: BTreeMap<String, Option<String>>,
     store: Option<u64>,
     http: &HttpClient,
 ) -> Result<CommandOutput> {
-    for (key, value) in &mut values {
-        let Some(text) = value.take() else { continue };
-        if !is_online(key) {
-            return Err(Error(format!(
-                "{key} needs a restart: change it in the configuration file"
-            )));
-        }
-        let parsed = Config::default().with_values(&[(key.clone(), text)].into());
-        *value = parsed.map_err(|reason| Error(format!("{key}: {reason}")))?.values().remove(key);
-    }
-    let keys: Vec<_> = values.keys().cloned().collect();
-    let change = OverridesChange { store, values };
     // A new leader of the schedulers does not know the stores' files at once.
     let before = wait_for_status(|it, _| !it.file.is_empty(), store, http).await?;
+
+    let keys: Vec<_> = values.keys().cloned().collect();
+    let mut change = OverridesChange { store, values: BTreeMap::new() };
+    for (key, text) in values {
+        let value = text.map(|text| to_wire_value(&key, text, &before.stores)).transpose()?;
+        change.values.insert(wire_key(&key), value);
+    }
+
     let warnings = check(&change, before)?;
     http.post(paths::OVERRIDES, &change).await?;
     let status = wait_for_status(is_current, store, http).await;
@@ -168,7 +179,7 @@ pub(super) async fn change(
     let mut text = String::new();
     for key in &keys {
         let groups = group_stores(&status.stores, |it| {
-            let own = status.overrides.stores.get(&it.id).and_then(|own| own.get(key));
+            let own = status.overrides.stores.get(&it.id).and_then(|own| own.get(&wire_key(key)));
             let value = effective_value(it, key).filter(|_| is_current(it, &status.overrides))?;
             Some((
                 if own.is_some() && store.is_none() { ", as set with --store" } else { "" },
@@ -190,6 +201,34 @@ pub(super) async fn change(
     }
     let notes = problem_report(&status, &keys);
     Ok(CommandOutput { text: text + &notes.text, ..notes })
+}
+
+/// Checks that `key` can be set to `text` online, and returns the value as `stores` will report it.
+fn to_wire_value(key: &str, text: String, stores: &[StoreSettings]) -> Result<String> {
+    let wire_key = wire_key(key);
+    if !is_online(&wire_key) {
+        return Err(Error(format!("{key} needs a restart: change it in the configuration file")));
+    }
+
+    let Some(mut field) = duration_field(key) else {
+        let parsed = Config::default().with_values(&[(wire_key, text)].into());
+        let config = parsed.map_err(|error| Error(format!("{key}: {error}")))?;
+        return Ok(config.values().remove(key).expect("stores report every online setting"));
+    };
+
+    if field.counts_ticks() {
+        let mut lengths: Vec<u64> =
+            stores.iter().filter_map(|store| tick_ms(&store.file)).collect();
+        lengths.dedup();
+        let [length] = lengths[..] else {
+            return Err(Error(format!(
+                "{key}: the stores have not reported a common raftstore.tick-interval; set {wire_key} instead"
+            )));
+        };
+        field = field.with_tick_ms(length);
+    }
+    let count = field.parse(&text).map_err(|error| Error(format!("{key}: {error}")))?;
+    Ok(count.to_string())
 }
 
 /// Returns the status once `holds` is true of every store that can report, or after [`CONFIRM_TIMEOUT`].
@@ -221,7 +260,7 @@ fn check(change: &OverridesChange, status: OverridesStatus) -> Result<BTreeSet<S
     }
     let mut warnings = BTreeSet::new();
     for store in stores {
-        let file = Config::default().with_values(&store.file).map_err(Error)?;
+        let file = Config::default().with_values(&store.file)?;
         let (Config { rocksdb, storage, .. }, refused) =
             file.apply_overrides(&overrides.for_store(store.id));
         let is_new = |key| change.values.contains_key(key) || !store.refused.contains_key(key);
