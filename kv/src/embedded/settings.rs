@@ -8,15 +8,17 @@
 //! insecure: false           # whether a new database may listen beyond loopback, where it has no TLS
 //! persistPath: ./data       # made if it is not there
 //! debug: false              # whether every change of state is logged on stderr
-//! gcLifeTimeMs: 600000      # for how long old versions can be read: the longest life of a transaction
+//! gcLifeTime: 10m           # for how long old versions can be read: the longest life of a transaction
 //! trustClock: false         # whether to open with a clock that is behind the saved time
 //! ```
 //!
 //! The whole file is rejected if it has invalid YAML, an unknown key or an invalid value.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use serde::Deserialize;
+use skerry_base::config::{ParseDurationError, ReadableDuration};
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_server::config::address::normalize_address;
 
@@ -60,7 +62,7 @@ pub struct Settings {
     /// Whether changes of state are logged on stderr.
     pub debug: bool,
     /// How long old versions stay readable, which limits the length of a transaction. 0 means forever.
-    pub gc_life_time_ms: u64,
+    pub gc_life_time: Duration,
     /// Opens the database even if the clock is behind the time at which it was last open. If that clock is wrong, keys
     /// written with a TTL expire early once it is corrected.
     pub trust_clock: bool,
@@ -75,7 +77,7 @@ impl Default for Settings {
             insecure: false,
             path: PathBuf::from("./data"),
             debug: false,
-            gc_life_time_ms: SchedulerConfig::default().gc_life_time_ms,
+            gc_life_time: Duration::from_millis(SchedulerConfig::default().gc_life_time_ms),
             trust_clock: false,
         }
     }
@@ -97,8 +99,12 @@ pub(super) enum SettingsError {
         "port is {port}; it must be from 1 to {last}, because {ports} ports are used, or 0 for any"
     )]
     Port { port: u16, last: u16, ports: u16 },
-    #[error("gcLifeTimeMs is {0}; it must be at most {max}, a year", max = LIFE_TIME_MS_MAX)]
-    GcLifeTime(u64),
+    #[error("gcLifeTime is {0}; it must be at most a year")]
+    GcLifeTimeTooLong(ReadableDuration),
+    #[error("gcLifeTime: {0}")]
+    GcLifeTimeMalformed(ParseDurationError),
+    #[error("gcLifeTime and gcLifeTimeMs are the same setting; set only one of the two")]
+    GcLifeTimeTwice,
 }
 
 /// The YAML schema.
@@ -112,6 +118,8 @@ struct SettingsFile {
     insecure: Option<bool>,
     persist_path: Option<PathBuf>,
     debug: Option<bool>,
+    gc_life_time: Option<String>,
+    /// How release 0.1.0 spells `gc_life_time`.
     gc_life_time_ms: Option<u64>,
     trust_clock: Option<bool>,
 }
@@ -152,10 +160,10 @@ impl Settings {
         Settings { debug, ..self }
     }
 
-    /// Sets [`Settings::gc_life_time_ms`].
+    /// Sets [`Settings::gc_life_time`].
     #[must_use]
-    pub fn with_gc_life_time_ms(self, gc_life_time_ms: u64) -> Settings {
-        Settings { gc_life_time_ms, ..self }
+    pub fn with_gc_life_time(self, gc_life_time: Duration) -> Settings {
+        Settings { gc_life_time, ..self }
     }
 
     /// Sets [`Settings::trust_clock`].
@@ -179,6 +187,14 @@ impl Settings {
     fn parse(text: &str) -> Result<Settings, SettingsError> {
         let file: SettingsFile = serde_saphyr::from_str(text)
             .map_err(|error| SettingsError::Yaml(one_line(&error.without_snippet().to_string())))?;
+        let gc_life_time = match (&file.gc_life_time, file.gc_life_time_ms) {
+            (Some(_), Some(_)) => return Err(SettingsError::GcLifeTimeTwice),
+            (Some(text), None) => {
+                Some(text.parse::<ReadableDuration>().map_err(SettingsError::GcLifeTimeMalformed)?)
+            }
+            (None, millis) => millis.map(ReadableDuration::from_millis),
+        };
+
         let built_in = Settings::default();
         let settings = Settings {
             servers: file.servers_num.unwrap_or(built_in.servers),
@@ -187,7 +203,7 @@ impl Settings {
             insecure: file.insecure.unwrap_or(built_in.insecure),
             path: file.persist_path.unwrap_or(built_in.path),
             debug: file.debug.unwrap_or(built_in.debug),
-            gc_life_time_ms: file.gc_life_time_ms.unwrap_or(built_in.gc_life_time_ms),
+            gc_life_time: gc_life_time.map_or(built_in.gc_life_time, Duration::from),
             trust_clock: file.trust_clock.unwrap_or(built_in.trust_clock),
         };
         settings.check()?;
@@ -214,8 +230,9 @@ impl Settings {
             let last = u16::MAX - ports + 1;
             return Err(SettingsError::Port { port, last, ports });
         }
-        if self.gc_life_time_ms > LIFE_TIME_MS_MAX {
-            return Err(SettingsError::GcLifeTime(self.gc_life_time_ms));
+        if self.gc_life_time_ms() > LIFE_TIME_MS_MAX {
+            let life_time = ReadableDuration::from_millis(self.gc_life_time_ms());
+            return Err(SettingsError::GcLifeTimeTooLong(life_time));
         }
         Ok(())
     }
@@ -223,11 +240,16 @@ impl Settings {
     /// Derives the scheduler's configuration.
     pub(super) fn scheduler_config(&self) -> SchedulerConfig {
         let default = SchedulerConfig::default();
-        let gc_life_time_ms = self.gc_life_time_ms;
+        let gc_life_time_ms = self.gc_life_time_ms();
         // A short lifetime needs an equally short interval to take effect.
         let gc_interval_ms = gc_life_time_ms.clamp(INTERVAL_MS_MIN, default.gc_interval_ms);
         let replicas_max = u32::from(self.servers);
         SchedulerConfig { replicas_max, gc_life_time_ms, gc_interval_ms, ..default }
+    }
+
+    /// The life time in milliseconds. Rounds up, because 0 means forever.
+    fn gc_life_time_ms(&self) -> u64 {
+        u64::try_from(self.gc_life_time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
     }
 
     /// How many ports are used, from `port` on.
@@ -255,10 +277,12 @@ mod tests {
             port: 4_000,
             path: PathBuf::from("/d"),
             debug: true,
-            gc_life_time_ms: 5_000,
+            gc_life_time: Duration::from_secs(5),
             trust_clock: true,
         };
-        assert_eq!(Settings::parse(text), Ok(expected));
+        assert_eq!(Settings::parse(text), Ok(expected.clone()));
+        let with_unit = text.replace("gcLifeTimeMs: 5000", "gcLifeTime: 5s");
+        assert_eq!(Settings::parse(&with_unit), Ok(expected));
         let text = text.replace("mode: config", "mode: default");
         assert_eq!(Settings::parse(&text), Ok(Settings::default()));
         let short = Settings::parse("mode: config\npersistPath: here\n");
@@ -280,6 +304,8 @@ mod tests {
             ("mode: config\npersistPath: \"\"\n", "persistPath"),
             ("mode: default\nserversNum: 4\n", "1, 3 or 5"),
             ("mode: config\ngcLifeTimeMs: 31536000001\n", "a year"),
+            ("mode: config\ngcLifeTime: 600\n", "600 has no unit"),
+            ("mode: config\ngcLifeTime: 1s\ngcLifeTimeMs: 1000\n", "only one"),
             ("mode: config\ngcLifeTimeMs: -1\n", "line 2"),
         ];
         for (text, word) in cases {

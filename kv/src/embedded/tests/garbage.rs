@@ -16,7 +16,10 @@ const LIFE_MS: u64 = 10 * MINUTE_MS;
 
 /// A database by this clock, whose collector reads and writes so many bytes a second; 0 is no limit.
 fn open_by(home: &TempDir, clock: &ManualClock, io_bytes_per_second: u64) -> Db {
-    let settings = Settings { gc_life_time_ms: LIFE_MS, ..Settings::at(home.path().join("db")) };
+    let settings = Settings {
+        gc_life_time: std::time::Duration::from_millis(LIFE_MS),
+        ..Settings::at(home.path().join("db"))
+    };
     let mut plan =
         ClusterSpec::from_settings(&settings, Logger::root(Discard, o!())).expect("valid settings");
     plan.stores[0].scheduler.gc_interval_ms = MINUTE_MS;
