@@ -102,7 +102,7 @@ impl CertDirectory {
         }
         let der = read_certificate(&path)?;
         let own = parse_certificate(&der)
-            .ok_or_else(|| Error(format!("{} is malformed", path.display())))?;
+            .ok_or_else(|| Error::MalformedCertificate { path: path.clone() })?;
         let host = |name: &GeneralName<'_>| match *name {
             GeneralName::DNSName(name) => Some(name.to_string()),
             GeneralName::IPAddress(bytes) => {
@@ -176,7 +176,7 @@ pub struct Authority {
 
 impl From<rcgen::Error> for Error {
     fn from(error: rcgen::Error) -> Error {
-        Error(format!("the certificate cannot be made: {error}"))
+        Error::Issue(error.into())
     }
 }
 
@@ -195,11 +195,10 @@ impl Authority {
         if !home.ca().exists() && !folder.ca().exists() {
             // The nodes have copies of the authority's certificate, but this may be the only copy of its key.
             if home.key("ca").exists() {
-                return Err(Error(format!(
-                    "{} is missing; put it back, or move {} aside to create a new authority",
-                    home.ca().display(),
-                    home.key("ca").display()
-                )));
+                return Err(Error::MissingAuthority {
+                    certificate: home.ca(),
+                    key: home.key("ca"),
+                });
             }
 
             let key = new_key()?;
@@ -266,7 +265,7 @@ impl Authority {
             list.write_all(format!("{} {file}\n", to_hex(serial)).as_bytes())?;
             list.sync_all()
         };
-        append().map_err(|error| Error(format!("cannot write {}: {error}", path.display())))
+        append().map_err(|source| Error::Write { path: path.to_path_buf(), source })
     }
 
     /// Returns the serial numbers that were issued to the same file before `serial`.
@@ -292,7 +291,7 @@ impl Authority {
         let revoked = read_certificate(file)?;
         let own = read_certificate(&self.directory.authority().ca())?;
         let both = parse_certificate(&revoked).zip(parse_certificate(&own));
-        let foreign = || Error(format!("{} is not from this authority", file.display()));
+        let foreign = || Error::ForeignCertificate { path: file.to_path_buf() };
         let (revoked, _) =
             both.filter(|(it, own)| it.issuer() == own.subject()).ok_or_else(foreign)?;
         let mut serials = self.revoked_serials()?;
@@ -313,7 +312,7 @@ impl Authority {
         let lists: Vec<CertificateRevocationListDer> =
             parse_pem(read(&path)?.as_bytes(), &name, "revocation list")?;
         let (_, list) = x509_parser::parse_x509_crl(&lists[0])
-            .map_err(|error| Error(format!("{name}: {error}")))?;
+            .map_err(|error| Error::RevocationList { path, source: error.into() })?;
         Ok(list.iter_revoked_certificates().map(|it| it.raw_serial().to_vec()).collect())
     }
 
@@ -347,8 +346,7 @@ fn read_certificate(path: &Path) -> Result<CertificateDer<'static>> {
 }
 
 fn read(path: &Path) -> Result<String> {
-    fs::read_to_string(path)
-        .map_err(|error| Error(format!("cannot read {}: {error}", path.display())))
+    fs::read_to_string(path).map_err(|source| Error::Read { path: path.to_path_buf(), source })
 }
 
 /// The crate's default is P-384, for which ring has no fast code: a handshake would cost several times as much.
@@ -370,5 +368,5 @@ fn write_atomically(path: &Path, text: &str) -> Result<()> {
         file.sync_all()?;
         fs::rename(&unfinished, path)
     };
-    write().map_err(|error| Error(format!("cannot write {}: {error}", path.display())))
+    write().map_err(|source| Error::Write { path: path.to_path_buf(), source })
 }

@@ -16,7 +16,7 @@ pub(crate) fn parse_pem<T: PemObject>(pem: &[u8], path: &str, kind: &str) -> Res
     // The parser's errors quote the file, which may hold a key.
     let all = T::pem_slice_iter(pem).collect::<Result<Vec<T>, _>>().ok();
     all.filter(|all| !all.is_empty())
-        .ok_or_else(|| Error(format!("{path} has no {kind} in PEM format, or is cut short")))
+        .ok_or_else(|| Error::InvalidPem { path: path.into(), kind: kind.to_string() })
 }
 
 pub(crate) fn parse_certificate<'a>(

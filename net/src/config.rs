@@ -139,10 +139,7 @@ impl SecurityConfig {
     pub fn use_client_cert_directory(&mut self, folder: &CertDirectory) -> crate::Result<()> {
         let holder = folder
             .find_file_stem(&[ADMIN.file_stem, CLIENT.file_stem, METRICS.file_stem])
-            .ok_or_else(|| {
-                let path = folder.path().display();
-                crate::Error(format!("{path} has no admin.key, client.key, metrics.key or tls.key"))
-            })?;
+            .ok_or_else(|| crate::Error::NoClientKey { path: folder.path().to_path_buf() })?;
         self.use_cert_directory(folder, holder);
         Ok(())
     }

@@ -104,7 +104,7 @@ impl ServerState {
     fn check_backlog(&mut self, received: &[u8], context: &mut Context<'_>) -> io::Result<()> {
         let Some(backlog) = &mut self.backlog else { return Ok(()) };
         let checked = backlog.receive(received).and_then(|()| backlog.check(context));
-        checked.map_err(|sentence| self.abort(RefusalReason::Backlog, sentence))
+        checked.map_err(|error| self.abort(RefusalReason::Backlog, &error.to_string()))
     }
 
     fn abort(&self, reason: RefusalReason, sentence: &str) -> io::Error {

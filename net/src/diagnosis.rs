@@ -37,9 +37,7 @@ impl From<CertRefusal> for rustls::Error {
 pub(crate) fn parse_key(pem: &[u8], path: &str) -> Result<PrivateKeyDer<'static>> {
     let text = String::from_utf8_lossy(pem);
     if text.contains("BEGIN ENCRYPTED PRIVATE KEY") || text.contains("Proc-Type: 4,ENCRYPTED") {
-        return Err(Error(format!(
-            "{path} is encrypted with a password; write an unencrypted key with `openssl pkey -in {path} -out FILE`"
-        )));
+        return Err(Error::EncryptedKey { path: path.into() });
     }
     Ok(parse_pem::<PrivateKeyDer>(pem, path, "unencrypted key")?.remove(0))
 }

@@ -103,14 +103,16 @@ impl Security {
             identities.lock().add(&names);
         }
         let roles = match &name {
-            Some(name) => Roles::from_names(&names, &self.current_config())
-                .ok_or_else(|| format!("the certificate {name} has no role")),
+            Some(name) => Roles::from_names(&names, &self.current_config()).ok_or_else(|| {
+                Status::permission_denied(format!("the certificate {name} has no role"))
+            })?,
             None if self.tls_mode() == Some(TlsMode::Require) => {
-                Err("this node needs TLS with a client certificate".to_string())
+                return Err(Status::permission_denied(
+                    "this node needs TLS with a client certificate",
+                ));
             }
-            None => Ok(Roles::ALL),
+            None => Roles::ALL,
         };
-        let roles = roles.map_err(Status::permission_denied)?;
         Ok(Peer(Arc::new(PeerInfo {
             client: sender
                 .admission_client()

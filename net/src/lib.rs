@@ -15,6 +15,7 @@
 //!
 //! | module | purpose |
 //! | --- | --- |
+//! | `error` | the errors of certificates, keys and roles |
 //! | `protocol`, `write_coalescer` | the protocols of a port; many small writes as one |
 //! | `runtime` | timers and tasks on tokio |
 //! | `patterns`, `validity` | patterns of names; when a certificate must be renewed |
@@ -63,6 +64,7 @@ mod counters;
 mod credentials;
 mod diagnosis;
 mod dial;
+mod error;
 mod http2;
 mod impersonation;
 mod limits;
@@ -91,6 +93,7 @@ pub use self::connection::Connection;
 use self::counters::{Reading, SecurityCounters};
 use self::credentials::Credentials;
 pub use self::dial::Dialer;
+pub use self::error::{Error, Result, RoleFileError};
 pub use self::impersonation::CALLER_HEADER;
 use self::limits::ConnectionLimiter;
 pub use self::protocol::Protocol;
@@ -99,13 +102,6 @@ use self::role_file::RoleFile;
 pub use self::roles::{KeyScope, KeyScopes, Peer};
 pub use self::runtime::TokioRuntime;
 pub use self::server::HttpServer;
-
-/// A file that cannot be used. The sentence names the file and says what to do.
-#[derive(Clone, Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct Error(String);
-
-pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// The security of all ports of a process. Clones share it. The default has no TLS.
 #[derive(Clone)]

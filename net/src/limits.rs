@@ -42,6 +42,19 @@ struct ConnectionCounts {
     by_owner: BTreeMap<SlotOwner, u64>,
 }
 
+/// The limit that leaves no room for another connection.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LimitReached {
+    #[error("security.connections-max is reached")]
+    Total,
+
+    #[error("security.connections-per-address-max is reached")]
+    PerAddress,
+
+    #[error("this client has its share of security.etcd-connections-max")]
+    EtcdShare,
+}
+
 /// Counts one connection until it is dropped.
 pub(crate) struct ConnectionSlot {
     limiter: Arc<ConnectionLimiter>,
@@ -73,7 +86,7 @@ impl ConnectionLimiter {
         address: IpAddr,
         certificate: Option<&str>,
         is_exempt: bool,
-    ) -> Result<ConnectionSlot, &'static str> {
+    ) -> Result<ConnectionSlot, LimitReached> {
         let owner = match (self.limits, certificate) {
             (Limits::Etcd { .. }, Some(name)) => SlotOwner::Certificate(name.to_string()),
             _ => SlotOwner::Address(address),
@@ -84,13 +97,13 @@ impl ConnectionLimiter {
         match self.limits {
             _ if is_exempt => {}
             Limits::Fixed { total, .. } if open >= total => {
-                return Err("security.connections-max is reached");
+                return Err(LimitReached::Total);
             }
             Limits::Fixed { per_address, .. } if held >= per_address => {
-                return Err("security.connections-per-address-max is reached");
+                return Err(LimitReached::PerAddress);
             }
             Limits::Etcd { total } if held >= ETCD_SHARE * total.saturating_sub(open) => {
-                return Err("this client has its share of security.etcd-connections-max");
+                return Err(LimitReached::EtcdShare);
             }
             _ => {}
         }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use crate::config::SecurityConfig;
-use crate::{Error, Result};
+use crate::{Error, Result, RoleFileError};
 
 /// Takes the name and the text of a configuration file. Returns its section `[security]`, or the file's problems.
 pub type ParseSection = fn(&str, &str) -> Result<SecurityConfig, Vec<String>>;
@@ -14,7 +14,7 @@ pub(crate) struct RoleFile {
     /// The text at the previous poll.
     text: Option<String>,
     /// The result of parsing `text`, once two polls have seen it.
-    parsed: Option<Result<SecurityConfig>>,
+    parsed: Option<Result<SecurityConfig, RoleFileError>>,
 }
 
 impl RoleFile {
@@ -27,7 +27,7 @@ impl RoleFile {
     pub(crate) fn poll(&mut self, current: &SecurityConfig) -> Result<SecurityConfig> {
         let name = self.path.display().to_string();
         let text = std::fs::read_to_string(&self.path)
-            .map_err(|error| Error(format!("cannot read {name}: {error}")))?;
+            .map_err(|source| Error::Read { path: self.path.clone(), source })?;
         if self.text.as_ref() != Some(&text) {
             self.text = Some(text);
             self.parsed = None;
@@ -36,23 +36,21 @@ impl RoleFile {
 
         let parsed = self.parsed.get_or_insert_with(|| {
             let section =
-                (self.parse)(&name, &text).map_err(|problems| Error(problems.join("; ")))?;
+                (self.parse)(&name, &text).map_err(|problems| RoleFileError::Parse { problems })?;
             let config = current.with_roles_from(section);
             // A failed write, as on a full disk, leaves an empty file.
             if text.trim().is_empty() && config != *current {
-                return Err(Error(format!(
-                    "{name} is empty; write [security] into it to get the default roles"
-                )));
+                return Err(RoleFileError::Empty { path: self.path.clone() });
             }
 
             let problems = config.problems();
             if problems.is_empty() {
                 Ok(config)
             } else {
-                Err(Error(format!("{name}: {}", problems.join("; "))))
+                Err(RoleFileError::Invalid { path: self.path.clone(), problems })
             }
         });
-        parsed.clone()
+        parsed.clone().map_err(Error::RoleFile)
     }
 }
 

@@ -45,7 +45,7 @@ pub(crate) struct TlsFiles {
 impl TlsFiles {
     pub(crate) fn read(config: &SecurityConfig) -> Result<TlsFiles> {
         let read = |path: &String| {
-            std::fs::read(path).map_err(|error| Error(format!("cannot read {path}: {error}")))
+            std::fs::read(path).map_err(|source| Error::Read { path: path.into(), source })
         };
         let read_if_set = |path: &String| if path.is_empty() { Ok(Vec::new()) } else { read(path) };
         Ok(TlsFiles {
@@ -173,8 +173,10 @@ impl TlsContext {
     /// Checks what a client can know of its own certificate. Servers may trust other authorities than it does.
     pub(crate) fn check_as_client(&self) -> Result<()> {
         let Some(leaf) = self.own_chain.first() else { return Ok(()) };
-        let unusable =
-            |reason: &str| Error(format!("{} cannot be used: {reason}", self.config.cert_path));
+        let unusable = |reason: &str| Error::UnusableCertificate {
+            path: self.config.cert_path.clone().into(),
+            reason: reason.to_string(),
+        };
         let own = parse_certificate(leaf).ok_or_else(|| unusable("it is malformed"))?;
         if own.extended_key_usage().ok().flatten().is_some_and(|usage| !usage.value.client_auth) {
             return Err(unusable("its extended key usage lacks clientAuth"));
@@ -195,7 +197,8 @@ impl TlsContext {
 
     /// Checks that other nodes with the same files would accept this one, in both directions. They dial it at `hosts`.
     pub(crate) fn check_as_node(&self, path: &str, hosts: &[String]) -> Result<()> {
-        let unusable = |reason: &str| Error(format!("{path} cannot be used for a node: {reason}"));
+        let unusable =
+            |reason: &str| Error::UnusableForNode { path: path.into(), reason: reason.to_string() };
         let own =
             parse_certificate(&self.own_chain[0]).ok_or_else(|| unusable("it is malformed"))?;
         let usage = own.extended_key_usage().ok().flatten();
@@ -285,14 +288,14 @@ fn own_identity(
 
     let chain: Vec<CertificateDer> = parse_pem(&files.cert, cert_path, "certificate")?;
     if let Some(problem) = leaf_problem(&chain[0]) {
-        return Err(Error(format!("{cert_path} cannot be used: {problem}")));
+        return Err(Error::UnusableCertificate { path: cert_path.into(), reason: problem });
     }
     let key = parse_key(&files.key, key_path)?;
-    CertifiedKey::from_der(chain, key, provider).map(Some).map_err(|error| {
-        Error(format!(
-            "{key_path} cannot be used as the key of {cert_path}: {}",
-            key_problem(&error)
-        ))
+    CertifiedKey::from_der(chain, key, provider).map(Some).map_err(|error| Error::UnusableKey {
+        key: key_path.into(),
+        certificate: cert_path.into(),
+        reason: key_problem(&error),
+        source: error.into(),
     })
 }
 
@@ -307,13 +310,16 @@ fn verifiers(
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(authorities);
     if roots.is_empty() {
-        return Err(Error(format!("every authority in {ca_path} has expired or is malformed")));
+        return Err(Error::NoValidAuthority { path: ca_path.into() });
     }
 
     let lists: Vec<CertificateRevocationListDer> =
         if crl_path.is_empty() { Vec::new() } else { parse_pem(crl, crl_path, "revocation list")? };
     let roots = Arc::new(roots);
-    let unusable = |error| Error(format!("{crl_path}: {error}"));
+    let unusable = |error: rustls::server::VerifierBuilderError| Error::RevocationList {
+        path: crl_path.into(),
+        source: error.into(),
+    };
     let chain_verifier =
         WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
             .with_crls(lists.clone())

@@ -4,6 +4,7 @@ use thiserror::Error;
 
 /// An invalid encoding. This crate never panics on malformed bytes from clients or disk.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Error {
     /// The bytes end before the encoding does.
     #[error("encoding breaks off after {length} bytes")]

@@ -68,14 +68,19 @@ pub fn is_reserved(boundary: &[u8]) -> bool {
     boundary.starts_with(KEY_PREFIX)
 }
 
+/// A text that [`check_name`] refuses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the name of an etcd tenant has 1 to {NAME_BYTES_MAX} lowercase letters, digits and inner hyphens"
+)]
+pub struct InvalidTenantName;
+
 /// A name is a label of a host name, because clients without TLS choose their tenant by it.
-pub fn check_name(name: &str) -> Result<(), String> {
+pub fn check_name(name: &str) -> Result<(), InvalidTenantName> {
     let is_label = (1..=NAME_BYTES_MAX).contains(&name.len())
         && name.bytes().all(|it| matches!(it, b'a'..=b'z' | b'0'..=b'9' | b'-'))
         && name.trim_matches('-') == name;
-    is_label.then_some(()).ok_or_else(|| {
-        format!("the name of an etcd tenant has 1 to {NAME_BYTES_MAX} lowercase letters, digits and inner hyphens")
-    })
+    if is_label { Ok(()) } else { Err(InvalidTenantName) }
 }
 
 /// Returns the common name in the certificates of a tenant's clients.

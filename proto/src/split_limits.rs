@@ -11,27 +11,38 @@ const REPLICAS_MAX: usize = 30_000;
 /// A boundary is kept in many places, so each so many bytes of it count as another replica.
 const KEY_BYTES: usize = 512;
 
+/// The limit that a requested split would exceed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum SplitLimitError {
+    #[error(
+        "{count} keys of {bytes} bytes are too many to split at: {KEYS_MAX} keys of {BYTES_MAX} bytes are allowed \
+         at a time"
+    )]
+    TooManyKeys { count: usize, bytes: usize },
+
+    #[error(
+        "a store would have over {limit} replicas, the limit for clients that split at such keys"
+    )]
+    TooManyReplicas { limit: usize },
+}
+
 /// Refuses a request with too many keys.
-pub fn check_keys(keys: &[Bytes]) -> Result<(), String> {
+pub fn check_keys(keys: &[Bytes]) -> Result<(), SplitLimitError> {
     let count = keys.len();
     let bytes = keys.iter().map(Bytes::len).sum::<usize>();
     if count > KEYS_MAX || bytes > BYTES_MAX {
-        return Err(format!(
-            "{count} keys of {bytes} bytes are too many to split at: {KEYS_MAX} keys of {BYTES_MAX} bytes are allowed \
-             at a time"
-        ));
+        return Err(SplitLimitError::TooManyKeys { count, bytes });
     }
     Ok(())
 }
 
 /// Refuses new boundaries for a store that has `replicas` already.
-pub fn check_replicas(keys: &[Bytes], replicas: usize) -> Result<(), String> {
+pub fn check_replicas(keys: &[Bytes], replicas: usize) -> Result<(), SplitLimitError> {
     let Some(longest) = keys.iter().map(Bytes::len).max() else { return Ok(()) };
     let limit = REPLICAS_MAX / (1 + longest / KEY_BYTES);
     if replicas + keys.len() > limit {
-        return Err(format!(
-            "a store would have over {limit} replicas, the limit for clients that split at such keys"
-        ));
+        return Err(SplitLimitError::TooManyReplicas { limit });
     }
     Ok(())
 }

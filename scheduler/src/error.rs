@@ -10,6 +10,7 @@ pub type Result<T> = std::result::Result<T, Error>;
 
 /// A scheduler error. Users and clients see its `Display` text.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum Error {
     /// Operator: a setting is out of its range or contradicts another.
     #[error("configuration: {0}")]
@@ -21,7 +22,7 @@ pub enum Error {
 
     /// Operator: the port cannot be served.
     #[error("cannot serve the scheduler: {0}")]
-    Serve(String),
+    Serve(#[source] std::io::Error),
 
     /// Operator: the stores' reports are not sufficient to rebuild the scheduler.
     #[error("cannot recover the scheduler: {0}")]

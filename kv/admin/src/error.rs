@@ -6,6 +6,7 @@ use skerry_client::{ErrorDetails, ErrorKind};
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum Error {
     /// No response came, or no leader could give one. The call may have been executed.
     #[error("{0}")]

@@ -56,6 +56,19 @@ const SCHEMES: [Scheme; 3] = [
     },
 ];
 
+/// Why stores cannot be given access to a repository.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AccessError {
+    #[error("stores take only s3://, gs:// and az://")]
+    UnsupportedScheme,
+
+    #[error("stores do not take {0}")]
+    ForbiddenVariable(String),
+
+    #[error("stores need {0}")]
+    MissingSecret(&'static str),
+}
+
 /// It has no `Debug`, so that it cannot be logged.
 #[derive(Serialize, Deserialize)]
 struct RepositoryAccess {
@@ -66,28 +79,28 @@ struct RepositoryAccess {
 
 impl RepositoryAccess {
     /// Drops the variables that have no effect, and checks the invariant.
-    fn validate(mut self) -> Result<RepositoryAccess, String> {
+    fn validate(mut self) -> Result<RepositoryAccess, AccessError> {
         let scheme = SCHEMES
             .iter()
             .find(|it| self.location.starts_with(it.prefix))
-            .ok_or("stores take only s3://, gs:// and az://")?;
+            .ok_or(AccessError::UnsupportedScheme)?;
         self.variables.retain(|(name, _)| (scheme.is_known_variable)(&name.to_ascii_lowercase()));
         let mut names = self.variables.iter().map(|(name, _)| name.as_str());
         if let Some(name) = names.clone().find(|name| {
             *name != scheme.secret_variable && !scheme.allowed_variables.contains(name)
         }) {
-            return Err(format!("stores do not take {name}"));
+            return Err(AccessError::ForbiddenVariable(name.to_string()));
         }
         if names.any(|name| name == scheme.secret_variable) {
             Ok(self)
         } else {
-            Err(format!("stores need {}", scheme.secret_variable))
+            Err(AccessError::MissingSecret(scheme.secret_variable))
         }
     }
 }
 
 /// Returns the access that this process has to `repository`, or why stores cannot have it.
-pub(crate) fn encode(repository: &Repository) -> Result<Bytes, String> {
+pub(crate) fn encode(repository: &Repository) -> Result<Bytes, AccessError> {
     let access = RepositoryAccess {
         location: repository.location().to_string(),
         variables: object_store_variables().collect(),
@@ -102,7 +115,7 @@ pub fn open(access: &[u8]) -> Result<Repository> {
     let malformed = || Error::Refused("the access to the backups is malformed".to_string());
     let access: RepositoryAccess = serde_json::from_slice(access).map_err(|_| malformed())?;
     let RepositoryAccess { location, variables, key } =
-        access.validate().map_err(Error::Refused)?;
+        access.validate().map_err(|error| Error::Refused(error.to_string()))?;
     let key = key.map(EncryptionKey::parse).transpose().map_err(|_| malformed())?;
     Ok(Repository::open_with(&location, variables)?.with_key(key))
 }

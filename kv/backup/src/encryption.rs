@@ -26,7 +26,7 @@ impl EncryptionKey {
             file.sync_all()
         };
         write()
-            .map_err(|error| Error::Storage(format!("cannot write {}: {error}", path.display())))?;
+            .map_err(|source| Error::Io { action: format!("write {}", path.display()), source })?;
         EncryptionKey::read(path)
     }
 

@@ -3,6 +3,7 @@
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum Error {
     /// The cluster did not serve a request.
     #[error(transparent)]
@@ -16,6 +17,10 @@ pub enum Error {
     #[error("{0}")]
     Storage(String),
 
+    /// A local file or directory cannot be read or written.
+    #[error("cannot {action}: {source}")]
+    Io { action: String, source: std::io::Error },
+
     /// A file of a backup is not what was written.
     #[error("{file} is corrupted: {reason}")]
     Corrupted { file: String, reason: String },
@@ -26,7 +31,11 @@ pub enum Error {
 
     /// This cluster may not write to the location.
     #[error("{location} {reason}")]
-    NotOwner { location: String, reason: OwnershipError },
+    NotOwner {
+        location: String,
+        #[source]
+        reason: OwnershipError,
+    },
 
     /// Two things that would be combined are of different clusters, or of different branches of one.
     #[error("{one} and {other} are of different histories")]
@@ -42,11 +51,16 @@ pub enum Error {
 
     /// Another error, with what the operator can do about it.
     #[error("{cause}. {advice}")]
-    WithAdvice { cause: Box<Error>, advice: String },
+    WithAdvice {
+        #[source]
+        cause: Box<Error>,
+        advice: String,
+    },
 }
 
 /// Each message continues the name of a location.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum OwnershipError {
     #[error("holds backups of cluster {found}, and this is cluster {own}; choose another location")]
     OtherCluster { found: u64, own: u64 },

@@ -108,7 +108,7 @@ impl StoreWorkers {
             _ if stores.is_empty() => {
                 return without(Some("credentials go to other machines only with TLS".to_string()));
             }
-            Err(reason) => return without(Some(reason)),
+            Err(error) => return without(Some(error.to_string())),
             Ok(access) => access,
         };
         let request = JobRequest {

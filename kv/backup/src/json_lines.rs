@@ -54,8 +54,7 @@ pub fn export<'a>(
     meter: &'a ProgressMeter<'_>,
 ) -> LocalBoxFuture<'a, Result<u64>> {
     Box::pin(async move {
-        let failed =
-            |error: std::io::Error| Error::Storage(format!("cannot write the keys: {error}"));
+        let failed = |source| Error::Io { action: "write the keys".to_string(), source };
         meter.begin_stage("writing keys", 0);
         let mut pairs = source.pairs(keys);
         let mut count = 0;
@@ -78,12 +77,12 @@ impl PairSource for JsonLinesFile {
         let lines = match std::fs::File::open(&self.0) {
             Ok(file) => BufReader::new(file).lines().zip(1..),
             Err(error) => {
-                let error = Error::Storage(format!("cannot read {path}: {error}"));
+                let error = Error::Io { action: format!("read {path}"), source: error };
                 return stream::iter([Err(error)]).boxed_local();
             }
         };
         let pairs = lines.map(move |(line, number): (_, u64)| {
-            let pair = line.map_err(|error| error.to_string()).and_then(|line| decode_line(&line));
+            let pair = line.map_err(LineError::Read).and_then(|line| decode_line(&line));
             pair.map_err(|reason| Error::Refused(format!("line {number} of {path}: {reason}")))
         });
         let is_wanted =
@@ -105,19 +104,39 @@ pub(crate) fn encode_line(Pair { space, key, value, expires_at }: Pair) -> Strin
     serde_json::to_string(&line).expect("it has only text and numbers")
 }
 
-pub(crate) fn decode_line(line: &str) -> Result<Pair, String> {
-    let line: Line = serde_json::from_str(line).map_err(|error| error.to_string())?;
-    let decoded = |name: &str, text: Option<String>, base64: Option<String>| match (text, base64) {
-        (Some(text), None) => Ok(text.into_bytes()),
-        (None, Some(base64)) => {
-            BASE64_STANDARD.decode(base64).map_err(|it| format!("{name}_base64: {it}"))
-        }
-        _ => Err(format!("it must have either {name} or {name}_base64")),
-    };
+/// Why a line yields no pair. `name` is the field concerned: `key` or `value`.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LineError {
+    #[error(transparent)]
+    Read(std::io::Error),
+
+    #[error(transparent)]
+    Json(serde_json::Error),
+
+    #[error("{name}_base64: {source}")]
+    Base64 { name: &'static str, source: base64::DecodeError },
+
+    #[error("it must have either {name} or {name}_base64")]
+    MissingOrDuplicate { name: &'static str },
+
+    #[error("only a raw key can expire")]
+    TransactionalExpiry,
+}
+
+pub(crate) fn decode_line(line: &str) -> Result<Pair, LineError> {
+    let line: Line = serde_json::from_str(line).map_err(LineError::Json)?;
+    let decoded =
+        |name: &'static str, text: Option<String>, base64: Option<String>| match (text, base64) {
+            (Some(text), None) => Ok(text.into_bytes()),
+            (None, Some(base64)) => {
+                BASE64_STANDARD.decode(base64).map_err(|source| LineError::Base64 { name, source })
+            }
+            _ => Err(LineError::MissingOrDuplicate { name }),
+        };
     let space = match (line.kind, line.expires_at) {
         (KeyKind::Raw, _) => Space::Raw,
         (KeyKind::Txn, None) => Space::Transactional,
-        (KeyKind::Txn, Some(_)) => return Err("only a raw key can expire".to_string()),
+        (KeyKind::Txn, Some(_)) => return Err(LineError::TransactionalExpiry),
     };
     Ok(Pair {
         space,

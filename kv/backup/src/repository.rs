@@ -149,7 +149,7 @@ impl Repository {
     pub fn open_or_create(location: &str) -> Result<Repository> {
         if let Some(folder) = local_directory(location) {
             let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
-            created.map_err(|error| Error::Storage(format!("cannot create {folder}: {error}")))?;
+            created.map_err(|source| Error::Io { action: format!("create {folder}"), source })?;
         }
         Repository::open(location)
     }
@@ -356,7 +356,7 @@ impl Repository {
         let content = self.read_verified(file).await?;
         let decode = move |it: &Repository| {
             let plain = decompress(&it.decrypt(&path, &content)?);
-            let plain = plain.map_err(|reason| it.corruption_error(&path, &reason))?;
+            let plain = plain.map_err(|error| it.corruption_error(&path, &error.to_string()))?;
             let records = Records::decode(Bytes::from(plain));
             Ok(records.map_err(|error| it.corruption_error(&path, &error.to_string()))?.records)
         };
@@ -607,13 +607,23 @@ impl Repository {
     }
 }
 
+/// Why a block cannot be decompressed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DecompressError {
+    #[error("it is too short for the {size} bytes that it claims")]
+    TooShort { size: usize },
+
+    #[error(transparent)]
+    Lz4(#[from] lz4_flex::block::DecompressError),
+}
+
 /// The size in front of the block is checked first, because that much memory is taken at once.
-pub(crate) fn decompress(content: &[u8]) -> Result<Vec<u8>, String> {
-    let (size, block) = lz4_flex::block::uncompressed_size(content).map_err(|it| it.to_string())?;
+pub(crate) fn decompress(content: &[u8]) -> Result<Vec<u8>, DecompressError> {
+    let (size, block) = lz4_flex::block::uncompressed_size(content)?;
     if size > block.len().saturating_mul(COMPRESSION_RATIO_MAX) {
-        return Err(format!("it is too short for the {size} bytes that it claims"));
+        return Err(DecompressError::TooShort { size });
     }
-    lz4_flex::block::decompress(block, size).map_err(|error| error.to_string())
+    Ok(lz4_flex::block::decompress(block, size)?)
 }
 
 async fn read_body(found: GetResult) -> object_store::Result<Bytes> {
@@ -658,14 +668,24 @@ pub(crate) fn object_store_variables() -> impl Iterator<Item = (String, String)>
     all.filter(|(name, _)| VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)))
 }
 
+/// An invalid environment variable. The error has only its name, because the value may be a secret.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum VariableError {
+    #[error("{name} must begin with https:// or http://")]
+    NotUrl { name: String },
+
+    #[error("{name} contains a line break or another control character")]
+    ControlCharacter { name: String },
+}
+
 /// The store's client panics on these two common mistakes.
-pub(crate) fn check_variable((name, value): (String, String)) -> Result<(), String> {
+pub(crate) fn check_variable((name, value): (String, String)) -> Result<(), VariableError> {
     let is_url = value.starts_with("http://") || value.starts_with("https://");
     if (name.ends_with("_ENDPOINT") || name.contains("_ENDPOINT_URL")) && !is_url {
-        return Err(format!("{name} must begin with https:// or http://"));
+        return Err(VariableError::NotUrl { name });
     }
     if name.starts_with("AWS_") && value.contains(char::is_control) {
-        Err(format!("{name} contains a line break or another control character"))
+        Err(VariableError::ControlCharacter { name })
     } else {
         Ok(())
     }

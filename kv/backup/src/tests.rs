@@ -256,11 +256,11 @@ fn plain_lines_are_as_their_header_shows_them() {
     ];
     assert_eq!(shown.clone().count(), 2);
     for (line, pair) in shown.map(|rest| format!("{{{rest}")).zip(pairs) {
-        assert_eq!(json_lines::decode_line(&line).as_ref(), Ok(&pair));
+        assert_eq!(json_lines::decode_line(&line).unwrap(), pair);
         assert_eq!(json_lines::encode_line(pair), line);
     }
     let refused = json_lines::decode_line(r#"{"kind":"raw","key":"k"}"#).unwrap_err();
-    assert_eq!(refused, "it must have either value or value_base64");
+    assert_eq!(refused.to_string(), "it must have either value or value_base64");
 }
 
 #[test]

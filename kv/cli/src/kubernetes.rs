@@ -30,7 +30,7 @@ pub(crate) async fn label_zone(
         Ok(Some(zone)) => config.labels.extend([("zone".to_string(), zone)]),
         Ok(None) => warn!(logger, "the Kubernetes node {node} has no label {ZONE_LABEL}"),
         Err(error) => {
-            let causes = iter::successors(Some(&*error), |error| (*error).source());
+            let causes = iter::successors(Some(&error as &dyn StdError), |error| (*error).source());
             let causes = causes.map(ToString::to_string).into_iter().collect::<Vec<_>>().join(": ");
             let problem = format!("cannot read the zone of the Kubernetes node {node}: {causes}");
             if owner_of(directory).is_none() {
@@ -42,14 +42,30 @@ pub(crate) async fn label_zone(
     Ok(())
 }
 
-async fn fetch_zone(node: &str) -> std::result::Result<Option<String>, Box<dyn StdError>> {
-    let variable = |name| {
+/// Why the zone cannot be read. It is displayed together with its sources.
+#[derive(Debug, thiserror::Error)]
+enum ZoneError {
+    #[error("{0} is not set, so this is not a pod")]
+    MissingVariable(&'static str),
+
+    #[error("{path}")]
+    Read { path: String, source: std::io::Error },
+
+    #[error(transparent)]
+    Http(#[from] reqwest::Error),
+
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+}
+
+async fn fetch_zone(node: &str) -> std::result::Result<Option<String>, ZoneError> {
+    let variable = |name: &'static str| {
         let value = env::var_os(name).and_then(|value| value.into_string().ok());
-        value.ok_or_else(|| format!("{name} is not set, so this is not a pod"))
+        value.ok_or(ZoneError::MissingVariable(name))
     };
     let file = |name| {
         let path = format!("{SERVICE_ACCOUNT_DIRECTORY}/{name}");
-        fs::read_to_string(&path).map_err(|error| format!("{path}: {error}"))
+        fs::read_to_string(&path).map_err(|source| ZoneError::Read { path, source })
     };
     let host = variable("KUBERNETES_SERVICE_HOST")?;
     let port = variable("KUBERNETES_SERVICE_PORT")?;

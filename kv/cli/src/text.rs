@@ -5,6 +5,7 @@
 //! other backslash is literal: `C:\temp`.
 
 use serde_json::Value;
+use skerry_proto::etcd::{InvalidTenantName, check_name};
 
 /// Characters of a key that a table shows.
 const KEY_CHARS_MAX: usize = 32;
@@ -107,8 +108,8 @@ pub fn table(rows: &[Vec<String>]) -> String {
 }
 
 /// Checks the name of an etcd tenant on the command line, where it may become part of a path.
-pub(crate) fn parse_tenant_name(text: &str) -> std::result::Result<String, String> {
-    skerry_proto::etcd::check_name(text).map(|()| text.to_string())
+pub(crate) fn parse_tenant_name(text: &str) -> Result<String, InvalidTenantName> {
+    check_name(text).map(|()| text.to_string())
 }
 
 #[cfg(test)]

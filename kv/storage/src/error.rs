@@ -22,6 +22,7 @@ pub type Result<T> = std::result::Result<T, Error>;
 
 /// An error of a request.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum Error {
     /// The replica refused. In most cases the client looks the region up again and retries.
     #[error(transparent)]

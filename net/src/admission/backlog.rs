@@ -84,6 +84,16 @@ pub(super) struct BodyReaders {
     pub(super) is_congested: bool,
 }
 
+/// Why a connection must be closed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BacklogError {
+    #[error("a request has trailers")]
+    Trailers,
+
+    #[error("too many requests of this client wait to be read")]
+    TooLarge,
+}
+
 /// See the module docs. Its errors are reasons to close the connection.
 pub(crate) struct Backlog {
     client: Arc<AdmissionClient>,
@@ -116,7 +126,7 @@ impl Backlog {
     }
 
     /// Counts the frames that begin in the connection's next bytes.
-    pub(crate) fn receive(&mut self, mut bytes: &[u8]) -> Result<(), &'static str> {
+    pub(crate) fn receive(&mut self, mut bytes: &[u8]) -> Result<(), BacklogError> {
         while let Some([byte, rest @ ..]) = bytes.get(self.skip..) {
             (bytes, self.skip) = (rest, 0);
             self.header.push(*byte);
@@ -129,9 +139,9 @@ impl Backlog {
         Ok(())
     }
 
-    fn count(&mut self, kind: u8, stream: u32, length: usize) -> Result<(), &'static str> {
+    fn count(&mut self, kind: u8, stream: u32, length: usize) -> Result<(), BacklogError> {
         if kind == HEADERS && stream <= std::mem::replace(&mut self.last_stream, stream) {
-            return Err("a request has trailers");
+            return Err(BacklogError::Trailers);
         }
         let bytes = (FRAME_HEADER_BYTES + length) as i64;
         if kind != DATA {
@@ -147,7 +157,7 @@ impl Backlog {
     }
 
     /// Steps 2 and 3, if they are due.
-    pub(crate) fn check(&mut self, task: &mut Context<'_>) -> Result<(), &'static str> {
+    pub(crate) fn check(&mut self, task: &mut Context<'_>) -> Result<(), BacklogError> {
         let AdmissionClient { connection, resource_group, .. } = &*self.client;
         let mut readers = connection.readers.lock();
         self.unread = self.unread.saturating_sub(std::mem::take(&mut readers.consumed));
@@ -167,7 +177,7 @@ impl Backlog {
                         .get_or_insert_with(|| backlogs.empty_reservation(*resource_group));
                     let bytes = readers.backlog(*old, *filler) as usize;
                     if bytes > backlogs.bytes_max() || !memory.try_resize(bytes) {
-                        return Err("too many requests of this client wait to be read");
+                        return Err(BacklogError::TooLarge);
                     }
                 } else {
                     self.unread = self.unread.saturating_sub(*old);

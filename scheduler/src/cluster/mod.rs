@@ -707,8 +707,8 @@ impl Cluster {
     }
 }
 
-fn invalid(reason: impl Into<String>) -> Error {
-    Error::InvalidValue(reason.into())
+fn invalid(reason: impl ToString) -> Error {
+    Error::InvalidValue(reason.to_string())
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use skerry_proto::boundary::{BoundaryError, KeyFormatter};
 use skerry_proto::etcd::is_reserved;
+use skerry_proto::metapb::Region;
 use skerry_proto::nodepb::RawBoundaries;
 use skerry_proto::pdpb::CheckPolicy;
 use skerry_proto::region::KeyBounds;
@@ -126,6 +127,19 @@ impl ScatterGroup {
     }
 }
 
+/// Why one region of a request is not scattered.
+#[derive(Debug, thiserror::Error)]
+enum ScatterError {
+    #[error("{0} is unknown")]
+    UnknownRegion(RegionId),
+
+    #[error("{0} is not whole")]
+    NotFullyReplicated(Box<Region>),
+
+    #[error("{0} has an operator already")]
+    HasOperator(RegionId),
+}
+
 impl Cluster {
     /// Spreads regions over the stores, evenly among those of their group.
     pub fn scatter(
@@ -161,7 +175,7 @@ impl Cluster {
                     changes.extend(more);
                 }
                 Err(reason) => {
-                    several.failed.insert(*id, reason);
+                    several.failed.insert(*id, reason.to_string());
                 }
             }
         }
@@ -173,16 +187,16 @@ impl Cluster {
         id: RegionId,
         spread: &mut ScatterGroup,
         now: Moment,
-    ) -> Result<std::result::Result<Vec<Change>, String>> {
+    ) -> Result<std::result::Result<Vec<Change>, ScatterError>> {
         let Some(record) = self.regions.get(id).cloned() else {
-            return Ok(Err(format!("{id} is unknown")));
+            return Ok(Err(ScatterError::UnknownRegion(id)));
         };
         let view = self.view(now);
         if !is_fully_replicated(&view, &record, None) {
-            return Ok(Err(format!("{} is not whole", record.region)));
+            return Ok(Err(ScatterError::NotFullyReplicated(Box::new(record.region.clone()))));
         }
         if !self.operators.can_start(id, Priority::Admin) {
-            return Ok(Err(format!("{id} has an operator already")));
+            return Ok(Err(ScatterError::HasOperator(id)));
         }
         spread.remove(id);
         let fit = view.fit(&record).map(|fit| scatter_fit(&view, &record, fit, spread));

@@ -53,7 +53,8 @@ async fn admit(
 ) -> Response {
     if is_from_browser(request.headers()) {
         if let Err(reason) = guard.check(request.uri(), request.headers()) {
-            return (StatusCode::FORBIDDEN, Json(ErrorResponse { error: reason })).into_response();
+            let body = ErrorResponse { error: reason.to_string() };
+            return (StatusCode::FORBIDDEN, Json(body)).into_response();
         }
         // Otherwise the leader would check the request again, against its own names.
         for name in BROWSER_HEADERS.into_iter().chain(["user-agent"]) {
@@ -72,26 +73,38 @@ fn is_from_browser(headers: &HeaderMap) -> bool {
         || headers.get(header::USER_AGENT).is_some_and(|it| it.as_bytes().starts_with(b"Mozilla/"))
 }
 
+/// Why a browser's request is refused.
+#[derive(Debug, thiserror::Error)]
+enum CrossSiteError {
+    #[error("the request names no host")]
+    MissingHost,
+
+    #[error(
+        "browsers may not use this server under the name {0}; use its IP address, or add the name to \
+         scheduler.allowed-hosts"
+    )]
+    UnknownHost(String),
+
+    #[error("other web sites may not use this server")]
+    ForeignOrigin,
+}
+
 impl CrossSiteGuard {
     /// Returns the reason to refuse a browser's request, if there is one.
-    fn check(&self, uri: &Uri, headers: &HeaderMap) -> Result<(), String> {
+    fn check(&self, uri: &Uri, headers: &HeaderMap) -> Result<(), CrossSiteError> {
         let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or_default());
         // HTTP/2 has no `Host`, but an authority in the URI.
         let target = uri.authority().cloned().or_else(|| text("host")?.parse().ok());
-        let target = target.ok_or("the request names no host")?;
+        let target = target.ok_or(CrossSiteError::MissingHost)?;
         if !self.is_own_host(target.host()) {
-            return Err(format!(
-                "browsers may not use this server under the name {}; use its IP address, or add the name to \
-                 scheduler.allowed-hosts",
-                target.host()
-            ));
+            return Err(CrossSiteError::UnknownHost(target.host().to_string()));
         }
         let is_foreign = match (text("origin"), text(FETCH_SITE)) {
             (Some(origin), _) => !self.is_own_origin(origin, &target),
             (None, Some("cross-site" | "same-site")) => text(FETCH_DESTINATION) != Some("document"),
             (None, _) => false,
         };
-        if is_foreign { Err("other web sites may not use this server".into()) } else { Ok(()) }
+        if is_foreign { Err(CrossSiteError::ForeignOrigin) } else { Ok(()) }
     }
 
     fn is_own_host(&self, host: &str) -> bool {

@@ -183,7 +183,7 @@ fn advertised_address(config: &SchedulerConfig, listener: &TcpListener) -> Resul
     if !config.advertise_addr.is_empty() {
         return Ok(config.advertise_addr.clone());
     }
-    let address = listener.local_addr().map_err(|error| Error::Serve(error.to_string()))?;
+    let address = listener.local_addr().map_err(Error::Serve)?;
     if address.ip().is_unspecified() {
         let reason = format!("clients cannot connect to {address}; set scheduler.advertise-addr");
         return Err(Error::Config(reason));

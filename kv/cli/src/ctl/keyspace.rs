@@ -55,8 +55,8 @@ pub(super) async fn run(command: Command, http: &HttpClient) -> Result<CommandOu
     }
 }
 
-fn parse_name(name: &str) -> std::result::Result<String, String> {
-    check_name(name).map_err(|error| error.to_string())?;
+fn parse_name(name: &str) -> skerry_scheduler::error::Result<String> {
+    check_name(name)?;
     Ok(name.to_string())
 }
 

@@ -42,6 +42,25 @@ const STEPS_PER_YIELD: usize = 256;
 const PROGRESS_INTERVAL_DEFAULT_MS: u64 = 600_000;
 const PROGRESS_INTERVAL_MIN_MS: u64 = 100;
 
+/// Why a watcher is not created. The message is sent as `cancel_reason`, where clients expect etcd's wording.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+enum CreateError {
+    #[error("etcdserver: mvcc: required revision has been compacted")]
+    NegativeRevision,
+
+    #[error("mvcc: watcher range is empty")]
+    EmptyRange,
+
+    #[error("mvcc: duplicate watch ID provided on the WatchStream")]
+    DuplicateId,
+
+    #[error("skerry: this etcd tenant has too many watchers on this store")]
+    TooManyWatchers,
+
+    #[error("skerry: no memory for one more watcher: this client has used up its share")]
+    OutOfMemory,
+}
+
 pub(super) struct WatchStream {
     watches: Arc<Watches>,
     tenant: TenantId,
@@ -421,7 +440,7 @@ impl WatchStream {
                 Work::Respond(ResponsePart::from(WatchResponse {
                     created: true,
                     canceled: created.is_err(),
-                    cancel_reason: created.err().unwrap_or_default().into(),
+                    cancel_reason: created.err().map(|error| error.to_string()).unwrap_or_default(),
                     ..new_response(&group.lock(), created.unwrap_or(NO_ID), state.revision)
                 }))
             }
@@ -474,24 +493,22 @@ impl WatchStream {
         group: &mut WatcherGroup,
         request: &WatchCreateRequest,
         state: &TenantState,
-    ) -> std::result::Result<i64, &'static str> {
+    ) -> std::result::Result<i64, CreateError> {
         let wanted = watch_spec(request, state);
         let mut id = request.watch_id;
         let bytes = self.watchers_bytes + watcher_bytes(&wanted);
         if request.start_revision < 0 {
-            return Err("etcdserver: mvcc: required revision has been compacted");
+            return Err(CreateError::NegativeRevision);
         } else if wanted.range.is_empty() {
-            return Err("mvcc: watcher range is empty");
+            return Err(CreateError::EmptyRange);
         } else if id != 0 && group.watcher((self.id, id)).is_some() {
-            return Err("mvcc: duplicate watch ID provided on the WatchStream");
+            return Err(CreateError::DuplicateId);
         } else if group.len() >= WATCHERS_MAX {
-            return Err("skerry: this etcd tenant has too many watchers on this store");
+            return Err(CreateError::TooManyWatchers);
         } else if bytes > WATCHERS_BYTES_MAX
             || bytes > UNACCOUNTED_BYTES_MAX && !self.memory.try_reserve_watchers(bytes)
         {
-            return Err(
-                "skerry: no memory for one more watcher: this client has used up its share",
-            );
+            return Err(CreateError::OutOfMemory);
         }
         if id == 0 {
             id = self.next_watch_id;

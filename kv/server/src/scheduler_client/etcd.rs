@@ -105,7 +105,7 @@ impl EtcdTenants {
 
     /// Like [`EtcdTenants::find`], but creates the default tenant.
     pub async fn find_by_name(&self, name: &str) -> Result<Arc<Tenant>> {
-        check_name(name).map_err(|reason| refusal(Code::NotFound, &reason))?;
+        check_name(name).map_err(|error| refusal(Code::NotFound, &error.to_string()))?;
         self.look_up(|| self.get_by_name(name), name == DEFAULT_NAME).await?.ok_or_else(|| {
             let advice = format!("`skerry ctl etcd create {name}` creates it");
             refusal(Code::NotFound, &format!("there is no etcd tenant {name}; {advice}"))

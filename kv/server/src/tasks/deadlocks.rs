@@ -20,9 +20,10 @@ use skerry_storage::txn::deadlock_reporter::{DeadlockReporter, DetectorTransport
 use slog::{Logger, debug};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
 use tonic::transport::Endpoint;
 
-use crate::scheduler_client::SchedulerClient;
+use crate::scheduler_client::{SchedulerClient, SchedulerError};
 use crate::transport::resolver::AddressResolver;
 
 /// Capacity of the message queue.
@@ -62,6 +63,25 @@ impl DetectorTransport for DetectorQueue {
     }
 }
 
+/// Why the stream to the detector could not be opened, or has ended.
+#[derive(Debug, thiserror::Error)]
+enum StreamError {
+    #[error(transparent)]
+    Scheduler(#[from] SchedulerError),
+
+    #[error(transparent)]
+    Connect(#[from] tonic::transport::Error),
+
+    #[error("{}", describe_status(.0))]
+    Rpc(#[from] Status),
+
+    #[error("the first region has no leader")]
+    NoLeader,
+
+    #[error("the detector has closed it")]
+    Closed,
+}
+
 /// The task that owns the stream.
 struct StreamTask {
     scheduler: Arc<SchedulerClient>,
@@ -76,7 +96,7 @@ impl StreamTask {
     async fn run(mut self) {
         while let Some(first) = self.queue.recv().await {
             if let Err(reason) = self.stream(first).await {
-                debug!(self.logger, "no connection to the deadlock detector"; "reason" => reason);
+                debug!(self.logger, "no connection to the deadlock detector"; "reason" => %reason);
                 tokio::time::sleep(RECONNECT_DELAY).await;
                 while self.queue.try_recv().is_ok() {}
             }
@@ -84,16 +104,16 @@ impl StreamTask {
     }
 
     /// Sends until the stream breaks or the queue closes.
-    async fn stream(&mut self, first: DeadlockRequest) -> Result<(), String> {
+    async fn stream(&mut self, first: DeadlockRequest) -> Result<(), StreamError> {
         let mut client = self.connect().await?;
         let (requests, outgoing) = mpsc::channel(QUEUED_MAX);
         let _ = requests.try_send(first);
         let answers = client.detect(ReceiverStream::new(outgoing)).await;
-        let mut answers = answers.map_err(|status| describe_status(&status))?.into_inner();
+        let mut answers = answers?.into_inner();
         loop {
             tokio::select! {
-                answer = answers.message() => match answer.map_err(|status| describe_status(&status))? {
-                    None => return Err("the detector has closed it".to_string()),
+                answer = answers.message() => match answer? {
+                    None => return Err(StreamError::Closed),
                     Some(answer) => self.reported_waits.on_deadlock(&answer),
                 },
                 request = self.queue.recv() => match request {
@@ -105,21 +125,19 @@ impl StreamTask {
         }
     }
 
-    async fn connect(&self) -> Result<DeadlockClient, String> {
-        let found = self.scheduler.region(b"").await.map_err(|failure| failure.to_string())?;
-        let leader = found.leader.ok_or("the first region has no leader")?.store();
+    async fn connect(&self) -> Result<DeadlockClient, StreamError> {
+        let found = self.scheduler.region(b"").await?;
+        let leader = found.leader.ok_or(StreamError::NoLeader)?.store();
         // Refresh the address, in case the store has moved.
         self.resolver.invalidate(leader);
-        let address = self.resolver.address(leader).await.map_err(|failure| failure.to_string())?;
-        let endpoint = Endpoint::from_shared(format!("http://{address}"));
-        let endpoint = endpoint.map_err(|error| error.to_string())?;
-        let endpoint = endpoint
+        let address = self.resolver.address(leader).await?;
+        let endpoint = Endpoint::from_shared(format!("http://{address}"))?
             .connect_timeout(CONNECT_TIMEOUT)
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)
             .tcp_nodelay(true);
         let channel = self.scheduler.dialer().connect(&endpoint).await;
-        Ok(DeadlockClient::new(channel.map_err(|error| error.to_string())?))
+        Ok(DeadlockClient::new(channel?))
     }
 }
 

@@ -19,12 +19,38 @@ use tokio::time::timeout;
 
 use super::queue::SendQueue;
 use super::{CONNECT_TIMEOUT, TransportState};
+use crate::scheduler_client::SchedulerError;
 use crate::transport::framing::{self, Ack, KEEP_ALIVE};
 
 /// The initial reconnect backoff. It doubles each time.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// The maximum backoff.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
+
+/// Why a raft connection to another store could not be opened, or has ended.
+#[derive(Debug, thiserror::Error)]
+enum ConnectionError {
+    #[error(transparent)]
+    Resolve(#[from] SchedulerError),
+
+    #[error("{address}: {source}")]
+    Connect { address: String, source: std::io::Error },
+
+    #[error("{address} is not responding")]
+    ConnectTimeout { address: String },
+
+    #[error("it is not responding")]
+    AckTimeout,
+
+    #[error("it is stopping")]
+    RemoteStopping,
+
+    #[error("the connection is broken")]
+    Broken,
+
+    #[error("{reason}")]
+    Refused { reason: String },
+}
 
 pub(super) struct ConnectionTask {
     shared: Arc<TransportState>,
@@ -63,25 +89,26 @@ impl ConnectionTask {
         }
     }
 
-    fn log_failure(&self, reason: &str, delay: Duration) {
+    fn log_failure(&self, reason: &ConnectionError, delay: Duration) {
         let logger = &self.shared.logger;
         let name = self.shared.resolver.display_name(self.store_id);
         let next_try_ms = u64::try_from(delay.as_millis()).expect("at most a second");
         if self.is_remote_stopping || self.shared.is_shutting_down.load(Ordering::Relaxed) {
-            info!(logger, "cannot reach {} after a stop", name; "reason" => reason);
+            info!(logger, "cannot reach {} after a stop", name; "reason" => %reason);
         } else {
-            warn!(logger, "cannot reach {}", name; "reason" => reason, "next_try_ms" => next_try_ms);
+            warn!(logger, "cannot reach {}", name; "reason" => %reason, "next_try_ms" => next_try_ms);
         }
     }
 
     /// Connects, and carries messages until the connection breaks. Returns the reason.
-    async fn connect_and_send(&mut self) -> Result<Infallible, String> {
-        let address = self.shared.address(self.store_id).await?;
+    async fn connect_and_send(&mut self) -> Result<Infallible, ConnectionError> {
+        let address = self.shared.resolver.address(self.store_id).await?;
         let TransportState { dialer, cluster_id, sender, .. } = &*self.shared;
         let opening = framing::open(dialer, &address, *cluster_id, sender);
         let (connection, answer) = match timeout(CONNECT_TIMEOUT, opening).await {
-            Ok(opened) => opened.map_err(|error| format!("{address}: {error}"))?,
-            Err(_) => return Err(format!("{address} is not responding")),
+            Ok(opened) => opened
+                .map_err(|source| ConnectionError::Connect { address: address.clone(), source })?,
+            Err(_) => return Err(ConnectionError::ConnectTimeout { address: address.clone() }),
         };
         self.check_ack(answer)?;
         info!(
@@ -103,7 +130,7 @@ impl ConnectionTask {
     async fn read_acks(
         &mut self,
         mut answers: impl AsyncBufRead + Unpin,
-    ) -> Result<Infallible, String> {
+    ) -> Result<Infallible, ConnectionError> {
         loop {
             let mut next = pin!(Ack::read(&mut answers));
             let mut answer = timeout(KEEP_ALIVE, &mut next).await;
@@ -111,19 +138,19 @@ impl ConnectionTask {
                 self.queue.ping();
                 answer = timeout(KEEP_ALIVE, &mut next).await;
             }
-            self.check_ack(answer.map_err(|_| "it is not responding")?)?;
+            self.check_ack(answer.map_err(|_| ConnectionError::AckTimeout)?)?;
             // Only now: a store at a stale address accepts the handshake, and refuses the first message.
             self.backoff.reset();
         }
     }
 
-    fn check_ack(&mut self, answer: Option<Ack>) -> Result<(), String> {
+    fn check_ack(&mut self, answer: Option<Ack>) -> Result<(), ConnectionError> {
         self.is_remote_stopping |= answer == Some(Ack::Stopping);
         match answer {
             Some(Ack::Ok) => Ok(()),
-            Some(Ack::Stopping) => Err("it is stopping".to_string()),
-            Some(Ack::Refused(reason)) => Err(reason),
-            None => Err("the connection is broken".to_string()),
+            Some(Ack::Stopping) => Err(ConnectionError::RemoteStopping),
+            Some(Ack::Refused(reason)) => Err(ConnectionError::Refused { reason }),
+            None => Err(ConnectionError::Broken),
         }
     }
 }

@@ -100,16 +100,30 @@ pub(crate) fn encode(batch: &BatchRaftMessage, frame: &mut Vec<u8>) {
     frame[4..HEADER_BYTES].copy_from_slice(&checksum.to_be_bytes());
 }
 
+/// Why received bytes are not a batch.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum FrameError {
+    #[error("a batch has {length} bytes, and the limit is {bytes_max}")]
+    TooLarge { length: usize, bytes_max: usize },
+
+    #[error("a batch does not match its checksum")]
+    Checksum,
+
+    #[error(transparent)]
+    Decode(prost::DecodeError),
+}
+
 /// Takes the first batch out of `received`. If it is not complete yet, returns `None` and makes room for more.
 pub fn decode(
     received: &mut BytesMut,
     bytes_max: usize,
-) -> Result<Option<BatchRaftMessage>, String> {
+) -> Result<Option<BatchRaftMessage>, FrameError> {
     let mut header = received.get(..HEADER_BYTES).unwrap_or(&[0; HEADER_BYTES]);
     let length = header.get_u32() as usize;
     let checksum = header.get_u32();
     if length > bytes_max {
-        return Err(format!("a batch has {length} bytes, and the limit is {bytes_max}"));
+        return Err(FrameError::TooLarge { length, bytes_max });
     }
     let missing = (HEADER_BYTES + length).saturating_sub(received.len());
     if missing > 0 {
@@ -122,9 +136,9 @@ pub fn decode(
     received.advance(HEADER_BYTES);
     let bytes = received.split_to(length).freeze();
     if crc32c::crc32c(&bytes) != checksum {
-        return Err("a batch does not match its checksum".to_string());
+        return Err(FrameError::Checksum);
     }
-    BatchRaftMessage::decode(bytes).map(Some).map_err(|error| error.to_string())
+    BatchRaftMessage::decode(bytes).map(Some).map_err(FrameError::Decode)
 }
 
 #[cfg(test)]

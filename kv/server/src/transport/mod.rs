@@ -41,6 +41,7 @@ use self::connection::ConnectionTask;
 use self::framing::KEEP_ALIVE;
 use self::queue::SendQueue;
 use self::resolver::AddressResolver;
+use crate::scheduler_client::SchedulerError;
 
 mod connection;
 pub mod framing;
@@ -56,6 +57,19 @@ pub const SENDER_HEADER: &str = "skerry-sender";
 
 /// How long a store may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Why a gRPC connection to another store could not be opened.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ConnectError {
+    #[error(transparent)]
+    Resolve(#[from] SchedulerError),
+
+    #[error("{address} is not a valid address: {source}")]
+    InvalidAddress { address: String, source: tonic::transport::Error },
+
+    #[error("{address}: {}", describe_status(.source))]
+    Unreachable { address: String, source: Status },
+}
 
 /// The sending side of the raft transport.
 pub struct RaftTransport {
@@ -206,19 +220,12 @@ impl TransportState {
         }
     }
 
-    async fn address(&self, store_id: StoreId) -> std::result::Result<String, String> {
-        self.resolver.address(store_id).await.map_err(|error| error.to_string())
-    }
-
     /// Opens a gRPC connection.
-    pub(super) async fn connect(
-        &self,
-        store_id: StoreId,
-    ) -> std::result::Result<TikvClient, String> {
-        let address = self.address(store_id).await?;
+    pub(super) async fn connect(&self, store_id: StoreId) -> Result<TikvClient, ConnectError> {
+        let address = self.resolver.address(store_id).await?;
         let endpoint = Endpoint::from_shared(format!("http://{address}"));
         let endpoint = endpoint
-            .map_err(|error| format!("{address} is not a valid address: {error}"))?
+            .map_err(|source| ConnectError::InvalidAddress { address: address.clone(), source })?
             .connect_timeout(CONNECT_TIMEOUT)
             .tcp_nodelay(true)
             .http2_keep_alive_interval(KEEP_ALIVE)
@@ -228,7 +235,7 @@ impl TransportState {
             Ok(channel) => Ok(TikvClient::new(channel)),
             Err(error) => {
                 self.resolver.invalidate(store_id);
-                Err(format!("{address}: {}", describe_status(&Status::from_error(error.into()))))
+                Err(ConnectError::Unreachable { address, source: Status::from_error(error.into()) })
             }
         }
     }

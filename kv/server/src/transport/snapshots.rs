@@ -37,7 +37,7 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status, Streaming};
 
-use crate::transport::TransportState;
+use crate::transport::{ConnectError, TransportState};
 
 /// Chunks that may wait between disk and network, on either side.
 const QUEUED_CHUNKS_MAX: usize = 2;
@@ -46,6 +46,31 @@ const QUEUED_CHUNKS_MAX: usize = 2;
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 const STALLED: &str = "the snapshot has stalled for a minute";
+
+/// Why a snapshot was not sent.
+#[derive(Debug, thiserror::Error)]
+enum SendError {
+    #[error("the message lists no files")]
+    NoFiles,
+
+    #[error(transparent)]
+    Busy(#[from] snapshot::Busy),
+
+    #[error(transparent)]
+    Read(#[from] skerry_raftstore::Error),
+
+    #[error(transparent)]
+    ReaderTask(#[from] tokio::task::JoinError),
+
+    #[error(transparent)]
+    Connect(#[from] ConnectError),
+
+    #[error("{}", describe_status(.0))]
+    Rpc(#[from] Status),
+
+    #[error("the store stops")]
+    Stopping,
+}
 
 /// Sends the snapshot in `message`, and reports the result to raft.
 pub(super) async fn send(shared: Arc<TransportState>, message: RaftMessage) {
@@ -73,7 +98,7 @@ pub(super) async fn send_and_report(
             // The address may now belong to another store.
             shared.resolver.invalidate(to.store());
             warn!(shared.logger, "a snapshot was not sent; raft will try again";
-                "region" => region_id, "store" => to.store_id, "reason" => reason);
+                "region" => region_id, "store" => to.store_id, "reason" => %reason);
         }
     }
     report(sent.is_ok());
@@ -83,14 +108,13 @@ async fn try_send(
     shared: &TransportState,
     store: &StoreHandle,
     message: RaftMessage,
-) -> Result<(), String> {
-    let (id, _) = snapshot::from_message(&message).ok_or("the message lists no files")?;
+) -> Result<(), SendError> {
+    let (id, _) = snapshot::from_message(&message).ok_or(SendError::NoFiles)?;
     let manager = store.snapshots();
-    let registration = manager.register(id, Activity::Sending).map_err(|busy| busy.to_string())?;
+    let registration = manager.register(id, Activity::Sending)?;
     let outgoing = {
         let directory = manager.directory().to_path_buf();
-        let opened = spawn_blocking(move || SnapshotReader::open(&directory, id)).await;
-        opened.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?
+        spawn_blocking(move || SnapshotReader::open(&directory, id)).await??
     };
     let mut client = shared.connect(message.to_peer.unwrap_or_default().store()).await?;
     let (chunks, stream) = mpsc::channel(QUEUED_CHUNKS_MAX);
@@ -105,11 +129,12 @@ async fn try_send(
         answer = client.snapshot(shared.request(ReceiverStream::new(stream))) => answer,
         () = wait_for_stall(&moved) => Err(Status::deadline_exceeded(STALLED)),
     };
-    let read = reading.await.map_err(|error| error.to_string())?;
+    let read = reading.await?;
     drop(registration);
     // Report a read error first: it explains why the stream ended early.
     read?;
-    answer.map(|_| ()).map_err(|status| describe_status(&status))
+    answer?;
+    Ok(())
 }
 
 /// Resolves when `moved` has not changed for [`STALL_TIMEOUT`].
@@ -137,7 +162,7 @@ fn read_chunks(
     store: &StoreHandle,
     chunks: &mpsc::Sender<SnapshotChunk>,
     moved: &AtomicU64,
-) -> Result<(), String> {
+) -> Result<(), SendError> {
     let rates = store.snapshot_rates();
     let is_low_priority = first.message.as_ref().is_some_and(|it| it.is_low_priority);
     let mut next = Some(first);
@@ -146,14 +171,14 @@ fn read_chunks(
             return Ok(());
         }
         moved.fetch_add(1, Ordering::Relaxed);
-        let data = outgoing.next_chunk().map_err(|error| error.to_string())?;
+        let data = outgoing.next_chunk()?;
         let size = data.as_ref().map_or(0, Bytes::len);
         if !store.sleep_unless_stopped(rates.take_for_transfer(
             &rates.sending,
             size as u64,
             is_low_priority,
         )) {
-            return Err("the store stops".to_string());
+            return Err(SendError::Stopping);
         }
         next = data.map(|data| SnapshotChunk { message: None, data });
     }
@@ -481,7 +506,7 @@ mod tests {
         });
         assert!(stream.blocking_recv().expect("it has begun").message.is_some());
         sender.stop();
-        assert_eq!(reading.join().expect("no panic"), Err("the store stops".to_string()));
+        assert!(matches!(reading.join().expect("no panic"), Err(SendError::Stopping)));
         assert!(stream.blocking_recv().is_none(), "nothing more comes");
     }
 

@@ -70,7 +70,11 @@ fn no_merge_crosses_a_boundary_of_the_api_version_or_a_keyspace() {
         // Neither has a leader, but the boundary is checked first.
         let obstacle =
             merge::build_task(&world.cluster.view(world.now()), &left, &right).unwrap_err();
-        assert_eq!(obstacle.contains("across a boundary"), is_fixed, "{key:?}: {obstacle}");
+        let is_across_boundary = matches!(
+            obstacle,
+            merge::BlockReason::FixedBoundary(_) | merge::BlockReason::TenantBoundary(_)
+        );
+        assert_eq!(is_across_boundary, is_fixed, "{key:?}: {obstacle}");
     }
 }
 

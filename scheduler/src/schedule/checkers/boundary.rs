@@ -70,10 +70,10 @@ fn plan(
     target: &RegionRecord,
 ) -> Result<Plan, BlockReason> {
     if view.operators.count(OperatorKind::Merge) >= operator_limit(OperatorKind::Merge, view) {
-        return Err("merge-schedule-limit is reached".to_string());
+        return Err(BlockReason::ScheduleLimit);
     }
     if view.operators.is_busy(source.id()) || view.operators.has_recent_merge_failure(source.id()) {
-        return Err(format!("{} is part of an operator, or has just failed to merge", source.id()));
+        return Err(BlockReason::BusyOrRecentFailure(source.id()));
     }
     if view.raw_boundaries() != RawBoundaries::Remove {
         check_sizes(view, source, target)?;
@@ -81,7 +81,7 @@ fn plan(
 
     let task = merge::build_task(view, source, target)?;
     if !merge::may_move_now(view, source, target) {
-        return Err(format!("the stores of {} take no replica just now", target.id()));
+        return Err(BlockReason::StoresBusy(target.id()));
     }
     Ok(Plan {
         region: source.id(),
@@ -99,7 +99,7 @@ fn check_sizes(
     target: &RegionRecord,
 ) -> Result<(), BlockReason> {
     let (Some(source_bytes), Some(target_bytes)) = (source.size_bound, target.size_bound) else {
-        return Err("the regions have not been measured yet".to_string());
+        return Err(BlockReason::SizesUnknown);
     };
     let bytes = source_bytes.saturating_add(target_bytes);
     let mut ranges = [source.region.bounds(), target.region.bounds()];
@@ -117,8 +117,5 @@ fn check_sizes(
     if fits || source_bytes == 0 || target_bytes == 0 {
         return Ok(());
     }
-    Err(format!(
-        "together with {} it is too large, unless raw-boundaries is set to remove",
-        target.id()
-    ))
+    Err(BlockReason::TooLarge(target.id()))
 }

@@ -20,14 +20,16 @@ use skerry_proto::codec::{
 };
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::pdpb::StoreStats;
-use skerry_proto::types::KeyspaceId;
+use skerry_proto::types::{KeyspaceId, RegionId, StoreId};
 use skerry_raftstore::region::{is_joint, precedes};
 
 use super::CheckResult;
 use super::replica::transferee_candidates;
 use crate::schedule::balance::operator_limit;
 use crate::schedule::cluster_view::ClusterView;
-use crate::schedule::filter::{check_placement_among, check_snapshot_sender, check_target_load};
+use crate::schedule::filter::{
+    FilterReason, check_placement_among, check_snapshot_sender, check_target_load,
+};
 use crate::schedule::operator::{
     Operator, OperatorKind, OperatorTask, Plan, Priority, Step, TargetPlacement,
 };
@@ -36,7 +38,79 @@ use crate::state::keyspace::VERSION_LABEL;
 use crate::state::region_tree::RegionRecord;
 
 /// Why a merge does not start.
-pub(super) type BlockReason = String;
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BlockReason {
+    #[error("it has no neighbour")]
+    NoNeighbour,
+
+    #[error("{}", join_reasons(.0))]
+    NeighboursBlocked(Vec<BlockReason>),
+
+    #[error("{0} is younger than split-merge-interval")]
+    RecentlySplit(RegionId),
+
+    #[error("{0} is part of another operator")]
+    HasOperator(RegionId),
+
+    #[error("{0} has just failed to merge")]
+    RecentFailure(RegionId),
+
+    #[error("{0} is hot")]
+    Hot(RegionId),
+
+    #[error("{0} has not been measured yet")]
+    Unmeasured(RegionId),
+
+    #[error("with {0}, transactional keys would get a raw boundary")]
+    RawBoundary(RegionId),
+
+    #[error("together with {0} it would be split again")]
+    WouldSplit(RegionId),
+
+    #[error("the replicas of {0} are closer together")]
+    WorseIsolation(RegionId),
+
+    #[error("{0} has fewer voters")]
+    FewerVoters(RegionId),
+
+    #[error("{store} {reason}")]
+    StoreFiltered { store: StoreId, reason: FilterReason },
+
+    #[error("{0} is not a neighbour")]
+    NotAdjacent(RegionId),
+
+    #[error("{0} lies across a boundary that clients rely on")]
+    FixedBoundary(RegionId),
+
+    #[error("{0} lies across a boundary of etcd's tenants")]
+    TenantBoundary(RegionId),
+
+    #[error("{0} has other placement rules")]
+    DifferentRules(RegionId),
+
+    #[error("not every replica of {0} is healthy")]
+    Unhealthy(RegionId),
+
+    #[error("merge-schedule-limit is reached")]
+    ScheduleLimit,
+
+    #[error("{0} is part of an operator, or has just failed to merge")]
+    BusyOrRecentFailure(RegionId),
+
+    #[error("the stores of {0} take no replica just now")]
+    StoresBusy(RegionId),
+
+    #[error("the regions have not been measured yet")]
+    SizesUnknown,
+
+    #[error("together with {0} it is too large, unless raw-boundaries is set to remove")]
+    TooLarge(RegionId),
+}
+
+fn join_reasons(reasons: &[BlockReason]) -> String {
+    let messages: Vec<String> = reasons.iter().map(ToString::to_string).collect();
+    messages.join("; ")
+}
 
 pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
     // A merge that has to wait is no problem, so it never counts as stuck.
@@ -89,27 +163,29 @@ fn choose_target(
             .and_then(|()| check_merged_size(view, source, target));
         match fits.and_then(|()| build_task(view, source, target)) {
             Ok(task) if may_move_now(view, source, target) => return Ok(task),
-            Ok(_) => {
-                obstacles.push(format!("the stores of {} take no replica just now", target.id()))
-            }
+            Ok(_) => obstacles.push(BlockReason::StoresBusy(target.id())),
             Err(obstacle) => obstacles.push(obstacle),
         }
     }
-    Err(if obstacles.is_empty() { "it has no neighbour".to_string() } else { obstacles.join("; ") })
+    Err(if obstacles.is_empty() {
+        BlockReason::NoNeighbour
+    } else {
+        BlockReason::NeighboursBlocked(obstacles)
+    })
 }
 
 fn check_mergeable(view: &ClusterView<'_>, record: &RegionRecord) -> Result<(), BlockReason> {
     let id = record.id();
     let interval = Duration::from_millis(view.settings.split_merge_interval_ms);
     let reason = match record.size_bound {
-        _ if view.now.since(record.split_at) < interval => "is younger than split-merge-interval",
-        _ if view.operators.is_busy(id) => "is part of another operator",
-        _ if view.operators.has_recent_merge_failure(id) => "has just failed to merge",
-        _ if !record.hot_duration().is_zero() => "is hot",
-        None => "has not been measured yet",
+        _ if view.now.since(record.split_at) < interval => BlockReason::RecentlySplit(id),
+        _ if view.operators.is_busy(id) => BlockReason::HasOperator(id),
+        _ if view.operators.has_recent_merge_failure(id) => BlockReason::RecentFailure(id),
+        _ if !record.hot_duration().is_zero() => BlockReason::Hot(id),
+        None => BlockReason::Unmeasured(id),
         Some(_) => return Ok(()),
     };
-    Err(format!("{id} {reason}"))
+    Err(reason)
 }
 
 /// Stores split on both sides of raw keys before they split at them (`raftstore/src/background/split_check/mod.rs`). Those
@@ -117,9 +193,7 @@ fn check_mergeable(view: &ClusterView<'_>, record: &RegionRecord) -> Result<(), 
 fn check_raw_boundaries(source: &Region, target: &Region) -> Result<(), BlockReason> {
     let (left, right) = if precedes(source, target) { (source, target) } else { (target, source) };
     match [&left.start_key, &left.end_key, &right.end_key].map(|it| is_decodable(it)) {
-        [false, true, _] | [_, true, false] => {
-            Err(format!("with {}, transactional keys would get a raw boundary", target.region_id()))
-        }
+        [false, true, _] | [_, true, false] => Err(BlockReason::RawBoundary(target.region_id())),
         _ => Ok(()),
     }
 }
@@ -137,7 +211,7 @@ pub(super) fn check_merged_size(
         |it: &StoreStats| exceeds(bytes, it.split_size) || exceeds(keys, it.split_keys);
     let mut stores = target.region.peers.iter().filter_map(|peer| store_stats(view, peer));
     if stores.any(would_split) || exceeds(bytes >> 20, view.settings.split_size_mib) {
-        Err(format!("together with {} it would be split again", target.id()))
+        Err(BlockReason::WouldSplit(target.id()))
     } else {
         Ok(())
     }
@@ -170,18 +244,18 @@ pub(crate) fn build_task(
         check_health(view, record)?;
     }
     if view.operators.is_busy(target.id()) {
-        return Err(format!("{} is part of another operator", target.id()));
+        return Err(BlockReason::HasOperator(target.id()));
     }
     let spread_of = |record: &RegionRecord| {
         let by_rules = view.fit(record).map(|fit| fit.crowding());
         (by_rules, crowding(view, record, record.voters().map(Peer::store)))
     };
     if spread_of(target) > spread_of(source) {
-        return Err(format!("the replicas of {} are closer together", target.id()));
+        return Err(BlockReason::WorseIsolation(target.id()));
     }
     // The source takes the target's placement, so it would lose a voter while the target waits for its repair.
     if target.voters().count() < source.voters().count() {
-        return Err(format!("{} has fewer voters", target.id()));
+        return Err(BlockReason::FewerVoters(target.id()));
     }
     // Each replica merges locally, so the source needs one on every store of the target.
     for peer in
@@ -190,7 +264,7 @@ pub(crate) fn build_task(
         let store = view.stores.get(peer.store()).expect("it is up");
         let others = || view.peer_stores(target, Some(peer.store()));
         let placed = check_placement_among(view, source, store, None, others);
-        placed.map_err(|reason| format!("{} {reason}", peer.store()))?;
+        placed.map_err(|reason| BlockReason::StoreFiltered { store: peer.store(), reason })?;
     }
     let goal =
         TargetPlacement::from_region(target).with_transferees(transferee_candidates(view, source));
@@ -205,17 +279,17 @@ fn check_boundary(
     let (left, right) = if precedes(source, target) { (source, target) } else { (target, source) };
     let rules = |region: &Region| view.rules.for_key(&region.start_key).collect::<Vec<_>>();
     let reason = match () {
-        () if !precedes(left, right) => "is not a neighbour",
+        () if !precedes(left, right) => BlockReason::NotAdjacent(target.region_id()),
         () if is_fixed_boundary(view, &left.end_key) => {
-            "lies across a boundary that clients rely on"
+            BlockReason::FixedBoundary(target.region_id())
         }
         () if super::etcd::is_start_key_pinned(view, right) => {
-            "lies across a boundary of etcd's tenants"
+            BlockReason::TenantBoundary(target.region_id())
         }
-        () if rules(left) != rules(right) => "has other placement rules",
+        () if rules(left) != rules(right) => BlockReason::DifferentRules(target.region_id()),
         () => return Ok(()),
     };
-    Err(format!("{} {reason}", target.region_id()))
+    Err(reason)
 }
 
 /// Whether a boundary belongs to the API version or to a keyspace.
@@ -232,7 +306,7 @@ fn check_health(view: &ClusterView<'_>, record: &RegionRecord) -> Result<(), Blo
     let is_healthy = |peer: &Peer| view.is_up(peer.store()) && record.is_peer_healthy(peer);
     let region = &record.region;
     if record.leader.is_none() || is_joint(region) || !region.peers.iter().all(is_healthy) {
-        return Err(format!("not every replica of {} is healthy", record.id()));
+        return Err(BlockReason::Unhealthy(record.id()));
     }
     Ok(())
 }

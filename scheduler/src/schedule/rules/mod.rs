@@ -152,14 +152,27 @@ impl Rules {
     }
 }
 
+/// Why the rules of a range are invalid together. Each message continues a description of the range.
+#[derive(Debug, thiserror::Error)]
+enum RuleConflict {
+    #[error("would have more than {OVERLAP_MAX} rules")]
+    TooManyRules,
+
+    #[error("would have no rule for a leader or a voter")]
+    NoVoter,
+
+    #[error("would have several rules for the leader")]
+    SeveralLeaders,
+}
+
 /// Returns the `covering` rules that are not overridden, or an error if they are invalid together.
 fn resolve_overrides(
     ordered: &[Rule],
     covering: &BTreeSet<usize>,
     overriding_groups: &BTreeSet<&str>,
-) -> std::result::Result<Vec<usize>, String> {
+) -> std::result::Result<Vec<usize>, RuleConflict> {
     if covering.len() > OVERLAP_MAX {
-        return Err(format!("would have more than {OVERLAP_MAX} rules"));
+        return Err(RuleConflict::TooManyRules);
     }
     let mut applied: Vec<usize> = Vec::new();
     for position in covering {
@@ -175,8 +188,8 @@ fn resolve_overrides(
     }
     let count = |role| applied.iter().filter(|position| ordered[**position].role == role).count();
     match (count(Role::Leader), count(Role::Voter)) {
-        (0, 0) => Err("would have no rule for a leader or a voter".to_string()),
-        (2.., _) => Err("would have several rules for the leader".to_string()),
+        (0, 0) => Err(RuleConflict::NoVoter),
+        (2.., _) => Err(RuleConflict::SeveralLeaders),
         _ => Ok(applied),
     }
 }

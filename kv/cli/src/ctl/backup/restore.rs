@@ -90,11 +90,11 @@ impl Arguments {
     }
 }
 
-fn parse_restore_point(text: &str) -> std::result::Result<RestorePoint, String> {
+fn parse_restore_point(text: &str) -> std::result::Result<RestorePoint, humantime::TimestampError> {
     if let Ok(ts) = text.parse() {
         return Ok(RestorePoint::Timestamp(ts));
     }
-    let time = humantime::parse_rfc3339_weak(text).map_err(|error| error.to_string())?;
+    let time = humantime::parse_rfc3339_weak(text)?;
     let wall_ms = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
     // Later times do not fit into a timestamp, and no backup has them.
     let wall_ms = u64::try_from(wall_ms).unwrap_or(u64::MAX).min(Ts::MAX.physical_ms());

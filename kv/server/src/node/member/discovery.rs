@@ -111,6 +111,16 @@ impl Members for SchedulerMember {
     }
 }
 
+/// Why a request to join the group has failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum JoinError {
+    #[error("{leader} is not responding")]
+    Timeout { leader: String },
+
+    #[error("{}", describe_status(.0))]
+    Rpc(#[from] Status),
+}
+
 impl SchedulerMember {
     pub(super) fn discovery(&self) -> MutexGuard<'_, DiscoveryState> {
         self.discovery.lock()
@@ -204,12 +214,12 @@ impl SchedulerMember {
     pub(super) async fn request_join(
         &self,
         leader: &str,
-    ) -> std::result::Result<MemberIdentity, String> {
+    ) -> std::result::Result<MemberIdentity, JoinError> {
         let mut client =
             MembersClient::new(self.discovery().channel(leader).expect("it has answered"));
         let answer = timeout(JOIN_TIMEOUT, client.join(self.hello(false))).await;
-        let answer = answer.map_err(|_| format!("{leader} is not responding"))?;
-        answer.map(Response::into_inner).map_err(|status| describe_status(&status))
+        let answer = answer.map_err(|_| JoinError::Timeout { leader: leader.to_string() })?;
+        Ok(answer?.into_inner())
     }
 
     /// Probes the others for as long as this member runs. Returns only if it must not run any more.

@@ -338,7 +338,7 @@ impl SchedulerMember {
                 DiscoveryDecision::Bootstrap => return block_in_place(|| self.open_single()),
                 DiscoveryDecision::Join(leader) => match self.request_join(&leader).await {
                     Ok(identity) => return block_in_place(|| self.join_as(identity)),
-                    Err(reason) => reason,
+                    Err(error) => error.to_string(),
                 },
                 DiscoveryDecision::Wait(reason) => reason,
             };

@@ -203,14 +203,14 @@ impl StoreHandler {
             return Ok(vec![metapb::Region::clone(&region)]);
         }
         keys.iter().try_for_each(|key| check_not_reserved(&data_key(key)))?;
-        split_limits::check_keys(&keys).map_err(Refusal::Admin)?;
+        split_limits::check_keys(&keys).map_err(|error| Refusal::Admin(error.to_string()))?;
         let reporter = self.reporter.as_ref().ok_or_else(|| {
             Error::Refused(Refusal::Admin("a split needs a scheduler".to_string()))
         })?;
         // One at a time, and to its end even if the caller goes, so that each counts the replicas of those before it.
         let alone = self.split_lock.clone().lock_owned().await;
         split_limits::check_replicas(&keys, self.storage.regions().len())
-            .map_err(Refusal::Admin)?;
+            .map_err(|error| Refusal::Admin(error.to_string()))?;
         let reporter = reporter.clone();
         let split = async move {
             (tokio::time::timeout(SPLIT_TIMEOUT, reporter.split(&region, keys)).await, alone)

@@ -12,7 +12,7 @@ use skerry_net::{Connection, Protocol};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::time::timeout;
 
-use super::RaftReceiver;
+use super::{RaftReceiver, ReceiveError};
 use crate::transport::framing::{self, ACK_INTERVAL, Ack, KEEP_ALIVE, PREFACE, read_line};
 
 /// A sender that is silent for this long has vanished: an idle one would have sent an empty batch.
@@ -47,7 +47,7 @@ async fn serve(mut connection: RaftConnection, receiver: Option<RaftReceiver>, b
                 biased;
                 // An error means that the node is gone.
                 _ = stopping.wait_for(|stopping| *stopping) => Ack::Stopping,
-                Err(reason) = receive(&mut connection, &receiver, bytes_max) => Ack::Refused(reason),
+                Err(reason) = receive(&mut connection, &receiver, bytes_max) => Ack::Refused(reason.to_string()),
             }
         }
     };
@@ -65,10 +65,9 @@ async fn receive(
     connection: &mut RaftConnection,
     receiver: &RaftReceiver,
     bytes_max: usize,
-) -> Result<Infallible, String> {
+) -> Result<Infallible, ReceiveError> {
     let handshake = timeout(IDLE_TIMEOUT, read_handshake(connection)).await.ok().flatten();
-    let handshake =
-        handshake.ok_or_else(|| format!("a raft connection begins with {PREFACE:?}"))?;
+    let handshake = handshake.ok_or(ReceiveError::Handshake)?;
     let (cluster_id, sender) = handshake.split_once(' ').unzip();
     receiver.admit(cluster_id, sender)?;
     let mut received = BytesMut::new();
@@ -80,12 +79,12 @@ async fn receive(
         // Also in the middle of a batch: on a slow network, a large one takes longer than the sender would wait.
         let now = SystemClock.monotonic();
         if now >= next_answer {
-            send_ack(connection, &Ack::Ok).await.map_err(|error| error.to_string())?;
+            send_ack(connection, &Ack::Ok).await?;
             next_answer = now + ACK_INTERVAL;
         }
         let read = timeout(IDLE_TIMEOUT, connection.read_buf(&mut received)).await;
         if !matches!(read, Ok(Ok(1..))) {
-            return Err("nothing arrives any more".to_string());
+            return Err(ReceiveError::Idle);
         }
     }
 }

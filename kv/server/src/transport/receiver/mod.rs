@@ -24,12 +24,38 @@ use tonic::{Request, Response, Status, Streaming};
 pub(crate) use self::connections::divert_raft_connections;
 use skerry_storage::storage::DiskSpace;
 
+use super::framing::{FrameError, PREFACE};
 use super::resolver::AddressResolver;
 use super::snapshots;
 use crate::config::address::is_address;
 use crate::transport::{CLUSTER_HEADER, SENDER_HEADER};
 
 mod connections;
+
+/// Why this store refuses or ends an incoming connection. The message is sent to the other store.
+#[derive(Debug, thiserror::Error)]
+enum ReceiveError {
+    #[error("a raft connection begins with {PREFACE:?}")]
+    Handshake,
+
+    #[error("raft messages must name their cluster")]
+    MissingCluster,
+
+    #[error("this store belongs to cluster {own}, not {other}")]
+    WrongCluster { own: u64, other: u64 },
+
+    #[error("this is {own}")]
+    WrongStore { own: StoreId },
+
+    #[error("nothing arrives any more")]
+    Idle,
+
+    #[error(transparent)]
+    Frame(#[from] FrameError),
+
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+}
 
 /// The receiving side of the raft transport. Cheap to clone.
 #[derive(Clone)]
@@ -76,13 +102,13 @@ impl RaftReceiver {
     }
 
     /// Hands a batch to the store. Fails if the sender has a stale address, which it then resolves again.
-    fn deliver(&self, batch: BatchRaftMessage) -> Result<(), String> {
+    fn deliver(&self, batch: BatchRaftMessage) -> Result<(), ReceiveError> {
         let is_misdirected =
             |message: &&RaftMessage| message.to_peer.unwrap_or_default().store() != self.store_id;
         let misdirected = batch.msgs.iter().filter(is_misdirected).count();
         if misdirected > 0 {
             self.misdirected.fetch_add(misdirected as u64, Ordering::Relaxed);
-            return Err(format!("this is {}", self.store_id));
+            return Err(ReceiveError::WrongStore { own: self.store_id });
         }
         if let Some(sender) = batch.msgs.first().and_then(|message| message.from_peer) {
             self.disk_space.on_report(sender.store(), batch.disk_usage());
@@ -114,11 +140,11 @@ impl RaftReceiver {
     fn check_headers(&self, metadata: &MetadataMap) -> Result<(), Status> {
         let header = |name| metadata.get(name).and_then(|value| value.to_str().ok());
         let admitted = self.admit(header(CLUSTER_HEADER), header(SENDER_HEADER));
-        admitted.map_err(Status::failed_precondition)
+        admitted.map_err(|error| Status::failed_precondition(error.to_string()))
     }
 
     /// Checks the cluster id that a connection names, and learns the address of its `sender`.
-    fn admit(&self, cluster_id: Option<&str>, sender: Option<&str>) -> Result<(), String> {
+    fn admit(&self, cluster_id: Option<&str>, sender: Option<&str>) -> Result<(), ReceiveError> {
         let reason = match cluster_id.and_then(|text| text.parse::<u64>().ok()) {
             Some(named) if named == self.cluster_id => {
                 if let Some((store_id, address)) = sender.and_then(|it| it.split_once(' '))
@@ -129,12 +155,10 @@ impl RaftReceiver {
                 }
                 return Ok(());
             }
-            Some(other) => {
-                format!("this store belongs to cluster {}, not {other}", self.cluster_id)
-            }
-            None => "raft messages must name their cluster".to_string(),
+            Some(other) => ReceiveError::WrongCluster { own: self.cluster_id, other },
+            None => ReceiveError::MissingCluster,
         };
-        warn!(self.logger, "a stream of raft messages is refused"; "reason" => &reason);
+        warn!(self.logger, "a stream of raft messages is refused"; "reason" => %reason);
         Err(reason)
     }
 }
