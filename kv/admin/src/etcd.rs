@@ -23,7 +23,7 @@ use skerry_proto::etcdpb::{
 use skerry_proto::etcdserverpb::RangeRequest;
 use skerry_proto::metapb::Store;
 use skerry_proto::types::StoreId;
-use skerry_scheduler::api::etcd::EtcdTenantInfo;
+use skerry_scheduler::api::etcd::{EtcdTenantInfo, EtcdTenantState};
 use skerry_scheduler::api::paths;
 use skerry_scheduler::cluster::etcd_tenants::NewEtcdTenant;
 use tokio::time::{sleep, timeout};
@@ -120,7 +120,7 @@ impl EtcdAdmin {
             return Err(error);
         }
         let revision = self.finish_load(tenant.id, revision).await?;
-        let state = "serving".to_string();
+        let state = EtcdTenantState::Serving;
         Ok(EtcdTenantInfo { state, revision: Some(revision), stored_bytes: None, ..tenant })
     }
 
@@ -319,6 +319,7 @@ fn is_temporary(status: &Status) -> bool {
         || is_etcd_error(status, skerry_etcd::Error::TOO_MANY_REQUESTS)
 }
 
+/// Whether `status` is the given error. etcd's protocol has many errors per gRPC code, and only their text differs.
 pub fn is_etcd_error(status: &Status, error: skerry_etcd::Error) -> bool {
     status.message() == error.message
 }

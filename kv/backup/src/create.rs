@@ -25,6 +25,7 @@ use skerry_proto::backuppb::Space;
 use skerry_proto::backuppb::cut_request::Step;
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::types::Ts;
+use skerry_scheduler::state::backup::{MANUAL_BARRIER_PREFIX, SCHEDULED_BARRIER_PREFIX};
 
 use crate::cluster::Cluster;
 use crate::cut::{Cut, DeletionDelay};
@@ -104,8 +105,12 @@ pub fn create<'a>(
         };
 
         // A backup by hand must not remove the barrier of the schedule.
-        let kind = if options.is_scheduled { "scheduled-backup" } else { "backup" };
-        let barrier = format!("{kind}-{}", &sha256(repository.location().as_bytes())[..8]);
+        let location_hash = &sha256(repository.location().as_bytes())[..8];
+        let barrier = if options.is_scheduled {
+            format!("{SCHEDULED_BARRIER_PREFIX}-{location_hash}")
+        } else {
+            format!("{MANUAL_BARRIER_PREFIX}{location_hash}")
+        };
         // If this backup fails, its barrier must still last until the next.
         let barrier_ttl = BARRIER_TTL.max(options.next_within);
         let mut run = BackupRun {

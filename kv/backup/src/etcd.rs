@@ -13,7 +13,7 @@ use skerry_base::backoff::Backoff;
 use skerry_proto::backuppb::Record;
 use skerry_proto::etcd::DEFAULT_NAME;
 use skerry_proto::etcdpb::{ChangesRequest, ExportRequest, ExportResponse, Load};
-use skerry_scheduler::api::etcd::EtcdTenantInfo;
+use skerry_scheduler::api::etcd::{EtcdTenantInfo, EtcdTenantState};
 use skerry_scheduler::cluster::etcd_tenants::EtcdSettings;
 
 use crate::cluster::{Admin, Cluster};
@@ -123,14 +123,15 @@ pub(crate) fn parse_settings(json: &serde_json::Value) -> Result<EtcdSettings> {
 /// Returns the tenants that are not being deleted.
 pub(crate) async fn live_tenants(cluster: &dyn Cluster) -> Result<Vec<EtcdTenantInfo>> {
     let mut tenants = cluster.etcd_tenants().await?;
-    tenants.retain(|tenant| tenant.state != "deleting");
+    tenants.retain(|tenant| tenant.state != EtcdTenantState::Deleting);
     Ok(tenants)
 }
 
 pub(crate) async fn reported_revisions(cluster: &dyn Cluster) -> Result<Vec<ReportedTenant>> {
     let reported = |shape: EtcdTenantInfo| {
-        let revision =
-            shape.revision.map(|revision| if shape.state == "loading" { 0 } else { revision });
+        let revision = shape
+            .revision
+            .map(|revision| if shape.state == EtcdTenantState::Loading { 0 } else { revision });
         (to_manifest_tenant(shape), revision)
     };
     Ok(live_tenants(cluster).await?.into_iter().map(reported).collect())

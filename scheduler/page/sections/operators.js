@@ -24,7 +24,10 @@ const underWay = (it) =>
     h("p.quiet.small", `Because ${it.why}. Step ${it.done + 1} of ${it.steps.length}: ${it.steps[it.done]}.`),
     meter("busy", it.done / it.steps.length));
 
+// `ending` is the code "done", or else a description for people: see `FinishedOperatorInfo`.
+const isDone = (operator) => operator.ending === "done";
+
 const finished = (it, nowMs) =>
   h("li", { "data-key": `${it.region_id} ${it.ended_ms}` },
-    heading(it, h("span.quiet.small", `${it.ending === "done" ? "done" : "ended"} ${ago(it.ended_ms, nowMs)}`)),
-    h("p.quiet.small", `Because ${it.why}${it.ending === "done" ? "" : `; ${it.ending}`}.`));
+    heading(it, h("span.quiet.small", `${isDone(it) ? "done" : "ended"} ${ago(it.ended_ms, nowMs)}`)),
+    h("p.quiet.small", `Because ${it.why}${isDone(it) ? "" : `; ${it.ending}`}.`));

@@ -1,5 +1,6 @@
 //! `/etcd`, which is Skerry's own: the tenants of etcd's API.
 
+use std::fmt;
 use std::time::Duration;
 
 use axum::Router;
@@ -24,13 +25,51 @@ use crate::cluster::etcd_tenants::EtcdSettings;
 const WAIT_MAX: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// The state of a tenant, as the HTTP API reports it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum EtcdTenantState {
+    /// It has no region yet.
+    Creating,
+    /// A restore or an import is filling it.
+    Loading,
+    /// It serves reads and writes.
+    Serving,
+    /// It has reached its quota.
+    Full,
+    /// A client has raised an alarm.
+    Alarmed,
+    /// It was deleted, and its data is still to be removed.
+    Deleting,
+    /// Its data is gone too.
+    Deleted,
+    /// A state that only a newer scheduler knows.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+impl fmt::Display for EtcdTenantState {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.pad(match self {
+            EtcdTenantState::Creating => "creating",
+            EtcdTenantState::Loading => "loading",
+            EtcdTenantState::Serving => "serving",
+            EtcdTenantState::Full => "full",
+            EtcdTenantState::Alarmed => "alarmed",
+            EtcdTenantState::Deleting => "deleting",
+            EtcdTenantState::Deleted => "deleted",
+            EtcdTenantState::Unknown => "unknown",
+        })
+    }
+}
+
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EtcdTenantInfo {
     pub name: String,
     pub id: u32,
-    /// `creating`, `loading`, `serving`, `full`, `alarmed`, `deleting` or `deleted`.
-    pub state: String,
+    pub state: EtcdTenantState,
     pub region_id: Option<u64>,
     pub leader_store_id: Option<u64>,
     /// Missing until the leader has reported.
@@ -51,18 +90,18 @@ impl EtcdTenantInfo {
         let usage = cluster.etcd_tenants().usage(tenant);
         let region = cluster.etcd_region(id);
         let state = match () {
-            () if cluster.etcd_tenants().get(id).is_none() => "deleted",
-            () if tenant.is_deleted => "deleting",
-            () if region.is_none() => "creating",
-            () if usage.map_or(tenant.needs_load, |it| it.is_loading) => "loading",
-            () if usage.is_some_and(|it| it.raised_alarm != 0) => "alarmed",
-            () if usage.is_some_and(|it| it.has_alarm) => "full",
-            () => "serving",
+            () if cluster.etcd_tenants().get(id).is_none() => EtcdTenantState::Deleted,
+            () if tenant.is_deleted => EtcdTenantState::Deleting,
+            () if region.is_none() => EtcdTenantState::Creating,
+            () if usage.map_or(tenant.needs_load, |it| it.is_loading) => EtcdTenantState::Loading,
+            () if usage.is_some_and(|it| it.raised_alarm != 0) => EtcdTenantState::Alarmed,
+            () if usage.is_some_and(|it| it.has_alarm) => EtcdTenantState::Full,
+            () => EtcdTenantState::Serving,
         };
         EtcdTenantInfo {
             name: tenant.name.clone(),
             id: tenant.id,
-            state: state.to_string(),
+            state,
             region_id: region.map(|it| it.region.id),
             leader_store_id: region.and_then(|it| it.leader).map(|peer| peer.store_id),
             stored_bytes: usage.map(|it| it.bytes),

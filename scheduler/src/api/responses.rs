@@ -20,6 +20,7 @@ use crate::health::Finding;
 use crate::state::backup::{BackupState, LogStatus};
 use crate::state::host::host_name;
 use crate::state::region_tree::RegionRecord;
+use crate::state::stores::Liveness;
 
 /// A scheduler process.
 #[derive(Default, Serialize, Deserialize)]
@@ -219,7 +220,7 @@ pub struct StoreMetadata {
     pub last_heartbeat: i64,
     pub state: i32,
     pub node_state: i32,
-    pub state_name: String,
+    pub state_name: Liveness,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -278,13 +279,13 @@ impl DrainInfo {
 
 impl StoreInfo {
     pub(super) fn new(summary: &StoreSummary) -> StoreInfo {
-        let store = StoreMetadata::new(summary.record.to_wire(), summary.liveness.to_string());
+        let store = StoreMetadata::new(summary.record.to_wire(), summary.liveness);
         StoreInfo { store, status: StoreStatus::new(summary) }
     }
 }
 
 impl StoreMetadata {
-    fn new(store: metapb::Store, state_name: String) -> StoreMetadata {
+    fn new(store: metapb::Store, state_name: Liveness) -> StoreMetadata {
         let label = |label: metapb::StoreLabel| LabelInfo { key: label.key, value: label.value };
         StoreMetadata {
             id: store.id,
@@ -393,6 +394,7 @@ pub struct OperatorInfo {
 pub struct FinishedOperatorInfo {
     #[serde(flatten)]
     pub operator: OperatorInfo,
+    /// The code `done`, which the web UI relies on, or else a description of why the operator was abandoned.
     pub ending: String,
     /// In milliseconds since 1970.
     pub ended_ms: u64,

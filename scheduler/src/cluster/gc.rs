@@ -19,6 +19,7 @@ use crate::gc::{
     KeyspaceSafePoints, SafePoints,
 };
 use crate::persist::Change;
+use crate::state::backup::{MANUAL_BARRIER_PREFIX, SCHEDULED_BARRIER_PREFIX};
 use crate::state::keyspace::is_live;
 use crate::state::moment::Moment;
 
@@ -43,9 +44,9 @@ enum BarrierOwner {
 impl BarrierOwner {
     fn from_name(name: &BarrierName) -> BarrierOwner {
         let is_of_cluster = name.scope.is_none() && !name.is_global;
-        if is_of_cluster && name.name.starts_with("scheduled-backup") {
+        if is_of_cluster && name.name.starts_with(SCHEDULED_BARRIER_PREFIX) {
             BarrierOwner::ScheduledBackup
-        } else if is_of_cluster && name.name.starts_with("backup-") {
+        } else if is_of_cluster && name.name.starts_with(MANUAL_BARRIER_PREFIX) {
             BarrierOwner::ManualBackup
         } else {
             BarrierOwner::Client

@@ -8,9 +8,6 @@ use crate::state::backup::{
     BackupSchedule, BackupState, BackupStatus, LogStatus, RETRY_INTERVAL, STANDBY_RESTORE,
 };
 
-/// Begins the name of a schedule's GC barrier.
-pub(crate) const BARRIER_PREFIX: &str = "scheduled-backup";
-
 /// The longest time for which a cluster stays healthy after its recovery point was lost.
 pub const DETECTION_TIME: Duration = Duration::from_secs(120);
 /// A backup that has not ended this long after it was due may hang, or be unable to record its failure.

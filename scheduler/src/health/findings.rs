@@ -16,7 +16,8 @@ use crate::cluster::saved_time::{ClockConflict, is_behind};
 use crate::cluster::summaries::StoreSummary;
 use crate::cluster::watches::named_watches;
 use crate::gc::GcPhase;
-use crate::health::backups::{self, BARRIER_PREFIX};
+use crate::health::backups;
+use crate::state::backup::SCHEDULED_BARRIER_PREFIX;
 use crate::state::stores::{Liveness, SLOW_SCORE_MIN};
 
 /// The most regions that a finding names.
@@ -338,7 +339,7 @@ fn garbage_collection(facts: &HealthInputs) -> Option<Finding> {
     let is_forgotten = gc.safe_points.barriers(now.wall_ms).any(|(name, barrier)| {
         let age =
             Duration::from_millis(now.wall_ms.saturating_sub(Ts::from(barrier.ts).physical_ms()));
-        age > DAY + gc.gc_schedule.life_time && !name.name.starts_with(BARRIER_PREFIX)
+        age > DAY + gc.gc_schedule.life_time && !name.name.starts_with(SCHEDULED_BARRIER_PREFIX)
     });
     let title =
         match gc.stores.iter().find(|(_, it)| it.reported_at.since(it.done_at) > 2 * patience) {

@@ -319,9 +319,9 @@ impl Gateway {
 
     /// Explains why a request that is safe to repeat got no response from another member.
     fn explain_unreachable(&self, status: Status) -> Status {
-        let is_own =
-            [no_leader(), outcome_unknown()].iter().any(|it| it.message() == status.message());
-        if !is_own || !matches!(*self.tracker.leader.borrow(), Some(Leader::Remote(..))) {
+        if !is_leader_loss(&status)
+            || !matches!(*self.tracker.leader.borrow(), Some(Leader::Remote(..)))
+        {
             return status;
         }
         Status::unavailable(format!(
@@ -331,6 +331,12 @@ impl Gateway {
             self.leader_address.lock()
         ))
     }
+}
+
+/// Whether `status` is [`no_leader`] or [`outcome_unknown`]. It may come from a member that runs 0.1.0, which marks
+/// these two by nothing but their text.
+fn is_leader_loss(status: &Status) -> bool {
+    [no_leader(), outcome_unknown()].iter().any(|known| known.message() == status.message())
 }
 
 /// The newest data format that this very program reads. The request is never forwarded to the leader.

@@ -19,6 +19,10 @@ const LOG_START_WAIT: Duration = Duration::from_secs(5);
 pub const RESTORE_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// The name of the restore with which a standby begins.
 pub const STANDBY_RESTORE: &str = "standby";
+/// Begins the names of the GC barriers of scheduled and continuous backups.
+pub const SCHEDULED_BARRIER_PREFIX: &str = "scheduled-backup";
+/// Begins the name of the GC barrier of a backup that an operator has started.
+pub const MANUAL_BARRIER_PREFIX: &str = "backup-";
 
 /// Stands for the URL that a rebuilt scheduler has lost.
 const UNKNOWN_LOCATION: &str = "an unknown location";

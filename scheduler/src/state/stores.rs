@@ -104,11 +104,12 @@ pub struct Heartbeat {
 }
 
 /// A store's state, named as in the HTTP API.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Liveness {
     /// It sends heartbeats.
     Up,
     /// It has been silent for longer than a few heartbeats.
+    #[default]
     Disconnected,
     /// It has been silent for so long that its replicas should be replaced.
     Down,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use skerry_proto::etcdpb::Load;
 use skerry_proto::metapb::DiskUsage;
 use skerry_proto::pdpb::StoreStats;
-use skerry_scheduler::api::etcd::EtcdTenantInfo;
+use skerry_scheduler::api::etcd::{EtcdTenantInfo, EtcdTenantState};
 use skerry_scheduler::cluster::etcd_tenants::NewEtcdTenant;
 
 use super::request::{Destination, RestoreReport, TenantSelection};
@@ -333,10 +333,9 @@ impl EtcdRestore {
         // A name is free only once the data is gone. After the wait, the scheduler's refusal says so.
         for _ in 0..DELETION_WAIT_SECONDS {
             let tenants = cluster.etcd_tenants().await?;
-            if !tenants
-                .iter()
-                .any(|found| found.state == "deleting" && self.has_tenant(&found.name))
-            {
+            if !tenants.iter().any(|found| {
+                found.state == EtcdTenantState::Deleting && self.has_tenant(&found.name)
+            }) {
                 break;
             }
             sleep(cluster, Duration::from_secs(1)).await;

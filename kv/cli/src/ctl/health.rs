@@ -164,7 +164,7 @@ fn status_rows(
         let state = if silent.contains(&store.id) {
             "not responding".to_string()
         } else {
-            store.state_name.clone()
+            store.state_name.to_string()
         };
         rows.push(vec!["store".to_string(), name, state]);
     }

@@ -9,6 +9,7 @@ use skerry_proto::metapb::Store;
 use skerry_scheduler::api::paths;
 use skerry_scheduler::api::requests::{StoreLimitRequest, WeightsRequest};
 use skerry_scheduler::api::responses::{LabelInfo, StoreInfo, StoreMetadata};
+use skerry_scheduler::state::stores::Liveness;
 
 use super::output::{CommandOutput, output_from_json, text_row};
 use super::probe;
@@ -149,13 +150,17 @@ async fn list(http: &HttpClient) -> Result<CommandOutput> {
     let silent = find_unreachable(&stores).await;
     for StoreInfo { store, status } in &stores {
         let answers = !silent.contains(&store.id);
-        let state = store.state_name.clone();
+        let state = store.state_name;
         let labels: Vec<String> = store.labels.iter().map(format_label).collect();
         let weights = format!("{}/{}", json!(status.leader_weight), json!(status.region_weight));
         rows.push(vec![
             store.id.to_string(),
             store.address.clone(),
-            if answers || state != "Up" { state } else { "Up, not responding".to_string() },
+            if answers || state != Liveness::Up {
+                state.to_string()
+            } else {
+                "Up, not responding".to_string()
+            },
             version(store),
             store.status_address.clone(),
             status.region_count.to_string(),
@@ -179,7 +184,7 @@ async fn list(http: &HttpClient) -> Result<CommandOutput> {
 
 /// Returns the unreachable stores. The scheduler reports a dead store as up for a while.
 async fn find_unreachable(stores: &[StoreInfo]) -> BTreeSet<u64> {
-    let members = stores.iter().filter(|found| found.store.state_name != "Tombstone");
+    let members = stores.iter().filter(|found| found.store.state_name != Liveness::Tombstone);
     let members: Vec<Store> = members.map(|found| probe::to_store_meta(&found.store)).collect();
     probe::unreachable_stores(&members).await
 }
@@ -200,11 +205,11 @@ async fn wait_for_drain(http: &HttpClient, id: u64, is_json: bool) -> Result<Com
     let mut stalled_polls = 0;
     loop {
         let found: StoreInfo = http.get(&paths::with_parameter(paths::STORE, id)).await?;
-        let state = found.store.state_name.clone();
-        if state != "Offline" {
+        let state = found.store.state_name;
+        if state != Liveness::Offline {
             let end = progress.line_terminator();
-            let sentence = match &state[..] {
-                "Tombstone" => format!("{end}store {id} is empty and out of the cluster\n"),
+            let sentence = match state {
+                Liveness::Tombstone => format!("{end}store {id} is empty and out of the cluster\n"),
                 _ => format!("{end}store {id} was taken back\n"),
             };
             return Ok(CommandOutput { text: sentence, json: json!({ "id": id, "state": state }) });

@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::str::FromStr;
 
 use skerry_scheduler::api::responses::StoreInfo;
+use skerry_scheduler::state::stores::Liveness;
 use skerry_server::config::address::{host_of, normalize_address};
 
 use crate::error::{Error, Result};
@@ -40,8 +41,8 @@ fn find_store_id(name: &str, stores: &[StoreInfo]) -> Result<u64> {
     found.retain(|it| {
         !name.is_empty() && [&it.address, host_of(&it.address), &it.name].contains(&name)
     });
-    if found.iter().any(|it| it.state_name != "Tombstone") {
-        found.retain(|it| it.state_name != "Tombstone");
+    if found.iter().any(|it| it.state_name != Liveness::Tombstone) {
+        found.retain(|it| it.state_name != Liveness::Tombstone);
     }
     // A lost store may have had the same address, so the newest wins.
     let (problem, choices) = match found.iter().max_by_key(|it| it.id) {

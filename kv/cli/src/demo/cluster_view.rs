@@ -10,6 +10,7 @@ use skerry_scheduler::api::responses::{
     BalancerDiagnosis, FinishedOperatorInfo, OperatorInfo, PeerInfo, RegionInfo, RegionList,
     StoreInfo,
 };
+use skerry_scheduler::state::stores::Liveness;
 
 use crate::error::Result;
 use crate::http::HttpClient;
@@ -36,8 +37,7 @@ pub(super) struct ClusterView {
 pub(super) struct Store {
     pub(super) id: u64,
     pub(super) address: String,
-    /// As the scheduler names it: Up, Disconnected, Down, Offline, Tombstone.
-    pub(super) state: String,
+    pub(super) state: Liveness,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -114,7 +114,8 @@ impl ClusterView {
 
     /// Marks replicas on disconnected stores as lost, even if their leaders have not noticed yet.
     pub(super) fn mark_lost(&mut self) {
-        let is_silent = |store: &&Store| ["Disconnected", "Down"].contains(&&store.state[..]);
+        let is_silent =
+            |store: &&Store| matches!(store.state, Liveness::Disconnected | Liveness::Down);
         let silent: Vec<u64> = self.stores.iter().filter(is_silent).map(|it| it.id).collect();
         for replica in self.regions.iter_mut().flat_map(|region| &mut region.replicas) {
             if silent.contains(&replica.store) {
@@ -134,7 +135,7 @@ impl ClusterView {
     }
 
     pub(super) fn up_stores(&self) -> impl Iterator<Item = &Store> {
-        self.stores.iter().filter(|store| store.state == "Up")
+        self.stores.iter().filter(|store| store.state == Liveness::Up)
     }
 
     /// Counts the regions that have a leader and exactly `replicas` replicas, all caught up.

@@ -18,6 +18,7 @@ use ratatui::layout::{Constraint, Layout};
 use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, BorderType, Paragraph};
+use skerry_scheduler::state::stores::Liveness;
 
 use super::clients::ClientStats;
 use super::cluster_view::{ClusterView, Operator, Region, ReplicaState, Store};
@@ -120,11 +121,11 @@ fn colour(view: &ClusterView, store: u64) -> Color {
     COLOURS[place % COLOURS.len()]
 }
 
-fn state_style(state: &str) -> Style {
+fn state_style(state: Liveness) -> Style {
     Style::new().fg(match state {
-        "Up" => Color::Green,
-        "Disconnected" | "Offline" => Color::Yellow,
-        "Down" => Color::Red,
+        Liveness::Up => Color::Green,
+        Liveness::Disconnected | Liveness::Offline => Color::Yellow,
+        Liveness::Down => Color::Red,
         _ => Color::DarkGray,
     })
 }
@@ -148,8 +149,8 @@ fn store_lines(view: &ClusterView, width: usize) -> Vec<Line<'static>> {
         let replicas = view.replica_count(store.id);
         Line::from(vec![
             store_label(view, store.id),
-            Span::styled("● ", state_style(&store.state)),
-            Span::styled(format!("{:<12}", store.state), state_style(&store.state)),
+            Span::styled("● ", state_style(store.state)),
+            Span::styled(format!("{:<12}", store.state.to_string()), state_style(store.state)),
             Span::from(format!(" leads {leaders:>3} ")),
             Span::styled(bar(leaders, leaders_most, bar_width), Style::new().fg(colour)),
             Span::from(format!("  holds {replicas:>4} ")),
@@ -335,9 +336,9 @@ fn sparkline(rates: &[u64]) -> String {
 pub(super) fn status_line(scene: &Scene) -> String {
     let view = &scene.view;
     let store = |store: &Store| {
-        let state = match &store.state[..] {
-            "Up" => String::new(),
-            state => format!(" {}", state.to_lowercase()),
+        let state = match store.state {
+            Liveness::Up => String::new(),
+            state => format!(" {}", state.to_string().to_lowercase()),
         };
         let leaders = view.leader_count(store.id);
         let replicas = view.replica_count(store.id);

@@ -7,7 +7,7 @@ use prost::Message as _;
 use skerry_backup::{Error, Result};
 use skerry_proto::etcdpb::{ChangesRequest, ChangesResponse, ExportResponse, Load};
 use skerry_proto::etcdserverpb::KeyValue;
-use skerry_scheduler::api::etcd::EtcdTenantInfo;
+use skerry_scheduler::api::etcd::{EtcdTenantInfo, EtcdTenantState};
 use skerry_scheduler::cluster::etcd_tenants::{EtcdSettings, NewEtcdTenant};
 
 use super::history::escape_bytes;
@@ -62,7 +62,11 @@ impl Tenant {
         EtcdTenantInfo {
             name: name.to_string(),
             id: self.id,
-            state: if self.is_loading { "loading" } else { "serving" }.to_string(),
+            state: if self.is_loading {
+                EtcdTenantState::Loading
+            } else {
+                EtcdTenantState::Serving
+            },
             revision: Some(self.revision),
             settings: self.settings,
             ..EtcdTenantInfo::default()

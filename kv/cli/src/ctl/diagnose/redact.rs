@@ -58,6 +58,8 @@ pub(super) fn redact(json: Value, texts: Sensitivity) -> Value {
 
 /// Whether a string marks a log line, finding or event as one that `log.redact` does not reach. Those about backups
 /// quote URLs and the responses of object stores; the modules of the raft library quote messages with their entries.
+///
+/// This has to search text: the lines come from a library and from nodes that may run 0.1.0, and neither marks them.
 fn is_unredacted(text: &str) -> bool {
     let text = text.to_lowercase();
     text.contains("backup") || text.contains("import from") || text.starts_with("raft::")

@@ -14,7 +14,7 @@ use skerry_client::grpc::SchedulerClient;
 use skerry_net::authority::CertDirectory;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::pdpb;
-use skerry_scheduler::api::etcd::EtcdTenantInfo;
+use skerry_scheduler::api::etcd::{EtcdTenantInfo, EtcdTenantState};
 use skerry_scheduler::api::paths;
 use skerry_scheduler::cluster::etcd_tenants::{EtcdSettings, NewEtcdTenant};
 
@@ -178,8 +178,11 @@ pub(super) async fn run(
                 confirm(&format!("Delete the etcd tenant {name} with all its keys?"))?;
             }
             let tenant = admin.delete(&name).await?;
-            let rest =
-                if tenant.state == "deleted" { "" } else { " Its data is still to be removed." };
+            let rest = if tenant.state == EtcdTenantState::Deleted {
+                ""
+            } else {
+                " Its data is still to be removed."
+            };
             Ok(CommandOutput {
                 text: format!("Deleted the etcd tenant {name}.{rest}\n"),
                 json: json!(tenant),
@@ -221,7 +224,7 @@ fn format_tenants<'a>(tenants: impl IntoIterator<Item = &'a EtcdTenantInfo>) -> 
         };
         let cells = [
             Some(it.name.clone()),
-            Some(it.state.clone()),
+            Some(it.state.to_string()),
             it.stored_bytes.map(format_size),
             it.settings.quota_bytes.map(format_size),
             it.revision.map(|revision| revision.to_string()),
