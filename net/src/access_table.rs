@@ -87,7 +87,7 @@ pub(crate) const RPC_METHODS: &[(&str, Access, &[&str])] = &[
     ("gcpb.Gc", Node, &["Report"]),
     ("gcpb.Gc", Admin, &["RecordRangeDeletion"]),
     ("gcpb.Gc", Client, &["ListRangeDeletions", "CheckTimeline"]),
-    // A barrier holds back the collection of all tenants.
+    // A barrier holds back the collection of all keyspaces.
     ("gcpb.Gc", UnlimitedClient, &["SetWatchBarrier"]),
     ("memberpb.Members", Node, &["Hello", "Join"]),
 ];

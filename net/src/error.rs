@@ -1,4 +1,4 @@
-//! The errors of certificates, keys and roles. Each message names the file that cannot be used.
+//! The errors of certificates, keys and roles.
 
 use std::io;
 use std::path::PathBuf;

@@ -7,8 +7,9 @@
 //! 2. [`Security::accept`] (`acceptor`) tells TLS from plain by the first byte, shakes hands beside the accepting loop,
 //!    and limits the number of connections. Each `connection` carries its [`Peer`], whose names decide its `roles`.
 //!    [`HttpServer`] serves the connections of every port, with one policy for `http2`.
-//! 3. [`Security::auth_layer`] (`auth_layer`) looks every request up in the [`access_table`], and logs the changes that admins make.
-//! 4. [`admission`] bounds the memory of requests and responses, and shares it between tenants.
+//! 3. [`Security::auth_layer`] (`auth_layer`) looks every request up in the [`access_table`], and logs the changes that
+//!    admins make.
+//! 4. [`admission`] bounds the memory of requests and responses, and shares it between resource groups.
 //! 5. [`Dialer`] (`dial`) makes the other end. Both ends of HTTP/2 send many small writes as one (`write_coalescer`).
 //!
 //! Layers, from the bottom:

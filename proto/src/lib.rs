@@ -21,7 +21,7 @@
 //! | `tikvpb`, `etcdpb` | the store's service; etcd's tenants |
 //! | `error`, `redaction` | decoding errors; keys of users in logs |
 //! | `error_text` | the texts by which clients recognize errors |
-//! | `split_limits`, `sum`, `quota_scope` | limits on splits; checksums of pairs; the names of tenants |
+//! | `split_limits`, `sum`, `quota_scope` | limits on splits; checksums of pairs; what a quota applies to |
 //! | `types` | newtypes for ids, terms, indexes and timestamps |
 //! | `codec` | the order-preserving encoding of keys |
 //! | `region` | queries on a region's key range, epoch and peers |

@@ -1,17 +1,17 @@
-//! A number of bytes that tenants share.
+//! A number of bytes that resource groups share.
 //!
-//! Memory cannot be taken back, and a tenant may keep its own for long. So a tenant may hold only a multiple of what it
+//! Memory cannot be taken back, and a group may keep its own for long. So a group may hold only a multiple of what it
 //! leaves free, like the ports of a switch with dynamic thresholds. One alone gets two thirds, two get two fifths each,
 //! and something is always left for the next. Nobody has to know how many there are.
 //!
-//! 1. Each tenant's waiters are served in order. Among tenants, the one that holds least comes first.
-//! 2. While one tenant waits, another that holds more than it would gets nothing. So large requests do not starve.
+//! 1. Each group's waiters are served in order. Among groups, the one that holds least comes first.
+//! 2. While one group waits, another that holds more than it would gets nothing. So large requests do not starve.
 //! 3. Small reservations ignore the waiters and have a somewhat higher threshold. So large ones never hold them up.
-//! 4. A tenant's only large reservation may take most of what is free. So a quarter of the capacity is served at once,
-//!    whatever one other tenant holds.
+//! 4. A group's only large reservation may take most of what is free. So a quarter of the capacity is served at once,
+//!    whatever one other group holds.
 //!
-//! **Invariant.** All reservations together are within the capacity, but for [`GROUP_BYTES_MIN`] for each tenant.
-//! Checked by `each_tenant_leaves_something_for_the_next_and_all_comes_back`.
+//! **Invariant.** All reservations together are within the capacity, but for [`GROUP_BYTES_MIN`] for each group.
+//! Checked by `each_group_leaves_something_for_the_next_and_all_comes_back`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,10 +26,10 @@ use super::slow_readers::SlowReaders;
 
 /// The largest reservation that counts as small.
 const SMALL_BYTES: usize = 256 << 10;
-/// How many times the free bytes a tenant may hold: usually, and at most.
+/// How many times the free bytes a group may hold: usually, and at most.
 const SHARE_FACTOR: usize = 2;
 const SHARE_FACTOR_MAX: usize = 7;
-/// A tenant gets this much even if very many others have left nothing.
+/// A group gets this much even if very many others have left nothing.
 const GROUP_BYTES_MIN: usize = 32 << 10;
 /// A watch that has waited for this long disconnects slow readers, and then again at the same interval.
 const STARVATION_TIMEOUT: Duration = Duration::from_millis(500);
@@ -47,7 +47,7 @@ pub struct Budget {
 struct State {
     used: usize,
     held: BTreeMap<ResourceGroup, usize>,
-    /// By tenant and ticket.
+    /// By group and ticket.
     waiters: BTreeMap<ResourceGroup, BTreeMap<u64, Waiter>>,
     next_ticket: u64,
 }
@@ -68,7 +68,7 @@ impl Budget {
         Arc::new(Budget { capacity, state: Mutex::default(), slow_readers: Some(slow_readers) })
     }
 
-    /// The largest reservation. One for more counts as this much, so a tenant has only one such at a time.
+    /// The largest reservation. One for more counts as this much, so a group has only one such at a time.
     pub fn bytes_max(&self) -> usize {
         self.capacity / 2
     }
@@ -78,7 +78,7 @@ impl Budget {
         Reservation { budget: self.clone(), resource_group, bytes: 0, ticket: None }
     }
 
-    /// Whether a tenant that has `held` may take `more`, for a reservation of `total` bytes.
+    /// Whether a group that has `held` may take `more`, for a reservation of `total` bytes.
     fn fits(&self, state: &State, held: usize, more: usize, total: usize) -> bool {
         let free = self.capacity.saturating_sub(state.used + more);
         let threshold = if total <= SMALL_BYTES {
@@ -96,47 +96,46 @@ impl Budget {
             let level = state.fairness_threshold();
             let may_go =
                 |(held, _, _, bytes): &_| *held < level && self.fits(state, *held, *bytes, *bytes);
-            let Some((_, ticket, tenant, bytes)) = state.first_waiters().filter(may_go).min()
-            else {
+            let Some((_, ticket, group, bytes)) = state.first_waiters().filter(may_go).min() else {
                 return;
             };
-            state.resize(tenant, 0, bytes);
-            state.remove_waiter(tenant, ticket);
+            state.resize(group, 0, bytes);
+            state.remove_waiter(group, ticket);
         }
     }
 }
 
 impl State {
-    fn held_by(&self, tenant: ResourceGroup) -> usize {
-        self.held.get(&tenant).copied().unwrap_or(0)
+    fn held_by(&self, group: ResourceGroup) -> usize {
+        self.held.get(&group).copied().unwrap_or(0)
     }
 
-    /// Returns each tenant's first waiter: what the tenant holds, the ticket, the tenant, and the bytes wanted.
+    /// Returns each group's first waiter: what the group holds, the ticket, the group, and the bytes wanted.
     fn first_waiters(&self) -> impl Iterator<Item = (usize, u64, ResourceGroup, usize)> {
-        self.waiters.iter().filter_map(|(tenant, waiters)| {
+        self.waiters.iter().filter_map(|(group, waiters)| {
             let (ticket, waiter) = waiters.first_key_value()?;
-            Some((self.held_by(*tenant), *ticket, *tenant, waiter.bytes))
+            Some((self.held_by(*group), *ticket, *group, waiter.bytes))
         })
     }
 
-    /// Returns the least that a waiting tenant would hold once it is served.
+    /// Returns the least that a waiting group would hold once it is served.
     fn fairness_threshold(&self) -> usize {
         self.first_waiters().map(|(held, _, _, bytes)| held + bytes).min().unwrap_or(usize::MAX)
     }
 
-    fn resize(&mut self, tenant: ResourceGroup, from: usize, to: usize) {
+    fn resize(&mut self, group: ResourceGroup, from: usize, to: usize) {
         self.used = self.used + to - from;
-        match self.held_by(tenant) + to - from {
-            0 => self.held.remove(&tenant),
-            held => self.held.insert(tenant, held),
+        match self.held_by(group) + to - from {
+            0 => self.held.remove(&group),
+            held => self.held.insert(group, held),
         };
     }
 
-    fn remove_waiter(&mut self, tenant: ResourceGroup, ticket: u64) -> Option<Waiter> {
-        let waiters = self.waiters.get_mut(&tenant)?;
+    fn remove_waiter(&mut self, group: ResourceGroup, ticket: u64) -> Option<Waiter> {
+        let waiters = self.waiters.get_mut(&group)?;
         let waiter = waiters.remove(&ticket);
         if waiters.is_empty() {
-            self.waiters.remove(&tenant);
+            self.waiters.remove(&group);
         }
         waiter
     }
@@ -161,8 +160,8 @@ impl Reservation {
     }
 
     /// Returns an empty reservation of the same budget.
-    pub fn empty_reservation(&self, tenant: ResourceGroup) -> Reservation {
-        self.budget.empty_reservation(tenant)
+    pub fn empty_reservation(&self, group: ResourceGroup) -> Reservation {
+        self.budget.empty_reservation(group)
     }
 
     /// Returns whether two thirds of the budget would still be free with `bytes` more. A caller that can do with less
@@ -225,10 +224,10 @@ impl Reservation {
     /// Waits for `granted`, and disconnects slow readers while that takes too long.
     async fn reclaim_until(&self, mut granted: oneshot::Receiver<()>, slow_readers: &SlowReaders) {
         while timeout(STARVATION_TIMEOUT, &mut granted).await.is_err() {
-            // A tenant that has used up its share must not close the connections of those that hold less.
-            let held_by = |tenant| self.budget.state.lock().held_by(tenant);
+            // A group that has used up its share must not close the connections of those that hold less.
+            let held_by = |group| self.budget.state.lock().held_by(group);
             let less = 1..held_by(self.resource_group);
-            slow_readers.disconnect(self.bytes, |tenant| !less.contains(&held_by(tenant)));
+            slow_readers.disconnect(self.bytes, |group| !less.contains(&held_by(group)));
         }
     }
 }
@@ -256,35 +255,35 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    fn take(budget: &Arc<Budget>, tenant: u32, bytes: usize) -> Option<Reservation> {
-        budget.empty_reservation(ResourceGroup::Keyspace(tenant)).resize(bytes).now_or_never()
+    fn take(budget: &Arc<Budget>, group: u32, bytes: usize) -> Option<Reservation> {
+        budget.empty_reservation(ResourceGroup::Keyspace(group)).resize(bytes).now_or_never()
     }
 
-    fn fill(budget: &Arc<Budget>, tenant: u32, bytes: usize) -> Vec<Reservation> {
-        std::iter::from_fn(|| take(budget, tenant, bytes)).collect()
+    fn fill(budget: &Arc<Budget>, group: u32, bytes: usize) -> Vec<Reservation> {
+        std::iter::from_fn(|| take(budget, group, bytes)).collect()
     }
 
-    fn wait(budget: &Arc<Budget>, tenant: u32, bytes: usize) -> BoxFuture<'static, Reservation> {
+    fn wait(budget: &Arc<Budget>, group: u32, bytes: usize) -> BoxFuture<'static, Reservation> {
         let mut waiting =
-            budget.empty_reservation(ResourceGroup::Keyspace(tenant)).resize(bytes).boxed();
+            budget.empty_reservation(ResourceGroup::Keyspace(group)).resize(bytes).boxed();
         assert!((&mut waiting).now_or_never().is_none());
         waiting
     }
 
     #[test]
-    fn each_tenant_leaves_something_for_the_next_and_all_comes_back() {
+    fn each_group_leaves_something_for_the_next_and_all_comes_back() {
         let budget = Budget::new(90 * MIB);
-        let large = [1, 2, 3].map(|tenant| fill(&budget, tenant, MIB));
+        let large = [1, 2, 3].map(|group| fill(&budget, group, MIB));
         assert_eq!(large.each_ref().map(Vec::len), [60, 20, 6]);
-        let rest: Vec<_> = (4..20).map(|tenant| fill(&budget, tenant, 16 << 10)).collect();
-        assert_eq!(rest[15].len(), 2, "the least that a tenant gets");
+        let rest: Vec<_> = (4..20).map(|group| fill(&budget, group, 16 << 10)).collect();
+        assert_eq!(rest[15].len(), 2, "the least that a group gets");
         drop((large, rest));
         let state = budget.state.lock();
         assert!(state.used == 0 && state.held.is_empty() && state.waiters.is_empty());
     }
 
     #[test]
-    fn only_small_reservations_pass_the_waiters_of_their_tenant() {
+    fn only_small_reservations_pass_the_waiters_of_their_group() {
         let budget = Budget::new(90 * MIB);
         let mut held = fill(&budget, 1, MIB);
         let first = wait(&budget, 1, 10 * MIB);
@@ -296,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_tenant_does_not_starve_a_large_request_of_another() {
+    fn a_busy_group_does_not_starve_a_large_request_of_another() {
         let budget = Budget::new(90 * MIB);
         let mut held = fill(&budget, 1, MIB);
         let large = wait(&budget, 2, 38 * MIB);
@@ -307,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_one_tenant_holds_another_gets_a_quarter() {
+    fn whatever_one_group_holds_another_gets_a_quarter() {
         for bytes in [8 << 10, SMALL_BYTES, MIB] {
             let budget = Budget::new(256 * MIB);
             let _held = (fill(&budget, 1, bytes), take(&budget, 2, 8 << 10));

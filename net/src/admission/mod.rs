@@ -1,4 +1,4 @@
-//! Bounds the memory of requests and responses at a port, and shares it between tenants.
+//! Bounds the memory of requests and responses at a port, and shares it between resource groups.
 //!
 //! There are three [`Budget`]s of equal size. A message uses them in this order, and never waits for one of which it
 //! holds a part, so messages cannot deadlock:
@@ -22,7 +22,8 @@
 //! A scheduler has all of this in one layer ([`crate::AdmissionLayer`]). A store drives it itself, and so does the HTTP
 //! API for keys.
 //!
-//! **Invariant.** No tenant can take all of a budget. Checked by `whatever_one_tenant_holds_another_gets_a_quarter`.
+//! **Invariant.** No resource group can take all of a budget. Checked by
+//! `whatever_one_group_holds_another_gets_a_quarter`.
 //!
 //! What it does not do: it does not count the calls that only nodes may make, because writes hold their memory until
 //! they are replicated.
@@ -83,7 +84,7 @@ pub enum ResourceGroup {
     Etcd(u32),
 }
 
-/// What admission knows of one tenant on one connection.
+/// What admission knows of one resource group on one connection.
 pub struct AdmissionClient {
     resource_group: ResourceGroup,
     connection: Arc<ConnectionState>,
@@ -91,7 +92,7 @@ pub struct AdmissionClient {
     time_slices: OnceLock<Arc<TimeSlices>>,
 }
 
-/// The state of a connection. A node's connection carries the calls of many tenants.
+/// The state of a connection. A node's connection carries the calls of many resource groups.
 #[derive(Default)]
 struct ConnectionState {
     /// Has a clone for each large message that has begun to arrive.
@@ -111,7 +112,7 @@ struct ConnectionState {
 }
 
 impl AdmissionClient {
-    /// Without a certificate's name, the connection is a tenant of its own.
+    /// Without a certificate's name, the connection is a resource group of its own.
     pub fn new(name: Option<&str>) -> Arc<AdmissionClient> {
         static CONNECTIONS: AtomicU64 = AtomicU64::new(0);
         AdmissionClient::with_connection(
@@ -199,7 +200,7 @@ pub struct Admission {
     watches: StreamBudget,
     keep_alives: StreamBudget,
     backlogs: Arc<Budget>,
-    /// Of the tenants that can have several connections.
+    /// Of the resource groups that can have several connections.
     time_slices: Mutex<BTreeMap<ResourceGroup, Arc<TimeSlices>>>,
 }
 
@@ -247,8 +248,8 @@ impl Admission {
     }
 
     /// Returns empty reservations for a request that a node has forwarded for `resource_group`, and for its response.
-    pub fn empty_reservations(&self, tenant: ResourceGroup) -> [Reservation; 2] {
-        [self.received.empty_reservation(tenant), self.responses.empty_reservation(tenant)]
+    pub fn empty_reservations(&self, group: ResourceGroup) -> [Reservation; 2] {
+        [self.received.empty_reservation(group), self.responses.empty_reservation(group)]
     }
 
     /// Like [`Admission::admit`], but the call itself counts against `calls`.
@@ -279,15 +280,15 @@ impl Admission {
         }))
     }
 
-    /// The connections of a tenant have their time in common.
-    fn time_slices_for(&self, tenant: ResourceGroup) -> Arc<TimeSlices> {
+    /// The connections of a resource group have their time in common.
+    fn time_slices_for(&self, group: ResourceGroup) -> Arc<TimeSlices> {
         let new = || Arc::new(TimeSlices::new());
-        if matches!(tenant, ResourceGroup::Connection(_)) {
+        if matches!(group, ResourceGroup::Connection(_)) {
             return new();
         }
         let mut times = self.time_slices.lock();
-        times.retain(|other, time| *other == tenant || Arc::strong_count(time) > 1);
-        times.entry(tenant).or_insert_with(new).clone()
+        times.retain(|other, time| *other == group || Arc::strong_count(time) > 1);
+        times.entry(group).or_insert_with(new).clone()
     }
 
     /// Like [`Admission::exhausted_error`], for a request that has had no effect.

@@ -25,8 +25,8 @@ impl AdmittedCall {
 
     /// Closes the connection whose watch response is most overdue, if any is. It spares other certificates and tenants.
     pub fn disconnect_slowest_watch(&self) {
-        self.admission.watches.slow_readers.disconnect(1, |tenant| {
-            tenant == self.client.resource_group || matches!(tenant, ResourceGroup::Connection(_))
+        self.admission.watches.slow_readers.disconnect(1, |group| {
+            group == self.client.resource_group || matches!(group, ResourceGroup::Connection(_))
         });
     }
 

@@ -155,17 +155,14 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    fn open(admission: &Arc<Admission>, tenant: &str) -> Arc<AdmittedCall> {
-        let client = AdmissionClient::new(Some(tenant));
+    fn open(admission: &Arc<Admission>, group: &str) -> Arc<AdmittedCall> {
+        let client = AdmissionClient::new(Some(group));
         admission.admit(&client, &Default::default(), &Default::default()).unwrap()
     }
 
     /// Returns a watch with an unsent response, if there is memory for that.
-    fn unread_watch(
-        admission: &Arc<Admission>,
-        tenant: &str,
-    ) -> Option<(Arc<AdmittedCall>, Bytes)> {
-        let call = open(admission, tenant);
+    fn unread_watch(admission: &Arc<Admission>, group: &str) -> Option<(Arc<AdmittedCall>, Bytes)> {
+        let call = open(admission, group);
         call.mark_as_watch();
         let memory = call.response_memory().resize(MIB).now_or_never()?;
         let response = call.track_outgoing(vec![0; MIB], memory);

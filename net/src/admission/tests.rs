@@ -14,7 +14,7 @@ use super::*;
 
 const MIB: usize = 1 << 20;
 
-/// A tenant has capacity for two messages of 1 MiB.
+/// A resource group has capacity for two messages of 1 MiB.
 fn admission() -> Arc<Admission> {
     Admission::new(MIB + 10, 4 * MIB, "the setting")
 }
@@ -100,7 +100,7 @@ async fn a_request_beyond_a_limit_is_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_message_waits_for_the_last_slice_of_earlier_ones_of_its_own_tenant() {
+async fn a_message_waits_for_the_last_slice_of_earlier_ones_of_its_own_group() {
     for bytes in [
         framed(0, &padding(MIB)),
         gzip(&padding(MIB)),
@@ -190,7 +190,7 @@ fn slow_gzip(bytes: usize) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn neither_long_work_nor_much_work_of_a_tenant_keeps_the_thread() {
+async fn neither_long_work_nor_much_work_of_a_group_keeps_the_thread() {
     for (calls, bytes) in [(1, 500_000), (500, 100)] {
         let admission = Admission::new(MIB, 256 * MIB, "");
         let mut slow = tokio::task::JoinSet::new();
@@ -303,7 +303,7 @@ async fn even_an_empty_message_waits_for_the_memory_of_its_decoder() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn while_a_tenant_yields_its_last_thread_none_of_its_tasks_runs() {
+async fn while_a_group_yields_its_last_thread_none_of_its_tasks_runs() {
     let time = TimeSlices::new();
     time.run(pin!(tokio::time::advance(backlog::CHECK_INTERVAL))).now_or_never();
     let work = pin!(async {});

@@ -1,9 +1,9 @@
-//! Shares the runtime's threads between tenants.
+//! Shares the runtime's threads between resource groups.
 //!
-//! Tokio polls tasks in the order of their wake-ups, so a tenant with a thousand busy calls would get a thousand polls
-//! for each of another's. Here a tenant that has used a time slice gives up one of its threads until all other ready
+//! Tokio polls tasks in the order of their wake-ups, so a group with a thousand busy calls would get a thousand polls
+//! for each of another's. Here a group that has used a time slice gives up one of its threads until all other ready
 //! tasks have run. Once it has none left, its tasks wait outside the runtime's queues. If nothing else is ready that
-//! takes no time, so a tenant alone has the whole machine.
+//! takes no time, so a group alone has the whole machine.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 const SLICE_NS: u64 = 500_000;
 
-/// One tenant's use of the threads.
+/// One group's use of the threads.
 pub struct TimeSlices {
     used_ns: AtomicU64,
     /// A permit is held only while its thread serves others.
@@ -29,7 +29,7 @@ impl TimeSlices {
         TimeSlices { used_ns: AtomicU64::new(0), threads: Semaphore::new(threads) }
     }
 
-    /// Runs `work` in the tenant's slices. Its task must poll this whenever it is woken, so calls must not be nested.
+    /// Runs `work` in the group's slices. Its task must poll this whenever it is woken, so calls must not be nested.
     #[allow(clippy::disallowed_methods, reason = "the simulator has no sockets")]
     pub async fn run<F: Future>(&self, mut work: Pin<&mut F>) -> F::Output {
         let mut waiting = None;

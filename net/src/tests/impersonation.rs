@@ -29,7 +29,7 @@ impl Port {
     }
 }
 
-fn tenant(peer: &Peer) -> ResourceGroup {
+fn group(peer: &Peer) -> ResourceGroup {
     let call = Admission::new(0, 1 << 20, "").admit(
         peer.admission_client(),
         &Uri::default(),
@@ -50,7 +50,7 @@ async fn a_node_and_no_other_peer_may_call_with_the_rights_of_its_caller() {
 
     let caller = port.caller(&node, shop.identity()).unwrap();
     assert_eq!([b"a", b"c"].map(|key| caller.scope().unwrap().contains_key(key)), [false, true]);
-    assert_eq!((caller.limited_names(), tenant(&caller)), (shop.limited_names(), tenant(&shop)));
+    assert_eq!((caller.limited_names(), group(&caller)), (shop.limited_names(), group(&shop)));
     assert_eq!(port.caller(&admin, shop.identity()).err(), Some(Code::PermissionDenied));
     for without_role in ["10.0.0.7:0 cn=78", "10.0.0.7:5000"] {
         assert_eq!(port.caller(&node, without_role).err(), Some(Code::PermissionDenied));
@@ -77,10 +77,9 @@ async fn without_tls_each_connection_of_a_caller_keeps_its_own_share() {
     let node = port.peer(&plain).await;
     let first = port.pair(&plain).await;
     let second = port.pair(&plain).await;
-    let share =
-        |of: &Connection| tenant(&port.caller(&node, of.connect_info().identity()).unwrap());
+    let share = |of: &Connection| group(&port.caller(&node, of.connect_info().identity()).unwrap());
     let before = share(&first.1);
-    assert!(before != share(&second.1) && before != tenant(&node));
+    assert!(before != share(&second.1) && before != group(&node));
     (0..1_000).for_each(|number| drop(port.caller(&node, format!("10.0.0.7:{number}"))));
     assert!(node.0.callers.lock().len() < 100);
     assert_eq!(share(&first.1), before);

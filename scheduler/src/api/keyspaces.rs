@@ -1,5 +1,5 @@
-//! `/pd/api/v2/keyspaces`: the tenants of a cluster of API version 2.
-//! `/quotas`, which is Skerry's own: what each tenant stores, and may store.
+//! `/pd/api/v2/keyspaces`: the keyspaces of a cluster of API version 2.
+//! `/quotas`, which is Skerry's own: what each quota scope stores, and may store.
 //!
 //! Regions are split at a keyspace's bounds before it is created, because a client scanning the whole keyspace stops
 //! only at a region boundary.
@@ -173,10 +173,10 @@ async fn quotas(State(api): State<Api>) -> Json<Vec<QuotaUsage>> {
 }
 
 async fn set_quota(State(api): State<Api>, body: Bytes) -> ApiResult<String> {
-    let QuotaRequest { tenant, quota_bytes } = parse_body(&body)?;
-    api.leader_state.decide(|cluster, now| cluster.set_quota(&tenant, quota_bytes, now)).await?;
+    let QuotaRequest { scope, quota_bytes } = parse_body(&body)?;
+    api.leader_state.decide(|cluster, now| cluster.set_quota(&scope, quota_bytes, now)).await?;
     Ok(Json(match quota_bytes {
-        Some(bytes) => format!("{tenant} may store {}", format_size(bytes)),
-        None => format!("{tenant} has no quota"),
+        Some(bytes) => format!("{scope} may store {}", format_size(bytes)),
+        None => format!("{scope} has no quota"),
     }))
 }

@@ -25,7 +25,7 @@ use crate::state::stores::Liveness;
 type StoreGauge = (&'static str, &'static str, fn(&StoreSummary, &StoreTotals) -> u64);
 
 const MIB: u64 = 1 << 20;
-/// Further tenants are added up under one label.
+/// Further quota scopes are added up under one label.
 const QUOTA_SCOPES_MAX: usize = 100;
 
 const KINDS: [OperatorKind; 7] = [
@@ -207,11 +207,11 @@ fn gc_readings(cluster: &Cluster, now: Moment) -> Result<Vec<MetricSample>> {
     ])
 }
 
-fn quota_readings(tenants: &[QuotaUsage]) -> Vec<MetricSample> {
-    let stored = |tenant: &str, bytes| {
+fn quota_readings(usages: &[QuotaUsage]) -> Vec<MetricSample> {
+    let stored = |scope: &str, bytes| {
         let help = "Keys and values of a keyspace or a limited client, in one replica.";
         MetricSample::new("skerry_scheduler_tenant_stored_bytes", help, bytes)
-            .with_label("tenant", tenant)
+            .with_label("tenant", scope)
     };
     let quota = |it: &QuotaUsage| {
         let reading = MetricSample::new(
@@ -219,11 +219,12 @@ fn quota_readings(tenants: &[QuotaUsage]) -> Vec<MetricSample> {
             "What the tenant may store.",
             it.quota_bytes?,
         );
-        Some(reading.with_label("tenant", &it.tenant))
+        Some(reading.with_label("tenant", &it.scope))
     };
-    let (named, others) = tenants.split_at(tenants.len().min(QUOTA_SCOPES_MAX));
+    let (named, others) = usages.split_at(usages.len().min(QUOTA_SCOPES_MAX));
     let others = others.iter().map(|it| it.stored_bytes).reduce(u64::saturating_add);
-    let mut readings: Vec<_> = named.iter().map(|it| stored(&it.tenant, it.stored_bytes)).collect();
+    let mut readings: Vec<_> =
+        named.iter().map(|it| stored(&it.scope.to_string(), it.stored_bytes)).collect();
     readings.extend(others.map(|bytes| stored("other", bytes)));
     readings.extend(named.iter().filter_map(quota));
     readings
@@ -293,14 +294,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_labels_of_tenants_are_bounded() {
-        let tenant = |id| QuotaUsage {
-            tenant: format!("client/{id}"),
+    fn the_labels_of_quota_scopes_are_bounded() {
+        let usage = |id: u32| QuotaUsage {
+            scope: skerry_proto::quota_scope::QuotaScope::Client(id.to_string()),
             stored_bytes: 2,
             quota_bytes: Some(9),
-            ..QuotaUsage::default()
+            has_alarm: false,
+            raised_alarm: None,
         };
-        let readings = quota_readings(&(0..1_000).map(tenant).collect::<Vec<_>>());
+        let readings = quota_readings(&(0..1_000).map(usage).collect::<Vec<_>>());
         assert_eq!(readings.len(), 201);
         assert!(render(Vec::new(), &readings).contains(r#"{tenant="other"} 1800"#));
     }

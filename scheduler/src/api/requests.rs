@@ -103,7 +103,9 @@ pub struct ResetTsRequest {
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct QuotaRequest {
-    pub tenant: String,
+    /// As the operator wrote it: `keyspace/NAME`, `client/NAME` or `etcd/NAME`.
+    #[serde(rename = "tenant")]
+    pub scope: String,
     /// Null removes the quota.
     pub quota_bytes: Option<u64>,
 }

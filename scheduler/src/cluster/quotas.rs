@@ -1,17 +1,16 @@
 //! Quotas on the bytes that a keyspace or a limited client stores.
 //!
-//! Each store reports its part of every tenant's usage, and is told whose sum has reached its quota. Only stores know
-//! the limited clients. The usage is not saved.
+//! Each store reports its part of every quota scope's usage, and is told whose sum has reached its quota. Only stores
+//! know the limited clients. The usage is not saved.
 //!
 //! The part of a silent store is estimated by those that have the other replicas of its regions.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
-use skerry_proto::keyspacepb::KeyspaceMeta;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use skerry_proto::nodepb::Quotas;
-use skerry_proto::quota_scope;
+use skerry_proto::quota_scope::{NamedQuotaScope, QuotaScope};
 
 use super::etcd_tenants::EtcdSettings;
 use super::{Cluster, Decision, invalid, limits};
@@ -20,28 +19,49 @@ use crate::state::keyspace::is_live;
 use crate::state::moment::Moment;
 use crate::state::records::Record;
 
-/// Begins the name of an etcd tenant, whose quota is in its record and is enforced by its leader.
-pub(crate) const ETCD_SCOPE_PREFIX: &str = "etcd/";
+type BytesByScope = BTreeMap<QuotaScope, u64>;
 
-/// Bytes, by the name that a tenant has in heartbeats.
-type BytesByScope = BTreeMap<String, u64>;
-
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
+/// What one quota scope stores, and may store.
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct QuotaUsage {
-    /// `keyspace/NAME`, `client/NAME` or `etcd/NAME`.
-    pub tenant: String,
+    #[serde(rename = "tenant")]
+    #[serde(serialize_with = "serialize_scope", deserialize_with = "deserialize_scope")]
+    pub scope: NamedQuotaScope,
+    #[serde(default)]
     pub stored_bytes: u64,
     pub quota_bytes: Option<u64>,
     /// An etcd tenant refuses writes from the first one that does not fit.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_alarm: bool,
     /// `NOSPACE` or `CORRUPT`, if a client of an etcd tenant has raised it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub raised_alarm: Option<String>,
 }
 
+fn serialize_scope<S: Serializer>(
+    scope: &NamedQuotaScope,
+    serializer: S,
+) -> std::result::Result<S::Ok, S::Error> {
+    serializer.collect_str(scope)
+}
+
+fn deserialize_scope<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> std::result::Result<NamedQuotaScope, D::Error> {
+    let text = String::deserialize(deserializer)?;
+    text.parse::<NamedQuotaScope>().map_err(serde::de::Error::custom)
+}
+
 impl QuotaUsage {
+    /// Returns a usage without alarms.
+    pub(crate) fn new(
+        scope: NamedQuotaScope,
+        stored_bytes: u64,
+        quota_bytes: Option<u64>,
+    ) -> QuotaUsage {
+        QuotaUsage { scope, stored_bytes, quota_bytes, has_alarm: false, raised_alarm: None }
+    }
+
     /// How much of its quota it uses, rounded down. From 100 on, its values are refused.
     pub fn percent(&self) -> Option<u128> {
         let stored = 100 * u128::from(self.stored_bytes);
@@ -51,23 +71,23 @@ impl QuotaUsage {
 }
 
 impl Cluster {
-    /// Returns all tenants: those with a raised alarm first, then those nearest to their quotas, and then the largest.
+    /// Returns all scopes: those with a raised alarm first, then those nearest to their quotas, and then the largest.
     pub fn quota_usages(&self, now: Moment) -> Vec<QuotaUsage> {
         let quotas = self.quotas();
         let usage = self.usage_by_scope(now);
-        let mut tenants: Vec<_> = self
+        let mut usages: Vec<_> = self
             .quota_scope_names(&quotas, &usage)
             .into_iter()
-            .map(|(tenant, id)| {
+            .map(|(scope, id)| {
                 let stored_bytes = usage.get(&id).copied().unwrap_or(0);
                 let quota_bytes = quotas.get(&id).copied();
-                QuotaUsage { tenant, stored_bytes, quota_bytes, ..QuotaUsage::default() }
+                QuotaUsage::new(scope, stored_bytes, quota_bytes)
             })
             .collect();
-        tenants.extend(self.etcd_tenants.iter().map(|it| {
+        usages.extend(self.etcd_tenants.iter().map(|it| {
             let usage = self.etcd_tenants.usage(it).unwrap_or_default();
             QuotaUsage {
-                tenant: format!("{ETCD_SCOPE_PREFIX}{}", it.name),
+                scope: QuotaScope::Etcd(it.name.clone()),
                 stored_bytes: usage.bytes,
                 quota_bytes: Some(it.quota_bytes),
                 has_alarm: usage.has_alarm,
@@ -75,15 +95,23 @@ impl Cluster {
                     .then(|| usage.raised_alarm().as_str_name().into()),
             }
         }));
-        tenants
+        usages
             .sort_by_key(|it| Reverse((it.raised_alarm.is_some(), it.percent(), it.stored_bytes)));
-        tenants
+        usages
     }
 
     /// Sets or removes the quota of one of [`Cluster::quota_usages`].
-    pub fn set_quota(&self, tenant: &str, bytes: Option<u64>, now: Moment) -> Result<Decision<()>> {
+    pub fn set_quota(&self, scope: &str, bytes: Option<u64>, now: Moment) -> Result<Decision<()>> {
         self.meta()?;
-        if let Some(name) = tenant.strip_prefix(ETCD_SCOPE_PREFIX) {
+        let unknown = || {
+            invalid(format!(
+                "there is no quota scope {scope:?}; `skerry ctl quota list` shows keyspaces and limited clients"
+            ))
+        };
+        let named: NamedQuotaScope = scope.parse().map_err(|_| unknown())?;
+
+        // The quota of an etcd tenant is part of the tenant's own record.
+        if let QuotaScope::Etcd(name) = &named {
             let to = EtcdSettings { quota_bytes: bytes.or(Some(u64::MAX)), ..Default::default() };
             return Ok(Decision {
                 response: (),
@@ -91,9 +119,8 @@ impl Cluster {
             });
         }
         let mut quotas = self.quotas();
-        let id = self.quota_scope_names(&quotas, &self.usage_by_scope(now)).remove(tenant).ok_or_else(|| {
-            invalid(format!("there is no tenant {tenant:?}; `skerry ctl quota list` shows keyspaces and limited clients"))
-        })?;
+        let mut ids = self.quota_scope_names(&quotas, &self.usage_by_scope(now));
+        let id = ids.remove(&named).ok_or_else(unknown)?;
         match bytes {
             Some(bytes) => quotas.insert(id, bytes),
             None => quotas.remove(&id),
@@ -115,30 +142,38 @@ impl Cluster {
         }
         let usage = self.usage_by_scope(now);
         let stored = |id| usage.get(id).copied().unwrap_or(0);
-        // A standby applies the changes of all tenants in one order, so a refusal would stop them all.
+        // A standby applies the changes of all scopes in one order, so a refusal would stop them all.
         let is_enforced = self.standby_writer() == 0;
         Some(Quotas {
             is_exceeded: quotas
                 .iter()
-                .map(|(id, quota)| (id.clone(), is_enforced && stored(id) >= *quota))
+                .map(|(id, quota)| (id.to_string(), is_enforced && stored(id) >= *quota))
                 .collect(),
         })
     }
 
     /// Returns the quotas by the names that operators use, which also hold in another cluster.
     pub(super) fn quotas_by_name(&self) -> BTreeMap<String, u64> {
-        let quotas = &self.records.quotas;
-        let names = self.quota_scope_names(quotas, &BytesByScope::new());
-        names.into_iter().filter_map(|(name, id)| Some((name, *quotas.get(&id)?))).collect()
+        let quotas = self.quotas();
+        let names = self.quota_scope_names(&quotas, &BytesByScope::new());
+        names
+            .into_iter()
+            .filter_map(|(name, id)| Some((name.to_string(), *quotas.get(&id)?)))
+            .collect()
     }
 
     /// Adds quotas from [`Cluster::quotas_by_name`]. Those that are set here stay as they are.
     pub(super) fn with_missing_quotas(&self, by_name: BTreeMap<String, u64>) -> Result<Record> {
-        // A limited client has the same name in heartbeats, and need not be configured yet.
-        let mut ids = self.quota_scope_names(&by_name, &BytesByScope::new());
+        let mut ids = self.quota_scope_names(&BytesByScope::new(), &BytesByScope::new());
         let mut quotas = self.quotas();
         for (name, bytes) in by_name {
-            if let Some(id) = ids.remove(&name) {
+            let id = match name.parse::<NamedQuotaScope>() {
+                // A limited client need not be configured yet.
+                Ok(QuotaScope::Client(client)) => Some(QuotaScope::Client(client)),
+                Ok(named) => ids.remove(&named),
+                Err(_) => None,
+            };
+            if let Some(id) = id {
                 quotas.entry(id).or_insert(bytes);
             }
         }
@@ -146,20 +181,26 @@ impl Cluster {
     }
 
     fn quotas_record(&self, quotas: BytesByScope) -> Result<Record> {
+        let quotas: BTreeMap<String, u64> =
+            quotas.into_iter().map(|(scope, bytes)| (scope.to_string(), bytes)).collect();
         let bytes_before = limits::json_bytes(&self.records.quotas);
         limits::QUOTAS_BYTES.check_change(bytes_before, limits::json_bytes(&quotas))?;
         Ok(Record::Quotas(quotas))
     }
 
-    /// Converts the name that a tenant has in heartbeats to the one that operators use.
+    /// Converts the name that a scope has in heartbeats to the one that operators use.
     pub(crate) fn quota_scope_name(&self, id: &str) -> String {
         let names = self.quota_scope_names(&BytesByScope::new(), &BytesByScope::new());
-        let found = names.into_iter().find(|(_, known)| known == id);
-        found.map_or_else(|| id.to_string(), |(name, _)| name)
+        let scope = id.parse::<QuotaScope>().ok();
+        let found = names.into_iter().find(|(_, known)| Some(known) == scope.as_ref());
+        found.map_or_else(|| id.to_string(), |(name, _)| name.to_string())
     }
 
     fn quotas(&self) -> BytesByScope {
-        self.records.quotas.clone()
+        let stored = self.records.quotas.iter();
+        stored
+            .filter_map(|(scope, bytes)| Some((scope.parse::<QuotaScope>().ok()?, *bytes)))
+            .collect()
     }
 
     fn usage_by_scope(&self, now: Moment) -> BytesByScope {
@@ -168,10 +209,11 @@ impl Cluster {
             live.filter_map(|it| Some((it.store.id, it.usage.as_ref()?))).collect();
         let mut sums = BytesByScope::new();
         for (id, share) in reports.values().flat_map(|it| &it.tenants) {
+            let Ok(scope) = id.parse::<QuotaScope>() else { continue };
             // An estimate counts only for a store without a report, or that store's part would count twice.
             let missing =
                 share.in_place_of.iter().filter(|(store, _)| !reports.contains_key(store));
-            let sum = sums.entry(id.clone()).or_default();
+            let sum = sums.entry(scope).or_default();
             *sum = missing
                 .map(|(_, bytes)| *bytes)
                 .chain([share.bytes])
@@ -185,21 +227,21 @@ impl Cluster {
         &self,
         quotas: &BytesByScope,
         usage: &BytesByScope,
-    ) -> BTreeMap<String, String> {
-        let clients = quotas
-            .keys()
-            .chain(usage.keys())
-            .filter(|id| id.starts_with(quota_scope::CLIENT_PREFIX));
-        let named = |keyspace: KeyspaceMeta| {
-            let id = quota_scope::for_keyspace(keyspace.id.unwrap_or_default());
-            let is_listed =
-                is_live(keyspace.state()) || quotas.contains_key(&id) || usage.get(&id) > Some(&0);
-            is_listed.then(|| (format!("{}{}", quota_scope::KEYSPACE_PREFIX, keyspace.name), id))
-        };
+    ) -> BTreeMap<NamedQuotaScope, QuotaScope> {
+        let mut names = BTreeMap::new();
+        for scope in quotas.keys().chain(usage.keys()) {
+            if let QuotaScope::Client(name) = scope {
+                names.insert(QuotaScope::Client(name.clone()), scope.clone());
+            }
+        }
+
         let keyspaces = if self.has_keyspaces() { self.keyspaces.list(0, 0) } else { Vec::new() };
-        clients
-            .map(|id| (id.clone(), id.clone()))
-            .chain(keyspaces.into_iter().filter_map(named))
-            .collect()
+        for keyspace in keyspaces {
+            let id = QuotaScope::Keyspace(keyspace.id.unwrap_or_default());
+            if is_live(keyspace.state()) || quotas.contains_key(&id) || usage.get(&id) > Some(&0) {
+                names.insert(QuotaScope::Keyspace(keyspace.name), id);
+            }
+        }
+        names
     }
 }

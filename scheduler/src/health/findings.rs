@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use skerry_net::validity::{RenewalStatus, describe_time_left};
 use skerry_proto::metapb::DiskUsage;
+use skerry_proto::quota_scope::QuotaScope;
 use skerry_proto::types::Ts;
 use skerry_raftstore::region::has_quorum;
 
 use super::{Finding, FindingLevel, HealthInputs, RegionCondition, SuggestedCommand, suggest};
 use crate::cluster::corruption::HealingState;
 use crate::cluster::explain::format_short_duration;
-use crate::cluster::quotas::{ETCD_SCOPE_PREFIX, QuotaUsage};
+use crate::cluster::quotas::QuotaUsage;
 use crate::cluster::saved_time::{ClockConflict, is_behind};
 use crate::cluster::summaries::StoreSummary;
 use crate::cluster::watches::named_watches;
@@ -373,11 +374,11 @@ fn quotas(facts: &HealthInputs) -> Vec<Finding> {
     let finding = |usage: &QuotaUsage| {
         if let Some(alarm) = &usage.raised_alarm {
             let title =
-                format!("A client of the tenant {} has raised the alarm {alarm}", usage.tenant);
+                format!("A client of the tenant {} has raised the alarm {alarm}", usage.scope);
             let advice = "Its puts fail until `etcdctl alarm disarm`.";
             return Some(
                 Finding::new(FindingLevel::Warning, title, advice)
-                    .with_subject(&usage.tenant)
+                    .with_subject(&usage.scope)
                     .with_command(suggest("Show the etcd tenants", "etcd list")),
             );
         }
@@ -386,15 +387,15 @@ fn quotas(facts: &HealthInputs) -> Vec<Finding> {
             90..100 => "near",
             _ => "over",
         };
-        let title = format!("The tenant {} is {state} its quota", usage.tenant);
-        let advice = if usage.tenant.starts_with(ETCD_SCOPE_PREFIX) {
+        let title = format!("The tenant {} is {state} its quota", usage.scope);
+        let advice = if matches!(usage.scope, QuotaScope::Etcd(_)) {
             "Beyond it, puts fail. Compact its history, or raise the quota."
         } else {
             "Beyond it, only reads and deletes work. Delete data, or raise the quota."
         };
         Some(
             Finding::new(FindingLevel::Warning, title, advice)
-                .with_subject(&usage.tenant)
+                .with_subject(&usage.scope)
                 .with_command(suggest("Show all tenants", "quota list")),
         )
     };

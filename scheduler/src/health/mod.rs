@@ -121,14 +121,14 @@ pub struct HealthInputs {
     foreign_etcd_keys: usize,
 }
 
-/// Returns the oldest lock that a responding store reports, with its tenants named for operators.
+/// Returns the oldest lock that a responding store reports, with its quota scopes named for operators.
 fn oldest_lock(cluster: &Cluster, now: Moment) -> Option<OldLock> {
     let responding =
         cluster.stores().ok()?.filter(|store| !store.is_silent(now, cluster.store_timeouts()));
     let reported = responding.filter_map(|store| store.report.oldest_lock.clone());
     let oldest = reported.min_by_key(|lock| lock.start_ts)?;
-    let tenants = oldest.tenants.iter().map(|id| cluster.quota_scope_name(id)).collect();
-    Some(OldLock { tenants, ..oldest })
+    let scopes = oldest.tenants.iter().map(|id| cluster.quota_scope_name(id)).collect();
+    Some(OldLock { tenants: scopes, ..oldest })
 }
 
 impl HealthInputs {

@@ -187,9 +187,9 @@ fn alarm_row() -> Change {
     Change::Record(Record::Alarm(alarm.name.clone(), Some(alarm)))
 }
 
-/// Returns a record for each keyspace but the default, so that no new tenant gets its id and data. Regions are split at
-/// the bounds of every keyspace, and never merged there. The records are disabled, because the keyspace may have been
-/// retired.
+/// Returns a record for each keyspace but the default, so that no new keyspace gets its id and data. Regions are split
+/// at the bounds of every keyspace, and never merged there. The records are disabled, because the keyspace may have
+/// been retired.
 fn recover_keyspaces(witnesses: &[StoreRecoveryInfo], now_ms: u64) -> Vec<KeyspaceMeta> {
     let boundaries: BTreeSet<&Vec<u8>> =
         witnesses.iter().flat_map(|witness| &witness.boundaries).collect();

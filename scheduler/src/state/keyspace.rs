@@ -1,5 +1,5 @@
-//! Keyspaces: the tenants of a cluster with API version 2. Every cluster has a default keyspace, for clients that name
-//! none. Used by the cluster and the keyspace service.
+//! Keyspaces: the namespaces of a cluster with API version 2. Every cluster has a default keyspace, for clients that
+//! name none. Used by the cluster and the keyspace service.
 
 use std::collections::BTreeMap;
 

@@ -16,40 +16,40 @@ use crate::text::table;
 pub(super) enum Command {
     /// Show what each keyspace and limited client stores, and its quota
     List,
-    /// Limit what a tenant stores; beyond that it can still read and delete
+    /// Limit what a keyspace or client stores; beyond that it can still read and delete
     Set {
         /// keyspace/NAME or client/NAME
-        tenant: String,
+        scope: String,
         /// Of keys and values, in one replica, for example 10GiB
         size: ByteSize,
     },
-    /// Remove a tenant's quota
+    /// Remove a quota
     Unset {
         /// keyspace/NAME or client/NAME
-        tenant: String,
+        scope: String,
     },
 }
 
 pub(super) async fn run(command: Command, http: &HttpClient) -> Result<CommandOutput> {
-    let (tenant, bytes) = match command {
+    let (scope, bytes) = match command {
         Command::List => return Ok(list(http.get(paths::QUOTAS).await?)),
-        Command::Set { tenant, size } => (tenant, Some(size.bytes())),
-        Command::Unset { tenant } => (tenant, None),
+        Command::Set { scope, size } => (scope, Some(size.bytes())),
+        Command::Unset { scope } => (scope, None),
     };
     Ok(output_from_json(
-        http.post(paths::QUOTAS, &QuotaRequest { tenant, quota_bytes: bytes }).await?,
+        http.post(paths::QUOTAS, &QuotaRequest { scope, quota_bytes: bytes }).await?,
     ))
 }
 
-fn list(WithJson { shape: tenants, json }: WithJson<Vec<QuotaUsage>>) -> CommandOutput {
+fn list(WithJson { shape: usages, json }: WithJson<Vec<QuotaUsage>>) -> CommandOutput {
     let mut rows = vec![text_row(&["tenant", "stored", "quota", "values"])];
-    for it in &tenants {
+    for it in &usages {
         let stored = it.stored_bytes;
         let quota = it.quota_bytes;
         let is_refused = it.percent() >= Some(100) || it.raised_alarm.is_some();
         let values = if is_refused { "refused" } else { "accepted" };
         rows.push(vec![
-            it.tenant.clone(),
+            it.scope.to_string(),
             format_size(stored),
             quota.map_or("none".to_string(), format_size),
             values.to_string(),

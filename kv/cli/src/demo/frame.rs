@@ -494,6 +494,7 @@ mod tests {
                 Command::Store { id, state } => {
                     let id = *id;
                     let state = state.clone();
+                    let state = serde_json::from_value(serde_json::Value::String(state))?;
                     view.stores.push(Store { id, state, ..Store::default() });
                 }
                 Command::Region { id, stores } => self.region(*id, stores),

@@ -22,7 +22,7 @@ async fn a_body_gets_408_if_it_does_not_arrive_and_429_if_there_is_no_memory_for
         let request = hyper::Request::put("/kv/raw/k").extension(peer).body(body).unwrap();
         api.handle(request).await.status().as_u16()
     };
-    // A tenant's two thirds hold five of the largest bodies. The second round shows that they were released.
+    // A resource group's two thirds hold five of the largest bodies. The second round shows that they were released.
     for _ in 0..2 {
         assert_eq!(join_all((0..7).map(put)).await, [408, 408, 408, 408, 408, 429, 429]);
     }

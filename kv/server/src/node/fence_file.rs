@@ -1,5 +1,5 @@
 //! Keeps a store's [`Fence`] in its data directory, so that a standby or a replaced cluster still refuses clients after
-//! a restart while no scheduler responds. The same holds for tenants that are over their [`Quotas`]. The scheduler's
+//! a restart while no scheduler responds. The same holds for scopes that are over their [`Quotas`]. The scheduler's
 //! first responses override the file.
 
 use std::collections::BTreeSet;
@@ -55,7 +55,7 @@ impl FenceFile {
         });
 
         fence.set(saved.standby_writer, saved.is_replaced);
-        let is_exceeded = saved.over_quota.iter().map(|tenant| (tenant.clone(), true)).collect();
+        let is_exceeded = saved.over_quota.iter().map(|scope| (scope.clone(), true)).collect();
         quotas.set(nodepb::Quotas { is_exceeded });
 
         FenceFile {
@@ -82,7 +82,7 @@ impl FenceFile {
         let content = FenceState {
             standby_writer: self.fence.standby_writer(),
             is_replaced: self.fence.is_replaced(),
-            over_quota: self.quotas.exceeded_scopes(),
+            over_quota: self.quotas.exceeded_scopes().iter().map(ToString::to_string).collect(),
         };
         if content != self.saved {
             let bytes = serde_json::to_vec(&content)?;
@@ -133,7 +133,7 @@ mod tests {
         let mut file = load(directory.path());
 
         for is_over in [true, false] {
-            let is_exceeded = [(skerry_proto::quota_scope::for_client("shop"), is_over)].into();
+            let is_exceeded = [("client/shop".to_string(), is_over)].into();
             file.quotas.set(nodepb::Quotas { is_exceeded });
             file.save().unwrap();
 

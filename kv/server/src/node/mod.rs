@@ -361,7 +361,7 @@ impl Node {
         }
     }
 
-    /// Starts checking replicas and measuring tenants, and has background work give way to clients.
+    /// Starts checking replicas and measuring quota scopes, and has background work give way to clients.
     fn start_background(&mut self, scopes: KeyScopes) {
         let permits = self.raw.permits().clone();
         let reads = Arc::downgrade(self.raw.read_pool());

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use skerry_net::KeyScopes;
 use skerry_proto::codec::keyspace_of;
 use skerry_proto::nodepb::OldLock;
-use skerry_proto::quota_scope;
+use skerry_proto::quota_scope::QuotaScope;
 use skerry_proto::types::Ts;
 use skerry_storage::storage::ApiVersion;
 use skerry_storage::txn::{Result, TxnStore};
@@ -45,16 +45,17 @@ async fn search(txn: &TxnStore, scopes: &KeyScopes) -> Result<Option<OldLock>> {
     };
 
     let keyspace = keyspace_of(&lock.key).filter(|_| txn.key_codec().version == ApiVersion::V2);
-    let mut tenants: Vec<_> = keyspace.map(|id| quota_scope::for_keyspace(id.get())).collect();
+    let mut quota_scopes: Vec<QuotaScope> =
+        keyspace.into_iter().map(|id| QuotaScope::Keyspace(id.get())).collect();
     for (name, scope) in scopes.current() {
         if scope.contains_key(&lock.key) {
-            tenants.push(quota_scope::for_client(&name));
+            quota_scopes.push(QuotaScope::Client(name));
         }
     }
     Ok(Some(OldLock {
         region_id: lock.region_id.get(),
         start_ts: lock.start_ts.get(),
         age_ms: now_ms.saturating_sub(lock.start_ts.physical_ms()),
-        tenants,
+        tenants: quota_scopes.iter().map(ToString::to_string).collect(),
     }))
 }

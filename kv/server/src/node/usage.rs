@@ -1,10 +1,10 @@
 //! Measures how many bytes each keyspace and each limited client has on this store, for [`Quotas`].
 //!
-//! The sizes of regions would not do, because limited clients share regions. So a tenant's ranges are measured as a
-//! whole, by sampling if they are large. Followers count too, and the result is divided by the number of replicas: the
-//! sum over all stores then stays the same while leaders move.
+//! The sizes of regions would not do, because limited clients share regions. So a quota scope's ranges are measured as
+//! a whole, by sampling if they are large. Followers count too, and the result is divided by the number of replicas:
+//! the sum over all stores then stays the same while leaders move.
 //!
-//! A tenant is measured again only if one of its regions has applied something, and then so seldom that all
+//! A quota scope is measured again only if one of its regions has applied something, and then so seldom that all
 //! measurements take at most a tenth of one thread. A tenth more or less in its table files cuts that wait short.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +19,7 @@ use skerry_proto::codec::{
 };
 use skerry_proto::metapb::Region;
 use skerry_proto::nodepb::{Share, Usage};
-use skerry_proto::quota_scope;
+use skerry_proto::quota_scope::QuotaScope;
 use skerry_proto::region::{KeyBounds, is_before_end};
 use skerry_raftstore::Result;
 use skerry_raftstore::background::live_bytes;
@@ -29,28 +29,28 @@ use skerry_storage::storage::{ApiVersion, Quotas, Storage};
 use slog::{Logger, warn};
 use tokio::task::{block_in_place, yield_now};
 
-/// The least time between two looks at all tenants.
+/// The least time between two looks at all quota scopes.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// How many times as long as its work the meter rests. It rests longer for a tenant without a quota.
+/// How many times as long as its work the meter rests. It rests longer for a quota scope without a quota.
 const IDLE_FACTOR: u32 = 20;
 const IDLE_FACTOR_WITHOUT_QUOTA: u32 = 100;
 /// Compactions drop expired pairs without any write.
 const MEASUREMENT_AGE_MAX: Duration = Duration::from_secs(3_600);
 
-/// A tenant's data keys. They do not overlap.
+/// A quota scope's data keys. They do not overlap.
 type Ranges = Vec<(ColumnFamily, KeyRange)>;
 
 pub(super) struct UsageMeter {
     engine: Arc<dyn Engine>,
     version: ApiVersion,
     scopes: KeyScopes,
-    measurements: BTreeMap<String, Measurement>,
+    measurements: BTreeMap<QuotaScope, Measurement>,
 }
 
 struct Measurement {
     share: Share,
     table_bytes: u64,
-    /// A hash of the apply states of the tenant's regions, and whether it differed at the last look.
+    /// A hash of the apply states of the quota scope's regions, and whether it differed at the last look.
     apply_state_hash: u64,
     is_changing: bool,
     measured_at: Duration,
@@ -80,26 +80,28 @@ impl UsageMeter {
         loop {
             let began = SystemClock.monotonic();
             let regions = storage.regions();
-            let tenants = self.quota_scopes(&regions);
-            self.measurements.retain(|name, _| tenants.contains_key(name));
+            let scopes = self.quota_scopes(&regions);
+            self.measurements.retain(|scope, _| scopes.contains_key(scope));
             let load = self.measurement_cost();
             let mut measuring = Duration::ZERO;
-            for (name, ranges) in &tenants {
+            for (scope, ranges) in &scopes {
                 let rest =
-                    if quotas.has_quota(name) { IDLE_FACTOR } else { IDLE_FACTOR_WITHOUT_QUOTA };
+                    if quotas.has_quota(scope) { IDLE_FACTOR } else { IDLE_FACTOR_WITHOUT_QUOTA };
                 match block_in_place(|| {
-                    self.update(name, ranges, &regions, rest, load, &SystemClock)
+                    self.update(scope, ranges, &regions, rest, load, &SystemClock)
                 }) {
                     Ok(took) => measuring += took,
                     Err(error) => {
-                        warn!(logger, "a tenant could not be measured"; "tenant" => name, "reason" => %error)
+                        warn!(logger, "a quota scope could not be measured"; "scope" => %scope, "reason" => %error)
                     }
                 }
                 // The store may be stopping.
                 yield_now().await;
             }
-            let shares =
-                self.measurements.iter().map(|(name, it)| (name.clone(), it.share.clone()));
+            let shares = self
+                .measurements
+                .iter()
+                .map(|(scope, last)| (scope.to_string(), last.share.clone()));
             quotas.set_usage(Usage { tenants: shares.collect() });
             let looking = SystemClock.monotonic() - began - measuring;
             // The upper limit is for a process that was suspended.
@@ -107,17 +109,19 @@ impl UsageMeter {
         }
     }
 
-    /// Returns the number of tenants that change, and how long it takes to measure them all.
+    /// Returns the number of quota scopes that change, and how long it takes to measure them all.
     fn measurement_cost(&self) -> (u32, Duration) {
         let changing = self.measurements.values().filter(|it| it.is_changing);
         (changing.clone().count() as u32, changing.map(|it| it.duration).sum())
     }
 
     /// Returns all limited clients, and the keyspaces that have one of `regions`.
-    fn quota_scopes(&self, regions: &[Arc<Region>]) -> BTreeMap<String, Ranges> {
-        let clients = self.scopes.current().into_iter().map(|(name, scope)| {
-            (quota_scope::for_client(&name), self.data_ranges(&scope.ranges()))
-        });
+    fn quota_scopes(&self, regions: &[Arc<Region>]) -> BTreeMap<QuotaScope, Ranges> {
+        let clients = self
+            .scopes
+            .current()
+            .into_iter()
+            .map(|(name, scope)| (QuotaScope::Client(name), self.data_ranges(&scope.ranges())));
         let regions = regions.iter().filter(|_| self.version == ApiVersion::V2);
         let ids =
             regions.filter_map(|region| keyspace_of(&decode_bytes(&region.start_key).ok()?.0));
@@ -126,7 +130,7 @@ impl UsageMeter {
                 [KeyMode::Raw, KeyMode::Transactional].map(|mode| keyspace_prefix(mode, id));
             let ends = starts.map(|start| next_prefix(&start));
             (
-                quota_scope::for_keyspace(id.get()),
+                QuotaScope::Keyspace(id.get()),
                 self.data_ranges(&[0, 1].map(|it| KeyBounds::new(&starts[it], &ends[it]))),
             )
         });
@@ -159,10 +163,10 @@ impl UsageMeter {
         ranges
     }
 
-    /// Measures a tenant if that is due, and returns how long it took. `regions` are in the order of their keys.
+    /// Measures a quota scope if that is due, and returns how long it took. `regions` are in the order of their keys.
     fn update(
         &mut self,
-        name: &str,
+        scope: &QuotaScope,
         ranges: &Ranges,
         regions: &[Arc<Region>],
         rest: u32,
@@ -183,9 +187,9 @@ impl UsageMeter {
         let apply_state_hash = hasher.finish();
         let table_bytes = tables.sum::<Result<u64>>()?;
         let measured_at = clock.monotonic();
-        if let Some(last) = self.measurements.get_mut(name) {
+        if let Some(last) = self.measurements.get_mut(scope) {
             last.is_changing = last.apply_state_hash != apply_state_hash;
-            // A small tenant does not wait for large ones, nor a large one for many that cost nothing.
+            // A small quota scope does not wait for large ones, nor a large one for many that cost nothing.
             let round = (changing * last.duration).min(all).max(last.duration);
             let wait = if last.is_changing {
                 MEASUREMENT_AGE_MAX.min(rest * round)
@@ -208,7 +212,7 @@ impl UsageMeter {
         }
         let duration = clock.monotonic() - measured_at;
         self.measurements.insert(
-            name.to_string(),
+            scope.clone(),
             Measurement {
                 share,
                 table_bytes,
@@ -273,11 +277,18 @@ mod tests {
             })
         });
         let ranges = meter.data_ranges(&[KeyBounds::new(b"c", b"e"), KeyBounds::new(b"b", b"d")]);
-        // Beside a hundred empty tenants.
+        // Beside a hundred empty quota scopes.
         meter
-            .update("t", &ranges, &regions, IDLE_FACTOR, (101, meter.measurement_cost().1), clock)
+            .update(
+                &QuotaScope::Keyspace(1),
+                &ranges,
+                &regions,
+                IDLE_FACTOR,
+                (101, meter.measurement_cost().1),
+                clock,
+            )
             .unwrap();
-        let last = meter.measurements.get_mut("t").unwrap();
+        let last = meter.measurements.get_mut(&QuotaScope::Keyspace(1)).unwrap();
         last.duration = Duration::from_secs(1);
         assert_eq!(last.share.in_place_of[&1], last.share.bytes);
         last.share.bytes

@@ -1,8 +1,8 @@
 //! Takes a call from its connection to its handler, and the response back.
 //!
 //! 1. The caller's role is checked, and [`Admission`] reads the request. Calls between nodes go straight to the router.
-//! 2. The handler runs within the memory of its tenant (`memory_retry`). The most frequent ones, the *hot calls*, get their
-//!    message where it has arrived, past tonic's router, layers and codec. So does `BatchCommands`.
+//! 2. The handler runs within the memory of its resource group (`memory_retry`). The most frequent ones, the *hot
+//!    calls*, get their message where it has arrived, past tonic's router, layers and codec. So does `BatchCommands`.
 //! 3. The response keeps its memory until it is sent.
 //!
 //! **Invariant.** A client cannot tell which way its call took: handlers, errors and metrics are the same. No hot call

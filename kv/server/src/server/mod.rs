@@ -2,14 +2,15 @@
 //!
 //! 1. [`listen`] binds a port before any data is touched, so a port conflict only costs an error message.
 //! 2. [`serve`] runs the gRPC service on an [`HttpServer`]. `dispatch` checks a call's role, has its memory
-//!    reserved ([`Admission`]), and hands it to [`kv_service`] (handlers). [`HealthService`] reports liveness and shutdown, and
-//!    [`deadlocks`] receives the lock waits of all stores. [`repair`] compares and rebuilds replicas. Raft connections
-//!    on the same port go to [`crate::transport::receiver`], and calls for other stores to `forwarding`.
+//!    reserved ([`Admission`]), and hands it to [`kv_service`] (handlers). [`HealthService`] reports liveness and
+//!    shutdown, and [`deadlocks`] receives the lock waits of all stores. [`repair`] compares and rebuilds replicas.
+//!    Raft connections on the same port go to [`crate::transport::receiver`], and calls for other stores to
+//!    `forwarding`.
 //! 3. [`status`] serves `/metrics`, `/status` and `/config` over HTTP on its own port, and [`probes`] has another.
 //! 4. [`etcd`] serves etcd's API on a further port.
 //!
 //! **Invariant.** Bad input ends only its own work: invalid HTTP/2 closes its connection, an undecodable message fails
-//! its call, and memory is reserved within its tenant's share. `docs/operate/tenants.md` says what is not
+//! its call, and memory is reserved within its resource group's share. `docs/operate/tenants.md` says what is not
 //! bounded. Checked by
 //! `garbage_on_every_port_harms_only_its_sender`, `requests_cut_short_are_errors_to_their_sender` and
 //! `clients_that_accept_no_responses_take_only_their_shares_and_are_cut_off`.

@@ -1,9 +1,9 @@
-//! The account of the request that is being served: its tenant, and the memory of what it builds.
+//! The account of the request that is being served: its resource group, and the memory of what it builds.
 //!
 //! The size of a response is not known before it is read, and code that reads cannot wait. So:
 //!
 //! 1. Whatever is not bounded by the request's own size calls [`charge`] as it grows: pairs, values, locks.
-//! 2. If the tenant's share is used up, that fails with `ServerIsBusy`, and all that was built is dropped.
+//! 2. If the resource group's share is used up, that fails with `ServerIsBusy`, and all that was built is dropped.
 //! 3. The server waits for the [`RequestAccount::retry_requirement`], and runs the request again.
 //!
 //! The account is thread-local while the request is polled, and follows it into the read pool. Work without one belongs
@@ -90,16 +90,16 @@ fn with_state<T>(work: impl FnOnce(&mut State) -> T) -> Option<T> {
     CURRENT.with_borrow(|account| Some(work(&mut account.as_ref()?.lock())))
 }
 
-/// Returns the tenant for whom this thread works.
+/// Returns the resource group for whom this thread works.
 pub fn resource_group() -> ResourceGroup {
     with_state(|state| state.memory.resource_group()).unwrap_or(ResourceGroup::Background)
 }
 
 /// Records what the decoded request says, before any charge. Returns its deadline, which is that of its first attempt.
-pub fn begin_request(tenant: Option<ResourceGroup>, deadline: Duration) -> Duration {
+pub fn begin_request(group: Option<ResourceGroup>, deadline: Duration) -> Duration {
     let record = |state: &mut State| {
-        if let Some(tenant) = tenant.filter(|tenant| *tenant != state.memory.resource_group()) {
-            state.memory = state.memory.empty_reservation(tenant);
+        if let Some(group) = group.filter(|group| *group != state.memory.resource_group()) {
+            state.memory = state.memory.empty_reservation(group);
         }
         state.deadline = state.deadline.min(deadline);
         state.deadline
@@ -174,7 +174,7 @@ impl ResponseSize {
     }
 }
 
-/// Runs `work` for the tenant of a keyspace, with memory for `bytes_max`.
+/// Runs `work` for the resource group of a keyspace, with memory for `bytes_max`.
 #[cfg(test)]
 pub(crate) fn with_keyspace_account<T>(
     keyspace: u32,

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 
 use super::account::ResourceGroup;
 
-/// Background work gets one turn for this many of each busy tenant.
+/// Background work gets one turn for this many of each busy resource group.
 const BACKGROUND_COST_FACTOR: u128 = 4;
 
-/// A tenant, and whether the items are the later slices of long work.
+/// A resource group, and whether the items are the later slices of long work.
 pub type Flow = (ResourceGroup, bool);
 
 /// An item's finish time, and its number.
@@ -40,9 +40,9 @@ impl<T> FairQueue<T> {
         self.items.is_empty()
     }
 
-    /// Returns the number of items of `tenant`.
-    pub fn group_len(&self, tenant: ResourceGroup) -> usize {
-        self.flows.range((tenant, false)..=(tenant, true)).map(|(_, (count, _))| count).sum()
+    /// Returns the number of items of `group`.
+    pub fn group_len(&self, group: ResourceGroup) -> usize {
+        self.flows.range((group, false)..=(group, true)).map(|(_, (count, _))| count).sum()
     }
 
     pub fn push(&mut self, flow: Flow, cost: usize, item: T) -> Ticket {
@@ -85,9 +85,9 @@ mod tests {
     #[test]
     fn flows_take_turns_by_cost_and_background_work_keeps_a_share() {
         let mut queue = FairQueue::default();
-        let mut serve = |tenant, cost, name, turns| {
+        let mut serve = |group, cost, name, turns| {
             for _ in 0..100 {
-                queue.push((tenant, false), cost, name);
+                queue.push((group, false), cost, name);
             }
             (0..turns).filter_map(|_| queue.pop()).collect::<String>()
         };

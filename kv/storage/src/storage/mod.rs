@@ -8,7 +8,7 @@
 //! 1. The server waits for a [`Permit`] from [`Storage::permits`]. It returns `ServerIsBusy` only when the request's
 //!    deadline passes.
 //! 2. A write that adds data is rejected while no majority of its region has disk space ([`DiskSpace`]), or its
-//!    tenant is over its quota ([`quotas`]).
+//!    quota scope is over its quota ([`quotas`]).
 //! 3. The request carries the client's information about the region ([`RequestContext`]). The storage checks store,
 //!    region, peer, epoch and term, in that order, and then that every key is in the region. Each error is specific, so
 //!    that the client knows what to look up again.
@@ -20,8 +20,8 @@
 //! 2. **A batch is atomic** and belongs to one region. If any key is outside the region, nothing is written.
 //! 3. **Exactly one answer** for every call: *done* (`Ok`), *unknown* ([`crate::Error::Unknown`]) or *certainly not
 //!    done* (any other error).
-//! 4. **Dropping an [`StorageFuture`]** does not cancel an accepted write. Its [`Permit`], and the latches that the permit
-//!    holds, stay taken until the write finishes.
+//! 4. **Dropping an [`StorageFuture`]** does not cancel an accepted write. Its [`Permit`], and the latches that the
+//!    permit holds, stay taken until the write finishes.
 //! 5. **A write computed from a view** carries the view's term in its context, and is rejected if leadership has
 //!    changed since.
 //! 6. Only single keys and range starts are checked against the region. **Range ends are clamped**

@@ -4,7 +4,8 @@
 //! *wait* for a [`Permit`]. A permit is held until the request finishes. It guarantees a slot in the downstream queue,
 //! so its holder can always enqueue.
 //!
-//! 1. Tenants take turns ([`FairQueue`]). A request whose turn has come is not overtaken, or a large one would starve.
+//! 1. Resource groups take turns ([`FairQueue`]). A request whose turn has come is not overtaken, or a large one would
+//!    starve.
 //! 2. A request larger than the capacity waits until all of it is free, then takes it all.
 //! 3. Dropping the future leaves the wait queue; dropping the permit releases its capacity.
 //! 4. Large writes first wait for a small share of the bytes. All admitted writes pass through one log in order, so
@@ -340,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tenant_does_not_wait_for_the_backlog_of_another() {
+    fn a_group_does_not_wait_for_the_backlog_of_another() {
         let permits = Permits::new(10, 100);
         let _held = poll(pin!(permits.acquire(60))).expect("there is capacity");
         let mut large = pin!(permits.acquire(80));

@@ -6,12 +6,13 @@
 //! | short, and needs the disk | one of many threads, which mostly wait |
 //! | long: the rest of a scan, a checksum, a large batch | one of few threads, which mostly compute |
 //!
-//! A read is a [`ReadJob`] that does a bounded *slice* of its work at a time, then queues again. Tenants take turns
-//! ([`FairQueue`]), and so do each tenant's new reads and its long ones. So many scans of a million pairs delay
-//! a scan of ten by only a slice. A read whose caller is gone (deadline, closed connection) stops at its next slice.
+//! A read is a [`ReadJob`] that does a bounded *slice* of its work at a time, then queues again. Resource groups take
+//! turns ([`FairQueue`]), and so do each resource group's new reads and its long ones. So many scans of a million pairs
+//! delay a scan of ten by only a slice. A read whose caller is gone (deadline, closed connection) stops at its next
+//! slice.
 //!
-//! No queue overflows: long reads wait for a [`Permit`], but for the first few of each tenant, and admission bounds
-//! the short ones. A simulator can call [`ReadPool::run_next_slice`] in place of the threads.
+//! No queue overflows: long reads wait for a [`Permit`], but for the first few of each resource group, and admission
+//! bounds the short ones. A simulator can call [`ReadPool::run_next_slice`] in place of the threads.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -39,7 +40,8 @@ pub(crate) const FIRST_SLICE_PAIRS: usize = 256;
 const DISK_THREADS_PER_READ_THREAD: usize = 32;
 const DISK_THREADS_MAX: usize = 256;
 
-/// The reads that a tenant may queue without a permit. The long reads of another can hold all permits for minutes.
+/// The reads that a resource group may queue without a permit. The long reads of another can hold all permits for
+/// minutes.
 const GROUP_JOBS_MIN: usize = 4;
 
 /// A read in slices.
@@ -135,7 +137,8 @@ impl<F: FnMut() -> bool + Send + 'static> Task for DetachedTask<F> {
 }
 
 impl ReadPool {
-    /// Starts a pool that holds at most `jobs_max` reads. If `threads` is 0, the caller must call [`ReadPool::run_next_slice`].
+    /// Starts a pool that holds at most `jobs_max` reads. If `threads` is 0, the caller must call
+    /// [`ReadPool::run_next_slice`].
     pub fn start(threads: usize, jobs_max: usize) -> Arc<ReadPool> {
         let shared = |name, threads_max| {
             Arc::new(WorkerPool {
@@ -209,9 +212,9 @@ impl ReadPool {
         }
     }
 
-    /// Calls `run_slice` in the tenant's turns on the threads for short reads, until it returns `false`.
-    pub fn spawn(&self, tenant: ResourceGroup, slice: impl FnMut() -> bool + Send + 'static) {
-        self.short.push(tenant, Box::new(DetachedTask(slice)));
+    /// Calls `run_slice` in the resource group's turns on the threads for short reads, until it returns `false`.
+    pub fn spawn(&self, group: ResourceGroup, slice: impl FnMut() -> bool + Send + 'static) {
+        self.short.push(group, Box::new(DetachedTask(slice)));
     }
 
     /// Runs one slice of the first queued read. Returns `false` if there is none.
@@ -245,20 +248,20 @@ impl WorkerPool {
         job: J,
         permit: Option<Permit>,
     ) -> StorageFuture<J::Output> {
-        let tenant = account::resource_group();
+        let group = account::resource_group();
         let account = RequestAccount::current();
         let (reply, answer) = StorageFuture::channel();
         let task = Box::new(JobTask { job, reply, account, _permit: permit });
-        if self.push(tenant, task) { answer } else { StorageFuture::ready(Err(Error::Stopping)) }
+        if self.push(group, task) { answer } else { StorageFuture::ready(Err(Error::Stopping)) }
     }
 
     /// Returns `false` if the pool has stopped.
-    fn push(self: &Arc<Self>, tenant: ResourceGroup, task: Box<dyn Task>) -> bool {
+    fn push(self: &Arc<Self>, group: ResourceGroup, task: Box<dyn Task>) -> bool {
         let mut queue = self.queue.lock();
         if queue.stopping {
             return false;
         }
-        queue.jobs.push((tenant, false), 1, (tenant, task));
+        queue.jobs.push((group, false), 1, (group, task));
         if queue.jobs.len() > queue.idle_threads && queue.threads.len() < self.threads_max {
             let name = format!("{}-{}", self.name, queue.threads.len());
             let shared = self.clone();
@@ -289,9 +292,9 @@ impl WorkerPool {
         }
     }
 
-    fn run_slice(&self, (tenant, task): (ResourceGroup, Box<dyn Task>)) {
+    fn run_slice(&self, (group, task): (ResourceGroup, Box<dyn Task>)) {
         if let Some(task) = task.run_slice() {
-            self.queue.lock().jobs.push((tenant, true), 1, (tenant, task));
+            self.queue.lock().jobs.push((group, true), 1, (group, task));
             self.job_available.notify_one();
         }
     }
@@ -358,20 +361,20 @@ mod tests {
 
     #[test]
     fn many_long_reads_delay_a_short_one_by_one_slice_even_if_they_hold_all_permits() {
-        for (tenant, permits) in [(1, 100), (2, 10)] {
+        for (group, permits) in [(1, 100), (2, 10)] {
             let pool = ReadPool::start(0, permits);
             let log = Arc::new(Mutex::new(Vec::new()));
-            let begin = |tenant, name, slices| {
+            let begin = |group, name, slices| {
                 let mut read = Box::pin(pool.run(LoggedJob { name, slices, log: log.clone() }));
                 let poll = || read.as_mut().poll(&mut Context::from_waker(Waker::noop()));
-                assert!(account::with_keyspace_account(tenant, 0, poll).is_pending());
+                assert!(account::with_keyspace_account(group, 0, poll).is_pending());
                 read
             };
             let _long: Vec<_> = (0..20).map(|_| begin(1, "long", 1_000)).collect();
             assert!((0..100).all(|_| pool.run_next_slice()));
-            let _short = begin(tenant, "short", 1);
+            let _short = begin(group, "short", 1);
             assert!(pool.run_next_slice() && pool.run_next_slice());
-            assert!(log.lock().contains(&"short"), "of tenant {tenant}");
+            assert!(log.lock().contains(&"short"), "of group {group}");
         }
     }
 

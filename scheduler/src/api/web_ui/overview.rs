@@ -36,7 +36,7 @@ use crate::state::stores::{Liveness, is_reserved_label};
 const RUNNING_MAX: usize = 20;
 /// The most finished operators that are listed.
 const FINISHED_MAX: usize = 5;
-/// The most tenants that are listed.
+/// The most quota scopes that are listed.
 const QUOTA_SCOPES_MAX: usize = 10;
 
 /// What the page shows besides the [`HealthInputs`], copied so that it can be formatted without the mutex.
@@ -82,7 +82,7 @@ pub(super) async fn overview(State(api): State<Api>) -> Result<Response, Refusal
                 ended: work.finished.iter().map(FinishedOperatorInfo::new).collect(),
             },
             balancers: work.balancers.iter().map(balancer_row).collect(),
-            tenants: QuotasSection {
+            quotas: QuotasSection {
                 count: facts.quota_usages.len(),
                 first: facts.quota_usages.iter().take(QUOTA_SCOPES_MAX).cloned().collect(),
                 command: suggest("Show all", "quota list"),

@@ -26,7 +26,8 @@ pub struct Overview {
     pub events: Vec<Event>,
     pub operators: OperatorsSection,
     pub balancers: Vec<BalancerRow>,
-    pub tenants: QuotasSection,
+    #[serde(rename = "tenants")]
+    pub quotas: QuotasSection,
     pub members: Vec<MemberRow>,
     pub collection: Option<GcSection>,
     pub backups: BackupsSection,

@@ -34,19 +34,19 @@ async fn until_refused(client: &Client, expected: bool) {
     .await;
 }
 
-async fn until_stores(scheduler: SocketAddr, tenant: &str, kib: u64) {
+async fn until_stores(scheduler: SocketAddr, scope: &str, kib: u64) {
     until_async("it is measured", async || {
         let all: Vec<serde_json::Value> =
             serde_json::from_str(&ctl(scheduler, "--json quota list").stdout).ok()?;
-        let stored = all.iter().find(|it| it["tenant"] == tenant)?["stored_bytes"].as_u64()?;
+        let stored = all.iter().find(|it| it["tenant"] == scope)?["stored_bytes"].as_u64()?;
         (stored.abs_diff(kib * KIB) < 100 * KIB).then_some(())
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn beyond_its_quota_a_tenant_reads_and_deletes_and_others_write() {
-    for (version, stores, tenant) in [("1", "3", "client/a"), ("2", "1", "keyspace/shop")] {
+async fn beyond_its_quota_a_scope_reads_and_deletes_and_others_write() {
+    for (version, stores, scope) in [("1", "3", "client/a"), ("2", "1", "keyspace/shop")] {
         let ground = TestEnv::new();
         let certs = Certs::create(&ground, "certs");
         let config = "server.store-heartbeat-interval-ms = 300\nscheduler.leader-schedule-limit = 0\n\
@@ -73,30 +73,31 @@ async fn beyond_its_quota_a_tenant_reads_and_deletes_and_others_write() {
         other.put("b/raw", value()).await.expect("a put");
         client.put("a/raw", value()).await.expect("a put");
         commit(&client, "a/txn", Some(value())).await.expect("a commit");
-        until_stores(scheduler, tenant, 2_048).await;
+        until_stores(scheduler, scope, 2_048).await;
 
-        ctl(scheduler, "quota set client/typo 1MiB").assert_failed(&["no tenant", "quota list"]);
-        ctl(scheduler, &format!("quota set {tenant} 1500KiB")).assert_success();
+        ctl(scheduler, "quota set client/typo 1MiB")
+            .assert_failed(&["no quota scope", "quota list"]);
+        ctl(scheduler, &format!("quota set {scope} 1500KiB")).assert_success();
         until_refused(&client, true).await;
         assert!(is_refused(client.update("a/raw", "swapped").await));
         assert_eq!(client.get("a/raw").await.expect("a get"), Some(value()));
         commit(&client, "a/probe", None).await.expect("a delete");
         other.put("a/shared", "").await.expect("the quota is not its own");
         assert!(ctl(scheduler, "quota list").stdout.contains("refused"));
-        assert!(ctl(scheduler, "health").stdout.contains(&format!("{tenant} is over its quota")));
-        let series = format!("skerry_scheduler_tenant_quota_bytes{{tenant=\"{tenant}\"}}");
+        assert!(ctl(scheduler, "health").stdout.contains(&format!("{scope} is over its quota")));
+        let series = format!("skerry_scheduler_tenant_quota_bytes{{tenant=\"{scope}\"}}");
         assert_eq!(metric(&Dialer::default(), scheduler, &series).await, 1_500 * KIB);
 
         client.delete_range("a/r", "a/s").await.expect("a delete");
         until_refused(&client, false).await;
-        ctl(scheduler, &format!("quota set {tenant} 500KiB")).assert_success();
+        ctl(scheduler, &format!("quota set {scope} 500KiB")).assert_success();
         drop((client, other));
         process.stop();
         let process = launch.start();
         let scheduler = process.addresses().scheduler;
         let client = connect(scheduler, dialers[0].clone()).await.in_keyspace(keyspace);
         until_refused(&client, true).await;
-        ctl(scheduler, &format!("quota unset {tenant}")).assert_success();
+        ctl(scheduler, &format!("quota unset {scope}")).assert_success();
         until_refused(&client, false).await;
     }
 }

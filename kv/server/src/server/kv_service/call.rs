@@ -1,7 +1,7 @@
 //! The handling common to all calls: deadline, write permit, timing and error conversion.
 //!
-//! A call's time limit is the minimum of its gRPC deadline, the limit in its context, and [`TIMEOUT_MAX`]. The result of
-//! a timeout depends on how far the call got:
+//! A call's time limit is the minimum of its gRPC deadline, the limit in its context, and [`TIMEOUT_MAX`]. The result
+//! of a timeout depends on how far the call got:
 //!
 //! * a write still waiting for its permit, latches, a view or the scheduler has certainly not happened: `ServerIsBusy`;
 //! * a write submitted to the storage has an unknown outcome: DEADLINE_EXCEEDED;
@@ -314,7 +314,7 @@ fn is_new_write(method: &str, access: Access) -> bool {
     !matches!(access, Access::Read) && !EXCEPTIONS.contains(&method)
 }
 
-/// Returns the tenant of a request, unless it is that of its connection.
+/// Returns the resource group of a request, unless it is that of its connection.
 fn resource_group(
     method: &str,
     context: &kvrpcpb::Context,
@@ -421,7 +421,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_keyspace_is_a_tenant_but_a_limited_client_cannot_choose_its_own() {
+    fn a_keyspace_is_a_group_but_a_limited_client_cannot_choose_its_own() {
         let v1 = kvrpcpb::Context { keyspace_id: Some(7), ..Default::default() };
         let v2 = kvrpcpb::Context { api_version: kvrpcpb::ApiVersion::V2.into(), ..v1.clone() };
         assert_eq!(resource_group("KvGet", &v2, false), Some(ResourceGroup::Keyspace(7)));

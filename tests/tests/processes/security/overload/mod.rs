@@ -1,4 +1,4 @@
-//! No request, and no client that stalls, takes much memory or keeps another tenant from being served.
+//! No request, and no client that stalls, takes much memory or keeps another resource group from being served.
 
 mod frames;
 
@@ -27,7 +27,8 @@ use super::*;
 
 const MIB: usize = 1 << 20;
 
-/// A scheduler and a store without TLS, so that each connection is a tenant. The key `big` has 4 MiB, in both APIs.
+/// A scheduler and a store without TLS, so that each connection is a resource group. The key `big` has 4 MiB, in both
+/// APIs.
 struct Site {
     leader: RegionLeader,
     friend: Client,
@@ -189,7 +190,7 @@ async fn clients_that_accept_no_responses_take_only_their_shares_and_are_cut_off
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_that_never_arrive_or_never_end_hold_up_no_other_tenant() {
+async fn requests_that_never_arrive_or_never_end_hold_up_no_other_group() {
     let site = Site::start("").await;
     let mut calls = JoinSet::new();
     let channel = client::channel(site.store.addresses().store);

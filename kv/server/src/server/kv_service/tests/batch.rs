@@ -33,7 +33,7 @@ impl TestStream {
         TestStream::of("a", service, &Admission::new(1 << 20, 64 << 20, "a setting"))
     }
 
-    fn of(tenant: &str, service: &KvService, admission: &Arc<Admission>) -> TestStream {
+    fn of(group: &str, service: &KvService, admission: &Arc<Admission>) -> TestStream {
         let (frames, inbound): (Frames, _) = mpsc::channel(100);
         let encoding =
             Encoding::negotiate(crate::config::ResponseCompression::Gzip, &Default::default());
@@ -41,7 +41,7 @@ impl TestStream {
             ReceiverStream::new(inbound).map(move |frame| frame.map(|it| encoding.encode(&it)));
         let body = tonic::body::Body::new(axum::body::Body::from_stream(inbound));
         let call = admission
-            .admit(&AdmissionClient::new(Some(tenant)), &Default::default(), &Default::default())
+            .admit(&AdmissionClient::new(Some(group)), &Default::default(), &Default::default())
             .expect("there is capacity");
         let shape = Admission::shape_of("/tikvpb.Tikv/BatchCommands").expect("clients call it");
         let requests =
@@ -230,7 +230,7 @@ async fn a_client_that_goes_away_waits_no_longer() {
 }
 
 #[tokio::test]
-async fn frames_wait_for_the_capacity_of_their_own_tenant_and_for_no_more_than_that() {
+async fn frames_wait_for_the_capacity_of_their_own_group_and_for_no_more_than_that() {
     let world = World::new();
     let admission = Admission::new(1 << 20, 1 << 20, "a setting");
     let [first, mut second, mut other] =
