@@ -13,9 +13,13 @@ pub enum Error {
     #[error("{0}")]
     Denied(String),
 
-    /// The folder, bucket or file did not serve a request.
+    /// The location does not respond, or lacks what it should hold.
     #[error("{0}")]
     Storage(String),
+
+    /// A request to the directory or bucket of a repository has failed.
+    #[error("cannot {action}: {}", single_line(.source))]
+    ObjectStore { action: String, source: Box<dyn std::error::Error + Send + Sync> },
 
     /// A local file or directory cannot be read or written.
     #[error("cannot {action}: {source}")]
@@ -56,6 +60,11 @@ pub enum Error {
         cause: Box<Error>,
         advice: String,
     },
+}
+
+/// Formats an error as one line, although it may quote a response body of several.
+fn single_line(error: &impl ToString) -> String {
+    error.to_string().split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 /// Each message continues the name of a location.

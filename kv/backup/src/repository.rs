@@ -304,7 +304,7 @@ impl Repository {
         match self.store.put_opts(path, content.into(), PutMode::Create.into()).await {
             Ok(_) => Ok(true),
             Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
-            Err(error) => Err(self.storage_error("write", path, &error)),
+            Err(error) => Err(self.storage_error("write", path, error)),
         }
     }
 
@@ -553,7 +553,7 @@ impl Repository {
     pub(crate) async fn list(&self, folder: &str) -> Result<Listing> {
         let folder = Path::from(folder);
         let listed: Result<Vec<_>, _> = self.store.list(Some(&folder)).try_collect().await;
-        let listed = listed.map_err(|error| self.storage_error("list", &folder, &error))?;
+        let listed = listed.map_err(|error| self.storage_error("list", &folder, error))?;
         Ok(listed
             .iter()
             .filter_map(|object| {
@@ -566,7 +566,7 @@ impl Repository {
         match async { read_body(self.store.get(path).await?).await }.await {
             Ok(content) => Ok(Some(content)),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(self.storage_error("read", path, &error)),
+            Err(error) => Err(self.storage_error("read", path, error)),
         }
     }
 
@@ -575,19 +575,19 @@ impl Repository {
         match self.store.head(path).await {
             Ok(found) => Ok(Some(FileMeta::from_object(&found))),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(self.storage_error("read", path, &error)),
+            Err(error) => Err(self.storage_error("read", path, error)),
         }
     }
 
     pub(crate) async fn put(&self, path: &Path, content: Bytes) -> Result<()> {
         let written = self.store.put(path, content.into()).await;
-        written.map(drop).map_err(|error| self.storage_error("write", path, &error))
+        written.map(drop).map_err(|error| self.storage_error("write", path, error))
     }
 
     pub(crate) async fn delete(&self, path: &Path) -> Result<()> {
         match self.store.delete(path).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(self.storage_error("delete", path, &error)),
+            Err(error) => Err(self.storage_error("delete", path, error)),
         }
     }
 
@@ -595,11 +595,10 @@ impl Repository {
         &self,
         verb: &str,
         path: &Path,
-        error: &object_store::Error,
+        source: object_store::Error,
     ) -> Error {
-        // A response's body may have several lines, and an error is one.
-        let reason = error.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
-        Error::Storage(format!("cannot {verb} {}/{path}: {reason}", self.location))
+        let action = format!("{verb} {}/{path}", self.location);
+        Error::ObjectStore { action, source: Box::new(source) }
     }
 
     pub(crate) fn corruption_error(&self, path: &Path, reason: &str) -> Error {

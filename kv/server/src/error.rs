@@ -6,6 +6,7 @@ pub type Result<T> = std::result::Result<T, Error>;
 
 /// An error of the server as a whole.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum Error {
     /// A storage error that needs the operator, or is unrecoverable.
     #[error(transparent)]
@@ -15,6 +16,14 @@ pub enum Error {
     #[error("{0}")]
     Startup(String),
 
+    /// A file or a socket that the process needs at startup cannot be used.
+    #[error("cannot {action}: {source}")]
+    Io { action: String, source: std::io::Error },
+
+    /// A port cannot be bound. `flag` is the flag that sets its address.
+    #[error("cannot listen on {address}: {}; choose another with {flag}", describe_bind_error(.source))]
+    Listen { address: String, flag: String, source: std::io::Error },
+
     /// A new store cannot start yet, because the scheduler still counts on an old store at its address.
     #[error("{0}")]
     AddressTaken(String),
@@ -22,6 +31,13 @@ pub enum Error {
     /// The store was removed from the cluster, and its directory has no replica left.
     #[error("{0}")]
     Drained(String),
+}
+
+fn describe_bind_error(error: &std::io::Error) -> String {
+    match error.kind() {
+        std::io::ErrorKind::AddrInUse => "address in use".to_string(),
+        _ => error.to_string(),
+    }
 }
 
 /// A store is a client of the scheduler, and its own client errors stop it only at startup.

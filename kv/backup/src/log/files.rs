@@ -339,7 +339,7 @@ impl Repository {
         let path = Path::from(LOG_DIRECTORY);
         let listed = self.store.list_with_delimiter(Some(&path)).await;
         let listed =
-            listed.map_err(|error| self.storage_error("list", &path, &error))?.common_prefixes;
+            listed.map_err(|error| self.storage_error("list", &path, error))?.common_prefixes;
         let numbers = listed.iter().filter_map(|it| it.filename()?.parse::<u32>().ok());
         let mut folders: Vec<_> = numbers.map(u64::from).into_iter().collect();
         folders.sort_unstable();

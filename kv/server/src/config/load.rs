@@ -61,7 +61,7 @@ fn read_file(path: &Path) -> Result<(String, String)> {
     let name = path.display().to_string();
     match std::fs::read_to_string(path) {
         Ok(text) => Ok((name, text)),
-        Err(error) => Err(Error::Startup(format!("cannot read the configuration {name}: {error}"))),
+        Err(source) => Err(Error::Io { action: format!("read the configuration {name}"), source }),
     }
 }
 

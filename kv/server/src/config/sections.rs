@@ -70,7 +70,7 @@ skerry_base::section! {
         /// fit unpacked.
         stable request_size_max: ByteSize = ByteSize::mib(64),
         /// Memory for the bytes of requests, as much again for what they decode to, and again for responses; half as
-        /// much for what waits in connections. Tenants share it, and wait beyond their share. At least
+        /// much for what waits in connections. Resource groups share it, and wait beyond their share. At least
         /// `request-size-max`; less than 16 MiB count as 16.
         advanced requests_in_flight_size_max: ByteSize = ByteSize::mib(256),
         /// Requests that one connection may have open at a time; further ones fail with RESOURCE_EXHAUSTED.

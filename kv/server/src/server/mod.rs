@@ -74,13 +74,13 @@ const REPLICATION_OVERHEAD_BYTES: usize = 8 << 20;
 /// Binds `address`, and replaces port 0 in it with the assigned port. `flag` ends the error message: it is the flag
 /// that sets the address, optionally followed by advice.
 pub async fn listen(address: &mut String, flag: &str) -> Result<TcpListener> {
-    let bound = TcpListener::bind(address.as_str()).await.map_err(|error| {
-        let (reason, flag) = match error.kind() {
-            std::io::ErrorKind::AddrInUse => ("address in use".to_string(), flag),
+    let bound = TcpListener::bind(address.as_str()).await.map_err(|source| {
+        let flag = match source.kind() {
+            std::io::ErrorKind::AddrInUse => flag,
             // The advice after the flag applies only to port conflicts.
-            _ => (error.to_string(), flag.split(". ").next().unwrap_or(flag)),
+            _ => flag.split(". ").next().unwrap_or(flag),
         };
-        Error::Startup(format!("cannot listen on {address}: {reason}; choose another with {flag}"))
+        Error::Listen { address: address.clone(), flag: flag.to_string(), source }
     })?;
     fill_in_port(address, &bound)?;
     Ok(bound)
@@ -89,9 +89,10 @@ pub async fn listen(address: &mut String, flag: &str) -> Result<TcpListener> {
 /// Replaces port 0 in `address` with the port of `bound`.
 pub fn fill_in_port(address: &mut String, bound: &TcpListener) -> Result<()> {
     if let Some(host) = address.strip_suffix(":0") {
-        let local = bound.local_addr();
-        let local = local
-            .map_err(|error| Error::Startup(format!("cannot read the listener's port: {error}")))?;
+        let local = bound.local_addr().map_err(|source| Error::Io {
+            action: "read the listener's port".to_string(),
+            source,
+        })?;
         *address = format!("{host}:{}", local.port());
     }
     Ok(())
