@@ -20,6 +20,7 @@ pub use skerry_base::metrics::process::{
     thread_cpu_seconds, written_bytes,
 };
 use skerry_base::metrics::{process, render};
+use skerry_client::grpc::scheduler_client::CallOutcome;
 use skerry_proto::kvrpcpb::KeyError;
 
 mod hot_keys;
@@ -156,9 +157,14 @@ impl Metrics {
     }
 
     /// Counts one exchange with the scheduler.
-    pub fn record_scheduler_call(&self, kind: &'static str, result: &'static str) {
+    pub fn record_scheduler_call(&self, kind: &'static str, outcome: CallOutcome) {
+        let result = match outcome {
+            CallOutcome::Ok => "ok",
+            CallOutcome::Refused => "refused",
+            CallOutcome::Unreachable => "unreachable",
+        };
         self.scheduler_requests.with_label_values(&[kind, result]).inc();
-        self.scheduler_connected.set(i64::from(result != "unreachable"));
+        self.scheduler_connected.set(i64::from(outcome != CallOutcome::Unreachable));
     }
 
     /// Renders all metrics in the Prometheus text format.

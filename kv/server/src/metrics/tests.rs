@@ -7,7 +7,7 @@ fn the_page_shows_counters_durations_and_foreign_numbers() {
     let metrics = Metrics::new(None);
     metrics.record_rpc("RawGet", "0", Duration::from_micros(700));
     metrics.record_rpc("RawGet", "0", Duration::from_micros(70));
-    metrics.record_scheduler_call("store_heartbeat", "ok");
+    metrics.record_scheduler_call("store_heartbeat", super::CallOutcome::Ok);
     metrics.add_source(Box::new(|| {
         let of_family = |family: &str, value| {
             MetricSample::new("skerry_engine_table_bytes", "Table files.", value)

@@ -40,6 +40,14 @@ pub use self::fence::Fence;
 /// How long one address may take to respond. Allocating ids may need a sync on a slow disk.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// How a call to the scheduler has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CallOutcome {
+    Ok,
+    Refused,
+    Unreachable,
+}
+
 /// Why a call to the scheduler failed.
 #[derive(Debug, thiserror::Error)]
 pub enum SchedulerError {
@@ -96,7 +104,7 @@ pub struct SchedulerClient {
     cluster_id: AtomicU64,
     fence: Arc<Fence>,
     dialer: Dialer,
-    observer: Box<dyn Fn(&'static str, &'static str) + Send + Sync>,
+    observer: Box<dyn Fn(&'static str, CallOutcome) + Send + Sync>,
 }
 
 /// Calls a method of the placement service with a request of the given fields.
@@ -192,10 +200,10 @@ impl SchedulerClient {
         Ok(scheduler)
     }
 
-    /// Reports the name of each call and its result (`ok`, `refused` or `unreachable`) to `observer`.
+    /// Reports the name of each call and its outcome to `observer`.
     pub fn with_observer(
         self,
-        observer: impl Fn(&'static str, &'static str) + Send + Sync + 'static,
+        observer: impl Fn(&'static str, CallOutcome) + Send + Sync + 'static,
     ) -> SchedulerClient {
         SchedulerClient { observer: Box::new(observer), ..self }
     }
@@ -449,7 +457,10 @@ impl SchedulerClient {
                             Ordering::Relaxed,
                             Ordering::Relaxed,
                         );
-                        (self.observer)(name, if checked.is_ok() { "ok" } else { "refused" });
+                        (self.observer)(
+                            name,
+                            if checked.is_ok() { CallOutcome::Ok } else { CallOutcome::Refused },
+                        );
                         return checked.map(|()| response);
                     }
                 },
@@ -474,7 +485,10 @@ impl SchedulerClient {
             reasons.push(format!("{address}: {reason}"));
         }
         let stranger = stranger.filter(|_| !may_be_ours);
-        (self.observer)(name, if stranger.is_some() { "refused" } else { "unreachable" });
+        (self.observer)(
+            name,
+            if stranger.is_some() { CallOutcome::Refused } else { CallOutcome::Unreachable },
+        );
         Err(stranger
             .map_or(SchedulerError::Unreachable(reasons.join("; ")), SchedulerError::WrongCluster))
     }
