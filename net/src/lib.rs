@@ -32,6 +32,7 @@
 //! | `http2` | limits abusive frames, and paces a connection |
 //! | `connection` | one connection, plain or with TLS |
 //! | `acceptor`, `dial` | the two ends that make connections |
+//! | `pool` | the cache of connections to other servers |
 //! | `impersonation` | calls that a node makes on behalf of its caller |
 //! | `auth_layer` | checks each request, and keeps the audit log |
 //! | `admission_layer` | admission in front of a router |
@@ -70,6 +71,7 @@ mod http2;
 mod impersonation;
 mod limits;
 mod patterns;
+pub mod pool;
 mod protocol;
 mod role_file;
 mod roles;

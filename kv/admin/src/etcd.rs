@@ -2,7 +2,7 @@
 //! ports of stores. `ctl etcd`, backups and restores use it.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use skerry_base::backoff::Backoff;
 use skerry_base::size::format_size;
 use skerry_client::grpc::{SchedulerClient, describe_status, endpoint};
 use skerry_etcd::{Request, Response, TenantId};
+use skerry_net::pool::ConnectionPool;
 use skerry_proto::etcdpb::backup_client::BackupClient;
 use skerry_proto::etcdpb::etcd_client::EtcdClient;
 use skerry_proto::etcdpb::{
@@ -46,7 +47,7 @@ pub struct EtcdAdmin {
     pub scheduler: Arc<SchedulerClient>,
     pub http: HttpClient,
     /// By address.
-    channels: RefCell<BTreeMap<String, Channel>>,
+    channels: ConnectionPool<String>,
     /// Shrinks if the stores take less.
     load_bytes: Cell<usize>,
     /// The stores at which a backup has failed to read, the latest last.
@@ -58,7 +59,7 @@ impl EtcdAdmin {
         EtcdAdmin {
             scheduler,
             http,
-            channels: RefCell::default(),
+            channels: ConnectionPool::default(),
             load_bytes: LOAD_BYTES.into(),
             failed_stores: RefCell::default(),
         }
@@ -268,10 +269,10 @@ impl EtcdAdmin {
     }
 
     fn channel(&self, address: &str) -> Result<Channel> {
-        let endpoint = endpoint(address)?;
-        let mut channels = self.channels.borrow_mut();
-        let connect = || self.scheduler.dialer().connect_lazy(&endpoint);
-        Ok(channels.entry(address.to_string()).or_insert_with(connect).clone())
+        let pooled = self.channels.get_or_connect(address, address, |address| {
+            endpoint(address).map(|endpoint| self.scheduler.dialer().connect_lazy(&endpoint))
+        })?;
+        Ok(pooled.connection().clone())
     }
 }
 

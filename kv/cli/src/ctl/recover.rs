@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::{Value, json};
 use skerry_client::grpc::{describe_status, endpoint};
+use skerry_net::pool::ConnectionPool;
 use skerry_proto::boundary::KeyFormatter;
 use skerry_proto::metapb::Region;
 use skerry_proto::repairpb::repair_client::RepairClient;
@@ -50,7 +51,9 @@ pub(super) struct Arguments {
 /// The stores that are left.
 struct SurvivingStores<'a> {
     scheduler: &'a SchedulerClient,
-    clients: BTreeMap<StoreId, (Receiver, RepairClient)>,
+    cluster_id: u64,
+    addresses: BTreeMap<StoreId, String>,
+    channels: ConnectionPool<StoreId>,
 }
 
 pub(super) async fn run(
@@ -62,7 +65,7 @@ pub(super) async fn run(
     for id in &lost {
         http.get::<StoreInfo>(&paths::with_parameter(paths::STORE, id)).await?;
     }
-    let mut stores = SurvivingStores::connect(scheduler, &lost).await?;
+    let stores = SurvivingStores::connect(scheduler, &lost).await?;
     let known = scheduler.scan_regions(b"", i32::MAX).await?;
     let known: Vec<Region> = known.into_iter().filter_map(|found| found.region).collect();
     let plan = RecoveryPlanner::new(&stores.survey_until_stable().await?).plan();
@@ -92,29 +95,41 @@ impl SurvivingStores<'_> {
         lost: &[u64],
     ) -> Result<SurvivingStores<'a>> {
         let cluster_id = scheduler.cluster_id().await?;
-        let mut clients = BTreeMap::new();
-        for store in scheduler.stores().await?.into_iter().filter(|store| !lost.contains(&store.id))
-        {
-            let client = RepairClient::new(
-                scheduler.dialer().connect_lazy(&endpoint(&store.address)?.timeout(CALL_TIMEOUT)),
-            );
-            let receiver = Receiver { cluster_id, store_id: store.id };
-            clients.insert(
-                StoreId::new(store.id),
-                (receiver, client.max_decoding_message_size(usize::MAX)),
-            );
-        }
-        if clients.is_empty() {
+        let addresses: BTreeMap<_, _> = scheduler
+            .stores()
+            .await?
+            .into_iter()
+            .filter(|store| !lost.contains(&store.id))
+            .map(|store| (StoreId::new(store.id), store.address))
+            .collect();
+        if addresses.is_empty() {
             Err(Error("no store is left; restore a backup into a new cluster".to_string()))
         } else {
-            Ok(SurvivingStores { scheduler, clients })
+            Ok(SurvivingStores {
+                scheduler,
+                cluster_id,
+                addresses,
+                channels: ConnectionPool::default(),
+            })
         }
     }
 
-    async fn survey(&mut self) -> Result<Vec<Inventory>> {
+    /// Returns the receiver that requests to `store` must name, and a client of that store.
+    fn client(&self, store: StoreId) -> Result<(Receiver, RepairClient)> {
+        let dialer = self.scheduler.dialer();
+        let pooled = self.channels.get_or_connect(&store, &self.addresses[&store], |address| {
+            endpoint(address).map(|endpoint| dialer.connect_lazy(&endpoint.timeout(CALL_TIMEOUT)))
+        })?;
+        let receiver = Receiver { cluster_id: self.cluster_id, store_id: store.get() };
+        let client = RepairClient::new(pooled.connection().clone());
+        Ok((receiver, client.max_decoding_message_size(usize::MAX)))
+    }
+
+    async fn survey(&self) -> Result<Vec<Inventory>> {
         let mut inventories = Vec::new();
-        for (receiver, client) in self.clients.values_mut() {
-            let listed = client.list_replicas(*receiver).await.map_err(|status| {
+        for store in self.addresses.keys() {
+            let (receiver, mut client) = self.client(*store)?;
+            let listed = client.list_replicas(receiver).await.map_err(|status| {
                 let id = receiver.store_id;
                 let reason = describe_status(&status);
                 Error(format!("store {id} does not list its replicas ({reason}); start it, or add it to --lost"))
@@ -125,7 +140,7 @@ impl SurvivingStores<'_> {
     }
 
     /// Surveys the stores until the plan is the same twice in a row, and waits for nothing.
-    async fn survey_until_stable(&mut self) -> Result<Vec<Inventory>> {
+    async fn survey_until_stable(&self) -> Result<Vec<Inventory>> {
         let mut before = RecoveryPlanner::new(&self.survey().await?).plan();
         for _ in 0..SURVEYS_MAX {
             tokio::time::sleep(SURVEY_INTERVAL).await;
@@ -143,7 +158,7 @@ impl SurvivingStores<'_> {
     }
 
     /// Returns how many holes are left.
-    async fn execute_plan(&mut self, fills_holes: bool, known_version: u64) -> Result<usize> {
+    async fn execute_plan(&self, fills_holes: bool, known_version: u64) -> Result<usize> {
         let mut waiting = Vec::new();
         for _ in 0..SURVEYS_MAX {
             let inventories = self.survey_until_stable().await?;
@@ -171,13 +186,14 @@ impl SurvivingStores<'_> {
         )))
     }
 
-    async fn send(&mut self, orders: Vec<(StoreId, Order)>) -> Result<()> {
-        for (store, (receiver, client)) in &mut self.clients {
+    async fn send(&self, orders: Vec<(StoreId, Order)>) -> Result<()> {
+        for store in self.addresses.keys() {
+            let (receiver, mut client) = self.client(*store)?;
             let own: Vec<Order> =
                 orders.iter().filter(|(to, _)| to == store).map(|(_, it)| it.clone()).collect();
             for orders in own.chunks(ORDERS_PER_CALL) {
                 let sent = client
-                    .rebuild(RebuildRequest { receiver: Some(*receiver), orders: orders.to_vec() })
+                    .rebuild(RebuildRequest { receiver: Some(receiver), orders: orders.to_vec() })
                     .await;
                 sent.map_err(|status| {
                     Error(format!("store {} has failed: {}", store.get(), describe_status(&status)))

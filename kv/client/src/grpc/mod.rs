@@ -3,19 +3,20 @@
 //! Connections open on first use, and again after they break. After a failure the scheduler is asked whether the store
 //! has moved; if the scheduler is down, the old address stays in use.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::RwLock;
 use skerry_base::runtime::Runtime;
+use skerry_net::pool::{ConnectionPool, Pooled};
 use skerry_net::{CALLER_HEADER, Dialer, TokioRuntime};
 use skerry_proto::VERSION_LABEL;
 use skerry_proto::codec::{KeyMode, keyspace_bounds};
 use skerry_proto::gcpb::CheckTimelineResponse;
 use skerry_proto::grpc::FORWARDED_HOST_HEADER;
-use skerry_proto::metapb::{Peer, Region, Store};
+use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::types::{KeyspaceId, StoreId, Ts};
 use tokio::runtime::Handle;
@@ -40,9 +41,6 @@ mod timestamps;
 pub use self::endpoint::endpoint;
 pub use self::scheduler_client::SchedulerClient;
 pub use crate::wire::describe_status;
-
-/// How long to wait for the scheduler when there is an old address to fall back on.
-const ADDRESS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How requests travel to a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,8 +88,10 @@ impl Client {
         let keyspace = (region.start_key == start && !is_version_1).then_some(KeyspaceId::DEFAULT);
         let transport = GrpcTransport::new(scheduler, options);
         for store in stores {
+            let id = StoreId::new(store.id);
+            let connect = |address: &str| transport.connect(id, address);
             // An unusable address is reported when a request needs that store.
-            let _ = transport.add_store(store);
+            let _ = transport.stores.get_or_connect(&id, &store.address, connect);
         }
         Ok(Client::new(Arc::new(transport), keyspace))
     }
@@ -104,18 +104,14 @@ pub struct GrpcTransport {
     options: GrpcOptions,
     /// Sent with every call to a store.
     headers: MetadataMap,
-    stores: RwLock<BTreeMap<StoreId, Arc<ConnectionPool>>>,
+    stores: ConnectionPool<StoreId, StoreConnections>,
     runtime: Handle,
 }
 
 /// The connections to one store.
-struct ConnectionPool {
-    address: String,
-    /// The [`Dialer::generation`] of the certificates in use.
-    generation: u64,
+struct StoreConnections {
     connections: Vec<(TikvClient, Option<SharedStream<BatchCommandsProtocol>>)>,
     next: AtomicUsize,
-    has_failed: AtomicBool,
 }
 
 impl GrpcTransport {
@@ -123,7 +119,7 @@ impl GrpcTransport {
     pub fn new(scheduler: Arc<SchedulerClient>, options: GrpcOptions) -> GrpcTransport {
         let timestamps =
             RwLock::new(Arc::new(SharedStream::new(TsoProtocol(Arc::clone(&scheduler)))));
-        let stores = RwLock::default();
+        let stores = ConnectionPool::following_certificates(scheduler.dialer().clone());
         let runtime = Handle::current();
         GrpcTransport {
             scheduler,
@@ -143,48 +139,27 @@ impl GrpcTransport {
 
     /// Returns a connection to a store, for calls that are not about one region.
     pub async fn store_client(&self, store: StoreId) -> Result<TikvClient> {
-        Ok(self.pool(store).await?.connections[0].0.clone())
+        Ok(self.connections(store).await?.connection().client())
     }
 
     /// Drops the connections to a store, so that the next request looks it up and connects again.
     pub fn disconnect(&self, store: StoreId) {
-        self.stores.write().remove(&store);
+        self.stores.remove(&store);
     }
 
-    async fn pool(&self, store: StoreId) -> Result<Arc<ConnectionPool>> {
-        let known = self.stores.read().get(&store).cloned();
-        match known {
-            // Requests under way finish on the old connections.
-            Some(pool) if pool.generation != self.scheduler.dialer().generation() => self
-                .add_store(Store {
-                    id: store.get(),
-                    address: pool.address.clone(),
-                    ..Store::default()
-                }),
-            Some(pool) if !pool.has_failed.swap(false, Ordering::Relaxed) => Ok(pool),
-            Some(pool) => {
-                match tokio::time::timeout(ADDRESS_TIMEOUT, Box::pin(self.scheduler.store(store)))
-                    .await
-                {
-                    Ok(Ok(found)) => self.add_store(found),
-                    _ => Ok(pool),
-                }
-            }
-            None => self.add_store(Box::pin(self.scheduler.store(store)).await?),
-        }
+    async fn connections(&self, store: StoreId) -> Result<Arc<Pooled<StoreConnections>>> {
+        let lookup = || self.lookup_address(store);
+        self.stores.resolve(store, lookup, |address| self.connect(store, address)).await
     }
 
-    /// Returns the pool for a store, replacing it if the address or the certificates have changed.
-    fn add_store(&self, Store { id, address, .. }: Store) -> Result<Arc<ConnectionPool>> {
-        let mut stores = self.stores.write();
+    async fn lookup_address(&self, store: StoreId) -> Result<String> {
+        Ok(self.scheduler.store(store).await?.address)
+    }
+
+    fn connect(&self, store: StoreId, address: &str) -> Result<StoreConnections> {
+        let id = store.get();
         let dialer = self.scheduler.dialer();
-        let generation = dialer.generation();
-        let is_current =
-            |pool: &&Arc<ConnectionPool>| pool.address == address && pool.generation == generation;
-        if let Some(pool) = stores.get(&StoreId::new(id)).filter(is_current) {
-            return Ok(Arc::clone(pool));
-        }
-        let endpoint = endpoint(&address)
+        let endpoint = endpoint(address)
             .map_err(|error| Error::Busy(format!("store {id}: {error}").into()))?;
         // The tasks of a connection must outlive the runtime of the caller that happens to need it first.
         let _entered = self.runtime.enter();
@@ -197,15 +172,16 @@ impl GrpcTransport {
             (calls, stream)
         };
         let connections = (0..self.options.connections.max(1)).map(connect).collect();
-        let next = 0.into();
-        let has_failed = false.into();
-        let pool = Arc::new(ConnectionPool { address, generation, connections, next, has_failed });
-        stores.insert(StoreId::new(id), Arc::clone(&pool));
-        Ok(pool)
+        Ok(StoreConnections { connections, next: AtomicUsize::new(0) })
     }
 }
 
-impl ConnectionPool {
+impl StoreConnections {
+    /// Returns a client for single calls.
+    fn client(&self) -> TikvClient {
+        self.connections[0].0.clone()
+    }
+
     async fn send(&self, mut request: Request, headers: &MetadataMap) -> Result<Response, Status> {
         let turn = self.next.fetch_add(1, Ordering::Relaxed);
         let (calls, stream) = &self.connections[turn % self.connections.len()];
@@ -217,27 +193,27 @@ impl ConnectionPool {
         }
         Box::pin(request.call(calls.clone(), headers)).await
     }
+}
 
-    /// Has the address looked up again if `result` puts it in doubt.
-    fn record_result(&self, result: &mut Result<Response, Status>) {
-        let has_failed = match result {
-            Ok(response) => {
-                response.region_error().as_ref().is_some_and(|it| it.store_not_match.is_some())
-            }
-            Err(_) => true,
-        };
-        if has_failed {
-            self.has_failed.store(true, Ordering::Relaxed);
+/// Invalidates the address of a store if `result` suggests that it has moved.
+fn record_result(store: &Pooled<StoreConnections>, result: &mut Result<Response, Status>) {
+    let has_failed = match result {
+        Ok(response) => {
+            response.region_error().as_ref().is_some_and(|it| it.store_not_match.is_some())
         }
+        Err(_) => true,
+    };
+    if has_failed {
+        store.invalidate_address();
     }
 }
 
 impl Transport for GrpcTransport {
     fn send(&self, store: StoreId, request: Request) -> BoxFuture<'_, Result<Response>> {
         Box::pin(async move {
-            let pool = self.pool(store).await?;
-            let mut result = pool.send(request, &self.headers).await;
-            pool.record_result(&mut result);
+            let target = self.connections(store).await?;
+            let mut result = target.connection().send(request, &self.headers).await;
+            record_result(&target, &mut result);
             result.map_err(status_error)
         })
     }
@@ -250,17 +226,16 @@ impl Transport for GrpcTransport {
     ) -> BoxFuture<'_, Result<Response>> {
         Box::pin(async move {
             // A proxy that the scheduler has forgotten is no reason to give the request up.
-            let proxy = self.pool(proxy).await.map_err(|error| {
+            let proxy = self.connections(proxy).await.map_err(|error| {
                 Error::Busy(ErrorDetails::from_source(ErrorKind::Unavailable, error))
             })?;
-            let target = self.pool(store).await?;
+            let target = self.connections(store).await?;
             let mut headers = self.headers.clone();
-            let address = target.address.parse().expect("a URL has no control characters");
+            let address = target.address().parse().expect("a URL has no control characters");
             headers.insert(FORWARDED_HOST_HEADER, address);
-            let mut result = request.call(proxy.connections[0].0.clone(), &headers).await;
-            for pool in [proxy, target].iter() {
-                pool.record_result(&mut result);
-            }
+            let mut result = request.call(proxy.connection().client(), &headers).await;
+            record_result(&proxy, &mut result);
+            record_result(&target, &mut result);
             result.map_err(forwarded_status_error)
         })
     }

@@ -17,7 +17,6 @@
 //! What it does not do: it never retries or chooses a target. Health checks and the calls between nodes are answered
 //! here, whatever their headers.
 
-use std::collections::BTreeMap;
 use std::error::Error;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -32,6 +31,7 @@ use parking_lot::Mutex;
 use skerry_base::time::{Clock as _, SystemClock};
 use skerry_client::grpc::endpoint;
 use skerry_net::admission::{AdmittedCall, RequestReader, Reservation};
+use skerry_net::pool::ConnectionPool;
 use skerry_net::{CALLER_HEADER, Dialer, Peer};
 use skerry_proto::grpc::FORWARDED_HOST_HEADER;
 use tokio::sync::{mpsc, watch};
@@ -58,8 +58,7 @@ pub(super) fn target(head: &Parts) -> Option<&HeaderValue> {
 }
 
 /// The connections that carry the forwarded calls of one client's connection, by address.
-#[derive(Default)]
-pub(super) struct Upstreams(Mutex<BTreeMap<String, (Channel, Reservation)>>);
+pub(super) type Upstreams = ConnectionPool<String, (Channel, Reservation)>;
 
 /// See the module docs.
 pub(super) struct Forwarder {
@@ -100,16 +99,17 @@ impl Forwarder {
         if !self.is_store(address).await {
             return Err(no_store());
         }
-        let mut upstreams = upstreams.0.lock();
-        if let Some((channel, _)) = upstreams.get(address) {
-            return Ok(channel.clone());
-        }
-        let memory = call.reserve(2 * WINDOW_BYTES as usize, "a connection to another store")?;
-        let endpoint = endpoint(address).map_err(|_| no_store())?;
-        let channel =
-            self.dialer.connect_lazy(&endpoint.initial_connection_window_size(WINDOW_BYTES));
-        upstreams.insert(address.to_string(), (channel.clone(), memory));
-        Ok(channel)
+
+        let pooled = upstreams.get_or_connect(address, address, |address| {
+            let memory =
+                call.reserve(2 * WINDOW_BYTES as usize, "a connection to another store")?;
+            let endpoint = endpoint(address).map_err(|_| no_store())?;
+            let channel =
+                self.dialer.connect_lazy(&endpoint.initial_connection_window_size(WINDOW_BYTES));
+            Ok::<_, Status>((channel, memory))
+        })?;
+        let (channel, _memory) = pooled.connection();
+        Ok(channel.clone())
     }
 
     /// Waits for the scheduler only if the address is unknown: clients give a forwarded call little time.

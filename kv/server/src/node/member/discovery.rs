@@ -14,6 +14,7 @@ use parking_lot::MutexGuard;
 use skerry_base::time::Clock;
 use skerry_client::grpc::{describe_status, endpoint};
 use skerry_net::Dialer;
+use skerry_net::pool::ConnectionPool;
 use skerry_proto::memberpb::members_client::MembersClient;
 use skerry_proto::memberpb::members_server::Members;
 use skerry_proto::memberpb::{HelloMessage, MemberIdentity};
@@ -45,7 +46,7 @@ pub(super) struct DiscoveryState {
     known_addresses: KnownSchedulers,
     /// The last hello message of each other member.
     hellos: BTreeMap<u64, HelloMessage>,
-    channels: BTreeMap<String, Channel>,
+    channels: ConnectionPool<String>,
     dialer: Dialer,
 }
 
@@ -63,12 +64,11 @@ impl DiscoveryState {
         self.hellos.iter().filter(|(_, hello)| hello.is_slow).map(|(id, _)| *id).collect()
     }
 
-    fn channel(&mut self, address: &str) -> Option<Channel> {
-        if !self.channels.contains_key(address) {
-            self.channels
-                .insert(address.to_string(), self.dialer.connect_lazy(&endpoint(address).ok()?));
-        }
-        self.channels.get(address).cloned()
+    fn channel(&self, address: &str) -> Option<Channel> {
+        let pooled = self.channels.get_or_connect(address, address, |address| {
+            endpoint(address).map(|endpoint| self.dialer.connect_lazy(&endpoint))
+        });
+        Some(pooled.ok()?.connection().clone())
     }
 }
 
@@ -297,7 +297,7 @@ impl SchedulerMember {
             replica.resolver.set_address(StoreId::new(*id), address);
             addresses.push(address.clone());
         }
-        channels.retain(|address, _| addresses.contains(address));
+        channels.retain(|address| addresses.contains(address));
         *known_addresses = KnownSchedulers::new(addresses);
         Ok(())
     }

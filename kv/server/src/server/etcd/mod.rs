@@ -141,7 +141,7 @@ impl EtcdService {
             host,
             tenants,
             leaders,
-            relays: RelayPool::new(config.server.streams_per_connection_max),
+            relays: relay::new_pool(config.server.streams_per_connection_max),
             activities: ActivityRegistry::default(),
             runtime: tasks,
             reporter: parts.reporter,

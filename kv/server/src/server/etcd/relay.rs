@@ -3,11 +3,10 @@
 //! Messages go on undecoded, and come back as fast as the client reads them. The streams of one tenant from one host
 //! share connections, whose windows are large enough that a client that does not read holds up no other.
 
-use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::net::IpAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::header::CONTENT_TYPE;
@@ -15,16 +14,16 @@ use axum::http::{HeaderValue, Request};
 use bytes::{Bytes, BytesMut};
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use hyper::body::Body as _;
-use parking_lot::Mutex;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use skerry_etcd::{Error, Result, TenantId};
 use skerry_net::admission::{GRPC_HEADER_BYTES, ReceivedMessage};
+use skerry_net::pool::{ConnectionPool, Pooled};
 use skerry_proto::types::StoreId;
 use tokio::sync::oneshot;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::metadata::GRPC_CONTENT_TYPE;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 use tower::ServiceExt as _;
 
 use super::call::{EtcdCall, MessageStream};
@@ -48,29 +47,12 @@ const FIELD_HEAD_BYTES_MAX: usize = 15;
 pub(super) const PING_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-type ChannelKey = (TenantId, IpAddr, StoreId);
+/// The connections of each tenant and host to each store.
+pub(super) type RelayPool = ConnectionPool<(TenantId, IpAddr, StoreId)>;
 
-/// The newest connection of each tenant and host to each store. A connection closes with its last stream.
-pub(super) struct RelayPool {
-    channels: Mutex<BTreeMap<ChannelKey, Weak<Channel>>>,
-    streams_max: usize,
-}
-
-impl RelayPool {
-    pub(super) fn new(streams_max: u32) -> RelayPool {
-        RelayPool { channels: Mutex::default(), streams_max: streams_max.min(STREAMS_MAX) as usize }
-    }
-
-    fn channel(&self, key: ChannelKey, new: Channel) -> Arc<Channel> {
-        let mut channels = self.channels.lock();
-        let open = channels.get(&key).filter(|it| it.strong_count() < self.streams_max);
-        open.and_then(Weak::upgrade).unwrap_or_else(|| {
-            let new = Arc::new(new);
-            channels.retain(|_, channel| channel.strong_count() > 0);
-            channels.insert(key, Arc::downgrade(&new));
-            new
-        })
-    }
+/// Returns the pool for stores that accept `streams_max` streams on a connection.
+pub(super) fn new_pool(streams_max: u32) -> RelayPool {
+    ConnectionPool::for_streams(streams_max.min(STREAMS_MAX) as usize)
 }
 
 /// A call that the leader has accepted. It has got no request yet, so the attempts before it have used up none.
@@ -133,15 +115,20 @@ impl EtcdCall {
                 .initial_stream_window_size(STREAM_WINDOW_BYTES)
                 .initial_connection_window_size(WINDOW_BYTES)
         };
-        let new = stores.dial(leader, settings).await.ok_or(Error::REFUSED)?;
-        let channel = self.service.relays.channel((self.tenant, self.session.ip, leader), new);
+        let address = stores.address(leader).await.or(Err(Error::REFUSED))?;
+        let key = (self.tenant, self.session.ip, leader);
+        let connect = |address: &str| stores.dial_address(address, settings);
+        let channel =
+            self.service.relays.get_or_connect(&key, &address, connect).or(Err(Error::REFUSED))?;
+
         let (requests, later) = oneshot::channel::<MessageStream>();
         let messages = later.map(stream::iter).flatten_stream().flatten().map_err(to_status);
         let framed = messages
             .map_ok(|bytes| stream::iter(ReceivedMessage { bytes, decoded_bytes: 0 }.framed()));
         let body = Body::new(axum::body::Body::from_stream(framed.try_flatten()));
         let request = self.relayed_request(leader, path, body);
-        let response = Channel::clone(&channel).oneshot(request).await.or(Err(Error::REFUSED))?;
+        let response =
+            channel.connection().clone().oneshot(request).await.or(Err(Error::REFUSED))?;
         if let Some(status) = Status::from_header_map(response.headers()) {
             return Err(from_status(status));
         }
@@ -176,7 +163,7 @@ struct RelayedResponses {
     is_watch: bool,
     /// What is missing of a watch response whose first parts were passed on.
     remaining_bytes: usize,
-    _channel: Arc<Channel>,
+    _channel: Arc<Pooled>,
 }
 
 impl RelayedResponses {
@@ -234,29 +221,5 @@ impl RelayedResponses {
             }
         }
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn a_connection_has_a_limited_number_of_streams_of_one_tenant() {
-        for (setting, limit) in [(2, 2), (1_024, STREAMS_MAX as usize)] {
-            let relays = RelayPool::new(setting);
-            let new = Endpoint::from_static("http://a").connect_lazy();
-            let open = |tenant| {
-                relays.channel((TenantId(tenant), [0; 4].into(), StoreId::new(1)), new.clone())
-            };
-            let streams: Vec<_> = (0..=limit).map(|_| open(1)).collect();
-            assert_eq!(
-                [&streams[0], &streams[limit], &open(2)].map(Arc::strong_count),
-                [limit, 1, 1]
-            );
-            drop(streams);
-            open(3);
-            assert_eq!(relays.channels.lock().len(), 1);
-        }
     }
 }

@@ -1,12 +1,11 @@
 //! The other stores, for `leaders`, `forward`, `relay` and `members`: their records, and connections to them.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use skerry_base::time::{Clock as _, SystemClock};
 use skerry_client::grpc::endpoint;
+use skerry_net::pool::ConnectionPool;
 use skerry_proto::etcdpb::etcd_client::EtcdClient;
 use skerry_proto::metapb::Store;
 use skerry_proto::repairpb::Receiver;
@@ -33,7 +32,7 @@ pub(super) struct StoreClients {
     pub(super) resolver: Arc<AddressResolver>,
     /// The last list, and the time from which to ask again.
     list: tokio::sync::Mutex<(Arc<[Store]>, Duration)>,
-    channels: Mutex<BTreeMap<StoreId, Channel>>,
+    channels: ConnectionPool<StoreId>,
 }
 
 impl StoreClients {
@@ -47,7 +46,7 @@ impl StoreClients {
             scheduler,
             resolver,
             list: Default::default(),
-            channels: Mutex::default(),
+            channels: ConnectionPool::default(),
         }
     }
 
@@ -73,23 +72,33 @@ impl StoreClients {
         store: StoreId,
         settings: fn(Endpoint) -> Endpoint,
     ) -> Option<Channel> {
-        let endpoint = endpoint(&self.resolver.address(store).await.ok()?).ok()?;
-        Some(self.scheduler.dialer().connect_lazy(&settings(endpoint)))
+        self.dial_address(&self.address(store).await.ok()?, settings).ok()
+    }
+
+    /// Like [`StoreClients::dial`], for an address that has been looked up.
+    pub(super) fn dial_address(
+        &self,
+        address: &str,
+        settings: fn(Endpoint) -> Endpoint,
+    ) -> skerry_client::Result<Channel> {
+        Ok(self.scheduler.dialer().connect_lazy(&settings(endpoint(address)?)))
+    }
+
+    pub(super) async fn address(&self, store: StoreId) -> skerry_client::Result<String> {
+        Ok(self.resolver.address(store).await?)
     }
 
     /// Returns a client on the channel that single calls to `store` share.
     pub(super) async fn client(&self, store: StoreId) -> Option<EtcdClient> {
-        if let Some(channel) = self.channels.lock().get(&store) {
-            return Some(EtcdClient::new(channel.clone()));
-        }
-        let new = self.dial(store, |endpoint| endpoint).await?;
-        Some(EtcdClient::new(self.channels.lock().entry(store).or_insert(new).clone()))
+        let connect = |address: &str| self.dial_address(address, |endpoint| endpoint);
+        let pooled = self.channels.resolve(store, || self.address(store), connect).await.ok()?;
+        Some(EtcdClient::new(pooled.connection().clone()))
     }
 
     /// Has the store's address looked up again.
     pub(super) fn invalidate(&self, store: StoreId) {
         self.resolver.invalidate(store);
-        self.channels.lock().remove(&store);
+        self.channels.remove(&store);
     }
 
     /// Returns a request that only `store` accepts.

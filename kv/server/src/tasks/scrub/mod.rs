@@ -7,7 +7,7 @@
 //!
 //! Each store checks only itself, so none needs to believe another's verdict. Sleeping regions stay asleep.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use skerry_base::rate::RateLimiter;
 use skerry_base::time::{Clock, fatal, now_seconds};
 use skerry_client::grpc::endpoint;
+use skerry_net::pool::ConnectionPool;
 use skerry_proto::metapb::Region;
 use skerry_proto::repairpb::repair_client::RepairClient;
 use skerry_proto::repairpb::{DigestRequest, DigestResponse, Receiver};
@@ -64,8 +65,9 @@ pub struct Scrubber {
 /// The connections and counts of one pass.
 #[derive(Default)]
 struct ScrubPass {
-    /// `None` for a store that has failed to answer. It is not asked again in this pass.
-    stores: BTreeMap<StoreId, Option<RepairClient>>,
+    channels: ConnectionPool<StoreId>,
+    /// The stores that have failed to respond. They are not asked again in this pass.
+    failed_stores: BTreeSet<StoreId>,
     bytes: u64,
     compared: u64,
     not_compared: u64,
@@ -186,23 +188,33 @@ impl Scrubber {
         request: &DigestRequest,
         pass: &mut ScrubPass,
     ) -> Option<DigestResponse> {
-        let known = match pass.stores.insert(store, None) {
-            Some(known) => known,
-            None => self.connect(store).await,
-        };
-        let mut client = known?;
+        // The store counts as failed until it has responded.
+        if !pass.failed_stores.insert(store) {
+            return None;
+        }
+        let mut client = self.client(store, &pass.channels).await.ok()?;
         let receiver = Some(Receiver { store_id: store.get(), ..self.identity });
         let asked =
             timeout(RESPONSE_TIMEOUT, client.digest(DigestRequest { receiver, ..request.clone() }))
                 .await;
         let digest = asked.ok()?.ok()?.into_inner();
-        pass.stores.insert(store, Some(client));
+        pass.failed_stores.remove(&store);
         Some(digest).filter(|digest| digest.applied_index > 0)
     }
 
-    async fn connect(&self, store: StoreId) -> Option<RepairClient> {
-        let address = self.scheduler.store(store).await.ok()?.address;
-        Some(RepairClient::new(self.scheduler.dialer().connect_lazy(&endpoint(&address).ok()?)))
+    async fn client(
+        &self,
+        store: StoreId,
+        channels: &ConnectionPool<StoreId>,
+    ) -> skerry_client::Result<RepairClient> {
+        let lookup = || async move {
+            Ok::<_, skerry_client::Error>(self.scheduler.store(store).await?.address)
+        };
+        let connect = |address: &str| {
+            endpoint(address).map(|endpoint| self.scheduler.dialer().connect_lazy(&endpoint))
+        };
+        let pooled = channels.resolve(store, lookup, connect).await?;
+        Ok(RepairClient::new(pooled.connection().clone()))
     }
 
     async fn throttle(&self, pass: &mut ScrubPass, bytes: u64) {
