@@ -33,6 +33,7 @@
 //! | `connection` | one connection, plain or with TLS |
 //! | `acceptor`, `dial` | the two ends that make connections |
 //! | `pool` | the cache of connections to other servers |
+//! | `proxy` | forwards calls without decoding them |
 //! | `impersonation` | calls that a node makes on behalf of its caller |
 //! | `auth_layer` | checks each request, and keeps the audit log |
 //! | `admission_layer` | admission in front of a router |
@@ -73,6 +74,7 @@ mod limits;
 mod patterns;
 pub mod pool;
 mod protocol;
+pub mod proxy;
 mod role_file;
 mod roles;
 mod runtime;

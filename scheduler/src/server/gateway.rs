@@ -17,16 +17,16 @@ use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use axum::body::{Body, HttpBody as _, to_bytes};
+use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode, Version, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
-use http_body_util::{BodyExt as _, BodyStream, Full, StreamBody};
 use parking_lot::Mutex;
 use skerry_net::admission::Admission;
+use skerry_net::proxy::{self, ProxyError};
 use skerry_net::{Connection, HttpServer, Security};
 use skerry_proto::etcd::is_etcd_call;
 use skerry_proto::etcdpb::tenants_server::TenantsServer;
@@ -349,16 +349,6 @@ async fn call(routes: Routes, request: Request) -> Response {
     response.map(Body::new)
 }
 
-/// Classifies a failure to pass a request on.
-fn forwarding_error(error: &(dyn std::error::Error + 'static)) -> Status {
-    let mut causes = std::iter::successors(Some(error), |error| error.source());
-    if causes.any(|cause| cause.is::<tonic::ConnectError>()) {
-        no_leader()
-    } else {
-        outcome_unknown()
-    }
-}
-
 /// Returns whether it was marked already.
 fn mark_forwarded(head: &mut Parts) -> bool {
     head.headers.remove(header::HOST);
@@ -373,28 +363,19 @@ async fn forward_stream(
     until: impl Future<Output = ()> + Send + 'static,
 ) -> Result<Response, Status> {
     let (mut head, body) = request.into_parts();
-    let mut until = Box::pin(until);
     mark_forwarded(&mut head);
     let request = axum::http::Request::from_parts(head, tonic::body::Body::new(body));
-    let (head, body) = tokio::select! {
-        response = channel.oneshot(request) => response.map_err(|_| no_leader())?.into_parts(),
-        () = &mut until => return Err(no_leader()),
-    };
-    let frames = futures_util::StreamExt::take_until(BodyStream::new(body), until);
-    Ok(Response::from_parts(head, Body::new(StreamBody::new(frames))))
+    let response = proxy::send_until(channel, request, until).await.map_err(|_| no_leader())?;
+    Ok(response.map(Body::new))
 }
 
-/// Returns the leader's whole response. One that waited for a slow client would fill the window of `channel`, which all
-/// clients share.
+/// Returns the leader's whole response.
 async fn forward(channel: Channel, request: Request) -> Result<Response, Status> {
-    let response = channel.oneshot(request.map(tonic::body::Body::new)).await;
-    let (head, body) = response.map_err(|error| forwarding_error(&error))?.into_parts();
-    if body.is_end_stream() {
-        return Ok(Response::from_parts(head, Body::empty()));
+    match proxy::send_buffered(channel, request.map(tonic::body::Body::new)).await {
+        Ok(response) => Ok(response.map(Body::new)),
+        Err(ProxyError::NotSent { .. }) => Err(no_leader()),
+        Err(_) => Err(outcome_unknown()),
     }
-    let whole = body.collect().await.map_err(|_| outcome_unknown())?;
-    let trailers = std::future::ready(whole.trailers().cloned().map(Ok));
-    Ok(Response::from_parts(head, Body::new(Full::new(whole.to_bytes()).with_trailers(trailers))))
 }
 
 fn refusal(status: Status, is_grpc: bool, was_passed_on: bool) -> Response {

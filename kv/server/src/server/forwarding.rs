@@ -17,7 +17,6 @@
 //! What it does not do: it never retries or chooses a target. Health checks and the calls between nodes are answered
 //! here, whatever their headers.
 
-use std::error::Error;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -32,14 +31,14 @@ use skerry_base::time::{Clock as _, SystemClock};
 use skerry_client::grpc::endpoint;
 use skerry_net::admission::{AdmittedCall, RequestReader, Reservation};
 use skerry_net::pool::ConnectionPool;
+use skerry_net::proxy::{self, ProxyError, ResponseChunks};
 use skerry_net::{CALLER_HEADER, Dialer, Peer};
 use skerry_proto::grpc::FORWARDED_HOST_HEADER;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
 use tonic::body::Body;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
-use tower::ServiceExt as _;
 
 use super::encoding;
 use crate::transport::resolver::AddressResolver;
@@ -162,8 +161,7 @@ impl Forwarder {
             }
         }
         let request = request.body(body).expect("its parts are those of a request");
-        let response =
-            channel.oneshot(request).await.map_err(|error| transport_error_status(&error))?;
+        let response = proxy::send(channel, request).await.map_err(ProxyError::into_status)?;
         let response = response.map(|body| {
             if body.is_end_stream() {
                 Body::empty()
@@ -207,32 +205,15 @@ impl Forwarder {
 
 /// Returns the bytes of the target's responses, and then the call's status unless it is OK.
 fn response_chunks(
-    mut body: Body,
+    body: Body,
     interruption: AbortReason,
 ) -> impl Stream<Item = Result<Bytes, Status>> {
+    let mut chunks = ResponseChunks::new(body);
     stream::poll_fn(move |task| {
-        std::pin::Pin::new(&mut body).poll_frame(task).map(|frame| {
-            let status = match frame.map(|frame| frame.map(|it| it.into_data())) {
-                Some(Ok(Ok(bytes))) => return Some(Ok(bytes)),
-                Some(Ok(Err(last))) => last.trailers_ref().and_then(Status::from_header_map),
-                Some(Err(_)) | None => None,
-            };
-            match status.unwrap_or_else(unknown_outcome) {
-                status if status.code() == Code::Ok => interruption.get().cloned().map(Err),
-                status => Some(Err(status)),
-            }
+        chunks.poll_chunk(task).map(|chunk| match chunk {
+            Ok(Some(bytes)) => Some(Ok(bytes)),
+            Ok(None) => interruption.get().cloned().map(Err),
+            Err(error) => Some(Err(error.into_status())),
         })
     })
-}
-
-/// Only a call that found no connection has certainly had no effect.
-fn transport_error_status(error: &(dyn Error + 'static)) -> Status {
-    let mut causes = std::iter::successors(Some(error), |error| (*error).source());
-    causes.find(|cause| cause.is::<tonic::ConnectError>()).map_or_else(unknown_outcome, |cause| {
-        Status::unavailable(format!("cannot forward the call: {cause}"))
-    })
-}
-
-fn unknown_outcome() -> Status {
-    Status::unknown("the outcome is unknown: the call was forwarded, and its response is missing")
 }

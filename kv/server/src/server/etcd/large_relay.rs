@@ -4,27 +4,21 @@
 //! The response comes back undecoded, as fast as the client reads it. Each call has a connection of its own, so it
 //! holds up no watch and no other response.
 
-use std::future::poll_fn;
-use std::pin::Pin;
-
 use bytes::{Buf as _, Bytes};
 use futures_util::{StreamExt as _, stream};
-use hyper::body::Body as _;
 use prost::Message as _;
 use prost::encoding::{WireType, decode_key, message};
 use skerry_etcd::{Error, Request, Result, is_write};
 use skerry_net::admission::{GRPC_HEADER_BYTES, ReceivedMessage, Reservation};
+use skerry_net::proxy::{ProxyError, ResponseChunks};
 use skerry_proto::etcdserverpb::ResponseHeader;
 use skerry_proto::types::StoreId;
-use tonic::Status;
-use tonic::body::Body;
 use tonic::transport::{Channel, Endpoint};
-use tower::ServiceExt as _;
 
 use super::call::{EtcdCall, MessageStream, single_message};
 use super::from_status;
 use super::large_response::grpc_header;
-use super::relay::PING_INTERVAL;
+use super::relay::{PING_INTERVAL, stream_error};
 
 /// What the leader may send ahead of the client's reading.
 const WINDOW_BYTES: u32 = 512 << 10;
@@ -74,28 +68,24 @@ impl EtcdCall {
         let channel = stores.dial(leader, settings).await.ok_or(Error::REFUSED)?;
 
         let body = ReceivedMessage { bytes: request.clone(), decoded_bytes: 0 }.body();
-        let Ok(response) = channel.clone().oneshot(self.relayed_request(leader, path, body)).await
-        else {
-            stores.invalidate(leader);
-            // The request may have arrived.
-            return Err(Error::TIMEOUT);
+        let request = self.relayed_request(leader, path, body);
+        let chunks = match ResponseChunks::open(channel.clone(), request).await {
+            Ok(chunks) => chunks,
+            Err(ProxyError::Upstream(status)) => return Err(from_status(status)),
+            Err(_) => {
+                stores.invalidate(leader);
+                // The request may have arrived.
+                return Err(Error::TIMEOUT);
+            }
         };
-        if let Some(status) = Status::from_header_map(response.headers()) {
-            return Err(from_status(status));
-        }
-        Ok(Upstream {
-            call: self.clone(),
-            body: response.into_body(),
-            _channel: channel,
-            _window: window,
-        })
+        Ok(Upstream { call: self.clone(), chunks, _channel: channel, _window: window })
     }
 }
 
 /// The leader's response.
 struct Upstream {
     call: EtcdCall,
-    body: Body,
+    chunks: ResponseChunks,
     _channel: Channel,
     _window: Reservation,
 }
@@ -126,15 +116,7 @@ impl Upstream {
 
     /// Returns `None` only if the leader has ended the call without an error.
     async fn read_frame(&mut self) -> Result<Option<Bytes>> {
-        let frame = poll_fn(|task| Pin::new(&mut self.body).poll_frame(task)).await;
-        match frame.and_then(|frame| frame.ok()).ok_or(Error::TIMEOUT)?.into_data() {
-            Ok(bytes) => Ok(Some(bytes)),
-            Err(last) => {
-                let status = last.trailers_ref().and_then(Status::from_header_map);
-                let error = status.map_or(Error::TIMEOUT, from_status);
-                if error.code == 0 { Ok(None) } else { Err(error) }
-            }
-        }
+        self.chunks.next_chunk().await.map_err(stream_error)
     }
 }
 

@@ -3,9 +3,7 @@
 //! Messages go on undecoded, and come back as fast as the client reads them. The streams of one tenant from one host
 //! share connections, whose windows are large enough that a client that does not read holds up no other.
 
-use std::future::poll_fn;
 use std::net::IpAddr;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,18 +11,16 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, Request};
 use bytes::{Bytes, BytesMut};
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
-use hyper::body::Body as _;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use skerry_etcd::{Error, Result, TenantId};
 use skerry_net::admission::{GRPC_HEADER_BYTES, ReceivedMessage};
 use skerry_net::pool::{ConnectionPool, Pooled};
+use skerry_net::proxy::{ProxyError, ResponseChunks};
 use skerry_proto::types::StoreId;
 use tokio::sync::oneshot;
-use tonic::Status;
 use tonic::body::Body;
 use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::transport::Endpoint;
-use tower::ServiceExt as _;
 
 use super::call::{EtcdCall, MessageStream};
 use super::caller::REQUIRE_LEADER_HEADER;
@@ -127,18 +123,18 @@ impl EtcdCall {
             .map_ok(|bytes| stream::iter(ReceivedMessage { bytes, decoded_bytes: 0 }.framed()));
         let body = Body::new(axum::body::Body::from_stream(framed.try_flatten()));
         let request = self.relayed_request(leader, path, body);
-        let response =
-            channel.connection().clone().oneshot(request).await.or(Err(Error::REFUSED))?;
-        if let Some(status) = Status::from_header_map(response.headers()) {
-            return Err(from_status(status));
-        }
+        let chunks = match ResponseChunks::open(channel.connection().clone(), request).await {
+            Ok(chunks) => chunks,
+            Err(ProxyError::Upstream(status)) => return Err(from_status(status)),
+            // No message has been sent yet, so another attempt is safe.
+            Err(_) => return Err(Error::REFUSED),
+        };
         let call = self.clone();
-        let body = response.into_body();
         Ok(Relay {
             requests,
             responses: RelayedResponses {
                 call,
-                body,
+                chunks,
                 buffer: BytesMut::new(),
                 is_watch: path == WATCH_PATH,
                 remaining_bytes: 0,
@@ -158,7 +154,7 @@ impl Relay {
 
 struct RelayedResponses {
     call: EtcdCall,
-    body: Body,
+    chunks: ResponseChunks,
     buffer: BytesMut,
     is_watch: bool,
     /// What is missing of a watch response whose first parts were passed on.
@@ -210,16 +206,17 @@ impl RelayedResponses {
     /// Reads until the buffer has `length` bytes, or the call has ended well.
     async fn fill(&mut self, length: usize) -> Result<()> {
         while self.buffer.len() < length {
-            let frame = poll_fn(|task| Pin::new(&mut self.body).poll_frame(task)).await;
-            match frame.and_then(|frame| frame.ok()).ok_or(Error::TIMEOUT)?.into_data() {
-                Ok(bytes) => self.buffer.extend_from_slice(&bytes),
-                Err(last) => {
-                    let status = last.trailers_ref().and_then(Status::from_header_map);
-                    let error = status.map_or(Error::TIMEOUT, from_status);
-                    return if error.code == 0 { Ok(()) } else { Err(error) };
-                }
-            }
+            let Some(bytes) = self.chunks.next_chunk().await.map_err(stream_error)? else { break };
+            self.buffer.extend_from_slice(&bytes);
         }
         Ok(())
+    }
+}
+
+/// Returns the error for a client whose call has failed after the leader accepted it.
+pub(super) fn stream_error(error: ProxyError) -> Error {
+    match error {
+        ProxyError::Upstream(status) => from_status(status),
+        ProxyError::NotSent { .. } | ProxyError::OutcomeUnknown => Error::TIMEOUT,
     }
 }
