@@ -43,6 +43,7 @@ use prometheus::{HistogramOpts, HistogramVec};
 use skerry_base::config::ByteSize;
 use skerry_base::metrics::render;
 use skerry_base::time::{Clock as _, SystemClock, cores};
+use skerry_client::Client;
 use skerry_net::admission::{Admission, AdmittedCall, Budget};
 use skerry_net::{Peer, Security};
 use skerry_scheduler::config::SchedulerConfig;
@@ -51,9 +52,11 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use self::client_pool::ClientPool;
+use self::operations::Operation;
 use self::reply::{Refusal, Reply, Result};
 use self::request::{ParsedRequest, Route};
 use self::watch::{Subscriber, WatchService};
+use crate::response_budget::{Attempt, ResponseBudget};
 
 const BODY_BYTES_MAX: usize = 4 << 20;
 /// A stream keeps the buffer of its largest message, outside any budget. So larger requests are calls of their own.
@@ -223,31 +226,55 @@ async fn serve(
         return opened.map_err(|_| Refusal::unavailable("the watch has not opened in time"))?;
     }
 
-    let mut memory = call.response_memory();
-    let least = if matches!(route, Route::Scan(_)) { operations::PAGE_BYTES } else { 0 };
+    let for_small_reads = if body_bytes > STREAMED_BYTES_MAX { &by_calls } else { &on_streams };
+    run_operation(call, route, &operation, for_small_reads, &by_calls, deadline).await
+}
+
+/// Runs an operation with ever higher [`READ_LIMITS`] until its response fits. The reply keeps its memory.
+async fn run_operation(
+    call: &Arc<AdmittedCall>,
+    route: Route,
+    operation: &Operation,
+    for_small_reads: &Client,
+    for_large_reads: &Client,
+    deadline: Duration,
+) -> Result<Reply> {
+    let time_left = move || deadline.saturating_sub(SystemClock.monotonic());
+    let first_limit =
+        if matches!(route, Route::Scan(_)) { operations::PAGE_BYTES } else { READ_LIMITS[0] };
     let copies =
         if matches!(route, Route::Get(_)) { MEMORY_FACTOR_WITHOUT_JSON } else { MEMORY_FACTOR };
-    for limit in READ_LIMITS.into_iter().filter(|limit| *limit >= least) {
-        memory = reserve_with_timeout(left(), memory.resize(copies * limit)).await?;
-        let client =
-            if limit.max(body_bytes) > STREAMED_BYTES_MAX { &by_calls } else { &on_streams };
-        match operation.run(&client.with_deadline(left()), limit).await {
-            Err(Refusal::ReadLimitExceeded) => {}
-            reply => {
-                let mut reply = reply?;
-                if !reply.body.is_empty() {
-                    let _shrunk = memory.try_resize(reply.body.len());
-                    reply.body = call.track_outgoing(reply.body, memory);
-                }
-                return Ok(reply);
-            }
+    let bytes = copies * first_limit;
+    let memory = reserve_with_timeout(time_left(), call.response_memory().resize(bytes)).await?;
+
+    let attempts = ResponseBudget { memory, bytes, deadline }.run(move |budget| async move {
+        let limit = budget.bytes / copies;
+        let client = if limit > STREAMED_BYTES_MAX { for_large_reads } else { for_small_reads };
+        let reply = operation.run(&client.with_deadline(time_left()), limit).await;
+        if matches!(reply, Err(Refusal::ReadLimitExceeded))
+            && let Some(next_limit) = READ_LIMITS.into_iter().find(|next| *next > limit)
+        {
+            let refusal = Err(out_of_memory());
+            return (Attempt::NeedsMemory { bytes: copies * next_limit, refusal }, budget);
         }
+        (Attempt::Done(reply), budget)
+    });
+    let (reply, mut memory) = attempts.await;
+
+    let mut reply = reply?;
+    if !reply.body.is_empty() {
+        let _shrunk = memory.try_resize(reply.body.len());
+        reply.body = call.track_outgoing(reply.body, memory);
     }
-    Err(Refusal::ReadLimitExceeded)
+    Ok(reply)
 }
 
 /// Waits for a reservation.
 async fn reserve_with_timeout<T>(time: Duration, memory: impl Future<Output = T>) -> Result<T> {
-    let sentence = "this client's other requests and unread responses fill its share of memory";
-    timeout(time, memory).await.map_err(|_| Refusal::new(StatusCode::TOO_MANY_REQUESTS, sentence))
+    timeout(time, memory).await.map_err(|_| out_of_memory())
+}
+
+fn out_of_memory() -> Refusal {
+    let message = "this client's other requests and unread responses fill its share of memory";
+    Refusal::new(StatusCode::TOO_MANY_REQUESTS, message)
 }

@@ -2,13 +2,13 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
-use std::time::Duration;
 
-use skerry_base::time::{Clock as _, SystemClock};
 use skerry_net::admission::Reservation;
 use skerry_storage::storage::account::RequestAccount;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
+
+use crate::response_budget::{Attempt, ResponseBudget};
 
 /// A request may build twice `storage.response-size-max`, because pairs take more in memory than on the wire. A lower
 /// setting than this is not meant for writes, which build their locks.
@@ -18,17 +18,18 @@ const INLINE_BYTES_MAX: usize = 4 << 20;
 
 /// Returns the last attempt's response, with its memory. At the deadline that response is `ServerIsBusy`.
 pub(super) async fn run<F: Future>(
-    mut memory: Reservation,
+    memory: Reservation,
     reply_bytes_max: usize,
     decoded_bytes: usize,
     attempt: impl Fn() -> F,
 ) -> (F::Output, Reservation) {
     let blocks = decoded_bytes > INLINE_BYTES_MAX
         && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread;
-    let mut deadline = Duration::MAX;
-    loop {
-        let account =
-            RequestAccount::new(memory, 2 * reply_bytes_max.max(REPLY_BYTES_MIN), deadline);
+    let bytes_max = 2 * reply_bytes_max.max(REPLY_BYTES_MIN);
+    let attempt = &attempt;
+
+    let attempt_on_account = move |mut budget: ResponseBudget<Reservation>| async move {
+        let account = RequestAccount::new(budget.memory, bytes_max, budget.deadline);
         let mut work = pin!(attempt());
         let response = poll_fn(|task| {
             let mut poll = || account.enter(|| work.as_mut().poll(task));
@@ -36,25 +37,26 @@ pub(super) async fn run<F: Future>(
             if blocks { block_in_place(poll) } else { poll() }
         })
         .await;
-        let Some((bytes, end)) = account.retry_requirement() else {
-            return (response, account.into_reservation());
-        };
-        let held = account.into_reservation();
-        let patience = end.saturating_sub(SystemClock.monotonic());
-        let nothing = held.empty_reservation(held.resource_group());
-        // Boxed, so that the futures of all requests need no space for this rare step.
-        let response = Box::new(response);
-        let wait = Box::pin(tokio::time::timeout(patience, held.resize(bytes)));
-        match wait.await {
-            Ok(more) => (memory, deadline) = (more, end),
-            Err(_late) => return (*response, nothing),
+
+        let requirement = account.retry_requirement();
+        budget.memory = account.into_reservation();
+        match requirement {
+            None => (Attempt::Done(response), budget),
+            Some((bytes, deadline)) => {
+                budget.deadline = deadline;
+                (Attempt::NeedsMemory { bytes, refusal: response }, budget)
+            }
         }
-    }
+    };
+    ResponseBudget::new(memory, 0).run(attempt_on_account).await
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use futures_util::FutureExt as _;
+    use skerry_base::time::{Clock as _, SystemClock};
     use skerry_net::admission::{Budget, ResourceGroup};
     use skerry_storage::Error;
     use skerry_storage::storage::account;

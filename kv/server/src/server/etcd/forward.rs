@@ -33,6 +33,7 @@ use tonic::Streaming;
 use super::leaders::LeaderCache;
 use super::stores::StoreClients;
 use super::{STOPPED, from_status};
+use crate::response_budget::{Attempt, ReservedMemory, ResponseBudget};
 use crate::scheduler_client::etcd::EtcdTenants;
 
 /// The largest command, and the largest reply, on the stream that all tenants share.
@@ -68,26 +69,26 @@ impl Cluster for CommandForwarder {
         allowance: MemoryAllowance,
     ) -> BoxFuture<'_, Result<Response>> {
         Box::pin(async move {
-            let mut reply_bytes = expected_reply_bytes(&request);
-            let command = Bytes::from(Command { request: Some(request) }.encode_to_vec());
-            while allowance(reply_bytes) {
-                match self.attempt(tenant, command.clone(), reply_bytes).await {
-                    Err(error)
-                        if error == Error::RESPONSE_TOO_LARGE
-                            && reply_bytes < self.reply_bytes_max =>
-                    {
-                        reply_bytes = (GROWTH_FACTOR * reply_bytes).min(self.reply_bytes_max);
-                    }
-                    reply => {
-                        return Reply::decode(reply?)
-                            .ok()
-                            .and_then(|it| it.response)
-                            .ok_or(Error::TIMEOUT);
-                    }
-                }
+            let reply_bytes = expected_reply_bytes(&request);
+            if !allowance(reply_bytes) {
+                return Err(Error::RESPONSE_TOO_LARGE);
             }
-            Err(Error::RESPONSE_TOO_LARGE)
+
+            let command = Bytes::from(Command { request: Some(request) }.encode_to_vec());
+            let (reply, _memory) = ResponseBudget::new(CallerMemory(allowance), reply_bytes)
+                .run(|budget| self.attempt_within(tenant, command.clone(), budget))
+                .await;
+            Reply::decode(reply?).ok().and_then(|reply| reply.response).ok_or(Error::TIMEOUT)
         })
+    }
+}
+
+/// The memory that the caller allows for a reply. It grows at once or not at all: the caller does the waiting.
+struct CallerMemory(MemoryAllowance);
+
+impl ReservedMemory for CallerMemory {
+    fn grow_to(&mut self, bytes: usize) -> BoxFuture<'_, bool> {
+        Box::pin(std::future::ready((self.0)(bytes)))
     }
 }
 
@@ -106,6 +107,23 @@ impl CommandForwarder {
         reply_bytes_max: usize,
     ) -> CommandForwarder {
         CommandForwarder { tenants, leaders, reply_bytes_max, shared_streams: Mutex::default() }
+    }
+
+    /// Sends the command once, and asks for a larger budget if the leader has refused it for the size of its reply.
+    async fn attempt_within(
+        &self,
+        tenant: TenantId,
+        command: Bytes,
+        budget: ResponseBudget<CallerMemory>,
+    ) -> (Attempt<Result<Bytes>>, ResponseBudget<CallerMemory>) {
+        let reply = self.attempt(tenant, command, budget.bytes).await;
+        let is_too_large = reply.as_ref().is_err_and(|error| *error == Error::RESPONSE_TOO_LARGE);
+        if is_too_large && budget.bytes < self.reply_bytes_max {
+            let bytes = (GROWTH_FACTOR * budget.bytes).min(self.reply_bytes_max);
+            (Attempt::NeedsMemory { bytes, refusal: reply }, budget)
+        } else {
+            (Attempt::Done(reply), budget)
+        }
     }
 
     async fn attempt(&self, tenant: TenantId, command: Bytes, reply_bytes: usize) -> Result<Bytes> {

@@ -6,11 +6,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use skerry_base::time::{Clock as _, SystemClock};
 use skerry_etcd::host::MemoryAllowance;
 use skerry_etcd::{Error, Result};
 use skerry_net::admission::{Reservation, UNACCOUNTED_BYTES_MAX};
+
+use crate::response_budget::{Attempt, ReservedMemory, ResponseBudget};
 
 /// A command that has run short asks for this many times what it had built, so that it starts over only a few times.
 const GROWTH_FACTOR: usize = 4;
@@ -47,25 +51,41 @@ impl ResponseMemory {
         std::mem::replace(reserved, reserved.empty_reservation(reserved.resource_group()))
     }
 
-    /// Repeats `attempt` while it lacks memory that comes within `patience`.
+    /// Repeats `attempt` while it lacks memory that comes within `timeout`.
     pub(super) async fn run<T, F: Future<Output = Result<T>>>(
         self,
-        patience: Duration,
+        timeout: Duration,
         attempt: impl Fn(MemoryAllowance) -> F,
     ) -> Result<(T, Reservation)> {
-        let mut deadline = None;
-        loop {
-            match attempt(self.allowance()).await {
-                Err(error) if error == Error::RESPONSE_TOO_LARGE => {}
-                result => return Ok((result?, self.take())),
-            }
-            let wanted = self.0.lock().retry_bytes.take().ok_or(Error::RESPONSE_TOO_LARGE)?;
-            let now = SystemClock.monotonic();
-            let left = deadline.get_or_insert(now + patience).saturating_sub(now);
-            // Boxed, so that the futures of all requests need no space for this rare step.
-            let wait = Box::pin(tokio::time::timeout(left, self.reserve(wanted)));
-            wait.await.or(Err(Error::TOO_MANY_REQUESTS))?;
+        let attempts = ResponseBudget::new(self, 0).run(move |mut budget| {
+            attempt(budget.memory.allowance()).map(move |result| {
+                let Some(bytes) = budget.memory.take_retry_bytes(&result) else {
+                    return (Attempt::Done(result), budget);
+                };
+                // The timeout counts from the first shortage, so most commands read no clock.
+                budget.deadline = budget.deadline.min(SystemClock.monotonic() + timeout);
+                (Attempt::NeedsMemory { bytes, refusal: Err(Error::TOO_MANY_REQUESTS) }, budget)
+            })
+        });
+        let (result, memory) = attempts.await;
+        Ok((result?, memory.take()))
+    }
+
+    /// Returns the size for another attempt, if `result` has failed for lack of memory that a wait could bring.
+    fn take_retry_bytes<T>(&self, result: &Result<T>) -> Option<usize> {
+        match result {
+            Err(error) if *error == Error::RESPONSE_TOO_LARGE => self.0.lock().retry_bytes.take(),
+            _ => None,
         }
+    }
+}
+
+impl ReservedMemory for ResponseMemory {
+    fn grow_to(&mut self, bytes: usize) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            self.reserve(bytes).await;
+            true
+        })
     }
 }
 
@@ -88,7 +108,6 @@ impl State {
 mod tests {
     use std::pin::pin;
 
-    use futures_util::FutureExt as _;
     use skerry_net::admission::{Budget, ResourceGroup};
 
     use super::*;
