@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use skerry_net::authority::{ADMIN, Authority, CLIENT, CertDirectory, CertSubject, METRICS, NODE};
 use skerry_server::config::address::{
     host_of, is_loopback, normalize_address, normalize_scheduler_address,
@@ -216,8 +217,8 @@ pub(crate) fn client_examples(folder: &CertDirectory, scheduler: &str) -> String
 
 /// Escapes what has a meaning in the query of a URL, and leaves the rest of a path readable.
 fn escape_query_value(path: &str) -> String {
-    let escape = |text: String, it: char| text.replace(it, &format!("%{:02X}", u32::from(it)));
-    "%+&#;".chars().fold(path.to_string(), escape)
+    const RESERVED: &AsciiSet = &CONTROLS.add(b'%').add(b'+').add(b'&').add(b'#').add(b';');
+    utf8_percent_encode(path, RESERVED).to_string()
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@
 use std::ops::Range;
 
 use hyper::http::uri::Authority;
+use percent_encoding::percent_decode_str;
 
 use super::frames::{FrameHeader, PAYLOAD_BYTES_MAX, flag, kind};
 
@@ -52,11 +53,7 @@ pub(super) fn repair(header: FrameHeader, payload: &[u8]) -> Option<Vec<u8>> {
 }
 
 fn first_address(value: &str) -> Option<Authority> {
-    let mut value = value.to_string();
-    for (escape, symbol) in [("%2C", ","), ("%2F", "/"), ("%3A", ":"), ("%5B", "["), ("%5D", "]")] {
-        value = value.replace(escape, symbol);
-    }
-
+    let value = percent_decode_str(value).decode_utf8().ok()?;
     let bracketed = value.strip_prefix("#initially=[").and_then(|rest| rest.strip_suffix(']'));
     let first = bracketed.unwrap_or(&value).split([',', ';']).next()?;
     let without_scheme = first.split_once("://").map_or(first, |(_, rest)| rest);

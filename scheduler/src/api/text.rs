@@ -2,30 +2,12 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use skerry_base::hex::hex_digit;
+use percent_encoding::percent_decode_str;
 pub(super) use skerry_base::hex::{from_hex, to_hex};
 
 /// Decodes escapes such as `%7A`. A percent sign without two hex digits after it is kept as is.
 pub(super) fn percent_decode(text: &str) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((first, behind)) = rest.split_first() {
-        let escaped = match (first, behind) {
-            (b'%', [high, low, ..]) => hex_digit(*high).zip(hex_digit(*low)),
-            _ => None,
-        };
-        match escaped {
-            Some((high, low)) => {
-                bytes.push(high << 4 | low);
-                rest = &behind[2..];
-            }
-            None => {
-                bytes.push(*first);
-                rest = behind;
-            }
-        }
-    }
-    bytes
+    percent_decode_str(text).collect()
 }
 
 /// A size as PD writes it, in the largest unit that leaves at least 1, with up to three decimals: `1.816TiB`.

@@ -7,7 +7,8 @@ use std::time::Duration;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode};
 use bytes::Bytes;
-use skerry_base::hex::{from_hex, hex_digit};
+use percent_encoding::percent_decode_str;
+use skerry_base::hex::from_hex;
 use skerry_client::{Scan, Start, WatchOptions};
 use skerry_proto::codec::KeyMode::{self, Raw, Transactional};
 use skerry_proto::region::compare_ends;
@@ -160,15 +161,15 @@ fn parse_entity_tags(headers: &HeaderMap, name: &str) -> Result<Option<String>> 
 
 /// Unlike the usual decoders, this refuses a stray `%`, which would otherwise name an unintended key.
 fn percent_decode(text: &str) -> Result<Vec<u8>> {
-    let mut bytes = text.bytes();
-    let mut decoded = Vec::with_capacity(text.len());
-    while let Some(byte) = bytes.next() {
-        let mut half = || {
-            let stray = || Refusal::malformed("% needs two hexadecimal digits; % itself is %25");
-            bytes.next().and_then(hex_digit).ok_or_else(stray)
-        };
-        decoded.push(if byte == b'%' { half()? << 4 | half()? } else { byte });
+    for escape in text.split('%').skip(1) {
+        let digits = escape.as_bytes().get(..2);
+        if !digits.is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit)) {
+            return Err(Refusal::malformed("% needs two hexadecimal digits; % itself is %25"));
+        }
     }
+
+    let mut decoded = Vec::with_capacity(text.len());
+    decoded.extend(percent_decode_str(text));
     Ok(decoded)
 }
 
