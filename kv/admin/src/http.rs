@@ -1,13 +1,13 @@
-//! A minimal HTTP client for the scheduler's JSON API, with one connection per request.
-//!
-//! It speaks HTTP/1.0, where a response ends when the connection closes, so no client library is needed.
+//! A client for the scheduler's JSON API, with one connection per request.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use hyper::{Response, StatusCode};
 use serde::de::{self, DeserializeOwned};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
@@ -15,9 +15,9 @@ use skerry_net::{Connection, Dialer};
 use skerry_scheduler::api::paths::{self, KEYSPACES_PREFIX, PREFIX};
 use skerry_scheduler::api::requests::SplitRegionsBody;
 use skerry_scheduler::api::responses::{ErrorResponse, SplitOutcome, StoreInfo, StoreList};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::error::{Error, Result};
+use crate::http1::{self, HttpError};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// A query that has no answer after this time is also sent to the next scheduler.
@@ -143,15 +143,15 @@ impl HttpClient {
     /// Returns the whole response to a GET, with its head.
     ///
     /// Asks one scheduler after the other, without waiting long for one that is frozen or cut off from the leader.
-    pub async fn get_raw(&self, path: &str) -> Result<Vec<u8>> {
+    pub async fn get_raw(&self, path: &str) -> Result<Response<Bytes>> {
         let ask = async |(index, address): (usize, &str)| {
             let answer = async {
                 let connection = self.dialer.connect_http(address).await;
                 let connection =
                     connection.map_err(|error| Error::Unavailable(error.to_string()))?;
                 let answer = HttpClient::round_trip(connection, "GET", path, None).await?;
-                match answer.split(|byte| *byte == b' ').nth(1) {
-                    Some(b"503") => parse_response(&answer).map(|_| answer),
+                match answer.status() {
+                    StatusCode::SERVICE_UNAVAILABLE => parse_response(&answer).map(|_| answer),
                     _ => Ok(answer),
                 }
             };
@@ -188,30 +188,23 @@ impl HttpClient {
     }
 
     async fn round_trip(
-        mut connection: Connection,
+        connection: Connection,
         method: &str,
         path: &str,
         body: Option<&Value>,
-    ) -> Result<Vec<u8>> {
-        let body = body.map(Value::to_string).unwrap_or_default();
-        let length = body.len();
-        let request = format!(
-            "{method} {path} HTTP/1.0\r\nContent-Type: application/json\r\n\
-             Content-Length: {length}\r\n\r\n{body}"
-        );
-        let exchange = async {
-            connection.write_all(request.as_bytes()).await?;
-            let mut answer = Vec::new();
-            connection.read_to_end(&mut answer).await?;
-            std::io::Result::Ok(answer)
-        };
+    ) -> Result<Response<Bytes>> {
+        let exchange = http1::send(connection, method, path, body);
         // A change may take long, such as thousands of splits. A query does not, unless the scheduler hangs.
         let limit = if method == "GET" { QUERY_TIMEOUT } else { Duration::MAX };
-        let answer =
-            tokio::time::timeout(limit, exchange).await.unwrap_or(Err(ErrorKind::TimedOut.into()));
-        answer.map_err(|error| match error.kind() {
+        let answer = tokio::time::timeout(limit, exchange)
+            .await
+            .unwrap_or(Err(HttpError::Io(ErrorKind::TimedOut.into())));
+        answer.map_err(|error| match &error {
             // A store speaks HTTP/2 only.
-            ErrorKind::ConnectionReset => Error::NoScheduler,
+            HttpError::NotHttp => Error::NoScheduler,
+            HttpError::Io(cause) if cause.kind() == ErrorKind::ConnectionReset => {
+                Error::NoScheduler
+            }
             _ => Error::Unavailable(format!("the scheduler is not responding: {error}")),
         })
     }
@@ -233,12 +226,10 @@ fn unreachable_error(failures: &[String]) -> Error {
 }
 
 /// Returns the JSON body of a successful response, or the scheduler's error message.
-fn parse_response(answer: &[u8]) -> Result<Value> {
-    let text = String::from_utf8_lossy(answer);
-    let (head, body) = text.split_once("\r\n\r\n").ok_or(Error::NoScheduler)?;
-    let status: u16 =
-        head.split(' ').nth(1).and_then(|it| it.parse().ok()).ok_or(Error::NoScheduler)?;
-    let json = serde_json::from_str::<Value>(body);
+fn parse_response(response: &Response<Bytes>) -> Result<Value> {
+    let status = response.status().as_u16();
+    let body = String::from_utf8_lossy(response.body());
+    let json = serde_json::from_str::<Value>(&body);
     if status == 200 {
         return json.map_err(|_| Error::NoScheduler);
     }
@@ -269,12 +260,15 @@ mod tests {
 
     #[test]
     fn answers_are_json_or_a_reason() {
-        let good = parse_response(b"HTTP/1.0 200 OK\r\nContent-Length: 2\r\n\r\n[]").expect("good");
-        assert_eq!(good, Value::Array(vec![]));
-        let why = |answer: &[u8]| parse_response(answer).expect_err("refused").to_string();
-        assert_eq!(why(b"HTTP/1.0 400 Bad\r\n\r\n{\"error\": \"not so\"}"), "not so");
-        assert!(why(b"HTTP/1.0 502 Bad\r\n\r\nsorry").contains("502"));
-        assert!(why(b"what?").contains("no scheduler"));
-        assert!(why(b"HTTP/1.0 404 Not Found\r\n\r\n").contains("no scheduler"));
+        let parse = |status: u16, body: &'static str| {
+            parse_response(&Response::builder().status(status).body(Bytes::from(body)).unwrap())
+        };
+        assert_eq!(parse(200, "[]").unwrap(), Value::Array(vec![]));
+        assert!(
+            matches!(parse(400, r#"{"error": "no"}"#), Err(Error::Refused(why)) if why == "no")
+        );
+        assert!(matches!(parse(502, "sorry"), Err(Error::Unavailable(why)) if why.contains("502")));
+        assert!(matches!(parse(200, "what?"), Err(Error::NoScheduler)));
+        assert!(matches!(parse(404, ""), Err(Error::NoScheduler)));
     }
 }

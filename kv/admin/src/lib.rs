@@ -6,6 +6,7 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | `error` | why a call has failed |
+//! | `http1` | one HTTP request on a connection of its own |
 //! | `http` | the client of the scheduler's JSON interface |
 //! | `etcd` | the tenants of etcd's API, as an admin reaches them |
 //! | `cluster` | all of these as the interface that backups, restores and standbys use |
@@ -17,6 +18,7 @@ mod cluster;
 mod error;
 pub mod etcd;
 pub mod http;
+pub mod http1;
 pub mod service;
 pub mod worker;
 

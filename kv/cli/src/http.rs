@@ -1,9 +1,10 @@
 //! The scheduler's JSON interface and the stores' status pages, with the certificates of this process.
 
+use axum::http::{Response, StatusCode};
 pub use skerry_admin::http::{HttpClient, WithJson, decode_json};
+use skerry_admin::http1::{self, HttpError};
 use skerry_scheduler::api::paths;
 use skerry_scheduler::api::responses::MemberHealth;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::error::{Error, Result};
 use crate::security::dialer;
@@ -13,29 +14,31 @@ pub fn http_client(addresses: Vec<String>) -> HttpClient {
     HttpClient::new(addresses, dialer())
 }
 
-/// The body of a store's status page.
+/// Returns the body of a store's status page. It is empty if the port does not speak HTTP/1.
 pub async fn get_body(address: &str, path: &str) -> std::io::Result<String> {
-    Ok(get_response(address, path).await?.1)
+    match get_response(address, path).await {
+        Ok(response) => Ok(response.into_body()),
+        Err(HttpError::NotHttp) => Ok(String::new()),
+        Err(HttpError::Io(error)) => Err(error),
+    }
 }
 
 /// Like [`get_body`], but an error's body is an error.
 pub(crate) async fn get_ok_body(address: &str, path: &str) -> Result<String> {
-    let (head, body) = get_response(address, path).await?;
-    match head.split(' ').nth(1) {
-        Some("200") => Ok(body),
-        Some(status) => Err(Error(format!("HTTP {status}: {}", body.trim()))),
-        None => Err(Error("the response is not HTTP".to_string())),
+    let response = get_response(address, path).await?;
+    match response.status() {
+        StatusCode::OK => Ok(response.into_body()),
+        status => Err(Error(format!("HTTP {}: {}", status.as_u16(), response.body().trim()))),
     }
 }
 
-/// Returns the head and the body.
-async fn get_response(address: &str, path: &str) -> std::io::Result<(String, String)> {
-    let mut connection = dialer().connect_http(address).await?;
-    connection.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await?;
-    let mut answer = String::new();
-    connection.read_to_string(&mut answer).await?;
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap_or_default();
-    Ok((head.to_string(), body.to_string()))
+async fn get_response(
+    address: &str,
+    path: &str,
+) -> std::result::Result<Response<String>, HttpError> {
+    let connection = dialer().connect_http(address).await?;
+    let response = http1::send(connection, "GET", path, None).await?;
+    Ok(response.map(|body| String::from_utf8_lossy(&body).into_owned()))
 }
 
 /// Describes what is missing for a healthy group of `count` members, if anything.

@@ -21,6 +21,7 @@ use axum::extract::State;
 use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
+use bytes::Bytes;
 use clap::Args;
 use serde_json::{Value, json};
 use skerry_base::time::entropy;
@@ -106,9 +107,8 @@ async fn forward_request(State(proxy): State<Arc<Proxy>>, method: Method, uri: U
         );
     }
     let target = uri.query().map_or(path.to_string(), |query| format!("{path}?{query}"));
-    match proxy.http.get_raw(&target).await.map(|bytes| proxy.convert_response(&bytes)) {
-        Ok(Some(response)) => response,
-        Ok(None) => refusal(StatusCode::BAD_GATEWAY, "the scheduler's response is incomplete"),
+    match proxy.http.get_raw(&target).await {
+        Ok(response) => proxy.convert_response(response),
         Err(error) => refusal(StatusCode::BAD_GATEWAY, &error.to_string()),
     }
 }
@@ -129,19 +129,21 @@ fn is_web_ui_path(path: &str) -> bool {
 }
 
 impl Proxy {
-    fn convert_response(&self, bytes: &[u8]) -> Option<Response> {
-        let (head, body) = str::from_utf8(bytes).ok()?.split_once("\r\n\r\n")?;
-        let mut response = Response::builder()
-            .status(head.split(' ').nth(1)?)
-            .header(FLAGS_HEADER, &self.flags)
-            .header(header::CACHE_CONTROL, "no-store")
-            .header(header::REFERRER_POLICY, "no-referrer");
-        for (name, value) in head.lines().filter_map(|line| line.split_once(": ")) {
-            if FORWARDED_HEADERS.iter().any(|it| it.eq_ignore_ascii_case(name)) {
-                response = response.header(name, value);
+    fn convert_response(&self, upstream: Response<Bytes>) -> Response {
+        let (head, body) = upstream.into_parts();
+        let mut response = Response::new(body.into());
+        *response.status_mut() = head.status;
+
+        let headers = response.headers_mut();
+        headers.insert(FLAGS_HEADER, self.flags.clone());
+        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        headers.insert(header::REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
+        for name in FORWARDED_HEADERS {
+            if let Some(value) = head.headers.get(name) {
+                headers.insert(name, value.clone());
             }
         }
-        response.body(body.to_string().into()).ok()
+        response
     }
 }
 
