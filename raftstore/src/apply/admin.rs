@@ -37,7 +37,7 @@ pub(super) fn change_peers(
         return Err(Refusal::EpochNotMatch(vec![applier.region.clone()]));
     }
     match region::change_peers(&applier.region, request) {
-        Err(reason) => Err(Refusal::Admin(reason)),
+        Err(error) => Err(error.into()),
         Ok(region) => {
             planted!(ConfChangeTwice if !batch.is_empty(), let region = super::planted::count_again(region));
             planted!(JointLeftEarly if region::is_joint(&region), let region = super::planted::leave_joint(&region));
@@ -63,9 +63,7 @@ pub(super) fn split(
     if header.region_epoch.unwrap_or_default() != applier.region.epoch() {
         return Err(Refusal::EpochNotMatch(vec![applier.region.clone()]));
     }
-    if let Err(reason) = region::check_split(&applier.region, request) {
-        return Err(Refusal::Admin(reason));
-    }
+    region::check_split(&applier.region, request)?;
     // Stop lease reads first: once the split is visible, no read may be served under the old range.
     environment.read_delegates.invalidate(applier.region.region_id());
     let parent = applier.region.region_id();

@@ -14,7 +14,7 @@ use crate::message::effects::Effects;
 use crate::message::{BackgroundTask, SnapshotBuildTask, WorkerMessage};
 use crate::region::state::conf_state;
 use crate::shared::store_context::StoreContext;
-use crate::snapshot::{self, Activity, Side, SnapshotBuild, SnapshotId};
+use crate::snapshot::{self, Activity, BuildError, Side, SnapshotBuild, SnapshotId};
 
 pub struct SnapshotBuilder {
     environment: StoreContext,
@@ -58,16 +58,13 @@ impl SnapshotBuilder {
         &self,
         order: &mut SnapshotBuildTask,
         pause: &mut dyn FnMut(Duration),
-    ) -> Result<Option<RaftSnapshotData>, String> {
+    ) -> Result<Option<RaftSnapshotData>, BuildError> {
         let StoreContext { engine, snapshots, snapshot_rates, config, .. } = &self.environment;
         let (mut build, generating) = match order.progress.take() {
             Some(progress) => progress,
             None => {
                 let generating = snapshots.register(order.id, Activity::Generating);
-                (
-                    SnapshotBuild::new(config.snapshot_table_size.bytes()),
-                    generating.map_err(|busy| busy.to_string())?,
-                )
+                (SnapshotBuild::new(config.snapshot_table_size.bytes()), generating?)
             }
         };
         let mut limit = |bytes| {
@@ -80,7 +77,7 @@ impl SnapshotBuilder {
         let data = self.check_large_snapshot(order, build.bytes()).and_then(|()| {
             build
                 .step(snapshots.directory(), *id, &**view, region, &**engine, &mut limit)
-                .map_err(|error| error.to_string())
+                .map_err(BuildError::Store)
         });
         match data {
             Ok(Some(_)) => {}
@@ -98,7 +95,11 @@ impl SnapshotBuilder {
     }
 
     /// Checks before each step that a large snapshot is still of use, and that it fits on the disk.
-    fn check_large_snapshot(&self, order: &SnapshotBuildTask, written: u64) -> Result<(), String> {
+    fn check_large_snapshot(
+        &self,
+        order: &SnapshotBuildTask,
+        written: u64,
+    ) -> Result<(), BuildError> {
         let SnapshotBuildTask { id, region, .. } = order;
         let StoreContext { engine, snapshots, policies, published, store_id, .. } =
             &self.environment;
@@ -111,14 +112,14 @@ impl SnapshotBuilder {
             let needed = |it: &SnapshotId, side| {
                 side == Side::Receiver || it.region_id != id.region_id || it == id
             };
-            snapshots.gc(&needed).map_err(|error| error.to_string())?;
+            snapshots.gc(&needed)?;
         } else if let Some(range) = policies.published_range(region)
             && published.get(range).and_then(|(replica, _)| replica.leader) != Some(*store_id)
         {
-            return Err("this replica no longer leads".to_string());
+            return Err(BuildError::NotLeader);
         }
         let (start, end) = DataSpace::Reserved.range(&region.start_key, &region.end_key);
         let bytes = engine.table_size(ColumnFamily::Raw, &KeyRange { start, end });
-        snapshot::check_space(snapshots.directory(), bytes.map_err(|it| it.to_string())?, written)
+        Ok(snapshot::check_space(snapshots.directory(), bytes?, written)?)
     }
 }

@@ -31,7 +31,7 @@ use crate::config::RaftConfig;
 use crate::engine::log::LogOperation;
 use crate::engine::{KeyRange, View, WriteBatch};
 use crate::region::size::{FlowCounter, RegionSize, SizeEstimate};
-use crate::snapshot::{self, SnapshotId};
+use crate::snapshot::{self, BuildError, SnapshotId};
 
 pub(crate) mod context;
 pub(crate) mod credits;
@@ -77,7 +77,7 @@ pub enum WorkerMessage {
     SnapshotBuilt {
         region_id: RegionId,
         serial: PeerSerial,
-        built: std::result::Result<Box<eraftpb::Snapshot>, String>,
+        built: std::result::Result<Box<eraftpb::Snapshot>, BuildError>,
     },
     /// The accepted snapshot is now in the data engine.
     SnapshotInstalled { region_id: RegionId, serial: PeerSerial },

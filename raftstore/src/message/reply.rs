@@ -13,6 +13,8 @@ use bytes::Bytes;
 use skerry_proto::metapb;
 use skerry_proto::types::{PeerId, RegionId, StoreId};
 
+use crate::region::InvalidChange;
+
 /// How a request ended.
 #[derive(Debug)]
 pub enum Outcome<T> {
@@ -67,6 +69,12 @@ pub enum Refusal {
     /// The admin command is invalid in the region's current state.
     #[error("{0}")]
     Admin(String),
+}
+
+impl From<InvalidChange> for Refusal {
+    fn from(error: InvalidChange) -> Refusal {
+        Refusal::Admin(error.to_string())
+    }
 }
 
 /// Makes replies and counts those that were dropped.

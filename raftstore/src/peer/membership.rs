@@ -67,7 +67,7 @@ impl Peer {
         if self.raft_group.raft.has_pending_conf() {
             return Err(Refusal::Busy("another membership change is in progress"));
         }
-        let after = change_peers(self.region(), request).map_err(Refusal::Admin)?;
+        let after = change_peers(self.region(), request)?;
         let own = after.peer_by_id(self.peer.peer_id()).map(metapb::Peer::role);
         let votes = matches!(
             own,

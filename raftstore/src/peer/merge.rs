@@ -97,7 +97,7 @@ impl Peer {
             return Err(epoch_not_match(self.region()));
         }
         self.check_region_change_allowed()?;
-        check_merge(self.region(), target).map_err(Refusal::Admin)?;
+        check_merge(self.region(), target)?;
         self.check_policy_allows_merge(self.region())?;
         self.check_policy_allows_merge(target)?;
         let meta = self.environment.meta.lock();

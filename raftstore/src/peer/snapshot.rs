@@ -37,7 +37,7 @@ use crate::planted::planted;
 use crate::region::state::{
     conf_state, local_state, normal_state, put_region_state, region_gone_state,
 };
-use crate::snapshot::{Side, SnapshotId};
+use crate::snapshot::{BuildError, Side, SnapshotId};
 
 /// An accepted snapshot on its way into the data engine.
 #[derive(Debug)]
@@ -77,11 +77,11 @@ impl Peer {
     /// Handles the result of a snapshot build.
     pub fn on_snapshot_built(
         &mut self,
-        built: std::result::Result<Box<raft::eraftpb::Snapshot>, String>,
+        built: std::result::Result<Box<raft::eraftpb::Snapshot>, BuildError>,
     ) {
         if let Err(reason) = &built {
             warn!(self.environment.logger, "a snapshot could not be built";
-                "region" => self.region().id, "reason" => reason);
+                "region" => self.region().id, "reason" => %reason);
         }
         let is_there = built.is_ok();
         if let Ok(snapshot) = &built {

@@ -66,7 +66,7 @@ impl Peer {
             boundary::check(&split.split_key, region.bounds(), policy)
                 .map_err(|error| Refusal::Admin(error.to_string()))?;
         }
-        crate::region::check_split(region, request).map_err(Refusal::Admin)
+        crate::region::check_split(region, request).map_err(Refusal::from)
     }
 
     /// Adopts an applied split. Starts the children, except for those in `gone`, whose ranges are cleared.

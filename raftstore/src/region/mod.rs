@@ -14,8 +14,10 @@ use skerry_proto::raft_cmdpb::{BatchSplitRequest, ChangePeerRequest, ChangePeerV
 use skerry_proto::region::is_before_end;
 use skerry_proto::types::StoreId;
 
+pub use self::error::InvalidChange;
 use crate::planted::planted;
 
+mod error;
 pub mod policy;
 pub mod size;
 pub(crate) mod state;
@@ -39,22 +41,23 @@ pub fn has_sole_voter_on(region: &metapb::Region, store_id: StoreId) -> bool {
 }
 
 /// Validates a split request.
-pub fn check_split(region: &metapb::Region, request: &BatchSplitRequest) -> Result<(), String> {
+pub fn check_split(
+    region: &metapb::Region,
+    request: &BatchSplitRequest,
+) -> Result<(), InvalidChange> {
     if request.requests.is_empty() {
-        return Err("a split needs at least one key".to_string());
+        return Err(InvalidChange::NoSplitKey);
     }
     if is_joint(region) {
-        return Err("the region is in a joint configuration".to_string());
+        return Err(InvalidChange::Joint);
     }
     let mut previous = &region.start_key;
     for split in &request.requests {
         if split.split_key <= previous || !is_before_end(&split.split_key, &region.end_key) {
-            return Err("split keys must ascend strictly inside the region".to_string());
+            return Err(InvalidChange::SplitKeysOutOfOrder);
         }
         if split.new_peer_ids.len() != region.peers.len() || split.new_region_id == 0 {
-            return Err(
-                "a split needs a region id and as many peer ids as there are peers".to_string()
-            );
+            return Err(InvalidChange::MissingSplitIds);
         }
         previous = &split.split_key;
     }
@@ -96,12 +99,12 @@ pub fn precedes(left: &metapb::Region, right: &metapb::Region) -> bool {
 }
 
 /// Checks that two regions are neighbours, with replicas in the same roles on the same stores.
-pub fn check_merge(source: &metapb::Region, target: &metapb::Region) -> Result<(), String> {
+pub fn check_merge(source: &metapb::Region, target: &metapb::Region) -> Result<(), InvalidChange> {
     if source.id == target.id || !precedes(source, target) && !precedes(target, source) {
-        return Err("the regions are not neighbours".to_string());
+        return Err(InvalidChange::NotNeighbours);
     }
     if is_joint(source) || is_joint(target) {
-        return Err("a region is in a joint configuration".to_string());
+        return Err(InvalidChange::MergeWhileJoint);
     }
     let has_twin = |peer: &metapb::Peer| {
         target.peer_on_store(peer.store()).is_some_and(|twin| twin.role == peer.role)
@@ -109,7 +112,7 @@ pub fn check_merge(source: &metapb::Region, target: &metapb::Region) -> Result<(
     if source.peers.len() == target.peers.len() && source.peers.iter().all(has_twin) {
         Ok(())
     } else {
-        Err("the regions are not on the same stores".to_string())
+        Err(InvalidChange::DifferentStores)
     }
 }
 
@@ -144,11 +147,11 @@ pub fn are_changes_supported(request: &ChangePeerV2Request) -> bool {
 pub fn change_peers(
     region: &metapb::Region,
     request: &ChangePeerV2Request,
-) -> Result<metapb::Region, String> {
+) -> Result<metapb::Region, InvalidChange> {
     let mut after = region.clone();
     let moves = match &request.changes[..] {
         [] => leave_joint(&mut after)?,
-        _ if is_joint(region) => return Err("the region is in a joint configuration".to_string()),
+        _ if is_joint(region) => return Err(InvalidChange::Joint),
         [change] => {
             apply_peer_change(&mut after, change, false)?;
             1
@@ -157,13 +160,13 @@ pub fn change_peers(
             for (position, change) in changes.iter().enumerate() {
                 let id = |change: &ChangePeerRequest| change.peer.map(|peer| peer.store_id);
                 if changes[..position].iter().any(|earlier| id(earlier) == id(change)) {
-                    return Err("two changes for one store".to_string());
+                    return Err(InvalidChange::DuplicateStore);
                 }
                 apply_peer_change(&mut after, change, true)?;
             }
             if !is_joint(&after) {
                 // Raft would enter a joint configuration, but the region would not show it.
-                return Err("several changes at once must involve a voter".to_string());
+                return Err(InvalidChange::NoVoterChanged);
             }
             changes.len() as u64
         }
@@ -173,7 +176,7 @@ pub fn change_peers(
         .iter()
         .any(|peer| matches!(peer.role(), PeerRole::Voter | PeerRole::IncomingVoter))
     {
-        return Err("no voter would be left".to_string());
+        return Err(InvalidChange::NoVoterLeft);
     }
     let mut epoch = region.epoch();
     epoch.conf_ver += moves;
@@ -182,7 +185,7 @@ pub fn change_peers(
 }
 
 /// Leaves the joint configuration. Returns how many peers changed role.
-fn leave_joint(region: &mut metapb::Region) -> Result<u64, String> {
+fn leave_joint(region: &mut metapb::Region) -> Result<u64, InvalidChange> {
     let mut moves = 0;
     for peer in &mut region.peers {
         let role = match peer.role() {
@@ -193,22 +196,18 @@ fn leave_joint(region: &mut metapb::Region) -> Result<u64, String> {
         moves += u64::from(role != peer.role());
         peer.set_role(role);
     }
-    if moves == 0 {
-        Err("the region is not in a joint configuration".to_string())
-    } else {
-        Ok(moves)
-    }
+    if moves == 0 { Err(InvalidChange::NotJoint) } else { Ok(moves) }
 }
 
 fn apply_peer_change(
     region: &mut metapb::Region,
     change: &ChangePeerRequest,
     joint: bool,
-) -> Result<(), String> {
-    let peer = change.peer.ok_or("a change names no peer")?;
+) -> Result<(), InvalidChange> {
+    let peer = change.peer.ok_or(InvalidChange::NoPeer)?;
     let found = region.peers.iter().position(|other| other.store_id == peer.store_id);
     if found.is_some_and(|position| region.peers[position].id != peer.id) {
-        return Err(format!("{} has another replica of the region", peer.store()));
+        return Err(InvalidChange::StoreHasReplica(peer.store()));
     }
     let role = found.map(|position| region.peers[position].role());
     let voter = if joint { PeerRole::IncomingVoter } else { PeerRole::Voter };
@@ -221,15 +220,13 @@ fn apply_peer_change(
             set_peer_role(region, found, learner)
         }
         (ConfChangeType::RemoveNode, Some(PeerRole::Voter)) if joint => {
-            return Err(
-                "a voter must be demoted to learner before a joint change removes it".to_string()
-            );
+            return Err(InvalidChange::VoterNotDemoted);
         }
         (ConfChangeType::RemoveNode, Some(_)) => {
             region.peers.remove(found.expect("it has a role"));
         }
-        (_, None) => return Err(format!("{peer} is not there")),
-        (_, Some(_)) => return Err(format!("{peer} is that already")),
+        (_, None) => return Err(InvalidChange::PeerNotFound(peer)),
+        (_, Some(_)) => return Err(InvalidChange::RoleUnchanged(peer)),
     }
     Ok(())
 }

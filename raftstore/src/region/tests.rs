@@ -92,7 +92,10 @@ fn change(kind: ConfChangeType, id: u64, store_id: u64) -> ChangePeerRequest {
     ChangePeerRequest { change_type: kind.into(), peer }
 }
 
-fn changed(region: &metapb::Region, changes: &[ChangePeerRequest]) -> Result<String, String> {
+fn changed(
+    region: &metapb::Region,
+    changes: &[ChangePeerRequest],
+) -> Result<String, InvalidChange> {
     let request = ChangePeerV2Request { changes: changes.to_vec() };
     change_peers(region, &request).map(|region| format!("{region:#}"))
 }
@@ -136,6 +139,6 @@ fn changes_without_sense_are_refused() {
     for changes in
         [&[change(RemoveNode, 11, 1)][..], &[demote], &[demote, change(AddLearnerNode, 14, 4)]]
     {
-        assert!(changed(&alone, changes).is_err(), "no voter would be left: {changes:?}");
+        assert_eq!(changed(&alone, changes), Err(InvalidChange::NoVoterLeft), "{changes:?}");
     }
 }

@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io::{ErrorKind, Read, Write};
 use std::path::Path;
 
+use super::InsufficientSpace;
 use crate::engine::disk::DiskStats;
 use crate::engine::files::{self, temporary_path};
 use crate::{Error, Result};
@@ -21,17 +22,15 @@ pub(crate) fn check_space(
     directory: &Path,
     bytes: u64,
     written: u64,
-) -> std::result::Result<(), String> {
+) -> std::result::Result<(), InsufficientSpace> {
     if bytes < CHECKED_BYTES_MIN {
         return Ok(());
     }
     let needed = bytes.saturating_add(bytes.saturating_sub(written));
     match DiskStats::for_path(directory) {
-        Ok(DiskStats { free, .. }) if free < needed => Err(format!(
-            "it needs {} MiB of disk space, and {} MiB are free",
-            needed >> 20,
-            free >> 20
-        )),
+        Ok(DiskStats { free, .. }) if free < needed => {
+            Err(InsufficientSpace { needed_mib: needed >> 20, free_mib: free >> 20 })
+        }
         _ => Ok(()),
     }
 }

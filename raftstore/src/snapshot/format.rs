@@ -24,6 +24,7 @@ use prost::Message as _;
 use skerry_proto::metapb;
 use skerry_proto::raft_serverpb::{RaftSnapshotData, SnapshotCfFile, SnapshotMeta};
 
+use super::error::InvalidSnapshot;
 use super::{Side, SnapshotId, disk};
 use crate::engine::files::temporary_path;
 use crate::engine::keys::DataSpace;
@@ -62,13 +63,19 @@ impl TableMeta {
     }
 
     /// Checks a file's size and checksum against this entry.
-    pub(super) fn verify(&self, size: u64, checksum: u32) -> std::result::Result<(), String> {
+    pub(super) fn verify(
+        &self,
+        size: u64,
+        checksum: u32,
+    ) -> std::result::Result<(), InvalidSnapshot> {
         if size != self.size {
-            return Err(format!("it has {size} bytes of {}", self.size));
+            return Err(InvalidSnapshot::TableSize { found: size, expected: self.size });
         }
         if checksum != self.checksum {
-            let expected = self.checksum;
-            return Err(format!("its checksum is {checksum:08x} instead of {expected:08x}"));
+            return Err(InvalidSnapshot::TableChecksum {
+                found: checksum,
+                expected: self.checksum,
+            });
         }
         Ok(())
     }
@@ -173,38 +180,34 @@ pub(super) fn build_meta(region: &metapb::Region, tables: &[TableMeta]) -> RaftS
 pub(super) fn validate_meta(
     id: SnapshotId,
     data: &RaftSnapshotData,
-) -> std::result::Result<Vec<TableMeta>, String> {
+) -> std::result::Result<Vec<TableMeta>, InvalidSnapshot> {
     if data.version != VERSION {
-        return Err(format!(
-            "it has format version {}, but this build supports {VERSION}",
-            data.version
-        ));
+        return Err(InvalidSnapshot::Version { found: data.version, supported: VERSION });
     }
     let region_id = data.region.as_ref().map(|region| region.id);
     if region_id != Some(id.region_id) {
-        return Err(format!("it is for region {region_id:?} instead of {}", id.region_id));
+        return Err(InvalidSnapshot::Region { found: region_id, expected: id.region_id });
     }
     let lines = data.meta.as_ref().map(|meta| &meta.cf_files[..]).unwrap_or_default();
     let mut tables: Vec<TableMeta> = Vec::with_capacity(lines.len());
     let mut total = 0_u64;
     for line in lines {
-        let (family, number) = parse_part_name(&line.cf).ok_or_else(|| {
-            format!("it has a file for {:?}, which is not part of a region", line.cf)
-        })?;
+        let (family, number) = parse_part_name(&line.cf)
+            .ok_or_else(|| InvalidSnapshot::UnknownPart(line.cf.clone()))?;
         if line.size == 0 {
-            return Err(format!("its file of {} is empty", line.cf));
+            return Err(InvalidSnapshot::EmptyPart(line.cf.clone()));
         }
-        total = total.checked_add(line.size).ok_or("its total size overflows")?;
+        total = total.checked_add(line.size).ok_or(InvalidSnapshot::SizeOverflow)?;
         tables.push(TableMeta { family, number, size: line.size, checksum: line.checksum });
     }
     if total != data.file_size {
-        return Err(format!("its files have {total} bytes instead of {}", data.file_size));
+        return Err(InvalidSnapshot::TotalSize { found: total, expected: data.file_size });
     }
     let place = |table: &TableMeta| {
         (ColumnFamily::DATA.iter().position(|family| *family == table.family), table.number)
     };
     if !tables.is_sorted_by(|one, next| place(one) < place(next)) {
-        return Err("its files do not ascend".to_string());
+        return Err(InvalidSnapshot::Unsorted);
     }
     Ok(tables)
 }
@@ -217,12 +220,13 @@ pub(super) fn encode_meta(data: &RaftSnapshotData) -> Vec<u8> {
     bytes
 }
 
-fn decode_meta(bytes: &[u8]) -> std::result::Result<RaftSnapshotData, String> {
-    let (data, checksum) = bytes.split_last_chunk::<CRC_BYTES>().ok_or("it ends early")?;
+fn decode_meta(bytes: &[u8]) -> std::result::Result<RaftSnapshotData, InvalidSnapshot> {
+    let (data, checksum) =
+        bytes.split_last_chunk::<CRC_BYTES>().ok_or(InvalidSnapshot::ListTruncated)?;
     if crc32fast::hash(data) != u32::from_le_bytes(*checksum) {
-        return Err("its checksum is wrong".to_string());
+        return Err(InvalidSnapshot::ListChecksum);
     }
-    RaftSnapshotData::decode(data).map_err(|error| error.to_string())
+    Ok(RaftSnapshotData::decode(data)?)
 }
 
 /// A snapshot whose file list exists. Its tables have not necessarily been verified.
@@ -361,8 +365,8 @@ pub(super) fn list_files(directory: &Path) -> Result<Vec<(String, (SnapshotId, S
 }
 
 /// The error for a corrupt local file.
-pub(super) fn corrupted(path: &Path, reason: String) -> Error {
-    Error::Corrupted { what: path.display().to_string(), reason }
+pub(super) fn corrupted(path: &Path, reason: impl ToString) -> Error {
+    Error::Corrupted { what: path.display().to_string(), reason: reason.to_string() }
 }
 
 #[cfg(test)]
@@ -433,23 +437,28 @@ mod tests {
     fn a_list_that_is_not_acceptable_is_refused_with_its_reason() {
         assert!(validate_meta(ID, &good()).is_ok());
         type Change = fn(&mut RaftSnapshotData);
-        let changes: [(Change, &str); 10] = [
-            (|data| data.version = 1, "format version 1"),
-            (|data| data.region = None, "for region None"),
-            (|data| data.region.get_or_insert_default().id = 8, "for region Some(8)"),
-            (|data| data.meta = None, "0 bytes instead of 43"),
-            (|data| data.file_size += 1, "43 bytes instead of 44"),
-            (|data| lines(data)[2].cf = "raft".to_string(), "\"raft\", which is not part"),
-            (|data| lines(data).swap(0, 1), "do not ascend"),
-            (|data| lines(data)[4].cf = "raw".to_string(), "do not ascend"),
-            (|data| lines(data)[4].size = 0, "its file of raw_2 is empty"),
-            (|data| lines(data)[4].size = u64::MAX, "size overflows"),
+        let changes: [(Change, InvalidSnapshot); 10] = [
+            (|data| data.version = 1, InvalidSnapshot::Version { found: 1, supported: VERSION }),
+            (|data| data.region = None, InvalidSnapshot::Region { found: None, expected: 7 }),
+            (
+                |data| data.region.get_or_insert_default().id = 8,
+                InvalidSnapshot::Region { found: Some(8), expected: 7 },
+            ),
+            (|data| data.meta = None, InvalidSnapshot::TotalSize { found: 0, expected: 43 }),
+            (|data| data.file_size += 1, InvalidSnapshot::TotalSize { found: 43, expected: 44 }),
+            (
+                |data| lines(data)[2].cf = "raft".to_string(),
+                InvalidSnapshot::UnknownPart("raft".into()),
+            ),
+            (|data| lines(data).swap(0, 1), InvalidSnapshot::Unsorted),
+            (|data| lines(data)[4].cf = "raw".to_string(), InvalidSnapshot::Unsorted),
+            (|data| lines(data)[4].size = 0, InvalidSnapshot::EmptyPart("raw_2".into())),
+            (|data| lines(data)[4].size = u64::MAX, InvalidSnapshot::SizeOverflow),
         ];
         for (change, reason) in changes {
             let mut data = good();
             change(&mut data);
-            let refusal = validate_meta(ID, &data).expect_err(reason);
-            assert!(refusal.contains(reason), "{refusal:?} should say {reason:?}");
+            assert_eq!(validate_meta(ID, &data), Err(reason));
         }
         let mut data = good();
         data.file_size -= lines(&mut data).remove(1).size;

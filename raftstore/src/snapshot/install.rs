@@ -41,7 +41,7 @@ pub fn install_step(
     match step.checked_sub(1).map(|position| continuations.get(position)) {
         None => replace(&stored, region, engine)?,
         Some(Some(table)) => append(&stored, table, region, engine)?,
-        Some(None) => return Err(format::corrupted(&stored.meta_path(), "it has changed".into())),
+        Some(None) => return Err(format::corrupted(&stored.meta_path(), "it has changed")),
     }
     Ok(step == continuations.len())
 }

@@ -41,6 +41,7 @@ use std::fmt;
 
 pub use self::build::{SnapshotBuild, build};
 pub(crate) use self::disk::check_space;
+pub use self::error::{BuildError, InsufficientSpace};
 pub use self::format::VERSION;
 pub use self::install::{install, install_step};
 pub use self::message::{copy_for_message, from_message, is_snapshot};
@@ -52,6 +53,7 @@ pub use self::transfer::{CHUNK_BYTES_MAX, SnapshotReader, SnapshotWriter, copy};
 
 mod build;
 mod disk;
+mod error;
 pub(crate) mod format;
 mod install;
 mod message;

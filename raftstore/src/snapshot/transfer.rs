@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use skerry_proto::raft_serverpb::RaftSnapshotData;
 
+use super::error::InvalidSnapshot;
 use super::format::{self, StoredSnapshot, TableMeta};
 use super::{Side, SnapshotId, disk};
 use crate::planted::planted;
@@ -48,7 +49,7 @@ impl Progress {
     }
 
     /// Checks that the transferred bytes are exactly `table`.
-    fn verify(self, table: &TableMeta) -> std::result::Result<(), String> {
+    fn verify(self, table: &TableMeta) -> std::result::Result<(), InvalidSnapshot> {
         table.verify(self.bytes, self.hasher.finalize())
     }
 }
@@ -188,7 +189,7 @@ impl SnapshotWriter {
                 continue;
             }
             let compared = progress.verify(&table);
-            planted!(SnapshotUnchecked, let compared = Ok(()));
+            planted!(SnapshotUnchecked, let compared = Ok::<(), InvalidSnapshot>(()));
             compared.map_err(|reason| refused(file_name(&path), reason))?;
             disk::sync(&path, &file)?;
             self.position += 1;
@@ -251,8 +252,8 @@ pub fn copy(from: &Path, to: &Path, id: SnapshotId, data: &RaftSnapshotData) -> 
     incoming.finish()
 }
 
-fn refused(what: String, reason: String) -> Error {
-    Error::SnapshotRefused { what, reason }
+fn refused(what: String, reason: impl ToString) -> Error {
+    Error::SnapshotRefused { what, reason: reason.to_string() }
 }
 
 /// Omits the directory, which means nothing to the other store.

@@ -204,8 +204,8 @@ impl RaftWorker {
             WorkerMessage::SnapshotBuilt { region_id, serial, built } => {
                 let peer =
                     self.visit_peer(region_id, effects).filter(|peer| peer.serial() == serial);
-                for peer in peer {
-                    peer.on_snapshot_built(built.clone());
+                if let Some(peer) = peer {
+                    peer.on_snapshot_built(built);
                 }
             }
             WorkerMessage::SnapshotInstalled { region_id, serial } => {

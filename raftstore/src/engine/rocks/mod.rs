@@ -141,9 +141,7 @@ impl RocksEngine {
     /// replay, and stops background work. No writes may follow. The files close when the last reference is dropped. If
     /// views remain after `timeout`, does nothing and returns an error naming the threads that took them.
     pub fn close(&self, timeout: Duration) -> Result<()> {
-        self.open_views
-            .wait_until_empty(timeout)
-            .map_err(|reason| Error::Engine { operation: "closing the data engine", reason })?;
+        self.open_views.wait_until_empty(timeout)?;
         self.sync()?;
         let handles = ColumnFamily::ALL.map(|family| family_handle(&self.database, family));
         let handles: Vec<_> = handles.into_iter().chain(self.blob_sizes(blobs::FAMILY)).collect();

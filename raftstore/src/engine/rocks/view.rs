@@ -327,7 +327,7 @@ impl OpenViews {
     }
 
     /// Waits until no view is held. After `timeout`, returns an error naming the threads that took the remaining ones.
-    pub(super) fn wait_until_empty(&self, timeout: Duration) -> std::result::Result<(), String> {
+    pub(super) fn wait_until_empty(&self, timeout: Duration) -> Result<()> {
         let mut tickets = self.registry.lock();
         tickets.is_awaited = true;
         self.empty.wait_while_for(&mut tickets, |tickets| !tickets.held.is_empty(), timeout);
@@ -340,7 +340,8 @@ impl OpenViews {
         }
         let names: Vec<String> =
             counts.iter().map(|(thread, count)| format!("{count} by thread {thread}")).collect();
-        Err(format!("views are still held after {timeout:?}: {}", names.join(", ")))
+        let reason = format!("views are still held after {timeout:?}: {}", names.join(", "));
+        Err(Error::Engine { operation: "closing the data engine", reason })
     }
 
     fn register(&self) -> u64 {
