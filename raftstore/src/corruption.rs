@@ -1,7 +1,7 @@
 //! Ends the process when its store meets corrupted data, and gives the program a chance to restart instead.
 //!
 //! Corruption cannot be repaired in place: an engine that has met it may refuse all writes. So a program that can heal
-//! sets an *alarm*, which notes the error and starts the program anew (`kv/cli/src/heal.rs`).
+//! sets an *alarm*, which notes the error and starts the program anew (`kv/admin/src/store/healing.rs`).
 //!
 //! **Invariant.** Only the store's own engines and threads raise the alarm. A scheduler in the same process has engines
 //! too, and giving up the store's replicas would not repair those. Checked by `only_a_watched_thread_raises_the_alarm`.
@@ -11,12 +11,9 @@ use std::sync::OnceLock;
 
 use skerry_base::time::fatal;
 
-use crate::Error;
+use crate::{Corruption, Error};
 
-/// In the text of the error of a replica that has what its region's leader has lost. It must never be given up.
-pub const DIVERGED: &str = "its leader lacks committed entries";
-
-type Alarm = Box<dyn Fn(&Error) + Send + Sync>;
+type Alarm = Box<dyn Fn(&Corruption) + Send + Sync>;
 
 static ALARM: OnceLock<Alarm> = OnceLock::new();
 
@@ -26,14 +23,14 @@ thread_local! {
 }
 
 /// Sets the alarm of this process. It returns only if it has failed. Only the first call has effect.
-pub fn set_alarm(alarm: impl Fn(&Error) + Send + Sync + 'static) {
+pub fn set_alarm(alarm: impl Fn(&Corruption) + Send + Sync + 'static) {
     let _ = ALARM.set(Box::new(alarm));
 }
 
 /// Calls the alarm, if there is one and the store's `error` is corruption.
 pub fn raise_alarm(error: &Error) {
-    if let (Error::Corrupted { .. }, Some(alarm)) = (error, ALARM.get()) {
-        alarm(error);
+    if let (Error::Corrupted(corruption), Some(alarm)) = (error, ALARM.get()) {
+        alarm(corruption);
     }
 }
 
@@ -54,13 +51,11 @@ mod tests {
     use skerry_base::time::stderr_of_fatal_test;
 
     use super::*;
+    use crate::CorruptionKind;
 
     fn meet_corruption() {
         set_alarm(|_| fatal("the alarm is raised"));
-        exit_on_error(&Error::Corrupted {
-            what: "a table".into(),
-            reason: "a bit has flipped".into(),
-        });
+        exit_on_error(&Error::corrupted(CorruptionKind::Record, "a value", "a bit has flipped"));
     }
 
     #[test]
@@ -82,7 +77,8 @@ mod tests {
             stderr_of_fatal_test("corruption::tests::fails_on_a_watched_thread").contains("alarm")
         );
         assert!(
-            stderr_of_fatal_test("corruption::tests::fails_on_another_thread").contains("a table")
+            stderr_of_fatal_test("corruption::tests::fails_on_another_thread")
+                .contains("corruption=record")
         );
     }
 }

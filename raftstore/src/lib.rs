@@ -34,4 +34,4 @@ pub mod shared;
 pub mod snapshot;
 pub mod store;
 
-pub use error::{Error, Result};
+pub use error::{Corruption, CorruptionKind, Error, Result};

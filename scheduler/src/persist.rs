@@ -68,6 +68,7 @@ use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::keyspacepb::KeyspaceMeta;
 use skerry_proto::metapb::{Cluster, Region, Store};
 use skerry_proto::types::{ClusterId, RegionId, StoreId, Ts};
+use skerry_raftstore::CorruptionKind;
 use skerry_raftstore::Error as EngineError;
 use skerry_raftstore::engine::{
     ColumnFamily, Durability, Engine, KeyRange, View, WriteBatch, format, keys,
@@ -399,9 +400,12 @@ fn decode(key: &[u8], value: &[u8]) -> Result<Change> {
         }
         _ => None,
     };
-    Ok(change.ok_or_else(|| EngineError::Corrupted {
-        what: format!("scheduler row {}", key.escape_ascii()),
-        reason: "neither key nor value is known to this version of the program".to_string(),
+    Ok(change.ok_or_else(|| {
+        EngineError::corrupted(
+            CorruptionKind::Record,
+            format!("scheduler row {}", key.escape_ascii()),
+            "neither key nor value is known to this version of the program",
+        )
     })?)
 }
 
@@ -567,7 +571,7 @@ mod tests {
     }
 
     #[test]
-    fn corrupted_rows_are_refused_by_name() {
+    fn corrupted_rows_are_refused() {
         let rows: [(&[u8], &[u8]); 6] = [
             (b"ci", &[0; 8]),
             (b"cr", b"[]"),
@@ -583,7 +587,7 @@ mod tests {
             engine.write(batch, Durability::Synced).expect("write");
             let refused =
                 Storage::new(engine).load().expect_err("this row is corrupted").to_string();
-            assert!(refused.contains(&key.escape_ascii().to_string()), "{refused}");
+            assert!(refused.contains("[corruption=record]"), "{refused}");
         }
     }
 }

@@ -1,5 +1,5 @@
 //! The admin's client of a running cluster. It gives `skerry-backup` its sockets, clock and threads, for the command
-//! line and for an embedded cluster alike.
+//! line and for an embedded cluster alike. It also has the procedures in which a server acts as its own admin.
 //!
 //! Layers, from the bottom:
 //!
@@ -11,6 +11,7 @@
 //! | `etcd` | the tenants of etcd's API, as an admin reaches them |
 //! | `cluster` | all of these as the interface that backups, restores and standbys use |
 //! | `service`, `worker` | run the backup schedule in a scheduler; run its jobs in a store |
+//! | `store` | heals a store, lets it rejoin, and coordinates its restarts |
 //!
 //! What it does not do: it decides nothing about backups, so that the simulator can run every decision.
 
@@ -20,6 +21,7 @@ pub mod etcd;
 pub mod http;
 pub mod http1;
 pub mod service;
+pub mod store;
 pub mod worker;
 
 pub use cluster::{AdminClient, open_location, open_or_create_location};

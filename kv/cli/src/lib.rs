@@ -25,7 +25,6 @@
 //! | `http` | the client of the scheduler's JSON interface |
 //! | `load_client` | the client as benchmarks and demos use it |
 //! | `supervisor` | the server processes of benchmarks and demos |
-//! | `heal` | runs a store, and replaces its corrupted data |
 //! | `kubernetes` | the zone of a Kubernetes node |
 //! | `lifecycle` | a store under a supervisor: probes, and one restart at a time |
 //! | `recover` | asks the stores for what a lost scheduler knew |
@@ -66,7 +65,6 @@ mod duration_flags;
 pub mod error;
 mod etcd_port;
 mod flags;
-mod heal;
 pub mod http;
 mod kubernetes;
 mod lifecycle;

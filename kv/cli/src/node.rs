@@ -121,7 +121,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             let start = lifecycle.start_store(&mut config, wanted, &directory, ports, &mut signals);
             let Some(node) = start.await? else { return Ok(()) };
             announce(&config, node.store_id(), data, &arguments.common, &ready_file)?;
-            lifecycle.serve(node, &config, &mut signals).await
+            lifecycle.serve(node, &config, &security.dialer(), &mut signals).await
         };
         let result = served.await;
         signals.or_force_exit(beside.stop(true)).await;

@@ -117,7 +117,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
         print_stdout(&format!(
             "Ready: store {id} at {address}, status {scheme}://{status}{etcd}\n"
         ));
-        lifecycle.serve(node, &config, &mut signals).await
+        lifecycle.serve(node, &config, &security.dialer(), &mut signals).await
     })
 }
 

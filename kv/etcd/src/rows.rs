@@ -27,6 +27,7 @@ use skerry_proto::etcdpb::Lease;
 use skerry_proto::etcdserverpb::{
     AlarmMember, AlarmType, DeleteRangeRequest, KeyValue, PutRequest,
 };
+use skerry_raftstore::CorruptionKind;
 use skerry_raftstore::engine::empty_ranges::{ScanTarget, SkippingCursor};
 use skerry_raftstore::engine::keys::DataSpace;
 use skerry_raftstore::engine::{ColumnFamily, Cursor as _, KeyRange, View, WriteBatch, cache_only};
@@ -518,8 +519,12 @@ impl TenantRows {
     }
 
     pub(crate) fn corrupted(&self, reason: String) -> Error {
-        skerry_raftstore::Error::Corrupted { what: format!("a row of {}", self.tenant), reason }
-            .into()
+        skerry_raftstore::Error::corrupted(
+            CorruptionKind::Record,
+            format!("a row of {}", self.tenant),
+            reason,
+        )
+        .into()
     }
 
     /// Counts a row of this size against the limits on a request's work.

@@ -12,7 +12,7 @@ use skerry_proto::raft_cmdpb::{ColumnFamily, RaftCmdRequest, Request, admin_requ
 use super::Region;
 use crate::engine::KEYS_END;
 use crate::region::are_changes_supported;
-use crate::{Error, Result};
+use crate::{CorruptionKind, Error, Result};
 
 /// Decodes entry `index`. Fails unless this version understands all of it.
 pub(super) fn decode(region: &Region, index: u64, data: &Bytes) -> Result<RaftCmdRequest> {
@@ -33,7 +33,11 @@ pub(super) fn decode(region: &Region, index: u64, data: &Bytes) -> Result<RaftCm
 
 /// Returns the error for an entry that this replica cannot apply.
 pub(super) fn corrupted(region: &Region, index: u64, reason: impl ToString) -> Error {
-    Error::Corrupted { what: entry_name(region, index), reason: reason.to_string() }
+    Error::corrupted(
+        CorruptionKind::RaftLog { region_id: region.id },
+        entry_name(region, index),
+        reason.to_string(),
+    )
 }
 
 fn entry_name(region: &Region, index: u64) -> String {

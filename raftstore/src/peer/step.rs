@@ -24,11 +24,10 @@ use slog::debug;
 
 use super::Peer;
 use super::full_disk::SpaceReport;
-use crate::corruption::DIVERGED;
 use crate::message::effects::Effects;
-use crate::region::state::corrupted;
+use crate::region::state::corrupted_log;
 use crate::shared::store_context::StoreCounters;
-use crate::{Error, Result};
+use crate::{CorruptionKind, Error, Result};
 
 /// The most sender addresses to remember. A region has far fewer members.
 const CACHED_PEERS_MAX: usize = 32;
@@ -226,14 +225,15 @@ impl Peer {
         // Of a truncated entry, only an upper bound of its term is known.
         let known = index.max(log.first_index() - 1);
         match log.term(known) {
-            Ok(own) if term > own || term < own && known == index => Err(Error::Corrupted {
-                what: format!("region {}", self.region_id().get()),
-                reason: format!(
-                    "{DIVERGED}: entry {index} is of term {term} there. Another node was probably started from an old \
-                     copy of its data directory, and this one may have the only copy of acknowledged writes. See \
-                     \"Old copies\" in docs/operate/recovery.md"
+            Ok(own) if term > own || term < own && known == index => Err(Error::corrupted(
+                CorruptionKind::Diverged { region_id: self.region_id().get() },
+                format!("region {}", self.region_id().get()),
+                format!(
+                    "its leader lacks committed entries: entry {index} is of term {term} there. Another node was \
+                     probably started from an old copy of its data directory, and this one may have the only copy of \
+                     acknowledged writes. See \"Old copies\" in docs/operate/recovery.md"
                 ),
-            }),
+            )),
             _ => Ok(()),
         }
     }
@@ -251,7 +251,8 @@ impl Peer {
             let reason = format!(
                 "it has lost acknowledged entries: it ends with {last}, the leader knows that it had {commit}"
             );
-            return Err(corrupted(self.region_id(), reason));
+            let kind = CorruptionKind::LostEntries { region_id: self.region_id().get() };
+            return Err(corrupted_log(kind, self.region_id(), &reason));
         }
         // From any sender but the current leader, such an index proves no loss. Raft would panic on it.
         Ok(commit <= last)

@@ -18,7 +18,7 @@ use skerry_proto::types::RegionId;
 use skerry_proto::{eraftpb, mergepb};
 
 use crate::engine::{ColumnFamily, Engine, WriteBatch, keys};
-use crate::{Error, Result};
+use crate::{CorruptionKind, Error, Result};
 
 /// A new region's log starts after this index.
 pub(crate) const INITIAL_INDEX: u64 = 5;
@@ -92,9 +92,8 @@ pub(crate) fn region_state(
     region_id: RegionId,
 ) -> Result<Option<RegionLocalState>> {
     let stored = engine.get(ColumnFamily::Raft, &keys::region_state(region_id.get()))?;
-    stored.map(RegionLocalState::decode).transpose().map_err(|error| Error::Corrupted {
-        what: format!("the state of {region_id}"),
-        reason: error.to_string(),
+    stored.map(RegionLocalState::decode).transpose().map_err(|error| {
+        Error::corrupted(CorruptionKind::Record, format!("the state of {region_id}"), error)
     })
 }
 
@@ -150,10 +149,15 @@ pub(crate) fn conf_state(region: &metapb::Region) -> ConfState {
 
 /// The error for a corrupt raft log.
 pub(crate) fn corrupted(region_id: RegionId, reason: String) -> Error {
+    corrupted_log(CorruptionKind::RaftLog { region_id: region_id.get() }, region_id, &reason)
+}
+
+/// The error for a corrupt raft log, with a kind that the caller chooses.
+pub(crate) fn corrupted_log(kind: CorruptionKind, region_id: RegionId, reason: &str) -> Error {
     let reason = format!(
         "{reason}; put its current files back, or move the data directory aside and let it join anew"
     );
-    Error::Corrupted { what: format!("the raft log of {region_id}"), reason }
+    Error::corrupted(kind, format!("the raft log of {region_id}"), reason)
 }
 
 /// Converts a request to raft's configuration change.

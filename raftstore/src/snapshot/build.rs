@@ -8,9 +8,9 @@ use skerry_proto::raft_serverpb::RaftSnapshotData;
 use super::disk::{self, FileOperation};
 use super::format::{self, RESERVED_PART, StoredSnapshot, TableMeta};
 use super::{Side, SnapshotId};
-use crate::Result;
 use crate::engine::files::temporary_path;
 use crate::engine::{ColumnFamily, Cursor, Engine, KeyRange, View};
+use crate::{Error, Result};
 
 /// Bytes between calls to the rate limiter. Small enough to keep each pause short.
 const PROGRESS_BYTES: u64 = 64 << 10;
@@ -138,7 +138,7 @@ impl TableSource<'_> {
         let (size, checksum) = disk::size_and_checksum(&temporary)?;
         if size != written {
             let reason = format!("{written} bytes were written and {size} are there");
-            return Err(format::corrupted(&temporary, reason));
+            return Err(Error::corrupted_file(&temporary, reason));
         }
         disk::rename_to_final(path)?;
         Ok((size, checksum))

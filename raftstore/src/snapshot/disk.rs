@@ -112,8 +112,7 @@ pub(super) fn size_and_checksum(path: &Path) -> Result<(u64, u32)> {
 /// Converts an I/O error. A missing file counts as corruption, since the caller expected it to exist.
 pub(super) fn io_error(path: &Path, error: std::io::Error) -> Error {
     if error.kind() == ErrorKind::NotFound {
-        let what = path.display().to_string();
-        return Error::Corrupted { what, reason: "it is missing".to_string() };
+        return Error::corrupted_file(path, "it is missing");
     }
     Error::engine("a snapshot file", path, error)
 }

@@ -253,13 +253,13 @@ impl StoredSnapshot {
             other => other.map_err(|error| disk::io_error(&path, error))?,
         };
         let read = decode_meta(&bytes).and_then(|data| Ok((validate_meta(id, &data)?, data)));
-        let (tables, data) = read.map_err(|reason| corrupted(&path, reason))?;
+        let (tables, data) = read.map_err(|reason| Error::corrupted_file(&path, reason))?;
         Ok(Some(StoredSnapshot { directory: directory.to_path_buf(), side, id, data, tables }))
     }
 
     /// Like [`StoredSnapshot::find`], but a missing list is an error.
     pub(super) fn open(directory: &Path, side: Side, id: SnapshotId) -> Result<StoredSnapshot> {
-        let missing = || corrupted(&meta_path(directory, side, id), "it is missing".to_string());
+        let missing = || Error::corrupted_file(&meta_path(directory, side, id), "it is missing");
         StoredSnapshot::find(directory, side, id)?.ok_or_else(missing)
     }
 
@@ -297,7 +297,7 @@ impl StoredSnapshot {
     pub(super) fn verify_table(&self, table: &TableMeta) -> Result<()> {
         let path = self.path(table);
         let (size, checksum) = disk::size_and_checksum(&path)?;
-        table.verify(size, checksum).map_err(|reason| corrupted(&path, reason))
+        table.verify(size, checksum).map_err(|reason| Error::corrupted_file(&path, reason))
     }
 
     pub(super) fn path(&self, table: &TableMeta) -> PathBuf {
@@ -362,11 +362,6 @@ pub(super) fn list_files(directory: &Path) -> Result<Vec<(String, (SnapshotId, S
     }
     found.sort();
     Ok(found)
-}
-
-/// The error for a corrupt local file.
-pub(super) fn corrupted(path: &Path, reason: impl ToString) -> Error {
-    Error::Corrupted { what: path.display().to_string(), reason: reason.to_string() }
 }
 
 #[cfg(test)]

@@ -6,10 +6,10 @@ use skerry_proto::metapb;
 
 use super::format::{self, StoredSnapshot, TableMeta};
 use super::{Side, SnapshotId};
-use crate::Result;
 use crate::engine::keys::DataSpace;
 use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
 use crate::planted::planted;
+use crate::{Error, Result};
 
 /// Durably replaces all data of `region` with the received snapshot `id`. Keys outside the region and the snapshot's
 /// files are untouched. Each table is verified before it is loaded. Safe to repeat after an error or crash, which
@@ -41,7 +41,7 @@ pub fn install_step(
     match step.checked_sub(1).map(|position| continuations.get(position)) {
         None => replace(&stored, region, engine)?,
         Some(Some(table)) => append(&stored, table, region, engine)?,
-        Some(None) => return Err(format::corrupted(&stored.meta_path(), "it has changed")),
+        Some(None) => return Err(Error::corrupted_file(&stored.meta_path(), "it has changed")),
     }
     Ok(step == continuations.len())
 }
@@ -73,7 +73,7 @@ fn replace(stored: &StoredSnapshot, region: &metapb::Region, engine: &dyn Engine
             built_for.bounds(),
             region.bounds()
         );
-        return Err(format::corrupted(&stored.meta_path(), reason));
+        return Err(Error::corrupted_file(&stored.meta_path(), reason));
     }
     let verified = stored.verify();
     planted!(SnapshotUnchecked, let verified = Ok(()));

@@ -86,7 +86,7 @@ impl SnapshotReader {
         let chunk = reading.next(table.size)?;
         if reading.progress.bytes == table.size {
             let TableReader { path, progress, .. } = reading;
-            progress.verify(table).map_err(|reason| format::corrupted(&path, reason))?;
+            progress.verify(table).map_err(|reason| Error::corrupted_file(&path, reason))?;
             self.position += 1;
         } else {
             self.reading = Some(reading);
@@ -108,7 +108,7 @@ impl TableReader {
         let mut chunk = vec![0; length];
         self.file.read_exact(&mut chunk).map_err(|error| match error.kind() {
             ErrorKind::UnexpectedEof => {
-                format::corrupted(&self.path, format!("it has less than {size} bytes"))
+                Error::corrupted_file(&self.path, format!("it has less than {size} bytes"))
             }
             _ => disk::io_error(&self.path, error),
         })?;

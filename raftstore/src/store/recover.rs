@@ -25,7 +25,7 @@ use crate::planted::planted;
 use crate::region::state::hard_state;
 use crate::shared::store_context::StoreContext;
 use crate::snapshot::{Side, SnapshotId};
-use crate::{Error, Result};
+use crate::{CorruptionKind, Error, Result};
 
 const RAFT: ColumnFamily = ColumnFamily::Raft;
 
@@ -89,9 +89,8 @@ pub(super) fn region_states(engine: &dyn Engine) -> Result<Vec<RegionLocalState>
     let mut is_valid = cursor.seek_to_first()?;
     while is_valid {
         let state = RegionLocalState::decode(cursor.value());
-        states.push(state.map_err(|error| Error::Corrupted {
-            what: "the state of a region".to_string(),
-            reason: error.to_string(),
+        states.push(state.map_err(|error| {
+            Error::corrupted(CorruptionKind::Record, "the state of a region", error)
         })?);
         is_valid = cursor.next()?;
     }
@@ -104,9 +103,12 @@ fn new_peer(
     merge: Option<mergepb::Step>,
 ) -> Result<NewPeer> {
     let own = region.peer_on_store(environment.store_id).copied();
-    let peer = own.ok_or_else(|| Error::Corrupted {
-        what: format!("the state of {}", region.region_id()),
-        reason: format!("{region} has no replica on {}", environment.store_id),
+    let peer = own.ok_or_else(|| {
+        Error::corrupted(
+            CorruptionKind::Record,
+            format!("the state of {}", region.region_id()),
+            format!("{region} has no replica on {}", environment.store_id),
+        )
     })?;
     planted!(FreezeForgotten, let merge = None);
     Ok(NewPeer {
@@ -149,9 +151,12 @@ fn reinstall_snapshot(environment: &StoreContext, region: &metapb::Region) -> Re
 fn restore_raft_state(environment: &StoreContext, region_id: RegionId, index: u64) -> Result<()> {
     let copy = environment.engine.get(RAFT, &keys::snapshot_raft_state(region_id.get()))?;
     let Some(copy) = copy else { return Ok(()) };
-    let copy = RaftLocalState::decode(copy).map_err(|error| Error::Corrupted {
-        what: format!("the raft state of {region_id}'s snapshot"),
-        reason: error.to_string(),
+    let copy = RaftLocalState::decode(copy).map_err(|error| {
+        Error::corrupted(
+            CorruptionKind::Record,
+            format!("the raft state of {region_id}'s snapshot"),
+            error,
+        )
     })?;
     let stored = environment.log.state(region_id.get())?;
     let replaced = match &stored {
@@ -185,9 +190,8 @@ pub(crate) fn stored_apply_state(
     region_id: RegionId,
 ) -> Result<(RaftApplyState, u64)> {
     let stored = environment.engine.get(RAFT, &keys::apply_state(region_id.get()))?;
-    let missing = |reason: &str| Error::Corrupted {
-        what: format!("the apply state of {region_id}"),
-        reason: reason.to_string(),
+    let missing = |reason: &str| {
+        Error::corrupted(CorruptionKind::Record, format!("the apply state of {region_id}"), reason)
     };
     let stored = stored.ok_or_else(|| missing("it is missing"))?;
     let state = RaftApplyState::decode(stored).map_err(|error| missing(&error.to_string()))?;

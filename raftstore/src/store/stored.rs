@@ -20,7 +20,7 @@ use crate::message::RegionView;
 use crate::region::state::hard_state;
 use crate::shared::replica_table::{Operations, ReplicaTable};
 use crate::shared::store_context::StoreContext;
-use crate::{Error, Result};
+use crate::{CorruptionKind, Error, Result};
 
 /// One replica at one moment.
 pub struct StoredReplica {
@@ -100,8 +100,7 @@ fn read<T: Message + Default>(
     key: &[u8],
 ) -> Result<Option<T>> {
     let decoded = view.get(ColumnFamily::Raft, key)?.map(T::decode).transpose();
-    decoded.map_err(|error| Error::Corrupted {
-        what: format!("the state of {region_id}"),
-        reason: error.to_string(),
+    decoded.map_err(|error| {
+        Error::corrupted(CorruptionKind::Record, format!("the state of {region_id}"), error)
     })
 }

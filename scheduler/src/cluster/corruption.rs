@@ -16,6 +16,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use skerry_proto::metapb::{Region, RegionEpoch};
 use skerry_proto::types::{PeerId, RegionId, StoreId};
+use skerry_raftstore::CorruptionKind;
 use skerry_raftstore::region::is_joint;
 
 use super::store_lifecycle::{store_changes, to_offline};
@@ -39,6 +40,8 @@ pub struct ReleaseRequest {
     pub address: String,
     /// What is corrupted, without any key of a user.
     pub what: String,
+    /// Shown to operators. Stores of version 0.1.0 do not send it.
+    pub kind: Option<CorruptionKind>,
     /// `None` for all.
     pub replicas: Option<Vec<CorruptedReplica>>,
 }
@@ -96,7 +99,7 @@ pub enum HealingState {
 /// `store at 10.0.0.1:20160 has given up 2 replicas, because table 000012.sst is corrupted`.
 impl fmt::Display for CorruptionReport {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ReleaseRequest { address, what, replicas, .. } = &self.request;
+        let ReleaseRequest { address, what, kind, replicas, .. } = &self.request;
         let state = match (&self.state, replicas.as_deref()) {
             (HealingState::Waiting(_), _) => "is healing".to_string(),
             (HealingState::Stuck(_), _) => "cannot run".to_string(),
@@ -107,7 +110,11 @@ impl fmt::Display for CorruptionReport {
                 format!("has given up {} replicas", several.len())
             }
         };
-        write!(formatter, "store at {address} {state}, because {what} is corrupted")
+        write!(formatter, "store at {address} {state}, because {what} is corrupted")?;
+        if let Some(kind) = kind {
+            write!(formatter, " [{kind}]")?;
+        }
+        Ok(())
     }
 }
 

@@ -12,6 +12,7 @@
 use prost::Message as _;
 use skerry_proto::memberpb::{HelloMessage, MemberIdentity};
 use skerry_proto::metapb::{Peer, Region};
+use skerry_raftstore::CorruptionKind;
 use skerry_raftstore::Error as EngineError;
 use skerry_raftstore::engine::log::LogEngine;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
@@ -33,9 +34,8 @@ const ID_MARGIN: u64 = 1 << 32;
 pub fn read(engine: &dyn Engine) -> Result<Option<MemberIdentity>> {
     let identity =
         engine.get(ColumnFamily::Raft, IDENTITY_KEY)?.map(MemberIdentity::decode).transpose();
-    Ok(identity.map_err(|error| EngineError::Corrupted {
-        what: "the member's identity".to_string(),
-        reason: error.to_string(),
+    Ok(identity.map_err(|error| {
+        EngineError::corrupted(CorruptionKind::Record, "the member's identity", error)
     })?)
 }
 

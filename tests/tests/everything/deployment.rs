@@ -27,7 +27,7 @@ pub(crate) const NODES: usize = 5;
 pub(crate) const BUDGET_MIB: u64 = 512;
 /// For any step that moves a node's data.
 pub(crate) const REPAIR_SECONDS: f64 = 300.0;
-pub(crate) const MET_CORRUPTION: &str = "has met corrupted data";
+pub(crate) const MET_CORRUPTION: &str = "healing-started";
 /// Sizes and intervals are small, so that regions are many, and logs and garbage reach their limits within minutes.
 /// Timeouts are the defaults.
 const CONFIGURATION: &str = r#"

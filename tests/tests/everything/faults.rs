@@ -291,7 +291,7 @@ fn flip_bits(scene: &mut Scene) {
         assert!(is_met, "no flipped bit is found");
         // The documents count from the first read.
         scene.began = now();
-        scene.must_be_named(0.0, &[&format!("{} ", machine.store_address()), "is corrupted"]);
+        scene.must_be_named(0.0, &[&format!("{} ", machine.store_address()), "[corruption="]);
     });
     // No read meets a bit in deleted data, but a compaction would, amid a later fault.
     for (file, place, byte) in flipped.into_iter().rev() {

@@ -84,7 +84,7 @@ fn a_snapshot_with_a_flipped_bit_is_sent_again() {
     until("the newcomer has everything", || ledger.verify_at_store(&cluster, 2));
     let said = cluster.store(sender).log();
     assert!(said.contains("a snapshot was not sent; raft will try again"), "{said}");
-    assert!(said.contains("is corrupted"), "{said}");
+    assert!(said.contains("[corruption=file "), "{said}");
     ledger.assert_no_lost_writes(cluster.address());
     cluster.stop();
 }

@@ -115,9 +115,9 @@ fn a_raft_log_corrupted_at_rest_is_refused_by_the_name_of_its_file() {
         let Fate::Refused(ended) = scenario.fate() else { panic!("{kind:?} is served") };
         if path == &log[0] {
             // The store cannot know the name of a missing file.
-            ended.assert_refused(&["the raft log of r", "is corrupted"])
+            ended.assert_refused(&["[corruption=raft-log "])
         } else {
-            ended.assert_refused(&["is corrupted", &corrupted.name(), "from a copy"])
+            ended.assert_refused(&["[corruption=file ", &corrupted.name()])
         }
         corrupted.undo();
     }
@@ -137,7 +137,7 @@ fn tables_corrupted_at_rest_are_found_when_they_are_read() {
             let corrupted = corrupt(&table, kind);
             match scenario.fate() {
                 Fate::Refused(ended) => {
-                    ended.assert_failed(&["is corrupted", &corrupted.name()]);
+                    ended.assert_failed(&["[corruption=table ", &corrupted.name()]);
                     scenario.assert_kept();
                 }
                 // Corruption in entries that are never read again is harmless.
@@ -167,9 +167,7 @@ fn a_raft_log_corrupted_after_a_crash_is_refused_or_its_end_was_torn() {
             match scenario.fate() {
                 Fate::Refused(ended) => {
                     println!("{kind:?} of {}: {:?}", corrupted.name(), ended.error_messages());
-                    let named = ["raft log of r", "has lost acknowledged entries", "is corrupted"];
-                    let is_named = named.iter().any(|words| ended.stderr.contains(words));
-                    assert!(is_named, "{ended:#?}");
+                    assert!(ended.stderr.contains("[corruption="), "{ended:#?}");
                 }
                 Fate::Serves => println!("{kind:?} of {}: serves", corrupted.name()),
             }

@@ -11,7 +11,6 @@ use skerry_proto::kvrpcpb::UnsafeDestroyRangeRequest;
 use skerry_raftstore::config::RocksConfig;
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine as _, KeyRange, WriteBatch};
-use skerry_server::tasks::scrub::OUTVOTED_PREFIX;
 use skerry_tests::client;
 use skerry_tests::cluster::{Cluster, Placement, get_pd_json, split_evenly};
 use skerry_tests::corruption::largest_file;
@@ -105,7 +104,7 @@ fn the_background_check_finds_a_broken_table_and_only_its_replicas_are_replaced(
     let table = scenario.uncached_table();
     let watch = Stopwatch::start();
     flip(&table);
-    scenario.until_said("gave up corrupted replicas");
+    scenario.until_said("healing-dropped-replicas");
     scenario.until_whole();
     println!("whole again after {:?}", watch.elapsed());
 
@@ -184,11 +183,9 @@ fn a_replica_that_differs_from_both_others_is_replaced() {
     scenario.cluster.store(VICTIM).stop();
     falsify(&scenario.cluster.store(VICTIM).directory().join("data"));
     scenario.cluster.store(VICTIM).start();
-    scenario.until_said("gave up corrupted replicas");
+    scenario.until_said("healing-dropped-replicas");
     scenario.until_whole();
-    assert!(
-        scenario.cluster.store(VICTIM).log().contains("differs from that of the other replicas")
-    );
+    assert!(scenario.cluster.store(VICTIM).log().contains("[corruption=outvoted "));
     scenario.cluster.stop();
 }
 
@@ -199,7 +196,8 @@ fn an_outvoted_replica_that_cannot_be_given_up_does_not_run_again() {
     let region = Placement::fetch(cluster.address()).regions[0].id;
     let note = cluster.store(0).directory().join("DAMAGED");
     cluster.store(0).stop();
-    fs::write(&note, format!("{OUTVOTED_PREFIX}{region} is corrupted")).expect("a note");
+    // The marker is in the format of version 0.1.0.
+    fs::write(&note, format!("the replica of region {region} is corrupted")).expect("a note");
     for _ in 0..2 {
         cluster
             .store(0)
@@ -208,6 +206,24 @@ fn an_outvoted_replica_that_cannot_be_given_up_does_not_run_again() {
             .assert_failed(&["has no other replica"]);
         assert!(note.exists());
     }
+}
+
+#[test]
+fn an_unknown_kind_of_corruption_stops_the_store_and_deletes_nothing() {
+    let scenario = Scenario::begin();
+    let id = scenario.cluster.store_id(VICTIM);
+    let store = scenario.cluster.store(VICTIM);
+    let marker = store.directory().join("DAMAGED");
+    let content = concat!("corrupted\t", r#"{"kind":"of-a-later-version","message":"text"}"#);
+    store.stop();
+    fs::write(&marker, content).expect("a marker");
+
+    store.try_start().expect_err("it is refused").assert_refused(&["[corruption=unknown]"]);
+    assert_eq!(fs::read_to_string(&marker).expect("it is kept"), content);
+
+    fs::remove_file(marker).expect("it is kept");
+    store.start();
+    assert_eq!(scenario.cluster.store_id(VICTIM), id);
 }
 
 #[test]
@@ -267,12 +283,12 @@ fn nothing_is_given_up_while_the_region_cannot_do_without_it() {
     scenario.cluster.store(0).kill();
     flip(&table);
     let ended = until("the store gives up", || scenario.cluster.store(VICTIM).take_exit());
-    ended.assert_failed(&["is corrupted", "not given up"]);
+    ended.assert_failed(&["[corruption=table "]);
     assert!(table.exists());
 
     scenario.cluster.store(0).start();
     scenario.cluster.store(VICTIM).start();
-    scenario.until_said("gave up corrupted replicas");
+    scenario.until_said("healing-dropped-replicas");
     scenario.until_whole();
     scenario.cluster.stop();
 }
@@ -290,7 +306,7 @@ async fn a_missing_volume_and_a_destroyed_range_are_not_taken_for_corruption() {
         .store(VICTIM)
         .try_start()
         .expect_err("it is refused")
-        .assert_refused(&["is missing"]);
+        .assert_refused(&["[corruption=file name=data]"]);
     let note = scenario.cluster.store(VICTIM).directory().join("DAMAGED");
     fs::write(&note, "a table is corrupted").expect("a note");
     scenario
@@ -298,7 +314,7 @@ async fn a_missing_volume_and_a_destroyed_range_are_not_taken_for_corruption() {
         .store(VICTIM)
         .try_start()
         .expect_err("a note changes nothing")
-        .assert_refused(&["is missing"]);
+        .assert_refused(&["[corruption=file name=data]"]);
     fs::remove_file(note).expect("it is kept");
     fs::rename(&aside, &data).expect("a rename");
 
@@ -318,7 +334,7 @@ async fn a_missing_volume_and_a_destroyed_range_are_not_taken_for_corruption() {
     let answer = store.unsafe_destroy_range(request).await.expect("it is served").into_inner();
     assert_eq!(answer.error, "");
     scenario.until_said("not compared: 1,");
-    assert!(!scenario.cluster.store(VICTIM).log().contains("corrupted"));
+    assert!(!scenario.cluster.store(VICTIM).log().contains("[corruption="));
     assert_eq!(scenario.cluster.try_store_id(VICTIM), id);
     scenario.cluster.stop();
 }

@@ -1,17 +1,17 @@
-//! Finds out which replicas of a stopped store are affected by corruption, and deletes them. `kv/cli/src/heal.rs`
-//! first has them removed from their regions.
+//! Finds out which replicas of a stopped store are affected by corruption, and deletes them. Healing
+//! (`kv/admin/src/store/healing.rs`) first has them removed from their regions.
 //!
 //! Two kinds of corruption have known limits: a table that can be dropped, and a replica that the others have outvoted.
 //! Any other may have cost any replica a vote or an entry, so it concerns the whole store.
 
 use skerry_proto::metapb::Region;
 use skerry_proto::types::StoreId;
+use skerry_raftstore::CorruptionKind;
 use skerry_raftstore::engine::rocks::CorruptedTable;
 use skerry_raftstore::store::repair;
 
 use super::engines::StoreEngines;
 use crate::error::Result;
-use crate::tasks::scrub::OUTVOTED_PREFIX;
 
 /// Corruption that leaves the rest of the store intact.
 pub struct LocalCorruption {
@@ -23,31 +23,32 @@ pub struct LocalCorruption {
 }
 
 impl StoreEngines {
-    /// Finds the corruption that an error's `text` describes. Returns `None` if it concerns the whole store.
-    pub fn locate_corruption(&self, text: &str) -> Result<Option<LocalCorruption>> {
-        let outvoted = text
-            .strip_prefix(OUTVOTED_PREFIX)
-            .and_then(|rest| rest.split(' ').next()?.parse::<u64>().ok());
-        if let Some(id) = outvoted {
-            let regions = repair::affected_regions(&*self.engine, |region| region.id == id)?;
-            return Ok(Some(LocalCorruption {
-                description: format!("{OUTVOTED_PREFIX}{id}"),
-                regions,
-                table: None,
-            }));
+    /// Finds the replicas that corruption of this kind affects. Returns `None` if it concerns the whole store.
+    pub fn locate_corruption(&self, kind: &CorruptionKind) -> Result<Option<LocalCorruption>> {
+        match kind {
+            CorruptionKind::Outvoted { region_id } => {
+                let regions =
+                    repair::affected_regions(&*self.engine, |region| region.id == *region_id)?;
+                let description = format!("the replica of region {region_id}");
+                Ok(Some(LocalCorruption { description, regions, table: None }))
+            }
+            CorruptionKind::Table { path } => {
+                let Some(table) = self.engine.corrupted_table(path)? else { return Ok(None) };
+                let regions =
+                    repair::affected_regions(&*self.engine, |region| table.overlaps(region))?;
+                let description = format!("table {}", table.name());
+                Ok(Some(LocalCorruption { description, regions, table: Some(table) }))
+            }
+            _ => Ok(None),
         }
-        let Some(table) = self.engine.corrupted_table(text)? else { return Ok(None) };
-        let regions = repair::affected_regions(&*self.engine, |region| table.overlaps(region))?;
-        Ok(Some(LocalCorruption {
-            description: format!("table {}", table.name()),
-            regions,
-            table: Some(table),
-        }))
     }
 
-    /// Whether the corruption that `text` describes was in a table that has been dropped since.
-    pub fn is_healed(&self, text: &str) -> Result<bool> {
-        Ok(self.engine.has_dropped(text)?)
+    /// Whether the corruption was in a table that has been dropped since.
+    pub fn is_healed(&self, kind: &CorruptionKind) -> Result<bool> {
+        match kind {
+            CorruptionKind::Table { path } => Ok(self.engine.has_dropped(path)?),
+            _ => Ok(false),
+        }
     }
 
     /// Deletes the corrupted replicas, which their regions must have removed.

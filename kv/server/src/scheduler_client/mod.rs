@@ -17,6 +17,7 @@ pub use skerry_client::grpc::scheduler_client::{
 };
 use skerry_proto::grpc::STORE_HEADER;
 use skerry_proto::pdpb::{self, ErrorType};
+use skerry_raftstore::CorruptionKind;
 use slog::Logger;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -72,14 +73,15 @@ where
 pub fn check_old_copy(failure: &SchedulerError) -> skerry_raftstore::Result<()> {
     match failure {
         SchedulerError::Refused(error) if error.r#type() == ErrorType::DataCompacted => {
-            Err(skerry_raftstore::Error::Corrupted {
-                what: "the data directory".to_string(),
-                reason: format!(
+            Err(skerry_raftstore::Error::corrupted(
+                CorruptionKind::OldCopy,
+                "the data directory",
+                format!(
                     "{}. Put the current directory back; or, to go on without the writes since the copy, delete its \
                      file `{GENERATION_FILE}`",
                     error.message
                 ),
-            })
+            ))
         }
         _ => Ok(()),
     }

@@ -14,6 +14,7 @@
 
 use bytes::{BufMut, Bytes};
 use skerry_proto::types::Ts;
+use skerry_raftstore::CorruptionKind;
 
 use crate::error::Result;
 
@@ -85,9 +86,7 @@ impl<'a> FieldDecoder<'a> {
     }
 
     fn corrupted(&self, reason: &str) -> crate::Error {
-        let what = self.what.to_string();
-        let reason = reason.to_string();
-        skerry_raftstore::Error::Corrupted { what, reason }.into()
+        skerry_raftstore::Error::corrupted(CorruptionKind::Record, self.what, reason).into()
     }
 }
 

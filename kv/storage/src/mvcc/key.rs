@@ -13,6 +13,7 @@ use bytes::Bytes;
 use skerry_proto::codec;
 use skerry_proto::redaction::Redacted;
 use skerry_proto::types::Ts;
+use skerry_raftstore::CorruptionKind;
 use skerry_raftstore::engine::{KeyRange, keys};
 
 use crate::error::Result;
@@ -104,9 +105,7 @@ impl std::fmt::Debug for Key {
 }
 
 fn corrupted(reason: &str) -> crate::Error {
-    let what = "a transactional key".to_string();
-    let reason = reason.to_string();
-    skerry_raftstore::Error::Corrupted { what, reason }.into()
+    skerry_raftstore::Error::corrupted(CorruptionKind::Record, "a transactional key", reason).into()
 }
 
 #[cfg(test)]
@@ -121,8 +120,8 @@ mod tests {
         let key = Key::from_user_key(b"x\0\0\0account");
         assert_eq!(&key.user_key().unwrap()[..], b"x\0\0\0account");
         let refused = |bytes: &[u8]| Key::from_encoded(bytes).user_key().unwrap_err().to_string();
-        assert!(refused(b"\x01\x01").contains("no data prefix"));
-        assert!(refused(&key.with_ts(Ts::from(3))).contains("it has trailing bytes"));
+        assert!(refused(b"\x01\x01").contains("[corruption=record]"));
+        assert!(refused(&key.with_ts(Ts::from(3))).contains("[corruption=record]"));
         assert!(split_version(b"short").is_err());
     }
 

@@ -304,15 +304,15 @@ mod tests {
     }
 
     #[test]
-    fn what_a_newer_version_wrote_is_refused_by_name() {
+    fn what_a_newer_version_wrote_is_refused() {
         let lock = Lock::new(LockKind::Put, Bytes::from_static(b"k"), Ts::from(5), 3);
         let mut bytes = lock.encode().to_vec();
         bytes.push(b'z');
-        assert!(Lock::decode(&bytes).unwrap_err().to_string().contains("field 'z' is not known"));
+        assert!(Lock::decode(&bytes).unwrap_err().to_string().contains("[corruption=record]"));
         bytes[1] = b'H';
-        assert!(Lock::decode(&bytes).unwrap_err().to_string().contains("kind 'H' is not known"));
+        assert!(Lock::decode(&bytes).unwrap_err().to_string().contains("[corruption=record]"));
         bytes[0] = 2;
-        assert!(Lock::decode(&bytes).unwrap_err().to_string().contains("format 2 is not known"));
+        assert!(Lock::decode(&bytes).unwrap_err().to_string().contains("[corruption=record]"));
     }
 
     #[test]

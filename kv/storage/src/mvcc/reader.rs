@@ -7,6 +7,7 @@ use std::ops::DerefMut;
 
 use bytes::Bytes;
 use skerry_proto::types::Ts;
+use skerry_raftstore::CorruptionKind;
 use skerry_raftstore::engine::empty_ranges::{ScanTarget, SkippingCursor};
 use skerry_raftstore::engine::{ColumnFamily, Cursor, KeyRange, View};
 
@@ -218,7 +219,7 @@ fn seek_record_where(
 pub(crate) fn load_long_value(view: &dyn View, key: &Key, start_ts: Ts) -> Result<Bytes> {
     view.get(ColumnFamily::Default, &key.with_ts(start_ts))?.ok_or_else(|| {
         let what = format!("the value of {key:?} written at {start_ts}");
-        skerry_raftstore::Error::Corrupted { what, reason: "it is not there".to_string() }.into()
+        skerry_raftstore::Error::corrupted(CorruptionKind::Record, what, "it is not there").into()
     })
 }
 

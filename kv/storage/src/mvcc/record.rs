@@ -131,10 +131,10 @@ mod tests {
     }
 
     #[test]
-    fn what_a_newer_version_wrote_is_refused_by_name() {
+    fn what_a_newer_version_wrote_is_refused() {
         let mut bytes = WriteRecord::rollback(Ts::from(5), true).encode().to_vec();
         bytes.push(b'z');
-        assert!(RecordRef::decode(&bytes).unwrap_err().to_string().contains("field 'z'"));
-        assert!(RecordRef::decode(b"").unwrap_err().to_string().contains("cut off"));
+        assert!(RecordRef::decode(&bytes).unwrap_err().to_string().contains("[corruption=record]"));
+        assert!(RecordRef::decode(b"").unwrap_err().to_string().contains("[corruption=record]"));
     }
 }

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use skerry_proto::codec::{self, KeyMode};
 use skerry_proto::redaction::Redacted;
 use skerry_proto::region::KeyBounds;
+use skerry_raftstore::CorruptionKind;
 use skerry_raftstore::engine::keys::{self, DataSpace};
 
 use crate::error::{Error, Result};
@@ -106,9 +107,8 @@ impl RawKeyCodec {
 
     /// Decodes a data key into the client's key.
     pub(crate) fn decode_key(&self, data_key: &[u8]) -> Result<Bytes> {
-        let corrupted = |reason: String| skerry_raftstore::Error::Corrupted {
-            what: "a raw key".to_string(),
-            reason,
+        let corrupted = |reason: String| {
+            skerry_raftstore::Error::corrupted(CorruptionKind::Record, "a raw key", reason)
         };
         let key = keys::region_key(data_key)
             .ok_or_else(|| corrupted("it has no data prefix".to_string()))?;

@@ -15,6 +15,7 @@
 //! same amount, and can revive an expired pair that has not been removed yet.
 
 use bytes::Bytes;
+use skerry_raftstore::CorruptionKind;
 
 use crate::error::{Error, Refusal, Result};
 
@@ -68,9 +69,8 @@ impl StoredValue {
 
 /// Splits a stored value into the user's bytes and the expiry. It borrows, so scans copy only what they return.
 pub fn split(stored: &[u8]) -> Result<(&[u8], Option<u64>)> {
-    let corrupted = |reason: String| skerry_raftstore::Error::Corrupted {
-        what: "a raw value".to_string(),
-        reason,
+    let corrupted = |reason: String| {
+        skerry_raftstore::Error::corrupted(CorruptionKind::Record, "a raw value", reason)
     };
     let Some((user, suffix)) = stored.split_last_chunk::<SUFFIX_BYTES>() else {
         return Err(

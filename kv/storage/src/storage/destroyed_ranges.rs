@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use prost::Message;
 use skerry_proto::region::{KeyBounds, compare_ends};
+use skerry_raftstore::CorruptionKind;
 use skerry_raftstore::engine::{
     ColumnFamily, Durability, Engine, KeyRange, View, WriteBatch, keys,
 };
@@ -93,7 +94,7 @@ pub fn recently_destroyed(view: &dyn View, now_seconds: u64) -> Result<Vec<Destr
 }
 
 fn corrupted(error: prost::DecodeError) -> Error {
-    Error::Corrupted { what: "the list of destroyed ranges".to_string(), reason: error.to_string() }
+    Error::corrupted(CorruptionKind::Record, "the list of destroyed ranges", error)
 }
 
 /// Returns the second of the last [`record_destroyed_ranges`].

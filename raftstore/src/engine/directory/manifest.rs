@@ -71,9 +71,11 @@ impl Manifest {
 
     /// Decodes the file's contents. `path` is used in errors.
     pub(super) fn decode(bytes: &[u8], path: &Path) -> Result<Manifest> {
-        let corrupted = |reason: &str| Error::Corrupted {
-            what: path.display().to_string(),
-            reason: format!("{reason}; put the file back from a copy of this directory"),
+        let corrupted = |reason: &str| {
+            Error::corrupted_file(
+                path,
+                format!("{reason}; put the file back from a copy of this directory"),
+            )
         };
         let text = std::str::from_utf8(bytes).map_err(|_| corrupted("it is not text"))?;
         let guarded = text.rfind("checksum = ").map_or(text, |start| &text[..start]);
@@ -120,11 +122,10 @@ fn check_version(text: &str, path: &Path) -> Result<()> {
                 format::NEWEST
             ),
         }),
-        None => Err(Error::Corrupted {
-            what: path.display().to_string(),
-            reason: "it names no format version; put the file back from a copy of this directory"
-                .to_string(),
-        }),
+        None => Err(Error::corrupted_file(
+            path,
+            "it names no format version; put the file back from a copy of this directory",
+        )),
     }
 }
 

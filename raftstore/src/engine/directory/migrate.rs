@@ -19,7 +19,7 @@ use crate::engine::Durability;
 use crate::engine::log::raft_engine::RaftEngineLog;
 use crate::engine::log::rocks::RocksLog;
 use crate::engine::log::{LogEngine, LogOperation};
-use crate::{Error, Result};
+use crate::{CorruptionKind, Error, Result};
 
 /// Bytes of entries copied per batch. Bounds memory use.
 const BATCH_BYTES_MAX: usize = 1 << 20;
@@ -103,13 +103,13 @@ fn check_log_exists(directory: &DataDirectory, kind: LogEngineKind) -> Result<()
     if directory.manifest().identity == DirectoryIdentity::default() || !is_empty {
         return Ok(());
     }
-    Err(Error::Corrupted {
-        what: path.display().to_string(),
-        reason: format!(
+    Err(Error::corrupted_file(
+        &path,
+        format!(
             "the raft log is missing although {MANIFEST} says that the directory was used; put it back \
              from a copy, or let the cluster replace this store by a new one"
         ),
-    })
+    ))
 }
 
 fn migrate_log(
@@ -163,9 +163,12 @@ fn copy_region(
 
 /// Compares both logs in full, and fails if they differ.
 fn verify(old: &dyn LogEngine, new: &dyn LogEngine) -> Result<()> {
-    let differs = |what: String| Error::Corrupted {
-        what: "the copy of the raft log".to_string(),
-        reason: format!("it differs from the original in {what}; the original is still in use"),
+    let differs = |what: String| {
+        Error::corrupted(
+            CorruptionKind::Other,
+            "the copy of the raft log",
+            format!("it differs from the original in {what}; the original is still in use"),
+        )
     };
     let regions = old.regions()?;
     if new.regions()? != regions {

@@ -378,14 +378,14 @@ fn prepare_data(path: &Path, manifest: &Manifest) -> Result<()> {
         return anew.map_err(|error| io_error(&data, error));
     }
     let current = data.join("CURRENT");
-    Err(Error::Corrupted {
-        what: data.display().to_string(),
-        reason: format!(
+    Err(Error::corrupted_file(
+        &data,
+        format!(
             "{} is missing although {MANIFEST} says that the directory was used; put it back from a copy, \
              or choose another --data-dir",
             current.display()
         ),
-    })
+    ))
 }
 
 fn is_full(error: &io::Error) -> bool {

@@ -158,7 +158,7 @@ fn engines_without_a_manifest_and_a_manifest_without_engines_are_refused() {
     used(&path, STORE);
     fs::remove_dir_all(path.join("data")).expect("remove");
     let refused = refusal(&path, STORE);
-    assert!(refused.starts_with("DIR/data is corrupted: DIR/data/CURRENT is missing"), "{refused}");
+    assert!(refused.ends_with("[corruption=file name=data]"), "{refused}");
 }
 
 #[test]
@@ -184,7 +184,7 @@ fn a_corrupted_manifest_is_refused_and_left_alone() {
     for bytes in [vec![0xFF, 0x00, 0x9F], Vec::new(), half] {
         fs::write(&file, &bytes).expect("write");
         let refused = refusal(root.path(), STORE);
-        assert!(refused.starts_with("DIR/skerry-manifest.toml is corrupted: it "), "{refused}");
+        assert!(refused.ends_with("[corruption=file name=skerry-manifest.toml]"), "{refused}");
         assert_eq!(fs::read(&file).expect("read"), bytes);
     }
 }
@@ -306,7 +306,8 @@ fn a_used_store_never_starts_without_its_log() {
         // Neither the engine that held it nor the other one may begin an empty log.
         for wanted in [true, false] {
             let refused = open_log(root.path(), wanted).err().expect("refused").to_string();
-            assert!(refused.contains("the raft log is missing"), "{refused}");
+            let tag = format!("[corruption=file name={}]", kind.directory_name());
+            assert!(refused.ends_with(&tag), "{refused}");
         }
     }
 }

@@ -23,7 +23,7 @@ use raft::eraftpb::Entry;
 use skerry_proto::raft_serverpb::RaftLocalState;
 
 use super::Durability;
-use crate::{Error, Result};
+use crate::{CorruptionKind, Error, Result};
 
 pub mod memory;
 mod pending_bounds;
@@ -87,8 +87,9 @@ fn out_of_bounds_error(region: u64, low: u64, high: u64, bounds: Option<LogBound
         Some(LogBounds { first, last }) => format!("{first}..={last}"),
         None => "none".to_string(),
     };
-    Error::Corrupted {
-        what: format!("the raft log of region {region}"),
-        reason: format!("entries {low}..{high} are needed and {present} are present"),
-    }
+    Error::corrupted(
+        CorruptionKind::RaftLog { region_id: region },
+        format!("the raft log of region {region}"),
+        format!("entries {low}..{high} are needed and {present} are present"),
+    )
 }

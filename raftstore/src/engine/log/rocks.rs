@@ -25,7 +25,7 @@ use super::pending_bounds::PendingBounds;
 use super::{LogBounds, LogEngine, LogOperation, out_of_bounds_error};
 use crate::config::RocksConfig;
 use crate::engine::{Durability, files, torn_manifest, torn_wal};
-use crate::{Error, Result};
+use crate::{CorruptionKind, Error, Result};
 
 const STATE: u8 = 0x01;
 const ENTRY: u8 = 0x02;
@@ -235,9 +235,8 @@ fn open_database(options: &Options, directory: &Path) -> Result<DB> {
     torn_wal::truncate_at_first_hole(directory)?;
     DB::open(options, directory).map_err(|error| {
         let reason = error.to_string();
-        let what = directory.display().to_string();
         if reason.contains("does not exist") || reason.contains("No such file") {
-            Error::Corrupted { what, reason }
+            Error::corrupted_engine(directory, &reason)
         } else {
             Error::engine("opening the raft log", directory, reason)
         }
@@ -316,7 +315,7 @@ fn decode_entry(region: u64, index: u64, bytes: &[u8]) -> Result<Entry> {
 
 fn corrupted(region: u64, reason: &str) -> Error {
     let what = format!("the raft log of region {region}");
-    Error::Corrupted { what, reason: reason.to_string() }
+    Error::corrupted(CorruptionKind::RaftLog { region_id: region }, what, reason)
 }
 
 #[cfg(test)]
@@ -381,9 +380,9 @@ mod tests {
         let second = log.database.get(entry_key(7, 2)).expect("reads").expect("there");
         log.database.put(entry_key(7, 3), second).expect("puts");
         log.database.delete(entry_key(7, 1)).expect("deletes");
-        let refused = log.entry(7, 3).expect_err("corrupted").to_string();
-        assert_eq!(refused, "the raft log of region 7 is corrupted: entry 2 is stored at index 3");
-        let refused = log.entries(7, 1, 3, usize::MAX).expect_err("corrupted").to_string();
-        assert_eq!(refused, "the raft log of region 7 is corrupted: entry 1 is missing");
+        let refused = log.entry(7, 3).expect_err("corrupted");
+        assert_eq!(refused.corruption_kind(), Some(&CorruptionKind::RaftLog { region_id: 7 }));
+        let refused = log.entries(7, 1, 3, usize::MAX).expect_err("corrupted");
+        assert_eq!(refused.corruption_kind(), Some(&CorruptionKind::RaftLog { region_id: 7 }));
     }
 }

@@ -126,10 +126,7 @@ impl Table {
     /// Reads and checks a file; keys and values share its one buffer.
     pub(super) fn read(path: &Path) -> Result<Table> {
         let bytes = std::fs::read(path).map_err(|error| table_error(path, error))?;
-        Table::decode(bytes.into()).map_err(|reason| Error::Corrupted {
-            what: path.display().to_string(),
-            reason: reason.to_string(),
-        })
+        Table::decode(bytes.into()).map_err(|reason| Error::corrupted_file(path, reason))
     }
 
     fn decode(mut bytes: Bytes) -> std::result::Result<Table, &'static str> {

@@ -37,12 +37,11 @@ impl CorruptedTable {
 }
 
 impl RocksEngine {
-    /// Returns the table whose path occurs in an error's `text`, if it can be dropped.
-    pub fn corrupted_table(&self, text: &str) -> Result<Option<CorruptedTable>> {
+    /// Returns the table at `path`, if it belongs to this engine and can be dropped.
+    pub fn corrupted_table(&self, path: &str) -> Result<Option<CorruptedTable>> {
         let files = self.database.live_files().map_err(|error| self.engine_error("list", error))?;
         let directory = self.database.path().display().to_string();
-        let named =
-            files.into_iter().find(|file| text.contains(&format!("{directory}{}", file.name)));
+        let named = files.into_iter().find(|file| path == format!("{directory}{}", file.name));
         Ok(named.filter(|file| file.level > 0).and_then(|file| {
             // RocksDB would not count the blobs of a dropped table as garbage.
             let mut families =
@@ -53,15 +52,11 @@ impl RocksEngine {
         }))
     }
 
-    /// Whether an error's `text` names a table of this engine that it no longer has.
-    pub fn has_dropped(&self, text: &str) -> Result<bool> {
+    /// Whether the table at `path` belonged to this engine, which no longer has it.
+    pub fn has_dropped(&self, path: &str) -> Result<bool> {
         let files = self.database.live_files().map_err(|error| self.engine_error("list", error))?;
         let directory = format!("{}/", self.database.path().display());
-        let is_table = |rest: &str| {
-            rest.trim_start_matches(|it: char| it.is_ascii_digit()).starts_with(".sst")
-        };
-        Ok(text.split(&directory).skip(1).any(is_table)
-            && !files.iter().any(|file| text.contains(&file.name)))
+        Ok(path.starts_with(&directory) && !files.iter().any(|file| path.ends_with(&file.name)))
     }
 
     /// Older values of the table's keys may show again, so all regions that it touches must have been given up.
@@ -72,10 +67,10 @@ impl RocksEngine {
         let files = self.database.live_files().map_err(|error| self.engine_error("list", error))?;
         if files.iter().any(|file| file.name.ends_with(&table.name)) {
             // A compaction is reading it, and is bound to fail.
-            Err(Error::Corrupted {
-                what: table.name.clone(),
-                reason: "it cannot be dropped".to_string(),
-            })
+            Err(Error::corrupted_file(
+                &self.database.path().join(&table.name),
+                "it cannot be dropped",
+            ))
         } else {
             Ok(())
         }

@@ -405,10 +405,10 @@ fn is_fresh(directory: &Path) -> Result<bool> {
     }
     match remains {
         None => Ok(true),
-        Some(name) => Err(Error::Corrupted {
-            what: directory.display().to_string(),
-            reason: format!("the file CURRENT is missing although {name} is there"),
-        }),
+        Some(name) => Err(Error::corrupted_file(
+            directory,
+            format!("the file CURRENT is missing although {name} is there"),
+        )),
     }
 }
 
@@ -446,7 +446,7 @@ fn open_error(directory: &Path, error: &rocksdb::Error) -> Error {
     // All required files existed when CURRENT was written, so a missing one is corruption.
     let missing = mentions("No such file or directory") || mentions("does not exist");
     if missing || error.kind() == ErrorKind::Corruption {
-        return Error::Corrupted { what: directory.display().to_string(), reason };
+        return Error::corrupted_engine(directory, &reason);
     }
     Error::engine("opening the data engine", directory, reason)
 }

@@ -7,6 +7,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use skerry_proto::raft_serverpb::RaftApplyState;
 
 use super::*;
+use crate::CorruptionKind;
 use crate::engine::Durability;
 use crate::engine::log::memory::MemoryLog;
 use crate::region::state::{hard_state, initial_apply_state};
@@ -238,8 +239,9 @@ fn a_start_knows_what_was_committed_and_refuses_a_log_that_has_lost_of_it() {
             "entries 6..=11 are needed, 6..=10",
         ),
     ];
-    for (harm, reason) in harms {
-        let refusal = found(harm).err().map(|error| error.to_string()).unwrap_or_default();
-        assert!(refusal.contains(reason), "{refusal:?} should say {reason:?}");
+    for (harm, case) in harms {
+        let error = found(harm).err().expect(case);
+        let expected = CorruptionKind::RaftLog { region_id: 1 };
+        assert_eq!(error.corruption_kind(), Some(&expected), "{case}: {error}");
     }
 }

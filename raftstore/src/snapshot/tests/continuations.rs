@@ -41,10 +41,7 @@ fn a_corrupted_continuation_is_built_again_and_never_installed() {
     receiver.receive(&sender, &build_in_steps(&sender)).unwrap();
     flip(&receiver.snapshots().join("rev_7_6_120_raw_6.sst"), 9);
     let error = receiver.install(&region("d", "m")).unwrap_err().to_string();
-    assert!(
-        error.contains("raw_6.sst is corrupted: its checksum is") && error.contains("instead of"),
-        "{error}"
-    );
+    assert!(error.ends_with("[corruption=file name=rev_7_6_120_raw_6.sst]"), "{error}");
 }
 
 #[test]

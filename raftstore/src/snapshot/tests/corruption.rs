@@ -136,10 +136,7 @@ fn a_file_of_the_sender_that_lost_its_end_is_named() {
     std::fs::write(&path, &bytes[..bytes.len() - 1]).expect("write");
     let error = copy(&sender.snapshots(), Store::new(Kind::Memory).home.path(), ID, &data);
     let error = error.expect_err("a short file").to_string();
-    assert!(error.contains(&format!(
-        "gen_7_6_120_write.sst is corrupted: it has less than {}",
-        bytes.len()
-    )));
+    assert!(error.ends_with("[corruption=file name=gen_7_6_120_write.sst]"), "{error}");
 }
 
 #[test]
@@ -157,6 +154,6 @@ fn a_snapshot_of_another_format_region_or_range_is_refused() {
     assert!(refusal.to_string().contains("it is for region Some(7) instead of 8"), "{refusal}");
     receiver.receive(&sender, &data).expect("receive");
     let error = receiver.install(&region("d", "n")).expect_err("another range").to_string();
-    assert!(error.contains("rev_7_6_120.meta is corrupted: it was built for region 7"), "{error}");
+    assert!(error.ends_with("[corruption=file name=rev_7_6_120.meta]"), "{error}");
     assert_eq!(receiver.contents(), neighbourhood("old"));
 }

@@ -90,7 +90,7 @@ fn a_snapshot_whose_receiver_was_stopped_anywhere_is_received_by_the_next_attemp
             assert!(is_complete || stopped, "success is said only when the list is there");
             if !is_complete {
                 let error = receiver.install(&region).expect_err("no list").to_string();
-                assert!(error.contains("rev_7_6_120.meta is corrupted: it is missing"), "{error}");
+                assert!(error.ends_with("[corruption=file name=rev_7_6_120.meta]"), "{error}");
                 assert_eq!(receiver.contents(), old);
             }
             if !stopped {

@@ -11,6 +11,7 @@ use skerry_proto::raft_cmdpb::{
 };
 
 use super::*;
+use crate::CorruptionKind;
 use crate::engine::KEYS_END;
 
 /// Has a follower apply the entry that `make` builds from an empty command. Returns its truncated index.
@@ -46,9 +47,10 @@ fn apply_admin(command: admin_request::Command) -> Result<u64> {
     apply(|empty| normal(RaftCmdRequest { admin_request, ..empty }))
 }
 
-fn assert_stops(result: Result<u64>, reason: &str) {
-    let error = result.expect_err(reason).to_string();
-    assert!(error.contains("in the raft log of region 1") && error.contains(reason), "{error}");
+fn assert_stops(result: Result<u64>, case: &str) {
+    let error = result.expect_err(case);
+    let expected = CorruptionKind::RaftLog { region_id: 1 };
+    assert_eq!(error.corruption_kind(), Some(&expected), "{case}: {error}");
 }
 
 #[test]

@@ -4,6 +4,7 @@ use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
 use super::*;
+use crate::CorruptionKind;
 
 /// The last heartbeat that a leader has sent to the replica on `store`.
 pub(super) fn heartbeat_to(cluster: &Cluster, store: u64) -> (RaftMessage, Message) {
@@ -30,11 +31,8 @@ fn a_store_whose_leader_knows_of_more_than_it_has_ends_and_says_what_was_lost() 
         let message = beat.write_to_bytes().expect("no required fields").into();
         let store = &mut cluster.machine(follower).store;
         store.receive(RaftMessage { message, ..envelope });
-        let error = turn_all(store).expect_err("it has lost what it had acknowledged").to_string();
-        for words in ["the raft log of region 1", "lost acknowledged entries", "1000", "join anew"]
-        {
-            assert!(error.contains(words), "{error}");
-        }
+        let error = turn_all(store).expect_err("it has lost what it had acknowledged");
+        assert_eq!(error.corruption_kind(), Some(&CorruptionKind::LostEntries { region_id: 1 }));
     }
 }
 
@@ -53,8 +51,9 @@ fn a_store_ends_if_a_new_leader_contradicts_a_committed_entry() {
         append.index = own.commit;
         let message = append.write_to_bytes().expect("no required fields").into();
         store.receive(RaftMessage { message, ..envelope });
+        let diverged = CorruptionKind::Diverged { region_id: 1 };
         let has_ended =
-            turn_all(store).is_err_and(|it| it.to_string().contains(crate::corruption::DIVERGED));
+            turn_all(store).is_err_and(|error| error.corruption_kind() == Some(&diverged));
         assert_eq!(has_ended, is_fatal, "{sender} {entry}");
     }
 }

@@ -47,7 +47,8 @@ impl World {
         };
         let cluster_id = self.cluster.id.get();
         let what = "a table".to_string();
-        let request = ReleaseRequest { cluster_id, address, what, replicas: region.map(replica) };
+        let request =
+            ReleaseRequest { cluster_id, address, what, kind: None, replicas: region.map(replica) };
         let decision = self.cluster.release_corrupted_replicas(store, &request, self.now());
         let answer = self.take(decision)?;
         let shown = self.cluster.corruptions(self.now()).map(|it| format!("health: {it}\n"));

@@ -63,8 +63,13 @@ impl World {
             healing.regions.iter().map(|region| CorruptedReplica::new(region, store)).collect(),
         );
         let address = store_record(store.get()).address;
-        let request =
-            ReleaseRequest { cluster_id: 1, address, what: "a table".to_string(), replicas };
+        let request = ReleaseRequest {
+            cluster_id: 1,
+            address,
+            what: "a table".to_string(),
+            kind: None,
+            replicas,
+        };
         if self.scheduler.decide(|cluster| cluster.release_corrupted_replicas(store, &request, now))
             != ReleaseResponse::Done
         {

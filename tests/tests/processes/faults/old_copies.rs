@@ -71,7 +71,7 @@ fn an_old_store_is_replaced_before_it_votes() {
     kill_and_put_back(cluster.store(1));
     cluster.store(1).start();
     assert_ne!(cluster.store_id(1), id);
-    until_health(cluster.address(), true, "an old copy");
+    until_health(cluster.address(), true, "[corruption=old-copy]");
     cluster.transfer_all_leaders(1);
     assert_eq!(cluster.ctl_ok("raw get key"), "new");
 }
@@ -85,9 +85,9 @@ fn an_old_store_without_other_replicas_runs_only_when_told_to() {
     kill_and_put_back(cluster.store(0));
     for _ in 0..2 {
         let refused = cluster.store(0).launch().run_to_end();
-        assert!(refused.stderr.contains("delete its file `generation`"), "{refused:?}");
+        assert!(refused.stderr.contains("[corruption=old-copy]"), "{refused:?}");
     }
-    until_health(cluster.address(), false, "an old copy");
+    until_health(cluster.address(), false, "[corruption=old-copy]");
     remove(&cluster.store(0).directory(), "generation");
     cluster.store(0).start();
     assert_eq!(cluster.ctl_ok("raw get key"), "old");
@@ -112,8 +112,8 @@ fn the_only_copy_of_acknowledged_writes_is_kept_and_can_be_recovered() {
     }
     until("the others serve", || (cluster.ctl("raw get key").stdout.trim() == "old").then_some(()));
     let ended = cluster.store(good).launch().run_to_end();
-    assert!(ended.stderr.contains("the only copy of acknowledged writes"), "{ended:?}");
-    until_health(cluster.address(), false, "lacks acknowledged writes");
+    assert!(ended.stderr.contains("[corruption=diverged "), "{ended:?}");
+    until_health(cluster.address(), false, "[corruption=diverged ");
 
     let lost = format!("{},{}", cluster.store_id(copied), cluster.store_id(lagging));
     for number in [copied, lagging] {

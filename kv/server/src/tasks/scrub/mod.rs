@@ -23,7 +23,7 @@ use skerry_proto::types::StoreId;
 use skerry_raftstore::corruption::raise_alarm;
 use skerry_raftstore::snapshot::SLOWDOWN_FACTOR;
 use skerry_raftstore::store::threads::StoreHandle;
-use skerry_raftstore::{Error, Result};
+use skerry_raftstore::{CorruptionKind, Error, Result};
 use slog::{Logger, info, warn};
 use tokio::task::block_in_place;
 use tokio::time::{sleep, timeout};
@@ -44,9 +44,6 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pairs that expire this soon are not compared, since the clocks of stores differ.
 const EXPIRY_MARGIN_SECONDS: u64 = 3_600;
-
-/// The beginning of [`Error::Corrupted`]'s `what` for an outvoted replica. The region's id follows.
-pub const OUTVOTED_PREFIX: &str = "the replica of region ";
 
 /// The regions in which this store's replica differs from others, while none is outvoted.
 pub type InconsistentRegions = Arc<Mutex<BTreeSet<u64>>>;
@@ -170,7 +167,11 @@ impl Scrubber {
         }
         let reason =
             format!("its column family {} differs from that of the other replicas", request.family);
-        Err(Error::Corrupted { what: format!("{OUTVOTED_PREFIX}{}", region.id), reason })
+        Err(Error::corrupted(
+            CorruptionKind::Outvoted { region_id: region.id },
+            format!("the replica of region {}", region.id),
+            reason,
+        ))
     }
 
     fn hash(&self, request: &DigestRequest, bytes_max: u64) -> Result<Option<HashedChunk>> {

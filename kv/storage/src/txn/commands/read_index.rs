@@ -11,6 +11,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use skerry_proto::raft_serverpb::RaftApplyState;
 use skerry_proto::types::Ts;
+use skerry_raftstore::CorruptionKind;
 use skerry_raftstore::engine::{ColumnFamily, keys};
 
 use crate::mvcc::ReadRules;
@@ -45,7 +46,7 @@ impl ReadCommand for ReadIndex {
         let Some(stored) = stored else { return Ok(0) };
         let state = RaftApplyState::decode(stored).map_err(|error| {
             let what = format!("the apply state of {}", view.region);
-            skerry_raftstore::Error::Corrupted { what, reason: error.to_string() }
+            skerry_raftstore::Error::corrupted(CorruptionKind::Record, what, error)
         })?;
         Ok(state.applied_index)
     }

@@ -155,5 +155,5 @@ fn corrupted(path: &Path, reason: &str) -> Error {
     let reason = format!(
         "{reason}; put the log back from a copy, or let the cluster replace this store by a new one"
     );
-    Error::Corrupted { what: path.display().to_string(), reason }
+    Error::corrupted_file(path, reason)
 }

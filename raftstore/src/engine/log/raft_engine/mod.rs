@@ -33,7 +33,7 @@ use super::pending_bounds::PendingBounds;
 use super::{LogBounds, LogEngine, LogOperation, out_of_bounds_error};
 use crate::config::RaftEngineConfig;
 use crate::engine::Durability;
-use crate::{Error, Result};
+use crate::{CorruptionKind, Error, Result};
 
 mod log_files;
 
@@ -283,7 +283,7 @@ fn engine_error(operation: &'static str, path: &Path, error: raft_engine::Error)
     }
     match error {
         Crate::Corruption(_) | Crate::Codec(_) | Crate::Protobuf(_) => {
-            Error::Corrupted { what: path.display().to_string(), reason }
+            Error::corrupted_engine(path, &reason)
         }
         _ => Error::engine(operation, path, reason),
     }
@@ -291,7 +291,7 @@ fn engine_error(operation: &'static str, path: &Path, error: raft_engine::Error)
 
 fn corrupted(region: u64, reason: &str) -> Error {
     let what = format!("the raft log of region {region}");
-    Error::Corrupted { what, reason: reason.to_string() }
+    Error::corrupted(CorruptionKind::RaftLog { region_id: region }, what, reason)
 }
 
 #[cfg(test)]

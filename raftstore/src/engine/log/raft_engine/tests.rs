@@ -43,13 +43,11 @@ fn content(directory: &Path) -> Vec<(PathBuf, Vec<u8>)> {
 }
 
 /// Opening must fail, name `file`, and change nothing.
-fn assert_refused(directory: &Path, file: &Path, because: &str) {
+fn assert_refused(directory: &Path, file: &Path) {
     let before = content(directory);
     let refused = reopened(directory).err().expect("refused");
-    assert!(matches!(refused, Error::Corrupted { .. }), "{refused}");
-    let text = refused.to_string();
-    let name = file.file_name().expect("a name").to_string_lossy();
-    assert!(text.contains(&*name) && text.contains(because), "{name}: {text}");
+    let path = directory.join(file).display().to_string();
+    assert_eq!(refused.corruption_kind(), Some(&CorruptionKind::File { path }), "{refused}");
     assert!(content(directory) == before, "opening a corrupted log changed it");
 }
 
@@ -60,22 +58,19 @@ fn a_missing_file_is_found_wherever_it_was() {
     drop(filled(&original, 60));
     let files = entry_files(&original);
     assert!(files.len() >= 4, "{files:?}");
-    for (number, reason) in [
-        (1, "missing between its neighbours"),
-        (files.len() - 1, "was there when the log was closed"),
-    ] {
+    for number in [1, files.len() - 1] {
         let copy = root.path().join(format!("without-{number}"));
         copy_as_killed(&original, &copy);
         let victim = copy.join(files[number].file_name().expect("a name"));
         fs::remove_file(&victim).expect("remove");
-        assert_refused(&copy, &victim, reason);
+        assert_refused(&copy, &victim);
     }
     let copy = root.path().join("without-any");
     copy_as_killed(&original, &copy);
     for file in entry_files(&copy) {
         fs::remove_file(file).expect("remove");
     }
-    assert_refused(&copy, Path::new("*.raftlog"), "no such file left");
+    assert_refused(&copy, Path::new("*.raftlog"));
 }
 
 #[test]
@@ -87,18 +82,18 @@ fn corruption_at_rest_is_found_after_a_clean_stop() {
     let whole = fs::read(original.join(&name)).expect("read");
 
     type Corruption = fn(&mut Vec<u8>);
-    let corruption: [(&str, &str, Corruption); 3] = [
-        ("cut", "bytes when the log was closed", |bytes| bytes.truncate(bytes.len() - 1)),
-        ("grown", "bytes when the log was closed", |bytes| bytes.push(0)),
-        ("flipped", "bytes changed", |bytes| *bytes.last_mut().expect("bytes") ^= 1),
+    let corruption: [(&str, Corruption); 3] = [
+        ("cut", |bytes| bytes.truncate(bytes.len() - 1)),
+        ("grown", |bytes| bytes.push(0)),
+        ("flipped", |bytes| *bytes.last_mut().expect("bytes") ^= 1),
     ];
-    for (kind, reason, change) in corruption {
+    for (kind, change) in corruption {
         let copy = root.path().join(kind);
         copy_as_killed(&original, &copy);
         let mut bytes = whole.clone();
         change(&mut bytes);
         fs::write(copy.join(&name), bytes).expect("write");
-        assert_refused(&copy, Path::new(&name), reason);
+        assert_refused(&copy, Path::new(&name));
     }
     assert_eq!(reopened(&original).expect("intact").bounds(1).expect("read").expect("5").last, 5);
 }
@@ -140,7 +135,8 @@ fn corruption_before_the_newest_file_names_the_file_also_after_a_crash() {
     *bytes.last_mut().expect("bytes") ^= 1;
     fs::write(&victim, bytes).expect("write");
     let refused = reopened(&copy).err().expect("refused").to_string();
-    assert!(refused.contains(&victim.display().to_string()), "{refused}");
+    let name = victim.file_name().expect("a name").to_string_lossy();
+    assert!(refused.contains(&*name), "{refused}");
 }
 
 #[test]
@@ -152,11 +148,8 @@ fn corruption_inside_an_entry_is_an_error_when_it_is_read() {
     let inside = bytes.windows(20).position(|window| window == [b'a'; 20]).expect("an entry");
     bytes[inside + 10] ^= 1;
     fs::write(&file, bytes).expect("write");
-    let refused = log.entries(1, 1, 5, usize::MAX).expect_err("corrupted").to_string();
-    assert!(
-        refused.starts_with("the raft log of region 1 is corrupted: entries 1..5"),
-        "{refused}"
-    );
+    let refused = log.entries(1, 1, 5, usize::MAX).expect_err("corrupted");
+    assert_eq!(refused.corruption_kind(), Some(&CorruptionKind::RaftLog { region_id: 1 }));
 }
 
 #[test]

@@ -9,6 +9,7 @@ use skerry_base::time::{ManualClock, stderr_of_fatal_test};
 use tempfile::TempDir;
 
 use super::*;
+use crate::CorruptionKind;
 use crate::engine::Cursor;
 
 mod age;
@@ -215,7 +216,8 @@ fn corrupted() -> (TempDir, RocksEngine) {
 #[test]
 fn reading_a_corrupted_block_is_an_error() {
     let (_home, engine) = corrupted();
-    assert!(matches!(engine.get(FAMILY, b"a"), Err(Error::Corrupted { .. })));
+    let error = engine.get(FAMILY, b"a").expect_err("the block is corrupted");
+    assert!(matches!(error.corruption_kind(), Some(CorruptionKind::Table { .. })), "{error}");
     let view = engine.view();
     assert!(matches!(view.get(FAMILY, b"a"), Err(Error::Corrupted { .. })));
     let mut cursor = view.cursor(FAMILY, &KeyRange::default()).expect("cursor");
@@ -255,7 +257,7 @@ fn walks_over_what_is_corrupted() {
 fn a_store_that_others_can_replace_ends_when_it_reads_what_is_corrupted() {
     for read in ["gets_what", "views_what", "walks_over_what", "blobs::collects_what"] {
         let said = stderr_of_fatal_test(&format!("engine::rocks::tests::{read}_is_corrupted"));
-        assert!(said.contains("let the cluster replace this store by a new one"), "{said}");
+        assert!(said.contains("[corruption="), "{said}");
     }
 }
 
