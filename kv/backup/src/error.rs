@@ -25,8 +25,8 @@ pub enum Error {
     #[error("cannot {action}: {source}")]
     Io { action: String, source: std::io::Error },
 
-    /// A file of a backup is not what was written.
-    #[error("{file} is corrupted: {reason}")]
+    /// A file of a backup is not what was written. The tag in the message is stable, for scripts and tests.
+    #[error("{file} is corrupted: {reason} [corruption=backup-file]")]
     Corrupted { file: String, reason: String },
 
     /// These keys were deleted with all their versions before they could be read.

@@ -156,8 +156,7 @@ fn any_flipped_byte_is_found_and_its_file_named() {
             block_on(store.put(&path, flipped.into())).unwrap();
             let corrupted =
                 block_on(verify(&repository, None, &ProgressMeter::silent())).unwrap().corrupted;
-            let expected = format!("memory/{name} is corrupted: its checksum is wrong");
-            assert_eq!(Vec::from_iter(corrupted.iter().map(ToString::to_string)), [expected]);
+            assert_eq!(corrupted_files(&corrupted), [format!("memory/{name}")]);
         }
         block_on(store.put(&path, whole.into())).unwrap();
     }
@@ -364,15 +363,12 @@ fn the_list_of_corrupted_files_keeps_its_stored_name() {
 fn verify_names_a_lost_manifest_but_no_expired_one() {
     let findings = |repository: &Repository| -> Vec<String> {
         let verified = block_on(verify(repository, None, &ProgressMeter::silent())).unwrap();
-        verified.corrupted.iter().map(ToString::to_string).collect()
+        corrupted_files(&verified.corrupted)
     };
     for number in [1, 2] {
         let repository = example();
         block_on(repository.delete_manifest(number)).unwrap();
-        assert_eq!(
-            findings(&repository),
-            [format!("memory/backups/00000{number} is corrupted: it is missing")]
-        );
+        assert_eq!(findings(&repository), [format!("memory/backups/00000{number}")]);
     }
 
     let repository = example();
@@ -403,4 +399,13 @@ fn nothing_expires_while_the_newest_backup_is_damaged() {
         assert!(refused.unwrap_err().to_string().contains("Nothing was deleted"));
     }
     assert_eq!(pairs_at(&repository, 10), "a=1 b=1 m=1 r=1");
+}
+
+/// Returns the files that these errors report as corrupted.
+fn corrupted_files(errors: &[crate::Error]) -> Vec<String> {
+    let file_of = |error: &crate::Error| match error {
+        crate::Error::Corrupted { file, .. } => file.clone(),
+        other => panic!("expected corruption: {other}"),
+    };
+    errors.iter().map(file_of).collect()
 }

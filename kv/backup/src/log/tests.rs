@@ -123,15 +123,11 @@ fn every_moment_is_replayed_in_any_memory_and_twice() {
 #[test]
 fn no_replay_passes_a_lost_or_foreign_segment() {
     let cases = [
-        (None, "003 is corrupted: it is missing", 1),
-        (Some(SegmentHeader { opened_ts: 29, ..head(3) }), "does not follow", 1),
-        (
-            Some(SegmentHeader { opened_ts: 33, since: 33, ..head(3) }),
-            "lacks the changes before",
-            0,
-        ),
+        (None, 1),
+        (Some(SegmentHeader { opened_ts: 29, ..head(3) }), 1),
+        (Some(SegmentHeader { opened_ts: 33, since: 33, ..head(3) }), 0),
     ];
-    for (third, words, corrupted) in cases {
+    for (third, corrupted) in cases {
         let at = &example();
         let mut mirror = Mirror::default();
         let whole = find(at, 12, None).unwrap();
@@ -146,7 +142,11 @@ fn no_replay_passes_a_lost_or_foreign_segment() {
         assert_eq!(mirror.text(), "a2 c2 r1 s1");
         let end = block_on(position.next_replay(at, 0)).and(block_on(position.check_end(at)));
         for error in [end.unwrap_err(), mirror.apply(at, whole, 0).unwrap_err()] {
-            assert!(error.to_string().contains(words), "{error}");
+            let is_expected = match error.cause() {
+                crate::Error::Corrupted { file, .. } => corrupted == 1 && file.ends_with("003"),
+                other => corrupted == 0 && other.to_string().contains("lacks the changes before"),
+            };
+            assert!(is_expected, "{error}");
         }
         let mut errors = Vec::new();
         block_on(at.verify_log(12, &[], &mut errors, &ProgressMeter::silent())).unwrap();

@@ -158,7 +158,7 @@ async fn stores_move_the_files_of_an_object_store_and_keep_no_secret() {
         started(launch("misled").environment([("HTTP_PROXY", &*proxy), ("NO_PROXY", "none")]));
     for words in [format!("restore s3://{BUCKET}/one"), format!("create s3://{BUCKET}/two")] {
         let done = with_s3(at, &words);
-        assert!(done["store_trouble"].to_string().contains("it is missing"), "{done}");
+        assert!(done["store_trouble"].to_string().contains("[corruption=backup-file]"), "{done}");
     }
     assert_eq!(contents(&connect(at).await).await, "a=1 | r=2");
     assert_eq!(with_s3(at, &format!("verify s3://{BUCKET}/two"))["files"], 2);

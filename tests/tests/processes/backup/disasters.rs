@@ -59,7 +59,7 @@ fn a_restart_erases_a_standby_only_for_a_verified_copy_that_is_as_new() {
 
     let restart = |flags| ctl(to, &format!("backup restore {folder} --follow {flags}"));
     std::fs::rename(ground.path("backups/data"), ground.path("away")).unwrap();
-    restart("--restart --force").assert_failed(&["is missing", "promote --as-is"]);
+    restart("--restart --force").assert_failed(&["[corruption=backup-file]", "promote --as-is"]);
 
     std::fs::rename(ground.path("away"), ground.path("backups/data")).unwrap();
     let last = std::fs::read_dir(ground.path("backups/log/000000")).unwrap().count() as u64;

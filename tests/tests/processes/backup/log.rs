@@ -285,7 +285,7 @@ fn a_half_restored_standby_opens_only_with_its_repository() {
     let rename = |old, new| std::fs::rename(ground.path(old), ground.path(new)).unwrap();
     rename("backups/data", "away");
     let _follower = command(to, &admin(&format!("backup restore {folder} --follow")))
-        .start_until_logged("is missing");
+        .start_until_logged("[corruption=backup-file]");
     source.kill();
     ctl(to, &admin("backup promote --as-is")).assert_failed(&["half a transaction"]);
     rename("away", "backups/data");

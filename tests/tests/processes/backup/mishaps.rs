@@ -31,8 +31,9 @@ async fn a_flipped_byte_in_any_file_is_named_and_nothing_is_restored() {
         flipped[whole.len() / 2] ^= 1;
         std::fs::write(&file, flipped).expect("it is ours");
         for verb in ["verify", "restore"] {
-            let named = format!("{} is corrupted", file.display());
-            ctl(to, &format!("backup {verb} {folder}")).assert_failed(&[&named]);
+            let named = file.display().to_string();
+            ctl(to, &format!("backup {verb} {folder}"))
+                .assert_failed(&[&named, "[corruption=backup-file]"]);
         }
         std::fs::write(&file, whole).expect("it is ours");
     }

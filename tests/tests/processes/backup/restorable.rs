@@ -30,7 +30,8 @@ async fn a_lost_file_is_skipped_by_a_restore_and_replaced_by_the_next_backup() {
     fs::remove_file(&files_with(&format!("{folder}/data"), "first")[0]).expect("it is there");
     assert!(run(at, &format!("backup list {folder}")).contains("CORRUPTED"));
     let range = r#"the transactional keys before "m""#;
-    ctl(to, &format!("backup restore {folder}")).assert_failed(&[range, "it is missing"]);
+    ctl(to, &format!("backup restore {folder}"))
+        .assert_failed(&[range, "[corruption=backup-file]"]);
     assert!(run(to, &format!("backup restore {folder} --skip-corrupted")).contains(range));
     assert_eq!(contents(&connect(to).await).await, "n=second | ");
 

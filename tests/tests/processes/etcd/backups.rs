@@ -143,9 +143,10 @@ fn a_restore_overwrites_no_tenant_and_serves_no_half() {
 
     let file = std::fs::read_dir(ground.path("backups/data")).unwrap().next().unwrap().unwrap();
     std::fs::remove_file(file.path()).unwrap();
-    ctl(at, &format!("{restore} --restart")).assert_failed(&["is missing", "Nothing was written"]);
+    ctl(at, &format!("{restore} --restart"))
+        .assert_failed(&["[corruption=backup-file]", "Nothing was written"]);
     ctl(at, &format!("backup restore {folder} --etcd-tenant default --replace"))
-        .assert_failed(&["is missing", "Nothing was written"]);
+        .assert_failed(&["[corruption=backup-file]", "Nothing was written"]);
     assert_eq!(etcd.range(all_keys_request()).unwrap().count, original.count);
     let repaired = json(at, &format!("backup create {folder}"));
     assert_eq!(repaired["etcd_tenants"].as_array().unwrap().len(), 1);
