@@ -14,6 +14,25 @@ pub fn from_hex(text: &str) -> Option<Vec<u8>> {
     pairs.map(|pair| Some(hex_digit(*pair.first()?)? << 4 | hex_digit(*pair.get(1)?)?)).collect()
 }
 
+/// Decodes `\xNN` and a doubled backslash in a printed key. Any other backslash is literal.
+pub fn unescape(text: &str) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(text.len());
+    let mut rest = text.as_bytes();
+    while let Some((&first, behind)) = rest.split_first() {
+        let (byte, left) = match rest {
+            [b'\\', b'\\', left @ ..] => (b'\\', left),
+            [b'\\', b'x', high, low, left @ ..] => match (hex_digit(*high), hex_digit(*low)) {
+                (Some(high), Some(low)) => (16 * high + low, left),
+                _ => (first, behind),
+            },
+            _ => (first, behind),
+        };
+        bytes.push(byte);
+        rest = left;
+    }
+    bytes
+}
+
 /// The value of one digit.
 pub fn hex_digit(byte: u8) -> Option<u8> {
     char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok())

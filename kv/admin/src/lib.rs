@@ -12,6 +12,7 @@
 //! | `cluster` | all of these as the interface that backups, restores and standbys use |
 //! | `service`, `worker` | run the backup schedule in a scheduler; run its jobs in a store |
 //! | `store` | heals a store, lets it rejoin, and coordinates its restarts |
+//! | `recover` | asks the stores for what a lost scheduler knew |
 //!
 //! What it does not do: it decides nothing about backups, so that the simulator can run every decision.
 
@@ -20,6 +21,7 @@ mod error;
 pub mod etcd;
 pub mod http;
 pub mod http1;
+pub mod recover;
 pub mod service;
 pub mod store;
 pub mod worker;

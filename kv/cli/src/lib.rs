@@ -27,7 +27,6 @@
 //! | `supervisor` | the server processes of benchmarks and demos |
 //! | `kubernetes` | the zone of a Kubernetes node |
 //! | `lifecycle` | a store under a supervisor: probes, and one restart at a time |
-//! | `recover` | asks the stores for what a lost scheduler knew |
 //! | `server` | `skerry server` |
 //! | `scheduler` | `skerry scheduler` |
 //! | `node` | `skerry node` |
@@ -76,7 +75,6 @@ mod playground;
 pub mod process;
 mod progress;
 mod ready_file;
-mod recover;
 mod scheduler;
 pub mod security;
 mod server;

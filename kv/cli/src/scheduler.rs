@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use futures_util::FutureExt;
+use skerry_admin::recover;
 use skerry_admin::service::BackupService;
 use skerry_base::time::fatal;
 use skerry_server::node::data_dir::ProcessKind;
@@ -17,7 +18,6 @@ use crate::error::Result;
 use crate::flags::{CommonFlags, apply_flag, locate_data, validate_config};
 use crate::process::{StopSignals, print_stdout, serve};
 use crate::ready_file::{ReadyFile, ReadyInfo};
-use crate::recover;
 use crate::security::{self, check_ports};
 
 #[derive(Debug, Args)]
@@ -94,7 +94,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             data_dir.check_start(&config.scheduler.join, config.scheduler.advertised_address())?;
         } else {
             let lost = arguments.lost.iter().copied().collect();
-            let witnesses = recover::query_stores(&arguments.recover).await?;
+            let witnesses = recover::query_stores(&arguments.recover, &security.dialer()).await?;
             member::recover::from_stores(&witnesses, &lost, &config.scheduler, &directory)?;
         }
         let opened = OpenedScheduler::open(

@@ -5,6 +5,7 @@
 //! other backslash is literal: `C:\temp`.
 
 use serde_json::Value;
+pub(super) use skerry_base::hex::unescape;
 use skerry_proto::etcd::{InvalidTenantName, check_name};
 
 /// Characters of a key that a table shows.
@@ -62,29 +63,6 @@ impl EscapedText {
 /// Returns a JSON string: the bytes unchanged if they are UTF-8, otherwise escaped.
 pub(super) fn bytes_to_json(bytes: &[u8]) -> Value {
     std::str::from_utf8(bytes).map_or_else(|_| escape(bytes).into(), Value::from)
-}
-
-/// The inverse of [`escape`].
-pub(super) fn unescape(text: &str) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((&first, behind)) = rest.split_first() {
-        let (byte, left) = match rest {
-            [b'\\', b'\\', left @ ..] => (b'\\', left),
-            [b'\\', b'x', high, low, left @ ..] => match (hex_digit(*high), hex_digit(*low)) {
-                (Some(high), Some(low)) => (16 * high + low, left),
-                _ => (first, behind),
-            },
-            _ => (first, behind),
-        };
-        bytes.push(byte);
-        rest = left;
-    }
-    bytes
-}
-
-fn hex_digit(byte: u8) -> Option<u8> {
-    char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok())
 }
 
 /// No cell is padded beyond this. `format!` panics at a width above 65,535.

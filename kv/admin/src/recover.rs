@@ -1,42 +1,65 @@
-//! `skerry scheduler --recover`: asks every store what it knows of its cluster
+//! Asks every store what it knows of its cluster, so that a lost scheduler can be rebuilt
 //! ([`skerry_scheduler::recovery::rebuild`]).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde_json::Value;
+use skerry_base::hex::unescape;
+use skerry_net::Dialer;
 use skerry_proto::metapb::{Store, StoreLabel};
 use skerry_scheduler::recovery::rebuild::StoreRecoveryInfo;
 use skerry_scheduler::state::keyspace::VERSION_LABEL;
 
-use super::http::get_body;
-use super::text::unescape;
-use crate::error::{Error, Result};
+use crate::http1::{self, HttpError};
 
 /// How long a store may take to answer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// A store has not reported what it knows.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot ask the store at {address}: {source}")]
+pub struct QueryError {
+    pub address: String,
+    pub source: StatusError,
+}
+
+/// Why the status page of a store could not be read.
+#[derive(Debug, thiserror::Error)]
+pub enum StatusError {
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    #[error("it is not responding")]
+    TimedOut,
+    #[error("the response is not a store's status page; is it the port for clients?")]
+    NotStatusPage,
+}
+
 /// Reads the status page of each store. All must respond.
-pub(super) async fn query_stores(addresses: &[String]) -> Result<Vec<StoreRecoveryInfo>> {
-    let mut witnesses = Vec::new();
+pub async fn query_stores(
+    addresses: &[String],
+    dialer: &Dialer,
+) -> Result<Vec<StoreRecoveryInfo>, QueryError> {
+    let mut reports = Vec::new();
     for address in addresses {
-        let asked = tokio::time::timeout(RESPONSE_TIMEOUT, get_body(address, "/status")).await;
-        let reason = match asked {
-            Ok(Ok(body)) => match serde_json::from_str(&body).ok().and_then(|it| parse_status(&it))
-            {
-                Some(witness) => {
-                    witnesses.push(witness);
-                    continue;
-                }
-                None => "the response is not a store's status page; is it the port for clients?"
-                    .to_string(),
-            },
-            Ok(Err(error)) => error.to_string(),
-            Err(_) => "it is not responding".to_string(),
-        };
-        return Err(Error(format!("cannot ask the store at {address}: {reason}")));
+        let report = tokio::time::timeout(RESPONSE_TIMEOUT, query_store(address, dialer))
+            .await
+            .unwrap_or(Err(StatusError::TimedOut))
+            .map_err(|source| QueryError { address: address.clone(), source })?;
+        reports.push(report);
     }
-    Ok(witnesses)
+    Ok(reports)
+}
+
+async fn query_store(address: &str, dialer: &Dialer) -> Result<StoreRecoveryInfo, StatusError> {
+    let connection = dialer.connect_http(address).await?;
+    let response = match http1::send(connection, "GET", "/status", None).await {
+        Ok(response) => response,
+        Err(HttpError::Io(error)) => return Err(error.into()),
+        Err(HttpError::NotHttp) => return Err(StatusError::NotStatusPage),
+    };
+    let status: Option<Value> = serde_json::from_slice(response.body()).ok();
+    status.as_ref().and_then(parse_status).ok_or(StatusError::NotStatusPage)
 }
 
 fn parse_status(status: &Value) -> Option<StoreRecoveryInfo> {
