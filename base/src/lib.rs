@@ -9,6 +9,8 @@
 //! | `rate` | a limit on bytes per second |
 //! | `backoff` | growing delays between attempts |
 //! | `runtime` | timers, timeouts and tasks for async code that the simulator runs too |
+//! | `budget` | memory that resource groups share |
+//! | `key_scope` | the key ranges of limited clients |
 //! | `hex` | keys as hexadecimal text |
 //! | `planted` | the mechanism of the bugs that a test plants |
 //! | `config` | what all sections of the configuration are made of |
@@ -16,8 +18,10 @@
 //! | `metrics` | the parts of `/metrics` that stores and schedulers share |
 
 pub mod backoff;
+pub mod budget;
 pub mod config;
 pub mod hex;
+pub mod key_scope;
 #[cfg(feature = "metrics")]
 pub mod metrics;
 pub mod planted;

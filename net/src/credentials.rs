@@ -13,15 +13,16 @@ use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
+use skerry_base::key_scope::KeyScopes;
 use slog::{error, info};
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::certificates::parse_certificate;
-use crate::config::SecurityConfig;
+use crate::config::{LimitedClient, SecurityConfig};
 use crate::counters::{RefusalReason, SecurityCounters};
 use crate::diagnosis::{explain_tls_error, refusal_by_server};
 use crate::role_file::RoleFile;
-use crate::roles::{CertNames, Identities, KeyScopes};
+use crate::roles::{CertNames, Identities};
 use crate::tls_context::{PresentedChain, TlsContext, TlsFiles};
 use crate::{Result, now_s};
 
@@ -110,7 +111,7 @@ impl Credentials {
         let trust = load(TlsFiles::read(config)?, config, node_hosts.as_deref())?;
         Ok(Arc::new(Credentials {
             role_file: Mutex::default(),
-            scopes: KeyScopes::new(&config.limited_clients),
+            scopes: KeyScopes::new(config.limited_clients.iter().map(LimitedClient::named_scope)),
             node_hosts,
             current: Mutex::new(trust),
             reload_failure: Mutex::default(),
@@ -195,7 +196,7 @@ impl Credentials {
         let new = load(files.clone(), config, self.node_hosts.as_deref())?;
 
         // The store must isolate a new limited client before its first request.
-        self.scopes.replace(&config.limited_clients);
+        self.scopes.replace(config.limited_clients.iter().map(LimitedClient::named_scope));
         *self.current.lock() = new.clone();
         let open: Vec<_> = self.connections.lock().iter().filter_map(Weak::upgrade).collect();
         for standing in open {

@@ -88,6 +88,7 @@ mod write_coalescer;
 use std::path::Path;
 use std::sync::Arc;
 
+use skerry_base::key_scope::KeyScopes;
 use slog::{Discard, Logger, o};
 
 pub use self::acceptor::TLS_REQUIRED;
@@ -104,7 +105,7 @@ use self::limits::ConnectionLimiter;
 pub use self::protocol::Protocol;
 pub use self::role_file::ParseSection;
 use self::role_file::RoleFile;
-pub use self::roles::{KeyScope, KeyScopes, Peer};
+pub use self::roles::Peer;
 pub use self::runtime::TokioRuntime;
 pub use self::server::HttpServer;
 

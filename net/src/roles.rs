@@ -7,12 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
+use skerry_base::key_scope::KeyScope;
 use skerry_proto::codec::{KeyMode, keyspace_prefix, next_prefix};
 use skerry_proto::etcd::parse_common_name;
-use skerry_proto::region::KeyBounds;
 use skerry_proto::types::KeyspaceId;
 use slog::{Discard, Logger, o};
 use tonic::Status;
@@ -124,7 +123,7 @@ impl Roles {
         is_client: true,
         can_read_metrics: true,
         scope: None,
-        split_scope: KeyScope(Vec::new()),
+        split_scope: KeyScope::new(Vec::new()),
         limited_names: Vec::new(),
         etcd_tenant: None,
         names: CertNames { common: Vec::new(), alternative: Vec::new() },
@@ -184,10 +183,10 @@ impl Roles {
         let limits = config.limited_clients.iter();
         let limits = limits.filter(|limit| applies(&limit.name));
         let split_scope =
-            KeyScope(limits.clone().filter(|limit| limit.split).flat_map(ranges).collect());
+            KeyScope::new(limits.clone().filter(|limit| limit.split).flat_map(ranges).collect());
         let limited_names = limits.clone().map(|limit| limit.name.clone()).collect();
         let ranges: Vec<_> = limits.flat_map(ranges).collect();
-        let scope = (!is_client && !ranges.is_empty()).then_some(KeyScope(ranges));
+        let scope = (!is_client && !ranges.is_empty()).then_some(KeyScope::new(ranges));
         let has_any = is_client || can_read_metrics || scope.is_some();
         has_any.then(|| Roles {
             is_node,
@@ -223,83 +222,10 @@ fn any_matches(entries: &[String], names: &[String]) -> bool {
     })
 }
 
-/// The keys that a limited client may use, as they are in requests: ranges, where an empty end means none.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct KeyScope(Vec<(Vec<u8>, Vec<u8>)>);
-
-impl KeyScope {
-    /// Returns the ranges, which may overlap.
-    pub fn ranges(&self) -> Vec<KeyBounds<'_>> {
-        self.0.iter().map(|(start, end)| KeyBounds::new(start, end)).collect()
-    }
-
-    pub fn contains_key(&self, key: &[u8]) -> bool {
-        self.0.iter().any(|(start, end)| **start <= *key && (end.is_empty() || *key < **end))
-    }
-
-    /// Whether one of the ranges has all keys from `from` up to `to`. An empty `to` means no end.
-    pub fn contains_range(&self, from: &[u8], to: &[u8]) -> bool {
-        let reaches = |end: &[u8]| end.is_empty() || !to.is_empty() && to <= end;
-        self.0.iter().any(|(start, end)| **start <= *from && reaches(end))
-    }
-}
-
-/// The scopes of all limited clients. Clones share them, and follow each reload of the roles.
-#[derive(Clone, Debug, Default)]
-pub struct KeyScopes(Arc<ScopeTable>);
-
-#[derive(Debug, Default)]
-struct ScopeTable {
-    /// A removed client keeps its position, with an empty scope, because lock waits refer to clients by position.
-    clients: Mutex<Vec<(String, KeyScope)>>,
-    /// The length of `clients`, which every transactional read asks for.
-    count: AtomicUsize,
-}
-
-impl KeyScopes {
-    pub fn new(limits: &[LimitedClient]) -> KeyScopes {
-        let scopes = KeyScopes::default();
-        scopes.replace(limits);
-        scopes
-    }
-
-    pub(crate) fn replace(&self, limits: &[LimitedClient]) {
-        let mut by_name: BTreeMap<String, KeyScope> = BTreeMap::new();
-        for limit in limits {
-            by_name.entry(limit.name.clone()).or_default().0.extend(ranges(limit));
-        }
-
-        let mut clients = self.0.clients.lock();
-        for (name, scope) in clients.iter_mut() {
-            *scope = by_name.remove(name).unwrap_or_default();
-        }
-        clients.extend(by_name);
-        self.0.count.store(clients.len(), Ordering::SeqCst);
-    }
-
-    /// Returns the name and the scope of each limited client that is configured now.
-    pub fn current(&self) -> Vec<(String, KeyScope)> {
-        self.0.clients.lock().iter().filter(|(_, scope)| !scope.0.is_empty()).cloned().collect()
-    }
-
-    /// Returns the number of limited clients, including those removed since the start, whose locks may remain.
-    pub fn count(&self) -> usize {
-        self.0.count.load(Ordering::SeqCst)
-    }
-
-    /// Returns the numbers of the limited clients that may use `key`.
-    pub fn clients_for_key(&self, key: &[u8]) -> Vec<usize> {
-        let clients = self.0.clients.lock();
-        (0..clients.len()).filter(|number| clients[*number].1.contains_key(key)).collect()
-    }
-
-    /// Returns the keys at which a scope begins or ends, in order.
-    pub fn bounds(&self) -> Vec<Vec<u8>> {
-        let ranges = self.current().into_iter().flat_map(|(_, scope)| scope.0);
-        let mut bounds: Vec<_> = ranges.flat_map(|(start, end)| [start, end]).collect();
-        bounds.retain(|bound| !bound.is_empty());
-        bounds.sort_unstable();
-        bounds
+impl LimitedClient {
+    /// Returns the client's name, and the keys that this entry grants it.
+    pub fn named_scope(&self) -> (String, KeyScope) {
+        (self.name.clone(), KeyScope::new(ranges(self)))
     }
 }
 

@@ -30,7 +30,6 @@
 
 mod backlog;
 mod body;
-mod budget;
 mod http;
 mod requests;
 mod responses;
@@ -50,13 +49,13 @@ use bytes::Bytes;
 use futures_util::task::AtomicWaker;
 use hyper::{HeaderMap, Uri};
 use parking_lot::Mutex;
+pub use skerry_base::budget::{Budget, Reservation, ResourceGroup, UNACCOUNTED_BYTES_MAX};
 use skerry_proto::shape::Shape;
 use tonic::Status;
 
 pub(crate) use self::backlog::Backlog;
 use self::backlog::BodyReaders;
 pub(crate) use self::body::{admit_body, take_body};
-pub use self::budget::{Budget, Reservation};
 pub use self::requests::{GRPC_HEADER_BYTES, ReceivedMessage, RequestReader};
 use self::slow_readers::{Progress, StreamBudget};
 pub use self::time_slices::TimeSlices;
@@ -68,21 +67,6 @@ const CALL_BYTES: usize = 8 << 10;
 const HEADER_OVERHEAD_BYTES: usize = 384;
 /// Enough for some busy connections, whose windows do not shrink with the budgets.
 const BACKLOGS_BYTES_MIN: usize = 64 << 20;
-/// A request or response up to this size needs no reservation of its own.
-pub const UNACCOUNTED_BYTES_MAX: usize = 4 << 10;
-
-/// Who gets a share of a server's memory, threads and permits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ResourceGroup {
-    /// The server's own work, and backups.
-    Background,
-    /// By a hash of its name.
-    Certificate(u64),
-    Keyspace(u32),
-    Connection(u64),
-    /// A tenant of etcd's API, by its id.
-    Etcd(u32),
-}
 
 /// What admission knows of one resource group on one connection.
 pub struct AdmissionClient {

@@ -7,6 +7,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
 use hyper::{HeaderMap, Response};
+use skerry_base::budget::Reclaimer as _;
 use tonic::Status;
 use tonic::body::Body;
 
@@ -25,7 +26,7 @@ impl AdmittedCall {
 
     /// Closes the connection whose watch response is most overdue, if any is. It spares other certificates and tenants.
     pub fn disconnect_slowest_watch(&self) {
-        self.admission.watches.slow_readers.disconnect(1, |group| {
+        self.admission.watches.slow_readers.reclaim(1, &|group| {
             group == self.client.resource_group || matches!(group, ResourceGroup::Connection(_))
         });
     }

@@ -1,4 +1,4 @@
-//! Frees the memory of responses to watches and keep-alives that their clients do not read, for `budget`.
+//! Frees the memory of responses to watches and keep-alives that their clients do not read.
 //!
 //! HTTP cannot take back a response that it has queued. Only closing the connection frees it, which normally happens
 //! after `security.write-timeout`. Other watches cannot wait that long, so one that lacks memory closes such
@@ -11,7 +11,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use skerry_base::budget::Reclaimer;
 use tokio::time::Instant;
 
 use super::{AdmissionClient, Budget, ResourceGroup};
@@ -24,6 +26,8 @@ const PROGRESS_BYTES: usize = 8 << 10;
 /// How long a response may be overdue on such a connection. There must be a limit, because the progress may be that of
 /// other streams.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// A watch that has waited for this long disconnects slow readers, and then again at the same interval.
+const STARVATION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The memory for the responses of one kind of long-lived stream.
 #[derive(Clone)]
@@ -36,7 +40,7 @@ impl StreamBudget {
     pub(super) fn new(capacity: usize) -> StreamBudget {
         let slow_readers = Arc::<SlowReaders>::default();
         StreamBudget {
-            responses: Budget::for_streams(capacity, slow_readers.clone()),
+            responses: Budget::with_reclaimer(capacity, slow_readers.clone()),
             slow_readers,
         }
     }
@@ -97,10 +101,16 @@ impl SlowReaders {
         self.unsent.lock().insert(key, UnsentResponse { client, bytes });
         UnsentGuard { readers: self.clone(), key }
     }
+}
+
+impl Reclaimer for SlowReaders {
+    fn starvation_timer(&self) -> BoxFuture<'static, ()> {
+        Box::pin(tokio::time::sleep(STARVATION_TIMEOUT))
+    }
 
     /// Closes connections with overdue responses until that frees `bytes`: first the stalled ones, then the slow ones,
     /// and of each kind the most overdue first.
-    pub(super) fn disconnect(&self, bytes: usize, may_disconnect: impl Fn(ResourceGroup) -> bool) {
+    fn reclaim(&self, bytes: usize, may_disconnect: &dyn Fn(ResourceGroup) -> bool) {
         let mut unsent = self.unsent.lock();
         let now = now();
         let is_stalled =

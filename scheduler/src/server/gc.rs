@@ -5,8 +5,9 @@
 
 use std::sync::Arc;
 
+use skerry_base::key_scope::KeyScopes;
 use skerry_base::time::entropy;
-use skerry_net::{KeyScopes, Peer};
+use skerry_net::Peer;
 use skerry_proto::codec::{decode_bytes, encode_bytes};
 use skerry_proto::gcpb::gc_server::Gc;
 use skerry_proto::gcpb::{

@@ -12,9 +12,9 @@ use futures_util::stream::{BoxStream, StreamExt as _};
 use ring::digest::{SHA256, digest};
 use serde::Serialize;
 use skerry_base::hex::to_hex;
+use skerry_base::key_scope::KeyScope;
 use skerry_client::keys::KeyCodec;
 use skerry_client::{Client, Pair, Scan, Swapped, Transaction};
-use skerry_net::KeyScope;
 use skerry_proto::codec::KeyMode::{self, Raw, Transactional};
 use skerry_storage::storage::account::PAIR_BYTES;
 

@@ -24,10 +24,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use skerry_base::key_scope::KeyScopes;
 use skerry_base::time::SystemClock;
 use skerry_client::grpc::{GrpcOptions, GrpcTransport};
 use skerry_client::{Client, Options};
-use skerry_net::KeyScopes;
 use skerry_proto::metapb;
 use skerry_proto::pdpb::{RegionHeartbeatRequest, StoreStats};
 use skerry_proto::repairpb::Receiver;

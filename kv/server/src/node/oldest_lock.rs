@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use skerry_net::KeyScopes;
+use skerry_base::key_scope::KeyScopes;
 use skerry_proto::codec::keyspace_of;
 use skerry_proto::nodepb::OldLock;
 use skerry_proto::quota_scope::QuotaScope;

@@ -12,8 +12,8 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 use std::time::Duration;
 
+use skerry_base::key_scope::KeyScopes;
 use skerry_base::time::{Clock, SystemClock};
-use skerry_net::KeyScopes;
 use skerry_proto::codec::{
     KeyMode, decode_bytes, encode_bytes, keyspace_of, keyspace_prefix, next_prefix,
 };
@@ -117,11 +117,11 @@ impl UsageMeter {
 
     /// Returns all limited clients, and the keyspaces that have one of `regions`.
     fn quota_scopes(&self, regions: &[Arc<Region>]) -> BTreeMap<QuotaScope, Ranges> {
-        let clients = self
-            .scopes
-            .current()
-            .into_iter()
-            .map(|(name, scope)| (QuotaScope::Client(name), self.data_ranges(&scope.ranges())));
+        let clients = self.scopes.current().into_iter().map(|(name, scope)| {
+            let bounds: Vec<_> =
+                scope.ranges().iter().map(|(start, end)| KeyBounds::new(start, end)).collect();
+            (QuotaScope::Client(name), self.data_ranges(&bounds))
+        });
         let regions = regions.iter().filter(|_| self.version == ApiVersion::V2);
         let ids =
             regions.filter_map(|region| keyspace_of(&decode_bytes(&region.start_key).ok()?.0));

@@ -7,8 +7,8 @@
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
+use skerry_base::key_scope::KeyScopes;
 use skerry_base::time::{Clock, SystemClock};
-use skerry_net::KeyScopes;
 use skerry_proto::deadlock::deadlock_server::Deadlock;
 use skerry_proto::deadlock::{
     DeadlockRequest, DeadlockResponse, WaitForEntriesRequest, WaitForEntriesResponse,

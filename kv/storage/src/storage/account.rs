@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-pub use skerry_net::admission::ResourceGroup;
-use skerry_net::admission::{Reservation, UNACCOUNTED_BYTES_MAX};
+pub use skerry_base::budget::ResourceGroup;
+use skerry_base::budget::{Reservation, UNACCOUNTED_BYTES_MAX};
 
 use crate::error::{Error, Result};
 
@@ -87,7 +87,7 @@ impl RequestAccount {
 }
 
 fn with_state<T>(work: impl FnOnce(&mut State) -> T) -> Option<T> {
-    CURRENT.with_borrow(|account| Some(work(&mut account.as_ref()?.lock())))
+    CURRENT.with_borrow(|account| Some(work(&mut account.as_ref()?.0.lock())))
 }
 
 /// Returns the resource group for whom this thread works.
@@ -181,7 +181,7 @@ pub(crate) fn with_keyspace_account<T>(
     bytes_max: usize,
     work: impl FnOnce() -> T,
 ) -> T {
-    let memory = skerry_net::admission::Budget::new(1 << 30)
+    let memory = skerry_base::budget::Budget::new(1 << 30)
         .empty_reservation(ResourceGroup::Keyspace(keyspace));
     RequestAccount::new(memory, bytes_max, Duration::MAX).enter(work)
 }

@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use skerry_net::KeyScopes;
+use skerry_base::key_scope::KeyScopes;
 use skerry_proto::deadlock::{
     DeadlockRequest, DeadlockRequestType, DeadlockResponse, WaitForEntry,
 };
@@ -301,8 +301,8 @@ mod tests {
 
     #[test]
     fn waits_at_the_keys_of_a_limited_client_neither_close_nor_hide_the_cycles_of_others() {
-        let limit = skerry_net::LimitedClient { start: "x".into(), ..Default::default() };
-        let mut detector = Detector::new(KeyScopes::new(&[limit]));
+        let scope = skerry_base::key_scope::KeyScope::new(vec![(b"x".to_vec(), Vec::new())]);
+        let mut detector = Detector::new(KeyScopes::new([("shop".to_string(), scope)]));
         detector.detect(edge(1, 2, "a"), at(0));
         assert_eq!(detector.detect(edge(2, 1, "x"), at(0)), None, "it would see the key a");
         assert_eq!(detector.detect(edge(1, 2, "b"), at(0)), None, "the way back is forged");

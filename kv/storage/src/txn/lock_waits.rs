@@ -35,7 +35,7 @@ use std::task::Poll;
 use bytes::Bytes;
 use futures_channel::oneshot;
 use parking_lot::Mutex;
-use skerry_net::KeyScopes;
+use skerry_base::key_scope::KeyScopes;
 use skerry_proto::types::Ts;
 
 use super::error::{self, Error, WaitEdge};

@@ -15,9 +15,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use skerry_base::key_scope::KeyScopes;
 use skerry_base::runtime::{BoxFuture, Runtime};
 use skerry_base::time::Clock;
-use skerry_net::KeyScopes;
 use skerry_proto::deadlock::{DeadlockRequest, DeadlockResponse};
 use skerry_raftstore::engine::keys::region_key;
 use skerry_storage::storage::future::{ResultSender, StorageFuture};

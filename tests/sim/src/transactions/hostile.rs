@@ -8,9 +8,10 @@
 //! with others.
 
 use bytes::Bytes;
+use skerry_base::key_scope::KeyScopes;
 use skerry_base::random::Rng;
 use skerry_client::message::{Request, Response};
-use skerry_net::{KeyScopes, LimitedClient, Peer, SecurityConfig};
+use skerry_net::{LimitedClient, Peer, SecurityConfig};
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::tikvpb::tikv_server::Tikv;
@@ -45,7 +46,7 @@ fn limits() -> Vec<LimitedClient> {
 }
 
 pub(super) fn scopes() -> KeyScopes {
-    KeyScopes::new(&limits())
+    KeyScopes::new(limits().iter().map(LimitedClient::named_scope))
 }
 
 pub(super) fn owns(user: &[u8]) -> bool {

@@ -3,7 +3,8 @@
 //! The primary and the secondary keys of a transaction count too: resolving its locks writes there.
 
 use bytes::Bytes;
-use skerry_net::{KeyScope, Peer};
+use skerry_base::key_scope::KeyScope;
+use skerry_net::Peer;
 use skerry_proto::backuppb::{CutRequest, ExportRequest, JobRequest};
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::watchpb::{

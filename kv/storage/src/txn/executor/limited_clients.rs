@@ -1,7 +1,7 @@
 //! The executor's part in keeping limited clients from the transactions of others. The service knows the caller of a
 //! request, and decides which of these apply (`kv/server/src/server/kv_service/isolation.rs`).
 
-use skerry_net::KeyScopes;
+use skerry_base::key_scope::KeyScopes;
 use skerry_proto::types::Ts;
 
 use super::TxnStore;

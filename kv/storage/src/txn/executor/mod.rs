@@ -50,8 +50,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use skerry_base::key_scope::KeyScopes;
 use skerry_client::locks::TxnStatusClient;
-use skerry_net::KeyScopes;
 use skerry_proto::kvrpcpb::MvccInfo;
 use skerry_proto::types::{StoreId, Term, Ts};
 use skerry_raftstore::engine::WriteBatch;

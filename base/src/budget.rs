@@ -15,14 +15,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
+use futures_channel::oneshot;
+use futures_util::future::{BoxFuture, Either, select};
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
-use tokio::time::timeout;
-
-use super::ResourceGroup;
-use super::slow_readers::SlowReaders;
 
 /// The largest reservation that counts as small.
 const SMALL_BYTES: usize = 256 << 10;
@@ -31,15 +27,37 @@ const SHARE_FACTOR: usize = 2;
 const SHARE_FACTOR_MAX: usize = 7;
 /// A group gets this much even if very many others have left nothing.
 const GROUP_BYTES_MIN: usize = 32 << 10;
-/// A watch that has waited for this long disconnects slow readers, and then again at the same interval.
-const STARVATION_TIMEOUT: Duration = Duration::from_millis(500);
+/// A request or response up to this size needs no reservation of its own.
+pub const UNACCOUNTED_BYTES_MAX: usize = 4 << 10;
+
+/// Who gets a share of a server's memory, threads and permits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ResourceGroup {
+    /// The server's own work, and backups.
+    Background,
+    /// By a hash of its name.
+    Certificate(u64),
+    Keyspace(u32),
+    Connection(u64),
+    /// A tenant of etcd's API, by its id.
+    Etcd(u32),
+}
+
+/// Frees memory of a budget for reservations that have waited too long.
+pub trait Reclaimer: Send + Sync {
+    /// Completes when a waiter has waited long enough to call [`Reclaimer::reclaim`].
+    fn starvation_timer(&self) -> BoxFuture<'static, ()>;
+
+    /// Tries to free `bytes`, taking only from the resource groups that `may_take_from` accepts.
+    fn reclaim(&self, bytes: usize, may_take_from: &dyn Fn(ResourceGroup) -> bool);
+}
 
 /// See the module docs.
 pub struct Budget {
     capacity: usize,
     state: Mutex<State>,
-    /// Only the budgets of watches and keep-alives have them.
-    slow_readers: Option<Arc<SlowReaders>>,
+    /// Only the budgets of watches and keep-alives have one.
+    reclaimer: Option<Arc<dyn Reclaimer>>,
 }
 
 /// The maps have no empty entries.
@@ -60,12 +78,12 @@ struct Waiter {
 
 impl Budget {
     pub fn new(capacity: usize) -> Arc<Budget> {
-        Arc::new(Budget { capacity, state: Mutex::default(), slow_readers: None })
+        Arc::new(Budget { capacity, state: Mutex::default(), reclaimer: None })
     }
 
-    /// Returns a budget whose waiters take memory back from `slow_readers`.
-    pub(super) fn for_streams(capacity: usize, slow_readers: Arc<SlowReaders>) -> Arc<Budget> {
-        Arc::new(Budget { capacity, state: Mutex::default(), slow_readers: Some(slow_readers) })
+    /// Returns a budget whose waiters take memory back through `reclaimer`.
+    pub fn with_reclaimer(capacity: usize, reclaimer: Arc<dyn Reclaimer>) -> Arc<Budget> {
+        Arc::new(Budget { capacity, state: Mutex::default(), reclaimer: Some(reclaimer) })
     }
 
     /// The largest reservation. One for more counts as this much, so a group has only one such at a time.
@@ -213,21 +231,21 @@ impl Reservation {
             (self.bytes, self.ticket) = (bytes, Some(ticket));
             self.budget.grant_waiters(&mut state);
         }
-        match &self.budget.slow_readers {
+        match &self.budget.reclaimer {
             // Boxed, so that the futures of other requests need no space for the timer.
-            Some(slow_readers) => Box::pin(self.reclaim_until(granted, slow_readers)).await,
+            Some(reclaimer) => Box::pin(self.reclaim_until(granted, reclaimer.as_ref())).await,
             None => _ = granted.await,
         }
         self
     }
 
-    /// Waits for `granted`, and disconnects slow readers while that takes too long.
-    async fn reclaim_until(&self, mut granted: oneshot::Receiver<()>, slow_readers: &SlowReaders) {
-        while timeout(STARVATION_TIMEOUT, &mut granted).await.is_err() {
+    /// Waits for `granted`, and reclaims memory while that takes too long.
+    async fn reclaim_until(&self, mut granted: oneshot::Receiver<()>, reclaimer: &dyn Reclaimer) {
+        while let Either::Right(_) = select(&mut granted, reclaimer.starvation_timer()).await {
             // A group that has used up its share must not close the connections of those that hold less.
             let held_by = |group| self.budget.state.lock().held_by(group);
             let less = 1..held_by(self.resource_group);
-            slow_readers.disconnect(self.bytes, |group| !less.contains(&held_by(group)));
+            reclaimer.reclaim(self.bytes, &|group| !less.contains(&held_by(group)));
         }
     }
 }
@@ -249,7 +267,6 @@ impl Drop for Reservation {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
-    use futures_util::future::BoxFuture;
 
     use super::*;
 
